@@ -15,8 +15,10 @@ use super::commands::run_with_progress;
 use super::stored::StoredModel;
 use super::{ControlError, Conversation, Reply, Scope, connect, exchange, explain_older, on_progress, template};
 use crate::base::system::run_blocking;
+use crate::catalog::blob_users::manifest_blobs;
 use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
-use crate::import::pull::{pull_until, registered_as};
+use crate::import::pull::pull_until;
+use crate::import::recognition::registered_as;
 use crate::import::{Importer, Until};
 use crate::mesh::MeshView;
 use crate::mesh::view::progress::WorkStatus;
@@ -54,7 +56,7 @@ pub(crate) enum ModelRequest {
     #[serde(rename = "model_template")]
     Template { source: Option<String> },
     /// Replies with the registered model that has the same contents as the checkpoint in `dir` (an absolute path).
-    /// Finds none if this node has lost weights of that model, so that the command imports the checkpoint again.
+    /// Finds none unless this node has hashed these very files, so that the command imports them.
     #[serde(rename = "model_identify")]
     Identify { dir: PathBuf },
     /// Pulls with the node's own cloud settings. Replies with the `Result`, so that its error keeps its type.
@@ -129,13 +131,7 @@ pub(super) async fn handle(
         Ok::<_, String>((id, deployment))
     };
     Ok(match request {
-        ModelRequest::Identify { dir } => {
-            let model = registered_as(importer, &dir.into()).await?;
-            match model.as_ref().and_then(|model| model.id.parse().ok()) {
-                Some(id) if importer.has_lost_weights(id).await => Value::Null,
-                _ => json!(model),
-            }
-        }
+        ModelRequest::Identify { dir } => json!(registered_as(importer, &dir).await?),
         ModelRequest::Pull { location } => {
             run_with_progress(conversation, importer.cloud.waits(), |note| {
                 pull_until(importer, &location, None, Until::Servable, note).map(Ok).boxed()
@@ -184,7 +180,20 @@ pub(super) async fn handle(
             if let Some(word) = asked.as_deref().filter(|asked| RESERVED.contains(asked) && *asked != name) {
                 return Err(format!("'{word}' is an alias of the default model. `coel model rm {name}` removes it"));
             }
+            // The command cannot have saved the adapters yet.
+            if importer.registry.is_unread(id) && !view.mesh().deployment(id).adapters.is_empty() {
+                return Err(
+                    "this node has just started and has not read the model's adapters; try again in a moment".into()
+                );
+            }
+            let is_unregistered = !view.unscoped().agreed().models.contains_key(&id);
+            let manifests = Vec::from_iter(manifest_blobs(id, view.mesh().record(id).details.attached));
             let absent = with_progress(conversation, &deployment, deployments.remove(id)).await??;
+            // The log cannot record this removal. Without its manifests, `gc` frees the model instead of keeping it.
+            if is_unregistered {
+                let blobs = importer.blobs.clone();
+                run_blocking(move || blobs.purge(&manifests)).await.map_err(|error| error.to_string())?;
+            }
             let labels = view.mesh().labels();
             let successor = Some(deployments.default()).filter(|next| default && next.model.is_some());
             json!(Removed {
