@@ -536,6 +536,7 @@ fn images() -> Vec<Vec<u8>> {
         include_bytes!("../../model/image/tests/files/rotated-alpha.webp").to_vec(),
         include_bytes!("../../model/image/tests/files/animated.webp").to_vec(),
         include_bytes!("../../model/image/tests/files/animated.gif").to_vec(),
+        include_bytes!("../../model/image/tests/files/palette.bmp").to_vec(),
     ]
 }
 

@@ -14,6 +14,17 @@ pub(crate) fn is_whole_png(file: &[u8]) -> bool {
     chunks.any(|chunk| chunk.starts_with(b"\0\0\0\0IEND"))
 }
 
+/// The offset at which a BMP's pixels end. The file length in its header is not used, since writers often get it wrong.
+pub(crate) fn bmp_length(file: &[u8], (width, height): (u32, u32)) -> Option<u64> {
+    let field = |at: usize, bytes: usize| file.get(at..at + bytes).map(|field| little_endian(field) as u64);
+    let has_os2_header = field(14, 4)? == 12;
+    let is_run_length_encoded = !has_os2_header && matches!(field(30, 4)?, 1 | 2);
+    let pixel_bits = field(if has_os2_header { 24 } else { 28 }, 2)?;
+    let row_bytes = (u64::from(width) * pixel_bits).div_ceil(32) * 4;
+    let data_bytes = if is_run_length_encoded { field(34, 4)? } else { row_bytes * u64::from(height) };
+    Some(field(10, 4)? + data_bytes)
+}
+
 /// A WebP file without trailing bytes. `None` if a chunk overruns its parent, or a lossy bitstream has another size
 /// than its frame: the decoder allocates for both before it checks them.
 pub(crate) fn checked_webp(file: &[u8]) -> Option<&[u8]> {

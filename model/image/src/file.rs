@@ -6,7 +6,7 @@ use image::{ColorType, ImageDecoder, ImageEncoder, ImageFormat, Limits, codecs, 
 
 use crate::{
     container,
-    jpeg::Jpeg,
+    jpeg::{self, Jpeg},
     pixels::{Pixels, Size},
 };
 
@@ -18,7 +18,7 @@ const SIDE_MAX: u32 = 65_535;
 /// Why a file is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ImageError {
-    #[error("the image is not a PNG, JPEG, WebP or GIF file")]
+    #[error("the image is not a PNG, JPEG, WebP, GIF or BMP file")]
     Format,
     #[error(
         "the image has {width} x {height} pixels, and the limit is {PIXELS_MAX} in total and {SIDE_MAX} on a side; \
@@ -33,7 +33,7 @@ fn damaged(why: impl ToString) -> ImageError {
     ImageError::Damaged(why.to_string().trim().to_owned())
 }
 
-/// A PNG, JPEG, WebP or GIF file of 1 to [`PIXELS_MAX`] pixels. Clones share the bytes.
+/// A PNG, JPEG, WebP, GIF or BMP file of 1 to [`PIXELS_MAX`] pixels. Clones share the bytes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Image {
     hash: [u8; 32],
@@ -148,7 +148,18 @@ fn open(file: &[u8], format: ImageFormat) -> Result<Box<dyn ImageDecoder + '_>, 
             container::is_whole_png(file).then_some(()).ok_or_else(|| damaged("the PNG file is truncated"))?;
             Box::new(codecs::png::PngDecoder::with_limits(Cursor::new(file), limits(0)).map_err(damaged)?)
         }
-        ImageFormat::Jpeg => Box::new(codecs::jpeg::JpegDecoder::new(Cursor::new(file)).map_err(damaged)?),
+        ImageFormat::Jpeg => {
+            let file = jpeg::with_default_tables(file);
+            Box::new(codecs::jpeg::JpegDecoder::new(Cursor::new(file)).map_err(damaged)?)
+        }
+        ImageFormat::Bmp => {
+            let decoder = codecs::bmp::BmpDecoder::new(Cursor::new(file)).map_err(damaged)?;
+            check_size(decoder.dimensions())?;
+            if container::bmp_length(file, decoder.dimensions()).is_none_or(|length| length > file.len() as u64) {
+                return Err(damaged("the BMP file is truncated"));
+            }
+            Box::new(decoder)
+        }
         ImageFormat::Gif => Box::new(codecs::gif::GifDecoder::new(Cursor::new(file)).map_err(damaged)?),
         ImageFormat::WebP => {
             let file = container::checked_webp(file);

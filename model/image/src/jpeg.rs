@@ -1,4 +1,4 @@
-//! The structure of a JPEG file, for the files that the decoder would misread without an error.
+//! The structure of a JPEG file, for the files that the decoder would refuse, or misread without an error.
 
 use crate::{
     pixels::{Pixels, Size},
@@ -31,6 +31,14 @@ fn markers(file: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
         rest = length.and_then(|length| segment.get(2 + usize::from(u16::from_be_bytes(*length))..));
         Some((segment[1], segment))
     })
+}
+
+/// The file, marked as a Motion JPEG frame. Only then does the decoder use the standard's Huffman tables (Annex K.3) in
+/// place of missing ones, which libjpeg-turbo does for any file. Many webcams write neither the tables nor the mark.
+pub(crate) fn with_default_tables(file: &[u8]) -> Vec<u8> {
+    const MOTION_JPEG: &[u8] = b"\xFF\xE0\0\x08AVI1\0\0";
+    let (start_of_image, segments) = file.split_at(file.len().min(2));
+    [start_of_image, MOTION_JPEG, segments].concat()
 }
 
 impl<'a> Jpeg<'a> {

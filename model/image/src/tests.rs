@@ -46,6 +46,20 @@ fn every_encoding_is_decoded_as_pillow_shows_it() {
 }
 
 #[test]
+fn a_jpeg_file_may_leave_out_any_of_the_standard_huffman_tables() {
+    for (name, tables) in [("rotated.jpg", 4), ("grey.jpg", 2)] {
+        let mut file = fs::read(path("files").join(name)).unwrap();
+        let whole = decode(file.clone()).unwrap();
+        for _ in 0..tables {
+            let at = file.windows(2).position(|marker| marker == b"\xFF\xC4").unwrap();
+            let length = usize::from(u16::from_be_bytes([file[at + 2], file[at + 3]]));
+            file.drain(at..at + 2 + length);
+            assert!(decode(file.clone()).unwrap() == whole, "{name}");
+        }
+    }
+}
+
+#[test]
 fn resizing_gives_the_bytes_of_torchvision() {
     let noise = decode(fs::read(path("noise.png")).unwrap()).unwrap();
     for (name, file) in files("resized") {
@@ -70,6 +84,7 @@ fn too_many_pixels_are_refused_from_the_header() {
         (patched("alpha.png", b"IHDR", 4, &[0, 0, 32, 1, 0, 0, 32, 0]), 8193, 8192),
         (patched("alpha.png", b"IHDR", 4, &[0, 1, 0, 0]), 65_536, 13),
         (patched("grey.jpg", b"\xFF\xC0", 5, &[255; 4]), 65_535, 65_535),
+        (patched("colour.bmp", b"BM", 18, &[255, 63, 0, 0, 255, 63, 0, 0]), 16_383, 16_383),
         (patched("animated.gif", b"GIF", 6, &[255; 4]), 65_535, 65_535),
         (patched("animated.webp", b"VP8X", 12, &[255, 63, 0, 255, 63, 0]), 16_384, 16_384),
     ] {
@@ -85,6 +100,8 @@ fn false_sizes_inside_a_small_image_are_not_allocated() {
     for file in [
         patched("rotated-alpha.webp", b"EXIF", 4, &[0, 0, 0, 16]),
         patched("rotated-alpha.webp", b"VP8 ", 14, &[255, 63, 255, 63]),
+        patched("colour.bmp", b"BM", 18, &[0, 32, 0, 0, 0, 32, 0, 0]),
+        patched("palette.bmp", b"BM", 46, &[255; 4]),
         patched("animated.webp", b"VP8 ", 14, &[255, 63, 255, 63]),
         patched("animated.gif", b",\0\0\0\0", 5, &[0, 32, 0, 32]),
     ] {
@@ -107,7 +124,7 @@ fn a_truncated_file_never_gives_other_pixels_and_trailing_bytes_are_ignored() {
 
 #[test]
 fn other_formats_are_refused() {
-    for file in [&b""[..], b"<svg></svg>", b"BM\0\0\0\0\0\0", b"II*\0\0\0\0\0", b"\0\0\0\x18ftypheic"] {
+    for file in [&b""[..], b"<svg></svg>", b"II*\0\0\0\0\0", b"\0\0\0\x18ftypheic"] {
         assert_eq!(Image::new(file.to_vec()), Err(ImageError::Format));
     }
 }

@@ -39,7 +39,7 @@ pub struct ChatArgs {
     ///
     /// Without a prompt the chat is interactive on a terminal; otherwise each line of stdin is a message.
     prompt: Option<String>,
-    /// Attach this PNG, JPEG, WebP or GIF file to the first message; may be repeated.
+    /// Attach this PNG, JPEG, WebP, GIF or BMP file to the first message; may be repeated.
     #[arg(long, value_name = "FILE")]
     image: Vec<PathBuf>,
     /// The files of `image` once they are read, as content parts.

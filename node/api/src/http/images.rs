@@ -141,8 +141,8 @@ pub(super) fn is_image(part: &Value) -> bool {
 
 /// Whether a JSON string under `key`, both still escaped, is an image's data in any dialect.
 pub(super) fn is_image_data(key: &[u8], text: &[u8]) -> bool {
-    // A data URL, or the signature of a PNG, JPEG, WebP or GIF file in Base64.
-    const STARTS: [&str; 7] = ["data:image", "iVBOR", "/9j/", r"\/9j\/", "_9j_", "UklGR", "R0lGOD"];
+    // A data URL, or the signature of a PNG, JPEG, WebP, GIF or BMP file in Base64.
+    const STARTS: [&str; 8] = ["data:image", "iVBOR", "/9j/", r"\/9j\/", "_9j_", "UklGR", "R0lGOD", "Qk"];
     matches!(key, b"url" | b"image_url" | b"data" | b"image" | b"images" | b"file_data")
         && STARTS.iter().any(|start| text.starts_with(start.as_bytes()))
 }

@@ -3,7 +3,7 @@
 import { chosenModel } from "./models.js";
 import { bytes, element, inline } from "./text.js";
 
-const TYPES = ["image/png", "image/jpeg", "image/webp", "image/gif"];
+const TYPES = ["image/png", "image/jpeg", "image/webp", "image/gif", "image/bmp"];
 const FILE_BYTES_MAX = 40 << 20;
 /** Maximum size of a conversation's images in Base64. The rest of the API's 64 MiB is for text. */
 const ENCODED_BYTES_MAX = 56 << 20;
@@ -47,7 +47,7 @@ async function read(file) {
   const model = chosenModel(), name = inline(file.name);
   if (model && model.kind !== "vision") throw new Error(`${model.name} reads only text.`);
   // A file without an extension has no type, and is left to the node.
-  if (file.type && !TYPES.includes(file.type)) throw new Error(`${name} is not a PNG, JPEG, WebP or GIF image.`);
+  if (file.type && !TYPES.includes(file.type)) throw new Error(`${name} is not a PNG, JPEG, WebP, GIF or BMP image.`);
   if (file.size > FILE_BYTES_MAX) throw new Error(`${name} is larger than ${bytes(FILE_BYTES_MAX)}.`);
   const url = await new Promise((resolve, reject) => {
     const reader = new FileReader();
