@@ -137,6 +137,11 @@ impl Tier {
             match reply {
                 Reply::Done => {}
                 Reply::Refused => self.writer.iter_mut().for_each(Writer::abandon),
+                Reply::Outdated => {
+                    if let Some(writer) = &mut self.writer {
+                        writer.start_over(&mut self.backlog, Instant::now());
+                    }
+                }
                 Reply::Ended => self.writer = None,
                 Reply::Read { restore, record } => {
                     let Some(index) = self.restores.iter().position(|it| it.id == restore) else { continue };

@@ -248,6 +248,15 @@ impl PromptCache {
         chosen.map(|ids| self.delete(ids)).is_some()
     }
 
+    /// Drops the entries of all models whose files are gone, and returns whether there were any. The caller holds
+    /// [`Self::changing`].
+    pub(super) fn forget_missing(&self) -> bool {
+        let mut missing = Vec::from_iter(self.state().index.entries().iter().map(|(id, entry)| (*id, entry.model)));
+        missing.retain(|(id, model)| !self.folder().entry(model, *id).exists());
+        self.delete(missing.iter().map(|(id, _)| *id));
+        !missing.is_empty()
+    }
+
     /// The caller holds [`Self::changing`].
     pub(super) fn delete(&self, ids: impl IntoIterator<Item = u64>) {
         for id in ids {

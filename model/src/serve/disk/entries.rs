@@ -135,12 +135,20 @@ impl ModelCache {
         let subtree = self.cache.state().index.subtree(id);
         self.cache.delete(subtree);
         if error.kind() == ErrorKind::NotFound {
-            // Someone may have deleted the whole folder.
-            let all = Vec::from_iter(self.cache.state().index.entries().iter().map(|(id, entry)| (*id, entry.model)));
-            let missing = all.into_iter().filter(|(id, model)| !self.cache.folder().entry(model, *id).exists());
-            self.cache.delete(missing.map(|(id, _)| id));
+            self.cache.forget_missing();
         }
         None
+    }
+
+    /// Whether another program has deleted the file of one of these records, or of an entry that they depend on. If so,
+    /// the index is corrected.
+    pub(crate) fn detect_deletion(&self, records: &[(Kind, Prefix, Track)]) -> bool {
+        let located = records.iter().filter_map(|(kind, end, track)| self.locate(&self.address(*kind, end, track)));
+        let ids = located.map(|(id, ..)| id).collect();
+        let _changing = self.cache.changing();
+        let needed = self.cache.state().index.with_ancestors(ids);
+        let is_complete = needed.into_iter().all(|id| self.cache.folder().entry(&self.model, id).exists());
+        !is_complete && self.cache.forget_missing()
     }
 
     /// Marks a record's entry and its ancestors as used at `used_ms`.

@@ -97,6 +97,19 @@ impl Index {
         others.map(|(id, _)| id).chain(self.parents(new)).collect()
     }
 
+    /// The entries `ids`, and every entry that they depend on.
+    pub(super) fn with_ancestors(&self, mut ids: Vec<u64>) -> BTreeSet<u64> {
+        let mut found = BTreeSet::new();
+        while let Some(id) = ids.pop() {
+            if let Some(entry) = self.entries.get(&id)
+                && found.insert(id)
+            {
+                ids.extend(self.parents(&entry.header));
+            }
+        }
+        found
+    }
+
     /// `id`, and every entry that depends on it.
     pub(super) fn subtree(&self, id: u64) -> BTreeSet<u64> {
         let (mut ordered, mut subtree) = (Vec::from_iter(&self.entries), BTreeSet::from([id]));

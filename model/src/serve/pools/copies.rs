@@ -7,7 +7,7 @@ use crate::{
 };
 
 /// The cached pages of a session. It does not protect them from eviction.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(in crate::serve) struct PageChain {
     pub(in crate::serve) tokens: Vec<u32>,
     /// The [unique key](crate::serve::pages::Pages::cached) of each page in the full pool.

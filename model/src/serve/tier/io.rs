@@ -66,6 +66,8 @@ pub(super) enum Reply {
     },
     /// A run was not stored, so the chat's later entries are skipped.
     Refused,
+    /// The chat's plan relies on files that have been deleted, so its entries are skipped until it is planned again.
+    Outdated,
     Ended,
 }
 
@@ -202,6 +204,10 @@ impl Files {
                 return Reply::Ended;
             }
             Command::Touch { records, used_ms } => {
+                if self.cache.detect_deletion(&records) {
+                    self.is_refused = true;
+                    return Reply::Outdated;
+                }
                 records.iter().for_each(|(kind, end, track)| self.cache.touch(*kind, end, track, used_ms));
                 Ok(())
             }

@@ -3,10 +3,11 @@
 //! Pages are not pinned during the export. They are looked up again for every record, and an entry is dropped if one of
 //! its pages has been evicted.
 
-use std::{collections::VecDeque, mem, ops::Range};
+use std::{collections::VecDeque, mem, ops::Range, time::Instant};
 
 use super::{
     Memory,
+    backlog::Backlog,
     catalog::Catalog,
     io::{Command, NewEntry},
     plan::{Plan, Write},
@@ -16,7 +17,6 @@ use crate::{
     serve::{
         disk::{Entry, Kind},
         pools::{PageChain, Pools},
-        retention::Forks,
     },
 };
 
@@ -29,27 +29,38 @@ struct Open {
 
 pub(super) struct Writer {
     plan: Plan,
-    /// See [`PageChain::numbers`].
-    numbers: Vec<u64>,
-    forks: Forks,
+    chain: PageChain,
     generation: u64,
     used_ms: u64,
     open: Option<Open>,
+    is_abandoned: bool,
     has_ended: bool,
 }
 
 impl Writer {
     pub(super) fn new(chain: &PageChain, plan: Plan, generation: u64, used_ms: u64) -> Self {
-        let (numbers, forks) = (chain.numbers.clone(), chain.forks);
-        Self { plan, numbers, forks, generation, used_ms, open: None, has_ended: false }
+        Self { plan, chain: chain.clone(), generation, used_ms, open: None, is_abandoned: false, has_ended: false }
     }
 
     /// The chat's page count, or 0 once all its records are exported.
     pub(super) fn pages(&self) -> usize {
-        if self.has_ended { 0 } else { self.numbers.len() }
+        if self.has_ended { 0 } else { self.chain.numbers.len() }
     }
 
     pub(super) fn abandon(&mut self) {
+        self.is_abandoned = true;
+        self.skip_rest();
+    }
+
+    /// Drops the plan. Unless the chat was abandoned, it returns to `backlog` for a new one.
+    pub(super) fn start_over(&mut self, backlog: &mut Backlog, now: Instant) {
+        if !self.is_abandoned {
+            backlog.extend(vec![self.chain.clone()], now, self.used_ms);
+        }
+        self.abandon();
+    }
+
+    fn skip_rest(&mut self) {
         self.plan.writes.clear();
         self.open = None;
     }
@@ -71,19 +82,19 @@ impl Writer {
         if let Some(entry) = self.plan.writes.pop_front().and_then(|write| self.begin(write, catalog, pools, memory)) {
             return Some(Command::Begin(Box::new(entry)));
         }
-        self.abandon();
+        self.skip_rest();
         (!mem::replace(&mut self.has_ended, true)).then_some(Command::End)
     }
 
     fn begin(&mut self, write: Write, catalog: &Catalog, pools: &Pools, memory: &mut Memory<'_>) -> Option<NewEntry> {
         let Write { kind, pages, tracks } = write;
-        let full = pools.locate(CachePool::Full, &self.numbers[pages.clone()])?;
+        let full = pools.locate(CachePool::Full, &self.chain.numbers[pages.clone()])?;
         let (parts, extra) = match kind {
             Kind::Pages => (vec![(CachePool::Full, pages.clone())], export_extra(&full, memory)),
             Kind::State => (catalog.point_parts(pages.end), None),
         };
         let (start, end) = (self.plan.prefixes[pages.start], self.plan.prefixes[pages.end]);
-        let (needs_state, forks, generation) = (catalog.needs_points(), self.forks, self.generation);
+        let (needs_state, forks, generation) = (catalog.needs_points(), self.chain.forks, self.generation);
         let entry = NewEntry {
             entry: Entry { kind, start, end, needs_state, forks, generation, used_ms: self.used_ms },
             key: tracks.key,
@@ -101,7 +112,7 @@ impl Writer {
         let Some(layer) = open.layers.pop_front() else { return open.extra.take() };
         let mut record = Vec::new();
         for (pool, pages) in &open.parts {
-            let held = pools.locate(*pool, &self.numbers[pages.clone()])?;
+            let held = pools.locate(*pool, &self.chain.numbers[pages.clone()])?;
             let exported = memory.executor.export_pages(layer, *pool, pages.start, &held);
             let bytes = exported.inspect_err(|error| tracing::debug!(%error, layer, "cannot export pages")).ok()?;
             match record.is_empty() {

@@ -144,6 +144,25 @@ fn a_chat_resumes_after_an_eviction_a_resize_and_a_restart() {
 }
 
 #[test]
+fn a_running_chat_is_stored_again_after_its_files_are_deleted() {
+    for family in ["qwen3-moe", "gpt-oss", "qwen3_5-moe"] {
+        for deletes_folder in [true, false] {
+            let mut host = Host::of(family, &[]);
+            host.ask(&text(88, 1));
+            host.flush();
+            if deletes_folder {
+                fs::remove_dir_all(host.dir.path()).unwrap();
+            } else {
+                host.files().iter().step_by(2).for_each(|file| fs::remove_file(file).unwrap());
+            }
+            host.ask(&text(96, 1));
+            host.restart(&[]);
+            assert_eq!(host.ask(&text(104, 1)), 8, "{family}, {deletes_folder}");
+        }
+    }
+}
+
+#[test]
 fn a_new_chat_restores_a_shared_system_prompt() {
     for (mut host, splits) in hosts() {
         let rows = [2, 3].map(|salt| {
