@@ -89,6 +89,28 @@ async fn two_hosts_and_a_client() -> Mesh {
 }
 
 #[tokio::test]
+async fn ids_of_another_tokenizer_are_refused_unless_the_check_is_off() {
+    let _turn = turn().await;
+    let mut mesh = lone_node().await;
+    import_embedder(&mesh.nodes()[0], "bert").await;
+    let tokenizer = std::fs::read(format!("{FIXTURES}/bert/tokenizer.json")).unwrap();
+    let tokenizer: Value = serde_json::from_slice(&tokenizer).unwrap();
+    let ask = async |node: &Node, pieces: &[&str]| {
+        let ids = Vec::from_iter(pieces.iter().map(|piece| &tokenizer["model"]["vocab"][piece]));
+        request(node, "/v1/embeddings", json!({ "model": "bert", "input": [ids] })).await
+    };
+    let foreign = ["t", "##h", "##e"];
+    assert_eq!(ask(&mesh.nodes()[0], &["##e", "the"]).await.0, 200);
+    let (code, reply) = ask(&mesh.nodes()[0], &foreign).await;
+    assert!(code == 400 && reply.to_string().contains("check_embedding_ctx_length=False"), "{code} {reply}");
+
+    let invite = mesh.invite(1).await.unwrap();
+    let lenient = NodeSpec { flags: ["--check-token-ids", "false"].map(Into::into).into(), ..spec("b") };
+    mesh.join(vec![lenient], &invite).await.unwrap();
+    assert_eq!(ask(&mesh.nodes()[1], &foreign).await.0, 200);
+}
+
+#[tokio::test]
 async fn a_batch_spreads_with_equal_bits_and_survives_a_host() {
     let _turn = turn().await;
     let mut mesh = two_hosts_and_a_client().await;

@@ -232,6 +232,7 @@ impl From<Config> for NodeConfig {
             devices: vec![config.device],
             cache_disk_bytes: cache_disk.map_or(crate::config::CACHE_DISK_BYTES, |size| size.0),
             api_pull: false,
+            checks_token_ids: true,
             data: config.data,
             listen: config.listen,
             announce: config.announce,

@@ -152,6 +152,10 @@ pub(crate) struct Flags {
     #[arg(default_value_t = false)]
     #[serde(deserialize_with = "keys::switch")]
     pub api_pull: bool,
+    /// Refuse to embed token ids that the model's tokenizer would not produce [default: true].
+    #[arg(long, env = "COEL_CHECK_TOKEN_IDS", value_name = "BOOL", help_heading = API)]
+    #[serde(deserialize_with = "keys::boolean")]
+    pub check_token_ids: Option<bool>,
 
     /// Address to listen on for peers [default: TCP and QUIC on port 4600 of every interface].
     #[arg(long, env = "COEL_LISTEN", value_name = "MULTIADDR", value_delimiter = ',', help_heading = NETWORK)]
@@ -269,6 +273,7 @@ impl Flags {
             cors: or(self.cors, below.cors),
             strict_api: self.strict_api || below.strict_api,
             api_pull: self.api_pull || below.api_pull,
+            check_token_ids: self.check_token_ids.or(below.check_token_ids),
             peer: or(self.peer, below.peer),
             memory: self.memory.or(below.memory),
             vram: self.vram.or(below.vram),

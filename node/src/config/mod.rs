@@ -113,6 +113,8 @@ pub(crate) struct NodeConfig {
     pub http: http::Options,
     /// Whether API clients may start downloads.
     pub api_pull: bool,
+    /// Whether token ids from another tokenizer are refused as input for embeddings.
+    pub checks_token_ids: bool,
     /// Peers to dial.
     pub peers: Vec<Multiaddr>,
     /// Resource budgets and precision bounds.
@@ -214,6 +216,7 @@ impl Flags {
                 cors: Cors::new(&args.cors)?,
             },
             api_pull: args.api_pull,
+            checks_token_ids: args.check_token_ids.unwrap_or(true),
             peers: args.peer,
             limits: Limits {
                 // With only --vram, everything that the engine holds is on the GPU.

@@ -32,12 +32,18 @@ pub(super) struct NodeService {
     dashboard: Dashboard,
     /// Present with `--api-pull`.
     puller: Option<Arc<ApiPuller>>,
+    checks_token_ids: bool,
 }
 
 impl NodeService {
-    pub(super) fn new(deployments: Deployments, dashboard: Dashboard, puller: Option<ApiPuller>) -> Self {
+    pub(super) fn new(
+        deployments: Deployments,
+        dashboard: Dashboard,
+        puller: Option<ApiPuller>,
+        checks_token_ids: bool,
+    ) -> Self {
         let requests = deployments.placeholder().requests.clone();
-        Self { requests, deployments, dashboard, puller: puller.map(Arc::new) }
+        Self { requests, deployments, dashboard, puller: puller.map(Arc::new), checks_token_ids }
     }
 
     /// The deployment of a model or an adapter.
@@ -262,7 +268,7 @@ impl Service for NodeService {
             let request = request.clone();
             async move {
                 let id = self.registered(&model)?.model.expect("only the placeholder has no model");
-                let embedded = self.deployments.encoders().embed(id, request).await;
+                let embedded = self.deployments.encoders().embed(id, request, self.checks_token_ids).await;
                 // Report a removal instead of the failure that it has caused.
                 embedded.map_err(|error| self.registered(&model).err().unwrap_or(error))
             }

@@ -181,7 +181,7 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
         OwnStats { view: view.clone(), loaded: loaded.clone(), traffic: traffic.clone(), metrics: metrics.clone() };
     let dashboard = Dashboard::default();
     let puller = config.api_pull.then(|| ApiPuller { importer: importer.clone() });
-    let generator = NodeService::new(deployments.clone(), dashboard.clone(), puller);
+    let generator = NodeService::new(deployments.clone(), dashboard.clone(), puller, config.checks_token_ids);
     let (complain, damaged) = mpsc::channel(DAMAGE_REPORTS_MAX);
     let commands = CommandHandles {
         complain,

@@ -18,6 +18,8 @@ use crate::mesh::OwnOffer;
 
 /// Bounds the memory of token ids. A reranking repeats its query for each document, so a small body can have many.
 const TOKENS_MAX: usize = 1 << 23;
+/// The most token ids that an error message repeats.
+const QUOTED_IDS_MAX: usize = 16;
 
 /// Counts a request as running, here and in the node's advert, until it is dropped.
 struct Running(Arc<Record>, OwnOffer);
@@ -40,8 +42,13 @@ impl Drop for Running {
 }
 
 impl Encoders {
-    /// Dropping the future cancels the request.
-    pub async fn embed(&self, model: ModelId, request: Arc<EmbedRequest>) -> Result<Embeddings, ServiceError> {
+    /// Dropping the future cancels the request. With `checks_ids`, token ids from another tokenizer are refused.
+    pub async fn embed(
+        &self,
+        model: ModelId,
+        request: Arc<EmbedRequest>,
+        checks_ids: bool,
+    ) -> Result<Embeddings, ServiceError> {
         let encoder = self.find(model)?;
         let Config::Embedder(config) = &encoder.config else {
             let message = format!("'{}' is not an embedding model", encoder.name);
@@ -59,7 +66,8 @@ impl Encoders {
         let (limit, dropped) =
             (config.tokens_max.min(request.tokens_max.unwrap_or(usize::MAX)), CancellationToken::new());
         let _guard = dropped.clone().drop_guard();
-        let (inputs, truncated) = run_blocking(move || tokenize(&tokenizer.0, &request, limit, &dropped)).await?;
+        let (inputs, truncated) =
+            run_blocking(move || tokenize(&tokenizer.0, &request, limit, checks_ids, &dropped)).await?;
 
         let lengths: Vec<_> = inputs.iter().map(|input| input.tokens.len()).collect();
         let (lane, mut inputs) = (Lane::of(&lengths, config.is_reranker()), inputs.into_iter());
@@ -103,6 +111,7 @@ fn tokenize(
     tokenizer: &EmbeddingTokenizer,
     request: &EmbedRequest,
     limit: usize,
+    checks_ids: bool,
     dropped: &CancellationToken,
 ) -> Result<(Vec<Input>, usize), ServiceError> {
     let (mut inputs, mut truncated, mut tokens) = (Vec::with_capacity(request.inputs.len()), 0, 0);
@@ -114,17 +123,26 @@ fn tokenize(
             (EmbedInput::Tokens(ids), _) => tokenizer.tokens(ids, limit),
         };
         let invalid = |why| ServiceError::Invalid { param: Some(param), message: format!("{noun} {index}: {why}") };
-        let (input, is_truncated) = tokenized.map_err(invalid)?;
+        let (tokenized, is_truncated) = tokenized.map_err(invalid)?;
+        if checks_ids
+            && let EmbedInput::Tokens(ids) = input
+            && let Some(word) = tokenizer.foreign_word(ids)
+        {
+            let word = &word[..word.len().min(QUOTED_IDS_MAX)];
+            return Err(invalid(format!(
+                "no text gives the ids {word:?} (a node with `--check-token-ids false` accepts them)"
+            )));
+        }
         if is_truncated && !request.truncate {
             let message = format!("{noun} {index} exceeds the maximum context length of {limit} tokens");
             return Err(ServiceError::ContextExceeded(message));
         }
-        tokens += input.tokens.len();
+        tokens += tokenized.tokens.len();
         if tokens > TOKENS_MAX {
             return Err(invalid(format!("the request exceeds {TOKENS_MAX} tokens here; send several requests")));
         }
         truncated += usize::from(is_truncated);
-        inputs.push(input);
+        inputs.push(tokenized);
     }
     Ok((inputs, truncated))
 }
