@@ -34,7 +34,7 @@ enum Endpoint {
     Ollama,
     /// Ollama's older route, which takes one text.
     OllamaLegacy,
-    /// The format of Cohere and Jina.
+    /// The format of Cohere and Jina, with the field names of Voyage as well.
     Rerank,
 }
 
@@ -59,6 +59,8 @@ pub(super) fn routes() -> Router<App> {
     Router::new()
         .route("/v1/embeddings", handler(Endpoint::OpenAi))
         .route("/v1/rerank", handler(Endpoint::Rerank))
+        .route("/v2/rerank", handler(Endpoint::Rerank))
+        .route("/rerank", handler(Endpoint::Rerank))
         .route("/api/embed", handler(Endpoint::Ollama))
         .route("/api/embeddings", handler(Endpoint::OllamaLegacy))
 }

@@ -3,6 +3,8 @@
 //! Vectors are three times as large in JSON, so each is formatted only when the client is ready to read it.
 
 use std::convert::Infallible;
+use std::iter::once;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -52,16 +54,32 @@ pub(super) fn write(
         vectors.sort_by(|(_, left), (_, right)| right[0].total_cmp(&left[0]));
         vectors.truncate(settings.top_n.unwrap_or(usize::MAX));
     }
-    let items = vectors.into_iter().enumerate().map(move |(position, (index, vector))| {
-        let _reserved = &memory;
-        format!("{}{}", if position > 0 { "," } else { "" }, item(endpoint, &settings, index, vector))
-    });
+    // Cohere's clients read a ranking from `results`, and Continue reads it from `data`.
+    let repeated = (endpoint == Endpoint::Rerank).then(|| vectors.clone());
+    let settings = Arc::new(settings);
+    let repeated = repeated.map(|ranking| once(r#"],"data":["#.to_owned()).chain(items(endpoint, &settings, ranking)));
+    let lists = items(endpoint, &settings, vectors).chain(repeated.into_iter().flatten());
     // The list is the last field, so its items go before the final `]}`.
     fields[list] = Value::Array(Vec::new());
     let mut head = fields.to_string();
     let tail = head.split_off(head.len() - "]}".len());
-    let pieces = [head].into_iter().chain(items).chain([tail]).map(Ok::<_, Infallible>);
+    let pieces = once(head).chain(lists).chain([tail]).map(move |piece| {
+        let _reserved = &memory;
+        Ok::<_, Infallible>(piece)
+    });
     ([(CONTENT_TYPE, "application/json")], Body::from_stream(futures::stream::iter(pieces))).into_response()
+}
+
+/// The items of a JSON list, with the commas between them.
+fn items(
+    endpoint: Endpoint,
+    settings: &Arc<Settings>,
+    vectors: Vec<(usize, Vec<f32>)>,
+) -> impl Iterator<Item = String> + use<> {
+    let settings = settings.clone();
+    vectors.into_iter().enumerate().map(move |(position, (index, vector))| {
+        format!("{}{}", if position > 0 { "," } else { "" }, item(endpoint, &settings, index, vector))
+    })
 }
 
 /// The JSON of one input's result.

@@ -65,8 +65,8 @@ pub(super) fn read(endpoint: Endpoint, body: &[u8]) -> Result<(EmbedRequest, Set
                 settings.documents.clone_from(&documents);
             }
             batch.inputs = documents.into_iter().map(EmbedInput::Text).collect();
-            settings.top_n = count(&mut fields, "top_n", 0)?;
-            fields.labels(&["user", "max_tokens_per_doc", "max_chunks_per_doc"]);
+            settings.top_n = count(&mut fields, "top_n", 0)?.or(count(&mut fields, "top_k", 0)?);
+            fields.labels(&["user", "max_tokens_per_doc", "max_chunks_per_doc", "priority"]);
         }
     }
     settings.ignored = fields.finish();

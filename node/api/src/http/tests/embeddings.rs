@@ -87,6 +87,18 @@ async fn documents_are_sorted_by_score_and_then_by_index() {
 }
 
 #[tokio::test]
+async fn every_rerank_route_has_the_ranking_in_results_and_in_data() {
+    let direct = direct();
+    for path in [RERANK, "/v2/rerank", "/rerank"] {
+        for (documents, count) in [(json!([]), 0), (json!(["a", "ccc", "bb"]), 2)] {
+            let reply = direct.reply(path, &json!({"query": "q", "documents": documents, "top_k": 2})).await;
+            assert_eq!(reply["results"].as_array().unwrap().len(), count, "{path}");
+            assert_eq!(reply["data"], reply["results"], "{path}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_refusal_names_its_cause() {
     let (direct, chat) = (direct(), chat_body(json!({"model": "mini"})));
     for (path, body, cause) in [
