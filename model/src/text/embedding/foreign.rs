@@ -5,7 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use tokenizers::{Model, ModelWrapper, Tokenizer};
+use tokenizers::decoders::byte_level::ByteLevel;
+use tokenizers::{Decoder, Model, ModelWrapper, Tokenizer};
 
 /// Bounds the time and memory of a check. Foreign ids nearly always show within a few hundred.
 const CHECKED_TOKENS_MAX: usize = 2048;
@@ -63,7 +64,7 @@ fn tokenize_again(encoder: &Tokenizer, word: &[u32]) -> tokenizers::Result<Vec<u
         ModelWrapper::Unigram(model) => {
             return Ok(model.tokenize(&pieces.concat())?.iter().map(|token| token.id).collect());
         }
-        _ => encoder.decode(word, false)?,
+        _ => ByteLevel::default().decode(pieces)?,
     };
     Ok(encoder.encode_fast(text, false)?.get_ids().to_vec())
 }
