@@ -12,6 +12,7 @@ mod restart;
 mod rollout;
 mod staging;
 mod stall;
+mod takeover;
 mod target;
 pub(crate) mod unavailable;
 

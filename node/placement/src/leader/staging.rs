@@ -17,6 +17,7 @@ use super::HOUR;
 use super::causes::Reason;
 use super::placing::as_plan;
 use super::rollout::{Rollout, RolloutStep};
+use super::takeover;
 use super::target::{Settings, why_absent};
 use super::unavailable::Unavailable;
 use crate::budget::StageTimes;
@@ -153,7 +154,9 @@ impl Staging {
         let loss = facts.expected_loss().with_stall(is_stalled);
         if !unavailable.waited_for.is_empty() {
             let input = facts.stage_input(model, &resources, &loss, reports);
-            return Rollout::cover(facts, model, &input, &unavailable.waited_for);
+            if !takeover::is_due(facts, model, &input, &unavailable.waited_for) {
+                return Rollout::cover(facts, model, &input, &unavailable.waited_for);
+            }
         }
         let goal = LayoutGoal {
             model: model.id,

@@ -75,7 +75,7 @@ impl StageInput<'_> {
 
     /// The input with the devices limited by outside load. A node's devices share its allowance in proportion to their
     /// memory.
-    fn under(&self, pressure: &Pressure) -> Self {
+    pub fn under(&self, pressure: &Pressure) -> Self {
         let mut loaded = self.clone();
         for (device, speed) in loaded.devices.iter_mut().zip(&mut loaded.speeds) {
             let node = device.slot.node;

@@ -309,3 +309,28 @@ fn stopped_node_is_awaited_if_others_would_download_or_are_too_small() {
         assert_eq!(([mesh.settle(), mesh.after(29)].concat(), mesh.report.awaited), (vec![], [NodeId(2)].into()));
     }
 }
+
+#[test]
+fn stages_with_memory_to_spare_take_over_a_failed_node_after_two_seconds() {
+    for shape in [SMALL, DENSE] {
+        for (count, share, replicas) in [(2, 3.0, 2), (3, 0.7, 1)] {
+            let mut mesh = Mesh::new(shape, vec![holding(shape, share); count]).with(Split::Layers, replicas);
+            assert_eq!(mesh.staged_nodes().len(), count);
+            mesh.set(2, Liveness::Down);
+            assert!([mesh.settle(), mesh.after(1)].concat().is_empty());
+            assert_eq!(mesh.after(1).first(), Some(&"deploy"));
+            let layout = mesh.layout();
+            assert!(layout.nodes().all(|node| node.0 != 2));
+            assert!(layout.replicas.values().flat_map(|hosts| hosts.values()).all(|at| *at == Precision::Exact));
+            assert!(mesh.after(30).is_empty(), "the end of the wait moves nothing again");
+        }
+    }
+}
+
+#[test]
+fn a_failed_node_is_awaited_if_a_takeover_would_lower_precision() {
+    let mut mesh = halves(SMALL, 2);
+    mesh.set(2, Liveness::Down);
+    assert!([mesh.settle(), mesh.after(29)].concat().is_empty());
+    assert_eq!(mesh.after(1).first(), Some(&"deploy"));
+}
