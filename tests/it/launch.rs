@@ -90,6 +90,12 @@ async fn an_agent_starts_with_the_settings_that_are_printed() {
     }
     assert_eq!(fs::read_dir(home).unwrap().count(), 3, "only the agents are in the home folder");
 
+    run(with_key("claude -- --cloud")).await.refused(1, &["`--cloud` in the agent's arguments"]);
+    run(with_key("codex -- exec -c model_provider=other")).await.refused(1, &["`model_provider`"]);
+    run(with_key("opencode -- run -m other/big")).await.refused(1, &["`--model other/big`"]);
+    install(home, "opencode", "#!/bin/sh\necho '{\"enabled_providers\": [\"other\"]}'\n");
+    run(with_key("opencode")).await.refused(1, &["`enabled_providers` in opencode's managed settings"]);
+
     run(launch(home, &data, "claude")).await.refused(1, &["the API key is missing or wrong"]);
     run(with_key("claude --model other")).await.refused(1, &["other"]);
     fs::write(data.join("coel.toml"), format!("api_key = '{KEY}'")).unwrap();

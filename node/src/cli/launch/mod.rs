@@ -1,8 +1,12 @@
 //! `coel launch`: asks the node about its model, and hands the process over to a coding agent.
 //!
 //! Invariants: no file of the agent is written; and the API key is only in the agent's environment, never in its
-//! arguments, in a file or in the output of `--print`.
+//! arguments, in a file or in the output of `--print`. A setting that would send model calls elsewhere is overridden, or
+//! stops the launch.
 
+mod codex;
+mod conflict;
+mod opencode;
 mod recipe;
 
 use std::collections::BTreeMap;
@@ -10,7 +14,6 @@ use std::ffi::OsString;
 use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
-use std::process::Command;
 
 use coel_os::{durable, program};
 
@@ -19,6 +22,7 @@ use super::console::{note, single_line};
 use super::{Failure, chat, print};
 use crate::config::{DataArgs, Flags};
 use crate::control::Scope;
+use conflict::Arguments;
 use recipe::{Agent, Recipe, Target};
 
 /// The placeholder for the API key in the output of `--print`.
@@ -64,12 +68,7 @@ impl Launch {
         for (file, text) in &recipe.files {
             replace(file, text).map_err(|error| Failure::new(format!("cannot write {}: {error}", file.display())))?;
         }
-        let mut command = Command::new(&path);
-        command.args(&recipe.args).envs(&recipe.set);
-        for name in &recipe.unset {
-            command.env_remove(name);
-        }
-        let error = program::hand_over(&mut command);
+        let error = program::hand_over(recipe.environment_for(&path).args(&recipe.args));
         Err(Failure::new(format!("cannot start {}: {error}", path.display())))
     }
 
@@ -108,7 +107,16 @@ impl Launch {
         }
         let text = |text: OsString| text.to_string_lossy().into_owned();
         let inherited: BTreeMap<_, _> = std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect();
-        self.agent.recipe(target, &self.args, &inherited).map_err(Failure::new)
+        let mut recipe = self.agent.recipe(target, &self.args, &inherited).map_err(Failure::new)?;
+        let args = Arguments::new(&self.args);
+        match self.agent {
+            Agent::Codex => codex::confine(&mut recipe, target, &args, &codex::Folders::find(&args), &inherited)?,
+            Agent::Claude => args.refuse(&recipe::CLAUDE_ELSEWHERE)?,
+            Agent::Opencode => {
+                opencode::confine(&mut recipe, target, &args, program::find(self.agent.program()).as_deref())?;
+            }
+        }
+        Ok(recipe)
     }
 }
 

@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use coel_api::service::ModelInfo;
 use serde_json::{Value, json};
@@ -21,11 +22,14 @@ const CODEX_INSTRUCTIONS: &str = "You are a coding agent in the user's working d
     exec_command, and edit files with apply_patch. Read code before you change it, and test your changes. Continue until the task \
     is done, then say briefly what you did.";
 
-/// Inherited variables with which Claude Code would use another provider, or send its credentials to the node.
-const CLAUDE_UNSET: [&str; 11] = [
+/// Inherited variables with which Claude Code would use another provider or model, or send its credentials to
+/// the node.
+const CLAUDE_UNSET: [&str; 14] = [
     "ANTHROPIC_API_KEY",
     "ANTHROPIC_CUSTOM_HEADERS",
     "ANTHROPIC_UNIX_SOCKET",
+    "CLAUDE_CODE_AUTO_MODE_MODEL",
+    "CLAUDE_CODE_BG_CLASSIFIER_MODEL",
     "CLAUDE_CODE_OAUTH_TOKEN",
     "CLAUDE_CODE_USE_ANTHROPIC_AWS",
     "CLAUDE_CODE_USE_ANTHROPIC_GOOGLE_CLOUD",
@@ -34,7 +38,11 @@ const CLAUDE_UNSET: [&str; 11] = [
     "CLAUDE_CODE_USE_GATEWAY",
     "CLAUDE_CODE_USE_MANTLE",
     "CLAUDE_CODE_USE_VERTEX",
+    "CLAUDE_CODE_WORKFLOW_SUBAGENT_MODEL",
 ];
+/// Arguments with which Claude Code runs its session in the cloud or in another process.
+pub(super) const CLAUDE_ELSEWHERE: [&str; 7] =
+    ["--cloud", "--remote", "--environment", "--bg", "--background", "attach", "ultrareview"];
 /// Variables that select Claude Code's models. Unless all are set, subagents and background requests ask the node for a
 /// Claude model.
 const CLAUDE_MODELS: [&str; 7] = [
@@ -102,7 +110,7 @@ impl Target {
 
     /// The model's name, or its id if an agent or a shell would misinterpret the name. Claude Code treats a name that
     /// resembles a Claude model as that model, and assumes its context length.
-    fn model_for(&self, agent: Agent) -> &str {
+    pub(super) fn model_for(&self, agent: Agent) -> &str {
         let name = self.model.name.to_ascii_lowercase();
         let is_plain = name.starts_with(|c: char| c.is_ascii_alphanumeric())
             && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:".contains(c));
@@ -197,6 +205,9 @@ fn codex(target: &Target, args: &[OsString]) -> Result<Recipe, String> {
     let catalog_path = path.to_str().ok_or_else(|| format!("codex cannot read {}: not UTF-8", path.display()))?;
     let mut settings = vec![
         ("model", json!(model)),
+        ("review_model", json!(model)),
+        ("memories.extract_model", json!(model)),
+        ("memories.consolidation_model", json!(model)),
         ("model_provider", json!("coel")),
         ("model_context_window", json!(target.context_tokens)),
         ("model_catalog_json", json!(catalog_path)),
@@ -243,10 +254,16 @@ fn claude(target: &Target, args: &[OsString], inherited: &BTreeMap<String, Strin
         ("CLAUDE_STREAM_IDLE_TIMEOUT_MS", TIMEOUT_MS.to_string()),
         // Disables a line at the start of the prompt that changes between conversations and defeats the prefix cache.
         ("CLAUDE_CODE_ATTRIBUTION_HEADER", "0".into()),
+        // Overrides the model in a subagent's file.
+        ("CLAUDE_CODE_SUBAGENT_MODEL_FORCE", "1".into()),
+        // Disables background sessions, which a shared service runs.
+        ("CLAUDE_CODE_DISABLE_AGENT_VIEW", "1".into()),
     ]);
     // Pass the variables through `--settings` too, because the user's settings.json overrides the environment, and
     // `--settings` overrides that file. The environment is the fallback if the user passes their own `--settings`.
     let mut all_args = vec!["--settings".into(), json!({ "env": set }).to_string().into()];
+    // Only the flag overrides the model of an agent that settings.json makes the main one.
+    all_args.extend(["--model", target.model_for(Agent::Claude)].map(OsString::from));
     all_args.extend_from_slice(args);
     set.extend([
         // Makes Claude Code ignore the provider, address and credentials in settings.json.
@@ -265,12 +282,20 @@ fn claude(target: &Target, args: &[OsString], inherited: &BTreeMap<String, Strin
 }
 
 fn opencode(target: &Target, args: &[OsString]) -> Recipe {
+    let mut recipe = Recipe { args: args.to_vec(), ..Recipe::default() };
+    recipe.set_opencode_settings(&opencode_settings(target));
+    recipe
+}
+
+pub(super) fn opencode_settings(target: &Target) -> Value {
     let model = target.model_for(Agent::Opencode);
     let mut entry = json!({ "limit": { "context": target.context_tokens, "output": target.reply_tokens() } });
     if target.takes_images {
         entry["modalities"] = json!({ "input": target.input_modalities(), "output": ["text"] });
     }
-    let config = json!({
+    json!({
+        "enabled_providers": ["coel"],
+        "disabled_providers": [],
         "model": format!("coel/{model}"),
         "small_model": format!("coel/{model}"),
         // Disable pruning: it rewrites old tool results, so everything after them would be prefilled again.
@@ -285,14 +310,11 @@ fn opencode(target: &Target, args: &[OsString]) -> Recipe {
             },
             "models": { model: entry },
         } },
-    });
-    // Escape `{env:` and `{file:`, which opencode expands before it parses the JSON. They can occur only in strings.
-    let config = config.to_string().replace("{env:", r"\u007benv:").replace("{file:", r"\u007bfile:");
-    Recipe { args: args.to_vec(), set: [("OPENCODE_CONFIG_CONTENT", config)].into(), ..Recipe::default() }
+    })
 }
 
 /// The value of `NO_PROXY` with the node's address added. `None` if no proxy is configured.
-fn proxy_exceptions(node: SocketAddr, inherited: &BTreeMap<String, String>) -> Option<String> {
+pub(super) fn proxy_exceptions(node: SocketAddr, inherited: &BTreeMap<String, String>) -> Option<String> {
     let values = |wanted: &'static str| {
         inherited.iter().filter(move |(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value.as_str())
     };
@@ -308,6 +330,22 @@ fn proxy_exceptions(node: SocketAddr, inherited: &BTreeMap<String, String>) -> O
 }
 
 impl Recipe {
+    pub(super) fn set_opencode_settings(&mut self, settings: &Value) {
+        // Escape `{env:` and `{file:`, which opencode expands before it parses the JSON. They can occur only in strings.
+        let text = settings.to_string().replace("{env:", r"\u007benv:").replace("{file:", r"\u007bfile:");
+        self.set.insert("OPENCODE_CONFIG_CONTENT", text);
+    }
+
+    /// A command that runs `program` with the recipe's variables, and without its arguments.
+    pub(super) fn environment_for(&self, program: &Path) -> Command {
+        let mut command = Command::new(program);
+        command.envs(&self.set);
+        for name in &self.unset {
+            command.env_remove(name);
+        }
+        command
+    }
+
     fn command(&self) -> Vec<String> {
         let args = self.args.iter().map(|arg| arg.to_string_lossy().into_owned());
         [self.program.to_owned()].into_iter().chain(args).collect()
@@ -338,4 +376,4 @@ fn quoted(word: &str) -> String {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -2,7 +2,7 @@ use super::*;
 
 const AGENTS: [Agent; 3] = [Agent::Codex, Agent::Claude, Agent::Opencode];
 
-fn target(context_tokens: u64) -> Target {
+pub(in crate::cli::launch) fn target(context_tokens: u64) -> Target {
     Target {
         address: "127.0.0.1:5000".parse().unwrap(),
         api_key: None,
@@ -38,6 +38,8 @@ fn codex_gets_a_provider_and_a_catalog() {
     let path = target.data.join("codex-models-0a1b.json");
     let expected = json!({
         "model": "org/Coder",
+        "review_model": "org/Coder",
+        "memories": { "extract_model": "org/Coder", "consolidation_model": "org/Coder" },
         "model_provider": "coel",
         "model_context_window": 20_000,
         "model_catalog_json": path,
@@ -76,12 +78,17 @@ fn claude_gets_variables_and_other_providers_are_unset() {
     let mut expected = json!({
         "API_TIMEOUT_MS": "3600000",
         "CLAUDE_CODE_ATTRIBUTION_HEADER": "0",
+        "CLAUDE_CODE_DISABLE_AGENT_VIEW": "1",
         "CLAUDE_CODE_MAX_CONTEXT_TOKENS": "65536",
         "CLAUDE_CODE_MAX_OUTPUT_TOKENS": "8192",
+        "CLAUDE_CODE_SUBAGENT_MODEL_FORCE": "1",
         "CLAUDE_STREAM_IDLE_TIMEOUT_MS": "3600000",
     });
     let settings = json!({ "env": expected }).to_string();
-    assert_eq!(document["command"], json!(["claude", "--settings", settings, "-c", "-p", "hello"]));
+    assert_eq!(
+        document["command"],
+        json!(["claude", "--settings", settings, "--model", "org/Coder", "-c", "-p", "hello"])
+    );
     expected["ANTHROPIC_BASE_URL"] = "http://127.0.0.1:5000".into();
     expected["ANTHROPIC_AUTH_TOKEN"] = "unused".into();
     expected["CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST"] = "1".into();
@@ -105,6 +112,8 @@ fn claude_keeps_tool_search_in_a_short_context_or_on_request() {
 fn opencode_gets_its_configuration_in_a_variable() {
     let recipe = recipe(Agent::Opencode, &target(16_384), "run hello", &[]);
     let expected = json!({
+        "enabled_providers": ["coel"],
+        "disabled_providers": [],
         "model": "coel/org/Coder",
         "small_model": "coel/org/Coder",
         "compaction": { "prune": false },
