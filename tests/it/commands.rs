@@ -245,3 +245,20 @@ async fn a_detached_node_accepts_shorthand_commands_until_it_is_stopped() {
     }
     assert!(std::fs::read_to_string(data.join("coel.log")).unwrap().contains(" is up: "));
 }
+
+#[tokio::test]
+async fn a_joiner_names_the_mesh_and_knows_its_models() {
+    let _turn = turn().await;
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [desk, attic] = folders.each_ref().map(|folder| folder.path());
+    let _detached = [attic, desk].map(Detached);
+    run(command(desk, &["up", "-d", "--name", "desk", "--model", fixture().to_str().unwrap()], LOOPBACK))
+        .await
+        .printed();
+    let invite = coel_at(desk, ["invite"]).await;
+    let joined = run(command(attic, &["join", invite.printed(), "-d", "--name", "attic"], LOOPBACK)).await;
+    for said in ["Joined the mesh of desk, which now has 2 members", "will fetch its share of fixture"] {
+        assert_eq!(joined.stderr.matches(said).count(), 1, "{joined:#?}");
+    }
+    assert!(coel_at(attic, ["ls"]).await.printed().contains("fixture"));
+}

@@ -15,6 +15,7 @@ mod doctor;
 mod draft;
 mod help;
 mod inspect;
+mod joined;
 mod launch;
 mod local;
 mod model_arg;

@@ -8,6 +8,7 @@ use clap::Args;
 use serde::de::DeserializeOwned;
 
 use super::console::{note, single_line};
+use super::joined::NOT_SYNCED;
 use super::print::{self, Progress};
 use super::{ClientArgs, Failure, until_ctrl_c};
 use crate::control::models::{self, ModelRequest, Removed};
@@ -86,6 +87,7 @@ pub async fn list(client: ClientArgs) -> Result<(), Failure> {
     }
     let (status, mut out) = (status.labelled(), std::io::stdout());
     match &status.model_list()[..] {
+        [] if !status.has_joined() => note(NOT_SYNCED),
         [] if status.any_import().is_some() => {}
         [] => note(format_args!("The mesh {NO_MODELS}.")),
         models => print::models::list(&mut out, models)?,
@@ -103,6 +105,7 @@ pub async fn running(client: ClientArgs) -> Result<(), Failure> {
         return print::json(&models);
     }
     match &models[..] {
+        [] if !status.has_joined() => note(NOT_SYNCED),
         [] if status.any_import().is_some() => {}
         [] if status.models.is_empty() => note(format_args!("The mesh {NO_MODELS}.")),
         [] => note("No model is loaded. `coel ls` lists those that a request can load."),

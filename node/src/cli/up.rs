@@ -15,7 +15,7 @@ use tracing::warn;
 use super::console::note;
 use super::detach::{self, DetachArgs, Role};
 use super::provision::{self, WantedModel};
-use super::{Failure, draft, interruptible};
+use super::{Failure, draft, interruptible, joined};
 use crate::base::workers;
 use crate::config::spelling::unquote;
 use crate::config::{DataArgs, FILE_NAME, Flags, Limits, NodeConfig, Settings, Size, StartArgs, Startup};
@@ -143,12 +143,20 @@ pub fn join(invite: Option<String>, detach: DetachArgs, data: &Path, node: Start
     let invite: Invite =
         invite.map_err(Failure::usage)?.ok_or_else(|| Failure::usage(none))?.parse().map_err(Failure::usage)?;
     let startup = node.resolve(data).map_err(Failure::usage)?;
+    let inviter = invite.peer.to_string();
+    let announce = async {
+        // A background node leaves this to its launcher.
+        if role != Role::Background {
+            joined::announce(&startup.config, &inviter).await;
+        }
+        Ok(())
+    };
     if role == Role::Launcher {
         // Pipe the invite to the background process. It reruns this command line, so it reads stdin if the invite
         // argument was `-`.
-        return block_on(detach::launch(&startup.config.data, &invite.to_string(), async { Ok(()) }));
+        return block_on(detach::launch(&startup.config.data, &invite.to_string(), announce));
     }
-    block_on(with_node(&startup, Origin::Join(invite), Lifetime::UntilStopped, async { Ok(()) }))
+    block_on(with_node(&startup, Origin::Join(invite), Lifetime::UntilStopped, announce))
 }
 
 /// Runs a command that may start a node.

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use coel_cloud::Environment;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::weights::{FetchFrom, Task};
 use super::{ControlError, Line, Reply, Request, exchange};
@@ -64,7 +64,14 @@ impl<'a> Scope<'a> {
         exchange(self, Line { request, environment: environment.as_ref() }, heard).await
     }
 
+    /// The node's status. If the node has just joined, briefly waits until it knows the mesh.
     pub async fn status(self) -> Result<FullStatus, ControlError> {
+        let status: FullStatus = self.converse(&Request::Status, drop).await?;
+        if status.has_joined() {
+            return Ok(status);
+        }
+        // A node reports its status at once, but delays other requests until its first sync.
+        self.converse::<IgnoredAny>(&Request::Invites, drop).await?;
         self.converse(&Request::Status, drop).await
     }
 }

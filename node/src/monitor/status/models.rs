@@ -86,6 +86,11 @@ impl FullStatus {
         self.extra.selected_model.as_ref().or(self.model.as_ref()).or(only)
     }
 
+    /// Whether the node's log includes its own admission, and therefore the models that the mesh had then.
+    pub(crate) fn has_joined(&self) -> bool {
+        self.nodes.iter().any(|node| node.node_id == self.node_id)
+    }
+
     /// An import that runs on any member.
     pub(crate) fn any_import(&self) -> Option<&WorkStatus> {
         self.extra.progress.iter().find(|work| work.kind == WorkKind::Import)

@@ -1,0 +1,60 @@
+//! Tells the user of `coel join` whose mesh the node has joined, and what it will fetch.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::console::{note, single_line};
+use crate::config::{NodeConfig, Size};
+use crate::control::Scope;
+use crate::monitor::status::{FullStatus, ModelSummary};
+
+pub(super) const NOT_SYNCED: &str =
+    "This node has joined, but has not received the mesh's list of models yet; see `coel status`.";
+/// Time to wait for the models' manifests, which have their sizes.
+const SIZES_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_PERIOD: Duration = Duration::from_millis(200);
+
+/// `inviter` is a peer id. Prints nothing if the node has stopped, since the caller reports that.
+pub(super) async fn announce(config: &NodeConfig, inviter: &str) {
+    let Some(status) = status_with_sizes(&config.data).await else { return };
+    if !status.has_joined() {
+        return note(NOT_SYNCED);
+    }
+    let others = || status.nodes.iter().filter(|node| node.node_id != status.node_id);
+    if let Some(host) = others().find(|node| node.peer_id == inviter).or_else(|| others().next()) {
+        note(format_args!(
+            "Joined the mesh of {}, which now has {} members.",
+            single_line(&host.name),
+            status.nodes.len()
+        ));
+    }
+    let models = Vec::from_iter(status.model_list().iter().map(with_size)).join(", ");
+    let is_client = config.limits.memory_bytes == 0;
+    note(if models.is_empty() {
+        "The mesh has no models yet, so there is nothing to fetch.".to_owned()
+    } else if config.store_only || (is_client && config.limits.disk_bytes.is_some()) {
+        format!("This node runs no model, and will fetch spare copies of {models}, as its disk allows.")
+    } else if is_client {
+        format!("This node is a client: it fetches no weights, and forwards requests for {models}.")
+    } else {
+        format!(
+            "This node will fetch its share of {models}, and parts that need a spare copy; `coel status` shows the progress."
+        )
+    });
+}
+
+async fn status_with_sizes(data: &Path) -> Option<FullStatus> {
+    let deadline = Instant::now() + SIZES_TIMEOUT;
+    loop {
+        let status = Scope::from(data).status().await.ok()?;
+        if status.model_list().iter().all(|model| model.size_bytes.is_some()) || Instant::now() >= deadline {
+            return Some(status.labelled());
+        }
+        tokio::time::sleep(POLL_PERIOD).await;
+    }
+}
+
+fn with_size(model: &ModelSummary) -> String {
+    let size = model.size_bytes.map(|bytes| format!(" ({} in all)", Size(bytes)));
+    format!("{}{}", single_line(&model.name), size.unwrap_or_default())
+}
