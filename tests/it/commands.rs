@@ -244,6 +244,8 @@ async fn a_detached_node_accepts_shorthand_commands_until_it_is_stopped() {
         coel_node::runtime::lock(data).unwrap();
     }
     assert!(std::fs::read_to_string(data.join("coel.log")).unwrap().contains(" is up: "));
+    assert!(coel_at(data, ["logs"]).await.printed().contains(" is up: "));
+    assert_eq!(coel_at(data, ["logs", "-n", "2"]).await.printed().lines().count(), 2);
 }
 
 #[tokio::test]
@@ -261,4 +263,30 @@ async fn a_joiner_names_the_mesh_and_knows_its_models() {
         assert_eq!(joined.stderr.matches(said).count(), 1, "{joined:#?}");
     }
     assert!(coel_at(attic, ["ls"]).await.printed().contains("fixture"));
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn logs_come_from_the_journal_unless_a_detached_node_ran_later() {
+    let home = tempfile::tempdir().unwrap();
+    let data = home.path().join("data");
+    let unit = home.path().join(".config/systemd/user/coel.service");
+    std::fs::create_dir_all(unit.parent().unwrap()).unwrap();
+    std::fs::write(&unit, format!("ExecStart=coel up --data {}", data.display())).unwrap();
+    crate::launch::install(home.path(), "journalctl", "#!/bin/sh\necho \"$@\"\n");
+    let logs = |flags| {
+        let mut logs = command(&data, &["logs"], flags);
+        logs.env_clear().env("HOME", home.path()).env("PATH", home.path());
+        run(logs)
+    };
+    assert_eq!(logs("-f -n 5").await.printed(), "--user-unit=coel --no-pager --output=cat --lines=5 --follow");
+
+    std::fs::create_dir(&data).unwrap();
+    let mut log = File::create(data.join("coel.log")).unwrap();
+    writeln!(log, "detached").unwrap();
+    assert_eq!(logs("").await.printed(), "detached");
+    log.set_modified(std::time::UNIX_EPOCH).unwrap();
+    assert!(logs("").await.printed().starts_with("--user-unit"));
+    std::fs::write(&unit, "ExecStart=coel up --data /other").unwrap();
+    assert_eq!(logs("").await.printed(), "detached");
 }

@@ -24,7 +24,7 @@ fn launch(home: &Path, data: &Path, line: &str) -> Command {
     command
 }
 
-fn install(home: &Path, name: &str, script: &str) {
+pub fn install(home: &Path, name: &str, script: &str) {
     // Write it from a subprocess. If this process did, a child forked by another test could inherit the descriptor, and
     // running the script would fail with ETXTBSY.
     let mut write = Command::new("sh");

@@ -19,7 +19,7 @@ use crate::runtime;
 
 /// The environment variable that tells a process that it is the background process.
 const MARKER: &str = "__COEL_DETACHED";
-const LOG_NAME: &str = "coel.log";
+pub(super) const LOG_NAME: &str = "coel.log";
 /// A larger log is rotated to `coel.log.1` at startup.
 const LOG_BYTES_MAX: u64 = 8 << 20;
 /// How long the launcher keeps watching a node that is listening but not yet ready. During this time the node checks
@@ -31,7 +31,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(50);
 pub struct DetachArgs {
     /// Run in the background until `coel stop`.
     ///
-    /// Returns once the node has started. Its log is coel.log in the data folder. To start it at boot, use `coel service install`.
+    /// Returns once the node has started. `coel logs` shows its log, coel.log in the data folder. To start it at boot, use `coel service install`.
     #[arg(long, short)]
     pub detach: bool,
 }
@@ -74,7 +74,10 @@ pub async fn launch(data: &Path, input: &str, work: impl Future<Output = Result<
     if worked.is_err() {
         until_ctrl_c(node.started()).await.transpose()?;
     }
-    note(format_args!("The node runs in the background until `coel stop`. Its log is {}", node.log_path.display()));
+    note(format_args!(
+        "The node runs in the background until `coel stop`. `coel logs` shows its log, {}",
+        node.log_path.display()
+    ));
     worked
 }
 

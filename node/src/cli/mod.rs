@@ -18,6 +18,7 @@ mod inspect;
 mod joined;
 mod launch;
 mod local;
+mod logs;
 mod model_arg;
 mod models;
 pub mod paths;
@@ -175,6 +176,8 @@ enum Command {
     ///
     /// Takes the flags of `coel up`, to check a node that is not running. Exits with 1 if it finds a problem.
     Doctor(Box<doctor::Doctor>),
+    /// Show the output of a detached node or of the service.
+    Logs(logs::Logs),
     /// Run the node as a service that starts at login or at boot.
     #[command(subcommand)]
     Service(service::Service),
@@ -441,6 +444,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Recover { data, yes } => block_on(recover::recover(&data.dir, yes)),
         Command::Status { client, watch, verbose } => block_on(client::status(client, watch, verbose)),
         Command::Doctor(doctor) => block_on(doctor.run()),
+        Command::Logs(logs) => logs.run(),
         Command::Service(service) => service.run(),
         Command::Plan(plan) => block_on(plan.run()),
         Command::Chat { model, chat, data, api_key } => {
