@@ -263,6 +263,14 @@ async fn a_joiner_names_the_mesh_and_knows_its_models() {
         assert_eq!(joined.stderr.matches(said).count(), 1, "{joined:#?}");
     }
     assert!(coel_at(attic, ["ls"]).await.printed().contains("fixture"));
+
+    let show = async || coel_at(attic, ["show", "fixture"]).await.printed().to_owned();
+    crate::cache_commands::until(async || show().await.contains("desk (complete), attic (complete)")).await;
+    let shown = show().await;
+    for fact in ["model/fixture", " MiB, ", "2048 tokens", "abilities completion, tools"] {
+        assert!(shown.contains(fact), "{fact}: {shown}");
+    }
+    coel_at(attic, ["show", "other"]).await.refused(1, &["unknown model 'other'"]);
 }
 
 #[cfg(target_os = "linux")]

@@ -12,6 +12,6 @@ pub mod service;
 /// Items that other crates of this workspace need. They are unsupported and may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::service::encoders::{EmbedInput, EmbedRequest, Embeddings, ModelKind};
+    pub use crate::service::encoders::{EmbedInput, EmbedRequest, Embeddings, ModelKind, capabilities};
     pub use crate::service::prompt_usage::PrefillProgress;
 }

@@ -8,7 +8,7 @@ use crate::config::StartArgs;
 
 /// Headings and their commands. A command that is not listed appears under [`OTHER`].
 const GROUPS: [(&str, &[&str]); 5] = [
-    ("Everyday commands", &["run", "chat", "launch", "pull", "ls", "ps", "rm"]),
+    ("Everyday commands", &["run", "chat", "launch", "pull", "ls", "show", "ps", "rm"]),
     ("Node commands", &["up", "stop", "status", "doctor", "logs", "service"]),
     ("Mesh commands", &["invite", "join", "plan", "leave", "forget", "kick", "recover"]),
     ("Model commands", &["model", "weights", "cache", "train", "adapter"]),

@@ -94,6 +94,8 @@ enum Command {
         #[command(flatten)]
         client: ClientArgs,
     },
+    /// Describe a model. Short for `model show`.
+    Show(models::Named),
     /// List the models that are in memory.
     Ps {
         #[command(flatten)]
@@ -287,6 +289,8 @@ enum Model {
         #[command(flatten)]
         client: ClientArgs,
     },
+    /// Show a registered model's source, size, context and abilities, and the nodes that hold it.
+    Show(models::Named),
     /// Load a model and wait until it serves. Unloads the least recently used unpinned models if memory is short.
     Load(models::Load),
     /// Unpin a model and free its memory once its requests have finished. The next request loads it again.
@@ -458,6 +462,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Model(Model::Restore { client, name }) => block_on(client::restore(client, name)),
         Command::Ps { client } => block_on(models::running(client)),
         Command::Ls { client } | Command::Model(Model::Ls { client }) => block_on(models::list(client)),
+        Command::Show(named) | Command::Model(Model::Show(named)) => block_on(named.show()),
         Command::Model(Model::Load(load)) => block_on(load.run()),
         Command::Model(Model::Unload(named)) => block_on(named.unload()),
         Command::Rm(named) | Command::Model(Model::Rm(named)) => block_on(named.remove()),

@@ -1,4 +1,4 @@
-//! `coel ps`, and `coel model ls`, `load`, `unload`, `rm`, `default` and `alias`.
+//! `coel ps`, and `coel model ls`, `show`, `load`, `unload`, `rm`, `default` and `alias`.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -11,6 +11,7 @@ use super::console::{note, single_line};
 use super::joined::NOT_SYNCED;
 use super::print::{self, Progress};
 use super::{ClientArgs, Failure, until_ctrl_c};
+use crate::control::description::Description;
 use crate::control::models::{self, ModelRequest, Removed};
 use crate::control::{ControlError, Scope};
 use crate::monitor::status::{ModelState, ModelSummary};
@@ -117,6 +118,15 @@ pub async fn running(client: ClientArgs) -> Result<(), Failure> {
 impl Named {
     async fn send<T: DeserializeOwned>(&self, request: ModelRequest) -> Result<T, Failure> {
         send(Scope::new(&self.client.data.dir, &self.model), request).await
+    }
+
+    /// `coel model show`.
+    pub async fn show(self) -> Result<(), Failure> {
+        let model: Description = ask(Scope::new(&self.client.data.dir, &self.model), ModelRequest::Show).await?;
+        if self.client.output.json {
+            return print::json(&model);
+        }
+        Ok(print::description(&mut std::io::stdout(), &model)?)
     }
 
     /// `coel model unload`.

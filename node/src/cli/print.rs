@@ -1,5 +1,6 @@
 //! Tables and JSON on stdout, progress on stderr.
 
+mod description;
 pub mod models;
 mod narrow;
 mod nodes;
@@ -23,6 +24,7 @@ use crate::base::rung_names::RungNames;
 use crate::catalog::work::{NOTE, Pace, phase_and_unit, time_left};
 use crate::mesh::now_ms;
 use crate::monitor::status::PlacementDetails;
+pub use description::description;
 pub use plan::proposal;
 pub(crate) use plan::{label_machines, relabel_plan, staged_proposal};
 pub use status::shell_word;

@@ -12,6 +12,7 @@ pub(crate) mod cache;
 mod client;
 pub mod commands;
 pub(crate) mod data_folder;
+pub(crate) mod description;
 pub(crate) mod handover;
 mod leave;
 pub(crate) mod models;

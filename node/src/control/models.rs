@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::commands::run_with_progress;
+use super::description::Description;
 use super::{ControlError, Conversation, Reply, Scope, connect, exchange, explain_older, on_progress, template};
 use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
 use crate::import::pull::{pull_until, registered_as};
@@ -58,6 +59,9 @@ pub(crate) enum ModelRequest {
     /// Pulls with the node's own cloud settings. Replies with the `Result`, so that its error keeps its type.
     #[serde(rename = "model_pull")]
     Pull { location: Location },
+    /// Replies with a [`Description`].
+    #[serde(rename = "model_show")]
+    Show,
     /// Replies with a [`Q8Gain`], if there is one worth reporting.
     #[serde(rename = "model_q8_gain")]
     Q8Gain,
@@ -133,6 +137,10 @@ pub(super) async fn handle(
             .await?
         }
         ModelRequest::Q8Gain => json!(Q8Gain::of(&find()?.1)),
+        ModelRequest::Show => {
+            let (id, deployment) = find()?;
+            json!(Description::of(id, &deployment))
+        }
         ModelRequest::Await => {
             let _waiter = view.waiters().wait_for_load(find()?.0);
             conversation.closed().await;

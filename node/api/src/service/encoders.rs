@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::ModelDetails;
+
 /// A model's input and output modalities.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -30,6 +32,13 @@ impl ModelKind {
             Self::Reranker => &["rerank"],
         }
     }
+}
+
+/// Everything that a model can do, in the terms of model listings.
+pub fn capabilities(kind: ModelKind, details: &ModelDetails) -> Vec<&'static str> {
+    // Tools work with every chat template: coel describes them to a model whose template does not.
+    let all = [("tools", details.chats), ("insert", details.infill.is_some()), ("thinking", details.reasons)];
+    kind.capabilities().iter().copied().chain(all.into_iter().filter_map(|(name, has)| has.then_some(name))).collect()
 }
 
 /// One passage to embed or score.

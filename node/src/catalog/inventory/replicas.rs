@@ -29,7 +29,7 @@ pub enum Contents {
 }
 
 impl Contents {
-    fn has(&self, part: &ModelPart<'_>, slice: Slice) -> bool {
+    pub(crate) fn has(&self, part: &ModelPart<'_>, slice: Slice) -> bool {
         match self {
             Self::Everything => true,
             Self::Listed { holds, lost } => {

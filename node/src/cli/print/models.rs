@@ -77,7 +77,7 @@ pub fn removals(out: &mut impl Write, removals: &[RemovalStatus]) -> io::Result<
     })
 }
 
-fn name(model: &ModelSummary) -> String {
+pub(super) fn name(model: &ModelSummary) -> String {
     format!("{}{}", model.name, if model.default { " (default)" } else { "" })
 }
 

@@ -125,10 +125,7 @@ fn summary(catalog: &Catalog, one: Selected<'_>, details: &ModelDetails) -> Valu
 }
 
 fn capabilities(app: &App, one: Selected<'_>, details: &ModelDetails) -> Vec<&'static str> {
-    // Tools work with every chat template: coel describes them to a model whose template does not.
-    let all = [("tools", details.chats), ("insert", details.infill.is_some()), ("thinking", details.reasons)];
-    let of_kind = app.service.model_kind(&one.model.id).capabilities().iter().copied();
-    of_kind.chain(all.into_iter().filter_map(|(name, has)| has.then_some(name))).collect()
+    crate::service::encoders::capabilities(app.service.model_kind(&one.model.id), details)
 }
 
 fn modified_at(app: &App, one: Selected<'_>) -> String {
