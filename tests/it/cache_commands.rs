@@ -79,6 +79,16 @@ async fn every_stage_honors_an_opt_out_a_clear_a_removal_and_a_departure() {
     assert_eq!(ask(&mesh, 6, true).await, 0, "a clear also empties the cache in memory");
     until(async || stored_tokens(&mesh).await == [256; 2]).await;
 
+    // A stopped node clears its own folder, and passes the clear on when it starts.
+    assert!(mesh.node(1).stop().await);
+    coel(&mesh, 1, "cache clear").await;
+    assert_eq!([0, 1].map(|node| files(&mesh, node).is_empty()), [false, true]);
+    mesh.node(1).start(&Start::Again).await.unwrap();
+    until(async || files(&mesh, 0).is_empty()).await;
+    stages::wait_for(&mut mesh, goal).await.unwrap();
+    assert_eq!(ask(&mesh, 6, true).await, 0);
+    until(async || stored_tokens(&mesh).await == [256; 2]).await;
+
     let entry = files(&mesh, 1).remove(0);
     coel(&mesh, 0, &format!("model rm {MODEL}")).await;
     until(async || files(&mesh, 0).is_empty() && files(&mesh, 1).is_empty()).await;

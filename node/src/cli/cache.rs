@@ -1,13 +1,18 @@
 //! `coel cache`.
 
 use std::io::{self, Write};
+use std::path::Path;
 
 use clap::Subcommand;
+use coel_store::Log;
 
 use super::console::{note, single_line};
 use super::{ClientArgs, Failure, print};
-use crate::config::Size;
-use crate::control::cache::{CacheRequest, NodeCache};
+use crate::config::{Size, stored_formats};
+use crate::control::ControlError;
+use crate::control::cache::{CacheListing, CacheRequest, NodeCache};
+use crate::mesh::prompt_cache::clear_folder;
+use crate::runtime;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Cache {
@@ -18,6 +23,8 @@ pub(super) enum Cache {
         client: ClientArgs,
     },
     /// Delete the cached prompts of all members. Absent members do so when they return.
+    ///
+    /// If this node is stopped, deletes those in its data folder. The other members follow when it starts.
     Clear {
         #[command(flatten)]
         client: ClientArgs,
@@ -30,7 +37,14 @@ impl Cache {
             Self::Ls { client } => (CacheRequest::List, client),
             Self::Clear { client } => (CacheRequest::Clear, client),
         };
-        let listing = request.ask(&client.data.dir).await?;
+        let data = &client.data.dir;
+        let listing = match request.ask(data).await {
+            Err(ControlError::NotRunning(_)) if request == CacheRequest::Clear && runtime::had_mesh(data) => {
+                clear_stopped(data).await?;
+                CacheListing::default()
+            }
+            listing => listing?,
+        };
         if client.output.json {
             print::json(&listing)?;
         } else if request == CacheRequest::List {
@@ -46,6 +60,17 @@ impl Cache {
         }
         if listing.problems.is_empty() { Ok(()) } else { Err(Failure::new(single_line(&listing.problems.join("; ")))) }
     }
+}
+
+async fn clear_stopped(data: &Path) -> Result<(), Failure> {
+    stored_formats::check(data).map_err(Failure::new)?;
+    let _lock = runtime::lock(data)?;
+    // A lost or damaged log must not keep prompts on the disk.
+    let mesh = if Log::exists(data) { Log::membership(data).await.ok().map(|(_, mesh)| mesh) } else { None };
+    clear_folder(data, mesh).map_err(|error| Failure::new(format!("cannot delete {error}")))?;
+    let others = if mesh.is_some() { " Any other members clear theirs when it starts." } else { "" };
+    note(format_args!("Cleared the prompt cache of the stopped node in {}.{others}", data.display()));
+    Ok(())
 }
 
 fn list(out: &mut impl Write, nodes: &[NodeCache]) -> io::Result<()> {

@@ -103,6 +103,14 @@ pub(crate) fn clear_stopped(data: &Path, mesh: MeshId) {
     write_record(data, CLEARED_FILE, mesh, last_clears(data, mesh).all.saturating_add(1).max(now_ms()));
 }
 
+/// Like [`clear_stopped`], for a user's command: reports a failure, and needs no mesh.
+pub(crate) fn clear_folder(data: &Path, mesh: Option<MeshId>) -> std::io::Result<()> {
+    if let Some(mesh) = mesh {
+        clear_stopped(data, mesh);
+    }
+    open(data.to_owned(), 0).0.clear(None)
+}
+
 /// Calls `clear` when a blob is found corrupt, and again when the repair has finished. A repair may replace thousands
 /// of blobs in an hour, and a clear for each would make every turn of a chat start from scratch.
 async fn around_repairs<F: Future<Output = ()>>(mut corrupt: watch::Receiver<BTreeSet<BlobId>>, clear: impl Fn() -> F) {
