@@ -235,7 +235,11 @@ async fn a_detached_node_accepts_shorthand_commands_until_it_is_stopped() {
     coel_at(data, ["stop", "fixture"]).await.printed();
     assert_eq!(coel_at(data, ["ps", "--json"]).await.printed(), "[]");
     assert!(coel_at(data, ["list"]).await.printed().contains("unloaded"));
-    coel_at(data, ["rm", "fixture"]).await.printed();
+    let id = json["models"][0]["id"].as_str().unwrap();
+    let short = coel_at(data, ["ls"]).await;
+    assert!(short.printed().contains(&id[..12]) && !short.printed().contains(id), "{short:#?}");
+    assert!(coel_at(data, ["ls", "--verbose"]).await.printed().contains(id));
+    coel_at(data, ["rm", &id[..12]]).await.printed();
     assert_eq!(coel_at(data, ["ls", "--json"]).await.printed(), "[]");
 
     for said in ["Stopped", "No node runs"] {

@@ -268,6 +268,10 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     let only = ["weights", "gc", "--json"];
     let would = coel_at(&second, only.iter().chain(&["--dry-run"])).await;
     would.printed();
+    let totals = coel_at(&second, ["weights", "gc", "--dry-run"]).await;
+    let each = coel_at(&second, ["weights", "gc", "--dry-run", "--verbose"]).await;
+    assert!(totals.printed().contains("slices would") && !totals.stderr.contains("would"), "{totals:#?}");
+    assert!(each.stderr.contains("would"), "{each:#?}");
     // Replicas may have arrived meanwhile.
     let after = ls(&second, &[]).await.slices;
     assert!(

@@ -78,7 +78,7 @@ fn list(out: &mut impl Write, nodes: &[NodeCache]) -> io::Result<()> {
     let rows = Vec::from_iter(models.map(|(node, model)| {
         vec![
             node.name.clone(),
-            model.name.as_ref().unwrap_or(&model.id).clone(),
+            model.name.clone().unwrap_or_else(|| print::models::short_id(&model.id)),
             model.entries.to_string(),
             model.tokens.to_string(),
             Size(model.bytes).to_string(),

@@ -90,10 +90,7 @@ enum Command {
     Pull(Pull),
     /// List all models. Short for `model ls`.
     #[command(visible_alias = "list")]
-    Ls {
-        #[command(flatten)]
-        client: ClientArgs,
-    },
+    Ls(models::List),
     /// Describe a model. Short for `model show`.
     Show(models::Named),
     /// List the models that are in memory.
@@ -283,12 +280,9 @@ enum Model {
         #[arg(long)]
         name: Option<String>,
     },
-    /// List the mesh's models, with their state and their shares of the nodes' memory.
+    /// List the mesh's models, with their state and size.
     #[command(alias = "list")]
-    Ls {
-        #[command(flatten)]
-        client: ClientArgs,
-    },
+    Ls(models::List),
     /// Show a registered model's source, size, context and abilities, and the nodes that hold it.
     Show(models::Named),
     /// Load a model and wait until it serves. Unloads the least recently used unpinned models if memory is short.
@@ -461,7 +455,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Pull(pull) | Command::Model(Model::Pull(pull)) => block_on(client::pull(pull)),
         Command::Model(Model::Restore { client, name }) => block_on(client::restore(client, name)),
         Command::Ps { client } => block_on(models::running(client)),
-        Command::Ls { client } | Command::Model(Model::Ls { client }) => block_on(models::list(client)),
+        Command::Ls(list) | Command::Model(Model::Ls(list)) => block_on(models::list(list)),
         Command::Show(named) | Command::Model(Model::Show(named)) => block_on(named.show()),
         Command::Model(Model::Load(load)) => block_on(load.run()),
         Command::Model(Model::Unload(named)) => block_on(named.unload()),

@@ -27,6 +27,16 @@ pub struct Named {
     pub(super) client: ClientArgs,
 }
 
+/// The arguments of `coel model ls`.
+#[derive(Debug, Args)]
+pub struct List {
+    #[command(flatten)]
+    client: ClientArgs,
+    /// Also show full ids, requests, and each model's shares of the nodes' memory.
+    #[arg(long, short)]
+    verbose: bool,
+}
+
 /// `coel model load`.
 #[derive(Debug, Args)]
 pub struct Load {
@@ -81,7 +91,7 @@ async fn summaries(data: &Path) -> Result<Vec<ModelSummary>, Failure> {
 }
 
 /// `coel model ls`.
-pub async fn list(client: ClientArgs) -> Result<(), Failure> {
+pub async fn list(List { client, verbose }: List) -> Result<(), Failure> {
     let status = Scope::from(&*client.data.dir).status().await?;
     if client.output.json {
         return print::json(&status.model_list());
@@ -91,7 +101,7 @@ pub async fn list(client: ClientArgs) -> Result<(), Failure> {
         [] if !status.has_joined() => note(NOT_SYNCED),
         [] if status.any_import().is_some() => {}
         [] => note(format_args!("The mesh {NO_MODELS}.")),
-        models => print::models::list(&mut out, models)?,
+        models => print::models::list(&mut out, models, verbose)?,
     }
     print::models::progress(&mut out, &status.extra.progress)?;
     Ok(print::models::removals(&mut out, &status.extra.removals)?)

@@ -40,7 +40,7 @@ const EVENT_PERIOD: Duration = Duration::from_millis(250);
 /// `coel weights`.
 #[derive(Debug, Subcommand)]
 pub enum Weights {
-    /// List slices: which nodes hold them, when they were verified, and what fetching them would take.
+    /// List slices: which nodes hold them, and what fetching them would take.
     Ls {
         #[command(flatten)]
         which: Which,
@@ -50,6 +50,9 @@ pub enum Weights {
         /// Only slices held by this node (id or name); with --missing, those it lacks.
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
+        /// Also show when slices were verified, and where a fetch would get them.
+        #[arg(long, short)]
+        verbose: bool,
         #[command(flatten)]
         client: ScopedArgs,
     },
@@ -90,9 +93,12 @@ pub enum Weights {
         /// Stop deleting once at most this much is left.
         #[arg(long, value_name = "SIZE")]
         keep: Option<Size>,
-        /// Show what would be deleted.
+        /// Show how much would be deleted.
         #[arg(long)]
         dry_run: bool,
+        /// With --dry-run, list each slice.
+        #[arg(long, short, requires = "dry_run")]
+        verbose: bool,
         #[command(flatten)]
         client: ScopedArgs,
     },
@@ -171,8 +177,9 @@ async fn transfer(
 impl Weights {
     /// Runs the subcommand.
     pub async fn run(self) -> Result<(), Failure> {
+        let lists_drops = matches!(self, Self::Gc { verbose: true, .. });
         let (task, client) = match self {
-            Self::Ls { which, missing, node, client } => {
+            Self::Ls { which, missing, node, verbose, client } => {
                 let each = which.is_any();
                 let task = Task::Ls { which: select(&which, Selection::All, &client).await?, missing, node };
                 let listing: FullListing = run_task(client.scope(), task, &mut Screen::new(false)).await?;
@@ -181,7 +188,7 @@ impl Weights {
                 }
                 let single_copies = listing.single_copies.iter().map(|single| single.message.clone());
                 let notices = Vec::from_iter(single_copies.chain(leftover_notice(listing.leftover_bytes)));
-                list(&listing.labelled(), each)?;
+                list(&listing.labelled(), each, verbose)?;
                 for notice in notices {
                     writeln!(std::io::stdout(), "{}", super::console::single_line(&notice))?;
                 }
@@ -198,7 +205,7 @@ impl Weights {
                 (Task::Fetch { which, precision, from }, client)
             }
             Self::Verify { repair, client } => (Task::Verify { repair }, client),
-            Self::Gc { keep, dry_run, client } => {
+            Self::Gc { keep, dry_run, client, .. } => {
                 (Task::Gc { keep_bytes: keep.map_or(0, |keep| keep.0), dry_run }, client)
             }
             Self::Export { dir, shard, client } => {
@@ -210,6 +217,7 @@ impl Weights {
             }
         };
         let mut screen = Screen::new(client.output.json);
+        screen.lists_drops = lists_drops;
         let outcome = run_task(client.scope(), task, &mut screen).await;
         let report: Report = outcome.inspect_err(|failure| screen.fail(failure))?;
         screen.end(&report)?;
@@ -281,7 +289,13 @@ async fn run_offline(Scope { data, model }: Scope<'_>, task: Task, screen: &mut 
 }
 
 /// The output for a task's progress and result.
-enum Screen {
+struct Screen {
+    style: Style,
+    /// Whether text output has a line for each slice that would be deleted.
+    lists_drops: bool,
+}
+
+enum Style {
     /// A progress bar.
     Terminal(ProgressBar),
     /// Periodic lines. The fields hold the time and the byte count of the last line printed.
@@ -292,20 +306,22 @@ enum Screen {
 
 impl Screen {
     fn new(json: bool) -> Self {
-        match (json, std::io::stderr().is_terminal()) {
-            (true, _) => Self::Json { last: None },
-            (false, true) => Self::Terminal(ProgressBar::hidden()),
-            (false, false) => Self::Lines { last: Instant::now(), done: 0 },
-        }
+        let style = match (json, std::io::stderr().is_terminal()) {
+            (true, _) => Style::Json { last: None },
+            (false, true) => Style::Terminal(ProgressBar::hidden()),
+            (false, false) => Style::Lines { last: Instant::now(), done: 0 },
+        };
+        Self { style, lists_drops: false }
     }
 
     fn show(&mut self, reply: &Reply) {
-        match (self, reply) {
+        let is_listed = |did| is_notable(did) || (self.lists_drops && did == Did::WouldDrop);
+        match (&mut self.style, reply) {
             (shown, Reply::Progress { what, .. }) if coel_cloud::Wait::is_message(what) => match shown {
-                Self::Terminal(bar) => bar.suspend(|| note(what)),
-                Self::Lines { .. } | Self::Json { .. } => note(what),
+                Style::Terminal(bar) => bar.suspend(|| note(what)),
+                Style::Lines { .. } | Style::Json { .. } => note(what),
             },
-            (Self::Terminal(bar), Reply::Progress { what, done, total }) => {
+            (Style::Terminal(bar), Reply::Progress { what, done, total }) => {
                 if bar.is_hidden() {
                     let template =
                         "{msg} {wide_bar} {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}, {eta} left";
@@ -316,38 +332,38 @@ impl Screen {
                 bar.set_length(*total);
                 bar.set_position(*done);
             }
-            (Self::Terminal(bar), Reply::Step(step)) if is_notable(step.did) => bar.suspend(|| note(line(step))),
-            (Self::Lines { last, done: before }, Reply::Progress { what, done, total }) => {
+            (Style::Terminal(bar), Reply::Step(step)) if is_listed(step.did) => bar.suspend(|| note(line(step))),
+            (Style::Lines { last, done: before }, Reply::Progress { what, done, total }) => {
                 if last.elapsed() >= LINE_PERIOD {
                     note(progress(what, *done, *total, done.saturating_sub(*before), last.elapsed()));
                     (*last, *before) = (Instant::now(), *done);
                 }
             }
-            (Self::Lines { .. }, Reply::Step(step)) if is_notable(step.did) => note(line(step)),
-            (Self::Json { last }, Reply::Progress { what, done, total }) => {
+            (Style::Lines { .. }, Reply::Step(step)) if is_listed(step.did) => note(line(step)),
+            (Style::Json { last }, Reply::Progress { what, done, total }) => {
                 if last.is_none_or(|last| last.elapsed() >= EVENT_PERIOD) {
                     let _ = event("progress", json!({ "what": what, "done": done, "total": total }));
                     *last = Some(Instant::now());
                 }
             }
-            (Self::Json { .. }, Reply::Step(step)) => drop(event("step", fields(step))),
+            (Style::Json { .. }, Reply::Step(step)) => drop(event("step", fields(step))),
             (_, Reply::Step(_) | Reply::Done(_) | Reply::Failed(_)) => {}
         }
     }
 
     /// Emits a `failed` event with `--json`.
     fn fail(&self, failure: &Failure) {
-        if let Self::Json { .. } = self {
+        if let Style::Json { .. } = &self.style {
             let _ = event("failed", json!({ "message": failure.message }));
         }
     }
 
     /// Prints the final report.
     fn end(&mut self, report: &Report) -> Result<(), Failure> {
-        match self {
-            Self::Json { .. } => event("done", json!(report))?,
-            Self::Terminal(_) | Self::Lines { .. } => {
-                if let Self::Terminal(bar) = self {
+        match &self.style {
+            Style::Json { .. } => event("done", json!(report))?,
+            Style::Terminal(_) | Style::Lines { .. } => {
+                if let Style::Terminal(bar) = &self.style {
                     bar.finish_and_clear();
                 }
                 if report.did.is_empty() && report.fault.is_none() {
@@ -368,7 +384,7 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        if let Self::Terminal(bar) = self {
+        if let Style::Terminal(bar) = &self.style {
             bar.finish_and_clear();
         }
     }
@@ -389,9 +405,9 @@ fn fields(step: &Step) -> Value {
     fields
 }
 
-/// Whether steps with this outcome are listed individually in text output.
+/// Whether steps with this outcome are always listed individually in text output.
 fn is_notable(did: Did) -> bool {
-    matches!(did, Did::Damaged | Did::Repaired | Did::Failed | Did::WouldDrop)
+    matches!(did, Did::Damaged | Did::Repaired | Did::Failed)
 }
 
 /// Formats a step, as in `3.17 base damaged, 5.0 MiB: chunk 2`.
@@ -414,16 +430,18 @@ fn progress(what: &str, done: u64, total: u64, grown: u64, since: Duration) -> S
 }
 
 /// Prints the table of `coel weights ls`: one row per slice if `each`, otherwise grouped.
-fn list(listing: &Listing, each: bool) -> Result<(), Failure> {
+fn list(listing: &Listing, each: bool, verbose: bool) -> Result<(), Failure> {
     let groups = match each {
         true => listing.slices.iter().map(|row| Group { what: row.part.clone(), row: row.clone() }).collect(),
         false => listing.groups(),
     };
+    // The columns "verified here" and "source".
+    let hidden = if verbose { 0..0 } else { 4..6 };
     let now = now_ms();
     let rows = groups.into_iter().map(|Group { what, row }| {
         let own = row.here.then(|| listing.node.clone());
         let nodes: Vec<_> = own.into_iter().chain(row.others).collect();
-        vec![
+        let mut cells = vec![
             what,
             row.slice,
             if nodes.is_empty() { "unknown".into() } else { nodes.join(", ") },
@@ -436,10 +454,13 @@ fn list(listing: &Listing, each: bool) -> Result<(), Failure> {
             row.from.join(", "),
             Size(row.bytes).to_string(),
             row.fetch_bytes.map_or("-".into(), |bytes| Size(bytes).to_string()),
-        ]
+        ];
+        cells.drain(hidden.clone());
+        cells
     });
-    let header = ["part", "slice", "held by", "assigned here", "verified here", "source", "size", "to fetch"];
-    writeln!(std::io::stdout(), "{}", print::table(&header, 6, rows))?;
+    let mut header = vec!["part", "slice", "held by", "assigned here", "verified here", "source", "size", "to fetch"];
+    header.drain(hidden.clone());
+    writeln!(std::io::stdout(), "{}", print::table(&header, header.len() - 2, rows))?;
     Ok(())
 }
 

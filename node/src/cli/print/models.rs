@@ -12,18 +12,25 @@ use crate::monitor::status::{FullStatus, ModelState, ModelSummary, RemovalStatus
 
 type Column<'a> = (&'a str, &'a dyn Fn(&ModelSummary) -> String);
 
-/// Prints the full model table, and a line for each problem.
-pub fn list(out: &mut impl Write, models: &[ModelSummary]) -> io::Result<()> {
+/// The start of a model's id, which commands accept in its place.
+pub fn short_id(id: &str) -> String {
+    const DIGITS: usize = 12;
+    id.chars().take(DIGITS).collect()
+}
+
+/// Prints the model table, and a line for each problem.
+pub fn list(out: &mut impl Write, models: &[ModelSummary], verbose: bool) -> io::Result<()> {
+    let detail = |text: String| if verbose { text } else { String::new() };
     let columns: [Column<'_>; 9] = [
         ("model", &name),
         ("kind", &kind),
         ("state", &state),
         ("aliases", &|model| model.aliases.join(", ")),
-        ("memory shares", &shares),
-        ("requests", &requests),
+        ("memory shares", &|model| detail(shares(model))),
+        ("requests", &|model| detail(requests(model))),
         ("weights", &|model| model.rungs.list().or_else(|| model.source_type.clone()).unwrap_or_default()),
         ("size", &|model| model.size_bytes.map(|bytes| Size(bytes).to_string()).unwrap_or_default()),
-        ("id", &|model| model.id.clone()),
+        ("id", &|model| if verbose { model.id.clone() } else { short_id(&model.id) }),
     ];
     writeln!(out, "{}", model_table(&columns, "size", models))?;
     problems(out, models)
@@ -133,7 +140,7 @@ mod tests {
         let stuck =
             ModelSummary { state: ModelState::Unloaded, problem: Some("no\nmemory".into()), ..model("a\x1b[2J") };
         let mut text = Vec::new();
-        list(&mut text, &[loading, stuck]).unwrap();
+        list(&mut text, &[loading, stuck], true).unwrap();
         let text = String::from_utf8(text).unwrap();
         let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
         assert_eq!(
