@@ -226,6 +226,7 @@ async fn a_detached_node_accepts_shorthand_commands_until_it_is_stopped() {
     let up = run(command(data, &["up", "--detach", "--model", model.to_str().unwrap()], LOOPBACK)).await;
     assert!(up.code == Some(0) && up.stderr.contains("Serving fixture") && !up.stderr.contains("INFO"), "{up:#?}");
 
+    assert!(up.stderr.contains("with a context of 2048 tokens"), "{up:#?}");
     let status = coel_at(data, ["status"]).await;
     assert!(status.printed().contains("context   2048 tokens"), "{status:#?}");
     let json: serde_json::Value = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();

@@ -241,13 +241,9 @@ async fn named(data: &Path, name: &str) -> Result<ModelInfo, Failure> {
 }
 
 fn announce(model: &ModelInfo, status: &FullStatus) {
-    let kv = status
-        .extra
-        .deployment
-        .kv_tokens
-        .map(|tokens| format!(", with a KV cache of {tokens} tokens"))
-        .unwrap_or_default();
-    note(format_args!("Serving {} at {}/v1{kv}", model.name, status.api));
+    let context = status.extra.context_tokens.get(&model.id);
+    let context = context.map(|tokens| format!(", with a context of {tokens} tokens")).unwrap_or_default();
+    note(format_args!("Serving {} at {}/v1{context}", model.name, status.api));
     for work in status.extra.progress.iter().filter(|work| work.is_for(WorkKind::Background, &model.id)) {
         note(format_args!("Still {work}; see `coel status`."));
     }

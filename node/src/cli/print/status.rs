@@ -20,6 +20,8 @@ pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
     let (status, mut out) = (&status.labelled(), Vec::new());
     let all = status.model_list();
     let model = all.iter().find(|model| status.selected_model().is_some_and(|selected| selected.id == model.id));
+    // A mesh with only embedding models or rerankers has no default model.
+    let model = model.or(all.first().filter(|first| !first.kind.generates() && status.any_import().is_none()));
     wrapped(&mut out, |out| {
         served(out, status, model)?;
         writeln!(out, "next      {}", line(&next_step(status, model)))?;
@@ -92,8 +94,7 @@ fn next_step(status: &FullStatus, model: Option<&ModelSummary>) -> String {
         _ if is_blocked && !down.is_empty() => format!("run `coel up` on {down}, or `coel doctor` here"),
         _ if is_blocked && !incompatible.is_empty() => format!("run the same release here and on {incompatible}"),
         None if status.importing.is_none() && status.any_import().is_none() => {
-            let what = if status.models.is_empty() { "model" } else { "chat model" };
-            format!("add a {what} with `coel pull ORG/NAME` or `coel model import PATH`")
+            "add a model with `coel pull ORG/NAME` or `coel model import PATH`".into()
         }
         Some(model) if is_ready => {
             let flag = if model.default { String::new() } else { format!(" --model {}", shell_word(&model.name)) };

@@ -283,7 +283,8 @@ impl JobThread {
         let rest = &mut || {
             let (since, may_rest) = (Instant::now(), || !is_urgent && !importer.stopping.is_cancelled());
             while may_rest() && self.pace.borrow().rests(since - resumed, since, Instant::now()) {
-                show(&step.replace(',', " (paused),"));
+                let cause = self.pace.borrow().cause(Instant::now());
+                show(&step.replace(',', &format!(" (paused {cause}),")));
                 std::thread::sleep(PERIOD);
             }
             if since.elapsed() >= PERIOD {

@@ -49,6 +49,11 @@ impl Throttle {
         self.loads.is_some_and(|(_, since)| now < since + STALLED)
     }
 
+    /// What work that [rests](Self::rests) gives way to, for status output.
+    pub fn cause(&self, now: Instant) -> &'static str {
+        if self.loaded_at.is_some_and(|at| now < at + SETTLE) { "while a model loads" } else { "for requests" }
+    }
+
     /// Whether work that ran for `worked` and paused at `since` should stay paused.
     pub fn rests(&self, worked: Duration, since: Instant, now: Instant) -> bool {
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now < at + SETTLE);
@@ -65,6 +70,16 @@ mod tests {
         let live = [(1, false, 1), (2, false, 9), (3, true, 2), (4, true, 2)];
         let live: BTreeMap<_, _> = live.map(|(node, has_all, memory)| (NodeId(node), (has_all, memory))).into();
         assert_eq!([1, 5].map(|importer| worker(NodeId(importer), &live)), [Some(NodeId(1)), Some(NodeId(3))]);
+    }
+
+    #[test]
+    fn a_pause_names_its_cause() {
+        let mut pace = Throttle::default();
+        let now = Instant::now();
+        pace.observe(Some(1), true, now);
+        assert_eq!(pace.cause(now), "while a model loads");
+        pace.observe(None, true, now + SETTLE);
+        assert_eq!(pace.cause(now + SETTLE), "for requests");
     }
 
     #[test]

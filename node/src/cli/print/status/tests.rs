@@ -127,3 +127,13 @@ fn each_phase_of_any_member_is_shown_once_with_its_time_left() {
     assert!(text.starts_with("model importing") && text.contains("next wait"), "{text}");
     assert!(text.contains("progress importing qwen: hashing weights on attic, about"), "{text}");
 }
+
+#[test]
+fn a_mesh_without_a_chat_model_shows_its_embedding_model() {
+    let mut document = document("minilm", "attic");
+    document["model_details"][0]["kind"] = "embedding".into();
+    document["model"] = Value::Null;
+    document["selected_model"] = Value::Null;
+    let text = text(&document, false);
+    assert!(text.starts_with("model     minilm, ready") && text.contains("/v1/embeddings"), "{text}");
+}
