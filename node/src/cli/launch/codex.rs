@@ -30,7 +30,8 @@ impl Folders {
             None => "/etc/codex".into(),
         };
         let user = variable("CODEX_HOME").unwrap_or_else(|| std::env::home_dir().unwrap_or_default().join(".codex"));
-        let working = fs::canonicalize(args.values(&["-C", "--cd"]).pop().unwrap_or(".")).unwrap_or_default();
+        let working =
+            coel_os::path::canonicalize(args.values(&["-C", "--cd"]).pop().unwrap_or(".")).unwrap_or_default();
         let below_root = working.ancestors().position(|folder| folder.join(".git").exists()).unwrap_or(0);
         let projects = working.ancestors().take(below_root + 1).map(|folder| folder.join(".codex")).collect();
         Self { system, user, projects }
