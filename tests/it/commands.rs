@@ -272,7 +272,7 @@ async fn a_joiner_names_the_mesh_and_knows_its_models() {
     let show = async || coel_at(attic, ["show", "fixture"]).await.printed().to_owned();
     crate::cache_commands::until(async || show().await.contains("desk (complete), attic (complete)")).await;
     let shown = show().await;
-    for fact in ["model/fixture", " MiB, ", "2048 tokens", "abilities completion, tools"] {
+    for fact in ["fixture on desk", " MiB, ", "2048 tokens", "abilities completion, tools"] {
         assert!(shown.contains(fact), "{fact}: {shown}");
     }
     coel_at(attic, ["show", "other"]).await.refused(1, &["unknown model 'other'"]);

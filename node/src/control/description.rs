@@ -2,7 +2,7 @@
 
 use coel_api::internal::capabilities;
 use coel_api::service::ModelDetails;
-use coel_store::{ModelId, NodeId};
+use coel_store::{ModelId, NodeId, NodeLabels};
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::encoders::owner;
@@ -50,20 +50,34 @@ impl Description {
         let details =
             of_embedder.or_else(|| meta.as_ref().map(|meta| ModelDetails::new(meta.sizes.spec(), &meta.text)));
         let pinned = state.registration(id).and_then(|model| model.source.clone());
-        let place = state.record(id).details.provenance.as_ref().map(|provenance| provenance.place.clone());
+        let place = state
+            .record(id)
+            .details
+            .provenance
+            .as_ref()
+            .map(|provenance| with_label(&provenance.place, &state.labels()));
         let abilities = capabilities(summary.kind, &details.clone().unwrap_or_default());
         Self {
             source: pinned.or(place),
             family: details.as_ref().map(|details| details.family.clone()),
             parameters: details.as_ref().map(|details| details.parameters),
-            weight_type: summary.source_type.clone().or(details.map(|details| details.weight_type)),
+            weight_type: summary.source_type.clone().or_else(|| Some(details.as_ref()?.weight_type.clone())),
             context_tokens: embedder_tokens.or_else(|| deployment.requests.max_model_len(&summary.id)),
-            context_limit: embedder_tokens.or(meta.map(|meta| meta.sizes.context_limit())),
+            context_limit: details.as_ref().map(|details| details.context_tokens),
             capabilities: abilities.into_iter().map(Into::into).collect(),
             holders: holders(id, &deployment.view),
             summary,
         }
     }
+}
+
+/// Rewrites the place of an import, `node ID: PATH`, with the member's label.
+fn with_label(place: &str, labels: &NodeLabels) -> String {
+    let on_member = || {
+        let (node, path) = place.strip_prefix("node ")?.split_once(": ")?;
+        Some(format!("{path} on {}", labels.of(NodeId(node.parse().ok()?))))
+    };
+    on_member().unwrap_or_else(|| place.to_owned())
 }
 
 fn holders(id: ModelId, view: &MeshView) -> Vec<Holder> {

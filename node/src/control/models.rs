@@ -12,7 +12,6 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::commands::run_with_progress;
-use super::description::Description;
 use super::{ControlError, Conversation, Reply, Scope, connect, exchange, explain_older, on_progress, template};
 use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
 use crate::import::pull::{pull_until, registered_as};
@@ -59,7 +58,7 @@ pub(crate) enum ModelRequest {
     /// Pulls with the node's own cloud settings. Replies with the `Result`, so that its error keeps its type.
     #[serde(rename = "model_pull")]
     Pull { location: Location },
-    /// Replies with a [`Description`].
+    /// Replies with a [`super::description::Description`].
     #[serde(rename = "model_show")]
     Show,
     /// Replies with a [`Q8Gain`], if there is one worth reporting.
@@ -137,10 +136,6 @@ pub(super) async fn handle(
             .await?
         }
         ModelRequest::Q8Gain => json!(Q8Gain::of(&find()?.1)),
-        ModelRequest::Show => {
-            let (id, deployment) = find()?;
-            json!(Description::of(id, &deployment))
-        }
         ModelRequest::Await => {
             let _waiter = view.waiters().wait_for_load(find()?.0);
             conversation.closed().await;
@@ -188,6 +183,10 @@ pub(super) async fn handle(
             let id = find()?.0;
             view.mesh().check_chat_model(id).map_err(|refusal| refusal.to_string())?;
             json!(template::handle(view, &importer.registry, id, source).await?)
+        }
+        ModelRequest::Show => {
+            let (id, deployment) = find()?;
+            json!(super::description::Description::of(id, &deployment))
         }
         ModelRequest::Default => {
             let (id, deployment) = find()?;
