@@ -226,6 +226,7 @@ async fn a_detached_node_accepts_shorthand_commands_until_it_is_stopped() {
     let up = run(command(data, &["up", "--detach", "--model", model.to_str().unwrap()], LOOPBACK)).await;
     assert!(up.code == Some(0) && up.stderr.contains("Serving fixture") && !up.stderr.contains("INFO"), "{up:#?}");
 
+    assert!(up.stderr.contains("with a context of 2048 tokens"), "{up:#?}");
     let status = coel_at(data, ["status"]).await;
     assert!(status.printed().contains("context   2048 tokens"), "{status:#?}");
     let json: serde_json::Value = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();
@@ -235,7 +236,11 @@ async fn a_detached_node_accepts_shorthand_commands_until_it_is_stopped() {
     coel_at(data, ["stop", "fixture"]).await.printed();
     assert_eq!(coel_at(data, ["ps", "--json"]).await.printed(), "[]");
     assert!(coel_at(data, ["list"]).await.printed().contains("unloaded"));
-    coel_at(data, ["rm", "fixture"]).await.printed();
+    let id = json["models"][0]["id"].as_str().unwrap();
+    let short = coel_at(data, ["ls"]).await;
+    assert!(short.printed().contains(&id[..12]) && !short.printed().contains(id), "{short:#?}");
+    assert!(coel_at(data, ["ls", "--verbose"]).await.printed().contains(id));
+    coel_at(data, ["rm", &id[..12]]).await.printed();
     assert_eq!(coel_at(data, ["ls", "--json"]).await.printed(), "[]");
 
     for said in ["Stopped", "No node runs"] {
@@ -244,4 +249,57 @@ async fn a_detached_node_accepts_shorthand_commands_until_it_is_stopped() {
         coel_node::runtime::lock(data).unwrap();
     }
     assert!(std::fs::read_to_string(data.join("coel.log")).unwrap().contains(" is up: "));
+    assert!(coel_at(data, ["logs"]).await.printed().contains(" is up: "));
+    assert_eq!(coel_at(data, ["logs", "-n", "2"]).await.printed().lines().count(), 2);
+}
+
+#[tokio::test]
+async fn a_joiner_names_the_mesh_and_knows_its_models() {
+    let _turn = turn().await;
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [desk, attic] = folders.each_ref().map(|folder| folder.path());
+    let _detached = [attic, desk].map(Detached);
+    run(command(desk, &["up", "-d", "--name", "desk", "--model", fixture().to_str().unwrap()], LOOPBACK))
+        .await
+        .printed();
+    let invite = coel_at(desk, ["invite"]).await;
+    let joined = run(command(attic, &["join", invite.printed(), "-d", "--name", "attic"], LOOPBACK)).await;
+    for said in ["Joined the mesh of desk, which now has 2 members", "will fetch its share of fixture"] {
+        assert_eq!(joined.stderr.matches(said).count(), 1, "{joined:#?}");
+    }
+    assert!(coel_at(attic, ["ls"]).await.printed().contains("fixture"));
+
+    let show = async || coel_at(attic, ["show", "fixture"]).await.printed().to_owned();
+    crate::cache_commands::until(async || show().await.contains("desk (complete), attic (complete)")).await;
+    let shown = show().await;
+    for fact in ["fixture on desk", " MiB, ", "2048 tokens", "abilities completion, tools"] {
+        assert!(shown.contains(fact), "{fact}: {shown}");
+    }
+    coel_at(attic, ["show", "other"]).await.refused(1, &["unknown model 'other'"]);
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn logs_come_from_the_journal_unless_a_detached_node_ran_later() {
+    let home = tempfile::tempdir().unwrap();
+    let data = home.path().join("data");
+    let unit = home.path().join(".config/systemd/user/coel.service");
+    std::fs::create_dir_all(unit.parent().unwrap()).unwrap();
+    std::fs::write(&unit, format!("ExecStart=coel up --data {}", data.display())).unwrap();
+    crate::launch::install(home.path(), "journalctl", "#!/bin/sh\necho \"$@\"\n");
+    let logs = |flags| {
+        let mut logs = command(&data, &["logs"], flags);
+        logs.env_clear().env("HOME", home.path()).env("PATH", home.path());
+        run(logs)
+    };
+    assert_eq!(logs("-f -n 5").await.printed(), "--user-unit=coel --no-pager --output=cat --lines=5 --follow");
+
+    std::fs::create_dir(&data).unwrap();
+    let mut log = File::create(data.join("coel.log")).unwrap();
+    writeln!(log, "detached").unwrap();
+    assert_eq!(logs("").await.printed(), "detached");
+    log.set_modified(std::time::UNIX_EPOCH).unwrap();
+    assert!(logs("").await.printed().starts_with("--user-unit"));
+    std::fs::write(&unit, "ExecStart=coel up --data /other").unwrap();
+    assert_eq!(logs("").await.printed(), "detached");
 }

@@ -17,8 +17,10 @@ mod draft;
 mod help;
 mod history;
 mod inspect;
+mod joined;
 mod launch;
 mod local;
+mod logs;
 mod model_arg;
 mod models;
 pub mod paths;
@@ -90,10 +92,9 @@ enum Command {
     Pull(Pull),
     /// List all models. Short for `model ls`.
     #[command(visible_alias = "list")]
-    Ls {
-        #[command(flatten)]
-        client: ClientArgs,
-    },
+    Ls(models::List),
+    /// Describe a model. Short for `model show`.
+    Show(models::Named),
     /// List the models that are in memory.
     Ps {
         #[command(flatten)]
@@ -176,6 +177,8 @@ enum Command {
     ///
     /// Takes the flags of `coel up`, to check a node that is not running. Exits with 1 if it finds a problem.
     Doctor(Box<doctor::Doctor>),
+    /// Show the output of a detached node or of the service.
+    Logs(logs::Logs),
     /// Run the node as a service that starts at login or at boot.
     #[command(subcommand)]
     Service(service::Service),
@@ -283,12 +286,11 @@ enum Model {
         #[arg(long)]
         name: Option<String>,
     },
-    /// List the mesh's models, with their state and their shares of the nodes' memory.
+    /// List the mesh's models, with their state and size.
     #[command(alias = "list")]
-    Ls {
-        #[command(flatten)]
-        client: ClientArgs,
-    },
+    Ls(models::List),
+    /// Show a registered model's source, size, context and abilities, and the nodes that hold it.
+    Show(models::Named),
     /// Load a model and wait until it serves. Unloads the least recently used unpinned models if memory is short.
     Load(models::Load),
     /// Unpin a model and free its memory once its requests have finished. The next request loads it again.
@@ -446,6 +448,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Recover { data, yes } => block_on(recover::recover(&data.dir, yes)),
         Command::Status { client, watch, verbose } => block_on(client::status(client, watch, verbose)),
         Command::Doctor(doctor) => block_on(doctor.run()),
+        Command::Logs(logs) => logs.run(),
         Command::Service(service) => service.run(),
         Command::Plan(plan) => block_on(plan.run()),
         Command::History(history) => block_on(history.run()),
@@ -459,7 +462,8 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Pull(pull) | Command::Model(Model::Pull(pull)) => block_on(client::pull(pull)),
         Command::Model(Model::Restore { client, name }) => block_on(client::restore(client, name)),
         Command::Ps { client } => block_on(models::running(client)),
-        Command::Ls { client } | Command::Model(Model::Ls { client }) => block_on(models::list(client)),
+        Command::Ls(list) | Command::Model(Model::Ls(list)) => block_on(models::list(list)),
+        Command::Show(named) | Command::Model(Model::Show(named)) => block_on(named.show()),
         Command::Model(Model::Load(load)) => block_on(load.run()),
         Command::Model(Model::Unload(named)) => block_on(named.unload()),
         Command::Rm(named) | Command::Model(Model::Rm(named)) => block_on(named.remove()),

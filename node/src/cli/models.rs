@@ -1,4 +1,4 @@
-//! `coel ps`, and `coel model ls`, `load`, `unload`, `rm`, `default` and `alias`.
+//! `coel ps`, and `coel model ls`, `show`, `load`, `unload`, `rm`, `default` and `alias`.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -8,8 +8,10 @@ use clap::Args;
 use serde::de::DeserializeOwned;
 
 use super::console::{note, single_line};
+use super::joined::NOT_SYNCED;
 use super::print::{self, Progress};
 use super::{ClientArgs, Failure, until_ctrl_c};
+use crate::control::description::Description;
 use crate::control::models::{self, ModelRequest, Removed};
 use crate::control::{ControlError, Scope};
 use crate::monitor::status::{ModelState, ModelSummary};
@@ -23,6 +25,16 @@ pub struct Named {
     pub(super) model: String,
     #[command(flatten)]
     pub(super) client: ClientArgs,
+}
+
+/// The arguments of `coel model ls`.
+#[derive(Debug, Args)]
+pub struct List {
+    #[command(flatten)]
+    client: ClientArgs,
+    /// Also show full ids, requests, and each model's shares of the nodes' memory.
+    #[arg(long, short)]
+    verbose: bool,
 }
 
 /// `coel model load`.
@@ -79,16 +91,17 @@ async fn summaries(data: &Path) -> Result<Vec<ModelSummary>, Failure> {
 }
 
 /// `coel model ls`.
-pub async fn list(client: ClientArgs) -> Result<(), Failure> {
+pub async fn list(List { client, verbose }: List) -> Result<(), Failure> {
     let status = Scope::from(&*client.data.dir).status().await?;
     if client.output.json {
         return print::json(&status.model_list());
     }
     let (status, mut out) = (status.labelled(), std::io::stdout());
     match &status.model_list()[..] {
+        [] if !status.has_joined() => note(NOT_SYNCED),
         [] if status.any_import().is_some() => {}
         [] => note(format_args!("The mesh {NO_MODELS}.")),
-        models => print::models::list(&mut out, models)?,
+        models => print::models::list(&mut out, models, verbose)?,
     }
     print::models::progress(&mut out, &status.extra.progress)?;
     Ok(print::models::removals(&mut out, &status.extra.removals)?)
@@ -103,6 +116,7 @@ pub async fn running(client: ClientArgs) -> Result<(), Failure> {
         return print::json(&models);
     }
     match &models[..] {
+        [] if !status.has_joined() => note(NOT_SYNCED),
         [] if status.any_import().is_some() => {}
         [] if status.models.is_empty() => note(format_args!("The mesh {NO_MODELS}.")),
         [] => note("No model is loaded. `coel ls` lists those that a request can load."),
@@ -114,6 +128,15 @@ pub async fn running(client: ClientArgs) -> Result<(), Failure> {
 impl Named {
     async fn send<T: DeserializeOwned>(&self, request: ModelRequest) -> Result<T, Failure> {
         send(Scope::new(&self.client.data.dir, &self.model), request).await
+    }
+
+    /// `coel model show`.
+    pub async fn show(self) -> Result<(), Failure> {
+        let model: Description = ask(Scope::new(&self.client.data.dir, &self.model), ModelRequest::Show).await?;
+        if self.client.output.json {
+            return print::json(&model);
+        }
+        Ok(print::description(&mut std::io::stdout(), &model)?)
     }
 
     /// `coel model unload`.

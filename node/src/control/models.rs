@@ -62,6 +62,9 @@ pub(crate) enum ModelRequest {
     /// Pulls with the node's own cloud settings. Replies with the `Result`, so that its error keeps its type.
     #[serde(rename = "model_pull")]
     Pull { location: Location },
+    /// Replies with a [`super::description::Description`].
+    #[serde(rename = "model_show")]
+    Show,
     /// Replies with a [`Q8Gain`], if there is one worth reporting.
     #[serde(rename = "model_q8_gain")]
     Q8Gain,
@@ -207,6 +210,10 @@ pub(super) async fn handle(
             let id = find()?.0;
             view.mesh().check_chat_model(id).map_err(|refusal| refusal.to_string())?;
             json!(template::handle(view, &importer.registry, id, source).await?)
+        }
+        ModelRequest::Show => {
+            let (id, deployment) = find()?;
+            json!(super::description::Description::of(id, &deployment))
         }
         ModelRequest::Default => {
             let (id, deployment) = find()?;
