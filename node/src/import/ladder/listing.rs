@@ -24,7 +24,6 @@ use crate::placement::Liveness;
 
 /// The file that a registered model seems to be from. If its hashes confirm that, the other files become its rungs.
 pub(super) struct Anchor {
-    pub model: KnownModel,
     pub location: Location,
 }
 
@@ -125,7 +124,7 @@ pub(super) async fn resolve(
                     None => slots -= 1,
                 }
             }
-            anchor = Some(Anchor { model, location: file.location().clone() });
+            anchor = Some(Anchor { location: file.location().clone() });
             break;
         }
     }

@@ -62,7 +62,7 @@ pub(super) async fn import(
     for model in context.extensible(importer) {
         for file in &files {
             if anchor.is_none() && may_be_file_of(importer, &file.checkpoint, &model).await? {
-                anchor = Some(Anchor { model: model.clone(), location: file.checkpoint.location().clone() });
+                anchor = Some(Anchor { location: file.checkpoint.location().clone() });
             }
         }
     }
@@ -109,7 +109,7 @@ async fn add(
     files[index].rung.is_registered = true;
     let ladder = merge(None, files.iter().map(|file| file.rung.clone()).collect())?;
     let rungs = Vec::from_iter(ladder.iter().map(|(_, it)| format!("{} ({})", it.name, Rounded::Up(it.bytes()))));
-    turn.note(&format!("the rungs of {} are {}", context.called, rungs.join(", ")));
+    turn.note(&format!("the chosen rungs are {}", rungs.join(", ")));
     for file in files.iter().filter(|file| !file.rung.is_registered) {
         let path = file.checkpoint.location().folder();
         context.local_rungs.extend(path.map(|path| (file.rung.clone(), path.to_owned())));
