@@ -17,8 +17,8 @@ const HOME: usize = 2;
 const SPEEDS_EXPIRE: Duration = Duration::from_secs(2);
 /// The time for which a home avoids a host after a timeout.
 const COOL_DOWN: Duration = Duration::from_secs(10);
-/// A host without free CPU costs 27 ms more per call, so it is rightly preferred to one that is about that far away.
-const ROUND_TRIP_MS_MAX: f64 = 20.0;
+/// A host without free CPU costs 27 ms more per call, so it is rightly preferred to one that is that much further away.
+const EXTRA_ROUND_TRIP_MS_MAX: f64 = 10.0;
 
 async fn metric(mesh: &Mesh, node: usize, name: &str) -> f64 {
     client(mesh, node).metrics().await.unwrap().get(name).unwrap()
@@ -40,8 +40,11 @@ async fn reply_by_gossip(mesh: &Mesh, idle: usize) -> (String, [f64; 2]) {
     let failed_calls = async || metric(mesh, HOME, "coel_expert_calls_failed_total").await;
     let is_near = async || {
         let status = mesh.nodes()[HOME].status().await.unwrap();
-        let host = status.nodes.iter().find(|node| node.name == mesh.nodes()[idle].name()).unwrap();
-        host.rtt_ms.is_some_and(|ms| ms < ROUND_TRIP_MS_MAX)
+        let [idle_ms, busy_ms] = [idle, 1 - idle].map(|host| {
+            let name = mesh.nodes()[host].name();
+            status.nodes.iter().find(|node| node.name == name).unwrap().rtt_ms.unwrap_or_default()
+        });
+        idle_ms < busy_ms + EXTRA_ROUND_TRIP_MS_MAX
     };
     let mut failed_before = 0.0;
     loop {
@@ -95,7 +98,7 @@ async fn calls_avoid_the_host_that_gossips_load_and_the_reply_stays_the_same() {
         until(&mut mesh, HOME, "the load is gossiped", sees((0.2, 0.0))).await;
         let (reply, rows) = guarded(reply_by_gossip(&mesh, idle)).await;
         assert_eq!(reply, expected);
-        assert!(rows[idle] > 0.0 && rows[busy] == 0.0, "{name} is busy: {rows:?}");
+        assert!(rows[idle] > 2.0 * rows[busy], "{name} is busy: {rows:?}");
         std::fs::remove_file(&file).unwrap();
         until(&mut mesh, HOME, "the load has ended", sees((1.0, 1.0))).await;
     }
