@@ -72,7 +72,7 @@ impl Repository {
 }
 
 fn vision() -> PathBuf {
-    fixture().join("../tests/vision/idefics3")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/vision/idefics3")
 }
 
 type Tensor = (String, Value, Vec<u8>);

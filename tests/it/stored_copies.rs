@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
+use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use coel_store::Blobs;
@@ -107,7 +108,7 @@ async fn gc_keeps_a_model_of_a_lost_log_until_it_is_restored() {
     assert!(mesh.node(0).stop().await);
     fs::remove_dir_all(data.join("log")).unwrap();
     mesh.node(0).start(&Start::New).await.unwrap();
-    let other = fixture().join("../tests/gguf/granite-moe.gguf");
+    let other = Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/gguf/granite-moe.gguf");
     coel_at(&data, ["model", "import", other.to_str().unwrap()]).await.printed();
     assert!(coel_at(&data, ["weights", "gc"]).await.printed().contains("coel model restore"));
     coel_at(&data, ["model", "restore", "--name", "old"]).await.printed();
