@@ -205,6 +205,7 @@ async fn updated_while_the_desk_was_off() -> Mesh {
     write(&path, version(0, true));
     coel_at(&laptop, import).await.printed();
     until(&mut mesh, 1, "the desk serves", |it| it.readiness.ready).await;
+    coel_at(&mesh.nodes()[1].data(), ["weights", "fetch", "--all"]).await.printed();
     mesh.node(1).stop().await;
     write(&path, version(1, true));
     coel_at(&laptop, import).await.printed();
