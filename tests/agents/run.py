@@ -2,7 +2,7 @@
 """Runs Codex CLI, Claude Code and opencode against a node, and checks that each completes a tool round trip.
 
 The request with the tool's result must find the one before it in the prefix cache. That fails if an agent changes an
-early part of its prompt on every turn.
+early part of its prompt on every turn. The scenarios of configured.py check where the model calls go.
 
 The agents are installed from npm and started by `coel launch`. They run with a new home folder and a clean environment,
 in a network namespace that has only a loopback interface. Needs Linux with unprivileged user namespaces, npm, `unshare`
@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 
+from configured import SUBAGENT_SCRIPTS, OtherProvider, configurations
 from harness import CONTEXT, SYSTEM_PATH, absolute, node, run_isolated, start_loopback, summarize
 from scripted import Script, write_checkpoint
 
@@ -127,6 +128,12 @@ def reuses_prompts(log: str) -> bool:
     return len(turns) > 1 and all(cached + RECOMPUTED_MAX >= before for (before, _), (_, cached) in pairwise(turns))
 
 
+def clean_environment(home: Path, options: argparse.Namespace) -> dict[str, str]:
+    runtime = Path(shutil.which("node") or sys.exit("node is not on PATH")).parent
+    environment = {"HOME": str(home), "PATH": f"{options.agents}/node_modules/.bin:{runtime}:{SYSTEM_PATH}"}
+    return environment | dict.fromkeys(NO_TELEMETRY, "1")
+
+
 def play(scenario: Scenario, folder: Path, password: str, options: argparse.Namespace) -> bool:
     home, work = folder / scenario.name / "home", folder / scenario.name / "work"
     work.mkdir(parents=True)
@@ -134,9 +141,7 @@ def play(scenario: Scenario, folder: Path, password: str, options: argparse.Name
     for name, text in SETTINGS.items():
         (home / name).parent.mkdir(parents=True, exist_ok=True)
         (home / name).write_text(text)
-    runtime = Path(shutil.which("node") or sys.exit("node is not on PATH")).parent
-    environment = {"HOME": str(home), "PATH": f"{options.agents}/node_modules/.bin:{runtime}:{SYSTEM_PATH}"}
-    environment |= dict.fromkeys(NO_TELEMETRY, "1")
+    environment = clean_environment(home, options)
 
     def run(*command: str) -> subprocess.CompletedProcess[str]:
         limited = ["timeout", str(options.timeout), *command]
@@ -171,13 +176,20 @@ def isolated(options: argparse.Namespace, folder: Path) -> int:
     start_loopback()
     password = secrets.token_hex(6)
     known = scenarios(folder, password)
-    if unknown := set(options.scenarios) - {scenario.name for scenario in known}:
-        sys.exit(f"no scenario {min(unknown)}: choose from {', '.join(scenario.name for scenario in known)}")
+    other = OtherProvider()
+    configured = configurations(other.url)
+    names = [scenario.name for scenario in known] + [configuration.name for configuration in configured]
+    if unknown := set(options.scenarios) - set(names):
+        sys.exit(f"no scenario {min(unknown)}: choose from {', '.join(names)}")
     chosen = [scenario for scenario in known if scenario.name in options.scenarios or not options.scenarios]
     if options.model is None:
-        write_checkpoint(folder / "scripted", [scenario.script for scenario in chosen], CONTEXT)
+        write_checkpoint(folder / "scripted", [scenario.script for scenario in chosen] + SUBAGENT_SCRIPTS, CONTEXT)
     with node(options.coel, options.model or folder / "scripted", folder, options.timeout):
         passed = [play(scenario, folder, password, options) for scenario in chosen]
+        for configuration in configured:
+            if options.model is None and configuration.name in (options.scenarios or names):
+                environment = clean_environment(folder / configuration.name, options)
+                passed.append(configuration.check(options.coel, folder, environment, other, options.timeout))
     return summarize(passed, folder)
 
 
