@@ -129,7 +129,7 @@ impl Found {
             self.command(name, "", on_node).await;
         }
         self.command("model alias", &format!("other {MODEL}"), on_node).await;
-        for name in ["model template", "model load", "model unload", "model rm"] {
+        for name in ["show", "model template", "model load", "model unload", "model rm"] {
             self.command(name, MODEL, on_node).await;
         }
     }
