@@ -78,11 +78,12 @@ pub(super) fn register(
 
 fn check(model: &Model, details: &ModelDetails) -> Result<(), Refusal> {
     check_details(details)?;
-    if let Some(provenance) = &details.provenance {
-        for place in provenance.source.iter().chain(&provenance.mirror).chain([&provenance.place]) {
-            at_most("bytes of the model's source", place.len(), PLACE_BYTES_MAX)?;
-        }
-    }
+    // No refusal may depend on `source` or `mirror`: builds with the same log protocol may ignore them.
+    at_most(
+        "bytes of the model's source",
+        details.provenance.as_ref().map_or(0, |it| it.place.len()),
+        PLACE_BYTES_MAX,
+    )?;
     check_gate_energy(model, &details.gate_energy)?;
     at_most("bytes of the model's name", model.name.len(), NAME_BYTES_MAX)?;
     at_most("layers of the model", model.popularity.len(), usize::from(u16::MAX))?;
