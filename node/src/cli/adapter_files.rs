@@ -23,6 +23,9 @@ pub(super) fn work_dir(data: &Path, name: &str) -> PathBuf {
 
 /// Exports every adapter version of a model that is about to be removed. Unlike the model, they cannot be pulled again.
 pub(super) async fn save_all(scope: Scope<'_>) -> Result<(), Failure> {
+    // A starting node's status lacks the adapters, whereas a listing waits for them. The listing fails for a model
+    // whose files are lost, which must stay removable.
+    let _ = adapters::list(scope, None).await;
     for adapter in scope.status().await?.extra.adapters {
         check_name(&adapter.name)?;
         for version in &adapter.versions {

@@ -6,12 +6,15 @@
 
 mod client;
 
+use std::time::Duration;
+
 use coel_adapters::check_name;
 use coel_adapters::stored::{MANIFEST_BYTES_MAX, Manifest};
 use coel_store::{BlobId, ModelId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{Instant, sleep};
 
 use super::commands::CommandHandles;
 use super::{Conversation, Reply};
@@ -20,6 +23,10 @@ pub(crate) use crate::deployment::adapters::Published;
 use crate::deployment::adapters::{Adapted, Registry};
 use crate::mesh::MeshView;
 pub(crate) use client::{download, list, model_spec, pinned_id, publish, remove, roll_back};
+
+/// The longest that a command waits for a starting node to read a model that has adapters.
+const START_WAIT: Duration = Duration::from_secs(10);
+const START_POLL: Duration = Duration::from_millis(50);
 
 /// An adapter command. A `reference` is `NAME` or `NAME@VERSION`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,6 +79,7 @@ pub(super) async fn handle(
     request: AdapterRequest,
 ) -> Result<Value, String> {
     request.name().map_or(Ok(()), |name| check_model(&node.view, name))?;
+    until_readable(node).await;
     let registry = node.status.loaded.adapters().registry().map_err(|error| error.to_string())?;
     Ok(match request {
         AdapterRequest::List { only } => json!(registry.list(only.as_deref()).await?),
@@ -89,6 +97,15 @@ pub(super) async fn handle(
         AdapterRequest::RollBack { reference } => json!(registry.roll_back(&reference).await?),
         AdapterRequest::Remove { reference } => json!(registry.remove(&reference).await?),
     })
+}
+
+/// Waits up to [`START_WAIT`] until this node can read the adapters that the log lists for the model.
+async fn until_readable(node: &CommandHandles) {
+    let has_adapters = !node.view.mesh().default_record().deployment.adapters.is_empty();
+    let deadline = Instant::now() + START_WAIT;
+    while has_adapters && node.status.loaded.adapters().registry().is_err() && Instant::now() < deadline {
+        sleep(START_POLL).await;
+    }
 }
 
 /// Fails if the view's model has no adapter of this name, but another model has one.
