@@ -11,6 +11,8 @@ use crate::support::{CALIBRATIONS, Copy, guarded, interrupt, launcher, spec, sta
 
 /// Holds three of the six layers, so that measured speeds cannot move the cut.
 const HALF_BYTES: u64 = 184 << 20;
+/// Puts the peer's downloads before the registration. On a busy machine, loopback would count as a slow link.
+const WAIT_FOR_PEERS: &str = "TEST_WAIT_FOR_PEERS";
 
 /// A folder with a model of 280 MiB, and the model's path.
 fn wide_model() -> (TempDir, String) {
@@ -23,7 +25,8 @@ fn wide_model() -> (TempDir, String) {
 
 async fn mesh_of(nodes: usize, memory_bytes: u64) -> Mesh {
     // Without the calibration cache, `import --wait` keeps running long after the peer's downloads.
-    let node = |name| NodeSpec { memory_bytes, env: vec![(CALIBRATIONS.into(), "".into())], ..spec(name) };
+    let env = || vec![(CALIBRATIONS.into(), "".into()), (WAIT_FOR_PEERS.into(), "1".into())];
+    let node = |name| NodeSpec { memory_bytes, env: env(), ..spec(name) };
     let mut mesh = Mesh::new(launcher()).unwrap();
     mesh.create(node("desk")).await.unwrap();
     if nodes > 1 {
@@ -37,22 +40,14 @@ async fn mesh_of(nodes: usize, memory_bytes: u64) -> Mesh {
     mesh
 }
 
-/// The bytes that the peer had taken, if it was so slow that the import went on without it.
-#[cfg(target_os = "linux")]
-fn sent_to_slow_peer(mesh: &Mesh) -> Option<f64> {
-    let log = std::fs::read_to_string(mesh.nodes()[0].log()).unwrap();
-    let (_, rest) = log.split_once("no longer waiting for slow peers sent_bytes=")?;
-    Some(rest.lines().next().unwrap().parse().unwrap())
-}
-
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn the_mesh_reads_a_checkpoint_once_before_it_serves() {
     use crate::support::{MODEL, coel_at, continue_tokens};
 
-    let read_bytes = |mesh: &Mesh| -> Vec<f64> {
+    let read_bytes = |mesh: &Mesh| -> u64 {
         let each = mesh.nodes().iter().map(|node| std::fs::read_to_string(format!("/proc/{}/io", node.pid().unwrap())));
-        each.map(|io| io.unwrap().split_whitespace().nth(1).unwrap().parse().unwrap()).collect()
+        each.map(|io| io.unwrap().split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()).sum()
     };
     let (_turn, (_folder, model), mut replies) = (turn().await, wide_model(), Vec::new());
     let bytes: u64 = std::fs::read_dir(&model).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum();
@@ -61,17 +56,9 @@ async fn the_mesh_reads_a_checkpoint_once_before_it_serves() {
         let before = read_bytes(&mesh);
         coel_at(&mesh.nodes()[0].data(), ["model", "import", &model, "--name", MODEL]).await.printed();
         until(&mut mesh, 0, "it serves", |status| status.readiness.ready).await;
-        let passes =
-            Vec::from_iter(read_bytes(&mesh).iter().zip(before).map(|(now, then)| (now - then) / bytes as f64));
-        let sent = sent_to_slow_peer(&mesh).map(|sent_bytes| sent_bytes / bytes as f64);
-        let is_read_once = match sent {
-            // A second read by one node would add half a pass. Slicing, which follows the load, may just have begun.
-            None => (0.99..1.25).contains(&passes.iter().sum::<f64>()),
-            // On a busy machine, loopback counts as a slow link. The peer then loads the rest of its half from disk,
-            // including the downloads that were in flight, but not what had arrived.
-            Some(sent) => passes[1] < 0.5 - sent / 2.0 && sent > 0.0,
-        };
-        assert!(is_read_once, "passes by node: {passes:?}, sent: {sent:?}\n{}", mesh.last_words().await);
+        let passes = (read_bytes(&mesh) - before) as f64 / bytes as f64;
+        // A second read by one node would add half a pass. Slicing, which follows the load, may just have begun.
+        assert!((0.99..1.25).contains(&passes), "{nodes} nodes: {passes}\n{}", mesh.last_words().await);
         replies.push(continue_tokens(&mesh.nodes()[0].api().unwrap(), &[5, 6, 7], 4, |_| ()).await.unwrap().text);
     }
     assert_eq!(replies[0], replies[1]);
