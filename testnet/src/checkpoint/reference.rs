@@ -14,7 +14,7 @@ use coel_model::text::sequence::{Emitted, GenerateParams, Sequence};
 use coel_model::tools::local::{LocalModel, LocalOptions};
 
 /// Log-probabilities this close are a tie. The margin allows for different rounding in the F16 KV cache.
-const TIE_NATS: f32 = 0.02;
+pub(crate) const TIE_NATS: f32 = 0.02;
 
 /// Result of comparing a reply with the reference.
 #[derive(Debug, Clone, PartialEq)]

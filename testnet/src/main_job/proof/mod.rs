@@ -24,14 +24,15 @@ use tokio::task::block_in_place;
 use self::precisions::Precisions;
 use self::replay::{Agreement, Difference, Tolerance, replay};
 use crate::ask::scored::ScoredAnswer;
+use crate::checkpoint::reference::TIE_NATS;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::stages::{self, Goal};
 use crate::main_job::job::Job;
 use crate::progress::Progress;
 
-/// The KL divergence allowed for burn's or a GPU's last bits, which now and then change a rounding in the F16 KV cache
-/// or the choice of an expert.
-const KERNELS_KL: f32 = 4e-5;
+/// The KL divergence allowed for burn's or a GPU's last bits, which now and then change a rounding in the F16 KV cache.
+/// On its own, it gives near-ties a width of [`TIE_NATS`].
+const KERNELS_KL: f32 = TIE_NATS * TIE_NATS / (8.0 * TIE_DEVIATIONS * TIE_DEVIATIONS);
 /// The same with quantized weights, whose input is rounded to int8. It is the cost of an int8 wire on Granite.
 const QUANTIZED_KERNELS_KL: f32 = 1e-3;
 /// The KL divergence allowed for tied embeddings that two stages hold at different precisions, which one engine cannot
@@ -204,12 +205,13 @@ mod tests {
     fn near_ties_have_the_documented_widths() {
         let width = |noise: Noise| match noise.tolerance() {
             Tolerance::None => "none".to_owned(),
+            Tolerance::Ties(nats) if nats < 0.1 => format!("{nats:.2}"),
             Tolerance::Ties(nats) => format!("{nats:.1}"),
         };
         let exact = Noise::default();
         let quantized = Noise { is_quantized: true, ..exact };
         assert_eq!([exact, quantized].map(width), ["none", "none"]);
-        assert_eq!([exact, quantized].map(|noise| width(Noise { has_other_kernels: true, ..noise })), ["0.1", "0.5"]);
+        assert_eq!([exact, quantized].map(|noise| width(Noise { has_other_kernels: true, ..noise })), ["0.02", "0.5"]);
         assert_eq!(["bf16", "int4"].map(|wire| width(Noise { wire: wire.parse().unwrap(), ..exact })), ["0.3", "3.2"]);
         assert_eq!(width(Noise { has_unequal_embeddings: true, ..quantized }), "1.8");
     }
