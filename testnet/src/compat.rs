@@ -36,6 +36,7 @@ pub fn failures(report: &Report, expected: &Expected) -> Vec<String> {
         smallest_expert_bytes: expected.budget.expert_bytes,
         slice_bytes: 0,
         copy_bytes: 0,
+        kept_bytes: 0,
         mtp_bytes: 0,
         late_manifest_bytes: 0,
     };

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use coel_node::status::Status;
+use coel_store::Manifest;
 use coel_testnet::ask;
 use coel_testnet::assigned::Assigned;
 use coel_testnet::checks::RSS_SLACK_BYTES;
@@ -18,7 +19,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use crate::golden::Alone;
 use crate::support::{
     CALIBRATIONS, MODEL, QUESTION, coel_at, exclusive_turn, expert_mesh, get, guarded, lone_node, mesh, post, program,
-    run, testnet, turn,
+    run, testnet, turn, until,
 };
 
 #[tokio::test]
@@ -69,14 +70,26 @@ async fn reported_bytes_and_rows_match_placement_and_routing() {
     job.verify(&report, &budget).unwrap();
     let after = statuses(&mut mesh).await;
 
-    // Bytes: the manifest, the files, the trunk, and the experts that the placement gives a node.
+    // Bytes: the manifest, the files, the trunk, and the experts that the placement gives a node. One node may
+    // also have begun a disk replica, and must then end with exactly one whole copy.
     let alone = Alone::new();
-    let manifest_bytes = manifest_bytes(&mesh.nodes()[0].data(), &report.model);
-    for status in &before[1..] {
+    let assigned = Assigned::read(&mesh.nodes()[0].data(), &report.model).unwrap();
+    let manifest_bytes = assigned.manifest().encode().unwrap().0.len() as u64;
+    let mut keepers = 0;
+    for (index, status) in before.iter().enumerate().skip(1) {
         let held = held_by(status, status.node_id.0);
         assert_eq!(held.len(), status.own.experts);
-        assert_eq!(status.own.bytes_fetched, manifest_bytes + alone.blob_bytes(&held), "{}", status.name);
+        if status.own.bytes_fetched != manifest_bytes + alone.blob_bytes(&held) {
+            keepers += 1;
+            let data = mesh.nodes()[index].data();
+            until(&mut mesh, index, "a disk replica explains every further byte", |now| {
+                let stored = stored_in(&data, assigned.manifest());
+                stored.len() == budget.experts && now.own.bytes_fetched == manifest_bytes + alone.blob_bytes(&stored)
+            })
+            .await;
+        }
     }
+    assert!(keepers <= 1, "both nodes fetched more than was placed on them");
     assert_eq!(before[0].own.bytes_fetched, 0);
 
     // Rows: every token except the last one generated goes through every layer; of the prompt, only the last token
@@ -230,7 +243,11 @@ fn held_by(status: &Status, node: u64) -> BTreeSet<String> {
     status.placement.iter().filter(|(_, replicas)| holds(replicas)).map(|(expert, _)| expert.clone()).collect()
 }
 
-/// Length of the manifest that nodes fetch.
-fn manifest_bytes(data: &Path, model: &str) -> u64 {
-    Assigned::read(data, model).unwrap().manifest().encode().unwrap().0.len() as u64
+/// The keys of the experts whose exact weights are in a data folder.
+fn stored_in(data: &Path, manifest: &Manifest) -> BTreeSet<String> {
+    let stored = manifest.experts.iter().filter(|(_, slices)| {
+        let id = slices.exact.id.to_string();
+        data.join("blobs").join(&id[..2]).join(&id).exists()
+    });
+    stored.map(|(expert, _)| expert.to_string()).collect()
 }

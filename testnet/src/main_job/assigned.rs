@@ -13,7 +13,7 @@ use coel_model::weights::internal::mtp_part;
 use coel_node::status::Status;
 use coel_store::{ExpertId, Manifest, ModelId, NodeId, Precision};
 
-use crate::main_job::checks::BlobSizes;
+use crate::main_job::checks::{BlobSizes, keeper};
 use crate::main_job::report::Report;
 
 /// The blobs of a registered model.
@@ -30,7 +30,7 @@ impl Assigned {
     /// # Errors
     /// The manifest is missing, or does not match the id.
     pub fn read(data: &Path, model: &str) -> Result<Self> {
-        let path = manifest_path(data, model);
+        let path = blob_path(data, model);
         let bytes = std::fs::read(&path).with_context(|| format!("the manifest {}", path.display()))?;
         let id: ModelId = model.parse()?;
         let manifest = Manifest::decode_as(&bytes, id).with_context(|| format!("the manifest {}", path.display()))?;
@@ -62,6 +62,9 @@ pub(crate) fn blob_sizes(report: &Report, model: &Path, slices_later: bool) -> R
     let Assigned { manifest, manifest_bytes } = Assigned::read(Path::new(&first.data), &report.model)?;
     let parts = manifest.trunk.iter().map(|part| &part.slices).chain(manifest.experts.values());
     let copied = parts.clone().map(|slices| &slices.exact).chain(manifest.files.iter().map(|file| &file.blob));
+    let keeper_data = keeper(report).map(|index| Path::new(&report.nodes[index].data));
+    let kept = copied.clone().filter(|blob| keeper_data.is_some_and(|data| has_begun(data, &blob.id.to_string())));
+    let kept_bytes = manifest_bytes + kept.map(|blob| blob.bytes).sum::<u64>();
     // A folder of slices does not open as a checkpoint, and has no MTP layer.
     let mtp = Checkpoint::open(model).ok().and_then(|checkpoint| mtp_part(&checkpoint));
     let is_sliced = manifest.slices().any(|slices| slices.base.is_some());
@@ -69,6 +72,7 @@ pub(crate) fn blob_sizes(report: &Report, model: &Path, slices_later: bool) -> R
         late_manifest_bytes: if slices_later && is_sliced { manifest_bytes } else { 0 },
         mtp_bytes: mtp.map_or(0, |part| part.header().len() as u64 + part.data_bytes()),
         copy_bytes: manifest_bytes + copied.map(|blob| blob.bytes).sum::<u64>(),
+        kept_bytes,
         smallest_expert_bytes: manifest.experts.values().map(|slices| slices.exact.bytes).min().unwrap_or(0),
         slice_bytes: parts.flat_map(|slices| slices.base.iter().chain(&slices.refine)).map(|blob| blob.bytes).sum(),
     })
@@ -85,9 +89,14 @@ fn attached(data: &Path, source: &Manifest) -> Option<Manifest> {
     })
 }
 
-/// A manifest is stored as a blob under the model's id.
-fn manifest_path(data: &Path, model: &str) -> PathBuf {
-    data.join("blobs").join(model.get(..2).unwrap_or_default()).join(model)
+/// Whether a data folder has all or part of a blob. A finished download leaves `partial`, so look there first.
+fn has_begun(data: &Path, id: &str) -> bool {
+    data.join("partial").join(id).exists() || blob_path(data, id).exists()
+}
+
+/// The file of a complete blob. A manifest is stored under the model's id.
+fn blob_path(data: &Path, id: &str) -> PathBuf {
+    data.join("blobs").join(id.get(..2).unwrap_or_default()).join(id)
 }
 
 #[cfg(test)]
@@ -115,7 +124,7 @@ mod tests {
             experts: [expert(0, 10), expert(1, 7)].into(),
         };
         let (encoded, id) = manifest.encode().unwrap();
-        let path = manifest_path(data.path(), &id.to_string());
+        let path = blob_path(data.path(), &id.to_string());
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, &encoded).unwrap();
         let assigned = Assigned::read(data.path(), &id.to_string()).unwrap();

@@ -32,6 +32,8 @@ pub(crate) struct BlobSizes {
     pub slice_bytes: u64,
     /// A complete copy: the manifest, the files and the exact weights.
     pub copy_bytes: u64,
+    /// The blobs of that copy that the [`keeper`] has on its disk, or has begun to download.
+    pub kept_bytes: u64,
     /// The MTP layer, which no manifest lists. A node fetches and loads it if its budget allows.
     pub mtp_bytes: u64,
     /// The size of the manifest with slices, if it was made after the import. A node may not have fetched it yet, or
@@ -97,22 +99,29 @@ fn covered(report: &Report, expected: &Expected) -> Option<String> {
     (have < want).then(|| format!("an expert has {have} ready replica(s); the budgets allow {want}"))
 }
 
+/// The index of the only node that may have fetched a disk replica: the one that is furthest above its assigned bytes.
+pub(crate) fn keeper(report: &Report) -> Option<usize> {
+    let surplus = |node: &NodeReport| node.bytes_fetched.saturating_sub(node.bytes_assigned);
+    (1..report.nodes.len()).max_by_key(|index| surplus(&report.nodes[*index]))
+}
+
 /// Checks that the importer fetched nothing, and that the others fetched their assigned bytes once. For a node with
-/// quantized experts, that is only a lower bound, because precisions may have changed as nodes joined. One node may also
-/// have copied the rest of the model to its disk, which it starts once loading has paused for some seconds.
+/// quantized experts, that is only a lower bound, because precisions may have changed as nodes joined.
+///
+/// One node may be copying the rest of the model to its disk, if the mesh lacks two exact replicas of an expert or if
+/// the node's budget exceeds the model's size. Only the blobs that are found on its disk are allowed for.
 fn fetched(report: &Report, sizes: BlobSizes) -> impl Iterator<Item = String> {
     // If the first node placed the model before the others joined, they may have fetched slices before upgrading to
     // exact weights.
     let extra = sizes.mtp_bytes + sizes.late_manifest_bytes + if report.epoch > 1 { sizes.slice_bytes } else { 0 };
-    let by_surplus =
-        |index: &usize| report.nodes[*index].bytes_fetched.saturating_sub(report.nodes[*index].bytes_assigned);
-    let keeper = (1..report.nodes.len()).max_by_key(by_surplus);
+    let is_short = report.replicas_min < 2 || report.nodes.iter().any(|node| node.precisions.exact < node.experts);
+    let keeper = keeper(report).filter(|index| is_short || report.nodes[*index].memory_budget_bytes > sizes.copy_bytes);
     report.nodes.iter().enumerate().filter_map(move |(index, node)| {
         let expected = if index == 0 { 0 } else { node.bytes_assigned };
         let most = match index {
             0 => 0,
             _ if node.precisions.exact != node.experts => u64::MAX,
-            _ if keeper == Some(index) => expected.max(sizes.copy_bytes) + extra,
+            _ if keeper == Some(index) => expected.max(sizes.kept_bytes) + extra,
             _ => expected + extra,
         };
         let wrong = !(expected.saturating_sub(sizes.late_manifest_bytes)..=most).contains(&node.bytes_fetched);
@@ -210,8 +219,14 @@ mod tests {
         replicas: 2,
     };
 
-    const SIZES: BlobSizes =
-        BlobSizes { smallest_expert_bytes: 2, slice_bytes: 0, copy_bytes: 0, mtp_bytes: 0, late_manifest_bytes: 0 };
+    const SIZES: BlobSizes = BlobSizes {
+        smallest_expert_bytes: 2,
+        slice_bytes: 0,
+        copy_bytes: 0,
+        kept_bytes: 0,
+        mtp_bytes: 0,
+        late_manifest_bytes: 0,
+    };
 
     /// A report that passes every check.
     fn run() -> Report {
@@ -273,6 +288,7 @@ mod tests {
                 smallest_expert_bytes,
                 slice_bytes: 0,
                 copy_bytes: 0,
+                kept_bytes: 0,
                 mtp_bytes: 0,
                 late_manifest_bytes: 0,
             };
@@ -287,7 +303,8 @@ mod tests {
             BlobSizes {
                 smallest_expert_bytes: 2,
                 slice_bytes: 5,
-                copy_bytes: 10,
+                copy_bytes: 20,
+                kept_bytes: 20,
                 mtp_bytes: 0,
                 late_manifest_bytes: 0,
             },
@@ -308,21 +325,24 @@ mod tests {
     }
 
     #[test]
-    fn only_one_node_may_complete_a_copy_on_its_disk() {
-        let (mut report, sizes) = (
-            run(),
-            BlobSizes {
-                smallest_expert_bytes: 2,
-                slice_bytes: 0,
-                copy_bytes: 20,
-                mtp_bytes: 0,
-                late_manifest_bytes: 0,
-            },
-        );
-        for (replicas, second, third, failures) in [(1, 20, 10, 0), (1, 21, 10, 1), (1, 20, 11, 1), (2, 20, 10, 0)] {
-            (report.replicas_min, report.nodes[1].bytes_fetched, report.nodes[2].bytes_fetched) =
-                (replicas, second, third);
-            assert_eq!(fetched(&report, sizes).count(), failures, "{second} and {third} bytes for {replicas}");
+    fn one_node_may_fetch_as_much_of_a_useful_copy_as_its_disk_has() {
+        let mut report = run();
+        for case @ (replicas, budget, kept_bytes, second, third, failures) in [
+            (1, 6, 20, 20, 10, 0),
+            (1, 6, 20, 21, 10, 1),
+            (1, 6, 20, 20, 11, 1),
+            (2, 6, 20, 20, 10, 1),
+            (2, 25, 20, 20, 10, 0),
+            (2, 25, 14, 14, 10, 0),
+            (2, 25, 14, 15, 10, 1),
+            (2, 25, 10, 11, 10, 1),
+        ] {
+            report.replicas_min = replicas;
+            report.nodes[1].memory_budget_bytes = budget;
+            report.nodes[1].bytes_fetched = second;
+            report.nodes[2].bytes_fetched = third;
+            let sizes = BlobSizes { copy_bytes: 20, kept_bytes, ..SIZES };
+            assert_eq!(fetched(&report, sizes).count(), failures, "{case:?}");
         }
     }
 
