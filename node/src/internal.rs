@@ -10,7 +10,7 @@ pub use crate::deployment::encoders::wire::{encoder_calls, is_encoder_call};
 pub use crate::deployment::experts::planted::plant_wrong_sums;
 pub use crate::deployment::stages::prefixes::is_prefix_message;
 use crate::import::Until;
-pub use crate::import::ahead::decode_ahead;
+pub use crate::import::ahead::{decode_ahead, wait_for_slow_peers};
 pub use crate::import::reuse::reuse_calibrations;
 pub use crate::perception::shares::part_of;
 

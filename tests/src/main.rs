@@ -8,6 +8,9 @@ fn main() -> std::process::ExitCode {
     if let Ok(factor) = std::env::var("TEST_SUM_FACTOR") {
         coel_node::internal::plant_wrong_sums(factor.parse().expect("TEST_SUM_FACTOR is a number"));
     }
+    if std::env::var_os("TEST_WAIT_FOR_PEERS").is_some() {
+        coel_node::internal::wait_for_slow_peers();
+    }
     coel_testnet::set_commit(coel_commit::commit!());
     coel_testnet::main()
 }

@@ -12,6 +12,7 @@ mod session;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -50,6 +51,13 @@ const TURN_BYTES: u64 = 32 << 20;
 /// Hashing pauses while this much waits for the peers. It keeps them busy during the importer's own turns.
 const OUTBOX_BYTES_MAX: u64 = 4 * TURN_BYTES;
 const OUTBOX_POLL: Duration = Duration::from_millis(10);
+
+static WAITS_FOR_SLOW_PEERS: AtomicBool = AtomicBool::new(false);
+
+/// For tests: makes this process register a model only after its peers have taken their parts, however slow they are.
+pub fn wait_for_slow_peers() {
+    WAITS_FOR_SLOW_PEERS.store(true, Ordering::Relaxed);
+}
 
 /// The importer's side. Do not drop it before the model is registered, or every node discards its part.
 #[derive(Default)]
@@ -141,7 +149,8 @@ impl Ahead {
     fn backlog(&self) -> Option<u64> {
         let mut pace = lock(&self.pace);
         let (waiting_bytes, sent_bytes) = self.preload.outbox_bytes();
-        let waits = pace.keeps_up(waiting_bytes, sent_bytes, Instant::now()) && !self.stopping.is_cancelled();
+        let keeps_up = pace.keeps_up(waiting_bytes, sent_bytes, Instant::now());
+        let waits = (keeps_up || WAITS_FOR_SLOW_PEERS.load(Ordering::Relaxed)) && !self.stopping.is_cancelled();
         waits.then_some(waiting_bytes)
     }
 
