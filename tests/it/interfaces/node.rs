@@ -212,6 +212,8 @@ impl Found {
                 "/v1/rerank",
                 json!({"model": "bert-reranker", "query": "a", "documents": ["b"], "return_documents": true}),
             ),
+            ("/v2/rerank", json!({"model": "bert-reranker", "query": "a", "documents": ["b"]})),
+            ("/rerank", json!({"model": "bert-reranker", "query": "a", "documents": ["b"]})),
         ] {
             self.request(&format!("POST {path}"), client.post(format!("{api}{path}")).json(&body)).await;
         }
