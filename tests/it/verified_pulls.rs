@@ -214,8 +214,9 @@ async fn gc_clears_a_helper_after_an_abandoned_pull_and_a_restarted_helper_rejoi
     let pulling = start(&data, PULL);
     until(&mut mesh, 1, "b has parts", |_| files_below(&blobs) > 0).await;
     // A node keeps its leftovers while any member advertises an import, so both its start and its end must be gossiped.
-    until_working(&mesh, 2).await;
+    until_working(&mesh, 1).await;
     interrupt(pulling).await;
+    until(&mut mesh, 1, "b has stopped", |status| status.importing.is_none()).await;
     until_working(&mesh, 0).await;
     let preview = coel_at(&data, ["weights", "gc", "--dry-run", "--json"]).await;
     assert!(preview.printed().contains("would go on node b") && files_below(&blobs) > 0, "{preview:?}");
