@@ -1,6 +1,6 @@
 //! Counters of the status updates that a node has sent and suppressed.
 
-/// What became of the changes of this node's status. Each counts once, however many peers receive it. One that waits
+/// Counts of this node's status changes, by outcome. Each counts once, however many peers receive it. One that waits
 /// for the rate limit is not counted yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct UpdateCounts {

@@ -44,7 +44,7 @@ pub(super) async fn counter(node: &Node, name: &str) -> Result<u64> {
     Ok(Client::of(node)?.metrics().await?.get(name)? as u64)
 }
 
-/// What `observer` currently knows about `subject`.
+/// `observer`'s current view of `subject`.
 pub(super) async fn view_of(observer: &Node, subject: &Node) -> Result<NodeStatus> {
     let found = observer.status().await?.nodes.into_iter().find(|node| node.name == subject.name());
     found.with_context(|| format!("{} does not know {}", observer.name(), subject.name()))

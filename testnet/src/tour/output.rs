@@ -14,7 +14,7 @@ pub(super) fn heading(title: &str) -> Result<()> {
     print("", &format!("\n{title}"))
 }
 
-/// What the tour does next.
+/// Announces the tour's next action.
 pub(super) fn action(text: &str) -> Result<()> {
     print("   ", text)
 }

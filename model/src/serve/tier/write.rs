@@ -94,7 +94,9 @@ impl Writer {
             Kind::State => (catalog.point_parts(pages.end), None),
         };
         let (start, end) = (self.plan.prefixes[pages.start], self.plan.prefixes[pages.end]);
-        let (needs_state, forks, generation) = (catalog.needs_points(), self.chain.forks, self.generation);
+        let needs_state = catalog.needs_points();
+        let forks = self.chain.forks;
+        let generation = self.generation;
         let entry = NewEntry {
             entry: Entry { kind, start, end, needs_state, forks, generation, used_ms: self.used_ms },
             key: tracks.key,

@@ -49,7 +49,7 @@ impl Throttle {
         self.loads.is_some_and(|(_, since)| now < since + STALLED)
     }
 
-    /// What work that [rests](Self::rests) gives way to, for status output.
+    /// The reason that work [rests](Self::rests), for status output.
     pub fn cause(&self, now: Instant) -> &'static str {
         if self.loaded_at.is_some_and(|at| now < at + SETTLE) { "while a model loads" } else { "for requests" }
     }

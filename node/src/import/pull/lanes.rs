@@ -117,7 +117,8 @@ impl Lanes {
     ) -> Result<Self, String> {
         let parts = checkpoint.parts();
         let kept = puller.kept(checkpoint).await.map_err(|error| error.to_string())?;
-        let (held, space_bytes) = (puller.held(ids_of(known)).await, puller.space_bytes(checkpoint).await);
+        let held = puller.held(ids_of(known)).await;
+        let space_bytes = puller.space_bytes(checkpoint).await;
         let is_cached =
             puller.takes_cached(checkpoint) && parts.iter().all(|part| checkpoint.cached_files(part).is_some());
         let (nodes, greetings, open, reserved, faults) = Default::default();

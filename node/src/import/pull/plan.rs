@@ -4,7 +4,7 @@
 
 use coel_store::ModelId;
 
-/// What shows that the source's weight files are those of a registered model.
+/// Evidence that the source's weight files are those of a registered model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Proof {
     None,

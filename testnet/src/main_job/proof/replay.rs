@@ -95,7 +95,7 @@ pub(super) fn replay(
     Ok(if spelled.contains(reply.answer.text.trim()) { Ok(agreement) } else { Err(Difference::Text { spelled }) })
 }
 
-/// What the mesh produced at one position.
+/// The mesh's output at one position.
 enum Step<'a> {
     Token(&'a ScoredToken),
     End,
