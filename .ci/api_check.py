@@ -58,7 +58,7 @@ def main() -> int:
 
     # Collection takes most of the time of parsing large JSON files, which have no cycles.
     gc.disable()
-    externs, _ = working_libraries("build", "--release", "--workspace")
+    externs, _ = working_libraries("build", "--workspace")
     compiler = Compiler(externs, Path(os.environ["CARGO_TARGET_DIR"]) / "api")
     with ThreadPoolExecutor(min(4, len(os.sched_getaffinity(0)))) as pool:
         # The last libraries take longest.

@@ -4,7 +4,7 @@
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/coel-ci/target}"
 export CARGO_TERM_COLOR=never
 # Lint while compiling, except in a target folder that somebody works in: Cargo would not share its crates with the wrapper's.
-if [ "${CARGO_PROFILE_RELEASE_INCREMENTAL:-false}" = false ]; then
+if [ "${CARGO_PROFILE_DEV_INCREMENTAL:-false}" = false ]; then
     export RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/compile-and-lint
 else
     unset RUSTC_WORKSPACE_WRAPPER

@@ -104,7 +104,7 @@ def resolve(root: Path) -> tuple[dict[str, Any], dict[str, str]]:
 def check_working_tree() -> tuple[Externs, dict[str, Path]]:
     """Checks the working tree's libraries. Returns them and their direct dependencies, and every library by id."""
     # The same command as in CONTRIBUTING.md and .ci/run. With other lint flags, Clippy would check every crate again.
-    flags = ["--release", "--workspace", "--all-targets", "--locked", "--quiet"]
+    flags = ["--workspace", "--all-targets", "--locked", "--quiet"]
     messages = output("cargo", "clippy", *flags, "--message-format=json-render-diagnostics", "--", "-D", "warnings")
     checked: dict[str, Path] = {}
     for message in map(json.loads, messages.splitlines()):

@@ -107,13 +107,13 @@ async fn the_commands_run() {
             // Skip it, since that command would run this test again.
             ["cargo", "test-all"] => continue,
             // It has a test of its own.
-            ["cargo", "run", "--release", "--", "tour"] => continue,
+            ["cargo", "run", "--", "tour"] => continue,
             ["coel", "up" | "join", ..] => {
                 machine.serve(&substitute(&words[1..])).await;
                 continue;
             }
             ["coel", args @ ..] => machine.coel(&substitute(args)),
-            ["coel-testnet", args @ ..] | ["cargo", "run", "--release", "--", args @ ..] => {
+            ["coel-testnet", args @ ..] | ["cargo", "run", "--", args @ ..] => {
                 let mut command = Command::new(program());
                 command.args(substitute(args)).current_dir(machine.folder.path()).env("HF_HUB_OFFLINE", "1");
                 command
