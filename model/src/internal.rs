@@ -48,6 +48,11 @@ pub mod disk {
     pub use crate::serve::disk::{EntryInfo, ModelCache, PromptCache, Refusal, Stored, StoredModel, fuzz};
 }
 
+/// The read rate of the disk that holds the weights.
+pub mod disk_rate {
+    pub use crate::offload::disk::rate::{observed, probe};
+}
+
 /// The instructions that an engine's GPU goes without, and why: "without tensor cores, because ...".
 pub fn simpler_kernels(engine: &crate::serve::engine::Engine) -> Option<String> {
     engine.simpler_kernels()

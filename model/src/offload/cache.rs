@@ -10,10 +10,14 @@
 //!   exceed it only while [`shrink`](Cache::shrink) finds nothing to evict.
 //! - A pinned entry is never evicted to free space.
 //! - An admission evicts as much as it needs, or nothing.
+//! - The unpinned residents are indexed in eviction order, so an admission visits only its victims.
 //!
 //! This module moves no data and knows nothing of experts or devices. Its only clock is the tick count.
 
-use std::collections::BTreeMap;
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use super::score::Score;
 
@@ -24,6 +28,16 @@ pub(super) enum Admission {
     Required,
     /// Only entries that are neither pinned nor predicted, and whose score is lower than this one.
     IfWorth(Score),
+}
+
+impl Admission {
+    /// True for a prefix of the eviction order.
+    fn may_evict(self, rank: Rank) -> bool {
+        match self {
+            Self::Required => true,
+            Self::IfWorth(worth) => !rank.is_predicted && rank.score < worth.sort_key(),
+        }
+    }
 }
 
 /// Bytes reserved for a load in flight. It must be returned to the cache that issued it.
@@ -44,6 +58,25 @@ struct Entry {
     predictions: u32,
 }
 
+impl Entry {
+    /// `None` unless the entry is resident and unpinned.
+    fn rank(&self) -> Option<Rank> {
+        (self.resident && self.pins == 0).then(|| Rank {
+            is_predicted: self.predictions > 0,
+            score: self.score.sort_key(),
+            last_used: Reverse(self.last_used),
+        })
+    }
+}
+
+/// A position in the eviction order. The lowest is evicted first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_predicted: bool,
+    score: i64,
+    last_used: Reverse<u64>,
+}
+
 #[derive(Debug)]
 pub(super) struct Cache<Id> {
     capacity: u64,
@@ -51,6 +84,8 @@ pub(super) struct Cache<Id> {
     reserved_bytes: u64,
     resident_count: usize,
     entries: BTreeMap<Id, Entry>,
+    /// The unpinned residents. [`update`](Self::update) keeps it in step with `entries`.
+    evictable: BTreeSet<(Rank, Id)>,
     tick: u64,
     /// Counts uses and loads.
     sequence: u64,
@@ -65,6 +100,7 @@ impl<Id: Copy + Ord> Cache<Id> {
             reserved_bytes: 0,
             resident_count: 0,
             entries: BTreeMap::new(),
+            evictable: BTreeSet::new(),
             tick: 0,
             sequence: 0,
         }
@@ -128,11 +164,14 @@ impl<Id: Copy + Ord> Cache<Id> {
 
     /// Records a use by the fraction `share` of a batch's rows. Returns the new score, or `None` for an unknown entry.
     pub(super) fn touch(&mut self, id: Id, share: f64) -> Option<Score> {
-        let entry = self.entries.get_mut(&id)?;
+        let score = self.score_if_used(id, share)?;
         self.sequence += 1;
-        entry.score = entry.score.after_use(self.tick, share);
-        entry.last_used = self.sequence;
-        Some(entry.score)
+        let sequence = self.sequence;
+        self.update(id, |entry| {
+            entry.score = score;
+            entry.last_used = sequence;
+        });
+        Some(score)
     }
 
     /// The score that an entry would have after one more use.
@@ -142,28 +181,20 @@ impl<Id: Copy + Ord> Cache<Id> {
 
     /// Adds a pin, which protects the entry from eviction. Pins are counted.
     pub(super) fn pin(&mut self, id: Id) {
-        if let Some(entry) = self.entries.get_mut(&id) {
-            entry.pins += 1;
-        }
+        self.update(id, |entry| entry.pins += 1);
     }
 
     pub(super) fn unpin(&mut self, id: Id) {
-        if let Some(entry) = self.entries.get_mut(&id) {
-            entry.pins -= 1;
-        }
+        self.update(id, |entry| entry.pins -= 1);
     }
 
     /// Adds a prediction that the entry will be needed next. Predictions are counted.
     pub(super) fn predict(&mut self, id: Id) {
-        if let Some(entry) = self.entries.get_mut(&id) {
-            entry.predictions += 1;
-        }
+        self.update(id, |entry| entry.predictions += 1);
     }
 
     pub(super) fn unpredict(&mut self, id: Id) {
-        if let Some(entry) = self.entries.get_mut(&id) {
-            entry.predictions -= 1;
-        }
+        self.update(id, |entry| entry.predictions -= 1);
     }
 
     pub(super) fn is_pinned(&self, id: Id) -> bool {
@@ -177,7 +208,7 @@ impl<Id: Copy + Ord> Cache<Id> {
     /// Makes a non-resident entry resident. Returns the evicted entries, or `None` if it was not admitted.
     pub(super) fn admit(&mut self, id: Id, admission: Admission) -> Option<Vec<Id>> {
         let bytes = self.absent_bytes(id)?;
-        let evicted = self.evict_to_fit(bytes, admission, |_| 0.0)?;
+        let evicted = self.evict_to_fit(bytes, admission, &[])?;
         self.set_resident(id);
         Some(evicted)
     }
@@ -192,15 +223,11 @@ impl<Id: Copy + Ord> Cache<Id> {
     }
 
     /// Reserves bytes for loading a non-resident entry. Returns the reservation and the evicted entries, or `None` if
-    /// it was not admitted. Eviction candidates are compared by `worth` before they are compared by score.
-    pub(super) fn reserve(
-        &mut self,
-        id: Id,
-        admission: Admission,
-        worth: impl Fn(Id) -> f32,
-    ) -> Option<(Reservation, Vec<Id>)> {
+    /// it was not admitted. The distinct entries of `first` are evicted before all others, if they are
+    /// [spare](Self::is_spare).
+    pub(super) fn reserve(&mut self, id: Id, admission: Admission, first: &[Id]) -> Option<(Reservation, Vec<Id>)> {
         let bytes = self.absent_bytes(id)?;
-        let evicted = self.evict_to_fit(bytes, admission, worth)?;
+        let evicted = self.evict_to_fit(bytes, admission, first)?;
         self.reserved_bytes += bytes;
         Some((Reservation { bytes }, evicted))
     }
@@ -210,10 +237,9 @@ impl<Id: Copy + Ord> Cache<Id> {
         debug_assert_eq!(self.absent_bytes(id), Some(reservation.bytes), "the reservation does not match the entry");
         self.cancel(reservation);
         self.set_resident(id);
-        if let Some(entry) = self.entries.get_mut(&id) {
-            self.sequence += 1;
-            entry.last_used = self.sequence;
-        }
+        self.sequence += 1;
+        let sequence = self.sequence;
+        self.update(id, |entry| entry.last_used = sequence);
     }
 
     /// Frees the reservation of a load that failed or was cancelled.
@@ -223,10 +249,10 @@ impl<Id: Copy + Ord> Cache<Id> {
 
     /// Evicts an entry even if it is pinned. Returns whether it was resident.
     pub(super) fn evict(&mut self, id: Id) -> bool {
-        let Some(entry) = self.entries.get_mut(&id).filter(|entry| entry.resident) else { return false };
-        entry.resident = false;
+        let Some(entry) = self.entries.get(&id).filter(|entry| entry.resident) else { return false };
         self.resident_bytes -= entry.bytes;
         self.resident_count -= 1;
+        self.update(id, |entry| entry.resident = false);
         true
     }
 
@@ -234,55 +260,53 @@ impl<Id: Copy + Ord> Cache<Id> {
     /// the evicted entries.
     pub(super) fn shrink(&mut self) -> Vec<Id> {
         let excess = self.used().saturating_sub(self.capacity);
-        let (victims, _) = self.victims(excess, |entry| entry.pins == 0, |_, _| (false, 0.0));
+        if excess == 0 {
+            return Vec::new();
+        }
+        let mut by_score: Vec<_> = self.evictable.iter().map(|(rank, id)| (rank.score, rank.last_used, *id)).collect();
+        by_score.sort();
+        let (victims, _) = self.victims(excess, by_score.into_iter().map(|(.., id)| id));
         self.evict_all(victims)
     }
 
+    /// Whether `admission` may evict the entry, and nothing predicts it.
+    pub(super) fn is_spare(&self, id: Id, admission: Admission) -> bool {
+        self.entries.get(&id).and_then(Entry::rank).is_some_and(|rank| !rank.is_predicted && admission.may_evict(rank))
+    }
+
     /// Evicts entries until `bytes` fit. If that is impossible, evicts nothing and returns `None`.
-    fn evict_to_fit(&mut self, bytes: u64, admission: Admission, worth: impl Fn(Id) -> f32) -> Option<Vec<Id>> {
+    fn evict_to_fit(&mut self, bytes: u64, admission: Admission, first: &[Id]) -> Option<Vec<Id>> {
         let excess = (self.used() + bytes).saturating_sub(self.capacity);
-        let is_evictable = |entry: &Entry| match admission {
-            Admission::Required => entry.pins == 0,
-            Admission::IfWorth(worth) => entry.pins == 0 && entry.predictions == 0 && !entry.score.is_at_least(&worth),
-        };
-        let (victims, enough) = self.victims(excess, is_evictable, |id, entry| (entry.predictions > 0, worth(id)));
+        let first: Vec<Id> = first.iter().copied().filter(|id| self.is_spare(*id, admission)).collect();
+        let allowed = self.evictable.iter().take_while(|(rank, _)| admission.may_evict(*rank));
+        let others = allowed.map(|(_, id)| *id).filter(|id| !first.contains(id));
+        let (victims, enough) = self.victims(excess, first.iter().copied().chain(others));
         enough.then(|| self.evict_all(victims))
     }
 
-    /// Selects evictable residents to free `bytes`, ordered by `rank` and then by score. Also returns whether they
-    /// free enough.
-    fn victims(
-        &self,
-        bytes: u64,
-        is_evictable: impl Fn(&Entry) -> bool,
-        rank: impl Fn(Id, &Entry) -> (bool, f32),
-    ) -> (Vec<Id>, bool) {
-        if bytes == 0 {
-            return (Vec::new(), true);
-        }
-        let residents = || {
-            let residents = self.entries.iter().filter(|(_, entry)| entry.resident && is_evictable(entry));
-            residents.map(|(id, entry)| (id, entry, rank(*id, entry)))
-        };
-        let order = |(_, a, of_a): &(&Id, &Entry, (bool, f32)), (_, b, of_b): &(&Id, &Entry, (bool, f32))| {
-            let ranks = of_a.0.cmp(&of_b.0).then(of_a.1.total_cmp(&of_b.1));
-            ranks.then_with(|| a.score.total_cmp(&b.score).then(b.last_used.cmp(&a.last_used)))
-        };
-        // Fast path: one victim is usually enough, and this runs before every read.
-        if let Some((id, ..)) = residents().min_by(order).filter(|(_, entry, _)| entry.bytes >= bytes) {
-            return (vec![*id], true);
-        }
-        let mut residents: Vec<_> = residents().collect();
-        residents.sort_by(order);
-        let (mut victims, mut freed) = (Vec::new(), 0);
-        for (id, entry, _) in residents {
-            if freed >= bytes {
-                break;
-            }
-            victims.push(*id);
-            freed += entry.bytes;
+    /// Takes `candidates` until they would free `bytes`. Also returns whether they free enough.
+    pub(super) fn victims(&self, bytes: u64, mut candidates: impl Iterator<Item = Id>) -> (Vec<Id>, bool) {
+        let mut victims = Vec::new();
+        let mut freed = 0;
+        while freed < bytes
+            && let Some(id) = candidates.next()
+        {
+            victims.push(id);
+            freed += self.entries[&id].bytes;
         }
         (victims, freed >= bytes)
+    }
+
+    /// Changes an entry, if it is known, and moves it to its new position in the eviction order.
+    fn update(&mut self, id: Id, change: impl FnOnce(&mut Entry)) {
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        if let Some(rank) = entry.rank() {
+            self.evictable.remove(&(rank, id));
+        }
+        change(entry);
+        if let Some(rank) = entry.rank() {
+            self.evictable.insert((rank, id));
+        }
     }
 
     fn evict_all(&mut self, ids: Vec<Id>) -> Vec<Id> {
@@ -297,9 +321,9 @@ impl<Id: Copy + Ord> Cache<Id> {
     }
 
     fn set_resident(&mut self, id: Id) {
-        let Some(entry) = self.entries.get_mut(&id).filter(|entry| !entry.resident) else { return };
-        entry.resident = true;
-        self.resident_bytes += entry.bytes;
+        let Some(bytes) = self.absent_bytes(id) else { return };
+        self.update(id, |entry| entry.resident = true);
+        self.resident_bytes += bytes;
         self.resident_count += 1;
     }
 }

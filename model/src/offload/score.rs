@@ -32,6 +32,12 @@ impl Score {
         Self(self.0 - factor.log2())
     }
 
+    /// An integer that orders scores as their values do.
+    pub(super) fn sort_key(self) -> i64 {
+        let magnitude = self.0.abs().to_bits().cast_signed();
+        if self.0 < 0.0 { -magnitude } else { magnitude }
+    }
+
     pub(super) fn total_cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.0.total_cmp(&other.0)
     }

@@ -36,8 +36,8 @@ pub struct EngineOptions {
     pub measure_recall: bool,
 }
 
-/// Default reader threads. Callers can raise this for disks that need a deeper queue.
-const READERS: usize = 2;
+/// Default reader threads. They keep 8 MiB in flight even if each read has only 256 KiB.
+const READERS: usize = 32;
 
 impl Default for EngineOptions {
     fn default() -> Self {

@@ -67,7 +67,7 @@ pub struct LocalArgs {
     /// or uploaded, whichever is faster [default: the GPU's free memory].
     #[arg(long, value_name = "SIZE", env = "COEL_VRAM")]
     vram: Option<Size>,
-    /// Threads that read experts from disk [default: 2].
+    /// Threads that read experts from disk [default: 32].
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true, requires = "memory")]
     readers: usize,
     /// How offloaded experts are predicted: `auto`, `trained`, `lookahead`, `off`, or a file from `coel predictor train`.

@@ -79,14 +79,14 @@ fn an_admission_evicts_enough_or_nothing() {
 #[test]
 fn a_reservation_takes_its_bytes_until_the_load_ends() {
     let mut cache = cache(20, &[10, 10, 15, 5]);
-    let (reservation, evicted) = cache.reserve(2, Admission::Required, |_| 0.0).unwrap();
+    let (reservation, evicted) = cache.reserve(2, Admission::Required, &[]).unwrap();
     assert_eq!((evicted, cache.used(), cache.is_resident(2)), (vec![0, 1], 15, false));
     assert!(cache.admit_if_free(3) && !cache.admit_if_free(0));
     cache.remove(2);
     assert_eq!(cache.used(), 20, "a load in flight keeps its reservation");
     cache.cancel(reservation);
     assert_eq!(cache.used(), 5);
-    let (reservation, _) = cache.reserve(0, Admission::Required, |_| 0.0).unwrap();
+    let (reservation, _) = cache.reserve(0, Admission::Required, &[]).unwrap();
     cache.fulfil(0, reservation);
     assert!(cache.is_resident(0) && cache.used() == 15);
 }
@@ -118,6 +118,15 @@ fn a_smaller_capacity_spares_pinned_entries_only() {
     assert_eq!((cache.shrink(), cache.used()), (vec![2], 10));
     cache.unpin(0);
     assert_eq!((cache.shrink(), cache.used()), (vec![0], 0));
+}
+
+#[test]
+fn named_victims_go_first_unless_they_are_protected() {
+    let mut cache = cache(50, &[10, 10, 10, 10, 10, 30]);
+    cache.pin(3);
+    cache.predict(4);
+    let (_reservation, evicted) = cache.reserve(5, Admission::Required, &[4, 3, 1]).unwrap();
+    assert_eq!(evicted, [1, 0, 2]);
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -264,7 +273,7 @@ proptest! {
                 }
                 Step::Reserve(id, required) => {
                     let admission = admission(&cache, id, required);
-                    let reserved = cache.reserve(id, admission, |_| 0.0);
+                    let reserved = cache.reserve(id, admission, &[]);
                     let evicted = reserved.as_ref().map(|(_, evicted)| evicted.as_slice());
                     check_admission(&cache, id, admission, (&before, used), evicted)?;
                     loads.extend(reserved.map(|(reservation, _)| (id, reservation, true)));
@@ -290,6 +299,8 @@ proptest! {
             let reserved: u64 = loads.iter().map(|(_, reservation, _)| reservation.bytes).sum();
             prop_assert_eq!(cache.used(), resident_bytes + reserved);
             prop_assert_eq!(cache.resident_count(), residents(&cache).len());
+            let ranks: BTreeSet<_> = cache.entries.iter().filter_map(|(id, entry)| Some((entry.rank()?, *id))).collect();
+            prop_assert_eq!(&cache.evictable, &ranks);
         }
     }
 }

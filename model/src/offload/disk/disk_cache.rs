@@ -180,7 +180,7 @@ impl DiskCache {
     /// Evicts the expert if it is resident. If it is loading, cancels the load and discards its result.
     fn leave(&mut self, id: ExpertId) {
         if self.cache.evict(id) {
-            self.effects.push(Effect::Evict(id));
+            self.note_evicted(&[id]);
         }
         self.abandon(id);
         self.current_loads.remove(&id);
@@ -203,7 +203,7 @@ impl DiskCache {
 
     /// Drops the forecast, so that scores order evictions again.
     pub(super) fn forget_forecast(&mut self) {
-        self.forecast = Forecast::default();
+        self.forecast.forget();
     }
 
     /// Pins the experts that `claim` needs now, to be read in this order, and clears its predictions.
@@ -320,6 +320,7 @@ impl DiskCache {
         let arrival = if is_current {
             // Keep the expert even if its load was cancelled, since the read completed anyway.
             self.cache.fulfil(id, reservation);
+            self.forecast.arrived(id);
             Arrival::Kept(id)
         } else {
             self.cache.cancel(reservation);
@@ -384,7 +385,7 @@ impl DiskCache {
         if self.cache.used() > self.cache.capacity() {
             self.abandon_prefetches();
             let evicted = self.cache.shrink();
-            self.effects.extend(evicted.into_iter().map(Effect::Evict));
+            self.note_evicted(&evicted);
         }
         let current =
             self.loads.values().map(|load| self.current_loads.get(&load.id).map(|current| &self.loads[current]));
@@ -428,10 +429,9 @@ impl DiskCache {
             true => Some(Admission::Required),
             false => self.cache.score_if_used(id, PREDICTED_SHARE).map(Admission::IfWorth),
         };
-        let worth = |id| if self.forecast_pause == 0 { self.forecast.worth(id) } else { 0.0 };
-        let reserved = admission.and_then(|admission| self.cache.reserve(id, admission, worth));
+        let reserved = admission.and_then(|admission| self.reserve(id, admission));
         let Some((reservation, evicted)) = reserved else { return false };
-        self.effects.extend(evicted.into_iter().map(Effect::Evict));
+        self.note_evicted(&evicted);
         let load = LoadId(self.next_load);
         self.next_load += 1;
         self.loads.insert(load, Load { id, reservation, urgent, abandoned: false });
@@ -444,6 +444,23 @@ impl DiskCache {
         }
         self.effects.push(Effect::Read { id, load, urgent });
         true
+    }
+
+    /// Reserves memory for an expert. The forecast chooses the victims while it applies.
+    fn reserve(&mut self, id: ExpertId, admission: Admission) -> Option<(Reservation, Vec<ExpertId>)> {
+        if self.forecast_pause > 0 || self.forecast.is_empty() {
+            return self.cache.reserve(id, admission, &[]);
+        }
+        let is_spare = |id| self.cache.is_spare(id, admission);
+        let (first, _) = self.cache.victims(self.cache.bytes(id)?, self.forecast.eviction_order(&is_spare));
+        self.cache.reserve(id, admission, &first)
+    }
+
+    fn note_evicted(&mut self, ids: &[ExpertId]) {
+        for id in ids {
+            self.forecast.evicted(*id);
+            self.effects.push(Effect::Evict(*id));
+        }
     }
 
     fn current_load(&mut self, id: ExpertId) -> Option<(LoadId, &mut Load)> {

@@ -6,7 +6,7 @@
 //! copying them to a device. Batches and peers' calls both appear here only as claims.
 //!
 //! Dependencies: this driver → `disk_cache` → [`Cache`](super::cache) → [`Score`](super::score); this driver →
-//! `readers` → `read_plan`.
+//! `readers` → `read_queue`, `read_plan`, `rate` → `piece` → `emulated`.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -32,7 +32,11 @@ use coel_weights::{
 };
 
 mod disk_cache;
+mod emulated;
+mod piece;
+pub(crate) mod rate;
 mod read_plan;
+mod read_queue;
 mod readers;
 
 pub(crate) use self::disk_cache::ClaimId;

@@ -1,21 +1,12 @@
-//! Plans and performs the direct I/O that reads an expert's weights into a buffer.
+//! Plans the direct I/O that reads an expert's weights into a buffer.
 //!
 //! A [`ReadPlan`] lists the runs of bytes to read and the position of each tensor in the buffer. Runs are page-aligned
 //! in both the file and the buffer, so they can bypass the page cache. Tensors that are close together in a file share
-//! a run. Filling a buffer either reproduces the bytes of the source tensors or returns an error that names the file.
-//! This module does not decide when to read.
+//! a run. Runs are cut into [`Piece`]s, which can be read at the same time. This module does not decide when to read.
 
-use std::{
-    fs::File,
-    io,
-    path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-};
+use std::{path::PathBuf, sync::Arc};
 
-use coel_os::{file::FileExt, page_cache};
+use super::piece::{PIECE_BYTES, Piece};
 use coel_weights::{
     memory::{Buffer, PAGE, ReadError, WeightBytes},
     tensors::Tensors,
@@ -23,8 +14,6 @@ use coel_weights::{
 
 /// Tensors closer than this in a file share a run, which reads the gap as well.
 const GAP: u64 = 64 << 10;
-/// Bytes per read call: enough for a disk's full speed, and few enough that a cancelled load ends soon.
-const READ_BYTES: usize = 4 << 20;
 
 /// A contiguous range of one file, and its position in the buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,14 +82,17 @@ impl ReadPlan {
         self.runs.last().map_or(PAGE, Run::end).max(PAGE) as u64
     }
 
-    /// Fills `buffer`, stopping early if `abandoned` is set. Returns the number of bytes read.
-    pub(super) fn fill(&self, buffer: &mut Buffer, abandoned: &AtomicBool) -> Result<u64, ReadError> {
-        let mut total = 0;
+    /// The reads that fill the buffer, each with its offset there. Their ranges in the buffer are disjoint.
+    pub(super) fn pieces(&self) -> Vec<(usize, Piece)> {
+        let mut pieces = Vec::new();
         for run in &self.runs {
-            let into = &mut buffer.as_mut_slice()[run.at..run.end()];
-            total += Reading::open(&run.file).and_then(|reading| reading.read(run, into, abandoned))?;
+            for start in (0..run.bytes).step_by(PIECE_BYTES as usize) {
+                let bytes = PIECE_BYTES.min(run.bytes - start);
+                let piece = Piece { file: run.file.clone(), offset: run.offset + start, bytes };
+                pieces.push((run.at + start as usize, piece));
+            }
         }
-        Ok(total)
+        pieces
     }
 
     /// The tensors in a filled buffer.
@@ -115,64 +107,14 @@ impl ReadPlan {
     }
 }
 
-/// An open file.
-struct Reading<'a> {
-    path: &'a Path,
-    file: File,
-    /// Whether reads bypass the page cache.
-    direct: bool,
-}
-
-impl<'a> Reading<'a> {
-    /// Opens a file for reads that bypass the page cache, where the file system allows it.
-    fn open(path: &'a Path) -> Result<Self, ReadError> {
-        page_cache::open_direct(path).map(|file| Self { path, file, direct: true }).or_else(|_| Self::open_cached(path))
-    }
-
-    fn open_cached(path: &'a Path) -> Result<Self, ReadError> {
-        let file = File::open(path).map_err(|error| failed(path, &error))?;
-        Ok(Self { path, file, direct: false })
-    }
-
-    fn read(self, run: &Run, into: &mut [u8], abandoned: &AtomicBool) -> Result<u64, ReadError> {
-        let mut done = 0;
-        while (done as u64) < run.bytes {
-            if abandoned.load(Ordering::Relaxed) {
-                return Err(ReadError::Abandoned);
-            }
-            let end = into.len().min(done + READ_BYTES);
-            match self.file.read_at(&mut into[done..end], run.offset + done as u64) {
-                Ok(0) => {
-                    let found = run.offset + done as u64;
-                    return Err(ReadError::Truncated {
-                        file: self.path.to_owned(),
-                        expected: run.offset + run.bytes,
-                        found,
-                    });
-                }
-                // A file may end in the middle of a page; before its end, reads return whole pages.
-                Ok(read) => done += read,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // Some file systems accept the direct I/O flag but then reject the read.
-                Err(error) if self.direct && error.kind() == io::ErrorKind::InvalidInput => {
-                    return Self::open_cached(self.path)?.read(run, into, abandoned);
-                }
-                Err(error) => return Err(failed(self.path, &error)),
-            }
-        }
-        if !self.direct {
-            page_cache::evict(&self.file, run.offset, run.bytes);
-        }
-        Ok(done as u64)
-    }
-}
-
-fn failed(path: &Path, error: &io::Error) -> ReadError {
-    ReadError::Io { file: path.to_owned(), why: error.to_string() }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::{fs::File, path::Path};
+
+    use super::super::{
+        disk_cache::LoadId,
+        readers::{Load, Loaded, Readers},
+    };
     use super::*;
     use coel_weights::{layout::ExpertId, slices::Precision};
 
@@ -191,8 +133,25 @@ mod tests {
         }
     }
 
-    fn never() -> AtomicBool {
-        AtomicBool::new(false)
+    fn read(plan: &ReadPlan) -> Loaded {
+        let (readers, mut loaded) = Readers::start(4).unwrap();
+        let buffer = Buffer::new(plan.buffer_bytes() as usize).unwrap();
+        readers.read(Load { id: LoadId(0), plan: Arc::new(plan.clone()), buffer }, true);
+        loaded.blocking_recv().unwrap()
+    }
+
+    #[test]
+    fn a_long_run_is_read_in_pieces_up_to_the_end_of_the_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let bytes: Vec<u8> = (0..3 * PIECE_BYTES + 5000).map(|at| (at % 251) as u8).collect();
+        std::fs::write(file.path(), &bytes).unwrap();
+        let expected = &bytes[PAGE..];
+        let mut plan = ReadPlan::of(&tensors(fixture(), ExpertId { layer: 0, index: 0 })).unwrap();
+        plan.runs = vec![Run { file: file.path().into(), offset: PAGE as u64, bytes: expected.len() as u64, at: 0 }];
+        assert_eq!(plan.pieces().len(), 4);
+        let Loaded { buffer, result, .. } = read(&plan);
+        assert_eq!(result, Ok(expected.len() as u64));
+        assert!(buffer.as_slice().starts_with(expected));
     }
 
     #[test]
@@ -200,9 +159,8 @@ mod tests {
         for id in [ExpertId { layer: 0, index: 0 }, ExpertId { layer: 3, index: 17 }] {
             let mapped = tensors(fixture(), id);
             let plan = ReadPlan::of(&mapped).unwrap();
-            let mut buffer = Buffer::new(plan.buffer_bytes() as usize).unwrap();
-            let read = plan.fill(&mut buffer, &never()).unwrap();
-            assert!(read >= mapped.data_bytes());
+            let Loaded { buffer, result, .. } = read(&plan);
+            assert!(result.unwrap() >= mapped.data_bytes());
             same(&plan.tensors(&Arc::new(buffer)), &mapped);
         }
     }
@@ -214,15 +172,12 @@ mod tests {
             std::fs::copy(fixture().join(name), dir.path().join(name)).unwrap();
         }
         let plan = ReadPlan::of(&tensors(dir.path(), ExpertId { layer: 5, index: 23 })).unwrap();
-        let mut buffer = Buffer::new(plan.buffer_bytes() as usize).unwrap();
-        assert_eq!(plan.fill(&mut buffer, &AtomicBool::new(true)), Err(ReadError::Abandoned));
-
         let path = dir.path().join("model.safetensors");
         File::options().write(true).open(&path).unwrap().set_len(1 << 20).unwrap();
-        let error = plan.fill(&mut buffer, &never()).unwrap_err();
+        let error = read(&plan).result.unwrap_err();
         assert!(matches!(&error, ReadError::Truncated { file, .. } if *file == path), "{error}");
         std::fs::remove_file(&path).unwrap();
-        let error = plan.fill(&mut buffer, &never()).unwrap_err();
+        let error = read(&plan).result.unwrap_err();
         assert!(matches!(&error, ReadError::Io { file, .. } if *file == path), "{error}");
     }
 

@@ -1,15 +1,13 @@
 //! Threads that read experts from disk.
 //!
-//! Urgent loads are read before prefetches, and each kind in FIFO order. A prefetch can be raised to urgent. A
-//! cancelled load is returned unread, or stops partway. Every load is returned exactly once with its buffer, however it
-//! ends. The queue is bounded, because each load holds a buffer. This module does not decide which experts to read.
+//! Each thread makes blocking reads of one piece at a time, in the order that the [`ReadQueue`] decides. A cancelled
+//! load is returned unread, or stops partway. Every load is returned exactly once with its buffer, however it ends. The
+//! queue is bounded, because each load holds a buffer. This module does not decide which experts to read.
 
 use std::{
-    collections::VecDeque,
-    sync::{
-        Arc, Condvar, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
+    collections::HashMap,
+    ptr, slice,
+    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
     thread::{self, JoinHandle},
 };
 
@@ -17,7 +15,13 @@ use tokio::sync::mpsc;
 
 use coel_weights::memory::{Buffer, ReadError};
 
-use super::{disk_cache::LoadId, read_plan::ReadPlan};
+use super::{
+    disk_cache::LoadId,
+    piece::STACK_BYTES,
+    rate,
+    read_plan::ReadPlan,
+    read_queue::{ReadQueue, Task},
+};
 
 /// An expert to read, and the buffer to read it into.
 pub(super) struct Load {
@@ -41,115 +45,116 @@ pub(super) struct Readers {
 }
 
 struct Pool {
-    queue: Mutex<Queue>,
+    state: Mutex<State>,
     changed: Condvar,
+    done: mpsc::UnboundedSender<Loaded>,
 }
 
-#[derive(Default)]
-struct Queue {
-    urgent: VecDeque<Load>,
-    prefetches: VecDeque<Load>,
-    /// Loads that are being read, each with its cancellation flag.
-    reading: Vec<(LoadId, Arc<AtomicBool>)>,
+struct State {
+    queue: ReadQueue,
+    /// The loads in `queue`, each with its buffer's address. A buffer is accessed only through that address, and stays
+    /// here until no piece of its load is in flight.
+    loads: HashMap<LoadId, (Load, usize)>,
     closed: bool,
 }
 
-impl Queue {
-    fn next(&mut self) -> Option<(Load, Arc<AtomicBool>)> {
-        let load = self.urgent.pop_front().or_else(|| self.prefetches.pop_front())?;
-        let abandoned = Arc::new(AtomicBool::new(false));
-        self.reading.push((load.id, abandoned.clone()));
-        Some((load, abandoned))
-    }
-}
-
 impl Pool {
-    /// Locks the queue. No critical section can panic midway, so a poisoned queue is still consistent.
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks the state. No critical section can panic midway, so a poisoned state is still consistent.
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn run(&self, done: &mpsc::UnboundedSender<Loaded>) {
-        loop {
-            let mut queue = self.queue();
-            let (mut load, abandoned) = loop {
-                if queue.closed {
-                    return;
-                }
-                match queue.next() {
-                    Some(next) => break next,
-                    None => queue = self.changed.wait(queue).unwrap_or_else(PoisonError::into_inner),
-                }
-            };
-            drop(queue);
-            let result = load.plan.fill(&mut load.buffer, &abandoned);
-            self.queue().reading.retain(|(id, _)| *id != load.id);
-            if done.send(Loaded { id: load.id, buffer: load.buffer, result }).is_err() {
-                return; // the driver is gone
-            }
+    fn run(&self) {
+        while let Some((task, address)) = self.wait_for_task() {
+            let start = ptr::with_exposed_provenance_mut::<u8>(address + task.at);
+            // SAFETY: the pieces of a plan are disjoint, `Readers::read` checked that the buffer holds them, and the
+            // queue hands out each once. The buffer stays mapped and unused in `loads` until `finish` below.
+            let into = unsafe { slice::from_raw_parts_mut(start, task.piece.buffer_bytes()) };
+            let result = rate::observe(|| task.piece.read(into));
+            self.finish(&task, result);
         }
+    }
+
+    /// The next piece and the address of its load's buffer, or `None` once the pool is closed.
+    fn wait_for_task(&self) -> Option<(Task, usize)> {
+        let mut state = self.state();
+        while !state.closed {
+            if let Some(task) = state.queue.start() {
+                // Readers wake one another, so the compute thread pays for one wake-up per load.
+                if state.queue.can_start() {
+                    self.changed.notify_one();
+                }
+                let address = state.loads[&task.load].1;
+                return Some((task, address));
+            }
+            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+        }
+        None
+    }
+
+    fn finish(&self, task: &Task, result: Result<u64, ReadError>) {
+        let mut state = self.state();
+        let Some(result) = state.queue.finish(task, result) else { return };
+        let Some((load, _)) = state.loads.remove(&task.load) else { return };
+        drop(state);
+        self.deliver(load, result);
+    }
+
+    fn deliver(&self, load: Load, result: Result<u64, ReadError>) {
+        // This fails only while the driver is being dropped.
+        let _ = self.done.send(Loaded { id: load.id, buffer: load.buffer, result });
     }
 }
 
 impl Readers {
     /// Starts `threads` threads, at least one. Finished loads arrive on the returned channel.
     pub(super) fn start(threads: usize) -> std::io::Result<(Self, mpsc::UnboundedReceiver<Loaded>)> {
+        let threads = threads.max(1);
         // Bounded in practice, since each load holds a buffer.
         let (done, loaded) = mpsc::unbounded_channel();
-        let pool = Arc::new(Pool { queue: Mutex::default(), changed: Condvar::new() });
+        let state = State { queue: ReadQueue::new(threads), loads: HashMap::new(), closed: false };
+        let pool = Arc::new(Pool { state: Mutex::new(state), changed: Condvar::new(), done });
         let mut readers = Self { pool: pool.clone(), threads: Vec::new() };
-        for index in 0..threads.max(1) {
-            let (pool, done) = (pool.clone(), done.clone());
-            let thread = thread::Builder::new().name(format!("coel-read-{index}"));
-            readers.threads.push(thread.spawn(move || pool.run(&done))?);
+        for index in 0..threads {
+            let pool = pool.clone();
+            let thread = thread::Builder::new().name(format!("coel-read-{index}")).stack_size(STACK_BYTES);
+            readers.threads.push(thread.spawn(move || pool.run())?);
         }
         Ok((readers, loaded))
     }
 
     /// Queues a load.
-    pub(super) fn read(&self, load: Load, urgent: bool) {
-        let mut queue = self.pool.queue();
-        match urgent {
-            true => queue.urgent.push_back(load),
-            false => queue.prefetches.push_back(load),
+    pub(super) fn read(&self, mut load: Load, urgent: bool) {
+        assert!(load.buffer.bytes() >= load.plan.buffer_bytes(), "the buffer is too small for its plan");
+        let pieces = load.plan.pieces();
+        if pieces.is_empty() {
+            return self.pool.deliver(load, Ok(0));
         }
-        drop(queue);
+        let address = load.buffer.as_mut_slice().as_mut_ptr().expose_provenance();
+        let mut state = self.pool.state();
+        assert!(!state.loads.contains_key(&load.id), "the load is already queued");
+        state.queue.push(load.id, pieces, urgent);
+        state.loads.insert(load.id, (load, address));
+        drop(state);
         self.pool.changed.notify_one();
     }
 
-    /// Moves a queued prefetch to the urgent queue.
+    /// Makes the unread pieces of a prefetch urgent.
     pub(super) fn prioritize(&self, id: LoadId) {
-        let mut queue = self.pool.queue();
-        let found = queue.prefetches.iter().position(|load| load.id == id);
-        if let Some(load) = found.and_then(|index| queue.prefetches.remove(index)) {
-            queue.urgent.push_back(load);
-        }
+        self.pool.state().queue.prioritize(id);
+        self.pool.changed.notify_one();
     }
 
-    /// Cancels a load. Returns it if it has not started. Otherwise it arrives on the channel as usual, possibly sooner.
+    /// Cancels a load. Returns it if none of it is in flight. Otherwise it arrives on the channel, possibly sooner.
     pub(super) fn abandon(&self, id: LoadId) -> Option<Load> {
-        let mut queue = self.pool.queue();
-        let queue = &mut *queue;
-        for loads in [&mut queue.prefetches, &mut queue.urgent] {
-            if let Some(index) = loads.iter().position(|load| load.id == id) {
-                return loads.remove(index);
-            }
-        }
-        if let Some((_, abandoned)) = queue.reading.iter().find(|(reading, _)| *reading == id) {
-            abandoned.store(true, Ordering::Relaxed);
-        }
-        None
+        let mut state = self.pool.state();
+        if state.queue.abandon(id) { state.loads.remove(&id).map(|(load, _)| load) } else { None }
     }
 }
 
 impl Drop for Readers {
     fn drop(&mut self) {
-        let mut queue = self.pool.queue();
-        queue.closed = true;
-        for (_, abandoned) in &queue.reading {
-            abandoned.store(true, Ordering::Relaxed);
-        }
-        drop(queue);
+        self.pool.state().closed = true;
         self.pool.changed.notify_all();
         for thread in self.threads.drain(..) {
             // The panic hook has already reported any panic.
