@@ -263,9 +263,12 @@ impl<Id: Copy + Ord> Cache<Id> {
         if excess == 0 {
             return Vec::new();
         }
-        let mut by_score: Vec<_> = self.evictable.iter().map(|(rank, id)| (rank.score, rank.last_used, *id)).collect();
-        by_score.sort();
-        let (victims, _) = self.victims(excess, by_score.into_iter().map(|(.., id)| id));
+        let unpredicted = self.evictable.iter().take_while(|(rank, _)| !rank.is_predicted);
+        let predicted = self.evictable.iter().rev().take_while(|(rank, _)| rank.is_predicted);
+        let (mut candidates, _) = self.victims(excess, unpredicted.map(|(_, id)| *id));
+        candidates.extend(predicted.map(|(_, id)| *id));
+        candidates.sort_by_cached_key(|id| self.entries[id].rank().map(|rank| (rank.score, rank.last_used, *id)));
+        let (victims, _) = self.victims(excess, candidates.into_iter());
         self.evict_all(victims)
     }
 

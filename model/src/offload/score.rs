@@ -42,6 +42,7 @@ impl Score {
         self.0.total_cmp(&other.0)
     }
 
+    #[cfg(test)]
     pub(super) fn is_at_least(&self, other: &Self) -> bool {
         self.0 >= other.0
     }

@@ -23,10 +23,14 @@ use crate::offload::{
 };
 use coel_weights::layout::ExpertId;
 
-/// The most demand loads in flight. More would evict experts earlier than necessary.
-const URGENT_MAX: usize = 8;
-/// The most prefetches in flight.
-const PREFETCH_MAX: usize = 4;
+/// The loads of each kind may take one in this many bytes of the cache. Loads begin only between computations, so
+/// those that are queued must keep the disk busy during one. More would evict experts earlier than necessary.
+const LOADING_SHARE: u64 = 8;
+/// The demand loads and the prefetches that may be in flight whatever their size.
+const URGENT_MIN: usize = 8;
+const PREFETCH_MIN: usize = 4;
+/// The most loads of each kind in flight.
+const LOADS_MAX: u64 = 64;
 /// The weight of a predicted use. Predictions are right 90 % of the time, so the weight equals the steady-state score
 /// of an expert that is used in 90 % of ticks.
 const PREDICTED_SHARE: f64 = 0.9 * HALF_LIFE / std::f64::consts::LN_2;
@@ -396,7 +400,7 @@ impl DiskCache {
             if !self.is_on_disk_only(id) {
                 continue;
             }
-            if urgent >= URGENT_MAX {
+            if urgent >= self.loads_max(id).max(URGENT_MIN) {
                 return;
             }
             if !self.begin_load(id, true) {
@@ -411,11 +415,17 @@ impl DiskCache {
             if !self.is_on_disk_only(id) {
                 continue;
             }
-            if prefetches >= PREFETCH_MAX || !self.begin_load(id, false) {
+            if prefetches >= self.loads_max(id).max(PREFETCH_MIN) || !self.begin_load(id, false) {
                 return;
             }
             prefetches += 1;
         }
+    }
+
+    /// The number of loads of this expert's size that fit in the [`LOADING_SHARE`].
+    fn loads_max(&self, id: ExpertId) -> usize {
+        let bytes = self.cache.bytes(id).unwrap_or(0).max(1);
+        (self.cache.capacity() / LOADING_SHARE / bytes).min(LOADS_MAX) as usize
     }
 
     /// Whether an expert is neither resident nor loading.

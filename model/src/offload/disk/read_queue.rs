@@ -128,7 +128,7 @@ mod tests {
     use std::time::Instant;
 
     use super::{super::emulated::EmulatedDisk, *};
-    use crate::serve::options::EngineOptions;
+    use crate::serve::engine::EngineOptions;
 
     /// Queues an expert of three runs of `bytes`.
     fn push(queue: &mut ReadQueue, load: u64, bytes: u64, urgent: bool) {

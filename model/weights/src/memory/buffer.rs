@@ -60,20 +60,16 @@ impl Buffers {
     /// Lends a buffer of exactly `bytes`. The caller must keep the total of lent buffers within the budget.
     pub fn lend(&mut self, bytes: u64) -> io::Result<Buffer> {
         debug_assert!(self.lent + bytes <= self.budget, "the caller keeps within the budget");
-        let found = self.free.iter().rposition(|buffer| buffer.bytes() == bytes);
-        let buffer = match found {
-            Some(index) => self.free.swap_remove(index),
-            None => {
-                let mut spare: u64 = self.free.iter().map(Buffer::bytes).sum();
-                while self.lent + spare + bytes > self.budget {
-                    let Some(buffer) = self.free.pop() else { break };
-                    spare -= buffer.bytes();
-                }
-                Buffer::new(bytes as usize)?
-            }
-        };
+        let nearest = (0..self.free.len()).rev().min_by_key(|index| self.free[*index].bytes().abs_diff(bytes));
+        let nearest = nearest.map(|index| self.free.swap_remove(index));
         self.lent += bytes;
-        Ok(buffer)
+        self.shrink();
+        // Reading into new pages takes four times the CPU time, and one file's experts come in several sizes.
+        let reused = nearest.and_then(|mut buffer| buffer.0.resize(bytes as usize).then_some(buffer));
+        match reused {
+            Some(buffer) => Ok(buffer),
+            None => Buffer::new(bytes as usize).inspect_err(|_| self.lent -= bytes),
+        }
     }
 
     /// Takes back a lent buffer.
@@ -119,7 +115,7 @@ mod tests {
         }
         assert_eq!((buffers.lent, buffers.free.len()), (0, 4));
         let large = buffers.lend(3 * BYTES).unwrap();
-        assert_eq!((large.bytes(), buffers.free.len()), (3 * BYTES, 1), "three small buffers were released");
+        assert_eq!((large.bytes(), buffers.free.len()), (3 * BYTES, 1), "it replaces three small buffers");
         buffers.take_back(large);
         assert_eq!(buffers.free.len(), 2);
     }
@@ -135,6 +131,29 @@ mod tests {
         assert_eq!(buffers.bytes(), BYTES, "a buffer over the budget is released on return");
         buffers.take_back(c);
         assert_eq!((buffers.bytes(), buffers.free.len()), (BYTES, 1));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn buffers_of_two_sizes_are_reused_within_the_budget() {
+        const BUDGET: u64 = 1000 * BYTES;
+        let mut buffers = Buffers::new(BUDGET);
+        let mut cached = std::collections::VecDeque::new();
+        let mut random = 1u32;
+        let mut mapped = 0;
+        for miss in 0..2100 {
+            random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+            let bytes = if random < 1 << 31 { 26 * BYTES } else { 30 * BYTES };
+            while buffers.lent + bytes > BUDGET {
+                buffers.take_back(cached.pop_front().unwrap());
+            }
+            let mut buffer = buffers.lend(bytes).unwrap();
+            assert!(buffer.bytes() == bytes && buffers.bytes() <= BUDGET);
+            mapped += u32::from(miss >= 100 && buffer.as_slice()[0] == 0);
+            buffer.as_mut_slice().fill(1);
+            cached.push_back(buffer);
+        }
+        assert!(mapped < 100, "{mapped} of 2000 misses mapped a new buffer");
     }
 
     #[test]

@@ -42,6 +42,22 @@ impl Pages {
         Some(Self { address: self.address - bytes, bytes, is_split: true })
     }
 
+    /// Changes the size and keeps the pages that remain, which may move. Returns false, and changes nothing, if the
+    /// system cannot do that. Only Linux can.
+    #[doc(hidden)]
+    pub fn resize(&mut self, bytes: usize) -> bool {
+        #[cfg(target_os = "linux")]
+        if bytes != self.bytes && bytes.min(self.bytes) > 0 && !self.is_split {
+            // SAFETY: the range is this value's own mapping, and nothing borrows it. Added pages are zeroed.
+            let start = unsafe { libc::mremap(self.start().cast(), self.bytes, bytes, libc::MREMAP_MAYMOVE) };
+            if start != libc::MAP_FAILED {
+                self.address = start.expose_provenance();
+                self.bytes = bytes;
+            }
+        }
+        bytes == self.bytes
+    }
+
     #[inline]
     pub fn as_slice(&self) -> &[u8] {
         // SAFETY: the pages are initialized, and mapped for as long as `self` lives.

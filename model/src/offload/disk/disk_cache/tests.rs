@@ -426,3 +426,13 @@ fn a_forecast_overrules_scores_except_while_peers_call() {
         assert_eq!(world.memory, [id(u16::from(!peer_calls)), id(2)].into());
     }
 }
+
+#[test]
+fn a_larger_cache_queues_more_loads() {
+    let all: Vec<u16> = (0..100).collect();
+    for (capacity, loads) in [(200, 8), (2400, 30), (100_000, 64)] {
+        let mut world = World::new(capacity, all.iter().map(|index| (*index, 10)));
+        world.need(1, &all);
+        assert_eq!(world.loads.len(), loads);
+    }
+}
