@@ -162,7 +162,7 @@ struct Report {
     without_llama_cpp: Option<&'static str>,
 }
 
-/// Decode statistics for experts offloaded to disk, over all rounds.
+/// Statistics for experts offloaded to disk, over all rounds. They cover decode unless they name prefill.
 #[derive(Debug, Default, Serialize)]
 struct DiskOffloadFigures {
     /// Experts that are paged from disk. `in_memory` of them are cached.
@@ -176,6 +176,8 @@ struct DiskOffloadFigures {
     /// Time spent waiting for the disk with nothing to compute.
     stall_ms_per_token: f64,
     read_bytes_per_token: f64,
+    /// Bytes read for one prompt.
+    prefill_read_bytes: u64,
     /// Share of prefetched experts that were used.
     prefetch_used: f64,
     /// Late recall of expert prediction (see `coel eval --recall`), averaged over layers. A layer is counted only when
@@ -203,7 +205,7 @@ impl DiskOffloadFigures {
     }
 }
 
-/// Decode statistics for experts offloaded from a GPU to host memory, over all rounds.
+/// Statistics for experts offloaded from a GPU to host memory, over all rounds.
 #[derive(Debug, Default, Serialize)]
 struct CpuOffloadFigures {
     /// Experts currently on the GPU. The next two fields are their size and their budget.
@@ -217,11 +219,13 @@ struct CpuOffloadFigures {
     /// Bytes uploaded to the GPU per token.
     #[serde(rename = "raised_bytes_per_token")]
     promoted_bytes_per_token: f64,
+    /// Bytes uploaded to the GPU for one prompt.
+    prefill_uploaded_bytes: u64,
 }
 
 impl CpuOffloadFigures {
     /// `None` if nothing is offloaded.
-    fn of(sums: &DeviceStats, tokens: usize) -> Option<Self> {
+    fn of(sums: &DeviceStats, tokens: usize, prefill_uploaded_bytes: u64) -> Option<Self> {
         let tokens = tokens.max(1) as f64;
         (sums.hits + sums.promoted + sums.on_cpu > 0).then(|| Self {
             device_experts: sums.experts,
@@ -230,6 +234,7 @@ impl CpuOffloadFigures {
             device_hit_rate: sums.hit_rate(),
             host_experts_per_token: sums.on_cpu as f64 / tokens,
             promoted_bytes_per_token: sums.bytes_promoted as f64 / tokens,
+            prefill_uploaded_bytes,
         })
     }
 }
@@ -288,9 +293,12 @@ impl BenchArgs {
         let mut tiers = DiskOffloadFigures::default();
         let mut turns: [Vec<f64>; 2] = Default::default();
         let mut adapted = Vec::new();
+        let mut prefills = OffloadStats::default();
         for _ in 0..self.rounds {
+            let before_prefill = model.engine.offload_stats();
             coel[0].push(bench.prefill(self.prompt)?);
             let before = model.engine.offload_stats();
+            prefills.add(&before.since(&before_prefill));
             coel[1].push(bench.decode(self.context, self.r#gen)?);
             tiers.add(&model.engine.offload_stats().since(&before), self.r#gen);
             if has_adapter {
@@ -314,6 +322,8 @@ impl BenchArgs {
                 llama[2].push(self.llama_batched_bench(program, gguf, threads, requests)?);
             }
         }
+        tiers.prefill_read_bytes = prefills.bytes_read / u64::from(self.rounds);
+        let prefill_uploaded_bytes = prefills.device.bytes_promoted / u64::from(self.rounds);
         let measured = Measured {
             first_token_ms,
             turn_ms: median(&turns[0]).zip(median(&turns[1])).map(Into::into),
@@ -321,7 +331,7 @@ impl BenchArgs {
             coel: rates(&coel),
             adapter: AdapterFigures::of(&model, &adapted),
             llama_cpp: self.llama_bench.as_ref().map(|_| rates(&llama)),
-            device: CpuOffloadFigures::of(&tiers.sums.device, tiers.tokens),
+            device: CpuOffloadFigures::of(&tiers.sums.device, tiers.tokens, prefill_uploaded_bytes),
             tiers: (model.engine.offload_stats().on_disk > 0).then_some(tiers),
         };
         let report = self.report(&model, &bench, measured);
@@ -534,6 +544,7 @@ impl Report {
                 Size(tiers.read_bytes_per_token as u64),
                 tiers.stall_ms_per_token
             )?;
+            writeln!(out, "prefill reads {} of experts from disk per prompt", Size(tiers.prefill_read_bytes))?;
         }
         if let Some(device) = &self.device {
             writeln!(
@@ -546,6 +557,7 @@ impl Report {
                 device.host_experts_per_token,
                 Size(device.promoted_bytes_per_token as u64)
             )?;
+            writeln!(out, "prefill uploads {} of experts per prompt", Size(device.prefill_uploaded_bytes))?;
         }
         if let Some(why) = self.without_llama_cpp {
             writeln!(out, "llama.cpp {why}")?;
