@@ -109,7 +109,7 @@ pub(super) fn gguf_file(path: &Path) -> Result<PathBuf> {
 }
 
 /// The first of `names` that is a file in the folder of `--llama`.
-fn program(dir: &Path, names: &[&str]) -> Result<PathBuf> {
+pub(super) fn program(dir: &Path, names: &[&str]) -> Result<PathBuf> {
     std::fs::read_dir(dir).map_err(fault::at(dir)).context("--llama")?;
     let found = names.iter().map(|name| dir.join(name)).find(|path| path.is_file());
     found.with_context(|| format!("--llama {} has no {}", dir.display(), names.join(" or ")))

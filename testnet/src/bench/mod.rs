@@ -15,6 +15,7 @@ mod llama;
 pub mod memory;
 pub(crate) mod models;
 mod oracle;
+pub(crate) mod paging;
 pub(crate) mod paper;
 pub(crate) mod pipeline;
 pub mod placement;

@@ -24,6 +24,7 @@ use crate::bench::full_size::FullSize;
 use crate::bench::kills::Kills;
 use crate::bench::ladder::Ladder;
 use crate::bench::models::Models;
+use crate::bench::paging::Paging;
 use crate::bench::paper::Paper;
 use crate::bench::pipeline::Pipeline;
 use crate::bench::shift::Shift;
@@ -137,6 +138,8 @@ enum Bench {
     Speculation(Speculation),
     /// Time to the first token, speed and overhead with models of real size on default settings, against llama.cpp.
     FullSize(Box<FullSize>),
+    /// Speed and disk reads with a model that is larger than memory, on one node and on two, against llama.cpp.
+    Paging(Box<Paging>),
     /// Prompt tokens computed and time spent waiting during a coding agent's day on two stages, against llama-server.
     Agent(Agent),
     /// Plot the CoEL paper's evaluation: latency on one server against two, and on two against three.
@@ -231,6 +234,7 @@ impl Bench {
             self,
             Self::Pipeline(_)
                 | Self::Speculation(_)
+                | Self::Paging(_)
                 | Self::Paper(_)
                 | Self::Soak(_)
                 | Self::Links
@@ -308,9 +312,10 @@ pub fn main() -> ExitCode {
     }
     let needs_namespaces = matches!(&args.command, Some(Command::Run(_)))
         || matches!(&args.command, Some(Command::Bench(bench)) if bench.needs_namespaces());
-    let needs_exact_links =
-        matches!(&args.command, Some(Command::Bench(Bench::Pipeline(_) | Bench::Speculation(_) | Bench::Paper(_))))
-            || matches!(&args.command, Some(Command::Run(run)) if run.is_household());
+    let needs_exact_links = matches!(
+        &args.command,
+        Some(Command::Bench(Bench::Pipeline(_) | Bench::Speculation(_) | Bench::Paging(_) | Bench::Paper(_)))
+    ) || matches!(&args.command, Some(Command::Run(run)) if run.is_household());
     let entered = if needs_namespaces { namespaces::enter(needs_exact_links) } else { Ok(()) };
     exit_code(entered.and_then(|()| run(&args)))
 }
@@ -379,6 +384,7 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
         Some(Command::Bench(Bench::Speculation(bench))) => return bench.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::FullSize(bench))) => return bench.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::Agent(agent))) => return agent.run(&plain, mesh.folder()).await,
+        Some(Command::Bench(Bench::Paging(paging))) => return paging.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::Paper(paper))) => return paper.run(&plain, mesh.folder()).await,
         Some(Command::Bench(Bench::Kills(kills))) => return kills.run(mesh.launcher()).await,
         Some(Command::Bench(Bench::Soak(soak))) => return soak.run(mesh.launcher(), mesh.folder()).await,

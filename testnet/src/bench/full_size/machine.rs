@@ -63,7 +63,7 @@ pub(in crate::bench) fn evict(path: &Path) -> Result<()> {
 }
 
 /// Reads a file or a folder into the page cache.
-pub(super) fn preload(path: &Path) -> Result<()> {
+pub(in crate::bench) fn preload(path: &Path) -> Result<()> {
     let read = |file: File| {
         file.sync_data()?;
         io::copy(&mut BufReader::with_capacity(1 << 20, file), &mut io::sink()).map(drop)

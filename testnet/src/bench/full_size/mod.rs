@@ -243,7 +243,7 @@ fn ample(model_bytes: u64) -> u64 {
 
 /// A launcher for a standalone `coel` binary. It uses a wrapper script in `folder` to drop the first argument, which
 /// only `coel-testnet` understands.
-fn launcher_of(coel: &Path, folder: &Path) -> Result<Launcher> {
+pub(super) fn launcher_of(coel: &Path, folder: &Path) -> Result<Launcher> {
     let script = folder.join("baseline");
     coel_os::file::link_file(coel.canonicalize().map_err(fault::at(coel))?, folder.join("baseline-coel"))?;
     fs::write(&script, "#!/bin/sh\nshift\nexec \"$0-coel\" \"$@\"\n")?;
