@@ -10,6 +10,8 @@ use crate::CHUNK_ROWS;
 pub const WHOLE_ROWS_MAX: usize = 280;
 /// Maximum rows of a long chunk that are computed at once. The other half of the buffers holds the rows that wait.
 pub const TILE_ROWS: usize = CHUNK_ROWS / 2;
+/// Maximum rows of a long chunk on an engine that pages experts. Each absent expert is read once for them.
+pub const PAGED_CHUNK_ROWS_MAX: usize = 4096;
 
 /// Totals over some batches of one session each.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
