@@ -83,8 +83,10 @@ pub struct Footprint {
     saved_row_bytes: u64,
     /// f32 values held per row while a chunk is computed.
     row_values: u64,
-    /// f32 values held per row of a long chunk while other rows are computed. `None` if such chunks do not pay off.
-    waiting_values: Option<u64>,
+    /// f32 values held per row of a long chunk while other rows are computed.
+    pub(crate) waiting_values: u64,
+    /// Whether long chunks pay off even with all experts in memory.
+    is_sparse: bool,
     /// f32 values held once: one widened block of weight rows, one row of logits, and the journal of recurrent layers.
     fixed_values: u64,
 }
@@ -146,7 +148,8 @@ impl Footprint {
             saved_row_bytes: if saves_rows { 4 * residual } else { 0 },
             row_values: 2 * d + streams + carried + attention.max(feed_forward),
             // The residual stream, the experts' input and f64 sums, and an allowance for routes and rotary angles.
-            waiting_values: is_sparse.then_some(residual + 3 * d + carried + d / 4),
+            waiting_values: residual + 3 * d + carried + d / 4,
+            is_sparse,
             fixed_values: 8 * residual.max(widest).max(queries)
                 + (JOURNAL_ROWS * journal_row) as u64
                 + 2 * config.vocab_size as u64
@@ -224,7 +227,7 @@ impl Footprint {
     #[doc(hidden)]
     pub fn long_chunk_rows(&self) -> usize {
         let spare = self.row_values * (CHUNK_ROWS - TILE_ROWS) as u64;
-        self.waiting_values.map_or(0, |values| (spare / values.max(1)) as usize / PAGE_TOKENS * PAGE_TOKENS)
+        if self.is_sparse { (spare / self.waiting_values.max(1)) as usize / PAGE_TOKENS * PAGE_TOKENS } else { 0 }
     }
 }
 

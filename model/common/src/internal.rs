@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use crate::CHUNK_ROWS;
+use crate::{CHUNK_ROWS, footprint::Footprint, sums::ExpertSums};
 
 /// Maximum rows of a chunk that cannot be split: a Gemma 4 image. It runs alone, in the buffers of a full batch.
 pub const WHOLE_ROWS_MAX: usize = 280;
@@ -12,6 +12,16 @@ pub const WHOLE_ROWS_MAX: usize = 280;
 pub const TILE_ROWS: usize = CHUNK_ROWS / 2;
 /// Maximum rows of a long chunk on an engine that pages experts. Each absent expert is read once for them.
 pub const PAGED_CHUNK_ROWS_MAX: usize = 4096;
+
+/// The memory of one row of a long chunk while other rows are computed.
+pub fn waiting_row_bytes(footprint: &Footprint) -> u64 {
+    4 * footprint.waiting_values
+}
+
+/// A copy of one row of `sums`.
+pub fn sums_of_row(sums: &ExpertSums, row: usize) -> ExpertSums {
+    sums.row(row)
+}
 
 /// Totals over some batches of one session each.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

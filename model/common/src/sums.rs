@@ -131,6 +131,12 @@ impl ExpertSums {
         self.added += other.added;
     }
 
+    /// A copy of one row, which counts no outputs as added.
+    pub(crate) fn row(&self, row: usize) -> Self {
+        let multiples = self.multiples[row * self.width..][..self.width].to_vec();
+        Self { width: self.width, steps: vec![self.steps[row]], multiples, added: 0 }
+    }
+
     /// The sums as f32, `[n, width]`, each rounded once.
     pub fn total(&self) -> Vec<f32> {
         let rows = self.steps.iter().zip(self.multiples.chunks_exact(self.width.max(1)));

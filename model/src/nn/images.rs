@@ -1,6 +1,6 @@
 //! Puts a tower's rows into a batch: in place of the placeholders' embeddings, and on top of the first layers' outputs.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use coel_kernels::internal::ImageLayout;
 use coel_weights::config::ModelSpec;
@@ -15,8 +15,8 @@ pub type ImageRows = Arc<[f32]>;
 #[derive(Clone, Default)]
 pub(crate) struct BatchImages {
     pub(crate) layouts: Vec<ImageLayout>,
-    /// The rows of the one image that a chunk overlaps, unless the layers read none.
-    pub(crate) rows: Vec<Option<ImageRows>>,
+    /// The rows of the images that a chunk overlaps, by key, unless the layers read none.
+    pub(crate) rows: Vec<BTreeMap<[u8; 32], ImageRows>>,
 }
 
 impl BatchImages {
@@ -25,8 +25,8 @@ impl BatchImages {
         let (mut found, mut first) = (Vec::new(), 0);
         for ((chunk, layout), rows) in chunks.iter().zip(&self.layouts).zip(&self.rows) {
             let (end, parts) = (chunk.past + chunk.tokens.len(), 1 + layout.style().deepstack);
-            if let Some(rows) = rows.as_ref().filter(|_| layer < parts) {
-                for span in layout.overlapping(chunk.past..end) {
+            for span in layout.overlapping(chunk.past..end) {
+                if let Some(rows) = rows.get(&span.key).filter(|_| layer < parts) {
                     found.extend((span.start.max(chunk.past)..span.end().min(end)).map(|position| {
                         let token = span.first_row + position - span.start;
                         (first + position - chunk.past, &rows[(token * parts + layer) * hidden..][..hidden])

@@ -1,21 +1,33 @@
 //! The forward pass of a chunk that is longer than a batch, within the buffers of a batch.
 //!
 //! The chunk is divided into *tiles*, which pass a layer's trunk one after another. Each expert then runs once, on its
-//! rows from all tiles. Only the CPU's tuned kernels do this, with all experts in memory. They are batch-invariant, so
-//! the rows have the same bits as in ordinary batches.
+//! rows from all tiles. Experts may run in any order, since their sums are fixed-point. Only the CPU's tuned kernels do
+//! this. They are batch-invariant, so the rows have the same bits as in ordinary batches.
 
-use std::{collections::VecDeque, mem};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    mem,
+    ops::Range,
+};
 
-use coel_common::internal::TILE_ROWS;
+use coel_common::internal::{TILE_ROWS, sums_of_row};
 use coel_kernels::{DeviceExpert, DeviceWork};
 
 use super::{
     adapter::{BatchAdapters, ExpertGroup},
     batch::{Batch, BatchInput, DecodeError, SequenceChunk, Step},
     blocks::gated,
+    expert_call::ExpertCall,
     forward::ForwardContext,
     sums::ExpertSums,
 };
+
+/// A position inside a long chunk at which the recurrent state is kept, in a slot of its own.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Snapshot {
+    pub(crate) position: usize,
+    pub(crate) slot: u32,
+}
 
 /// A tile that waits for the layer's experts.
 struct Routed {
@@ -33,6 +45,8 @@ pub(crate) struct Tiles {
     /// The tiles at the chunk's layer, and those that have reached the next one.
     current: VecDeque<Routed>,
     next: VecDeque<Routed>,
+    /// For each row of the chunk, its tile and its index there.
+    places: Vec<(usize, usize)>,
     /// The layer's expert work that is not computed yet.
     groups: VecDeque<ExpertGroup>,
     outputs: Vec<f32>,
@@ -44,10 +58,6 @@ impl Tiles {
         !self.entered.is_empty() || !self.current.is_empty()
     }
 
-    pub(crate) fn has_expert_work(&self) -> bool {
-        !self.groups.is_empty()
-    }
-
     /// Gives `whole` the layer and the routes that all tiles have reached, or returns the chunk's outputs.
     pub(crate) fn join(&mut self, whole: &mut Batch) -> Step {
         self.current = mem::take(&mut self.next);
@@ -57,36 +67,94 @@ impl Tiles {
         Step::NeedExperts
     }
 
-    /// Queues the expert work for the routes of `whole`.
-    pub(crate) fn dispatch(&mut self, whole: &Batch) {
+    /// Queues the expert work for the routes of `whole`, except that of the `remote` experts.
+    pub(crate) fn dispatch(&mut self, whole: &Batch, remote: &BTreeSet<u16>) {
         self.groups = whole.adapters.groups(whole.layer(), &whole.routes).into();
+        self.groups.retain(|group| !remote.contains(&group.expert));
     }
 
-    /// Takes at most `room` (row, expert) pairs. An expert is split only if it has more than that.
-    fn take_groups(&mut self, mut room: usize) -> Vec<ExpertGroup> {
+    /// The experts with queued work, ascending, each with its remaining rows.
+    pub(crate) fn queued(&self) -> impl Iterator<Item = (u16, usize)> {
+        self.groups.iter().map(|group| (group.expert, group.pairs.len()))
+    }
+
+    /// All experts that these `rows` of `whole` await, as plain values.
+    pub(crate) fn call(&self, whole: &Batch, rows: Range<usize>) -> ExpertCall {
+        let hidden = self.current[0].sums.width();
+        let routes = whole.routes[rows.clone()].to_vec();
+        let mut call = ExpertCall { layer: whole.layer(), hidden, rows: Vec::new(), routes, steps: Vec::new() };
+        for &(tile, row) in &self.places[rows] {
+            call.rows.extend_from_slice(&self.current[tile].input[row * hidden..][..hidden]);
+            call.steps.push(self.current[tile].batch.steps[row]);
+        }
+        call
+    }
+
+    /// Adds the reply to a [call](Self::call) for `rows`.
+    pub(crate) fn add_sums(&mut self, rows: Range<usize>, sums: &ExpertSums) {
+        for (index, &(tile, row)) in self.places[rows].iter().enumerate() {
+            self.current[tile].sums.join([row], &sums_of_row(sums, index));
+        }
+    }
+
+    /// Takes at most `room` (row, expert) pairs of experts that are ready. An expert is split only if it has more than
+    /// that.
+    fn take_groups(&mut self, mut room: usize, is_ready: impl Fn(u16) -> bool) -> Vec<ExpertGroup> {
         let mut taken = Vec::new();
-        while let Some(group) = self.groups.front_mut().filter(|group| taken.is_empty() || group.pairs.len() <= room) {
+        while let Some(index) = self.groups.iter().position(|group| is_ready(group.expert)) {
+            let group = &mut self.groups[index];
             if group.pairs.len() > room {
-                let pairs = group.pairs.drain(..room).collect();
-                return vec![ExpertGroup { expert: group.expert, pairs, terms: group.terms.clone() }];
+                if taken.is_empty() {
+                    let pairs = group.pairs.drain(..room).collect();
+                    taken.push(ExpertGroup { expert: group.expert, pairs, terms: group.terms.clone() });
+                }
+                break;
             }
             room -= group.pairs.len();
-            taken.extend(self.groups.pop_front());
+            taken.extend(self.groups.remove(index));
         }
         taken
     }
 }
 
+/// Divides a chunk's `positions` into tiles. A tile ends at each snapshot, and each of the `whole` spans is one tile.
+fn divide(positions: Range<usize>, snapshots: &[Snapshot], whole: &[Range<usize>]) -> Vec<Range<usize>> {
+    let mut ends = BTreeSet::from([positions.end]);
+    ends.extend(snapshots.iter().map(|snapshot| snapshot.position));
+    ends.extend(whole.iter().flat_map(|span| [span.start, span.end]));
+    let mut tiles = Vec::new();
+    let mut start = positions.start;
+    for &end in ends.range(positions.start + 1..=positions.end) {
+        let rows = end - start;
+        let count = if whole.iter().any(|span| span.contains(&start)) { 1 } else { rows.div_ceil(TILE_ROWS) };
+        let tile_rows = rows.div_ceil(count);
+        tiles.extend((start..end).step_by(tile_rows).map(|first| first..end.min(first + tile_rows)));
+        start = end;
+    }
+    tiles
+}
+
 impl ForwardContext<'_> {
     /// Like [`enter`](Self::enter), for an `input` of one chunk of any length.
-    pub(crate) fn enter_tiles(&mut self, input: BatchInput, has_state: bool) -> Result<(Batch, Tiles), DecodeError> {
+    pub(crate) fn enter_tiles(
+        &mut self,
+        input: BatchInput,
+        has_state: bool,
+        snapshots: &[Snapshot],
+    ) -> Result<(Batch, Tiles), DecodeError> {
         self.check(&input, usize::MAX)?;
         let BatchInput { chunks, windows, history, hidden, adapters, images, gates } = input;
         let (SequenceChunk { tokens, past, pages, wanted }, mut tiles) = (&chunks[0], Tiles::default());
         let (adapter, width) = (adapters.by_row().pop().flatten(), self.trunk.spec.residual_width());
-        let tile_rows = tokens.len().div_ceil(tokens.len().div_ceil(TILE_ROWS));
-        for (first, own) in (0..).step_by(tile_rows).zip(tokens.chunks(tile_rows)) {
-            let (end, mut adapters) = (first + own.len(), BatchAdapters::default());
+        let positions = *past..past + tokens.len();
+        let spans = images.layouts.iter().flat_map(|layout| layout.bidirectional(positions.clone()));
+        let spans = Vec::from_iter(spans.map(|span| span.positions()));
+        let mut written = None;
+        for (index, range) in divide(positions, snapshots, &spans).into_iter().enumerate() {
+            let first = range.start - past;
+            let end = range.end - past;
+            let own = &tokens[first..end];
+            let mut adapters = BatchAdapters::default();
             let wanted = wanted.saturating_sub(tokens.len() - end).min(own.len());
             adapters.push(own.len(), &adapter);
             let mut tile = self.enter_checked(BatchInput {
@@ -98,10 +166,13 @@ impl ForwardContext<'_> {
                 images: images.clone(),
                 gates: gates.clone(),
             })?;
-            // Later tiles update the uncommitted recurrent state in place.
-            if let Some(slots) = tile.windows[0].last_mut().filter(|_| has_state && first > 0) {
-                slots[0] = slots[1];
+            // A tile reads the slot that the previous one wrote, and updates it in place unless it is a snapshot.
+            if let Some(slots) = tile.windows[0].last_mut().filter(|_| has_state) {
+                let next = snapshots.iter().find(|snapshot| snapshot.position >= range.end);
+                slots[1] = next.map_or(slots[1], |snapshot| snapshot.slot);
+                slots[0] = written.replace(slots[1]).unwrap_or(slots[0]);
             }
+            tiles.places.extend((0..own.len()).map(|row| (index, row)));
             tiles.entered.push_back(tile);
         }
         let no_rows = self.kernels.upload(Vec::new(), width);
@@ -130,33 +201,46 @@ impl ForwardContext<'_> {
         None
     }
 
-    /// Computes as many of the queued experts as fit a tile's buffers.
-    ///
-    /// # Errors
-    /// The index of an expert that `held` does not return.
+    /// Computes the queued experts that `held` returns, as many as fit a tile's buffers. Returns whether there were any.
     pub(crate) fn run_tile_experts<'e>(
         &mut self,
         tiles: &mut Tiles,
         held: impl Fn(u16) -> Option<&'e DeviceExpert>,
-    ) -> Result<(), u16> {
-        let (d, tile_rows) = (self.trunk.spec.expert_row_width(), tiles.current[0].sums.rows());
+    ) -> bool {
+        let d = self.trunk.spec.expert_row_width();
         // Each pair has its own input row here, so half of a tile's pairs fill the buffers.
-        let groups = tiles.take_groups(TILE_ROWS * self.trunk.config.num_experts_per_tok / 2);
+        let groups =
+            tiles.take_groups(TILE_ROWS * self.trunk.config.num_experts_per_tok / 2, |index| held(index).is_some());
+        if groups.is_empty() {
+            return false;
+        }
         let pairs = groups.iter().flat_map(|group| &group.pairs);
-        let pairs =
-            Vec::from_iter(pairs.map(|it| (it.row as usize / tile_rows, it.row as usize % tile_rows, it.weight)));
-        let input = Vec::from_iter(pairs.iter().map(|&(tile, row, _)| &tiles.current[tile].input[row * d..][..d]));
+        let pairs = Vec::from_iter(pairs.map(|pair| (tiles.places[pair.row as usize], pair.weight)));
+        let input = Vec::from_iter(pairs.iter().map(|&((tile, row), _)| &tiles.current[tile].input[row * d..][..d]));
         let (input, rows) = (self.kernels.upload(input.concat(), d), Vec::from_iter(0..pairs.len() as u32));
         let (mut work, mut first) = (Vec::new(), 0);
         for ExpertGroup { expert, pairs, .. } in &groups {
-            work.push(DeviceWork { expert: held(*expert).ok_or(*expert)?, rows: &rows[first..][..pairs.len()] });
+            let expert = held(*expert).expect("only held experts are taken");
+            work.push(DeviceWork { expert, rows: &rows[first..][..pairs.len()] });
             first += pairs.len();
         }
         let terms = Vec::from_iter(groups.iter().map(|group| group.terms.as_deref()));
         let outputs = gated(self.kernels, &input, &work, &terms);
-        for ((tile, row, weight), output) in pairs.into_iter().zip(self.kernels.download(outputs).chunks_exact(d)) {
+        for (((tile, row), weight), output) in pairs.into_iter().zip(self.kernels.download(outputs).chunks_exact(d)) {
             tiles.current[tile].sums.add(row, weight, output);
         }
-        Ok(())
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tiles_end_at_snapshots_and_keep_bidirectional_images_whole() {
+        assert_eq!(divide(10..310, &[], &[]), [10..110, 110..210, 210..310]);
+        let tiles = divide(10..700, &[Snapshot { position: 672, slot: 0 }], &[10..290, 300..500]);
+        assert_eq!(tiles, [10..290, 290..300, 300..500, 500..586, 586..672, 672..700]);
     }
 }

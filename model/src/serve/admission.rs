@@ -46,6 +46,7 @@ use super::{
 use crate::nn::{kv_cache::WindowPages, window::Window};
 
 mod drafts;
+mod long;
 mod sequence;
 mod stages;
 mod storing;
@@ -328,22 +329,11 @@ impl Admission {
             Some(floor) => rows.min(floor - sequence.stored),
             None => rows,
         };
-        let is_scored = sequence.request.as_ref().is_some_and(|request| request.every_row);
-        if is_scored || sequence.upstream == Input::UNCACHEABLE || sequence.tail == Tail::Mixed {
+        if !sequence.takes_snapshots() {
             return rows;
         }
         let (end, length) = (sequence.stored + rows, sequence.tokens.len());
         self.pages.chunk_end(&sequence.table, end, length, sequence.forks(self.pages.page_tokens())) - sequence.stored
-    }
-
-    /// Gives a session the window pages for one long chunk of `rows`, if the pools can spare them.
-    pub(crate) fn cover_long_chunk(&mut self, session: SessionId, rows: usize) -> bool {
-        let sequence = self.sequences.get_mut(&session).expect("the session has a request");
-        let usual = sequence.whole_rows();
-        self.pages.set_chunk_rows(&mut sequence.table, rows);
-        let is_covered = self.pages.grow_if_ample(&mut sequence.table);
-        self.pages.set_chunk_rows(&mut sequence.table, usual);
-        is_covered
     }
 
     /// Returns a session's next `rows` rows and marks it as in a batch.
@@ -439,6 +429,7 @@ impl Admission {
     pub fn left_batch(&mut self, session: SessionId) {
         let Some(sequence) = self.sequences.get_mut(&session) else { return };
         sequence.in_batch = false;
+        self.pages.discard_snapshots(&mut sequence.table);
         self.changed = true;
         if sequence.closed {
             self.remove(session);

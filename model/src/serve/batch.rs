@@ -4,7 +4,8 @@
 //! outputs arrive.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
     pin::Pin,
     task::{Context, Poll},
     time::Instant,
@@ -103,6 +104,8 @@ pub(super) struct InFlightBatch {
     pub(super) batch: Batch,
     /// Set for a long chunk.
     pub(super) tiles: Option<Tiles>,
+    /// Set for a long chunk on an engine that pages experts.
+    pub(super) stream: Option<ExpertStream>,
     pub(super) entries: Vec<BatchEntry>,
     pub(super) since: Instant,
     /// The expert arrangement when the batch began.
@@ -126,6 +129,24 @@ pub(super) struct PendingLayer {
     pub(super) remote: Option<RemoteOutputs>,
 }
 
+/// The experts that a long chunk awaits from the disk and from peers.
+pub(super) struct ExpertStream {
+    /// Pins the experts that are computed next.
+    pub(super) needed: ClaimId,
+    /// Prefetches those that follow.
+    pub(super) ahead: ClaimId,
+    /// The experts that had to be read for the chunk and are not computed yet.
+    pub(super) passing: BTreeSet<ExpertId>,
+    /// The layer's paged experts that are not computed yet, each with its fraction of the rows.
+    pub(super) shares: BTreeMap<ExpertId, f64>,
+    /// The layer's open calls, each with its rows.
+    pub(super) calls: Vec<(Range<usize>, RemoteOutputs)>,
+    /// The first layer whose routes are not known yet.
+    pub(super) next_layer: usize,
+    /// Whether its latest step found nothing to compute.
+    pub(super) is_waiting: bool,
+}
+
 /// A pending call to remote experts.
 pub(super) struct RemoteOutputs {
     pub(super) slots: Vec<u32>,
@@ -144,6 +165,17 @@ impl RemoteOutputs {
     ) -> Self {
         Self { slots, reduced, answer, result: None }
     }
+
+    /// Whether the reply has arrived.
+    fn poll(&mut self, context: &mut Context<'_>) -> bool {
+        if self.result.is_none()
+            && let Poll::Ready(result) = Pin::new(&mut self.answer).poll(context)
+        {
+            let unanswered = |_| Err(SourceError::Failed("the remote expert request was dropped".into()));
+            self.result = Some(result.unwrap_or_else(unanswered));
+        }
+        self.result.is_some()
+    }
 }
 
 impl PendingLayer {
@@ -160,27 +192,43 @@ impl PendingLayer {
 impl InFlightBatch {
     pub(super) fn new(batch: Batch, entries: Vec<BatchEntry>, since: Instant, arrangement: Arrangement) -> Self {
         let (tiles, layer, claim, prediction, guesses, has_bad_input) = Default::default();
-        Self { batch, tiles, entries, since, arrangement, layer, claim, prediction, guesses, has_bad_input }
+        Self {
+            batch,
+            tiles,
+            stream: None,
+            entries,
+            since,
+            arrangement,
+            layer,
+            claim,
+            prediction,
+            guesses,
+            has_bad_input,
+        }
     }
 
     /// Ready when the remote experts have replied.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let Some(PendingLayer { remote: Some(remote), .. }) = &mut self.layer else { return Poll::Pending };
-        if remote.result.is_none() {
-            let Poll::Ready(result) = Pin::new(&mut remote.answer).poll(context) else { return Poll::Pending };
-            let unanswered = |_| Err(SourceError::Failed("the remote expert request was dropped".into()));
-            remote.result = Some(result.unwrap_or_else(unanswered));
+        let of_layer = self.layer.as_mut().and_then(|layer| layer.remote.as_mut());
+        let of_stream = self.stream.iter_mut().flat_map(|stream| &mut stream.calls).map(|(_, call)| call);
+        let mut has_reply = false;
+        for call in of_stream.chain(of_layer) {
+            has_reply |= call.poll(context);
         }
-        Poll::Ready(())
+        if has_reply { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Whether the batch can make progress. Ignores disk reads, which only the executor tracks.
     pub(super) fn can_step(&self) -> bool {
-        self.layer.as_ref().is_none_or(PendingLayer::has_reply)
+        match &self.stream {
+            Some(stream) => !stream.is_waiting || stream.calls.iter().any(|(_, call)| call.result.is_some()),
+            None => self.layer.as_ref().is_none_or(PendingLayer::has_reply),
+        }
     }
 
     pub(super) fn waits_for_disk(&self) -> bool {
         self.layer.as_ref().is_some_and(|layer| !layer.from_disk.is_empty())
+            || self.stream.as_ref().is_some_and(|stream| !stream.shares.is_empty())
     }
 
     pub(super) fn chunks(&self) -> Vec<ScheduledChunk> {

@@ -17,7 +17,7 @@ use std::{
 use coel_kernels::internal::ImageLayout;
 
 use self::{
-    long::LongChunks,
+    long::{LongChunk, LongChunks},
     reuse::{Attempts, OpenResume},
     segments::Fetch,
 };
@@ -116,7 +116,7 @@ pub(super) struct Batches {
     blocked_since: Option<Instant>,
     /// The journals of sessions that have drafts in recurrent layers.
     journals: BTreeMap<SessionId, Journal>,
-    fetches: BTreeMap<SessionId, Fetch>,
+    fetches: BTreeMap<SessionId, Vec<Fetch>>,
     load: Load,
     long: LongChunks,
 }
@@ -218,13 +218,14 @@ impl Batches {
     /// the scheduler's batching timeout.
     pub(super) fn turn(&mut self, executor: &mut Executor, clock: &dyn Fn() -> Instant) -> Turn {
         self.drop_cancelled(executor);
+        self.fit_long_chunks(executor);
         self.receive_records(executor);
         self.serve_resumes();
         let _ = self.poll_replies(&mut Context::from_waker(Waker::noop()));
         self.submit_awaiting();
         let mut ready = self.in_flight.iter().position(|batch| batch.tiles.is_none() && executor.can_step(batch));
         if ready.is_none() {
-            ready = self.in_flight.iter().position(|batch| batch.tiles.is_some());
+            ready = self.in_flight.iter().position(|batch| batch.tiles.is_some() && executor.can_step(batch));
             if ready.is_none() || self.long.may_overtake(clock()) {
                 let turn = self.start_batch(executor, clock);
                 if ready.is_none() || turn == Turn::Again {
@@ -245,7 +246,10 @@ impl Batches {
             Ok(outputs)
         });
         match stepped {
-            Ok(None) => self.in_flight.push_back(batch),
+            Ok(None) => {
+                self.report_progress(&batch);
+                self.in_flight.push_back(batch);
+            }
             Ok(Some(logits)) => {
                 if batch.tiles.is_none() {
                     executor.update_mtp(&batch.batch);
@@ -255,10 +259,7 @@ impl Batches {
                 self.complete(executor, batch, logits, clock());
             }
             // An ordinary batch can get the expert from the disk or from a peer.
-            Err(EngineError::NotHeld(_)) if batch.tiles.is_some() => {
-                self.admission.left_batch(batch.entries[0].session);
-                self.scheduler.retry(&batch.chunks());
-            }
+            Err(EngineError::NotHeld(_)) if batch.tiles.is_some() => self.retry_long_chunk(executor, batch),
             Err(error) => {
                 executor.end(&mut batch);
                 self.fail(batch.entries, error);
@@ -267,7 +268,9 @@ impl Batches {
     }
 
     fn start_batch(&mut self, executor: &mut Executor, clock: &dyn Fn() -> Instant) -> Turn {
-        if self.paused || self.in_flight.len() >= BATCHES_MAX {
+        // A pause would otherwise stop other sessions for the rest of a streamed chunk.
+        let is_paused = self.paused && self.in_flight.iter().all(|batch| batch.stream.is_none());
+        if is_paused || self.in_flight.len() >= BATCHES_MAX {
             return Turn::Wait(None);
         }
         if executor.state().source().is_some() || executor.has_disk_offload() {
@@ -286,8 +289,8 @@ impl Batches {
                     let rows = self.admission.chunk_rows(self.requests[&chunk.request].session, chunk.rows);
                     self.scheduler.shorten(chunk, rows);
                 }
-                let is_long = self.lengthen(executor, &mut chunks[0]);
-                self.launch(executor, &chunks, is_long, clock);
+                let long = self.lengthen(executor, &mut chunks);
+                self.launch(executor, &chunks, long, clock);
                 Turn::Again
             }
             Decision::WaitUntil(until) => Turn::Wait(Some(until)),
@@ -321,7 +324,7 @@ impl Batches {
                 answered = Poll::Ready(());
             }
         }
-        for fetch in self.fetches.values_mut() {
+        for fetch in self.fetches.values_mut().flatten() {
             if fetch.poll(context).is_ready() {
                 answered = Poll::Ready(());
             }
@@ -454,7 +457,7 @@ impl Batches {
         &mut self,
         executor: &mut Executor,
         scheduled: &[ScheduledChunk],
-        is_long: bool,
+        long: Option<LongChunk>,
         clock: &dyn Fn() -> Instant,
     ) {
         let (since, arrangement) = (clock(), executor.state().arrangement());
@@ -475,7 +478,7 @@ impl Batches {
             adapters.push(chunk.rows, &options.adapter);
             gates.push(options.gate.clone());
             images.layouts.push(options.images.clone());
-            images.rows.push(self.fetches.get(&session).and_then(Fetch::rows));
+            images.rows.push(self.image_rows(session));
             let Rows { tokens, past, pages, .. } = self.admission.take_rows(session, chunk.rows);
             if let Some(rows) = rows {
                 hidden.get_or_insert_default().extend_from_slice(&rows[(past - first) * width..][..chunk.rows * width]);
@@ -502,17 +505,26 @@ impl Batches {
         let history = entries.iter().map(|entry| self.admission.history(entry.session, reach).to_vec()).collect();
         let has_bad_input = self.state.checks_outputs() && !hidden.as_deref().is_none_or(is_finite);
         let input = BatchInput { chunks, windows, history, hidden, adapters, images, gates };
-        let begun = match is_long {
-            true => executor.begin_tiles(input).map(|(batch, tiles)| (batch, Some(tiles))),
-            false => executor.begin(input, journals).map(|batch| (batch, None)),
+        let stream = long.as_ref().and_then(|long| executor.begin_stream(long.loan_bytes?));
+        let begun = match long {
+            Some(long) => {
+                let snapshots = self.admission.begin_snapshots(entries[0].session, &long.snapshots);
+                executor.begin_tiles(input, &snapshots).map(|(batch, tiles)| (batch, Some(tiles)))
+            }
+            None => executor.begin(input, journals).map(|batch| (batch, None)),
         };
         match begun {
             Ok((mut batch, tiles)) => {
                 batch.top = top;
                 let batch = InFlightBatch::new(batch, entries, since, arrangement);
-                self.in_flight.push_back(InFlightBatch { tiles, has_bad_input, ..batch });
+                self.in_flight.push_back(InFlightBatch { tiles, stream, has_bad_input, ..batch });
             }
-            Err(error) => self.fail(entries, error),
+            Err(error) => {
+                if let Some(stream) = &stream {
+                    executor.end_stream(stream);
+                }
+                self.fail(entries, error);
+            }
         }
     }
 

@@ -16,8 +16,8 @@ use crate::{
 
 /// Computes experts on other nodes.
 pub trait ExpertSource: Send + Sync {
-    /// Submits a request. Runs on the compute thread, so it must not block. At most one request per batch in flight is
-    /// open.
+    /// Submits a request. Runs on the compute thread, so it must not block. One request per batch in flight is open at
+    /// most, or up to 16 for a long prompt chunk on an engine that has experts on disk.
     fn ask(&self, request: ExpertRequest);
 
     /// The arrangement of remote experts. While it is unchanged, each expert's usual host uses the same kernels and

@@ -318,6 +318,7 @@ impl Pools {
     pub(super) fn end(&mut self, tables: &mut Tables, position: usize) {
         if tables.state.as_mut().is_some_and(|table| !table.end_tentative(position)) {
             self.commit(tables, position);
+            self.commit_snapshots(tables);
         }
     }
 

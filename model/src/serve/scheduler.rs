@@ -10,6 +10,7 @@
 //! - The next batch waits briefly for sessions that just got a result to submit their next token. Concurrent
 //!   requests thus synchronize, and a lone request never waits.
 //! - A prompt that has the engine to itself may take a long chunk. Later requests run beside it, in smaller batches.
+//! - If experts are paged, a prompt takes a long chunk even among other requests. Long prompts then take turns.
 //! - Decode and prefill are each FIFO. A partly served request goes to the back of the queue.
 //!
 //! On a stage of a pipeline, sessions are divided into groups and prompts are taken in order instead (`pipeline`).
@@ -94,6 +95,8 @@ struct Batched {
     /// The part of [`Limits::rows`] that other batches cannot use.
     reserved: usize,
     cancelled: bool,
+    /// Whether it is a long chunk that streams its experts.
+    is_streamed: bool,
 }
 
 /// Tracks queued requests, batches in flight, and sessions that are expected back.
@@ -262,6 +265,10 @@ impl Scheduler {
         let room = self.limits.rows - rows_in_flight;
         let mut ready = self.waiting.clone();
         ready.retain(|request| !busy.contains(&request.session));
+        if self.in_flight.iter().any(|batched| batched.is_streamed) {
+            // Each small batch of a long prompt would read the experts again.
+            ready.retain(|request| request.rows <= self.limits.rows && request.multiple <= room);
+        }
         if ready.is_empty() {
             return Decision::Idle;
         }
@@ -287,7 +294,13 @@ impl Scheduler {
                 .position(|request| request.id == chunk.request)
                 .expect("the chunk's request is waiting");
             let request = self.waiting.remove(place);
-            self.in_flight.push(Batched { chunk: *chunk, request, reserved: chunk.rows.min(room), cancelled: false });
+            self.in_flight.push(Batched {
+                chunk: *chunk,
+                request,
+                reserved: chunk.rows.min(room),
+                cancelled: false,
+                is_streamed: false,
+            });
         }
         Decision::Run(chunks)
     }
@@ -318,6 +331,26 @@ impl Scheduler {
         (self.in_flight[0].chunk, self.in_flight[0].reserved) = (*chunk, self.limits.rows - TILE_ROWS);
     }
 
+    /// Whether the other batches leave the buffers for a long chunk in place of the batch that was just `formed`.
+    pub(crate) fn can_stream(&self, formed: &[ScheduledChunk]) -> bool {
+        let others = self.in_flight.iter().filter(|batched| !formed.contains(&batched.chunk));
+        others.map(|batched| batched.reserved).sum::<usize>() <= TILE_ROWS
+    }
+
+    /// Replaces the batch that was just `formed` with a `long` chunk of one of its requests, which may exceed the rows
+    /// that were submitted. The other requests return to the front of the queue.
+    pub(crate) fn stream(&mut self, formed: &[ScheduledChunk], long: ScheduledChunk) {
+        for (_, request) in self.remove_batch(formed).into_iter().rev() {
+            if request.id == long.request {
+                let reserved = self.limits.rows - TILE_ROWS;
+                self.in_flight.push(Batched { chunk: long, request, reserved, cancelled: false, is_streamed: true });
+            } else {
+                self.gone(request.session);
+                self.waiting.insert(0, request);
+            }
+        }
+    }
+
     /// Records a successful batch of duration `took`, and returns the completed requests.
     pub fn completed(&mut self, chunks: &[ScheduledChunk], now: Instant, took: Duration) -> Vec<RequestId> {
         let timeout = (took / 2).clamp(BATCH_TIMEOUT_MIN, BATCH_TIMEOUT_MAX);
@@ -329,7 +362,7 @@ impl Scheduler {
         }
         let mut done = Vec::new();
         for (chunk, request) in self.remove_batch(chunks) {
-            match request.rows - chunk.rows {
+            match request.rows.saturating_sub(chunk.rows) {
                 0 => {
                     self.expected.insert(request.session, now + timeout);
                     done.push(chunk.request);

@@ -356,7 +356,7 @@ impl EngineState {
     }
 
     /// The source, unless the engine has all experts of its layers.
-    fn needed_source(&self) -> Option<Arc<dyn ExpertSource>> {
+    pub(crate) fn needed_source(&self) -> Option<Arc<dyn ExpertSource>> {
         self.source().filter(|_| self.accounts(|accounts| accounts.held_count) < self.routed_experts())
     }
 

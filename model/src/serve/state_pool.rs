@@ -16,6 +16,7 @@ use std::ops::Range;
 use coel_common::slots::StateSlots;
 
 use super::retention::{Forks, Point, STRIDE};
+use crate::nn::tiles::Snapshot;
 
 /// The minimum number of prefill tokens that a snapshot must save. Splitting a chunk to take one costs an extra pass
 /// over the weights.
@@ -25,7 +26,7 @@ pub const SNAPSHOT_GAIN_MIN: usize = 64;
 struct Slot {
     /// Reference count. Only a snapshot is in several tables.
     tables: u32,
-    /// References from tables that are not [running](StateTable::is_running).
+    /// References from tables that are not [running](StateTable::is_running), or that write an inner snapshot to it.
     waiting: u32,
     /// For a snapshot, the [key](super::pages::Pages::cached) of the full-pool page that ends at its position.
     snapshot: Option<u64>,
@@ -64,6 +65,8 @@ pub(super) struct StateTable {
     is_ahead: bool,
     /// Its latest snapshot, which may have been evicted since.
     latest: Option<Point>,
+    /// The snapshots that its current batch takes before its end.
+    inner: Vec<Snapshot>,
 }
 
 impl StateTable {
@@ -139,8 +142,11 @@ impl StatePool {
     /// Whether a session can continue from the end of the page with this key. Waiting sessions may pin only a limited
     /// number of snapshots, so that running sessions always have enough slots.
     pub(super) fn offers(&self, key: u64) -> bool {
-        let awaited = || self.slots.iter().filter(|slot| slot.waiting > 0).count();
-        self.slot_of(key).is_some_and(|slot| self.slots[slot].waiting > 0 || awaited() < self.size.snapshots())
+        self.slot_of(key).is_some_and(|slot| self.slots[slot].waiting > 0 || self.awaited() < self.size.snapshots())
+    }
+
+    fn awaited(&self) -> usize {
+        self.slots.iter().filter(|slot| slot.waiting > 0).count()
     }
 
     /// A table positioned at the end of the pages with these `keys`. The pool must [offer](Self::offers) the last key.
@@ -169,6 +175,51 @@ impl StatePool {
     /// Moves a chunk's `end` earlier if a snapshot is worth taking there. The request ends at `length`.
     pub(super) fn chunk_end(&self, table: &StateTable, end: usize, length: usize, forks: Forks) -> usize {
         let latest = table.latest.filter(|point| self.has(point.key)).map(|point| point.position);
+        self.next_snapshot(latest, table.position + table.journaled..end, length, forks)
+    }
+
+    /// Like [`chunk_end`](Self::chunk_end), for a chunk that can take snapshots on its way. Returns their positions and
+    /// its end. They count as pinned snapshots, of which one is left for a session that arrives meanwhile.
+    pub(super) fn plan_snapshots(&self, table: &StateTable, end: usize, forks: Forks) -> (Vec<usize>, usize) {
+        let most = self.size.snapshots().saturating_sub(self.awaited() + 1);
+        let mut inner = Vec::new();
+        let mut next = self.chunk_end(table, end, end, forks);
+        while next < end && inner.len() < most {
+            inner.push(next);
+            next = self.next_snapshot(Some(next), next..end, end, forks);
+        }
+        (inner, next)
+    }
+
+    /// Gives a [planned](Self::plan_snapshots) snapshot the [spare](Self::spare) slot.
+    pub(super) fn allocate_inner(&mut self, table: &mut StateTable, position: usize) -> Snapshot {
+        let slot = self.spare().expect("a slot is reserved for every pinned snapshot");
+        self.slots[slot] = Slot { tables: 1, waiting: 1, ..Slot::default() };
+        let snapshot = Snapshot { position, slot: slot as u32 };
+        table.inner.push(snapshot);
+        snapshot
+    }
+
+    /// Releases the slots of a batch's inner snapshots. Caches those whose position has a `key`, and returns them.
+    pub(super) fn end_inner(&mut self, table: &mut StateTable, key: impl Fn(usize) -> Option<u64>) -> Vec<Point> {
+        let mut points = Vec::new();
+        for Snapshot { position, slot } in table.inner.drain(..) {
+            let key = key(position);
+            let snapshot = key.filter(|key| !self.has(*key));
+            self.slots[slot as usize] = Slot { snapshot, ..Slot::default() };
+            points.extend(key.map(|key| Point { position, key }));
+        }
+        if let Some(&last) = points.last() {
+            table.latest = table.latest.max(Some(last));
+            // The prefix cache now resumes later than a rollback would.
+            table.undo = None;
+        }
+        points
+    }
+
+    /// The first position in `rows` that is worth a snapshot after the `latest`, or else their end.
+    fn next_snapshot(&self, latest: Option<usize>, rows: Range<usize>, length: usize, forks: Forks) -> usize {
+        let Range { start, end } = rows;
         let pays = |at: &usize| *at >= latest.unwrap_or(0) + SNAPSHOT_GAIN_MIN;
         let ends = [forks.cached, self.page_start(forks.repeated())].into_iter();
         let turns =
@@ -177,7 +228,7 @@ impl StatePool {
         // The request has more rows than this chunk takes, so a shorter chunk seldom adds a batch.
         let is_due = end < length && end >= latest.unwrap_or(0) + STRIDE / 2;
         let periodic = is_due.then(|| self.page_start(end));
-        likely.chain(periodic).filter(|at| *at > table.position + table.journaled).fold(end, usize::min)
+        likely.chain(periodic).filter(|at| *at > start).fold(end, usize::min)
     }
 
     fn page_start(&self, position: usize) -> usize {

@@ -93,6 +93,12 @@ impl Sequence {
         spans.map(|span| span.positions().len()).fold(0, usize::max).min(WHOLE_ROWS_MAX)
     }
 
+    /// Whether later prompts could resume from its recurrent state.
+    pub(super) fn takes_snapshots(&self) -> bool {
+        let is_scored = self.request.as_ref().is_some_and(|request| request.every_row);
+        !is_scored && self.upstream != Input::UNCACHEABLE && self.tail != Tail::Mixed
+    }
+
     pub(super) fn waits(&self) -> bool {
         self.request.as_ref().is_some_and(|request| !request.started)
     }

@@ -1,24 +1,60 @@
 //! Decides when a prompt takes a chunk that is longer than a batch, and how that chunk shares the thread.
 //!
 //! An ordinary batch overtakes a long chunk, which then runs for as long as that batch did.
+//!
+//! With all experts in memory, a long chunk fits the buffers of a batch. With experts on disk it is *streamed*: it
+//! borrows memory from their cache, and ends neither for snapshots, nor for images, nor for other sessions.
 
 use std::time::Instant;
 
-use coel_common::{CHUNK_ROWS, footprint::Footprint};
+use coel_common::{
+    CHUNK_ROWS,
+    footprint::Footprint,
+    internal::{PAGED_CHUNK_ROWS_MAX, TILE_ROWS, waiting_row_bytes},
+};
 
 use super::{Batches, OpenRequest};
-use crate::serve::{executor::Executor, scheduler::ScheduledChunk, state::EngineState};
+use crate::serve::{
+    batch::InFlightBatch, executor::Executor, ids::RequestId, scheduler::ScheduledChunk, state::EngineState,
+};
+
+/// The plan for a long chunk.
+#[derive(Default)]
+pub(super) struct LongChunk {
+    /// The memory that it takes from the disk cache, if it is streamed.
+    pub(super) loan_bytes: Option<u64>,
+    /// The positions before its end at which the recurrent state is kept.
+    pub(super) snapshots: Vec<usize>,
+}
 
 pub(super) struct LongChunks {
+    /// The limit with all experts in memory.
     rows_max: usize,
+    /// The memory of a waiting row.
+    row_bytes: u64,
+    /// The part of a batch's buffers that a tile leaves to waiting rows.
+    spare_bytes: u64,
+    /// The most that the disk cache lends. `None` unless chunks are streamed.
+    lendable_bytes: Option<u64>,
+    /// A request whose long chunk was given up. Its next batch is an ordinary one.
+    retried: Option<RequestId>,
     /// No batch overtakes the long chunk before this time.
     runs_until: Option<Instant>,
 }
 
 impl LongChunks {
     pub(super) fn new(state: &EngineState) -> Self {
-        let rows_max = Footprint::of_range(&state.spec, state.layers()).long_chunk_rows();
-        Self { rows_max: if state.options.rows_max < CHUNK_ROWS { 0 } else { rows_max }, runs_until: None }
+        let footprint = Footprint::of_range(&state.spec, state.layers());
+        // A stage also holds a row's input or output twice.
+        let copied_values = if state.runs_all_layers() { 0 } else { 2 * state.spec.residual_width() };
+        Self {
+            rows_max: if state.options.rows_max < CHUNK_ROWS { 0 } else { footprint.long_chunk_rows() },
+            row_bytes: waiting_row_bytes(&footprint) + 4 * copied_values as u64,
+            spare_bytes: footprint.buffer_bytes(CHUNK_ROWS) - footprint.buffer_bytes(TILE_ROWS),
+            lendable_bytes: None,
+            retried: None,
+            runs_until: None,
+        }
     }
 
     pub(super) fn may_overtake(&self, now: Instant) -> bool {
@@ -30,23 +66,126 @@ impl LongChunks {
     }
 }
 
+impl OpenRequest {
+    /// The last position at which a long chunk may end. Drafts, and logits for more than one row, are left to an
+    /// ordinary batch.
+    fn long_end(&self) -> usize {
+        let Self { kind, past, end, .. } = *self;
+        kind.floor(end).unwrap_or(end).min((end + 1).saturating_sub(kind.sampled(end - past)))
+    }
+
+    fn spare_bytes(&self, long: &LongChunks) -> u64 {
+        // A bidirectional image is one tile, which takes all buffers.
+        if self.options.images.bidirectional(self.position..self.end).is_empty() { long.spare_bytes } else { 0 }
+    }
+}
+
 impl Batches {
-    /// Makes the first chunk of a new batch a long one if possible, and returns whether it did.
-    pub(super) fn lengthen(&mut self, executor: &Executor, chunk: &mut ScheduledChunk) -> bool {
-        let Some(rows) = self.scheduler.long_rows(self.long.rows_max) else { return false };
-        let OpenRequest { session, kind, past, position, end, .. } = self.requests[&chunk.request];
-        // Drafts, and logits for more than one row, are left to an ordinary batch.
-        let last = kind.floor(end).unwrap_or(end).min((end + 1).saturating_sub(kind.sampled(end - past)));
-        let rows = self.admission.chunk_rows(session, rows.min(last.saturating_sub(position)));
+    /// Follows the size of the disk cache, and gives up a chunk whose rows it can no longer hold.
+    pub(super) fn fit_long_chunks(&mut self, executor: &mut Executor) {
+        let streams = self.state.options.rows_max >= CHUNK_ROWS && executor.can_stream();
+        self.long.lendable_bytes = streams.then(|| executor.lendable_bytes());
+        if executor.is_chunk_over_budget()
+            && let Some(index) = self.in_flight.iter().position(|batch| batch.stream.is_some())
+            && let Some(batch) = self.in_flight.remove(index)
+        {
+            self.retry_long_chunk(executor, batch);
+        }
+    }
+
+    pub(super) fn retry_long_chunk(&mut self, executor: &mut Executor, mut batch: InFlightBatch) {
+        executor.end(&mut batch);
+        self.admission.left_batch(batch.entries[0].session);
+        self.scheduler.retry(&batch.chunks());
+        self.long.retried = Some(batch.entries[0].chunk.request);
+    }
+
+    /// Turns a new batch into a long chunk if possible.
+    pub(super) fn lengthen(&mut self, executor: &Executor, chunks: &mut Vec<ScheduledChunk>) -> Option<LongChunk> {
+        let is_retry = self.long.retried.take_if(|id| *id == chunks[0].request).is_some();
+        if is_retry || self.in_flight.iter().any(|batch| batch.tiles.is_some()) {
+            return None;
+        }
+        let long = if self.long.lendable_bytes.is_some() && self.scheduler.can_stream(chunks) {
+            let (chunk, long) = chunks.iter().find_map(|chunk| self.plan_streamed(*chunk))?;
+            self.scheduler.stream(chunks, chunk);
+            *chunks = vec![chunk];
+            long
+        } else {
+            self.lengthen_in_memory(executor, &mut chunks[0])?
+        };
+        self.long.runs_until = None;
+        Some(long)
+    }
+
+    fn lengthen_in_memory(&mut self, executor: &Executor, chunk: &mut ScheduledChunk) -> Option<LongChunk> {
+        let rows = self.scheduler.long_rows(self.long.rows_max)?;
+        let request = &self.requests[&chunk.request];
+        let session = request.session;
+        let rows = self.admission.chunk_rows(session, rows.min(request.long_end().saturating_sub(request.position)));
         let is_long = rows > chunk.rows
             && self.admission.journal_start(session).is_none()
             && executor.can_tile()
-            && self.admission.cover_long_chunk(session, rows);
+            && self.state.has_resident_experts()
+            && self.admission.cover_long_chunk(session, rows, false);
         if is_long {
             self.scheduler.lengthen(chunk, rows);
-            self.long.runs_until = None;
         }
-        is_long
+        is_long.then(LongChunk::default)
+    }
+
+    /// The streamed chunk that replaces an ordinary `chunk`, if it is longer. Takes its window pages.
+    fn plan_streamed(&mut self, chunk: ScheduledChunk) -> Option<(ScheduledChunk, LongChunk)> {
+        let request = &self.requests[&chunk.request];
+        let OpenRequest { session, position, .. } = *request;
+        let rows_min = chunk.rows.max(TILE_ROWS) + 1;
+        let last = request.long_end().min(self.fetched_end(request));
+        if last < position + rows_min || self.admission.journal_start(session).is_some() {
+            return None;
+        }
+        let limit = position + self.streamed_rows_max(request).min(self.admission.coverable_rows(session));
+        let end = if last <= limit { last } else { limit - limit % self.state.options.page_tokens };
+        if end < position + rows_min {
+            return None;
+        }
+        let (snapshots, end) = self.admission.plan_snapshots(session, end);
+        let split_image = request.options.images.bidirectional(position..end).last().filter(|span| span.end() > end);
+        let rows = split_image.map_or(end, |span| span.start).saturating_sub(position);
+        let snapshots = Vec::from_iter(snapshots.into_iter().filter(|at| *at < position + rows));
+        let loan_bytes =
+            (rows as u64 * self.streamed_row_bytes(request)).saturating_sub(request.spare_bytes(&self.long));
+        let long = LongChunk { loan_bytes: Some(loan_bytes), snapshots };
+        let is_long = rows >= rows_min && self.admission.cover_long_chunk(session, rows, true);
+        is_long.then_some((ScheduledChunk { rows, ..chunk }, long))
+    }
+
+    /// The longest streamed chunk of a request that memory allows, or 0 if it takes none.
+    pub(super) fn streamed_rows_max(&self, request: &OpenRequest) -> usize {
+        // Token fusion and pruning work on ordinary batches.
+        let Some(lendable) = self.long.lendable_bytes.filter(|_| request.options.prompt.is_none()) else { return 0 };
+        let rows = (lendable + request.spare_bytes(&self.long)) / self.streamed_row_bytes(request);
+        PAGED_CHUNK_ROWS_MAX.min(rows as usize)
+    }
+
+    fn streamed_row_bytes(&self, request: &OpenRequest) -> u64 {
+        let images = &request.options.images;
+        let has_images = !images.overlapping(request.position..request.end).is_empty();
+        let image_rows = if has_images { 1 + images.style().deepstack } else { 0 };
+        // A call to peers holds the row, its frame and its f64 sums.
+        let call_rows = if self.state.needed_source().is_some() { 4 } else { 0 };
+        self.long.row_bytes + 4 * ((image_rows + call_rows) * self.state.config.hidden_size) as u64
+    }
+
+    /// Counts the rows of a streamed chunk as computed in proportion to the layers that they have passed.
+    pub(super) fn report_progress(&self, batch: &InFlightBatch) {
+        if batch.stream.is_some()
+            && let Some(request) = self.requests.get(&batch.entries[0].chunk.request)
+            && let Some(watch) = &request.options.watch
+        {
+            let layers = self.state.layers();
+            let passed = usize::from(batch.batch.layer()) - layers.start;
+            watch.advance(request.position + batch.entries[0].chunk.rows * passed / layers.len());
+        }
     }
 
     /// Allows long chunks on a model that has too few experts to gain from them.

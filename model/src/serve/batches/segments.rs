@@ -3,9 +3,11 @@
 //! A request without images is one segment. Otherwise a segment ends before an image whose rows have not arrived, and a
 //! bidirectional span is a segment of its own. A request that waits for rows keeps its pages, and delays no batch.
 //!
-//! A session holds the rows of one image at a time, which bounds their memory however long its history is.
+//! A session holds the rows of one image at a time, which bounds their memory however long its history is. If
+//! experts are paged, each segment would read them again, so it first gathers the images of a whole long chunk.
 
 use std::{
+    collections::BTreeMap,
     pin::Pin,
     task::{Context, Poll, ready},
 };
@@ -17,10 +19,14 @@ use super::{Batches, OpenRequest};
 use crate::{
     lossy::ReducedPrompt,
     nn::images::ImageRows,
-    serve::{expert_source::SourceError, ids::RequestId, images::SharedSource},
+    serve::{
+        expert_source::SourceError,
+        ids::{RequestId, SessionId},
+        images::SharedSource,
+    },
 };
 
-/// The rows of a session's next image.
+/// The rows of one of a session's next images.
 pub(super) struct Fetch {
     key: [u8; 32],
     /// The number of rows that the image's spans read, and the values in each.
@@ -57,7 +63,7 @@ impl Fetch {
         Poll::Ready(())
     }
 
-    pub(super) fn rows(&self) -> Option<ImageRows> {
+    fn rows(&self) -> Option<ImageRows> {
         self.result.clone()?.ok()
     }
 }
@@ -98,21 +104,47 @@ impl Batches {
         Vec::from_iter(awaiting.map(|(id, _)| *id)).into_iter().for_each(|id| self.submit(id));
     }
 
-    /// Fetches the request's next image, and returns the position up to which it lacks no rows.
+    /// The rows that have arrived for a session, by image.
+    pub(super) fn image_rows(&self, session: SessionId) -> BTreeMap<[u8; 32], ImageRows> {
+        let fetches = self.fetches.get(&session).into_iter().flatten();
+        fetches.filter_map(|fetch| Some((fetch.key, fetch.rows()?))).collect()
+    }
+
+    /// The position up to which a submitted request lacks no image rows.
+    pub(super) fn fetched_end(&self, request: &OpenRequest) -> usize {
+        // Layers that read no rows fetch none.
+        let Some(fetches) = self.fetches.get(&request.session) else { return request.end };
+        let has_rows = |key: [u8; 32]| fetches.iter().any(|fetch| fetch.key == key && fetch.rows().is_some());
+        let mut spans = request.options.images.overlapping(request.position..request.end).iter();
+        spans.find(|span| !has_rows(span.key)).map_or(request.end, |span| span.start.max(request.position))
+    }
+
+    /// Fetches the request's next images one after another, and returns the position up to which it can run.
     fn fetch_image(&mut self, id: RequestId) -> Result<usize, String> {
-        let OpenRequest { session, position, end, ref options, .. } = self.requests[&id];
-        let (images, hidden) = (&options.images, self.state.config.hidden_size);
+        let request = &self.requests[&id];
+        let OpenRequest { session, position, end, ref options, .. } = *request;
+        let images = &options.images;
         let reads_rows = self.state.layers().start <= images.style().deepstack;
         let Some(source) = options.image_source.as_ref().filter(|_| reads_rows) else { return Ok(end) };
-        // On a stage, the image may continue in a later request.
-        let next = images.overlapping(position..usize::MAX).first().map(|span| span.key);
-        self.fetches.retain(|owner, fetch| *owner != session || Some(fetch.key) == next);
-        let spans @ [first, ..] = images.overlapping(position..end) else { return Ok(end) };
-        let fetch = self.fetches.entry(session).or_insert_with(|| Fetch::start(first.key, source, images, hidden));
-        match &fetch.result {
-            None => Ok(first.start.max(position)),
-            Some(Ok(_)) => Ok(spans.iter().find(|span| span.key != first.key).map_or(end, |span| span.start)),
-            Some(Err(why)) => Err(why.clone()),
+        let chunk_end = position + self.streamed_rows_max(request);
+        // On a stage, an image may continue in a later request.
+        let later = images.overlapping(position..usize::MAX);
+        let count = later.partition_point(|span| span.start < chunk_end).max(1);
+        let next = &later[..count.min(later.len())];
+        let fetches = self.fetches.entry(session).or_default();
+        fetches.retain(|fetch| next.iter().any(|span| span.key == fetch.key));
+        for span in next.iter().filter(|span| span.start < end) {
+            let index = fetches.iter().position(|fetch| fetch.key == span.key).unwrap_or(fetches.len());
+            if index == fetches.len() {
+                fetches.push(Fetch::start(span.key, source, images, self.state.config.hidden_size));
+            }
+            match &fetches[index].result {
+                None if span.start < chunk_end => return Ok(position),
+                None => break,
+                Some(Ok(_)) => {}
+                Some(Err(why)) => return Err(why.clone()),
+            }
         }
+        Ok(self.fetched_end(request))
     }
 }

@@ -53,6 +53,7 @@ impl Executor {
         let from_disk: Vec<ExpertId> = ids.filter(|id| self.comes_from_disk(*id)).collect();
         let claim = if from_disk.is_empty() { None } else { self.claim() };
         if let Some(claim) = claim {
+            self.lend_to_call(&call);
             self.need(claim, &from_disk);
         }
         let outputs = vec![None; call.experts.len()];
@@ -101,6 +102,7 @@ impl Executor {
     pub(crate) fn end_call(&mut self, pending: &mut PendingCall) {
         if let Some(claim) = pending.claim.take() {
             self.release(claim);
+            self.repay_call(&pending.call);
         }
     }
 

@@ -16,7 +16,6 @@ use crate::{
         expert_call::by_expert,
         forward::ForwardContext,
         journal::{Journal, Journaled},
-        outputs::LayerOutputs,
         router::Route,
     },
     offload::{cpu::CpuOffload, disk::ClaimId},
@@ -56,7 +55,8 @@ impl Executor {
 
     /// Whether anything can be computed for a batch now.
     pub(crate) fn can_step(&self, batch: &InFlightBatch) -> bool {
-        let comes_from_disk = || batch.claim.is_some_and(|claim| self.is_ready(claim));
+        let claim = batch.stream.as_ref().map(|stream| stream.needed).or(batch.claim);
+        let comes_from_disk = || claim.is_some_and(|claim| self.is_ready(claim));
         batch.can_step() || comes_from_disk()
     }
 
@@ -124,6 +124,9 @@ impl Executor {
 
     /// Ends a batch: unpins its experts.
     pub(crate) fn end(&mut self, batch: &mut InFlightBatch) {
+        if let Some(stream) = batch.stream.take() {
+            self.end_stream(&stream);
+        }
         if let Some(claim) = batch.claim.take() {
             self.release(claim);
         }
@@ -190,7 +193,8 @@ impl Executor {
         if let Some(result) = layer.remote.as_mut().and_then(|remote| remote.result.take()) {
             let (slots, reduced) = layer.remote.take().map(|remote| (remote.slots, remote.reduced)).unwrap_or_default();
             let remote = result?;
-            self.add_remote(batch, &remote, &slots, &mut layer.outputs)?;
+            self.accept_remote(batch, &remote, &slots, layer.outputs.sums.rows())?;
+            layer.outputs.sums.join(0.., &remote.sums);
             reduced.restore(&remote.sums, batch.batch.steps(), &mut layer.outputs.sums);
             batch.note_reduced(&reduced);
         }
@@ -207,16 +211,16 @@ impl Executor {
         Ok(())
     }
 
-    /// Adds the remote outputs for `slots`.
-    fn add_remote(
-        &mut self,
+    /// Checks and counts the reply to a call for `slots` in `rows` rows.
+    pub(super) fn accept_remote(
+        &self,
         batch: &mut InFlightBatch,
         remote: &ExpertOutputs,
         slots: &[u32],
-        outputs: &mut LayerOutputs,
+        rows: usize,
     ) -> Result<(), EngineError> {
-        let (sums, more) = (&mut outputs.sums, &remote.sums);
-        if (more.rows(), more.width(), more.added()) != (sums.rows(), sums.width(), slots.len()) {
+        let more = &remote.sums;
+        if (more.rows(), more.width(), more.added()) != (rows, self.state.spec.expert_row_width(), slots.len()) {
             let why = format!(
                 "got {} expert outputs for {} rows, expected {} outputs",
                 more.added(),
@@ -226,7 +230,6 @@ impl Executor {
             return Err(SourceError::Failed(why).into());
         }
         batch.has_bad_input |= self.state.checks_outputs() && more.multiples().iter().any(|sum| !sum.is_finite());
-        sums.join(0.., more);
         batch.note_remote(remote, slots);
         Ok(())
     }

@@ -54,9 +54,11 @@ mod calls;
 mod checks;
 mod export;
 mod layer;
+mod loans;
 mod mtp;
 mod on_device;
 mod prefetch;
+mod stream;
 mod tiles;
 
 /// Caps the width of a benchmarked dense block. A full-width block can take hundreds of megabytes, outside any budget.
@@ -77,6 +79,7 @@ pub(crate) struct Executor {
     cpu: Option<CpuOffload>,
     /// Created when the first expert is put on disk.
     disk: Option<DiskOffload>,
+    loans: loans::Loans,
     /// Mapped files that weights may still be read from.
     files: MappedFiles,
     /// Set while kernels run, during which expert bookkeeping does not change.
@@ -140,6 +143,7 @@ impl Executor {
             needs_floats: HashMap::new(),
             cpu,
             disk: None,
+            loans: loans::Loans::default(),
             files: MappedFiles::default(),
             computing: false,
             gate_bias: None,
@@ -190,6 +194,7 @@ impl Executor {
         if let Some((disk, mut sink)) = self.disk() {
             disk.release_all(&mut sink);
         }
+        self.end_loans();
     }
 
     pub(crate) fn kernels(&mut self) -> &mut dyn DynKernels {
@@ -336,6 +341,7 @@ impl Executor {
             let disk = DiskOffload::new(budget, self.state.options.readers);
             self.disk = Some(disk.map_err(|error| OffloadError::Start { why: error.to_string() })?);
         }
+        self.loans.note_expert(tensors.data_bytes());
         let was_on_disk = self.is_on_disk(id);
         let Some((disk, mut sink)) = self.disk() else { return Ok(()) };
         disk.add(id, tensors, &mut sink)?;
@@ -357,9 +363,7 @@ impl Executor {
     /// Resizes the memory cache for experts on disk.
     pub(crate) fn set_disk_cache_bytes(&mut self, bytes: u64) {
         self.state.set_disk_cache_bytes(bytes);
-        if let Some((disk, mut sink)) = self.disk() {
-            disk.set_budget(bytes, &mut sink);
-        }
+        self.resize_disk_cache();
         self.choose_predictor();
         self.note_disk();
     }

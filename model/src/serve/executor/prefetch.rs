@@ -33,6 +33,10 @@ const LEARNED_ROWS_MAX: usize = 128;
 impl Executor {
     /// Enables or disables the trained predictor, depending on its configured mode and the available memory.
     pub(super) fn choose_predictor(&mut self) {
+        // The disk cache's budget is smaller only for the moment.
+        if self.loans.is_lending() {
+            return;
+        }
         let state = self.state.clone();
         let config = &state.config;
         let offload = Offload {
@@ -192,9 +196,10 @@ impl Executor {
     }
 
     /// Whether a batch has so many rows that they will be routed to most experts of any layer.
-    fn needs_nearly_all(&self, batch: &InFlightBatch) -> bool {
+    pub(super) fn needs_nearly_all(&self, batch: &InFlightBatch) -> bool {
         let config = &self.state.config;
-        batch.batch.rows() * config.num_experts_per_tok >= 2 * config.num_experts
+        let rows: usize = batch.entries.iter().map(|entry| entry.chunk.rows).sum();
+        rows * config.num_experts_per_tok >= 2 * config.num_experts
     }
 
     /// Counts how many of the layer's routes had been predicted.

@@ -7,7 +7,7 @@ use crate::{
     nn::{
         batch::{Batch, BatchInput, Step},
         forward::ForwardContext,
-        tiles::Tiles,
+        tiles::{Snapshot, Tiles},
     },
     serve::{batch::InFlightBatch, error::EngineError, setup::ExecutorKind},
 };
@@ -17,30 +17,47 @@ impl Executor {
         self.state.setup.executor == ExecutorKind::Tuned
             && self.cpu.is_none()
             && !self.state.options.measure_recall
-            && self.state.has_resident_experts()
             && self.kernels.class().starts_with("cpu")
     }
 
-    pub(crate) fn begin_tiles(&mut self, input: BatchInput) -> Result<(Batch, Tiles), EngineError> {
-        self.gate_bias = self.state.gate_bias();
-        let has_state = self.state.cache_plan().has_state();
-        self.queue(|context| context.enter_tiles(input, has_state))
+    /// Whether long chunks stream experts from the disk.
+    pub(crate) fn can_stream(&self) -> bool {
+        self.disk.is_some() && self.state.accounts(|accounts| !accounts.on_disk.is_empty()) && self.can_tile()
     }
 
-    /// Like [`step`](Self::step). Fails with [`EngineError::NotHeld`] if an expert has left the memory meanwhile.
+    pub(crate) fn begin_tiles(
+        &mut self,
+        input: BatchInput,
+        snapshots: &[Snapshot],
+    ) -> Result<(Batch, Tiles), EngineError> {
+        self.gate_bias = self.state.gate_bias();
+        let has_state = self.state.cache_plan().has_state();
+        self.queue(|context| context.enter_tiles(input, has_state, snapshots))
+    }
+
+    /// Like [`step`](Self::step). Fails with [`EngineError::NotHeld`] if an expert is no longer available to it.
     pub(super) fn step_tiles(
         &mut self,
         batch: &mut InFlightBatch,
         tiles: &mut Tiles,
     ) -> Result<Option<Vec<Vec<f32>>>, EngineError> {
-        if tiles.has_expert_work() {
-            let id = |index| ExpertId { layer: batch.batch.layer(), index };
-            self.compute(|Self { kernels, trunk, experts, .. }| {
+        self.take_replies(batch, tiles)?;
+        self.advance_stream(batch, tiles)?;
+        let layer = batch.batch.layer();
+        let first_queued = tiles.queued().next();
+        let mut is_waiting = false;
+        if let Some((index, _)) = first_queued {
+            is_waiting = !self.compute(|Self { kernels, trunk, experts, .. }| {
                 let (trunk, cache) = trunk.as_mut().ok_or(EngineError::NoTrunk)?;
                 let mut context = ForwardContext { kernels: &mut **kernels, trunk, cache, gate_bias: None };
-                let held = |index| experts.get(&id(index)).map(|(expert, _)| expert);
-                context.run_tile_experts(tiles, held).map_err(|index| EngineError::NotHeld(id(index)))
+                let held = |index| experts.get(&ExpertId { layer, index }).map(|(expert, _)| expert);
+                Ok(context.run_tile_experts(tiles, held))
             })?;
+            if is_waiting && batch.stream.is_none() {
+                return Err(EngineError::NotHeld(ExpertId { layer, index }));
+            }
+        } else if batch.stream.as_ref().is_some_and(|stream| !stream.calls.is_empty()) {
+            is_waiting = true;
         } else if tiles.has_trunk_work() {
             if let Some(finished) = self.queue(|context| Ok(context.advance_tile(tiles)))? {
                 self.update_mtp(&finished);
@@ -48,8 +65,15 @@ impl Executor {
         } else if let Step::Logits(outputs) = tiles.join(&mut batch.batch) {
             return Ok(Some(outputs));
         } else {
-            self.settle_routes(batch);
-            tiles.dispatch(&batch.batch);
+            let (remote, _) = self.settle_routes(batch);
+            self.call_peers(batch, tiles, &remote)?;
+            tiles.dispatch(&batch.batch, &remote);
+            if let Some(stream) = &mut batch.stream {
+                stream.next_layer = usize::from(batch.batch.layer()) + 1;
+            }
+        }
+        if let Some(stream) = &mut batch.stream {
+            stream.is_waiting = is_waiting;
         }
         Ok(None)
     }

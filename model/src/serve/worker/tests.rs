@@ -765,6 +765,7 @@ mod long;
 mod prefix;
 mod reconfiguring;
 mod stages;
+mod streamed;
 
 #[test]
 fn an_expert_whose_file_is_gone_is_not_held() {

@@ -1,0 +1,40 @@
+//! The window pages and state slots of a chunk that is longer than a batch.
+
+use super::Admission;
+use crate::{nn::tiles::Snapshot, serve::ids::SessionId};
+
+impl Admission {
+    /// The longest chunk that the window pools can [cover](Self::cover_long_chunk).
+    pub(crate) fn coverable_rows(&self, session: SessionId) -> usize {
+        self.pages.coverable_rows(&self.sequences[&session].table)
+    }
+
+    /// Gives a session the window pages for one long chunk of `rows`, if the pools can spare them. A chunk that
+    /// `is_streamed` saves far more time, and may take all that are available.
+    pub(crate) fn cover_long_chunk(&mut self, session: SessionId, rows: usize, is_streamed: bool) -> bool {
+        let sequence = self.sequences.get_mut(&session).expect("the session has a request");
+        let usual = sequence.whole_rows();
+        self.pages.set_chunk_rows(&mut sequence.table, rows);
+        let is_covered = match is_streamed {
+            true => self.pages.grow(&mut sequence.table, 0).is_ok(),
+            false => self.pages.grow_if_ample(&mut sequence.table),
+        };
+        self.pages.set_chunk_rows(&mut sequence.table, usual);
+        is_covered
+    }
+
+    /// The positions of the snapshots inside a chunk up to `end`, and its end, which is earlier if slots are short.
+    pub(crate) fn plan_snapshots(&self, session: SessionId, end: usize) -> (Vec<usize>, usize) {
+        let sequence = &self.sequences[&session];
+        if !sequence.takes_snapshots() {
+            return (Vec::new(), end);
+        }
+        self.pages.plan_snapshots(&sequence.table, end, sequence.forks(self.pages.page_tokens()))
+    }
+
+    /// Allocates the planned snapshots for the rows that were just [taken](Self::take_rows).
+    pub(crate) fn begin_snapshots(&mut self, session: SessionId, positions: &[usize]) -> Vec<Snapshot> {
+        let sequence = self.sequences.get_mut(&session).expect("the session has a request");
+        positions.iter().filter_map(|position| self.pages.begin_snapshot(&mut sequence.table, *position)).collect()
+    }
+}
