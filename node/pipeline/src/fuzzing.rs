@@ -88,6 +88,7 @@ pub(crate) fn messages() -> [Vec<Message>; 2] {
         rows: vec![0.5, -0.0, f32::MIN_POSITIVE, 3.0],
         lineage: 9,
         provenance: Vec::new(),
+        message_rows: 0,
         verified: Some(3),
         query: Some(vec![1, 2]),
         tally: tally.clone(),
@@ -97,6 +98,7 @@ pub(crate) fn messages() -> [Vec<Message>; 2] {
         Body::Forward(chunk),
         Body::Heartbeat { sent: 2 },
         Body::Renew,
+        Body::Rows { number: 2, offset: 0, values: vec![0.5; WIDTH] },
         Body::Cancel { next: 3 },
         Body::Confirm { rows: 4 },
         Body::Close,
@@ -104,6 +106,7 @@ pub(crate) fn messages() -> [Vec<Message>; 2] {
     let for_entry = [
         Body::Opened { held: vec![32, 0, 32], tally: tally.clone() },
         Body::Alive { sent: 1 },
+        Body::Progress { position: 36 },
         Body::Done(Done { number: 1, answer: vec![8], tally }),
         Body::Failed(Fault::ExpertsAway("why".into())),
         Body::Failed(Fault::TooLong { limit: 32 }),

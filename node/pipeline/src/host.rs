@@ -132,6 +132,10 @@ impl Host {
                     session.heard_at = now;
                     session.forward(chunk, has_space, &mut effects);
                 }
+                Body::Rows { number, offset, values } if from == session.sender() => {
+                    session.heard_at = now;
+                    session.join_rows(number, offset as usize, &values, has_space, &mut effects);
+                }
                 Body::Heartbeat { sent } if from == session.sender() => {
                     session.heard_at = now;
                     session.heartbeat(sent, &mut effects);
@@ -202,6 +206,12 @@ impl Host {
         effects
     }
 
+    pub(crate) fn note_progress(&mut self, session: SessionKey, position: usize) {
+        if let Some(session) = self.requests.get(&session).and_then(|request| self.sessions.get_mut(request)) {
+            session.position = position;
+        }
+    }
+
     /// The link to `node` broke or could not be opened. Attempts that send to it end.
     pub fn link_broken(&mut self, node: NodeId) -> Vec<HostEffect> {
         let mut effects = Vec::new();
@@ -256,6 +266,6 @@ impl Host {
 
     /// The bytes of chunks that wait for the engine.
     pub fn queued_bytes(&self) -> usize {
-        self.sessions.values().map(|session| session.queued_bytes).sum()
+        self.sessions.values().map(Session::waiting_bytes).sum()
     }
 }

@@ -10,7 +10,7 @@ pub use crate::images::{Images, Span};
 pub use crate::message::Reuse;
 pub use crate::route::Occupancy;
 pub use crate::wire::annex::{ANNEXES_MAX, read_annex, write_annex};
-use crate::{Entry, Host, RequestId, Route, Topology};
+use crate::{Entry, Host, RequestId, Route, SessionKey, Topology};
 
 /// Chooses the route of a new request before its first advance, and counts the request as load there. From then on it
 /// may be [outdone](crate::EntryEffect::Outdone). Nothing is sent, so if the route is on this node, the caller may run
@@ -42,6 +42,11 @@ pub fn position(entry: &Entry, request: RequestId) -> Option<usize> {
 /// Records that the caller has itself computed `tokens` of a [placed](place) request, from `position` on.
 pub fn note_computed(entry: &mut Entry, request: RequestId, position: usize, tokens: &[u32]) {
     entry.note_computed(request, position, tokens);
+}
+
+/// Records how many positions a session's engine has computed. The entry learns it with the next heartbeat.
+pub fn note_progress(host: &mut Host, session: SessionKey, position: usize) {
+    host.note_progress(session, position);
 }
 
 /// The load that each entry node's requests put on `host`. `entry` is on the same node.

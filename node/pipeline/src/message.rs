@@ -107,6 +107,20 @@ pub enum Body {
         /// The number of leading positions that are final.
         rows: u32,
     },
+    /// Stage to next stage: leading rows of a chunk that exceeds one message. Its `Forward` has the rest.
+    #[doc(hidden)]
+    #[non_exhaustive]
+    Rows {
+        /// The chunk's number.
+        number: u32,
+        /// The number of its values in earlier messages.
+        offset: u32,
+        values: Vec<f32>,
+    },
+    /// Any stage to entry: its progress within a chunk.
+    #[doc(hidden)]
+    #[non_exhaustive]
+    Progress { position: u32 },
 }
 
 /// Begins an attempt.
@@ -156,6 +170,8 @@ pub struct Forward {
     pub skips: Vec<u16>,
     /// `[tokens - skip, width]`: the receiver's input. Empty for the first stage.
     pub rows: Vec<f32>,
+    /// The most rows in one message, or 0 unless the whole route [joins](Joining) messages. It travels in the annex.
+    pub(crate) message_rows: u16,
     /// The [lineage](Open::lineage) of `rows`. 0 for the first stage.
     pub lineage: u64,
     /// As in [`Open::provenance`].
@@ -194,6 +210,17 @@ pub struct Tally {
     pub profile: Profile,
     #[doc(hidden)]
     pub reuse: Reuse,
+    pub(crate) joining: Joining,
+}
+
+/// The chunks that a route takes, as its stages report while it opens. It travels in the annex, and a stage of an
+/// earlier release drops it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Joining {
+    /// The number of stages that join [`Body::Rows`] into chunks.
+    pub stages: u8,
+    /// The most rows for which a stage reads its paged experts once. 0 if none pages.
+    pub paged_rows: u16,
 }
 
 /// How the prefix cache served a request. Each field is the maximum over its stages and chunks.
@@ -302,7 +329,10 @@ pub enum Fault {
 impl Message {
     /// Whether it goes to the [`Entry`](crate::Entry), and not to the [`Host`](crate::Host) of `device`.
     pub fn is_for_entry(&self) -> bool {
-        matches!(self.body, Body::Opened { .. } | Body::Done(_) | Body::Alive { .. } | Body::Failed(_))
+        matches!(
+            self.body,
+            Body::Opened { .. } | Body::Done(_) | Body::Alive { .. } | Body::Progress { .. } | Body::Failed(_)
+        )
     }
 
     /// Roughly its size, in memory and on the wire.
@@ -322,6 +352,7 @@ impl Body {
                 let query = chunk.query.as_ref().map_or(0, Vec::len);
                 4 * (chunk.tokens.len() + chunk.rows.len()) + query + classes(&chunk.tally)
             }
+            Self::Rows { values, .. } => 4 * values.len(),
             Self::Done(done) => done.answer.len() + classes(&done.tally),
             _ => 0,
         }

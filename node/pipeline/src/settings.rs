@@ -4,8 +4,10 @@ use std::time::Duration;
 
 /// Maximum positions in an ordinary chunk, and of a query. With 4 KiB rows, a chunk stays below 1 MiB.
 pub const CHUNK_ROWS_MAX: usize = 224;
-/// Maximum positions in any chunk.
+/// Maximum positions in a chunk for stages that have their experts in memory.
 pub(crate) const LONG_CHUNK_ROWS_MAX: usize = 1024;
+/// Maximum positions in any chunk.
+pub(crate) const PAGED_CHUNK_ROWS_MAX: usize = 4096;
 /// Maximum stages on a route.
 pub const HOPS_MAX: usize = 64;
 /// Maximum tokens of one request.

@@ -4,6 +4,7 @@ mod copies;
 mod drafts;
 mod guards;
 mod images;
+mod joined;
 mod routes;
 mod world;
 

@@ -11,11 +11,11 @@ use std::time::Duration;
 use coel_store::{NodeId, Slot};
 
 use crate::images::{Images, SPANS_MAX, Span};
-use crate::message::{Body, CLASSES_MAX, Done, Fault, Forward, Message, Open, Profile, RequestId, Reuse, Tally};
+use crate::message::{Body, CLASSES_MAX, Done, Fault, Forward, Message, Open, Profile, RequestId, Tally};
 use crate::route::Hop;
-use crate::settings::{CHUNK_ROWS_MAX, HOPS_MAX, LONG_CHUNK_ROWS_MAX, TOKENS_MAX};
+use crate::settings::{CHUNK_ROWS_MAX, HOPS_MAX, PAGED_CHUNK_ROWS_MAX, TOKENS_MAX};
 
-/// Maximum values in the rows of a chunk: an ordinary chunk of four residual streams of 8,192 values.
+/// Maximum values in the rows of a message: an ordinary chunk of four residual streams of 8,192 values.
 pub(crate) const ROW_VALUES_MAX: usize = CHUNK_ROWS_MAX << 15;
 /// Maximum bytes of a query or an answer.
 pub(crate) const OPAQUE_BYTES_MAX: usize = 4 << 20;
@@ -186,6 +186,16 @@ impl Writer<'_> {
                 self.put([10]);
                 self.u32(*rows);
             }
+            Body::Rows { number, offset, values } => {
+                self.put([11]);
+                self.u32(*number);
+                self.u32(*offset);
+                self.list(values, f32::to_le_bytes);
+            }
+            Body::Progress { position } => {
+                self.put([12]);
+                self.u32(*position);
+            }
         }
     }
 
@@ -279,7 +289,7 @@ impl<'a> Reader<'a> {
         let [compute, slowest] = [self.u32()?, self.u32()?].map(|us| Duration::from_micros(us.into()));
         let profile =
             Profile { compute, slowest, load: self.u32()?, refuses_drafts: self.flag()?, proposes: self.flag()? };
-        Ok(Tally { pairs_local, pairs_remote, classes, profile, reuse: Reuse::default() })
+        Ok(Tally { pairs_local, pairs_remote, classes, profile, ..Tally::default() })
     }
 
     fn hop(&mut self) -> Result<Hop, WireError> {
@@ -324,10 +334,11 @@ impl<'a> Reader<'a> {
                 number: self.u32()?,
                 position: self.u32()?,
                 digest: self.u64()?,
-                tokens: self.list("tokens", LONG_CHUNK_ROWS_MAX, u32::from_le_bytes)?,
+                tokens: self.list("tokens", PAGED_CHUNK_ROWS_MAX, u32::from_le_bytes)?,
                 skips: self.list("stages", HOPS_MAX, u16::from_le_bytes)?,
                 lineage: self.u64()?,
                 provenance: Vec::new(),
+                message_rows: 0,
                 verified: if self.flag()? { Some(self.u32()?) } else { None },
                 query: if self.flag()? { Some(self.opaque()?) } else { None },
                 tally: self.tally()?,
@@ -342,6 +353,12 @@ impl<'a> Reader<'a> {
             8 => Body::Failed(self.fault()?),
             9 => Body::Cancel { next: self.u32()? },
             10 => Body::Confirm { rows: self.u32()? },
+            11 => Body::Rows {
+                number: self.u32()?,
+                offset: self.u32()?,
+                values: self.list("values", ROW_VALUES_MAX, f32::from_le_bytes)?,
+            },
+            12 => Body::Progress { position: self.u32()? },
             _ => return Err(WireError::Invalid("kind")),
         })
     }

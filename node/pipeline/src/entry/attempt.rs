@@ -10,7 +10,7 @@ use coel_store::{NodeId, Slot};
 
 use super::chunks::Chunks;
 use super::{Context, EntryEffect};
-use crate::message::{Body, Fault, Forward, Message, Open, RequestId, Tally};
+use crate::message::{Body, Fault, Forward, Joining, Message, Open, RequestId, Tally};
 use crate::route::Hop;
 use crate::settings::window;
 use crate::tokens::Tokens;
@@ -59,7 +59,10 @@ pub(super) struct Attempt {
     offered: usize,
     /// For each stage, the positions that it holds or has been sent. Empty until that is known.
     pub held: Vec<usize>,
+    joining: Joining,
     chunks: Option<Chunks>,
+    /// The position that each stage last reported from within a chunk.
+    progress: Vec<usize>,
     sent: u32,
     received: u32,
     /// The positions of the chunks that are not acknowledged.
@@ -80,9 +83,11 @@ impl Attempt {
             request,
             number,
             alive_at: vec![now; hops.len()],
+            progress: vec![0; hops.len()],
             hops,
             offered,
             held,
+            joining: Joining::default(),
             chunks: None,
             sent: 1,
             received: 0,
@@ -111,15 +116,19 @@ impl Attempt {
         self.held.iter().copied().min().unwrap_or(0)
     }
 
-    /// The positions that every stage has computed or found in its cache. `None` until that is known.
+    /// The positions that the stages have computed or found in their caches, on average. `None` until that is known.
     pub fn position(&self) -> Option<usize> {
-        (!self.held.is_empty()).then(|| self.in_flight.front().map_or(self.held_by_all(), |chunk| chunk.start))
+        let sent = self.held_by_all();
+        let done = self.in_flight.front().map_or(sent, |chunk| chunk.start);
+        let total: usize = self.progress.iter().map(|position| done.max(sent.min(*position))).sum();
+        (!self.held.is_empty()).then(|| total / self.hops.len())
     }
 
     /// Prepares for a goal whose tokens differ from `position` on.
     pub fn rewind(&mut self, position: usize) {
         self.held.iter_mut().for_each(|held| *held = position.min(*held));
         self.chunks = None;
+        self.progress.fill(0);
     }
 
     /// Cancels all chunks in flight, unless the stages still need one of them to reach `position`. Returns whether they
@@ -138,19 +147,22 @@ impl Attempt {
     /// `seen`.
     pub fn stream(&mut self, goal: Goal<'_>, seen: usize, cx: &mut Context<'_>) -> usize {
         let mut replayed = 0;
-        let mut stages = self.hops.iter().filter_map(|hop| cx.router.topology.usable(hop));
-        let is_alone = stages.all(|stage| cx.router.load(stage) <= 1);
+        let stages = self.hops.iter().filter_map(|hop| cx.router.topology.usable(hop));
+        let load = stages.map(|stage| cx.router.load(stage)).fold(1, usize::max);
         while !self.held.is_empty() && self.held_by_all() < goal.end {
             let position = self.held_by_all();
-            let plan = || Chunks::plan(&cx.router.topology, &self.hops, &self.held, goal.end, cx.settings);
-            let rows = self.chunks.get_or_insert_with(plan).rows(position..goal.end, is_alone);
+            let plan =
+                || Chunks::plan(&cx.router.topology, &self.hops, &self.held, goal.end, self.joining, cx.settings);
+            let chunks = self.chunks.get_or_insert_with(plan);
+            let rows = chunks.rows(position..goal.end, load);
             let tail = goal.end - goal.query.map_or(0, |(_, rows)| rows);
             // A window of drafts shares no chunk with replayed positions, so that stages schedule it as a decode step.
             let is_last = position >= tail || (position + rows >= goal.end && goal.verified.is_none());
             let end =
                 if is_last { goal.end } else { tail.min(goal.tokens.images().chunk_end(position, position + rows)) };
             let verified = goal.verified.filter(|&verified| is_last || verified <= end);
-            if self.in_flight.len() >= window(self.hops.len(), verified.is_some()) {
+            let has_room = chunks.has_room(end - position, self.in_flight.iter().map(Range::len).sum(), load);
+            if self.in_flight.len() >= window(self.hops.len(), verified.is_some()) || !has_room {
                 break;
             }
             let chunk = Forward {
@@ -160,6 +172,7 @@ impl Attempt {
                 tokens: goal.tokens.as_slice()[position..end].to_vec(),
                 skips: self.held.iter().map(|&held| (held.min(end) - position) as u16).collect(),
                 rows: Vec::new(),
+                message_rows: chunks.message_rows(),
                 lineage: 0,
                 provenance: Vec::new(),
                 verified: verified.map(|verified| verified as u32),
@@ -190,6 +203,10 @@ impl Attempt {
                 }
                 return Ok(None);
             }
+            Body::Progress { position } => {
+                self.progress[hop] = position as usize;
+                return Ok(None);
+            }
             Body::Opened { held, tally } if is_last && !self.is_opened() => {
                 if held.len() != self.hops.len() || held.iter().any(|&held| held as usize > self.offered) {
                     return Err(Break::Fault(hop, Fault::Internal("it claims tokens that it was not sent".into())));
@@ -197,6 +214,7 @@ impl Attempt {
                 if self.held.is_empty() {
                     self.held = held.into_iter().map(|held| held as usize).collect();
                 }
+                self.joining = tally.joining;
                 Progress::Opened(tally)
             }
             Body::Done(done) if is_last && done.number >= self.received => {

@@ -3,17 +3,20 @@
 //! Every chunk costs a pass over the weights. Equal stages also idle for the longest chunk, wherever it is, so their
 //! chunks are equal. A slower stage idles only before the first chunk and after the last. Chunks are then small at
 //! those ends, and grow as fast as the other stages keep up.
+//!
+//! A stage that pages reads its absent experts for every chunk, so its route takes the longest chunks.
 
 use std::ops::Range;
 
+use crate::message::Joining;
 use crate::route::{Candidate, Hop, Topology};
-use crate::settings::{CHUNK_ROWS_MAX, LONG_CHUNK_ROWS_MAX, Settings};
+use crate::settings::{CHUNK_ROWS_MAX, LONG_CHUNK_ROWS_MAX, PAGED_CHUNK_ROWS_MAX, Settings};
 
 /// The most chunks per stage after the first. Each such stage adds a pipeline bubble of one chunk, so more chunks
 /// would save less than 6 %.
 const CHUNKS_PER_STAGE: usize = 16;
-/// Limit on a chunk's size, because heartbeats wait behind chunks in the queues of stages and links.
-const CHUNK_BYTES_MAX: usize = 4 << 20;
+/// Limit on a message's size, because heartbeats and decode steps wait behind it on a link.
+const MESSAGE_ROW_BYTES_MAX: usize = 4 << 20;
 /// Timings of equal stages differ by less than this factor.
 const NOISE: f64 = 1.25;
 /// The largest ratio between consecutive chunks.
@@ -30,6 +33,12 @@ pub(super) struct Chunks {
     /// A shorter remainder joins the chunk before it.
     rest_min: usize,
     rows_max: usize,
+    /// The rows that fit one message.
+    fitting: usize,
+    /// The rows that all requests together may have in flight. `None` unless the stages join messages.
+    joined_rows: Option<usize>,
+    /// The size of every chunk, if a stage pages.
+    paged_rows: Option<usize>,
     /// A position at which stages end a batch anyway. The next stage can start earlier if a chunk ends there too.
     snapshot: Option<usize>,
     /// The shortest chunk that ends at `snapshot`, since the previous snapshot may be at its start. At least 1.
@@ -38,7 +47,14 @@ pub(super) struct Chunks {
 
 impl Chunks {
     /// The chunks up to `end`, for stages that have `held` positions each.
-    pub fn plan(topology: &Topology, hops: &[Hop], held: &[usize], end: usize, settings: &Settings) -> Self {
+    pub fn plan(
+        topology: &Topology,
+        hops: &[Hop],
+        held: &[usize],
+        end: usize,
+        joining: Joining,
+        settings: &Settings,
+    ) -> Self {
         let (page, start) = (settings.page_tokens.max(1), held.iter().copied().min().unwrap_or(0));
         let rows = end.saturating_sub(start);
         let busy = hops.iter().zip(held).filter(|(_, held)| end.saturating_sub(**held) * 4 >= rows);
@@ -54,22 +70,43 @@ impl Chunks {
         let longest = if takes_long { topology.long_chunk_rows } else { 0 };
         // A single stage is sent only tokens.
         let row_bytes = if hops.len() > 1 { topology.row_bytes } else { 0 };
-        let fitting = (CHUNK_BYTES_MAX / row_bytes.max(1) / page).max(1) * page;
+        let fitting = (MESSAGE_ROW_BYTES_MAX / row_bytes.max(1) / page).max(1) * page;
         let margin = topology.snapshot_margin.filter(|_| busy.len() > 1);
+        let joins = usize::from(joining.stages) == hops.len();
+        let paged_rows = usize::from(joining.paged_rows).min(PAGED_CHUNK_ROWS_MAX);
         Self {
             start,
             page,
             even: even.max(settings.chunk_rows_min),
             growth: growth(&busy).unwrap_or([Some(1.0); 2]),
             rest_min: topology.pass_rows,
-            rows_max: longest.clamp(CHUNK_ROWS_MAX, LONG_CHUNK_ROWS_MAX).min(fitting),
+            rows_max: longest.clamp(CHUNK_ROWS_MAX, LONG_CHUNK_ROWS_MAX),
+            fitting,
+            joined_rows: joins.then_some(settings.queued_bytes_max / 2 / row_bytes.max(1)),
+            paged_rows: (joins && paged_rows > 0).then_some(paged_rows),
             snapshot: margin.map(|margin| end.saturating_sub(margin) / page * page),
             snapshot_gain_min: topology.snapshot_gain_min.max(1),
         }
     }
 
-    /// The size of the first chunk of `rest`. Other requests would wait behind a long one, unless this one `is_alone`.
-    pub fn rows(&self, rest: Range<usize>, is_alone: bool) -> usize {
+    /// See [`Forward::message_rows`](crate::Forward::message_rows).
+    pub fn message_rows(&self) -> u16 {
+        if self.joined_rows.is_some() { self.fitting.min(PAGED_CHUNK_ROWS_MAX) as u16 } else { 0 }
+    }
+
+    /// Whether one of `load` requests may send a chunk of `rows` after `sent` rows that are not acknowledged.
+    pub fn has_room(&self, rows: usize, sent: usize, load: usize) -> bool {
+        sent == 0 || rows <= self.fitting || self.joined_rows.is_none_or(|all| sent + rows <= all / load)
+    }
+
+    /// The size of the first chunk of `rest`, for one of `load` requests. Others would wait behind a long one.
+    pub fn rows(&self, rest: Range<usize>, load: usize) -> usize {
+        // Two chunks in flight let stages overlap.
+        let joined = self.joined_rows.map_or(0, |all| all / load / 2 / self.page * self.page);
+        let most = joined.max(self.fitting);
+        if let Some(rows) = self.paged_rows {
+            return rows.min(most);
+        }
         let ramp = |growth: f64, rows: usize| self.even as f64 / growth + (growth - 1.0) * rows as f64;
         let rising = self.growth[0].map(|growth| ramp(growth, rest.start.saturating_sub(self.start)));
         let falling = self.growth[1].map(|growth| ramp(growth, rest.len()) / growth);
@@ -78,7 +115,7 @@ impl Chunks {
         let rows = if rest.len() < rows + self.rest_min { rows.max(rest.len()) } else { rows };
         let snapshot = self.snapshot.filter(|at| *at >= rest.start + self.snapshot_gain_min);
         let rows = snapshot.map_or(rows, |at| rows.min(at - rest.start));
-        rows.min(if is_alone { self.rows_max } else { self.rows_max.min(CHUNK_ROWS_MAX) })
+        rows.min(most).min(if load == 1 { self.rows_max } else { self.rows_max.min(CHUNK_ROWS_MAX) })
     }
 }
 
@@ -113,10 +150,11 @@ mod tests {
         (topology.pass_rows, topology.long_chunk_rows, topology.row_bytes) = (54, 672, 8192);
         (topology.snapshot_margin, topology.snapshot_gain_min) = snapshots;
         let hops = Vec::from_iter(topology.stages.iter().map(|stage| stage.hop.clone()));
-        let chunks = Chunks::plan(&topology, &hops, &vec![0; hops.len()], rows, &Settings::default());
+        let chunks =
+            Chunks::plan(&topology, &hops, &vec![0; hops.len()], rows, Joining::default(), &Settings::default());
         let mut sizes = Vec::new();
         while let Some(position) = Some(sizes.iter().sum()).filter(|position| *position < rows) {
-            sizes.push(chunks.rows(position..rows, is_alone).min(rows - position));
+            sizes.push(chunks.rows(position..rows, if is_alone { 1 } else { 2 }).min(rows - position));
         }
         sizes
     }

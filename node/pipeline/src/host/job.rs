@@ -86,6 +86,9 @@ pub struct Run {
 pub struct Outcome {
     /// For a `Resume`: the number of positions held.
     pub held: usize,
+    /// For a `Resume`: the rows for which the engine reads its paged experts once, or 0 if it pages none.
+    #[doc(hidden)]
+    pub paged_rows: usize,
     /// This stage's [lineage](crate::Open::lineage), or `None` if it is unchanged.
     pub lineage: Option<u64>,
     /// The engine's 256-bit form of `lineage`, or empty if there is none.

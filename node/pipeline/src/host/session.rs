@@ -11,7 +11,7 @@ use super::job::{Job, Outcome, Resume, Run, SessionKey};
 use super::{HostEffect, Serving};
 use crate::message::{AdapterVersion, Body, Done, Fault, Forward, Message, Open, RequestId, Tally};
 use crate::route::Hop;
-use crate::settings::window;
+use crate::settings::{CHUNK_ROWS_MAX, PAGED_CHUNK_ROWS_MAX, window};
 use crate::tokens::Tokens;
 use crate::wire::{OPAQUE_BYTES_MAX, ROW_VALUES_MAX};
 
@@ -49,7 +49,13 @@ pub(super) struct Session {
     received: u32,
     sent: u32,
     queue: VecDeque<Body>,
-    pub queued_bytes: usize,
+    queued_bytes: usize,
+    /// The rows that have arrived ahead of the next `Forward`.
+    leading_rows: Vec<f32>,
+    /// The engine's progress.
+    pub position: usize,
+    /// Whether the entry understands `Progress`, and has sent a chunk that is long enough to need it.
+    reports_progress: bool,
     work: Work,
     /// The fault that ended this attempt. It is repeated at each heartbeat, in case the first report is lost.
     fault: Option<Fault>,
@@ -100,6 +106,9 @@ impl Session {
             sent: 0,
             queue: VecDeque::new(),
             queued_bytes: 0,
+            leading_rows: Vec::new(),
+            position: 0,
+            reports_progress: false,
             work: Work::Idle,
             fault: None,
         }
@@ -135,6 +144,8 @@ impl Session {
 
     fn abandon(&mut self) {
         self.queue.clear();
+        self.leading_rows = Vec::new();
+        self.reports_progress = false;
         self.queued_bytes = 0;
         if !matches!(self.work, Work::Idle) {
             self.work = Work::Abandoned;
@@ -159,7 +170,36 @@ impl Session {
         self.enqueue(Body::Open(open), effects);
     }
 
-    pub fn forward(&mut self, chunk: Forward, has_space: bool, effects: &mut Vec<HostEffect>) {
+    /// The bytes of the messages that wait for the engine.
+    pub fn waiting_bytes(&self) -> usize {
+        self.queued_bytes + 4 * self.leading_rows.len()
+    }
+
+    /// Takes the `values` from `offset` on of the rows of chunk `number`.
+    pub fn join_rows(
+        &mut self,
+        number: u32,
+        offset: usize,
+        values: &[f32],
+        has_space: bool,
+        effects: &mut Vec<HostEffect>,
+    ) {
+        let expected = (self.received, self.leading_rows.len());
+        if self.fault.is_some() || (number, offset) < expected {
+            return;
+        }
+        if (number, offset) > expected {
+            self.fail(Fault::Lost, effects);
+        } else if has_space {
+            self.leading_rows.extend_from_slice(values);
+            // Real heartbeats queue behind all rows of the chunk.
+            self.heartbeat(self.received, effects);
+        } else {
+            self.fail(Fault::Busy, effects);
+        }
+    }
+
+    pub fn forward(&mut self, mut chunk: Forward, has_space: bool, effects: &mut Vec<HostEffect>) {
         if self.fault.is_some() || chunk.number < self.received {
             return;
         }
@@ -168,6 +208,11 @@ impl Session {
         } else if !has_space || self.queue.len() > window(self.hops.len(), chunk.verified.is_some()) {
             self.fail(Fault::Busy, effects);
         } else {
+            if !self.leading_rows.is_empty() {
+                self.leading_rows.append(&mut chunk.rows);
+                chunk.rows = mem::take(&mut self.leading_rows);
+            }
+            self.reports_progress |= chunk.message_rows > 0 && chunk.tokens.len() > CHUNK_ROWS_MAX;
             self.enqueue(Body::Forward(chunk), effects);
         }
     }
@@ -181,6 +226,7 @@ impl Session {
         if next - self.sent > window(self.hops.len(), true) as u32 {
             return self.fail(Fault::Lost, effects);
         }
+        self.leading_rows = Vec::new();
         self.queue.retain(|body| matches!(body, Body::Forward(chunk) if chunk.number >= next));
         self.queued_bytes = self.queue.iter().map(Body::bytes).sum();
         if matches!(&self.work, Work::Running(chunk) if chunk.number < next) {
@@ -201,6 +247,9 @@ impl Session {
             return self.fail(Fault::Lost, effects);
         }
         self.tell_entry(Body::Alive { sent: self.sent }, effects);
+        if self.reports_progress {
+            self.tell_entry(Body::Progress { position: self.position as u32 }, effects);
+        }
         if let Some(next) = self.next().filter(|_| self.sent > 0) {
             self.tell_next(next, Body::Heartbeat { sent: self.sent }, effects);
         }
@@ -252,7 +301,11 @@ impl Session {
             return malformed("inconsistent lengths");
         }
         let skip = usize::from(chunk.skips[self.hop]);
-        if chunk.rows.len() != if self.hop == 0 { 0 } else { (len - skip) * self.width } {
+        let values = if self.hop == 0 { 0 } else { (len - skip) * self.width };
+        if chunk.message_rows > 0 && chunk.rows.len() < values {
+            return Err(Fault::Lost);
+        }
+        if chunk.rows.len() != values {
             return malformed("rows of the wrong size");
         }
         if chunk.query.is_some() && (self.is_standby || (self.next().is_none() && skip == len)) {
@@ -325,6 +378,7 @@ impl Session {
             classes: mem::take(&mut outcome.classes),
             profile,
             reuse: outcome.reuse,
+            ..Tally::default()
         });
         if let Some(lineage) = outcome.lineage {
             (self.lineage, self.provenance) = (lineage, mem::take(&mut outcome.provenance));
@@ -335,6 +389,9 @@ impl Session {
     fn pass_open(&mut self, mut open: Open, mut outcome: Outcome, effects: &mut Vec<HostEffect>) {
         self.account(&mut outcome, &mut open.tally);
         self.tokens.splice(outcome.held, &[]);
+        let joining = &mut open.tally.joining;
+        joining.stages = joining.stages.saturating_add(1);
+        joining.paged_rows = joining.paged_rows.max(outcome.paged_rows.min(PAGED_CHUNK_ROWS_MAX) as u16);
         open.held.push(self.tokens.len() as u32);
         (open.lineage, open.provenance) = (self.lineage, self.provenance.clone());
         match self.next() {
@@ -360,12 +417,27 @@ impl Session {
         };
         let (skip, unneeded) = self.skips(&chunk);
         let (first, values) = (skip.min(unneeded), outcome.rows.len());
-        if values != (chunk.tokens.len() - first) * self.width || values > ROW_VALUES_MAX {
+        if values != (chunk.tokens.len() - first) * self.width || (values > ROW_VALUES_MAX && chunk.message_rows == 0) {
             return Err(Fault::Internal(format!("its engine returned {values} values for rows of {}", self.width)));
         }
         outcome.rows.drain(..(unneeded - first) * self.width);
         (chunk.rows, chunk.lineage, chunk.provenance) = (outcome.rows, self.lineage, self.provenance.clone());
-        self.tell_next(next, Body::Forward(chunk), effects);
+        self.send_chunk(next, chunk, effects);
         Ok(())
+    }
+
+    /// Sends a chunk to the next stage, in several messages if its rows exceed one.
+    fn send_chunk(&self, next: Slot, mut chunk: Forward, effects: &mut Vec<HostEffect>) {
+        let most = (usize::from(chunk.message_rows) * self.width).min(ROW_VALUES_MAX);
+        if (1..chunk.rows.len()).contains(&most) {
+            let rows = mem::take(&mut chunk.rows);
+            let mut parts = rows.chunks(most);
+            chunk.rows = parts.next_back().unwrap_or_default().to_vec();
+            for (index, part) in parts.enumerate() {
+                let body = Body::Rows { number: chunk.number, offset: (index * most) as u32, values: part.to_vec() };
+                self.tell_next(next, body, effects);
+            }
+        }
+        self.tell_next(next, Body::Forward(chunk), effects);
     }
 }

@@ -21,11 +21,11 @@ fn every_message_round_trips_and_no_prefix_of_it_decodes() {
 fn a_length_over_its_limit_is_refused() {
     let mut message = fuzzing::messages()[0][1].clone();
     let Body::Forward(chunk) = &mut message.body else { panic!("{message:?}") };
-    chunk.tokens = vec![0; 1025];
+    chunk.tokens = vec![0; 4097];
     let mut bytes = Vec::new();
     message.encode(&mut bytes);
     let error = Message::decode(&mut bytes.as_slice()).unwrap_err();
-    assert_eq!(error.to_string(), "a stage message has 1025 tokens; the limit is 1024");
+    assert_eq!(error.to_string(), "a stage message has 4097 tokens; the limit is 4096");
 }
 
 #[test]

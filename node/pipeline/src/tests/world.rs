@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use coel_store::{NodeId, Slot};
 
+use crate::internal::{read_annex, write_annex};
 use crate::{
     AdapterVersion, Advance, Candidate, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Job, Message, Outcome,
     Profile, Reply, RequestId, Route, Serving, SessionKey, Settings, Topology,
@@ -57,6 +58,9 @@ pub struct Engine {
     /// The adapter of each `Resume`.
     pub adapters: Vec<Option<AdapterVersion>>,
     pub is_stalled: bool,
+    pub paged_rows: usize,
+    /// The rows of each `Run`.
+    pub runs: Vec<usize>,
     pub fault: Option<Fault>,
     pub confirmed: Option<usize>,
     is_cancelled: bool,
@@ -75,7 +79,7 @@ impl Engine {
                 let cached = self.cache.iter().map(|pages| &pages[..common(pages) / PAGE * PAGE]);
                 let longest = cached.chain([&held[..common(held)]]).max_by_key(|prefix| prefix.len());
                 *held = longest.unwrap_or_default().to_vec();
-                return Ok(Outcome { held: held.len(), ..Outcome::default() });
+                return Ok(Outcome { held: held.len(), paged_rows: self.paged_rows, ..Outcome::default() });
             }
         };
         if mem::take(&mut self.is_cancelled) {
@@ -91,6 +95,7 @@ impl Engine {
             let token = job.tokens[position];
             rows.push(push(held, self.layers, token, job.upstream.map_or(token, |_| job.rows[index] as u32)));
         }
+        self.runs.push(job.compute.len());
         self.computed += job.compute.len();
         if self.caches {
             self.cache.push(held.iter().take(job.verified.unwrap_or(usize::MAX)).cloned().collect());
@@ -115,6 +120,8 @@ pub struct World {
     pub network: VecDeque<(NodeId, NodeId, Message)>,
     pub delivered: Vec<(NodeId, NodeId, Message)>,
     pub loses: Box<Loses>,
+    /// The nodes that send annexes.
+    pub annexed: Vec<u64>,
     results: BTreeMap<RequestId, VecDeque<Result<Reply, Failure>>>,
     pub outdone: Vec<RequestId>,
     nonce: u128,
@@ -143,6 +150,7 @@ impl World {
             network: VecDeque::new(),
             delivered: Vec::new(),
             loses: Box::new(|_, _, _| false),
+            annexed: Vec::new(),
             results: BTreeMap::new(),
             outdone: Vec::new(),
             nonce: 0,
@@ -277,7 +285,12 @@ impl World {
         }
         let mut bytes = Vec::new();
         sent.encode(&mut bytes);
-        let message = Message::decode(&mut bytes.as_slice()).unwrap();
+        let mut message = Message::decode(&mut bytes.as_slice()).unwrap();
+        if self.annexed.contains(&from.0) {
+            let mut header = Vec::new();
+            write_annex(sent, &mut header);
+            read_annex(&mut message, &mut header.as_slice()).unwrap();
+        }
         self.delivered.push((from, to, message.clone()));
         if message.is_for_entry() {
             self.at_entry(|entry, now| entry.receive(from, message, now));

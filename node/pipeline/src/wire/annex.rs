@@ -4,11 +4,12 @@
 //! ```text
 //! header := annex*, one for each message of the payload
 //! annex  := length u8, then nothing or:
-//!           may store u8, disk tokens u32, earlier tokens u32, miss u8, provenance list, ignored bytes
+//!           may store u8, disk tokens u32, earlier tokens u32, miss u8, provenance list, then nothing or:
+//!           joining stages u8, rows u16, ignored bytes
 //! ```
 
 use super::{Reader, WireError, Writer};
-use crate::message::{Body, Done, Message, Reuse};
+use crate::message::{Body, Done, Joining, Message, Open, Reuse};
 
 /// Maximum annexes per frame. Each has at most 256 bytes, so this many always fit in the header.
 pub const ANNEXES_MAX: usize = 255;
@@ -29,6 +30,13 @@ pub fn write_annex(message: &Message, header: &mut Vec<u8>) {
     out.u32(reuse.earlier_tokens);
     out.put([reuse.miss]);
     out.bytes(if provenance.len() <= PROVENANCE_BYTES_MAX { provenance } else { &[] });
+    let (stages, rows) = match &message.body {
+        Body::Open(Open { tally, .. }) | Body::Opened { tally, .. } => (tally.joining.stages, tally.joining.paged_rows),
+        Body::Forward(chunk) => (0, chunk.message_rows),
+        _ => (0, 0),
+    };
+    out.put([stages]);
+    out.put(rows.to_le_bytes());
     header.push(annex.len() as u8);
     header.extend(annex);
 }
@@ -44,6 +52,18 @@ pub fn read_annex(message: &mut Message, header: &mut &[u8]) -> Result<(), WireE
         Body::Open(open) => (open.may_store, open.tally.reuse, open.provenance) = (may_store, reuse, provenance),
         Body::Forward(chunk) => (chunk.tally.reuse, chunk.provenance) = (reuse, provenance),
         Body::Opened { tally, .. } | Body::Done(Done { tally, .. }) => tally.reuse = reuse,
+        _ => {}
+    }
+    if input.0.is_empty() {
+        return Ok(());
+    }
+    let stages = input.u8()?;
+    let rows = u16::from_le_bytes(input.take()?);
+    match &mut message.body {
+        Body::Open(Open { tally, .. }) | Body::Opened { tally, .. } => {
+            tally.joining = Joining { stages, paged_rows: rows }
+        }
+        Body::Forward(chunk) => chunk.message_rows = rows,
         _ => {}
     }
     Ok(())

@@ -8,7 +8,7 @@ use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use coel_pipeline::internal::{
-    Images, keep_off_disk, note_computed, note_held, occupancy, place, position, prefer, set_images,
+    Images, keep_off_disk, note_computed, note_held, note_progress, occupancy, place, position, prefer, set_images,
 };
 use coel_pipeline::{
     AdapterVersion, Advance, Body, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Message, Outcome, Reply,
@@ -216,6 +216,10 @@ impl Locked<'_> {
     pub fn tick(&mut self) -> bool {
         self.entry(Entry::tick);
         self.hosts(Host::tick);
+        for Hosted { host, workers, .. } in self.board.hosts.values_mut() {
+            let positions = workers.iter().filter_map(|(session, worker)| Some((*session, worker.position()?)));
+            positions.for_each(|(session, position)| note_progress(host, session, position));
+        }
         self.deliver_own();
         self.report_metrics();
         !self.report_load() || self.is_busy()

@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use coel_model::internal::{ImageLayout, Provenance, memory_only, with_turns};
+use coel_model::internal::{
+    ImageLayout, PromptWatch, Provenance, memory_only, paged_chunk_rows, with_turns, with_watch,
+};
 use coel_model::nn::batch::{DecodeError, Want};
 use coel_model::serve::Advanced;
 use coel_model::serve::engine::EngineError;
@@ -46,6 +48,7 @@ pub(super) struct Worker {
     /// Dropping it cancels the latest job.
     wanted: Option<oneshot::Sender<()>>,
     confirmed: Arc<AtomicUsize>,
+    watch: PromptWatch,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -61,6 +64,7 @@ struct Work {
     session: Option<StageSession>,
     adapter: Option<AdapterVersion>,
     images: ImageLayout,
+    watch: PromptWatch,
     /// Keeps the pool large enough for the session.
     kv: Option<KvHold>,
     /// The step that the next job will probably ask for. Cleared when its computation starts.
@@ -94,6 +98,7 @@ impl Worker {
     pub fn spawn(stages: &Stages, device: u8, key: SessionKey, serving: Serving) -> Self {
         let (jobs, mut queued) = mpsc::channel(1);
         let confirmed = Arc::<AtomicUsize>::default();
+        let watch = PromptWatch::default();
         let mut work = Work {
             stages: stages.clone(),
             device,
@@ -101,6 +106,7 @@ impl Worker {
             session: None,
             adapter: None,
             images: ImageLayout::default(),
+            watch: watch.clone(),
             kv: None,
             expected: None,
             ahead: None,
@@ -122,7 +128,7 @@ impl Worker {
                 work.stages.switchboard().finished(device, key, result);
             }
         });
-        Self { jobs, wanted: None, confirmed, _task: AbortOnDropHandle::new(task) }
+        Self { jobs, wanted: None, confirmed, watch, _task: AbortOnDropHandle::new(task) }
     }
 
     pub fn start(&mut self, job: Job) {
@@ -130,6 +136,11 @@ impl Worker {
         self.wanted = Some(wanted);
         // A session has one job at a time, so this fails only while the runtime shuts down.
         let _ = self.jobs.try_send(Queued { job, cancelled });
+    }
+
+    /// The positions that the engine has computed, with a share of those of its current chunk.
+    pub fn position(&self) -> Option<usize> {
+        self.watch.position()
     }
 
     pub fn cancel(&mut self) {
@@ -226,6 +237,7 @@ impl Work {
             Some(session) => session,
             None => {
                 let options = with_turns(SessionOptions::default(), &model.meta.text, &job.tokens);
+                let options = with_watch(options, self.watch.clone());
                 let mut options = self.stages.with_images(options, &job).map_err(Fault::Internal)?;
                 if !job.may_store {
                     options = memory_only(options);
@@ -244,6 +256,7 @@ impl Work {
         let mut outcome = Outcome::default();
         (outcome.held, outcome.lineage) = (resumed.held, Some(resumed.lineage.0));
         outcome.provenance = provenance(session);
+        outcome.paged_rows = paged_chunk_rows(engine);
         let lookup = resumed.lookup;
         outcome.reuse = Reuse {
             disk_tokens: lookup.disk_tokens as u32,
