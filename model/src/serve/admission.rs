@@ -430,6 +430,7 @@ impl Admission {
         let Some(sequence) = self.sequences.get_mut(&session) else { return };
         sequence.in_batch = false;
         self.pages.discard_snapshots(&mut sequence.table);
+        self.pages.discard_ring(&mut sequence.table, sequence.stored);
         self.changed = true;
         if sequence.closed {
             self.remove(session);

@@ -145,6 +145,13 @@ impl<T> Pages<T> {
         fits
     }
 
+    /// Appends a table's uncached page `index` to it once more. That page must never be cached.
+    pub(super) fn repeat(&mut self, table: &mut PageTable, index: usize) {
+        let page = table.0[index];
+        self.hold(page);
+        table.0.push(page);
+    }
+
     /// Releases all but the first `kept` pages.
     pub fn cut(&mut self, table: &mut PageTable, kept: usize) {
         // In reverse, so that later pages are evicted first: they are useless without the earlier ones.
@@ -310,7 +317,7 @@ impl<T> Pages<T> {
         self.pages[page as usize].cached.as_ref().map(|cached| cached.number)
     }
 
-    /// Adds a reference to a cached page.
+    /// Adds a reference to a page.
     fn hold(&mut self, page: u32) {
         let state = &mut self.pages[page as usize];
         state.tables += 1;

@@ -9,7 +9,11 @@
 //! The window and state pools are too small to cache every position, so they keep only the most valuable *resume
 //! points* (`points`).
 
-use std::{collections::BTreeMap, iter, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    iter,
+    ops::Range,
+};
 
 use coel_common::slots::StateSlots;
 
@@ -24,6 +28,7 @@ use crate::nn::{kv_cache::WindowPages, window::Window};
 mod chunks;
 mod copies;
 mod points;
+mod ring;
 
 pub(super) use copies::{PageChain, Targets};
 
@@ -57,6 +62,8 @@ struct WindowTable {
     held: PageTable,
     /// Pages beyond [`Window::session_pages`], for a chunk that is longer than a batch.
     extra: usize,
+    /// The indices, in the full table, of the pages that share a [ring]. Later rows overwrite them.
+    transient: BTreeSet<usize>,
 }
 
 /// A session's pages in all pools.
@@ -235,6 +242,7 @@ impl Pools {
             let count = pool.window.first_page(position).saturating_sub(table.first);
             pool.pages.cut_front(&mut table.held, count);
             table.first += count;
+            table.transient.retain(|index| *index >= table.first);
             released |= count > 0;
         }
         released
@@ -263,7 +271,7 @@ impl Pools {
             position -= position % self.page_tokens();
         }
         let mut windows = self.windows.iter().zip(&tables.windows);
-        let has_windows = windows.all(|(pool, table)| table.first <= pool.window.first_page(position));
+        let has_windows = windows.all(|(pool, table)| table.first_intact() <= pool.window.first_page(position));
         (has_windows && state_at(position) == Some(position)).then_some(position)
     }
 
@@ -367,7 +375,7 @@ impl Pools {
     /// Caches the session's `index`-th page in the windows that reach back to it.
     fn cache_windows(&mut self, tables: &mut Tables, index: usize) {
         let (key, _) = self.full.cached(&tables.full, index);
-        for (pool, table) in self.windows.iter_mut().zip(&mut tables.windows).filter(|(_, it)| it.first <= index) {
+        for (pool, table) in self.windows.iter_mut().zip(&mut tables.windows).filter(|(_, it)| it.keeps(index)) {
             pool.pages.cache_under(&mut table.held, index - table.first, key, ());
         }
     }
@@ -404,7 +412,7 @@ impl Pools {
         self.full.cut(&mut full, found);
         let windows = self.windows.iter_mut().map(|pool| {
             let seen = pool.seen(found);
-            WindowTable { first: seen.start, held: pool.pages.find_keys(&keys[seen]), extra: 0 }
+            WindowTable { first: seen.start, held: pool.pages.find_keys(&keys[seen]), ..WindowTable::default() }
         });
         let tables = Tables { full, windows: windows.collect(), state, ..Tables::default() };
         let origin = self.origin_of(tables.pages());

@@ -4,21 +4,24 @@ use super::Admission;
 use crate::{nn::tiles::Snapshot, serve::ids::SessionId};
 
 impl Admission {
-    /// The longest chunk that the window pools can [cover](Self::cover_long_chunk).
-    pub(crate) fn coverable_rows(&self, session: SessionId) -> usize {
-        self.pages.coverable_rows(&self.sequences[&session].table)
+    /// The position up to which [`cover_streamed_chunk`](Self::cover_streamed_chunk) is sure to succeed.
+    pub(crate) fn coverable_end(&self, session: SessionId) -> usize {
+        self.pages.coverable_end(&self.sequences[&session].table)
     }
 
-    /// Gives a session the window pages for one long chunk of `rows`, if the pools can spare them. A chunk that
-    /// `is_streamed` saves far more time, and may take all that are available.
-    pub(crate) fn cover_long_chunk(&mut self, session: SessionId, rows: usize, is_streamed: bool) -> bool {
+    /// Gives a session the window pages for a streamed chunk up to `end`, which must be its next batch.
+    pub(crate) fn cover_streamed_chunk(&mut self, session: SessionId, end: usize) -> bool {
+        let sequence = self.sequences.get_mut(&session).expect("the session has a request");
+        let forks = sequence.forks(self.pages.page_tokens());
+        self.pages.cover(&mut sequence.table, end, forks)
+    }
+
+    /// Gives a session the window pages for one long chunk of `rows`, if the pools can spare them.
+    pub(crate) fn cover_long_chunk(&mut self, session: SessionId, rows: usize) -> bool {
         let sequence = self.sequences.get_mut(&session).expect("the session has a request");
         let usual = sequence.whole_rows();
         self.pages.set_chunk_rows(&mut sequence.table, rows);
-        let is_covered = match is_streamed {
-            true => self.pages.grow(&mut sequence.table, 0).is_ok(),
-            false => self.pages.grow_if_ample(&mut sequence.table),
-        };
+        let is_covered = self.pages.grow_if_ample(&mut sequence.table);
         self.pages.set_chunk_rows(&mut sequence.table, usual);
         is_covered
     }

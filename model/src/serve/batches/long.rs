@@ -127,7 +127,7 @@ impl Batches {
             && self.admission.journal_start(session).is_none()
             && executor.can_tile()
             && self.state.has_resident_experts()
-            && self.admission.cover_long_chunk(session, rows, false);
+            && self.admission.cover_long_chunk(session, rows);
         if is_long {
             self.scheduler.lengthen(chunk, rows);
         }
@@ -136,6 +136,11 @@ impl Batches {
 
     /// The streamed chunk that replaces an ordinary `chunk`, if it is longer. Takes its window pages.
     fn plan_streamed(&mut self, chunk: ScheduledChunk) -> Option<(ScheduledChunk, LongChunk)> {
+        let coverable = self.admission.coverable_end(self.requests[&chunk.request].session);
+        self.plan_streamed_until(chunk, usize::MAX).or_else(|| self.plan_streamed_until(chunk, coverable))
+    }
+
+    fn plan_streamed_until(&mut self, chunk: ScheduledChunk, limit: usize) -> Option<(ScheduledChunk, LongChunk)> {
         let request = &self.requests[&chunk.request];
         let OpenRequest { session, position, .. } = *request;
         let rows_min = chunk.rows.max(TILE_ROWS) + 1;
@@ -143,7 +148,7 @@ impl Batches {
         if last < position + rows_min || self.admission.journal_start(session).is_some() {
             return None;
         }
-        let limit = position + self.streamed_rows_max(request).min(self.admission.coverable_rows(session));
+        let limit = limit.min(position + self.streamed_rows_max(request));
         let end = if last <= limit { last } else { limit - limit % self.state.options.page_tokens };
         if end < position + rows_min {
             return None;
@@ -155,7 +160,7 @@ impl Batches {
         let loan_bytes =
             (rows as u64 * self.streamed_row_bytes(request)).saturating_sub(request.spare_bytes(&self.long));
         let long = LongChunk { loan_bytes: Some(loan_bytes), snapshots };
-        let is_long = rows >= rows_min && self.admission.cover_long_chunk(session, rows, true);
+        let is_long = rows >= rows_min && self.admission.cover_streamed_chunk(session, position + rows);
         is_long.then_some((ScheduledChunk { rows, ..chunk }, long))
     }
 

@@ -19,19 +19,6 @@ impl Pools {
             && self.grow(tables, 0).is_ok()
     }
 
-    /// The longest chunk for which the session can get window pages. Each pool keeps the pages for another session, or
-    /// half of the available ones if that is less.
-    pub(crate) fn coverable_rows(&self, tables: &Tables) -> usize {
-        let limits = self.windows.iter().zip(&tables.windows).filter_map(|(pool, table)| {
-            let available = pool.pages.available();
-            let usual = pool.window.session_pages();
-            let pages = table.held.pages().len() + available - usual.min(available / 2);
-            let is_short = table.first + pages < tables.pages().len();
-            is_short.then(|| CHUNK_ROWS + pages.saturating_sub(usual) * self.page_tokens())
-        });
-        limits.min().unwrap_or(usize::MAX)
-    }
-
     /// The positions of the snapshots inside a chunk up to `end`, and its end, which is earlier if slots are short.
     pub(crate) fn plan_snapshots(&self, tables: &Tables, end: usize, forks: Forks) -> (Vec<usize>, usize) {
         let state = self.state.as_ref().zip(tables.state.as_ref());

@@ -69,12 +69,13 @@ fn one_chunk_keeps_the_bits_and_the_resume_point_of_every_kind_of_layer() {
     for family in ["qwen3_5-moe-text", "qwen4-exp-text", "gemma4", "gpt-oss", "deepseek-v4", "nemotron-h-latent"] {
         let (mut usual, _usual) = bench_of(family, 4096);
         let (mut paged, _paged) = paged_bench(family);
-        let first = prompt(601, 1);
+        // It is longer than the pools of sliding windows.
+        let first = prompt(1401, 1);
         assert!(prefill(&mut paged, &first).logits == prefill(&mut usual, &first).logits, "{family}");
         assert_eq!(paged.engine.activity().batches, 1, "{family}");
-        let second = [&first[..590], &prompt(20, 2)[..]].concat();
+        let second = [&first[..1390], &prompt(20, 2)[..]].concat();
         let resumed = prefill(&mut paged, &second);
-        assert_eq!(resumed.cached_tokens, 576, "{family}");
+        assert_eq!(resumed.cached_tokens, 1376, "{family}");
         assert!(resumed.logits == prefill(&mut usual, &second).logits, "{family}");
     }
 }
@@ -103,6 +104,16 @@ fn a_chunk_is_cancelled_within_a_tile_and_returns_its_loan() {
     drop(request);
     bench.round();
     assert!(!bench.worker.batches.has_batch_in_flight() && !bench.worker.executor.is_chunk_over_budget());
+}
+
+#[test]
+fn a_chunk_starts_again_if_the_cache_shrinks() {
+    let (mut bench, _dir) = paged_bench("gpt-oss");
+    let request = bench.ask(bench.open(1400), &prompt(1400, 1));
+    (0..12).for_each(|_| turn(&mut bench));
+    bench.worker.executor.set_disk_cache_bytes(1 << 20);
+    assert!(finish(&mut bench, request).logits == bench_of("gpt-oss", 4096).0.alone(&prompt(1400, 1)).0);
+    assert!(bench.engine.activity().rows == 2 * 1400);
 }
 
 #[test]
