@@ -28,7 +28,11 @@ use coel_model::{
         verify::Verify,
     },
     weights::{
-        checkpoint::Checkpoint, config::ModelSpec, internal::exported_name, layout::trunk_tensors, memory::WeightBytes,
+        checkpoint::Checkpoint,
+        config::ModelSpec,
+        internal::exported_name,
+        layout::{self, trunk_tensors},
+        memory::WeightBytes,
         tensors::Tensors,
     },
 };
@@ -227,6 +231,20 @@ fn both_executors_match_transformers_from_its_rows() {
     for case in NAMES.map(Case::named) {
         case.compare(Device::Cpu, ExecutorKind::Tuned);
         case.compare(Device::Cpu, ExecutorKind::Burn);
+    }
+}
+
+#[test]
+fn with_experts_on_disk_a_prompt_and_its_images_are_one_chunk() {
+    for case in ["qwen3.5-moe", "qwen3-vl-moe", "gemma4"].map(Case::named) {
+        let paged = case.engine();
+        block_on(paged.set_disk_cache_bytes(64 << 20)).unwrap();
+        for id in layout::experts(case.model.config()) {
+            block_on(paged.load_expert_tensors_on_disk(id, case.model.expert(id))).unwrap();
+        }
+        let tokens = Vec::from_iter(case.long_prompt().into_iter().chain(10..60));
+        assert!(case.ask(&paged, &tokens) == case.ask(&case.engine(), &tokens), "{}", case.dir.display());
+        assert_eq!(paged.activity().batches, 1, "{}", case.dir.display());
     }
 }
 
