@@ -3,6 +3,7 @@
 pub use coel_common::internal::EngineTimes;
 
 pub use crate::admission::{adopt_load, requeue};
+pub use crate::budget::offer::AUTO_DISK_BYTES;
 pub use crate::budget::space::{SpaceOffer, SpaceReading, ample_space_bytes, trunk_in_space};
 pub use crate::budget::trunk_sources::best_trunk;
 pub use crate::cost::timed::{RecentTimes, pass_rows};
@@ -15,6 +16,7 @@ pub use crate::leader::unavailable::unavailable;
 pub use crate::models::facts::ResidencyFacts;
 pub use crate::models::local::{Cover, Prospect, Prospects};
 pub use crate::models::outlook::{expected_kv_tokens, is_starved, obstacle};
+pub use crate::models::paging::PagingForecast;
 pub use crate::proposal::machines::{MachineSettings, plan_machines};
 
 /// The planner of vision towers and embedding models.

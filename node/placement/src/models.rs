@@ -21,6 +21,7 @@ mod needs;
 mod node_budget;
 pub(crate) mod outlook;
 mod packing;
+pub(crate) mod paging;
 mod planner;
 mod round;
 mod shortage;

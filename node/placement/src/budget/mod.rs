@@ -11,7 +11,7 @@ mod context;
 mod expert_table;
 pub(crate) mod layers;
 mod limits;
-mod offer;
+pub(crate) mod offer;
 mod quantized;
 mod rungs;
 pub(crate) mod space;

@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 use super::Holdings;
 use super::speed_report::SpeedReport;
 
+/// The disk budget that a node without `--disk` offers to a model that it pages. Only its free space limits it.
+pub const AUTO_DISK_BYTES: u64 = 1 << 50;
+
 /// One node's budgets and capabilities. This is the gossip format, so fields are only ever added, with a default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {

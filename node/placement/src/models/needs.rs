@@ -5,13 +5,14 @@
 //! [`Needs::is_servable`] runs that planner.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use coel_store::{Bounds, NodeId, Precision, Split};
 
 use super::node_budget::NodeBudget;
 use crate::budget::layers::{DeviceLimits, LayerSizes, LayerSums, PoolSizes};
+use crate::budget::offer::AUTO_DISK_BYTES;
 use crate::budget::{DeviceOffer, ExpertSizes, Limits, ModelSizes, Offer, StageOffer};
 use crate::experts::loss::ExpectedLoss;
 use crate::experts::planner::exchange_bytes;
@@ -122,6 +123,8 @@ pub(super) struct Needs<'a> {
     /// The reserved part of a GPU's CPU offload memory, and the smallest useful amount of that memory.
     offload_fixed_bytes: u64,
     offload_bytes_min: u64,
+    /// The nodes that may page the model without a disk quota.
+    pagers: BTreeSet<NodeId>,
 }
 
 impl<'a> Needs<'a> {
@@ -173,7 +176,30 @@ impl<'a> Needs<'a> {
             precisions,
             split,
             layers,
+            pagers: BTreeSet::new(),
         }
+    }
+
+    /// Lets these nodes page the model without a disk quota.
+    pub fn paged_by(self, pagers: BTreeSet<NodeId>) -> Self {
+        Self { pagers, ..self }
+    }
+
+    /// Whether the model's own planner would find a layout that does not page, if `rooms` had ample disks.
+    pub fn fits_memory(&self, rooms: &Rooms) -> bool {
+        let rooms: Rooms = rooms.iter().map(|(&node, room)| (node, Room::of_memory(room.memory_bytes))).collect();
+        if self.holds(&rooms, FLOOR) {
+            return true;
+        }
+        // Rule out the clear cases first, since the planner is slow.
+        let memory_bytes = rooms.values().map(|room| room.memory_bytes).fold(0, u64::saturating_add);
+        if memory_bytes < self.sizes.trunk_bytes(Precision::Q4) + self.sizes.experts_bytes(Precision::Q4) {
+            return false;
+        }
+        let loss = ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new());
+        let mut input = self.stage_input(&rooms, &loss);
+        input.devices.iter_mut().for_each(|device| device.pages = false);
+        input.is_servable()
     }
 
     /// Whether `rooms` hold the whole model in memory at `level`.
@@ -271,6 +297,12 @@ impl<'a> Needs<'a> {
 
     /// Whether the model's own planner finds any layout in `rooms`, including one that pages. This can take 100 ms.
     pub fn is_servable(&self, rooms: &Rooms) -> bool {
+        let loss = ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new());
+        self.stage_input(rooms, &loss).is_servable()
+    }
+
+    /// The input that the model's own planner would have in `rooms`, without measurements.
+    pub fn stage_input<'b>(&'b self, rooms: &Rooms, loss: &'b ExpectedLoss) -> StageInput<'b> {
         let sizes = self.sizes;
         let each = rooms.iter().filter_map(|(&node, room)| {
             let (device, sized) = (self.device(node, *room)?, self.nodes.get(&node)?);
@@ -281,8 +313,8 @@ impl<'a> Needs<'a> {
             let is_whole = self.fixed_bytes(sized, &self.all(), trunk, FLOOR) <= device.fixed_bytes_max
                 && space_bytes.is_none_or(|bytes| sizes.disk_fixed_bytes(trunk) <= bytes)
                 && (is_complete || room.disk_bytes.is_none_or(|bytes| sizes.disk_fixed_bytes(trunk) <= bytes));
-            let offer =
-                Offer { disk_bytes: room.disk_bytes, trunk: is_whole.then_some(trunk), ..sizes.offer(&limits, trunk) };
+            let disk_bytes = room.disk_bytes.or(self.pagers.contains(&node).then_some(AUTO_DISK_BYTES));
+            let offer = Offer { disk_bytes, trunk: is_whole.then_some(trunk), ..sizes.offer(&limits, trunk) };
             let DeviceShare { memory_bytes, fixed_bytes_max, .. } = device;
             let devices =
                 vec![DeviceOffer { memory_bytes, fixed_bytes_max, ..DeviceOffer::default() }; budget.device_count()];
@@ -290,9 +322,8 @@ impl<'a> Needs<'a> {
                 StageOffer { devices, trunk: sizes.trunk_bounds(&limits), space_bytes, ..StageOffer::default() };
             Some(devices_of(sizes, node, (&offer, &stage_offer), is_complete, self.precisions))
         });
-        let loss = ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new());
-        let input = StageInput::new(sizes, &self.experts, &loss, each.flatten().collect());
-        StageInput { split: self.split, replicas: 1, ..input }.is_servable()
+        let input = StageInput::new(sizes, &self.experts, loss, each.flatten().collect());
+        StageInput { split: self.split, replicas: 1, ..input }
     }
 
     pub fn all(&self) -> Range<usize> {

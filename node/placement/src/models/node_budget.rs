@@ -22,6 +22,8 @@ pub struct NodeBudget {
     pub devices: u8,
     /// Its disk quota.
     pub disk_bytes: Option<u64>,
+    /// Whether it pages a model that fits in no other way, although it has no disk quota.
+    pub auto_paging: bool,
     /// An upper bound on the space that its file system has for a new model, if known.
     pub space_bytes: Option<u64>,
     /// The smallest KV cache that it gives a model.
@@ -49,6 +51,7 @@ impl NodeBudget {
             disk_bytes,
             kv_tokens,
             space_bytes: None,
+            auto_paging: false,
             grows_kv: false,
             kv,
             experts,

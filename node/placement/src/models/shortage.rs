@@ -112,24 +112,18 @@ impl ResidencyFacts {
         self.state.residency().keys().try_for_each(|model| self.check(*model, None, &rooms))
     }
 
-    /// Checks that a model that has yet to be downloaded could run alone on the live members.
+    /// Checks that a model that has yet to be downloaded could run alone on the live members, without automatic
+    /// paging. [`Self::paging_forecast`] tells whether it could run with that.
     pub fn can_add(&self, name: &str, sizes: &ModelSizes) -> Result<(), Unloadable> {
-        self.check_new(name, sizes, None)
+        self.check_beside(name, &Tenant::new(self.needs_of_new(sizes, false)), &[], &self.rooms())
     }
 
-    /// Like [`Self::can_add`], for a checkpoint that this node reads in place, which uses none of its disk quota.
+    /// Like [`Self::can_add`], for a checkpoint that this node reads in place, which uses none of its disk quota and
+    /// may be paged automatically.
     pub fn can_import(&self, name: &str, sizes: &ModelSizes) -> Result<(), Unloadable> {
-        self.check_new(name, sizes, Some(self.node))
-    }
-
-    fn check_new(&self, name: &str, sizes: &ModelSizes, source: Option<NodeId>) -> Result<(), Unloadable> {
-        let rooms = self.rooms();
-        let mut hosts = self.hosts(None, &rooms);
-        if let Some(host) = source.and_then(|node| hosts.get_mut(&node)) {
-            (host.is_complete, host.space_bytes) = (true, None);
-        }
-        let needs = Needs::new(sizes, sizes.experts().clone(), Bounds::AUTO, self.state.settings.split, 0, hosts);
-        self.check_beside(name, &Tenant::new(needs), &[], &rooms)
+        let needs = self.needs_of_new(sizes, true);
+        let pagers = self.pagers(&needs, |node| node == self.node);
+        self.check_beside(name, &Tenant::new(needs.paged_by(pagers)), &[], &self.rooms())
     }
 
     pub(super) fn check(&self, model: ModelId, precisions: Option<Bounds>, rooms: &Rooms) -> Result<(), Unloadable> {
@@ -203,7 +197,7 @@ fn short_of_disk(needs: &Needs<'_>, free: &Rooms) -> Option<(u64, u64)> {
 
 /// The required and available memory. If the total suffices but is too fragmented, the requirement is the total to
 /// which these nodes would have to grow.
-fn short_of_memory(needs: &Needs<'_>, free: &Rooms) -> (u64, u64) {
+pub(super) fn short_of_memory(needs: &Needs<'_>, free: &Rooms) -> (u64, u64) {
     let available = free.values().map(|room| room.memory_bytes).fold(0, u64::saturating_add);
     let on_one_node = needs.memory_bytes(FLOOR).unwrap_or(0);
     if on_one_node == 0 || on_one_node > available {
