@@ -16,6 +16,7 @@ mod contenders;
 mod layout;
 mod levels;
 mod load;
+mod pooled;
 mod quality;
 mod replicas;
 mod timing;

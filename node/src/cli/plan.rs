@@ -94,6 +94,9 @@ struct NodeTable {
     /// Memory bandwidth.
     #[serde(default, deserialize_with = "keys::from_text")]
     reads: Option<Rate>,
+    /// Read rate of its disk.
+    #[serde(default, deserialize_with = "keys::from_text")]
+    disk_reads: Option<Rate>,
     /// Round-trip time to the other machines.
     #[serde(default, deserialize_with = "ping_ms")]
     ping_ms: Option<f64>,
@@ -150,7 +153,7 @@ impl PlanArgs {
             }
             return print::placement_details(&mut std::io::stdout(), &plan.base.extra, plan.layers == 0);
         };
-        let (mut machines, grows_kv) = read_nodes(file).map_err(Failure::usage)?;
+        let (mut machines, settings) = read_nodes(file).map_err(Failure::usage)?;
         if !self.client.output.json {
             print::label_machines(&mut machines);
         }
@@ -168,7 +171,7 @@ impl PlanArgs {
         let source_type = rung_names::source_type(&sizes);
         let (source_type, rungs) = (source_type.as_deref(), &RungNames::of(sizes.rungs()));
         let (answers, split) = (answers.unwrap_or(1.0), self.split.unwrap_or_default());
-        let settings = MachineSettings { split, grows_kv, ..MachineSettings::default() };
+        let settings = MachineSettings { split, ..settings };
         let planned = plan_machines(model, &sizes, &machines, trace.as_ref(), answers, &settings);
         let (proposal, pipeline) = planned.map_err(|message| Failure { message, code: 1 })?;
         if self.client.output.json {
@@ -207,14 +210,13 @@ fn show(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Resu
     Ok(())
 }
 
-/// Reads a `--nodes` file. Returns its machines, and one flag per machine that is true if its KV cache size is
-/// automatic.
-fn read_nodes(file: &Path) -> Result<(Vec<Machine>, Vec<bool>), String> {
+/// Reads a `--nodes` file. Returns its machines and their settings.
+fn read_nodes(file: &Path) -> Result<(Vec<Machine>, MachineSettings), String> {
     let text = text::read_at_most(file, toml_file::BYTES_MAX).map_err(|error| error.to_string())?;
     machines(&text).map_err(|error| format!("{}: {error}", file.display()))
 }
 
-fn machines(text: &str) -> Result<(Vec<Machine>, Vec<bool>), String> {
+fn machines(text: &str) -> Result<(Vec<Machine>, MachineSettings), String> {
     let Nodes { node: tables } = Document::new(text)?.deserialize()?;
     let count: u64 = tables.iter().map(|table| table.count).sum();
     if !(1..=MACHINES_MAX).contains(&count) {
@@ -229,8 +231,13 @@ fn machines(text: &str) -> Result<(Vec<Machine>, Vec<bool>), String> {
             _ => Machine { name: format!("{}-{number}", one.name), ..one.clone() },
         }));
     }
-    let grows_kv = tables.iter().flat_map(|table| (0..table.count).map(|_| table.kv_tokens.is_none()));
-    Ok((machines, grows_kv.collect()))
+    let each = || tables.iter().flat_map(|table| std::iter::repeat_n(table, table.count as usize));
+    let settings = MachineSettings {
+        grows_kv: each().map(|table| table.kv_tokens.is_none()).collect(),
+        disk_bytes_s: each().map(|table| table.disk_reads.map(|Rate(bytes_s)| bytes_s)).collect(),
+        ..MachineSettings::default()
+    };
+    Ok((machines, settings))
 }
 
 impl NodeTable {
@@ -287,6 +294,7 @@ mod tests {
             name = 'desk'
             memory = '24GB'
             reads = '60GB/s'
+            disk_reads = '3GB/s'
             [[node]]
             name = 'pi'
             count = 2
@@ -296,7 +304,8 @@ mod tests {
             ping_ms = 0.5
             link = '12.5MB/s'
         ";
-        let found = machines(text).unwrap();
+        let (found, settings) = super::machines(text).unwrap();
+        assert_eq!(settings.disk_bytes_s, [Some(3_000_000_000), None, None]);
         let names: Vec<_> = found.iter().map(|machine| machine.name.as_str()).collect();
         assert_eq!(names, ["desk", "pi-1", "pi-2"]);
         assert_eq!((found[0].limits.memory_bytes, found[0].limits.kv_tokens), (24_000_000_000, KV_TOKENS));

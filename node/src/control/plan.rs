@@ -69,7 +69,8 @@ fn if_loaded_alone(
     let grows_kv = ids.iter().map(|node| inputs.nodes[node].budget.is_some_and(|budget| budget.grows_kv)).collect();
     let demands = ids.iter().map(|node| inputs.nodes[node].demand.get(&model.id));
     let space_bytes = demands.map(|it| Some(it?.space_bytes?.saturating_add(it?.space_taken_bytes))).collect();
-    let settings = MachineSettings { split, context_floor: facts.context_floor(), grows_kv, space_bytes };
+    let disk_bytes_s = ids.iter().map(|node| inputs.nodes[node].budget?.disk_bytes_s).collect();
+    let settings = MachineSettings { split, context_floor: facts.context_floor(), grows_kv, space_bytes, disk_bytes_s };
     let (mut proposal, mut pipeline) = plan_machines(name, &model.sizes, &machines, trace, answers, &settings)?;
     // The plan numbers its machines from 1.
     let id = |number: NodeId| (1..).map(NodeId).zip(&ids).find(|(own, _)| *own == number).map_or(number, |(_, id)| *id);

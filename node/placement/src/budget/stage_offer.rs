@@ -20,6 +20,9 @@ pub struct StageOffer {
     /// The space that the file system has for the model, including what it already uses. `None` sets no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub space_bytes: Option<u64>,
+    /// Its disk's read rate in bytes per second, once measured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_bytes_s: Option<u64>,
 }
 
 /// One device's resources for a stage.

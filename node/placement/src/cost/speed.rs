@@ -20,8 +20,6 @@ const ROUND_TRIP_S: f64 = 1e-3;
 pub(crate) const BYTES_S: f64 = 17e9;
 /// Payload throughput of gigabit Ethernet.
 const LINK_BYTES_S: f64 = 117e6;
-/// Read throughput of a typical SSD.
-pub(crate) const DISK_BYTES_S: f64 = 2e9;
 /// The default and the minimum overhead of a call, excluding network latency: encoding, thread wake-ups and decoding.
 const CALL_S: f64 = 0.2e-3;
 const CALL_S_MIN: f64 = 0.05e-3;
@@ -64,8 +62,8 @@ pub(crate) struct Held {
     pub experts: f64,
     /// Their bytes by precision.
     pub bytes: [f64; 3],
-    /// Their total bytes times the miss rate: the share of uses that read an expert from disk.
-    pub missed_bytes: f64,
+    /// The time to read them all from disk, times the share of uses that miss the cache.
+    pub missed_s: f64,
 }
 
 impl Speeds {
@@ -138,7 +136,7 @@ impl Speeds {
             let exact = self.bytes_s(node);
             let [q4, q8] = self.sliced_bytes_s.get(&node).copied().unwrap_or([exact; 2]);
             let read_s: f64 = held.bytes.iter().zip([q4, q8, exact]).map(|(bytes, bytes_s)| bytes / bytes_s).sum();
-            (node, (read_s + held.missed_bytes / DISK_BYTES_S) / held.experts)
+            (node, (read_s + held.missed_s) / held.experts)
         };
         let is_sliced = |held: &Held| held.bytes[Precision::Exact as usize] == 0.0;
         let sliced_hosts = held.iter().filter(|(_, held)| is_sliced(held)).map(|(&node, _)| node).collect();
@@ -283,7 +281,7 @@ pub(crate) fn within_noise(a: f64, b: f64) -> bool {
 }
 
 /// Replaces each cluster of similar values with a single value.
-fn level<K: Ord>(figures: BTreeMap<K, f64>) -> BTreeMap<K, f64> {
+pub(super) fn level<K: Ord>(figures: BTreeMap<K, f64>) -> BTreeMap<K, f64> {
     let mut sorted: Vec<_> = figures.into_iter().collect();
     sorted.sort_by(|(_, a), (_, b)| a.total_cmp(b));
     level_sorted(&mut sorted);
@@ -440,8 +438,8 @@ mod tests {
             sliced_bytes_s: [(a, [50.0, 80.0])].into(),
             ..Speeds::default()
         };
-        let held = |bytes, missed_bytes| Held { experts: 2.0, bytes, missed_bytes };
-        let of = [(a, held([100.0, 0.0, 200.0], 0.0)), (b, held([0.0, 0.0, 400.0], 2.0 * DISK_BYTES_S))];
+        let held = |bytes, missed_s| Held { experts: 2.0, bytes, missed_s };
+        let of = [(a, held([100.0, 0.0, 200.0], 0.0)), (b, held([0.0, 0.0, 400.0], 2.0))];
         let speeds = speeds.of_held(&of.into());
         assert_eq!([a, b, c].map(|node| speeds.expert_s(node, BYTES_S)), [2.0, 3.0, 1.0]);
         assert_eq!([a, b].map(|node| speeds.trunk_s(node, 100.0)), [1.0, 1.0]);
@@ -460,7 +458,7 @@ mod tests {
         };
         assert_eq!(speeds.layer_s(a, &[b], 3, 10.0), [3.0, 4.0, 5.0, 6.0]);
         assert_eq!(speeds.answer_s(b, &[a, b], 10.0), 4.0);
-        let held = |bytes| [(b, Held { experts: 1.0, bytes, missed_bytes: 0.0 })].into();
+        let held = |bytes| [(b, Held { experts: 1.0, bytes, missed_s: 0.0 })].into();
         assert_eq!(speeds.of_held(&held([5.0, 0.0, 5.0])).layer_s(a, &[b], 1, 10.0), [1.0, 4.0]);
         assert_eq!(speeds.of_held(&held([5.0, 5.0, 0.0])).layer_s(a, &[b], 1, 10.0), [1.0, 3.0]);
     }

@@ -13,6 +13,7 @@ use coel_store::{ExpertId, Loss, Precision};
 
 use super::downloads::Downloads;
 use crate::budget::{ExpertSizes, ModelSizes};
+use crate::cost::disk::DiskRates;
 use crate::plan::Plan;
 use crate::usage::popularity::Popularity;
 
@@ -72,6 +73,8 @@ pub struct ExpectedLoss {
     means: Vec<Loss>,
     rungs: Option<RungErrors>,
     downloads: Option<Downloads>,
+    /// The cost of the alternative to a lower precision, which is paging.
+    disks: DiskRates,
 }
 
 impl ExpectedLoss {
@@ -92,6 +95,14 @@ impl ExpectedLoss {
     /// Discounts upgrades to rungs that are on no member's disk.
     pub(crate) fn with_downloads(self, downloads: Option<Downloads>) -> Self {
         Self { downloads, ..self }
+    }
+
+    pub(crate) fn with_disks(self, disks: DiskRates) -> Self {
+        Self { disks, ..self }
+    }
+
+    pub(crate) fn disks(&self) -> &DiskRates {
+        &self.disks
     }
 
     /// Sets whether rung downloads from the cloud have stalled.
@@ -145,7 +156,16 @@ impl ExpectedLoss {
     /// nothing was measured.
     pub fn new(popularity: Popularity, sensitivity: Vec<Vec<Loss>>) -> Self {
         let means = sensitivity.iter().map(|layer| mean(layer)).collect();
-        Self { preferred: BTreeMap::new(), popularity, routing: None, sensitivity, means, rungs: None, downloads: None }
+        Self {
+            preferred: BTreeMap::new(),
+            popularity,
+            routing: None,
+            sensitivity,
+            means,
+            rungs: None,
+            downloads: None,
+            disks: DiskRates::default(),
+        }
     }
 
     /// Sets the user's preferred minimum precision of some experts.

@@ -3,36 +3,39 @@
 //!
 //! A paging node stores all its experts on disk and caches some in memory, so only its excess over memory matters.
 //! Invariants: the mesh's memory holds the hottest experts that fit, except that resident experts stay (a move is a
-//! download); the excess is divided in proportion to memory; no disk or memory budget is exceeded.
+//! download); the excess is divided in proportion to the disks' read rates, or to memory if none is measured; no disk
+//! or memory budget is exceeded.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use coel_store::{ExpertId, NodeId};
 
+use super::loss::ExpectedLoss;
 use super::table::Table;
 use crate::budget::ExpertSizes;
 use crate::plan::{Candidate, Current};
 
-/// Fixed-point scale of a node's load, which is the ratio of its assigned bytes to its memory.
+/// Fixed-point scale of a node's load: the used fraction of its memory, plus its excess bytes over its weight.
 const LOAD_SCALE: u128 = 1_000_000;
 
 /// Places every expert once at the lowest accepted precision, overflowing to disk, and up to `replicas` times in
-/// leftover memory. Also returns the experts that fit nowhere. `ranked` has all experts, the most popular first. Each
-/// node keeps `exchange_bytes` of memory free.
+/// leftover memory. Also returns the experts that fit nowhere. Each node keeps `exchange_bytes` of memory free.
 pub(crate) fn paged<'a>(
     experts: &'a ExpertSizes,
     candidates: &[Candidate],
     current: &'a Current,
-    ranked: &[ExpertId],
+    loss: &ExpectedLoss,
     exchange_bytes: u64,
     replicas: usize,
 ) -> (Table<'a>, Vec<ExpertId>) {
+    let ranked = &scattered(experts, loss);
     let memory = |c: &Candidate| c.expert_bytes_max.saturating_sub(exchange_bytes);
     let whole = |c: &Candidate| Candidate { expert_bytes_max: memory(c).max(c.page_bytes_max), ..c.clone() };
     let mut paging = Paging {
         table: Table::new(experts, &candidates.iter().map(whole).collect::<Vec<_>>(), current),
         memory: candidates.iter().map(|c| (c.node, memory(c))).collect(),
+        weight: candidates.iter().map(|c| (c.node, loss.disks().weight(c.node, memory(c)))).collect(),
         budget: candidates.iter().map(|c| (c.node, c.expert_bytes_max)).collect(),
         current,
     };
@@ -45,6 +48,19 @@ pub(crate) fn paged<'a>(
     (paging.table, missing)
 }
 
+/// All experts, the most popular first. Ties are shuffled, so that every node gets some of each layer and all disks
+/// read a token's misses at once.
+fn scattered(experts: &ExpertSizes, loss: &ExpectedLoss) -> Vec<ExpertId> {
+    // 2^64 divided by the golden ratio.
+    const MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
+    let mut ranked: Vec<ExpertId> = experts.keys().copied().collect();
+    ranked.sort_by_cached_key(|&expert| {
+        let hash = ((u64::from(expert.layer) << 16) | u64::from(expert.index)).wrapping_mul(MULTIPLIER);
+        (Reverse(loss.popularity().of(expert)), (hash ^ (hash >> 32)).wrapping_mul(MULTIPLIER))
+    });
+    ranked
+}
+
 struct Paging<'a> {
     /// In this table, a node's capacity is the larger of its memory and its disk budget.
     table: Table<'a>,
@@ -52,6 +68,8 @@ struct Paging<'a> {
     memory: BTreeMap<NodeId, u64>,
     /// `memory` including the exchange headroom. Only the excess over it is paged.
     budget: BTreeMap<NodeId, u64>,
+    /// The excess is divided in proportion to these.
+    weight: BTreeMap<NodeId, u64>,
     current: &'a Current,
 }
 
@@ -70,7 +88,7 @@ impl Paging<'_> {
         }
     }
 
-    /// Assigns the remaining experts to disks so that all nodes are equally overcommitted. An expert stays with its
+    /// Assigns the remaining experts to disks so that all nodes have the same load. An expert stays with its
     /// current holder if that keeps the balance. Returns the experts that fit nowhere.
     fn share_out(&mut self, ranked: &[ExpertId]) -> Vec<ExpertId> {
         let mut open: Vec<_> = ranked.iter().copied().filter(|&expert| self.table.count(expert) == 0).collect();
@@ -110,8 +128,9 @@ impl Paging<'_> {
     fn limits(&self, open: &[ExpertId]) -> BTreeMap<NodeId, u64> {
         let cap = |node: NodeId| self.used(node) + self.table.room(node);
         let at = |node: NodeId, load: u128| {
-            let overrun = u128::from(self.memory[&node]).saturating_mul(load) / LOAD_SCALE;
-            overrun.clamp(u128::from(self.used(node)), u128::from(cap(node))) as u64
+            let resident = u128::from(self.memory[&node]) * load.min(LOAD_SCALE) / LOAD_SCALE;
+            let excess = u128::from(self.weight[&node]).saturating_mul(load.saturating_sub(LOAD_SCALE)) / LOAD_SCALE;
+            (resident + excess).clamp(u128::from(self.used(node)), u128::from(cap(node))) as u64
         };
         let sum = |load: u128| self.table.nodes().map(|node| u128::from(at(node, load))).sum::<u128>();
         let placed = self.table.nodes().map(|node| u128::from(self.used(node))).sum::<u128>();
@@ -141,11 +160,13 @@ impl Paging<'_> {
         holders.into_iter().map(|(&node, _)| node).collect()
     }
 
-    /// The node with the lowest ratio of assigned bytes to memory after adding the expert. Ties go to the lowest id.
+    /// The node with the lowest load after adding the expert. Ties go to the lowest id.
     fn least_loaded(&self, expert: ExpertId, nodes: &[NodeId]) -> Option<NodeId> {
         let load = |node: NodeId| {
             let bytes = u128::from(self.used(node)) + u128::from(self.floor_bytes(expert, node));
-            bytes * LOAD_SCALE / u128::from(self.memory[&node].max(1))
+            let memory = u128::from(self.memory[&node].max(1));
+            let weight = u128::from(self.weight[&node].max(1));
+            bytes.min(memory) * LOAD_SCALE / memory + bytes.saturating_sub(memory) * LOAD_SCALE / weight
         };
         nodes.iter().copied().min_by_key(|&node| (load(node), node))
     }

@@ -114,7 +114,7 @@ fn plan_again(
         if candidates.iter().all(|candidate| candidate.page_bytes_max == 0) {
             return Err(Box::new(planner.shortfall(table, &missing)));
         }
-        let (table, missing) = paged(experts, candidates, current, &planner.ranked, exchange_bytes(experts), replicas);
+        let (table, missing) = paged(experts, candidates, current, loss, exchange_bytes(experts), replicas);
         return if missing.is_empty() {
             Ok(planner.with_paging(table.into_plan()))
         } else {

@@ -7,6 +7,7 @@ use coel_store::{ExpertId, ModelId, NodeId, Precision, Resident};
 use super::inputs::{ModelFacts, PlanFacts, candidate};
 use super::sources::Sources;
 use crate::budget::{ExpertSizes, Offer};
+use crate::cost::disk::DiskRates;
 use crate::experts::frozen;
 use crate::experts::loss::ExpectedLoss;
 use crate::plan::{Candidate, Plan};
@@ -26,7 +27,15 @@ impl PlanFacts {
 
     /// The loss by which the model's experts are compared, following live routing counts if there are any.
     pub(crate) fn expected_loss(&self) -> ExpectedLoss {
-        ExpectedLoss::of_record(self.state.default_record()).with_downloads(Sources::of(self).downloads())
+        let loss = ExpectedLoss::of_record(self.state.default_record());
+        loss.with_downloads(Sources::of(self).downloads()).with_disks(self.disk_rates())
+    }
+
+    /// The read rates of the members that may page.
+    pub(crate) fn disk_rates(&self) -> DiskRates {
+        let pages = |node: NodeId| self.offer(node).is_some_and(|offer| offer.disk_bytes.is_some());
+        let paging = self.stage_offers.iter().filter(|(node, _)| pages(**node));
+        DiskRates::new(paging.filter_map(|(&node, offer)| Some((node, offer.disk_bytes_s?))))
     }
 
     /// `experts` without the precisions that a frozen assignment excludes.

@@ -51,9 +51,10 @@ impl Leader {
         let settings = Settings::of(&facts.state);
         let (routing, is_stalled) = (facts.routing(model.id), self.stall.is_stalled);
         let (experts, copies) = (facts.experts(model, &absent), self.staging.copies.clone());
+        let disks = facts.disk_rates();
         let inputs = PlanInputs {
             loads: facts.loads(model, &candidates),
-            goal: Goal { model: model.id, experts, candidates, copies, routing, settings, is_stalled },
+            goal: Goal { model: model.id, experts, candidates, copies, routing, settings, is_stalled, disks },
             leaving: leaving.chain(unavailable.gone.iter().copied()).collect(),
             awaited: unavailable.waited_for,
             placement: facts.state.placement_of(model.id).cloned(),

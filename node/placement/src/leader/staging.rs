@@ -22,6 +22,7 @@ use super::target::{Settings, why_absent};
 use super::unavailable::Unavailable;
 use crate::budget::StageTimes;
 use crate::budget::speed_report::SpeedReport;
+use crate::cost::disk::DiskRates;
 use crate::cost::report::HomeReport;
 use crate::facts::devices::Resources;
 use crate::facts::inputs::{ModelFacts, PlanFacts, evidence, why_unobtainable};
@@ -89,8 +90,8 @@ pub(super) struct Hysteresis {
 #[derive(Debug)]
 struct LayoutTarget {
     goal: LayoutGoal,
-    /// The other planning inputs: the reports, the hysteresis and the deployed stages.
-    seen: (Arc<BTreeMap<NodeId, HomeReport>>, Hysteresis, Stages),
+    /// The other planning inputs: the reports, the hysteresis, the deployed stages and the disks' rates.
+    seen: (Arc<BTreeMap<NodeId, HomeReport>>, Hysteresis, Stages, DiskRates),
     aim: Aim,
     reason: Reason,
 }
@@ -167,7 +168,8 @@ impl Staging {
             resources,
             is_stalled,
         };
-        let seen = (reports.clone(), self.hysteresis(facts, reports, now), deployment.stages.clone());
+        let seen =
+            (reports.clone(), self.hysteresis(facts, reports, now), deployment.stages.clone(), facts.disk_rates());
         let change = match &self.target {
             Some(target) => target.goal.change_to(&goal, &facts.state),
             None => self.was_forbidden.then_some(Reason::Mesh(Cause::Setting)),
@@ -335,7 +337,12 @@ fn without_stages(
         replicas: goal.settings.replicas,
         copies,
     };
-    match input.plan() {
+    // Nodes that kept their stages' layers would take turns at their disks, so paged experts are dealt anew.
+    let planned = match input.plan() {
+        Ok(full) if full.paged_bytes.len() > 1 => PlannerInput { current: &nothing, ..input }.plan(),
+        planned => planned,
+    };
+    match planned {
         Ok(full) => {
             let experts = facts.loads(model, &candidates).shed(&full, &input);
             Aim::Layout { plan: StagedPlan { stages: Stages::new(), experts, candidates }, can_wait }

@@ -8,6 +8,7 @@ use coel_store::{Cause, ExpertId, ModelId, Move, NodeId, Precision, Preference};
 
 use super::causes::{Reason, holders};
 use crate::budget::ExpertSizes;
+use crate::cost::disk::DiskRates;
 use crate::cost::report::HomeReport;
 use crate::plan::{Candidate, Plan};
 use crate::search::shed::Loads;
@@ -25,6 +26,7 @@ pub(super) struct Goal {
     pub settings: Settings,
     /// A ladder's rungs have stopped arriving from the cloud.
     pub is_stalled: bool,
+    pub disks: DiskRates,
 }
 
 /// The mesh's placement settings.

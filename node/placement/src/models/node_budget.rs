@@ -26,6 +26,9 @@ pub struct NodeBudget {
     pub auto_paging: bool,
     /// An upper bound on the space that its file system has for a new model, if known.
     pub space_bytes: Option<u64>,
+    /// Its disk's read rate in bytes per second, once measured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_bytes_s: Option<u64>,
     /// The smallest KV cache that it gives a model.
     pub kv_tokens: u64,
     /// Whether plans may reserve a KV cache larger than `kv_tokens`.
@@ -51,6 +54,7 @@ impl NodeBudget {
             disk_bytes,
             kv_tokens,
             space_bytes: None,
+            disk_bytes_s: None,
             auto_paging: false,
             grows_kv: false,
             kv,

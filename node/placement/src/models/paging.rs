@@ -13,6 +13,7 @@ use super::needs::Needs;
 use super::shortage::short_of_memory;
 use crate::budget::ModelSizes;
 use crate::cost::device::DeviceSpeed;
+use crate::cost::disk::DiskRates;
 use crate::experts::loss::ExpectedLoss;
 use crate::stages::{Device, StageInput};
 use crate::usage::popularity::Popularity;
@@ -52,7 +53,8 @@ impl ResidencyFacts {
             let measured = self.nodes[&device.slot.node].offers.values().find_map(|offer| offer.speed);
             DeviceSpeed::assumed(measured.filter(|speed| speed.is_plausible()).map(|speed| speed.bytes_s as f64))
         };
-        let loss = ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new());
+        let disks = DiskRates::new(self.live().filter_map(|(node, facts)| Some((node, facts.budget?.disk_bytes_s?))));
+        let loss = ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new()).with_disks(disks);
         let input = needs.stage_input(&rooms, &loss);
         let speeds = input.devices.iter().map(speed).collect();
         let merit = StageInput { speeds, split: Split::Auto, ..input }.merit()?;

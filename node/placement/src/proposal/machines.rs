@@ -12,6 +12,7 @@ use super::quality::annotate;
 use super::{JudgedBy, Proposal, traffic_of};
 use crate::budget::{Limits, ModelSizes, Offer};
 use crate::cost::device::DeviceSpeed;
+use crate::cost::disk::DiskRates;
 use crate::cost::evidence::Evidence;
 use crate::cost::queueing::Load;
 use crate::cost::speed::{Speeds, round_trip_s};
@@ -39,6 +40,8 @@ pub struct MachineSettings {
     pub grows_kv: Vec<bool>,
     /// Each machine's disk space for the model, where that is a limit.
     pub space_bytes: Vec<Option<u64>>,
+    /// The read rate of each machine's disk in bytes per second, where it is known.
+    pub disk_bytes_s: Vec<Option<u64>>,
 }
 
 /// A hypothetical machine, as described by the user.
@@ -70,7 +73,7 @@ impl Proposal {
         trace: Option<&RouteTrace>,
         answers: f64,
     ) -> Result<Self, String> {
-        whole(model, sizes, &numbered(machines), &BTreeSet::new(), trace, answers)
+        whole(model, sizes, &numbered(machines), &BTreeSet::new(), trace, answers, &DiskRates::default())
     }
 
     /// Like [`Self::for_machines`], in a mesh that may split the model by layers. Unless `split` forbids that, a
@@ -103,9 +106,10 @@ pub fn plan_machines(
     settings: &MachineSettings,
 ) -> Result<(Proposal, PipelinePlan), String> {
     trace.map(|trace| traffic_of(trace, sizes)).transpose()?;
-    let popularity = trace.map_or_else(|| Popularity::new(Vec::new()), Popularity::of_trace);
-    let (loss, nodes, split) =
-        (ExpectedLoss::new(popularity, Vec::new()).with_rungs(sizes.rungs()), numbered(machines), settings.split);
+    let nodes = numbered(machines);
+    let split = settings.split;
+    let rates = nodes.keys().zip(&settings.disk_bytes_s).filter_map(|(&node, &bytes_s)| Some((node, bytes_s?)));
+    let loss = expected_loss(sizes, trace).with_disks(DiskRates::new(rates));
     let space = |node: NodeId| settings.space_bytes.get(node.0 as usize - 1).copied().flatten();
     let devices = nodes.iter().enumerate().map(|(index, (&node, machine))| {
         let trunk = Some(sizes.trunk_bounds(&machine.limits).lowest());
@@ -148,7 +152,7 @@ pub fn plan_machines(
         homes.retain(|node, _| split == Split::Experts || input.devices[node.0 as usize - 1].whole_trunk.is_some());
         let trunks = trunks(sizes, &loss, &homes, copies);
         let pipeline = PipelinePlan { trunks, ..PipelinePlan::whole(split) };
-        whole(model, sizes, &homes, copies, trace, answers).map(|whole| (whole, pipeline))
+        whole(model, sizes, &homes, copies, trace, answers, loss.disks()).map(|whole| (whole, pipeline))
     };
     let decision = match input.decide() {
         Ok(decision) => decision,
@@ -163,6 +167,11 @@ pub fn plan_machines(
     Ok(annotate(described, &input, &decision, name))
 }
 
+fn expected_loss(sizes: &ModelSizes, trace: Option<&RouteTrace>) -> ExpectedLoss {
+    let popularity = trace.map_or_else(|| Popularity::new(Vec::new()), Popularity::of_trace);
+    ExpectedLoss::new(popularity, Vec::new()).with_rungs(sizes.rungs())
+}
+
 fn numbered(machines: &[Machine]) -> BTreeMap<NodeId, Machine> {
     (1..).map(NodeId).zip(machines.iter().cloned()).collect()
 }
@@ -174,10 +183,14 @@ fn whole(
     copies: &BTreeSet<NodeId>,
     trace: Option<&RouteTrace>,
     answers: f64,
+    disks: &DiskRates,
 ) -> Result<Proposal, String> {
     let judged_by = if trace.is_some() { JudgedBy::Trace } else { JudgedBy::Chance };
     let name = |node: NodeId| nodes[&node].name.clone();
-    with_input(model, sizes, nodes, copies, trace, answers, |input| Proposal::from_input(input, name, |_| judged_by))
+    with_input(model, sizes, nodes, copies, trace, answers, |input| {
+        let loss = input.loss.clone().with_disks(disks.clone());
+        Proposal::from_input(&PlannerInput { loss: &loss, ..*input }, name, |_| judged_by)
+    })
 }
 
 impl Outlook {
@@ -201,8 +214,8 @@ fn with_input<T>(
     plan: impl FnOnce(&PlannerInput<'_>) -> T,
 ) -> Result<T, String> {
     let traffic = trace.map(|trace| traffic_of(trace, sizes)).transpose()?;
-    let popularity = trace.map_or_else(|| Popularity::new(Vec::new()), Popularity::of_trace);
-    let loss = ExpectedLoss::new(popularity.clone(), Vec::new()).with_rungs(sizes.rungs());
+    let loss = expected_loss(sizes, trace);
+    let popularity = loss.popularity().clone();
     let trunks = trunks(sizes, &loss, nodes, copies);
     let too_small = nodes.values().zip(&trunks).filter_map(|(machine, trunk)| {
         let error = machine.check(model, sizes, *trunk).err()?;

@@ -180,9 +180,13 @@ pub(super) fn alternatives(input: &StageInput<'_>, planned: Outlook) -> Vec<Alte
     let mut by_size: Vec<usize> = (0..input.devices.len()).collect();
     by_size.sort_by_key(|&index| input.devices[index].memory_bytes);
     let (Some(&smallest), false) = (by_size.first(), input.experts.is_empty()) else { return Vec::new() };
+    let median = by_size[by_size.len() / 2];
+    let like = &input.devices[median];
+    let another = NodeId(input.devices.iter().map(|device| device.slot.node.0).max().unwrap_or(0).saturating_add(1));
+    let loss = input.loss.clone().with_disks(input.loss.disks().with_like(another, like.slot.node));
     let before = input.outlook();
     let with = |change: Change, apply: &dyn Fn(&mut StageInput<'_>)| {
-        let mut changed = input.clone();
+        let mut changed = StageInput { loss: &loss, ..input.clone() };
         apply(&mut changed);
         let after = changed.outlook();
         let tokens_s = planned.tokens_s * after.tokens_s / before.tokens_s.max(f64::MIN_POSITIVE);
@@ -194,9 +198,6 @@ pub(super) fn alternatives(input: &StageInput<'_>, planned: Outlook) -> Vec<Alte
         device.memory_bytes = device.memory_bytes.saturating_add(MORE_BYTES);
         device.fixed_bytes_max = device.fixed_bytes_max.saturating_add(MORE_BYTES);
     });
-    let median = by_size[by_size.len() / 2];
-    let like = &input.devices[median];
-    let another = NodeId(input.devices.iter().map(|device| device.slot.node.0).max().unwrap_or(0).saturating_add(1));
     let node = with(Change::Node(like.slot.node), &|changed| {
         changed.devices.push(Device { slot: Slot::new(another, 0), ..like.clone() });
         changed.speeds.push(input.speeds[median]);

@@ -9,6 +9,7 @@ use coel_store::{Assignment, NodeId, Precision};
 
 use crate::budget::ModelSizes;
 use crate::cost::device::{DeviceSpeed, PREFILL_CONTEXT, attention_macs};
+use crate::cost::disk::paged_row_s;
 use crate::cost::evidence::Evidence;
 use crate::search::outlook::PlannerInput;
 
@@ -38,12 +39,23 @@ impl Prefill<'_> {
         let spec = self.sizes.spec();
         let attention = spec.layers().iter().map(|layer| attention_macs(spec, layer, PREFILL_CONTEXT)).sum();
         let predicted = PlannerInput { evidence: &evidence, ..*input }.predict(replicas);
+        let disk_row_s = paged_row_s(longest_read_s(input, replicas));
         let tokens_s = predicted.into_iter().filter_map(|(node, prediction)| {
             let (speed, trunk) = self.nodes.get(&node)?;
             let row_s =
                 prediction.prompt_row_s? + trunk_macs * speed.mac_s[*trunk as usize] + speed.attention_s(attention);
-            Some((node, 1.0 / row_s))
+            Some((node, 1.0 / row_s.max(disk_row_s)))
         });
         tokens_s.collect()
     }
+}
+
+/// The longest time that any node takes to read the experts that it pages.
+fn longest_read_s(input: &PlannerInput<'_>, replicas: &Assignment) -> f64 {
+    let each = input.candidates.iter().filter(|host| host.page_bytes_max > 0).map(|host| {
+        let held =
+            replicas.iter().filter_map(|(expert, hosts)| input.experts.get(expert)?.bytes(*hosts.get(&host.node)?));
+        held.sum::<u64>().saturating_sub(host.expert_bytes_max) as f64 / input.loss.disks().bytes_s(host.node)
+    });
+    each.fold(0.0, f64::max)
 }

@@ -33,6 +33,8 @@ pub(super) fn annotate(
     if let Some(mut merit) = decision.merit.clone() {
         if matches!(decision.mode, Mode::Whole(_)) && merit.tokens_s.len() > 1 {
             forward(&mut proposal, input, &mut merit);
+        } else if matches!(decision.mode, Mode::Whole(_)) && merit.pages {
+            proposal.alternatives = alternatives(input, proposal.outlook);
         }
         pipeline.tradeoff = tradeoff(input, &merit, name);
     }

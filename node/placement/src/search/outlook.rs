@@ -155,7 +155,7 @@ impl PlannerInput<'_> {
                     None => missed += f64::from(count),
                 }
             }
-            all.missed_bytes = all.bytes.iter().sum::<f64>() * missed / uses;
+            all.missed_s = all.bytes.iter().sum::<f64>() * missed / uses / self.loss.disks().bytes_s(candidate.node);
         }
         self.evidence.speeds.of_held(&held)
     }

@@ -45,7 +45,7 @@ pub(crate) struct Decision {
     pub mode: Mode,
     /// Whether the layout is an incumbent, possibly with other replicas or precisions.
     pub is_incumbent: bool,
-    /// `None` if nodes pool their experts without stages.
+    /// `None` if nodes pool their experts because of `--split experts`, or because no chain fits.
     pub merit: Option<Merit>,
 }
 
@@ -165,7 +165,7 @@ impl Planner<'_> {
         self.forced_stages().or_else(|| {
             let has_copies = !all.is_empty();
             all.extend(self.chains(1).into_iter().filter(|it| it.is_incumbent || !has_copies || !self.is_copy(it)));
-            self.pick(all)
+            self.pick(all).map(|chosen| self.or_pooled(chosen))
         })
     }
 
@@ -200,7 +200,8 @@ impl Planner<'_> {
             all.retain(gains);
             self.keep_best_quality(&mut all);
         }
-        if self.input.split == Split::Auto {
+        // A node that must page does not count as able to serve alone, so time alone decides among layouts that page.
+        if self.input.split == Split::Auto && all.iter().any(|one| !one.merit.pages) {
             self.keep_independent_or_fast(&mut all);
         }
         let least_loss = all.iter().map(|one| one.merit.loss).fold(f64::MAX, f64::min);

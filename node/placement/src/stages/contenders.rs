@@ -41,6 +41,17 @@ pub(crate) struct Merit {
     pub contended_s: f64,
 }
 
+impl Merit {
+    /// Adds the route of the `share` of requests that arrive at `entry`.
+    pub(super) fn add_route(&mut self, entry: NodeId, first_hop: NodeId, share: f64, timing: Timing) {
+        self.first_hops.insert(entry, first_hop);
+        self.tokens_s.insert(entry, 1.0 / timing.token_s());
+        self.token_s += share * timing.token_s();
+        self.request_s += share * timing.request_s();
+        self.contended_s += share * timing.contended_s();
+    }
+}
+
 /// A chain with its replicas, or with the peers that hold its excess experts.
 #[derive(Debug, Clone)]
 pub(super) struct Chain {
@@ -52,7 +63,7 @@ pub(super) struct Chain {
 
 #[derive(Debug, Clone)]
 pub(super) enum Design {
-    /// No stages: each of these nodes holds a complete copy of the model.
+    /// No stages: each of these nodes holds a complete copy of the model. If there are none, nodes pool their experts.
     Copies(BTreeSet<NodeId>),
     Chain(Chain),
 }
@@ -210,11 +221,7 @@ impl Planner<'_> {
         }
         for &(entry, share) in &self.entries {
             let (route, timing) = self.route(stages, &works, entry)?;
-            merit.first_hops.insert(self.node(entry), self.node(stages[route[0]].device));
-            merit.tokens_s.insert(self.node(entry), 1.0 / timing.token_s());
-            merit.token_s += share * timing.token_s();
-            merit.request_s += share * timing.request_s();
-            merit.contended_s += share * timing.contended_s();
+            merit.add_route(self.node(entry), self.node(stages[route[0]].device), share, timing);
         }
         Some(merit)
     }

@@ -5,6 +5,7 @@ mod context;
 mod forecast;
 mod ladders;
 mod monotonic;
+mod paging;
 mod rollout;
 mod space;
 mod timed;
@@ -271,6 +272,7 @@ impl Mesh {
             trunk: node.accepts,
             kv_tokens_min,
             space_bytes: node.space_bytes,
+            disk_bytes_s: None,
         };
         self.context.stage_offers.insert(id, Arc::new(stage_offer));
         self.nodes.insert(id, node);

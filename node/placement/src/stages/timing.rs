@@ -11,7 +11,7 @@ use coel_store::{NodeId, Precision};
 use super::StageInput;
 use super::capacity::{Fitted, Planner};
 use crate::cost::device::{OUTPUT_TOKENS, PIPELINED_ROWS, PROMPT_TOKENS, prefilled_share};
-use crate::cost::speed::DISK_BYTES_S;
+use crate::cost::disk::paged_row_s;
 use crate::usage::written::weights;
 
 /// The latency of a message to another device of the same node.
@@ -120,9 +120,14 @@ impl Planner<'_> {
     }
 
     /// Seconds to transmit `bytes` between two devices.
-    fn transfer_s(&self, from: usize, to: usize, bytes: u64) -> f64 {
+    pub fn transfer_s(&self, from: usize, to: usize, bytes: u64) -> f64 {
         let (from, to) = (self.node(from), self.node(to));
         if from == to { 0.0 } else { bytes as f64 / self.input.links.link_bytes_s(from, to) }
+    }
+
+    /// Seconds for a device to read `bytes` of experts from its node's disk.
+    pub fn read_s(&self, device: usize, bytes: f64) -> f64 {
+        bytes / self.input.loss.disks().bytes_s(self.node(device))
     }
 
     /// Adds the link between two stages to `timing`. The link carries f32 rows.
@@ -132,7 +137,7 @@ impl Planner<'_> {
     }
 
     /// The cost of these layers' routed experts on one device.
-    fn expert_work(&self, device: usize, layers: &Range<usize>, fill: f64) -> Work {
+    pub fn expert_work(&self, device: usize, layers: &Range<usize>, fill: f64) -> Work {
         let (mix, speed) = (self.mix(device, layers, fill), &self.input.speeds[device]);
         let weigh = |amounts: [f64; 3], seconds: [f64; 3]| amounts.iter().zip(seconds).map(|(a, s)| a * s).sum::<f64>();
         let weights = prefilled_share(layers, self.layers.count()) * self.input.sizes.block_weights() as f64;
@@ -160,10 +165,9 @@ impl Planner<'_> {
         };
         if *excess > 0.0 {
             let mix = self.mix(*device, layers, *fill);
-            // A chunk of a prompt needs nearly every expert once.
-            let paged_s = (excess - remote).max(0.0) * mix.total_bytes() / DISK_BYTES_S;
+            let paged_s = self.read_s(*device, (excess - remote).max(0.0) * mix.total_bytes());
             work.token_s += self.active_share() * paged_s;
-            work.row_s += paged_s / CHUNK_ROWS as f64;
+            work.row_s = work.row_s.max(paged_row_s(paged_s));
             let row_bytes = sizes.row_bytes(mix.precisions().last().unwrap_or(Precision::Exact));
             // Peers hold whole layers, so their fraction of the experts is the fraction of layers that pay for a call.
             let sparse = sizes.spec().layers()[layers.clone()].iter().filter(|layer| layer.experts().is_some()).count();

@@ -1,7 +1,8 @@
 //! Evaluates the whole mode (no stages) with the cost model of stages, so that the two can be compared.
 //!
 //! A node that can serve alone holds a complete copy at its own best precision, and requests go to the most precise
-//! copies. Nodes pool their experts only under `--split experts`, or if no chain fits.
+//! copies. Nodes pool their experts only under `--split experts`, if no chain fits, or to
+//! [page faster](super::pooled).
 
 use coel_store::{Precision, Preference, Split, Stages};
 
@@ -29,7 +30,7 @@ impl StageInput<'_> {
 impl Planner<'_> {
     /// The devices that hold the whole trunk, each with the bytes left for experts. The trunk's precision is capped at
     /// `trunk`.
-    fn homes(&self, trunk: Precision) -> impl Iterator<Item = (usize, ExpertRoom)> {
+    pub fn homes(&self, trunk: Precision) -> impl Iterator<Item = (usize, ExpertRoom)> {
         self.devices().filter_map(move |device| {
             let trunk = self.input.devices[device].whole_trunk?.min(self.trunk(device, &self.all(), trunk));
             Some((device, self.room(device, &self.all(), trunk)?))

@@ -92,6 +92,7 @@ impl HostingHandles {
             found.lost.clone(),
         );
         self.measure_space(&seen, &found).await;
+        self.measure_disk(&seen, &found).await;
         found
     }
 

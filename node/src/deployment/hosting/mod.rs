@@ -18,6 +18,7 @@ pub mod claims;
 mod copying;
 pub(crate) mod corruption;
 pub(crate) mod coverage;
+mod disk_offer;
 mod disk_room;
 mod driver;
 pub mod gate_bias;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::nn::rounding::{WireMode, WirePrecision};
 use coel_pipeline::CHUNK_ROWS_MAX;
+use coel_placement::internal::{DISK_BYTES_S, paged_row_s};
 use coel_store::{NodeId, Precision};
 
 use crate::base::ids;
@@ -16,8 +17,7 @@ use crate::mesh::advert::StageLoad;
 /// The speeds assumed for a device that has not been measured.
 const BYTES_S_UNKNOWN: f64 = 5e9;
 const MACS_S_UNKNOWN: f64 = 20e9;
-/// The bandwidths assumed for disks, and for the links of expert calls.
-const DISK_BYTES_S: f64 = 2e9;
+/// The bandwidth assumed for the links of expert calls.
 const LINK_BYTES_S: f64 = 1e8;
 /// The loss assigned to lossy expert calls, in the unit of [`Experts::loss`].
 const LOSSY_CALLS: u16 = 50;
@@ -97,10 +97,10 @@ pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedMod
         step_s += active * bytes as f64 * byte_s;
         row_s += active * count as f64 * block_s;
     }
-    // A chunk of a prompt needs nearly every expert once.
-    let paged_s = experts.paged_bytes as f64 / DISK_BYTES_S;
+    let disk_bytes_s = view.offer().disk_bytes_s().map_or(DISK_BYTES_S, |bytes_s| bytes_s.max(1) as f64);
+    let paged_s = experts.paged_bytes as f64 / disk_bytes_s;
     step_s += active * paged_s;
-    row_s += paged_s / CHUNK_ROWS_MAX as f64;
+    row_s = row_s.max(paged_row_s(paged_s));
     for &(count, round_trip_ms) in experts.remote.values() {
         let (calls, round_trip_s) = (1.0 - (1.0 - active).powi(count as i32), f64::from(round_trip_ms) / 1e3);
         step_s += calls * round_trip_s;

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use coel_base::text::abridged;
 use coel_os::sync::lock;
-use coel_placement::internal::{EngineTimes, RecentTimes, SpaceOffer, SpaceReading};
+use coel_placement::internal::{DiskRateOffer, EngineTimes, RecentTimes, SpaceOffer, SpaceReading};
 use coel_store::{Bounds, ModelId, Precision};
 use tokio::sync::watch;
 
@@ -53,6 +53,7 @@ struct Node {
     space: watch::Sender<Option<u64>>,
     cache_clears: Mutex<Clears>,
     needs_wire_costs: AtomicBool,
+    disk_rate: Mutex<DiskRateOffer>,
 }
 
 /// Marks a model as held by a training run, until it is dropped.
@@ -141,6 +142,7 @@ impl OwnOffer {
             space,
             cache_clears,
             needs_wire_costs: AtomicBool::new(false),
+            disk_rate: Mutex::default(),
         };
         Self { node: Arc::new(node), part }
     }
@@ -227,7 +229,18 @@ impl OwnOffer {
         let (devices, grows_kv) = self.node.devices.get().copied().unwrap_or((1, false));
         let mut budget = NodeBudget::new(&self.limits(), devices);
         (budget.grows_kv, budget.space_bytes) = (grows_kv, *self.node.space.borrow());
+        budget.disk_bytes_s = self.disk_bytes_s();
         budget
+    }
+
+    /// The disk's advertised read rate, once it is measured.
+    pub(crate) fn disk_bytes_s(&self) -> Option<u64> {
+        lock(&self.node.disk_rate).bytes_s()
+    }
+
+    pub(crate) fn observe_disk_rate(&self, bytes_s: u64) {
+        let is_news = lock(&self.node.disk_rate).observe(bytes_s, Instant::now());
+        self.notify(is_news);
     }
 
     /// Sets the file system's space for all models. It is rounded up, so that small writes trigger no advert.
@@ -437,6 +450,10 @@ impl OwnOffer {
         // Hosting writes the offer, then the stage offer, then the basis. Read in the reverse order, so that a new
         // basis or stage offer is never paired with an older offer.
         let (basis, stage_offer, offer, about) = (self.basis(), self.stage_offer(), self.get(), self.about());
+        let mut stage_offer = stage_offer.as_deref().cloned();
+        if let Some(stages) = &mut stage_offer {
+            stages.disk_bytes_s = self.disk_bytes_s();
+        }
         let disk = self.details().disk.clone();
         let kernels = self.details().kernels.clone();
         let Details { encoder, encoder_disk, .. } = *self.details();
@@ -449,7 +466,7 @@ impl OwnOffer {
             basis,
             allowance: *self.part.allowance.borrow(),
             trunk_accepts: self.trunk_accepts(),
-            stage_offer: stage_offer.as_deref().cloned(),
+            stage_offer,
             stage_loads: self.stage_loads(),
             vram_bytes: about.vram_bytes,
             speed_age_s: about.speed_age_s,

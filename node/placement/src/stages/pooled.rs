@@ -1,0 +1,126 @@
+//! Evaluates the split by experts for a mesh that must page.
+//!
+//! Stages take turns in decode, so only their caches add up. If each layer's experts are spread over the nodes, all
+//! disks read a token's misses at once. In return, every layer pays a round trip, and sends a prompt's rows over
+//! the link.
+
+use std::collections::BTreeSet;
+
+use coel_store::{Precision, Split, Stages};
+
+use super::capacity::{Fitted, Planner};
+use super::contenders::{Contender, Design, Merit};
+use super::timing::{Timing, Work};
+use crate::cost::disk::paged_row_s;
+
+/// The largest of `n` normal values exceeds their mean by about `SPREAD * ln(n)` standard deviations, for small `n`.
+const SPREAD: f64 = 0.8;
+
+/// A node that runs all layers and holds some of each layer's experts.
+struct Home {
+    stage: Fitted,
+    /// The fraction of all experts that it holds, and the fraction of all experts that it pages.
+    held: f64,
+    paged: f64,
+}
+
+impl Planner<'_> {
+    /// Replaces a `chosen` layout that pages with the split by experts, if that has its quality and is faster.
+    pub fn or_pooled(&self, chosen: Contender) -> Contender {
+        let input = self.input;
+        if !chosen.merit.pages || input.split != Split::Auto || !input.can_be_whole() {
+            return chosen;
+        }
+        let Some(pooled) = self.pooled() else { return chosen };
+        let gain_min = match (chosen.is_incumbent, pooled.is_incumbent) {
+            (true, false) => input.gain_min,
+            (false, true) => 1.0 / input.gain_min,
+            _ => 1.0,
+        };
+        let is_better = pooled.merit.context >= chosen.merit.context
+            && !chosen.merit.is_more_precise_than(&pooled.merit)
+            && pooled.merit.request_s * gain_min < chosen.merit.request_s;
+        if is_better && self.is_whole_feasible() { pooled } else { chosen }
+    }
+
+    fn pooled(&self) -> Option<Contender> {
+        let input = self.input;
+        let homes = self.paging_homes()?;
+        let context = homes.iter().map(|home| self.context(home.stage.device)).min()?;
+        let mut merit = Merit { pages: true, context, ..Merit::default() };
+        for Home { stage, held, .. } in &homes {
+            let exact = self.mix(stage.device, &stage.layers, stage.fill).count[Precision::Exact as usize];
+            merit.loss += held * self.loss(stage);
+            merit.exact += held * exact / input.experts.len() as f64;
+        }
+        for &(entry, share) in &self.entries {
+            let hop_s = |home: &Home| self.hop_s(entry, home.stage.device);
+            let home = homes.iter().min_by(|a, b| hop_s(a).total_cmp(&hop_s(b)))?;
+            let timing = Timing::default().with(self.pooled_work(home, &homes)).delayed(2.0 * hop_s(home));
+            merit.add_route(self.node(entry), self.node(home.stage.device), share, timing);
+        }
+        // Without stages, every node that holds experts is a helper.
+        let is_deployed = input.incumbents.first().is_some_and(Stages::is_empty) && input.helpers.len() > 1;
+        Some(Contender {
+            design: Design::Copies(BTreeSet::new()),
+            offered_tokens: context,
+            cost_s: merit.request_s,
+            fetching: 1.0,
+            is_deployed,
+            is_incumbent: is_deployed || input.incumbents.iter().skip(1).any(Stages::is_empty),
+            merit,
+        })
+    }
+
+    /// The nodes that hold the whole trunk, with the shares that the expert planner gives them. `None` unless at least
+    /// two of them page, each within its disk.
+    fn paging_homes(&self) -> Option<Vec<Home>> {
+        let mut all = Vec::new();
+        for (device, room) in self.homes(Precision::Exact) {
+            let trunk = self.input.devices[device].whole_trunk.filter(|_| self.can_hold(device, &self.all()))?;
+            let bytes = self.mix(device, &self.all(), 0.0).total_bytes().max(1.0);
+            let weight = self.input.loss.disks().weight(self.node(device), room.memory_bytes) as f64;
+            let stage = Fitted { device, layers: self.all(), trunk, fill: 0.0, excess: 0.0 };
+            let home = Home { stage, held: room.memory_bytes as f64 / bytes, paged: 0.0 };
+            all.push((home, if self.can_page(device, room) { weight } else { 0.0 }, room.disk_bytes as f64 / bytes));
+        }
+        let excess = 1.0 - all.iter().map(|(home, ..)| home.held).sum::<f64>();
+        if excess <= 0.0 || all.iter().filter(|(_, weight, _)| *weight > 0.0).count() < 2 {
+            return None;
+        }
+        let weights: f64 = all.iter().map(|(_, weight, _)| weight).sum();
+        let each = all.into_iter().map(|(mut home, weight, held_max)| {
+            home.paged = excess * weight / weights;
+            home.held += home.paged;
+            (home.held <= held_max).then_some(home)
+        });
+        each.collect()
+    }
+
+    /// The cost of all layers at `home`. In each layer, it waits for the slowest of `hosts`.
+    fn pooled_work(&self, home: &Home, hosts: &[Home]) -> Work {
+        let sizes = self.input.sizes;
+        let top_k = sizes.experts_per_token().max(1) as f64;
+        let calls = sizes.pairs_per_token() as f64 / top_k;
+        let mut slowest = Work::default();
+        let mut serial_s = 0.0;
+        let mut deviation_s = 0.0;
+        for Home { stage, held, paged } in hosts {
+            let compute = self.expert_work(stage.device, &stage.layers, stage.fill);
+            let read_s = self.read_s(stage.device, self.mix(stage.device, &stage.layers, stage.fill).total_bytes());
+            let latency_s = calls * 2.0 * self.hop_s(home.stage.device, stage.device);
+            let transfer_s =
+                calls * self.transfer_s(home.stage.device, stage.device, sizes.row_bytes(Precision::Exact));
+            let token_s = held * compute.token_s + paged * self.active_share() * read_s + latency_s + transfer_s;
+            let row_s = (held * compute.row_s).max(paged_row_s(paged * read_s)) + transfer_s;
+            slowest = Work { token_s: slowest.token_s.max(token_s), row_s: slowest.row_s.max(row_s) };
+            serial_s += token_s;
+            // A host's misses in one layer are roughly Poisson distributed, with a mean of `paged * top_k`.
+            deviation_s += self.active_share() * read_s * (paged / top_k).sqrt() / hosts.len() as f64;
+        }
+        let experts_s = (slowest.token_s + SPREAD * (hosts.len() as f64).ln() * deviation_s).min(serial_s);
+        let whole = self.work(&home.stage, &[]);
+        let own = self.expert_work(home.stage.device, &home.stage.layers, home.stage.fill);
+        Work { token_s: whole.token_s - own.token_s + experts_s, row_s: whole.row_s - own.row_s + slowest.row_s }
+    }
+}

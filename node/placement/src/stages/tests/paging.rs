@@ -1,0 +1,69 @@
+//! Tests of meshes whose memory does not hold the model at any precision.
+
+use super::*;
+use crate::proposal::alternatives::Change;
+
+/// A node with memory for the trunk and a quarter of the experts.
+fn pager(ping_us: u32) -> Node {
+    let sizes = GRANITE.model().sizes;
+    let memory_bytes = sizes.fixed_bytes(KV_TOKENS, Precision::Exact) + sizes.experts_bytes(Precision::Exact) / 4;
+    Node { disk_bytes: Some(100 * GB), accepts: Bounds::only(Precision::Exact), ping_us, ..node(memory_bytes) }
+}
+
+fn with_disks(ping_us: u32, rates: &[u64]) -> Mesh {
+    let mut mesh = Mesh::new(GRANITE, vec![pager(ping_us); rates.len()]);
+    for (offer, &bytes_s) in mesh.context.stage_offers.values_mut().zip(rates) {
+        Arc::make_mut(offer).disk_bytes_s = Some(bytes_s);
+    }
+    mesh
+}
+
+/// The percentage of the experts of `layers` that node 2 holds.
+fn percent_on_second(mesh: &Mesh, layers: Range<u16>) -> usize {
+    let mut replicas = mesh.layout().replicas;
+    replicas.retain(|expert, _| layers.contains(&expert.layer));
+    100 * replicas.values().filter(|hosts| hosts.contains_key(&NodeId(2))).count() / replicas.len()
+}
+
+#[track_caller]
+fn check_stable(mesh: &mut Mesh) {
+    let before = mesh.layout();
+    mesh.after(3600);
+    mesh.leader = Leader::default();
+    mesh.settle();
+    mesh.after(3600);
+    assert!(mesh.layout() == before, "{:?}", mesh.log);
+}
+
+#[test]
+fn two_paging_nodes_share_the_layers_on_a_slow_link() {
+    let mut mesh = with_disks(20_000, &[2 * GB; 2]).with(Split::Auto, 2);
+    assert_eq!(mesh.staged_nodes(), [1, 2].into());
+    assert!((30..=70).contains(&percent_on_second(&mesh, 0..24)), "{:?}", mesh.stages());
+    check_stable(&mut mesh);
+}
+
+#[test]
+fn slow_disks_on_a_fast_link_read_each_layer_together() {
+    let mut mesh = with_disks(100, &[GB / 10; 2]).with(Split::Auto, 2);
+    assert!(mesh.stages().is_empty(), "{:?}", mesh.stages());
+    assert!((0..24).all(|layer| (15..=85).contains(&percent_on_second(&mesh, layer..layer + 1))));
+    check_stable(&mut mesh);
+}
+
+#[test]
+fn the_faster_disk_takes_nearly_all_paging() {
+    for split in [Split::Auto, Split::Layers, Split::Experts] {
+        let mut mesh = with_disks(300, &[5 * GB, GB / 2]).with(split, 2);
+        let percent = percent_on_second(&mesh, 0..24);
+        assert!((20..=40).contains(&percent), "{split:?}: {percent}");
+        check_stable(&mut mesh);
+    }
+}
+
+#[test]
+fn a_paging_node_is_advised_to_add_a_machine() {
+    let [one, two] = [1, 2].map(|count| with_disks(300, &vec![GB; count]).with(Split::Auto, 2).plan(None).0);
+    let advised = one.alternatives.iter().find(|it| matches!(it.change, Change::Node(_))).unwrap().outlook.tokens_s;
+    assert!(advised.min(two.outlook.tokens_s) > 1.3 * one.outlook.tokens_s, "{advised} {:?}", two.outlook);
+}
