@@ -144,7 +144,9 @@ async fn an_update_sends_a_peer_only_the_changed_blobs() {
 async fn a_version_that_does_not_fit_is_refused_while_a_member_is_off() {
     let _turn = turn().await;
     let mut mesh = Mesh::new(launcher()).unwrap();
-    let data = mesh.create(NodeSpec { memory_bytes: 12 << 20, ..spec("desk") }).await.unwrap().data();
+    let mut desk = NodeSpec { memory_bytes: 12 << 20, ..spec("desk") };
+    desk.flags.push("--auto-paging=false".into());
+    let data = mesh.create(desk).await.unwrap().data();
     let path = mesh.folder().join("tiny.gguf");
     let import = ["model", "import", path.to_str().unwrap()];
     write(&path, fs::read(SMALL).unwrap());

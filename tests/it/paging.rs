@@ -163,6 +163,24 @@ async fn experts_are_paged_from_disk_until_memory_suffices() {
 }
 
 #[tokio::test]
+async fn a_model_that_fits_in_no_other_way_is_paged_without_a_disk_budget() {
+    let _turn = turn().await;
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    let data = mesh.create(spec("a", 30, None)).await.unwrap().data();
+    let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
+    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    let status = until(&mut mesh, 0, "all experts are paged", |it| it.readiness.ready && it.own.paged == EXPERTS).await;
+    assert_eq!(status.nodes[0].disk_budget_bytes, None);
+    let plan = coel_at(&data, ["plan"]).await;
+    assert!(plan.printed().contains("more memory would end that"), "{plan:#?}");
+    within_budgets(&mut mesh).await;
+
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![spec("b", 90, None)], &invite).await.unwrap();
+    until(&mut mesh, 0, "paging has ended", |it| it.readiness.ready && is_settled(it, 2) && it.own.paged == 0).await;
+}
+
+#[tokio::test]
 async fn unusable_disk_and_vram_budgets_are_refused() {
     let _turn = turn().await;
     // The slices of the bundled model take some 20 MB: with a smaller disk budget the import is refused, and nothing is

@@ -3,6 +3,7 @@
 pub use coel_common::internal::EngineTimes;
 
 pub use crate::admission::{adopt_load, requeue};
+pub use crate::budget::context::paging_kv_tokens;
 pub use crate::budget::offer::AUTO_DISK_BYTES;
 pub use crate::budget::space::{SpaceOffer, SpaceReading, ample_space_bytes, trunk_in_space};
 pub use crate::budget::trunk_sources::best_trunk;
@@ -17,8 +18,8 @@ pub use crate::leader::unavailable::unavailable;
 pub use crate::models::facts::ResidencyFacts;
 pub use crate::models::local::{Cover, Prospect, Prospects};
 pub use crate::models::outlook::{expected_kv_tokens, is_starved, obstacle};
-pub use crate::models::paging::PagingForecast;
-pub use crate::proposal::machines::{MachineSettings, plan_machines};
+pub use crate::models::paging::{PagingForecast, PagingNeed};
+pub use crate::proposal::machines::MachineSettings;
 
 /// The planner of vision towers and embedding models.
 pub mod encoders {
@@ -34,7 +35,9 @@ use coel_store::internal::MeshState;
 use coel_store::{ExpertId, Split, Update};
 
 use crate::budget::{Limits, ModelSizes};
+use crate::models::paging::missing_memory;
 use crate::models::{ModelPlanner, Step};
+use crate::proposal::machines::{Machine, Planned, plan_with_paging};
 use crate::{Decisions, Effect, Leader, PipelinePlan, Proposal, RoutingBase, RoutingTracker, RoutingWindow};
 
 // These are free functions, because methods on the released types would become part of the released API.
@@ -67,6 +70,22 @@ pub fn proposal(
     split: Option<Split>,
 ) -> Result<(Proposal, PipelinePlan), String> {
     Proposal::plan(facts, trace, answers, split)
+}
+
+/// Plans for hypothetical machines, as if they joined in list order.
+///
+/// # Errors
+/// As for [`Proposal::for_machines_with_stages`].
+pub fn plan_machines(
+    model: &str,
+    sizes: &ModelSizes,
+    machines: &[Machine],
+    trace: Option<&RouteTrace>,
+    answers: f64,
+    settings: &MachineSettings,
+) -> Planned {
+    let limits: Vec<Limits> = machines.iter().map(|machine| machine.limits).collect();
+    plan_with_paging(model, sizes, machines, trace, answers, settings, missing_memory(sizes, &limits, settings.split))
 }
 
 /// The context length that takes priority over precision on a device with these limits.

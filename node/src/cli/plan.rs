@@ -9,6 +9,7 @@ use coel_model::kernels::kv::KvPrecision;
 use coel_model::tools::trace::RouteTrace;
 use coel_model::weights::input::text;
 use coel_placement::internal::{MachineSettings, plan_machines};
+use coel_store::internal::Rounded;
 use coel_store::{Bounds, Precision, Split};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -85,6 +86,8 @@ struct NodeTable {
     memory: Option<Size>,
     #[serde(default, deserialize_with = "size")]
     disk: Option<Size>,
+    #[serde(default, deserialize_with = "keys::boolean")]
+    auto_paging: Option<bool>,
     #[serde(default, deserialize_with = "keys::tokens")]
     kv_tokens: Option<usize>,
     #[serde(default, deserialize_with = "keys::keyword")]
@@ -204,7 +207,10 @@ fn show(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Resu
         Some(advice) => format!("A context of {tokens} tokens is reserved. {advice}"),
         None => format!("A context of {tokens} tokens is reserved, which is the model's limit."),
     });
-    for line in context.iter().chain(&pipeline.tradeoff) {
+    let paging = pipeline
+        .missing_bytes
+        .map(|bytes| format!("Experts are paged from disk. {} more memory would end that.", Rounded::Up(bytes)));
+    for line in paging.iter().chain(&context).chain(&pipeline.tradeoff) {
         writeln!(super::console::stdout(), "{}", single_line(line))?;
     }
     Ok(())
@@ -234,6 +240,7 @@ fn machines(text: &str) -> Result<(Vec<Machine>, MachineSettings), String> {
     let each = || tables.iter().flat_map(|table| std::iter::repeat_n(table, table.count as usize));
     let settings = MachineSettings {
         grows_kv: each().map(|table| table.kv_tokens.is_none()).collect(),
+        auto_paging: each().map(|table| table.auto_paging.unwrap_or(true)).collect(),
         disk_bytes_s: each().map(|table| table.disk_reads.map(|Rate(bytes_s)| bytes_s)).collect(),
         ..MachineSettings::default()
     };

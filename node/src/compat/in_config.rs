@@ -231,6 +231,7 @@ impl From<Config> for NodeConfig {
         Self {
             devices: vec![config.device],
             cache_disk_bytes: cache_disk.map_or(crate::config::CACHE_DISK_BYTES, |size| size.0),
+            auto_paging: false,
             api_pull: false,
             checks_token_ids: true,
             data: config.data,

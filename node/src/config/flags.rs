@@ -54,13 +54,17 @@ pub(crate) struct Flags {
     #[arg(long, env = "COEL_VRAM", value_name = "SIZE", help_heading = RESOURCES)]
     #[serde(deserialize_with = "size")]
     pub vram: Option<Size>,
-    /// Disk budget for weights; enables paging [default: unlimited, no paging].
+    /// Disk budget for weights; enables paging [default: unlimited].
     ///
     /// With a disk budget the node may be assigned more experts than fit in memory, and reads them from disk on demand. An
     /// imported checkpoint does not count towards the budget.
     #[arg(long, env = "COEL_DISK", value_name = "SIZE", help_heading = RESOURCES)]
     #[serde(deserialize_with = "size")]
     pub disk: Option<Size>,
+    /// Without --disk, page experts from disk if a model fits the mesh in no other way [default: true].
+    #[arg(long, env = "COEL_AUTO_PAGING", value_name = "BOOL", help_heading = RESOURCES)]
+    #[serde(deserialize_with = "keys::boolean")]
+    pub auto_paging: Option<bool>,
     /// Disk budget for cached prompts of all models; 0 deletes them and stores no more [default: 4GiB].
     ///
     /// Entries are encrypted, expire after a week without use, and give way to weights. They do not count towards --disk.
@@ -279,6 +283,7 @@ impl Flags {
             vram: self.vram.or(below.vram),
             disk: self.disk.or(below.disk),
             store_only: self.store_only || below.store_only,
+            auto_paging: self.auto_paging.or(below.auto_paging),
             cache_disk: self.cache_disk.or(below.cache_disk),
             upload_limit: self.upload_limit.or(below.upload_limit),
             kv_tokens: self.kv_tokens.or(below.kv_tokens),

@@ -123,6 +123,8 @@ pub(crate) struct NodeConfig {
     pub store_only: bool,
     /// The budget of the prompt cache on disk.
     pub cache_disk_bytes: u64,
+    /// Whether a node without a disk budget pages a model that fits in no other way.
+    pub auto_paging: bool,
     /// Bandwidth limit for sending weights.
     pub upload_limit: Option<Rate>,
     /// The compute device, or the first of a list of GPUs.
@@ -235,6 +237,7 @@ impl Flags {
                 trunk: args.trunk.unwrap_or_default(),
             },
             store_only: args.store_only,
+            auto_paging: args.auto_paging.unwrap_or(true),
             cache_disk_bytes: args.cache_disk.map_or(CACHE_DISK_BYTES, |size| size.0),
             upload_limit: args.upload_limit,
             device: devices[0],

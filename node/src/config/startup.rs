@@ -258,7 +258,7 @@ mod tests {
                      --api 127.0.0.1:0 --api-name a.test --cors http://a.test --strict-api --memory 63963137 --vram 1GiB \
                      --disk 101MiB --store-only=false --kv-tokens 99 --kv q8 --precision q8.. --trunk ..q8 --device cuda:1,cuda:0 \
                      --priority normal --gate-bias 0.5,1 --quality int8 --shed false --executor burn --standby false \
-                     --predictor off --api-pull --threads 3 --cache-disk 0 --check-token-ids false \
+                     --predictor off --api-pull --threads 3 --cache-disk 0 --auto-paging false --check-token-ids false \
                      --fuse 0.98 --prune auto --gate-kl 0 --train-memory 0 --speculate false --draft org/name";
         let folder = Folder::new();
         let (first, second) = (folder.start(flags), folder.start(""));

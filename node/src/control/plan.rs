@@ -32,7 +32,11 @@ pub(super) async fn plan(
             return if_loaded_alone(&view, trace.as_ref(), answers, split);
         }
         let facts = PlanFacts { reports, ..view.plan_facts() };
-        coel_placement::internal::proposal(&view.for_planning(facts), trace.as_ref(), answers, split)
+        let (proposal, mut pipeline) =
+            coel_placement::internal::proposal(&view.for_planning(facts), trace.as_ref(), answers, split)?;
+        let forecast = view.model().and_then(|model| view.model_inputs().paging_forecast_of(model));
+        pipeline.missing_bytes = forecast.filter(|_| proposal.problem.is_none()).map(|it| it.missing_bytes);
+        Ok((proposal, pipeline))
     });
     let (proposal, pipeline) = planned.await?;
     let plan = Extended { base: node.status.plan(proposal), extra: json!({ "pipeline": pipeline }) };
@@ -70,7 +74,15 @@ fn if_loaded_alone(
     let demands = ids.iter().map(|node| inputs.nodes[node].demand.get(&model.id));
     let space_bytes = demands.map(|it| Some(it?.space_bytes?.saturating_add(it?.space_taken_bytes))).collect();
     let disk_bytes_s = ids.iter().map(|node| inputs.nodes[node].budget?.disk_bytes_s).collect();
-    let settings = MachineSettings { split, context_floor: facts.context_floor(), grows_kv, space_bytes, disk_bytes_s };
+    let auto_paging = ids.iter().map(|node| inputs.nodes[node].budget.is_some_and(|it| it.auto_paging)).collect();
+    let settings = MachineSettings {
+        split,
+        context_floor: facts.context_floor(),
+        grows_kv,
+        auto_paging,
+        space_bytes,
+        disk_bytes_s,
+    };
     let (mut proposal, mut pipeline) = plan_machines(name, &model.sizes, &machines, trace, answers, &settings)?;
     // The plan numbers its machines from 1.
     let id = |number: NodeId| (1..).map(NodeId).zip(&ids).find(|(own, _)| *own == number).map_or(number, |(_, id)| *id);

@@ -85,6 +85,7 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
     let (metrics, answers, offer) = (Arc::new(Metrics::default()), AnswerGate::default(), OwnOffer::new(&limits));
     let imports = Imports::within(offer.work().clone());
     offer.set_devices(config.devices().len(), config.kv_tokens_is_default());
+    offer.set_auto_paging(config.auto_paging && limits.disk_bytes.is_none() && limits.memory_bytes > 0);
     offer.set_cache_clears(last_clears(&config.data, log.mesh_id()));
     if config.store_only {
         offer.set_store_only();

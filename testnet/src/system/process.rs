@@ -30,7 +30,7 @@ pub struct Launcher {
     program: PathBuf,
     executor: ExecutorKind,
     split: Split,
-    /// If set, nodes are not given `--shed`, and are given `--split` only if it differs from their default.
+    /// If set, nodes are not given `--shed` or `--auto-paging`, and `--split` only if it differs from their default.
     has_node_defaults: bool,
     speculates: bool,
 }
@@ -91,8 +91,9 @@ impl Launcher {
         let mut settings = match (self.has_node_defaults, self.split) {
             (true, Split::Auto) => Vec::new(),
             (true, _) => vec![split],
-            // The nodes share one machine, so each would mistake the others for outside load.
-            (false, _) => vec![split, ("COEL_SHED", "false")],
+            // The nodes share one machine, so each would mistake the others for outside load. Paging would hide a
+            // budget that is too small for the scenario.
+            (false, _) => vec![split, ("COEL_SHED", "false"), ("COEL_AUTO_PAGING", "false")],
         };
         settings.extend((!self.speculates).then_some(("COEL_SPECULATE", "off")));
         settings

@@ -3,8 +3,8 @@
 use coel_common::CHUNK_ROWS;
 use coel_kernels::kv::KvPrecision;
 
-use super::ModelSizes;
 use super::layers::longest_fit;
+use super::{Limits, ModelSizes};
 use crate::size::Size;
 
 /// The context that coding agents need.
@@ -14,6 +14,21 @@ const AGENT_TOKENS: usize = 32_768;
 const MEMORY_PARTS: u64 = 4;
 /// Context lengths derived from memory are multiples of this.
 const ROUNDED_TO: usize = 256;
+
+/// The KV pool of a device that pages automatically, whose expert cache leaves no memory for the pool to grow into. It
+/// takes up to a quarter of that cache, or up to half for the minimum context `floor`.
+pub fn paging_kv_tokens(sizes: &ModelSizes, limits: &Limits, floor: usize) -> usize {
+    let fixed_bytes = sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, sizes.trunk_bounds(limits).lowest());
+    let taken_bytes = fixed_bytes + sizes.paging_bytes_min(limits.experts.lowest());
+    let spare_bytes = limits.fixed_budget().1.saturating_sub(taken_bytes);
+    let floor = if sizes.kv_bytes(floor, limits.kv) <= spare_bytes / 2 { floor } else { 0 };
+    let wanted = sizes.context_wanted(floor);
+    let bytes_max = sizes.kv_bytes(limits.kv_tokens, limits.kv) + spare_bytes / MEMORY_PARTS;
+    let steps = longest_fit(0, wanted.div_ceil(ROUNDED_TO), |steps| {
+        sizes.kv_bytes(steps.end * ROUNDED_TO, limits.kv) <= bytes_max
+    });
+    (steps * ROUNDED_TO).max(floor).min(wanted).max(limits.kv_tokens)
+}
 
 impl ModelSizes {
     /// The longest context that the model supports.

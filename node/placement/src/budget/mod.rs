@@ -7,7 +7,7 @@
 //! not know the placement or the current free space.
 
 mod checks;
-mod context;
+pub(crate) mod context;
 mod expert_table;
 pub(crate) mod layers;
 mod limits;

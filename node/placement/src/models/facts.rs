@@ -105,6 +105,15 @@ impl ResidencyFacts {
         self.disks(model).is_some_and(|disks| disks.need_no_download(hosts))
     }
 
+    /// Whether `node` has every part of `model` at some precision.
+    pub(super) fn stores(&self, node: NodeId, model: ModelId) -> bool {
+        let offer = self.nodes.get(&node).and_then(|own| own.offers.get(&model));
+        let listed = offer.filter(|offer| offer.holds.is_some() || offer.has_all_of(model));
+        listed.zip(self.manifests.get(&model)).is_some_and(|(offer, manifest)| {
+            Disks { model, manifest, has_origin: false, offers: vec![Some(&**offer)] }.is_obtainable()
+        })
+    }
+
     fn disks(&self, model: ModelId) -> Option<Disks<'_>> {
         let (manifest, has_origin) = (self.manifests.get(&model)?, self.state.registration(model)?.source.is_some());
         let offers = self.live().map(|(_, facts)| facts.offers.get(&model).map(Arc::as_ref)).collect();
@@ -169,6 +178,17 @@ impl ResidencyFacts {
         rooms.keys().filter_map(host).collect()
     }
 
+    /// The requirements of `model` on `rooms`, without automatic paging.
+    pub(super) fn needs(&self, model: ModelId, rooms: &Rooms, precisions: Option<Bounds>) -> Option<Needs<'_>> {
+        let sizes = self.sizes.get(&model)?;
+        let settings = &self.state.record(model).precision;
+        let frozen = settings.frozen.as_ref().filter(|_| precisions.is_none());
+        let precisions = precisions.unwrap_or(settings.bounds);
+        let experts = frozen::restrict(sizes.experts().clone(), frozen, precisions);
+        let floor = self.state.deployment(model).context_floor as usize;
+        Some(Needs::new(sizes, experts, precisions, self.state.settings.split, floor, self.hosts(Some(model), rooms)))
+    }
+
     /// The memory claim of `model` on `rooms`, ignoring demand; `None` until its sizes are known. `precisions`
     /// overrides the model's own bounds. `former` are the nodes on which it had a share when it was last loaded.
     pub(super) fn tenant(
@@ -178,13 +198,12 @@ impl ResidencyFacts {
         precisions: Option<Bounds>,
         former: &BTreeSet<NodeId>,
     ) -> Option<Tenant<'_>> {
-        let (sizes, state, settings) = (self.sizes.get(&model)?, &self.state, &self.state.record(model).precision);
-        let frozen = settings.frozen.as_ref().filter(|_| precisions.is_none());
-        let (precisions, hosts) = (precisions.unwrap_or(settings.bounds), self.hosts(Some(model), rooms));
-        let complete = hosts.iter().filter(|(_, host)| host.is_complete).map(|(node, _)| *node).collect();
-        let experts = frozen::restrict(sizes.experts().clone(), frozen, precisions);
-        let floor = state.deployment(model).context_floor as usize;
-        let needs = Needs::new(sizes, experts, precisions, state.settings.split, floor, hosts);
+        // The pagers do not depend on `rooms` and `precisions`, so a change that would begin paging does not fit.
+        let needs = self.needs(model, rooms, precisions)?.paged_by(self.pagers_of(model));
+        let sizes = needs.sizes();
+        let state = &self.state;
+        let is_complete = |node: &NodeId| self.nodes.get(node).is_some_and(|facts| facts.complete.contains(&model));
+        let complete = rooms.keys().copied().filter(is_complete).collect();
         let shares = state.resident(model).map(|resident| {
             let share = |(&node, room): (&NodeId, &Room)| (node, resident.share(node).unwrap_or(room.memory_bytes));
             rooms.iter().map(share).filter(|(_, bytes)| *bytes > 0).collect::<Shares>()

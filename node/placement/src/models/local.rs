@@ -10,7 +10,6 @@ use coel_store::{ModelId, NodeId, Placement, Resident, Wish};
 
 use super::demand::Demand;
 use super::facts::ResidencyFacts;
-use crate::facts::disks::Disks;
 use crate::facts::inputs::{PlanFacts, is_serving};
 use crate::facts::since::COVER_AFTER;
 
@@ -205,15 +204,14 @@ impl Prospects {
 
 /// Whether `node` has every part of `model` at some precision, and the memory for it.
 fn can_serve_alone(facts: &ResidencyFacts, node: NodeId, model: ModelId) -> bool {
-    let offer = facts.nodes.get(&node).and_then(|own| own.offers.get(&model));
-    let listed = offer.filter(|offer| offer.holds.is_some() || offer.has_all_of(model));
-    let is_on_disk = listed.zip(facts.manifests.get(&model)).is_some_and(|(offer, manifest)| {
-        Disks { model, manifest, has_origin: false, offers: vec![Some(&**offer)] }.is_obtainable()
-    });
     let mut alone = ResidencyFacts { node, ..facts.clone() }.alone();
     let loaded = Arc::make_mut(&mut alone.state).models.values_mut().filter(|record| record.resident.is_some());
     loaded.for_each(|record| Arc::make_mut(record).resident = None);
-    is_on_disk && alone.can_load(model).is_ok()
+    // Automatic paging counts only if the live members together lack the memory too.
+    if let Some(budget) = alone.nodes.get_mut(&node).and_then(|own| own.budget.as_mut()) {
+        budget.auto_paging = facts.pagers_of(model).contains(&node);
+    }
+    facts.stores(node, model) && alone.can_load(model).is_ok()
 }
 
 /// Whether the committed placement serves a model without the nodes that are `out`.

@@ -64,7 +64,7 @@ pub(super) fn with_space(rooms: &Rooms, space: Space) -> Rooms {
 pub(super) type Rooms = BTreeMap<NodeId, Room>;
 
 /// A node's budget, and one model's use of it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Host {
     pub budget: NodeBudget,
     pub scratch_bytes: u64,
@@ -183,6 +183,10 @@ impl<'a> Needs<'a> {
     /// Lets these nodes page the model without a disk quota.
     pub fn paged_by(self, pagers: BTreeSet<NodeId>) -> Self {
         Self { pagers, ..self }
+    }
+
+    pub fn has_pagers(&self) -> bool {
+        !self.pagers.is_empty()
     }
 
     /// Whether the model's own planner would find a layout that does not page, if `rooms` had ample disks.

@@ -7,6 +7,7 @@ use coel_store::{ModelId, NodeId, Split, Stage};
 use super::facts::ResidencyFacts;
 use super::shortage::Unloadable;
 use crate::budget::Limits;
+use crate::budget::context::paging_kv_tokens;
 use crate::experts::loss::ExpectedLoss;
 use crate::facts::devices::sole_device;
 use crate::stages::{Device, StageInput};
@@ -55,13 +56,18 @@ pub fn expected_kv_tokens(
         StageInput { context_floor: deployment.context_floor as usize, ..input }.home_kv_tokens(0)
     };
     let rooms = facts.rooms();
+    let pagers = facts.pagers_of(model);
     let pool = |node: NodeId, stage: Option<&Stage>| {
         let all = facts.nodes.get(&node).filter(|_| rooms.contains_key(&node))?.budget?.limits(u64::MAX);
         let limits = Limits { memory_bytes: all.fixed_budget().1, offload_bytes: None, ..all };
+        let paging = pagers.contains(&node).then(|| paging_kv_tokens(sizes, &all, deployment.context_floor as usize));
         let sizes = sizes.of_range(stage.map_or(0..count, |it| it.layers.start.into()..it.layers.end.into()));
         sizes.check_memory("", &limits).ok()?;
         if !grows(node, limits.kv_tokens) {
             return Some(sizes.kv_tokens(limits.kv_tokens));
+        }
+        if let Some(tokens) = paging {
+            return Some(sizes.kv_tokens(tokens));
         }
         let reserved = stage.map_or_else(|| alone(node, &all), |it| it.reserved_tokens as usize);
         let placed = placement.map(|placed| placed.of(node).map(|(it, at)| sizes.expert_bytes(it, at.precision)).sum());

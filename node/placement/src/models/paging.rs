@@ -1,17 +1,20 @@
 //! Decides which nodes page a model although they have no `--disk`, and predicts the result.
 //!
-//! The decision depends on whole budgets and not on the placement or on measurements, so that paging cannot change it.
+//! Whether a model fits depends on whole budgets and not on its placement or on measurements, so that paging cannot
+//! change the answer. A node that may page offers [`AUTO_DISK_BYTES`], and is then planned like one with `--disk`.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use coel_store::internal::Rounded;
-use coel_store::{Bounds, NodeId, Split};
+use coel_store::{Bounds, ModelId, NodeId, Split};
 
 use super::facts::ResidencyFacts;
-use super::needs::Needs;
+use super::needs::{Host, Needs, Room, Rooms};
+use super::node_budget::NodeBudget;
 use super::shortage::short_of_memory;
-use crate::budget::ModelSizes;
+use crate::budget::offer::AUTO_DISK_BYTES;
+use crate::budget::{Limits, ModelSizes};
 use crate::cost::device::DeviceSpeed;
 use crate::cost::disk::DiskRates;
 use crate::experts::loss::ExpectedLoss;
@@ -35,20 +38,82 @@ impl fmt::Display for PagingForecast {
     }
 }
 
+/// Whether a node without `--disk` should offer to page a model.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PagingNeed {
+    No,
+    Now,
+    /// Requests need the memory of an absent member, which may only be restarting.
+    IfAbsenceLasts,
+    /// There is no reason to begin paging, and none to end it.
+    Unchanged,
+}
+
+/// The memory that machines with these limits lack to serve a model without paging; `None` if they lack none.
+pub(crate) fn missing_memory(sizes: &ModelSizes, machines: &[Limits], split: Split) -> Option<u64> {
+    let host = |limits: &Limits| Host { budget: NodeBudget::new(limits, 1), ..Host::default() };
+    let hosts = (1..).map(NodeId).zip(machines.iter().map(host));
+    let needs = Needs::new(sizes, sizes.experts().clone(), Bounds::AUTO, split, 0, hosts);
+    let rooms: Rooms =
+        (1..).map(NodeId).zip(machines.iter().map(|limits| Room::of_memory(limits.memory_bytes))).collect();
+    missing_bytes(&needs, &rooms)
+}
+
+fn missing_bytes(needs: &Needs<'_>, rooms: &Rooms) -> Option<u64> {
+    if needs.sizes().is_dense() || needs.fits_memory(rooms) {
+        return None;
+    }
+    let (needed_bytes, available_bytes) = short_of_memory(needs, rooms);
+    Some(needed_bytes.saturating_sub(available_bytes))
+}
+
 impl ResidencyFacts {
+    /// Whether this node should offer to page `model`.
+    pub fn paging_need(&self, model: ModelId) -> PagingNeed {
+        if self.state.resident(model).is_none() || !self.pagers_of(model).contains(&self.node) {
+            PagingNeed::No
+        } else if self.mute().is_empty() && !self.is_host_absent() {
+            PagingNeed::Now
+        } else if self.demand(model).any(|(_, demand)| demand.waiting > 0 || demand.running > 0) {
+            PagingNeed::IfAbsenceLasts
+        } else {
+            PagingNeed::Unchanged
+        }
+    }
+
+    /// [`Self::pagers`] for a registered model, with its present settings and members.
+    pub(super) fn pagers_of(&self, model: ModelId) -> BTreeSet<NodeId> {
+        let rooms = self.rooms();
+        if self.willing_pagers().is_empty() {
+            return BTreeSet::new();
+        }
+        let Some(needs) = self.needs(model, &rooms, None) else { return BTreeSet::new() };
+        // If the absent members had no part, the others already have all that they page.
+        let goes_on = |node: NodeId| {
+            self.nodes[&node].offers.get(&model).is_some_and(|offer| offer.disk_bytes == Some(AUTO_DISK_BYTES))
+                && self.down().first().is_some_and(|absent| self.is_served_without(model, *absent))
+        };
+        self.pagers(&needs, |node| {
+            self.nodes[&node].complete.contains(&model) || self.stores(node, model) || goes_on(node)
+        })
+    }
+
+    /// Like [`Self::paging_forecast`], for a registered model.
+    pub fn paging_forecast_of(&self, model: ModelId) -> Option<PagingForecast> {
+        self.forecast(&self.needs(model, &self.rooms(), None)?.paged_by(self.pagers_of(model)))
+    }
+
     /// The prediction for a model that is not registered yet. `None` if it fits the live members' memory, or if they
     /// cannot page it. `is_in_place` means that this node already has its files.
     pub fn paging_forecast(&self, sizes: &ModelSizes, is_in_place: bool) -> Option<PagingForecast> {
         let needs = self.needs_of_new(sizes, is_in_place);
-        let pagers = self.pagers(&needs, |node| is_in_place && node == self.node);
+        let pagers = self.pagers(&needs, |node| node == self.node);
         self.forecast(&needs.paged_by(pagers))
     }
 
     fn forecast(&self, needs: &Needs<'_>) -> Option<PagingForecast> {
         let rooms = self.rooms();
-        if needs.fits_memory(&rooms) {
-            return None;
-        }
+        let missing_bytes = missing_bytes(needs, &rooms)?;
         let speed = |device: &Device| {
             let measured = self.nodes[&device.slot.node].offers.values().find_map(|offer| offer.speed);
             DeviceSpeed::assumed(measured.filter(|speed| speed.is_plausible()).map(|speed| speed.bytes_s as f64))
@@ -58,8 +123,6 @@ impl ResidencyFacts {
         let input = needs.stage_input(&rooms, &loss);
         let speeds = input.devices.iter().map(speed).collect();
         let merit = StageInput { speeds, split: Split::Auto, ..input }.merit()?;
-        let (needed_bytes, available_bytes) = short_of_memory(needs, &rooms);
-        let missing_bytes = needed_bytes.saturating_sub(available_bytes);
         Some(PagingForecast { tokens_s: 1.0 / merit.token_s, missing_bytes })
     }
 

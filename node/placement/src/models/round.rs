@@ -293,6 +293,9 @@ impl<'a> Round<'a> {
                 .iter()
                 .any(|(id, shares)| !self.stranded.contains(id) && !self.tenants[id].is_served(shares, &self.rooms));
         let division = self.divide(loaded);
+        // A model that has to be paged gets the memory of the others.
+        let is_broken =
+            is_broken || (division.is_none() && loaded.iter().any(|id| self.tenants[id].needs.has_pagers()));
         // A restarting node returns before others could fetch its weights, so it is replaced only if every model then
         // gets its best precision.
         let (victims, is_due) = match self.missing.is_expected {

@@ -3,6 +3,7 @@
 
 mod absence;
 mod choices;
+mod paging;
 mod pressure;
 mod worlds;
 

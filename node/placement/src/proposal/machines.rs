@@ -10,6 +10,8 @@ use coel_store::{Bounds, Layout, NodeId, Precision, Preference, Split, Stages};
 use super::pipeline::{PipelinePlan, describe};
 use super::quality::annotate;
 use super::{JudgedBy, Proposal, traffic_of};
+use crate::budget::context::paging_kv_tokens;
+use crate::budget::offer::AUTO_DISK_BYTES;
 use crate::budget::{Limits, ModelSizes, Offer};
 use crate::cost::device::DeviceSpeed;
 use crate::cost::disk::DiskRates;
@@ -31,6 +33,9 @@ use crate::usage::traffic::Traffic;
 /// The number of machines, at the end of the list, whose joins are simulated one by one.
 const JOINS_MAX: usize = 8;
 
+/// A plan, or the message that explains why there is none.
+pub(crate) type Planned = Result<(Proposal, PipelinePlan), String>;
+
 /// The mesh settings for planning hypothetical machines.
 #[derive(Debug, Clone, Default)]
 pub struct MachineSettings {
@@ -38,6 +43,8 @@ pub struct MachineSettings {
     pub context_floor: usize,
     /// For each machine, whether a plan may reserve a larger KV pool than its limits give.
     pub grows_kv: Vec<bool>,
+    /// For each machine, whether it pages a model that fits in no other way, although it has no disk budget.
+    pub auto_paging: Vec<bool>,
     /// Each machine's disk space for the model, where that is a limit.
     pub space_bytes: Vec<Option<u64>>,
     /// The read rate of each machine's disk in bytes per second, where it is known.
@@ -89,22 +96,43 @@ impl Proposal {
         answers: f64,
         split: Split,
     ) -> Result<(Self, PipelinePlan), String> {
-        plan_machines(model, sizes, machines, trace, answers, &MachineSettings { split, ..Default::default() })
+        plan_joins(model, sizes, machines, trace, answers, &MachineSettings { split, ..Default::default() })
     }
 }
 
-/// Plans as if the machines joined in list order, so that adding one never makes the plan worse.
-///
-/// # Errors
-/// As for [`Proposal::for_machines_with_stages`].
-pub fn plan_machines(
+/// Plans for machines that lack `missing_bytes` of memory. If they lack any, those with automatic paging page.
+pub(crate) fn plan_with_paging(
     model: &str,
     sizes: &ModelSizes,
     machines: &[Machine],
     trace: Option<&RouteTrace>,
     answers: f64,
     settings: &MachineSettings,
-) -> Result<(Proposal, PipelinePlan), String> {
+    missing_bytes: Option<u64>,
+) -> Planned {
+    let mut machines = machines.to_vec();
+    for (index, Machine { limits, .. }) in machines.iter_mut().enumerate() {
+        if missing_bytes.is_some() && limits.disk_bytes.is_none() && settings.auto_paging.get(index) == Some(&true) {
+            limits.disk_bytes = Some(AUTO_DISK_BYTES);
+            if settings.grows_kv.get(index) == Some(&true) {
+                limits.kv_tokens = paging_kv_tokens(sizes, limits, settings.context_floor);
+            }
+        }
+    }
+    let (proposal, mut pipeline) = plan_joins(model, sizes, &machines, trace, answers, settings)?;
+    pipeline.missing_bytes = missing_bytes.filter(|_| proposal.problem.is_none());
+    Ok((proposal, pipeline))
+}
+
+/// Plans as if the machines joined in list order, so that adding one never makes the plan worse.
+fn plan_joins(
+    model: &str,
+    sizes: &ModelSizes,
+    machines: &[Machine],
+    trace: Option<&RouteTrace>,
+    answers: f64,
+    settings: &MachineSettings,
+) -> Planned {
     trace.map(|trace| traffic_of(trace, sizes)).transpose()?;
     let nodes = numbered(machines);
     let split = settings.split;

@@ -33,6 +33,9 @@ pub struct PipelinePlan {
     pub context_advice: Option<String>,
     /// A message about the decode speed that the plan gives up for precision or context, if that is more than 5 %.
     pub tradeoff: Option<String>,
+    /// The additional memory that would end paging, if the model fits in no other way.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missing_bytes: Option<u64>,
 }
 
 /// A range of layers on one device.

@@ -1,20 +1,82 @@
 //! Advertises the disk of a node that may page a model's experts.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use coel_model::internal::disk_rate;
-use coel_store::{Blobs, Precision, Segment, Slices};
-use tracing::debug;
+use coel_placement::internal::{AUTO_DISK_BYTES, PagingNeed};
+use coel_store::{Blobs, ModelId, Precision, Segment, Slices};
+use tokio::time::sleep;
+use tracing::{debug, warn};
 
 use super::HostingHandles;
 use super::inventory::Found;
+use crate::base::scale;
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
+use crate::mesh::planning::residency::Inputs;
 
 /// Reading a model with fewer bytes of experts measures the disk's latency and caches instead of its rate.
 const MEASURED_BYTES_MIN: u64 = 256 << 20;
+/// The time that requests wait for an absent member before this node pages in its place.
+const ABSENCE_GRACE: Duration = Duration::from_secs(5);
+/// The minimum interval between two reviews of automatic paging.
+const REVIEW_PAUSE: Duration = Duration::from_millis(250);
 
 impl HostingHandles {
+    /// Brings the model's disk budget up to date, before the node offers its memory.
+    pub(super) async fn offer_disk(&self, model: ModelId) {
+        if self.offer.has_auto_paging() {
+            self.review_paging(model, false).await;
+        } else {
+            self.offer.set_disk(self.disk().offered_bytes(model).await);
+        }
+    }
+
+    /// Offers to page the model for as long as it fits in no other way.
+    pub(super) async fn keep_paging_offer(&self, model: ModelId) {
+        if !self.offer.has_auto_paging() {
+            return;
+        }
+        let view = self.view.unscoped();
+        let mut inputs = Inputs::new(&view);
+        loop {
+            inputs.mark_seen(&view);
+            let need = self.review_paging(model, false).await;
+            if need == PagingNeed::IfAbsenceLasts && self.offer.get().disk_bytes.is_none() {
+                sleep(ABSENCE_GRACE).await;
+                self.review_paging(model, true).await;
+            }
+            sleep(scale::period(REVIEW_PAUSE, self.view.expert_count())).await;
+            if !inputs.changed(&view).await {
+                return;
+            }
+        }
+    }
+
+    async fn review_paging(&self, model: ModelId, has_waited: bool) -> PagingNeed {
+        let facts = self.view.model_inputs();
+        let need = run_blocking(move || facts.paging_need(model)).await;
+        let disk_bytes = match need {
+            PagingNeed::No => None,
+            PagingNeed::Now => Some(AUTO_DISK_BYTES),
+            PagingNeed::IfAbsenceLasts if has_waited => Some(AUTO_DISK_BYTES),
+            PagingNeed::IfAbsenceLasts | PagingNeed::Unchanged => return need,
+        };
+        let begins = disk_bytes.is_some() && self.offer.get().disk_bytes.is_none();
+        self.offer.set_disk(disk_bytes);
+        if begins && let Some(meta) = self.registry.get(model) {
+            // The free space and the rate of the disk matter from now on.
+            self.take_inventory(&meta).await;
+            let facts = self.view.model_inputs();
+            let name = facts.state.record(model).registration.name.clone();
+            if let Some(forecast) = run_blocking(move || facts.paging_forecast_of(model)).await {
+                warn!(model = name, "the model does not fit in memory, so its experts are paged from disk: {forecast}");
+            }
+        }
+        need
+    }
+
     /// Advertises the disk's read rate: that of real reads once there are enough, and that of a probe until then.
     pub(super) async fn measure_disk(&self, meta: &Arc<ModelMeta>, found: &Found) {
         if self.offer.get().disk_bytes.is_none() || meta.sizes.experts_bytes(Precision::Exact) < MEASURED_BYTES_MIN {

@@ -35,6 +35,7 @@ impl HostingHandles {
                 self.keep_files(model),
                 self.keep_inventory(model),
                 self.keep_disk_offer(model),
+                self.keep_paging_offer(model),
                 self.keep_copies(model)
             );
         }

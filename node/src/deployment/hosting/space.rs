@@ -71,7 +71,7 @@ impl HostingHandles {
         // The rest of this function visits every blob and may query every peer, so skip it if space is ample.
         let has_problem = self.loaded.progress().problem.is_some();
         let needs_none = found.is_complete && !has_problem && self.offer.space_bytes().is_none();
-        let ample_bytes = ample_space_bytes(&meta.sizes, &self.limits);
+        let ample_bytes = ample_space_bytes(&meta.sizes, &self.offer.storage_limits());
         if needs_none || reading.free_bytes >= ample_bytes {
             return self.offer.observe_space(&meta.sizes, reading, 0);
         }

@@ -53,6 +53,7 @@ struct Node {
     space: watch::Sender<Option<u64>>,
     cache_clears: Mutex<Clears>,
     needs_wire_costs: AtomicBool,
+    auto_paging: AtomicBool,
     disk_rate: Mutex<DiskRateOffer>,
 }
 
@@ -142,6 +143,7 @@ impl OwnOffer {
             space,
             cache_clears,
             needs_wire_costs: AtomicBool::new(false),
+            auto_paging: AtomicBool::new(false),
             disk_rate: Mutex::default(),
         };
         Self { node: Arc::new(node), part }
@@ -230,7 +232,17 @@ impl OwnOffer {
         let mut budget = NodeBudget::new(&self.limits(), devices);
         (budget.grows_kv, budget.space_bytes) = (grows_kv, *self.node.space.borrow());
         budget.disk_bytes_s = self.disk_bytes_s();
+        budget.auto_paging = self.has_auto_paging();
         budget
+    }
+
+    /// Sets [`NodeBudget::auto_paging`]. Call it before [`publish`](super::publish).
+    pub(crate) fn set_auto_paging(&self, is_on: bool) {
+        self.node.auto_paging.store(is_on, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_auto_paging(&self) -> bool {
+        self.node.auto_paging.load(Ordering::Relaxed)
     }
 
     /// The disk's advertised read rate, once it is measured.
@@ -283,8 +295,9 @@ impl OwnOffer {
     /// Updates the file system space that the model may use. Unloading the other models would free another
     /// `taken_bytes`.
     pub(crate) fn observe_space(&self, sizes: &ModelSizes, reading: SpaceReading, taken_bytes: u64) {
+        let limits = self.storage_limits();
         let mut details = self.details();
-        details.space.observe(sizes, &self.limits(), reading, Instant::now());
+        details.space.observe(sizes, &limits, reading, Instant::now());
         let space = details.space.bytes().map_or((None, 0), |bytes| (Some(bytes), taken_bytes));
         self.notify(std::mem::replace(&mut details.activity.space_bytes, space) != space);
     }
@@ -352,6 +365,12 @@ impl OwnOffer {
     /// The node's configured limits.
     pub(crate) fn limits(&self) -> Limits {
         *lock(&self.node.limits)
+    }
+
+    /// The node's limits, with the disk budget of automatic paging if the model has that.
+    pub(crate) fn storage_limits(&self) -> Limits {
+        let limits = self.limits();
+        Limits { disk_bytes: limits.disk_bytes.or(self.get().disk_bytes), ..limits }
     }
 
     /// Replaces the node's budget after the loss of a GPU. Loaded models make new offers themselves.

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use coel_gossip::{Liveness, Path, PeerView};
 use coel_model::nn::wire_costs::WireCosts;
+use coel_placement::internal::AUTO_DISK_BYTES;
 use coel_store::internal::{MeshState, state_hash};
 use coel_store::{Blobs, Member, NodeId, Placement};
 
@@ -284,7 +285,7 @@ impl StatusView {
             compute_headroom: headroom.map(|status| f64::from(status.compute) / 255.0),
             memory_budget_bytes: offer.as_ref().map(|offer| offer.memory_bytes),
             store_only: offer.as_ref().is_some_and(|offer| offer.store_only),
-            disk_budget_bytes: offer.as_ref().and_then(|offer| offer.disk_bytes),
+            disk_budget_bytes: offer.as_ref().and_then(|offer| offer.disk_bytes).filter(|it| *it != AUTO_DISK_BYTES),
             paged_bytes: meta.zip(offer.as_ref()).and_then(|(meta, offer)| {
                 let bytes = placed().map(|(expert, replica)| meta.sizes.expert_bytes(expert, replica.precision));
                 let memory_bytes = offer.memory_bytes.min(allowed_bytes.unwrap_or(u64::MAX));

@@ -1,7 +1,10 @@
 //! Tests of meshes whose memory does not hold the model at any precision.
 
 use super::*;
+use crate::internal::plan_machines;
+use crate::models::NodeBudget;
 use crate::proposal::alternatives::Change;
+use crate::proposal::machines::{Machine, MachineSettings};
 
 /// A node with memory for the trunk and a quarter of the experts.
 fn pager(ping_us: u32) -> Node {
@@ -66,4 +69,25 @@ fn a_paging_node_is_advised_to_add_a_machine() {
     let [one, two] = [1, 2].map(|count| with_disks(300, &vec![GB; count]).with(Split::Auto, 2).plan(None).0);
     let advised = one.alternatives.iter().find(|it| matches!(it.change, Change::Node(_))).unwrap().outlook.tokens_s;
     assert!(advised.min(two.outlook.tokens_s) > 1.3 * one.outlook.tokens_s, "{advised} {:?}", two.outlook);
+}
+
+#[test]
+fn described_machines_page_without_a_disk_budget_and_keep_a_long_context() {
+    let sizes = Shape { context: 131_072, ..QWEN3_30B }.model().sizes;
+    let budget = NodeBudget { memory_bytes: 12 * GB, kv_tokens: 4096, ..NodeBudget::default() };
+    let machines = [Machine {
+        name: "pc".into(),
+        limits: budget.limits(u64::MAX),
+        bytes_s: None,
+        ping_us: None,
+        link_bytes_s: None,
+    }];
+    let plan = |is_on: bool| {
+        let settings = MachineSettings { grows_kv: vec![true], auto_paging: vec![is_on], ..Default::default() };
+        plan_machines("test", &sizes, &machines, None, 1.0, &settings).unwrap()
+    };
+    let (proposal, pipeline) = plan(true);
+    assert_eq!(proposal.problem, None);
+    assert!(pipeline.missing_bytes > Some(4 * GB) && pipeline.context_tokens > Some(16_384), "{pipeline:?}");
+    assert!(plan(false).0.problem.is_some());
 }

@@ -78,7 +78,7 @@ impl Driver {
 
     pub(super) async fn probe(&self, devices: Vec<Device>) -> Result<Event, Stop> {
         let (meta, executor) = (self.meta()?, self.settings.request.executor);
-        self.node.offer.set_disk(self.node.disk().offered_bytes(meta.id).await);
+        self.node.offer_disk(meta.id).await;
         let workload = self.settings.request.workload(&meta.sizes, compute_threads());
         let preloaded_bytes = Preload::of(&self.node.blobs).bytes();
         let avoided = self.settings.broker.devices().faults.avoided(Some(meta.id));

@@ -1,6 +1,6 @@
 //! Decides which of the assigned experts are in memory, and which are paged from disk.
 //!
-//! If a node with `--disk` is assigned more experts than fit in memory, it pages all of them through a cache that takes
+//! If a node that offers a disk is assigned more experts than fit in memory, it pages all through a cache that takes
 //! all of its expert memory. With or without `--disk`, a node also pages the experts that exceed its
 //! [limit](super::limit) or a reduced budget, until the leader replans.
 
@@ -54,9 +54,10 @@ impl DeviceView<'_> {
         )
     }
 
-    /// Whether the device pages all its experts: it has `--disk`, and is assigned more than fit in memory.
+    /// Whether the device pages all its experts: it offers a disk, and is assigned more than fit in memory.
     pub fn pages_all(&self) -> bool {
-        self.limits.disk_bytes.is_some() && self.engine.bytes_of(self.assigned) > self.expert_room()
+        (self.limits.disk_bytes.is_some() || self.machine.pages_automatically())
+            && self.engine.bytes_of(self.assigned) > self.expert_room()
     }
 
     /// The memory for resident experts and the cache together. `None` unless the assigned experts exceed the budget and

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use coel_model::budget::gpu::{GpuMemory, shorter_contexts};
 use coel_model::serve::device::{Device, DeviceError};
+use coel_placement::internal::{AUTO_DISK_BYTES, paging_kv_tokens};
 use coel_store::{Precision, Split};
 use tracing::{info, warn};
 
@@ -31,6 +32,8 @@ pub(super) struct Survey {
     /// for.
     pub kv_tokens: usize,
     pub context_floor: usize,
+    /// Whether the KV pools were sized for automatic paging.
+    pub is_for_paging: bool,
     /// The first benchmark of each device.
     pub speeds: BTreeMap<u8, DeviceOffer>,
     pub is_offered: bool,
@@ -59,7 +62,12 @@ impl Machine {
 
     /// The disk budget, unless the disk holds the whole model already.
     fn disk_bytes(&self, model: &ModelFacts) -> Option<u64> {
-        self.own_offer().filter(|offer| !offer.has_all_of(model.id))?.disk_bytes
+        self.own_offer().filter(|offer| !offer.has_all_of(model.id) && !self.pages_automatically())?.disk_bytes
+    }
+
+    /// Whether this node offers to page the model although it has no `--disk`.
+    pub(super) fn pages_automatically(&self) -> bool {
+        self.own_offer().is_some_and(|offer| offer.disk_bytes == Some(AUTO_DISK_BYTES))
     }
 
     pub(super) fn probe(&self) -> Action {
@@ -146,6 +154,9 @@ impl Machine {
                         Request { limits, kv_tokens_is_default: false, ..request }.budget_within(sizes, gpu, portion, 0)
                     });
                 }
+                if self.grows_kv() && self.pages_automatically() {
+                    budget.granted.kv_tokens = paging_kv_tokens(sizes, &budget.net(), context_floor);
+                }
                 reserved = self.whole_kv_tokens(&budget);
                 let shortage = gpu.and_then(|gpu| request.shortage(sizes, &budget, gpu));
                 whole = match shortage.map(|missing| DeviceError::Missing { device, missing }.to_string()) {
@@ -183,6 +194,7 @@ impl Machine {
             whole,
             kv_tokens,
             context_floor,
+            is_for_paging: self.pages_automatically(),
             speeds,
             is_offered: false,
         })
@@ -262,6 +274,7 @@ impl Machine {
             whole,
             kv_tokens,
             context_floor: 0,
+            is_for_paging: false,
             speeds,
             is_offered: true,
         };
