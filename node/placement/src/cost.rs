@@ -1,7 +1,6 @@
 //! The cost model: measured speeds of nodes and links, and the predicted latency of a placement.
 
 pub(crate) mod device;
-pub(crate) mod disk;
 pub(crate) mod evidence;
 pub(crate) mod predict;
 pub(crate) mod prompt;

@@ -8,9 +8,11 @@
 
 mod checks;
 pub(crate) mod context;
+pub(crate) mod disk_rate;
 mod expert_table;
 pub(crate) mod layers;
 mod limits;
+pub(crate) mod noise;
 pub(crate) mod offer;
 mod quantized;
 mod rungs;

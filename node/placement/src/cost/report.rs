@@ -7,7 +7,8 @@ use coel_common::rounding::WireMode;
 use coel_store::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::speed::{call_s, round_trip_s, within_noise};
+use super::speed::{call_s, round_trip_s};
+use crate::budget::noise::within_noise;
 use crate::budget::speed_report::SpeedReport;
 use crate::usage::traffic::Traffic;
 

@@ -12,6 +12,7 @@ use coel_store::{NodeId, Precision};
 use super::queueing::Queues;
 use super::report::HomeReport;
 use crate::budget::ModelSizes;
+use crate::budget::noise::level;
 use crate::budget::speed_report::SpeedReport;
 use crate::plan::Kept;
 
@@ -23,8 +24,6 @@ const LINK_BYTES_S: f64 = 117e6;
 /// The default and the minimum overhead of a call, excluding network latency: encoding, thread wake-ups and decoding.
 const CALL_S: f64 = 0.2e-3;
 const CALL_S_MIN: f64 = 0.05e-3;
-/// Measurements on busy machines vary by up to this factor.
-const NOISE_FACTOR: f64 = 2.0;
 
 /// The speeds of nodes and of the links between them.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -275,35 +274,10 @@ fn add_like(links: &mut BTreeMap<(NodeId, NodeId), f64>, node: NodeId, like: Nod
     links.extend(of_like.into_iter().map(|(other, found)| ((other.min(node), other.max(node)), found)));
 }
 
-/// Whether two measurements differ by no more than noise.
-pub(crate) fn within_noise(a: f64, b: f64) -> bool {
-    a <= b * NOISE_FACTOR && b <= a * NOISE_FACTOR
-}
-
-/// Replaces each cluster of similar values with a single value.
-pub(super) fn level<K: Ord>(figures: BTreeMap<K, f64>) -> BTreeMap<K, f64> {
-    let mut sorted: Vec<_> = figures.into_iter().collect();
-    sorted.sort_by(|(_, a), (_, b)| a.total_cmp(b));
-    level_sorted(&mut sorted);
-    sorted.into_iter().collect()
-}
-
 /// Applies [`level`] to Q4 and Q8 separately.
 fn level_each(figures: &BTreeMap<NodeId, [f64; 2]>) -> BTreeMap<NodeId, [f64; 2]> {
     let [q4, q8] = [0, 1].map(|at| level(figures.iter().map(|(&node, figures)| (node, figures[at])).collect()));
     q4.into_iter().zip(q8.into_values()).map(|((node, q4), q8)| (node, [q4, q8])).collect()
-}
-
-/// Sets all values that are within noise of the median to the median, then recurses on the values below and above.
-fn level_sorted<K>(figures: &mut [(K, f64)]) {
-    let Some(&(_, median)) = figures.get(figures.len() / 2) else { return };
-    let below = figures.partition_point(|(_, figure)| *figure < median && !within_noise(*figure, median));
-    let (low, rest) = figures.split_at_mut(below);
-    let alike = rest.partition_point(|(_, figure)| within_noise(*figure, median));
-    let (alike, high) = rest.split_at_mut(alike);
-    alike.iter_mut().for_each(|(_, figure)| *figure = median);
-    level_sorted(low);
-    level_sorted(high);
 }
 
 /// The inputs of a decode prediction.

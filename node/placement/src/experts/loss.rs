@@ -12,8 +12,8 @@ use coel_store::internal::{ModelRecord, REFERENCE_ERROR, RungSummary, Rungs};
 use coel_store::{ExpertId, Loss, Precision};
 
 use super::downloads::Downloads;
+use crate::budget::disk_rate::DiskRates;
 use crate::budget::{ExpertSizes, ModelSizes};
-use crate::cost::disk::DiskRates;
 use crate::plan::Plan;
 use crate::usage::popularity::Popularity;
 

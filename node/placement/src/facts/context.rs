@@ -6,8 +6,8 @@ use coel_store::{ExpertId, ModelId, NodeId, Precision, Resident};
 
 use super::inputs::{ModelFacts, PlanFacts, candidate};
 use super::sources::Sources;
+use crate::budget::disk_rate::DiskRates;
 use crate::budget::{ExpertSizes, Offer};
-use crate::cost::disk::DiskRates;
 use crate::experts::frozen;
 use crate::experts::loss::ExpectedLoss;
 use crate::plan::{Candidate, Plan};

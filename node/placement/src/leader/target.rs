@@ -8,7 +8,7 @@ use coel_store::{Cause, ExpertId, ModelId, Move, NodeId, Precision, Preference};
 
 use super::causes::{Reason, holders};
 use crate::budget::ExpertSizes;
-use crate::cost::disk::DiskRates;
+use crate::budget::disk_rate::DiskRates;
 use crate::cost::report::HomeReport;
 use crate::plan::{Candidate, Plan};
 use crate::search::shed::Loads;

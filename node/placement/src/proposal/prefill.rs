@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use coel_store::{Assignment, NodeId, Precision};
 
 use crate::budget::ModelSizes;
+use crate::budget::disk_rate::paged_row_s;
 use crate::cost::device::{DeviceSpeed, PREFILL_CONTEXT, attention_macs};
-use crate::cost::disk::paged_row_s;
 use crate::cost::evidence::Evidence;
 use crate::search::outlook::PlannerInput;
 

@@ -11,7 +11,7 @@ use coel_store::{Precision, Split, Stages};
 use super::capacity::{Fitted, Planner};
 use super::contenders::{Contender, Design, Merit};
 use super::timing::{Timing, Work};
-use crate::cost::disk::paged_row_s;
+use crate::budget::disk_rate::paged_row_s;
 
 /// The largest of `n` normal values exceeds their mean by about `SPREAD * ln(n)` standard deviations, for small `n`.
 const SPREAD: f64 = 0.8;
@@ -37,7 +37,9 @@ impl Planner<'_> {
             (false, true) => 1.0 / input.gain_min,
             _ => 1.0,
         };
-        let is_better = pooled.merit.context >= chosen.merit.context
+        let decodes_as_fast = pooled.merit.tokens_s.iter().all(|(node, speed)| *speed >= chosen.merit.tokens_s[node]);
+        let is_better = (pooled.is_incumbent || decodes_as_fast)
+            && pooled.merit.context >= chosen.merit.context
             && !chosen.merit.is_more_precise_than(&pooled.merit)
             && pooled.merit.request_s * gain_min < chosen.merit.request_s;
         if is_better && self.is_whole_feasible() { pooled } else { chosen }

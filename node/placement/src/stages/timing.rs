@@ -10,8 +10,8 @@ use coel_store::{NodeId, Precision};
 
 use super::StageInput;
 use super::capacity::{Fitted, Planner};
+use crate::budget::disk_rate::paged_row_s;
 use crate::cost::device::{OUTPUT_TOKENS, PIPELINED_ROWS, PROMPT_TOKENS, prefilled_share};
-use crate::cost::disk::paged_row_s;
 use crate::usage::written::weights;
 
 /// The latency of a message to another device of the same node.

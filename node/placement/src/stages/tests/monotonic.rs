@@ -14,6 +14,7 @@ struct Service {
     /// The expert planner's rounding error: the loss of one expert on each device.
     rounding: f64,
     context: usize,
+    pages: bool,
     tokens_s: BTreeMap<NodeId, f64>,
     /// The complete copies that no best route uses.
     lesser_copies: Vec<NodeId>,
@@ -42,9 +43,14 @@ fn service(mesh: &Mesh) -> Option<Service> {
     layout.stages.extend(mesh.copies().map(|(node, offer)| (Slot::new(node, 0), whole(offer))));
     let copies: BTreeMap<_, _> = mesh.copies().map(|(node, _)| (node, loss_of(&layout, Some(node)))).collect();
     let staged = || (!layout.stages.is_empty()).then(|| loss_of(&layout, None));
-    let loss = copies.values().copied().reduce(f64::min).or_else(staged)?;
+    let merit = StageInput { is_held: true, ..input.clone() }.merit()?;
+    let Some(loss) = copies.values().copied().reduce(f64::min).or_else(staged) else {
+        // A split by experts has no route to read, so its estimate has to do.
+        let Merit { loss, context, pages, tokens_s, .. } = merit;
+        return pages.then_some(Service { loss, rounding: 1e-9, context, pages, tokens_s, lesser_copies: Vec::new() });
+    };
     // Requests go to the copies on the highest grade.
-    let used = StageInput { is_held: true, ..input.clone() }.merit()?.first_hops;
+    let used = merit.first_hops;
     layout.stages.retain(|slot, _| copies.is_empty() || used.values().any(|node| *node == slot.node));
     let lowest = layout.replicas.values().flat_map(BTreeMap::values).min();
     let one = Mix { count: Precision::ALL.map(|it| f64::from(Some(&it) == lowest)), ..Mix::default() };
@@ -53,6 +59,7 @@ fn service(mesh: &Mesh) -> Option<Service> {
         rounding: planner.expert_loss(&one) * layout.stages.len() as f64 + 1e-9,
         lesser_copies: copies.into_keys().filter(|node| used[node] != *node).collect(),
         context: mesh.context_tokens(),
+        pages: merit.pages,
         tokens_s: input.forecast(&layout).into_iter().map(|(node, it)| (node, 1.0 / it.timing.token_s())).collect(),
     })
 }
@@ -62,7 +69,7 @@ fn broken_rule(old: &Service, was_alone: bool, mesh: &Mesh) -> Option<String> {
     let Some(new) = service(mesh) else { return Some("it no longer serves".into()) };
     let speedups = || old.tokens_s.iter().map(|(node, before)| new.tokens_s[node] / before);
     let (gains, is_slower) = (new.loss < old.loss - 1e-9 || new.context > old.context, speedups().any(|it| it < 0.95));
-    let depends = was_alone && mesh.copies().next().is_none();
+    let depends = was_alone && !old.pages && mesh.copies().next().is_none();
     let is_unsaid = || {
         let (plan, pipeline) = mesh.plan(None);
         // A node uses its own copy if the more precise one is much slower.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use coel_common::internal::PAGED_CHUNK_ROWS_MAX;
 use coel_store::NodeId;
 
-use super::speed::level;
+use super::noise::level;
 
 /// Read throughput of a typical SSD, assumed while no disk has been measured.
 pub const DISK_BYTES_S: f64 = 2e9;
