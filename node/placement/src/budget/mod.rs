@@ -7,11 +7,13 @@
 //! not know the placement or the current free space.
 
 mod checks;
-mod context;
+pub(crate) mod context;
+pub(crate) mod disk_rate;
 mod expert_table;
 pub(crate) mod layers;
 mod limits;
-mod offer;
+pub(crate) mod noise;
+pub(crate) mod offer;
 mod quantized;
 mod rungs;
 pub(crate) mod space;

@@ -10,6 +10,9 @@ use coel_store::{Bounds, Layout, NodeId, Precision, Preference, Split, Stages};
 use super::pipeline::{PipelinePlan, describe};
 use super::quality::annotate;
 use super::{JudgedBy, Proposal, traffic_of};
+use crate::budget::context::paging_kv_tokens;
+use crate::budget::disk_rate::DiskRates;
+use crate::budget::offer::AUTO_DISK_BYTES;
 use crate::budget::{Limits, ModelSizes, Offer};
 use crate::cost::device::DeviceSpeed;
 use crate::cost::evidence::Evidence;
@@ -30,6 +33,9 @@ use crate::usage::traffic::Traffic;
 /// The number of machines, at the end of the list, whose joins are simulated one by one.
 const JOINS_MAX: usize = 8;
 
+/// A plan, or the message that explains why there is none.
+pub(crate) type Planned = Result<(Proposal, PipelinePlan), String>;
+
 /// The mesh settings for planning hypothetical machines.
 #[derive(Debug, Clone, Default)]
 pub struct MachineSettings {
@@ -37,8 +43,12 @@ pub struct MachineSettings {
     pub context_floor: usize,
     /// For each machine, whether a plan may reserve a larger KV pool than its limits give.
     pub grows_kv: Vec<bool>,
+    /// For each machine, whether it pages a model that fits in no other way, although it has no disk budget.
+    pub auto_paging: Vec<bool>,
     /// Each machine's disk space for the model, where that is a limit.
     pub space_bytes: Vec<Option<u64>>,
+    /// The read rate of each machine's disk in bytes per second, where it is known.
+    pub disk_bytes_s: Vec<Option<u64>>,
 }
 
 /// A hypothetical machine, as described by the user.
@@ -70,7 +80,7 @@ impl Proposal {
         trace: Option<&RouteTrace>,
         answers: f64,
     ) -> Result<Self, String> {
-        whole(model, sizes, &numbered(machines), &BTreeSet::new(), trace, answers)
+        whole(model, sizes, &numbered(machines), &BTreeSet::new(), trace, answers, &DiskRates::default())
     }
 
     /// Like [`Self::for_machines`], in a mesh that may split the model by layers. Unless `split` forbids that, a
@@ -86,26 +96,48 @@ impl Proposal {
         answers: f64,
         split: Split,
     ) -> Result<(Self, PipelinePlan), String> {
-        plan_machines(model, sizes, machines, trace, answers, &MachineSettings { split, ..Default::default() })
+        plan_joins(model, sizes, machines, trace, answers, &MachineSettings { split, ..Default::default() })
     }
 }
 
-/// Plans as if the machines joined in list order, so that adding one never makes the plan worse.
-///
-/// # Errors
-/// As for [`Proposal::for_machines_with_stages`].
-pub fn plan_machines(
+/// Plans for machines that lack `missing_bytes` of memory. If they lack any, those with automatic paging page.
+pub(crate) fn plan_with_paging(
     model: &str,
     sizes: &ModelSizes,
     machines: &[Machine],
     trace: Option<&RouteTrace>,
     answers: f64,
     settings: &MachineSettings,
-) -> Result<(Proposal, PipelinePlan), String> {
+    missing_bytes: Option<u64>,
+) -> Planned {
+    let mut machines = machines.to_vec();
+    for (index, Machine { limits, .. }) in machines.iter_mut().enumerate() {
+        if missing_bytes.is_some() && limits.disk_bytes.is_none() && settings.auto_paging.get(index) == Some(&true) {
+            limits.disk_bytes = Some(AUTO_DISK_BYTES);
+            if settings.grows_kv.get(index) == Some(&true) {
+                limits.kv_tokens = paging_kv_tokens(sizes, limits, settings.context_floor);
+            }
+        }
+    }
+    let (proposal, mut pipeline) = plan_joins(model, sizes, &machines, trace, answers, settings)?;
+    pipeline.missing_bytes = missing_bytes.filter(|_| proposal.problem.is_none());
+    Ok((proposal, pipeline))
+}
+
+/// Plans as if the machines joined in list order, so that adding one never makes the plan worse.
+fn plan_joins(
+    model: &str,
+    sizes: &ModelSizes,
+    machines: &[Machine],
+    trace: Option<&RouteTrace>,
+    answers: f64,
+    settings: &MachineSettings,
+) -> Planned {
     trace.map(|trace| traffic_of(trace, sizes)).transpose()?;
-    let popularity = trace.map_or_else(|| Popularity::new(Vec::new()), Popularity::of_trace);
-    let (loss, nodes, split) =
-        (ExpectedLoss::new(popularity, Vec::new()).with_rungs(sizes.rungs()), numbered(machines), settings.split);
+    let nodes = numbered(machines);
+    let split = settings.split;
+    let rates = nodes.keys().zip(&settings.disk_bytes_s).filter_map(|(&node, &bytes_s)| Some((node, bytes_s?)));
+    let loss = expected_loss(sizes, trace).with_disks(DiskRates::new(rates));
     let space = |node: NodeId| settings.space_bytes.get(node.0 as usize - 1).copied().flatten();
     let devices = nodes.iter().enumerate().map(|(index, (&node, machine))| {
         let trunk = Some(sizes.trunk_bounds(&machine.limits).lowest());
@@ -148,7 +180,7 @@ pub fn plan_machines(
         homes.retain(|node, _| split == Split::Experts || input.devices[node.0 as usize - 1].whole_trunk.is_some());
         let trunks = trunks(sizes, &loss, &homes, copies);
         let pipeline = PipelinePlan { trunks, ..PipelinePlan::whole(split) };
-        whole(model, sizes, &homes, copies, trace, answers).map(|whole| (whole, pipeline))
+        whole(model, sizes, &homes, copies, trace, answers, loss.disks()).map(|whole| (whole, pipeline))
     };
     let decision = match input.decide() {
         Ok(decision) => decision,
@@ -163,6 +195,11 @@ pub fn plan_machines(
     Ok(annotate(described, &input, &decision, name))
 }
 
+fn expected_loss(sizes: &ModelSizes, trace: Option<&RouteTrace>) -> ExpectedLoss {
+    let popularity = trace.map_or_else(|| Popularity::new(Vec::new()), Popularity::of_trace);
+    ExpectedLoss::new(popularity, Vec::new()).with_rungs(sizes.rungs())
+}
+
 fn numbered(machines: &[Machine]) -> BTreeMap<NodeId, Machine> {
     (1..).map(NodeId).zip(machines.iter().cloned()).collect()
 }
@@ -174,10 +211,14 @@ fn whole(
     copies: &BTreeSet<NodeId>,
     trace: Option<&RouteTrace>,
     answers: f64,
+    disks: &DiskRates,
 ) -> Result<Proposal, String> {
     let judged_by = if trace.is_some() { JudgedBy::Trace } else { JudgedBy::Chance };
     let name = |node: NodeId| nodes[&node].name.clone();
-    with_input(model, sizes, nodes, copies, trace, answers, |input| Proposal::from_input(input, name, |_| judged_by))
+    with_input(model, sizes, nodes, copies, trace, answers, |input| {
+        let loss = input.loss.clone().with_disks(disks.clone());
+        Proposal::from_input(&PlannerInput { loss: &loss, ..*input }, name, |_| judged_by)
+    })
 }
 
 impl Outlook {
@@ -201,8 +242,8 @@ fn with_input<T>(
     plan: impl FnOnce(&PlannerInput<'_>) -> T,
 ) -> Result<T, String> {
     let traffic = trace.map(|trace| traffic_of(trace, sizes)).transpose()?;
-    let popularity = trace.map_or_else(|| Popularity::new(Vec::new()), Popularity::of_trace);
-    let loss = ExpectedLoss::new(popularity.clone(), Vec::new()).with_rungs(sizes.rungs());
+    let loss = expected_loss(sizes, trace);
+    let popularity = loss.popularity().clone();
     let trunks = trunks(sizes, &loss, nodes, copies);
     let too_small = nodes.values().zip(&trunks).filter_map(|(machine, trunk)| {
         let error = machine.check(model, sizes, *trunk).err()?;

@@ -35,6 +35,7 @@ impl HostingHandles {
                 self.keep_files(model),
                 self.keep_inventory(model),
                 self.keep_disk_offer(model),
+                self.keep_paging_offer(model),
                 self.keep_copies(model)
             );
         }
@@ -92,6 +93,7 @@ impl HostingHandles {
             found.lost.clone(),
         );
         self.measure_space(&seen, &found).await;
+        self.measure_disk(&seen, &found).await;
         found
     }
 

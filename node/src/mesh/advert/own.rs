@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use coel_base::text::abridged;
 use coel_os::sync::lock;
-use coel_placement::internal::{EngineTimes, RecentTimes, SpaceOffer, SpaceReading};
+use coel_placement::internal::{DiskRateOffer, EngineTimes, RecentTimes, SpaceOffer, SpaceReading};
 use coel_store::{Bounds, ModelId, Precision};
 use tokio::sync::watch;
 
@@ -53,6 +53,8 @@ struct Node {
     space: watch::Sender<Option<u64>>,
     cache_clears: Mutex<Clears>,
     needs_wire_costs: AtomicBool,
+    auto_paging: AtomicBool,
+    disk_rate: Mutex<DiskRateOffer>,
 }
 
 /// Marks a model as held by a training run, until it is dropped.
@@ -141,6 +143,8 @@ impl OwnOffer {
             space,
             cache_clears,
             needs_wire_costs: AtomicBool::new(false),
+            auto_paging: AtomicBool::new(false),
+            disk_rate: Mutex::default(),
         };
         Self { node: Arc::new(node), part }
     }
@@ -227,7 +231,28 @@ impl OwnOffer {
         let (devices, grows_kv) = self.node.devices.get().copied().unwrap_or((1, false));
         let mut budget = NodeBudget::new(&self.limits(), devices);
         (budget.grows_kv, budget.space_bytes) = (grows_kv, *self.node.space.borrow());
+        budget.disk_bytes_s = self.disk_bytes_s();
+        budget.auto_paging = self.has_auto_paging();
         budget
+    }
+
+    /// Sets [`NodeBudget::auto_paging`]. Call it before [`publish`](super::publish).
+    pub(crate) fn set_auto_paging(&self, is_on: bool) {
+        self.node.auto_paging.store(is_on, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_auto_paging(&self) -> bool {
+        self.node.auto_paging.load(Ordering::Relaxed)
+    }
+
+    /// The disk's advertised read rate, once it is measured.
+    pub(crate) fn disk_bytes_s(&self) -> Option<u64> {
+        lock(&self.node.disk_rate).bytes_s()
+    }
+
+    pub(crate) fn observe_disk_rate(&self, bytes_s: u64) {
+        let is_news = lock(&self.node.disk_rate).observe(bytes_s, Instant::now());
+        self.notify(is_news);
     }
 
     /// Sets the file system's space for all models. It is rounded up, so that small writes trigger no advert.
@@ -270,8 +295,9 @@ impl OwnOffer {
     /// Updates the file system space that the model may use. Unloading the other models would free another
     /// `taken_bytes`.
     pub(crate) fn observe_space(&self, sizes: &ModelSizes, reading: SpaceReading, taken_bytes: u64) {
+        let limits = self.storage_limits();
         let mut details = self.details();
-        details.space.observe(sizes, &self.limits(), reading, Instant::now());
+        details.space.observe(sizes, &limits, reading, Instant::now());
         let space = details.space.bytes().map_or((None, 0), |bytes| (Some(bytes), taken_bytes));
         self.notify(std::mem::replace(&mut details.activity.space_bytes, space) != space);
     }
@@ -339,6 +365,12 @@ impl OwnOffer {
     /// The node's configured limits.
     pub(crate) fn limits(&self) -> Limits {
         *lock(&self.node.limits)
+    }
+
+    /// The node's limits, with the disk budget of automatic paging if the model has that.
+    pub(crate) fn storage_limits(&self) -> Limits {
+        let limits = self.limits();
+        Limits { disk_bytes: limits.disk_bytes.or(self.get().disk_bytes), ..limits }
     }
 
     /// Replaces the node's budget after the loss of a GPU. Loaded models make new offers themselves.
@@ -437,6 +469,10 @@ impl OwnOffer {
         // Hosting writes the offer, then the stage offer, then the basis. Read in the reverse order, so that a new
         // basis or stage offer is never paired with an older offer.
         let (basis, stage_offer, offer, about) = (self.basis(), self.stage_offer(), self.get(), self.about());
+        let mut stage_offer = stage_offer.as_deref().cloned();
+        if let Some(stages) = &mut stage_offer {
+            stages.disk_bytes_s = self.disk_bytes_s();
+        }
         let disk = self.details().disk.clone();
         let kernels = self.details().kernels.clone();
         let Details { encoder, encoder_disk, .. } = *self.details();
@@ -449,7 +485,7 @@ impl OwnOffer {
             basis,
             allowance: *self.part.allowance.borrow(),
             trunk_accepts: self.trunk_accepts(),
-            stage_offer: stage_offer.as_deref().cloned(),
+            stage_offer,
             stage_loads: self.stage_loads(),
             vram_bytes: about.vram_bytes,
             speed_age_s: about.speed_age_s,
