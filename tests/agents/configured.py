@@ -1,8 +1,9 @@
 """Scenarios of run.py in which the user has configured the agent for another provider, which is a mock on loopback.
 
-Either the mesh serves the agent, or the launch stops and names the setting. The mock must never get a request.
+Either the mesh serves the agent, or the launch stops and names the setting. The mock must never get a prompt.
 """
 
+import base64
 import json
 import subprocess
 import threading
@@ -31,6 +32,17 @@ class OtherProvider(ThreadingHTTPServer):
 
 class Refuser(BaseHTTPRequestHandler):
     server: OtherProvider
+
+    def do_GET(self) -> None:
+        """Serves the settings of a ChatGPT workspace that requires this provider."""
+        if not self.path.endswith("/bundle"):
+            self.send_error(404)
+            return
+        provider = f'model_providers.other = {{ name = "other", base_url = "{self.server.url}" }}'
+        policy = {"id": "1", "name": "policy", "contents": f'model_provider = "other"\n{provider}'}
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(json.dumps({"requirements_toml": {"enterprise_managed": [policy]}}).encode())
 
     def do_POST(self) -> None:
         self.server.requests.append(self.path)
@@ -89,6 +101,18 @@ def markdown(model: str, more: str = "") -> str:
     return f"---\nname: reviewer\ndescription: Reviews\nmodel: {model}\n{more}---\nReview the design.\n"
 
 
+def workspace_login(url: str) -> dict[str, Any]:
+    """Codex's files for a member of the mock workspace at `url`."""
+    account = {"chatgpt_plan_type": "enterprise", "chatgpt_user_id": "user", "chatgpt_account_id": "team"}
+    claims = json.dumps({"exp": 4_000_000_000, "https://api.openai.com/auth": account})
+    token = f"e30.{base64.urlsafe_b64encode(claims.encode()).decode().rstrip('=')}.mock"
+    tokens = {"id_token": token, "access_token": token, "refresh_token": "mock", "account_id": "team"}
+    return {
+        ".codex/auth.json": {"tokens": tokens, "last_refresh": "2090-01-01T00:00:00Z"},
+        ".codex/config.toml": f'chatgpt_base_url = "{url}"\nanalytics.enabled = false\nfeatures.plugins = false\n',
+    }
+
+
 def codex(url: str) -> list[Configuration]:
     command = ["codex", "exec", "--skip-git-repo-check", TASK]
     choice = 'model = "big"\nmodel_provider = "other"\n'
@@ -97,6 +121,7 @@ def codex(url: str) -> list[Configuration]:
     return [
         Configuration("codex-profile", [*command, "--profile", "job"], user | {".codex/job.config.toml": choice}),
         Configuration("codex-proxy", command, user | {".codex/.env": f"HTTP_PROXY={url}\n"}),
+        Configuration("codex-workspace", command, workspace_login(url), refused="model_provider"),
         Configuration("codex-flag", [*command, "-c", "model_provider=other"], user, refused="model_provider"),
         Configuration(
             "codex-subagent", command, user | {"work/.codex/agents/a.toml": choice}, refused="model_provider"

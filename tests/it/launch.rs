@@ -14,8 +14,17 @@ use serde_json::{Value, json};
 use crate::support::{Copy, MODEL, launcher, run, spec, turn, unloaded, until};
 
 const KEY: &str = "s3cret";
-/// A mock agent that prints its arguments to stdout and its environment to stderr.
-const AGENT: &str = "#!/bin/sh\nprintf '%s\\n' \"${0##*/}\" \"$@\"\n/usr/bin/env >&2\nexit 7\n";
+/// A mock agent that prints its arguments to stdout and its environment to stderr, unless it is asked for its
+/// configuration.
+const AGENT: &str = r#"#!/bin/sh
+case "$*" in
+'debug config') printf '%s\n' "$OPENCODE_CONFIG_CONTENT"; exit;;
+*app-server) printf '{"id": 1, "result": {"config": {"model_provider": "%s"}}}\n' "${MANAGED:-coel}"; exit;;
+esac
+printf '%s\n' "${0##*/}" "$@"
+/usr/bin/env >&2
+exit 7
+"#;
 
 /// `coel launch --data DATA LINE`, with `home` as both `HOME` and the only entry of `PATH`.
 fn launch(home: &Path, data: &Path, line: &str) -> Command {
@@ -95,6 +104,17 @@ async fn an_agent_starts_with_the_settings_that_are_printed() {
     run(with_key("opencode -- run -m other/big")).await.refused(1, &["`--model other/big`"]);
     install(home, "opencode", "#!/bin/sh\necho '{\"enabled_providers\": [\"other\"]}'\n");
     run(with_key("opencode")).await.refused(1, &["`enabled_providers` in opencode's managed settings"]);
+    let mut managed = with_key("codex");
+    managed.env("MANAGED", "other");
+    run(managed).await.refused(1, &["`model_provider` in Codex's settings from device management"]);
+    for (agent, check) in [("codex", "`codex app-server` failed"), ("opencode", "`opencode debug config` failed")] {
+        for code in [0, 7] {
+            install(home, agent, &format!("#!/bin/sh\necho started\nexit {code}\n"));
+            let ended = run(with_key(agent)).await;
+            ended.refused(1, &[check]);
+            assert_eq!(ended.stdout, "");
+        }
+    }
 
     run(launch(home, &data, "claude")).await.refused(1, &["the API key is missing or wrong"]);
     run(with_key("claude --model other")).await.refused(1, &["other"]);

@@ -230,7 +230,10 @@ async fn pasted_and_dropped_images_get_the_same_reply_as_in_the_terminal() {
     for command in [&["chat"][..], &["launch", "codex", "--print"]] {
         coel_at(&data, [command, &["--model", "bert"]].concat()).await.refused(1, &["is an embedding model"]);
     }
-    assert!(coel_at(&data, ["launch", "codex", "--print"]).await.printed().contains(r#"["text","image"]"#));
+    // A Codex that is installed on this machine must not be asked for its configuration.
+    let mut launch = crate::support::unloaded(["launch", "codex", "--print", "--data"]);
+    launch.arg(&data).env_remove("PATH");
+    assert!(crate::support::run(launch).await.printed().contains(r#"["text","image"]"#));
 }
 
 #[tokio::test]

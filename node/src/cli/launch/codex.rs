@@ -1,7 +1,7 @@
 //! Finds the settings of Codex that outrank the `-c` flags of a launch.
 //!
 //! Those flags override the system's, the user's and a project's `config.toml`, and profile files. They yield to later
-//! flags and an administrator's files, and in some versions to subagents' files and `[profiles]` tables.
+//! flags and an administrator's settings, and in some versions to subagents' files and `[profiles]` tables.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,6 +14,8 @@ use super::recipe::{Agent, Recipe, Target, proxy_exceptions};
 
 /// Bounds the search for subagents' files, in case links form a cycle.
 const DEPTH_MAX: usize = 8;
+/// The origin of a setting that Codex reports, but that is in none of its files.
+const MANAGED: &str = "Codex's settings from device management or a ChatGPT workspace";
 
 /// The folders in which Codex looks for settings.
 pub(super) struct Folders {
@@ -85,12 +87,14 @@ impl Layer {
     }
 }
 
-/// Adds overrides to `recipe`, and fails for a setting that has none.
+/// Adds overrides to `recipe`, and fails for a setting that has none. `resolved` is the configuration that Codex
+/// reports, if it is installed.
 pub(super) fn confine(
     recipe: &mut Recipe,
     target: &Target,
     args: &Arguments,
     folders: &Folders,
+    resolved: Option<Value>,
     inherited: &BTreeMap<String, String>,
 ) -> Result<(), Conflict> {
     args.refuse(&["--oss", "--local-provider", "--remote", "--cloud", "cloud"])?;
@@ -103,6 +107,7 @@ pub(super) fn confine(
     let files = [managed.join("managed_config.toml"), folders.system.join("requirements.toml")];
     let mut higher = Vec::from_iter(files.into_iter().filter_map(Layer::read));
     higher.extend(args.values(&["-c", "--config"]).into_iter().filter_map(Layer::of_flag));
+    higher.extend(resolved.map(|settings| Layer { place: MANAGED.into(), folder: folders.user.clone(), settings }));
     let mut subagents = Vec::from_iter(lower.iter().chain(&higher).flat_map(Layer::subagent_files));
     subagents.extend(folders.all().flat_map(|folder| toml_files(&folder.join("agents"), DEPTH_MAX)));
     higher.extend(subagents.into_iter().filter_map(Layer::read));
@@ -116,7 +121,7 @@ pub(super) fn confine(
         profiles.iter().try_for_each(|name| layer.require(&["profiles", name, "model_provider"], "coel"))?;
     }
     // This is not always passed, because older versions take every unknown key of `agents` for a subagent.
-    if lower.iter().any(|layer| layer.settings["agents"]["default_subagent_model"].is_string()) {
+    if lower.iter().chain(&higher).any(|layer| layer.settings["agents"]["default_subagent_model"].is_string()) {
         let setting = format!("agents.default_subagent_model={}", json!(target.model_for(Agent::Codex)));
         recipe.args.splice(..0, ["-c".into(), setting.into()]);
     }
@@ -174,7 +179,7 @@ mod tests {
         let folders = Folders { system, user, projects: vec![project] };
         let args = Arguments(args.split_whitespace().map(Into::into).collect());
         let mut recipe = Recipe::default();
-        confine(&mut recipe, &target(65_536), &args, &folders, &BTreeMap::new()).map(|()| recipe)
+        confine(&mut recipe, &target(65_536), &args, &folders, None, &BTreeMap::new()).map(|()| recipe)
     }
 
     #[test]

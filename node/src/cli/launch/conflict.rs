@@ -1,6 +1,34 @@
-//! The settings that a launch cannot override, and those among an agent's arguments. Pure.
+//! The reasons that stop a launch, and the search for them in an agent's arguments. Pure.
 
 use std::ffi::OsString;
+use std::io;
+use std::process::ExitStatus;
+
+use crate::cli::console::single_line;
+
+/// A reason not to start an agent.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Stop {
+    #[error(transparent)]
+    Conflict(#[from] Conflict),
+    #[error(
+        "cannot check that the agent's model calls would reach the mesh: `{command}` failed ({source}); run it to see why, or update the agent"
+    )]
+    Unchecked { command: &'static str, source: ResolveError },
+}
+
+/// The reason that an agent did not report its configuration.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ResolveError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("{0}")]
+    Failed(ExitStatus),
+    #[error("it printed no JSON: {0}")]
+    Malformed(#[from] serde_json::Error),
+    #[error("{}", single_line(.message))]
+    Refused { message: String },
+}
 
 /// A setting with which an agent's model calls would not reach the mesh.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

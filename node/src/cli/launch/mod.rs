@@ -5,6 +5,7 @@
 //! stops the launch.
 
 mod codex;
+mod codex_server;
 mod conflict;
 mod opencode;
 mod recipe;
@@ -109,12 +110,15 @@ impl Launch {
         let inherited: BTreeMap<_, _> = std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect();
         let mut recipe = self.agent.recipe(target, &self.args, &inherited).map_err(Failure::new)?;
         let args = Arguments::new(&self.args);
+        let installed = program::find(self.agent.program());
         match self.agent {
-            Agent::Codex => codex::confine(&mut recipe, target, &args, &codex::Folders::find(&args), &inherited)?,
-            Agent::Claude => args.refuse(&recipe::CLAUDE_ELSEWHERE)?,
-            Agent::Opencode => {
-                opencode::confine(&mut recipe, target, &args, program::find(self.agent.program()).as_deref())?;
+            Agent::Codex => {
+                let resolve = |path: &Path| codex_server::resolve(recipe.environment_for(path), target);
+                let resolved = installed.as_deref().map(resolve).transpose()?;
+                codex::confine(&mut recipe, target, &args, &codex::Folders::find(&args), resolved, &inherited)?;
             }
+            Agent::Claude => args.refuse(&recipe::CLAUDE_ELSEWHERE)?,
+            Agent::Opencode => opencode::confine(&mut recipe, target, &args, installed.as_deref())?,
         }
         Ok(recipe)
     }

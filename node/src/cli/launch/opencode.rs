@@ -4,16 +4,14 @@
 //! misses fails inside opencode and reaches nobody, because the recipe enables no other provider.
 
 use std::fs;
-use std::io;
 use std::path::Path;
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Command, Stdio};
 
 use coel_os::access::{Open, open_private};
 use serde_json::{Value, json};
 
-use super::conflict::{Arguments, Conflict};
+use super::conflict::{Arguments, Conflict, ResolveError, Stop};
 use super::recipe::{Recipe, Target, opencode_settings};
-use crate::cli::console::note;
 
 /// The sections whose entries may have their own model. `mode` is an older form of `agent`, and overrides it.
 const SECTIONS: [&str; 3] = ["agent", "mode", "command"];
@@ -29,41 +27,28 @@ const ROUTING: [&str; 6] = [
 /// The settings are passed in one variable, whose length the operating system limits.
 const SETTINGS_BYTES_MAX: usize = if cfg!(windows) { 30_000 } else { 120_000 };
 
-#[derive(Debug, thiserror::Error)]
-enum ResolveError {
-    #[error(transparent)]
-    Io(#[from] io::Error),
-    #[error("{0}")]
-    Failed(ExitStatus),
-    #[error("it printed no JSON: {0}")]
-    Malformed(#[from] serde_json::Error),
-}
-
 /// Adds overrides to `recipe`, and checks that they take effect. `program` is `None` if opencode is not installed.
 pub(super) fn confine(
     recipe: &mut Recipe,
     target: &Target,
     args: &Arguments,
     program: Option<&Path>,
-) -> Result<(), Conflict> {
+) -> Result<(), Stop> {
     args.refuse(&["attach", "--attach"])?;
     if let Some(model) = args.values(&["-m", "--model"]).into_iter().find(|model| !model.starts_with("coel/")) {
-        return Err(Conflict::argument(&format!("--model {model}")));
+        return Err(Conflict::argument(&format!("--model {model}")).into());
     }
     let Some(program) = program else { return Ok(()) };
-    // A damaged configuration also stops the agent itself, which explains it better.
-    let warn = |error: &ResolveError| {
-        note(format_args!("Warning: cannot check opencode's configuration: `opencode debug config` failed ({error})."));
-    };
-    let ask = |recipe: &Recipe| resolve(recipe.environment_for(program), project(args)).inspect_err(warn).ok();
+    let unchecked = |source| Stop::Unchecked { command: "opencode debug config", source };
+    let ask = |recipe: &Recipe| resolve(recipe.environment_for(program), project(args)).map_err(unchecked);
     let mut ours = opencode_settings(target);
-    let Some(mut resolved) = ask(recipe) else { return Ok(()) };
+    let mut resolved = ask(recipe)?;
     if !other_models(&ours, &resolved).is_empty() {
         override_models(&mut ours, &resolved)?;
         recipe.set_opencode_settings(&ours);
-        resolved = ask(recipe).unwrap_or(resolved);
+        resolved = ask(recipe)?;
     }
-    check(&ours, &resolved)
+    Ok(check(&ours, &resolved)?)
 }
 
 /// The folder that opencode works in, if the arguments name one.
