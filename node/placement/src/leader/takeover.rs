@@ -25,10 +25,9 @@ pub(super) fn is_due(
     }
     let stages = &facts.state.deployment(model.id).stages;
     let deployed = Layout::new(stages.clone(), as_plan(facts.state.placement_of(model.id)).replicas);
-    let context_tokens = stages.values().map(|stage| stage.reserved_tokens as usize).min().unwrap_or(0);
     !has_route(&input.cover(&deployed), input)
         && has_weights(facts, model, input, &deployed)
-        && input.under(&facts.pressure(&input.devices)).fits_best_precision(context_tokens)
+        && input.under(&facts.pressure(&input.devices)).fits_quality_of(&deployed)
 }
 
 /// Whether the stages of `layout` on the devices of `input` lead through all layers.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use coel_store::{Layout, NodeId, Precision, Slot, Stage, Stages};
 
 use super::StageInput;
-use super::capacity::{EPSILON, Fitted, Planner, nearest};
+use super::capacity::{EPSILON, Fitted, Level, Planner, nearest};
 use super::contenders::Chain;
 use super::levels::FILL_MAX;
 use super::timing::{Timing, Work};
@@ -147,6 +147,24 @@ impl StageInput<'_> {
         let observed = planner.devices().filter_map(|device| planner.observe(device, layout)).filter(fits);
         let stages: Vec<Fitted> = observed.map(|(stage, _)| stage).collect();
         !stages.is_empty() && planner.route(&stages, &vec![Work::default(); stages.len()], 0).is_some()
+    }
+
+    /// Whether some chain holds the model in memory with the precision and the reserved context of `layout`.
+    pub fn fits_quality_of(&self, layout: &Layout) -> bool {
+        if self.devices.is_empty() {
+            return false;
+        }
+        let context_tokens = layout.stages.values().map(|stage| stage.reserved_tokens as usize).min().unwrap_or(0);
+        let planner = Planner::new(self).reserving(context_tokens);
+        let trunk = layout.stages.values().map(|stage| stage.trunk).max().unwrap_or(Precision::Exact);
+        let expert_bytes: u64 = layout
+            .replicas
+            .iter()
+            .filter_map(|(expert, hosts)| Some(self.experts.get(expert)?.nearest(*hosts.values().max()?)))
+            .sum();
+        let fills = planner.levels().map(|level| level.fill);
+        let fill = fills.filter(|fill| planner.levels.expert_bytes(*fill) >= expert_bytes).fold(FILL_MAX, f64::min);
+        !planner.fresh(Level::new(trunk, fill), 1).is_empty()
     }
 
     /// A layout in which idle devices also run the stages of absent nodes, for layers that have no other live stage.

@@ -328,6 +328,18 @@ fn stages_with_memory_to_spare_take_over_a_failed_node_after_two_seconds() {
 }
 
 #[test]
+fn stages_below_the_best_precision_take_over_if_they_can_keep_theirs() {
+    // Three of these nodes cannot hold the exact model, and two hold it at Q8.
+    let mut mesh = Mesh::new(DENSE, vec![holding(DENSE, 0.33); 3]).with(Split::Layers, 1);
+    assert_eq!((mesh.staged_nodes(), mesh.precisions()), ([1, 2, 3].into(), [Precision::Q8].into()));
+    mesh.set(2, Liveness::Down);
+    assert!([mesh.settle(), mesh.after(1)].concat().is_empty());
+    assert_eq!(mesh.after(1).first(), Some(&"deploy"));
+    assert_eq!((mesh.staged_nodes(), mesh.precisions()), ([1, 3].into(), [Precision::Q8].into()));
+    mesh.check();
+}
+
+#[test]
 fn a_failed_node_is_awaited_if_a_takeover_would_lower_precision() {
     let mut mesh = halves(SMALL, 2);
     mesh.set(2, Liveness::Down);
