@@ -7,7 +7,7 @@
 use std::{
     cell::RefCell,
     panic::{AssertUnwindSafe, RefUnwindSafe},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, LazyLock, Mutex, PoisonError},
     thread,
     time::Duration,
 };
@@ -18,7 +18,10 @@ use coel_os::{
     priority,
 };
 
-use super::throttle::Throttle;
+use super::throttle::{Reading, Throttle};
+
+/// The variable with which a test replaces this machine's real load. While it is set, no work yields to that load.
+const TEST_LOAD_VARIABLE: &str = "COEL_TEST_LOAD";
 
 /// The minimum time between two reads of a CPU clock, since each is a system call.
 const SLICE: Duration = Duration::from_millis(2);
@@ -120,6 +123,16 @@ pub fn at_compute_priority<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| scope.spawn(lowered).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
+/// `None` if the system has no CPU counters, or if a test imposes the load.
+fn read_load() -> Option<Reading> {
+    static IS_IMPOSED: LazyLock<bool> =
+        LazyLock::new(|| std::env::var_os(TEST_LOAD_VARIABLE).is_some_and(|file| !file.is_empty()));
+    if *IS_IMPOSED {
+        return None;
+    }
+    Some((Ticks::read()?, process_cpu_time()))
+}
+
 /// CPU accounting for one thread that drives low-priority work.
 pub(crate) struct Guest {
     throttle: Throttle,
@@ -145,8 +158,7 @@ impl Guest {
             if self.takes_part { (thread_cpu_time, 1) } else { (process_cpu_time, threads as u32) };
         let (mut now, mut used) = (began, clock());
         let mut cost = used.saturating_sub(self.used.unwrap_or(used)) / parts;
-        let read = || Some((Ticks::read()?, process_cpu_time()));
-        while let Some(pause) = self.throttle.pause(now, std::mem::take(&mut cost), threads, read) {
+        while let Some(pause) = self.throttle.pause(now, std::mem::take(&mut cost), threads, read_load) {
             if !may_pause(now - began) {
                 self.throttle.forgive();
                 break;

@@ -76,7 +76,10 @@ impl Caller {
     pub fn new(handles: CallerHandles) -> Self {
         let runtime = tokio::runtime::Handle::current();
         let arrangement = Arc::new(KnownArrangement::new(handles.view.node(), 0..usize::MAX, &handles.view.mesh()));
-        Self { handles: Arc::new(handles), hosts: Arc::default(), arrangement, live: Memo::default(), runtime }
+        // Lets a test keep this machine's real load out of the choice of hosts.
+        let are_equal = std::env::var_os("COEL_TEST_EQUAL_HOSTS").is_some();
+        let hosts = Arc::new(Mutex::new(if are_equal { HostTable::ignoring_timings() } else { HostTable::default() }));
+        Self { handles: Arc::new(handles), hosts, arrangement, live: Memo::default(), runtime }
     }
 
     /// A caller for an engine that runs only `layers`. It shares this caller's host table, but has its own

@@ -93,17 +93,25 @@ pub struct Answered {
 
 /// The statistics of every host that a home has called.
 #[derive(Debug, Default)]
-pub struct HostTable(BTreeMap<NodeId, HostRecord>);
+pub struct HostTable {
+    records: BTreeMap<NodeId, HostRecord>,
+    ignores_timings: bool,
+}
 
 impl HostTable {
+    /// A table in which all hosts are equally fast and near, whatever is measured.
+    pub(super) fn ignoring_timings() -> Self {
+        Self { ignores_timings: true, ..Self::default() }
+    }
+
     /// Records that a call of `rows` rows was sent.
     pub fn sent(&mut self, node: NodeId, rows: usize) {
-        self.0.entry(node).or_default().rows_in_flight += rows;
+        self.records.entry(node).or_default().rows_in_flight += rows;
     }
 
     /// Records that a call of `rows` rows has succeeded, failed or been cancelled.
     pub fn settled(&mut self, node: NodeId, rows: usize) {
-        if let Some(host) = self.0.get_mut(&node) {
+        if let Some(host) = self.records.get_mut(&node) {
             host.rows_in_flight = host.rows_in_flight.saturating_sub(rows);
         }
     }
@@ -111,12 +119,12 @@ impl HostTable {
     /// Records that the host asked for unquantized rows: it holds experts at exact precision that the log lists as
     /// sliced.
     pub fn wanted_rows(&mut self, node: NodeId, now: Instant) {
-        self.0.entry(node).or_default().wanted_rows_at = Some(now);
+        self.records.entry(node).or_default().wanted_rows_at = Some(now);
     }
 
     /// Whether the host has recently asked for unquantized rows.
     pub fn wants_rows(&self, node: NodeId, now: Instant) -> bool {
-        let wanted = self.0.get(&node).and_then(|host| host.wanted_rows_at);
+        let wanted = self.records.get(&node).and_then(|host| host.wanted_rows_at);
         wanted.is_some_and(|at| now.saturating_duration_since(at) < ROWS_WANTED_FOR)
     }
 
@@ -126,7 +134,7 @@ impl HostTable {
         let Answered { rows, rows_ahead, took, round_trip } = answered;
         let computing = took.saturating_sub(round_trip.unwrap_or_default());
         let row_s = computing.as_secs_f64() / (rows_ahead + rows).max(1) as f64;
-        let host = self.0.entry(node).or_default();
+        let host = self.records.entry(node).or_default();
         let mean = host.row_s.filter(|_| !host.is_stale);
         host.row_s = Some(mean.map_or(row_s, |mean| mean + EWMA_WEIGHT * (row_s - mean)));
         // One slow reply at most doubles the bound.
@@ -138,26 +146,26 @@ impl HostTable {
     /// Records a link sample. `bytes` counts both directions, and `took` excludes the ping round trip and the host's
     /// compute time.
     pub fn travelled(&mut self, node: NodeId, rows: usize, bytes: usize, took: Duration, now: Instant) {
-        let host = self.0.entry(node).or_default();
+        let host = self.records.entry(node).or_default();
         host.way.note(rows, bytes, took.as_secs_f64(), now);
         (host.answered_at, host.is_stale) = (Some(now), false);
     }
 
     /// The host's latency model.
     pub fn times(&mut self, node: NodeId) -> &mut CallTimes {
-        &mut self.0.entry(node).or_default().times
+        &mut self.records.entry(node).or_default().times
     }
 
     /// Whether the link to any host [is slow](CallTimes::is_slow).
     pub(super) fn has_slow_link(&self) -> bool {
-        self.0.values().any(|host| host.times.is_slow())
+        self.records.values().any(|host| host.times.is_slow())
     }
 
     /// Marks the measurements of hosts without a recent reply as stale, so that a host that was once slow is tried
     /// again.
     pub fn age(&mut self, now: Instant) {
         let is_stale = |at: Instant| now.saturating_duration_since(at) > STALE_AFTER;
-        for host in self.0.values_mut() {
+        for host in self.records.values_mut() {
             // A host with rows in flight is not stale: it has not replied because it is still computing.
             host.is_stale = host.rows_in_flight == 0 && host.answered_at.is_some_and(is_stale);
         }
@@ -165,7 +173,7 @@ impl HostTable {
 
     /// Records the free compute (0 to 255) from the host's gossiped status.
     pub(super) fn gossiped(&mut self, node: NodeId, compute: u8) {
-        let host = self.0.entry(node).or_default();
+        let host = self.records.entry(node).or_default();
         let is_busy = if host.busy.is_some() { compute <= IDLE_ABOVE } else { compute < BUSY_BELOW };
         host.busy = is_busy.then(|| f64::from(compute) / f64::from(u8::MAX));
     }
@@ -173,14 +181,14 @@ impl HostTable {
     /// The [estimate](Self::estimate) of a host that other programs keep busy, including the slowdown from their load.
     /// `None` if the host is not busy.
     pub(super) fn estimate_if_busy(&self, node: NodeId, round_trip: Option<Duration>, rows: usize) -> Option<Duration> {
-        let slowdown = self.0.get(&node)?.busy?.recip().min(SLOWDOWN_MAX);
+        let slowdown = self.records.get(&node)?.busy?.recip().min(SLOWDOWN_MAX);
         let (round_trip, row_s) = (self.round_trip(node, round_trip), self.row_s(node) * slowdown);
         Some(self.latency(node, round_trip, rows, row_s).saturating_add(TIME_SLICE.mul_f64(slowdown - 1.0)))
     }
 
     /// The latency of a one-row call to a host, with its gossiped load but without this home's own queue. Never zero.
     pub(super) fn cost(&self, node: NodeId, round_trip: Option<Duration>) -> Duration {
-        let busy = self.0.get(&node).and_then(|host| host.busy);
+        let busy = self.records.get(&node).and_then(|host| host.busy);
         let slowdown = busy.map_or(1.0, |share| share.recip().min(SLOWDOWN_MAX));
         let computing = Duration::from_secs_f64(self.row_s(node) * slowdown) + TIME_SLICE.mul_f64(slowdown - 1.0);
         (self.round_trip(node, round_trip).unwrap_or(ROUND_TRIP_PRIOR) + computing).max(Duration::from_micros(1))
@@ -188,28 +196,28 @@ impl HostTable {
 
     /// Whether the replies of two hosts show that they compute with different kernels, and so with different rounding.
     pub(super) fn have_different_kernels(&self, a: NodeId, b: NodeId) -> bool {
-        let kernels = |node: NodeId| Some(self.0.get(&node)?.classes.last()?.rsplit_once('/')?.0);
+        let kernels = |node: NodeId| Some(self.records.get(&node)?.classes.last()?.rsplit_once('/')?.0);
         kernels(a).zip(kernels(b)).is_some_and(|(a, b)| a != b)
     }
 
     /// The measured call overhead and bandwidth of the link to each host.
     pub fn ways(&self, now: Instant) -> BTreeMap<NodeId, WayReport> {
-        self.0.iter().filter_map(|(&node, host)| Some((node, host.way.report(now)?))).collect()
+        self.records.iter().filter_map(|(&node, host)| Some((node, host.way.report(now)?))).collect()
     }
 
     /// Records a failed call, which starts the host's cooldown.
     pub fn failed(&mut self, node: NodeId, now: Instant) {
-        self.0.entry(node).or_default().failed_at = Some(now);
+        self.records.entry(node).or_default().failed_at = Some(now);
     }
 
     /// This home's rows that the host has not answered yet.
     pub fn rows_in_flight(&self, node: NodeId) -> usize {
-        self.0.get(&node).map_or(0, |host| host.rows_in_flight)
+        self.records.get(&node).map_or(0, |host| host.rows_in_flight)
     }
 
     /// Whether the host has failed recently, so that others are preferred.
     pub fn is_cooling_down(&self, node: NodeId, now: Instant) -> bool {
-        let failed_at = self.0.get(&node).and_then(|host| host.failed_at);
+        let failed_at = self.records.get(&node).and_then(|host| host.failed_at);
         failed_at.is_some_and(|at| now.saturating_duration_since(at) < COOL_DOWN)
     }
 
@@ -221,8 +229,8 @@ impl HostTable {
 
     /// The ping round trip, unless recent calls were faster.
     fn round_trip(&self, node: NodeId, ping: Option<Duration>) -> Option<Duration> {
-        let bound = self.0.get(&node).filter(|host| !host.is_stale).and_then(|host| host.round_trip_max);
-        ping.map(|ping| ping.min(bound.unwrap_or(ping)))
+        let bound = self.records.get(&node).filter(|host| !host.is_stale).and_then(|host| host.round_trip_max);
+        ping.filter(|_| !self.ignores_timings).map(|ping| ping.min(bound.unwrap_or(ping)))
     }
 
     fn latency(&self, node: NodeId, round_trip: Option<Duration>, rows: usize, row_s: f64) -> Duration {
@@ -240,11 +248,11 @@ impl HostTable {
 
     /// The timeout for a call of `rows` rows sent now. `spare` says whether other replicas could compute them all.
     pub fn deadline(&self, node: NodeId, round_trip: Option<Duration>, rows: usize, spare: bool) -> Duration {
-        if !spare {
+        if !spare || self.ignores_timings {
             return DEADLINE_LAST_REPLICA;
         }
         // Uses the host's own speed even if it is stale, so that a slow host does not time out.
-        let Some(row_s) = self.0.get(&node).and_then(|host| host.row_s) else { return DEADLINE_MAX };
+        let Some(row_s) = self.records.get(&node).and_then(|host| host.row_s) else { return DEADLINE_MAX };
         let estimate = self.latency(node, round_trip, rows, row_s);
         let allowed = Duration::try_from_secs_f64(DEADLINE_FACTOR * estimate.as_secs_f64()).unwrap_or(DEADLINE_MAX);
         DEADLINE_MIN.saturating_add(allowed).min(DEADLINE_MAX)
@@ -253,7 +261,7 @@ impl HostTable {
     /// Interns a kernel class that the host reported. At most 64 are stored per host. For any further one, the result
     /// names only its precisions.
     pub fn intern_class(&mut self, node: NodeId, class: &str) -> Arc<str> {
-        let classes = &mut self.0.entry(node).or_default().classes;
+        let classes = &mut self.records.entry(node).or_default().classes;
         if let Some(known) = classes.iter().find(|known| ***known == *class) {
             return known.clone();
         }
@@ -266,9 +274,10 @@ impl HostTable {
     }
 
     fn row_s(&self, node: NodeId) -> f64 {
-        let measured = |host: &HostRecord| host.row_s.filter(|_| !host.is_stale);
-        self.0.get(&node).and_then(measured).unwrap_or_else(|| {
-            let (count, sum) = self.0.values().filter_map(measured).fold((0, 0.0), |(n, sum), s| (n + 1, sum + s));
+        let measured = |host: &HostRecord| host.row_s.filter(|_| !host.is_stale && !self.ignores_timings);
+        self.records.get(&node).and_then(measured).unwrap_or_else(|| {
+            let (count, sum) =
+                self.records.values().filter_map(measured).fold((0, 0.0), |(n, sum), s| (n + 1, sum + s));
             if count == 0 { ROW_SECONDS_PRIOR } else { sum / f64::from(count) }
         })
     }
@@ -421,7 +430,7 @@ mod tests {
         for number in 0..1000 {
             hosts.intern_class(HOST, &format!("class {number}/q4"));
         }
-        assert_eq!(hosts.0[&HOST].classes.len(), CLASSES_MAX);
+        assert_eq!(hosts.records[&HOST].classes.len(), CLASSES_MAX);
         assert_eq!(&*hosts.intern_class(HOST, "class 999/q4"), "unlisted/q4");
         assert_eq!(hosts.intern_class(HOST, "cpu-avx2/exact"), first, "classes that were already interned are kept");
         assert_eq!(&*hosts.intern_class(OTHER, "class 999/q4"), "class 999/q4", "the limit is per host");
