@@ -13,7 +13,7 @@ use std::fs::{File, TryLockError};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use coel_gossip::{Access, Handle, Identity, Multiaddr, PeerId, StartError};
 use coel_model::internal::disk::PromptCache;
@@ -187,7 +187,9 @@ pub(crate) async fn run_until(
     let mut signals = Signals::new(shutdown).map_err(io("signals"))?;
     let data = config.data.clone();
     std::fs::create_dir_all(&data).map_err(data_fault(&data))?;
-    let _lock = lock(&data)?;
+    let lock_file = lock(&data)?;
+    // Tells `coel logs` when a node last started. The node itself does not need it.
+    let _ = lock_file.set_modified(SystemTime::now());
     // Remove a stale file, left by a node that was killed or copied with the folder.
     NodeFile::remove(&data);
     raise_open_files();

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use coel_node::control::{Request, ask};
 use coel_node::status::Status;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Child;
 use tokio::sync::mpsc;
 
@@ -278,9 +278,36 @@ async fn a_joiner_names_the_mesh_and_knows_its_models() {
     coel_at(attic, ["show", "other"]).await.refused(1, &["unknown model 'other'"]);
 }
 
+/// Reads lines until a node announces that it is up.
+async fn until_up(output: &mut (impl AsyncBufReadExt + Unpin)) {
+    let mut lines = output.lines();
+    while !guarded(lines.next_line()).await.unwrap().expect("the output has ended").contains(" is up: ") {}
+}
+
+#[tokio::test]
+async fn logs_follow_a_detached_node_across_a_restart() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let data = folder.path();
+    let _detached = Detached(data);
+    run(command(data, &["up", "--new", "--detach"], LOOPBACK)).await.printed();
+    let mut follow = command(data, &["logs", "--follow"], "");
+    follow.stdout(Stdio::piped());
+    let mut follower = spawn(follow);
+    let mut output = BufReader::new(follower.stdout.take().unwrap());
+    until_up(&mut output).await;
+    let running = coel_at(data, ["logs"]).await;
+    assert!(running.printed().contains(" is up: ") && running.stderr.is_empty(), "{running:#?}");
+
+    coel_at(data, ["stop"]).await.printed();
+    run(command(data, &["up", "--detach"], LOOPBACK)).await.printed();
+    until_up(&mut output).await;
+}
+
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn logs_come_from_the_journal_unless_a_detached_node_ran_later() {
+    let _turn = turn().await;
     let home = tempfile::tempdir().unwrap();
     let data = home.path().join("data");
     let unit = home.path().join(".config/systemd/user/coel.service");
@@ -302,4 +329,19 @@ async fn logs_come_from_the_journal_unless_a_detached_node_ran_later() {
     assert!(logs("").await.printed().starts_with("--user-unit"));
     std::fs::write(&unit, "ExecStart=coel up --data /other").unwrap();
     assert_eq!(logs("").await.printed(), "detached");
+
+    // The service was installed before the detached node ran, and now starts a node itself.
+    let mut definition = File::create(&unit).unwrap();
+    write!(definition, "ExecStart=coel up --data {}", data.display()).unwrap();
+    for file in [definition, File::create(data.join("lock")).unwrap()] {
+        file.set_modified(std::time::UNIX_EPOCH).unwrap();
+    }
+    assert_eq!(logs("").await.printed(), "detached");
+    let mut up = command(&data, &["up", "--new"], LOOPBACK);
+    up.stdout(Stdio::null()).stderr(Stdio::null());
+    let _service = spawn(up);
+    crate::cache_commands::until(async || data.join("node.json").exists()).await;
+    assert!(logs("").await.printed().starts_with("--user-unit"));
+    coel_at(&data, ["stop"]).await.printed();
+    assert!(logs("").await.printed().starts_with("--user-unit"), "the service ran last");
 }

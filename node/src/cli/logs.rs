@@ -68,8 +68,9 @@ impl Logs {
 fn find(data: &Path) -> Result<Source, Failure> {
     let modified = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
     let log = data.join(LOG_NAME);
-    // A node announces itself after it has written this file, so an older log is from an earlier run.
-    let started = modified(&data.join("node.json"));
+    // A node announces itself after it has touched these files, so an older log is from an earlier run. Only the lock
+    // remains after a stop, and earlier releases do not touch it.
+    let started = modified(&data.join("node.json")).max(modified(&data.join("lock")));
     let logged = modified(&log);
     let has_own_node = started.or(logged).is_some();
     for (definition, source) in [false, true].into_iter().filter_map(installed_service) {
