@@ -36,7 +36,7 @@ fn command(line: &str) -> Command {
     };
     command.args(words).stdin(Stdio::null()).env_clear();
     command.envs([("HOME", "/nonexistent/home"), ("COLUMNS", "10000"), ("COEL_DEVICE", "cpu")]);
-    command.env(TEST_DISK_VARIABLE, TEST_DISK_READING);
+    command.env(TEST_DISK_VARIABLE, TEST_DISK_READING).env("COEL_TEST_LOAD", "load.json");
     command
 }
 

@@ -1,4 +1,4 @@
-//! Runs one node with the bundled model, and finds its routes, JSON fields and metrics.
+//! Runs nodes with the bundled model, and finds their routes, JSON fields and metrics.
 //!
 //! | Line | Meaning |
 //! |---|---|
@@ -12,6 +12,8 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::time::Duration;
 
+use coel_cloud::testing::Hub;
+use coel_node::config::Size;
 use coel_testnet::process::Process;
 use serde_json::{Value, json};
 
@@ -20,8 +22,8 @@ use super::{Interfaces, command, other_binary};
 use crate::support::{MODEL, QUESTION, fixture, get, guarded, run};
 
 const POLL: Duration = Duration::from_millis(100);
-const UP: &str =
-    "coel up --new --api 127.0.0.1:0 --listen /ip4/127.0.0.1/tcp/0 --mdns false --memory 512MiB --kv-tokens 512";
+const NODE_FLAGS: &str = "--api 127.0.0.1:0 --listen /ip4/127.0.0.1/tcp/0 --mdns false --memory 512MiB --kv-tokens 512";
+const REPOSITORY: &str = "coel/tiny";
 
 /// Commands that take `--json` and `--data`.
 const NODE_COMMANDS: [&str; 11] = [
@@ -38,12 +40,11 @@ const NODE_COMMANDS: [&str; 11] = [
     "status",
 ];
 
-pub async fn exposed() -> Interfaces {
-    let folder = tempfile::tempdir().unwrap();
-    let (data, log) = (folder.path().join("data"), folder.path().join("log"));
-    let mut up = command(UP);
-    // A lossy wire needs a calibration, so the status has a task in progress.
-    up.env("COEL_QUALITY", "bf16").arg("--data").arg(&data);
+/// Starts a node with `coel WORDS`, and returns it with the address of its API.
+async fn start(words: &str, variable: (&str, &str), data: &Path) -> (Process, String) {
+    let log = data.with_extension("log");
+    let mut up = command(&format!("coel {words} {NODE_FLAGS}"));
+    up.envs([variable]).arg("--data").arg(data);
     let mut node = Process::start(up, &log).unwrap();
     let api = guarded(async {
         loop {
@@ -55,16 +56,28 @@ pub async fn exposed() -> Interfaces {
         }
     })
     .await;
+    (node, api)
+}
 
-    let mut found = Found::default();
-    let (model, on_node) = (fixture(), ["--data".as_ref(), data.as_os_str()]);
-    found.command("model import", &format!("--name {MODEL}"), &[model.as_os_str(), on_node[0], on_node[1]]).await;
+async fn until_ready(api: &str) {
     guarded(async {
         while get(&format!("{api}/readyz")).await.0 != 200 {
             tokio::time::sleep(POLL).await;
         }
     })
     .await;
+}
+
+pub async fn exposed() -> Interfaces {
+    let folder = tempfile::tempdir().unwrap();
+    let data = folder.path().join("data");
+    // A lossy wire needs a calibration, so the status has a task in progress.
+    let (mut node, api) = start("up --new", ("COEL_QUALITY", "bf16"), &data).await;
+
+    let mut found = Found::default();
+    let (model, on_node) = (fixture(), ["--data".as_ref(), data.as_os_str()]);
+    found.command("model import", &format!("--name {MODEL}"), &[model.as_os_str(), on_node[0], on_node[1]]).await;
+    until_ready(&api).await;
     // An earlier release may report no tasks.
     if other_binary().is_none() {
         guarded(found.progress(&api, &on_node)).await;
@@ -75,10 +88,13 @@ pub async fn exposed() -> Interfaces {
     }
     found.command("weights export", "", &[folder.path().join("export").as_os_str(), on_node[0], on_node[1]]).await;
     found.metrics(&get(&format!("{api}/metrics")).await.1);
+    found.command("launch", "opencode --print", &on_node).await;
+    found.adapter_commands(&model, folder.path(), &on_node).await;
     found.encoder_routes(&api, &data).await;
     found.model_commands(&on_node).await;
     node.kill();
     found.local_commands(&model, folder.path()).await;
+    found.transfer_commands(folder.path()).await;
     found.0
 }
 
@@ -134,6 +150,63 @@ impl Found {
         }
     }
 
+    /// Trains an adapter, takes it through every command, and at last removes it.
+    async fn adapter_commands(&mut self, model: &Path, folder: &Path, on_node: &[&OsStr]) {
+        let paths = ["chats.jsonl", "general.txt", "trained", "exported", "merged"].map(|name| folder.join(name));
+        let [chats, general, trained, exported, merged] = paths.each_ref().map(|path| path.as_os_str());
+        let chat = |word: &str| {
+            let messages = ["user", "assistant"].map(|role| json!({"role": role, "content": word}));
+            format!("{}\n", json!({ "messages": messages }))
+        };
+        std::fs::write(chats, String::from_iter("a b c d e f g h i j".split(' ').map(chat))).unwrap();
+        std::fs::write(general, "The river rose in the night, and nobody in the town saw it.").unwrap();
+        let flags = "--force --steps 1 --batch-size 2 --rank 2 --kl-weight 0 --threads 1 --model";
+        let files = [model.as_os_str(), chats, "--general-text".as_ref(), general, "--out".as_ref(), trained];
+        self.command("train", flags, &files).await;
+        for (name, flags, path) in [
+            ("adapter import", "--name echo", Some(trained)),
+            ("adapter export", "echo", Some(exported)),
+            ("adapter merge", "echo echo@1 --sum --name echo --out", Some(merged)),
+            ("adapter ls", "", None),
+            ("adapter rollback", "echo", None),
+            ("adapter rm", "echo@2", None),
+            ("adapter rm", "echo", None),
+        ] {
+            self.command(name, flags, &[path.as_slice(), on_node].concat()).await;
+        }
+    }
+
+    /// Pulls the model into a new mesh, pushes a part of it to a second node, and restores it after the log is lost.
+    async fn transfer_commands(&mut self, folder: &Path) {
+        let hub = Hub::start(REPOSITORY, fixture()).await.unwrap();
+        let endpoint = hub.endpoint();
+        let on_hub = ("HF_ENDPOINT", endpoint.as_str());
+        let data = folder.join("puller");
+        let on_puller = async |words: &str| {
+            let mut command = command(&format!("coel {words}"));
+            command.envs([on_hub]).env("HF_HOME", folder.join("hf")).arg("--data").arg(&data);
+            run(command).await.printed().to_owned()
+        };
+        let (_puller, api) = start("up --new --name puller", on_hub, &data).await;
+        self.fields("coel model pull", &on_puller(&format!("model pull {REPOSITORY} --json")).await);
+        until_ready(&api).await;
+
+        let join = format!("join {} --name peer", on_puller("invite").await);
+        let (mut peer, api) = start(&join, on_hub, &folder.join("peer")).await;
+        until_ready(&api).await;
+        // The events depend on whether the peer has the expert already. After the first push, it has.
+        let push = "weights push peer --expert 0.3 --precision exact --json";
+        on_puller(push).await;
+        self.fields("coel weights push", &on_puller(push).await);
+        on_puller("stop").await;
+        peer.kill();
+
+        std::fs::remove_dir_all(data.join("log")).unwrap();
+        let (mut restorer, _) = start("up --new", on_hub, &data).await;
+        self.fields("coel model restore", &on_puller("model restore --json").await);
+        restorer.kill();
+    }
+
     async fn local_commands(&mut self, model: &Path, folder: &Path) {
         let text = folder.join("text");
         std::fs::write(&text, QUESTION.repeat(8)).unwrap();
@@ -143,6 +216,22 @@ impl Found {
         self.command("bench", "--prompt 8 --gen 2 --rounds 1 --model", &[model]).await;
         self.command("eval", "--model", &[model, "--text".as_ref(), text]).await;
         self.command("model gate-bias", "--kl 0.1 --model", &[model, "--text".as_ref(), text]).await;
+        let out = folder.join("predictor");
+        let files = [model, "--text".as_ref(), text, "--validation".as_ref(), text, "--out".as_ref(), out.as_os_str()];
+        self.command("predictor train", "--tokens 32 --model", &files).await;
+        self.command("predictor eval", "--tokens 32 --model", &[model, "--text".as_ref(), text]).await;
+        self.predictor_bench(&[model, "--text".as_ref(), text]).await;
+    }
+
+    /// The benchmark needs a budget that some experts do not fit. Its refusal of a smaller one names the minimum.
+    async fn predictor_bench(&mut self, files: &[&OsStr]) {
+        let flags = "--prompt 8 --gen 8 --rounds 1 --model";
+        let mut too_small = command(&format!("coel predictor bench --memory 1MB {flags}"));
+        too_small.args(files);
+        let refusal = run(too_small).await.stderr;
+        let least = refusal.split("at least ").nth(1).and_then(|rest| rest.split(" is needed").next());
+        let Size(least_bytes) = least.expect(&refusal).parse().unwrap();
+        self.command("predictor bench", &format!("--memory {} {flags}", least_bytes + (6 << 20)), files).await;
     }
 
     async fn routes(&mut self, api: &str) {
