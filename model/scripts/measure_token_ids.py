@@ -1,6 +1,6 @@
 """Measures both error rates of a running node's check of token ids, on windows of real texts.
 
-    pip install tiktoken tokenizers
+    pip install tiktoken 'tokenizers<0.23'
     python model/scripts/measure_token_ids.py URL MODEL TOKENIZER_JSON TEXT...
 
 Each window is a request of its own. The model's own ids should be accepted, and OpenAI's (cl100k) refused.
