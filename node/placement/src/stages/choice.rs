@@ -122,11 +122,6 @@ impl StageInput<'_> {
         if self.is_plainly_whole() { Planner::new(self).is_whole_feasible() } else { self.decide().is_ok() }
     }
 
-    /// Whether some chain holds the model in memory at the best accepted precision, with this much context.
-    pub fn fits_best_precision(&self, context_tokens: usize) -> bool {
-        !self.devices.is_empty() && !Planner::new(self).reserving(context_tokens).fresh(Level::BEST, 1).is_empty()
-    }
-
     /// The merit of the layout that [`Self::decide`] chooses.
     pub fn merit(&self) -> Option<Merit> {
         Planner::new(self).choose().map(|chosen| chosen.merit)
