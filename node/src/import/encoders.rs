@@ -13,7 +13,6 @@ use coel_store::{Model, ModelDetails, Update};
 use futures::FutureExt;
 use tracing::info;
 
-use super::Importer;
 use super::admission::ImportContext;
 use super::ahead::Ahead;
 use super::cut::Cut;
@@ -22,6 +21,7 @@ use super::ollama::OllamaModel;
 use super::registration::{id_of, put, put_manifest};
 use super::staging::stage;
 use super::turn::Turn;
+use super::{ImportError, Importer};
 use crate::base::system::{run_blocking, trim_heap};
 use crate::catalog::encoder_files::{Files, FoundEncoder, projector_beside};
 use crate::catalog::inventory::succession::predecessor;
@@ -38,15 +38,18 @@ fn hash(importer: &Importer, found: &FoundEncoder, turn: &Turn) -> Result<Encode
 }
 
 /// The tower in the model's own files, or else the one in its projector file. Blocks.
-pub(super) fn find_tower(model: &Checkpoint, ollama: Option<&OllamaModel>) -> Result<Option<FoundEncoder>, String> {
+pub(super) fn find_tower(
+    model: &Checkpoint,
+    ollama: Option<&OllamaModel>,
+) -> Result<Option<FoundEncoder>, ImportError> {
     let own = FoundEncoder::tower(model, None);
     if matches!(own, Ok(Some(_))) || !model.is_gguf() {
-        return own;
+        return Ok(own?);
     }
     let beside = || Ok(projector_beside(model.dir()));
     match ollama.map_or_else(beside, |it| it.projector.clone().transpose())? {
-        Some(path) => FoundEncoder::tower(model, Some(&path)).map_err(|why| about(&path, why)),
-        None => own,
+        Some(path) => FoundEncoder::tower(model, Some(&path)).map_err(|why| about(&path, why).into()),
+        None => Ok(own?),
     }
 }
 

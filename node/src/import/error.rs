@@ -1,9 +1,11 @@
 //! The error of a pull, which tells an outage from a failure that the user must fix.
 
 use coel_cloud::Kind;
+use coel_store::{ManifestError, UpdateRefusal};
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::cloud::checkpoint::CloudError;
+use crate::mesh::consensus::updates::UpdateError;
 
 #[derive(Debug, thiserror::Error, Serialize, Deserialize)]
 #[error("{message}")]
@@ -11,6 +13,41 @@ pub(crate) struct ImportError {
     pub message: String,
     /// Whether the network or the server failed, so that the same pull can succeed later.
     pub is_outage: bool,
+}
+
+/// A reason that the mesh's models and names cannot take a checkpoint.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Conflict {
+    #[error("the mesh has just removed this model; pull it again")]
+    Removed,
+    #[error(
+        "model '{model}' was not updated: the mesh has its new version as '{twin}'. Use that name, or remove one of \
+         them with `coel model rm` and repeat the command"
+    )]
+    Duplicate { model: String, twin: String },
+    #[error(
+        "the mesh has these weights as '{model}', but not as '{name}': that selects another model. Remove that model \
+         or alias, or choose another name"
+    )]
+    NameTaken { model: String, name: String },
+}
+
+impl From<Conflict> for ImportError {
+    fn from(conflict: Conflict) -> Self {
+        conflict.to_string().into()
+    }
+}
+
+impl From<ManifestError> for ImportError {
+    fn from(error: ManifestError) -> Self {
+        error.to_string().into()
+    }
+}
+
+impl From<UpdateRefusal> for ImportError {
+    fn from(refusal: UpdateRefusal) -> Self {
+        UpdateError::Refused(refusal).to_string().into()
+    }
 }
 
 impl From<String> for ImportError {

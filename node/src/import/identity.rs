@@ -8,9 +8,8 @@ use std::sync::Arc;
 
 use coel_model::internal::USER_TEMPLATE;
 use coel_store::internal::EncoderEntry;
-use coel_store::{BlobId, Manifest, ModelDetails, ModelId};
+use coel_store::{BlobId, Manifest, ManifestError, ModelDetails, ModelId};
 
-use super::registration::id_of;
 use crate::catalog::registry::ExtraFiles;
 
 /// Separates a variant's hash from the name of its architecture.
@@ -72,7 +71,7 @@ pub(super) struct Identity {
     pub registered: Option<ModelId>,
 }
 
-pub(super) fn identify(content: &Content<'_>, models: &[Registered<'_>]) -> Result<Identity, String> {
+pub(super) fn identify(content: &Content<'_>, models: &[Registered<'_>]) -> Result<Identity, ManifestError> {
     let plain = without_variant(content.manifest);
     let siblings = models.iter().filter_map(|model| Some((model, model.manifest?)));
     let siblings = Vec::from_iter(siblings.filter(|(_, manifest)| without_variant(manifest).same_content(&plain)));
@@ -86,7 +85,7 @@ pub(super) fn identify(content: &Content<'_>, models: &[Registered<'_>]) -> Resu
     let mut hash = content.variant_hash();
     let mut manifest = plain.clone();
     loop {
-        let id = id_of(&manifest)?;
+        let (_, id) = manifest.encode()?;
         let holder = models.iter().find(|model| model.id == id);
         let is_free = siblings.is_empty() || manifest.architecture != plain.architecture;
         if holder.map_or(is_free, |model| content.matches(model)) {
@@ -134,7 +133,7 @@ mod tests {
 
     use super::Relation::{Foreign, Mixed, Predecessor, Related};
     use super::*;
-    use crate::import::registration::describe;
+    use crate::import::registration::{describe, id_of};
 
     fn tower(weights: u8, config: &str) -> Tower {
         let entry = EncoderEntry { weights: BlobEntry::of(&[weights]), config: config.into(), ..Default::default() };

@@ -3,11 +3,13 @@
 use coel_api::service::ModelInfo;
 use coel_cloud::Location;
 use coel_store::Update;
+use coel_store::internal::MeshState;
 
-use super::Importer;
 use super::admission::ImportContext;
 use super::cut::are_parts_of;
+use super::error::Conflict;
 use super::turn::Turn;
+use super::{ImportError, Importer};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 
 /// The name by which a Hub location selects its model.
@@ -41,24 +43,29 @@ impl ImportContext {
     }
 }
 
-/// Makes `name` select `model`. It may be an alias of another model only if `may_move` is set.
+/// Whether `name` does not select `model` yet. It may be an alias of another model only if `may_move` is set.
+fn needs_alias(state: &MeshState, model: &ModelInfo, name: &str, may_move: bool) -> Result<bool, Conflict> {
+    match state.find(name) {
+        None => Ok(!name.eq_ignore_ascii_case(&model.name)),
+        Some(holder) if holder.to_string() == model.id || name == model.name => Ok(false),
+        Some(_) if may_move && state.aliases.contains_key(name) => Ok(true),
+        Some(_) => Err(Conflict::NameTaken { model: model.name.clone(), name: name.into() }),
+    }
+}
+
+/// Makes `name` select `model`.
 pub(super) async fn claim(
     importer: &Importer,
     model: &ModelInfo,
     name: &str,
     may_move: bool,
     turn: &Turn,
-) -> Result<(), String> {
-    let state = importer.view.mesh();
-    let id = model.id.parse().ok();
-    let holder = state.find(name);
-    if holder == id || name == model.name || (holder.is_none() && name.eq_ignore_ascii_case(&model.name)) {
+) -> Result<(), ImportError> {
+    if !needs_alias(&importer.view.mesh(), model, name, may_move)? {
         return Ok(());
     }
+    let id = model.id.parse().ok();
     let refusal = |why: String| format!("the mesh has these weights as '{}', but not as '{name}': {why}", model.name);
-    if holder.is_some() && !(may_move && state.aliases.contains_key(name)) {
-        return Err(refusal("that selects another model. Remove that model or alias, or choose another name".into()));
-    }
     importer.view.update_or_local(Update::Alias { name: name.into(), model: id }).await.map_err(refusal)?;
     importer.view.until_applied_everywhere().await;
     turn.note(&format!("{name} is now an alias of {}, which has the same weights", model.name));
@@ -73,18 +80,18 @@ pub(super) async fn claim_source(
     name: &str,
     may_move: bool,
     turn: &Turn,
-) -> Result<(), String> {
+) -> Result<(), ImportError> {
     let Err(why) = claim(importer, model, name, may_move, turn).await else { return Ok(()) };
     let is_impossible = importer.view.is_local() || importer.view.quorum_lost().is_some() || name.contains(' ');
     if !is_impossible || importer.view.mesh().find(name).is_some() {
         return Err(why);
     }
-    turn.note(&why);
+    turn.note(&why.message);
     Ok(())
 }
 
 /// Deletes the alias `name`, so that a new model can be registered under it.
-pub(super) async fn release(importer: &Importer, name: &str, turn: &Turn) -> Result<(), String> {
+pub(super) async fn release(importer: &Importer, name: &str, turn: &Turn) -> Result<(), ImportError> {
     importer.view.update_or_local(Update::Alias { name: name.into(), model: None }).await?;
     turn.note(&format!("{name} was an alias of a different model, and is now a model of its own"));
     Ok(())

@@ -12,12 +12,12 @@ use super::encoders::find_tower;
 use super::files::read_files;
 use super::identity::Tower;
 use super::registration::{describe, present};
-use super::{Importer, usable_path};
+use super::{ImportError, Importer, usable_path};
 use crate::base::system::run_blocking;
 
 /// The chat model that was imported from `dir`, if its files are unchanged and it has their tower. Anything else must
 /// be imported to find out. Changes nothing.
-pub(crate) async fn registered_as(importer: &Importer, dir: &Path) -> Result<Option<ModelInfo>, String> {
+pub(crate) async fn registered_as(importer: &Importer, dir: &Path) -> Result<Option<ModelInfo>, ImportError> {
     let dir = usable_path(dir)?;
     let context = ImportContext::new(importer, None, String::new()).await;
     let reader = importer.clone();

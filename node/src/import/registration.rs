@@ -20,6 +20,7 @@ use tracing::info;
 
 use super::admission::ImportContext;
 use super::calibration::{calibrate, unmeasured};
+use super::error::Conflict;
 use super::files::{self, Files};
 use super::identity::Tower;
 use super::ladder::{hashing, stage_rung};
@@ -27,11 +28,10 @@ use super::slices::{self, SliceBytes, check_room};
 use super::staging::stage;
 use super::turn::Turn;
 use super::workspace::OnNode;
-use super::{Importer, Progress, Until, names};
+use super::{ImportError, Importer, Progress, Until, names};
 use crate::base::ids;
 use crate::base::system::{run_blocking, trim_heap};
 use crate::catalog::registry::ModelMeta;
-use crate::mesh::consensus::updates::UpdateError;
 
 /// Time that an update waits for the old version to be removed. Requests that are still running then continue on the
 /// old version.
@@ -224,10 +224,10 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
 }
 
 /// A registered model's id and name. Fails if the model is being removed.
-pub(super) fn present(importer: &Importer, id: ModelId) -> Result<ModelInfo, String> {
+pub(super) fn present(importer: &Importer, id: ModelId) -> Result<ModelInfo, ImportError> {
     let state = importer.view.mesh();
-    let name = &state.registration(id).ok_or("the mesh has just removed this model; pull it again")?.name;
-    state.check_registration(id, name).map_err(|refusal| UpdateError::Refused(refusal).to_string())?;
+    let name = &state.registration(id).ok_or(Conflict::Removed)?.name;
+    state.check_registration(id, name)?;
     Ok(ModelInfo { id: id.to_string(), name: name.clone() })
 }
 
@@ -237,7 +237,7 @@ pub(super) async fn amend(
     meta: &ModelMeta,
     files: Files,
     details: ModelDetails,
-) -> Result<ModelInfo, String> {
+) -> Result<ModelInfo, ImportError> {
     let id = meta.id;
     let blobs = importer.blobs.clone();
     let manifest = meta.manifest.clone();

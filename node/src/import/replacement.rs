@@ -9,12 +9,13 @@ use coel_model::weights::hub_cache;
 use coel_store::internal::{MeshState, Provenance};
 use coel_store::{BlobId, Bounds, Manifest, ModelId, Segment};
 
-use super::Importer;
 use super::admission::{ImportContext, KnownModel};
+use super::error::Conflict;
 use super::files::{self, Files};
 use super::identity::{Content, Identity, Registered, Relation, Tower, identify};
 use super::ladder::note::is_changed_rung;
 use super::source::{canonical, default_name};
+use super::{ImportError, Importer};
 use crate::budget::ModelSizes;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::inventory::succession::{check_importable, own_source, predecessor, revision};
@@ -194,7 +195,7 @@ impl ImportContext {
         manifest: &Manifest,
         tower: &Tower,
         files: &Files,
-    ) -> Result<Identity, String> {
+    ) -> Result<Identity, ImportError> {
         let models = state.models.iter().map(|(&id, record)| Registered {
             id,
             manifest: self.model(id).map(|model| &*model.meta.manifest),
@@ -209,15 +210,13 @@ impl ImportContext {
     }
 
     /// Refuses an update whose new version is the registered model `id`, because the name would keep the old version.
-    pub fn check_duplicate(&self, state: &MeshState, id: ModelId) -> Result<(), String> {
+    pub fn check_duplicate(&self, state: &MeshState, id: ModelId) -> Result<(), ImportError> {
         check_importable(state, id)?;
         match self.provenance.replaces {
-            Some(old) if old != id && state.named(&self.called) == Some(old) => Err(format!(
-                "model '{}' was not updated: the mesh has its new version as '{}'. Use that name, or remove one of \
-                 them with `coel model rm` and repeat the command",
-                self.called,
-                state.record(id).registration.name
-            )),
+            Some(old) if old != id && state.named(&self.called) == Some(old) => {
+                let twin = state.record(id).registration.name.clone();
+                Err(Conflict::Duplicate { model: self.called.clone(), twin }.into())
+            }
             _ => Ok(()),
         }
     }

@@ -169,11 +169,11 @@ async fn outdated_rungs(
 }
 
 /// `ladder` with the `newer` rungs in place of their namesakes, and with its registered file at `source`.
-fn relocated(ladder: &Ladder, newer: &[Rung], source: Option<&String>) -> Result<Ladder, String> {
+fn relocated(ladder: &Ladder, newer: &[Rung], source: Option<&String>) -> Result<Ladder, ImportError> {
     let current = ladder.iter().map(|(_, rung)| newer.iter().find(|it| it.name == rung.name).unwrap_or(rung).clone());
     let mut rungs = Vec::from_iter(current);
     rungs.iter_mut().filter(|rung| rung.is_registered).for_each(|rung| rung.location = source.cloned());
-    Ladder::new(rungs)
+    Ok(Ladder::new(rungs)?)
 }
 
 /// Gives a `damaged` rung from the Hub its repaired `blobs`. The log of every release keeps the first hashes of a file.

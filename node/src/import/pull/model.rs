@@ -69,7 +69,7 @@ pub(in crate::import) async fn pull_checkpoint(
 }
 
 impl Pull<'_> {
-    fn model(&self, id: ModelId) -> Result<KnownModel, String> {
+    fn model(&self, id: ModelId) -> Result<KnownModel, ImportError> {
         present(self.importer, id)?;
         Ok(self.context.model(id).expect("plans name only known models").clone())
     }
@@ -205,7 +205,7 @@ impl Pull<'_> {
     }
 
     /// Checks that the mesh would accept the checkpoint, which may turn out to be one of the `alike` models.
-    async fn admit(&self, location: &Location, alike: &[KnownModel]) -> Result<(), String> {
+    async fn admit(&self, location: &Location, alike: &[KnownModel]) -> Result<(), ImportError> {
         let named = self.importer.view.mesh().find(&self.context.called);
         if !alike.iter().any(|model| Some(model.meta.id) == named) {
             self.context.check_name(self.importer, alike)?;
@@ -222,12 +222,12 @@ impl Pull<'_> {
         let context = self.context.clone();
         let is_cached = self.is_cached();
         match (run_blocking(move || context.check_new(&importer, checkpoint.headers(), is_cached)).await, advice) {
-            (Err(why), Some(advice)) => Err(format!("{why}. {advice}")),
+            (Err(why), Some(advice)) => Err(format!("{why}. {advice}").into()),
             (Ok(()), Some(advice)) => {
                 self.turn.note(&advice);
                 Ok(())
             }
-            (checked, None) => checked,
+            (checked, None) => Ok(checked?),
         }
     }
 
@@ -248,10 +248,11 @@ impl Pull<'_> {
     }
 
     /// The registered model that has this content, unless it must be assembled. Fails if a new one cannot have its name.
-    fn identify(&mut self, manifest: &Manifest, tower: &Tower) -> Result<Option<KnownModel>, String> {
+    fn identify(&mut self, manifest: &Manifest, tower: &Tower) -> Result<Option<KnownModel>, ImportError> {
         let identity = self.context.identify(&self.importer.view.mesh(), manifest, tower, &self.files)?;
         let Some(id) = identity.registered else {
-            return self.context.check_name(self.importer, &[]).map(|()| None);
+            self.context.check_name(self.importer, &[])?;
+            return Ok(None);
         };
         // The model keeps its name. Another one that was asked for becomes an alias.
         self.context.asked = Some(present(self.importer, id)?.name);
@@ -310,6 +311,6 @@ impl Pull<'_> {
         if is_current && extra != logged.files {
             details.files = extra;
         }
-        Ok(amend(self.importer, &model.meta, self.files, details).await?)
+        amend(self.importer, &model.meta, self.files, details).await
     }
 }
