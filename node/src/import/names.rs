@@ -2,8 +2,8 @@
 
 use coel_api::service::ModelInfo;
 use coel_cloud::Location;
-use coel_store::Update;
 use coel_store::internal::MeshState;
+use coel_store::{ModelId, Update};
 
 use super::admission::ImportContext;
 use super::cut::are_parts_of;
@@ -90,9 +90,98 @@ pub(super) async fn claim_source(
     Ok(())
 }
 
-/// Deletes the alias `name`, so that a new model can be registered under it.
-pub(super) async fn release(importer: &Importer, name: &str, turn: &Turn) -> Result<(), ImportError> {
-    importer.view.update_or_local(Update::Alias { name: name.into(), model: None }).await?;
+/// Commits a model's `registration`. `alias` is its name if it may take that from another model.
+pub(super) async fn commit_registration(
+    importer: &Importer,
+    registration: Update,
+    alias: Option<String>,
+    turn: &Turn,
+) -> Result<(), ImportError> {
+    let holder = alias.as_ref().and_then(|name| importer.view.mesh().aliases.get(name).copied());
+    let Some((name, holder)) = alias.zip(holder) else {
+        return Ok(importer.view.update_or_local(registration).await?);
+    };
+    let view = importer.view.clone();
+    let commit = move |update: Update| {
+        let view = view.clone();
+        async move { view.update_or_local(update).await.map_err(ImportError::from) }
+    };
+    // As a task, it goes on if the command is interrupted between the two entries.
+    let replacing = tokio::spawn(replace_alias(name.clone(), holder, registration, commit));
+    replacing.await.map_err(|error| error.to_string())??;
     turn.note(&format!("{name} was an alias of a different model, and is now a model of its own"));
     Ok(())
+}
+
+/// Deletes the alias `name` of `holder` and commits `registration`, which the log cannot do in one entry. If the
+/// registration fails, the alias is restored.
+async fn replace_alias<F: Future<Output = Result<(), ImportError>>>(
+    name: String,
+    holder: ModelId,
+    registration: Update,
+    mut commit: impl FnMut(Update) -> F,
+) -> Result<(), ImportError> {
+    commit(Update::Alias { name: name.clone(), model: None }).await?;
+    let Err(why) = commit(registration).await else { return Ok(()) };
+    match commit(Update::Alias { name: name.clone(), model: Some(holder) }).await {
+        Ok(()) => Err(why),
+        Err(_) => Err(format!("{why}. To restore the alias, run `coel model alias {name} {holder}`").into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::{Model, ModelDetails};
+
+    use super::*;
+
+    const BASE: ModelId = ModelId([1; 32]);
+    const TUNED: ModelId = ModelId([2; 32]);
+
+    fn registration(id: ModelId, name: &str, details: ModelDetails) -> Update {
+        Update::RegisterModel { id, model: Model { name: name.into(), ..Model::default() }, details }
+    }
+
+    /// A mesh with the model `base` and its alias `copy`.
+    fn mesh(details: ModelDetails) -> MeshState {
+        let mut state = MeshState::default();
+        state.apply_update(&registration(BASE, "base", details), None).unwrap();
+        state.aliases.insert("copy".into(), BASE);
+        state
+    }
+
+    #[test]
+    fn only_a_free_name_or_a_movable_alias_is_claimed() {
+        let mut state = mesh(ModelDetails::default());
+        state.apply_update(&registration(TUNED, "tuned", ModelDetails::default()), None).unwrap();
+        let tuned = ModelInfo { id: TUNED.to_string(), name: "tuned".into() };
+        for (name, expected) in [
+            ("tuned", [Some(false); 2]),
+            ("Tuned", [Some(false); 2]),
+            ("free", [Some(true); 2]),
+            ("copy", [None, Some(true)]),
+            ("base", [None; 2]),
+        ] {
+            assert_eq!(
+                [false, true].map(|may_move| needs_alias(&state, &tuned, name, may_move).ok()),
+                expected,
+                "{name}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn a_refused_registration_leaves_the_alias() {
+        let mut oversized = ModelDetails::default();
+        oversized.files.insert("template".into(), "x".repeat(ModelDetails::FILE_BYTES_MAX));
+        for (details, expected) in [(oversized, BASE), (ModelDetails::default(), TUNED)] {
+            let mut state = mesh(ModelDetails::default());
+            let commit = |update: Update| {
+                std::future::ready(state.apply_update(&update, None).map(drop).map_err(ImportError::from))
+            };
+            let outcome = replace_alias("copy".into(), BASE, registration(TUNED, "copy", details), commit).await;
+            assert_eq!(outcome.is_ok(), expected == TUNED);
+            assert_eq!(state.find("copy"), Some(expected));
+        }
+    }
 }

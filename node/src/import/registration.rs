@@ -170,7 +170,7 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     run_blocking(trim_heap).await;
     let Assembled { meta, context, model, mut details } = assembled;
     let (id, name) = (meta.id, model.name.clone());
-    let takes_alias = context.movable_alias.as_ref() == Some(&name);
+    let alias = context.movable_alias.clone().filter(|alias| *alias == name);
     let (mut links, mut rungs) = (Vec::new(), Vec::new());
     if let Some(old) = details.replaces() {
         let refusal = |why: String| format!("model '{name}' was not updated: {why}");
@@ -202,10 +202,8 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     details.files.clone_from(&logged_files);
 
     importer.offer_weights(meta).await;
-    if takes_alias {
-        names::release(importer, &name, turn).await?;
-    }
-    let registered = importer.view.update_or_local(Update::RegisterModel { id, model, details }).await;
+    let registration = Update::RegisterModel { id, model, details };
+    let registered = Box::pin(names::commit_registration(importer, registration, alias, turn)).await;
     registered.map_err(|why| format!("the model could not be registered: {why}"))?;
     info!(%id, name, "registered");
     importer.registry.keep_copy(id, &logged_files).await;
