@@ -44,6 +44,12 @@ pub(crate) fn ids(data: &Path) -> Vec<ModelId> {
 }
 
 impl Unregistered {
+    /// A record that adds nothing to the registered model `id` until it is given aliases.
+    pub fn for_aliases(state: &MeshState, id: ModelId, imported_ms: u64) -> Self {
+        let model = Model::clone(&state.record(id).registration);
+        Self { id, model, details: ModelDetails::default(), aliases: BTreeSet::new(), imported_ms, is_attachment: true }
+    }
+
     pub fn read(data: &Path, id: ModelId) -> Result<Self, String> {
         let path = path(data, id);
         let read = std::fs::read(&path).and_then(|bytes| cbor::from_slice(&bytes, BYTES_MAX).map_err(io::Error::other));
@@ -192,6 +198,17 @@ mod tests {
         }
         assert_eq!(*state.record(later.id).details, later.details);
         assert!(later.updates(&state).is_empty());
+    }
+
+    #[test]
+    fn an_alias_of_a_registered_model_waits_for_the_quorum_and_revives_nothing() {
+        let mut state = MeshState::default();
+        let model = imported(1, "a");
+        state.apply_update(&model.updates(&state).remove(0), None).unwrap();
+        let mut pending = Unregistered::for_aliases(&state, model.id, 0);
+        pending.aliases.insert("org/a".into());
+        assert_eq!(pending.updates(&state), [Update::Alias { name: "org/a".into(), model: Some(model.id) }]);
+        assert!(pending.updates(&MeshState::default()).is_empty());
     }
 
     #[test]

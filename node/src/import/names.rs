@@ -72,8 +72,8 @@ pub(super) async fn claim(
     Ok(())
 }
 
-/// Like [`claim`], for the name of the command's source. If that is free and cannot become an alias, the command says
-/// so and goes on, so that `coel run` works without a quorum.
+/// Like [`claim`], for the name of the command's source. A file name with a space cannot be an alias, which is only
+/// noted.
 pub(super) async fn claim_source(
     importer: &Importer,
     model: &ModelInfo,
@@ -82,8 +82,7 @@ pub(super) async fn claim_source(
     turn: &Turn,
 ) -> Result<(), ImportError> {
     let Err(why) = claim(importer, model, name, may_move, turn).await else { return Ok(()) };
-    let is_impossible = importer.view.is_local() || importer.view.quorum_lost().is_some() || name.contains(' ');
-    if !is_impossible || importer.view.mesh().find(name).is_some() {
+    if !name.contains(' ') || importer.view.mesh().find(name).is_some() {
         return Err(why);
     }
     turn.note(&why.message);

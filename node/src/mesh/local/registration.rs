@@ -40,7 +40,7 @@ impl MeshView {
         fork.advance(&self.unscoped().agreed(), self.node(), fork.prospects.clone(), fork.is_alone);
     }
 
-    /// Saves a new model, a new alias of one, or an attachment in the data folder, until the quorum returns. Any other
+    /// Saves a new model, a new alias, or an attachment in the data folder, until the quorum returns. Any other
     /// update is refused.
     pub(super) async fn register_locally(&self, update: Update) -> Result<(), String> {
         let (whole, refusal) = (self.unscoped(), || self.no_quorum().describe(self));
@@ -65,7 +65,7 @@ impl MeshView {
                 Unregistered { id: *id, model, details, aliases, imported_ms, is_attachment }
             }
             Update::Alias { name, model: Some(id) } if shown.find(name).is_none_or(|named| named == *id) => {
-                let mut pending = stored(*id).ok_or_else(refusal)?;
+                let mut pending = stored(*id).unwrap_or_else(|| Unregistered::for_aliases(&shown, *id, now_ms()));
                 pending.aliases.insert(name.clone());
                 pending
             }
