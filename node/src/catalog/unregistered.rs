@@ -84,6 +84,13 @@ impl Unregistered {
         state.registration(self.id).map_or(name, |known| known.name.clone())
     }
 
+    /// Whether `state` has this id for a model with another tower. The first model with some weights gets an id that
+    /// does not cover its tower, so both sides of a partition can assign it.
+    pub fn has_other_tower(&self, state: &MeshState) -> bool {
+        let towers = self.details.tower.as_ref().zip(state.record(self.id).details.tower.as_ref());
+        towers.is_some_and(|(own, known)| own.weights.id != known.weights.id || own.config != known.config)
+    }
+
     /// The attachments that this record has and the log's details (`known`) lack.
     fn attachments(&self, known: &ModelDetails) -> Vec<Attachment> {
         let own = &self.details;
@@ -114,6 +121,7 @@ impl Unregistered {
     pub fn updates(&self, state: &MeshState) -> Vec<Update> {
         let (id, name) = (self.id, self.name_in(state));
         let (register, attachments) = match state.models.get(&id) {
+            Some(_) if self.has_other_tower(state) => return Vec::new(),
             Some(known) => (None, self.attachments(&known.details)),
             None if self.is_attachment => return Vec::new(),
             None => {
@@ -137,7 +145,7 @@ impl Unregistered {
 #[cfg(test)]
 mod tests {
     use coel_store::BlobEntry;
-    use coel_store::internal::{Ranges, Rung};
+    use coel_store::internal::{EncoderEntry, Ranges, Rung};
 
     use super::*;
 
@@ -209,6 +217,25 @@ mod tests {
         pending.aliases.insert("org/a".into());
         assert_eq!(pending.updates(&state), [Update::Alias { name: "org/a".into(), model: Some(model.id) }]);
         assert!(pending.updates(&MeshState::default()).is_empty());
+    }
+
+    #[test]
+    fn a_local_name_is_no_alias_of_a_model_with_another_tower() {
+        let with_tower = |name: &str, weights: u8| {
+            let mut model = imported(1, name);
+            model.details.tower =
+                Some(EncoderEntry { weights: BlobEntry::of(&[weights]), ..Default::default() }.into());
+            model
+        };
+        let base = with_tower("base", 1);
+        let mut state = MeshState::default();
+        state.apply_update(&imported(1, "base").updates(&state).remove(0), None).unwrap();
+        std::sync::Arc::make_mut(state.models.get_mut(&base.id).unwrap()).details = base.details.clone().into();
+        assert_eq!(
+            with_tower("copy", 1).updates(&state),
+            [Update::Alias { name: "copy".into(), model: Some(base.id) }]
+        );
+        assert!(with_tower("tuned", 2).updates(&state).is_empty());
     }
 
     #[test]

@@ -173,6 +173,32 @@ mod tests {
     }
 
     #[test]
+    fn each_tower_finds_its_own_model_in_any_order_of_pulls() {
+        let plain = describe("llama", &Default::default(), &[], Vec::new());
+        let files = ExtraFiles::default();
+        for order in [[1, 2, 3], [3, 1, 2], [2, 3, 1]] {
+            let mut mesh: Vec<(Manifest, ModelDetails)> = Vec::new();
+            for (step, weights) in order.into_iter().chain(order).enumerate() {
+                let tower = tower(weights, "a");
+                let models = Vec::from_iter(mesh.iter().map(|(manifest, details)| Registered {
+                    id: id_of(manifest).unwrap(),
+                    manifest: Some(manifest),
+                    details,
+                    relation: Foreign,
+                }));
+                let found = identify(&Content { manifest: &plain, tower: &tower, files: &files }, &models).unwrap();
+                assert_eq!(found.registered, step.checked_sub(order.len()).map(|first| models[first].id));
+                if found.registered.is_none() {
+                    assert!(mesh.iter().all(|(known, _)| known.architecture != found.architecture));
+                    let mut details = ModelDetails::default();
+                    details.tower = tower.entry().cloned();
+                    mesh.push((Manifest { architecture: found.architecture, ..plain.clone() }, details));
+                }
+            }
+        }
+    }
+
+    #[test]
     fn another_source_with_other_extra_files_is_another_model() {
         let files = [("chat_template.json".into(), "{}".into())].into();
         let found = [Predecessor, Foreign].map(|relation| is_same(&Tower::Absent, relation, &Tower::Absent, &files));

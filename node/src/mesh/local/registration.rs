@@ -111,7 +111,11 @@ impl MeshView {
                 agreed.registration(id).ok_or_else(|| self.no_quorum())?;
                 info!(%id, name, "registered a model that was imported without a quorum");
             }
-            let renamed = (!pending.is_attachment && agreed.find(asked) != Some(id)).then(|| {
+            let has_other_tower = pending.has_other_tower(&agreed);
+            let renamed = (!pending.is_attachment && (has_other_tower || agreed.find(asked) != Some(id))).then(|| {
+                if has_other_tower {
+                    return format!("the mesh has the weights of '{asked}' as '{name}', with another vision tower; repeat its pull or import");
+                }
                 format!("the model imported here as '{asked}' is now called '{name}', since the mesh could not give it that name")
             });
             let undeleted = self.forget_pending(id).await.err();
