@@ -204,6 +204,27 @@ async fn another_tower_is_another_model_or_an_update() {
 }
 
 #[tokio::test]
+async fn the_alias_of_a_mirror_follows_only_the_mirror() {
+    let _turn = turn().await;
+    let mut base = Repository::new("maker/base", &vision()).await;
+    let mut mirror = Repository::new("other/mirror", &vision()).await;
+    let mesh = &lone_node().await;
+    let first = id(base.pull(mesh, "").await);
+    assert_eq!(id(mirror.pull(mesh, " --name short").await), first);
+    assert_eq!(id(base.pull(mesh, "").await), first);
+
+    base.tune(WEIGHTS, "o_proj");
+    base.pull(mesh, "").await.refused(1, &[mirror.name, "coel model alias --rm short"]);
+    assert_eq!(selected(mesh, "short").await, first);
+
+    mirror.tune(WEIGHTS, "down_proj");
+    let second = id(mirror.pull(mesh, " --name short").await);
+    let third = id(base.pull(mesh, "").await);
+    assert!(second != first && third != first && second != third);
+    assert_eq!([selected(mesh, "short").await, selected(mesh, base.name).await], [second, third]);
+}
+
+#[tokio::test]
 async fn pulling_again_follows_the_source_and_downloads_only_what_is_missing() {
     let _turn = turn().await;
     let mut source = Repository::new("maker/work", &fixture()).await;

@@ -70,6 +70,8 @@ pub(super) struct ImportContext {
     pub source: Option<Location>,
     /// An alias that names the source, and is taken from its model if that has other weights.
     pub movable_alias: Option<String>,
+    /// The name that must select the model after a pull.
+    pub claimed: Option<String>,
 }
 
 impl ImportContext {
@@ -102,6 +104,7 @@ impl ImportContext {
             is_repair: false,
             source: None,
             movable_alias: None,
+            claimed: None,
             asked,
             called,
             known,

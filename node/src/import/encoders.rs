@@ -21,7 +21,7 @@ use super::ollama::OllamaModel;
 use super::registration::{id_of, put, put_manifest};
 use super::staging::stage;
 use super::turn::Turn;
-use super::{ImportError, Importer};
+use super::{ImportError, Importer, names};
 use crate::base::system::{run_blocking, trim_heap};
 use crate::catalog::encoder_files::{Files, FoundEncoder, projector_beside};
 use crate::catalog::inventory::succession::predecessor;
@@ -116,8 +116,9 @@ pub(super) async fn register_embedder(
     if known.is_some() {
         context.check_duplicate(&state, id)?;
     }
-    if old.is_none() {
-        context.check_name_for(importer, known.map(|_| id).as_slice())?;
+    match old {
+        Some(old) => names::check_mirrors(&state, old, &context.provenance.place).map_err(ImportError::from)?,
+        None => context.check_name_for(importer, known.map(|_| id).as_slice())?,
     }
     // A local copy of a pulled model leaves its cloud source in place.
     if let Some(known) = known.filter(|_| entry.source.is_none()) {
@@ -139,7 +140,9 @@ pub(super) async fn register_embedder(
     let (model, mut details) =
         (Model { name: name.clone(), manifest_bytes, source, ..Model::default() }, ModelDetails::default());
     (details.embedder, details.provenance) = (Some(entry.into()), context.provenance_of(importer, id));
-    let registered = importer.view.update_or_local(Update::RegisterModel { id, model, details }).await;
+    let alias = context.movable_alias.clone().filter(|alias| *alias == name);
+    let registration = Update::RegisterModel { id, model, details };
+    let registered = Box::pin(names::commit_registration(importer, registration, alias, turn)).await;
     registered.map_err(|why| format!("the model could not be registered: {why}"))?;
     info!(%id, name, "registered");
     let (kind, route, advice) = match config.is_reranker() {

@@ -30,6 +30,11 @@ pub(super) enum Conflict {
          or alias, or choose another name"
     )]
     NameTaken { model: String, name: String },
+    #[error(
+        "model '{model}' was not updated: its alias '{alias}' was pulled from {place}, and would no longer serve those \
+         files. Run `coel model alias --rm {alias}`, repeat this command, and pull the alias again if you need it"
+    )]
+    Mirrored { model: String, alias: String, place: String },
 }
 
 impl From<Conflict> for ImportError {

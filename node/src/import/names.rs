@@ -17,10 +17,34 @@ pub(super) fn source_name(location: &Location) -> Option<String> {
     location.is_on_hub().then(|| location.to_string().trim_start_matches("hf://").to_owned())
 }
 
+/// The place that `alias` was pulled from, unless that is its model's own source or the user has set the alias.
+fn mirror_of<'a>(state: &'a MeshState, alias: &str) -> Option<&'a str> {
+    let provenance = state.record(*state.aliases.get(alias)?).details.provenance.as_ref()?;
+    provenance.mirror_aliases.get(alias).map(String::as_str)
+}
+
+/// Refuses to change the content of `model` to that of `source` while an alias stands for the files of another place.
+pub(super) fn check_mirrors(state: &MeshState, model: ModelId, source: &str) -> Result<(), Conflict> {
+    for (alias, _) in state.aliases.iter().filter(|(_, id)| **id == model) {
+        if let Some(place) = mirror_of(state, alias).filter(|place| *place != source) {
+            let model = state.record(model).registration.name.clone();
+            return Err(Conflict::Mirrored { model, alias: alias.clone(), place: place.into() });
+        }
+    }
+    Ok(())
+}
+
 impl ImportContext {
     /// Interprets the aliases that a pull of `asked` names.
     pub fn resolve_aliases(&mut self, importer: &Importer, asked: &Location, opened: &CloudCheckpoint) {
         let state = importer.view.mesh();
+        // An unconfirmed snapshot has no place, since it may be older than what the name serves.
+        self.claimed = self.asked.clone().or_else(|| source_name(asked)).filter(|_| !self.origin.places.is_empty());
+        let mirror = self.claimed.as_ref().and_then(|name| mirror_of(&state, name));
+        if mirror == Some(self.provenance.place.as_str()) {
+            self.movable_alias.clone_from(&self.claimed);
+            return;
+        }
         // An earlier pull has made this --name an alias, so repeating that pull must update its model.
         if let Some(&id) = self.asked.as_ref().and_then(|name| state.aliases.get(name))
             && self.is_source_of(&state, id)
@@ -130,6 +154,7 @@ async fn replace_alias<F: Future<Output = Result<(), ImportError>>>(
 
 #[cfg(test)]
 mod tests {
+    use coel_store::internal::Provenance;
     use coel_store::{Model, ModelDetails};
 
     use super::*;
@@ -167,6 +192,20 @@ mod tests {
                 "{name}"
             );
         }
+    }
+
+    #[test]
+    fn only_the_alias_of_another_place_holds_back_an_update() {
+        assert_eq!(check_mirrors(&mesh(ModelDetails::default()), BASE, "origin"), Ok(()), "the user set the alias");
+        let mirror_aliases = [("copy".to_owned(), "mirror".to_owned())].into();
+        let mut details = ModelDetails::default();
+        details.provenance = Some(Provenance { mirror_aliases, ..Provenance::default() }.into());
+        let mut state = mesh(details);
+        let conflict = Conflict::Mirrored { model: "base".into(), alias: "copy".into(), place: "mirror".into() };
+        assert_eq!(check_mirrors(&state, BASE, "origin"), Err(conflict));
+        assert_eq!(check_mirrors(&state, BASE, "mirror"), Ok(()));
+        state.aliases.insert("copy".into(), TUNED);
+        assert_eq!(check_mirrors(&state, BASE, "origin"), Ok(()));
     }
 
     #[tokio::test]

@@ -14,6 +14,7 @@ use super::error::Conflict;
 use super::files::{self, Files};
 use super::identity::{Content, Identity, Registered, Relation, Tower, identify};
 use super::ladder::note::is_changed_rung;
+use super::names::check_mirrors;
 use super::source::{canonical, default_name};
 use super::{ImportError, Importer};
 use crate::budget::ModelSizes;
@@ -202,9 +203,15 @@ impl ImportContext {
             details: &record.details,
             relation: self.relation(state, id),
         });
-        let identity = identify(&Content { manifest, tower, files: &files::extra(files) }, &Vec::from_iter(models))?;
+        let extra = files::extra(files);
+        let identity = identify(&Content { manifest, tower, files: &extra }, &Vec::from_iter(models))?;
         if let Some(id) = identity.registered {
             self.check_duplicate(state, id)?;
+            // Extra files are updated in place.
+            let logged = &state.record(id).details.files;
+            if self.provenance.replaces == Some(id) && files::keeping_user_template(&extra, logged) != *logged {
+                check_mirrors(state, id, &self.provenance.place)?;
+            }
         }
         Ok(identity)
     }
@@ -234,7 +241,7 @@ impl ImportContext {
         let path = known.place.strip_prefix(&node_prefix(importer)).map(Path::new);
         let has_moved = path.is_some_and(|path| path.is_absolute() && !path.exists());
         let is_checked = known.is_checked || now.is_checked;
-        let next = if self.source.is_none() && (has_moved || self.provenance.replaces == Some(id)) {
+        let mut next = if self.source.is_none() && (has_moved || self.provenance.replaces == Some(id)) {
             Provenance { place: now.place, version: now.version, ..known.clone() }
         } else if !self.is_confirmed() {
             Provenance { is_checked, ..known.clone() }
@@ -246,6 +253,14 @@ impl ImportContext {
             let source = own_source(record).map(|source| source.to_string());
             Provenance { source, mirror: now.source, is_checked, ..known.clone() }
         };
+        next.mirror_aliases.clone_from(&known.mirror_aliases);
+        if let Some(name) = self.claimed.clone().filter(|name| *name != record.registration.name) {
+            if is_own || next.place == self.provenance.place {
+                next.mirror_aliases.remove(&name);
+            } else {
+                next.mirror_aliases.insert(name, self.provenance.place.clone());
+            }
+        }
         (next != *known).then(|| next.into())
     }
 
@@ -275,8 +290,10 @@ impl ImportContext {
             (format!("its precision is set to {bounds}: {unmet}"), "Change that with `coel model precision`")
         } else if let Some(why) = shortage(importer, meta.id, sizes, file_bounds) {
             (format!("the new version could not be loaded: {why}"), "Then repeat the command")
-        } else {
+        } else if self.is_repair {
             return Ok(());
+        } else {
+            return check_mirrors(&mesh.state, meta.id, &self.provenance.place).map_err(|it| it.to_string());
         };
         Err(format!("model '{name}' was not updated: {why}. {remedy}, or give the new version a --name of its own"))
     }

@@ -5,6 +5,7 @@ use crate::ids::{BlobId, ModelId, NodeId};
 use crate::ladder::{Ladder, Ranges, Rungs};
 use crate::manifest::BlobEntry;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// A manifest that lists a model's source weights and further precisions of them.
@@ -78,6 +79,9 @@ pub struct Provenance {
     /// but it cannot update the model.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mirror: Option<String>,
+    /// The aliases that pulls from other places asked for, each with its place. They must not follow an update.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub mirror_aliases: BTreeMap<String, String>,
 }
 
 /// An addition to a registered model. It does not change the model's id.

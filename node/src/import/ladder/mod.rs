@@ -22,6 +22,7 @@ use self::files::RungFile;
 use self::listing::Anchor;
 use self::note::{LocalFile, Note};
 use super::admission::ImportContext;
+use super::names::check_mirrors;
 use super::pull::pull_checkpoint;
 use super::pull::rungs::{is_outdated, may_be_file_of, pull_rung, recheck_rung};
 use super::staging::{Link, stage};
@@ -125,6 +126,7 @@ async fn add(
     context.ladder = (index == 0).then(|| Arc::new(ladder));
 
     let (checkpoint, location) = (files[index].checkpoint.clone(), files[index].checkpoint.location());
+    let place = context.provenance.place.clone();
     let model = match location.folder() {
         // Import even a registered file again, since it may have moved.
         Some(path) => Box::pin(import_checkpoint(importer, path.into(), context, until, turn)).await?,
@@ -132,6 +134,9 @@ async fn add(
     };
     let id = model.id.parse::<ModelId>().map_err(|error| error.to_string())?;
     let outdated = Box::pin(outdated_rungs(importer, id, &files, location)).await?;
+    if !outdated.is_empty() {
+        check_mirrors(&importer.view.mesh(), id, &place)?;
+    }
     // Of the further rungs, only the lowest is downloaded whole.
     let lowest = before.record(id).details.ladder.as_ref().and_then(|ladder| ladder.rung(Precision::Q4));
     if let Some(rung) = lowest.filter(|it| location.is_on_hub() && !it.is_registered && it.pending().next().is_none())

@@ -86,7 +86,7 @@ pub(crate) async fn pull_until(
     let mut context = ImportContext::new(importer, name.clone(), called).await;
     context.locate(importer, location, &checkpoint);
     context.resolve_aliases(importer, location, &checkpoint);
-    let may_move = context.movable_alias.is_some();
+    let movable = context.movable_alias.clone();
     let model = match location.is_ladder() {
         true if checkpoint.decoder().is_none() => return Err(format!("{location}: {NO_LADDER}").into()),
         false if checkpoint.decoder().is_none() => Box::pin(pull_embedder(importer, checkpoint, context, turn)).await?,
@@ -95,9 +95,11 @@ pub(crate) async fn pull_until(
     };
     debug!(after = ?began.elapsed(), "the model is registered");
     if let Some(name) = &name {
-        names::claim(importer, &model, name, false, turn).await?;
+        names::claim(importer, &model, name, movable.as_ref() == Some(name), turn).await?;
     }
-    if let Some(source) = names::source_name(location).filter(|_| name.is_none() || may_move) {
+    let source = names::source_name(location);
+    let may_move = movable == source;
+    if let Some(source) = source.filter(|_| name.is_none() || may_move) {
         names::claim_source(importer, &model, &source, may_move, turn).await?;
     }
     Ok(model)

@@ -152,6 +152,7 @@ impl Pull<'_> {
             self.context.provenance.replaces = Some(id);
             if let Some(known) = &record.details.provenance {
                 self.context.provenance.place.clone_from(&known.place);
+                self.context.provenance.mirror_aliases.clone_from(&known.mirror_aliases);
             }
         }
         Box::pin(self.finish(downloaded, is_intact.then_some(&*model.meta.manifest), None)).await
