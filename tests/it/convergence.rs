@@ -330,3 +330,24 @@ async fn a_ladder_follows_a_squashed_history_and_a_change_of_one_weight() {
     assert_ne!(id(source.pull(mesh, ":Q4_0..Q8_0").await), first);
     coel(mesh, &["model", "precision", "Q8_0"]).await.printed();
 }
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn a_ladder_with_another_higher_rung_is_another_model() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let checkpoint = Checkpoint::open(&fixture()).unwrap();
+    let [low, mut high] = [Encoding::Q4_0, Encoding::Q8_0].map(|it| checkpoint.to_gguf(|_, _| Some(it)).unwrap());
+    low.write(&folder.path().join("tiny-Q4_0.gguf")).unwrap();
+    high.write(&folder.path().join("tiny-Q8_0.gguf")).unwrap();
+    let base = Repository::new("maker/tiny", folder.path()).await;
+    high.tensors.iter_mut().find(|it| it.name == "blk.5.attn_output.weight").unwrap().bytes[2] ^= 1;
+    high.write(&folder.path().join("tiny-Q8_0.gguf")).unwrap();
+    let other = Repository::new("other/tiny", folder.path()).await;
+    let mesh = &lone_node().await;
+    let first = id(base.pull(mesh, ":Q4_0..Q8_0").await);
+    let second = id(other.pull(mesh, ":Q4_0..Q8_0").await);
+    assert_ne!(first, second);
+    assert_eq!(id(base.pull(mesh, ":Q4_0..Q8_0").await), first);
+    assert_eq!(id(other.pull(mesh, ":Q4_0..Q8_0").await), second);
+}

@@ -1,5 +1,6 @@
 //! Checks from a checkpoint's headers whether the mesh can accept it, before any weights are read.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -57,6 +58,8 @@ pub(super) struct ImportContext {
     pub ladder: Option<Arc<Ladder>>,
     /// Whether the command names several files.
     pub has_rungs: bool,
+    /// The models that differ from the pulled ladder in their further rungs.
+    pub with_other_rungs: BTreeSet<ModelId>,
     /// The further rungs that are files on this node.
     pub local_rungs: Vec<(Rung, PathBuf)>,
     /// Set if the checkpoint was named as a model in Ollama's store.
@@ -111,6 +114,7 @@ impl ImportContext {
             lost,
             ladder: None,
             has_rungs: false,
+            with_other_rungs: BTreeSet::new(),
             local_rungs: Vec::new(),
             ollama: None,
             provenance: Provenance::default(),

@@ -51,7 +51,8 @@ pub(super) enum Relation {
     Related,
     /// The command must not change its output.
     Foreign,
-    /// Like `Foreign`, but an earlier release has given it the tower of another source, so it equals no checkpoint.
+    /// Like `Foreign`, but it is not the checkpoint whatever its manifest lists: it has other rungs, or an earlier
+    /// release has given it the tower of another source.
     Mixed,
 }
 

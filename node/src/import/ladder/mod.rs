@@ -8,6 +8,7 @@ mod compare;
 mod files;
 pub(super) mod hashing;
 pub(super) mod listing;
+mod matching;
 pub(super) mod note;
 
 use std::path::PathBuf;
@@ -121,6 +122,10 @@ async fn add(
         }
     }
     context.find_predecessor(importer);
+    if context.is_confirmed() {
+        let others = Box::pin(matching::with_other_rungs(importer, &context, &files[index], &files)).await?;
+        context.with_other_rungs = others;
+    }
     context.has_rungs = true;
     // If the anchor turns out to be a new model and is not the lowest rung, `extend` adds the ladder.
     context.ladder = (index == 0).then(|| Arc::new(ladder));

@@ -97,9 +97,25 @@ pub(in crate::import) async fn is_outdated(
     if old == *file.location() || old.without_revision() != file.location().without_revision() {
         return Ok(false);
     }
-    match importer.cloud.open(&old).await.map_err(ImportError::from) {
-        Ok(old) => Ok(version_of(&old).is_none_or(|version| Some(version) != version_of(file))),
+    Ok(!is_file_of(importer, rung, file).await?)
+}
+
+/// Whether a commit or the Hub's hashes show that `rung` is read from a file with the content of `file`.
+pub(in crate::import) async fn is_file_of(
+    importer: &Importer,
+    rung: &Rung,
+    file: &CloudCheckpoint,
+) -> Result<bool, ImportError> {
+    let Some(own) = rung.location.as_ref().and_then(|it| it.parse::<Location>().ok()) else { return Ok(false) };
+    if own == *file.location() {
+        return Ok(true);
+    }
+    if !own.is_on_hub() || !file.location().is_on_hub() {
+        return Ok(false);
+    }
+    match importer.cloud.open(&own).await.map_err(ImportError::from) {
+        Ok(own) => Ok(version_of(&own).is_some_and(|version| Some(version) == version_of(file))),
         Err(why) if why.is_outage => Err(why),
-        Err(_) => Ok(true),
+        Err(_) => Ok(false),
     }
 }

@@ -1,0 +1,81 @@
+//! Finds the models from other sources that a pulled ladder is not, although they may have one of its files.
+
+use std::collections::BTreeSet;
+
+use coel_store::ModelId;
+
+use super::files::RungFile;
+use crate::catalog::inventory::succession::own_source;
+use crate::import::admission::ImportContext;
+use crate::import::cut::are_parts_of;
+use crate::import::pull::rungs::is_file_of;
+use crate::import::{ImportError, Importer};
+
+/// A model's further rung, compared with the pulled file of the same name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Pair {
+    Equal,
+    /// The files differ, or nothing shows that they are equal.
+    Unequal,
+    /// Only the model or only the pull has this rung.
+    Single,
+}
+
+/// Whether one model can serve both its own name and the pulled one.
+fn is_same_ladder(pairs: &[Pair], may_extend: bool) -> bool {
+    pairs.iter().all(|pair| *pair == Pair::Equal || (may_extend && *pair == Pair::Single))
+}
+
+/// The models that may have the file `registered`, but whose further rungs are not the rest of `files`.
+pub(super) async fn with_other_rungs(
+    importer: &Importer,
+    context: &ImportContext,
+    registered: &RungFile,
+    files: &[RungFile],
+) -> Result<BTreeSet<ModelId>, ImportError> {
+    let state = importer.view.mesh();
+    let mut others = BTreeSet::new();
+    for model in &context.known {
+        let id = model.meta.id;
+        if context.is_source_of(&state, id) || !are_parts_of(&model.meta.manifest, registered.checkpoint.parts()) {
+            continue;
+        }
+        let record = state.record(id);
+        let mut rungs = Vec::from_iter(record.details.ladder.iter().flat_map(|it| it.iter()).map(|(_, rung)| rung));
+        rungs.retain(|rung| !rung.is_registered);
+        let mut pairs = Vec::new();
+        for file in files {
+            if file.rung.is_registered {
+                continue;
+            }
+            let Some(index) = rungs.iter().position(|rung| rung.name == file.rung.name) else {
+                pairs.push(Pair::Single);
+                continue;
+            };
+            let is_equal = is_file_of(importer, rungs.remove(index), &file.checkpoint).await?;
+            pairs.push(if is_equal { Pair::Equal } else { Pair::Unequal });
+        }
+        pairs.extend(rungs.iter().map(|_| Pair::Single));
+        // Another repository adds rungs to a pulled model only if the user names that model.
+        let is_foreign = own_source(record).is_some_and(|own| own.name() != registered.checkpoint.location().name());
+        if !is_same_ladder(&pairs, !is_foreign || context.asked.as_ref() == Some(&model.name)) {
+            others.insert(id);
+        }
+    }
+    Ok(others)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Pair::{Equal, Single, Unequal};
+    use super::is_same_ladder;
+
+    #[test]
+    fn a_ladder_is_shared_only_if_its_rungs_are_proven_equal() {
+        for (pairs, expected) in
+            [([Equal, Equal], [true; 2]), ([Equal, Single], [false, true]), ([Equal, Unequal], [false; 2])]
+        {
+            assert_eq!([false, true].map(|may_extend| is_same_ladder(&pairs, may_extend)), expected, "{pairs:?}");
+        }
+    }
+}
