@@ -210,7 +210,8 @@ impl ImportContext {
             self.check_duplicate(state, id)?;
             // Extra files are updated in place.
             let logged = &state.record(id).details.files;
-            if self.provenance.replaces == Some(id) && files::keeping_user_template(&extra, logged) != *logged {
+            let has_changed = !extra.is_empty() && files::keeping_user_template(&extra, logged) != *logged;
+            if has_changed && self.provenance.replaces == Some(id) {
                 check_mirrors(state, id, &self.provenance.place)?;
             }
         }
