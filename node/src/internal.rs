@@ -22,7 +22,7 @@ pub async fn add_model(
     progress: &mut (dyn FnMut(&str, u64, u64) + Send),
 ) -> Result<coel_api::service::ModelInfo, crate::control::ControlError> {
     let until = if serve_first { Until::Exact } else { Until::Complete };
-    crate::control::ask_to_add(data, request, &[], until, progress).await
+    crate::control::ask_to_add(data, request, &[], until.into(), progress).await
 }
 
 /// Whether `bytes` decode as a message between the nodes of a pull, for the fuzzer.

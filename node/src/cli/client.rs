@@ -12,7 +12,7 @@ use super::paths::{self, PullSource};
 use super::{ClientArgs, Failure, Pull, ScopedArgs, print, until_interrupted};
 use crate::config::DataArgs;
 use crate::control::{InviteInfo, Request, Scope, ask, ask_to_add};
-use crate::import::Until;
+use crate::import::{AddOptions, Until};
 use coel_api::service::ModelInfo;
 
 mod qr;
@@ -123,13 +123,16 @@ pub async fn import(
 }
 
 /// `coel model pull`.
-pub async fn pull(Pull { location, client, name, wait }: Pull) -> Result<(), Failure> {
+pub async fn pull(Pull { location, client, name, wait, page }: Pull) -> Result<(), Failure> {
     let location = match location {
         PullSource::Location(location) => location,
         PullSource::Ollama(model) => return import(&model, &[], client, name, wait).await,
     };
     let request = Request::Pull { location: paths::location_for_node(location)?, name };
-    print_model(&add_model(&request, &[], &client.data.dir, wait).await?, &client)
+    print_model(
+        &add_with(&request, &[], &client.data.dir, AddOptions { until: until(wait), may_page: page }).await?,
+        &client,
+    )
 }
 
 /// Makes the node on `data` pull a model with this process's cloud variables, and shows progress. Prints nothing on
@@ -150,11 +153,23 @@ pub(super) async fn add_model(
     data: &Path,
     wait: bool,
 ) -> Result<ModelInfo, Failure> {
+    add_with(request, rungs, data, until(wait).into()).await
+}
+
+fn until(wait: bool) -> Until {
+    if wait { Until::Complete } else { Until::Servable }
+}
+
+async fn add_with(
+    request: &Request,
+    rungs: &[PathBuf],
+    data: &Path,
+    options: AddOptions,
+) -> Result<ModelInfo, Failure> {
     let mut progress = print::Progress::new();
     let shown = |what: &str, done, total| progress.set(what, done, total);
     until_interrupted(async {
-        let model: ModelInfo =
-            ask_to_add(data, request, rungs, if wait { Until::Complete } else { Until::Servable }, shown).await?;
+        let model: ModelInfo = ask_to_add(data, request, rungs, options, shown).await?;
         super::template::check(Scope::new(data, &model.id)).await;
         Ok(model)
     })

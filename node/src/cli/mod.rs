@@ -337,6 +337,9 @@ struct Pull {
     /// Slice and calibrate the model now, instead of in the background while it serves.
     #[arg(long)]
     wait: bool,
+    /// Download the model even if it fits only by paging experts from disk.
+    #[arg(long)]
+    page: bool,
 }
 
 /// `--json`, for commands that print data.

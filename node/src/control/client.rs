@@ -13,7 +13,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use super::protocol::{IMPORT_LADDER, Line, Reply, Request};
 use super::settings::{MeshSettings, SettingsRequest};
 use super::{NodeFile, Scope, data_folder};
-use crate::import::Until;
+use crate::import::{AddOptions, Until};
 
 /// A failed control request.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +50,7 @@ pub(crate) async fn ask_to_add<T: DeserializeOwned>(
     data: &Path,
     request: &Request,
     rungs: &[PathBuf],
-    until: Until,
+    AddOptions { until, may_page }: AddOptions,
     progress: impl FnMut(&str, u64, u64),
 ) -> Result<T, ControlError> {
     #[derive(Serialize)]
@@ -60,10 +60,12 @@ pub(crate) async fn ask_to_add<T: DeserializeOwned>(
         serve_first: bool,
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         exact_first: bool,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        may_page: bool,
     }
     let environment = matches!(request, Request::Pull { .. }).then(Environment::of_process);
     let line = Line { request, environment: environment.as_ref() };
-    let line = AddLine { line, serve_first: until != Until::Complete, exact_first: until == Until::Exact };
+    let line = AddLine { line, serve_first: until != Until::Complete, exact_first: until == Until::Exact, may_page };
     if rungs.is_empty() {
         return exchange(data.into(), line, on_progress(progress)).await;
     }

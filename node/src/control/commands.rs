@@ -29,7 +29,7 @@ use crate::deployment::hosting::PartStore;
 use crate::deployment::{Deployment, Deployments};
 use crate::import::pull::pull_until;
 use crate::import::restore::restore_with_notes;
-use crate::import::{Importer, import_until};
+use crate::import::{AddOptions, Importer, import_until};
 use crate::mesh::admission::invite::{Invite as InviteLine, token_hash};
 use crate::mesh::admission::protocol::new_invite;
 use crate::mesh::membership::members::{Departure, FAREWELL};
@@ -177,8 +177,9 @@ pub(crate) async fn converse_with(
             .await
         }
         Request::Pull { location, name } => {
+            let options = AddOptions { until, may_page: conversation.may_page };
             run_with_progress(&mut conversation, node.importer.cloud.waits(), |note| {
-                pull_until(&node.importer, &location, name, until, note).map_err(String::from)
+                pull_until(&node.importer, &location, name, options, note).map_err(String::from)
             })
             .await
         }

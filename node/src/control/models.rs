@@ -137,7 +137,7 @@ pub(super) async fn handle(
         ModelRequest::Identify { dir } => json!(registered_as(importer, &dir).await?),
         ModelRequest::Pull { location } => {
             run_with_progress(conversation, importer.cloud.waits(), |note| {
-                pull_until(importer, &location, None, Until::Servable, note).map(Ok).boxed()
+                pull_until(importer, &location, None, Until::Servable.into(), note).map(Ok).boxed()
             })
             .await?
         }

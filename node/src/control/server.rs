@@ -28,6 +28,8 @@ pub struct Conversation {
     pub(super) model: Option<String>,
     /// The point at which an import or a pull returns.
     pub(super) until: Until,
+    /// The `--page` of `coel pull`.
+    pub(super) may_page: bool,
     /// The additional files of a ladder import.
     pub(super) rungs: Vec<PathBuf>,
 }
@@ -50,11 +52,14 @@ impl Conversation {
             #[serde(default)]
             exact_first: bool,
             #[serde(default)]
+            may_page: bool,
+            #[serde(default)]
             rungs: Vec<PathBuf>,
         }
         // Reject a malformed `model` field. Ignoring it would apply the request to the default model.
         match (read, parse(&line).and_then(|request| Ok((request, serde_json::from_str(&line)?)))) {
-            (Ok(_), Ok((request, Named { model, serve_first, exact_first, rungs }))) => {
+            (Ok(_), Ok((request, Named { model, serve_first, exact_first, may_page, rungs }))) => {
+                self.may_page = may_page;
                 (self.model, self.rungs) = (model, rungs);
                 self.until = match (exact_first, serve_first) {
                     (true, _) => Until::Exact,
@@ -131,6 +136,7 @@ impl Listener {
                         split: None,
                         model: None,
                         until: Until::Complete,
+                        may_page: false,
                         rungs: Vec::new(),
                     };
                 }

@@ -76,7 +76,7 @@ async fn a_node_without_settings_requests_is_recognized() {
 async fn rungs_reach_the_node_and_an_older_one_refuses_them() {
     let (data, rungs) = (tempfile::tempdir().unwrap(), [PathBuf::from("/b.gguf")]);
     let request = Request::Import { dir: "/a.gguf".into(), name: None };
-    let ask = || ask_to_add::<()>(data.path(), &request, &rungs, crate::import::Until::Servable, |_, _, _| ());
+    let ask = || ask_to_add::<()>(data.path(), &request, &rungs, crate::import::Until::Servable.into(), |_, _, _| ());
     let older = node(data.path(), vec![]).await;
     assert!(ask().await.unwrap_err().to_string().contains("older release"));
     older.await.unwrap();

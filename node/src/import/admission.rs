@@ -13,9 +13,9 @@ use coel_store::state::apply::MODELS_MAX;
 use coel_store::{BlobId, Bounds, ModelId, Split};
 use tracing::warn;
 
-use super::Importer;
 use super::files::{self, Files};
 use super::ollama::OllamaModel;
+use super::{ImportError, Importer};
 use crate::budget::{ModelSizes, Unmet};
 use crate::catalog::inventory::succession::Origin;
 use crate::catalog::registry::{ModelMeta, RegistryError};
@@ -75,6 +75,8 @@ pub(super) struct ImportContext {
     pub movable_alias: Option<String>,
     /// The name that must select the model after a pull.
     pub claimed: Option<String>,
+    /// Whether the user accepts a model that fits only by paging.
+    pub may_page: bool,
 }
 
 impl ImportContext {
@@ -108,6 +110,7 @@ impl ImportContext {
             source: None,
             movable_alias: None,
             claimed: None,
+            may_page: false,
             asked,
             called,
             known,
@@ -192,6 +195,11 @@ impl ImportContext {
     /// Refuses a new model that the mesh could not run. `is_in_place` is set if this node reads it without keeping a
     /// copy.
     pub fn check_new(&self, importer: &Importer, checkpoint: &Checkpoint, is_in_place: bool) -> Result<(), String> {
+        check_fit(importer, &self.called, &self.check_usable(importer, checkpoint)?, is_in_place)
+    }
+
+    /// The checks of [`Self::check_new`] other than [`check_fit`]. Returns the model's sizes.
+    pub fn check_usable(&self, importer: &Importer, checkpoint: &Checkpoint) -> Result<ModelSizes, ImportError> {
         check_all_used(checkpoint)?;
         let sizes = ModelSizes::of_folder(&ModelFolder::Checkpoint(checkpoint.clone()));
         self.check_replacement(importer, &sizes)?;
@@ -201,11 +209,11 @@ impl ImportContext {
         match (sizes.check_precisions(&importer.limits), sizes.check_expert_bounds(wanted)) {
             // A ladder's higher rungs have the precisions that this file lacks.
             _ if self.ladder.is_some() => {}
-            (Err(Unmet::TooPrecise(why)), _) => return Err(why),
-            (_, Err(unmet)) => return Err(format!("`coel model precision` is {wanted}: {unmet}")),
+            (Err(Unmet::TooPrecise(why)), _) => return Err(why.into()),
+            (_, Err(unmet)) => return Err(format!("`coel model precision` is {wanted}: {unmet}").into()),
             _ => {}
         }
-        check_fit(importer, &self.called, &sizes, is_in_place)
+        Ok(sizes)
     }
 }
 

@@ -79,6 +79,20 @@ pub(crate) enum Until {
     Complete,
 }
 
+/// The options of an import or a pull that its request has no fields for.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct AddOptions {
+    pub until: Until,
+    /// Whether the user accepts a model that fits only by paging.
+    pub may_page: bool,
+}
+
+impl From<Until> for AddOptions {
+    fn from(until: Until) -> Self {
+        Self { until, may_page: false }
+    }
+}
+
 /// A model's entry in the log. Empty fields of the details leave the logged values unchanged.
 type Registration = (Model, ModelDetails);
 

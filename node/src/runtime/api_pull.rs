@@ -39,7 +39,7 @@ impl ApiPuller {
             move |what: &str, done, total| progress.send_modify(|progress| advance(progress, what, done, total));
         let mut waits = self.importer.cloud.waits();
         // Pass no name, or the pull would rename a model that the mesh already has.
-        let mut pulling = Box::pin(pull_until(&self.importer, &location, None, Until::Servable, report.clone()));
+        let mut pulling = Box::pin(pull_until(&self.importer, &location, None, Until::Servable.into(), report.clone()));
         let model = loop {
             tokio::select! {
                 pulled = &mut pulling => break pulled?,

@@ -19,6 +19,7 @@ mod lanes;
 mod likeness;
 mod member;
 mod model;
+mod paging;
 pub mod part;
 mod plan;
 pub(super) mod rungs;
@@ -39,7 +40,7 @@ use super::cut::{are_parts_of, slices_in};
 use super::encoders::NO_LADDER;
 use super::source::default_name;
 use super::turn::Turn;
-use super::{ImportError, ImportProgress, Importer, Until, ladder, names};
+use super::{AddOptions, ImportError, ImportProgress, Importer, Until, ladder, names};
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, HeaderRead};
 use coel_api::service::ModelInfo;
 use encoders::pull_embedder;
@@ -59,17 +60,18 @@ pub async fn pull(
     name: Option<String>,
     progress: impl FnMut(&str, u64, u64) + Send + 'static,
 ) -> Result<ModelInfo, String> {
-    Ok(pull_until(importer, location, name, Until::Complete, progress).await?)
+    Ok(pull_until(importer, location, name, Until::Complete.into(), progress).await?)
 }
 
-#[instrument(name = "pull", skip(importer, until, progress), fields(%location))]
+#[instrument(name = "pull", skip(importer, options, progress), fields(%location))]
 pub(crate) async fn pull_until(
     importer: &Importer,
     location: &Location,
     name: Option<String>,
-    until: Until,
+    options: AddOptions,
     progress: impl FnMut(&str, u64, u64) + Send + 'static,
 ) -> Result<ModelInfo, ImportError> {
+    let AddOptions { until, may_page } = options;
     let turn = &Turn::begin(&importer.imports, &location.to_string(), progress).await?;
     let (importer, _guard) = &importer.guarded();
     importer.cloud.forget(location);
@@ -84,6 +86,7 @@ pub(crate) async fn pull_until(
     // The member that this node has just helped may have registered the model.
     importer.view.catch_up().await;
     let mut context = ImportContext::new(importer, name.clone(), called).await;
+    context.may_page = may_page;
     context.locate(importer, location, &checkpoint);
     context.resolve_aliases(importer, location, &checkpoint);
     let movable = context.movable_alias.clone();

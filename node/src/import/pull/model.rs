@@ -15,7 +15,7 @@ use super::encoders::{Checked, pull_tower};
 use super::guesses::Guesses;
 use super::likeness::is_like;
 use super::plan::{Plan, plan};
-use super::{RECHECKING, known_blobs, source_of};
+use super::{RECHECKING, known_blobs, paging, source_of};
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile, unchecked_notice};
 use crate::catalog::inventory::succession::own_source;
@@ -222,13 +222,15 @@ impl Pull<'_> {
         let checkpoint = self.checkpoint.clone();
         let context = self.context.clone();
         let is_cached = self.is_cached();
-        match (run_blocking(move || context.check_new(&importer, checkpoint.headers(), is_cached)).await, advice) {
+        let source = if location.folder().is_some() { location.to_string() } else { context.provenance.place.clone() };
+        let checked =
+            run_blocking(move || paging::admit(&importer, &context, checkpoint.headers(), &source, is_cached));
+        match (checked.await, advice) {
             (Err(why), Some(advice)) => Err(format!("{why}. {advice}").into()),
-            (Ok(()), Some(advice)) => {
-                self.turn.note(&advice);
+            (checked, advice) => {
+                checked?.iter().chain(&advice).for_each(|line| self.turn.note(line));
                 Ok(())
             }
-            (checked, None) => Ok(checked?),
         }
     }
 

@@ -1,0 +1,72 @@
+//! Tells the user before a download that the model fits only by paging.
+//!
+//! The pull stops only where [`check_fit`] refuses it. A mesh's first model is often pulled before the machines join.
+
+use coel_model::weights::checkpoint::Checkpoint;
+use coel_placement::internal::PagingForecast;
+
+use crate::import::admission::{ImportContext, check_fit};
+use crate::import::{ImportError, Importer};
+
+/// Checks that the mesh could run the new model at `source`, and returns the lines to print first. Blocks.
+pub(super) fn admit(
+    importer: &Importer,
+    context: &ImportContext,
+    checkpoint: &Checkpoint,
+    source: &str,
+    is_in_place: bool,
+) -> Result<Vec<String>, ImportError> {
+    let sizes = context.check_usable(importer, checkpoint)?;
+    let fit = check_fit(importer, &context.called, &sizes, is_in_place);
+    let mesh = importer.view.model_inputs();
+    let Some(forecast) = mesh.paging_forecast(&sizes, is_in_place) else {
+        fit?;
+        return Ok(Vec::new());
+    };
+    let is_paged_now =
+        || context.predecessor().is_some_and(|old| mesh.paging_forecast(&old.meta.sizes, true).is_some());
+    if fit.is_ok() || context.may_page || is_paged_now() {
+        return Ok(notice(&context.called, forecast));
+    }
+    Err(refusal(&context.called, forecast, source, context.asked.as_deref()))
+}
+
+fn describe(model: &str, forecast: PagingForecast) -> Vec<String> {
+    vec![format!("model '{model}' does not fit the mesh's memory"), format!("With experts paged from disk, {forecast}")]
+}
+
+fn notice(model: &str, forecast: PagingForecast) -> Vec<String> {
+    let mut lines = describe(model, forecast);
+    lines.push(format!("Ctrl-C stops the download. Once it is done, go on with `coel run {}`", argument(model)));
+    lines
+}
+
+fn refusal(model: &str, forecast: PagingForecast, source: &str, name: Option<&str>) -> ImportError {
+    let name = name.map(|name| format!(" --name {}", argument(name))).unwrap_or_default();
+    let mut lines = describe(model, forecast);
+    lines.push(format!("To go on, run `coel pull {}{name} --page`", argument(source)));
+    lines.join(".\n").into()
+}
+
+/// `text` as one word of a shell command.
+fn argument(text: &str) -> String {
+    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "/:@._-".contains(c));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_messages_give_the_forecast_and_the_next_command() {
+        let forecast = PagingForecast { tokens_s: 4.0, missing_bytes: 30 << 30 };
+        let refused = refusal("my big", forecast, "hf://org/big:Q8_0", Some("my big")).message;
+        for (message, command) in [
+            (refused, "`coel pull hf://org/big:Q8_0 --name 'my big' --page`"),
+            (notice("org/big", forecast).join("\n"), "`coel run org/big`"),
+        ] {
+            assert!(message.contains(&forecast.to_string()) && message.ends_with(command), "{message}");
+        }
+    }
+}
