@@ -350,4 +350,12 @@ async fn a_ladder_with_another_higher_rung_is_another_model() {
     assert_ne!(first, second);
     assert_eq!(id(base.pull(mesh, ":Q4_0..Q8_0").await), first);
     assert_eq!(id(other.pull(mesh, ":Q4_0..Q8_0").await), second);
+
+    high.tensors.iter_mut().find(|it| it.name == "blk.5.attn_output.weight").unwrap().bytes[3] ^= 1;
+    high.write(&folder.path().join("tiny-Q8_0.gguf")).unwrap();
+    let paths = ["tiny-Q4_0.gguf", "tiny-Q8_0.gguf"].map(|name| folder.path().join(name));
+    let import = ["model", "import", paths[0].to_str().unwrap(), paths[1].to_str().unwrap()];
+    let local = id(coel(mesh, &import).await);
+    assert!(local != first && local != second);
+    assert_eq!(id(coel(mesh, &import).await), local);
 }

@@ -58,7 +58,7 @@ pub(super) struct ImportContext {
     pub ladder: Option<Arc<Ladder>>,
     /// Whether the command names several files.
     pub has_rungs: bool,
-    /// The models that differ from the pulled ladder in their further rungs.
+    /// The models that differ from the command's ladder in their further rungs.
     pub with_other_rungs: BTreeSet<ModelId>,
     /// The further rungs that are files on this node.
     pub local_rungs: Vec<(Rung, PathBuf)>,

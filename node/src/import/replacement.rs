@@ -168,6 +168,9 @@ impl ImportContext {
     }
 
     pub fn relation(&self, state: &MeshState, id: ModelId) -> Relation {
+        if self.with_other_rungs.contains(&id) {
+            return Relation::Mixed;
+        }
         if self.provenance.replaces == Some(id) {
             return Relation::Predecessor;
         }
@@ -183,7 +186,6 @@ impl ImportContext {
         let tower = record.details.tower.as_ref().and_then(|it| it.source.as_ref()?.parse::<Location>().ok());
         let is_released = record.details.provenance.as_ref().is_none_or(|it| it.source.is_none());
         match own.zip(tower) {
-            _ if self.with_other_rungs.contains(&id) => Relation::Mixed,
             _ if is_meant => Relation::Related,
             Some((own, tower)) if is_released && own.without_revision() != tower.without_revision() => Relation::Mixed,
             _ => Relation::Foreign,

@@ -1,14 +1,16 @@
-//! Finds the models from other sources that a pulled ladder is not, although they may have one of its files.
+//! Finds the registered models that a ladder is not, although they may have one of its files.
 
 use std::collections::BTreeSet;
 
 use coel_store::ModelId;
+use coel_store::internal::{ModelRecord, Rung};
 
 use super::files::RungFile;
 use crate::catalog::inventory::succession::own_source;
 use crate::import::admission::ImportContext;
 use crate::import::cut::are_parts_of;
-use crate::import::pull::rungs::is_file_of;
+use crate::import::pull::rungs::{is_copy_of, is_file_of, may_be_file_of};
+use crate::import::turn::Turn;
 use crate::import::{ImportError, Importer};
 
 /// A model's further rung, compared with the pulled file of the same name.
@@ -60,6 +62,40 @@ pub(super) async fn with_other_rungs(
         let is_foreign = own_source(record).is_some_and(|own| own.name() != registered.checkpoint.location().name());
         if !is_same_ladder(&pairs, !is_foreign || context.asked.as_ref() == Some(&model.name)) {
             others.insert(id);
+        }
+    }
+    Ok(others)
+}
+
+/// The further rung of `record` that has the name of `file` and is read from the cloud.
+fn cloud_namesake<'a>(record: &'a ModelRecord, file: &RungFile) -> Option<&'a Rung> {
+    let (_, rung) = record.details.ladder.as_ref()?.iter().find(|(_, rung)| rung.name == file.rung.name)?;
+    (!rung.is_registered && rung.location.is_some()).then_some(rung)
+}
+
+/// Like [`with_other_rungs`], for local files. A model's local rungs are compared when they are hashed again.
+pub(super) async fn with_other_cloud_rungs(
+    importer: &Importer,
+    context: &ImportContext,
+    registered: &RungFile,
+    files: &[RungFile],
+    turn: &Turn,
+) -> Result<BTreeSet<ModelId>, ImportError> {
+    let state = importer.view.mesh();
+    let mut others = BTreeSet::new();
+    for model in &context.known {
+        for file in files {
+            let Some(rung) = cloud_namesake(state.record(model.meta.id), file) else { continue };
+            if !may_be_file_of(importer, &registered.checkpoint, model).await? {
+                break;
+            }
+            if rung.lengths() != file.rung.lengths()
+                || !is_copy_of(importer, model, rung, &file.checkpoint, turn).await?
+            {
+                turn.note(&format!("no hash shows that this {} file is the one that {} has", rung.name, model.name));
+                others.insert(model.meta.id);
+                break;
+            }
         }
     }
     Ok(others)

@@ -125,6 +125,10 @@ async fn add(
     if context.is_confirmed() {
         let others = Box::pin(matching::with_other_rungs(importer, &context, &files[index], &files)).await?;
         context.with_other_rungs = others;
+    } else if !context.local_rungs.is_empty() {
+        let others =
+            Box::pin(matching::with_other_cloud_rungs(importer, &context, &files[index], &files, turn)).await?;
+        context.with_other_rungs = others;
     }
     context.has_rungs = true;
     // If the anchor turns out to be a new model and is not the lowest rung, `extend` adds the ladder.

@@ -1,17 +1,24 @@
 //! Pulls and checks the additional rungs of a ladder.
 
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
 use std::sync::Arc;
 
 use coel_cloud::Location;
+use coel_model::weights::checkpoint::Checkpoint;
 use coel_store::internal::Rung;
 use coel_store::{ModelId, Slices};
 
 use super::RECHECKING;
 use super::download::{Download, Downloaded};
 use super::guesses::Guesses;
-use super::likeness::is_like;
+use super::likeness::{is_equal, is_like};
+use super::sha256::Sha256;
 use super::survey::live_blobs;
+use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+use crate::catalog::inventory::staging::with_weights;
 use crate::import::admission::KnownModel;
 use crate::import::replacement::version_of;
 use crate::import::turn::Turn;
@@ -118,4 +125,51 @@ pub(in crate::import) async fn is_file_of(
         Err(why) if why.is_outage => Err(why),
         Err(_) => Ok(false),
     }
+}
+
+/// Whether whole hashes show that the local `file` is a copy of `rung`, a cloud rung of `model` with the same lengths.
+pub(in crate::import) async fn is_copy_of(
+    importer: &Importer,
+    model: &KnownModel,
+    rung: &Rung,
+    file: &CloudCheckpoint,
+    turn: &Turn,
+) -> Result<bool, ImportError> {
+    if rung.pending().next().is_none() {
+        let manifest = with_weights(&model.meta.manifest, (0..).map_while(|part| rung.recorded(part)));
+        return is_equal(file, &manifest, turn).await;
+    }
+    let Some(path) = file.location().folder().map(Path::to_path_buf) else { return Ok(false) };
+    let Some(published) = published_hashes(importer, rung).await else { return Ok(false) };
+    let (importing, _guard) = importer.guarded();
+    let turn = turn.clone();
+    Ok(run_blocking(move || hash_shards(&importing, &path, &turn)).await? == published)
+}
+
+/// The SHA-256 of each of a rung's shards, if its source can be reached and publishes them.
+async fn published_hashes(importer: &Importer, rung: &Rung) -> Option<Vec<String>> {
+    let location = rung.location.as_ref()?.parse::<Location>().ok()?;
+    let checkpoint = importer.cloud.open(&location).await.ok()?;
+    let files = checkpoint.weight_files().await.ok()?;
+    files.into_iter().map(|file| file.sha256).collect()
+}
+
+/// The SHA-256 of each shard of a local GGUF file. Blocks.
+fn hash_shards(importer: &Importer, path: &Path, turn: &Turn) -> Result<Vec<String>, ImportError> {
+    let checkpoint = Checkpoint::open(path).map_err(|error| error.to_string())?;
+    let mut hashes = Vec::new();
+    for shard in checkpoint.weight_files() {
+        let failure = |error: std::io::Error| ImportError::from(format!("{}: {error}", shard.display()));
+        let mut file = File::open(shard).map_err(failure)?;
+        let bytes = file.metadata().map_err(failure)?.len();
+        let hash = Sha256::new(false).over_range::<ImportError>(0..bytes, |start, buffer| {
+            if importer.stopping.is_cancelled() {
+                return Err("the import was interrupted".into());
+            }
+            turn.set("comparing with the published SHA-256, bytes", start + buffer.len() as u64, bytes);
+            file.read_exact(buffer).map_err(failure)
+        })?;
+        hashes.push(hash.finish());
+    }
+    Ok(hashes)
 }
