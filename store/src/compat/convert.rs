@@ -20,7 +20,7 @@ pub fn gather(state: &State, extensions: &Extensions) -> MeshState {
     });
     let extensions = stored!(extensions: Extensions => StoredExtensions {
         replicas, frozen, routing, routing_checkpoints, details, moves, move_totals, split, deployments, aliases, pinned,
-        wishes, removed, revision, loads, table
+        wishes, removed, revision, loads, table, tombstones
     });
     upgrade(state, extensions)
 }
@@ -84,6 +84,7 @@ pub(super) fn write_extensions(mesh: &MeshState, view: &mut Extensions) {
     (view.revision, view.loads) = (mesh.revision, mesh.loads);
     set(&mut view.aliases, &mesh.aliases);
     set(&mut view.removed, &mesh.removed);
+    set(&mut view.tombstones, &mesh.tombstones);
     set(&mut view.move_totals, &mesh.move_totals);
     set(&mut view.moves, &own.moves);
     set_frozen(&mut view.frozen, mesh.default.or(own.placement.as_ref().map(|placed| placed.model)), own);

@@ -9,6 +9,7 @@ use crate::state::extensions::{
     Cause, Deployment, Move, Removed, ResidencyChange, Resident, Split, UpdateRefusal, Wish,
 };
 use crate::state::legacy::snapshot::{StoredModel, StoredTable};
+use crate::state::tombstones::Tombstones;
 use crate::state::{ModelDetails, Placement, mesh};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -58,6 +59,8 @@ pub struct Extensions {
     /// The latest [`Resident::load`].
     pub(crate) loads: u64,
     pub(crate) table: Option<StoredTable>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) tombstones: Tombstones,
 }
 
 impl Extensions {

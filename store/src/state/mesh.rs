@@ -4,6 +4,7 @@
 //! `RPC_VERSION`.
 
 use super::extensions::{Cause, Deployment, Move, Removed, Resident, Split, Wish};
+use super::tombstones::Tombstones;
 use super::{Applied, FormerMesh, Invite, Member, MemberInfo, Model, ModelDetails, Placement};
 use crate::ids::{Epoch, ExpertId, MeshId, ModelId, NodeId, Peer, TokenHash};
 use crate::precision::{Bounds, Precision, Preference};
@@ -41,6 +42,9 @@ pub struct MeshState {
     pub aliases: BTreeMap<String, ModelId>,
     /// Unregistered models that some member has yet to delete.
     pub removed: BTreeMap<ModelId, Removed>,
+    /// The models that were removed or replaced, and have not been registered again.
+    #[serde(default)]
+    pub tombstones: Tombstones,
     /// The sum of [`Move::replicas_changed`] over all moves since the mesh was created.
     pub move_totals: BTreeMap<Cause, u64>,
     /// Increases whenever an input to residency planning changes, except for drain reports.

@@ -24,6 +24,7 @@ pub(crate) mod labels;
 pub(crate) mod legacy;
 pub(crate) mod mesh;
 mod queries;
+pub(crate) mod tombstones;
 
 pub use crate::compat::views::{Replicated, State};
 

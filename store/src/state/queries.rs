@@ -145,6 +145,7 @@ impl MeshState {
             loads: if is_implied { self.loads } else { 0 },
             revision: 0,
             removed: BTreeMap::new(),
+            tombstones: Arc::default(),
             template: Arc::default(),
             ..self.clone()
         };

@@ -11,7 +11,7 @@ use coel_transfer::wire;
 
 /// The protocol for remote expert calls. Like the log's RPC version, it is bumped whenever any version in [`spoken`]
 /// changes, so that different releases exchange no expert calls.
-pub const EXPERT_PROTOCOL: &str = "/coel/expert/11";
+pub const EXPERT_PROTOCOL: &str = "/coel/expert/12";
 
 /// The protocol that carries a request through a model's stages.
 pub(crate) const STAGE_PROTOCOL: &str = "/coel/stage/5";
@@ -63,6 +63,7 @@ mod tests {
             "log 15, gossip 3, expert calls 9, stages 3, training 1, weights 5, manifests 4, slices 3",
             "log 16, gossip 3, expert calls 10, stages 4, training 1, weights 5, manifests 4, slices 3",
             "log 17, gossip 3, expert calls 11, stages 5, training 1, weights 5, manifests 4, slices 3",
+            "log 18, gossip 3, expert calls 12, stages 5, training 1, weights 5, manifests 4, slices 3",
         ];
         assert_eq!(lines.last(), Some(&spoken().as_str()));
         for protocol in ["log", "expert calls"] {

@@ -100,7 +100,12 @@ impl Fork {
 /// to be deleted.
 pub(super) fn apply(state: &mut MeshState, node: NodeId, update: &Update) -> Result<Outcome, UpdateRefusal> {
     let removed = state.removed.clone();
+    let tombstones = state.tombstones.clone();
     let outcome = state.apply_update(update, Some(Origin { author: node, leader: node }));
     state.removed.retain(|id, removal| removed.get(id) == Some(&*removal));
+    if state.tombstones != tombstones {
+        let agreed = tombstones.iter().filter(|(id, _)| state.tombstones.contains_key(*id));
+        state.tombstones = Arc::new(agreed.map(|(id, tombstone)| (*id, tombstone.clone())).collect());
+    }
     outcome
 }

@@ -114,6 +114,12 @@ impl Recovery {
         &self.survivor.state
     }
 
+    /// Closes the log unchanged, and returns its state.
+    pub async fn into_state(self) -> MeshState {
+        close(self.disk).await;
+        self.survivor.state
+    }
+
     /// Backs up the log, makes this node the sole voter of a new mesh, and returns that mesh's id. `peer` is the
     /// folder's current identity.
     ///

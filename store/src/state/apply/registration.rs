@@ -73,12 +73,12 @@ pub(super) fn register(
         state.revision += 1;
     }
     state.models.insert(id, Arc::new(record));
+    Arc::make_mut(&mut state.tombstones).remove(&id);
     Ok(())
 }
 
 fn check(model: &Model, details: &ModelDetails) -> Result<(), Refusal> {
     check_details(details)?;
-    // No refusal may depend on `source` or `mirror`: builds with the same log protocol may ignore them.
     at_most(
         "bytes of the model's source",
         details.provenance.as_ref().map_or(0, |it| it.place.len()),

@@ -38,11 +38,17 @@ pub(super) fn hand_over(state: &mut MeshState, old_id: ModelId, id: ModelId, new
     retire(state, old_id, id);
 }
 
+/// The name of a replaced model until it is removed.
+pub(super) fn placeholder(id: ModelId) -> String {
+    format!("replaced-{}", &id.to_string()[..12])
+}
+
 /// Gives the aliases of `old_id` to `id`, and frees its name. A chat model is removed once the planner has drained it,
 /// and an embedding model at once.
 pub(super) fn retire(state: &mut MeshState, old_id: ModelId, id: ModelId) {
+    state.add_tombstone(old_id, Some(id));
     let Some(old) = state.models.get_mut(&old_id).map(Arc::make_mut) else { return };
-    Arc::make_mut(&mut old.registration).name = format!("replaced-{}", &old_id.to_string()[..12]);
+    Arc::make_mut(&mut old.registration).name = placeholder(old_id);
     (old.wish, old.pinned) = (Some(Wish::Remove), false);
     state.aliases.values_mut().filter(|it| **it == old_id).for_each(|it| *it = id);
     state.revision += 1;

@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use std::mem::{replace, take};
 use std::sync::Arc;
 
-/// Maximum number of removals that wait for absent members; beyond that, the oldest is dropped. Each adds at most 140
-/// KiB to a snapshot.
+/// Maximum number of removals that wait for absent members; beyond that, the oldest keeps only its tombstone. Each
+/// adds at most 140 KiB to a snapshot.
 pub(super) const REMOVED_MAX: usize = 64;
 
 /// The record of a model that is registered, and is not about to be removed.
@@ -127,6 +127,9 @@ pub(super) fn reside(state: &mut MeshState, change: &ResidencyChange) -> Step<()
 }
 
 pub(super) fn remove(state: &mut MeshState, id: ModelId) {
+    // An update has added the tombstone already, unless it began under an earlier release.
+    let is_replaced = state.record(id).registration.name == super::replacement::placeholder(id);
+    state.add_tombstone(id, state.successor(id).filter(|_| is_replaced));
     let Some(record) = state.models.remove(&id) else { return };
     if state.default == Some(id) {
         let next = state.models.iter().filter(|(_, next)| next.details.embedder.is_none()).min_by_key(|&(_, next)| {

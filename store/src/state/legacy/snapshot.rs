@@ -5,6 +5,7 @@ use crate::ids::{ExpertId, MeshId, ModelId, NodeId, TokenHash};
 use crate::precision::{Bounds, Precision, Preference};
 use crate::state::extensions::{Cause, Deployment, Move, Removed, Resident, Split, Wish};
 use crate::state::mesh::{MeshSettings, MeshState, ModelRecord, PrecisionSettings};
+use crate::state::tombstones::Tombstones;
 use crate::state::{Applied, FormerMesh, Invite, Member, Model, ModelDetails, Placement};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -47,6 +48,7 @@ pub(crate) struct StoredExtensions {
     pub pinned: BTreeSet<ModelId>,
     pub wishes: BTreeMap<ModelId, Wish>,
     pub removed: BTreeMap<ModelId, Removed>,
+    pub tombstones: Tombstones,
     pub revision: u64,
     pub loads: u64,
     pub table: Option<StoredTable>,
@@ -125,6 +127,7 @@ pub(crate) fn upgrade(state: StoredState, mut rest: StoredExtensions) -> MeshSta
         models: models.into_iter().map(record).collect(),
         aliases: rest.aliases,
         removed: rest.removed,
+        tombstones: rest.tombstones,
         move_totals: rest.move_totals,
         revision: rest.revision,
         loads: rest.loads,
