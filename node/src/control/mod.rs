@@ -16,6 +16,7 @@ pub(crate) mod description;
 pub(crate) mod handover;
 pub(crate) mod history;
 mod leave;
+mod losses;
 pub(crate) mod models;
 mod node_file;
 mod plan;

@@ -1,0 +1,64 @@
+//! Names the weights that the mesh loses with a member that is forgotten or kicked.
+
+use std::collections::BTreeSet;
+
+use coel_store::internal::MeshState;
+use coel_store::{BlobId, Blobs, NodeId};
+
+use crate::base::system::run_blocking;
+use crate::catalog::blob_users::adapter_layers;
+use crate::catalog::encoders::owner;
+use crate::catalog::inventory::leaving::Loss;
+use crate::catalog::inventory::replicas::DiskFacts;
+use crate::import::Importer;
+use crate::mesh::weights::quota::Disk;
+
+/// One sentence for each loss. `before` describes the disks while `gone` was still a member.
+pub(super) async fn describe(node: &Importer, before: &DiskFacts, gone: NodeId) -> Vec<String> {
+    let state = node.view.unscoped().mesh();
+    let blobs = node.blobs.clone();
+    let listed = state.clone();
+    let unadvertised = run_blocking(move || unadvertised(&listed, &blobs)).await;
+    let mut asked = BTreeSet::new();
+    for model in &before.models {
+        asked.extend(model.manifest.blobs().map(|blob| blob.id));
+    }
+    for (_, ids) in &unadvertised {
+        asked.extend(ids.iter().copied());
+    }
+    let disk = Disk::of(&node.view, node.blobs.clone(), node.fetcher.clone());
+    let live = disk.on_live_members(asked).await;
+    let mut sentences = Vec::new();
+    for model in &before.models {
+        let name = owner(&state, model.id).1;
+        sentences.extend(Loss::of(before, model, gone, &live).describe(&name));
+    }
+    let lost = unadvertised.into_iter().filter(|(_, ids)| !ids.is_subset(&live));
+    sentences.extend(lost.map(|(what, _)| format!("no live member has {what}.")));
+    if !sentences.is_empty() {
+        sentences
+            .push("to get weights back, let the node rejoin with a new invite, or pull or import them again.".into());
+    }
+    sentences
+}
+
+/// The names and blobs of the parts that members do not advertise. Reads from the disk.
+fn unadvertised(state: &MeshState, blobs: &Blobs) -> Vec<(String, BTreeSet<BlobId>)> {
+    let mut parts = Vec::new();
+    for id in state.chat_models() {
+        let record = state.record(id);
+        let model = &record.registration.name;
+        parts.push((format!("the model '{model}'"), BTreeSet::from([BlobId(id.0)])));
+        if let Some(mtp) = &record.details.mtp {
+            parts.push((format!("the MTP layer of '{model}'"), BTreeSet::from([mtp.id])));
+        }
+        for (name, versions) in &record.deployment.adapters {
+            for version in versions {
+                let layers = adapter_layers(version.manifest, blobs).unwrap_or_default();
+                let ids = layers.into_iter().chain([version.manifest]).collect();
+                parts.push((format!("the adapter {name}@{} of '{model}'", version.number), ids));
+            }
+        }
+    }
+    parts
+}
