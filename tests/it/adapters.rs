@@ -372,3 +372,38 @@ async fn removing_a_model_saves_its_adapters_and_removing_an_adapter_deletes_its
     adapter(&mesh, 0, &["rm", "facts"]).await;
     assert!(!examples.exists());
 }
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn an_adapter_outlasts_a_lost_log_and_the_removal_of_a_model_without_a_manifest() {
+    let _turn = turn().await;
+    let mut mesh = crate::support::lone_node().await;
+    let data = mesh.nodes()[0].data();
+    let model = fixture();
+    let import = ["model", "import", model.to_str().unwrap(), "--name", MODEL, "--wait"];
+    coel_at(&data, import).await.printed();
+    adapter(&mesh, 0, &["import", &folder(&mesh, "facts", &random_adapter(2, 1))]).await;
+    let expected = reply(&mesh, 0, FACTS).await;
+
+    assert!(mesh.node(0).stop().await);
+    std::fs::remove_dir_all(data.join("log")).unwrap();
+    mesh.node(0).start(&Start::New).await.unwrap();
+    coel_at(&data, ["weights", "gc"]).await.printed();
+    coel_at(&data, ["model", "restore"]).await.printed();
+    assert_same(&reply(&mesh, 0, FACTS).await, &expected);
+
+    assert!(mesh.node(0).stop().await);
+    let below = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().map(|entry| entry.unwrap().path());
+    for blob in below(data.join("blobs")).flat_map(below) {
+        if std::fs::read(&blob).unwrap().starts_with(b"\xa5\x66format") {
+            std::fs::remove_file(blob).unwrap();
+        }
+    }
+    mesh.node(0).start(&Start::Again).await.unwrap();
+    coel_at(&data, ["rm", MODEL]).await.printed();
+    let saved = below(data.join("removed-adapters")).next().unwrap();
+    assert!(saved.join("coel-manifest.json").exists());
+    coel_at(&data, import).await.printed();
+    adapter(&mesh, 0, &["import", saved.to_str().unwrap(), "--name", "facts"]).await;
+    assert_same(&reply(&mesh, 0, FACTS).await, &expected);
+}

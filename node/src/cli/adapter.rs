@@ -13,7 +13,7 @@ use super::model_arg::open_headers;
 use super::{ClientArgs, Failure, Output, ScopedArgs, paths, print, template};
 use crate::config::Size;
 use crate::control::Scope;
-use crate::control::adapters::{self, Published};
+use crate::control::adapters::{self, Published, rescue};
 use crate::deployment::adapters::{AdapterStatus, VersionStatus};
 use crate::mesh::now_ms;
 
@@ -123,13 +123,17 @@ impl AdapterCommand {
             Self::Ls { name, client } => list(&adapters::list(client.scope(), name.as_deref()).await?, client.output),
             Self::Import { dir, name, chat_template, no_chat_template, client } => {
                 let given = template::read(chat_template.as_deref())?;
-                let found = std::path::absolute(peft::locate(&dir)?)?;
+                let rescued = rescue::read(&dir)?;
+                let found = std::path::absolute(if rescued.is_some() { dir.clone() } else { peft::locate(&dir)? })?;
                 let name = name.map_or_else(|| name_of(&found), Ok)?;
                 if dir.is_dir() && found != std::path::absolute(&dir)? {
                     note(format_args!("Reading {}.", found.display()));
                 }
                 // Import from `dir` instead of `found`, because the argument may name one of several weight files.
-                let mut adapter = peft::import(&dir, &adapters::model_spec(client.scope()).await?)?;
+                let mut adapter = match rescued {
+                    Some(adapter) => adapter,
+                    None => peft::import(&dir, &adapters::model_spec(client.scope()).await?)?,
+                };
                 let format = &mut adapter.metadata.chat_format;
                 match given {
                     Some(given) => format.get_or_insert_default().templates = given.templates,

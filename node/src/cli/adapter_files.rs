@@ -10,11 +10,8 @@ use coel_os::access::create_private_folder;
 
 use super::Failure;
 use super::console::{note, single_line};
+use crate::control::adapters::rescue::{SAVED, saved_dir, saved_notice};
 use crate::control::{Scope, adapters};
-
-const SAVED: &str = "removed-adapters";
-/// The digits of a version's id in the name of its folder, which keep apart the adapters of different models.
-const ID_DIGITS: usize = 12;
 
 /// The default working folder for training the adapter `name`.
 pub(super) fn work_dir(data: &Path, name: &str) -> PathBuf {
@@ -24,14 +21,13 @@ pub(super) fn work_dir(data: &Path, name: &str) -> PathBuf {
 /// Exports every adapter version of a model that is about to be removed. Unlike the model, they cannot be pulled again.
 pub(super) async fn save_all(scope: Scope<'_>) -> Result<(), Failure> {
     // A starting node's status lacks the adapters, whereas a listing waits for them. The listing fails for a model
-    // whose files are lost, which must stay removable.
+    // whose files are lost. The node then saves them itself.
     let _ = adapters::list(scope, None).await;
     for adapter in scope.status().await?.extra.adapters {
         check_name(&adapter.name)?;
         for version in &adapter.versions {
             let reference = format!("{}@{}", adapter.name, version.version);
-            let dir =
-                scope.data.join(SAVED).join(format!("{}-{}-{:.ID_DIGITS$}", adapter.name, version.version, version.id));
+            let dir = saved_dir(scope.data, &adapter.name, version.version, &version.id);
             save(scope, &reference, &dir).await.map_err(|why| {
                 Failure::new(format!(
                     "the model was not removed, because its adapter {reference} cannot be saved: {why:#}. Fix that, \
@@ -39,10 +35,7 @@ pub(super) async fn save_all(scope: Scope<'_>) -> Result<(), Failure> {
                     single_line(&adapter.model)
                 ))
             })?;
-            note(format_args!(
-                "Saved the adapter {reference} in {}; `coel adapter import` adds it again.",
-                dir.display()
-            ));
+            note(saved_notice(&reference, &dir));
         }
     }
     Ok(())

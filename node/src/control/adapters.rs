@@ -5,6 +5,7 @@
 //! then its layers in order.
 
 mod client;
+pub(crate) mod rescue;
 
 use std::time::Duration;
 

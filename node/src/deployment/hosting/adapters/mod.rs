@@ -40,7 +40,7 @@ use cache::Cache;
 pub(crate) use chat::Adapted;
 pub use registry::{AdapterStatus, VersionStatus};
 pub(crate) use registry::{Published, Registry};
-pub(crate) use storage::AdapterBlobs;
+pub(crate) use storage::{AdapterBlobs, read_stored};
 
 /// The timeout of a load. Layers that were fetched before the timeout stay on disk, so the next attempt resumes.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(60);

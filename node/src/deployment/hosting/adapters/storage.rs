@@ -56,7 +56,7 @@ pub(super) fn stored_manifest(blobs: &Blobs, id: BlobId) -> Option<Arc<Manifest>
 }
 
 /// A blob from disk, if it is there and matches its hash.
-fn read(blobs: &Blobs, id: BlobId, bytes_max: u64) -> Option<Vec<u8>> {
+pub(crate) fn read_stored(blobs: &Blobs, id: BlobId, bytes_max: u64) -> Option<Vec<u8>> {
     let bytes = blobs.bytes(&id).ok().filter(|bytes| *bytes <= bytes_max)?;
     let mut content = Vec::with_capacity(bytes as usize);
     for chunk in 0..bytes.div_ceil(CHUNK_BYTES as u64) {
@@ -111,7 +111,7 @@ impl Registry {
 
     async fn read(&self, id: BlobId, bytes_max: u64) -> Option<Vec<u8>> {
         let blobs = self.node.blobs.clone();
-        run_blocking(move || read(&blobs, id, bytes_max)).await
+        run_blocking(move || read_stored(&blobs, id, bytes_max)).await
     }
 
     /// Stores a blob, replacing a damaged copy, and returns the content.

@@ -1,0 +1,114 @@
+//! Saves the adapters of a model whose own files are lost, and reads them back.
+//!
+//! A PEFT export needs the model's configuration, so these folders hold an adapter's blobs as they are stored.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use coel_adapters::stored::{LAYER_BYTES_MAX, Manifest};
+use coel_adapters::{Adapter, AdapterError, check_name};
+use coel_os::access::create_private_folder;
+use coel_store::{AdapterVersion, BlobId, ModelId, replace_file};
+
+use crate::base::system::run_blocking;
+use crate::deployment::adapters::read_stored;
+use crate::import::Importer;
+
+/// The folder for the adapters of removed models, within the data folder.
+pub(crate) const SAVED: &str = "removed-adapters";
+/// The digits of a version's id in the name of its folder, which keep apart the adapters of different models.
+const ID_DIGITS: usize = 12;
+const MANIFEST_FILE: &str = "coel-manifest.json";
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RescueError {
+    #[error(
+        "the model was not removed, because no live member has its adapter {0}. Start the other members, or give them \
+         up with `coel forget`"
+    )]
+    Offline(String),
+    #[error("the model was not removed, because an adapter cannot be saved in {}: {why}", dir.display())]
+    Unwritable { dir: PathBuf, why: io::Error },
+    #[error(transparent)]
+    Name(#[from] AdapterError),
+}
+
+pub(crate) fn saved_dir(data: &Path, name: &str, version: u32, id: &str) -> PathBuf {
+    data.join(SAVED).join(format!("{name}-{version}-{id:.ID_DIGITS$}"))
+}
+
+pub(crate) fn saved_notice(reference: &str, dir: &Path) -> String {
+    format!("Saved the adapter {reference} in {}; `coel adapter import` adds it again.", dir.display())
+}
+
+fn layer_file(layer: usize) -> String {
+    format!("layer-{layer}.bin")
+}
+
+/// Saves every adapter version of `model`, and returns a message for each.
+pub(crate) async fn save_all(node: &Importer, model: ModelId) -> Result<Vec<String>, RescueError> {
+    let state = node.view.unscoped().mesh();
+    let mut messages = Vec::new();
+    for (name, versions) in &state.deployment(model).adapters {
+        check_name(name)?;
+        for version in versions {
+            let reference = format!("{name}@{}", version.number);
+            let Some(files) = files_of(node, version).await else {
+                if !node.view.down().is_empty() {
+                    return Err(RescueError::Offline(reference));
+                }
+                messages.push(format!("The adapter {reference} cannot be saved, because no member has all of it."));
+                continue;
+            };
+            let parent = node.data.join(SAVED);
+            let dir = saved_dir(&node.data, name, version.number, &version.manifest.to_string());
+            messages.push(saved_notice(&reference, &dir));
+            run_blocking(move || write(&parent, &dir, &files).map_err(|why| RescueError::Unwritable { dir, why }))
+                .await?;
+        }
+    }
+    Ok(messages)
+}
+
+fn write(parent: &Path, dir: &Path, files: &[(String, Vec<u8>)]) -> io::Result<()> {
+    create_private_folder(parent)?;
+    fs::create_dir_all(dir)?;
+    files.iter().try_for_each(|(name, content)| replace_file(&dir.join(name), content))
+}
+
+/// The names and contents of a version's files, with the manifest last.
+async fn files_of(node: &Importer, version: &AdapterVersion) -> Option<Vec<(String, Vec<u8>)>> {
+    let encoded = obtain(node, version.manifest, version.manifest_bytes).await?;
+    let manifest = Manifest::decode(&encoded).ok()?;
+    let mut files = Vec::new();
+    for entry in &manifest.layers {
+        files.push((layer_file(entry.layer), obtain(node, BlobId(entry.hash), entry.bytes).await?));
+    }
+    files.push((MANIFEST_FILE.to_owned(), encoded));
+    Some(files)
+}
+
+async fn obtain(node: &Importer, id: BlobId, bytes: u64) -> Option<Vec<u8>> {
+    let blobs = node.blobs.clone();
+    if let Some(content) = run_blocking(move || read_stored(&blobs, id, bytes)).await {
+        return Some(content);
+    }
+    for (peer, _) in node.view.members_there() {
+        if let Ok(content) = node.fetcher.fetch_from(peer, id, bytes, LAYER_BYTES_MAX).await {
+            return Some(content);
+        }
+    }
+    None
+}
+
+/// The adapter in `dir`, if [`save_all`] has written that folder.
+pub(crate) fn read(dir: &Path) -> Result<Option<Adapter>, AdapterError> {
+    if !dir.join(MANIFEST_FILE).is_file() {
+        return Ok(None);
+    }
+    let file = |name: &str| {
+        let path = dir.join(name);
+        fs::read(&path).map_err(|error| AdapterError::Path { path, why: error.to_string() })
+    };
+    Manifest::decode(&file(MANIFEST_FILE)?)?.load(.., |entry| file(&layer_file(entry.layer))).map(Some)
+}
