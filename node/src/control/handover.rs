@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use coel_store::{Deployment, ExpertId, NodeId, Placement};
+use coel_store::internal::MeshState;
+use coel_store::{Deployment, ExpertId, ModelId, NodeId, Placement};
 
 /// The leaving node's view of the model.
 pub struct Handover<'a> {
@@ -48,9 +49,40 @@ impl Handover<'_> {
     }
 }
 
+/// A leaving node's wait for the others to take over one model.
+pub struct Takeover {
+    node: NodeId,
+    model: ModelId,
+    /// Whether the node has run layers at any time since it began to leave.
+    ran_layers: bool,
+}
+
+impl Takeover {
+    /// `state` must date from before the node announced that it is leaving.
+    pub fn new(state: &MeshState, node: NodeId, model: ModelId) -> Self {
+        let deployment = state.deployment(model);
+        let handover = state.placement_of(model).map(|placement| Handover { node, placement, deployment });
+        Self { node, model, ran_layers: handover.is_some_and(|handover| handover.runs_layers()) }
+    }
+
+    /// Whether the model is unloaded, or the node has no part of it and other nodes run its `layers`.
+    pub fn is_done(&mut self, state: &MeshState, layers: Option<usize>, down: &BTreeSet<NodeId>) -> bool {
+        let is_loaded = state.resident(self.model).is_some();
+        let Some(placement) = state.placement_of(self.model).filter(|_| is_loaded) else { return true };
+        let handover = Handover { node: self.node, placement, deployment: state.deployment(self.model) };
+        self.ran_layers |= handover.runs_layers();
+        !handover.is_assigned() && (!self.ran_layers || layers.is_some_and(|layers| handover.is_covered(layers, down)))
+    }
+}
+
+/// Whether a handover of the last copies in `before` also covers the models and encoders of `now`.
+pub fn has_same_weights(before: &MeshState, now: &MeshState) -> bool {
+    now.models.keys().eq(before.models.keys()) && now.encoders().eq(before.encoders())
+}
+
 #[cfg(test)]
 mod tests {
-    use coel_store::{Epoch, ModelId, Precision, Replica, RunningStage, Slot, Stage};
+    use coel_store::{Epoch, Precision, Replica, RunningStage, Slot, Stage};
 
     use super::*;
 

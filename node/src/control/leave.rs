@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use coel_store::internal::stranded_by_leaving;
-use coel_store::{Command, NodeId, Resident};
+use coel_store::{Command, ModelId, NodeId, Resident};
 use futures::future::join_all;
 use tokio::time::timeout;
 use tracing::warn;
 
 use super::commands::{CommandHandles, check_quorum, let_go, once_known, propose, unplaceable};
-use super::handover::Handover;
+use super::handover::{Handover, Takeover, has_same_weights};
 use super::weights::{self, Talk};
 use crate::catalog::imports::Imports;
 use crate::catalog::inventory::checks::Checks;
@@ -61,27 +61,12 @@ fn check_nobody_stranded(view: &MeshView) -> Result<(), String> {
     ))
 }
 
-/// Whether requests for the view's model may pass through this node's layers.
-fn runs_layers(view: &MeshView) -> bool {
-    let (node, state) = (view.node(), view.mesh());
-    let mut placed = state.placement().into_iter();
-    placed.any(|placement| Handover { node, placement, deployment: state.deployment(placement.model) }.runs_layers())
-}
-
-/// Waits until this node has no part of the view's model and other nodes run its layers, or until the model is
-/// unloaded.
-async fn handed_over(view: &MeshView, ran_layers: bool) {
-    let (node, mut changes) = (view.node(), view.changes());
-    let mut awaits_layers = ran_layers;
+/// Waits until the other nodes have taken over the model.
+async fn handed_over(view: &MeshView, model: ModelId, mut takeover: Takeover) {
+    let mut changes = view.changes();
     loop {
-        let state = view.mesh();
-        let Some(placement) = state.placement().filter(|_| resident(view).is_some()) else { return };
-        let deployment = state.deployment(placement.model);
-        let handover = Handover { node, placement, deployment };
-        awaits_layers |= handover.runs_layers();
-        let layers = view.model_meta(placement.model).map(|meta| meta.config.num_hidden_layers);
-        let is_covered = || layers.is_some_and(|layers| handover.is_covered(layers, &view.down()));
-        if !handover.is_assigned() && (!awaits_layers || is_covered()) {
+        let layers = view.model_meta(model).map(|meta| meta.config.num_hidden_layers);
+        if takeover.is_done(&view.mesh(), layers, &view.down()) {
             return;
         }
         if !changes.changed().await {
@@ -152,7 +137,13 @@ pub(super) async fn leave(
     }
     let mut checks = Checks::default();
     hand_over_last_copies(&models, &mut checks, &talk).await?;
-    let handovers: Vec<_> = models.iter().map(|model| handed_over(&model.view, runs_layers(&model.view))).collect();
+    let mut handovers = Vec::new();
+    for CommandHandles { view, .. } in &models {
+        let state = view.mesh();
+        if let Some(model) = state.default {
+            handovers.push(handed_over(view, model, Takeover::new(&state, node, model)));
+        }
+    }
     propose(view, Command::Leaving { node, leaving: true }).await?;
     if timeout(HANDOVER_DEADLINE, join_all(handovers)).await.is_err() {
         return Err("the other nodes did not take over this node's weights in time, so it stays. `coel \
@@ -181,7 +172,7 @@ pub(super) async fn leave(
                 return Err("an import or a pull has started on this node; run `coel leave` again".into());
             }
             view.catch_up().await;
-        } else if now.models.keys().eq(before.models.keys()) && now.encoders().eq(before.encoders()) {
+        } else if has_same_weights(&before, &now) {
             break;
         }
     }

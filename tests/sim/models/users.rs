@@ -1,16 +1,18 @@
 //! Client and operator actions on a node: requests, commands, imports and `coel leave`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use coel_node::internal::Handover;
+use coel_node::internal::hosting::Hosts;
 use coel_node::internal::inventory::Checks;
 use coel_node::internal::updates::successor;
+use coel_node::internal::{Takeover, has_same_weights};
 use coel_node::placement::internal::{expected_kv_tokens, is_starved, obstacle, requeue};
+use coel_pipeline::{Candidate, Entry, Settings, Topology};
 use coel_store::internal::{MeshState, stranded_by_leaving};
-use coel_store::{Command, ModelId, NodeId, Outcome, Update, Wish};
+use coel_store::{Command, ModelId, NodeId, Outcome, Slot, Update, Wish};
 
 use super::Bug;
 use super::catalog::{self, LAYERS};
@@ -20,32 +22,49 @@ use crate::node::{Ended, PROPOSE_DEADLINE};
 
 /// The interval at which a waiting request checks whether its model can be loaded at all.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(2);
+/// Readiness is the route of an empty request, which fits any pool.
+const ROUTE_KV_TOKENS: usize = 4096;
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(60);
 /// How long `coel leave` waits for an import that started during its last handover.
 const LATE_IMPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Driver {
-    /// Whether this node or live peers run every layer and every expert.
+    /// Whether the product finds a route through the layers, and a live host for every expert.
     pub fn has_route(&self, id: ModelId) -> bool {
-        let (state, down, own) = (self.whole(), self.members().down(), self.log.node_id());
+        let state = self.whole();
         let Some(placement) = state.placement_of(id) else { return false };
-        let (deployment, is_peer) = (state.deployment(id), |node: &NodeId| *node != own && !down.contains(node));
+        let down = self.members().down();
+        let own = self.log.node_id();
+        let absent = self.with(id, |it| {
+            let nothing = BTreeMap::new();
+            let held = it.engine.as_ref().map_or(&nothing, |engine| &engine.held);
+            let hosts = Hosts { own, held, paged: &BTreeSet::new(), down: &down, unheard: &BTreeSet::new() };
+            hosts.absent(placement)
+        });
+        let finds_route = || {
+            let mut entry = Entry::new(own, Settings::default());
+            entry.update(self.topology(&state, id, &down), self.now());
+            entry.route(self.now()).is_ok()
+        };
+        absent == 0 && (self.with(id, |it| it.is_whole()) || finds_route())
+    }
+
+    /// The stages and whole trunks of live peers, and this node's stage.
+    fn topology(&self, state: &MeshState, id: ModelId, down: &BTreeSet<NodeId>) -> Topology {
+        let own = self.log.node_id();
+        let deployment = state.deployment(id);
+        let mut stages =
+            BTreeMap::from_iter(deployment.running.iter().map(|(slot, it)| (*slot, it.stage.layers.clone())));
         let uses_peers = state.revision > 0 || !self.scene.has(Bug::UsesPeersOnlyAfterAPin);
-        self.with(id, |it| {
-            let of_peers = deployment.running.iter().filter(|(slot, _)| is_peer(&slot.node)).map(|(_, stage)| stage);
-            let ranges: BTreeSet<_> =
-                of_peers.chain(&it.running).map(|it| (it.stage.layers.start, it.stage.layers.end)).collect();
-            let reached = ranges.iter().fold(1, |reached, (start, end)| reached | (reached >> start & 1) << end);
-            let has_layers = it.is_whole()
-                || reached >> LAYERS == 1u32
-                || (uses_peers && !deployment.is_staged() && placement.trunk_ready.iter().any(is_peer));
-            let is_here = |expert| it.engine.as_ref().is_some_and(|engine| engine.held.contains_key(expert));
-            has_layers
-                && placement
-                    .replicas
-                    .keys()
-                    .all(|it| is_here(it) || placement.hosts(*it).any(|(node, _)| is_peer(&node)))
-        })
+        if let Some(placement) = state.placement_of(id).filter(|_| uses_peers && !deployment.is_staged()) {
+            stages.extend(placement.trunk_ready.iter().map(|node| (Slot::new(*node, 0), 0..LAYERS)));
+        }
+        stages.retain(|slot, _| slot.node != own && !down.contains(&slot.node));
+        if let Some(running) = self.with(id, |it| it.running.clone()) {
+            stages.insert(Slot::new(own, 0), running.stage.layers);
+        }
+        let candidates = stages.into_iter().map(|(slot, layers)| Candidate::new(slot, layers, ROUTE_KV_TOKENS));
+        Topology::new(0, LAYERS, candidates.collect())
     }
 
     /// Sends this node a request, which computes for `duration` once it has started. Without a `timeout` it never gives
@@ -197,16 +216,15 @@ impl Driver {
         strands_nobody()?;
         self.facts().can_spare(node).ok()?;
         self.hand_over_last_copies(&mut checks).await?;
+        let state = self.whole();
+        let mut takeovers = Vec::from_iter(state.models.keys().map(|model| Takeover::new(&state, node, *model)));
         self.log.propose(Command::Leaving { node, leaving: true }, PROPOSE_DEADLINE).await.ok()?;
-        let is_needed = |state: Arc<MeshState>| {
-            let mut placed = state.residency().into_keys().filter_map(|id| state.placement_of(id));
-            placed.any(|placement| {
-                let handover = Handover { node, placement, deployment: state.deployment(placement.model) };
-                handover.is_assigned()
-                    || (handover.runs_layers() && !handover.is_covered(LAYERS.into(), &self.members().down()))
-            })
-        };
-        while is_needed(self.whole()) {
+        loop {
+            let down = self.members().down();
+            takeovers.retain_mut(|takeover| !takeover.is_done(&self.whole(), Some(LAYERS.into()), &down));
+            if takeovers.is_empty() {
+                break;
+            }
             (self.now() - began < HANDOVER_DEADLINE).then_some(())?;
             self.sleep(TICK).await;
         }
@@ -224,7 +242,7 @@ impl Driver {
                     (self.now() - since < LATE_IMPORT_TIMEOUT).then_some(())?;
                     self.sleep(TICK).await;
                 }
-            } else if self.whole().models.keys().eq(before.models.keys()) {
+            } else if has_same_weights(&before, &self.whole()) {
                 break;
             }
         }

@@ -7,7 +7,7 @@ use coel_store::{ExpertId, NodeId, Placement, Precision};
 use crate::budget::ExpertSizes;
 
 /// This node's experts, and the liveness of the other members.
-pub(super) struct Hosts<'a> {
+pub struct Hosts<'a> {
     pub own: NodeId,
     pub held: &'a BTreeMap<ExpertId, Precision>,
     pub paged: &'a BTreeSet<ExpertId>,
@@ -35,7 +35,12 @@ pub(crate) struct Coverage {
 }
 
 impl Hosts<'_> {
-    pub fn coverage(&self, placement: Option<&Placement>, sizes: Option<&ExpertSizes>) -> Coverage {
+    /// The number of experts that keep this node from being ready.
+    pub fn absent(&self, placement: &Placement) -> usize {
+        self.coverage(Some(placement), None).absent
+    }
+
+    pub(super) fn coverage(&self, placement: Option<&Placement>, sizes: Option<&ExpertSizes>) -> Coverage {
         let (mut all, mut remote) = (Coverage::default(), Vec::new());
         let mut held = in_order(self.held.iter().map(|(expert, precision)| (*expert, *precision)));
         for (&expert, nodes) in placement.into_iter().flat_map(|placed| &placed.replicas) {
