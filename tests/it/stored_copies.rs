@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use coel_store::Blobs;
 use coel_testnet::mesh::Mesh;
-use coel_testnet::node::Start;
+use coel_testnet::node::{NodeSpec, Start};
 
 use crate::support::{Copy, POLL, QUESTION, coel_at, fixture, guarded, launcher, lone_node, spec, turn, until};
 use crate::weights::ls;
@@ -113,4 +113,25 @@ async fn gc_keeps_a_model_of_a_lost_log_until_it_is_restored() {
     assert!(coel_at(&data, ["weights", "gc"]).await.printed().contains("coel model restore"));
     coel_at(&data, ["model", "restore", "--name", "old"]).await.printed();
     assert!(coel_at(&data, ["chat", "--model", "old", QUESTION]).await.printed().contains("Paris"));
+}
+
+#[tokio::test]
+async fn a_joiner_restores_its_model_by_name_and_kicking_it_names_the_loss() {
+    let _turn = turn().await;
+    let mut home = lone_node().await;
+    let laptop = home.nodes()[0].data();
+    coel_at(&laptop, ["model", "import", fixture().to_str().unwrap(), "--name", "favourite"]).await.printed();
+    coel_at(&laptop, ["model", "alias", "best", "favourite"]).await.printed();
+    assert!(home.node(0).stop().await);
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    let router = mesh.create(NodeSpec { memory_bytes: 0, ..spec("router") }).await.unwrap().data();
+    coel_at(&router, ["model", "replicas", "1"]).await.printed();
+    home.node(0).start(&Start::Join(mesh.invite(1).await.unwrap())).await.unwrap();
+    let log = home.nodes()[0].log();
+    until(&mut home, 0, "it names its model", |_| fs::read_to_string(&log).unwrap().contains("not list: favourite"))
+        .await;
+    assert!(coel_at(&laptop, ["model", "restore"]).await.printed().starts_with("favourite"));
+    assert!(coel_at(&router, ["chat", "--model", "best", QUESTION]).await.printed().contains("Paris"));
+    let kicked = coel_at(&router, ["kick", "2"]).await;
+    assert!(kicked.stderr.contains("no remaining member has these parts of 'favourite'"), "{kicked:?}");
 }

@@ -11,6 +11,7 @@ use coel_store::{AttachedManifest, BlobEntry, BlobError, BlobId, Blobs, Manifest
 use super::encoders::read_note;
 use super::inventory::spare::WeightFile;
 pub(crate) use super::inventory::used::{UsedBlobs, manifest_blobs};
+use super::records;
 use super::registry::{ModelRegistry, held_manifest};
 
 /// Prefix of every encoded manifest: a CBOR map of five entries, and its first key.
@@ -48,9 +49,16 @@ impl UsedBlobs {
         used
     }
 
-    /// Adds the tower of a model that the log does not list, so that it can be restored. Reads from the disk.
-    pub(crate) fn add_noted(&mut self, data: &Path, model: ModelId) {
+    /// Adds the tower, the MTP layer and the adapters of a model that the log does not list, so that it can be
+    /// restored. Reads from the disk.
+    pub(crate) fn add_noted(&mut self, data: &Path, blobs: &Blobs, model: ModelId) {
         self.ids.extend(read_note(data, model).map(|entry| entry.weights.id));
+        let Some(record) = records::read(data, model) else { return };
+        self.ids.extend(record.mtp.as_ref().map(|blob| blob.id));
+        for version in record.adapters.values().flatten() {
+            self.ids.insert(version.manifest);
+            self.ids.extend(adapter_layers(version.manifest, blobs).unwrap_or_default());
+        }
     }
 
     /// Replaces the lengths in `pending` with the ids of the ladder ranges that this node has downloaded. `state` must
@@ -106,6 +114,11 @@ pub(crate) fn adapter_layers(version: BlobId, blobs: &Blobs) -> Option<Vec<BlobI
 /// The complete and partial files of the blob store.
 pub(crate) fn stored_files(blobs: &Blobs) -> Result<Vec<WeightFile>, BlobError> {
     Ok(blobs.files()?.into_iter().map(|(id, bytes)| WeightFile { id, bytes, is_whole: blobs.has(&id) }).collect())
+}
+
+/// Whether any part of the model is on this disk, at any precision.
+pub(crate) fn has_weights(manifest: &Manifest, blobs: &Blobs) -> bool {
+    manifest.slices().flat_map(|slices| slices.base.iter().chain([&slices.exact])).any(|blob| blobs.has(&blob.id))
 }
 
 /// A model whose manifest is in the blob store.

@@ -7,6 +7,7 @@ pub(crate) mod encoder_files;
 pub(crate) mod encoders;
 pub(crate) mod imports;
 pub mod inventory;
+pub(crate) mod records;
 pub mod registry;
 pub(crate) mod truncated;
 pub(crate) mod unregistered;

@@ -1,4 +1,4 @@
-//! Tells the user of `coel join` whose mesh the node has joined, and what it will fetch.
+//! Tells the user of `coel join` whose mesh the node has joined, what it will fetch, and what it has brought.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use super::console::{note, single_line};
 use crate::config::{NodeConfig, Size};
 use crate::control::Scope;
+use crate::control::models::{ModelRequest, ask};
 use crate::monitor::status::{FullStatus, ModelSummary};
 
 pub(super) const NOT_SYNCED: &str =
@@ -41,6 +42,14 @@ pub(super) async fn announce(config: &NodeConfig, inviter: &str) {
             "This node will fetch its share of {models}, and parts that need a spare copy; `coel status` shows the progress."
         )
     });
+    let brought: Vec<String> =
+        ask(Scope::from(config.data.as_path()), &ModelRequest::Brought, |_, _, _| ()).await.unwrap_or_default();
+    if !brought.is_empty() {
+        note(format_args!(
+            "This node has brought models that the mesh does not list: {}. `coel model restore` adds them.",
+            single_line(&brought.join(", "))
+        ));
+    }
 }
 
 async fn status_with_sizes(data: &Path) -> Option<FullStatus> {

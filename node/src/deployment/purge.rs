@@ -1,16 +1,16 @@
 //! Deletes removed models from this node's disk, and reports that to the log.
 //!
-//! The log keeps a removal until every member has reported, so a node that was absent or was killed halfway finishes
-//! later. Manifests are deleted last, because they list the other blobs. Blobs of registered models and running imports
-//! are kept, and so is every external file that a blob only refers to.
+//! The log keeps a removal until every member has reported, and a tombstone after that, so a node that was absent or
+//! was killed halfway finishes later. Manifests are deleted last, because they list the other blobs. Blobs of registered
+//! or restorable models and of running imports are kept, and so is every external file that a blob only refers to.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::internal::{MeshState, import_note};
+use coel_store::internal::{MeshState, import_note, mesh_state};
 use coel_store::{BlobId, Blobs, Manifest, ModelId, Removed, Update};
 use coel_transfer::fetch::Fetcher;
 use tokio::time::{sleep, timeout};
@@ -23,6 +23,8 @@ use crate::catalog::blob_users::{UsedBlobs, adapter_layers, manifest_blobs, mani
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::encoders::note_path;
 use crate::catalog::imports::{Imports, rungs_path};
+use crate::catalog::inventory::fate::Fate;
+use crate::catalog::records;
 use crate::catalog::registry::{ModelRegistry, extra_files_path};
 use crate::mesh::weights::quota::Disk;
 
@@ -47,13 +49,13 @@ pub(crate) struct PurgeHandles {
 
 /// Runs until the node stops.
 pub(crate) async fn follow(node: PurgeHandles) {
-    tokio::join!(node.purge_removed(), node.drop_drafts());
+    tokio::join!(node.purge_removed(), node.drop_drafts(), node.keep_records());
     // The log has stopped. The cause of that also shuts the node down.
     std::future::pending().await
 }
 
 fn is_pending(log: &MeshState, model: ModelId, removal: u64) -> bool {
-    log.removed.get(&model).is_some_and(|removed| removed.number == removal)
+    log.removal(model).is_some_and(|removed| removed.number == removal)
 }
 
 impl PurgeHandles {
@@ -71,7 +73,14 @@ impl PurgeHandles {
         let numbers = |due: &[(ModelId, Removed)]| due.iter().map(|(_, removed)| removed.number).collect::<Vec<_>>();
         let mut pause = RETRY_MIN;
         loop {
-            let (removals, mut is_done) = (due(&self.log()), true);
+            let seen = self.log();
+            let mut removals = due(&seen);
+            let before = numbers(&removals);
+            let was_member = seen.members.contains_key(&node);
+            if was_member {
+                removals.extend(self.missed_removals(seen.clone()).await);
+            }
+            let mut is_done = true;
             for (model, removed) in &removals {
                 let Err(why) = self.purge(*model, removed).await else { continue };
                 is_done = false;
@@ -80,8 +89,12 @@ impl PurgeHandles {
                     false => debug!(model = removed.name, why, "cannot free the disk of a removed model yet"),
                 }
             }
-            let before = numbers(&removals);
-            let changed = async { log.wait_for(|log| numbers(&due(log)) != before).await.is_ok() };
+            let is_news = |log: &Arc<MeshState>| {
+                numbers(&due(log)) != before
+                    || log.tombstones != seen.tombstones
+                    || log.members.contains_key(&node) != was_member
+            };
+            let changed = async { log.wait_for(is_news).await.is_ok() };
             pause = tokio::select! {
                 is_running = changed => if is_running { RETRY_MIN } else { return },
                 () = sleep(pause), if !is_done => RETRY_MAX.min(2 * pause),
@@ -89,15 +102,33 @@ impl PurgeHandles {
         }
     }
 
+    /// The removals that the log has closed before this node carried them out.
+    async fn missed_removals(&self, log: Arc<MeshState>) -> Vec<(ModelId, Removed)> {
+        let data = self.data.clone();
+        let node = self.deployments.view().node();
+        run_blocking(move || {
+            let mut missed = records::unlisted(&data, &log, node);
+            missed.retain(|(id, _, fate)| *fate != Fate::Kept && !log.removed.contains_key(id));
+            missed.into_iter().filter_map(|(id, ..)| Some((id, log.removal(id)?))).collect()
+        })
+        .await
+    }
+
     async fn purge(&self, model: ModelId, removed: &Removed) -> Result<(), String> {
         let view = self.deployments.view();
+        let freed = Update::Freed { model, node: view.node(), removal: removed.number };
+        let fate = records::fate_of(&self.data, &self.log(), view.node(), model);
+        if fate == Fate::Kept {
+            view.update(freed).await.map_err(|error| error.to_string())?;
+            return Ok(());
+        }
         let stopped = async {
             self.deployments.until_stopped(model).await;
             self.parts.until_sliced().await;
         };
         timeout(RETRY_MAX, stopped).await.map_err(|_| "its tasks are still running")?;
         let disk = Disk::new(view.unscoped(), self.registry.clone(), self.blobs.clone(), self.fetcher.clone());
-        if disk.lacks_successor(model, &removed.name).await {
+        if !disk.may_delete(fate).await {
             return Err("the live members lack its new version; `coel model restore` lists the old one again".into());
         }
         let (node, record) = (self.clone(), removed.clone());
@@ -113,7 +144,6 @@ impl PurgeHandles {
         // Do this even after a partial purge: if the model is imported again, its files have to be fetched again.
         self.registry.forget(model).await;
         deleted?;
-        let freed = Update::Freed { model, node: view.node(), removal };
         view.update(freed).await.map_err(|error| error.to_string())?;
         info!(model = removed.name, "deleted a removed model from this node's disk");
         Ok(())
@@ -142,7 +172,7 @@ impl PurgeHandles {
     }
 
     fn delete(&self, model: ModelId, unlisted: Vec<BlobId>, log: &MeshState) -> Result<(), String> {
-        let removed = &log.removed[&model];
+        let Some(removed) = &log.removal(model) else { return Ok(()) };
         let check_current = || {
             let now = self.log();
             let is_same = is_pending(&now, model, removed.number) && now.models.keys().eq(log.models.keys());
@@ -152,12 +182,17 @@ impl PurgeHandles {
         let manifest = self.manifest(model, removed);
         let weights = manifest.iter().flat_map(|manifest| manifest.blobs()).map(|blob| blob.id);
         let layers = removed.adapters.iter().filter_map(|version| adapter_layers(*version, &self.blobs)).flatten();
-        let contents: BTreeSet<_> =
+        let mut contents: BTreeSet<_> =
             weights.chain(layers).chain(unlisted).chain(removed.mtp).chain(removed.encoder.iter().copied()).collect();
         let manifests: BTreeSet<_> =
             removed.adapters.iter().copied().chain(manifest_blobs(model, removed.attached)).collect();
+        // A tombstone lists no tower, MTP layer or adapter.
+        let mut noted = UsedBlobs::default();
+        noted.add_noted(&self.data, &self.blobs, model);
+        contents.extend(noted.ids.difference(&manifests).copied());
         let kept = log.models.keys().copied().chain(self.deployments.view().unregistered_ids());
-        let used = UsedBlobs::of(kept, log, &self.blobs, Some(&self.registry));
+        let mut used = UsedBlobs::of(kept, log, &self.blobs, Some(&self.registry));
+        self.add_restorable(&mut used, log, model);
         let steps = used.purge_order(contents, manifests).map_err(|other| {
             let name = log.registration(other).map_or_else(|| other.to_string(), |model| model.name.clone());
             format!("it may share weights with '{name}', whose manifest has not reached this node")
@@ -180,7 +215,9 @@ impl PurgeHandles {
             self.cloud.forget_origin(&manifest);
         }
         let notes = [extra_files_path(&self.data, model), rungs_path(&self.data, model), note_path(&self.data, model)];
-        for file in predictor::files_of(&self.data, model).into_iter().chain(notes) {
+        for file in
+            predictor::files_of(&self.data, model).into_iter().chain(notes).chain([records::path(&self.data, model)])
+        {
             match std::fs::remove_file(&file) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
                     return Err(format!("{}: {error}", file.display()));
@@ -189,6 +226,42 @@ impl PurgeHandles {
             }
         }
         Ok(())
+    }
+
+    /// Adds the blobs of the unlisted models that no user has removed, since `going` may share some with them.
+    fn add_restorable(&self, used: &mut UsedBlobs, log: &MeshState, going: ModelId) {
+        for (id, record, fate) in records::unlisted(&self.data, log, self.deployments.view().node()) {
+            if id != going
+                && fate != Fate::Removed
+                && let Some(manifest) = manifest_of(id, record.attached, &self.blobs, None)
+            {
+                used.ids.extend(manifest.blobs().map(|blob| blob.id));
+                used.add_noted(&self.data, &self.blobs, id);
+            }
+        }
+    }
+
+    /// Keeps the [`records`] of the registered models current.
+    async fn keep_records(&self) {
+        let view = self.deployments.view().unscoped();
+        // A log that is being replayed shows models that are long gone.
+        view.until_joined().await;
+        let mut state = mesh_state(view.log());
+        let mut written = BTreeMap::new();
+        loop {
+            let current = records::of_state(&state.borrow_and_update());
+            if current != written {
+                let data = self.data.clone();
+                let copy = current.clone();
+                match run_blocking(move || records::write(&data, copy)).await {
+                    Ok(()) => written = current,
+                    Err(error) => debug!(%error, "cannot save the records of the models yet"),
+                }
+            }
+            if state.changed().await.is_err() {
+                return;
+            }
+        }
     }
 
     /// Deletes the partial files of interrupted pulls whenever a new model is registered, since another node has then

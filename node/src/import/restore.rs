@@ -1,11 +1,11 @@
-//! Registers a model from the weights on this node's disk after the log was lost.
+//! Registers a model from the weights on this node's disk after the log was lost or the node has changed mesh.
 //!
 //! The manifest is itself a blob, so the disk identifies the model and its blobs. The calibration was only in the log,
 //! so all experts count as equally popular until the checkpoint is imported again.
 
 use std::sync::Arc;
 
-use coel_store::internal::EncoderEntry;
+use coel_store::internal::{EncoderEntry, MeshState};
 use coel_store::{AttachedManifest, Blobs, Manifest, Model, ModelDetails, ModelId, Preparation, Slices, Update};
 use coel_transfer::exact::ExactBlob;
 use tracing::{info, warn};
@@ -15,17 +15,33 @@ use super::admission::check_fit;
 use super::ladder::note::restored;
 use super::slices::{SliceBytes, announce, kinds};
 use crate::base::system::run_blocking;
-use crate::catalog::blob_users::{OnDisk, models_on_disk};
+use crate::catalog::blob_users::{OnDisk, has_weights, manifest_of, models_on_disk};
 use crate::catalog::encoders::{UNKNOWN_GGUF_TOWER, read_note};
+use crate::catalog::inventory::fate::Fate;
+use crate::catalog::records::{self, Record};
 use crate::catalog::registry::{ModelMeta, held_extra_files};
+use crate::catalog::unregistered::Unregistered;
 use crate::catalog::work::NOTE;
 use crate::mesh::consensus::updates::UpdateError;
 use crate::mesh::weights::quota::Disk;
 use coel_api::service::ModelInfo;
 
+/// The name of a model that has no [`Record`].
 const NAME: &str = "model";
-/// The number of digits of the model id that are appended to [`NAME`] if that name is taken.
-const ID_DIGITS: usize = 8;
+
+/// The names of the models that this node has from another mesh or from a lost log.
+pub(crate) async fn brought(importer: &Importer) -> Vec<String> {
+    let node = importer.clone();
+    run_blocking(move || {
+        let mut models = records::unlisted(&node.data, &node.view.unscoped().mesh(), node.view.node());
+        models.retain(|(id, record, fate)| {
+            let manifest = manifest_of(*id, record.attached, &node.blobs, None);
+            *fate == Fate::Kept && manifest.is_some_and(|manifest| has_weights(&manifest, &node.blobs))
+        });
+        models.into_iter().map(|(_, record, _)| record.name).collect()
+    })
+    .await
+}
 
 /// Registers every unregistered model on this disk, so that `gc` and the disk quota keep their weights. The model with
 /// the most experts on this node gets `name`, and is returned.
@@ -44,10 +60,13 @@ pub(crate) async fn restore_with_notes(
 ) -> Result<ModelInfo, String> {
     let (first, further) = restore_next(importer, name, notes).await?;
     for _ in 0..further {
-        if let Err(why) = restore_next(importer, None, notes).await {
-            warn!("cannot restore another model on this disk: {why}");
-            notes.push(format!("{NOTE}cannot restore another model on this disk: {why}"));
-            break;
+        match restore_next(importer, None, notes).await {
+            Ok((model, _)) => notes.push(format!("{NOTE}also restored '{}'.", model.name)),
+            Err(why) => {
+                warn!("cannot restore another model on this disk: {why}");
+                notes.push(format!("{NOTE}cannot restore another model on this disk: {why}"));
+                break;
+            }
         }
     }
     Ok(first)
@@ -65,7 +84,7 @@ async fn restore_next(
     let disk = Disk::of(&importer.view, importer.blobs.clone(), importer.fetcher.clone());
     let mut purged = Vec::new();
     for (id, removed) in &log.removed {
-        if removed.awaits(node) && !disk.lacks_successor(*id, &removed.name).await {
+        if removed.awaits(node) && disk.may_delete(records::fate_of(&importer.data, &log, node, *id)).await {
             purged.push(*id);
         }
     }
@@ -84,10 +103,8 @@ async fn restore_next(
             _ => format!("this mesh already has its models, {}; nothing has to be restored", names.join(", ")),
         });
     };
-    let name = name.unwrap_or_else(|| match log.find(NAME) {
-        None => NAME.into(),
-        Some(_) => format!("{NAME}-{}", &id.to_string()[..ID_DIGITS]),
-    });
+    let record = records::read(&importer.data, id);
+    let name = name.unwrap_or_else(|| free_name(&log, id, record.as_ref().map_or(NAME, |record| record.name.as_str())));
     let allowed = log.check_registration(id, &name);
     allowed.map_err(|refusal| UpdateError::Refused(refusal).to_string())?;
     let _tracker = importer.blobs.track();
@@ -96,7 +113,16 @@ async fn restore_next(
     let (files, ladder, encoder) =
         run_blocking(move || (held_extra_files(&data, id), restored(&data, id, &own), read_note(&data, id))).await;
     let source = ladder.as_ref().and_then(|ladder| ladder.rung(ladder.registered())?.location.clone());
-    let model = Model { name: name.clone(), manifest_bytes, source, ..Model::default() };
+    let mut model = Model { name: name.clone(), manifest_bytes, source, ..Model::default() };
+    if let Some(record) = &record {
+        details.mtp = record.mtp.clone().filter(|blob| importer.blobs.has(&blob.id));
+        // The provenance of a local import names a node of the former mesh.
+        if record.source.is_some() {
+            model.source.clone_from(&record.source);
+            details.provenance.clone_from(&record.provenance);
+            details.provenance.iter_mut().for_each(|provenance| provenance.replaces = None);
+        }
+    }
     details.files = files?;
     details.attached = attached.filter(|_| ladder.is_none());
     details.ladder = ladder.map(Arc::new);
@@ -109,9 +135,42 @@ async fn restore_next(
     }
     let registered = importer.view.update_or_local(Update::RegisterModel { id, model, details }).await;
     registered.map_err(|error| format!("the model could not be registered: {error}"))?;
+    if let Some(record) = record {
+        restore_aliases_and_adapters(importer, id, record, notes).await;
+    }
     importer.view.until_applied_everywhere().await;
     info!(%id, name, held = experts, of = manifest.experts.len(), "restored from the weights on this disk");
     Ok((ModelInfo { id: id.to_string(), name }, found.len()))
+}
+
+/// `wanted`, with the same suffix as an import without a quorum gets if that name is taken.
+fn free_name(state: &MeshState, id: ModelId, wanted: &str) -> String {
+    let model = Model { name: wanted.into(), ..Model::default() };
+    let details = ModelDetails::default();
+    Unregistered { id, model, details, aliases: [].into(), imported_ms: 0, is_attachment: false }.name_in(state)
+}
+
+/// Adds the aliases that are free, and the adapter versions that are on this disk.
+async fn restore_aliases_and_adapters(importer: &Importer, model: ModelId, record: Record, notes: &mut Vec<String>) {
+    let mut updates = Vec::new();
+    for name in record.aliases {
+        if importer.view.mesh().find(&name).is_none() {
+            updates.push((format!("the alias '{name}'"), Update::Alias { name, model: Some(model) }));
+        }
+    }
+    for (name, mut versions) in record.adapters {
+        versions.retain(|version| importer.blobs.has(&version.manifest));
+        if versions.is_empty() {
+            notes.push(format!("{NOTE}the adapter '{name}' is not on this disk."));
+            continue;
+        }
+        updates.push((format!("the adapter '{name}'"), Update::Adapter { model, name, expect: Vec::new(), versions }));
+    }
+    for (what, update) in updates {
+        if let Err(why) = importer.view.update_or_local(update).await {
+            notes.push(format!("{NOTE}cannot restore {what}: {why}"));
+        }
+    }
 }
 
 /// Reads the model's files, and announces its missing slices in `details`.

@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_gossip::Handle;
-use coel_store::internal::mesh_state;
+use coel_store::internal::{Recovery, mesh_state};
 use coel_store::{Blobs, Log, LogError, MemberInfo, MeshId, NodeId, Peer, Timing, replace_file};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
 use crate::base::ids;
+use crate::catalog::records;
 use crate::config::{NodeConfig, stored_formats};
 use crate::mesh::admission::handshake::{Greeted, Newcomer};
 use crate::mesh::admission::protocol::{self, Admitted, JoinError};
@@ -116,6 +117,13 @@ pub(super) async fn open_log(
                 }
                 (Err(error), _) => return Err(error.into()),
                 (Ok(admitted), _) => {
+                    // An earlier release has kept the names of its models only in the log.
+                    if own.is_some()
+                        && let Ok(former) = Recovery::open(data).await
+                    {
+                        let state = former.into_state().await;
+                        records::write(data, records::of_state(&state)).map_err(io("the records of the models"))?;
+                    }
                     if Log::exists(data) {
                         let kept = Log::set_aside(data).await?;
                         info!(kept = %kept.display(), "this node is rejoining; its former log is kept");

@@ -8,12 +8,14 @@
 //! | Who has a copy? | [`copies`] for claims, `checks` for proof |
 //! | What must be copied? | `replicas`, `leaving`, `staging` |
 //! | What may be deleted? | `ledger`, with the verdicts of [`spare`] and a ladder's `ranges` |
+//! | May a last copy be deleted? | `fate` |
 //! | What goes first when a load needs space? | `eviction` |
 //! | What does an import replace? | `succession` |
 
 pub(crate) mod checks;
 pub mod copies;
 pub(crate) mod eviction;
+pub(crate) mod fate;
 pub(crate) mod layouts;
 pub(crate) mod leaving;
 pub(crate) mod ledger;

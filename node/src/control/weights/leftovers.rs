@@ -48,7 +48,7 @@ fn used_on_disk(data: &Path, blobs: &Blobs, log: &MeshState) -> UsedBlobs {
     let models = models_on_disk(blobs);
     let ids = models.iter().flat_map(|model| model.attached.map(|it| it.id).into_iter().chain([model.id]));
     let mut used = UsedBlobs::of(ids.chain(log.models.keys().copied()), log, blobs, None);
-    models.iter().for_each(|model| used.add_noted(data, model.id));
+    models.iter().for_each(|model| used.add_noted(data, blobs, model.id));
     used
 }
 

@@ -13,7 +13,7 @@ use super::stock::NO_MODEL;
 use super::stock::Stock;
 use super::{Shares, Step};
 use crate::base::system::run_blocking;
-use crate::catalog::blob_users::{OnDisk, UsedBlobs, manifest_blobs, manifest_of, models_on_disk};
+use crate::catalog::blob_users::{OnDisk, UsedBlobs, has_weights, manifest_blobs, manifest_of, models_on_disk};
 use crate::catalog::inventory::ledger::{Ledger, Tenant};
 use crate::catalog::unregistered::{self, Unregistered};
 
@@ -127,7 +127,7 @@ impl Stocks {
         // If the log does not name an attached manifest, treat it as a separate model, so that its blobs count as used.
         let others = models.into_iter().flat_map(|(id, attached)| attached.map(|it| it.id).into_iter().chain([id]));
         let mut used = UsedBlobs::of(others, &log, blobs, None);
-        unlogged.into_iter().for_each(|model| used.add_noted(data, model));
+        unlogged.into_iter().for_each(|model| used.add_noted(data, blobs, model));
         for (_, details) in &unregistered {
             used.add_ladder(details.ladder.as_deref());
             used.add_logged(details);
@@ -144,10 +144,9 @@ impl Stocks {
         let mut used = UsedBlobs::default();
         for OnDisk { id, attached, manifest } in models_on_disk(blobs) {
             let is_listed = log.ids().any(|(listed, _)| listed == id || attached.is_some_and(|it| it.id == listed));
-            let mut weights = manifest.slices().flat_map(|slices| slices.base.iter().chain([&slices.exact]));
-            if !is_listed && weights.any(|blob| blobs.has(&blob.id)) {
+            if !is_listed && has_weights(&manifest, blobs) {
                 used.ids.extend(manifest.blobs().map(|blob| blob.id).chain(manifest_blobs(id, attached)));
-                used.add_noted(data, id);
+                used.add_noted(data, blobs, id);
             }
         }
         for (stock, _) in &self.models {

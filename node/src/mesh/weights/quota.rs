@@ -19,11 +19,11 @@ use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::UsedBlobs;
 use crate::catalog::inventory::checks::Checks;
+use crate::catalog::inventory::fate::{Fate, is_whole};
 use crate::catalog::inventory::ledger::{Judged, Ledger, Tenant};
 use crate::catalog::inventory::parts::{ModelPart, stored_precision};
 use crate::catalog::inventory::share::DiskShare;
 use crate::catalog::inventory::spare::WeightFile;
-use crate::catalog::inventory::succession::successor;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::config::Size;
 use crate::mesh::MeshView;
@@ -269,23 +269,27 @@ impl Disk {
         join_all(asked).await.into_iter().collect()
     }
 
-    /// Whether the removed model `old` was replaced by a version that neither the live members nor a cloud source
-    /// can provide.
-    pub async fn lacks_successor(&self, old: ModelId, name: &str) -> bool {
+    /// Those of `ids` that are on this node, or on a live member that is not leaving.
+    pub async fn on_live_members(&self, ids: BTreeSet<BlobId>) -> BTreeSet<BlobId> {
+        let blobs = self.blobs.clone();
+        let (here, absent): (Vec<BlobId>, Vec<BlobId>) =
+            run_blocking(move || ids.into_iter().partition(|id| blobs.has(id))).await;
+        let held = if absent.is_empty() { BTreeMap::new() } else { self.held_by_peers(&absent).await };
+        held.into_values().flatten().chain(here).collect()
+    }
+
+    /// Whether the last copy of a model with this fate may be deleted now.
+    pub async fn may_delete(&self, fate: Fate) -> bool {
+        let Fate::ReplacedBy(new) = fate else { return fate == Fate::Removed };
         let log = self.log();
-        let Some(new) = successor(&log, old, name) else { return false };
-        if log.record(new).registration.source.is_some() || self.view.others(new).1 {
-            return false;
+        let mut manifests = Vec::from_iter(log.record(new).details.encoder().map(|entry| Arc::new(entry.manifest())));
+        if !log.is_embedder(new) {
+            let Some(meta) = self.registry.get(new) else { return false };
+            manifests.push(meta.manifest.clone());
         }
-        let embedder = log.record(new).details.embedder.as_ref().map(|entry| Arc::new(entry.manifest()));
-        let Some(manifest) = embedder.or_else(|| Some(self.registry.get(new)?.manifest.clone())) else { return true };
-        let ids = Vec::from_iter(manifest.blobs().map(|blob| blob.id));
-        let (held, blobs) = (self.held_by_peers(&ids).await, self.blobs.clone());
-        run_blocking(move || {
-            let is_live = |id: &BlobId| held.values().any(|ids| ids.contains(id)) || blobs.has(id);
-            !manifest.slices().all(|slices| slices.blobs().any(|blob| is_live(&blob.id)))
-        })
-        .await
+        let ids = manifests.iter().flat_map(|manifest| manifest.blobs()).map(|blob| blob.id).collect();
+        let live = self.on_live_members(ids).await;
+        manifests.iter().all(|manifest| is_whole(manifest, &live))
     }
 
     fn staying_peers(&self) -> Vec<(NodeId, PeerId)> {

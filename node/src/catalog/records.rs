@@ -1,0 +1,95 @@
+//! Keeps each model's names, source and adapters in a file of its own, so that they outlast the log.
+//!
+//! Invariant: only the purge deletes a record. A record of an unlisted model therefore means that this node has missed
+//! its removal, has lost its log, or has come from another mesh.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use coel_store::internal::{MeshState, Provenance};
+use coel_store::{AdapterVersion, AttachedManifest, BlobEntry, MeshId, ModelId, NodeId, Wish, cbor, replace_file};
+use serde::{Deserialize, Serialize};
+
+use super::inventory::fate::{Fate, fate};
+
+const PREFIX: &str = "model-record-";
+const SUFFIX: &str = ".cbor";
+
+/// The facts about a model that its blobs do not show.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    /// The mesh in which this node first had the model.
+    pub origin: MeshId,
+    pub name: String,
+    pub aliases: BTreeSet<String>,
+    pub source: Option<String>,
+    pub provenance: Option<Box<Provenance>>,
+    pub attached: Option<AttachedManifest>,
+    pub mtp: Option<Arc<BlobEntry>>,
+    pub adapters: BTreeMap<String, Vec<AdapterVersion>>,
+}
+
+pub(crate) fn path(data: &Path, model: ModelId) -> PathBuf {
+    data.join(format!("{PREFIX}{model}{SUFFIX}"))
+}
+
+/// The records of the models in `state`, except for those that are being removed.
+pub(crate) fn of_state(state: &MeshState) -> BTreeMap<ModelId, Record> {
+    let mut records = BTreeMap::new();
+    for (id, model) in state.models.iter().filter(|(_, model)| model.wish != Some(Wish::Remove)) {
+        let aliases = state.aliases.iter().filter(|(_, target)| *target == id);
+        let record = Record {
+            origin: state.mesh,
+            name: model.registration.name.clone(),
+            aliases: aliases.map(|(alias, _)| alias.clone()).collect(),
+            source: model.registration.source.clone(),
+            provenance: model.details.provenance.clone(),
+            attached: model.details.attached,
+            mtp: model.details.mtp.clone(),
+            adapters: model.deployment.adapters.clone(),
+        };
+        records.insert(*id, record);
+    }
+    records
+}
+
+pub(crate) fn read(data: &Path, model: ModelId) -> Option<Record> {
+    let bytes = fs::read(path(data, model)).ok()?;
+    cbor::from_slice(&bytes, bytes.len()).ok()
+}
+
+/// Writes the records that have changed.
+pub(crate) fn write(data: &Path, records: BTreeMap<ModelId, Record>) -> io::Result<()> {
+    for (model, mut record) in records {
+        let stored = read(data, model);
+        if let Some(stored) = &stored {
+            record.origin = stored.origin;
+        }
+        if stored.as_ref() != Some(&record) {
+            replace_file(&path(data, model), &cbor::to_vec(&record).map_err(io::Error::other)?)?;
+        }
+    }
+    Ok(())
+}
+
+/// The fate of a model in the data folder of `node`.
+pub(crate) fn fate_of(data: &Path, state: &MeshState, node: NodeId, model: ModelId) -> Fate {
+    fate(state, model, node, read(data, model).map(|record| record.origin))
+}
+
+/// The records of the models that `state` does not list, each with its fate.
+pub(crate) fn unlisted(data: &Path, state: &MeshState, node: NodeId) -> Vec<(ModelId, Record, Fate)> {
+    let files = fs::read_dir(data).into_iter().flatten().flatten();
+    let mut models: BTreeSet<ModelId> = files
+        .filter_map(|file| file.file_name().to_str()?.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.parse().ok())
+        .collect();
+    models.retain(|model| state.ids().all(|(listed, _)| listed != *model));
+    let judge = |model| {
+        let record = read(data, model)?;
+        let fate = fate(state, model, node, Some(record.origin));
+        Some((model, record, fate))
+    };
+    models.into_iter().filter_map(judge).collect()
+}
