@@ -214,14 +214,19 @@ async fn the_alias_of_a_mirror_follows_only_the_mirror() {
     assert_eq!(id(base.pull(mesh, "").await), first);
 
     base.tune(WEIGHTS, "o_proj");
-    base.pull(mesh, "").await.refused(1, &[mirror.name, "coel model alias --rm short"]);
+    let second = id(base.pull(mesh, "").await);
+    assert_ne!(second, first);
     assert_eq!(selected(mesh, "short").await, first);
+    assert_eq!(id(mirror.pull(mesh, " --name short").await), first);
+
+    mirror.tune(WEIGHTS, "o_proj");
+    assert_eq!(id(mirror.pull(mesh, " --name short").await), second);
+    assert_eq!(selected(mesh, "short").await, second);
 
     mirror.tune(WEIGHTS, "down_proj");
-    let second = id(mirror.pull(mesh, " --name short").await);
-    let third = id(base.pull(mesh, "").await);
-    assert!(second != first && third != first && second != third);
-    assert_eq!([selected(mesh, "short").await, selected(mesh, base.name).await], [second, third]);
+    let third = id(mirror.pull(mesh, " --name short").await);
+    assert!(third != first && third != second);
+    assert_eq!([selected(mesh, base.name).await, selected(mesh, "short").await], [second, third]);
 }
 
 #[tokio::test]

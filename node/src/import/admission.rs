@@ -1,6 +1,6 @@
 //! Checks from a checkpoint's headers whether the mesh can accept it, before any weights are read.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -75,6 +75,10 @@ pub(super) struct ImportContext {
     pub movable_alias: Option<String>,
     /// The name that must select the model after a pull.
     pub claimed: Option<String>,
+    /// The model that `claimed` selects now, unless it is being trained.
+    pub mergeable: Option<ModelId>,
+    /// The pinned locations of a pulled ladder's files, by rung.
+    pub rung_locations: BTreeMap<String, String>,
     /// Whether the user accepts a model that fits only by paging.
     pub may_page: bool,
 }
@@ -110,6 +114,8 @@ impl ImportContext {
             source: None,
             movable_alias: None,
             claimed: None,
+            mergeable: None,
+            rung_locations: BTreeMap::new(),
             may_page: false,
             asked,
             called,

@@ -9,7 +9,7 @@ use coel_api::service::ModelInfo;
 use coel_model::internal::encoder::text::EmbedderConfig;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_store::internal::EncoderEntry;
-use coel_store::{Model, ModelDetails, Update};
+use coel_store::{Model, ModelDetails};
 use futures::FutureExt;
 use tracing::info;
 
@@ -17,6 +17,7 @@ use super::admission::ImportContext;
 use super::ahead::Ahead;
 use super::cut::Cut;
 use super::identity::Tower;
+use super::mirrors::update_note;
 use super::ollama::OllamaModel;
 use super::registration::{id_of, put, put_manifest};
 use super::staging::stage;
@@ -117,7 +118,7 @@ pub(super) async fn register_embedder(
         context.check_duplicate(&state, id)?;
     }
     match old {
-        Some(old) => names::check_mirrors(&state, old, &context.provenance.place).map_err(ImportError::from)?,
+        Some(_) => context.check_room_for_heir(&state).map_err(ImportError::from)?,
         None => context.check_name_for(importer, known.map(|_| id).as_slice())?,
     }
     // A local copy of a pulled model leaves its cloud source in place.
@@ -140,9 +141,8 @@ pub(super) async fn register_embedder(
     let (model, mut details) =
         (Model { name: name.clone(), manifest_bytes, source, ..Model::default() }, ModelDetails::default());
     (details.embedder, details.provenance) = (Some(entry.into()), context.provenance_of(importer, id));
-    let alias = context.movable_alias.clone().filter(|alias| *alias == name);
-    let registration = Update::RegisterModel { id, model, details };
-    let registered = Box::pin(names::commit_registration(importer, registration, alias, turn)).await;
+    let movable = context.movable_alias.clone();
+    let registered = Box::pin(names::commit_registration(importer, id, model, details, movable, turn)).await;
     registered.map_err(|why| format!("the model could not be registered: {why}"))?;
     info!(%id, name, "registered");
     let (kind, route, advice) = match config.is_reranker() {
@@ -154,7 +154,7 @@ pub(super) async fn register_embedder(
     };
     turn.note(&format!("{name} is {kind}, for inputs of up to {} tokens at /v1/{route}", config.tokens_max));
     if let Some(old) = old {
-        turn.note(&format!("{name} has changed, and the new version replaces {}{advice}", &old.to_string()[..12]));
+        turn.note(&(update_note(&name, old, context.heir(&state).as_deref()) + advice));
     }
     importer.view.until_applied_everywhere().await;
     Ok(ModelInfo { id: id.to_string(), name })

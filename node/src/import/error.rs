@@ -31,10 +31,10 @@ pub(super) enum Conflict {
     )]
     NameTaken { model: String, name: String },
     #[error(
-        "model '{model}' was not updated: its alias '{alias}' was pulled from {place}, and would no longer serve those \
-         files. Run `coel model alias --rm {alias}`, repeat this command, and pull the alias again if you need it"
+        "model '{model}' was not updated: its alias '{alias}' is from another source and keeps the old version, but the \
+         mesh cannot have more models. Remove one with `coel model rm`, or run `coel model alias --rm {alias}`"
     )]
-    Mirrored { model: String, alias: String, place: String },
+    Full { model: String, alias: String },
 }
 
 impl From<Conflict> for ImportError {

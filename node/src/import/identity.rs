@@ -51,8 +51,8 @@ pub(super) enum Relation {
     Related,
     /// The command must not change its output.
     Foreign,
-    /// Like `Foreign`, but it is not the checkpoint whatever its manifest lists: it has other rungs, or an earlier
-    /// release has given it the tower of another source.
+    /// Like `Foreign`, but it is not the checkpoint whatever its manifest lists: it has other rungs, must keep its
+    /// extra files, or an earlier release has given it the tower of another source.
     Mixed,
 }
 

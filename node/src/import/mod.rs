@@ -19,6 +19,7 @@ mod files;
 mod hash;
 mod identity;
 mod ladder;
+mod mirrors;
 mod mtp;
 mod names;
 pub(crate) mod ollama;

@@ -24,6 +24,7 @@ use super::error::Conflict;
 use super::files::{self, Files};
 use super::identity::Tower;
 use super::ladder::{hashing, stage_rung};
+use super::mirrors::update_note;
 use super::slices::{self, SliceBytes, check_room};
 use super::staging::stage;
 use super::turn::Turn;
@@ -170,7 +171,8 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     run_blocking(trim_heap).await;
     let Assembled { meta, context, model, mut details } = assembled;
     let (id, name) = (meta.id, model.name.clone());
-    let alias = context.movable_alias.clone().filter(|alias| *alias == name);
+    let movable = context.movable_alias.clone();
+    let heir = context.heir(&importer.view.mesh());
     let (mut links, mut rungs) = (Vec::new(), Vec::new());
     if let Some(old) = details.replaces() {
         let refusal = |why: String| format!("model '{name}' was not updated: {why}");
@@ -202,8 +204,7 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     details.files.clone_from(&logged_files);
 
     importer.offer_weights(meta).await;
-    let registration = Update::RegisterModel { id, model, details };
-    let registered = Box::pin(names::commit_registration(importer, registration, alias, turn)).await;
+    let registered = Box::pin(names::commit_registration(importer, id, model, details, movable, turn)).await;
     registered.map_err(|why| format!("the model could not be registered: {why}"))?;
     info!(%id, name, "registered");
     importer.registry.keep_copy(id, &logged_files).await;
@@ -213,9 +214,9 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
         links.extend(held);
     }
     if let Some(old) = replaced {
-        turn.note(&format!("{name} has changed, and the new version replaces {}", &old.to_string()[..12]));
+        turn.note(&update_note(&name, old, heir.as_deref()));
         let mut log = importer.view.watch_mesh();
-        let _ = timeout(DRAIN_WAIT, log.wait_for(|log| !log.models.contains_key(&old))).await;
+        let _ = timeout(DRAIN_WAIT, log.wait_for(|log| heir.is_some() || !log.models.contains_key(&old))).await;
     }
     importer.view.until_applied_everywhere().await;
     Ok(ModelInfo { id: id.to_string(), name })

@@ -14,7 +14,6 @@ use super::error::Conflict;
 use super::files::{self, Files};
 use super::identity::{Content, Identity, Registered, Relation, Tower, identify};
 use super::ladder::note::is_changed_rung;
-use super::names::check_mirrors;
 use super::source::{canonical, default_name};
 use super::{ImportError, Importer};
 use crate::budget::ModelSizes;
@@ -65,6 +64,11 @@ fn shortage(importer: &Importer, old: ModelId, sizes: &ModelSizes, bounds: Bound
     mesh.can_hold(old, bounds).err()
 }
 
+pub(super) fn is_in_training(importer: &Importer, model: ModelId) -> bool {
+    let mesh = importer.view.model_inputs();
+    mesh.nodes.values().any(|node| node.demand.get(&model).is_some_and(|demand| demand.kept))
+}
+
 impl ImportContext {
     /// Records that the checkpoint or a rung is at `path`, and looks for the model that was imported from there.
     pub fn locate_path(&mut self, importer: &Importer, path: &Path) {
@@ -112,7 +116,8 @@ impl ImportContext {
             let (record, name) = (state.record(aliased), &state.record(aliased).registration.name);
             let first = record.details.provenance.as_ref().and_then(|it| it.place.parse::<Location>().ok());
             let mut defaults = first.iter().chain([opened.location()]).map(Location::model_name);
-            if *name == asked.name() || defaults.any(|default| default == *name) {
+            let was_alias = record.details.provenance.as_ref().is_some_and(|it| it.was_alias);
+            if was_alias || *name == asked.name() || defaults.any(|default| default == *name) {
                 self.origin.default_names.insert(name.clone());
             }
         }
@@ -200,30 +205,29 @@ impl ImportContext {
         tower: &Tower,
         files: &Files,
     ) -> Result<Identity, ImportError> {
+        let extra = files::extra(files);
+        // Extra files are updated in place, unless an alias from another source needs the old ones.
+        let outdated = self.provenance.replaces.filter(|old| {
+            let logged = &state.record(*old).details.files;
+            self.heir(state).is_some() && !extra.is_empty() && files::keeping_user_template(&extra, logged) != *logged
+        });
         let models = state.models.iter().map(|(&id, record)| Registered {
             id,
             manifest: self.model(id).map(|model| &*model.meta.manifest),
             details: &record.details,
-            relation: self.relation(state, id),
+            relation: if outdated == Some(id) { Relation::Mixed } else { self.relation(state, id) },
         });
-        let extra = files::extra(files);
         let identity = identify(&Content { manifest, tower, files: &extra }, &Vec::from_iter(models))?;
         if let Some(id) = identity.registered {
             self.check_duplicate(state, id)?;
-            // Extra files are updated in place.
-            let logged = &state.record(id).details.files;
-            let has_changed = !extra.is_empty() && files::keeping_user_template(&extra, logged) != *logged;
-            if has_changed && self.provenance.replaces == Some(id) {
-                check_mirrors(state, id, &self.provenance.place)?;
-            }
         }
         Ok(identity)
     }
 
-    /// Refuses an update whose new version is the registered model `id`, because the name would keep the old version.
+    /// Refuses an update whose new version is the registered model `id`, if the name would keep the old version.
     pub fn check_duplicate(&self, state: &MeshState, id: ModelId) -> Result<(), ImportError> {
         check_importable(state, id)?;
-        match self.provenance.replaces {
+        match self.provenance.replaces.filter(|_| self.merged_into(state, id).is_none()) {
             Some(old) if old != id && state.named(&self.called) == Some(old) => {
                 let twin = state.record(id).registration.name.clone();
                 Err(Conflict::Duplicate { model: self.called.clone(), twin }.into())
@@ -258,13 +262,8 @@ impl ImportContext {
             Provenance { source, mirror: now.source, is_checked, ..known.clone() }
         };
         next.mirror_aliases.clone_from(&known.mirror_aliases);
-        if let Some(name) = self.claimed.clone().filter(|name| *name != record.registration.name) {
-            if is_own || next.place == self.provenance.place {
-                next.mirror_aliases.remove(&name);
-            } else {
-                next.mirror_aliases.insert(name, self.provenance.place.clone());
-            }
-        }
+        next.was_alias = known.was_alias;
+        self.record_names(&state, id, &mut next);
         (next != *known).then(|| next.into())
     }
 
@@ -286,7 +285,7 @@ impl ImportContext {
         } else if let Some(why) = misfit {
             let names = Vec::from_iter(adapters.keys().map(String::as_str)).join(", ");
             (format!("its adapters ({names}) do not fit the new version: {why}"), "Remove them with `coel adapter rm`")
-        } else if mesh.nodes.values().any(|node| node.demand.get(&meta.id).is_some_and(|demand| demand.kept)) {
+        } else if is_in_training(importer, meta.id) {
             ("a training run is using it".into(), "Repeat the command when that has ended")
         } else if old.details.ladder.is_some() && !self.has_rungs {
             ("it is a ladder, and this is one file".into(), "Name all of its rungs")
@@ -294,10 +293,8 @@ impl ImportContext {
             (format!("its precision is set to {bounds}: {unmet}"), "Change that with `coel model precision`")
         } else if let Some(why) = shortage(importer, meta.id, sizes, file_bounds) {
             (format!("the new version could not be loaded: {why}"), "Then repeat the command")
-        } else if self.is_repair {
-            return Ok(());
         } else {
-            return check_mirrors(&mesh.state, meta.id, &self.provenance.place).map_err(|it| it.to_string());
+            return self.check_room_for_heir(&mesh.state).map_err(|it| it.to_string());
         };
         Err(format!("model '{name}' was not updated: {why}. {remedy}, or give the new version a --name of its own"))
     }

@@ -1,5 +1,6 @@
 //! Data that is added to a model after its registration: further precisions and its calibration.
 
+use super::mirrors::Mirror;
 use super::{EncoderEntry, Model, ModelDetails};
 use crate::ids::{BlobId, ModelId, NodeId};
 use crate::ladder::{Ladder, Ranges, Rungs};
@@ -79,9 +80,16 @@ pub struct Provenance {
     /// but it cannot update the model.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mirror: Option<String>,
-    /// The aliases that pulls from other places asked for, each with its place. They must not follow an update.
+    /// The aliases that pulls from other places asked for, each with its source. They do not follow an update.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub mirror_aliases: BTreeMap<String, String>,
+    pub mirror_aliases: BTreeMap<String, Mirror>,
+    /// Whether the model's name was an alias of another model, which it may become again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_alias: bool,
+    /// Set only in an entry. A new model takes its name from this model's aliases. A registered model replaces this
+    /// model, whose name becomes its alias.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub takes_name_of: Option<ModelId>,
 }
 
 /// An addition to a registered model. It does not change the model's id.

@@ -23,6 +23,7 @@ pub mod extensions;
 pub(crate) mod labels;
 pub(crate) mod legacy;
 pub(crate) mod mesh;
+pub(crate) mod mirrors;
 mod queries;
 pub(crate) mod tombstones;
 
@@ -203,7 +204,9 @@ impl ModelDetails {
             None => self.tower = newer.tower.clone().or(self.tower.take()),
         }
         if let Some(newer) = newer.provenance.as_deref() {
-            self.provenance = Some(Provenance { replaces: self.replaces(), ..newer.clone() }.into());
+            let was_alias = self.provenance.as_ref().is_some_and(|known| known.was_alias);
+            self.provenance =
+                Some(Provenance { replaces: self.replaces(), was_alias, takes_name_of: None, ..newer.clone() }.into());
         }
         match (&mut self.preparation, &newer.preparation) {
             (Some(known), Some(newer)) => (known.importer, known.problem) = (newer.importer, None),

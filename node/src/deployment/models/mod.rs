@@ -184,11 +184,12 @@ impl Deployments {
                 self.0.retired.send_modify(|retired| retired.push(deployment.clone()));
                 deployment.admitter.retire();
             }
-            for &id in state.models.keys() {
+            for (&id, record) in &state.models {
+                // An update renames the old version, to a placeholder unless that version stays.
+                if !registered.contains_key(&id) || record.wish != Some(coel_store::Wish::Remove) {
+                    self.0.names.send_modify(|names| drop(names.insert(id, record.registration.name.clone())));
+                }
                 registered.entry(id).or_insert_with(|| {
-                    self.0
-                        .names
-                        .send_modify(|names| drop(names.insert(id, state.record(id).registration.name.clone())));
                     let deployment = Deployment::new(&self.0.node, Some(id));
                     // The supervisor is gone only when the node stops.
                     let _ = self.0.created.send(deployment.clone());

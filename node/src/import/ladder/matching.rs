@@ -9,7 +9,7 @@ use super::files::RungFile;
 use crate::catalog::inventory::succession::own_source;
 use crate::import::admission::ImportContext;
 use crate::import::cut::are_parts_of;
-use crate::import::pull::rungs::{is_copy_of, is_file_of, may_be_file_of};
+use crate::import::pull::rungs::{is_copy_of, is_file_of, is_outdated, may_be_file_of};
 use crate::import::turn::Turn;
 use crate::import::{ImportError, Importer};
 
@@ -39,6 +39,11 @@ pub(super) async fn with_other_rungs(
     let mut others = BTreeSet::new();
     for model in &context.known {
         let id = model.meta.id;
+        // Rungs are updated in place, unless an alias from another source needs the old ones.
+        let is_shared = context.provenance.replaces == Some(id) && context.heir(&state).is_some();
+        if is_shared && has_outdated_rung(importer, state.record(id), files).await? {
+            others.insert(id);
+        }
         if context.is_source_of(&state, id) || !are_parts_of(&model.meta.manifest, registered.checkpoint.parts()) {
             continue;
         }
@@ -71,6 +76,17 @@ pub(super) async fn with_other_rungs(
 fn cloud_namesake<'a>(record: &'a ModelRecord, file: &RungFile) -> Option<&'a Rung> {
     let (_, rung) = record.details.ladder.as_ref()?.iter().find(|(_, rung)| rung.name == file.rung.name)?;
     (!rung.is_registered && rung.location.is_some()).then_some(rung)
+}
+
+async fn has_outdated_rung(importer: &Importer, record: &ModelRecord, files: &[RungFile]) -> Result<bool, ImportError> {
+    for file in files {
+        if let Some(rung) = cloud_namesake(record, file)
+            && is_outdated(importer, rung, &file.checkpoint).await?
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Like [`with_other_rungs`], for local files. A model's local rungs are compared when they are hashed again.

@@ -23,7 +23,6 @@ use self::files::RungFile;
 use self::listing::Anchor;
 use self::note::{LocalFile, Note};
 use super::admission::ImportContext;
-use super::names::check_mirrors;
 use super::pull::pull_checkpoint;
 use super::pull::rungs::{is_outdated, may_be_file_of, pull_rung, recheck_rung};
 use super::staging::{Link, stage};
@@ -130,12 +129,13 @@ async fn add(
             Box::pin(matching::with_other_cloud_rungs(importer, &context, &files[index], &files, turn)).await?;
         context.with_other_rungs = others;
     }
+    context.rung_locations =
+        files.iter().filter_map(|it| Some((it.rung.name.clone(), it.rung.location.clone()?))).collect();
     context.has_rungs = true;
     // If the anchor turns out to be a new model and is not the lowest rung, `extend` adds the ladder.
     context.ladder = (index == 0).then(|| Arc::new(ladder));
 
     let (checkpoint, location) = (files[index].checkpoint.clone(), files[index].checkpoint.location());
-    let place = context.provenance.place.clone();
     let model = match location.folder() {
         // Import even a registered file again, since it may have moved.
         Some(path) => Box::pin(import_checkpoint(importer, path.into(), context, until, turn)).await?,
@@ -143,9 +143,6 @@ async fn add(
     };
     let id = model.id.parse::<ModelId>().map_err(|error| error.to_string())?;
     let outdated = Box::pin(outdated_rungs(importer, id, &files, location)).await?;
-    if !outdated.is_empty() {
-        check_mirrors(&importer.view.mesh(), id, &place)?;
-    }
     // Of the further rungs, only the lowest is downloaded whole.
     let lowest = before.record(id).details.ladder.as_ref().and_then(|ladder| ladder.rung(Precision::Q4));
     if let Some(rung) = lowest.filter(|it| location.is_on_hub() && !it.is_registered && it.pending().next().is_none())

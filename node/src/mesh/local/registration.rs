@@ -49,7 +49,11 @@ impl MeshView {
         apply(&mut next, self.node(), &update).map_err(|refusal| UpdateError::Refused(refusal).to_string())?;
         let stored = |id: ModelId| self.fork(|fork| fork.unregistered(id).cloned());
         let pending = match &update {
-            Update::RegisterModel { details, .. } if details.replaces().is_some() => return Err(refusal()),
+            Update::RegisterModel { details, .. }
+                if details.provenance.as_ref().is_some_and(|it| it.replaces.or(it.takes_name_of).is_some()) =>
+            {
+                return Err(refusal());
+            }
             // Save the registration even if this node's log already lists the model, because the rest of the mesh may
             // have removed the model meanwhile.
             Update::RegisterModel { id, .. } | Update::Attach { model: id, .. } => {

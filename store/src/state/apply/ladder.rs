@@ -8,6 +8,7 @@ use crate::precision::{Bounds, Precision};
 use crate::state::command::Refusal;
 use crate::state::extensions::UpdateRefusal;
 use crate::state::mesh::{MeshState, ModelRecord};
+use crate::state::mirrors::Mirror;
 use std::cmp::Reverse;
 use std::sync::Arc;
 
@@ -25,13 +26,35 @@ pub(super) fn set(state: &mut MeshState, id: ModelId, ladder: &Ladder) -> Step<(
     details.drop_replaced_slices();
     if old.as_ref().is_none_or(|old| !old.has_same_files(ladder)) {
         renumber(record, old.as_deref(), ladder);
-        state.revision += 1;
-        if let Some(resident) = &mut record.resident {
-            state.loads += 1;
-            resident.load = state.loads;
-        }
+        reload(state, id);
     }
     Ok(())
+}
+
+/// Reads a model's rungs from the `mirror`'s copies of their files. Hashes and precisions stay.
+pub(super) fn relocate(state: &mut MeshState, id: ModelId, mirror: &Mirror) {
+    let Some(record) = state.models.get_mut(&id).map(Arc::make_mut) else { return };
+    let Some(old) = record.details.ladder.clone() else { return };
+    let mut rungs = Vec::from_iter(old.iter().map(|(_, rung)| rung.clone()));
+    for rung in &mut rungs {
+        let copy = if rung.is_registered { mirror.source.as_ref() } else { mirror.rungs.get(&rung.name) };
+        rung.location = copy.cloned().or(rung.location.take());
+    }
+    // If a location is too long, the former ones still have the same files.
+    let Ok(ladder) = Ladder::new(rungs) else { return };
+    Arc::make_mut(&mut record.details).ladder = Some(Arc::new(ladder.clone()));
+    if !old.has_same_files(&ladder) {
+        renumber(record, Some(&ladder), &ladder);
+        reload(state, id);
+    }
+}
+
+fn reload(state: &mut MeshState, id: ModelId) {
+    state.revision += 1;
+    if let Some(resident) = state.models.get_mut(&id).and_then(|record| Arc::make_mut(record).resident.as_mut()) {
+        state.loads += 1;
+        resident.load = state.loads;
+    }
 }
 
 /// Remaps the precisions in `record` so that each names the same file as before, or the lowest rung if that file is

@@ -36,9 +36,8 @@ pub(super) fn register(
     check(model, details)?;
     details.tower.iter().chain(&details.embedder).try_for_each(|encoder| encoder.check())?;
     details.ladder.iter().try_for_each(|ladder| ladder.check()).map_err(UpdateRefusal::Ladder)?;
-    if let Some(record) = state.models.get_mut(&id) {
-        register_again(Arc::make_mut(record), id, model, details)?;
-        return details.ladder.iter().try_for_each(|ladder| super::ladder::set(state, id, ladder));
+    if state.models.contains_key(&id) {
+        return amend(state, id, model, details);
     }
     let replaced = details.replaces().filter(|old| announces && state.named(&model.name) == Some(*old));
     if let Some(old) = replaced {
@@ -47,33 +46,63 @@ pub(super) fn register(
             state.check_chat_model(old)?;
         }
     }
+    let provenance = details.provenance.as_deref();
+    let mirrors = replaced.zip(provenance).map(|(old, next)| state.staying_aliases(old, next)).unwrap_or_default();
+    let retired = replaced.filter(|_| mirrors.is_empty());
     if origin.is_some() {
-        at_most("models of the mesh", state.models.len() + usize::from(replaced.is_none()), MODELS_MAX)?;
+        at_most("models of the mesh", state.models.len() + usize::from(retired.is_none()), MODELS_MAX)?;
     }
-    if let Some(other) = state.named(&model.name).or(state.aliases.get(&model.name).copied())
+    let aliased = state.aliases.get(&model.name).copied();
+    let takes_alias = aliased.is_some() && aliased == provenance.and_then(|it| it.takes_name_of);
+    if let Some(other) = state.named(&model.name).or(aliased.filter(|_| !takes_alias))
         && replaced.is_none()
     {
         return Err(Refusal::NameTaken { name: model.name.clone(), id: other }.into());
     }
+    remove_alias(state, &model.name);
+    let previous = replaced.and_then(|old| state.record(old).details.provenance.as_deref());
+    let was_alias = takes_alias || previous.is_some_and(|it| it.was_alias);
     let is_embedder = details.embedder.is_some();
     let mut record =
         Arc::unwrap_or_clone(if is_embedder { Arc::default() } else { std::mem::take(&mut state.template) });
     let mut details = details.without_hashes();
     details.drop_replaced_slices();
-    details.provenance.iter_mut().for_each(|it| it.replaces = replaced);
+    if let Some(provenance) = &mut details.provenance {
+        provenance.replaces = retired;
+        provenance.was_alias |= was_alias;
+        provenance.takes_name_of = None;
+    }
     (record.registration, record.details) = (Arc::new(model.clone()), Arc::new(details));
-    if is_embedder {
-        replaced.into_iter().for_each(|old| super::replacement::retire(state, old, id));
-    } else if let Some(old) = replaced {
-        super::replacement::hand_over(state, old, id, &mut record);
-    } else if state.default.is_none() {
+    if let Some(old) = replaced {
+        if !is_embedder {
+            super::replacement::hand_over(state, old, id, &mut record);
+        }
+        super::replacement::vacate(state, old, id, mirrors);
+    } else if !is_embedder && state.default.is_none() {
         (state.default, record.resident) = (Some(id), Some(Resident::new(state.loads, None)));
-    } else if announces {
+    } else if !is_embedder && announces {
         record.wish = Some(Wish::Added);
         state.revision += 1;
     }
     state.models.insert(id, Arc::new(record));
     Arc::make_mut(&mut state.tombstones).remove(&id);
+    Ok(())
+}
+
+/// Applies the registration of a model that the mesh has.
+fn amend(state: &mut MeshState, id: ModelId, model: &Model, details: &ModelDetails) -> Step<()> {
+    let mut next = state.clone();
+    let record = next.models.get_mut(&id).ok_or(Refusal::UnknownModel(id))?;
+    register_again(Arc::make_mut(record), id, model, details)?;
+    details.ladder.iter().try_for_each(|ladder| super::ladder::set(&mut next, id, ladder))?;
+    if let Some(provenance) = details.provenance.as_deref()
+        && let Some(old) = provenance.takes_name_of.filter(|old| *old != id)
+        // A repeated entry finds that model under another name.
+        && provenance.mirror_aliases.keys().any(|name| state.named(name) == Some(old))
+    {
+        super::replacement::merge(&mut next, old, id, provenance)?;
+    }
+    *state = next;
     Ok(())
 }
 
@@ -215,7 +244,7 @@ fn check_sensitivity(model: &Model) -> Result<(), Refusal> {
 
 pub(super) fn alias(state: &mut MeshState, name: &str, model: Option<ModelId>) -> Step<()> {
     let Some(model) = model else {
-        state.aliases.remove(name);
+        remove_alias(state, name);
         return Ok(());
     };
     at_most("bytes of the alias", name.len(), NAME_BYTES_MAX)?;
@@ -234,6 +263,20 @@ pub(super) fn alias(state: &mut MeshState, name: &str, model: Option<ModelId>) -
         return invalid("it is the name of a model");
     }
     at_most("aliases", state.aliases.len() + usize::from(!state.aliases.contains_key(name)), ALIASES_MAX)?;
-    state.aliases.insert(name.into(), model);
+    if state.aliases.get(name) != Some(&model) {
+        remove_alias(state, name);
+        state.aliases.insert(name.into(), model);
+    }
     Ok(())
+}
+
+/// Deletes an alias and the record of its source.
+fn remove_alias(state: &mut MeshState, name: &str) {
+    let has_source = state.mirror_of(name).is_some();
+    if let Some(holder) = state.aliases.remove(name).filter(|_| has_source)
+        && let Some(record) = state.models.get_mut(&holder).map(Arc::make_mut)
+        && let Some(provenance) = &mut Arc::make_mut(&mut record.details).provenance
+    {
+        provenance.mirror_aliases.remove(name);
+    }
 }

@@ -1,15 +1,20 @@
 //! The step that replaces a registered model with a new version of it.
 
+use super::Step;
 use super::deployment::drop_reports;
-use super::registration::same_shape;
+use super::registration::{alias, same_shape};
+use super::residency::{pin, staying};
 use crate::ids::ModelId;
+use crate::state::attachments::Provenance;
 use crate::state::extensions::Wish;
 use crate::state::mesh::{MeshState, ModelRecord};
+use crate::state::mirrors::Mirror;
 use crate::state::{ModelDetails, Placement};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Copies the user's settings from `old_id` to `new` and marks the old model for removal. The old model keeps its
-/// adapters until it is removed, because its running requests may use them.
+/// Copies the user's settings from `old_id` to `new`. The old model keeps its adapters until it is removed,
+/// because its running requests may use them.
 pub(super) fn hand_over(state: &mut MeshState, old_id: ModelId, id: ModelId, new: &mut ModelRecord) {
     let Some(old) = state.models.get(&old_id) else { return };
     new.wish = match old.wish {
@@ -35,7 +40,68 @@ pub(super) fn hand_over(state: &mut MeshState, old_id: ModelId, id: ModelId, new
         }
     }
     state.default.iter_mut().filter(|it| **it == old_id).for_each(|it| *it = id);
-    retire(state, old_id, id);
+}
+
+/// Replaces `old_id` with the registered model `id`, which gets its name as an alias. Unlike other steps, this may write
+/// before it refuses, so it must run on a copy of the state.
+pub(super) fn merge(state: &mut MeshState, old_id: ModelId, id: ModelId, next: &Provenance) -> Step<()> {
+    let old = Arc::clone(staying(state, old_id)?);
+    if !state.is_embedder(old_id) {
+        state.check_chat_model(id)?;
+    }
+    if old.pinned {
+        pin(state, id, true)?;
+    }
+    state.default.iter_mut().filter(|it| **it == old_id).for_each(|it| *it = id);
+    let mirrors = state.staying_aliases(old_id, next);
+    vacate(state, old_id, id, mirrors);
+    alias(state, &old.registration.name, Some(id))
+}
+
+/// Frees the name of `old_id` for its new version `id`. The old version stays under the first of its aliases in
+/// `mirrors`, and is retired if there is none.
+pub(super) fn vacate(state: &mut MeshState, old_id: ModelId, id: ModelId, mut mirrors: BTreeMap<String, Mirror>) {
+    let Some((name, mirror)) = mirrors.pop_first() else { return retire(state, old_id, id) };
+    state.aliases.remove(&name);
+    for (other, model) in &mut state.aliases {
+        if *model == old_id && !mirrors.contains_key(other) {
+            *model = id;
+        }
+    }
+    mirrors.retain(|_, other| other.place != mirror.place);
+    if let Some(old) = state.models.get_mut(&old_id).map(Arc::make_mut) {
+        Arc::make_mut(&mut old.registration).name = name;
+        // The two versions need not fit in memory together.
+        old.wish = old.resident.as_ref().map(|_| Wish::Unload);
+        old.pinned = false;
+        adopt_source(old, &mirror, mirrors);
+    }
+    super::ladder::relocate(state, old_id, &mirror);
+    state.revision += 1;
+}
+
+/// Makes `mirror` the source that updates the model.
+fn adopt_source(record: &mut ModelRecord, mirror: &Mirror, mirror_aliases: BTreeMap<String, Mirror>) {
+    let registration = Arc::make_mut(&mut record.registration);
+    let details = Arc::make_mut(&mut record.details);
+    let provenance = Provenance {
+        place: mirror.place.clone(),
+        version: mirror.version,
+        is_checked: details.provenance.as_ref().is_some_and(|it| it.is_checked),
+        source: mirror.source.clone(),
+        // Other nodes cannot read a local path, so they keep the former location.
+        mirror: registration.source.clone().filter(|_| mirror.source.is_none()),
+        mirror_aliases,
+        was_alias: true,
+        ..Provenance::default()
+    };
+    details.provenance = Some(provenance.into());
+    if mirror.source.is_some() {
+        registration.source.clone_from(&mirror.source);
+        for encoder in details.tower.iter_mut().chain(&mut details.embedder).filter(|it| it.source.is_some()) {
+            Arc::make_mut(encoder).source.clone_from(&mirror.source);
+        }
+    }
 }
 
 /// The name of a replaced model until it is removed.
@@ -45,7 +111,7 @@ pub(super) fn placeholder(id: ModelId) -> String {
 
 /// Gives the aliases of `old_id` to `id`, and frees its name. A chat model is removed once the planner has drained it,
 /// and an embedding model at once.
-pub(super) fn retire(state: &mut MeshState, old_id: ModelId, id: ModelId) {
+fn retire(state: &mut MeshState, old_id: ModelId, id: ModelId) {
     state.add_tombstone(old_id, Some(id));
     let Some(old) = state.models.get_mut(&old_id).map(Arc::make_mut) else { return };
     Arc::make_mut(&mut old.registration).name = placeholder(old_id);
