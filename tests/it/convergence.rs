@@ -204,6 +204,32 @@ async fn another_tower_is_another_model_or_an_update() {
 }
 
 #[tokio::test]
+async fn the_alias_of_a_mirror_follows_only_the_mirror() {
+    let _turn = turn().await;
+    let mut base = Repository::new("maker/base", &vision()).await;
+    let mut mirror = Repository::new("other/mirror", &vision()).await;
+    let mesh = &lone_node().await;
+    let first = id(base.pull(mesh, "").await);
+    assert_eq!(id(mirror.pull(mesh, " --name short").await), first);
+    assert_eq!(id(base.pull(mesh, "").await), first);
+
+    base.tune(WEIGHTS, "o_proj");
+    let second = id(base.pull(mesh, "").await);
+    assert_ne!(second, first);
+    assert_eq!(selected(mesh, "short").await, first);
+    assert_eq!(id(mirror.pull(mesh, " --name short").await), first);
+
+    mirror.tune(WEIGHTS, "o_proj");
+    assert_eq!(id(mirror.pull(mesh, " --name short").await), second);
+    assert_eq!(selected(mesh, "short").await, second);
+
+    mirror.tune(WEIGHTS, "down_proj");
+    let third = id(mirror.pull(mesh, " --name short").await);
+    assert!(third != first && third != second);
+    assert_eq!([selected(mesh, base.name).await, selected(mesh, "short").await], [second, third]);
+}
+
+#[tokio::test]
 async fn pulling_again_follows_the_source_and_downloads_only_what_is_missing() {
     let _turn = turn().await;
     let mut source = Repository::new("maker/work", &fixture()).await;
@@ -308,4 +334,33 @@ async fn a_ladder_follows_a_squashed_history_and_a_change_of_one_weight() {
     source.publish();
     assert_ne!(id(source.pull(mesh, ":Q4_0..Q8_0").await), first);
     coel(mesh, &["model", "precision", "Q8_0"]).await.printed();
+}
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn a_ladder_with_another_higher_rung_is_another_model() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let checkpoint = Checkpoint::open(&fixture()).unwrap();
+    let [low, mut high] = [Encoding::Q4_0, Encoding::Q8_0].map(|it| checkpoint.to_gguf(|_, _| Some(it)).unwrap());
+    low.write(&folder.path().join("tiny-Q4_0.gguf")).unwrap();
+    high.write(&folder.path().join("tiny-Q8_0.gguf")).unwrap();
+    let base = Repository::new("maker/tiny", folder.path()).await;
+    high.tensors.iter_mut().find(|it| it.name == "blk.5.attn_output.weight").unwrap().bytes[2] ^= 1;
+    high.write(&folder.path().join("tiny-Q8_0.gguf")).unwrap();
+    let other = Repository::new("other/tiny", folder.path()).await;
+    let mesh = &lone_node().await;
+    let first = id(base.pull(mesh, ":Q4_0..Q8_0").await);
+    let second = id(other.pull(mesh, ":Q4_0..Q8_0").await);
+    assert_ne!(first, second);
+    assert_eq!(id(base.pull(mesh, ":Q4_0..Q8_0").await), first);
+    assert_eq!(id(other.pull(mesh, ":Q4_0..Q8_0").await), second);
+
+    high.tensors.iter_mut().find(|it| it.name == "blk.5.attn_output.weight").unwrap().bytes[3] ^= 1;
+    high.write(&folder.path().join("tiny-Q8_0.gguf")).unwrap();
+    let paths = ["tiny-Q4_0.gguf", "tiny-Q8_0.gguf"].map(|name| folder.path().join(name));
+    let import = ["model", "import", paths[0].to_str().unwrap(), paths[1].to_str().unwrap()];
+    let local = id(coel(mesh, &import).await);
+    assert!(local != first && local != second);
+    assert_eq!(id(coel(mesh, &import).await), local);
 }

@@ -44,6 +44,12 @@ pub(crate) fn ids(data: &Path) -> Vec<ModelId> {
 }
 
 impl Unregistered {
+    /// A record that adds nothing to the registered model `id` until it is given aliases.
+    pub fn for_aliases(state: &MeshState, id: ModelId, imported_ms: u64) -> Self {
+        let model = Model::clone(&state.record(id).registration);
+        Self { id, model, details: ModelDetails::default(), aliases: BTreeSet::new(), imported_ms, is_attachment: true }
+    }
+
     pub fn read(data: &Path, id: ModelId) -> Result<Self, String> {
         let path = path(data, id);
         let read = std::fs::read(&path).and_then(|bytes| cbor::from_slice(&bytes, BYTES_MAX).map_err(io::Error::other));
@@ -78,6 +84,13 @@ impl Unregistered {
         state.registration(self.id).map_or(name, |known| known.name.clone())
     }
 
+    /// Whether `state` has this id for a model with another tower. The first model with some weights gets an id that
+    /// does not cover its tower, so both sides of a partition can assign it.
+    pub fn has_other_tower(&self, state: &MeshState) -> bool {
+        let towers = self.details.tower.as_ref().zip(state.record(self.id).details.tower.as_ref());
+        towers.is_some_and(|(own, known)| own.weights.id != known.weights.id || own.config != known.config)
+    }
+
     /// The attachments that this record has and the log's details (`known`) lack.
     fn attachments(&self, known: &ModelDetails) -> Vec<Attachment> {
         let own = &self.details;
@@ -108,6 +121,7 @@ impl Unregistered {
     pub fn updates(&self, state: &MeshState) -> Vec<Update> {
         let (id, name) = (self.id, self.name_in(state));
         let (register, attachments) = match state.models.get(&id) {
+            Some(_) if self.has_other_tower(state) => return Vec::new(),
             Some(known) => (None, self.attachments(&known.details)),
             None if self.is_attachment => return Vec::new(),
             None => {
@@ -131,7 +145,7 @@ impl Unregistered {
 #[cfg(test)]
 mod tests {
     use coel_store::BlobEntry;
-    use coel_store::internal::{Ranges, Rung};
+    use coel_store::internal::{EncoderEntry, Ranges, Rung};
 
     use super::*;
 
@@ -192,6 +206,36 @@ mod tests {
         }
         assert_eq!(*state.record(later.id).details, later.details);
         assert!(later.updates(&state).is_empty());
+    }
+
+    #[test]
+    fn an_alias_of_a_registered_model_waits_for_the_quorum_and_revives_nothing() {
+        let mut state = MeshState::default();
+        let model = imported(1, "a");
+        state.apply_update(&model.updates(&state).remove(0), None).unwrap();
+        let mut pending = Unregistered::for_aliases(&state, model.id, 0);
+        pending.aliases.insert("org/a".into());
+        assert_eq!(pending.updates(&state), [Update::Alias { name: "org/a".into(), model: Some(model.id) }]);
+        assert!(pending.updates(&MeshState::default()).is_empty());
+    }
+
+    #[test]
+    fn a_local_name_is_no_alias_of_a_model_with_another_tower() {
+        let with_tower = |name: &str, weights: u8| {
+            let mut model = imported(1, name);
+            model.details.tower =
+                Some(EncoderEntry { weights: BlobEntry::of(&[weights]), ..Default::default() }.into());
+            model
+        };
+        let base = with_tower("base", 1);
+        let mut state = MeshState::default();
+        state.apply_update(&imported(1, "base").updates(&state).remove(0), None).unwrap();
+        std::sync::Arc::make_mut(state.models.get_mut(&base.id).unwrap()).details = base.details.clone().into();
+        assert_eq!(
+            with_tower("copy", 1).updates(&state),
+            [Update::Alias { name: "copy".into(), model: Some(base.id) }]
+        );
+        assert!(with_tower("tuned", 2).updates(&state).is_empty());
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Checks from a checkpoint's headers whether the mesh can accept it, before any weights are read.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -12,9 +13,9 @@ use coel_store::state::apply::MODELS_MAX;
 use coel_store::{BlobId, Bounds, ModelId, Split};
 use tracing::warn;
 
-use super::Importer;
 use super::files::{self, Files};
 use super::ollama::OllamaModel;
+use super::{ImportError, Importer};
 use crate::budget::{ModelSizes, Unmet};
 use crate::catalog::inventory::succession::Origin;
 use crate::catalog::registry::{ModelMeta, RegistryError};
@@ -57,6 +58,8 @@ pub(super) struct ImportContext {
     pub ladder: Option<Arc<Ladder>>,
     /// Whether the command names several files.
     pub has_rungs: bool,
+    /// The models that differ from the command's ladder in their further rungs.
+    pub with_other_rungs: BTreeSet<ModelId>,
     /// The further rungs that are files on this node.
     pub local_rungs: Vec<(Rung, PathBuf)>,
     /// Set if the checkpoint was named as a model in Ollama's store.
@@ -70,6 +73,14 @@ pub(super) struct ImportContext {
     pub source: Option<Location>,
     /// An alias that names the source, and is taken from its model if that has other weights.
     pub movable_alias: Option<String>,
+    /// The name that must select the model after a pull.
+    pub claimed: Option<String>,
+    /// The model that `claimed` selects now, unless it is being trained.
+    pub mergeable: Option<ModelId>,
+    /// The pinned locations of a pulled ladder's files, by rung.
+    pub rung_locations: BTreeMap<String, String>,
+    /// Whether the user accepts a model that fits only by paging.
+    pub may_page: bool,
 }
 
 impl ImportContext {
@@ -102,12 +113,17 @@ impl ImportContext {
             is_repair: false,
             source: None,
             movable_alias: None,
+            claimed: None,
+            mergeable: None,
+            rung_locations: BTreeMap::new(),
+            may_page: false,
             asked,
             called,
             known,
             lost,
             ladder: None,
             has_rungs: false,
+            with_other_rungs: BTreeSet::new(),
             local_rungs: Vec::new(),
             ollama: None,
             provenance: Provenance::default(),
@@ -185,6 +201,11 @@ impl ImportContext {
     /// Refuses a new model that the mesh could not run. `is_in_place` is set if this node reads it without keeping a
     /// copy.
     pub fn check_new(&self, importer: &Importer, checkpoint: &Checkpoint, is_in_place: bool) -> Result<(), String> {
+        check_fit(importer, &self.called, &self.check_usable(importer, checkpoint)?, is_in_place)
+    }
+
+    /// The checks of [`Self::check_new`] other than [`check_fit`]. Returns the model's sizes.
+    pub fn check_usable(&self, importer: &Importer, checkpoint: &Checkpoint) -> Result<ModelSizes, ImportError> {
         check_all_used(checkpoint)?;
         let sizes = ModelSizes::of_folder(&ModelFolder::Checkpoint(checkpoint.clone()));
         self.check_replacement(importer, &sizes)?;
@@ -194,11 +215,11 @@ impl ImportContext {
         match (sizes.check_precisions(&importer.limits), sizes.check_expert_bounds(wanted)) {
             // A ladder's higher rungs have the precisions that this file lacks.
             _ if self.ladder.is_some() => {}
-            (Err(Unmet::TooPrecise(why)), _) => return Err(why),
-            (_, Err(unmet)) => return Err(format!("`coel model precision` is {wanted}: {unmet}")),
+            (Err(Unmet::TooPrecise(why)), _) => return Err(why.into()),
+            (_, Err(unmet)) => return Err(format!("`coel model precision` is {wanted}: {unmet}").into()),
             _ => {}
         }
-        check_fit(importer, &self.called, &sizes, is_in_place)
+        Ok(sizes)
     }
 }
 

@@ -9,19 +9,20 @@ use coel_api::service::ModelInfo;
 use coel_model::internal::encoder::text::EmbedderConfig;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_store::internal::EncoderEntry;
-use coel_store::{Model, ModelDetails, Update};
+use coel_store::{Model, ModelDetails};
 use futures::FutureExt;
 use tracing::info;
 
-use super::Importer;
 use super::admission::ImportContext;
 use super::ahead::Ahead;
 use super::cut::Cut;
 use super::identity::Tower;
+use super::mirrors::update_note;
 use super::ollama::OllamaModel;
 use super::registration::{id_of, put, put_manifest};
 use super::staging::stage;
 use super::turn::Turn;
+use super::{ImportError, Importer, names};
 use crate::base::system::{run_blocking, trim_heap};
 use crate::catalog::encoder_files::{Files, FoundEncoder, projector_beside};
 use crate::catalog::inventory::succession::predecessor;
@@ -38,15 +39,18 @@ fn hash(importer: &Importer, found: &FoundEncoder, turn: &Turn) -> Result<Encode
 }
 
 /// The tower in the model's own files, or else the one in its projector file. Blocks.
-pub(super) fn find_tower(model: &Checkpoint, ollama: Option<&OllamaModel>) -> Result<Option<FoundEncoder>, String> {
+pub(super) fn find_tower(
+    model: &Checkpoint,
+    ollama: Option<&OllamaModel>,
+) -> Result<Option<FoundEncoder>, ImportError> {
     let own = FoundEncoder::tower(model, None);
     if matches!(own, Ok(Some(_))) || !model.is_gguf() {
-        return own;
+        return Ok(own?);
     }
     let beside = || Ok(projector_beside(model.dir()));
     match ollama.map_or_else(beside, |it| it.projector.clone().transpose())? {
-        Some(path) => FoundEncoder::tower(model, Some(&path)).map_err(|why| about(&path, why)),
-        None => own,
+        Some(path) => FoundEncoder::tower(model, Some(&path)).map_err(|why| about(&path, why).into()),
+        None => Ok(own?),
     }
 }
 
@@ -113,8 +117,9 @@ pub(super) async fn register_embedder(
     if known.is_some() {
         context.check_duplicate(&state, id)?;
     }
-    if old.is_none() {
-        context.check_name_for(importer, known.map(|_| id).as_slice())?;
+    match old {
+        Some(_) => context.check_room_for_heir(&state).map_err(ImportError::from)?,
+        None => context.check_name_for(importer, known.map(|_| id).as_slice())?,
     }
     // A local copy of a pulled model leaves its cloud source in place.
     if let Some(known) = known.filter(|_| entry.source.is_none()) {
@@ -136,7 +141,8 @@ pub(super) async fn register_embedder(
     let (model, mut details) =
         (Model { name: name.clone(), manifest_bytes, source, ..Model::default() }, ModelDetails::default());
     (details.embedder, details.provenance) = (Some(entry.into()), context.provenance_of(importer, id));
-    let registered = importer.view.update_or_local(Update::RegisterModel { id, model, details }).await;
+    let movable = context.movable_alias.clone();
+    let registered = Box::pin(names::commit_registration(importer, id, model, details, movable, turn)).await;
     registered.map_err(|why| format!("the model could not be registered: {why}"))?;
     info!(%id, name, "registered");
     let (kind, route, advice) = match config.is_reranker() {
@@ -148,7 +154,7 @@ pub(super) async fn register_embedder(
     };
     turn.note(&format!("{name} is {kind}, for inputs of up to {} tokens at /v1/{route}", config.tokens_max));
     if let Some(old) = old {
-        turn.note(&format!("{name} has changed, and the new version replaces {}{advice}", &old.to_string()[..12]));
+        turn.note(&(update_note(&name, old, context.heir(&state).as_deref()) + advice));
     }
     importer.view.until_applied_everywhere().await;
     Ok(ModelInfo { id: id.to_string(), name })

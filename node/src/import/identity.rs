@@ -8,9 +8,8 @@ use std::sync::Arc;
 
 use coel_model::internal::USER_TEMPLATE;
 use coel_store::internal::EncoderEntry;
-use coel_store::{BlobId, Manifest, ModelDetails, ModelId};
+use coel_store::{BlobId, Manifest, ManifestError, ModelDetails, ModelId};
 
-use super::registration::id_of;
 use crate::catalog::registry::ExtraFiles;
 
 /// Separates a variant's hash from the name of its architecture.
@@ -52,7 +51,8 @@ pub(super) enum Relation {
     Related,
     /// The command must not change its output.
     Foreign,
-    /// Like `Foreign`, but an earlier release has given it the tower of another source, so it equals no checkpoint.
+    /// Like `Foreign`, but it is not the checkpoint whatever its manifest lists: it has other rungs, must keep its
+    /// extra files, or an earlier release has given it the tower of another source.
     Mixed,
 }
 
@@ -72,7 +72,7 @@ pub(super) struct Identity {
     pub registered: Option<ModelId>,
 }
 
-pub(super) fn identify(content: &Content<'_>, models: &[Registered<'_>]) -> Result<Identity, String> {
+pub(super) fn identify(content: &Content<'_>, models: &[Registered<'_>]) -> Result<Identity, ManifestError> {
     let plain = without_variant(content.manifest);
     let siblings = models.iter().filter_map(|model| Some((model, model.manifest?)));
     let siblings = Vec::from_iter(siblings.filter(|(_, manifest)| without_variant(manifest).same_content(&plain)));
@@ -86,7 +86,7 @@ pub(super) fn identify(content: &Content<'_>, models: &[Registered<'_>]) -> Resu
     let mut hash = content.variant_hash();
     let mut manifest = plain.clone();
     loop {
-        let id = id_of(&manifest)?;
+        let (_, id) = manifest.encode()?;
         let holder = models.iter().find(|model| model.id == id);
         let is_free = siblings.is_empty() || manifest.architecture != plain.architecture;
         if holder.map_or(is_free, |model| content.matches(model)) {
@@ -134,7 +134,7 @@ mod tests {
 
     use super::Relation::{Foreign, Mixed, Predecessor, Related};
     use super::*;
-    use crate::import::registration::describe;
+    use crate::import::registration::{describe, id_of};
 
     fn tower(weights: u8, config: &str) -> Tower {
         let entry = EncoderEntry { weights: BlobEntry::of(&[weights]), config: config.into(), ..Default::default() };
@@ -170,6 +170,32 @@ mod tests {
         ] {
             let relations = [Predecessor, Related, Foreign, Mixed];
             assert_eq!(relations.map(|relation| is_same(&known, relation, &found, &[].into())), expected);
+        }
+    }
+
+    #[test]
+    fn each_tower_finds_its_own_model_in_any_order_of_pulls() {
+        let plain = describe("llama", &Default::default(), &[], Vec::new());
+        let files = ExtraFiles::default();
+        for order in [[1, 2, 3], [3, 1, 2], [2, 3, 1]] {
+            let mut mesh: Vec<(Manifest, ModelDetails)> = Vec::new();
+            for (step, weights) in order.into_iter().chain(order).enumerate() {
+                let tower = tower(weights, "a");
+                let models = Vec::from_iter(mesh.iter().map(|(manifest, details)| Registered {
+                    id: id_of(manifest).unwrap(),
+                    manifest: Some(manifest),
+                    details,
+                    relation: Foreign,
+                }));
+                let found = identify(&Content { manifest: &plain, tower: &tower, files: &files }, &models).unwrap();
+                assert_eq!(found.registered, step.checked_sub(order.len()).map(|first| models[first].id));
+                if found.registered.is_none() {
+                    assert!(mesh.iter().all(|(known, _)| known.architecture != found.architecture));
+                    let mut details = ModelDetails::default();
+                    details.tower = tower.entry().cloned();
+                    mesh.push((Manifest { architecture: found.architecture, ..plain.clone() }, details));
+                }
+            }
         }
     }
 

@@ -20,18 +20,19 @@ use tracing::info;
 
 use super::admission::ImportContext;
 use super::calibration::{calibrate, unmeasured};
+use super::error::Conflict;
 use super::files::{self, Files};
 use super::identity::Tower;
 use super::ladder::{hashing, stage_rung};
+use super::mirrors::update_note;
 use super::slices::{self, SliceBytes, check_room};
 use super::staging::stage;
 use super::turn::Turn;
 use super::workspace::OnNode;
-use super::{Importer, Progress, Until, names};
+use super::{ImportError, Importer, Progress, Until, names};
 use crate::base::ids;
 use crate::base::system::{run_blocking, trim_heap};
 use crate::catalog::registry::ModelMeta;
-use crate::mesh::consensus::updates::UpdateError;
 
 /// Time that an update waits for the old version to be removed. Requests that are still running then continue on the
 /// old version.
@@ -170,7 +171,8 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     run_blocking(trim_heap).await;
     let Assembled { meta, context, model, mut details } = assembled;
     let (id, name) = (meta.id, model.name.clone());
-    let takes_alias = context.movable_alias.as_ref() == Some(&name);
+    let movable = context.movable_alias.clone();
+    let heir = context.heir(&importer.view.mesh());
     let (mut links, mut rungs) = (Vec::new(), Vec::new());
     if let Some(old) = details.replaces() {
         let refusal = |why: String| format!("model '{name}' was not updated: {why}");
@@ -202,10 +204,7 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     details.files.clone_from(&logged_files);
 
     importer.offer_weights(meta).await;
-    if takes_alias {
-        names::release(importer, &name, turn).await?;
-    }
-    let registered = importer.view.update_or_local(Update::RegisterModel { id, model, details }).await;
+    let registered = Box::pin(names::commit_registration(importer, id, model, details, movable, turn)).await;
     registered.map_err(|why| format!("the model could not be registered: {why}"))?;
     info!(%id, name, "registered");
     importer.registry.keep_copy(id, &logged_files).await;
@@ -215,19 +214,19 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
         links.extend(held);
     }
     if let Some(old) = replaced {
-        turn.note(&format!("{name} has changed, and the new version replaces {}", &old.to_string()[..12]));
+        turn.note(&update_note(&name, old, heir.as_deref()));
         let mut log = importer.view.watch_mesh();
-        let _ = timeout(DRAIN_WAIT, log.wait_for(|log| !log.models.contains_key(&old))).await;
+        let _ = timeout(DRAIN_WAIT, log.wait_for(|log| heir.is_some() || !log.models.contains_key(&old))).await;
     }
     importer.view.until_applied_everywhere().await;
     Ok(ModelInfo { id: id.to_string(), name })
 }
 
 /// A registered model's id and name. Fails if the model is being removed.
-pub(super) fn present(importer: &Importer, id: ModelId) -> Result<ModelInfo, String> {
+pub(super) fn present(importer: &Importer, id: ModelId) -> Result<ModelInfo, ImportError> {
     let state = importer.view.mesh();
-    let name = &state.registration(id).ok_or("the mesh has just removed this model; pull it again")?.name;
-    state.check_registration(id, name).map_err(|refusal| UpdateError::Refused(refusal).to_string())?;
+    let name = &state.registration(id).ok_or(Conflict::Removed)?.name;
+    state.check_registration(id, name)?;
     Ok(ModelInfo { id: id.to_string(), name: name.clone() })
 }
 
@@ -237,7 +236,7 @@ pub(super) async fn amend(
     meta: &ModelMeta,
     files: Files,
     details: ModelDetails,
-) -> Result<ModelInfo, String> {
+) -> Result<ModelInfo, ImportError> {
     let id = meta.id;
     let blobs = importer.blobs.clone();
     let manifest = meta.manifest.clone();

@@ -9,12 +9,13 @@ use coel_model::weights::hub_cache;
 use coel_store::internal::{MeshState, Provenance};
 use coel_store::{BlobId, Bounds, Manifest, ModelId, Segment};
 
-use super::Importer;
 use super::admission::{ImportContext, KnownModel};
+use super::error::Conflict;
 use super::files::{self, Files};
 use super::identity::{Content, Identity, Registered, Relation, Tower, identify};
 use super::ladder::note::is_changed_rung;
 use super::source::{canonical, default_name};
+use super::{ImportError, Importer};
 use crate::budget::ModelSizes;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::inventory::succession::{check_importable, own_source, predecessor, revision};
@@ -61,6 +62,11 @@ fn shortage(importer: &Importer, old: ModelId, sizes: &ModelSizes, bounds: Bound
     record.deployment.stages.clear();
     mesh.sizes.insert(old, Arc::new(sizes.clone()));
     mesh.can_hold(old, bounds).err()
+}
+
+pub(super) fn is_in_training(importer: &Importer, model: ModelId) -> bool {
+    let mesh = importer.view.model_inputs();
+    mesh.nodes.values().any(|node| node.demand.get(&model).is_some_and(|demand| demand.kept))
 }
 
 impl ImportContext {
@@ -110,7 +116,8 @@ impl ImportContext {
             let (record, name) = (state.record(aliased), &state.record(aliased).registration.name);
             let first = record.details.provenance.as_ref().and_then(|it| it.place.parse::<Location>().ok());
             let mut defaults = first.iter().chain([opened.location()]).map(Location::model_name);
-            if *name == asked.name() || defaults.any(|default| default == *name) {
+            let was_alias = record.details.provenance.as_ref().is_some_and(|it| it.was_alias);
+            if was_alias || *name == asked.name() || defaults.any(|default| default == *name) {
                 self.origin.default_names.insert(name.clone());
             }
         }
@@ -166,6 +173,9 @@ impl ImportContext {
     }
 
     pub fn relation(&self, state: &MeshState, id: ModelId) -> Relation {
+        if self.with_other_rungs.contains(&id) {
+            return Relation::Mixed;
+        }
         if self.provenance.replaces == Some(id) {
             return Relation::Predecessor;
         }
@@ -194,30 +204,34 @@ impl ImportContext {
         manifest: &Manifest,
         tower: &Tower,
         files: &Files,
-    ) -> Result<Identity, String> {
+    ) -> Result<Identity, ImportError> {
+        let extra = files::extra(files);
+        // Extra files are updated in place, unless an alias from another source needs the old ones.
+        let outdated = self.provenance.replaces.filter(|old| {
+            let logged = &state.record(*old).details.files;
+            self.heir(state).is_some() && !extra.is_empty() && files::keeping_user_template(&extra, logged) != *logged
+        });
         let models = state.models.iter().map(|(&id, record)| Registered {
             id,
             manifest: self.model(id).map(|model| &*model.meta.manifest),
             details: &record.details,
-            relation: self.relation(state, id),
+            relation: if outdated == Some(id) { Relation::Mixed } else { self.relation(state, id) },
         });
-        let identity = identify(&Content { manifest, tower, files: &files::extra(files) }, &Vec::from_iter(models))?;
+        let identity = identify(&Content { manifest, tower, files: &extra }, &Vec::from_iter(models))?;
         if let Some(id) = identity.registered {
             self.check_duplicate(state, id)?;
         }
         Ok(identity)
     }
 
-    /// Refuses an update whose new version is the registered model `id`, because the name would keep the old version.
-    pub fn check_duplicate(&self, state: &MeshState, id: ModelId) -> Result<(), String> {
+    /// Refuses an update whose new version is the registered model `id`, if the name would keep the old version.
+    pub fn check_duplicate(&self, state: &MeshState, id: ModelId) -> Result<(), ImportError> {
         check_importable(state, id)?;
-        match self.provenance.replaces {
-            Some(old) if old != id && state.named(&self.called) == Some(old) => Err(format!(
-                "model '{}' was not updated: the mesh has its new version as '{}'. Use that name, or remove one of \
-                 them with `coel model rm` and repeat the command",
-                self.called,
-                state.record(id).registration.name
-            )),
+        match self.provenance.replaces.filter(|_| self.merged_into(state, id).is_none()) {
+            Some(old) if old != id && state.named(&self.called) == Some(old) => {
+                let twin = state.record(id).registration.name.clone();
+                Err(Conflict::Duplicate { model: self.called.clone(), twin }.into())
+            }
             _ => Ok(()),
         }
     }
@@ -235,7 +249,7 @@ impl ImportContext {
         let path = known.place.strip_prefix(&node_prefix(importer)).map(Path::new);
         let has_moved = path.is_some_and(|path| path.is_absolute() && !path.exists());
         let is_checked = known.is_checked || now.is_checked;
-        let next = if self.source.is_none() && (has_moved || self.provenance.replaces == Some(id)) {
+        let mut next = if self.source.is_none() && (has_moved || self.provenance.replaces == Some(id)) {
             Provenance { place: now.place, version: now.version, ..known.clone() }
         } else if !self.is_confirmed() {
             Provenance { is_checked, ..known.clone() }
@@ -247,6 +261,9 @@ impl ImportContext {
             let source = own_source(record).map(|source| source.to_string());
             Provenance { source, mirror: now.source, is_checked, ..known.clone() }
         };
+        next.mirror_aliases.clone_from(&known.mirror_aliases);
+        next.was_alias = known.was_alias;
+        self.record_names(&state, id, &mut next);
         (next != *known).then(|| next.into())
     }
 
@@ -268,7 +285,7 @@ impl ImportContext {
         } else if let Some(why) = misfit {
             let names = Vec::from_iter(adapters.keys().map(String::as_str)).join(", ");
             (format!("its adapters ({names}) do not fit the new version: {why}"), "Remove them with `coel adapter rm`")
-        } else if mesh.nodes.values().any(|node| node.demand.get(&meta.id).is_some_and(|demand| demand.kept)) {
+        } else if is_in_training(importer, meta.id) {
             ("a training run is using it".into(), "Repeat the command when that has ended")
         } else if old.details.ladder.is_some() && !self.has_rungs {
             ("it is a ladder, and this is one file".into(), "Name all of its rungs")
@@ -277,7 +294,7 @@ impl ImportContext {
         } else if let Some(why) = shortage(importer, meta.id, sizes, file_bounds) {
             (format!("the new version could not be loaded: {why}"), "Then repeat the command")
         } else {
-            return Ok(());
+            return self.check_room_for_heir(&mesh.state).map_err(|it| it.to_string());
         };
         Err(format!("model '{name}' was not updated: {why}. {remedy}, or give the new version a --name of its own"))
     }

@@ -8,6 +8,7 @@ mod compare;
 mod files;
 pub(super) mod hashing;
 pub(super) mod listing;
+mod matching;
 pub(super) mod note;
 
 use std::path::PathBuf;
@@ -120,6 +121,16 @@ async fn add(
         }
     }
     context.find_predecessor(importer);
+    if context.is_confirmed() {
+        let others = Box::pin(matching::with_other_rungs(importer, &context, &files[index], &files)).await?;
+        context.with_other_rungs = others;
+    } else if !context.local_rungs.is_empty() {
+        let others =
+            Box::pin(matching::with_other_cloud_rungs(importer, &context, &files[index], &files, turn)).await?;
+        context.with_other_rungs = others;
+    }
+    context.rung_locations =
+        files.iter().filter_map(|it| Some((it.rung.name.clone(), it.rung.location.clone()?))).collect();
     context.has_rungs = true;
     // If the anchor turns out to be a new model and is not the lowest rung, `extend` adds the ladder.
     context.ladder = (index == 0).then(|| Arc::new(ladder));
@@ -169,11 +180,11 @@ async fn outdated_rungs(
 }
 
 /// `ladder` with the `newer` rungs in place of their namesakes, and with its registered file at `source`.
-fn relocated(ladder: &Ladder, newer: &[Rung], source: Option<&String>) -> Result<Ladder, String> {
+fn relocated(ladder: &Ladder, newer: &[Rung], source: Option<&String>) -> Result<Ladder, ImportError> {
     let current = ladder.iter().map(|(_, rung)| newer.iter().find(|it| it.name == rung.name).unwrap_or(rung).clone());
     let mut rungs = Vec::from_iter(current);
     rungs.iter_mut().filter(|rung| rung.is_registered).for_each(|rung| rung.location = source.cloned());
-    Ladder::new(rungs)
+    Ok(Ladder::new(rungs)?)
 }
 
 /// Gives a `damaged` rung from the Hub its repaired `blobs`. The log of every release keeps the first hashes of a file.

@@ -19,6 +19,7 @@ mod lanes;
 mod likeness;
 mod member;
 mod model;
+mod paging;
 pub mod part;
 mod plan;
 pub(super) mod rungs;
@@ -39,7 +40,7 @@ use super::cut::{are_parts_of, slices_in};
 use super::encoders::NO_LADDER;
 use super::source::default_name;
 use super::turn::Turn;
-use super::{ImportError, ImportProgress, Importer, Until, ladder, names};
+use super::{AddOptions, ImportError, ImportProgress, Importer, Until, ladder, names};
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, HeaderRead};
 use coel_api::service::ModelInfo;
 use encoders::pull_embedder;
@@ -59,17 +60,18 @@ pub async fn pull(
     name: Option<String>,
     progress: impl FnMut(&str, u64, u64) + Send + 'static,
 ) -> Result<ModelInfo, String> {
-    Ok(pull_until(importer, location, name, Until::Complete, progress).await?)
+    Ok(pull_until(importer, location, name, Until::Complete.into(), progress).await?)
 }
 
-#[instrument(name = "pull", skip(importer, until, progress), fields(%location))]
+#[instrument(name = "pull", skip(importer, options, progress), fields(%location))]
 pub(crate) async fn pull_until(
     importer: &Importer,
     location: &Location,
     name: Option<String>,
-    until: Until,
+    options: AddOptions,
     progress: impl FnMut(&str, u64, u64) + Send + 'static,
 ) -> Result<ModelInfo, ImportError> {
+    let AddOptions { until, may_page } = options;
     let turn = &Turn::begin(&importer.imports, &location.to_string(), progress).await?;
     let (importer, _guard) = &importer.guarded();
     importer.cloud.forget(location);
@@ -84,9 +86,10 @@ pub(crate) async fn pull_until(
     // The member that this node has just helped may have registered the model.
     importer.view.catch_up().await;
     let mut context = ImportContext::new(importer, name.clone(), called).await;
+    context.may_page = may_page;
     context.locate(importer, location, &checkpoint);
     context.resolve_aliases(importer, location, &checkpoint);
-    let may_move = context.movable_alias.is_some();
+    let movable = context.movable_alias.clone();
     let model = match location.is_ladder() {
         true if checkpoint.decoder().is_none() => return Err(format!("{location}: {NO_LADDER}").into()),
         false if checkpoint.decoder().is_none() => Box::pin(pull_embedder(importer, checkpoint, context, turn)).await?,
@@ -95,9 +98,11 @@ pub(crate) async fn pull_until(
     };
     debug!(after = ?began.elapsed(), "the model is registered");
     if let Some(name) = &name {
-        names::claim(importer, &model, name, false, turn).await?;
+        names::claim(importer, &model, name, movable.as_ref() == Some(name), turn).await?;
     }
-    if let Some(source) = names::source_name(location).filter(|_| name.is_none() || may_move) {
+    let source = names::source_name(location);
+    let may_move = movable == source;
+    if let Some(source) = source.filter(|_| name.is_none() || may_move) {
         names::claim_source(importer, &model, &source, may_move, turn).await?;
     }
     Ok(model)

@@ -15,7 +15,7 @@ use super::encoders::{Checked, pull_tower};
 use super::guesses::Guesses;
 use super::likeness::is_like;
 use super::plan::{Plan, plan};
-use super::{RECHECKING, known_blobs, source_of};
+use super::{RECHECKING, known_blobs, paging, source_of};
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile, unchecked_notice};
 use crate::catalog::inventory::succession::own_source;
@@ -69,7 +69,7 @@ pub(in crate::import) async fn pull_checkpoint(
 }
 
 impl Pull<'_> {
-    fn model(&self, id: ModelId) -> Result<KnownModel, String> {
+    fn model(&self, id: ModelId) -> Result<KnownModel, ImportError> {
         present(self.importer, id)?;
         Ok(self.context.model(id).expect("plans name only known models").clone())
     }
@@ -152,6 +152,7 @@ impl Pull<'_> {
             self.context.provenance.replaces = Some(id);
             if let Some(known) = &record.details.provenance {
                 self.context.provenance.place.clone_from(&known.place);
+                self.context.provenance.mirror_aliases.clone_from(&known.mirror_aliases);
             }
         }
         Box::pin(self.finish(downloaded, is_intact.then_some(&*model.meta.manifest), None)).await
@@ -205,7 +206,7 @@ impl Pull<'_> {
     }
 
     /// Checks that the mesh would accept the checkpoint, which may turn out to be one of the `alike` models.
-    async fn admit(&self, location: &Location, alike: &[KnownModel]) -> Result<(), String> {
+    async fn admit(&self, location: &Location, alike: &[KnownModel]) -> Result<(), ImportError> {
         let named = self.importer.view.mesh().find(&self.context.called);
         if !alike.iter().any(|model| Some(model.meta.id) == named) {
             self.context.check_name(self.importer, alike)?;
@@ -221,13 +222,15 @@ impl Pull<'_> {
         let checkpoint = self.checkpoint.clone();
         let context = self.context.clone();
         let is_cached = self.is_cached();
-        match (run_blocking(move || context.check_new(&importer, checkpoint.headers(), is_cached)).await, advice) {
-            (Err(why), Some(advice)) => Err(format!("{why}. {advice}")),
-            (Ok(()), Some(advice)) => {
-                self.turn.note(&advice);
+        let source = if location.folder().is_some() { location.to_string() } else { context.provenance.place.clone() };
+        let checked =
+            run_blocking(move || paging::admit(&importer, &context, checkpoint.headers(), &source, is_cached));
+        match (checked.await, advice) {
+            (Err(why), Some(advice)) => Err(format!("{why}. {advice}").into()),
+            (checked, advice) => {
+                checked?.iter().chain(&advice).for_each(|line| self.turn.note(line));
                 Ok(())
             }
-            (checked, None) => checked,
         }
     }
 
@@ -248,10 +251,11 @@ impl Pull<'_> {
     }
 
     /// The registered model that has this content, unless it must be assembled. Fails if a new one cannot have its name.
-    fn identify(&mut self, manifest: &Manifest, tower: &Tower) -> Result<Option<KnownModel>, String> {
+    fn identify(&mut self, manifest: &Manifest, tower: &Tower) -> Result<Option<KnownModel>, ImportError> {
         let identity = self.context.identify(&self.importer.view.mesh(), manifest, tower, &self.files)?;
         let Some(id) = identity.registered else {
-            return self.context.check_name(self.importer, &[]).map(|()| None);
+            self.context.check_name(self.importer, &[])?;
+            return Ok(None);
         };
         // The model keeps its name. Another one that was asked for becomes an alias.
         self.context.asked = Some(present(self.importer, id)?.name);
@@ -310,6 +314,6 @@ impl Pull<'_> {
         if is_current && extra != logged.files {
             details.files = extra;
         }
-        Ok(amend(self.importer, &model.meta, self.files, details).await?)
+        amend(self.importer, &model.meta, self.files, details).await
     }
 }

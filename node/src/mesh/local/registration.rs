@@ -40,7 +40,7 @@ impl MeshView {
         fork.advance(&self.unscoped().agreed(), self.node(), fork.prospects.clone(), fork.is_alone);
     }
 
-    /// Saves a new model, a new alias of one, or an attachment in the data folder, until the quorum returns. Any other
+    /// Saves a new model, a new alias, or an attachment in the data folder, until the quorum returns. Any other
     /// update is refused.
     pub(super) async fn register_locally(&self, update: Update) -> Result<(), String> {
         let (whole, refusal) = (self.unscoped(), || self.no_quorum().describe(self));
@@ -49,7 +49,11 @@ impl MeshView {
         apply(&mut next, self.node(), &update).map_err(|refusal| UpdateError::Refused(refusal).to_string())?;
         let stored = |id: ModelId| self.fork(|fork| fork.unregistered(id).cloned());
         let pending = match &update {
-            Update::RegisterModel { details, .. } if details.replaces().is_some() => return Err(refusal()),
+            Update::RegisterModel { details, .. }
+                if details.provenance.as_ref().is_some_and(|it| it.replaces.or(it.takes_name_of).is_some()) =>
+            {
+                return Err(refusal());
+            }
             // Save the registration even if this node's log already lists the model, because the rest of the mesh may
             // have removed the model meanwhile.
             Update::RegisterModel { id, .. } | Update::Attach { model: id, .. } => {
@@ -65,7 +69,7 @@ impl MeshView {
                 Unregistered { id: *id, model, details, aliases, imported_ms, is_attachment }
             }
             Update::Alias { name, model: Some(id) } if shown.find(name).is_none_or(|named| named == *id) => {
-                let mut pending = stored(*id).ok_or_else(refusal)?;
+                let mut pending = stored(*id).unwrap_or_else(|| Unregistered::for_aliases(&shown, *id, now_ms()));
                 pending.aliases.insert(name.clone());
                 pending
             }
@@ -111,7 +115,11 @@ impl MeshView {
                 agreed.registration(id).ok_or_else(|| self.no_quorum())?;
                 info!(%id, name, "registered a model that was imported without a quorum");
             }
-            let renamed = (!pending.is_attachment && agreed.find(asked) != Some(id)).then(|| {
+            let has_other_tower = pending.has_other_tower(&agreed);
+            let renamed = (!pending.is_attachment && (has_other_tower || agreed.find(asked) != Some(id))).then(|| {
+                if has_other_tower {
+                    return format!("the mesh has the weights of '{asked}' as '{name}', with another vision tower; repeat its pull or import");
+                }
                 format!("the model imported here as '{asked}' is now called '{name}', since the mesh could not give it that name")
             });
             let undeleted = self.forget_pending(id).await.err();
