@@ -191,6 +191,10 @@ impl Downloads {
             }
             return;
         }
+        // An order that nobody waits for only adds sources.
+        if reply.is_closed() {
+            return;
+        }
         let (entry, replies, arrived) = (Arc::new(entry), vec![reply], Vec::new());
         self.open(entry.clone(), Duration::ZERO);
         let job = Job {

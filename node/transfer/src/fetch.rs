@@ -14,14 +14,14 @@ use coel_store::manifest::MANIFEST_BYTES_MAX;
 use coel_store::{BlobEntry, BlobError, BlobId, Blobs, CHUNK_BYTES, Holdings, Manifest, ModelId};
 use futures::future::join_all;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, instrument, warn};
 
 use super::downloads::{Downloads, Failure, Order};
 use super::link::ChunkReader;
 use super::pacing::Pacer;
-use super::sources::{BlobSource, Priority, Source, SourceFault};
+use super::sources::{BlobSource, Likelihood, Priority, Source, SourceFault};
 use super::watch::{CloudClaim, DownloadWatch};
 use super::wire::{Ask, BLOBS_MAX, ChunkReply, HELD, PROTOCOL, READ, WANTED, ask_held, decode, request};
 pub use crate::compat::in_fetch::*;
@@ -36,6 +36,11 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(180);
 /// Delay before polling again while a competing cloud claim is unresolved.
 const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Age of a download at which further holders are looked for. A shorter one would gain little from them.
+const DISCOVERY_DELAY: Duration = Duration::from_millis(250);
+/// Maximum peers that are asked whether they hold one blob.
+const DISCOVERY_PEERS_MAX: usize = 16;
+
 /// Maximum parts of a model to fetch concurrently. It is high so that small parts keep arriving while others are
 /// synced.
 pub const FETCHES_MAX: usize = 64;
@@ -45,6 +50,8 @@ const MANIFEST_WINDOW: u32 = 8;
 /// Downloads blobs into the store. Clones are cheap and share one [`Downloads`].
 #[derive(Clone)]
 pub struct Fetcher {
+    /// Allows one discovery query per peer at a time, so that the queries leave its streams to chunks.
+    queries: Arc<Mutex<BTreeMap<PeerId, Arc<Semaphore>>>>,
     gossip: Handle,
     blobs: Arc<Blobs>,
     metrics: Arc<Metrics>,
@@ -109,7 +116,16 @@ impl Fetcher {
         let watch = Arc::<DownloadWatch>::default();
         let downloads = Downloads::new(gossip.clone(), blobs.clone(), metrics.clone(), watch.clone(), cloud, ordered);
         (
-            Self { gossip, blobs, metrics, orders, watch, pacer: downloads.pacer.clone(), damaged: Arc::default() },
+            Self {
+                gossip,
+                blobs,
+                metrics,
+                orders,
+                watch,
+                pacer: downloads.pacer.clone(),
+                damaged: Arc::default(),
+                queries: Arc::default(),
+            },
             downloads,
         )
     }
@@ -195,11 +211,16 @@ impl Fetcher {
                 vec![("its file".into(), SourceFault::Unreachable("this range has not been hashed yet".into()))];
             return Err(self.lost(what, entry, tried));
         }
-        let (reply, outcome) = oneshot::channel();
+        let (reply, mut outcome) = oneshot::channel();
         let order = Order { what: what.into(), entry: entry.clone(), sources: sources.into(), priority, reply };
         // Sending fails only during shutdown.
         let _ = self.orders.send(order);
-        match outcome.await {
+        let ended = tokio::select! {
+            biased;
+            ended = &mut outcome => ended,
+            () = Box::pin(self.discover_holders(what, entry, sources, priority)) => outcome.await,
+        };
+        match ended {
             Ok(Ok(())) => {
                 self.note_repaired(entry);
                 Ok(())
@@ -208,6 +229,42 @@ impl Fetcher {
             Ok(Err(Failure::Store(source))) => Err(FetchError::Store { what: what.into(), source }),
             Err(_) => Err(self.lost(what, entry, Vec::new())),
         }
+    }
+
+    /// Adds the peers that hold the blob without advertising it to its running download. Adverts do not list single
+    /// trunk parts, and the schedule passes over such peers while a better-known one delivers, however slowly.
+    async fn discover_holders(&self, what: &str, entry: &BlobEntry, sources: &[BlobSource], priority: Priority) {
+        sleep(DISCOVERY_DELAY).await;
+        let Some(best) = sources.iter().map(|known| known.likelihood).min() else { return };
+        let mut queries = Vec::new();
+        for known in sources {
+            if let Source::Peer(peer) = known.source
+                && known.likelihood > best.max(Likelihood::Complete)
+                && queries.len() < DISCOVERY_PEERS_MAX
+            {
+                let turns = self.query_turns(peer);
+                queries.push(async move {
+                    let _turn = turns.acquire().await;
+                    if self.held_by(peer, &[entry.id]).await.contains(&entry.id) {
+                        let sources = vec![BlobSource { likelihood: Likelihood::Serves, ..known.clone() }];
+                        let (reply, _) = oneshot::channel();
+                        let _ = self.orders.send(Order {
+                            what: what.into(),
+                            entry: entry.clone(),
+                            sources,
+                            priority,
+                            reply,
+                        });
+                    }
+                });
+            }
+        }
+        join_all(queries).await;
+    }
+
+    fn query_turns(&self, peer: PeerId) -> Arc<Semaphore> {
+        let mut queries = self.queries.lock().unwrap_or_else(PoisonError::into_inner);
+        queries.entry(peer).or_insert_with(|| Arc::new(Semaphore::new(1))).clone()
     }
 
     /// Whether the blob is stored locally and not known to be damaged. A blob that is marked as damaged, or whose

@@ -482,3 +482,19 @@ async fn a_request_past_the_end_of_a_blob_causes_no_verification() {
     }
     assert!(holder.damaged.as_mut().unwrap().try_recv().is_err());
 }
+
+#[tokio::test]
+async fn a_holder_that_does_not_advertise_the_blob_joins_a_slow_download() {
+    let mut slow = Node::new().await;
+    let mut fast = Node::new().await;
+    let home = Node::new().await;
+    connect_all(&[&slow, &fast, &home]);
+    let content = content(60);
+    let entry = slow.blobs.put(&content).unwrap();
+    fast.blobs.put(&content).unwrap();
+    slow.serve(Some(2 << 20));
+    fast.serve(None);
+    let sources = [slow.source("slow"), BlobSource { likelihood: Likelihood::Unknown, ..fast.source("fast") }];
+    fetch(&home.fetcher(), &entry, &sources).await.unwrap();
+    assert!(fast.metrics.bytes_sent.get() > 0);
+}
