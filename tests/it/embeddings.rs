@@ -256,3 +256,20 @@ async fn encoders_take_turns_on_a_small_node_and_one_that_cannot_fit_is_refused(
     assert_eq!(vectors, expected);
     until(node, |status| status["own"]["encoder_bytes"] != 0).await;
 }
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn a_removal_waits_for_a_batch_on_another_node() {
+    let _turn = turn().await;
+    let mesh = two_hosts_and_a_client().await;
+    let [a, b, client] = mesh.nodes() else { unreachable!() };
+    let computed = async || metric(a, "embedding_inputs_total").await + metric(b, "embedding_inputs_total").await;
+    let before = computed().await;
+    let inputs = passages(16_000);
+    let removal = async {
+        while computed().await == before {}
+        coel_at(&a.data(), ["model", "rm", "bert"]).await.printed();
+    };
+    let (vectors, ()) = tokio::join!(embed(client, "bert", &inputs), removal);
+    assert_eq!(vectors.len(), inputs.len());
+}

@@ -55,6 +55,7 @@ impl Encoders {
             return Err(ServiceError::Invalid { param: Some("model"), message });
         };
         let running = Running(self.record(model), self.0.view.offer().for_model(model));
+        let _open = running.0.requests.begin();
         running.count(1);
         let read = || async {
             let bytes = config.vocab_size as u64 * TOKENIZER_TOKEN_BYTES;

@@ -81,6 +81,11 @@ impl Encoders {
     }
 
     pub(super) async fn host(&self, call: Call) -> Result<Vec<f32>, Fault> {
+        if *call.job == Job::Drain {
+            let record = self.record(call.model);
+            record.requests.until_current_end().await;
+            return Ok(Vec::new());
+        }
         if *call.job == Job::Unload {
             self.unload_here(call.model);
             return Ok(Vec::new());
@@ -115,7 +120,7 @@ impl Encoders {
         let (lane, counter, count) = match &*call.job {
             Job::Embed { lane, inputs } => (*lane, &metrics.embedding_inputs, inputs.len()),
             Job::Encode { .. } => (Lane::Image, &metrics.images_encoded, 1),
-            Job::Load { .. } | Job::Unload => return Ok(Vec::new()),
+            Job::Load { .. } | Job::Unload | Job::Drain => return Ok(Vec::new()),
         };
         let job = call.job.clone();
         if let Some((_, rows)) = lock(&hosted.last).as_ref().filter(|(last, _)| *last == job) {

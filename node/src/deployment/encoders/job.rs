@@ -27,6 +27,8 @@ pub(super) enum Job {
     },
     /// Frees the encoder once its running jobs have ended.
     Unload,
+    /// Returns once the requests that the node has received so far have ended.
+    Drain,
     Embed {
         lane: Lane,
         inputs: Vec<Input>,

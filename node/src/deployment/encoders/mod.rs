@@ -7,10 +7,12 @@
 //! | module | responsibility |
 //! |---|---|
 //! | [`embed`], [`dispatch`] | on the entry node: cut a request into jobs, and send them to hosts |
+//! | [`drain`] | wait for running requests |
 //! | [`job`], [`wire`] | the jobs, and their protocol |
 //! | [`host`], [`lanes`] | on a host: load and free encoders, and compute |
 
 mod dispatch;
+mod drain;
 mod embed;
 mod host;
 mod job;
@@ -33,6 +35,7 @@ use tokio::sync::{OnceCell, Semaphore, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use self::drain::OpenRequests;
 use self::host::Hosted;
 use self::job::{Job, Registered};
 use self::lanes::Lanes;
@@ -73,6 +76,7 @@ struct Inner {
 struct Record {
     loading: Arc<tokio::sync::Mutex<()>>,
     usage: Mutex<Usage>,
+    requests: OpenRequests,
 }
 
 #[derive(Default)]

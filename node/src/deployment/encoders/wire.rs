@@ -34,6 +34,8 @@ enum Kind {
     Unload,
     Embed(Lane),
     Encode(u16),
+    /// A node of an earlier release closes the stream instead of replying.
+    Drain,
 }
 
 fn encoded(value: &impl Serialize) -> Vec<u8> {
@@ -45,6 +47,7 @@ impl Call {
         let (kind, payload) = match &*self.job {
             Job::Load { decode_bytes } => (Kind::Load(*decode_bytes), Vec::new()),
             Job::Unload => (Kind::Unload, Vec::new()),
+            Job::Drain => (Kind::Drain, Vec::new()),
             Job::Embed { lane, inputs } => (Kind::Embed(*lane), encoded(inputs)),
             Job::Encode { image, tokens_max } => {
                 (Kind::Encode(u16::try_from(*tokens_max).unwrap_or(u16::MAX)), image.bytes().to_vec())
@@ -58,6 +61,7 @@ impl Call {
         let job = match kind {
             Kind::Load(decode_bytes) => Job::Load { decode_bytes },
             Kind::Unload => Job::Unload,
+            Kind::Drain => Job::Drain,
             Kind::Embed(lane) => Job::Embed { lane, inputs: cbor::from_slice(&payload, INPUTS_BYTES_MAX).ok()? },
             Kind::Encode(tokens) => Job::Encode { image: Image::new(payload.into()).ok()?, tokens_max: tokens.into() },
         };
@@ -96,11 +100,11 @@ pub fn encoder_calls() -> Vec<Vec<u8>> {
     frames.map(|Frame { header, payload }| [&[header.len() as u8][..], &header[..], &payload[..]].concat()).collect()
 }
 
-fn samples() -> [Call; 3] {
+fn samples() -> [Call; 4] {
     let image = Image::new(test_png(2, 2, 0)).expect("it is a valid PNG file");
     let embed = Job::Embed { lane: Lane::Bulk, inputs: vec![Input { tokens: vec![1, 70_000], second: 1 }] };
     let call = |job| Call { model: ModelId([1; 32]), version: BlobId([2; 32]), displaces: true, job: Arc::new(job) };
-    [Job::Load { decode_bytes: 9 }, embed, Job::Encode { image, tokens_max: 64 }].map(call)
+    [Job::Load { decode_bytes: 9 }, embed, Job::Encode { image, tokens_max: 64 }, Job::Drain].map(call)
 }
 
 #[cfg(test)]

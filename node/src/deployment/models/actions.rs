@@ -53,6 +53,8 @@ impl Deployments {
         let deployment = self.registered(id)?;
         if deployment.embedder().is_none() {
             self.unload_engines(id, &deployment).await?;
+        } else {
+            self.encoders().drain(id).await;
         }
         self.encoders().unload(id).await;
         Ok(())
@@ -77,7 +79,7 @@ impl Deployments {
     /// Removes a model once its requests have ended, and waits until the live members have deleted it. Returns the
     /// members that have not deleted it yet.
     pub async fn remove(&self, id: ModelId) -> Result<BTreeSet<NodeId>, String> {
-        self.wish(id, Wish::Remove).await?;
+        self.request_removal(id).await?;
         self.until(|log| (log.record(id).wish != Some(Wish::Remove)).then_some(())).await?;
         let removed_at = Instant::now();
         self.until(|log| {
@@ -87,6 +89,23 @@ impl Deployments {
             (awaited.is_subset(&self.view().down()) || removed_at.elapsed() > FREEING_MAX).then_some(awaited)
         })
         .await
+    }
+
+    /// The log removes an embedding model at once, so its requests are waited for first, in a task that outlives an
+    /// interrupted command.
+    async fn request_removal(&self, id: ModelId) -> Result<(), String> {
+        if !self.view().mesh().is_embedder(id) {
+            return self.wish(id, Wish::Remove).await;
+        }
+        let node = self.clone();
+        let requested = tokio::spawn(async move {
+            let removal = async {
+                node.encoders().drain(id).await;
+                node.wish(id, Wish::Remove).await
+            };
+            node.0.node.lifecycle.stopping().run_until_cancelled(removal).await
+        });
+        requested.await.ok().flatten().ok_or("this node is stopping; remove the model again once it is up")?
     }
 
     fn registered(&self, id: ModelId) -> Result<Deployment, String> {
