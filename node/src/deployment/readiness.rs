@@ -151,8 +151,8 @@ impl ReadinessView {
             return Some("catching up with the placement log".into());
         }
         // An embedding model is loaded on its first use, with or without a leader.
-        if state.default.is_some_and(|id| state.is_embedder(id)) {
-            return None;
+        if let Some(id) = state.default.filter(|id| state.is_embedder(*id)) {
+            return self.view.why_encoder_is_lost(id);
         }
         let (leaderless, loaded) = (self.lacks_planner(), matches!(layers, Layers::Running));
         if leaderless && (state.placement().is_none() || covered.absent > 0 || !loaded) {

@@ -136,7 +136,9 @@ impl Service for NodeService {
         // A mesh that has only embedding models, and is importing no other, is ready to serve those.
         let default = self.deployments.default();
         let lacks_chat_model = default.model.is_none() && self.import_progress(None).is_none();
-        lacks_chat_model.then(|| self.deployments.all().pop()).flatten().unwrap_or(default).readiness.now()
+        let embedders = if lacks_chat_model { self.deployments.all() } else { Vec::new() };
+        let best = embedders.iter().map(|model| model.readiness.now()).max_by_key(|readiness| readiness.ready);
+        best.unwrap_or_else(|| default.readiness.now())
     }
 
     fn model_kind(&self, model: &str) -> ModelKind {

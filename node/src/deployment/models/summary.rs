@@ -201,10 +201,10 @@ impl Deployment {
         let unregistered = unregistered && !view.agreed().models.contains_key(&id);
         let no_quorum = || view.quorum_lost().filter(|_| !view.fork(|fork| fork.can_load(id)));
         let problem = match state {
-            _ if embedder.is_some() => None,
-            ModelState::Unloaded => view.why_not_loadable(id),
+            _ if embedder.is_some() => view.why_encoder_is_lost(id),
+            ModelState::Unloaded => view.why_not_loadable(id).or_else(|| view.why_encoder_is_lost(id)),
             ModelState::Loading => view.why_not_loadable(id).or(progress.problem).or_else(of_peer).or_else(no_quorum),
-            _ => progress.problem.or_else(of_peer),
+            _ => progress.problem.or_else(of_peer).or_else(|| view.why_encoder_is_lost(id)),
         };
         let is_quantized = |name: &String| !["F32", "F16", "BF16"].contains(&name.as_str());
         let quantized = embedder.map(|it| it.weight_type.clone()).filter(is_quantized);

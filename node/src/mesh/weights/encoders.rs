@@ -25,6 +25,7 @@ use crate::catalog::encoder_files::{Files, tokenizer};
 use crate::catalog::encoders::{EncoderDisk, census_id, write_note};
 use crate::config::{Limits, Size};
 use crate::mesh::MeshView;
+use crate::placement::Liveness;
 
 /// The minimum interval between two scans of a disk that keeps changing.
 const SCAN_PERIOD: Duration = Duration::from_secs(1);
@@ -45,6 +46,27 @@ pub(crate) struct EncoderStore {
 
 fn encoders(state: &MeshState) -> Vec<(ModelId, Arc<EncoderEntry>)> {
     state.encoders().map(|(model, entry)| (model, entry.clone())).collect()
+}
+
+/// Whether the disks of the live members all lack an encoder. `None` is a member that has not looked yet.
+fn all_lack(disks: &[Option<EncoderDisk>]) -> bool {
+    !disks.is_empty() && disks.iter().all(|disk| disk.is_some_and(|disk| disk.held.is_none()))
+}
+
+impl MeshView {
+    /// The problem of an embedding model or a tower that is in no live member's memory or disk, nor in the cloud.
+    pub(crate) fn why_encoder_is_lost(&self, model: ModelId) -> Option<String> {
+        let whole = self.unscoped();
+        let state = whole.mesh();
+        state.record(model).details.encoder().filter(|entry| entry.source.is_none())?;
+        let live = whole.adverts(Some(model)).into_values().filter(|(liveness, _)| *liveness != Liveness::Down);
+        let disks: Vec<_> = live.map(|(_, advert)| advert?.encoder_disk).collect();
+        if !all_lack(&disks) || whole.encoder_nodes(model).iter().any(|node| node.is_loaded) {
+            return None;
+        }
+        let what = if state.is_embedder(model) { "the embedding model" } else { "the vision tower, which images need" };
+        Some(format!("no live member has the weights of {what}; start a node that has them, or import the model again"))
+    }
 }
 
 impl EncoderStore {
@@ -203,5 +225,18 @@ impl EncoderStore {
                 return;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_encoder_is_lost_only_once_every_live_member_has_looked() {
+        let empty = Some(EncoderDisk::default());
+        let holder = Some(EncoderDisk { held: Some(BlobId([1; 32])), room_bytes: 0 });
+        assert!(all_lack(&[empty, empty]));
+        assert!(!all_lack(&[empty, holder]) && !all_lack(&[empty, None]) && !all_lack(&[]));
     }
 }
