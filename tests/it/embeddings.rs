@@ -273,3 +273,17 @@ async fn a_removal_waits_for_a_batch_on_another_node() {
     let (vectors, ()) = tokio::join!(embed(client, "bert", &inputs), removal);
     assert_eq!(vectors.len(), inputs.len());
 }
+
+#[tokio::test]
+async fn embedding_models_export_as_their_original_files() {
+    let _turn = turn().await;
+    let mesh = lone_node().await;
+    let node = &mesh.nodes()[0];
+    for (model, folder, file) in [("bert", "bert", "model.safetensors"), ("bert.gguf", "", "bert.gguf")] {
+        import_embedder(node, model).await;
+        let exported = mesh.folder().join(format!("{model}-exported"));
+        coel_at(&node.data(), ["weights", "export", exported.to_str().unwrap(), "--model", model]).await.printed();
+        crate::gguf::assert_same_file(&exported.join(file), &Path::new(FIXTURES).join(folder).join(file));
+        import(node, &exported, model).await;
+    }
+}

@@ -238,7 +238,9 @@ async fn gguf_encoders_come_from_folders_the_hub_and_ollama() {
     assert!(towers.iter().all(|blob| blob.is_string() && *blob == towers[0]), "{towers:?}");
 
     coel(mesh, 0, "model import seeing").await.printed();
-    assert!(coel(mesh, 0, "weights export exported").await.printed().contains("cannot hold a GGUF tower"));
+    assert!(!coel(mesh, 0, "weights export exported").await.printed().contains("without its vision tower"));
+    crate::gguf::assert_same_file(&mesh.folder().join("exported/model.gguf"), &local.join("tiny-Q4_0.gguf"));
+    crate::gguf::assert_same_file(&mesh.folder().join("exported/mmproj.gguf"), &projector);
     publish(mesh, "seeing", &[("model", &local.join("tiny-Q8_0.gguf"))]);
     coel(mesh, 0, "model import seeing").await.refused(1, &["was not updated", "vision tower"]);
     publish(mesh, "seeing", &[("model", &local.join("tiny-Q8_0.gguf")), ("projector", &projector)]);

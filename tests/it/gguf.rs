@@ -72,6 +72,11 @@ fn json(ended: &Ended) -> Value {
     printed
 }
 
+#[track_caller]
+pub(crate) fn assert_same_file(exported: &Path, original: &Path) {
+    assert!(std::fs::read(exported).unwrap() == std::fs::read(original).unwrap(), "{exported:?} differs");
+}
+
 fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
@@ -138,6 +143,12 @@ async fn a_mesh_pulls_serves_verifies_and_exports_a_split_gguf_unchanged() {
 
     let exported = published.folder.path().join("exported");
     coel_at(&b, ["weights", "export", text(&exported)]).await.printed();
+    // A repeated export restores a missing file beside finished ones.
+    std::fs::remove_file(exported.join("tiny-Q8_0-00002-of-00002.gguf")).unwrap();
+    coel_at(&b, ["weights", "export", text(&exported)]).await.printed();
+    for shard in ["tiny-Q8_0-00001-of-00002.gguf", "tiny-Q8_0-00002-of-00002.gguf"] {
+        assert_same_file(&exported.join(shard), &published.path("Q8_0").join(shard));
+    }
     // The id is a hash of every weight, so an equal id shows that the weights are identical.
     for source in [exported, published.path(&Q8.replace("00001-of", "00002-of"))] {
         assert_eq!(json(&coel_at(&a, ["model", "import", text(&source), "--json"]).await), pulled, "{source:?}");
@@ -198,6 +209,7 @@ async fn ngram_and_routing_tables_are_pulled_exported_and_imported_as_the_same_m
         let pulled = json(&coel_at(&data, ["model", "pull", &source, "--name", name, "--wait", "--json"]).await);
         let exported = published.folder.path().join(name);
         coel_at(&data, ["weights", "export", text(&exported), "--model", name]).await.printed();
+        assert_same_file(&exported.join(format!("{name}.gguf")), &goldens.join(format!("{name}.gguf")));
         for path in [exported, goldens.join(format!("{name}.gguf"))] {
             let imported = json(&coel_at(&data, ["model", "import", text(&path), "--name", name, "--json"]).await);
             assert_eq!(imported["id"], pulled["id"], "{path:?}");

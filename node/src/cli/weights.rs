@@ -102,7 +102,7 @@ pub enum Weights {
         #[command(flatten)]
         client: ScopedArgs,
     },
-    /// Export the model as a Hugging Face checkpoint, with the original tensor bytes.
+    /// Export the model as a Hugging Face checkpoint, and a GGUF model also as its original files.
     Export {
         /// A new or empty folder, or that of an interrupted export.
         dir: PathBuf,

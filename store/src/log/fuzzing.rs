@@ -135,6 +135,7 @@ fn sample_details() -> ModelDetails {
         mtp: None,
         tower: None,
         embedder: None,
+        frame: None,
     }
 }
 

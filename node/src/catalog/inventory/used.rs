@@ -21,10 +21,11 @@ impl UsedBlobs {
         self.ids.contains(id)
     }
 
-    /// Adds the blobs that the log itself lists: the MTP layer, and a tower or an embedding model.
+    /// Adds the blobs that the log itself lists: the MTP layer, the frame, and a tower or an embedding model.
     pub fn add_logged(&mut self, details: &ModelDetails) {
         self.ids.extend(details.encoder().into_iter().flat_map(|it| it.blobs()).map(|blob| blob.id));
         self.ids.extend(details.mtp.as_ref().map(|blob| blob.id));
+        self.ids.extend(details.frame.as_ref().map(|blob| blob.id));
     }
 
     /// Adds the blobs of a ladder's other rungs, which the registered manifest does not list.

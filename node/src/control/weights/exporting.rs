@@ -1,4 +1,4 @@
-//! `coel weights export`: writes the model as a Hugging Face checkpoint.
+//! `coel weights export`: writes the model as a Hugging Face checkpoint, and as its [`originals`].
 //!
 //! Every tensor is byte-identical to the imported one, and [`Assembly`] gives its position. Missing exact weights are
 //! fetched one part at a time, and deleted afterwards unless the node needs them. An interrupted export resumes by
@@ -6,6 +6,8 @@
 //!
 //! Invariants: a chunk is checked against the manifest before it is written; a file gets its final name once it is
 //! complete and synced, `config.json` last; memory use does not grow with the model.
+
+mod originals;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, TryLockError};
@@ -28,6 +30,7 @@ use coel_os::file::{FileExt, Stamp, folder_lock};
 use coel_store::internal::reclaim_space;
 use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, Precision, Slice, free_disk_bytes, replace_file};
 
+use self::originals::Originals;
 use super::stock::Stock;
 use super::{Did, FetchFrom, Report, Step, Talk};
 use crate::base::system::run_blocking;
@@ -48,12 +51,14 @@ const FOLDER_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// # Errors
 /// Weights are missing, or the folder cannot be written. Repeating the export resumes it.
 pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) -> Result<Report, String> {
-    stock.state.check_chat_model(stock.model).map_err(|refusal| refusal.to_string())?;
     // For a ladder, export the rung of the registered file, because the configuration describes that one.
     let stock = &Stock { manifest: stock.stored_manifest()?, ..stock.clone() };
     let folder = dir.to_owned();
     // Check the folder before anything is fetched.
     run_blocking(move || target::check_folder(&folder)).await.map_err(|error| with_remedy(&error))?;
+    if stock.is_encoder() {
+        return Box::pin(export_embedder(stock, dir, talk)).await;
+    }
     let mut files = metadata_files(stock).await?;
     let (_, config) = files.iter().find(|(name, _)| name == "config.json").ok_or("the model has no config.json")?;
     let spec = ModelSpec::from_bytes(config).map_err(|error| error.to_string())?;
@@ -63,7 +68,7 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
         check_complete(stock, &weights)?;
     }
     // A tower that is unavailable must not prevent the rescue of the language model.
-    let (tower, left_out) = match Box::pin(obtain_tower(stock, config)).await {
+    let (tower, mut left_out) = match Box::pin(obtain_tower(stock, config)).await {
         Ok(None) if spec.is_gguf() && stock.state.registration(stock.model).is_none() => {
             (None, Some(UNKNOWN_GGUF_TOWER.to_owned()))
         }
@@ -76,6 +81,22 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
         sources.push((&tower.stock, part));
         files.insert(0, tower.config.processor_file());
     }
+    let written: Vec<_> = sources.iter().map(|(_, part)| part.exact().id).collect();
+    let checkpoint_bytes: u64 = stock.manifest.source().total_bytes();
+    let mut originals: Option<Originals> = None;
+    let mut no_originals = None;
+    if spec.is_gguf() {
+        let obtained = Box::pin(Originals::obtain(stock, &written)).await;
+        match obtained.and_then(|found| found.check_room(dir, checkpoint_bytes).map(|()| found)) {
+            Ok(found) => originals = Some(found),
+            Err(why) => no_originals = Some(format!("the export lacks the original GGUF files: {why}")),
+        }
+    }
+    let further_parts = originals.as_ref().map(|it| ModelPart::all(&it.stock.manifest)).unwrap_or_default();
+    if let Some(originals) = &originals {
+        sources.extend(further_parts.iter().map(|part| (&originals.stock, part)));
+        left_out = left_out.filter(|_| !originals.has_tower());
+    }
     let files = Arc::new(files);
     let mut types = Types::new(spec.config().dtype);
     // Start over if a part turns out to have other element types than predicted.
@@ -83,16 +104,45 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
         let mut parts = headers(stock, &spec, &weights, &mut types).await?;
         parts.extend(tower.as_ref().map(|tower| tower.header.clone()));
         let (folder, files) = (dir.to_owned(), files.clone());
-        let assembly = export_assembly(&spec, &parts, tower.is_some(), shard_bytes);
-        let opened = run_blocking(move || Target::open(&folder, parts, assembly, &files)).await?;
+        let mut assembly = export_assembly(&spec, &parts, tower.is_some(), shard_bytes);
+        let mut blob_headers: Vec<_> = parts.iter().map(Part::header).collect();
+        if let Some(originals) = &originals {
+            originals.extend(&mut assembly, &written);
+            blob_headers.extend_from_slice(&originals.headers);
+        }
+        let opened = run_blocking(move || Target::open(&folder, blob_headers, assembly, &files)).await?;
         if write_weights(&sources, &opened, talk).await? {
             break opened;
         }
     };
     run_blocking(move || target.finish(&files)).await?;
     let outcome = stock.ladder().map(|_| format!("exported the rung {}", stock.rung_names().name(exported(stock))));
-    let outcome = outcome.into_iter().chain(left_out).reduce(|first, second| format!("{first}; {second}"));
-    Ok(Report { outcome, ..talk.report(None) })
+    let outcome =
+        outcome.into_iter().chain(left_out).chain(no_originals).reduce(|first, second| format!("{first}; {second}"));
+    let fault = match &originals {
+        Some(originals) => originals.verify(dir).await,
+        None => None,
+    };
+    Ok(Report { outcome, fault, ..talk.report(None) })
+}
+
+/// Writes the original files of an embedding model or a reranker.
+async fn export_embedder(stock: &Stock, dir: &Path, talk: &Talk) -> Result<Report, String> {
+    let originals = Originals::obtain(stock, &[]).await;
+    let originals = originals.map_err(|why| format!("cannot export this embedding model's files: {why}"))?;
+    let mut assembly = Assembly { files: Vec::new(), runs: Vec::new(), index: None };
+    originals.extend(&mut assembly, &[]);
+    let folder = dir.to_owned();
+    let headers = originals.headers.clone();
+    let target = run_blocking(move || Target::open(&folder, headers, assembly, &[])).await?;
+    let parts = ModelPart::all(&originals.stock.manifest);
+    let sources: Vec<_> = parts.iter().map(|part| (&originals.stock, part)).collect();
+    if !write_weights(&sources, &target, talk).await? {
+        return Err("the weights changed while they were read; export again".into());
+    }
+    run_blocking(move || target.finish(&[])).await?;
+    let fault = originals.verify(dir).await;
+    Ok(Report { fault, ..talk.report(None) })
 }
 
 /// A vision tower whose blob is on this node.
@@ -340,8 +390,8 @@ enum State {
 /// The output folder.
 struct Target {
     dir: PathBuf,
-    /// In the order of the manifest.
-    parts: Vec<Part>,
+    /// The expected header of each part's blob.
+    headers: Vec<Vec<u8>>,
     assembly: Assembly,
     /// The weight files. Those that an earlier export has finished are only read.
     files: Vec<(File, State)>,
@@ -355,7 +405,7 @@ impl Target {
     /// Creates the folder, or resumes an earlier export to it. A file that has its final name is never changed.
     fn open(
         dir: &Path,
-        parts: Vec<Part>,
+        headers: Vec<Vec<u8>>,
         assembly: Assembly,
         describing: &[(String, Vec<u8>)],
     ) -> Result<Arc<Self>, String> {
@@ -369,7 +419,7 @@ impl Target {
         let small = describing.iter().map(|(name, bytes)| (name.as_str(), bytes)).chain(index);
         let small: BTreeMap<&str, &Vec<u8>> = small.collect();
         let top_level = small.keys().filter_map(|name| name.split('/').next());
-        let own = assembly.files.iter().map(|file| file.name.as_str()).chain(top_level).collect();
+        let own = assembly.files.iter().filter_map(|file| file.name.split('/').next()).chain(top_level).collect();
         let found = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(fault(dir))?;
         let found = found.into_iter().map(|entry| entry.file_name().to_string_lossy().into_owned());
         let found = found.filter(|name| !target::is_clutter(name));
@@ -395,6 +445,7 @@ impl Target {
                 files.push((opened, State::Finished));
                 continue;
             }
+            partial.parent().map_or(Ok(()), fs::create_dir_all).map_err(fault(&partial))?;
             let opened = File::options().read(true).write(true).create(true).truncate(false).open(&partial);
             let opened = opened.map_err(fault(&partial))?;
             let there = opened.metadata().map_err(fault(&partial))?;
@@ -418,7 +469,7 @@ impl Target {
             let prepared = file.set_len(of.bytes).and_then(|()| file.write_all_at(&of.header, 0));
             prepared.map_err(fault(&dir.join(&of.name)))?;
         }
-        Ok(Arc::new(Self { dir: dir.to_owned(), parts, assembly, files, is_fresh, _turn: turn }))
+        Ok(Arc::new(Self { dir: dir.to_owned(), headers, assembly, files, is_fresh, _turn: turn }))
     }
 
     /// Whether an earlier export has written the part, which is checked against the blob's chunk hashes.
@@ -426,7 +477,8 @@ impl Target {
         if self.is_fresh {
             return Ok(false);
         }
-        let (header, mut buffer) = (self.parts[part].header(), vec![0; CHUNK_BYTES]);
+        let header = &self.headers[part];
+        let mut buffer = vec![0; CHUNK_BYTES];
         for chunk in 0..entry.chunks.len() as u32 {
             let start = u64::from(chunk) * CHUNK_BYTES as u64;
             let bytes = &mut buffer[..entry.chunk_bytes(chunk).unwrap_or(0)];
@@ -441,14 +493,26 @@ impl Target {
             if !entry.chunk_matches(chunk, bytes) {
                 return Ok(false);
             }
+            // A range may be in several files, of which only the last was hashed.
+            for (range, file, offset) in pieces(&self.assembly.runs[part], start, bytes.len()) {
+                if !self.holds(file, offset, &bytes[range]) {
+                    return Ok(false);
+                }
+            }
         }
         Ok(true)
+    }
+
+    fn holds(&self, file: usize, offset: u64, bytes: &[u8]) -> bool {
+        let mut found = vec![0; bytes.len()];
+        self.files[file].0.read_exact_at(&mut found, offset).is_ok() && found == bytes
     }
 
     /// Copies the part's tensors from its exact blob.
     fn write(&self, part: usize, blobs: &Blobs, entry: &BlobEntry) -> Result<Written, String> {
         let Ok(mut reader) = blobs.reader(entry) else { return Ok(Written::Damaged) };
-        let (header, mut buffer) = (self.parts[part].header(), vec![0; CHUNK_BYTES]);
+        let header = &self.headers[part];
+        let mut buffer = vec![0; CHUNK_BYTES];
         for chunk in 0..entry.chunks.len() as u32 {
             let start = u64::from(chunk) * CHUNK_BYTES as u64;
             let bytes = &mut buffer[..entry.chunk_bytes(chunk).unwrap_or(0)];
@@ -462,10 +526,11 @@ impl Target {
             }
             for (range, file, offset) in pieces(&self.assembly.runs[part], start, bytes.len()) {
                 let (to, state) = &self.files[file];
-                if *state == State::Finished {
+                if *state == State::Partial {
+                    to.write_all_at(&bytes[range], offset).map_err(|error| self.explain(file, &error))?;
+                } else if !self.holds(file, offset, &bytes[range]) {
                     return Err(occupied(&self.dir, &self.assembly.files[file].name));
                 }
-                to.write_all_at(&bytes[range], offset).map_err(|error| self.explain(file, &error))?;
             }
         }
         Ok(Written::Whole)

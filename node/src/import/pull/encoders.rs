@@ -83,7 +83,9 @@ pub(super) async fn pull_embedder(
     };
     context.provenance.is_checked = source.weight_files().await?.iter().all(|file| file.sha256.is_some());
     let files = found(&source)?.files.clone();
-    Ok(register_embedder(importer, entry(&source, &source, weights)?, files, context, turn).await?)
+    let entry = entry(&source, &source, weights)?;
+    let frame = crate::import::frame::of_embedder(importer, found(&source)?, &entry, Some(&source), turn).await;
+    Ok(register_embedder(importer, entry, files, frame, context, turn).await?)
 }
 
 /// How a tower that is stored in the model's own files is checked.

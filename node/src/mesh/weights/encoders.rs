@@ -1,6 +1,7 @@
 //! Reads, advertises and replicates the blobs of vision towers and embedding models.
 //!
-//! Every member keeps an embedding model's small files. The weights are on the disks that the
+//! Every member keeps an embedding model's small files, and every member that offers its disk keeps the
+//! [frames](crate::catalog::frame). The weights are on the disks that the
 //! [census](super::census) chooses, and on any node that has loaded them.
 
 use std::sync::Arc;
@@ -34,6 +35,8 @@ const RECHECK: Duration = Duration::from_secs(30);
 /// The delay before a copy, in which the other members' adverts arrive. It doubles after each failure.
 const SETTLE: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_secs(600);
+/// A larger frame has unused tensors besides headers, and is copied only to store-only nodes.
+const COPIED_FRAME_BYTES_MAX: u64 = 64 << 20;
 
 /// The encoders on this node's disk. Cloning is cheap.
 #[derive(Clone)]
@@ -46,6 +49,10 @@ pub(crate) struct EncoderStore {
 
 fn encoders(state: &MeshState) -> Vec<(ModelId, Arc<EncoderEntry>)> {
     state.encoders().map(|(model, entry)| (model, entry.clone())).collect()
+}
+
+fn frames(state: &MeshState) -> Vec<(ModelId, Arc<BlobEntry>)> {
+    state.models.iter().filter_map(|(model, record)| Some((*model, record.details.frame.clone()?))).collect()
 }
 
 /// Whether the disks of the live members all lack an encoder. `None` is a member that has not looked yet.
@@ -144,7 +151,7 @@ impl EncoderStore {
     pub async fn keep_copies(self, limits: Limits) {
         // A node without a memory budget offers its disk only if it was given a quota.
         let offers_disk = limits.memory_bytes > 0 || limits.disk_bytes.is_some() || self.view.offer().get().store_only;
-        tokio::join!(self.advertise(offers_disk), self.replicate());
+        tokio::join!(self.advertise(offers_disk), self.replicate(), self.copy_frames(offers_disk));
         std::future::pending().await
     }
 
@@ -197,6 +204,35 @@ impl EncoderStore {
             missing.extend(wanted.filter(|blob| !self.blobs.has(&blob.id)).map(|blob| (model, blob.clone())));
         }
         missing
+    }
+
+    /// Copies the frames from peers, so that an export does not depend on the node that imported the model.
+    async fn copy_frames(&self, offers_disk: bool) {
+        if !offers_disk {
+            return;
+        }
+        let mut log = self.view.watch_mesh();
+        let mut pause = SETTLE;
+        loop {
+            let seen = frames(&log.borrow_and_update());
+            let mut has_failed = false;
+            for (model, frame) in &seen {
+                let is_wanted = frame.bytes <= COPIED_FRAME_BYTES_MAX || self.view.offer().get().store_only;
+                if is_wanted && !self.blobs.has(&frame.id) {
+                    let peers = self.peers(*model);
+                    has_failed |= tokio::select! {
+                        biased;
+                        () = async { drop(log.wait_for(|log| frames(log) != seen).await) } => break,
+                        fetched = self.fetcher.replace("the frame", frame, &peers, Priority::Finer) => fetched.is_err(),
+                    };
+                }
+            }
+            pause = if has_failed { RETRY_MAX.min(2 * pause) } else { SETTLE };
+            tokio::select! {
+                () = sleep(pause), if has_failed => {}
+                is_running = async { log.wait_for(|log| frames(log) != seen).await.is_ok() } => if !is_running { return },
+            }
+        }
     }
 
     /// Copies from peers only, and evicts nothing.

@@ -84,7 +84,7 @@ pub struct Removed {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtp: Option<BlobId>,
-    /// The blobs of its vision tower, or of the embedding model that it is.
+    /// The blobs of its vision tower, or of the embedding model that it is, and its frame.
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub encoder: Vec<BlobId>,
