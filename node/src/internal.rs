@@ -3,7 +3,7 @@
 pub use crate::base::median::{median, upper_median};
 pub use crate::catalog::inventory::leaving::last_copies;
 pub use crate::cli::print::shell_word;
-pub use crate::control::handover::Handover;
+pub use crate::control::handover::{Takeover, has_same_weights};
 pub use crate::control::models::{await_model, locate_model};
 pub use crate::control::stored::{StoredModel, StoredPart};
 pub use crate::deployment::encoders::wire::{encoder_calls, is_encoder_call};
@@ -50,5 +50,6 @@ pub mod updates {
 pub mod hosting {
     pub use crate::deployment::hosting::broker::{Broker, Lease};
     pub use crate::deployment::hosting::budget::Request;
+    pub use crate::deployment::hosting::coverage::Hosts;
     pub use crate::deployment::hosting::machine::*;
 }

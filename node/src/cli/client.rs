@@ -69,14 +69,14 @@ pub async fn leave(data: DataArgs) -> Result<(), Failure> {
 
 /// `coel forget`.
 pub async fn forget(node: String, data: DataArgs) -> Result<(), Failure> {
-    ask::<()>(&data.dir, &Request::Forget { node: node.clone() }, |_, _, _| ()).await?;
+    ask::<()>(&data.dir, &Request::Forget { node: node.clone() }, |what, _, _| note(single_line(what))).await?;
     note(format_args!("Removed node {node}."));
     Ok(())
 }
 
 /// `coel kick`.
 pub async fn kick(node: String, data: DataArgs) -> Result<(), Failure> {
-    ask::<()>(&data.dir, &Request::Kick { node: node.clone() }, |_, _, _| ()).await?;
+    ask::<()>(&data.dir, &Request::Kick { node: node.clone() }, |what, _, _| note(single_line(what))).await?;
     note(format_args!(
         "Removed node {node}. All open invites were revoked, since it may have known them; `coel invite` makes new ones."
     ));

@@ -278,11 +278,11 @@ enum Model {
     ///
     /// The nodes fetch one copy between them; files in the Hugging Face cache are used in place.
     Pull(Pull),
-    /// Register the models stored on this node's disk, after the placement log was lost.
+    /// Register the models stored on this node's disk, after a lost log or a change of mesh.
     Restore {
         #[command(flatten)]
         client: ClientArgs,
-        /// Model name in API requests, up to 128 bytes [default: model].
+        /// Model name in API requests, up to 128 bytes [default: its former name].
         #[arg(long)]
         name: Option<String>,
     },

@@ -20,8 +20,9 @@ use super::adapters::AdapterRequest;
 use super::leave::{leave, resident};
 use super::plan::plan;
 use super::progress::{self, Note};
-use super::{Conversation, Incoming, InviteInfo, Reply, Request, adapters, models, settings, weights};
+use super::{Conversation, Incoming, InviteInfo, Reply, Request, adapters, losses, models, settings, weights};
 use crate::base::lifecycle::Lifecycle;
+use crate::catalog::work::NOTE;
 pub use crate::compat::tasks::converse;
 pub use crate::compat::views::member_named;
 use crate::deployment::generation::AnswerGate;
@@ -198,8 +199,8 @@ pub(crate) async fn converse_with(
         }
         Request::Place { replicas } => async { json(&place(&scoped()?.view, replicas).await?) }.await,
         Request::Weights { task } => run_weights_task(&mut conversation, &node, deployments, task).await,
-        Request::Forget { node: name } => forget(&node.view, &name).await.and_then(|()| json(&())),
-        Request::Kick { node: name } => kick(&node.view, &name).await.and_then(|()| json(&())),
+        Request::Forget { node: name } => with_losses(&mut conversation, &node, &name, forget(&node.view, &name)).await,
+        Request::Kick { node: name } => with_losses(&mut conversation, &node, &name, kick(&node.view, &name)).await,
         Request::Precision { bounds, preference } => {
             async { json(&precision(&scoped()?.view, bounds, preference).await?) }.await
         }
@@ -316,6 +317,26 @@ async fn place(view: &MeshView, replicas: Vec<(ExpertId, Vec<NodeId>)>) -> Resul
 /// Fails immediately if the mesh has lost its quorum.
 pub(super) fn check_quorum(view: &MeshView) -> Result<(), String> {
     view.quorum_lost().map_or(Ok(()), Err)
+}
+
+/// Runs the removal of the member `name`, and tells the client which weights only that member had.
+async fn with_losses(
+    conversation: &mut Conversation,
+    node: &CommandHandles,
+    name: &str,
+    removal: impl Future<Output = Result<(), String>>,
+) -> Result<Value, String> {
+    let member = find_member(&node.view.mesh(), name);
+    let census = node.view.take_census().await;
+    removal.await?;
+    // A member of a former mesh can be forgotten too, but its disk no longer counts.
+    if let Ok(gone) = member {
+        node.view.catch_up().await;
+        for loss in losses::describe(&node.importer, &census.facts, gone).await {
+            conversation.say(&Reply::Progress { what: format!("{NOTE}{loss}"), done: 0, total: 0 }).await;
+        }
+    }
+    Ok(Value::Null)
 }
 
 /// Removes a member that is permanently down.

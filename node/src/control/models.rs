@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
+use super::adapters::rescue;
 use super::commands::run_with_progress;
 use super::stored::StoredModel;
 use super::{ControlError, Conversation, Reply, Scope, connect, exchange, explain_older, on_progress, template};
@@ -19,6 +20,7 @@ use crate::catalog::blob_users::manifest_blobs;
 use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
 use crate::import::pull::pull_until;
 use crate::import::recognition::registered_as;
+use crate::import::restore::brought;
 use crate::import::{Importer, Until};
 use crate::mesh::MeshView;
 use crate::mesh::view::progress::WorkStatus;
@@ -74,6 +76,9 @@ pub(crate) enum ModelRequest {
     /// Replies with a [`StoredModel`].
     #[serde(rename = "model_locate")]
     Locate,
+    /// Replies with the names of the models that this node has from another mesh or from a lost log.
+    #[serde(rename = "model_brought")]
+    Brought,
 }
 
 impl ModelRequest {
@@ -141,6 +146,7 @@ pub(super) async fn handle(
             })
             .await?
         }
+        ModelRequest::Brought => json!(brought(importer).await),
         ModelRequest::Q8Gain => json!(Q8Gain::of(&find()?.1)),
         ModelRequest::Locate => {
             let id = find()?.0;
@@ -188,6 +194,12 @@ pub(super) async fn handle(
                 return Err(
                     "this node has just started and has not read the model's adapters; try again in a moment".into()
                 );
+            }
+            // The command exports adapters only if this node can read their model.
+            if deployment.loaded.adapters().registry().is_err() {
+                for what in rescue::save_all(importer, id).await.map_err(|error| error.to_string())? {
+                    conversation.say(&Reply::Progress { what, done: 0, total: 0 }).await;
+                }
             }
             let is_unregistered = !view.unscoped().agreed().models.contains_key(&id);
             let manifests = Vec::from_iter(manifest_blobs(id, view.mesh().record(id).details.attached));

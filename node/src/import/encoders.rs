@@ -4,12 +4,13 @@
 //! the import of its model.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use coel_api::service::ModelInfo;
 use coel_model::internal::encoder::text::EmbedderConfig;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_store::internal::EncoderEntry;
-use coel_store::{Model, ModelDetails};
+use coel_store::{BlobEntry, Model, ModelDetails};
 use futures::FutureExt;
 use tracing::info;
 
@@ -94,9 +95,9 @@ pub(super) async fn import_embedder(
     turn: &Turn,
 ) -> Result<ModelInfo, String> {
     let ((importing, _guard), shown) = (importer.guarded(), turn.clone());
-    let (entry, files) =
-        run_blocking(move || hash(&importing, &found, &shown).map(|entry| (entry, found.files))).await?;
-    register_embedder(importer, entry, files, context, turn).await
+    let (entry, found) = run_blocking(move || hash(&importing, &found, &shown).map(|entry| (entry, found))).await?;
+    let frame = super::frame::of_embedder(importer, &found, &entry, None, turn).await;
+    register_embedder(importer, entry, found.files, frame, context, turn).await
 }
 
 /// Registers an embedding model whose weights are on the mesh's disks, and replaces its previous version.
@@ -104,6 +105,7 @@ pub(super) async fn register_embedder(
     importer: &Importer,
     mut entry: EncoderEntry,
     files: Files,
+    frame: Option<Arc<BlobEntry>>,
     mut context: ImportContext,
     turn: &Turn,
 ) -> Result<ModelInfo, String> {
@@ -141,6 +143,7 @@ pub(super) async fn register_embedder(
     let (model, mut details) =
         (Model { name: name.clone(), manifest_bytes, source, ..Model::default() }, ModelDetails::default());
     (details.embedder, details.provenance) = (Some(entry.into()), context.provenance_of(importer, id));
+    details.frame = frame;
     let movable = context.movable_alias.clone();
     let registered = Box::pin(names::commit_registration(importer, id, model, details, movable, turn)).await;
     registered.map_err(|why| format!("the model could not be registered: {why}"))?;

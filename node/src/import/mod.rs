@@ -16,6 +16,7 @@ mod cut;
 mod encoders;
 mod error;
 mod files;
+mod frame;
 mod hash;
 mod identity;
 mod ladder;
@@ -238,6 +239,12 @@ async fn import_checkpoint(
         let tower = encoders::import_tower(&importing, &checkpoint, context.ollama.as_ref(), &shown);
         let mut assembled = hashed.assemble(&importing, &context, &tower, until, &mut progress)?;
         assembled.details.mtp = mtp::hash(&importing, &checkpoint);
+        let weights = frame::Weights {
+            manifest: &assembled.meta.manifest,
+            tower: tower.entry(),
+            mtp: assembled.details.mtp.as_deref(),
+        };
+        assembled.details.frame = frame::import(&importing, &checkpoint, context.ollama.as_ref(), &weights, &shown);
         Ok::<_, String>((assembled, ahead))
     });
     let (assembled, _ahead) = assembled.await?;

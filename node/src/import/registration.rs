@@ -51,7 +51,7 @@ pub(super) struct Hashed {
 
 /// A model that is ready to be registered.
 pub(super) struct Assembled {
-    meta: ModelMeta,
+    pub meta: ModelMeta,
     context: ImportContext,
     pub model: Model,
     pub details: ModelDetails,

@@ -171,6 +171,11 @@ pub struct ModelDetails {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub embedder: Option<Arc<EncoderEntry>>,
+    /// The bytes of the original files that the weights lack, for exports. No refusal may depend on it: builds with the
+    /// same log protocol may ignore it.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub frame: Option<Arc<crate::manifest::BlobEntry>>,
 }
 
 impl ModelDetails {
@@ -199,6 +204,7 @@ impl ModelDetails {
         }
         self.attached = self.attached.or(newer.attached);
         self.mtp = newer.mtp.clone().or(self.mtp.take());
+        self.frame = newer.frame.clone().or(self.frame.take());
         match &mut self.embedder {
             Some(known) => newer.embedder.iter().for_each(|newer| known.clone_from(newer)),
             None => self.tower = newer.tower.clone().or(self.tower.take()),

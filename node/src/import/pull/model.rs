@@ -24,7 +24,7 @@ use crate::import::files::{self, Files, load_text, read_files};
 use crate::import::identity::{Relation, Tower};
 use crate::import::registration::{Hashed, amend, describe, present, register};
 use crate::import::turn::Turn;
-use crate::import::{ImportError, Importer, Until, ladder, mtp, staging};
+use crate::import::{ImportError, Importer, Until, frame, ladder, mtp, staging};
 
 /// The pull of one checkpoint.
 pub(super) struct Pull<'a> {
@@ -270,6 +270,7 @@ impl Pull<'_> {
         text: Option<TextModel>,
     ) -> Result<ModelInfo, ImportError> {
         let checkpoint = downloaded.checkpoint.clone();
+        self.checkpoint = checkpoint.clone();
         self.files = read_files(checkpoint.headers())?;
         self.context.provenance.is_checked = downloaded.is_checked;
         let blobs = std::mem::take(&mut downloaded.blobs);
@@ -281,6 +282,8 @@ impl Pull<'_> {
             return self.amend(&same, &tower, mtp).await;
         }
         let Self { importer, files, context, until, turn, .. } = self;
+        let weights = frame::Weights { manifest: &manifest, tower: tower.entry(), mtp: mtp.as_deref() };
+        let frame = frame::pull(importer, &checkpoint, &weights, turn).await;
         let importing = importer.clone();
         let mut progress = turn.progress();
         let assembled = run_blocking(move || {
@@ -293,6 +296,7 @@ impl Pull<'_> {
         debug!("assembled the model");
         assembled.model.source = source_of(&downloaded.checkpoint);
         assembled.details.mtp = mtp;
+        assembled.details.frame = frame;
         Ok(register(importer, assembled, turn).await?)
     }
 
@@ -310,6 +314,12 @@ impl Pull<'_> {
         // An unconfirmed snapshot may be older than the model.
         let is_current = self.context.source.is_none() || self.context.is_confirmed();
         details.tower = tower.to_log(&logged).filter(|_| is_current || logged.tower.is_none());
+        if is_current || logged.frame.is_none() {
+            let mtp = details.mtp.as_deref().or(logged.mtp.as_deref());
+            let weights = frame::Weights { manifest: &model.meta.manifest, tower: tower.entry(), mtp };
+            let frame = frame::pull(self.importer, &self.checkpoint, &weights, self.turn).await;
+            details.frame = frame.filter(|frame| logged.frame.as_ref() != Some(frame));
+        }
         let extra = files::keeping_user_template(&files::extra(&self.files), &logged.files);
         if is_current && extra != logged.files {
             details.files = extra;

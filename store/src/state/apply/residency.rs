@@ -149,7 +149,14 @@ pub(super) fn remove(state: &mut MeshState, id: ModelId) {
         attached: record.details.attached,
         ladder: record.details.ladder.clone(),
         mtp: record.details.mtp.as_ref().map(|blob| blob.id),
-        encoder: record.details.encoder().into_iter().flat_map(|it| it.blobs()).map(|blob| blob.id).collect(),
+        encoder: record
+            .details
+            .encoder()
+            .into_iter()
+            .flat_map(|it| it.blobs())
+            .chain(record.details.frame.as_deref())
+            .map(|blob| blob.id)
+            .collect(),
     };
     state.removed.insert(id, removed);
     super::ladder::trim_removed(state);
