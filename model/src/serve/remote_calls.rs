@@ -3,6 +3,8 @@
 //! Every call gets one reply, with outputs in call order. With [`PENDING_MAX`] calls waiting, the compute thread stops
 //! taking jobs, which applies backpressure.
 
+use coel_common::{CHUNK_ROWS, internal::PAGED_CHUNK_ROWS_MAX};
+
 use super::{
     error::EngineError,
     executor::{Executor, PendingCall},
@@ -11,8 +13,8 @@ use super::{
     results::Computed,
 };
 
-/// The most waiting calls. Equal to the job queue's capacity.
-const PENDING_MAX: usize = JOBS_MAX;
+/// The most waiting calls. The calls of one long chunk leave room for a full job queue.
+const PENDING_MAX: usize = JOBS_MAX + PAGED_CHUNK_ROWS_MAX / CHUNK_ROWS;
 
 #[derive(Default)]
 pub(super) struct RemoteCalls(Vec<(PendingCall, JobReply<Computed>)>);

@@ -31,6 +31,8 @@ const URGENT_MIN: usize = 8;
 const PREFETCH_MIN: usize = 4;
 /// The most loads of each kind in flight.
 const LOADS_MAX: u64 = 64;
+/// Claims that need at most this many experts are read first.
+const DECODE_NEEDS_MAX: usize = 32;
 /// The weight of a predicted use. Predictions are right 90 % of the time, so the weight equals the steady-state score
 /// of an expert that is used in 90 % of ticks.
 const PREDICTED_SHARE: f64 = 0.9 * HALF_LIFE / std::f64::consts::LN_2;
@@ -293,7 +295,10 @@ impl DiskCache {
             self.forecast_pause = HALF_LIFE as u32;
         }
         self.cache.unpin(id);
-        self.cache.touch(id, share);
+        // Even the least score would rank an expert above the residents that a prompt has yet to reach.
+        if share > 0.0 {
+            self.cache.touch(id, share);
+        }
         self.pump();
     }
 
@@ -395,7 +400,10 @@ impl DiskCache {
             self.loads.values().map(|load| self.current_loads.get(&load.id).map(|current| &self.loads[current]));
         let mut urgent = current.flatten().filter(|load| load.urgent && !load.abandoned).count();
         let mut prefetches = self.loads.len() - urgent;
-        let needed: Vec<ExpertId> = self.claims.values().flat_map(|claim| &claim.needs).copied().collect();
+        // A decode step does not wait for a prompt's whole layer.
+        let mut claims = Vec::from_iter(self.claims.values());
+        claims.sort_by_key(|claim| claim.needs.len() > DECODE_NEEDS_MAX);
+        let needed: Vec<ExpertId> = claims.into_iter().flat_map(|claim| &claim.needs).copied().collect();
         for id in needed {
             if !self.is_on_disk_only(id) {
                 continue;

@@ -53,8 +53,10 @@ impl Executor {
         let from_disk: Vec<ExpertId> = ids.filter(|id| self.comes_from_disk(*id)).collect();
         let claim = if from_disk.is_empty() { None } else { self.claim() };
         if let Some(claim) = claim {
-            self.lend_to_call(&call);
+            // Pin first, or the loan would evict the experts that were just read for the layer's earlier calls.
             self.need(claim, &from_disk);
+            self.lend_to_call(&call);
+            self.move_call_window(&call, &from_disk);
         }
         let outputs = vec![None; call.experts.len()];
         Ok(PendingCall { call, claim, outputs, on_cpu: BTreeSet::new() })
@@ -93,7 +95,9 @@ impl Executor {
         let whole = (rows.len() / self.state.spec.expert_row_width()).max(1);
         for id in ready {
             let used: usize = experts.iter().filter(|call| call.0 == id.index).map(|call| call.1.len()).sum();
-            self.computed(claim, &[(id, used as f64 / whole as f64)]);
+            // With a score, a prompt's experts would displace those of its own later layers, and decode's.
+            let share = if self.is_prompt_call(call) { 0.0 } else { used as f64 / whole as f64 };
+            self.computed(claim, &[(id, share)]);
         }
         Ok(outputs.iter().all(Option::is_some))
     }

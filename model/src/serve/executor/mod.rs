@@ -50,6 +50,7 @@ use crate::{
     },
 };
 
+mod call_window;
 mod calls;
 mod checks;
 mod export;
@@ -80,6 +81,7 @@ pub(crate) struct Executor {
     /// Created when the first expert is put on disk.
     disk: Option<DiskOffload>,
     loans: loans::Loans,
+    call_window: Option<call_window::CallWindow>,
     /// Mapped files that weights may still be read from.
     files: MappedFiles,
     /// Set while kernels run, during which expert bookkeeping does not change.
@@ -144,6 +146,7 @@ impl Executor {
             cpu,
             disk: None,
             loans: loans::Loans::default(),
+            call_window: None,
             files: MappedFiles::default(),
             computing: false,
             gate_bias: None,
@@ -466,6 +469,7 @@ impl Executor {
 
     /// Advances the offload caches' clocks at the start of a batch.
     fn tick(&mut self) {
+        self.close_call_window();
         if let Some(disk) = &mut self.disk {
             disk.tick();
         }

@@ -40,6 +40,7 @@ impl Executor {
             next_layer: self.state.layers().start,
             is_waiting: false,
         };
+        self.close_call_window();
         self.lend_to_chunk(loan_bytes);
         Some(stream)
     }
@@ -87,7 +88,7 @@ impl Executor {
         lost.map_or(Ok(()), |id| Err(EngineError::NotHeld(id)))
     }
 
-    fn window_experts(&self) -> usize {
+    pub(super) fn window_experts(&self) -> usize {
         let bytes = self.disk.as_ref().map_or(0, |disk| disk.capacity()) / WINDOW_SHARE;
         ((bytes / self.loans.expert_bytes.max(1)) as usize).clamp(1, self.state.config.num_experts)
     }
