@@ -2,11 +2,16 @@
 //!
 //! While a layer waits for experts, its partial output is passed through the next layer's attention to its router. That
 //! output comes from the shared expert and the resident experts, which are computed anyway. Lookahead needs no training
-//! or memory, and costs one extra attention pass, which overlaps the wait for the disk. Predictions affect only what is
-//! prefetched. This module does no I/O.
+//! or memory, and costs one extra attention pass, which overlaps the wait for the disk. Where that pass would outlast
+//! the wait, the router alone predicts. Predictions affect only what is prefetched. This module does no I/O.
+
+use std::collections::BTreeMap;
 
 use super::meter::{LayerRecall, Tally};
 use crate::nn::{batch::Batch, forward::ForwardContext, outputs::LayerOutputs, router::Route};
+
+/// Attention over fewer positions is cheap enough to run whatever its timings say.
+const TIMED_POSITIONS_MIN: usize = 2048;
 
 /// The method for predicting the next layer's experts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,6 +37,30 @@ impl Predictor {
             Predictor::Attention => context.routes_ahead(batch, known),
         }
     }
+}
+
+/// For each layer, the positions that its latest lookahead attended to, summed over the rows, and the seconds it took.
+#[derive(Debug, Default)]
+pub(crate) struct AttentionTimes(BTreeMap<u16, (usize, f64)>);
+
+impl AttentionTimes {
+    pub(crate) fn note(&mut self, layer: u16, positions: usize, seconds: f64) {
+        self.0.insert(layer, (positions, seconds));
+    }
+
+    /// Whether lookahead from `layer` is known to take longer than `wait_s`. A timing holds for similar lengths only.
+    pub(crate) fn outlasts(&self, layer: u16, positions: usize, wait_s: f64) -> bool {
+        let is_slow = |&(timed, seconds): &(usize, f64)| positions.abs_diff(timed) <= timed / 4 && seconds > wait_s;
+        positions >= TIMED_POSITIONS_MIN && self.0.get(&layer).is_some_and(is_slow)
+    }
+}
+
+/// The `top_k` experts that one row prefers, weighted by their rank.
+pub(crate) fn preferred(preferences: &[f32], top_k: usize) -> Vec<Route> {
+    let mut experts = Vec::from_iter(0..preferences.len());
+    experts.sort_by(|a, b| preferences[*b].total_cmp(&preferences[*a]));
+    let ranked = experts.into_iter().zip(1..=top_k);
+    ranked.map(|(expert, rank)| Route { expert: expert as u16, weight: 1.0 / rank as f32 }).collect()
 }
 
 /// The routes predicted for the next layer of a batch. An empty list means that no prediction was made.
@@ -67,7 +96,7 @@ impl Prediction {
 
 /// The experts of `routes`, sorted by descending total weight.
 pub(crate) fn by_weight(routes: &[Vec<Route>]) -> Vec<u16> {
-    let mut weights = std::collections::BTreeMap::<u16, f32>::new();
+    let mut weights = BTreeMap::<u16, f32>::new();
     for route in routes.iter().flatten() {
         *weights.entry(route.expert).or_default() += route.weight;
     }
@@ -102,6 +131,21 @@ mod tests {
         );
         let none = Prediction { early: Vec::new(), ..prediction };
         assert_eq!(none.recall(2, &chosen, |_| true).early, Tally::default(), "there was no early prediction");
+    }
+
+    #[test]
+    fn attention_is_skipped_only_where_it_was_slower_than_the_reads() {
+        let mut times = AttentionTimes::default();
+        times.note(3, 32_000, 0.01);
+        assert!(times.outlasts(3, 32_001, 0.002));
+        assert!(!times.outlasts(3, 32_001, 0.02), "the reads hide it");
+        assert!(!times.outlasts(2, 32_001, 0.002), "another layer may be recurrent");
+        assert!(!times.outlasts(3, 4_000, 0.002), "a shorter context is timed again");
+    }
+
+    #[test]
+    fn the_router_alone_ranks_its_preferences() {
+        assert_eq!(preferred(&[-1.0, 0.3, -4.0, 2.0], 2), routes(&[(3, 1.0), (1, 0.5)]));
     }
 
     #[test]

@@ -90,6 +90,7 @@ pub(crate) struct Executor {
     gate_bias: Option<Arc<GateBias>>,
     /// Whether the trained predictor runs.
     is_trained: bool,
+    attention_times: crate::offload::predict::AttentionTimes,
 }
 
 /// Moves experts read from disk into device or CPU-offload memory.
@@ -151,6 +152,7 @@ impl Executor {
             computing: false,
             gate_bias: None,
             is_trained: false,
+            attention_times: Default::default(),
         }
     }
 

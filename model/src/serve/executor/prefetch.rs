@@ -4,7 +4,7 @@
 //! layer's experts are read, it forecasts that layer's experts for the next token. Once the resident experts are
 //! computed, it predicts the experts of the following layers.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Instant};
 
 use coel_weights::layout::ExpertId;
 
@@ -13,8 +13,9 @@ use crate::{
     nn::{batch::Batch, outputs::LayerOutputs, router::Route},
     offload::{
         cpu::CpuOffload,
+        disk::rate,
         meter::LayerRecall,
-        predict::{Predictor, by_weight},
+        predict::{Predictor, by_weight, preferred},
         trained::{Guess, Horizon, Offload, PredictorMode, Run, Source},
     },
     serve::{
@@ -115,7 +116,11 @@ impl Executor {
                 self.routes_ahead(&batch.batch, &layer.outputs.shared_alone(batch.batch.steps()))?;
         }
         if layer.is_waiting() && (measured || !nearly_all) {
-            batch.prediction.late = self.routes_ahead(&batch.batch, &layer.outputs)?;
+            batch.prediction.late = if measured || self.hides_attention(&batch.batch, layer) {
+                self.routes_ahead(&batch.batch, &layer.outputs)?
+            } else {
+                self.routes_of_router(&batch.batch, &layer.outputs, next)?
+            };
             if !nearly_all {
                 let experts = ids(next, by_weight(&batch.prediction.late));
                 self.prefetch(batch, &experts);
@@ -127,7 +132,37 @@ impl Executor {
 
     fn routes_ahead(&mut self, batch: &Batch, known: &LayerOutputs) -> Result<Vec<Vec<Route>>, EngineError> {
         let predictor = self.state.options.predictor;
-        self.compute(|executor| Ok(predictor.predict(&mut executor.context()?, batch, known)))
+        let since = Instant::now();
+        let routes = self.compute(|executor| Ok(predictor.predict(&mut executor.context()?, batch, known)))?;
+        if !routes.is_empty() {
+            self.note_attention(batch, since);
+        }
+        Ok(routes)
+    }
+
+    /// Predicts the routes in layer `next` without its attention.
+    fn routes_of_router(
+        &mut self,
+        batch: &Batch,
+        known: &LayerOutputs,
+        next: usize,
+    ) -> Result<Vec<Vec<Route>>, EngineError> {
+        let logits = self.compute(|executor| Ok(executor.context()?.logits_ahead(batch, known, &[next], false)))?;
+        let config = &self.state.config;
+        let rows = logits.later[0].chunks_exact(config.num_experts);
+        Ok(rows.map(|row| preferred(row, config.num_experts_per_tok)).collect())
+    }
+
+    fn note_attention(&mut self, batch: &Batch, since: Instant) {
+        self.attention_times.note(batch.layer(), attended_positions(batch), since.elapsed().as_secs_f64());
+    }
+
+    /// Whether the layer's reads may take as long as a pass through the next layer's attention.
+    fn hides_attention(&self, batch: &Batch, layer: &PendingLayer) -> bool {
+        let Some(bytes_s) = rate::observed() else { return true };
+        // A wait for peers alone counts as one read.
+        let bytes = layer.from_disk.len().max(1) as u64 * self.loans.expert_bytes;
+        !self.attention_times.outlasts(batch.layer(), attended_positions(batch), bytes as f64 / bytes_s.max(1) as f64)
     }
 
     fn predict_trained(&mut self, batch: &mut InFlightBatch, pending: &PendingLayer) -> Result<(), EngineError> {
@@ -139,7 +174,8 @@ impl Executor {
         });
         let (mut horizons, targets): (Vec<_>, Vec<_>) = targets.unwrap_or_default();
         let waits_long = pending.from_disk.len() >= ATTENTION_READS_MIN || pending.remote.is_some();
-        let with_attention = !targets.is_empty() && (measured || (waits_long && !nearly_all));
+        let pays_off = waits_long && !nearly_all && self.hides_attention(&batch.batch, pending);
+        let with_attention = !targets.is_empty() && (measured || pays_off);
         horizons.extend(with_attention.then_some(Horizon::OneWithAttention));
 
         let all = ids(layer, 0..state.config.num_experts as u16);
@@ -154,8 +190,12 @@ impl Executor {
             simulated = Some(self.run(&batch.batch, |id| !missing[usize::from(id.index)], true)?);
         }
         let known = simulated.as_ref().unwrap_or(&pending.outputs);
+        let since = Instant::now();
         let logits = self
             .compute(|executor| Ok(executor.context()?.logits_ahead(&batch.batch, known, &targets, with_attention)))?;
+        if with_attention {
+            self.note_attention(&batch.batch, since);
+        }
 
         let (first_row, routes, is_used) =
             (self.first_learned_row(batch), batch.batch.routes(), measured || !nearly_all);
@@ -213,6 +253,10 @@ impl Executor {
             });
         }
     }
+}
+
+fn attended_positions(batch: &Batch) -> usize {
+    batch.chunks().iter().map(|chunk| chunk.past * chunk.tokens.len()).sum()
 }
 
 /// The experts of a guess that are worth prefetching, the likeliest first.
