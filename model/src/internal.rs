@@ -174,10 +174,9 @@ pub fn benchmark_wait_share(engine: &crate::serve::engine::Engine) -> f64 {
     engine.benchmark_wait_share()
 }
 
-/// The rows for which the engine reads its paged experts once, or 0 if longer chunks save it no reads.
-pub fn paged_chunk_rows(engine: &crate::serve::engine::Engine) -> usize {
-    let streams = engine.class().starts_with("cpu") && engine.offload_stats().on_disk > 0;
-    if streams { coel_common::internal::PAGED_CHUNK_ROWS_MAX } else { 0 }
+/// The bytes of experts that the engine reads for each prompt chunk, or `None` if longer chunks save it no reads.
+pub fn streamed_bytes(engine: &crate::serve::engine::Engine) -> Option<u64> {
+    engine.uncached_bytes().filter(|_| engine.class().starts_with("cpu"))
 }
 
 /// Exempts a low-priority engine from yielding while `foreground` is active.

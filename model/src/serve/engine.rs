@@ -247,6 +247,14 @@ impl Engine {
         stats
     }
 
+    /// The bytes by which the experts on disk exceed their cache, or `None` if there are none.
+    pub(crate) fn uncached_bytes(&self) -> Option<u64> {
+        self.queue.state.accounts(|accounts| {
+            let bytes: u64 = accounts.on_disk.values().map(|(_, bytes)| *bytes).sum();
+            (bytes > 0).then(|| bytes.saturating_sub(accounts.disk_cache_bytes))
+        })
+    }
+
     /// The handle for selecting the expert predictor, and for loading and saving the trained one.
     pub fn predictor(&self) -> &PredictorHandle {
         &self.queue.state.predictor

@@ -219,7 +219,7 @@ pub struct Tally {
 pub(crate) struct Joining {
     /// The number of stages that join [`Body::Rows`] into chunks.
     pub stages: u8,
-    /// The most rows for which a stage reads its paged experts once. 0 if none pages.
+    /// The longest that a stage takes to read its absent experts once, in prompt rows. 0 if none pages.
     pub paged_rows: u16,
 }
 

@@ -4,7 +4,7 @@
 //! chunks are equal. A slower stage idles only before the first chunk and after the last. Chunks are then small at
 //! those ends, and grow as fast as the other stages keep up.
 //!
-//! A stage that pages reads its absent experts for every chunk, so its route takes the longest chunks.
+//! A stage that pages reads its absent experts for every chunk, so chunks grow with the time that this takes.
 
 use std::ops::Range;
 
@@ -83,7 +83,8 @@ impl Chunks {
             rows_max: longest.clamp(CHUNK_ROWS_MAX, LONG_CHUNK_ROWS_MAX),
             fitting,
             joined_rows: joins.then_some(settings.queued_bytes_max / 2 / row_bytes.max(1)),
-            paged_rows: (joins && paged_rows > 0).then_some(paged_rows),
+            paged_rows: (joins && paged_rows > 0)
+                .then(|| paged_size(rows, paged_rows + topology.pass_rows, busy.len(), page)),
             snapshot: margin.map(|margin| end.saturating_sub(margin) / page * page),
             snapshot_gain_min: topology.snapshot_gain_min.max(1),
         }
@@ -117,6 +118,17 @@ impl Chunks {
         let rows = snapshot.map_or(rows, |at| rows.min(at - rest.start));
         rows.min(most).min(if load == 1 { self.rows_max } else { self.rows_max.min(CHUNK_ROWS_MAX) })
     }
+}
+
+/// The size of equal chunks for `rows` on `stages`, if each chunk also costs as much as `fixed_rows`.
+fn paged_size(rows: usize, fixed_rows: usize, stages: usize, page: usize) -> usize {
+    if stages <= 1 {
+        return PAGED_CHUNK_ROWS_MAX;
+    }
+    // The reads of a chunk that is shorter than `fixed_rows` would outlast its computation.
+    let least = (rows.saturating_mul(fixed_rows) / (stages - 1)).isqrt().max(fixed_rows).max(CHUNK_ROWS_MAX);
+    let count = (rows / least).max(1);
+    rows.div_ceil(count).max(least).next_multiple_of(page).min(PAGED_CHUNK_ROWS_MAX)
 }
 
 /// See [`Chunks::growth`]. `None` unless all stages have been timed.
@@ -165,6 +177,12 @@ mod tests {
             ends[stage + 1] = ends[stage + 1].max(ends[stage]) + times[stage] * (rows + 54);
         }
         ends[times.len()]
+    }
+
+    #[test]
+    fn stages_that_barely_page_still_overlap() {
+        assert_eq!([64, 1000, 3000, 4150].map(|fixed| paged_size(4096, fixed, 2, 32)), [512, 2048, 4096, 4096]);
+        assert_eq!(paged_size(4096, 64, 1, 32), 4096);
     }
 
     #[test]

@@ -86,7 +86,7 @@ pub struct Run {
 pub struct Outcome {
     /// For a `Resume`: the number of positions held.
     pub held: usize,
-    /// For a `Resume`: the rows for which the engine reads its paged experts once, or 0 if it pages none.
+    /// For a `Resume`: the prompt rows that take as long as reading the absent experts once, or 0 if it pages none.
     #[doc(hidden)]
     pub paged_rows: usize,
     /// This stage's [lineage](crate::Open::lineage), or `None` if it is unchanged.

@@ -11,9 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use coel_model::internal::{
-    ImageLayout, PromptWatch, Provenance, memory_only, paged_chunk_rows, with_turns, with_watch,
-};
+use coel_model::internal::{ImageLayout, PromptWatch, Provenance, memory_only, streamed_bytes, with_turns, with_watch};
 use coel_model::nn::batch::{DecodeError, Want};
 use coel_model::serve::Advanced;
 use coel_model::serve::engine::EngineError;
@@ -25,7 +23,7 @@ use coel_model::text::query::{Answer, Query};
 use coel_model::weights::slices::Precision;
 use coel_pipeline::internal::Reuse;
 use coel_pipeline::{AdapterVersion, Fault, Job, Outcome, Resume, Run, Serving, SessionKey};
-use coel_placement::internal::SLOWED_BELOW;
+use coel_placement::internal::{DISK_BYTES_S, SLOWED_BELOW};
 use coel_store::BlobId;
 use futures::FutureExt;
 use tokio::sync::{mpsc, oneshot};
@@ -33,7 +31,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::prefixes::Prompt;
 use super::topology::{layers_of, model_tag};
-use super::{Stages, images};
+use super::{Stages, images, profile};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::deployment::hosting::{KvHold, LoadedModel};
@@ -220,6 +218,15 @@ impl Work {
         if next.is_some() { next } else { queued.recv().await }
     }
 
+    /// See [`Outcome::paged_rows`].
+    fn paged_rows(&self, model: &LoadedModel) -> usize {
+        let Some(bytes) = streamed_bytes(&model.engine) else { return 0 };
+        let node = &self.stages.0.node;
+        let bytes_s = node.view.offer().disk_bytes_s().map_or(DISK_BYTES_S, |bytes_s| bytes_s.max(1) as f64);
+        let row_us = profile::of(&node.view, &node.loaded, self.device, model).prefill_us.max(1);
+        ((1e6 * bytes as f64 / bytes_s / f64::from(row_us)) as usize).max(1)
+    }
+
     async fn resume(&mut self, model: &LoadedModel, job: Resume) -> Result<Outcome, Fault> {
         let engine = &model.engine;
         (self.ahead, self.adapter, self.images) = (None, job.adapter, images::layout(&job.images).map_err(internal)?);
@@ -249,6 +256,7 @@ impl Work {
                 engine.open_stage_with(capacity, job.priority, options).map_err(engine_fault)?
             }
         };
+        let paged_rows = self.paged_rows(model);
         let upstream = job.upstream.map_or(Lineage::TOKENS, Lineage);
         let session = self.session.insert(session);
         session.set_upstream(job.upstream.and(Provenance::decode(&job.provenance)));
@@ -256,7 +264,7 @@ impl Work {
         let mut outcome = Outcome::default();
         (outcome.held, outcome.lineage) = (resumed.held, Some(resumed.lineage.0));
         outcome.provenance = provenance(session);
-        outcome.paged_rows = paged_chunk_rows(engine);
+        outcome.paged_rows = paged_rows;
         let lookup = resumed.lookup;
         outcome.reuse = Reuse {
             disk_tokens: lookup.disk_tokens as u32,
