@@ -1,9 +1,12 @@
 //! Long chunks with experts on disk.
 
+use coel_adapters::{Adapter, Lora, Target};
+
 use super::{
     families::{bench_of, prompt},
     *,
 };
+use crate::nn::adapter::LoadedAdapter;
 
 /// Moves the bench's experts to disk, behind a cache of `cache_bytes`.
 fn page(bench: &mut Bench, cache_bytes: u64) {
@@ -11,6 +14,15 @@ fn page(bench: &mut Bench, cache_bytes: u64) {
     for id in bench.worker.executor.on_device() {
         bench.worker.executor.load_expert_on_disk(id, &bench.checkpoint.expert(id)).unwrap();
     }
+}
+
+/// The bundled model with half of its experts' bytes as cache, and the bytes of all.
+fn half_paged() -> (Bench, u64) {
+    let mut bench = Bench::new();
+    let experts = bench.worker.executor.on_device();
+    let bytes: u64 = experts.iter().map(|id| bench.checkpoint.expert(*id).data_bytes()).sum();
+    page(&mut bench, bytes / 2);
+    (bench, bytes)
 }
 
 fn paged_bench(family: &str) -> (Bench, tempfile::TempDir) {
@@ -134,4 +146,81 @@ fn a_chunk_sends_the_calls_of_a_layer_together() {
     let elsewhere = routes.iter().flatten().flatten().filter(|route| route.expert % 3 == 0).count();
     assert_eq!(advanced.pairs_elsewhere, elsewhere as u64);
     assert!((advanced.logits, routes) == other.alone(&input));
+}
+
+#[test]
+fn the_experts_of_decode_survive_a_prompt() {
+    let (mut bench, _) = half_paged();
+    let misses_of_step = |bench: &mut Bench| {
+        let before = bench.engine.offload_stats().misses;
+        prefill(bench, &[7]);
+        bench.worker.executor.settle();
+        bench.engine.offload_stats().misses - before
+    };
+    assert!(misses_of_step(&mut bench) > 0);
+    prefill(&mut bench, &tokens(300, 1));
+    assert_eq!(misses_of_step(&mut bench), 0);
+}
+
+#[test]
+fn a_chunk_applies_an_adapter_to_the_trunk_and_the_experts() {
+    let (mut usual, _usual) = bench_of("qwen3-moe", 4096);
+    let (mut paged, _paged) = paged_bench("qwen3-moe");
+    let input = prompt(400, 1);
+    let plain = prefill(&mut usual, &input).logits;
+    let spec = usual.checkpoint.spec().clone();
+    let mut adapter = Adapter::new(&spec);
+    for id in layout::experts(spec.config()).step_by(2) {
+        let layer = usize::from(id.layer);
+        for target in Target::of_expert(id.index).into_iter().chain([Target::ATTENTION[0]]) {
+            let [outputs, inputs] = target.shape(&spec, layer).unwrap();
+            let lora = Lora::new(1, 2.0, vec![0.1; inputs], vec![0.1; outputs]).unwrap();
+            adapter.layers.entry(layer).or_default().insert(target, lora);
+        }
+    }
+    let adapter = Arc::new(LoadedAdapter::new(&spec, &adapter, [1; 32]).unwrap());
+    for engine in [&mut usual.engine, &mut paged.engine] {
+        *engine = engine.with_sessions(engine.session_options().clone().with_adapter(Some(adapter.clone())));
+    }
+    let adapted = prefill(&mut paged, &input).logits;
+    assert!(adapted != plain && adapted == prefill(&mut usual, &input).logits);
+    assert_eq!(paged.engine.activity().batches, 1);
+}
+
+/// Serves a peer's prompt that needs every expert, in two calls per layer. Returns the bytes that were read.
+fn serve_prompt(bench: &mut Bench) -> u64 {
+    let before = bench.engine.offload_stats().bytes_read;
+    let config = bench.checkpoint.config().clone();
+    for layer in config.sparse_layers() {
+        let answers = [0, 1].map(|row| {
+            let (reply, answer) = oneshot::channel();
+            let rows = vec![0.5; 128 * config.hidden_size];
+            let experts = (0..config.num_experts as u16).map(|index| (index, vec![row])).collect();
+            let call = RemoteCall { layer: layer as u16, rows, format: RowFormat::F32, experts, terms: Vec::new() };
+            bench.worker.work(Job::RunExperts { call, reply });
+            answer
+        });
+        for mut answer in answers {
+            loop {
+                bench.round();
+                if let Ok(result) = answer.try_recv() {
+                    assert!(result.is_ok());
+                    break;
+                }
+                block_on(poll_fn(|context| bench.worker.executor.poll_disk(context)));
+            }
+        }
+    }
+    bench.engine.offload_stats().bytes_read - before
+}
+
+#[test]
+fn a_host_reads_ahead_and_keeps_its_residents_through_a_peers_prompts() {
+    let (mut bench, bytes) = half_paged();
+    assert!(serve_prompt(&mut bench) < bytes * 11 / 10);
+    assert!(bench.engine.offload_stats().prefetch_used > 0);
+    for _ in 0..2 {
+        let read = serve_prompt(&mut bench);
+        assert!(read < bytes * 17 / 20, "{read} of {bytes}");
+    }
 }
