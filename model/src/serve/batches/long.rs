@@ -85,6 +85,7 @@ impl Batches {
     pub(super) fn fit_long_chunks(&mut self, executor: &mut Executor) {
         let streams = self.state.options.rows_max >= CHUNK_ROWS && executor.can_stream();
         self.long.lendable_bytes = streams.then(|| executor.lendable_bytes());
+        executor.lend_to_images(self.gathered_image_bytes());
         if executor.is_chunk_over_budget()
             && let Some(index) = self.in_flight.iter().position(|batch| batch.stream.is_some())
             && let Some(batch) = self.in_flight.remove(index)

@@ -110,6 +110,14 @@ impl Batches {
         fetches.filter_map(|fetch| Some((fetch.key, fetch.rows()?))).collect()
     }
 
+    /// The memory of all but the first image of each session that is not in a streamed chunk.
+    pub(super) fn gathered_image_bytes(&self) -> u64 {
+        let streamed = self.in_flight.iter().find(|batch| batch.stream.is_some()).map(|batch| batch.entries[0].session);
+        let waiting = self.fetches.iter().filter(|(session, _)| Some(**session) != streamed);
+        let gathered = waiting.flat_map(|(_, fetches)| fetches.iter().skip(1));
+        gathered.map(|fetch| 4 * (fetch.shape[0] * fetch.shape[1]) as u64).sum()
+    }
+
     /// The position up to which a submitted request lacks no image rows.
     pub(super) fn fetched_end(&self, request: &OpenRequest) -> usize {
         // Layers that read no rows fetch none.

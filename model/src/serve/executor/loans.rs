@@ -1,4 +1,4 @@
-//! Lends memory of the disk cache to rows that wait for experts: those of a long chunk, and of peers' calls.
+//! Lends memory of the disk cache to rows that wait for experts: those of a long chunk, of its images, and of peers' calls.
 //!
 //! Invariant: the cache keeps at least half of its memory, and enough to read any expert.
 
@@ -13,6 +13,8 @@ const PADDING_BYTES: u64 = 1 << 20;
 #[derive(Default)]
 pub(super) struct Loans {
     chunk_bytes: u64,
+    /// The image rows of chunks that have not begun.
+    image_bytes: u64,
     /// The rows and outputs of the calls that wait for the disk.
     call_bytes: u64,
     /// The bytes that the cache has given up.
@@ -51,6 +53,14 @@ impl Executor {
         self.update_loans();
     }
 
+    /// Sets the loan for image rows that no chunk's loan covers.
+    pub(crate) fn lend_to_images(&mut self, bytes: u64) {
+        if bytes != self.loans.image_bytes {
+            self.loans.image_bytes = bytes;
+            self.update_loans();
+        }
+    }
+
     pub(super) fn lend_to_call(&mut self, call: &RemoteCall) {
         self.loans.call_bytes += self.call_bytes(call);
         self.update_loans();
@@ -74,7 +84,7 @@ impl Executor {
     fn wanted_bytes(&self) -> u64 {
         // The engine's buffers hold one full call.
         let buffered = CHUNK_ROWS * (1 + self.state.config.num_experts_per_tok) * self.state.spec.expert_row_width();
-        self.loans.chunk_bytes + self.loans.call_bytes.saturating_sub(4 * buffered as u64)
+        self.loans.chunk_bytes + self.loans.image_bytes + self.loans.call_bytes.saturating_sub(4 * buffered as u64)
     }
 
     fn update_loans(&mut self) {
