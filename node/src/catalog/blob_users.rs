@@ -49,12 +49,12 @@ impl UsedBlobs {
         used
     }
 
-    /// Adds the tower, the MTP layer and the adapters of a model that the log does not list, so that it can be
+    /// Adds the tower, MTP layer, frame and adapters of a model that the log does not list, so that it can be
     /// restored. Reads from the disk.
     pub(crate) fn add_noted(&mut self, data: &Path, blobs: &Blobs, model: ModelId) {
         self.ids.extend(read_note(data, model).map(|entry| entry.weights.id));
         let Some(record) = records::read(data, model) else { return };
-        self.ids.extend(record.mtp.as_ref().map(|blob| blob.id));
+        self.ids.extend(record.mtp.iter().chain(&record.frame).map(|blob| blob.id));
         for version in record.adapters.values().flatten() {
             self.ids.insert(version.manifest);
             self.ids.extend(adapter_layers(version.manifest, blobs).unwrap_or_default());

@@ -20,6 +20,11 @@ pub(crate) fn census_id(entry: &EncoderEntry) -> ModelId {
     ModelId(entry.weights.id.0)
 }
 
+/// Whether two towers give the same output, whatever their sources.
+pub(crate) fn is_same_tower(first: &EncoderEntry, second: &EncoderEntry) -> bool {
+    first.weights.id == second.weights.id && first.config == second.config
+}
+
 /// The registered model that an id in the census belongs to, and a name for messages.
 pub(crate) fn owner(state: &MeshState, id: ModelId) -> (ModelId, String) {
     let model = state.encoders().find(|(_, entry)| census_id(entry) == id).map_or(id, |(model, _)| model);

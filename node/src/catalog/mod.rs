@@ -12,4 +12,5 @@ pub(crate) mod records;
 pub mod registry;
 pub(crate) mod truncated;
 pub(crate) mod unregistered;
+pub(crate) mod variants;
 pub(crate) mod work;

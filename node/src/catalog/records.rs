@@ -8,11 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use coel_store::internal::{MeshState, Provenance};
+use coel_store::internal::{EncoderEntry, MeshState, Provenance};
 use coel_store::{AdapterVersion, AttachedManifest, BlobEntry, MeshId, ModelId, NodeId, Wish, cbor, replace_file};
 use serde::{Deserialize, Serialize};
 
 use super::inventory::fate::{Fate, fate};
+use super::registry::ExtraFiles;
 
 const PREFIX: &str = "model-record-";
 const SUFFIX: &str = ".cbor";
@@ -22,12 +23,17 @@ const SUFFIX: &str = ".cbor";
 pub(crate) struct Record {
     /// The mesh in which this node first had the model.
     pub origin: MeshId,
+    /// The mesh that these facts are from.
+    pub mesh: MeshId,
     pub name: String,
     pub aliases: BTreeSet<String>,
     pub source: Option<String>,
     pub provenance: Option<Box<Provenance>>,
     pub attached: Option<AttachedManifest>,
     pub mtp: Option<Arc<BlobEntry>>,
+    pub frame: Option<Arc<BlobEntry>>,
+    pub tower: Option<Arc<EncoderEntry>>,
+    pub files: ExtraFiles,
     pub adapters: BTreeMap<String, Vec<AdapterVersion>>,
 }
 
@@ -42,12 +48,16 @@ pub(crate) fn of_state(state: &MeshState) -> BTreeMap<ModelId, Record> {
         let aliases = state.aliases.iter().filter(|(_, target)| *target == id);
         let record = Record {
             origin: state.mesh,
+            mesh: state.mesh,
             name: model.registration.name.clone(),
             aliases: aliases.map(|(alias, _)| alias.clone()).collect(),
             source: model.registration.source.clone(),
             provenance: model.details.provenance.clone(),
             attached: model.details.attached,
             mtp: model.details.mtp.clone(),
+            frame: model.details.frame.clone(),
+            tower: model.details.tower.clone(),
+            files: model.details.files.clone(),
             adapters: model.deployment.adapters.clone(),
         };
         records.insert(*id, record);

@@ -11,6 +11,8 @@ use coel_store::state::apply::NAME_BYTES_MAX;
 use coel_store::{Attachment, Model, ModelDetails, ModelId, Update, cbor, replace_file};
 use serde::{Deserialize, Serialize};
 
+use super::encoders::is_same_tower;
+
 const PREFIX: &str = "unregistered-";
 const SUFFIX: &str = ".cbor";
 /// Size limit of a file: enough for two log entries and a ladder's maximum number of hashes.
@@ -88,7 +90,7 @@ impl Unregistered {
     /// does not cover its tower, so both sides of a partition can assign it.
     pub fn has_other_tower(&self, state: &MeshState) -> bool {
         let towers = self.details.tower.as_ref().zip(state.record(self.id).details.tower.as_ref());
-        towers.is_some_and(|(own, known)| own.weights.id != known.weights.id || own.config != known.config)
+        towers.is_some_and(|(own, known)| !is_same_tower(own, known))
     }
 
     /// The attachments that this record has and the log's details (`known`) lack.
@@ -117,12 +119,21 @@ impl Unregistered {
         all
     }
 
+    /// Registers the model `name` again if only this record has its frame, which no attachment carries.
+    fn frame_update(&self, name: &str, known: &ModelDetails) -> Option<Update> {
+        let frame = self.details.frame.clone().filter(|_| known.frame.is_none() && !self.is_attachment)?;
+        let mut details = ModelDetails::default();
+        details.frame = Some(frame);
+        details.embedder.clone_from(&known.embedder);
+        Some(Update::RegisterModel { id: self.id, model: Model { name: name.into(), ..self.model.clone() }, details })
+    }
+
     /// The log updates that add this model to `state`. They never replace an existing model or name.
     pub fn updates(&self, state: &MeshState) -> Vec<Update> {
         let (id, name) = (self.id, self.name_in(state));
         let (register, attachments) = match state.models.get(&id) {
             Some(_) if self.has_other_tower(state) => return Vec::new(),
-            Some(known) => (None, self.attachments(&known.details)),
+            Some(known) => (self.frame_update(&name, &known.details), self.attachments(&known.details)),
             None if self.is_attachment => return Vec::new(),
             None => {
                 let (model, details) =
@@ -236,6 +247,20 @@ mod tests {
             [Update::Alias { name: "copy".into(), model: Some(base.id) }]
         );
         assert!(with_tower("tuned", 2).updates(&state).is_empty());
+    }
+
+    #[test]
+    fn a_registered_model_gains_the_frame_of_a_local_import() {
+        let mut state = MeshState::default();
+        let mut again = imported(1, "b");
+        again.details.frame = Some(BlobEntry::of(b"frame").into());
+        for model in [&imported(1, "a"), &again] {
+            for update in model.updates(&state) {
+                state.apply_update(&update, None).unwrap();
+            }
+        }
+        assert_eq!(state.record(again.id).details.frame, again.details.frame);
+        assert!(again.updates(&state).is_empty());
     }
 
     #[test]

@@ -24,8 +24,8 @@ use crate::catalog::cloud::CloudModels;
 use crate::catalog::encoders::note_path;
 use crate::catalog::imports::{Imports, rungs_path};
 use crate::catalog::inventory::fate::Fate;
-use crate::catalog::records;
 use crate::catalog::registry::{ModelRegistry, extra_files_path};
+use crate::catalog::{records, variants};
 use crate::mesh::weights::quota::Disk;
 
 /// The pause after a purge that could not finish. It doubles up to the maximum, since each attempt is a log entry.
@@ -249,11 +249,17 @@ impl PurgeHandles {
         let mut state = mesh_state(view.log());
         let mut written = BTreeMap::new();
         loop {
-            let current = records::of_state(&state.borrow_and_update());
+            let log = state.borrow_and_update().clone();
+            let current = records::of_state(&log);
             if current != written {
                 let data = self.data.clone();
                 let copy = current.clone();
-                match run_blocking(move || records::write(&data, copy)).await {
+                let blobs = self.blobs.clone();
+                let write = move || {
+                    variants::set_aside(&data, &blobs, &log)?;
+                    records::write(&data, copy)
+                };
+                match run_blocking(write).await {
                     Ok(()) => written = current,
                     Err(error) => debug!(%error, "cannot save the records of the models yet"),
                 }

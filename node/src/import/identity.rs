@@ -10,10 +10,9 @@ use coel_model::internal::USER_TEMPLATE;
 use coel_store::internal::EncoderEntry;
 use coel_store::{BlobId, Manifest, ManifestError, ModelDetails, ModelId};
 
+use crate::catalog::encoders::is_same_tower;
 use crate::catalog::registry::ExtraFiles;
-
-/// Separates a variant's hash from the name of its architecture.
-const VARIANT: char = '+';
+use crate::catalog::variants::VARIANT;
 
 /// A checkpoint's vision tower.
 pub(super) enum Tower {
@@ -107,7 +106,7 @@ impl Content<'_> {
     /// Whether this is `model`, given that their manifests list the same blobs.
     fn matches(&self, model: &Registered<'_>) -> bool {
         let has_tower = match (self.tower, &model.details.tower) {
-            (Tower::Found(own), Some(known)) => own.weights.id == known.weights.id && own.config == known.config,
+            (Tower::Found(own), Some(known)) => is_same_tower(own, known),
             (Tower::Found(_), None) | (Tower::Absent, Some(_)) => model.relation < Relation::Foreign,
             (Tower::Unusable, Some(_)) => false,
             (Tower::Absent | Tower::Unusable, None) => true,

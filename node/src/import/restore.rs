@@ -21,6 +21,7 @@ use crate::catalog::inventory::fate::Fate;
 use crate::catalog::records::{self, Record};
 use crate::catalog::registry::{ModelMeta, held_extra_files};
 use crate::catalog::unregistered::Unregistered;
+use crate::catalog::variants;
 use crate::catalog::work::NOTE;
 use crate::mesh::consensus::updates::UpdateError;
 use crate::mesh::weights::quota::Disk;
@@ -29,8 +30,17 @@ use coel_api::service::ModelInfo;
 /// The name of a model that has no [`Record`].
 const NAME: &str = "model";
 
+async fn set_variants_aside(importer: &Importer) {
+    let node = importer.clone();
+    let saved = run_blocking(move || variants::set_aside(&node.data, &node.blobs, &node.view.unscoped().mesh()));
+    if let Err(error) = saved.await {
+        warn!(%error, "cannot save a model whose id the mesh has given to another");
+    }
+}
+
 /// The names of the models that this node has from another mesh or from a lost log.
 pub(crate) async fn brought(importer: &Importer) -> Vec<String> {
+    set_variants_aside(importer).await;
     let node = importer.clone();
     run_blocking(move || {
         let mut models = records::unlisted(&node.data, &node.view.unscoped().mesh(), node.view.node());
@@ -58,6 +68,7 @@ pub(crate) async fn restore_with_notes(
     name: Option<String>,
     notes: &mut Vec<String>,
 ) -> Result<ModelInfo, String> {
+    set_variants_aside(importer).await;
     let (first, further) = restore_next(importer, name, notes).await?;
     for _ in 0..further {
         match restore_next(importer, None, notes).await {
@@ -112,10 +123,12 @@ async fn restore_next(
     let (data, own, mut details) = (importer.data.clone(), manifest.clone(), ModelDetails::default());
     let (files, ladder, encoder) =
         run_blocking(move || (held_extra_files(&data, id), restored(&data, id, &own), read_note(&data, id))).await;
+    let encoder = encoder.or_else(|| record.as_ref()?.tower.as_deref().cloned());
     let source = ladder.as_ref().and_then(|ladder| ladder.rung(ladder.registered())?.location.clone());
     let mut model = Model { name: name.clone(), manifest_bytes, source, ..Model::default() };
     if let Some(record) = &record {
         details.mtp = record.mtp.clone().filter(|blob| importer.blobs.has(&blob.id));
+        details.frame = record.frame.clone().filter(|blob| importer.blobs.has(&blob.id));
         // The provenance of a local import names a node of the former mesh.
         if record.source.is_some() {
             model.source.clone_from(&record.source);
@@ -132,6 +145,13 @@ async fn restore_next(
     } else {
         details.tower = encoder.map(Arc::new);
         prepare_chat_model(importer, id, &model, &mut details, notes).await?;
+    }
+    if let Some(record) = &record {
+        // The log lists the model before its adapters, which must not make a variant of it.
+        let adopted = Record { mesh: log.mesh, ..record.clone() };
+        let data = importer.data.clone();
+        let written = run_blocking(move || records::write(&data, [(id, adopted)].into())).await;
+        written.map_err(|error| format!("the record of '{name}' cannot be written: {error}"))?;
     }
     let registered = importer.view.update_or_local(Update::RegisterModel { id, model, details }).await;
     registered.map_err(|error| format!("the model could not be registered: {error}"))?;

@@ -8,12 +8,14 @@ use std::sync::Arc;
 use coel_model::tools::assembly::{Assembly, Run, WeightFile};
 use coel_os::file::Stamp;
 use coel_store::internal::EncoderEntry;
-use coel_store::{BlobEntry, BlobId, Blobs, CHUNK_BYTES, Manifest, PartEntry, Slices, free_disk_bytes};
+use coel_store::{BlobEntry, BlobId, Blobs, CHUNK_BYTES, Manifest, ModelDetails, PartEntry, Slices, free_disk_bytes};
 
 use super::{PARTIAL, Stock, explain, fetch};
 use crate::base::system::run_blocking;
+use crate::catalog::encoders::read_note;
 use crate::catalog::frame::{LENGTH_BYTES, Layout, OriginalFile};
 use crate::catalog::inventory::parts::ModelPart;
+use crate::catalog::records;
 use crate::config::Size;
 
 /// The reason that the original files cannot be written.
@@ -75,11 +77,25 @@ async fn obtain_blob(model: &Stock, name: &'static str, blob: &BlobEntry) -> Res
     run_blocking(move || read_header(&blobs, &blob)).await.ok_or(Unavailable::Missing(name))
 }
 
+/// The log's details of the model, or else the blobs that its record lists. Blocks.
+fn details_of(model: &Stock) -> Option<Arc<ModelDetails>> {
+    if let Some(logged) = model.state.models.get(&model.model) {
+        return Some(logged.details.clone());
+    }
+    let record = records::read(&model.data, model.model)?;
+    let mut details = ModelDetails::default();
+    details.frame = record.frame;
+    details.mtp = record.mtp;
+    details.tower = record.tower;
+    details.embedder = read_note(&model.data, model.model).filter(|_| model.is_encoder()).map(Arc::new);
+    Some(Arc::new(details))
+}
+
 impl Originals {
     /// `written` lists the blobs that the export reads in any case.
     pub async fn obtain(model: &Stock, written: &[BlobId]) -> Result<Self, Unavailable> {
-        model.state.registration(model.model).ok_or(Unavailable::LogLost)?;
-        let details = &model.state.record(model.model).details;
+        let stock = model.clone();
+        let details = run_blocking(move || details_of(&stock)).await.ok_or(Unavailable::LogLost)?;
         let frame = details.frame.as_deref().ok_or(Unavailable::NotKept)?;
         let header = obtain_blob(model, "frame", frame).await?;
         let layout = Layout::decode(&header).ok_or(Unavailable::Inconsistent)?;

@@ -1,0 +1,101 @@
+//! Gives a model on this disk an id of its own if the mesh has the same id without its tower or its adapters.
+//!
+//! An id covers neither, so two meshes can give it to different models. Under the new id the model is unlisted: `gc`
+//! keeps it, and `coel model restore` adds it.
+
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+use std::{fs, io};
+
+use coel_store::internal::MeshState;
+use coel_store::{AttachedManifest, BlobId, Blobs, Manifest, ModelId, cbor, replace_file};
+
+use super::blob_users::manifest_of;
+use super::encoders::{is_same_tower, write_note};
+use super::imports::rungs_path;
+use super::records::{self, Record};
+use super::registry::extra_files_path;
+
+/// Separates a variant's hash from the name of its architecture.
+pub(crate) const VARIANT: char = '+';
+
+/// A command and the task that keeps the records may find the same model.
+static WRITING: Mutex<()> = Mutex::new(());
+
+/// Whether `own` has a tower or an adapter version that `listed` lacks.
+fn has_more(own: &Record, listed: &Record) -> bool {
+    let has_tower = match (&own.tower, &listed.tower) {
+        (Some(own), Some(listed)) => !is_same_tower(own, listed),
+        (own, _) => own.is_some(),
+    };
+    let is_listed = |id: BlobId| listed.adapters.values().flatten().any(|version| version.manifest == id);
+    has_tower || own.adapters.values().flatten().any(|version| !is_listed(version.manifest))
+}
+
+/// Must succeed before the records of `state` replace those of another mesh. Blocks.
+pub(crate) fn set_aside(data: &Path, blobs: &Blobs, state: &MeshState) -> io::Result<()> {
+    let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+    for (id, listed) in records::of_state(state) {
+        if let Some(own) = records::read(data, id)
+            && own.mesh != state.mesh
+            && !state.follows(own.mesh)
+            && has_more(&own, &listed)
+        {
+            copy_as_variant(data, blobs, id, own)?;
+        }
+    }
+    Ok(())
+}
+
+fn copy_as_variant(data: &Path, blobs: &Blobs, id: ModelId, mut record: Record) -> io::Result<()> {
+    let Some(source) = manifest_of(id, None, blobs, None) else { return Ok(()) };
+    let hash = BlobId::of(&cbor::to_vec(&record).map_err(io::Error::other)?);
+    let plain = source.architecture.split(VARIANT).next().unwrap_or_default();
+    let encode = |manifest: &Manifest| {
+        let architecture = format!("{plain}{VARIANT}{hash}");
+        Manifest { architecture, ..manifest.clone() }.encode().map_err(io::Error::other)
+    };
+    let (encoded, variant) = encode(&source)?;
+    if records::read(data, variant).is_some() {
+        return Ok(());
+    }
+    // The manifest makes the model restorable, so the files that determine its output go first.
+    if let Some(tower) = &record.tower {
+        write_note(data, variant, tower)?;
+    }
+    replace_file(&extra_files_path(data, variant), &serde_json::to_vec(&record.files)?)?;
+    if let Ok(rungs) = fs::read(rungs_path(data, id)) {
+        replace_file(&rungs_path(data, variant), &rungs)?;
+    }
+    blobs.put(&encoded).map_err(io::Error::other)?;
+    if let Some(sliced) = record.attached.take().and_then(|attached| manifest_of(attached.id, None, blobs, None)) {
+        let (encoded, attached) = encode(&sliced)?;
+        blobs.put(&encoded).map_err(io::Error::other)?;
+        record.attached = Some(AttachedManifest::new(attached, encoded.len() as u64));
+    }
+    records::write(data, [(variant, record)].into())
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::internal::EncoderEntry;
+    use coel_store::{BlobEntry, Model, ModelDetails, Update};
+
+    use super::*;
+
+    fn with_tower(weights: Option<u8>) -> Record {
+        let id = ModelId([1; 32]);
+        let mut state = MeshState::default();
+        let update = Update::RegisterModel { id, model: Model::default(), details: ModelDetails::default() };
+        state.apply_update(&update, None).unwrap();
+        let tower = weights.map(|byte| EncoderEntry { weights: BlobEntry::of(&[byte]), ..Default::default() }.into());
+        Record { tower, ..records::of_state(&state).remove(&id).unwrap() }
+    }
+
+    #[test]
+    fn only_a_tower_that_the_mesh_lacks_makes_a_variant() {
+        let pairs = [(Some(1), Some(2)), (Some(1), None), (Some(1), Some(1)), (None, Some(1))];
+        let found = pairs.map(|(own, listed)| has_more(&with_tower(own), &with_tower(listed)));
+        assert_eq!(found, [true, true, false, false]);
+    }
+}
