@@ -75,9 +75,13 @@ impl Takeover {
     }
 }
 
-/// Whether a handover of the last copies in `before` also covers the models and encoders of `now`.
+/// Whether a handover of the last copies in `before` also covers the models, encoders, frames and MTP layers of `now`.
 pub fn has_same_weights(before: &MeshState, now: &MeshState) -> bool {
-    now.models.keys().eq(before.models.keys()) && now.encoders().eq(before.encoders())
+    let has_same_extras = now.models.iter().all(|(id, record)| {
+        let earlier = &before.record(*id).details;
+        record.details.frame == earlier.frame && record.details.mtp == earlier.mtp
+    });
+    has_same_extras && now.models.keys().eq(before.models.keys()) && now.encoders().eq(before.encoders())
 }
 
 #[cfg(test)]

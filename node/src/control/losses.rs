@@ -60,5 +60,11 @@ fn unadvertised(state: &MeshState, blobs: &Blobs) -> Vec<(String, BTreeSet<BlobI
             }
         }
     }
+    for record in state.models.values() {
+        if let Some(frame) = &record.details.frame {
+            let what = format!("the headers for exporting the original files of '{}'", record.registration.name);
+            parts.push((what, BTreeSet::from([frame.id])));
+        }
+    }
     parts
 }

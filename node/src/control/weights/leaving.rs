@@ -44,7 +44,7 @@ pub(crate) async fn hand_over(node: &CommandHandles, checks: &mut Checks, talk: 
         Err(_) if !has_manifest => return Ok(()),
         Err(why) => return Err(why),
     };
-    for stock in stock.tower().into_iter().chain([stock]) {
+    for stock in stock.tower().into_iter().chain(stock.extras()).chain([stock]) {
         hand_over_stock(node, &stock, checks, talk).await?;
     }
     Ok(())

@@ -51,6 +51,9 @@ struct PushRequest {
     /// Set if `parts` are those of the model's encoder.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_encoder: bool,
+    /// Set if `parts` are those of [`Stock::extras`]. This overrides `is_encoder`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_extra: bool,
 }
 
 /// Asks a member to delete the files that belong to no model. Earlier releases refuse it as malformed.
@@ -83,8 +86,15 @@ pub(crate) async fn push_to(
     talk: &Talk,
 ) -> Result<Report, String> {
     stock.running()?;
-    let request =
-        PushRequest { version: VERSION, model: stock.model, which, precision, parts: Vec::new(), is_encoder: false };
+    let request = PushRequest {
+        version: VERSION,
+        model: stock.model,
+        which,
+        precision,
+        parts: Vec::new(),
+        is_encoder: false,
+        is_extra: false,
+    };
     ask(stock, stock.member(to)?, &request, talk).await
 }
 
@@ -96,7 +106,9 @@ pub(super) async fn push_parts(
     talk: &Talk,
 ) -> Result<Report, String> {
     let (model, which, parts, is_encoder) = (stock.model, Selection::All, parts.to_vec(), stock.is_encoder());
-    ask(stock, node, &PushRequest { version: VERSION, model, which, precision: None, parts, is_encoder }, talk).await
+    let is_extra = stock.extras().is_some_and(|extras| extras.manifest.same_content(&stock.manifest));
+    let request = PushRequest { version: VERSION, model, which, precision: None, parts, is_encoder, is_extra };
+    ask(stock, node, &request, talk).await
 }
 
 async fn ask(stock: &Stock, node: NodeId, request: &PushRequest, talk: &Talk) -> Result<Report, String> {
@@ -179,7 +191,9 @@ async fn answer(
         if request.model != stock.model {
             return Err(format!("this node does not know the model {} yet", request.model));
         }
-        if request.is_encoder && !stock.is_encoder() {
+        if request.is_extra {
+            stock = stock.extras().ok_or("this node does not know the model's frame or MTP layer yet")?;
+        } else if request.is_encoder && !stock.is_encoder() {
             stock = stock.tower().ok_or("this node does not know the model's vision tower yet")?;
         }
         let PushRequest { which, precision, parts, .. } = request;
@@ -229,8 +243,15 @@ mod tests {
     fn messages_round_trip() {
         let which = Selection::These { experts: vec!["3.17".parse().unwrap()], layers: vec![2] };
         let (precision, parts) = (Some(Precision::Q8), vec![(u16::MAX.into(), Precision::Exact); PARTS_MAX]);
-        let request =
-            PushRequest { version: VERSION, model: ModelId([1; 32]), which, precision, parts, is_encoder: true };
+        let request = PushRequest {
+            version: VERSION,
+            model: ModelId([1; 32]),
+            which,
+            precision,
+            parts,
+            is_encoder: true,
+            is_extra: true,
+        };
         assert_eq!(decode(&encode(&request).unwrap()), Ok(request));
         let report = Report { did: [(Did::Fetched, Tally { blobs: 2, bytes: 1 << 40 })].into(), ..Report::default() };
         let step = Step { did: Did::Failed, part: "3.17".into(), slice: None, bytes: 3, note: Some("why".into()) };

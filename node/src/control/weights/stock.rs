@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use coel_model::weights::parts::PartKind;
 use coel_store::internal::{EncoderEntry, Ladder, MeshState, Nesting, Rung, Standing, standing};
-use coel_store::{BlobEntry, BlobId, Blobs, ExpertId, Manifest, ModelId, NodeId, Placement, Precision, Slice, Slices};
+use coel_store::{
+    BlobEntry, BlobId, Blobs, ExpertId, Manifest, ModelId, NodeId, PartEntry, Placement, Precision, Slice, Slices,
+};
 
 use super::running::Running;
 
@@ -92,6 +94,25 @@ impl Stock {
         let manifest = Arc::new(self.state.record(self.model).details.tower.as_ref()?.manifest());
         let running = self.running.clone().map(|running| Running { meta: None, ..running });
         Some(Self { manifest, running, ..self.clone() })
+    }
+
+    /// Named blobs that the model's manifest does not list. Like an encoder, they have no placement.
+    pub(super) fn of_blobs(&self, blobs: &[(&str, &BlobEntry)]) -> Self {
+        let part = |&(name, blob): &(&str, &BlobEntry)| PartEntry {
+            name: name.into(),
+            slices: Slices::exact_only(blob.clone()),
+        };
+        let manifest = Manifest { trunk: blobs.iter().map(part).collect(), ..EncoderEntry::default().manifest() };
+        let running = self.running.clone().map(|running| Running { meta: None, ..running });
+        Self { manifest: Arc::new(manifest), running, ..self.clone() }
+    }
+
+    /// The model's frame and MTP layer, if it has either.
+    pub(super) fn extras(&self) -> Option<Self> {
+        let details = &self.state.record(self.model).details;
+        let named = [("frame", &details.frame), ("mtp", &details.mtp)];
+        let blobs = Vec::from_iter(named.into_iter().filter_map(|(name, blob)| Some((name, blob.as_deref()?))));
+        (!blobs.is_empty()).then(|| self.of_blobs(&blobs))
     }
 
     /// Whether these are the weights of a tower or an embedding model, which have no placement and one precision.

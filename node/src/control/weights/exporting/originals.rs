@@ -8,7 +8,7 @@ use std::sync::Arc;
 use coel_model::tools::assembly::{Assembly, Run, WeightFile};
 use coel_os::file::Stamp;
 use coel_store::internal::EncoderEntry;
-use coel_store::{BlobEntry, BlobId, Blobs, CHUNK_BYTES, Manifest, ModelDetails, PartEntry, Slices, free_disk_bytes};
+use coel_store::{BlobEntry, BlobId, Blobs, CHUNK_BYTES, ModelDetails, free_disk_bytes};
 
 use super::{PARTIAL, Stock, explain, fetch};
 use crate::base::system::run_blocking;
@@ -47,13 +47,6 @@ pub(super) struct Originals {
     pub headers: Vec<Vec<u8>>,
 }
 
-fn stock_of(model: &Stock, blobs: &[(&str, &BlobEntry)]) -> Stock {
-    let part =
-        |&(name, blob): &(&str, &BlobEntry)| PartEntry { name: name.into(), slices: Slices::exact_only(blob.clone()) };
-    let manifest = Manifest { trunk: blobs.iter().map(part).collect(), ..EncoderEntry::default().manifest() };
-    Stock { manifest: Arc::new(manifest), ..model.clone() }
-}
-
 /// Blocks.
 fn read_header(blobs: &Blobs, blob: &BlobEntry) -> Option<Vec<u8>> {
     blobs.verify(blob).ok()?;
@@ -67,7 +60,7 @@ fn read_header(blobs: &Blobs, blob: &BlobEntry) -> Option<Vec<u8>> {
 
 /// Brings a blob to this disk, and returns its header.
 async fn obtain_blob(model: &Stock, name: &'static str, blob: &BlobEntry) -> Result<Vec<u8>, Unavailable> {
-    let stock = stock_of(model, &[(name, blob)]);
+    let stock = model.of_blobs(&[(name, blob)]);
     if stock.running.is_some() {
         let part = ModelPart::all(&stock.manifest).pop().ok_or(Unavailable::Inconsistent)?;
         fetch(&stock, &part).await.map_err(Unavailable::Fetch)?;
@@ -117,7 +110,7 @@ impl Originals {
         if !needed.is_empty() {
             return Err(Unavailable::Inconsistent);
         }
-        Ok(Self { layout, stock: stock_of(model, &blobs), headers })
+        Ok(Self { layout, stock: model.of_blobs(&blobs), headers })
     }
 
     pub fn has_tower(&self) -> bool {
