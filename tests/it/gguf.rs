@@ -210,6 +210,9 @@ async fn ngram_and_routing_tables_are_pulled_exported_and_imported_as_the_same_m
         let exported = published.folder.path().join(name);
         coel_at(&data, ["weights", "export", text(&exported), "--model", name]).await.printed();
         assert_same_file(&exported.join(format!("{name}.gguf")), &goldens.join(format!("{name}.gguf")));
+        let alone = published.folder.path().join(format!("{name}-alone.gguf"));
+        coel_at(&data, ["weights", "export", text(&alone), "--model", name]).await.printed();
+        assert_same_file(&alone, &goldens.join(format!("{name}.gguf")));
         for path in [exported, goldens.join(format!("{name}.gguf"))] {
             let imported = json(&coel_at(&data, ["model", "import", text(&path), "--name", name, "--json"]).await);
             assert_eq!(imported["id"], pulled["id"], "{path:?}");
