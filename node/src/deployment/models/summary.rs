@@ -206,6 +206,7 @@ impl Deployment {
             ModelState::Loading => view.why_not_loadable(id).or(progress.problem).or_else(of_peer).or_else(no_quorum),
             _ => progress.problem.or_else(of_peer).or_else(|| view.why_encoder_is_lost(id)),
         };
+        let problem = problem.or_else(|| self.loaded.adapters().why_lost().filter(|_| state != ModelState::Loading));
         let is_quantized = |name: &String| !["F32", "F16", "BF16"].contains(&name.as_str());
         let quantized = embedder.map(|it| it.weight_type.clone()).filter(is_quantized);
         ModelSummary {

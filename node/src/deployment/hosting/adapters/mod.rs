@@ -81,6 +81,8 @@ struct Inner {
     /// The versions that may have blobs on this node's disk: those in the log, and removed ones until their blobs are
     /// deleted.
     manifests: Mutex<BTreeMap<BlobId, Arc<Manifest>>>,
+    /// A current version that this node failed to copy and no live member has, with the reason.
+    lost: Mutex<Option<String>>,
     /// Held while a blob is fetched, stored or deleted.
     writing: tokio::sync::Mutex<()>,
 }
@@ -112,6 +114,11 @@ impl Adapters {
     /// fetch them.
     pub fn pin(&self, id: BlobId) -> Result<Pinned, AdapterError> {
         Ok(self.registry()?.node.blobs.pin(vec![id]))
+    }
+
+    /// The problem of an adapter that no live member has.
+    pub fn why_lost(&self) -> Option<String> {
+        self.0.lost.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// The memory of the loaded adapters.

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::sync::PoisonError;
 use std::time::Duration;
 
 use coel_store::{AdapterVersion, BlobId};
@@ -85,9 +86,18 @@ impl Registry {
         let current = catalog.values().filter_map(|versions| Some((versions.last()?, true)));
         let older = catalog.values().flat_map(|versions| versions.iter().rev().skip(1).map(|older| (older, false)));
         let (mut copied, versions) = (Ok(()), current.chain(older).collect::<Vec<_>>());
+        let mut lost = None;
         for (version, is_current) in versions {
-            copied = copied.and(self.copy(version, is_current).await);
+            let result = self.copy(version, is_current).await;
+            if let Err(why) = &result
+                && is_current
+                && self.copies(&[version.manifest]).await.values().all(|(_, peers)| *peers == 0)
+            {
+                lost = Some(why.clone());
+            }
+            copied = copied.and(result);
         }
+        *self.adapters.0.lost.lock().unwrap_or_else(PoisonError::into_inner) = lost;
         copied
     }
 
