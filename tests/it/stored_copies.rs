@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use coel_store::Blobs;
@@ -134,4 +134,31 @@ async fn a_joiner_restores_its_model_by_name_and_kicking_it_names_the_loss() {
     assert!(coel_at(&router, ["chat", "--model", "best", QUESTION]).await.printed().contains("Paris"));
     let kicked = coel_at(&router, ["kick", "2"]).await;
     assert!(kicked.stderr.contains("no remaining member has these parts of 'favourite'"), "{kicked:?}");
+}
+
+#[tokio::test]
+async fn a_tombstone_alone_deletes_a_model_from_a_disk_that_missed_its_removal() {
+    let _turn = turn().await;
+    let mut mesh = lone_node().await;
+    let data = mesh.nodes()[0].data();
+    coel_at(&data, ["model", "import", fixture().to_str().unwrap(), "--name", "old", "--wait"]).await.printed();
+    let below = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().map(|entry| entry.unwrap().path());
+    let is_record = |path: &PathBuf| {
+        path.to_string_lossy().contains("model-record-") && path.extension().is_some_and(|end| end == "cbor")
+    };
+    until(&mut mesh, 0, "the model has a record", |_| below(data.clone()).any(|path| is_record(&path))).await;
+    let files = below(data.join("blobs")).flat_map(below).chain(below(data.clone()).filter(is_record));
+    let mut saved = Vec::from_iter(files.filter_map(|path| Some((fs::read(&path).ok()?, path))));
+    coel_at(&data, ["rm", "old"]).await.printed();
+    until(&mut mesh, 0, "the model is purged", |_| !below(data.clone()).any(|path| is_record(&path))).await;
+    assert!(mesh.node(0).stop().await);
+
+    saved.retain(|(_, path)| !path.exists());
+    assert!(saved.len() > 1);
+    for (bytes, path) in &saved {
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, bytes).unwrap();
+    }
+    mesh.node(0).start(&Start::Again).await.unwrap();
+    until(&mut mesh, 0, "its files are gone again", |_| saved.iter().all(|(_, path)| !path.exists())).await;
 }
