@@ -33,6 +33,7 @@ pub fn is_job_message(bytes: &[u8]) -> bool {
 /// The logic that decides which weights stay on disk, for the simulator.
 pub mod inventory {
     pub use crate::catalog::inventory::checks::Checks;
+    pub use crate::catalog::inventory::fate::{Fate, fate, is_whole};
     pub use crate::catalog::inventory::ledger::*;
     pub use crate::catalog::inventory::replicas::*;
     pub use crate::catalog::inventory::share::DiskShare;

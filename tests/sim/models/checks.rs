@@ -204,22 +204,29 @@ impl Truth {
     /// Describes any work that an undisturbed mesh has yet to finish.
     pub fn unfinished(&self) -> Option<String> {
         let state = &self.latest;
+        let is_kept =
+            |id, part| state.members.values().any(|it| self.machines[machine_of(it)].disk.kept(id, part).is_some());
+        // An old version stays while the members lack a part of the new one.
+        let must_go = |id: &ModelId| {
+            let successor = state.tombstones.get(id).and_then(|tombstone| tombstone.successor);
+            successor.is_none_or(|new| catalog::parts(new).all(|part| is_kept(new, part)))
+        };
         let stale = state.members.values().map(machine_of).find_map(|machine| {
-            let id =
-                MODELS.iter().find(|id| !state.models.contains_key(id) && self.machines[machine].disk.has_any(**id))?;
+            let id = MODELS.iter().find(|id| {
+                !state.models.contains_key(id) && must_go(id) && self.machines[machine].disk.has_any(**id)
+            })?;
             Some(format!("{} was removed and is still on the disk of machine {machine}", name(*id)))
         });
         let residency = state.residency();
         // A new model stays pending while no member has its weights.
-        let is_kept =
-            |id, part| state.members.values().any(|it| self.machines[machine_of(it)].disk.kept(id, part).is_some());
         let is_due = |(id, wish): &(&ModelId, Wish)| {
             *wish != Wish::Added || catalog::parts(**id).all(|part| is_kept(**id, part))
         };
         let mut wishes = state.models.iter().filter_map(|(id, record)| Some((id, record.wish?)));
         let wish = wishes.find(is_due).map(|(id, wish)| format!("{wish:?} of {} is pending", name(*id)));
         let drain = residency.iter().find(|(_, it)| it.drain.is_some()).map(|(id, _)| format!("{} drains", name(*id)));
-        let removal = state.removed.keys().next().map(|id| format!("the removal of {} is open", name(*id)));
+        let removal =
+            state.removed.keys().find(|id| must_go(id)).map(|id| format!("the removal of {} is open", name(*id)));
         self.unserved().or(stale).or(wish).or(drain).or(removal)
     }
 }

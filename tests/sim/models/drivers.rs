@@ -301,7 +301,9 @@ impl Driver {
             let is_stopped = |id: ModelId| self.with(id, |it| it.admission.hosted().is_none());
             let whole = self.whole();
             let mut removed = whole.removed.iter();
-            removed.find(|(id, it)| it.awaits(node) && is_stopped(**id)).map(|(id, it)| (*id, it.number))
+            removed
+                .find(|(id, it)| it.awaits(node) && is_stopped(**id) && self.may_purge(**id))
+                .map(|(id, it)| (*id, it.number))
         };
         loop {
             let since = self.scene.edits();

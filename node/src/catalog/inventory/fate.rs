@@ -12,15 +12,17 @@ use super::parts::ModelPart;
 
 /// The log's verdict on a model that is on a node's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub enum Fate {
+    /// The log has no reason to delete it.
     Kept,
+    /// A user removed it.
     Removed,
     /// It may be deleted once this version [is whole](is_whole) on live members.
     ReplacedBy(ModelId),
 }
 
 /// The fate of `model` on `node`, which first had it in the mesh `origin`.
-pub(crate) fn fate(state: &MeshState, model: ModelId, node: NodeId, origin: Option<MeshId>) -> Fate {
+pub fn fate(state: &MeshState, model: ModelId, node: NodeId, origin: Option<MeshId>) -> Fate {
     let tombstone = state.tombstones.get(&model);
     // A removal does not cover a copy that a node brings from another mesh afterwards.
     let is_brought = origin.is_some_and(|mesh| mesh != state.mesh && !state.follows(mesh))
@@ -39,7 +41,7 @@ pub(crate) fn has_part(part: &ModelPart<'_>, blobs: &BTreeSet<BlobId>) -> bool {
 }
 
 /// Whether `blobs` include every file and part of the manifest.
-pub(crate) fn is_whole(manifest: &Manifest, blobs: &BTreeSet<BlobId>) -> bool {
+pub fn is_whole(manifest: &Manifest, blobs: &BTreeSet<BlobId>) -> bool {
     ModelPart::all(manifest).iter().all(|part| has_part(part, blobs))
 }
 

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coel_node::internal::inventory::{Checks, DiskShare, Judged, Ledger, Tenant, UsedBlobs, WeightFile, Worth, plan};
+use coel_node::internal::inventory::{
+    Checks, DiskShare, Fate, Judged, Ledger, Tenant, UsedBlobs, WeightFile, Worth, fate, is_whole, plan,
+};
 use coel_node::internal::last_copies;
 use coel_node::weights::tools::parts::ModelPart;
 use coel_store::{BlobId, ModelId, Precision, Update};
@@ -142,6 +144,15 @@ impl Driver {
         }
         self.discard(&going, "blobs collected", since).await;
         self.guards().collections -= 1;
+    }
+
+    /// Whether the product would delete the last copy of a removed model now.
+    pub fn may_purge(&self, model: ModelId) -> bool {
+        let fate = fate(&self.whole(), model, self.log.node_id(), None);
+        let Fate::ReplacedBy(new) = fate else { return fate == Fate::Removed };
+        let mut live: BTreeSet<_> = self.claims(&[new]).into_values().flatten().collect();
+        live.extend(self.disk(|disk| disk.files()).iter().filter(|file| file.is_whole).map(|file| file.id));
+        is_whole(&catalog::facts(new).manifest, &live)
     }
 
     /// Deletes a removed model's blobs. Returns `false` if some are pinned.
