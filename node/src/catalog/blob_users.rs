@@ -55,6 +55,7 @@ impl UsedBlobs {
         self.ids.extend(read_note(data, model).map(|entry| entry.weights.id));
         let Some(record) = records::read(data, model) else { return };
         self.ids.extend(record.mtp.iter().chain(&record.frame).map(|blob| blob.id));
+        self.ids.extend(record.tower.as_ref().map(|entry| entry.weights.id));
         for version in record.adapters.values().flatten() {
             self.ids.insert(version.manifest);
             self.ids.extend(adapter_layers(version.manifest, blobs).unwrap_or_default());

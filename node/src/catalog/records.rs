@@ -27,6 +27,8 @@ pub(crate) struct Record {
     pub mesh: MeshId,
     pub name: String,
     pub aliases: BTreeSet<String>,
+    /// Its names in another mesh that this mesh lacked, until a restore adds them.
+    pub brought_names: BTreeSet<String>,
     pub source: Option<String>,
     pub provenance: Option<Box<Provenance>>,
     pub attached: Option<AttachedManifest>,
@@ -51,6 +53,7 @@ pub(crate) fn of_state(state: &MeshState) -> BTreeMap<ModelId, Record> {
             mesh: state.mesh,
             name: model.registration.name.clone(),
             aliases: aliases.map(|(alias, _)| alias.clone()).collect(),
+            brought_names: BTreeSet::new(),
             source: model.registration.source.clone(),
             provenance: model.details.provenance.clone(),
             attached: model.details.attached,
@@ -76,12 +79,24 @@ pub(crate) fn write(data: &Path, records: BTreeMap<ModelId, Record>) -> io::Resu
         let stored = read(data, model);
         if let Some(stored) = &stored {
             record.origin = stored.origin;
+            record.brought_names.extend(stored.brought_names.iter().cloned());
+            record.brought_names.retain(|name| *name != record.name && !record.aliases.contains(name));
         }
         if stored.as_ref() != Some(&record) {
             replace_file(&path(data, model), &cbor::to_vec(&record).map_err(io::Error::other)?)?;
         }
     }
     Ok(())
+}
+
+/// The free names that models in `state` had in another mesh.
+pub(crate) fn brought_names(data: &Path, state: &MeshState) -> Vec<(ModelId, String)> {
+    let mut names = Vec::new();
+    for model in of_state(state).into_keys() {
+        let brought = read(data, model).map(|record| record.brought_names).unwrap_or_default();
+        names.extend(brought.into_iter().filter(|name| state.find(name).is_none()).map(|name| (model, name)));
+    }
+    names
 }
 
 /// The fate of a model in the data folder of `node`.

@@ -32,16 +32,19 @@ fn has_more(own: &Record, listed: &Record) -> bool {
     has_tower || own.adapters.values().flatten().any(|version| !is_listed(version.manifest))
 }
 
+/// Saves the variants, and the names of the equal models.
+///
 /// Must succeed before the records of `state` replace those of another mesh. Blocks.
 pub(crate) fn set_aside(data: &Path, blobs: &Blobs, state: &MeshState) -> io::Result<()> {
     let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
     for (id, listed) in records::of_state(state) {
-        if let Some(own) = records::read(data, id)
-            && own.mesh != state.mesh
-            && !state.follows(own.mesh)
-            && has_more(&own, &listed)
-        {
+        let is_foreign = |own: &Record| own.mesh != state.mesh && !state.follows(own.mesh);
+        let Some(own) = records::read(data, id).filter(is_foreign) else { continue };
+        if has_more(&own, &listed) {
             copy_as_variant(data, blobs, id, own)?;
+        } else if own.files == listed.files && own.tower.is_some() == listed.tower.is_some() {
+            let brought_names = own.aliases.into_iter().chain([own.name]).collect();
+            records::write(data, [(id, Record { brought_names, ..listed })].into())?;
         }
     }
     Ok(())

@@ -48,7 +48,8 @@ pub(crate) async fn brought(importer: &Importer) -> Vec<String> {
             let manifest = manifest_of(*id, record.attached, &node.blobs, None);
             *fate == Fate::Kept && manifest.is_some_and(|manifest| has_weights(&manifest, &node.blobs))
         });
-        models.into_iter().map(|(_, record, _)| record.name).collect()
+        let aliases = records::brought_names(&node.data, &node.view.unscoped().mesh());
+        models.into_iter().map(|(_, record, _)| record.name).chain(aliases.into_iter().map(|(_, name)| name)).collect()
     })
     .await
 }
@@ -69,6 +70,11 @@ pub(crate) async fn restore_with_notes(
     notes: &mut Vec<String>,
 ) -> Result<ModelInfo, String> {
     set_variants_aside(importer).await;
+    if let Some(renamed) = restore_names(importer, notes).await
+        && restorable(importer, &importer.view.mesh()).await.is_empty()
+    {
+        return Ok(renamed);
+    }
     let (first, further) = restore_next(importer, name, notes).await?;
     for _ in 0..further {
         match restore_next(importer, None, notes).await {
@@ -83,19 +89,32 @@ pub(crate) async fn restore_with_notes(
     Ok(first)
 }
 
-/// Registers one model, and also returns the number that remain.
-async fn restore_next(
-    importer: &Importer,
-    name: Option<String>,
-    notes: &mut Vec<String>,
-) -> Result<(ModelInfo, usize), String> {
-    let (blobs, log) = (importer.blobs.clone(), importer.view.mesh());
+/// Makes aliases of the names that listed models had in another mesh, and returns one of them.
+async fn restore_names(importer: &Importer, notes: &mut Vec<String>) -> Option<ModelInfo> {
+    let node = importer.clone();
+    let names = run_blocking(move || records::brought_names(&node.data, &node.view.unscoped().mesh())).await;
+    let mut restored = None;
+    for (id, name) in names {
+        match importer.view.update_or_local(Update::Alias { name: name.clone(), model: Some(id) }).await {
+            Ok(_) => {
+                notes.push(format!("{NOTE}the mesh already has the weights of '{name}', so that is now an alias."));
+                restored = Some(ModelInfo { id: id.to_string(), name });
+            }
+            Err(why) => notes.push(format!("{NOTE}cannot restore the name '{name}': {why}")),
+        }
+    }
+    restored
+}
+
+/// The models of [`find`] that are neither registered nor about to be purged.
+async fn restorable(importer: &Importer, log: &MeshState) -> Vec<Found> {
+    let blobs = importer.blobs.clone();
     let mut found = run_blocking(move || find(&blobs)).await;
     let (is_first, node) = (log.models.is_empty(), importer.view.node());
     let disk = Disk::of(&importer.view, importer.blobs.clone(), importer.fetcher.clone());
     let mut purged = Vec::new();
     for (id, removed) in &log.removed {
-        if removed.awaits(node) && disk.may_delete(records::fate_of(&importer.data, &log, node, *id)).await {
+        if removed.awaits(node) && disk.may_delete(records::fate_of(&importer.data, log, node, *id)).await {
             purged.push(*id);
         }
     }
@@ -104,6 +123,17 @@ async fn restore_next(
         let is_registered = log.ids().any(|(id, _)| id == model.id || model.attached.is_some_and(|it| it.id == id));
         !is_registered && !is_purged && (is_first || model.experts + model.trunk > 0)
     });
+    found
+}
+
+/// Registers one model, and also returns the number that remain.
+async fn restore_next(
+    importer: &Importer,
+    name: Option<String>,
+    notes: &mut Vec<String>,
+) -> Result<(ModelInfo, usize), String> {
+    let log = importer.view.mesh();
+    let mut found = restorable(importer, &log).await;
     let Some(Found { id, attached, manifest, manifest_bytes, experts, .. }) = found.pop() else {
         let names: Vec<_> = log.registrations().map(|(_, model)| format!("'{}'", model.name)).collect();
         return Err(match &names[..] {
@@ -123,7 +153,8 @@ async fn restore_next(
     let (data, own, mut details) = (importer.data.clone(), manifest.clone(), ModelDetails::default());
     let (files, ladder, encoder) =
         run_blocking(move || (held_extra_files(&data, id), restored(&data, id, &own), read_note(&data, id))).await;
-    let encoder = encoder.or_else(|| record.as_ref()?.tower.as_deref().cloned());
+    // Replaying another mesh's log may have replaced the note.
+    let encoder = record.as_ref().and_then(|record| record.tower.as_deref().cloned()).or(encoder);
     let source = ladder.as_ref().and_then(|ladder| ladder.rung(ladder.registered())?.location.clone());
     let mut model = Model { name: name.clone(), manifest_bytes, source, ..Model::default() };
     if let Some(record) = &record {
