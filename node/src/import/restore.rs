@@ -21,6 +21,7 @@ use crate::catalog::inventory::fate::Fate;
 use crate::catalog::records::{self, Record};
 use crate::catalog::registry::{ModelMeta, held_extra_files};
 use crate::catalog::unregistered::Unregistered;
+use crate::catalog::variants;
 use crate::catalog::work::NOTE;
 use crate::mesh::consensus::updates::UpdateError;
 use crate::mesh::weights::quota::Disk;
@@ -29,8 +30,17 @@ use coel_api::service::ModelInfo;
 /// The name of a model that has no [`Record`].
 const NAME: &str = "model";
 
+async fn set_variants_aside(importer: &Importer) {
+    let node = importer.clone();
+    let saved = run_blocking(move || variants::set_aside(&node.data, &node.blobs, &node.view.unscoped().mesh()));
+    if let Err(error) = saved.await {
+        warn!(%error, "cannot save a model whose id the mesh has given to another");
+    }
+}
+
 /// The names of the models that this node has from another mesh or from a lost log.
 pub(crate) async fn brought(importer: &Importer) -> Vec<String> {
+    set_variants_aside(importer).await;
     let node = importer.clone();
     run_blocking(move || {
         let mut models = records::unlisted(&node.data, &node.view.unscoped().mesh(), node.view.node());
@@ -38,7 +48,8 @@ pub(crate) async fn brought(importer: &Importer) -> Vec<String> {
             let manifest = manifest_of(*id, record.attached, &node.blobs, None);
             *fate == Fate::Kept && manifest.is_some_and(|manifest| has_weights(&manifest, &node.blobs))
         });
-        models.into_iter().map(|(_, record, _)| record.name).collect()
+        let aliases = records::brought_names(&node.data, &node.view.unscoped().mesh());
+        models.into_iter().map(|(_, record, _)| record.name).chain(aliases.into_iter().map(|(_, name)| name)).collect()
     })
     .await
 }
@@ -58,6 +69,12 @@ pub(crate) async fn restore_with_notes(
     name: Option<String>,
     notes: &mut Vec<String>,
 ) -> Result<ModelInfo, String> {
+    set_variants_aside(importer).await;
+    if let Some(renamed) = restore_names(importer, notes).await
+        && restorable(importer, &importer.view.mesh()).await.is_empty()
+    {
+        return Ok(renamed);
+    }
     let (first, further) = restore_next(importer, name, notes).await?;
     for _ in 0..further {
         match restore_next(importer, None, notes).await {
@@ -72,19 +89,32 @@ pub(crate) async fn restore_with_notes(
     Ok(first)
 }
 
-/// Registers one model, and also returns the number that remain.
-async fn restore_next(
-    importer: &Importer,
-    name: Option<String>,
-    notes: &mut Vec<String>,
-) -> Result<(ModelInfo, usize), String> {
-    let (blobs, log) = (importer.blobs.clone(), importer.view.mesh());
+/// Makes aliases of the names that listed models had in another mesh, and returns one of them.
+async fn restore_names(importer: &Importer, notes: &mut Vec<String>) -> Option<ModelInfo> {
+    let node = importer.clone();
+    let names = run_blocking(move || records::brought_names(&node.data, &node.view.unscoped().mesh())).await;
+    let mut restored = None;
+    for (id, name) in names {
+        match importer.view.update_or_local(Update::Alias { name: name.clone(), model: Some(id) }).await {
+            Ok(_) => {
+                notes.push(format!("{NOTE}the mesh already has the weights of '{name}', so that is now an alias."));
+                restored = Some(ModelInfo { id: id.to_string(), name });
+            }
+            Err(why) => notes.push(format!("{NOTE}cannot restore the name '{name}': {why}")),
+        }
+    }
+    restored
+}
+
+/// The models of [`find`] that are neither registered nor about to be purged.
+async fn restorable(importer: &Importer, log: &MeshState) -> Vec<Found> {
+    let blobs = importer.blobs.clone();
     let mut found = run_blocking(move || find(&blobs)).await;
     let (is_first, node) = (log.models.is_empty(), importer.view.node());
     let disk = Disk::of(&importer.view, importer.blobs.clone(), importer.fetcher.clone());
     let mut purged = Vec::new();
     for (id, removed) in &log.removed {
-        if removed.awaits(node) && disk.may_delete(records::fate_of(&importer.data, &log, node, *id)).await {
+        if removed.awaits(node) && disk.may_delete(records::fate_of(&importer.data, log, node, *id)).await {
             purged.push(*id);
         }
     }
@@ -93,6 +123,17 @@ async fn restore_next(
         let is_registered = log.ids().any(|(id, _)| id == model.id || model.attached.is_some_and(|it| it.id == id));
         !is_registered && !is_purged && (is_first || model.experts + model.trunk > 0)
     });
+    found
+}
+
+/// Registers one model, and also returns the number that remain.
+async fn restore_next(
+    importer: &Importer,
+    name: Option<String>,
+    notes: &mut Vec<String>,
+) -> Result<(ModelInfo, usize), String> {
+    let log = importer.view.mesh();
+    let mut found = restorable(importer, &log).await;
     let Some(Found { id, attached, manifest, manifest_bytes, experts, .. }) = found.pop() else {
         let names: Vec<_> = log.registrations().map(|(_, model)| format!("'{}'", model.name)).collect();
         return Err(match &names[..] {
@@ -112,10 +153,13 @@ async fn restore_next(
     let (data, own, mut details) = (importer.data.clone(), manifest.clone(), ModelDetails::default());
     let (files, ladder, encoder) =
         run_blocking(move || (held_extra_files(&data, id), restored(&data, id, &own), read_note(&data, id))).await;
+    // Replaying another mesh's log may have replaced the note.
+    let encoder = record.as_ref().and_then(|record| record.tower.as_deref().cloned()).or(encoder);
     let source = ladder.as_ref().and_then(|ladder| ladder.rung(ladder.registered())?.location.clone());
     let mut model = Model { name: name.clone(), manifest_bytes, source, ..Model::default() };
     if let Some(record) = &record {
         details.mtp = record.mtp.clone().filter(|blob| importer.blobs.has(&blob.id));
+        details.frame = record.frame.clone().filter(|blob| importer.blobs.has(&blob.id));
         // The provenance of a local import names a node of the former mesh.
         if record.source.is_some() {
             model.source.clone_from(&record.source);
@@ -132,6 +176,13 @@ async fn restore_next(
     } else {
         details.tower = encoder.map(Arc::new);
         prepare_chat_model(importer, id, &model, &mut details, notes).await?;
+    }
+    if let Some(record) = &record {
+        // The log lists the model before its adapters, which must not make a variant of it.
+        let adopted = Record { mesh: log.mesh, ..record.clone() };
+        let data = importer.data.clone();
+        let written = run_blocking(move || records::write(&data, [(id, adopted)].into())).await;
+        written.map_err(|error| format!("the record of '{name}' cannot be written: {error}"))?;
     }
     let registered = importer.view.update_or_local(Update::RegisterModel { id, model, details }).await;
     registered.map_err(|error| format!("the model could not be registered: {error}"))?;

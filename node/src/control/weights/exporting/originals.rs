@@ -2,18 +2,21 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coel_model::tools::assembly::{Assembly, Run, WeightFile};
+use coel_os::durable;
 use coel_os::file::Stamp;
 use coel_store::internal::EncoderEntry;
-use coel_store::{BlobEntry, BlobId, Blobs, CHUNK_BYTES, Manifest, PartEntry, Slices, free_disk_bytes};
+use coel_store::{BlobEntry, BlobId, Blobs, CHUNK_BYTES, ModelDetails, free_disk_bytes};
 
 use super::{PARTIAL, Stock, explain, fetch};
 use crate::base::system::run_blocking;
+use crate::catalog::encoders::read_note;
 use crate::catalog::frame::{LENGTH_BYTES, Layout, OriginalFile};
 use crate::catalog::inventory::parts::ModelPart;
+use crate::catalog::records;
 use crate::config::Size;
 
 /// The reason that the original files cannot be written.
@@ -32,7 +35,7 @@ pub(super) enum Unavailable {
     Missing(&'static str),
     #[error("{0}")]
     Fetch(String),
-    #[error("they need {} more; free that space and export again", Size(*.0))]
+    #[error("they need {} more; free that space, or export them alone to a path that ends in .gguf", Size(*.0))]
     Space(u64),
 }
 
@@ -45,11 +48,16 @@ pub(super) struct Originals {
     pub headers: Vec<Vec<u8>>,
 }
 
-fn stock_of(model: &Stock, blobs: &[(&str, &BlobEntry)]) -> Stock {
-    let part =
-        |&(name, blob): &(&str, &BlobEntry)| PartEntry { name: name.into(), slices: Slices::exact_only(blob.clone()) };
-    let manifest = Manifest { trunk: blobs.iter().map(part).collect(), ..EncoderEntry::default().manifest() };
-    Stock { manifest: Arc::new(manifest), ..model.clone() }
+/// Whether `path` asks for the GGUF files alone. An existing folder gets a checkpoint, whatever its name.
+pub(super) fn names_new_gguf(path: &Path) -> bool {
+    path.to_string_lossy().ends_with(".gguf") && !path.exists()
+}
+
+/// The folder in which the files for `path` are written and checked.
+pub(super) fn partial_folder(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(PARTIAL);
+    name.into()
 }
 
 /// Blocks.
@@ -65,7 +73,7 @@ fn read_header(blobs: &Blobs, blob: &BlobEntry) -> Option<Vec<u8>> {
 
 /// Brings a blob to this disk, and returns its header.
 async fn obtain_blob(model: &Stock, name: &'static str, blob: &BlobEntry) -> Result<Vec<u8>, Unavailable> {
-    let stock = stock_of(model, &[(name, blob)]);
+    let stock = model.of_blobs(&[(name, blob)]);
     if stock.running.is_some() {
         let part = ModelPart::all(&stock.manifest).pop().ok_or(Unavailable::Inconsistent)?;
         fetch(&stock, &part).await.map_err(Unavailable::Fetch)?;
@@ -75,11 +83,25 @@ async fn obtain_blob(model: &Stock, name: &'static str, blob: &BlobEntry) -> Res
     run_blocking(move || read_header(&blobs, &blob)).await.ok_or(Unavailable::Missing(name))
 }
 
+/// The log's details of the model, or else the blobs that its record lists. Blocks.
+fn details_of(model: &Stock) -> Option<Arc<ModelDetails>> {
+    if let Some(logged) = model.state.models.get(&model.model) {
+        return Some(logged.details.clone());
+    }
+    let record = records::read(&model.data, model.model)?;
+    let mut details = ModelDetails::default();
+    details.frame = record.frame;
+    details.mtp = record.mtp;
+    details.tower = record.tower;
+    details.embedder = read_note(&model.data, model.model).filter(|_| model.is_encoder()).map(Arc::new);
+    Some(Arc::new(details))
+}
+
 impl Originals {
     /// `written` lists the blobs that the export reads in any case.
     pub async fn obtain(model: &Stock, written: &[BlobId]) -> Result<Self, Unavailable> {
-        model.state.registration(model.model).ok_or(Unavailable::LogLost)?;
-        let details = &model.state.record(model.model).details;
+        let stock = model.clone();
+        let details = run_blocking(move || details_of(&stock)).await.ok_or(Unavailable::LogLost)?;
         let frame = details.frame.as_deref().ok_or(Unavailable::NotKept)?;
         let header = obtain_blob(model, "frame", frame).await?;
         let layout = Layout::decode(&header).ok_or(Unavailable::Inconsistent)?;
@@ -101,7 +123,7 @@ impl Originals {
         if !needed.is_empty() {
             return Err(Unavailable::Inconsistent);
         }
-        Ok(Self { layout, stock: stock_of(model, &blobs), headers })
+        Ok(Self { layout, stock: model.of_blobs(&blobs), headers })
     }
 
     pub fn has_tower(&self) -> bool {
@@ -138,6 +160,29 @@ impl Originals {
         for file in &self.layout.files {
             assembly.files.push(WeightFile { name: file.name.clone(), header: Vec::new(), bytes: file.bytes });
         }
+    }
+
+    /// [Verifies](Self::verify) the files in `partial`, and moves a single one to `path`. Several keep their names,
+    /// by which programs find them, so `path` becomes their folder. Describes any fault.
+    pub async fn move_into_place(&self, partial: &Path, path: &Path) -> Option<String> {
+        if let Some(fault) = self.verify(partial).await {
+            return Some(fault);
+        }
+        let written = match &self.layout.files[..] {
+            [file] => partial.join(&file.name),
+            _ => partial.to_owned(),
+        };
+        if path.exists() {
+            return Some(format!(
+                "{} was created meanwhile, so the export is in {}",
+                path.display(),
+                written.display()
+            ));
+        }
+        let fault = durable::rename(written, path).err().map(|error| explain(path, &error));
+        // This deletes only an empty folder.
+        let _ = fs::remove_dir(partial);
+        fault
     }
 
     /// Checks the written files against their published hashes, which no check of the frame has covered so far.
