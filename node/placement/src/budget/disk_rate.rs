@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use coel_common::internal::PAGED_CHUNK_ROWS_MAX;
 use coel_store::NodeId;
 
+use super::ModelSizes;
 use super::noise::level;
 
 /// Read throughput of a typical SSD, assumed while no disk has been measured.
@@ -18,11 +19,22 @@ const CHANGE_MIN: f64 = 1.25;
 /// The time for which an advertised rate stays. It doubles with each change, since any change may move weights.
 const HOLD_MIN: Duration = Duration::from_secs(15);
 const HOLD_MAX: Duration = Duration::from_secs(6 * 3600);
+/// The largest chunk that one stage sends to the next.
+pub const STAGE_CHUNK_BYTES_MAX: usize = 64 << 20;
+
+/// The rows of a prompt's chunks on an engine that pages and runs this many `layers`.
+pub fn paged_chunk_rows(sizes: &ModelSizes, layers: usize) -> usize {
+    if layers == sizes.spec().layers().len() {
+        return PAGED_CHUNK_ROWS_MAX;
+    }
+    let row_bytes = size_of::<f32>() * sizes.spec().residual_width();
+    (STAGE_CHUNK_BYTES_MAX / row_bytes.max(1)).clamp(1, PAGED_CHUNK_ROWS_MAX)
+}
 
 /// The least time per row of a long prompt, if reading all paged experts takes `read_s`. A chunk reads each of them
 /// once, while it computes.
-pub fn paged_row_s(read_s: f64) -> f64 {
-    read_s / PAGED_CHUNK_ROWS_MAX as f64
+pub fn paged_row_s(read_s: f64, chunk_rows: usize) -> f64 {
+    read_s / chunk_rows as f64
 }
 
 /// The measured disks, in bytes per second.

@@ -105,8 +105,7 @@ pub(super) fn describe(
             experts: held.count(),
         }
     };
-    let prompt_tokens_s =
-        |forecast: &Forecast| forecast.is_measured.then(|| PROMPT_TOKENS as f64 / forecast.timing.prefill_s());
+    let prompt_tokens_s = |forecast: &Forecast| forecast.is_measured.then_some(forecast.prompt_tokens_s);
     let route = |(&entry, forecast): (&NodeId, &Forecast)| RoutePlan {
         entry,
         name: name(entry),

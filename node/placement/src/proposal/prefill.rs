@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use coel_common::internal::PAGED_CHUNK_ROWS_MAX;
 use coel_store::{Assignment, NodeId, Precision};
 
 use crate::budget::ModelSizes;
@@ -37,9 +38,11 @@ impl Prefill<'_> {
         evidence.speeds.rows_s = rows_s.collect();
         let trunk_macs = std::mem::take(&mut evidence.speeds.trunk_experts) * block_weights;
         let spec = self.sizes.spec();
-        let attention = spec.layers().iter().map(|layer| attention_macs(spec, layer, PREFILL_CONTEXT)).sum();
+        let read_s = longest_read_s(input, replicas);
+        let context = if read_s > 0.0 { PAGED_CHUNK_ROWS_MAX / 2 } else { PREFILL_CONTEXT };
+        let attention = spec.layers().iter().map(|layer| attention_macs(spec, layer, context)).sum();
         let predicted = PlannerInput { evidence: &evidence, ..*input }.predict(replicas);
-        let disk_row_s = paged_row_s(longest_read_s(input, replicas));
+        let disk_row_s = paged_row_s(read_s, PAGED_CHUNK_ROWS_MAX);
         let tokens_s = predicted.into_iter().filter_map(|(node, prediction)| {
             let (speed, trunk) = self.nodes.get(&node)?;
             let row_s =

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use coel_common::internal::PAGED_CHUNK_ROWS_MAX;
 use coel_store::NodeId;
 
 use super::pipeline::{PipelinePlan, alternatives};
@@ -31,6 +32,9 @@ pub(super) fn annotate(
         sizes.context_advice(tokens, devices[0].kv, input.context_floor, is_set)
     });
     if let Some(mut merit) = decision.merit.clone() {
+        if merit.pages {
+            pipeline.prompt_tokens = PAGED_CHUNK_ROWS_MAX;
+        }
         if matches!(decision.mode, Mode::Whole(_)) && merit.tokens_s.len() > 1 {
             forward(&mut proposal, input, &mut merit);
         } else if matches!(decision.mode, Mode::Whole(_)) && merit.pages {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use coel_common::internal::PAGED_CHUNK_ROWS_MAX;
 use coel_store::{Layout, NodeId, Precision, Slot, Stage, Stages};
 
 use super::StageInput;
@@ -10,7 +11,9 @@ use super::contenders::Chain;
 use super::levels::FILL_MAX;
 use super::timing::{Timing, Work};
 use crate::budget::ExpertSizes;
-use crate::budget::layers::ExpertRoom;
+use crate::budget::disk_rate::paged_chunk_rows;
+use crate::budget::layers::{ExpertRoom, LayerSums};
+use crate::cost::device::{PROMPT_TOKENS, attention_macs};
 use crate::experts::planner::plan_replicated;
 use crate::plan::{Candidate, Current, Plan};
 
@@ -34,6 +37,8 @@ impl StagedPlan {
 pub(crate) struct Forecast {
     pub route: Vec<Slot>,
     pub timing: Timing,
+    /// The prefill speed for the typical prompt, or for one of [`PAGED_CHUNK_ROWS_MAX`] tokens if a stage pages.
+    pub prompt_tokens_s: f64,
     /// Layers in which it calls experts on a peer.
     pub remote_layers: usize,
     /// Whether the prefill speed of every stage was measured.
@@ -117,9 +122,19 @@ fn by_node(devices: Vec<Candidate>) -> Vec<Candidate> {
 impl StageInput<'_> {
     /// The fastest route of each node through `layout`. Nodes without a route are omitted.
     pub fn forecast(&self, layout: &Layout) -> BTreeMap<NodeId, Forecast> {
-        let planner = Planner::new(self);
+        let mut planner = Planner::new(self);
         let observed = planner.devices().filter_map(|device| planner.observe(device, layout));
         let (stages, peers): (Vec<_>, Vec<_>) = observed.unzip();
+        let chunk_rows = stages.iter().zip(&peers).find_map(|(stage, peers): (&Fitted, &Vec<(usize, f64)>)| {
+            let remote: f64 = peers.iter().map(|(_, share)| share).sum();
+            let pages = self.devices[stage.device].pages && stage.excess > remote + EPSILON;
+            pages.then(|| paged_chunk_rows(self.sizes, stage.layers.len()))
+        });
+        if chunk_rows.is_some() {
+            let spec = self.sizes.spec();
+            let macs = spec.layers().iter().map(|layer| attention_macs(spec, layer, PAGED_CHUNK_ROWS_MAX / 2));
+            planner.prefill_attention = LayerSums::new(macs);
+        }
         let works: Vec<_> = stages.iter().zip(&peers).map(|(stage, peers)| planner.work(stage, peers)).collect();
         let forecast = |&(entry, _): &(usize, f64)| {
             let (route, timing) = planner.route(&stages, &works, entry)?;
@@ -129,6 +144,10 @@ impl StageInput<'_> {
             let forecast = Forecast {
                 route: route.iter().map(|&index| self.devices[stages[index].device].slot).collect(),
                 timing,
+                prompt_tokens_s: match chunk_rows {
+                    Some(rows) => PAGED_CHUNK_ROWS_MAX as f64 / timing.prompt_s(PAGED_CHUNK_ROWS_MAX, rows),
+                    None => PROMPT_TOKENS as f64 / timing.prefill_s(),
+                },
                 remote_layers: route.iter().map(|index| remote(index).ceil() as usize).sum(),
                 is_measured: route.iter().all(|&index| self.speeds[stages[index].device].is_measured),
             };

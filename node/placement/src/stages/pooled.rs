@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use coel_common::internal::PAGED_CHUNK_ROWS_MAX;
 use coel_store::{Precision, Split, Stages};
 
 use super::capacity::{Fitted, Planner};
@@ -114,7 +115,7 @@ impl Planner<'_> {
             let transfer_s =
                 calls * self.transfer_s(home.stage.device, stage.device, sizes.row_bytes(Precision::Exact));
             let token_s = held * compute.token_s + paged * self.active_share() * read_s + latency_s + transfer_s;
-            let row_s = (held * compute.row_s).max(paged_row_s(paged * read_s)) + transfer_s;
+            let row_s = (held * compute.row_s).max(paged_row_s(paged * read_s, PAGED_CHUNK_ROWS_MAX)) + transfer_s;
             slowest = Work { token_s: slowest.token_s.max(token_s), row_s: slowest.row_s.max(row_s) };
             serial_s += token_s;
             // A host's misses in one layer are roughly Poisson distributed, with a mean of `paged * top_k`.

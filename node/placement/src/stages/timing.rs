@@ -10,7 +10,7 @@ use coel_store::{NodeId, Precision};
 
 use super::StageInput;
 use super::capacity::{Fitted, Planner};
-use crate::budget::disk_rate::paged_row_s;
+use crate::budget::disk_rate::{paged_chunk_rows, paged_row_s};
 use crate::cost::device::{OUTPUT_TOKENS, PIPELINED_ROWS, PROMPT_TOKENS, prefilled_share};
 use crate::usage::written::weights;
 
@@ -94,8 +94,12 @@ impl Timing {
 
     /// Seconds for the typical prompt.
     pub fn prefill_s(&self) -> f64 {
-        let (first, rest) = (PIPELINED_ROWS as f64, (PROMPT_TOKENS - PIPELINED_ROWS) as f64);
-        first * self.sum.row_s + rest * self.max.row_s + self.latency_s
+        self.prompt_s(PROMPT_TOKENS, PIPELINED_ROWS)
+    }
+
+    /// Seconds for a prompt of `tokens` in chunks of `chunk_rows`, which is at most `tokens`.
+    pub(super) fn prompt_s(&self, tokens: usize, chunk_rows: usize) -> f64 {
+        chunk_rows as f64 * self.sum.row_s + (tokens - chunk_rows) as f64 * self.max.row_s + self.latency_s
     }
 
     /// Seconds for the typical request.
@@ -167,7 +171,7 @@ impl Planner<'_> {
             let mix = self.mix(*device, layers, *fill);
             let paged_s = self.read_s(*device, (excess - remote).max(0.0) * mix.total_bytes());
             work.token_s += self.active_share() * paged_s;
-            work.row_s = work.row_s.max(paged_row_s(paged_s));
+            work.row_s = work.row_s.max(paged_row_s(paged_s, paged_chunk_rows(sizes, layers.len())));
             let row_bytes = sizes.row_bytes(mix.precisions().last().unwrap_or(Precision::Exact));
             // Peers hold whole layers, so their fraction of the experts is the fraction of layers that pay for a call.
             let sparse = sizes.spec().layers()[layers.clone()].iter().filter(|layer| layer.experts().is_some()).count();

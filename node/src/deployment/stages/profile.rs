@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::nn::rounding::{WireMode, WirePrecision};
 use coel_pipeline::CHUNK_ROWS_MAX;
-use coel_placement::internal::{DISK_BYTES_S, paged_row_s};
+use coel_placement::internal::{DISK_BYTES_S, paged_chunk_rows, paged_row_s};
 use coel_store::{NodeId, Precision};
 
 use crate::base::ids;
@@ -100,7 +100,7 @@ pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedMod
     let disk_bytes_s = view.offer().disk_bytes_s().map_or(DISK_BYTES_S, |bytes_s| bytes_s.max(1) as f64);
     let paged_s = experts.paged_bytes as f64 / disk_bytes_s;
     step_s += active * paged_s;
-    row_s = row_s.max(paged_row_s(paged_s));
+    row_s = row_s.max(paged_row_s(paged_s, paged_chunk_rows(sizes, model.engine.layers().len())));
     for &(count, round_trip_ms) in experts.remote.values() {
         let (calls, round_trip_s) = (1.0 - (1.0 - active).powi(count as i32), f64::from(round_trip_ms) / 1e3);
         step_s += calls * round_trip_s;
@@ -122,5 +122,16 @@ pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedMod
             KvPrecision::Q8 => 8,
         },
         ..StageLoad::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_pipeline::Settings;
+    use coel_placement::internal::STAGE_CHUNK_BYTES_MAX;
+
+    #[test]
+    fn plans_assume_two_chunks_in_half_of_a_stages_queue() {
+        assert_eq!(2 * STAGE_CHUNK_BYTES_MAX, Settings::default().queued_bytes_max / 2);
     }
 }

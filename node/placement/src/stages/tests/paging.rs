@@ -42,6 +42,7 @@ fn check_stable(mesh: &mut Mesh) {
 fn two_paging_nodes_share_the_layers_on_a_slow_link() {
     let mut mesh = with_disks(20_000, &[2 * GB; 2]).with(Split::Auto, 2);
     assert_eq!(mesh.staged_nodes(), [1, 2].into());
+    assert_eq!(mesh.plan(None).1.prompt_tokens, 4096);
     assert!((30..=70).contains(&percent_on_second(&mesh, 0..24)), "{:?}", mesh.stages());
     check_stable(&mut mesh);
 }
