@@ -179,7 +179,6 @@ impl Machines {
             let mut spec = stages::spec(&format!("m{machine}"), self.memory_bytes, &shares);
             spec.cores = cores[machine..machine + self.cores].to_vec();
             spec.flags.extend(["--listen".into(), format!("/ip4/{}/tcp/4600", switch::address(machine)).into()]);
-            spec.flags.extend(["--disk".into(), (2 * shares.whole()).to_string().into()]);
             if let Disk::Emulated { mb_s, latency_us } = *disk {
                 let speed = format!("{}/{latency_us}", u64::from(mb_s) * 1_000_000);
                 spec.env.push(("COEL_TEST_DISK_SPEED".into(), speed.into()));
