@@ -67,13 +67,22 @@ impl PlannerInput<'_> {
     }
 
     fn plan_for(&self, candidates: &[Candidate]) -> Result<Plan, Box<Shortfall>> {
-        if let Some(plan) = self.with_copies(candidates) {
+        if let Some(plan) = self.with_shared_copy(candidates).or_else(|| self.with_copies(candidates)) {
             return Ok(plan);
         }
         let covered = plan_replicated(self.experts, candidates, self.current, self.loss, self.replicas)?;
         let arranged =
             arrange_replicated(covered, self.experts, candidates, self.current, self.evidence, self.replicas);
         Ok(self.without_slow(self.with_whole_layers(arranged, candidates), candidates))
+    }
+
+    /// Divides one copy among the nodes of [`Self::copies`]. `None` unless they must page even together.
+    fn with_shared_copy(&self, candidates: &[Candidate]) -> Option<Plan> {
+        let hosts: Vec<Candidate> = candidates.iter().filter(|it| self.copies.contains(&it.node)).cloned().collect();
+        if hosts.iter().filter(|host| host.page_bytes_max > 0).count() < 2 {
+            return None;
+        }
+        plan_replicated(self.experts, &hosts, self.current, self.loss, 1).ok().filter(|it| !it.paged_bytes.is_empty())
     }
 
     /// Plans each complete copy as if its node were alone, with spare replicas on the other nodes. `None` if no copy

@@ -33,8 +33,8 @@ const CONTEXT_HYSTERESIS: f64 = 1.25;
 /// Whether and how the model is split.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Mode {
-    /// Every node that holds the trunk runs all layers, and the listed nodes hold complete copies. The expert planner
-    /// decides the rest.
+    /// Every node that holds the trunk runs all layers, and the listed nodes hold complete copies, or share one if
+    /// they must page. The expert planner decides the rest.
     Whole(BTreeSet<NodeId>),
     Staged(StagedPlan),
 }

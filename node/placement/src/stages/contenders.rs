@@ -64,6 +64,7 @@ pub(super) struct Chain {
 #[derive(Debug, Clone)]
 pub(super) enum Design {
     /// No stages: each of these nodes holds a complete copy of the model. If there are none, nodes pool their experts.
+    /// Several nodes that must page share one copy.
     Copies(BTreeSet<NodeId>),
     Chain(Chain),
 }

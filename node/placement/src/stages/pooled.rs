@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 
 use coel_common::internal::PAGED_CHUNK_ROWS_MAX;
-use coel_store::{Precision, Split, Stages};
+use coel_store::{NodeId, Precision, Split, Stages};
 
 use super::capacity::{Fitted, Planner};
 use super::contenders::{Contender, Design, Merit};
-use super::timing::{Timing, Work};
+use super::timing::{LAN_S, Timing, Work};
 use crate::budget::disk_rate::paged_row_s;
 
 /// The largest of `n` normal values exceeds their mean by about `SPREAD * ln(n)` standard deviations, for small `n`.
@@ -46,9 +46,30 @@ impl Planner<'_> {
         if is_better && self.is_whole_feasible() { pooled } else { chosen }
     }
 
+    /// The fastest split: among all nodes, among those of the largest LAN, or among those that hold experts now.
     fn pooled(&self) -> Option<Contender> {
         let input = self.input;
-        let homes = self.paging_homes()?;
+        let all: BTreeSet<NodeId> = self.homes(Precision::Exact).map(|(device, _)| self.node(device)).collect();
+        let lan_of = |&node: &NodeId| -> BTreeSet<NodeId> {
+            let is_near = |&other: &NodeId| other == node || input.links.round_trip_s(node, other) <= LAN_S;
+            all.iter().copied().filter(is_near).collect()
+        };
+        let lan = all.iter().map(lan_of).max_by_key(BTreeSet::len)?;
+        // Without stages, every node that holds experts is a helper.
+        let is_whole = input.incumbents.first().is_some_and(Stages::is_empty);
+        let deployed = if is_whole { &input.helpers & &all } else { BTreeSet::new() };
+        let groups = BTreeSet::from([&all, &lan, &deployed]);
+        let each = groups.into_iter().filter_map(|nodes| {
+            let split = self.pooled_among(nodes, *nodes == deployed)?;
+            Some(if *nodes == all { Contender { design: Design::Copies(BTreeSet::new()), ..split } } else { split })
+        });
+        let cost_s = |one: &Contender| if one.is_deployed { one.cost_s / input.gain_min } else { one.cost_s };
+        each.min_by(|a, b| cost_s(a).total_cmp(&cost_s(b)))
+    }
+
+    fn pooled_among(&self, nodes: &BTreeSet<NodeId>, is_deployed: bool) -> Option<Contender> {
+        let input = self.input;
+        let homes = self.paging_homes(nodes)?;
         let context = homes.iter().map(|home| self.context(home.stage.device)).min()?;
         let mut merit = Merit { pages: true, context, ..Merit::default() };
         for Home { stage, held, .. } in &homes {
@@ -62,10 +83,8 @@ impl Planner<'_> {
             let timing = Timing::default().with(self.pooled_work(home, &homes)).delayed(2.0 * hop_s(home));
             merit.add_route(self.node(entry), self.node(home.stage.device), share, timing);
         }
-        // Without stages, every node that holds experts is a helper.
-        let is_deployed = input.incumbents.first().is_some_and(Stages::is_empty) && input.helpers.len() > 1;
         Some(Contender {
-            design: Design::Copies(BTreeSet::new()),
+            design: Design::Copies(nodes.clone()),
             offered_tokens: context,
             cost_s: merit.request_s,
             fetching: 1.0,
@@ -75,11 +94,10 @@ impl Planner<'_> {
         })
     }
 
-    /// The nodes that hold the whole trunk, with the shares that the expert planner gives them. `None` unless at least
-    /// two of them page, each within its disk.
-    fn paging_homes(&self) -> Option<Vec<Home>> {
+    /// The shares that the expert planner gives `nodes`. `None` unless at least two page, each within its disk.
+    fn paging_homes(&self, nodes: &BTreeSet<NodeId>) -> Option<Vec<Home>> {
         let mut all = Vec::new();
-        for (device, room) in self.homes(Precision::Exact) {
+        for (device, room) in self.homes(Precision::Exact).filter(|(device, _)| nodes.contains(&self.node(*device))) {
             let trunk = self.input.devices[device].whole_trunk.filter(|_| self.can_hold(device, &self.all()))?;
             let bytes = self.mix(device, &self.all(), 0.0).total_bytes().max(1.0);
             let weight = self.input.loss.disks().weight(self.node(device), room.memory_bytes) as f64;

@@ -56,6 +56,19 @@ fn slow_disks_on_a_fast_link_read_each_layer_together() {
 }
 
 #[test]
+fn a_distant_node_stays_out_of_the_split_by_experts() {
+    let mut mesh = Mesh::new(GRANITE, vec![pager(100), pager(100), pager(1_000_000)]);
+    for offer in mesh.context.stage_offers.values_mut() {
+        Arc::make_mut(offer).disk_bytes_s = Some(GB / 2);
+    }
+    let mut mesh = mesh.with(Split::Auto, 2);
+    assert!(mesh.stages().is_empty(), "{:?}", mesh.stages());
+    assert!((40..=60).contains(&percent_on_second(&mesh, 0..24)));
+    assert!(mesh.layout().replicas.values().all(|hosts| !hosts.contains_key(&NodeId(3))));
+    check_stable(&mut mesh);
+}
+
+#[test]
 fn the_faster_disk_takes_nearly_all_paging() {
     for split in [Split::Auto, Split::Layers, Split::Experts] {
         let mut mesh = with_disks(300, &[5 * GB, GB / 2]).with(split, 2);
