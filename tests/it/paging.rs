@@ -173,6 +173,8 @@ async fn a_model_that_fits_in_no_other_way_is_paged_without_a_disk_budget() {
     assert_eq!(status.nodes[0].disk_budget_bytes, None);
     let plan = coel_at(&data, ["plan"]).await;
     assert!(plan.printed().contains("more memory would end that"), "{plan:#?}");
+    let shown = coel_at(&data, ["status"]).await;
+    assert!(shown.printed().contains("experts are paged from disk: expect about"), "{shown:#?}");
     within_budgets(&mut mesh).await;
 
     let invite = mesh.invite(1).await.unwrap();

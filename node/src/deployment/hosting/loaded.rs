@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 
 use coel_model::nn::rounding::WireMode;
 use coel_model::serve::engine::Engine;
+use coel_placement::internal::PagingForecast;
 use coel_store::internal::{MeshState, Rungs};
 use coel_store::{ExpertId, NodeId, Precision, RunningStage};
 use tokio::sync::watch;
@@ -28,6 +29,7 @@ use crate::catalog::registry::ModelMeta;
 use crate::config::Limits;
 use crate::mesh::MeshView;
 use crate::placement::SpeedReport;
+use crate::placement::models::NodeBudget;
 
 /// A model with one device's engine. The trunk of the engine's layers is loaded, while its experts may change.
 #[derive(Clone)]
@@ -138,6 +140,8 @@ struct Inner {
     paged: watch::Sender<Arc<BTreeSet<ExpertId>>>,
     batches: watch::Sender<Batches>,
     coverage: Memo<CoverageInputs, Coverage>,
+    /// By the placement's epoch and the members' budgets.
+    paging_forecast: Memo<(u64, Vec<Option<NodeBudget>>), Option<PagingForecast>>,
     inventory: Inventory,
     reservations: Reservations,
     progress: watch::Sender<LoadProgress>,
@@ -420,6 +424,14 @@ impl Loaded {
             let hosts = Hosts { own: view.node(), held: &self.held(), paged: &self.paged(), down, unheard };
             hosts.coverage(state.placement(), meta.as_ref().map(|meta| meta.sizes.experts()))
         })
+    }
+
+    /// The expected speed and the missing memory, if the model can be served only by paging.
+    pub(crate) fn paging_forecast(&self, view: &MeshView) -> Option<PagingForecast> {
+        let model = view.mesh().default?;
+        let facts = view.model_inputs();
+        let budgets = facts.nodes.values().map(|node| node.budget).collect();
+        *self.0.paging_forecast.get((view.mesh().epoch().0, budgets), |_| facts.paging_forecast_of(model))
     }
 
     pub(super) fn inventory(&self) -> &Inventory {

@@ -83,6 +83,7 @@ impl StatusView {
             },
         };
         let base = self.released(&deployment);
+        let paging = self.paging_note(&base.nodes);
         let adapters = self.loaded.adapters().registry().map(|adapters| adapters.statuses()).unwrap_or_default();
         Extended {
             base,
@@ -99,9 +100,16 @@ impl StatusView {
                 progress: self.view.work(),
                 ladder: super::LadderStatus::of(&self.view),
                 context_tokens: BTreeMap::new(),
-                notes: vote_note(&self.view.mesh(), &self.reported_quorum()).into_iter().collect(),
+                notes: vote_note(&self.view.mesh(), &self.reported_quorum()).into_iter().chain(paging).collect(),
             },
         }
+    }
+
+    fn paging_note(&self, nodes: &[NodeStatus]) -> Option<String> {
+        if !nodes.iter().any(|node| node.paged_bytes > Some(0)) {
+            return None;
+        }
+        self.loaded.paging_forecast(&self.view).map(|forecast| format!("experts are paged from disk: {forecast}"))
     }
 
     /// The current stages and this node's route.
