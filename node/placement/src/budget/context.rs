@@ -15,7 +15,7 @@ const MEMORY_PARTS: u64 = 4;
 /// Context lengths derived from memory are multiples of this.
 const ROUNDED_TO: usize = 256;
 
-/// The KV pool of a device that pages automatically, whose expert cache leaves no memory for the pool to grow into. It
+/// The KV pool of a device that must page, whose expert cache leaves no memory for the pool to grow into. It
 /// takes up to a quarter of that cache, or up to half for the minimum context `floor`.
 pub fn paging_kv_tokens(sizes: &ModelSizes, limits: &Limits, floor: usize) -> usize {
     let fixed_bytes = sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, sizes.trunk_bounds(limits).lowest());

@@ -81,6 +81,16 @@ impl ResidencyFacts {
         }
     }
 
+    /// Whether the members' memory cannot hold `model`. `None` while one of them is absent or has no known budget.
+    pub fn lacks_memory_for(&self, model: ModelId) -> Option<bool> {
+        if !self.mute().is_empty() || self.is_host_absent() {
+            return None;
+        }
+        let rooms = self.rooms();
+        let needs = self.needs(model, &rooms, None)?;
+        Some(!needs.sizes().is_dense() && !needs.fits_memory(&rooms))
+    }
+
     /// [`Self::pagers`] for a registered model, with its present settings and members.
     pub(super) fn pagers_of(&self, model: ModelId) -> BTreeSet<NodeId> {
         let rooms = self.rooms();

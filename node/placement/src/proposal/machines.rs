@@ -112,8 +112,8 @@ pub(crate) fn plan_with_paging(
 ) -> Planned {
     let mut machines = machines.to_vec();
     for (index, Machine { limits, .. }) in machines.iter_mut().enumerate() {
-        if missing_bytes.is_some() && limits.disk_bytes.is_none() && settings.auto_paging.get(index) == Some(&true) {
-            limits.disk_bytes = Some(AUTO_DISK_BYTES);
+        if missing_bytes.is_some() && (limits.disk_bytes.is_some() || settings.auto_paging.get(index) == Some(&true)) {
+            limits.disk_bytes.get_or_insert(AUTO_DISK_BYTES);
             if settings.grows_kv.get(index) == Some(&true) {
                 limits.kv_tokens = paging_kv_tokens(sizes, limits, settings.context_floor);
             }

@@ -30,20 +30,35 @@ impl HostingHandles {
             self.review_paging(model, false).await;
         } else {
             self.offer.set_disk(self.disk().offered_bytes(model).await);
+            self.review_memory(model).await;
+        }
+    }
+
+    /// Tells hosting whether a node with `--disk` has to page, and so needs to reserve its context in advance.
+    async fn review_memory(&self, model: ModelId) {
+        if self.limits.disk_bytes.is_none() || self.view.unscoped().mesh().resident(model).is_none() {
+            return;
+        }
+        let facts = self.view.model_inputs();
+        if let Some(must_page) = run_blocking(move || facts.lacks_memory_for(model)).await {
+            self.offer.set_must_page(must_page);
         }
     }
 
     /// Offers to page the model for as long as it fits in no other way.
     pub(super) async fn keep_paging_offer(&self, model: ModelId) {
-        if !self.offer.has_auto_paging() {
+        if !self.offer.has_auto_paging() && self.limits.disk_bytes.is_none() {
             return;
         }
         let view = self.view.unscoped();
         let mut inputs = Inputs::new(&view);
         loop {
             inputs.mark_seen(&view);
-            let need = self.review_paging(model, false).await;
-            if need == PagingNeed::IfAbsenceLasts && self.offer.get().disk_bytes.is_none() {
+            if !self.offer.has_auto_paging() {
+                self.review_memory(model).await;
+            } else if self.review_paging(model, false).await == PagingNeed::IfAbsenceLasts
+                && self.offer.get().disk_bytes.is_none()
+            {
                 sleep(ABSENCE_GRACE).await;
                 self.review_paging(model, true).await;
             }

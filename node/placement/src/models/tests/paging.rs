@@ -16,6 +16,7 @@ fn a_model_is_paged_only_if_it_fits_in_no_other_way() {
     let mut mesh = Mesh::with([pager(0.8)], &[SMALL]);
     assert_eq!(mesh.loaded(), [A]);
     assert_eq!(need(&mesh, 1), PagingNeed::Now);
+    assert_eq!(mesh.facts.lacks_memory_for(A), Some(true));
     let forecast = mesh.facts.paging_forecast_of(A).unwrap();
     mesh.start(1, NodeBudget { memory_bytes: pager(0.8).memory_bytes + forecast.missing_bytes, ..pager(0.8) });
     assert_eq!(need(&mesh, 1), PagingNeed::No);
@@ -30,7 +31,9 @@ fn a_model_is_paged_only_if_it_fits_in_no_other_way() {
 fn an_absence_causes_paging_only_on_demand_and_from_stored_weights() {
     let mut mesh = Mesh::with([pager(0.8), pager(0.8)], &[SMALL]);
     assert!(mesh.facts.can_spare(NodeId(2)).is_err());
+    assert_eq!(mesh.facts.lacks_memory_for(A), Some(false));
     mesh.node(2).liveness = Liveness::Down;
+    assert_eq!(mesh.facts.lacks_memory_for(A), None);
     assert_eq!(need(&mesh, 1), PagingNeed::Unchanged);
     mesh.demand(1, A).waiting = 1;
     assert_eq!(need(&mesh, 1), PagingNeed::IfAbsenceLasts);

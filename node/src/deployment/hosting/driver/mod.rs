@@ -160,6 +160,7 @@ impl Driver {
             log_changes,
             disk_changes: self.node.loaded.inventory().changes(),
             space_bytes: self.node.offer.space_bytes(),
+            must_page: self.node.offer.must_page(),
             leased_bytes: self.lease.bytes(),
             unleased_bytes: self.lease.unleased_bytes(),
             adapter_bytes: *adapters.reserved().borrow(),

@@ -32,7 +32,7 @@ impl Machine {
     /// Whether the reserved context in `survey` is still right for the current settings and members.
     pub(super) fn is_context_current(&self, survey: &Survey) -> bool {
         survey.context_floor == self.around.facts.context_floor()
-            && (survey.is_for_paging == self.pages_automatically() || !self.grows_kv())
+            && (survey.is_for_paging == self.must_page() || !self.grows_kv())
             && (survey.whole.is_err() || survey.kv_tokens == self.whole_kv_tokens(&survey.budgets[0]))
     }
 

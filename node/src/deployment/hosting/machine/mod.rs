@@ -92,7 +92,7 @@ struct Goal {
     limited_spaces: Vec<u64>,
     /// The memory that a grown KV pool leaves to encoders.
     aside_bytes: u64,
-    pages_automatically: bool,
+    must_page: bool,
 }
 
 /// The state of hosting.
@@ -222,7 +222,7 @@ impl Machine {
             space_bytes: self.around.space_bytes,
             limited_spaces: facts.stage_offers.values().filter_map(|offer| offer.space_bytes).collect(),
             aside_bytes: encoders.aside_bytes,
-            pages_automatically: self.pages_automatically(),
+            must_page: self.must_page(),
         };
         let (latest, goal) = (&self.latest, &self.goal);
         match self.running {

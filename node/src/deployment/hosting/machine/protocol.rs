@@ -43,6 +43,8 @@ pub struct Surroundings {
     pub disk_changes: u64,
     /// See [`StageOffer::space_bytes`].
     pub space_bytes: Option<u64>,
+    /// Whether this node has `--disk`, and the mesh's memory cannot hold the model.
+    pub must_page: bool,
     /// The model's lease of the node's memory, and the memory that no model has leased.
     pub leased_bytes: u64,
     pub unleased_bytes: u64,

@@ -32,7 +32,7 @@ pub(super) struct Survey {
     /// for.
     pub kv_tokens: usize,
     pub context_floor: usize,
-    /// Whether the KV pools were sized for automatic paging.
+    /// Whether the KV pools were sized for paging.
     pub is_for_paging: bool,
     /// The first benchmark of each device.
     pub speeds: BTreeMap<u8, DeviceOffer>,
@@ -68,6 +68,11 @@ impl Machine {
     /// Whether this node offers to page the model although it has no `--disk`.
     pub(super) fn pages_automatically(&self) -> bool {
         self.own_offer().is_some_and(|offer| offer.disk_bytes == Some(AUTO_DISK_BYTES))
+    }
+
+    /// Whether this node offers to page a model that fits in no other way.
+    pub(super) fn must_page(&self) -> bool {
+        self.around.must_page || self.pages_automatically()
     }
 
     pub(super) fn probe(&self) -> Action {
@@ -154,7 +159,7 @@ impl Machine {
                         Request { limits, kv_tokens_is_default: false, ..request }.budget_within(sizes, gpu, portion, 0)
                     });
                 }
-                if self.grows_kv() && self.pages_automatically() {
+                if self.grows_kv() && self.must_page() {
                     budget.granted.kv_tokens = paging_kv_tokens(sizes, &budget.net(), context_floor);
                 }
                 reserved = self.whole_kv_tokens(&budget);
@@ -194,7 +199,7 @@ impl Machine {
             whole,
             kv_tokens,
             context_floor,
-            is_for_paging: self.pages_automatically(),
+            is_for_paging: self.must_page(),
             speeds,
             is_offered: false,
         })
