@@ -139,6 +139,10 @@ impl Planner<'_> {
                 all.extend(found.into_iter().flatten());
                 if top.is_none() {
                     all.extend([Overflow::Peers, Overflow::Disk].into_iter().flat_map(|to| at(0, to, FILL_MAX)));
+                    if let Some(tokens) = self.paging_context() {
+                        let level = Level { overflow: Overflow::Disk, is_strict, tokens_min, ..grades[0].level };
+                        all.extend(search(&self.reserving(tokens), level));
+                    }
                 }
                 if top.unwrap_or(0) < lossless && is_strict == is_mixed {
                     all.extend(at(lossless, Overflow::Peers, FILL_MAX));
@@ -146,6 +150,13 @@ impl Planner<'_> {
             }
         }
         all
+    }
+
+    /// The longest context of a device that may page, if another one reserves less. A chain has to match it, or the
+    /// larger device would page alone for the sake of its context.
+    fn paging_context(&self) -> Option<usize> {
+        let pools = || self.input.devices.iter().filter(|it| it.pages && it.grows_kv).map(|it| it.kv_tokens);
+        pools().max().filter(|longest| pools().any(|tokens| tokens < *longest))
     }
 
     /// New chains, with layer boundaries optimized for the typical request and, under `--split auto`, also for decode

@@ -105,3 +105,20 @@ fn described_machines_page_without_a_disk_budget_and_keep_a_long_context() {
     assert!(pipeline.missing_bytes > Some(4 * GB) && pipeline.context_tokens > Some(16_384), "{pipeline:?}");
     assert!(plan(false).0.problem.is_some());
 }
+
+#[test]
+fn a_smaller_machine_shares_the_paging_at_the_context_of_the_larger() {
+    let sizes = Shape { context: 131_072, ..QWEN3_30B }.model().sizes;
+    let machines = [10 * GB, 5 * GB].map(|memory_bytes| Machine {
+        name: memory_bytes.to_string(),
+        limits: NodeBudget { memory_bytes, kv_tokens: 4096, ..NodeBudget::default() }.limits(u64::MAX),
+        bytes_s: None,
+        ping_us: Some(20_000),
+        link_bytes_s: None,
+    });
+    let settings = MachineSettings { grows_kv: vec![true; 2], auto_paging: vec![true; 2], ..Default::default() };
+    let plan = |count: usize| plan_machines("test", &sizes, &machines[..count], None, 1.0, &settings).unwrap().1;
+    let both = plan(2);
+    assert_eq!(both.stages.len(), 2, "{both:?}");
+    assert_eq!(both.context_tokens, plan(1).context_tokens);
+}

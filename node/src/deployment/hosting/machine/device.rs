@@ -115,8 +115,8 @@ impl<'a> DeviceView<'a> {
         let assigned = if is_placed { &assigned[usize::from(index)] } else { &engine.held };
         let (is_gpu, mut limits) =
             (is_gpu(machine.survey.as_ref()?.devices[usize::from(index)]), machine.budget(index).net());
-        if is_gpu {
-            // A GPU's KV pool cannot grow back once shrunk, so experts must not use the memory reserved for it.
+        if is_gpu || (matches!(engine.role, Role::Stage(_)) && machine.fixed_pools.contains_key(&index)) {
+            // This KV pool cannot grow back once shrunk, so experts must not use the memory reserved for it.
             limits.kv_tokens = machine.planned_kv_tokens(model, index, &engine.role);
         }
         Some(Self {

@@ -76,7 +76,7 @@ impl Machine {
     }
 
     /// Whether the engines must restart: their layers differ from those in the log, one has died or cannot read its
-    /// trunk, or a GPU's KV pool is smaller than its reserved context.
+    /// trunk, or a KV pool that cannot grow is smaller than its reserved context.
     pub(super) fn is_restart_due(&self) -> bool {
         let started = self.around.facts.model.as_ref().zip(self.survey.as_ref()).filter(|_| !self.roles.is_empty());
         started.is_some_and(|(model, survey)| {
@@ -86,7 +86,7 @@ impl Machine {
             };
             self.around.lost_engine.is_some()
                 || self.around.has_unreadable_trunk
-                || self.gpu_pools.iter().any(is_short)
+                || self.fixed_pools.iter().any(is_short)
                 || self.wanted_roles(model, survey) != self.roles
         })
     }

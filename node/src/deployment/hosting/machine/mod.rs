@@ -123,8 +123,8 @@ pub struct Machine {
     last_trunk: Option<LastTrunk>,
     /// The role of each device; empty while there are no engines.
     roles: Vec<Role>,
-    /// The KV pool size of each GPU, in tokens. These pools cannot grow.
-    gpu_pools: BTreeMap<u8, usize>,
+    /// The KV pool size of each GPU and each device that must page, in tokens. These pools cannot grow.
+    fixed_pools: BTreeMap<u8, usize>,
     /// The GPUs that ran out of memory, with the capacity that is assumed for each.
     gpu_bytes_max: BTreeMap<u8, u64>,
     /// Whether the node has fallen back from the GPU to the CPU.
@@ -171,7 +171,7 @@ impl Machine {
             offered: None,
             last_trunk,
             roles: Vec::new(),
-            gpu_pools: BTreeMap::new(),
+            fixed_pools: BTreeMap::new(),
             gpu_bytes_max: BTreeMap::new(),
             is_on_cpu: false,
             given_up: None,
@@ -300,11 +300,11 @@ impl Machine {
                 }
             }
             Action::Withdraw => (self.offered, self.survey) = (None, None),
-            Action::Start(start) if super::is_gpu(start.device) => {
-                _ = self.gpu_pools.insert(start.index, start.kv_tokens)
+            Action::Start(start) if super::is_gpu(start.device) || (self.grows_kv() && self.must_page()) => {
+                _ = self.fixed_pools.insert(start.index, start.kv_tokens)
             }
-            Action::SetKvPool(index, Some(tokens)) => _ = self.gpu_pools.entry(*index).and_modify(|it| *it = *tokens),
-            Action::StopEngines => (self.roles, self.gpu_pools) = Default::default(),
+            Action::SetKvPool(index, Some(tokens)) => _ = self.fixed_pools.entry(*index).and_modify(|it| *it = *tokens),
+            Action::StopEngines => (self.roles, self.fixed_pools) = Default::default(),
             _ => {}
         }
     }
