@@ -42,6 +42,7 @@ fn check_stable(mesh: &mut Mesh) {
 fn two_paging_nodes_share_the_layers_on_a_slow_link() {
     let mut mesh = with_disks(20_000, &[2 * GB; 2]).with(Split::Auto, 2);
     assert_eq!(mesh.staged_nodes(), [1, 2].into());
+    assert_eq!(mesh.plan(None).1.prompt_tokens, 4096);
     assert!((30..=70).contains(&percent_on_second(&mesh, 0..24)), "{:?}", mesh.stages());
     check_stable(&mut mesh);
 }
@@ -51,6 +52,19 @@ fn slow_disks_on_a_fast_link_read_each_layer_together() {
     let mut mesh = with_disks(100, &[GB / 10; 2]).with(Split::Auto, 2);
     assert!(mesh.stages().is_empty(), "{:?}", mesh.stages());
     assert!((0..24).all(|layer| (15..=85).contains(&percent_on_second(&mesh, layer..layer + 1))));
+    check_stable(&mut mesh);
+}
+
+#[test]
+fn a_distant_node_stays_out_of_the_split_by_experts() {
+    let mut mesh = Mesh::new(GRANITE, vec![pager(100), pager(100), pager(1_000_000)]);
+    for offer in mesh.context.stage_offers.values_mut() {
+        Arc::make_mut(offer).disk_bytes_s = Some(GB / 2);
+    }
+    let mut mesh = mesh.with(Split::Auto, 2);
+    assert!(mesh.stages().is_empty(), "{:?}", mesh.stages());
+    assert!((40..=60).contains(&percent_on_second(&mesh, 0..24)));
+    assert!(mesh.layout().replicas.values().all(|hosts| !hosts.contains_key(&NodeId(3))));
     check_stable(&mut mesh);
 }
 
@@ -90,4 +104,21 @@ fn described_machines_page_without_a_disk_budget_and_keep_a_long_context() {
     assert_eq!(proposal.problem, None);
     assert!(pipeline.missing_bytes > Some(4 * GB) && pipeline.context_tokens > Some(16_384), "{pipeline:?}");
     assert!(plan(false).0.problem.is_some());
+}
+
+#[test]
+fn a_smaller_machine_shares_the_paging_at_the_context_of_the_larger() {
+    let sizes = Shape { context: 131_072, ..QWEN3_30B }.model().sizes;
+    let machines = [10 * GB, 5 * GB].map(|memory_bytes| Machine {
+        name: memory_bytes.to_string(),
+        limits: NodeBudget { memory_bytes, kv_tokens: 4096, ..NodeBudget::default() }.limits(u64::MAX),
+        bytes_s: None,
+        ping_us: Some(20_000),
+        link_bytes_s: None,
+    });
+    let settings = MachineSettings { grows_kv: vec![true; 2], auto_paging: vec![true; 2], ..Default::default() };
+    let plan = |count: usize| plan_machines("test", &sizes, &machines[..count], None, 1.0, &settings).unwrap().1;
+    let both = plan(2);
+    assert_eq!(both.stages.len(), 2, "{both:?}");
+    assert_eq!(both.context_tokens, plan(1).context_tokens);
 }
