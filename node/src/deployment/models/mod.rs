@@ -186,7 +186,7 @@ impl Deployments {
             }
             for (&id, record) in &state.models {
                 // An update renames the old version, to a placeholder unless that version stays.
-                if !registered.contains_key(&id) || record.wish != Some(coel_store::Wish::Remove) {
+                if !registered.contains_key(&id) || record.wish != Some(Wish::Remove) {
                     self.0.names.send_modify(|names| drop(names.insert(id, record.registration.name.clone())));
                 }
                 registered.entry(id).or_insert_with(|| {

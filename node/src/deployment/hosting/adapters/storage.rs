@@ -52,7 +52,7 @@ pub(super) fn blobs_of(id: BlobId, manifest: &Manifest) -> impl Iterator<Item = 
 
 /// The manifest `id`, if it is on disk and intact.
 pub(super) fn stored_manifest(blobs: &Blobs, id: BlobId) -> Option<Arc<Manifest>> {
-    Manifest::decode(&read(blobs, id, MANIFEST_BYTES_MAX as u64)?).ok().map(Arc::new)
+    Manifest::decode(&read_stored(blobs, id, MANIFEST_BYTES_MAX as u64)?).ok().map(Arc::new)
 }
 
 /// A blob from disk, if it is there and matches its hash.
