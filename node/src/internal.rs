@@ -54,3 +54,8 @@ pub mod hosting {
     pub use crate::deployment::hosting::coverage::Hosts;
     pub use crate::deployment::hosting::machine::*;
 }
+
+/// The readiness decision, for the simulator.
+pub mod readiness {
+    pub use crate::deployment::readiness::conditions::{Conditions, Layers, Unready};
+}

@@ -3,6 +3,8 @@
 //! A node is ready when it runs all layers or has a live route through them, and every expert has a live replica. A
 //! model that is not loaded counts as ready if a request would load it.
 
+pub(crate) mod conditions;
+
 use std::sync::Arc;
 
 use coel_api::service::Readiness;
@@ -10,6 +12,7 @@ use coel_store::ModelId;
 use coel_store::internal::MeshState;
 use tokio::sync::watch;
 
+use self::conditions::{Conditions, Layers, Unready};
 use super::experts::dispatch::MissingExperts;
 use super::hosting::coverage::Coverage;
 use super::hosting::{LoadProgress, Loaded};
@@ -30,16 +33,6 @@ pub struct ReadinessView {
     pub imports: Imports,
     /// This node's planning report, while it is the leader.
     pub leader_report: Arc<watch::Sender<LeaderReport>>,
-}
-
-/// Whether the layers are available to this node's requests.
-enum Layers {
-    /// They run on this node, or on the stages of a live route.
-    Running,
-    /// They will run on this node once it has loaded the trunk.
-    Loading,
-    /// Some are unavailable. The text names them and their nodes.
-    Missing(String),
 }
 
 impl ReadinessView {
@@ -147,71 +140,74 @@ impl ReadinessView {
         layers: &Layers,
         covered: &Coverage,
     ) -> Option<String> {
-        if !self.view.is_member(state) {
-            return Some("catching up with the placement log".into());
-        }
+        let is_member = self.view.is_member(state);
         // An embedding model is loaded on its first use, with or without a leader.
-        if let Some(id) = state.default.filter(|id| state.is_embedder(*id)) {
+        if let Some(id) = state.default.filter(|id| is_member && state.is_embedder(*id)) {
             return self.view.why_encoder_is_lost(id);
         }
-        let (leaderless, loaded) = (self.lacks_planner(), matches!(layers, Layers::Running));
-        if leaderless && (state.placement().is_none() || covered.absent > 0 || !loaded) {
-            let why = self.why_leaderless();
-            return Some(match layers {
-                Layers::Missing(gaps) if self.view.exclusion().is_none() => format!("{gaps}; {why}"),
-                _ => why,
-            });
-        }
-        if state.chat_models().next().is_none() {
-            // A node that helps with an import may be queried before it has received the import's progress by gossip.
-            let helping = || self.imports.progress().map(|importing| format!("importing {importing}"));
-            let cause = match state.models.is_empty() {
-                true => "no model is registered",
-                false => "no chat model is registered, so only embeddings are served",
-            };
-            let none = || format!("{cause}; import one with `coel model import DIR`");
-            return Some(self.view.import_progress(None).or_else(helping).unwrap_or_else(none));
-        }
-        let (assigned, held) = (Size(progress.bytes_assigned), Size(progress.bytes_held));
-        let here = if assigned.0 == 0 { String::new() } else { format!(" ({held} of {assigned} is here)") };
-        if self.is_store_only() {
-            return Some(format!("this node only stores weights{here}; ask another one"));
-        }
-        if !loaded && self.waits_for_memory() {
-            return Some("waiting for running requests of other models to free memory".into());
-        }
-        if matches!(layers, Layers::Loading) {
-            let problem = self.leader_report().problem.filter(|_| state.placement().is_none() && assigned.0 == 0);
-            let has_files = state.default.is_some_and(|id| self.view.model_meta(id).is_some());
-            return Some(problem.unwrap_or_else(|| match assigned.0 {
-                0 if has_files => "waiting for this node's assignment".into(),
-                0 => "fetching the model's files".into(),
-                _ => format!("loading weights: {held} of {assigned} is here"),
-            }));
-        }
-        // Requests wait while a trunk is being replaced, but not after that has failed.
-        if progress.problem.is_some()
-            && self.loaded.stages().iter().any(|(_, model)| model.engine.memory().trunk_bytes == 0)
-        {
-            return Some("loading the trunk again".into());
-        }
-        let Some(placement) = state.placement() else {
-            let planning = || "waiting for the leader to place the model".to_owned();
-            return Some(self.leader_report().problem.or_else(|| self.view.lack_of_space()).unwrap_or_else(planning));
+        let conditions = Conditions {
+            is_member,
+            has_chat_model: state.chat_models().next().is_some(),
+            is_store_only: self.is_store_only(),
+            layers,
+            has_failed_trunk: progress.problem.is_some()
+                && self.loaded.stages().iter().any(|(_, model)| model.engine.memory().trunk_bytes == 0),
+            is_placed: state.placement().is_some(),
+            absent_experts: covered.absent,
         };
-        if let Layers::Missing(gaps) = layers {
-            return Some(match self.leader_report().problem {
+        let unready = conditions.unready()?;
+        let assigned = Size(progress.bytes_assigned);
+        let held = Size(progress.bytes_held);
+        let here = if assigned.0 == 0 { String::new() } else { format!(" ({held} of {assigned} is here)") };
+        Some(match unready {
+            Unready::NotMember => "catching up with the placement log".into(),
+            _ if conditions.needs_planner() && self.lacks_planner() => {
+                let why = self.why_leaderless();
+                match layers {
+                    Layers::Missing(gaps) if self.view.exclusion().is_none() => format!("{gaps}; {why}"),
+                    _ => why,
+                }
+            }
+            Unready::NoModel => self.why_no_model(state),
+            Unready::StoreOnly => format!("this node only stores weights{here}; ask another one"),
+            _ if *layers != Layers::Running && self.waits_for_memory() => {
+                "waiting for running requests of other models to free memory".into()
+            }
+            Unready::Loading => {
+                let problem = self.leader_report().problem.filter(|_| !conditions.is_placed && assigned.0 == 0);
+                let has_files = state.default.is_some_and(|id| self.view.model_meta(id).is_some());
+                problem.unwrap_or_else(|| match assigned.0 {
+                    0 if has_files => "waiting for this node's assignment".into(),
+                    0 => "fetching the model's files".into(),
+                    _ => format!("loading weights: {held} of {assigned} is here"),
+                })
+            }
+            Unready::FailedTrunk => "loading the trunk again".into(),
+            Unready::Unplaced => {
+                let planning = || "waiting for the leader to place the model".to_owned();
+                self.leader_report().problem.or_else(|| self.view.lack_of_space()).unwrap_or_else(planning)
+            }
+            Unready::MissingLayers(gaps) => match self.leader_report().problem {
                 Some(problem) => format!("{gaps}; {problem}"),
-                None => gaps.clone(),
-            });
-        }
-        if !covered.lost.is_empty() {
-            return Some(MissingExperts { experts: covered.lost.clone() }.describe(&state.labels()));
-        }
-        (covered.absent > 0).then(|| {
-            let experts = placement.replicas.len();
-            let ready = experts - covered.absent;
-            format!("loading: {ready} of {experts} experts are ready on some node{here}")
+                None => gaps.to_owned(),
+            },
+            Unready::MissingExperts if covered.lost.is_empty() => {
+                let experts = state.placement().map_or(0, |placement| placement.replicas.len());
+                let ready = experts - covered.absent;
+                format!("loading: {ready} of {experts} experts are ready on some node{here}")
+            }
+            Unready::MissingExperts => MissingExperts { experts: covered.lost.clone() }.describe(&state.labels()),
         })
+    }
+
+    fn why_no_model(&self, state: &MeshState) -> String {
+        // A node that helps with an import may be queried before it has received the import's progress by gossip.
+        let helping = || self.imports.progress().map(|importing| format!("importing {importing}"));
+        let cause = match state.models.is_empty() {
+            true => "no model is registered",
+            false => "no chat model is registered, so only embeddings are served",
+        };
+        let none = || format!("{cause}; import one with `coel model import DIR`");
+        self.view.import_progress(None).or_else(helping).unwrap_or_else(none)
     }
 }

@@ -251,7 +251,7 @@ impl Driver {
                     }
                     it.admission.is_hosting()
                 });
-                let is_ready = is_hosting && self.has_route(id);
+                let is_ready = is_hosting && self.would_serve(id);
                 self.with(id, |it| it.is_ready = is_ready);
             }
             self.publish();

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use coel_node::internal::hosting::Hosts;
 use coel_node::internal::inventory::Checks;
+use coel_node::internal::readiness::{Conditions, Layers};
 use coel_node::internal::updates::successor;
 use coel_node::internal::{Takeover, has_same_weights};
 use coel_node::placement::internal::{expected_kv_tokens, is_starved, obstacle, requeue};
@@ -29,24 +30,35 @@ const HANDOVER_DEADLINE: Duration = Duration::from_secs(60);
 const LATE_IMPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Driver {
-    /// Whether the product finds a route through the layers, and a live host for every expert.
-    pub fn has_route(&self, id: ModelId) -> bool {
+    /// The product's readiness decision for this node.
+    pub fn would_serve(&self, id: ModelId) -> bool {
         let state = self.whole();
-        let Some(placement) = state.placement_of(id) else { return false };
+        let placement = state.placement_of(id);
         let down = self.members().down();
         let own = self.log.node_id();
-        let absent = self.with(id, |it| {
+        let absent_experts = self.with(id, |it| {
             let nothing = BTreeMap::new();
             let held = it.engine.as_ref().map_or(&nothing, |engine| &engine.held);
             let hosts = Hosts { own, held, paged: &BTreeSet::new(), down: &down, unheard: &BTreeSet::new() };
-            hosts.absent(placement)
+            placement.map_or(0, |placement| hosts.absent(placement))
         });
         let finds_route = || {
             let mut entry = Entry::new(own, Settings::default());
             entry.update(self.topology(&state, id, &down), self.now());
             entry.route(self.now()).is_ok()
         };
-        absent == 0 && (self.with(id, |it| it.is_whole()) || finds_route())
+        let has_layers = self.with(id, |it| it.is_whole()) || finds_route();
+        let layers = if has_layers { Layers::Running } else { Layers::Loading };
+        let conditions = Conditions {
+            is_member: state.members.contains_key(&own),
+            has_chat_model: state.models.contains_key(&id),
+            is_store_only: false,
+            layers: &layers,
+            has_failed_trunk: false,
+            is_placed: placement.is_some(),
+            absent_experts,
+        };
+        conditions.unready().is_none()
     }
 
     /// The stages and whole trunks of live peers, and this node's stage.
