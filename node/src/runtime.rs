@@ -481,6 +481,8 @@ async fn serve(
     served::start(&deployments, &calls, parts.metrics.clone(), uploads.clone(), config.announce.clone(), &mut task);
     task("models", Box::pin(parts.supervisor.run(uploads.clone())));
     task("census", Box::pin(mesh::weights::census::follow(parts.view.clone(), data.clone())));
+    let drains = parts.commands.importer.imports.drain_orders();
+    task("encoder drains", Box::pin(deployments.encoders().clone().drain_for_imports(drains)));
     task("encoder copies", Box::pin(deployments.encoders().store().clone().keep_copies(limits)));
     let caches = Caches { view: parts.view.clone(), data: data.clone() };
     task("cache", Box::pin(caches.clone().follow(corrupt)));

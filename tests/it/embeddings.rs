@@ -287,3 +287,26 @@ async fn embedding_models_export_as_their_original_files() {
         import(node, &exported, model).await;
     }
 }
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn a_batch_finishes_on_the_version_that_an_update_replaces() {
+    let _turn = turn().await;
+    let mesh = lone_node().await;
+    let node = &mesh.nodes()[0];
+    let folder = tempfile::tempdir().unwrap();
+    let source = folder.path().join("bert");
+    crate::encoder_sources::copy(&Path::new(FIXTURES).join("bert"), &source);
+    import(node, &source, "bert").await;
+    let inputs = passages(16_000);
+    let old = embed(node, "bert", &inputs[..1]).await;
+    std::fs::write(source.join("1_Pooling/config.json"), r#"{"pooling_mode_lasttoken": true}"#).unwrap();
+    let before = metric(node, "embedding_inputs_total").await;
+    let update = async {
+        while metric(node, "embedding_inputs_total").await == before {}
+        import(node, &source, "bert").await;
+    };
+    let (vectors, ()) = tokio::join!(embed(node, "bert", &inputs), update);
+    assert_eq!(vectors[0], old[0]);
+    assert_ne!(embed(node, "bert", &inputs[..1]).await, old);
+}

@@ -8,7 +8,7 @@ use std::sync::{Arc, PoisonError, Weak};
 
 use coel_store::ModelId;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
 
 use super::work::{Purpose, Step, Task, Work};
 
@@ -74,6 +74,14 @@ struct Inner {
     turn: Arc<Mutex<()>>,
     work: Work,
     helped: std::sync::Mutex<Weak<Help>>,
+    drains: std::sync::Mutex<Option<mpsc::UnboundedSender<DrainOrder>>>,
+}
+
+/// An import's request to be told when the running requests of an embedding model have ended.
+#[derive(Debug)]
+pub(crate) struct DrainOrder {
+    pub model: ModelId,
+    pub done: oneshot::Sender<()>,
 }
 
 /// Progress of the parts that this node pulls for other members.
@@ -125,6 +133,22 @@ impl Imports {
     /// Starts reporting work that runs while the model serves.
     pub(crate) fn background(&self, model: ModelId) -> Task {
         self.0.work.begin(Purpose::Background(model))
+    }
+
+    /// The orders of [`Self::drain`] from now on.
+    pub(crate) fn drain_orders(&self) -> mpsc::UnboundedReceiver<DrainOrder> {
+        let (sender, orders) = mpsc::unbounded_channel();
+        *self.0.drains.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+        orders
+    }
+
+    /// Waits for the running requests of an embedding model. Returns at once if nothing takes the order.
+    pub(crate) async fn drain(&self, model: ModelId) {
+        let Some(orders) = self.0.drains.lock().unwrap_or_else(PoisonError::into_inner).clone() else { return };
+        let (done, drained) = oneshot::channel();
+        if orders.send(DrainOrder { model, done }).is_ok() {
+            let _ = drained.await;
+        }
     }
 
     fn find(&self, source_of: impl Fn(Purpose) -> Option<String>) -> Option<ImportProgress> {
@@ -233,6 +257,16 @@ mod tests {
         };
         assert_eq!(importing(1 << 62, 1 << 63), "/models/a: cutting weights, 50 %");
         assert_eq!(importing(0, 0), "/models/a: cutting weights");
+    }
+
+    #[tokio::test]
+    async fn a_drain_lasts_until_its_order_is_done() {
+        let imports = Imports::default();
+        let mut orders = imports.drain_orders();
+        let mut drained = Box::pin(imports.drain(ModelId([1; 32])));
+        assert!(futures::poll!(&mut drained).is_pending());
+        orders.try_recv().unwrap().done.send(()).unwrap();
+        assert!(futures::poll!(drained).is_ready());
     }
 
     #[tokio::test]

@@ -140,6 +140,11 @@ pub(super) async fn register_embedder(
         None => Ok(Vec::new()),
     };
     let _links = staged.map_err(|why| format!("model '{name}' was not updated: {why}"))?;
+    // The log removes the old version at once, unless an alias from another source keeps it.
+    if let Some(retired) = old.or(context.merged_into(&state, id)).filter(|_| context.heir(&state).is_none()) {
+        turn.set("waiting for the old version's requests", 0, 0);
+        importer.imports.drain(retired).await;
+    }
     let (model, mut details) =
         (Model { name: name.clone(), manifest_bytes, source, ..Model::default() }, ModelDetails::default());
     (details.embedder, details.provenance) = (Some(entry.into()), context.provenance_of(importer, id));

@@ -1,4 +1,4 @@
-//! Waits for an embedding model's running requests, before the model is unloaded or removed.
+//! Waits for an embedding model's running requests, before the model is unloaded, updated or removed.
 //!
 //! Later requests are not waited for, so steady traffic cannot postpone a removal.
 
@@ -8,10 +8,12 @@ use coel_os::sync::lock;
 use coel_placement::internal::encoders::{Attempt, Lane};
 use coel_store::ModelId;
 use futures::future::join_all;
+use tokio::sync::mpsc::UnboundedReceiver;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::Encoders;
 use super::job::Job;
+use crate::catalog::imports::DrainOrder;
 
 /// The requests that entered at this node, each as a token that is cancelled when it ends.
 #[derive(Default)]
@@ -36,6 +38,17 @@ impl OpenRequests {
 }
 
 impl Encoders {
+    /// Drains the models that this node's imports are about to replace.
+    pub async fn drain_for_imports(self, mut orders: UnboundedReceiver<DrainOrder>) {
+        while let Some(DrainOrder { model, mut done }) = orders.recv().await {
+            tokio::select! {
+                () = self.drain(model) => {}
+                () = done.closed() => {}
+            }
+            let _ = done.send(());
+        }
+    }
+
     /// Waits for the requests that are running on the live members.
     pub async fn drain(&self, model: ModelId) {
         let Ok(encoder) = self.find(model) else { return };
