@@ -1,7 +1,7 @@
-//! Gives a model on this disk an id of its own if the mesh has the same id without its tower or its adapters.
+//! Gives a model on this disk an id of its own if the mesh has the same id for a different model.
 //!
-//! An id covers neither, so two meshes can give it to different models. Under the new id the model is unlisted: `gc`
-//! keeps it, and `coel model restore` adds it.
+//! An id does not cover the tower, the extra files or the adapters. Under the new id the model is unlisted: `gc` keeps
+//! it, and `coel model restore` adds it.
 
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
@@ -22,14 +22,16 @@ pub(crate) const VARIANT: char = '+';
 /// A command and the task that keeps the records may find the same model.
 static WRITING: Mutex<()> = Mutex::new(());
 
-/// Whether `own` has a tower or an adapter version that `listed` lacks.
-fn has_more(own: &Record, listed: &Record) -> bool {
-    let has_tower = match (&own.tower, &listed.tower) {
+/// Whether `own` differs from `listed` in its tower or its extra files, or has an adapter version that `listed` lacks.
+fn is_variant(own: &Record, listed: &Record) -> bool {
+    let has_other_tower = match (&own.tower, &listed.tower) {
         (Some(own), Some(listed)) => !is_same_tower(own, listed),
-        (own, _) => own.is_some(),
+        (own, listed) => own.is_some() != listed.is_some(),
     };
     let is_listed = |id: BlobId| listed.adapters.values().flatten().any(|version| version.manifest == id);
-    has_tower || own.adapters.values().flatten().any(|version| !is_listed(version.manifest))
+    has_other_tower
+        || own.files != listed.files
+        || own.adapters.values().flatten().any(|version| !is_listed(version.manifest))
 }
 
 /// Saves the variants, and the names of the equal models.
@@ -40,9 +42,9 @@ pub(crate) fn set_aside(data: &Path, blobs: &Blobs, state: &MeshState) -> io::Re
     for (id, listed) in records::of_state(state) {
         let is_foreign = |own: &Record| own.mesh != state.mesh && !state.follows(own.mesh);
         let Some(own) = records::read(data, id).filter(is_foreign) else { continue };
-        if has_more(&own, &listed) {
+        if is_variant(&own, &listed) {
             copy_as_variant(data, blobs, id, own)?;
-        } else if own.files == listed.files && own.tower.is_some() == listed.tower.is_some() {
+        } else {
             let brought_names = own.aliases.into_iter().chain([own.name]).collect();
             records::write(data, [(id, Record { brought_names, ..listed })].into())?;
         }
@@ -96,9 +98,19 @@ mod tests {
     }
 
     #[test]
-    fn only_a_tower_that_the_mesh_lacks_makes_a_variant() {
+    fn any_difference_in_the_tower_makes_a_variant() {
         let pairs = [(Some(1), Some(2)), (Some(1), None), (Some(1), Some(1)), (None, Some(1))];
-        let found = pairs.map(|(own, listed)| has_more(&with_tower(own), &with_tower(listed)));
-        assert_eq!(found, [true, true, false, false]);
+        let found = pairs.map(|(own, listed)| is_variant(&with_tower(own), &with_tower(listed)));
+        assert_eq!(found, [true, true, false, true]);
+    }
+
+    #[test]
+    fn an_extra_file_on_either_side_makes_a_variant() {
+        let plain = with_tower(None);
+        assert!(!is_variant(&plain, &plain));
+        for name in ["chat_template.json", coel_model::internal::USER_TEMPLATE] {
+            let other = Record { files: [(name.into(), "{}".into())].into(), ..plain.clone() };
+            assert!(is_variant(&other, &plain) && is_variant(&plain, &other), "{name}");
+        }
     }
 }
