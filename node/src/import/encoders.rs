@@ -149,6 +149,7 @@ pub(super) async fn register_embedder(
         (Model { name: name.clone(), manifest_bytes, source, ..Model::default() }, ModelDetails::default());
     (details.embedder, details.provenance) = (Some(entry.into()), context.provenance_of(importer, id));
     details.frame = frame;
+    context.drop_foreign_frame(&importer.view.mesh(), id, &mut details);
     let movable = context.movable_alias.clone();
     let registered = Box::pin(names::commit_registration(importer, id, model, details, movable, turn)).await;
     registered.map_err(|why| format!("the model could not be registered: {why}"))?;

@@ -1,9 +1,9 @@
 //! Keeps the names of two sources apart while their files differ, and joins them when they are equal again. Pure.
 
 use coel_model::internal::USER_TEMPLATE;
-use coel_store::ModelId;
 use coel_store::internal::{MeshState, Mirror, ModelRecord, Provenance};
 use coel_store::state::apply::MODELS_MAX;
+use coel_store::{ModelDetails, ModelId};
 
 use super::admission::ImportContext;
 use super::error::Conflict;
@@ -20,6 +20,12 @@ fn can_merge(old: &ModelRecord, twin: &ModelRecord) -> bool {
         && old.deployment.adapters.iter().all(|(name, versions)| twin.deployment.adapters.get(name) == Some(versions))
 }
 
+/// Whether the frame in `next` may take the place of the `logged` one. Files with equal weights can have other headers,
+/// so another source replaces a frame only together with a tower, which the old frame lacks.
+fn may_set_frame(logged: &ModelDetails, next: &ModelDetails, is_own_source: bool) -> bool {
+    is_own_source || logged.frame.is_none() || (logged.tower.is_none() && next.tower.is_some())
+}
+
 /// The note that `name` has a new version. `heir` is the name under which `old` stays.
 pub(super) fn update_note(name: &str, old: ModelId, heir: Option<&str>) -> String {
     match heir {
@@ -29,6 +35,14 @@ pub(super) fn update_note(name: &str, old: ModelId, heir: Option<&str>) -> Strin
 }
 
 impl ImportContext {
+    /// Removes the frame from `next` if the model `id` must keep exporting the files of its own source.
+    pub fn drop_foreign_frame(&self, state: &MeshState, id: ModelId, next: &mut ModelDetails) {
+        let is_own_source = self.provenance.replaces == Some(id) || self.is_source_of(state, id);
+        if !may_set_frame(&state.record(id).details, next, is_own_source) {
+            next.frame = None;
+        }
+    }
+
     /// The alias under which the predecessor stays if the command updates it.
     pub fn heir(&self, state: &MeshState) -> Option<String> {
         state.staying_aliases(self.provenance.replaces?, &self.provenance).into_keys().next()
@@ -68,6 +82,34 @@ impl ImportContext {
             } else {
                 next.mirror_aliases.insert(name, mirror);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::BlobEntry;
+    use coel_store::internal::EncoderEntry;
+
+    use super::*;
+
+    fn details(has_frame: bool, has_tower: bool) -> ModelDetails {
+        let mut details = ModelDetails::default();
+        details.frame = has_frame.then(|| BlobEntry::of(b"frame").into());
+        details.tower = has_tower.then(|| EncoderEntry::default().into());
+        details
+    }
+
+    #[test]
+    fn a_mirror_sets_only_a_frame_that_is_missing_or_lacks_the_tower() {
+        for (logged, next, expected) in [
+            (details(true, false), details(true, false), false),
+            (details(true, true), details(true, true), false),
+            (details(false, false), details(true, false), true),
+            (details(true, false), details(true, true), true),
+        ] {
+            assert_eq!(may_set_frame(&logged, &next, false), expected);
+            assert!(may_set_frame(&logged, &next, true));
         }
     }
 }

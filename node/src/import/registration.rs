@@ -171,6 +171,7 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     run_blocking(trim_heap).await;
     let Assembled { meta, context, model, mut details } = assembled;
     let (id, name) = (meta.id, model.name.clone());
+    context.drop_foreign_frame(&importer.view.mesh(), id, &mut details);
     let movable = context.movable_alias.clone();
     let heir = context.heir(&importer.view.mesh());
     let (mut links, mut rungs) = (Vec::new(), Vec::new());

@@ -319,6 +319,7 @@ impl Pull<'_> {
             let weights = frame::Weights { manifest: &model.meta.manifest, tower: tower.entry(), mtp };
             let frame = frame::pull(self.importer, &self.checkpoint, &weights, self.turn).await;
             details.frame = frame.filter(|frame| logged.frame.as_ref() != Some(frame));
+            self.context.drop_foreign_frame(&self.importer.view.mesh(), model.meta.id, &mut details);
         }
         let extra = files::keeping_user_template(&files::extra(&self.files), &logged.files);
         if is_current && extra != logged.files {
