@@ -9,6 +9,7 @@ use coel_adapters::stored::{LAYER_BYTES_MAX, Manifest};
 use coel_adapters::{Adapter, AdapterError, check_name};
 use coel_os::access::create_private_folder;
 use coel_store::{AdapterVersion, BlobId, ModelId, replace_file};
+use coel_transfer::sources::SourceFault;
 
 use crate::base::system::run_blocking;
 use crate::deployment::adapters::read_stored;
@@ -33,6 +34,23 @@ pub(crate) enum RescueError {
     Name(#[from] AdapterError),
 }
 
+/// The reason that a blob cannot be obtained.
+#[derive(Debug, PartialEq, Eq)]
+enum Missing {
+    /// Every member has answered, and none has a usable copy.
+    Lost,
+    /// A member that may have it has not answered.
+    Unanswered,
+}
+
+impl Missing {
+    /// `faults` has an item for each of the `other_members` that was asked.
+    fn of(faults: &[SourceFault], other_members: usize) -> Self {
+        let answers = faults.iter().filter(|fault| !matches!(fault, SourceFault::Unreachable(_))).count();
+        if answers < other_members { Self::Unanswered } else { Self::Lost }
+    }
+}
+
 pub(crate) fn saved_dir(data: &Path, name: &str, version: u32, id: &str) -> PathBuf {
     data.join(SAVED).join(format!("{name}-{version}-{id:.ID_DIGITS$}"))
 }
@@ -53,12 +71,13 @@ pub(crate) async fn save_all(node: &Importer, model: ModelId) -> Result<Vec<Stri
         check_name(name)?;
         for version in versions {
             let reference = format!("{name}@{}", version.number);
-            let Some(files) = files_of(node, version).await else {
-                if !node.view.down().is_empty() {
-                    return Err(RescueError::Offline(reference));
+            let files = match files_of(node, version).await {
+                Ok(files) => files,
+                Err(Missing::Unanswered) => return Err(RescueError::Offline(reference)),
+                Err(Missing::Lost) => {
+                    messages.push(format!("The adapter {reference} cannot be saved, because no member has all of it."));
+                    continue;
                 }
-                messages.push(format!("The adapter {reference} cannot be saved, because no member has all of it."));
-                continue;
             };
             let parent = node.data.join(SAVED);
             let dir = saved_dir(&node.data, name, version.number, &version.manifest.to_string());
@@ -77,28 +96,30 @@ fn write(parent: &Path, dir: &Path, files: &[(String, Vec<u8>)]) -> io::Result<(
 }
 
 /// The names and contents of a version's files, with the manifest last.
-async fn files_of(node: &Importer, version: &AdapterVersion) -> Option<Vec<(String, Vec<u8>)>> {
+async fn files_of(node: &Importer, version: &AdapterVersion) -> Result<Vec<(String, Vec<u8>)>, Missing> {
     let encoded = obtain(node, version.manifest, version.manifest_bytes).await?;
-    let manifest = Manifest::decode(&encoded).ok()?;
+    let manifest = Manifest::decode(&encoded).map_err(|_| Missing::Lost)?;
     let mut files = Vec::new();
     for entry in &manifest.layers {
         files.push((layer_file(entry.layer), obtain(node, BlobId(entry.hash), entry.bytes).await?));
     }
     files.push((MANIFEST_FILE.to_owned(), encoded));
-    Some(files)
+    Ok(files)
 }
 
-async fn obtain(node: &Importer, id: BlobId, bytes: u64) -> Option<Vec<u8>> {
+async fn obtain(node: &Importer, id: BlobId, bytes: u64) -> Result<Vec<u8>, Missing> {
     let blobs = node.blobs.clone();
     if let Some(content) = run_blocking(move || read_stored(&blobs, id, bytes)).await {
-        return Some(content);
+        return Ok(content);
     }
+    let mut faults = Vec::new();
     for (peer, _) in node.view.members_there() {
-        if let Ok(content) = node.fetcher.fetch_from(peer, id, bytes, LAYER_BYTES_MAX).await {
-            return Some(content);
+        match node.fetcher.fetch_from(peer, id, bytes, LAYER_BYTES_MAX).await {
+            Ok(content) => return Ok(content),
+            Err(fault) => faults.push(fault),
         }
     }
-    None
+    Err(Missing::of(&faults, node.view.mesh().members.len().saturating_sub(1)))
 }
 
 /// The adapter in `dir`, if [`save_all`] has written that folder.
@@ -111,4 +132,17 @@ pub(crate) fn read(dir: &Path) -> Result<Option<Adapter>, AdapterError> {
         fs::read(&path).map_err(|error| AdapterError::Path { path, why: error.to_string() })
     };
     Manifest::decode(&file(MANIFEST_FILE)?)?.load(.., |entry| file(&layer_file(entry.layer))).map(Some)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_adapter_is_lost_only_once_every_member_has_answered() {
+        assert_eq!(Missing::of(&[], 0), Missing::Lost);
+        assert_eq!(Missing::of(&[SourceFault::NotHeld, SourceFault::Corrupt("hash".into())], 2), Missing::Lost);
+        assert_eq!(Missing::of(&[SourceFault::NotHeld], 2), Missing::Unanswered);
+        assert_eq!(Missing::of(&[SourceFault::Unreachable("timed out".into())], 1), Missing::Unanswered);
+    }
 }
