@@ -140,10 +140,16 @@ pub(super) async fn register_embedder(
         None => Ok(Vec::new()),
     };
     let _links = staged.map_err(|why| format!("model '{name}' was not updated: {why}"))?;
+    // The log removes the old version at once, unless an alias from another source keeps it.
+    if let Some(retired) = old.or(context.merged_into(&state, id)).filter(|_| context.heir(&state).is_none()) {
+        turn.set("waiting for the old version's requests", 0, 0);
+        importer.imports.drain(retired).await;
+    }
     let (model, mut details) =
         (Model { name: name.clone(), manifest_bytes, source, ..Model::default() }, ModelDetails::default());
     (details.embedder, details.provenance) = (Some(entry.into()), context.provenance_of(importer, id));
     details.frame = frame;
+    context.drop_foreign_frame(&importer.view.mesh(), id, &mut details);
     let movable = context.movable_alias.clone();
     let registered = Box::pin(names::commit_registration(importer, id, model, details, movable, turn)).await;
     registered.map_err(|why| format!("the model could not be registered: {why}"))?;
