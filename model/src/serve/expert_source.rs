@@ -43,6 +43,13 @@ pub trait ExpertSource: Send + Sync {
         None
     }
 
+    /// Those of a layer's `misses` for which a request is faster than the engine's disk, and gives the same bits. Each
+    /// is an expert with its number of rows. Must not block. Only for coel's other crates.
+    #[doc(hidden)]
+    fn faster_than_disk(&self, _layer: u16, _misses: &[(u16, usize)]) -> Vec<u16> {
+        Vec::new()
+    }
+
     /// The terms on which pages of earlier precision plans are reused. Called for every batch, even if all experts are
     /// local. Only for coel's other crates.
     #[doc(hidden)]

@@ -140,12 +140,22 @@ impl Executor {
         let launched = self.read_routes(&mut batch.batch)?;
         self.note_passed(batch);
         self.forecast(batch)?;
-        let (layer, (absent, from_disk)) = (batch.batch.layer(), self.settle_routes(batch));
+        let layer = batch.batch.layer();
+        let (mut absent, mut from_disk) = self.settle_routes(batch);
+        let rows_of = |index: u16| batch.batch.routes().iter().flatten().filter(|route| route.expert == index).count();
+        let delegated = self.left_to_peers(&batch.batch, &Vec::from_iter(from_disk.iter().copied()), rows_of);
+        from_disk.retain(|id| !delegated.contains(id));
+        absent.extend(delegated.iter().map(|id| id.index));
         let remote = self.request_remote_experts(batch, &absent)?;
         self.note_recall(batch);
         self.read_layer(batch, &Vec::from_iter(from_disk.iter().copied()));
         self.promote_for_batch(&mut batch.entries, layer, batch.batch.routes(), |_| true);
-        let outputs = self.run_held(&batch.batch, launched)?;
+        let outputs = if delegated.is_empty() {
+            self.run_held(&batch.batch, launched)?
+        } else {
+            // An earlier read of a delegated expert may have finished meanwhile.
+            self.run(&batch.batch, |id| !delegated.contains(&id), true)?
+        };
         let mut pending = PendingLayer { outputs, from_disk, remote };
         if let Some(claim) = batch.claim {
             let ready = self.ready(claim)?;
@@ -153,6 +163,29 @@ impl Executor {
         }
         self.predict(batch, &pending)?;
         Ok(pending)
+    }
+
+    /// Those of `experts` that would have to be read, and that a peer computes sooner. There are none for a batch that
+    /// is routed on the device, which launches every expert that it finds there.
+    pub(super) fn left_to_peers(
+        &self,
+        batch: &Batch,
+        experts: &[ExpertId],
+        rows_of: impl Fn(u16) -> usize,
+    ) -> Vec<ExpertId> {
+        let mut misses = experts.to_vec();
+        misses.retain(|id| self.comes_from_disk(*id) && !self.is_in_memory(*id));
+        if misses.is_empty() || batch.is_on_device() {
+            return Vec::new();
+        }
+        let Some(source) = self.state.source() else { return Vec::new() };
+        let mut delegated = Vec::new();
+        for ids in misses.chunk_by(|a, b| a.layer == b.layer) {
+            let layer = ids[0].layer;
+            let rows = Vec::from_iter(ids.iter().map(|id| (id.index, rows_of(id.index))));
+            delegated.extend(source.faster_than_disk(layer, &rows).into_iter().map(|index| ExpertId { layer, index }));
+        }
+        delegated
     }
 
     /// Counts the layer's routes, drops those that no output depends on, and [notes](Self::note_routes) the rest.

@@ -231,7 +231,11 @@ impl Executor {
     fn prefetch(&mut self, batch: &mut InFlightBatch, experts: &[ExpertId]) {
         if let Some(claim) = batch.claim.or_else(|| self.claim()) {
             batch.claim = Some(claim);
-            self.prefetch_from_disk(claim, experts);
+            let config = &self.state.config;
+            let rows = (batch.batch.rows() * config.num_experts_per_tok).div_ceil(config.num_experts.max(1));
+            let delegated = self.left_to_peers(&batch.batch, experts, |_| rows);
+            let own = Vec::from_iter(experts.iter().copied().filter(|id| !delegated.contains(id)));
+            self.prefetch_from_disk(claim, &own);
         }
     }
 

@@ -21,6 +21,7 @@ use coel_model::serve::engine::{Engine, EngineError};
 use coel_model::serve::expert_source::{Arrangement, ExpertRequest, ExpertSource, SourceError};
 use coel_model::weights::config::{LayerSpec, ModelSpec};
 use coel_os::sync::lock;
+use coel_placement::internal::DISK_BYTES_S;
 use coel_store::internal::MeshState;
 use coel_store::{ExpertId, NodeId};
 use futures::future::BoxFuture;
@@ -32,14 +33,16 @@ use super::arrangement::KnownArrangement;
 #[doc(hidden)]
 pub use super::call::CallError;
 use super::call::{AttemptId, CallEffect, CallInput, HostFailure, LayerCall, LocalError};
-use super::hosts::HostTable;
-use super::watch::{ReplicaWatch, live_hosts};
+use super::dispatch::LayerReplicas;
+use super::hosts::{HostTable, Paging};
+use super::watch::{LiveHosts, ReplicaWatch, live_hosts};
 use super::wire::{CallRequests, PROTOCOL};
 use crate::base::ids;
 use crate::base::memo::{Memo, Version};
 use crate::base::metrics::Metrics;
 use crate::deployment::hosting::{Loaded, LoadedModel, WeakLoaded};
 use crate::mesh::MeshView;
+use crate::mesh::advert::ModelAdvert;
 use crate::placement::WayReport;
 
 type PeersVersion = Version<BTreeMap<PeerId, PeerView>>;
@@ -64,7 +67,7 @@ pub struct Caller {
     hosts: Arc<Mutex<HostTable>>,
     arrangement: Arc<KnownArrangement>,
     /// Caches the live hosts. The members' adverts are read only when this cache is refreshed, not for every token.
-    live: Memo<(Version<MeshState>, PeersVersion), Vec<NodeId>>,
+    live: Memo<(Version<MeshState>, PeersVersion), LiveHosts>,
     runtime: tokio::runtime::Handle,
 }
 
@@ -108,6 +111,54 @@ impl Caller {
         (0..).zip(spec.layers()).map(layer_costs).collect()
     }
 
+    /// The live hosts. If the mesh has changed, first notes the members' kernels and paging.
+    fn follow_members(&self, state: &Arc<MeshState>) -> Arc<LiveHosts> {
+        let view = &self.handles.view;
+        let gossiped = view.gossip().peers().borrow().clone();
+        self.live.get((Version::of(state), Version::of(&gossiped)), |_| {
+            let peers = view.peers();
+            let mut adverts = BTreeMap::new();
+            for (&node, member) in &state.members {
+                let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
+                if let Some(status) = peer.and_then(|peer| peer.status) {
+                    lock(&self.hosts).gossiped(node, status.compute);
+                }
+                adverts.extend(view.advert_of(node, peer).map(|advert| (node, advert)));
+            }
+            let paging = self.paging(state, &adverts).unwrap_or_default();
+            lock(&self.hosts).paging = paging;
+            let kernels = adverts.into_iter().map(|(node, advert)| (node, advert.kernels));
+            self.arrangement.describe(kernels.collect(), view.resolve_wire(self.handles.wire));
+            live_hosts(state, &peers)
+        })
+    }
+
+    fn paging(&self, state: &MeshState, adverts: &BTreeMap<NodeId, ModelAdvert>) -> Option<Paging> {
+        let view = &self.handles.view;
+        let meta = view.model_meta(state.default?)?;
+        let own_kernels = &adverts.get(&view.node())?.kernels;
+        let is_exact = view.resolve_wire(self.handles.wire).coarsest() == WirePrecision::Exact
+            && view.resolve_lossy(self.handles.wire) == [Reduction::OFF; 2];
+        let is_own = |name: &String| own_kernels.values().all(|own| own == name);
+        let mut paging = Paging::default();
+        for (&node, advert) in adverts {
+            if advert.stage_loads.iter().any(|load| load.pages) {
+                let Some((expert, replica)) = state.placement()?.of(node).next() else { continue };
+                let measured = advert.stage_offer.as_ref().and_then(|offer| offer.disk_bytes_s);
+                let bytes_s = measured.map_or(DISK_BYTES_S, |bytes_s| bytes_s.max(1) as f64);
+                let bytes = meta.sizes.expert_bytes(expert, replica.precision);
+                paging.reads.insert(node, Duration::from_secs_f64(bytes as f64 / bytes_s));
+            } else if is_exact
+                && node != view.node()
+                && !advert.kernels.is_empty()
+                && advert.kernels.values().all(is_own)
+            {
+                paging.substitutes.insert(node);
+            }
+        }
+        Some(paging)
+    }
+
     /// The measured call overhead and bandwidth of the link to each host.
     pub fn ways(&self) -> BTreeMap<NodeId, WayReport> {
         lock(&self.hosts).ways(Instant::now())
@@ -126,19 +177,30 @@ impl ExpertSource for Caller {
     }
 
     fn arrangement(&self) -> Arrangement {
-        let view = &self.handles.view;
-        let state = view.mesh();
-        let gossiped = view.gossip().peers().borrow().clone();
-        let live = self.live.get((Version::of(&state), Version::of(&gossiped)), |_| {
-            let peers = view.peers();
-            let kernels = state.members.iter().filter_map(|(&node, member)| {
-                let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
-                Some((node, view.advert_of(node, peer)?.kernels))
-            });
-            self.arrangement.describe(kernels.collect(), view.resolve_wire(self.handles.wire));
-            live_hosts(&state, &peers)
-        });
-        self.arrangement.observe(&state, live.to_vec())
+        let state = self.handles.view.mesh();
+        self.arrangement.observe(&state, self.follow_members(&state).keys().copied().collect())
+    }
+
+    fn faster_than_disk(&self, layer: u16, misses: &[(u16, usize)]) -> Vec<u16> {
+        let home = self.handles.view.node();
+        let state = self.handles.view.mesh();
+        let live = self.follow_members(&state);
+        let mut hosts = lock(&self.hosts);
+        if hosts.paging.substitutes.is_empty() {
+            return Vec::new();
+        }
+        let indices = || misses.iter().map(|(index, _)| *index);
+        let own = |index: u16| {
+            let expert = ExpertId { layer, index };
+            Some((expert, state.placement()?.replicas.get(&expert)?.get(&home)?.ready?))
+        };
+        let held: BTreeMap<_, _> = indices().filter_map(own).collect();
+        let replicas = LayerReplicas::from_state(home, layer, indices(), &state, &held, LiveHosts::clone(&live));
+        let now = Instant::now();
+        hosts.age(now);
+        let faster =
+            misses.iter().filter(|(index, rows)| !hosts.faster_than_disk(&replicas, *index, *rows, now).is_empty());
+        faster.map(|(index, _)| *index).collect()
     }
 
     fn remote_experts(&self) -> Option<Arc<RemoteExperts>> {
@@ -286,7 +348,7 @@ async fn send(gossip: Handle, peer: Option<PeerId>, attempt: AttemptId, frame: F
     }
 }
 
-/// Computes experts that were loaded locally after the engine asked for them, and returns the attempt's outcome.
+/// Computes local experts that are paged or were loaded after the engine asked, and returns the attempt's outcome.
 async fn compute(engine: Engine, attempt: AttemptId, experts: ExpertCall, adapters: Vec<RowAdapter>) -> CallInput {
     let summed = engine.sum_adapted_experts(experts, RowFormat::F32, &adapters).await.map_err(|error| match error {
         EngineError::NotHeld(expert) => LocalError::NotHeld(expert.index),

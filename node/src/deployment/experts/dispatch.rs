@@ -2,7 +2,7 @@
 //!
 //! A pair goes to a node with a ready replica of its expert, in this order of preference:
 //!
-//! 1. this node, which applies only to experts loaded after the engine computed those that it held;
+//! 1. this node, unless it pages and a peer with the expert in memory is faster than the read;
 //! 2. healthy hosts, the highest precision first, so that the precision of a reply does not depend on a random choice;
 //! 3. overloaded hosts, the highest precision first ([`HostTable::is_overloaded`]);
 //! 4. hosts that are cooling down, the highest precision first.
@@ -247,16 +247,19 @@ impl DispatchContext<'_> {
         (health, Reverse(precision))
     }
 
-    /// The available nodes of the best rank: the home alone, if it holds the expert.
+    /// The available nodes of the best rank: the home or its substitutes, if it holds the expert.
     fn best(&self, expert: u16, rows: usize) -> Vec<NodeId> {
         let available: Vec<_> = self.replicas.of(expert).filter(|(node, _)| self.is_available(*node, expert)).collect();
         if available.iter().any(|(node, _)| *node == self.replicas.home) {
-            return vec![self.replicas.home];
+            let mut peers = self.hosts.faster_than_disk(self.replicas, expert, rows, self.now);
+            peers.retain(|node| self.is_available(*node, expert));
+            return if peers.is_empty() { vec![self.replicas.home] } else { peers };
         }
         let ranked: Vec<_> =
             available.into_iter().map(|(node, precision)| (self.rank(node, precision, rows), node)).collect();
         let best = ranked.iter().map(|(rank, _)| *rank).min();
-        ranked.into_iter().filter(|(rank, _)| Some(*rank) == best).map(|(_, node)| node).collect()
+        let equals = ranked.into_iter().filter(|(rank, _)| Some(*rank) == best).map(|(_, node)| node).collect();
+        self.hosts.without_slower_disks(self.replicas, equals, rows)
     }
 }
 

@@ -8,7 +8,7 @@
 //! Invariants: a host's rows in flight are those passed to [`HostTable::sent`] and not yet to [`HostTable::settled`],
 //! and the memory kept for a host is bounded, whatever it sends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -44,6 +44,8 @@ const OVERLOADED_AFTER: Duration = DEADLINE_MAX.checked_div(2).expect("two is no
 const ROUND_TRIP_PRIOR: Duration = Duration::from_millis(1);
 /// Seconds per row assumed before any host has been measured: reading a 17 MB expert from memory at 17 GB/s.
 const ROW_SECONDS_PRIOR: f64 = 1e-3;
+/// Seconds that a row and its sum take on an unmeasured link: 16 KB at 1 Gbit/s.
+const ROW_LINK_SECONDS_PRIOR: f64 = 1.3e-4;
 /// Hysteresis thresholds on a host's gossiped free compute (0 to 255): it becomes busy below the first, and idle above
 /// the second. The first is above 50%, which is the CPU share left by one competing thread of equal priority.
 const BUSY_BELOW: u8 = 140;
@@ -91,11 +93,21 @@ pub struct Answered {
     pub round_trip: Option<Duration>,
 }
 
+/// The members' paging, according to their adverts.
+#[derive(Debug, Default)]
+pub(super) struct Paging {
+    /// The time to read one expert, for each node that pages. The home may be among them.
+    pub reads: BTreeMap<NodeId, Duration>,
+    /// The peers that page nothing, and whose replies have the bits that the home would compute.
+    pub substitutes: BTreeSet<NodeId>,
+}
+
 /// The statistics of every host that a home has called.
 #[derive(Debug, Default)]
 pub struct HostTable {
     records: BTreeMap<NodeId, HostRecord>,
     ignores_timings: bool,
+    pub(super) paging: Paging,
 }
 
 impl HostTable {
@@ -225,6 +237,16 @@ impl HostTable {
     /// measured speed. An unmeasured host is assumed to have the mean speed of the others.
     pub fn estimate(&self, node: NodeId, round_trip: Option<Duration>, rows: usize) -> Duration {
         self.latency(node, self.round_trip(node, round_trip), rows, self.row_s(node))
+    }
+
+    /// The delay of calling a host for `rows` rows that the home could compute. `None` if the host is busy.
+    pub(super) fn detour(&self, node: NodeId, round_trip: Option<Duration>, rows: usize) -> Option<Duration> {
+        let host = self.records.get(&node);
+        if host.is_some_and(|host| host.busy.is_some()) {
+            return None;
+        }
+        let row_s = host.filter(|host| !host.is_stale && !self.ignores_timings).and_then(|host| host.row_s);
+        Some(self.latency(node, self.round_trip(node, round_trip), rows, row_s.unwrap_or(ROW_LINK_SECONDS_PRIOR)))
     }
 
     /// The ping round trip, unless recent calls were faster.

@@ -7,6 +7,7 @@
 //! | [`call`] | the state machine for one layer's call: all decisions, no I/O |
 //! | [`dispatch`] | assigns (row, expert) pairs to hosts; pure |
 //! | [`hosts`] | a home's statistics on its hosts: speed, rows in flight, recent failures; pure |
+//! | `paging` | prefers replicas in memory to those on disk; pure |
 //! | [`way`] | call overhead and bandwidth of the link to a host; pure |
 //! | [`auto`] | chooses a call's wire precision by its predicted latency; pure |
 //! | `buffers` | the buffer pool for outgoing frames |
@@ -39,6 +40,7 @@ pub mod dispatch;
 pub mod host;
 pub mod hosts;
 pub mod loopback;
+mod paging;
 pub(crate) mod planted;
 mod requests;
 pub mod wait;

@@ -100,11 +100,11 @@ impl ReplicaWatch {
 }
 
 /// The live members, and their smoothed round trips where measured.
-type LiveHosts = BTreeMap<NodeId, Option<Duration>>;
+pub(super) type LiveHosts = BTreeMap<NodeId, Option<Duration>>;
 
 /// The members that gossip does not consider down.
-pub(super) fn live_hosts(state: &MeshState, peers: &BTreeMap<PeerId, PeerView>) -> Vec<NodeId> {
-    live_views(state, peers).map(|(node, _)| node).collect()
+pub(super) fn live_hosts(state: &MeshState, peers: &BTreeMap<PeerId, PeerView>) -> LiveHosts {
+    live_views(state, peers).map(|(node, view)| (node, round_trip(view))).collect()
 }
 
 fn live_views<'a>(

@@ -114,6 +114,7 @@ pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedMod
         step_us: (step_s * 1e6) as u32,
         prefill_us: (row_s * 1e6) as u32,
         has_experts: experts.missing == 0,
+        pages: experts.paged_bytes > 0,
         calls_peers: !experts.remote.is_empty(),
         expert_loss: experts.loss() + if is_lossy && !experts.remote.is_empty() { LOSSY_CALLS } else { 0 },
         kv_bits: match view.offer().get().kv.unwrap_or_default() {

@@ -134,6 +134,9 @@ pub(crate) struct StageLoad {
     pub calls_peers: bool,
     pub expert_loss: u16,
     pub kv_bits: u8,
+    /// Whether it pages experts from disk.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub pages: bool,
 }
 
 /// Display-only information about a member. The planner does not use it.

@@ -224,3 +224,40 @@ fn a_host_reads_ahead_and_keeps_its_residents_through_a_peers_prompts() {
         assert!(read < bytes * 17 / 20, "{read} of {bytes}");
     }
 }
+
+/// A peer that has every expert in memory.
+#[derive(Default)]
+struct NearPeer(Held);
+
+impl ExpertSource for NearPeer {
+    fn ask(&self, request: ExpertRequest) {
+        self.0.ask(request);
+    }
+
+    fn arrangement(&self) -> Arrangement {
+        Arrangement::default()
+    }
+
+    fn faster_than_disk(&self, _: u16, misses: &[(u16, usize)]) -> Vec<u16> {
+        misses.iter().map(|(index, _)| *index).collect()
+    }
+}
+
+#[test]
+fn decode_calls_a_faster_peer_instead_of_reading() {
+    let (mut bench, _) = half_paged();
+    let mut other = Bench::new();
+    let peer = Arc::new(NearPeer::default());
+    bench.engine.set_source(peer.clone());
+    let before = bench.engine.offload_stats().bytes_read;
+    let mut request = bench.ask(bench.open(1), &[7]);
+    let advanced = loop {
+        turn(&mut bench);
+        peer.0.take().into_iter().for_each(|call| serve(&mut other, call, "peer"));
+        if let Some((_, result)) = poll(&mut request) {
+            break result.unwrap().0;
+        }
+    };
+    assert!(advanced.pairs_elsewhere > 0 && advanced.logits == other.alone(&[7]).0);
+    assert_eq!(bench.engine.offload_stats().bytes_read, before);
+}
