@@ -81,6 +81,7 @@ pub struct ExpertReply {
     answer: oneshot::Sender<Result<ExpertOutputs, SourceError>>,
     adapters: Vec<RowAdapter>,
     requests: Vec<usize>,
+    pub(crate) calls_together: usize,
 }
 
 /// The result of an [`ExpertRequest`].
@@ -122,7 +123,7 @@ impl ExpertRequest {
         requests: Vec<usize>,
     ) -> (Self, oneshot::Receiver<Result<ExpertOutputs, SourceError>>) {
         let (reply, answer) = oneshot::channel();
-        (Self { call, reply: ExpertReply { answer: reply, adapters, requests } }, answer)
+        (Self { call, reply: ExpertReply { answer: reply, adapters, requests, calls_together: 1 } }, answer)
     }
 }
 
@@ -136,6 +137,12 @@ impl ExpertReply {
     /// The number of consecutive rows of the call that belong to each session.
     pub fn requests(&self) -> &[usize] {
         &self.requests
+    }
+
+    /// The number of requests that the batch makes for this layer. Only for coel's other crates.
+    #[doc(hidden)]
+    pub fn calls_together(&self) -> usize {
+        self.calls_together
     }
 
     /// Sends the result.

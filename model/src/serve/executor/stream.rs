@@ -128,7 +128,8 @@ impl Executor {
             first_slot += pairs;
             if !slots.is_empty() {
                 let adapters = adapters.get(rows.clone()).unwrap_or_default().to_vec();
-                let (request, answer) = ExpertRequest::new(call, adapters, vec![rows.len()]);
+                let (mut request, answer) = ExpertRequest::new(call, adapters, vec![rows.len()]);
+                request.reply.calls_together = whole.routes().len().div_ceil(CHUNK_ROWS);
                 source.ask(request);
                 stream.calls.push((rows, RemoteOutputs::new(slots, ReducedCall::default(), answer)));
             }

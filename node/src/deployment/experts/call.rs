@@ -208,6 +208,7 @@ pub struct LayerCall {
     /// Hosts that turned out to hold the experts at exact precision, although the placement says otherwise.
     exact: BTreeSet<NodeId>,
     nesting: Nesting,
+    calls_together: usize,
     sums: ExpertSums,
     shares: Vec<Share>,
 }
@@ -230,6 +231,7 @@ impl LayerCall {
             differences: [false; 2],
             exact: BTreeSet::new(),
             nesting: Nesting::Nested,
+            calls_together: 1,
             call,
             model,
             replicas,
@@ -262,6 +264,11 @@ impl LayerCall {
     /// rows. Call it before [`CallInput::Start`].
     pub(super) fn with_nesting(self, nesting: Nesting) -> Self {
         Self { nesting, ..self }
+    }
+
+    /// Sets the number of calls that start together, including this one. Call it before [`CallInput::Start`].
+    pub(super) fn one_of(self, calls_together: usize) -> Self {
+        Self { calls_together, ..self }
     }
 
     /// The requests that the rows of an open attempt belong to.
@@ -421,6 +428,7 @@ impl LayerCall {
             turn.effects.push(CallEffect::Compute { attempt, experts: ExpertCall { rows, ..asked.experts.clone() } });
         } else {
             deadline = turn.hosts.deadline(host, self.replicas.round_trip(host), count, self.has_spares(&assignment));
+            deadline = deadline.max(turn.hosts.backlog_deadline(host, count, self.calls_together));
             rows_ahead = turn.hosts.rows_in_flight(host);
             turn.hosts.sent(host, count);
             self.contacted.insert(host);

@@ -140,7 +140,7 @@ impl Caller {
         let is_exact = view.resolve_wire(self.handles.wire).coarsest() == WirePrecision::Exact
             && view.resolve_lossy(self.handles.wire) == [Reduction::OFF; 2];
         let is_own = |name: &String| own_kernels.values().all(|own| own == name);
-        let mut paging = Paging::default();
+        let mut paging = Paging { layer_experts: meta.config.num_experts, ..Paging::default() };
         for (&node, advert) in adverts {
             if advert.stage_loads.iter().any(|load| load.pages) {
                 let Some((expert, replica)) = state.placement()?.of(node).next() else { continue };
@@ -264,6 +264,7 @@ async fn drive(
     let requests = CallRequests::of(&call, reply.requests(), reply.adapters());
     let call = LayerCall::new(model.meta.id, call, mesh.replicas_to_ask(arrangement))
         .with_nesting(model.meta.sizes.rungs().nesting())
+        .one_of(reply.calls_together())
         .rounded(handles.view.resolve_wire(handles.wire))
         .with_requests(requests, handles.view.resolve_lossy(handles.wire));
     let mut running = Running { call, hosts };

@@ -29,6 +29,10 @@ const DEADLINE_MIN: Duration = Duration::from_millis(500);
 const DEADLINE_MAX: Duration = Duration::from_secs(5);
 /// The deadline when no other replica is left. It is long, because a slow reply is better than a failure.
 const DEADLINE_LAST_REPLICA: Duration = Duration::from_secs(30);
+/// A host may take this many times the estimate for its reads and for this home's other calls.
+const BACKLOG_FACTOR: f64 = 4.0;
+/// The most time allowed for that, because the host reports its own disk rate.
+const BACKLOG_MAX: Duration = Duration::from_secs(600);
 /// The time for which a failed host ranks last. Gossip detects a dead node within it.
 const COOL_DOWN: Duration = Duration::from_secs(10);
 /// The time for which a host is sent unquantized rows after asking for them. This is long enough for the log to record
@@ -100,6 +104,8 @@ pub(super) struct Paging {
     pub reads: BTreeMap<NodeId, Duration>,
     /// The peers that page nothing, and whose replies have the bits that the home would compute.
     pub substitutes: BTreeSet<NodeId>,
+    /// The number of experts in a layer.
+    pub layer_experts: usize,
 }
 
 /// The statistics of every host that a home has called.
@@ -280,6 +286,18 @@ impl HostTable {
         DEADLINE_MIN.saturating_add(allowed).min(DEADLINE_MAX)
     }
 
+    /// The least timeout that allows for the host's reads and for this home's other rows there. The call is one of
+    /// `calls` that start together. They share the link and the reads, so the first may end as late as the last.
+    pub(super) fn backlog_deadline(&self, node: NodeId, rows: usize, calls: usize) -> Duration {
+        let other_rows = self.rows_in_flight(node).max(rows * calls.saturating_sub(1));
+        let row_s = self.records.get(&node).and_then(|host| host.row_s).unwrap_or(ROW_SECONDS_PRIOR);
+        // A host reads each expert of the layer once, and reads ahead for the next layer.
+        let reads = (rows + other_rows).min(2 * self.paging.layer_experts);
+        let read_s = self.paging.reads.get(&node).map_or(0.0, Duration::as_secs_f64);
+        let backlog_s = other_rows as f64 * row_s + reads as f64 * read_s;
+        DEADLINE_MIN + Duration::from_secs_f64((BACKLOG_FACTOR * backlog_s).min(BACKLOG_MAX.as_secs_f64()))
+    }
+
     /// Interns a kernel class that the host reported. At most 64 are stored per host. For any further one, the result
     /// names only its precisions.
     pub fn intern_class(&mut self, node: NodeId, class: &str) -> Arc<str> {
@@ -335,6 +353,22 @@ mod tests {
         assert_eq!(deadline(&hosts, 4, true), DEADLINE_MIN + ms(160));
         hosts.sent(HOST, 4);
         assert_eq!(deadline(&hosts, 4, true), DEADLINE_MIN + ms(320), "queued rows count");
+    }
+
+    #[test]
+    fn deadlines_allow_for_the_other_calls_and_the_reads() {
+        let mut hosts = HostTable::default();
+        answer(&mut hosts, HOST, 4, 8);
+        assert_eq!(hosts.backlog_deadline(HOST, 1000, 1), DEADLINE_MIN);
+        assert_eq!(hosts.backlog_deadline(HOST, 1000, 16).as_secs(), 4 * 30, "the first call of a chunk");
+        hosts.sent(HOST, 16_000);
+        assert_eq!(hosts.backlog_deadline(HOST, 4, 1).as_secs(), 4 * 32, "decode behind a chunk");
+        hosts.settled(HOST, 16_000);
+        hosts.paging = Paging { reads: [(HOST, ms(250))].into(), layer_experts: 64, ..Paging::default() };
+        assert_eq!(hosts.backlog_deadline(HOST, 4, 1).as_secs(), 4);
+        assert_eq!(hosts.backlog_deadline(HOST, 1000, 1).as_secs(), 4 * 32, "two layers of reads");
+        hosts.paging.reads.insert(HOST, Duration::MAX);
+        assert_eq!(hosts.backlog_deadline(HOST, 4, 1), DEADLINE_MIN + BACKLOG_MAX);
     }
 
     #[test]
