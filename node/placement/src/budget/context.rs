@@ -21,13 +21,23 @@ pub fn paging_kv_tokens(sizes: &ModelSizes, limits: &Limits, floor: usize) -> us
     let fixed_bytes = sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, sizes.trunk_bounds(limits).lowest());
     let taken_bytes = fixed_bytes + sizes.paging_bytes_min(limits.experts.lowest());
     let spare_bytes = limits.fixed_budget().1.saturating_sub(taken_bytes);
-    let floor = if sizes.kv_bytes(floor, limits.kv) <= spare_bytes / 2 { floor } else { 0 };
+    kv_tokens_beside_cache(sizes, spare_bytes, limits.kv_tokens, limits.kv, floor)
+}
+
+/// [`paging_kv_tokens`], if a pool of `tokens_min` leaves `spare_bytes` for expert caches to grow into.
+pub(crate) fn kv_tokens_beside_cache(
+    sizes: &ModelSizes,
+    spare_bytes: u64,
+    tokens_min: usize,
+    kv: KvPrecision,
+    floor: usize,
+) -> usize {
+    let floor = if sizes.kv_bytes(floor, kv) <= spare_bytes / 2 { floor } else { 0 };
     let wanted = sizes.context_wanted(floor);
-    let bytes_max = sizes.kv_bytes(limits.kv_tokens, limits.kv) + spare_bytes / MEMORY_PARTS;
-    let steps = longest_fit(0, wanted.div_ceil(ROUNDED_TO), |steps| {
-        sizes.kv_bytes(steps.end * ROUNDED_TO, limits.kv) <= bytes_max
-    });
-    (steps * ROUNDED_TO).max(floor).min(wanted).max(limits.kv_tokens)
+    let bytes_max = sizes.kv_bytes(tokens_min, kv) + spare_bytes / MEMORY_PARTS;
+    let steps =
+        longest_fit(0, wanted.div_ceil(ROUNDED_TO), |steps| sizes.kv_bytes(steps.end * ROUNDED_TO, kv) <= bytes_max);
+    (steps * ROUNDED_TO).max(floor).min(wanted).max(tokens_min)
 }
 
 impl ModelSizes {

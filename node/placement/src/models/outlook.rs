@@ -57,17 +57,20 @@ pub fn expected_kv_tokens(
     };
     let rooms = facts.rooms();
     let pagers = facts.pagers_of(model);
+    let has_disk = facts.live().any(|(_, node)| node.budget.is_some_and(|budget| budget.disk_bytes.is_some()));
+    let lacks_memory = has_disk && facts.lacks_memory_for(model) == Some(true);
     let pool = |node: NodeId, stage: Option<&Stage>| {
         let all = facts.nodes.get(&node).filter(|_| rooms.contains_key(&node))?.budget?.limits(u64::MAX);
         let limits = Limits { memory_bytes: all.fixed_budget().1, offload_bytes: None, ..all };
-        let paging = pagers.contains(&node).then(|| paging_kv_tokens(sizes, &all, deployment.context_floor as usize));
+        let must_page = pagers.contains(&node) || (lacks_memory && facts.nodes[&node].budget?.disk_bytes.is_some());
+        let paging = must_page.then(|| paging_kv_tokens(sizes, &all, deployment.context_floor as usize));
         let sizes = sizes.of_range(stage.map_or(0..count, |it| it.layers.start.into()..it.layers.end.into()));
         sizes.check_memory("", &limits).ok()?;
         if !grows(node, limits.kv_tokens) {
             return Some(sizes.kv_tokens(limits.kv_tokens));
         }
         if let Some(tokens) = paging {
-            return Some(sizes.kv_tokens(tokens));
+            return Some(sizes.kv_tokens(tokens.max(stage.map_or(0, |it| it.reserved_tokens as usize))));
         }
         let reserved = stage.map_or_else(|| alone(node, &all), |it| it.reserved_tokens as usize);
         let placed = placement.map(|placed| placed.of(node).map(|(it, at)| sizes.expert_bytes(it, at.precision)).sum());

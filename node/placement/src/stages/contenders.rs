@@ -14,6 +14,7 @@ use super::levels::FILL_MAX;
 use super::quality::{Grade, highest};
 use super::replicas::Spill;
 use super::timing::{Timing, Work};
+use crate::budget::context::kv_tokens_beside_cache;
 use crate::cost::tradeoffs::{HORIZON_S, PAYBACK_FACTOR};
 
 /// The relative time penalty for a chain in which no layer has its wanted replicas. Spare devices therefore replicate
@@ -139,10 +140,10 @@ impl Planner<'_> {
                 all.extend(found.into_iter().flatten());
                 if top.is_none() {
                     all.extend([Overflow::Peers, Overflow::Disk].into_iter().flat_map(|to| at(0, to, FILL_MAX)));
-                    if let Some(tokens) = self.paging_context() {
-                        let level = Level { overflow: Overflow::Disk, is_strict, tokens_min, ..grades[0].level };
-                        all.extend(search(&self.reserving(tokens), level));
-                    }
+                    let level = Level { overflow: Overflow::Disk, is_strict, tokens_min, ..grades[0].level };
+                    let mut longer =
+                        self.paging_contexts().into_iter().rev().map(|tokens| search(&self.reserving(tokens), level));
+                    all.extend(longer.find(|found| !found.is_empty()).unwrap_or_default());
                 }
                 if top.unwrap_or(0) < lossless && is_strict == is_mixed {
                     all.extend(at(lossless, Overflow::Peers, FILL_MAX));
@@ -152,11 +153,34 @@ impl Planner<'_> {
         all
     }
 
-    /// The longest context of a device that may page, if another one reserves less. A chain has to match it, or the
-    /// larger device would page alone for the sake of its context.
-    fn paging_context(&self) -> Option<usize> {
+    /// The contexts to try for a chain that pages, beyond the smallest pool. It has to match the longest pool, or that
+    /// device would page alone for the sake of its context.
+    fn paging_contexts(&self) -> BTreeSet<usize> {
         let pools = || self.input.devices.iter().filter(|it| it.pages && it.grows_kv).map(|it| it.kv_tokens);
-        pools().max().filter(|longest| pools().any(|tokens| tokens < *longest))
+        let Some(shortest) = pools().min() else { return BTreeSet::new() };
+        // Layers do not divide evenly, so the whole of the shared context may not fit.
+        let shared = self.shared_paging_context().unwrap_or(0);
+        pools().max().into_iter().chain([shared, shared / 2]).filter(|tokens| *tokens > shortest).collect()
+    }
+
+    /// The context that the devices' total memory allows while they page. If a device holds the whole trunk, it is at
+    /// most the one that stages already have, since a longer one would rule out the split by experts.
+    fn shared_paging_context(&self) -> Option<usize> {
+        let input = self.input;
+        let sizes = input.sizes;
+        let pager = input.devices.iter().find(|it| it.pages && it.grows_kv)?;
+        let each_bytes = self.layers.buffer_bytes + sizes.paging_bytes_min(pager.accepts?.lowest());
+        let rooms = input.devices.iter().map(|it| it.fixed_bytes_max.saturating_sub(each_bytes));
+        // `fixed_bytes` includes the buffers of one device.
+        let memory_bytes = rooms.fold(self.layers.buffer_bytes, u64::saturating_add);
+        let fixed_bytes = sizes.fixed_bytes_with(pager.kv_tokens, pager.kv, pager.trunk.lowest());
+        let spare_bytes = memory_bytes.saturating_sub(fixed_bytes);
+        let tokens = kv_tokens_beside_cache(sizes, spare_bytes, pager.kv_tokens, pager.kv, input.context_floor);
+        if input.devices.iter().all(|it| it.whole_trunk.is_none()) {
+            return Some(tokens);
+        }
+        let reserved = input.incumbents.first()?.values().map(|stage| stage.reserved_tokens as usize).min()?;
+        Some(tokens.min(reserved))
     }
 
     /// New chains, with layer boundaries optimized for the typical request and, under `--split auto`, also for decode

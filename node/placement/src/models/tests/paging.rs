@@ -1,6 +1,7 @@
 //! Tests of paging without `--disk`.
 
 use super::*;
+use crate::models::outlook::expected_kv_tokens;
 use crate::models::paging::PagingNeed;
 
 fn pager(times: f64) -> NodeBudget {
@@ -43,4 +44,12 @@ fn an_absence_causes_paging_only_on_demand_and_from_stored_weights() {
     mesh.node(1).liveness = Liveness::Down;
     mesh.demand(2, A).waiting = 1;
     assert_eq!(need(&mesh, 2), PagingNeed::No, "node 2 would have to download");
+}
+
+#[test]
+fn a_disk_budget_does_not_shorten_the_expected_context() {
+    let expected = |budget: NodeBudget| expected_kv_tokens(&Mesh::with([budget], &[SMALL]).facts, A, |_, _| true);
+    let with_disk = expected(NodeBudget { auto_paging: false, disk_bytes: Some(1 << 40), ..pager(0.9) });
+    assert!(with_disk > Some(KV_TOKENS), "{with_disk:?}");
+    assert_eq!(with_disk, expected(pager(0.9)));
 }

@@ -122,3 +122,12 @@ fn a_smaller_machine_shares_the_paging_at_the_context_of_the_larger() {
     assert_eq!(both.stages.len(), 2, "{both:?}");
     assert_eq!(both.context_tokens, plan(1).context_tokens);
 }
+
+#[test]
+fn stages_page_with_a_long_context_if_no_node_fits_the_trunk() {
+    let shape = Shape { context: 131_072, ..QWEN3_30B };
+    let memory_bytes = shape.model().sizes.fixed_bytes(KV_TOKENS, Precision::Exact) * 9 / 10;
+    let mut mesh = Mesh::settled(shape, vec![Node { devices: vec![memory_bytes], grows_kv: true, ..pager(300) }; 3]);
+    assert!(mesh.context_tokens() > 4 * KV_TOKENS, "{:?}", mesh.layout().stages);
+    check_stable(&mut mesh);
+}
