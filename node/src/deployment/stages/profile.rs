@@ -53,6 +53,18 @@ impl Experts {
         all
     }
 
+    /// The time to read all paged experts, from all disks at once. `host_bytes_s` is the rate of a host that pages.
+    fn read_s(&self, own_bytes_s: f64, host_bytes_s: impl Fn(NodeId) -> Option<f64>) -> f64 {
+        let mut by_host = BTreeMap::<NodeId, u64>::new();
+        for (&(host, _), &(_, bytes)) in &self.hosted {
+            if let Some(host) = host {
+                *by_host.entry(host).or_default() += bytes;
+            }
+        }
+        let remote = by_host.into_iter().filter_map(|(host, bytes)| Some(bytes as f64 / host_bytes_s(host)?));
+        remote.fold(self.paged_bytes as f64 / own_bytes_s, f64::max)
+    }
+
     /// The experts' mean distance from exact precision: 0 for exact, 100 for Q8 and 200 for Q4.
     fn loss(&self) -> u16 {
         let below = |precision: Precision| 100 * (Precision::Exact as usize - precision as usize);
@@ -79,10 +91,13 @@ fn rates(device: Option<&DeviceOffer>, precision: Precision, sizes: &ModelSizes)
 pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedModel) -> StageLoad {
     let (sizes, config, experts) = (&*model.meta.sizes, &model.meta.config, Experts::of(view, loaded, model));
     let (state, peers) = (view.mesh(), view.peers());
+    let advert_of = |node: NodeId| {
+        let peer = state.members.get(&node).and_then(|member| peers.get(&ids::peer_id(&member.peer)?));
+        view.advert_of(node, peer)
+    };
     let rates_of = |host: Option<NodeId>, precision| {
         let Some(node) = host else { return rates(loaded.measured(device).as_ref(), precision, sizes) };
-        let peer = state.members.get(&node).and_then(|member| peers.get(&ids::peer_id(&member.peer)?));
-        let offer = view.advert_of(node, peer).and_then(|advert| advert.stage_offer).unwrap_or_default();
+        let offer = advert_of(node).and_then(|advert| advert.stage_offer).unwrap_or_default();
         rates(offer.devices.first(), precision, sizes)
     };
     let share = model.engine.layers().len() as f64 / config.num_hidden_layers.max(1) as f64;
@@ -97,10 +112,15 @@ pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedMod
         step_s += active * bytes as f64 * byte_s;
         row_s += active * count as f64 * block_s;
     }
-    let disk_bytes_s = view.offer().disk_bytes_s().map_or(DISK_BYTES_S, |bytes_s| bytes_s.max(1) as f64);
-    let paged_s = experts.paged_bytes as f64 / disk_bytes_s;
+    let disk_rate = |measured: Option<u64>| measured.map_or(DISK_BYTES_S, |bytes_s| bytes_s.max(1) as f64);
+    let paged_s = experts.read_s(disk_rate(view.offer().disk_bytes_s()), |node| {
+        let advert = advert_of(node).filter(|advert| advert.stage_loads.iter().any(|load| load.pages))?;
+        Some(disk_rate(advert.stage_offer?.disk_bytes_s))
+    });
     step_s += active * paged_s;
-    row_s = row_s.max(paged_row_s(paged_s, paged_chunk_rows(sizes, model.engine.layers().len())));
+    let chunk_rows =
+        if experts.paged_bytes > 0 { paged_chunk_rows(sizes, model.engine.layers().len()) } else { CHUNK_ROWS_MAX };
+    row_s = row_s.max(paged_row_s(paged_s, chunk_rows));
     for &(count, round_trip_ms) in experts.remote.values() {
         let (calls, round_trip_s) = (1.0 - (1.0 - active).powi(count as i32), f64::from(round_trip_ms) / 1e3);
         step_s += calls * round_trip_s;
@@ -130,6 +150,18 @@ pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedMod
 mod tests {
     use coel_pipeline::Settings;
     use coel_placement::internal::STAGE_CHUNK_BYTES_MAX;
+
+    use super::*;
+
+    #[test]
+    fn a_node_without_experts_waits_for_the_disks_of_its_hosts() {
+        let half_on = |host: Option<u64>| ((host.map(NodeId), Precision::Exact), (1, 100));
+        let pager = Experts { hosted: [None, Some(2)].map(half_on).into(), paged_bytes: 100, ..Experts::default() };
+        let left_out = Experts { hosted: [Some(1), Some(2)].map(half_on).into(), ..Experts::default() };
+        assert_eq!(pager.read_s(50.0, |_| Some(50.0)), 2.0);
+        assert_eq!(left_out.read_s(50.0, |_| Some(50.0)), 2.0);
+        assert_eq!(left_out.read_s(50.0, |_| None), 0.0);
+    }
 
     #[test]
     fn plans_assume_two_chunks_in_half_of_a_stages_queue() {

@@ -65,6 +65,8 @@ fn a_distant_node_stays_out_of_the_split_by_experts() {
     assert!(mesh.stages().is_empty(), "{:?}", mesh.stages());
     assert!((40..=60).contains(&percent_on_second(&mesh, 0..24)));
     assert!(mesh.layout().replicas.values().all(|hosts| !hosts.contains_key(&NodeId(3))));
+    let considered = &mesh.context.extensions.deployment(MODEL).considered;
+    assert!(considered.contains_key(&NodeId(3)), "it must not keep waiting for an assignment");
     check_stable(&mut mesh);
 }
 
