@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coel_store::{ExpertId, ModelId, NodeId, Precision, Resident};
 
+use super::disks::Disks;
 use super::inputs::{ModelFacts, PlanFacts, candidate};
 use super::sources::Sources;
 use crate::budget::disk_rate::DiskRates;
+use crate::budget::offer::AUTO_DISK_BYTES;
 use crate::budget::{ExpertSizes, Offer};
 use crate::experts::frozen;
 use crate::experts::loss::ExpectedLoss;
@@ -23,6 +25,27 @@ impl PlanFacts {
     pub(crate) fn without_share(&self) -> BTreeSet<NodeId> {
         let Some(resident) = self.resident() else { return BTreeSet::new() };
         self.state.members.keys().copied().filter(|node| resident.share(*node) == Some(0)).collect()
+    }
+
+    /// The members that get no part while another one pages the whole model during an absence, because they would have
+    /// to download it. Members with `--disk` may download.
+    pub fn bystanders(&self) -> BTreeSet<NodeId> {
+        let down = self.down();
+        let is_host = |node: &NodeId| self.offer(*node).is_none_or(|offer| offer.memory_bytes > 0 && !offer.store_only);
+        let Some((_, model)) = self.served().filter(|_| down.iter().any(is_host)) else { return BTreeSet::new() };
+        let disks = Disks { model: model.id, manifest: &model.manifest, has_origin: false, offers: Vec::new() };
+        let live = || {
+            let staying = self.state.members.iter().filter(|(node, member)| !down.contains(*node) && !member.leaving);
+            staying.filter_map(|(&node, _)| Some((node, self.offer(node)?)))
+        };
+        let can_page_alone = |offer: &Offer| {
+            offer.disk_bytes == Some(AUTO_DISK_BYTES) && offer.trunk.is_some() && disks.is_stored_by(Some(offer))
+        };
+        if !live().any(|(_, offer)| can_page_alone(offer)) {
+            return BTreeSet::new();
+        }
+        let lacking = live().filter(|(_, offer)| offer.disk_bytes.is_none() && !disks.is_stored_by(Some(*offer)));
+        lacking.map(|(node, _)| node).collect()
     }
 
     /// The loss by which the model's experts are compared, following live routing counts if there are any.

@@ -152,7 +152,8 @@ impl PlanFacts {
             deployment.stages_of(node).next().is_some()
                 || self.state.placement_of(model.id).is_some_and(|placed| placed.of(node).next().is_some())
         };
-        let (mut devices, out) = (Vec::new(), gone | &self.without_share());
+        let out = &(gone | &self.without_share()) | &self.bystanders();
+        let mut devices = Vec::new();
         for (&node, _) in self.state.members.iter().filter(|(node, member)| !member.leaving && !out.contains(node)) {
             match (self.members.get(&node), self.stage_offers.get(&node)) {
                 (Some(MemberFacts { offer: Some(offer), .. }), _) if offer.store_only => {}

@@ -145,7 +145,8 @@ impl PlanFacts {
         let placed = self.state.placement().into_iter().flat_map(|placement| placement.replicas.values());
         let holders: BTreeSet<_> = placed.flat_map(|nodes| nodes.keys().copied()).collect();
         // Without stages, a member that is too small for the trunk holds nothing.
-        let (mut candidates, gone) = (Vec::new(), gone | &self.trunkless());
+        let gone = &(gone | &self.trunkless()) | &self.bystanders();
+        let mut candidates = Vec::new();
         for (&node, member) in &self.state.members {
             if member.leaving || gone.contains(&node) {
                 continue;

@@ -1,7 +1,7 @@
 //! Tests of meshes whose memory does not hold the model at any precision.
 
 use super::*;
-use crate::internal::plan_machines;
+use crate::internal::{AUTO_DISK_BYTES, plan_machines};
 use crate::models::NodeBudget;
 use crate::proposal::alternatives::Change;
 use crate::proposal::machines::{Machine, MachineSettings};
@@ -132,4 +132,24 @@ fn stages_page_with_a_long_context_if_no_node_fits_the_trunk() {
     let mut mesh = Mesh::settled(shape, vec![Node { devices: vec![memory_bytes], grows_kv: true, ..pager(300) }; 3]);
     assert!(mesh.context_tokens() > 4 * KV_TOKENS, "{:?}", mesh.layout().stages);
     check_stable(&mut mesh);
+}
+
+#[test]
+fn paging_for_an_absent_member_gives_no_part_to_a_node_that_would_download_it() {
+    let third = Node { accepts: Bounds::only(Precision::Exact), ..holding(GRANITE, 0.45) };
+    let mut mesh = Mesh::settled(GRANITE, vec![third.clone(); 3]);
+    let holders = |mesh: &Mesh| -> BTreeSet<u64> {
+        mesh.layout().replicas.values().flat_map(BTreeMap::keys).map(|node| node.0).collect()
+    };
+    mesh.set(3, Liveness::Down);
+    mesh.settle();
+    mesh.after(5);
+    mesh.start(1, Node { disk_bytes: Some(AUTO_DISK_BYTES), ..third.clone() });
+    mesh.after(30);
+    assert_eq!(holders(&mesh), [1].into());
+
+    mesh.set(3, Liveness::Up);
+    mesh.start(1, third);
+    mesh.after(60);
+    assert_eq!(holders(&mesh), [1, 2, 3].into());
 }

@@ -53,6 +53,7 @@ impl Machine {
             is_whole: self.roles.first() == Some(&Role::Whole),
             is_only_host: self.hosts().eq([facts.node]),
             has_kept_trunk: survey.whole.as_ref().is_ok_and(|trunk| kept >= Some(*trunk)),
+            is_bystander: facts.bystanders().contains(&facts.node),
             offered_bytes: self
                 .offered
                 .as_ref()
