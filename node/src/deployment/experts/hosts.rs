@@ -8,7 +8,7 @@
 //! Invariants: a host's rows in flight are those passed to [`HostTable::sent`] and not yet to [`HostTable::settled`],
 //! and the memory kept for a host is bounded, whatever it sends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,6 +29,10 @@ const DEADLINE_MIN: Duration = Duration::from_millis(500);
 const DEADLINE_MAX: Duration = Duration::from_secs(5);
 /// The deadline when no other replica is left. It is long, because a slow reply is better than a failure.
 const DEADLINE_LAST_REPLICA: Duration = Duration::from_secs(30);
+/// A host may take this many times the estimate for its reads and for this home's other calls.
+const BACKLOG_FACTOR: f64 = 4.0;
+/// The most time allowed for that, because the host reports its own disk rate.
+const BACKLOG_MAX: Duration = Duration::from_secs(600);
 /// The time for which a failed host ranks last. Gossip detects a dead node within it.
 const COOL_DOWN: Duration = Duration::from_secs(10);
 /// The time for which a host is sent unquantized rows after asking for them. This is long enough for the log to record
@@ -44,6 +48,8 @@ const OVERLOADED_AFTER: Duration = DEADLINE_MAX.checked_div(2).expect("two is no
 const ROUND_TRIP_PRIOR: Duration = Duration::from_millis(1);
 /// Seconds per row assumed before any host has been measured: reading a 17 MB expert from memory at 17 GB/s.
 const ROW_SECONDS_PRIOR: f64 = 1e-3;
+/// Seconds that a row and its sum take on an unmeasured link: 16 KB at 1 Gbit/s.
+const ROW_LINK_SECONDS_PRIOR: f64 = 1.3e-4;
 /// Hysteresis thresholds on a host's gossiped free compute (0 to 255): it becomes busy below the first, and idle above
 /// the second. The first is above 50%, which is the CPU share left by one competing thread of equal priority.
 const BUSY_BELOW: u8 = 140;
@@ -91,11 +97,23 @@ pub struct Answered {
     pub round_trip: Option<Duration>,
 }
 
+/// The members' paging, according to their adverts.
+#[derive(Debug, Default)]
+pub(super) struct Paging {
+    /// The time to read one expert, for each node that pages. The home may be among them.
+    pub reads: BTreeMap<NodeId, Duration>,
+    /// The peers that page nothing, and whose replies have the bits that the home would compute.
+    pub substitutes: BTreeSet<NodeId>,
+    /// The number of experts in a layer.
+    pub layer_experts: usize,
+}
+
 /// The statistics of every host that a home has called.
 #[derive(Debug, Default)]
 pub struct HostTable {
     records: BTreeMap<NodeId, HostRecord>,
     ignores_timings: bool,
+    pub(super) paging: Paging,
 }
 
 impl HostTable {
@@ -227,6 +245,16 @@ impl HostTable {
         self.latency(node, self.round_trip(node, round_trip), rows, self.row_s(node))
     }
 
+    /// The delay of calling a host for `rows` rows that the home could compute. `None` if the host is busy.
+    pub(super) fn detour(&self, node: NodeId, round_trip: Option<Duration>, rows: usize) -> Option<Duration> {
+        let host = self.records.get(&node);
+        if host.is_some_and(|host| host.busy.is_some()) {
+            return None;
+        }
+        let row_s = host.filter(|host| !host.is_stale && !self.ignores_timings).and_then(|host| host.row_s);
+        Some(self.latency(node, self.round_trip(node, round_trip), rows, row_s.unwrap_or(ROW_LINK_SECONDS_PRIOR)))
+    }
+
     /// The ping round trip, unless recent calls were faster.
     fn round_trip(&self, node: NodeId, ping: Option<Duration>) -> Option<Duration> {
         let bound = self.records.get(&node).filter(|host| !host.is_stale).and_then(|host| host.round_trip_max);
@@ -256,6 +284,18 @@ impl HostTable {
         let estimate = self.latency(node, round_trip, rows, row_s);
         let allowed = Duration::try_from_secs_f64(DEADLINE_FACTOR * estimate.as_secs_f64()).unwrap_or(DEADLINE_MAX);
         DEADLINE_MIN.saturating_add(allowed).min(DEADLINE_MAX)
+    }
+
+    /// The least timeout that allows for the host's reads and for this home's other rows there. The call is one of
+    /// `calls` that start together. They share the link and the reads, so the first may end as late as the last.
+    pub(super) fn backlog_deadline(&self, node: NodeId, rows: usize, calls: usize) -> Duration {
+        let other_rows = self.rows_in_flight(node).max(rows * calls.saturating_sub(1));
+        let row_s = self.records.get(&node).and_then(|host| host.row_s).unwrap_or(ROW_SECONDS_PRIOR);
+        // A host reads each expert of the layer once, and reads ahead for the next layer.
+        let reads = (rows + other_rows).min(2 * self.paging.layer_experts);
+        let read_s = self.paging.reads.get(&node).map_or(0.0, Duration::as_secs_f64);
+        let backlog_s = other_rows as f64 * row_s + reads as f64 * read_s;
+        DEADLINE_MIN + Duration::from_secs_f64((BACKLOG_FACTOR * backlog_s).min(BACKLOG_MAX.as_secs_f64()))
     }
 
     /// Interns a kernel class that the host reported. At most 64 are stored per host. For any further one, the result
@@ -313,6 +353,22 @@ mod tests {
         assert_eq!(deadline(&hosts, 4, true), DEADLINE_MIN + ms(160));
         hosts.sent(HOST, 4);
         assert_eq!(deadline(&hosts, 4, true), DEADLINE_MIN + ms(320), "queued rows count");
+    }
+
+    #[test]
+    fn deadlines_allow_for_the_other_calls_and_the_reads() {
+        let mut hosts = HostTable::default();
+        answer(&mut hosts, HOST, 4, 8);
+        assert_eq!(hosts.backlog_deadline(HOST, 1000, 1), DEADLINE_MIN);
+        assert_eq!(hosts.backlog_deadline(HOST, 1000, 16).as_secs(), 4 * 30, "the first call of a chunk");
+        hosts.sent(HOST, 16_000);
+        assert_eq!(hosts.backlog_deadline(HOST, 4, 1).as_secs(), 4 * 32, "decode behind a chunk");
+        hosts.settled(HOST, 16_000);
+        hosts.paging = Paging { reads: [(HOST, ms(250))].into(), layer_experts: 64, ..Paging::default() };
+        assert_eq!(hosts.backlog_deadline(HOST, 4, 1).as_secs(), 4);
+        assert_eq!(hosts.backlog_deadline(HOST, 1000, 1).as_secs(), 4 * 32, "two layers of reads");
+        hosts.paging.reads.insert(HOST, Duration::MAX);
+        assert_eq!(hosts.backlog_deadline(HOST, 4, 1), DEADLINE_MIN + BACKLOG_MAX);
     }
 
     #[test]

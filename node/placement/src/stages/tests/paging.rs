@@ -1,7 +1,7 @@
 //! Tests of meshes whose memory does not hold the model at any precision.
 
 use super::*;
-use crate::internal::plan_machines;
+use crate::internal::{AUTO_DISK_BYTES, plan_machines};
 use crate::models::NodeBudget;
 use crate::proposal::alternatives::Change;
 use crate::proposal::machines::{Machine, MachineSettings};
@@ -65,6 +65,8 @@ fn a_distant_node_stays_out_of_the_split_by_experts() {
     assert!(mesh.stages().is_empty(), "{:?}", mesh.stages());
     assert!((40..=60).contains(&percent_on_second(&mesh, 0..24)));
     assert!(mesh.layout().replicas.values().all(|hosts| !hosts.contains_key(&NodeId(3))));
+    let considered = &mesh.context.extensions.deployment(MODEL).considered;
+    assert!(considered.contains_key(&NodeId(3)), "it must not keep waiting for an assignment");
     check_stable(&mut mesh);
 }
 
@@ -121,4 +123,33 @@ fn a_smaller_machine_shares_the_paging_at_the_context_of_the_larger() {
     let both = plan(2);
     assert_eq!(both.stages.len(), 2, "{both:?}");
     assert_eq!(both.context_tokens, plan(1).context_tokens);
+}
+
+#[test]
+fn stages_page_with_a_long_context_if_no_node_fits_the_trunk() {
+    let shape = Shape { context: 131_072, ..QWEN3_30B };
+    let memory_bytes = shape.model().sizes.fixed_bytes(KV_TOKENS, Precision::Exact) * 9 / 10;
+    let mut mesh = Mesh::settled(shape, vec![Node { devices: vec![memory_bytes], grows_kv: true, ..pager(300) }; 3]);
+    assert!(mesh.context_tokens() > 4 * KV_TOKENS, "{:?}", mesh.layout().stages);
+    check_stable(&mut mesh);
+}
+
+#[test]
+fn paging_for_an_absent_member_gives_no_part_to_a_node_that_would_download_it() {
+    let third = Node { accepts: Bounds::only(Precision::Exact), ..holding(GRANITE, 0.45) };
+    let mut mesh = Mesh::settled(GRANITE, vec![third.clone(); 3]);
+    let holders = |mesh: &Mesh| -> BTreeSet<u64> {
+        mesh.layout().replicas.values().flat_map(BTreeMap::keys).map(|node| node.0).collect()
+    };
+    mesh.set(3, Liveness::Down);
+    mesh.settle();
+    mesh.after(5);
+    mesh.start(1, Node { disk_bytes: Some(AUTO_DISK_BYTES), ..third.clone() });
+    mesh.after(30);
+    assert_eq!(holders(&mesh), [1].into());
+
+    mesh.set(3, Liveness::Up);
+    mesh.start(1, third);
+    mesh.after(60);
+    assert_eq!(holders(&mesh), [1, 2, 3].into());
 }
