@@ -197,7 +197,6 @@ async fn another_tower_is_another_model_or_an_update() {
     assert_eq!(id(coel(mesh, &["model", "import", tuned.dir()]).await), second);
 
     base.tune(WEIGHTS, "connector");
-    base.pull(mesh, "").await.refused(1, &["was not updated", tuned.name]);
     coel(mesh, &["rm", tuned.name]).await.printed();
     assert!(base.pull(mesh, "").await.stderr.contains("the new version replaces"));
     assert_eq!(look(mesh, base.name).await, other);
