@@ -22,13 +22,17 @@ class Unsettled(Fault):
     """A state that is a fault only if it lasts."""
 
 
+class Unanswered(Fault):
+    """A request has timed out."""
+
+
 def eventually(check: Callable[[], T], timeout_s: float) -> T:
     """Repeats `check` with growing pauses while it raises `Unsettled`.
 
     Only an attempt that began after the deadline can fail, so a stall of the test machine is no fault.
     """
     deadline = time.monotonic() + timeout_s
-    pause_s = 0.1
+    pause_s = 0.2
     while not CANCELLED.is_set():
         is_last = time.monotonic() > deadline
         try:

@@ -1,9 +1,10 @@
 """The checks that follow every step."""
 
+import itertools
 import json
 from typing import Any
 
-from faults import Fault, Unsettled, eventually
+from faults import Fault, Unanswered, Unsettled, eventually
 from machines import Machine
 from oracle import Mesh, Model
 from probes import ask
@@ -17,9 +18,13 @@ def check(world: World, mesh: Mesh, machine: Machine) -> None:
     """Checks the names and the health of a mesh through one of its members."""
     for name, model in mesh.names.items():
         world.given[name].add(model.version)
+    # A request for lost weights may wait a minute for its 503. Giving up early is safe: if the model is only slow, the
+    # attempt finds a disagreement, and the next one waits longer.
+    timeouts_s = itertools.count(4, 4)
 
     def attempt() -> None:
-        errors = {name: own_replies(world, mesh, machine, name) for name in mesh.names}
+        timeout_s = next(timeouts_s)
+        errors = {name: own_replies(world, mesh, machine, name, timeout_s) for name in mesh.names}
         # Without a quorum, a node cannot learn of the changes that it has missed.
         if machine in mesh.behind:
             return
@@ -33,13 +38,16 @@ def check(world: World, mesh: Mesh, machine: Machine) -> None:
     eventually(attempt, world.site.timeout_s)
 
 
-def own_replies(world: World, mesh: Mesh, machine: Machine, name: str) -> Errors:
+def own_replies(world: World, mesh: Mesh, machine: Machine, name: str, timeout_s: float | None = None) -> Errors:
     """A name gives the replies of its own files, or an error. A single wrong reply is a fault."""
     version = mesh.names[name].version
     allowed = world.given[name] if machine in mesh.behind else {version}
     errors = {}
     for probe in version.probes:
-        reply = ask(machine, name, probe)
+        try:
+            reply = ask(machine, name, probe, timeout_s)
+        except Unanswered:
+            reply = "no reply"
         if isinstance(reply, str):
             errors[probe] = reply
         elif not any(world.references.matches(it, probe, reply) for it in allowed):
@@ -116,9 +124,14 @@ def health_agrees(world: World, mesh: Mesh, machine: Machine, errors: dict[str, 
     if (status == 200) not in outcomes:
         raise Unsettled(f"/readyz is {status} in spite of the requests", f"{machine}: {body}; errors: {errors}")
 
+    # Doctor is the costliest check, so it runs only if there is news.
+    situation = (machine.process, mesh.live, mesh.contents(), errors)
+    if world.examined.get(machine) == situation:
+        return
     doctor = machine.execute(("doctor", "--json"), {})
     problems = {it["check"]: it["found"] for it in json.loads(doctor.stdout) if it["remedy"]}
     for model in mesh.models:
         compare("doctor", model, problems.get(f"model {model.name}"))
     if doctor.returncode != int(bool(problems)) or (outcomes == {True} and "answers" in problems):
         raise Unsettled("doctor's verdict is wrong", f"{machine}: exit {doctor.returncode} with {problems}")
+    world.examined[machine] = situation

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from checkpoints import ALL_MARKS
-from faults import Fault, Unsettled, eventually
+from faults import Fault, Unanswered, Unsettled, eventually
 
 # Below the ephemeral range, so that no outgoing connection takes the port of a stopped node.
 PORTS = range(24_000, 32_000)
@@ -156,9 +156,9 @@ class Machine:
         except subprocess.TimeoutExpired as expired:
             raise Fault("a command hangs", f"{shlex.join(command)} on {self}: {expired.stderr!r}") from None
 
-    def request(self, path: str, body: object = None) -> tuple[int, str]:
+    def request(self, path: str, body: object = None, timeout_s: float | None = None) -> tuple[int, str]:
         self.check_alive()
-        connection = http.client.HTTPConnection("127.0.0.1", self.api_port, timeout=self.site.timeout_s)
+        connection = http.client.HTTPConnection("127.0.0.1", self.api_port, timeout=timeout_s or self.site.timeout_s)
         try:
             if body is None:
                 connection.request("GET", path)
@@ -167,7 +167,7 @@ class Machine:
             reply = connection.getresponse()
             return reply.status, reply.read().decode()
         except TimeoutError:
-            raise Fault("a request hangs", f"{path} on {self}: {str(body)[:100]}") from None
+            raise Unanswered("a request hangs", f"{path} on {self}: {str(body)[:100]}") from None
         except (OSError, http.client.HTTPException) as error:
             raise Unsettled("a node does not reply", f"{path} on {self}: {error}") from None
         finally:

@@ -16,7 +16,7 @@ from probes import ask
 from world import World
 
 # Every name is probed after every step, so a history keeps fewer than a mesh could hold.
-NAMES_MAX = 4
+NAMES_MAX = 3
 REPOSITORIES_MAX = 4
 
 

@@ -32,16 +32,17 @@ def image_url() -> str:
     return f"data:image/png;base64,{base64.b64encode(file).decode()}"
 
 
-def ask(machine: Machine, name: str, probe: str) -> Reply:
+def ask(machine: Machine, name: str, probe: str, timeout_s: float | None = None) -> Reply:
     greedy = {"model": name, "max_tokens": 1, "temperature": 0}
     if probe == "vector":
-        status, body = machine.request("/v1/embeddings", {"model": name, "input": "a b c"})
+        status, body = machine.request("/v1/embeddings", {"model": name, "input": "a b c"}, timeout_s)
     elif probe == "text":
-        status, body = machine.request("/v1/completions", greedy | {"prompt": PROMPT, "echo": True, "logprobs": 0})
+        fields = {"prompt": PROMPT, "echo": True, "logprobs": 0}
+        status, body = machine.request("/v1/completions", greedy | fields, timeout_s)
     else:
         message = {"role": "user", "content": [{"type": "image_url", "image_url": {"url": image_url()}}]}
         fields = {"messages": [message], "logprobs": True, "top_logprobs": 4}
-        status, body = machine.request("/v1/chat/completions", greedy | fields)
+        status, body = machine.request("/v1/chat/completions", greedy | fields, timeout_s)
     reply = json.loads(body)
     if status != 200:
         return f"{status} {reply['error']['message']}"

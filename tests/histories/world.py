@@ -22,7 +22,7 @@ class World:
         # With few families, a history's models often share blobs. Six consecutive seeds cover all families.
         families = list(FAMILIES)
         self.families = [families[seed % len(families)]] * 2 + [self.random.choice(families)]
-        self.machines_max = self.random.choice([1, 2, 2, 3, 3])
+        self.machines_max = self.random.choice([1, 1, 2, 2, 3])
         self.machines: list[Machine] = []
         self.meshes: list[Mesh] = []
         self.folders: list[Folder] = []
@@ -31,6 +31,8 @@ class World:
         self.given: dict[str, set[Version]] = defaultdict(set)
         # The listed versions that were whole on their members' disks at the last check.
         self.stored: set[tuple[Mesh, Version]] = set()
+        # The situation in which `coel doctor` last passed its check on each machine.
+        self.examined: dict[Machine, object] = {}
         self.counter = itertools.count(1)
 
     def new_name(self, stem: str) -> str:
@@ -81,6 +83,10 @@ class World:
 def settled_quorum(mesh: Mesh) -> bool:
     """The mesh chooses its voters, so only its status tells whether the live members are a majority."""
     live = sorted(machine.name for machine in mesh.live)
+    # This is cheaper to poll than the command.
+    for machine in mesh.live if len(mesh.members) > 1 else []:
+        if f"\ncoel_nodes_up {len(live)}\n" not in machine.request("/metrics")[1]:
+            raise Unsettled("members disagree on who is up", f"coel_nodes_up on {machine} does not count {live}")
     views = set()
     for machine in mesh.live:
         status = machine.query("status")
