@@ -38,6 +38,7 @@ WEIGHTS = {
     machine_actions.lose_file: 5,
     machine_actions.lose_log: 2,
 }
+PULL_AFTER_NEWS = 200
 
 
 @dataclass
@@ -54,14 +55,16 @@ def step(world: World, skipped: list[str]) -> str:
     before = mesh.contents()
     if mesh.live:
         machine = world.random.choice(mesh.live)
-        weights = {action: weight for action, weight in WEIGHTS.items() if action.__name__ not in skipped}
+        odds = WEIGHTS | ({model_actions.pull: PULL_AFTER_NEWS} if world.news else {})
+        weights = {action: weight for action, weight in odds.items() if action.__name__ not in skipped}
         while not (action := world.random.choices(list(weights), list(weights.values()))[0])(world, mesh, machine):
             del weights[action]
         # The node that took the command must serve the new contents at once. Its peers get them with the log.
         if changed := [name for name, version in mesh.contents().items() if before.get(name, version) != version]:
             for name in changed:
                 invariants.own_replies(world, mesh, machine, name)
-            world.settle(mesh)
+            if len(mesh.live) > 1:
+                world.settle(mesh)
     else:
         action = machine_actions.start
         action(world, mesh)
@@ -90,7 +93,7 @@ def run(options: Namespace, references: References, seed: int, steps: int) -> Ou
     hub = Hub()
     site = Site(options.coel, Path(tempfile.mkdtemp(prefix=f"coel-{seed}-")), hub.url, options.timeout)
     site.transcript.append("export " + " ".join(f"{key}={value}" for key, value in site.environment().items()))
-    world = World(seed, site, hub, references)
+    world = World(seed, options.machines, site, hub, references)
     try:
         machine_actions.create_mesh(world, machine_actions.new_machine(world))
         for number in range(1, steps + 1):

@@ -45,7 +45,8 @@ def publish(world: World, mesh: Mesh, machine: Machine) -> bool:
     repository.commit(draw_version(world))
     world.hub.repositories[repository.name] = repository
     world.site.note(f"hub: {repository.name} is {repository.version}{', private' if repository.is_private else ''}")
-    return often_pull(world, mesh, machine, repository)
+    world.news = repository
+    return True
 
 
 def publish_update(world: World, mesh: Mesh, machine: Machine) -> bool:
@@ -53,7 +54,8 @@ def publish_update(world: World, mesh: Mesh, machine: Machine) -> bool:
         return False
     repository.commit(world.random.choice(repository.version.fine_tunes()))
     world.site.note(f"hub: {repository.name} is now {repository.version}")
-    return often_pull(world, mesh, machine, repository)
+    world.news = repository
+    return True
 
 
 def squash(world: World, mesh: Mesh, machine: Machine) -> bool:
@@ -61,17 +63,12 @@ def squash(world: World, mesh: Mesh, machine: Machine) -> bool:
         return False
     repository.squash()
     world.site.note(f"hub: {repository.name} has the same files in a new commit, and no older one")
-    return often_pull(world, mesh, machine, repository)
+    world.news = repository
+    return True
 
 
 def draw_repository(world: World) -> Repository | None:
     return world.random.choice(list(world.hub.repositories.values()) or [None])
-
-
-def often_pull(world: World, mesh: Mesh, machine: Machine, repository: Repository) -> bool:
-    if world.random.random() < 0.8:
-        pull(world, mesh, machine, repository)
-    return True
 
 
 def draw_name(world: World, mesh: Mesh, source: str, usual: str) -> str | None:
@@ -82,8 +79,9 @@ def draw_name(world: World, mesh: Mesh, source: str, usual: str) -> str | None:
     return name if can_add(mesh) and (name in mesh.names or len(mesh.names) < NAMES_MAX) else None
 
 
-def pull(world: World, mesh: Mesh, machine: Machine, repository: Repository | None = None) -> bool:
-    repository = repository or draw_repository(world)
+def pull(world: World, mesh: Mesh, machine: Machine) -> bool:
+    repository = world.news or draw_repository(world)
+    world.news = None
     if not repository or not (name := draw_name(world, mesh, repository.name, repository.name)):
         return False
     flags = [] if name == repository.name else ["--name", name]

@@ -33,6 +33,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=1, help="seed of the first history; the others count up from it")
     parser.add_argument("--steps", type=positive, default=40, help="steps in all (default: 40)")
     parser.add_argument("--length", type=positive, default=40, help="steps in one history (default: 40)")
+    parser.add_argument("--machines", type=int, choices=[1, 2, 3], default=3, help="most machines in one history")
     parser.add_argument("--jobs", type=positive, default=1, help="histories that run at once")
     parser.add_argument("--keep-going", action="store_true", help="run the other histories after a failure")
     parser.add_argument("--skip", nargs="+", default=[], choices=actions, metavar="ACTION", help="any of %(choices)s")
@@ -69,6 +70,7 @@ def show(options: argparse.Namespace, outcome: history.Outcome, steps: int) -> N
         print(f"seed {outcome.seed}: {steps} steps passed", flush=True)
         return
     again = f"{sys.argv[0]} --coel {options.coel} --seed {outcome.seed} --steps {steps} --length {steps}"
+    again += f" --machines {options.machines}"
     if options.skip:
         again += f" --skip {' '.join(options.skip)}"
     print(f"\n{outcome.report}\nseed {outcome.seed} FAILED in step {len(outcome.passed) + 1}: {outcome.fault}")

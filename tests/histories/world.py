@@ -7,14 +7,14 @@ from collections.abc import Iterable
 
 from checkpoints import FAMILIES, Version, marks_of
 from faults import Unsettled, eventually
-from hub import Hub
+from hub import Hub, Repository
 from machines import Machine, Site
 from oracle import Folder, Mesh, Model, Unlisted
 from probes import References
 
 
 class World:
-    def __init__(self, seed: int, site: Site, hub: Hub, references: References) -> None:
+    def __init__(self, seed: int, machines_max: int, site: Site, hub: Hub, references: References) -> None:
         self.random = random.Random(seed)
         self.site = site
         self.hub = hub
@@ -22,11 +22,13 @@ class World:
         # With few families, a history's models often share blobs. Six consecutive seeds cover all families.
         families = list(FAMILIES)
         self.families = [families[seed % len(families)]] * 2 + [self.random.choice(families)]
-        self.machines_max = self.random.choice([1, 1, 2, 2, 3])
+        self.machines_max = min(machines_max, self.random.choice([1, 1, 2, 2, 3]))
         self.machines: list[Machine] = []
         self.meshes: list[Mesh] = []
         self.folders: list[Folder] = []
         self.unlisted: list[Unlisted] = []
+        # The repository that has changed since the last pull.
+        self.news: Repository | None = None
         # Every version that each name has stood for, in any mesh.
         self.given: dict[str, set[Version]] = defaultdict(set)
         # The listed versions that were whole on their members' disks at the last check.
