@@ -27,16 +27,16 @@ WEIGHTS = {
     model_actions.rm: 6,
     model_actions.gc: 8,
     model_actions.export: 5,
-    model_actions.restore: 8,
-    machine_actions.found: 3,
-    machine_actions.join: 12,
+    model_actions.restore: 12,
+    machine_actions.found: 8,
+    machine_actions.join: 8,
     machine_actions.leave: 2,
-    machine_actions.forget: 6,
+    machine_actions.forget: 10,
     machine_actions.stop: 3,
     machine_actions.kill: 3,
     machine_actions.start: 14,
-    machine_actions.lose_file: 5,
-    machine_actions.lose_log: 2,
+    machine_actions.lose_file: 8,
+    machine_actions.lose_log: 4,
 }
 PULL_AFTER_NEWS = 200
 
