@@ -106,7 +106,7 @@ FAMILIES = {
 
 @dataclass(frozen=True, order=True)
 class Version:
-    """The contents of a checkpoint: a level for each tuned tensor of the family. Level 0 is the original."""
+    """The contents of a checkpoint: a level for each tuned tensor of the family. Level 0 is the base model."""
 
     family: str
     levels: tuple[int, ...]
@@ -139,6 +139,10 @@ def matrix_bytes(tensor: formats.Tensor) -> int:
     return len(tensor.data) // (tensor.shape[0] if len(tensor.shape) == 3 else 1)
 
 
+def mark_offsets(tensor: formats.Tensor) -> range:
+    return range(len(tensor.data) - MARK_BYTES, 0, -matrix_bytes(tensor)) if len(tensor.shape) > 1 else range(0)
+
+
 @cache
 def files_of(version: Version) -> Files:
     family = FAMILIES[version.family]
@@ -146,6 +150,10 @@ def files_of(version: Version) -> Files:
     for name, original in family.files.items():
         data = bytearray(original)
         table = formats.tensors(name, original)
+        # Some fixtures come from one stream of random numbers. A few low bits make each family's marks its own.
+        for tensor in table.values():
+            for start in mark_offsets(tensor):
+                data[tensor.offset + start] ^= 1 + list(FAMILIES).index(version.family)
         for (key, expert), level in zip(family.tuned, version.levels):
             if level and (tensor := table.get(key)):
                 width = len(tensor.data) // math.prod(tensor.shape)
@@ -165,12 +173,8 @@ def weights_in(files: Files) -> dict[str, formats.Tensor]:
 @cache
 def marks_of(version: Version) -> frozenset[bytes]:
     """The last bytes of each matrix, by which the test finds the weights on a disk without asking the node."""
-    matrices = [tensor for tensor in weights_in(files_of(version)).values() if len(tensor.shape) > 1]
-    return frozenset(
-        tensor.data[end - MARK_BYTES : end]
-        for tensor in matrices
-        for end in range(len(tensor.data), 0, -matrix_bytes(tensor))
-    )
+    tensors = weights_in(files_of(version)).values()
+    return frozenset(tensor.data[start : start + MARK_BYTES] for tensor in tensors for start in mark_offsets(tensor))
 
 
 ALL_MARKS = frozenset(mark for family in FAMILIES for version in versions(family) for mark in marks_of(version))
