@@ -139,7 +139,7 @@ def lose_file(world: World, mesh: Mesh, machine: Machine) -> bool:
 
 def lose_log(world: World, mesh: Mesh, machine: Machine) -> bool:
     """The node then joins its mesh again or, if it was alone, creates a new one."""
-    if mesh.absent:
+    if mesh.absent or not mesh.models:
         return False
     stop(world, mesh, machine)
     if mesh.live and not mesh.has_quorum:

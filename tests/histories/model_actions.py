@@ -146,6 +146,8 @@ def rm(world: World, mesh: Mesh, machine: Machine) -> bool:
 
 
 def gc(world: World, mesh: Mesh, machine: Machine) -> bool:
+    if not world.given:
+        return False
     if mesh.has_quorum and mesh.models and all(machine in model.witnesses for model in mesh.models):
         machine.must("weights", "gc")
     else:
