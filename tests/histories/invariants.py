@@ -117,7 +117,7 @@ def health_agrees(world: World, mesh: Mesh, machine: Machine, errors: dict[str, 
     for model in mesh.models:
         compare("ls", model, rows[model.name]["problem"])
 
-    # Readiness is that of the default model, or else of the embedding models. If only some probes fail, either is right.
+    # Readiness is that of the default model, or else of the embedding models. Mixed results allow either status.
     deciding = [model for model in mesh.models if rows[model.name]["default"]] or mesh.models
     outcomes = {probe not in errors[model.name] for model in deciding for probe in model.version.probes} or {False}
     status, body = machine.request("/readyz")
