@@ -168,14 +168,16 @@ impl Stocks {
         for (stock, shares) in &self.models {
             let needed = shares.needed(stock);
             ledger.tenants.push(Tenant { manifest: &stock.manifest, ladder: stock.ladder(), needed, used_at: 0 });
-            if stock.is_encoder() {
-                ledger.reserved.ids.insert(BlobId(stock.model.0));
-                continue;
-            }
-            let (adapters, manifests) = (shares.adapters(stock), stock.manifests());
-            // A rung may have been added since the task began.
+            // A rung or a frame may have been added since the task began.
             let now = stock.running.as_ref().map_or_else(|| stock.state.clone(), |running| running.view.mesh());
             let details = &now.record(stock.model).details;
+            if stock.is_encoder() {
+                ledger.reserved.ids.insert(BlobId(stock.model.0));
+                ledger.reserved.ids.extend(details.frame.as_ref().map(|frame| frame.id));
+                continue;
+            }
+            let adapters = shares.adapters(stock);
+            let manifests = stock.manifests();
             ledger.reserved.add_unlisted(stock.model, &stock.manifest, details);
             ledger.reserved.ids.extend(adapters.names.keys().chain(manifests.keys()));
             let lacks_attached = details.attached.is_some_and(|it| !manifests.contains_key(&BlobId(it.id.0)));
@@ -268,4 +270,27 @@ fn no_manifest(id: ModelId) -> String {
         "the manifest of the model {id} is missing or incomplete on this node; start the node, which fetches it from \
          its peers"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::internal::EncoderEntry;
+    use coel_store::{BlobEntry, Model, ModelDetails, Update};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_frame_of_an_embedding_model_is_reserved() {
+        let data = tempfile::tempdir().unwrap();
+        let mut details = ModelDetails::default();
+        details.embedder = Some(EncoderEntry { weights: BlobEntry::of(b"weights"), ..Default::default() }.into());
+        details.frame = Some(BlobEntry::of(b"frame").into());
+        let update = Update::RegisterModel { id: ModelId([1; 32]), model: Model::default(), details };
+        let mut log = MeshState::default();
+        log.apply_update(&update, None).unwrap();
+        let stocks = Stocks::with_log(data.path(), Arc::new(log), None, Wanted::All).await.unwrap().unwrap();
+        let reserved = stocks.ledger().reserved;
+        assert!(reserved.has(&BlobId::of(b"frame")));
+        assert!(!reserved.has(&BlobId::of(b"weights")));
+    }
 }
