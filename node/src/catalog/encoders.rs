@@ -13,6 +13,9 @@ pub(crate) struct EncoderDisk {
     pub held: Option<BlobId>,
     /// Space available for further replicas of any model.
     pub room_bytes: u64,
+    /// Whether this member's last attempt to fetch the encoder has failed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_failed: bool,
 }
 
 /// The id under which the census counts an encoder's copies. Models that share a tower share its copies.

@@ -4,6 +4,7 @@
 //! [frames](crate::catalog::frame). The weights are on the disks that the
 //! [census](super::census) chooses, and on any node that has loaded them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use coel_store::internal::{EncoderEntry, MeshState, blob_changes, spare_room_byt
 use coel_store::{BlobEntry, BlobId, Blobs, ModelId};
 use coel_transfer::fetch::Fetcher;
 use coel_transfer::sources::{BlobSource, Likelihood, Place, Priority, Source};
+use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{debug, info};
 
@@ -35,6 +37,8 @@ const RECHECK: Duration = Duration::from_secs(30);
 /// The delay before a copy, in which the other members' adverts arrive. It doubles after each failure.
 const SETTLE: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_secs(600);
+/// The longest delay between attempts to download an encoder that no member has.
+const LOST_RETRY_MAX: Duration = Duration::from_secs(60);
 /// A larger frame has unused tensors besides headers, and is copied only to store-only nodes.
 const COPIED_FRAME_BYTES_MAX: u64 = 64 << 20;
 
@@ -45,6 +49,8 @@ pub(crate) struct EncoderStore {
     blobs: Arc<Blobs>,
     fetcher: Fetcher,
     cloud: CloudModels,
+    /// For each encoder, the blob that this node has last failed to fetch.
+    failures: Arc<watch::Sender<BTreeMap<ModelId, BlobId>>>,
 }
 
 fn encoders(state: &MeshState) -> Vec<(ModelId, Arc<EncoderEntry>)> {
@@ -60,25 +66,36 @@ fn all_lack(disks: &[Option<EncoderDisk>]) -> bool {
     !disks.is_empty() && disks.iter().all(|disk| disk.is_some_and(|disk| disk.held.is_none()))
 }
 
+/// Whether no live member has the encoder on its disk or can download it. A source counts until a download fails.
+fn is_lost(disks: &[Option<EncoderDisk>], has_source: bool) -> bool {
+    all_lack(disks) && (!has_source || disks.iter().flatten().any(|disk| disk.has_failed))
+}
+
 impl MeshView {
-    /// The problem of an embedding model or a tower that is in no live member's memory or disk, nor in the cloud.
+    /// The problem of an embedding model or a tower that no live member has, in memory or on disk, or can download.
     pub(crate) fn why_encoder_is_lost(&self, model: ModelId) -> Option<String> {
         let whole = self.unscoped();
         let state = whole.mesh();
-        state.record(model).details.encoder().filter(|entry| entry.source.is_none())?;
+        let source = state.record(model).details.encoder()?.source.as_ref();
         let live = whole.adverts(Some(model)).into_values().filter(|(liveness, _)| *liveness != Liveness::Down);
         let disks: Vec<_> = live.map(|(_, advert)| advert?.encoder_disk).collect();
-        if !all_lack(&disks) || whole.encoder_nodes(model).iter().any(|node| node.is_loaded) {
+        if !is_lost(&disks, source.is_some()) || whole.encoder_nodes(model).iter().any(|node| node.is_loaded) {
             return None;
         }
         let what = if state.is_embedder(model) { "the embedding model" } else { "the vision tower, which images need" };
-        Some(format!("no live member has the weights of {what}; start a node that has them, or import the model again"))
+        let remedy = match source {
+            Some(_) => {
+                "the download from its source has failed, so start a node that has them, or pull the model again"
+            }
+            None => "start a node that has them, or import the model again",
+        };
+        Some(format!("no live member has the weights of {what}; {remedy}"))
     }
 }
 
 impl EncoderStore {
     pub fn new(view: &MeshView, blobs: Arc<Blobs>, fetcher: Fetcher, cloud: CloudModels) -> Self {
-        Self { view: view.unscoped(), blobs, fetcher, cloud }
+        Self { view: view.unscoped(), blobs, fetcher, cloud, failures: Arc::new(watch::Sender::new(BTreeMap::new())) }
     }
 
     /// Whether the weights are on this disk. An imported file that has changed is hashed again.
@@ -103,7 +120,50 @@ impl EncoderStore {
         let (_unpaced, sources) = (coel_transfer::internal::unpaced(&self.fetcher), self.sources(model, entry));
         Disk::of(&self.view, self.blobs.clone(), self.fetcher.clone()).make_room(None, entry.weights.bytes).await;
         let fetched = self.fetcher.replace(self.describe(model), &entry.weights, &sources, Priority::Unserved).await;
+        self.set_failed(model, entry.weights.id, fetched.is_err());
         fetched.map_err(|error| error.to_string())
+    }
+
+    fn set_failed(&self, model: ModelId, blob: BlobId, has_failed: bool) {
+        self.failures.send_if_modified(|all| match has_failed {
+            true => all.insert(model, blob).is_none(),
+            false => all.get(&model) == Some(&blob) && all.remove(&model).is_some(),
+        });
+    }
+
+    /// Repeats the failed downloads of lost encoders, because a node that is not ready may get no further request.
+    async fn retry_failures(&self) {
+        let mut failures = self.failures.subscribe();
+        let mut pause = SETTLE;
+        while failures.wait_for(|all| !all.is_empty()).await.is_ok() {
+            sleep(pause).await;
+            let failed = self.failures.borrow().clone();
+            for (model, blob) in failed {
+                let has_failed = self.view.why_encoder_is_lost(model).is_some() && self.fails_again(model, blob).await;
+                self.set_failed(model, blob, has_failed);
+            }
+            pause = if self.failures.borrow().is_empty() { SETTLE } else { LOST_RETRY_MAX.min(2 * pause) };
+        }
+    }
+
+    /// Fetches a blob of the model's encoder, for as long as the log has that encoder.
+    async fn fails_again(&self, model: ModelId, blob: BlobId) -> bool {
+        let state = self.view.mesh();
+        let Some(entry) = state.record(model).details.encoder() else { return false };
+        let attempt = async {
+            let Some(file) = entry.files.iter().find(|file| file.blob.id == blob) else {
+                return entry.weights.id == blob && self.fetch(model, entry).await.is_err();
+            };
+            let sources = self.sources(model, entry);
+            self.fetcher.obtain(self.describe(model), &file.blob, &sources).await.is_err()
+        };
+        let mut log = self.view.watch_mesh();
+        let changed = async { drop(log.wait_for(|log| log.record(model).details.encoder() != Some(entry)).await) };
+        tokio::select! {
+            biased;
+            () = changed => false,
+            has_failed = attempt => has_failed,
+        }
     }
 
     /// Reads the verified weights into memory, after fetching them if they are missing or damaged.
@@ -126,6 +186,7 @@ impl EncoderStore {
         let (mut files, config, sources) = (Files::new(), entry.config.clone(), self.sources(model, entry));
         for file in &entry.files {
             let read = self.fetcher.obtain(&format!("the file {}", file.name), &file.blob, &sources).await;
+            self.set_failed(model, file.blob.id, read.is_err());
             files.insert(file.name.clone(), read.map_err(|error| error.to_string())?);
         }
         run_blocking(move || tokenizer(&config, &files)).await
@@ -151,15 +212,22 @@ impl EncoderStore {
     pub async fn keep_copies(self, limits: Limits) {
         // A node without a memory budget offers its disk only if it was given a quota.
         let offers_disk = limits.memory_bytes > 0 || limits.disk_bytes.is_some() || self.view.offer().get().store_only;
-        tokio::join!(self.advertise(offers_disk), self.replicate(), self.copy_frames(offers_disk));
+        tokio::join!(
+            self.advertise(offers_disk),
+            self.replicate(),
+            self.copy_frames(offers_disk),
+            self.retry_failures()
+        );
         std::future::pending().await
     }
 
     async fn advertise(&self, offers_disk: bool) {
         let (mut log, mut changes) = (self.view.watch_mesh(), blob_changes(&self.blobs));
+        let mut failures = self.failures.subscribe();
         loop {
             let seen = encoders(&log.borrow_and_update());
             changes.mark_unchanged();
+            let failed = failures.borrow_and_update().clone();
             for (model, entry) in seen.iter().cloned() {
                 let (held, store) = (self.has(&entry).await.then_some(entry.weights.id), self.clone());
                 let room_bytes = run_blocking(move || {
@@ -169,7 +237,8 @@ impl EncoderStore {
                     if offers_disk { spare_room_bytes(&store.blobs) } else { 0 }
                 });
                 let room_bytes = room_bytes.await;
-                self.view.offer().for_model(model).set_encoder_disk(EncoderDisk { held, room_bytes });
+                let has_failed = failed.contains_key(&model);
+                self.view.offer().for_model(model).set_encoder_disk(EncoderDisk { held, room_bytes, has_failed });
             }
             let due = async {
                 sleep(SCAN_PERIOD).await;
@@ -177,6 +246,7 @@ impl EncoderStore {
             };
             tokio::select! {
                 () = due, if !seen.is_empty() => {}
+                Ok(()) = failures.changed() => {}
                 is_running = async { log.wait_for(|log| encoders(log) != seen).await.is_ok() } => if !is_running { return },
             }
         }
@@ -271,8 +341,18 @@ mod tests {
     #[test]
     fn an_encoder_is_lost_only_once_every_live_member_has_looked() {
         let empty = Some(EncoderDisk::default());
-        let holder = Some(EncoderDisk { held: Some(BlobId([1; 32])), room_bytes: 0 });
+        let holder = Some(EncoderDisk { held: Some(BlobId([1; 32])), ..EncoderDisk::default() });
         assert!(all_lack(&[empty, empty]));
         assert!(!all_lack(&[empty, holder]) && !all_lack(&[empty, None]) && !all_lack(&[]));
+    }
+
+    #[test]
+    fn a_pulled_encoder_is_lost_from_a_failed_download_until_a_member_has_it() {
+        let empty = Some(EncoderDisk::default());
+        let refused = Some(EncoderDisk { has_failed: true, ..EncoderDisk::default() });
+        let holder = Some(EncoderDisk { held: Some(BlobId([1; 32])), ..EncoderDisk::default() });
+        assert!(is_lost(&[empty], false) && !is_lost(&[empty], true));
+        assert!(is_lost(&[empty, refused], true));
+        assert!(!is_lost(&[holder, refused], true));
     }
 }
