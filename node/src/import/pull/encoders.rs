@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use coel_api::service::ModelInfo;
-use coel_store::BlobEntry;
-use coel_store::internal::EncoderEntry;
+use coel_store::internal::{EncoderEntry, MeshState};
+use coel_store::{BlobEntry, ModelId};
 
 use super::download::{Download, TOWER, download_part};
 use super::survey::live_blobs;
@@ -18,6 +18,7 @@ use crate::catalog::inventory::succession::predecessor;
 use crate::import::admission::{ImportContext, KnownModel};
 use crate::import::encoders::{note_no_tower, note_tower, register_embedder};
 use crate::import::identity::Tower;
+use crate::import::registration::id_of;
 use crate::import::replacement::version_of;
 use crate::import::turn::Turn;
 use crate::import::{ImportError, Importer};
@@ -71,21 +72,35 @@ pub(super) async fn pull_embedder(
 ) -> Result<ModelInfo, ImportError> {
     opened.encoder_source().await?;
     context.note_source(&opened);
-    // Report a name error before the download.
-    let (state, config) = (importer.view.mesh(), &found(&opened)?.config);
-    let alike = Vec::from_iter(state.encoders().filter(|(_, entry)| entry.config == *config).map(|(id, _)| id));
-    if predecessor(&state, &context.origin).is_none() {
-        context.check_name_for(importer, &alike)?;
-    }
     let (source, weights) = match pulled_before(importer, &opened, &opened).await {
         Some(weights) => (opened, weights),
-        None => download(importer, opened, "weights", turn).await?,
+        None => {
+            check_name(importer, &context, &found(&opened)?.config)?;
+            download(importer, opened, "weights", turn).await?
+        }
     };
     context.provenance.is_checked = source.weight_files().await?.iter().all(|file| file.sha256.is_some());
     let files = found(&source)?.files.clone();
     let entry = entry(&source, &source, weights)?;
     let frame = crate::import::frame::of_embedder(importer, found(&source)?, &entry, Some(&source), turn).await;
+    context.asked = name_to_register(&importer.view.mesh(), id_of(&entry.manifest())?, context.asked.take());
     Ok(register_embedder(importer, entry, files, frame, context, turn).await?)
+}
+
+/// Reports a name error before the download of an embedding model with this `config`.
+fn check_name(importer: &Importer, context: &ImportContext, config: &str) -> Result<(), ImportError> {
+    let state = importer.view.mesh();
+    let alike = Vec::from_iter(state.encoders().filter(|(_, entry)| entry.config == config).map(|(id, _)| id));
+    let may_be_own_alias = state.aliases.get(&context.called).is_some_and(|id| alike.contains(id));
+    if !may_be_own_alias && predecessor(&state, &context.origin).is_none() {
+        context.check_name_for(importer, &alike)?;
+    }
+    Ok(())
+}
+
+/// A registered model keeps its name. The pull then adds the `asked` one as an alias.
+fn name_to_register(state: &MeshState, id: ModelId, asked: Option<String>) -> Option<String> {
+    state.registration(id).map(|model| model.name.clone()).or(asked)
 }
 
 /// How a tower that is stored in the model's own files is checked.
@@ -141,4 +156,23 @@ async fn fetch_tower(
     let tower = entry(model, &source, weights)?;
     note_tower(&tower, source.files().first().filter(|_| source.decoder().is_none()).map(|it| it.name.as_str()), turn);
     Ok(Tower::Found(tower.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::{Model, ModelDetails, Update};
+
+    use super::*;
+
+    #[test]
+    fn a_second_name_does_not_make_the_log_refuse_a_known_model() {
+        let id = ModelId([1; 32]);
+        let mut state = MeshState::default();
+        for asked in ["first", "second"] {
+            let name = name_to_register(&state, id, Some(asked.into())).unwrap();
+            let model = Model { name, ..Model::default() };
+            state.apply_update(&Update::RegisterModel { id, model, details: ModelDetails::default() }, None).unwrap();
+        }
+        assert_eq!(state.named("first"), Some(id));
+    }
 }
