@@ -3,6 +3,7 @@
 //! The manifest is itself a blob, so the disk identifies the model and its blobs. The calibration was only in the log,
 //! so all experts count as equally popular until the checkpoint is imported again.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coel_store::internal::{EncoderEntry, MeshState};
@@ -58,7 +59,7 @@ pub(crate) async fn brought(importer: &Importer) -> Vec<String> {
 /// the most experts on this node gets `name`, and is returned.
 ///
 /// # Errors
-/// There is no model to restore, or the mesh refuses the first one. Later failures are only logged.
+/// No model can be restored, or the one that gets `name` cannot. Other failures are only logged.
 pub async fn restore(importer: &Importer, name: Option<String>) -> Result<ModelInfo, String> {
     restore_with_notes(importer, name, &mut Vec::new()).await
 }
@@ -75,18 +76,24 @@ pub(crate) async fn restore_with_notes(
     {
         return Ok(renamed);
     }
-    let (first, further) = restore_next(importer, name, notes).await?;
-    for _ in 0..further {
-        match restore_next(importer, None, notes).await {
-            Ok((model, _)) => notes.push(format!("{NOTE}also restored '{}'.", model.name)),
+    let mut tried = BTreeSet::new();
+    let mut first = restore_next(importer, name.clone(), &mut tried, notes).await;
+    if first.is_err() && name.is_some() {
+        return first;
+    }
+    // A damaged model must not keep the others from being restored.
+    while restorable(importer, &importer.view.mesh()).await.iter().any(|model| !tried.contains(&model.id)) {
+        let next = restore_next(importer, None, &mut tried, notes).await;
+        let other = if first.is_err() && next.is_ok() { std::mem::replace(&mut first, next) } else { next };
+        match other {
+            Ok(model) => notes.push(format!("{NOTE}also restored '{}'.", model.name)),
             Err(why) => {
                 warn!("cannot restore another model on this disk: {why}");
                 notes.push(format!("{NOTE}cannot restore another model on this disk: {why}"));
-                break;
             }
         }
     }
-    Ok(first)
+    first
 }
 
 /// Makes aliases of the names that listed models had in another mesh, and returns one of them.
@@ -126,14 +133,16 @@ async fn restorable(importer: &Importer, log: &MeshState) -> Vec<Found> {
     found
 }
 
-/// Registers one model, and also returns the number that remain.
+/// Registers one model that is not in `tried`, and adds it to that set even if it fails.
 async fn restore_next(
     importer: &Importer,
     name: Option<String>,
+    tried: &mut BTreeSet<ModelId>,
     notes: &mut Vec<String>,
-) -> Result<(ModelInfo, usize), String> {
+) -> Result<ModelInfo, String> {
     let log = importer.view.mesh();
     let mut found = restorable(importer, &log).await;
+    found.retain(|model| !tried.contains(&model.id));
     let Some(Found { id, attached, manifest, manifest_bytes, experts, .. }) = found.pop() else {
         let names: Vec<_> = log.registrations().map(|(_, model)| format!("'{}'", model.name)).collect();
         return Err(match &names[..] {
@@ -144,6 +153,7 @@ async fn restore_next(
             _ => format!("this mesh already has its models, {}; nothing has to be restored", names.join(", ")),
         });
     };
+    tried.insert(id);
     let record = records::read(&importer.data, id);
     let name = name.unwrap_or_else(|| free_name(&log, id, record.as_ref().map_or(NAME, |record| record.name.as_str())));
     let allowed = log.check_registration(id, &name);
@@ -191,7 +201,7 @@ async fn restore_next(
     }
     importer.view.until_applied_everywhere().await;
     info!(%id, name, held = experts, of = manifest.experts.len(), "restored from the weights on this disk");
-    Ok((ModelInfo { id: id.to_string(), name }, found.len()))
+    Ok(ModelInfo { id: id.to_string(), name })
 }
 
 /// `wanted`, with the same suffix as an import without a quorum gets if that name is taken.
