@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use coel_store::internal::{MeshState, import_note};
 use coel_store::manifest::MANIFEST_BYTES_MAX;
-use coel_store::{AttachedManifest, BlobEntry, BlobError, BlobId, Blobs, Manifest, ModelId, PartKey};
+use coel_store::{AttachedManifest, BlobEntry, BlobError, BlobId, Blobs, Manifest, ModelId, NodeId, PartKey};
 
 use super::encoders::read_note;
+use super::inventory::fate::Fate;
 use super::inventory::spare::WeightFile;
 pub(crate) use super::inventory::used::{UsedBlobs, manifest_blobs};
 use super::records;
@@ -59,6 +60,26 @@ impl UsedBlobs {
         for version in record.adapters.values().flatten() {
             self.ids.insert(version.manifest);
             self.ids.extend(adapter_layers(version.manifest, blobs).unwrap_or_default());
+        }
+    }
+
+    /// Adds the blobs of the unlisted models that `node` has a record of and no user has removed. Reads from the disk.
+    pub(crate) fn add_restorable(
+        &mut self,
+        data: &Path,
+        blobs: &Blobs,
+        log: &MeshState,
+        node: NodeId,
+        except: Option<ModelId>,
+    ) {
+        for (id, record, fate) in records::unlisted(data, log, node) {
+            if Some(id) != except
+                && fate != Fate::Removed
+                && let Some(manifest) = manifest_of(id, record.attached, blobs, None)
+            {
+                self.ids.extend(manifest.blobs().map(|blob| blob.id).chain(manifest_blobs(id, record.attached)));
+                self.add_noted(data, blobs, id);
+            }
         }
     }
 
@@ -150,4 +171,30 @@ pub(crate) fn models_on_disk(blobs: &Blobs) -> Vec<OnDisk> {
         }
     }
     models.into_values().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::internal::EncoderEntry;
+    use coel_store::{Model, ModelDetails, Update};
+
+    use super::*;
+
+    #[test]
+    fn a_model_of_a_lost_log_still_uses_its_weights_and_manifest() {
+        let data = tempfile::tempdir().unwrap();
+        let blobs = Blobs::open(data.path()).unwrap();
+        let entry = EncoderEntry { weights: blobs.put(b"weights").unwrap(), ..Default::default() };
+        let (encoded, id) = entry.manifest().encode().unwrap();
+        blobs.put(&encoded).unwrap();
+        let mut lost = MeshState::default();
+        let update = Update::RegisterModel { id, model: Model::default(), details: ModelDetails::default() };
+        lost.apply_update(&update, None).unwrap();
+        records::write(data.path(), records::of_state(&lost)).unwrap();
+        let mut used = UsedBlobs::default();
+        used.add_restorable(data.path(), &blobs, &MeshState::default(), NodeId(1), Some(id));
+        assert!(used.ids.is_empty());
+        used.add_restorable(data.path(), &blobs, &MeshState::default(), NodeId(1), None);
+        assert!(used.has(&entry.weights.id) && used.has(&BlobId(id.0)));
+    }
 }

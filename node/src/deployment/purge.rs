@@ -192,7 +192,7 @@ impl PurgeHandles {
         contents.extend(noted.ids.difference(&manifests).copied());
         let kept = log.models.keys().copied().chain(self.deployments.view().unregistered_ids());
         let mut used = UsedBlobs::of(kept, log, &self.blobs, Some(&self.registry));
-        self.add_restorable(&mut used, log, model);
+        used.add_restorable(&self.data, &self.blobs, log, self.deployments.view().node(), Some(model));
         let steps = used.purge_order(contents, manifests).map_err(|other| {
             let name = log.registration(other).map_or_else(|| other.to_string(), |model| model.name.clone());
             format!("it may share weights with '{name}', whose manifest has not reached this node")
@@ -226,19 +226,6 @@ impl PurgeHandles {
             }
         }
         Ok(())
-    }
-
-    /// Adds the blobs of the unlisted models that no user has removed, since `going` may share some with them.
-    fn add_restorable(&self, used: &mut UsedBlobs, log: &MeshState, going: ModelId) {
-        for (id, record, fate) in records::unlisted(&self.data, log, self.deployments.view().node()) {
-            if id != going
-                && fate != Fate::Removed
-                && let Some(manifest) = manifest_of(id, record.attached, &self.blobs, None)
-            {
-                used.ids.extend(manifest.blobs().map(|blob| blob.id));
-                used.add_noted(&self.data, &self.blobs, id);
-            }
-        }
     }
 
     /// Keeps the [`records`] of the registered models current.

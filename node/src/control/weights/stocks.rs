@@ -135,7 +135,7 @@ impl Stocks {
         used
     }
 
-    /// The blobs that only unlisted models use, which `coel model restore` could register. A lost log or a change of mesh
+    /// The blobs of the unlisted models, which `coel model restore` could register. A lost log or a change of mesh
     /// leaves such models, so their absence from the log is no reason to delete them. Reads files.
     pub fn restorable(&self) -> BTreeSet<BlobId> {
         let Stock { data, blobs, running, .. } = self.any();
@@ -149,8 +149,14 @@ impl Stocks {
                 used.add_noted(data, blobs, id);
             }
         }
-        for (stock, _) in &self.models {
-            stock.manifest.blobs().for_each(|blob| _ = used.ids.remove(&blob.id));
+        // A model that this node has served keeps its shared blobs too: peers delete theirs with the listed model.
+        let mut recorded = UsedBlobs::default();
+        if let Some(node) = self.any().node {
+            recorded.add_restorable(data, blobs, &log, node, None);
+        }
+        let listed = self.models.iter().flat_map(|(stock, _)| stock.manifest.blobs());
+        for blob in listed.filter(|blob| !recorded.has(&blob.id)) {
+            used.ids.remove(&blob.id);
         }
         used.ids
     }

@@ -80,12 +80,16 @@ impl Disk {
         self.view.mesh().models.keys().any(|model| Some(*model) != own)
     }
 
-    /// The blobs of the models other than `own`. Reads files.
+    /// The blobs of the models other than `own`, including those that could be restored. Reads files.
     pub fn used_by_others(&self, own: Option<ModelId>) -> UsedBlobs {
         // Read the unregistered models before the log, so that a model that is registered in between is not missed.
         let (unregistered, log) = (self.view.unregistered_ids(), self.log());
         let others = log.models.keys().copied().chain(unregistered).filter(|model| Some(*model) != own);
-        UsedBlobs::of(others, &log, &self.blobs, Some(&self.registry))
+        let mut used = UsedBlobs::of(others, &log, &self.blobs, Some(&self.registry));
+        if let Some(data) = self.registry.data_dir() {
+            used.add_restorable(data, &self.blobs, &log, self.view.node(), own);
+        }
+        used
     }
 
     /// The blobs of the other models that run on this node. Reads files.
