@@ -4,7 +4,9 @@ pub use coel_common::internal::EngineTimes;
 
 pub use crate::admission::{adopt_load, requeue};
 pub use crate::budget::context::paging_kv_tokens;
-pub use crate::budget::disk_rate::{DISK_BYTES_S, DiskRateOffer, STAGE_CHUNK_BYTES_MAX, paged_chunk_rows, paged_row_s};
+pub use crate::budget::disk_rate::{
+    DISK_BYTES_S, DiskRateOffer, STAGE_CHUNK_BYTES_MAX, can_measure_disk, paged_chunk_rows, paged_row_s,
+};
 pub use crate::budget::offer::AUTO_DISK_BYTES;
 pub use crate::budget::space::{SpaceOffer, SpaceReading, ample_space_bytes, trunk_in_space};
 pub use crate::budget::trunk_sources::best_trunk;

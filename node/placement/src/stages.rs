@@ -19,6 +19,7 @@ mod load;
 mod pooled;
 mod quality;
 mod replicas;
+mod sharing;
 mod timing;
 mod whole;
 

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use coel_common::internal::PAGED_CHUNK_ROWS_MAX;
-use coel_store::NodeId;
+use coel_store::{NodeId, Precision};
 
 use super::ModelSizes;
 use super::noise::level;
@@ -21,6 +21,13 @@ const HOLD_MIN: Duration = Duration::from_secs(15);
 const HOLD_MAX: Duration = Duration::from_secs(6 * 3600);
 /// The largest chunk that one stage sends to the next.
 pub const STAGE_CHUNK_BYTES_MAX: usize = 64 << 20;
+/// Reading a model with fewer bytes of experts measures the disk's latency and caches instead of its rate.
+const MEASURED_BYTES_MIN: u64 = 256 << 20;
+
+/// Whether the model is large enough for its reads to show a disk's rate.
+pub fn can_measure_disk(sizes: &ModelSizes) -> bool {
+    sizes.experts_bytes(Precision::Exact) >= MEASURED_BYTES_MIN
+}
 
 /// The rows of a prompt's chunks on an engine that pages and runs this many `layers`.
 pub fn paged_chunk_rows(sizes: &ModelSizes, layers: usize) -> usize {

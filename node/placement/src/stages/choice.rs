@@ -148,7 +148,7 @@ impl Merit {
 }
 
 impl Planner<'_> {
-    fn choose(&self) -> Option<Contender> {
+    pub fn choose_as_measured(&self) -> Option<Contender> {
         let input = self.input;
         if input.split == Split::Experts {
             return None;

@@ -274,7 +274,9 @@ impl Planner<'_> {
                 layers.clone().filter(|&layer| !own.iter().any(|(_, held)| held.layers.contains(&(layer as u16))));
             let bytes = self.layers.trunk_bytes(layers, stage.trunk) as f64
                 + self.mix(stage.device, layers, stage.fill).total_bytes();
-            let bytes = bytes.min(input.devices[stage.device].memory_bytes as f64);
+            let device = &input.devices[stage.device];
+            let pages_alone = device.pages && *layers == self.all();
+            let bytes = if pages_alone { bytes } else { bytes.min(device.memory_bytes as f64) };
             let tables: u64 = new.clone().map(|layer| self.layers.table_bytes(&(layer..layer + 1), stage.trunk)).sum();
             (bytes * new.count() as f64 / layers.len() as f64 + tables as f64) / input.links.fetch_bytes_s(node, &nodes)
         });
@@ -283,6 +285,14 @@ impl Planner<'_> {
 }
 
 impl Contender {
+    /// Whether a single device computes all of every request.
+    pub fn is_one_device(&self) -> bool {
+        match &self.design {
+            Design::Copies(nodes) => nodes.len() == 1,
+            Design::Chain(chain) => chain.stages.len() == 1 && chain.spill.hosts.is_empty(),
+        }
+    }
+
     pub fn chain(&self) -> Option<&Chain> {
         if let Design::Chain(chain) = &self.design { Some(chain) } else { None }
     }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_model::internal::disk_rate;
-use coel_placement::internal::{AUTO_DISK_BYTES, PagingNeed};
-use coel_store::{Blobs, ModelId, Precision, Segment, Slices};
+use coel_placement::internal::{AUTO_DISK_BYTES, PagingNeed, can_measure_disk};
+use coel_store::{Blobs, ModelId, Segment, Slices};
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
@@ -16,8 +16,6 @@ use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use crate::mesh::planning::residency::Inputs;
 
-/// Reading a model with fewer bytes of experts measures the disk's latency and caches instead of its rate.
-const MEASURED_BYTES_MIN: u64 = 256 << 20;
 /// The time that requests wait for an absent member before this node pages in its place.
 const ABSENCE_GRACE: Duration = Duration::from_secs(5);
 /// The minimum interval between two reviews of automatic paging.
@@ -94,7 +92,7 @@ impl HostingHandles {
 
     /// Advertises the disk's read rate: that of real reads once there are enough, and that of a probe until then.
     pub(super) async fn measure_disk(&self, meta: &Arc<ModelMeta>, found: &Found) {
-        if self.offer.get().disk_bytes.is_none() || meta.sizes.experts_bytes(Precision::Exact) < MEASURED_BYTES_MIN {
+        if self.offer.get().disk_bytes.is_none() || !can_measure_disk(&meta.sizes) {
             return;
         }
         let mut measured = disk_rate::observed();

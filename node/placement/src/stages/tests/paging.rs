@@ -28,6 +28,12 @@ fn percent_on_second(mesh: &Mesh, layers: Range<u16>) -> usize {
     100 * replicas.values().filter(|hosts| hosts.contains_key(&NodeId(2))).count() / replicas.len()
 }
 
+/// Whether neither of the first two nodes holds every expert.
+fn is_shared(mesh: &Mesh) -> bool {
+    let replicas = mesh.layout().replicas;
+    [NodeId(1), NodeId(2)].iter().all(|node| replicas.values().any(|hosts| !hosts.contains_key(node)))
+}
+
 #[track_caller]
 fn check_stable(mesh: &mut Mesh) {
     let before = mesh.layout();
@@ -53,6 +59,50 @@ fn slow_disks_on_a_fast_link_read_each_layer_together() {
     assert!(mesh.stages().is_empty(), "{:?}", mesh.stages());
     assert!((0..24).all(|layer| (15..=85).contains(&percent_on_second(&mesh, layer..layer + 1))));
     check_stable(&mut mesh);
+}
+
+#[test]
+fn busy_machines_share_a_small_model_in_either_join_order() {
+    let shape = Shape { hidden: 256, heads: [4, 2, 64], experts: [64, 8], width: 256, ..SMALL };
+    let sizes = shape.model().sizes;
+    let memory_bytes = sizes.fixed_bytes(KV_TOKENS, Precision::Exact) + sizes.experts_bytes(Precision::Exact) / 4;
+    for disk_bytes in [Some(4 * GB), Some(AUTO_DISK_BYTES)] {
+        for speeds in [[1.0, 1.0], [0.1, 1.0], [1.0, 0.1]] {
+            let [first, second] =
+                speeds.map(|speed| Node { devices: vec![memory_bytes], disk_bytes, speed, ..pager(8000) });
+            let mut later = Mesh::settled(shape, [first.clone()]);
+            later.start(2, second.clone());
+            later.settle();
+            for mut mesh in [later, Mesh::settled(shape, [first, second])] {
+                assert!(is_shared(&mesh), "{speeds:?}: {:?}", mesh.log);
+                assert!((25..=75).contains(&percent_on_second(&mesh, 0..8)), "{speeds:?}: {:?}", mesh.stages());
+                check_stable(&mut mesh);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_node_that_joined_with_a_bad_ping_shares_the_paging_once_it_improves() {
+    let mut mesh = Mesh::settled(GRANITE, [pager(300)]);
+    mesh.start(2, pager(1_000_000));
+    mesh.settle();
+    assert!(!is_shared(&mesh));
+    mesh.nodes.insert(NodeId(2), pager(20_000));
+    mesh.measure();
+    mesh.after(60);
+    assert!(is_shared(&mesh), "{:?}", mesh.log);
+    check_stable(&mut mesh);
+}
+
+#[test]
+fn twenty_thousand_experts_move_to_a_second_node_in_a_few_log_entries() {
+    let shape = Shape { layers: 40, experts: [512, 8], ..GRANITE };
+    let machine = Node { devices: vec![16 * GB], ..pager(300) };
+    let mut mesh = Mesh::settled(shape, [machine.clone()]);
+    mesh.start(2, machine);
+    let entries = mesh.settle();
+    assert!(is_shared(&mesh) && entries.len() <= 4, "{entries:?}");
 }
 
 #[test]
