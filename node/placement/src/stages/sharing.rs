@@ -39,7 +39,8 @@ impl Planner<'_> {
         if !chosen.merit.pages || input.split != Split::Auto || input.devices.len() == 1 {
             return Some(chosen);
         }
-        if can_measure_disk(input.sizes) {
+        let is_benchmarked = input.speeds.iter().any(|speed| speed.is_measured);
+        if can_measure_disk(input.sizes) || !is_benchmarked {
             return Some(self.or_shared(chosen));
         }
         // With so small a model, the reads that a second cache saves per token take less than one wait for a CPU.
