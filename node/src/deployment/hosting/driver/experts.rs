@@ -61,8 +61,18 @@ impl Driver {
         budget: &ExpertBudget,
     ) -> Result<(), Stop> {
         let state = self.node.view.mesh();
-        let each = loads.into_iter().map(|load| self.load_expert(&state, model, load, budget));
-        let loaded: Vec<_> = stream::iter(each).buffer_unordered(self.node.fetches_max()).collect().await;
+        // New experts on disk neither take nor free memory, so they need not take turns at resizing the cache.
+        let changes_memory =
+            loads.iter().any(|load| !load.is_paged || self.node.loaded.held().contains_key(&load.expert));
+        let each = loads.into_iter().map(|load| self.load_expert(&state, model, load, budget, changes_memory));
+        let mut loaded: Vec<Result<(), Stop>> =
+            stream::iter(each).buffer_unordered(self.node.fetches_max()).collect().await;
+        if !changes_memory && loaded.iter().any(Result::is_ok) {
+            let _resizing = self.exchange.lock().await;
+            let bytes = budget.cache_bytes(&model.engine.memory(), self.node.loaded.reservations().bytes());
+            let resized = set_cache(model, bytes).await;
+            loaded.push(resized.map_err(Stop::from));
+        }
         run_blocking(trim_heap).await;
         // Picks deterministically among several errors, so that a repeated failure is logged once.
         let first = loaded.into_iter().filter_map(Result::err).min_by_key(|stop| match stop {
@@ -79,6 +89,7 @@ impl Driver {
         model: &Hosted,
         load: ExpertLoad,
         budget: &ExpertBudget,
+        batch_changes_memory: bool,
     ) -> Result<(), Stop> {
         let (node, Hosted { meta, engine, .. }, ExpertLoad { expert, precision, is_paged }) = (&self.node, model, load);
         let (wanted, reservations) = (WantedPart::expert(meta, expert, precision)?, node.loaded.reservations());
@@ -90,7 +101,11 @@ impl Driver {
         let _slot = self.interruptible(self.loads.acquire()).await?;
         if is_paged {
             node.checked(&wanted, state, meta, Blobs::verify).await?;
-            let (tensors, _resizing) = (self.map_verified(&wanted)?, self.exchange.lock().await);
+            let tensors = self.map_verified(&wanted)?;
+            if !batch_changes_memory {
+                return self.page(model, expert, precision, tensors).await;
+            }
+            let _resizing = self.exchange.lock().await;
             self.page(model, expert, precision, tensors).await?;
             return Ok(set_cache(model, budget.cache_bytes(&engine.memory(), reservations.bytes())).await?);
         }
