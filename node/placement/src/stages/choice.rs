@@ -119,7 +119,11 @@ impl StageInput<'_> {
 
     /// Whether the model can be served in either mode, with paging if necessary.
     pub fn is_servable(&self) -> bool {
-        if self.is_plainly_whole() { Planner::new(self).is_whole_feasible() } else { self.decide().is_ok() }
+        if self.is_plainly_whole() {
+            return Planner::new(self).is_whole_feasible();
+        }
+        let may_page = self.can_be_whole() && self.devices.iter().any(|device| device.pages);
+        (may_page && Planner::new(self).can_page_alone()) || self.decide().is_ok()
     }
 
     /// The merit of the layout that [`Self::decide`] chooses.

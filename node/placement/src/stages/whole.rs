@@ -67,12 +67,22 @@ impl Planner<'_> {
         highest(0..most.div_ceil(KV_TOKENS_STEP) + 1, fits).map(|(_, tokens)| tokens)
     }
 
+    /// Whether some home could page every expert by itself. This settles feasibility without placing each expert.
+    pub fn can_page_alone(&self) -> bool {
+        self.homes(Precision::Exact).any(|(home, room)| {
+            let bytes_max = self.candidate(home, room, true).map_or(0, |it| it.page_bytes_max);
+            let bytes = self.mix(home, &self.all(), 0.0).total_bytes();
+            bytes_max > 0 && bytes <= bytes_max as f64 && self.can_hold(home, &self.all())
+        })
+    }
+
     /// Whether the expert planner finds a placement without stages.
     pub fn is_whole_feasible(&self) -> bool {
         let homes = || self.homes(Precision::Exact);
         let candidates: Vec<Candidate> = homes().filter_map(|(home, room)| self.candidate(home, room, true)).collect();
         let is_planned = || plan_replicated(self.input.experts, &candidates, &Current::new(), self.input.loss, 1);
-        homes().next().is_some() && (self.pooled_copies(homes()) >= 2.0 || is_planned().is_ok())
+        homes().next().is_some()
+            && (self.pooled_copies(homes()) >= 2.0 || self.can_page_alone() || is_planned().is_ok())
     }
 
     /// The layouts made of complete copies. Copies that fit in memory form one layout together, if the model is dense
