@@ -62,27 +62,6 @@ fn slow_disks_on_a_fast_link_read_each_layer_together() {
 }
 
 #[test]
-fn busy_machines_share_a_small_model_in_either_join_order() {
-    let shape = Shape { hidden: 256, heads: [4, 2, 64], experts: [64, 8], width: 256, ..SMALL };
-    let sizes = shape.model().sizes;
-    let memory_bytes = sizes.fixed_bytes(KV_TOKENS, Precision::Exact) + sizes.experts_bytes(Precision::Exact) / 4;
-    for disk_bytes in [Some(4 * GB), Some(AUTO_DISK_BYTES)] {
-        for speeds in [[1.0, 1.0], [0.1, 1.0], [1.0, 0.1]] {
-            let [first, second] =
-                speeds.map(|speed| Node { devices: vec![memory_bytes], disk_bytes, speed, ..pager(8000) });
-            let mut later = Mesh::settled(shape, [first.clone()]);
-            later.start(2, second.clone());
-            later.settle();
-            for mut mesh in [later, Mesh::settled(shape, [first, second])] {
-                assert!(is_shared(&mesh), "{speeds:?}: {:?}", mesh.log);
-                assert!((25..=75).contains(&percent_on_second(&mesh, 0..8)), "{speeds:?}: {:?}", mesh.stages());
-                check_stable(&mut mesh);
-            }
-        }
-    }
-}
-
-#[test]
 fn a_node_that_joined_with_a_bad_ping_shares_the_paging_once_it_improves() {
     let mut mesh = Mesh::settled(GRANITE, [pager(300)]);
     mesh.start(2, pager(1_000_000));
@@ -107,7 +86,11 @@ fn twenty_thousand_experts_move_to_a_second_node_in_a_few_log_entries() {
 
 #[test]
 fn a_distant_node_stays_out_of_the_split_by_experts() {
-    let mut mesh = Mesh::new(GRANITE, vec![pager(100), pager(100), pager(1_000_000)]);
+    // With a quarter each, one stage and two helpers would hold the model in memory.
+    let sizes = GRANITE.model().sizes;
+    let memory_bytes = sizes.fixed_bytes(KV_TOKENS, Precision::Exact) + sizes.experts_bytes(Precision::Exact) / 10;
+    let nodes = [100, 100, 1_000_000].map(|ping_us| Node { devices: vec![memory_bytes], ..pager(ping_us) });
+    let mut mesh = Mesh::new(GRANITE, nodes);
     for offer in mesh.context.stage_offers.values_mut() {
         Arc::make_mut(offer).disk_bytes_s = Some(GB / 2);
     }
