@@ -24,10 +24,11 @@ class Addition:
         self.holders = {model: world.holders(mesh.live, model) for model in mesh.models}
 
     def may_be_refused(self) -> bool:
-        """The name belongs to another source, the weights have another name, or the mesh is full."""
+        """The name belongs to another source, imported weights have another name, or the mesh is full."""
         named = self.mesh.names.get(self.name)
         is_taken = named and self.mesh.sources[self.name] != self.source
-        return is_taken or self.twin not in (None, named) or len(self.mesh.models) >= MODELS_MAX
+        is_duplicate = self.twin not in (None, named) and self.source not in self.world.hub.repositories
+        return is_taken or is_duplicate or len(self.mesh.models) >= MODELS_MAX
 
     def record(self, machine: Machine, ended: CompletedProcess[str]) -> Model | None:
         mesh = self.mesh
