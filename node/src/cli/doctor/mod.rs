@@ -194,6 +194,6 @@ async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
     let single = status.extra.single_copies.iter().filter(|single| !single.stalled);
     let only_embeds = !models.is_empty() && models.iter().all(|model| !model.kind.generates());
     let models = models.iter().map(checks::model).chain(single.map(|single| checks::warning(&single.message)));
-    let notes = status.extra.notes.iter().map(|note| checks::note(note));
+    let notes = status.extra.notes.iter().chain(&status.extra.paging).map(|note| checks::note(note));
     checks::mesh(status, only_embeds).into_iter().chain(notes).chain(models).chain(clocks).chain(peers).collect()
 }

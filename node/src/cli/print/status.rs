@@ -155,6 +155,9 @@ fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSumm
         };
         writeln!(out, "disk      {} expert(s) are served from disk {why}", status.own.paged)?;
     }
+    if let Some(paging) = &status.extra.paging {
+        writeln!(out, "disk      {}", line(paging))?;
+    }
     for single in status.extra.single_copies.iter().filter(|single| !single.stalled) {
         writeln!(out, "disk      {}", line(&single.message))?;
     }

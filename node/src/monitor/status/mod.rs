@@ -99,6 +99,9 @@ pub struct StatusDetails {
     /// Limitations of a healthy mesh, which need no action. Shown by `--verbose` and `coel doctor`.
     #[serde(default)]
     pub(crate) notes: Vec<String>,
+    /// The expected speed and the missing memory, if the selected model is paged from disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) paging: Option<String>,
 }
 
 /// A node's own figures that [`OwnStatus`] does not have.

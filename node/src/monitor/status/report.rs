@@ -100,7 +100,8 @@ impl StatusView {
                 progress: self.view.work(),
                 ladder: super::LadderStatus::of(&self.view),
                 context_tokens: BTreeMap::new(),
-                notes: vote_note(&self.view.mesh(), &self.reported_quorum()).into_iter().chain(paging).collect(),
+                notes: vote_note(&self.view.mesh(), &self.reported_quorum()).into_iter().collect(),
+                paging,
             },
         }
     }
