@@ -6,7 +6,7 @@ use coel_model::weights::slices::Precision as Slices;
 use coel_model::weights::slicing::part_slices::part_bytes;
 use coel_node::control::Request;
 use coel_node::service::ModelInfo;
-use coel_node::status::{Counts, Status};
+use coel_node::status::{Counts, FullStatus, Status};
 use coel_store::Split;
 use coel_testnet::ask;
 use coel_testnet::budget::Budget;
@@ -75,7 +75,10 @@ async fn within_budgets(mesh: &mut Mesh) -> Vec<Status> {
     for (node, status) in mesh.nodes().iter().zip(&statuses) {
         let own = &status.own;
         assert!(own.memory_bytes <= own.memory_budget_bytes, "{}: {own:?}", node.name());
-        let grown = node.rss_bytes().unwrap().saturating_sub(own.rss_before_bytes);
+        // As in the demo, this excludes the executable's pages, whose number depends on the build and the page cache.
+        let full: FullStatus = node.ask(&Request::Status, |_, _, _| ()).await.unwrap();
+        let data_bytes = coel_os::process::data_bytes(node.pid().unwrap()).unwrap();
+        let grown = data_bytes.saturating_sub(full.extra.own.data_before_bytes);
         assert!(grown <= own.memory_budget_bytes + RSS_SLACK_BYTES, "{} grew by {grown}: {own:?}", node.name());
         let me = status.nodes.iter().find(|other| other.node_id == status.node_id).unwrap();
         if let Some(disk) = me.disk_budget_bytes {

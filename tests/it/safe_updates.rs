@@ -177,7 +177,10 @@ async fn the_update_of_a_ladder_copies_the_higher_rung_first() {
 async fn a_waiting_run_moves_to_the_new_version() {
     let _turn = turn().await;
     let mut mesh = Mesh::new(launcher()).unwrap();
-    let (data, path) = (mesh.create(sized("desk", 0)).await.unwrap().data(), mesh.folder().join("tiny.gguf"));
+    // The run waits only if the first version cannot be served at all.
+    let desk = NodeSpec { flags: vec!["--auto-paging=false".into()], ..sized("desk", 0) };
+    let data = mesh.create(desk).await.unwrap().data();
+    let path = mesh.folder().join("tiny.gguf");
     let import = ["model", "import", path.to_str().unwrap()];
     write(&path, version(0, true));
     coel_at(&data, import).await.printed();

@@ -147,18 +147,21 @@ async fn a_tombstone_alone_deletes_a_model_from_a_disk_that_missed_its_removal()
         path.to_string_lossy().contains("model-record-") && path.extension().is_some_and(|end| end == "cbor")
     };
     until(&mut mesh, 0, "the model has a record", |_| below(data.clone()).any(|path| is_record(&path))).await;
-    let files = below(data.join("blobs")).flat_map(below).chain(below(data.clone()).filter(is_record));
-    let mut saved = Vec::from_iter(files.filter_map(|path| Some((fs::read(&path).ok()?, path))));
+    assert!(mesh.node(0).stop().await);
+    let stale = mesh.folder().join("stale");
+    assert!(std::process::Command::new("cp").arg("-R").args([&data, &stale]).status().unwrap().success());
+    mesh.node(0).start(&Start::Again).await.unwrap();
     coel_at(&data, ["rm", "old"]).await.printed();
     until(&mut mesh, 0, "the model is purged", |_| !below(data.clone()).any(|path| is_record(&path))).await;
     assert!(mesh.node(0).stop().await);
 
-    saved.retain(|(_, path)| !path.exists());
-    assert!(saved.len() > 1);
-    for (bytes, path) in &saved {
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(path, bytes).unwrap();
-    }
+    // The folder as before the removal, with a log in which the removal is closed.
+    fs::remove_dir_all(stale.join("log")).unwrap();
+    fs::rename(data.join("log"), stale.join("log")).unwrap();
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(&stale, &data).unwrap();
+    let blobs = || below(data.join("blobs")).flat_map(below).count();
+    assert!(blobs() > 1);
     mesh.node(0).start(&Start::Again).await.unwrap();
-    until(&mut mesh, 0, "its files are gone again", |_| saved.iter().all(|(_, path)| !path.exists())).await;
+    until(&mut mesh, 0, "its files are gone again", |_| blobs() == 0).await;
 }
