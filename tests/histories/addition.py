@@ -24,10 +24,12 @@ class Addition:
         self.holders = {model: world.holders(mesh.live, model) for model in mesh.models}
 
     def may_be_refused(self) -> bool:
-        """The name belongs to another source, imported weights have another name, or the mesh is full."""
+        """The name belongs to another source, the weights have another name, or the mesh is full."""
         named = self.mesh.names.get(self.name)
         is_taken = named and self.mesh.sources[self.name] != self.source
-        is_duplicate = self.twin not in (None, named) and self.source not in self.world.hub.repositories
+        # A pull under a free name makes an alias, whereas an update would have to merge two models.
+        makes_alias = not named and self.source in self.world.hub.repositories
+        is_duplicate = self.twin not in (None, named) and not makes_alias
         return is_taken or is_duplicate or len(self.mesh.models) >= MODELS_MAX
 
     def record(self, machine: Machine, ended: CompletedProcess[str]) -> Model | None:
