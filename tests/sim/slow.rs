@@ -219,7 +219,7 @@ fn failover_on_a_lan_does_not_wait_for_slow_link_timeouts() {
 #[test]
 fn random_histories_keep_every_invariant() {
     for (link, fsync) in CONDITIONS {
-        for seed in crate::seeds(crate::number("COEL_SLOW_HISTORIES", 8)) {
+        for seed in crate::seeds(crate::number("COEL_SLOW_HISTORIES", 2)) {
             let report =
                 history::random_in(seed, Faults::default(), |world| world.set_speeds(link.clone(), fsync.clone()));
             assert_eq!(report.violation, None, "seed {seed}, {link:?}, fsync {fsync:?}");

@@ -201,32 +201,34 @@ impl Truth {
         Some(format!("a request for {} on node {} is not served", name(request.model), request.node))
     }
 
+    fn members_keep(&self, model: ModelId) -> bool {
+        let disks = || self.latest.members.values().map(|member| &self.machines[machine_of(member)].disk);
+        catalog::parts(model).all(|part| disks().any(|disk| disk.kept(model, part).is_some()))
+    }
+
+    /// Whether a removed model must leave the disks. An old version stays while the members lack a part of the new one.
+    pub fn must_go(&self, model: &ModelId) -> bool {
+        let successor = self.latest.tombstones.get(model).and_then(|tombstone| tombstone.successor);
+        successor.is_none_or(|new| self.members_keep(new))
+    }
+
     /// Describes any work that an undisturbed mesh has yet to finish.
     pub fn unfinished(&self) -> Option<String> {
         let state = &self.latest;
-        let is_kept =
-            |id, part| state.members.values().any(|it| self.machines[machine_of(it)].disk.kept(id, part).is_some());
-        // An old version stays while the members lack a part of the new one.
-        let must_go = |id: &ModelId| {
-            let successor = state.tombstones.get(id).and_then(|tombstone| tombstone.successor);
-            successor.is_none_or(|new| catalog::parts(new).all(|part| is_kept(new, part)))
-        };
         let stale = state.members.values().map(machine_of).find_map(|machine| {
             let id = MODELS.iter().find(|id| {
-                !state.models.contains_key(id) && must_go(id) && self.machines[machine].disk.has_any(**id)
+                !state.models.contains_key(id) && self.must_go(id) && self.machines[machine].disk.has_any(**id)
             })?;
             Some(format!("{} was removed and is still on the disk of machine {machine}", name(*id)))
         });
         let residency = state.residency();
         // A new model stays pending while no member has its weights.
-        let is_due = |(id, wish): &(&ModelId, Wish)| {
-            *wish != Wish::Added || catalog::parts(**id).all(|part| is_kept(**id, part))
-        };
+        let is_due = |(id, wish): &(&ModelId, Wish)| *wish != Wish::Added || self.members_keep(**id);
         let mut wishes = state.models.iter().filter_map(|(id, record)| Some((id, record.wish?)));
         let wish = wishes.find(is_due).map(|(id, wish)| format!("{wish:?} of {} is pending", name(*id)));
         let drain = residency.iter().find(|(_, it)| it.drain.is_some()).map(|(id, _)| format!("{} drains", name(*id)));
         let removal =
-            state.removed.keys().find(|id| must_go(id)).map(|id| format!("the removal of {} is open", name(*id)));
+            state.removed.keys().find(|id| self.must_go(id)).map(|id| format!("the removal of {} is open", name(*id)));
         self.unserved().or(stale).or(wish).or(drain).or(removal)
     }
 }

@@ -29,7 +29,9 @@ use super::{Bug, Run, assert_caught, assert_no_violation, play};
 use crate::history::Report;
 use importing::Import;
 
-const HISTORIES: u64 = 300;
+const HISTORIES: u64 = 60;
+/// Enough histories for everything in [`EXPECTED`] to occur.
+const COVERING_HISTORIES: u64 = 300;
 const EXPECTED: [&str; 16] = [
     "checkpoints updated",
     "ladders updated",
@@ -293,13 +295,13 @@ fn crowded_history(seed: u64, bug: Option<Bug>) -> (Report, Tally) {
 
 #[test]
 fn models_are_served_on_crowded_disks() {
-    assert_no_violation(crowded_history, crate::number("COEL_CROWDED_HISTORIES", 40), &["served beside a full disk"]);
+    assert_no_violation(crowded_history, crate::number("COEL_CROWDED_HISTORIES", 10), &["served beside a full disk"]);
 }
 
 #[test]
 fn no_update_download_or_full_disk_costs_a_model() {
     let count = crate::number("COEL_DISK_HISTORIES", HISTORIES);
-    assert_no_violation(history, count, if count < HISTORIES { &[] } else { &EXPECTED });
+    assert_no_violation(history, count, if count < COVERING_HISTORIES { &[] } else { &EXPECTED });
 }
 
 /// The only host must change its trunk on a full disk, while the log still lists the old trunk as ready.

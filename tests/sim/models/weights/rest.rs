@@ -19,7 +19,8 @@ impl Run {
             let state = run.scene.truth().latest.clone();
             let is_busy =
                 run.members().iter().map(Driver::guards).any(|it| it.imports + it.collections + it.proposals > 0);
-            let is_removing = !state.removed.is_empty() || staying(&state).len() < state.models.len();
+            let is_purging = state.removed.keys().any(|id| run.scene.truth().must_go(id));
+            let is_removing = is_purging || staying(&state).len() < state.models.len();
             let open = [(is_busy, "a command hangs"), (is_removing, "a removal is open")];
             let open = open.into_iter().find_map(|(is_open, what)| is_open.then(|| what.into()));
             open.or_else(|| run.disagreement()).or_else(|| run.scene.truth().unserved())
