@@ -188,6 +188,9 @@ def restore(world: World, mesh: Mesh, machine: Machine) -> bool:
             own_name = rows[name]["name"]
             if version := identify(world, machine, name):
                 mesh.bind(name, mesh.model_of(version) or Model(own_name, version, witnesses={machine}), None)
+            elif own_name in mesh.names and mesh.names[own_name].version in world.given.get(name, ()):
+                # A former name of a listed model whose weights are lost.
+                mesh.bind(name, mesh.names[own_name], None)
         is_full = len({row["id"] for row in rows.values()}) >= MODELS_MAX
         if not is_full and (lost := [str(it) for it in owed if not mesh.model_of(it)]):
             raise Unsettled("a whole model on a disk is not restored", f"{lost} on {machine}, which lists {list(rows)}")
