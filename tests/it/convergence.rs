@@ -153,6 +153,7 @@ async fn lose_a_blob(mesh: &mut Mesh) {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_fine_tune_takes_its_name_from_a_wrong_alias_and_downloads_only_its_changed_shard() {
     let _turn = turn().await;
     let mut tuned = Repository::new("other/tuned", &fixture()).await;
@@ -203,6 +204,7 @@ async fn another_tower_is_another_model_or_an_update() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn the_alias_of_a_mirror_follows_only_the_mirror() {
     let _turn = turn().await;
     let mut base = Repository::new("maker/base", &vision()).await;

@@ -60,6 +60,7 @@ async fn clone_of_the_only_voter_exits_and_the_mesh_continues() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn the_copy_of_the_only_node_does_not_start_while_the_original_runs() {
     let _turn = turn().await;
     let mut mesh = lone_node().await;

@@ -296,6 +296,7 @@ async fn stages_resume_after_a_restart_an_unload_and_a_crash() {
 
 /// The default family has sliding windows.
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn the_expert_split_resumes_after_a_restart_an_unload_and_a_crash() {
     check_family(&setting::<String>("COEL_FAMILY").unwrap_or_else(|| "gpt-oss".into()), Split::Experts).await;
 }

@@ -17,6 +17,7 @@ use crate::weights::{blob_path, is_expert, ls};
 const FETCH: [&str; 5] = ["weights", "fetch", "--all", "--precision", "exact"];
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn download_resumes_after_a_kill() {
     let _turn = turn().await;
     let mut mesh = coel_testnet::mesh::Mesh::new(launcher()).unwrap();
@@ -49,6 +50,7 @@ async fn download_resumes_after_a_kill() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn download_survives_losing_one_of_two_sources() {
     let _turn = turn().await;
     let mut mesh = coel_testnet::mesh::Mesh::new(launcher()).unwrap();

@@ -61,6 +61,7 @@ async fn two_stages_continue_a_chat_on_an_earlier_plans_pages_unless_frozen() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn pages_stay_exact_when_their_experts_move_to_another_host() {
     let _turn = turn().await;
     let shares = shares(&fixture());

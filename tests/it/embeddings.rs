@@ -164,6 +164,7 @@ async fn a_cancelled_batch_stops_and_a_query_leaves_a_sleeping_host() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_chat_keeps_its_cache_when_its_grown_kv_pool_makes_room() {
     let _turn = turn().await;
     let sizes = ModelSizes::of_folder(&ModelFolder::open(&fixture()).unwrap());

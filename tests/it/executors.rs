@@ -70,6 +70,7 @@ async fn check(precision: &str, percent: u64) {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_burn_node_and_a_tuned_node_host_exact_experts_for_each_other() {
     check("exact", 60).await;
 }

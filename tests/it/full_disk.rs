@@ -87,6 +87,7 @@ async fn a_full_disk_stops_writes_and_nothing_else() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn leader_with_a_full_disk_is_replaced_and_recovers() {
     let _turn = turn().await;
     if !may_mount("leader_with_a_full_disk_is_replaced_and_recovers").await {
@@ -241,6 +242,7 @@ async fn fetch_resumes_after_a_full_or_read_only_disk() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn gc_does_not_wait_for_slices_on_a_full_disk() {
     let _turn = turn().await;
     if !may_mount("gc_does_not_wait_for_slices_on_a_full_disk").await {

@@ -194,6 +194,7 @@ async fn every_command_refuses_an_unsupported_architecture_before_any_weights() 
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn ngram_and_routing_tables_are_pulled_exported_and_imported_as_the_same_model() {
     let _turn = turn().await;
     let goldens = Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/gguf");

@@ -248,6 +248,7 @@ async fn a_standby_takes_over_a_bidirectional_image_without_encoding_it() {
 
 /// The draft model gets an image's placeholders without their rows, and its positions differ under M-RoPE.
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_draft_model_does_not_change_a_reply_about_images() {
     let _turn = turn().await;
     let model = path("qwen3-vl-moe");
@@ -264,6 +265,7 @@ async fn a_draft_model_does_not_change_a_reply_about_images() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn gemma_sees_all_280_tokens_of_an_image_alone_and_in_stages() {
     let _turn = turn().await;
     let model = tempfile::tempdir().unwrap();

@@ -112,6 +112,7 @@ async fn concurrent_identical_imports_merge_and_show_in_status() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn hub_cache_snapshot_takes_the_repository_name_and_survives_a_new_download() {
     let _turn = turn().await;
     let (mut mesh, copy) = (lone_node().await, Copy::new());

@@ -68,6 +68,7 @@ async fn published(folder: &Path) -> (Hub, NodeSpec) {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn gated_ladder_upgrades_with_the_pull_token_and_warns_of_nodes_without_one() {
     let _turn = turn().await;
     let folder = tempfile::tempdir().unwrap();

@@ -106,6 +106,7 @@ async fn a_removal_frees_every_disk_and_spares_shared_blobs_and_checkpoints() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_leaving_node_hands_over_the_last_copy_of_an_unloaded_model() {
     let _turn = turn().await;
     let ((mut mesh, a, b), copy) = (two_nodes().await, variant());

@@ -141,6 +141,7 @@ async fn an_update_sends_a_peer_only_the_changed_blobs() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_version_that_does_not_fit_is_refused_while_a_member_is_off() {
     let _turn = turn().await;
     let mut mesh = Mesh::new(launcher()).unwrap();
@@ -161,6 +162,7 @@ async fn a_version_that_does_not_fit_is_refused_while_a_member_is_off() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn each_ollama_tag_is_a_separate_update_source() {
     let _turn = turn().await;
     let mesh = lone_node().await;
@@ -201,6 +203,7 @@ async fn each_ollama_tag_is_a_separate_update_source() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn the_hub_cache_updates_only_a_model_that_came_from_its_main_branch() {
     let _turn = turn().await;
     let mut mesh = Mesh::new(launcher()).unwrap();

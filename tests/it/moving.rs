@@ -92,6 +92,7 @@ async fn request_survives_an_address_change_of_its_home() {
 /// The Raft log cannot spread the new addresses here: after both move, the follower can neither receive the leader's
 /// address nor propose its own.
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn nodes_reconnect_through_a_third_after_simultaneous_address_changes() {
     let _turn = turn().await;
     if !has_namespaces("moving::nodes_reconnect_through_a_third_after_simultaneous_address_changes", &["--net"]).await {

@@ -197,6 +197,7 @@ async fn a_precision_that_does_not_fit_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn slices_are_derived_from_local_exact_weights() {
     let _turn = turn().await;
     let mut mesh = crate::support::lone_node().await;
@@ -270,6 +271,7 @@ async fn a_precision_that_needs_missing_slices_is_refused_with_a_remedy() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn precision_that_is_lost_to_a_restart_with_less_memory_is_blamed_on_the_budget() {
     let _turn = turn().await;
     let (mut before, _, _) = mesh(1, 100).await;

@@ -111,6 +111,7 @@ async fn stages_show_progress_and_hits() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn the_expert_split_shows_progress_and_hits() {
     check(Split::Experts).await;
 }

@@ -120,6 +120,7 @@ async fn kill_at(mesh: &mut Mesh, request: &Request, percent: u64) {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_pull_is_seen_on_every_node_and_ends_with_its_command() {
     let _turn = turn().await;
     let hub = hub().await;

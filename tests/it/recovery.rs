@@ -111,6 +111,7 @@ async fn an_operator_recovers_a_mesh_that_lost_its_only_voter() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn nodes_that_die_right_after_joining_do_not_break_the_quorum() {
     let _turn = turn().await;
     let mut mesh = lone_node().await;
@@ -358,6 +359,7 @@ async fn mesh_with_an_outdated_laptop() -> Mesh {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_member_keeps_its_id_if_another_vouches_for_the_issuer_of_its_invite() {
     let _turn = turn().await;
     let mut mesh = mesh_with_an_outdated_laptop().await;
@@ -367,6 +369,7 @@ async fn a_member_keeps_its_id_if_another_vouches_for_the_issuer_of_its_invite()
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_member_that_was_offline_while_the_founder_was_replaced_can_rejoin() {
     let _turn = turn().await;
     let mut mesh = mesh_with_an_outdated_laptop().await;
@@ -386,6 +389,7 @@ async fn a_member_that_was_offline_while_the_founder_was_replaced_can_rejoin() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_restarted_founder_may_leave_once_the_offline_member_has_seen_its_successor() {
     let _turn = turn().await;
     let mut mesh = mesh_with_an_outdated_laptop().await;

@@ -51,6 +51,7 @@ fn rescaled(encoding: Encoding, number: u8) -> Vec<u8> {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn the_name_serves_if_the_importer_dies_during_or_after_an_update() {
     let _turn = turn().await;
     let (mut mesh, path) = desk_and_laptop(spec("desk")).await;
@@ -99,6 +100,7 @@ async fn an_update_is_refused_if_a_needed_disk_cannot_hold_both_versions() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_request_to_a_node_that_slept_through_two_updates_moves_to_the_current_version() {
     let _turn = turn().await;
     let mut mesh = lone_node().await;

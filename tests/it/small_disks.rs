@@ -38,6 +38,7 @@ fn warns(status: &Status) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_disk_that_fills_during_the_download_is_planned_around() {
     let _turn = turn().await;
     if !has_namespaces("small_disks::a_disk_that_fills_during_the_download_is_planned_around", &["--mount"]).await {

@@ -107,6 +107,7 @@ async fn check_split(split: Split, memory_bytes: u64, goal: Goal) {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn stages_verify_drafts_through_a_failover() {
     check_split(Split::Layers, shares(&fixture()).stage(2), Goal::STAGED).await;
 }

@@ -230,6 +230,7 @@ async fn kills_with_and_without_a_replica_change_no_token() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_dense_model_that_fits_no_node_is_split() {
     let _turn = turn().await;
     let (folder, like) = (tempfile::tempdir().unwrap(), Copy::new());

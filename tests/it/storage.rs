@@ -11,6 +11,7 @@ use crate::support::{Copy, QUESTION, coel_at, guarded, lone_node, spec, turn, un
 use crate::weights::ls;
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn store_only_node_restores_lost_weights() {
     let _turn = turn().await;
     let (mut mesh, checkpoint) = (lone_node().await, Copy::new());

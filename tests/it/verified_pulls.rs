@@ -74,6 +74,7 @@ async fn pulling_again_checks_an_unchecked_model_and_repairs_it() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn damage_in_a_gguf_header_or_in_the_cache_is_repaired() {
     let _turn = turn().await;
     let (served, cache) = (Copy::new(), tempfile::tempdir().unwrap());

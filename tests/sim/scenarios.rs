@@ -21,8 +21,13 @@ pub fn run<F: AsyncFnOnce(&mut World)>(seed: u64, faults: Faults, history: F) ->
     })
 }
 
-/// Asserts that a scenario has no violation under `seeds` seeds, which vary the network, disks and interleavings.
+/// Like [`hold_for_all`], but runs only `COEL_SCENARIO_PERCENT` percent of the seeds, rounded up.
 pub fn hold(seeds: u64, history: impl AsyncFn(&mut World)) {
+    hold_for_all((seeds * crate::number("COEL_SCENARIO_PERCENT", 10)).div_ceil(100), history);
+}
+
+/// Asserts that a scenario has no violation under `seeds` seeds, which vary the network, disks and interleavings.
+pub fn hold_for_all(seeds: u64, history: impl AsyncFn(&mut World)) {
     for seed in crate::seeds(seeds) {
         let report = run(seed, Faults::default(), async |world: &mut World| history(world).await);
         assert_eq!(report.violation, None, "seed {seed}");

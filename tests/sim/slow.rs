@@ -8,7 +8,7 @@ use coel_store::{Command, ExpertId, Model, ModelId, NodeId, Outcome, Precision, 
 use crate::history;
 use crate::network::Link;
 use crate::node::Faults;
-use crate::scenarios::hold;
+use crate::scenarios::{hold, hold_for_all};
 use crate::world::World;
 
 const LARGE_MODEL: ModelId = ModelId([9; 32]);
@@ -203,7 +203,7 @@ fn a_lost_leader_is_replaced() {
 fn failover_on_a_lan_does_not_wait_for_slow_link_timeouts() {
     for (is_killed, median_max) in [(true, ms(600)), (false, ms(2300))] {
         let times = std::cell::RefCell::new(Vec::new());
-        hold(crate::number("COEL_FAILOVERS", 21), async |world| {
+        hold_for_all(crate::number("COEL_FAILOVERS", 21), async |world| {
             world.set_speeds(LAN, FAST_FSYNC);
             let took = fail_over(world, 3, is_killed).await;
             times.borrow_mut().push(took);

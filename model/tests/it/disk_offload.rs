@@ -108,6 +108,7 @@ fn any_budget_gives_the_same_bits() {
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn lookahead_changes_no_result() {
     let checkpoint = checkpoint();
     // Pages have 16 tokens: some sessions begin a page, others continue in the middle of one.

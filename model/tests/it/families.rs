@@ -232,6 +232,7 @@ fn burn_keeps_the_groups_and_ngrams_of_sessions_apart() {
 /// Covers three cases: the pooled groups fill more than one block of keys, chunks end in the middle of a group, and
 /// sliding windows reuse their pages.
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn sparse_attention_matches_transformers_in_a_long_context() {
     const CONTEXT: usize = 2304;
     for (name, executor) in [

@@ -193,6 +193,7 @@ fn a_token_takes_twelve_launches_a_layer_and_one_round_trip() {
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn device_and_host_reduction_give_the_same_bits_and_routes() {
     let Some(kernels) = gpu() else { return };
     let mut stepwise = whole::Whole::with_pages(kernels, &whole::checkpoint(), 32);

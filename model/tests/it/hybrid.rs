@@ -179,6 +179,7 @@ fn a_failed_step_can_be_retried() {
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn truncating_rolls_back_the_state() {
     for case in Case::new_families() {
         for executor in [ExecutorKind::Tuned, ExecutorKind::Burn] {
@@ -266,6 +267,7 @@ fn side_caches_keep_the_end_of_a_prompt_after_a_long_reply() {
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn the_second_turn_of_a_4k_chat_recomputes_at_most_256_tokens() {
     let folder = tempfile::tempdir().unwrap();
     let checkpoint = with_long_context("qwen3_5-moe", folder.path());

@@ -116,6 +116,7 @@ fn models_with_several_streams_or_latent_experts_are_calibrated_on_the_routes_of
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn calibration_is_deterministic() {
     let checkpoint = checkpoint();
     let tokens = &tokens(&checkpoint)[..300];

@@ -344,7 +344,7 @@ fn planted_bugs_in_the_handling_of_weights_are_caught() {
         (Bug::TrustsUncheckedCopies, 21, "last copy"),
         (Bug::RegistersBeforeCopying, 1, "less available"),
         (Bug::ReplacesUnchangedModels, 112, "replaces the unchanged"),
-        (Bug::MatchesRungsSeparately, 144, "on overwritten files"),
+        (Bug::MatchesRungsSeparately, 234, "on overwritten files"),
         (Bug::SkipsThePublishedHash, 1, "without a valid copy"),
         (Bug::IgnoresAMovedFile, 38, "without a valid copy"),
         (Bug::HidesAFullDisk, 28, "beside a full disk"),
