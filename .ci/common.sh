@@ -14,7 +14,7 @@ mkdir -p "$CARGO_TARGET_DIR"
 log=$CARGO_TARGET_DIR/test.log
 : >"$log"
 steps=()
-# The process id of a build in the background, which ends with the script.
+# The process id of a build or check in the background, which ends with the script.
 build=
 
 step() {
