@@ -63,7 +63,6 @@ fn assert_same(reply: &Transcript, expected: &Transcript) {
 
 /// The default family has recurrent layers, several residual streams, an indexer and n-grams.
 #[tokio::test]
-#[ignore = "slow; run by .ci/full slow"]
 async fn both_splits_reply_like_one_node_and_survive_a_kill() {
     check_family(&setting::<String>("COEL_FAMILY").unwrap_or_else(|| "qwen4-exp".into())).await;
 }

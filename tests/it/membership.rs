@@ -178,7 +178,6 @@ async fn folders_and_ports_in_use_are_refused() {
 }
 
 #[tokio::test]
-#[ignore = "slow; run by .ci/full slow"]
 async fn leave_hands_over_weights_before_exiting() {
     let _turn = turn().await;
     let (mut mesh, _, _) = mesh(3, 70).await;

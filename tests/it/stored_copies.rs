@@ -117,7 +117,6 @@ async fn gc_keeps_a_model_of_a_lost_log_until_it_is_restored() {
 }
 
 #[tokio::test]
-#[ignore = "slow; run by .ci/full slow"]
 async fn a_joiner_restores_its_model_by_name_and_kicking_it_names_the_loss() {
     let _turn = turn().await;
     let mut home = lone_node().await;
