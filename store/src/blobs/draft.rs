@@ -295,6 +295,9 @@ impl Blobs {
                 self.stamped(&exact.id, &segments, || Ok(()))?;
                 self.refer(&mut batch, &exact, segments)?;
                 replaced.push(exact.id);
+            } else if !self.is_own_file(&exact.id, &segments) {
+                self.stamped(&exact.id, &segments, || Ok(()))?;
+                self.add_fallback(&mut batch, &exact.id, segments)?;
             }
             let mut slices = Slices::exact_only(exact);
             match part.slices {

@@ -2,7 +2,7 @@
 //!
 //! A blob refers to the checkpoint that was imported last, and remembers the earlier ones. When that checkpoint is
 //! deleted or overwritten, the blob is read from another, so the models that share it do not depend on each other's
-//! folders.
+//! folders. A blob with a file of its own falls back to these checkpoints too.
 
 use super::error::BlobError;
 use super::segment::{self, Keep, Record, Segment};
@@ -46,6 +46,24 @@ impl Blobs {
         put_record(batch, &index_key(&entry.id), &record, RECORD_BYTES_MAX)
     }
 
+    /// Remembers `segments` for the case that the blob's own file is lost.
+    pub(super) fn add_fallback(
+        &self,
+        batch: &mut WriteBatch,
+        id: &BlobId,
+        segments: Vec<Segment>,
+    ) -> Result<(), BlobError> {
+        let mut all = self.earlier_references(id);
+        all.retain(|other| *other != segments);
+        all.insert(0, segments);
+        all.truncate(EARLIER_MAX);
+        put_record(batch, &key(id), &all, EARLIER_BYTES_MAX)
+    }
+
+    pub(super) fn has_whole_file(&self, id: &BlobId, bytes: u64) -> bool {
+        std::fs::metadata(self.path(id)).is_ok_and(|file| file.len() >= bytes)
+    }
+
     pub(super) fn best_fallback(&self, id: &BlobId) -> Option<(Standing, Vec<Segment>)> {
         let earlier = self.earlier_references(id).into_iter();
         earlier.map(|segments| (self.in_place(id, &segments).standing(|| None), segments)).min_by_key(|(it, _)| *it)
@@ -53,9 +71,15 @@ impl Blobs {
 
     /// Returns `record`, or a fallback reference that has a better standing.
     pub(super) fn with_best_files(&self, id: &BlobId, record: Record) -> Record {
-        let Keep::Reference(newest) = &record.keep else { return record };
+        if matches!(record.keep, Keep::File) && self.has_whole_file(id, record.bytes) {
+            return record;
+        }
+        let is_better = |other: Standing| match &record.keep {
+            Keep::File => other.counts(),
+            Keep::Reference(newest) => other < self.in_place(id, newest).standing(|| self.verified_ms(id)),
+        };
         match self.best_fallback(id) {
-            Some((other, segments)) if other < self.in_place(id, newest).standing(|| self.verified_ms(id)) => {
+            Some((other, segments)) if is_better(other) => {
                 Record { bytes: record.bytes, keep: Keep::Reference(segments) }
             }
             _ => record,
@@ -114,6 +138,23 @@ pub(super) mod tests {
         let key = BlobId::of(path.as_os_str().as_encoded_bytes()).0;
         blobs.keep(vec![NewPart { key, exact: (entry.clone(), segments), slices: NewSlices::None }]).unwrap();
         entry
+    }
+
+    #[test]
+    fn a_lost_file_is_read_from_a_checkpoint_that_was_imported_later() {
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = Blobs::open(dir.path().join("data")).unwrap();
+        let entry = blobs.put(WEIGHTS).unwrap();
+        let checkpoint = dir.path().join("checkpoint");
+        import(&blobs, &checkpoint);
+        assert!(blobs.has_own(&entry.id));
+
+        fs::remove_file(blobs.path(&entry.id)).unwrap();
+        assert!(blobs.has(&entry.id) && !blobs.has_own(&entry.id));
+        assert_eq!(blobs.read_verified(&entry).unwrap(), WEIGHTS);
+
+        fs::remove_file(&checkpoint).unwrap();
+        assert!(!blobs.has(&entry.id));
     }
 
     #[test]

@@ -111,8 +111,8 @@ pub fn standing(blobs: &Blobs, id: &BlobId) -> Standing {
     match outline.reference.map(|newest| newest.standing(|| blobs.verified_ms(id))) {
         Some(newest) if newest.counts() => newest,
         Some(newest) => blobs.best_fallback(id).map_or(newest, |(other, _)| other.min(newest)),
-        None if std::fs::metadata(blobs.path(id)).is_ok_and(|file| file.len() >= outline.bytes) => Standing::Intact,
-        None => Standing::Lost,
+        None if blobs.has_whole_file(id, outline.bytes) => Standing::Intact,
+        None => blobs.best_fallback(id).map(|(other, _)| other).filter(|it| it.counts()).unwrap_or(Standing::Lost),
     }
 }
 
