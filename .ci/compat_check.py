@@ -86,7 +86,7 @@ def semver_breaks(old: Path, new: Path) -> dict[str, str]:
 
 def find_breaks(commit: str, work: Path) -> dict[str, str]:
     # A release's tests need the dev-dependencies too.
-    externs, checked = working_libraries("test-all", "--no-run")
+    externs, checked = working_libraries("test-all", "--release", "--no-run")
     tree = extract(commit, work / commit[:7])
     old = baseline(tree, externs, checked)
     compiler = Compiler(externs, work / "current")
