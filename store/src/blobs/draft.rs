@@ -374,6 +374,7 @@ impl Blobs {
     ) -> Result<(), BlobError> {
         self.rename(renames, &draft.path, &self.path(&entry.id))?;
         verified::note(batch, &entry.id);
+        self.demote_reference(batch, &entry.id)?;
         put_record(batch, &index_key(&entry.id), &Record { bytes: entry.bytes, keep: Keep::File }, RECORD_BYTES_MAX)
     }
 

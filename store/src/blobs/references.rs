@@ -60,6 +60,14 @@ impl Blobs {
         put_record(batch, &key(id), &all, EARLIER_BYTES_MAX)
     }
 
+    /// Keeps the reference of a blob that is getting its own file as a fallback.
+    pub(super) fn demote_reference(&self, batch: &mut WriteBatch, id: &BlobId) -> Result<(), BlobError> {
+        match self.read_record(id) {
+            Ok(Record { keep: Keep::Reference(segments), .. }) => self.add_fallback(batch, id, segments),
+            _ => Ok(()),
+        }
+    }
+
     pub(super) fn has_whole_file(&self, id: &BlobId, bytes: u64) -> bool {
         std::fs::metadata(self.path(id)).is_ok_and(|file| file.len() >= bytes)
     }
@@ -141,20 +149,27 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_lost_file_is_read_from_a_checkpoint_that_was_imported_later() {
-        let dir = tempfile::tempdir().unwrap();
-        let blobs = Blobs::open(dir.path().join("data")).unwrap();
-        let entry = blobs.put(WEIGHTS).unwrap();
-        let checkpoint = dir.path().join("checkpoint");
-        import(&blobs, &checkpoint);
-        assert!(blobs.has_own(&entry.id));
+    fn a_lost_file_is_read_from_an_imported_checkpoint() {
+        for is_stored_first in [true, false] {
+            let dir = tempfile::tempdir().unwrap();
+            let blobs = Blobs::open(dir.path().join("data")).unwrap();
+            let checkpoint = dir.path().join("checkpoint");
+            if is_stored_first {
+                blobs.put(WEIGHTS).unwrap();
+            }
+            let entry = import(&blobs, &checkpoint);
+            if !is_stored_first {
+                blobs.put(WEIGHTS).unwrap();
+            }
+            assert!(blobs.has_own(&entry.id));
 
-        fs::remove_file(blobs.path(&entry.id)).unwrap();
-        assert!(blobs.has(&entry.id) && !blobs.has_own(&entry.id));
-        assert_eq!(blobs.read_verified(&entry).unwrap(), WEIGHTS);
+            fs::remove_file(blobs.path(&entry.id)).unwrap();
+            assert!(blobs.has(&entry.id) && !blobs.has_own(&entry.id));
+            assert_eq!(blobs.read_verified(&entry).unwrap(), WEIGHTS);
 
-        fs::remove_file(&checkpoint).unwrap();
-        assert!(!blobs.has(&entry.id));
+            fs::remove_file(&checkpoint).unwrap();
+            assert!(!blobs.has(&entry.id));
+        }
     }
 
     #[test]

@@ -305,6 +305,7 @@ impl Blobs {
     pub(super) fn remember(&self, records: impl IntoIterator<Item = (BlobId, Record)>) -> Result<(), BlobError> {
         let mut batch = WriteBatch::default();
         for (id, record) in records {
+            self.demote_reference(&mut batch, &id)?;
             put_record(&mut batch, &index_key(&id), &record, RECORD_BYTES_MAX)?;
             verified::note(&mut batch, &id);
         }
