@@ -36,6 +36,7 @@ class Addition:
         mesh = self.mesh
         if ended.returncode:
             if self.may_be_refused():
+                self.world.refused.add(self.version)
                 return None
             raise Fault("a pull or an import is refused", ended.stderr.strip())
         if not self.world.may_have(mesh.live, self.version):

@@ -212,7 +212,7 @@ def is_replaceable(world: World, mesh: Mesh, kept: Unlisted) -> bool:
 def identify(world: World, machine: Machine, name: str) -> Version | None:
     """The version behind a restored name, unless requests fail. A name that a user chose must have its own weights."""
     is_generated = name.startswith("model") or name not in world.given
-    candidates = set().union(*world.given.values()) if is_generated else world.given[name]
+    candidates = world.refused.union(*world.given.values()) if is_generated else world.given[name]
     replies = {probe: ask(machine, name, probe) for probe in ("text", "image", "vector")}
     answered = tuple(probe for probe, reply in replies.items() if not isinstance(reply, str))
     matching = [it for it in candidates if all(world.references.matches(it, key, replies[key]) for key in answered)]

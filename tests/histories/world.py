@@ -31,6 +31,8 @@ class World:
         self.news: Repository | None = None
         # Every version that each name has stood for, in any mesh.
         self.given: dict[str, set[Version]] = defaultdict(set)
+        # The versions of refused pulls and imports, which stay on the disk without a name.
+        self.refused: set[Version] = set()
         # The listed versions that were whole on their members' disks at the last check.
         self.stored: set[tuple[Mesh, Version]] = set()
         # The situation in which `coel doctor` last passed its check on each machine.
