@@ -159,7 +159,9 @@ pub(super) mod tests {
             }
             let entry = import(&blobs, &checkpoint);
             if !is_stored_first {
-                blobs.put(WEIGHTS).unwrap();
+                let mut download = blobs.receive(&entry).unwrap();
+                download.write(0, WEIGHTS).unwrap();
+                download.finish().unwrap();
             }
             assert!(blobs.has_own(&entry.id));
 
