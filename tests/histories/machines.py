@@ -17,8 +17,8 @@ from typing import Any
 from checkpoints import ALL_MARKS
 from faults import Fault, Unanswered, Unsettled, eventually
 
-# Below the ephemeral range, so that no outgoing connection takes the port of a stopped node.
-PORTS = range(24_000, 32_000)
+# Below the testnet's and the ephemeral range, so that nothing else takes the port of a stopped node.
+PORTS = range(12_000, 20_000)
 PORT_COUNTER = itertools.count(os.getpid() * 977)
 ENVIRONMENT = {
     "COEL_MDNS": "false",
