@@ -8,6 +8,7 @@ use std::pin::Pin;
 use std::sync::OnceLock;
 
 use coel_model::system::{machine_bytes, memory_bytes};
+use coel_os::process::register_arena;
 use coel_os::{machine, priority};
 use serde::{Deserialize, Serialize};
 
@@ -107,6 +108,11 @@ type Erased = Box<dyn Any + Send>;
 
 /// Not generic, so that tokio's task machinery is compiled once instead of once for each caller.
 fn spawn_erased(work: Box<dyn FnOnce() -> Erased + Send>) -> Pin<Box<dyn Future<Output = Erased> + Send + Sync>> {
-    let task = tokio::task::spawn_blocking(work);
+    // The pool's threads come and go, so over time this work leaves freed memory in every arena of the allocator.
+    register_arena();
+    let task = tokio::task::spawn_blocking(move || {
+        register_arena();
+        work()
+    });
     Box::pin(async move { task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())) })
 }

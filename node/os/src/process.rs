@@ -6,7 +6,10 @@ use std::time::Duration;
 #[cfg(unix)]
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+pub use self::heap::{limit_free_heap, register_arena, trim_heap};
 use crate::{portable, procfs};
+
+mod heap;
 
 const OPEN_FILES_WANTED: u64 = 1 << 16;
 
@@ -116,34 +119,6 @@ pub fn memory(id: u32) -> Option<Memory> {
 
 pub fn cpu_time(id: u32) -> Option<Duration> {
     if procfs::EXISTS { procfs::cpu_time(&procfs::read(format!("/proc/{id}/stat"))?) } else { portable::cpu_time(id) }
-}
-
-/// Returns free heap memory to the system. glibc otherwise retains freed memory in its per-thread arenas.
-pub fn trim_heap() {
-    // SAFETY: malloc_trim has no preconditions; it takes the locks it needs.
-    #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    unsafe {
-        libc::malloc_trim(0);
-    }
-}
-
-/// Limits the free memory at the top of each thread's arena, which `trim_heap` cannot return, to a fraction of
-/// `budget_bytes`.
-///
-/// By default glibc keeps up to 64 MiB there. A node with a large budget keeps that default, since each layer of a
-/// prefill would otherwise page-fault its buffers in again.
-pub fn limit_free_heap(budget_bytes: u64) {
-    const GLIBC_MAX: u64 = 64 << 20;
-    let kept_bytes = (budget_bytes / 32).max(1 << 20);
-    if kept_bytes < GLIBC_MAX {
-        // SAFETY: mallopt takes only numbers. Setting one threshold stops glibc from raising the other, so both are
-        // set.
-        #[cfg(all(target_os = "linux", target_env = "gnu"))]
-        unsafe {
-            libc::mallopt(libc::M_TRIM_THRESHOLD, kept_bytes as libc::c_int);
-            libc::mallopt(libc::M_MMAP_THRESHOLD, (GLIBC_MAX / 2) as libc::c_int);
-        }
-    }
 }
 
 /// The limit on this process's open files and sockets.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use coel_model::internal::encoder::{Cpu, Proceed};
 use coel_model::internal::{Foreground, NICE_FAIR, NICE_LOW, at_compute_priority, compute_threads, give_way};
+use coel_os::process::register_arena;
 use coel_os::sync::lock;
 use coel_placement::internal::encoders::{Lane, Pace};
 use tokio::sync::oneshot;
@@ -83,6 +84,7 @@ impl Shared {
         let mut mark = Instant::now();
         let mut lap = || std::mem::replace(&mut mark, Instant::now()).elapsed();
         for Task { work, foreground, reply, turn } in tasks {
+            register_arena();
             // macOS and Windows yield by priority instead of by pausing. A new thread pool inherits the priority.
             let nice = if foreground.is_active() { NICE_FAIR } else { NICE_LOW };
             if self.is_low_priority && coel_os::priority::switch_to(nice) {
