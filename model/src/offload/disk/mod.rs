@@ -6,18 +6,21 @@
 //! copying them to a device. Batches and peers' calls both appear here only as claims.
 //!
 //! Dependencies: this driver → `disk_cache` → [`Cache`](super::cache) → [`Score`](super::score); this driver →
-//! `readers` → `read_queue`, `read_plan`, `rate` → `piece` → `emulated`.
+//! `readers` → `read_queue`, `read_plan`, `rate` → `piece` → `emulated`; this driver → `budget`.
 
 use std::{
     collections::{BTreeMap, HashMap},
     io,
     sync::Arc,
     task::{Context, Poll},
+    time::Instant,
 };
 
+use coel_os::process::trim_heap;
 use tokio::sync::mpsc;
 
 use self::{
+    budget::Budget,
     disk_cache::{Arrival, Counts, DiskCache, Effect, LoadId},
     read_plan::ReadPlan,
     readers::{Load, Loaded, Readers},
@@ -31,6 +34,7 @@ use coel_weights::{
     tensors::Tensors,
 };
 
+mod budget;
 mod disk_cache;
 mod emulated;
 mod piece;
@@ -59,9 +63,7 @@ struct OnDisk {
 
 pub(crate) struct DiskOffload {
     cache: DiskCache,
-    /// The sum of the cache's capacity and `predictor_bytes`.
-    budget: u64,
-    predictor_bytes: u64,
+    budget: Budget,
     on_disk: HashMap<ExpertId, OnDisk>,
     buffers: Buffers,
     /// The buffers of the experts in memory.
@@ -82,8 +84,7 @@ impl DiskOffload {
         let (readers, loaded) = Readers::start(readers)?;
         Ok(Self {
             cache: DiskCache::new(capacity),
-            budget: capacity,
-            predictor_bytes: 0,
+            budget: Budget::new(capacity),
             on_disk: HashMap::new(),
             buffers: Buffers::new(capacity),
             held: HashMap::new(),
@@ -113,6 +114,7 @@ impl DiskOffload {
         self.on_disk.insert(id, OnDisk { plan: Arc::new(plan), precision: tensors.precision(), is_copied: false });
         self.cache.add(id, bytes);
         self.carry_out(sink);
+        self.fit_capacity(sink);
         Ok(())
     }
 
@@ -124,8 +126,13 @@ impl DiskOffload {
 
     /// Sets the budget in bytes. If it is lowered, pinned experts are evicted only after they are computed.
     pub(crate) fn set_budget(&mut self, budget: u64, sink: &mut dyn CacheSink) {
-        let capacity = budget.saturating_sub(self.predictor_bytes);
-        self.budget = budget;
+        self.budget.set(budget);
+        self.fit_capacity(sink);
+    }
+
+    /// Gives the cache the part of the budget that is left for weights.
+    fn fit_capacity(&mut self, sink: &mut dyn CacheSink) {
+        let capacity = self.budget.capacity(self.on_disk.len());
         self.cache.set_capacity(capacity);
         self.buffers.set_budget(capacity);
         self.carry_out(sink);
@@ -133,15 +140,15 @@ impl DiskOffload {
 
     /// Takes `bytes` out of the budget for the trained predictor; 0 if it does not run.
     pub(crate) fn reserve_for_predictor(&mut self, bytes: u64, sink: &mut dyn CacheSink) {
-        if bytes != self.predictor_bytes {
-            self.predictor_bytes = bytes;
+        if bytes != self.budget.predictor_bytes {
+            self.budget.predictor_bytes = bytes;
             self.cache.forget_forecast();
-            self.set_budget(self.budget, sink);
+            self.fit_capacity(sink);
         }
     }
 
     pub(crate) fn budget(&self) -> u64 {
-        self.budget
+        self.budget.bytes()
     }
 
     /// The bytes of the budget that experts may take.
@@ -158,7 +165,9 @@ impl DiskOffload {
     pub(crate) fn remove(&mut self, id: ExpertId, sink: &mut dyn CacheSink) -> bool {
         self.cache.remove(id);
         self.carry_out(sink);
-        self.on_disk.remove(&id).is_some()
+        let was_on_disk = self.on_disk.remove(&id).is_some();
+        self.fit_capacity(sink);
+        was_on_disk
     }
 
     /// The precision of an expert, if it is on disk.
@@ -265,7 +274,13 @@ impl DiskOffload {
     }
 
     /// Processes all finished loads.
+    ///
+    /// It also trims the heap if the budget has grown. [`set_budget`](Self::set_budget) cannot, because a loan ends
+    /// before its rows are dropped.
     pub(crate) fn settle(&mut self, sink: &mut dyn CacheSink) {
+        if self.budget.take_trim(Instant::now()) {
+            trim_heap();
+        }
         while let Some(loaded) = self.seen.take().or_else(|| self.loaded.try_recv().ok()) {
             self.finish_load(loaded, sink);
             self.carry_out(sink);
