@@ -7,11 +7,11 @@ use coel_api::internal::{EmbedInput, EmbedRequest, Embeddings};
 use coel_api::service::{ModelDetails, ServiceError};
 use coel_model::internal::EmbeddingTokenizer;
 use coel_model::internal::encoder::text::Input;
-use coel_placement::internal::encoders::{Accounts, Lane, chunks};
+use coel_placement::internal::encoders::{Lane, chunks};
 use coel_store::ModelId;
 use tokio_util::sync::CancellationToken;
 
-use super::job::{Config, Job, TOKENIZER_TOKEN_BYTES};
+use super::job::{Config, Job};
 use super::{Encoders, Record};
 use crate::base::system::run_blocking;
 use crate::mesh::OwnOffer;
@@ -57,21 +57,12 @@ impl Encoders {
         let running = Running(self.record(model), self.0.view.offer().for_model(model));
         let _open = running.0.requests.begin();
         running.count(1);
-        let read = || async {
-            let bytes = config.vocab_size as u64 * TOKENIZER_TOKEN_BYTES;
-            if !fits_tokenizer(&self.0.loans.accounts(), bytes) {
-                self.free_idle_tokenizers();
-            }
-            let charge = self.0.loans.charge_tokenizer(bytes);
-            self.0.store.tokenizer(model, &encoder.entry).await.map(|tokenizer| Arc::new((tokenizer, charge)))
-        };
-        let cached = running.0.change(|it| it.tokenizer.clone());
-        let tokenizer = cached.get_or_try_init(read).await.map_err(ServiceError::NotReady)?.clone();
+        let charged = self.tokenizer(&encoder, config.vocab_size, &running.0).await?;
         let limit = config.tokens_max.min(request.tokens_max.unwrap_or(usize::MAX));
         let dropped = CancellationToken::new();
         let _guard = dropped.clone().drop_guard();
         let (inputs, truncated) =
-            run_blocking(move || tokenize(&tokenizer.0, &request, limit, checks_ids, &dropped)).await?;
+            run_blocking(move || tokenize(&charged.tokenizer, &request, limit, checks_ids, &dropped)).await?;
 
         let lengths: Vec<_> = inputs.iter().map(|input| input.tokens.len()).collect();
         let lane = Lane::of(&lengths, config.is_reranker());
@@ -99,11 +90,6 @@ impl Encoders {
         details.context_tokens = config.tokens_max;
         Some(details)
     }
-}
-
-/// Whether the budget holds a further tokenizer of `bytes`, once the chat models have lent all that they can.
-fn fits_tokenizer(accounts: &Accounts, bytes: u64) -> bool {
-    accounts.held_bytes + accounts.awaited_bytes + accounts.tokenizer_bytes + bytes <= accounts.room(true)
 }
 
 /// The number of inputs in each job of up to `tokens`. With several `hosts`, the last job of each is cut into quarters,
@@ -162,20 +148,7 @@ fn tokenize(
 
 #[cfg(test)]
 mod tests {
-    use super::{Accounts, fits_tokenizer, job_sizes};
-
-    #[test]
-    fn a_tokenizer_must_fit_beside_encoders_and_other_tokenizers() {
-        let accounts = Accounts {
-            budget_bytes: 100,
-            held_bytes: 20,
-            awaited_bytes: 10,
-            tokenizer_bytes: 40,
-            ..Accounts::default()
-        };
-        assert!(fits_tokenizer(&accounts, 30));
-        assert!(!fits_tokenizer(&accounts, 31));
-    }
+    use super::job_sizes;
 
     #[test]
     fn the_last_jobs_are_smaller_only_if_several_hosts_share_a_batch() {

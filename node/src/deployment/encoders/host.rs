@@ -296,6 +296,7 @@ impl Encoders {
             let advert = EncoderAdvert { threads: compute_threads(), is_loaded, aside_bytes: used };
             node.view.offer().for_model(id).set_encoder(advert);
         }
+        self.evict_excess_tokenizers();
         node.loans.change(|accounts| accounts.aside_bytes = aside_bytes);
     }
 }

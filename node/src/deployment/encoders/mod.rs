@@ -7,6 +7,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | [`embed`], [`dispatch`] | on the entry node: cut a request into jobs, and send them to hosts |
+//! | [`tokenizers`] | on the entry node: build tokenizers within the budget |
 //! | [`drain`] | wait for running requests |
 //! | [`job`], [`wire`] | the jobs, and their protocol |
 //! | [`queue`] | the order of waiting jobs |
@@ -19,6 +20,7 @@ mod host;
 mod job;
 mod lanes;
 mod queue;
+mod tokenizers;
 pub(crate) mod wire;
 
 use std::collections::BTreeMap;
@@ -28,7 +30,7 @@ use std::time::{Duration, Instant};
 use coel_api::internal::ModelKind;
 use coel_api::service::ServiceError;
 use coel_model::internal::image::Image;
-use coel_model::internal::{ChatImages, EmbeddingTokenizer, Yields};
+use coel_model::internal::{ChatImages, Yields};
 use coel_os::sync::lock;
 use coel_placement::internal::encoders::{Attempt, Lane};
 use coel_store::{ModelId, NodeId};
@@ -42,7 +44,8 @@ use self::host::Hosted;
 use self::job::{Job, Registered};
 use self::lanes::Lanes;
 use self::queue::JobQueue;
-use super::hosting::loans::{Charge, Loans};
+use self::tokenizers::{ChargedTokenizer, TokenizerQueue};
+use super::hosting::loans::Loans;
 use crate::base::metrics::Metrics;
 use crate::config::NodeConfig;
 use crate::mesh::MeshView;
@@ -70,6 +73,7 @@ struct Inner {
     /// Held while an encoder takes memory, so that two do not count on the same bytes.
     borrowing: tokio::sync::Mutex<()>,
     records: Mutex<BTreeMap<ModelId, Arc<Record>>>,
+    tokenizers: TokenizerQueue,
     /// Limits the calls to each lane of each peer. Every unfinished call holds a reference.
     calls: Mutex<BTreeMap<(NodeId, Lane), Arc<JobQueue>>>,
 }
@@ -85,8 +89,8 @@ struct Record {
 #[derive(Default)]
 struct Usage {
     counts: Counts,
-    /// Freed like the weights. Each running request holds a reference.
-    tokenizer: Arc<OnceCell<Arc<(EmbeddingTokenizer, Charge)>>>,
+    /// Freed like the weights. A request holds a reference while it tokenizes.
+    tokenizer: Arc<OnceCell<Arc<ChargedTokenizer>>>,
     /// When a request last began or ended on this node.
     asked_at: Option<Instant>,
     /// The memory that stays set aside for it because it has run here.
@@ -131,8 +135,8 @@ impl Encoders {
             accounts.draft_bytes = config.draft.as_ref().map_or(0, |draft| draft.bytes());
         });
         let lanes = Lanes::new(view.serving_signal().clone(), config.yields != Yields::Never);
-        let (hosted, borrowing, records, calls) = Default::default();
-        let all = Inner { view, store, loans, metrics, stopping, lanes, hosted, borrowing, records, calls };
+        let (hosted, borrowing, records, tokenizers, calls) = Default::default();
+        let all = Inner { view, store, loans, metrics, stopping, lanes, hosted, borrowing, records, tokenizers, calls };
         Self(Arc::new(all))
     }
 
@@ -142,11 +146,6 @@ impl Encoders {
 
     fn record(&self, model: ModelId) -> Arc<Record> {
         lock(&self.0.records).entry(model).or_default().clone()
-    }
-
-    /// Frees the tokenizers that no request is using.
-    fn free_idle_tokenizers(&self) {
-        lock(&self.0.records).values().for_each(|it| it.change(|it| it.free_tokenizer(Duration::ZERO)));
     }
 
     fn find(&self, model: ModelId) -> Result<Registered, ServiceError> {

@@ -73,6 +73,12 @@ pub(crate) struct Charge {
     counted: ledger::Charge,
 }
 
+impl Charge {
+    pub fn bytes(&self) -> u64 {
+        self.counted.bytes()
+    }
+}
+
 impl Drop for Charge {
     fn drop(&mut self) {
         self.from.change(|accounts| *(self.account)(accounts) -= self.counted.bytes());
