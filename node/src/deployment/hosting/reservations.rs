@@ -1,7 +1,8 @@
 //! Reserves memory for weights that are being loaded, until the engine's ledger counts them.
 //!
 //! A reservation either fits beside the others or was forced with [`Reservations::take_anyway`]. The caller decides
-//! what fits.
+//! what fits. It must last until the load call returns, or another load could take the same memory. The engine counts
+//! the weights before that, so the node's total adds a second, shorter guard instead: [`InTransit`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,10 +10,10 @@ use tokio::sync::watch;
 
 /// The total of the reserved bytes.
 #[derive(Debug, Default)]
-pub struct Reservations(watch::Sender<u64>, HandedOver);
-
-/// The reserved bytes that were passed to an engine, which may already be counting them.
-type HandedOver = AtomicU64;
+pub struct Reservations {
+    reserved: watch::Sender<u64>,
+    in_transit: AtomicU64,
+}
 
 /// Releases its bytes when it is dropped.
 #[derive(Debug)]
@@ -20,24 +21,30 @@ type HandedOver = AtomicU64;
 pub struct Reservation<'a> {
     from: &'a Reservations,
     bytes: u64,
-    is_handed_over: bool,
+}
+
+/// Weights that are being read, and that no engine counts yet. They are counted until this is dropped.
+#[must_use]
+pub(super) struct InTransit<'a> {
+    total: &'a AtomicU64,
+    bytes: u64,
 }
 
 impl Reservations {
     /// Waits until `fit` accepts the total of the other reservations, and then reserves `bytes`. Returns `None` if
     /// `fit` fails even with no other reservations.
     pub async fn take(&self, bytes: u64, fit: impl Fn(u64) -> bool) -> Option<Reservation<'_>> {
-        let mut changes = self.0.subscribe();
+        let mut changes = self.reserved.subscribe();
         loop {
             let mut only = false;
-            let took = self.0.send_if_modified(|taken| {
+            let took = self.reserved.send_if_modified(|taken| {
                 only = *taken == 0;
                 let fits = fit(*taken);
                 *taken += if fits { bytes } else { 0 };
                 fits
             });
             if took {
-                return Some(Reservation { from: self, bytes, is_handed_over: false });
+                return Some(Reservation { from: self, bytes });
             }
             if only || changes.changed().await.is_err() {
                 return None;
@@ -47,37 +54,36 @@ impl Reservations {
 
     /// Reserves `bytes` even if they do not fit.
     pub fn take_anyway(&self, bytes: u64) -> Reservation<'_> {
-        self.0.send_modify(|taken| *taken += bytes);
-        Reservation { from: self, bytes, is_handed_over: false }
+        self.reserved.send_modify(|taken| *taken += bytes);
+        Reservation { from: self, bytes }
     }
 
     /// Bytes that are reserved now.
     pub fn bytes(&self) -> u64 {
-        *self.0.borrow()
+        *self.reserved.borrow()
     }
 
-    /// The reserved bytes that can be added to the engines' ledgers without counting any twice.
+    /// Counts `bytes` of weights for the node's total. Drop the guard just before an engine takes them.
+    pub(super) fn count_in_transit(&self, bytes: u64) -> InTransit<'_> {
+        self.in_transit.fetch_add(bytes, Ordering::AcqRel);
+        InTransit { total: &self.in_transit, bytes }
+    }
+
+    /// The bytes that can be added to the engines' ledgers without counting any twice.
     pub(super) fn uncounted_bytes(&self) -> u64 {
-        self.bytes().saturating_sub(self.1.load(Ordering::Acquire))
-    }
-}
-
-impl Reservation<'_> {
-    /// Marks the weights as passed to the engine, whose ledger may count them before the load call returns. They stay
-    /// reserved, but [`Reservations::uncounted_bytes`] excludes them, so that they are not counted twice.
-    pub(super) fn hand_over(&mut self) {
-        if !std::mem::replace(&mut self.is_handed_over, true) {
-            self.from.1.fetch_add(self.bytes, Ordering::AcqRel);
-        }
+        self.in_transit.load(Ordering::Acquire)
     }
 }
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.from.0.send_modify(|taken| *taken -= self.bytes);
-        if self.is_handed_over {
-            self.from.1.fetch_sub(self.bytes, Ordering::AcqRel);
-        }
+        self.from.reserved.send_modify(|taken| *taken -= self.bytes);
+    }
+}
+
+impl Drop for InTransit<'_> {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::AcqRel);
     }
 }
 
@@ -120,13 +126,14 @@ mod tests {
         tokio::pin!(waiting);
         assert!(futures::poll!(&mut waiting).is_pending());
         drop(forced);
-        let mut taken = waiting.await.unwrap();
+        let taken = waiting.await.unwrap();
+        let in_transit = loading.count_in_transit(50);
         assert_eq!((loading.bytes(), loading.uncounted_bytes()), (50, 50));
-        taken.hand_over();
+        drop(in_transit);
         assert_eq!((loading.bytes(), loading.uncounted_bytes()), (50, 0));
         drop(taken);
         let again = loading.take_anyway(70);
-        assert_eq!(loading.uncounted_bytes(), 70);
+        assert_eq!(loading.bytes(), 70);
         drop(again);
         assert!(loading.take(101, |others| others + 101 <= 100).await.is_none());
     }

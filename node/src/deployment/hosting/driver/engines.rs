@@ -294,7 +294,8 @@ impl Driver {
         let Hosted { meta, engine, role, trunk: precision, .. } = model;
         let bytes = model.sizes.trunk_bytes(*precision);
         let state = node.view.mesh();
-        let mut reserved = node.loaded.reservations().take_anyway(bytes);
+        let _reserved = node.loaded.reservations().take_anyway(bytes);
+        let in_transit = node.loaded.reservations().count_in_transit(bytes);
         // Parts are downloaded ahead, and some are read while others are hashed. On a nearly full disk, space must be
         // freed for one part at a time.
         let is_tight = node.disk_is_tight(model.sizes.stored_trunk_bytes(*precision));
@@ -311,10 +312,10 @@ impl Driver {
         }
         let read = stream::iter(reads).buffered(if is_tight { 1 } else { LOADS_MAX }).try_collect::<Vec<_>>();
         let ((), trunk) = tokio::try_join!(ahead, read)?;
-        // An engine that is loading its first trunk is not yet counted in the node's memory total, so its bytes must
-        // stay counted as a reservation. Hand them over only if the engine already serves.
+        // An engine that is loading its first trunk is not yet counted in the node's memory total, so those bytes
+        // stay in transit.
         if self.is_serving(model.device) {
-            reserved.hand_over();
+            drop(in_transit);
         }
         let trunk = Tensors::merge(trunk).map_err(|error| HostingError::load("the trunk", error))?;
         // A GPU's trunk stays in host memory too, until the self-check has run it on the CPU.

@@ -140,14 +140,15 @@ impl Driver {
             // meanwhile. A sole replica is never dropped first, so it may briefly exceed the budget.
             self.drop_experts(model, &[expert]).await?;
         }
-        let mut reserved = match reservations.take(bytes, |others| total() + others <= most).await {
+        let reserved = match reservations.take(bytes, |others| total() + others <= most).await {
             Some(reserved) => reserved,
             // Check `fits` again, because other experts may have been loaded during the wait.
             None if exchanging.is_some() && fits() => reservations.take_anyway(bytes),
             None => return Err(no_room().into()),
         };
+        let in_transit = reservations.count_in_transit(bytes);
         let tensors = node.get(&wanted, state, meta).await?;
-        reserved.hand_over();
+        drop(in_transit);
         let loaded = engine.load_expert_tensors(ids::to_model(expert), tensors).await;
         loaded.map_err(|error| self.expert_fault(model, &wanted.what, error))?;
         drop(reserved);

@@ -43,10 +43,12 @@ impl Driver {
     pub(super) async fn load_mtp(&self, index: u8, bytes: u64, downloads: bool) -> Result<(), Stop> {
         let model = self.engine(index);
         let Some(blob) = self.mtp_blob(&model) else { return Ok(()) };
-        let mut reserved = self.node.loaded.reservations().take_anyway(bytes);
+        let reservations = self.node.loaded.reservations();
+        let _reserved = reservations.take_anyway(bytes);
+        let in_transit = reservations.count_in_transit(bytes);
         let read = self.interruptible(self.read_mtp(&model, &blob, downloads)).await?;
         let Ok(tensors) = read.inspect_err(|error| debug!(%error, "drafting without {WHAT}")) else { return Ok(()) };
-        reserved.hand_over();
+        drop(in_transit);
         match model.engine.set_mtp(Some(tensors)).await {
             Ok(()) => info!(size = %Size(bytes), "loaded {WHAT}"),
             Err(error) => {

@@ -59,7 +59,8 @@ impl DeviceView<'_> {
             .map(|bytes| (bytes + (granted.memory_bytes - budget)).saturating_sub(on_gpu))
     }
 
-    /// The larger of the ledger's totals before and after the running action.
+    /// The larger of the ledger's totals before and after the running action. A guard cannot replace this forecast:
+    /// encoders must free the memory before the action begins to allocate it.
     fn ledger_after_action(&self) -> u64 {
         let EngineState { index, sizes, ledger, held, paged, kv_tokens, cache_bytes, .. } = self.engine;
         let total = ledger.total();
