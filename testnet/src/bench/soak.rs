@@ -6,6 +6,7 @@
 
 mod budget;
 mod models;
+mod series;
 
 use std::path::Path;
 use std::sync::Arc;

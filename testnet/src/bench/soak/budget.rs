@@ -13,7 +13,7 @@ use coel_model::internal::image::test_png;
 use coel_node::cli::console::note;
 use coel_node::config::Size;
 use coel_node::control::Request;
-use coel_os::process::data_bytes;
+use coel_os::process::{data_bytes, memory};
 use data_encoding::BASE64;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -21,6 +21,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use super::series::{self, Reading};
 use super::{Soak, models};
 use crate::bench::samples::Samples;
 use crate::cluster::mesh::Mesh;
@@ -88,6 +89,8 @@ struct Report {
     peak_bytes: u64,
     /// The peak of each round of the longest-lived process.
     round_peaks_bytes: Vec<u64>,
+    /// The readings after those rounds.
+    series: Vec<Reading>,
 }
 
 /// A line of the report.
@@ -149,8 +152,9 @@ impl Report {
         let rows = self.figures().map(|figure| vec![figure.name.to_owned(), figure.measured, figure.limit]);
         let figures = table(["figure", "measured", "limit"], rows);
         let ratio = self.restart_loaded_bytes as f64 / self.restart_alone_bytes as f64;
+        let series = series::text(&self.series);
         format!(
-            "{figures}\n{} rounds, with a peak of {}. The ratio is {ratio:.2} if all four models are loaded.",
+            "{series}\n{figures}\n{} rounds, with a peak of {}. The ratio is {ratio:.2} if all four models are loaded.",
             self.rounds,
             Size(self.peak_bytes)
         )
@@ -225,15 +229,25 @@ impl Run<'_> {
             let peak_bytes = self.take_peak();
             self.report.rounds += 1;
             self.report.round_peaks_bytes.push(peak_bytes);
+            self.record(peak_bytes).await?;
             note(format_args!("round {}: a peak of {}", self.report.rounds, Size(peak_bytes)));
             if began.elapsed() < duration / 4 {
                 self.restart().await?;
                 self.report.round_peaks_bytes.clear();
+                self.report.series.clear();
             }
             tokio::time::sleep_until(next_round.into()).await;
         }
         self.rest().await?;
         self.restart().await.map(drop)
+    }
+
+    /// Adds the reading after a round to the series.
+    async fn record(&mut self, peak_bytes: u64) -> Result<()> {
+        let status: Value = self.node.ask(&Request::Status, |_, _, _| ()).await?;
+        let measured = self.node.pid().and_then(memory).context("cannot read the node's memory use")?;
+        self.report.series.push(Reading::new(self.report.rounds, peak_bytes, measured, &status)?);
+        Ok(())
     }
 
     /// The peak since the last call.
