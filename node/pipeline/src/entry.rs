@@ -6,6 +6,7 @@
 mod attempt;
 mod chunks;
 mod client;
+mod moves;
 mod router;
 mod standby;
 
@@ -20,6 +21,8 @@ use crate::message::{AdapterVersion, Message, RequestId, Tally};
 use crate::route::{NoRoute, Occupancy, Route, Topology};
 use crate::settings::Settings;
 use client::Client;
+#[cfg(test)]
+pub(crate) use moves::MOVES_MAX;
 use router::{Needs, Router};
 
 /// Tokens to compute, and a query on the result.
@@ -232,8 +235,14 @@ impl Entry {
         self.clients.get(&request)?.position()
     }
 
-    pub(crate) fn place(&mut self, request: RequestId, tokens: &[u32], now: Instant) -> Option<Route> {
-        self.clients.get_mut(&request)?.place(tokens, &mut self.router, now)
+    pub(crate) fn place(&mut self, request: RequestId, tokens: &[u32], moves: u32, now: Instant) -> Option<Route> {
+        self.clients.get_mut(&request)?.place(tokens, moves, &mut self.router, now)
+    }
+
+    pub(crate) fn note_position(&mut self, request: RequestId, position: usize) {
+        if let Some(client) = self.clients.get_mut(&request) {
+            client.local_position = position;
+        }
     }
 
     pub(crate) fn note_computed(&mut self, request: RequestId, position: usize, tokens: &[u32]) {

@@ -14,9 +14,14 @@ use crate::{Entry, Host, RequestId, Route, SessionKey, Topology};
 
 /// Chooses the route of a new request before its first advance, and counts the request as load there. From then on it
 /// may be [outdone](crate::EntryEffect::Outdone). Nothing is sent, so if the route is on this node, the caller may run
-/// it directly.
-pub fn place(entry: &mut Entry, request: RequestId, tokens: &[u32], now: Instant) -> Option<Route> {
-    entry.place(request, tokens, now)
+/// it directly. `moves` is the number of times that the caller has already reopened it for being outdone.
+pub fn place(entry: &mut Entry, request: RequestId, tokens: &[u32], moves: u32, now: Instant) -> Option<Route> {
+    entry.place(request, tokens, moves, now)
+}
+
+/// Records how far the caller has got with a prefill of a [placed](place) request that it runs itself.
+pub fn note_position(entry: &mut Entry, request: RequestId, position: usize) {
+    entry.note_position(request, position);
 }
 
 /// Records how many tokens of a new request these stages have cached, before it is [placed](place).

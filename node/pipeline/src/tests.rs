@@ -5,6 +5,7 @@ mod drafts;
 mod guards;
 mod images;
 mod joined;
+mod moves;
 mod routes;
 mod world;
 

@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_store::{NodeId, Slot};
 
 use super::attempt::{Attempt, Break, Goal, Progress};
-use super::router::{Needs, Router};
+use super::moves::Stay;
+use super::router::{Needs, Review, Router};
 use super::standby::Standby;
 use super::{Advance, Context, EntryEffect, Failure, Reply};
 use crate::images::Images;
@@ -77,9 +79,10 @@ pub(super) struct Client {
     /// The stages of the latest attempt, which may hold a session.
     stages: Vec<Candidate>,
     route: Arc<Route>,
-    /// The time at which the caller chose a route with `place`, before the first advance. Only requests that were
-    /// placed this way can be moved.
-    placed_at: Option<Instant>,
+    /// Set if the caller chose a route with `place`, before the first advance. Only such requests can be moved.
+    stay: Option<Stay>,
+    /// The progress of a prefill that the caller runs itself.
+    pub local_position: usize,
     reviewed_at: Instant,
     renewed_at: Instant,
     /// The positions that the last stage has acknowledged, in any attempt.
@@ -131,7 +134,8 @@ impl Client {
             attempts: 0,
             stages: Vec::new(),
             route: Arc::default(),
-            placed_at: None,
+            stay: None,
+            local_position: 0,
             reviewed_at: now,
             renewed_at: now,
             computed: 0,
@@ -186,8 +190,8 @@ impl Client {
         }
     }
 
-    pub fn place(&mut self, tokens: &[u32], router: &mut Router, now: Instant) -> Option<Route> {
-        self.placed_at = Some(now);
+    pub fn place(&mut self, tokens: &[u32], moves: u32, router: &mut Router, now: Instant) -> Option<Route> {
+        self.stay = Some(Stay::new(moves, tokens.len(), now));
         self.tokens.splice(0, tokens);
         let chain = router.choose(&self.needs(), now)?;
         let route = Route::through(&chain);
@@ -201,6 +205,18 @@ impl Client {
         (self.computed, self.cacheable) = (self.tokens.len(), self.tokens.len());
     }
 
+    /// The positions that are being computed, from the first one that is not reported as done.
+    fn work(&self) -> Range<usize> {
+        let (reported, end) = match &self.attempt {
+            Some(attempt) => (attempt.position().unwrap_or(0), attempt.held_by_all()),
+            // The caller runs the request itself.
+            None if self.attempts == 0 && self.pending.is_empty() => (self.local_position, self.tokens.len()),
+            None => (0, 0),
+        };
+        let start = reported.max(self.computed);
+        start..end.max(start)
+    }
+
     /// Whether it should move to one of the stages that have just `improved`, or to any stage if a review is due.
     pub fn is_outdone(&mut self, improved: &[Slot], router: &Router, now: Instant) -> bool {
         // Link times, queues and penalties can change without any stage improving, hence the periodic review. Reviews
@@ -210,18 +226,18 @@ impl Client {
         if is_review || !is_decoding {
             self.reviewed_at = now;
         }
-        if !is_review && improved.is_empty() {
+        let work = self.work();
+        let Some(stay) = &mut self.stay else { return false };
+        stay.observe(work, now);
+        if self.stages.is_empty() || (!is_review && improved.is_empty()) {
             return false;
         }
-        let (Some(placed_at), [first, ..]) = (self.placed_at, self.stages.as_slice()) else { return false };
-        // A caller that runs the prefill itself reports it only when done, so estimate its progress.
-        let computed = match (self.attempts, self.computed) {
-            (0, 0) => now.saturating_duration_since(placed_at).div_duration_f64(first.prefill) as usize,
-            (_, computed) => computed,
-        };
+        let Some(gain_min) = stay.gain_min() else { return false };
+        let row_time: Duration = self.stages.iter().map(|stage| stage.prefill).sum();
+        let review = Review { done: stay.done(row_time, now), gain_min, is_decoding };
         let is_new =
             |slot: Slot| (is_review || improved.contains(&slot)) && self.stages.iter().all(|own| own.hop.slot != slot);
-        let best = router.reconsider(&self.needs(), computed, now).unwrap_or_default();
+        let best = router.reconsider(&self.needs(), review, now).unwrap_or_default();
         best.iter().any(|stage| is_new(stage.hop.slot))
     }
 

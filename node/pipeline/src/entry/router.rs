@@ -30,9 +30,8 @@ const PER_PRECISION: f64 = 0.5;
 /// The fraction of the time that a peer must save over the entry's own copy. Measurements of equal machines differ by
 /// less.
 const PEER_GAIN_MIN: f64 = 0.2;
-/// The fraction of the time that another route must save before a running request moves to it.
-const MOVE_GAIN_MIN: f64 = 0.4;
-/// A floor on the time that these fractions apply to. Otherwise ping noise would decide the route of a small model.
+/// A floor on the time that these fractions and a move's gain apply to. Otherwise ping noise would decide the route of
+/// a small model.
 const TIME_MIN: f64 = 0.004;
 /// For the same reason, a cached prefix earns this bonus on top of the prefill that it saves.
 const CACHED_PREFIX: f64 = 0.0015;
@@ -58,6 +57,16 @@ pub(super) struct Needs<'a> {
     pub warm: Vec<Slot>,
     /// The stages that refused it permanently.
     pub excluded: Vec<Slot>,
+}
+
+/// The terms on which a running request's route is compared with others.
+#[derive(Clone, Copy)]
+pub(super) struct Review {
+    /// The positions that its stages need not compute any more.
+    pub done: usize,
+    /// The fraction of the remaining time that another route must save.
+    pub gain_min: f64,
+    pub is_decoding: bool,
 }
 
 impl Needs<'_> {
@@ -174,15 +183,18 @@ impl Router {
         })
     }
 
-    /// The best route for the rest of a request whose stages have `computed` some of its tokens.
-    pub fn reconsider(&self, needs: &Needs<'_>, computed: usize, now: Instant) -> Option<Vec<&Candidate>> {
+    /// The best route for the rest of a running request.
+    pub fn reconsider(&self, needs: &Needs<'_>, review: Review, now: Instant) -> Option<Vec<&Candidate>> {
         self.cheapest(needs, &Vec::from_iter(needs.previous), now, |stage| {
-            if needs.is_on(stage) {
-                let time = needs.time(stage, computed);
-                time - MOVE_GAIN_MIN * time.max(TIME_MIN)
-            } else {
-                needs.time(stage, 0) + self.queue_cost(stage, needs, 0)
+            let Some(as_chosen) = needs.previous.iter().find(|previous| previous.hop == stage.hop) else {
+                return needs.time(stage, 0) + self.queue_cost(stage, needs, 0);
+            };
+            let mut time = needs.time(stage, review.done);
+            // The prefill itself can lower its stage's advertised speed, and would do the same to any other stage.
+            if !review.is_decoding && as_chosen.is_ready {
+                time = time.min(needs.time(as_chosen, review.done));
             }
+            time - review.gain_min * time.max(TIME_MIN)
         })
     }
 

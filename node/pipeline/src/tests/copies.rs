@@ -11,11 +11,11 @@ use crate::{Candidate, Failure, RequestId};
 
 type Change = fn(&mut Candidate);
 
-const OWN: u64 = 1;
-const PEER: u64 = 2;
+pub const OWN: u64 = 1;
+pub const PEER: u64 = 2;
 
 /// The entry and a peer on a LAN, with the milliseconds that a token takes on each.
-fn pair(own_ms: u64, peer_ms: u64) -> World {
+pub fn pair(own_ms: u64, peer_ms: u64) -> World {
     let mut world = World::new(&[(OWN, 0..4), (PEER, 0..4)]);
     world.change(|topology| {
         for (stage, ms) in topology.stages.iter_mut().zip([own_ms, peer_ms]) {
@@ -29,7 +29,7 @@ fn pair(own_ms: u64, peer_ms: u64) -> World {
 
 fn ask(world: &mut World, tokens: &[u32]) -> (RequestId, u64) {
     let id = world.open();
-    (id, nodes(&place(&mut world.entry, id, tokens, world.now).unwrap())[0])
+    (id, nodes(&place(&mut world.entry, id, tokens, 0, world.now).unwrap())[0])
 }
 
 /// The node that a request would run on.
@@ -120,7 +120,7 @@ fn reported_prefixes_replace_the_entrys_own_record() {
     {
         let id = world.open();
         note_held(&mut world.entry, id, held.iter().map(|it| (Slot::new(NodeId(it.0), 0), it.1)).collect());
-        assert_eq!(nodes(&place(&mut world.entry, id, &tokens, world.now).unwrap()), [node], "{held:?}");
+        assert_eq!(nodes(&place(&mut world.entry, id, &tokens, 0, world.now).unwrap()), [node], "{held:?}");
         world.close(id);
     }
 }
@@ -133,7 +133,7 @@ fn a_preferred_stage_wins_unless_it_is_busy_or_less_precise() {
         world.change(|topology| change(&mut topology.stages[1]));
         let id = world.open();
         prefer(&mut world.entry, id, vec![Slot::new(NodeId(PEER), 0)]);
-        assert_eq!(nodes(&place(&mut world.entry, id, &prompt(300), world.now).unwrap()), [node]);
+        assert_eq!(nodes(&place(&mut world.entry, id, &prompt(300), 0, world.now).unwrap()), [node]);
     }
 }
 

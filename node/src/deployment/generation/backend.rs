@@ -29,7 +29,7 @@ use crate::base::system::run_blocking;
 use crate::deployment::experts::wait::{ExpertWait, wait};
 use crate::deployment::hosting::LoadedModel;
 use crate::deployment::stages::prefixes::Prompt;
-use crate::deployment::stages::{self, StageClient, StageFailure, StageReply};
+use crate::deployment::stages::{self, RouteHints, StageClient, StageFailure, StageReply};
 
 /// The maximum number of times that one forward pass is retried because an expert was evicted during it.
 const DROPPED_RETRIES_MAX: usize = 64;
@@ -114,9 +114,8 @@ impl Completion {
         // here, because with remote experts they change with every ping. The reply can still move later if those stages
         // stay much slower.
         let preferred: &[Slot] = if self.has_emitted { &[] } else { &ahead };
-        let place = || {
-            stages.as_ref().map(|stages| stages.open(id, prompt, tokens_max, may_store, located.as_ref(), preferred))
-        };
+        let hints = RouteHints { located: located.as_ref(), preferred, moves: self.moves };
+        let place = || stages.as_ref().map(|stages| stages.open(id, prompt, tokens_max, may_store, hints));
         let client = if stays_home { follow_prefix(&ahead, place) } else { place() };
 
         let is_local = client.as_ref().is_none_or(|client| runs_only_on(client, own));
@@ -130,6 +129,9 @@ impl Completion {
             if let Some(session) = self.open_session(&model, tokens_max, options)? {
                 let layers = 0..self.meta.config.num_hidden_layers as u16;
                 self.hops = vec![(Slot::new(own, device), layers)];
+                if let Some((client, watch)) = client.as_ref().zip(self.prefill.local_watch()) {
+                    client.follow_session(watch);
+                }
                 return Ok(Backend::Local(Box::new(Local { model, session, client, computed: Vec::new() })));
             }
         }
@@ -240,7 +242,11 @@ impl Completion {
         let received = reload.during(outdone.run_until_cancelled(staged.client.receive()));
         let received = self.node.admitter.unless_gone(received).await?;
         let reply = match received {
-            None | Some(Err(StageFailure::DraftsRefused)) => return Ok(None),
+            None => {
+                self.moves += 1;
+                return Ok(None);
+            }
+            Some(Err(StageFailure::DraftsRefused)) => return Ok(None),
             Some(Err(StageFailure::Unavailable { .. })) if reload.check() => {
                 // The client has ended, so a draft window must reopen the backend too.
                 outdone.cancel();
@@ -285,7 +291,10 @@ impl Completion {
         loop {
             let result = outdone.run_until_cancelled(self.step_once(&mut local.session, tokens, step)).await;
             let error = match result {
-                None => return Ok(None),
+                None => {
+                    self.moves += 1;
+                    return Ok(None);
+                }
                 Some(Ok((advanced, sampled))) => {
                     self.record_step(local, position, tokens, &advanced);
                     return Ok(Some((advanced, sampled)));

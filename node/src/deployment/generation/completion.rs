@@ -79,6 +79,8 @@ pub(super) struct Completion {
     /// The stages in use.
     pub hops: Vec<(Slot, Range<u16>)>,
     pub failovers: u32,
+    /// The number of backends that it has left for a faster route. The router bounds it.
+    pub moves: u32,
     /// Set if fusion or pruning applied to the prompt.
     pub reduced: Option<ReducedRows>,
     /// Which prompt rows the first local session fused and pruned. Later sessions are opened with the same choice.

@@ -64,9 +64,14 @@ impl Prefill {
         self.state().source = Some(Source::Stages(probe.into()));
     }
 
+    /// The backend's watch, if it is a local session.
+    pub fn local_watch(&self) -> Option<PromptWatch> {
+        if let Some(Source::Session(watch)) = &self.state().source { Some(watch.clone()) } else { None }
+    }
+
     /// The cache lookup, if the backend is a local session.
     pub fn local_lookup(&self) -> Option<Lookup> {
-        if let Some(Source::Session(watch)) = &self.state().source { Some(watch.lookup()) } else { None }
+        self.local_watch().map(|watch| watch.lookup())
     }
 
     fn phase(&self) -> Option<(&'static str, u64, u64)> {

@@ -277,6 +277,7 @@ impl Requests {
             own_class: None,
             hops: Vec::new(),
             failovers: 0,
+            moves: 0,
             reduced: None,
             treatment: None,
             drafts: DraftCounts::default(),

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use coel_model::internal::PromptWatch;
 use coel_model::text::query::{Answer, Query};
 use coel_pipeline::internal::Reuse;
 use coel_pipeline::{Advance, Reply, RequestId, Route};
@@ -34,6 +35,17 @@ pub(crate) struct StageClient {
     slowest_step: Option<Duration>,
     /// The advances in flight, oldest first.
     unanswered: VecDeque<Sent>,
+}
+
+/// The inputs to a new request's route choice, apart from its prompt.
+#[derive(Clone, Copy)]
+pub(crate) struct RouteHints<'a> {
+    /// The stages that have cached a prefix of the prompt.
+    pub located: Option<&'a Located>,
+    /// The router picks these stages if they are idle, even if it predicts others to be faster.
+    pub preferred: &'a [Slot],
+    /// The number of times that the completion has already moved to a faster route.
+    pub moves: u32,
 }
 
 /// An advance whose result has not been read.
@@ -71,16 +83,14 @@ pub(crate) struct StageReply {
 
 impl Stages {
     /// Opens a request of at most `capacity` tokens on the best route for `prompt`. If there is no route, its first
-    /// advance waits for one. With `may_store`, the stages may cache the prompt on disk. The router picks `preferred`
-    /// stages if they are idle, even if it predicts others to be faster.
+    /// advance waits for one. With `may_store`, the stages may cache the prompt on disk.
     pub fn open(
         &self,
         model: ModelId,
         prompt: Prompt<'_>,
         capacity: usize,
         may_store: bool,
-        located: Option<&Located>,
-        preferred: &[Slot],
+        hints: RouteHints<'_>,
     ) -> StageClient {
         // The start time is the request's priority. A small clock skew only changes which request is preempted.
         let started_ns = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() % (1 << 63);
@@ -90,12 +100,12 @@ impl Stages {
         if !may_store {
             self.switchboard().keep_off_disk(id);
         }
-        if let Some(held) = located.map(Located::held) {
-            self.switchboard().note_held(id, held, preferred);
+        if let Some(held) = hints.located.map(Located::held) {
+            self.switchboard().note_held(id, held, hints.preferred);
         }
         self.refresh();
         let outdone = CancellationToken::new();
-        let route = self.switchboard().place(id, prompt.tokens, outdone.clone()).map(Arc::new);
+        let route = self.switchboard().place(id, prompt.tokens, hints.moves, outdone.clone()).map(Arc::new);
         StageClient { stages: self.clone(), id, model, route, outdone, slowest_step: None, unanswered: VecDeque::new() }
     }
 }
@@ -104,6 +114,11 @@ impl StageClient {
     /// Lets the stages shrink their KV pools below the request's capacity.
     pub fn set_open_ended(&self) {
         self.stages.switchboard().set_open_ended(self.id);
+    }
+
+    /// Tells the router how far the local session with this `watch` has got, for as long as the request is open.
+    pub fn follow_session(&self, watch: PromptWatch) {
+        self.stages.switchboard().follow_session(self.id, watch);
     }
 
     /// Records that a local session, instead of the route, has computed `tokens` from `position` on.

@@ -33,7 +33,7 @@ use crate::base::metrics::Metrics;
 use crate::mesh::admission::formats::STAGE_PROTOCOL;
 use crate::mesh::planning::reports::OwnTraffic;
 use crate::mesh::{MeshView, OwnOffer};
-pub(crate) use client::{StageClient, StageReply};
+pub(crate) use client::{RouteHints, StageClient, StageReply};
 pub(crate) use link::accept;
 use switchboard::Switchboard;
 pub(crate) use topology::{kv_tokens_max, of_model as topology, route, stays_home};

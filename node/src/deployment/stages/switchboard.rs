@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use coel_model::internal::PromptWatch;
 use coel_pipeline::internal::{
-    Images, keep_off_disk, note_computed, note_held, note_progress, occupancy, place, position, prefer, set_images,
-    set_open_ended,
+    Images, keep_off_disk, note_computed, note_held, note_position, note_progress, occupancy, place, position, prefer,
+    set_images, set_open_ended,
 };
 use coel_pipeline::{
     AdapterVersion, Advance, Body, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Message, Outcome, Reply,
@@ -49,6 +50,8 @@ pub(super) struct Switchboard {
     waiters: BTreeMap<RequestId, VecDeque<oneshot::Sender<Result<Reply, Failure>>>>,
     /// Cancelled when a request should move to another route.
     outdone: BTreeMap<RequestId, CancellationToken>,
+    /// The progress of the requests that run in local sessions.
+    watches: BTreeMap<RequestId, PromptWatch>,
     hosts: BTreeMap<u8, Hosted>,
     links: BTreeMap<NodeId, Link>,
     /// Messages from this node to itself.
@@ -68,6 +71,7 @@ impl Switchboard {
             settings,
             waiters: BTreeMap::new(),
             outdone: BTreeMap::new(),
+            watches: BTreeMap::new(),
             hosts: BTreeMap::new(),
             links: BTreeMap::new(),
             loopback: VecDeque::new(),
@@ -120,9 +124,13 @@ impl Locked<'_> {
         position(&self.board.entry, id)
     }
 
-    pub fn place(&mut self, id: RequestId, tokens: &[u32], outdone: CancellationToken) -> Option<Route> {
+    pub fn place(&mut self, id: RequestId, tokens: &[u32], moves: u32, outdone: CancellationToken) -> Option<Route> {
         self.board.outdone.insert(id, outdone);
-        place(&mut self.board.entry, id, tokens, self.now)
+        place(&mut self.board.entry, id, tokens, moves, self.now)
+    }
+
+    pub fn follow_session(&mut self, id: RequestId, watch: PromptWatch) {
+        self.board.watches.insert(id, watch);
     }
 
     pub fn note_computed(&mut self, id: RequestId, position: usize, tokens: &[u32]) {
@@ -150,6 +158,7 @@ impl Locked<'_> {
     pub fn close(&mut self, id: RequestId) {
         self.board.waiters.remove(&id);
         self.board.outdone.remove(&id);
+        self.board.watches.remove(&id);
         self.entry(|entry, now| entry.close(id, now));
         self.deliver_own();
     }
@@ -219,6 +228,10 @@ impl Locked<'_> {
 
     /// Returns whether another tick is needed.
     pub fn tick(&mut self) -> bool {
+        let Switchboard { entry, watches, .. } = &mut *self.board;
+        for (&id, watch) in watches.iter() {
+            note_position(entry, id, watch.position().unwrap_or(0));
+        }
         self.entry(Entry::tick);
         self.hosts(Host::tick);
         for Hosted { host, workers, .. } in self.board.hosts.values_mut() {
