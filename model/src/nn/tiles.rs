@@ -53,6 +53,8 @@ pub(crate) struct Tiles {
     places: Vec<(usize, usize)>,
     /// The layer's expert work that is not computed yet.
     groups: VecDeque<ExpertGroup>,
+    /// The (row, expert) pairs that were queued for the layer. `None` before the first layer with experts.
+    dispatched_pairs: Option<usize>,
     /// The layer's sums, while a device keeps them.
     on_device: Option<on_device::DeviceSums>,
     outputs: Vec<f32>,
@@ -80,6 +82,25 @@ impl Tiles {
     pub(crate) fn dispatch(&mut self, whole: &Batch, remote: &BTreeSet<u16>) {
         self.groups = whole.adapters.groups(whole.layer(), &whole.routes).into();
         self.groups.retain(|group| !remote.contains(&group.expert));
+        self.dispatched_pairs = Some(self.queued_pairs());
+    }
+
+    fn queued_pairs(&self) -> usize {
+        self.queued().map(|(_, rows)| rows).sum()
+    }
+
+    /// The fraction of the work on `layers` layers that is done, if the chunk is past `passed` of them. It never falls.
+    /// Each pass of the tiles through a trunk and each layer's experts count as one equal phase.
+    pub(crate) fn share_done(&self, passed: usize, layers: usize) -> f64 {
+        let tiles = self.count().max(1) as f64;
+        let phases = match self.dispatched_pairs {
+            None => 1.0 - self.entered.len() as f64 / tiles,
+            Some(pairs) => {
+                let experts = 1.0 - self.queued_pairs() as f64 / pairs.max(1) as f64;
+                (2 * passed + 1) as f64 + experts + self.departed() as f64 / tiles
+            }
+        };
+        phases / (2 * layers + 1) as f64
     }
 
     /// The experts with queued work, ascending, each with its remaining rows.
@@ -119,7 +140,11 @@ impl Tiles {
 
     /// The number of tiles that have gone on from the chunk's layer.
     fn departed(&self) -> usize {
-        self.places.last().map_or(0, |(tile, _)| tile + 1) - self.current.len()
+        self.count() - self.current.len()
+    }
+
+    fn count(&self) -> usize {
+        self.places.last().map_or(0, |(tile, _)| tile + 1)
     }
 
     /// Takes at most `room` (row, expert) pairs of experts that are ready. An expert is split only if it has more than

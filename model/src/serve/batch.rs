@@ -249,6 +249,15 @@ impl InFlightBatch {
             || self.stream.as_ref().is_some_and(|stream| !stream.shares.is_empty())
     }
 
+    /// The fraction of its work on the engine's `layers` that is done.
+    pub(super) fn share_done(&self, layers: Range<usize>) -> f64 {
+        let passed = usize::from(self.batch.layer()).saturating_sub(layers.start);
+        match &self.tiles {
+            Some(tiles) => tiles.share_done(passed, layers.len()),
+            None => passed as f64 / layers.len() as f64,
+        }
+    }
+
     pub(super) fn chunks(&self) -> Vec<ScheduledChunk> {
         self.entries.iter().map(|entry| entry.chunk).collect()
     }

@@ -276,6 +276,19 @@ impl Batches {
         }
     }
 
+    /// Counts the rows of prompts as computed in proportion to the batch's work. With experts on a disk or on a peer
+    /// that pages, even an ordinary batch can take minutes.
+    fn report_progress(&self, batch: &InFlightBatch) {
+        for entry in batch.entries.iter().filter(|entry| entry.chunk.rows > entry.drafts + 1) {
+            if let Some(request) = self.requests.get(&entry.chunk.request)
+                && let Some(watch) = &request.options.watch
+            {
+                let rows = entry.chunk.rows as f64 * batch.share_done(self.state.layers());
+                watch.advance(request.position + rows as usize);
+            }
+        }
+    }
+
     fn start_batch(&mut self, executor: &mut Executor, clock: &dyn Fn() -> Instant) -> Turn {
         // A pause would otherwise stop other sessions for the rest of a streamed chunk.
         let is_paused = self.paused && self.in_flight.iter().all(|batch| batch.stream.is_none());

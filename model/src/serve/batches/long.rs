@@ -221,18 +221,6 @@ impl Batches {
         self.long.row_bytes + 4 * ((image_rows + call_rows) * self.state.config.hidden_size) as u64
     }
 
-    /// Counts the rows of a streamed chunk as computed in proportion to the layers that they have passed.
-    pub(super) fn report_progress(&self, batch: &InFlightBatch) {
-        if batch.stream.is_some()
-            && let Some(request) = self.requests.get(&batch.entries[0].chunk.request)
-            && let Some(watch) = &request.options.watch
-        {
-            let layers = self.state.layers();
-            let passed = usize::from(batch.batch.layer()) - layers.start;
-            watch.advance(request.position + batch.entries[0].chunk.rows * passed / layers.len());
-        }
-    }
-
     /// Allows long chunks on a model that has too few experts to gain from them.
     #[cfg(test)]
     pub(crate) fn set_long_rows(&mut self, rows: usize) {

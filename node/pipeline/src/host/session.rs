@@ -11,7 +11,7 @@ use super::job::{Job, Outcome, Resume, Run, SessionKey};
 use super::{HostEffect, Serving};
 use crate::message::{AdapterVersion, Body, Done, Fault, Forward, Message, Open, RequestId, Tally};
 use crate::route::Hop;
-use crate::settings::{CHUNK_ROWS_MAX, PAGED_CHUNK_ROWS_MAX, window};
+use crate::settings::{DRAFT_ROWS_MAX, PAGED_CHUNK_ROWS_MAX, window};
 use crate::tokens::Tokens;
 use crate::wire::{OPAQUE_BYTES_MAX, ROW_VALUES_MAX};
 
@@ -54,7 +54,7 @@ pub(super) struct Session {
     leading_rows: Vec<f32>,
     /// The engine's progress.
     pub position: usize,
-    /// Whether the entry understands `Progress`, and has sent a chunk that is long enough to need it.
+    /// Whether the entry understands `Progress`, and has sent a chunk of a prompt.
     reports_progress: bool,
     work: Work,
     /// The fault that ended this attempt. It is repeated at each heartbeat, in case the first report is lost.
@@ -212,7 +212,7 @@ impl Session {
                 self.leading_rows.append(&mut chunk.rows);
                 chunk.rows = mem::take(&mut self.leading_rows);
             }
-            self.reports_progress |= chunk.message_rows > 0 && chunk.tokens.len() > CHUNK_ROWS_MAX;
+            self.reports_progress |= chunk.message_rows > 0 && chunk.tokens.len() > DRAFT_ROWS_MAX;
             self.enqueue(Body::Forward(chunk), effects);
         }
     }

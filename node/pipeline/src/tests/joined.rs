@@ -3,7 +3,7 @@
 use super::SECOND;
 use super::world::{World, expected, prompt};
 use crate::internal::{note_progress, position};
-use crate::{Advance, Body};
+use crate::{Advance, Body, RequestId};
 
 /// Two stages with rows of 64 KiB, of which a message holds 64.
 fn wide(paged_rows: usize) -> World {
@@ -53,18 +53,42 @@ fn lost_rows_are_sent_again() {
     }
 }
 
-#[test]
-fn the_entry_learns_of_progress_within_a_chunk() {
+/// Stalls the first stage within a chunk of `rows`, once it has `done` of them.
+fn stalled_within(rows: u32, done: usize) -> (World, RequestId) {
     let mut world = wide(4096);
     let id = world.open();
     world.advance(id, 0, &prompt(100)).unwrap();
     world.engine(2).is_stalled = true;
-    world.begin(id, Advance::new(100, &prompt(1000), Vec::new()));
+    world.begin(id, Advance::new(100, &prompt(rows), Vec::new()));
     let session = *world.engine(2).sessions.keys().next().unwrap();
     world.host(2, |host, _| {
-        note_progress(host, session, 700);
+        note_progress(host, session, 100 + done);
         Vec::new()
     });
-    world.pass(2 * SECOND);
-    assert_eq!(position(&world.entry, id), Some(400));
+    (world, id)
+}
+
+#[test]
+fn the_entry_learns_of_progress_within_a_chunk() {
+    for (rows, done, mean) in [(1000, 600, 400), (100, 60, 130)] {
+        let (mut world, id) = stalled_within(rows, done);
+        world.pass(2 * SECOND);
+        assert_eq!(position(&world.entry, id), Some(mean));
+    }
+}
+
+#[test]
+fn a_chunk_may_outlast_every_timeout_and_still_ends_at_once_with_its_request() {
+    for is_closed in [false, true] {
+        let (mut world, id) = stalled_within(1000, 0);
+        world.pass(600 * SECOND);
+        if is_closed {
+            world.close(id);
+            assert_eq!(world.sessions(), 0);
+        } else {
+            world.engine(2).is_stalled = false;
+            assert_eq!(world.wait(id).unwrap().answer, expected(&[prompt(100), prompt(1000)].concat()));
+        }
+        assert_eq!(world.entry.stats().retries, 0);
+    }
 }

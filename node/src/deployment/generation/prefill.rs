@@ -94,8 +94,8 @@ impl Prefill {
             task.take_if(|_| now.is_none());
             prompt.set_progress(now.and_then(|(what, done, total)| {
                 let task = task.get_or_insert_with(|| work.begin(Purpose::Background(model)));
-                // Report only changes. The position stands still during a batch, which can take many seconds, so
-                // repeating it would understate the prefill rate.
+                // Report only changes. The position can stand still for many seconds, as while a layer waits for a
+                // peer, so repeating it would understate the prefill rate.
                 if is_news {
                     task.set(what, done, total);
                 }

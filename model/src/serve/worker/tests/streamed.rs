@@ -6,7 +6,7 @@ use super::{
     families::{bench_of, prompt},
     *,
 };
-use crate::nn::adapter::LoadedAdapter;
+use crate::{internal::with_watch, nn::adapter::LoadedAdapter, serve::prompt_watch::PromptWatch};
 
 /// Moves the bench's experts to disk, behind a cache of `cache_bytes`.
 fn page(bench: &mut Bench, cache_bytes: u64) {
@@ -104,6 +104,37 @@ fn decode_overtakes_a_chunk_without_shortening_it() {
     let (mut usual, _usual) = bench_of("gpt-oss", 4096);
     assert!(finish(&mut bench, step).logits == usual.alone(&prompt(1, 2)).0);
     assert!(finish(&mut bench, long).logits == usual.alone(&prompt(600, 1)).0);
+}
+
+/// The different positions that a prompt of `rows` reports, in order.
+fn reported_positions(bench: &mut Bench, rows: usize) -> Vec<usize> {
+    let watch = PromptWatch::default();
+    let options = with_watch(bench.engine.session_options().clone(), watch.clone());
+    let mut request = bench.ask(bench.engine.open_session_with(rows, options).unwrap(), &tokens(rows, 1));
+    let mut positions = Vec::new();
+    while poll(&mut request).is_none() {
+        turn(bench);
+        positions.extend(watch.position());
+    }
+    positions.dedup();
+    assert!(positions.is_sorted() && positions.last() == Some(&rows), "{positions:?}");
+    assert_eq!(bench.engine.activity().batches, 1);
+    positions
+}
+
+#[test]
+fn a_chunk_reports_progress_within_its_layers() {
+    let (mut bench, _) = half_paged();
+    let positions = reported_positions(&mut bench, 500);
+    let layer_rows = 500 / bench.engine.layers().len();
+    assert!(positions.iter().zip(&positions[1..]).all(|(a, b)| b - a < layer_rows * 2 / 3), "{positions:?}");
+}
+
+#[test]
+fn an_ordinary_batch_reports_progress_after_each_layer() {
+    let (mut bench, _) = half_paged();
+    let positions = reported_positions(&mut bench, 100);
+    assert!(positions.len() >= bench.engine.layers().len(), "{positions:?}");
 }
 
 #[test]
