@@ -103,6 +103,8 @@ pub(crate) struct StageInput<'a> {
     pub is_held: bool,
     /// The devices whose speed is known well enough to move the boundaries between them for a small gain.
     pub timed: BTreeSet<Slot>,
+    /// The devices whose benchmark [was disturbed](crate::budget::DeviceOffer::is_disturbed).
+    pub disturbed: BTreeSet<Slot>,
 }
 
 impl<'a> StageInput<'a> {
@@ -130,6 +132,7 @@ impl<'a> StageInput<'a> {
             gain_min: GAIN_MIN,
             is_held: false,
             timed: BTreeSet::new(),
+            disturbed: BTreeSet::new(),
         }
     }
 

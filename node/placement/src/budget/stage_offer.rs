@@ -45,6 +45,10 @@ pub struct DeviceOffer {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offload: Option<OffloadSpeeds>,
+    /// Whether the benchmark competed for the CPU and has yet to be repeated. The speeds are then only lower bounds.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_disturbed: bool,
     /// The timings of its latest stage.
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]

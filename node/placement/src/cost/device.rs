@@ -8,6 +8,7 @@ use coel_weights::config::{LayerSpec, ModelSpec};
 
 use super::speed::BYTES_S;
 use crate::budget::ModelSizes;
+use crate::budget::noise::within_noise;
 use crate::budget::speed_report::SpeedReport;
 
 /// The typical request: prompt tokens, and generated tokens.
@@ -141,15 +142,17 @@ impl DeviceSpeed {
 
     /// Adjusts the entries of `at_work` that still equal their startup benchmark in `at_start`. Real work is slower
     /// than the benchmark, so such devices would look faster than identical ones that have been measured under load.
-    /// They are scaled by the geometric mean of the other devices' slowdowns.
+    /// They are scaled by the geometric mean of the other devices' slowdowns. A device that proves much faster
+    /// had a disturbed benchmark, which says nothing about the others.
     pub fn extrapolate(at_work: &mut [Self], at_start: &[Self]) {
         let ratios = at_work.iter_mut().zip(at_start).map(|(now, &(mut then))| {
             now.figures().zip(then.figures()).map(|(now, then)| *now / *then).collect::<Vec<f64>>()
         });
         let ratios: Vec<Vec<f64>> = ratios.collect();
+        let is_slowdown = |ratio: &f64| *ratio != 1.0 && (*ratio > 1.0 || within_noise(*ratio, 1.0));
         for (speed, own) in at_work.iter_mut().zip(&ratios) {
             for (index, figure) in speed.figures().enumerate().filter(|(index, _)| own[*index] == 1.0) {
-                let worked = ratios.iter().map(|other| other[index]).filter(|ratio| *ratio != 1.0);
+                let worked = ratios.iter().map(|other| other[index]).filter(is_slowdown);
                 *figure *= (worked.clone().map(f64::ln).sum::<f64>() / worked.count().max(1) as f64).exp();
             }
         }
@@ -181,4 +184,17 @@ pub(crate) fn attention_macs(spec: &ModelSpec, layer: &LayerSpec, context: usize
     grouped.or(latent).or(compressed).unwrap_or(0) as u64 * seen as u64
         + indexed as u64
         + 3 * layer.state_per_sequence() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_corrected_benchmark_does_not_speed_up_the_other_devices() {
+        let usual = DeviceSpeed::assumed(None);
+        let mut at_work = [usual; 2];
+        DeviceSpeed::extrapolate(&mut at_work, &[usual, usual.slowed(5.0)]);
+        assert_eq!(at_work, [usual; 2]);
+    }
 }

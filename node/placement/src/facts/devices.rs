@@ -214,6 +214,7 @@ impl PlanFacts {
         let whole = placed.filter(|_| !deployment.is_staged());
         let is_complete = |node: &NodeId| whole.is_some_and(|it| it.of(*node).count() == model.sizes.experts().len());
         StageInput {
+            disturbed: self.disturbed_devices(),
             trunk_max: resources.trunk_max.clone(),
             speeds,
             depth: self.depth(),
@@ -230,6 +231,15 @@ impl PlanFacts {
             incumbents: self.incumbents(model),
             ..StageInput::new(&model.sizes, &resources.experts, loss, resources.devices.clone())
         }
+    }
+
+    /// See [`StageInput::disturbed`].
+    pub(crate) fn disturbed_devices(&self) -> BTreeSet<Slot> {
+        let each = self.stage_offers.iter().flat_map(|(&node, offer)| {
+            let disturbed = (0..=u8::MAX).zip(&offer.devices).filter(|(_, device)| device.is_disturbed);
+            disturbed.map(move |(index, _)| Slot::new(node, index))
+        });
+        each.collect()
     }
 
     /// The timings that devices advertise. Without stages nothing renews them, so they are ignored.

@@ -91,6 +91,8 @@ pub(super) struct Hysteresis {
     timed_at: Option<Instant>,
     /// The depth of the typical request.
     depth: Depth,
+    /// The number of devices with a disturbed benchmark. A repeat that confirms one changes no report.
+    disturbed: usize,
 }
 
 #[derive(Debug)]
@@ -344,7 +346,7 @@ impl Staging {
             age if age < SETTLE_FOR || !is_steady => LARGE_GAIN,
             _ => SETTLED_GAIN,
         };
-        Hysteresis { gain_min, timed_at, depth }
+        Hysteresis { gain_min, timed_at, depth, disturbed: facts.disturbed_devices().len() }
     }
 }
 

@@ -1,13 +1,20 @@
 //! Keeps noisy measurements from leaving one node to page while another one's memory is unused.
 
+use std::collections::BTreeSet;
+
 use coel_store::{Precision, Split};
 
 use super::StageInput;
-use super::capacity::{EPSILON, Planner};
+use super::capacity::{EPSILON, Fitted, Planner};
 use super::choice::GAIN_MIN;
 use super::contenders::{Contender, Design, Merit};
 use crate::budget::noise::level;
 use crate::cost::device::DeviceSpeed;
+
+/// The most that a disturbance is assumed to have slowed a benchmark down.
+const DISTURBANCE_MAX: f64 = 8.0;
+/// A layout is disk-bound if a token takes this many times as long as it would from memory.
+const DISK_BOUND_SLOWDOWN: f64 = 2.0;
 
 impl Planner<'_> {
     /// The best layout, allowing for noise if it pages.
@@ -16,6 +23,9 @@ impl Planner<'_> {
         let chosen = self.choose_as_measured()?;
         if !chosen.merit.pages || input.split != Split::Auto || input.devices.len() == 1 {
             return Some(chosen);
+        }
+        if let Some(undisturbed) = self.choose_undisturbed() {
+            return Some(self.retimed(undisturbed));
         }
         let speeds = self.levelled_speeds();
         let disks = input.loss.disks().levelled();
@@ -26,6 +36,38 @@ impl Planner<'_> {
         let levelled = StageInput { speeds, loss: &loss, ..input.clone() };
         let planner = Planner::new(&levelled);
         planner.choose_as_measured().map(|chosen| self.retimed(planner.or_shared(chosen)))
+    }
+
+    /// The best layout if the devices with disturbed benchmarks are as fast as the fastest one that pages. `None`
+    /// unless there are such devices and that layout is disk-bound, in which case a wrong guess costs little.
+    fn choose_undisturbed(&self) -> Option<Contender> {
+        let input = self.input;
+        let pagers = Vec::from_iter(self.pagers().into_iter().filter(|&device| input.speeds[device].is_measured));
+        let mut speeds = input.speeds.clone();
+        for &device in pagers.iter().filter(|&&device| input.disturbed.contains(&input.devices[device].slot)) {
+            let others = pagers.iter().map(|&other| input.speeds[other]);
+            let fastest = others.fold(input.speeds[device], |a, b| combined(a, b, f64::min));
+            speeds[device] = combined(fastest, input.speeds[device].slowed(1.0 / DISTURBANCE_MAX), f64::max);
+        }
+        if speeds == input.speeds {
+            return None;
+        }
+        let undisturbed = StageInput { speeds, disturbed: BTreeSet::new(), ..input.clone() };
+        let planner = Planner::new(&undisturbed);
+        let from_memory_s = pagers.iter().map(|&device| planner.token_s_from_memory(device)).fold(f64::MAX, f64::min);
+        planner.choose().filter(|chosen| chosen.merit.token_s >= DISK_BOUND_SLOWDOWN * from_memory_s)
+    }
+
+    /// Seconds per token on a device that has all layers in memory, at the lowest precision.
+    fn token_s_from_memory(&self, device: usize) -> f64 {
+        let layers = self.all();
+        let trunk = self.trunk(device, &layers, Precision::Q4);
+        self.work(&Fitted { device, trunk, layers, fill: 0.0, excess: 0.0 }, &[]).token_s
+    }
+
+    /// The devices that may page, without GPUs that offload experts.
+    fn pagers(&self) -> Vec<usize> {
+        self.devices().filter(|&it| self.input.devices[it].pages && self.input.speeds[it].host.is_none()).collect()
     }
 
     /// Predicts the speed of a layout that was chosen with levelled figures from the measured ones.
@@ -47,8 +89,7 @@ impl Planner<'_> {
     /// timed, so nothing would correct a cut that follows a disturbed benchmark.
     fn levelled_speeds(&self) -> Vec<DeviceSpeed> {
         let mut speeds = self.input.speeds.clone();
-        let pagers =
-            Vec::from_iter(self.devices().filter(|&it| self.input.devices[it].pages && speeds[it].host.is_none()));
+        let pagers = self.pagers();
         for at in Precision::ALL.map(|precision| precision as usize) {
             let byte_s = level(pagers.iter().map(|&device| (device, speeds[device].byte_s[at])).collect());
             let mac_s = level(pagers.iter().map(|&device| (device, speeds[device].mac_s[at])).collect());
@@ -71,4 +112,11 @@ impl Planner<'_> {
         let other = Planner::new(&joining).choose_as_measured();
         other.filter(|it| !it.is_one_device()).unwrap_or(chosen)
     }
+}
+
+/// Applies `pick` to each cost of two devices.
+fn combined(a: DeviceSpeed, b: DeviceSpeed, pick: fn(f64, f64) -> f64) -> DeviceSpeed {
+    let byte_s = std::array::from_fn(|at| pick(a.byte_s[at], b.byte_s[at]));
+    let mac_s = std::array::from_fn(|at| pick(a.mac_s[at], b.mac_s[at]));
+    DeviceSpeed { byte_s, mac_s, ..a }
 }

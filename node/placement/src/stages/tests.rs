@@ -271,6 +271,7 @@ impl Mesh {
             speed,
             prefill_percent: Some([220, 150]),
             offload: None,
+            is_disturbed: false,
             times: None,
         };
         let kv_tokens_min = node.grows_kv.then_some(KV_TOKENS as u32);

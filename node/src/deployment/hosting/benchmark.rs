@@ -34,8 +34,9 @@ pub(super) struct Benchmark {
 }
 
 impl Benchmark {
-    pub fn new(device: Device, offer: DeviceOffer, is_disturbed: bool) -> Self {
-        Self { device, offer, repeats_left: if is_disturbed { REPEATS_MAX } else { 0 } }
+    pub fn new(device: Device, offer: DeviceOffer) -> Self {
+        let repeats_left = if offer.is_disturbed { REPEATS_MAX } else { 0 };
+        Self { device, offer, repeats_left }
     }
 
     pub fn needs_repeat(&self) -> bool {
@@ -47,7 +48,19 @@ impl Benchmark {
         let repeats_left = repeat.repeats_left.min(self.repeats_left.saturating_sub(1));
         // With offload, the mean speed also depends on the engine's layers, so the host's speed decides.
         let bytes_s = |run: &Self| (run.offer.offload.map(|it| it.host.bytes_s), run.offer.speed.map(|it| it.bytes_s));
-        Self { repeats_left, ..std::cmp::max_by_key(self, repeat, bytes_s) }
+        let mut best = Self { repeats_left, ..std::cmp::max_by_key(self, repeat, bytes_s) };
+        best.offer.is_disturbed = best.needs_repeat();
+        best
+    }
+
+    /// Replaces the speeds in `offered`, if they come from a disturbed benchmark of the same device.
+    pub fn correct(&self, offered: &mut DeviceOffer) {
+        if offered.is_disturbed && offered.name == self.device.to_string() {
+            offered.speed = self.offer.speed;
+            offered.prefill_percent = self.offer.prefill_percent;
+            offered.offload = self.offer.offload;
+            offered.is_disturbed = self.offer.is_disturbed;
+        }
     }
 }
 
@@ -56,14 +69,29 @@ mod tests {
     use super::*;
     use crate::placement::SpeedReport;
 
+    fn run(bytes_s: u64, is_disturbed: bool) -> Benchmark {
+        let mut offer = DeviceOffer::default();
+        offer.name = Device::Cpu.to_string();
+        offer.speed = Some(SpeedReport { bytes_s, sliced_bytes_s: None, rows_s: 1 });
+        offer.is_disturbed = is_disturbed;
+        Benchmark::new(Device::Cpu, offer)
+    }
+
     fn after(runs: &[(u64, bool)]) -> (u64, bool) {
-        let runs = runs.iter().map(|&(bytes_s, is_disturbed)| {
-            let mut offer = DeviceOffer::default();
-            offer.speed = Some(SpeedReport { bytes_s, sliced_bytes_s: None, rows_s: 1 });
-            Benchmark::new(Device::Cpu, offer, is_disturbed)
-        });
+        let runs = runs.iter().map(|&(bytes_s, is_disturbed)| run(bytes_s, is_disturbed));
         let merged = runs.reduce(Benchmark::merged).unwrap();
+        assert_eq!(merged.offer.is_disturbed, merged.needs_repeat());
         (merged.offer.speed.unwrap().bytes_s, merged.needs_repeat())
+    }
+
+    #[test]
+    fn a_later_benchmark_corrects_only_a_disturbed_offer() {
+        let later = run(20, false);
+        for (is_disturbed, bytes_s) in [(true, 20), (false, 6)] {
+            let mut offered = run(6, is_disturbed).offer;
+            later.correct(&mut offered);
+            assert_eq!(offered, run(bytes_s, false).offer);
+        }
     }
 
     #[test]

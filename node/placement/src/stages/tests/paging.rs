@@ -66,6 +66,21 @@ fn noise_in_speeds_and_disk_rates_does_not_change_the_shares() {
 }
 
 #[test]
+fn a_disturbed_benchmark_does_not_change_the_shares_of_a_disk_bound_mesh() {
+    let percent = |speed: f64, is_disturbed: bool| {
+        let mut mesh = Mesh::new(GRANITE, [pager(20_000), Node { speed, ..pager(20_000) }]);
+        for offer in mesh.context.stage_offers.values_mut() {
+            Arc::make_mut(offer).disk_bytes_s = Some(GB);
+        }
+        mesh.device(2).is_disturbed = is_disturbed;
+        percent_on_second(&mesh.with(Split::Auto, 2), 0..24)
+    };
+    let equal = percent(1.0, false);
+    assert_eq!(percent(0.2, true), equal);
+    assert!(percent(0.2, false) < equal, "a device that is really slow gets less");
+}
+
+#[test]
 fn the_predicted_speed_follows_disks_that_differ_within_noise() {
     for ping_us in [100, 20_000] {
         let [equal, slower] = [100, 60].map(|megabytes| {

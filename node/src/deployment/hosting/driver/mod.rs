@@ -362,12 +362,10 @@ impl Driver {
         Ok(Event::Done)
     }
 
-    fn offer(&self, Offering { load, share, granted, memory_bytes, trunk, is_trunk_fixed, stages }: Offering) {
+    fn offer(&self, Offering { load, share, granted, memory_bytes, trunk, is_trunk_fixed, mut stages }: Offering) {
         let offer = &self.node.offer;
         offer.set_limits(&granted, memory_bytes);
-        if let Some(speed) = stages.devices[0].speed {
-            offer.set_speed(speed);
-        }
+        self.offer_speeds(&mut stages);
         match trunk {
             Some(trunk) if is_trunk_fixed => offer.fix_trunk(trunk),
             Some(trunk) => offer.set_trunk(trunk),

@@ -1,5 +1,6 @@
 //! Runs the benchmarks of a model's devices.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_model::internal::{benchmark_wait_share, offload_benchmark};
@@ -10,7 +11,7 @@ use super::super::benchmark::{self, Benchmark};
 use super::{Driver, Hosted};
 use crate::base::beat;
 use crate::base::system::{cpu_time, resident_bytes};
-use crate::budget::DeviceOffer;
+use crate::budget::{DeviceOffer, StageOffer};
 
 /// An engine that reused an earlier speed measurement runs its own benchmark after this many batches. It needs that
 /// benchmark before it can track its speed under load.
@@ -35,14 +36,26 @@ impl Driver {
         offer.speed = Some(engine.measure_speed().await?.into());
         offer.set_prefill_speedup(engine.prefill_speedup());
         offer.offload = offload_benchmark(engine).map(benchmark::offload_speeds);
-        let is_disturbed = self.has_outside_load() || benchmark_wait_share(engine) > WAIT_SHARE_MAX;
-        tracing::debug!(device, speed = ?offer.speed, is_disturbed, "benchmark");
-        let mut run = Benchmark::new(engine.device(), offer.clone(), is_disturbed);
+        offer.is_disturbed = self.has_outside_load() || benchmark_wait_share(engine) > WAIT_SHARE_MAX;
+        tracing::debug!(device, speed = ?offer.speed, is_disturbed = offer.is_disturbed, "benchmark");
+        let mut run = Benchmark::new(engine.device(), offer.clone());
         if let Some(earlier) = earlier {
             run = earlier.merged(run);
         }
         self.node.loaded.remember(|known| drop(known.speeds.insert(*device, run)));
         Ok(offer)
+    }
+
+    /// Replaces the disturbed benchmarks in `stages` with later ones, and advertises the first device's speed.
+    pub(super) fn offer_speeds(&self, stages: &mut StageOffer) {
+        for (index, benchmark) in &self.node.loaded.remembered().speeds {
+            if let Some(offered) = stages.devices.get_mut(usize::from(*index)) {
+                benchmark.correct(offered);
+            }
+        }
+        if let Some(speed) = stages.devices.first().and_then(|device| device.speed) {
+            self.node.offer.set_speed(speed);
+        }
     }
 
     fn has_outside_load(&self) -> bool {
@@ -82,6 +95,10 @@ impl Driver {
         let _weights = self.charge_benchmark(model);
         // Ignore the error: the hosting state machine learns of a stopped engine separately.
         let _ = self.measure(model, earlier.filter(Benchmark::needs_repeat)).await;
+        if let Some(mut stages) = self.node.offer.stage_offer().map(Arc::unwrap_or_clone) {
+            self.offer_speeds(&mut stages);
+            self.node.offer.set_stage_offer(stages);
+        }
         self.node.loaded.note_profile_changed();
     }
 }
