@@ -12,6 +12,7 @@
 pub(crate) mod stored;
 #[cfg(test)]
 mod tests;
+pub(crate) mod unused;
 
 use std::{
     cell::RefCell,
@@ -24,6 +25,7 @@ use std::{
 
 use serde_json::Value;
 
+use self::unused::UnusedTensor;
 pub use crate::model_files::{FILES, files_beside};
 use crate::{
     config::{Family, ModelConfig, ModelSpec},
@@ -266,7 +268,7 @@ impl Checkpoint {
     #[doc(hidden)]
     pub fn to_gguf(&self, choose: impl Fn(&str, &[usize]) -> Option<Encoding>) -> Result<gguf::Writer, String> {
         let files = self.read_files().map_err(|error| error.to_string())?;
-        gguf::convert(&self.spec, &self.tensors, &files, &choose)
+        gguf::convert(&self.spec, &self.tensors, &files, &choose).map_err(|error| error.to_string())
     }
 
     /// The redundant output head of a model with tied embeddings, and the embeddings that it must equal.
@@ -280,14 +282,10 @@ impl Checkpoint {
         LoadError::Untied { file: file(self.copied_head.as_ref()), other: file(self.tensors.get(layout::EMBED)) }
     }
 
-    pub(crate) fn check_all_used(&self) -> Result<(), String> {
+    pub(crate) fn check_all_used(&self) -> Result<(), UnusedTensor> {
         let Some(tensor) = &self.stray else { return Ok(()) };
         let keys = if self.is_gguf() { "block_count and nextn_predict_layers" } else { "num_hidden_layers" };
-        Err(format!(
-            "tensor {tensor} is unused: it is in neither the model's {} layers nor a multi-token prediction layer; \
-             check {keys} in its metadata",
-            self.spec.layers().len()
-        ))
+        Err(UnusedTensor { tensor: tensor.clone(), layers: self.spec.layers().len(), keys })
     }
 
     /// Checks that the tensors are exactly those that the configuration implies, with the right shapes.

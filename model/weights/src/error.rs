@@ -79,7 +79,7 @@ pub enum LoadError {
 
 impl LoadError {
     /// An error in the content of `file` that no other variant describes.
-    pub(crate) fn invalid(file: &str, why: impl Into<String>) -> Self {
-        Self::Io { file: file.to_owned(), source: std::io::Error::new(std::io::ErrorKind::InvalidData, why.into()) }
+    pub(crate) fn invalid(file: &str, why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
+        Self::Io { file: file.to_owned(), source: std::io::Error::new(std::io::ErrorKind::InvalidData, why) }
     }
 }

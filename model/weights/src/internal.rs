@@ -1,9 +1,12 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
 pub use crate::checkpoint::stored::{gguf_paths, map_files};
+pub use crate::checkpoint::unused::UnusedTensor;
+pub use crate::gguf::config::error::ArchitectureError as GgufArchitectureError;
 pub use crate::gguf::keys::Keys as GgufKeys;
+pub use crate::gguf::metadata::KeyError as GgufKeyError;
 pub use crate::gguf::model::{check_gguf_architecture, gguf_tensors, gguf_tensors_where, is_embedder_gguf};
-pub use crate::gguf::tokenizer::embedder::embedder_tokenizer;
+pub use crate::gguf::tokenizer::{embedder::embedder_tokenizer, error::TokenizerError as GgufTokenizerError};
 pub use crate::layer_weights::blank::blank_expert;
 pub use crate::layer_weights::modules::{Cut, cuts, modules, rearranged_weights};
 pub use crate::layer_weights::token_experts::token_experts;
@@ -54,7 +57,7 @@ pub fn check_hash_constants(checkpoint: &Checkpoint, stored: &Tensors) -> Result
 
 /// Fails if the checkpoint has a tensor that is neither used nor known to be optional. Such a checkpoint still opens,
 /// because a registered model may read its weights from it.
-pub fn check_all_used(checkpoint: &Checkpoint) -> Result<(), String> {
+pub fn check_all_used(checkpoint: &Checkpoint) -> Result<(), UnusedTensor> {
     checkpoint.check_all_used()
 }
 

@@ -313,7 +313,7 @@ fn a_layer_after_the_last_is_optional_only_if_it_is_an_mtp_layer() {
         Checkpoint::open(dir.path()).unwrap().check_all_used()
     };
     assert_eq!(add("mtp.norm.weight"), Ok(()));
-    let why = add("model.layers.1.input_layernorm.weight").unwrap_err();
+    let why = add("model.layers.1.input_layernorm.weight").unwrap_err().to_string();
     assert!(why.contains("model.layers.1.input_layernorm.weight") && why.contains("num_hidden_layers"), "{why}");
     assert_eq!(add("model.layers.1.enorm.weight"), Ok(()));
 }

@@ -5,6 +5,7 @@
 //! keys or their order gives every GGUF model a new id.
 
 mod deepseek;
+pub(crate) mod error;
 mod hybrid;
 mod nemotron;
 mod plain;
@@ -14,10 +15,13 @@ mod source;
 
 use serde_json::{Map, Value, json};
 
-use self::source::Source;
-use super::{Metadata, keys::Keys, table::Table};
+use self::{
+    error::{ArchitectureError, SettingError},
+    source::Source,
+};
+use super::{Metadata, keys::Keys, metadata::KeyError, table::Table};
 
-type Describe = fn(&Source, &mut Config) -> Result<(), String>;
+type Describe = fn(&Source, &mut Config) -> Result<(), SettingError>;
 
 /// The values of `general.architecture` that coel runs.
 const ARCHITECTURES: [(&str, Describe); 24] = [
@@ -53,32 +57,24 @@ pub fn source_type(config: &[u8]) -> Option<String> {
 }
 
 /// The file's architecture. Fails unless it is a supported language model.
-pub(super) fn architecture(metadata: &Metadata) -> Result<&'static str, String> {
-    let found = metadata.string("general.architecture")?;
-    match (metadata.string("general.type")?, found) {
-        (Some("mmproj"), _) | (_, Some("clip")) => {
-            return Err(
-                "it is a vision or audio projector (mmproj), not a language model; name the model's own GGUF file \
-                        (an import finds the projector beside it)"
-                    .into(),
-            );
-        }
-        (Some(kind), _) if kind != "model" => return Err(format!("it is a GGUF file of type {kind:?}, not a model")),
+pub(super) fn architecture(metadata: &Metadata) -> Result<&'static str, ArchitectureError> {
+    let found = metadata.get_string("general.architecture")?;
+    match (metadata.get_string("general.type")?, found) {
+        (Some("mmproj"), _) | (_, Some("clip")) => return Err(ArchitectureError::Projector),
+        (Some(kind), _) if kind != "model" => return Err(ArchitectureError::NotAModel { kind: kind.to_owned() }),
         _ => {}
     }
     // Tensors in a Hadamard-rotated basis have the usual names and shapes, but work only on rotated activations.
     if let Some((key, _)) = metadata.iter().find(|(key, _)| key.starts_with("prism.hadamard.")) {
-        return Err(format!("its weights are stored in a rotated basis ({key}), which coel does not compute"));
+        return Err(ArchitectureError::RotatedBasis { key: key.to_owned() });
     }
-    let found = found.ok_or("metadata key general.architecture is missing")?;
-    let names = ARCHITECTURES.map(|(name, _)| name);
-    let unsupported = || format!("unsupported GGUF architecture {found:?}; coel runs {}", names.join(", "));
-    names.into_iter().find(|name| *name == found).ok_or_else(unsupported)
+    let found = found.ok_or_else(|| KeyError::Missing { key: "general.architecture".to_owned() })?;
+    let known = ARCHITECTURES.iter().map(|(name, _)| *name).find(|name| *name == found);
+    known.ok_or_else(|| ArchitectureError::Unsupported { found: found.to_owned() })
 }
 
-/// The text of `config.json`.
-pub(super) fn generate(metadata: &Metadata, table: &Table) -> Result<Vec<u8>, String> {
-    let architecture = architecture(metadata)?;
+/// The text of `config.json`, for a file of the given [`architecture`].
+pub(super) fn generate(metadata: &Metadata, architecture: &str, table: &Table) -> Result<Vec<u8>, SettingError> {
     let source = Source::new(Keys { metadata, architecture }, table)?;
     let mut config = source.common()?;
     for (_, describe) in ARCHITECTURES.iter().filter(|(name, _)| *name == architecture) {

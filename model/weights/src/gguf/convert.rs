@@ -12,11 +12,31 @@ use super::{
 };
 use crate::{
     config::{ModelSpec, RopeScaling, RotaryScaling},
+    error::LoadError,
     layout::{self, ExpertId, Role, TensorSpec},
     matrix::{DType, Matrix},
     packed::Encoding,
     tensors::Tensors,
 };
+
+/// A checkpoint that cannot be read, or that the converter does not handle.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConvertError {
+    #[error(transparent)]
+    Load(#[from] LoadError),
+    #[error("the test converter takes no scaled RoPE, sliding windows or quantized weights")]
+    UnsupportedLayers,
+    #[error("the test converter does not take {family}")]
+    UnsupportedFamily { family: String },
+    #[error("the test converter writes Q8_0 and Q4_0, not {0}")]
+    UnsupportedEncoding(Encoding),
+    #[error("the test converter takes only GPT-2's kind of tokenizer")]
+    UnsupportedTokenizer,
+    #[error("tokenizer.json: {0}")]
+    MalformedTokenizer(serde_json::Error),
+    #[error("token {text:?} is outside the vocabulary")]
+    TokenOutsideVocabulary { text: String },
+}
 
 /// Picks the encoding of a matrix from its GGUF name and shape.
 type Choose<'a> = &'a dyn Fn(&str, &[usize]) -> Option<Encoding>;
@@ -27,12 +47,12 @@ pub(crate) fn convert(
     tensors: &Tensors,
     files: &[(String, Vec<u8>)],
     choose: Choose,
-) -> Result<Writer, String> {
+) -> Result<Writer, ConvertError> {
     let architecture = architecture(spec)?;
     let mut metadata = metadata(spec, architecture);
     add_tokenizer(&mut metadata, spec, files)?;
     let mut writer = Writer::new(metadata);
-    let read = |tensor: &TensorSpec| tensors.matrix(&tensor.name, &tensor.shape).map_err(|error| error.to_string());
+    let read = |tensor: &TensorSpec| tensors.matrix(&tensor.name, &tensor.shape);
     for tensor in layout::embeddings(spec.config()).into_iter().chain(layout::head(spec.config())) {
         add(&mut writer, global_name(&tensor.name), &tensor.shape, &[read(&tensor)?], choose)?;
     }
@@ -64,7 +84,7 @@ pub(crate) fn convert(
     Ok(writer)
 }
 
-fn architecture(spec: &ModelSpec) -> Result<&'static str, String> {
+fn architecture(spec: &ModelSpec) -> Result<&'static str, ConvertError> {
     let name = spec.family().name();
     let is_simple = spec.layers().iter().all(|layer| {
         let is_unscaled =
@@ -72,7 +92,7 @@ fn architecture(spec: &ModelSpec) -> Result<&'static str, String> {
         layer.rotary().is_some_and(is_unscaled) && layer.cache.window().is_none()
     });
     if !is_simple || spec.quantization().is_some() {
-        return Err("the test converter takes no scaled RoPE, sliding windows or quantized weights".into());
+        return Err(ConvertError::UnsupportedLayers);
     }
     Ok(match name {
         "LlamaForCausalLM" | "MixtralForCausalLM" | "Idefics3ForConditionalGeneration" => "llama",
@@ -82,7 +102,7 @@ fn architecture(spec: &ModelSpec) -> Result<&'static str, String> {
         "Qwen3MoeForCausalLM" => "qwen3moe",
         "OlmoeForCausalLM" => "olmoe",
         "GraniteMoeForCausalLM" => "granitemoe",
-        _ => return Err(format!("the test converter does not take {name}")),
+        _ => return Err(ConvertError::UnsupportedFamily { family: name.to_owned() }),
     })
 }
 
@@ -125,16 +145,16 @@ fn metadata(spec: &ModelSpec, architecture: &str) -> Metadata {
 }
 
 /// Adds a byte-level BPE vocabulary with GPT-2's pre-tokenizer, if the checkpoint has a tokenizer.
-fn add_tokenizer(metadata: &mut Metadata, spec: &ModelSpec, files: &[(String, Vec<u8>)]) -> Result<(), String> {
+fn add_tokenizer(metadata: &mut Metadata, spec: &ModelSpec, files: &[(String, Vec<u8>)]) -> Result<(), ConvertError> {
     const NORMAL: i32 = 1;
     const CONTROL: i32 = 3;
     const USER_DEFINED: i32 = 4;
     const UNUSED: i32 = 5;
     let file = |name: &str| files.iter().find(|file| file.0 == name).map(|file| file.1.as_slice());
     let Some(tokenizer) = file("tokenizer.json") else { return Ok(()) };
-    let tokenizer: Value = serde_json::from_slice(tokenizer).map_err(|error| format!("tokenizer.json: {error}"))?;
+    let tokenizer: Value = serde_json::from_slice(tokenizer).map_err(ConvertError::MalformedTokenizer)?;
     if tokenizer["model"]["type"] != "BPE" || tokenizer["pre_tokenizer"]["type"] != "ByteLevel" {
-        return Err("the test converter takes only GPT-2's kind of tokenizer".into());
+        return Err(ConvertError::UnsupportedTokenizer);
     }
     let mut tokens: Vec<_> = (0..spec.config().vocab_size).map(|id| (format!("[PAD{id}]"), UNUSED)).collect();
     let vocabulary = tokenizer["model"]["vocab"].as_object().into_iter().flatten();
@@ -144,7 +164,8 @@ fn add_tokenizer(metadata: &mut Metadata, spec: &ModelSpec, files: &[(String, Ve
     });
     for (text, id, kind) in vocabulary.map(|(text, id)| (text.as_str(), id, NORMAL)).chain(added) {
         let slot = id.as_u64().and_then(|id| tokens.get_mut(id as usize));
-        *slot.ok_or_else(|| format!("token {text:?} is outside the vocabulary"))? = (text.to_owned(), kind);
+        let slot = slot.ok_or_else(|| ConvertError::TokenOutsideVocabulary { text: text.to_owned() })?;
+        *slot = (text.to_owned(), kind);
     }
     let merge = |merge: &Value| match merge.as_array() {
         Some(pair) => pair.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" "),
@@ -168,7 +189,7 @@ fn add_tokenizer(metadata: &mut Metadata, spec: &ModelSpec, files: &[(String, Ve
 }
 
 /// Adds the matrices of `stack` as one tensor. As in real files, vectors are F32 and routers are never quantized.
-fn add(writer: &mut Writer, name: &str, shape: &[usize], stack: &[Matrix], choose: Choose) -> Result<(), String> {
+fn add(writer: &mut Writer, name: &str, shape: &[usize], stack: &[Matrix], choose: Choose) -> Result<(), ConvertError> {
     let is_quantizable = shape.len() > 1 && !name.contains("ffn_gate_inp") && stack[0].cols().is_multiple_of(32);
     let Some(encoding) = is_quantizable.then(|| choose(name, shape)).flatten() else {
         let dtype = if shape.len() == 1 { DType::F32 } else { stack[0].dtype() };
@@ -181,7 +202,7 @@ fn add(writer: &mut Writer, name: &str, shape: &[usize], stack: &[Matrix], choos
     let quantize = match encoding {
         Encoding::Q8_0 => q8_0,
         Encoding::Q4_0 => q4_0,
-        other => return Err(format!("the test converter writes Q8_0 and Q4_0, not {other}")),
+        other => return Err(ConvertError::UnsupportedEncoding(other)),
     };
     let mut bytes = Vec::new();
     let mut values = vec![0.0; stack[0].cols()];

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, ops::Range};
 
 use super::{
     Metadata, TensorType, Value,
-    metadata::{Kind, Stored},
+    metadata::{KeyError, Kind, Stored},
 };
 
 /// The first bytes of a GGUF file.
@@ -46,6 +46,23 @@ impl From<String> for HeaderError {
     fn from(why: String) -> Self {
         Self::Invalid(why)
     }
+}
+
+/// A header whose tensors cannot be located in the file's data section.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DataError {
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error("metadata key general.alignment is {value}, not a power of two")]
+    Alignment { value: i64 },
+    #[error("tensor {name} appears twice")]
+    Duplicate { name: String },
+    #[error("tensor {name} has offset {offset}, which is not a multiple of {alignment}")]
+    Misaligned { name: String, offset: u64, alignment: u64 },
+    #[error("the file is truncated: tensor {name} ends at byte {end}, but the file has {file_bytes}; fetch it again")]
+    Truncated { name: String, end: u64, file_bytes: u64 },
+    #[error("tensor {name} overlaps tensor {other}")]
+    Overlap { name: String, other: String },
 }
 
 /// A tensor as the header describes it.
@@ -97,8 +114,9 @@ impl Header {
             tensors.push(reader.tensor()?);
         }
         let bytes = reader.at as u64;
-        let alignment = alignment(&metadata)?;
-        place(&mut tensors, bytes.next_multiple_of(alignment), alignment, file_bytes)?;
+        let invalid = |error: DataError| HeaderError::Invalid(error.to_string());
+        let alignment = alignment(&metadata).map_err(invalid)?;
+        place(&mut tensors, bytes.next_multiple_of(alignment), alignment, file_bytes).map_err(invalid)?;
         Ok(Self { metadata, tensors, bytes })
     }
 
@@ -123,38 +141,36 @@ pub(super) fn leading_metadata(prefix: &[u8]) -> Metadata {
 }
 
 /// The alignment of tensor data, bytes.
-pub(super) fn alignment(metadata: &Metadata) -> Result<u64, String> {
-    match metadata.integer("general.alignment")? {
+pub(super) fn alignment(metadata: &Metadata) -> Result<u64, DataError> {
+    match metadata.get_integer("general.alignment")? {
         None => Ok(ALIGNMENT),
         Some(value) => match u32::try_from(value) {
             Ok(value) if value.is_power_of_two() => Ok(value.into()),
-            _ => Err(format!("metadata key general.alignment is {value}, not a power of two")),
+            _ => Err(DataError::Alignment { value }),
         },
     }
 }
 
 /// Converts the offsets of `tensors` from relative to `start` to absolute, and validates them.
-fn place(tensors: &mut [TensorInfo], start: u64, alignment: u64, file_bytes: u64) -> Result<(), String> {
+fn place(tensors: &mut [TensorInfo], start: u64, alignment: u64, file_bytes: u64) -> Result<(), DataError> {
     let mut names = BTreeSet::new();
     if let Some(twin) = tensors.iter().find(|tensor| !names.insert(tensor.name.as_str())) {
-        return Err(format!("tensor {} appears twice", twin.name));
+        return Err(DataError::Duplicate { name: twin.name.clone() });
     }
     let mut in_order: Vec<_> = tensors.iter_mut().collect();
     in_order.sort_by_key(|tensor| (tensor.offset, tensor.bytes));
     let mut previous: Option<(&str, u64)> = None;
     for TensorInfo { name, offset, bytes, .. } in in_order {
         if !offset.is_multiple_of(alignment) {
-            return Err(format!("tensor {name} has offset {offset}, which is not a multiple of {alignment}"));
+            return Err(DataError::Misaligned { name: name.clone(), offset: *offset, alignment });
         }
         *offset = offset.saturating_add(start);
         let end = offset.saturating_add(*bytes);
         if end > file_bytes {
-            return Err(format!(
-                "the file is truncated: tensor {name} ends at byte {end}, but the file has {file_bytes}; fetch it again"
-            ));
+            return Err(DataError::Truncated { name: name.clone(), end, file_bytes });
         }
         if let Some((other, _)) = previous.filter(|(_, other_end)| other_end > offset) {
-            return Err(format!("tensor {name} overlaps tensor {other}"));
+            return Err(DataError::Overlap { name: name.clone(), other: other.to_owned() });
         }
         previous = Some((name, end));
     }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::Metadata;
+use super::{Metadata, metadata::KeyError};
 
 /// Largest size accepted, as in `config.json`. Products of two do not overflow.
 const SIZE_MAX: i64 = 1 << 24;
@@ -19,41 +19,41 @@ impl Keys<'_> {
     }
 
     /// A count, which may be 0.
-    pub fn count(&self, key: &str) -> Result<Option<usize>, String> {
-        self.metadata.integer(&self.name(key))?.map(|value| self.bounded(key, value)).transpose()
+    pub fn count(&self, key: &str) -> Result<Option<usize>, KeyError> {
+        self.metadata.get_integer(&self.name(key))?.map(|value| self.bounded(key, value)).transpose()
     }
 
     /// A required count above 0.
-    pub fn size(&self, key: &str) -> Result<usize, String> {
+    pub fn size(&self, key: &str) -> Result<usize, KeyError> {
         match self.count(key)? {
             None => Err(self.missing(key)),
-            Some(0) => Err(format!("metadata key {} is 0", self.name(key))),
+            Some(0) => Err(KeyError::Zero { key: self.name(key) }),
             Some(size) => Ok(size),
         }
     }
 
-    pub fn float(&self, key: &str) -> Result<Option<f64>, String> {
-        self.finite(key, self.metadata.float(&self.name(key))?)
+    pub fn float(&self, key: &str) -> Result<Option<f64>, KeyError> {
+        self.finite(key, self.metadata.get_float(&self.name(key))?)
     }
 
-    fn finite(&self, key: &str, value: Option<f32>) -> Result<Option<f64>, String> {
+    fn finite(&self, key: &str, value: Option<f32>) -> Result<Option<f64>, KeyError> {
         match value {
-            Some(value) if !value.is_finite() => Err(format!("metadata key {} is {value}", self.name(key))),
+            Some(value) if !value.is_finite() => Err(KeyError::NotFinite { key: self.name(key), value }),
             value => Ok(value.map(decimal)),
         }
     }
 
-    pub fn required_float(&self, key: &str) -> Result<f64, String> {
+    pub fn required_float(&self, key: &str) -> Result<f64, KeyError> {
         self.float(key)?.ok_or_else(|| self.missing(key))
     }
 
     /// A float for which 0 means that it is not set.
-    pub fn nonzero(&self, key: &str) -> Result<Option<f64>, String> {
+    pub fn nonzero(&self, key: &str) -> Result<Option<f64>, KeyError> {
         Ok(self.float(key)?.filter(|value| *value != 0.0))
     }
 
-    pub fn boolean(&self, key: &str) -> Result<Option<bool>, String> {
-        self.metadata.boolean(&self.name(key))
+    pub fn boolean(&self, key: &str) -> Result<Option<bool>, KeyError> {
+        self.metadata.get_boolean(&self.name(key))
     }
 
     pub fn is_array(&self, key: &str) -> bool {
@@ -61,67 +61,66 @@ impl Keys<'_> {
     }
 
     /// A count for each of the first `layers` layers: an array, or one value for all.
-    pub fn per_layer(&self, key: &str, layers: usize) -> Result<Option<Vec<usize>>, String> {
+    pub fn per_layer(&self, key: &str, layers: usize) -> Result<Option<Vec<usize>>, KeyError> {
         if !self.is_array(key) {
             return Ok(self.count(key)?.map(|count| vec![count; layers]));
         }
-        let values = self.metadata.integers(&self.name(key))?.unwrap_or_default();
+        let values = self.metadata.get_integers(&self.name(key))?.unwrap_or_default();
         if values.len() < layers {
-            return Err(format!("metadata key {} has {} entries for {layers} layers", self.name(key), values.len()));
+            return Err(KeyError::TooFewLayers { key: self.name(key), entries: values.len(), layers });
         }
         values[..layers].iter().map(|value| self.bounded(key, *value)).collect::<Result<_, _>>().map(Some)
     }
 
     /// The value shared by all `values`, which came from `key`. `None` if there are no values.
-    pub fn common<T: PartialEq>(&self, key: &str, values: impl IntoIterator<Item = T>) -> Result<Option<T>, String> {
+    pub fn common<T: PartialEq>(&self, key: &str, values: impl IntoIterator<Item = T>) -> Result<Option<T>, KeyError> {
         let mut values = values.into_iter();
         let first = values.next();
         match values.all(|value| Some(value) == first) {
             true => Ok(first),
-            false => {
-                Err(format!("metadata key {} differs between layers, which coel does not compute", self.name(key)))
-            }
+            false => Err(KeyError::DiffersBetweenLayers { key: self.name(key) }),
         }
     }
 
     /// A count that may be given per layer, but is the same in all.
-    pub fn uniform(&self, key: &str, layers: usize) -> Result<Option<usize>, String> {
+    pub fn uniform(&self, key: &str, layers: usize) -> Result<Option<usize>, KeyError> {
         self.common(key, self.per_layer(key, layers)?.unwrap_or_default())
     }
 
     /// Like [`uniform`](Self::uniform), but ignores the zeros of layers that lack the block.
-    pub fn where_present(&self, key: &str, layers: usize) -> Result<Option<usize>, String> {
+    pub fn where_present(&self, key: &str, layers: usize) -> Result<Option<usize>, KeyError> {
         self.common(key, self.per_layer(key, layers)?.into_iter().flatten().filter(|count| *count > 0))
     }
 
     /// Like [`uniform`](Self::uniform), for a float.
-    pub fn uniform_float(&self, key: &str) -> Result<Option<f64>, String> {
+    pub fn uniform_float(&self, key: &str) -> Result<Option<f64>, KeyError> {
         if !self.is_array(key) {
             return self.float(key);
         }
-        let values = self.metadata.floats(&self.name(key))?.unwrap_or_default();
+        let values = self.metadata.get_floats(&self.name(key))?.unwrap_or_default();
         self.finite(key, self.common(key, values)?)
     }
 
     /// A required array of `length` integers from 0 to 2^63 - 1.
-    pub fn list(&self, key: &str, length: usize) -> Result<Vec<u64>, String> {
+    pub fn list(&self, key: &str, length: usize) -> Result<Vec<u64>, KeyError> {
         let name = self.name(key);
-        let values = self.metadata.integers(&name)?.ok_or_else(|| self.missing(key))?;
+        let values = self.metadata.get_integers(&name)?.ok_or_else(|| self.missing(key))?;
         if values.len() != length {
-            return Err(format!("metadata key {name} has {} entries, not {length}", values.len()));
+            return Err(KeyError::WrongLength { key: name, entries: values.len(), expected: length });
         }
-        let unsigned = |value| u64::try_from(value).map_err(|_| format!("metadata key {name} has the entry {value}"));
+        let unsigned =
+            |value: i64| u64::try_from(value).map_err(|_| KeyError::NegativeEntry { key: name.clone(), value });
         values.into_iter().map(unsigned).collect()
     }
 
-    pub fn missing(&self, key: &str) -> String {
-        format!("metadata key {} is missing", self.name(key))
+    pub fn missing(&self, key: &str) -> KeyError {
+        KeyError::Missing { key: self.name(key) }
     }
 
-    fn bounded(&self, key: &str, value: i64) -> Result<usize, String> {
+    fn bounded(&self, key: &str, value: i64) -> Result<usize, KeyError> {
         match value {
             0..=SIZE_MAX => Ok(value as usize),
-            _ => Err(format!("metadata key {} is {value}; it must be between 0 and 2^24", self.name(key))),
+            _ => Err(KeyError::OutOfRange { key: self.name(key), value }),
         }
     }
 }

@@ -200,7 +200,7 @@ impl<'a> Mapper<'a> {
         let whole = self.table.bytes(*shard, info);
         let mut start = 0;
         for TensorSpec { name, shape } in pieces {
-            let length = kind.bytes(&shape).map_err(invalid)? as usize;
+            let length = kind.bytes(&shape).map_err(|error| invalid(error.to_string()))? as usize;
             let bytes = whole.slice(start..start + length).expect("the pieces make up the whole");
             let element = ElementType::Weight(dtype);
             let offset = info.offset + start as u64;

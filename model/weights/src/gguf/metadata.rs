@@ -5,6 +5,29 @@
 
 use std::collections::BTreeMap;
 
+/// A metadata key that is missing or has an unusable value. `key` is the whole key, with its prefix.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum KeyError {
+    #[error("metadata key {key} is missing")]
+    Missing { key: String },
+    #[error("metadata key {key} is {found}, not {expected}")]
+    WrongType { key: String, found: String, expected: &'static str },
+    #[error("metadata key {key} is 0")]
+    Zero { key: String },
+    #[error("metadata key {key} is {value}; it must be between 0 and 2^24")]
+    OutOfRange { key: String, value: i64 },
+    #[error("metadata key {key} is {value}")]
+    NotFinite { key: String, value: f32 },
+    #[error("metadata key {key} has {entries} entries for {layers} layers")]
+    TooFewLayers { key: String, entries: usize, layers: usize },
+    #[error("metadata key {key} differs between layers, which coel does not compute")]
+    DiffersBetweenLayers { key: String },
+    #[error("metadata key {key} has {entries} entries, not {expected}")]
+    WrongLength { key: String, entries: usize, expected: usize },
+    #[error("metadata key {key} has the entry {value}")]
+    NegativeEntry { key: String, value: i64 },
+}
+
 /// The type of a metadata value. The discriminant is its id in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -168,49 +191,80 @@ impl Metadata {
     }
 
     pub fn string(&self, key: &str) -> Result<Option<&str>, String> {
+        self.get_string(key).map_err(|error| error.to_string())
+    }
+
+    pub fn integer(&self, key: &str) -> Result<Option<i64>, String> {
+        self.get_integer(key).map_err(|error| error.to_string())
+    }
+
+    pub fn float(&self, key: &str) -> Result<Option<f32>, String> {
+        self.get_float(key).map_err(|error| error.to_string())
+    }
+
+    pub fn boolean(&self, key: &str) -> Result<Option<bool>, String> {
+        self.get_boolean(key).map_err(|error| error.to_string())
+    }
+
+    pub fn strings(&self, key: &str) -> Result<Option<&[String]>, String> {
+        self.get_strings(key).map_err(|error| error.to_string())
+    }
+
+    pub fn floats(&self, key: &str) -> Result<Option<Vec<f32>>, String> {
+        self.get_floats(key).map_err(|error| error.to_string())
+    }
+
+    /// An array of integers. Booleans count as 0 and 1.
+    pub fn integers(&self, key: &str) -> Result<Option<Vec<i64>>, String> {
+        self.get_integers(key).map_err(|error| error.to_string())
+    }
+}
+
+/// The getters above, with typed errors.
+impl Metadata {
+    pub(crate) fn get_string(&self, key: &str) -> Result<Option<&str>, KeyError> {
         self.read(key, "a string", |value| match value {
             Stored::String(text) => Some(text.as_str()),
             _ => None,
         })
     }
 
-    pub fn integer(&self, key: &str) -> Result<Option<i64>, String> {
+    pub(crate) fn get_integer(&self, key: &str) -> Result<Option<i64>, KeyError> {
         self.read(key, "an integer below 2^63", |value| match value {
             Stored::Number(kind, bytes) => kind.integer(bytes),
             _ => None,
         })
     }
 
-    pub fn float(&self, key: &str) -> Result<Option<f32>, String> {
+    pub(crate) fn get_float(&self, key: &str) -> Result<Option<f32>, KeyError> {
         self.read(key, "a number", |value| match value {
             Stored::Number(kind, bytes) => kind.float(bytes),
             _ => None,
         })
     }
 
-    pub fn boolean(&self, key: &str) -> Result<Option<bool>, String> {
+    pub(crate) fn get_boolean(&self, key: &str) -> Result<Option<bool>, KeyError> {
         self.read(key, "a boolean", |value| match value {
             Stored::Number(kind, bytes) => kind.integer(bytes).map(|value| value != 0),
             _ => None,
         })
     }
 
-    pub fn strings(&self, key: &str) -> Result<Option<&[String]>, String> {
+    pub(crate) fn get_strings(&self, key: &str) -> Result<Option<&[String]>, KeyError> {
         self.read(key, "an array of strings", |value| match value {
             Stored::Strings(texts) => Some(texts.as_slice()),
             _ => None,
         })
     }
 
-    pub fn floats(&self, key: &str) -> Result<Option<Vec<f32>>, String> {
+    pub(crate) fn get_floats(&self, key: &str) -> Result<Option<Vec<f32>>, KeyError> {
         self.read(key, "an array of numbers", |value| match value {
             Stored::Numbers(kind, bytes) => bytes.chunks_exact(kind.size()?).map(|one| kind.float(one)).collect(),
             _ => None,
         })
     }
 
-    /// An array of integers. Booleans count as 0 and 1.
-    pub fn integers(&self, key: &str) -> Result<Option<Vec<i64>>, String> {
+    pub(crate) fn get_integers(&self, key: &str) -> Result<Option<Vec<i64>>, KeyError> {
         self.read(key, "an array of integers", |value| match value {
             Stored::Numbers(kind, bytes) => bytes.chunks_exact(kind.size()?).map(|one| kind.integer(one)).collect(),
             _ => None,
@@ -220,13 +274,13 @@ impl Metadata {
     fn read<'a, T>(
         &'a self,
         key: &str,
-        expected: &str,
+        expected: &'static str,
         convert: impl FnOnce(&'a Stored) -> Option<T>,
-    ) -> Result<Option<T>, String> {
+    ) -> Result<Option<T>, KeyError> {
         let Some(value) = self.0.get(key) else { return Ok(None) };
         match convert(&value.0) {
             Some(converted) => Ok(Some(converted)),
-            None => Err(format!("metadata key {key} is {}, not {expected}", value.describe())),
+            None => Err(KeyError::WrongType { key: key.to_owned(), found: value.describe(), expected }),
         }
     }
 }

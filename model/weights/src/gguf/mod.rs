@@ -7,13 +7,13 @@
 //!
 //! [`Checkpoint::open`](crate::checkpoint::Checkpoint::open) is the entry point. `docs/design/gguf.md` has the mapping.
 
-mod config;
+pub(crate) mod config;
 mod convert;
 mod find;
 mod header;
 pub(crate) mod keys;
 mod mapping;
-mod metadata;
+pub(crate) mod metadata;
 pub(crate) mod model;
 mod names;
 mod ollama;

@@ -1,18 +1,37 @@
 //! A GGUF model: its configuration, its generated files and its tensors, checked against one another.
 
 use super::{
-    Metadata, config, header, mapping, ollama,
+    Metadata,
+    config::{self, error::ArchitectureError},
+    header, mapping,
+    metadata::KeyError,
+    ollama,
     table::{Shards, Table},
     tokenizer,
 };
 use crate::{
-    config::ModelSpec,
+    config::{ConfigError, ModelSpec},
     error::LoadError,
     memory::WeightBytes,
     model_files::FILES,
     mtp::{self, MtpSpec},
     tensors::Tensors,
 };
+
+/// A well-formed file that is not a usable language model.
+#[derive(Debug, thiserror::Error)]
+enum ModelError {
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error(transparent)]
+    Architecture(#[from] ArchitectureError),
+    #[error("it is an embedding model, which generates no text; serve it with `coel model import`")]
+    Embedder,
+    #[error("its metadata describes a model that coel does not run: {0}")]
+    Config(ConfigError),
+    #[error("tensor token_embd.weight has {rows} rows for {tokens} tokens")]
+    Vocabulary { rows: usize, tokens: usize },
+}
 
 pub(crate) struct Model {
     pub spec: ModelSpec,
@@ -28,25 +47,18 @@ impl Model {
     /// Reads the headers of `shards`, which must not be empty. No weight is read.
     pub fn read(shards: Shards) -> Result<Self, LoadError> {
         // Check this first: a new architecture often has new tensor types too, whose parse error would be less helpful.
-        check_gguf_architecture(shards[0].1.as_slice()).map_err(|why| LoadError::invalid(&shards[0].0, why))?;
+        let (file, first) = &shards[0];
+        check_gguf_architecture(first.as_slice()).map_err(invalid(file))?;
         let (mut metadata, mut table) = Table::read(shards)?;
-        let template = ollama::translate(&mut metadata, &mut table);
-        let invalid = |why: String| LoadError::invalid(table.file(), why);
-        let template = template.map_err(invalid)?;
-        let architecture = config::architecture(&metadata).map_err(|why| match is_embedder_gguf(&metadata) {
-            true => {
-                invalid("it is an embedding model, which generates no text; serve it with `coel model import`".into())
-            }
-            false => invalid(why),
-        })?;
-        let text = config::generate(&metadata, &table).map_err(invalid)?;
-        let spec = ModelSpec::from_bytes(&text)
-            .map_err(|error| invalid(format!("its metadata describes a model that coel does not run: {error}")))?;
-        let blocks = metadata.integer(&format!("{architecture}.block_count")).map_err(invalid)?.unwrap_or(0);
+        let template = ollama::translate(&mut metadata, &mut table).map_err(invalid(file))?;
+        let architecture = language_architecture(&metadata).map_err(invalid(file))?;
+        let text = config::generate(&metadata, architecture, &table).map_err(invalid(file))?;
+        let spec = ModelSpec::from_bytes(&text).map_err(ModelError::Config).map_err(invalid(file))?;
+        let blocks = metadata.get_integer(&format!("{architecture}.block_count")).map_err(invalid(file))?.unwrap_or(0);
         let tensors = mapping::tensors(&spec, architecture, blocks as usize, &table)?;
         let mtp = MtpSpec::of(&spec).and_then(|mtp| mtp::usable(mapping::mtp_tensors(&mtp, architecture, &table)));
-        check_vocabulary(&metadata, spec.config().vocab_size).map_err(invalid)?;
-        let mut files = tokenizer::files(&metadata).map_err(invalid)?;
+        check_vocabulary(&metadata, spec.config().vocab_size).map_err(invalid(file))?;
+        let mut files = tokenizer::files(&metadata).map_err(invalid(file))?;
         files.push(("config.json", text));
         files.extend(template.map(|template| ("chat_template.json", template)));
         files.sort_by_key(|(name, _)| FILES.iter().position(|known| known == name).unwrap_or(FILES.len()));
@@ -57,6 +69,19 @@ impl Model {
             mtp,
             files: files.into_iter().map(|(name, bytes)| (name.to_owned(), bytes)).collect(),
         })
+    }
+}
+
+/// For `map_err`: attributes an error to `file`.
+fn invalid<E: std::error::Error + Send + Sync + 'static>(file: &str) -> impl FnOnce(E) -> LoadError {
+    move |error| LoadError::invalid(file, error)
+}
+
+/// The architecture of a supported language model.
+fn language_architecture(metadata: &Metadata) -> Result<&'static str, ModelError> {
+    match config::architecture(metadata) {
+        Err(_) if is_embedder_gguf(metadata) => Err(ModelError::Embedder),
+        found => Ok(found?),
     }
 }
 
@@ -76,14 +101,15 @@ pub fn gguf_tensors_where(
 
 /// Whether the file is an embedding model or a reranker: it has a pooling type, or is a variant of BERT.
 pub fn is_embedder_gguf(metadata: &Metadata) -> bool {
-    let Ok(Some(architecture)) = metadata.string("general.architecture") else { return false };
-    architecture.contains("bert") || matches!(metadata.integer(&format!("{architecture}.pooling_type")), Ok(Some(1..)))
+    let Ok(Some(architecture)) = metadata.get_string("general.architecture") else { return false };
+    architecture.contains("bert")
+        || matches!(metadata.get_integer(&format!("{architecture}.pooling_type")), Ok(Some(1..)))
 }
 
 /// Fails if the start of a file shows that it is neither a supported language model nor an embedding model.
-pub fn check_gguf_architecture(prefix: &[u8]) -> Result<(), String> {
+pub fn check_gguf_architecture(prefix: &[u8]) -> Result<(), ArchitectureError> {
     let metadata = header::leading_metadata(prefix);
-    match metadata.string("general.architecture")? {
+    match metadata.get_string("general.architecture")? {
         Some(found) if !ollama::translates(found) && !is_embedder_gguf(&metadata) => {
             config::architecture(&metadata).map(drop)
         }
@@ -91,9 +117,9 @@ pub fn check_gguf_architecture(prefix: &[u8]) -> Result<(), String> {
     }
 }
 
-fn check_vocabulary(metadata: &Metadata, rows: usize) -> Result<(), String> {
-    match metadata.strings("tokenizer.ggml.tokens")?.map_or(0, <[String]>::len) {
-        tokens if tokens > rows => Err(format!("tensor token_embd.weight has {rows} rows for {tokens} tokens")),
+fn check_vocabulary(metadata: &Metadata, rows: usize) -> Result<(), ModelError> {
+    match metadata.get_strings("tokenizer.ggml.tokens")?.map_or(0, <[String]>::len) {
+        tokens if tokens > rows => Err(ModelError::Vocabulary { rows, tokens }),
         _ => Ok(()),
     }
 }

@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::{
     Metadata,
+    metadata::KeyError,
     table::{Table, layer_of},
 };
 
@@ -19,12 +20,23 @@ const END_IDS: &str = "tokenizer.ggml.eos_token_ids";
 /// file. They are not part of the language model.
 const UNUSED: [&str; 5] = ["v.", "a.", "mm.", "model.vision_tower.", "mtp."];
 
+/// An Ollama file that cannot be translated.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OllamaError {
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error("it is an early Ollama file with interleaved gate and up rows; update it with `ollama pull`")]
+    InterleavedExperts,
+    #[error("metadata key {key} is {found}, and coel reads value heads only in llama.cpp's order")]
+    ValueHeadOrder { key: String, found: bool },
+}
+
 struct Family {
     /// Ollama's name of the architecture, and llama.cpp's.
     architecture: (&'static str, &'static str),
     /// Ollama's and llama.cpp's names of the tensors that differ, without the `blk.N.` prefix.
     tensors: &'static [(&'static str, &'static str)],
-    fix_keys: fn(&mut Metadata, &Table) -> Result<(), String>,
+    fix_keys: fn(&mut Metadata, &Table) -> Result<(), OllamaError>,
     /// A token that the built-in chat template needs, and that template.
     template: Option<(&'static str, &'static str)>,
 }
@@ -83,8 +95,8 @@ pub(super) fn translates(architecture: &str) -> bool {
 
 /// Rewrites the header if it is Ollama's. Ollama renders prompts in Go, so its files may lack a chat template. In that
 /// case this returns a built-in one as `chat_template.json`, which is not part of the model id.
-pub(super) fn translate(metadata: &mut Metadata, table: &mut Table) -> Result<Option<Vec<u8>>, String> {
-    let found = metadata.string(ARCHITECTURE)?.unwrap_or_default();
+pub(super) fn translate(metadata: &mut Metadata, table: &mut Table) -> Result<Option<Vec<u8>>, OllamaError> {
+    let found = metadata.get_string(ARCHITECTURE)?.unwrap_or_default();
     let Some(family) = FAMILIES.iter().find(|one| one.architecture.0 == found || one.architecture.1 == found) else {
         return Ok(None);
     };
@@ -103,8 +115,8 @@ pub(super) fn translate(metadata: &mut Metadata, table: &mut Table) -> Result<Op
     }
     let Some((marker, template)) = family.template else { return Ok(None) };
     let needs_template = (is_translated || metadata.get(END_IDS).is_some())
-        && metadata.string("tokenizer.chat_template")?.is_none_or(str::is_empty)
-        && metadata.strings(TOKENS)?.unwrap_or_default().iter().any(|token| token == marker);
+        && metadata.get_string("tokenizer.chat_template")?.is_none_or(str::is_empty)
+        && metadata.get_strings(TOKENS)?.unwrap_or_default().iter().any(|token| token == marker);
     Ok(needs_template.then(|| json!({"chat_template": template}).to_string().into()))
 }
 
@@ -130,18 +142,18 @@ fn fix_tensors(table: &mut Table, names: &[(&str, &str)]) -> bool {
     table.tensors.len() < count || !renames.is_empty()
 }
 
-fn fix_tokens(metadata: &mut Metadata) -> Result<(), String> {
+fn fix_tokens(metadata: &mut Metadata) -> Result<(), KeyError> {
     const TYPES: &str = "tokenizer.ggml.token_type";
     const UNUSED_TYPE: i32 = 5;
     let keys = ["eos", "eot", "eom"].map(|name| format!("tokenizer.ggml.{name}_token_id"));
-    let mut ends = metadata.integers(END_IDS)?.unwrap_or_default();
-    ends.retain(|id| keys.iter().all(|key| metadata.integer(key) != Ok(Some(*id))));
+    let mut ends = metadata.get_integers(END_IDS)?.unwrap_or_default();
+    ends.retain(|id| keys.iter().all(|key| metadata.get_integer(key) != Ok(Some(*id))));
     let free: Vec<_> = keys.iter().filter(|key| metadata.get(key).is_none()).collect();
     for (key, id) in free.into_iter().zip(ends.into_iter().filter_map(|id| u32::try_from(id).ok())) {
         metadata.insert(key, id);
     }
     // Ollama pads the vocabulary with user-defined tokens. Mark them unused, so that prompt text cannot match them.
-    if let (Some(tokens), Some(types)) = (metadata.strings(TOKENS)?, metadata.integers(TYPES)?) {
+    if let (Some(tokens), Some(types)) = (metadata.get_strings(TOKENS)?, metadata.get_integers(TYPES)?) {
         let real = tokens.len() - tokens.iter().rev().take_while(|token| token.starts_with("[PAD")).count();
         let types = types.into_iter().enumerate().map(|(id, kind)| if id < real { kind as i32 } else { UNUSED_TYPE });
         metadata.insert(TYPES, types.collect::<Vec<_>>());
@@ -149,10 +161,10 @@ fn fix_tokens(metadata: &mut Metadata) -> Result<(), String> {
     Ok(())
 }
 
-fn gpt_oss(metadata: &mut Metadata, table: &Table) -> Result<(), String> {
+fn gpt_oss(metadata: &mut Metadata, table: &Table) -> Result<(), OllamaError> {
     const SCALING: &str = "gpt-oss.rope.scaling.type";
     if table.any_layer_has("ffn_gate_up_exps.weight") || table.any_layer_has("ffn_gate_up_exps.bias") {
-        return Err("it is an early Ollama file with interleaved gate and up rows; update it with `ollama pull`".into());
+        return Err(OllamaError::InterleavedExperts);
     }
     if metadata.get(SCALING).is_none() {
         metadata.insert(SCALING, "yarn");
@@ -161,18 +173,16 @@ fn gpt_oss(metadata: &mut Metadata, table: &Table) -> Result<(), String> {
     Ok(())
 }
 
-fn qwen3_5(metadata: &mut Metadata, _: &Table) -> Result<(), String> {
-    let architecture = metadata.string(ARCHITECTURE)?.unwrap_or_default();
+fn qwen3_5(metadata: &mut Metadata, _: &Table) -> Result<(), OllamaError> {
+    let architecture = metadata.get_string(ARCHITECTURE)?.unwrap_or_default();
     let [kv_heads, recurrent_layers, reordered] =
         ["attention.head_count_kv", "attention.recurrent_layers", "ssm.v_head_reordered"]
             .map(|key| format!("{architecture}.{key}"));
-    if let Some(found) = metadata.boolean(&reordered)?.filter(|found| *found == (architecture == "qwen3next")) {
-        return Err(format!(
-            "metadata key {reordered} is {found}, and coel reads value heads only in llama.cpp's order"
-        ));
+    if let Some(found) = metadata.get_boolean(&reordered)?.filter(|found| *found == (architecture == "qwen3next")) {
+        return Err(OllamaError::ValueHeadOrder { key: reordered, found });
     }
     // Recurrent layers have 0 KV heads.
-    if let Ok(Some(heads)) = metadata.integers(&kv_heads)
+    if let Ok(Some(heads)) = metadata.get_integers(&kv_heads)
         && heads.contains(&0)
     {
         let recurrent: Vec<_> = heads.iter().map(|count| *count == 0).collect();
@@ -183,9 +193,9 @@ fn qwen3_5(metadata: &mut Metadata, _: &Table) -> Result<(), String> {
 }
 
 /// Relabels the tokenizer. Ollama labels it as SentencePiece, although its scores are only the token ids.
-fn gemma4(metadata: &mut Metadata, _: &Table) -> Result<(), String> {
+fn gemma4(metadata: &mut Metadata, _: &Table) -> Result<(), OllamaError> {
     const MODEL: &str = "tokenizer.ggml.model";
-    if metadata.string(MODEL)? == Some("llama") {
+    if metadata.get_string(MODEL)? == Some("llama") {
         metadata.insert(MODEL, "gemma4");
     }
     Ok(())
@@ -193,7 +203,7 @@ fn gemma4(metadata: &mut Metadata, _: &Table) -> Result<(), String> {
 
 /// Removes the `_mla` keys. Ollama stores the head sizes under the plain keys and the cached row's sizes under `_mla`,
 /// while llama.cpp does the reverse.
-fn glm(metadata: &mut Metadata, _: &Table) -> Result<(), String> {
+fn glm(metadata: &mut Metadata, _: &Table) -> Result<(), OllamaError> {
     metadata.remove("deepseek2.attention.key_length_mla");
     metadata.remove("deepseek2.attention.value_length_mla");
     metadata.insert(PRE_TOKENIZER, "glm4");

@@ -3,10 +3,34 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Header, HeaderError, Metadata, TensorInfo,
+    Header, Metadata, TensorInfo, TensorType,
     header::{ROPE_FREQS, ROPE_FREQS_BYTES_MAX},
+    metadata::KeyError,
 };
 use crate::{error::LoadError, memory::WeightBytes};
+
+/// A tensor that the configuration is derived from is missing or unusable.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TensorError {
+    #[error("tensor {name} is missing")]
+    Missing { name: String },
+    #[error("tensor {ROPE_FREQS} is {kind} of shape {shape:?}; the metadata implies {pairs} floats")]
+    RopeShape { kind: TensorType, shape: Vec<usize>, pairs: usize },
+    #[error("tensor {ROPE_FREQS} has the value {value}, which is not a positive number")]
+    RopeValue { value: f32 },
+}
+
+/// A file whose metadata does not fit its position among the shards.
+#[derive(Debug, thiserror::Error)]
+enum ShardError {
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error(
+        "it is shard {number} of {total}, but its name does not say so; shards must be named \
+         NAME-{number:05}-of-{total:05}.gguf"
+    )]
+    Misnamed { number: i64, total: i64 },
+}
 
 /// The shards of a model in order: each file's name for messages, and its bytes.
 pub(super) type Shards<'a> = &'a [(String, WeightBytes)];
@@ -26,9 +50,9 @@ impl<'a> Table<'a> {
         for (index, (file, bytes)) in shards.iter().enumerate() {
             let parsed = Header::parse(bytes.as_slice(), bytes.len() as u64);
             bytes.intact()?;
-            let header = parsed.map_err(|error: HeaderError| LoadError::invalid(file, error.to_string()))?;
+            let header = parsed.map_err(|error| LoadError::invalid(file, error))?;
             bytes.slice(0..header.bytes as usize).iter().for_each(WeightBytes::release);
-            check_shard(&header.metadata, index, shards.len()).map_err(|why| LoadError::invalid(file, why))?;
+            check_shard(&header.metadata, index, shards.len()).map_err(|error| LoadError::invalid(file, error))?;
             for tensor in header.tensors {
                 if let Some((other, twin)) = tensors.insert(tensor.name.clone(), (index, tensor)) {
                     let file = file.clone();
@@ -56,8 +80,8 @@ impl<'a> Table<'a> {
     }
 
     /// A dimension of the tensor `name`, counted from the last: 0 is its columns and 1 its rows.
-    pub fn side(&self, name: &str, from_last: usize) -> Result<usize, String> {
-        let (_, tensor) = self.tensors.get(name).ok_or_else(|| format!("tensor {name} is missing"))?;
+    pub fn side(&self, name: &str, from_last: usize) -> Result<usize, TensorError> {
+        let (_, tensor) = self.tensors.get(name).ok_or_else(|| TensorError::Missing { name: name.to_owned() })?;
         Ok(tensor.shape.iter().rev().nth(from_last).copied().unwrap_or(1))
     }
 
@@ -68,19 +92,16 @@ impl<'a> Table<'a> {
     }
 
     /// The divisors of the `pairs` rotary frequencies, if the file has them.
-    pub fn rope_freqs(&self, pairs: usize) -> Result<Option<Vec<f32>>, String> {
+    pub fn rope_freqs(&self, pairs: usize) -> Result<Option<Vec<f32>>, TensorError> {
         let Some((shard, tensor)) = self.tensors.get(ROPE_FREQS) else { return Ok(None) };
         let fits = tensor.shape == [pairs] && tensor.bytes <= ROPE_FREQS_BYTES_MAX;
         let Some(dtype) = tensor.kind.dtype().filter(|_| fits) else {
-            let TensorInfo { kind, shape, .. } = tensor;
-            return Err(format!(
-                "tensor {ROPE_FREQS} is {kind} of shape {shape:?}; the metadata implies {pairs} floats"
-            ));
+            return Err(TensorError::RopeShape { kind: tensor.kind, shape: tensor.shape.clone(), pairs });
         };
         let mut divisors = vec![0.0; pairs];
         dtype.widen(self.bytes(*shard, tensor).as_slice(), &mut divisors);
         match divisors.iter().find(|divisor| !(divisor.is_finite() && **divisor > 0.0)) {
-            Some(bad) => Err(format!("tensor {ROPE_FREQS} has the value {bad}, which is not a positive number")),
+            Some(&value) => Err(TensorError::RopeValue { value }),
             None => Ok(Some(divisors)),
         }
     }
@@ -93,14 +114,11 @@ pub(super) fn layer_of(name: &str) -> Option<(usize, &str)> {
 }
 
 /// Checks that a file is shard `index` of `count`. Merged files have a `split.count` of 0.
-fn check_shard(metadata: &Metadata, index: usize, count: usize) -> Result<(), String> {
-    let total = metadata.integer("split.count")?.unwrap_or(1).max(1);
-    let number = metadata.integer("split.no")?.filter(|_| total > 1).unwrap_or(0).saturating_add(1);
+fn check_shard(metadata: &Metadata, index: usize, count: usize) -> Result<(), ShardError> {
+    let total = metadata.get_integer("split.count")?.unwrap_or(1).max(1);
+    let number = metadata.get_integer("split.no")?.filter(|_| total > 1).unwrap_or(0).saturating_add(1);
     match (number, total) == (index as i64 + 1, count as i64) {
         true => Ok(()),
-        false => Err(format!(
-            "it is shard {number} of {total}, but its name does not say so; shards must be named \
-             NAME-{number:05}-of-{total:05}.gguf"
-        )),
+        false => Err(ShardError::Misnamed { number, total }),
     }
 }

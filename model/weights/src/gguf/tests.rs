@@ -188,7 +188,8 @@ fn unsupported_architecture_is_detected_from_a_prefix() {
     assert!((0..1000).all(|end| model::check_gguf_architecture(&file[..end]).is_ok()));
     writer.metadata.insert("general.architecture", "mamba");
     writer.tensors[0].kind.number = 99;
-    assert!(model::check_gguf_architecture(&writer.to_bytes()[..100]).unwrap_err().contains("\"mamba\""));
+    let error = model::check_gguf_architecture(&writer.to_bytes()[..100]).unwrap_err();
+    assert!(error.to_string().contains("\"mamba\""), "{error}");
     check_refused(writer.to_bytes(), &["unsupported GGUF architecture \"mamba\""]);
 }
 

@@ -4,6 +4,7 @@
 //! part of the model's id, so a change to their bytes changes the id of every GGUF model.
 
 pub(crate) mod embedder;
+pub(crate) mod error;
 mod merges;
 mod pre_tokenizers;
 mod vocabulary;
@@ -11,7 +12,8 @@ mod vocabulary;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use super::Metadata;
+use super::{Metadata, metadata::KeyError};
+use error::TokenizerError;
 use merges::Merge;
 use vocabulary::{Vocabulary, key};
 
@@ -58,22 +60,22 @@ struct Bpe<'a> {
 
 /// `tokenizer.json`, `tokenizer_config.json` with the chat templates, and `generation_config.json`. Empty if the
 /// metadata has no tokenizer.
-pub(super) fn files(metadata: &Metadata) -> Result<Vec<(&'static str, Vec<u8>)>, String> {
-    let Some(model) = metadata.string(&key("model"))?.filter(|model| !["none", "no_vocab"].contains(model)) else {
+pub(super) fn files(metadata: &Metadata) -> Result<Vec<(&'static str, Vec<u8>)>, TokenizerError> {
+    let Some(model) = metadata.get_string(&key("model"))?.filter(|model| !["none", "no_vocab"].contains(model)) else {
         return Ok(Vec::new());
     };
     let read = match model {
         "gpt2" => byte_level,
         "llama" => sentencepiece,
         "gemma4" => gemma,
-        _ => return Err(format!("unsupported tokenizer `{model}`; supported are gpt2, llama and gemma4")),
+        _ => return Err(TokenizerError::UnsupportedModel { model: model.to_owned() }),
     };
     let vocabulary = Vocabulary::read(metadata, model == "llama")?;
     let Pipeline { normalizer, pre_tokenizer, decoder, merges, byte_fallback, ignore_merges, adds_bos } =
         read(metadata, &vocabulary)?;
     // Gemma 4 needs BOS, although its early files set `add_bos_token` to false.
-    let adds_bos = model == "gemma4" || metadata.boolean(&key("add_bos_token"))?.unwrap_or(adds_bos);
-    let adds_eos = metadata.boolean(&key("add_eos_token"))?.unwrap_or(false);
+    let adds_bos = model == "gemma4" || metadata.get_boolean(&key("add_bos_token"))?.unwrap_or(adds_bos);
+    let adds_eos = metadata.get_boolean(&key("add_eos_token"))?.unwrap_or(false);
     let post_processor =
         post_processor(&vocabulary, vocabulary.bos.filter(|_| adds_bos), vocabulary.eos.filter(|_| adds_eos));
     let tokenizer = TokenizerFile {
@@ -86,14 +88,14 @@ pub(super) fn files(metadata: &Metadata) -> Result<Vec<(&'static str, Vec<u8>)>,
         model: Bpe { byte_fallback, ignore_merges, vocab: &vocabulary, merges },
     };
     Ok(vec![
-        ("tokenizer.json", serde_json::to_vec(&tokenizer).map_err(|error| error.to_string())?),
+        ("tokenizer.json", serde_json::to_vec(&tokenizer)?),
         ("tokenizer_config.json", format!("{:#}\n", tokenizer_config(metadata, &vocabulary)?).into()),
         ("generation_config.json", format!("{:#}\n", generation_config(metadata, &vocabulary)?).into()),
     ])
 }
 
-fn byte_level<'a>(metadata: &'a Metadata, vocabulary: &'a Vocabulary) -> Result<Pipeline<'a>, String> {
-    let name = metadata.string(&key("pre"))?.filter(|name| !name.is_empty()).unwrap_or_else(|| {
+fn byte_level<'a>(metadata: &'a Metadata, vocabulary: &'a Vocabulary) -> Result<Pipeline<'a>, TokenizerError> {
+    let name = metadata.get_string(&key("pre"))?.filter(|name| !name.is_empty()).unwrap_or_else(|| {
         tracing::warn!("the GGUF file names no pre-tokenizer, which can degrade the output; use a newer conversion");
         "default"
     });
@@ -111,12 +113,12 @@ fn byte_level<'a>(metadata: &'a Metadata, vocabulary: &'a Vocabulary) -> Result<
     })
 }
 
-fn sentencepiece<'a>(metadata: &'a Metadata, vocabulary: &'a Vocabulary) -> Result<Pipeline<'a>, String> {
-    let has_prefix = metadata.boolean(&key("add_space_prefix"))?.unwrap_or(true);
+fn sentencepiece<'a>(metadata: &'a Metadata, vocabulary: &'a Vocabulary) -> Result<Pipeline<'a>, TokenizerError> {
+    let has_prefix = metadata.get_boolean(&key("add_space_prefix"))?.unwrap_or(true);
     Ok(with_escaped_spaces(merges::from_scores(metadata, vocabulary)?, has_prefix))
 }
 
-fn gemma<'a>(metadata: &'a Metadata, vocabulary: &'a Vocabulary) -> Result<Pipeline<'a>, String> {
+fn gemma<'a>(metadata: &'a Metadata, vocabulary: &'a Vocabulary) -> Result<Pipeline<'a>, TokenizerError> {
     Ok(Pipeline { pre_tokenizer: split(r"\n+"), ..with_escaped_spaces(merges::listed(metadata, vocabulary)?, false) })
 }
 
@@ -166,7 +168,7 @@ fn post_processor(vocabulary: &Vocabulary, before: Option<usize>, after: Option<
     })
 }
 
-fn tokenizer_config(metadata: &Metadata, vocabulary: &Vocabulary) -> Result<Value, String> {
+fn tokenizer_config(metadata: &Metadata, vocabulary: &Vocabulary) -> Result<Value, KeyError> {
     let mut config = json!({"tokenizer_class": "PreTrainedTokenizerFast"});
     let Vocabulary { bos, eos, unknown, padding, .. } = *vocabulary;
     for (name, id) in [("bos_token", bos), ("eos_token", eos), ("unk_token", unknown), ("pad_token", padding)] {
@@ -182,7 +184,7 @@ fn tokenizer_config(metadata: &Metadata, vocabulary: &Vocabulary) -> Result<Valu
             rest => rest.and_then(|rest| rest.strip_prefix('.')),
         };
         if let Some(name) = name {
-            templates.extend(metadata.string(key)?.filter(|text| !text.is_empty()).map(|text| (name, text)));
+            templates.extend(metadata.get_string(key)?.filter(|text| !text.is_empty()).map(|text| (name, text)));
         }
     }
     match templates[..] {
@@ -196,16 +198,18 @@ fn tokenizer_config(metadata: &Metadata, vocabulary: &Vocabulary) -> Result<Valu
     Ok(config)
 }
 
-fn generation_config(metadata: &Metadata, vocabulary: &Vocabulary) -> Result<Value, String> {
+fn generation_config(metadata: &Metadata, vocabulary: &Vocabulary) -> Result<Value, KeyError> {
     let mut config = json!({"eos_token_id": vocabulary.ends});
     if let Some(id) = vocabulary.bos {
         config["bos_token_id"] = id.into();
     }
-    if let Some(count) = metadata.integer("general.sampling.top_k")? {
+    if let Some(count) = metadata.get_integer("general.sampling.top_k")? {
         config["top_k"] = count.max(0).into();
     }
     for (stored, name) in SAMPLING {
-        if let Some(value) = metadata.float(&format!("general.sampling.{stored}"))?.filter(|value| value.is_finite()) {
+        if let Some(value) =
+            metadata.get_float(&format!("general.sampling.{stored}"))?.filter(|value| value.is_finite())
+        {
             // Convert through the shortest decimal, so that 0.6 does not become 0.6000000238418579.
             config[name] = value.to_string().parse::<f64>().ok().into();
         }

@@ -79,6 +79,17 @@ pub struct TensorType {
     block_bytes: usize,
 }
 
+/// A shape that a tensor of some type cannot have. The message is a phrase that follows the tensor's name.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ShapeError {
+    #[error("has rows that are not whole {kind} blocks of {} elements", kind.block_cols)]
+    PartialBlocks { kind: TensorType },
+    #[error("is empty")]
+    Empty,
+    #[error("is too large")]
+    TooLarge,
+}
+
 impl TensorType {
     /// The type with this number in a file.
     pub fn of(number: u32) -> Option<Self> {
@@ -107,18 +118,18 @@ impl TensorType {
         self.name == "I32"
     }
 
-    /// Bytes of a tensor of this type. The error is a phrase that follows the tensor's name.
-    pub(super) fn bytes(self, shape: &[usize]) -> Result<u64, String> {
+    /// Bytes of a tensor of this type.
+    pub(super) fn bytes(self, shape: &[usize]) -> Result<u64, ShapeError> {
         let (cols, outer) = shape.split_last().unwrap_or((&1, &[]));
         if !cols.is_multiple_of(self.block_cols) {
-            return Err(format!("has rows that are not whole {self} blocks of {} elements", self.block_cols));
+            return Err(ShapeError::PartialBlocks { kind: self });
         }
         let factors = [cols / self.block_cols, self.block_bytes];
         let bytes = factors.iter().chain(outer).try_fold(1usize, |bytes, factor| bytes.checked_mul(*factor));
         match bytes {
-            Some(0) => Err("is empty".into()),
+            Some(0) => Err(ShapeError::Empty),
             Some(bytes) => Ok(bytes as u64),
-            None => Err("is too large".into()),
+            None => Err(ShapeError::TooLarge),
         }
     }
 }

@@ -2,20 +2,20 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{Config, Source, layer_types};
+use super::{Config, SettingError, Source, layer_types};
 
 /// DeepSeek-V3, Kimi K2 and GLM-4.7-Flash, which share one architecture.
-pub(super) fn deepseek2(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn deepseek2(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     let keys = &source.keys;
     if keys.nonzero("attention.temperature_scale")?.is_some() {
-        return Err(format!("it sets {}, which coel does not compute", keys.name("attention.temperature_scale")));
+        return Err(SettingError::UnsupportedKey { key: keys.name("attention.temperature_scale") });
     }
     // In files with a split `kv_b`, the plain keys hold the cached row's sizes, and the `_mla` keys the head sizes.
     let of_head = |key: &str| keys.count(&format!("{key}_mla"))?.map_or_else(|| keys.size(key), Ok);
     let rope_dim = keys.count("rope.dimension_count")?.ok_or_else(|| keys.missing("rope.dimension_count"))?;
     // Older files lack the keys for expert groups, so recognize DeepSeek-V3 by its sizes.
     let is_v3 = (source.layers, source.hidden, keys.count("expert_count")?) == (61, 7168, Some(256));
-    match keys.metadata.string("tokenizer.ggml.pre")? {
+    match keys.metadata.get_string("tokenizer.ggml.pre")? {
         Some("glm4") => config.family("Glm4MoeLiteForCausalLM", "glm4_moe_lite"),
         _ => config.family("DeepseekV3ForCausalLM", "deepseek_v3"),
     }
@@ -33,7 +33,7 @@ pub(super) fn deepseek2(source: &Source, config: &mut Config) -> Result<(), Stri
     Ok(())
 }
 
-pub(super) fn deepseek32(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn deepseek32(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     let keys = &source.keys;
     deepseek2(source, config)?;
     config.family("DeepseekV32ForCausalLM", "deepseek_v32");
@@ -45,7 +45,7 @@ pub(super) fn deepseek32(source: &Source, config: &mut Config) -> Result<(), Str
     Ok(())
 }
 
-pub(super) fn glm_dsa(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn glm_dsa(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     let Source { keys, table, layers, .. } = source;
     deepseek32(source, config)?;
     config.family("GlmMoeDsaForCausalLM", "glm_moe_dsa");
@@ -63,7 +63,7 @@ pub(super) fn glm_dsa(source: &Source, config: &mut Config) -> Result<(), String
     Ok(())
 }
 
-pub(super) fn glm5_next(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn glm5_next(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     let Source { keys, table, layers, .. } = source;
     glm_dsa(source, config)?;
     let linear: Vec<_> = (0..*layers).map(|layer| table.has(&format!("blk.{layer}.ssm_a"))).collect();
@@ -84,7 +84,7 @@ pub(super) fn glm5_next(source: &Source, config: &mut Config) -> Result<(), Stri
     Ok(())
 }
 
-pub(super) fn glm4_moe(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn glm4_moe(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     config.family("Glm4MoeForCausalLM", "glm4_moe");
     config.set(source.attention_with_factor()?);
     config.set(grouped_experts(source, [1, 1])?);
@@ -96,13 +96,10 @@ pub(super) fn glm4_moe(source: &Source, config: &mut Config) -> Result<(), Strin
 }
 
 /// The keys of DeepSeek-V3's experts and router, which GLM shares.
-pub(super) fn grouped_experts(source: &Source, groups: [usize; 2]) -> Result<Value, String> {
+pub(super) fn grouped_experts(source: &Source, groups: [usize; 2]) -> Result<Value, SettingError> {
     let keys = &source.keys;
     if !source.has_sigmoid_router()? {
-        return Err(format!(
-            "its router is not a sigmoid ({}), as in DeepSeek-V2; coel runs this architecture with DeepSeek-V3's router",
-            keys.name("expert_gating_func")
-        ));
+        return Err(SettingError::DeepSeekV2Router { key: keys.name("expert_gating_func") });
     }
     let mut config = Config(Map::new());
     config.set(source.experts("n_routed_experts")?);
@@ -118,21 +115,20 @@ pub(super) fn grouped_experts(source: &Source, groups: [usize; 2]) -> Result<Val
     Ok(config.0.into())
 }
 
-fn swiglu_limit(Source { keys, .. }: &Source) -> Result<f64, String> {
+fn swiglu_limit(Source { keys, .. }: &Source) -> Result<f64, SettingError> {
     let limit = keys.uniform_float("swiglu_clamp_exp")?.ok_or_else(|| keys.missing("swiglu_clamp_exp"))?;
     if keys.uniform_float("swiglu_clamp_shexp")?.is_some_and(|shared| shared != limit) {
-        let key = keys.name("swiglu_clamp_shexp");
-        return Err(format!("metadata key {key} differs from the routed experts' limit, which coel does not compute"));
+        return Err(SettingError::SharedExpertLimit { key: keys.name("swiglu_clamp_shexp") });
     }
     Ok(limit)
 }
 
-pub(super) fn deepseek4(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn deepseek4(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     const SQRT_SOFTPLUS: usize = 4;
     const RATIOS: &str = "attention.compress_ratios";
     let Source { keys, layers, .. } = source;
     if keys.size("expert_gating_func")? != SQRT_SOFTPLUS {
-        return Err(format!("its router's scores are not sqrtsoftplus ({})", keys.name("expert_gating_func")));
+        return Err(SettingError::RouterNotSqrtSoftplus { key: keys.name("expert_gating_func") });
     }
     let limit = swiglu_limit(source)?;
     let rope_dim = keys.size("rope.dimension_count")?;

@@ -2,22 +2,22 @@
 
 use serde_json::{Value, json};
 
-use super::{Config, Source, layer_types};
-use crate::gguf::names::NGRAM_TABLE;
+use super::{Config, SettingError, Source, layer_types};
+use crate::gguf::{metadata::KeyError, names::NGRAM_TABLE};
 
 /// Tokens per index key in Qwen3.8-Flash-Next.
 const PUBLISHED_RATIO: usize = 4;
 /// The n-gram table is cut into parts of at most this many values, whatever its type: 1 GiB in BF16.
 const SHARD_VALUES: usize = 1 << 29;
 
-pub(super) fn qwen3_5(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn qwen3_5(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     config.family("Qwen3_5ForCausalLM", "qwen3_5_text");
     config.set(source.attention_with_factor()?);
     config.set(mixers(source)?);
     Ok(())
 }
 
-pub(super) fn qwen3_5_moe(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn qwen3_5_moe(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     config.family("Qwen3_5MoeForCausalLM", "qwen3_5_moe_text");
     config.set(source.attention_with_factor()?);
     config.set(source.experts("num_experts")?);
@@ -29,7 +29,7 @@ pub(super) fn qwen3_5_moe(source: &Source, config: &mut Config) -> Result<(), St
     Ok(())
 }
 
-pub(super) fn qwen3_next(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn qwen3_next(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     qwen3_5_moe(source, config)?;
     config.family("Qwen3NextForCausalLM", "qwen3_next");
     config.set(json!({"norm_topk_prob": source.normalizes(true)?, "mlp_only_layers": source.dense_layers()}));
@@ -37,7 +37,7 @@ pub(super) fn qwen3_next(source: &Source, config: &mut Config) -> Result<(), Str
     Ok(())
 }
 
-pub(super) fn qwen4_exp(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn qwen4_exp(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     const RATIOS: &str = "attention.compress_ratios";
     let keys = &source.keys;
     qwen3_5_moe(source, config)?;
@@ -61,11 +61,11 @@ pub(super) fn qwen4_exp(source: &Source, config: &mut Config) -> Result<(), Stri
     Ok(())
 }
 
-fn recurrent(source: &Source) -> Result<Vec<bool>, String> {
+fn recurrent(source: &Source) -> Result<Vec<bool>, KeyError> {
     source.pattern("attention.recurrent_layers", source.keys.count("full_attention_interval")?.unwrap_or(4))
 }
 
-fn mixers(source: &Source) -> Result<Value, String> {
+fn mixers(source: &Source) -> Result<Value, KeyError> {
     let keys = &source.keys;
     let value_heads = keys.size("ssm.time_step_rank")?;
     Ok(json!({
@@ -80,7 +80,7 @@ fn mixers(source: &Source) -> Result<Value, String> {
 }
 
 /// The config of the n-gram embeddings. GGUF stores the hash constants, whereas transformers derives them from a seed.
-fn ngrams(source: &Source) -> Result<Value, String> {
+fn ngrams(source: &Source) -> Result<Value, SettingError> {
     let Source { keys, table, .. } = source;
     if !table.has(NGRAM_TABLE) && !keys.is_array("ple.layers") {
         return Ok(json!({}));

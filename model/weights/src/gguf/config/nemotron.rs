@@ -2,9 +2,9 @@
 
 use serde_json::json;
 
-use super::{Config, Source, deepseek::grouped_experts};
+use super::{Config, SettingError, Source, deepseek::grouped_experts};
 
-pub(super) fn nemotron_h(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn nemotron_h(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     const BLOCKS: [(&str, char); 3] = [("ssm_in", 'M'), ("attn_output", '*'), ("ffn_gate_inp", 'E')];
     let Source { keys, table, layers, .. } = source;
     let block = |layer| BLOCKS.iter().find(|(name, _)| table.has(&format!("blk.{layer}.{name}.weight")));

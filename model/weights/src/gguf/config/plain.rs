@@ -2,10 +2,10 @@
 
 use serde_json::json;
 
-use super::{Config, Source};
+use super::{Config, SettingError, Source};
 
 /// Llama and Mistral, or Mixtral if the file has experts.
-pub(super) fn llama(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn llama(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     config.set(source.attention()?);
     if source.keys.count("expert_count")?.unwrap_or(0) == 0 {
         config.family("LlamaForCausalLM", "llama");
@@ -17,20 +17,20 @@ pub(super) fn llama(source: &Source, config: &mut Config) -> Result<(), String> 
     Ok(())
 }
 
-pub(super) fn qwen2(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn qwen2(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     config.family("Qwen2ForCausalLM", "qwen2");
     config.set(source.attention()?);
     Ok(())
 }
 
-pub(super) fn qwen3(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn qwen3(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     config.family("Qwen3ForCausalLM", "qwen3");
     config.set(source.attention()?);
     config.set(json!({"attention_bias": source.has_qkv_bias()}));
     Ok(())
 }
 
-pub(super) fn qwen2_moe(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn qwen2_moe(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     config.family("Qwen2MoeForCausalLM", "qwen2_moe");
     config.set(source.attention()?);
     config.set(source.experts("num_experts")?);
@@ -44,7 +44,7 @@ pub(super) fn qwen2_moe(source: &Source, config: &mut Config) -> Result<(), Stri
     Ok(())
 }
 
-pub(super) fn qwen3_moe(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn qwen3_moe(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     config.family("Qwen3MoeForCausalLM", "qwen3_moe");
     config.set(source.attention()?);
     config.set(source.experts("num_experts")?);
@@ -58,13 +58,13 @@ pub(super) fn qwen3_moe(source: &Source, config: &mut Config) -> Result<(), Stri
 }
 
 /// Text has the same position on all three rotary axes, so `rope.dimension_sections` has no effect.
-pub(super) fn qwen3_vl_moe(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn qwen3_vl_moe(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     qwen3_moe(source, config)?;
     config.family("Qwen3VLMoeForConditionalGeneration", "qwen3_vl_moe_text");
     Ok(())
 }
 
-pub(super) fn olmoe(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn olmoe(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     config.family("OlmoeForCausalLM", "olmoe");
     config.set(source.attention()?);
     config.set(source.experts("num_experts")?);
@@ -76,7 +76,7 @@ pub(super) fn olmoe(source: &Source, config: &mut Config) -> Result<(), String> 
     Ok(())
 }
 
-pub(super) fn granite_moe(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn granite_moe(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     let keys = &source.keys;
     config.family("GraniteMoeForCausalLM", "granitemoe");
     config.set(source.attention()?);
@@ -91,9 +91,9 @@ pub(super) fn granite_moe(source: &Source, config: &mut Config) -> Result<(), St
     Ok(())
 }
 
-pub(super) fn minimax_m2(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn minimax_m2(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     if !source.has_sigmoid_router()? {
-        return Err(format!("its router is not a sigmoid ({})", source.keys.name("expert_gating_func")));
+        return Err(SettingError::RouterNotSigmoid { key: source.keys.name("expert_gating_func") });
     }
     config.family("MiniMaxM2ForCausalLM", "minimax_m2");
     config.set(source.attention_with_factor()?);

@@ -2,26 +2,26 @@
 
 use serde_json::{Value, json};
 
-use super::Source;
-use crate::gguf::keys::decimal;
+use super::{SettingError, Source};
+use crate::gguf::{keys::decimal, metadata::KeyError};
 
 impl Source<'_> {
-    pub fn rotary_dim(&self) -> Result<usize, String> {
+    pub fn rotary_dim(&self) -> Result<usize, KeyError> {
         Ok(self.keys.count("rope.dimension_count")?.unwrap_or(self.head_dim))
     }
 
-    pub fn theta(&self) -> Result<f64, String> {
+    pub fn theta(&self) -> Result<f64, KeyError> {
         Ok(self.keys.float("rope.freq_base")?.unwrap_or(10_000.0))
     }
 
     /// `rope_parameters`, for `dims` rotated values.
-    pub fn rope(&self, dims: usize) -> Result<Value, String> {
+    pub fn rope(&self, dims: usize) -> Result<Value, SettingError> {
         let keys = &self.keys;
         if keys.nonzero("rope.scaling.attn_factor")?.is_some_and(|factor| factor != 1.0) {
-            return Err(format!("it sets {}, which coel does not compute", keys.name("rope.scaling.attn_factor")));
+            return Err(SettingError::UnsupportedKey { key: keys.name("rope.scaling.attn_factor") });
         }
         let factor = keys.nonzero("rope.scaling.factor")?.or(keys.nonzero("rope.scale_linear")?);
-        let kind = keys.metadata.string(&keys.name("rope.scaling.type"))?.unwrap_or("linear");
+        let kind = keys.metadata.get_string(&keys.name("rope.scaling.type"))?.unwrap_or("linear");
         let mut rope = match (kind, factor.filter(|factor| *factor != 1.0), self.table.rope_freqs(dims / 2)?) {
             ("none", _, None) | ("linear" | "yarn", None, None) => json!({"rope_type": "default"}),
             ("none", _, Some(divisors)) | ("linear" | "yarn", None, Some(divisors)) => {
@@ -31,15 +31,18 @@ impl Source<'_> {
             ("yarn", Some(factor), None) => self.yarn(factor)?,
             (kind, _, divisors) => {
                 let key = keys.name("rope.scaling.type");
-                let with = divisors.map_or("", |_| " together with rope_freqs");
-                return Err(format!("metadata key {key} is {kind:?}, which coel does not compute{with}"));
+                let kind = kind.to_owned();
+                return Err(match divisors {
+                    Some(_) => SettingError::RopeScalingWithDivisors { key, kind },
+                    None => SettingError::RopeScaling { key, kind },
+                });
             }
         };
         rope["rope_theta"] = json!(self.theta()?);
         Ok(rope)
     }
 
-    fn yarn(&self, factor: f64) -> Result<Value, String> {
+    fn yarn(&self, factor: f64) -> Result<Value, KeyError> {
         let keys = &self.keys;
         let original = keys.count("rope.scaling.original_context_length")?.filter(|tokens| *tokens > 0);
         let mut yarn = json!({

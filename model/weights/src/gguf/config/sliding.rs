@@ -2,10 +2,10 @@
 
 use serde_json::json;
 
-use super::{Config, Source, layer_types};
-use crate::gguf::keys::rotary_factor;
+use super::{Config, SettingError, Source, layer_types};
+use crate::gguf::{header::ROPE_FREQS, keys::rotary_factor, table::TensorError};
 
-pub(super) fn gpt_oss(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn gpt_oss(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     config.family("GptOssForCausalLM", "gpt_oss");
     config.set(source.attention()?);
     config.set(source.experts("num_local_experts")?);
@@ -19,7 +19,7 @@ pub(super) fn gpt_oss(source: &Source, config: &mut Config) -> Result<(), String
     Ok(())
 }
 
-pub(super) fn gemma4(source: &Source, config: &mut Config) -> Result<(), String> {
+pub(super) fn gemma4(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     const KV_HEADS: &str = "attention.head_count_kv";
     let Source { keys, table, layers, .. } = source;
     let sliding = source.sliding(6)?;
@@ -33,10 +33,11 @@ pub(super) fn gemma4(source: &Source, config: &mut Config) -> Result<(), String>
     let has = |layer: usize, tensor: &str| table.has(&format!("blk.{layer}.{tensor}.weight"));
     let lacks_values = |layer: usize| !sliding[layer] && has(layer, "attn_k") && !has(layer, "attn_v");
     // The divisors are 1 for the rotated pairs, and huge for the rest.
-    let divisors = table.rope_freqs(source.head_dim / 2)?.ok_or("tensor rope_freqs.weight is missing")?;
+    let divisors = table.rope_freqs(source.head_dim / 2)?;
+    let divisors = divisors.ok_or_else(|| TensorError::Missing { name: ROPE_FREQS.to_owned() })?;
     let turning = divisors.iter().take_while(|divisor| **divisor == 1.0).count();
     if divisors[turning..].iter().any(|divisor| *divisor < 1e20) {
-        return Err("tensor rope_freqs.weight does not describe a proportional rotary embedding".into());
+        return Err(SettingError::RopeNotProportional);
     }
     config.family("Gemma4ForCausalLM", "gemma4_text");
     config.set(json!({

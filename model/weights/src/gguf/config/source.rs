@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use super::Config;
+use super::{Config, SettingError};
 use crate::{
     gguf::{
         keys::{Keys, rotary_factor},
+        metadata::KeyError,
         table::Table,
         types::file_type,
     },
@@ -27,7 +28,7 @@ pub(super) struct Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    pub fn new(keys: Keys<'a>, table: &'a Table<'a>) -> Result<Self, String> {
+    pub fn new(keys: Keys<'a>, table: &'a Table<'a>) -> Result<Self, SettingError> {
         let blocks = keys.size("block_count")?;
         let mut layers = blocks.saturating_sub(keys.count("nextn_predict_layers")?.unwrap_or(0));
         // Some DeepSeek-V4 files announce an MTP layer that they neither store nor count. As in llama.cpp, all their
@@ -37,13 +38,13 @@ impl<'a> Source<'a> {
         }
         let norm = if keys.architecture == "qwen4exp" { "hc_attn_norm" } else { "attn_norm" };
         // Check the layer count against the tensors before anything is allocated per layer.
-        if let Some(norm) =
+        if let Some(tensor) =
             (0..layers.max(1)).map(|layer| format!("blk.{layer}.{norm}.weight")).find(|name| !table.has(name))
         {
-            return Err(format!("tensor {norm} is missing; the metadata says that there are {layers} layers"));
+            return Err(SettingError::MissingLayer { tensor, layers });
         }
         if keys.boolean("attention.causal")? == Some(false) {
-            return Err("its attention is not causal: it is an embedding model, which coel does not run".into());
+            return Err(SettingError::NotCausal);
         }
         let hidden = keys.size("embedding_length")?;
         let heads = keys.uniform("attention.head_count", layers)?.filter(|heads| *heads > 0);
@@ -52,7 +53,7 @@ impl<'a> Source<'a> {
         Ok(Self { keys, table, layers, hidden, heads, head_dim })
     }
 
-    pub fn common(&self) -> Result<Config, String> {
+    pub fn common(&self) -> Result<Config, SettingError> {
         let Self { keys, table, .. } = self;
         let (dtype, quantization) = self.types()?;
         let mut config = Config(Map::new());
@@ -71,7 +72,7 @@ impl<'a> Source<'a> {
             "max_position_embeddings": keys.size("context_length")?,
             "rms_norm_eps": self.eps()?,
             "tie_word_embeddings": !table.has("output.weight"),
-            "eos_token_id": keys.metadata.integer("tokenizer.ggml.eos_token_id")?,
+            "eos_token_id": keys.metadata.get_integer("tokenizer.ggml.eos_token_id")?,
         }));
         if let Some(width) = keys.where_present("feed_forward_length", self.layers)? {
             config.set(json!({"intermediate_size": width}));
@@ -80,14 +81,14 @@ impl<'a> Source<'a> {
     }
 
     /// The epsilon of the RMS norms. Nemotron's files may have it only under the key for layer norms.
-    pub fn eps(&self) -> Result<f64, String> {
+    pub fn eps(&self) -> Result<f64, KeyError> {
         const KEY: &str = "attention.layer_norm_rms_epsilon";
         let is_renamed = self.keys.architecture.starts_with("nemotron_h") && self.keys.float(KEY)?.is_none();
         self.keys.required_float(if is_renamed { "attention.layer_norm_epsilon" } else { KEY })
     }
 
     /// The float type with the most bytes, and the name of the quantization if any tensor is quantized.
-    fn types(&self) -> Result<(&'static str, Option<&'static str>), String> {
+    fn types(&self) -> Result<(&'static str, Option<&'static str>), KeyError> {
         let mut floats = BTreeMap::<_, u64>::new();
         let mut packed = BTreeMap::<_, u64>::new();
         for (_, tensor) in self.table.tensors.values() {
@@ -102,7 +103,7 @@ impl<'a> Source<'a> {
             Some((DType::F16, _)) => "float16",
             _ => "float32",
         };
-        let stated = self.keys.metadata.integer("general.file_type")?;
+        let stated = self.keys.metadata.get_integer("general.file_type")?;
         let stated = stated.and_then(|number| file_type(number, packed.keys().copied()));
         let commonest = packed.into_iter().max_by_key(|(_, bytes)| *bytes).map(|(encoding, _)| encoding.name());
         // gpt-oss keeps its experts in MXFP4, even if `general.file_type` names another type for the remaining tensors.
@@ -110,19 +111,19 @@ impl<'a> Source<'a> {
     }
 
     /// The keys of grouped-query attention that rotates whole heads.
-    pub fn attention(&self) -> Result<Value, String> {
+    pub fn attention(&self) -> Result<Value, SettingError> {
         match self.rotary_dim()? {
             dims if dims == self.head_dim => self.partial_attention(),
-            dims => Err(format!(
-                "metadata key {} is {dims}, but coel rotates whole heads ({}) in this architecture",
-                self.keys.name("rope.dimension_count"),
-                self.head_dim
-            )),
+            dims => Err(SettingError::PartialRotation {
+                key: self.keys.name("rope.dimension_count"),
+                dims,
+                head_dim: self.head_dim,
+            }),
         }
     }
 
     /// Like [`attention`](Self::attention), but allows partial rotation of heads.
-    pub fn partial_attention(&self) -> Result<Value, String> {
+    pub fn partial_attention(&self) -> Result<Value, SettingError> {
         let dims = self.rotary_dim()?;
         let mut rope = self.rope(dims)?;
         if dims != self.head_dim {
@@ -134,7 +135,7 @@ impl<'a> Source<'a> {
 
     /// Like [`partial_attention`](Self::partial_attention), for a family whose `partial_rotary_factor` does not default
     /// to 1.
-    pub fn attention_with_factor(&self) -> Result<Value, String> {
+    pub fn attention_with_factor(&self) -> Result<Value, SettingError> {
         let mut attention = self.partial_attention()?;
         attention["rope_parameters"]["partial_rotary_factor"] = rotary_factor(self.rotary_dim()?, self.head_dim);
         Ok(attention)
@@ -150,32 +151,32 @@ impl<'a> Source<'a> {
     }
 
     /// The width of a block, as `key` states it. Older files have it only in the shape of the block's `down` matrix.
-    fn width(&self, key: &str, down: &str) -> Result<usize, String> {
+    fn width(&self, key: &str, down: &str) -> Result<usize, KeyError> {
         let stated = self.keys.uniform(key, self.layers)?.filter(|width| *width > 0);
         let stored = || (0..self.layers).find_map(|layer| self.table.side(&format!("blk.{layer}.{down}"), 0).ok());
         stated.or_else(stored).ok_or_else(|| self.keys.missing(key))
     }
 
     /// The number of experts under the family's key `count`, and the number that a token uses.
-    pub fn experts(&self, count: &str) -> Result<Value, String> {
+    pub fn experts(&self, count: &str) -> Result<Value, KeyError> {
         Ok(json!({count: self.keys.size("expert_count")?, "num_experts_per_tok": self.keys.size("expert_used_count")?}))
     }
 
-    pub fn expert_width(&self) -> Result<usize, String> {
+    pub fn expert_width(&self) -> Result<usize, KeyError> {
         self.width("expert_feed_forward_length", "ffn_down_exps.weight")
     }
 
-    pub fn shared_width(&self) -> Result<usize, String> {
+    pub fn shared_width(&self) -> Result<usize, KeyError> {
         self.width("expert_shared_feed_forward_length", "ffn_down_shexp.weight")
     }
 
-    pub fn normalizes(&self, usually: bool) -> Result<bool, String> {
+    pub fn normalizes(&self, usually: bool) -> Result<bool, KeyError> {
         Ok(self.keys.boolean("expert_weights_norm")?.unwrap_or(usually))
     }
 
     /// For each layer, whether the array `key` marks it. Without the array, all layers are marked except every
     /// `period`th.
-    pub fn pattern(&self, key: &str, period: usize) -> Result<Vec<bool>, String> {
+    pub fn pattern(&self, key: &str, period: usize) -> Result<Vec<bool>, KeyError> {
         match self.keys.is_array(key) {
             true => Ok(self.keys.per_layer(key, self.layers)?.into_iter().flatten().map(|mark| mark != 0).collect()),
             false => Ok((1..=self.layers).map(|number| !number.is_multiple_of(period)).collect()),
@@ -183,14 +184,14 @@ impl<'a> Source<'a> {
     }
 
     /// Which layers have a sliding window.
-    pub fn sliding(&self, period: usize) -> Result<Vec<bool>, String> {
+    pub fn sliding(&self, period: usize) -> Result<Vec<bool>, KeyError> {
         const KEY: &str = "attention.sliding_window_pattern";
         let stated = if self.keys.is_array(KEY) { None } else { self.keys.count(KEY)? };
         self.pattern(KEY, stated.unwrap_or(period))
     }
 
     /// Whether the router's scores are sigmoids.
-    pub fn has_sigmoid_router(&self) -> Result<bool, String> {
+    pub fn has_sigmoid_router(&self) -> Result<bool, KeyError> {
         const SIGMOID: usize = 2;
         let stated = self.keys.count("expert_gating_func")?.filter(|function| *function != 0);
         Ok(stated.map_or_else(|| self.table.any_layer_has("exp_probs_b.bias"), |function| function == SIGMOID))

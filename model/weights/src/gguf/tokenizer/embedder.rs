@@ -2,27 +2,25 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{Metadata, SPACE, key};
+use super::{KeyError, Metadata, SPACE, TokenizerError, key};
 
 /// The values of `token_type` for the unknown token and for control tokens.
 const CONTROL_TYPES: [i64; 2] = [2, 3];
 
 /// The `tokenizer.json` of an embedding model or reranker.
-pub fn embedder_tokenizer(metadata: &Metadata) -> Result<Vec<u8>, String> {
-    let texts = metadata.strings(&key("tokens"))?.ok_or_else(|| missing("tokens"))?;
-    let tokens = Tokens { metadata, texts, types: metadata.integers(&key("token_type"))?.unwrap_or_default() };
-    match metadata.string(&key("model"))?.ok_or_else(|| missing("model"))? {
+pub fn embedder_tokenizer(metadata: &Metadata) -> Result<Vec<u8>, TokenizerError> {
+    let texts = metadata.get_strings(&key("tokens"))?.ok_or_else(|| missing("tokens"))?;
+    let tokens = Tokens { metadata, texts, types: metadata.get_integers(&key("token_type"))?.unwrap_or_default() };
+    match metadata.get_string(&key("model"))?.ok_or_else(|| missing("model"))? {
         "bert" => Ok(tokens.wordpiece()?.to_string().into()),
         "t5" => Ok(tokens.unigram()?.to_string().into()),
-        "gpt2" if metadata.string("general.architecture")? == Some("qwen3") => tokens.bpe(),
-        other => {
-            Err(format!("unsupported tokenizer `{other}` for this embedding model; supported are bert, t5 and Qwen3's"))
-        }
+        "gpt2" if metadata.get_string("general.architecture")? == Some("qwen3") => tokens.bpe(),
+        other => Err(TokenizerError::UnsupportedEmbedder { model: other.to_owned() }),
     }
 }
 
-fn missing(name: &str) -> String {
-    format!("metadata key {} is missing or incomplete", key(name))
+fn missing(name: &str) -> TokenizerError {
+    TokenizerError::Incomplete { key: key(name) }
 }
 
 struct Tokens<'a> {
@@ -42,8 +40,8 @@ impl Tokens<'_> {
 
     /// A special token, by its usual text or else by its key. The text comes first because converters copy ids from
     /// `config.json` that BERT's tokenizer never uses.
-    fn special(&self, text: &str, name: &str) -> Result<(&str, usize), String> {
-        let stored = self.metadata.integer(&key(name))?.and_then(|id| usize::try_from(id).ok());
+    fn special(&self, text: &str, name: &str) -> Result<(&str, usize), TokenizerError> {
+        let stored = self.metadata.get_integer(&key(name))?.and_then(|id| usize::try_from(id).ok());
         let id = self.position(text).or(stored).filter(|id| *id < self.texts.len()).ok_or_else(|| missing(name))?;
         Ok((&self.texts[id], id))
     }
@@ -59,7 +57,7 @@ impl Tokens<'_> {
             .collect()
     }
 
-    fn wordpiece(&self) -> Result<Value, String> {
+    fn wordpiece(&self) -> Result<Value, TokenizerError> {
         // GGUF marks the pieces that begin a word, and WordPiece those that continue one.
         let piece = |id: usize| match (self.texts[id].strip_prefix(SPACE), &self.texts[id]) {
             (Some(word), _) => word.to_owned(),
@@ -68,11 +66,11 @@ impl Tokens<'_> {
         };
         let vocab: Map<_, _> = (0..self.texts.len()).map(|id| (piece(id), id.into())).collect();
         // Older files lack this key. An uncased vocabulary has no capitals.
-        let lowercase = self.metadata.boolean(&key("normalizer.lowercase"))?.unwrap_or(!vocab.contains_key("A"));
+        let lowercase = self.metadata.get_boolean(&key("normalizer.lowercase"))?.unwrap_or(!vocab.contains_key("A"));
         Ok(json!({
             "added_tokens": self.added_tokens(),
             "normalizer": {"type": "BertNormalizer", "clean_text": true, "handle_chinese_chars": true,
-                "strip_accents": self.metadata.boolean(&key("normalizer.strip_accents"))?, "lowercase": lowercase},
+                "strip_accents": self.metadata.get_boolean(&key("normalizer.strip_accents"))?, "lowercase": lowercase},
             "pre_tokenizer": {"type": "BertPreTokenizer"},
             "post_processor": {"type": "BertProcessing", "cls": self.special("[CLS]", "bos_token_id")?,
                 "sep": self.special("[SEP]", "seperator_token_id")?},
@@ -81,10 +79,11 @@ impl Tokens<'_> {
         }))
     }
 
-    fn unigram(&self) -> Result<Value, String> {
-        let scores = self.metadata.floats(&key("scores"))?.filter(|scores| scores.len() >= self.texts.len());
+    fn unigram(&self) -> Result<Value, TokenizerError> {
+        let scores = self.metadata.get_floats(&key("scores"))?.filter(|scores| scores.len() >= self.texts.len());
         let vocab: Vec<_> = self.texts.iter().zip(scores.ok_or_else(|| missing("scores"))?).collect();
-        let prepend = if self.metadata.boolean(&key("add_space_prefix"))? == Some(false) { "never" } else { "always" };
+        let prepend =
+            if self.metadata.get_boolean(&key("add_space_prefix"))? == Some(false) { "never" } else { "always" };
         Ok(json!({
             "added_tokens": self.added_tokens(),
             "normalizer": self.character_map()?.map(|map| json!({"type": "Precompiled", "precompiled_charsmap": map})),
@@ -97,20 +96,20 @@ impl Tokens<'_> {
     }
 
     /// SentencePiece's normalization table, in base64.
-    fn character_map(&self) -> Result<Option<String>, String> {
+    fn character_map(&self) -> Result<Option<String>, KeyError> {
         let key = key("precompiled_charsmap");
         // Some of Ollama's files store the base64 text, one character per entry.
-        if let Ok(characters) = self.metadata.strings(&key) {
+        if let Ok(characters) = self.metadata.get_strings(&key) {
             return Ok(characters.map(<[String]>::concat));
         }
-        let bytes: Vec<_> = self.metadata.integers(&key)?.into_iter().flatten().map(|byte| byte as u8).collect();
+        let bytes: Vec<_> = self.metadata.get_integers(&key)?.into_iter().flatten().map(|byte| byte as u8).collect();
         Ok((!bytes.is_empty()).then(|| data_encoding::BASE64.encode(&bytes)))
     }
 
-    fn bpe(&self) -> Result<Vec<u8>, String> {
+    fn bpe(&self) -> Result<Vec<u8>, TokenizerError> {
         // Early conversions of Qwen3-Embedding omit its end token, and would give plausible but wrong vectors.
-        if self.metadata.boolean(&key("add_eos_token"))?.is_none() {
-            return Err(format!("{}; use a newer conversion or the model's safetensors", missing("add_eos_token")));
+        if self.metadata.get_boolean(&key("add_eos_token"))?.is_none() {
+            return Err(TokenizerError::EarlyQwen3Embedding);
         }
         let tokenizer = super::files(self.metadata)?.into_iter().find(|(name, _)| *name == "tokenizer.json");
         tokenizer.map(|(_, bytes)| bytes).ok_or_else(|| missing("model"))

@@ -1,24 +1,23 @@
 //! The merges of a BPE model, by priority: as a GGUF file lists them, or derived from SentencePiece's scores.
 
-use super::Metadata;
 use super::vocabulary::{Vocabulary, key};
+use super::{Metadata, TokenizerError};
 
 /// No merges are derived for longer tokens, since that takes quadratic time. SentencePiece's default limit is 16
 /// characters.
 const SCORED_BYTES_MAX: usize = 256;
 /// Bounds the memory of derived merges. Published vocabularies have about two per token.
-const DERIVED_PER_TOKEN_MAX: usize = 16;
+pub(super) const DERIVED_PER_TOKEN_MAX: usize = 16;
 
 pub(super) type Merge<'a> = (&'a str, &'a str);
 
 /// The merges that the file lists, except those that involve a control token or one outside the BPE model.
-pub(super) fn listed<'a>(metadata: &'a Metadata, vocabulary: &Vocabulary) -> Result<Vec<Merge<'a>>, String> {
-    let key = key("merges");
+pub(super) fn listed<'a>(metadata: &'a Metadata, vocabulary: &Vocabulary) -> Result<Vec<Merge<'a>>, TokenizerError> {
+    let Some(stored) = metadata.get_strings(&key("merges"))? else { return Err(TokenizerError::NoMerges) };
     let mut merges = Vec::new();
-    for (index, merge) in metadata.strings(&key)?.ok_or_else(|| format!("{key} is missing"))?.iter().enumerate() {
+    for (index, merge) in stored.iter().enumerate() {
         let space = merge.match_indices(' ').map(|(at, _)| at).find(|at| *at > 0);
-        let space =
-            space.ok_or_else(|| format!("entry {index} of {key} is not two tokens with a space between them"))?;
+        let Some(space) = space else { return Err(TokenizerError::MalformedMerge { index }) };
         let (left, right) = (&merge[..space], &merge[space + 1..]);
         if [left, right, &[left, right].concat()].into_iter().all(|text| vocabulary.is_mergeable(text)) {
             merges.push((left, right));
@@ -29,12 +28,15 @@ pub(super) fn listed<'a>(metadata: &'a Metadata, vocabulary: &Vocabulary) -> Res
 
 /// Derives merges from scores. SentencePiece merges the adjacent pair that forms the highest-scoring token, leftmost on
 /// a tie, so every split of a token into two others is a merge.
-pub(super) fn from_scores<'a>(metadata: &Metadata, vocabulary: &'a Vocabulary) -> Result<Vec<Merge<'a>>, String> {
+pub(super) fn from_scores<'a>(
+    metadata: &Metadata,
+    vocabulary: &'a Vocabulary,
+) -> Result<Vec<Merge<'a>>, TokenizerError> {
     let key = key("scores");
     let tokens = vocabulary.len();
-    let scores = metadata.floats(&key)?.unwrap_or_else(|| vec![0.0; tokens]);
+    let scores = metadata.get_floats(&key)?.unwrap_or_else(|| vec![0.0; tokens]);
     if scores.len() < tokens {
-        return Err(format!("{key} has {} entries for {tokens} tokens", scores.len()));
+        return Err(TokenizerError::TooFewEntries { key, entries: scores.len(), tokens });
     }
     let mut merges = Vec::new();
     for (id, score) in scores.into_iter().enumerate().take(tokens) {
@@ -47,7 +49,7 @@ pub(super) fn from_scores<'a>(metadata: &Metadata, vocabulary: &'a Vocabulary) -
         // Adding zero makes -0 equal to 0.
         merges.extend(cuts.map(|merge| (score + 0.0, merge)));
         if merges.len() > DERIVED_PER_TOKEN_MAX * tokens {
-            return Err(format!("the {tokens} tokens imply more than {DERIVED_PER_TOKEN_MAX} merges each"));
+            return Err(TokenizerError::TooManyMerges { tokens });
         }
     }
     // On a tie, prefer the merge with the longer left token. SentencePiece merges left to right, so that pair comes

@@ -1,5 +1,6 @@
 //! The regexes that split a text into words before byte-level BPE. A GGUF file stores only the pre-tokenizer's name.
 
+use super::TokenizerError;
 use crate::model_files::TIKTOKEN_PATTERN;
 
 /// A sequence of regexes. Each one further splits the pieces that the previous one produced.
@@ -66,10 +67,14 @@ static KNOWN: [PreTokenizer; 13] = [
     plain(&["deepseek-coder"], &[r"[\r\n]", r"\s?\p{L}+", r"\s?\p{P}+", CJK, r"\p{N}"]),
 ];
 
-pub(super) fn find(name: &str) -> Result<&'static PreTokenizer, String> {
-    KNOWN.iter().find(|known| known.names.contains(&name)).ok_or_else(|| {
-        let mut names: Vec<_> = KNOWN.iter().flat_map(|known| known.names).copied().collect();
-        names.sort_unstable();
-        format!("unsupported pre-tokenizer `{name}` in tokenizer.ggml.pre; supported are {}", names.join(", "))
-    })
+pub(super) fn find(name: &str) -> Result<&'static PreTokenizer, TokenizerError> {
+    let known = KNOWN.iter().find(|known| known.names.contains(&name));
+    known.ok_or_else(|| TokenizerError::UnsupportedPreTokenizer { name: name.to_owned() })
+}
+
+/// The known names in alphabetical order, for messages.
+pub(super) fn supported() -> String {
+    let mut names: Vec<_> = KNOWN.iter().flat_map(|known| known.names).copied().collect();
+    names.sort_unstable();
+    names.join(", ")
 }

@@ -121,10 +121,10 @@ fn bad_metadata_is_refused_with_its_cause() {
     ] {
         let mut metadata = byte_level();
         metadata.insert(key(name), value);
-        let error = files(&metadata).unwrap_err();
+        let error = files(&metadata).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
-    assert_eq!(files(&Metadata::default()), Ok(Vec::new()));
+    assert!(files(&Metadata::default()).unwrap().is_empty());
 }
 
 /// Writes the files of each model in the folder `COEL_GGUF_FOLDER` to `COEL_GGUF_OUT/NAME`.
@@ -139,7 +139,7 @@ fn write_published_tokenizers() {
         }
         let (bytes, out) = (std::fs::read(&path).unwrap(), folder("COEL_GGUF_OUT").join(path.file_name().unwrap()));
         let header = crate::gguf::Header::parse(&bytes, bytes.len() as u64).map_err(|error| error.to_string());
-        match header.and_then(|header| files(&header.metadata)) {
+        match header.and_then(|header| files(&header.metadata).map_err(|error| error.to_string())) {
             Ok(files) => {
                 std::fs::create_dir_all(&out).unwrap();
                 files.into_iter().for_each(|(name, bytes)| std::fs::write(out.join(name), bytes).unwrap());

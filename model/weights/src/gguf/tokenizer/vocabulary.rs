@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
-use super::Metadata;
+use super::{KeyError, Metadata, TokenizerError};
 
 /// Tokens that end generation in any model that has them. GGUF has keys for three end tokens, and converters often set
 /// only one.
@@ -77,14 +77,13 @@ pub(super) struct Vocabulary<'a> {
 }
 
 impl<'a> Vocabulary<'a> {
-    pub fn read(metadata: &'a Metadata, is_sentencepiece: bool) -> Result<Self, String> {
-        let texts_key = key("tokens");
+    pub fn read(metadata: &'a Metadata, is_sentencepiece: bool) -> Result<Self, TokenizerError> {
         let kinds_key = key("token_type");
-        let texts = metadata.strings(&texts_key)?.filter(|texts| !texts.is_empty());
-        let texts = texts.ok_or_else(|| format!("{texts_key} is missing or empty"))?;
-        let kinds = metadata.integers(&kinds_key)?.unwrap_or_else(|| vec![1; texts.len()]);
+        let texts = metadata.get_strings(&key("tokens"))?.filter(|texts| !texts.is_empty());
+        let Some(texts) = texts else { return Err(TokenizerError::NoTokens) };
+        let kinds = metadata.get_integers(&kinds_key)?.unwrap_or_else(|| vec![1; texts.len()]);
         if kinds.len() < texts.len() {
-            return Err(format!("{kinds_key} has {} entries for {} tokens", kinds.len(), texts.len()));
+            return Err(TokenizerError::TooFewEntries { key: kinds_key, entries: kinds.len(), tokens: texts.len() });
         }
         let token = |(id, (text, kind)): (usize, (&'a String, i64))| match text.as_str() {
             "" => (format!("[EMPTY_{id}]").into(), Kind::Unused),
@@ -94,9 +93,9 @@ impl<'a> Vocabulary<'a> {
 
         // An id outside the vocabulary, such as -1, stands for none.
         let id = |name: &str, sentencepiece_default: Option<i64>| {
-            let stored = metadata.integer(&key(&format!("{name}_token_id")))?;
+            let stored = metadata.get_integer(&key(&format!("{name}_token_id")))?;
             let id = stored.or(sentencepiece_default.filter(|_| is_sentencepiece));
-            Ok::<_, String>(id.and_then(|id| usize::try_from(id).ok()).filter(|id| *id < texts.len()))
+            Ok::<_, KeyError>(id.and_then(|id| usize::try_from(id).ok()).filter(|id| *id < texts.len()))
         };
         let bos = id("bos", Some(1))?;
         let eos = id("eos", Some(2))?;
@@ -132,7 +131,7 @@ impl<'a> Vocabulary<'a> {
         let mut ids = HashMap::with_capacity(tokens.len());
         for (id, (text, _)) in tokens.iter().enumerate() {
             if let Some(first) = ids.insert(text.clone(), id) {
-                return Err(format!("{texts_key} has the same text for tokens {first} and {id}"));
+                return Err(TokenizerError::DuplicateToken { first, second: id });
             }
         }
         Ok(Self { tokens, ids, model_len, bos, eos, unknown, padding, ends })
