@@ -125,20 +125,20 @@ pub struct Matrix {
 impl Matrix {
     /// `None` unless `bytes` holds exactly `rows * cols` elements.
     pub fn new(bytes: WeightBytes, dtype: DType, rows: usize, cols: usize) -> Option<Self> {
-        Self::checked(bytes, Elements::Floats(dtype), [rows, cols], cols.checked_mul(dtype.size())?)
+        Self::checked(bytes, Elements::Floats(dtype), rows, cols, cols.checked_mul(dtype.size())?)
     }
 
     /// A matrix of ggml blocks. `None` unless rows are whole blocks and `bytes` holds exactly `rows` rows. Also `None`
     /// for [`Encoding::FP8`], which needs [`Self::fp8`].
     pub fn packed(bytes: WeightBytes, encoding: Encoding, rows: usize, cols: usize) -> Option<Self> {
         let row_bytes = encoding.row_bytes(cols).filter(|_| encoding != Encoding::FP8)?;
-        Self::checked(bytes, Elements::Blocks(encoding, 1.0), [rows, cols], row_bytes)
+        Self::checked(bytes, Elements::Blocks(encoding, 1.0), rows, cols, row_bytes)
     }
 
     /// A matrix of E4M3 bytes. `scales` has a factor for each `block` of rows and columns, row-major; the last blocks
     /// may be partial. `None` unless `bytes` and `scales` have the lengths that this implies.
     pub fn fp8(bytes: WeightBytes, rows: usize, cols: usize, scales: Vec<f32>, block: [usize; 2]) -> Option<Self> {
-        Self::checked(bytes, Elements::Fp8(BlockScales::new(scales, block, [rows, cols])?), [rows, cols], cols)
+        Self::checked(bytes, Elements::Fp8(BlockScales::new(scales, block, rows, cols)?), rows, cols, cols)
     }
 
     /// A pseudo-random packed matrix with values of about 0.1 or less, for tests and benchmarks. `None` unless rows are
@@ -154,7 +154,7 @@ impl Matrix {
         Self::fp8(bytes, rows, cols, scales.collect(), [128, 128])
     }
 
-    fn checked(bytes: WeightBytes, elements: Elements, [rows, cols]: [usize; 2], row_bytes: usize) -> Option<Self> {
+    fn checked(bytes: WeightBytes, elements: Elements, rows: usize, cols: usize, row_bytes: usize) -> Option<Self> {
         let fits = bytes.len() == rows.checked_mul(row_bytes)?;
         fits.then(|| Self { bytes, elements, rows, cols, row_bytes, epilogue: Epilogue::default() })
     }
@@ -267,7 +267,7 @@ impl Matrix {
         let elements = match &self.elements {
             Elements::Fp8(scales) => {
                 let values = rows.iter().flat_map(|row| scales.of_row(*row)).copied().collect();
-                Elements::Fp8(BlockScales::new(values, [1, scales.block()[1]], [rows.len(), self.cols])?)
+                Elements::Fp8(BlockScales::new(values, [1, scales.block()[1]], rows.len(), self.cols)?)
             }
             other => other.clone(),
         };

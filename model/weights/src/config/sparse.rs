@@ -25,6 +25,12 @@ pub(super) struct SparsePattern {
     pub decoder_sparse_step: usize,
 }
 
+/// A count with the name of its key in `config.json`, for error messages.
+pub(super) struct Setting {
+    pub key: &'static str,
+    pub value: usize,
+}
+
 #[derive(Deserialize)]
 struct ExpertKeys {
     num_experts: Option<usize>,
@@ -38,27 +44,24 @@ struct PatternKeys {
     decoder_sparse_step: Option<usize>,
 }
 
-/// Routed experts with a softmax router. The expert count and top-k are each passed with their key's name, for errors.
-pub(super) fn routed(
-    (count_key, experts): (&'static str, usize),
-    (top_k_key, top_k): (&'static str, usize),
-    width: usize,
-    normalize: bool,
-) -> Result<Experts, ConfigError> {
-    let experts = count(count_key, experts)?;
-    let top_k = size(top_k_key, top_k)?;
-    if top_k > experts {
-        return Err(invalid(top_k_key, top_k, "there are fewer experts"));
+/// Routed experts with a softmax router.
+pub(super) fn routed(experts: Setting, top_k: Setting, width: usize, normalize: bool) -> Result<Experts, ConfigError> {
+    let expert_count = count(experts.key, experts.value)?;
+    let per_token = size(top_k.key, top_k.value)?;
+    if per_token > expert_count {
+        return Err(invalid(top_k.key, per_token, "there are fewer experts"));
     }
-    Ok(Experts::new(experts, width, Router::softmax(top_k, normalize)))
+    Ok(Experts::new(expert_count, width, Router::softmax(per_token, normalize)))
 }
 
 impl Common<'_> {
     /// Routed experts of intermediate size `width`, without a shared one.
     pub fn experts(&self, default: ExpertDefaults, width: usize, normalize: bool) -> Result<Experts, ConfigError> {
         let keys: ExpertKeys = self.keys()?;
-        let count = (default.key, keys.num_experts.or(keys.num_local_experts).unwrap_or(default.count));
-        routed(count, ("num_experts_per_tok", keys.num_experts_per_tok.unwrap_or(default.top_k)), width, normalize)
+        let count = keys.num_experts.or(keys.num_local_experts).unwrap_or(default.count);
+        let count = Setting { key: default.key, value: count };
+        let top_k = Setting { key: "num_experts_per_tok", value: keys.num_experts_per_tok.unwrap_or(default.top_k) };
+        routed(count, top_k, width, normalize)
     }
 
     /// Replaces the experts with a dense block in the layers that `mlp_only_layers` and `decoder_sparse_step` exclude.

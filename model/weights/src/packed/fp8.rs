@@ -15,7 +15,7 @@ pub struct BlockScales {
 
 impl BlockScales {
     /// `None` unless there is one value for each block of a matrix `[rows, cols]`. The last blocks may be partial.
-    pub(crate) fn new(values: Vec<f32>, block: [usize; 2], [rows, cols]: [usize; 2]) -> Option<Self> {
+    pub(crate) fn new(values: Vec<f32>, block: [usize; 2], rows: usize, cols: usize) -> Option<Self> {
         if block.contains(&0) {
             return None;
         }

@@ -285,13 +285,13 @@ impl Tensors {
                 }
                 Matrix::packed(blocks.into(), encoding, rows, cols)
             }
-            (Some(Packing::E8m0), _) => decoded(bytes, [rows, cols], |[exponent]| match exponent {
+            (Some(Packing::E8m0), _) => decoded(bytes, rows, cols, |[exponent]| match exponent {
                 0 => f32::MIN_POSITIVE / 2.0,
                 u8::MAX => f32::NAN,
                 _ => f32::from_bits(u32::from(exponent) << 23),
             }),
-            (Some(Packing::I32), _) => decoded(bytes, [rows, cols], |raw| i32::from_le_bytes(raw) as f32),
-            (Some(Packing::I64), _) => decoded(bytes, [rows, cols], |raw| i64::from_le_bytes(raw) as f32),
+            (Some(Packing::I32), _) => decoded(bytes, rows, cols, |raw| i32::from_le_bytes(raw) as f32),
+            (Some(Packing::I64), _) => decoded(bytes, rows, cols, |raw| i64::from_le_bytes(raw) as f32),
             _ => None,
         };
         matrix.ok_or_else(|| self.wrong_type(name, view, "BF16, F16 and F32 there"))
@@ -306,7 +306,7 @@ impl Tensors {
 }
 
 /// An F32 matrix of elements that have `N` bytes each.
-fn decoded<const N: usize>(bytes: &[u8], [rows, cols]: [usize; 2], decode: fn([u8; N]) -> f32) -> Option<Matrix> {
+fn decoded<const N: usize>(bytes: &[u8], rows: usize, cols: usize, decode: fn([u8; N]) -> f32) -> Option<Matrix> {
     let floats: Vec<u8> = bytes.as_chunks().0.iter().flat_map(|raw| decode(*raw).to_le_bytes()).collect();
     Matrix::new(floats.into(), DType::F32, rows, cols)
 }

@@ -5,8 +5,8 @@ use serde::Deserialize;
 
 use super::{
     Architecture, CacheKind, Common, ConfigError, Defaults, Definition, Description, Dialect, Experts, FeedForward,
-    Groups, LatentAttention, LayerSpec, Mixer, Scoring, Shared, Source, Spelling, Storage, given, invalid, positive,
-    product, refuse_if, routed, size, within,
+    Groups, LatentAttention, LayerSpec, Mixer, Scoring, Setting, Shared, Source, Spelling, Storage, given, invalid,
+    positive, product, refuse_if, routed, size, within,
 };
 
 pub(super) const FAMILY: Definition = Definition {
@@ -193,8 +193,9 @@ pub(super) fn experts(common: &Common, default: &SparseDefaults) -> Result<Exper
     refuse_if("moe_layer_freq", step, "every layer after the dense ones has experts")?;
 
     let width = size("moe_intermediate_size", keys.moe_intermediate_size.unwrap_or(default.width))?;
-    let count = ("n_routed_experts", keys.n_routed_experts.or(keys.num_local_experts).unwrap_or(default.count));
-    let top_k = ("num_experts_per_tok", keys.num_experts_per_tok.unwrap_or(default.top_k));
+    let count = keys.n_routed_experts.or(keys.num_local_experts).unwrap_or(default.count);
+    let count = Setting { key: "n_routed_experts", value: count };
+    let top_k = Setting { key: "num_experts_per_tok", value: keys.num_experts_per_tok.unwrap_or(default.top_k) };
     let mut experts = routed(count, top_k, width, keys.norm_topk_prob.unwrap_or(true))?;
     let shared = Some(keys.n_shared_experts.unwrap_or(1)).filter(|shared| *shared > 0);
     experts.shared_width = shared.map(|shared| product("n_shared_experts", shared, width)).transpose()?;

@@ -8,7 +8,8 @@ use serde_json::Value;
 use super::{
     Activation, CacheKind, Common, CompressedAttention, ConfigError, Defaults, Definition, Description, Dialect,
     Experts, FeedForward, Fields, Indexer, LayerSpec, Mixer, Mixing, Pool, Pooling, Rotary, RotaryKeys, Scoring,
-    Shared, Spelling, Streams, deepseek_v3, invalid, positive, product, refuse_if, rotated, routed, size, within,
+    Setting, Shared, Spelling, Streams, deepseek_v3, invalid, positive, product, refuse_if, rotated, routed, size,
+    within,
 };
 
 pub(super) const FAMILY: Definition = Definition {
@@ -74,7 +75,8 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
     let rotaries = [keys.rotary(common, false)?, keys.rotary(common, true)?];
     let layer = |index| {
         let pool = keys.pool(index, common.attention.head_dim)?;
-        let attention = keys.attention(common, pool, rotaries[usize::from(pool.is_some())].clone())?;
+        let (rotary, rope_dim) = rotaries[usize::from(pool.is_some())].clone();
+        let attention = keys.attention(common, pool, rotary, rope_dim)?;
         let cache = CacheKind::Window(attention.window);
         let experts = FeedForward::Sparse(keys.experts(index)?);
         let plain = LayerSpec::new(common.rms_norm_eps, Mixer::Compressed(attention), experts, cache);
@@ -106,7 +108,8 @@ impl Keys {
         &self,
         common: &Common,
         pool: Option<Pool>,
-        (rotary, rope_dim): (Rotary, usize),
+        rotary: Rotary,
+        rope_dim: usize,
     ) -> Result<CompressedAttention, ConfigError> {
         let heads = common.attention.heads;
         let output_groups = size("o_groups", self.o_groups.unwrap_or(8))?;
@@ -190,8 +193,9 @@ impl Keys {
         refuse_if("n_shared_experts", self.n_shared_experts.filter(|count| *count != 1), "this family has one")?;
         refuse_if("norm_topk_prob", self.norm_topk_prob.filter(|norm| !norm), "this family normalizes the weights")?;
         let width = size("moe_intermediate_size", self.moe_intermediate_size.unwrap_or(2048))?;
-        let count = ("n_routed_experts", self.n_routed_experts.unwrap_or(256));
-        let mut experts = routed(count, ("num_experts_per_tok", self.num_experts_per_tok.unwrap_or(6)), width, true)?;
+        let count = Setting { key: "n_routed_experts", value: self.n_routed_experts.unwrap_or(256) };
+        let top_k = Setting { key: "num_experts_per_tok", value: self.num_experts_per_tok.unwrap_or(6) };
+        let mut experts = routed(count, top_k, width, true)?;
         let router = &mut experts.router;
         router.hashed = match entry("mlp_layer_types", &self.mlp_layer_types, layer)?.map(String::as_str) {
             None => layer < self.num_hash_layers.unwrap_or(3),

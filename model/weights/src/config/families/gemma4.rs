@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::{
     Activation, Architecture, Attention, CacheKind, Common, ConfigError, Defaults, Definition, Description, Dialect,
-    Experts, FeedForward, FusedNames, LayerSpec, Mixer, Multipliers, QkNorm, Rotary, RotaryKeys, Shared, Spelling,
-    invalid, positive, product, refuse_if, routed, size,
+    Experts, FeedForward, FusedNames, LayerSpec, Mixer, Multipliers, QkNorm, Rotary, RotaryKeys, Setting, Shared,
+    Spelling, invalid, positive, product, refuse_if, routed, size,
 };
 
 const FUSED: FusedNames = ["experts.gate_up_proj", "experts.down_proj", "router.proj.weight"];
@@ -184,8 +184,8 @@ impl Keys {
         }
         let required = |field, value: Option<usize>| size(field, value.ok_or(ConfigError::Missing(field))?);
         let width = required("moe_intermediate_size", self.moe_intermediate_size.or(self.expert_intermediate_size))?;
-        let count = ("num_experts", required("num_experts", self.num_experts)?);
-        let top_k = ("top_k_experts", required("top_k_experts", self.top_k_experts)?);
+        let count = Setting { key: "num_experts", value: required("num_experts", self.num_experts)? };
+        let top_k = Setting { key: "top_k_experts", value: required("top_k_experts", self.top_k_experts)? };
         let mut experts = routed(count, top_k, width, true)?;
         experts.router.expert_scales = true;
         Ok(FeedForward::Sparse(Experts { shared_width: Some(dense), shared: Shared::Normed, ..experts }))

@@ -40,7 +40,7 @@ use super::{
     common::{Common, Defaults, count, given, positive, product, rotated, size, within},
     invalid, refuse_if,
     rope::Fields,
-    sparse::{ExpertDefaults, SparsePattern, routed},
+    sparse::{ExpertDefaults, Setting, SparsePattern, routed},
     storage::Source,
 };
 
