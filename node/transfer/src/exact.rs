@@ -3,6 +3,7 @@
 //! Reads are not verified: the caller must verify the blob first or check the output.
 
 use std::cell::RefCell;
+use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
@@ -48,9 +49,25 @@ impl ReadAt for ExactBlob {
 /// # Errors
 /// A message if the files are missing or are not a weight blob.
 pub fn mapped_tensors(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, String> {
-    let segments = blobs.segments(entry).map_err(|error| error.to_string())?;
-    let pieces = segments.into_iter().map(mapped).collect::<Result<Vec<_>, _>>()?;
-    Tensors::parse_pieces(&pieces, what).map_err(|error| error.to_string())
+    map_blob(blobs, entry, what).map_err(|error| error.to_string())
+}
+
+/// A blob whose tensors cannot be mapped.
+#[derive(Debug, thiserror::Error)]
+enum MapError {
+    #[error(transparent)]
+    Blob(#[from] BlobError),
+    #[error("{}: {error}", path.display())]
+    File { path: PathBuf, error: io::Error },
+    #[error("{} has become shorter", path.display())]
+    Truncated { path: PathBuf },
+    #[error(transparent)]
+    Tensors(#[from] LoadError),
+}
+
+fn map_blob(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, MapError> {
+    let pieces = blobs.segments(entry)?.into_iter().map(mapped).collect::<Result<Vec<_>, _>>()?;
+    Ok(Tensors::parse_pieces(&pieces, what)?)
 }
 
 /// Verifies a blob that is too large to hash at every load. Hashing is skipped if the blob was verified before, none of
@@ -83,13 +100,14 @@ pub fn verify_if_changed(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobErr
     Ok(())
 }
 
-fn mapped(segment: Segment) -> Result<WeightBytes, String> {
+fn mapped(segment: Segment) -> Result<WeightBytes, MapError> {
     match segment {
         Segment::Inline(bytes) => Ok(WeightBytes::from(bytes)),
         Segment::File { path, offset, bytes } => {
-            let file = WeightBytes::map_sparsely(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+            let file =
+                WeightBytes::map_sparsely(&path).map_err(|error| MapError::File { path: path.clone(), error })?;
             let (from, to) = (offset as usize, offset.saturating_add(bytes) as usize);
-            file.slice(from..to).ok_or_else(|| format!("{} has become shorter", path.display()))
+            file.slice(from..to).ok_or(MapError::Truncated { path })
         }
     }
 }

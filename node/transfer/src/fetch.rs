@@ -23,7 +23,7 @@ use super::link::ChunkReader;
 use super::pacing::Pacer;
 use super::sources::{BlobSource, Likelihood, Priority, Source, SourceFault};
 use super::watch::{CloudClaim, DownloadWatch};
-use super::wire::{Ask, BLOBS_MAX, ChunkReply, HELD, PROTOCOL, READ, WANTED, ask_held, decode, request};
+use super::wire::{Ask, BLOBS_MAX, ChunkReply, HELD, PROTOCOL, READ, WANTED, ask_held, decode_header, request};
 pub use crate::compat::in_fetch::*;
 use coel_base::metrics::Metrics;
 use coel_base::system::run_blocking;
@@ -390,7 +390,7 @@ impl Fetcher {
             let asking = async {
                 let payload = if is_promised { Bytes::new() } else { Bytes::from_static(&[1]) };
                 stream.send(&Frame { payload, ..request(Ask::Verify { blob }) }).await.ok()?;
-                decode::<ChunkReply>(&stream.recv().await.ok()??).ok()
+                decode_header::<ChunkReply>(&stream.recv().await.ok()??).ok()
             };
             match timeout(VERIFY_TIMEOUT, asking).await {
                 Ok(Some(reply)) => verified.extend((reply == ChunkReply::Verified).then_some(blob)),
@@ -415,7 +415,7 @@ impl Fetcher {
             for some in blobs.chunks(BLOBS_MAX) {
                 stream.send(&ask_held(some)).await.ok()?;
                 let answer = stream.recv().await.ok()??;
-                decode::<ChunkReply>(&answer).ok().filter(|reply| *reply == ChunkReply::Held)?;
+                decode_header::<ChunkReply>(&answer).ok().filter(|reply| *reply == ChunkReply::Held)?;
                 status.extend(answer.payload.iter().take(some.len()));
             }
             Some(status)
@@ -492,14 +492,14 @@ fn unreachable(why: &dyn fmt::Display) -> SourceFault {
 async fn next_chunk(stream: &mut FrameStream, wanted: u32) -> Result<Bytes, SourceFault> {
     let frame = timeout(CHUNK_TIMEOUT, stream.recv()).await.map_err(|_| unreachable(&"timed out"))?;
     let frame = frame.map_err(|error| unreachable(&error))?.ok_or_else(|| unreachable(&"the stream ended"))?;
-    match decode(&frame) {
+    match decode_header(&frame) {
         Ok(ChunkReply::Chunk(chunk)) if chunk == wanted => Ok(frame.payload),
         Ok(ChunkReply::Chunk(chunk)) => Err(unreachable(&format!("chunk {chunk} instead of {wanted}"))),
         Ok(ChunkReply::NotHeld) => Err(SourceFault::NotHeld),
         Ok(ChunkReply::Unreadable(why)) => Err(SourceFault::Unreadable(why)),
         Ok(ChunkReply::Held | ChunkReply::Verified) => Err(unreachable(&"mismatched response")),
         Ok(ChunkReply::Refused(reason)) => Err(unreachable(&reason)),
-        Err(reason) => Err(unreachable(&reason)),
+        Err(error) => Err(unreachable(&error)),
     }
 }
 

@@ -24,7 +24,7 @@ use tokio::time::timeout;
 
 use super::pacing::{PIECE_BYTES, Pacer, after_piece};
 use super::sources::{Place, Source, SourceFault};
-use super::wire::{Ask, ChunkReply, PROTOCOL, ask_piece, decode, request, shortened};
+use super::wire::{Ask, ChunkReply, PROTOCOL, ask_piece, decode_header, request, shortened};
 
 /// Timeout for sending a request. Requests are small and the peer always reads, so it rarely expires.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -260,7 +260,7 @@ async fn send(stream: &mut FrameStream, frame: &Frame) -> Result<(), Answer> {
 /// Decodes the reply to the `awaited` request. An error ends the link.
 fn interpret(frame: Result<Option<Frame>, StreamError>, awaited: Option<(BlobId, u32)>) -> Result<Answer, Answer> {
     let frame = frame.map_err(broken)?.ok_or_else(|| broken("the stream ended"))?;
-    let reply: ChunkReply = decode(&frame).map_err(broken)?;
+    let reply: ChunkReply = decode_header(&frame).map_err(broken)?;
     if let ChunkReply::Refused(reason) = &reply {
         return Err(Answer::Broke { why: shortened(reason), is_final: true });
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coel_gossip::{Frame, FrameStream, Incoming, PeerId};
+use coel_gossip::{Frame, FrameStream, Incoming, PeerId, StreamError};
 use coel_store::internal::Preload;
 use coel_store::{BlobError, BlobId, Blobs};
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -14,7 +14,7 @@ use tracing::{debug, warn};
 use super::derive::{DeriveError, Derived, Deriver};
 use super::fetch::Fetcher;
 use super::uploads::Uploads;
-use super::wire::{Ask, ChunkReply, HELD, asked, blobs_asked, encode, piece_asked, shortened};
+use super::wire::{Ask, ChunkReply, HELD, WireError, blobs_asked, decode_request, encode, piece_asked, shortened};
 use coel_base::metrics::Metrics;
 use coel_base::system::{run_blocking, trim_heap};
 
@@ -29,6 +29,25 @@ static READS: Semaphore = Semaphore::const_new(8);
 
 /// Idle time after the last upload before the memory of chunk buffers is returned to the OS.
 const UPLOADS_IDLE: Duration = Duration::from_millis(200);
+
+/// The reason for closing a peer's stream.
+#[derive(Debug, thiserror::Error)]
+enum ServeError {
+    #[error("the stream was idle for too long")]
+    Idle,
+    #[error("it sends requests but does not read the responses")]
+    NotReading,
+    #[error(transparent)]
+    Stream(#[from] StreamError),
+    #[error(transparent)]
+    Refused(WireError),
+}
+
+/// A stored blob that cannot be read. For a derived slice, this is its exact blob.
+struct Unreadable {
+    blob: BlobId,
+    error: DeriveError,
+}
 
 /// Finds a slice of a known model by its blob.
 pub type FindSlice = dyn Fn(&BlobId) -> Option<Derived> + Send + Sync;
@@ -72,7 +91,7 @@ pub(super) async fn serve_with_timeout(stream_timeout: Duration, mut incoming: I
         let sent = sent.clone();
         tokio::spawn(async move {
             if let Err(error) = answer(peer, stream, stream_timeout, &handles, &sent).await {
-                debug!(%peer, error, "weight stream ended");
+                debug!(%peer, error = error.to_string(), "weight stream ended");
             }
             drop(slot);
         });
@@ -93,14 +112,13 @@ async fn answer(
     stream_timeout: Duration,
     handles: &ServeHandles,
     sent: &watch::Sender<()>,
-) -> Result<(), String> {
+) -> Result<(), ServeError> {
     // The chunk that is being sent in pieces, so that it is read only once.
     let mut begun: Option<((BlobId, u32), Frame)> = None;
     loop {
-        let asked_in_time =
-            timeout(stream_timeout, stream.recv()).await.map_err(|_| "the stream was idle for too long")?;
-        let Some(frame) = asked_in_time.map_err(|error| error.to_string())? else { return Ok(()) };
-        match asked(&frame) {
+        let asked_in_time = timeout(stream_timeout, stream.recv()).await.map_err(|_| ServeError::Idle)?;
+        let Some(frame) = asked_in_time? else { return Ok(()) };
+        match decode_request(&frame) {
             Ok(Ask::Chunk { blob, chunk }) => {
                 let (key, whole) = match begun.take().filter(|(key, _)| *key == (blob, chunk)) {
                     Some(begun) => begun,
@@ -153,20 +171,18 @@ async fn answer(
                 warn!(%peer, %blob, chunk, "a peer reported a corrupt chunk from this node; verifying the local copy");
                 let _ = handles.damaged.try_send(blob);
             }
-            Err(reason) => {
-                let refusal = encode(&ChunkReply::Refused(reason.clone()), Bytes::new());
+            Err(error) => {
+                let refusal = encode(&ChunkReply::Refused(error.to_string()), Bytes::new());
                 send(&mut stream, &refusal, stream_timeout).await?;
-                return Err(reason);
+                return Err(ServeError::Refused(error));
             }
         }
     }
 }
 
-async fn send(stream: &mut FrameStream, frame: &Frame, stream_timeout: Duration) -> Result<(), String> {
-    let sent = timeout(stream_timeout, stream.send(frame))
-        .await
-        .map_err(|_| "it sends requests but does not read the responses")?;
-    sent.map_err(|error| error.to_string())
+async fn send(stream: &mut FrameStream, frame: &Frame, stream_timeout: Duration) -> Result<(), ServeError> {
+    let sent = timeout(stream_timeout, stream.send(frame)).await.map_err(|_| ServeError::NotReading)?;
+    Ok(sent?)
 }
 
 /// Builds the reply to a chunk request.
@@ -174,7 +190,8 @@ async fn reply(peer: PeerId, blob: BlobId, chunk: u32, handles: &ServeHandles) -
     match read(blob, chunk, handles).await {
         Ok(Some(payload)) => encode(&ChunkReply::Chunk(chunk), payload),
         Ok(None) => encode(&ChunkReply::NotHeld, Bytes::new()),
-        Err((damaged, error)) => {
+        Err(Unreadable { blob: damaged, error }) => {
+            let error = error.to_string();
             warn!(%peer, blob = %damaged, chunk, error, "cannot read a stored blob; verifying it");
             let _ = handles.damaged.try_send(damaged);
             encode(&ChunkReply::Unreadable(shortened(&error)), Bytes::new())
@@ -183,8 +200,8 @@ async fn reply(peer: PeerId, blob: BlobId, chunk: u32, handles: &ServeHandles) -
 }
 
 /// Takes a chunk from a running import, reads it from disk, or derives it from exact weights. Returns `None` if it is
-/// not available. An error includes the id of the faulty blob.
-async fn read(blob: BlobId, chunk: u32, handles: &ServeHandles) -> Result<Option<Bytes>, (BlobId, String)> {
+/// not available.
+async fn read(blob: BlobId, chunk: u32, handles: &ServeHandles) -> Result<Option<Bytes>, Unreadable> {
     if let Some(bytes) = Preload::of(&handles.blobs).take_chunk(blob, chunk) {
         return Ok(Some(bytes.into()));
     }
@@ -197,7 +214,7 @@ async fn read(blob: BlobId, chunk: u32, handles: &ServeHandles) -> Result<Option
         Err(BlobError::Missing { .. }) => {}
         // The request is at fault, not the blob.
         Err(BlobError::NoSuchChunk { .. }) => return Ok(None),
-        Err(error) => return Err((blob, error.to_string())),
+        Err(error) => return Err(Unreadable { blob, error: DeriveError::Blob(error) }),
     }
     let Some(wanted) = (handles.find)(&blob) else { return Ok(None) };
     let exact = wanted.exact();
@@ -207,6 +224,6 @@ async fn read(blob: BlobId, chunk: u32, handles: &ServeHandles) -> Result<Option
         Err(DeriveError::Blob(BlobError::Missing { .. } | BlobError::NoSuchChunk { .. }) | DeriveError::Ending) => {
             Ok(None)
         }
-        Err(error) => Err((exact, error.to_string())),
+        Err(error) => Err(Unreadable { blob: exact, error }),
     }
 }

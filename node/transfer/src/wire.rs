@@ -5,7 +5,8 @@ use std::ops::Range;
 pub use crate::compat::in_wire::*;
 use bytes::Bytes;
 use coel_gossip::{Frame, Protocol};
-use coel_store::{BlobId, CHUNK_BYTES, cbor};
+use coel_store::cbor::{self, CborError};
+use coel_store::{BlobId, CHUNK_BYTES};
 use serde::{Deserialize, Serialize};
 
 /// The protocol version, sent in every request. Other versions are rejected.
@@ -59,6 +60,15 @@ pub enum ChunkReply {
     Verified,
     /// The request is invalid.
     Refused(String),
+}
+
+/// A frame that cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum WireError {
+    #[error("malformed header: {0}")]
+    Malformed(CborError),
+    #[error("weight protocol version {0}; this node uses version {VERSION}")]
+    Version(u32),
 }
 
 /// Truncates an error message to fit in a header. It keeps as much as possible, because file paths come late in these
@@ -115,7 +125,12 @@ pub fn blobs_asked(frame: &Frame) -> Vec<BlobId> {
 /// # Errors
 /// A message if the header is malformed.
 pub fn decode<T: serde::de::DeserializeOwned>(frame: &Frame) -> Result<T, String> {
-    cbor::from_slice(&frame.header, HEADER_BYTES_MAX).map_err(|error| format!("malformed header: {error}"))
+    decode_header(frame).map_err(|error| error.to_string())
+}
+
+/// [`decode`] with a typed error.
+pub(super) fn decode_header<T: serde::de::DeserializeOwned>(frame: &Frame) -> Result<T, WireError> {
+    cbor::from_slice(&frame.header, HEADER_BYTES_MAX).map_err(WireError::Malformed)
 }
 
 /// Decodes a request and checks its version.
@@ -123,11 +138,16 @@ pub fn decode<T: serde::de::DeserializeOwned>(frame: &Frame) -> Result<T, String
 /// # Errors
 /// A message to send back to the requester.
 pub fn asked(frame: &Frame) -> Result<Ask, String> {
-    let Head { version } = decode(frame)?;
+    decode_request(frame).map_err(|error| error.to_string())
+}
+
+/// [`asked`] with a typed error.
+pub(super) fn decode_request(frame: &Frame) -> Result<Ask, WireError> {
+    let Head { version } = decode_header(frame)?;
     if version != VERSION {
-        return Err(format!("weight protocol version {version}; this node uses version {VERSION}"));
+        return Err(WireError::Version(version));
     }
-    decode::<Request>(frame).map(|request| request.ask)
+    decode_header::<Request>(frame).map(|request| request.ask)
 }
 
 #[cfg(test)]
