@@ -8,7 +8,7 @@ pub use crate::blobs::stamps::{FileStamp, Hashed, Standing, standing};
 pub use crate::compat::convert::{gather, state_hash, views};
 pub use crate::disk::reclaim::{Reclaimable, cache_room_bytes, reclaim_space, register_cache};
 pub use crate::disk::space::{TEST_DISK_READING, TEST_DISK_VARIABLE};
-pub use crate::ladder::{Ladder, REFERENCE_ERROR, Ranges, Rung, RungSummary, Rungs};
+pub use crate::ladder::{Ladder, LadderError, REFERENCE_ERROR, Ranges, Rung, RungSummary, Rungs};
 pub use crate::log::admission::stranded_by_leaving;
 pub use crate::log::folder::recover::Recovery;
 pub use crate::log::reader::{Content, LogItem, LogReader, ReadError, Replay, RetainedEntry};

@@ -6,6 +6,10 @@
 //!
 //! Parts are numbered as in [`Manifest::slices`]: the trunk, then the experts.
 
+mod error;
+
+pub use error::LadderError;
+
 use crate::ids::BlobId;
 use crate::manifest::{BLOB_BYTES_MAX, BlobEntry, COMBINED_FORMAT, Manifest, Nesting};
 use crate::precision::Precision;
@@ -85,29 +89,29 @@ impl Rung {
             || (&self.name, &self.location, &self.lengths) == (&other.name, &other.location, &other.lengths)
     }
 
-    fn check_entry(&self, part: u32, entry: &BlobEntry) -> Result<(), String> {
+    fn check_entry(&self, part: u32, entry: &BlobEntry) -> Result<(), LadderError> {
         if self.is_registered || self.lengths.get(part as usize) != Some(&entry.bytes) {
-            return Err(format!("rung {} has no range {part} of {} bytes to record", self.name, entry.bytes));
+            return Err(LadderError::UnknownRange { rung: self.name.clone(), part, bytes: entry.bytes });
         }
-        entry.check().map_err(|error| error.to_string())
+        Ok(entry.check()?)
     }
 
-    fn check(&self, parts: usize) -> Result<(), String> {
+    fn check(&self, parts: usize) -> Result<(), LadderError> {
         let name = &self.name;
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(format!("a rung's name must be 1 to {NAME_BYTES_MAX} ASCII characters without spaces"));
+            return Err(LadderError::InvalidName);
         }
         if self.location.as_ref().is_some_and(|location| location.len() > LOCATION_BYTES_MAX) {
-            return Err(format!("the location of rung {name} is longer than {LOCATION_BYTES_MAX} bytes"));
+            return Err(LadderError::LocationTooLong { rung: name.clone() });
         }
         if let Some(error) = [self.error, self.trunk_error].iter().find(|error| !error.is_finite() || **error < 0.0) {
-            return Err(format!("rung {name} has a weight error of {error}"));
+            return Err(LadderError::InvalidWeightError { rung: name.clone(), value: *error });
         }
         if self.lengths.len() != parts {
-            return Err(format!("rung {name} has {} parts, but the lowest rung has {parts}", self.lengths.len()));
+            return Err(LadderError::UnequalParts { rung: name.clone(), parts: self.lengths.len(), expected: parts });
         }
         if let Some(bytes) = self.lengths.iter().find(|bytes| !(1..=BLOB_BYTES_MAX).contains(*bytes)) {
-            return Err(format!("rung {name} has a part of {bytes} bytes"));
+            return Err(LadderError::PartLength { rung: name.clone(), bytes: *bytes });
         }
         self.entries().try_for_each(|(part, entry)| self.check_entry(*part, entry))
     }
@@ -166,31 +170,31 @@ impl Ladder {
     pub const RUNGS_MAX: usize = Precision::ALL.len();
 
     /// Sorts the rungs by size and checks them. Exactly one must be registered.
-    pub fn new(mut rungs: Vec<Rung>) -> Result<Self, String> {
+    pub fn new(mut rungs: Vec<Rung>) -> Result<Self, LadderError> {
         rungs.sort_by_key(Rung::bytes);
         let ladder = Self { rungs };
         ladder.check().map(|()| ladder)
     }
 
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), LadderError> {
         let rungs = &self.rungs;
         if !(2..=Self::RUNGS_MAX).contains(&rungs.len()) {
-            return Err(format!("a ladder has 2 or {} rungs, not {}", Self::RUNGS_MAX, rungs.len()));
+            return Err(LadderError::RungCount { rungs: rungs.len() });
         }
         let parts = rungs[0].lengths.len();
         if !(1..=PARTS_MAX).contains(&parts) {
-            return Err(format!("a rung has 1 to {PARTS_MAX} parts, not {parts}"));
+            return Err(LadderError::PartCount { parts });
         }
         for (index, rung) in rungs.iter().enumerate() {
             rung.check(parts)?;
             if rungs[..index].iter().any(|lower| lower.name.eq_ignore_ascii_case(&rung.name)) {
-                return Err(format!("two rungs are named {}", rung.name));
+                return Err(LadderError::DuplicateName { rung: rung.name.clone() });
             }
         }
         if rungs.iter().filter(|rung| rung.is_registered).count() != 1 {
-            return Err("exactly one rung must be the model's registered file".into());
+            return Err(LadderError::NotOneRegistered);
         }
-        if rungs.is_sorted_by_key(Rung::bytes) { Ok(()) } else { Err("the rungs are not ordered by size".into()) }
+        if rungs.is_sorted_by_key(Rung::bytes) { Ok(()) } else { Err(LadderError::Unordered) }
     }
 
     /// Each rung with its slot, smallest first.
@@ -260,9 +264,9 @@ impl Ladder {
     }
 
     /// Records the entries in `ranges`, skipping parts that already have one. On error, the ladder is unchanged.
-    pub fn record(&mut self, ranges: &Ranges) -> Result<(), String> {
+    pub fn record(&mut self, ranges: &Ranges) -> Result<(), LadderError> {
         let rung = self.rungs.iter_mut().find(|rung| rung.key() == ranges.rung);
-        let rung = rung.ok_or("the hashes are of a file that is not a rung of the model")?;
+        let rung = rung.ok_or(LadderError::UnknownRung)?;
         ranges.entries.iter().try_for_each(|(part, entry)| rung.check_entry(*part, entry))?;
         for (&part, entry) in &ranges.entries {
             if rung.recorded(part).is_none() {

@@ -43,6 +43,29 @@ impl Choice {
     }
 }
 
+/// A [`Choice`] that selects no complete model. `available` is the [`list`] of the models to choose from.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ChoiceError {
+    #[error("there are no GGUF files here")]
+    NoGguf,
+    #[error("there are no GGUF files here; name the safetensors checkpoint without a tag or file")]
+    OnlySafetensors,
+    #[error("there is no file {name}; available: {available}")]
+    UnknownFile { name: String, available: String },
+    #[error("there is no quantization {tag}; available: {available}")]
+    UnknownTag { tag: String, available: String },
+    #[error("{tag} is ambiguous; choose one of: {available}")]
+    AmbiguousTag { tag: String, available: String },
+    #[error("there are several GGUF models; choose one, as ORG/NAME:TAG or by its file: {available}")]
+    NoDefault { available: String },
+    #[error("expected LOW..HIGH or LOW..MIDDLE..HIGH; available: {available}")]
+    MalformedRange { available: String },
+    #[error("{first} is not smaller than {second}; name the smallest quantization first")]
+    UnorderedRange { first: String, second: String },
+    #[error("the shard {name} is missing")]
+    MissingShard { name: String },
+}
+
 /// `name` without its extension, if that is `.gguf`.
 fn without_extension(name: &str) -> Option<&str> {
     let (stem, extension) = name.split_at_checked(name.len().checked_sub(EXTENSION.len())?)?;
@@ -150,55 +173,58 @@ pub fn choose_projector<'a>(names: &BTreeSet<&'a str>, model: &str) -> Option<&'
 
 /// The files among `names` of the GGUF model that `choice` selects. Returns `None` if no choice is given and `names`
 /// contain a safetensors checkpoint or no model. A range selects its first rung, and `auto` the default quantization.
-///
-/// # Errors
-/// A message that names the missing or ambiguous choice and lists the available models.
-pub(crate) fn choose(names: &BTreeSet<&str>, choice: Option<&Choice>) -> Result<Option<Vec<String>>, String> {
+pub(crate) fn choose(names: &BTreeSet<&str>, choice: Option<&Choice>) -> Result<Option<Vec<String>>, ChoiceError> {
     let models = models(names);
     let chosen = match choice {
         None if models.is_empty() || names.contains(SINGLE) || names.contains(INDEX) => return Ok(None),
-        Some(Choice::File(name)) if names.contains(name.as_str()) => name,
+        Some(Choice::File(name)) if names.contains(name.as_str()) => name.as_str(),
         Some(_) if models.is_empty() && (names.contains(SINGLE) || names.contains(INDEX)) => {
-            return Err("there are no GGUF files here; name the safetensors checkpoint without a tag or file".into());
+            return Err(ChoiceError::OnlySafetensors);
         }
-        Some(_) if models.is_empty() => return Err("there are no GGUF files here".into()),
-        Some(Choice::File(name)) => return Err(format!("there is no file {name}; available: {}", list(&models))),
-        Some(choice) if !choice.is_auto() => {
-            let wanted = match choice.rungs() {
-                Some(rungs) if rungs.len() > RUNGS_MAX || rungs.contains(&"") => {
-                    return Err(format!("expected LOW..HIGH or LOW..MIDDLE..HIGH; available: {}", list(&models)));
-                }
-                Some(rungs) => rungs[0],
-                None => choice.as_str(),
-            };
-            match tagged(&models, wanted)[..] {
-                [one] => one,
-                [] => return Err(format!("there is no quantization {wanted}; available: {}", list(&models))),
-                ref several => return Err(format!("{wanted} is ambiguous; choose one of: {}", list(several))),
-            }
+        Some(_) if models.is_empty() => return Err(ChoiceError::NoGguf),
+        Some(Choice::File(name)) => {
+            return Err(ChoiceError::UnknownFile { name: name.clone(), available: list(&models) });
         }
-        _ => {
-            // `MTP` in a path may mean a model with that layer or the layer alone, so only a tag selects such a file.
-            let plain = without(models.clone(), "mtp");
-            let mut defaults = DEFAULT_TAGS.iter().map(|tag| tagged(&plain, tag));
-            let mut default = defaults.find(|found| !found.is_empty()).unwrap_or_else(|| plain.clone());
-            if choice.is_some() {
-                // `auto` needs only the model to be unambiguous.
-                default.dedup_by_key(|name| family(name));
-            }
-            let [one] = default[..] else {
-                let listed = list(&models);
-                return Err(format!(
-                    "there are several GGUF models; choose one, as ORG/NAME:TAG or by its file: {listed}"
-                ));
-            };
-            one
-        }
+        Some(choice) if !choice.is_auto() => model_by_tag(&models, choice)?,
+        _ => default_model(&models, choice.is_some())?,
     };
     let shards = shards(chosen);
     match shards.iter().find(|shard| !names.contains(shard.as_str())) {
-        Some(missing) => Err(format!("the shard {missing} is missing")),
+        Some(missing) => Err(ChoiceError::MissingShard { name: missing.clone() }),
         None => Ok(Some(shards)),
+    }
+}
+
+/// The one model that a tag, or the first tag of a range, matches.
+fn model_by_tag<'a>(models: &[&'a str], choice: &Choice) -> Result<&'a str, ChoiceError> {
+    let wanted = match choice.rungs() {
+        Some(rungs) if rungs.len() > RUNGS_MAX || rungs.contains(&"") => {
+            return Err(ChoiceError::MalformedRange { available: list(models) });
+        }
+        Some(rungs) => rungs[0],
+        None => choice.as_str(),
+    };
+    let found = tagged(models, wanted);
+    match found[..] {
+        [one] => Ok(one),
+        [] => Err(ChoiceError::UnknownTag { tag: wanted.to_owned(), available: list(models) }),
+        _ => Err(ChoiceError::AmbiguousTag { tag: wanted.to_owned(), available: list(&found) }),
+    }
+}
+
+/// The only model, or the only one in the most preferred of [`DEFAULT_TAGS`].
+fn default_model<'a>(models: &[&'a str], is_auto: bool) -> Result<&'a str, ChoiceError> {
+    // `MTP` in a path may mean a model with that layer or the layer alone, so only a tag selects such a file.
+    let plain = without(models.to_vec(), "mtp");
+    let mut defaults = DEFAULT_TAGS.iter().map(|tag| tagged(&plain, tag));
+    let mut default = defaults.find(|found| !found.is_empty()).unwrap_or_else(|| plain.clone());
+    if is_auto {
+        // `auto` needs only the model to be unambiguous.
+        default.dedup_by_key(|name| family(name));
+    }
+    match default[..] {
+        [one] => Ok(one),
+        _ => Err(ChoiceError::NoDefault { available: list(models) }),
     }
 }
 
@@ -206,7 +232,7 @@ pub(crate) fn choose(names: &BTreeSet<&str>, choice: Option<&Choice>) -> Result<
 pub(crate) fn quantizations(
     sizes: &BTreeMap<&str, u64>,
     choice: Option<&Choice>,
-) -> Result<Vec<(u64, String)>, String> {
+) -> Result<Vec<(u64, String)>, ChoiceError> {
     let names = sizes.keys().copied().collect();
     let measured = |mut shards: Vec<String>| {
         let bytes = shards.iter().try_fold(0u64, |sum, shard| Some(sum.saturating_add(*sizes.get(shard.as_str())?)))?;
@@ -223,7 +249,7 @@ pub(crate) fn quantizations(
         rungs.extend(choose(&names, Some(&Choice::Tag((*tag).into())))?.and_then(measured));
     }
     if let Some(at) = rungs.windows(2).position(|pair| pair[0].0 >= pair[1].0) {
-        return Err(format!("{} is not smaller than {}; name the smallest quantization first", tags[at], tags[at + 1]));
+        return Err(ChoiceError::UnorderedRange { first: tags[at].to_owned(), second: tags[at + 1].to_owned() });
     }
     if let [(low, _), (high, _)] = rungs[..] {
         rungs.splice(1..1, all.into_iter().filter(|(bytes, _)| low < *bytes && *bytes < high));
@@ -292,7 +318,8 @@ mod tests {
 
     fn chosen(names: &[&str], tag: Option<&str>) -> Result<String, String> {
         let choice = tag.map(|tag| if is_gguf(tag) { Choice::File(tag.into()) } else { Choice::Tag(tag.into()) });
-        Ok(choose(&names.iter().copied().collect(), choice.as_ref())?.unwrap_or_default().join(" "))
+        let files = choose(&names.iter().copied().collect(), choice.as_ref()).map_err(|error| error.to_string())?;
+        Ok(files.unwrap_or_default().join(" "))
     }
 
     #[test]
@@ -367,7 +394,7 @@ mod tests {
             ("Q2_K..", "expected LOW..HIGH"),
             ("IQ1_S..Q2_K..Q4_K_S..Q8_0", "expected LOW..HIGH"),
         ] {
-            assert!(listed(tag).unwrap_err().contains(cause), "{tag}");
+            assert!(listed(tag).unwrap_err().to_string().contains(cause), "{tag}");
         }
         assert_eq!(chosen(&["a-Q2_K.gguf", "a-Q6_K.gguf"], Some("auto")).unwrap(), "a-Q2_K.gguf");
         assert!(chosen(&["a-Q2_K.gguf", "b-Q6_K.gguf"], Some("auto")).is_err());

@@ -6,7 +6,7 @@
 use crate::environment::Environment;
 use crate::error::{Error, Problem};
 use crate::files::{File, check_count, checked, shards};
-use crate::gguf::{self, Choice};
+use crate::gguf::{self, Choice, ChoiceError};
 use crate::http::{Http, Part, below};
 use crate::hugging_face::Sibling;
 use crate::limiter::{Body, Limiter};
@@ -226,14 +226,14 @@ impl Repository {
                 return Ok(files);
             }
         }
-        gguf::choose(&names, self.0.choice.as_ref()).map_err(|why| self.choice_error(why))
+        gguf::choose(&names, self.0.choice.as_ref()).map_err(|error| self.choice_error(error))
     }
 
     /// The quantizations of the GGUF model that the location selects, smallest first; empty for a safetensors
     /// checkpoint. `LOW..HIGH` gives those two and all sizes between them, and `LOW..MIDDLE..HIGH` exactly those three.
     pub async fn quantizations(&self) -> Result<Vec<Quantization>, Error> {
         let sizes = self.files().await?.iter().map(|file| (file.name.as_str(), file.bytes)).collect();
-        let found = gguf::quantizations(&sizes, self.0.choice.as_ref()).map_err(|why| self.choice_error(why))?;
+        let found = gguf::quantizations(&sizes, self.0.choice.as_ref()).map_err(|error| self.choice_error(error))?;
         let describe = |(bytes, name): (u64, String)| Quantization {
             tag: gguf::tag(&name).unwrap_or(gguf::stem(&name)).to_owned(),
             bytes,
@@ -242,9 +242,9 @@ impl Repository {
         Ok(found.into_iter().map(describe).collect())
     }
 
-    fn choice_error(&self, why: String) -> Error {
+    fn choice_error(&self, error: ChoiceError) -> Error {
         let hint = if self.is_offline() { " (HF_HUB_OFFLINE is set, so only cached files count)" } else { "" };
-        self.error(None, Problem::Malformed(why + hint))
+        self.error(None, Problem::Malformed(format!("{error}{hint}")))
     }
 
     /// A string that identifies the version of a file that was read from this location. `None` if the server reports

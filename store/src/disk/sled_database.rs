@@ -288,21 +288,18 @@ impl Writer {
     }
 
     /// Latches the first failure, so that every later write returns it.
-    fn guard(&mut self, result: Result<(), String>) -> Result<(), DiskError> {
-        if let Err(error) = result {
-            let error = DiskError::Write { path: self.path.clone(), error };
-            tracing::error!(%error, "the database accepts no more writes");
-            self.failed = Some(error);
-        }
-        self.failed.clone().map_or(Ok(()), Err)
+    fn fail(&mut self, cause: &dyn std::error::Error) -> DiskError {
+        let error = DiskError::Write { path: self.path.clone(), error: cause.to_string() };
+        tracing::error!(%error, "the database accepts no more writes");
+        self.failed = Some(error.clone());
+        error
     }
 
     fn apply(&mut self, batch: WriteBatch) -> Result<(), DiskError> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
         }
-        let result = self.write(batch).map_err(|error| error.to_string());
-        self.guard(result)
+        self.write(batch).map_err(|error| self.fail(&error))
     }
 
     fn write(&mut self, batch: WriteBatch) -> sled::Result<()> {
@@ -326,15 +323,13 @@ impl Writer {
         if let Some(error) = &self.failed {
             return Err(error.clone());
         }
-        let flushed = self.db.flush().map_err(|error| error.to_string());
-        let synced = flushed.and_then(|_| (self.sync)(&self.file, &self.path).map_err(|error| error.to_string()));
-        if synced.is_ok()
-            && let Err(error) = self.mark.set(self.number)
-        {
+        self.db.flush().map_err(|error| self.fail(&error))?;
+        (self.sync)(&self.file, &self.path).map_err(|error| self.fail(&error))?;
+        if let Err(error) = self.mark.set(self.number) {
             // On failure the mark lags behind, which is allowed.
             tracing::debug!(%error, "cannot update the database's durability mark");
         }
-        self.guard(synced)
+        Ok(())
     }
 }
 

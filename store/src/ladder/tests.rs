@@ -60,7 +60,7 @@ fn bad_rungs_and_hashes_are_refused_with_the_cause() {
         (Rung { error: f32::NAN, ..rung(8) }, "NaN"),
         (Rung { is_registered: true, ..rung(8) }, "exactly one"),
     ] {
-        assert!(Ladder::new(vec![rung(4), other]).unwrap_err().contains(cause), "{cause}");
+        assert!(Ladder::new(vec![rung(4), other]).unwrap_err().to_string().contains(cause), "{cause}");
     }
     let mut forged = ranges(8, 0, 1);
     forged.entries.insert(1, BlobEntry { id: BlobId([0; 32]), ..BlobEntry::of(&[1; 8]) });

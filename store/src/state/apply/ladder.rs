@@ -3,7 +3,7 @@
 use super::deployment::drop_reports;
 use super::{Step, at_most};
 use crate::ids::ModelId;
-use crate::ladder::{Ladder, Ranges};
+use crate::ladder::{Ladder, LadderError, Ranges};
 use crate::precision::{Bounds, Precision};
 use crate::state::command::Refusal;
 use crate::state::extensions::UpdateRefusal;
@@ -15,10 +15,15 @@ use std::sync::Arc;
 /// Maximum total size of all ladders in a 64 MiB snapshot. It suffices for the hashes of about 700 GB of weights.
 const LADDERS_BYTES_MAX: usize = 24 << 20;
 
+/// The refusal for an invalid ladder. It carries text, because refusals are sent between members.
+pub(super) fn refusal(error: LadderError) -> UpdateRefusal {
+    UpdateRefusal::Ladder(error.to_string())
+}
+
 /// Sets a model's ladder. If the files differ from the previous ladder's, the precision slots change meaning, so the
 /// model is reloaded.
 pub(super) fn set(state: &mut MeshState, id: ModelId, ladder: &Ladder) -> Step<()> {
-    ladder.check().map_err(UpdateRefusal::Ladder)?;
+    ladder.check().map_err(refusal)?;
     let record = Arc::make_mut(state.models.get_mut(&id).ok_or(Refusal::UnknownModel(id))?);
     let details = Arc::make_mut(&mut record.details);
     let old = details.ladder.take();
@@ -86,7 +91,7 @@ pub(super) fn record(state: &mut MeshState, id: ModelId, ranges: &Ranges) -> Ste
     let record = state.models.get_mut(&id).ok_or(Refusal::UnknownModel(id))?;
     let known = record.details.ladder.as_deref().ok_or_else(|| UpdateRefusal::Ladder("the model has none".into()))?;
     let mut ladder = known.clone();
-    ladder.record(ranges).map_err(UpdateRefusal::Ladder)?;
+    ladder.record(ranges).map_err(refusal)?;
     let added = ladder.encoded_bytes() - known.encoded_bytes();
     if added > 0 {
         at_most("bytes of the hashes of all ladders", all_bytes + added, LADDERS_BYTES_MAX)?;

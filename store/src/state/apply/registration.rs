@@ -35,7 +35,7 @@ pub(super) fn register(
     }
     check(model, details)?;
     details.tower.iter().chain(&details.embedder).try_for_each(|encoder| encoder.check())?;
-    details.ladder.iter().try_for_each(|ladder| ladder.check()).map_err(UpdateRefusal::Ladder)?;
+    details.ladder.iter().try_for_each(|ladder| ladder.check()).map_err(super::ladder::refusal)?;
     if state.models.contains_key(&id) {
         return amend(state, id, model, details);
     }
