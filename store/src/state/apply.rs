@@ -108,6 +108,18 @@ pub(super) fn apply_change(state: &mut MeshState, change: Change, origin: Option
     if let Some(origin) = origin {
         authorize(state, authority(change), origin)?;
     }
+    check_chat_models(state, change)?;
+    let outcome = dispatch(state, change, origin)?;
+    // A sync only reads its position in the log.
+    if !matches!(change, Change::Sync) {
+        residency::close_removals(state);
+        confirm_admission(state, origin);
+    }
+    Ok(outcome)
+}
+
+/// Refuses a change that is valid only for chat models, if it names an encoder.
+fn check_chat_models(state: &MeshState, change: Change) -> Step<()> {
     match change {
         Change::SetDefault(id) | Change::Pin(id, _) | Change::Ladder(id, _) | Change::Model(id, _) => {
             state.check_chat_model(id)?;
@@ -115,9 +127,13 @@ pub(super) fn apply_change(state: &mut MeshState, change: Change, origin: Option
         Change::Reside(change) => change.loaded.keys().try_for_each(|id| state.check_chat_model(*id))?,
         _ => {}
     }
-    let mut outcome = Outcome::Done;
+    Ok(())
+}
+
+/// Runs the step for an authorized change.
+fn dispatch(state: &mut MeshState, change: Change, origin: Option<Origin>) -> Step {
     match change {
-        Change::Members(command) => outcome = members::step(state, command, origin)?,
+        Change::Members(command) => return Ok(members::step(state, command, origin)?),
         Change::Replicas(count @ 1..=REPLICAS_MAX) => state.settings.replicas = Some(count),
         Change::Replicas(count) => return Err(UpdateRefusal::Replicas(count)),
         Change::Split(split) => state.settings.split = split,
@@ -136,27 +152,32 @@ pub(super) fn apply_change(state: &mut MeshState, change: Change, origin: Option
         Change::Reside(change) => residency::reside(state, change)?,
         Change::Drained(id, node, number) => residency::drained(state, id, node, number),
         Change::Freed(id, node, number) => residency::freed(state, id, node, number),
-        Change::Model(id, change) => {
-            let is_unloaded = state.refuses_reports(id);
-            let record = Arc::make_mut(state.models.get_mut(&id).ok_or(Refusal::UnknownModel(id))?);
-            if is_unloaded {
-                record::check_unloaded(record, id, change)?;
-            }
-            outcome = record::step(record, id, change, &state.members, &mut state.move_totals)?;
-        }
-        Change::Template(change) => {
-            // The id is a dummy: no change that applies to the template reads it.
-            let record = Arc::make_mut(&mut state.template);
-            let id = ModelId([0; 32]);
-            record::step(record, id, change, &state.members, &mut state.move_totals)?;
-        }
+        Change::Model(id, change) => return change_model(state, id, change),
+        Change::Template(change) => change_template(state, change)?,
     }
-    residency::close_removals(state);
-    // An accepted entry proves that its author knows it was admitted.
+    Ok(Outcome::Done)
+}
+
+fn change_model(state: &mut MeshState, id: ModelId, change: ModelChange) -> Step {
+    let is_unloaded = state.refuses_reports(id);
+    let record = Arc::make_mut(state.models.get_mut(&id).ok_or(Refusal::UnknownModel(id))?);
+    if is_unloaded {
+        record::check_unloaded(record, id, change)?;
+    }
+    record::step(record, id, change, &state.members, &mut state.move_totals)
+}
+
+fn change_template(state: &mut MeshState, change: ModelChange) -> Step<()> {
+    // The id is a dummy: no change that applies to the template reads it.
+    let id = ModelId([0; 32]);
+    record::step(Arc::make_mut(&mut state.template), id, change, &state.members, &mut state.move_totals).map(drop)
+}
+
+/// An accepted entry proves that its author knows it was admitted.
+fn confirm_admission(state: &mut MeshState, origin: Option<Origin>) {
     if let Some(author) = origin.and_then(|origin| state.members.get_mut(&origin.author)) {
         author.awaited = false;
     }
-    Ok(outcome)
 }
 
 fn at_most(what: &str, actual: usize, limit: usize) -> Result<(), Refusal> {

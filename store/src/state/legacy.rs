@@ -37,33 +37,45 @@ impl MeshState {
     }
 
     fn apply(&mut self, change: Change, is_scoped: bool, origin: Option<Origin>) -> Step {
-        let default = self.default;
-        let is_other = |id| Some(id) != default;
-        let tells_apart = match change {
-            _ if self.implied.is_some() => true,
-            Change::Model(id, _) if is_scoped => is_other(id),
-            Change::Model(id, ModelChange::Place(..) | ModelChange::Deploy(..)) if is_other(id) => {
-                let mut next = self.clone();
-                next.pass_on(id);
-                return apply_change(&mut next, change, origin).inspect(|_| *self = next);
-            }
-            Change::SetDefault(id) => is_other(id),
+        if let Some(heir) = self.heir_by_placement(change, is_scoped) {
+            // Work on a copy, so that the default stays if the placement is refused.
+            let mut next = self.clone();
+            next.pass_on(heir);
+            return apply_change(&mut next, change, origin).inspect(|_| *self = next);
+        }
+        let old_default = self.default;
+        let is_multi_model = self.implied.is_some() || self.tells_models_apart(change, is_scoped);
+        let outcome = apply_change(self, change, origin)?;
+        if is_multi_model {
+            self.implied = self.implied.or(old_default).filter(|_| self.default.is_some());
+        } else if let Some(heir) = self.heir_by_registration(change, old_default) {
+            self.pass_on(heir);
+        }
+        Ok(outcome)
+    }
+
+    /// The model that becomes the default because `change` places it in the single-model phase.
+    fn heir_by_placement(&self, change: Change, is_scoped: bool) -> Option<ModelId> {
+        let Change::Model(id, ModelChange::Place(..) | ModelChange::Deploy(..)) = change else { return None };
+        (self.implied.is_none() && !is_scoped && Some(id) != self.default).then_some(id)
+    }
+
+    /// The chat model that becomes the default because `change` has registered it with a lower id, while none is placed.
+    fn heir_by_registration(&self, change: Change, old_default: Option<ModelId>) -> Option<ModelId> {
+        let Change::Register { id, .. } = change else { return None };
+        (Some(id) < old_default && !self.is_embedder(id) && self.default_record().placement.is_none()).then_some(id)
+    }
+
+    /// Whether `change` starts the multi-model phase.
+    fn tells_models_apart(&self, change: Change, is_scoped: bool) -> bool {
+        match change {
+            Change::Model(id, _) => is_scoped && Some(id) != self.default,
+            Change::SetDefault(id) => Some(id) != self.default,
             Change::Register { details: Some(details), .. } if details.embedder.is_some() => false,
             Change::Register { id, announces, .. } => announces && !self.models.contains_key(&id),
             Change::Reside(_) => true,
             _ => false,
-        };
-        let outcome = apply_change(self, change, origin)?;
-        if tells_apart {
-            self.implied = self.implied.or(default).filter(|_| self.default.is_some());
-        } else if let Change::Register { id, .. } = change
-            && Some(id) < default
-            && !self.is_embedder(id)
-            && self.default_record().placement.is_none()
-        {
-            self.pass_on(id);
         }
-        Ok(outcome)
     }
 
     /// Makes `heir` the default, and moves the current default's placement, settings and residency to it.

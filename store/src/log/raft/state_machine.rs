@@ -175,30 +175,37 @@ fn format_1_contents(bytes: &[u8], index: u64) -> Option<(MeshState, History)> {
 
 /// Applies one entry and advances the digest.
 pub(in crate::log) fn apply_entry(state: &mut MeshState, entry: &Entry) -> EntryOutcome {
-    let outcome = match &entry.payload {
+    let outcome = apply_payload(state, entry);
+    state.applied = advance(state.applied, entry);
+    outcome
+}
+
+fn apply_payload(state: &mut MeshState, entry: &Entry) -> EntryOutcome {
+    let index = entry.log_id.index;
+    let author = entry.author;
+    match &entry.payload {
         Payload::Normal(command) => {
             let outcome = state.apply_command(command, entry.origin());
-            let index = entry.log_id.index;
-            let author = entry.author;
             tracing::debug!(index, ?author, command = command.name(), ?outcome, "applied");
             outcome.or_else(UpdateRefusal::into_outcome)
         }
         Payload::Update(update) => {
             let outcome = state.apply_update(update, entry.origin());
-            let index = entry.log_id.index;
-            let author = entry.author;
             tracing::debug!(index, ?author, update = update.name(), ?outcome, "applied");
             outcome
         }
         Payload::Blank | Payload::Membership(_) => Ok(Outcome::Done),
-    };
+    }
+}
+
+/// The log's index and digest after `entry`. An entry of format 1 has no body, and leaves the digest unchanged.
+fn advance(applied: Applied, entry: &Entry) -> Applied {
     let LogId { leader_id, index } = entry.log_id;
     let leader = [leader_id.term.to_le_bytes(), leader_id.node_id.0.to_le_bytes()];
-    state.applied = match entry.body() {
-        Some(body) => state.applied.then(index, leader.as_flattened(), body),
-        None => Applied { index, ..state.applied },
-    };
-    outcome
+    match entry.body() {
+        Some(body) => applied.then(index, leader.as_flattened(), body),
+        None => Applied { index, ..applied },
+    }
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {

@@ -21,13 +21,18 @@ fn check(registered: &Model, layout: &Layout, members: &Members) -> Step<()> {
     if let Some(unknown) = layout.replicas.keys().find(|expert| !registered.has(**expert)) {
         return Err(Refusal::UnknownExpert(*unknown).into());
     }
-    for (&Slot { node, device }, stage) in &layout.stages {
+    check_stages(&layout.stages)
+}
+
+/// Refuses a stage without layers, and overlapping stages on one node.
+fn check_stages(stages: &Stages) -> Step<()> {
+    for (&Slot { node, device }, stage) in stages {
         at_most("devices of a node", usize::from(device) + 1, Slot::DEVICES_MAX)?;
         let layers = &stage.layers;
         if layers.is_empty() {
             return Err(UpdateRefusal::Stages(format!("node {node} has the empty range of layers {layers:?}")));
         }
-        let mut earlier = stages_of(&layout.stages, node).take_while(|(other, _)| *other < device);
+        let mut earlier = stages_of(stages, node).take_while(|(other, _)| *other < device);
         if earlier.any(|(_, other)| other.layers.start < layers.end && layers.start < other.layers.end) {
             return Err(UpdateRefusal::Stages(format!("two stages of node {node} overlap in layers {layers:?}")));
         }
@@ -51,6 +56,7 @@ pub(super) fn fetched(record: &mut ModelRecord, node: NodeId, revision: u64) {
     }
 }
 
+/// Replaces the placement of epoch `expect`, and the stages, with `layout`.
 pub(super) fn deploy(
     record: &mut ModelRecord,
     id: ModelId,
@@ -60,18 +66,20 @@ pub(super) fn deploy(
 ) -> Step<()> {
     check(&record.registration, layout, members)?;
     place(record, id, expect, &layout.replicas, members)?;
-    // A node whose layers change restarts its engines, and so loses what it had loaded.
-    let before = &record.deployment.stages;
-    let after = &layout.stages;
-    let ranges = |stages: &Stages, node| -> Vec<_> {
-        stages_of(stages, node).map(|(device, stage)| (device, stage.layers.clone())).collect()
-    };
-    let restarts =
-        |node: &NodeId| before.is_empty() != after.is_empty() || ranges(before, *node) != ranges(after, *node);
-    let restarting: Vec<NodeId> = members.keys().copied().filter(restarts).collect();
+    let restarting = restarting_nodes(&record.deployment.stages, &layout.stages, members);
     drop_reports(record, |node| restarting.contains(node));
     record.deployment.stages.clone_from(&layout.stages);
     Ok(())
+}
+
+/// The members whose layers change. Each restarts its engines, and so loses what it had loaded.
+fn restarting_nodes(before: &Stages, after: &Stages, members: &Members) -> Vec<NodeId> {
+    let ranges = |stages: &Stages, node| -> Vec<_> {
+        stages_of(stages, node).map(|(device, stage)| (device, stage.layers.clone())).collect()
+    };
+    let is_split_changed = before.is_empty() != after.is_empty();
+    let restarts = |node: &NodeId| is_split_changed || ranges(before, *node) != ranges(after, *node);
+    members.keys().copied().filter(restarts).collect()
 }
 
 /// Drops the pending layout and the readiness reports of the matching nodes.

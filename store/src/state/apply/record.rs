@@ -3,12 +3,12 @@
 use super::registration::{COUNTS_MAX, same_shape};
 use super::{MEMBERS_MAX, Step, at_most, deployment};
 use crate::ids::{Epoch, ExpertId, ModelId, NodeId};
-use crate::precision::Precision;
+use crate::precision::{Bounds, Precision, Preference};
 use crate::state::change::ModelChange;
 use crate::state::command::{Assignment, Outcome, Refusal};
 use crate::state::extensions::{Cause, Move, UpdateRefusal};
 use crate::state::mesh::{MOVES_KEPT, ModelRecord, PrecisionSettings};
-use crate::state::{Member, Placement, Replica};
+use crate::state::{Member, Model, Placement, Replica};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -39,20 +39,9 @@ pub(super) fn step(
         ModelChange::Ready { node, .. } | ModelChange::NotReady(node, _) if !members.contains_key(&node) => {
             return Err(Refusal::NotAMember(node).into());
         }
-        ModelChange::Ready { node, epoch, experts, trunk } => {
-            let stale = Refusal::StaleEpoch { expected: epoch, actual: record.epoch() };
-            let placement = record.placement.as_mut().filter(|placement| placement.epoch == epoch).ok_or(stale)?;
-            placement.trunk_ready.extend(trunk.then_some(node));
-            experts.iter().for_each(|(expert, precision)| mark(record, *expert, node, Some(*precision)));
-        }
+        ModelChange::Ready { node, epoch, experts, trunk } => mark_ready(record, node, epoch, experts, trunk)?,
         ModelChange::NotReady(node, experts) => experts.iter().for_each(|expert| mark(record, *expert, node, None)),
-        ModelChange::Precisions(bounds, preference) => {
-            // Changing the settings lifts the freeze. Nodes normally refuse to propose a change while precisions are
-            // frozen, but a node whose log is behind may not know of the freeze.
-            let old = &mut record.precision;
-            let frozen = old.frozen.take().filter(|_| (old.bounds, old.preference) == (bounds, preference));
-            *old = PrecisionSettings { bounds, preference, preferred: BTreeMap::new(), frozen };
-        }
+        ModelChange::Precisions(bounds, preference) => set_precisions(&mut record.precision, bounds, preference),
         ModelChange::Prefer(experts, precision) => prefer(record, experts, precision)?,
         ModelChange::Freeze(true) => freeze(record)?,
         ModelChange::Freeze(false) => record.precision.frozen = None,
@@ -77,6 +66,7 @@ pub(super) fn step(
     Ok(Outcome::Done)
 }
 
+/// Replaces the placement of epoch `expect` and starts the next epoch. Nodes stay ready for the parts that they keep.
 pub(super) fn place(
     record: &mut ModelRecord,
     id: ModelId,
@@ -88,7 +78,19 @@ pub(super) fn place(
     if expect != actual {
         return Err(Refusal::StaleEpoch { expected: expect, actual });
     }
-    let model = &record.registration;
+    check_assignment(&record.registration, assignment, members)?;
+    let old = record.placement.as_ref().filter(|old| old.model == id);
+    let replicas = assigned_replicas(&record.registration, assignment, old);
+    let trunk_ready = old.map_or_else(BTreeSet::new, |old| old.trunk_ready.clone());
+    if old.is_none() {
+        record.precision.preferred.clear();
+    }
+    let epoch = actual.next();
+    record.placement = Some(Placement { epoch, model: id, replicas, trunk_ready });
+    Ok(Outcome::Epoch(epoch))
+}
+
+fn check_assignment(model: &Model, assignment: &Assignment, members: &Members) -> Result<(), Refusal> {
     for (expert, hosts) in assignment {
         if !model.has(*expert) {
             return Err(Refusal::UnknownExpert(*expert));
@@ -97,7 +99,15 @@ pub(super) fn place(
             return Err(Refusal::NotAMember(*non_member));
         }
     }
-    let old = record.placement.as_ref().filter(|old| old.model == id);
+    Ok(())
+}
+
+/// The replicas of every expert of `model`, with their readiness in the `old` placement.
+fn assigned_replicas(
+    model: &Model,
+    assignment: &Assignment,
+    old: Option<&Placement>,
+) -> BTreeMap<ExpertId, BTreeMap<NodeId, Replica>> {
     // A replica whose assigned precision changes keeps serving at its loaded precision.
     let ready = |expert: &ExpertId, node: &NodeId| old.and_then(|old| old.replicas.get(expert)?.get(node)?.ready);
     let mut replicas: BTreeMap<ExpertId, BTreeMap<NodeId, Replica>> =
@@ -108,13 +118,24 @@ pub(super) fn place(
         };
         replicas.insert(*expert, hosts.iter().map(replica).collect());
     }
-    let trunk_ready = old.map_or_else(BTreeSet::new, |old| old.trunk_ready.clone());
-    if old.is_none() {
-        record.precision.preferred.clear();
+    replicas
+}
+
+/// Records the parts that `node` has loaded for the placement of `epoch`.
+fn mark_ready(
+    record: &mut ModelRecord,
+    node: NodeId,
+    epoch: Epoch,
+    experts: &BTreeMap<ExpertId, Precision>,
+    trunk: bool,
+) -> Result<(), Refusal> {
+    let stale = Refusal::StaleEpoch { expected: epoch, actual: record.epoch() };
+    let placement = record.placement.as_mut().filter(|placement| placement.epoch == epoch).ok_or(stale)?;
+    placement.trunk_ready.extend(trunk.then_some(node));
+    for (expert, precision) in experts {
+        mark(record, *expert, node, Some(*precision));
     }
-    let epoch = actual.next();
-    record.placement = Some(Placement { epoch, model: id, replicas, trunk_ready });
-    Ok(Outcome::Epoch(epoch))
+    Ok(())
 }
 
 /// Sets a replica's readiness. Does nothing if the expert is not assigned to `node`.
@@ -123,6 +144,14 @@ fn mark(record: &mut ModelRecord, expert: ExpertId, node: NodeId, ready: Option<
     if let Some(replica) = hosts.and_then(|hosts| hosts.get_mut(&node)) {
         replica.ready = ready;
     }
+}
+
+/// Changing the settings lifts the freeze. Nodes normally refuse to propose a change while precisions are frozen, but a
+/// node whose log is behind may not know of the freeze.
+fn set_precisions(settings: &mut PrecisionSettings, bounds: Bounds, preference: Preference) {
+    let is_unchanged = settings.bounds == bounds && settings.preference == preference;
+    let frozen = settings.frozen.take().filter(|_| is_unchanged);
+    *settings = PrecisionSettings { bounds, preference, preferred: BTreeMap::new(), frozen };
 }
 
 fn prefer(record: &mut ModelRecord, experts: &[ExpertId], precision: Precision) -> Result<(), Refusal> {

@@ -132,7 +132,10 @@ pub(super) fn attach(record: &mut ModelRecord, id: ModelId, attachment: &Attachm
             }
             preparation.for_each(|it| it.problem = None);
         }
-        Attachment::Calibration(measured) if details.gate_energy.is_empty() => return calibrate(record, id, measured),
+        Attachment::Calibration(calibration) if details.gate_energy.is_empty() => {
+            let (model, measured) = &**calibration;
+            return calibrate(record, id, model, measured);
+        }
         Attachment::Calibration(_) => return Ok(()),
         Attachment::Urgency => {
             preparation.filter(|it| !it.is_urgent).for_each(|it| (it.is_urgent, it.problem) = (true, None))
@@ -151,7 +154,7 @@ pub(super) fn attach(record: &mut ModelRecord, id: ModelId, attachment: &Attachm
     Ok(())
 }
 
-fn calibrate(record: &mut ModelRecord, id: ModelId, (model, details): &(Model, ModelDetails)) -> Step<()> {
+fn calibrate(record: &mut ModelRecord, id: ModelId, model: &Model, details: &ModelDetails) -> Step<()> {
     let model = Model { name: record.registration.name.clone(), ..model.clone() };
     let wire_kl = details.wire_kl.clone();
     let gate_energy = details.gate_energy.clone();
