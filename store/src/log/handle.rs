@@ -42,7 +42,7 @@ use rand::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// Timeout for a new mesh's creator to become leader. It is alone, so only a stalled disk takes this long.
@@ -422,18 +422,23 @@ impl Log {
     /// repeating it is safe.
     pub fn propose(&self, command: Command, deadline: Duration) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
         async move {
-            let model = match command {
-                Command::Place { model, .. } => self.model().and(Some(model)),
-                _ => self.model_to_name().filter(|_| command.is_per_model()),
-            };
-            let operation = match model {
-                Some(model) => Operation::Update(Update::Command { model, command }),
-                None => Operation::Command(command),
-            };
+            let operation = self.operation_for(command);
             let outcome = propose::propose(&self.0, operation, deadline).await?.or_else(UpdateRefusal::into_outcome);
             outcome.map_err(|refusal| ProposeError::Fatal(format!("a command was refused as an update: {refusal}")))
         }
         .boxed()
+    }
+
+    /// Wraps a per-model command in an update that names its model.
+    fn operation_for(&self, command: Command) -> Operation {
+        let model = match command {
+            Command::Place { model, .. } => self.model().and(Some(model)),
+            _ => self.model_to_name().filter(|_| command.is_per_model()),
+        };
+        match model {
+            Some(model) => Operation::Update(Update::Command { model, command }),
+            None => Operation::Command(command),
+        }
     }
 
     /// Like [`Self::propose`], for an update of the extensions. The inner result is the log's decision. On a follower,
@@ -455,19 +460,22 @@ impl Log {
             let started = runtime::now();
             match propose::propose(&self.0, Operation::Update(update), deadline).await? {
                 Ok(Outcome::Refused(refusal)) => Ok(Err(refusal.into())),
-                Ok(Outcome::Epoch(previous)) if is_sync => {
-                    let mut state = self.0.published.state.clone();
-                    let applied = async { state.wait_for(|state| state.applied.index > previous.0).await.map(drop) };
-                    match runtime::timeout_at(started + deadline, applied).await {
-                        Ok(Ok(())) => Ok(Ok(())),
-                        Ok(Err(_)) => Err(ProposeError::Fatal("it was shut down".into())),
-                        Err(_) => Err(ProposeError::TimedOut { waited: deadline }),
-                    }
-                }
+                Ok(Outcome::Epoch(previous)) if is_sync => self.wait_past(previous.0, started, deadline).await.map(Ok),
                 outcome => Ok(outcome.map(drop)),
             }
         }
         .boxed()
+    }
+
+    /// Waits until this node has published a state after entry `index`, for at most `deadline` since `started`.
+    async fn wait_past(&self, index: u64, started: Instant, deadline: Duration) -> Result<(), ProposeError> {
+        let mut state = self.0.published.state.clone();
+        let applied = async { state.wait_for(|state| state.applied.index > index).await.map(drop) };
+        match runtime::timeout_at(started + deadline, applied).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_)) => Err(ProposeError::Fatal("it was shut down".into())),
+            Err(_) => Err(ProposeError::TimedOut { waited: deadline }),
+        }
     }
 
     /// Handles an RPC, which may be malformed. `from` is the sender's authenticated identity, and becomes the author of

@@ -3,25 +3,20 @@
 //! Invariant: the leader sets each entry's author. For a forwarded command, that is the member that the replicated
 //! state lists for the authenticated connection.
 
+use super::checks::{lock_departures, refuse_needed, refuse_still_up, refuse_too_long};
 use crate::cbor;
 use crate::disk::FullDisk;
 use crate::ids::{NodeId, Peer};
 use crate::log::local::LocalMember;
 use crate::log::raft::network::call;
 use crate::log::raft::rpc::{RpcRefusal, RpcReply, RpcRequest};
-use crate::log::raft::sled_log::ENTRY_BYTES_MAX;
 use crate::log::raft::types::{EntryOutcome, Operation, Proposal};
 use crate::log::timing::transfer_time;
-use crate::log::voting::voters::Group;
 use crate::runtime::{self, timeout, timeout_at};
-use crate::state::command::{Command, Outcome, Refusal};
-use coel_os::sync::lock;
 use openraft::error::RaftError;
 use rand::seq::IteratorRandom;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::MutexGuard;
+use tokio::sync::watch;
 
 /// Delay between attempts, so that retries do not disturb an election.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -29,10 +24,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 const LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest time that the leader waits for a forwarded command to commit.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// Bytes reserved in an entry for the log id and the author.
-const ENTRY_OVERHEAD: usize = 256;
 
-/// Prefix of the error that a leader with a full disk returns.
+/// Marks the [`RpcReply::Failed`] of a leader with a full disk. The reply has no other field for the cause, so this text
+/// is part of the wire format.
 const LEADER_IS_FULL: &str = "its log accepts no writes: ";
 
 /// A proposal that produced no outcome. All errors except [`ProposeError::Fatal`] are retryable.
@@ -70,137 +64,146 @@ pub enum ProposeError {
 /// The result of one attempt.
 enum Attempt {
     Done(EntryOutcome),
-    Failed(ProposeError),
+    Retryable(ProposeError),
     /// A failure that neither a retry nor an election resolves soon.
     Persistent(ProposeError),
     /// The node is not the leader. It may name another one.
     Elsewhere(Option<(NodeId, Peer)>),
 }
 
-/// Refuses an operation that exceeds the entry size limit.
-fn too_long(operation: &Operation) -> Option<Outcome> {
-    let bytes = cbor::to_vec(operation).map_or(usize::MAX, |bytes| bytes.len());
-    let limit = ENTRY_BYTES_MAX - ENTRY_OVERHEAD;
-    let refusal = Refusal::TooLarge { what: "bytes of the command".into(), actual: bytes as u64, limit: limit as u64 };
-    (bytes > limit).then_some(Outcome::Refused(refusal))
+/// The recipient of the next attempt.
+enum Recipient {
+    /// The leader that this node knows, if any.
+    KnownLeader,
+    /// The leader that another member has named.
+    Named(NodeId, Peer),
+    /// A random member, which may be the leader or name it.
+    Guessed(NodeId, Peer),
 }
 
-/// Refuses a `Forget` command for this leader, or for a member that this leader sees as up. Liveness is not replicated,
-/// so the state machine cannot make this check.
-fn still_up(local: &LocalMember, operation: &Operation) -> Option<Outcome> {
-    let is_up = |node: &NodeId| *node == local.identity.node || lock(&local.presence).up.contains(node);
-    match operation {
-        Operation::Command(Command::Forget { node }) if is_up(node) => Some(Outcome::Refused(Refusal::StillUp(*node))),
-        _ => None,
-    }
-}
-
-/// Refuses a departure that would leave no quorum of live members.
-fn needed(local: &LocalMember, operation: &Operation) -> Option<Outcome> {
-    match operation {
-        Operation::Command(Command::Leave { node } | Command::Kick { node }) if !can_spare(local, *node) => {
-            Some(Outcome::Refused(Refusal::Needed(*node)))
-        }
-        _ => None,
-    }
-}
-
-/// Serializes departures: two concurrent ones would each rely on the other member staying.
-async fn departure<'a>(local: &'a LocalMember, operation: &Operation) -> Option<MutexGuard<'a, ()>> {
-    match operation {
-        Operation::Command(Command::Leave { .. } | Command::Kick { .. }) => Some(local.departure.lock().await),
-        _ => None,
-    }
-}
-
-fn can_spare(local: &LocalMember, node: NodeId) -> bool {
-    let state = Arc::clone(&local.state.borrow());
-    // Do not count on other members that are also leaving, since they may leave first.
-    let stays = state.members.iter().filter(|(other, member)| **other == node || !member.leaving);
-    let members: BTreeSet<NodeId> = stays.map(|(other, _)| *other).collect();
-    let mut presence = lock(&local.presence).clone();
-    presence.up.insert(local.identity.node);
-    let group = Group::of(&local.raft.metrics().borrow());
-    // The state machine itself refuses to remove a non-member or the last member.
-    !members.contains(&node) || state.members.len() == 1 || group.can_spare(node, &members, &presence)
-}
-
+/// Commits an operation, and retries across leader changes for at most `deadline`.
 pub(in crate::log) async fn propose(
     local: &LocalMember,
     operation: Operation,
     deadline: Duration,
 ) -> Result<EntryOutcome, ProposeError> {
-    if let Some(refused) = too_long(&operation) {
+    if let Some(refused) = refuse_too_long(&operation) {
         return Ok(Ok(refused));
     }
     let started = runtime::now();
     let until = started + deadline;
     let mut leader = local.leader.clone();
-    let mut hint: Option<(NodeId, Peer)> = None;
-    // A random member to try when the leader is unknown.
-    let mut guess: Option<(NodeId, Peer)> = None;
+    let mut recipient = Recipient::KnownLeader;
     let mut previous = None;
     loop {
         let is_cut_short = runtime::now() + LEADER_QUERY_TIMEOUT > until;
         let known = *leader.borrow_and_update();
-        if let Some(why) = local.fault.borrow().clone() {
-            return Err(ProposeError::Fatal(why));
-        }
-        if let (None, Some(full)) = (known, local.full_disk()) {
-            return Err(ProposeError::Full(full));
-        }
-        let attempt = match (hint.take(), guess.take(), known) {
-            (Some((node, peer)), ..) => forward(local, node, peer, &operation, until).await,
-            (None, Some((node, peer)), _) => {
-                forward(local, node, peer, &operation, until.min(runtime::now() + LEADER_QUERY_TIMEOUT)).await
-            }
-            (None, None, Some(node)) if node == local.identity.node => {
-                write_here(local, &operation, until, started).await
-            }
-            (None, None, Some(node)) => match local.peer_of(node) {
-                Some(peer) => forward(local, node, peer, &operation, until).await,
-                None => Attempt::Failed(ProposeError::NoLeader),
-            },
-            (None, None, None) => Attempt::Failed(ProposeError::NoLeader),
-        };
-        let failure = match attempt {
+        check_running(local, known)?;
+        let failure = match attempt(local, recipient, known, &operation, started, until).await {
             Attempt::Done(outcome) => return Ok(outcome),
-            Attempt::Persistent(error) | Attempt::Failed(error @ (ProposeError::Fatal(_) | ProposeError::Full(_))) => {
-                return Err(error);
-            }
-            Attempt::Failed(error) => {
-                // If this node has been readmitted under a new id, no leader contacts this log, and its last known
-                // leader may be gone. Ask a random member for the current leader.
-                guess = any(local.others()).filter(|_| local.rollback.is_lost());
+            Attempt::Persistent(error) => return Err(error),
+            Attempt::Retryable(error) => {
+                recipient = recipient_after_failure(local);
                 error
             }
-            Attempt::Elsewhere(elsewhere) => {
-                hint = elsewhere.filter(|(node, _)| *node != local.identity.node && Some(*node) != known);
+            Attempt::Elsewhere(named) => {
+                recipient = recipient_after_redirect(local, named, known);
                 ProposeError::NoLeader
             }
         };
-        // No time is left for another attempt.
         if runtime::now() + RETRY_DELAY >= until {
-            return Err(match (failure, previous) {
-                (ProposeError::TimedOut { .. }, _) => ProposeError::TimedOut { waited: runtime::now() - started },
-                // An attempt that the deadline cut short does not reveal the cause, so report the previous failure.
-                (ProposeError::Unreachable { .. }, Some(previous)) if is_cut_short => previous,
-                (failure, _) => failure,
-            });
+            return Err(final_error(failure, previous, is_cut_short, runtime::now() - started));
         }
-        previous = Some(match failure {
-            ProposeError::TimedOut { .. } => ProposeError::TimedOut { waited: deadline },
-            failure => failure,
-        });
-        // A new leader ends the pause early.
-        if let Ok(Err(_)) = timeout_at(runtime::now() + RETRY_DELAY, leader.changed()).await {
-            return Err(ProposeError::Fatal("it was shut down".into()));
-        }
+        previous = Some(with_total_wait(failure, deadline));
+        pause(&mut leader).await?;
     }
 }
 
-fn any(others: BTreeMap<NodeId, Peer>) -> Option<(NodeId, Peer)> {
-    others.into_iter().choose(&mut runtime::rng())
+/// Fails if this node's log has stopped, or if its disk is full and no other node is known to lead.
+fn check_running(local: &LocalMember, leader: Option<NodeId>) -> Result<(), ProposeError> {
+    if let Some(why) = local.fault.borrow().clone() {
+        return Err(ProposeError::Fatal(why));
+    }
+    match (leader, local.full_disk()) {
+        (None, Some(full)) => Err(ProposeError::Full(full)),
+        _ => Ok(()),
+    }
+}
+
+/// Writes the operation if this node leads, and forwards it otherwise.
+async fn attempt(
+    local: &LocalMember,
+    recipient: Recipient,
+    leader: Option<NodeId>,
+    operation: &Operation,
+    started: Instant,
+    until: Instant,
+) -> Attempt {
+    let (node, peer, until) = match recipient {
+        Recipient::Named(node, peer) => (node, peer, until),
+        Recipient::Guessed(node, peer) => (node, peer, until.min(runtime::now() + LEADER_QUERY_TIMEOUT)),
+        Recipient::KnownLeader if leader == Some(local.identity.node) => {
+            return write_here(local, operation, until, started).await;
+        }
+        Recipient::KnownLeader => match with_peer(local, leader) {
+            Some((node, peer)) => (node, peer, until),
+            None => return Attempt::Retryable(ProposeError::NoLeader),
+        },
+    };
+    forward(local, node, peer, operation, until).await
+}
+
+/// The leader and its network identity, if both are known.
+fn with_peer(local: &LocalMember, leader: Option<NodeId>) -> Option<(NodeId, Peer)> {
+    let node = leader?;
+    Some((node, local.peer_of(node)?))
+}
+
+/// If this node has been readmitted under a new id, no leader contacts this log, and its last known leader may be gone.
+/// It then asks a random member for the current leader.
+fn recipient_after_failure(local: &LocalMember) -> Recipient {
+    let random = local.others().into_iter().choose(&mut runtime::rng());
+    match random {
+        Some((node, peer)) if local.rollback.is_lost() => Recipient::Guessed(node, peer),
+        _ => Recipient::KnownLeader,
+    }
+}
+
+fn recipient_after_redirect(local: &LocalMember, named: Option<(NodeId, Peer)>, known: Option<NodeId>) -> Recipient {
+    match named {
+        Some((node, peer)) if node != local.identity.node && Some(node) != known => Recipient::Named(node, peer),
+        _ => Recipient::KnownLeader,
+    }
+}
+
+/// The error to report when no time is left. An attempt that the deadline cut short does not reveal the cause, so the
+/// previous failure is reported instead.
+fn final_error(
+    last: ProposeError,
+    previous: Option<ProposeError>,
+    is_cut_short: bool,
+    waited: Duration,
+) -> ProposeError {
+    match (last, previous) {
+        (ProposeError::Unreachable { .. }, Some(previous)) if is_cut_short => previous,
+        (last, _) => with_total_wait(last, waited),
+    }
+}
+
+/// Makes a timeout state the wait of the whole proposal, and not that of one attempt.
+fn with_total_wait(failure: ProposeError, waited: Duration) -> ProposeError {
+    match failure {
+        ProposeError::TimedOut { .. } => ProposeError::TimedOut { waited },
+        failure => failure,
+    }
+}
+
+/// Waits before the next attempt. A new leader ends the pause early.
+async fn pause(leader: &mut watch::Receiver<Option<NodeId>>) -> Result<(), ProposeError> {
+    match timeout_at(runtime::now() + RETRY_DELAY, leader.changed()).await {
+        Ok(Err(_)) => Err(ProposeError::Fatal("it was shut down".into())),
+        _ => Ok(()),
+    }
 }
 
 /// Waits for the duration of an election, and then until a node other than `leader` is known to lead.
@@ -211,88 +214,105 @@ async fn replaced(local: &LocalMember, leader: NodeId) {
 }
 
 async fn write_here(local: &LocalMember, operation: &Operation, until: Instant, started: Instant) -> Attempt {
-    let _departure = departure(local, operation).await;
-    if let Some(refused) = needed(local, operation) {
+    let _departure = lock_departures(local, operation).await;
+    if let Some(refused) = refuse_needed(local, operation) {
         return Attempt::Done(Ok(refused));
     }
     let proposal = Proposal { author: local.identity.node, operation: operation.clone() };
     let written = tokio::select! {
         biased;
         written = timeout_at(until, local.raft.client_write(proposal)) => written,
-        full = local.until_disk_full() => return Attempt::Failed(ProposeError::Full(full)),
+        full = local.until_disk_full() => return Attempt::Persistent(ProposeError::Full(full)),
         // A deposed leader never gets a result for an entry that its successor's snapshot has replaced, so stop
         // waiting.
         () = replaced(local, local.identity.node) => return Attempt::Elsewhere(None),
     };
     match written {
         Ok(Ok(written)) => Attempt::Done(written.data),
-        Ok(Err(RaftError::Fatal(error))) => Attempt::Failed(ProposeError::Fatal(error.to_string())),
+        Ok(Err(RaftError::Fatal(error))) => Attempt::Persistent(ProposeError::Fatal(error.to_string())),
         Ok(Err(RaftError::APIError(_))) => Attempt::Elsewhere(None),
-        Err(_) => Attempt::Failed(ProposeError::TimedOut { waited: started.elapsed() }),
+        Err(_) => Attempt::Retryable(ProposeError::TimedOut { waited: started.elapsed() }),
     }
 }
 
 async fn forward(local: &LocalMember, leader: NodeId, peer: Peer, operation: &Operation, until: Instant) -> Attempt {
-    // Wait no longer than an election takes, in case the leader is dead. A large command also gets time for its
-    // transfer, unless a new leader is known by then.
-    let election = local.timing.election_max() * 2;
-    let transfer = transfer_time(cbor::to_vec(operation).map_or(0, |bytes| bytes.len()));
-    let reply_timeout = until.saturating_duration_since(runtime::now()).min(election + transfer);
+    let reply_timeout = reply_timeout(local, operation, until);
     let wait_ms = reply_timeout.as_millis() as u64;
     let request = match operation.clone() {
         Operation::Command(command) => RpcRequest::Propose { command, wait_ms },
         Operation::Update(update) => RpcRequest::Update { update, wait_ms },
     };
-    let unreachable = |why: String| Attempt::Failed(ProposeError::Unreachable { leader, why });
     let reply = tokio::select! {
         biased;
         reply = timeout(reply_timeout, call(&*local.transport, local.identity.mesh, leader, peer, request)) => reply,
-        () = replaced(local, leader) => return unreachable("another node leads now".into()),
+        () = replaced(local, leader) => return unreachable(leader, "another node leads now".into()),
     };
     match reply {
-        Ok(Ok(RpcReply::Outcome(outcome))) => Attempt::Done(Ok(outcome)),
-        Ok(Ok(RpcReply::UpdateRefused(refusal))) if matches!(operation, Operation::Update(_)) => {
-            Attempt::Done(Err(refusal))
-        }
-        Ok(Ok(RpcReply::NotLeader(elsewhere))) => Attempt::Elsewhere(elsewhere),
-        Ok(Ok(RpcReply::NotAgreed)) => Attempt::Failed(ProposeError::TimedOut { waited: reply_timeout }),
-        Ok(Ok(RpcReply::Failed(why)))
-            if why.starts_with(LEADER_IS_FULL) && local.voters.borrow().iter().eq([&leader]) =>
-        {
+        Ok(Ok(reply)) => interpret(local, leader, operation, reply, reply_timeout),
+        Ok(Err(error)) => unreachable(leader, error.to_string()),
+        Err(_) => unreachable(leader, format!("no response within {} ms", reply_timeout.as_millis())),
+    }
+}
+
+/// The time to wait for the leader: no longer than an election takes, in case it is dead. A large command also gets
+/// time for its transfer, unless a new leader is known by then.
+fn reply_timeout(local: &LocalMember, operation: &Operation, until: Instant) -> Duration {
+    let election = local.timing.election_max() * 2;
+    let transfer = transfer_time(cbor::to_vec(operation).map_or(0, |bytes| bytes.len()));
+    until.saturating_duration_since(runtime::now()).min(election + transfer)
+}
+
+/// Classifies the reply to a forwarded operation, for which the leader was allowed to wait for `waited`.
+fn interpret(local: &LocalMember, leader: NodeId, operation: &Operation, reply: RpcReply, waited: Duration) -> Attempt {
+    let is_sole_voter = || local.voters.borrow().iter().eq([&leader]);
+    match reply {
+        RpcReply::Outcome(outcome) => Attempt::Done(Ok(outcome)),
+        RpcReply::UpdateRefused(refusal) if matches!(operation, Operation::Update(_)) => Attempt::Done(Err(refusal)),
+        RpcReply::NotLeader(elsewhere) => Attempt::Elsewhere(elsewhere),
+        RpcReply::NotAgreed => Attempt::Retryable(ProposeError::TimedOut { waited }),
+        RpcReply::Failed(why) if why.starts_with(LEADER_IS_FULL) && is_sole_voter() => {
             Attempt::Persistent(ProposeError::Unreachable { leader, why })
         }
-        Ok(Ok(RpcReply::Failed(why))) => unreachable(why),
-        Ok(Ok(RpcReply::Refused(refusal))) => unreachable(refusal.to_string()),
-        Ok(Ok(_)) => unreachable("unexpected reply type".into()),
-        Ok(Err(error)) => unreachable(error.to_string()),
-        Err(_) => unreachable(format!("no response within {} ms", reply_timeout.as_millis())),
+        RpcReply::Failed(why) => unreachable(leader, why),
+        RpcReply::Refused(refusal) => unreachable(leader, refusal.to_string()),
+        _ => unreachable(leader, "unexpected reply type".into()),
     }
+}
+
+fn unreachable(leader: NodeId, why: String) -> Attempt {
+    Attempt::Retryable(ProposeError::Unreachable { leader, why })
 }
 
 /// Handles a command that member `from` forwarded to this node as the leader.
 pub(in crate::log) async fn accept(local: &LocalMember, from: &Peer, operation: Operation, wait_ms: u64) -> RpcReply {
     let leader = *local.leader.borrow();
     if let (None, Some(full)) = (leader, local.full_disk()) {
-        return RpcReply::Failed(format!("{LEADER_IS_FULL}{full}"));
+        return full_disk_reply(&full);
     }
     if leader != Some(local.identity.node) {
-        return RpcReply::NotLeader(leader.and_then(|node| Some((node, local.peer_of(node)?))));
+        return RpcReply::NotLeader(with_peer(local, leader));
     }
     // A peer whose membership another member confirmed may send RPCs, but an author must be listed in this node's
     // replicated state.
     let Some(author) = local.state.borrow().node_of(from) else {
         return RpcReply::Refused(RpcRefusal::NotAMember(local.identity.mesh));
     };
-    let _departure = departure(local, &operation).await;
-    let refused = too_long(&operation).or_else(|| still_up(local, &operation)).or_else(|| needed(local, &operation));
+    let _departure = lock_departures(local, &operation).await;
+    let refused = refuse_too_long(&operation)
+        .or_else(|| refuse_still_up(local, &operation))
+        .or_else(|| refuse_needed(local, &operation));
     if let Some(refused) = refused {
         return RpcReply::Outcome(refused);
     }
-    let wait = Duration::from_millis(wait_ms).min(WAIT_MAX);
+    write_forwarded(local, Proposal { author, operation }, Duration::from_millis(wait_ms).min(WAIT_MAX)).await
+}
+
+/// Appends a member's proposal, and waits at most `wait` for its outcome.
+async fn write_forwarded(local: &LocalMember, proposal: Proposal, wait: Duration) -> RpcReply {
     let written = tokio::select! {
         biased;
-        written = timeout(wait, local.raft.client_write(Proposal { author, operation })) => written,
-        full = local.until_disk_full() => return RpcReply::Failed(format!("{LEADER_IS_FULL}{full}")),
+        written = timeout(wait, local.raft.client_write(proposal)) => written,
+        full = local.until_disk_full() => return full_disk_reply(&full),
     };
     match written {
         Ok(Ok(written)) => written.data.map_or_else(RpcReply::UpdateRefused, RpcReply::Outcome),
@@ -300,4 +320,8 @@ pub(in crate::log) async fn accept(local: &LocalMember, from: &Peer, operation: 
         Ok(Err(RaftError::APIError(_))) => RpcReply::NotLeader(None),
         Err(_) => RpcReply::NotAgreed,
     }
+}
+
+fn full_disk_reply(full: &FullDisk) -> RpcReply {
+    RpcReply::Failed(format!("{LEADER_IS_FULL}{full}"))
 }

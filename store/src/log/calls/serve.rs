@@ -7,7 +7,7 @@
 
 use super::admission::admits;
 use super::propose::accept;
-use crate::ids::Peer;
+use crate::ids::{NodeId, Peer};
 use crate::log::local::LocalMember;
 use crate::log::raft::network::call;
 use crate::log::raft::rpc::{Chunk, Envelope, RpcRefusal, RpcReply, RpcRequest, check_append, check_vote};
@@ -20,7 +20,7 @@ use crate::runtime::{self, timeout};
 use crate::state::Applied;
 use coel_os::sync::lock;
 use openraft::error::{InstallSnapshotError, RaftError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, VoteRequest};
 use std::time::Duration;
 
 /// Timeout for asking the leader whether its snapshot extends this node's log.
@@ -45,49 +45,59 @@ async fn check(local: &LocalMember, from: &Peer, rpc: &[u8]) -> Result<RpcReques
     if to != ours.node {
         return Err(RpcRefusal::OtherNode { got: to, ours: ours.node });
     }
-    // Authorize membership queries from local state only. Querying other members about the sender could recurse
-    // forever.
-    let admitted = match request {
+    if !is_authorized(local, from, &request).await {
+        return Err(RpcRefusal::NotAMember(mesh));
+    }
+    check_claimed_vote(local, from, &request)?;
+    check_payload(&request)?;
+    Ok(request)
+}
+
+async fn is_authorized(local: &LocalMember, from: &Peer, request: &RpcRequest) -> bool {
+    match request {
+        // Authorize membership queries from local state only. Querying other members about the sender could recurse
+        // forever.
         RpcRequest::Knows(_) => local.knows(from),
         RpcRequest::RollCall => local.replicates_with(from) || local.knows(from) || local.is_empty(),
         RpcRequest::Propose { .. } | RpcRequest::Update { .. } => admits(local, from).await,
         // A former member asks whether it is still a voter.
-        RpcRequest::Recall(node) if local.is_former_member(node) => true,
+        RpcRequest::Recall(node) if local.is_former_member(*node) => true,
         _ => local.replicates_with(from) || admits(local, from).await,
-    };
-    if !admitted {
-        return Err(RpcRefusal::NotAMember(mesh));
     }
-    let vote = match &request {
-        RpcRequest::Vote(request) => Some(&request.vote),
-        RpcRequest::Append(request) => Some(&request.vote),
-        RpcRequest::Snapshot(chunk) => Some(chunk.vote()),
-        _ => None,
+}
+
+/// Refuses a Raft request whose vote has an implausible term, or is not the sender's own.
+fn check_claimed_vote(local: &LocalMember, from: &Peer, request: &RpcRequest) -> Result<(), RpcRefusal> {
+    let vote = match request {
+        RpcRequest::Vote(request) => &request.vote,
+        RpcRequest::Append(request) => &request.vote,
+        RpcRequest::Snapshot(chunk) => chunk.vote(),
+        _ => return Ok(()),
     };
-    if let Some(vote) = vote {
-        check_vote(vote, local.rollback.term())?;
-        let node = vote.leader_id.node_id;
-        if local.peer_of(node).is_some_and(|peer| peer != *from) {
-            return Err(RpcRefusal::Nonsense(format!("the sender is not node {node}, which it claims to be")));
-        }
+    check_vote(vote, local.rollback.term())?;
+    let node = vote.leader_id.node_id;
+    if local.peer_of(node).is_some_and(|peer| peer != *from) {
+        return Err(RpcRefusal::Nonsense(format!("the sender is not node {node}, which it claims to be")));
     }
-    match &request {
-        RpcRequest::Append(request) => check_append(request)?,
+    Ok(())
+}
+
+/// Refuses entries and snapshot chunks that openraft cannot be given safely.
+fn check_payload(request: &RpcRequest) -> Result<(), RpcRefusal> {
+    match request {
+        RpcRequest::Append(request) => check_append(request),
         // Bound the offset: openraft seeks to it before writing, which allocates that much memory.
         RpcRequest::Snapshot(chunk) if chunk.end() > SNAPSHOT_BYTES_MAX as u64 => {
-            let why = format!("a snapshot beyond {SNAPSHOT_BYTES_MAX} bytes");
-            return Err(RpcRefusal::Nonsense(why));
+            Err(RpcRefusal::Nonsense(format!("a snapshot beyond {SNAPSHOT_BYTES_MAX} bytes")))
         }
-        _ => {}
+        _ => Ok(()),
     }
-    Ok(request)
 }
 
 async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcReply {
-    let failed = |error: &dyn std::error::Error| RpcReply::Failed(error.to_string());
     let full = local.full_disk();
     if let (Some(full), RpcRequest::Vote(_) | RpcRequest::Append(_) | RpcRequest::Snapshot(_)) = (&full, &request) {
-        return failed(full);
+        return RpcReply::Failed(full.to_string());
     }
     match request {
         // After a rollback, this node may have forgotten an earlier vote.
@@ -96,50 +106,13 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
             unconfirmed_reply()
         }
         RpcRequest::Append(request) if is_contradicted(local, &request) => diverged_reply(),
-        RpcRequest::Vote(mut request) => {
-            request.last_log_id = credited(local, request.last_log_id).await;
-            let started = runtime::now();
-            match local.raft.vote(request).await {
-                Ok(response) => {
-                    if response.vote_granted {
-                        local.elections.voted(local, runtime::now() - started);
-                    }
-                    RpcReply::Vote(response)
-                }
-                Err(error) => failed(&error),
-            }
-        }
-        RpcRequest::Append(request) => {
-            // Reset the election timer before handling the request. It may wait behind several fsyncs, and that delay
-            // must not trigger an election.
-            let is_current = request.vote >= local.raft.metrics().borrow().vote;
-            if is_current {
-                lock(&local.links).heard(request.vote.leader_id.node_id, runtime::now());
-                local.elections.leader_heard(local);
-            }
-            match local.raft.append_entries(request).await {
-                Ok(response) => {
-                    if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                        local.elections.leader_heard(local);
-                    }
-                    RpcReply::Append(response)
-                }
-                Err(error) => failed(&error),
-            }
-        }
+        RpcRequest::Vote(request) => vote(local, request).await,
+        RpcRequest::Append(request) => append(local, request).await,
         RpcRequest::PreVote { last } => {
             let last = credited(local, last).await;
             RpcReply::PreVote(full.is_none() && local.rollback.may_vote() && local.elections.grants(local, last))
         }
-        RpcRequest::Recall(node) => {
-            // Hold one watch borrow at a time, so that readers of the state and of the metrics cannot block each other.
-            let durable = local.rollback.of(local, node);
-            let known_as = local.state.borrow().node_of(from);
-            let votes = local.voters.borrow().contains(&node);
-            let electors = local.electors();
-            let may_vote = local.rollback.may_vote();
-            RpcReply::Recalls(Memory { durable, known_as, votes, may_vote, electors })
-        }
+        RpcRequest::Recall(node) => RpcReply::Recalls(memory_of(local, from, node)),
         RpcRequest::Snapshot(chunk) if !local.rollback.may_follow(local, chunk.vote().leader_id.term) => {
             unconfirmed_reply()
         }
@@ -160,6 +133,50 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
         }
         RpcRequest::Release => RpcReply::Released(handover::release(local).await),
     }
+}
+
+async fn vote(local: &LocalMember, mut request: VoteRequest<NodeId>) -> RpcReply {
+    request.last_log_id = credited(local, request.last_log_id).await;
+    let started = runtime::now();
+    match local.raft.vote(request).await {
+        Ok(response) => {
+            if response.vote_granted {
+                local.elections.voted(local, runtime::now() - started);
+            }
+            RpcReply::Vote(response)
+        }
+        Err(error) => RpcReply::Failed(error.to_string()),
+    }
+}
+
+async fn append(local: &LocalMember, request: AppendEntriesRequest<TypeConfig>) -> RpcReply {
+    // Reset the election timer before handling the request. It may wait behind several fsyncs, and that delay must not
+    // trigger an election.
+    let is_current = request.vote >= local.raft.metrics().borrow().vote;
+    if is_current {
+        lock(&local.links).heard(request.vote.leader_id.node_id, runtime::now());
+        local.elections.leader_heard(local);
+    }
+    match local.raft.append_entries(request).await {
+        Ok(response) => {
+            if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                local.elections.leader_heard(local);
+            }
+            RpcReply::Append(response)
+        }
+        Err(error) => RpcReply::Failed(error.to_string()),
+    }
+}
+
+/// This node's record of `node`, for the rollback detection of the member `from`.
+fn memory_of(local: &LocalMember, from: &Peer, node: NodeId) -> Memory {
+    // Hold one watch borrow at a time, so that readers of the state and of the metrics cannot block each other.
+    let durable = local.rollback.of(local, node);
+    let known_as = local.state.borrow().node_of(from);
+    let votes = local.voters.borrow().contains(&node);
+    let electors = local.electors();
+    let may_vote = local.rollback.may_vote();
+    Memory { durable, known_as, votes, may_vote, electors }
 }
 
 /// The reply of a node that has not ruled out a rollback, and so cannot trust its stored vote.
