@@ -11,7 +11,7 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use coel_cloud::testing::Hub;
 use coel_model::serve::scratch::executor_bytes;
 use coel_model::weights::checkpoint::folder_of;
@@ -63,8 +63,8 @@ pub(crate) struct Shift {
     pub executor: ExecutorArg,
 }
 
-fn bits(text: &str) -> Result<f64, String> {
-    text.parse().ok().filter(|bits| (4.5..=8.5).contains(bits)).ok_or_else(|| "must be from 4.5 to 8.5".into())
+fn bits(text: &str) -> Result<f64> {
+    text.parse::<f64>().ok().filter(|bits| (4.5..=8.5).contains(bits)).context("must be from 4.5 to 8.5")
 }
 
 /// The settled mesh at one moment.

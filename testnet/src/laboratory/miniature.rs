@@ -53,6 +53,16 @@ pub struct Measured {
     pub over_one: f64,
 }
 
+/// The real machines and links to imitate. Each speed is measured at each ping.
+#[derive(Clone, Copy)]
+struct Sweep<'a> {
+    real: Real,
+    speeds_gb_s: &'a [f64],
+    pings_ms: &'a [f64],
+    /// The share of the experts that fits on one machine.
+    share: f64,
+}
+
 fn shape() -> [(&'static str, Value); 13] {
     [
         ("architectures", json!(["Qwen3MoeForCausalLM"])),
@@ -91,7 +101,8 @@ pub async fn measure(real: Real, speeds_gb_s: &[f64], pings_ms: &[f64], share: f
         Scenario { nodes: vec![node("one"), node("other")], model: Some(model), workload, ..Scenario::default() };
     let mut mesh = Mesh::new(Launcher::this_program()?.with_speculation(false))?;
     let mut progress = Progress::new();
-    let measured = compare(&scenario, &sizes, real, [speeds_gb_s, pings_ms], share, &mut mesh, &mut progress).await;
+    let sweep = Sweep { real, speeds_gb_s, pings_ms, share };
+    let measured = compare(&scenario, &sizes, sweep, &mut mesh, &mut progress).await;
     mesh.shut_down().await;
     progress.clear();
     measured
@@ -100,12 +111,11 @@ pub async fn measure(real: Real, speeds_gb_s: &[f64], pings_ms: &[f64], share: f
 async fn compare(
     scenario: &Scenario,
     sizes: &ModelSizes,
-    real: Real,
-    [speeds_gb_s, pings_ms]: [&[f64]; 2],
-    share: f64,
+    sweep: Sweep<'_>,
     mesh: &mut Mesh,
     progress: &mut Progress,
 ) -> Result<Vec<Measured>> {
+    let Sweep { real, speeds_gb_s, pings_ms, share } = sweep;
     let links = machines::start(scenario, mesh, progress).await?;
     let shape = |delay_s: f64, bytes_s: f64| LinkTable {
         delay: Some(Time(Duration::from_secs_f64(delay_s))),

@@ -258,25 +258,40 @@ impl TryFrom<Table> for Event {
     type Error = String;
 
     fn try_from(table: Table) -> Result<Self, String> {
-        timed_action(table).map(|(at, action)| Self { at, action })
+        timed_action(table).map(|(at, action)| Self { at, action }).map_err(|error| error.to_string())
     }
 }
 
+/// A malformed event.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum EventError {
+    #[error("an event needs a time, e.g. at = \"5s\"")]
+    NoTime,
+    #[error("at: {}", error.message())]
+    Time { error: toml::de::Error },
+    #[error("an event does one thing, such as kill = \"NAME\", but this one has {found}")]
+    NotOneAction { found: String },
+    /// The message lists the variants of [`Action`], which lack the actions of load events.
+    #[error("{}, `cpu_load`, `memory_load`, `end_load`", error.message())]
+    UnknownAction { error: toml::de::Error },
+    #[error("{key}: {}", error.message())]
+    Action { key: String, error: toml::de::Error },
+}
+
 /// The time and the one action of an event.
-pub(super) fn timed_action<A: DeserializeOwned>(mut table: Table) -> Result<(Time, A), String> {
-    let at = table.remove("at").ok_or("an event needs a time, e.g. at = \"5s\"")?;
-    let at = at.try_into().map_err(|error| format!("at: {}", error.message()))?;
+pub(super) fn timed_action<A: DeserializeOwned>(mut table: Table) -> Result<(Time, A), EventError> {
+    let at = table.remove("at").ok_or(EventError::NoTime)?;
+    let at = at.try_into().map_err(|error| EventError::Time { error })?;
     if table.len() != 1 {
         let found: Vec<_> = table.keys().map(String::as_str).collect();
         let found = if found.is_empty() { "nothing".into() } else { found.join(" and ") };
-        return Err(format!("an event does one thing, such as kill = \"NAME\", but this one has {found}"));
+        return Err(EventError::NotOneAction { found });
     }
     let key = table.keys().next().cloned().unwrap_or_default();
-    let action = A::deserialize(table).map_err(|error| match error.message() {
-        unknown if unknown.starts_with("unknown variant") => {
-            format!("{unknown}, `cpu_load`, `memory_load`, `end_load`")
-        }
-        other => format!("{key}: {other}"),
+    // serde reports an unknown variant only in its message.
+    let action = A::deserialize(table).map_err(|error| match error.message().starts_with("unknown variant") {
+        true => EventError::UnknownAction { error },
+        false => EventError::Action { key, error },
     })?;
     Ok((at, action))
 }

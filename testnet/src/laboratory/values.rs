@@ -2,7 +2,23 @@
 
 use std::time::Duration;
 
-use coel_node::config::{Size, spelling};
+use coel_node::config::{BadSize, Size, spelling};
+
+/// A malformed value in a scenario.
+#[derive(Debug, thiserror::Error)]
+pub enum ValueError {
+    /// The message of [`spelling::duration`].
+    #[error("{0}")]
+    Duration(String),
+    #[error("'{text}' is not a share; write one from 0% to 100%, e.g. 12.5%")]
+    Share { text: String },
+    #[error("{0}; or the share of the experts that fits, e.g. 70%")]
+    Memory(BadSize),
+    #[error("{0}; or a share of the node's budget, e.g. 50%")]
+    LoadSize(BadSize),
+    #[error("size = '{text}' is no load; expected more than 0")]
+    EmptyLoad { text: String },
+}
 
 /// Deserializes a type from the text of any scalar, so that `at = 5` is handled like `at = "5"`.
 macro_rules! deserialize_from_text {
@@ -23,10 +39,10 @@ deserialize_from_text!(Time, Share, Memory);
 pub struct Time(pub Duration);
 
 impl TryFrom<String> for Time {
-    type Error = String;
+    type Error = ValueError;
 
-    fn try_from(text: String) -> Result<Self, String> {
-        spelling::duration(&text, None).map(Self)
+    fn try_from(text: String) -> Result<Self, ValueError> {
+        spelling::duration(&text, None).map(Self).map_err(ValueError::Duration)
     }
 }
 
@@ -41,13 +57,12 @@ impl Default for Share {
 }
 
 impl TryFrom<String> for Share {
-    type Error = String;
+    type Error = ValueError;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, ValueError> {
         let percent = spelling::decimal(&text, "%").ok().filter(|_| text.contains('%'));
         let percent = percent.filter(|percent| (0.0..=100.0).contains(percent));
-        let wrong = || format!("'{text}' is not a share; write one from 0% to 100%, e.g. 12.5%");
-        percent.map(|percent| Self(percent / 100.0)).ok_or_else(wrong)
+        percent.map(|percent| Self(percent / 100.0)).ok_or(ValueError::Share { text })
     }
 }
 
@@ -68,14 +83,12 @@ impl Default for Memory {
 }
 
 impl TryFrom<String> for Memory {
-    type Error = String;
+    type Error = ValueError;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, ValueError> {
         if text.contains('%') {
             return Share::try_from(text).map(Self::Experts);
         }
-        Size::parse_limit(&text)
-            .map(Self::Bytes)
-            .map_err(|error| format!("{error}; or the share of the experts that fits, e.g. 70%"))
+        Size::parse_limit(&text).map(Self::Bytes).map_err(ValueError::Memory)
     }
 }

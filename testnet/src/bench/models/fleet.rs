@@ -49,17 +49,17 @@ pub(super) struct Fleet {
 }
 
 impl Fleet {
-    /// Imports the models into a subfolder of `keep` (by default, of `scratch`), unless an earlier run left them there.
-    /// Does not start the three nodes.
+    /// Imports the models into a subfolder of `parent`, unless an earlier run left them there. Does not start the
+    /// three nodes.
     pub async fn start(
         launcher: Launcher,
         given: &[PathBuf],
         precision: Precision,
-        (scratch, keep): (&Path, Option<&Path>),
+        parent: &Path,
         progress: &mut Progress,
     ) -> Result<Self> {
         let key = blake3::hash(format!("{given:?} {precision}").as_bytes()).to_hex();
-        let folder = std::path::absolute(keep.unwrap_or(scratch).join(&key[..16]))?;
+        let folder = std::path::absolute(parent.join(&key[..16]))?;
         let mut named = Vec::new();
         for model in given {
             let dir = std::path::absolute(remote::folder(Some(model), progress).await?)?;

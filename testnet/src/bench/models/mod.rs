@@ -72,8 +72,8 @@ impl Models {
         self.keep.as_deref().map_or(Ok(()), target::check_folder)?;
         let mut progress = Progress::new();
         let launcher = launcher.clone().with_split(Split::Auto);
-        let started =
-            Fleet::start(launcher, &self.models, self.precision, (folder, self.keep.as_deref()), &mut progress).await;
+        let parent = self.keep.as_deref().unwrap_or(folder);
+        let started = Fleet::start(launcher, &self.models, self.precision, parent, &mut progress).await;
         let mut fleet = started.inspect_err(|_| progress.clear())?;
         let mut results =
             Results { models: fleet.names(), precision: self.precision.to_string(), ..Results::default() };

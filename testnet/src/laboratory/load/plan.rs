@@ -16,8 +16,8 @@ use toml::de::{DeTable, DeValue, Deserializer, Error};
 use toml::{Spanned, Table};
 
 use crate::laboratory::routes::RoutePlan;
-use crate::laboratory::scenario::{self, Scenario};
-use crate::laboratory::values::{Share, Time, deserialize_from_text};
+use crate::laboratory::scenario::{self, EventError, Scenario};
+use crate::laboratory::values::{Share, Time, ValueError, deserialize_from_text};
 
 /// The actions of load events.
 const ACTIONS: [&str; 3] = ["cpu_load", "memory_load", "end_load"];
@@ -74,18 +74,15 @@ pub enum Amount {
 deserialize_from_text!(Amount);
 
 impl TryFrom<String> for Amount {
-    type Error = String;
+    type Error = ValueError;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, ValueError> {
         let amount = match text.contains('%') {
             true => Self::Share(Share::try_from(text.clone())?.0),
-            false => {
-                let size = Size::parse_limit(&text);
-                Self::Bytes(size.map_err(|error| format!("{error}; or a share of the node's budget, e.g. 50%"))?.0)
-            }
+            false => Self::Bytes(Size::parse_limit(&text).map_err(ValueError::LoadSize)?.0),
         };
         match amount.bytes(u64::MAX) {
-            0 => Err(format!("size = '{text}' is no load; expected more than 0")),
+            0 => Err(ValueError::EmptyLoad { text }),
             _ => Ok(amount),
         }
     }
@@ -119,9 +116,9 @@ enum Action {
 }
 
 impl TryFrom<Table> for Event {
-    type Error = String;
+    type Error = EventError;
 
-    fn try_from(table: Table) -> Result<Self, String> {
+    fn try_from(table: Table) -> Result<Self, EventError> {
         scenario::timed_action(table).map(|(at, action)| Self { at, action })
     }
 }
