@@ -46,7 +46,7 @@ enum ServeError {
 /// A stored blob that cannot be read. For a derived slice, this is its exact blob.
 struct Unreadable {
     blob: BlobId,
-    error: DeriveError,
+    error: Box<dyn std::error::Error + Send + Sync>,
 }
 
 /// Finds a slice of a known model by its blob.
@@ -214,7 +214,7 @@ async fn read(blob: BlobId, chunk: u32, handles: &ServeHandles) -> Result<Option
         Err(BlobError::Missing { .. }) => {}
         // The request is at fault, not the blob.
         Err(BlobError::NoSuchChunk { .. }) => return Ok(None),
-        Err(error) => return Err(Unreadable { blob, error: DeriveError::Blob(error) }),
+        Err(error) => return Err(Unreadable { blob, error: error.into() }),
     }
     let Some(wanted) = (handles.find)(&blob) else { return Ok(None) };
     let exact = wanted.exact();
@@ -224,6 +224,6 @@ async fn read(blob: BlobId, chunk: u32, handles: &ServeHandles) -> Result<Option
         Err(DeriveError::Blob(BlobError::Missing { .. } | BlobError::NoSuchChunk { .. }) | DeriveError::Ending) => {
             Ok(None)
         }
-        Err(error) => Err(Unreadable { blob: exact, error }),
+        Err(error) => Err(Unreadable { blob: exact, error: error.into() }),
     }
 }
