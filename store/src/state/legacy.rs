@@ -60,7 +60,8 @@ impl MeshState {
         (self.implied.is_none() && !is_scoped && Some(id) != self.default).then_some(id)
     }
 
-    /// The chat model that becomes the default because `change` has registered it with a lower id, while none is placed.
+    /// The chat model that becomes the default because `change` has registered it with a lower id, while no model is
+    /// placed.
     fn heir_by_registration(&self, change: Change, old_default: Option<ModelId>) -> Option<ModelId> {
         let Change::Register { id, .. } = change else { return None };
         (Some(id) < old_default && !self.is_embedder(id) && self.default_record().placement.is_none()).then_some(id)

@@ -25,8 +25,8 @@ const LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest time that the leader waits for a forwarded command to commit.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// Marks the [`RpcReply::Failed`] of a leader with a full disk. The reply has no other field for the cause, so this text
-/// is part of the wire format.
+/// Marks the [`RpcReply::Failed`] of a leader with a full disk. The reply has no other field for the cause, so this
+/// text is part of the wire format.
 const LEADER_IS_FULL: &str = "its log accepts no writes: ";
 
 /// A proposal that produced no outcome. All errors except [`ProposeError::Fatal`] are retryable.
