@@ -37,7 +37,8 @@ pub mod internal {
         encoder::{Batch, Cancelled, Encoded, Encoder, Proceed},
         layer::{Linear, Names, Norm},
         rotary::{angles, frequencies},
-        spec::{Activation, NormKind, NormPlace, Role, Spec},
+        settings::SettingsError,
+        spec::{Activation, NormKind, NormPlace, Role, Spec, SpecError},
     };
 
     /// Embedding models and rerankers.

@@ -7,6 +7,19 @@ use serde_json::{Map, Value};
 /// The largest size or length of an embedding model, as for language models.
 pub(crate) const SIZE_MAX: usize = 1 << 24;
 
+/// A JSON file or a setting that cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum SettingsError {
+    #[error("{file}: {cause}")]
+    Malformed { file: &'static str, cause: serde_json::Error },
+    #[error("{file} lacks {}", .spellings.join(" or "))]
+    Missing { file: &'static str, spellings: Vec<String> },
+    #[error("{key} in {file}: {cause}")]
+    WrongType { file: &'static str, key: String, cause: serde_json::Error },
+    #[error("{key} in {file} is {value}, which coel does not support")]
+    Unsupported { file: &'static str, key: String, value: Box<Value> },
+}
+
 /// A JSON object. Nested keys are separated by `/`.
 pub(crate) struct Settings {
     /// The name in messages.
@@ -16,30 +29,34 @@ pub(crate) struct Settings {
 
 impl Settings {
     /// A missing file has no keys.
-    pub fn parse(name: &'static str, bytes: Option<&[u8]>) -> Result<Self, String> {
+    pub fn parse(name: &'static str, bytes: Option<&[u8]>) -> Result<Self, SettingsError> {
         let values = bytes.map_or(Ok(Map::new()), json::parse);
-        Ok(Self { name, values: values.map_err(|error| format!("{name}: {error}"))?.into() })
+        let values = values.map_err(|cause| SettingsError::Malformed { file: name, cause })?;
+        Ok(Self { name, values: values.into() })
     }
 
     pub fn find<'k>(&self, keys: &[&'k str]) -> Option<(&'k str, &Value)> {
         keys.iter().find_map(|key| Some((*key, self.values.pointer(&format!("/{key}")).filter(|it| !it.is_null())?)))
     }
 
-    pub fn get<T: DeserializeOwned>(&self, keys: &[&str]) -> Result<T, String> {
-        let (key, value) = self.find(keys).ok_or_else(|| format!("{} lacks {}", self.name, keys.join(" or ")))?;
-        T::deserialize(value).map_err(|error| format!("{key} in {}: {error}", self.name))
+    pub fn get<T: DeserializeOwned>(&self, keys: &[&str]) -> Result<T, SettingsError> {
+        let file = self.name;
+        let Some((key, value)) = self.find(keys) else {
+            return Err(SettingsError::Missing { file, spellings: keys.iter().copied().map(String::from).collect() });
+        };
+        T::deserialize(value).map_err(|cause| SettingsError::WrongType { file, key: key.into(), cause })
     }
 
-    pub fn or<T: DeserializeOwned>(&self, keys: &[&str], default: T) -> Result<T, String> {
+    pub fn or<T: DeserializeOwned>(&self, keys: &[&str], default: T) -> Result<T, SettingsError> {
         self.find(keys).map_or(Ok(default), |_| self.get(keys))
     }
 
-    pub fn size(&self, keys: &[&str]) -> Result<usize, String> {
+    pub fn size(&self, keys: &[&str]) -> Result<usize, SettingsError> {
         Some(self.get(keys)?).filter(|size| *size <= SIZE_MAX).ok_or_else(|| self.unsupported(keys))
     }
 
     /// Fails if a key of the object `supported` is set to another value.
-    pub fn require(&self, supported: Value) -> Result<(), String> {
+    pub fn require(&self, supported: Value) -> Result<(), SettingsError> {
         for (key, wanted) in supported.as_object().into_iter().flatten() {
             let is_equal = |found: &Value| found == wanted || (found.is_number() && found.as_f64() == wanted.as_f64());
             if self.find(&[key]).is_some_and(|(_, found)| !is_equal(found)) {
@@ -49,8 +66,8 @@ impl Settings {
         Ok(())
     }
 
-    pub fn unsupported(&self, keys: &[&str]) -> String {
+    pub fn unsupported(&self, keys: &[&str]) -> SettingsError {
         let (key, value) = self.find(keys).unwrap_or((keys[0], &Value::Null));
-        format!("{key} in {} is {value}, which coel does not support", self.name)
+        SettingsError::Unsupported { file: self.name, key: key.into(), value: Box::new(value.clone()) }
     }
 }

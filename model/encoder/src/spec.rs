@@ -87,6 +87,19 @@ pub struct Spec {
     pub causal: bool,
 }
 
+/// A [`Spec`] that the encoder cannot run.
+#[derive(Debug, thiserror::Error)]
+pub enum SpecError {
+    #[error("the {name} is {size}, but must be between 1 and {max}")]
+    OutOfRange { name: &'static str, size: usize, max: usize },
+    #[error("the {name} is {value}, but must be a positive number")]
+    NotPositive { name: &'static str, value: f32 },
+    #[error("{heads} heads cannot be divided among {kv_heads} key-value heads")]
+    UnevenHeads { heads: usize, kv_heads: usize },
+    #[error("the head size is {head_size}, but the rotary embedding needs a multiple of {unit}")]
+    UnevenRotation { head_size: usize, unit: usize },
+}
+
 impl Spec {
     /// The layers of a plain ViT.
     pub fn plain(layers: usize, width: usize, heads: usize, mlp_width: usize) -> Self {
@@ -111,7 +124,7 @@ impl Spec {
     }
 
     /// Fails unless the encoder can run this spec.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), SpecError> {
         let Self { heads, kv_heads, head_size, rotary_blocks: blocks, .. } = *self;
         for (name, size, max) in [
             ("number of layers", self.layers, 1 << 10),
@@ -121,20 +134,20 @@ impl Spec {
             ("intermediate size", self.mlp_width, 1 << 18),
         ] {
             if !(1..=max).contains(&size) {
-                return Err(format!("the {name} is {size}, but must be between 1 and {max}"));
+                return Err(SpecError::OutOfRange { name, size, max });
             }
         }
         for (name, value) in [("norm epsilon", self.eps), ("attention scale", self.score_scale())] {
             if !(value.is_finite() && value > 0.0) {
-                return Err(format!("the {name} is {value}, but must be a positive number"));
+                return Err(SpecError::NotPositive { name, value });
             }
         }
         if !heads.is_multiple_of(kv_heads) {
-            return Err(format!("{heads} heads cannot be divided among {kv_heads} key-value heads"));
+            return Err(SpecError::UnevenHeads { heads, kv_heads });
         }
         match blocks.saturating_mul(2) {
             unit if unit == 0 || head_size.is_multiple_of(unit) => Ok(()),
-            unit => Err(format!("the head size is {head_size}, but the rotary embedding needs a multiple of {unit}")),
+            unit => Err(SpecError::UnevenRotation { head_size, unit }),
         }
     }
 

@@ -6,14 +6,17 @@ use coel_weights::{input::json, tensors::Tensors};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::config::{EmbedderConfig, Family, Naming, Pooling, Positions};
-use crate::{Activation, Spec, settings::Settings};
+use super::{
+    config::{EmbedderConfig, Family, Naming, Pooling, Positions},
+    error::EmbedderConfigError,
+};
+use crate::{Activation, SettingsError, Spec, settings::Settings};
 
-const CONFIG: &str = "config.json";
-const MODULES: &str = "modules.json";
+pub(super) const CONFIG: &str = "config.json";
+pub(super) const MODULES: &str = "modules.json";
 const TRANSFORMER: &str = "sentence_bert_config.json";
 const PIPELINE: &str = "config_sentence_transformers.json";
-const POOLING: &str = "1_Pooling/config.json";
+pub(super) const POOLING: &str = "1_Pooling/config.json";
 const TOKENIZER: &str = "tokenizer_config.json";
 
 /// The files of a checkpoint that are read beside its weights, if it has them.
@@ -43,7 +46,7 @@ pub fn is_embedder(files: &Files) -> bool {
 
 impl EmbedderConfig {
     /// Describes a checkpoint, and checks the names and shapes of its tensors.
-    pub fn from_files(files: &Files, tensors: &Tensors) -> Result<Self, String> {
+    pub fn from_files(files: &Files, tensors: &Tensors) -> Result<Self, EmbedderConfigError> {
         let config = read(files, CONFIG)?;
         let transformer = read(files, TRANSFORMER)?;
         let (family, prefix) = match config.get::<String>(&["model_type"])?.as_str() {
@@ -51,11 +54,7 @@ impl EmbedderConfig {
             "xlm-roberta" => (Family::XlmRoberta, "roberta."),
             "nomic_bert" => (Family::NomicBert, "bert."),
             "qwen3" => (Family::Qwen3, "model."),
-            other => {
-                return Err(format!(
-                    "unsupported embedding model {other:?}; coel runs bert, xlm-roberta, nomic_bert and qwen3"
-                ));
-            }
+            other => return Err(EmbedderConfigError::ModelType(other.into())),
         };
         let prefix = if tensors.iter().any(|(name, _)| name.starts_with(prefix)) { prefix } else { "" };
         let (pooling, normalize) = output(files, &config, family)?;
@@ -79,7 +78,7 @@ impl EmbedderConfig {
     }
 }
 
-fn spec(config: &Settings, family: Family) -> Result<Spec, String> {
+fn spec(config: &Settings, family: Family) -> Result<Spec, EmbedderConfigError> {
     config.require(match family {
         Family::Bert | Family::XlmRoberta => json!({"position_embedding_type": "absolute", "is_decoder": false}),
         Family::NomicBert => json!({"prenorm": false, "causal": false, "parallel_block": false, "use_rms_norm": false,
@@ -102,13 +101,13 @@ fn spec(config: &Settings, family: Family) -> Result<Spec, String> {
     spec.eps = config.get(&["layer_norm_eps", "layer_norm_epsilon", "rms_norm_eps"])?;
     spec.activation = match config.get::<String>(&["hidden_act", "activation_function"])?.as_str() {
         "swiglu" if spec.gated => Activation::Silu,
-        name => Activation::from_name(name).ok_or_else(|| format!("{CONFIG}: unsupported activation {name:?}"))?,
+        name => Activation::from_name(name).ok_or_else(|| EmbedderConfigError::Activation(name.into()))?,
     };
     Ok(spec)
 }
 
 /// The position encoding, and the number of positions that it covers.
-fn positions(config: &Settings, family: Family) -> Result<(Positions, usize), String> {
+fn positions(config: &Settings, family: Family) -> Result<(Positions, usize), SettingsError> {
     let mut count = config.size(&["max_position_embeddings", "n_positions"])?;
     match family {
         Family::Bert => return Ok((Positions::Learned { offset: 0 }, count)),
@@ -130,24 +129,19 @@ fn positions(config: &Settings, family: Family) -> Result<(Positions, usize), St
 }
 
 /// The pooling, and whether vectors are normalized.
-fn output(files: &Files, config: &Settings, family: Family) -> Result<(Pooling, bool), String> {
+fn output(files: &Files, config: &Settings, family: Family) -> Result<(Pooling, bool), EmbedderConfigError> {
     #[derive(Deserialize)]
     struct Module {
         r#type: String,
         path: String,
     }
     let modules = files.get(MODULES).map_or(Ok(Vec::<Module>::new()), |bytes| json::parse(bytes));
-    let modules = modules.map_err(|error| format!("{MODULES}: {error}"))?;
+    let modules = modules.map_err(|cause| SettingsError::Malformed { file: MODULES, cause })?;
     for (index, Module { r#type: kind, path }) in modules.iter().enumerate() {
         let class = kind.strip_prefix("sentence_transformers.").and_then(|rest| rest.rsplit('.').next());
         match (index, class, path.as_str()) {
             (0, Some("Transformer"), "") | (1, Some("Pooling"), "1_Pooling") | (2, Some("Normalize"), _) => {}
-            _ => {
-                return Err(format!(
-                    "{MODULES}: unsupported module {kind:?} in {path:?}; coel runs embedding models with the modules \
-                     Transformer, Pooling and Normalize"
-                ));
-            }
+            _ => return Err(EmbedderConfigError::Module { kind: kind.clone(), path: path.clone() }),
         }
     }
     if modules.len() > 1 && files.contains_key(POOLING) {
@@ -156,19 +150,16 @@ fn output(files: &Files, config: &Settings, family: Family) -> Result<(Pooling, 
     if !config.get::<String>(&["architectures/0"]).is_ok_and(|name| name.ends_with("ForSequenceClassification"))
         || modules.len() > 1
     {
-        return Err(format!(
-            "an embedding model needs {MODULES} and {POOLING}, which state its pooling; copy them from its source, or use \
-             a model published for sentence-transformers"
-        ));
+        return Err(EmbedderConfigError::NoPoolingFiles);
     }
     match (family, config.values["id2label"].as_object().map_or(1, Map::len)) {
         (Family::Bert | Family::XlmRoberta, 1) => Ok((Pooling::Classifier, false)),
-        (_, 1) => Err("only BERT and XLM-RoBERTa rerankers are supported".into()),
-        (_, labels) => Err(format!("it is a classifier with {labels} labels, but a reranker has one")),
+        (_, 1) => Err(EmbedderConfigError::RerankerFamily),
+        (_, labels) => Err(EmbedderConfigError::Labels(labels)),
     }
 }
 
-fn pooling(settings: &Settings) -> Result<Pooling, String> {
+fn pooling(settings: &Settings) -> Result<Pooling, EmbedderConfigError> {
     let flags = settings.values.as_object().into_iter().flatten().filter(|(_, is_set)| **is_set == true);
     let modes: Vec<_> = match &settings.values["pooling_mode"] {
         Value::String(mode) => vec![mode.as_str()],
@@ -179,11 +170,11 @@ fn pooling(settings: &Settings) -> Result<Pooling, String> {
         ["mean" | "mean_tokens"] => Ok(Pooling::Mean),
         ["cls" | "cls_token"] => Ok(Pooling::First),
         ["lasttoken"] => Ok(Pooling::Last),
-        _ => Err(format!("{POOLING} has the pooling modes {modes:?}; coel needs one of mean, cls and lasttoken")),
+        _ => Err(EmbedderConfigError::PoolingModes(modes.iter().copied().map(String::from).collect())),
     }
 }
 
-fn default_prompt(files: &Files) -> Result<String, String> {
+fn default_prompt(files: &Files) -> Result<String, SettingsError> {
     let pipeline = read(files, PIPELINE)?;
     pipeline.require(json!({"truncate_dim": null}))?;
     let Some(name) = pipeline.values["default_prompt_name"].as_str() else { return Ok(String::new()) };
@@ -191,6 +182,6 @@ fn default_prompt(files: &Files) -> Result<String, String> {
     pipeline.get(&[&format!("prompts/{name}")])
 }
 
-fn read(files: &Files, name: &'static str) -> Result<Settings, String> {
+fn read(files: &Files, name: &'static str) -> Result<Settings, SettingsError> {
     Settings::parse(name, files.get(name).copied())
 }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::error::{EmbedderConfigError, InputError};
 use crate::{Activation, NormKind, NormPlace, Spec, settings::SIZE_MAX};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,23 +90,22 @@ impl EmbedderConfig {
     }
 
     /// Parses and validates the result of [`to_json`](Self::to_json).
-    pub fn from_json(json: &[u8]) -> Result<Self, String> {
-        let config: Self = serde_json::from_slice(json)
-            .map_err(|error| format!("the embedding model's description is malformed: {error}"))?;
+    pub fn from_json(json: &[u8]) -> Result<Self, EmbedderConfigError> {
+        let config: Self = serde_json::from_slice(json).map_err(EmbedderConfigError::Json)?;
         config.validate().map(|()| config)
     }
 
-    pub(super) fn validate(&self) -> Result<(), String> {
+    pub(super) fn validate(&self) -> Result<(), EmbedderConfigError> {
         self.spec.check()?;
         for (name, size) in [("vocabulary size", self.vocab_size), ("length limit", self.tokens_max)] {
             if !(1..=SIZE_MAX).contains(&size) {
-                return Err(format!("its {name} is {size}; it must be between 1 and 2^24"));
+                return Err(EmbedderConfigError::OutOfRange { name, size });
             }
         }
         match (self.positions, self.spec.rotary_blocks) {
             (Positions::Learned { offset: 0..=SIZE_MAX }, 0) => Ok(()),
             (Positions::Rotary { base }, 1) if base.is_finite() && base >= 1.0 => Ok(()),
-            _ => Err("its rotary base or position offset is out of range".into()),
+            _ => Err(EmbedderConfigError::Positions),
         }
     }
 
@@ -149,13 +149,13 @@ impl EmbedderConfig {
     }
 
     /// Fails unless the model can compute `input`.
-    pub fn check(&self, input: &Input) -> Result<(), String> {
+    pub fn check(&self, input: &Input) -> Result<(), InputError> {
         let count = input.tokens.len();
-        let Self { tokens_max, vocab_size, .. } = self;
-        match input.tokens.iter().find(|token| **token as usize >= *vocab_size) {
-            Some(token) => Err(format!("token {token} is not in the model's vocabulary of {vocab_size} tokens")),
-            None if (1..=*tokens_max).contains(&count) => Ok(()),
-            None => Err(format!("the input has {count} tokens, but the model takes 1 to {tokens_max}")),
+        let Self { tokens_max, vocab_size, .. } = *self;
+        match input.tokens.iter().find(|token| **token as usize >= vocab_size) {
+            Some(&token) => Err(InputError::UnknownToken { token, vocab_size }),
+            None if (1..=tokens_max).contains(&count) => Ok(()),
+            None => Err(InputError::Length { count, tokens_max }),
         }
     }
 }

@@ -1,19 +1,22 @@
 //! Computes vectors and scores: embedding tables, the encoder, pooling and the classifier.
 
 use coel_kernels::math;
-use coel_weights::{error::LoadError, matrix::Matrix, tensors::Tensors};
+use coel_weights::{matrix::Matrix, tensors::Tensors};
 
-use super::config::{EmbedderConfig, Input, Pooling, Positions};
+use super::{
+    config::{EmbedderConfig, Input, Pooling, Positions},
+    error::{EmbedderConfigError, InputError},
+};
 use crate::{Batch, Cancelled, Cpu, Encoder, Linear, Norm, NormPlace, Proceed, angles, frequencies};
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EmbedError {
     /// The input is at fault.
-    #[error("{0}")]
-    Invalid(String),
+    #[error(transparent)]
+    Invalid(InputError),
     /// The model is at fault.
-    #[error("{0}")]
-    Weights(String),
+    #[error("the model's output is not finite; its weights may be damaged")]
+    NotFinite,
     #[error("the request was cancelled")]
     Cancelled,
 }
@@ -32,11 +35,11 @@ pub struct Embedder {
 
 impl Embedder {
     /// Checks every shape. The matrices stay in `tensors`' memory.
-    pub fn load(config: &EmbedderConfig, tensors: &Tensors) -> Result<Self, String> {
+    pub fn load(config: &EmbedderConfig, tensors: &Tensors) -> Result<Self, EmbedderConfigError> {
         config.validate()?;
         let spec = &config.spec;
         let names = config.outer();
-        let failed = |error: LoadError| error.to_string();
+        let failed = EmbedderConfigError::Load;
         let table = |module: &str, rows_min: usize| {
             let name = format!("{module}.weight");
             let rows = table_rows(tensors, module)?.max(rows_min);
@@ -79,7 +82,7 @@ impl Embedder {
         }
         match outputs.iter().flatten().all(|value| value.is_finite()) {
             true => Ok(outputs),
-            false => Err(EmbedError::Weights("the model's output is not finite; its weights may be damaged".into())),
+            false => Err(EmbedError::NotFinite),
         }
     }
 
@@ -142,8 +145,9 @@ impl Embedder {
 }
 
 /// The number of rows of an embedding table. GGUF may store a table of one row as a vector.
-pub(super) fn table_rows(tensors: &Tensors, module: &str) -> Result<usize, String> {
-    let view = tensors.get(&format!("{module}.weight")).ok_or_else(|| format!("tensor {module}.weight is missing"))?;
+pub(super) fn table_rows(tensors: &Tensors, module: &str) -> Result<usize, EmbedderConfigError> {
+    let name = format!("{module}.weight");
+    let Some(view) = tensors.get(&name) else { return Err(EmbedderConfigError::MissingTensor(name)) };
     Ok(if let [rows, _] = view.shape[..] { rows } else { 1 })
 }
 

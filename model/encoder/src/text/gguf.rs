@@ -5,35 +5,35 @@ use coel_weights::{gguf::Metadata, internal::GgufKeys, tensors::Tensors};
 use super::{
     config::{EmbedderConfig, Family, Naming, Pooling, Positions},
     embedder::table_rows,
+    error::EmbedderConfigError,
 };
 use crate::Spec;
 
 impl EmbedderConfig {
     /// Describes a GGUF file, and checks the names and shapes of its tensors.
-    pub fn from_gguf(metadata: &Metadata, tensors: &Tensors) -> Result<Self, String> {
-        let architecture = metadata.string("general.architecture")?.unwrap_or_default();
+    pub fn from_gguf(metadata: &Metadata, tensors: &Tensors) -> Result<Self, EmbedderConfigError> {
+        let string = |key: &str| metadata.string(key).map_err(EmbedderConfigError::metadata);
+        let architecture = string("general.architecture")?.unwrap_or_default();
         let family = match architecture {
-            "bert" if metadata.string("tokenizer.ggml.model")? == Some("t5") => Family::XlmRoberta,
+            "bert" if string("tokenizer.ggml.model")? == Some("t5") => Family::XlmRoberta,
             "bert" => Family::Bert,
             "nomic-bert" => Family::NomicBert,
             "qwen3" => Family::Qwen3,
-            _ => {
-                return Err(format!(
-                    "unsupported embedding model {architecture:?}; coel runs bert, nomic-bert and qwen3"
-                ));
-            }
+            _ => return Err(EmbedderConfigError::Architecture(architecture.into())),
         };
         let keys = GgufKeys { metadata, architecture };
         let key = |name| keys.name(name);
-        let size = |name| keys.size(name);
-        let float = |name| keys.required_float(name).map(|value| value as f32);
+        let size = |name| keys.size(name).map_err(EmbedderConfigError::metadata);
+        let count = |name| keys.count(name).map_err(EmbedderConfigError::metadata);
+        let boolean = |name| keys.boolean(name).map_err(EmbedderConfigError::metadata);
+        let float = |name| keys.required_float(name).map(|value| value as f32).map_err(EmbedderConfigError::metadata);
 
         let width = size("embedding_length")?;
         let heads = size("attention.head_count")?;
         let mut spec = family.spec(Spec::plain(size("block_count")?, width, heads, size("feed_forward_length")?));
-        spec.kv_heads = keys.count("attention.head_count_kv")?.unwrap_or(heads);
-        spec.head_size = keys.count("attention.key_length")?.unwrap_or(spec.head_size);
-        spec.causal = keys.boolean("attention.causal")?.unwrap_or(spec.causal);
+        spec.kv_heads = count("attention.head_count_kv")?.unwrap_or(heads);
+        spec.head_size = count("attention.key_length")?.unwrap_or(spec.head_size);
+        spec.causal = boolean("attention.causal")?.unwrap_or(spec.causal);
         spec.eps = match family {
             Family::Qwen3 => float("attention.layer_norm_rms_epsilon")?,
             _ => float("attention.layer_norm_epsilon")?,
@@ -43,16 +43,16 @@ impl EmbedderConfig {
             // Converters remove the rows before XLM-RoBERTa's first position.
             tokens_max = tokens_max.min(table_rows(tensors, "position_embd")?);
             Positions::Learned { offset: 0 }
-        } else if metadata.string(&key("rope.scaling.type"))?.is_some_and(|scaling| scaling != "none")
-            || keys.count("rope.dimension_count")?.is_some_and(|rotated| rotated != spec.head_size)
+        } else if string(&key("rope.scaling.type"))?.is_some_and(|scaling| scaling != "none")
+            || count("rope.dimension_count")?.is_some_and(|rotated| rotated != spec.head_size)
         {
-            return Err(format!("scaled or partial RoPE ({}) is not supported in embedding models", key("rope")));
+            return Err(EmbedderConfigError::Rope { key: key("rope") });
         } else {
             Positions::Rotary { base: float("rope.freq_base")? }
         };
         let pooling = pooling(metadata, &key("pooling_type"), family, tensors)?;
         // Only Ollama's converter records this. llama.cpp, which defines the format, defaults to unit vectors.
-        let normalize = keys.boolean("normalize_embeddings")?.unwrap_or(true);
+        let normalize = boolean("normalize_embeddings")?.unwrap_or(true);
         let config = Self {
             family,
             naming: Naming::Gguf,
@@ -69,26 +69,18 @@ impl EmbedderConfig {
     }
 }
 
-fn pooling(metadata: &Metadata, key: &str, family: Family, tensors: &Tensors) -> Result<Pooling, String> {
+fn pooling(metadata: &Metadata, key: &str, family: Family, tensors: &Tensors) -> Result<Pooling, EmbedderConfigError> {
     let classifier_layers =
         ["cls.weight", "cls.output.weight"].into_iter().filter_map(|name| tensors.get(name)).count();
-    match (metadata.integer(key)?, classifier_layers) {
+    match (metadata.integer(key).map_err(EmbedderConfigError::metadata)?, classifier_layers) {
         (Some(1), 0) => Ok(Pooling::Mean),
         (Some(2), 0) => Ok(Pooling::First),
         (Some(3), 0) => Ok(Pooling::Last),
-        (Some(4), _) | (_, 1..) if family == Family::Qwen3 => {
-            Err("Qwen3 rerankers are not supported; use a BERT or XLM-RoBERTa reranker".into())
-        }
+        (Some(4), _) | (_, 1..) if family == Family::Qwen3 => Err(EmbedderConfigError::Qwen3Reranker),
         // Most rerankers' files have no pooling type.
         (_, 2) => Ok(Pooling::Classifier),
-        (Some(4), _) | (_, 1..) => {
-            Err("this reranker's file lacks a layer of its classifier (cls or cls.output), so its \
-             scores would be wrong; use the model's safetensors"
-                .into())
-        }
-        (None | Some(0), _) => Err(format!(
-            "metadata key {key} does not state this embedding model's pooling; use a newer conversion or its safetensors"
-        )),
-        (Some(other), _) => Err(format!("metadata key {key} is {other}, which is not a known pooling type")),
+        (Some(4), _) | (_, 1..) => Err(EmbedderConfigError::PartialClassifier),
+        (None | Some(0), _) => Err(EmbedderConfigError::NoPoolingType { key: key.into() }),
+        (Some(value), _) => Err(EmbedderConfigError::PoolingType { key: key.into(), value }),
     }
 }

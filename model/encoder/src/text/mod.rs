@@ -7,6 +7,7 @@
 mod checkpoint;
 mod config;
 mod embedder;
+mod error;
 mod gguf;
 mod names;
 #[cfg(test)]
@@ -18,4 +19,5 @@ pub use self::{
     checkpoint::{FILES, Files, is_embedder},
     config::{EmbedderConfig, Input, Pooling},
     embedder::{EmbedError, Embedder, normalize},
+    error::{EmbedderConfigError, InputError},
 };

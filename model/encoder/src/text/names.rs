@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use coel_weights::tensors::Tensors;
 
 use super::{
-    Embedder, EmbedderConfig,
+    Embedder, EmbedderConfig, EmbedderConfigError,
     config::{Family, Naming, Positions},
 };
 use crate::{NormKind, Role};
@@ -121,18 +121,15 @@ impl EmbedderConfig {
     }
 
     /// Checks the names and shapes of a source's tensors.
-    pub(super) fn checked(self, tensors: &Tensors) -> Result<Self, String> {
+    pub(super) fn checked(self, tensors: &Tensors) -> Result<Self, EmbedderConfigError> {
         Embedder::load(&self, tensors)?;
         let mut needed = self.needed(tensors);
         for (name, _) in tensors.iter() {
             let bare = name.strip_prefix(self.prefix()).unwrap_or(name);
             if !needed.remove(name) && !OPTIONAL.iter().any(|start| bare.starts_with(start)) {
-                return Err(format!(
-                    "tensor {name} is not part of a {} embedding model as coel computes it",
-                    self.family()
-                ));
+                return Err(EmbedderConfigError::UnusedTensor { name: name.to_owned(), family: self.family() });
             }
         }
-        needed.first().map_or(Ok(self), |name| Err(format!("tensor {name} is missing")))
+        needed.pop_first().map_or(Ok(self), |name| Err(EmbedderConfigError::MissingTensor(name)))
     }
 }

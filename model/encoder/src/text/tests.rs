@@ -1,6 +1,6 @@
 //! Tests against the outputs of sentence-transformers, which `model/scripts/make_embedders.py` records.
 
-use std::{collections::BTreeMap, fs};
+use std::{collections::BTreeMap, error::Error, fs};
 
 use coel_weights::{
     gguf::{Header, Writer},
@@ -16,7 +16,7 @@ use crate::Cpu;
 const MODELS: [&str; 6] = ["bert", "bert-reranker", "xlm-roberta", "xlm-roberta-reranker", "nomic-bert", "qwen3"];
 const POOLING: &str = "1_Pooling/config.json";
 
-type Opened = Result<(EmbedderConfig, Tensors), String>;
+type Opened = Result<(EmbedderConfig, Tensors), Box<dyn Error>>;
 
 fn read(path: &str) -> Option<Vec<u8>> {
     fs::read(format!("{}/tests/text/{path}", env!("CARGO_MANIFEST_DIR"))).ok()
@@ -85,7 +85,7 @@ fn modules(list: &[(&str, &str)]) -> Value {
 
 #[track_caller]
 fn check_refused(opened: Opened, words: &str) {
-    let message = opened.map(|(config, _)| config).unwrap_err();
+    let message = opened.map(|(config, _)| config).unwrap_err().to_string();
     assert!(message.contains(words), "{message:?} lacks {words:?}");
 }
 
@@ -239,7 +239,7 @@ fn bad_inputs_cancellation_and_damaged_weights_are_errors() {
     }
     assert_eq!(embedder.embed(cpu, &inputs, &mut || false), Err(EmbedError::Cancelled));
     let damaged = load(gguf_file("bert", &|file| file.tensors[0].bytes.fill(0xff)));
-    assert!(matches!(damaged.embed(cpu, &inputs, &mut || true), Err(EmbedError::Weights(_))));
+    assert_eq!(damaged.embed(cpu, &inputs, &mut || true), Err(EmbedError::NotFinite));
 }
 
 #[test]

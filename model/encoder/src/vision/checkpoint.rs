@@ -6,15 +6,18 @@
 use coel_image::internal::Filter;
 use serde_json::{Value, json};
 
-use super::config::{Family, GEMMA_TOKENS, QWEN_PIXELS, TowerConfig};
-use crate::{Activation, Spec, settings::Settings};
+use super::{
+    config::{Family, GEMMA_TOKENS, QWEN_PIXELS, TowerConfig},
+    error::TowerConfigError,
+};
+use crate::{Activation, SettingsError, Spec, settings::Settings};
 
 /// The optional files that configure the image processor.
 pub const PROCESSOR_FILES: [&str; 2] = ["preprocessor_config.json", "processor_config.json"];
 
 impl TowerConfig {
     /// `read` gives `config.json` or one of [`PROCESSOR_FILES`]. `None` if the model has no tower.
-    pub fn from_files(read: &dyn Fn(&str) -> Option<Vec<u8>>) -> Result<Option<Self>, String> {
+    pub fn from_files(read: &dyn Fn(&str) -> Option<Vec<u8>>) -> Result<Option<Self>, TowerConfigError> {
         let parse = |name| Settings::parse(name, read(name).as_deref());
         let whole = parse("config.json")?;
         let vision = Settings { name: "vision_config", values: whole.values["vision_config"].clone() };
@@ -22,7 +25,7 @@ impl TowerConfig {
             Some("qwen3_vl" | "qwen3_vl_moe" | "qwen3_5" | "qwen3_5_moe" | "qwen4" | "qwen4_moe" | "qwen4_exp") => qwen,
             Some("idefics3") => idefics,
             Some("gemma4") => gemma,
-            Some(other) => return Err(format!("coel does not support the vision tower of {other:?} models")),
+            Some(other) => return Err(TowerConfigError::ModelType(other.into())),
             None => return Ok(None),
         };
         let separate = parse(PROCESSOR_FILES[0])?;
@@ -42,7 +45,7 @@ impl TowerConfig {
             Some(1) => Filter::Lanczos,
             Some(2) => Filter::Bilinear,
             Some(3) => Filter::Bicubic,
-            Some(_) => return Err(processor.unsupported(&["resample"])),
+            Some(_) => return Err(processor.unsupported(&["resample"]).into()),
         };
         // Gemma's tower normalizes the pixels itself.
         let normalizes = !matches!(config.family, Family::Gemma { .. });
@@ -83,16 +86,17 @@ impl TowerConfig {
     }
 }
 
-fn sizes(vision: &Settings, [layers, width, heads, mlp_width]: [usize; 4]) -> Result<Spec, String> {
+/// Plain layers with the sizes in `vision`, or else those of `default`.
+fn sizes(vision: &Settings, default: Spec) -> Result<Spec, SettingsError> {
     Ok(Spec::plain(
-        vision.or(&["depth", "num_hidden_layers"], layers)?,
-        vision.or(&["hidden_size"], width)?,
-        vision.or(&["num_heads", "num_attention_heads"], heads)?,
-        vision.or(&["intermediate_size"], mlp_width)?,
+        vision.or(&["depth", "num_hidden_layers"], default.layers)?,
+        vision.or(&["hidden_size"], default.width)?,
+        vision.or(&["num_heads", "num_attention_heads"], default.heads)?,
+        vision.or(&["intermediate_size"], default.mlp_width)?,
     ))
 }
 
-fn qwen(whole: &Settings, vision: &Settings, processor: &Settings) -> Result<TowerConfig, String> {
+fn qwen(whole: &Settings, vision: &Settings, processor: &Settings) -> Result<TowerConfig, SettingsError> {
     let family = Family::Qwen {
         frames: vision.or(&["temporal_patch_size"], 2)?,
         pixels_min: processor.or(&["min_pixels", "size/shortest_edge"], QWEN_PIXELS[0])?,
@@ -106,11 +110,16 @@ fn qwen(whole: &Settings, vision: &Settings, processor: &Settings) -> Result<Tow
         merge: vision.or(&["spatial_merge_size"], 2)?,
         positions: vision.or(&["num_position_embeddings"], 2304usize)?.isqrt(),
         taps: if is_vl { vision.or(&["deepstack_visual_indexes"], vec![8, 16, 24])? } else { Vec::new() },
-        ..TowerConfig::new(family, sizes(vision, [27, 1152, 16, 4304])?, vision.or(&["patch_size"], 16)?, output)
+        ..TowerConfig::new(
+            family,
+            sizes(vision, Spec::plain(27, 1152, 16, 4304))?,
+            vision.or(&["patch_size"], 16)?,
+            output,
+        )
     })
 }
 
-fn idefics(whole: &Settings, vision: &Settings, processor: &Settings) -> Result<TowerConfig, String> {
+fn idefics(whole: &Settings, vision: &Settings, processor: &Settings) -> Result<TowerConfig, SettingsError> {
     let tile: usize = vision.or(&["image_size"], 224)?;
     let patch: usize = vision.or(&["patch_size"], 32)?;
     if processor.or(&["max_image_size/longest_edge"], tile)? != tile {
@@ -118,7 +127,7 @@ fn idefics(whole: &Settings, vision: &Settings, processor: &Settings) -> Result<
     }
     let edge = processor.or(&["size/longest_edge"], tile.saturating_mul(4))?.min(4096);
     let family = Family::Idefics { edge, tile, is_split: processor.or(&["do_image_splitting"], true)? };
-    let sizes = Spec { eps: vision.or(&["layer_norm_eps"], 1e-6)?, ..sizes(vision, [12, 1152, 16, 3072])? };
+    let sizes = Spec { eps: vision.or(&["layer_norm_eps"], 1e-6)?, ..sizes(vision, Spec::plain(12, 1152, 16, 3072))? };
     Ok(TowerConfig {
         merge: whole.or(&["scale_factor"], 2)?,
         positions: tile / patch.max(1),
@@ -126,7 +135,7 @@ fn idefics(whole: &Settings, vision: &Settings, processor: &Settings) -> Result<
     })
 }
 
-fn gemma(whole: &Settings, vision: &Settings, processor: &Settings) -> Result<TowerConfig, String> {
+fn gemma(whole: &Settings, vision: &Settings, processor: &Settings) -> Result<TowerConfig, SettingsError> {
     vision.require(json!({"use_clipped_linears": false}))?;
     let tokens = processor.or(&["max_soft_tokens"], GEMMA_TOKENS)?;
     let family = Family::Gemma { tokens, is_standardized: vision.or(&["standardize"], false)? };
@@ -134,7 +143,7 @@ fn gemma(whole: &Settings, vision: &Settings, processor: &Settings) -> Result<To
         kv_heads: vision.or(&["num_key_value_heads"], 12)?,
         head_size: vision.or(&["head_dim"], 64)?,
         eps: vision.or(&["rms_norm_eps"], 1e-6)?,
-        ..sizes(vision, [16, 768, 12, 3072])?
+        ..sizes(vision, Spec::plain(16, 768, 12, 3072))?
     };
     Ok(TowerConfig {
         is_bidirectional: whole.values["text_config"]["use_bidirectional_attention"] == "vision",

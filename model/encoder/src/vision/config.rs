@@ -3,6 +3,7 @@
 use coel_image::internal::Filter;
 use serde::{Deserialize, Serialize};
 
+use super::error::TowerConfigError;
 use crate::{Activation, NormKind, NormPlace, Spec};
 
 /// The bounds on a resized image in Qwen's published processors, pixels.
@@ -86,13 +87,13 @@ impl TowerConfig {
     }
 
     /// Bounds every size, so that no later arithmetic overflows or divides by zero.
-    pub(super) fn validated(self) -> Result<Self, String> {
-        let within = |what: &str, value: usize, max: usize| match (1..=max).contains(&value) {
+    pub(super) fn validated(self) -> Result<Self, TowerConfigError> {
+        let within = |name: &'static str, value: usize, max: usize| match (1..=max).contains(&value) {
             true => Ok(()),
-            false => Err(format!("the vision tower's {what} is {value}, and must be between 1 and {max}")),
+            false => Err(TowerConfigError::OutOfRange { name, value, max }),
         };
-        let require = |holds: bool, what: &str| holds.then_some(()).ok_or_else(|| format!("the vision tower's {what}"));
-        self.spec.check().map_err(|why| format!("the vision tower: {why}"))?;
+        let require = |holds: bool, error: TowerConfigError| if holds { Ok(()) } else { Err(error) };
+        self.spec.check().map_err(TowerConfigError::Spec)?;
         within("output size", self.output, 1 << 16)?;
         within("patch size", self.patch, 64)?;
         within("number of positions on a side", self.positions, 1 << 16)?;
@@ -107,7 +108,7 @@ impl TowerConfig {
                 within("number of patches on a side", self.positions, 128)?;
                 within("longest edge", edge, 4096)?;
                 let fits = self.positions == tile / self.patch && self.positions.is_multiple_of(self.merge);
-                require(fits, "tile size does not fit its positions and its scale factor")?;
+                require(fits, TowerConfigError::TileSize)?;
             }
             Family::Gemma { tokens, .. } => {
                 within("number of tokens", tokens, 1 << 14)?;
@@ -115,12 +116,12 @@ impl TowerConfig {
             }
         }
         let has_axes = self.spec.rotary_blocks == 0 || self.spec.head_size.is_multiple_of(4);
-        require(has_axes, "head size must be a multiple of 4")?;
+        require(has_axes, TowerConfigError::HeadSize)?;
         let has_taps = self.taps.is_sorted_by(|a, b| a < b) && self.taps.iter().all(|tap| *tap < self.spec.layers);
-        require(has_taps, "deepstack layers must exist, and be in ascending order")?;
+        require(has_taps, TowerConfigError::DeepstackLayers)?;
         let are_positive = self.std.iter().chain([&self.rope_theta]).all(|value| value.is_normal() && *value > 0.0);
-        require(are_positive, "image_std and rope_theta must be positive")?;
-        require(self.mean.iter().all(|mean| mean.is_finite()), "image_mean must be finite")?;
+        require(are_positive, TowerConfigError::NotPositive)?;
+        require(self.mean.iter().all(|mean| mean.is_finite()), TowerConfigError::MeanNotFinite)?;
         Ok(self)
     }
 
@@ -129,9 +130,8 @@ impl TowerConfig {
     }
 
     /// Parses and validates the output of [`to_json`](Self::to_json).
-    pub fn from_json(json: &str) -> Result<Self, String> {
-        let parsed = serde_json::from_str::<Self>(json);
-        parsed.map_err(|error| format!("the vision tower's configuration is malformed: {error}"))?.validated()
+    pub fn from_json(json: &str) -> Result<Self, TowerConfigError> {
+        serde_json::from_str::<Self>(json).map_err(TowerConfigError::Json)?.validated()
     }
 
     pub fn family(&self) -> &'static str {

@@ -5,6 +5,7 @@ use coel_weights::gguf::{Header, Metadata};
 
 use super::{
     config::{Family, GEMMA_TOKENS, QWEN_PIXELS, TowerConfig},
+    error::{Mismatch, TowerConfigError},
     names::{Names, POSITIONS, STANDARDIZATION},
 };
 use crate::{Role, Spec};
@@ -20,36 +21,43 @@ impl Keys<'_> {
     }
 
     /// Ollama writes 0 for a size that its source lacks.
-    fn size(&self, keys: &[&str], default: Option<usize>) -> Result<usize, String> {
-        let name = self.name(keys);
-        let value = self.0.integer(&name)?.and_then(|value| usize::try_from(value).ok()).filter(|value| *value > 0);
-        value.or(default).ok_or_else(|| format!("metadata key {name} is missing or not positive"))
+    fn size(&self, keys: &[&str], default: Option<usize>) -> Result<usize, TowerConfigError> {
+        let key = self.name(keys);
+        let value = self.0.integer(&key).map_err(TowerConfigError::Metadata)?;
+        let value = value.and_then(|value| usize::try_from(value).ok()).filter(|value| *value > 0);
+        value.or(default).ok_or(TowerConfigError::MissingSize { key })
     }
 
-    fn list(&self, keys: &[&str]) -> Result<Vec<usize>, String> {
-        let name = self.name(keys);
-        let values = self.0.integers(&name)?.unwrap_or_default().into_iter().map(usize::try_from);
-        values.collect::<Result<_, _>>().map_err(|_| format!("metadata key {name} has a negative value"))
+    fn list(&self, keys: &[&str]) -> Result<Vec<usize>, TowerConfigError> {
+        let key = self.name(keys);
+        let values = self.0.integers(&key).map_err(TowerConfigError::Metadata)?;
+        let values = values.unwrap_or_default().into_iter().map(usize::try_from);
+        values.collect::<Result<_, _>>().map_err(|_| TowerConfigError::NegativeValue { key })
     }
 
-    fn float(&self, key: &str, default: f32) -> Result<f32, String> {
-        Ok(self.0.float(&self.name(&[key]))?.unwrap_or(default))
+    fn float(&self, key: &str, default: f32) -> Result<f32, TowerConfigError> {
+        Ok(self.0.float(&self.name(&[key])).map_err(TowerConfigError::Metadata)?.unwrap_or(default))
     }
 
-    fn channels(&self, key: &str, default: [f32; 3]) -> Result<[f32; 3], String> {
-        Ok(self.0.floats(&self.name(&[key]))?.and_then(|values| values.first_chunk().copied()).unwrap_or(default))
+    fn channels(&self, key: &str, default: [f32; 3]) -> Result<[f32; 3], TowerConfigError> {
+        let values = self.0.floats(&self.name(&[key])).map_err(TowerConfigError::Metadata)?;
+        Ok(values.and_then(|values| values.first_chunk().copied()).unwrap_or(default))
     }
+}
+
+fn string<'a>(metadata: &'a Metadata, key: &str) -> Result<Option<&'a str>, TowerConfigError> {
+    metadata.string(key).map_err(TowerConfigError::Metadata)
 }
 
 impl TowerConfig {
     /// The tower in the file with the header `tower`, for the language model whose untranslated metadata is `model`.
     /// `None` if the file has no vision tensors. A tower that was made for another model is an error.
-    pub fn from_gguf(tower: &Header, model: &Metadata) -> Result<Option<Self>, String> {
+    pub fn from_gguf(tower: &Header, model: &Metadata) -> Result<Option<Self>, TowerConfigError> {
         if !tower.tensors.iter().any(|tensor| tensor.name.starts_with("v.")) {
             return Ok(None);
         }
-        let architecture = model.string("general.architecture")?.unwrap_or_default();
-        let container = tower.metadata.string("general.architecture")?.unwrap_or("clip");
+        let architecture = string(model, "general.architecture")?.unwrap_or_default();
+        let container = string(&tower.metadata, "general.architecture")?.unwrap_or("clip");
         let text = Keys(model, architecture.into());
         let vision = Keys(&tower.metadata, format!("{container}.vision"));
         let shape_of = |name: &str| tower.tensors.iter().find(|one| one.name == name).map(|one| one.shape.clone());
@@ -91,21 +99,22 @@ impl TowerConfig {
         let expected = text.size(&["n_deepstack_layers"], Some(if is_vl { taps } else { 0 }))?;
         let projected = vision.size(&["projection_dim"], Some(output))?;
         let placeholder = config.placeholder();
+        let vocabulary = || model.strings("tokenizer.ggml.tokens").map_err(TowerConfigError::Metadata);
         let mismatch = if projected != output {
-            format!("its rows have {projected} values, and the model's have {output}")
+            Mismatch::Width { tower: projected, model: output }
         } else if taps != expected {
-            format!("it has {taps} deepstack outputs, and the model takes {expected}")
-        } else if model.strings("tokenizer.ggml.tokens")?.is_some_and(|all| all.iter().all(|one| one != placeholder)) {
-            format!("the vocabulary has no {placeholder} token")
+            Mismatch::Deepstack { tower: taps, model: expected }
+        } else if vocabulary()?.is_some_and(|all| all.iter().all(|one| one != placeholder)) {
+            Mismatch::Placeholder(placeholder)
         } else {
             return config.validated().map(Some);
         };
-        Err(format!("the vision tower belongs to another model: {mismatch}"))
+        Err(TowerConfigError::OtherModel(mismatch))
     }
 }
 
-fn family(architecture: &str, vision: &Keys<'_>, names: &Names<'_>) -> Result<Family, String> {
-    let projector = vision.0.string("clip.vision.projector_type")?.or(vision.0.string("clip.projector_type")?);
+fn family(architecture: &str, vision: &Keys<'_>, names: &Names<'_>) -> Result<Family, TowerConfigError> {
+    let projector = string(vision.0, "clip.vision.projector_type")?.or(string(vision.0, "clip.projector_type")?);
     match (architecture, projector) {
         ("qwen3vl" | "qwen3vlmoe" | "qwen35" | "qwen35moe" | "qwen4exp", None | Some("qwen3vl_merger")) => {
             Ok(Family::Qwen {
@@ -121,14 +130,14 @@ fn family(architecture: &str, vision: &Keys<'_>, names: &Names<'_>) -> Result<Fa
         }
         ("gemma4", None | Some("gemma4v")) => {
             let unsupported = ["v.clamp_data", "v.blk.0.attn_q.input_min", "v.blk.0.out_scale.weight"];
-            if let Some(name) = unsupported.iter().find(|name| names.has(name)) {
-                return Err(format!("the vision tower has the tensor {name}, which coel does not support"));
+            if let Some(name) = unsupported.into_iter().find(|name| names.has(name)) {
+                return Err(TowerConfigError::UnsupportedTensor(name));
             }
             Ok(Family::Gemma { tokens: GEMMA_TOKENS, is_standardized: names.has(&names.tensor(STANDARDIZATION[0])) })
         }
-        _ => {
-            let projector = projector.unwrap_or("unknown");
-            Err(format!("coel does not support a vision tower of type {projector:?} on a {architecture:?} model"))
-        }
+        _ => Err(TowerConfigError::Projector {
+            projector: projector.unwrap_or("unknown").into(),
+            architecture: architecture.into(),
+        }),
     }
 }

@@ -5,6 +5,7 @@
 
 mod checkpoint;
 mod config;
+mod error;
 mod gguf;
 mod layout;
 mod names;
@@ -15,6 +16,7 @@ mod tower;
 pub use self::{
     checkpoint::PROCESSOR_FILES,
     config::TowerConfig,
+    error::{Mismatch, TowerConfigError},
     layout::{Grid, Layout},
     tower::{Tower, TowerError},
 };

@@ -3,7 +3,10 @@
 //! Tensors keep the names of their source: transformers, llama.cpp, or Ollama, whose files mix the two. So each module
 //! has a list of aliases, and the one that exists is used.
 
-use super::config::{Family, TowerConfig};
+use super::{
+    config::{Family, TowerConfig},
+    error::TowerConfigError,
+};
 use crate::Role;
 
 /// The prefixes of all tensors of towers and projectors.
@@ -60,12 +63,12 @@ impl<'a> Names<'a> {
         (self.shape_of)(name).is_some()
     }
 
-    fn shape(&self, name: &str) -> Result<Vec<usize>, String> {
-        (self.shape_of)(name).ok_or_else(|| format!("the vision tower's tensor {name} is missing"))
+    fn shape(&self, name: &str) -> Result<Vec<usize>, TowerConfigError> {
+        (self.shape_of)(name).ok_or_else(|| TowerConfigError::MissingTensor(name.into()))
     }
 
     /// The number of values of a tensor.
-    pub fn values(&self, name: &str) -> Result<usize, String> {
+    pub fn values(&self, name: &str) -> Result<usize, TowerConfigError> {
         Ok(self.shape(name)?.into_iter().fold(1, usize::saturating_mul))
     }
 
@@ -140,7 +143,7 @@ impl TowerConfig {
     }
 
     /// Checks that the source has every tensor in the right shape. It reads no weights.
-    pub fn check(&self, shape_of: &dyn Fn(&str) -> Option<Vec<usize>>) -> Result<(), String> {
+    pub fn check(&self, shape_of: &dyn Fn(&str) -> Option<Vec<usize>>) -> Result<(), TowerConfigError> {
         let names = Names::new(shape_of);
         let spec = self.spec;
         let width = self.spec.width;
@@ -148,7 +151,7 @@ impl TowerConfig {
         let is_gemma = matches!(self.family, Family::Gemma { .. });
         let tensor = |name: &str, expected: &[usize]| match names.shape(name)? {
             found if found == expected => Ok(()),
-            found => Err(format!("tensor {name} has shape {found:?}, and the vision tower needs {expected:?}")),
+            found => Err(TowerConfigError::Shape { name: name.into(), found, expected: expected.to_vec() }),
         };
         let bias = |name: &str, size: usize| if is_gemma { Ok(()) } else { tensor(&format!("{name}.bias"), &[size]) };
         let module = |name: &str, shape: &[usize]| tensor(&format!("{name}.weight"), shape).and(bias(name, shape[0]));

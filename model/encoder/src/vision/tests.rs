@@ -14,7 +14,7 @@ use coel_weights::{
 };
 use serde_json::{Value, json};
 
-use super::{Grid, Tower, TowerConfig, TowerError, names::Names};
+use super::{Grid, Tower, TowerConfig, TowerConfigError, TowerError, names::Names};
 use crate::{Cpu, tests::peak_bytes};
 
 const CHECKPOINTS: [&str; 6] = ["qwen3.5-moe", "qwen3-vl-moe", "qwen3-vl", "qwen4-exp", "idefics3", "gemma4"];
@@ -97,7 +97,7 @@ fn check_gguf(name: &str, tower: &Writer, model: &Metadata) -> TowerConfig {
     config
 }
 
-fn parse(config: &Value) -> Result<Option<TowerConfig>, String> {
+fn parse(config: &Value) -> Result<Option<TowerConfig>, TowerConfigError> {
     TowerConfig::from_files(&|name| (name == "config.json").then(|| config.to_string().into_bytes()))
 }
 
@@ -131,7 +131,7 @@ fn each_damaged_processor_file_is_refused_by_name() {
     for damaged in ["preprocessor_config.json", "processor_config.json"] {
         let intact = |file: &str| fs::read(path("idefics3").join(file)).ok();
         let read = |file: &str| if file == damaged { Some(b"not JSON".to_vec()) } else { intact(file) };
-        assert!(TowerConfig::from_files(&read).unwrap_err().starts_with(damaged));
+        assert!(TowerConfig::from_files(&read).unwrap_err().to_string().starts_with(damaged));
     }
 }
 
@@ -231,7 +231,7 @@ fn the_tower_of_another_model_is_refused() {
         ("qwen3-vl-moe", language_model("qwen35"), "2 deepstack outputs"),
         ("gemma4", language_model("qwen35"), "gemma4v"),
     ] {
-        let message = TowerConfig::from_gguf(&header(&mmproj(name).to_bytes()), &model).unwrap_err();
+        let message = TowerConfig::from_gguf(&header(&mmproj(name).to_bytes()), &model).unwrap_err().to_string();
         assert!(message.contains(expected), "{message}");
     }
 }
@@ -244,15 +244,15 @@ fn every_missing_or_misshapen_tensor_is_found_from_the_headers() {
                 config
                     .check(&|name| if name == faulty { shape.clone() } else { Some(tensors.get(name)?.shape.clone()) })
             };
-            assert!(check(None).unwrap_err().contains("is missing"), "{faulty}");
-            assert!(check(Some(vec![7])).unwrap_err().contains(faulty), "{faulty}");
+            assert!(check(None).unwrap_err().to_string().contains("is missing"), "{faulty}");
+            assert!(check(Some(vec![7])).unwrap_err().to_string().contains(faulty), "{faulty}");
         }
     }
 }
 
 #[test]
 fn a_faulty_configuration_is_refused_with_its_cause() {
-    assert_eq!(parse(&json!({"model_type": "qwen3_5", "vision_config": null})), Ok(None));
+    assert_eq!(parse(&json!({"model_type": "qwen3_5", "vision_config": null})).unwrap(), None);
     for (family, vision, expected) in [
         ("qwen3_5", json!({"depth": "deep"}), "depth in vision_config"),
         ("qwen3_5", json!({"num_heads": 0}), "heads is 0"),
@@ -264,7 +264,7 @@ fn a_faulty_configuration_is_refused_with_its_cause() {
         ("idefics3", json!({"image_size": 96}), "scale factor"),
         ("gemma4", json!({"use_clipped_linears": true}), "use_clipped_linears"),
     ] {
-        let message = parse(&json!({"model_type": family, "vision_config": vision})).unwrap_err();
+        let message = parse(&json!({"model_type": family, "vision_config": vision})).unwrap_err().to_string();
         assert!(message.contains(expected), "{message}");
     }
 }
