@@ -65,11 +65,20 @@ fn adapters() -> (Instance, Vec<Adapter>) {
     (instance, adapters)
 }
 
-/// Checks that adapter `number` is among the `found` ones. The error is a message for the user.
-fn pick(found: usize, number: usize) -> Result<(), String> {
+/// A device number that the drivers do not list.
+#[derive(Debug, PartialEq, thiserror::Error)]
+enum Unlisted {
+    #[error("{NO_DRIVER}")]
+    NoDriver,
+    #[error("the {BACKEND:?} drivers list {found} device(s)")]
+    NoSuchDevice { found: usize },
+}
+
+/// Checks that adapter `number` is among the `found` ones.
+fn pick(found: usize, number: usize) -> Result<(), Unlisted> {
     match found {
-        0 => Err(NO_DRIVER.into()),
-        found if number >= found => Err(format!("the {BACKEND:?} drivers list {found} device(s)")),
+        0 => Err(Unlisted::NoDriver),
+        found if number >= found => Err(Unlisted::NoSuchDevice { found }),
         _ => Ok(()),
     }
 }
@@ -93,7 +102,7 @@ fn listed() -> &'static [GpuInfo] {
 
 /// Checks that device `number` exists.
 pub fn probe(number: usize) -> Result<(), String> {
-    pick(listed().len(), number)
+    pick(listed().len(), number).map_err(|error| error.to_string())
 }
 
 /// Describes device `number`, which may be a software renderer.
@@ -156,7 +165,7 @@ pub fn open(number: usize) -> Result<Opened, String> {
         return Ok(opened.clone());
     }
     let (instance, mut adapters) = adapters();
-    pick(adapters.len(), number)?;
+    pick(adapters.len(), number).map_err(|error| error.to_string())?;
     let adapter = adapters.swap_remove(number);
     let AdapterInfo { name, .. } = adapter.get_info();
     let descriptor = wgpu::DeviceDescriptor {
@@ -218,8 +227,8 @@ mod tests {
     #[test]
     #[cfg(target_os = "linux")]
     fn errors_name_the_missing_driver_or_device() {
-        assert!(pick(0, 0).unwrap_err().contains("apt-get install mesa-vulkan-drivers"));
-        assert_eq!(pick(1, 1).unwrap_err(), "the Vulkan drivers list 1 device(s)");
+        assert!(pick(0, 0).unwrap_err().to_string().contains("apt-get install mesa-vulkan-drivers"));
+        assert_eq!(pick(1, 1).unwrap_err().to_string(), "the Vulkan drivers list 1 device(s)");
         assert_eq!(pick(2, 1), Ok(()));
     }
 }

@@ -46,7 +46,7 @@ pub fn start<R: Runtime>(client: &ComputeClient<R>) {
 
 /// Waits for work on a CUDA device.
 pub fn wait<T, E: Display>(work: impl Future<Output = Result<T, E>>) -> Result<T, String> {
-    block_on(work, &Lost::default())
+    block_on(work, &Lost::default()).map_err(|error| error.to_string())
 }
 
 /// Records panics on CubeCL's device thread. When an allocation fails there, CubeCL panics, catches the panic and skips
@@ -67,8 +67,18 @@ fn watch_this_thread() {
     });
 }
 
+/// The reason that [`block_on`] returned no value.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(crate) enum WaitError<E> {
+    /// The device is lost, for the reason that its driver gave.
+    #[error("{0}")]
+    Lost(String),
+    #[error("{0}")]
+    Failed(E),
+}
+
 /// Blocks on `work`, or until the device is `lost`. A future on a lost Vulkan device is never woken.
-pub(crate) fn block_on<T, E: Display>(work: impl Future<Output = Result<T, E>>, lost: &Lost) -> Result<T, String> {
+pub(crate) fn block_on<T, E>(work: impl Future<Output = Result<T, E>>, lost: &Lost) -> Result<T, WaitError<E>> {
     struct Unpark(Thread);
     impl Wake for Unpark {
         fn wake(self: Arc<Self>) {
@@ -79,8 +89,8 @@ pub(crate) fn block_on<T, E: Display>(work: impl Future<Output = Result<T, E>>, 
     let waker = Arc::new(Unpark(thread::current())).into();
     loop {
         match (work.as_mut().poll(&mut Context::from_waker(&waker)), lost.get()) {
-            (_, Some(why)) => return Err(why.clone()),
-            (Poll::Ready(result), None) => return result.map_err(|error| error.to_string()),
+            (_, Some(why)) => return Err(WaitError::Lost(why.clone())),
+            (Poll::Ready(result), None) => return result.map_err(WaitError::Failed),
             (Poll::Pending, None) => thread::park_timeout(Duration::from_millis(100)),
         }
     }
@@ -109,7 +119,7 @@ pub fn checked<T, E: Display>(call: impl FnOnce() -> Result<T, E>) -> T {
 
 #[cfg(test)]
 mod tests {
-    use std::future::poll_fn;
+    use std::{convert::Infallible, future::poll_fn};
 
     use super::*;
 
@@ -121,8 +131,8 @@ mod tests {
             if polls == 2 {
                 lost.set("reset".into()).unwrap();
             }
-            Poll::<Result<(), String>>::Pending
+            Poll::<Result<(), Infallible>>::Pending
         });
-        assert_eq!(block_on(never, &lost), Err("reset".into()));
+        assert_eq!(block_on(never, &lost), Err(WaitError::Lost("reset".into())));
     }
 }

@@ -5,13 +5,14 @@
 use std::{ffi::c_void, path::Path};
 
 use super::{
+    library::LibraryError,
     nvrtc::Nvrtc,
     search::NAMES,
     system::{alias, set_variable},
 };
 
 /// Makes cudarc load `nvrtc`, and checks that it did.
-pub(super) fn library(nvrtc: &Nvrtc) -> Result<(), String> {
+pub(super) fn library(nvrtc: &Nvrtc) -> Result<(), LibraryError> {
     let aliased = alias(NAMES.nvrtc, &nvrtc.path);
     // SAFETY: NVRTC's initializers have no preconditions, and the symbol is only compared.
     let used = unsafe {
@@ -22,7 +23,7 @@ pub(super) fn library(nvrtc: &Nvrtc) -> Result<(), String> {
     if used == Some(aliased.as_ref().unwrap_or(&nvrtc.library).address(c"nvrtcVersion")?) {
         return Ok(());
     }
-    Err(aliased.err().unwrap_or_else(|| format!("another {} is already loaded", NAMES.nvrtc)))
+    Err(aliased.err().unwrap_or(LibraryError::Shadowed { name: NAMES.nvrtc }))
 }
 
 /// Makes CubeCL include the headers under `root`.

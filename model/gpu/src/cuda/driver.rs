@@ -51,8 +51,23 @@ pub(super) fn device_count() -> Result<usize, Unavailable> {
     COUNT.get_or_init(count).clone()
 }
 
-fn failed(what: &'static str) -> impl Fn(DriverError) -> String {
-    move |DriverError(code)| format!("the NVIDIA driver cannot {what} (CUDA error {})", code as u32)
+/// A failure to open or query a device. A `code` is a `CUresult`.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CardError {
+    #[error("{}", .driver.reason)]
+    Unavailable { driver: Unavailable },
+    #[error("the driver sees {count} device(s)")]
+    NoSuchDevice { count: usize },
+    #[error("the NVIDIA driver cannot {what} (CUDA error {code})")]
+    Call { what: &'static str, code: u32 },
+    #[error(
+        "the NVIDIA driver cannot create a context (CUDA error {code}); another program may fill the device or hold it"
+    )]
+    NoContext { code: u32 },
+}
+
+fn failed(what: &'static str) -> impl Fn(DriverError) -> CardError {
+    move |DriverError(code)| CardError::Call { what, code: code as u32 }
 }
 
 /// A handle to a CUDA device that the driver lists.
@@ -60,25 +75,25 @@ fn failed(what: &'static str) -> impl Fn(DriverError) -> String {
 pub(super) struct Card(sys::CUdevice);
 
 impl Card {
-    pub(super) fn get(index: usize) -> Result<Self, String> {
-        match device_count().map_err(|unavailable| unavailable.reason)? {
-            count if index >= count => Err(format!("the driver sees {count} device(s)")),
+    pub(super) fn get(index: usize) -> Result<Self, CardError> {
+        match device_count().map_err(|driver| CardError::Unavailable { driver })? {
+            count if index >= count => Err(CardError::NoSuchDevice { count }),
             _ => result::device::get(index as i32).map(Self).map_err(failed("open the device")),
         }
     }
 
-    fn attribute(self, attribute: Attribute) -> Result<u32, String> {
+    fn attribute(self, attribute: Attribute) -> Result<u32, CardError> {
         // SAFETY: the handle came from the driver.
         let value = unsafe { result::device::get_attribute(self.0, attribute) };
         value.map(|value| value.max(0) as u32).map_err(failed("describe the device"))
     }
 
-    fn is_integrated(self) -> Result<bool, String> {
+    fn is_integrated(self) -> Result<bool, CardError> {
         Ok(self.attribute(Attribute::CU_DEVICE_ATTRIBUTE_INTEGRATED)? != 0)
     }
 
     /// The driver version and architecture that a compiler must support.
-    pub(super) fn target(self) -> Result<Target, String> {
+    pub(super) fn target(self) -> Result<Target, CardError> {
         let major = self.attribute(Attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR)?;
         let minor = self.attribute(Attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR)?;
         let mut version = 0;
@@ -87,7 +102,7 @@ impl Card {
         Ok(Target { driver: Version::decode(version.max(0) as u32), architecture: 10 * major + minor })
     }
 
-    pub(super) fn describe(self) -> Result<GpuInfo, String> {
+    pub(super) fn describe(self) -> Result<GpuInfo, CardError> {
         let Target { driver, architecture } = self.target()?;
         let name = result::device::get_name(self.0).map_err(failed("name the device"))?;
         let module = fs::read_to_string("/sys/module/nvidia/version");
@@ -106,23 +121,22 @@ impl Card {
 
     /// Binds the device's primary context to this thread. The context lasts as long as the process, and CubeCL shares
     /// it.
-    pub(super) fn make_current(self) -> Result<(), String> {
+    pub(super) fn make_current(self) -> Result<(), CardError> {
         static CONTEXTS: Mutex<BTreeMap<sys::CUdevice, usize>> = Mutex::new(BTreeMap::new());
         let contexts = || CONTEXTS.lock().unwrap_or_else(PoisonError::into_inner);
         let known = contexts().get(&self.0).copied();
         let context = match known {
             Some(address) => address as sys::CUcontext,
             // SAFETY: the handle came from the driver.
-            None => unsafe { result::primary_ctx::retain(self.0) }.map_err(|error| {
-                format!("{}; another program may fill the device or hold it", failed("create a context")(error))
-            })?,
+            None => unsafe { result::primary_ctx::retain(self.0) }
+                .map_err(|DriverError(code)| CardError::NoContext { code: code as u32 })?,
         };
         contexts().insert(self.0, context as usize);
         // SAFETY: the context is never released.
         unsafe { result::ctx::set_current(context) }.map_err(failed("bind its context"))
     }
 
-    pub(super) fn memory(self) -> Result<DeviceMemory, String> {
+    pub(super) fn memory(self) -> Result<DeviceMemory, CardError> {
         self.make_current()?;
         let (free, total) = result::mem_get_info().map_err(failed("report free memory"))?;
         let is_integrated = self.is_integrated()?;

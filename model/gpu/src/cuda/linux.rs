@@ -15,7 +15,10 @@ use std::{
     sync::atomic::{AtomicPtr, Ordering},
 };
 
-use super::{library::Library, rules::Version};
+use super::{
+    library::{Library, LibraryError},
+    rules::Version,
+};
 
 /// The library that NVRTC `version` loads when it compiles.
 pub(super) fn builtins(version: Version) -> String {
@@ -35,7 +38,7 @@ pub(super) fn loaded_file(_name: &Path, symbol: *const c_void) -> Option<PathBuf
 ///
 /// The loader matches a name against the sonames of loaded libraries before it searches, and `dlsym` also looks in a
 /// library's dependencies. So it is enough to load an empty library that has the soname `name` and depends on `target`.
-pub(super) fn alias(name: &str, target: &Path) -> Result<Library, String> {
+pub(super) fn alias(name: &str, target: &Path) -> Result<Library, LibraryError> {
     let write = || {
         let mut header = [0; HEADER_BYTES];
         File::open(target)?.read_exact(&mut header)?;
@@ -50,7 +53,7 @@ pub(super) fn alias(name: &str, target: &Path) -> Result<Library, String> {
         // descriptor number for this one.
         Ok(file.into_raw_fd())
     };
-    let descriptor = write().map_err(|error| error.to_string())?;
+    let descriptor = write().map_err(LibraryError::WriteAlias)?;
     Library::open(Path::new(&format!("/proc/self/fd/{descriptor}")))
 }
 

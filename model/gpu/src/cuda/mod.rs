@@ -10,7 +10,11 @@ use std::{
 
 use cubecl::config::{CubeClRuntimeConfig, RuntimeConfig, cache::CacheConfig};
 
-use self::{driver::Card, search::Places, toolchain::Toolchain};
+use self::{
+    driver::{Card, CardError},
+    search::Places,
+    toolchain::{Toolchain, ToolchainError},
+};
 use crate::{
     device::SOURCES,
     hardware::{DeviceMemory, GpuInfo, Unavailable},
@@ -31,14 +35,27 @@ mod toolchain;
 /// The compiler of this process. cudarc loads NVRTC only once, so the first choice is final.
 static TOOLCHAIN: Mutex<Option<Toolchain>> = Mutex::new(None);
 
+#[derive(Debug, thiserror::Error)]
+enum ProbeError {
+    #[error(transparent)]
+    Card(#[from] CardError),
+    #[error(transparent)]
+    Toolchain(#[from] ToolchainError),
+}
+
 /// The devices that the driver lists; at least one.
 pub fn gpus() -> Result<Vec<GpuInfo>, Unavailable> {
     let describe = |index| Card::get(index)?.describe();
-    (0..driver::device_count()?).map(|index| describe(index).map_err(|why| Unavailable::new(why, true))).collect()
+    let unavailable = |error: CardError| Unavailable::new(error.to_string(), true);
+    (0..driver::device_count()?).map(|index| describe(index).map_err(unavailable)).collect()
 }
 
 /// Checks the driver and the device, and selects an NVRTC and headers that suit both. The error says what to install.
 pub fn probe(device: usize) -> Result<(), String> {
+    prepare(device).map_err(|error| error.to_string())
+}
+
+fn prepare(device: usize) -> Result<(), ProbeError> {
     let card = Card::get(device)?;
     let target = card.target()?;
     {
@@ -53,7 +70,7 @@ pub fn probe(device: usize) -> Result<(), String> {
         }
     }
     // This fails on a device that is full or in exclusive use, where CubeCL would panic.
-    card.make_current()
+    Ok(card.make_current()?)
 }
 
 /// The version and path of the NVRTC that a [`probe`] has selected, and its headers.
@@ -82,7 +99,7 @@ pub fn with_kernel_cache<T>(device: usize, start: impl FnOnce() -> T) -> T {
 /// A writable folder in the user's cache. CubeCL keys kernels by name alone, so the folder name is a hash of the device
 /// architecture, driver version, compiler and kernel sources.
 fn cache_folder(device: usize) -> Option<PathBuf> {
-    probe(device).ok()?;
+    prepare(device).ok()?;
     let compiler = TOOLCHAIN.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.to_string();
     cache::folder((Card::get(device).ok()?.target().ok()?, compiler, SOURCES))
 }

@@ -1,19 +1,41 @@
 //! An installed NVRTC, loaded so that it can be queried and tested before cudarc commits to it.
 
 use std::{
-    ffi::{CStr, CString, c_char, c_int, c_void},
+    ffi::{CStr, CString, NulError, c_char, c_int, c_void},
+    io,
     path::{Path, PathBuf},
     ptr::{null, null_mut},
 };
 
 use super::{
-    library::Library,
+    library::{Library, LibraryError},
     rules::{Target, Version},
     system,
 };
 
 /// A test kernel with the same includes as the generated ones.
 const TRIAL: &CStr = c"#include <cuda_runtime.h>\n#include <cuda_fp16.h>\nextern \"C\" __global__ void trial() {}\n";
+
+/// A failure to load an NVRTC, or to compile the test kernel with it.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NvrtcError {
+    #[error(transparent)]
+    Library(#[from] LibraryError),
+    #[error("it does not report its version")]
+    NoVersion,
+    #[error("{0}")]
+    Resolve(io::Error),
+    #[error("the path is not UTF-8")]
+    PathNotUtf8,
+    #[error("{0}")]
+    NulInOption(NulError),
+    /// The status of a call that failed without an error in the log.
+    #[error("NVRTC error {0}")]
+    Status(c_int),
+    /// The first error in NVRTC's log.
+    #[error("{0}")]
+    Logged(String),
+}
 
 pub(super) struct Nvrtc {
     pub(super) library: Library,
@@ -24,7 +46,7 @@ pub(super) struct Nvrtc {
 
 impl Nvrtc {
     /// Loads a file, or a soname from the dynamic loader's path.
-    pub(super) fn open(name: &Path) -> Result<Self, String> {
+    pub(super) fn open(name: &Path) -> Result<Self, NvrtcError> {
         let library = Library::open(name)?;
         let mut major = 0;
         let mut minor = 0;
@@ -33,8 +55,8 @@ impl Nvrtc {
             let version: unsafe extern "C" fn(*mut c_int, *mut c_int) -> c_int = library.function(c"nvrtcVersion")?;
             system::loaded_file(name, version as *const c_void).filter(|_| version(&mut major, &mut minor) == 0)
         };
-        let file = file.ok_or("it does not report its version")?;
-        let path = coel_os::path::canonicalize(file).map_err(|error| error.to_string())?;
+        let file = file.ok_or(NvrtcError::NoVersion)?;
+        let path = coel_os::path::canonicalize(file).map_err(NvrtcError::Resolve)?;
         let version = Version(major as u32, minor as u32);
         // NVRTC opens its builtins library by name when it compiles. Older releases do not search their own folder, so
         // preload it.
@@ -60,9 +82,8 @@ impl Nvrtc {
         }
     }
 
-    /// Compiles an empty kernel as CubeCL would, with the headers under `root`. The error is the first one in NVRTC's
-    /// log.
-    pub(super) fn try_compile(&self, target: Target, root: &Path) -> Result<(), String> {
+    /// Compiles an empty kernel as CubeCL would, with the headers under `root`.
+    pub(super) fn try_compile(&self, target: Target, root: &Path) -> Result<(), NvrtcError> {
         type Program = *mut c_void;
         type Text = *const c_char;
         type Create = unsafe extern "C" fn(*mut Program, Text, Text, c_int, *const Text, *const Text) -> c_int;
@@ -71,11 +92,11 @@ impl Nvrtc {
         type Log = unsafe extern "C" fn(Program, *mut u8) -> c_int;
         type Destroy = unsafe extern "C" fn(*mut Program) -> c_int;
 
-        let root = root.to_str().ok_or("the path is not UTF-8")?;
+        let root = root.to_str().ok_or(NvrtcError::PathNotUtf8)?;
         let folders = [format!("{root}/include"), format!("{root}/include/cccl")];
         let includes = folders.iter().filter(|folder| Path::new(folder).exists());
         let options = [target.option()].into_iter().chain(includes.map(|folder| format!("--include-path={folder}")));
-        let options = options.map(CString::new).collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
+        let options = options.map(CString::new).collect::<Result<Vec<_>, _>>().map_err(NvrtcError::NulInOption)?;
         let options: Vec<Text> = options.iter().map(|option| option.as_ptr()).collect();
         // SAFETY: these are the documented signatures, every string outlives the calls, and the log's buffer has the
         // size that NVRTC asks for.
@@ -88,7 +109,7 @@ impl Nvrtc {
             let mut program = null_mut();
             match create(&mut program, TRIAL.as_ptr(), null(), 0, null(), null()) {
                 0 => {}
-                code => return Err(format!("NVRTC error {code}")),
+                code => return Err(NvrtcError::Status(code)),
             }
             let code = compile(program, options.len() as c_int, options.as_ptr());
             let mut size = 0;
@@ -105,6 +126,6 @@ impl Nvrtc {
         }
         let log = String::from_utf8_lossy(&log);
         let error = log.split(['\n', '\0']).find(|line| line.contains("error"));
-        Err(error.map_or_else(|| format!("NVRTC error {code}"), |line| line.trim().to_owned()))
+        Err(error.map_or(NvrtcError::Status(code), |line| NvrtcError::Logged(line.trim().to_owned())))
     }
 }

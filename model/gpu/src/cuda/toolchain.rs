@@ -4,10 +4,67 @@ use std::{fmt, path::PathBuf};
 
 use super::{
     bind, cache,
-    nvrtc::Nvrtc,
+    library::LibraryError,
+    nvrtc::{Nvrtc, NvrtcError},
     rules::{Target, header_advice, names_missing_file},
-    search::{NAMES, Names, Places},
+    search::{NAMES, Places},
 };
+
+/// The reason that no kernel can be compiled for a device. Its message says what to do.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ToolchainError {
+    #[error("NVRTC ({}) is not installed; {advice}", NAMES.nvrtc)]
+    NotInstalled { advice: String },
+    #[error("{}; {advice}", joined(.refusals))]
+    AllRefused { refusals: Vec<Refusal>, advice: String },
+    #[error(
+        "{nvrtc} cannot be selected: {cause}; link it as {} in {}, and put that first in {}",
+        NAMES.nvrtc,
+        .folder.display(),
+        NAMES.path_variable
+    )]
+    NotSelected { nvrtc: String, folder: PathBuf, cause: LibraryError },
+    #[error("{cause}, and it is already in use for another GPU; {advice}")]
+    InUse { cause: Unsuited, advice: String },
+}
+
+/// The reason that an installed NVRTC is not chosen. `nvrtc` is its [`name`].
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Refusal {
+    #[error("{} cannot be loaded ({cause})", .path.display())]
+    Unloadable { path: PathBuf, cause: NvrtcError },
+    #[error(transparent)]
+    Unsuited(Unsuited),
+    #[error("{nvrtc} fails with the headers in {}: {cause}", .root.display())]
+    TrialFailed { nvrtc: String, root: PathBuf, cause: NvrtcError },
+    #[error("found no cuda_runtime.h for {nvrtc}")]
+    NoHeaders { nvrtc: String },
+    #[error("found no cuda_runtime.h for {nvrtc} (CUDA_PATH is {})", .cuda_path.display())]
+    NoHeadersInCudaPath { nvrtc: String, cuda_path: PathBuf },
+}
+
+impl Refusal {
+    /// Whether installing headers would help. Otherwise NVRTC itself is at fault.
+    fn is_header_missing(&self) -> bool {
+        match self {
+            Self::NoHeaders { .. } | Self::NoHeadersInCudaPath { .. } => true,
+            Self::TrialFailed { cause: NvrtcError::Logged(line), .. } => names_missing_file(line),
+            _ => false,
+        }
+    }
+}
+
+fn joined(refusals: &[Refusal]) -> String {
+    refusals.iter().map(Refusal::to_string).collect::<Vec<_>>().join("; ")
+}
+
+/// An NVRTC that does not support a device or its driver.
+#[derive(Debug, thiserror::Error)]
+#[error("{nvrtc} {objection}")]
+pub(super) struct Unsuited {
+    nvrtc: String,
+    objection: String,
+}
 
 pub(super) struct Toolchain {
     nvrtc: Nvrtc,
@@ -19,7 +76,7 @@ impl Toolchain {
     /// The first installed NVRTC that suits `target` and compiles a kernel. A process can load only one NVRTC, so a
     /// candidate that also suits `all_cards` is preferred. The error says why each candidate was rejected, and what to
     /// install.
-    pub(super) fn choose(places: &Places, target: Target, all_cards: &[Target]) -> Result<Self, String> {
+    pub(super) fn choose(places: &Places, target: Target, all_cards: &[Target]) -> Result<Self, ToolchainError> {
         let mut for_target_only = None;
         let mut tried = Vec::new();
         let mut refusals = Vec::new();
@@ -27,16 +84,16 @@ impl Toolchain {
         for name in places.libraries(&NAMES) {
             let nvrtc = match Nvrtc::open(&name) {
                 Ok(nvrtc) if !tried.contains(&nvrtc.path) => nvrtc,
-                Err(why) if name.is_absolute() => {
-                    refusals.push(format!("{} cannot be loaded ({why})", name.display()));
+                Err(cause) if name.is_absolute() => {
+                    refusals.push(Refusal::Unloadable { path: name, cause });
                     continue;
                 }
                 // Already tried under another name, or a soname that is not installed.
                 _ => continue,
             };
             tried.push(nvrtc.path.clone());
-            if let Err(why) = suits(&nvrtc, target) {
-                refusals.push(why);
+            if let Err(unsuited) = suits(&nvrtc, target) {
+                refusals.push(Refusal::Unsuited(unsuited));
                 continue;
             }
             match headers(places, &nvrtc, target) {
@@ -47,39 +104,35 @@ impl Toolchain {
                     refusals.iter().for_each(|why| tracing::debug!("trying another NVRTC: {why}"));
                     return Ok(Self { nvrtc, headers });
                 }
-                Err(Refusal { why, is_header_missing }) => {
-                    refusals.push(why);
-                    lacks_headers = lacks_headers.or(is_header_missing.then_some(nvrtc.version));
+                Err(refusal) => {
+                    lacks_headers = lacks_headers.or(refusal.is_header_missing().then_some(nvrtc.version));
+                    refusals.push(refusal);
                 }
             }
         }
         if let Some(toolchain) = for_target_only {
             return Ok(toolchain);
         }
+        let advice = lacks_headers.map_or_else(|| target.advice(), header_advice);
         if refusals.is_empty() {
-            refusals.push(format!("NVRTC ({}) is not installed", NAMES.nvrtc));
+            return Err(ToolchainError::NotInstalled { advice });
         }
-        Err(format!("{}; {}", refusals.join("; "), lacks_headers.map_or_else(|| target.advice(), header_advice)))
+        Err(ToolchainError::AllRefused { refusals, advice })
     }
 
     /// Makes CubeCL compile with this toolchain.
-    pub(super) fn activate(self) -> Result<Self, String> {
-        bind::library(&self.nvrtc).map_err(|why| {
-            let folder = self.nvrtc.path.parent().unwrap_or(&self.nvrtc.path).display();
-            let Names { nvrtc, path_variable, .. } = NAMES;
-            format!(
-                "{} cannot be selected: {why}; link it as {nvrtc} in {folder}, and put that first in {path_variable}",
-                name(&self.nvrtc)
-            )
+    pub(super) fn activate(self) -> Result<Self, ToolchainError> {
+        bind::library(&self.nvrtc).map_err(|cause| {
+            let folder = self.nvrtc.path.parent().unwrap_or(&self.nvrtc.path).to_owned();
+            ToolchainError::NotSelected { nvrtc: name(&self.nvrtc), folder, cause }
         })?;
         bind::headers(&cache::complete_headers(&self.headers));
         Ok(self)
     }
 
     /// Checks that this toolchain, which is already in use, can also compile for `target`.
-    pub(super) fn suits(&self, target: Target) -> Result<(), String> {
-        let advice = target.advice();
-        suits(&self.nvrtc, target).map_err(|why| format!("{why}, and it is already in use for another GPU; {advice}"))
+    pub(super) fn suits(&self, target: Target) -> Result<(), ToolchainError> {
+        suits(&self.nvrtc, target).map_err(|cause| ToolchainError::InUse { cause, advice: target.advice() })
     }
 }
 
@@ -93,18 +146,11 @@ fn name(nvrtc: &Nvrtc) -> String {
     format!("NVRTC {} ({})", nvrtc.version, nvrtc.path.display())
 }
 
-fn suits(nvrtc: &Nvrtc, target: Target) -> Result<(), String> {
+fn suits(nvrtc: &Nvrtc, target: Target) -> Result<(), Unsuited> {
     match target.objection(nvrtc.version, &nvrtc.architectures()) {
-        Some(objection) => Err(format!("{} {objection}", name(nvrtc))),
+        Some(objection) => Err(Unsuited { nvrtc: name(nvrtc), objection }),
         None => Ok(()),
     }
-}
-
-/// The reason that an NVRTC which suits the device fails the test compilation.
-struct Refusal {
-    why: String,
-    /// Installing headers would help. Otherwise NVRTC itself is at fault.
-    is_header_missing: bool,
 }
 
 /// The first header folder with which `nvrtc` compiles the test kernel. If none works, the error is the first folder's.
@@ -113,14 +159,13 @@ fn headers(places: &Places, nvrtc: &Nvrtc, target: Target) -> Result<PathBuf, Re
     for root in places.headers(&nvrtc.path, nvrtc.version) {
         match nvrtc.try_compile(target, &root) {
             Ok(()) => return Ok(root),
-            Err(why) => _ = failure.get_or_insert_with(|| format!("the headers in {}: {why}", root.display())),
+            Err(cause) => _ = failure.get_or_insert((root, cause)),
         }
     }
-    let is_header_missing = failure.as_deref().is_none_or(names_missing_file);
-    let why = match (failure, &places.cuda_path) {
-        (Some(failure), _) => format!("{} fails with {failure}", name(nvrtc)),
-        (None, Some(path)) => format!("found no cuda_runtime.h for {} (CUDA_PATH is {})", name(nvrtc), path.display()),
-        (None, None) => format!("found no cuda_runtime.h for {}", name(nvrtc)),
-    };
-    Err(Refusal { why, is_header_missing })
+    let nvrtc = name(nvrtc);
+    Err(match (failure, places.cuda_path.clone()) {
+        (Some((root, cause)), _) => Refusal::TrialFailed { nvrtc, root, cause },
+        (None, Some(cuda_path)) => Refusal::NoHeadersInCudaPath { nvrtc, cuda_path },
+        (None, None) => Refusal::NoHeaders { nvrtc },
+    })
 }

@@ -10,7 +10,11 @@ use std::{
 
 use coel_os::durable;
 
-use super::{cache, library::Library, rules::Version};
+use super::{
+    cache,
+    library::{Library, LibraryError},
+    rules::Version,
+};
 
 /// The library that NVRTC `version` loads when it compiles.
 pub(super) fn builtins(Version(major, minor): Version) -> String {
@@ -27,8 +31,8 @@ pub(super) fn loaded_file(name: &Path, _symbol: *const c_void) -> Option<PathBuf
 /// The loader matches a name against the file names of loaded libraries before it searches, so this loads a copy with
 /// that name from the cache folder. A link would not work: the loader would see that `target` is already loaded, and
 /// keep its original name.
-pub(super) fn alias(name: &str, target: &Path) -> Result<Library, String> {
-    let copy = cached_copy(name, target).map_err(|error| format!("cannot copy it to the cache folder: {error}"))?;
+pub(super) fn alias(name: &str, target: &Path) -> Result<Library, LibraryError> {
+    let copy = cached_copy(name, target).map_err(LibraryError::WriteAlias)?;
     Library::open(&copy)
 }
 
