@@ -28,18 +28,18 @@ pub use crate::serve::self_check::verdicts::{Verdict, recorded_verdicts};
 use crate::serve::session::SessionOptions;
 use crate::serve::setup::{EngineSetup, ExecutorKind};
 pub use crate::serve::state_pool::SNAPSHOT_GAIN_MIN;
-pub use crate::speculation::draft_model::{DraftModel, DraftSetup};
+pub use crate::speculation::draft_model::{DraftModel, DraftSetup, VocabularyMismatch};
 pub use crate::speculation::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window};
 pub use crate::system::guest::{
     Foreground, NICE_FAIR, NICE_LOW, Yields, at_compute_priority, compute_threads, favors_foreground, give_way,
     set_cpu_use, threads_or_default,
 };
 use crate::text::answer::AnswerParser;
-pub use crate::text::chat::replacement::{read_template, template_source};
+pub use crate::text::chat::replacement::{ChatFormatError, TemplateFileError, read_template, template_source};
 pub use crate::text::chat::sources::USER_TEMPLATE;
-pub use crate::text::embedding::EmbeddingTokenizer;
+pub use crate::text::embedding::{EmbeddingTokenizer, EmbeddingTokenizerError};
 use crate::text::grammar::{Constraint, Form, GrammarError};
-pub use crate::text::images::{ChatImages, ImagePrompt, Vision};
+pub use crate::text::images::{ChatImages, ImagePrompt, MissingPlaceholder, Vision};
 use crate::text::model::{TextError, TextModel};
 use crate::text::sequence::{Emitted, GenerateParams, Sequence, SequenceError};
 use crate::text::tokenizer::{BREAK, Tokenizer};
@@ -72,8 +72,8 @@ pub fn simpler_kernels(engine: &crate::serve::engine::Engine) -> Option<String> 
     engine.simpler_kernels()
 }
 
-/// A copy of `text` that uses the chat templates and EOS token of `format`. The error says why they cannot be used.
-pub fn with_chat_format(text: &TextModel, format: &ChatFormat) -> Result<TextModel, String> {
+/// A copy of `text` that uses the chat templates and EOS token of `format`.
+pub fn with_chat_format(text: &TextModel, format: &ChatFormat) -> Result<TextModel, ChatFormatError> {
     let mut replaced = text.with_chat(text.chat.replaced(format, &text.tokenizer)?);
     if let Some(name) = format.special_tokens.get("eos_token") {
         replaced.end_with(name);

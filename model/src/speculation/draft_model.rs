@@ -157,6 +157,17 @@ impl fmt::Debug for Hosted {
     }
 }
 
+const OTHER_VOCABULARY: &str = "--draft cannot be used for a model with another vocabulary";
+
+/// A difference between the vocabularies of a draft model and its target.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum VocabularyMismatch {
+    #[error("{OTHER_VOCABULARY}: the draft model has {draft} tokens, and this model {target}")]
+    Size { draft: usize, target: usize },
+    #[error("{OTHER_VOCABULARY}: token {token} is {draft:?} in the draft model, and {target:?} in this model")]
+    Token { token: u32, draft: String, target: String },
+}
+
 /// A loaded draft model. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct DraftModel {
@@ -260,23 +271,21 @@ impl DraftModel {
     }
 
     /// Checks that the vocabulary matches the `target` model's.
-    ///
-    /// # Errors
-    /// Describes how the vocabularies differ. The message starts with `--draft`.
-    pub fn check(&self, target: &Tokenizer) -> Result<(), String> {
+    pub fn check(&self, target: &Tokenizer) -> Result<(), VocabularyMismatch> {
         let own_size = self.vocab_size;
         let target_size = target.vocab_size();
+        if own_size.abs_diff(target_size) > target_size * DIFFERING_PERCENT_MAX / 100 {
+            return Err(VocabularyMismatch::Size { draft: own_size, target: target_size });
+        }
         let mut differing = self.samples.iter().filter(|(token, text)| target.token_bytes(*token) != text);
-        let difference = if own_size.abs_diff(target_size) > target_size * DIFFERING_PERCENT_MAX / 100 {
-            format!("the draft model has {own_size} tokens, and this model {target_size}")
-        } else if let Some((token, text)) = differing.nth(self.samples.len() * DIFFERING_PERCENT_MAX / 100) {
-            let own = String::from_utf8_lossy(text);
-            let target = target.token_text(*token);
-            format!("token {token} is {own:?} in the draft model, and {target:?} in this model")
-        } else {
-            return Ok(());
-        };
-        Err(format!("--draft cannot be used for a model with another vocabulary: {difference}"))
+        match differing.nth(self.samples.len() * DIFFERING_PERCENT_MAX / 100) {
+            Some((token, text)) => Err(VocabularyMismatch::Token {
+                token: *token,
+                draft: String::from_utf8_lossy(text).into_owned(),
+                target: target.token_text(*token),
+            }),
+            None => Ok(()),
+        }
     }
 
     /// A drafter for one completion of the `target` model. `None` if [`check`](Self::check) fails.
@@ -475,7 +484,7 @@ mod tests {
             DraftModel { vocab_size, samples: samples.into(), ..model.clone() }.check(&fixture())
         };
         assert_eq!(check(4100, 10), Ok(()));
-        assert!(check(4096, 11).unwrap_err().contains("token 40 is"));
-        assert!(check(5000, 0).unwrap_err().contains("5000 tokens"));
+        assert!(check(4096, 11).unwrap_err().to_string().contains("token 40 is"));
+        assert!(check(5000, 0).unwrap_err().to_string().contains("5000 tokens"));
     }
 }

@@ -91,7 +91,7 @@ impl From<ConfigError> for ChatError {
 /// A checkpoint's compiled chat templates. A base model without any still loads, and only rendering fails.
 pub struct ChatTemplate {
     /// The templates by name, each either compiled or with its compile error.
-    templates: BTreeMap<String, Result<Template, String>>,
+    templates: BTreeMap<String, Result<Template, minijinja::Error>>,
     /// `bos_token`, `eos_token` and so on, if the checkpoint names them.
     special_tokens: Vec<(String, String)>,
     /// The markup of the model's tokenizer.
@@ -123,9 +123,9 @@ struct Template {
 }
 
 impl Template {
-    fn compile(source: &str) -> Result<Self, String> {
+    fn compile(source: &str) -> Result<Self, minijinja::Error> {
         Ok(Self {
-            program: Program::compile(source).map_err(|error| error.to_string())?,
+            program: Program::compile(source)?,
             tools: OnceLock::new(),
             efforts: OnceLock::new(),
             needs_parts: OnceLock::new(),
@@ -148,7 +148,9 @@ impl ChatTemplate {
     /// Fails if the default template does not compile.
     pub(crate) fn check_default(&self) -> Result<(), ChatError> {
         match (self.templates.get(DEFAULT), self.sources.get(DEFAULT)) {
-            (Some(Err(reason)), Some(Source { file, .. })) => Err(ChatError::Template { file, reason: reason.clone() }),
+            (Some(Err(reason)), Some(Source { file, .. })) => {
+                Err(ChatError::Template { file, reason: reason.to_string() })
+            }
             _ => Ok(()),
         }
     }

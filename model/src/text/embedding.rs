@@ -7,10 +7,14 @@ mod foreign;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use coel_encoder::internal::text::{EmbedderConfig, Files, Input};
+use coel_encoder::internal::text::{EmbedderConfig, Files, Input, InputError};
 use tokenizers::{Encoding, Model, ModelWrapper, Token};
 
-use super::tokenizer::{self, BREAK, TokenizerError, config::TokenizerConfig, lazy::in_turn};
+use super::tokenizer::{
+    self, BREAK, TokenizerError,
+    config::{ConfigError, TokenizerConfig},
+    lazy::in_turn,
+};
 
 /// The longest prefix of a text that is tokenized. The library takes about a hundred times as much memory.
 const TEXT_BYTES_MAX: usize = 1 << 20;
@@ -18,6 +22,25 @@ const TEXT_BYTES_MAX: usize = 1 << 20;
 const UNSTABLE_TOKENS: usize = 128;
 /// Stands for a text in a template.
 const SLOT: u32 = u32::MAX;
+
+/// A failure to load an [`EmbeddingTokenizer`], or to make an input with it.
+#[derive(Debug, thiserror::Error)]
+pub enum EmbeddingTokenizerError {
+    #[error("tokenizer.json is missing; copy it from the model's source")]
+    Missing,
+    /// A file beside `tokenizer.json` is malformed.
+    #[error("{file}: {reason}")]
+    Config { file: &'static str, reason: String },
+    #[error(transparent)]
+    Tokenizer(#[from] TokenizerError),
+    /// A failure in the `tokenizers` crate, or in building its tokenizer.
+    #[error("{0}")]
+    Library(tokenizers::Error),
+    #[error("a limit of {limit} tokens is too low: this model needs at least {needed}")]
+    LimitTooLow { limit: usize, needed: usize },
+    #[error(transparent)]
+    Input(#[from] InputError),
+}
 
 /// The tokenizer of an embedding model or reranker.
 ///
@@ -34,9 +57,10 @@ pub struct EmbeddingTokenizer {
 
 impl EmbeddingTokenizer {
     /// Reads `tokenizer.json`, and the tokens that the files beside it declare.
-    pub fn new(config: &EmbedderConfig, files: &Files) -> Result<Self, String> {
-        let json = files.get("tokenizer.json").ok_or("tokenizer.json is missing; copy it from the model's source")?;
-        let declared = TokenizerConfig::read(files).map_err(|error| format!("{}: {}", error.file, error.reason))?;
+    pub fn new(config: &EmbedderConfig, files: &Files) -> Result<Self, EmbeddingTokenizerError> {
+        let json = files.get("tokenizer.json").ok_or(EmbeddingTokenizerError::Missing)?;
+        let declared = TokenizerConfig::read(files)
+            .map_err(|ConfigError { file, reason }| EmbeddingTokenizerError::Config { file, reason })?;
         let tokenizer = guarded(|| {
             let json = coel_weights::input::text::decode(json).map_err(|error| damaged(&error.to_string()))?;
             serde_json::from_str::<serde::de::IgnoredAny>(&json).map_err(|error| damaged(&error.to_string()))?;
@@ -61,17 +85,22 @@ impl EmbeddingTokenizer {
         Ok(tokenizer)
     }
 
-    pub fn text(&self, text: &str, tokens_max: usize) -> Result<(Input, bool), String> {
+    pub fn text(&self, text: &str, tokens_max: usize) -> Result<(Input, bool), EmbeddingTokenizerError> {
         self.assemble(&[self.encode(&self.config.prompt, text)?], tokens_max)
     }
 
     /// A reranker's input. The longer text is truncated first.
-    pub fn pair(&self, query: &str, document: &str, tokens_max: usize) -> Result<(Input, bool), String> {
+    pub fn pair(
+        &self,
+        query: &str,
+        document: &str,
+        tokens_max: usize,
+    ) -> Result<(Input, bool), EmbeddingTokenizerError> {
         self.assemble(&[self.encode(&self.config.prompt, query)?, self.encode("", document)?], tokens_max)
     }
 
     /// Adds the special tokens that `ids` lacks at either end.
-    pub fn tokens(&self, ids: &[u32], tokens_max: usize) -> Result<(Input, bool), String> {
+    pub fn tokens(&self, ids: &[u32], tokens_max: usize) -> Result<(Input, bool), EmbeddingTokenizerError> {
         let mut ends = self.templates[0].get_ids().split(|id| *id == SLOT);
         let ids = ends.next().and_then(|start| ids.strip_prefix(start)).unwrap_or(ids);
         let ids = ends.next().and_then(|end| ids.strip_suffix(end)).unwrap_or(ids);
@@ -85,7 +114,7 @@ impl EmbeddingTokenizer {
     }
 
     /// Tokenizes enough of `prompt` and `text` to exceed the model's limit.
-    fn encode(&self, prompt: &str, text: &str) -> Result<Prefix, String> {
+    fn encode(&self, prompt: &str, text: &str) -> Result<Prefix, EmbeddingTokenizerError> {
         let enough = self.config.tokens_max + UNSTABLE_TOKENS;
         let mut bytes = 8 * enough;
         loop {
@@ -106,14 +135,14 @@ impl EmbeddingTokenizer {
     }
 
     /// Truncates one or two texts and puts them into their template.
-    fn assemble(&self, texts: &[Prefix], tokens_max: usize) -> Result<(Input, bool), String> {
+    fn assemble(&self, texts: &[Prefix], tokens_max: usize) -> Result<(Input, bool), EmbeddingTokenizerError> {
         let template = &self.templates[texts.len() - 1];
         let limit = tokens_max.min(self.config.tokens_max);
         if template.get_ids().iter().filter(|id| **id == SLOT).count() != texts.len() {
-            return Err(damaged("its post-processor does not use each text once"));
+            return Err(damaged("its post-processor does not use each text once").into());
         }
         if limit < template.len() {
-            return Err(format!("a limit of {limit} tokens is too low: this model needs at least {}", template.len()));
+            return Err(EmbeddingTokenizerError::LimitTooLow { limit, needed: template.len() });
         }
         let lengths = [0, 1].map(|index| texts.get(index).map_or(0, |text| text.tokens.len()));
         let kept = longest_first(lengths, limit + texts.len() - template.len());
@@ -160,15 +189,15 @@ fn spellings(encoder: &tokenizers::Tokenizer) -> BTreeMap<u32, Vec<u32>> {
     control.iter().map(|(id, token)| (*id, spell(&token.content))).collect()
 }
 
-fn damaged(why: &str) -> String {
-    TokenizerError::Malformed(why.into()).to_string()
+fn damaged(why: &str) -> TokenizerError {
+    TokenizerError::Malformed(why.into())
 }
 
 /// Calls the library, which panics on a damaged character map or template.
-fn guarded<T>(call: impl FnOnce() -> tokenizers::Result<T>) -> Result<T, String> {
+fn guarded<T>(call: impl FnOnce() -> tokenizers::Result<T>) -> Result<T, EmbeddingTokenizerError> {
     let result =
         catch_unwind(AssertUnwindSafe(call)).map_err(|_| damaged("its normalizer or post-processor is invalid"));
-    result?.map_err(|error| error.to_string())
+    result?.map_err(EmbeddingTokenizerError::Library)
 }
 
 #[cfg(test)]

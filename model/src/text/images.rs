@@ -59,10 +59,17 @@ pub struct Vision {
     pub tokens_max: usize,
 }
 
+/// The language model's tokenizer lacks the token that stands for a tower's rows.
+#[derive(Debug, thiserror::Error)]
+#[error("its tokenizer has no token {name}")]
+pub struct MissingPlaceholder {
+    name: &'static str,
+}
+
 impl Vision {
-    pub fn new(tower: TowerConfig, weights: [u8; 32], tokenizer: &Tokenizer) -> Result<Self, String> {
+    pub fn new(tower: TowerConfig, weights: [u8; 32], tokenizer: &Tokenizer) -> Result<Self, MissingPlaceholder> {
         let name = tower.placeholder();
-        let placeholder = tokenizer.token_named(name).ok_or_else(|| format!("its tokenizer has no token {name}"))?;
+        let placeholder = tokenizer.token_named(name).ok_or(MissingPlaceholder { name })?;
         Ok(Self { weights, placeholder, tokens_max: tower.tokens_default(), tower })
     }
 

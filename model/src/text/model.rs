@@ -99,7 +99,7 @@ impl TextModel {
             (Some(json), _) => Cow::Borrowed(*json),
             (None, Some(ranks)) if tokenizer_config.class == tiktoken::CLASS => {
                 let json = tiktoken::tokenizer_json(ranks, &tokenizer_config, config.vocab_size);
-                Cow::Owned(json.map_err(|reason| ChatError::Malformed { file: TIKTOKEN, reason })?)
+                Cow::Owned(json.map_err(|error| ChatError::Malformed { file: TIKTOKEN, reason: error.to_string() })?)
             }
             (None, Some(_)) if !files.contains_key(CONFIG) => return Err(TextError::Missing { file: CONFIG }),
             (None, None) if tokenizer_config.class == tiktoken::CLASS => {

@@ -87,7 +87,7 @@ impl DeviceReport {
         let gpus = gpus(selected.unwrap_or(asked), selected.is_some());
         let speed = selection.as_ref().map_err(ToString::to_string).and_then(|selection| {
             // Measure the bandwidth first, while the memory is still free.
-            let reference = speed::reference_gb_s(selection.device, threads)?;
+            let reference = speed::reference_gb_s(selection.device, threads).map_err(|error| error.to_string())?;
             let engine = start(selection.device, speed::KV_TOKENS)?;
             if engine.device() != selection.device {
                 return Err(format!("the model does not run on {}; the log says why", selection.device));

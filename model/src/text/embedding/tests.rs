@@ -1,5 +1,7 @@
 //! Tests against the tokens of transformers, which `model/scripts/make_embedders.py` records.
 
+use std::error::Error;
+
 use coel_weights::gguf::Metadata;
 use coel_weights::internal::{embedder_tokenizer, gguf_tensors};
 use serde_json::{Value, json};
@@ -19,11 +21,11 @@ fn header(model: &str) -> (Metadata, EmbedderConfig) {
     (metadata, config)
 }
 
-fn from_json(model: &str, json: &[u8]) -> Result<EmbeddingTokenizer, String> {
-    EmbeddingTokenizer::new(&header(model).1, &[("tokenizer.json", json)].into())
+fn from_json(model: &str, json: &[u8]) -> Result<EmbeddingTokenizer, Box<dyn Error>> {
+    Ok(EmbeddingTokenizer::new(&header(model).1, &[("tokenizer.json", json)].into())?)
 }
 
-fn from_gguf(model: &str, change: &dyn Fn(&mut Metadata)) -> Result<EmbeddingTokenizer, String> {
+fn from_gguf(model: &str, change: &dyn Fn(&mut Metadata)) -> Result<EmbeddingTokenizer, Box<dyn Error>> {
     let (mut metadata, _) = header(model);
     change(&mut metadata);
     from_json(model, &embedder_tokenizer(&metadata)?)
@@ -58,7 +60,7 @@ fn texts_and_pairs_match_transformers_from_both_formats() {
 #[test]
 fn a_file_that_does_not_mention_the_end_token_is_refused() {
     let silent = from_gguf("qwen3", &|metadata| _ = metadata.remove("tokenizer.ggml.add_eos_token"));
-    assert!(silent.is_err_and(|why| why.contains("add_eos_token is missing")));
+    assert!(silent.is_err_and(|why| why.to_string().contains("add_eos_token is missing")));
 }
 
 #[test]
@@ -99,7 +101,7 @@ fn truncation_is_reported_and_keeps_the_end_token() {
         let [long, huge] = [50, 1 << 20].map(|count| tokenizer.text(&"né mesh ".repeat(count), NO_LIMIT).unwrap());
         assert_eq!((long.0.tokens.len(), long.1), (48, true));
         assert_eq!(long, huge);
-        assert!(tokenizer.text("a", 1).unwrap_err().contains("too low"));
+        assert!(tokenizer.text("a", 1).unwrap_err().to_string().contains("too low"));
     }
     let [tokenizer, _] = both("bert");
     let sparse = format!("the{}mesh", " ".repeat(20_000));
@@ -115,7 +117,7 @@ fn token_ids_get_their_special_tokens_once() {
         for ids in [whole, &whole[leading..whole.len() - 1]] {
             assert_eq!(tokenizer.tokens(ids, NO_LIMIT).unwrap(), expected);
         }
-        assert!(tokenizer.tokens(&[SLOT], NO_LIMIT).unwrap_err().contains("vocabulary"));
+        assert!(tokenizer.tokens(&[SLOT], NO_LIMIT).unwrap_err().to_string().contains("vocabulary"));
     }
 }
 
@@ -153,7 +155,7 @@ fn damaged_and_foreign_tokenizers_are_refused() {
         (from_gguf("xlm-roberta", &|metadata| _ = metadata.remove("tokenizer.ggml.scores")), "tokenizer.ggml.scores"),
         (from_gguf("bert", &|metadata| _ = metadata.insert("tokenizer.ggml.model", "rwkv")), "rwkv"),
     ] {
-        let message = result.err().unwrap();
+        let message = result.err().unwrap().to_string();
         assert!(message.contains(words), "{message}");
     }
 }

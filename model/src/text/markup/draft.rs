@@ -15,6 +15,14 @@ pub(super) struct Draft {
     rest: String,
 }
 
+/// A draft at the end of the reply.
+pub(super) enum Finished {
+    /// Complete calls, as JSON.
+    Calls(Vec<String>),
+    /// The raw text of an incomplete block.
+    Text(String),
+}
+
 impl Draft {
     /// Starts a draft at `marker`, the marker that opens the block.
     pub fn new(markup: Markup, marker: &str) -> Option<Self> {
@@ -39,9 +47,8 @@ impl Draft {
         is_last
     }
 
-    /// Returns the calls as JSON if they are complete, and otherwise the raw text as the error.
-    pub fn finish(mut self) -> Result<Vec<String>, String> {
+    pub fn finish(mut self) -> Finished {
         let is_complete = !self.calls.is_empty() && self.invokes.finish().trim().is_empty();
-        if is_complete { Ok(self.calls) } else { Err(self.text) }
+        if is_complete { Finished::Calls(self.calls) } else { Finished::Text(self.text) }
     }
 }

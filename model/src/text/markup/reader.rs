@@ -4,7 +4,7 @@ use std::mem::{replace, take};
 
 use serde_json::Value;
 
-use super::draft::Draft;
+use super::draft::{Draft, Finished};
 use super::gemma_arguments::GemmaArguments;
 use super::invokes::Invokes;
 use super::{Markup, deepseek, gemma, harmony, kimi, minimax};
@@ -153,8 +153,8 @@ impl Reader {
             _ => {}
         }
         match self.draft.take().map(Draft::finish) {
-            Some(Ok(calls)) => self.add_calls(calls),
-            Some(Err(text)) => self.output.text.push_str(&text),
+            Some(Finished::Calls(calls)) => self.add_calls(calls),
+            Some(Finished::Text(text)) => self.output.text.push_str(&text),
             None => {}
         }
         self.output.text.extend(self.invokes.as_mut().map(Invokes::finish));

@@ -247,7 +247,7 @@ fn a_replacement_template_is_checked_and_brings_its_special_tokens() {
     };
     assert_eq!(render("{{ bos_token + messages[0].content + eos_token }}").unwrap(), "<|im_start|>Hi<|endoftext|>");
     for (source, cause) in [("{% if", "not valid Jinja"), ("chatml", "does not print"), ("{{ 1 | nope }}", "nope")] {
-        assert!(render(source).unwrap_err().contains(cause), "{source}");
+        assert!(render(source).unwrap_err().to_string().contains(cause), "{source}");
     }
 }
 

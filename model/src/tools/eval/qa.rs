@@ -62,7 +62,7 @@ pub fn eval_qa(model: &LocalModel, file: &Path) -> Result<QaReport, EvalError> {
         if (&mut reader).take(LINE_BYTES_MAX + 1).read_until(b'\n', &mut line).map_err(failed(file))? == 0 {
             break;
         }
-        let Some(line) = parse(&line).map_err(invalid)? else { continue };
+        let Some(line) = parse(&line).map_err(|error| invalid(error.to_string()))? else { continue };
         text_file::check_prompt(model, &line.question).map_err(invalid)?;
         let said = model
             .chat(&line.question, params.clone(), |_| {})
@@ -90,11 +90,26 @@ pub fn eval_qa(model: &LocalModel, file: &Path) -> Result<QaReport, EvalError> {
     })
 }
 
+const FORM: &str = r#"each line holds one record, such as {"question": "...", "answer": "..."}"#;
+
+/// A line that is not a [`Question`].
+#[derive(Debug, thiserror::Error)]
+enum LineError {
+    #[error("it is longer than {} MiB; {FORM}", LINE_BYTES_MAX >> 20)]
+    TooLong,
+    #[error("{}; {FORM}", without_line_number(.cause))]
+    Malformed { cause: serde_json::Error },
+}
+
+/// The parser sees one line at a time, so its line numbers are not those of the file.
+fn without_line_number(error: &serde_json::Error) -> String {
+    error.to_string().replace("line 1, column", "column").replace(", on line 1", "")
+}
+
 /// The question on a line; `None` for a blank one.
-fn parse(line: &[u8]) -> Result<Option<Question>, String> {
-    const FORM: &str = r#"each line holds one record, such as {"question": "...", "answer": "..."}"#;
+fn parse(line: &[u8]) -> Result<Option<Question>, LineError> {
     if line.len() as u64 > LINE_BYTES_MAX {
-        return Err(format!("it is longer than {} MiB; {FORM}", LINE_BYTES_MAX >> 20));
+        return Err(LineError::TooLong);
     }
     // In concatenated files, any line may start with a byte order mark.
     let line = String::from_utf8_lossy(line);
@@ -102,11 +117,7 @@ fn parse(line: &[u8]) -> Result<Option<Question>, String> {
     if line.is_empty() {
         return Ok(None);
     }
-    json::parse_text(line).map(Some).map_err(|error| {
-        let message = error.to_string();
-        // The parser's line numbers are relative to this line.
-        format!("{}; {FORM}", message.replace("line 1, column", "column").replace(", on line 1", ""))
-    })
+    json::parse_text(line).map(Some).map_err(|cause| LineError::Malformed { cause })
 }
 
 #[cfg(test)]
@@ -123,7 +134,7 @@ mod tests {
             (r#"{"prompt": "q", "answer": "a"}"#, "question"),
             (r#""a question""#, "object"),
         ] {
-            let error = parse(line.as_bytes()).err().unwrap();
+            let error = parse(line.as_bytes()).err().unwrap().to_string();
             let (cause, _) = error.split_once("; each line").unwrap();
             assert!(cause.contains(named) && !cause.contains("struct") && !cause.contains("line 1"), "{error}");
         }

@@ -84,12 +84,20 @@ fn rate<E>(least: usize, most: usize, mut round: impl FnMut(usize) -> Result<f64
     Ok((size, rates[1]))
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("measuring the bandwidth of {device} failed: {why}")]
+pub(super) struct BandwidthError {
+    device: Device,
+    why: String,
+}
+
 /// The memory bandwidth of a selected device, in GB/s.
-pub(super) fn reference_gb_s(device: Device, threads: usize) -> Result<f64, String> {
+pub(super) fn reference_gb_s(device: Device, threads: usize) -> Result<f64, BandwidthError> {
     match device.gpu() {
         // Always measure the copy with the tuned kernels, so that both executors are compared with the same bandwidth.
-        Some(_) => probe::with_kernels(device, Default::default(), 0, copy_gb_s)
-            .map_err(|why| format!("measuring the bandwidth of {device} failed: {why}")),
+        Some(_) => {
+            probe::with_kernels(device, Default::default(), 0, copy_gb_s).map_err(|why| BandwidthError { device, why })
+        }
         None => Ok(read_gb_s(threads, 1 << 30, 5)),
     }
 }

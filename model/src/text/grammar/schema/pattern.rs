@@ -24,9 +24,25 @@ pub(super) struct Patterns {
     pub is_exact: bool,
 }
 
-/// # Errors
-/// The cause, if the pattern is malformed.
-pub(super) fn read(source: &str) -> Result<Patterns, String> {
+/// A malformed pattern.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(super) enum PatternError {
+    #[error("unclosed group")]
+    UnclosedGroup,
+    #[error("unopened group")]
+    UnopenedGroup,
+    #[error("unclosed character class")]
+    UnclosedClass,
+    #[error("an unclosed brace")]
+    UnclosedBrace,
+    #[error("a backslash at the end")]
+    TrailingBackslash,
+    /// The last line of llguidance's message.
+    #[error("{0}")]
+    Rejected(String),
+}
+
+pub(super) fn read(source: &str) -> Result<Patterns, PatternError> {
     if check(source).is_ok() {
         return Ok(Patterns { all: vec![source.into()], is_exact: true });
     }
@@ -37,10 +53,12 @@ pub(super) fn read(source: &str) -> Result<Patterns, String> {
         Ok(()) => {}
         // These patterns are valid but cannot be enforced: they have an anchor in the middle, or a Unicode class,
         // escape or flag that only other engines support.
-        Err(cause) if ["lookarounds", "Unicode", "escape", "flag"].iter().any(|part| cause.contains(part)) => {
+        Err(PatternError::Rejected(cause))
+            if ["lookarounds", "Unicode", "escape", "flag"].iter().any(|part| cause.contains(part)) =>
+        {
             return Ok(Patterns { all: Vec::new(), is_exact: false });
         }
-        Err(cause) => return Err(cause),
+        Err(error) => return Err(error),
     }
     let mut all = vec![main];
     for (is_negative, body) in lookaheads {
@@ -53,10 +71,10 @@ pub(super) fn read(source: &str) -> Result<Patterns, String> {
     Ok(Patterns { all, is_exact })
 }
 
-fn check(pattern: &str) -> Result<(), String> {
+fn check(pattern: &str) -> Result<(), PatternError> {
     let built = RegexBuilder::new().mk_regex_for_serach(&llguidance::regex_to_lark(pattern, "dw"));
     let cause = |error: String| error.lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned();
-    built.map(drop).map_err(|error| cause(error.to_string()))
+    built.map(drop).map_err(|error| PatternError::Rejected(cause(error.to_string())))
 }
 
 struct Translator<'a> {
@@ -79,13 +97,13 @@ impl Translator<'_> {
 
     /// Reads up to the end of a group, or of the whole pattern. Unsupported constructs are replaced by more permissive
     /// ones.
-    fn group(&mut self, is_whole: bool) -> Result<String, String> {
+    fn group(&mut self, is_whole: bool) -> Result<String, PatternError> {
         let mut out = String::new();
         loop {
             match self.next() {
                 None if is_whole => return Ok(out),
-                None => return Err("unclosed group".into()),
-                Some(')') if is_whole => return Err("unopened group".into()),
+                None => return Err(PatternError::UnclosedGroup),
+                Some(')') if is_whole => return Err(PatternError::UnopenedGroup),
                 Some(')') => return Ok(out),
                 Some('(') => self.parenthesis(&mut out, is_whole)?,
                 Some('[') => out += &self.class()?,
@@ -103,7 +121,7 @@ impl Translator<'_> {
         }
     }
 
-    fn parenthesis(&mut self, out: &mut String, is_outermost: bool) -> Result<(), String> {
+    fn parenthesis(&mut self, out: &mut String, is_outermost: bool) -> Result<(), PatternError> {
         let Some(kind) = ["?=", "?!", "?<=", "?<!", "?P="].into_iter().find(|kind| self.eat(kind)) else {
             let open = if self.eat("?>") { "(?:" } else { "(" };
             out.extend([open, &self.group(false)?, ")"]);
@@ -124,7 +142,7 @@ impl Translator<'_> {
 
     /// Translates a character class. Rust's syntax for nested classes and set operations is escaped, since JavaScript
     /// and Python read it as literal characters.
-    fn class(&mut self) -> Result<String, String> {
+    fn class(&mut self) -> Result<String, PatternError> {
         if self.eat("^]") {
             return Ok(r"[\s\S]".into());
         }
@@ -138,7 +156,7 @@ impl Translator<'_> {
             let is_range =
                 starts_range && self.rest.strip_prefix('-').is_some_and(|end| !end.starts_with(']') && !is_set(end));
             let ends_range = out.ends_with('-') && !out.ends_with(r"\-");
-            match self.next().ok_or("unclosed character class")? {
+            match self.next().ok_or(PatternError::UnclosedClass)? {
                 ']' => return Ok(out + "]"),
                 '-' if is_range => out.push('-'),
                 '\\' => out += &self.escape(true)?,
@@ -149,8 +167,8 @@ impl Translator<'_> {
         }
     }
 
-    fn escape(&mut self, in_class: bool) -> Result<String, String> {
-        let character = self.next().ok_or("a backslash at the end")?;
+    fn escape(&mut self, in_class: bool) -> Result<String, PatternError> {
+        let character = self.next().ok_or(PatternError::TrailingBackslash)?;
         Ok(match character {
             'b' if in_class => r"\x08".into(),
             'b' | 'B' => {
@@ -167,7 +185,7 @@ impl Translator<'_> {
             '0' => r"\x00".into(),
             'Z' => "$".into(),
             'p' | 'P' | 'u' | 'x' if self.rest.starts_with('{') => {
-                let (name, rest) = self.rest.split_once('}').ok_or("an unclosed brace")?;
+                let (name, rest) = self.rest.split_once('}').ok_or(PatternError::UnclosedBrace)?;
                 self.rest = rest;
                 format!("\\{character}{name}}}")
             }
