@@ -1,7 +1,10 @@
 //! General text: anchor passages for the KL term, and separate text for the perplexity gate.
 
 use coel_model::{
-    text::chat::{Conversation, Message},
+    text::{
+        chat::{Conversation, Message},
+        tokenizer::TokenizerError,
+    },
     tools::popularity::CALIBRATION_TEXT,
 };
 
@@ -23,13 +26,17 @@ const ANCHOR_SHARE: f64 = 0.2;
 const GATE_WINDOW_TOKENS: usize = 512;
 const GATE_WINDOWS_MAX: usize = 32;
 
+fn untokenizable(error: TokenizerError) -> Error {
+    Error::Invalid(error.to_string())
+}
+
 /// The windows on which perplexity is measured, and a note if they are not all of `text`.
 pub(crate) fn gate(
     encoder: &Encoder<'_>,
     text: Option<&str>,
     length_max: usize,
 ) -> Result<(Vec<Example>, Option<String>), Error> {
-    let tokens = encoder.plain(text.unwrap_or(CALIBRATION_TEXT)).map_err(Error::Invalid)?;
+    let tokens = encoder.plain(text.unwrap_or(CALIBRATION_TEXT)).map_err(untokenizable)?;
     let length = length_max.min(GATE_WINDOW_TOKENS);
     let used = tokens.len().min(GATE_WINDOWS_MAX * GATE_WINDOW_TOKENS);
     if used < 2 {
@@ -70,7 +77,7 @@ pub(crate) fn anchors(
         });
         let examples: Vec<_> = match chat {
             Some(chat) => chat.into_iter().filter_map(|example| example.truncated(length_max)).collect(),
-            None => windows(&encoder.plain(passages[index]).map_err(Error::Invalid)?, length).collect(),
+            None => windows(&encoder.plain(passages[index]).map_err(untokenizable)?, length).collect(),
         };
         for example in examples {
             tokens += example.target_count();

@@ -135,15 +135,27 @@ enum Pattern {
     Regex(Regex),
 }
 
+/// An entry of `rank_pattern` or `alpha_pattern` that cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum PatternError {
+    #[error("the value of {key:?} is {value}, not a number")]
+    NotANumber { key: String, value: Box<Value> },
+    #[error("{key:?} is not a regular expression: {cause}")]
+    Syntax { key: String, cause: Box<fancy_regex::Error> },
+}
+
 impl Patterns {
-    fn new(patterns: Option<Map<String, Value>>) -> Result<Self, String> {
+    fn new(patterns: Option<Map<String, Value>>) -> Result<Self, PatternError> {
         let parse = |(key, value): (String, Value)| {
-            let value = value.as_f64().ok_or_else(|| format!("the value of {key:?} is {value}, not a number"))?;
+            let Some(value) = value.as_f64() else {
+                return Err(PatternError::NotANumber { key, value: Box::new(value) });
+            };
             if key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.".contains(&byte)) {
                 return Ok((Pattern::Plain(key), value));
             }
             let regex = Regex::new(&format!(r"^(?:.*\.)?(?:{key})$"));
-            Ok((Pattern::Regex(regex.map_err(|error| format!("{key:?} is not a regular expression: {error}"))?), value))
+            let regex = regex.map_err(|cause| PatternError::Syntax { key, cause: Box::new(cause) })?;
+            Ok((Pattern::Regex(regex), value))
         };
         patterns.into_iter().flatten().map(parse).collect::<Result<_, _>>().map(Self)
     }

@@ -51,8 +51,10 @@ impl Dataset {
                 }
             }
             if dataset.records.len() + dataset.problems.len() == before {
-                let cause = if path.is_dir() { NO_DATA } else { "it is empty" };
-                dataset.refuse(path, cause);
+                let is_empty_folder = path.is_dir();
+                let cause = if is_empty_folder { NO_DATA } else { "it is empty" };
+                let file = path.display().to_string().into();
+                dataset.problems.push(Problem { file, place: None, cause: cause.into(), is_empty_folder });
             }
         }
         dataset
@@ -69,7 +71,7 @@ impl Dataset {
             copied = *position;
         }
         whole.records.extend_from_slice(&self.records[copied..]);
-        whole.problems.extend(self.problems.iter().filter(|problem| problem.cause != NO_DATA).cloned());
+        whole.problems.extend(self.problems.iter().filter(|problem| !problem.is_empty_folder).cloned());
         whole.skipped.extend(self.skipped.iter().filter(|(_, why)| *why == OTHER_KIND).cloned());
         whole
     }
@@ -84,7 +86,7 @@ impl Dataset {
     fn refuse(&mut self, path: &Path, cause: &str) {
         let file = path.display().to_string();
         let cause = cause.strip_prefix(&format!("{file}: ")).unwrap_or(cause).to_owned();
-        self.problems.push(Problem { file: file.into(), place: None, cause });
+        self.problems.push(Problem::new(file.into(), None, cause));
     }
 
     fn read_folder(&mut self, folder: &Path, other_uses: &[PathBuf]) {
@@ -178,7 +180,7 @@ impl Dataset {
                 Err(error) => {
                     // The parser saw only this line, so its line number is meaningless.
                     let cause = error.to_string().replace("line 1, column", "column").replace(", on line 1", "");
-                    self.problems.push(Problem { file: file.clone(), place: Some(place), cause });
+                    self.problems.push(Problem::new(file.clone(), Some(place), cause));
                 }
             }
         }

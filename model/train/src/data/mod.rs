@@ -4,6 +4,7 @@
 //! collected as [`Problem`]s instead of stopping these steps, so that all are reported at once. `overview` shows the
 //! user what was read and what was left out.
 
+mod error;
 mod fields;
 mod files;
 pub(crate) mod overview;
@@ -99,6 +100,14 @@ pub struct Problem {
     file: Arc<str>,
     place: Option<Place>,
     cause: String,
+    /// Whether `file` is a folder in which no file is training data.
+    is_empty_folder: bool,
+}
+
+impl Problem {
+    fn new(file: Arc<str>, place: Option<Place>, cause: String) -> Self {
+        Self { file, place, cause, is_empty_folder: false }
+    }
 }
 
 impl fmt::Display for Problem {

@@ -7,6 +7,7 @@ use coel_model::text::{
 use serde_json::{Map, Value, json};
 
 use super::{
+    error::RecordError,
     fields::{Fields, LeftOut},
     padding,
 };
@@ -51,7 +52,7 @@ pub(super) struct Reading {
     pub chat: bool,
 }
 
-pub(super) fn parse(value: &Value, reading: Reading, left_out: &LeftOut) -> Result<Content, String> {
+pub(super) fn parse(value: &Value, reading: Reading, left_out: &LeftOut) -> Result<Content, RecordError> {
     // Unpaired preference data, as LLaMA-Factory and TRL store it.
     if value["kto_tag"] == false || value["label"] == false && !value["completion"].is_null() {
         left_out.borrow_mut().insert("all fields, where `label` or `kto_tag` is false".into());
@@ -65,24 +66,23 @@ pub(super) fn parse(value: &Value, reading: Reading, left_out: &LeftOut) -> Resu
         return chat.finish(turns);
     }
     let further = PAIRS_WITHOUT_TEXT.into_iter().filter(|_| record.peek("text").is_none());
-    if let Some(keys) =
+    if let Some((prompt_key, answer_key)) =
         PAIRS.into_iter().chain(further).find(|(one, other)| record.peek(one).and(record.peek(other)).is_some())
     {
-        return pair(&record, keys, reading);
+        return pair(&record, prompt_key, answer_key, reading);
     }
     if let Some((key, value)) = record.first(&["text"], Some) {
         return Ok(Content::Text(filled(column(value, key)?, key)?));
     }
     let Some(fields) = value.as_object() else {
-        return Err(r#"a record must be an object, such as {"messages": [...]} or {"text": "..."}"#.into());
+        return Err(RecordError::NotAnObject);
     };
-    let keys: Vec<_> = fields.keys().filter(|key| record.peek(key).is_some()).take(8).map(String::as_str).collect();
-    let found = if keys.is_empty() { "nothing".into() } else { format!("only `{}`", keys.join("`, `")) };
-    Err(format!("expected `messages`, `prompt` and `completion`, or `text`, but found {found}"))
+    let keys = fields.keys().filter(|key| record.peek(key).is_some()).take(8).cloned().collect();
+    Err(RecordError::UnknownKeys { keys })
 }
 
-fn filled(text: String, path: &str) -> Result<String, String> {
-    if text.trim().is_empty() { Err(format!("`{path}` is empty")) } else { Ok(text) }
+fn filled(text: String, path: &str) -> Result<String, RecordError> {
+    if text.trim().is_empty() { Err(RecordError::Empty { path: path.into() }) } else { Ok(text) }
 }
 
 /// Parses a string that contains JSON, as exports often write nested values. Other values are returned unchanged.
@@ -103,13 +103,17 @@ fn is_messages(value: &Value) -> bool {
     value[0]["role"].is_string() || value[0]["from"].is_string()
 }
 
-fn pair(record: &Fields, keys: (&'static str, &'static str), reading: Reading) -> Result<Content, String> {
-    let (prompt_key, answer_key) = keys;
+fn pair(
+    record: &Fields,
+    prompt_key: &'static str,
+    answer_key: &'static str,
+    reading: Reading,
+) -> Result<Content, RecordError> {
     let asked = record.take(prompt_key);
     let answered = record.take(answer_key);
-    let is_raw = keys == PAIRS[0];
+    let is_raw = (prompt_key, answer_key) == PAIRS[0];
     let is_chat = is_messages(asked) || is_messages(answered) || reading.chat || !is_raw && reading.has_template;
-    let prompt = || -> Result<String, String> {
+    let prompt = || -> Result<String, RecordError> {
         let mut prompt = column(asked, prompt_key)?;
         // A raw prompt ends exactly where its completion begins.
         for key in CONTEXT.into_iter().filter(|key| *key != prompt_key && (is_chat || !is_raw)) {
@@ -179,20 +183,20 @@ struct Chat<'a> {
 }
 
 impl<'a> Chat<'a> {
-    fn new(record: &'a Fields<'a>) -> Result<Self, String> {
+    fn new(record: &'a Fields<'a>) -> Result<Self, RecordError> {
         let tool = |tool: Value| {
             if tool["function"].is_object() { tool } else { json!({ "type": "function", "function": tool }) }
         };
         let tools = match record.filled(&["tools", "functions"]).map(|(key, tools)| unpadded(record, key, tools)) {
             None => Vec::new(),
             Some(Value::Array(tools)) => tools.iter().map(unquoted).map(tool).collect(),
-            Some(_) => return Err("`tools` must be a list".into()),
+            Some(_) => return Err(RecordError::ToolsNotAList),
         };
         Ok(Self { record, tools })
     }
 
     /// Builds the conversation from `turns` and the record's history, system prompt, reasoning and template variables.
-    fn finish(self, mut turns: Turns) -> Result<Content, String> {
+    fn finish(self, mut turns: Turns) -> Result<Content, RecordError> {
         let record = self.record;
         let has_system = |turns: &Turns| turns.first().is_some_and(|(first, _)| first.role == "system");
         let start = usize::from(has_system(&turns));
@@ -208,7 +212,7 @@ impl<'a> Chat<'a> {
         }
         // An opening assistant message has no prompt, so it is not trained.
         let trained: Vec<_> = (1..turns.len()).filter(|index| turns[*index].1).collect();
-        let &last = trained.last().ok_or("there is no assistant message to train on")?;
+        let &last = trained.last().ok_or(RecordError::NoReply)?;
         if turns.len() > last + 1 {
             record.leave_out("messages after the last trained reply");
             turns.truncate(last + 1);
@@ -240,16 +244,18 @@ impl<'a> Chat<'a> {
         })
     }
 
-    fn messages(&self, list: &Value, key: &str) -> Result<Turns, String> {
-        let Value::Array(items) = unquoted(list) else { return Err(format!("`{key}` must be a list of messages")) };
+    fn messages(&self, list: &Value, key: &str) -> Result<Turns, RecordError> {
+        let Value::Array(items) = unquoted(list) else {
+            return Err(RecordError::MessagesNotAList { path: key.into() });
+        };
         let read =
             |(index, item)| self.message(&self.record.nested(item, &format!("{key}[]")), &format!("{key}[{index}]"));
         items.iter().enumerate().map(read).collect()
     }
 
-    fn message(&self, item: &Fields, path: &str) -> Result<(Message, bool), String> {
+    fn message(&self, item: &Fields, path: &str) -> Result<(Message, bool), RecordError> {
         let Some(name) = item.string(&["role", "from"]) else {
-            return Err(format!(r#"`{path}` has no role; write a message as {{"role": "user", "content": "..."}}"#));
+            return Err(RecordError::NoRole { path: path.into() });
         };
         let name = name.trim().to_lowercase();
         let role = match name.as_str() {
@@ -257,7 +263,7 @@ impl<'a> Chat<'a> {
             "user" | "human" => "user",
             "assistant" | "gpt" | "chatgpt" | "model" | "bot" | "ai" | "function_call" => "assistant",
             "tool" | "function" | "observation" | "ipython" => "tool",
-            _ => return Err(format!("`{path}` has the role `{name}`; expected system, user, assistant or tool")),
+            _ => return Err(RecordError::UnknownRole { path: path.into(), role: name }),
         };
         let mut message = Message {
             name: item.string(&["name"]),
@@ -279,7 +285,7 @@ impl<'a> Chat<'a> {
             }
             Some((key, value)) => message.content = text(value, &format!("{path}.{key}"))?,
             None if matches!(role, "assistant" | "tool") => {}
-            None => return Err(format!("`{path}` has no content")),
+            None => return Err(RecordError::NoContent { path: path.into() }),
         }
         if let Some((key, given)) = calls {
             let calls = unquoted(given);
@@ -294,24 +300,24 @@ impl<'a> Chat<'a> {
         let is_trained = item.first(&["weight", "train", "training", "loss"], flag).is_none_or(|(_, flag)| flag)
             && role == "assistant";
         if is_trained && message.content.trim().is_empty() && message.calls.is_empty() {
-            return Err(format!("`{path}` is an assistant message without content or tool calls"));
+            return Err(RecordError::EmptyReply { path: path.into() });
         }
         Ok((message, is_trained))
     }
 
     /// Parses a tool call. If it `was_quoted` as a JSON string, its nulls are intentional and are kept.
-    fn call(&self, call: &Fields, was_quoted: bool, path: &str) -> Result<ToolCall, String> {
+    fn call(&self, call: &Fields, was_quoted: bool, path: &str) -> Result<ToolCall, RecordError> {
         call.take("type");
         let inner = call.filled(&["function"]).map(|(key, function)| call.nested(function, key));
         let function = inner.as_ref().unwrap_or(call);
-        let name = function.string(&["name"]).ok_or_else(|| format!("a tool call of `{path}` has no name"))?;
+        let name = function.string(&["name"]).ok_or_else(|| RecordError::UnnamedCall { path: path.into() })?;
         let arguments = match function.first(&["arguments", "parameters", "args"], Some).map(|(_, value)| value) {
             None => Map::new().into(),
             Some(Value::String(json)) if json.trim().is_empty() => Map::new().into(),
             Some(Value::String(json)) => parse_arguments(json)
                 .ok()
                 .filter(Value::is_object)
-                .ok_or_else(|| format!("the arguments of the call of `{name}` in `{path}` are not a JSON object"))?,
+                .ok_or_else(|| RecordError::CallArguments { path: path.into(), name: name.clone() })?,
             Some(given) if was_quoted => given.clone(),
             Some(given) => {
                 let tool = self.tools.iter().find(|tool| tool["function"]["name"] == name).unwrap_or(&Value::Null);
@@ -333,7 +339,7 @@ fn thought(part: &Value) -> Option<&str> {
 }
 
 /// Like [`text`], for a top-level field, where a list of strings is joined as lines.
-fn column(value: &Value, key: &str) -> Result<String, String> {
+fn column(value: &Value, key: &str) -> Result<String, RecordError> {
     match value.as_array().and_then(|items| items.iter().map(Value::as_str).collect::<Option<Vec<_>>>()) {
         Some(lines) => {
             Ok(lines.iter().map(|line| line.strip_suffix('\n').unwrap_or(line)).collect::<Vec<_>>().join("\n"))
@@ -343,18 +349,16 @@ fn column(value: &Value, key: &str) -> Result<String, String> {
 }
 
 /// Converts a string, a list of text parts, or a number or boolean (as spreadsheets export them) to text.
-fn text(value: &Value, path: &str) -> Result<String, String> {
+fn text(value: &Value, path: &str) -> Result<String, RecordError> {
     let part = |part: &Value| match (part.as_str().or(part["text"].as_str()), part["type"].as_str()) {
         (Some(text), None | Some("text" | "input_text" | "output_text")) => Ok(text.to_owned()),
-        (_, Some(kind)) if kind != "text" => {
-            Err(format!("`{path}` has a part of type `{kind}`, but only text can be trained"))
-        }
-        _ => Err(format!("`{path}` has a part without text")),
+        (_, Some(kind)) if kind != "text" => Err(RecordError::PartType { path: path.into(), kind: kind.into() }),
+        _ => Err(RecordError::PartWithoutText { path: path.into() }),
     };
     match value {
         Value::String(text) => Ok(text.clone()),
         Value::Number(_) | Value::Bool(_) => Ok(value.to_string()),
         Value::Array(parts) => parts.iter().map(part).collect(),
-        _ => Err(format!("`{path}` must be a string or a list of text parts")),
+        _ => Err(RecordError::NotText { path: path.into() }),
     }
 }

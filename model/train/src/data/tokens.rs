@@ -10,12 +10,14 @@ use coel_model::{
     text::{
         chat::{ChatError, Conversation, Message},
         model::TextModel,
+        tokenizer::TokenizerError,
     },
 };
 use serde_json::Value;
 
 use super::{
     Dataset, Example, Problem,
+    error::EncodeError,
     fields::LeftOut,
     record::{self, Content, Reading},
 };
@@ -63,7 +65,8 @@ impl<'a> Encoder<'a> {
             spelled += usize::from(self.text.tokenizer.plain(&record.json) != record.json);
             let value: Value = serde_json::from_str(&record.json).unwrap_or_default();
             let left_out = LeftOut::default();
-            let encoded = record::parse(&value, self.reading, &left_out).and_then(|content| {
+            let parsed = record::parse(&value, self.reading, &left_out).map_err(EncodeError::Record);
+            let encoded = parsed.and_then(|content| {
                 let examples = match content {
                     Content::Text(text) => return self.document(&text, dataset.records.len()),
                     Content::Undesirable => Vec::new(),
@@ -80,8 +83,8 @@ impl<'a> Encoder<'a> {
             left_out.into_inner().into_iter().for_each(|what| *self.left_out.entry(what).or_default() += 1);
             match encoded {
                 Ok(encoded) => groups.extend(encoded.into_iter().filter(|group| !group.is_empty())),
-                Err(cause) => {
-                    self.problems.push(Problem { file: record.file.clone(), place: Some(record.place), cause })
+                Err(error) => {
+                    self.problems.push(Problem::new(record.file.clone(), Some(record.place), error.to_string()))
                 }
             }
         }
@@ -109,33 +112,30 @@ impl<'a> Encoder<'a> {
         self.encode(dataset, "earlier").concat()
     }
 
-    fn limited(&self, examples: Vec<Example>) -> Result<Vec<Example>, String> {
+    fn limited(&self, examples: Vec<Example>) -> Result<Vec<Example>, EncodeError> {
         let length = examples.iter().map(|example| example.tokens.len()).max().unwrap_or(0);
         let limit = self.length_max;
         match self.overlong {
             _ if length <= limit => Ok(examples),
             Overlong::Skip => Ok(Vec::new()),
             Overlong::Truncate => Ok(examples.into_iter().filter_map(|example| example.truncated(limit)).collect()),
-            Overlong::Refuse => Err(format!(
-                "it has {length} tokens, but the limit is {limit} (--max-length, or the model's context); shorten it, or use \
-                 --overlong skip or --overlong truncate"
-            )),
+            Overlong::Refuse => Err(EncodeError::TooLong { length, limit }),
         }
     }
 
     /// Tokenizes trusted text, in which special tokens are recognized.
-    fn tokens(&self, text: &str, add_special: bool) -> Result<Vec<u32>, String> {
-        self.text.tokenizer.encode_in_pieces(text, add_special).map_err(|error| error.to_string())
+    fn tokens(&self, text: &str, add_special: bool) -> Result<Vec<u32>, TokenizerError> {
+        self.text.tokenizer.encode_in_pieces(text, add_special)
     }
 
     /// The tokens of a user's text that begins a sequence.
-    pub fn plain(&self, text: &str) -> Result<Vec<u32>, String> {
+    pub fn plain(&self, text: &str) -> Result<Vec<u32>, TokenizerError> {
         self.tokens(&self.text.tokenizer.plain(text), true)
     }
 
     /// The tokens of `more` after the prompt `before`. They are those of the joined text, unless a token would span the
     /// join.
-    fn continuation(&self, before: &str, more: &str) -> Result<Vec<u32>, String> {
+    fn continuation(&self, before: &str, more: &str) -> Result<Vec<u32>, TokenizerError> {
         let joined = self.tokens(&format!("{before}{more}"), false)?;
         match joined.strip_prefix(&self.tokens(before, false)?[..]) {
             Some(rest) => Ok(rest.to_vec()),
@@ -150,7 +150,7 @@ impl<'a> Encoder<'a> {
 
     /// Splits a text into windows, each a group of its own. `records` is the dataset's size, since small datasets get
     /// shorter windows.
-    fn document(&self, text: &str, records: usize) -> Result<Vec<Vec<Example>>, String> {
+    fn document(&self, text: &str, records: usize) -> Result<Vec<Vec<Example>>, EncodeError> {
         let mut tokens = self.plain(text)?;
         tokens.extend(self.end().filter(|end| tokens.last() != Some(end)));
         let window = (tokens.len() * records / WINDOWS_MIN).clamp(WINDOW_TOKENS_MIN, WINDOW_TOKENS_MAX);
@@ -158,7 +158,7 @@ impl<'a> Encoder<'a> {
         Ok(windows(&tokens, window.min(self.length_max)).map(|example| vec![example]).collect())
     }
 
-    fn completion(&self, prompt: &str, completion: &str) -> Result<Example, String> {
+    fn completion(&self, prompt: &str, completion: &str) -> Result<Example, EncodeError> {
         let tokenizer = &self.text.tokenizer;
         let mut tokens = self.plain(prompt)?;
         let start = tokens.len().max(1);
@@ -166,13 +166,13 @@ impl<'a> Encoder<'a> {
         tokens.extend(self.end());
         match tokens.len() > start {
             true => Ok(Example::after(start, tokens)),
-            false => Err("there is no token to train on".into()),
+            false => Err(EncodeError::NoTargets),
         }
     }
 
     /// One example for all `trained` turns, or several if the template renders earlier turns differently from how they
     /// were generated, for example by dropping their reasoning.
-    pub fn chat(&self, conversation: &Conversation, trained: &[usize]) -> Result<Vec<Example>, String> {
+    pub fn chat(&self, conversation: &Conversation, trained: &[usize]) -> Result<Vec<Example>, EncodeError> {
         let mut examples: Vec<Example> = Vec::new();
         for &index in trained {
             let (mut tokens, reply) = self.turn(conversation, index)?;
@@ -247,17 +247,15 @@ impl<'a> Encoder<'a> {
 
     /// The prompt for message `index`, and the tokens that the model would generate for it, including the end-of-turn
     /// token.
-    fn turn(&self, conversation: &Conversation, index: usize) -> Result<(Vec<u32>, Vec<u32>), String> {
+    fn turn(&self, conversation: &Conversation, index: usize) -> Result<(Vec<u32>, Vec<u32>), EncodeError> {
         let tokenizer = &self.text.tokenizer;
         let render = |count: usize| {
             let tools = conversation.tools.clone();
             let variables = conversation.variables.clone();
             let start = Conversation { messages: conversation.messages[..count].to_vec(), tools, variables };
             self.text.render(&start).map_err(|error| match error {
-                ChatError::NoTemplate => {
-                    "the model has no chat template; use `prompt` and `completion`, or `text`".into()
-                }
-                error => error.to_string(),
+                ChatError::NoTemplate => EncodeError::NoTemplate,
+                error => EncodeError::Render(error),
             })
         };
         let prompt = render(index)?;
@@ -281,7 +279,7 @@ impl<'a> Encoder<'a> {
         }
         // The template rewrites the prompt once the turn follows, or writes no end token.
         if !message.calls.is_empty() {
-            return Err(format!("the model's chat template does not show how message {index} would be generated"));
+            return Err(EncodeError::UnknownGeneration { index });
         }
         let content = message.content.strip_prefix(THINK[0]).filter(|_| prompt.trim_end().ends_with(THINK[0]));
         let content = tokenizer.plain(content.map_or(message.content.as_str(), str::trim_start));
