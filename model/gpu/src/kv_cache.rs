@@ -12,7 +12,10 @@ use coel_kernels::{
 };
 use cubecl::{CubeCount, Runtime};
 
-pub(crate) use self::attend::{Source, attend};
+pub(crate) use self::{
+    attend::{Source, attend},
+    side::IndexQueries,
+};
 use crate::{
     device::{
         append::{self, ProjectedLaunch},
@@ -79,6 +82,17 @@ fn tiles(spans: &[Span<'_>], rows: usize) -> Vec<u32> {
     }
     tiles.push(first);
     tiles
+}
+
+/// The norm and the rotation of latent rows.
+#[derive(Clone, Copy)]
+pub(crate) struct LatentTransform<'a> {
+    pub(crate) norm: &'a GpuVector,
+    pub(crate) eps: f32,
+    /// The number of angles per row.
+    pub(crate) half: usize,
+    /// Their cosines and sines.
+    pub(crate) angles: &'a [Words; 2],
 }
 
 impl PagedCache {
@@ -171,16 +185,16 @@ impl PagedCache {
         queries
     }
 
-    /// Stores the latent rows of `spans`, normed by `norm` and rotated, and returns the queries, ready for attention.
+    /// Stores the latent rows of `spans`, normed and rotated, and returns the queries, ready for attention.
     pub(crate) fn append_latent<R: Runtime>(
         &self,
         queue: &Queue<R>,
         layer: usize,
         spans: &[Span<'_>],
         [absorbed, rotary, compressed]: [Words; 3],
-        (norm, eps): (&GpuVector, f32),
-        (half, [cos, sin]): (usize, &[Words; 2]),
+        transform: LatentTransform<'_>,
     ) -> Words {
+        let LatentTransform { norm, eps, half, angles: [cos, sin] } = transform;
         let CacheShape { heads, head_dim, .. } = self.shape;
         let n = rows(spans);
         let rank = norm.values.len();

@@ -331,8 +331,10 @@ impl MatrixPart {
     /// Stores a part: its `bytes`, its `refine` slice, which may be empty, and then `floats`.
     fn put(
         store: &mut Store<'_>,
-        (first, rows): (usize, usize),
-        [bytes, refine]: [&[u8]; 2],
+        first: usize,
+        rows: usize,
+        bytes: &[u8],
+        refine: &[u8],
         floats: &[f32],
     ) -> Option<Self> {
         let (words, rest) = bytes.split_at(bytes.len() / 4 * 4);
@@ -358,7 +360,7 @@ fn put_sliced(store: &mut Store<'_>, sliced: &Sliced, bias: &[f32]) -> Option<(F
         let cells = first / BLOCK_ROWS * groups..(first + rows).div_ceil(BLOCK_ROWS) * groups;
         let base = &sliced.base()[cells.start * BASE_CELL..cells.end * BASE_CELL];
         let refine = sliced.refine().map(|refine| &refine[cells.start * REFINE_CELL..cells.end * REFINE_CELL]);
-        MatrixPart::put(store, (first, rows), [base, refine.unwrap_or_default()], bias)
+        MatrixPart::put(store, first, rows, base, refine.unwrap_or_default(), bias)
     });
     Some((Form::Sliced { refined }, parts.collect::<Option<_>>()?))
 }
@@ -380,7 +382,7 @@ fn put_floats(store: &mut Store<'_>, matrix: &Matrix, bias: &[f32]) -> Option<(F
             }
             bytes = wide.into();
         }
-        MatrixPart::put(store, (first, rows), [&bytes, &[]], bias)
+        MatrixPart::put(store, first, rows, &bytes, &[], bias)
     });
     Some((Form::Exact(kind), parts.collect::<Option<_>>()?))
 }
@@ -391,8 +393,7 @@ fn put_packed(store: &mut Store<'_>, matrix: &Matrix, blocks: Blocks, bias: &[f3
         scales.flat_map(|scales| (0..matrix.rows()).step_by(blocks.scaled[0]).flat_map(|row| scales.of_row(row)));
     let floats: Vec<f32> = scales.chain(bias).copied().collect();
     let parts = cut(matrix.rows(), BLOCK_ROWS, BLOCK_ROWS * matrix.row_bytes(), part_bytes_max(store, &floats));
-    let put =
-        |(first, rows)| MatrixPart::put(store, (first, rows), [matrix.rows_bytes(first..first + rows), &[]], &floats);
+    let put = |(first, rows)| MatrixPart::put(store, first, rows, matrix.rows_bytes(first..first + rows), &[], &floats);
     parts.into_iter().map(put).collect()
 }
 

@@ -36,6 +36,13 @@ const RECURRING_WORDS_MAX: usize = 1024;
 const RECURRING_MAX: usize = 512;
 const DROPPED: &str = "its driver dropped submitted work";
 
+/// A buffer with the floats of a matmul's input, which their int8 form may follow.
+pub(crate) struct MatmulInput {
+    pub(crate) words: Words,
+    /// The offset of the int8 form, in words. Zero makes kernels use only the floats.
+    pub(crate) int8_at: u32,
+}
+
 /// A device buffer of 32-bit words. Its handle may be [virtual](crate::scratch).
 #[derive(Clone, Debug)]
 pub(crate) struct Words(pub(crate) Handle);

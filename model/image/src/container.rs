@@ -15,7 +15,7 @@ pub(crate) fn is_whole_png(file: &[u8]) -> bool {
 }
 
 /// The offset at which a BMP's pixels end. The file length in its header is not used, since writers often get it wrong.
-pub(crate) fn bmp_length(file: &[u8], (width, height): (u32, u32)) -> Option<u64> {
+pub(crate) fn bmp_length(file: &[u8], width: u32, height: u32) -> Option<u64> {
     let field = |at: usize, bytes: usize| file.get(at..at + bytes).map(|field| little_endian(field) as u64);
     let has_os2_header = field(14, 4)? == 12;
     let is_run_length_encoded = !has_os2_header && matches!(field(30, 4)?, 1 | 2);

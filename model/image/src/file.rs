@@ -157,8 +157,9 @@ fn open(file: &[u8], format: ImageFormat) -> Result<Box<dyn ImageDecoder + '_>, 
         }
         ImageFormat::Bmp => {
             let decoder = codecs::bmp::BmpDecoder::new(Cursor::new(file)).map_err(damaged)?;
-            check_size(decoder.dimensions())?;
-            if container::bmp_length(file, decoder.dimensions()).is_none_or(|length| length > file.len() as u64) {
+            let (width, height) = decoder.dimensions();
+            check_size(width, height)?;
+            if container::bmp_length(file, width, height).is_none_or(|length| length > file.len() as u64) {
                 return Err(damaged("the BMP file is truncated"));
             }
             Box::new(decoder)
@@ -171,14 +172,15 @@ fn open(file: &[u8], format: ImageFormat) -> Result<Box<dyn ImageDecoder + '_>, 
         }
         _ => return Err(ImageError::Format),
     };
-    check_size(decoder.dimensions())?;
+    let (width, height) = decoder.dimensions();
+    check_size(width, height)?;
     // A GIF's frame may claim to be larger than the image.
     let frame_bytes = decoder.total_bytes();
     decoder.set_limits(limits(frame_bytes)).map_err(damaged)?;
     Ok(decoder)
 }
 
-fn check_size((width, height): (u32, u32)) -> Result<(), ImageError> {
+fn check_size(width: u32, height: u32) -> Result<(), ImageError> {
     match u64::from(width) * u64::from(height) {
         0 => Err(damaged("it has no pixels")),
         pixels if pixels > PIXELS_MAX || width.max(height) > SIDE_MAX => Err(ImageError::TooLarge { width, height }),

@@ -85,6 +85,13 @@ impl GrammarError {
     }
 }
 
+/// The prompt of a chat reply, which determines the reply's preamble.
+#[derive(Clone, Copy)]
+pub(crate) struct ChatPrompt<'a> {
+    pub tokens: &'a [u32],
+    pub tokenizer: &'a Tokenizer,
+}
+
 impl Form {
     /// The length of its definition, in bytes.
     pub fn length(&self) -> usize {
@@ -295,12 +302,12 @@ impl Grammars {
         self.constrain_with(form, CallFormat::default(), None)
     }
 
-    /// Like [`constrain`](Self::constrain), with a call format. `chat` has the prompt's tokens for a chat reply.
+    /// Like [`constrain`](Self::constrain), with a call format. `chat` is set for a chat reply.
     pub(crate) fn constrain_with(
         &self,
         form: &Form,
         format: CallFormat,
-        chat: Option<(&[u32], &Tokenizer)>,
+        chat: Option<ChatPrompt<'_>>,
     ) -> Result<Constraint, GrammarError> {
         Ok(Constraint::new(vec![self.branch(form, format, chat, false)?], self.tokens.clone()))
     }
@@ -312,7 +319,7 @@ impl Grammars {
         answer: &Form,
         calls: &Form,
         format: CallFormat,
-        chat: (&[u32], &Tokenizer),
+        chat: ChatPrompt<'_>,
     ) -> Result<Constraint, GrammarError> {
         let branch = |form: &Form| self.branch(form, format, Some(chat), true);
         let answer = branch(answer)?;
@@ -329,7 +336,7 @@ impl Grammars {
         &self,
         form: &Form,
         format: CallFormat,
-        chat: Option<(&[u32], &Tokenizer)>,
+        chat: Option<ChatPrompt<'_>>,
         is_optional: bool,
     ) -> Result<Branch, GrammarError> {
         form.check_size()?;

@@ -22,7 +22,7 @@ use serde_json::Value;
 
 use crate::text::{
     chat::{ChatError, ChatTemplate, Conversation},
-    grammar::{Constraint, Form, GrammarError, Grammars},
+    grammar::{ChatPrompt, Constraint, Form, GrammarError, Grammars},
     sampling::{SamplingParams, SamplingPreferences},
     tokenizer::{
         Tokenizer, TokenizerError,
@@ -143,7 +143,8 @@ impl TextModel {
     /// Like [`constrain`](Self::constrain), for the [reply](crate::text::sequence::Sequence::chat_reply) to the chat
     /// `prompt`. The form applies after the reasoning and the headers that the model writes first.
     pub fn constrain_reply(&self, form: &Form, prompt: &[u32]) -> Result<Constraint, GrammarError> {
-        self.grammars()?.constrain_with(form, self.chat.call_format(), Some((prompt, &self.tokenizer)))
+        let chat = ChatPrompt { tokens: prompt, tokenizer: &self.tokenizer };
+        self.grammars()?.constrain_with(form, self.chat.call_format(), Some(chat))
     }
 
     /// Like [`constrain_reply`](Self::constrain_reply), for a reply that may consist of `calls` instead.
@@ -153,7 +154,8 @@ impl TextModel {
         calls: &Form,
         prompt: &[u32],
     ) -> Result<Constraint, GrammarError> {
-        self.grammars()?.constrain_either(form, calls, self.chat.call_format(), (prompt, &self.tokenizer))
+        let chat = ChatPrompt { tokens: prompt, tokenizer: &self.tokenizer };
+        self.grammars()?.constrain_either(form, calls, self.chat.call_format(), chat)
     }
 
     fn grammars(&self) -> Result<Arc<Grammars>, GrammarError> {

@@ -24,7 +24,7 @@ use crate::text::query::Query;
 use crate::text::reasoning::Reasoning;
 use crate::text::sampling::{Choice, Logprobs, ParamError, Ranges, Sampler, SamplingError};
 use crate::text::tokenizer::{Detokenizer, Tokenizer};
-use budget::Budget;
+use budget::{Budget, Progress};
 use phase::Phase;
 use stop::StopFilter;
 
@@ -420,7 +420,8 @@ impl Sequence {
             None => self.detokenizer.push(token),
         };
         text.push_str(&self.read(&piece, marker));
-        let progress = [was_reasoning, self.is_reasoning(), self.phase.is_answering()];
+        let progress =
+            Progress { was_reasoning, is_reasoning: self.is_reasoning(), is_answering: self.phase.is_answering() };
         if let Some(budget) = &mut self.budget {
             budget.accept(token, progress);
         }

@@ -23,7 +23,7 @@ impl<B: Backend> Layer<'_, B> {
         query_input: &Array<B>,
         sequences: &mut dyn Sequences<B>,
     ) -> Vec<Vec<usize>> {
-        let keys = self.pool(spec.keys, (PoolRoles::INDEX, Side::IndexInputs), x, sequences);
+        let keys = self.pool(spec.keys, PoolRoles::INDEX, Side::IndexInputs, x, sequences);
         let q = self.norm(self.linear(query_input, Role::IndexQuery), Role::IndexQueryNorm);
         let q = self.rotate(q, spec.keys.width, &self.angles(sequences.coordinates(1)));
         // The constant factors of the score are omitted, since they do not change the ranking.
@@ -35,7 +35,8 @@ impl<B: Backend> Layer<'_, B> {
     pub(super) fn pool(
         &self,
         spec: Pool,
-        (roles, side): (PoolRoles, Side),
+        roles: PoolRoles,
+        side: Side,
         x: &Array<B>,
         sequences: &mut dyn Sequences<B>,
     ) -> Option<Array<B>> {

@@ -104,7 +104,7 @@ impl<B: Backend> Layer<'_, B> {
         let groups = spec.pool.map(|pool| Groups {
             ratio: pool.block,
             chosen: spec.indexer.map(|indexer| self.index(&indexer, x, &query_input, sequences)),
-            keys: GroupKeys::Pooled(self.pool(pool, (PoolRoles::ATTENDED, Side::CompressorInputs), x, sequences)),
+            keys: GroupKeys::Pooled(self.pool(pool, PoolRoles::ATTENDED, Side::CompressorInputs, x, sequences)),
         });
         let q = ops::rms(self.linear(&query_input, Role::Query), head_dim, self.spec.norm.eps);
         let row = self.norm(self.linear(x, Role::KeyValueDown), Role::LatentNorm);

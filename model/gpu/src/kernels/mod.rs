@@ -46,10 +46,10 @@ use crate::{
         quantize::{self, GROUP_WORDS},
     },
     internal::WGPU_API,
-    kv_cache::{self, PagedCache, Source, Uploaded},
+    kv_cache::{self, IndexQueries, LatentTransform, PagedCache, Source, Uploaded},
     launch::launch,
     matrix::{self, GpuMatrix, GpuVector, Id},
-    queue::{Memo, Queue, Words, cubes},
+    queue::{MatmulInput, Memo, Queue, Words, cubes},
     state_pool::StatePool,
     tables::Table,
     vulkan::Opened,
@@ -200,17 +200,18 @@ impl<R: CubeRuntime> GpuKernels<R> {
         Tensor::from_primitive(TensorPrimitive::Float(rows))
     }
 
-    /// Allocates a matmul input, and returns it with the offset of its int8 form. The offset is zero if the width is
-    /// not a multiple of [`GROUP`], because such rows cannot be quantized.
-    fn operand(&self, [n, width]: [usize; 2]) -> (Words, u32) {
+    /// Allocates a matmul input. It has no int8 form if the width is not a multiple of [`GROUP`], because such rows
+    /// cannot be quantized.
+    fn operand(&self, [n, width]: [usize; 2]) -> MatmulInput {
         let quantized = if width.is_multiple_of(GROUP) { n * width } else { 0 };
-        (self.queue.empty(n * width + quantized / GROUP * GROUP_WORDS), quantized as u32)
+        let words = self.queue.empty(n * width + quantized / GROUP * GROUP_WORDS);
+        MatmulInput { words, int8_at: quantized as u32 }
     }
 
     /// The argument and the output buffer for a norm kernel.
     fn norm(&self, dims: [usize; 2], weight: &GpuVector, eps: f32) -> (NormLaunch<R>, Words) {
         assert!(weight.values.len().is_multiple_of(dims[1]));
-        let (out, int8_at) = self.operand(dims);
+        let MatmulInput { words: out, int8_at } = self.operand(dims);
         (NormLaunch::new(weight.words.arg(), (weight.values.len() / dims[1]) as u32, dims[1] as u32, eps, int8_at), out)
     }
 
@@ -220,11 +221,11 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let dims = [q.dims()[0], heads * how.latent.unwrap_or(head_dim)];
         let out = self.operand(dims);
         kv_cache::attend(&self.queue, sources, how, &floats(q), &out, self.instructions.language);
-        self.rows(out.0, dims)
+        self.rows(out.words, dims)
     }
 
     /// Launches one of the functions of [`elementwise::apply`], writing to `out`.
-    fn apply(&self, [x, gate]: [&Rows<R>; 2], function: u32, constant: f32, (out, int8_at): (Words, u32)) -> Rows<R> {
+    fn apply(&self, x: &Rows<R>, gate: &Rows<R>, function: u32, constant: f32, out: MatmulInput) -> Rows<R> {
         assert_eq!(x.dims(), gate.dims());
         let values = floats(x).len();
         // SAFETY: all three buffers have `values` values.
@@ -234,10 +235,10 @@ impl<R: CubeRuntime> GpuKernels<R> {
                 self.queue,
                 cubes(values.div_ceil(quantize::THREADS)),
                 quantize::THREADS,
-                [words(x).arg(), words(gate).arg(), out.arg(), int8_at, values as u32, function, constant]
+                [words(x).arg(), words(gate).arg(), out.words.arg(), out.int8_at, values as u32, function, constant]
             );
         }
-        self.rows(out, x.dims())
+        self.rows(out.words, x.dims())
     }
 }
 
@@ -349,10 +350,11 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         terms: &[Term<'_>],
     ) -> Vec<Rows<R>> {
         let outputs = Kernels::linears(self, x, matrices);
-        let input = (words(x), 0);
+        let input = MatmulInput { words: words(x), int8_at: 0 };
         for term in terms {
             assert!(term.rows.end <= x.dims()[0]);
-            let operands = Operands { stage: LINEAR, x: &input, pairs: &input.0, out: &words(&outputs[term.matrix]) };
+            let operands =
+                Operands { stage: LINEAR, x: &input, pairs: &input.words, out: &words(&outputs[term.matrix]) };
             let rows = Strided { first: term.rows.start, step: 1, count: term.rows.len() };
             self.add_term(matrices[term.matrix].0, term.pair, &operands, 0, rows);
         }
@@ -455,8 +457,9 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
     ) -> Rows<R> {
         let cache = cache.pages();
         let n = rows[0].dims()[0];
-        let angles = (angles.half(), &*self.angles(angles, n));
-        let queries = cache.append_latent(&self.queue, layer, spans, rows.each_ref().map(floats), (norm, eps), angles);
+        let tables = self.angles(angles, n);
+        let transform = LatentTransform { norm, eps, half: angles.half(), angles: &tables };
+        let queries = cache.append_latent(&self.queue, layer, spans, rows.each_ref().map(floats), transform);
         self.rows(queries, [n, cache.shape().heads * cache.shape().head_dim])
     }
 
@@ -487,7 +490,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         let [n, width] = x.dims();
         assert!(width.is_multiple_of(run) && count > 0 && first + count <= run);
         let dims = [n, width / run * count];
-        let (out, int8_at) = self.operand(dims);
+        let MatmulInput { words: out, int8_at } = self.operand(dims);
         let values = n * dims[1];
         // SAFETY: the selected columns are within each chunk of `run` values.
         unsafe {
@@ -507,7 +510,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
             Elementwise::Scale(factor) => (elementwise::SCALE, factor),
             Elementwise::Softcap(cap) => (elementwise::SOFTCAP, cap),
             Elementwise::ScaledSilu(factor) => {
-                return self.apply([&x, &x], elementwise::SCALED_SILU, factor, self.operand(x.dims()));
+                return self.apply(&x, &x, elementwise::SCALED_SILU, factor, self.operand(x.dims()));
             }
             _ => {
                 let width = x.dims()[1];
@@ -517,11 +520,12 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
             }
         };
         // No matrix reads these results, so they get no int8 form.
-        self.apply([&x, &x], code, constant, (self.queue.empty(floats(&x).len()), 0))
+        let out = MatmulInput { words: self.queue.empty(floats(&x).len()), int8_at: 0 };
+        self.apply(&x, &x, code, constant, out)
     }
 
     fn sigmoid_gate(&mut self, x: Rows<R>, gate: &Rows<R>) -> Rows<R> {
-        self.apply([&x, gate], elementwise::GATE, 0.0, self.operand(x.dims()))
+        self.apply(&x, gate, elementwise::GATE, 0.0, self.operand(x.dims()))
     }
 
     fn can_export_pages(&self) -> bool {
@@ -597,8 +601,8 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         ratio: usize,
         count: usize,
     ) -> Rows<R> {
-        let weights = weights.map(floats);
-        let chosen = cache.pages().top_groups(&self.queue, layer, spans, (&floats(q), weights.as_ref()), ratio, count);
+        let queries = IndexQueries { q: floats(q), weights: weights.map(floats) };
+        let chosen = cache.pages().top_groups(&self.queue, layer, spans, &queries, ratio, count);
         self.rows(chosen, [q.dims()[0], count])
     }
 

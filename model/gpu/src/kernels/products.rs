@@ -25,7 +25,7 @@ use crate::{
     },
     launch::launch,
     matrix::{Form, GpuMatrix, GpuVector},
-    queue::{Words, cubes},
+    queue::{MatmulInput, Words, cubes},
     tables::{self, Bias, Entry, Launch, Table},
     vulkan::Opened,
 };
@@ -193,7 +193,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let values = plan.pairs.hidden;
         let gates_ups = self.queue.empty(2 * values);
         let hidden = self.operand([1, values]);
-        let add_terms = |matrix: usize, stage, x: &(Words, u32), out: &Words, offset| {
+        let add_terms = |matrix: usize, stage, x: &MatmulInput, out: &Words, offset| {
             for ExpertTerms { expert, pairs, at } in terms {
                 if let Some(pair) = pairs.each()[matrix] {
                     let operands = Operands { stage, x, pairs: &plan.pairs.words, out };
@@ -208,7 +208,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         drop(input);
         let mut first = 0;
         for (activation, count) in activations.iter().filter(|(_, count)| *count > 0) {
-            self.activate(*activation, &gates_ups, &hidden.0, first..first + count);
+            self.activate(*activation, &gates_ups, &hidden.words, first..first + count);
             first += count;
         }
         let outputs = self.queue.empty(plan.pairs.words.len() / 2 * x.dims()[1]);
@@ -242,21 +242,21 @@ impl<R: CubeRuntime> GpuKernels<R> {
         }
     }
 
-    /// `x` and the offset of its int8 form. Quantizes it first if `table` needs that form and `x` lacks it.
-    fn input(&self, x: &Rows<R>, table: &Table<Words>) -> (Words, u32) {
+    /// `x` as an input of `table`. Quantizes it first if `table` needs the int8 form and `x` lacks it.
+    fn input(&self, x: &Rows<R>, table: &Table<Words>) -> MatmulInput {
         let buffer = words(x);
         let values = x.dims().iter().product::<usize>();
         if buffer.len() > values || !table.reads_int8() {
-            return (buffer, values as u32);
+            return MatmulInput { words: buffer, int8_at: values as u32 };
         }
         self.quantized(&buffer, x.dims())
     }
 
-    /// The floats in `buffer` followed by their int8 form, and the offset of that form.
-    pub(super) fn quantized(&self, buffer: &Words, dims: [usize; 2]) -> (Words, u32) {
+    /// The floats in `buffer` followed by their int8 form.
+    pub(super) fn quantized(&self, buffer: &Words, dims: [usize; 2]) -> MatmulInput {
         assert!(dims[1].is_multiple_of(GROUP));
         let values = dims[0] * dims[1];
-        let (out, int8_at) = self.operand(dims);
+        let out = self.operand(dims);
         // SAFETY: the rows are whole groups, so `out` is large enough for both forms.
         unsafe {
             launch!(
@@ -264,14 +264,14 @@ impl<R: CubeRuntime> GpuKernels<R> {
                 self.queue,
                 cubes(values.div_ceil(quantize::THREADS)),
                 quantize::THREADS,
-                [buffer.arg(), out.arg(), values as u32]
+                [buffer.arg(), out.words.arg(), values as u32]
             );
         }
-        (out, int8_at)
+        out
     }
 
     /// Launches a matmul of `work` multiply-adds. One that exceeds a submission is split between units.
-    fn multiply(&self, table: &Table<Words>, stage: Stage<'_>, x: &(Words, u32), out: &Words, work: usize) {
+    fn multiply(&self, table: &Table<Words>, stage: Stage<'_>, x: &MatmulInput, out: &Words, work: usize) {
         self.copier.borrow_mut().finish_staged(&self.queue, &self.arena.borrow());
         let (rows, used_rows, unit_rows) = match stage {
             Stage::Linear { rows } => (rows, rows, self.unit_rows(rows, table)),
@@ -296,7 +296,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         &self,
         table: &Table<Words>,
         stage: Stage<'_>,
-        (x, int8_at): &(Words, u32),
+        x: &MatmulInput,
         out: &Words,
         rows: Range<usize>,
         unit_rows: usize,
@@ -316,8 +316,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
                 // Projections read neither the plan nor the pairs, so the table is bound as a placeholder.
                 plan.map_or(&table.words, |plan| &plan.words).arg(),
                 plan.map_or(&table.words, |plan| &plan.pairs.words).arg(),
-                x.arg(),
-                if form.reads_int8() { *int8_at } else { 0 },
+                x.words.arg(),
+                if form.reads_int8() { x.int8_at } else { 0 },
                 code,
                 launch,
                 unit_rows as u32,

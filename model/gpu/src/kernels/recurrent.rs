@@ -9,7 +9,7 @@ use crate::{
     device::{delta, elementwise, norm, quantize},
     launch::launch,
     matrix::GpuVector,
-    queue::{Words, cubes},
+    queue::{MatmulInput, Words, cubes},
 };
 
 impl<R: CubeRuntime> GpuKernels<R> {
@@ -59,7 +59,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             return self.rows(out, [n, width]);
         }
         assert_eq!(weights.norm.values.len(), shape.value_dim);
-        let (out, int8_at) = self.operand([n, width]);
+        let MatmulInput { words: out, int8_at } = self.operand([n, width]);
         // SAFETY: all lengths were checked above.
         unsafe {
             launch!(

@@ -9,7 +9,7 @@ use crate::{
     device::{quantize, streams},
     launch::launch,
     matrix::GpuVector,
-    queue::cubes,
+    queue::{MatmulInput, cubes},
 };
 
 impl<R: CubeRuntime> GpuKernels<R> {
@@ -51,7 +51,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             rows == n && width.is_multiple_of(count) && if mixed { row_gates >= count } else { row_gates == width }
         );
         let d = width / count;
-        let (out, int8_at) = self.operand([n, d]);
+        let MatmulInput { words: out, int8_at } = self.operand([n, d]);
         // SAFETY: all lengths were checked above.
         unsafe {
             launch!(

@@ -17,7 +17,7 @@ use crate::{
     device::low_rank,
     launch::launch,
     matrix::GpuMatrix,
-    queue::{Memo, Words},
+    queue::{MatmulInput, Memo, Words},
 };
 
 /// Device copies of LoRA factors, keyed by host address. The weak reference prevents reuse of that address.
@@ -42,8 +42,7 @@ pub(super) struct ExpertTerms<'a> {
 pub(super) struct Operands<'a> {
     /// One of the stages of [`product`](crate::device::product).
     pub(super) stage: u32,
-    /// The input and the offset of its int8 form. Zero makes terms read the floats.
-    pub(super) x: &'a (Words, u32),
+    pub(super) x: &'a MatmulInput,
     /// The plan's pairs. Projections do not read them.
     pub(super) pairs: &'a Words,
     pub(super) out: &'a Words,
@@ -57,7 +56,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             return;
         }
         let [a, b] = pair.factors().map(|factor| self.factor(factor));
-        let int8_at = if matrix.form.reads_int8() { of.x.1 } else { 0 };
+        let int8_at = if matrix.form.reads_int8() { of.x.int8_at } else { 0 };
         // SAFETY: the LoRA factors match the matrix's shape, and the matmul has read and written the same ranges.
         unsafe {
             launch!(
@@ -66,7 +65,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
                 CubeCount::new_1d(at.count as u32),
                 low_rank::THREADS,
                 [
-                    of.x.0.arg(),
+                    of.x.words.arg(),
                     of.pairs.arg(),
                     a.arg(),
                     b.arg(),

@@ -15,7 +15,7 @@ use crate::{
     },
     launch::launch,
     matrix::GpuVector,
-    queue::{Queue, Words, cubes},
+    queue::{MatmulInput, Queue, Words, cubes},
 };
 
 /// The stored rows that queries attend to in one layer of a cache. See [`attention::View`] for the fields of [`Reach`].
@@ -79,7 +79,7 @@ pub(crate) fn attend<R: Runtime>(
     sources: &[Source<'_>],
     Attend { scale, sinks, latent, .. }: Attend<'_, GpuVector>,
     q: &Words,
-    (out, int8_at): &(Words, u32),
+    out: &MatmulInput,
     language: Language,
 ) {
     let main = sources[0].cache;
@@ -159,9 +159,9 @@ pub(crate) fn attend<R: Runtime>(
                     parts.arg(),
                     table.arg(),
                     sinks.map_or(table, |sinks| &sinks.words).arg(),
-                    out.arg(),
+                    out.words.arg(),
                     views,
-                    *int8_at,
+                    out.int8_at,
                     tiles[first],
                     tiles[end],
                     heads as u32,

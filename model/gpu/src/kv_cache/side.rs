@@ -17,6 +17,14 @@ use crate::{
 /// Values of a row that one cube stores. A Q8 row has a single scale, so one cube stores all of it.
 const PIECE: usize = 256;
 
+/// An indexer's queries.
+pub(crate) struct IndexQueries {
+    /// `[rows, heads * head_dim]`
+    pub(crate) q: Words,
+    /// The weight of each head's score, `[rows, heads]`.
+    pub(crate) weights: Option<Words>,
+}
+
 impl PagedCache {
     fn side(&self, layer: usize) -> &Words {
         assert!(self.is_latent, "a side cache stores no values");
@@ -94,16 +102,18 @@ impl PagedCache {
         (out, [n, dim])
     }
 
-    /// The best `count` groups for each row of `q`. Rows are scored in chunks, to bound scratch memory.
+    /// The best `count` groups for each row of `queries`. Rows are scored in chunks, to bound scratch memory.
     pub(crate) fn top_groups<R: Runtime>(
         &self,
         queue: &Queue<R>,
         layer: usize,
         spans: &[Span<'_>],
-        (q, weights): (&Words, Option<&Words>),
+        queries: &IndexQueries,
         ratio: usize,
         count: usize,
     ) -> Words {
+        let q = &queries.q;
+        let weights = queries.weights.as_ref();
         let n = rows(spans);
         let dim = self.shape.head_dim;
         let heads = q.len() / (n * dim);

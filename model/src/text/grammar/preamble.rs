@@ -1,10 +1,9 @@
 //! The grammar of a reply's preamble, which precedes its constrained part: the reasoning and the message header.
 
 use super::calls::Style;
-use super::{Form, Tokens, lark_string};
+use super::{ChatPrompt, Form, Tokens, lark_string};
 use crate::text::answer::{CallFormat, THOUGHT};
 use crate::text::markup::{Markup, Position, Reader, gemma, harmony};
-use crate::text::tokenizer::Tokenizer;
 
 /// Any text. Control tokens are not text.
 const TEXT: &str = "/(?s:.+)/?";
@@ -21,16 +20,17 @@ pub(super) enum Role {
     OpensReasoning,
 }
 
-/// The Lark grammar of the preamble of a reply to `prompt`, if it has one.
+/// The Lark grammar of the preamble of a reply to `chat`, if it has one.
 pub(super) fn grammar(
     form: &Form,
     Style { format, is_optional, .. }: Style,
-    (prompt, tokenizer): (&[u32], &Tokenizer),
+    chat: ChatPrompt<'_>,
     tokens: &Tokens,
 ) -> Option<(String, Role)> {
     if form.describes_reasoning() {
         return None;
     }
+    let ChatPrompt { tokens: prompt, tokenizer } = chat;
     let markers = tokenizer.markers();
     let position = Reader::after(prompt, tokenizer).map_or(Position::Text, |reader| reader.position());
     // GLM-4.5 and Kimi K2 Thinking open their reasoning themselves, and were never trained on replies without the tags.

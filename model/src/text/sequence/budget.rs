@@ -23,6 +23,17 @@ pub(super) struct Budget {
     step: Option<usize>,
 }
 
+/// The state of a reply around one token.
+#[derive(Clone, Copy)]
+pub(super) struct Progress {
+    /// Before the token.
+    pub was_reasoning: bool,
+    /// After the token.
+    pub is_reasoning: bool,
+    /// Whether the reply has reached its answer.
+    pub is_answering: bool,
+}
+
 impl Budget {
     /// `is_reasoning` says whether the prompt has opened the reasoning. Returns `None` if the tokenizer cannot encode
     /// the closing text.
@@ -67,9 +78,9 @@ impl Budget {
         (mask.count() > 0).then_some(mask)
     }
 
-    /// Counts `token`. The flags say whether the reply was reasoning before the token, is reasoning after it, and has
-    /// reached its answer.
-    pub fn accept(&mut self, token: u32, [was_reasoning, is_reasoning, is_answering]: [bool; 3]) {
+    /// Counts `token`.
+    pub fn accept(&mut self, token: u32, progress: Progress) {
+        let Progress { was_reasoning, is_reasoning, is_answering } = progress;
         let Some(step) = self.step else {
             self.left = self.left.saturating_sub(was_reasoning.into());
             if is_reasoning && self.left == 0 {

@@ -83,7 +83,7 @@ pub fn eval_reference(model: &LocalModel, file: &Path) -> Result<ReferenceReport
             last = logits[logits.len() - vocab..].to_vec();
         }
         let expected = &reference.greedy[row * (reference.input + reference.follow)..][reference.input..];
-        greedy_equal += continue_greedily(model, &mut session, (tokens, last), &expected[..reference.follow])?;
+        greedy_equal += continue_greedily(model, &mut session, tokens, last, &expected[..reference.follow])?;
     }
     let greedy_total = reference.rows * reference.follow;
     let routes_total = reference.routes.as_ref().map_or(0, |_| reference.rows * sparse.len() * reference.input);
@@ -121,7 +121,8 @@ fn watch(
 fn continue_greedily(
     model: &LocalModel,
     session: &mut Session,
-    (prompt, logits): (&[u32], Vec<f32>),
+    prompt: &[u32],
+    logits: Vec<f32>,
     expected: &[u32],
 ) -> Result<usize, EvalError> {
     if expected.is_empty() {

@@ -66,7 +66,7 @@ impl<R: CubeRuntime> Summing for GpuKernels<R> {
         let dims: [usize; 2] = [parts.iter().map(|part| part.dims()[0]).sum(), parts[0].dims()[1]];
         assert!(parts.iter().all(|part| part.dims()[1] == dims[1]));
         let floats = joined::join(&self.queue, &self.buffers(parts));
-        self.handle(if dims[1].is_multiple_of(GROUP) { self.quantized(&floats, dims).0 } else { floats }, dims)
+        self.handle(if dims[1].is_multiple_of(GROUP) { self.quantized(&floats, dims).words } else { floats }, dims)
     }
 
     fn add_terms(&self, sums: &DeviceRows, outputs: &DeviceRows, terms: &[RowWeight]) {
