@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use coel_store::internal::Rungs;
-use coel_store::{Bounds, Precision};
+use coel_store::{Bounds, ParseIdError, Precision};
 use serde::{Deserialize, Serialize};
 
 use crate::budget::ModelSizes;
@@ -14,6 +14,16 @@ use crate::budget::ModelSizes;
 /// The name of the rung in each precision slot. Empty for a model without a ladder.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RungNames(pub BTreeMap<Precision, String>);
+
+/// Text that names no precision bounds of a model.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BadBounds {
+    /// For a model without a ladder.
+    #[error(transparent)]
+    Malformed(#[from] ParseIdError),
+    #[error("'{text}' is not auto, a rung, or a range such as LOW.. or ..HIGH; the model's rungs are {rungs}")]
+    NoSuchRung { text: String, rungs: String },
+}
 
 /// The type of a quantized model, such as `Q4_K_M`, or `Q2_K..Q8_0` for a ladder.
 pub(crate) fn source_type(sizes: &ModelSizes) -> Option<String> {
@@ -47,14 +57,12 @@ impl RungNames {
     }
 
     /// Parses bounds whose ends are rung names (case-insensitive), or `q4`, `q8` and `exact`.
-    pub fn parse(&self, text: &str) -> Result<Bounds, String> {
+    pub fn parse(&self, text: &str) -> Result<Bounds, BadBounds> {
         let slot = |end: &str| self.0.iter().find(|(_, name)| name.eq_ignore_ascii_case(end)).map(|(at, _)| at.name());
         let bounds = map_ends(text, slot).parse::<Bounds>();
-        let Some(list) = self.list() else { return bounds.map_err(|error| error.to_string()) };
+        let Some(rungs) = self.list() else { return Ok(bounds?) };
         let are_rungs = |bounds: &Bounds| [bounds.lowest(), bounds.highest()].iter().all(|at| self.0.contains_key(at));
-        bounds.ok().filter(are_rungs).ok_or_else(|| {
-            format!("'{text}' is not auto, a rung, or a range such as LOW.. or ..HIGH; the model's rungs are {list}")
-        })
+        bounds.ok().filter(are_rungs).ok_or_else(|| BadBounds::NoSuchRung { text: text.to_owned(), rungs })
     }
 }
 
@@ -82,10 +90,10 @@ mod tests {
         }
         names.0.remove(&Precision::Q8);
         for wrong in ["Q4_K_M", "q8", "Q8_0..Q2_K", "..", ""] {
-            assert!(names.parse(wrong).unwrap_err().ends_with("rungs are Q2_K, Q8_0"), "{wrong}");
+            assert!(names.parse(wrong).unwrap_err().to_string().ends_with("rungs are Q2_K, Q8_0"), "{wrong}");
         }
         let none = RungNames::default();
         assert_eq!(none.bounds_text(none.parse("q8..").unwrap()), "q8..");
-        assert!(none.parse("Q8_0").unwrap_err().contains("q4, q8, exact"));
+        assert!(none.parse("Q8_0").unwrap_err().to_string().contains("q4, q8, exact"));
     }
 }

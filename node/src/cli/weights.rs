@@ -285,7 +285,7 @@ async fn run_offline(Scope { data, model }: Scope<'_>, task: Task, screen: &mut 
     while let Ok(reply) = heard.try_recv() {
         screen.show(&reply);
     }
-    done.map_err(failed)
+    done.map_err(Failure::new)
 }
 
 /// The output for a task's progress and result.
@@ -508,9 +508,12 @@ mod tests {
     #[test]
     fn precision_name_must_be_a_single_rung() {
         let rungs = serde_json::from_value(json!({"q4": "Q2_K", "exact": "Q8_0"})).unwrap();
-        assert_eq!(precision_named(&rungs, "q8_0"), Ok(Precision::Exact));
+        assert_eq!(precision_named(&rungs, "q8_0").unwrap(), Precision::Exact);
         for wrong in ["q8", "Q4_K_M", "auto", "Q2_K..Q8_0"] {
-            assert!(precision_named(&rungs, wrong).unwrap_err().ends_with("its rungs are Q2_K, Q8_0"), "{wrong}");
+            assert!(
+                precision_named(&rungs, wrong).unwrap_err().to_string().ends_with("its rungs are Q2_K, Q8_0"),
+                "{wrong}"
+            );
         }
     }
 }

@@ -9,6 +9,7 @@ pub(crate) mod rescue;
 
 use std::time::Duration;
 
+use anyhow::{Context, anyhow, bail};
 use coel_adapters::check_name;
 use coel_adapters::stored::{MANIFEST_BYTES_MAX, Manifest};
 use coel_store::{BlobId, ModelId};
@@ -17,7 +18,8 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
 
-use super::commands::CommandHandles;
+use super::commands::{CommandHandles, check_quorum};
+use super::error::Disconnected;
 use super::{Conversation, Reply};
 use crate::base::system::run_blocking;
 pub(crate) use crate::deployment::adapters::Published;
@@ -78,25 +80,27 @@ pub(super) async fn handle(
     conversation: &mut Conversation,
     node: &CommandHandles,
     request: AdapterRequest,
-) -> Result<Value, String> {
+) -> anyhow::Result<Value> {
     request.name().map_or(Ok(()), |name| check_model(&node.view, name))?;
     until_readable(node).await;
-    let registry = node.status.loaded.adapters().registry().map_err(|error| error.to_string())?;
+    let registry = node.status.loaded.adapters().registry()?;
     Ok(match request {
-        AdapterRequest::List { only } => json!(registry.list(only.as_deref()).await?),
+        AdapterRequest::List { only } => json!(registry.list(only.as_deref()).await.map_err(anyhow::Error::msg)?),
         AdapterRequest::Model => {
-            let config = registry.meta.manifest.file("config.json").ok_or("the model has no config.json")?;
+            let config = registry.meta.manifest.file("config.json").context("the model has no config.json")?;
             let sources = node.view.blob_sources(&node.view.mesh(), registry.meta.id, None);
             let text = node.importer.fetcher.obtain("the file config.json", config, &sources).await;
-            json!(text.map_err(|error| error.to_string())?)
+            json!(text?)
         }
-        AdapterRequest::Resolve { reference } => json!(registry.pinned_id(&reference)?),
+        AdapterRequest::Resolve { reference } => json!(registry.pinned_id(&reference).map_err(anyhow::Error::msg)?),
         AdapterRequest::Publish { name, manifest_bytes } => {
             json!(receive(conversation, node, &registry, &name, manifest_bytes).await?)
         }
         AdapterRequest::Download { reference } => json!(send(conversation, node, &registry, &reference).await?),
-        AdapterRequest::RollBack { reference } => json!(registry.roll_back(&reference).await?),
-        AdapterRequest::Remove { reference } => json!(registry.remove(&reference).await?),
+        AdapterRequest::RollBack { reference } => {
+            json!(registry.roll_back(&reference).await.map_err(anyhow::Error::msg)?)
+        }
+        AdapterRequest::Remove { reference } => json!(registry.remove(&reference).await.map_err(anyhow::Error::msg)?),
     })
 }
 
@@ -110,25 +114,25 @@ async fn until_readable(node: &CommandHandles) {
 }
 
 /// Fails if the view's model has no adapter of this name, but another model has one.
-fn check_model(view: &MeshView, name: &str) -> Result<(), String> {
+fn check_model(view: &MeshView, name: &str) -> anyhow::Result<()> {
     let log = view.unscoped().mesh();
     let has_it = |id: ModelId| log.deployment(id).adapters.contains_key(name);
     match log.registrations().find(|(id, _)| has_it(*id)) {
         Some((_, other)) if view.model().is_some_and(|own| !has_it(own)) => {
-            Err(format!("the adapter '{name}' belongs to the model '{}'; select that with --model", other.name))
+            Err(anyhow!("the adapter '{name}' belongs to the model '{}'; select that with --model", other.name))
         }
         _ => Ok(()),
     }
 }
 
 /// The adapters of all `models`.
-pub(super) async fn list_all(models: &[CommandHandles]) -> Result<Value, String> {
+pub(super) async fn list_all(models: &[CommandHandles]) -> anyhow::Result<Value> {
     let mut all = Vec::new();
     for model in models {
         let state = model.view.mesh();
         if model.view.model().is_none_or(|id| !state.deployment(id).adapters.is_empty()) {
-            let registry = model.status.loaded.adapters().registry().map_err(|error| error.to_string())?;
-            all.extend(registry.list(None).await?);
+            let registry = model.status.loaded.adapters().registry()?;
+            all.extend(registry.list(None).await.map_err(anyhow::Error::msg)?);
         }
     }
     Ok(json!(all))
@@ -141,20 +145,19 @@ async fn receive(
     registry: &Registry,
     name: &str,
     manifest_bytes: u64,
-) -> Result<Published, String> {
-    let text = |error: coel_adapters::AdapterError| error.to_string();
-    check_name(name).map_err(text)?;
-    node.view.quorum_lost().map_or(Ok(()), Err)?;
+) -> anyhow::Result<Published> {
+    check_name(name)?;
+    check_quorum(&node.view)?;
     if manifest_bytes > MANIFEST_BYTES_MAX as u64 {
-        return Err(format!("the adapter's manifest has {manifest_bytes} bytes; the limit is {MANIFEST_BYTES_MAX}"));
+        bail!("the adapter's manifest has {manifest_bytes} bytes; the limit is {MANIFEST_BYTES_MAX}");
     }
     let encoded = read_blob(conversation, manifest_bytes).await?;
     let id = BlobId::of(&encoded);
-    let manifest = Manifest::decode(&encoded).map_err(text)?;
-    manifest.base.check(registry.meta.sizes.spec()).map_err(text)?;
+    let manifest = Manifest::decode(&encoded)?;
+    manifest.base.check(registry.meta.sizes.spec())?;
     let meta = registry.meta.clone();
     let copy = manifest.clone();
-    let adapted = run_blocking(move || Adapted::new(meta, &copy)).await.map_err(|error| error.to_string())?;
+    let adapted = run_blocking(move || Adapted::new(meta, &copy)).await?;
     let layers = manifest.layers.iter().map(|entry| BlobId(entry.hash));
     let _pinned = node.importer.blobs.pin(layers.chain([id]).collect());
     for entry in &manifest.layers {
@@ -162,20 +165,20 @@ async fn receive(
         let entry = entry.clone();
         let meta = registry.meta.clone();
         let checked = run_blocking(move || entry.decode(&blob)?.check(meta.sizes.spec(), entry.layer).map(|()| blob));
-        registry.store(checked.await.map_err(text)?).await?;
+        registry.store(checked.await?).await.map_err(anyhow::Error::msg)?;
     }
-    registry.store(encoded).await?;
-    let mut published = registry.publish(name, id, manifest_bytes, manifest).await?;
+    registry.store(encoded).await.map_err(anyhow::Error::msg)?;
+    let mut published = registry.publish(name, id, manifest_bytes, manifest).await.map_err(anyhow::Error::msg)?;
     published.warnings.extend(adapted.warnings);
     Ok(published)
 }
 
-async fn read_blob(conversation: &mut Conversation, bytes: u64) -> Result<Vec<u8>, String> {
+async fn read_blob(conversation: &mut Conversation, bytes: u64) -> Result<Vec<u8>, Disconnected> {
     conversation.say(&announcement(bytes)).await;
     let mut blob = Vec::new();
     match (&mut conversation.stream).take(bytes).read_to_end(&mut blob).await {
         Ok(read) if read as u64 == bytes => Ok(blob),
-        _ => Err("the client has disconnected".into()),
+        _ => Err(Disconnected),
     }
 }
 
@@ -184,20 +187,20 @@ async fn send(
     node: &CommandHandles,
     registry: &Registry,
     reference: &str,
-) -> Result<(), String> {
-    let id = registry.find(reference)?.1.manifest;
+) -> anyhow::Result<()> {
+    let id = registry.find(reference).map_err(anyhow::Error::msg)?.1.manifest;
     let _pinned = node.importer.blobs.pin(vec![id]);
-    let manifest = registry.manifest(id).await.map_err(|error| error.to_string())?;
+    let manifest = registry.manifest(id).await?;
     write_blob(conversation, &manifest.encode()).await?;
     for entry in &manifest.layers {
-        write_blob(conversation, &registry.layer(id, entry).await.map_err(|error| error.to_string())?).await?;
+        write_blob(conversation, &registry.layer(id, entry).await?).await?;
     }
     Ok(())
 }
 
-async fn write_blob(conversation: &mut Conversation, blob: &[u8]) -> Result<(), String> {
+async fn write_blob(conversation: &mut Conversation, blob: &[u8]) -> Result<(), Disconnected> {
     conversation.say(&announcement(blob.len() as u64)).await;
-    conversation.stream.write_all(blob).await.map_err(|_| "the client has disconnected".into())
+    conversation.stream.write_all(blob).await.map_err(|_| Disconnected)
 }
 
 /// The line that precedes a blob of `bytes` bytes.

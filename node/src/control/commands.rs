@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use anyhow::{Context, anyhow, bail};
 use coel_cloud::Waits;
 use coel_store::internal::MeshState;
 use coel_store::{
@@ -17,6 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::adapters::AdapterRequest;
+use super::error::Disconnected;
 use super::leave::{leave, resident};
 use super::plan::plan;
 use super::progress::{self, Note};
@@ -31,7 +33,7 @@ use crate::deployment::{Deployment, Deployments};
 use crate::import::pull::pull_until;
 use crate::import::restore::restore_with_notes;
 use crate::import::{AddOptions, Importer, import_until};
-use crate::mesh::admission::invite::{Invite as InviteLine, token_hash};
+use crate::mesh::admission::invite::{BadInvite, Invite as InviteLine, token_hash};
 use crate::mesh::admission::protocol::new_invite;
 use crate::mesh::membership::members::{Departure, FAREWELL};
 use crate::mesh::planning::reports::OwnMeasurements;
@@ -45,6 +47,28 @@ use crate::training::Training;
 
 /// Interval for retrying a member's removal, and for polling until it has taken effect.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A name that identifies no single member, or one that cannot be forgotten.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum MemberError {
+    #[error("no member is called '{name}'; `coel status` lists them")]
+    Unknown { name: String },
+    #[error("several members are called '{name}'; give one of {labels}, or one of their ids: {}", list_ids(.found))]
+    Ambiguous { name: String, labels: String, found: BTreeSet<NodeId> },
+    #[error("this node cannot forget itself; `coel leave` leaves the mesh")]
+    IsSelf,
+    #[error("{label} is not down; run `coel leave` on it, or stop it and try again")]
+    IsUp { label: String },
+}
+
+/// Text that identifies none of the mesh's invites. The message never quotes a token.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum InviteError {
+    #[error(transparent)]
+    Malformed(#[from] BadInvite),
+    #[error("the mesh has no invite '{id}'; `coel invite ls` lists them")]
+    Unknown { id: String },
+}
 
 /// The node's handles that control requests use.
 #[derive(Clone)]
@@ -82,10 +106,13 @@ impl CommandHandles {
     }
 
     /// The handles for the chat model that a request names. Without `deployments`, returns `self`.
-    fn of_model(&self, deployments: Option<&Deployments>, asked: Option<&str>) -> Result<Self, String> {
-        let Some(deployment) = deployments.map(|all| all.find(asked)).transpose()? else { return Ok(self.clone()) };
-        let checked = deployment.model.iter().try_for_each(|id| self.view.mesh().check_chat_model(*id));
-        checked.map(|()| self.scoped(&deployment)).map_err(|refusal| refusal.to_string())
+    fn of_model(&self, deployments: Option<&Deployments>, asked: Option<&str>) -> anyhow::Result<Self> {
+        let Some(deployments) = deployments else { return Ok(self.clone()) };
+        let deployment = deployments.find(asked).map_err(anyhow::Error::msg)?;
+        if let Some(id) = deployment.model {
+            self.view.mesh().check_chat_model(id)?;
+        }
+        Ok(self.scoped(&deployment))
     }
 
     /// The handles for each registered model.
@@ -131,7 +158,7 @@ pub(crate) async fn converse_with(
         Incoming::History(request) => return request.handle(conversation, node.view.log()).await,
         Incoming::Settings(request) => {
             let reply = async { json(&settings::handle(&scoped()?.view, request).await?) }.await;
-            return conversation.say(&reply.map_or_else(Reply::Failed, Reply::Done)).await;
+            return conversation.say(&Reply::of(reply)).await;
         }
         Incoming::Adapter(request) => {
             let state = node.view.mesh();
@@ -142,18 +169,18 @@ pub(crate) async fn converse_with(
                 }
                 request => async { adapters::handle(&mut conversation, &scoped()?, request).await }.await,
             };
-            return conversation.say(&reply.map_or_else(Reply::Failed, Reply::Done)).await;
+            return conversation.say(&Reply::of(reply)).await;
         }
         Incoming::Cache(request) => {
             let listing = request.handle(Caches { view: node.view.unscoped(), data: node.importer.data.clone() }).await;
-            return conversation.say(&json(&listing).map_or_else(Reply::Failed, Reply::Done)).await;
+            return conversation.say(&Reply::of(json(&listing))).await;
         }
         Incoming::Model(request) => {
             let reply = match deployments {
                 Some(deployments) => models::handle(&mut conversation, &node.importer, deployments, request).await,
-                None => Err("this node does not support several models".into()),
+                None => Err(anyhow!("this node does not support several models")),
             };
-            return conversation.say(&reply.map_or_else(Reply::Failed, Reply::Done)).await;
+            return conversation.say(&Reply::of(reply)).await;
         }
     };
     let is_change =
@@ -164,7 +191,10 @@ pub(crate) async fn converse_with(
     let until = conversation.until;
     let answer = match request {
         Request::Status => match deployments {
-            Some(all) => all.find(asked.as_deref()).and_then(|one| json(&node.status.full_for(all, &one))),
+            Some(all) => {
+                let found = all.find(asked.as_deref()).map_err(anyhow::Error::msg);
+                found.and_then(|one| json(&node.status.full_for(all, &one)))
+            }
             None => json(&node.status.full()),
         },
         Request::Invite { uses, ttl_s } => invite(&node.view, uses, ttl_s).await.and_then(|line| json(&line)),
@@ -174,21 +204,21 @@ pub(crate) async fn converse_with(
         Request::Import { dir, name } => {
             let rungs = std::mem::take(&mut conversation.rungs);
             run_with_progress(&mut conversation, Waits::none(), |note| {
-                import_until(&node.importer, &dir, &rungs, name, until, note)
+                import_until(&node.importer, &dir, &rungs, name, until, note).map_err(anyhow::Error::msg)
             })
             .await
         }
         Request::Pull { location, name } => {
             let options = AddOptions { until, may_page: conversation.may_page };
             run_with_progress(&mut conversation, node.importer.cloud.waits(), |note| {
-                pull_until(&node.importer, &location, name, options, note).map_err(String::from)
+                pull_until(&node.importer, &location, name, options, note).map_err(anyhow::Error::from)
             })
             .await
         }
         Request::Restore { name } => {
             // Unlike an import, it continues if the client disconnects, so that `gc` keeps every model's weights.
             let mut notes = Vec::new();
-            let restored = restore_with_notes(&node.importer, name, &mut notes).await;
+            let restored = restore_with_notes(&node.importer, name, &mut notes).await.map_err(anyhow::Error::msg);
             for what in notes {
                 conversation.say(&Reply::Progress { what, done: 0, total: 0 }).await;
             }
@@ -218,7 +248,7 @@ pub(crate) async fn converse_with(
             return node.lifecycle.stop();
         }
     };
-    conversation.say(&answer.map_or_else(Reply::Failed, Reply::Done)).await;
+    conversation.say(&Reply::of(answer)).await;
 }
 
 /// Runs long work and sends its progress. The work is cancelled if the client disconnects.
@@ -226,10 +256,10 @@ pub(super) async fn run_with_progress<T, F>(
     conversation: &mut Conversation,
     waits: Waits,
     work: impl FnOnce(Note) -> F,
-) -> Result<Value, String>
+) -> anyhow::Result<Value>
 where
     T: serde::Serialize,
-    F: Future<Output = Result<T, String>>,
+    F: Future<Output = anyhow::Result<T>>,
 {
     let (note, progress) = progress::channel();
     let work = work(note);
@@ -241,7 +271,7 @@ async fn run_leave(
     conversation: &mut Conversation,
     node: &CommandHandles,
     deployments: Option<&Deployments>,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let (talk, mut said) = weights::Talk::new();
     let forward = async {
         while let Some(reply) = said.recv().await {
@@ -258,7 +288,7 @@ async fn run_weights_task(
     node: &CommandHandles,
     deployments: Option<&Deployments>,
     task: weights::Task,
-) -> Result<Value, String> {
+) -> anyhow::Result<Value> {
     let (talk, said) = weights::Talk::new();
     let asked = conversation.model.clone();
     let work = async {
@@ -276,15 +306,15 @@ async fn forward_replies(
     conversation: &mut Conversation,
     mut said: mpsc::Receiver<Reply>,
     mut waits: Waits,
-    work: impl Future<Output = Result<Value, String>>,
-) -> Result<Value, String> {
+    work: impl Future<Output = anyhow::Result<Value>>,
+) -> anyhow::Result<Value> {
     tokio::pin!(work);
     let answer = loop {
         tokio::select! {
             answer = &mut work => break answer,
             Some(reply) = said.recv() => conversation.say(&reply).await,
             wait = waits.next() => conversation.say(&Reply::Progress { what: wait.to_string(), done: 0, total: 0 }).await,
-            () = conversation.closed() => return Err("the client has disconnected".into()),
+            () = conversation.closed() => return Err(Disconnected.into()),
         }
     };
     while let Ok(reply) = said.try_recv() {
@@ -293,18 +323,18 @@ async fn forward_replies(
     answer
 }
 
-fn json(value: &impl serde::Serialize) -> Result<Value, String> {
-    serde_json::to_value(value).map_err(|error| error.to_string())
+fn json(value: &impl serde::Serialize) -> anyhow::Result<Value> {
+    Ok(serde_json::to_value(value)?)
 }
 
-pub(super) async fn propose(view: &MeshView, command: Command) -> Result<(), String> {
-    view.propose_for_person(command).await.map(drop).map_err(|error| error.describe(view))
+pub(super) async fn propose(view: &MeshView, command: Command) -> anyhow::Result<()> {
+    view.propose_for_person(command).await.map(drop).map_err(|error| anyhow!(error.describe(view)))
 }
 
 /// Commits a fixed placement for a benchmark, and suspends the planner.
-async fn place(view: &MeshView, replicas: Vec<(ExpertId, Vec<NodeId>)>) -> Result<(), String> {
+async fn place(view: &MeshView, replicas: Vec<(ExpertId, Vec<NodeId>)>) -> anyhow::Result<()> {
     let state = view.mesh();
-    let model = state.default.ok_or("no model is registered")?;
+    let model = state.default.context("no model is registered")?;
     let hosts = |nodes: Vec<NodeId>| nodes.into_iter().map(|node| (node, Precision::Exact)).collect();
     let replicas = replicas.into_iter().map(|(expert, nodes)| (expert, hosts(nodes))).collect();
     view.hold_placement(true);
@@ -316,8 +346,8 @@ async fn place(view: &MeshView, replicas: Vec<(ExpertId, Vec<NodeId>)>) -> Resul
 }
 
 /// Fails immediately if the mesh has lost its quorum.
-pub(super) fn check_quorum(view: &MeshView) -> Result<(), String> {
-    view.quorum_lost().map_or(Ok(()), Err)
+pub(super) fn check_quorum(view: &MeshView) -> anyhow::Result<()> {
+    view.quorum_lost().map_or(Ok(()), |why| Err(anyhow!(why)))
 }
 
 /// Runs the removal of the member `name`, and tells the client which weights only that member had.
@@ -325,8 +355,8 @@ async fn with_losses(
     conversation: &mut Conversation,
     node: &CommandHandles,
     name: &str,
-    removal: impl Future<Output = Result<(), String>>,
-) -> Result<Value, String> {
+    removal: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<Value> {
     let member = find_member(&node.view.mesh(), name);
     let census = node.view.take_census().await;
     removal.await?;
@@ -341,12 +371,14 @@ async fn with_losses(
 }
 
 /// Removes a member that is permanently down.
-async fn forget(view: &MeshView, name: &str) -> Result<(), String> {
+async fn forget(view: &MeshView, name: &str) -> anyhow::Result<()> {
     check_quorum(view)?;
     let node = to_forget(&view.mesh(), view.node(), &view.unreachable(), name)?;
     // The leader samples who is up periodically, so it may learn of the failure later than this node.
     let proposal = || view.propose_for_person(Command::Forget { node });
-    retry_refused(PROPOSE_DEADLINE, &Refusal::StillUp(node), proposal).await.map_err(|error| error.describe(view))
+    retry_refused(PROPOSE_DEADLINE, &Refusal::StillUp(node), proposal)
+        .await
+        .map_err(|error| anyhow!(error.describe(view)))
 }
 
 /// Repeats `proposal` for up to `patience` while it is refused with `transient`.
@@ -366,10 +398,10 @@ async fn retry_refused<F: Future<Output = Result<Outcome, ProposalError>>>(
 }
 
 /// Removes a member, whether it is up or not.
-async fn kick(view: &MeshView, name: &str) -> Result<(), String> {
+async fn kick(view: &MeshView, name: &str) -> anyhow::Result<()> {
     check_quorum(view)?;
     match find_member(&view.mesh(), name)? {
-        node if node == view.node() => Err("this node cannot kick itself; `coel leave` leaves the mesh".into()),
+        node if node == view.node() => Err(anyhow!("this node cannot kick itself; `coel leave` leaves the mesh")),
         node => {
             let_go(view, &Command::Kick { node }).await?;
             // Wait until replication to the removed member has stopped. Until then it could still receive log entries,
@@ -378,10 +410,10 @@ async fn kick(view: &MeshView, name: &str) -> Result<(), String> {
             sleep(2 * FAREWELL).await;
             while view.log().peers().contains_key(&node) {
                 if Instant::now() > deadline {
-                    return Err(format!(
+                    bail!(
                         "node {name} was removed, but its vote still counts; wait until the vote has been handed \
                          over before you invite another node"
-                    ));
+                    );
                 }
                 sleep(RETRY_INTERVAL).await;
             }
@@ -399,26 +431,27 @@ fn members_named(state: &MeshState, name: &str) -> BTreeSet<NodeId> {
 }
 
 /// The member with this id or name.
-///
-/// # Errors
-/// A message if no member or several members match.
-pub(crate) fn find_member(state: &MeshState, name: &str) -> Result<NodeId, String> {
+pub(crate) fn find_member(state: &MeshState, name: &str) -> Result<NodeId, MemberError> {
     let found = members_named(state, name);
     match found.iter().collect::<Vec<_>>()[..] {
-        [] => Err(format!("no member is called '{name}'; `coel status` lists them")),
+        [] => Err(MemberError::Unknown { name: name.to_owned() }),
         [node] => Ok(*node),
         _ => Err(ambiguous(name, &found, &state.labels())),
     }
 }
 
-fn ambiguous(name: &str, found: &BTreeSet<NodeId>, labels: &NodeLabels) -> String {
-    let ids: Vec<_> = found.iter().map(ToString::to_string).collect();
+fn ambiguous(name: &str, found: &BTreeSet<NodeId>, labels: &NodeLabels) -> MemberError {
     let labels = labels.list(found.iter().copied());
-    format!("several members are called '{name}'; give one of {labels}, or one of their ids: {}", ids.join(", "))
+    MemberError::Ambiguous { name: name.to_owned(), labels, found: found.clone() }
+}
+
+fn list_ids(nodes: &BTreeSet<NodeId>) -> String {
+    let ids: Vec<_> = nodes.iter().map(ToString::to_string).collect();
+    ids.join(", ")
 }
 
 /// The member that `name` identifies, if it may be forgotten.
-fn to_forget(state: &MeshState, own: NodeId, down: &BTreeSet<NodeId>, name: &str) -> Result<NodeId, String> {
+fn to_forget(state: &MeshState, own: NodeId, down: &BTreeSet<NodeId>, name: &str) -> Result<NodeId, MemberError> {
     if members_named(state, name).is_empty() {
         let former = state.former.iter().flat_map(|former| &former.members);
         let former = former.map(|(&node, member)| (node, member.name.as_str()));
@@ -432,10 +465,8 @@ fn to_forget(state: &MeshState, own: NodeId, down: &BTreeSet<NodeId>, name: &str
         }
     }
     match find_member(state, name)? {
-        node if node == own => Err("this node cannot forget itself; `coel leave` leaves the mesh".into()),
-        node if !down.contains(&node) => {
-            Err(format!("{} is not down; run `coel leave` on it, or stop it and try again", state.labels().of(node)))
-        }
+        node if node == own => Err(MemberError::IsSelf),
+        node if !down.contains(&node) => Err(MemberError::IsUp { label: state.labels().of(node) }),
         node => Ok(node),
     }
 }
@@ -460,26 +491,26 @@ fn invite_id(token: &TokenHash) -> String {
 }
 
 /// Finds an invite by its id or its full text.
-fn invite_named(state: &MeshState, text: &str) -> Result<TokenHash, String> {
+fn invite_named(state: &MeshState, text: &str) -> Result<TokenHash, InviteError> {
     let id = crate::config::spelling::unquote(text).to_ascii_lowercase();
     // An invite is secret even if it is damaged or for another mesh, so errors quote only its id.
-    let (found, name) = match text.parse::<InviteLine>() {
+    let (found, id) = match text.parse::<InviteLine>() {
         Err(_) if id.len() <= 16 => (state.invites.keys().find(|token| invite_id(token) == id).copied(), id),
         line => {
-            let token = token_hash(&line.map_err(|error| error.to_string())?.token);
+            let token = token_hash(&line?.token);
             (state.invites.contains_key(&token).then_some(token), invite_id(&token))
         }
     };
-    found.ok_or_else(|| format!("the mesh has no invite '{name}'; `coel invite ls` lists them"))
+    found.ok_or(InviteError::Unknown { id })
 }
 
-async fn revoke(view: &MeshView, text: &str) -> Result<(), String> {
+async fn revoke(view: &MeshView, text: &str) -> anyhow::Result<()> {
     check_quorum(view)?;
     let token = invite_named(&view.mesh(), text)?;
     propose(view, Command::Revoke { token }).await
 }
 
-async fn invite(view: &MeshView, uses: u32, ttl_s: u64) -> Result<String, String> {
+async fn invite(view: &MeshView, uses: u32, ttl_s: u64) -> anyhow::Result<String> {
     check_quorum(view)?;
     let invite = new_invite(view);
     let token = token_hash(&invite.token);
@@ -490,18 +521,18 @@ async fn invite(view: &MeshView, uses: u32, ttl_s: u64) -> Result<String, String
 
 /// Runs the check `asked`. If the check lacks information about the mesh, it is repeated whenever the view changes, for
 /// up to [`PROPOSE_DEADLINE`].
-pub(super) async fn once_known(view: &MeshView, asked: impl Fn() -> Result<(), Unplaceable>) -> Result<(), String> {
+pub(super) async fn once_known(view: &MeshView, asked: impl Fn() -> Result<(), Unplaceable>) -> anyhow::Result<()> {
     let deadline = Instant::now() + PROPOSE_DEADLINE;
     let mut changes = view.changes();
     loop {
         let missing = match asked() {
             Ok(()) => return Ok(()),
-            Err(Unplaceable::Short(why)) => return Err(why),
+            Err(Unplaceable::Short(why)) => bail!(why),
             Err(Unplaceable::NotYet(missing)) => missing,
         };
         check_quorum(view)?;
         if !timeout_at(deadline, changes.changed()).await.unwrap_or(false) {
-            return Err(format!("{missing}; `coel status` shows which node is not responding; try again in a moment"));
+            bail!("{missing}; `coel status` shows which node is not responding; try again in a moment");
         }
     }
 }
@@ -515,12 +546,12 @@ pub(super) fn unplaceable(why: Unloadable) -> Unplaceable {
 }
 
 /// Sets the experts' precision bounds. Refused if not all experts would fit.
-async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> Result<(), String> {
+async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> anyhow::Result<()> {
     check_quorum(view)?;
     settings::check_has_experts(view, settings::DENSE_PRECISION)?;
     settings::check_not_frozen(view, bounds, preference)?;
     if let Some(model) = view.plan_facts().model {
-        model.sizes.check_expert_bounds(bounds).map_err(|unmet| unmet.to_string())?;
+        model.sizes.check_expert_bounds(bounds)?;
     }
     // An unloaded model has no memory share, and the share of one among several can change. In both cases, check
     // against the memory that the model could get.
@@ -533,14 +564,14 @@ async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> R
 
 /// Proposes a node's removal. Retries on [`Refusal::Needed`], because that refusal may be temporary. A new member may
 /// soon replace the node as a voter, and a new leader soon learns which members are up.
-pub(super) async fn let_go(view: &MeshView, command: &Command) -> Result<(), String> {
+pub(super) async fn let_go(view: &MeshView, command: &Command) -> anyhow::Result<()> {
     let deadline = Instant::now() + PROPOSE_DEADLINE;
     loop {
         match view.propose(command.clone()).await {
             Err(ProposalError::Refused { refusal: Refusal::Needed(_) }) if Instant::now() < deadline => {
                 sleep(RETRY_INTERVAL).await;
             }
-            answer => return answer.map(drop).map_err(|error| error.describe(view)),
+            answer => return answer.map(drop).map_err(|error| anyhow!(error.describe(view))),
         }
     }
 }
@@ -570,10 +601,10 @@ mod tests {
         assert_eq!(invite_named(&state, "abababab"), Ok(TokenHash([0xab; 32])));
         assert_eq!(invite_named(&state, &line.to_string()), Ok(token_hash(&line.token)));
         assert_eq!(invite_named(&state, &listed[1].id), Ok(token_hash(&line.token)));
-        assert!(invite_named(&state, "abab").unwrap_err().contains("coel invite ls"));
+        assert!(invite_named(&state, "abab").unwrap_err().to_string().contains("coel invite ls"));
         let (foreign, line) = (InviteLine { token: [0x77; 16], ..line.clone() }.to_string(), line.to_string());
         for (text, cause) in [(&foreign[..], "no invite"), (&line[..60], "truncated"), (&line[9..], "coel1")] {
-            let error = invite_named(&state, text).unwrap_err();
+            let error = invite_named(&state, text).unwrap_err().to_string();
             assert!(error.contains(cause) && !error.contains(&text[20..40]), "{error}");
         }
     }
@@ -614,7 +645,7 @@ mod tests {
             ("9", &down, "no member"),
             ("3", &BTreeSet::new(), "is not down"),
         ] {
-            let refused = chosen(name, down).unwrap_err();
+            let refused = chosen(name, down).unwrap_err().to_string();
             assert!(refused.contains(why), "{name}: {refused}");
         }
     }

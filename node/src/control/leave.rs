@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use coel_store::internal::stranded_by_leaving;
 use coel_store::{Command, ModelId, NodeId, Resident};
 use futures::future::join_all;
@@ -9,6 +10,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::commands::{CommandHandles, check_quorum, let_go, once_known, propose, unplaceable};
+use super::error::NoLogYet;
 use super::handover::{Handover, Takeover, has_same_weights};
 use super::weights::{self, Talk};
 use crate::catalog::imports::Imports;
@@ -31,7 +33,7 @@ pub(super) fn resident(view: &MeshView) -> Option<Resident> {
 }
 
 /// Refuses a handover while the placement is frozen for a member on another release.
-fn check_not_upgrading(view: &MeshView) -> Result<(), String> {
+fn check_not_upgrading(view: &MeshView) -> anyhow::Result<()> {
     let state = view.mesh();
     let holds = |&node: &NodeId| {
         let placement = state.placement();
@@ -40,7 +42,7 @@ fn check_not_upgrading(view: &MeshView) -> Result<(), String> {
         })
     };
     match view.other_releases().into_keys().find(holds) {
-        Some(node) => Err(format!(
+        Some(node) => Err(anyhow!(
             "weights cannot move while {} runs another release; finish the upgrade, or remove it with `coel kick`",
             state.labels().of(node)
         )),
@@ -49,12 +51,12 @@ fn check_not_upgrading(view: &MeshView) -> Result<(), String> {
 }
 
 /// Refuses to leave while an offline member has missed a membership change and could reconnect only through this node.
-fn check_nobody_stranded(view: &MeshView) -> Result<(), String> {
+fn check_nobody_stranded(view: &MeshView) -> anyhow::Result<()> {
     let stranded = stranded_by_leaving(view.log(), &view.plan_facts().up());
     if stranded.is_empty() {
         return Ok(());
     }
-    Err(format!(
+    Err(anyhow!(
         "{} missed a change of members while offline, and may be unable to reconnect once this node has left. Run \
          `coel up` there first, or remove them with `coel forget` and let them rejoin later",
         view.mesh().labels().list(stranded)
@@ -88,10 +90,10 @@ async fn until_imported(imports: &Imports, talk: &Talk) {
 }
 
 /// Copies to other nodes the weights and adapters that only this one has.
-async fn hand_over_last_copies(models: &[CommandHandles], checks: &mut Checks, talk: &Talk) -> Result<(), String> {
+async fn hand_over_last_copies(models: &[CommandHandles], checks: &mut Checks, talk: &Talk) -> anyhow::Result<()> {
     for model in models {
         if let Ok(adapters) = model.status.loaded.adapters().registry() {
-            adapters.hand_over().await?;
+            adapters.hand_over().await.map_err(anyhow::Error::msg)?;
         }
         weights::hand_over(model, checks, talk).await?;
     }
@@ -103,19 +105,19 @@ pub(super) async fn leave(
     handles: &CommandHandles,
     deployments: Option<&Deployments>,
     talk: Talk,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let view = &handles.view;
     let log = handles.view.log();
     let node = view.node();
     if !view.is_member(&view.mesh()) {
-        return Err("this node has just joined and does not have the mesh's log yet; try again in a moment".into());
+        bail!(NoLogYet);
     }
     if view.mesh().members.keys().all(|member| *member == node) {
         let data = handles.importer.data.display();
-        return Err(format!(
+        bail!(
             "this is the last node of the mesh. Stop it; `coel join INVITE` takes it to another mesh, with its weights. To end the mesh for \
              good, delete {data}/log"
-        ));
+        );
     }
     let _departure = handles.departure.lock().await;
     check_quorum(view)?;
@@ -132,8 +134,8 @@ pub(super) async fn leave(
     }
     // The others may need lower precisions to take over, and slicing can take longer than the handover's time limit.
     for model in view.mesh().residency().into_keys().filter(|_| handles.importer.limits.memory_bytes > 0) {
-        if let Err(why) = view.until_sliced(model).await {
-            warn!(why, "leaving before the model is sliced");
+        if let Err(why) = view.until_sliced(model).await.map_err(anyhow::Error::msg) {
+            warn!(why = why.to_string(), "leaving before the model is sliced");
         }
     }
     let mut checks = Checks::default();
@@ -147,9 +149,7 @@ pub(super) async fn leave(
     }
     propose(view, Command::Leaving { node, leaving: true }).await?;
     if timeout(HANDOVER_DEADLINE, join_all(handovers)).await.is_err() {
-        return Err("the other nodes did not take over this node's weights in time, so it stays. `coel \
-                    status` shows why"
-            .into());
+        bail!("the other nodes did not take over this node's weights in time, so it stays. `coel status` shows why");
     }
     until_imported(&handles.importer.imports, &talk).await;
     // Drain before leaving: peers compute for this node's requests only while it is a member.
@@ -171,7 +171,7 @@ pub(super) async fn leave(
             // The API is closed by now, so this wait must be short.
             if timeout(LATE_IMPORT_TIMEOUT, handles.importer.imports.until_idle()).await.is_err() {
                 handles.answers.open();
-                return Err("an import or a pull has started on this node; run `coel leave` again".into());
+                bail!("an import or a pull has started on this node; run `coel leave` again");
             }
             view.catch_up().await;
         } else if has_same_weights(&before, &now) {

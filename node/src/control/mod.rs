@@ -13,6 +13,7 @@ mod client;
 pub mod commands;
 pub(crate) mod data_folder;
 pub(crate) mod description;
+mod error;
 pub(crate) mod handover;
 pub(crate) mod history;
 mod leave;

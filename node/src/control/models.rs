@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{Context, anyhow, bail};
 use coel_cloud::Location;
 use coel_store::{ModelId, Update};
 use futures::FutureExt;
@@ -13,6 +14,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::adapters::rescue;
 use super::commands::run_with_progress;
+use super::error::{Disconnected, NoLogYet};
 use super::stored::StoredModel;
 use super::{ControlError, Conversation, Reply, Scope, connect, exchange, explain_older, on_progress, template};
 use crate::base::system::run_blocking;
@@ -126,18 +128,20 @@ pub(super) async fn handle(
     importer: &Importer,
     deployments: &Deployments,
     request: ModelRequest,
-) -> Result<Value, String> {
+) -> anyhow::Result<Value> {
     let view = deployments.view();
     let asked = conversation.model.clone();
     if !view.is_member(&view.mesh()) && !matches!(request, ModelRequest::Identify { .. } | ModelRequest::Pull { .. }) {
-        return Err("this node has just joined and does not have the mesh's log yet; try again in a moment".into());
+        bail!(NoLogYet);
     }
-    view.gossip().confirmed().await.map_err(|duplicate| duplicate.to_string())?;
+    view.gossip().confirmed().await?;
     let find = || {
-        let deployment = deployments.find(Some(asked.as_deref().ok_or("the request names no model")?))?;
-        let id =
-            deployment.model.ok_or("the mesh has no models; add one with `coel model pull` or `coel model import`")?;
-        Ok::<_, String>((id, deployment))
+        let name = asked.as_deref().context("the request names no model")?;
+        let deployment = deployments.find(Some(name)).map_err(anyhow::Error::msg)?;
+        let id = deployment
+            .model
+            .context("the mesh has no models; add one with `coel model pull` or `coel model import`")?;
+        anyhow::Ok((id, deployment))
     };
     Ok(match request {
         ModelRequest::Identify { dir } => json!(registered_as(importer, &dir).await?),
@@ -151,11 +155,11 @@ pub(super) async fn handle(
         ModelRequest::Q8Gain => json!(Q8Gain::of(&find()?.1)),
         ModelRequest::Locate => {
             let id = find()?.0;
-            let meta = importer.registry.get(id).ok_or("this node has not read the model's manifest yet")?;
+            let meta = importer.registry.get(id).context("this node has not read the model's manifest yet")?;
             let extra = view.mesh().record(id).details.files.clone();
             let blobs = importer.blobs.clone();
             let locate = move || serde_json::to_value(StoredModel::locate(&blobs, &meta.manifest, &extra));
-            run_blocking(locate).await.map_err(|error| error.to_string())?
+            run_blocking(locate).await?
         }
         ModelRequest::Await => {
             let _waiter = view.waiters().wait_for_load(find()?.0);
@@ -170,45 +174,44 @@ pub(super) async fn handle(
                     break json!(deployment.summary());
                 };
                 let next = deployments.successor(id).and_then(|next| Some((next, deployments.get(next)?)));
-                (id, deployment) = next.ok_or_else(|| deployments.why_gone(id).unwrap_or(why))?;
+                (id, deployment) = next.ok_or_else(|| deployments.why_gone(id).map_or(why, |gone| anyhow!(gone)))?;
             }
         }
         ModelRequest::Unload => {
             let (id, deployment) = find()?;
-            with_progress(conversation, &deployment, deployments.unload(id)).await??;
+            with_progress(conversation, &deployment, deployments.unload(id)).await?.map_err(anyhow::Error::msg)?;
             json!(deployment.summary())
         }
         ModelRequest::Remove => {
             let (id, deployment) = find()?;
             let ModelSummary { name, aliases, default, .. } = deployment.summary();
             if let Some(alias) = asked.as_ref().filter(|asked| aliases.contains(asked)) {
-                return Err(format!(
+                bail!(
                     "'{alias}' is an alias. `coel model alias --rm {alias}` removes the alias, and `coel model rm {name}` the model"
-                ));
+                );
             }
             // Refuse the reserved names, because repeating the command would remove the next default model too.
             if let Some(word) = asked.as_deref().filter(|asked| RESERVED.contains(asked) && *asked != name) {
-                return Err(format!("'{word}' is an alias of the default model. `coel model rm {name}` removes it"));
+                bail!("'{word}' is an alias of the default model. `coel model rm {name}` removes it");
             }
             // The command cannot have saved the adapters yet.
             if importer.registry.is_unread(id) && !view.mesh().deployment(id).adapters.is_empty() {
-                return Err(
-                    "this node has just started and has not read the model's adapters; try again in a moment".into()
-                );
+                bail!("this node has just started and has not read the model's adapters; try again in a moment");
             }
             // The command exports adapters only if this node can read their model.
             if deployment.loaded.adapters().registry().is_err() {
-                for what in rescue::save_all(importer, id).await.map_err(|error| error.to_string())? {
+                for what in rescue::save_all(importer, id).await? {
                     conversation.say(&Reply::Progress { what, done: 0, total: 0 }).await;
                 }
             }
             let is_unregistered = !view.unscoped().agreed().models.contains_key(&id);
             let manifests = Vec::from_iter(manifest_blobs(id, view.mesh().record(id).details.attached));
-            let absent = with_progress(conversation, &deployment, deployments.remove(id)).await??;
+            let absent =
+                with_progress(conversation, &deployment, deployments.remove(id)).await?.map_err(anyhow::Error::msg)?;
             // The log cannot record this removal. Without its manifests, `gc` frees the model instead of keeping it.
             if is_unregistered {
                 let blobs = importer.blobs.clone();
-                run_blocking(move || blobs.purge(&manifests)).await.map_err(|error| error.to_string())?;
+                run_blocking(move || blobs.purge(&manifests)).await?;
             }
             let labels = view.mesh().labels();
             let successor = Some(deployments.default()).filter(|next| default && next.model.is_some());
@@ -221,7 +224,7 @@ pub(super) async fn handle(
         }
         ModelRequest::Template { source } => {
             let id = find()?.0;
-            view.mesh().check_chat_model(id).map_err(|refusal| refusal.to_string())?;
+            view.mesh().check_chat_model(id)?;
             json!(template::handle(view, &importer.registry, id, source).await?)
         }
         ModelRequest::Show => {
@@ -234,13 +237,13 @@ pub(super) async fn handle(
             json!(deployment.summary())
         }
         ModelRequest::Alias { alias } if RESERVED.contains(&alias.as_str()) => {
-            return Err(format!("'{alias}' always means the default model; set that with `coel model default MODEL`"));
+            bail!("'{alias}' always means the default model; set that with `coel model default MODEL`");
         }
         ModelRequest::Alias { alias } => {
             json!(commit(view, Update::Alias { name: alias, model: Some(find()?.0) }).await?)
         }
         ModelRequest::Unalias { alias } if !view.mesh().aliases.contains_key(&alias) => {
-            return Err(unknown_alias(&alias));
+            bail!(unknown_alias(&alias));
         }
         ModelRequest::Unalias { alias } => json!(commit(view, Update::Alias { name: alias, model: None }).await?),
     })
@@ -253,26 +256,29 @@ async fn load(
     model: ModelId,
     deployment: &Deployment,
     pin: Option<bool>,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let view = deployments.view();
     let change = pin.filter(|pinned| *pinned != view.mesh().record(model).pinned);
     if let Some(pinned) = change {
         commit(view, Update::Pin { model, pinned }).await?;
     }
-    let Err(why) = with_progress(conversation, deployment, deployments.load(model)).await? else { return Ok(()) };
+    let loaded = with_progress(conversation, deployment, deployments.load(model)).await?;
+    let Err(why) = loaded.map_err(anyhow::Error::msg) else { return Ok(()) };
     match change {
         Some(true) if commit(view, Update::Pin { model, pinned: false }).await.is_err() => {
-            Err(format!("{why}. It stays pinned until `coel model unload`"))
+            Err(anyhow!("{why}. It stays pinned until `coel model unload`"))
         }
         _ => Err(why),
     }
 }
 
 /// Commits the update and waits until it is applied, so that the user's next command sees it.
-async fn commit(view: &MeshView, update: Update) -> Result<(), String> {
+async fn commit(view: &MeshView, update: Update) -> anyhow::Result<()> {
     match update {
-        Update::Pin { .. } | Update::Alias { model: Some(_), .. } => view.update_or_local(update).await?,
-        _ => view.update_for_person(update).await.map_err(|error| error.describe(view))?,
+        Update::Pin { .. } | Update::Alias { model: Some(_), .. } => {
+            view.update_or_local(update).await.map_err(anyhow::Error::msg)?
+        }
+        _ => view.update_for_person(update).await.map_err(|error| anyhow!(error.describe(view)))?,
     }
     view.until_applied_everywhere().await;
     Ok(())
@@ -283,7 +289,7 @@ async fn with_progress<T>(
     conversation: &mut Conversation,
     deployment: &Deployment,
     work: impl Future<Output = T>,
-) -> Result<T, String> {
+) -> Result<T, Disconnected> {
     tokio::pin!(work);
     let mut period = interval_at(Instant::now() + PROGRESS_PERIOD, PROGRESS_PERIOD);
     period.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -293,7 +299,7 @@ async fn with_progress<T>(
     loop {
         tokio::select! {
             done = &mut work => return Ok(done),
-            () = conversation.closed() => return Err("the client has disconnected".into()),
+            () = conversation.closed() => return Err(Disconnected),
             _ = period.tick() => {}
         }
         let model = deployment.summary();

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use anyhow::{Context, bail};
 use coel_model::tools::trace::RouteTrace;
 use coel_placement::internal::{MachineSettings, PlanFacts, plan_machines};
 use coel_store::{NodeId, Split};
@@ -22,25 +23,26 @@ pub(super) async fn plan(
     trace: Option<PathBuf>,
     answers: Option<f64>,
     split: Option<Split>,
-) -> Result<Value, String> {
+) -> anyhow::Result<Value> {
     let view = node.view.clone();
     let is_unloaded = view.model().is_some() && resident(&view).is_none();
     let reports = Arc::new(if is_unloaded { Default::default() } else { gather(&node.measurements).await });
     let planned = run_blocking(move || {
-        let trace = trace.map(|file| RouteTrace::read(&file)).transpose().map_err(|error| error.to_string())?;
+        let trace = trace.map(|file| RouteTrace::read(&file)).transpose()?;
         if is_unloaded {
             return if_loaded_alone(&view, trace.as_ref(), answers, split);
         }
         let facts = PlanFacts { reports, ..view.plan_facts() };
         let (proposal, mut pipeline) =
-            coel_placement::internal::proposal(&view.for_planning(facts), trace.as_ref(), answers, split)?;
+            coel_placement::internal::proposal(&view.for_planning(facts), trace.as_ref(), answers, split)
+                .map_err(anyhow::Error::msg)?;
         let forecast = view.model().and_then(|model| view.model_inputs().paging_forecast_of(model));
         pipeline.missing_bytes = forecast.filter(|_| proposal.problem.is_none()).map(|it| it.missing_bytes);
         Ok((proposal, pipeline))
     });
     let (proposal, pipeline) = planned.await?;
     let plan = Extended { base: node.status.plan(proposal), extra: json!({ "pipeline": pipeline }) };
-    serde_json::to_value(plan).map_err(|error| error.to_string())
+    Ok(serde_json::to_value(plan)?)
 }
 
 /// Plans an unloaded model. Nodes make no offers for it, so the plan uses the whole budget of every live node.
@@ -49,12 +51,12 @@ fn if_loaded_alone(
     trace: Option<&RouteTrace>,
     answers: Option<f64>,
     split: Option<Split>,
-) -> Result<(Proposal, PipelinePlan), String> {
+) -> anyhow::Result<(Proposal, PipelinePlan)> {
     let inputs = view.model_inputs();
     let facts = view.plan_facts();
     let round_trips_us = view.round_trips_us();
     let model =
-        facts.model.as_ref().ok_or("this node does not have the model's manifest yet; try again in a moment")?;
+        facts.model.as_ref().context("this node does not have the model's manifest yet; try again in a moment")?;
     let name = facts.state.registration(model.id).map_or("the model", |model| model.name.as_str());
     let demand = |node: &NodeId| inputs.nodes[node].demand.get(&model.id).copied().unwrap_or_default();
     let up = inputs.nodes.iter().filter(|(_, node)| node.liveness != Liveness::Down);
@@ -72,7 +74,7 @@ fn if_loaded_alone(
     });
     let (ids, machines): (Vec<_>, Vec<_>) = machines.unzip();
     if machines.is_empty() {
-        return Err("no node that is up offers memory".into());
+        bail!("no node that is up offers memory");
     }
     let answers = answers.unwrap_or(1.0);
     let split = split.unwrap_or(view.mesh().settings.split);
@@ -92,7 +94,8 @@ fn if_loaded_alone(
         scratch_bytes: ids.iter().map(|node| demand(node).scratch_bytes).collect(),
         recent_context: facts.recent_context,
     };
-    let (mut proposal, mut pipeline) = plan_machines(name, &model.sizes, &machines, trace, answers, &settings)?;
+    let (mut proposal, mut pipeline) =
+        plan_machines(name, &model.sizes, &machines, trace, answers, &settings).map_err(anyhow::Error::msg)?;
     // The plan numbers its machines from 1.
     let id = |number: NodeId| (1..).map(NodeId).zip(&ids).find(|(own, _)| *own == number).map_or(number, |(_, id)| *id);
     proposal.homes.iter_mut().for_each(|home| home.node = id(home.node));

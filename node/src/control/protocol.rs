@@ -101,6 +101,13 @@ pub enum Reply {
     Failed(String),
 }
 
+impl Reply {
+    /// The final line of a response.
+    pub(super) fn of(outcome: anyhow::Result<serde_json::Value>) -> Self {
+        outcome.map_or_else(|error| Self::Failed(error.to_string()), Self::Done)
+    }
+}
+
 /// A request line of any kind.
 #[derive(Debug, PartialEq)]
 pub(super) enum Incoming {

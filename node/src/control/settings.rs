@@ -5,11 +5,13 @@
 
 use std::time::Duration;
 
+use anyhow::{Context, anyhow, bail};
 use coel_store::internal::MeshState;
 use coel_store::{Bounds, Preference, Update};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
+use super::error::NoLogYet;
 use crate::mesh::MeshView;
 
 /// Time to wait for a change to appear in the local log state. It may never appear if another change overwrote it.
@@ -53,12 +55,10 @@ pub struct MeshSettings {
     pub context_floor: u32,
 }
 
-pub(super) async fn handle(view: &MeshView, request: SettingsRequest) -> Result<MeshSettings, String> {
+pub(super) async fn handle(view: &MeshView, request: SettingsRequest) -> anyhow::Result<MeshSettings> {
     let mut settings = current(view);
     match request {
-        SettingsRequest::Settings if !view.is_member(&view.mesh()) => {
-            return Err("this node has just joined and does not have the mesh's log yet; try again in a moment".into());
-        }
+        SettingsRequest::Settings if !view.is_member(&view.mesh()) => bail!(NoLogYet),
         SettingsRequest::Settings => {}
         SettingsRequest::Replicas { count } => {
             commit(view, Update::Replicas(count), |now| now.settings.replicas == Some(count)).await?;
@@ -70,11 +70,12 @@ pub(super) async fn handle(view: &MeshView, request: SettingsRequest) -> Result<
             settings.frozen = frozen;
         }
         SettingsRequest::Context { tokens } => {
-            let model = view.mesh().default.ok_or("no model is registered; import or pull one first")?;
-            let meta = view.model_meta(model).ok_or("this node does not know the model yet; try again in a moment")?;
+            let model = view.mesh().default.context("no model is registered; import or pull one first")?;
+            let meta =
+                view.model_meta(model).context("this node does not know the model yet; try again in a moment")?;
             let limit = meta.config.max_position_embeddings;
             if tokens as usize > limit {
-                return Err(format!("the model supports a context of at most {limit} tokens, not {tokens}"));
+                bail!("the model supports a context of at most {limit} tokens, not {tokens}");
             }
             commit(view, Update::Context { model, tokens }, |now| now.deployment(model).context_floor == tokens)
                 .await?;
@@ -99,9 +100,9 @@ fn current(view: &MeshView) -> MeshSettings {
 }
 
 /// Commits the update and waits until this node has applied it, so that the user's next command sees it.
-async fn commit(view: &MeshView, update: Update, is_applied: impl Fn(&MeshState) -> bool) -> Result<(), String> {
-    view.gossip().confirmed().await.map_err(|duplicate| duplicate.to_string())?;
-    view.update_for_person(update).await.map_err(|error| error.describe(view))?;
+async fn commit(view: &MeshView, update: Update, is_applied: impl Fn(&MeshState) -> bool) -> anyhow::Result<()> {
+    view.gossip().confirmed().await?;
+    view.update_for_person(update).await.map_err(|error| anyhow!(error.describe(view)))?;
     let mut state = view.watch_mesh();
     // The update is committed whether or not this wait succeeds.
     let _ = timeout(APPLY_TIMEOUT, state.wait_for(|now| is_applied(now))).await;
@@ -109,20 +110,20 @@ async fn commit(view: &MeshView, update: Update, is_applied: impl Fn(&MeshState)
 }
 
 /// Refuses an expert setting for a dense model, with `instead` as a hint.
-pub(super) fn check_has_experts(view: &MeshView, instead: &str) -> Result<(), String> {
+pub(super) fn check_has_experts(view: &MeshView, instead: &str) -> anyhow::Result<()> {
     match view.plan_facts().model.is_some_and(|model| model.sizes.is_dense()) {
-        true => Err(format!("this setting is for experts, and the model is dense: {instead}")),
+        true => Err(anyhow!("this setting is for experts, and the model is dense: {instead}")),
         false => Ok(()),
     }
 }
 
 /// Refuses a change of the precision settings while the assignment is frozen, because it could not take effect.
-pub(super) fn check_not_frozen(view: &MeshView, bounds: Bounds, preference: Preference) -> Result<(), String> {
+pub(super) fn check_not_frozen(view: &MeshView, bounds: Bounds, preference: Preference) -> anyhow::Result<()> {
     let state = view.mesh();
     if view.mesh().precision().frozen.is_some()
         && (state.precision().bounds, state.precision().preference) != (bounds, preference)
     {
-        return Err("the precision assignment is frozen; run `coel model precision --unfreeze` first".into());
+        bail!("the precision assignment is frozen; run `coel model precision --unfreeze` first");
     }
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Shows and sets a model's chat template. A custom template is an extra file, so the model id does not change.
 
+use anyhow::{Context, anyhow};
 use coel_adapters::ChatFormat;
 use coel_model::internal::{USER_TEMPLATE, template_source, with_chat_format};
 use coel_store::{ModelDetails, ModelId, Update};
@@ -29,25 +30,25 @@ pub(super) async fn handle(
     registry: &ModelRegistry,
     id: ModelId,
     source: Option<String>,
-) -> Result<ModelTemplate, String> {
+) -> anyhow::Result<ModelTemplate> {
     let state = view.mesh();
-    let model = state.registration(id).ok_or("the model has been removed")?;
+    let model = state.registration(id).context("the model has been removed")?;
     let sources = view.blob_sources(&state, id, None);
-    let mut meta = registry.obtain(id, model, &sources).await.map_err(|error| error.to_string())?;
+    let mut meta = registry.obtain(id, model, &sources).await?;
     if let Some(source) = source {
         if !source.is_empty() {
             let text = meta.text.clone();
             let format = ChatFormat::new(source.clone());
             let checked = run_blocking(move || with_chat_format(&text, &format)).await;
-            checked.map_err(|why| format!("the chat template cannot be used: {why}"))?;
+            checked.map_err(|why| anyhow!("the chat template cannot be used: {why}"))?;
         }
         let mut details = ModelDetails::default();
         details.files.clone_from(&state.record(id).details.files);
         details.files.insert(USER_TEMPLATE.into(), source);
         let update = Update::RegisterModel { id, model: model.clone(), details };
-        view.update_for_person(update).await.map_err(|error| error.describe(view))?;
+        view.update_for_person(update).await.map_err(|error| anyhow!(error.describe(view)))?;
         view.until_applied_everywhere().await;
-        meta = registry.obtain(id, model, &sources).await.map_err(|error| error.to_string())?;
+        meta = registry.obtain(id, model, &sources).await?;
     }
     let (template, custom) =
         template_source(&meta.text.chat).map_or((None, false), |(text, custom)| (Some(text.into()), custom));

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::anyhow;
 use coel_store::{BlobEntry, BlobError, BlobHasher, BlobId, Blobs, CHUNK_BYTES, Slice};
 
 use super::stock::Stock;
@@ -31,7 +32,7 @@ enum BlobRole<'a> {
 ///
 /// # Errors
 /// The index cannot be read.
-pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> Result<Report, String> {
+pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> anyhow::Result<Report> {
     let stock = stocks.any();
     let looking = stocks.clone();
     let (held, others, ranges, adapters) = run_blocking(move || {
@@ -48,7 +49,7 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> Result
             uses.extend(part.blobs.iter().map(|(slice, blob)| (blob.id, (stock, BlobRole::Part(part, *slice, blob)))));
         }
     }
-    let mut held = held.map_err(|error| error.to_string())?;
+    let mut held = held?;
     held.retain(|(id, _)| uses.contains_key(id) || !others.has(id));
     let mut done = 0;
     let total = held.iter().map(|(_, bytes)| bytes).sum();
@@ -93,7 +94,7 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> Result
                         Some((stock, BlobRole::Manifest)) => replace_other(stock, id).await,
                         None => match others.unknown {
                             Some(model) => {
-                                Err(format!("it may belong to the model {model}, whose manifest is missing"))
+                                Err(anyhow!("it may belong to the model {model}, whose manifest is missing"))
                             }
                             None => replace_other(stock, id).await,
                         },
@@ -101,7 +102,7 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> Result
                     match repaired {
                         Ok(()) => talk.did(step(Did::Repaired)).await,
                         Err(why) => {
-                            first.get_or_insert(why.clone());
+                            first.get_or_insert_with(|| why.to_string());
                             talk.did(step(Did::Failed).because(why)).await;
                         }
                     }
@@ -186,15 +187,15 @@ async fn drop_range(stock: &Stock, id: BlobId) -> bool {
 }
 
 /// Replaces a damaged blob of the model.
-async fn replace(stock: &Stock, part: &ModelPart<'_>, slice: Slice, entry: &BlobEntry) -> Result<(), String> {
+async fn replace(stock: &Stock, part: &ModelPart<'_>, slice: Slice, entry: &BlobEntry) -> anyhow::Result<()> {
     if let Some(running) = &stock.running {
         // This discards the damaged blob and records that the node needs a good copy.
         let held = running.fetcher.held(&part.name.to_string(), entry, Blobs::verify).await;
-        return match held.map_err(|error| error.to_string())? {
+        return match held? {
             Some(()) => Ok(()),
             None => {
                 let from = running.sources(stock, FetchFrom::Anyone)?;
-                running.bring(stock, part, &[(slice, entry)], &from).await.map_err(|error| error.to_string())
+                Ok(running.bring(stock, part, &[(slice, entry)], &from).await?)
             }
         };
     }
@@ -208,17 +209,17 @@ async fn replace(stock: &Stock, part: &ModelPart<'_>, slice: Slice, entry: &Blob
 }
 
 /// Replaces a damaged blob of an adapter.
-async fn replace_adapter(stock: &Stock, id: BlobId, bytes: u64) -> Result<(), String> {
+async fn replace_adapter(stock: &Stock, id: BlobId, bytes: u64) -> anyhow::Result<()> {
     let running = stock.running.as_ref().ok_or_else(|| needs_peers(stock))?;
-    running.loaded.adapters().registry().map_err(|error| error.to_string())?.repair(id, bytes).await
+    running.loaded.adapters().registry()?.repair(id, bytes).await.map_err(anyhow::Error::msg)
 }
 
-fn needs_peers(stock: &Stock) -> String {
-    format!("start the node and repair again: its peers may have it (`coel up --data {}`)", stock.data.display())
+fn needs_peers(stock: &Stock) -> anyhow::Error {
+    anyhow!("start the node and repair again: its peers may have it (`coel up --data {}`)", stock.data.display())
 }
 
 /// Replaces a damaged manifest, or deletes a damaged blob that does not belong to the model.
-async fn replace_other(stock: &Stock, id: BlobId) -> Result<(), String> {
+async fn replace_other(stock: &Stock, id: BlobId) -> anyhow::Result<()> {
     let blobs = stock.blobs.clone();
     let manifest = stock.manifests().remove(&id);
     let replaced = run_blocking(move || {
@@ -228,5 +229,5 @@ async fn replace_other(stock: &Stock, id: BlobId) -> Result<(), String> {
         }
         Ok::<_, BlobError>(())
     });
-    replaced.await.map_err(|error| error.to_string())
+    Ok(replaced.await?)
 }

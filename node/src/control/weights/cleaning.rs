@@ -29,12 +29,12 @@ const BATCH_BYTES: u64 = 4 << 30;
 ///
 /// # Errors
 /// The files cannot be listed or deleted.
-pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk: &Talk) -> Result<Report, String> {
+pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk: &Talk) -> Result<Report, BlobError> {
     let stock = stocks.any();
     let judging = stocks.clone();
     // Track blob use, because an import that begins meanwhile may reuse blobs that now belong to no model.
     let _tracker = stock.blobs.track();
-    let (mut judged, notices) = run_blocking(move || judge_files(&judging)).await.map_err(|error| error.to_string())?;
+    let (mut judged, notices) = run_blocking(move || judge_files(&judging)).await?;
     offer_inventories(stocks).await;
     let census = stock.running.as_ref().map(|running| running.view.census()).unwrap_or_default();
     let worth = |file: WeightFile| census.plan.worth.get(&file.id).copied();
@@ -125,7 +125,7 @@ async fn offer_inventories(stocks: &Stocks) {
 }
 
 /// Deletes a file unless it is in use, and returns `step` with the outcome.
-pub(super) async fn delete(blobs: &Arc<Blobs>, one: Judged, step: Step) -> Result<Step, String> {
+pub(super) async fn delete(blobs: &Arc<Blobs>, one: Judged, step: Step) -> Result<Step, BlobError> {
     let blobs = blobs.clone();
     let id = one.file.id;
     run_blocking(move || {
@@ -139,7 +139,7 @@ pub(super) async fn delete(blobs: &Arc<Blobs>, one: Judged, step: Step) -> Resul
                 Err(BlobError::Busy { .. }) => {
                     "it is being downloaded, or another node is deleting its copy and relies on this one"
                 }
-                Err(error) => return Err(error.to_string()),
+                Err(error) => return Err(error),
             }
         };
         Ok(Step { did: Did::Kept, ..step }.because(why))

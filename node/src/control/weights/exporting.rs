@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, anyhow, bail};
 use coel_model::internal::encoder::vision::TowerConfig;
 use coel_model::internal::export_assembly;
 use coel_model::tools::assembly::{Assembly, INDEX, expected, expected_like, pieces};
@@ -46,22 +47,40 @@ const TEMPORARY: &str = ".tmp";
 /// Time to wait for the folder's lock. A cancelled export may still be syncing one file.
 const FOLDER_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// An output folder that cannot take the export.
+#[derive(Debug, thiserror::Error)]
+enum FolderError {
+    /// The inner error names its path.
+    #[error("{0}; {advice}", advice = remedy(.0))]
+    Io(io::Error),
+    #[error("{} contains other files ({name}); choose a new folder, or an empty one", .dir.display())]
+    Occupied { dir: PathBuf, name: String },
+    #[error("another export is writing to {}; wait until it is done, or name another folder", .dir.display())]
+    Locked { dir: PathBuf },
+    #[error(
+        "{} has {free} free, and the checkpoint needs {missing} more; free some space there, or choose a folder on a \
+         larger disk",
+        .dir.display()
+    )]
+    Full { dir: PathBuf, free: Size, missing: Size },
+}
+
 /// Writes the checkpoint to `dir`, in weight files of at most `shard_bytes` bytes of tensors.
 ///
 /// # Errors
 /// Weights are missing, or the folder cannot be written. Repeating the export resumes it.
-pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) -> Result<Report, String> {
+pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) -> anyhow::Result<Report> {
     // For a ladder, export the rung of the registered file, because the configuration describes that one.
     let stock = &Stock { manifest: stock.stored_manifest()?, ..stock.clone() };
     let folder = dir.to_owned();
     // Check the folder before anything is fetched.
-    run_blocking(move || target::check_folder(&folder)).await.map_err(|error| with_remedy(&error))?;
+    run_blocking(move || target::check_folder(&folder)).await.map_err(FolderError::Io)?;
     if stock.is_encoder() {
         return Box::pin(export_embedder(stock, dir, talk)).await;
     }
     let mut files = metadata_files(stock).await?;
-    let (_, config) = files.iter().find(|(name, _)| name == "config.json").ok_or("the model has no config.json")?;
-    let spec = ModelSpec::from_bytes(config).map_err(|error| error.to_string())?;
+    let (_, config) = files.iter().find(|(name, _)| name == "config.json").context("the model has no config.json")?;
+    let spec = ModelSpec::from_bytes(config)?;
     let all = ModelPart::all(&stock.manifest);
     let weights: Vec<_> = all.iter().filter(|part| !matches!(part.name, PartName::File(_))).collect();
     if stock.running.is_none() {
@@ -128,9 +147,9 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
 }
 
 /// Writes the original files of an embedding model or a reranker.
-async fn export_embedder(stock: &Stock, dir: &Path, talk: &Talk) -> Result<Report, String> {
+async fn export_embedder(stock: &Stock, dir: &Path, talk: &Talk) -> anyhow::Result<Report> {
     let originals = Originals::obtain(stock, &[]).await;
-    let originals = originals.map_err(|why| format!("cannot export this embedding model's files: {why}"))?;
+    let originals = originals.map_err(|why| anyhow!("cannot export this embedding model's files: {why}"))?;
     let mut assembly = Assembly { files: Vec::new(), runs: Vec::new(), index: None };
     originals.extend(&mut assembly, &[]);
     let folder = dir.to_owned();
@@ -139,7 +158,7 @@ async fn export_embedder(stock: &Stock, dir: &Path, talk: &Talk) -> Result<Repor
     let parts = ModelPart::all(&originals.stock.manifest);
     let sources: Vec<_> = parts.iter().map(|part| (&originals.stock, part)).collect();
     if !write_weights(&sources, &target, talk).await? {
-        return Err("the weights changed while they were read; export again".into());
+        bail!("the weights changed while they were read; export again");
     }
     run_blocking(move || target.finish(&[])).await?;
     let fault = originals.verify(dir).await;
@@ -154,7 +173,7 @@ struct Tower {
 }
 
 /// The model's tower, which is fetched if necessary. The error is the reason that it cannot be exported.
-async fn obtain_tower(model: &Stock, model_config: &[u8]) -> Result<Option<Tower>, String> {
+async fn obtain_tower(model: &Stock, model_config: &[u8]) -> anyhow::Result<Option<Tower>> {
     let entry = if model.state.registration(model.model).is_some() {
         model.state.record(model.model).details.tower.clone()
     } else {
@@ -166,19 +185,19 @@ async fn obtain_tower(model: &Stock, model_config: &[u8]) -> Result<Option<Tower
     let Some(entry) = entry else {
         let settings: serde_json::Value = serde_json::from_slice(model_config).unwrap_or_default();
         let unknown = "this node has no record of it, so keep the original files for images";
-        return if settings["vision_config"].is_object() { Err(unknown.into()) } else { Ok(None) };
+        return if settings["vision_config"].is_object() { Err(anyhow!(unknown)) } else { Ok(None) };
     };
     let stock = model.tower().unwrap_or_else(|| Stock { manifest: Arc::new(entry.manifest()), ..model.clone() });
     if entry.is_gguf {
-        return Err("a Hugging Face checkpoint cannot hold a GGUF tower, so keep the original files for images".into());
+        bail!("a Hugging Face checkpoint cannot hold a GGUF tower, so keep the original files for images");
     }
-    let config = TowerConfig::from_json(&entry.config)?;
-    let part = ModelPart::all(&stock.manifest).pop().ok_or("the manifest is inconsistent")?;
+    let config = TowerConfig::from_json(&entry.config).map_err(anyhow::Error::msg)?;
+    let part = ModelPart::all(&stock.manifest).pop().context("the manifest is inconsistent")?;
     if stock.running.is_some() {
         fetch(&stock, &part).await?;
     }
     let missing = "it is missing or damaged here; start the node and export to a new folder";
-    let header = header(&stock, &part).await?.ok_or(missing)?;
+    let header = header(&stock, &part).await?.context(missing)?;
     Ok(Some(Tower { stock: stock.clone(), config, header }))
 }
 
@@ -188,27 +207,27 @@ fn exported(stock: &Stock) -> Precision {
 }
 
 /// Reads the model's metadata files, with `config.json` last.
-async fn metadata_files(stock: &Stock) -> Result<Vec<(String, Vec<u8>)>, String> {
+async fn metadata_files(stock: &Stock) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     let mut files = Vec::new();
     for file in &stock.manifest.files {
         let bytes = match &stock.running {
             Some(running) => {
                 let sources = running.view.blob_sources(&stock.state, stock.model, None);
                 let read = running.fetcher.obtain(&file.name, &file.blob, &sources).await;
-                read.map_err(|error| error.to_string())?
+                read?
             }
             None => {
                 let blobs = stock.blobs.clone();
                 let entry = file.blob.clone();
                 let read = run_blocking(move || blobs.read_verified(&entry)).await;
-                read.map_err(|error| format!("{}: {error}", file.name))?
+                read.map_err(|error| anyhow!("{}: {error}", file.name))?
             }
         };
         files.push((file.name.clone(), bytes));
     }
     let extra = match &stock.running {
         Some(running) => running.view.mesh().record(stock.model).details.files.clone(),
-        None => held_extra_files(&stock.data, stock.model)?,
+        None => held_extra_files(&stock.data, stock.model).map_err(anyhow::Error::msg)?,
     };
     files.extend(extra.into_iter().filter(|(name, _)| is_extra(name)).map(|(name, text)| (name, text.into_bytes())));
     files.sort_by_key(|(name, _)| name == "config.json");
@@ -216,13 +235,13 @@ async fn metadata_files(stock: &Stock) -> Result<Vec<(String, Vec<u8>)>, String>
 }
 
 /// Fails if a stopped node lacks any exact weights.
-fn check_complete(stock: &Stock, weights: &[&ModelPart<'_>]) -> Result<(), String> {
+fn check_complete(stock: &Stock, weights: &[&ModelPart<'_>]) -> anyhow::Result<()> {
     let missing = weights.iter().map(|part| part.exact()).filter(|exact| !stock.blobs.has(&exact.id));
     let (count, bytes) = missing.fold((0, 0), |(count, bytes), exact| (count + 1, bytes + exact.bytes));
     if count == 0 {
         return Ok(());
     }
-    Err(format!(
+    Err(anyhow!(
         "{count} of {} parts ({}) are not stored here at {} precision; start the node and export again: it \
          fetches them from its peers (`coel up --data {}`)",
         weights.len(),
@@ -269,7 +288,7 @@ async fn headers(
     spec: &ModelSpec,
     weights: &[&ModelPart<'_>],
     types: &mut Types,
-) -> Result<Vec<Part>, String> {
+) -> anyhow::Result<Vec<Part>> {
     let mut parts: Vec<Option<Part>> = Vec::new();
     for part in weights {
         parts.push(header(stock, part).await?);
@@ -277,8 +296,8 @@ async fn headers(
     parts.iter().flatten().for_each(|part| types.learn(part));
     let mut specs: BTreeMap<PartKind, _> = part_kinds(spec).into_iter().collect();
     for (found, part) in parts.iter_mut().zip(weights).filter(|(found, _)| found.is_none()) {
-        let (kind, _) = stock.slices(&part.name).ok_or("the manifest is inconsistent")?;
-        let specs = specs.remove(&kind).ok_or_else(|| format!("config.json does not describe part {}", part.name))?;
+        let (kind, _) = stock.slices(&part.name).context("the manifest is inconsistent")?;
+        let specs = specs.remove(&kind).with_context(|| format!("config.json does not describe part {}", part.name))?;
         let bytes = part.exact().bytes;
         *found = match kind {
             _ if spec.quantization().is_none() => expected(kind, specs, bytes, |name| types.of(name)),
@@ -291,12 +310,12 @@ async fn headers(
             found.iter().for_each(|part| types.learn(part));
         }
     }
-    parts.into_iter().collect::<Option<_>>().ok_or_else(|| "weights vanished while they were read; export again".into())
+    parts.into_iter().collect::<Option<_>>().context("weights vanished while they were read; export again")
 }
 
 /// Reads the tensor header of a part's exact blob, if that is local.
-async fn header(stock: &Stock, part: &ModelPart<'_>) -> Result<Option<Part>, String> {
-    let (kind, _) = stock.slices(&part.name).ok_or("the manifest is inconsistent")?;
+async fn header(stock: &Stock, part: &ModelPart<'_>) -> anyhow::Result<Option<Part>> {
+    let (kind, _) = stock.slices(&part.name).context("the manifest is inconsistent")?;
     let blobs = stock.blobs.clone();
     let entry = part.exact().clone();
     let read = run_blocking(move || {
@@ -308,22 +327,21 @@ async fn header(stock: &Stock, part: &ModelPart<'_>) -> Result<Option<Part>, Str
 }
 
 /// Like [`fetch`], for a part without which the export fails.
-async fn get(stock: &Stock, part: &ModelPart<'_>) -> Result<(), String> {
+async fn get(stock: &Stock, part: &ModelPart<'_>) -> anyhow::Result<()> {
     stock.running()?;
-    fetch(stock, part).await.map_err(|why| format!("{why}. Progress is saved; run the same export again to resume"))
+    fetch(stock, part).await.map_err(|why| anyhow!("{why}. Progress is saved; run the same export again to resume"))
 }
 
 /// Fetches a part's exact weights.
-async fn fetch(stock: &Stock, part: &ModelPart<'_>) -> Result<(), String> {
+async fn fetch(stock: &Stock, part: &ModelPart<'_>) -> anyhow::Result<()> {
     let running = stock.running()?;
     // A damaged blob is discarded first.
     let held = running.fetcher.held(&part.name.to_string(), part.exact(), Blobs::verify).await;
-    if held.map_err(|error| error.to_string())?.is_some() {
+    if held?.is_some() {
         return Ok(());
     }
     let from = running.sources(stock, FetchFrom::Anyone)?;
-    let got = running.bring(stock, part, &[(Slice::Exact, part.exact())], &from).await;
-    got.map_err(|error| error.to_string())
+    Ok(running.bring(stock, part, &[(Slice::Exact, part.exact())], &from).await?)
 }
 
 /// The outcome of writing one part.
@@ -340,7 +358,7 @@ async fn write_weights(
     weights: &[(&Stock, &ModelPart<'_>)],
     target: &Arc<Target>,
     talk: &Talk,
-) -> Result<bool, String> {
+) -> anyhow::Result<bool> {
     let mut done = 0;
     let total = weights.iter().map(|(_, part)| part.exact().bytes).sum();
     for (index, &(stock, part)) in weights.iter().enumerate() {
@@ -364,7 +382,7 @@ async fn write_weights(
             let mut written = write().await?;
             if matches!(written, Written::Damaged) {
                 if stock.running.is_none() {
-                    return Err(format!("{} is damaged here; `coel weights verify --repair` replaces it", part.name));
+                    bail!("{} is damaged here; `coel weights verify --repair` replaces it", part.name);
                 }
                 get(stock, part).await?;
                 written = write().await?;
@@ -372,7 +390,7 @@ async fn write_weights(
             match written {
                 Written::Whole => {}
                 Written::Mispredicted => return Ok(false),
-                Written::Damaged => return Err(format!("{} is damaged again; check this node's disk", part.name)),
+                Written::Damaged => bail!("{} is damaged again; check this node's disk", part.name),
             }
             if let Some(_alone) = borrowed {
                 let blobs = stock.blobs.clone();
@@ -416,12 +434,12 @@ impl Target {
         headers: Vec<Vec<u8>>,
         assembly: Assembly,
         describing: &[(String, Vec<u8>)],
-    ) -> Result<Arc<Self>, String> {
+    ) -> Result<Arc<Self>, FolderError> {
         let fault = |path: &Path| {
             let path = path.to_owned();
             move |error| explain(&path, &error)
         };
-        target::create_folder(dir).map_err(|error| with_remedy(&error))?;
+        target::create_folder(dir).map_err(FolderError::Io)?;
         let turn = lock_output_folder(dir)?;
         let index = assembly.index.iter().map(|index| (INDEX, index));
         let small = describing.iter().map(|(name, bytes)| (name.as_str(), bytes)).chain(index);
@@ -466,13 +484,7 @@ impl Target {
         }
         let free = free_disk_bytes(dir).unwrap_or(u64::MAX);
         if missing > free {
-            return Err(format!(
-                "{} has {} free, and the checkpoint needs {} more; free some space there, or choose a folder on a \
-                 larger disk",
-                dir.display(),
-                Size(free),
-                Size(missing)
-            ));
+            return Err(FolderError::Full { dir: dir.to_owned(), free: Size(free), missing: Size(missing) });
         }
         reclaim_space(dir, missing.saturating_add(Blobs::RESERVE_BYTES));
         let partial = files.iter().zip(&assembly.files).filter(|((_, state), _)| *state == State::Partial);
@@ -484,7 +496,7 @@ impl Target {
     }
 
     /// Whether an earlier export has written the part, which is checked against the blob's chunk hashes.
-    fn has(&self, part: usize, entry: &BlobEntry) -> Result<bool, String> {
+    fn has(&self, part: usize, entry: &BlobEntry) -> Result<bool, FolderError> {
         if self.is_fresh {
             return Ok(false);
         }
@@ -520,7 +532,7 @@ impl Target {
     }
 
     /// Copies the part's tensors from its exact blob.
-    fn write(&self, part: usize, blobs: &Blobs, entry: &BlobEntry) -> Result<Written, String> {
+    fn write(&self, part: usize, blobs: &Blobs, entry: &BlobEntry) -> Result<Written, FolderError> {
         let Ok(mut reader) = blobs.reader(entry) else { return Ok(Written::Damaged) };
         let header = &self.headers[part];
         let mut buffer = vec![0; CHUNK_BYTES];
@@ -548,7 +560,7 @@ impl Target {
     }
 
     /// Renames the weight files into place, then writes the index and the small `files` in order.
-    fn finish(&self, files: &[(String, Vec<u8>)]) -> Result<(), String> {
+    fn finish(&self, files: &[(String, Vec<u8>)]) -> Result<(), FolderError> {
         let files_of = self.files.iter().zip(&self.assembly.files).enumerate();
         for (index, ((file, _), of)) in files_of.filter(|(_, ((_, state), _))| *state == State::Partial) {
             let partial = self.dir.join(format!("{}{PARTIAL}", of.name));
@@ -565,33 +577,28 @@ impl Target {
         Ok(())
     }
 
-    fn explain(&self, file: usize, error: &io::Error) -> String {
+    fn explain(&self, file: usize, error: &io::Error) -> FolderError {
         explain(&self.dir.join(&self.assembly.files[file].name), error)
     }
 }
 
 /// Locks the folder. Waits for a cancelled export that is still finishing a write.
-fn lock_output_folder(dir: &Path) -> Result<File, String> {
+fn lock_output_folder(dir: &Path) -> Result<File, FolderError> {
     let since = Instant::now();
     let folder = folder_lock(dir).map_err(|error| explain(dir, &error))?;
     loop {
         match folder.try_lock() {
             Ok(()) => return Ok(folder),
             Err(TryLockError::WouldBlock) if since.elapsed() < FOLDER_LOCK_TIMEOUT => sleep(Duration::from_millis(50)),
-            Err(TryLockError::WouldBlock) => {
-                let dir = dir.display();
-                return Err(format!(
-                    "another export is writing to {dir}; wait until it is done, or name another folder"
-                ));
-            }
+            Err(TryLockError::WouldBlock) => return Err(FolderError::Locked { dir: dir.to_owned() }),
             // Some network shares do not support locks.
             Err(TryLockError::Error(_)) => return Ok(folder),
         }
     }
 }
 
-fn occupied(dir: &Path, name: &str) -> String {
-    format!("{} contains other files ({name}); choose a new folder, or an empty one", dir.display())
+fn occupied(dir: &Path, name: &str) -> FolderError {
+    FolderError::Occupied { dir: dir.to_owned(), name: name.to_owned() }
 }
 
 fn has_content(path: &Path, bytes: &[u8]) -> bool {
@@ -605,21 +612,19 @@ fn is_own(found: &str, own: &BTreeSet<&str>) -> bool {
     own.contains(name)
 }
 
-/// Formats a write error with its remedy.
-fn explain(path: &Path, error: &io::Error) -> String {
-    with_remedy(&io::Error::new(error.kind(), input::fault::explain(path, error)))
+/// Adds the path to a write error.
+fn explain(path: &Path, error: &io::Error) -> FolderError {
+    FolderError::Io(io::Error::new(error.kind(), input::fault::explain(path, error)))
 }
 
-/// Appends a remedy to an error that names its path.
-fn with_remedy(error: &io::Error) -> String {
-    let remedy = match error.kind() {
+fn remedy(error: &io::Error) -> &'static str {
+    match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "free some space there and export again to resume",
         io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
             "name a folder that the node's user may write, or change its permissions"
         }
         _ => "check the folder and export again to resume",
-    };
-    format!("{error}; {remedy}")
+    }
 }
 
 #[cfg(test)]
@@ -646,12 +651,12 @@ mod tests {
         sleep(Duration::from_millis(200));
         ended.send(()).unwrap();
         drop(first);
-        assert_eq!(second.join().unwrap(), Ok(true));
+        assert!(second.join().unwrap().unwrap());
     }
 
     #[test]
     fn disk_errors_include_a_remedy() {
-        let said = |kind: io::ErrorKind| explain(Path::new("/mnt/x"), &kind.into());
+        let said = |kind: io::ErrorKind| explain(Path::new("/mnt/x"), &kind.into()).to_string();
         assert!(said(io::ErrorKind::StorageFull).contains("free some space"));
         assert!(said(io::ErrorKind::PermissionDenied).contains("may write"));
         assert!(said(io::ErrorKind::ReadOnlyFilesystem).starts_with("/mnt/x: "));

@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use coel_store::{BlobId, Blobs, Command, ExpertId, Precision, Preference, Slice, free_disk_bytes};
+use anyhow::{anyhow, bail};
+use coel_store::{BlobError, BlobId, Blobs, Command, ExpertId, Precision, Preference, Slice, free_disk_bytes};
 use futures::stream::{self, StreamExt};
 use tokio::time::interval;
 
@@ -24,6 +25,21 @@ use coel_transfer::fetch::FETCHES_MAX;
 /// Interval between progress reports.
 const TICK: Duration = Duration::from_millis(250);
 
+/// Weights that do not fit the disk.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum NoRoom {
+    #[error(
+        "these weights need {needed} more on the disk, and {room} are left of the node's budget; free some space with \
+         `coel weights gc`, raise --disk, or fetch less"
+    )]
+    Budget { needed: Size, room: Size },
+    #[error(
+        "these weights need {needed} more on the disk, and {free} are free there; free some space, for example with \
+         `coel weights gc`, or fetch less"
+    )]
+    Disk { needed: Size, free: Size },
+}
+
 /// Fetches the chosen parts.
 ///
 /// # Errors
@@ -34,7 +50,7 @@ pub(super) async fn fetch(
     chosen: &[(ModelPart<'_>, Precision)],
     from: FetchFrom,
     talk: &Talk,
-) -> Result<Report, String> {
+) -> anyhow::Result<Report> {
     let running = stock.running()?;
     let unasked = stock.source().filter(|_| matches!(from, FetchFrom::Peers));
     let from = running.sources(stock, from)?;
@@ -92,7 +108,7 @@ pub(super) async fn fetch(
 }
 
 /// Adds the model's tower to a successful fetch of the whole model, which gave `report`.
-pub(super) async fn fetch_tower(stock: &Stock, from: FetchFrom, report: Report, talk: &Talk) -> Result<Report, String> {
+pub(super) async fn fetch_tower(stock: &Stock, from: FetchFrom, report: Report, talk: &Talk) -> anyhow::Result<Report> {
     let Some(tower) = stock.tower().filter(|_| report.fault.is_none()) else { return Ok(report) };
     let chosen = Vec::from_iter(ModelPart::all(&tower.manifest).into_iter().map(|part| (part, Precision::Exact)));
     Box::pin(fetch(&tower, &Shares::default(), &chosen, from, talk)).await
@@ -122,7 +138,7 @@ async fn download_pending(
     chosen: &[(ModelPart<'_>, Precision)],
     from: &Sources,
     talk: &Talk,
-) -> Result<BTreeSet<PartName>, String> {
+) -> anyhow::Result<BTreeSet<PartName>> {
     let running = stock.running()?;
     let mut names = BTreeSet::new();
     let mut ranges = Vec::new();
@@ -143,7 +159,7 @@ async fn download_pending(
     loop {
         tokio::select! {
             recorded = &mut recording => {
-                let resume = |error| format!("{error}. Progress is saved; run the same command again to resume");
+                let resume = |error| anyhow!("{error}. Progress is saved; run the same command again to resume");
                 return recorded.map(|_| names).map_err(resume);
             }
             _ = tick.tick() => talk.progress("downloading", total.min(hosting.cloud.bytes_read() - before), total),
@@ -173,7 +189,7 @@ pub async fn prefer(
     stock: &Stock,
     chosen: &[(ModelPart<'_>, Precision)],
     precision: Precision,
-) -> Result<Option<String>, String> {
+) -> anyhow::Result<Option<String>> {
     let view = &stock.running()?.view;
     let state = view.mesh();
     let Some(placement) = state.placement_of(stock.model) else {
@@ -213,7 +229,7 @@ pub async fn prefer(
     let proposed = view.propose(Command::Prefer { experts, precision }).await;
     let precision = rungs.name(precision);
     proposed.map_err(|error| {
-        format!("everything is on the disk, but the mesh does not serve it at {precision}: {error}")
+        anyhow!("everything is on the disk, but the mesh does not serve it at {precision}: {error}")
     })?;
     Ok(Some(format!(
         "the mesh frees memory to serve {count} of these experts at {precision}, in preference to other experts; \
@@ -222,13 +238,13 @@ pub async fn prefer(
 }
 
 /// Additional disk space for the chosen parts, after counting partial downloads.
-async fn needed_bytes(stock: &Stock, chosen: &[(ModelPart<'_>, Precision)]) -> Result<u64, String> {
+async fn needed_bytes(stock: &Stock, chosen: &[(ModelPart<'_>, Precision)]) -> Result<u64, BlobError> {
     let wanted = chosen.iter().flat_map(|(part, precision)| part.at(*precision));
     let wanted: Vec<_> = wanted.map(|(_, blob)| (blob.id, blob.bytes)).collect();
     let blobs = stock.blobs.clone();
     run_blocking(move || {
         let missing: BTreeMap<_, _> = wanted.into_iter().filter(|(id, _)| !blobs.has(id)).collect();
-        let begun = blobs.files().map_err(|error| error.to_string())?;
+        let begun = blobs.files()?;
         let begun: u64 = begun.iter().filter(|(id, _)| missing.contains_key(id)).map(|(_, n)| n).sum();
         Ok(missing.values().sum::<u64>().saturating_sub(begun))
     })
@@ -236,17 +252,10 @@ async fn needed_bytes(stock: &Stock, chosen: &[(ModelPart<'_>, Precision)]) -> R
 }
 
 /// Checks that `needed` bytes fit the node's disk budget, if it has one, and the free space.
-fn check_room(needed: u64, budget: Option<u64>, free: u64) -> Result<(), String> {
-    let needs = |room: u64| format!("these weights need {} more on the disk, and {} ", Size(needed), Size(room));
+fn check_room(needed: u64, budget: Option<u64>, free: u64) -> Result<(), NoRoom> {
     match budget {
-        Some(room) if needed > room => Err(format!(
-            "{}are left of the node's budget; free some space with `coel weights gc`, raise --disk, or fetch less",
-            needs(room)
-        )),
-        _ if needed > free => Err(format!(
-            "{}are free there; free some space, for example with `coel weights gc`, or fetch less",
-            needs(free)
-        )),
+        Some(room) if needed > room => Err(NoRoom::Budget { needed: Size(needed), room: Size(room) }),
+        _ if needed > free => Err(NoRoom::Disk { needed: Size(needed), free: Size(free) }),
         _ => Ok(()),
     }
 }
@@ -309,7 +318,7 @@ async fn get(
     precision: Precision,
     is_first_read: bool,
     meter: &Meter<'_>,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let _claim = running.parts.claim(&part.origin(slice_of(precision)).1.id).await;
     let what = part.name.to_string();
     let mut missing = Vec::new();
@@ -318,7 +327,7 @@ async fn get(
         if entry.is_pending() {
             let why = why_pending(stock, part, slice);
             meter.did(step(Did::Failed).because(&why), entry.id).await;
-            return Err(why);
+            bail!(why);
         }
         // A damaged blob is discarded, and then counts as missing.
         let held = match running.parts.has(entry).await {
@@ -330,7 +339,7 @@ async fn get(
             Ok(None) => missing.push((slice, entry)),
             Err(error) => {
                 meter.did(step(Did::Failed).because(&error), entry.id).await;
-                return Err(error.to_string());
+                return Err(error.into());
             }
         }
     }
@@ -349,7 +358,7 @@ async fn get(
         };
         meter.did(step, entry.id).await;
     }
-    brought.map_err(|error| error.to_string())
+    Ok(brought?)
 }
 
 #[cfg(test)]
@@ -360,11 +369,11 @@ mod tests {
     fn space_error_gives_both_sizes_and_a_remedy() {
         assert_eq!(check_room(100, Some(100), 100), Ok(()));
         assert_eq!(check_room(100, None, 100), Ok(()));
-        let budget = check_room(3 << 30, Some(1 << 30), u64::MAX).unwrap_err();
+        let budget = check_room(3 << 30, Some(1 << 30), u64::MAX).unwrap_err().to_string();
         for words in ["3.0 GiB", "1.0 GiB", "--disk", "coel weights gc"] {
             assert!(budget.contains(words), "{budget}");
         }
-        let disk = check_room(3 << 30, None, 1 << 20).unwrap_err();
+        let disk = check_room(3 << 30, None, 1 << 20).unwrap_err().to_string();
         assert!(disk.contains("1.0 MiB") && !disk.contains("--disk"), "{disk}");
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::anyhow;
 use coel_store::{NodeId, Precision, Update};
 use tracing::info;
 
@@ -32,7 +33,7 @@ const FILES_PER_REPORT: usize = 64;
 /// # Errors
 /// A part cannot be copied. This is an error for a pulled model too, since its cloud source may be gone. Only a
 /// ladder's disposable ranges may be left behind.
-pub(crate) async fn hand_over(node: &CommandHandles, checks: &mut Checks, talk: &Talk) -> Result<(), String> {
+pub(crate) async fn hand_over(node: &CommandHandles, checks: &mut Checks, talk: &Talk) -> anyhow::Result<()> {
     let importer = &node.importer;
     let model = node.view.mesh().default;
     let blobs = importer.blobs.clone();
@@ -44,7 +45,7 @@ pub(crate) async fn hand_over(node: &CommandHandles, checks: &mut Checks, talk: 
         Ok(stock) => stock,
         // No live member can say which blobs are the model's.
         Err(_) if !has_manifest => return Ok(()),
-        Err(why) => return Err(why),
+        Err(why) => return Err(why.into()),
     };
     for stock in stock.tower().into_iter().chain(stock.extras()).chain([stock]) {
         hand_over_stock(node, &stock, checks, talk).await?;
@@ -52,7 +53,7 @@ pub(crate) async fn hand_over(node: &CommandHandles, checks: &mut Checks, talk: 
     Ok(())
 }
 
-async fn hand_over_stock(node: &CommandHandles, stock: &Stock, checks: &mut Checks, talk: &Talk) -> Result<(), String> {
+async fn hand_over_stock(node: &CommandHandles, stock: &Stock, checks: &mut Checks, talk: &Talk) -> anyhow::Result<()> {
     let importer = &node.importer;
     check_hashed(stock)?;
     stock.rehash_changed().await;
@@ -79,7 +80,7 @@ async fn hand_over_stock(node: &CommandHandles, stock: &Stock, checks: &mut Chec
         confirm(&disk, checks, &ledger.judge(&files), talk).await;
         // Sync the log first. A peer that starts to leave after this entry will find these copies on its disk, and hand
         // them over in turn.
-        node.view.update(Update::Sync).await.map_err(|error| error.to_string())?;
+        node.view.update(Update::Sync).await?;
         if !ledger.claims.keys().all(|peer| node.view.is_staying(*peer)) {
             continue;
         }
@@ -93,7 +94,11 @@ async fn hand_over_stock(node: &CommandHandles, stock: &Stock, checks: &mut Chec
         if last.is_empty() && is_leaving && !optional.is_empty() {
             let ranges = last_copies(&parts, &std::mem::take(&mut optional), &elsewhere);
             if let Err(why) = spread(stock, &peers, &ranges).await {
-                info!(model = name, why, "some ranges of higher rungs were not handed over; the cloud has them");
+                info!(
+                    model = name,
+                    why = why.to_string(),
+                    "some ranges of higher rungs were not handed over; the cloud has them"
+                );
             }
             continue;
         }
@@ -106,9 +111,9 @@ async fn hand_over_stock(node: &CommandHandles, stock: &Stock, checks: &mut Chec
     let Some(best) = last.iter().map(|(_, precision)| precision).max() else { return Ok(()) };
     let rungs = stock.rung_names();
     let best = rungs.name(*best);
-    let why = fault.unwrap_or_else(|| "the other nodes did not keep their copies".into());
+    let why = fault.unwrap_or_else(|| anyhow!("the other nodes did not keep their copies"));
     let bytes = last.iter().flat_map(|(index, at)| parts[*index as usize].at(*at)).map(|(_, blob)| blob.bytes).sum();
-    Err(format!(
+    Err(anyhow!(
         "only this node has some weights of model '{name}' ({} of its {} parts, {}, up to {best} precision), and they cannot be \
          copied to another one ({why}). Free some disk there, remove the model with `coel model rm`, or give those weights up \
          by running `coel kick` for this node on another one",
@@ -137,10 +142,10 @@ async fn confirm(disk: &Disk, checks: &mut Checks, judged: &[Judged], talk: &Tal
 }
 
 /// Fails if a rung that was imported here is not fully hashed yet. Peers can only fetch ranges that have a hash.
-fn check_hashed(stock: &Stock) -> Result<(), String> {
+fn check_hashed(stock: &Stock) -> anyhow::Result<()> {
     let mut rungs = stock.ladder().into_iter().flat_map(|ladder| ladder.iter());
     match rungs.find(|(_, rung)| rung.location.is_none() && rung.pending().next().is_some()) {
-        Some((_, rung)) if rungs_path(&stock.data, stock.model).exists() => Err(format!(
+        Some((_, rung)) if rungs_path(&stock.data, stock.model).exists() => Err(anyhow!(
             "rung {} of model '{}' is not fully hashed yet, so it cannot be handed over. Try again once `coel status` no longer \
              shows that, or give the rung up by running `coel kick` for this node on another one",
             rung.name,
@@ -151,7 +156,7 @@ fn check_hashed(stock: &Stock) -> Result<(), String> {
 }
 
 /// Pushes the parts to peers, halving each batch until a peer has space for it.
-async fn spread(stock: &Stock, peers: &[NodeId], parts: &[(u32, Precision)]) -> Result<(), String> {
+async fn spread(stock: &Stock, peers: &[NodeId], parts: &[(u32, Precision)]) -> anyhow::Result<()> {
     let mut open: Vec<_> = parts.chunks(PARTS_MAX).collect();
     while let Some(some) = open.pop() {
         match give(stock, peers, some).await {
@@ -164,13 +169,14 @@ async fn spread(stock: &Stock, peers: &[NodeId], parts: &[(u32, Precision)]) -> 
 }
 
 /// Pushes all of the parts to the first peer that can take them.
-async fn give(stock: &Stock, peers: &[NodeId], parts: &[(u32, Precision)]) -> Result<(), String> {
-    let mut why = "no other node is up".to_owned();
+async fn give(stock: &Stock, peers: &[NodeId], parts: &[(u32, Precision)]) -> anyhow::Result<()> {
+    let mut why = anyhow!("no other node is up");
     let (talk, _) = Talk::new();
     for peer in peers {
         match push_parts(stock, *peer, parts, &talk).await.map(|report| report.fault) {
             Ok(None) => return Ok(()),
-            Ok(Some(fault)) | Err(fault) => why = fault,
+            Ok(Some(fault)) => why = anyhow!(fault),
+            Err(error) => why = error,
         }
     }
     Err(why)

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::bail;
 use coel_store::internal::MeshState;
 use coel_store::{BlobError, Blobs, Update};
 use futures::future::join_all;
@@ -78,7 +79,7 @@ pub(super) async fn sweep_members(view: &MeshView, dry_run: bool) -> Vec<String>
 }
 
 /// Frees this node's leftovers for another member's `gc`.
-pub(super) async fn sweep(node: &Importer, dry_run: bool, talk: &Talk) -> Result<serde_json::Value, String> {
+pub(super) async fn sweep(node: &Importer, dry_run: bool, talk: &Talk) -> anyhow::Result<serde_json::Value> {
     let view = node.view.unscoped();
     let _tracker = node.blobs.track();
     // Check before reading the log: an import that has ended by then has registered its model.
@@ -89,7 +90,7 @@ pub(super) async fn sweep(node: &Importer, dry_run: bool, talk: &Talk) -> Result
     let lacks_manifest =
         log.chat_models().any(|id| node.registry.get_with(id, log.record(id).details.attached).is_none());
     if is_stale || is_importing || lacks_manifest || node.imports.is_running() {
-        return Err(if is_stale { "it cannot sync with its peers" } else { "an import is not finished" }.into());
+        bail!(if is_stale { "it cannot sync with its peers" } else { "an import is not finished" });
     }
     run(node.data.clone(), node.blobs.clone(), log, false, false, Task::Gc { keep_bytes: 0, dry_run }, talk).await
 }
@@ -104,7 +105,7 @@ pub(super) async fn run(
     is_stale: bool,
     task: Task,
     talk: &Talk,
-) -> Result<serde_json::Value, String> {
+) -> anyhow::Result<serde_json::Value> {
     let _tracker = blobs.track();
     let store = blobs.clone();
     let found = run_blocking(move || {
@@ -113,7 +114,7 @@ pub(super) async fn run(
         let notice = if is_stale { keep_unknown(&files, &mut ledger) } else { None };
         Ok::<_, BlobError>((ledger.judge(&files), notice))
     });
-    let (judged, notice) = found.await.map_err(|error| error.to_string())?;
+    let (judged, notice) = found.await?;
     let bytes = |may_go| judged.iter().filter(|it| it.verdict.may_go() == may_go).map(|it| it.file.bytes).sum::<u64>();
     let unused = bytes(true);
     let kept = bytes(false);
@@ -122,9 +123,8 @@ pub(super) async fn run(
         false => unlisted_notice(kept),
     });
     let Task::Gc { keep_bytes, dry_run } = task else {
-        return Err(
-            Vec::from_iter([NO_MODEL.to_owned()].into_iter().chain(leftover_notice(unused)).chain(outcome)).join(". ")
-        );
+        let sentences = Vec::from_iter([NO_MODEL.to_owned()].into_iter().chain(leftover_notice(unused)).chain(outcome));
+        bail!(sentences.join(". "));
     };
     // Without a target, empty drafts go too.
     let excess = if keep_bytes == 0 { u64::MAX } else { (unused + kept).saturating_sub(keep_bytes) };
@@ -133,5 +133,5 @@ pub(super) async fn run(
             Step { did: Did::WouldDrop, part: one.file.id.to_string(), slice: None, bytes: one.file.bytes, note: None };
         talk.did(if dry_run { step } else { delete(&blobs, one, step).await? }).await;
     }
-    serde_json::to_value(Report { outcome: notice.or(outcome), ..talk.report(None) }).map_err(|error| error.to_string())
+    Ok(serde_json::to_value(Report { outcome: notice.or(outcome), ..talk.report(None) })?)
 }

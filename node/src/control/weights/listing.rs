@@ -122,7 +122,7 @@ pub(super) async fn list(
     which: Selection,
     missing: bool,
     node: Option<&str>,
-) -> Result<FullListing, String> {
+) -> anyhow::Result<FullListing> {
     let stock = stocks.any().clone();
     let node = node.map(|called| stock.member(called)).transpose()?;
     run_blocking(move || {
@@ -131,7 +131,7 @@ pub(super) async fn list(
         let count = if matches!(which, Selection::These { .. }) { 1 } else { stocks.models.len() };
         for (stock, shares) in &stocks.models[..count] {
             let rows = Rows::new(stock, shares, node);
-            let chosen = which.choose_for(&stock.manifest, &rows.own, None)?;
+            let chosen = which.choose_for(&stock.manifest, &rows.own, None).map_err(anyhow::Error::msg)?;
             let slices = chosen.iter().flat_map(|(part, _)| part.blobs.iter().map(move |(slice, _)| (part, *slice)));
             let shown = slices.filter(|(part, slice)| match (missing, node) {
                 (true, _) => rows.subject_wants(part, *slice) && !rows.subject_has(part, *slice),
@@ -143,7 +143,7 @@ pub(super) async fn list(
         let node = stock.node.map_or_else(|| stock.data.display().to_string(), |node| name(&stock, node));
         let labels = stock.state.labels().into_map();
         let single_copies = stock.running.as_ref().map(|running| SingleCopy::all(&running.view)).unwrap_or_default();
-        let files = stored_files(&stock.blobs).map_err(|error| error.to_string())?;
+        let files = stored_files(&stock.blobs)?;
         let mut ledger = stocks.ledger();
         ledger.reserved.ids.extend(stocks.restorable());
         let leftover_bytes = ledger.leftover_bytes(&files);

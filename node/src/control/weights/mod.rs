@@ -31,9 +31,11 @@ pub(crate) mod stock;
 pub(crate) mod stocks;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use anyhow::{Context, anyhow, bail};
 use coel_cloud::Location;
 use coel_store::{Blobs, Bounds, Deployment, Precision, Slice};
 use serde::{Deserialize, Serialize};
@@ -268,16 +270,13 @@ impl Talk {
 }
 
 /// Runs the task on `stock`.
-///
-/// # Errors
-/// A message with the cause and the remedy.
-pub(crate) async fn run_one(stock: &stock::Stock, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
+pub(crate) async fn run_one(stock: &stock::Stock, task: Task, talk: &Talk) -> anyhow::Result<serde_json::Value> {
     run_on(&Stocks::new(vec![Ok((stock.clone(), Deployment::default()))]).await?, task, talk).await
 }
 
 /// The weights of the model that `node` is scoped to. If the task lists, moves or deletes slices, waits until the model
 /// is sliced.
-async fn stock_for(node: &CommandHandles, task: &Task, talk: &Talk) -> Result<stock::Stock, String> {
+async fn stock_for(node: &CommandHandles, task: &Task, talk: &Talk) -> anyhow::Result<stock::Stock> {
     let (waits, is_required) = match task {
         Task::Verify { .. } | Task::Export { .. } => (false, false),
         Task::Ls { .. } | Task::Gc { .. } => (true, false),
@@ -289,10 +288,13 @@ async fn stock_for(node: &CommandHandles, task: &Task, talk: &Talk) -> Result<st
         talk.progress("waiting until the model is sliced", 0, 0);
         // A slicing error fails only a task that asks for a precision. Other tasks run, since they may find or fix its
         // cause.
-        node.view.until_sliced(model).await.or_else(|why| if is_required { Err(why) } else { Ok(()) })?;
+        let sliced = node.view.until_sliced(model).await.map_err(anyhow::Error::msg);
+        if is_required {
+            sliced?;
+        }
         node.view.until_applied_everywhere().await;
     }
-    stock::Stock::of(node).await
+    Ok(stock::Stock::of(node).await?)
 }
 
 /// Runs a task on the model named `asked`. Without a name, `verify` and `gc` cover all models, and other tasks cover
@@ -303,10 +305,10 @@ pub(crate) async fn run_named(
     asked: Option<&str>,
     task: Task,
     talk: &Talk,
-) -> Result<serde_json::Value, String> {
+) -> anyhow::Result<serde_json::Value> {
     let done = run_here(node, deployments, asked, task.clone(), talk).await?;
     let (None, Task::Gc { keep_bytes: 0, dry_run }) = (asked, task) else { return Ok(done) };
-    let mut report: Report = serde_json::from_value(done).map_err(|error| error.to_string())?;
+    let mut report: Report = serde_json::from_value(done)?;
     let elsewhere = leftovers::sweep_members(&node.view, dry_run).await;
     report.outcome = report.outcome.into_iter().chain(elsewhere).reduce(|first, next| format!("{first}. {next}"));
     Ok(serde_json::json!(report))
@@ -318,7 +320,7 @@ async fn run_here(
     asked: Option<&str>,
     task: Task,
     talk: &Talk,
-) -> Result<serde_json::Value, String> {
+) -> anyhow::Result<serde_json::Value> {
     let is_importing = node.importer.imports.is_running() || node.view.has_unlisted_blobs();
     let is_stale = matches!(task, Task::Gc { .. }) && !leftovers::catch_up(&node.view).await;
     if asked.is_none() && deployments.all().is_empty() {
@@ -329,7 +331,7 @@ async fn run_here(
     }
     let mut stocks = Vec::new();
     let chosen = match asked {
-        Some(_) => vec![deployments.find(asked)?],
+        Some(_) => vec![deployments.find(asked).map_err(anyhow::Error::msg)?],
         None if task.covers_disk() => deployments.all(),
         None if node.view.mesh().default.is_none() => deployments.all().into_iter().take(1).collect(),
         None => vec![deployments.default()],
@@ -358,16 +360,16 @@ pub(crate) async fn run_stopped(
     model: Option<&str>,
     task: Task,
     talk: &Talk,
-) -> Result<serde_json::Value, String> {
+) -> anyhow::Result<serde_json::Value> {
     let wanted = model.map_or(if task.covers_disk() { Wanted::All } else { Wanted::Default }, Wanted::Named);
-    let in_folder = |why: &str| format!("{}: {why}", data.display());
+    let in_folder = |why: &dyn Display| anyhow!("{}: {why}", data.display());
     let (log, node) = stocks::read_log(folder).await;
     // The other members may have registered a model since this node stopped.
     let has_peers = log.members.len() > 1 && node.is_some_and(|node| log.members.contains_key(&node));
     let is_stale = has_peers && matches!(task, Task::Gc { .. });
     let Some(mut stocks) = Stocks::with_log(folder, log, node, wanted).await? else {
-        let folder = model.is_none().then(|| folder.to_owned()).ok_or_else(|| in_folder(stock::NO_MODEL))?;
-        let blobs = run_blocking(move || Blobs::open(folder)).await.map_err(|error| error.to_string())?;
+        let folder = model.is_none().then(|| folder.to_owned()).ok_or_else(|| in_folder(&stock::NO_MODEL))?;
+        let blobs = run_blocking(move || Blobs::open(folder)).await?;
         return leftovers::run(data.into(), blobs.into(), Default::default(), false, is_stale, task, talk)
             .await
             .map_err(|why| in_folder(&why));
@@ -377,7 +379,7 @@ pub(crate) async fn run_stopped(
     run_on(&stocks, task, talk).await
 }
 
-async fn run_on(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
+async fn run_on(stocks: &Stocks, task: Task, talk: &Talk) -> anyhow::Result<serde_json::Value> {
     let removals = stocks.models.iter().map(|(stock, _)| Box::pin(until_removed(stock)));
     tokio::select! {
         done = perform(stocks, task, talk) => done,
@@ -385,21 +387,20 @@ async fn run_on(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json::
     }
 }
 
-/// Resolves to an error message once the model is removed. That cancels the task, so it fetches nothing after the
-/// purge.
-async fn until_removed(stock: &stock::Stock) -> String {
+/// Resolves to an error once the model is removed. That cancels the task, so it fetches nothing after the purge.
+async fn until_removed(stock: &stock::Stock) -> anyhow::Error {
     if let Some(running) = &stock.running
         && running.view.watch_mesh().wait_for(|state| !state.models.contains_key(&stock.model)).await.is_ok()
     {
         let is_replaced = successor(&running.view.unscoped().mesh(), stock.model, &stock.model_name()).is_some();
         let fate = if is_replaced { "replaced by a new version" } else { "removed" };
-        return format!("the model '{}' was {fate}", stock.model_name());
+        return anyhow!("the model '{}' was {fate}", stock.model_name());
     }
     std::future::pending().await
 }
 
 /// Runs the task. For a task that does not [cover the disk](Task::covers_disk), `stocks` has exactly one model.
-async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
+async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> anyhow::Result<serde_json::Value> {
     let (stock, shares) = &stocks.models[0];
     if let Task::Fetch { precision: Some(precision), .. } | Task::Push { precision: Some(precision), .. } = task {
         precision_named(&stock.rung_names(), precision.name())?;
@@ -414,15 +415,16 @@ async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json:
     let report = match task {
         Task::Ls { which, missing, node } => {
             let listing = listing::list(stocks.clone(), which, missing, node.as_deref()).await?;
-            return serde_json::to_value(listing).map_err(|error| error.to_string());
+            return Ok(serde_json::to_value(listing)?);
         }
         Task::Fetch { which, precision, from } => {
             if let Some((meta, precision)) = stock.running.as_ref().and_then(|it| it.meta.as_ref()).zip(precision)
                 && let Err(Unmet::TooPrecise(why)) = meta.sizes.check_expert_bounds(Bounds::only(precision))
             {
-                return Err(why);
+                bail!(why);
             }
-            let chosen = which.choose_for(&stock.manifest, &shares.own(stock), precision)?;
+            let chosen =
+                which.choose_for(&stock.manifest, &shares.own(stock), precision).map_err(anyhow::Error::msg)?;
             let mut report = fetching::fetch(stock, shares, &chosen, from.clone(), talk).await?;
             if which == Selection::All {
                 report = fetching::fetch_tower(stock, from, report, talk).await?;
@@ -439,14 +441,14 @@ async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json:
     };
     let skipped = stocks.skipped.as_ref().map(|why| format!("a model was left out: {why}"));
     let report = Report { fault: report.fault.or(skipped), ..report };
-    serde_json::to_value(report).map_err(|error| error.to_string())
+    Ok(serde_json::to_value(report)?)
 }
 
 /// Parses `--precision`: a rung's type (case-insensitive), or `q4`, `q8` or `exact`.
-pub(crate) fn precision_named(rungs: &RungNames, name: &str) -> Result<Precision, String> {
-    let Some(list) = rungs.list() else { return name.parse::<Precision>().map_err(|error| error.to_string()) };
+pub(crate) fn precision_named(rungs: &RungNames, name: &str) -> anyhow::Result<Precision> {
+    let Some(list) = rungs.list() else { return Ok(name.parse::<Precision>()?) };
     let one = rungs.parse(name).ok().filter(|bounds| bounds.lowest() == bounds.highest());
-    one.map(Bounds::lowest).ok_or_else(|| format!("the model has no rung '{name}'; its rungs are {list}"))
+    one.map(Bounds::lowest).with_context(|| format!("the model has no rung '{name}'; its rungs are {list}"))
 }
 
 /// Formats a number of blobs, such as `3 slices`.

@@ -7,9 +7,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
 use coel_gossip::{Frame, FrameStream, Incoming, PeerId, Protocol};
-use coel_store::{Deployment, ModelId, NodeId, Precision, cbor};
+use coel_store::{CborError, Deployment, ModelId, NodeId, Precision, cbor};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -62,16 +63,27 @@ pub(super) struct Sweep {
     pub dry_run: bool,
 }
 
-fn encode(message: &impl Serialize) -> Result<Frame, String> {
-    let header = cbor::to_vec(message).map_err(|error| error.to_string())?;
+/// A message that cannot be written to a frame, or read from one.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum MessageError {
+    #[error(transparent)]
+    Unencodable(CborError),
+    #[error("the request is too large; specify layers instead of experts")]
+    TooLarge,
+    #[error("malformed message: {0}")]
+    Malformed(CborError),
+}
+
+fn encode(message: &impl Serialize) -> Result<Frame, MessageError> {
+    let header = cbor::to_vec(message).map_err(MessageError::Unencodable)?;
     if header.len() > FRAME_BYTES_MAX {
-        return Err("the request is too large; specify layers instead of experts".into());
+        return Err(MessageError::TooLarge);
     }
     Ok(Frame { header: header.into(), payload: Bytes::new() })
 }
 
-fn decode<T: serde::de::DeserializeOwned>(frame: &Frame) -> Result<T, String> {
-    cbor::from_slice(&frame.header, FRAME_BYTES_MAX).map_err(|error| format!("malformed message: {error}"))
+fn decode<T: serde::de::DeserializeOwned>(frame: &Frame) -> Result<T, MessageError> {
+    cbor::from_slice(&frame.header, FRAME_BYTES_MAX).map_err(MessageError::Malformed)
 }
 
 /// Has the member called `to` fetch the parts from this node.
@@ -84,7 +96,7 @@ pub(crate) async fn push_to(
     which: Selection,
     precision: Option<Precision>,
     talk: &Talk,
-) -> Result<Report, String> {
+) -> anyhow::Result<Report> {
     stock.running()?;
     let request = PushRequest {
         version: VERSION,
@@ -104,7 +116,7 @@ pub(super) async fn push_parts(
     node: NodeId,
     parts: &[(u32, Precision)],
     talk: &Talk,
-) -> Result<Report, String> {
+) -> anyhow::Result<Report> {
     let model = stock.model;
     let which = Selection::All;
     let parts = parts.to_vec();
@@ -114,13 +126,13 @@ pub(super) async fn push_parts(
     ask(stock, node, &request, talk).await
 }
 
-async fn ask(stock: &Stock, node: NodeId, request: &PushRequest, talk: &Talk) -> Result<Report, String> {
+async fn ask(stock: &Stock, node: NodeId, request: &PushRequest, talk: &Talk) -> anyhow::Result<Report> {
     let running = stock.running()?;
     if Some(node) == stock.node {
-        return Err("this node cannot push to itself; `coel weights fetch` gets weights here".into());
+        bail!("this node cannot push to itself; `coel weights fetch` gets weights here");
     }
     let peer = stock.state.members.get(&node).and_then(|member| ids::peer_id(&member.peer));
-    let peer = peer.ok_or_else(|| format!("node {node} has no address"))?;
+    let peer = peer.with_context(|| format!("node {node} has no address"))?;
     converse(&running.view, peer, &stock.name(node), request, talk).await
 }
 
@@ -131,9 +143,9 @@ pub(super) async fn converse(
     name: &str,
     request: &(impl Serialize + Sync),
     talk: &Talk,
-) -> Result<Report, String> {
+) -> anyhow::Result<Report> {
     let broken =
-        |error: &dyn std::fmt::Display| format!("{name} cannot be reached: {error}; `coel status` shows its state");
+        |error: &dyn std::fmt::Display| anyhow!("{name} cannot be reached: {error}; `coel status` shows its state");
     let mut stream = view.gossip().open(peer, PROTOCOL).await.map_err(|error| broken(&error))?;
     stream.send(&encode(request)?).await.map_err(|error| broken(&error))?;
     loop {
@@ -148,7 +160,7 @@ pub(super) async fn converse(
                 let report: Report = serde_json::from_value(report).map_err(|error| broken(&error))?;
                 return Ok(Report { fault: report.fault.map(|fault| format!("{name}: {fault}")), ..report });
             }
-            Reply::Failed(why) => return Err(format!("{name}: {why}")),
+            Reply::Failed(why) => bail!("{name}: {why}"),
         }
     }
 }
@@ -166,7 +178,7 @@ pub(crate) async fn accept(mut incoming: Incoming, node: CommandHandles, deploym
         let deployments = deployments.clone();
         tokio::spawn(async move {
             if let Err(error) = answer(stream, &node, deployments.as_ref()).await {
-                debug!(%peer, error, "a push ended early");
+                debug!(%peer, error = error.to_string(), "a push ended early");
             }
             drop(place);
         });
@@ -177,29 +189,29 @@ async fn answer(
     mut stream: FrameStream,
     node: &CommandHandles,
     deployments: Option<&Deployments>,
-) -> Result<(), String> {
-    let Some(frame) = stream.recv().await.map_err(|error| error.to_string())? else { return Ok(()) };
+) -> anyhow::Result<()> {
+    let Some(frame) = stream.recv().await? else { return Ok(()) };
     let peer = stream.peer();
     let (talk, mut heard) = Talk::new();
     // The work is cancelled as soon as a send to the other node fails.
     let work = async {
-        let from = node.view.mesh().node_of(&ids::peer_key(peer)).ok_or("the pushing node is not a member")?;
+        let from = node.view.mesh().node_of(&ids::peer_key(peer)).context("the pushing node is not a member")?;
         if let Ok(Sweep { dry_run }) = decode(&frame) {
             return leftovers::sweep(&node.importer, dry_run, &talk).await;
         }
         let request: PushRequest = decode(&frame)?;
         if request.version != VERSION {
-            return Err(format!("push protocol version {}; this node uses version {VERSION}", request.version));
+            bail!("push protocol version {}; this node uses version {VERSION}", request.version);
         }
         let scoped = deployments.and_then(|deployments| deployments.get(request.model)).map(|one| node.scoped(&one));
         let mut stock = Stock::of(scoped.as_ref().unwrap_or(node)).await?;
         if request.model != stock.model {
-            return Err(format!("this node does not know the model {} yet", request.model));
+            bail!("this node does not know the model {} yet", request.model);
         }
         if request.is_extra {
-            stock = stock.extras().ok_or("this node does not know the model's frame or MTP layer yet")?;
+            stock = stock.extras().context("this node does not know the model's frame or MTP layer yet")?;
         } else if request.is_encoder && !stock.is_encoder() {
-            stock = stock.tower().ok_or("this node does not know the model's vision tower yet")?;
+            stock = stock.tower().context("this node does not know the model's vision tower yet")?;
         }
         let PushRequest { which, precision, parts, .. } = request;
         info!(from = %peer, "receiving weights pushed by another node");
@@ -207,8 +219,8 @@ async fn answer(
         let all = ModelPart::all(&stock.manifest);
         let listed = parts.iter().map(|(index, precision)| Some((all.get(*index as usize)?.clone(), *precision)));
         let chosen = match parts.is_empty() {
-            true => which.choose_for(&stock.manifest, &shares.own(&stock), precision)?,
-            false => listed.collect::<Option<Vec<_>>>().ok_or("the model has no such part")?,
+            true => which.choose_for(&stock.manifest, &shares.own(&stock), precision).map_err(anyhow::Error::msg)?,
+            false => listed.collect::<Option<Vec<_>>>().context("the model has no such part")?,
         };
         let fetching = async {
             let report = fetch(&stock, &shares, &chosen, FetchFrom::Node(from.to_string()), &talk).await?;
@@ -220,7 +232,7 @@ async fn answer(
             report = fetching => report?,
             why = until_removed(&stock) => return Err(why),
         };
-        serde_json::to_value(report).map_err(|error| error.to_string())
+        Ok(serde_json::to_value(report)?)
     };
     tokio::pin!(work);
     let done = loop {
@@ -232,11 +244,11 @@ async fn answer(
     while let Ok(reply) = heard.try_recv() {
         send(&mut stream, &reply).await?;
     }
-    send(&mut stream, &done.map_or_else(Reply::Failed, Reply::Done)).await
+    send(&mut stream, &Reply::of(done)).await
 }
 
-async fn send(stream: &mut FrameStream, reply: &Reply) -> Result<(), String> {
-    stream.send(&encode(reply)?).await.map_err(|error| error.to_string())
+async fn send(stream: &mut FrameStream, reply: &Reply) -> anyhow::Result<()> {
+    Ok(stream.send(&encode(reply)?).await?)
 }
 
 #[cfg(test)]
@@ -273,6 +285,6 @@ mod tests {
     fn a_list_that_does_not_fit_a_message_is_refused() {
         let experts = (0..60_000).map(|index| coel_store::ExpertId::new(0, index)).collect();
         let which = Selection::These { experts, layers: Vec::new() };
-        assert!(encode(&which).unwrap_err().contains("specify layers"));
+        assert!(encode(&which).unwrap_err().to_string().contains("specify layers"));
     }
 }

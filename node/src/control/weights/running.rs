@@ -6,6 +6,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use coel_store::internal::MeshState;
 use coel_store::{BlobEntry, BlobId, NodeId, Precision, Slice};
 use tokio::sync::mpsc;
@@ -114,7 +115,7 @@ impl Running {
     ///
     /// # Errors
     /// `from` names this node or an unknown one.
-    pub fn sources(&self, stock: &Stock, from: FetchFrom) -> Result<Sources, String> {
+    pub fn sources(&self, stock: &Stock, from: FetchFrom) -> anyhow::Result<Sources> {
         Ok(match from {
             FetchFrom::Anyone => {
                 let origin = stock.source().map(|source| (Place::ORIGIN, source.clone()));
@@ -123,7 +124,7 @@ impl Running {
             FetchFrom::Peers => Sources::new(None, None, None),
             FetchFrom::Node(called) => match stock.member(&called)? {
                 node if Some(node) == stock.node => {
-                    return Err("this node cannot fetch from itself; name another one, or none".into());
+                    bail!("this node cannot fetch from itself; name another one, or none");
                 }
                 node => Sources::new(Some(node), None, None),
             },

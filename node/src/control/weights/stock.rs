@@ -23,9 +23,23 @@ use crate::catalog::inventory::copies::Copies;
 use crate::catalog::inventory::parts::{Assigned, ModelPart, PartName, slot_of, stored_precision};
 use crate::catalog::inventory::ranges::disposable;
 use crate::catalog::inventory::share::DiskShare;
-use crate::control::commands::{CommandHandles, find_member};
+use crate::catalog::registry::RegistryError;
+use crate::control::commands::{CommandHandles, MemberError, find_member};
 use crate::deployment::hosting::HeldExperts;
 use crate::placement::Liveness;
+
+/// Something that a task needs and this node lacks.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StockError {
+    #[error("{NO_MODEL}")]
+    NoModel,
+    #[error(transparent)]
+    Registry(#[from] RegistryError),
+    #[error("the manifest of '{model}' is no longer on this node")]
+    ManifestGone { model: String },
+    #[error("no node runs on {folder}; start it with `coel up --data {folder}`", folder = .data.display())]
+    NotRunning { data: PathBuf },
+}
 
 /// The weights of one model, or of its tower, on one node. Cloning is cheap.
 #[derive(Clone)]
@@ -49,21 +63,20 @@ impl Stock {
     ///
     /// # Errors
     /// The mesh has no model, or its metadata cannot be obtained.
-    pub async fn of(node: &CommandHandles) -> Result<Self, String> {
+    pub(crate) async fn of(node: &CommandHandles) -> Result<Self, StockError> {
         let log = node.view.mesh();
-        let model = log.default.ok_or(NO_MODEL)?;
+        let model = log.default.ok_or(StockError::NoModel)?;
         let view = node.view.for_model(model);
         let importer = &node.importer;
         let state = view.mesh();
-        let registered = state.registration(model).ok_or(NO_MODEL)?;
+        let registered = state.registration(model).ok_or(StockError::NoModel)?;
         let sources = view.blob_sources(&state, model, None);
         let details = &state.record(model).details;
         details.encoder().into_iter().for_each(|entry| importer.cloud.serve_encoder(entry));
         let (manifest, meta) = match &details.embedder {
             Some(entry) => (Arc::new(entry.manifest()), None),
             None => {
-                let meta =
-                    importer.registry.obtain(model, registered, &sources).await.map_err(|error| error.to_string())?;
+                let meta = importer.registry.obtain(model, registered, &sources).await?;
                 (meta.manifest.clone(), Some(meta))
             }
         };
@@ -167,13 +180,13 @@ impl Stock {
     }
 
     /// The manifest on disk. For a ladder, it covers only the rung that the model was registered with.
-    pub(super) fn stored_manifest(&self) -> Result<Arc<Manifest>, String> {
+    pub(super) fn stored_manifest(&self) -> Result<Arc<Manifest>, StockError> {
         let stored = match &self.running {
             _ if Nesting::of(&self.manifest) == Nesting::Nested => Some(self.manifest.clone()),
             Some(running) => running.registry.registered(self.model).map(|file| file.manifest.clone()),
             None => manifest_of(self.model, None, &self.blobs, None),
         };
-        stored.ok_or_else(|| format!("the manifest of '{}' is no longer on this node", self.model_name()))
+        stored.ok_or_else(|| StockError::ManifestGone { model: self.model_name() })
     }
 
     /// The model's encoded manifests: the source manifest, which lists no slices, and the full one. A model imported by
@@ -193,9 +206,8 @@ impl Stock {
     ///
     /// # Errors
     /// The node is not running.
-    pub fn running(&self) -> Result<&Running, String> {
-        let data = self.data.display();
-        self.running.as_ref().ok_or_else(|| format!("no node runs on {data}; start it with `coel up --data {data}`"))
+    pub(crate) fn running(&self) -> Result<&Running, StockError> {
+        self.running.as_ref().ok_or_else(|| StockError::NotRunning { data: self.data.clone() })
     }
 
     /// The placement of the model.
@@ -278,7 +290,7 @@ impl Stock {
     ///
     /// # Errors
     /// No member or several members match.
-    pub fn member(&self, called: &str) -> Result<NodeId, String> {
+    pub(crate) fn member(&self, called: &str) -> Result<NodeId, MemberError> {
         find_member(&self.state, called)
     }
 

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use coel_store::internal::MeshState;
 use coel_store::internal::Recovery;
 use coel_store::{BlobId, Blobs, Deployment, Log, Manifest, ModelId, NodeId};
 use tracing::warn;
 
-use super::stock::NO_MODEL;
-use super::stock::Stock;
+use super::stock::{Stock, StockError};
 use super::{Shares, Step};
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::{OnDisk, UsedBlobs, has_weights, manifest_blobs, manifest_of, models_on_disk};
@@ -42,7 +42,7 @@ pub(crate) enum Wanted<'a> {
 impl Stocks {
     /// Collects the models that could be opened, each with its deployment in a stopped node's log. Fails if there is
     /// none.
-    pub async fn new(opened: Vec<Result<(Stock, Deployment), String>>) -> Result<Self, String> {
+    pub async fn new(opened: Vec<anyhow::Result<(Stock, Deployment)>>) -> anyhow::Result<Self> {
         let mut models = Vec::new();
         let mut skipped = None;
         for stock in opened {
@@ -57,14 +57,14 @@ impl Stocks {
             }
         }
         match models.is_empty() {
-            true => Err(skipped.unwrap_or_else(|| NO_MODEL.into())),
-            false => Ok(Self { models, skipped, is_stale: false, logged: None }),
+            true => Err(skipped.unwrap_or_else(|| StockError::NoModel.into())),
+            false => Ok(Self { models, skipped: skipped.map(|why| why.to_string()), is_stale: false, logged: None }),
         }
     }
 
     /// Opens the data folder of a stopped node, whose lock the caller holds. Without a log, models are found by their
     /// manifests, and the default is the one with the most bytes on disk. `None` if there is no model.
-    pub async fn open(data: &Path, wanted: Wanted<'_>) -> Result<Option<Self>, String> {
+    pub async fn open(data: &Path, wanted: Wanted<'_>) -> anyhow::Result<Option<Self>> {
         let (log, node) = read_log(data).await;
         Self::with_log(data, log, node, wanted).await
     }
@@ -75,13 +75,13 @@ impl Stocks {
         log: Arc<MeshState>,
         node: Option<NodeId>,
         wanted: Wanted<'_>,
-    ) -> Result<Option<Self>, String> {
+    ) -> anyhow::Result<Option<Self>> {
         let folder = data.to_owned();
         let whole = log.clone();
         let opened = run_blocking(move || {
-            let blobs = Blobs::open(&folder).map_err(|error| error.to_string())?;
+            let blobs = Blobs::open(&folder)?;
             let found = models_of(&whole, &blobs);
-            Ok::<_, String>((Arc::new(blobs), found))
+            anyhow::Ok((Arc::new(blobs), found))
         });
         let (blobs, mut found) = opened.await?;
         if found.is_empty() {
@@ -263,7 +263,7 @@ fn models_of(log: &MeshState, blobs: &Blobs) -> Vec<(ModelId, Option<Arc<Manifes
 }
 
 /// Resolves `asked` as a name in the log or as an id prefix. The default is the first of `models`.
-fn named(log: &MeshState, models: &[ModelId], asked: &str) -> Result<ModelId, String> {
+fn named(log: &MeshState, models: &[ModelId], asked: &str) -> anyhow::Result<ModelId> {
     let begins = |id: ModelId| !asked.is_empty() && id.to_string().starts_with(asked);
     let is_meant = |id: &&ModelId| begins(**id) || log.record(**id).details.attached.is_some_and(|it| begins(it.id));
     let by_id: Vec<_> = models.iter().filter(is_meant).collect();
@@ -273,13 +273,13 @@ fn named(log: &MeshState, models: &[ModelId], asked: &str) -> Result<ModelId, St
         _ => {
             let name = |id: &ModelId| log.registration(*id).map_or_else(|| id.to_string(), |model| model.name.clone());
             let names: Vec<_> = models.iter().map(name).collect();
-            Err(format!("unknown model '{asked}'; this data folder has: {}", names.join(", ")))
+            Err(anyhow!("unknown model '{asked}'; this data folder has: {}", names.join(", ")))
         }
     }
 }
 
-fn no_manifest(id: ModelId) -> String {
-    format!(
+fn no_manifest(id: ModelId) -> anyhow::Error {
+    anyhow!(
         "the manifest of the model {id} is missing or incomplete on this node; start the node, which fetches it from \
          its peers"
     )

@@ -32,8 +32,8 @@ pub(super) enum Unavailable {
     Inconsistent,
     #[error("the part '{0}' is missing or damaged here; start the node and export again")]
     Missing(&'static str),
-    #[error("{0}")]
-    Fetch(String),
+    #[error(transparent)]
+    Fetch(anyhow::Error),
     #[error("they need {} more; free that space and export again", Size(*.0))]
     Space(u64),
 }
@@ -173,7 +173,7 @@ fn verify_file(path: &Path, published: &str) -> Option<String> {
             "{} did not match its published SHA-256, and was deleted; remove the model and pull it again",
             path.display()
         ),
-        Err(error) => explain(path, &error),
+        Err(error) => explain(path, &error).to_string(),
     })
 }
 
