@@ -9,6 +9,7 @@ use std::ffi::OsString;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
+use anyhow::bail;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgMatches, Command, Parser};
 
@@ -85,7 +86,7 @@ impl Kind {
             Self::Size | Self::Rate => is_unit && (both.parse::<Size>().is_ok() || both.parse::<Rate>().is_ok()),
             // A number after a unit starts the next component of a duration, like the `30` in `1 hour 30 min`.
             Self::Time if value.ends_with(char::is_alphabetic) && next.parse::<u64>().is_ok() => true,
-            Self::Time | Self::Whole(..) => !next.starts_with('-') && spelling::duration(&both, None).is_ok(),
+            Self::Time | Self::Whole(..) => !next.starts_with('-') && spelling::parse_duration(&both, None).is_ok(),
             Self::Ranges if next.starts_with(',') => true,
             Self::Ranges => is_item && (value.ends_with(',') || command.get_positionals().next().is_none()),
             _ => false,
@@ -94,28 +95,28 @@ impl Kind {
 }
 
 /// The value in the form that the flag's parser reads.
-fn plain(arg: &Arg, value: &str) -> Result<String, String> {
+fn plain(arg: &Arg, value: &str) -> anyhow::Result<String> {
     let word = |text: &str| match arg.get_value_delimiter() {
         Some(_) => unquote(text).split(',').map(unquote).collect::<Vec<_>>().join(","),
         None => unquote(text).to_owned(),
     };
     Ok(match Kind::of(arg) {
         Kind::Size => {
-            let size = Size::parse_limit(value).map_err(|error| error.to_string())?;
+            let size = Size::parse_limit(value)?;
             if let Ok(number @ 1024..1_048_576) = spelling::whole_number(value) {
                 note(format_args!("{} {number} is {size}; for mebibytes, write {number}MiB.", flag(arg)));
             }
             word(value)
         }
-        Kind::Whole(unit, seconds) => match spelling::duration(value, Some(unit))? {
+        Kind::Whole(unit, seconds) => match spelling::parse_duration(value, Some(unit))? {
             time if time.subsec_nanos() == 0 && time.as_secs() % seconds == 0 => (time.as_secs() / seconds).to_string(),
-            _ => return Err(format!("'{value}' is not a whole number of {unit}")),
+            _ => bail!("'{value}' is not a whole number of {unit}"),
         },
-        Kind::Tokens => spelling::tokens(value)?.to_string(),
+        Kind::Tokens => spelling::parse_tokens(value)?.to_string(),
         Kind::Percent => spelling::whole_number(unquote(value).trim_end_matches('%'))?.to_string(),
         Kind::Count => spelling::whole_number(value)?.to_string(),
         Kind::Decimal if value.parse::<f64>().is_ok() => value.to_owned(),
-        Kind::Decimal => spelling::decimal(value, "")?.to_string(),
+        Kind::Decimal => spelling::parse_decimal(value, "")?.to_string(),
         Kind::Boolean => spelling::boolean(value)?.to_string(),
         // Do not lower-case an invite, or the error message would not recognize and hide it.
         Kind::Keyword if !invite::is_in(value) => word(value).to_ascii_lowercase(),
@@ -130,7 +131,7 @@ fn flag(arg: &Arg) -> String {
 
 /// The variable's value without quotes and line endings left by an env file. `None` if it is empty, which counts as
 /// unset.
-fn from_variable(arg: &Arg, value: &str) -> Result<Option<String>, String> {
+fn from_variable(arg: &Arg, value: &str) -> anyhow::Result<Option<String>> {
     // API keys are an exception. Quotes may be part of the key, and an empty key must be rejected later, because
     // treating it as unset would turn authentication off.
     if arg.get_id() == "api_key" {
@@ -139,8 +140,8 @@ fn from_variable(arg: &Arg, value: &str) -> Result<Option<String>, String> {
     Some(unquote(value)).filter(|value| !value.is_empty()).map(|value| plain(arg, value)).transpose()
 }
 
-fn invalid(name: &str, cause: &str) -> clap::Error {
-    clap::Error::raw(ErrorKind::ValueValidation, format!("invalid value for {name}: {}\n", cell(cause)))
+fn invalid(name: &str, cause: &anyhow::Error) -> clap::Error {
+    clap::Error::raw(ErrorKind::ValueValidation, format!("invalid value for {name}: {}\n", cell(&cause.to_string())))
 }
 
 fn take_if(words: &mut VecDeque<OsString>, is_wanted: impl FnOnce(&OsString) -> bool) -> Option<OsString> {

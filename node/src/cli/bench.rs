@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
+use anyhow::Context;
 use clap::Args;
 use coel_model::kernels::cpu::bench::KernelBench;
 use coel_model::offload::meter::{DeviceStats, LayerRecall, OffloadStats};
@@ -264,13 +265,13 @@ struct Measured {
     device: Option<CpuOffloadFigures>,
 }
 
-fn tokens(text: &str) -> Result<usize, String> {
-    text.parse().ok().filter(|tokens| *tokens > 0).ok_or_else(|| "write a number of tokens, at least 1".to_owned())
+fn tokens(text: &str) -> anyhow::Result<usize> {
+    text.parse().ok().filter(|tokens| *tokens > 0).context("write a number of tokens, at least 1")
 }
 
-fn concurrent(text: &str) -> Result<usize, String> {
+fn concurrent(text: &str) -> anyhow::Result<usize> {
     let number = text.parse::<usize>().ok().filter(|number| (1..=1024).contains(number));
-    number.ok_or_else(|| "write a number from 1 to 1024".to_owned())
+    number.context("write a number from 1 to 1024")
 }
 
 impl BenchArgs {

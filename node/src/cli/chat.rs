@@ -232,7 +232,7 @@ struct Conversation {
 
 impl Conversation {
     fn attach(&mut self, path: &str) {
-        match clean(path).map_err(|error| error.to_string()).and_then(|path| images::read(&path)) {
+        match clean(path).map_err(anyhow::Error::from).and_then(|path| images::read(&path)) {
             Ok(image) => {
                 self.attached.push(image);
                 note("The image goes with your next message.");

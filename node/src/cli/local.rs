@@ -8,6 +8,7 @@ mod wire;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::Context;
 use clap::Args;
 use coel_model::internal::{DraftSetup, Speculation, open_with_mtp, threads_or_default};
 use coel_model::kernels::kv::KvPrecision;
@@ -81,11 +82,11 @@ pub struct LocalArgs {
     is_requantized: bool,
 }
 
-fn threads(text: &str) -> Result<usize, String> {
+fn threads(text: &str) -> anyhow::Result<usize> {
     text.parse()
         .ok()
         .filter(|threads| *threads <= 1024)
-        .ok_or_else(|| "write a number up to 1024; 0: one for each physical core".to_owned())
+        .context("write a number up to 1024; 0: one for each physical core")
 }
 
 impl LocalArgs {

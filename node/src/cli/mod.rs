@@ -49,6 +49,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use clap::{CommandFactory, Parser, Subcommand};
 use coel_model::weights::input::fault::without_errno;
 use coel_os::signals::{Stop, StopSignals, is_stdout_closed};
@@ -534,9 +535,11 @@ async fn until_ctrl_c<T>(work: impl Future<Output = T>) -> Option<T> {
 }
 
 /// Parses an invite's lifetime.
-fn lifetime(text: &str) -> Result<Duration, String> {
-    match spelling::duration(text, Some("s"))? {
-        time if time.as_secs() == 0 => Err("the invite's lifetime must be greater than zero seconds, e.g. 30m".into()),
+fn lifetime(text: &str) -> anyhow::Result<Duration> {
+    match spelling::parse_duration(text, Some("s"))? {
+        time if time.as_secs() == 0 => {
+            Err(anyhow!("the invite's lifetime must be greater than zero seconds, e.g. 30m"))
+        }
         time => Ok(time),
     }
 }
@@ -559,7 +562,7 @@ mod tests {
     #[test]
     fn times_are_read_with_their_unit() {
         for (text, seconds) in [("90", 90), ("90s", 90), ("30m", 1800), ("24h", 86400), ("7d", 604_800)] {
-            assert_eq!(lifetime(text), Ok(Duration::from_secs(seconds)));
+            assert_eq!(lifetime(text).unwrap(), Duration::from_secs(seconds));
         }
         for text in ["", "h", "10ms", "-1h", "99999999999999999999d"] {
             assert!(lifetime(text).is_err(), "{text}");

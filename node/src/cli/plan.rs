@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use anyhow::{anyhow, bail};
 use clap::Args;
 use coel_cloud::Location;
 use coel_model::internal::cuda_overhead_bytes;
@@ -124,16 +125,17 @@ fn one() -> u64 {
 fn count<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     spelling::parsed(from, |text| match spelling::whole_number(text)? {
         count @ ..=MACHINES_MAX => Ok(count),
-        count => Err(format!("that is {count} machines; plans are made for 1 to {MACHINES_MAX}")),
+        count => Err(anyhow!("that is {count} machines; plans are made for 1 to {MACHINES_MAX}")),
     })
 }
 
 fn ping_ms<'de, D: Deserializer<'de>>(from: D) -> Result<Option<f64>, D::Error> {
     spelling::optional(from, |text| {
-        let with_unit = |error| spelling::duration(text, None).map(|time| time.as_secs_f64() * 1e3).or(Err(error));
-        match spelling::decimal(text, "ms").or_else(with_unit)? {
+        let with_unit =
+            |error| spelling::parse_duration(text, None).map(|time| time.as_secs_f64() * 1e3).or(Err(error));
+        match spelling::parse_decimal(text, "ms").or_else(with_unit)? {
             ping_ms @ 0.0..=60e3 => Ok(ping_ms),
-            _ => Err("expected a round-trip time from 0 to 60000 milliseconds".to_owned()),
+            _ => Err(anyhow!("expected a round-trip time from 0 to 60000 milliseconds")),
         }
     })
 }
@@ -190,7 +192,7 @@ impl PlanArgs {
             cards.map(|card| card.map_or(0, |bytes| cuda_overhead_bytes(sizes.spec(), bytes))).collect();
         let settings = MachineSettings { split, scratch_bytes, ..settings };
         let planned = plan_machines(model, &sizes, &machines, trace.as_ref(), answers, &settings);
-        let (proposal, pipeline) = planned.map_err(|message| Failure { message, code: 1 })?;
+        let (proposal, pipeline) = planned.map_err(Failure::new)?;
         if self.client.output.json {
             let plan = Extended { base: proposal, extra: Stages { pipeline } };
             let plan = Extended { base: plan, extra: Rungs { rungs } };
@@ -235,17 +237,17 @@ fn show(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Resu
 }
 
 /// Reads a `--nodes` file. Returns its machines and their settings.
-fn read_nodes(file: &Path) -> Result<(Vec<Machine>, MachineSettings), String> {
-    let text = text::read_at_most(file, toml_file::BYTES_MAX).map_err(|error| error.to_string())?;
-    machines(&text).map_err(|error| format!("{}: {error}", file.display()))
+fn read_nodes(file: &Path) -> anyhow::Result<(Vec<Machine>, MachineSettings)> {
+    let text = text::read_at_most(file, toml_file::BYTES_MAX)?;
+    machines(&text).map_err(|error| anyhow!("{}: {error}", file.display()))
 }
 
-fn machines(text: &str) -> Result<(Vec<Machine>, MachineSettings), String> {
-    let Nodes { node: tables } = Document::new(text)?.deserialize()?;
+fn machines(text: &str) -> anyhow::Result<(Vec<Machine>, MachineSettings)> {
+    let Nodes { node: tables } = Document::parse(text)?.read()?;
     let count: u64 = tables.iter().map(|table| table.count).sum();
     if !(1..=MACHINES_MAX).contains(&count) {
         let limit = format!("plans are made for 1 to {MACHINES_MAX}, each a [[node]] with a name and memory");
-        return Err(format!("it describes {count} machines; {limit}"));
+        bail!("it describes {count} machines; {limit}");
     }
     let mut machines = Vec::new();
     for table in &tables {
@@ -271,8 +273,8 @@ impl NodeTable {
         self.vram.and(Some(self.vram_reads.map_or(VRAM_BYTES_S, |Rate(bytes_s)| bytes_s)))
     }
 
-    fn machine(&self) -> Result<Machine, String> {
-        let fault = |what: &str| Err(format!("node {}: {what}", self.name));
+    fn machine(&self) -> anyhow::Result<Machine> {
+        let fault = |what: &str| Err(anyhow!("node {}: {what}", self.name));
         let host_bytes = self.memory.map(|Size(bytes)| bytes);
         let vram_bytes = self.vram.map(|Size(bytes)| bytes);
         let Some(memory_bytes) = host_bytes.into_iter().chain(vram_bytes).reduce(u64::saturating_add) else {
@@ -311,7 +313,7 @@ impl NodeTable {
 mod tests {
     use super::*;
 
-    fn machines(text: &str) -> Result<Vec<Machine>, String> {
+    fn machines(text: &str) -> anyhow::Result<Vec<Machine>> {
         super::machines(text).map(|(machines, _)| machines)
     }
 
@@ -385,7 +387,7 @@ mod tests {
             ("[[node]]\nmemory = '1G'", "line 1: [[node]]: missing key `name`"),
             ("[node]\nname = 'a'", "write [[node]]"),
         ] {
-            let error = machines(wrong).unwrap_err();
+            let error = machines(wrong).unwrap_err().to_string();
             assert!(error.contains(said), "{wrong}: {error}");
         }
     }

@@ -12,11 +12,11 @@ use crate::base::ids;
 use crate::config::stored_formats;
 use crate::mesh::membership::readmission::Readmitted;
 use crate::mesh::membership::{identity, orphan};
-use crate::runtime::{self, RunError};
+use crate::runtime;
 
 /// Describes the recovery of the mesh in the data folder `data`, and applies it if `yes`.
 pub async fn recover(data: &Path, yes: bool) -> Result<(), Failure> {
-    stored_formats::check(data).map_err(RunError::Fatal)?;
+    stored_formats::check(data)?;
     // Fails if a node is running on the folder.
     let _lock = runtime::lock(data)?;
     drop_ballast(data);
@@ -28,7 +28,7 @@ pub async fn recover(data: &Path, yes: bool) -> Result<(), Failure> {
         writeln!(out, "Nothing was changed. Run it again with --yes to apply this.")?;
         return Ok(());
     }
-    stored_formats::record(data).map_err(RunError::Fatal)?;
+    stored_formats::record(data)?;
     let identity = identity::load_or_create(&data.join("identity.key"))?;
     // Clear any pending readmission, or the node would resume with the id that the former mesh gave it.
     Readmitted::done(data)?;

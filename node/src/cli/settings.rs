@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::io::Write;
 
+use anyhow::anyhow;
 use coel_store::internal::REPLICAS_MAX;
 use coel_store::{Bounds, Preference};
 use serde::Serialize;
@@ -117,11 +118,12 @@ pub struct Context {
 #[derive(Debug, Clone, Copy)]
 struct Floor(u32);
 
-fn context_floor(text: &str) -> Result<Floor, String> {
+fn context_floor(text: &str) -> anyhow::Result<Floor> {
     if text.eq_ignore_ascii_case("auto") {
         return Ok(Floor(0));
     }
-    spelling::tokens(text)?.try_into().map(Floor).map_err(|_| "no model has a context that long".into())
+    let tokens = spelling::parse_tokens(text)?;
+    u32::try_from(tokens).map(Floor).map_err(|_| anyhow!("no model has a context that long"))
 }
 
 impl Context {
@@ -183,7 +185,7 @@ async fn send(scope: Scope<'_>, request: SettingsRequest) -> Result<MeshSettings
     settings.ok_or_else(|| Failure::new("the node runs an older release without this setting; restart it to upgrade"))
 }
 
-fn replica_count(text: &str) -> Result<u8, String> {
+fn replica_count(text: &str) -> anyhow::Result<u8> {
     let count = text.parse().ok().filter(|count| (1..=REPLICAS_MAX).contains(count));
-    count.ok_or_else(|| format!("the number of replicas must be between 1 and {}", REPLICAS_MAX))
+    count.ok_or_else(|| anyhow!("the number of replicas must be between 1 and {REPLICAS_MAX}"))
 }

@@ -261,7 +261,7 @@ async fn run_offline(Scope { data, model }: Scope<'_>, task: Task, screen: &mut 
             )));
         }
     }
-    crate::config::stored_formats::check(data).map_err(RunError::Fatal)?;
+    crate::config::stored_formats::check(data)?;
     let (_lock, shadow) = match runtime::lock(data) {
         Err(RunError::Io { source, .. }) if source.kind() == ErrorKind::ReadOnlyFilesystem => {
             (None, Some(ShadowFolder::of(data)?))

@@ -1,42 +1,71 @@
 //! The value of `--device`: one device, or a list of GPUs that each run a pipeline stage.
 
 use coel_model::gpu::internal::{CPU_ONLY, HAS_BACKENDS};
-use coel_model::serve::device::Device;
+use coel_model::serve::device::{Device, DeviceError};
 use coel_store::Slot;
 
 use super::spelling;
 
+/// An invalid value of `--device`.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum BadDevices {
+    #[error("--device: {0}")]
+    Name(DeviceError),
+    #[error("--device {text}: {fault}")]
+    List { text: String, fault: ListFault },
+}
+
+/// The reason that devices cannot be used together.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ListFault {
+    #[error("a node uses at most {max} devices, not {0}", max = Slot::DEVICES_MAX)]
+    TooMany(usize),
+    #[error("{0} cannot be in a list; list GPUs by number, such as cuda:0,cuda:1")]
+    NotAGpu(Device),
+    #[error("{0} is listed twice")]
+    Repeated(Device),
+    #[error("{0} and {1} use different APIs; list only cuda:N or only vulkan:N")]
+    MixedApis(Device, Device),
+}
+
+/// `--vram` in a build without GPU backends, where no `--device` could help.
+#[derive(Debug, thiserror::Error)]
+#[error("--vram is set, but {CPU_ONLY}")]
+pub(crate) struct NoGpuBackends;
+
 /// Parses a comma-separated list of at least one device. Does not check that the devices exist.
-pub(crate) fn parse_devices(text: &str) -> Result<Vec<Device>, String> {
-    let parse = |name: &str| name.trim().parse::<Device>().map_err(|error| format!("--device: {error}"));
+pub(crate) fn parse_devices(text: &str) -> Result<Vec<Device>, BadDevices> {
+    let parse = |name: &str| name.trim().parse::<Device>().map_err(BadDevices::Name);
     let devices = text.split(',').map(parse).collect::<Result<Vec<_>, _>>()?;
-    let refuse = |why: String| Err(format!("--device {text}: {why}"));
+    check_list(&devices).map_err(|fault| BadDevices::List { text: text.to_owned(), fault })?;
+    Ok(devices)
+}
+
+fn check_list(devices: &[Device]) -> Result<(), ListFault> {
     if devices.len() > Slot::DEVICES_MAX {
-        return refuse(format!("a node uses at most {} devices, not {}", Slot::DEVICES_MAX, devices.len()));
+        return Err(ListFault::TooMany(devices.len()));
     }
-    if let [_, _, ..] = devices[..]
+    if devices.len() > 1
         && let Some(device) = devices.iter().find(|device| matches!(device, Device::Auto | Device::Cpu))
     {
-        return refuse(format!("{device} cannot be in a list; list GPUs by number, such as cuda:0,cuda:1"));
+        return Err(ListFault::NotAGpu(*device));
     }
     for (index, device) in devices.iter().enumerate() {
         if devices[..index].contains(device) {
-            return refuse(format!("{device} is listed twice"));
+            return Err(ListFault::Repeated(*device));
         }
         // CUDA and Vulkan number GPUs independently, so a mixed list could name one GPU twice and count its memory
         // twice.
         if std::mem::discriminant(device) != std::mem::discriminant(&devices[0]) {
-            let first = devices[0];
-            return refuse(format!("{first} and {device} use different APIs; list only cuda:N or only vulkan:N"));
+            return Err(ListFault::MixedApis(devices[0], *device));
         }
     }
-    Ok(devices)
+    Ok(())
 }
 
-/// Refuses `--vram` in a build without GPU backends, where no `--device` could help.
-pub(crate) fn check_vram(vram_bytes: Option<u64>) -> Result<(), String> {
+pub(crate) fn check_vram(vram_bytes: Option<u64>) -> Result<(), NoGpuBackends> {
     match vram_bytes {
-        Some(_) if !HAS_BACKENDS => Err(format!("--vram is set, but {CPU_ONLY}")),
+        Some(_) if !HAS_BACKENDS => Err(NoGpuBackends),
         _ => Ok(()),
     }
 }
@@ -76,7 +105,7 @@ mod tests {
             ("cuda:0,vulkan:1", format!("cuda:0 and {} use different APIs", Device::Vulkan(1)).as_str()),
             (&cards(Slot::DEVICES_MAX + 1), "at most 16 devices, not 17"),
         ] {
-            let error = parse_devices(text).unwrap_err();
+            let error = parse_devices(text).unwrap_err().to_string();
             assert!(error.starts_with("--device") && error.contains(cause), "{text}: {error}");
         }
     }

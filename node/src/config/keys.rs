@@ -9,7 +9,7 @@ use coel_gossip::Multiaddr;
 use coel_model::weights::input::path::clean;
 use serde::Deserializer;
 
-use super::spelling::{self, list, optional, parsed, unquote};
+use super::spelling::{self, BadValue, list, optional, parsed, unquote};
 
 pub(crate) fn from_text<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(from: D) -> Result<Option<T>, D::Error> {
     optional(from, str::parse)
@@ -21,7 +21,7 @@ pub(crate) fn keyword<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(from:
 }
 
 pub(crate) fn tokens<'de, D: Deserializer<'de>>(from: D) -> Result<Option<usize>, D::Error> {
-    optional(from, |text| spelling::tokens(text).map(|tokens| usize::try_from(tokens).unwrap_or(usize::MAX)))
+    optional(from, |text| spelling::parse_tokens(text).map(|tokens| usize::try_from(tokens).unwrap_or(usize::MAX)))
 }
 
 pub(crate) fn switch<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
@@ -52,19 +52,17 @@ pub(crate) fn addresses<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Multia
     list(from, multiaddr)
 }
 
-pub(crate) fn number(text: &str) -> Result<f32, String> {
-    text.parse().map_err(|_| format!("'{text}' is not a number; write e.g. 0.5"))
+pub(crate) fn number(text: &str) -> Result<f32, BadValue> {
+    text.parse().map_err(|_| BadValue::malformed(text, "a number", "write e.g. 0.5"))
 }
 
-pub(crate) fn socket_address(text: &str) -> Result<SocketAddr, String> {
+pub(crate) fn socket_address(text: &str) -> Result<SocketAddr, BadValue> {
     let address = text.strip_prefix("localhost:").map_or_else(|| text.to_owned(), |port| format!("127.0.0.1:{port}"));
-    address
-        .parse()
-        .map_err(|_| format!("'{text}' is not an IP address with a port up to 65535; write e.g. 127.0.0.1:4680"))
+    let expected = "an IP address with a port up to 65535";
+    address.parse().map_err(|_| BadValue::malformed(text, expected, "write e.g. 127.0.0.1:4680"))
 }
 
-pub(crate) fn multiaddr(text: &str) -> Result<Multiaddr, String> {
-    text.parse().map_err(|_| {
-        format!("'{text}' is not a multiaddr; write e.g. /ip4/192.168.1.20/tcp/4600 or /dns4/example.org/tcp/4600")
-    })
+pub(crate) fn multiaddr(text: &str) -> Result<Multiaddr, BadValue> {
+    let hint = "write e.g. /ip4/192.168.1.20/tcp/4600 or /dns4/example.org/tcp/4600";
+    text.parse().map_err(|_| BadValue::malformed(text, "a multiaddr", hint))
 }

@@ -5,6 +5,7 @@
 pub(crate) mod devices;
 pub(crate) mod flags;
 mod folder;
+mod invalid;
 pub(crate) mod keys;
 mod remembered;
 #[doc(hidden)]
@@ -43,6 +44,7 @@ pub use coel_placement::budget::Limits;
 pub use coel_placement::size::{BadRate, BadSize, Rate, Size};
 pub(crate) use devices::{check_vram, parse_devices};
 pub(crate) use flags::Flags;
+use invalid::InvalidSetting;
 pub(crate) use remembered::Settings;
 pub(crate) use startup::{StartArgs, Startup};
 use toml_file::Document;
@@ -194,17 +196,17 @@ impl Flags {
         Ok(File::read(&data.join(FILE_NAME))?.args)
     }
 
-    pub fn devices(&self) -> Result<Vec<Device>, ConfigError> {
-        parse_devices(self.device.as_deref().unwrap_or("auto")).map_err(ConfigError::Value)
+    pub fn devices(&self) -> Result<Vec<Device>, InvalidSetting> {
+        Ok(parse_devices(self.device.as_deref().unwrap_or("auto"))?)
     }
 
     /// Fills in defaults and validates the result.
-    pub fn check(self, data: PathBuf) -> Result<NodeConfig, ConfigError> {
+    pub fn check(self, data: PathBuf) -> Result<NodeConfig, InvalidSetting> {
         let args = self;
         let devices = args.devices()?;
         let api = args.api.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 4680)));
         if args.api_key.as_deref().is_some_and(str::is_empty) {
-            return Err(ConfigError::Value("--api-key must not be empty".into()));
+            return Err(InvalidSetting::EmptyApiKey);
         }
         http::check_bind(api, args.api_key.as_deref())?;
         let speculates = args.speculate.unwrap_or(true);
@@ -287,14 +289,16 @@ impl File {
             // Strip the path from the cause, because `ConfigError::File` adds it.
             read => read.map_err(|error| fault(error.to_string().replacen(&format!("{}: ", path.display()), "", 1)))?,
         };
-        let document = Document::new(&text).map_err(fault)?;
+        let document = Document::parse(&text).map_err(|error| fault(error.to_string()))?;
         let table = DeTable::parse(document.text()).map_err(|error| fault(document.explain(&error)))?;
         let keys = table.get_ref().keys().map(|key| key.get_ref().to_string());
         let keys: Vec<_> = keys.map(|key| if key == "wire" { "quality".into() } else { key }).collect();
         if keys.iter().filter(|key| *key == "quality").count() > 1 {
-            return Err(fault(document.at_key("wire", "this is another name for quality; remove one of them")));
+            return Err(fault(
+                document.at_key("wire", "this is another name for quality; remove one of them").to_string(),
+            ));
         }
-        let mut args: Flags = document.deserialize().map_err(fault)?;
+        let mut args: Flags = document.read().map_err(|error| fault(error.to_string()))?;
         // Resolve `draft` relative to the file's folder if it exists there. Otherwise keep it, since it may be a Hub
         // name.
         let beside = args.draft.as_ref().map(|draft| path.with_file_name(draft)).filter(|draft| draft.exists());
@@ -363,46 +367,34 @@ impl NodeConfig {
         self.gate_bias.iter().any(|strength| *strength > 0.0)
     }
 
-    fn validate(&self) -> Result<(), ConfigError> {
-        let fault = |message: String| Err(ConfigError::Value(message));
+    fn validate(&self) -> Result<(), InvalidSetting> {
         if self.name.is_empty() || self.name.len() > NAME_BYTES_MAX || self.name.chars().any(char::is_control) {
-            return fault(format!(
-                "--name {:?} must be 1 to {NAME_BYTES_MAX} bytes without control characters",
-                self.name
-            ));
+            return Err(InvalidSetting::Name(self.name.clone()));
         }
         if self.threads > THREADS_MAX {
-            return fault(format!("--threads must be at most {THREADS_MAX}, or 0 for one per physical core"));
+            return Err(InvalidSetting::Threads);
         }
         if self.load_threshold == 0 {
-            return fault("--load-threshold must be between 1 and 255".into());
+            return Err(InvalidSetting::LoadThreshold);
         }
         if self.limits.kv_tokens == 0 {
-            return fault("--kv-tokens must be at least 1".into());
+            return Err(InvalidSetting::KvTokens);
         }
         if let Some(wrong) = self.gate_bias.iter().find(|strength| !(0.0..=4.0).contains(*strength)) {
-            return fault(format!("--gate-bias {wrong}: values must be between 0 and 4"));
+            return Err(InvalidSetting::GateBias(*wrong));
         }
         if self.gate_kl.is_some() && self.is_gate_biased() {
-            return fault("--gate-kl fits the bias that --gate-bias sets by hand; set one of them to 0".into());
+            return Err(InvalidSetting::GateKlWithBias);
         }
-        if let Err(why) = check_vram(self.limits.vram_bytes) {
-            return fault(format!("{why}; start without --vram (`--reset vram` if it is remembered)"));
-        }
+        check_vram(self.limits.vram_bytes).map_err(InvalidSetting::VramWithoutBackends)?;
         if let (Some(vram), Device::Cpu) = (self.limits.vram_bytes, self.device) {
-            return fault(format!(
-                "--vram {} conflicts with --device cpu; remove --vram, or select a GPU with --device",
-                Size(vram)
-            ));
+            return Err(InvalidSetting::VramOnCpu(Size(vram)));
         }
         if let (true, Some(vram)) = (self.store_only, self.limits.vram_bytes) {
-            return fault(format!(
-                "--store-only conflicts with --vram {}: a storage node does not use the GPU",
-                Size(vram)
-            ));
+            return Err(InvalidSetting::StoreOnlyWithVram(Size(vram)));
         }
         if self.limits.disk_bytes == Some(0) {
-            return fault("--disk must be greater than 0; `--reset disk` removes a remembered limit".into());
+            return Err(InvalidSetting::ZeroDisk);
         }
         Ok(())
     }
@@ -414,7 +406,7 @@ pub(crate) fn data_folder(data: &Path) -> Result<PathBuf, ConfigError> {
         .map_err(|error| ConfigError::Value(format!("--data: {}", fault::cause(data, &error))))?;
     match folder::file_in_the_way(&data) {
         Some(file) => Err(ConfigError::NoFolder { file: file.to_owned(), data }),
-        None => stored_formats::check(&data).map(|()| data).map_err(ConfigError::Value),
+        None => stored_formats::check(&data).map(|()| data).map_err(|error| ConfigError::Value(error.to_string())),
     }
 }
 

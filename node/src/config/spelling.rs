@@ -11,15 +11,40 @@ use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
 
 pub use coel_placement::size::number::unquote;
 
-fn bad(text: &str, what: &str, error: BadNumber, hint: &str) -> String {
+/// Text that is not a value of the expected kind.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum BadValue {
+    #[error("'{text}' is not {expected}; {hint}")]
+    Malformed { text: String, expected: &'static str, hint: &'static str },
+    #[error("'{text}' is not {expected}: {cause}")]
+    Number { text: String, expected: &'static str, cause: BadNumber },
+    #[error("'{text}' may mean minutes or months; write min or months")]
+    AmbiguousUnit { text: String },
+    #[error("'{item}' lacks an end; numbers start at 0, and a range is FIRST-LAST")]
+    OpenRange { item: String },
+    #[error("'{item}' may or may not include {last}; write {first}-{last}, which includes both ends")]
+    AmbiguousRange { item: String, first: String, last: String },
+    #[error("{first}-{last} runs backwards; write {last}-{first}")]
+    BackwardsRange { first: u64, last: u64 },
+    #[error("the list is empty")]
+    EmptyList,
+}
+
+impl BadValue {
+    pub(super) fn malformed(text: &str, expected: &'static str, hint: &'static str) -> Self {
+        Self::Malformed { text: text.to_owned(), expected, hint }
+    }
+}
+
+fn bad(text: &str, expected: &'static str, error: BadNumber, hint: &'static str) -> BadValue {
     match error {
-        BadNumber::Malformed => format!("'{}' is not {what}; {hint}", text.trim()),
-        other => format!("'{}' is not {what}: {other}", text.trim()),
+        BadNumber::Malformed => BadValue::malformed(text.trim(), expected, hint),
+        cause => BadValue::Number { text: text.trim().to_owned(), expected, cause },
     }
 }
 
 /// A whole number, with or without thousands separators.
-pub(crate) fn whole_number(text: &str) -> Result<u64, String> {
+pub(crate) fn whole_number(text: &str) -> Result<u64, BadValue> {
     let read = Decimal::split(text).and_then(|(number, unit)| match unit.is_empty() && is_integer(number, text) {
         true => number.times(1),
         false => Err(BadNumber::Malformed),
@@ -37,6 +62,11 @@ fn is_integer(number: Decimal, text: &str) -> bool {
 /// # Errors
 /// A message with the cause and a suggested fix.
 pub fn tokens(text: &str) -> Result<u64, String> {
+    parse_tokens(text).map_err(|error| error.to_string())
+}
+
+/// Like [`tokens`], with a typed error.
+pub(crate) fn parse_tokens(text: &str) -> Result<u64, BadValue> {
     let read = Decimal::split(text).and_then(|(number, unit)| {
         match unit.to_ascii_lowercase().trim_end_matches("tokens").trim_end() {
             "" if is_integer(number, text) => number.times(1),
@@ -53,6 +83,11 @@ pub fn tokens(text: &str) -> Result<u64, String> {
 /// # Errors
 /// The text has another unit, or a comma that may be a thousands separator.
 pub fn decimal(text: &str, unit: &str) -> Result<f64, String> {
+    parse_decimal(text, unit).map_err(|error| error.to_string())
+}
+
+/// Like [`decimal`], with a typed error.
+pub(crate) fn parse_decimal(text: &str, unit: &str) -> Result<f64, BadValue> {
     let bare = unquote(text);
     let bare = bare.strip_suffix(unit).unwrap_or(bare).trim_matches(is_blank);
     let with_point = decimal_point(bare).map_err(|error| bad(text, "a number", error, ""))?;
@@ -73,11 +108,11 @@ fn decimal_point(text: &str) -> Result<String, BadNumber> {
     }
 }
 
-pub(crate) fn boolean(text: &str) -> Result<bool, String> {
+pub(crate) fn boolean(text: &str) -> Result<bool, BadValue> {
     match unquote(text).to_ascii_lowercase().as_str() {
         "true" | "yes" | "y" | "on" | "1" => Ok(true),
         "false" | "no" | "n" | "off" | "0" => Ok(false),
-        _ => Err(format!("'{}' is not a boolean; write true or false", text.trim())),
+        _ => Err(BadValue::malformed(text.trim(), "a boolean", "write true or false")),
     }
 }
 
@@ -86,11 +121,16 @@ pub(crate) fn boolean(text: &str) -> Result<bool, String> {
 /// # Errors
 /// A message with the cause and a suggested fix.
 pub fn duration(text: &str, default_unit: Option<&str>) -> Result<Duration, String> {
+    parse_duration(text, default_unit).map_err(|error| error.to_string())
+}
+
+/// Like [`duration`], with a typed error.
+pub(crate) fn parse_duration(text: &str, default_unit: Option<&str>) -> Result<Duration, BadValue> {
     let hint = "write a number with a unit, e.g. 20ms, 1.5s, 30m, 24h or 7d";
     let refuse = |error| bad(text, "a time", error, hint);
     let bare = unquote(text).replace(is_blank, " ").replace('_', "").replace(['µ', 'μ'], "u");
     if bare.split(|c: char| !c.is_ascii_alphabetic()).any(|unit| unit == "M") {
-        return Err(format!("'{}' may mean minutes or months; write min or months", text.trim()));
+        return Err(BadValue::AmbiguousUnit { text: text.trim().to_owned() });
     }
     let mut bare = decimal_point(&bare).map_err(refuse)?.to_ascii_lowercase();
     if bare.starts_with('.') {
@@ -108,7 +148,7 @@ pub fn duration(text: &str, default_unit: Option<&str>) -> Result<Duration, Stri
 }
 
 /// Splits a list such as `0-3,5` into items, each as the text of its start and end. Ranges include both ends.
-pub(crate) fn range_texts(text: &str) -> Result<Vec<(String, String)>, String> {
+pub(crate) fn range_texts(text: &str) -> Result<Vec<(String, String)>, BadValue> {
     let list = unquote(text).trim_start_matches(['[', '{']).trim_end_matches([']', '}']);
     let list = list.replace(is_blank, " ").replace(['‐', '‑', '–', '—', '−'], "-").replace("..=", "-");
     let list = list.split('-').map(str::trim).collect::<Vec<_>>().join("-");
@@ -116,17 +156,17 @@ pub(crate) fn range_texts(text: &str) -> Result<Vec<(String, String)>, String> {
         let open_or_closed = ["...", "…", "..", ":"].into_iter().find_map(|dots| item.split_once(dots));
         match open_or_closed.or_else(|| item.split_once('-')) {
             Some((first, last)) if first.is_empty() || last.is_empty() => {
-                Err(format!("'{item}' lacks an end; numbers start at 0, and a range is FIRST-LAST"))
+                Err(BadValue::OpenRange { item: item.to_owned() })
             }
             Some((first, last)) if open_or_closed.is_some() => {
-                Err(format!("'{item}' may or may not include {last}; write {first}-{last}, which includes both ends"))
+                Err(BadValue::AmbiguousRange { item: item.to_owned(), first: first.to_owned(), last: last.to_owned() })
             }
             Some((first, last)) => Ok((first.to_owned(), last.to_owned())),
             None => Ok((item.to_owned(), item.to_owned())),
         }
     });
     let items = items.collect::<Result<Vec<_>, _>>()?;
-    if items.is_empty() { Err("the list is empty".into()) } else { Ok(items) }
+    if items.is_empty() { Err(BadValue::EmptyList) } else { Ok(items) }
 }
 
 /// A list of numbers and ranges, such as `0-3,5`.
@@ -134,12 +174,17 @@ pub(crate) fn range_texts(text: &str) -> Result<Vec<(String, String)>, String> {
 /// # Errors
 /// A message with the invalid item and a suggested fix.
 pub fn ranges(text: &str) -> Result<Vec<RangeInclusive<u64>>, String> {
+    parse_ranges(text).map_err(|error| error.to_string())
+}
+
+/// Like [`ranges`], with a typed error.
+pub(crate) fn parse_ranges(text: &str) -> Result<Vec<RangeInclusive<u64>>, BadValue> {
     let number = |text: &str| match text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'+') {
         true => whole_number(text),
-        false => Err(format!("'{text}' is not a whole number; write a number, a list or a range, e.g. 3 or 0-3,5")),
+        false => Err(BadValue::malformed(text, "a whole number", "write a number, a list or a range, e.g. 3 or 0-3,5")),
     };
     let range = |(first, last): (String, String)| match (number(&first)?, number(&last)?) {
-        (first, last) if first > last => Err(format!("{first}-{last} runs backwards; write {last}-{first}")),
+        (first, last) if first > last => Err(BadValue::BackwardsRange { first, last }),
         (first, last) => Ok(first..=last),
     };
     range_texts(text)?.into_iter().map(range).collect()
@@ -231,8 +276,8 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn refused<T: fmt::Debug>(result: Result<T, String>, fix: &str) {
-        let error = result.unwrap_err();
+    fn refused<T: fmt::Debug>(result: Result<T, impl fmt::Display>, fix: &str) {
+        let error = result.unwrap_err().to_string();
         assert!(error.contains(fix), "{error}");
     }
 

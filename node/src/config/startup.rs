@@ -7,11 +7,13 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 
+use anyhow::anyhow;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use coel_model::nn::wire_costs::WireSetting;
 use coel_model::serve::device::Device;
 
+use super::invalid::InvalidSetting;
 use super::remembered::{Settings, flag, keys};
 use super::spelling::unquote;
 use super::toml_file::Document;
@@ -79,12 +81,12 @@ impl FromArgMatches for StartArgs {
     }
 }
 
-fn reset_key(name: &str) -> Result<String, String> {
+fn reset_key(name: &str) -> anyhow::Result<String> {
     let key = name.trim_start_matches('-').replace('-', "_");
     let keys = keys();
     match key == ALL || keys.contains(&key) {
         true => Ok(key),
-        false => Err(format!("expected {ALL} or one of {}", keys.join(", ").replace('_', "-"))),
+        false => Err(anyhow!("expected {ALL} or one of {}", keys.join(", ").replace('_', "-"))),
     }
 }
 
@@ -137,15 +139,13 @@ impl StartArgs {
             }),
         );
         // Validation errors name flags. If the value came from the file, prefix the error with its line.
-        let locate = |error: ConfigError| {
-            let cause = error.to_string();
-            let named =
-                cause.split([' ', ':']).find_map(|word| word.strip_prefix("--")).map(|name| name.replace('-', "_"));
-            let key = if matches!(error, ConfigError::Bind(_)) { Some("api".into()) } else { named };
-            match key.filter(|key| file_keys.contains(key) && !given.has(key)) {
-                Some(key) => ConfigError::File { path: path.clone(), message: document.at_key(&key, &cause) },
-                None => error,
+        let locate = |invalid: InvalidSetting| {
+            let key = invalid.key();
+            if given.has(key) || !file_keys.iter().any(|set| set == key) {
+                return ConfigError::from(invalid);
             }
+            let message = document.at_key(key, &invalid.to_string()).to_string();
+            ConfigError::File { path: path.clone(), message }
         };
         Ok(Startup {
             api_is_default: args.api.is_none(),
@@ -164,7 +164,7 @@ impl StartArgs {
 /// `--quality` as it was written, from the highest layer that sets it.
 fn wire_setting(given: &Settings, file: &Document, restored: &Settings) -> Option<WireSetting> {
     let in_file = || {
-        let table: toml::Table = file.deserialize().ok()?;
+        let table: toml::Table = file.read().ok()?;
         unquote(table.get("quality").or(table.get("wire"))?.as_str()?).to_ascii_lowercase().parse().ok()
     };
     given.value("quality").or_else(in_file).or_else(|| restored.value("quality"))

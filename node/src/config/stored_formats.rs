@@ -6,12 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use coel_model::weights::input::fault;
 use coel_store::{blobs, log, manifest, replace_file};
 use serde::{Deserialize, Serialize};
 
+use super::Size;
 use coel_base::system;
 
 const FILE_NAME: &str = "formats.json";
@@ -30,6 +31,25 @@ const SUPPORTED: [(&str, u32); 6] = [
     ("side_files", 1),
 ];
 
+/// A data folder whose formats cannot be read, recorded or used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FormatsError {
+    #[error("{}: {cause}; if no newer release of coel has used this folder, delete that file", .path.display())]
+    Unreadable { path: PathBuf, cause: io::Error },
+    #[error(
+        "the data folder {} was written by a newer release, coel {}: {}. This is coel {}; upgrade it. Nothing was changed",
+        .data.display(), .release.escape_debug(), .formats.join("; "), system::release()
+    )]
+    Newer { data: PathBuf, release: String, formats: Vec<String> },
+    #[error(
+        "cannot write {}: the disk is full ({free} free). Nothing that was stored is lost; free some space and start again",
+        .path.display()
+    )]
+    DiskFull { path: PathBuf, free: Size },
+    #[error("cannot write {}", fault::explain(.path, .cause))]
+    Unwritable { path: PathBuf, cause: io::Error },
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 struct Recorded {
     /// The last release that raised a version.
@@ -47,18 +67,13 @@ fn read(data: &Path) -> io::Result<Option<Recorded>> {
 }
 
 /// Refuses a folder that a newer release has written. Changes nothing.
-pub(crate) fn check(data: &Path) -> Result<(), String> {
+pub(crate) fn check(data: &Path) -> Result<(), FormatsError> {
     let recorded = match read(data) {
         Ok(Some(recorded)) => recorded,
         Ok(None) => return Ok(()),
         // Ignore these errors here. A command that needs the folder will hit them again, and give more specific advice.
         Err(error) if error.kind() == ErrorKind::PermissionDenied || !data.is_dir() => return Ok(()),
-        Err(error) => {
-            return Err(format!(
-                "{}: {error}; if no newer release of coel has used this folder, delete that file",
-                data.join(FILE_NAME).display()
-            ));
-        }
+        Err(cause) => return Err(FormatsError::Unreadable { path: data.join(FILE_NAME), cause }),
     };
     let supported = BTreeMap::from(SUPPORTED);
     let newer = recorded.formats.iter().filter_map(|(name, version)| match supported.get(name.as_str()) {
@@ -70,17 +85,11 @@ pub(crate) fn check(data: &Path) -> Result<(), String> {
     if newer.is_empty() {
         return Ok(());
     }
-    Err(format!(
-        "the data folder {} was written by a newer release, coel {}: {}. This is coel {}; upgrade it. Nothing was changed",
-        data.display(),
-        recorded.release.escape_debug(),
-        newer.join("; "),
-        system::release()
-    ))
+    Err(FormatsError::Newer { data: data.to_owned(), release: recorded.release, formats: newer })
 }
 
 /// Records that this release is about to write to the folder. The caller holds the folder's lock.
-pub(crate) fn record(data: &Path) -> Result<(), String> {
+pub(crate) fn record(data: &Path) -> Result<(), FormatsError> {
     check(data)?;
     let formats = SUPPORTED.map(|(name, version)| (name.to_owned(), version)).into();
     if read(data).ok().flatten().is_some_and(|recorded| recorded.formats == formats) {
@@ -89,13 +98,9 @@ pub(crate) fn record(data: &Path) -> Result<(), String> {
     let path = data.join(FILE_NAME);
     let recorded = Recorded { release: system::release().into(), formats };
     let bytes = serde_json::to_vec_pretty(&recorded).expect("versions are plain data");
-    replace_file(&path, &bytes).map_err(|error| match coel_store::free_disk_bytes(data) {
-        Ok(free) if error.kind() == ErrorKind::StorageFull => format!(
-            "cannot write {}: the disk is full ({} free). Nothing that was stored is lost; free some space and start again",
-            path.display(),
-            super::Size(free)
-        ),
-        _ => format!("cannot write {}", fault::explain(&path, &error)),
+    replace_file(&path, &bytes).map_err(|cause| match coel_store::free_disk_bytes(data) {
+        Ok(free) if cause.kind() == ErrorKind::StorageFull => FormatsError::DiskFull { path, free: Size(free) },
+        _ => FormatsError::Unwritable { path, cause },
     })
 }
 
@@ -118,7 +123,7 @@ mod tests {
             ("{", "delete that file"),
         ] {
             std::fs::write(&path, content).unwrap();
-            let refused = record(data).unwrap_err();
+            let refused = record(data).unwrap_err().to_string();
             assert!(refused.contains(cause), "{refused}");
             assert_eq!(std::fs::read_to_string(&path).unwrap(), content);
         }

@@ -2,6 +2,7 @@
 //!
 //! Invariants: valid TOML is never changed, a repair keeps every line number, and an error never quotes a secret.
 
+use std::fmt;
 use std::ops::Range;
 
 use coel_placement::size::number::is_blank;
@@ -18,6 +19,35 @@ const SECRETS: [&str; 5] = ["key", "hf_token", "secret", "password", "invite"];
 const CONTEXT_CHARS: usize = 60;
 const REPEATED: &str = "this is set twice; remove one";
 
+/// A mistake in a TOML file.
+#[derive(Debug, thiserror::Error)]
+pub(crate) struct BadToml {
+    /// The number of the line at fault, from 1.
+    line: Option<usize>,
+    /// The part of that line that may be shown. Empty for a blank line.
+    excerpt: String,
+    cause: String,
+}
+
+impl fmt::Display for BadToml {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { line, excerpt, cause } = self;
+        match line {
+            None => f.write_str(cause),
+            Some(line) if excerpt.is_empty() => write!(f, "line {line}: {cause}"),
+            Some(line) => write!(f, "line {line}: {excerpt}: {cause}"),
+        }
+    }
+}
+
+/// Whether a cause is shown for a line that may hold a secret.
+#[derive(Clone, Copy)]
+enum OnSecret {
+    Show,
+    /// The cause may quote the value.
+    Hide,
+}
+
 /// The text of a file that is valid TOML.
 #[derive(Debug)]
 pub struct Document(String);
@@ -28,14 +58,18 @@ impl Document {
     /// # Errors
     /// The line at fault, and the cause.
     pub fn new(text: &str) -> Result<Self, String> {
+        Self::parse(text).map_err(|error| error.to_string())
+    }
+
+    /// Like [`Self::new`], with a typed error.
+    pub(crate) fn parse(text: &str) -> Result<Self, BadToml> {
         if DeTable::parse(text).is_ok() {
             return Ok(Self(text.to_owned()));
         }
         let repaired = Self(repair(text));
-        match DeTable::parse(&repaired.0).err() {
-            None => Ok(repaired),
-            Some(error) => Err(repaired.locate(error.span(), |line| syntax_cause(line, error.message()))),
-        }
+        let Some(error) = DeTable::parse(&repaired.0).err() else { return Ok(repaired) };
+        let on_secret = if is_repeated(error.message()) { OnSecret::Show } else { OnSecret::Hide };
+        Err(repaired.locate(error.span(), on_secret, |line| syntax_cause(line, error.message())))
     }
 
     /// The text after any repairs. The spans of errors passed to [`Self::explain`] must refer to this text.
@@ -48,41 +82,52 @@ impl Document {
     /// # Errors
     /// A message from [`Self::explain`].
     pub fn deserialize<T: DeserializeOwned>(&self) -> Result<T, String> {
-        toml::from_str(&self.0).map_err(|error| self.explain(&error))
+        self.read().map_err(|error| error.to_string())
+    }
+
+    /// Like [`Self::deserialize`], with a typed error.
+    pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<T, BadToml> {
+        toml::from_str(&self.0).map_err(|error| self.bad_value(&error))
     }
 
     /// Formats a deserialization error as one line: the line's number and text, and the cause without Rust type names.
     pub fn explain(&self, error: &Error) -> String {
+        self.bad_value(error).to_string()
+    }
+
+    fn bad_value(&self, error: &Error) -> BadToml {
         // A missing top-level key has no line to point to.
         let span = error.span().filter(|span| span.end > 0);
-        self.locate(span, |line| value_cause(line, error.message()))
+        let on_secret = if error.message().starts_with("unknown field") { OnSecret::Show } else { OnSecret::Hide };
+        self.locate(span, on_secret, |line| value_cause(line, error.message()))
     }
 
     /// Prefixes `cause` with the line that sets the top-level `key`.
-    pub(super) fn at_key(&self, key: &str, cause: &str) -> String {
+    pub(super) fn at_key(&self, key: &str, cause: &str) -> BadToml {
         let span = DeTable::parse(&self.0).ok().and_then(|table| Some(table.get_ref().get(key)?.span()));
-        self.locate(span, |_| cause.to_owned())
+        self.locate(span, OnSecret::Show, |_| cause.to_owned())
     }
 
-    fn locate(&self, span: Option<Range<usize>>, cause: impl FnOnce(&str) -> String) -> String {
-        let Some((before, after)) = span.and_then(|span| self.0.split_at_checked(span.start)) else { return cause("") };
+    fn locate(&self, span: Option<Range<usize>>, on_secret: OnSecret, cause: impl FnOnce(&str) -> String) -> BadToml {
+        let Some((before, after)) = span.and_then(|span| self.0.split_at_checked(span.start)) else {
+            return BadToml { line: None, excerpt: String::new(), cause: cause("") };
+        };
         let number = before.matches('\n').count() + 1;
         let start = before.rsplit('\n').next().unwrap_or_default();
         let end = after.lines().next().unwrap_or_default();
         let line = format!("{start}{end}");
-        if let Some(shown) = without_secret(&line) {
-            // Show only causes that are known not to quote the value.
-            let is_safe = |cause: &String| ["unknown key", "--", REPEATED].iter().any(|start| cause.starts_with(start));
-            let cause = Some(cause(&shown)).filter(is_safe);
-            let usual = "write KEY = \"VALUE\" on one line, or put the value between triple quotes";
-            return format!("line {number}: {shown}: {}", cause.as_deref().unwrap_or(usual));
+        if let Some(excerpt) = without_secret(&line) {
+            let cause = match on_secret {
+                OnSecret::Show => cause(&excerpt),
+                OnSecret::Hide => "write KEY = \"VALUE\" on one line, or put the value between triple quotes".into(),
+            };
+            return BadToml { line: Some(number), excerpt, cause };
         }
         let skipped = start.chars().count().saturating_sub(CONTEXT_CHARS);
         let shown: String = line.chars().skip(skipped).take(2 * CONTEXT_CHARS).collect();
-        match shown.trim() {
-            "" => format!("line {number}: {}", cause("")),
-            shown => format!("line {number}: {shown}: {}", cause(line.trim())),
-        }
+        let excerpt = shown.trim().to_owned();
+        let cause = cause(if excerpt.is_empty() { "" } else { line.trim() });
+        BadToml { line: Some(number), excerpt, cause }
     }
 }
 
@@ -100,13 +145,18 @@ fn without_secret(line: &str) -> Option<String> {
     is_secret.then(|| format!("{key} = ..."))
 }
 
+/// Whether a message of the TOML parser is about a key or a table that is set twice.
+fn is_repeated(message: &str) -> bool {
+    message.contains("duplicate key")
+}
+
 fn syntax_cause(line: &str, message: &str) -> String {
     let is_key = |key: &str| !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
     let pair = |separator| {
         let (key, value) = line.split_once(separator)?;
         Some((key.trim(), value.split(" #").next()?.trim())).filter(|(key, _)| is_key(key))
     };
-    if message.contains("duplicate key") {
+    if is_repeated(message) {
         let hint = if line.starts_with('[') { "; a repeated table needs double brackets, [[NAME]]" } else { "" };
         return format!("{REPEATED}{hint}");
     }

@@ -45,7 +45,7 @@ pub(super) async fn open_log(
     gossip: &Handle,
     data: &Path,
 ) -> Result<Log, RunError> {
-    stored_formats::record(data).map_err(RunError::Fatal)?;
+    stored_formats::record(data).map_err(|error| RunError::Fatal(error.to_string()))?;
     let transport = Arc::new(raft_network::RaftNetwork(gossip.clone()));
     let timing = Timing::default();
     let log = match origin {

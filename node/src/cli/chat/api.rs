@@ -6,6 +6,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use anyhow::Context;
 use coel_api::internal::PrefillProgress;
 use coel_api::service::RouteUsage;
 use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
@@ -31,12 +32,12 @@ pub struct Node {
 
 impl Node {
     /// Parses a base URL, with or without `/v1`.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> anyhow::Result<Self> {
         let is_base = |url: &Url| {
             ["http", "https"].contains(&url.scheme())
                 && (url.query(), url.fragment(), url.username(), url.password()) == (None, None, "", None)
         };
-        let url = Url::parse(text).ok().filter(is_base).ok_or("expected a URL such as http://10.0.0.2:4680")?;
+        let url = Url::parse(text).ok().filter(is_base).context("expected a URL such as http://10.0.0.2:4680")?;
         let url = url.as_str().trim_end_matches('/').trim_end_matches("/v1");
         Ok(Self { name: url.to_owned(), url: url.to_owned() })
     }

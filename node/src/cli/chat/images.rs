@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
+use anyhow::{anyhow, bail};
 use coel_model::internal::image::Image;
 use coel_model::weights::input::fault;
 use data_encoding::BASE64;
@@ -14,17 +15,17 @@ const ENCODED_BYTES_MAX: usize = 56 << 20;
 const FILE_BYTES_MAX: usize = 40 << 20;
 
 /// The content part for a file, whose header is checked.
-pub fn read(path: &Path) -> Result<Value, String> {
+pub fn read(path: &Path) -> anyhow::Result<Value> {
     let name = path.display();
     if path.to_string_lossy().contains("://") {
-        return Err(format!("{name}: coel does not fetch URLs; download the image first"));
+        bail!("{name}: coel does not fetch URLs; download the image first");
     }
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| fault::explain(path, &error))? > FILE_BYTES_MAX {
-        return Err(format!("{name} is larger than {} MiB; scale it down or save it as JPEG", FILE_BYTES_MAX >> 20));
+    if read.map_err(|error| anyhow!(fault::explain(path, &error)))? > FILE_BYTES_MAX {
+        bail!("{name} is larger than {} MiB; scale it down or save it as JPEG", FILE_BYTES_MAX >> 20);
     }
-    let image = Image::new(bytes).map_err(|error| format!("{name}: {error}"))?;
+    let image = Image::new(bytes).map_err(|error| anyhow!("{name}: {error}"))?;
     let url = format!("data:{};base64,{}", image.media_type(), BASE64.encode(image.bytes()));
     Ok(json!({ "type": "image_url", "image_url": { "url": url } }))
 }

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -65,10 +66,14 @@ fn failed(check: impl Into<String>, found: impl Into<String>, remedy: impl Into<
 }
 
 /// Checks the free disk space for weights.
-pub fn disk(data: &Path, free_bytes: Result<u64, String>) -> Finding {
+pub fn disk(data: &Path, free_bytes: io::Result<u64>) -> Finding {
     let data = data.display();
     match free_bytes {
-        Err(error) => failed("disk", format!("{data}: {error}"), "Choose an accessible folder with --data"),
+        Err(error) => {
+            // Some errors name the folder already.
+            let cause = error.to_string().replacen(&format!("{data}: "), "", 1);
+            failed("disk", format!("{data}: {cause}"), "Choose an accessible folder with --data")
+        }
         Ok(free) if free < DISK_BYTES_MIN => {
             let remedy = "Free some space, or choose a folder on another disk with --data";
             failed("disk", format!("{} free for {data}", Size(free)), remedy)
@@ -106,9 +111,11 @@ pub fn open_files(allowance: &Allowance) -> Finding {
 }
 
 /// Reports the compute device, or why the requested one is unusable.
-pub fn device(chosen: Result<String, String>) -> Finding {
+pub fn device(chosen: Result<String, DeviceError>) -> Finding {
     match chosen {
-        Err(error) => failed("device", error, "Install what is missing, or select another device with --device"),
+        Err(error) => {
+            failed("device", error.to_string(), "Install what is missing, or select another device with --device")
+        }
         Ok(device) => passed("device", format!("computes on {device}")),
     }
 }
@@ -159,7 +166,7 @@ pub fn held_ports(api: &str, addresses: &[String]) -> Finding {
 }
 
 /// Checks that a port is free for a node to bind. `flag` selects another one.
-pub fn free_port(endpoint: &Endpoint, flag: &str, bound: Result<(), String>) -> Finding {
+pub fn free_port(endpoint: &Endpoint, flag: &str, bound: io::Result<()>) -> Finding {
     match bound {
         Ok(()) => passed("port", format!("{endpoint} is free")),
         Err(error) => {
@@ -397,7 +404,7 @@ mod tests {
         let data = Path::new("/data");
         assert_eq!(disk(data, Ok(40 * GIB)).remedy, None);
         assert!(disk(data, Ok(GIB / 2)).to_string().contains("✗ disk: 512.0 MiB free for /data. Free some space"));
-        assert!(disk(data, Err("denied".into())).remedy.is_some());
+        assert!(disk(data, Err(io::ErrorKind::PermissionDenied.into())).remedy.is_some());
         let few = Allowance { open_files: 64, ..Allowance::default() };
         assert!(open_files(&few).remedy.unwrap().contains("ulimit -n"));
         assert_eq!(device(Ok("cpu".into())).remedy, None);
@@ -406,7 +413,9 @@ mod tests {
         assert!(faulty.starts_with("✗ cuda:1: skipped: no libnvrtc.so. Fix this"), "{faulty}");
         let endpoint = Endpoint { transport: Transport::Tcp, address: "0.0.0.0:4600".parse().unwrap() };
         assert_eq!(free_port(&endpoint, "--listen", Ok(())).remedy, None);
-        assert!(free_port(&endpoint, "--listen", Err("in use".into())).remedy.unwrap().contains("--listen"));
+        assert!(
+            free_port(&endpoint, "--listen", Err(io::ErrorKind::AddrInUse.into())).remedy.unwrap().contains("--listen")
+        );
     }
 
     fn member(liveness: &str, experts: usize) -> NodeStatus {

@@ -80,8 +80,7 @@ fn machine(config: &NodeConfig, status: Option<&FullStatus>) -> Vec<Finding> {
     let folder = config.data.ancestors().find(|folder| folder.exists()).unwrap_or(&config.data);
     // Skip the permission check for a running node, which may belong to another user.
     let usable = if status.is_some() { Ok(()) } else { target::check_folder(&config.data) };
-    let free_bytes = usable.and_then(|()| free_disk_bytes(folder)).map_err(|error| error.to_string());
-    let free_bytes = free_bytes.map_err(|error| error.replacen(&format!("{}: ", config.data.display()), "", 1));
+    let free_bytes = usable.and_then(|()| free_disk_bytes(folder));
     let mut findings = vec![
         checks::disk(&config.data, free_bytes),
         checks::memory(&allowance, budget),
@@ -98,10 +97,7 @@ fn machine(config: &NodeConfig, status: Option<&FullStatus>) -> Vec<Finding> {
         let api = (Endpoint { transport: Transport::Tcp, address: config.api }, "--api");
         let listen: Vec<_> = config.listen.iter().map(ToString::to_string).collect();
         let ports = endpoints(&listen).into_iter().map(|endpoint| (endpoint, "--listen")).chain([api]);
-        findings.extend(ports.map(|(endpoint, flag)| {
-            let bound = endpoint.bind().map_err(|error| error.to_string());
-            checks::free_port(&endpoint, flag, bound)
-        }));
+        findings.extend(ports.map(|(endpoint, flag)| checks::free_port(&endpoint, flag, endpoint.bind())));
     }
     findings
 }
@@ -128,7 +124,7 @@ fn devices(config: &NodeConfig, status: Option<&FullStatus>) -> Vec<Finding> {
     }
     let selection = match select(config.device, config.executor()) {
         Ok(selection) => selection,
-        Err(error) => return vec![checks::device(Err(error.to_string()))],
+        Err(error) => return vec![checks::device(Err(error))],
     };
     let is_idle = selection.device != Device::Cpu && runs_on("cpu");
     let chosen = running.clone().unwrap_or_else(|| selection.device.to_string());

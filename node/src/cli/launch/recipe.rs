@@ -7,6 +7,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use anyhow::Context;
 use coel_api::service::ModelInfo;
 use serde_json::{Value, json};
 
@@ -172,7 +173,7 @@ impl Agent {
         target: &Target,
         args: &[OsString],
         inherited: &BTreeMap<String, String>,
-    ) -> Result<Recipe, String> {
+    ) -> anyhow::Result<Recipe> {
         let mut recipe = match self {
             Self::Codex => codex(target, args)?,
             Self::Claude => claude(target, args, inherited),
@@ -186,7 +187,7 @@ impl Agent {
     }
 }
 
-fn codex(target: &Target, args: &[OsString]) -> Result<Recipe, String> {
+fn codex(target: &Target, args: &[OsString]) -> anyhow::Result<Recipe> {
     let model = target.model_for(Agent::Codex);
     // Without an entry for the model, Codex warns and does not offer apply_patch. It reads a catalog only from a file.
     let catalog = json!({ "models": [{
@@ -205,7 +206,7 @@ fn codex(target: &Target, args: &[OsString]) -> Result<Recipe, String> {
         "priority": 0,
     }] });
     let path = target.data.join(format!("codex-models-{}.json", target.model.id));
-    let catalog_path = path.to_str().ok_or_else(|| format!("codex cannot read {}: not UTF-8", path.display()))?;
+    let catalog_path = path.to_str().with_context(|| format!("codex cannot read {}: not UTF-8", path.display()))?;
     let mut settings = vec![
         ("model", json!(model)),
         ("review_model", json!(model)),

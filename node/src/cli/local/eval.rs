@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::path::PathBuf;
 
+use anyhow::Context;
 use clap::{ArgGroup, Args};
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::nn::wire_costs::WireSetting;
@@ -76,13 +77,13 @@ struct Measure {
     qa: Option<PathBuf>,
 }
 
-fn window(text: &str) -> Result<usize, String> {
-    text.parse().ok().filter(|tokens| *tokens > 1).ok_or_else(|| "write a number of tokens, at least 2".to_owned())
+fn window(text: &str) -> anyhow::Result<usize> {
+    text.parse().ok().filter(|tokens| *tokens > 1).context("write a number of tokens, at least 2")
 }
 
-fn bits(text: &str) -> Result<f64, String> {
+fn bits(text: &str) -> anyhow::Result<f64> {
     let bits = text.parse::<f64>().ok().filter(|bits| (4.5..=8.5).contains(bits));
-    bits.ok_or_else(|| "write a number from 4.5 to 8.5".to_owned())
+    bits.context("write a number from 4.5 to 8.5")
 }
 
 impl Eval {

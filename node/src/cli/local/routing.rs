@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use anyhow::Context;
 use clap::Args;
 use coel_model::tools::trace::write_trace;
 use coel_model::tools::{gate_bias, popularity, text_file};
@@ -61,9 +62,9 @@ pub struct FitGateBias {
     output: Output,
 }
 
-fn divergence(text: &str) -> Result<f64, String> {
+fn divergence(text: &str) -> anyhow::Result<f64> {
     let number = text.parse().ok().filter(|number| *number > 0.0 && f64::is_finite(*number));
-    number.ok_or_else(|| "a divergence is a number above 0, e.g. 0.001".into())
+    number.context("a divergence is a number above 0, e.g. 0.001")
 }
 
 impl FitGateBias {

@@ -10,6 +10,7 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::Path;
 
+use anyhow::{anyhow, bail};
 use clap::{Args, Subcommand};
 use coel_model::weights::input::{fault, path};
 use coel_os::access::{self, Open};
@@ -126,17 +127,19 @@ fn unit(manager: &dyn Manager, scope: Scope, data: &Path, flags: Vec<OsString>) 
 
 /// The flags that go into the unit, which every user of the machine can read. The API key is passed as a variable
 /// instead.
-fn public_flags(flags: Vec<OsString>) -> Result<Vec<String>, String> {
+fn public_flags(flags: Vec<OsString>) -> anyhow::Result<Vec<String>> {
     let mut flags = flags.into_iter();
     let mut public = Vec::new();
     while let Some(flag) = flags.next() {
         let flag =
-            flag.into_string().map_err(|flag| format!("{} is not UTF-8, which a service requires", flag.display()))?;
+            flag.into_string().map_err(|flag| anyhow!("{} is not UTF-8, which a service requires", flag.display()))?;
         if flag == "--api-key" {
             flags.next();
         } else if !flag.starts_with("--api-key=") && flag != "--require-mesh" {
             if is_url_with_secret(&flag) {
-                return Err("a URL with a login or a query must not be stored in a unit; pass it in a variable, such as COEL_MODEL".into());
+                bail!(
+                    "a URL with a login or a query must not be stored in a unit; pass it in a variable, such as COEL_MODEL"
+                );
             }
             public.push(flag);
         }
@@ -259,7 +262,7 @@ mod tests {
         let public =
             |flags: &str| public_flags(flags.split(' ').map(Into::into).collect()).map(|flags| flags.join(" "));
         assert_eq!(public("--api-key k --name a --api-key=k --model org/m@v2").unwrap(), "--name a --model org/m@v2");
-        assert!(!public("--model https://me:s3cret@host/m").unwrap_err().contains("s3cret"));
+        assert!(!public("--model https://me:s3cret@host/m").unwrap_err().to_string().contains("s3cret"));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::path::Path;
 
+use anyhow::Context;
 use coel_cloud::Environment;
 use coel_os::service::Variables;
 
@@ -34,12 +35,12 @@ const PATH_LISTS: [&str; 5] =
 
 /// The variables in `all` that a node reads. Relative paths are resolved against `folder`, because a service has
 /// another working directory.
-pub fn select(all: impl IntoIterator<Item = (OsString, OsString)>, folder: &Path) -> Result<Variables, String> {
+pub fn select(all: impl IntoIterator<Item = (OsString, OsString)>, folder: &Path) -> anyhow::Result<Variables> {
     let named = all.into_iter().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
     let wanted: std::collections::BTreeMap<_, _> = named.filter(|(name, _)| is_carried(name)).collect();
     let mut variables = Variables::default();
     for (name, value) in wanted {
-        let value = value.into_string().ok().filter(|value| !value.contains('\u{feff}')).ok_or_else(|| {
+        let value = value.into_string().ok().filter(|value| !value.contains('\u{feff}')).with_context(|| {
             format!("{name} is not UTF-8 or has a byte order mark, which a service cannot use; correct it or unset it")
         })?;
         let value = with_absolute_paths(&name, value, folder);
@@ -159,7 +160,7 @@ mod tests {
     fn a_value_must_be_utf8() {
         use std::os::unix::ffi::OsStringExt;
         let latin = [("HF_HOME".into(), OsString::from_vec(vec![0xe9]))];
-        assert!(super::select(latin, Path::new("/")).unwrap_err().starts_with("HF_HOME is not UTF-8"));
+        assert!(super::select(latin, Path::new("/")).unwrap_err().to_string().starts_with("HF_HOME is not UTF-8"));
     }
 
     #[cfg(unix)]

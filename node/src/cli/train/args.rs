@@ -3,6 +3,7 @@
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
+use anyhow::{anyhow, bail};
 use clap::Args;
 use coel_model::internal::threads_or_default;
 use coel_model::serve::device::Device as ServingDevice;
@@ -149,9 +150,9 @@ pub(in crate::cli) struct Train {
 }
 
 impl Train {
-    pub(super) fn settings(&self) -> Result<Settings, String> {
+    pub(super) fn settings(&self) -> anyhow::Result<Settings> {
         if self.max_perplexity_rise.is_nan() {
-            return Err("--max-perplexity-rise must be a number".into());
+            bail!("--max-perplexity-rise must be a number");
         }
         let mut settings = Settings::default();
         macro_rules! copy {
@@ -159,18 +160,19 @@ impl Train {
         }
         copy!(steps, epochs, batch_size, rank, alpha, learning_rate, b_rate_factor, weight_decay, clip, expert_share);
         copy!(kl_weight, lm_weight, replay, validation_share, max_length, overlong, chat, no_shuffle, seed);
-        settings.validate().map(|()| settings)
+        settings.validate().map_err(anyhow::Error::msg)?;
+        Ok(settings)
     }
 
-    pub(super) fn device(&self) -> Result<Device, String> {
+    pub(super) fn device(&self) -> anyhow::Result<Device> {
         if self.threads > THREADS_MAX {
-            return Err(format!("--threads must be at most {THREADS_MAX}"));
+            bail!("--threads must be at most {THREADS_MAX}");
         }
         match self.device.parse() {
             Ok(ServingDevice::Cpu) => Ok(Device::Cpu { threads: threads_or_default(self.threads) }),
             Ok(ServingDevice::Cuda(index)) => Ok(Device::Cuda(index)),
             _ if self.device == "cuda" => Ok(Device::Cuda(0)),
-            _ => Err(format!("--device {}: training runs on cpu, cuda or cuda:N", self.device)),
+            _ => Err(anyhow!("--device {}: training runs on cpu, cuda or cuda:N", self.device)),
         }
     }
 }

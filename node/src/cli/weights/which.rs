@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
+use anyhow::{anyhow, bail};
 use clap::Args;
 use coel_store::ExpertId;
 
@@ -29,26 +30,26 @@ pub struct Which {
 #[derive(Debug, Clone)]
 struct List<T>(Vec<RangeInclusive<T>>);
 
-fn layers(text: &str) -> Result<List<u64>, String> {
+fn layers(text: &str) -> anyhow::Result<List<u64>> {
     if ["all", "*"].contains(&text) {
-        return Err("for the whole model, leave out --layer; `fetch` and `push` then take --all".into());
+        bail!("for the whole model, leave out --layer; `fetch` and `push` then take --all");
     }
     // `coel weights ls` prints layers as `layer.N`.
-    spelling::ranges(&text.replace("layer.", "")).map(List)
+    Ok(List(spelling::parse_ranges(&text.replace("layer.", ""))?))
 }
 
-fn experts(text: &str) -> Result<List<Expert>, String> {
+fn experts(text: &str) -> anyhow::Result<List<Expert>> {
     let expert = |text: &str| {
         let numbers = text.split_once('.').and_then(|(layer, index)| layer.parse().ok().zip(index.parse().ok()));
         numbers.ok_or_else(|| {
-            format!("'{text}' is not an expert; write LAYER.INDEX, e.g. 3.17 or 3.0-3.7,4.2, or use --layer for a whole layer")
+            anyhow!("'{text}' is not an expert; write LAYER.INDEX, e.g. 3.17 or 3.0-3.7,4.2, or use --layer for a whole layer")
         })
     };
     let range = |(first_text, last_text): (String, String)| {
         let first: Expert = expert(&first_text)?;
         match last_text.parse().map_or_else(|_| expert(&last_text), |index| Ok((first.0, index)))? {
             last if last < first => {
-                Err(format!("{first_text}-{last_text} runs backwards; write {}.{}-{first_text}", last.0, last.1))
+                Err(anyhow!("{first_text}-{last_text} runs backwards; write {}.{}-{first_text}", last.0, last.1))
             }
             last => Ok(first..=last),
         }
@@ -92,10 +93,10 @@ impl Which {
     }
 
     /// Expands the ranges to the parts that `model` has. Fails if a range reaches beyond the model.
-    pub fn within(&self, model: &Extent) -> Result<Selection, String> {
-        self.layers().try_for_each(|range| model.check_layer(*range.end()))?;
+    pub fn within(&self, model: &Extent) -> anyhow::Result<Selection> {
+        self.layers().try_for_each(|range| model.check_layer(*range.end())).map_err(anyhow::Error::msg)?;
         let mut ends = self.experts().flat_map(|range| [range.start(), range.end()]);
-        ends.try_for_each(|&(layer, index)| model.check_expert(layer, index))?;
+        ends.try_for_each(|&(layer, index)| model.check_expert(layer, index)).map_err(anyhow::Error::msg)?;
         let has_expert =
             |id: &ExpertId| self.experts().any(|range| range.contains(&(u64::from(id.layer), u64::from(id.index))));
         let has_layer = |layer: &u16| self.layers().any(|range| range.contains(&u64::from(*layer)));
@@ -111,7 +112,7 @@ mod tests {
     use super::*;
 
     /// The parts that these flags select in a model of three layers. The last two layers have three experts each.
-    fn select(layer: &[&str], expert: &[&str]) -> Result<String, String> {
+    fn select(layer: &[&str], expert: &[&str]) -> anyhow::Result<String> {
         let which = Which {
             layer: layer.iter().map(|text| layers(text)).collect::<Result<_, _>>()?,
             expert: expert.iter().map(|text| experts(text)).collect::<Result<_, _>>()?,
@@ -138,7 +139,7 @@ mod tests {
     #[test]
     fn errors_suggest_a_fix_or_name_the_last_part() {
         for (text, fix) in [("0-3", "no layer 3; the last one is 2"), ("99999", "no layer 99999"), ("all", "--all")] {
-            let error = select(&[text], &[]).unwrap_err();
+            let error = select(&[text], &[]).unwrap_err().to_string();
             assert!(error.contains(fix), "{error}");
         }
         for (text, fix) in [
@@ -151,7 +152,7 @@ mod tests {
             ("1.0,2", "LAYER.INDEX"),
             ("1:2", "LAYER.INDEX"),
         ] {
-            let error = select(&[], &[text]).unwrap_err();
+            let error = select(&[], &[text]).unwrap_err().to_string();
             assert!(error.contains(fix), "{error}");
         }
     }
