@@ -25,8 +25,12 @@ impl ApiPuller {
         info!(%location, "pulling for an API client");
         let (sender, progress) = watch::channel(PullProgress::default());
         let name = name.strip_suffix(":latest").unwrap_or(name).to_owned();
-        let outcome = self.clone().run(location, name, sender).inspect_err(|error| warn!(error, "the pull failed"));
-        Ok(Pull::new(outcome.map_err(ServiceError::Internal).boxed(), progress))
+        let outcome = self.clone().run(location, name, sender).map_err(|error| {
+            let error = error.to_string();
+            warn!(error, "the pull failed");
+            ServiceError::Internal(error)
+        });
+        Ok(Pull::new(outcome.boxed(), progress))
     }
 
     async fn run(
@@ -34,7 +38,7 @@ impl ApiPuller {
         location: Location,
         name: String,
         progress: watch::Sender<PullProgress>,
-    ) -> Result<ModelInfo, String> {
+    ) -> anyhow::Result<ModelInfo> {
         let report =
             move |what: &str, done, total| progress.send_modify(|progress| advance(progress, what, done, total));
         let mut waits = self.importer.cloud.waits();
@@ -46,7 +50,7 @@ impl ApiPuller {
                 wait = waits.next() => report(&wait.to_string(), 0, 0),
             }
         };
-        let id = model.id.parse::<ModelId>().map_err(|error| error.to_string())?;
+        let id = model.id.parse::<ModelId>()?;
         // Add the requested name as an alias, because clients look for it in the model list after the pull.
         if name != model.name {
             match self.importer.view.update_or_local(Update::Alias { name, model: Some(id) }).await {

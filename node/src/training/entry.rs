@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use coel_pipeline::{Entry, Settings, Topology};
+use coel_pipeline::{Entry, NoRoute, Settings, Topology};
 use coel_store::{ModelId, NodeId, Precision};
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -267,7 +267,7 @@ impl ModelTraining<'_> {
         let ranges = match self.route(&deployed, |node, is_usable| is_usable && !refusals.contains_key(&node)) {
             Ok(ranges) if view.mesh().deployment(job.model).is_staged() => ranges,
             Ok(_) => plan::divide(&willing, deployed.layers, &can_start),
-            Err(gaps) if refusals.is_empty() => return Err(Fault::Lost(gaps)),
+            Err(gaps) if refusals.is_empty() => return Err(Fault::Lost(gaps.to_string())),
             Err(_) => {
                 let each = refusals.iter().map(|(node, why)| format!("node {}: {why}", labels.of(*node)));
                 let why = each.collect::<Vec<_>>().join("; ");
@@ -296,13 +296,13 @@ impl ModelTraining<'_> {
 
     /// The cheapest route that uses only stages for which `takes(node, is_usable)` returns true. Its arguments are the
     /// stage's node and whether the stage is usable now.
-    fn route(&self, deployed: &Topology, takes: impl Fn(NodeId, bool) -> bool) -> Result<Ranges, String> {
+    fn route(&self, deployed: &Topology, takes: impl Fn(NodeId, bool) -> bool) -> Result<Ranges, NoRoute> {
         let mut topology = deployed.clone();
         let now = Instant::now();
         topology.stages.iter_mut().for_each(|stage| stage.is_usable = takes(stage.hop.slot.node, stage.is_usable));
         let mut entry = Entry::new(self.node.view.node(), Settings::default());
         entry.update(topology, now);
-        let route = entry.route(now).map_err(|gaps| gaps.to_string())?;
+        let route = entry.route(now)?;
         Ok(plan::join(route.hops.into_iter().map(|hop| (hop.slot.node, hop.layers))))
     }
 }

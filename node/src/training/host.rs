@@ -288,6 +288,6 @@ fn source(
         metrics.training.paused_seconds.inc_by(start.elapsed().as_millis() as f64 / 1e3);
         metrics.training.layer_passes.inc();
         gate.begin_work(Instant::now());
-        weights::map(&blobs, parts)
+        weights::map(&blobs, parts).map_err(|error| error.to_string())
     })
 }

@@ -70,7 +70,7 @@ impl ModelTraining<'_> {
                 )));
             }
             let read = run_blocking(move || {
-                let tensors = weights::map(&blobs, &stored).map_err(Fault::Failed)?;
+                let tensors = weights::map(&blobs, &stored).map_err(|error| Fault::Failed(error.to_string()))?;
                 look_up(&spec, layer, &tensors, &batch, &tokens).map_err(|error| Fault::Failed(error.to_string()))
             });
             let values = link.during(read, || Packet::Alive).await?;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use anyhow::Context;
 use coel_model::weights::tensors::Tensors;
 use coel_store::{BlobEntry, Blobs, ExpertId, Precision, free_disk_bytes};
 use coel_transfer::exact::mapped_tensors;
@@ -31,14 +32,14 @@ impl StoredPart {
 }
 
 /// Memory-maps verified parts. Dropping the result releases their pages.
-pub(super) fn map(blobs: &Blobs, parts: &[StoredPart]) -> Result<Tensors, String> {
+pub(super) fn map(blobs: &Blobs, parts: &[StoredPart]) -> anyhow::Result<Tensors> {
     let mut all = Vec::with_capacity(parts.len());
     for StoredPart { what, blobs: entries } in parts {
-        let mut slices = entries.iter().map(|entry| mapped_tensors(blobs, entry, what));
-        let main = slices.next().ok_or_else(|| format!("{what} has no blobs"))??;
-        all.push(slices.try_fold(main, |main, refine| main.with_refine(refine?).map_err(|error| error.to_string()))?);
+        let mut slices = entries.iter().map(|entry| mapped_tensors(blobs, entry, what).map_err(anyhow::Error::msg));
+        let main = slices.next().with_context(|| format!("{what} has no blobs"))??;
+        all.push(slices.try_fold(main, |main, refine| anyhow::Ok(main.with_refine(refine?)?))?);
     }
-    Tensors::merge(all).map_err(|error| error.to_string())
+    Ok(Tensors::merge(all)?)
 }
 
 /// Lists the precisions of `parts`, such as `q4+q8`.

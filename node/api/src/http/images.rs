@@ -9,8 +9,8 @@ mod omission;
 use std::sync::LazyLock;
 
 use coel_model::internal::ChatImages;
-use coel_model::internal::image::Image;
-use data_encoding::{BASE64_NOPAD, Encoding};
+use coel_model::internal::image::{Image, ImageError};
+use data_encoding::{BASE64_NOPAD, DecodeError, Encoding};
 use serde_json::Value;
 
 use super::error::ApiError;
@@ -31,6 +31,8 @@ const FILE_SOURCES: [&str; 2] = ["/file/file_data", "/file_data"];
 const PART_FIELDS: [&str; 10] =
     ["type", "image_url", "source", "data", "image", "url", "file", "file_data", "mimeType", "detail"];
 
+const REMEDY: &str = "send the file itself in Base64, as in data:image/png;base64,DATA";
+
 /// Base64 in either alphabet, with or without padding and line breaks.
 static BASE64: LazyLock<Encoding> = LazyLock::new(|| {
     let mut specification = BASE64_NOPAD.specification();
@@ -39,6 +41,22 @@ static BASE64: LazyLock<Encoding> = LazyLock::new(|| {
     specification.translate.to.push_str("+/");
     specification.encoding().expect("the symbols are distinct")
 });
+
+/// The reason that an image's source gives no image.
+#[derive(Debug, thiserror::Error)]
+enum Unreadable {
+    /// Its data was replaced with [`PLACEHOLDER`] while the body was read.
+    #[error("the request body is too large")]
+    Dropped,
+    #[error("coel does not fetch URLs or open files: {REMEDY}")]
+    Url,
+    #[error("the image has no data, and coel has no stored copy of it: {REMEDY}")]
+    Empty,
+    #[error("the image is not valid Base64 ({0}), and coel does not fetch URLs or open files: {REMEDY}")]
+    Base64(DecodeError),
+    #[error(transparent)]
+    Image(ImageError),
+}
 
 /// Tells whether the model of this name, or the default one, takes images.
 pub(super) type TakesImages<'a> = &'a dyn Fn(Option<&str>) -> bool;
@@ -106,8 +124,8 @@ impl Images {
                 self.paths.push((path.to_owned(), is_required));
                 Ok(self.files.add(image))
             }
-            Err(reason) if !is_required || source == PLACEHOLDER => {
-                self.omitted.push(omitted(path, &reason));
+            Err(reason) if !is_required || matches!(reason, Unreadable::Dropped) => {
+                self.omitted.push(omitted(path, &reason.to_string()));
                 Ok(PLACEHOLDER.into())
             }
             Err(reason) => Err(ApiError::field(path, format!("`{path}`: {reason}")).code("invalid_image")),
@@ -163,21 +181,18 @@ fn omitted(path: &str, reason: &str) -> String {
     format!("{path} ({reason}; image omitted)")
 }
 
-fn decode(source: &str) -> Result<Image, String> {
-    const REMEDY: &str = "send the file itself in Base64, as in data:image/png;base64,DATA";
+fn decode(source: &str) -> Result<Image, Unreadable> {
     if source == PLACEHOLDER {
-        return Err("the request body is too large".into());
+        return Err(Unreadable::Dropped);
     }
     let data = match source.trim().split_once(':') {
         Some((scheme, url)) if scheme.eq_ignore_ascii_case("data") => url.split_once(',').unwrap_or_default().1,
-        Some(_) => return Err(format!("coel does not fetch URLs or open files: {REMEDY}")),
+        Some(_) => return Err(Unreadable::Url),
         None => source.trim(),
     };
     if data.is_empty() {
-        return Err(format!("the image has no data, and coel has no stored copy of it: {REMEDY}"));
+        return Err(Unreadable::Empty);
     }
-    let bytes = BASE64.decode(data.trim_end_matches(['=', '\r', '\n']).as_bytes()).map_err(|error| {
-        format!("the image is not valid Base64 ({error}), and coel does not fetch URLs or open files: {REMEDY}")
-    })?;
-    Image::new(bytes).map_err(|error| error.to_string())
+    let bytes = BASE64.decode(data.trim_end_matches(['=', '\r', '\n']).as_bytes()).map_err(Unreadable::Base64)?;
+    Image::new(bytes).map_err(Unreadable::Image)
 }
