@@ -230,7 +230,7 @@ pub(crate) async fn run_until(
         broker.clone(),
         identity.clone(),
         origin,
-        (kept, cache.clone()),
+        Stores { blobs: kept, cache: cache.clone() },
         &mut tell,
         &mut signals,
     )
@@ -273,17 +273,24 @@ enum Ended {
     },
 }
 
-/// Runs a node once. The caller holds the data folder's lock. `kept` is the blob store of the previous run, if this is
-/// a restart.
+/// The stores that outlive a run.
+struct Stores {
+    /// The blob store of the previous run, if this is a restart.
+    blobs: Option<Arc<Blobs>>,
+    cache: PromptCache,
+}
+
+/// Runs a node once. The caller holds the data folder's lock.
 async fn run_once(
     config: NodeConfig,
     broker: Broker,
     identity: Identity,
     origin: Origin,
-    (kept, cache): (Option<Arc<Blobs>>, PromptCache),
+    stores: Stores,
     started: &mut (dyn FnMut(&NodeFile) + Send),
     signals: &mut Signals,
 ) -> Result<Ended, RunError> {
+    let Stores { blobs: kept, cache } = stores;
     let data = config.data.clone();
     let port_timeout = if kept.is_some() { RESTART_PORT_TIMEOUT } else { PORT_TIMEOUT };
     let newcomer = matches!(origin, Origin::Join(_)) && !Log::exists(&data);

@@ -24,15 +24,15 @@ fn read(source: &Path, setup: DraftSetup) -> Result<DraftModel, Failure> {
     opened.map_err(|failure| Failure { message: format!("{FLAG}: {}", failure.message), ..failure })
 }
 
-fn note_charge(bytes: u64, (flag, budget): (&str, u64)) {
+fn note_charge(bytes: u64, flag: &str, budget: u64) {
     note(format_args!("The draft model takes {} of {flag}, which leaves {}.", Size(bytes), Size(budget - bytes)));
 }
 
 /// Loads a local tool's draft model, and says how much of the budget is left.
 pub(super) fn open(source: &Path, setup: DraftSetup) -> Result<DraftModel, Failure> {
     let draft = read(source, setup)?;
-    if let Some(budget) = setup.budget {
-        note_charge(draft.bytes(), budget);
+    if let Some((flag, budget)) = setup.budget {
+        note_charge(draft.bytes(), flag, budget);
     }
     Ok(draft)
 }
@@ -95,10 +95,11 @@ pub(super) async fn load(config: NodeConfig) -> Result<NodeConfig, Failure> {
     let bytes = draft.bytes();
     let limits = charge(whole, bytes, place);
     if place != Place::Cpu || whole.vram_bytes.is_none() {
-        note_charge(bytes, whole.fixed_budget());
+        let (flag, budget) = whole.fixed_budget();
+        note_charge(bytes, flag, budget);
     }
     match whole.offload_bytes {
-        Some(host) if limits.offload_bytes != Some(host) => note_charge(bytes, ("--memory", host)),
+        Some(host) if limits.offload_bytes != Some(host) => note_charge(bytes, "--memory", host),
         Some(_) if place != Place::Gpu => {
             note(format_args!("Warning: on the CPU, the draft model needs {}, which --memory lacks.", Size(bytes)));
         }

@@ -22,7 +22,7 @@ use super::ignored::{abridge, is_tolerated};
 use super::images::Images;
 use super::models::{Catalog, check_kind};
 use super::openai::{Asked, Submission, tools};
-use super::reply::{self, Accepted, Callable, Completion, Reply, ReplyOptions, Shape, TokenBytes};
+use super::reply::{self, Accepted, Callable, Choices, Completion, Reply, ReplyOptions, Shape, TokenBytes};
 use super::responses::Keeper;
 use super::routes::{App, unix_seconds};
 use super::stream::{self, Events, Framing, Source};
@@ -120,6 +120,15 @@ impl Target {
     }
 }
 
+/// A checked request whose images fit the context.
+pub(super) struct Prepared {
+    pub asked: Asked,
+    pub images: Images,
+    pub options: SubmitOptions,
+    /// Held until the prompts are tokenized.
+    pub turn: Turn,
+}
+
 /// Validates a request, submits it, and returns the reply or its stream.
 ///
 /// # Errors
@@ -127,15 +136,17 @@ impl Target {
 pub(super) async fn answer(
     app: &App,
     dialect: Dialect,
-    (Submission { mut asked, mut images, options, include_progress, keeper }, mut turn): (Submission, Turn),
+    submission: Submission,
+    mut turn: Turn,
 ) -> Result<Response, ApiError> {
+    let Submission { mut asked, mut images, options, include_progress, keeper } = submission;
     let target = check(app, dialect.prompt_field(), &mut asked).await?;
     tracing::debug!(model = target.name, ?dialect, stream = asked.stream, "received a request");
-    images.limit(app, Some(&target), (&mut asked, &mut turn)).await;
-    let fitted = until_closing(app, images.fit(&*app.service, &target, (&mut asked, &mut turn))).await;
+    images.limit(app, Some(&target), &mut asked, &mut turn).await;
+    let fitted = until_closing(app, images.fit(&*app.service, &target, &mut asked, &mut turn)).await;
     fitted.map_err(|error| target.refusal(app, &error))?;
     let reply = reply(app, dialect, &target, &mut asked, include_progress, keeper);
-    respond(app, &target, (asked, images, turn), options, reply, Framing::ServerSent).await
+    respond(app, &target, Prepared { asked, images, options, turn }, reply, Framing::ServerSent).await
 }
 
 /// Runs the checks that do not need the service, and resolves the model.
@@ -167,11 +178,11 @@ pub(super) fn prompt_tokens_max(context: usize, max_tokens: Option<usize>) -> us
 pub(super) async fn respond(
     app: &App,
     target: &Target,
-    (asked, images, mut turn): (Asked, Images, Turn),
-    options: SubmitOptions,
+    request: Prepared,
     mut reply: Box<dyn Reply>,
     framing: Framing,
 ) -> Result<Response, ApiError> {
+    let Prepared { asked, images, options, mut turn } = request;
     let refused = |error: ServiceError| target.refusal(app, &error);
     let is_streamed = asked.stream;
     let silent_until = is_streamed.then(|| Instant::now() + LOAD_SILENCE.min(app.keepalive));
@@ -204,7 +215,7 @@ pub(super) async fn respond(
         let target = target.clone();
         move |error: &ServiceError| target.refusal(&app, error)
     };
-    stream::streamed(reply, source, (framing, keepalive), fault).await.map_err(refused)
+    stream::streamed(reply, source, framing, keepalive, fault).await.map_err(refused)
 }
 
 /// Awaits `submission`, and parks the body's memory while the model loads. Returns `None` if it is still loading at
@@ -302,12 +313,14 @@ pub(super) async fn until_closing<T>(
 pub(super) async fn count(
     app: &App,
     dialect: Dialect,
-    (Submission { mut asked, mut images, .. }, mut turn): (Submission, Turn),
+    submission: Submission,
+    mut turn: Turn,
 ) -> Result<(usize, Vec<String>), ApiError> {
+    let Submission { mut asked, mut images, .. } = submission;
     check_history(dialect.prompt_field(), &asked)?;
     let target = Target::find(app, asked.model.as_deref(), dialect.prompt_field()).await?;
     check_kind(app, &target, ModelKind::Text)?;
-    images.limit(app, None, (&mut asked, &mut turn)).await;
+    images.limit(app, None, &mut asked, &mut turn).await;
     let excess = images.excess(&*app.service, &target, &asked).await;
     images.omit(&mut asked, excess);
     let mut tokens = 0;
@@ -349,15 +362,15 @@ fn reply(
         Dialect::Completion => Shape::Text,
         Dialect::Response => {
             let repeated = std::mem::take(&mut asked.repeated);
-            return Box::new(reply::Response::new(name, (entropy, created), callable, repeated, ignored, keeper));
+            return Box::new(reply::Response::new(name, entropy, created, callable, repeated, ignored, keeper));
         }
         Dialect::Message => return Box::new(reply::Message::new(name, entropy, callable, ignored)),
     };
     let logprobs = asked.params.logprobs.is_some();
     let reply_options =
         ReplyOptions { logprobs, include_usage: asked.include_usage, include_progress, ignored, callable };
-    let answers = (asked.prompts.len(), asked.answers);
-    Box::new(Completion::new((shape, name), (entropy, created), target.spell(app), answers, reply_options))
+    let choices = Choices { prompts: asked.prompts.len(), answers_per_prompt: asked.answers };
+    Box::new(Completion::new(shape, name, entropy, created, target.spell(app), choices, reply_options))
 }
 
 /// Refuses a history that would take many seconds to render, only to exceed the context.

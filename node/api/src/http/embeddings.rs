@@ -92,7 +92,7 @@ async fn handle(app: &App, endpoint: Endpoint, request: Request) -> Result<Respo
         let _unload = settings.unloads.then(|| Unload::new(app, &target));
         compute(app, &target, batch).await?
     };
-    Ok(reply::write(endpoint, (&target.name, began.elapsed()), settings, embeddings, memory))
+    Ok(reply::write(endpoint, &target.name, began.elapsed(), settings, embeddings, memory))
 }
 
 /// Resolves the model. A request for the default gets the only model of the right kind, if there is just one.

@@ -130,7 +130,7 @@ async fn serve_with(
     tracing::info!(?addresses, ?options, "serving the API");
     let stopping = CancellationToken::new();
     let closing = CancellationToken::new();
-    let app = routes::router(service, options, timeouts.keepalive, [stopping.clone(), closing.clone()]);
+    let app = routes::router(service, options, timeouts.keepalive, stopping.clone(), closing.clone());
     let stop = async {
         shutdown.await;
         stopping.cancel();

@@ -60,7 +60,8 @@ pub(super) fn router(
     service: Arc<dyn Service>,
     options: Options,
     keepalive: Duration,
-    [stopping, closing]: [CancellationToken; 2],
+    stopping: CancellationToken,
+    closing: CancellationToken,
 ) -> Router {
     let Options { auth, strict, cors } = options;
     let ledger = service.memory_ledger();
@@ -188,22 +189,23 @@ async fn other_nodes(State(app): State<App>, headers: HeaderMap) -> Response {
 
 async fn chat(State(app): State<App>, request: Request) -> Result<Response, ApiError> {
     let takes_images = models::takes_images(&app);
-    let asked =
+    let (submission, turn) =
         body::read(request, &app.turns, move |body| openai::read_chat(body, rand::random(), &takes_images)).await?;
-    answer(&app, Dialect::Chat, asked).await
+    answer(&app, Dialect::Chat, submission, turn).await
 }
 
 async fn completion(State(app): State<App>, request: Request) -> Result<Response, ApiError> {
-    let read = body::read(request, &app.turns, |body| openai::read_completion(body, rand::random())).await?;
-    answer(&app, Dialect::Completion, read).await
+    let (submission, turn) =
+        body::read(request, &app.turns, |body| openai::read_completion(body, rand::random())).await?;
+    answer(&app, Dialect::Completion, submission, turn).await
 }
 
 async fn message(State(app): State<App>, request: Request) -> Response {
     let answered = async {
         let takes_images = models::takes_images(&app);
-        let asked =
+        let (submission, turn) =
             body::read(request, &app.turns, move |body| anthropic::read(body, rand::random(), &takes_images)).await?;
-        answer(&app, Dialect::Message, asked).await
+        answer(&app, Dialect::Message, submission, turn).await
     };
     answered.await.unwrap_or_else(ApiError::into_anthropic)
 }
@@ -211,8 +213,9 @@ async fn message(State(app): State<App>, request: Request) -> Response {
 async fn message_tokens(State(app): State<App>, request: Request) -> Response {
     let counted = async {
         let takes_images = models::takes_images(&app);
-        let read = body::read(request, &app.turns, move |body| anthropic::read(body, 0, &takes_images)).await?;
-        let (tokens, ignored) = count(&app, Dialect::Message, read).await?;
+        let (submission, turn) =
+            body::read(request, &app.turns, move |body| anthropic::read(body, 0, &takes_images)).await?;
+        let (tokens, ignored) = count(&app, Dialect::Message, submission, turn).await?;
         let mut reply = json!({ "input_tokens": tokens });
         if !ignored.is_empty() {
             reply["coel"] = json!({ "ignored": ignored });

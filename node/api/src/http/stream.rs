@@ -153,7 +153,8 @@ pub(super) async fn whole(mut reply: Box<dyn Reply>, mut events: Events) -> Resu
 pub(super) async fn streamed(
     mut reply: Box<dyn Reply>,
     mut source: Source,
-    (framing, keepalive): (Framing, Duration),
+    framing: Framing,
+    keepalive: Duration,
     fault: impl Fn(&ServiceError) -> ApiError + Send + 'static,
 ) -> Result<Response, ServiceError> {
     if let Source::Running(events) = &mut source {

@@ -22,7 +22,8 @@ use crate::service::Embeddings;
 /// The reply of `model` after the time `took`. `memory` is released once it has been sent.
 pub(super) fn write(
     endpoint: Endpoint,
-    (model, took): (&str, Duration),
+    model: &str,
+    took: Duration,
     mut settings: Settings,
     Embeddings { vectors, tokens, truncated }: Embeddings,
     memory: Option<Held>,

@@ -23,7 +23,7 @@ impl Images {
     /// `target`, whose tower this may load, it also omits those that no node has the memory to decode.
     ///
     /// An image that is too large to be verified here is omitted once the tower has failed on it.
-    pub async fn limit(&mut self, app: &App, target: Option<&Target>, (asked, turn): (&mut Asked, &mut Turn)) {
+    pub async fn limit(&mut self, app: &App, target: Option<&Target>, asked: &mut Asked, turn: &mut Turn) {
         asked.ignored.append(&mut self.omitted);
         let counts = self.counts(asked);
         self.omit(asked, counts.rounded(counts.all.saturating_sub(IMAGES_MAX)));
@@ -75,7 +75,8 @@ impl Images {
         &mut self,
         service: &dyn Service,
         target: &Target,
-        (asked, turn): (&mut Asked, &mut Turn),
+        asked: &mut Asked,
+        turn: &mut Turn,
     ) -> Result<(), ServiceError> {
         let mut excess = self.excess(service, target, asked).await;
         // Until a model is loaded, only the minimum size of its KV cache is known.

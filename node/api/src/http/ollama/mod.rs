@@ -26,7 +26,7 @@ use coel_model::text::chat::Message;
 use futures::StreamExt;
 use serde_json::{Value, json};
 
-use super::answer::{self, Target, until_closing};
+use super::answer::{self, Prepared, Target, until_closing};
 use super::body::{self, Turn};
 use super::error::ApiError;
 use super::fields::{Fields, shorten};
@@ -149,7 +149,7 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
     let target = answer::check(app, prompt_field, &mut asked).await?;
     tracing::debug!(model = target.name, ?endpoint, stream = asked.stream, "received an Ollama request");
 
-    images.limit(app, Some(&target), (&mut asked, &mut turn)).await;
+    images.limit(app, Some(&target), &mut asked, &mut turn).await;
     let mut history = None;
     if let Some(Prompt::Chat(chat)) = asked.prompts.first_mut() {
         if truncates {
@@ -164,7 +164,7 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
         history = (endpoint == Endpoint::Generate).then(|| chat.messages.iter().map(as_text).collect());
     }
     if truncates {
-        let fitted = until_closing(app, images.fit(&*app.service, &target, (&mut asked, &mut turn))).await;
+        let fitted = until_closing(app, images.fit(&*app.service, &target, &mut asked, &mut turn)).await;
         fitted.map_err(|error| target.refusal(app, &error))?;
     }
     if let (Endpoint::Generate, Some(prompt)) = (endpoint, asked.prompts.first_mut()) {
@@ -173,7 +173,7 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
     let shape = if endpoint == Endpoint::Chat { OllamaShape::Chat } else { OllamaShape::Generate(history) };
     let callable = matches!(asked.prompts[..], [Prompt::Chat(_)]).then(|| answer::callable(&asked));
     let ignored = std::mem::take(&mut asked.ignored);
-    let reply = Ollama::new((shape, &target.name), (rand::random(), clock()), target.spell(app), callable, ignored);
+    let reply = Ollama::new(shape, &target.name, rand::random(), clock(), target.spell(app), callable, ignored);
 
     if asked.prompts.is_empty() {
         drop(turn);
@@ -183,8 +183,8 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
         return Ok(Json(reply.without_answer(reason)).into_response());
     }
     let is_streamed = asked.stream;
-    let response =
-        answer::respond(app, &target, (asked, images, turn), options, Box::new(reply), Framing::Lines).await?;
+    let prepared = Prepared { asked, images, options, turn };
+    let response = answer::respond(app, &target, prepared, Box::new(reply), Framing::Lines).await?;
     match unloads.then(|| Unload::new(app, &target)) {
         Some(unload) if is_streamed => {
             let hold = move |_: &_| _ = &unload;

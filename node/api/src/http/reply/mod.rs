@@ -32,7 +32,7 @@ use reasoning::ReasoningCount;
 
 pub(super) use anthropic::Message;
 pub(super) use ollama::{Clock, Ollama, OllamaShape};
-pub(super) use openai::{Completion, ReplyOptions, Shape, TokenBytes};
+pub(super) use openai::{Choices, Completion, ReplyOptions, Shape, TokenBytes};
 pub(super) use responses::Response;
 
 /// One server-sent event, or one line of a stream of JSON lines.

@@ -46,6 +46,14 @@ pub struct Ollama {
     first_token: Option<Duration>,
 }
 
+/// The part of a completion that one chunk carries.
+#[derive(Default)]
+struct Output {
+    content: String,
+    thinking: String,
+    tool_calls: Vec<ToolCall>,
+}
+
 #[derive(Serialize)]
 struct Line<'a> {
     model: &'a str,
@@ -100,8 +108,10 @@ impl ToolCall {
 impl Ollama {
     /// Without `callable`, the completion is raw text. Durations are measured from this call.
     pub fn new(
-        (shape, model): (OllamaShape, &str),
-        (entropy, clock): (u64, Clock),
+        shape: OllamaShape,
+        model: &str,
+        entropy: u64,
+        clock: Clock,
         spell: TokenBytes,
         callable: Option<Callable>,
         ignored: Vec<String>,
@@ -129,15 +139,12 @@ impl Ollama {
     pub fn without_answer(mut self, reason: &str) -> Value {
         let mut end = std::mem::take(&mut self.remarks);
         end.insert("done_reason".into(), reason.into());
-        json!(self.line(Default::default(), end))
+        json!(self.line(Output::default(), end))
     }
 
     /// A chunk with text, reasoning and calls. It is the last one if `end` has any fields.
-    fn line(
-        &mut self,
-        (content, thinking, tool_calls): (String, String, Vec<ToolCall>),
-        end: Map<String, Value>,
-    ) -> Line<'_> {
+    fn line(&mut self, output: Output, end: Map<String, Value>) -> Line<'_> {
+        let Output { content, thinking, tool_calls } = output;
         let (message, response, thinking) = match self.shape {
             OllamaShape::Chat => {
                 (Some(Content { role: "assistant", content, thinking, tool_calls }), None, String::new())
@@ -175,10 +182,10 @@ impl Ollama {
     }
 
     fn whole_line(&mut self) -> Line<'_> {
-        let calls = self.answer.calls().enumerate().map(|(index, call)| ToolCall::new(index, call)).collect();
-        let said = (self.answer.text(), self.answer.thoughts(), calls);
+        let tool_calls = self.answer.calls().enumerate().map(|(index, call)| ToolCall::new(index, call)).collect();
+        let output = Output { content: self.answer.text(), thinking: self.answer.thoughts(), tool_calls };
         let end = self.end();
-        self.line(said, end)
+        self.line(output, end)
     }
 }
 
@@ -221,24 +228,24 @@ impl Reply for Ollama {
     fn next(&mut self, _: usize) -> Vec<Chunk> {
         let mut chunks = Vec::new();
         for added in std::mem::take(&mut self.answer.added) {
-            let said = match (added.what, &self.answer.blocks[added.block]) {
-                (Block::Text(text), _) => (text, String::new(), Vec::new()),
-                (Block::Thought(text), _) => (String::new(), text, Vec::new()),
+            let output = match (added.what, &self.answer.blocks[added.block]) {
+                (Block::Text(content), _) => Output { content, ..Output::default() },
+                (Block::Thought(thinking), _) => Output { thinking, ..Output::default() },
                 // The parser reports a call only once it is complete, so the block has all of its arguments.
                 (_, Block::Call(call)) if added.begins => {
                     let index = self.answer.calls().take_while(|earlier| earlier.id != call.id).count();
-                    (String::new(), String::new(), vec![ToolCall::new(index, call)])
+                    Output { tool_calls: vec![ToolCall::new(index, call)], ..Output::default() }
                 }
                 _ => continue,
             };
-            chunks.push(Chunk::new(None, &self.line(said, Map::new())));
+            chunks.push(Chunk::new(None, &self.line(output, Map::new())));
         }
         chunks
     }
 
     fn closing(&mut self) -> Vec<Chunk> {
         let end = self.end();
-        vec![Chunk::new(None, &self.line(Default::default(), end))]
+        vec![Chunk::new(None, &self.line(Output::default(), end))]
     }
 
     fn fault(&self, error: &ApiError) -> Chunk {
@@ -246,7 +253,7 @@ impl Reply for Ollama {
     }
 
     fn heartbeat(&mut self) -> Chunk {
-        Chunk::new(None, &self.line(Default::default(), Map::new()))
+        Chunk::new(None, &self.line(Output::default(), Map::new()))
     }
 }
 
@@ -266,8 +273,7 @@ mod tests {
         });
         let pass = |time| millis.fetch_add(time, Ordering::Relaxed);
         let token = Emitted { token: 0, text: "a".into(), logprobs: None, finish: None, stopped_by: None };
-        let mut reply =
-            Ollama::new((OllamaShape::Chat, "tiny"), (0, clock), Arc::new(|_| Vec::new()), None, Vec::new());
+        let mut reply = Ollama::new(OllamaShape::Chat, "tiny", 0, clock, Arc::new(|_| Vec::new()), None, Vec::new());
         pass(400);
         reply.accept(Accepted::default());
         pass(30);

@@ -69,6 +69,13 @@ pub struct ReplyOptions {
     pub callable: Callable,
 }
 
+/// The number of completions in a reply.
+#[derive(Debug, Clone, Copy)]
+pub struct Choices {
+    pub prompts: usize,
+    pub answers_per_prompt: usize,
+}
+
 /// The builder of one reply, with all of the request's completions.
 pub struct Completion {
     head: Head,
@@ -85,12 +92,15 @@ pub struct Completion {
 impl Completion {
     /// `entropy` makes ids unique; `created` is in Unix seconds.
     pub fn new(
-        (shape, model): (Shape, &str),
-        (entropy, created): (u128, u64),
+        shape: Shape,
+        model: &str,
+        entropy: u128,
+        created: u64,
         spell: TokenBytes,
-        (prompts, answers_per_prompt): (usize, usize),
+        choices: Choices,
         reply_options: ReplyOptions,
     ) -> Self {
+        let Choices { prompts, answers_per_prompt } = choices;
         let answer = |index: usize| (Answer::new(None, (entropy as u64).wrapping_add(index as u64)), Tokens::default());
         Self {
             head: Head::new(shape, model, entropy, created),

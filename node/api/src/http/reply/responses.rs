@@ -47,7 +47,8 @@ impl Response {
     /// `entropy` makes ids unique; `created` is in Unix seconds.
     pub fn new(
         model: &str,
-        (entropy, created): (u128, u64),
+        entropy: u128,
+        created: u64,
         mut callable: Callable,
         repeated: Map<String, Value>,
         ignored: Vec<String>,

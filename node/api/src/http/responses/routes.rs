@@ -36,7 +36,7 @@ async fn create(State(app): State<App>, request: Request) -> Result<Response, Ap
     let read = move || super::read(body, references, rand::random(), &takes_images);
     let (Read { mut submission, conversation, held_bytes }, turn) = body::expand(&app.turns, turn, added, read).await?;
     submission.keeper = Keeper::new(&app.responses, conversation, app.turns.hold(held_bytes)?);
-    answer(&app, Dialect::Response, (submission, turn)).await
+    answer(&app, Dialect::Response, submission, turn).await
 }
 
 async fn fetch(State(app): State<App>, uri: Uri) -> Result<Response, ApiError> {

@@ -429,7 +429,8 @@ impl Direct {
 
     fn with(script: Script, options: Options) -> Self {
         let script = Arc::new(Script { models: vec![model("5eed", "coel-tiny")], ..script });
-        Self { router: crate::http::routes::router(script.clone(), options, HANG, Default::default()), script }
+        let router = crate::http::routes::router(script.clone(), options, HANG, Default::default(), Default::default());
+        Self { router, script }
     }
 
     async fn send(&self, method: &str, path: &str, content_type: &str, body: impl Into<Body>) -> (u16, String) {
