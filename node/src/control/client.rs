@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
-use super::protocol::{IMPORT_LADDER, Line, Reply, Request};
+use super::protocol::{IMPORT_LADDER, Line, Reply, Request, is_unknown_request};
 use super::settings::{MeshSettings, SettingsRequest};
 use super::{NodeFile, Scope, data_folder};
 use crate::import::{AddOptions, Until};
@@ -79,7 +79,7 @@ pub(crate) async fn ask_to_add<T: DeserializeOwned>(
 /// Rewords the refusal of a node that does not know the request.
 pub(super) fn explain_older(error: ControlError) -> ControlError {
     match error {
-        ControlError::Refused(why) if why.starts_with("not a request: unknown variant") => {
+        ControlError::Refused(why) if is_unknown_request(&why) => {
             ControlError::Refused("the node runs an older release without this command; restart it to upgrade".into())
         }
         error => error,
@@ -111,7 +111,7 @@ pub(crate) async fn ask_settings(
     request: SettingsRequest,
 ) -> Result<Option<MeshSettings>, ControlError> {
     match exchange(scope, request, drop).await {
-        Err(ControlError::Refused(reason)) if reason.starts_with("not a request: unknown variant") => Ok(None),
+        Err(ControlError::Refused(reason)) if is_unknown_request(&reason) => Ok(None),
         reply => reply.map(Some),
     }
 }

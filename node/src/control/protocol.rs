@@ -16,6 +16,15 @@ use super::{training, weights};
 /// The tag of an import with `rungs`. Older nodes refuse an unknown tag, whereas they would silently ignore the field.
 pub(super) const IMPORT_LADDER: &str = "import_ladder";
 
+/// The start of the reply to a line that does not parse. Released commands depend on it.
+pub(super) const NOT_A_REQUEST: &str = "not a request: ";
+
+/// Whether the text of a [`Reply::Failed`] means that the node does not know the request's tag. Older nodes have no
+/// other way to say so.
+pub(super) fn is_unknown_request(reason: &str) -> bool {
+    reason.strip_prefix(NOT_A_REQUEST).is_some_and(|cause| cause.starts_with("unknown variant"))
+}
+
 /// A request from a command to the node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]

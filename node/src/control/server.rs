@@ -9,7 +9,7 @@ use coel_store::Split;
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
-use super::protocol::{Reply, Request};
+use super::protocol::{NOT_A_REQUEST, Reply, Request};
 use crate::import::Until;
 
 /// Maximum length of a request line.
@@ -79,7 +79,7 @@ impl Conversation {
                 Some(request)
             }
             (_, Err(error)) => {
-                self.say(&Reply::Failed(format!("not a request: {error}"))).await;
+                self.say(&Reply::Failed(format!("{NOT_A_REQUEST}{error}"))).await;
                 None
             }
             (Err(_), _) => None,

@@ -11,6 +11,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
 use super::{AdapterRequest, Published};
+use crate::control::protocol::is_unknown_request;
 use crate::control::{ControlError, Reply, Scope, connect};
 use crate::deployment::adapters::AdapterStatus;
 
@@ -97,7 +98,7 @@ impl Call {
         match serde_json::from_str(&line).map_err(broken)? {
             Reply::Progress { total, .. } => Ok(Line::Blob { bytes: total }),
             Reply::Done(value) => Ok(Line::Result(value)),
-            Reply::Failed(why) if why.starts_with("not a request: unknown variant") => Err(ControlError::Refused(
+            Reply::Failed(why) if is_unknown_request(&why) => Err(ControlError::Refused(
                 "the node runs an older release without adapters; restart it to upgrade".into(),
             )),
             Reply::Failed(why) => Err(ControlError::Refused(why)),
