@@ -46,7 +46,7 @@ use crate::mesh::admission::invite::Invite;
 use crate::mesh::admission::protocol::JoinError;
 use crate::mesh::membership::identity::{self, IdentityError};
 use crate::mesh::membership::readmission::Readmitted;
-use crate::mesh::membership::{duplicate, members, removal};
+use crate::mesh::membership::{duplicate, removal};
 use crate::mesh::{MeshView, prompt_cache};
 use coel_api::http;
 #[doc(hidden)]
@@ -335,7 +335,7 @@ async fn run_once(
     };
     let outcome = serve(node, api, address, started, signals).await;
     NodeFile::remove(&data);
-    let was_removed = lifecycle.fatal().as_deref() == Some(members::REMOVED);
+    let was_removed = lifecycle.was_removed();
     if was_removed && let Err(error) = removal::record(&data, log.node_id(), log.mesh_id()) {
         warn!(%error, "cannot record this node's removal");
     }

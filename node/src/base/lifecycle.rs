@@ -3,7 +3,7 @@
 //! Only the first fatal error is kept. This module does not track tasks: each task watches the cancellation token.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio_util::sync::CancellationToken;
 
@@ -17,7 +17,14 @@ struct Inner {
     leaving: AtomicBool,
     left: AtomicBool,
     restarting: AtomicBool,
-    fatal: Mutex<Option<String>>,
+    fatal: Mutex<Option<Fatal>>,
+}
+
+#[derive(Debug)]
+struct Fatal {
+    why: String,
+    /// Whether the mesh has removed this node.
+    is_removal: bool,
 }
 
 impl Lifecycle {
@@ -33,13 +40,28 @@ impl Lifecycle {
 
     /// Stops the node with an error.
     pub fn fail(&self, why: String) {
-        self.0.fatal.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(why);
+        self.first_fatal().get_or_insert(Fatal { why, is_removal: false });
+        self.stop();
+    }
+
+    /// Stops the node with an error, because it is no longer a member and did not ask to leave.
+    pub(crate) fn fail_as_removed(&self, why: String) {
+        self.first_fatal().get_or_insert(Fatal { why, is_removal: true });
         self.stop();
     }
 
     /// The first fatal error.
     pub fn fatal(&self) -> Option<String> {
-        self.0.fatal.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.first_fatal().as_ref().map(|fatal| fatal.why.clone())
+    }
+
+    /// Whether the first fatal error is this node's removal from the mesh.
+    pub(crate) fn was_removed(&self) -> bool {
+        self.first_fatal().as_ref().is_some_and(|fatal| fatal.is_removal)
+    }
+
+    fn first_fatal(&self) -> MutexGuard<'_, Option<Fatal>> {
+        self.0.fatal.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Stops the node so that it restarts in this process.
@@ -87,5 +109,17 @@ mod tests {
         assert!(lifecycle.stopping().is_cancelled());
         assert_eq!(lifecycle.fatal().as_deref(), Some("the disk is gone"));
         assert!(!lifecycle.has_left());
+    }
+
+    #[test]
+    fn a_removal_counts_only_as_the_first_fatal_error() {
+        let removed = Lifecycle::default();
+        removed.fail_as_removed("removed".into());
+        removed.fail("a task ended".into());
+        assert!(removed.was_removed() && removed.stopping().is_cancelled());
+        let failed = Lifecycle::default();
+        failed.fail("a task ended".into());
+        failed.fail_as_removed("removed".into());
+        assert!(!failed.was_removed());
     }
 }
