@@ -147,7 +147,7 @@ fn open(file: &[u8], format: ImageFormat) -> Result<Box<dyn ImageDecoder + '_>, 
     };
     let mut decoder: Box<dyn ImageDecoder> = match format {
         ImageFormat::Png => {
-            container::png_size(file).map_or(Ok(()), check_size)?;
+            container::png_size(file).map_or(Ok(()), |(width, height)| check_size(width, height))?;
             container::is_whole_png(file).then_some(()).ok_or_else(|| damaged("the PNG file is truncated"))?;
             Box::new(codecs::png::PngDecoder::with_limits(Cursor::new(file), limits(0)).map_err(damaged)?)
         }

@@ -133,7 +133,7 @@ fn check_chat_models(state: &MeshState, change: Change) -> Step<()> {
 /// Runs the step for an authorized change.
 fn dispatch(state: &mut MeshState, change: Change, origin: Option<Origin>) -> Step {
     match change {
-        Change::Members(command) => return members::step(state, command, origin),
+        Change::Members(command) => return Ok(members::step(state, command, origin)?),
         Change::Replicas(count @ 1..=REPLICAS_MAX) => state.settings.replicas = Some(count),
         Change::Replicas(count) => return Err(UpdateRefusal::Replicas(count)),
         Change::Split(split) => state.settings.split = split,
