@@ -28,6 +28,7 @@ use super::turn::Turn;
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::staging::{Stager, StagingStep, next_step, share_of, small_disks, with_weights};
+use crate::mesh::rpc::starting;
 
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/update/1", MANIFEST_BYTES_MAX as u32 + 64);
 /// Maximum number of streams that a member serves at once. An update has at most five open.
@@ -36,7 +37,7 @@ const STREAMS_MAX: usize = 5 * coel_store::state::apply::MODELS_MAX;
 const POLL: Duration = Duration::from_millis(500);
 /// Timeout for a live member's reply, which may include receiving the manifest.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long to retry a greeting, so that a starting member can register the protocol or a dead one be marked down.
+/// How long to retry a greeting, so that gossip can mark a dead member as down.
 const GREETING_RETRY: Duration = Duration::from_secs(10);
 const FAULT_CHARS_MAX: usize = 1000;
 
@@ -163,12 +164,12 @@ async fn greet(importer: &Importer, node: NodeId, greeting: &Frame) -> Result<(O
         let peer = view.mesh().members.get(&node).and_then(|member| ids::peer_id(&member.peer));
         let Some(peer) = peer.filter(|_| !view.down().contains(&node)) else { return absent("it is down") };
         let is_last = began.elapsed() > GREETING_RETRY;
-        let why = match view.gossip().open(peer, PROTOCOL).await {
+        let why = match starting::open(view.gossip(), peer, PROTOCOL).await {
             Ok(mut stream) => match exchange(&mut stream, greeting).await {
                 Ok(stager) => return Ok((Some(Link::Member(stream.into())), stager)),
                 Err(why) => why,
             },
-            Err(OpenError::Unsupported { .. }) if is_last => return absent("it runs an earlier release"),
+            Err(OpenError::Unsupported { .. }) => return absent("it runs an earlier release"),
             Err(error) => error.to_string(),
         };
         if is_last && !view.down().contains(&node) {

@@ -11,7 +11,7 @@
 //! | `planning` | the drivers of the planners in [`crate::placement`], and their inputs |
 //! | `weights` | the contents of members' disks, blob sources, and this node's disk quota |
 //! | `prompt_cache` | lists and clears the prompt caches on members' disks |
-//! | `rpc` | serving protocols, and request fan-out to all members |
+//! | `rpc` | serving protocols, waiting for a starting member, and request fan-out to all members |
 //! | `foreground` | the work that this machine's own user is waiting for |
 //!
 //! Nothing here decides where experts go.

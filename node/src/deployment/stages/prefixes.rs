@@ -12,7 +12,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coel_gossip::{Frame, Incoming, Liveness, OpenError, PeerId, PeerView, Protocol, RequestError};
+use coel_gossip::{Frame, Incoming, Liveness, PeerId, PeerView, Protocol};
 use coel_model::internal::disk::ModelCache;
 use coel_model::internal::{ImageLayout, cache_tokens};
 use coel_model::serve::pages::PAGE_TOKENS;
@@ -30,6 +30,7 @@ use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::mesh::now_ms;
 use crate::mesh::rpc::fan_out::{self, model_header, model_of};
+use crate::mesh::rpc::starting;
 pub(crate) use holdings::Located;
 use holdings::{GAIN_TOKENS_MIN, Holdings, Piece, Stored, Transfer, will_overrun};
 use recent::RecentPages;
@@ -52,10 +53,8 @@ const NEARBY: Duration = Duration::from_millis(20);
 /// For this long after either end has started, a link's measurements are not trusted: they are few, and were taken
 /// while the nodes were loading.
 const WARM_UP: Duration = Duration::from_secs(60);
-/// The time for which a query waits for a peer that has just started. Gossip reports such a peer as up while it still
-/// checks its identity and refuses all calls, which can take 3 s.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
-const STARTUP_RETRY: Duration = Duration::from_millis(50);
+/// Polling interval while waiting for a restarted peer's advert.
+const ADVERT_POLL: Duration = Duration::from_millis(50);
 /// A transfer is abandoned once it has taken this much longer than the prefill would have.
 const TRANSFER_SLACK: Duration = Duration::from_secs(5);
 
@@ -198,19 +197,10 @@ impl Stages {
     /// Repeats the question while the peer is still starting.
     async fn ask(&self, node: NodeId, question: &Question, deadline: Duration) -> Result<Bytes, String> {
         let view = &self.0.node.view;
-        let began = Instant::now();
         let frame = Frame::new(model_header(view.model()), cbor::to_vec(question).expect("questions are plain data"));
-        loop {
-            let (id, peer) = self.live_peer(node).ok_or("the node is not responding")?;
-            let reply = view.gossip().request(id, PROTOCOL, frame.clone(), deadline).await;
-            let may_be_starting = matches!(reply, Err(RequestError::Open(OpenError::Unsupported { .. })))
-                && is_new(&peer)
-                && began.elapsed() < STARTUP_TIMEOUT;
-            if !may_be_starting {
-                return reply.map(|frame| frame.payload).map_err(|error| error.to_string());
-            }
-            sleep(STARTUP_RETRY).await;
-        }
+        let (id, _) = self.live_peer(node).ok_or("the node is not responding")?;
+        let reply = starting::request(view.gossip(), id, PROTOCOL, frame, deadline).await;
+        reply.map(|frame| frame.payload).map_err(|error| error.to_string())
     }
 
     /// Finds the nodes that have cached a new request's prefix. Returns `None` if the result could not affect the
@@ -236,7 +226,7 @@ impl Stages {
                 && located.held().get(&stage.hop.slot).is_some_and(|held| *held >= GAIN_TOKENS_MIN)
         };
         while located.topology.stages.iter().any(|stage| is_awaited(located, stage)) {
-            sleep(STARTUP_RETRY).await;
+            sleep(ADVERT_POLL).await;
             located.topology = topology::of_served_model(view, loaded);
         }
     }

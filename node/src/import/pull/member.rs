@@ -3,17 +3,18 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use coel_gossip::{Frame, FrameStream, Handle, OpenError, PeerId};
+use coel_gossip::{Frame, FrameStream, Handle, PeerId};
 use coel_model::weights::parts::Part;
 use coel_model::weights::slicing::part_slices::part_bytes;
 use coel_store::{BlobEntry, BlobId, Slices};
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::batches::LANES;
 use super::sha256::Sha256;
 use super::wire::{Answer, HashReply, Job, PROTOCOL, decode, encode, encode_greeting, space_in, wait_in};
 use crate::catalog::cloud::ranges::Came;
+use crate::mesh::rpc::starting;
 
 /// Timeout for a helper's next message. It reports twice a second.
 const HELPER_DEADLINE: Duration = Duration::from_secs(30);
@@ -22,9 +23,6 @@ const BATCH_DEADLINE: Duration = Duration::from_secs(600);
 const PULL_BYTES_S_MIN: u64 = 125_000;
 /// Timeout for a member to read the checkpoint's headers.
 const GREETING_DEADLINE: Duration = Duration::from_secs(120);
-/// Timeout and retry delay for a newly joined member to register the protocol.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
-const STARTUP_RETRY: Duration = Duration::from_millis(50);
 
 /// A helper's stream for hashing. The helper keeps its parts while this is open.
 pub(super) struct Member(Mutex<FrameStream>);
@@ -49,7 +47,7 @@ pub(super) async fn greet(
     makes_slices: bool,
     known: Vec<BlobId>,
 ) -> Result<Offer, String> {
-    let mut stream = open_stream(&gossip, peer).await.map_err(|error| error.to_string())?;
+    let mut stream = starting::open(&gossip, peer, PROTOCOL).await.map_err(|error| error.to_string())?;
     send(&mut stream, encode_greeting(location.clone(), makes_slices, true)).await?;
     let frame = hear(&mut stream, GREETING_DEADLINE).await?;
     let (kept, space_bytes) = match decode(&frame)? {
@@ -63,7 +61,7 @@ pub(super) async fn greet(
     };
     let mut lanes = Vec::new();
     for _ in 0..LANES {
-        let mut lane = open_stream(&gossip, peer).await.map_err(|error| error.to_string())?;
+        let mut lane = starting::open(&gossip, peer, PROTOCOL).await.map_err(|error| error.to_string())?;
         send(&mut lane, encode_greeting(location.clone(), makes_slices, false)).await?;
         lanes.push(lane);
     }
@@ -128,16 +126,6 @@ pub(super) async fn ask_for(
 
 pub(super) async fn send(stream: &mut FrameStream, frame: Frame) -> Result<(), String> {
     timeout(HELPER_DEADLINE, stream.send(&frame)).await.map_err(|_| "timed out")?.map_err(|error| error.to_string())
-}
-
-async fn open_stream(gossip: &Handle, peer: PeerId) -> Result<FrameStream, OpenError> {
-    let deadline = Instant::now() + STARTUP_TIMEOUT;
-    loop {
-        match gossip.open(peer, PROTOCOL).await {
-            Err(OpenError::Unsupported { .. }) if Instant::now() < deadline => sleep(STARTUP_RETRY).await,
-            opened => return opened,
-        }
-    }
 }
 
 async fn hear(stream: &mut FrameStream, deadline: Duration) -> Result<Frame, String> {

@@ -13,6 +13,7 @@ use futures::future::join_all;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::starting;
 use crate::base::ids;
 use crate::mesh::MeshView;
 
@@ -21,7 +22,8 @@ const CONCURRENT_MAX: usize = 8;
 /// Timeout for sending a reply.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Queries every other member that is not down. For a scoped view, the frame header carries the model id.
+/// Queries every other member that is not down. `deadline` includes the wait for a member that is still starting. For a
+/// scoped view, the frame header carries the model id.
 pub async fn ask(
     view: &MeshView,
     protocol: Protocol,
@@ -34,7 +36,11 @@ pub async fn ask(
     let asked = others.filter_map(|(&node, member)| Some((node, ids::peer_id(&member.peer)?)));
     let asked = asked.map(|(node, peer)| {
         let question = Frame { header: model_header(view.model()), payload: question(node) };
-        async move { Some((node, view.gossip().request(peer, protocol, question, deadline).await.ok()?.payload)) }
+        async move {
+            let request = starting::request(view.gossip(), peer, protocol, question, deadline);
+            let reply = timeout(deadline, request).await.ok()?.ok()?;
+            Some((node, reply.payload))
+        }
     });
     join_all(asked).await.into_iter().flatten().collect()
 }
