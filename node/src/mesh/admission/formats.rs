@@ -33,18 +33,31 @@ pub fn spoken() -> String {
     )
 }
 
+/// Two nodes have different version strings. `they` and `we` name the nodes.
+#[derive(Debug, thiserror::Error)]
+#[error("{they} uses {theirs}; {we} uses {}: run the same release of coel on all nodes", spoken())]
+pub(crate) struct VersionMismatch {
+    they: String,
+    we: String,
+    theirs: String,
+}
+
 /// Checks that another node's version string equals this one's. `they` and `we` name the two in the error.
 ///
 /// # Errors
 /// A message with both version strings.
 pub fn check(theirs: &str, they: &str, we: &str) -> Result<(), String> {
-    let ours = spoken();
-    if theirs == ours {
+    compare(theirs, they, we).map_err(|mismatch| mismatch.to_string())
+}
+
+/// [`check`] with a typed error.
+pub(crate) fn compare(theirs: &str, they: &str, we: &str) -> Result<(), VersionMismatch> {
+    if theirs == spoken() {
         return Ok(());
     }
     // Sanitize the peer's text, because it is untrusted and will be logged.
-    let theirs: String = theirs.chars().filter(|c| c.is_ascii_graphic() || *c == ' ').take(200).collect();
-    Err(format!("{they} uses {theirs}; {we} uses {ours}: run the same release of coel on all nodes"))
+    let theirs = theirs.chars().filter(|c| c.is_ascii_graphic() || *c == ' ').take(200).collect();
+    Err(VersionMismatch { they: they.into(), we: we.into(), theirs })
 }
 
 #[cfg(test)]

@@ -17,10 +17,10 @@ use std::time::{Duration, UNIX_EPOCH};
 use coel_gossip::PeerId;
 use coel_store::internal::{MeshState, mesh_state};
 use coel_store::{Command, Invite, Log, MeshId, NodeId, Peer, Refusal, TokenHash};
-use humantime::format_rfc3339_seconds;
+use humantime::{Rfc3339Timestamp, format_rfc3339_seconds};
 use serde::{Deserialize, Serialize};
 
-use super::formats;
+use super::formats::{self, VersionMismatch};
 use crate::base::ids;
 pub use crate::compat::views::check_hello;
 use crate::config::NAME_BYTES_MAX;
@@ -79,6 +79,51 @@ pub enum Message {
     Missed { mesh: MeshId, node: NodeId },
     /// Host: the reason for the exclusion, if the host's log has one.
     Excluded { why: Option<Exclusion> },
+}
+
+/// Why a host rejects a joiner's hello or proof. The message is sent to the joiner.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Rejection {
+    #[error("expected Hello")]
+    ExpectedHello,
+    #[error("admission version {theirs}; this node uses version {VERSION}: run the same release of coel on all nodes")]
+    HandshakeVersion { theirs: u32 },
+    #[error(transparent)]
+    OtherRelease(#[from] VersionMismatch),
+    #[error("{MESH_RECOVERED}")]
+    MeshRecovered,
+    /// The message does not reveal the mesh id, because the peer is unauthenticated.
+    #[error("the invite is for another mesh")]
+    OtherMesh,
+    #[error("expected Proof")]
+    ExpectedProof,
+    #[error("a node must have a name of 1 to {NAME_BYTES_MAX} bytes and at most {ADDRESSES_MAX} addresses")]
+    InvalidEntry,
+    #[error("this mesh knows no such invite; ask a member for a new one with `coel invite`")]
+    UnknownInvite,
+    #[error(
+        "the node belongs to mesh {former}, and this mesh was not recovered from that one; leave it first \
+         (coel leave), or use another data folder (--data)"
+    )]
+    ForeignFolder { former: MeshId },
+    #[error("{}; {}", Refusal::RevokedInvite, invite_remedy())]
+    RevokedInvite,
+    /// The message has both times, so that the user can spot clock skew.
+    #[error(
+        "the invite expired at {}, and by this member's clock it is {}; {}",
+        timestamp(*.expires_at_ms), timestamp(*.now_ms), invite_remedy()
+    )]
+    ExpiredInvite { expires_at_ms: u64, now_ms: u64 },
+    #[error("{}; {}", Refusal::UsedUpInvite, invite_remedy())]
+    UsedUpInvite,
+}
+
+fn invite_remedy() -> &'static str {
+    Refusal::UsedUpInvite.remedy()
+}
+
+fn timestamp(unix_ms: u64) -> Rfc3339Timestamp {
+    format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms))
 }
 
 /// Why a former member is no longer part of the mesh.
@@ -154,21 +199,15 @@ impl Greeted {
 }
 
 /// Host: validates the opening message.
-///
-/// # Errors
-/// The refusal to send back.
-pub(crate) fn accept_hello(hello: &Message, mesh: MeshId, state: &MeshState) -> Result<(), String> {
+pub(crate) fn accept_hello(hello: &Message, mesh: MeshId, state: &MeshState) -> Result<(), Rejection> {
     match hello {
         Message::Hello { version: VERSION, mesh: asked, speaks } if *asked == mesh => {
-            formats::check(speaks, "this node", "the mesh")
+            Ok(formats::compare(speaks, "this node", "the mesh")?)
         }
-        Message::Hello { version: VERSION, mesh: asked, .. } if state.follows(*asked) => Err(MESH_RECOVERED.into()),
-        // Do not reveal the mesh id to an unauthenticated peer.
-        Message::Hello { version: VERSION, .. } => Err("the invite is for another mesh".into()),
-        Message::Hello { version, .. } => Err(format!(
-            "admission version {version}; this node uses version {VERSION}: run the same release of coel on all nodes"
-        )),
-        _ => Err("expected Hello".into()),
+        Message::Hello { version: VERSION, mesh: asked, .. } if state.follows(*asked) => Err(Rejection::MeshRecovered),
+        Message::Hello { version: VERSION, .. } => Err(Rejection::OtherMesh),
+        Message::Hello { version, .. } => Err(Rejection::HandshakeVersion { theirs: *version }),
+        _ => Err(Rejection::ExpectedHello),
     }
 }
 
@@ -221,26 +260,16 @@ impl Handshake {
     }
 
     /// Host: checks the joiner's answer and returns the log command that admits it.
-    ///
-    /// # Errors
-    /// The refusal to send back.
-    pub(crate) fn admission(&self, answer: Message, state: &MeshState, now_ms: u64) -> Result<Command, String> {
+    pub(crate) fn admission(&self, answer: Message, state: &MeshState, now_ms: u64) -> Result<Command, Rejection> {
         let Message::Proof { proof, name, addresses, former, anew } = answer else {
-            return Err("expected Proof".into());
+            return Err(Rejection::ExpectedProof);
         };
         if name.is_empty() || name.len() > NAME_BYTES_MAX || addresses.len() > ADDRESSES_MAX {
-            return Err(format!(
-                "a node must have a name of 1 to {NAME_BYTES_MAX} bytes and at most {ADDRESSES_MAX} addresses"
-            ));
+            return Err(Rejection::InvalidEntry);
         }
-        let token = self
-            .find_invite(state.invites.keys(), proof)
-            .ok_or("this mesh knows no such invite; ask a member for a new one with `coel invite`")?;
+        let token = self.find_invite(state.invites.keys(), proof).ok_or(Rejection::UnknownInvite)?;
         if let Some(former) = former.filter(|former| !state.follows(*former)) {
-            return Err(format!(
-                "the node belongs to mesh {former}, and this mesh was not recovered from that one; leave it first \
-                 (coel leave), or use another data folder (--data)"
-            ));
+            return Err(Rejection::ForeignFolder { former });
         }
         let peer = ids::peer_key(self.joiner);
         // Checked before proposing, so that a non-member cannot append to the log with a spent invite.
@@ -251,23 +280,16 @@ impl Handshake {
     }
 }
 
-fn check_invite(invite: &Invite, now_ms: u64) -> Result<(), String> {
-    let time = |ms| format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms));
-    let why = if invite.revoked {
-        Refusal::RevokedInvite.to_string()
+fn check_invite(invite: &Invite, now_ms: u64) -> Result<(), Rejection> {
+    if invite.revoked {
+        Err(Rejection::RevokedInvite)
     } else if now_ms >= invite.expires_at_ms {
-        // Show both times, so that the user can spot clock skew.
-        format!(
-            "the invite expired at {}, and by this member's clock it is {}",
-            time(invite.expires_at_ms),
-            time(now_ms)
-        )
+        Err(Rejection::ExpiredInvite { expires_at_ms: invite.expires_at_ms, now_ms })
     } else if invite.uses_left == 0 {
-        Refusal::UsedUpInvite.to_string()
+        Err(Rejection::UsedUpInvite)
     } else {
-        return Ok(());
-    };
-    Err(format!("{why}; {}", Refusal::UsedUpInvite.remedy()))
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -320,7 +342,7 @@ mod tests {
             (Invite { uses_left: 1, expires_at_ms: 7, revoked: false }, "expired at 1970-01-01"),
             (Invite { uses_left: 1, expires_at_ms: 9, revoked: true }, "revoked; ask"),
         ] {
-            assert!(check_invite(&invite, 7).unwrap_err().contains(why), "{why}");
+            assert!(check_invite(&invite, 7).unwrap_err().to_string().contains(why), "{why}");
         }
         refused(answer(token, |me| me.addresses = vec![String::new(); ADDRESSES_MAX + 1]), "addresses");
         refused(answer(token, |me| me.former = Some(MeshId([9; 16]))), "was not recovered from that one");

@@ -5,15 +5,18 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coel_gossip::{DialError, Frame, FrameStream, Handle, Incoming, Multiaddr, PeerId, Protocol, relay_of};
+use coel_gossip::{
+    DialError, Frame, FrameStream, Handle, Incoming, Multiaddr, OpenError, PeerId, Protocol, StreamError, relay_of,
+};
 use coel_os::sync::lock;
 use coel_store::internal::mesh_state;
-use coel_store::{Command, Log, Member, NodeId, Outcome, cbor};
+use coel_store::{CborError, Command, Log, Member, MeshId, NodeId, Outcome, cbor};
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::handshake::{
-    ADDRESSES_MAX, Exclusion, Greeted, Handshake, MESSAGE_BYTES_MAX, Message, Newcomer, accept_hello,
+    ADDRESSES_MAX, Exclusion, Greeted, Handshake, MESSAGE_BYTES_MAX, Message, Newcomer, Rejection, accept_hello,
 };
 use super::invite::{Invite, token_hash};
 use super::slots::Slots;
@@ -79,100 +82,161 @@ pub struct Admitted {
     pub members: Vec<Greeted>,
 }
 
-/// Serves the handshake until the swarm stops.
-pub async fn serve(mut incoming: Incoming, view: MeshView) {
-    let slots = Arc::new(Mutex::new(Slots::default()));
-    let warned = Arc::new(Mutex::new(None::<Instant>));
-    while let Some((peer_id, mut stream)) = incoming.next().await {
-        let slot = lock(&slots).take(peer_id);
-        let view = view.clone();
-        let slots = slots.clone();
-        let warned = warned.clone();
-        tokio::spawn(async move {
-            let Some(proven) = slot.run_until_cancelled(receive_proof(&mut stream, peer_id, &view)).await else {
-                // A newer handshake has taken this slot. Closing without a reply makes the peer retry.
-                return;
-            };
-            lock(&slots).release(peer_id, &slot);
-            let outcome = match proven {
-                Ok(Some(join)) => admit(&mut stream, &view, join).await,
-                Ok(None) => return,
-                // Without a leader, this node's log may be missing the invite, so the refusal is only temporary.
-                Err(reason) => Err(Refused { reason, for_now: view.leader().is_none() }),
-            };
-            match outcome {
-                Ok(node) => info!(peer = %peer_id, %node, "admitted"),
-                Err(Refused { reason, for_now }) => {
-                    if is_due(&warned) {
-                        warn!(peer = %peer_id, reason, "not admitted");
-                    }
-                    let _ = send_message(&mut stream, &Message::Refused { reason, for_now }).await;
-                }
-            }
-            let _ = timeout(MESSAGE_DEADLINE, stream.close()).await;
-        });
+/// Why a message of the handshake was not sent or received.
+#[derive(Debug, thiserror::Error)]
+enum ExchangeError {
+    #[error(transparent)]
+    Open(#[from] Box<OpenError>),
+    #[error(transparent)]
+    Stream(#[from] Box<StreamError>),
+    #[error("timed out")]
+    TimedOut,
+    #[error("the peer closed the connection")]
+    Closed,
+    #[error(transparent)]
+    Malformed(#[from] CborError),
+}
+
+/// Why a host does not admit a peer. The message is sent to the peer.
+#[derive(Debug, thiserror::Error)]
+enum AdmitError {
+    /// The handshake broke off before the peer had proved an invite.
+    #[error(transparent)]
+    Exchange(#[from] ExchangeError),
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+    #[error(transparent)]
+    RefusedByLog(ProposalError),
+    #[error("{0}; try again when the mesh has a quorum")]
+    Uncommitted(ProposalError),
+    #[error("the log answered {0:?}")]
+    UnexpectedOutcome(Outcome),
+    #[error(transparent)]
+    WelcomeUnsent(ExchangeError),
+}
+
+impl AdmitError {
+    /// Whether a retry, here or at another member, may succeed.
+    fn is_temporary(&self, has_leader: bool) -> bool {
+        match self {
+            // Without a leader, this node's log may be missing the invite.
+            Self::Exchange(_) | Self::Rejected(_) => !has_leader,
+            Self::Uncommitted(_) => true,
+            Self::RefusedByLog(_) | Self::UnexpectedOutcome(_) | Self::WelcomeUnsent(_) => false,
+        }
     }
 }
 
-fn is_due(warned: &Mutex<Option<Instant>>) -> bool {
-    let mut warned = lock(warned);
-    let is_due = warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL);
-    if is_due {
-        *warned = Some(Instant::now());
+/// Serves the handshake until the swarm stops.
+pub async fn serve(mut incoming: Incoming, view: MeshView) {
+    let host = Arc::new(Host { view, slots: Mutex::default(), warned_at: Mutex::default() });
+    while let Some((peer_id, stream)) = incoming.next().await {
+        let slot = lock(&host.slots).take(peer_id);
+        tokio::spawn(host.clone().serve_peer(peer_id, stream, slot));
     }
-    is_due
+}
+
+/// The state that a member's handshakes share.
+struct Host {
+    view: MeshView,
+    slots: Mutex<Slots>,
+    /// The time of the last warning about a refused peer.
+    warned_at: Mutex<Option<Instant>>,
+}
+
+impl Host {
+    /// Runs one handshake. The peer holds `slot` until its proof has been checked.
+    async fn serve_peer(self: Arc<Self>, peer_id: PeerId, mut stream: FrameStream, slot: CancellationToken) {
+        let Some(proven) = slot.run_until_cancelled(receive_proof(&mut stream, peer_id, &self.view)).await else {
+            // A newer handshake has taken this slot. Closing without a reply makes the peer retry.
+            return;
+        };
+        lock(&self.slots).release(peer_id, &slot);
+        let admitted = match proven {
+            Ok(Some(join)) => admit(&mut stream, &self.view, join).await,
+            Ok(None) => return,
+            Err(error) => Err(error),
+        };
+        match admitted {
+            Ok(node) => info!(peer = %peer_id, %node, "admitted"),
+            Err(error) => self.refuse(&mut stream, peer_id, error).await,
+        }
+        let _ = timeout(MESSAGE_DEADLINE, stream.close()).await;
+    }
+
+    async fn refuse(&self, stream: &mut FrameStream, peer_id: PeerId, error: AdmitError) {
+        let reason = error.to_string();
+        let for_now = error.is_temporary(self.view.leader().is_some());
+        if self.take_warning_turn() {
+            warn!(peer = %peer_id, reason, "not admitted");
+        }
+        let _ = send_message(stream, &Message::Refused { reason, for_now }).await;
+    }
+
+    /// Returns true at most once per [`WARN_INTERVAL`].
+    fn take_warning_turn(&self) -> bool {
+        let mut warned_at = lock(&self.warned_at);
+        let is_due = warned_at.is_none_or(|at| at.elapsed() >= WARN_INTERVAL);
+        if is_due {
+            *warned_at = Some(Instant::now());
+        }
+        is_due
+    }
 }
 
 /// Runs the handshake up to the proof, and returns the command that admits the peer. `None` if the peer only sent a
 /// membership query.
-async fn receive_proof(stream: &mut FrameStream, peer_id: PeerId, view: &MeshView) -> Result<Option<Command>, String> {
+async fn receive_proof(
+    stream: &mut FrameStream,
+    peer_id: PeerId,
+    view: &MeshView,
+) -> Result<Option<Command>, AdmitError> {
     let mesh = view.log().mesh_id();
     let hello = receive_message(stream, MESSAGE_DEADLINE).await?;
     if let Message::Missed { mesh, node } = hello {
-        let voters = view.log().voters().borrow().clone();
-        let state = view.mesh();
-        let peer = ids::peer_key(peer_id);
-        let why = Exclusion::of(&state, &voters, mesh, node, &peer);
-        // Without a leader, this node's log may simply be behind.
-        let is_current = view.is_member(&state) && view.leader().is_some();
-        let is_known = state.node_of(&peer).is_some() || view.log().peers().values().any(|known| *known == peer);
-        let reply = if why.is_none() && state.mesh == mesh && is_current && !is_known {
-            Message::Refused { reason: NO_RECORD.into(), for_now: false }
-        } else {
-            Message::Excluded { why }
-        };
-        send_message(stream, &reply).await?;
+        send_message(stream, &membership_reply(view, peer_id, mesh, node)).await?;
         // Wait for the peer to read the reply and close the stream.
         let _ = receive_message(stream, MESSAGE_DEADLINE).await;
         return Ok(None);
     }
     accept_hello(&hello, mesh, &view.mesh())?;
+
     let handshake = Handshake { mesh, joiner: peer_id, host: view.gossip().local_peer_id(), nonce: rand::random() };
     send_message(stream, &Message::Challenge { nonce: handshake.nonce }).await?;
     let answer = receive_message(stream, MESSAGE_DEADLINE).await?;
+
     let mut state = view.watch_mesh();
     let _ = timeout(INVITE_DEADLINE, state.wait_for(|state| handshake.has_invite(&answer, state))).await;
-    handshake.admission(answer, &view.mesh(), now_ms()).map(Some)
+    Ok(Some(handshake.admission(answer, &view.mesh(), now_ms())?))
 }
 
-/// Why a peer is not admitted, and whether that is temporary.
-struct Refused {
-    reason: String,
-    for_now: bool,
-}
-
-async fn admit(stream: &mut FrameStream, view: &MeshView, join: Command) -> Result<NodeId, Refused> {
-    let permanent = |reason| Refused { reason, for_now: false };
-    match view.propose(join).await {
-        Ok(Outcome::Joined { node }) => {
-            let members = welcome_members(view.log(), node).await;
-            send_message(stream, &Message::Welcome { node, members }).await.map_err(permanent)?;
-            Ok(node)
-        }
-        Ok(other) => Err(permanent(format!("the log answered {other:?}"))),
-        Err(error @ ProposalError::Refused { .. }) => Err(permanent(error.to_string())),
-        Err(error) => Err(Refused { reason: format!("{error}; try again when the mesh has a quorum"), for_now: true }),
+/// The reply to the membership query of `peer_id`, which was `node` of `mesh`.
+fn membership_reply(view: &MeshView, peer_id: PeerId, mesh: MeshId, node: NodeId) -> Message {
+    let voters = view.log().voters().borrow().clone();
+    let state = view.mesh();
+    let peer = ids::peer_key(peer_id);
+    let why = Exclusion::of(&state, &voters, mesh, node, &peer);
+    // Without a leader, this node's log may simply be behind.
+    let is_current = view.is_member(&state) && view.leader().is_some();
+    let is_known = state.node_of(&peer).is_some() || view.log().peers().values().any(|known| *known == peer);
+    if why.is_none() && state.mesh == mesh && is_current && !is_known {
+        Message::Refused { reason: NO_RECORD.into(), for_now: false }
+    } else {
+        Message::Excluded { why }
     }
+}
+
+/// Commits the join, and sends the welcome.
+async fn admit(stream: &mut FrameStream, view: &MeshView, join: Command) -> Result<NodeId, AdmitError> {
+    let node = match view.propose(join).await {
+        Ok(Outcome::Joined { node }) => node,
+        Ok(other) => return Err(AdmitError::UnexpectedOutcome(other)),
+        Err(error @ ProposalError::Refused { .. }) => return Err(AdmitError::RefusedByLog(error)),
+        Err(error) => return Err(AdmitError::Uncommitted(error)),
+    };
+    let members = welcome_members(view.log(), node).await;
+    send_message(stream, &Message::Welcome { node, members }).await.map_err(AdmitError::WelcomeUnsent)?;
+    Ok(node)
 }
 
 /// The member list, after waiting for this node to apply the admission.
@@ -239,21 +303,7 @@ async fn try_join(
     me: Newcomer,
     asked: &mut BTreeSet<PeerId>,
 ) -> Result<Attempt, JoinError> {
-    let of_issuer = |address: &Multiaddr| address.clone().with_p2p(invite.peer).unwrap_or_else(|address| address);
-    let all: Vec<Multiaddr> = invite.addresses.iter().map(of_issuer).collect();
-    let is_open = |address: &&Multiaddr| !asked.iter().any(|peer| address.to_string().ends_with(&peer.to_string()));
-    let mut addresses: Vec<_> = all.iter().filter(is_open).cloned().collect();
-    if addresses.is_empty() {
-        asked.clear();
-        addresses = all;
-    }
-    let tcp: Vec<_> =
-        addresses.iter().filter(|address| address.protocol_stack().any(|it| it == "tcp")).cloned().collect();
-    if (1..addresses.len()).contains(&tcp.len()) {
-        // Ignore the result: the dial below reuses this connection, or reports why there is none.
-        let _ = gossip.dial(tcp, None, TCP_HEAD_START).await;
-    }
-    let host = match gossip.dial(addresses, None, WELCOME_DEADLINE).await {
+    let host = match dial_preferring_tcp(gossip, next_addresses(invite, asked)).await {
         Ok(host) => host,
         Err(error) => {
             asked.clear();
@@ -261,21 +311,48 @@ async fn try_join(
         }
     };
     asked.insert(host);
-    let conversation = async {
-        let mut stream = gossip.open(host, PROTOCOL).await.map_err(|error| error.to_string())?;
-        send_message(&mut stream, &Message::hello(invite.mesh)).await?;
-        let answer = receive_message(&mut stream, MESSAGE_DEADLINE).await?;
-        let Message::Challenge { nonce } = answer else { return Ok(answer) };
-        let handshake = Handshake { mesh: invite.mesh, joiner: gossip.local_peer_id(), host, nonce };
-        send_message(&mut stream, &handshake.prove(&token_hash(&invite.token), me)).await?;
-        receive_message(&mut stream, WELCOME_DEADLINE).await
-    };
-    match conversation.await {
+    match ask_to_join(gossip, host, invite, me).await {
         Ok(Message::Welcome { node, members }) => Ok(Attempt::Admitted(Admitted { node, members })),
-        Ok(Message::Refused { reason, for_now: true }) | Err(reason) => Ok(Attempt::Retry(reason)),
-        Ok(Message::Refused { reason, .. }) => Err(JoinError::Refused(reason)),
+        Ok(Message::Refused { reason, for_now: true }) => Ok(Attempt::Retry(reason)),
+        Ok(Message::Refused { reason, for_now: false }) => Err(JoinError::Refused(reason)),
         Ok(_) => Err(JoinError::Broken("expected Welcome".into())),
+        Err(error) => Ok(Attempt::Retry(error.to_string())),
     }
+}
+
+/// The invite's addresses, without those of the members that were `asked`. Once all have been asked, it starts over.
+fn next_addresses(invite: &Invite, asked: &mut BTreeSet<PeerId>) -> Vec<Multiaddr> {
+    let of_issuer = |address: &Multiaddr| address.clone().with_p2p(invite.peer).unwrap_or_else(|address| address);
+    let all: Vec<Multiaddr> = invite.addresses.iter().map(of_issuer).collect();
+    let is_open = |address: &&Multiaddr| !asked.iter().any(|peer| address.to_string().ends_with(&peer.to_string()));
+    let open: Vec<_> = all.iter().filter(is_open).cloned().collect();
+    if open.is_empty() {
+        asked.clear();
+        return all;
+    }
+    open
+}
+
+/// Connects to the first peer that answers, and gives TCP a [head start](TCP_HEAD_START).
+async fn dial_preferring_tcp(gossip: &Handle, addresses: Vec<Multiaddr>) -> Result<PeerId, DialError> {
+    let tcp: Vec<_> =
+        addresses.iter().filter(|address| address.protocol_stack().any(|it| it == "tcp")).cloned().collect();
+    if (1..addresses.len()).contains(&tcp.len()) {
+        // Ignore the result: the dial below reuses this connection, or reports why there is none.
+        let _ = gossip.dial(tcp, None, TCP_HEAD_START).await;
+    }
+    gossip.dial(addresses, None, WELCOME_DEADLINE).await
+}
+
+/// Runs the joiner's side of the handshake, and returns the host's last message.
+async fn ask_to_join(gossip: &Handle, host: PeerId, invite: &Invite, me: Newcomer) -> Result<Message, ExchangeError> {
+    let mut stream = gossip.open(host, PROTOCOL).await.map_err(Box::new)?;
+    send_message(&mut stream, &Message::hello(invite.mesh)).await?;
+    let answer = receive_message(&mut stream, MESSAGE_DEADLINE).await?;
+    let Message::Challenge { nonce } = answer else { return Ok(answer) };
+    let handshake = Handshake { mesh: invite.mesh, joiner: gossip.local_peer_id(), host, nonce };
+    send_message(&mut stream, &handshake.prove(&token_hash(&invite.token), me)).await?;
+    receive_message(&mut stream, WELCOME_DEADLINE).await
 }
 
 fn unreachable_at(invite: &Invite, error: &DialError) -> JoinError {
@@ -283,16 +360,16 @@ fn unreachable_at(invite: &Invite, error: &DialError) -> JoinError {
     JoinError::Unreachable { tried, why: error.to_string() }
 }
 
-async fn send_message(stream: &mut FrameStream, message: &Message) -> Result<(), String> {
+async fn send_message(stream: &mut FrameStream, message: &Message) -> Result<(), ExchangeError> {
     let frame = Frame::new(Bytes::new(), cbor::to_vec(message).expect("messages are plain data"));
-    let sent = timeout(MESSAGE_DEADLINE, stream.send(&frame)).await;
-    sent.map_err(|_| "timed out".to_owned())?.map_err(|error| error.to_string())
+    let sent = timeout(MESSAGE_DEADLINE, stream.send(&frame)).await.map_err(|_| ExchangeError::TimedOut)?;
+    Ok(sent.map_err(Box::new)?)
 }
 
-async fn receive_message(stream: &mut FrameStream, deadline: Duration) -> Result<Message, String> {
-    let frame = timeout(deadline, stream.recv()).await.map_err(|_| "timed out".to_owned())?;
-    let frame = frame.map_err(|error| error.to_string())?.ok_or("the peer closed the connection")?;
-    cbor::from_slice(&frame.payload, MESSAGE_BYTES_MAX).map_err(|error| error.to_string())
+async fn receive_message(stream: &mut FrameStream, deadline: Duration) -> Result<Message, ExchangeError> {
+    let received = timeout(deadline, stream.recv()).await.map_err(|_| ExchangeError::TimedOut)?;
+    let frame = received.map_err(Box::new)?.ok_or(ExchangeError::Closed)?;
+    Ok(cbor::from_slice(&frame.payload, MESSAGE_BYTES_MAX)?)
 }
 
 /// Asks a member why it rejects this node. `None` if it knows no reason or does not answer.
