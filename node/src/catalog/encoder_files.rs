@@ -2,8 +2,9 @@
 //! sparse copies of a pull. Every function that takes a path blocks.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::error::Error;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use coel_cloud::Quantization;
 use coel_cloud::internal::choose_projector;
@@ -12,7 +13,7 @@ use coel_model::internal::encoder::text::{self, EmbedderConfig};
 use coel_model::internal::encoder::vision::TowerConfig;
 use coel_model::weights::checkpoint::{Checkpoint, weight_files};
 use coel_model::weights::error::LoadError;
-use coel_model::weights::gguf::{Header, is_model_name};
+use coel_model::weights::gguf::{Header, HeaderError, is_model_name};
 use coel_model::weights::hub_cache;
 use coel_model::weights::input::fault;
 use coel_model::weights::internal::{
@@ -33,6 +34,45 @@ pub(crate) const NOT_A_CHAT_MODEL: &str =
 
 pub(crate) type Files = BTreeMap<String, Vec<u8>>;
 
+/// Why the encoder in some files cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EncoderError {
+    /// A metadata file cannot be read. The error names its path.
+    #[error(transparent)]
+    Read(io::Error),
+    #[error(transparent)]
+    Load(Box<LoadError>),
+    #[error("{file}: {cause}")]
+    Header { file: String, cause: HeaderError },
+    /// The configuration is invalid or unsupported, or the tensors do not match it.
+    #[error("{0}")]
+    Config(Box<dyn Error + Send + Sync>),
+    #[error("{0}")]
+    Tokenizer(Box<dyn Error + Send + Sync>),
+    #[error("the checkpoint has none of its tensors")]
+    NoTensors,
+    #[error("tensor {tensor} holds integers instead of weights")]
+    Integers { tensor: String },
+    #[error("its weights are larger than {}", Rounded::Down(EncoderEntry::BYTES_MAX))]
+    TooLarge,
+}
+
+impl EncoderError {
+    pub fn config(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self::Config(cause.into())
+    }
+
+    fn tokenizer(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self::Tokenizer(cause.into())
+    }
+}
+
+impl From<LoadError> for EncoderError {
+    fn from(error: LoadError) -> Self {
+        Self::Load(Box::new(error))
+    }
+}
+
 /// An encoder whose configuration and tensor shapes have been checked.
 #[derive(Clone)]
 pub(crate) struct FoundEncoder {
@@ -46,37 +86,39 @@ pub(crate) struct FoundEncoder {
 }
 
 impl FoundEncoder {
-    fn new(config: String, tensors: &Tensors, paths: Vec<PathBuf>, is_gguf: bool) -> Result<Self, String> {
+    fn new(config: String, tensors: &Tensors, paths: Vec<PathBuf>, is_gguf: bool) -> Result<Self, EncoderError> {
         if let Some((name, _)) = tensors.iter().find(|(_, view)| !matches!(view.element, ElementType::Weight(_))) {
-            return Err(format!("tensor {name} holds integers instead of weights"));
+            return Err(EncoderError::Integers { tensor: name.to_owned() });
         }
         if tensors.data_bytes() > EncoderEntry::BYTES_MAX {
-            return Err(format!("its weights are larger than {}", Rounded::Down(EncoderEntry::BYTES_MAX)));
+            return Err(EncoderError::TooLarge);
         }
         Ok(Self { config, part: whole_part(EncoderEntry::PART, tensors), paths, files: Files::new(), is_gguf })
     }
 
     /// The embedding model or reranker in a folder or GGUF file, with a length limit of at most `tokens_max`. `None` if
     /// `path` is anything else.
-    pub fn embedder(path: &Path, tokens_max: Option<usize>) -> Result<Option<Self>, String> {
+    pub fn embedder(path: &Path, tokens_max: Option<usize>) -> Result<Option<Self>, EncoderError> {
         let path = &hub_cache::checkpoint(path);
         if !is_embedder(path) {
             return Ok(None);
         }
-        let gguf = gguf_paths(path).map_err(words)?;
+        let gguf = gguf_paths(path)?;
         let is_gguf = gguf.is_some();
         let (mut config, tensors, paths, mut files) = match gguf {
             Some(paths) => {
-                let (metadata, tensors) = map_files(&paths).and_then(|shards| gguf_tensors(&shards)).map_err(words)?;
-                let config = EmbedderConfig::from_gguf(&metadata, &tensors)?;
-                (config, tensors, paths, Files::from([(TOKENIZER_FILES[0].into(), embedder_tokenizer(&metadata)?)]))
+                let (metadata, tensors) = map_files(&paths).and_then(|shards| gguf_tensors(&shards))?;
+                let config = EmbedderConfig::from_gguf(&metadata, &tensors).map_err(EncoderError::config)?;
+                let tokenizer_json = embedder_tokenizer(&metadata).map_err(EncoderError::tokenizer)?;
+                (config, tensors, paths, Files::from([(TOKENIZER_FILES[0].into(), tokenizer_json)]))
             }
             None => {
-                let names = weight_files(path, |name| path.join(name).is_file()).map_err(words)?;
+                let names = weight_files(path, |name| path.join(name).is_file())?;
                 let paths = Vec::from_iter(names.iter().map(|name| path.join(name)));
                 let files = read_files(path, &text::FILES)?;
                 let tensors = safetensors(&paths, &|_| true)?;
-                (EmbedderConfig::from_files(&borrowed(&files), &tensors)?, tensors, paths, files)
+                let config = EmbedderConfig::from_files(&borrowed(&files), &tensors).map_err(EncoderError::config)?;
+                (config, tensors, paths, files)
             }
         };
         config.tokens_max = config.tokens_max.min(tokens_max.unwrap_or(usize::MAX));
@@ -88,25 +130,25 @@ impl FoundEncoder {
     }
 
     /// The tower of `model`: in the GGUF file `projector` if that is given, and otherwise in the model's own files.
-    pub fn tower(model: &Checkpoint, projector: Option<&Path>) -> Result<Option<Self>, String> {
+    pub fn tower(model: &Checkpoint, projector: Option<&Path>) -> Result<Option<Self>, EncoderError> {
         let paths = projector.map_or_else(|| model.weight_files().to_vec(), |path| vec![path.to_owned()]);
         let config = if model.is_gguf() {
             let own = header(model.dir())?;
             let separate = projector.map(header).transpose()?;
-            TowerConfig::from_gguf(separate.as_ref().unwrap_or(&own), &own.metadata)?
+            TowerConfig::from_gguf(separate.as_ref().unwrap_or(&own), &own.metadata).map_err(EncoderError::config)?
         } else {
-            TowerConfig::from_files(&|name| fs::read(model.dir().join(name)).ok())?
+            TowerConfig::from_files(&|name| fs::read(model.dir().join(name)).ok()).map_err(EncoderError::config)?
         };
         let Some(config) = config else { return Ok(None) };
         let needs = &|name: &str| config.needs(name);
         let tensors = match model.is_gguf() {
-            true => map_files(&paths).and_then(|shards| gguf_tensors_where(&shards, needs)).map_err(words)?.1,
+            true => map_files(&paths).and_then(|shards| gguf_tensors_where(&shards, needs))?.1,
             false => safetensors(&paths, needs)?,
         };
         if tensors.is_empty() {
-            return Err("the checkpoint has none of its tensors".into());
+            return Err(EncoderError::NoTensors);
         }
-        config.check(&|name| Some(tensors.get(name)?.shape.clone()))?;
+        config.check(&|name| Some(tensors.get(name)?.shape.clone())).map_err(EncoderError::config)?;
         Self::new(config.to_json(), &tensors, paths, model.is_gguf()).map(Some)
     }
 
@@ -137,8 +179,9 @@ pub(crate) fn is_embedder(path: &Path) -> bool {
 }
 
 /// Builds an embedding model's tokenizer from the `config` and the files of its entry.
-pub(crate) fn tokenizer(config: &str, files: &Files) -> Result<EmbeddingTokenizer, String> {
-    EmbeddingTokenizer::new(&EmbedderConfig::from_json(config.as_bytes())?, &borrowed(files))
+pub(crate) fn tokenizer(config: &str, files: &Files) -> Result<EmbeddingTokenizer, EncoderError> {
+    let config = EmbedderConfig::from_json(config.as_bytes()).map_err(EncoderError::config)?;
+    EmbeddingTokenizer::new(&config, &borrowed(files)).map_err(EncoderError::tokenizer)
 }
 
 /// The `mmproj` file for a GGUF file. Repositories keep a split model in a subfolder that is named after its
@@ -159,27 +202,27 @@ pub(crate) fn projector_beside(model: &Path) -> Option<PathBuf> {
     })
 }
 
-fn words(error: LoadError) -> String {
-    error.to_string()
+fn header(path: &Path) -> Result<Header, EncoderError> {
+    let (file, bytes) = map_files(&[path.to_owned()])?.remove(0);
+    Header::parse(bytes.as_slice(), bytes.len() as u64).map_err(|cause| EncoderError::Header { file, cause })
 }
 
-fn header(path: &Path) -> Result<Header, String> {
-    let (name, bytes) = map_files(&[path.to_owned()]).map_err(words)?.remove(0);
-    Header::parse(bytes.as_slice(), bytes.len() as u64).map_err(|error| format!("{name}: {error}"))
-}
-
-fn safetensors(paths: &[PathBuf], keep: &dyn Fn(&str) -> bool) -> Result<Tensors, String> {
-    let shards =
-        map_files(paths).map_err(words)?.into_iter().map(|(name, bytes)| safetensors_where(bytes, &name, keep));
-    shards.collect::<Result<Vec<_>, _>>().and_then(Tensors::merge).map_err(words)
+fn safetensors(paths: &[PathBuf], keep: &dyn Fn(&str) -> bool) -> Result<Tensors, LoadError> {
+    let shards = map_files(paths)?.into_iter().map(|(name, bytes)| safetensors_where(bytes, &name, keep));
+    shards.collect::<Result<Vec<_>, _>>().and_then(Tensors::merge)
 }
 
 /// Reads those of `names` that exist. A broken link is an error, because the vectors may depend on that file.
-fn read_files(dir: &Path, names: &[&str]) -> Result<Files, String> {
-    let paths = names.iter().map(|name| (*name, dir.join(name))).filter(|(_, path)| path.symlink_metadata().is_ok());
-    paths
-        .map(|(name, path)| Ok((name.into(), fs::read(&path).map_err(|error| fault::explain(&path, &error))?)))
-        .collect()
+fn read_files(dir: &Path, names: &[&str]) -> Result<Files, EncoderError> {
+    let mut files = Files::new();
+    for &name in names {
+        let path = dir.join(name);
+        if path.symlink_metadata().is_ok() {
+            let bytes = fs::read(&path).map_err(fault::at(&path)).map_err(EncoderError::Read)?;
+            files.insert(name.into(), bytes);
+        }
+    }
+    Ok(files)
 }
 
 fn borrowed(files: &Files) -> BTreeMap<&str, &[u8]> {

@@ -8,7 +8,7 @@ use std::sync::{Arc, PoisonError, Weak};
 
 use coel_store::ModelId;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
+use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot, watch};
 
 use super::work::{Purpose, Step, Task, Work};
 
@@ -63,6 +63,16 @@ impl std::fmt::Display for ImportProgress {
             total => write!(f, ", {} %", u128::from(self.done) * 100 / u128::from(total)),
         }
     }
+}
+
+/// Why an import cannot begin.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BeginError {
+    /// An import from another source is running.
+    #[error("this node is importing another model ({0}); wait until that is done")]
+    Busy(ImportProgress),
+    #[error(transparent)]
+    Closed(#[from] watch::error::RecvError),
 }
 
 /// The imports of one node. Clones share them.
@@ -215,20 +225,15 @@ impl Imports {
 
     /// Begins an import from `source`. If one from the same source is running, waits for it and passes its progress to
     /// `shown`. The new import then reuses its results.
-    ///
-    /// # Errors
-    /// An import from another source is running.
     pub(crate) async fn begin(
         &self,
         source: &str,
         mut shown: impl FnMut(&ImportProgress),
-    ) -> Result<Arc<ImportGuard>, String> {
+    ) -> Result<Arc<ImportGuard>, BeginError> {
         let mut running = self.0.work.changes();
         loop {
             match self.running() {
-                Some(other) if other.source != source => {
-                    return Err(format!("this node is importing another model ({other}); wait until that is done"));
-                }
+                Some(other) if other.source != source => return Err(BeginError::Busy(other)),
                 Some(same) => shown(&same),
                 None => {}
             }
@@ -238,7 +243,7 @@ impl Imports {
                     task.set("reading the checkpoint's headers", 0, 0);
                     return Ok(Arc::new(ImportGuard { task, _turn: turn }));
                 }
-                changed = running.changed() => changed.map_err(|error| error.to_string())?,
+                changed = running.changed() => changed?,
             }
         }
     }
@@ -286,7 +291,7 @@ mod tests {
         let guard = imports.begin("/models/a", |_| ()).await.unwrap();
         guard.set("cutting weights, bytes", 1, 4);
         assert!(imports.is_running());
-        let other = imports.begin("/models/b", |_| ()).await.unwrap_err();
+        let other = imports.begin("/models/b", |_| ()).await.unwrap_err().to_string();
         assert!(other.contains("/models/a: cutting weights, 25 %"), "{other}");
         let mut seen = Vec::new();
         {

@@ -33,6 +33,16 @@ pub(crate) struct Unregistered {
     pub is_attachment: bool,
 }
 
+/// An error with the file of an [`Unregistered`] model.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UnregisteredError {
+    #[error("{}: {cause}; delete it and run `coel model restore --name NAME`", .path.display())]
+    Read { path: PathBuf, cause: io::Error },
+    /// The file cannot be written or deleted.
+    #[error("{}: {cause}", .path.display())]
+    Change { path: PathBuf, cause: io::Error },
+}
+
 fn path(data: &Path, id: ModelId) -> PathBuf {
     data.join(format!("{PREFIX}{id}{SUFFIX}"))
 }
@@ -52,22 +62,22 @@ impl Unregistered {
         Self { id, model, details: ModelDetails::default(), aliases: BTreeSet::new(), imported_ms, is_attachment: true }
     }
 
-    pub fn read(data: &Path, id: ModelId) -> Result<Self, String> {
+    pub fn read(data: &Path, id: ModelId) -> Result<Self, UnregisteredError> {
         let path = path(data, id);
         let read = std::fs::read(&path).and_then(|bytes| cbor::from_slice(&bytes, BYTES_MAX).map_err(io::Error::other));
-        read.map_err(|error| format!("{}: {error}; delete it and run `coel model restore --name NAME`", path.display()))
+        read.map_err(|cause| UnregisteredError::Read { path, cause })
     }
 
-    pub fn write(&self, data: &Path) -> Result<(), String> {
+    pub fn write(&self, data: &Path) -> Result<(), UnregisteredError> {
         let path = path(data, self.id);
         let written = cbor::to_vec(self).map_err(io::Error::other).and_then(|bytes| replace_file(&path, &bytes));
-        written.map_err(|error| format!("{}: {error}", path.display()))
+        written.map_err(|cause| UnregisteredError::Change { path, cause })
     }
 
-    pub fn delete(data: &Path, id: ModelId) -> Result<(), String> {
+    pub fn delete(data: &Path, id: ModelId) -> Result<(), UnregisteredError> {
         let path = path(data, id);
         match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(format!("{}: {error}", path.display())),
+            Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(UnregisteredError::Change { path, cause }),
             _ => Ok(()),
         }
     }
@@ -272,7 +282,7 @@ mod tests {
         model.write(data).unwrap();
         assert_eq!(Unregistered::read(data, model.id).unwrap(), model);
         std::fs::write(path(data, model.id), "x").unwrap();
-        assert!(Unregistered::read(data, model.id).unwrap_err().contains("coel model restore"));
+        assert!(Unregistered::read(data, model.id).unwrap_err().to_string().contains("coel model restore"));
         assert_eq!(ids(data), [model.id]);
     }
 }

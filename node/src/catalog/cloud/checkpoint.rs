@@ -30,7 +30,7 @@ use tokio::sync::OnceCell;
 pub(crate) use self::headers::HeaderRead;
 pub use self::reader::PartReader;
 pub(super) use self::reader::{Piece, pieces};
-use crate::catalog::encoder_files::{FoundEncoder, NOT_A_CHAT_MODEL};
+use crate::catalog::encoder_files::{EncoderError, FoundEncoder, NOT_A_CHAT_MODEL};
 
 /// An error in reading a remote checkpoint.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +50,7 @@ pub enum CloudError {
 }
 
 /// The embedding model or the tower in a checkpoint's files, or the reason that it is unusable.
-type EncoderOutcome = Result<Option<FoundEncoder>, String>;
+type EncoderOutcome = Result<Option<FoundEncoder>, EncoderError>;
 
 /// An open checkpoint in the cloud.
 pub struct CloudCheckpoint {
@@ -147,7 +147,10 @@ impl CloudCheckpoint {
     pub(crate) async fn encoder_source(self: &Arc<Self>) -> Result<Option<Arc<Self>>, CloudError> {
         let projector = self.projector.get_or_try_init(|| Box::pin(self.open_projector())).await?;
         let source = projector.as_ref().unwrap_or(self);
-        Ok(source.encoder.as_ref().map_err(|why| source.invalid(why))?.as_ref().map(|_| source.clone()))
+        match &source.encoder {
+            Ok(found) => Ok(found.as_ref().map(|_| source.clone())),
+            Err(error) => Err(source.invalid(&without_local_path(error, &source.folder))),
+        }
     }
 
     /// The files that belong to the model, weights included.

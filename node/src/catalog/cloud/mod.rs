@@ -23,8 +23,8 @@ use coel_model::weights::hub_cache;
 use coel_model::weights::parts::PartKind;
 use coel_store::internal::{EncoderEntry, Ladder, Rung};
 use coel_store::{BlobEntry, BlobId, CHUNK_BYTES, Manifest, ModelId};
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
 use tokio::sync::OnceCell;
 
 use checkpoint::{CloudCheckpoint, CloudError, HeaderRead, is_model_file};
@@ -32,10 +32,30 @@ use coel_base::system::run_blocking;
 use coel_placement::ids;
 use coel_transfer::link::ChunkReader;
 use coel_transfer::sources::Place;
+use rungs::Denial;
 
 /// Subfolders of the node's cloud folder.
 const HEADERS: &str = "headers";
 const SEEN: &str = "seen";
+
+/// Why a registered model's data cannot be read from the cloud.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OriginError {
+    #[error(transparent)]
+    Cloud(Box<CloudError>),
+    #[error(transparent)]
+    Denied(Denial),
+    #[error("the blob has no such chunk")]
+    NoSuchChunk,
+    #[error("it no longer has any {0}")]
+    PartMissing(PartKind),
+}
+
+impl From<CloudError> for OriginError {
+    fn from(error: CloudError) -> Self {
+        Self::Cloud(Box::new(error))
+    }
+}
 
 /// This node's remote checkpoints and the origins of its models. Clones share them.
 #[derive(Clone)]
@@ -47,16 +67,16 @@ pub struct CloudModels {
 /// One set of endpoints and credentials, and the checkpoints that were opened with it.
 struct Client {
     /// The client, or the error in its settings.
-    cloud: Result<Cloud, String>,
+    cloud: Result<Cloud, Problem>,
     opened: Mutex<HashMap<Location, Opening>>,
     /// The time and cause of each rung's last access denial.
-    refusals: Mutex<HashMap<Location, (Instant, String)>>,
+    refusals: Mutex<HashMap<Location, (Instant, Denial)>>,
 }
 
 impl Client {
     fn new(cloud: Result<Cloud, Problem>) -> Arc<Self> {
         let (opened, refusals) = Default::default();
-        Arc::new(Self { cloud: cloud.map_err(|problem| problem.to_string()), opened, refusals })
+        Arc::new(Self { cloud, opened, refusals })
     }
 }
 
@@ -142,7 +162,7 @@ impl CloudModels {
         // One cell per location, so that only callers for the same checkpoint wait.
         let cell = self.opened().entry(location.clone()).or_default().clone();
         let opened = cell.get_or_try_init(|| async {
-            let cloud = self.client.cloud.as_ref().map_err(|why| CloudError::Settings(why.clone()))?;
+            let cloud = self.client.cloud.as_ref().map_err(|problem| CloudError::Settings(problem.to_string()))?;
             // A repository folder in the Hugging Face cache resolves to its snapshot.
             let snapshot = location.folder().map(|folder| Location::from(hub_cache::checkpoint(folder)));
             let repository = cloud.open(snapshot.as_ref().unwrap_or(location)).await?;
@@ -237,7 +257,7 @@ impl CloudModels {
         self.node.places.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn read_chunk(self, place: Place, entry: BlobEntry, chunk: u32) -> Result<Option<Bytes>, String> {
+    async fn read_chunk(self, place: Place, entry: BlobEntry, chunk: u32) -> Result<Option<Bytes>, OriginError> {
         let models: Vec<_> = match place {
             Place::ORIGIN => self.origins().values().flatten().cloned().collect(),
             place => self.places().get(&place).cloned().into_iter().collect(),
@@ -260,28 +280,28 @@ impl CloudModels {
         origin: &Origin,
         entry: &BlobEntry,
         chunk: u32,
-    ) -> Result<Bytes, String> {
+    ) -> Result<Bytes, OriginError> {
         let start = u64::from(chunk) * CHUNK_BYTES as u64;
-        let end = start + entry.chunk_bytes(chunk).ok_or("the blob has no such chunk")? as u64;
+        let end = start + entry.chunk_bytes(chunk).ok_or(OriginError::NoSuchChunk)? as u64;
         let cloud = Self { client: model.client.clone(), node: self.node.clone() };
         let cloud = if model.is_rung { cloud.for_rung(&model.location) } else { cloud };
         let mut checkpoint = match model.is_rung {
             true => cloud.open_rung(&model.location).await?,
-            false => cloud.open_any(&model.location, HeaderRead::Ahead).await.map_err(|error| error.to_string())?,
+            false => cloud.open_any(&model.location, HeaderRead::Ahead).await?,
         };
         if matches!(origin, Origin::Part(PartKind::Trunk { name }) if name == EncoderEntry::PART) {
-            checkpoint = checkpoint.encoder_source().await.map_err(|error| error.to_string())?.unwrap_or(checkpoint);
+            checkpoint = checkpoint.encoder_source().await?.unwrap_or(checkpoint);
         }
         let read = match origin {
             Origin::File(name) => checkpoint.read_file(name, start..end).await,
             Origin::Part(kind) => {
-                let part = checkpoint.part(kind).ok_or_else(|| format!("it no longer has any {kind}"))?;
+                let part = checkpoint.part(kind).ok_or_else(|| OriginError::PartMissing(kind.clone()))?;
                 checkpoint.read_whole(part, start..end).await
             }
         };
         read.map_err(|error| {
             cloud.forget(&model.location);
-            if model.is_rung { cloud.explain(&model.location, &error) } else { error.to_string() }
+            if model.is_rung { cloud.explain(&model.location, &error) } else { CloudError::Cloud(error).into() }
         })
     }
 }
@@ -323,6 +343,6 @@ impl Drop for BorrowedCloud {
 
 impl ChunkReader for CloudModels {
     fn read(&self, place: Place, entry: &BlobEntry, chunk: u32) -> BoxFuture<'static, Result<Option<Bytes>, String>> {
-        self.clone().read_chunk(place, entry.clone(), chunk).boxed()
+        self.clone().read_chunk(place, entry.clone(), chunk).map_err(|error| error.to_string()).boxed()
     }
 }

@@ -9,11 +9,20 @@ use coel_cloud::{Location, Problem};
 use coel_os::sync::lock;
 use coel_store::ModelId;
 
-use super::CloudModels;
 use super::checkpoint::{CloudCheckpoint, CloudError, HeaderRead};
+use super::{CloudModels, OriginError};
 
 /// Time for which an access denial is cached. Otherwise each expert would cost a rate-limited request.
 const DENIAL_TTL: Duration = Duration::from_secs(10);
+
+/// The server has denied this node access to a rung.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{problem}; repeat the pull with {credentials} on that node, or restart the node with {credentials}")]
+pub(crate) struct Denial {
+    problem: Problem,
+    /// What the user must supply.
+    credentials: &'static str,
+}
 
 impl CloudModels {
     /// Makes the node read this rung of `model` with the endpoints and credentials of `self`.
@@ -33,27 +42,27 @@ impl CloudModels {
 
     /// Like [`Self::open`], but does not read ahead into the weights after the header, because a peer may already have
     /// them.
-    pub(crate) async fn open_rung(&self, rung: &Location) -> Result<Arc<CloudCheckpoint>, String> {
-        if let Some((_, why)) = lock(&self.client.refusals).get(rung).filter(|(at, _)| at.elapsed() < DENIAL_TTL) {
-            return Err(why.clone());
+    pub(crate) async fn open_rung(&self, rung: &Location) -> Result<Arc<CloudCheckpoint>, OriginError> {
+        if let Some((_, denial)) = lock(&self.client.refusals).get(rung).filter(|(at, _)| at.elapsed() < DENIAL_TTL) {
+            return Err(OriginError::Denied(denial.clone()));
         }
         self.open_by(rung, HeaderRead::Exact).await.map_err(|error| match error {
             CloudError::Cloud(error) => self.explain(rung, &error),
-            error => error.to_string(),
+            error => error.into(),
         })
     }
 
-    /// Describes a rung's error and its remedy. An access denial is cached briefly.
-    pub(crate) fn explain(&self, rung: &Location, error: &coel_cloud::Error) -> String {
-        let problem @ (Problem::Gated | Problem::Denied { .. }) = error.problem() else { return error.to_string() };
+    /// Adds the remedy to a rung's access denial, and caches the denial briefly.
+    pub(crate) fn explain(&self, rung: &Location, error: &coel_cloud::Error) -> OriginError {
+        let problem @ (Problem::Gated | Problem::Denied { .. }) = error.problem() else {
+            return CloudError::Cloud(error.clone()).into();
+        };
         let credentials = if rung.is_on_hub() { "HF_TOKEN" } else { "credentials" };
-        let why = format!(
-            "{problem}; repeat the pull with {credentials} on that node, or restart the node with {credentials}"
-        );
+        let denial = Denial { problem: problem.clone(), credentials };
         // Drop the cached checkpoint, so that the next attempt reads the token file again.
         self.opened().remove(rung);
-        lock(&self.client.refusals).insert(rung.clone(), (Instant::now(), why.clone()));
-        why
+        lock(&self.client.refusals).insert(rung.clone(), (Instant::now(), denial.clone()));
+        OriginError::Denied(denial)
     }
 }
 
@@ -80,7 +89,7 @@ mod tests {
         });
         let [rung, other] =
             ["granite-moe", "other"].map(|it| format!("coel/tiny@{COMMIT}:{it}.gguf").parse::<Location>().unwrap());
-        let refusal = async |at: &Location| node.for_rung(at).open_rung(at).await.err();
+        let refusal = async |at: &Location| node.for_rung(at).open_rung(at).await.err().map(|error| error.to_string());
         for _ in 0..100 {
             assert!(refusal(&rung).await.unwrap().contains("repeat the pull with HF_TOKEN"));
         }

@@ -150,6 +150,23 @@ pub enum Selection {
     These { experts: Vec<ExpertId>, layers: Vec<u16> },
 }
 
+/// A selection names a layer or an expert that the model does not have.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SelectionError {
+    #[error("the model has no layers")]
+    NoLayers,
+    #[error("the model has no layer {layer}; the last one is {last}")]
+    Layer { layer: u64, last: u16 },
+    #[error("the model has no expert {layer}.{index}; it is a dense model, so use --layer")]
+    DenseModel { layer: u64, index: u64 },
+    #[error("the model has no expert {layer}.{index}; layer {layer} has no experts")]
+    DenseLayer { layer: u64, index: u64 },
+    #[error("the model has no expert {layer}.{index}; in layer {layer} the last one is {last}")]
+    PastLastExpert { layer: u64, index: u64, last: ExpertId },
+    #[error("the model has no expert {layer}.{index}; the last one is {last}")]
+    PastLastLayer { layer: u64, index: u64, last: ExpertId },
+}
+
 /// A node's assignment in the placement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Assigned {
@@ -176,15 +193,12 @@ impl Selection {
 
     /// The selected parts, each with its precision: `precision` if given, or else the assigned one, or else the [stored
     /// one](stored_precision).
-    ///
-    /// # Errors
-    /// The model has no such expert or layer.
     pub(crate) fn choose_for<'a>(
         &self,
         manifest: &'a Manifest,
         assigned: &DiskShare,
         precision: Option<Precision>,
-    ) -> Result<Vec<(ModelPart<'a>, Precision)>, String> {
+    ) -> Result<Vec<(ModelPart<'a>, Precision)>, SelectionError> {
         self.check(manifest)?;
         let is_meant = |part: &ModelPart<'a>| self.includes(&part.name, assigned.precision(&part.name).is_some());
         let parts = ModelPart::all(manifest).into_iter().filter(is_meant);
@@ -196,7 +210,7 @@ impl Selection {
     }
 
     /// Rejects experts and layers that the model does not have.
-    fn check(&self, manifest: &Manifest) -> Result<(), String> {
+    fn check(&self, manifest: &Manifest) -> Result<(), SelectionError> {
         let Self::These { experts, layers } = self else { return Ok(()) };
         let trunk = Extent::of_parts(manifest.trunk.iter().map(|part| part.name.as_str()));
         let model = Extent { experts: manifest.experts.keys().copied().collect(), ..trunk };
@@ -221,27 +235,26 @@ impl Extent {
         }
     }
 
-    pub fn check_layer(&self, layer: u64) -> Result<(), String> {
+    pub fn check_layer(&self, layer: u64) -> Result<(), SelectionError> {
         match self.layers.last() {
             _ if u16::try_from(layer).is_ok_and(|layer| self.layers.contains(&layer)) => Ok(()),
-            Some(last) => Err(format!("the model has no layer {layer}; the last one is {last}")),
-            None => Err("the model has no layers".into()),
+            Some(&last) => Err(SelectionError::Layer { layer, last }),
+            None => Err(SelectionError::NoLayers),
         }
     }
 
-    pub fn check_expert(&self, layer: u64, index: u64) -> Result<(), String> {
+    pub fn check_expert(&self, layer: u64, index: u64) -> Result<(), SelectionError> {
         let id = u16::try_from(layer).ok().zip(u16::try_from(index).ok());
         if id.is_some_and(|(layer, index)| self.experts.contains(&ExpertId::new(layer, index))) {
             return Ok(());
         }
         let in_layer = self.experts.iter().rfind(|expert| u64::from(expert.layer) == layer);
-        let hint = match (in_layer, self.experts.last()) {
-            (Some(last), _) => format!("in layer {layer} the last one is {last}"),
-            (None, None) => "it is a dense model, so use --layer".into(),
-            (None, Some(_)) if self.check_layer(layer).is_ok() => format!("layer {layer} has no experts"),
-            (None, Some(last)) => format!("the last one is {last}"),
-        };
-        Err(format!("the model has no expert {layer}.{index}; {hint}"))
+        Err(match (in_layer, self.experts.last()) {
+            (Some(&last), _) => SelectionError::PastLastExpert { layer, index, last },
+            (None, None) => SelectionError::DenseModel { layer, index },
+            (None, Some(_)) if self.check_layer(layer).is_ok() => SelectionError::DenseLayer { layer, index },
+            (None, Some(&last)) => SelectionError::PastLastLayer { layer, index, last },
+        })
     }
 }
 

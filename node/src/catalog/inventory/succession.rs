@@ -86,11 +86,16 @@ pub fn predecessor(state: &MeshState, origin: &Origin) -> Option<ModelId> {
     found.min_by_key(|(_, record)| record.registration.name != origin.called).map(|(id, _)| *id)
 }
 
+/// The version to import is still being removed. A later attempt can succeed.
+#[derive(Debug, thiserror::Error)]
+#[error("this version of the model is still being removed; repeat the command in a moment")]
+pub struct BeingRemoved;
+
 /// Refuses to import a version that is still being removed. The log lists that version under a placeholder name, and
 /// the import would register it under that name.
-pub fn check_importable(state: &MeshState, id: ModelId) -> Result<(), String> {
+pub fn check_importable(state: &MeshState, id: ModelId) -> Result<(), BeingRemoved> {
     if state.record(id).wish == Some(Wish::Remove) {
-        return Err("this version of the model is still being removed; repeat the command in a moment".into());
+        return Err(BeingRemoved);
     }
     Ok(())
 }

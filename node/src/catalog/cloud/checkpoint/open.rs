@@ -107,7 +107,6 @@ impl CloudCheckpoint {
         }
         let path = first.as_ref().map_or(folder.to_owned(), |name| folder.join(name));
         let (checkpoint, encoder) = run_blocking(move || interpret(&path, model)).await.map_err(malformed)?;
-        let encoder = encoder.map_err(|why| without_local_path(&why, folder));
         let parts =
             checkpoint.as_ref().map_or_else(|| encoder.iter().flatten().map(|it| it.part.clone()).collect(), parts);
         let mut exact_only = checkpoint.as_ref().map(|it| ExactOnly::of(it.spec(), &parts)).unwrap_or_default();
