@@ -21,9 +21,39 @@ pub(crate) use self::fork::{Fork, LOCAL_NUMBERS};
 use super::consensus::updates::UpdateError;
 use super::{MeshView, PROPOSE_DEADLINE, ProposalError};
 use crate::base::system::run_blocking;
+use crate::catalog::unregistered::UnregisteredError;
 
 /// How long a command waits for the voters to elect a leader. Elections take up to 3 s.
 const ELECTION_WAIT: Duration = Duration::from_secs(5);
+
+/// Why a user's change has taken effect neither in the log nor on this node alone.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ChangeError {
+    /// The change is invalid, and retrying does not help.
+    #[error("{0}; {remedy}", remedy = .0.remedy())]
+    Refused(UpdateRefusal),
+    /// The log did not commit the change, but may on a retry. `why` gives the nodes by the names that they had then.
+    #[error("{why}")]
+    Uncommitted { why: String },
+    /// There is no quorum, and the model needs other nodes.
+    #[error("this node cannot serve the model alone, and {why}")]
+    NeedsPeers { why: String },
+    #[error(transparent)]
+    Unsaved(#[from] UnregisteredError),
+}
+
+impl ChangeError {
+    fn of(error: UpdateError, view: &MeshView) -> Self {
+        match error {
+            UpdateError::Refused(refusal) => Self::Refused(refusal),
+            UpdateError::Uncommitted(error) => Self::Uncommitted { why: error.describe(view) },
+        }
+    }
+
+    fn no_quorum(view: &MeshView) -> Self {
+        Self::of(view.no_quorum(), view)
+    }
+}
 
 /// The local-mode state, shared by all views of a node.
 #[derive(Default)]
@@ -242,7 +272,7 @@ impl MeshView {
 
     /// Commits a user's import, load, unload, pin or alias. Without a quorum, it takes effect on this node alone, if
     /// possible.
-    pub(crate) async fn update_or_local(&self, update: Update) -> Result<(), String> {
+    pub(crate) async fn update_or_local(&self, update: Update) -> Result<(), ChangeError> {
         loop {
             if !self.is_local() {
                 let updated = tokio::select! {
@@ -251,7 +281,7 @@ impl MeshView {
                 };
                 let is_lost = self.quorum_lost().is_some() && self.is_member(&self.mesh());
                 if !(is_lost && matches!(updated, Err(UpdateError::Uncommitted(_)))) {
-                    return updated.map_err(|error| error.describe(self));
+                    return updated.map_err(|error| ChangeError::of(error, self));
                 }
             }
             if let Update::Wish { model, wish: Wish::Load } | Update::Pin { model, .. } = update {
@@ -288,8 +318,7 @@ impl MeshView {
             timeout(PROPOSE_DEADLINE, offer.wait_for(|offer| offer.holds.is_some() || offer.has_all_of(model))).await;
     }
 
-    async fn update_locally(&self, update: Update) -> Result<(), String> {
-        let refusal = || self.no_quorum().describe(self);
+    async fn update_locally(&self, update: Update) -> Result<(), ChangeError> {
         let needed = match update {
             Update::Wish { model, wish: Wish::Load } | Update::Pin { model, pinned: true } => Some(model),
             Update::Wish { wish: Wish::Unload, .. } | Update::Pin { .. } => None,
@@ -299,11 +328,11 @@ impl MeshView {
         let is_possible = |prospects: &Prospects| needed.is_none_or(|model| prospects.get(model).is_servable);
         self.review(is_possible).await;
         if !self.fork(|fork| is_possible(&fork.prospects)) {
-            return Err(format!("this node cannot serve the model alone, and {}", refusal()));
+            return Err(ChangeError::NeedsPeers { why: self.no_quorum().describe(self) });
         }
         if let Update::Wish { model, wish: Wish::Remove } = update {
             self.forget_pending(model).await?;
         }
-        self.change_fork(|fork| self.apply_to(fork, &update)).map(drop).map_err(|error| error.describe(self))
+        self.change_fork(|fork| self.apply_to(fork, &update)).map(drop).map_err(|error| ChangeError::of(error, self))
     }
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use coel_store::{ModelId, Update};
 use tracing::{info, warn};
 
+use super::ChangeError;
 use super::fork::{Fork, apply};
 use crate::base::system::run_blocking;
 use crate::catalog::unregistered::{self, Unregistered};
@@ -12,8 +13,8 @@ use crate::mesh::consensus::updates::UpdateError;
 use crate::mesh::{MeshView, now_ms};
 
 impl MeshView {
-    fn data_dir(&self) -> Result<PathBuf, String> {
-        self.registry().data_dir().map(Path::to_owned).ok_or_else(|| self.no_quorum().describe(self))
+    fn data_dir(&self) -> Result<PathBuf, ChangeError> {
+        self.registry().data_dir().map(Path::to_owned).ok_or_else(|| ChangeError::no_quorum(self))
     }
 
     /// The models whose blobs must be kept although the log does not list them. Reads the data folder.
@@ -27,7 +28,7 @@ impl MeshView {
             for id in unregistered::ids(data) {
                 match Unregistered::read(data, id) {
                     Ok(model) => fork.unregistered.push(model),
-                    Err(why) => fork.notices.push(why),
+                    Err(error) => fork.notices.push(error.to_string()),
                 }
             }
             fork.unregistered.sort_by_key(|model| model.imported_ms);
@@ -42,25 +43,24 @@ impl MeshView {
 
     /// Saves a new model, a new alias, or an attachment in the data folder, until the quorum returns. Any other
     /// update is refused.
-    pub(super) async fn register_locally(&self, update: Update) -> Result<(), String> {
+    pub(super) async fn register_locally(&self, update: Update) -> Result<(), ChangeError> {
         let whole = self.unscoped();
-        let refusal = || self.no_quorum().describe(self);
         let shown = whole.mesh();
         let agreed = whole.agreed();
         let mut next = (*shown).clone();
-        apply(&mut next, self.node(), &update).map_err(|refusal| UpdateError::Refused(refusal).to_string())?;
+        apply(&mut next, self.node(), &update).map_err(ChangeError::Refused)?;
         let stored = |id: ModelId| self.fork(|fork| fork.unregistered(id).cloned());
         let pending = match &update {
             Update::RegisterModel { details, .. }
                 if details.provenance.as_ref().is_some_and(|it| it.replaces.or(it.takes_name_of).is_some()) =>
             {
-                return Err(refusal());
+                return Err(ChangeError::no_quorum(self));
             }
             // Save the registration even if this node's log already lists the model, because the rest of the mesh may
             // have removed the model meanwhile.
             Update::RegisterModel { id, .. } | Update::Attach { model: id, .. } => {
                 if agreed.models.get(id).is_some_and(|known| known.details.files != next.record(*id).details.files) {
-                    return Err(refusal());
+                    return Err(ChangeError::no_quorum(self));
                 }
                 let (aliases, imported_ms) =
                     stored(*id).map_or(([].into(), now_ms()), |it| (it.aliases, it.imported_ms));
@@ -76,7 +76,7 @@ impl MeshView {
                 pending.aliases.insert(name.clone());
                 pending
             }
-            _ => return Err(refusal()),
+            _ => return Err(ChangeError::no_quorum(self)),
         };
         let data = self.data_dir()?;
         let pending = run_blocking(move || pending.write(&data).map(|()| pending)).await?;
@@ -92,7 +92,7 @@ impl MeshView {
         Ok(())
     }
 
-    pub(super) async fn forget_pending(&self, id: ModelId) -> Result<(), String> {
+    pub(super) async fn forget_pending(&self, id: ModelId) -> Result<(), ChangeError> {
         let data = self.data_dir()?;
         run_blocking(move || Unregistered::delete(&data, id)).await?;
         self.change_fork(|fork| fork.unregistered.retain(|model| model.id != id));
@@ -127,7 +127,7 @@ impl MeshView {
                 }
                 format!("the model imported here as '{asked}' is now called '{name}', since the mesh could not give it that name")
             });
-            let undeleted = self.forget_pending(id).await.err();
+            let undeleted = self.forget_pending(id).await.err().map(|error| error.to_string());
             self.change_fork(|fork| {
                 fork.unregistered.retain(|model| model.id != id);
                 fork.notices.extend(renamed.into_iter().chain(undeleted).inspect(|notice| warn!("{notice}")));

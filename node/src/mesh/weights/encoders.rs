@@ -9,11 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_model::internal::EmbeddingTokenizer;
+use coel_model::weights::error::LoadError;
 use coel_model::weights::internal::Resident;
 use coel_model::weights::tensors::Tensors;
 use coel_store::internal::{EncoderEntry, MeshState, blob_changes, spare_room_bytes, standing};
 use coel_store::{BlobEntry, BlobId, Blobs, ModelId};
-use coel_transfer::fetch::Fetcher;
+use coel_transfer::fetch::{FetchError, Fetcher};
 use coel_transfer::sources::{BlobSource, Likelihood, Place, Priority, Source};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -24,7 +25,7 @@ use super::quota::Disk;
 use crate::base::beat;
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::CloudModels;
-use crate::catalog::encoder_files::{Files, tokenizer};
+use crate::catalog::encoder_files::{EncoderError, Files, tokenizer};
 use crate::catalog::encoders::{EncoderDisk, census_id, write_note};
 use crate::config::{Limits, Size};
 use crate::mesh::MeshView;
@@ -41,6 +42,20 @@ const RETRY_MAX: Duration = Duration::from_secs(600);
 const LOST_RETRY_MAX: Duration = Duration::from_secs(60);
 /// A larger frame has unused tensors besides headers, and is copied only to store-only nodes.
 const COPIED_FRAME_BYTES_MAX: u64 = 64 << 20;
+
+/// Why an encoder's weights or tokenizer cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EncoderReadError {
+    #[error(transparent)]
+    Fetch(#[from] FetchError),
+    /// The weights are damaged even after a download.
+    #[error("{what} is damaged on this disk")]
+    Damaged { what: &'static str },
+    #[error(transparent)]
+    Weights(#[from] LoadError),
+    #[error(transparent)]
+    Tokenizer(#[from] EncoderError),
+}
 
 /// The encoders on this node's disk. Cloning is cheap.
 #[derive(Clone)]
@@ -113,17 +128,17 @@ impl EncoderStore {
     }
 
     /// Brings the weights to this disk, unless they are there.
-    pub async fn fetch(&self, model: ModelId, entry: &EncoderEntry) -> Result<(), String> {
+    pub async fn fetch(&self, model: ModelId, entry: &EncoderEntry) -> Result<(), FetchError> {
         if self.has(entry).await { Ok(()) } else { self.download(model, entry).await }
     }
 
-    async fn download(&self, model: ModelId, entry: &EncoderEntry) -> Result<(), String> {
+    async fn download(&self, model: ModelId, entry: &EncoderEntry) -> Result<(), FetchError> {
         let _unpaced = coel_transfer::internal::unpaced(&self.fetcher);
         let sources = self.sources(model, entry);
         Disk::of(&self.view, self.blobs.clone(), self.fetcher.clone()).make_room(None, entry.weights.bytes).await;
         let fetched = self.fetcher.replace(self.describe(model), &entry.weights, &sources, Priority::Unserved).await;
         self.set_failed(model, entry.weights.id, fetched.is_err());
-        fetched.map_err(|error| error.to_string())
+        fetched
     }
 
     fn set_failed(&self, model: ModelId, blob: BlobId, has_failed: bool) {
@@ -169,7 +184,7 @@ impl EncoderStore {
     }
 
     /// Reads the verified weights into memory, after fetching them if they are missing or damaged.
-    pub async fn tensors(&self, model: ModelId, entry: &EncoderEntry) -> Result<Tensors, String> {
+    pub async fn tensors(&self, model: ModelId, entry: &EncoderEntry) -> Result<Tensors, EncoderReadError> {
         let what = self.describe(model);
         let weights = &entry.weights;
         let _pinned = self.blobs.pin(vec![entry.weights.id]);
@@ -180,22 +195,25 @@ impl EncoderStore {
             self.download(model, entry).await?;
             bytes = read().await;
         }
-        let bytes =
-            bytes.map_err(|error| error.to_string())?.ok_or_else(|| format!("{what} is damaged on this disk"))?;
-        Tensors::parse(bytes.into(), what).map_err(|error| error.to_string())
+        let bytes = bytes?.ok_or(EncoderReadError::Damaged { what })?;
+        Ok(Tensors::parse(bytes.into(), what)?)
     }
 
     /// Builds an embedding model's tokenizer, after fetching its files if necessary.
-    pub async fn tokenizer(&self, model: ModelId, entry: &EncoderEntry) -> Result<EmbeddingTokenizer, String> {
+    pub async fn tokenizer(
+        &self,
+        model: ModelId,
+        entry: &EncoderEntry,
+    ) -> Result<EmbeddingTokenizer, EncoderReadError> {
         let mut files = Files::new();
         let config = entry.config.clone();
         let sources = self.sources(model, entry);
         for file in &entry.files {
             let read = self.fetcher.obtain(&format!("the file {}", file.name), &file.blob, &sources).await;
             self.set_failed(model, file.blob.id, read.is_err());
-            files.insert(file.name.clone(), read.map_err(|error| error.to_string())?);
+            files.insert(file.name.clone(), read?);
         }
-        run_blocking(move || tokenizer(&config, &files)).await
+        Ok(run_blocking(move || tokenizer(&config, &files)).await?)
     }
 
     fn describe(&self, model: ModelId) -> &'static str {
