@@ -8,22 +8,46 @@ use coel_cloud::Location;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::folder::ModelFolder;
 use coel_model::weights::internal::check_all_used;
+use coel_placement::internal::PagingForecast;
 use coel_store::internal::{Ladder, Provenance, Rung};
 use coel_store::state::apply::MODELS_MAX;
 use coel_store::{BlobId, Bounds, ModelId, Split};
 use tracing::warn;
 
+use super::error::Conflict;
 use super::files::{self, Files};
 use super::ollama::OllamaModel;
 use super::{ImportError, Importer};
 use crate::budget::{ModelSizes, Unmet};
 use crate::catalog::inventory::succession::Origin;
 use crate::catalog::registry::{ModelMeta, RegistryError};
-use crate::mesh::consensus::updates::UpdateError;
 use crate::placement::models::Unloadable;
 
 /// Placeholder for the id of a new model, which is known only once all its weights are hashed.
 const NEW_MODEL: ModelId = ModelId([0; 32]);
+
+/// Why the mesh could not run a new model.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unfit {
+    /// This node's precision flags exclude the model.
+    #[error(transparent)]
+    Flags(Unmet),
+    #[error("`coel model precision` is {wanted}: {unmet}")]
+    Bounds { wanted: Bounds, unmet: Unmet },
+    /// This node's budget is too small. `why` is from [`ModelSizes::explain`].
+    #[error("{why}")]
+    Node { why: String },
+    #[error(transparent)]
+    Mesh(Unloadable),
+    /// The model fits only by paging, which `command` accepts.
+    #[error("{}.\nTo go on, run `{command}`", paging_lines(.model, *.forecast).join(".\n"))]
+    OnlyPaged { model: String, forecast: PagingForecast, command: String },
+}
+
+/// Tells the user that `model` fits only by paging, and how it would run.
+pub(super) fn paging_lines(model: &str, forecast: PagingForecast) -> Vec<String> {
+    vec![format!("model '{model}' does not fit the mesh's memory"), format!("With experts paged from disk, {forecast}")]
+}
 
 /// A registered model.
 #[derive(Clone)]
@@ -158,7 +182,7 @@ impl ImportContext {
     }
 
     /// Checks that the name can be used, either for one of the matching `candidates` or for a new model.
-    pub fn check_name(&self, importer: &Importer, candidates: &[KnownModel]) -> Result<(), String> {
+    pub fn check_name(&self, importer: &Importer, candidates: &[KnownModel]) -> Result<(), ImportError> {
         if self.predecessor().is_some() {
             return Ok(());
         }
@@ -166,7 +190,7 @@ impl ImportContext {
     }
 
     /// Like [`Self::check_name`], for a checkpoint that replaces no model.
-    pub fn check_name_for(&self, importer: &Importer, candidates: &[ModelId]) -> Result<(), String> {
+    pub fn check_name_for(&self, importer: &Importer, candidates: &[ModelId]) -> Result<(), ImportError> {
         let mut log = importer.view.mesh();
         if let Some(alias) = &self.movable_alias {
             Arc::make_mut(&mut log).aliases.remove(alias);
@@ -180,34 +204,36 @@ impl ImportContext {
         let outcomes: Vec<_> = alike.chain([NEW_MODEL]).chain(self.lost.iter().copied()).map(check).collect();
         match outcomes.into_iter().reduce(|first, next| if next.is_ok() { next } else { first }) {
             Some(Err(_)) if log.models.len() >= MODELS_MAX && candidates.is_empty() => {
-                Err(format!("a mesh has at most {MODELS_MAX} models; remove one with `coel model rm` first"))
+                Err(Conflict::TooManyModels.into())
             }
             Some(Err(_))
                 if self.ollama.is_some() && candidates.is_empty() && log.aliases.contains_key(&self.called) =>
             {
-                Err(format!(
-                    "'{}' is an alias of a model with other weights; to update that model, import it under the name \
-                     that `coel ls` shows",
-                    self.called
-                ))
+                Err(Conflict::AliasOfOther { name: self.called.clone() }.into())
             }
             Some(Err(_)) if is_default_taken && candidates.is_empty() => {
-                Err(format!("the mesh has another model or an alias called '{}'; give this one a --name", self.called))
+                Err(Conflict::DefaultNameTaken { name: self.called.clone() }.into())
             }
-            Some(Err(refusal)) => Err(UpdateError::Refused(refusal).to_string()),
+            Some(Err(refusal)) => Err(refusal.into()),
             _ => Ok(()),
         }
     }
 
     /// Refuses a new model that the mesh could not run. `is_in_place` is set if this node reads it without keeping a
     /// copy.
-    pub fn check_new(&self, importer: &Importer, checkpoint: &Checkpoint, is_in_place: bool) -> Result<(), String> {
-        check_fit(importer, &self.called, &self.check_usable(importer, checkpoint)?, is_in_place)
+    pub fn check_new(
+        &self,
+        importer: &Importer,
+        checkpoint: &Checkpoint,
+        is_in_place: bool,
+    ) -> Result<(), ImportError> {
+        let sizes = self.check_usable(importer, checkpoint)?;
+        Ok(check_fit(importer, &self.called, &sizes, is_in_place)?)
     }
 
     /// The checks of [`Self::check_new`] other than [`check_fit`]. Returns the model's sizes.
     pub fn check_usable(&self, importer: &Importer, checkpoint: &Checkpoint) -> Result<ModelSizes, ImportError> {
-        check_all_used(checkpoint)?;
+        check_all_used(checkpoint).map_err(|cause| ImportError::UnusedTensors(cause.into()))?;
         let sizes = ModelSizes::of_folder(&ModelFolder::Checkpoint(checkpoint.clone()));
         self.check_replacement(importer, &sizes)?;
         let state = importer.view.mesh();
@@ -216,8 +242,8 @@ impl ImportContext {
         match (sizes.check_precisions(&importer.limits), sizes.check_expert_bounds(wanted)) {
             // A ladder's higher rungs have the precisions that this file lacks.
             _ if self.ladder.is_some() => {}
-            (Err(Unmet::TooPrecise(why)), _) => return Err(why.into()),
-            (_, Err(unmet)) => return Err(format!("`coel model precision` is {wanted}: {unmet}").into()),
+            (Err(unmet @ Unmet::TooPrecise(_)), _) => return Err(Unfit::Flags(unmet).into()),
+            (_, Err(unmet)) => return Err(Unfit::Bounds { wanted, unmet }.into()),
             _ => {}
         }
         Ok(sizes)
@@ -226,16 +252,18 @@ impl ImportContext {
 
 /// Checks that the model fits the members with all other models unloaded. A shortage is only a warning if more memory
 /// can be expected. That is the case while a member is down, or while the mesh cannot serve any model yet.
-pub(super) fn check_fit(importer: &Importer, name: &str, sizes: &ModelSizes, is_in_place: bool) -> Result<(), String> {
+pub(super) fn check_fit(importer: &Importer, name: &str, sizes: &ModelSizes, is_in_place: bool) -> Result<(), Unfit> {
     let mesh = importer.view.model_inputs();
     let is_serving = mesh.state.chat_models().any(|id| mesh.can_hold(id, Bounds::AUTO).is_ok());
     // If the only member cannot hold even one layer, it could not run a stage after other nodes join either.
     let is_useless = mesh.state.members.len() == 1 && !sizes.fits_a_layer(&importer.limits);
     if !is_serving && (is_useless || mesh.state.settings.split == Split::Experts) {
-        sizes.check_memory(name, &importer.limits).map_err(|short| sizes.explain(&short))?;
+        sizes.check_memory(name, &importer.limits).map_err(|short| Unfit::Node { why: sizes.explain(&short) })?;
     }
     match if is_in_place { mesh.can_import(name, sizes) } else { mesh.can_add(name, sizes) } {
-        Err(Unloadable::Short(shortage)) if is_serving && shortage.down.is_empty() => return Err(shortage.to_string()),
+        Err(Unloadable::Short(shortage)) if is_serving && shortage.down.is_empty() => {
+            return Err(Unfit::Mesh(Unloadable::Short(shortage)));
+        }
         Err(why) => warn!(%why, "the mesh may not be able to load this model yet"),
         Ok(()) => {}
     }

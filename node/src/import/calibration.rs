@@ -16,7 +16,7 @@ use coel_model::weights::tensors::Tensors;
 use coel_store::{BlobEntry, Blobs, Loss, Manifest, Model, ModelDetails, ModelId, PartEntry, Slices};
 use coel_transfer::exact::{mapped_tensors, verify_if_changed};
 
-use super::workspace::Workspace;
+use super::workspace::{WorkError, Workspace};
 use super::{Registration, reuse};
 use crate::base::ids;
 use crate::base::system::trim_heap;
@@ -63,7 +63,7 @@ pub(super) fn calibrate(
     workspace: &mut dyn Workspace,
     input: &Input,
     ledger: &MemoryLedger,
-) -> Result<Registration, String> {
+) -> Result<Registration, WorkError> {
     reuse::kept_or(input.id, || {
         let _charge = (!input.sizes.is_dense()).then(|| ledger.charge(MemoryUse::Calibration, input.memory_bytes()));
         let Calibration { survey: found, wire, lossy, gate_energy, .. } = measure(workspace, input)?;
@@ -78,7 +78,7 @@ pub(super) fn calibrate(
     })
 }
 
-fn measure(workspace: &mut dyn Workspace, input: &Input) -> Result<Calibration, String> {
+fn measure(workspace: &mut dyn Workspace, input: &Input) -> Result<Calibration, WorkError> {
     let mut experts = Experts { workspace, manifest: &input.manifest, present: None };
     let mut trunk = Vec::new();
     // Calibration does not run a dense model, so its trunk is not needed.
@@ -91,26 +91,26 @@ fn measure(workspace: &mut dyn Workspace, input: &Input) -> Result<Calibration, 
         experts.workspace.obtain(&kind, exact)?;
         let blobs = experts.workspace.blobs();
         verify(blobs, part)?;
-        trunk.push(mapped_tensors(blobs, exact, &kind.to_string())?);
+        trunk.push(mapped_tensors(blobs, exact, &kind.to_string()).map_err(|cause| WorkError::Map(cause.into()))?);
     }
-    let trunk = Tensors::merge(trunk).map_err(|error| error.to_string())?;
+    let trunk = Tensors::merge(trunk).map_err(|error| WorkError::Load(Box::new(error)))?;
     let measured = Calibration::measure(input.sizes.spec().clone(), &trunk, &input.tokens, 0, &mut experts);
     experts.workspace.pause()?;
     // Verify the trunk again, because its files may have changed during a pause.
     for part in parts {
         verify(experts.workspace.blobs(), part)?;
     }
-    measured.map_err(|error| error.to_string())
+    measured.map_err(|error| WorkError::Survey(Box::new(error)))
 }
 
 /// Verifies a trunk part. An n-gram table can be 100 GB, and calibration reads only a few of its rows. The table is
 /// therefore rehashed only if its file has changed.
-fn verify(blobs: &Blobs, PartEntry { name, slices }: &PartEntry) -> Result<(), String> {
+fn verify(blobs: &Blobs, PartEntry { name, slices }: &PartEntry) -> Result<(), WorkError> {
     let verified = match table_layer(name) {
         Some(_) => verify_if_changed(blobs, &slices.exact),
         None => blobs.verify(&slices.exact),
     };
-    verified.map_err(|error| format!("{name}: {error}"))
+    verified.map_err(|error| WorkError::of_part(&PartKind::Trunk { name: name.clone() }, error))
 }
 
 struct Experts<'a> {
@@ -121,9 +121,9 @@ struct Experts<'a> {
 }
 
 impl Experts<'_> {
-    fn read(&self, entry: &BlobEntry) -> Result<WeightBytes, String> {
+    fn read(&self, entry: &BlobEntry) -> Result<WeightBytes, WorkError> {
         let read = self.workspace.blobs().read_verified_into(entry, Buffer::new);
-        read.map(WeightBytes::from).map_err(|error| error.to_string())
+        Ok(WeightBytes::from(read?))
     }
 
     fn exact(&mut self, id: ExpertId, entry: &BlobEntry) -> Result<Tensors, LoadError> {
@@ -132,7 +132,7 @@ impl Experts<'_> {
         }
         self.present = None;
         let file = format!("expert {id}");
-        let failed = |why: String| LoadError::Io { file: file.clone(), source: std::io::Error::other(why) };
+        let failed = |why: WorkError| LoadError::Io { file: file.clone(), source: std::io::Error::other(why) };
         self.workspace.pause().map_err(failed)?;
         let loan = self.workspace.obtain(&PartKind::Expert(id), entry).map_err(failed)?;
         if loan.is_some() {

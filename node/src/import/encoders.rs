@@ -3,7 +3,6 @@
 //! An encoder's weights are one blob, which is neither sliced nor calibrated. A tower that cannot be used never fails
 //! the import of its model.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use coel_api::service::ModelInfo;
@@ -16,27 +15,24 @@ use tracing::info;
 
 use super::admission::ImportContext;
 use super::ahead::Ahead;
-use super::cut::Cut;
+use super::cut::{Cut, CutError};
 use super::identity::Tower;
 use super::mirrors::update_note;
-use super::ollama::OllamaModel;
+use super::ollama::{OllamaError, OllamaModel};
 use super::registration::{id_of, put, put_manifest};
 use super::staging::stage;
 use super::turn::Turn;
 use super::{ImportError, Importer, names};
 use crate::base::system::{run_blocking, trim_heap};
-use crate::catalog::encoder_files::{Files, FoundEncoder, projector_beside};
+use crate::catalog::encoder_files::{EncoderError, Files, FoundEncoder, projector_beside};
 use crate::catalog::inventory::succession::predecessor;
 use crate::config::Size;
 
-pub(super) const NO_LADDER: &str =
-    "an embedding model has one precision, because stored vectors depend on it; name one file or quantization";
-
 /// Hashes the weights in place. Blocks.
-fn hash(importer: &Importer, found: &FoundEncoder, turn: &Turn) -> Result<EncoderEntry, String> {
+fn hash(importer: &Importer, found: &FoundEncoder, turn: &Turn) -> Result<EncoderEntry, CutError> {
     let hashed = Cut::of_files(&found.paths, vec![found.part.clone()], &importer.blobs)
         .and_then(|cut| cut.run(&Ahead::default(), &mut turn.progress(), &|| importer.stopping.is_cancelled()));
-    Ok(found.entry(hashed.map_err(|error| error.to_string())?.remove(0).exact))
+    Ok(found.entry(hashed?.remove(0).exact))
 }
 
 /// The tower in the model's own files, or else the one in its projector file. Blocks.
@@ -49,8 +45,8 @@ pub(super) fn find_tower(
         return Ok(own?);
     }
     let beside = || Ok(projector_beside(model.dir()));
-    match ollama.map_or_else(beside, |it| it.projector.clone().transpose())? {
-        Some(path) => FoundEncoder::tower(model, Some(&path)).map_err(|why| about(&path, why).into()),
+    match ollama.map_or_else(beside, |it| it.projector.clone().transpose()).map_err(OllamaError::Layer)? {
+        Some(path) => FoundEncoder::tower(model, Some(&path)).map_err(|cause| ImportError::Projector { path, cause }),
         None => Ok(own?),
     }
 }
@@ -67,15 +63,9 @@ pub(super) fn import_tower(
         let entry = hash(importer, &found, turn)?;
         let is_separate = ollama.is_none() && found.paths != model.weight_files();
         note_tower(&entry, found.paths[0].to_str().filter(|_| is_separate), turn);
-        Ok::<_, String>(Tower::Found(entry.into()))
+        Ok::<_, ImportError>(Tower::Found(entry.into()))
     };
     import().inspect_err(|why| note_no_tower(why, turn)).unwrap_or(Tower::Unusable)
-}
-
-/// Prefixes a message with the path that it is about, unless it names that already.
-pub(super) fn about(path: &Path, why: String) -> String {
-    let path = path.display().to_string();
-    if why.contains(&path) { why } else { format!("{path}: {why}") }
 }
 
 pub(super) fn note_tower(tower: &EncoderEntry, file: Option<&str>, turn: &Turn) {
@@ -83,7 +73,7 @@ pub(super) fn note_tower(tower: &EncoderEntry, file: Option<&str>, turn: &Turn) 
     turn.note(&format!("the model takes images, with a vision tower of {}{from}", Size(tower.weights.bytes)));
 }
 
-pub(super) fn note_no_tower(why: &str, turn: &Turn) {
+pub(super) fn note_no_tower(why: &ImportError, turn: &Turn) {
     turn.note(&format!("the vision tower, which only images need, is left out: {why}"));
 }
 
@@ -93,7 +83,7 @@ pub(super) async fn import_embedder(
     found: FoundEncoder,
     context: ImportContext,
     turn: &Turn,
-) -> Result<ModelInfo, String> {
+) -> Result<ModelInfo, ImportError> {
     let (importing, _guard) = importer.guarded();
     let shown = turn.clone();
     let (entry, found) = run_blocking(move || hash(&importing, &found, &shown).map(|entry| (entry, found))).await?;
@@ -109,12 +99,12 @@ pub(super) async fn register_embedder(
     frame: Option<Arc<BlobEntry>>,
     mut context: ImportContext,
     turn: &Turn,
-) -> Result<ModelInfo, String> {
+) -> Result<ModelInfo, ImportError> {
     // Checking a multilingual tokenizer leaves hundreds of megabytes in the heap.
     run_blocking(trim_heap).await;
     let state = importer.view.mesh();
     let manifest = entry.manifest();
-    let config = EmbedderConfig::from_json(entry.config.as_bytes())?;
+    let config = EmbedderConfig::from_json(entry.config.as_bytes()).map_err(EncoderError::config)?;
     let id = id_of(&manifest)?;
     context.provenance.replaces = predecessor(&state, &context.origin);
     let known = state.record(id).details.embedder.as_ref();
@@ -123,7 +113,7 @@ pub(super) async fn register_embedder(
         context.check_duplicate(&state, id)?;
     }
     match old {
-        Some(_) => context.check_room_for_heir(&state).map_err(ImportError::from)?,
+        Some(_) => context.check_room_for_heir(&state)?,
         None => context.check_name_for(importer, known.map(|_| id).as_slice())?,
     }
     // A local copy of a pulled model leaves its cloud source in place.
@@ -144,7 +134,7 @@ pub(super) async fn register_embedder(
         Some(old) => stage(importer, old, None, &manifest, turn).boxed().await,
         None => Ok(Vec::new()),
     };
-    let _links = staged.map_err(|why| format!("model '{name}' was not updated: {why}"))?;
+    let _links = staged.map_err(|cause| ImportError::not_updated(&name, cause))?;
     // The log removes the old version at once, unless an alias from another source keeps it.
     if let Some(retired) = old.or(context.merged_into(&state, id)).filter(|_| context.heir(&state).is_none()) {
         turn.set("waiting for the old version's requests", 0, 0);
@@ -156,8 +146,7 @@ pub(super) async fn register_embedder(
     details.frame = frame;
     context.drop_foreign_frame(&importer.view.mesh(), id, &mut details);
     let movable = context.movable_alias.clone();
-    let registered = Box::pin(names::commit_registration(importer, id, model, details, movable, turn)).await;
-    registered.map_err(|why| format!("the model could not be registered: {why}"))?;
+    Box::pin(names::commit_registration(importer, id, model, details, movable, turn)).await?;
     info!(%id, name, "registered");
     let (kind, route, advice) = match config.is_reranker() {
         true => ("a reranker".into(), "rerank", ""),

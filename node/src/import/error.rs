@@ -1,23 +1,198 @@
-//! The error of a pull, which tells an outage from a failure that the user must fix.
+//! The errors of an import or a pull, which tell an outage from a failure that the user must fix.
+//!
+//! Each message includes its cause, so print it with `{}` alone.
 
-use coel_cloud::Kind;
-use coel_store::{ManifestError, UpdateRefusal};
+use std::error::Error;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use coel_cloud::{Kind, Location};
+use coel_model::text::chat::ChatError;
+use coel_model::text::model::TextError;
+use coel_model::text::tokenizer::TokenizerError;
+use coel_model::weights::error::LoadError;
+use coel_model::weights::input::fault;
+use coel_model::weights::slicing::source::SourceError;
+use coel_store::state::apply::MODELS_MAX;
+use coel_store::{BlobError, ManifestError, ParseIdError, UpdateRefusal};
 use serde::{Deserialize, Serialize};
 
+use super::admission::Unfit;
+use super::cut::CutError;
+use super::ladder::error::LadderError;
+use super::ollama::OllamaError;
+use super::pull::error::{DownloadError, MemberError, RESUMES};
+use super::pull::part::PullError;
+use super::replacement::Obstacle;
+use super::slices::RoomError;
+use super::staging::StagingError;
+use super::workspace::WorkError;
 use crate::catalog::cloud::checkpoint::CloudError;
-use crate::mesh::consensus::updates::UpdateError;
+use crate::catalog::encoder_files::EncoderError;
+use crate::catalog::imports::BeginError;
+use crate::catalog::inventory::succession::BeingRemoved;
+use crate::mesh::local::ChangeError;
 
+/// Why a model was not added. Only an [outage](Self::is_outage) is worth an automatic retry.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ImportError {
+    // The command cannot begin.
+    #[error(transparent)]
+    Begin(#[from] BeginError),
+    #[error("give the model a --name")]
+    Unnamed,
+    #[error("{0:?}: a node needs a path that is valid UTF-8; rename the folder")]
+    NotUtf8(PathBuf),
+    #[error("an embedding model has one precision, because stored vectors depend on it; name one file or quantization")]
+    EmbedderLadder,
+
+    // The checkpoint cannot be read or used.
+    /// The error names its path.
+    #[error(transparent)]
+    File(io::Error),
+    #[error(transparent)]
+    Ollama(#[from] OllamaError),
+    #[error(transparent)]
+    Cloud(Box<CloudError>),
+    #[error(transparent)]
+    Load(Box<LoadError>),
+    #[error(transparent)]
+    Source(#[from] SourceError),
+    #[error("{0}")]
+    UnusedTensors(Box<dyn Error + Send + Sync>),
+    /// The configuration and the tokenizer do not describe a supported model.
+    #[error("{0}")]
+    Metadata(Box<dyn Error + Send + Sync>),
+    #[error(transparent)]
+    Text(#[from] TextError),
+    #[error(transparent)]
+    Tokenizer(#[from] TokenizerError),
+    #[error(
+        "the chat template cannot render any trial chat; {0}; write a working template to chat_template.jinja in the \
+         model's folder"
+    )]
+    Template(ChatError),
+    #[error(transparent)]
+    Encoder(#[from] EncoderError),
+    #[error("{}", about(.path, format!("cannot import this embedding model: {cause}")))]
+    Embedder { path: PathBuf, cause: EncoderError },
+    #[error("{}", about(.path, .cause.to_string()))]
+    Projector { path: PathBuf, cause: EncoderError },
+    #[error(transparent)]
+    Ladder(#[from] LadderError),
+
+    // The mesh does not accept the model.
+    #[error(transparent)]
+    Conflict(#[from] Conflict),
+    #[error(transparent)]
+    BeingRemoved(#[from] BeingRemoved),
+    #[error(transparent)]
+    Unfit(#[from] Unfit),
+    #[error("model '{model}' was not updated: {obstacle}, or give the new version a --name of its own")]
+    Irreplaceable { model: String, obstacle: Box<Obstacle> },
+    #[error(
+        "it has a vision tower, and the new version has no usable one. Add that, remove the model with `coel model rm` \
+         first, or give the new version a --name of its own"
+    )]
+    LosesTower,
+
+    // The weights cannot be brought onto the mesh's disks.
+    #[error(transparent)]
+    Cut(#[from] CutError),
+    #[error(transparent)]
+    Pull(Box<PullError>),
+    #[error(transparent)]
+    Download(#[from] DownloadError),
+    #[error(transparent)]
+    Member(#[from] MemberError),
+    #[error(transparent)]
+    Room(#[from] RoomError),
+    #[error(transparent)]
+    Work(#[from] WorkError),
+    #[error(transparent)]
+    Blob(#[from] BlobError),
+    #[error(transparent)]
+    Staging(#[from] StagingError),
+
+    // The model cannot be recorded in the log.
+    #[error(transparent)]
+    Manifest(#[from] ManifestError),
+    #[error(transparent)]
+    Id(#[from] ParseIdError),
+    #[error(transparent)]
+    Change(#[from] ChangeError),
+    #[error("the model could not be registered: {0}")]
+    NotRegistered(ChangeError),
+    #[error("the mesh has these weights as '{model}', but not as '{name}': {cause}")]
+    NotAliased { model: String, name: String, cause: Box<ChangeError> },
+
+    // Context for another error.
+    #[error("{location}: {cause}")]
+    At { location: Box<Location>, cause: Box<ImportError> },
+    #[error("model '{model}' was not updated: {cause}")]
+    NotUpdated { model: String, cause: Box<ImportError> },
+    /// `what` names a model or a rung.
+    #[error("{what} is damaged, and was not repaired: {cause}")]
+    NotRepaired { what: String, cause: Box<ImportError> },
+    #[error("the download could not be checked: {cause}. {RESUMES}")]
+    Unchecked { cause: Box<ImportError> },
+    #[error("{cause}. {advice}")]
+    WithAdvice { cause: Box<ImportError>, advice: String },
+}
+
+impl ImportError {
+    /// Whether the network or the server failed, so that the same pull can succeed later.
+    pub fn is_outage(&self) -> bool {
+        match self {
+            Self::Cloud(error) => matches!(&**error, CloudError::Cloud(error) if error.kind() == Kind::Retryable),
+            Self::Download(DownloadError::Incomplete { is_outage, .. }) => *is_outage,
+            Self::At { cause, .. }
+            | Self::NotUpdated { cause, .. }
+            | Self::NotRepaired { cause, .. }
+            | Self::Unchecked { cause }
+            | Self::WithAdvice { cause, .. } => cause.is_outage(),
+            _ => false,
+        }
+    }
+
+    /// An I/O error at `path`, explained by the state of that path now.
+    pub(super) fn file(path: &Path, error: io::Error) -> Self {
+        Self::File(fault::at(path)(error))
+    }
+
+    pub(super) fn at(location: &Location, cause: impl Into<Self>) -> Self {
+        Self::At { location: Box::new(location.clone()), cause: Box::new(cause.into()) }
+    }
+
+    pub(super) fn not_updated(model: &str, cause: impl Into<Self>) -> Self {
+        Self::NotUpdated { model: model.into(), cause: Box::new(cause.into()) }
+    }
+}
+
+/// Prefixes a message with the path that it is about, unless it names that already.
+fn about(path: &Path, why: String) -> String {
+    let path = path.display().to_string();
+    if why.contains(&path) { why } else { format!("{path}: {why}") }
+}
+
+/// An [`ImportError`] as the control channel carries it.
 #[derive(Debug, thiserror::Error, Serialize, Deserialize)]
 #[error("{message}")]
-pub(crate) struct ImportError {
+pub(crate) struct ImportFailure {
     pub message: String,
-    /// Whether the network or the server failed, so that the same pull can succeed later.
+    /// See [`ImportError::is_outage`].
     pub is_outage: bool,
+}
+
+impl From<ImportError> for ImportFailure {
+    fn from(error: ImportError) -> Self {
+        Self { message: error.to_string(), is_outage: error.is_outage() }
+    }
 }
 
 /// A reason that the mesh's models and names cannot take a checkpoint.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Conflict {
+pub(crate) enum Conflict {
     #[error("the mesh has just removed this model; pull it again")]
     Removed,
     #[error(
@@ -35,55 +210,64 @@ pub(super) enum Conflict {
          mesh cannot have more models. Remove one with `coel model rm`, or run `coel model alias --rm {alias}`"
     )]
     Full { model: String, alias: String },
-}
-
-impl From<Conflict> for ImportError {
-    fn from(conflict: Conflict) -> Self {
-        conflict.to_string().into()
-    }
-}
-
-impl From<ManifestError> for ImportError {
-    fn from(error: ManifestError) -> Self {
-        error.to_string().into()
-    }
+    #[error("a mesh has at most {MODELS_MAX} models; remove one with `coel model rm` first")]
+    TooManyModels,
+    #[error(
+        "'{name}' is an alias of a model with other weights; to update that model, import it under the name that \
+         `coel ls` shows"
+    )]
+    AliasOfOther { name: String },
+    #[error("the mesh has another model or an alias called '{name}'; give this one a --name")]
+    DefaultNameTaken { name: String },
 }
 
 impl From<UpdateRefusal> for ImportError {
     fn from(refusal: UpdateRefusal) -> Self {
-        UpdateError::Refused(refusal).to_string().into()
+        Self::Change(ChangeError::Refused(refusal))
     }
 }
 
-impl From<String> for ImportError {
-    fn from(message: String) -> Self {
-        Self { message, is_outage: false }
-    }
-}
-
-impl From<&str> for ImportError {
-    fn from(message: &str) -> Self {
-        message.to_owned().into()
-    }
-}
-
-impl From<coel_cloud::Error> for ImportError {
-    fn from(error: coel_cloud::Error) -> Self {
-        Self { message: error.to_string(), is_outage: error.kind() == Kind::Retryable }
+impl From<LoadError> for ImportError {
+    fn from(error: LoadError) -> Self {
+        Self::Load(Box::new(error))
     }
 }
 
 impl From<CloudError> for ImportError {
     fn from(error: CloudError) -> Self {
+        Self::Cloud(Box::new(error))
+    }
+}
+
+impl From<coel_cloud::Error> for ImportError {
+    fn from(error: coel_cloud::Error) -> Self {
+        CloudError::Cloud(error).into()
+    }
+}
+
+impl From<PullError> for ImportError {
+    fn from(error: PullError) -> Self {
         match error {
-            CloudError::Cloud(error) => error.into(),
-            other => other.to_string().into(),
+            PullError::Cloud(error) => (*error).into(),
+            other => Self::Pull(Box::new(other)),
         }
     }
 }
 
-impl From<ImportError> for String {
-    fn from(error: ImportError) -> Self {
-        error.message
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_outage_is_recognized_through_its_context_and_on_the_wire() {
+        for is_outage in [false, true] {
+            let faults = vec!["desk: timed out".into(), "attic: it closed the stream".into()];
+            let incomplete = DownloadError::Incomplete { missing: 2, all: 9, faults, is_outage };
+            let error = ImportError::NotRepaired { what: "rung Q4_0".into(), cause: Box::new(incomplete.into()) };
+            let message = "rung Q4_0 is damaged, and was not repaired: 2 of 9 parts were not pulled: desk: timed out; \
+                           attic: it closed the stream. Fix that and pull again; the pull resumes";
+            let sent = serde_json::to_value(ImportFailure::from(error)).unwrap();
+            assert_eq!(sent, serde_json::json!({ "message": message, "is_outage": is_outage }));
+        }
     }
 }

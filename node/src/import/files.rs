@@ -12,6 +12,7 @@ use coel_model::weights::model_files::is_extra;
 use coel_store::ModelDetails;
 use tracing::warn;
 
+use super::ImportError;
 use crate::catalog::registry::ExtraFiles;
 
 /// The files that describe a model, by name.
@@ -19,10 +20,10 @@ pub(super) type Files = BTreeMap<String, Vec<u8>>;
 
 /// Reads the metadata files. An extra file that the log cannot carry is left out, so that every node uses the same
 /// files.
-pub(super) fn read_files(checkpoint: &Checkpoint) -> Result<Files, String> {
+pub(super) fn read_files(checkpoint: &Checkpoint) -> Result<Files, ImportError> {
     let mut files = Files::new();
     let mut room = ModelDetails::FILE_BYTES_MAX;
-    for (name, mut bytes) in checkpoint.read_files().map_err(|error| error.to_string())? {
+    for (name, mut bytes) in checkpoint.read_files()? {
         if is_extra(&name) {
             // Convert extra files to UTF-8, which the log requires. The other files are left unchanged, because the
             // model's id depends on their bytes.
@@ -64,13 +65,10 @@ pub(super) fn keeping_user_template(imported: &ExtraFiles, logged: &ExtraFiles) 
 
 /// Loads the tokenizer and renders a trial chat. A broken template is an error only for a new local folder, where the
 /// user can fix it. A model from another source can be given a template once it is registered.
-pub(super) fn load_text(config: &ModelConfig, files: &Files, is_new_folder: bool) -> Result<TextModel, String> {
-    let text = lenient_text_model(config, files).map_err(|error| error.to_string())?;
+pub(super) fn load_text(config: &ModelConfig, files: &Files, is_new_folder: bool) -> Result<TextModel, ImportError> {
+    let text = lenient_text_model(config, files)?;
     match text.chat.trial_render() {
-        Err(error) if is_new_folder => Err(format!(
-            "the chat template cannot render any trial chat; {error}; write a working template to chat_template.jinja \
-             in the model's folder"
-        )),
+        Err(error) if is_new_folder => Err(ImportError::Template(error)),
         _ => Ok(text),
     }
 }

@@ -40,7 +40,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::input::fault;
 use coel_store::{Attachment, Blobs, Model, ModelDetails, ModelId, Update};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::instrument;
@@ -48,7 +47,7 @@ use tracing::instrument;
 pub use crate::catalog::imports::{ImportProgress, Imports};
 pub use crate::compat::in_import::*;
 pub use calibration::measurements;
-pub(crate) use error::ImportError;
+pub(crate) use error::{ImportError, ImportFailure};
 pub(crate) use ladder::listing::ladder_sizes;
 pub use source::default_name;
 
@@ -57,13 +56,14 @@ use crate::catalog::cloud::CloudModels;
 use crate::catalog::encoder_files::FoundEncoder;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::config::Limits;
+use crate::mesh::local::ChangeError;
 use crate::mesh::weights::quota::Disk;
 use crate::mesh::{MeshView, OwnOffer};
 use admission::ImportContext;
 use ahead::Ahead;
 use coel_api::service::ModelInfo;
 use coel_transfer::fetch::Fetcher;
-use cut::{Cut, CutError};
+use cut::Cut;
 use files::{load_text, read_files};
 use ollama::OllamaModel;
 use pull::part::PartPuller;
@@ -134,7 +134,7 @@ impl Importer {
         (Self { stopping: stopping.clone(), ..self.clone() }, stopping.drop_guard())
     }
 
-    async fn attach(&self, model: ModelId, attachment: Attachment) -> Result<(), String> {
+    async fn attach(&self, model: ModelId, attachment: Attachment) -> Result<(), ChangeError> {
         self.view.update_or_local(Update::Attach { model, attachment }).await?;
         self.view.catch_up().await;
         Ok(())
@@ -164,7 +164,7 @@ pub async fn import(
     name: Option<String>,
     progress: impl FnMut(&str, u64, u64) + Send + 'static,
 ) -> Result<ModelInfo, String> {
-    import_until(importer, dir, &[], name, Until::Complete, progress).await
+    import_until(importer, dir, &[], name, Until::Complete, progress).await.map_err(|error| error.to_string())
 }
 
 /// Like [`import`], but returns at `until`. If `rungs` is not empty, those files and `dir` become a ladder.
@@ -176,12 +176,12 @@ pub(crate) async fn import_until(
     name: Option<String>,
     until: Until,
     progress: impl FnMut(&str, u64, u64) + Send + 'static,
-) -> Result<ModelInfo, String> {
+) -> Result<ModelInfo, ImportError> {
     let ollama = OllamaModel::at(dir)?;
     let dir = usable_path(ollama.as_ref().map_or(dir, |model| &model.file))?;
     let mut rungs = rungs.iter().map(|path| usable_path(path)).collect::<Result<Vec<_>, _>>()?;
     let called =
-        name.clone().or_else(|| default_name(&dir)).filter(|name| !name.is_empty()).ok_or("give the model a --name")?;
+        name.clone().or_else(|| default_name(&dir)).filter(|name| !name.is_empty()).ok_or(ImportError::Unnamed)?;
     let source = dir.display().to_string();
     let turn = Turn::begin(&importer.imports, &source, progress).await?;
     let _tracker = importer.blobs.track();
@@ -190,14 +190,13 @@ pub(crate) async fn import_until(
     let path = dir.clone();
     let tokens_max = ollama.as_ref().and_then(|model| model.context_tokens);
     let embedder = run_blocking(move || FoundEncoder::embedder(&path, tokens_max)).await;
-    let embedder =
-        embedder.map_err(|why| encoders::about(&dir, format!("cannot import this embedding model: {why}")))?;
+    let embedder = embedder.map_err(|cause| ImportError::Embedder { path: dir.clone(), cause })?;
     if !rungs.is_empty() {
         if embedder.is_some() {
-            return Err(encoders::NO_LADDER.into());
+            return Err(ImportError::EmbedderLadder);
         }
         rungs.insert(0, dir);
-        return Ok(Box::pin(ladder::import(importer, rungs, name, until, &turn)).await?);
+        return Box::pin(ladder::import(importer, rungs, name, until, &turn)).await;
     }
     // Use Ollama's name only as a default, because several of its tags may have the same weights.
     let is_tag = ollama.as_ref().is_some_and(|model| model.has_name(&called));
@@ -216,10 +215,10 @@ pub(crate) async fn import_until(
     Ok(model)
 }
 
-fn usable_path(path: &Path) -> Result<PathBuf, String> {
-    let path = source::canonical(path).map_err(|error| fault::explain(path, &error))?;
+fn usable_path(path: &Path) -> Result<PathBuf, ImportError> {
+    let path = source::canonical(path).map_err(|error| ImportError::file(path, error))?;
     if path.to_str().is_none() {
-        return Err(format!("{path:?}: a node needs a path that is valid UTF-8; rename the folder"));
+        return Err(ImportError::NotUtf8(path));
     }
     Ok(path)
 }
@@ -230,14 +229,14 @@ async fn import_checkpoint(
     mut context: ImportContext,
     until: Until,
     turn: &Turn,
-) -> Result<ModelInfo, String> {
+) -> Result<ModelInfo, ImportError> {
     context.locate_path(importer, &dir);
     // The closure holds the import lock until the blocking work ends, which is soon after this future is dropped.
     let mut progress = turn.progress();
     let shown = turn.clone();
     let (importing, _guard) = importer.guarded();
     let assembled = run_blocking(move || {
-        let checkpoint = Checkpoint::open(&dir).map_err(|error| error.to_string())?;
+        let checkpoint = Checkpoint::open(&dir)?;
         let (hashed, ahead) = cut(&importing, &checkpoint, &context, until, &mut progress)?;
         let tower = encoders::import_tower(&importing, &checkpoint, context.ollama.as_ref(), &shown);
         let mut assembled = hashed.assemble(&importing, &context, &tower, until, &mut progress)?;
@@ -248,7 +247,7 @@ async fn import_checkpoint(
             mtp: assembled.details.mtp.as_deref(),
         };
         assembled.details.frame = frame::import(&importing, &checkpoint, context.ollama.as_ref(), &weights, &shown);
-        Ok::<_, String>((assembled, ahead))
+        Ok::<_, ImportError>((assembled, ahead))
     });
     let (assembled, _ahead) = assembled.await?;
     register(importer, assembled, turn).await
@@ -261,13 +260,12 @@ fn cut(
     context: &ImportContext,
     until: Until,
     progress: Progress<'_>,
-) -> Result<(Hashed, Ahead), String> {
-    let words = |error: CutError| error.to_string();
+) -> Result<(Hashed, Ahead), ImportError> {
     let files = read_files(checkpoint)?;
-    let cut = Cut::new(checkpoint, &importer.blobs).map_err(words)?;
+    let cut = Cut::new(checkpoint, &importer.blobs)?;
     let mut candidates = Vec::new();
     for model in context.known.iter().filter(|model| model.has_files(&files)) {
-        candidates.extend(cut.could_be(&model.meta.manifest).map_err(words)?.then(|| model.clone()));
+        candidates.extend(cut.could_be(&model.meta.manifest)?.then(|| model.clone()));
     }
     // Report tokenizer and name errors before the weights are read.
     let text = load_text(checkpoint.config(), &files, candidates.is_empty() && !checkpoint.is_gguf())?;
@@ -280,6 +278,6 @@ fn cut(
             ahead = Ahead::plan(importer, checkpoint, cut.parts(), until);
         }
     }
-    let blobs = cut.run(&ahead, progress, &|| importer.stopping.is_cancelled()).map_err(words)?;
+    let blobs = cut.run(&ahead, progress, &|| importer.stopping.is_cancelled())?;
     Ok((Hashed::new(checkpoint.spec(), cut.parts(), blobs, files, text), ahead))
 }

@@ -8,11 +8,11 @@ use coel_model::weights::parts::Part;
 use coel_store::{Attachment, BlobEntry, ModelDetails, ModelId};
 use tracing::warn;
 
-use super::Importer;
 use super::ahead::Ahead;
 use super::cut::Cut;
 use super::pull::download::download_part;
 use super::turn::Turn;
+use super::{ImportError, Importer};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::config::Size;
 
@@ -55,7 +55,7 @@ pub(super) async fn pull(importer: &Importer, checkpoint: &Arc<CloudCheckpoint>,
         if noted.is_none() && checkpoint.location().is_on_hub() && checkpoint.cached_files(&part).is_none() {
             turn.note("the multi-token prediction layer is unchecked, because it was downloaded on its own");
         }
-        importer.attach(model, Attachment::Mtp(blobs.exact.into())).await
+        importer.attach(model, Attachment::Mtp(blobs.exact.into())).await.map_err(ImportError::Change)
     };
     if let Err(why) = pulled.await {
         turn.note(&format!("{LEFT_OUT}: {why}"));

@@ -12,6 +12,7 @@ use super::replacement::is_in_training;
 use super::turn::Turn;
 use super::{ImportError, Importer};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+use crate::mesh::local::ChangeError;
 
 /// The name by which a Hub location selects its model.
 pub(super) fn source_name(location: &Location) -> Option<String> {
@@ -75,7 +76,11 @@ pub(super) async fn claim(
         return Ok(());
     }
     let id = model.id.parse().ok();
-    let refusal = |why: String| format!("the mesh has these weights as '{}', but not as '{name}': {why}", model.name);
+    let refusal = |cause: ChangeError| ImportError::NotAliased {
+        model: model.name.clone(),
+        name: name.into(),
+        cause: Box::new(cause),
+    };
     importer.view.update_or_local(Update::Alias { name: name.into(), model: id }).await.map_err(refusal)?;
     importer.view.until_applied_everywhere().await;
     turn.note(&format!("{name} is now an alias of {}, which has the same weights", model.name));
@@ -95,7 +100,7 @@ pub(super) async fn claim_source(
     if !name.contains(' ') || importer.view.mesh().find(name).is_some() {
         return Err(why);
     }
-    turn.note(&why.message);
+    turn.note(&why.to_string());
     Ok(())
 }
 
@@ -114,7 +119,11 @@ pub(super) async fn commit_registration(
     if holder.is_some() {
         details.provenance.get_or_insert_default().takes_name_of = holder;
     }
-    importer.view.update_or_local(Update::RegisterModel { id, model, details }).await?;
+    importer
+        .view
+        .update_or_local(Update::RegisterModel { id, model, details })
+        .await
+        .map_err(ImportError::NotRegistered)?;
     if holder.is_some() {
         turn.note(&format!("{name} was an alias of a different model, and is now a model of its own"));
     }

@@ -42,6 +42,34 @@ struct Parameters {
     num_ctx: NonZeroUsize,
 }
 
+/// Why a model in Ollama's store cannot be read. The I/O errors name their paths.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OllamaError {
+    #[error("cannot look for {name} in Ollama's store: {cause}")]
+    Store { name: String, cause: io::Error },
+    #[error("Ollama's model {name}: {cause}")]
+    Model { name: String, cause: Box<OllamaError> },
+    #[error(transparent)]
+    Read(io::Error),
+    #[error("{}: {cause}", .path.display())]
+    Malformed { path: PathBuf, cause: serde_json::Error },
+    #[error("it has an ADAPTER, which coel would not apply; name its base model")]
+    Adapter,
+    #[error("it is not a single GGUF file; cloud and MLX models cannot be read")]
+    NotGguf,
+    #[error(transparent)]
+    Layer(#[from] LayerError),
+}
+
+/// Why a layer of a manifest has no file.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum LayerError {
+    #[error("its manifest has an invalid digest")]
+    InvalidDigest,
+    #[error("{} is missing; fetch it with `ollama pull`", .blob.display())]
+    Missing { blob: PathBuf },
+}
+
 /// A model in a store.
 #[derive(Debug, Clone)]
 pub(crate) struct OllamaModel {
@@ -51,7 +79,7 @@ pub(crate) struct OllamaModel {
     /// The GGUF file.
     pub file: PathBuf,
     /// The vision tower's file, if that is separate, or the reason that it cannot be read.
-    pub projector: Option<Result<PathBuf, String>>,
+    pub projector: Option<Result<PathBuf, LayerError>>,
     /// The parameter `num_ctx`, at which Ollama truncates an embedding model's input.
     pub context_tokens: Option<usize>,
     store: PathBuf,
@@ -59,7 +87,7 @@ pub(crate) struct OllamaModel {
 
 impl OllamaModel {
     /// The model `[[HOST/]NAMESPACE/]MODEL[:TAG]`; `None` if no store has that name.
-    pub fn find(name: &str) -> Result<Option<Self>, String> {
+    pub fn find(name: &str) -> Result<Option<Self>, OllamaError> {
         match std::env::var_os("OLLAMA_MODELS").and_then(|store| clean(store).ok()) {
             Some(store) => find_in([store], name),
             None => find_in(STORES.iter().filter_map(|store| clean(store).ok()), name),
@@ -67,13 +95,13 @@ impl OllamaModel {
     }
 
     /// The model whose manifest is at `path`; `None` if `path` is not an Ollama manifest.
-    pub fn at(path: &Path) -> Result<Option<Self>, String> {
+    pub fn at(path: &Path) -> Result<Option<Self>, OllamaError> {
         let tree = path.ancestors().nth(4).filter(|dir| TREES.iter().any(|(tree, _)| dir.ends_with(tree)));
         let store = tree.and_then(Path::parent).filter(|store| path.is_file() && store.join("blobs").is_dir());
         store.map(|store| Self::read(store.into(), path.into())).transpose()
     }
 
-    fn read(store: PathBuf, manifest: PathBuf) -> Result<Self, String> {
+    fn read(store: PathBuf, manifest: PathBuf) -> Result<Self, OllamaError> {
         let (file, layers) = weights(&store, &manifest)?;
         let path = |kind| digests(&layers, kind).first().map(|digest| blob_path(&store, digest));
         let parameters = path("params").and_then(|path| read_json::<Parameters>(&path.ok()?).ok());
@@ -99,7 +127,7 @@ impl OllamaModel {
     }
 }
 
-fn find_in(stores: impl IntoIterator<Item = PathBuf>, name: &str) -> Result<Option<OllamaModel>, String> {
+fn find_in(stores: impl IntoIterator<Item = PathBuf>, name: &str) -> Result<Option<OllamaModel>, OllamaError> {
     let (path, tag) = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).unwrap_or((name, "latest"));
     let parts = match path.split('/').collect::<Vec<_>>()[..] {
         [model] => [REGISTRY, "library", model, tag],
@@ -119,11 +147,10 @@ fn find_in(stores: impl IntoIterator<Item = PathBuf>, name: &str) -> Result<Opti
             Ok(manifest) => {
                 return OllamaModel::read(store, manifest)
                     .map(Some)
-                    .map_err(|why| format!("Ollama's model {name}: {why}"));
+                    .map_err(|cause| OllamaError::Model { name: name.into(), cause: Box::new(cause) });
             }
             Err(error) if error.kind() == ErrorKind::PermissionDenied && is_ollamas_form => {
-                result =
-                    Err(format!("cannot look for {name} in Ollama's store: {}", fault::explain(&manifests, &error)));
+                result = Err(OllamaError::Store { name: name.into(), cause: fault::at(&manifests)(error) });
             }
             Err(_) => {}
         }
@@ -137,16 +164,16 @@ fn child(folder: &Path, name: &str) -> io::Result<PathBuf> {
     Ok(matching.max_by_key(|entry| entry.file_name() == name).ok_or(ErrorKind::NotFound)?.path())
 }
 
-fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, String> {
+fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, OllamaError> {
     let mut bytes = Vec::new();
     let read = fs::File::open(path).and_then(|file| file.take(MANIFEST_BYTES_MAX).read_to_end(&mut bytes));
-    read.map_err(|error| fault::explain(path, &error))?;
-    json::parse(&bytes).map_err(|error| format!("{}: {error}", path.display()))
+    read.map_err(fault::at(path)).map_err(OllamaError::Read)?;
+    json::parse(&bytes).map_err(|cause| OllamaError::Malformed { path: path.to_owned(), cause })
 }
 
 /// The GGUF file and the layers of a manifest. A manifest list resolves to its first usable entry, since Ollama
 /// downloads only the entries that it runs.
-fn weights(store: &Path, manifest: &Path) -> Result<(PathBuf, Vec<Layer>), String> {
+fn weights(store: &Path, manifest: &Path) -> Result<(PathBuf, Vec<Layer>), OllamaError> {
     let Manifest { layers, manifests, .. } = read_json(manifest)?;
     let mut entries = manifests.unwrap_or_default();
     entries.retain(|entry| entry.runner.as_deref() != Some("mlx"));
@@ -163,23 +190,23 @@ fn digests<'a>(layers: &'a [Layer], kind: &str) -> Vec<&'a str> {
     layers.iter().filter(is_wanted).map(|layer| layer.digest.as_str()).collect()
 }
 
-fn model_file(store: &Path, layers: Option<Vec<Layer>>) -> Result<(PathBuf, Vec<Layer>), String> {
+fn model_file(store: &Path, layers: Option<Vec<Layer>>) -> Result<(PathBuf, Vec<Layer>), OllamaError> {
     let layers = layers.unwrap_or_default();
     if !digests(&layers, "adapter").is_empty() {
-        return Err("it has an ADAPTER, which coel would not apply; name its base model".into());
+        return Err(OllamaError::Adapter);
     }
     let [digest] = digests(&layers, "model")[..] else {
-        return Err("it is not a single GGUF file; cloud and MLX models cannot be read".into());
+        return Err(OllamaError::NotGguf);
     };
     Ok((blob_path(store, digest)?, layers))
 }
 
-fn blob_path(store: &Path, digest: &str) -> Result<PathBuf, String> {
+fn blob_path(store: &Path, digest: &str) -> Result<PathBuf, LayerError> {
     let hash = digest.strip_prefix("sha256:").filter(|hash| hash.len() == 64);
     let hash = hash.filter(|hash| hash.bytes().all(|digit| digit.is_ascii_hexdigit()));
-    let blob = store.join(format!("blobs/sha256-{}", hash.ok_or("its manifest has an invalid digest")?));
+    let blob = store.join(format!("blobs/sha256-{}", hash.ok_or(LayerError::InvalidDigest)?));
     match blob.try_exists() {
-        Ok(false) => Err(format!("{} is missing; fetch it with `ollama pull`", blob.display())),
+        Ok(false) => Err(LayerError::Missing { blob }),
         _ => Ok(blob),
     }
 }
@@ -229,7 +256,7 @@ mod tests {
             (vec![("model", other)], "is missing"),
         ] {
             add("registry.ollama.ai/library/bad/latest", &layers);
-            assert!(find("bad").unwrap_err().contains(cause), "{cause}");
+            assert!(find("bad").unwrap_err().to_string().contains(cause), "{cause}");
         }
 
         // `manifests-v2` takes precedence over the broken manifest that the last case left in `manifests`.
@@ -247,6 +274,6 @@ mod tests {
             }
         }
         write("manifests-v2/hf.co/org/mac/latest", json!({"manifests": [entry("mlx", other)]}).to_string());
-        assert!(find("hf.co/org/mac").unwrap_err().contains("MLX"));
+        assert!(find("hf.co/org/mac").unwrap_err().to_string().contains("MLX"));
     }
 }

@@ -10,8 +10,8 @@ use coel_model::weights::config::ModelSpec;
 use coel_model::weights::parts::{Part, PartKind};
 use coel_store::manifest::FORMAT;
 use coel_store::{
-    AttachedManifest, BlobEntry, BlobId, Blobs, FileEntry, Manifest, Model, ModelDetails, ModelId, PartEntry,
-    Preparation, Slices, Update,
+    AttachedManifest, BlobEntry, BlobError, BlobId, Blobs, FileEntry, Manifest, ManifestError, Model, ModelDetails,
+    ModelId, PartEntry, Preparation, Slices, Update,
 };
 use futures::FutureExt;
 use tokio::runtime::Handle;
@@ -25,7 +25,7 @@ use super::files::{self, Files};
 use super::identity::Tower;
 use super::ladder::{hashing, stage_rung};
 use super::mirrors::update_note;
-use super::slices::{self, SliceBytes, check_room};
+use super::slices::{self, RoomError, SliceBytes, check_room};
 use super::staging::stage;
 use super::turn::Turn;
 use super::workspace::OnNode;
@@ -37,8 +37,6 @@ use crate::catalog::registry::ModelMeta;
 /// Time that an update waits for the old version to be removed. Requests that are still running then continue on the
 /// old version.
 const DRAIN_WAIT: Duration = Duration::from_secs(5);
-const NO_TOWER: &str = "it has a vision tower, and the new version has no usable one. Add that, remove the model with \
-                        `coel model rm` first, or give the new version a --name of its own";
 
 /// A checkpoint whose exact blobs are on the mesh's disks.
 pub(super) struct Hashed {
@@ -71,7 +69,7 @@ impl Hashed {
         tower: &Tower,
         until: Until,
         progress: Progress<'_>,
-    ) -> Result<Assembled, String> {
+    ) -> Result<Assembled, ImportError> {
         let Self { mut manifest, mut announced, files, text } = self;
         let blobs = &importer.blobs;
         let state = importer.view.mesh();
@@ -119,7 +117,7 @@ impl Hashed {
             make_room(importer, &workspace.runtime, None, missing_bytes)?;
             slices::complete(workspace, &mut manifest, &announced, true).map_err(|why| {
                 let missing_bytes = slices::resume(blobs, &mut manifest, &announced);
-                check_room(blobs, &importer.data, missing_bytes).err().unwrap_or(why)
+                check_room(blobs, &importer.data, missing_bytes).err().map_or(ImportError::Work(why), ImportError::Room)
             })?;
         }
         // A model imported by an earlier release keeps its manifest, because the model's id is the hash of that
@@ -131,7 +129,8 @@ impl Hashed {
         let stored = put_manifest(blobs, &manifest)?;
         let is_own = stored.id == source_id || state.models.contains_key(&stored.id) || manifest.format != FORMAT;
         let own = if is_own { stored } else { put_manifest(blobs, &source)? };
-        let meta = ModelMeta::build(own.id, manifest, stored.bytes, &files, Some(text))?;
+        let built = ModelMeta::build(own.id, manifest, stored.bytes, &files, Some(text));
+        let meta = built.map_err(|cause| ImportError::Metadata(cause.into()))?;
 
         let old = old.filter(|_| !state.models.contains_key(&own.id));
         // The calibration is still valid for identical weights, and reusing it keeps the plan unchanged.
@@ -145,7 +144,7 @@ impl Hashed {
         let (mut measured, mut details) = match is_calibrated || calibrates_later {
             true => (Model { popularity: unmeasured(&meta), ..Model::default() }, ModelDetails::default()),
             false => {
-                let input = calibration::Input::of(&meta).map_err(|error| error.to_string())?;
+                let input = calibration::Input::of(&meta)?;
                 calibrate(workspace, &input, importer.registry.ledger())?
             }
         };
@@ -171,7 +170,7 @@ impl Hashed {
     }
 }
 
-pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &Turn) -> Result<ModelInfo, String> {
+pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &Turn) -> Result<ModelInfo, ImportError> {
     run_blocking(trim_heap).await;
     let Assembled { meta, context, model, mut details } = assembled;
     let id = meta.id;
@@ -182,10 +181,10 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     let mut links = Vec::new();
     let mut rungs = Vec::new();
     if let Some(old) = details.replaces() {
-        let refusal = |why: String| format!("model '{name}' was not updated: {why}");
+        let refusal = |cause: ImportError| ImportError::not_updated(&name, cause);
         if let (None, Some(tower)) = (&details.tower, importer.view.mesh().record(old).details.tower.clone()) {
             // Only a repair has the same weights, for which the old tower is still valid.
-            details.tower = Some(context.is_repair.then_some(tower).ok_or_else(|| refusal(NO_TOWER.into()))?);
+            details.tower = Some(context.is_repair.then_some(tower).ok_or_else(|| refusal(ImportError::LosesTower))?);
         }
         links.extend(stage(importer, old, None, &meta.manifest, turn).boxed().await.map_err(refusal)?);
         if let Some(tower) = &details.tower {
@@ -213,8 +212,7 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     details.files.clone_from(&logged_files);
 
     importer.offer_weights(meta).await;
-    let registered = Box::pin(names::commit_registration(importer, id, model, details, movable, turn)).await;
-    registered.map_err(|why| format!("the model could not be registered: {why}"))?;
+    Box::pin(names::commit_registration(importer, id, model, details, movable, turn)).await?;
     info!(%id, name, "registered");
     importer.registry.keep_copy(id, &logged_files).await;
     importer.registry.refresh(id).await;
@@ -252,7 +250,7 @@ pub(super) async fn amend(
     run_blocking(move || {
         let is_listed = |name: &str, bytes: &[u8]| manifest.file(name).is_some_and(|blob| blob.id == BlobId::of(bytes));
         let listed = files.into_iter().filter(|(name, bytes)| is_listed(name, bytes)).map(|(_, bytes)| bytes);
-        let (encoded, _) = manifest.encode().map_err(|error| error.to_string())?;
+        let (encoded, _) = manifest.encode()?;
         listed.chain([encoded]).filter(|bytes| !blobs.has(&BlobId::of(bytes))).try_for_each(|bytes| put(&blobs, &bytes))
     })
     .await?;
@@ -307,7 +305,12 @@ pub(super) fn promised_bytes(importer: &Importer, except: Option<ModelId>) -> u6
 }
 
 /// Evicts spare weights of models other than `own`, if that makes `bytes` of slices fit. Blocks.
-pub(super) fn make_room(importer: &Importer, runtime: &Handle, own: Option<ModelId>, bytes: u64) -> Result<(), String> {
+pub(super) fn make_room(
+    importer: &Importer,
+    runtime: &Handle,
+    own: Option<ModelId>,
+    bytes: u64,
+) -> Result<(), RoomError> {
     let disk = importer.disk();
     let check = || check_room(&importer.blobs, &importer.data, bytes);
     if check().is_err() && runtime.block_on(disk.space_for(own)) >= bytes {
@@ -316,16 +319,16 @@ pub(super) fn make_room(importer: &Importer, runtime: &Handle, own: Option<Model
     check()
 }
 
-pub(super) fn id_of(manifest: &Manifest) -> Result<ModelId, String> {
-    manifest.encode().map(|(_, id)| id).map_err(|error| error.to_string())
+pub(super) fn id_of(manifest: &Manifest) -> Result<ModelId, ManifestError> {
+    manifest.encode().map(|(_, id)| id)
 }
 
-pub(super) fn put(blobs: &Blobs, bytes: &[u8]) -> Result<(), String> {
+pub(super) fn put(blobs: &Blobs, bytes: &[u8]) -> Result<(), BlobError> {
     blobs.mark_used([BlobId::of(bytes)]);
-    blobs.put(bytes).map(drop).map_err(|error| error.to_string())
+    blobs.put(bytes).map(drop)
 }
 
-pub(super) fn put_manifest(blobs: &Blobs, manifest: &Manifest) -> Result<AttachedManifest, String> {
-    let (encoded, id) = manifest.encode().map_err(|error| error.to_string())?;
+pub(super) fn put_manifest(blobs: &Blobs, manifest: &Manifest) -> Result<AttachedManifest, BlobError> {
+    let (encoded, id) = manifest.encode()?;
     put(blobs, &encoded).map(|()| AttachedManifest::new(id, encoded.len() as u64))
 }

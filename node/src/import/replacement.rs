@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use coel_adapters::BaseModel;
+use coel_adapters::{AdapterError, BaseModel};
 use coel_cloud::Location;
 use coel_model::weights::hub_cache;
 use coel_store::internal::{MeshState, Provenance};
@@ -16,10 +16,29 @@ use super::identity::{Content, Identity, Registered, Relation, Tower, identify, 
 use super::ladder::note::is_changed_rung;
 use super::source::{canonical, default_name};
 use super::{ImportError, Importer};
-use crate::budget::ModelSizes;
+use crate::budget::{ModelSizes, Unmet};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::inventory::succession::{check_importable, own_source, predecessor, revision};
 use crate::placement::models::Unloadable;
+
+/// Why a model cannot be replaced by its new version, with the remedy.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Obstacle {
+    #[error("{why}. Repeat the command when the quorum is back")]
+    NoQuorum { why: String },
+    #[error("its alias '{alias}' names the current version. Remove that with `coel model alias --rm`")]
+    PinnedAlias { alias: String },
+    #[error("its adapters ({}) do not fit the new version: {cause}. Remove them with `coel adapter rm`", .names.join(", "))]
+    Adapters { names: Vec<String>, cause: AdapterError },
+    #[error("a training run is using it. Repeat the command when that has ended")]
+    Training,
+    #[error("it is a ladder, and this is one file. Name all of its rungs")]
+    SingleFile,
+    #[error("its precision is set to {bounds}: {unmet}. Change that with `coel model precision`")]
+    Precision { bounds: Bounds, unmet: Unmet },
+    #[error("the new version could not be loaded: {0}. Then repeat the command")]
+    Unloadable(Unloadable),
+}
 
 /// The prefix that ties a local path to this node, since other nodes may have different files at the same path.
 fn node_prefix(importer: &Importer) -> String {
@@ -281,7 +300,7 @@ impl ImportContext {
 
     /// Refuses a new version that would break the predecessor's aliases, adapters, training, rungs or precision, or
     /// would not fit.
-    pub fn check_replacement(&self, importer: &Importer, sizes: &ModelSizes) -> Result<(), String> {
+    pub fn check_replacement(&self, importer: &Importer, sizes: &ModelSizes) -> Result<(), ImportError> {
         let Some(known @ KnownModel { meta, name }) = self.predecessor() else { return Ok(()) };
         let mesh = importer.view.model_inputs();
         let old = mesh.state.record(meta.id);
@@ -291,24 +310,23 @@ impl ImportContext {
         let mut aliases = mesh.state.aliases.iter().filter(|(_, id)| **id == meta.id).map(|(alias, _)| alias);
         // For a ladder, `sizes` describe only one of its files, so the model's precision bounds do not apply to them.
         let file_bounds = if self.has_rungs { Bounds::AUTO } else { bounds };
-        let (why, remedy) = if let Some(why) = importer.view.quorum_lost() {
-            (why, "Repeat the command when the quorum is back")
+        let obstacle = if let Some(why) = importer.view.quorum_lost() {
+            Obstacle::NoQuorum { why }
         } else if let Some(alias) = aliases.find(|alias| !self.is_repair && self.pins_version(importer, known, alias)) {
-            (format!("its alias '{alias}' names the current version"), "Remove that with `coel model alias --rm`")
-        } else if let Some(why) = misfit {
-            let names = Vec::from_iter(adapters.keys().map(String::as_str)).join(", ");
-            (format!("its adapters ({names}) do not fit the new version: {why}"), "Remove them with `coel adapter rm`")
+            Obstacle::PinnedAlias { alias: alias.clone() }
+        } else if let Some(cause) = misfit {
+            Obstacle::Adapters { names: adapters.keys().cloned().collect(), cause }
         } else if is_in_training(importer, meta.id) {
-            ("a training run is using it".into(), "Repeat the command when that has ended")
+            Obstacle::Training
         } else if old.details.ladder.is_some() && !self.has_rungs {
-            ("it is a ladder, and this is one file".into(), "Name all of its rungs")
+            Obstacle::SingleFile
         } else if let Some(unmet) = sizes.check_expert_bounds(bounds).err().filter(|_| !self.has_rungs) {
-            (format!("its precision is set to {bounds}: {unmet}"), "Change that with `coel model precision`")
+            Obstacle::Precision { bounds, unmet }
         } else if let Some(why) = shortage(importer, meta.id, sizes, file_bounds) {
-            (format!("the new version could not be loaded: {why}"), "Then repeat the command")
+            Obstacle::Unloadable(why)
         } else {
-            return self.check_room_for_heir(&mesh.state).map_err(|it| it.to_string());
+            return Ok(self.check_room_for_heir(&mesh.state)?);
         };
-        Err(format!("model '{name}' was not updated: {why}. {remedy}, or give the new version a --name of its own"))
+        Err(ImportError::Irreplaceable { model: name.clone(), obstacle: Box::new(obstacle) })
     }
 }

@@ -4,6 +4,8 @@
 //! so all experts count as equally popular until the checkpoint is imported again.
 
 use std::collections::BTreeSet;
+use std::error::Error;
+use std::io;
 use std::sync::Arc;
 
 use coel_store::internal::{EncoderEntry, MeshState};
@@ -20,16 +22,43 @@ use crate::catalog::blob_users::{OnDisk, has_weights, manifest_of, models_on_dis
 use crate::catalog::encoders::{UNKNOWN_GGUF_TOWER, read_note};
 use crate::catalog::inventory::fate::Fate;
 use crate::catalog::records::{self, Record};
-use crate::catalog::registry::{ModelMeta, held_extra_files};
+use crate::catalog::registry::{ModelMeta, RegistryError, held_extra_files};
 use crate::catalog::unregistered::Unregistered;
 use crate::catalog::variants;
 use crate::catalog::work::NOTE;
-use crate::mesh::consensus::updates::UpdateError;
+use crate::mesh::local::ChangeError;
 use crate::mesh::weights::quota::Disk;
 use coel_api::service::ModelInfo;
 
 /// The name of a model that has no [`Record`].
 const NAME: &str = "model";
+
+/// Why no model was restored.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RestoreError {
+    #[error(
+        "this data folder has no model weights; import its checkpoint (coel model import DIR), or pull it (coel model pull)"
+    )]
+    NoWeights,
+    #[error("this mesh already has its model, '{name}'; nothing has to be restored")]
+    HasModel { name: String },
+    #[error("this mesh already has its models, '{}'; nothing has to be restored", .names.join("', '"))]
+    HasModels { names: Vec<String> },
+    /// The model cannot have its name.
+    #[error(transparent)]
+    Name(ChangeError),
+    /// The copy of the model's extra files cannot be read.
+    #[error("{0}")]
+    ExtraFiles(Box<dyn Error + Send + Sync>),
+    #[error("an embedding model on this disk cannot be restored; import it again")]
+    NoEncoderEntry,
+    #[error(transparent)]
+    Metadata(#[from] Box<RegistryError>),
+    #[error("the record of '{name}' cannot be written: {cause}")]
+    Record { name: String, cause: io::Error },
+    #[error("the model could not be registered: {0}")]
+    NotRegistered(ChangeError),
+}
 
 async fn set_variants_aside(importer: &Importer) {
     let node = importer.clone();
@@ -61,7 +90,7 @@ pub(crate) async fn brought(importer: &Importer) -> Vec<String> {
 /// # Errors
 /// No model can be restored, or the one that gets `name` cannot. Other failures are only logged.
 pub async fn restore(importer: &Importer, name: Option<String>) -> Result<ModelInfo, String> {
-    restore_with_notes(importer, name, &mut Vec::new()).await
+    restore_with_notes(importer, name, &mut Vec::new()).await.map_err(|error| error.to_string())
 }
 
 /// [`restore`], which also appends the messages for the command to print to `notes`.
@@ -69,7 +98,7 @@ pub(crate) async fn restore_with_notes(
     importer: &Importer,
     name: Option<String>,
     notes: &mut Vec<String>,
-) -> Result<ModelInfo, String> {
+) -> Result<ModelInfo, RestoreError> {
     set_variants_aside(importer).await;
     if let Some(renamed) = restore_names(importer, notes).await
         && restorable(importer, &importer.view.mesh()).await.is_empty()
@@ -140,25 +169,23 @@ async fn restore_next(
     name: Option<String>,
     tried: &mut BTreeSet<ModelId>,
     notes: &mut Vec<String>,
-) -> Result<ModelInfo, String> {
+) -> Result<ModelInfo, RestoreError> {
     let log = importer.view.mesh();
     let mut found = restorable(importer, &log).await;
     found.retain(|model| !tried.contains(&model.id));
     let Some(Found { id, attached, manifest, manifest_bytes, experts, .. }) = found.pop() else {
-        let names: Vec<_> = log.registrations().map(|(_, model)| format!("'{}'", model.name)).collect();
-        return Err(match &names[..] {
-            [] => "this data folder has no model weights; import its checkpoint (coel model import DIR), or pull it (coel \
-                   model pull)"
-                .into(),
-            [name] => format!("this mesh already has its model, {name}; nothing has to be restored"),
-            _ => format!("this mesh already has its models, {}; nothing has to be restored", names.join(", ")),
+        let mut names: Vec<_> = log.registrations().map(|(_, model)| model.name.clone()).collect();
+        return Err(match names.len() {
+            0 => RestoreError::NoWeights,
+            1 => RestoreError::HasModel { name: names.remove(0) },
+            _ => RestoreError::HasModels { names },
         });
     };
     tried.insert(id);
     let record = records::read(&importer.data, id);
     let name = name.unwrap_or_else(|| free_name(&log, id, record.as_ref().map_or(NAME, |record| record.name.as_str())));
     let allowed = log.check_registration(id, &name);
-    allowed.map_err(|refusal| UpdateError::Refused(refusal).to_string())?;
+    allowed.map_err(|refusal| RestoreError::Name(ChangeError::Refused(refusal)))?;
     let _tracker = importer.blobs.track();
     importer.blobs.mark_used(manifest.blobs().map(|blob| blob.id));
     let data = importer.data.clone();
@@ -180,12 +207,11 @@ async fn restore_next(
             details.provenance.iter_mut().for_each(|provenance| provenance.replaces = None);
         }
     }
-    details.files = files?;
+    details.files = files.map_err(|cause| RestoreError::ExtraFiles(cause.into()))?;
     details.attached = attached.filter(|_| ladder.is_none());
     details.ladder = ladder.map(Arc::new);
     if manifest.architecture == EncoderEntry::PART {
-        details.embedder =
-            Some(encoder.ok_or("an embedding model on this disk cannot be restored; import it again")?.into());
+        details.embedder = Some(encoder.ok_or(RestoreError::NoEncoderEntry)?.into());
     } else {
         details.tower = encoder.map(Arc::new);
         prepare_chat_model(importer, id, &model, &mut details, notes).await?;
@@ -195,10 +221,10 @@ async fn restore_next(
         let adopted = Record { mesh: log.mesh, ..record.clone() };
         let data = importer.data.clone();
         let written = run_blocking(move || records::write(&data, [(id, adopted)].into())).await;
-        written.map_err(|error| format!("the record of '{name}' cannot be written: {error}"))?;
+        written.map_err(|cause| RestoreError::Record { name: name.clone(), cause })?;
     }
     let registered = importer.view.update_or_local(Update::RegisterModel { id, model, details }).await;
-    registered.map_err(|error| format!("the model could not be registered: {error}"))?;
+    registered.map_err(RestoreError::NotRegistered)?;
     if let Some(record) = record {
         restore_aliases_and_adapters(importer, id, record, notes).await;
     }
@@ -244,8 +270,8 @@ async fn prepare_chat_model(
     model: &Model,
     details: &mut ModelDetails,
     notes: &mut Vec<String>,
-) -> Result<(), String> {
-    let meta = importer.registry.obtain_with(id, model, details, &[]).await.map_err(|error| error.to_string())?;
+) -> Result<(), RestoreError> {
+    let meta = importer.registry.obtain_with(id, model, details, &[]).await.map_err(Box::new)?;
     if details.tower.is_none() && meta.sizes.spec().is_gguf() {
         warn!(model = model.name, "{UNKNOWN_GGUF_TOWER}");
         notes.push(format!("{NOTE}'{}': {UNKNOWN_GGUF_TOWER}.", model.name));
@@ -254,7 +280,7 @@ async fn prepare_chat_model(
     let seen = meta.clone();
     if let Some(announced) = run_blocking(move || missing_slices(&blobs, &seen)).await {
         details.preparation = Some(Preparation::new(importer.view.node(), &announced).into());
-        importer.registry.obtain_with(id, model, details, &[]).await.map_err(|error| error.to_string())?;
+        importer.registry.obtain_with(id, model, details, &[]).await.map_err(Box::new)?;
     }
     let asker = importer.clone();
     let called = model.name.clone();

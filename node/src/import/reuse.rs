@@ -8,6 +8,7 @@ use std::sync::OnceLock;
 use coel_store::{ModelId, cbor};
 
 use super::Registration;
+use super::workspace::WorkError;
 
 static FOLDER: OnceLock<PathBuf> = OnceLock::new();
 
@@ -19,9 +20,8 @@ pub fn reuse_calibrations(folder: PathBuf) {
 /// The cached calibration of `model`, or else the result of `measure`.
 pub(super) fn kept_or(
     model: ModelId,
-
-    measure: impl FnOnce() -> Result<Registration, String>,
-) -> Result<Registration, String> {
+    measure: impl FnOnce() -> Result<Registration, WorkError>,
+) -> Result<Registration, WorkError> {
     let Some(file) = FOLDER.get().map(|folder| folder.join(model.to_string())) else { return measure() };
     // If another process is still writing the file, it fails to decode, and the model is measured again.
     match fs::read(&file).ok().and_then(|bytes| cbor::from_slice::<Registration>(&bytes, bytes.len()).ok()) {

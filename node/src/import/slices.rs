@@ -4,7 +4,7 @@
 //! identical parts.
 
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use coel_model::weights::config::ModelSpec;
 use coel_model::weights::parts::{Part, PartKind};
@@ -12,11 +12,11 @@ use coel_model::weights::slices::SliceError;
 use coel_model::weights::slicing::part_slices::{part_bytes, write_part};
 use coel_model::weights::slicing::quantized::ExactOnly;
 use coel_store::internal::Rounded;
-use coel_store::{BlobEntry, BlobHasher, Blobs, Manifest, NewPart, NewSlices, Slices};
+use coel_store::{BlobEntry, BlobError, BlobHasher, Blobs, Manifest, NewPart, NewSlices, Slices};
 use coel_transfer::exact::ExactBlob;
 use tracing::warn;
 
-use super::workspace::Workspace;
+use super::workspace::{WorkError, Workspace};
 use crate::base::ids;
 use crate::base::system::free_disk_bytes;
 use crate::catalog::blob_users::slices_key;
@@ -32,6 +32,26 @@ pub(super) const STEP: &str = "slicing weights, bytes";
 
 /// The lengths of a part's base and refine slice, if it has any.
 pub(super) type SliceBytes = Option<[u64; 2]>;
+
+/// Why a model's slices do not fit this node's disk.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RoomError {
+    #[error(
+        "the slices of this model need {} more, and the disk budget (--disk) is {} with {} used: {} is missing. Raise \
+         --disk and import again to resume",
+        Size(*.needed_bytes), Size(*.budget_bytes), Size(*.used_bytes), Rounded::Up(*.missing_bytes)
+    )]
+    Budget { needed_bytes: u64, budget_bytes: u64, used_bytes: u64, missing_bytes: u64 },
+    #[error(
+        "the slices of this model need {} more in {}, where {} is free: {} is missing. Free some space there, or give the \
+         node a data folder on a larger disk, and import again to resume",
+        Size(*.needed_bytes), .folder.display(), Size(*.free_bytes), Rounded::Up(needed_bytes - free_bytes)
+    )]
+    FileSystem { folder: PathBuf, needed_bytes: u64, free_bytes: u64 },
+    /// The free space cannot be read.
+    #[error("{}: {cause}", .folder.display())]
+    Unmeasured { folder: PathBuf, cause: io::Error },
+}
 
 /// The slice lengths that these parts will have, in manifest order.
 pub(super) fn announce(spec: &ModelSpec, parts: &[Part]) -> Vec<SliceBytes> {
@@ -62,31 +82,18 @@ pub(super) fn resume(blobs: &Blobs, manifest: &mut Manifest, announced: &[SliceB
 }
 
 /// Checks that the disk budget and the file system of `folder` hold this many bytes of slices.
-pub(super) fn check_room(blobs: &Blobs, folder: &Path, bytes: u64) -> Result<(), String> {
+pub(super) fn check_room(blobs: &Blobs, folder: &Path, bytes: u64) -> Result<(), RoomError> {
     let usage = blobs.usage();
-    if let Some((budget, room)) = usage.budget_bytes.zip(usage.room_bytes()).filter(|(_, room)| bytes > *room) {
-        return Err(format!(
-            "the slices of this model need {} more, and the disk budget (--disk) is {} with {} used: {} is missing. Raise \
-             --disk and import again to resume",
-            Size(bytes),
-            Size(budget),
-            Size(usage.used_bytes),
-            Rounded::Up(bytes - room)
-        ));
+    if let Some((budget_bytes, room)) = usage.budget_bytes.zip(usage.room_bytes()).filter(|(_, room)| bytes > *room) {
+        let used_bytes = usage.used_bytes;
+        return Err(RoomError::Budget { needed_bytes: bytes, budget_bytes, used_bytes, missing_bytes: bytes - room });
     }
-    let needed = if bytes == 0 { 0 } else { bytes + INDEX_BYTES + Blobs::RESERVE_BYTES };
-    let free = free_disk_bytes(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-    if needed <= free {
-        return Ok(());
+    let needed_bytes = if bytes == 0 { 0 } else { bytes + INDEX_BYTES + Blobs::RESERVE_BYTES };
+    let free_bytes = free_disk_bytes(folder).map_err(|cause| RoomError::Unmeasured { folder: folder.into(), cause })?;
+    if needed_bytes > free_bytes {
+        return Err(RoomError::FileSystem { folder: folder.into(), needed_bytes, free_bytes });
     }
-    Err(format!(
-        "the slices of this model need {} more in {}, where {} is free: {} is missing. Free some space there, or give the \
-         node a data folder on a larger disk, and import again to resume",
-        Size(needed),
-        folder.display(),
-        Size(free),
-        Rounded::Up(needed - free)
-    ))
+    Ok(())
 }
 
 /// Makes the announced slices that `manifest` lacks. They are stored if their exact blob is local and `may_store` is
@@ -96,7 +103,7 @@ pub(super) fn complete(
     manifest: &mut Manifest,
     announced: &[SliceBytes],
     may_store: bool,
-) -> Result<(), String> {
+) -> Result<(), WorkError> {
     let blobs = workspace.blobs().clone();
     let kinds = kinds(manifest);
     let total = manifest.slices().map(|slices| slices.exact.bytes).sum::<u64>();
@@ -109,7 +116,7 @@ pub(super) fn complete(
         workspace.report(STEP, done, total);
         workspace.pause()?;
         let exact = slices.exact.clone();
-        let failed = |error: coel_store::BlobError| format!("{kind}: {error}");
+        let failed = |error: BlobError| WorkError::of_part(&kind, error);
         let loan = workspace.obtain(&kind, &exact)?;
         done += exact.bytes;
         if loan.is_some() || !may_store {
@@ -135,11 +142,11 @@ pub(super) fn complete(
     Ok(())
 }
 
-fn keep(workspace: &mut dyn Workspace, batch: Vec<(&mut Slices, NewPart)>) -> Result<(), String> {
+fn keep(workspace: &mut dyn Workspace, batch: Vec<(&mut Slices, NewPart)>) -> Result<(), WorkError> {
     // Check for cancellation first, so that nothing is stored for a model that has been removed meanwhile.
     workspace.pause()?;
     let (entries, parts): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-    let kept = workspace.blobs().keep(parts).map_err(|error| error.to_string())?;
+    let kept = workspace.blobs().keep(parts)?;
     entries.into_iter().zip(kept).for_each(|(entry, slices)| *entry = slices);
     Ok(())
 }
@@ -150,21 +157,20 @@ fn write<W: Write>(
     kind: &PartKind,
     exact: &BlobEntry,
     mut out: [W; 2],
-) -> Result<Option<[W; 2]>, String> {
-    let failed = |error: &dyn std::fmt::Display| format!("{kind}: {error}");
-    let source = ExactBlob::open(blobs, exact).map_err(|error| failed(&error))?;
-    let part = source.part(kind.clone()).map_err(|error| failed(&error))?;
+) -> Result<Option<[W; 2]>, WorkError> {
+    let source = ExactBlob::open(blobs, exact).map_err(|error| WorkError::of_part(kind, error))?;
+    let part = source.part(kind.clone()).map_err(|error| WorkError::of_part(kind, error))?;
     let [base, refine] = &mut out;
     let written = write_part(&part, &source, base, refine);
     // Verify last, so that a change during slicing is detected too.
-    blobs.verify(exact).map_err(|error| failed(&error))?;
+    blobs.verify(exact).map_err(|error| WorkError::of_part(kind, error))?;
     match written {
         Ok(()) => Ok(Some(out)),
         Err(why @ SliceError::Range { .. }) => {
             warn!(part = %kind, %why, "cannot slice this part; keeping it exact only");
             Ok(None)
         }
-        Err(error) => Err(failed(&error)),
+        Err(error) => Err(WorkError::of_part(kind, error)),
     }
 }
 

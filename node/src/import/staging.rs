@@ -14,17 +14,17 @@ use coel_gossip::{Frame, FrameStream, Incoming, OpenError, Protocol};
 use coel_store::blobs::{Pinned, Tracker};
 use coel_store::internal::EncoderEntry;
 use coel_store::manifest::MANIFEST_BYTES_MAX;
-use coel_store::{BlobEntry, Manifest, ModelId, NodeId, Precision};
-use coel_transfer::fetch::FETCHES_MAX;
+use coel_store::{BlobEntry, Manifest, ManifestError, ModelId, NodeId, Precision};
+use coel_transfer::fetch::{FETCHES_MAX, FetchError};
 use coel_transfer::sources::Priority;
 use futures::future::join_all;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::Importer;
-use super::pull::wire::{decode, encode};
+use super::pull::wire::{MalformedMessage, encode, parse};
 use super::turn::Turn;
+use super::{ImportError, Importer};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::staging::{Stager, StagingStep, next_step, share_of, small_disks, with_weights};
@@ -41,17 +41,45 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
 const GREETING_RETRY: Duration = Duration::from_secs(10);
 const FAULT_CHARS_MAX: usize = 1000;
 
+/// Why a new version was not copied to the members.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StagingError {
+    #[error("no model was named")]
+    NoModel,
+    #[error(transparent)]
+    Manifest(#[from] ManifestError),
+    /// A member that is not down has not answered the greeting.
+    #[error("node {node} could not be asked: {cause}")]
+    Unanswered { node: String, cause: LinkError },
+    /// A member cannot store its share, and too few others have those parts. `why` names it and gives its fault.
+    #[error("{why}. Repeat the command when that is fixed, or accept fewer copies with `coel model replicas`")]
+    TooFewCopies { why: String },
+}
+
+/// Why an exchange with a member has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LinkError {
+    #[error(transparent)]
+    Open(Box<OpenError>),
+    #[error("it does not respond")]
+    TimedOut,
+    #[error("the connection to it was lost")]
+    Lost,
+    #[error(transparent)]
+    Malformed(#[from] MalformedMessage),
+}
+
 /// This node's share of a new version.
 pub(super) struct IncomingVersion {
     progress: Stager,
     /// Yields the size of each blob that has arrived.
-    fetches: BoxStream<'static, Result<u64, String>>,
+    fetches: BoxStream<'static, Result<u64, FetchError>>,
     _kept: (Tracker, Pinned),
 }
 
 impl IncomingVersion {
-    async fn open(node: Importer, greeting: Frame) -> Result<(Self, Stager), String> {
-        let (old, slot) = greeting.header.split_first_chunk().ok_or("no model was named")?;
+    async fn open(node: Importer, greeting: Frame) -> Result<(Self, Stager), StagingError> {
+        let (old, slot) = greeting.header.split_first_chunk().ok_or(StagingError::NoModel)?;
         let old = ModelId(*old);
         let slot = Precision::ALL.into_iter().find(|it| *slot == [*it as u8]);
         // Load the old manifest from disk, since a node that has just started may not have read it yet. A node without
@@ -64,7 +92,7 @@ impl IncomingVersion {
         let fetcher = node.fetcher.clone();
         let encoder = node.view.mesh().record(old).details.encoder().map(|entry| entry.manifest());
         let surveyed = run_blocking(move || {
-            let new = Manifest::decode(&greeting.payload).map_err(|error| error.to_string())?;
+            let new = Manifest::decode(&greeting.payload)?;
             let manifest = BlobEntry::of(&greeting.payload);
             let tracker = blobs.track();
             let all = Vec::from_iter(new.blobs().chain([&manifest]).map(|blob| blob.id));
@@ -84,7 +112,7 @@ impl IncomingVersion {
             // The partial files of an interrupted update are already charged to the quota.
             let files = BTreeMap::from_iter(blobs.files().unwrap_or_default());
             let begun_bytes: u64 = missing.iter().filter_map(|blob| files.get(&blob.id)).sum();
-            Ok::<_, String>((id, stager, missing, begun_bytes, kept))
+            Ok::<_, ManifestError>((id, stager, missing, begun_bytes, kept))
         });
         let (id, mut stager, missing, begun_bytes, kept) = surveyed.await?;
         let missing_bytes: u64 = missing.iter().map(|blob| blob.bytes).sum();
@@ -105,17 +133,17 @@ impl IncomingVersion {
         {
             match fetched {
                 Ok(bytes) => self.progress.missing_bytes -= bytes,
-                Err(why) => self.progress.fault = Some(why),
+                Err(error) => self.progress.fault = Some(error.to_string()),
             }
         }
         self.progress.clone()
     }
 }
 
-async fn fetch(node: Importer, model: ModelId, blob: BlobEntry) -> Result<u64, String> {
+async fn fetch(node: Importer, model: ModelId, blob: BlobEntry) -> Result<u64, FetchError> {
     let peers = node.view.blob_peers(&node.view.mesh(), model, None);
     let fetched = node.fetcher.replace("a part of the new version", &blob, &peers, Priority::Placed).await;
-    fetched.map(|()| blob.bytes).map_err(|error| error.to_string())
+    fetched.map(|()| blob.bytes)
 }
 
 /// Takes part in other members' updates until the swarm stops.
@@ -140,19 +168,19 @@ pub(super) enum Link {
     Member(Box<FrameStream>),
 }
 
-async fn exchange(stream: &mut FrameStream, frame: &Frame) -> Result<Stager, String> {
+async fn exchange(stream: &mut FrameStream, frame: &Frame) -> Result<Stager, LinkError> {
     let reply = async {
         stream.send(frame).await?;
         stream.recv().await
     };
-    let reply = timeout(REPLY_TIMEOUT, reply).await.map_err(|_| "it does not respond")?;
-    let mut stager: Stager = decode(&reply.ok().flatten().ok_or("the connection to it was lost")?)?;
+    let reply = timeout(REPLY_TIMEOUT, reply).await.map_err(|_| LinkError::TimedOut)?;
+    let mut stager: Stager = parse(&reply.ok().flatten().ok_or(LinkError::Lost)?)?;
     stager.fault = stager.fault.map(|why| single_line(&abridged(&why, FAULT_CHARS_MAX)).into_owned());
     Ok(stager)
 }
 
 /// Asks a member which parts it has and needs. Returns no link if the member is down or runs an earlier release.
-async fn greet(importer: &Importer, node: NodeId, greeting: &Frame) -> Result<(Option<Link>, Stager), String> {
+async fn greet(importer: &Importer, node: NodeId, greeting: &Frame) -> Result<(Option<Link>, Stager), StagingError> {
     let view = &importer.view;
     let began = Instant::now();
     if node == view.node() {
@@ -164,16 +192,16 @@ async fn greet(importer: &Importer, node: NodeId, greeting: &Frame) -> Result<(O
         let peer = view.mesh().members.get(&node).and_then(|member| ids::peer_id(&member.peer));
         let Some(peer) = peer.filter(|_| !view.down().contains(&node)) else { return absent("it is down") };
         let is_last = began.elapsed() > GREETING_RETRY;
-        let why = match starting::open(view.gossip(), peer, PROTOCOL).await {
+        let cause = match starting::open(view.gossip(), peer, PROTOCOL).await {
             Ok(mut stream) => match exchange(&mut stream, greeting).await {
                 Ok(stager) => return Ok((Some(Link::Member(stream.into())), stager)),
-                Err(why) => why,
+                Err(error) => error,
             },
             Err(OpenError::Unsupported { .. }) => return absent("it runs an earlier release"),
-            Err(error) => error.to_string(),
+            Err(error) => LinkError::Open(Box::new(error)),
         };
         if is_last && !view.down().contains(&node) {
-            return Err(format!("node {} could not be asked: {why}", view.mesh().labels().of(node)));
+            return Err(StagingError::Unanswered { node: view.mesh().labels().of(node), cause });
         }
         sleep(POLL).await;
     }
@@ -191,7 +219,7 @@ async fn poll(importer: &Importer, node: NodeId, greeting: &Frame, link: &mut Op
         // node may have lost its own network.
         Err(why) => match sleep(GREETING_RETRY).then(|()| greet(importer, node, greeting)).await {
             Ok(again @ (Some(_), _)) => (*link, *stager) = again,
-            _ => stager.lose(why),
+            _ => stager.lose(why.to_string()),
         },
     }
 }
@@ -217,9 +245,9 @@ pub(super) async fn stage(
     slot: Option<Precision>,
     new: &Manifest,
     turn: &Turn,
-) -> Result<Vec<Link>, String> {
+) -> Result<Vec<Link>, ImportError> {
     let header = Vec::from_iter(old.0.into_iter().chain(slot.map(|slot| slot as u8)));
-    let greeting = Frame::new(bytes::Bytes::from(header), new.encode().map_err(|error| error.to_string())?.0);
+    let greeting = Frame::new(bytes::Bytes::from(header), new.encode()?.0);
     let mut links = BTreeMap::<NodeId, Option<Link>>::new();
     let mut members = BTreeMap::<NodeId, Stager>::new();
     let mut total = 0;
@@ -250,10 +278,7 @@ pub(super) async fn stage(
         match step {
             StagingStep::Fetch => {}
             StagingStep::Refuse(node) => {
-                return Err(format!(
-                    "{}. Repeat the command when that is fixed, or accept fewer copies with `coel model replicas`",
-                    explain(&node).unwrap_or_default()
-                ));
+                return Err(StagingError::TooFewCopies { why: explain(&node).unwrap_or_default() }.into());
             }
             // A member's share may have grown during the copy, so repeat until a round finds nothing missing.
             StagingStep::Register if total > 0 => {

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use coel_cloud::Wait;
 
-use crate::catalog::imports::{ImportGuard, Imports};
+use crate::catalog::imports::{BeginError, ImportGuard, Imports};
 use crate::catalog::work::NOTE;
 
 type Listener = dyn FnMut(&str, u64, u64) + Send;
@@ -22,7 +22,7 @@ impl Turn {
         imports: &Imports,
         source: &str,
         mut listener: impl FnMut(&str, u64, u64) + Send + 'static,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, BeginError> {
         let guard = imports.begin(source, |same| listener(&same.what, same.done, same.total)).await?;
         Ok(Self { guard, listener: Arc::new(Mutex::new(listener)) })
     }

@@ -1,9 +1,13 @@
 //! The node's services for slicing and calibration: fetching exact weights, pausing, and reporting progress.
 
+use std::error::Error;
 use std::sync::Arc;
 
+use coel_model::tools::survey::SurveyError;
+use coel_model::weights::error::LoadError;
 use coel_model::weights::parts::PartKind;
-use coel_store::{BlobEntry, BlobId, Blobs, ModelId, Precision, Slice};
+use coel_store::{BlobEntry, BlobError, BlobId, Blobs, ModelId, Precision, Slice};
+use coel_transfer::fetch::FetchError;
 use coel_transfer::sources::Priority;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
@@ -13,15 +17,49 @@ use super::cut::CutError;
 use super::{Importer, Progress};
 use crate::base::ids;
 
+/// Why slicing or calibration has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum WorkError {
+    /// The work was cancelled.
+    #[error("{}", CutError::Stopped)]
+    Stopped,
+    #[error(transparent)]
+    Fetch(Box<FetchError>),
+    /// One part cannot be read, verified or sliced.
+    #[error("{part}: {cause}")]
+    Part { part: PartKind, cause: Box<dyn Error + Send + Sync> },
+    /// A part of the trunk cannot be memory-mapped.
+    #[error("{0}")]
+    Map(Box<dyn Error + Send + Sync>),
+    #[error(transparent)]
+    Load(Box<LoadError>),
+    #[error(transparent)]
+    Survey(Box<SurveyError>),
+    #[error(transparent)]
+    Blob(Box<BlobError>),
+}
+
+impl WorkError {
+    pub fn of_part(part: &PartKind, cause: impl Error + Send + Sync + 'static) -> Self {
+        Self::Part { part: part.clone(), cause: Box::new(cause) }
+    }
+}
+
+impl From<BlobError> for WorkError {
+    fn from(error: BlobError) -> Self {
+        Self::Blob(Box::new(error))
+    }
+}
+
 /// The environment in which slicing and calibration run. Every method may block.
 pub(super) trait Workspace: Send {
     fn blobs(&self) -> &Blobs;
 
     /// Fetches a part's exact blob if needed. If this returns a [`Loan`], dropping it deletes the blob.
-    fn obtain(&mut self, part: &PartKind, exact: &BlobEntry) -> Result<Option<Loan>, String>;
+    fn obtain(&mut self, part: &PartKind, exact: &BlobEntry) -> Result<Option<Loan>, WorkError>;
 
     /// Yields to other work. Fails once this work is cancelled.
-    fn pause(&mut self) -> Result<(), String>;
+    fn pause(&mut self) -> Result<(), WorkError>;
 
     fn report(&mut self, what: &str, done: u64, total: u64);
 
@@ -66,7 +104,7 @@ impl Workspace for OnNode<'_> {
         &self.importer.blobs
     }
 
-    fn obtain(&mut self, part: &PartKind, exact: &BlobEntry) -> Result<Option<Loan>, String> {
+    fn obtain(&mut self, part: &PartKind, exact: &BlobEntry) -> Result<Option<Loan>, WorkError> {
         let Importer { blobs, fetcher, view, stopping, .. } = self.importer;
         blobs.mark_used([exact.id]);
         if fetcher.has(exact) {
@@ -91,14 +129,14 @@ impl Workspace for OnNode<'_> {
                 None => (!view.mesh().models.contains_key(&self.model)).then(|| loan(None)),
             };
             let fetched = fetcher.replace(&part.to_string(), exact, &sources, priority).await;
-            fetched.map(|()| loan).map_err(|error| error.to_string())
+            fetched.map(|()| loan).map_err(|error| WorkError::Fetch(Box::new(error)))
         };
-        self.runtime.block_on(stopping.run_until_cancelled(fetch)).unwrap_or_else(|| Err(CutError::Stopped.to_string()))
+        self.runtime.block_on(stopping.run_until_cancelled(fetch)).unwrap_or(Err(WorkError::Stopped))
     }
 
-    fn pause(&mut self) -> Result<(), String> {
+    fn pause(&mut self) -> Result<(), WorkError> {
         (self.rest)();
-        if self.importer.stopping.is_cancelled() { Err(CutError::Stopped.to_string()) } else { Ok(()) }
+        if self.importer.stopping.is_cancelled() { Err(WorkError::Stopped) } else { Ok(()) }
     }
 
     fn report(&mut self, what: &str, done: u64, total: u64) {

@@ -7,23 +7,27 @@
 mod pace;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_model::internal::give_way;
+use coel_model::text::tokenizer::TokenizerError;
 use coel_placement::internal::encoders::kept_bytes_max;
 use coel_store::internal::Rounded;
-use coel_store::{Attachment, Manifest, ModelId, Preparation};
+use coel_store::{Attachment, BlobError, Manifest, ModelId, Preparation};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tracing::{debug, info, warn};
 
 use self::pace::{Throttle, worker};
 use super::registration::{make_room, put_manifest};
-use super::workspace::{Borrow, OnNode, Workspace};
+use super::workspace::{Borrow, OnNode, WorkError, Workspace};
 use super::{Importer, calibration, ladder, slices};
 use crate::base::beat;
 use crate::base::system::{run_blocking, trim_heap, yield_to_everybody};
+use crate::catalog::registry::RegistryError;
+use crate::mesh::local::ChangeError;
 use crate::placement::Liveness;
 
 /// Polling intervals: `PERIOD` while a job runs, and `PERIOD_WAITING` while no open job is due on this node.
@@ -46,7 +50,37 @@ enum Kind {
     Calibration,
 }
 
-type Job = (Kind, ModelId);
+/// Jobs sort by priority.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Job {
+    kind: Kind,
+    model: ModelId,
+}
+
+/// Why a job has failed. It is tried again after a backoff.
+#[derive(Debug, thiserror::Error)]
+enum JobError {
+    #[error(transparent)]
+    Metadata(#[from] Box<RegistryError>),
+    #[error(transparent)]
+    Tokenizer(#[from] TokenizerError),
+    #[error(transparent)]
+    Spawn(io::Error),
+    #[error("its thread has panicked")]
+    Panicked,
+    #[error(
+        "it needs {} of free memory. Raise --memory to {}, unload the model for a while, or import it again with \
+         --wait. Uncalibrated experts count as equally sensitive",
+        Rounded::Up(*.needed_bytes), Rounded::Up(*.budget_bytes)
+    )]
+    Memory { needed_bytes: u64, budget_bytes: u64 },
+    #[error(transparent)]
+    Work(#[from] WorkError),
+    #[error(transparent)]
+    Store(#[from] BlobError),
+    #[error(transparent)]
+    Attach(ChangeError),
+}
 
 /// The background work of one node.
 pub(crate) struct Background {
@@ -101,7 +135,7 @@ impl Background {
                 (true, false) => Kind::Slices,
                 (false, _) => view.needs_calibration(model).then_some(Kind::Calibration)?,
             };
-            Some(((kind, model), preparation.clone()))
+            Some((Job { kind, model }, preparation.clone()))
         });
         each.collect()
     }
@@ -110,19 +144,19 @@ impl Background {
     fn due(&self) -> Vec<Job> {
         let Importer { view, offer, stopping, .. } = &self.importer;
         let is_due = |(job, preparation): &(Job, Preparation)| {
-            let members = view.for_model(job.1).plan_facts().members.into_iter();
+            let members = view.for_model(job.model).plan_facts().members.into_iter();
             let live = members.filter(|(_, member)| member.liveness != Liveness::Down).map(|(node, member)| {
-                let has_all = member.offer.is_some_and(|offer| offer.has_all_of(job.1));
+                let has_all = member.offer.is_some_and(|offer| offer.has_all_of(job.model));
                 (node, (has_all, view.budget_of(node).unwrap_or(0)))
             });
             // Without a quorum, this node makes urgent slices itself, because another node's result could not reach it
             // through the log.
             let is_own = worker(preparation.importer, &live.collect()) == Some(view.node())
-                || (job.0 == Kind::UrgentSlices && view.is_local());
+                || (job.kind == Kind::UrgentSlices && view.is_local());
             // Importing the model again clears its recorded problem, which resets the backoff.
             let pause = |pause: Duration| if preparation.problem.is_some() { pause } else { RETRY_MIN };
             let is_paused = self.failures.get(job).is_some_and(|(at, full)| at.elapsed() < pause(*full));
-            let lacks_memory = job.0 == Kind::Calibration && offer.allowance().borrow().critical;
+            let lacks_memory = job.kind == Kind::Calibration && offer.allowance().borrow().critical;
             is_own && !is_paused && !lacks_memory && !stopping.is_cancelled()
         };
         self.open().into_iter().filter(is_due).map(|(job, _)| job).collect()
@@ -135,21 +169,20 @@ impl Background {
     }
 
     /// Runs a job. Cancels it if it is no longer due, or if an urgent one preempts it.
-    async fn attempt(&self, job @ (kind, model): Job) -> Result<(), String> {
+    async fn attempt(&self, job: Job) -> Result<(), JobError> {
+        let Job { kind, model } = job;
         let Importer { view, registry, .. } = &self.importer;
         let state = view.mesh();
         let mut log = view.watch_mesh();
         let Some(record) = state.models.get(&model) else { return Ok(()) };
         // Fetch the attached manifest first, if there is one. The slices are made again only if no member has it.
         let sources = view.blob_peers(&state, model, None);
-        let meta = registry.obtain(model, &record.registration, &sources).await.map_err(|error| error.to_string())?;
+        let meta = registry.obtain(model, &record.registration, &sources).await.map_err(Box::new)?;
         // Calibration uses the file that the model was registered with, not the other rungs of its ladder.
         let meta = registry.registered(model).unwrap_or(meta);
         let manifest = meta.manifest.clone();
         let calibration = match kind {
-            Kind::Calibration => {
-                Some(run_blocking(move || calibration::Input::of(&meta)).await.map_err(|error| error.to_string())?)
-            }
+            Kind::Calibration => Some(run_blocking(move || calibration::Input::of(&meta)).await?),
             Kind::UrgentSlices | Kind::Slices => None,
         };
         let Some(preparation) = self.open().remove(&job) else { return Ok(()) };
@@ -174,10 +207,10 @@ impl Background {
             check_loan: self.check_loan.clone(),
         };
         let thread = std::thread::Builder::new().name("coel-prepare".into());
-        thread.spawn(move || drop(sender.send(work.run()))).map_err(|error| error.to_string())?;
+        thread.spawn(move || drop(sender.send(work.run()))).map_err(JobError::Spawn)?;
         let attachment = loop {
             tokio::select! {
-                ended = &mut outcome => break ended.map_err(|_| "its thread has panicked")??,
+                ended = &mut outcome => break ended.map_err(|_| JobError::Panicked)??,
                 Ok(()) = advances.changed(), if has_problem() => {
                     // The job is progressing, so clear its problem. Commands that need the slices then wait instead of
                     // failing.
@@ -187,7 +220,7 @@ impl Background {
                 () = beat::sleep(PERIOD) => {}
             }
             let due = self.due();
-            if !due.contains(&job) || (kind != Kind::UrgentSlices && due[0].0 == Kind::UrgentSlices) {
+            if !due.contains(&job) || (kind != Kind::UrgentSlices && due[0].kind == Kind::UrgentSlices) {
                 return Ok(());
             }
             self.observe();
@@ -195,7 +228,7 @@ impl Background {
         while let Err(why) = self.importer.attach(model, attachment.clone()).await {
             // Keep the result and retry while there is no leader.
             if view.leader().is_some() || view.is_local() {
-                return Err(why);
+                return Err(JobError::Attach(why));
             }
             beat::sleep(PERIOD_WAITING).await;
         }
@@ -209,7 +242,8 @@ impl Background {
     }
 
     /// Schedules the next attempt, and tells the mesh why the job has failed.
-    async fn fail(&mut self, job @ (kind, model): Job, why: String) {
+    async fn fail(&mut self, job: Job, why: JobError) {
+        let Job { kind, model } = job;
         let most = if kind == Kind::UrgentSlices { RETRY_MAX_URGENT } else { RETRY_MAX };
         let pause = self.failures.get(&job).map_or(RETRY_MIN, |(_, pause)| most.min(2 * *pause));
         self.failures.insert(job, (Instant::now(), pause));
@@ -225,7 +259,7 @@ impl Background {
         if preparation.problem.as_ref() != Some(&problem) {
             warn!("{problem}");
             if let Err(why) = self.importer.attach(model, Attachment::Problem(Some(problem))).await {
-                debug!(why, "cannot report a failure of background work");
+                debug!(why = why.to_string(), "cannot report a failure of background work");
             }
         }
     }
@@ -284,7 +318,7 @@ struct JobThread {
 }
 
 impl JobThread {
-    fn run(self) -> Result<Attachment, String> {
+    fn run(self) -> Result<Attachment, JobError> {
         let importer = &self.importer;
         let model = self.model;
         let is_urgent = self.kind == Kind::UrgentSlices;
@@ -338,7 +372,7 @@ impl JobThread {
     }
 
     /// Fails early if some exact weights are unavailable.
-    fn check_reachable(&self, workspace: &mut dyn Workspace) -> Result<(), String> {
+    fn check_reachable(&self, workspace: &mut dyn Workspace) -> Result<(), WorkError> {
         let manifest = &self.manifest;
         let parts = slices::kinds(manifest).into_iter().zip(manifest.slices().map(|slices| &slices.exact));
         let missing: Vec<_> = parts.filter(|(_, exact)| !self.importer.fetcher.has(exact)).collect();
@@ -353,7 +387,7 @@ impl JobThread {
         lost.map_or(Ok(()), |(part, exact)| workspace.obtain(part, exact).map(drop))
     }
 
-    fn slice(&self, workspace: &mut dyn Workspace) -> Result<Attachment, String> {
+    fn slice(&self, workspace: &mut dyn Workspace) -> Result<Attachment, JobError> {
         let blobs = &self.importer.blobs;
         let mut manifest = self.manifest.source();
         let announced: Vec<_> = self.preparation.slice_bytes().collect();
@@ -377,19 +411,14 @@ impl JobThread {
         each.sum()
     }
 
-    fn calibrate(&self, workspace: &mut dyn Workspace, input: &calibration::Input) -> Result<Attachment, String> {
-        let needed = input.memory_bytes();
+    fn calibrate(&self, workspace: &mut dyn Workspace, input: &calibration::Input) -> Result<Attachment, JobError> {
+        let needed_bytes = input.memory_bytes();
         if let Some(check_loan) = &self.check_loan
-            && let Err(enough) = check_loan(needed, self.kept_by_models())
+            && let Err(budget_bytes) = check_loan(needed_bytes, self.kept_by_models())
         {
-            return Err(format!(
-                "it needs {} of free memory. Raise --memory to {}, unload the model for a while, or import it again \
-                 with --wait. Uncalibrated experts count as equally sensitive",
-                Rounded::Up(needed),
-                Rounded::Up(enough)
-            ));
+            return Err(JobError::Memory { needed_bytes, budget_bytes });
         }
-        calibration::calibrate(workspace, input, self.importer.registry.ledger())
-            .map(|measured| Attachment::Calibration(Box::new(measured)))
+        let measured = calibration::calibrate(workspace, input, self.importer.registry.ledger())?;
+        Ok(Attachment::Calibration(Box::new(measured)))
     }
 }

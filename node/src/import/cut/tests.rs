@@ -11,9 +11,10 @@ use coel_store::Precision;
 use serde_json::Value;
 
 use super::*;
+use crate::import::ImportError;
 use crate::import::registration::{adopt_slices, describe};
 use crate::import::slices::{announce, check_room, complete, resume};
-use crate::import::workspace::{Loan, Workspace};
+use crate::import::workspace::{Loan, WorkError, Workspace};
 
 fn fixture() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/fixture")
@@ -49,12 +50,12 @@ impl Workspace for LocalWorkspace<'_> {
         self.0
     }
 
-    fn obtain(&mut self, _: &PartKind, _: &BlobEntry) -> Result<Option<Loan>, String> {
+    fn obtain(&mut self, _: &PartKind, _: &BlobEntry) -> Result<Option<Loan>, WorkError> {
         Ok(None)
     }
 
-    fn pause(&mut self) -> Result<(), String> {
-        self.1 = self.1.checked_sub(1).ok_or("stopped")?;
+    fn pause(&mut self) -> Result<(), WorkError> {
+        self.1 = self.1.checked_sub(1).ok_or(WorkError::Stopped)?;
         Ok(())
     }
 
@@ -68,9 +69,9 @@ fn hashed(checkpoint: &Checkpoint, blobs: &Blobs) -> Result<Manifest, CutError> 
     Ok(manifest(&cut.parts, &cut.run(&Ahead::default(), &mut |_, done, total| assert!(done <= total), &|| false)?))
 }
 
-fn run(dir: &Path, data: &Path, stop_after: Option<usize>) -> Result<(Vec<Part>, Vec<Slices>), String> {
+fn run(dir: &Path, data: &Path, stop_after: Option<usize>) -> Result<(Vec<Part>, Vec<Slices>), ImportError> {
     let (blobs, checkpoint) = (Blobs::open(data).unwrap(), Checkpoint::open(dir).unwrap());
-    let (mut manifest, parts) = (hashed(&checkpoint, &blobs).map_err(|error| error.to_string())?, parts(&checkpoint));
+    let (mut manifest, parts) = (hashed(&checkpoint, &blobs)?, parts(&checkpoint));
     let announced = announce(checkpoint.spec(), &parts);
     resume(&blobs, &mut manifest, &announced);
     complete(&mut LocalWorkspace(&blobs, stop_after.unwrap_or(usize::MAX)), &mut manifest, &announced, true)?;
@@ -108,7 +109,7 @@ fn every_part_has_three_blobs_that_hold_the_same_weights() {
 fn interrupted_import_resumes() {
     let data = tempfile::tempdir().unwrap();
     let stopped = run(&fixture(), data.path(), Some(70));
-    assert_eq!(stopped.unwrap_err(), "stopped");
+    assert!(matches!(stopped, Err(ImportError::Work(WorkError::Stopped))));
     // Two full batches of 32 parts were committed, and the partial third was not.
     let kept: BTreeSet<_> = files(data.path());
     assert_eq!(kept.len(), 2 * 64);
@@ -150,7 +151,7 @@ fn non_finite_weights_are_rejected_with_the_tensor_name() {
     for tensor in [EXPERT, NORM] {
         let dir = modified_fixture(|header, data| data[start(header, tensor)..][..2].copy_from_slice(&[0x80, 0x7f]));
         let data = tempfile::tempdir().unwrap();
-        let error = run(dir.path(), data.path(), None).unwrap_err();
+        let error = run(dir.path(), data.path(), None).unwrap_err().to_string();
         assert!(error.contains(tensor) && error.contains("not a finite number"), "{error}");
     }
 }
@@ -173,14 +174,14 @@ fn out_of_range_weights_get_no_slices() {
         data[at + 2 * 40..][..2].copy_from_slice(&[0x80, 0x7f]);
     });
     let data = tempfile::tempdir().unwrap();
-    let error = run(dir.path(), data.path(), None).unwrap_err();
+    let error = run(dir.path(), data.path(), None).unwrap_err().to_string();
     assert!(error.contains(EXPERT) && error.contains("row 0, column 40: not a finite number"), "{error}");
 }
 
 #[test]
 fn disk_full_error_gives_sizes() {
     let data = tempfile::tempdir().unwrap();
-    let text = check_room(&Blobs::open(data.path()).unwrap(), data.path(), 1 << 60).unwrap_err();
+    let text = check_room(&Blobs::open(data.path()).unwrap(), data.path(), 1 << 60).unwrap_err().to_string();
     for part in ["B is free", "B is missing", "import again", data.path().to_str().unwrap()] {
         assert!(text.contains(part), "{text}");
     }
@@ -195,7 +196,7 @@ fn weights_that_changed_after_hashing_give_no_slices() {
     coel_os::file::FileExt::write_all_at(&file, &[1, 2], parts[0].tensors[0].offset).unwrap();
     let made =
         complete(&mut LocalWorkspace(&blobs, usize::MAX), &mut manifest, &announce(checkpoint.spec(), &parts), true);
-    assert!(made.is_err_and(|why| why.contains("model.safetensors")) && files(data.path()).is_empty());
+    assert!(made.is_err_and(|why| why.to_string().contains("model.safetensors")) && files(data.path()).is_empty());
 }
 
 fn manifest(parts: &[Part], slices: &[Slices]) -> Manifest {
@@ -243,7 +244,7 @@ fn slices_that_were_fetched_are_not_made_again() {
     let (source, announced) = (hashed(&checkpoint, &blobs).unwrap(), announce(checkpoint.spec(), &parts));
     let mut made = source.clone();
     assert_eq!(resume(&blobs, &mut made, &announced), bytes, "the headers give the lengths of the slices");
-    assert!(check_room(&blobs, node.path(), bytes).unwrap_err().contains("--disk"));
+    assert!(check_room(&blobs, node.path(), bytes).unwrap_err().to_string().contains("--disk"));
     for may_store in [false, true] {
         made.clone_from(&source);
         adopt_slices(&blobs, &mut made, &announced, &manifest);

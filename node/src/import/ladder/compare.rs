@@ -13,6 +13,7 @@ use coel_model::weights::packed::Encoding;
 use coel_model::weights::parts::{Part, TensorRange};
 use serde_json::Value;
 
+use super::error::Mismatch;
 use crate::base::median::lower_median;
 
 /// A multiple of every type's block size.
@@ -36,7 +37,7 @@ const COARSE: f64 = 0.65;
 const UNDERFLOW: f64 = 1e-8;
 
 /// Checks everything but the weights' values. Chat templates and sampling defaults may differ.
-pub(super) fn check_headers(files: [&Checkpoint; 2], parts: [&[Part]; 2]) -> Result<(), String> {
+pub(super) fn check_headers(files: [&Checkpoint; 2], parts: [&[Part]; 2]) -> Result<(), Mismatch> {
     let file = |name: &str| {
         files.map(|file| file.generated_files().iter().find(|made| made.0 == name).map_or(&[][..], |made| &made.1))
     };
@@ -49,23 +50,23 @@ pub(super) fn check_headers(files: [&Checkpoint; 2], parts: [&[Part]; 2]) -> Res
         config
     });
     if let Some(key) = one.keys().chain(other.keys()).find(|key| one.get(*key) != other.get(*key)) {
-        let [one, other] = [&one, &other].map(|config| config.get(key).map_or("absent".into(), Value::to_string));
-        return Err(format!("{key} is {one:.100} in the first and {other:.100} in the second"));
+        let [first, second] = [&one, &other].map(|config| config.get(key).map_or("absent".into(), Value::to_string));
+        return Err(Mismatch::Config { key: key.clone(), first, second });
     }
     if matches!(file("tokenizer.json"), [one, other] if one != other) {
-        return Err("their tokenizers differ".into());
+        return Err(Mismatch::Tokenizers);
     }
     // Gemma 4's router holds these scales, so its NVFP4 experts are correct only with their own file's trunk.
     let all = || parts.into_iter().flatten().flat_map(|part| &part.tensors);
     if all().any(|it| it.name.ends_with("per_expert_scale"))
         && all().any(|it| it.name.contains("experts.") && it.encoding() == Some(Encoding::NVFP4))
     {
-        return Err("the scales of the NVFP4 experts are folded into the routers, so that file runs only alone".into());
+        return Err(Mismatch::FoldedScales);
     }
     let [one, other] = parts.map(|parts| {
         parts.iter().flat_map(|part| without_scales(part).map(move |(_, it)| (&part.kind, it.plain_name(), &it.shape)))
     });
-    if one.eq(other) { Ok(()) } else { Err("their tensors have different names or shapes".into()) }
+    if one.eq(other) { Ok(()) } else { Err(Mismatch::Shapes) }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -201,7 +202,7 @@ fn distance(one: &[f32], other: &[f32], tolerance: f64) -> f64 {
 }
 
 /// Fails with a tensor's name if the two files were made from different weights.
-pub(super) fn check_weights(samples: &[Sample], one: &Sampled, other: &Sampled) -> Result<(), String> {
+pub(super) fn check_weights(samples: &[Sample], one: &Sampled, other: &Sampled) -> Result<(), Mismatch> {
     for group in [Group::FloatMatrices, Group::FloatVectors, Group::Experts, Group::Trunk] {
         let mut excesses = Vec::new();
         let mut outliers = 0;
@@ -218,11 +219,11 @@ pub(super) fn check_weights(samples: &[Sample], one: &Sampled, other: &Sampled) 
                 excesses.push(excess);
                 worst = if excess > worst.0 { (excess, a.plain_name()) } else { worst };
             } else if found > if a.dtype == b.dtype { SAME_FLOATS } else { ROUNDED_FLOATS } {
-                return Err(format!("the unquantized tensor {} differs, as it does between fine-tunes", a.name));
+                return Err(Mismatch::Unquantized { tensor: a.name.clone() });
             }
         }
         if outliers > 1 || lower_median(&excesses).is_some_and(|excess| excess > MEDIAN_EXCESS_MAX) {
-            return Err(format!("tensor {} differs by more than quantization explains", worst.1));
+            return Err(Mismatch::Quantized { tensor: worst.1.to_owned() });
         }
     }
     Ok(())

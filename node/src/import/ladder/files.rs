@@ -8,6 +8,7 @@ use coel_store::internal::Rung;
 use futures::future::try_join_all;
 
 use super::compare::{Sample, Sampled, check_headers, check_weights, errors};
+use super::error::{LadderError, Mismatch};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::import::ImportError;
 
@@ -23,11 +24,11 @@ pub(super) fn lengths(parts: &[Part]) -> Vec<u64> {
 }
 
 impl RungFile {
-    fn new(checkpoint: Arc<CloudCheckpoint>) -> Result<Self, String> {
+    fn new(checkpoint: Arc<CloudCheckpoint>) -> Result<Self, LadderError> {
         let location = checkpoint.location();
         let headers = checkpoint.headers();
         if !headers.is_gguf() {
-            return Err(format!("{location} is not a GGUF file; only GGUF files can be rungs of a ladder"));
+            return Err(LadderError::NotGguf { location: location.to_string() });
         }
         // Prefer the tag in the file name, because different quantization mixes can have the same type in their
         // metadata.
@@ -57,12 +58,13 @@ pub(super) async fn compare(opened: Vec<Arc<CloudCheckpoint>>) -> Result<Vec<Run
     let mut files = opened.into_iter().map(RungFile::new).collect::<Result<Vec<_>, _>>()?;
     files.sort_by_key(|file| file.rung.bytes());
     let pairs: Vec<_> = (0..files.len()).flat_map(|high| (0..high).map(move |low| [low, high])).collect();
-    let both = |pair: [usize; 2]| pair.map(|index| files[index].label()).join(" and ");
-    let refusal = |pair, why| format!("{} are not the same model: {why}", both(pair));
+    let both = |pair: [usize; 2]| pair.map(|index| files[index].label());
+    let refusal =
+        |pair, mismatch: Mismatch| LadderError::OtherModel { files: both(pair), mismatch: Box::new(mismatch) };
     for &pair in &pairs {
         let pair_files = pair.map(|index| &*files[index].checkpoint);
         check_headers(pair_files.map(CloudCheckpoint::headers), pair_files.map(CloudCheckpoint::parts))
-            .map_err(|why| refusal(pair, why))?;
+            .map_err(|mismatch| refusal(pair, mismatch))?;
     }
     let samples = Sample::choose(&Vec::from_iter(files.iter().map(|file| file.checkpoint.parts())));
     let mut sampled = Vec::new();
@@ -71,12 +73,10 @@ pub(super) async fn compare(opened: Vec<Arc<CloudCheckpoint>>) -> Result<Vec<Run
         sampled.push(Sampled { parts: file.checkpoint.parts(), values: try_join_all(reads).await? });
     }
     for pair @ [low, high] in pairs {
-        check_weights(&samples, &sampled[low], &sampled[high]).map_err(|why| refusal(pair, why))?;
+        check_weights(&samples, &sampled[low], &sampled[high]).map_err(|mismatch| refusal(pair, mismatch))?;
         let (low, high) = (&files[low].rung, &files[high].rung);
         if low.name == high.name || low.bytes() == high.bytes() {
-            return Err(
-                format!("{} have the same type or size; a ladder needs different quantizations", both(pair)).into()
-            );
+            return Err(LadderError::SameQuantization { files: both(pair) }.into());
         }
     }
     let estimates: Vec<_> = sampled.iter().map(|file| errors(&samples, file, &sampled[files.len() - 1])).collect();
@@ -102,7 +102,7 @@ mod tests {
         fixture.to_gguf(|name, _| encoding.filter(|_| !name.contains("gate_inp"))).unwrap()
     }
 
-    async fn rungs(files: &[&Writer]) -> Result<Vec<Rung>, String> {
+    async fn rungs(files: &[&Writer]) -> Result<Vec<Rung>, ImportError> {
         let (dir, mut opened) = (tempfile::tempdir().unwrap(), Vec::new());
         let cloud = CloudModels::new(dir.path().join("cloud"));
         for (file, name) in files.iter().zip(["a.gguf", "b.gguf", "c.gguf"]) {
@@ -145,7 +145,7 @@ mod tests {
             (retokenized, "tokenizers differ"),
             (low.clone(), "same type or size"),
         ] {
-            let refusal = rungs(&[&low, &other]).await.unwrap_err();
+            let refusal = rungs(&[&low, &other]).await.unwrap_err().to_string();
             assert!(refusal.contains("b.gguf") && refusal.contains(cause), "{refusal}");
         }
     }

@@ -9,13 +9,14 @@ use coel_store::internal::{Ladder, MeshState, Rung};
 use coel_store::{ModelId, Slices};
 use tracing::{info, warn};
 
+use super::error::LadderError;
 use super::note::{LocalFile, Note};
 use crate::base::beat;
 use crate::base::system::run_blocking;
-use crate::import::Importer;
 use crate::import::ahead::Ahead;
 use crate::import::background::until_loaded;
 use crate::import::cut::Cut;
+use crate::import::{ImportError, Importer};
 
 /// Bounds of the exponential backoff after a failure.
 const RETRY_MIN: Duration = Duration::from_secs(2);
@@ -28,7 +29,7 @@ pub(super) async fn hash(
     rung: &Rung,
     file: LocalFile,
     mut progress: impl FnMut(&str, u64, u64) + Send + 'static,
-) -> Result<Vec<Slices>, String> {
+) -> Result<Vec<Slices>, ImportError> {
     let (importer, _guard) = importer.guarded();
     let what = format!("hashing weights of {}, bytes", rung.name);
     run_blocking(move || {
@@ -37,7 +38,7 @@ pub(super) async fn hash(
         let stopped = || importer.stopping.is_cancelled() || is_removed();
         Cut::new(&checkpoint, &importer.blobs)
             .and_then(|cut| cut.run(&Ahead::default(), &mut |_, done, total| progress(&what, done, total), &stopped))
-            .map_err(|error| if is_removed() { "the model was removed".into() } else { error.to_string() })
+            .map_err(|error| if is_removed() { LadderError::ModelRemoved.into() } else { ImportError::Cut(error) })
     })
     .await
 }
@@ -48,10 +49,10 @@ pub(in crate::import) async fn record(
     model: ModelId,
     rung: &Rung,
     blobs: Vec<Slices>,
-) -> Result<(), String> {
+) -> Result<(), ImportError> {
     let mut entries: Vec<_> = (0..).zip(blobs.into_iter().map(|slices| slices.exact)).collect();
     if entries.iter().any(|(part, entry)| rung.recorded(*part).is_some_and(|known| !known.same_content(entry))) {
-        return Err(other_file(rung));
+        return Err(LadderError::OtherFile { rung: rung.name.clone() }.into());
     }
     entries.retain(|(part, _)| rung.recorded(*part).is_none());
     importer.view.record_hashes(model, rung.key(), entries).await?;
@@ -59,14 +60,6 @@ pub(in crate::import) async fn record(
         importer.offer_weights(meta).await;
     }
     Ok(())
-}
-
-pub(super) fn other_file(rung: &Rung) -> String {
-    format!(
-        "the model's rung {} was imported from a different file; to replace it, remove the model with `coel model rm` \
-         first",
-        rung.name
-    )
 }
 
 fn ladders(state: &MeshState) -> Vec<(ModelId, Arc<Ladder>)> {
@@ -115,7 +108,7 @@ pub async fn run(importer: Importer) {
     }
 }
 
-async fn complete(importer: &Importer, model: ModelId, rung: &Rung) -> Result<(), String> {
+async fn complete(importer: &Importer, model: ModelId, rung: &Rung) -> Result<(), ImportError> {
     let data = importer.data.clone();
     let Some(file) = run_blocking(move || Note::read(&data, model)).await.files.remove(&rung.name) else {
         return Ok(());

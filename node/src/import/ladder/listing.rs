@@ -10,6 +10,7 @@ use coel_store::internal::{Ladder, Rounded};
 use coel_store::{BlobEntry, BlobId, Precision, Slices};
 
 use super::choice::{self, Memory, Offered};
+use super::error::LadderError;
 use super::files::{compare, lengths};
 use crate::base::system::run_blocking;
 use crate::budget::{Limits, ModelSizes};
@@ -141,13 +142,12 @@ pub(super) async fn resolve(
 
 /// The model's sizes if a new mesh of these `machines` pulled `location`, which selects a range of quantizations or
 /// `auto`. Works without a running node.
-pub(crate) async fn ladder_sizes(location: &Location, machines: &[&Limits]) -> Result<ModelSizes, String> {
-    let open =
-        async |location: &Location| standalone::headers(location).await.map(Arc::new).map_err(|it| it.to_string());
+pub(crate) async fn ladder_sizes(location: &Location, machines: &[&Limits]) -> Result<ModelSizes, ImportError> {
+    let open = async |location: &Location| standalone::headers(location).await.map(Arc::new).map_err(ImportError::from);
     let first = open(location).await?;
-    let listed = first.repository().quantizations().await.map_err(|error| error.to_string())?;
+    let listed = first.repository().quantizations().await?;
     let budgets = Vec::from_iter(machines.iter().map(|limits| limits.memory_bytes));
-    let memory = memory_of(&budgets, machines.first().ok_or("there are no machines")?, &first).await;
+    let memory = memory_of(&budgets, machines.first().ok_or(LadderError::NoMachines)?, &first).await;
     let mut opened = Vec::new();
     for index in choose(location, &listed, BTreeSet::new(), Ladder::RUNGS_MAX, memory) {
         let file = &listed[index].location;
@@ -158,7 +158,7 @@ pub(crate) async fn ladder_sizes(location: &Location, machines: &[&Limits]) -> R
     }
     let mut files = compare(opened).await?;
     files[0].rung.is_registered = true;
-    let ladder = Ladder::new(files.iter().map(|file| file.rung.clone()).collect())?;
+    let ladder = Ladder::new(files.iter().map(|file| file.rung.clone()).collect()).map_err(LadderError::invalid)?;
     let spec = files[0].checkpoint.headers().spec();
     let parts = files[0].checkpoint.parts();
     let unhashed =

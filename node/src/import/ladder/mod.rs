@@ -5,6 +5,7 @@
 
 mod choice;
 mod compare;
+pub(super) mod error;
 mod files;
 pub(super) mod hashing;
 pub(super) mod listing;
@@ -19,6 +20,7 @@ use coel_cloud::Location;
 use coel_store::internal::{Ladder, MeshState, Rounded, Rung};
 use coel_store::{Attachment, Bounds, Manifest, ModelId, Precision, Slices};
 
+use self::error::LadderError;
 use self::files::RungFile;
 use self::listing::Anchor;
 use self::note::{LocalFile, Note};
@@ -42,7 +44,7 @@ pub(super) async fn import(
     turn: &Turn,
 ) -> Result<ModelInfo, ImportError> {
     if paths.len() > Ladder::RUNGS_MAX {
-        return Err(format!("a ladder has at most {} files, not {}", Ladder::RUNGS_MAX, paths.len()).into());
+        return Err(LadderError::TooManyFiles { files: paths.len() }.into());
     }
     let mut opened = Vec::new();
     for location in paths.into_iter().map(Location::from) {
@@ -144,7 +146,7 @@ async fn add(
         Some(path) => Box::pin(import_checkpoint(importer, path.into(), context, until, turn)).await?,
         None => Box::pin(pull_checkpoint(importer, location, checkpoint, context, until, turn)).await?,
     };
-    let id = model.id.parse::<ModelId>().map_err(|error| error.to_string())?;
+    let id = model.id.parse::<ModelId>()?;
     let outdated = Box::pin(outdated_rungs(importer, id, &files, location)).await?;
     // Of the further rungs, only the lowest is downloaded whole.
     let lowest = before.record(id).details.ladder.as_ref().and_then(|ladder| ladder.rung(Precision::Q4));
@@ -183,11 +185,11 @@ async fn outdated_rungs(
 }
 
 /// `ladder` with the `newer` rungs in place of their namesakes, and with its registered file at `source`.
-fn relocated(ladder: &Ladder, newer: &[Rung], source: Option<&String>) -> Result<Ladder, ImportError> {
+fn relocated(ladder: &Ladder, newer: &[Rung], source: Option<&String>) -> Result<Ladder, LadderError> {
     let current = ladder.iter().map(|(_, rung)| newer.iter().find(|it| it.name == rung.name).unwrap_or(rung).clone());
     let mut rungs = Vec::from_iter(current);
     rungs.iter_mut().filter(|rung| rung.is_registered).for_each(|rung| rung.location = source.cloned());
-    Ok(Ladder::new(rungs)?)
+    Ladder::new(rungs).map_err(LadderError::invalid)
 }
 
 /// Gives a `damaged` rung from the Hub its repaired `blobs`. The log of every release keeps the first hashes of a file.
@@ -198,16 +200,16 @@ async fn replace_hashes(
     damaged: &Rung,
     blobs: Vec<Slices>,
     turn: &Turn,
-) -> Result<(), String> {
+) -> Result<(), ImportError> {
     let state = importer.view.mesh();
-    let ladder = state.record(model).details.ladder.as_ref().ok_or("the model was removed")?.without_hashes();
+    let ladder = state.record(model).details.ladder.as_ref().ok_or(LadderError::ModelRemoved)?.without_hashes();
     let mut rungs = Vec::from_iter(ladder.iter().map(|(_, rung)| rung.clone()));
-    let rung =
-        rungs.iter_mut().find(|it| it.key() == damaged.key()).ok_or("the rungs have changed; repeat the command")?;
+    let rung = rungs.iter_mut().find(|it| it.key() == damaged.key()).ok_or(LadderError::RungGone)?;
     let old = rung.location.take().unwrap_or_default();
     rung.location = Some(old.strip_prefix("hf://").map_or_else(|| format!("hf://{old}"), str::to_owned));
     let rung = rung.clone();
-    importer.attach(model, Attachment::Ladder(Ladder::new(rungs)?)).await?;
+    let relisted = Ladder::new(rungs).map_err(LadderError::invalid)?;
+    importer.attach(model, Attachment::Ladder(relisted)).await?;
     hashing::record(importer, model, &rung, blobs).await?;
     importer.view.until_applied_everywhere().await;
     let is_reset = importer.view.mesh().record(model).precision.bounds != state.record(model).precision.bounds;
@@ -225,7 +227,7 @@ pub(super) async fn stage_rung(
     rung: &Rung,
     path: PathBuf,
     turn: &Turn,
-) -> Result<Option<(Vec<Slices>, Vec<Link>)>, String> {
+) -> Result<Option<(Vec<Slices>, Vec<Link>)>, ImportError> {
     let Some(slot) = importer.view.mesh().record(old).details.rungs().find(&rung.name) else { return Ok(None) };
     let file = run_blocking(move || LocalFile::open(&path).map(|(file, _)| file)).await?;
     let blobs = hashing::hash(importer, old, rung, file, turn.progress()).await?;
@@ -234,24 +236,21 @@ pub(super) async fn stage_rung(
 }
 
 /// Adds the new rungs among `named` to the `known` ones, which stay unchanged.
-fn merge(known: Option<&Ladder>, named: Vec<Rung>) -> Result<Ladder, String> {
+fn merge(known: Option<&Ladder>, named: Vec<Rung>) -> Result<Ladder, LadderError> {
     let mut rungs: Vec<_> = known.into_iter().flat_map(Ladder::iter).map(|(_, rung)| rung.clone()).collect();
     for rung in named {
         match rungs.iter().find(|old| old.name == rung.name || (old.is_registered && rung.is_registered)) {
-            Some(old) if old.lengths() != rung.lengths() => return Err(hashing::other_file(old)),
+            Some(old) if old.lengths() != rung.lengths() => {
+                return Err(LadderError::OtherFile { rung: old.name.clone() });
+            }
             Some(_) => {}
             None => rungs.push(rung),
         }
     }
     if rungs.len() > Ladder::RUNGS_MAX {
-        let names = Vec::from_iter(rungs.iter().map(|rung| rung.name.as_str())).join(", ");
-        return Err(format!(
-            "the registered model would have the rungs {names}, but a ladder has at most {}; to choose others, remove the \
-             model with `coel model rm` first",
-            Ladder::RUNGS_MAX
-        ));
+        return Err(LadderError::TooManyRungs { rungs: rungs.iter().map(|rung| rung.name.clone()).collect() });
     }
-    Ladder::new(rungs)
+    Ladder::new(rungs).map_err(LadderError::invalid)
 }
 
 /// Gives a registered model the rungs that it lacks, and the `newer` commits of those that it has.
@@ -314,7 +313,7 @@ async fn extend(
     // `Attachment::Ladder` replaces the whole rung list, so check that no other node has changed it.
     let now = importer.view.mesh().record(model).details.rungs();
     if now != record.details.rungs() {
-        return Err("another node has changed the model's rungs meanwhile; repeat the command".into());
+        return Err(LadderError::ChangedMeanwhile.into());
     }
     let data = importer.data.clone();
     run_blocking(move || note.write(&data, model)).await?;
@@ -352,7 +351,7 @@ mod tests {
         assert_eq!(Vec::from_iter(three.iter().map(|(_, rung)| rung.name.as_str())), ["Q2_K", "Q4_0", "Q8_0"]);
         let with = |rung| merge(Some(&three), rungs(&[("Q4_0", 4), rung]));
         assert_eq!(with(("Q8_0", 8)).unwrap(), three);
-        assert!(with(("Q8_0", 9)).unwrap_err().contains("Q8_0 was imported from a different file"));
-        assert!(with(("Q6_K", 6)).unwrap_err().contains("at most 3"));
+        assert!(with(("Q8_0", 9)).unwrap_err().to_string().contains("Q8_0 was imported from a different file"));
+        assert!(with(("Q6_K", 6)).unwrap_err().to_string().contains("at most 3"));
     }
 }

@@ -11,7 +11,9 @@ use coel_store::{Manifest, ModelId, cbor, replace_file};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
+use super::error::LadderError;
 use crate::catalog::imports::rungs_path;
+use crate::import::ImportError;
 
 /// Size limit of the file. A log entry holds the same rungs and has the same limit.
 const BYTES_MAX: usize = 4 << 20;
@@ -25,16 +27,16 @@ pub(super) struct LocalFile {
 }
 
 impl LocalFile {
-    pub fn open(path: &Path) -> Result<(Self, Checkpoint), String> {
-        let checkpoint = Checkpoint::open(path).map_err(|error| error.to_string())?;
-        let shards = SourceFiles::open(checkpoint.weight_files()).map_err(|error| error.to_string())?;
+    pub fn open(path: &Path) -> Result<(Self, Checkpoint), ImportError> {
+        let checkpoint = Checkpoint::open(path)?;
+        let shards = SourceFiles::open(checkpoint.weight_files())?;
         Ok((Self { path: path.to_owned(), origin: shards.origin().to_string() }, checkpoint))
     }
 
     /// Fails if the file has changed, since it could be another model now.
-    pub fn reopen(&self) -> Result<Checkpoint, String> {
+    pub fn reopen(&self) -> Result<Checkpoint, ImportError> {
         let (now, checkpoint) = Self::open(&self.path)?;
-        (now == *self).then_some(checkpoint).ok_or_else(|| format!("{} has changed", self.path.display()))
+        (now == *self).then_some(checkpoint).ok_or_else(|| LadderError::FileChanged { path: self.path.clone() }.into())
     }
 }
 
@@ -57,10 +59,10 @@ impl Note {
         read.unwrap_or_default()
     }
 
-    pub fn write(&self, data: &Path, model: ModelId) -> Result<(), String> {
+    pub fn write(&self, data: &Path, model: ModelId) -> Result<(), LadderError> {
         let path = rungs_path(data, model);
         let written = cbor::to_vec(self).map_err(io::Error::other).and_then(|bytes| replace_file(&path, &bytes));
-        written.map_err(|error| format!("{}: {error}", path.display()))
+        written.map_err(|cause| LadderError::NoteUnwritten { path, cause })
     }
 }
 

@@ -10,13 +10,13 @@ use coel_store::{BlobEntry, ModelId, Slices};
 use futures::TryFutureExt;
 use tracing::warn;
 
+use super::error::DownloadError;
 use super::guesses::Guesses;
 use super::lanes::Lanes;
-use super::part::{PartPuller, PullError};
+use super::part::PartPuller;
 use super::verify::{Arrived, Check, checked_bytes};
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile, unchecked_notice};
-use crate::config::Size;
 use crate::import::registration::promised_bytes;
 use crate::import::slices::check_room;
 use crate::import::turn::Turn;
@@ -91,15 +91,11 @@ pub(in crate::import) async fn download_part(
         && !matches!(importer.blobs.noted(&checkpoint.part_key(part)), Ok(Some(_)))
     {
         check_room(&importer.blobs, &importer.data, total + reserved_bytes + promised_bytes(importer, None))
-            .map_err(|_| format!("it needs {} of disk", Size(total)))?;
+            .map_err(|_| DownloadError::NoSpaceForPart { bytes: total })?;
     }
     let what = format!("pulling {what}, bytes");
     let came = |bytes: u64| turn.set(&what, done.fetch_add(bytes, Relaxed) + bytes, total);
-    match puller.pull_parts(checkpoint, &[part], &came).await {
-        Ok(mut pulled) => Ok(pulled.remove(0)),
-        Err(PullError::Cloud(error)) => Err((*error).into()),
-        Err(error) => Err(error.to_string().into()),
-    }
+    Ok(puller.pull_parts(checkpoint, &[part], &came).await?.remove(0))
 }
 
 impl Download {
@@ -122,13 +118,8 @@ impl Download {
                 continue;
             }
             if !self.damaged.is_empty() {
-                return Err(format!(
-                    "{} is refused: {} does not match its published SHA-256 after a second download. Check \
-                     HF_ENDPOINT and any proxy on each node, or choose another source",
-                    checkpoint.location(),
-                    files[first].name
-                )
-                .into());
+                let location = checkpoint.location().to_string();
+                return Err(DownloadError::Damaged { location, file: files[first].name.clone() }.into());
             }
             for WeightFile { name, is_cached, local, .. } in damaged.iter().map(|index| &files[*index]) {
                 let advice =
@@ -169,9 +160,7 @@ impl Download {
         let needed_bytes = lanes.needed_bytes();
         if self.is_optional && self.damaged.is_empty() && needed_bytes > 0 {
             if lanes.count() < importer.view.mesh().members.len() {
-                return Err(
-                    "some of its weights may be on a member that cannot take part; pull again when all can".into()
-                );
+                return Err(DownloadError::MemberAbsent.into());
             }
             turn.note(&format!("the check downloads weights that no member has, up to {}", Rounded::Up(needed_bytes)));
         }
@@ -186,7 +175,7 @@ impl Download {
         let decoder = checkpoint.decoder().filter(|_| !self.is_rung);
         let share = needed_bytes / lanes.count() as u64;
         let mut extras = Vec::new();
-        let mut tower = Err("the checkpoint has no tower".into());
+        let mut tower = Err(DownloadError::NoTower.into());
         if let Some(found) = decoder.and(checkpoint.encoder()) {
             let pulled = match self.guesses.blob(&found.part) {
                 Some(blob) => Ok(Slices::exact_only(blob.clone())),
@@ -227,7 +216,7 @@ impl Download {
         files: &[WeightFile],
         paths: Vec<PathBuf>,
         turn: &Turn,
-    ) -> Result<(Vec<Slices>, Vec<usize>, Ahead), String> {
+    ) -> Result<(Vec<Slices>, Vec<usize>, Ahead), ImportError> {
         let importing = importer.clone();
         let opened = checkpoint.clone();
         let what = self.what.clone();
@@ -246,13 +235,13 @@ impl Download {
             };
             let blobs = Cut::of_files(&paths, opened.parts().to_vec(), &importing.blobs)
                 .and_then(|cut| cut.run(&ahead, progress, &|| importing.stopping.is_cancelled()));
-            blobs.map(|blobs| (blobs, ahead)).map_err(|error| format!("{}: {error}", opened.location()))
+            blobs.map(|blobs| (blobs, ahead)).map_err(|error| ImportError::at(opened.location(), error))
         });
         let hashed = &|bytes: u64| turn.set(&self.what, done.fetch_add(bytes, Relaxed) + bytes, total);
         let blobs = importer.blobs.clone();
         let arrived = &Arrived::new(Vec::new());
         let check = Check { checkpoint, files, blobs, parts: &[], reused: &[], arrived, is_shared: false, hashed };
-        let ((blobs, ahead), damaged) = tokio::try_join!(cut, check.damaged().map_err(|(_, why)| why.message))?;
+        let ((blobs, ahead), damaged) = tokio::try_join!(cut, check.damaged().map_err(|error| *error.cause))?;
         Ok((blobs, damaged, ahead))
     }
 }

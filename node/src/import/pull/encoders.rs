@@ -9,6 +9,7 @@ use coel_store::internal::{EncoderEntry, MeshState};
 use coel_store::{BlobEntry, ModelId};
 
 use super::download::{Download, TOWER, download_part};
+use super::error::DownloadError;
 use super::survey::live_blobs;
 use super::verify::checked_bytes;
 use super::{RECHECKING, known_blobs, source_of};
@@ -23,8 +24,8 @@ use crate::import::replacement::version_of;
 use crate::import::turn::Turn;
 use crate::import::{ImportError, Importer};
 
-fn found(source: &CloudCheckpoint) -> Result<&FoundEncoder, &'static str> {
-    source.encoder().ok_or("its header has changed; pull it again")
+fn found(source: &CloudCheckpoint) -> Result<&FoundEncoder, DownloadError> {
+    source.encoder().ok_or(DownloadError::HeaderChanged)
 }
 
 /// The log entry of the encoder that `source` holds for `model`.
@@ -88,7 +89,7 @@ pub(super) async fn pull_embedder(
     let entry = entry(&source, &source, weights)?;
     let frame = crate::import::frame::of_embedder(importer, found(&source)?, &entry, Some(&source), turn).await;
     context.asked = name_to_register(&importer.view.mesh(), id_of(&entry.manifest())?, context.asked.take());
-    Ok(register_embedder(importer, entry, files, frame, context, turn).await?)
+    register_embedder(importer, entry, files, frame, context, turn).await
 }
 
 /// Reports a name error before the download of an embedding model with this `config`.
@@ -124,8 +125,8 @@ pub(super) async fn pull_tower(
     turn: &Turn,
 ) -> Result<Tower, ImportError> {
     match Box::pin(fetch_tower(importer, model, checked, turn)).await {
-        Err(why) if !why.is_outage => {
-            note_no_tower(&why.message, turn);
+        Err(why) if !why.is_outage() => {
+            note_no_tower(&why, turn);
             Ok(Tower::Unusable)
         }
         pulled => pulled,

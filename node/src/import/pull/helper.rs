@@ -6,23 +6,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_cloud::Location;
-use coel_gossip::{FrameStream, Incoming};
+use coel_cloud::{Location, LocationError};
+use coel_gossip::{FrameStream, Incoming, StreamError};
 use coel_model::weights::parts::Part;
-use coel_store::Slices;
+use coel_store::{BlobError, Slices};
 use futures::FutureExt;
 use tokio::sync::{Semaphore, watch};
 use tracing::{debug, info, warn};
 
 use super::batches::{BATCH_PARTS_MAX, LANES, WINDOW_BYTES};
+use super::error::MemberError;
 use super::member::send;
-use super::part::{PartPuller, stored_bytes};
-use super::sha256::Sha256;
+use super::part::{PartPuller, PullError, stored_bytes};
+use super::sha256::{MalformedState, Sha256};
 use super::wire::{
-    Answer, Ask, HashReply, Job, VERSION, decode, encode, encode_came, encode_kept, wants_kept, wants_slices,
+    Answer, Ask, HashReply, Job, MalformedMessage, VERSION, encode, encode_came, encode_kept, parse, wants_kept,
+    wants_slices,
 };
 use crate::catalog::cloud::CloudModels;
-use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+use crate::catalog::cloud::checkpoint::{CloudCheckpoint, CloudError};
 use crate::catalog::imports::HelpGuard;
 use crate::catalog::imports::Imports;
 
@@ -30,6 +32,37 @@ use crate::catalog::imports::Imports;
 const STREAMS_MAX: usize = 5 * (LANES + 1);
 /// Interval between progress reports to the puller.
 const REPORT_PERIOD: Duration = Duration::from_millis(500);
+
+/// Why this node stops helping. The message is sent to the puller.
+#[derive(Debug, thiserror::Error)]
+enum HelpError {
+    #[error(transparent)]
+    Stream(#[from] Box<StreamError>),
+    #[error(transparent)]
+    Send(#[from] MemberError),
+    #[error(transparent)]
+    Malformed(#[from] MalformedMessage),
+    #[error(transparent)]
+    HashState(#[from] MalformedState),
+    #[error("pull version {theirs}; this node uses version {VERSION}")]
+    Version { theirs: u32 },
+    #[error("no checkpoint was named")]
+    NoCheckpoint,
+    #[error(transparent)]
+    Location(#[from] LocationError),
+    #[error("a local folder cannot be pulled by another machine")]
+    LocalFolder,
+    #[error("it is leaving the mesh")]
+    Leaving,
+    #[error("the checkpoint has no such batch of parts")]
+    NoSuchBatch,
+    #[error(transparent)]
+    Cloud(#[from] Box<CloudError>),
+    #[error(transparent)]
+    Blob(#[from] BlobError),
+    #[error(transparent)]
+    Pull(Box<PullError>),
+}
 
 /// The node's handles that a helper uses.
 #[derive(Clone)]
@@ -52,7 +85,8 @@ pub async fn serve(mut incoming: Incoming, helper: HelperHandles) {
             let _place = place;
             let _tracker = helper.parts.track();
             let mut helping = None;
-            if let Err(why) = help(&mut stream, &helper, &mut helping).await {
+            if let Err(error) = help(&mut stream, &helper, &mut helping).await {
+                let why = error.to_string();
                 debug!(%peer, why, "no longer pulling for a member");
                 let _ = stream.send(&encode(&Answer::Refused(why))).await;
             }
@@ -64,37 +98,41 @@ pub async fn serve(mut incoming: Incoming, helper: HelperHandles) {
     }
 }
 
-async fn help(stream: &mut FrameStream, helper: &HelperHandles, helping: &mut Option<HelpGuard>) -> Result<(), String> {
-    let Some(first) = stream.recv().await.map_err(|error| error.to_string())? else { return Ok(()) };
-    let location = match decode(&first)? {
+async fn help(
+    stream: &mut FrameStream,
+    helper: &HelperHandles,
+    helping: &mut Option<HelpGuard>,
+) -> Result<(), HelpError> {
+    let Some(first) = stream.recv().await.map_err(Box::new)? else { return Ok(()) };
+    let location = match parse(&first)? {
         Ask::Kept { version: VERSION, location } => location,
-        Ask::Kept { version, .. } => return Err(format!("pull version {version}; this node uses version {VERSION}")),
-        Ask::Part(_) => return Err("no checkpoint was named".into()),
+        Ask::Kept { version, .. } => return Err(HelpError::Version { theirs: version }),
+        Ask::Part(_) => return Err(HelpError::NoCheckpoint),
     };
     let helper = &mut helper.clone();
     helper.parts.makes_slices = wants_slices(&first);
-    let location: Location = location.parse().map_err(|error: coel_cloud::LocationError| error.to_string())?;
+    let location: Location = location.parse()?;
     if location.folder().is_some() {
-        return Err("a local folder cannot be pulled by another machine".into());
+        return Err(HelpError::LocalFolder);
     }
     if wants_kept(&first) {
         // The files may have changed since an earlier pull, whose parts must not be offered for the new version.
         helper.cloud.forget(&location);
     }
-    let checkpoint = helper.cloud.open(&location).await.map_err(|error| error.to_string())?;
+    let checkpoint = helper.cloud.open(&location).await.map_err(Box::new)?;
     let bytes = checkpoint.parts().iter().map(Part::data_bytes).sum();
     let helping = &*helping.insert(helper.imports.help(&location.to_string(), bytes));
     if wants_kept(&first) {
         // A leaving node may be gone before this pull is registered, and would take its share along.
         if helper.parts.is_leaving() {
-            return Err("it is leaving the mesh".into());
+            return Err(HelpError::Leaving);
         }
-        let kept = helper.parts.kept(&checkpoint).await.map_err(|error| error.to_string())?;
+        let kept = helper.parts.kept(&checkpoint).await?;
         info!(%location, "pulling a model together with other nodes");
         send(stream, encode_kept(kept, helper.parts.space_bytes(&checkpoint).await)).await?;
     }
-    while let Some(frame) = stream.recv().await.map_err(|error| error.to_string())? {
-        let indices = match decode(&frame)? {
+    while let Some(frame) = stream.recv().await.map_err(Box::new)? {
+        let indices = match parse(&frame)? {
             Job::Parts { indices, damaged } => {
                 helper.parts.damaged = damaged;
                 indices
@@ -125,11 +163,10 @@ async fn pull(
     helping: &HelpGuard,
     checkpoint: &Arc<CloudCheckpoint>,
     indices: &[usize],
-) -> Result<Vec<Slices>, String> {
+) -> Result<Vec<Slices>, HelpError> {
     let parts: Option<Vec<_>> =
         indices.iter().take(BATCH_PARTS_MAX).map(|index| checkpoint.parts().get(*index)).collect();
-    let parts =
-        parts.filter(|parts| parts.len() == indices.len()).ok_or("the checkpoint has no such batch of parts")?;
+    let parts = parts.filter(|parts| parts.len() == indices.len()).ok_or(HelpError::NoSuchBatch)?;
     let bytes: u64 = parts.iter().map(|part| stored_bytes(checkpoint, part)).sum();
     let came = watch::Sender::new(0u64);
     let pulling = async {
@@ -151,13 +188,13 @@ async fn pull(
             pulled = &mut pulling => {
                 return pulled.map_err(|error| {
                     warn!(%error, "a part could not be pulled");
-                    error.to_string()
+                    HelpError::Pull(Box::new(error))
                 });
             }
             () = tokio::time::sleep(REPORT_PERIOD) => {
                 let now = *came.borrow();
                 let wait = std::iter::from_fn(|| waits.next().now_or_never()).last().map(|wait| wait.to_string());
-                stream.send(&encode_came(now - told, wait)).await.map_err(|error| error.to_string())?;
+                stream.send(&encode_came(now - told, wait)).await.map_err(Box::new)?;
                 told = now;
             }
         }

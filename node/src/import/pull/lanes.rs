@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use coel_gossip::{FrameStream, Handle, PeerId};
 use coel_model::weights::parts::Part;
-use coel_store::internal::Rounded;
-use coel_store::{BlobEntry, BlobId, Slices};
+use coel_store::{BlobEntry, BlobError, BlobId, Slices};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -20,17 +19,17 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{debug, info, warn};
 
 use super::batches::{self, LANES};
+use super::error::{DownloadError, MemberError};
 use super::likeness::has_chunk_of;
 use super::member::{Member, Offer, ask_for, greet};
-use super::part::{PartPuller, PullError, stored_bytes};
+use super::part::{PartPuller, stored_bytes};
 use super::spot_checks::SpotChecks;
-use super::verify::{Arrived, CHECKING, Check, Pulled, checked_bytes};
+use super::verify::{Arrived, CHECKING, Check, CheckError, Pulled, checked_bytes};
 use super::wire::Job;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile};
 use crate::import::turn::Turn;
 use crate::import::{ImportError, Importer};
 
-const RESUMES: &str = "Fix that and pull again; the pull resumes";
 /// After this many failed batches, a node is assigned no more.
 const FAILURES_MAX: usize = 3;
 /// Time to wait for a lost member before its parts are downloaded again. It is long enough for Wi-Fi to reconnect.
@@ -54,7 +53,7 @@ pub(in crate::import) struct Lanes {
     /// This node, then the members in the order in which they joined.
     nodes: Vec<Node>,
     /// Pending handshakes with members.
-    greetings: FuturesUnordered<BoxFuture<'static, (String, Result<Offer, String>)>>,
+    greetings: FuturesUnordered<BoxFuture<'static, (String, Result<Offer, MemberError>)>>,
     /// The exact blob that each part is expected to have.
     known: Vec<Option<BlobEntry>>,
     /// The parts that have yet to be assigned, in file order.
@@ -114,9 +113,9 @@ impl Lanes {
         checkpoint: &Arc<CloudCheckpoint>,
         puller: PartPuller,
         known: &[Option<BlobEntry>],
-    ) -> Result<Self, String> {
+    ) -> Result<Self, BlobError> {
         let parts = checkpoint.parts();
-        let kept = puller.kept(checkpoint).await.map_err(|error| error.to_string())?;
+        let kept = puller.kept(checkpoint).await?;
         let held = puller.held(ids_of(known)).await;
         let space_bytes = puller.space_bytes(checkpoint).await;
         let is_cached =
@@ -184,7 +183,7 @@ impl Lanes {
         self.puller.makes_slices &= self.count() > 1;
     }
 
-    fn greeted(&mut self, name: String, offer: Result<Offer, String>) {
+    fn greeted(&mut self, name: String, offer: Result<Offer, MemberError>) {
         match offer {
             Ok(Offer { peer, member, lanes, kept, held, space_bytes }) => {
                 info!(member = name, "a member joined the pull");
@@ -192,7 +191,7 @@ impl Lanes {
                 let idle = lanes.into_iter().map(Some).collect();
                 self.add(Node { name, peer: Some(peer), member, idle, space_bytes, ..Node::default() }, &kept, &held);
             }
-            Err(why) => self.note(name, &why),
+            Err(error) => self.note(name, &error.to_string()),
         }
         if self.greetings.is_empty() {
             self.reserved.clear();
@@ -259,20 +258,18 @@ impl Lanes {
     }
 
     /// Refuses a pull that the disks of its nodes cannot hold together.
-    pub(super) fn check_space(&self, model: &str, needed: u64) -> Result<(), String> {
+    pub(super) fn check_space(&self, model: &str, needed: u64) -> Result<(), DownloadError> {
         let available = self.nodes.iter().map(|node| node.space_bytes).fold(0, u64::saturating_add);
         if available >= needed || !self.greetings.is_empty() {
             return Ok(());
         }
-        let absent: String = self.faults.iter().map(|fault| format!("; not counting {fault}")).collect();
-        Err(format!(
-            "model '{model}' does not fit: its weights and slices need {} of disk, and {} \
-             is available on {} node(s){absent}. Raise --disk, free some space (`coel model rm`, `coel weights gc`) \
-             or add a node",
-            Rounded::Up(needed),
-            Rounded::Down(available),
-            self.nodes.len()
-        ))
+        Err(DownloadError::NoSpace {
+            model: model.into(),
+            needed_bytes: needed,
+            available_bytes: available,
+            nodes: self.nodes.len(),
+            faults: self.faults.clone(),
+        })
     }
 
     /// Bytes of exact weights that this node may still download while members help. It reserves space for what it must
@@ -339,8 +336,8 @@ impl Lanes {
             }
             Err(why) => {
                 node.failures += 1;
-                node.has_outage |= why.is_outage;
-                self.note(self.nodes[number].name.clone(), &why.message);
+                node.has_outage |= why.is_outage();
+                self.note(self.nodes[number].name.clone(), &why.to_string());
                 self.reopen(batch);
             }
         }
@@ -396,7 +393,7 @@ impl Lanes {
                 return Ok((pulled.map(|pulled| pulled.slices).collect(), damaged));
             }
             if running.is_empty() && !is_downloaded && self.greetings.is_empty() {
-                return Err(self.failure());
+                return Err(self.failure().into());
             }
             // Stay in this loop for progress reports, which are frequent and cannot change any assignment.
             loop {
@@ -410,12 +407,9 @@ impl Lanes {
                     Some((outcome, node, batch)) = running.next() => break self.settle(node, batch, &sizes, outcome),
                     outcome = &mut checking, if damaged.is_none() => break match outcome {
                         Ok(found) => damaged = Some(found),
-                        Err((0, why)) => {
-                            let message = format!("the download could not be checked: {why}. {RESUMES}");
-                            return Err(ImportError { message, ..why });
-                        }
-                        Err((node, why)) => {
-                            self.lose(node, &why.message);
+                        Err(CheckError { node: 0, cause }) => return Err(ImportError::Unchecked { cause }),
+                        Err(CheckError { node, cause }) => {
+                            self.lose(node, &cause.to_string());
                             // The lost member's parts may be downloaded again with other content, so restart the check.
                             (checking, checked) = (check.damaged().boxed(), 0);
                             done = done.min(total - bytes_of(&self.open, &sizes));
@@ -443,12 +437,13 @@ impl Lanes {
         }
     }
 
-    fn failure(&self) -> ImportError {
-        let missing = self.open.len();
-        let all = self.checkpoint.parts().len();
-        let why = self.faults.join("; ");
-        let message = format!("{missing} of {all} parts were not pulled: {why}. {RESUMES}");
-        ImportError { message, is_outage: self.nodes.iter().any(|node| node.has_outage) }
+    fn failure(&self) -> DownloadError {
+        DownloadError::Incomplete {
+            missing: self.open.len(),
+            all: self.checkpoint.parts().len(),
+            faults: self.faults.clone(),
+            is_outage: self.nodes.iter().any(|node| node.has_outage),
+        }
     }
 }
 
@@ -475,11 +470,7 @@ impl Work<'_> {
         let parts = Vec::from_iter(batch.iter().map(|index| &self.checkpoint.parts()[*index]));
         let came = &|bytes: u64| _ = self.events.send(Event::Came(bytes));
         let Some(mut stream) = lane else {
-            return match self.puller.pull_parts(self.checkpoint, &parts, came).await {
-                Ok(pulled) => Ok((None, pulled)),
-                Err(PullError::Cloud(error)) => Err((*error).into()),
-                Err(error) => Err(error.to_string().into()),
-            };
+            return Ok((None, self.puller.pull_parts(self.checkpoint, &parts, came).await?));
         };
         let waits = &|message: &str| _ = self.events.send(Event::Waits { node, message: message.to_owned() });
         let job = Job::Parts { indices: batch.to_vec(), damaged: self.puller.damaged.clone() };
@@ -489,7 +480,7 @@ impl Work<'_> {
             let is_unchecked = part.tensors.iter().any(|tensor| self.files[tensor.file].sha256.is_none());
             let is_drawn = is_unchecked && self.checks.draw(exact.bytes, &mut rand::rng());
             if is_drawn && !has_chunk_of(self.checkpoint, part, exact).await? {
-                return Err(format!("its weights of {} differ from the cloud's", part.kind).into());
+                return Err(MemberError::OtherWeights { part: part.kind.clone() }.into());
             }
         }
         Ok((Some(stream), pulled))

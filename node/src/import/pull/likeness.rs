@@ -6,6 +6,7 @@ use coel_model::weights::internal::table_layer;
 use coel_model::weights::parts::Part;
 use coel_store::{BlobEntry, CHUNK_BYTES, Manifest};
 
+use super::error::DownloadError;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::import::ImportError;
 use crate::import::cut::{are_parts_of, slices_in};
@@ -26,7 +27,7 @@ pub(super) async fn is_like(checkpoint: &CloudCheckpoint, manifest: &Manifest) -
     let is_local = checkpoint.location().folder().is_some();
     let exact = |part: &Part| Some(&slices_in(manifest, &part.kind)?.exact);
     for part in parts.iter().step_by(parts.len().div_ceil(if is_local { COMPARED_LOCALLY } else { COMPARED })) {
-        if !has_chunk_of(checkpoint, part, exact(part).ok_or("the manifest is inconsistent")?).await? {
+        if !has_chunk_of(checkpoint, part, exact(part).ok_or(DownloadError::InconsistentManifest)?).await? {
             return Ok(false);
         }
     }
@@ -40,7 +41,7 @@ pub(super) async fn is_like(checkpoint: &CloudCheckpoint, manifest: &Manifest) -
             Some(((*next - tensor.bytes) / CHUNK_BYTES as u64) as u32)
         });
         for chunk in starts.collect::<BTreeSet<_>>() {
-            if !has_chunk(checkpoint, part, exact(part).ok_or("the manifest is inconsistent")?, chunk).await? {
+            if !has_chunk(checkpoint, part, exact(part).ok_or(DownloadError::InconsistentManifest)?, chunk).await? {
                 return Ok(false);
             }
         }

@@ -11,8 +11,9 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::batches::LANES;
+use super::error::MemberError;
 use super::sha256::Sha256;
-use super::wire::{Answer, HashReply, Job, PROTOCOL, decode, encode, encode_greeting, space_in, wait_in};
+use super::wire::{Answer, HashReply, Job, PROTOCOL, encode, encode_greeting, parse, space_in, wait_in};
 use crate::catalog::cloud::ranges::Came;
 use crate::mesh::rpc::starting;
 
@@ -46,22 +47,22 @@ pub(super) async fn greet(
     location: String,
     makes_slices: bool,
     known: Vec<BlobId>,
-) -> Result<Offer, String> {
-    let mut stream = starting::open(&gossip, peer, PROTOCOL).await.map_err(|error| error.to_string())?;
+) -> Result<Offer, MemberError> {
+    let mut stream = starting::open(&gossip, peer, PROTOCOL).await.map_err(Box::new)?;
     send(&mut stream, encode_greeting(location.clone(), makes_slices, true)).await?;
     let frame = hear(&mut stream, GREETING_DEADLINE).await?;
-    let (kept, space_bytes) = match decode(&frame)? {
-        Answer::Kept(kept) => (kept, space_in(&frame).ok_or("unexpected response")?),
-        Answer::Refused(why) => return Err(why),
-        _ => return Err("unexpected response".into()),
+    let (kept, space_bytes) = match parse(&frame)? {
+        Answer::Kept(kept) => (kept, space_in(&frame).ok_or(MemberError::Unexpected)?),
+        Answer::Refused(why) => return Err(MemberError::Refused { why }),
+        _ => return Err(MemberError::Unexpected),
     };
     send(&mut stream, encode(&Job::Held(known))).await?;
-    let Answer::Kept(held) = decode(&hear(&mut stream, GREETING_DEADLINE).await?)? else {
-        return Err("unexpected response".into());
+    let Answer::Kept(held) = parse(&hear(&mut stream, GREETING_DEADLINE).await?)? else {
+        return Err(MemberError::Unexpected);
     };
     let mut lanes = Vec::new();
     for _ in 0..LANES {
-        let mut lane = starting::open(&gossip, peer, PROTOCOL).await.map_err(|error| error.to_string())?;
+        let mut lane = starting::open(&gossip, peer, PROTOCOL).await.map_err(Box::new)?;
         send(&mut lane, encode_greeting(location.clone(), makes_slices, false)).await?;
         lanes.push(lane);
     }
@@ -70,12 +71,12 @@ pub(super) async fn greet(
 
 impl Member {
     /// Has the member continue `hash` over ranges of its blobs.
-    pub async fn hash(&self, hash: Sha256, ranges: Vec<(BlobEntry, Range<u64>)>) -> Result<Sha256, String> {
+    pub async fn hash(&self, hash: Sha256, ranges: Vec<(BlobEntry, Range<u64>)>) -> Result<Sha256, MemberError> {
         let mut stream = self.0.lock().await;
         send(&mut stream, encode(&Job::Hash { state: hash.state(), ranges })).await?;
-        match decode(&hear(&mut stream, HELPER_DEADLINE).await?)? {
-            HashReply::State(state) => Sha256::resume(&state),
-            HashReply::Refused(why) => Err(why),
+        match parse(&hear(&mut stream, HELPER_DEADLINE).await?)? {
+            HashReply::State(state) => Ok(Sha256::resume(&state)?),
+            HashReply::Refused(why) => Err(MemberError::Refused { why }),
         }
     }
 }
@@ -87,7 +88,7 @@ pub(super) async fn ask_for(
     parts: &[&Part],
     came: Came<'_>,
     waits: &(dyn Fn(&str) + Sync),
-) -> Result<Vec<Slices>, String> {
+) -> Result<Vec<Slices>, MemberError> {
     send(stream, encode(&job)).await?;
     let sizes = Vec::from_iter(parts.iter().map(|part| part.header().len() as u64 + part.data_bytes()));
     let mut pulled = Vec::new();
@@ -99,9 +100,9 @@ pub(super) async fn ask_for(
         if let Some(message) = wait_in(&frame) {
             waits(message);
         }
-        match decode(&frame)? {
+        match parse(&frame)? {
             Answer::Came(_) if began.elapsed() > limit => {
-                return Err(format!("{} did not arrive within {} s", part.kind, limit.as_secs()));
+                return Err(MemberError::Late { part: part.kind.clone(), limit });
             }
             Answer::Came(more) => {
                 came(more.min(untold));
@@ -111,26 +112,25 @@ pub(super) async fn ask_for(
                 pulled.push(slices)
             }
             Answer::Pulled(slices) => {
-                return Err(format!(
-                    "{} has unexpected lengths on that node: {} bytes instead of {bytes}",
-                    part.kind, slices.exact.bytes
-                ));
+                let found_bytes = slices.exact.bytes;
+                return Err(MemberError::OtherLength { part: part.kind.clone(), found_bytes, expected_bytes: bytes });
             }
-            Answer::Refused(why) => return Err(why),
-            Answer::Kept(_) => return Err("unexpected response".into()),
+            Answer::Refused(why) => return Err(MemberError::Refused { why }),
+            Answer::Kept(_) => return Err(MemberError::Unexpected),
         }
     }
     came(untold);
     Ok(pulled)
 }
 
-pub(super) async fn send(stream: &mut FrameStream, frame: Frame) -> Result<(), String> {
-    timeout(HELPER_DEADLINE, stream.send(&frame)).await.map_err(|_| "timed out")?.map_err(|error| error.to_string())
+pub(super) async fn send(stream: &mut FrameStream, frame: Frame) -> Result<(), MemberError> {
+    let sent = timeout(HELPER_DEADLINE, stream.send(&frame)).await.map_err(|_| MemberError::TimedOut)?;
+    Ok(sent.map_err(Box::new)?)
 }
 
-async fn hear(stream: &mut FrameStream, deadline: Duration) -> Result<Frame, String> {
-    let frame = timeout(deadline, stream.recv()).await.map_err(|_| "timed out")?;
-    Ok(frame.map_err(|error| error.to_string())?.ok_or("it closed the stream")?)
+async fn hear(stream: &mut FrameStream, deadline: Duration) -> Result<Frame, MemberError> {
+    let frame = timeout(deadline, stream.recv()).await.map_err(|_| MemberError::TimedOut)?;
+    frame.map_err(Box::new)?.ok_or(MemberError::Closed)
 }
 
 /// Whether the slices, if any, have the lengths that the part's header implies.

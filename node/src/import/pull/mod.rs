@@ -13,6 +13,7 @@
 mod batches;
 pub(super) mod download;
 mod encoders;
+pub(super) mod error;
 mod guesses;
 pub mod helper;
 mod lanes;
@@ -37,7 +38,6 @@ use tracing::{debug, instrument};
 
 use super::admission::ImportContext;
 use super::cut::{are_parts_of, slices_in};
-use super::encoders::NO_LADDER;
 use super::source::default_name;
 use super::turn::Turn;
 use super::{AddOptions, ImportError, ImportProgress, Importer, Until, ladder, names};
@@ -60,7 +60,7 @@ pub async fn pull(
     name: Option<String>,
     progress: impl FnMut(&str, u64, u64) + Send + 'static,
 ) -> Result<ModelInfo, String> {
-    Ok(pull_until(importer, location, name, Until::Complete.into(), progress).await?)
+    pull_until(importer, location, name, Until::Complete.into(), progress).await.map_err(|error| error.to_string())
 }
 
 #[instrument(name = "pull", skip(importer, options, progress), fields(%location))]
@@ -91,7 +91,7 @@ pub(crate) async fn pull_until(
     context.resolve_aliases(importer, location, &checkpoint);
     let movable = context.movable_alias.clone();
     let model = match location.is_ladder() {
-        true if checkpoint.decoder().is_none() => return Err(format!("{location}: {NO_LADDER}").into()),
+        true if checkpoint.decoder().is_none() => return Err(ImportError::at(location, ImportError::EmbedderLadder)),
         false if checkpoint.decoder().is_none() => Box::pin(pull_embedder(importer, checkpoint, context, turn)).await?,
         true => Box::pin(ladder::pull(importer, location, checkpoint, context, until, turn)).await?,
         false => pull_checkpoint(importer, location, checkpoint, context, until, turn).await?,

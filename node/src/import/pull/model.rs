@@ -12,6 +12,7 @@ use tracing::{debug, warn};
 
 use super::download::{Download, Downloaded, Slicing};
 use super::encoders::{Checked, pull_tower};
+use super::error::DownloadError;
 use super::guesses::Guesses;
 use super::likeness::is_like;
 use super::plan::{Plan, plan};
@@ -82,7 +83,7 @@ impl Pull<'_> {
         let had_tower =
             state.record(id).details.tower.is_some() && self.context.relation(&state, id) < Relation::Foreign;
         if had_tower && matches!(tower, Tower::Unusable) {
-            return Err(format!("model '{}' was not updated: its vision tower could not be pulled", model.name).into());
+            return Err(ImportError::not_updated(&model.name, DownloadError::TowerUnusable));
         }
         // A variant needs the weights pinned and checked like a download.
         let Some(same) = self.identify(&model.meta.manifest, &tower)? else { return Box::pin(self.repair(id)).await };
@@ -132,10 +133,7 @@ impl Pull<'_> {
     ) -> Result<ModelInfo, ImportError> {
         let downloaded = outcome.map_err(|why| match download.damaged.is_empty() {
             true => why,
-            false => ImportError {
-                message: format!("model '{}' is damaged, and was not repaired: {why}", model.name),
-                ..why
-            },
+            false => ImportError::NotRepaired { what: format!("model '{}'", model.name), cause: Box::new(why) },
         })?;
         let id = model.meta.id;
         let is_first_check = downloaded.is_checked && !self.is_checked(id);
@@ -162,7 +160,7 @@ impl Pull<'_> {
         let Self { importer, checkpoint, context, weight_files, turn, .. } = &self;
         // Report tokenizer, name and size errors before a download that may take hours.
         let text = load_text(checkpoint.headers().config(), &self.files, false);
-        let text = text.map_err(|error| format!("{location}: {error}"))?;
+        let text = text.map_err(|error| ImportError::at(location, error))?;
         let mut alike = Vec::new();
         for model in &context.known {
             if model.has_files(&self.files) && is_like(checkpoint, &model.meta.manifest).await? {
@@ -226,7 +224,7 @@ impl Pull<'_> {
         let checked =
             run_blocking(move || paging::admit(&importer, &context, checkpoint.headers(), &source, is_cached));
         match (checked.await, advice) {
-            (Err(why), Some(advice)) => Err(format!("{why}. {advice}").into()),
+            (Err(cause), Some(advice)) => Err(ImportError::WithAdvice { cause: Box::new(cause), advice }),
             (checked, advice) => {
                 checked?.iter().chain(&advice).for_each(|line| self.turn.note(line));
                 Ok(())
@@ -292,12 +290,12 @@ impl Pull<'_> {
             let hashed = Hashed::new(headers.spec(), checkpoint.parts(), blobs, files, text);
             hashed.assemble(&importing, &context, &tower, until, &mut progress)
         });
-        let mut assembled = assembled.await.map_err(|why| format!("{}: {why}", downloaded.checkpoint.location()))?;
+        let mut assembled = assembled.await.map_err(|why| ImportError::at(downloaded.checkpoint.location(), why))?;
         debug!("assembled the model");
         assembled.model.source = source_of(&downloaded.checkpoint);
         assembled.details.mtp = mtp;
         assembled.details.frame = frame;
-        Ok(register(importer, assembled, turn).await?)
+        register(importer, assembled, turn).await
     }
 
     /// Logs whatever the registered `model` lacks of this pull.

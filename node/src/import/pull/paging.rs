@@ -5,7 +5,7 @@
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_placement::internal::PagingForecast;
 
-use crate::import::admission::{ImportContext, check_fit};
+use crate::import::admission::{ImportContext, Unfit, check_fit, paging_lines};
 use crate::import::{ImportError, Importer};
 
 /// Checks that the mesh could run the new model at `source`, and returns the lines to print first. Blocks.
@@ -28,24 +28,19 @@ pub(super) fn admit(
     if fit.is_ok() || context.may_page || is_paged_now() {
         return Ok(notice(&context.called, forecast));
     }
-    Err(refusal(&context.called, forecast, source, context.asked.as_deref()))
-}
-
-fn describe(model: &str, forecast: PagingForecast) -> Vec<String> {
-    vec![format!("model '{model}' does not fit the mesh's memory"), format!("With experts paged from disk, {forecast}")]
+    Err(refusal(&context.called, forecast, source, context.asked.as_deref()).into())
 }
 
 fn notice(model: &str, forecast: PagingForecast) -> Vec<String> {
-    let mut lines = describe(model, forecast);
+    let mut lines = paging_lines(model, forecast);
     lines.push(format!("Ctrl-C stops the download. Once it is done, go on with `coel run {}`", argument(model)));
     lines
 }
 
-fn refusal(model: &str, forecast: PagingForecast, source: &str, name: Option<&str>) -> ImportError {
+fn refusal(model: &str, forecast: PagingForecast, source: &str, name: Option<&str>) -> Unfit {
     let name = name.map(|name| format!(" --name {}", argument(name))).unwrap_or_default();
-    let mut lines = describe(model, forecast);
-    lines.push(format!("To go on, run `coel pull {}{name} --page`", argument(source)));
-    lines.join(".\n").into()
+    let command = format!("coel pull {}{name} --page", argument(source));
+    Unfit::OnlyPaged { model: model.into(), forecast, command }
 }
 
 /// `text` as one word of a shell command.
@@ -61,7 +56,7 @@ mod tests {
     #[test]
     fn both_messages_give_the_forecast_and_the_next_command() {
         let forecast = PagingForecast { tokens_s: 4.0, missing_bytes: 30 << 30 };
-        let refused = refusal("my big", forecast, "hf://org/big:Q8_0", Some("my big")).message;
+        let refused = refusal("my big", forecast, "hf://org/big:Q8_0", Some("my big")).to_string();
         for (message, command) in [
             (refused, "`coel pull hf://org/big:Q8_0 --name 'my big' --page`"),
             (notice("org/big", forecast).join("\n"), "`coel run org/big`"),

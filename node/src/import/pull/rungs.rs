@@ -1,7 +1,7 @@
 //! Pulls and checks the additional rungs of a ladder.
 
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -12,6 +12,7 @@ use coel_store::{ModelId, Slices};
 
 use super::RECHECKING;
 use super::download::{Download, Downloaded};
+use super::error::DownloadError;
 use super::guesses::Guesses;
 use super::likeness::{is_equal, is_like};
 use super::sha256::Sha256;
@@ -53,9 +54,7 @@ pub(in crate::import) async fn recheck_rung(
         Ok(it) if download.is_known(&it) => turn.note(&format!("{name} matches its published SHA-256")),
         Err(why) if is_optional && download.damaged.is_empty() => turn.note(&format!("{name} stays unchecked: {why}")),
         Ok(mut it) => return Ok(Some((std::mem::take(&mut it.blobs), it))),
-        Err(why) => {
-            return Err(ImportError { message: format!("{name} is damaged, and was not repaired: {why}"), ..why });
-        }
+        Err(why) => return Err(ImportError::NotRepaired { what: name.clone(), cause: Box::new(why) }),
     }
     Ok(None)
 }
@@ -123,7 +122,7 @@ pub(in crate::import) async fn is_file_of(
     }
     match importer.cloud.open(&own).await.map_err(ImportError::from) {
         Ok(own) => Ok(version_of(&own).is_some_and(|version| Some(version) == version_of(file))),
-        Err(why) if why.is_outage => Err(why),
+        Err(why) if why.is_outage() => Err(why),
         Err(_) => Ok(false),
     }
 }
@@ -157,15 +156,15 @@ async fn published_hashes(importer: &Importer, rung: &Rung) -> Option<Vec<String
 
 /// The SHA-256 of each shard of a local GGUF file. Blocks.
 fn hash_shards(importer: &Importer, path: &Path, turn: &Turn) -> Result<Vec<String>, ImportError> {
-    let checkpoint = Checkpoint::open(path).map_err(|error| error.to_string())?;
+    let checkpoint = Checkpoint::open(path)?;
     let mut hashes = Vec::new();
     for shard in checkpoint.weight_files() {
-        let failure = |error: std::io::Error| ImportError::from(format!("{}: {error}", shard.display()));
+        let failure = |cause: io::Error| ImportError::from(DownloadError::Shard { path: shard.clone(), cause });
         let mut file = File::open(shard).map_err(failure)?;
         let bytes = file.metadata().map_err(failure)?.len();
         let hash = Sha256::new(false).over_range::<ImportError>(0..bytes, |start, buffer| {
             if importer.stopping.is_cancelled() {
-                return Err("the import was interrupted".into());
+                return Err(DownloadError::Interrupted.into());
             }
             turn.set("comparing with the published SHA-256, bytes", start + buffer.len() as u64, bytes);
             file.read_exact(buffer).map_err(failure)

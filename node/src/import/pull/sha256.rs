@@ -15,6 +15,11 @@ use crate::base::system::run_blocking;
 const READ_BYTES: u64 = 1 << 20;
 const BUFFERS: usize = 4;
 
+/// A peer has sent bytes that are not the state of a hash.
+#[derive(Debug, thiserror::Error)]
+#[error("malformed hash state")]
+pub(crate) struct MalformedState;
+
 pub(super) enum Sha256 {
     /// Twice as fast on a CPU without SHA instructions, but its state cannot be exported.
     Local(ring::digest::Context),
@@ -29,10 +34,10 @@ impl Sha256 {
         }
     }
 
-    pub fn resume(state: &[u8]) -> Result<Self, String> {
+    pub fn resume(state: &[u8]) -> Result<Self, MalformedState> {
         let state = SerializedState::<sha2::Sha256>::try_from(state).ok();
         let hasher = state.and_then(|state| sha2::Sha256::deserialize(&state).ok());
-        Ok(Self::Shared(hasher.ok_or("malformed hash state")?))
+        Ok(Self::Shared(hasher.ok_or(MalformedState)?))
     }
 
     /// The input of [`Self::resume`]; empty unless the hash is shared.
@@ -63,7 +68,7 @@ impl Sha256 {
         Ok(self)
     }
 
-    pub async fn over_blobs(self, blobs: Arc<Blobs>, ranges: Vec<(BlobEntry, Range<u64>)>) -> Result<Self, String> {
+    pub async fn over_blobs(self, blobs: Arc<Blobs>, ranges: Vec<(BlobEntry, Range<u64>)>) -> Result<Self, BlobError> {
         // Hashing is the only serial step of a pull, so a second thread reads ahead into a pool of reused buffers.
         let (emptied, empty) = channel::<Vec<u8>>();
         let (filled, full) = channel::<Vec<u8>>();
@@ -87,7 +92,7 @@ impl Sha256 {
             })
         });
         let (read, hash) = tokio::join!(reading, hashing);
-        read.map(|()| hash).map_err(|error| error.to_string())
+        read.map(|()| hash)
     }
 
     /// The hash in hexadecimal.

@@ -11,7 +11,6 @@ use std::fs::File;
 use std::ops::Range;
 use std::sync::Arc;
 
-use coel_model::weights::input::fault;
 use coel_model::weights::parts::Part;
 use coel_os::file::FileExt;
 use coel_store::{Blobs, Slices};
@@ -94,6 +93,19 @@ fn cover(bytes: u64, mut tensors: Vec<Span>, local: &[Range<u64>]) -> VecDeque<S
     spans
 }
 
+/// A node could not hash its ranges.
+pub(super) struct CheckError {
+    /// The node's [number](Pulled::node) in the pull.
+    pub node: usize,
+    pub cause: Box<ImportError>,
+}
+
+impl CheckError {
+    fn here(cause: impl Into<ImportError>) -> Self {
+        Self { node: 0, cause: Box::new(cause.into()) }
+    }
+}
+
 /// The check of one checkpoint.
 pub(super) struct Check<'a> {
     pub checkpoint: &'a CloudCheckpoint,
@@ -116,10 +128,7 @@ pub(super) fn checked_bytes(files: &[WeightFile]) -> u64 {
 
 impl Check<'_> {
     /// Returns the indices of the files that differ from their published hash.
-    ///
-    /// # Errors
-    /// The number of a node that could not hash its ranges, and the reason.
-    pub async fn damaged(&self) -> Result<Vec<usize>, (usize, ImportError)> {
+    pub async fn damaged(&self) -> Result<Vec<usize>, CheckError> {
         let mut damaged = Vec::new();
         for (index, tensors) in self.tensors().into_iter().enumerate() {
             let WeightFile { sha256: Some(published), bytes, local_ranges, .. } = &self.files[index] else { continue };
@@ -134,7 +143,7 @@ impl Check<'_> {
 
     /// Whether the reused blobs of a file give its tensors the right names, types and shapes. A blob has those in a
     /// header of its own, which the file's hash does not cover.
-    async fn has_headers(&self, file: usize) -> Result<bool, (usize, ImportError)> {
+    async fn has_headers(&self, file: usize) -> Result<bool, CheckError> {
         let is_in_file = |index: &usize| self.parts[*index].tensors.iter().any(|tensor| tensor.file == file);
         let reused = Vec::from_iter(self.reused.iter().copied().filter(is_in_file));
         let mut expected = Sha256::new(false);
@@ -173,7 +182,7 @@ impl Check<'_> {
         spans
     }
 
-    async fn hash(&self, file: usize, mut spans: VecDeque<Span>) -> Result<String, (usize, ImportError)> {
+    async fn hash(&self, file: usize, mut spans: VecDeque<Span>) -> Result<String, CheckError> {
         let mut hash = Sha256::new(self.is_shared);
         let mut response = None;
         while let Some((range, origin)) = spans.pop_front() {
@@ -188,16 +197,13 @@ impl Check<'_> {
                     let hashed = run_blocking(move || {
                         File::open(&path)
                             .and_then(|opened| hash.over_range(range, |at, into| opened.read_exact_at(into, at)))
-                            .map_err(|error| (0, ImportError::from(fault::explain(&path, &error))))
+                            .map_err(|error| CheckError::here(ImportError::file(&path, error)))
                     });
                     hashed.await?
                 }
                 Origin::Cloud { until } => {
                     let mut open = response.take().unwrap_or_else(|| self.checkpoint.request(file, start..until));
-                    let bytes = open
-                        .take(range.clone(), Vec::new(), &|_| ())
-                        .await
-                        .map_err(|error| (0, ImportError::from(error)))?;
+                    let bytes = open.take(range.clone(), Vec::new(), &|_| ()).await.map_err(CheckError::here)?;
                     response = (range.end < until).then_some(open);
                     run_blocking(move || hash.over(&bytes)).await
                 }
@@ -209,12 +215,7 @@ impl Check<'_> {
 
     /// Waits until the part `first` has arrived. The node that holds it then hashes spans from the front of `spans`. It
     /// stops after [`TURN_BYTES`], or at a span that it does not hold.
-    async fn turn(
-        &self,
-        hash: Sha256,
-        first: usize,
-        spans: &mut VecDeque<Span>,
-    ) -> Result<Sha256, (usize, ImportError)> {
+    async fn turn(&self, hash: Sha256, first: usize, spans: &mut VecDeque<Span>) -> Result<Sha256, CheckError> {
         drop(self.arrived.subscribe().wait_for(|arrived| arrived[first].is_some()).await);
         let Pulled { node, member, .. } = self.arrived.borrow()[first].clone().expect("it has arrived");
         let mut ranges = Vec::new();
@@ -228,10 +229,10 @@ impl Check<'_> {
             spans.pop_front();
         }
         let hashed = match member {
-            Some(member) => member.hash(hash, ranges).await,
-            None => hash.over_blobs(self.blobs.clone(), ranges).await,
+            Some(member) => member.hash(hash, ranges).await.map_err(ImportError::Member),
+            None => hash.over_blobs(self.blobs.clone(), ranges).await.map_err(ImportError::Blob),
         };
-        hashed.map_err(|why| (node, why.into()))
+        hashed.map_err(|cause| CheckError { node, cause: Box::new(cause) })
     }
 }
 

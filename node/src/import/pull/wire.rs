@@ -8,7 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use coel_cloud::Wait;
 use coel_gossip::{Frame, Protocol};
-use coel_store::{BlobEntry, BlobId, Slices, cbor};
+use coel_store::{BlobEntry, BlobId, CborError, Slices, cbor};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_bytes::ByteBuf;
@@ -114,12 +114,22 @@ pub(crate) fn wait_in(frame: &Frame) -> Option<&str> {
     std::str::from_utf8(&frame.header).ok().filter(|text| text.len() <= WAIT_BYTES_MAX && Wait::is_message(text))
 }
 
+/// A frame does not hold the expected message.
+#[derive(Debug, thiserror::Error)]
+#[error("malformed message: {0}")]
+pub(crate) struct MalformedMessage(CborError);
+
 /// Decodes the message in a frame.
 ///
 /// # Errors
 /// The message is malformed.
 pub fn decode<T: DeserializeOwned>(frame: &Frame) -> Result<T, String> {
-    cbor::from_slice(&frame.payload, MESSAGE_BYTES_MAX).map_err(|error| format!("malformed message: {error}"))
+    parse(frame).map_err(|error| error.to_string())
+}
+
+/// [`decode`] with a typed error.
+pub(crate) fn parse<T: DeserializeOwned>(frame: &Frame) -> Result<T, MalformedMessage> {
+    cbor::from_slice(&frame.payload, MESSAGE_BYTES_MAX).map_err(MalformedMessage)
 }
 
 #[cfg(test)]
