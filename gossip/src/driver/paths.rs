@@ -39,12 +39,12 @@ const DIAL_BACK_DELAY: Duration = Duration::from_secs(1);
 /// Head start of a direct dial over a relayed one, for the lower and the higher peer id. If both nodes are behind NATs,
 /// the lower id dials first.
 const HEAD_STARTS: [Duration; 2] = [Duration::from_millis(300), Duration::from_millis(1500)];
-/// Initial and maximum backoff for reservations. The next two are for dial-backs and relayed dials.
-const RESERVE_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
-const DIAL_BACK_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
-const RELAYED_DIAL_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
+/// Backoff for reservations. The next two are for dial-backs and relayed dials.
+const RESERVE_BACKOFF: Delays = Delays { first: Duration::from_millis(500), longest: Duration::from_secs(30) };
+const DIAL_BACK_BACKOFF: Delays = Delays { first: Duration::from_secs(2), longest: Duration::from_secs(60) };
+const RELAYED_DIAL_BACKOFF: Delays = Delays { first: Duration::from_secs(2), longest: Duration::from_secs(30) };
 /// Backoff for upgrading a relayed path to a direct one. Each attempt forces in-flight calls to retry.
-const UPGRADE_BACKOFF: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(60 * 60));
+const UPGRADE_BACKOFF: Delays = Delays { first: Duration::from_secs(15), longest: Duration::from_secs(60 * 60) };
 /// Two relayed connections established within this window count as a simultaneous dial. Both are kept, since the ends
 /// could disagree on which to close.
 const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(5);
@@ -109,6 +109,13 @@ impl Connection {
     }
 }
 
+/// The bounds of an exponential backoff.
+#[derive(Clone, Copy)]
+struct Delays {
+    first: Duration,
+    longest: Duration,
+}
+
 /// Exponential backoff state.
 #[derive(Debug, Clone, Copy)]
 struct Backoff {
@@ -122,10 +129,10 @@ impl Backoff {
     }
 
     /// Returns whether an attempt is due, and if so counts it and schedules the next.
-    fn take(&mut self, (first, longest): (Duration, Duration), now: Instant) -> bool {
+    fn take(&mut self, delays: Delays, now: Instant) -> bool {
         let is_due = self.next <= now;
         if is_due {
-            self.next = now + first.saturating_mul(1 << self.made.min(16)).min(longest);
+            self.next = now + delays.first.saturating_mul(1 << self.made.min(16)).min(delays.longest);
             self.made += 1;
         }
         is_due
@@ -225,7 +232,7 @@ impl Paths {
         if connection.is_plain_dial() {
             self.open.insert(peer);
             self.dialled_back.insert(peer);
-            self.dial_back_backoff.insert(peer, Backoff::after(DIAL_BACK_BACKOFF.0, now));
+            self.dial_back_backoff.insert(peer, Backoff::after(DIAL_BACK_BACKOFF.first, now));
         }
         if end.is_listener() && !end.is_relayed() {
             self.reached_by.insert(peer);
@@ -233,8 +240,7 @@ impl Paths {
         self.connections.entry(peer).or_default().push(connection);
         if end.is_relayed() {
             // A hole punch is in progress. If it fails, the lower id retries first.
-            let (pause, _) = UPGRADE_BACKOFF;
-            let pause = pause * if self.me < peer { 1 } else { 4 };
+            let pause = UPGRADE_BACKOFF.first * if self.me < peer { 1 } else { 4 };
             let attempts = self.relayed_dial_backoff.entry(peer).or_insert(Backoff::after(pause, now));
             attempts.next = attempts.next.max(now + pause);
         }
@@ -431,8 +437,8 @@ impl Paths {
         let circuits = self.circuits.get(&peer).filter(|circuits| !circuits.is_empty())?;
         let head_start = HEAD_STARTS[usize::from(peer < self.me)];
         let attempts = self.relayed_dial_backoff.entry(peer).or_insert(Backoff::after(head_start, now));
-        let pause = if connections.is_empty() { RELAYED_DIAL_BACKOFF } else { UPGRADE_BACKOFF };
-        attempts.take(pause, now).then(|| Step::DialRelayed { peer, through: self.preferred_circuits(circuits) })
+        let delays = if connections.is_empty() { RELAYED_DIAL_BACKOFF } else { UPGRADE_BACKOFF };
+        attempts.take(delays, now).then(|| Step::DialRelayed { peer, through: self.preferred_circuits(circuits) })
     }
 
     /// One circuit per directly connected relay, or all circuits if there is no such relay.
@@ -648,7 +654,7 @@ mod tests {
         assert_eq!(steps(&mut paths, [peer], now), []);
         assert_eq!(steps(&mut paths, [peer], now + DIAL_BACK_DELAY), [Step::DialBack { peer, attempt: 0 }]);
         assert_eq!(steps(&mut paths, [peer], now + DIAL_BACK_DELAY), []);
-        let again = now + DIAL_BACK_DELAY + DIAL_BACK_BACKOFF.0;
+        let again = now + DIAL_BACK_DELAY + DIAL_BACK_BACKOFF.first;
         assert_eq!(steps(&mut paths, [peer], again), [Step::DialBack { peer, attempt: 1 }]);
         paths.established(peer, id(2), &dialled(RELAY, PortUse::New), again);
         let later = again + 60_000 * MS;

@@ -39,7 +39,7 @@ struct World {
 }
 
 impl World {
-    fn new(neighbours: u8, seed: u64, (lost, late): (f64, f64)) -> World {
+    fn new(neighbours: u8, seed: u64, lost: f64, late: f64) -> World {
         let members: BTreeSet<PeerId> = (NODE..=NODE + neighbours).map(peer).collect();
         let (rng, now) = (StdRng::seed_from_u64(seed), Instant::now());
         let mut world = World {
@@ -176,7 +176,7 @@ proptest! {
         starts in starts(), neighbours in 1..4_u8, seed: u64, dead in proptest::option::of((5..20_u64, any::<u64>())),
         lost in 0.0..0.3_f64, late in 0.0..0.5_f64,
     ) {
-        let mut world = World::new(neighbours, seed, (lost, late));
+        let mut world = World::new(neighbours, seed, lost, late);
         world.run(TICK * 3);
         if let Some((started_ms, nonce)) = dead {
             world.remember(Process { started_ms, nonce });
@@ -206,7 +206,7 @@ proptest! {
 #[test]
 fn copy_detects_the_original_before_it_is_confirmed() {
     for copy_ms in [20, 10, 5] {
-        let mut world = World::new(1, 3, (0.0, 0.0));
+        let mut world = World::new(1, 3, 0.0, 0.0);
         let everyone = world.members.clone();
         let original = world.start(NODE, process(10), everyone.clone());
         world.run(Duration::from_secs(2));
@@ -227,7 +227,7 @@ fn copy_detects_the_original_before_it_is_confirmed() {
 
 #[test]
 fn restart_is_confirmed_without_a_duplicate_alarm() {
-    let mut world = World::new(2, 5, (0.0, 0.0));
+    let mut world = World::new(2, 5, 0.0, 0.0);
     let everyone = world.members.clone();
     // Started in this order; the clock was set back before the last two.
     for (nonce, started_ms) in (1..).zip([10, 20, 15, 15]) {
@@ -245,10 +245,10 @@ fn restart_is_confirmed_without_a_duplicate_alarm() {
 
 #[test]
 fn lone_process_is_confirmed_at_once_and_isolated_one_after_timeout() {
-    let mut alone = World::new(0, 1, (0.0, 0.0));
+    let mut alone = World::new(0, 1, 0.0, 0.0);
     let first = alone.start(NODE, process(10), BTreeSet::new());
     assert!(alone.actors[first].confirmed);
-    let mut cut_off = World::new(1, 1, (0.0, 0.0));
+    let mut cut_off = World::new(1, 1, 0.0, 0.0);
     let first = cut_off.start(NODE, process(10), BTreeSet::new());
     cut_off.run(ECHO_TIMEOUT - TICK);
     assert!(!cut_off.actors[first].confirmed);
