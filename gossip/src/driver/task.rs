@@ -233,19 +233,8 @@ impl Driver {
                 break None;
             }
         };
-        // A duplicate sends no goodbye, because the node lives on in the other process.
-        if self.endpoint.duplicate().is_none() {
-            let facts = desired.borrow().facts.clone();
-            if let Some((facts, urgent)) = facts {
-                self.feed_state(state::Input::SetFacts(facts, urgent));
-            }
-            self.say_goodbye(&mut neighbours).await;
-        }
-        // Links are cut first, so that nothing is pending once the node counts as stopped.
-        self.connections.peers().for_each(|peer| self.cut_link(peer));
-        self.close(listening.listeners).await;
-        self.endpoint.stopped.cancel();
-        drop(self);
+        let last_facts = desired.borrow().facts.clone();
+        self.stop(last_facts, listening.listeners, &mut neighbours).await;
         if let Some(done) = done {
             let _ = done.send(()); // the caller may have gone
         }
@@ -572,41 +561,50 @@ impl Driver {
         let outputs = self.state.handle(input, Instant::now(), &mut self.rng);
         *lock(&self.endpoint.update_counts) = self.state.update_counts();
         for output in outputs {
-            match output {
-                state::Output::Send { to, message } => {
-                    if let Some(writer) = self.writers.get(&to) {
-                        writer.send(message);
-                    } else if !self.reflect(&to, &message) {
-                        self.feed_state(state::Input::Unlinked(to));
-                    }
-                }
-                state::Output::Reflect { to, message } => {
-                    self.reflect(&to, &message);
-                }
-                state::Output::Neighbours(neighbours) => self.set_neighbours(neighbours),
-                state::Output::Restarted(peer) => {
-                    self.paths.restarted(&peer);
-                    self.detector.restarted(peer, Instant::now());
-                    self.probe_connections(peer);
-                    // The peer is reachable again, so redial without waiting for the backoff.
-                    self.feed_detector(liveness::Input::AddressLearned(peer));
-                }
-                state::Output::Alternates(peer) => {
-                    self.urgent = true;
-                    tracing::warn!(
-                        %peer,
-                        "two processes run with the identity of one member: its data folder was copied. The later one stops by itself"
-                    );
-                }
-                state::Output::Confirmed => self.endpoint.confirm(),
-                state::Output::Duplicate(earlier) => self.endpoint.set_duplicate(earlier.started_ms),
-                state::Output::Changed(_) => self.on_news(),
-                state::Output::Left(peer) => {
-                    tracing::info!(%peer, "a member announced its shutdown");
-                    self.feed_detector(liveness::Input::Left(peer));
-                }
+            self.on_state_output(output);
+        }
+    }
+
+    fn on_state_output(&mut self, output: state::Output) {
+        match output {
+            state::Output::Send { to, message } => self.send_gossip(to, message),
+            state::Output::Reflect { to, message } => {
+                self.reflect(&to, &message);
+            }
+            state::Output::Neighbours(neighbours) => self.set_neighbours(neighbours),
+            state::Output::Restarted(peer) => self.on_restarted(peer),
+            state::Output::Alternates(peer) => {
+                self.urgent = true;
+                tracing::warn!(
+                    %peer,
+                    "two processes run with the identity of one member: its data folder was copied. The later one stops by itself"
+                );
+            }
+            state::Output::Confirmed => self.endpoint.confirm(),
+            state::Output::Duplicate(earlier) => self.endpoint.set_duplicate(earlier.started_ms),
+            state::Output::Changed(_) => self.on_news(),
+            state::Output::Left(peer) => {
+                tracing::info!(%peer, "a member announced its shutdown");
+                self.feed_detector(liveness::Input::Left(peer));
             }
         }
+    }
+
+    /// Sends on the neighbour's writer, or else back on the member's own streams.
+    fn send_gossip(&mut self, to: PeerId, message: Message) {
+        if let Some(writer) = self.writers.get(&to) {
+            writer.send(message);
+        } else if !self.reflect(&to, &message) {
+            self.feed_state(state::Input::Unlinked(to));
+        }
+    }
+
+    fn on_restarted(&mut self, peer: PeerId) {
+        self.paths.restarted(&peer);
+        self.detector.restarted(peer, Instant::now());
+        self.probe_connections(peer);
+        // The peer is reachable again, so redial without waiting for the backoff.
+        self.feed_detector(liveness::Input::AddressLearned(peer));
     }
 
     fn feed_detector(&mut self, input: liveness::Input) {
@@ -620,31 +618,34 @@ impl Driver {
             for output in self.detector.handle(input, at, &mut self.rng) {
                 match output {
                     liveness::Output::Dial { peer, attempt } => inputs.extend(self.dial_member(peer, attempt)),
-                    liveness::Output::Ask(peer) => {
-                        if let Some(writer) = self.writers.get(&peer) {
-                            writer.send(Message::Ask);
-                        }
-                        self.probe_connections(peer);
-                        // A TCP connection would already have reported a dead process.
-                        if let Some(remote) =
-                            self.connections.latest(&peer).filter(|_| !self.connections.has_tcp(&peer))
-                        {
-                            self.check_port(peer, remote, Duration::ZERO);
-                        }
-                    }
+                    liveness::Output::Ask(peer) => self.ask_for_sign_of_life(peer),
                     liveness::Output::Close(peer) => self.cut(peer),
-                    liveness::Output::Changed(peer, liveness) => {
-                        match liveness {
-                            Liveness::Up => tracing::info!(%peer, "a member is up"),
-                            Liveness::Suspect => tracing::debug!(%peer, "a member is suspect"),
-                            Liveness::Down => tracing::info!(%peer, "a member is down"),
-                        }
-                        self.feed_state(state::Input::Noticed(peer, liveness));
-                        self.urgent = true;
-                    }
+                    liveness::Output::Changed(peer, liveness) => self.on_verdict(peer, liveness),
                 }
             }
         }
+    }
+
+    fn ask_for_sign_of_life(&mut self, peer: PeerId) {
+        if let Some(writer) = self.writers.get(&peer) {
+            writer.send(Message::Ask);
+        }
+        self.probe_connections(peer);
+        // A TCP connection would already have reported a dead process.
+        if let Some(remote) = self.connections.latest(&peer).filter(|_| !self.connections.has_tcp(&peer)) {
+            self.check_port(peer, remote, Duration::ZERO);
+        }
+    }
+
+    /// Passes the failure detector's verdict to the membership state.
+    fn on_verdict(&mut self, peer: PeerId, liveness: Liveness) {
+        match liveness {
+            Liveness::Up => tracing::info!(%peer, "a member is up"),
+            Liveness::Suspect => tracing::debug!(%peer, "a member is suspect"),
+            Liveness::Down => tracing::info!(%peer, "a member is down"),
+        }
+        self.feed_state(state::Input::Noticed(peer, liveness));
+        self.urgent = true;
     }
 
     /// Publishes a new peer view. If only `last_heard` changed, watchers are woken only with `must_notify`.
@@ -652,37 +653,38 @@ impl Driver {
         self.dirty = false;
         self.urgent = false;
         let now = Instant::now();
-        let view = |peer: &PeerId| {
-            let record = self.state.record(peer);
-            let status = record.and_then(|record| record.status.as_ref());
-            let facts = record.and_then(|record| record.facts.as_ref());
-            let link = self.endpoint.link(peer);
-            let (rtt, rtt_measured) = self.rtt.get(peer).map(|(filter, at)| (filter.rtt, *at)).unzip();
-            let (throughput_bytes_s, throughput_measured) = link.as_ref().and_then(|link| link.throughput()).unzip();
-            PeerView {
-                liveness: self.state.liveness(peer),
-                connected: link.is_some(),
-                path: self.paths.path(peer),
-                status: status.map(|status| status.value),
-                facts: facts.map(|facts| facts.value.clone()),
-                status_said: status.map(|status| status.at),
-                facts_said: facts.map(|facts| facts.at),
-                started_ms: record.map_or(0, |record| record.incarnation.process.started_ms),
-                alternates: self.state.alternates(peer, now),
-                status_version: status.map_or(0, |status| status.version),
-                facts_version: facts.map_or(0, |facts| facts.version),
-                rtt,
-                rtt_measured,
-                throughput_bytes_s,
-                throughput_measured,
-                addresses: self.book.of(peer),
-                last_heard: self.heard.get(peer).copied(),
-            }
-        };
-        let peers: Peers = Arc::new(self.members.iter().map(|peer| (*peer, view(peer))).collect());
+        let peers: Peers = Arc::new(self.members.iter().map(|peer| (*peer, self.peer_view(peer, now))).collect());
         self.endpoint.peers.send_if_modified(|shown| {
             let before = std::mem::replace(shown, peers);
             must_notify || !is_uneventful(&before, shown)
         });
+    }
+
+    fn peer_view(&self, peer: &PeerId, now: Instant) -> PeerView {
+        let record = self.state.record(peer);
+        let status = record.and_then(|record| record.status.as_ref());
+        let facts = record.and_then(|record| record.facts.as_ref());
+        let link = self.endpoint.link(peer);
+        let (rtt, rtt_measured) = self.rtt.get(peer).map(|(filter, at)| (filter.rtt, *at)).unzip();
+        let (throughput_bytes_s, throughput_measured) = link.as_ref().and_then(|link| link.throughput()).unzip();
+        PeerView {
+            liveness: self.state.liveness(peer),
+            connected: link.is_some(),
+            path: self.paths.path(peer),
+            status: status.map(|status| status.value),
+            facts: facts.map(|facts| facts.value.clone()),
+            status_said: status.map(|status| status.at),
+            facts_said: facts.map(|facts| facts.at),
+            started_ms: record.map_or(0, |record| record.incarnation.process.started_ms),
+            alternates: self.state.alternates(peer, now),
+            status_version: status.map_or(0, |status| status.version),
+            facts_version: facts.map_or(0, |facts| facts.version),
+            rtt,
+            rtt_measured,
+            throughput_bytes_s,
+            throughput_measured,
+            addresses: self.book.of(peer),
+            last_heard: self.heard.get(peer).copied(),
+        }
     }
 }

@@ -323,40 +323,31 @@ impl State {
                     self.compare(from, part, now);
                 }
             }
-            Message::Digest(part, entries) => {
-                self.reflect(from);
-                let theirs: BTreeMap<PeerId, Stamp> = entries.iter().copied().collect();
-                let known = |peer: &PeerId| theirs.get(peer).copied().unwrap_or_default();
-                let news = self.known(part).filter_map(|(peer, record)| record.newer_than(*peer, known(peer), now));
-                let news = news.collect();
-                self.send_delta(from, news);
-                self.ask_for_missing(from, &entries, now);
-            }
-            Message::Wanted(entries) => {
-                let record = |peer: &PeerId| {
-                    if *peer == self.me { Some(&self.own) } else { self.records.get(peer) }
-                };
-                let news = entries.iter().filter_map(|(peer, known)| record(peer)?.newer_than(*peer, *known, now));
-                let news = news.collect();
-                self.send_delta(from, news);
-            }
-            Message::Bye { incarnation } => {
-                // A delayed goodbye from an earlier process must not take down the current one.
-                if self.records.get(&from).is_none_or(|record| record.incarnation <= incarnation) {
-                    self.out.push(Output::Left(from));
-                }
-            }
+            Message::Digest(part, entries) => self.on_digest(from, part, &entries, now),
+            Message::Wanted(entries) => self.send_wanted(from, &entries, now),
+            Message::Bye { incarnation } => self.on_goodbye(from, incarnation),
             // Handled by the stream tasks.
             Message::Ask | Message::Answer => {}
         }
     }
 
+    fn on_goodbye(&mut self, from: PeerId, incarnation: Incarnation) {
+        // A delayed goodbye from an earlier process must not take down the current one.
+        if self.records.get(&from).is_none_or(|record| record.incarnation <= incarnation) {
+            self.out.push(Output::Left(from));
+        }
+    }
+
+    /// Like [`Self::record`], but `peer` may also be this node.
+    fn any_record(&self, peer: &PeerId) -> Option<&Record> {
+        if *peer == self.me { Some(&self.own) } else { self.records.get(peer) }
+    }
+
     /// Merges a compact update like an advert. Updates for an unknown member or process are ignored, and anti-entropy
     /// repairs them.
     fn merge_news(&mut self, news: News, from: PeerId, now: Instant) -> Option<Update> {
-        let record = |peer: &PeerId| if *peer == self.me { Some(&self.own) } else { self.records.get(peer) };
         let named = self.tags.get(&news.member).into_iter().flatten();
-        let mut named = named.filter_map(|peer| Some((*peer, record(peer)?)));
+        let mut named = named.filter_map(|peer| Some((*peer, self.any_record(peer)?)));
         let (origin, record) = named.find(|(_, record)| record.incarnation.mark() as u16 == news.process)?;
         let version = news.version_after(record.stamp().status);
         if version == 0 {
@@ -379,29 +370,36 @@ impl State {
         if !self.members.contains(&origin) {
             return None;
         }
-        let passes_on = !self.overlay.is_full();
-        let told = passes_on.then(|| advert.clone());
+        // In a fully connected mesh, the origin has reached every member itself.
+        let to_forward = (!self.overlay.is_full()).then(|| advert.clone());
         let record = self.records.entry(origin).or_default();
-        let before = record.incarnation.process;
-        let liveness = record.liveness;
+        let earlier_process = record.incarnation.process;
+        let earlier_liveness = record.liveness;
         let change = record.merge(advert, now);
         if change == Change::Nothing {
             return None;
         }
         let process = record.incarnation.process;
-        let is_other = record.liveness != liveness;
+        let liveness = record.liveness;
+
         self.out.push(Output::Changed(origin));
-        if before != process {
-            self.watch.restarted(&origin);
-        }
-        if is_other || before != process {
+        if process != earlier_process {
+            self.on_other_process(origin, earlier_process, process, now);
+        } else if liveness != earlier_liveness {
             self.watch.choose_by(now + RESELECT_DELAY);
         }
-        if before != Process::default() && before != process {
-            self.reflect(origin);
-            self.on_process_change(origin, before, process, now);
+        let advert = to_forward?;
+        if change == Change::Load { self.load(origin, now) } else { Some(Update::record(advert)) }
+    }
+
+    /// Handles a record that now names another process. `earlier` is the default if none was known.
+    fn on_other_process(&mut self, member: PeerId, earlier: Process, process: Process, now: Instant) {
+        self.watch.restarted(&member);
+        self.watch.choose_by(now + RESELECT_DELAY);
+        if earlier != Process::default() {
+            self.reflect(member);
+            self.on_process_change(member, earlier, process, now);
         }
-        if change == Change::Load { told.and_then(|_| self.load(origin, now)) } else { told.map(Update::record) }
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::join_all;
 use libp2p::PeerId;
@@ -11,13 +12,34 @@ use tokio::sync::mpsc;
 
 use super::Driver;
 use crate::driver::neighbours;
+use crate::membership::state;
 
 /// Timeout for sending goodbyes, and again for closing connections.
 const GOODBYE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Driver {
+    /// Says goodbye, with the `last_facts` that the handle has set, and closes everything.
+    pub(super) async fn stop(
+        mut self,
+        last_facts: Option<(Bytes, bool)>,
+        listeners: Vec<ListenerId>,
+        neighbours: &mut mpsc::Receiver<neighbours::Event>,
+    ) {
+        // A duplicate sends no goodbye, because the node lives on in the other process.
+        if self.endpoint.duplicate().is_none() {
+            if let Some((facts, urgent)) = last_facts {
+                self.feed_state(state::Input::SetFacts(facts, urgent));
+            }
+            self.say_goodbye(neighbours).await;
+        }
+        // Links are cut first, so that nothing is pending once the node counts as stopped.
+        self.connections.peers().for_each(|peer| self.cut_link(peer));
+        self.close(listeners).await;
+        self.endpoint.stopped.cancel();
+    }
+
     /// Sends a goodbye to every neighbour and waits, up to a timeout, for each to acknowledge it by disconnecting.
-    pub(super) async fn say_goodbye(&mut self, neighbours: &mut mpsc::Receiver<neighbours::Event>) {
+    async fn say_goodbye(&mut self, neighbours: &mut mpsc::Receiver<neighbours::Event>) {
         neighbours.close();
         let last = self.state.last_messages(Instant::now());
         // The open stream is fastest, but a writer may have no stream or a full queue, so new streams are used too.
@@ -45,7 +67,7 @@ impl Driver {
 
     /// Closes every connection, so that peers notice at once. Listeners go first, because an inbound attempt during
     /// shutdown would keep the port bound for seconds.
-    pub(super) async fn close(&mut self, listeners: Vec<ListenerId>) {
+    async fn close(&mut self, listeners: Vec<ListenerId>) {
         for listener in listeners {
             self.swarm.remove_listener(listener);
         }

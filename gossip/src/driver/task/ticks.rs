@@ -55,40 +55,16 @@ impl Driver {
         let now = Instant::now();
         let ticks = (now - std::mem::replace(&mut self.ticked, now)).div_duration_f32(TICK).max(1.0) as u32;
         for peer in self.members.clone() {
-            let Some(link) = self.endpoint.link(&peer) else { continue };
-            let frames = self.take_heard(peer) / ticks;
-            if link.take_used() {
-                self.feed_state(state::Input::Used(peer));
-            }
-            // Replace RTT samples that were inflated while a transfer saturated the link.
-            let was_filled = link.last_transfer().is_some_and(|at| now < at + RTT_INFLATION_WINDOW);
-            let is_doubtful = self.rtt.get(&peer).is_some_and(|(it, _)| {
-                it.is_unconfirmed() || was_filled && it.rtt.smoothed > 2 * it.rtt.least + RTT_INFLATION_MIN
-            });
-            if frames >= BUSY_FRAMES || is_doubtful {
-                self.measure(peer, now, is_beat);
-            }
+            self.observe_link(peer, ticks, now, is_beat);
         }
         self.feed_detector(liveness::Input::Tick);
         self.feed_state(state::Input::Tick);
-        let parting: Vec<PeerId> =
-            self.pending_disconnects.iter().filter(|(_, at)| **at <= now).map(|(peer, _)| *peer).collect();
-        for peer in parting {
-            self.pending_disconnects.remove(&peer);
-            self.cut(peer);
-        }
+        self.disconnect_former_members(now);
         let are_probes_due = now >= self.probes_at;
         if are_probes_due {
             self.probes_at = now + PROBE_PERIOD;
-            // Gossip carries no updates from a member on another release, so a large mesh has to stay connected to it.
-            let others = lock(&self.endpoint.identified).lacking(neighbours::GOSSIP.name, OTHER_RELEASE_REDIAL, now);
-            others.into_iter().for_each(|peer| self.feed_state(state::Input::Used(peer)));
-            for (peer, connection) in self.connections.all() {
-                self.swarm.behaviour_mut().probe.keep(peer, connection, self.neighbours.contains(&peer));
-            }
-            // Only neighbours are probed: a probe would keep the idle connections of other peers open.
-            let due = self.connections.due(now).into_iter().filter(|peer| self.neighbours.contains(peer));
-            due.collect::<Vec<_>>().into_iter().for_each(|peer| self.probe_connections(peer));
+            self.keep_other_releases_connected(now);
+            self.probe_neighbours(now);
         }
         for connection in self.connections.stale(now) {
             self.swarm.close_connection(connection);
@@ -100,6 +76,49 @@ impl Driver {
         if self.dirty || (are_probes_due && !self.heard.is_empty()) {
             self.publish(self.urgent || are_probes_due || !is_beat);
         }
+    }
+
+    /// Accounts for a member's traffic during the last `ticks`, and samples its RTT if it is busy or the estimate is
+    /// doubtful.
+    fn observe_link(&mut self, peer: PeerId, ticks: u32, now: Instant, is_beat: bool) {
+        let Some(link) = self.endpoint.link(&peer) else { return };
+        let frames = self.take_heard(peer) / ticks;
+        if link.take_used() {
+            self.feed_state(state::Input::Used(peer));
+        }
+        // Replace RTT samples that were inflated while a transfer saturated the link.
+        let was_filled = link.last_transfer().is_some_and(|at| now < at + RTT_INFLATION_WINDOW);
+        let is_doubtful = self.rtt.get(&peer).is_some_and(|(it, _)| {
+            it.is_unconfirmed() || was_filled && it.rtt.smoothed > 2 * it.rtt.least + RTT_INFLATION_MIN
+        });
+        if frames >= BUSY_FRAMES || is_doubtful {
+            self.measure(peer, now, is_beat);
+        }
+    }
+
+    /// Disconnects the removed members whose grace period has ended.
+    fn disconnect_former_members(&mut self, now: Instant) {
+        let parting: Vec<PeerId> =
+            self.pending_disconnects.iter().filter(|(_, at)| **at <= now).map(|(peer, _)| *peer).collect();
+        for peer in parting {
+            self.pending_disconnects.remove(&peer);
+            self.cut(peer);
+        }
+    }
+
+    /// Gossip carries no updates from a member on another release, so a large mesh has to stay connected to it.
+    fn keep_other_releases_connected(&mut self, now: Instant) {
+        let others = lock(&self.endpoint.identified).lacking(neighbours::GOSSIP.name, OTHER_RELEASE_REDIAL, now);
+        others.into_iter().for_each(|peer| self.feed_state(state::Input::Used(peer)));
+    }
+
+    /// Only neighbours are probed: a probe would keep the idle connections of other peers open.
+    fn probe_neighbours(&mut self, now: Instant) {
+        for (peer, connection) in self.connections.all() {
+            self.swarm.behaviour_mut().probe.keep(peer, connection, self.neighbours.contains(&peer));
+        }
+        let due = self.connections.due(now).into_iter().filter(|peer| self.neighbours.contains(peer));
+        due.collect::<Vec<_>>().into_iter().for_each(|peer| self.probe_connections(peer));
     }
 
     /// Requests an RTT sample from a busy member, at most once per [`BUSY_PERIOD`].

@@ -56,7 +56,7 @@ impl State {
 
     /// A member's status update. The member itself receives it only if it is reported suspect or down.
     pub(super) fn load(&self, origin: PeerId, now: Instant) -> Option<Update> {
-        let record = if origin == self.me { &self.own } else { self.records.get(&origin)? };
+        let record = self.any_record(&origin)?;
         let payload = match &record.status {
             Some(status) => Payload::Load(News {
                 member: tag(&origin),

@@ -1,5 +1,6 @@
 //! Anti-entropy: heartbeats detect diverged records, and digests repair them.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use libp2p::PeerId;
@@ -102,7 +103,25 @@ impl State {
         self.send(with, Message::Digest(part, digest));
     }
 
-    pub(super) fn ask_for_missing(&mut self, from: PeerId, entries: &[(PeerId, Stamp)], now: Instant) {
+    /// Sends the records that are newer than in a member's digest, and asks for those that are newer there.
+    pub(super) fn on_digest(&mut self, from: PeerId, part: Part, entries: &[(PeerId, Stamp)], now: Instant) {
+        self.reflect(from);
+        let theirs: BTreeMap<PeerId, Stamp> = entries.iter().copied().collect();
+        let known = |peer: &PeerId| theirs.get(peer).copied().unwrap_or_default();
+        let news = self.known(part).filter_map(|(peer, record)| record.newer_than(*peer, known(peer), now));
+        let news = news.collect();
+        self.send_delta(from, news);
+        self.ask_for_missing(from, entries, now);
+    }
+
+    /// Sends the records that a member has asked for, as far as they are newer than its stamps.
+    pub(super) fn send_wanted(&mut self, to: PeerId, entries: &[(PeerId, Stamp)], now: Instant) {
+        let news = entries.iter().filter_map(|(peer, known)| self.any_record(peer)?.newer_than(*peer, *known, now));
+        let news = news.collect();
+        self.send_delta(to, news);
+    }
+
+    fn ask_for_missing(&mut self, from: PeerId, entries: &[(PeerId, Stamp)], now: Instant) {
         let mut wanted = Vec::new();
         for (peer, theirs) in entries {
             if *peer == self.me {

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coel_gossip::{FACTS_BYTES_MAX, Frame, Incoming, Protocol};
-use coel_store::cbor;
+use coel_gossip::{FACTS_BYTES_MAX, Frame, Incoming, PeerId, Protocol};
+use coel_store::{NodeId, cbor};
 use tokio::task::JoinSet;
 
 use super::models::ModelAdverts;
@@ -54,18 +54,22 @@ async fn send(view: &MeshView) {
         if sends.len() >= IN_FLIGHT_MAX {
             continue;
         }
-        let state = view.mesh();
-        let leader = view.leader();
-        let down = view.down();
-        let to_all = changes_offers && state.members.len() <= ALL_NODES_MAX;
         let payload = Bytes::from(cbor::to_vec(&*adverts).expect("adverts are plain data"));
-        for (&node, member) in &state.members {
-            let is_wanted = node != view.node() && !down.contains(&node) && (to_all || Some(node) == leader);
-            if let Some(peer) = ids::peer_id(&member.peer).filter(|_| is_wanted) {
-                let gossip = view.gossip().clone();
-                let frame = Frame::new(Bytes::new(), payload.clone());
-                sends.spawn(async move { gossip.request(peer, PROTOCOL, frame, DEADLINE).await.is_ok() });
-            }
+        for peer in recipients(view, changes_offers) {
+            let gossip = view.gossip().clone();
+            let frame = Frame::new(Bytes::new(), payload.clone());
+            sends.spawn(async move { gossip.request(peer, PROTOCOL, frame, DEADLINE).await.is_ok() });
         }
     }
+}
+
+/// The live members that get a direct advert. See [`ALL_NODES_MAX`].
+fn recipients(view: &MeshView, changes_offers: bool) -> Vec<PeerId> {
+    let state = view.mesh();
+    let leader = view.leader();
+    let down = view.down();
+    let to_all = changes_offers && state.members.len() <= ALL_NODES_MAX;
+    let is_wanted = |node: NodeId| node != view.node() && !down.contains(&node) && (to_all || Some(node) == leader);
+    let wanted = state.members.iter().filter(|(node, _)| is_wanted(**node));
+    wanted.filter_map(|(_, member)| ids::peer_id(&member.peer)).collect()
 }

@@ -1,14 +1,16 @@
 //! Publishes this node's advert to gossip when it changes significantly.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coel_gossip::membership::overlay::FULL_MAX;
 use coel_gossip::{FACTS_BYTES_MAX, Handle, Multiaddr};
-use coel_store::internal::{mesh_state, shown_state};
-use coel_store::{Log, ModelId};
+use coel_store::internal::{MeshState, mesh_state, shown_state};
+use coel_store::{Log, ModelId, NodeId, Standing};
+use tokio::sync::watch;
+use tokio::sync::watch::error::RecvError;
 use tokio::time::sleep_until;
 use tracing::warn;
 
@@ -16,6 +18,7 @@ use super::activity::Activity;
 use super::models::ModelAdverts;
 use super::{Advert, OwnOffer, encode, work};
 use crate::budget::Offer;
+use crate::catalog::work::Tasks;
 use crate::mesh::admission::formats;
 use crate::mesh::membership::members::own_addresses;
 use crate::placement::Allowance;
@@ -175,64 +178,118 @@ fn facts(own: &OwnOffer, models: ModelAdverts) -> Advert {
 
 /// Publishes this node's offers, its demand for each model and its log progress whenever they change.
 pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Multiaddr>) {
-    let own = own.whole();
-    let log = log.unscoped();
-    let mut listening = gossip.listen_address_changes();
-    let mut leader = log.leader();
-    let mut changes = own.any_changes();
-    let mut standing = log.standing();
-    let mut state = shown_state(&log);
-    let mut voters = log.voters();
-    let mut said = Published::new();
-    let mut models = Vec::new();
-    let mut latest = Latest(&gossip, Advert::default());
+    let mut publisher = Publisher::new(&gossip, own.whole(), log.unscoped(), announced);
     loop {
-        state.mark_unchanged();
-        voters.mark_unchanged();
-        listening.mark_unchanged();
-        leader.mark_unchanged();
-        for id in std::mem::replace(&mut models, registered(&log)) {
-            if !models.contains(&id) {
+        publisher.follow_log();
+        let is_news = publisher.capture_offers();
+        let steps = publisher.own.work().changes();
+        publisher.gossip_advert();
+        if is_news {
+            publisher.send_directly();
+        }
+        if publisher.until_due(steps).await.is_err() {
+            return std::future::pending().await;
+        }
+    }
+}
+
+/// The inputs of this node's advert, and what was last published.
+struct Publisher<'a> {
+    gossip: &'a Handle,
+    own: OwnOffer,
+    log: Log,
+    announced: Vec<Multiaddr>,
+    listening: watch::Receiver<Vec<Multiaddr>>,
+    leader: watch::Receiver<Option<NodeId>>,
+    offer_changes: watch::Receiver<()>,
+    standing: watch::Receiver<Standing>,
+    state: watch::Receiver<Arc<MeshState>>,
+    voters: watch::Receiver<BTreeSet<NodeId>>,
+    /// The registered models, as of the last advert.
+    models: Vec<ModelId>,
+    said: Published,
+    latest: Latest<'a>,
+}
+
+impl<'a> Publisher<'a> {
+    fn new(gossip: &'a Handle, own: OwnOffer, log: Log, announced: Vec<Multiaddr>) -> Self {
+        Self {
+            listening: gossip.listen_address_changes(),
+            leader: log.leader(),
+            offer_changes: own.any_changes(),
+            standing: log.standing(),
+            state: shown_state(&log),
+            voters: log.voters(),
+            models: Vec::new(),
+            said: Published::new(),
+            latest: Latest(gossip, Advert::default()),
+            gossip,
+            own,
+            log,
+            announced,
+        }
+    }
+
+    /// Marks the log and the addresses as seen, and updates the list of models.
+    fn follow_log(&mut self) {
+        self.state.mark_unchanged();
+        self.voters.mark_unchanged();
+        self.listening.mark_unchanged();
+        self.leader.mark_unchanged();
+        for id in std::mem::replace(&mut self.models, registered(&self.log)) {
+            if !self.models.contains(&id) {
                 // The model was removed, so its blobs are being deleted. Reset its offer in case it is registered
                 // again.
-                own.set_inventory(id, false, None);
-                own.for_model(id).set_activity(0, 0, false);
+                self.own.set_inventory(id, false, None);
+                self.own.for_model(id).set_activity(0, 0, false);
             }
         }
-        changes.mark_unchanged();
-        let is_news = said.update(&own, &models);
-        let steps = own.work().changes();
-        latest.1 = Advert {
+    }
+
+    /// See [`Published::update`].
+    fn capture_offers(&mut self) -> bool {
+        self.offer_changes.mark_unchanged();
+        self.said.update(&self.own, &self.models)
+    }
+
+    fn gossip_advert(&mut self) {
+        let log = &self.log;
+        self.latest.1 = Advert {
             log: Some((log.mesh_id(), log.node_id(), log.progress())),
-            has_lost_log: standing.borrow_and_update().is_lost(),
-            addresses: unlogged(&log, own_addresses(&gossip, &announced)),
-            ..facts(&own, said.adverts.clone())
+            has_lost_log: self.standing.borrow_and_update().is_lost(),
+            addresses: unlogged(log, own_addresses(self.gossip, &self.announced)),
+            ..facts(&self.own, self.said.adverts.clone())
         };
         // A voter's adverts are always urgent, because peers detect its rollback by comparing with the progress that it
         // last advertised.
-        let is_urgent =
-            voters.borrow().contains(&log.node_id()) || !latest.1.addresses.is_empty() || said.at < said.urgent_until;
-        latest.gossip(is_urgent);
-        if is_news {
-            own.said().send_replace(Arc::new(latest.1.models.clone()));
-        }
-        let changed = loop {
-            let changed = tokio::select! {
-                changed = changes.changed() => break changed,
-                () = said.until_due(&own, &models, may_evict(&log)) => break Ok(()),
-                () = work::until_due(own.work(), steps.clone(), &latest.1.work, said.at) => break Ok(()),
-                changed = standing.changed() => break changed,
-                changed = listening.changed() => break changed,
-                changed = leader.changed() => changed,
-                changed = state.changed() => changed,
-                changed = voters.changed() => changed,
+        let is_voter = self.voters.borrow().contains(&log.node_id());
+        let is_urgent = is_voter || !self.latest.1.addresses.is_empty() || self.said.at < self.said.urgent_until;
+        self.latest.gossip(is_urgent);
+    }
+
+    /// Hands the models' adverts to [`direct`](super::direct).
+    fn send_directly(&self) {
+        self.own.said().send_replace(Arc::new(self.latest.1.models.clone()));
+    }
+
+    /// Waits until the next advert is due. `steps` reports changes of the long-running steps. Fails once an input has
+    /// closed.
+    async fn until_due(&mut self, steps: watch::Receiver<Tasks>) -> Result<(), RecvError> {
+        loop {
+            let log_changed = tokio::select! {
+                changed = self.offer_changes.changed() => return changed,
+                () = self.said.until_due(&self.own, &self.models, may_evict(&self.log)) => return Ok(()),
+                () = work::until_due(self.own.work(), steps.clone(), &self.latest.1.work, self.said.at) => return Ok(()),
+                changed = self.standing.changed() => return changed,
+                changed = self.listening.changed() => return changed,
+                changed = self.leader.changed() => changed,
+                changed = self.state.changed() => changed,
+                changed = self.voters.changed() => changed,
             };
-            if changed.is_err() || is_progress_urgent(&log) || registered(&log) != models {
-                break changed;
+            log_changed?;
+            if is_progress_urgent(&self.log) || registered(&self.log) != self.models {
+                return Ok(());
             }
-        };
-        if changed.is_err() {
-            return std::future::pending().await;
         }
     }
 }
