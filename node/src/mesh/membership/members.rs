@@ -127,6 +127,27 @@ impl AdmissionCache {
         admitted.extend(self.vouched.keys().map(|&peer| (peer, Vec::new())));
         admitted
     }
+
+    /// When the next grace period or vouched admission ends.
+    fn next_expiry(&self) -> Option<Instant> {
+        self.grace_deadlines.values().chain(self.vouched.values()).min().copied()
+    }
+
+    /// Admits `peer` for [`VOUCH_TTL`] if other members vouch for it.
+    async fn admit_if_vouched(&mut self, log: &Log, peer: PeerId) {
+        if log.admits(&ids::peer_key(peer)).await {
+            self.vouched.insert(peer, Instant::now() + VOUCH_TTL);
+        }
+    }
+
+    /// Renews the expired admissions that are still vouched for, however long this node's log takes to catch up.
+    async fn renew_vouched(&mut self, log: &Log) {
+        let now = Instant::now();
+        let expired: Vec<_> = self.vouched.iter().filter(|(_, until)| **until <= now).map(|(peer, _)| *peer).collect();
+        for peer in expired {
+            self.admit_if_vouched(log, peer).await;
+        }
+    }
 }
 
 /// Minimum interval between checks of gossiped addresses. This rate-limits dialling, because every new address is
@@ -143,6 +164,15 @@ fn facts_of_missing_members(peers: &Peers) -> impl PartialEq + use<> {
 fn gossiped_addresses(peers: &Peers) -> BTreeMap<PeerId, Vec<Multiaddr>> {
     let missed = peers.iter().filter(|(_, view)| view.liveness != Liveness::Up);
     missed.map(|(peer, view)| (*peer, advert::addresses_of(view))).filter(|(_, said)| !said.is_empty()).collect()
+}
+
+/// Puts the [gossiped addresses](gossiped_addresses) that the log lacks before the logged ones.
+fn add_gossiped_addresses(admitted: &mut BTreeMap<PeerId, Vec<Multiaddr>>, peers: &Peers) {
+    let said = gossiped_addresses(peers);
+    for (peer, addresses) in admitted {
+        let news = said.get(peer).into_iter().flatten().filter(|address| !addresses.contains(address));
+        *addresses = news.chain(&*addresses).cloned().collect();
+    }
 }
 
 /// Keeps gossip's member list in sync with the log, until the log stops.
@@ -164,42 +194,29 @@ pub async fn follow(gossip: Handle, log: Log) {
         let now = state.borrow_and_update().clone();
         let mut admitted = cache.update(&now, &voters.borrow_and_update(), Instant::now());
         let missed = facts_of_missing_members(&peers.borrow());
-        let said = gossiped_addresses(&peers.borrow());
-        for (peer, addresses) in &mut admitted {
-            let news = said.get(peer).into_iter().flatten().filter(|address| !addresses.contains(address));
-            *addresses = news.chain(&*addresses).cloned().collect();
-        }
-        let moved = async {
-            sleep_until(Instant::now() + ADDRESS_CHECK_INTERVAL).await;
-            peers.wait_for(|peers| facts_of_missing_members(peers) != missed).await.map(drop)
-        };
-        let ends = cache.grace_deadlines.values().chain(cache.vouched.values()).min().copied();
+        add_gossiped_addresses(&mut admitted, &peers.borrow());
         let caught_up = now.next_node_id > log.node_id().0 || !told.is_empty();
         if caught_up && told != admitted {
             gossip.set_members(admitted.clone());
             told = admitted;
         }
+
+        let moved = async {
+            sleep_until(Instant::now() + ADDRESS_CHECK_INTERVAL).await;
+            peers.wait_for(|peers| facts_of_missing_members(peers) != missed).await.map(drop)
+        };
+        let expiry = cache.next_expiry();
         tokio::select! {
             changed = state.changed() => if changed.is_err() { return },
             changed = voters.changed() => if changed.is_err() { return },
             changed = moved => if changed.is_err() { return },
             attempt = unauthorized.recv() => match attempt {
                 // Before its own admission, this node knows no member that could vouch.
-                Ok(peer) if caught_up && log.admits(&ids::peer_key(peer)).await => {
-                    cache.vouched.insert(peer, Instant::now() + VOUCH_TTL);
-                }
+                Ok(peer) if caught_up => cache.admit_if_vouched(&log, peer).await,
                 Ok(_) | Err(RecvError::Lagged(_)) => {}
                 Err(RecvError::Closed) => return,
             },
-            () = sleep_until(ends.unwrap_or_else(Instant::now)), if ends.is_some() => {
-                // Renew peers that are still vouched for, however long this node's log takes to catch up.
-                let now = Instant::now();
-                for (peer, until) in cache.vouched.iter_mut().filter(|(_, until)| **until <= now) {
-                    if log.admits(&ids::peer_key(*peer)).await {
-                        *until = Instant::now() + VOUCH_TTL;
-                    }
-                }
-            }
+            () = sleep_until(expiry.unwrap_or_else(Instant::now)), if expiry.is_some() => cache.renew_vouched(&log).await,
         }
     }
 }
