@@ -46,22 +46,26 @@ impl MeshView {
         if let Some(outcome) = self.plan_locally(&update) {
             return outcome.map(drop);
         }
-        // Wait for the local fork to end. The caller expects to see its update, which a fork would hide.
-        if self.is_forked() {
-            let was_alone = self.fork(|fork| fork.is_alone);
-            tokio::select! {
-                _ = timeout(PROPOSE_DEADLINE, self.until_fork(|fork| fork.state.is_none() || fork.is_alone != was_alone)) => {}
-                _ = self.until_quorum_lost() => {}
-            }
-            if self.is_forked() {
-                return Err(self.no_quorum());
-            }
-        }
+        self.until_unforked().await?;
         tokio::select! {
             biased;
             committed = self.commit(update) => committed,
             () = self.until_fork(|fork| fork.is_alone) => Err(self.no_quorum()),
         }
+    }
+
+    /// Waits for a local fork to end. The caller of an update expects to see it, which a fork would hide.
+    async fn until_unforked(&self) -> Result<(), UpdateError> {
+        if !self.is_forked() {
+            return Ok(());
+        }
+        let was_alone = self.fork(|fork| fork.is_alone);
+        let has_changed = self.until_fork(|fork| fork.state.is_none() || fork.is_alone != was_alone);
+        tokio::select! {
+            _ = timeout(PROPOSE_DEADLINE, has_changed) => {}
+            _ = self.until_quorum_lost() => {}
+        }
+        if self.is_forked() { Err(self.no_quorum()) } else { Ok(()) }
     }
 
     /// Proposes an update to the Raft log, even if the view shows a local fork.
@@ -70,7 +74,10 @@ impl MeshView {
             return Err(ProposalError::NoQuorum { why }.into());
         }
         tokio::select! {
-            outcome = self.log().update(update, PROPOSE_DEADLINE) => outcome.map_err(ProposalError::Failed)?.map_err(UpdateError::Refused),
+            committed = self.log().update(update, PROPOSE_DEADLINE) => {
+                let applied = committed.map_err(ProposalError::Failed)?;
+                applied.map_err(UpdateError::Refused)
+            }
             why = self.until_quorum_lost() => Err(ProposalError::QuorumLost { why }.into()),
         }
     }

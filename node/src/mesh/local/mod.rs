@@ -197,9 +197,15 @@ impl MeshView {
     /// Applies a plan or a report to the fork. `None` if the update is for the log.
     pub(super) fn plan_locally(&self, update: &Update) -> Option<Result<Outcome, UpdateError>> {
         let is_outdated = |fork: &Fork| self.era.is_some_and(|era| era != fork.era);
-        self.fork(|fork| is_outdated(fork) || (fork.is_alone && is_planning(update))).then(|| {
-            self.change_fork(|fork| if is_outdated(fork) { Err(self.no_quorum()) } else { self.apply_to(fork, update) })
-        })
+        let is_for_fork = self.fork(|fork| is_outdated(fork) || (fork.is_alone && is_planning(update)));
+        if !is_for_fork {
+            return None;
+        }
+        Some(
+            self.change_fork(
+                |fork| if is_outdated(fork) { Err(self.no_quorum()) } else { self.apply_to(fork, update) },
+            ),
+        )
     }
 
     fn apply_to(&self, fork: &mut Fork, update: &Update) -> Result<Outcome, UpdateError> {
@@ -279,24 +285,35 @@ impl MeshView {
                     updated = self.update(update.clone()) => updated,
                     () = self.until_fork(|fork| fork.lost_at.is_some()) => continue,
                 };
-                let is_lost = self.quorum_lost().is_some() && self.is_member(&self.mesh());
-                if !(is_lost && matches!(updated, Err(UpdateError::Uncommitted(_)))) {
+                if !self.is_due_to_lost_quorum(&updated) {
                     return updated.map_err(|error| ChangeError::of(error, self));
                 }
             }
-            if let Update::Wish { model, wish: Wish::Load } | Update::Pin { model, .. } = update {
-                tokio::select! {
-                    () = self.until_inventoried(model) => {}
-                    () = self.until_fork(|fork| fork.lost_at.is_none()), if self.is_local() => {}
-                }
-            }
-            if matches!(update, Update::Wish { .. } | Update::Pin { .. }) {
-                self.until_rejoined_or_lost().await;
-            }
+            self.until_ready_to_apply(&update).await;
             let _turn = self.local.turn.lock().await;
             if self.is_local() || self.quorum_lost().is_some() {
                 return self.update_locally(update).await;
             }
+        }
+    }
+
+    /// Whether an update was not committed because this member has lost the quorum.
+    fn is_due_to_lost_quorum(&self, updated: &Result<(), UpdateError>) -> bool {
+        matches!(updated, Err(UpdateError::Uncommitted(_)))
+            && self.quorum_lost().is_some()
+            && self.is_member(&self.mesh())
+    }
+
+    /// Waits until a load, unload or pin can be decided on this node alone. Other updates do not wait.
+    async fn until_ready_to_apply(&self, update: &Update) {
+        if let Update::Wish { model, wish: Wish::Load } | Update::Pin { model, .. } = update {
+            tokio::select! {
+                () = self.until_inventoried(*model) => {}
+                () = self.until_fork(|fork| fork.lost_at.is_none()), if self.is_local() => {}
+            }
+        }
+        if matches!(update, Update::Wish { .. } | Update::Pin { .. }) {
+            self.until_rejoined_or_lost().await;
         }
     }
 

@@ -44,13 +44,30 @@ impl MeshView {
     /// Saves a new model, a new alias, or an attachment in the data folder, until the quorum returns. Any other
     /// update is refused.
     pub(super) async fn register_locally(&self, update: Update) -> Result<(), ChangeError> {
+        let pending = self.record_after(&update)?;
+        let data = self.data_dir()?;
+        let pending = run_blocking(move || pending.write(&data).map(|()| pending)).await?;
+        self.change_fork(|fork| {
+            fork.unregistered.retain(|other| other.id != pending.id);
+            fork.unregistered.push(pending);
+            fork.unregistered.sort_by_key(|model| model.imported_ms);
+            // This succeeds only on a node that plans alone. Otherwise the state is rebuilt below.
+            let _ = self.apply_to(fork, &update);
+            self.show_unregistered(fork);
+        });
+        self.review(|_| false).await;
+        Ok(())
+    }
+
+    /// The record that keeps `update` until the quorum returns.
+    fn record_after(&self, update: &Update) -> Result<Unregistered, ChangeError> {
         let whole = self.unscoped();
         let shown = whole.mesh();
         let agreed = whole.agreed();
         let mut next = (*shown).clone();
-        apply(&mut next, self.node(), &update).map_err(ChangeError::Refused)?;
+        apply(&mut next, self.node(), update).map_err(ChangeError::Refused)?;
         let stored = |id: ModelId| self.fork(|fork| fork.unregistered(id).cloned());
-        let pending = match &update {
+        Ok(match update {
             Update::RegisterModel { details, .. }
                 if details.provenance.as_ref().is_some_and(|it| it.replaces.or(it.takes_name_of).is_some()) =>
             {
@@ -77,19 +94,7 @@ impl MeshView {
                 pending
             }
             _ => return Err(ChangeError::no_quorum(self)),
-        };
-        let data = self.data_dir()?;
-        let pending = run_blocking(move || pending.write(&data).map(|()| pending)).await?;
-        self.change_fork(|fork| {
-            fork.unregistered.retain(|other| other.id != pending.id);
-            fork.unregistered.push(pending);
-            fork.unregistered.sort_by_key(|model| model.imported_ms);
-            // This succeeds only on a node that plans alone. Otherwise the state is rebuilt below.
-            let _ = self.apply_to(fork, &update);
-            self.show_unregistered(fork);
-        });
-        self.review(|_| false).await;
-        Ok(())
+        })
     }
 
     pub(super) async fn forget_pending(&self, id: ModelId) -> Result<(), ChangeError> {
