@@ -285,13 +285,7 @@ impl CloudModels {
         let end = start + entry.chunk_bytes(chunk).ok_or(OriginError::NoSuchChunk)? as u64;
         let cloud = Self { client: model.client.clone(), node: self.node.clone() };
         let cloud = if model.is_rung { cloud.for_rung(&model.location) } else { cloud };
-        let mut checkpoint = match model.is_rung {
-            true => cloud.open_rung(&model.location).await?,
-            false => cloud.open_any(&model.location, HeaderRead::Ahead).await?,
-        };
-        if matches!(origin, Origin::Part(PartKind::Trunk { name }) if name == EncoderEntry::PART) {
-            checkpoint = checkpoint.encoder_source().await?.unwrap_or(checkpoint);
-        }
+        let checkpoint = cloud.open_origin(model, origin).await?;
         let read = match origin {
             Origin::File(name) => checkpoint.read_file(name, start..end).await,
             Origin::Part(kind) => {
@@ -303,6 +297,17 @@ impl CloudModels {
             cloud.forget(&model.location);
             if model.is_rung { cloud.explain(&model.location, &error) } else { CloudError::Cloud(error).into() }
         })
+    }
+
+    /// Opens the files that hold `origin`. An encoder may be in an `mmproj` file beside the model.
+    async fn open_origin(&self, model: &CloudModel, origin: &Origin) -> Result<Arc<CloudCheckpoint>, OriginError> {
+        let checkpoint = match model.is_rung {
+            true => self.open_rung(&model.location).await?,
+            false => self.open_any(&model.location, HeaderRead::Ahead).await?,
+        };
+        let is_encoder = matches!(origin, Origin::Part(PartKind::Trunk { name }) if name == EncoderEntry::PART);
+        let encoder_source = if is_encoder { checkpoint.encoder_source().await? } else { None };
+        Ok(encoder_source.unwrap_or(checkpoint))
     }
 }
 

@@ -122,28 +122,33 @@ pub(crate) enum FillError {
     Write { part: PartKind, source: io::Error },
 }
 
-impl CloudCheckpoint {
-    /// Prepares a request for a range of the weight file with this index.
-    pub(crate) fn request(&self, file: usize, range: Range<u64>) -> Response {
-        Response { at: range.start, reader: self.stream(file, range), received: Bytes::new() }
+/// The drafts of a download, which take pieces in any order.
+struct Filling {
+    drafts: Vec<Draft>,
+    /// The length of each draft.
+    written: Vec<u64>,
+    /// The pieces that are not written yet, by part and blob offset.
+    waiting: HashMap<(usize, u64), Vec<u8>>,
+    /// The buffer of the piece that was written last, for reuse.
+    spare: Vec<u8>,
+}
+
+impl Filling {
+    fn new(drafts: Vec<Draft>) -> Self {
+        let written = Vec::from_iter(drafts.iter().map(Draft::bytes));
+        Self { drafts, written, waiting: HashMap::new(), spare: Vec::new() }
     }
 
-    /// Completes the exact blob of each part in its draft, with one request open at a time.
-    pub(crate) async fn fill(
-        &self,
-        parts: &[&Part],
-        mut drafts: Vec<Draft>,
-        came: Came<'_>,
-    ) -> Result<Vec<Draft>, FillError> {
-        let mut written = Vec::from_iter(drafts.iter().map(Draft::bytes));
+    /// Queues the missing headers of `parts`, and returns the missing ranges in download order. `came` gets the bytes
+    /// that need no download.
+    fn plan(&mut self, parts: &[&Part], came: Came<'_>) -> Vec<Placed> {
         let mut ranges = Vec::new();
-        let mut due = written.clone();
-        let mut waiting = HashMap::new();
-        for (part, mut at) in written.iter().copied().enumerate() {
+        let mut due = self.written.clone();
+        for (part, mut at) in self.written.iter().copied().enumerate() {
             for piece in pieces(parts[part], at..u64::MAX) {
                 match piece {
                     Piece::Header(header) => {
-                        waiting.insert((part, at), header.to_vec());
+                        self.waiting.insert((part, at), header.to_vec());
                         at += header.len() as u64;
                         due[part] = at;
                     }
@@ -155,29 +160,52 @@ impl CloudCheckpoint {
             }
         }
         came(due.iter().sum());
-        let ranges = order(ranges, due);
+        order(ranges, due)
+    }
+
+    /// Adds the piece at offset `at` of a part's blob, and writes every piece that now continues the draft.
+    async fn add(&mut self, part: usize, at: u64, piece: Vec<u8>) -> io::Result<()> {
+        self.waiting.insert((part, at), piece);
+        while let Some(next) = self.waiting.remove(&(part, self.written[part])) {
+            self.written[part] += next.len() as u64;
+            let _writer = WRITERS.acquire().await;
+            let mut drafts = std::mem::take(&mut self.drafts);
+            let appended = run_blocking(move || drafts[part].write_all(&next).map(|()| (drafts, next))).await;
+            (self.drafts, self.spare) = appended?;
+        }
+        Ok(())
+    }
+}
+
+impl CloudCheckpoint {
+    /// Prepares a request for a range of the weight file with this index.
+    pub(crate) fn request(&self, file: usize, range: Range<u64>) -> Response {
+        Response { at: range.start, reader: self.stream(file, range), received: Bytes::new() }
+    }
+
+    /// Completes the exact blob of each part in its draft, with one request open at a time.
+    pub(crate) async fn fill(
+        &self,
+        parts: &[&Part],
+        drafts: Vec<Draft>,
+        came: Came<'_>,
+    ) -> Result<Vec<Draft>, FillError> {
+        let mut filling = Filling::new(drafts);
+        let ranges = filling.plan(parts, came);
         let runs = Vec::from_iter(ranges.chunk_by(Placed::is_followed_by));
-        let mut spare = Vec::new();
         for run in runs {
             let mut response = self.request(run[0].file, run[0].bytes.start..run[run.len() - 1].bytes.end);
             for &Placed { ref bytes, part, at, .. } in run {
                 for start in bytes.clone().step_by(WRITE_BYTES as usize) {
-                    let taken = response
-                        .take(start..bytes.end.min(start + WRITE_BYTES), std::mem::take(&mut spare), came)
-                        .await;
-                    waiting.insert((part, at + start - bytes.start), taken.map_err(Box::new)?);
-                    while let Some(next) = waiting.remove(&(part, written[part])) {
-                        written[part] += next.len() as u64;
-                        let _writer = WRITERS.acquire().await;
-                        let appended =
-                            run_blocking(move || drafts[part].write_all(&next).map(|()| (drafts, next))).await;
-                        (drafts, spare) =
-                            appended.map_err(|source| FillError::Write { part: parts[part].kind.clone(), source })?;
-                    }
+                    let end = bytes.end.min(start + WRITE_BYTES);
+                    let buffer = std::mem::take(&mut filling.spare);
+                    let piece = response.take(start..end, buffer, came).await.map_err(Box::new)?;
+                    let added = filling.add(part, at + start - bytes.start, piece).await;
+                    added.map_err(|source| FillError::Write { part: parts[part].kind.clone(), source })?;
                 }
             }
         }
-        Ok(drafts)
+        Ok(filling.drafts)
     }
 
     /// Downloads `parts`, given in the manifest's order with their pending entries. Each is then [noted](Blobs::noted)
@@ -206,19 +234,21 @@ impl CloudCheckpoint {
         let drafts =
             run_blocking(move || keys.iter().map(|key| store.draft_of(key)).collect::<Result<Vec<_>, _>>()).await?;
         let drafts = self.fill(&parts, drafts, &|_| ()).await?;
-        run_blocking(move || {
-            let mut made = Vec::new();
-            for ((kind, key), entry) in names.into_iter().zip(keep_drafts(&blobs, drafts)?) {
-                let source = ExactBlob::open(&blobs, &entry)?;
-                let segments = blobs.segments(&entry)?;
-                check_part(&source.part(kind)?, &source)?;
-                made.push(NewPart { key, exact: (entry, segments), slices: NewSlices::None });
-            }
-            keep_written(&blobs, made)?;
-            Ok(())
-        })
-        .await
+        run_blocking(move || keep_checked(&blobs, names, drafts)).await
     }
+}
+
+/// Checks the weights in complete `drafts`, and notes each under the key in `names`. Blocks.
+fn keep_checked(blobs: &Blobs, names: Vec<(PartKind, PartKey)>, drafts: Vec<Draft>) -> Result<(), Error> {
+    let mut made = Vec::new();
+    for ((kind, key), entry) in names.into_iter().zip(keep_drafts(blobs, drafts)?) {
+        let source = ExactBlob::open(blobs, &entry)?;
+        let segments = blobs.segments(&entry)?;
+        check_part(&source.part(kind)?, &source)?;
+        made.push(NewPart { key, exact: (entry, segments), slices: NewSlices::None });
+    }
+    keep_written(blobs, made)?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use coel_gossip::PeerId;
 use coel_store::internal::MeshState;
-use coel_store::{BlobId, Blobs, ModelId, NodeId, Precision, Update};
+use coel_store::{BlobId, Blobs, Manifest, ModelId, NodeId, Precision, Update};
 use coel_transfer::fetch::Fetcher;
 use coel_transfer::internal::checked_by;
 use futures::future::join_all;
@@ -54,6 +54,32 @@ struct Occupied {
     last_bytes: u64,
     /// The remaining files, in eviction order.
     spare: Vec<Judged>,
+}
+
+/// The models whose usage is measured, with their files.
+struct Occupants {
+    chat_models: Vec<Arc<ModelMeta>>,
+    encoders: Vec<Manifest>,
+    /// The files that no other model uses.
+    files: Vec<WeightFile>,
+    /// The [relevant blobs](blobs_to_locate) that each peer has.
+    held: BTreeMap<NodeId, BTreeSet<BlobId>>,
+}
+
+/// The blobs that would make one of `files` spare if a peer had them: the file itself, and the blob it derives from.
+fn blobs_to_locate(
+    chat_models: &[Arc<ModelMeta>],
+    encoders: &[Manifest],
+    files: &BTreeMap<BlobId, u64>,
+) -> Vec<BlobId> {
+    let mut ids = BTreeSet::new();
+    for manifest in chat_models.iter().map(|meta| &*meta.manifest).chain(encoders) {
+        for part in ModelPart::all(manifest).split_off(manifest.files.len()) {
+            let here = part.blobs.iter().filter(|(_, blob)| files.contains_key(&blob.id));
+            ids.extend(here.flat_map(|(slice, blob)| [blob.id, part.origin(*slice).1.id]));
+        }
+    }
+    Vec::from_iter(ids)
 }
 
 /// The space that another model can gain by evicting the blobs in `spare`.
@@ -322,61 +348,57 @@ impl Disk {
     /// The usage of the `chosen` models, excluding blobs that they share with other models.
     async fn occupied(&self, chosen: impl Fn(ModelId) -> bool + Copy + Send + Sync + 'static) -> Occupied {
         let disk = self.clone();
-        let (files, is_known) = run_blocking(move || {
-            let theirs = disk.used_by(|_, model| chosen(model));
-            let shared = disk.used_by(|_, model| !chosen(model));
-            let files = disk.blobs.files().unwrap_or_default().into_iter();
-            let files: BTreeMap<_, _> = files.filter(|(id, _)| theirs.has(id) && !shared.has(id)).collect();
-            (files, theirs.unknown.is_none())
-        })
-        .await;
+        let (files, is_known) = run_blocking(move || disk.exclusive_files(chosen)).await;
         let log = self.log();
         let all_bytes = files.values().sum::<u64>();
-        let models: Vec<_> = log.chat_models().filter(|model| chosen(*model)).collect();
+        let chat_models: Option<Vec<_>> =
+            log.chat_models().filter(|model| chosen(*model)).map(|model| self.registry.get(model)).collect();
         let encoders = Vec::from_iter(log.encoders().filter(|(model, _)| chosen(*model)).map(|(_, it)| it.manifest()));
         // Keep all files if a manifest is not known here yet, because that model may need any of them.
-        let Some(metas) =
-            models.into_iter().map(|model| self.registry.get(model)).collect::<Option<Vec<_>>>().filter(|_| is_known)
-        else {
+        let Some(chat_models) = chat_models.filter(|_| is_known) else {
             return Occupied { kept_bytes: all_bytes, last_bytes: all_bytes, spare: Vec::new() };
         };
-        let mut asked = BTreeSet::new();
-        let manifests = Vec::from_iter(metas.iter().map(|meta| &*meta.manifest).chain(&encoders));
-        for part in manifests.into_iter().flat_map(|manifest| ModelPart::all(manifest).split_off(manifest.files.len()))
-        {
-            let here = part.blobs.iter().filter(|(_, blob)| files.contains_key(&blob.id));
-            asked.extend(here.flat_map(|(slice, blob)| [blob.id, part.origin(*slice).1.id]));
-        }
-        let asked = Vec::from_iter(asked);
+
+        let asked = blobs_to_locate(&chat_models, &encoders, &files);
         let held = if asked.is_empty() { BTreeMap::new() } else { self.held_by_peers(&asked).await };
+
         let disk = self.clone();
         run_blocking(move || {
             let log = disk.log();
             let files = Vec::from_iter(files.into_iter().map(|(id, bytes)| WeightFile { id, bytes, is_whole: true }));
-            let spare = |keeps_assigned: bool| {
-                let mut tenants: Vec<_> = metas.iter().map(|meta| disk.tenant(&log, meta, keeps_assigned)).collect();
-                // An encoder is served from memory, so only a store-only node has to keep its weights.
-                for manifest in encoders.iter().filter(|_| !disk.view.offer().get().store_only) {
-                    tenants.push(Tenant {
-                        manifest,
-                        ladder: None,
-                        needed: DiskShare::files(manifest),
-                        used_at: u64::MAX,
-                    });
-                }
-                // Every file here is in use. Setting `is_importing` keeps the ledger from treating files other than
-                // model parts as leftovers.
-                let mut spare =
-                    Ledger { tenants, claims: held.clone(), is_importing: true, ..Ledger::default() }.evictable(&files);
-                spare.retain(|blob| !disk.blobs.is_pinned(&blob.file.id) && !disk.blobs.is_promised(&blob.file.id));
-                spare
-            };
-            let rest = |spare: &[Judged]| all_bytes - spare_bytes(spare);
-            let once_unloaded = spare(false);
-            let spare = spare(true);
-            Occupied { kept_bytes: rest(&spare), last_bytes: rest(&once_unloaded), spare }
+            let occupants = Occupants { chat_models, encoders, files, held };
+            let once_unloaded = disk.spare_files(&log, &occupants, false);
+            let spare = disk.spare_files(&log, &occupants, true);
+            let kept_bytes = all_bytes - spare_bytes(&spare);
+            let last_bytes = all_bytes - spare_bytes(&once_unloaded);
+            Occupied { kept_bytes, last_bytes, spare }
         })
         .await
+    }
+
+    /// The size of each file that only the `chosen` models use, and whether all of their manifests are known. Blocks.
+    fn exclusive_files(&self, chosen: impl Fn(ModelId) -> bool) -> (BTreeMap<BlobId, u64>, bool) {
+        let theirs = self.used_by(|_, model| chosen(model));
+        let shared = self.used_by(|_, model| !chosen(model));
+        let files = self.blobs.files().unwrap_or_default().into_iter();
+        let files = files.filter(|(id, _)| theirs.has(id) && !shared.has(id)).collect();
+        (files, theirs.unknown.is_none())
+    }
+
+    /// The files that could be evicted, in order. Without `keeps_assigned`, the models are treated as unloaded. Blocks.
+    fn spare_files(&self, log: &MeshState, occupants: &Occupants, keeps_assigned: bool) -> Vec<Judged> {
+        let Occupants { chat_models, encoders, files, held } = occupants;
+        let mut tenants: Vec<_> = chat_models.iter().map(|meta| self.tenant(log, meta, keeps_assigned)).collect();
+        // An encoder is served from memory, so only a store-only node has to keep its weights.
+        for manifest in encoders.iter().filter(|_| !self.view.offer().get().store_only) {
+            tenants.push(Tenant { manifest, ladder: None, needed: DiskShare::files(manifest), used_at: u64::MAX });
+        }
+        // Every file here is in use. Setting `is_importing` keeps the ledger from treating files other than model parts
+        // as leftovers.
+        let ledger = Ledger { tenants, claims: held.clone(), is_importing: true, ..Ledger::default() };
+        let mut spare = ledger.evictable(files);
+        spare.retain(|blob| !self.blobs.is_pinned(&blob.file.id) && !self.blobs.is_promised(&blob.file.id));
+        spare
     }
 
     /// The model's eviction inputs. Without `keeps_assigned`, it is treated as unloaded.

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use coel_model::budget::inventory::range_needs;
 use coel_model::weights::parts::PartKind;
+use coel_placement::internal::expert_position;
 use coel_store::internal::{MeshState, Nesting};
-use coel_store::{ExpertId, ModelId, NodeId, Slice, Slot, Stage};
+use coel_store::{Deployment, ExpertId, ModelId, NodeId, Slice, Slot, Stage};
 use coel_transfer::sources::{BlobSource, Likelihood, Place, Source, reads_cloud};
 
 use crate::base::ids;
@@ -50,26 +51,36 @@ impl MeshView {
         // Use the current state, because `state` may date from the start of a long download.
         let now = self.mesh();
         let deployment = now.deployment(meta.id);
-        let next = deployment.pending.iter().flat_map(|pending| &pending.layout.stages);
-        let mut stages = deployment.stages.iter().chain(next).peekable();
         match part {
-            PartKind::Expert(expert) => {
-                return self.blob_sources(state, meta.id, Some((ids::to_store(*expert), slice)));
-            }
+            PartKind::Expert(expert) => self.blob_sources(state, meta.id, Some((ids::to_store(*expert), slice))),
             // Nodes may load different rungs of a ladder's trunk, so each reads the cloud without waiting for its turn.
             PartKind::Trunk { .. } if meta.sizes.is_ladder() => {
                 let cloud = self.cloud_turn(state, meta.id, Some(slice), TRUNK, BTreeSet::new());
-                return self.blob_peers(state, meta.id, None).into_iter().chain(cloud).collect();
+                self.blob_peers(state, meta.id, None).into_iter().chain(cloud).collect()
             }
-            PartKind::Trunk { .. } if stages.peek().is_none() => return self.blob_sources(state, meta.id, None),
-            PartKind::Trunk { .. } => {}
+            PartKind::Trunk { .. } if planned_stages(deployment).next().is_none() => {
+                self.blob_sources(state, meta.id, None)
+            }
+            PartKind::Trunk { .. } => self.stage_sources(state, deployment, meta, part),
         }
+    }
+
+    /// The sources of a trunk part of a model that is split by layers.
+    fn stage_sources(
+        &self,
+        state: &MeshState,
+        deployment: &Deployment,
+        meta: &ModelMeta,
+        part: &PartKind,
+    ) -> Vec<BlobSource> {
         let loads = |(slot, stage): (&Slot, &Stage)| {
             let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
             range_needs(meta.sizes.spec(), &layers, part).then_some(slot.node)
         };
         let running = deployment.running.iter().map(|(slot, running)| (slot, &running.stage));
         let holders = &running.filter_map(loads).collect() | &serving(state, meta.id, None);
+        let wanting: BTreeSet<_> = planned_stages(deployment).filter_map(loads).collect();
+
         let peers: Vec<_> = holders.iter().filter_map(|node| ids::peer_id(&state.members.get(node)?.peer)).collect();
         let mut sources = self.blob_peers(state, meta.id, None);
         for known in &mut sources {
@@ -77,7 +88,6 @@ impl MeshView {
                 known.likelihood = Likelihood::Serves;
             }
         }
-        let wanting: BTreeSet<_> = stages.filter_map(loads).collect();
         sources.extend(self.cloud_turn(state, meta.id, None, TRUNK, &wanting - &holders));
         sources
     }
@@ -91,42 +101,13 @@ impl MeshView {
         expert: Option<(ExpertId, Slice)>,
     ) -> Vec<BlobSource> {
         let members = self.members(state, model);
-        let wanted = expert.map_or(Slice::Exact, |(_, slice)| slice);
-        let serving = |slice| serving(state, model, expert.map(|(expert, _)| (expert, slice)));
-        let serves = serving(wanted);
-        let derives = serving(Slice::Exact);
-        let index = expert.and_then(|(expert, _)| {
-            let meta = self.registry().get(model)?;
-            coel_placement::internal::expert_position(&meta.sizes, expert)
-        });
-        // Whether the member stores a slice, if its advert says.
-        let listed = |facts: &MemberFacts, slice| {
-            let holds =
-                facts.offer.as_ref().and_then(|offer| offer.holds.as_ref()).filter(|holds| holds.model() == model);
-            holds.zip(index).map(|(holds, index)| holds.has(index, slice))
-        };
-        let stores = |facts: &MemberFacts, slice| listed(facts, slice) == Some(true);
-        // A pull leaves parts on its helpers, which advertise them only later. Wait for them even if they reply late.
-        let is_in_cloud = cloud_location(state, model, Some(wanted)).is_some();
-        let may_have_exact = |facts: &MemberFacts| listed(facts, Slice::Exact).unwrap_or(is_in_cloud);
-        let there = members.iter().filter(|(node, facts)| **node != self.node() && facts.liveness != Liveness::Down);
-        // For a ladder, any member may have just downloaded the range. Ranking every member at least as `Derives` makes
-        // the fetch wait for their replies before it reads the cloud.
-        let is_ladder = nesting(state, model) == Nesting::Separate;
+        let index = expert.and_then(|(expert, _)| expert_position(&self.registry().get(model)?.sizes, expert));
+        let ranking = Ranking::new(state, model, expert, index);
         let labels = state.labels();
+        let there = members.iter().filter(|(node, facts)| **node != self.node() && facts.liveness != Liveness::Down);
         let source = |(node, facts): (&NodeId, &MemberFacts)| {
-            let member = state.members.get(node)?;
-            let likelihood = if serves.contains(node) || stores(facts, wanted) {
-                Likelihood::Serves
-            } else if facts.offer.as_ref().is_some_and(|offer| offer.has_all_of(model)) {
-                Likelihood::Complete
-            } else if is_ladder || derives.contains(node) || may_have_exact(facts) {
-                Likelihood::Derives
-            } else {
-                Likelihood::Unknown
-            };
-            let source = Source::Peer(ids::peer_id(&member.peer)?);
-            Some(BlobSource { source, name: labels.of(*node), likelihood })
+            let source = Source::Peer(ids::peer_id(&state.members.get(node)?.peer)?);
+            Some(BlobSource { source, name: labels.of(*node), likelihood: ranking.likelihood(*node, facts) })
         };
         there.filter_map(source).collect()
     }
@@ -134,29 +115,22 @@ impl MeshView {
     /// The cloud, if it has the blob and it is this node's turn to read it there.
     fn cloud_source(&self, state: &MeshState, model: ModelId, expert: Option<(ExpertId, Slice)>) -> Option<BlobSource> {
         let slice = expert.map(|(_, slice)| slice);
-        let nesting = nesting(state, model);
         cloud_location(state, model, slice)?;
-        let placement = state.placement_of(model);
-        let (what, wanting): (_, BTreeSet<NodeId>) = match expert {
-            Some((expert, slice)) => {
-                let nodes = placement.and_then(|placement| placement.replicas.get(&expert));
-                // A replica that is already at its target precision needs no exact weights.
-                let wanting = nodes.into_iter().flatten().filter(|(_, replica)| !replica.is_settled());
-                let wanting = wanting.filter(|(_, it)| nesting.derives() || nesting.needs(slice, it.precision));
-                (expert.to_string(), wanting.map(|(&node, _)| node).collect())
-            }
-            None => {
-                let measured = self.facts_from(self.mesh(), self.adverts(Some(model))).stage_offers;
-                let may_load = |(node, facts): &(NodeId, MemberFacts)| {
-                    !measured.contains_key(node) || facts.offer.as_ref().is_some_and(|offer| offer.trunk.is_some())
-                };
-                (
-                    TRUNK.to_owned(),
-                    self.members(state, model).into_iter().filter(may_load).map(|(node, _)| node).collect(),
-                )
-            }
+        let what = expert.map_or_else(|| TRUNK.to_owned(), |(expert, _)| expert.to_string());
+        let wanting = match expert {
+            Some((expert, slice)) => wanting_slice(state, model, expert, slice),
+            None => self.wanting_trunk(state, model),
         };
         self.cloud_turn(state, model, slice, &what, &wanting - &serving(state, model, expert))
+    }
+
+    /// The members that may load the model's trunk.
+    fn wanting_trunk(&self, state: &MeshState, model: ModelId) -> BTreeSet<NodeId> {
+        let measured = self.facts_from(self.mesh(), self.adverts(Some(model))).stage_offers;
+        let may_load = |(node, facts): &(NodeId, MemberFacts)| {
+            !measured.contains_key(node) || facts.offer.as_ref().is_some_and(|offer| offer.trunk.is_some())
+        };
+        self.members(state, model).into_iter().filter(may_load).map(|(node, _)| node).collect()
     }
 
     /// The cloud, if it is this node's turn to download `what` on behalf of the nodes `lacking` it.
@@ -178,6 +152,72 @@ impl MeshView {
             likelihood: Likelihood::Cloud,
         })
     }
+}
+
+/// Estimates how likely each member is to have one blob.
+struct Ranking {
+    model: ModelId,
+    slice: Slice,
+    /// The expert's position in the manifest. `None` for any other blob, and while the manifest is unknown.
+    index: Option<usize>,
+    serving_slice: BTreeSet<NodeId>,
+    serving_exact: BTreeSet<NodeId>,
+    is_in_cloud: bool,
+    is_ladder: bool,
+}
+
+impl Ranking {
+    fn new(state: &MeshState, model: ModelId, expert: Option<(ExpertId, Slice)>, index: Option<usize>) -> Self {
+        let slice = expert.map_or(Slice::Exact, |(_, slice)| slice);
+        Self {
+            model,
+            slice,
+            index,
+            serving_slice: serving(state, model, expert),
+            serving_exact: serving(state, model, expert.map(|(expert, _)| (expert, Slice::Exact))),
+            is_in_cloud: cloud_location(state, model, Some(slice)).is_some(),
+            is_ladder: nesting(state, model) == Nesting::Separate,
+        }
+    }
+
+    /// Whether a member stores this slice of the expert, if its advert says.
+    fn stores(&self, facts: &MemberFacts, slice: Slice) -> Option<bool> {
+        let holds = facts.offer.as_ref()?.holds.as_ref().filter(|holds| holds.model() == self.model)?;
+        Some(holds.has(self.index?, slice))
+    }
+
+    fn likelihood(&self, node: NodeId, facts: &MemberFacts) -> Likelihood {
+        // A pull leaves parts on its helpers, which advertise them only later. Wait for them even if they reply late.
+        let may_have_exact = self.stores(facts, Slice::Exact).unwrap_or(self.is_in_cloud);
+        // For a ladder, any member may have just downloaded the range. Ranking every member at least as `Derives` makes
+        // the fetch wait for their replies before it reads the cloud.
+        let may_derive = self.is_ladder || self.serving_exact.contains(&node) || may_have_exact;
+        if self.serving_slice.contains(&node) || self.stores(facts, self.slice) == Some(true) {
+            Likelihood::Serves
+        } else if facts.offer.as_ref().is_some_and(|offer| offer.has_all_of(self.model)) {
+            Likelihood::Complete
+        } else if may_derive {
+            Likelihood::Derives
+        } else {
+            Likelihood::Unknown
+        }
+    }
+}
+
+/// The deployed stages, followed by those of a pending layout.
+fn planned_stages(deployment: &Deployment) -> impl Iterator<Item = (&Slot, &Stage)> {
+    let next = deployment.pending.iter().flat_map(|pending| &pending.layout.stages);
+    deployment.stages.iter().chain(next)
+}
+
+/// The nodes whose replicas of `expert` still need this slice.
+fn wanting_slice(state: &MeshState, model: ModelId, expert: ExpertId, slice: Slice) -> BTreeSet<NodeId> {
+    let nesting = nesting(state, model);
+    let nodes = state.placement_of(model).and_then(|placement| placement.replicas.get(&expert));
+    // A replica that is already at its target precision needs no exact weights.
+    let wanting = nodes.into_iter().flatten().filter(|(_, replica)| !replica.is_settled());
+    let wanting = wanting.filter(|(_, it)| nesting.derives() || nesting.needs(slice, it.precision));
+    wanting.map(|(&node, _)| node).collect()
 }
 
 fn nesting(state: &MeshState, model: ModelId) -> Nesting {

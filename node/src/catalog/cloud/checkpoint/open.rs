@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coel_base::system::run_blocking;
 use coel_cloud::internal::choose_projector;
-use coel_cloud::{File, Repository};
+use coel_cloud::{File, Location, Repository};
 use coel_model::weights::checkpoint::{Checkpoint, weight_files};
 use coel_model::weights::error::LoadError;
 use coel_model::weights::internal::read_spec;
@@ -24,6 +25,72 @@ use crate::catalog::encoder_files::{FoundEncoder, KIND_FILES, is_embedder, proje
 pub(super) const CONFIG: &str = "config.json";
 /// Size limit of a metadata file. The largest tokenizers have about 40 MB.
 const FILE_BYTES_MAX: u64 = 256 << 20;
+
+/// The `mmproj` file of a model that is already open.
+struct Projector {
+    file: File,
+    model: Checkpoint,
+}
+
+/// The local folder that gets a repository's metadata files, and a sparse copy of each weight file.
+struct LocalCopy<'a> {
+    repository: &'a Repository,
+    location: &'a Location,
+    folder: &'a Path,
+    /// The length of each listed file, by name.
+    bytes: BTreeMap<&'a str, u64>,
+}
+
+impl LocalCopy<'_> {
+    async fn create_empty(&self) -> Result<(), CloudError> {
+        match tokio::fs::remove_dir_all(self.folder).await {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(self.folder)(error)),
+            _ => tokio::fs::create_dir_all(self.folder).await.map_err(io_error(self.folder)),
+        }
+    }
+
+    /// Copies the `wanted` files of a safetensors checkpoint, and returns the names of its weight files.
+    async fn copy_metadata(&self, wanted: fn(&str) -> bool) -> Result<Vec<String>, CloudError> {
+        let mut names: Vec<&str> = self.bytes.keys().copied().filter(|name| wanted(name)).collect();
+        // Fetch the configuration first, so that an unsupported model is refused before other downloads.
+        names.sort_by_key(|name| (!KIND_FILES.contains(name), *name == CONFIG));
+        for name in names {
+            let content = self.repository.read_whole(name, FILE_BYTES_MAX).await?;
+            let path = self.folder.join(name);
+            tokio::fs::create_dir_all(path.parent().unwrap_or(self.folder)).await.map_err(io_error(&path))?;
+            tokio::fs::write(&path, content).await.map_err(io_error(&path))?;
+            if name == CONFIG {
+                let folder = self.folder.to_owned();
+                let spec = run_blocking(move || (!is_embedder(&folder)).then(|| read_spec(&folder))).await;
+                spec.transpose().map_err(|error| self.malformed(&error))?;
+            }
+        }
+        weight_files(self.folder, |name| self.bytes.contains_key(name)).map_err(|error| self.malformed(&error))
+    }
+
+    /// Writes a sparse copy of a weight file with the `pieces` of its header, and returns their ranges.
+    async fn write_header(
+        &self,
+        name: &str,
+        bytes: u64,
+        pieces: Vec<(u64, Vec<u8>)>,
+    ) -> Result<Vec<Range<u64>>, CloudError> {
+        let ranges: Vec<_> = pieces.iter().map(|(at, piece)| *at..at + piece.len() as u64).collect();
+        let path = self.folder.join(name);
+        let shown = path.clone();
+        run_blocking(move || write_sparse(&path, &pieces, bytes)).await.map_err(io_error(&shown))?;
+        Ok(ranges)
+    }
+
+    fn malformed(&self, error: &LoadError) -> CloudError {
+        let hint =
+            if self.repository.is_offline() { " (HF_HUB_OFFLINE is set, so only cached files count)" } else { "" };
+        CloudError::Checkpoint {
+            location: self.location.to_string(),
+            why: without_local_path(error, self.folder) + hint,
+        }
+    }
+}
 
 impl CloudCheckpoint {
     /// Reads the headers and the `wanted` files of `repository` into `folder`, which is removed when the checkpoint is
@@ -55,9 +122,9 @@ impl CloudCheckpoint {
         folder: &Path,
         wanted: fn(&str) -> bool,
         how: HeaderRead,
-        projector: Option<(File, Checkpoint)>,
+        projector: Option<Projector>,
     ) -> Result<Self, CloudError> {
-        let (projector, model) = projector.unzip();
+        let (projector, model) = projector.map(|it| (it.file, it.model)).unzip();
         let (gguf, listed) = match projector {
             Some(file) => (Some(vec![file.name.clone()]), vec![file]),
             None => (repository.gguf_files().await?, repository.files().await?.to_vec()),
@@ -65,52 +132,33 @@ impl CloudCheckpoint {
         let first = gguf.as_ref().and_then(|files| files.first()).cloned();
         let location =
             first.as_ref().map_or(repository.location().clone(), |name| repository.location().with_gguf(name));
-        let bytes: BTreeMap<&str, u64> = listed.iter().map(|file| (file.name.as_str(), file.bytes)).collect();
-        match tokio::fs::remove_dir_all(folder).await {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(folder)(error)),
-            _ => tokio::fs::create_dir_all(folder).await.map_err(io_error(folder))?,
-        }
-        let hint = if repository.is_offline() { " (HF_HUB_OFFLINE is set, so only cached files count)" } else { "" };
-        let malformed = |error: LoadError| CloudError::Checkpoint {
-            location: location.to_string(),
-            why: without_local_path(&error, folder) + hint,
+
+        let bytes = listed.iter().map(|file| (file.name.as_str(), file.bytes)).collect();
+        let copy = LocalCopy { repository: &repository, location: &location, folder, bytes };
+        copy.create_empty().await?;
+        let weight_files = match gguf {
+            Some(names) => names,
+            None => copy.copy_metadata(wanted).await?,
         };
-        let mut wanted: Vec<&str> = bytes.keys().copied().filter(|name| gguf.is_none() && wanted(name)).collect();
-        // Fetch the configuration first, so that an unsupported model is refused before other downloads.
-        wanted.sort_by_key(|name| (!KIND_FILES.contains(name), *name == CONFIG));
-        for name in wanted {
-            let content = repository.read_whole(name, FILE_BYTES_MAX).await?;
-            let path = folder.join(name);
-            tokio::fs::create_dir_all(path.parent().unwrap_or(folder)).await.map_err(io_error(&path))?;
-            tokio::fs::write(&path, content).await.map_err(io_error(&path))?;
-            if name == CONFIG {
-                let folder = folder.to_owned();
-                let spec = run_blocking(move || (!is_embedder(&folder)).then(|| read_spec(&folder))).await;
-                spec.transpose().map_err(malformed)?;
-            }
-        }
-        let weight_files = gguf.map_or_else(|| weight_files(folder, |name| bytes.contains_key(name)), Ok);
-        let weight_files = weight_files.map_err(malformed)?;
         let mut header_ranges = Vec::new();
         for name in &weight_files {
             // A missing shard is reported below.
-            if let Some(&bytes) = bytes.get(name.as_str()) {
-                let pieces = match first {
-                    Some(_) => read_gguf_header(&repository, name, bytes, how, model.is_none()).await?,
-                    None => vec![(0, read_header(&repository, name, bytes).await?)],
-                };
-                header_ranges.push(pieces.iter().map(|(at, piece)| *at..at + piece.len() as u64).collect());
-                let path = folder.join(name);
-                let shown = folder.join(name);
-                run_blocking(move || write_sparse(&path, &pieces, bytes)).await.map_err(io_error(&shown))?;
-            }
+            let Some(&bytes) = copy.bytes.get(name.as_str()) else { continue };
+            let pieces = match first {
+                Some(_) => read_gguf_header(&repository, name, bytes, how, model.is_none()).await?,
+                None => vec![(0, read_header(&repository, name, bytes).await?)],
+            };
+            header_ranges.push(copy.write_header(name, bytes, pieces).await?);
         }
+
         let path = first.as_ref().map_or(folder.to_owned(), |name| folder.join(name));
-        let (checkpoint, encoder) = run_blocking(move || interpret(&path, model)).await.map_err(malformed)?;
+        let interpreted = run_blocking(move || interpret(&path, model)).await;
+        let (checkpoint, encoder) = interpreted.map_err(|error| copy.malformed(&error))?;
         let parts =
             checkpoint.as_ref().map_or_else(|| encoder.iter().flatten().map(|it| it.part.clone()).collect(), parts);
         let mut exact_only = checkpoint.as_ref().map(|it| ExactOnly::of(it.spec(), &parts)).unwrap_or_default();
         exact_only.trunk |= checkpoint.is_none();
+
         let state = |name: &String| repository.state(name).unwrap_or_else(|| rand::random::<u128>().to_string());
         let states = weight_files.iter().map(state).collect();
         let mut cached = Vec::new();
@@ -158,7 +206,7 @@ impl CloudCheckpoint {
         };
         let Some(file) = file else { return Ok(None) };
         let folder = TemporaryFolder(self.folder.with_extension("mmproj"));
-        let projector = (file, self.headers().clone());
+        let projector = Projector { file, model: self.headers().clone() };
         let opened =
             Self::open_files(self.repository.clone(), &folder.0, |_| false, HeaderRead::Ahead, Some(projector)).await?;
         Ok(Some(Arc::new(Self { _folder: Some(folder), ..opened })))
