@@ -1,8 +1,8 @@
 //! Calls a member that may still be starting.
 //!
 //! Gossip reports a starting member as up while that member checks its identity, and has [registered](super::server) no
-//! protocol yet. All members that run one release serve the same protocols, so a call for a missing protocol is repeated
-//! for [`STARTUP_TIMEOUT`]. Any other error is returned at once.
+//! protocol yet. All members that run one release serve the same protocols, so a call for a missing protocol is
+//! repeated for [`STARTUP_TIMEOUT`]. Any other error is returned at once.
 
 use std::time::Duration;
 
