@@ -54,7 +54,7 @@ impl Stock {
     /// # Errors
     /// A message if the mesh has no model, or this node cannot obtain its metadata.
     pub async fn of(node: &CommandHandles) -> Result<Self, String> {
-        stock::Stock::of(node).await.map(Self::view)
+        stock::Stock::of(node).await.map(Self::view).map_err(|error| error.to_string())
     }
 
     /// Opens the default model's weights in the data folder of a stopped node. The caller must hold the folder's lock.
@@ -63,7 +63,7 @@ impl Stock {
     /// # Errors
     /// A message if the folder has no weights or cannot be read.
     pub async fn open(data: &Path) -> Result<Self, String> {
-        let stocks = Stocks::open(data, Wanted::Default).await?;
+        let stocks = Stocks::open(data, Wanted::Default).await.map_err(|error| error.to_string())?;
         Ok(Self::view(stocks.ok_or_else(|| format!("{}: {NO_MODEL}", data.display()))?.any().clone()))
     }
 
@@ -132,7 +132,7 @@ impl Stock {
 /// # Errors
 /// A message with the reason why the task did not start, and the remedy.
 pub async fn run(stock: &Stock, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
-    run_one(&stock.convert(), task, talk).await
+    run_one(&stock.convert(), task, talk).await.map_err(|error| error.to_string())
 }
 
 /// Makes the member named `to` fetch the parts from this node.
@@ -146,5 +146,5 @@ pub async fn push(
     precision: Option<Precision>,
     talk: &Talk,
 ) -> Result<Report, String> {
-    pushing::push_to(&stock.convert(), to, which, precision, talk).await
+    pushing::push_to(&stock.convert(), to, which, precision, talk).await.map_err(|error| error.to_string())
 }

@@ -117,7 +117,7 @@ pub fn check_hello(hello: &Message, mesh: MeshId, state: &State) -> Result<(), S
 /// # Errors
 /// A message if no member or several members match.
 pub fn member_named(state: &State, name: &str) -> Result<NodeId, String> {
-    find_member(&convert(state), name)
+    find_member(&convert(state), name).map_err(|error| error.to_string())
 }
 
 /// The experts of `model` assigned to `node`; `None` until the model has a placement.

@@ -73,7 +73,7 @@ pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: 
             is_unknown |= membership == Some(Membership::Unknown);
             let Some(Membership::Excluded(why)) = membership else { continue };
             if why == Exclusion::Removed && !lifecycle.is_leaving() && is_removed(&view).await {
-                lifecycle.fail(REMOVED.into());
+                lifecycle.fail_as_removed(REMOVED.into());
                 return std::future::pending().await;
             }
             found = Some((node, format!("{} refuses to admit this node: {why}", state.labels().of(node))));

@@ -232,7 +232,7 @@ pub async fn stop_if_removed(log: Log, peer: Peer, lifecycle: Lifecycle) {
     if is_removed && !lifecycle.is_leaving() {
         warn!("this node is no longer a member of the mesh, and stops as soon as the others have a quorum without it");
         log.vote_passed_on().await;
-        lifecycle.fail(REMOVED.into());
+        lifecycle.fail_as_removed(REMOVED.into());
     }
     std::future::pending().await
 }
