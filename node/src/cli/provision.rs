@@ -17,7 +17,7 @@ use super::{Failure, client, interruptible, models, until_interrupted};
 use crate::catalog::work::LOADING;
 use crate::control::models::{ModelRequest, await_model};
 use crate::control::{ControlError, Request, Scope};
-use crate::import::ImportError;
+use crate::import::ImportFailure;
 use crate::import::ollama::OllamaModel;
 use crate::mesh::view::progress::{WorkKind, WorkStatus};
 use crate::monitor::status::{FullStatus, ModelState, ModelSummary};
@@ -217,7 +217,7 @@ async fn pull(data: &Path, location: &Location, gives_up: bool) -> Result<ModelI
     loop {
         let mut progress = Progress::new();
         let show = move |what: &str, done, total| progress.set(what, done, total);
-        let pulling = crate::control::models::ask::<Result<ModelInfo, ImportError>>(data.into(), &request, show);
+        let pulling = crate::control::models::ask::<Result<ModelInfo, ImportFailure>>(data.into(), &request, show);
         match until_interrupted(async { Ok(pulling.await?) }).await? {
             Ok(model) => {
                 super::template::check(Scope::new(data, &model.id)).await;

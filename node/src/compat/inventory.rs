@@ -81,6 +81,6 @@ impl Selection {
         assigned: &Assigned,
         precision: Option<Precision>,
     ) -> Result<Vec<(ModelPart<'a>, Precision)>, String> {
-        self.choose_for(manifest, &DiskShare::whole(manifest, assigned), precision)
+        self.choose_for(manifest, &DiskShare::whole(manifest, assigned), precision).map_err(|error| error.to_string())
     }
 }

@@ -79,7 +79,7 @@ impl Handshake {
     /// # Errors
     /// The reason for refusal, to send to the joiner.
     pub fn admit(&self, answer: Message, state: &State, now_ms: u64) -> Result<Command, String> {
-        self.admission(answer, &convert(state), now_ms)
+        self.admission(answer, &convert(state), now_ms).map_err(|error| error.to_string())
     }
 }
 
@@ -109,7 +109,7 @@ impl StatusView {
 /// # Errors
 /// The reason for refusal, to send to the peer.
 pub fn check_hello(hello: &Message, mesh: MeshId, state: &State) -> Result<(), String> {
-    accept_hello(hello, mesh, &convert(state))
+    accept_hello(hello, mesh, &convert(state)).map_err(|error| error.to_string())
 }
 
 /// The member with this id or name.

@@ -211,7 +211,7 @@ pub(crate) async fn converse_with(
         Request::Pull { location, name } => {
             let options = AddOptions { until, may_page: conversation.may_page };
             run_with_progress(&mut conversation, node.importer.cloud.waits(), |note| {
-                pull_until(&node.importer, &location, name, options, note).map_err(anyhow::Error::from)
+                pull_until(&node.importer, &location, name, options, note).map_err(anyhow::Error::msg)
             })
             .await
         }

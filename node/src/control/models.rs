@@ -23,7 +23,7 @@ use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
 use crate::import::pull::pull_until;
 use crate::import::recognition::registered_as;
 use crate::import::restore::brought;
-use crate::import::{Importer, Until};
+use crate::import::{ImportFailure, Importer, Until};
 use crate::mesh::MeshView;
 use crate::mesh::view::progress::WorkStatus;
 use crate::monitor::q8_gain::Q8Gain;
@@ -144,10 +144,12 @@ pub(super) async fn handle(
         anyhow::Ok((id, deployment))
     };
     Ok(match request {
-        ModelRequest::Identify { dir } => json!(registered_as(importer, &dir).await?),
+        ModelRequest::Identify { dir } => json!(registered_as(importer, &dir).await.map_err(anyhow::Error::msg)?),
         ModelRequest::Pull { location } => {
             run_with_progress(conversation, importer.cloud.waits(), |note| {
-                pull_until(importer, &location, None, Until::Servable.into(), note).map(Ok).boxed()
+                pull_until(importer, &location, None, Until::Servable.into(), note)
+                    .map(|pulled| Ok(pulled.map_err(ImportFailure::from)))
+                    .boxed()
             })
             .await?
         }

@@ -182,7 +182,9 @@ impl ModelTraining<'_> {
     /// whenever the reason changes.
     async fn send_plan(&self, link: &mut Link, job: Job) -> Result<(), Fault> {
         if job.precision.is_some_and(|precision| precision != Precision::Exact) {
-            let sliced = async { self.node.view.until_sliced(self.model).await.map_err(Fault::Failed) };
+            let sliced = async {
+                self.node.view.until_sliced(self.model).await.map_err(|error| Fault::Failed(error.to_string()))
+            };
             link.during(sliced, || Packet::Alive).await?;
         }
         let start = Instant::now();

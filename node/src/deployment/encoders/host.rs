@@ -185,7 +185,7 @@ impl Encoders {
         }
         self.check_room(model, bytes, displaces)?;
         if self.loaded(&encoder, 0).is_none() {
-            node.store.fetch(model, &encoder.entry).await.map_err(Fault::Unavailable)?;
+            node.store.fetch(model, &encoder.entry).await.map_err(|error| Fault::Unavailable(error.to_string()))?;
         }
         // An encoder whose memory is free passes one that waits for a chat model, if both fit.
         let now = node.loans.accounts();
@@ -220,7 +220,7 @@ impl Encoders {
         if let Some(hosted) = present {
             return Ok(hosted);
         }
-        let tensors = node.store.tensors(model, &encoder.entry).await;
+        let tensors = node.store.tensors(model, &encoder.entry).await.map_err(|error| error.to_string());
         let label = encoder.label();
         let weights = run_blocking(move || encoder.load(&tensors?)).await.map_err(Fault::Unavailable)?;
         let hosted =

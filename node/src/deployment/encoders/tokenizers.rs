@@ -86,7 +86,7 @@ impl Encoders {
             };
             let charge = node.tokenizers.reserve(&node.loans, bytes, evict).await;
             let built = node.store.tokenizer(encoder.model, &encoder.entry).await;
-            built.map(|tokenizer| Arc::new(ChargedTokenizer { tokenizer, charge }))
+            built.map(|tokenizer| Arc::new(ChargedTokenizer { tokenizer, charge })).map_err(|error| error.to_string())
         };
         let cell = record.change(|it| it.tokenizer.clone());
         let tokenizer = cell.get_or_try_init(build).await.map_err(ServiceError::NotReady)?.clone();

@@ -150,7 +150,7 @@ impl HostingHandles {
         }
         let location = location.parse::<Location>().map_err(|error| error.to_string())?;
         let cloud = self.cloud.for_rung(&location);
-        let checkpoint = cloud.open_rung(&location).await?;
+        let checkpoint = cloud.open_rung(&location).await.map_err(|error| error.to_string())?;
         let lacking =
             |(_, entry): &(PartKind, BlobEntry)| entry.bytes.saturating_sub(self.blobs.begun_bytes(&entry.id.0));
         let bytes: u64 = group.values().map(lacking).sum();
@@ -163,7 +163,7 @@ impl HostingHandles {
         let downloaded = checkpoint.download(&self.blobs, group.values().cloned().collect()).await;
         let missing = self.take_downloaded(group, batch).await;
         downloaded.inspect_err(|_| cloud.forget(&location)).map_err(|error| match error.downcast_ref() {
-            Some(error) => cloud.explain(&location, error),
+            Some(error) => cloud.explain(&location, error).to_string(),
             None => error.to_string(),
         })?;
         if missing.is_empty() { Ok(()) } else { Err("the download has disappeared from this node's disk".into()) }

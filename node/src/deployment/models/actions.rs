@@ -115,7 +115,7 @@ impl Deployments {
     /// Records a wish, and returns once this node has applied it.
     async fn wish(&self, model: ModelId, wish: Wish) -> Result<(), String> {
         let view = self.view();
-        view.update_or_local(Update::Wish { model, wish }).await?;
+        view.update_or_local(Update::Wish { model, wish }).await.map_err(|error| error.to_string())?;
         match view.is_local() {
             true => Ok(()),
             false => view.update_for_person(Update::Sync).await.map_err(|error| error.describe(view)),
