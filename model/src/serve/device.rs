@@ -19,6 +19,7 @@ pub use super::{
 use super::{error::EngineError, setup::ExecutorKind};
 
 mod choice;
+mod error;
 pub(crate) mod probe;
 pub(crate) mod synthetic;
 mod timing;

@@ -21,11 +21,29 @@ use coel_kernels::{
 use super::{
     device_name::Device,
     setup::ExecutorKind,
-    watchdog::{PROBE_LIMIT, WORK_LIMIT, limit, within},
+    watchdog::{BadLimit, CallError, PROBE_LIMIT, WORK_LIMIT, limit, within},
 };
 
 /// A software renderer can take many minutes for one batch.
 const SOFTWARE_LIMIT: Duration = Duration::from_secs(3600);
+
+/// The reason that a device cannot be queried or opened.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum DriverError {
+    #[error(transparent)]
+    Limit(#[from] BadLimit),
+    #[error(transparent)]
+    Call(#[from] CallError),
+    /// The message of the CUDA or Vulkan backend.
+    #[error("{0}")]
+    Backend(String),
+    #[error("it is not a GPU")]
+    NotAGpu,
+    #[error("the burn executor runs only on CUDA and the CPU, and Vulkan or Metal needs --executor tuned")]
+    BurnOnVulkan,
+    #[error("its first computation gave a wrong result")]
+    WrongResult,
+}
 
 /// A memoization table. Callers block while another computes an entry.
 pub(super) struct Memo<K, V>(Mutex<Vec<(K, V)>>);
@@ -46,14 +64,14 @@ impl<K: PartialEq, V: Clone> Memo<K, V> {
     }
 }
 
-fn ask_driver<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
-    within(limit(PROBE_LIMIT)?, call)
+fn ask_driver<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> Result<T, DriverError> {
+    Ok(within(limit(PROBE_LIMIT)?, call)?)
 }
 
 type Listing = Result<Vec<GpuInfo>, Unavailable>;
 
 fn list(known: &OnceLock<Listing>, gpus: fn() -> Listing) -> Listing {
-    known.get_or_init(|| ask_driver(gpus).unwrap_or_else(|why| Err(Unavailable::new(why, true)))).clone()
+    known.get_or_init(|| ask_driver(gpus).unwrap_or_else(|why| Err(Unavailable::new(why.to_string(), true)))).clone()
 }
 
 pub(super) fn cuda_gpus() -> Listing {
@@ -73,33 +91,32 @@ pub(crate) fn gpus() -> Vec<(Device, GpuInfo)> {
 }
 
 /// Describes a GPU, after checking that it exists and that kernels compile for it.
-pub(crate) fn probe(device: Device) -> Result<GpuInfo, String> {
-    static KNOWN: Memo<Device, Result<GpuInfo, String>> = Memo::new();
+pub(crate) fn probe(device: Device) -> Result<GpuInfo, DriverError> {
+    static KNOWN: Memo<Device, Result<GpuInfo, DriverError>> = Memo::new();
     KNOWN.get(device, || match device {
         Device::Cuda(index) => {
-            let mut gpus = cuda_gpus().map_err(|unavailable| unavailable.reason)?;
-            ask_driver(move || cuda::probe(index))??;
+            let mut gpus = cuda_gpus().map_err(|unavailable| DriverError::Backend(unavailable.reason))?;
+            ask_driver(move || cuda::probe(index))?.map_err(DriverError::Backend)?;
             Ok(gpus.swap_remove(index))
         }
-        Device::Vulkan(number) => ask_driver(move || vulkan::describe(number))?,
-        _ => Err("it is not a GPU".into()),
+        Device::Vulkan(number) => ask_driver(move || vulkan::describe(number))?.map_err(DriverError::Backend),
+        _ => Err(DriverError::NotAGpu),
     })
 }
 
 /// The timeout for one step of work on a GPU. Other devices have none.
-pub(crate) fn work_limit(device: Device) -> Result<Option<Duration>, String> {
+pub(crate) fn work_limit(device: Device) -> Result<Option<Duration>, DriverError> {
     if device.gpu().is_none() {
         return Ok(None);
     }
-    limit(if probe(device)?.kind == GpuKind::Software { SOFTWARE_LIMIT } else { WORK_LIMIT }).map(Some)
+    let default = if probe(device)?.kind == GpuKind::Software { SOFTWARE_LIMIT } else { WORK_LIMIT };
+    Ok(Some(limit(default)?))
 }
 
 /// Rejects combinations of executor and device that no machine supports.
-pub(super) fn supports(executor: ExecutorKind, device: Device) -> Result<(), String> {
+pub(super) fn supports(executor: ExecutorKind, device: Device) -> Result<(), DriverError> {
     match (executor, device) {
-        (ExecutorKind::Burn, Device::Vulkan(_)) => {
-            Err("the burn executor runs only on CUDA and the CPU, and Vulkan or Metal needs --executor tuned".into())
-        }
+        (ExecutorKind::Burn, Device::Vulkan(_)) => Err(DriverError::BurnOnVulkan),
         _ => Ok(()),
     }
 }
@@ -110,6 +127,15 @@ pub(super) fn supports(executor: ExecutorKind, device: Device) -> Result<(), Str
 /// # Errors
 /// A message, if the device cannot be opened.
 pub fn open_with(device: Device, executor: ExecutorKind, threads: usize) -> Result<Box<dyn DynKernels>, String> {
+    open_kernels(device, executor, threads).map_err(|error| error.to_string())
+}
+
+/// [`open_with`], with a typed error.
+pub(crate) fn open_kernels(
+    device: Device,
+    executor: ExecutorKind,
+    threads: usize,
+) -> Result<Box<dyn DynKernels>, DriverError> {
     supports(executor, device)?;
     if let Some(gpu) = device.gpu() {
         probe(device)?;
@@ -122,9 +148,13 @@ pub fn open_with(device: Device, executor: ExecutorKind, threads: usize) -> Resu
         #[cfg(feature = "gpu")]
         (Device::Cuda(index), ExecutorKind::Burn) => cuda::with_kernel_cache(index, || coel_burn::on_cuda(index)),
         #[cfg(feature = "gpu")]
-        (Device::Vulkan(number), _) => on_vulkan(vulkan::open(number)?, TensorCores::Auto),
+        (Device::Vulkan(number), _) => {
+            on_vulkan(vulkan::open(number).map_err(DriverError::Backend)?, TensorCores::Auto)
+        }
         #[cfg(not(feature = "gpu"))]
-        (Device::Cuda(_) | Device::Vulkan(_), _) => return Err(coel_gpu::internal::CPU_ONLY.into()),
+        (Device::Cuda(_) | Device::Vulkan(_), _) => {
+            return Err(DriverError::Backend(coel_gpu::internal::CPU_ONLY.into()));
+        }
         (Device::Emulated { mb_s, mflop_s }, _) => {
             Box::new(EmulatedKernels::new(f64::from(mb_s) * 1e6, f64::from(mflop_s) * 1e6))
         }

@@ -15,7 +15,7 @@ use coel_weights::{config::ModelSpec, internal::is_on_disk, slices::Weight, tens
 use self::verdicts::{Store, Verdict};
 use super::{
     device_name::{Device, DeviceError},
-    drivers::open_with,
+    drivers::open_kernels,
     error::EngineError,
     setup::ExecutorKind,
     watchdog::panic_message,
@@ -190,7 +190,8 @@ impl SelfCheck {
     }
 
     fn judge(&self, kernels: &mut dyn DynKernels, trials: &Trials<'_>) -> Result<Verdict, EngineError> {
-        let mut cpu = open_with(Device::Cpu, self.executor, self.threads).map_err(EngineError::Start)?;
+        let mut cpu = open_kernels(Device::Cpu, self.executor, self.threads)
+            .map_err(|error| EngineError::Start(error.to_string()))?;
         let usual = variant(kernels);
         let text = self.simpler().or_else(|| lacking(kernels, "a test matmul failed")).unwrap_or_default();
         let model = self.model.clone();

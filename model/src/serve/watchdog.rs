@@ -4,11 +4,13 @@
 //! [`within`] a limit. A compute thread reports its steps to a [`Watchdog`].
 
 use std::{
+    any::Any,
     env,
     future::poll_fn,
+    io,
     pin::pin,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering},
         mpsc::{self, RecvTimeoutError},
     },
@@ -17,6 +19,7 @@ use std::{
     time::Duration,
 };
 
+use coel_kernels::fault::DeviceFault;
 use tokio::sync::Notify;
 
 /// The environment variable that overrides every timeout, in seconds.
@@ -26,36 +29,66 @@ pub(crate) const PROBE_LIMIT: Duration = Duration::from_secs(30);
 /// Timeout for one step of work, which may include compiling kernels.
 pub(crate) const WORK_LIMIT: Duration = Duration::from_secs(180);
 
+/// An invalid value of [`VARIABLE`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{VARIABLE}={text} is not a positive number of seconds")]
+pub(crate) struct BadLimit {
+    text: String,
+}
+
+/// The reason that a call on a driver's thread returned no result.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum CallError {
+    #[error(transparent)]
+    Spawn(Arc<io::Error>),
+    #[error("the driver did not respond within {} s ({VARIABLE} sets this limit)", .limit.as_secs_f64())]
+    TimedOut { limit: Duration },
+    #[error(transparent)]
+    Fault(DeviceFault),
+    #[error("{message}")]
+    Panicked { message: String },
+}
+
+impl CallError {
+    pub(crate) fn of_panic(panic: &(dyn Any + Send)) -> Self {
+        match panic.downcast_ref::<DeviceFault>() {
+            Some(fault) => Self::Fault(fault.clone()),
+            None => Self::Panicked { message: panic_message(panic) },
+        }
+    }
+}
+
 /// `default`, unless the user has set another limit.
-pub(crate) fn limit(default: Duration) -> Result<Duration, String> {
+pub(crate) fn limit(default: Duration) -> Result<Duration, BadLimit> {
     env::var_os(VARIABLE).filter(|text| !text.is_empty()).map_or(Ok(default), |text| parse(&text.to_string_lossy()))
 }
 
-fn parse(text: &str) -> Result<Duration, String> {
+fn parse(text: &str) -> Result<Duration, BadLimit> {
     let limit = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    limit
-        .filter(|limit| !limit.is_zero())
-        .ok_or_else(|| format!("{VARIABLE}={text} is not a positive number of seconds"))
+    limit.filter(|limit| !limit.is_zero()).ok_or_else(|| BadLimit { text: text.to_owned() })
 }
 
-/// Gives up on a driver after `limit`, and returns the message that says so.
-pub(crate) fn give_up(limit: Duration) -> String {
+/// Gives up on a driver after `limit`, and returns the error that says so.
+pub(crate) fn give_up(limit: Duration) -> CallError {
     // A driver's exit handlers wait for its locks and threads, so a hung driver would keep the process from exiting.
     coel_os::process::skip_exit_handlers();
-    format!("the driver did not respond within {} s ({VARIABLE} sets this limit)", limit.as_secs_f64())
+    CallError::TimedOut { limit }
 }
 
 /// Runs `call` on its own thread, and waits for it no longer than `limit`. A panic is an error too.
 pub(crate) fn within<T: Send + 'static>(
     limit: Duration,
     call: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, String> {
+) -> Result<T, CallError> {
     let (sender, result) = mpsc::channel();
     let thread = thread::Builder::new().name("coel-probe".into()).spawn(move || _ = sender.send(call()));
-    let thread = thread.map_err(|error| error.to_string())?;
+    let thread = thread.map_err(|error| CallError::Spawn(Arc::new(error)))?;
     in_ticks(limit, |tick| result.recv_timeout(tick)).map_err(|error| match error {
         RecvTimeoutError::Timeout => give_up(limit),
-        RecvTimeoutError::Disconnected => thread.join().err().map(|panic| panic_message(&*panic)).unwrap_or_default(),
+        RecvTimeoutError::Disconnected => {
+            let panic = thread.join().expect_err("only a panic ends the thread without a result");
+            CallError::of_panic(&*panic)
+        }
     })
 }
 
@@ -76,9 +109,9 @@ pub(crate) fn in_ticks<T>(
 }
 
 /// The message of a panic payload.
-pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
+pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    let text = text.or_else(|| panic.downcast_ref().map(coel_kernels::fault::DeviceFault::to_string));
+    let text = text.or_else(|| panic.downcast_ref().map(DeviceFault::to_string));
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "no message".to_owned())
 }
 
@@ -177,10 +210,11 @@ mod tests {
 
     #[test]
     fn a_call_that_hangs_or_panics_is_an_error() {
-        assert_eq!(within(WORK_LIMIT, || 7), Ok(7));
-        assert_eq!(within::<()>(WORK_LIMIT, || panic!("no such symbol")), Err("no such symbol".into()));
+        assert_eq!(within(WORK_LIMIT, || 7).unwrap(), 7);
+        let error = within::<()>(WORK_LIMIT, || panic!("no such symbol")).unwrap_err();
+        assert_eq!(error.to_string(), "no such symbol");
         let (_release, released) = mpsc::channel::<()>();
-        let error = within(SECOND / 100, move || released.recv()).unwrap_err();
+        let error = within(SECOND / 100, move || released.recv()).unwrap_err().to_string();
         assert!(error.starts_with("the driver did not respond within 0.01 s"), "{error}");
     }
 
@@ -188,7 +222,8 @@ mod tests {
     fn a_limit_is_a_positive_number() {
         assert_eq!(parse("2.5"), Ok(5 * SECOND / 2));
         for text in ["0", "-1", "soon", "inf", "NaN"] {
-            assert_eq!(parse(text), Err(format!("COEL_GPU_TIMEOUT={text} is not a positive number of seconds")));
+            let error = parse(text).unwrap_err().to_string();
+            assert_eq!(error, format!("COEL_GPU_TIMEOUT={text} is not a positive number of seconds"));
         }
     }
 

@@ -32,14 +32,14 @@ use super::{
     batches::{Batches, Turn},
     block_on::{block_on, block_until},
     device_name::Device,
-    drivers::{open_with, retire_this_thread, work_limit},
+    drivers::{DriverError, open_kernels, retire_this_thread, work_limit},
     error::EngineError,
     executor::Executor,
     jobs::{JOBS_MAX, Job, JobReply, Reconfiguration},
     pages::pages_for,
     remote_calls::RemoteCalls,
     state::{EngineState, health::FAILURES_MAX},
-    watchdog::{give_up, in_ticks, panic_message},
+    watchdog::{CallError, give_up, in_ticks, panic_message},
     yielding::Yielding,
 };
 use crate::system::guest::lower_priority;
@@ -57,15 +57,15 @@ pub(super) fn start(
 ) -> Result<String, EngineError> {
     let executor = state.setup.executor;
     let threads = state.options.threads;
-    let limit = work_limit(device).map_err(EngineError::Start)?;
-    start_with(device, move || open_with(device, executor, threads), limit, state, queue).map(|(class, _)| class)
+    let limit = work_limit(device).map_err(|error| EngineError::Start(error.to_string()))?;
+    start_with(device, move || open_kernels(device, executor, threads), limit, state, queue).map(|(class, _)| class)
 }
 
 /// Like [`start`], on the kernels that `open` returns, and with a `limit` on the start and on each step. Also returns
 /// the thread.
 pub(super) fn start_with(
     device: Device,
-    open: impl FnOnce() -> Result<Box<dyn DynKernels>, String> + Send + 'static,
+    open: impl FnOnce() -> Result<Box<dyn DynKernels>, DriverError> + Send + 'static,
     limit: Option<Duration>,
     state: Arc<EngineState>,
     queue: mpsc::Receiver<Job>,
@@ -100,7 +100,7 @@ pub(super) fn start_with(
     let limit = limit.unwrap_or(Duration::MAX);
     match in_ticks(limit, |tick| started.recv_timeout(tick)) {
         Ok(class) => Ok((class?, thread)),
-        Err(RecvTimeoutError::Timeout) => Err(EngineError::Start(give_up(limit))),
+        Err(RecvTimeoutError::Timeout) => Err(EngineError::Start(give_up(limit).to_string())),
         Err(RecvTimeoutError::Disconnected) => {
             Err(EngineError::Start(format!("{device} failed its first computation")))
         }
@@ -116,7 +116,7 @@ fn watch(state: Weak<EngineState>, limit: Duration) -> Result<(), EngineError> {
             thread::sleep(tick);
             let Some(state) = state.upgrade() else { return };
             if state.watchdog.tick(tick, limit) {
-                let fault = give_up(limit);
+                let fault = give_up(limit).to_string();
                 tracing::error!("the compute thread is stuck: {fault}");
                 state.health.set_lost();
                 state.set_fault(fault);
@@ -130,7 +130,7 @@ fn watch(state: Weak<EngineState>, limit: Duration) -> Result<(), EngineError> {
 
 /// Returns whether the device still works.
 fn run(
-    open: impl FnOnce() -> Result<Box<dyn DynKernels>, String>,
+    open: impl FnOnce() -> Result<Box<dyn DynKernels>, DriverError>,
     state: Arc<EngineState>,
     mut queue: mpsc::Receiver<Job>,
     ready: sync_mpsc::Sender<Result<String, EngineError>>,
@@ -140,12 +140,12 @@ fn run(
     // A broken driver can make the backend panic. Treat that as a failed start.
     let first = catch_unwind(AssertUnwindSafe(|| {
         let mut kernels = open()?;
-        kernels.works().then_some(kernels).ok_or_else(|| "its first computation gave a wrong result".to_owned())
+        kernels.works().then_some(kernels).ok_or(DriverError::WrongResult)
     }));
-    let kernels = match first.unwrap_or_else(|cause| Err(panic_message(&*cause))) {
+    let kernels = match first.unwrap_or_else(|cause| Err(CallError::of_panic(&*cause).into())) {
         Ok(kernels) => kernels,
         Err(why) => {
-            let _ = ready.send(Err(EngineError::Start(why)));
+            let _ = ready.send(Err(EngineError::Start(why.to_string())));
             return false;
         }
     };

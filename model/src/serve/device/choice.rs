@@ -2,7 +2,7 @@
 
 use coel_gpu::hardware::{GpuKind, Unavailable};
 
-use super::Device;
+use super::{Device, error::ProbeError};
 use crate::serve::{drivers::supports, setup::ExecutorKind};
 
 /// A GPU must beat the CPU by this factor, so that noise in the measurement does not decide.
@@ -31,11 +31,11 @@ pub(super) trait Machine {
     /// The kinds of the Vulkan devices, by number.
     fn vulkan(&self) -> Result<Vec<GpuKind>, Unavailable>;
     /// Probes a GPU, and runs the self-check on it.
-    fn check(&self, device: Device) -> Result<(), String>;
+    fn check(&self, device: Device) -> Result<(), ProbeError>;
     /// Whether the model is known. Until it is, a discrete GPU is taken to be the faster device.
     fn knows_model(&self) -> bool;
     /// Times the model on `device`. Uses a typical model if the real one is not known yet.
-    fn time(&self, device: Device) -> Result<TokenTimes, String>;
+    fn time(&self, device: Device) -> Result<TokenTimes, ProbeError>;
 }
 
 /// The reason for skipping a device, which sets the log level.
@@ -114,7 +114,8 @@ pub(super) fn choose(machine: &impl Machine, executor: ExecutorKind) -> Selectio
     let kinds = machine.vulkan().unwrap_or_else(|Unavailable { reason, has_hardware, .. }| {
         // A server's display adapter has a device file too, so a missing driver is not reported as a fault.
         let cause = if has_hardware { Cause::Unsuitable } else { Cause::Absent };
-        selection.skip(Device::Vulkan(0), cause, supports(executor, Device::Vulkan(0)).err().unwrap_or(reason));
+        let reason = supports(executor, Device::Vulkan(0)).err().map_or(reason, |error| error.to_string());
+        selection.skip(Device::Vulkan(0), cause, reason);
         Vec::new()
     });
     selection.try_each(machine, executor, Device::Vulkan, kinds);
@@ -122,8 +123,8 @@ pub(super) fn choose(machine: &impl Machine, executor: ExecutorKind) -> Selectio
 }
 
 fn judge(machine: &impl Machine, executor: ExecutorKind, device: Device, kind: GpuKind) -> Result<(), (Cause, String)> {
-    let faulty = |reason| (Cause::Faulty, reason);
-    supports(executor, device).map_err(|reason| (Cause::Unsuitable, reason))?;
+    let faulty = |error: ProbeError| (Cause::Faulty, error.to_string());
+    supports(executor, device).map_err(|error| (Cause::Unsuitable, error.to_string()))?;
     machine.check(device).map_err(faulty)?;
     if kind == GpuKind::Discrete && !machine.knows_model() {
         return Ok(());
@@ -154,6 +155,7 @@ mod tests {
     use GpuKind::{Discrete, Integrated, Other, Software};
 
     use super::*;
+    use crate::serve::drivers::DriverError;
 
     #[derive(Default)]
     struct Fake {
@@ -187,18 +189,20 @@ mod tests {
             self.list(&self.vulkan)
         }
 
-        fn check(&self, device: Device) -> Result<(), String> {
-            if self.broken.contains(&device) { Err("differs".into()) } else { Ok(()) }
+        fn check(&self, device: Device) -> Result<(), ProbeError> {
+            if self.broken.contains(&device) { Err(ProbeError::Rejected("differs".into())) } else { Ok(()) }
         }
 
         fn knows_model(&self) -> bool {
             self.knows_model
         }
 
-        fn time(&self, device: Device) -> Result<TokenTimes, String> {
+        fn time(&self, device: Device) -> Result<TokenTimes, ProbeError> {
             self.measured.borrow_mut().push(device);
             let [decode, prefill] = match device {
-                Cuda(number) | Vulkan(number) => *self.speedups.get(number).ok_or("out of memory")?,
+                Cuda(number) | Vulkan(number) => {
+                    *self.speedups.get(number).ok_or_else(|| DriverError::Backend("out of memory".into()))?
+                }
                 _ => [1.0; 2],
             };
             Ok(TokenTimes { decode_s: 0.1 / decode, prefill_s: 0.02 / prefill })

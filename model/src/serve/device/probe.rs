@@ -14,33 +14,30 @@ use coel_kernels::{DynKernels, fault::DeviceFault};
 use super::{
     Device, DeviceError,
     choice::{Cause, Machine, Selection, TokenTimes, choose},
+    error::ProbeError,
     synthetic, timing,
     workload::Workload,
 };
 use crate::serve::{
-    drivers::{Memo, cuda_gpus, open_with, probe, retire_this_thread, supports, vulkan_gpus, work_limit},
+    drivers::{
+        DriverError, Memo, cuda_gpus, open_kernels, probe, retire_this_thread, supports, vulkan_gpus, work_limit,
+    },
     error::EngineError,
     setup::ExecutorKind,
     watchdog::{PROBE_LIMIT, limit, within},
 };
 
 /// Probes a GPU, and runs the self-check on a small model.
-fn examine(device: Device, executor: ExecutorKind) -> Result<(), String> {
-    static KNOWN: Memo<(Device, ExecutorKind), Result<(), String>> = Memo::new();
+fn examine(device: Device, executor: ExecutorKind) -> Result<(), ProbeError> {
+    static KNOWN: Memo<(Device, ExecutorKind), Result<(), ProbeError>> = Memo::new();
     KNOWN.get((device, executor), || {
         supports(executor, device)?;
         probe(device)?;
         let checked = with_kernels(device, executor, 1, move |kernels| {
-            synthetic::BASIC.check(kernels, device, executor).map_err(|error| match error {
-                EngineError::Device(DeviceError::Missing { missing, .. }) => missing,
-                other => format!("the self-check failed: {other}"),
-            })?;
-            kernels.works().then_some(()).ok_or("the self-check failed: a test matmul differs from the CPU".to_owned())
+            synthetic::BASIC.check(kernels, device, executor).map_err(ProbeError::of_self_check)?;
+            kernels.works().then_some(()).ok_or(ProbeError::WrongMatmul)
         });
-        // Device selection adds its own advice.
-        checked.map_err(|why| {
-            format!("the self-check failed: {}", why.trim_end_matches("; --device cpu works without it"))
-        })?
+        checked.map_err(ProbeError::Aborted)?
     })
 }
 
@@ -48,7 +45,7 @@ fn examine(device: Device, executor: ExecutorKind) -> Result<(), String> {
 pub(crate) fn examine_fully(device: Device, executor: ExecutorKind) -> impl Iterator<Item = Result<(), EngineError>> {
     synthetic::cases(executor).into_iter().map(move |case| {
         with_kernels(device, executor, 1, move |kernels| case.check(kernels, device, executor))
-            .unwrap_or_else(|why| Err(EngineError::Start(why)))
+            .unwrap_or_else(|why| Err(EngineError::Start(why.to_string())))
     })
 }
 
@@ -58,11 +55,11 @@ pub(crate) fn with_kernels<T: Send + 'static>(
     executor: ExecutorKind,
     threads: usize,
     measure: impl FnOnce(&mut dyn DynKernels) -> T + Send + 'static,
-) -> Result<T, String> {
+) -> Result<T, DriverError> {
     within(work_limit(device)?.unwrap_or(Duration::MAX), move || {
         // A measurement that runs out of memory must still free its allocations.
         let measured =
-            catch_unwind(AssertUnwindSafe(|| open_with(device, executor, threads).map(|mut it| measure(&mut *it))));
+            catch_unwind(AssertUnwindSafe(|| open_kernels(device, executor, threads).map(|mut it| measure(&mut *it))));
         if measured
             .as_ref()
             .map_or_else(|cause| matches!(cause.downcast_ref(), Some(DeviceFault::Full { .. })), Result::is_ok)
@@ -94,19 +91,19 @@ impl Machine for ThisMachine<'_> {
         Ok(vulkan_gpus()?.iter().map(|gpu| gpu.kind).collect())
     }
 
-    fn check(&self, device: Device) -> Result<(), String> {
+    fn check(&self, device: Device) -> Result<(), ProbeError> {
         let failed = self.2.iter().find(|(failed, _)| *failed == device || is_same_card(*failed, device));
-        failed.map_or_else(|| examine(device, self.0), |(_, why)| Err(why.clone()))
+        failed.map_or_else(|| examine(device, self.0), |(_, why)| Err(ProbeError::FailedBefore(why.clone())))
     }
 
     fn knows_model(&self) -> bool {
         self.1.is_some()
     }
 
-    fn time(&self, device: Device) -> Result<TokenTimes, String> {
+    fn time(&self, device: Device) -> Result<TokenTimes, ProbeError> {
         let workload = self.1.cloned().unwrap_or_else(Workload::typical);
         let times = with_kernels(device, self.0, workload.threads, move |kernels| timing::measure(kernels, &workload));
-        let TokenTimes { decode_s, prefill_s } = times.map_err(|why| format!("measuring {device} failed: {why}"))?;
+        let TokenTimes { decode_s, prefill_s } = times.map_err(|source| ProbeError::Timing { device, source })?;
         tracing::debug!(%device, decode_s, prefill_s, "timed the matmuls of a token");
         let speedup = device.gpu().and_then(|_| std::env::var(TEST_SPEEDUP).ok()?.parse::<f64>().ok()).unwrap_or(1.0);
         Ok(TokenTimes { decode_s: decode_s / speedup, prefill_s: prefill_s / speedup })
@@ -145,11 +142,11 @@ pub fn select_except(
     match device {
         Device::Cpu | Device::Emulated { .. } => Ok(Selection::of(device)),
         Device::Cuda(_) | Device::Vulkan(_) => {
-            examine(device, executor).map(|()| Selection::of(device)).map_err(missing)
+            examine(device, executor).map(|()| Selection::of(device)).map_err(|error| missing(error.to_string()))
         }
         Device::Auto => {
             // An invalid timeout setting is an error, instead of a reason to skip the GPU.
-            limit(PROBE_LIMIT).map_err(missing)?;
+            limit(PROBE_LIMIT).map_err(|error| missing(error.to_string()))?;
             Ok(AUTO.get((executor, workload.cloned(), failed.to_vec()), || logged(choose(&machine, executor))))
         }
     }

@@ -59,7 +59,7 @@ pub(crate) struct Store {
 
 impl Store {
     pub(crate) fn of(device: Device) -> Self {
-        let gpu = probe(device).map(|gpu| (gpu.name, gpu.driver));
+        let gpu = probe(device).map(|gpu| (gpu.name, gpu.driver)).map_err(|error| error.to_string());
         let compiler = matches!(device, Device::Cuda(_)).then(coel_gpu::cuda::compiler);
         // Metal's version is that of the system.
         let driver = (gpu, compiler, machine::system_name(), coel_gpu::internal::planted());

@@ -8,11 +8,10 @@ use super::*;
 use crate::{
     nn::batch::Want,
     serve::{
-        device::open,
         engine::{Engine, EngineOptions, block_on},
         expert_source::{Arrangement, ExpertRequest, ExpertSource},
         jobs::JobQueue,
-        setup::EngineSetup,
+        setup::{EngineSetup, ExecutorKind},
     },
 };
 
@@ -31,7 +30,7 @@ fn fixture() -> (Checkpoint, JobQueue, mpsc::Receiver<Job>) {
 fn a_device_that_never_opens_fails_the_start() {
     let (_, queue, jobs) = fixture();
     let (_release, released) = sync_mpsc::channel::<()>();
-    let open = move || Err(format!("{:?}", released.recv()));
+    let open = move || Err(DriverError::Backend(format!("{:?}", released.recv())));
     let error = start_with(Device::Cpu, open, Some(LIMIT), queue.state.clone(), jobs).unwrap_err();
     assert!(matches!(&error, EngineError::Start(why) if why.starts_with(MESSAGE)), "{error}");
 }
@@ -55,7 +54,8 @@ impl ExpertSource for Trap {
 fn a_layer_that_never_ends_fails_its_request_and_the_engine() {
     let (checkpoint, queue, jobs) = fixture();
     let state = queue.state.clone();
-    let (class, compute_thread) = start_with(Device::Cpu, || open(Device::Cpu, 1), None, state.clone(), jobs).unwrap();
+    let open = || open_kernels(Device::Cpu, ExecutorKind::Tuned, 1);
+    let (class, compute_thread) = start_with(Device::Cpu, open, None, state.clone(), jobs).unwrap();
     let (engine, trap) = (Engine::new(queue, Device::Cpu, &class), Arc::new(Trap(Barrier::new(2))));
     engine.set_source(trap.clone());
     block_on(engine.load_trunk_tensors(checkpoint.trunk())).unwrap();

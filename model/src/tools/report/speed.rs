@@ -10,6 +10,7 @@ use serde::Serialize;
 use crate::{
     serve::{
         device::{Device, probe},
+        drivers::DriverError,
         engine::{Engine, EngineError},
     },
     tools::bench::{Bench, read_gb_s},
@@ -85,19 +86,18 @@ fn rate<E>(least: usize, most: usize, mut round: impl FnMut(usize) -> Result<f64
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("measuring the bandwidth of {device} failed: {why}")]
+#[error("measuring the bandwidth of {device} failed: {source}")]
 pub(super) struct BandwidthError {
     device: Device,
-    why: String,
+    source: DriverError,
 }
 
 /// The memory bandwidth of a selected device, in GB/s.
 pub(super) fn reference_gb_s(device: Device, threads: usize) -> Result<f64, BandwidthError> {
     match device.gpu() {
         // Always measure the copy with the tuned kernels, so that both executors are compared with the same bandwidth.
-        Some(_) => {
-            probe::with_kernels(device, Default::default(), 0, copy_gb_s).map_err(|why| BandwidthError { device, why })
-        }
+        Some(_) => probe::with_kernels(device, Default::default(), 0, copy_gb_s)
+            .map_err(|source| BandwidthError { device, source }),
         None => Ok(read_gb_s(threads, 1 << 30, 5)),
     }
 }
