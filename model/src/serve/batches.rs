@@ -169,7 +169,7 @@ impl Batches {
             return;
         }
         if let Err(why) = check_images(&options.images, &self.state.spec, end, self.state.whole_rows_max()) {
-            let _ = reply.send(Err(EngineError::Call(why)));
+            let _ = reply.send(Err(EngineError::Call(why.to_string())));
             return;
         }
         if past == 0 {

@@ -1,6 +1,6 @@
 //! A session's images: the source of their rows, and their part in the keys of the prefix cache.
 
-use std::{borrow::Cow, fmt, panic::AssertUnwindSafe, sync::Arc};
+use std::{borrow::Cow, fmt, ops::Range, panic::AssertUnwindSafe, sync::Arc};
 
 use coel_kernels::internal::{ImageLayout, ImageSpan, ImageStyle};
 use coel_weights::config::{LayerSpec, Mixer, ModelSpec};
@@ -64,23 +64,41 @@ pub(super) fn key_page(page: &mut [u32], index: usize, images: &ImageLayout) {
     page.iter_mut().zip(hash).for_each(|(word, bytes)| *word = u32::from_le_bytes(bytes) | IMAGE_BIT);
 }
 
+/// The reason that a model cannot compute a request's images.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UnsupportedImages {
+    #[error("this model cannot take {rows} deepstack rows for each token of an image")]
+    Deepstack { rows: usize },
+    #[error("this model's layers cannot attend in both directions within an image")]
+    Bidirectional,
+    #[error("a bidirectional image has {tokens} tokens; the limit is {limit}")]
+    TooLong { tokens: usize, limit: usize },
+    #[error("the tokens end at position {end}, inside the bidirectional image at {positions:?}")]
+    Truncated { end: usize, positions: Range<usize> },
+}
+
 /// Checks that a model can compute `images` up to position `end`, in batches of `rows_max` rows.
-pub(super) fn check_images(images: &ImageLayout, spec: &ModelSpec, end: usize, rows_max: usize) -> Result<(), String> {
+pub(super) fn check_images(
+    images: &ImageLayout,
+    spec: &ModelSpec,
+    end: usize,
+    rows_max: usize,
+) -> Result<(), UnsupportedImages> {
     let ImageStyle { deepstack, bidirectional, .. } = images.style();
     if deepstack > 0 && (deepstack >= spec.layers().len() || spec.streams().is_some()) {
-        return Err(format!("this model cannot take {deepstack} deepstack rows for each token of an image"));
+        return Err(UnsupportedImages::Deepstack { rows: deepstack });
     }
     let is_ordinary = |layer: &LayerSpec| matches!(layer.mixer, Mixer::Attention(_)) && layer.indexer().is_none();
     if bidirectional && !spec.layers().iter().all(is_ordinary) {
-        return Err("this model's layers cannot attend in both directions within an image".into());
+        return Err(UnsupportedImages::Bidirectional);
     }
     let limit = rows_max.min(BIDIRECTIONAL_TOKENS_MAX);
     for positions in images.bidirectional(0..end).iter().map(ImageSpan::positions) {
         if positions.len() > limit {
-            return Err(format!("a bidirectional image has {} tokens; the limit is {limit}", positions.len()));
+            return Err(UnsupportedImages::TooLong { tokens: positions.len(), limit });
         }
         if positions.end > end {
-            return Err(format!("the tokens end at position {end}, inside the bidirectional image at {positions:?}"));
+            return Err(UnsupportedImages::Truncated { end, positions });
         }
     }
     Ok(())

@@ -26,13 +26,27 @@ use crate::{
     },
 };
 
+/// The reason that an image has no usable rows.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum FetchError {
+    /// The source's message, which may come from a peer.
+    #[error("{0}")]
+    Source(String),
+    #[error("the request for an image's rows was dropped")]
+    Dropped,
+    #[error("the vision tower returned {values} values for {count} rows of {width}")]
+    Shape { values: usize, count: usize, width: usize },
+    #[error("the vision tower returned values that are not finite")]
+    NotFinite,
+}
+
 /// The rows of one of a session's next images.
 pub(super) struct Fetch {
     key: [u8; 32],
     /// The number of rows that the image's spans read, and the values in each.
     shape: [usize; 2],
     reply: oneshot::Receiver<Result<ImageRows, String>>,
-    result: Option<Result<ImageRows, String>>,
+    result: Option<Result<ImageRows, FetchError>>,
 }
 
 impl Fetch {
@@ -52,14 +66,12 @@ impl Fetch {
         let reply = ready!(Pin::new(&mut self.reply).poll(context));
         let [count, width] = self.shape;
         self.result = Some(match reply {
-            Err(_) => Err("the request for an image's rows was dropped".into()),
+            Err(_) => Err(FetchError::Dropped),
             Ok(Ok(rows)) if rows.len() / width < count || !rows.len().is_multiple_of(width) => {
-                Err(format!("the vision tower returned {} values for {count} rows of {width}", rows.len()))
+                Err(FetchError::Shape { values: rows.len(), count, width })
             }
-            Ok(Ok(rows)) if !rows.iter().all(|value| value.is_finite()) => {
-                Err("the vision tower returned values that are not finite".into())
-            }
-            Ok(result) => result,
+            Ok(Ok(rows)) if !rows.iter().all(|value| value.is_finite()) => Err(FetchError::NotFinite),
+            Ok(result) => result.map_err(FetchError::Source),
         });
         Poll::Ready(())
     }
@@ -82,7 +94,8 @@ impl Batches {
             Err(why) => {
                 self.fetches.remove(&session);
                 self.admission.cancel(session, id);
-                return self.requests.remove(&id).expect("the request is open").fail(SourceError::Failed(why).into());
+                let error = SourceError::Failed(why.to_string());
+                return self.requests.remove(&id).expect("the request is open").fail(error.into());
             }
         };
         match request.options.images.bidirectional(position..end).first() {
@@ -129,7 +142,7 @@ impl Batches {
     }
 
     /// Fetches the request's next images one after another, and returns the position up to which it can run.
-    fn fetch_image(&mut self, id: RequestId) -> Result<usize, String> {
+    fn fetch_image(&mut self, id: RequestId) -> Result<usize, FetchError> {
         let request = &self.requests[&id];
         let OpenRequest { session, position, end, ref options, .. } = *request;
         let images = &options.images;
