@@ -24,6 +24,7 @@ pub use crate::models::facts::ResidencyFacts;
 pub use crate::models::local::{Cover, Prospect, Prospects};
 pub use crate::models::outlook::{expected_kv_tokens, is_starved, obstacle};
 pub use crate::models::paging::{PagingForecast, PagingNeed};
+pub use crate::proposal::error::{DoesNotFit, ProposalError, SmallMachine};
 pub use crate::proposal::machines::MachineSettings;
 
 /// The planner of vision towers and embedding models.
@@ -75,7 +76,7 @@ pub fn proposal(
     trace: Option<&RouteTrace>,
     answers: Option<f64>,
     split: Option<Split>,
-) -> Result<(Proposal, PipelinePlan), String> {
+) -> Result<(Proposal, PipelinePlan), ProposalError> {
     Proposal::plan(facts, trace, answers, split)
 }
 

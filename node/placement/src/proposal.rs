@@ -3,6 +3,7 @@
 //! A [`Proposal`] is planned from the same facts as the leader's plan, and changes nothing.
 
 pub(crate) mod alternatives;
+pub(crate) mod error;
 pub(crate) mod machines;
 pub(crate) mod pipeline;
 mod prefill;
@@ -15,6 +16,7 @@ use coel_store::{Assignment, ExpertId, Layout, NodeId, Precision, Split};
 use serde::{Deserialize, Serialize};
 
 use self::alternatives::Alternative;
+use self::error::ProposalError;
 use self::pipeline::PipelinePlan;
 use self::prefill::Prefill;
 use crate::budget::ModelSizes;
@@ -29,9 +31,6 @@ use crate::usage::traffic::Traffic;
 
 /// A node whose response time exceeds this multiple of the others' is reported as slow.
 const SLOW_RATIO: f64 = 1.5;
-
-const NO_MODEL: &str = "no model is registered, or this node does not know it yet";
-const NO_BUDGETS: &str = "not every member has reported its budgets yet; try again in a moment";
 
 /// The placement that the planner would aim at.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -132,8 +131,8 @@ impl Proposal {
         trace: Option<&RouteTrace>,
         answers: Option<f64>,
         split: Option<Split>,
-    ) -> Result<(Self, PipelinePlan), String> {
-        let (_, model) = facts.served().ok_or(NO_MODEL)?;
+    ) -> Result<(Self, PipelinePlan), ProposalError> {
+        let (_, model) = facts.served().ok_or(ProposalError::NoModel)?;
         let split = split.unwrap_or(facts.state.settings.split);
         let whole = |copies: &BTreeSet<NodeId>| Self::without_stages(facts, trace, answers, copies);
         let pooled = BTreeSet::new();
@@ -141,7 +140,8 @@ impl Proposal {
             return Ok((whole(&pooled)?, PipelinePlan::whole(split)));
         }
         trace.map(|trace| traffic_of(trace, &model.sizes)).transpose()?;
-        let resources = facts.resources(model, &facts.down(), facts.state.precision().bounds).ok_or(NO_BUDGETS)?;
+        let resources =
+            facts.resources(model, &facts.down(), facts.state.precision().bounds).ok_or(ProposalError::NoBudgets)?;
         let loss = facts.expected_loss();
         let mut input = facts.stage_input(model, &resources, &loss, &facts.reports);
         (input.split, input.gain_min) = (split, SETTLED_GAIN);
@@ -180,10 +180,11 @@ impl Proposal {
         trace: Option<&RouteTrace>,
         answers: Option<f64>,
         copies: &BTreeSet<NodeId>,
-    ) -> Result<Self, String> {
-        let (registered, model) = facts.served().ok_or(NO_MODEL)?;
+    ) -> Result<Self, ProposalError> {
+        let (registered, model) = facts.served().ok_or(ProposalError::NoModel)?;
         let gone = facts.down();
-        let candidates = facts.candidates(model, &gone, facts.state.precision().bounds).ok_or(NO_BUDGETS)?;
+        let candidates =
+            facts.candidates(model, &gone, facts.state.precision().bounds).ok_or(ProposalError::NoBudgets)?;
         let experts = facts.plannable(facts.experts(model, &gone));
         let nothing = Current::new();
         let placement = facts.state.placement_of(model.id);
@@ -309,14 +310,12 @@ impl Proposal {
 /// Samples the traffic of a trace.
 ///
 /// # Errors
-/// A message if the trace belongs to another model.
-pub(super) fn traffic_of(trace: &RouteTrace, sizes: &ModelSizes) -> Result<Traffic, String> {
+/// [`ProposalError::ForeignTrace`] if the trace belongs to another model.
+pub(super) fn traffic_of(trace: &RouteTrace, sizes: &ModelSizes) -> Result<Traffic, ProposalError> {
     let all = |layer: u16| (0..trace.num_experts).map(move |index| ExpertId::new(layer, index as u16));
     let experts = trace.layers.iter().flat_map(|&layer| all(layer));
     if experts.eq(sizes.experts().keys().copied()) && trace.num_experts_per_tok == sizes.experts_per_token() {
         return Ok(Traffic::of_trace(trace));
     }
-    Err("the trace is for another model: its layers or experts differ; record one for this model with `coel model \
-         trace`"
-        .into())
+    Err(ProposalError::ForeignTrace)
 }

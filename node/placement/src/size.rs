@@ -35,6 +35,29 @@ pub struct BadRate(String);
 const SIZE_HINT: &str = "write bytes or a unit, e.g. 70MiB, 1.5GB, 4096";
 const RATE_HINT: &str = "write bytes or bits a second, e.g. 12.5MB/s or 100Mbit/s";
 
+/// The reason that a text is not a size or a rate. `written` is the number as it was written.
+#[derive(Debug, thiserror::Error)]
+enum Misspelling {
+    #[error("{hint}")]
+    Unrecognized { hint: &'static str },
+    #[error(transparent)]
+    Number(#[from] BadNumber),
+    #[error("a percentage is not accepted here; write an amount, e.g. 8GiB")]
+    Percentage,
+    #[error("it has no unit; write {written}GiB or {written}MiB")]
+    NoUnit { written: String },
+    #[error("it counts bits; for bytes, write {written}{prefix}B")]
+    Bits { written: String, prefix: String },
+    #[error("it is a rate; write an amount, e.g. 8GiB")]
+    RateAsSize,
+    #[error("{unit} is not a unit of size; {SIZE_HINT}")]
+    UnknownUnit { unit: String },
+    #[error("{why}; write {written}{prefix}B/s for bytes or {written}{prefix}bit/s for bits")]
+    AmbiguousRate { why: &'static str, written: String, prefix: String },
+    #[error("it is less than one byte a second; omit the setting for no limit")]
+    ZeroRate,
+}
+
 /// Each prefix as a letter, a decimal word and a binary word, in ascending order.
 const PREFIXES: [(&str, &str, &str); 6] = [
     ("k", "kilo", "kibi"),
@@ -84,10 +107,10 @@ fn per_second(unit: &str) -> Option<(&str, &'static str)> {
 }
 
 /// The number, the number as it was written, and the unit without spaces.
-fn split(text: &str, hint: &str) -> Result<(Decimal, String, String), String> {
+fn split(text: &str, hint: &'static str) -> Result<(Decimal, String, String), Misspelling> {
     let (number, unit) = Decimal::split(text).map_err(|error| match error {
-        BadNumber::Malformed => hint.to_owned(),
-        other => other.to_string(),
+        BadNumber::Malformed => Misspelling::Unrecognized { hint },
+        other => Misspelling::Number(other),
     })?;
     let written = unquote(text).strip_suffix(unit).unwrap_or_default().trim_end_matches(is_blank);
     Ok((number, written.to_owned(), unit.replace(is_blank, "")))
@@ -108,22 +131,20 @@ impl Size {
         }
     }
 
-    fn read(text: &str) -> Result<u64, String> {
+    fn read(text: &str) -> Result<u64, Misspelling> {
         let (number, written, unit) = split(text, SIZE_HINT)?;
         if unit == "%" {
-            return Err("a percentage is not accepted here; write an amount, e.g. 8GiB".into());
+            return Err(Misspelling::Percentage);
         }
         // A large number with a fraction is accepted as a byte count computed by a script.
         if unit.is_empty() && !number.is_whole() && number.times(1).is_ok_and(|bytes| bytes < 1 << 20) {
-            return Err(format!("it has no unit; write {written}GiB or {written}MiB"));
+            return Err(Misspelling::NoUnit { written });
         }
         match Unit::parse(&unit) {
-            Some(Unit { is_bits: true, prefix, .. }) => {
-                Err(format!("it counts bits; for bytes, write {written}{prefix}B"))
-            }
-            Some(Unit { factor, .. }) => number.times(factor).map_err(|error| error.to_string()),
-            None if text.parse::<Rate>().is_ok() => Err("it is a rate; write an amount, e.g. 8GiB".into()),
-            None => Err(format!("{unit} is not a unit of size; {SIZE_HINT}")),
+            Some(Unit { is_bits: true, prefix, .. }) => Err(Misspelling::Bits { written, prefix: prefix.to_owned() }),
+            Some(Unit { factor, .. }) => Ok(number.times(factor)?),
+            None if text.parse::<Rate>().is_ok() => Err(Misspelling::RateAsSize),
+            None => Err(Misspelling::UnknownUnit { unit }),
         }
     }
 }
@@ -137,14 +158,14 @@ impl FromStr for Size {
 }
 
 impl Rate {
-    fn read(text: &str) -> Result<u64, String> {
+    fn read(text: &str) -> Result<u64, Misspelling> {
         let (number, written, unit) = split(text, RATE_HINT)?;
         let is_ethernet = ["gbe", "gige"].iter().any(|name| unit.eq_ignore_ascii_case(name));
         let (amount, per) = if is_ethernet { ("Gbit", "") } else { per_second(&unit).unwrap_or((&unit, "")) };
-        let Unit { factor, prefix, base, is_bits } = Unit::parse(amount).ok_or(RATE_HINT)?;
+        let Unit { factor, prefix, base, is_bits } =
+            Unit::parse(amount).ok_or(Misspelling::Unrecognized { hint: RATE_HINT })?;
         let shown = if prefix.is_empty() && base.is_empty() { "M" } else { prefix };
-        let either =
-            |why: &str| Err(format!("{why}; write {written}{shown}B/s for bytes or {written}{shown}bit/s for bits"));
+        let either = |why: &'static str| Err(Misspelling::AmbiguousRate { why, written, prefix: shown.to_owned() });
         let is_bits = match (per, base) {
             _ if is_bits => true,
             ("", "") if prefix.is_empty() => return either("it has no unit"),
@@ -157,8 +178,8 @@ impl Rate {
             (_, "b") if prefix.starts_with(|c: char| c.is_ascii_uppercase()) => true,
             _ => false,
         };
-        match number.times(factor).map_err(|error| error.to_string())? / if is_bits { 8 } else { 1 } {
-            0 => Err("it is less than one byte a second; omit the setting for no limit".into()),
+        match number.times(factor)? / if is_bits { 8 } else { 1 } {
+            0 => Err(Misspelling::ZeroRate),
             bytes => Ok(bytes),
         }
     }

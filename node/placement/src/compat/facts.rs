@@ -238,7 +238,7 @@ impl Proposal {
         answers: Option<f64>,
         split: Option<Split>,
     ) -> Result<(Self, PipelinePlan), String> {
-        Self::plan(&facts.with(context), trace, answers, split)
+        Self::plan(&facts.with(context), trace, answers, split).map_err(|error| error.to_string())
     }
 }
 

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use coel_common::trace::RouteTrace;
 use coel_store::{Bounds, Layout, NodeId, Precision, Preference, Split, Stages};
 
+use super::error::{DoesNotFit, ProposalError, SmallMachine};
 use super::pipeline::{PipelinePlan, describe};
 use super::quality::annotate;
 use super::{JudgedBy, Proposal, traffic_of};
@@ -34,8 +35,8 @@ use crate::usage::traffic::Traffic;
 /// The number of machines, at the end of the list, whose joins are simulated one by one.
 const JOINS_MAX: usize = 8;
 
-/// A plan, or the message that explains why there is none.
-pub(crate) type Planned = Result<(Proposal, PipelinePlan), String>;
+/// A plan, or the reason why there is none.
+pub(crate) type Planned = Result<(Proposal, PipelinePlan), ProposalError>;
 
 /// The mesh settings for planning hypothetical machines.
 #[derive(Debug, Clone, Default)]
@@ -114,6 +115,7 @@ impl Proposal {
         answers: f64,
     ) -> Result<Self, String> {
         whole(model, sizes, &numbered(machines), &BTreeSet::new(), trace, answers, &MachineSettings::default())
+            .map_err(|error| error.to_string())
     }
 
     /// Like [`Self::for_machines`], in a mesh that may split the model by layers. Unless `split` forbids that, a
@@ -130,6 +132,7 @@ impl Proposal {
         split: Split,
     ) -> Result<(Self, PipelinePlan), String> {
         plan_joins(model, sizes, machines, trace, answers, &MachineSettings { split, ..Default::default() })
+            .map_err(|error| error.to_string())
     }
 }
 
@@ -218,7 +221,7 @@ fn plan_joins(
     let decision = match input.decide() {
         Ok(decision) => decision,
         Err(_) if input.devices.iter().any(|it| it.whole_trunk.is_some()) => return without_stages(&BTreeSet::new()),
-        Err(no_chain) => return Err(no_chain.to_string() + &sizes.quantized_remedy()),
+        Err(cause) => return Err(ProposalError::DoesNotFit(DoesNotFit { cause, remedy: sizes.quantized_remedy() })),
     };
     let name = |node| nodes[&node].name.clone();
     let described = match &decision.mode {
@@ -245,7 +248,7 @@ fn whole(
     trace: Option<&RouteTrace>,
     answers: f64,
     settings: &MachineSettings,
-) -> Result<Proposal, String> {
+) -> Result<Proposal, ProposalError> {
     let judged_by = if trace.is_some() { JudgedBy::Trace } else { JudgedBy::Chance };
     let name = |node: NodeId| nodes[&node].name.clone();
     with_input(model, sizes, nodes, copies, trace, answers, |input| {
@@ -270,6 +273,7 @@ impl Outlook {
     /// As [`Proposal::for_machines`].
     pub fn for_machines(model: &str, sizes: &ModelSizes, machines: &[Machine]) -> Result<Self, String> {
         with_input(model, sizes, &numbered(machines), &BTreeSet::new(), None, 1.0, |input| input.outlook())
+            .map_err(|error| error.to_string())
     }
 }
 
@@ -282,18 +286,18 @@ fn with_input<T>(
     trace: Option<&RouteTrace>,
     answers: f64,
     plan: impl FnOnce(&PlannerInput<'_>) -> T,
-) -> Result<T, String> {
+) -> Result<T, ProposalError> {
     let traffic = trace.map(|trace| traffic_of(trace, sizes)).transpose()?;
     let loss = expected_loss(sizes, trace);
     let popularity = loss.popularity().clone();
     let trunks = trunks(sizes, &loss, nodes, copies);
     let too_small = nodes.values().zip(&trunks).filter_map(|(machine, trunk)| {
         let error = machine.check(model, sizes, *trunk).err()?;
-        Some(format!("{}: {}", machine.name, sizes.explain(&error)))
+        Some(SmallMachine { name: machine.name.clone(), explanation: sizes.explain(&error) })
     });
-    let too_small: Vec<String> = too_small.collect();
+    let too_small: Vec<SmallMachine> = too_small.collect();
     if !too_small.is_empty() {
-        return Err(too_small.join("\n"));
+        return Err(ProposalError::TooSmall(too_small));
     }
     let offers: BTreeMap<NodeId, Offer> =
         nodes.iter().zip(trunks).map(|((&node, machine), trunk)| (node, sizes.offer(&machine.limits, trunk))).collect();
