@@ -35,6 +35,14 @@ const DRAFTS_MAX: usize = 8;
 /// Drafting stops once the drafts' joint probability is below this, since each draft reads the output head. Not tuned.
 const PROBABILITY_MIN: f32 = 0.3;
 
+/// The cached sequence that drafts continue.
+#[derive(Clone, Copy)]
+pub(crate) struct CachedSequence<'a> {
+    /// Its page table.
+    pub(crate) pages: &'a [u32],
+    pub(crate) images: &'a ImageLayout,
+}
+
 /// The KV pool of the model.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pool {
@@ -136,17 +144,18 @@ impl Mtp {
         }
     }
 
-    /// Greedy drafts after `token`, each with its probability. `token` follows `held` cached positions, whose page
-    /// table is `pages`.
+    /// Greedy drafts after `token`, each with its probability. `token` follows the first `held` positions of
+    /// `sequence`.
     pub(crate) fn propose(
         &mut self,
         kernels: &mut dyn DynKernels,
         trunk: &Trunk,
-        (pages, images): (&[u32], &ImageLayout),
+        sequence: CachedSequence<'_>,
         held: usize,
         token: u32,
         count: usize,
     ) -> Vec<(u32, f32)> {
+        let CachedSequence { pages, images } = sequence;
         let mut row = self.rows.before(pages, held).to_vec();
         let pages = [&pages[..held.div_ceil(self.pool.page_tokens)], &[self.pool.pages as u32]].concat();
         let mut chunk = SequenceChunk { tokens: vec![token], past: held, pages, wanted: 1 };

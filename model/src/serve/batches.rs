@@ -14,8 +14,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coel_kernels::internal::ImageLayout;
-
 use self::{
     long::{LongChunk, LongChunks},
     reuse::{Attempts, OpenResume},
@@ -43,6 +41,7 @@ use crate::nn::{
     batch::{BatchInput, CHUNK_ROWS, DecodeError, SequenceChunk, Want},
     images::BatchImages,
     journal::{Journal, Journaled},
+    mtp::CachedSequence,
     ngrams::history_tokens,
 };
 
@@ -198,8 +197,9 @@ impl Batches {
     }
 
     /// A session's page table and images, if it stores its first `positions` positions.
-    pub(super) fn sequence(&self, session: SessionId, positions: usize) -> Option<(&[u32], &ImageLayout)> {
-        Some((self.admission.stored(session, positions)?.0, self.admission.images(session)))
+    pub(super) fn sequence(&self, session: SessionId, positions: usize) -> Option<CachedSequence<'_>> {
+        let pages = self.admission.stored(session, positions)?.0;
+        Some(CachedSequence { pages, images: self.admission.images(session) })
     }
 
     /// Closes a dropped session whose first `verified` rows are final.

@@ -130,7 +130,7 @@ fn read_load() -> Option<Reading> {
     if *IS_IMPOSED {
         return None;
     }
-    Some((Ticks::read()?, process_cpu_time()))
+    Some(Reading { ticks: Ticks::read()?, own: process_cpu_time() })
 }
 
 /// CPU accounting for one thread that drives low-priority work.

@@ -23,7 +23,11 @@ const KEPT_OF_CPU_MAX: f64 = 1.0 / 8.0;
 const BURST: f64 = 0.1;
 
 /// The machine's counters, and the CPU time of this process.
-pub(super) type Reading = (Ticks, Duration);
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reading {
+    pub(super) ticks: Ticks,
+    pub(super) own: Duration,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
@@ -97,7 +101,7 @@ impl Throttle {
     }
 
     fn cpus(&self) -> f64 {
-        self.sample.map_or(1.0, |(_, (ticks, _))| ticks.cpus as f64)
+        self.sample.map_or(1.0, |(_, reading)| reading.ticks.cpus as f64)
     }
 
     /// The fraction of time that each of `threads` may compute, or `None` if there is no limit.
@@ -108,7 +112,9 @@ impl Throttle {
         (threads > self.threads_max()).then(|| self.threads_max() as f64 / threads as f64)
     }
 
-    fn observe(&mut self, (before, own_before): Reading, (after, own): Reading, elapsed: Duration) {
+    fn observe(&mut self, earlier: Reading, later: Reading, elapsed: Duration) {
+        let Reading { ticks: before, own: own_before } = earlier;
+        let Reading { ticks: after, own } = later;
         let spent = [(after.normal, before.normal), (after.niced, before.niced), (after.idle, before.idle)]
             .map(|(after, before)| after.saturating_sub(before) as f64);
         let total = spent.iter().sum::<f64>().max(1.0);
@@ -143,7 +149,7 @@ mod tests {
         for now in (0..20_000_u32).map(|steps| step * steps) {
             let [normal, niced, idle] = spent.map(|ms| (ms / 10.0) as u64);
             for node in nodes.iter_mut().filter(|node| node.paused_until <= now) {
-                let reading = (Ticks { cpus, normal, niced, idle }, node.used);
+                let reading = Reading { ticks: Ticks { cpus, normal, niced, idle }, own: node.used };
                 let pause = node.throttle.pause(now, std::mem::take(&mut node.cost), node.threads, || Some(reading));
                 node.paused_until = now + pause.unwrap_or_default();
                 node.threads = cpus.min(node.throttle.threads_max());

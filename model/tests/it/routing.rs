@@ -40,7 +40,8 @@ fn routed(
     kernels: &mut dyn DynKernels,
     [x, residual]: [&DeviceRows; 2],
     router: &[f32],
-    (top_k, norm_topk_prob): (usize, bool),
+    top_k: usize,
+    norm_topk_prob: bool,
 ) -> (Routes, [Vec<f32>; 2]) {
     let matrix = &kernels.matrix(matrix(router));
     let router = Router { matrix, shared_gate: None, top_k, norm_topk_prob, finer_bits: 22 };
@@ -62,7 +63,7 @@ fn routes_and_steps_match_the_host() {
     for (experts, top_k, norm) in [(60, 3, false), (300, 8, true), (2, 2, true)] {
         // Every expert is duplicated, to create ties.
         let router = random(experts / 2 * D, 1.0, rng).repeat(2);
-        let (routes, [words, mut logits]) = routed(&mut *kernels, [&x, &x], &router, (top_k, norm));
+        let (routes, [words, mut logits]) = routed(&mut *kernels, [&x, &x], &router, top_k, norm);
         for (row, (logits, values)) in logits.chunks_mut(experts).zip(rows.chunks(D)).enumerate() {
             let (found, step) = routes.row(&words, row);
             assert_eq!(step, SumStep::below(values).exponent());
@@ -92,7 +93,7 @@ fn sums_match_the_host_for_any_resident_experts() {
         let mut x = random(n * D, 1.0, rng);
         x.iter_mut().skip(7 * D).take(1).for_each(|value| *value = 1e30);
         let [x, before] = [x, residual.clone()].map(|values| kernels.upload(values, D));
-        let (routes, [words, _]) = routed(&mut *kernels, [&x, &before], &random(10 * D, 0.2, rng), (8, false));
+        let (routes, [words, _]) = routed(&mut *kernels, [&x, &before], &random(10 * D, 0.2, rng), 8, false);
         let all: Vec<u32> = (0..n as u32).collect();
         let outputs =
             kernels.experts(&x, &experts.iter().map(|expert| DeviceWork { expert, rows: &all }).collect::<Vec<_>>());

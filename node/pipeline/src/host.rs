@@ -117,7 +117,9 @@ impl Host {
         let has_space = matches!(&body, Body::Forward(chunk) if is_step(chunk)) || has_space(body.bytes());
         match (body, self.sessions.get_mut(&request)) {
             (Body::Open(open), _) => {
-                if let Err(fault) = self.open(from, (request, attempt), open, has_space, now, &mut effects) {
+                if self.is_new_attempt(from, request, attempt, &open)
+                    && let Err(fault) = self.open(request, attempt, open, has_space, now, &mut effects)
+                {
                     effects.push(self.refusal(request, attempt, fault));
                 }
             }
@@ -158,23 +160,26 @@ impl Host {
         HostEffect::Send { to: request.entry, message }
     }
 
+    /// Whether `open` came along its route, for an attempt that is newer than any known one. Others get no reply.
+    fn is_new_attempt(&self, from: NodeId, request: RequestId, attempt: u32, open: &Open) -> bool {
+        let hop = open.held.len();
+        let is_on_route = open.hops.get(hop).is_some_and(|own| own.slot == self.slot)
+            && from == session::sender(request, &open.hops, hop);
+        let is_stale = self.sessions.get(&request).is_some_and(|session| session.attempt >= attempt)
+            || self.closed.iter().any(|&(id, closed)| id == request && closed >= attempt);
+        is_on_route && !is_stale
+    }
+
     fn open(
         &mut self,
-        from: NodeId,
-        (request, attempt): (RequestId, u32),
+        request: RequestId,
+        attempt: u32,
         open: Open,
         has_space: bool,
         now: Instant,
         effects: &mut Vec<HostEffect>,
     ) -> Result<(), Fault> {
         let hop = open.held.len();
-        let is_on_route = open.hops.get(hop).is_some_and(|own| own.slot == self.slot)
-            && from == session::sender(request, &open.hops, hop);
-        let is_stale = self.sessions.get(&request).is_some_and(|session| session.attempt >= attempt)
-            || self.closed.iter().any(|&(id, closed)| id == request && closed >= attempt);
-        if !is_on_route || is_stale {
-            return Ok(());
-        }
         let serving = self.serving.as_ref().ok_or(Fault::NotServing)?;
         session::check_open(&open, serving)?;
         self.sessions.get(&request).map_or(Ok(()), |session| session.check_reopen(&open))?;

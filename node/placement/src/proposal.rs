@@ -155,7 +155,7 @@ impl Proposal {
             }
         };
         let name = |node| facts.state.members.get(&node).map(|member| member.name.clone()).unwrap_or_default();
-        let described = match &decision.mode {
+        let (proposal, pipeline) = match &decision.mode {
             Mode::Whole(copies) => (whole(copies)?, PipelinePlan::whole(split)),
             Mode::Staged(plan) => {
                 let stages = facts.state.deployment(model.id).stages.clone();
@@ -172,7 +172,7 @@ impl Proposal {
             }
         };
         let labels = facts.state.labels();
-        Ok(quality::annotate(described, &input, &decision, |node| labels.of(node).to_string()))
+        Ok(quality::annotate(proposal, pipeline, &input, &decision, |node| labels.of(node).to_string()))
     }
 
     fn without_stages(

@@ -95,7 +95,7 @@ pub(crate) fn layer(both: Both<'_>, trunk: &Trunk, tensors: &Tensors, layer: usi
     });
     let Some((reference, tolerance)) = reference else { return Findings::default() };
     Findings::of(&mut |rng, scores| {
-        LayerTrial::run([&mut *device, &mut *cpu], [trunk, &reference], layer, (kv, tolerance), rng, scores)
+        LayerTrial::run([&mut *device, &mut *cpu], [trunk, &reference], layer, kv, tolerance, rng, scores)
     })
 }
 

@@ -46,7 +46,7 @@ fn stored_keys_and_drafts_both_use_the_rotary_positions_of_images() {
         let [stored, drafted] = grids.map(|grid| ImageLayout::new(style, vec![span(grid)]).unwrap());
         let mut mtp = Mtp::load(kernels, &trunk, &spec, mtp_tensors(&model).unwrap(), pool).unwrap();
         mtp.follow(kernels, &trunk, &chunks, &[stored], normed.clone());
-        mtp.propose(kernels, &trunk, (&[0], &drafted), KNOWN, 9, 1)
+        mtp.propose(kernels, &trunk, CachedSequence { pages: &[0], images: &drafted }, KNOWN, 9, 1)
     };
     let expected = draft([[2, 4], [2, 4]]);
     assert_eq!(draft([[2, 4], [4, 2]]), expected, "text continues from the same position after both grids");

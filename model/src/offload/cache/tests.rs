@@ -181,7 +181,8 @@ fn check_admission(
     cache: &Cache<Id>,
     id: Id,
     admission: Admission,
-    (before, used): (&BTreeSet<Id>, u64),
+    before: &BTreeSet<Id>,
+    used: u64,
     evicted: Option<&[Id]>,
 ) -> Result<(), TestCaseError> {
     let Some(entry) = cache.entries.get(&id).filter(|_| !before.contains(&id)) else {
@@ -263,7 +264,7 @@ proptest! {
                 Step::Admit(id, required) => {
                     let admission = admission(&cache, id, required);
                     let evicted = cache.admit(id, admission);
-                    check_admission(&cache, id, admission, (&before, used), evicted.as_deref())?;
+                    check_admission(&cache, id, admission, &before, used, evicted.as_deref())?;
                     prop_assert_eq!(cache.is_resident(id), evicted.is_some() || before.contains(&id));
                 }
                 Step::AdmitIfFree(id) => {
@@ -275,7 +276,7 @@ proptest! {
                     let admission = admission(&cache, id, required);
                     let reserved = cache.reserve(id, admission, &[]);
                     let evicted = reserved.as_ref().map(|(_, evicted)| evicted.as_slice());
-                    check_admission(&cache, id, admission, (&before, used), evicted)?;
+                    check_admission(&cache, id, admission, &before, used, evicted)?;
                     loads.extend(reserved.map(|(reservation, _)| (id, reservation, true)));
                 }
                 Step::EndLoad(load, arrived) if !loads.is_empty() => {

@@ -181,7 +181,8 @@ impl Head {
     pub fn learn(
         &mut self,
         guess: &Guess,
-        (logits, routes): (&[f32], &[Vec<Route>]),
+        logits: &[f32],
+        routes: &[Vec<Route>],
         trained_rows: Option<u64>,
         mut recall: Option<&mut Recall>,
     ) {

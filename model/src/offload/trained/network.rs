@@ -111,7 +111,7 @@ impl Network {
         let Some(layer) = self.layers.get_mut(&guess.source) else { return };
         let index = guess.horizon as usize;
         let rows = (!self.is_frozen).then_some(layer.rows);
-        layer.heads[index].learn(guess, (logits, routes), rows, counts.then_some(&mut self.recall[index]));
+        layer.heads[index].learn(guess, logits, routes, rows, counts.then_some(&mut self.recall[index]));
     }
 
     /// Trains on a layer's `rows` and `routes`, skipping the rows before `first_row`. Returns a forecast of the layer's
@@ -120,14 +120,15 @@ impl Network {
         &mut self,
         layer: usize,
         runs: &[Run],
-        (rows, routes): (&[f32], &[Vec<Route>]),
+        rows: &[f32],
+        routes: &[Vec<Route>],
         first_row: usize,
     ) -> Vec<Outlook> {
         let Some(layer) = self.layers.get_mut(&layer) else { return Vec::new() };
         if !self.is_frozen {
             layer.rows = layer.rows.saturating_add((routes.len() - first_row) as u64);
         }
-        layer.next_token.observe(runs, (rows, routes), first_row, !self.is_frozen)
+        layer.next_token.observe(runs, rows, routes, first_row, !self.is_frozen)
     }
 
     /// Moves the parameters towards those of `other` by the fraction `share`, and copies its row counts.

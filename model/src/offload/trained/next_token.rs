@@ -82,7 +82,8 @@ impl NextToken {
     pub fn observe(
         &mut self,
         runs: &[Run],
-        (rows, routes): (&[f32], &[Vec<Route>]),
+        rows: &[f32],
+        routes: &[Vec<Route>],
         first_row: usize,
         learns: bool,
     ) -> Vec<Outlook> {

@@ -96,7 +96,7 @@ fn alternate(network: &mut Network, sequence: u64, position: usize) -> [f32; 2] 
     let half = position % 2;
     let row = Vec::from_iter((0..HIDDEN).map(|index| f32::from(index % 2 == half)));
     let logits = Vec::from_iter((0..EXPERTS).map(|expert| f32::from(expert / TOP_K == half)));
-    let outlooks = network.observe(0, &[Run { sequence, position, rows: 1 }], (&row, &routes(&logits)), 0);
+    let outlooks = network.observe(0, &[Run { sequence, position, rows: 1 }], &row, &routes(&logits), 0);
     [outlooks[0].next, outlooks[4].next]
 }
 
@@ -118,7 +118,7 @@ fn non_finite_values_do_not_affect_training() {
         step(&mut network, &[bad; EXPERTS], &[bad; EXPERTS], &[bad; EXPERTS]);
         for position in 0..2 {
             let run = Run { sequence: 0, position, rows: 1 };
-            let outlooks = network.observe(0, &[run], (&[bad; HIDDEN], &routes(&[bad; EXPERTS])), 0);
+            let outlooks = network.observe(0, &[run], &[bad; HIDDEN], &routes(&[bad; EXPERTS]), 0);
             assert!(outlooks.iter().all(|outlook| (0.0..=1.0).contains(&outlook.next)));
         }
     }

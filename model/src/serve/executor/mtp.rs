@@ -1,11 +1,15 @@
 //! Holds the MTP layer beside the trunk, and drafts with it.
 
-use coel_kernels::{DynKernels, internal::ImageLayout};
+use coel_kernels::DynKernels;
 use coel_weights::tensors::Tensors;
 
 use super::Executor;
 use crate::{
-    nn::{batch::Batch, mtp::Mtp, trunk::Trunk},
+    nn::{
+        batch::Batch,
+        mtp::{CachedSequence, Mtp},
+        trunk::Trunk,
+    },
     serve::error::EngineError,
 };
 
@@ -40,12 +44,13 @@ impl Executor {
     /// See [`Mtp::propose`].
     pub(crate) fn propose(
         &mut self,
-        of: (&[u32], &ImageLayout),
+        sequence: CachedSequence<'_>,
         held: usize,
         token: u32,
         count: usize,
     ) -> Vec<(u32, f32)> {
-        self.with_mtp(|mtp, kernels, trunk| mtp.propose(kernels, trunk, of, held, token, count)).unwrap_or_default()
+        self.with_mtp(|mtp, kernels, trunk| mtp.propose(kernels, trunk, sequence, held, token, count))
+            .unwrap_or_default()
     }
 
     /// See [`Mtp::export`]. Empty if the layer is not loaded, or cannot export the pages.

@@ -71,8 +71,9 @@ impl Executor {
         let runs = Vec::from_iter(runs);
         let layer = batch.batch.layer();
         let first_row = self.first_learned_row(batch);
-        let seen = (rows.as_slice(), batch.batch.routes());
-        let outlooks = self.state.predictor.with(|network| network.observe(layer.into(), &runs, seen, first_row));
+        let routes = batch.batch.routes();
+        let outlooks =
+            self.state.predictor.with(|network| network.observe(layer.into(), &runs, &rows, routes, first_row));
         batch.claim = batch.claim.or_else(|| self.claim());
         if let (Some(disk), Some(claim), Some(outlooks)) = (&mut self.disk, batch.claim, outlooks) {
             disk.forecast(claim, layer, outlooks);

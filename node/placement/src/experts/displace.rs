@@ -71,7 +71,7 @@ type Movable = Index<(u64, u64), ExpertId>;
 #[derive(Default)]
 pub(super) struct Exchanges(BTreeMap<(NodeId, NodeId), Movable>);
 
-fn add(movable: &mut Movable, table: &Table<'_>, expert: ExpertId, (from, to): (NodeId, NodeId)) {
+fn add(movable: &mut Movable, table: &Table<'_>, expert: ExpertId, from: NodeId, to: NodeId) {
     if let Some(held) = table.held(expert, from)
         && let Some(floor) = table.floor(expert, to)
     {
@@ -82,7 +82,7 @@ fn add(movable: &mut Movable, table: &Table<'_>, expert: ExpertId, (from, to): (
 impl Exchanges {
     /// Must be called when the replicas of `expert` have changed.
     pub fn note(&mut self, table: &Table<'_>, expert: ExpertId) {
-        self.0.iter_mut().for_each(|(&pair, movable)| add(movable, table, expert, pair));
+        self.0.iter_mut().for_each(|(&(from, to), movable)| add(movable, table, expert, from, to));
     }
 
     /// Replicates `expert` when the only nodes with free memory already hold it: moves another expert from a full node
@@ -105,7 +105,7 @@ impl Exchanges {
             let movable = self.0.entry((from, to)).or_insert_with(|| {
                 let mut movable = Movable::default();
                 let held = table.all().filter(|(_, node, _)| *node == from);
-                held.for_each(|(other, ..)| add(&mut movable, table, other, (from, to)));
+                held.for_each(|(other, ..)| add(&mut movable, table, other, from, to));
                 movable
             });
             let other = movable.first(

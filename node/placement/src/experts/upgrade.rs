@@ -49,7 +49,9 @@ impl Eq for UpgradeStep {}
 fn step(
     table: &Table<'_>,
     loss: &ExpectedLoss,
-    (expert, node, from): (ExpertId, NodeId, Precision),
+    expert: ExpertId,
+    node: NodeId,
+    from: Precision,
     below: Option<Precision>,
 ) -> Option<UpgradeStep> {
     let share = table.count(expert).max(1) as f64;
@@ -84,15 +86,16 @@ pub(crate) fn ranked_steps(
 
 /// Upgrades replicas until no further step fits.
 pub(crate) fn upgrade(table: &mut Table<'_>, loss: &ExpectedLoss) {
-    let mut steps: BinaryHeap<_> = table.all().filter_map(|replica| step(table, loss, replica, None)).collect();
+    let mut steps: BinaryHeap<_> =
+        table.all().filter_map(|(expert, node, held)| step(table, loss, expert, node, held, None)).collect();
     while let Some(best) = steps.pop() {
         let UpgradeStep { expert, node, to, .. } = best;
         let from = table.held(expert, node).expect("every step belongs to a replica");
         // A step that does not fit now never will, but a smaller one may.
         let next = if table.change(expert, node, to) {
-            step(table, loss, (expert, node, to), None)
+            step(table, loss, expert, node, to, None)
         } else {
-            step(table, loss, (expert, node, from), Some(to))
+            step(table, loss, expert, node, from, Some(to))
         };
         steps.extend(next);
     }

@@ -224,11 +224,11 @@ fn plan_joins(
         Err(cause) => return Err(ProposalError::DoesNotFit(DoesNotFit { cause, remedy: sizes.quantized_remedy() })),
     };
     let name = |node| nodes[&node].name.clone();
-    let described = match &decision.mode {
+    let (proposal, pipeline) = match &decision.mode {
         Mode::Staged(plan) => describe(&input, plan, &Layout::default(), name),
         Mode::Whole(copies) => without_stages(copies)?,
     };
-    Ok(annotate(described, &input, &decision, name))
+    Ok(annotate(proposal, pipeline, &input, &decision, name))
 }
 
 fn expected_loss(sizes: &ModelSizes, trace: Option<&RouteTrace>) -> ExpectedLoss {

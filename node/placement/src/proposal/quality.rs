@@ -18,7 +18,8 @@ const FORWARDING_SLOWDOWN_MAX: f64 = 1.5;
 
 /// Adds the context length, forwarding speeds and speed trade-off of `decision` to its proposal.
 pub(super) fn annotate(
-    (mut proposal, mut pipeline): (Proposal, PipelinePlan),
+    mut proposal: Proposal,
+    mut pipeline: PipelinePlan,
     input: &StageInput<'_>,
     decision: &Decision,
     name: impl Fn(NodeId) -> String,

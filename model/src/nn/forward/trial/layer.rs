@@ -108,7 +108,8 @@ impl LayerTrial<'_> {
         [device, cpu]: Both<'_>,
         trunks: [&Trunk; 2],
         layer: usize,
-        (kv, tolerance): (KvPrecision, f32),
+        kv: KvPrecision,
+        tolerance: f32,
         rng: &mut ChaCha8Rng,
         scores: &mut Scores,
     ) -> Option<()> {
