@@ -27,6 +27,7 @@ use crate::bench::samples::Samples;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::{Node, NodeSpec, Start};
 use crate::laboratory::report::table;
+use crate::main_job::usage::PEAK_SLACK_BYTES;
 use crate::progress::print_report;
 use crate::system::process::Launcher;
 
@@ -39,7 +40,6 @@ const RESTART_MODELS: usize = 4;
 
 const UNREPORTED_BYTES_MAX: u64 = 100 << 20;
 const RESTART_RATIO_MAX: f64 = 1.2;
-const EXCESS_BYTES_MAX: u64 = 150 << 20;
 /// The growth of the rounds' peaks that counts as a trend.
 const GROWTH_BYTES_MAX: u64 = 32 << 20;
 
@@ -137,7 +137,7 @@ impl Report {
                 limit: RESTART_RATIO_MAX.to_string(),
                 holds: ratio <= RESTART_RATIO_MAX,
             },
-            Figure::bytes("peak above --memory", Some(excess_bytes), EXCESS_BYTES_MAX),
+            Figure::bytes("peak above --memory", Some(excess_bytes), PEAK_SLACK_BYTES),
             Figure::bytes("growth of the peak", self.growth_bytes(), GROWTH_BYTES_MAX),
         ]
     }
