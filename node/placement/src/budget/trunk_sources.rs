@@ -13,7 +13,9 @@ use super::Offer;
 /// The highest precision at which `holders` together have the trunk of `layers`; `None` if some part is missing. A
 /// holder that has not advertised its blobs is assumed to have all of them.
 pub fn best_trunk(
-    (model, manifest, spec): (ModelId, &Manifest, &ModelSpec),
+    model: ModelId,
+    manifest: &Manifest,
+    spec: &ModelSpec,
     layers: &Range<usize>,
     holders: &[Option<&Offer>],
 ) -> Option<Precision> {

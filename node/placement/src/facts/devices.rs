@@ -30,7 +30,8 @@ pub(crate) struct Resources {
 pub(crate) fn devices_of(
     sizes: &ModelSizes,
     node: NodeId,
-    (offer, stage_offer): (&Offer, &StageOffer),
+    offer: &Offer,
+    stage_offer: &StageOffer,
     has_all: bool,
     precisions: Bounds,
 ) -> Vec<Device> {
@@ -71,7 +72,8 @@ pub(crate) fn devices_of(
 /// The device of a single-device node with these limits. `trunk` is the precision at which it holds the whole trunk.
 pub(crate) fn sole_device(
     sizes: &ModelSizes,
-    (node, limits): (NodeId, &Limits),
+    node: NodeId,
+    limits: &Limits,
     trunk: Option<Precision>,
     has_all: bool,
     space_bytes: Option<u64>,
@@ -82,7 +84,7 @@ pub(crate) fn sole_device(
     let fixed_bytes_max = limits.fixed_budget().1;
     let devices = vec![DeviceOffer { memory_bytes, fixed_bytes_max, ..DeviceOffer::default() }];
     let stage_offer = StageOffer { devices, trunk: sizes.trunk_bounds(limits), space_bytes, ..StageOffer::default() };
-    devices_of(sizes, node, (&offer, &stage_offer), has_all, precisions).remove(0)
+    devices_of(sizes, node, &offer, &stage_offer, has_all, precisions).remove(0)
 }
 
 impl PlanFacts {
@@ -164,7 +166,7 @@ impl PlanFacts {
                 (Some(MemberFacts { offer: Some(offer), .. }), _) if offer.store_only => {}
                 (Some(MemberFacts { offer: Some(offer), .. }), Some(stage_offer)) => {
                     let has_all = offer.has_all_of(model.id);
-                    devices.extend(devices_of(&model.sizes, node, (offer, stage_offer), has_all, precisions));
+                    devices.extend(devices_of(&model.sizes, node, offer, stage_offer, has_all, precisions));
                 }
                 (Some(MemberFacts { liveness: Liveness::Up, .. }), _) => return None,
                 _ if has_part(node) => return None,
@@ -260,7 +262,7 @@ impl PlanFacts {
         let mut layers = 0..model.sizes.spec().layers().len();
         let has = |node: NodeId, layer: usize| {
             let offer = self.offer(node).filter(|offer| offer.holds.is_some() && !sources.is_empty());
-            offer.is_some() && best_trunk((model.id, &model.manifest, spec), &(layer..layer + 1), &[offer]).is_some()
+            offer.is_some() && best_trunk(model.id, &model.manifest, spec, &(layer..layer + 1), &[offer]).is_some()
         };
         let first = |&node: &NodeId| Some((node, layers.clone().find(|layer| has(node, *layer))?));
         let mut starts: BTreeMap<_, _> = others.iter().filter_map(first).collect();
@@ -385,7 +387,7 @@ fn trunk_max(
         let loaded =
             running.filter(|(slot, _)| !gone.contains(&slot.node)).map(|(_, running)| running.stage.trunk).max();
         let assigned = deployment.stages.values().filter(|stage| stage.layers.contains(&layer));
-        let stored = best_trunk((model.id, &model.manifest, spec), &(layer.into()..usize::from(layer) + 1), &listed);
+        let stored = best_trunk(model.id, &model.manifest, spec, &(layer.into()..usize::from(layer) + 1), &listed);
         loaded.max(stored).or_else(|| assigned.map(|stage| stage.trunk).min()).or(whole)
     };
     (0..layers as u16).map(|layer| best(layer).unwrap_or(Precision::Exact)).collect()

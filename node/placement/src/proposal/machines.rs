@@ -179,7 +179,7 @@ fn plan_joins(
         let trunk = trunk.filter(|trunk| machine.check(model, sizes, *trunk).is_ok());
         let has_space = |at| space(node).is_none_or(|it| sizes.check_space(it, &machine.limits, at, split).is_ok());
         let trunk = trunk.filter(|trunk| has_space(*trunk));
-        let device = sole_device(sizes, (node, &machine.limits), trunk, false, space(node), Bounds::AUTO);
+        let device = sole_device(sizes, node, &machine.limits, trunk, false, space(node), Bounds::AUTO);
         Device { grows_kv: settings.grows_kv.get(index) == Some(&true), ..device }
     });
     let mut input = StageInput {
