@@ -26,11 +26,12 @@ impl PlanFacts {
         let Some(model) = model else { return limits.kv_tokens };
         let has_all = |node| self.offer(node).is_some_and(|offer| offer.has_all_of(model.id));
         let own =
-            sole_device(&model.sizes, (self.node, limits), Some(Precision::Exact), has_all(self.node), None, bounds);
+            sole_device(&model.sizes, self.node, limits, Some(Precision::Exact), has_all(self.node), None, bounds);
         let peers = self.members_with_trunks(&(gone | &self.without_share())).into_iter();
         let peers = peers.filter(|node| split == Split::Experts && *node != self.node).filter_map(|node| {
-            let offers = (self.offer(node)?, self.stage_offers.get(&node)?.as_ref());
-            Some(devices_of(&model.sizes, node, offers, has_all(node), bounds))
+            let offer = self.offer(node)?;
+            let stage_offer = self.stage_offers.get(&node)?.as_ref();
+            Some(devices_of(&model.sizes, node, offer, stage_offer, has_all(node), bounds))
         });
         let devices = [Device { grows_kv: true, ..own }].into_iter().chain(peers.flatten()).collect();
         let experts = self.plannable(self.experts(model, gone));

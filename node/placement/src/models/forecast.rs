@@ -27,7 +27,7 @@ impl ResidencyFacts {
             let space = space.map(|bytes| bytes / host.budget.device_count() as u64);
             for index in 0..host.budget.device_count() as u8 {
                 let trunk = trunk.filter(|_| index == 0);
-                let device = sole_device(sizes, (node, &limits), trunk, node == self.node, space, settings.bounds);
+                let device = sole_device(sizes, node, &limits, trunk, node == self.node, space, settings.bounds);
                 devices.push(Device { slot: Slot::new(node, index), grows_kv, ..device });
             }
         }

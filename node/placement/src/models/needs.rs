@@ -333,7 +333,7 @@ impl<'a> Needs<'a> {
         let each = rooms.iter().filter_map(|(&node, &room)| {
             let (offer, stage_offer) = self.offers(node, room)?;
             let is_complete = self.nodes.get(&node)?.host.is_complete;
-            Some(devices_of(self.sizes, node, (&offer, &stage_offer), is_complete, self.precisions))
+            Some(devices_of(self.sizes, node, &offer, &stage_offer, is_complete, self.precisions))
         });
         let input = StageInput::new(self.sizes, &self.experts, loss, each.flatten().collect());
         StageInput { split: self.split, replicas: 1, ..input }

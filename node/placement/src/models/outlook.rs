@@ -54,7 +54,7 @@ pub fn expected_kv_tokens(
     let bounds = facts.state.record(model).precision.bounds;
     let loss = ExpectedLoss::of_record(facts.state.record(model));
     let alone = |node: NodeId, limits: &Limits| {
-        let device = Device { grows_kv: true, ..sole_device(sizes, (node, limits), None, true, None, bounds) };
+        let device = Device { grows_kv: true, ..sole_device(sizes, node, limits, None, true, None, bounds) };
         let input = StageInput::new(sizes, sizes.experts(), &loss, vec![device]);
         StageInput { context_floor: deployment.context_floor as usize, ..input }.home_kv_tokens(0)
     };

@@ -369,7 +369,7 @@ fn full_disk_keeps_its_stage_and_ample_space_counts_as_unlimited() {
     let limit = |space_bytes| {
         let devices = vec![DeviceOffer { memory_bytes: 8 * GB, ..DeviceOffer::default() }];
         let offer = StageOffer { devices, space_bytes: Some(space_bytes), ..StageOffer::default() };
-        crate::facts::devices::devices_of(&sizes, NodeId(2), (&Offer::default(), &offer), false, Bounds::AUTO)[0]
+        crate::facts::devices::devices_of(&sizes, NodeId(2), &Offer::default(), &offer, false, Bounds::AUTO)[0]
             .disk_bytes
     };
     assert_eq!(limit(sizes.space_to_offer(0, 101 * GB, None)), Some(101 * GB));

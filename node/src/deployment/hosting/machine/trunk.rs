@@ -30,7 +30,7 @@ impl Machine {
     /// The best trunk for `role` on the disks of `holders`, if this node accepts it.
     pub(super) fn trunk_among(&self, role: &Role, holders: &[Option<&Offer>]) -> Option<Precision> {
         let ModelFacts { id, manifest, sizes } = self.around.facts.model.as_ref()?;
-        let best = best_trunk((*id, manifest, sizes.spec()), &role.layers(sizes.spec()), holders);
+        let best = best_trunk(*id, manifest, sizes.spec(), &role.layers(sizes.spec()), holders);
         best.filter(|best| *best >= sizes.trunk_bounds(&self.setup.request.limits).lowest())
     }
 
