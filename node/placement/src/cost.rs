@@ -3,6 +3,7 @@
 pub(crate) mod device;
 pub(crate) mod evidence;
 pub(crate) mod home;
+pub(crate) mod misses;
 pub(crate) mod predict;
 pub(crate) mod prompt;
 pub(crate) mod queueing;

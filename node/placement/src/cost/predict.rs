@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use coel_store::{Assignment, ExpertId, NodeId};
 
 use super::evidence::Evidence;
+use super::misses::{Misses, UnevenMisses};
 use super::prompt::prompt_row_s;
 use super::queueing::{Load, token_s};
 use super::speed::{Decoding, Dispatch, Speeds};
@@ -25,13 +26,14 @@ pub(crate) struct Prediction {
 }
 
 /// Predicts the latency at each home under the evidence's load. `homes` gives the bytes of trunk that each reads per
-/// token. The time is infinite if a needed expert has no replica.
+/// token. `speeds` must include the mean time of the `misses`. The time is infinite if a needed expert has no replica.
 pub(crate) fn predict(
     replicas: &Assignment,
     experts: &ExpertSizes,
     homes: &BTreeMap<NodeId, u64>,
     evidence: &Evidence,
     speeds: &Speeds,
+    misses: &BTreeMap<NodeId, Misses>,
 ) -> BTreeMap<NodeId, Prediction> {
     // Hosts that are not in `homes` still receive calls.
     let hosts = replicas.values().flat_map(BTreeMap::keys).filter(|node| !homes.contains_key(node));
@@ -52,20 +54,22 @@ pub(crate) fn predict(
     let mean_bytes = bytes.iter().sum::<f64>() / bytes.len().max(1) as f64;
     let mut predictions = vec![Prediction::default(); nodes.len()];
     let chosen = evidence.assumed.experts_per_token();
+    let decoding = Decoding { speeds, nodes: &nodes, kept: &kept, routes: &routes, chosen, bytes: mean_bytes };
+    let mut uneven = UnevenMisses::new(&decoding, misses);
     let waits = |asked: &Dispatch<'_>| {
+        uneven.note(asked);
         if let Some((host, wait_s)) = asked.waits_for {
             *predictions[asked.home].waits_s.entry(nodes[host]).or_default() += wait_s * asked.share;
         }
     };
-    let decoding = Decoding { speeds, nodes: &nodes, kept: &kept, routes: &routes, chosen, bytes: mean_bytes };
     let load = Load { trunk_bytes: homes.clone(), ..evidence.load.clone() };
     let tokens_s = token_s(&decoding, &load, waits);
     let prompt_rows_s = prompt_row_s(speeds, &nodes, &kept, &routes, chosen);
     for (prediction, seconds) in predictions.iter_mut().zip(prompt_rows_s) {
         prediction.prompt_row_s = seconds;
     }
-    for (prediction, seconds) in predictions.iter_mut().zip(tokens_s) {
-        prediction.token_s = seconds;
+    for ((prediction, seconds), delay_s) in predictions.iter_mut().zip(tokens_s).zip(uneven.delays_s()) {
+        prediction.token_s = seconds + delay_s;
     }
-    nodes.into_iter().zip(predictions).take(homes.len()).collect()
+    nodes.iter().copied().zip(predictions).take(homes.len()).collect()
 }

@@ -191,7 +191,7 @@ impl Speeds {
     }
 
     /// Seconds to send a row to `host` and receive its sum, excluding compute.
-    fn link_s(&self, home: NodeId, host: NodeId) -> f64 {
+    pub(super) fn link_s(&self, home: NodeId, host: NodeId) -> f64 {
         self.round_trip_s(home, host) + self.row_s(home, host)
     }
 

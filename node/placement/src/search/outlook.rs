@@ -10,6 +10,7 @@ use coel_store::{Assignment, Bounds, NodeId, Precision, Preference};
 use super::arrange::{arrange_replicated, is_reachable};
 use crate::budget::ExpertSizes;
 use crate::cost::evidence::Evidence;
+use crate::cost::misses::Misses;
 use crate::cost::predict::{Prediction, predict};
 use crate::cost::speed::{Held, Speeds};
 use crate::cost::tradeoffs::{LOWER_PRECISION_GAIN, Outlook};
@@ -138,6 +139,10 @@ impl PlannerInput<'_> {
     /// The nodes' speeds with these replicas. Bandwidth depends on precision, and experts beyond a node's memory are
     /// read from disk.
     pub(crate) fn speeds_with(&self, replicas: &Assignment) -> Speeds {
+        self.speeds_with_misses(replicas, &self.misses(replicas))
+    }
+
+    fn speeds_with_misses(&self, replicas: &Assignment, misses: &BTreeMap<NodeId, Misses>) -> Speeds {
         let mut held = BTreeMap::<NodeId, Held>::new();
         for (expert, nodes) in replicas {
             for (&node, &precision) in nodes {
@@ -147,29 +152,39 @@ impl PlannerInput<'_> {
                 held.bytes[precision as usize] += bytes as f64;
             }
         }
-        for candidate in
-            self.candidates.iter().filter(|candidate| candidate.page_bytes_max > candidate.expert_bytes_max)
-        {
-            let Some(all) = held.get_mut(&candidate.node) else { continue };
-            let each = replicas.iter().filter_map(|(expert, nodes)| {
-                let bytes = self.experts.get(expert)?.bytes(*nodes.get(&candidate.node)?)?;
-                Some((self.evidence.popularity.of(*expert) + 1, bytes))
-            });
-            let mut each: Vec<(u32, u64)> = each.collect();
-            each.sort_by(|a, b| b.cmp(a));
-            let mut uses = 0.0;
-            let mut missed = 0.0;
-            let mut room = candidate.expert_bytes_max;
-            for (count, bytes) in each {
-                uses += f64::from(count);
-                match room.checked_sub(bytes) {
-                    Some(left) => room = left,
-                    None => missed += f64::from(count),
-                }
-            }
-            all.missed_s = all.bytes.iter().sum::<f64>() * missed / uses / self.loss.disks().bytes_s(candidate.node);
+        for (node, held) in &mut held {
+            held.missed_s = misses.get(node).map_or(0.0, |misses| held.experts * misses.share * misses.read_s);
         }
         self.evidence.speeds.of_held(&held)
+    }
+
+    /// The misses of each node that holds more experts than fit its memory.
+    fn misses(&self, replicas: &Assignment) -> BTreeMap<NodeId, Misses> {
+        let pagers = self.candidates.iter().filter(|candidate| candidate.page_bytes_max > candidate.expert_bytes_max);
+        pagers.filter_map(|pager| Some((pager.node, self.misses_of(pager, replicas)?))).collect()
+    }
+
+    /// Assumes that the cache of `pager` holds its most popular experts. `None` if all of them fit.
+    fn misses_of(&self, pager: &Candidate, replicas: &Assignment) -> Option<Misses> {
+        let each = replicas.iter().filter_map(|(expert, nodes)| {
+            let bytes = self.experts.get(expert)?.bytes(*nodes.get(&pager.node)?)?;
+            Some((self.evidence.popularity.of(*expert) + 1, bytes))
+        });
+        let mut each: Vec<(u32, u64)> = each.collect();
+        each.sort_by(|a, b| b.cmp(a));
+        let mut uses = 0.0;
+        let mut missed = 0.0;
+        let mut room = pager.expert_bytes_max;
+        for &(count, bytes) in &each {
+            uses += f64::from(count);
+            match room.checked_sub(bytes) {
+                Some(left) => room = left,
+                None => missed += f64::from(count),
+            }
+        }
+        let mean_bytes = each.iter().map(|(_, bytes)| *bytes as f64).sum::<f64>() / each.len() as f64;
+        let read_s = mean_bytes / self.loss.disks().bytes_s(pager.node);
+        (missed > 0.0).then_some(Misses { share: missed / uses, read_s })
     }
 
     /// The predicted speed and precision after planning. One pass is close enough for an estimate.
@@ -187,7 +202,9 @@ impl PlannerInput<'_> {
 
     /// The predicted latency at each home with these replicas.
     pub(crate) fn predict(&self, replicas: &Assignment) -> BTreeMap<NodeId, Prediction> {
-        predict(replicas, self.experts, self.homes, self.evidence, &self.speeds_with(replicas))
+        let misses = self.misses(replicas);
+        let speeds = self.speeds_with_misses(replicas, &misses);
+        predict(replicas, self.experts, self.homes, self.evidence, &speeds, &misses)
     }
 
     /// The current replicas at their target precisions.

@@ -52,7 +52,7 @@ impl Small {
     /// Seconds per token, summed over the homes.
     fn seconds(&self, replicas: &Assignment) -> f64 {
         let homes = self.nodes.iter().map(|host| (host.node, 0)).collect();
-        predict(replicas, &self.experts, &homes, &self.evidence, &self.evidence.speeds)
+        predict(replicas, &self.experts, &homes, &self.evidence, &self.evidence.speeds, &BTreeMap::new())
             .values()
             .map(|home| home.token_s)
             .sum()
