@@ -5,32 +5,28 @@
 //! loaded model.
 
 mod backoff;
+mod wakeups;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use coel_model::internal::at_compute_priority;
-use coel_placement::internal::{plan_members, plan_model, stays_idle, take_explanation};
-use coel_store::{Command, Epoch, Move, Outcome, Stages, Update};
+use coel_placement::internal::{PlanFacts, plan_members, plan_model, stays_idle, take_explanation};
+use coel_store::{Command, Epoch, Move, NodeId, Outcome, Stages, Update};
 use tokio::sync::watch;
-use tokio::time::sleep_until;
 use tracing::{info, warn};
 
 use self::backoff::Backoff;
+use self::wakeups::Wakeups;
 use crate::base::scale::FEW_EXPERTS;
 use crate::base::system::{run_blocking, trim_heap};
 pub use crate::compat::tasks::lead as run;
 use crate::config::Size;
-use crate::mesh::view::polling::Pace;
 use crate::mesh::{MeshView, PROPOSE_DEADLINE, now_ms};
 #[doc(hidden)]
 pub use crate::placement::Unplaceable;
 use crate::placement::{Decisions, Effect, Leader, LeaderReport};
-
-/// Maximum interval between steps on the leader, unless the mesh is idle.
-const PERIOD: Duration = Duration::from_millis(500);
-/// Minimum interval between steps while requests may be waiting for a load. Changes come in bursts.
-const LOAD_PAUSE: Duration = Duration::from_millis(5);
 
 /// Which of a [`Leader`]'s duties a driver carries out.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -50,67 +46,87 @@ pub(crate) async fn run_model(view: &MeshView, report: &watch::Sender<LeaderRepo
 }
 
 async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderReport>) {
-    let mut leader = Leader::default();
-    let mut changes = view.changes();
-    let mut state = view.watch_mesh();
-    let mut own = view.offer().subscribe();
-    let mut direct = view.heard().offer_changes();
-    let mut backoff = Backoff::default();
-    let mut pace = Pace::new(view);
+    let places = duties == Duties::Placement;
+    let mut planner = Planner::default();
+    let mut wakeups = Wakeups::new(view);
     loop {
-        state.mark_unchanged();
-        own.mark_unchanged();
-        direct.mark_unchanged();
+        wakeups.mark_seen();
         let facts = view.planning_inputs();
         let leads = facts.leads();
-        let mut decisions = Decisions::default();
-        if duties == Duties::Members {
-            decisions.effects = plan_members(&mut leader, &facts, Instant::now());
-        } else if backoff.is_due(&facts, Instant::now()) && !stays_idle(&mut leader, &facts, Instant::now()) {
-            // Planning a large model takes longer than decoding a token, so it must not preempt running requests.
-            let has_requests = |model| view.members_of(model).values().any(|member| member.requests_running > 0);
-            let shares_cpu = leads
-                && view.expert_count() > FEW_EXPERTS
-                && view.unscoped().mesh().models.keys().copied().any(has_requests);
-            (leader, decisions) = run_blocking(move || {
-                let mut plan = || plan_model(&mut leader, &facts, Instant::now());
-                let decisions = if shares_cpu { at_compute_priority(plan) } else { plan() };
-                (leader, decisions)
-            })
-            .await;
-            if let Some(explanation) = take_explanation(&mut leader) {
-                tracing::debug!("planned {explanation}");
-            }
-            decisions.effects.retain(|effect| !matches!(effect, Effect::ReconcileVoters(_) | Effect::Forget(_)));
-            if decisions != Decisions::default() {
-                backoff = Backoff::default();
-            }
-        }
-        let has_work = !leads || (duties == Duties::Placement && decisions != Decisions::default());
-        if let Some(update) = decisions.update.filter(|_| !view.is_placement_held()) {
-            change_stages(view, update, &decisions.moves).await;
-        }
-        for effect in decisions.effects {
-            execute(view, effect, &decisions.moves, report).await;
-        }
-        if !decisions.moves.is_empty() && view.expert_count() > FEW_EXPERTS {
-            run_blocking(trim_heap).await;
-        }
-        let looked = Instant::now();
-        let news = async {
-            tokio::select! {
-                changed = state.changed() => changed,
-                changed = own.changed() => changed,
-                changed = direct.changed() => changed,
-            }
+        let decisions = match duties {
+            Duties::Members => planner.decide_members(&facts),
+            Duties::Placement => planner.decide_placement(view, facts).await,
         };
-        tokio::select! {
-            () = pace.sleep(PERIOD, || has_work) => {}
-            Ok(()) = news, if leads && duties == Duties::Placement => sleep_until((looked + LOAD_PAUSE).into()).await,
-        }
-        if !leads && !changes.changed_ignoring_measurements().await {
+        let has_work = !leads || (places && decisions != Decisions::default());
+        apply(view, decisions, report).await;
+        wakeups.pause(has_work, leads && places).await;
+        if !leads && !wakeups.until_mesh_changes().await {
             return;
         }
+    }
+}
+
+/// The state machine, and the backoff of its placement steps.
+#[derive(Default)]
+struct Planner {
+    leader: Leader,
+    backoff: Backoff,
+}
+
+impl Planner {
+    fn decide_members(&mut self, facts: &PlanFacts) -> Decisions {
+        let mut decisions = Decisions::default();
+        decisions.effects = plan_members(&mut self.leader, facts, Instant::now());
+        decisions
+    }
+
+    /// Plans the model if a step is due. Effects on the membership are left to that driver.
+    async fn decide_placement(&mut self, view: &MeshView, facts: PlanFacts) -> Decisions {
+        if !self.backoff.is_due(&facts, Instant::now()) || stays_idle(&mut self.leader, &facts, Instant::now()) {
+            return Decisions::default();
+        }
+        let shares_cpu = facts.leads() && competes_with_requests(view);
+        let mut decisions = self.plan_on_blocking_thread(facts, shares_cpu).await;
+        if let Some(explanation) = take_explanation(&mut self.leader) {
+            tracing::debug!("planned {explanation}");
+        }
+        decisions.effects.retain(|effect| !matches!(effect, Effect::ReconcileVoters(_) | Effect::Forget(_)));
+        if decisions != Decisions::default() {
+            self.backoff = Backoff::default();
+        }
+        decisions
+    }
+
+    async fn plan_on_blocking_thread(&mut self, facts: PlanFacts, shares_cpu: bool) -> Decisions {
+        let mut leader = std::mem::take(&mut self.leader);
+        let (leader, decisions) = run_blocking(move || {
+            let mut plan = || plan_model(&mut leader, &facts, Instant::now());
+            let decisions = if shares_cpu { at_compute_priority(plan) } else { plan() };
+            (leader, decisions)
+        })
+        .await;
+        self.leader = leader;
+        decisions
+    }
+}
+
+/// Whether planning would delay running requests. A large model takes longer to plan than a token takes to decode.
+fn competes_with_requests(view: &MeshView) -> bool {
+    let has_requests = |model| view.members_of(model).values().any(|member| member.requests_running > 0);
+    view.expert_count() > FEW_EXPERTS && view.unscoped().mesh().models.keys().copied().any(has_requests)
+}
+
+/// Carries out the decisions of one step, the change of stages first.
+async fn apply(view: &MeshView, decisions: Decisions, report: &watch::Sender<LeaderReport>) {
+    let Decisions { update, effects, moves, .. } = decisions;
+    if let Some(update) = update.filter(|_| !view.is_placement_held()) {
+        change_stages(view, update, &moves).await;
+    }
+    for effect in effects {
+        execute(view, effect, &moves, report).await;
+    }
+    if !moves.is_empty() && view.expert_count() > FEW_EXPERTS {
+        run_blocking(trim_heap).await;
     }
 }
 
@@ -165,39 +181,53 @@ async fn execute(view: &MeshView, effect: Effect, moves: &[Move], report: &watch
             }
         }
         Effect::Propose { .. } if view.is_placement_held() => {}
-        Effect::Propose { command, nodes, paged_bytes } => {
-            let labels = view.mesh().labels();
-            let paged = paged_bytes.iter().map(|(node, bytes)| format!("{} {}", labels.of(*node), Size(*bytes)));
-            let paged = paged.collect::<Vec<_>>().join(", ");
-            let outcome = view.place(command).await;
-            if let Ok(Outcome::Epoch(epoch)) = outcome {
-                record(view, moves, epoch).await;
-            }
-            match outcome {
-                Ok(Outcome::Epoch(epoch)) if paged.is_empty() => info!(%epoch, nodes, "placed"),
-                Ok(Outcome::Epoch(epoch)) => info!(%epoch, nodes, paged, "placed, with experts on disk"),
-                Ok(outcome) => info!(?outcome, "the placement changed before the plan arrived; planning again"),
-                Err(error) => warn!(%error, "cannot propose the plan; retrying"),
-            }
-        }
+        Effect::Propose { command, nodes, paged_bytes } => propose(view, command, nodes, &paged_bytes, moves).await,
         // The member may have connected while the earlier effects ran.
         Effect::Forget(node) if !view.is_awaited(node) => {}
-        Effect::Forget(node) => {
-            let name = view.mesh().members.get(&node).map(|member| member.name.clone()).unwrap_or_default();
-            match view.log().propose(Command::Forget { node }, PROPOSE_DEADLINE).await {
-                Ok(Outcome::Refused(refusal)) => info!(%node, name, %refusal, "the member is kept"),
-                Ok(_) => warn!(%node, name, "removing a member that was admitted but never connected"),
-                Err(error) => warn!(%error, "cannot remove a member that never connected; retrying"),
-            }
-        }
-        Effect::Report(said) => {
-            if !said.awaited.is_empty() {
-                info!(
-                    members = view.mesh().labels().list(said.awaited.iter().copied()),
-                    "waiting for members before placing their parts of the model elsewhere"
-                );
-            }
-            report.send_replace(said);
-        }
+        Effect::Forget(node) => forget(view, node).await,
+        Effect::Report(latest) => publish(view, latest, report),
     }
+}
+
+/// Proposes a placement that was planned for this many `nodes`, and records its `moves` if the log accepts it.
+async fn propose(view: &MeshView, command: Command, nodes: usize, paged_bytes: &BTreeMap<NodeId, u64>, moves: &[Move]) {
+    let paged = describe_paging(view, paged_bytes);
+    match view.place(command).await {
+        Ok(Outcome::Epoch(epoch)) => {
+            record(view, moves, epoch).await;
+            if paged.is_empty() {
+                info!(%epoch, nodes, "placed");
+            } else {
+                info!(%epoch, nodes, paged, "placed, with experts on disk");
+            }
+        }
+        Ok(outcome) => info!(?outcome, "the placement changed before the plan arrived; planning again"),
+        Err(error) => warn!(%error, "cannot propose the plan; retrying"),
+    }
+}
+
+fn describe_paging(view: &MeshView, paged_bytes: &BTreeMap<NodeId, u64>) -> String {
+    let labels = view.mesh().labels();
+    let each = paged_bytes.iter().map(|(node, bytes)| format!("{} {}", labels.of(*node), Size(*bytes)));
+    each.collect::<Vec<_>>().join(", ")
+}
+
+/// Removes a member that was admitted but never connected.
+async fn forget(view: &MeshView, node: NodeId) {
+    let name = view.mesh().members.get(&node).map(|member| member.name.clone()).unwrap_or_default();
+    match view.log().propose(Command::Forget { node }, PROPOSE_DEADLINE).await {
+        Ok(Outcome::Refused(refusal)) => info!(%node, name, %refusal, "the member is kept"),
+        Ok(_) => warn!(%node, name, "removing a member that was admitted but never connected"),
+        Err(error) => warn!(%error, "cannot remove a member that never connected; retrying"),
+    }
+}
+
+fn publish(view: &MeshView, latest: LeaderReport, report: &watch::Sender<LeaderReport>) {
+    if !latest.awaited.is_empty() {
+        info!(
+            members = view.mesh().labels().list(latest.awaited.iter().copied()),
+            "waiting for members before placing their parts of the model elsewhere"
+        );
+    }
+    report.send_replace(latest);
 }
