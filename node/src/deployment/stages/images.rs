@@ -13,8 +13,8 @@ use coel_gossip::{Frame, FrameStream, Incoming, Protocol};
 use coel_model::internal::{ImageLayout, ImageReply, ImageRows, ImageSource, ImageSpan, ImageStyle, with_images};
 use coel_model::serve::session::SessionOptions;
 use coel_os::sync::lock;
-use coel_pipeline::Resume;
 use coel_pipeline::internal::{Images, Span};
+use coel_pipeline::{Fault, Resume};
 use coel_store::{ModelId, NodeId};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -22,8 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::Stages;
-use super::link::HEADER_TIMEOUT;
-use crate::base::ids;
+use super::link::{HEADER_TIMEOUT, LinkError, peer_of};
 use crate::deployment::hosting::loans::Charge;
 use crate::mesh::MeshView;
 use crate::mesh::rpc::fan_out::{model_header, model_of};
@@ -40,6 +39,19 @@ const VALUES_MAX: usize = 1 << 26;
 const RETRIES_MAX: usize = 30;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
+/// A failure to get an image's rows from the entry node.
+#[derive(Debug, thiserror::Error)]
+enum PullError {
+    /// The last error of a link that failed on every attempt.
+    #[error("cannot get an image from the request's entry node: {0}")]
+    Link(Box<LinkError>),
+    /// The entry node's message.
+    #[error("{0}")]
+    Refused(String),
+    #[error("an image has more than {} values", VALUES_MAX)]
+    TooLarge,
+}
+
 /// The stage protocol's form of a request's images.
 pub(super) fn describe(layout: &ImageLayout) -> Images {
     let ImageStyle { mrope, deepstack, bidirectional } = layout.style();
@@ -48,10 +60,11 @@ pub(super) fn describe(layout: &ImageLayout) -> Images {
 }
 
 /// The inverse of [`describe`].
-pub(super) fn layout(images: &Images) -> Result<ImageLayout, String> {
+pub(super) fn layout(images: &Images) -> Result<ImageLayout, Fault> {
     let Images { ref spans, mrope, deepstack, bidirectional } = *images;
     let span = |&Span { start, grid, key, first_row }: &Span| ImageSpan { start, grid, key, first_row };
-    ImageLayout::new(ImageStyle { mrope, deepstack, bidirectional }, spans.iter().map(span).collect())
+    let style = ImageStyle { mrope, deepstack, bidirectional };
+    ImageLayout::new(style, spans.iter().map(span).collect()).map_err(Fault::Internal)
 }
 
 impl Stages {
@@ -61,7 +74,7 @@ impl Stages {
     }
 
     /// Gives a stage's session the images of its request.
-    pub(super) fn with_images(&self, options: SessionOptions, job: &Resume) -> Result<SessionOptions, String> {
+    pub(super) fn with_images(&self, options: SessionOptions, job: &Resume) -> Result<SessionOptions, Fault> {
         let layout = layout(&job.images)?;
         let source = FromEntry {
             view: self.0.node.view.clone(),
@@ -72,7 +85,7 @@ impl Stages {
             runtime: Handle::current(),
             charge: Arc::default(),
         };
-        with_images(options, layout.style(), layout.spans().into(), Arc::new(source))
+        with_images(options, layout.style(), layout.spans().into(), Arc::new(source)).map_err(Fault::Internal)
     }
 }
 
@@ -100,40 +113,43 @@ impl ImageSource for FromEntry {
                 () = reply.closed() => return,
             };
             *lock(&source.charge) = rows.as_ref().ok().map(|rows| source.own.charge(rows));
-            drop(reply.send(rows));
+            drop(reply.send(rows.map_err(|error| error.to_string())));
         });
     }
 }
 
 impl FromEntry {
-    async fn pull(&self, key: [u8; 32]) -> Result<ImageRows, String> {
+    async fn pull(&self, key: [u8; 32]) -> Result<ImageRows, PullError> {
         let mut retries = 0..RETRIES_MAX;
         loop {
             match self.pull_once(key).await {
                 Ok(answer) => return answer,
                 Err(_) if retries.next().is_some() => sleep(RETRY_AFTER).await,
-                Err(error) => return Err(format!("cannot get an image from the request's entry node: {error}")),
+                Err(error) => return Err(PullError::Link(Box::new(error))),
             }
         }
     }
 
     /// The outer error is that of the link.
-    async fn pull_once(&self, key: [u8; 32]) -> Result<Result<ImageRows, String>, String> {
+    async fn pull_once(&self, key: [u8; 32]) -> Result<Result<ImageRows, PullError>, LinkError> {
         let view = &self.view;
-        let peer = view.mesh().members.get(&self.entry).and_then(|it| ids::peer_id(&it.peer)).ok_or("not a member")?;
-        let mut stream = view.gossip().open(peer, PROTOCOL).await.map_err(|error| error.to_string())?;
+        let peer = peer_of(view, self.entry).ok_or(LinkError::NotMember)?;
+        let mut stream = view.gossip().open(peer, PROTOCOL).await?;
         let question = Frame::new(model_header(view.model()), [&[u8::from(self.may_encode)][..], &key].concat());
-        stream.send(&question).await.map_err(|error| error.to_string())?;
+        stream.send(&question).await?;
         let mut rows = Vec::new();
         while rows.len() <= VALUES_MAX {
-            let frame = stream.recv().await.map_err(|error| error.to_string())?.ok_or("it closed the stream")?;
+            let frame = stream.recv().await?.ok_or(LinkError::Unanswered)?;
             match (&frame.header[..], &frame.payload[..]) {
                 (END, []) => return Ok(Ok(rows.into())),
-                (END, why) => return Ok(Err(String::from_utf8_lossy(why).replace(char::is_control, " "))),
+                (END, why) => {
+                    let message = String::from_utf8_lossy(why).replace(char::is_control, " ");
+                    return Ok(Err(PullError::Refused(message)));
+                }
                 (_, values) => rows.extend(values.as_chunks().0.iter().map(|value| f32::from_le_bytes(*value))),
             }
         }
-        Ok(Err(format!("an image has more than {VALUES_MAX} values")))
+        Ok(Err(PullError::TooLarge))
     }
 }
 

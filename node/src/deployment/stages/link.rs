@@ -4,13 +4,14 @@
 //! own stream to this node. A link never retransmits: when it breaks, its queue is dropped and the state machines are
 //! notified. The next message opens a new link.
 
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coel_gossip::{Frame, FrameStream, Incoming, PeerId};
-use coel_pipeline::Message;
+use coel_gossip::{Frame, FrameStream, Incoming, OpenError, PeerId, StreamError};
 use coel_pipeline::internal::{ANNEXES_MAX, read_annex, write_annex};
+use coel_pipeline::{Message, WireError};
 use coel_store::{ModelId, NodeId};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -21,10 +22,37 @@ use tracing::debug;
 use super::outbox::Outbox;
 use super::{PROTOCOL, Stages};
 use crate::base::ids;
+use crate::mesh::MeshView;
 use crate::mesh::rpc::fan_out::{model_header, model_of};
 
 /// The timeout for a new stream's first frame, which names its model.
 pub(super) const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A failure of a stream to or from a peer. A new stream may succeed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LinkError {
+    #[error("not a member")]
+    NotMember,
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error(transparent)]
+    Stream(#[from] StreamError),
+    #[error(transparent)]
+    Malformed(#[from] WireError),
+    #[error("the send queue overflowed")]
+    Overflowed,
+    /// The peer closed a one-way stream.
+    #[error("the peer closed it")]
+    Closed,
+    /// The peer closed the stream before the end of its reply.
+    #[error("it closed the stream")]
+    Unanswered,
+}
+
+/// The peer id of a member.
+pub(super) fn peer_of(view: &MeshView, node: NodeId) -> Option<PeerId> {
+    view.mesh().members.get(&node).and_then(|member| ids::peer_id(&member.peer))
+}
 
 /// The outgoing stream to one peer. Dropping it resets the stream.
 pub(super) struct Link {
@@ -53,10 +81,10 @@ impl Link {
         let task = tokio::spawn(async move {
             let error = tokio::select! {
                 biased;
-                () = waiting.overflowed.notified() => "the send queue overflowed".to_owned(),
+                () = waiting.overflowed.notified() => LinkError::Overflowed,
                 Err(error) = write(&stages, node, &waiting) => error,
             };
-            debug!(%node, error, "a stage link ended");
+            debug!(%node, error = error.to_string(), "a stage link ended");
             stages.switchboard().link_broken(node);
         });
         Self { queue, _task: AbortOnDropHandle::new(task) }
@@ -73,11 +101,11 @@ impl Link {
 }
 
 /// Sends what is queued, until that fails.
-async fn write(stages: &Stages, node: NodeId, queue: &Queue) -> Result<std::convert::Infallible, String> {
+async fn write(stages: &Stages, node: NodeId, queue: &Queue) -> Result<Infallible, LinkError> {
     let view = &stages.0.node.view;
-    let peer = view.mesh().members.get(&node).and_then(|member| ids::peer_id(&member.peer)).ok_or("not a member")?;
-    let mut stream = view.gossip().open(peer, PROTOCOL).await.map_err(|error| error.to_string())?;
-    stream.send(&Frame::new(model_header(view.model()), Bytes::new())).await.map_err(|error| error.to_string())?;
+    let peer = peer_of(view, node).ok_or(LinkError::NotMember)?;
+    let mut stream = view.gossip().open(peer, PROTOCOL).await?;
+    stream.send(&Frame::new(model_header(view.model()), Bytes::new())).await?;
     let error = loop {
         let messages = queue.outbox().take();
         if messages.is_empty() {
@@ -85,7 +113,7 @@ async fn write(stages: &Stages, node: NodeId, queue: &Queue) -> Result<std::conv
                 biased;
                 () = queue.filled.notified() => continue,
                 // The peer never writes, so `recv` returns only when the stream has ended.
-                ended = stream.recv() => break ended.err().map_or("the peer closed it".into(), |error| error.to_string()),
+                ended = stream.recv() => break ended.err().map_or(LinkError::Closed, LinkError::Stream),
             }
         }
         if let Err(error) = send(stages, &mut stream, &messages).await {
@@ -98,7 +126,7 @@ async fn write(stages: &Stages, node: NodeId, queue: &Queue) -> Result<std::conv
 
 /// Sends `messages` in a frame's payload, and their annexes in the frame's header. Uses several frames only if the
 /// annexes do not fit one header.
-async fn send(stages: &Stages, stream: &mut FrameStream, messages: &[Message]) -> Result<(), String> {
+async fn send(stages: &Stages, stream: &mut FrameStream, messages: &[Message]) -> Result<(), LinkError> {
     for messages in messages.chunks(ANNEXES_MAX) {
         let mut header = Vec::new();
         let mut payload = Vec::new();
@@ -108,7 +136,7 @@ async fn send(stages: &Stages, stream: &mut FrameStream, messages: &[Message]) -
         }
         stages.0.node.metrics.stage.bytes_sent.inc_by((header.len() + payload.len()) as u64);
         let _first = stages.0.uploads.get().map(|uploads| uploads.yield_to_call());
-        stream.send(&Frame::new(header, payload)).await.map_err(|error| error.to_string())?;
+        stream.send(&Frame::new(header, payload)).await?;
     }
     Ok(())
 }
@@ -129,20 +157,20 @@ async fn serve(peer: PeerId, mut stream: FrameStream, find: impl Fn(ModelId) -> 
     let stages = find(model_of(&first)?)?;
     let node = stages.0.node.view.mesh().node_of(&ids::peer_key(peer))?;
     if let Err(error) = stages.0.stopped.run_until_cancelled(read(&stages, node, stream)).await? {
-        debug!(%node, error, "a stage stream ended");
+        debug!(%node, error = error.to_string(), "a stage stream ended");
     }
     stages.switchboard().replies_lost(node);
     Some(())
 }
 
-async fn read(stages: &Stages, node: NodeId, mut stream: FrameStream) -> Result<(), String> {
-    while let Some(frame) = stream.recv().await.map_err(|error| error.to_string())? {
+async fn read(stages: &Stages, node: NodeId, mut stream: FrameStream) -> Result<(), LinkError> {
+    while let Some(frame) = stream.recv().await? {
         stages.0.node.metrics.stage.bytes_received.inc_by((frame.header.len() + frame.payload.len()) as u64);
         let mut header = &frame.header[..];
         let mut bytes = &frame.payload[..];
         while !bytes.is_empty() {
-            let mut message = Message::decode(&mut bytes).map_err(|error| error.to_string())?;
-            read_annex(&mut message, &mut header).map_err(|error| error.to_string())?;
+            let mut message = Message::decode(&mut bytes)?;
+            read_annex(&mut message, &mut header)?;
             stages.switchboard().receive(node, message);
             tokio::task::consume_budget().await;
         }

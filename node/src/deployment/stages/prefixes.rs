@@ -12,13 +12,13 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coel_gossip::{Frame, Incoming, Liveness, PeerId, PeerView, Protocol};
-use coel_model::internal::disk::ModelCache;
+use coel_gossip::{Frame, Incoming, Liveness, PeerId, PeerView, Protocol, RequestError};
+use coel_model::internal::disk::{ModelCache, Refusal};
 use coel_model::internal::{ImageLayout, cache_tokens};
 use coel_model::serve::pages::PAGE_TOKENS;
 use coel_os::sync::lock;
 use coel_pipeline::{AdapterVersion, Candidate, TOKENS_MAX};
-use coel_store::{ModelId, NodeId, Slot, cbor};
+use coel_store::{CborError, ModelId, NodeId, Slot, cbor};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
@@ -66,6 +66,29 @@ enum Question {
     File { id: u64, layers: Range<u16> },
     /// The reply is the cache's note, which lists the precision plans that its files were computed under.
     Plans,
+}
+
+/// A failure to query a peer or to copy its files. The prefix is then computed instead.
+#[derive(Debug, thiserror::Error)]
+enum PrefixError {
+    #[error("the node is not responding")]
+    NotResponding,
+    #[error(transparent)]
+    Request(Box<RequestError>),
+    #[error(transparent)]
+    Malformed(#[from] CborError),
+    #[error("node {from} sent {bytes} bytes of precision plans")]
+    PlansTooLong { from: NodeId, bytes: usize },
+    #[error("node {from} no longer has it")]
+    Evicted { from: NodeId },
+    #[error(transparent)]
+    NotStored(#[from] Refusal),
+    #[error("the stage has stopped")]
+    StageStopped,
+    #[error("it would be slower than prefill")]
+    WouldOverrun,
+    #[error("it is slower than prefill")]
+    TimedOut,
 }
 
 /// Whether the bytes are a valid question or list of holdings.
@@ -195,12 +218,12 @@ impl Stages {
     }
 
     /// Repeats the question while the peer is still starting.
-    async fn ask(&self, node: NodeId, question: &Question, deadline: Duration) -> Result<Bytes, String> {
+    async fn ask(&self, node: NodeId, question: &Question, deadline: Duration) -> Result<Bytes, PrefixError> {
         let view = &self.0.node.view;
         let frame = Frame::new(model_header(view.model()), cbor::to_vec(question).expect("questions are plain data"));
-        let (id, _) = self.live_peer(node).ok_or("the node is not responding")?;
+        let (id, _) = self.live_peer(node).ok_or(PrefixError::NotResponding)?;
         let reply = starting::request(view.gossip(), id, PROTOCOL, frame, deadline).await;
-        reply.map(|frame| frame.payload).map_err(|error| error.to_string())
+        reply.map(|frame| frame.payload).map_err(|error| PrefixError::Request(Box::new(error)))
     }
 
     /// Finds the nodes that have cached a new request's prefix. Returns `None` if the result could not affect the
@@ -261,9 +284,9 @@ impl Stages {
         while at_stake(located).is_some()
             && let Some((node, reply)) = replies.next().await
         {
-            match reply.and_then(|bytes| cbor::from_slice(&bytes, MESSAGE_BYTES_MAX).map_err(|it| it.to_string())) {
+            match reply.and_then(|bytes| cbor::from_slice(&bytes, MESSAGE_BYTES_MAX).map_err(PrefixError::from)) {
                 Ok(holdings) => _ = located.nodes.insert(node, holdings),
-                Err(error) => debug!(%node, error, "no answer to a prefix query"),
+                Err(error) => debug!(%node, error = error.to_string(), "no answer to a prefix query"),
             }
         }
         debug!(held = ?located.held(), unanswered = replies.len(), took = ?began.elapsed(), "located a prefix");
@@ -302,7 +325,7 @@ impl Stages {
             let mut done_bytes = 0u64;
             for piece in pieces {
                 if will_overrun(done_bytes, total_bytes, copying_since.elapsed(), deadline) {
-                    return Err("it would be slower than prefill".to_owned());
+                    return Err(PrefixError::WouldOverrun);
                 }
                 done_bytes = done_bytes.saturating_add(piece.bytes);
                 if sources.insert(piece.from) {
@@ -310,11 +333,11 @@ impl Stages {
                 }
                 self.copy(piece, generation, deadline).await?;
             }
-            Ok::<_, String>(())
+            Ok::<_, PrefixError>(())
         };
-        match timeout(deadline, copy).await.unwrap_or_else(|_| Err("it is slower than prefill".into())) {
+        match timeout(deadline, copy).await.unwrap_or(Err(PrefixError::TimedOut)) {
             Ok(()) => info!(tokens = point, took = ?began.elapsed(), "copied a cached prefix from peers"),
-            Err(error) => info!(error, "could not copy a cached prefix; computing it instead"),
+            Err(error) => info!(error = error.to_string(), "could not copy a cached prefix; computing it instead"),
         }
     }
 
@@ -329,18 +352,18 @@ impl Stages {
 
     /// Fetches the precision plans under which a peer wrote its files. The engine needs them to look those files up if
     /// the new layout has different precisions.
-    async fn learn_plans(&self, device: u8, from: NodeId, deadline: Duration) -> Result<(), String> {
+    async fn learn_plans(&self, device: u8, from: NodeId, deadline: Duration) -> Result<(), PrefixError> {
         let note = self.ask(from, &Question::Plans, deadline).await?;
         let cache = self.cache();
         if note.len() > MESSAGE_BYTES_MAX {
-            return Err(format!("node {from} sent {} bytes of precision plans", note.len()));
+            return Err(PrefixError::PlansTooLong { from, bytes: note.len() });
         }
-        let model = self.0.node.loaded.stage(device).ok_or("the stage has stopped")?;
+        let model = self.0.node.loaded.stage(device).ok_or(PrefixError::StageStopped)?;
         run_blocking(move || cache.set_note(&model.engine.learn_plans(&cache.note(), &note))).await;
         Ok(())
     }
 
-    async fn copy(&self, piece: Piece, generation: u64, deadline: Duration) -> Result<(), String> {
+    async fn copy(&self, piece: Piece, generation: u64, deadline: Duration) -> Result<(), PrefixError> {
         let Piece { from, id, layers, bytes } = piece;
         let step = (layers.len() as u64).div_ceil(bytes.div_ceil(FETCH_BYTES).max(1)) as u16;
         for start in layers.clone().step_by(step.into()) {
@@ -348,9 +371,9 @@ impl Stages {
             let file = self.ask(from, &question, deadline).await?;
             let cache = self.cache();
             if file.is_empty() {
-                return Err(format!("node {from} no longer has it"));
+                return Err(PrefixError::Evicted { from });
             }
-            run_blocking(move || cache.import(&file, generation)).await.map_err(|refusal| refusal.to_string())?;
+            run_blocking(move || cache.import(&file, generation)).await?;
         }
         Ok(())
     }

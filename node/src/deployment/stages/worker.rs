@@ -231,7 +231,9 @@ impl Work {
     async fn resume(&mut self, model: &LoadedModel, job: Resume) -> Result<Outcome, Fault> {
         model.meta.detect_turns().await;
         let engine = &model.engine;
-        (self.ahead, self.adapter, self.images) = (None, job.adapter, images::layout(&job.images).map_err(internal)?);
+        self.images = images::layout(&job.images)?;
+        self.adapter = job.adapter;
+        self.ahead = None;
         let prompt = Prompt { tokens: &job.tokens, images: &self.images, adapter: job.adapter };
         if job.may_store && job.stages.is_some() && self.session.is_none() {
             self.stages.gather(self.device, prompt, None).await;
@@ -251,7 +253,7 @@ impl Work {
             None => {
                 let options = with_turns(SessionOptions::default(), &model.meta.text, &job.tokens);
                 let options = with_watch(options, self.watch.clone());
-                let mut options = self.stages.with_images(options, &job).map_err(Fault::Internal)?;
+                let mut options = self.stages.with_images(options, &job)?;
                 if !job.may_store {
                     options = memory_only(options);
                 }
