@@ -2,22 +2,22 @@
 //! sparse copies of a pull. Every function that takes a path blocks.
 
 use std::collections::BTreeMap;
-use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use coel_cloud::Quantization;
 use coel_cloud::internal::choose_projector;
-use coel_model::internal::EmbeddingTokenizer;
-use coel_model::internal::encoder::text::{self, EmbedderConfig};
-use coel_model::internal::encoder::vision::TowerConfig;
+use coel_model::internal::encoder::text::{self, EmbedderConfig, EmbedderConfigError};
+use coel_model::internal::encoder::vision::{TowerConfig, TowerConfigError};
+use coel_model::internal::{EmbeddingTokenizer, EmbeddingTokenizerError};
 use coel_model::weights::checkpoint::{Checkpoint, weight_files};
 use coel_model::weights::error::LoadError;
 use coel_model::weights::gguf::{Header, HeaderError, is_model_name};
 use coel_model::weights::hub_cache;
 use coel_model::weights::input::fault;
 use coel_model::weights::internal::{
-    embedder_tokenizer, gguf_paths, gguf_tensors, gguf_tensors_where, map_files, safetensors_where, whole_part,
+    GgufTokenizerError, embedder_tokenizer, gguf_paths, gguf_tensors, gguf_tensors_where, map_files, safetensors_where,
+    whole_part,
 };
 use coel_model::weights::parts::Part;
 use coel_model::weights::tensors::{ElementType, Tensors};
@@ -44,11 +44,14 @@ pub(crate) enum EncoderError {
     Load(Box<LoadError>),
     #[error("{file}: {cause}")]
     Header { file: String, cause: HeaderError },
-    /// The configuration is invalid or unsupported, or the tensors do not match it.
-    #[error("{0}")]
-    Config(Box<dyn Error + Send + Sync>),
-    #[error("{0}")]
-    Tokenizer(Box<dyn Error + Send + Sync>),
+    #[error(transparent)]
+    Embedder(Box<EmbedderConfigError>),
+    #[error(transparent)]
+    Tower(#[from] TowerConfigError),
+    #[error(transparent)]
+    GgufTokenizer(#[from] GgufTokenizerError),
+    #[error(transparent)]
+    Tokenizer(#[from] EmbeddingTokenizerError),
     #[error("the checkpoint has none of its tensors")]
     NoTensors,
     #[error("tensor {tensor} holds integers instead of weights")]
@@ -57,13 +60,9 @@ pub(crate) enum EncoderError {
     TooLarge,
 }
 
-impl EncoderError {
-    pub fn config(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self::Config(cause.into())
-    }
-
-    fn tokenizer(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self::Tokenizer(cause.into())
+impl From<EmbedderConfigError> for EncoderError {
+    fn from(error: EmbedderConfigError) -> Self {
+        Self::Embedder(Box::new(error))
     }
 }
 
@@ -108,8 +107,8 @@ impl FoundEncoder {
         let (mut config, tensors, paths, mut files) = match gguf {
             Some(paths) => {
                 let (metadata, tensors) = map_files(&paths).and_then(|shards| gguf_tensors(&shards))?;
-                let config = EmbedderConfig::from_gguf(&metadata, &tensors).map_err(EncoderError::config)?;
-                let tokenizer_json = embedder_tokenizer(&metadata).map_err(EncoderError::tokenizer)?;
+                let config = EmbedderConfig::from_gguf(&metadata, &tensors)?;
+                let tokenizer_json = embedder_tokenizer(&metadata)?;
                 (config, tensors, paths, Files::from([(TOKENIZER_FILES[0].into(), tokenizer_json)]))
             }
             None => {
@@ -117,7 +116,7 @@ impl FoundEncoder {
                 let paths = Vec::from_iter(names.iter().map(|name| path.join(name)));
                 let files = read_files(path, &text::FILES)?;
                 let tensors = safetensors(&paths, &|_| true)?;
-                let config = EmbedderConfig::from_files(&borrowed(&files), &tensors).map_err(EncoderError::config)?;
+                let config = EmbedderConfig::from_files(&borrowed(&files), &tensors)?;
                 (config, tensors, paths, files)
             }
         };
@@ -135,9 +134,9 @@ impl FoundEncoder {
         let config = if model.is_gguf() {
             let own = header(model.dir())?;
             let separate = projector.map(header).transpose()?;
-            TowerConfig::from_gguf(separate.as_ref().unwrap_or(&own), &own.metadata).map_err(EncoderError::config)?
+            TowerConfig::from_gguf(separate.as_ref().unwrap_or(&own), &own.metadata)?
         } else {
-            TowerConfig::from_files(&|name| fs::read(model.dir().join(name)).ok()).map_err(EncoderError::config)?
+            TowerConfig::from_files(&|name| fs::read(model.dir().join(name)).ok())?
         };
         let Some(config) = config else { return Ok(None) };
         let needs = &|name: &str| config.needs(name);
@@ -148,7 +147,7 @@ impl FoundEncoder {
         if tensors.is_empty() {
             return Err(EncoderError::NoTensors);
         }
-        config.check(&|name| Some(tensors.get(name)?.shape.clone())).map_err(EncoderError::config)?;
+        config.check(&|name| Some(tensors.get(name)?.shape.clone()))?;
         Self::new(config.to_json(), &tensors, paths, model.is_gguf()).map(Some)
     }
 
@@ -180,8 +179,8 @@ pub(crate) fn is_embedder(path: &Path) -> bool {
 
 /// Builds an embedding model's tokenizer from the `config` and the files of its entry.
 pub(crate) fn tokenizer(config: &str, files: &Files) -> Result<EmbeddingTokenizer, EncoderError> {
-    let config = EmbedderConfig::from_json(config.as_bytes()).map_err(EncoderError::config)?;
-    EmbeddingTokenizer::new(&config, &borrowed(files)).map_err(EncoderError::tokenizer)
+    let config = EmbedderConfig::from_json(config.as_bytes())?;
+    Ok(EmbeddingTokenizer::new(&config, &borrowed(files))?)
 }
 
 /// The `mmproj` file for a GGUF file. Repositories keep a split model in a subfolder that is named after its

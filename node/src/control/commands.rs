@@ -204,21 +204,21 @@ pub(crate) async fn converse_with(
         Request::Import { dir, name } => {
             let rungs = std::mem::take(&mut conversation.rungs);
             run_with_progress(&mut conversation, Waits::none(), |note| {
-                import_until(&node.importer, &dir, &rungs, name, until, note).map_err(anyhow::Error::msg)
+                import_until(&node.importer, &dir, &rungs, name, until, note).map_err(anyhow::Error::from)
             })
             .await
         }
         Request::Pull { location, name } => {
             let options = AddOptions { until, may_page: conversation.may_page };
             run_with_progress(&mut conversation, node.importer.cloud.waits(), |note| {
-                pull_until(&node.importer, &location, name, options, note).map_err(anyhow::Error::msg)
+                pull_until(&node.importer, &location, name, options, note).map_err(anyhow::Error::from)
             })
             .await
         }
         Request::Restore { name } => {
             // Unlike an import, it continues if the client disconnects, so that `gc` keeps every model's weights.
             let mut notes = Vec::new();
-            let restored = restore_with_notes(&node.importer, name, &mut notes).await.map_err(anyhow::Error::msg);
+            let restored = restore_with_notes(&node.importer, name, &mut notes).await.map_err(anyhow::Error::from);
             for what in notes {
                 conversation.say(&Reply::Progress { what, done: 0, total: 0 }).await;
             }

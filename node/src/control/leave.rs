@@ -134,7 +134,7 @@ pub(super) async fn leave(
     }
     // The others may need lower precisions to take over, and slicing can take longer than the handover's time limit.
     for model in view.mesh().residency().into_keys().filter(|_| handles.importer.limits.memory_bytes > 0) {
-        if let Err(why) = view.until_sliced(model).await.map_err(anyhow::Error::msg) {
+        if let Err(why) = view.until_sliced(model).await {
             warn!(why = why.to_string(), "leaving before the model is sliced");
         }
     }

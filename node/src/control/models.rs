@@ -144,7 +144,7 @@ pub(super) async fn handle(
         anyhow::Ok((id, deployment))
     };
     Ok(match request {
-        ModelRequest::Identify { dir } => json!(registered_as(importer, &dir).await.map_err(anyhow::Error::msg)?),
+        ModelRequest::Identify { dir } => json!(registered_as(importer, &dir).await?),
         ModelRequest::Pull { location } => {
             run_with_progress(conversation, importer.cloud.waits(), |note| {
                 pull_until(importer, &location, None, Until::Servable.into(), note)
@@ -277,9 +277,7 @@ async fn load(
 /// Commits the update and waits until it is applied, so that the user's next command sees it.
 async fn commit(view: &MeshView, update: Update) -> anyhow::Result<()> {
     match update {
-        Update::Pin { .. } | Update::Alias { model: Some(_), .. } => {
-            view.update_or_local(update).await.map_err(anyhow::Error::msg)?
-        }
+        Update::Pin { .. } | Update::Alias { model: Some(_), .. } => view.update_or_local(update).await?,
         _ => view.update_for_person(update).await.map_err(|error| anyhow!(error.describe(view)))?,
     }
     view.until_applied_everywhere().await;

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use coel_store::{Blobs, ModelId};
 use coel_transfer::fetch::Fetcher;
 
-use coel_model::internal::Yields;
+use coel_model::internal::{VocabularyMismatch, Yields};
 
 use crate::base::lifecycle::Lifecycle;
 use crate::base::metrics::Metrics;
@@ -193,7 +193,7 @@ impl Deployment {
     }
 
     /// The reason that the node's draft model cannot be used with this model, if any.
-    pub fn draft_mismatch(&self) -> Option<String> {
+    pub fn draft_mismatch(&self) -> Option<VocabularyMismatch> {
         let draft = self.wiring.config.draft.as_ref()?;
         draft.check(&self.view.model_meta(self.model?)?.text.tokenizer).err()
     }

@@ -233,7 +233,7 @@ impl ImportContext {
 
     /// The checks of [`Self::check_new`] other than [`check_fit`]. Returns the model's sizes.
     pub fn check_usable(&self, importer: &Importer, checkpoint: &Checkpoint) -> Result<ModelSizes, ImportError> {
-        check_all_used(checkpoint).map_err(|cause| ImportError::UnusedTensors(cause.into()))?;
+        check_all_used(checkpoint)?;
         let sizes = ModelSizes::of_folder(&ModelFolder::Checkpoint(checkpoint.clone()));
         self.check_replacement(importer, &sizes)?;
         let state = importer.view.mesh();

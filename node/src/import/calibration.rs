@@ -91,7 +91,7 @@ fn measure(workspace: &mut dyn Workspace, input: &Input) -> Result<Calibration, 
         experts.workspace.obtain(&kind, exact)?;
         let blobs = experts.workspace.blobs();
         verify(blobs, part)?;
-        trunk.push(mapped_tensors(blobs, exact, &kind.to_string()).map_err(|cause| WorkError::Map(cause.into()))?);
+        trunk.push(mapped_tensors(blobs, exact, &kind.to_string()).map_err(|why| WorkError::Map { why })?);
     }
     let trunk = Tensors::merge(trunk).map_err(|error| WorkError::Load(Box::new(error)))?;
     let measured = Calibration::measure(input.sizes.spec().clone(), &trunk, &input.tokens, 0, &mut experts);

@@ -104,7 +104,7 @@ pub(super) async fn register_embedder(
     run_blocking(trim_heap).await;
     let state = importer.view.mesh();
     let manifest = entry.manifest();
-    let config = EmbedderConfig::from_json(entry.config.as_bytes()).map_err(EncoderError::config)?;
+    let config = EmbedderConfig::from_json(entry.config.as_bytes()).map_err(EncoderError::from)?;
     let id = id_of(&manifest)?;
     context.provenance.replaces = predecessor(&state, &context.origin);
     let known = state.record(id).details.embedder.as_ref();

@@ -12,6 +12,7 @@ use coel_model::text::model::TextError;
 use coel_model::text::tokenizer::TokenizerError;
 use coel_model::weights::error::LoadError;
 use coel_model::weights::input::fault;
+use coel_model::weights::internal::UnusedTensor;
 use coel_model::weights::slicing::source::SourceError;
 use coel_store::state::apply::MODELS_MAX;
 use coel_store::{BlobError, ManifestError, ParseIdError, UpdateRefusal};
@@ -58,8 +59,8 @@ pub(crate) enum ImportError {
     Load(Box<LoadError>),
     #[error(transparent)]
     Source(#[from] SourceError),
-    #[error("{0}")]
-    UnusedTensors(Box<dyn Error + Send + Sync>),
+    #[error(transparent)]
+    UnusedTensor(#[from] UnusedTensor),
     /// The configuration and the tokenizer do not describe a supported model.
     #[error("{0}")]
     Metadata(Box<dyn Error + Send + Sync>),

@@ -46,7 +46,7 @@ impl ApiPuller {
         let mut pulling = Box::pin(pull_until(&self.importer, &location, None, Until::Servable.into(), report.clone()));
         let model = loop {
             tokio::select! {
-                pulled = &mut pulling => break pulled.map_err(anyhow::Error::msg)?,
+                pulled = &mut pulling => break pulled?,
                 wait = waits.next() => report(&wait.to_string(), 0, 0),
             }
         };

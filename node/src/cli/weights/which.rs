@@ -94,9 +94,9 @@ impl Which {
 
     /// Expands the ranges to the parts that `model` has. Fails if a range reaches beyond the model.
     pub fn within(&self, model: &Extent) -> anyhow::Result<Selection> {
-        self.layers().try_for_each(|range| model.check_layer(*range.end())).map_err(anyhow::Error::msg)?;
+        self.layers().try_for_each(|range| model.check_layer(*range.end()))?;
         let mut ends = self.experts().flat_map(|range| [range.start(), range.end()]);
-        ends.try_for_each(|&(layer, index)| model.check_expert(layer, index)).map_err(anyhow::Error::msg)?;
+        ends.try_for_each(|&(layer, index)| model.check_expert(layer, index))?;
         let has_expert =
             |id: &ExpertId| self.experts().any(|range| range.contains(&(u64::from(id.layer), u64::from(id.index))));
         let has_layer = |layer: &u16| self.layers().any(|range| range.contains(&u64::from(*layer)));

@@ -191,7 +191,7 @@ async fn obtain_tower(model: &Stock, model_config: &[u8]) -> anyhow::Result<Opti
     if entry.is_gguf {
         bail!("a Hugging Face checkpoint cannot hold a GGUF tower, so keep the original files for images");
     }
-    let config = TowerConfig::from_json(&entry.config).map_err(anyhow::Error::msg)?;
+    let config = TowerConfig::from_json(&entry.config)?;
     let part = ModelPart::all(&stock.manifest).pop().context("the manifest is inconsistent")?;
     if stock.running.is_some() {
         fetch(&stock, &part).await?;

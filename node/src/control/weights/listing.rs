@@ -131,7 +131,7 @@ pub(super) async fn list(
         let count = if matches!(which, Selection::These { .. }) { 1 } else { stocks.models.len() };
         for (stock, shares) in &stocks.models[..count] {
             let rows = Rows::new(stock, shares, node);
-            let chosen = which.choose_for(&stock.manifest, &rows.own, None).map_err(anyhow::Error::msg)?;
+            let chosen = which.choose_for(&stock.manifest, &rows.own, None)?;
             let slices = chosen.iter().flat_map(|(part, _)| part.blobs.iter().map(move |(slice, _)| (part, *slice)));
             let shown = slices.filter(|(part, slice)| match (missing, node) {
                 (true, _) => rows.subject_wants(part, *slice) && !rows.subject_has(part, *slice),

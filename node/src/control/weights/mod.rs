@@ -288,7 +288,7 @@ async fn stock_for(node: &CommandHandles, task: &Task, talk: &Talk) -> anyhow::R
         talk.progress("waiting until the model is sliced", 0, 0);
         // A slicing error fails only a task that asks for a precision. Other tasks run, since they may find or fix its
         // cause.
-        let sliced = node.view.until_sliced(model).await.map_err(anyhow::Error::msg);
+        let sliced = node.view.until_sliced(model).await;
         if is_required {
             sliced?;
         }
@@ -423,8 +423,7 @@ async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> anyhow::Result<ser
             {
                 bail!(why);
             }
-            let chosen =
-                which.choose_for(&stock.manifest, &shares.own(stock), precision).map_err(anyhow::Error::msg)?;
+            let chosen = which.choose_for(&stock.manifest, &shares.own(stock), precision)?;
             let mut report = fetching::fetch(stock, shares, &chosen, from.clone(), talk).await?;
             if which == Selection::All {
                 report = fetching::fetch_tower(stock, from, report, talk).await?;

@@ -219,7 +219,7 @@ async fn answer(
         let all = ModelPart::all(&stock.manifest);
         let listed = parts.iter().map(|(index, precision)| Some((all.get(*index as usize)?.clone(), *precision)));
         let chosen = match parts.is_empty() {
-            true => which.choose_for(&stock.manifest, &shares.own(&stock), precision).map_err(anyhow::Error::msg)?,
+            true => which.choose_for(&stock.manifest, &shares.own(&stock), precision)?,
             false => listed.collect::<Option<Vec<_>>>().context("the model has no such part")?,
         };
         let fetching = async {

@@ -121,8 +121,9 @@ fn tokenize(
             (EmbedInput::Text(text), None) => tokenizer.text(text, limit),
             (EmbedInput::Tokens(ids), _) => tokenizer.tokens(ids, limit),
         };
-        let invalid = |why| ServiceError::Invalid { param: Some(param), message: format!("{noun} {index}: {why}") };
-        let (tokenized, is_truncated) = tokenized.map_err(invalid)?;
+        let invalid =
+            |why: String| ServiceError::Invalid { param: Some(param), message: format!("{noun} {index}: {why}") };
+        let (tokenized, is_truncated) = tokenized.map_err(|error| invalid(error.to_string()))?;
         if checks_ids
             && let EmbedInput::Tokens(ids) = input
             && let Some(word) = tokenizer.foreign_word(ids)

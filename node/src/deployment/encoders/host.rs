@@ -56,8 +56,8 @@ fn idle_aside_max(encoder: &Registered) -> u64 {
     encoder.expected_bytes().or_else(|| photo().map(|bytes| bytes.saturating_add(bytes / 4))).unwrap_or(0)
 }
 
-fn unavailable(why: &str) -> Fault {
-    Fault::Unavailable(why.into())
+fn unavailable(why: impl ToString) -> Fault {
+    Fault::Unavailable(why.to_string())
 }
 
 impl Encoders {
@@ -185,7 +185,7 @@ impl Encoders {
         }
         self.check_room(model, bytes, displaces)?;
         if self.loaded(&encoder, 0).is_none() {
-            node.store.fetch(model, &encoder.entry).await.map_err(|error| Fault::Unavailable(error.to_string()))?;
+            node.store.fetch(model, &encoder.entry).await.map_err(unavailable)?;
         }
         // An encoder whose memory is free passes one that waits for a chat model, if both fit.
         let now = node.loans.accounts();
@@ -220,9 +220,9 @@ impl Encoders {
         if let Some(hosted) = present {
             return Ok(hosted);
         }
-        let tensors = node.store.tensors(model, &encoder.entry).await.map_err(|error| error.to_string());
+        let tensors = node.store.tensors(model, &encoder.entry).await.map_err(unavailable)?;
         let label = encoder.label();
-        let weights = run_blocking(move || encoder.load(&tensors?)).await.map_err(Fault::Unavailable)?;
+        let weights = run_blocking(move || encoder.load(&tensors)).await.map_err(unavailable)?;
         let hosted =
             Arc::new(Hosted { version, used_at: Mutex::new(Instant::now()), weights, last: Mutex::default(), loan });
         node.hosted.send_modify(|all| drop(all.insert(model, hosted.clone())));

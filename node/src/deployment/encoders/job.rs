@@ -13,6 +13,8 @@ use coel_store::internal::{EncoderEntry, MeshState};
 use coel_store::{BlobId, ModelId};
 use serde::{Deserialize, Serialize};
 
+use crate::catalog::encoder_files::EncoderError;
+
 /// Memory is set aside for inputs up to this length. Longer ones are rare, and can need gigabytes.
 const EXPECTED_TOKENS_MAX: usize = 8192;
 /// A tokenizer's memory per token of its vocabulary. Unigram's trie is the largest: 300 MB for 250,000 tokens.
@@ -71,6 +73,24 @@ pub(super) enum Config {
     Embedder(Arc<EmbedderConfig>),
 }
 
+impl Config {
+    fn parse(json: &str, is_embedder: bool) -> Result<Self, EncoderError> {
+        Ok(match is_embedder {
+            true => Self::Embedder(EmbedderConfig::from_json(json.as_bytes())?.into()),
+            false => Self::Tower(TowerConfig::from_json(json)?.into()),
+        })
+    }
+}
+
+/// Why the log has no usable encoder for a model.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FindError {
+    #[error("the model has been removed")]
+    Removed,
+    #[error(transparent)]
+    Unusable(#[from] EncoderError),
+}
+
 /// An embedding model, or the tower of a chat model.
 #[derive(Debug, Clone)]
 pub(super) struct Registered {
@@ -99,13 +119,10 @@ fn wrong_kind() -> Fault {
 }
 
 impl Registered {
-    pub fn find(state: &MeshState, model: ModelId) -> Result<Self, String> {
+    pub fn find(state: &MeshState, model: ModelId) -> Result<Self, FindError> {
         let record = state.record(model);
-        let entry = record.details.encoder().ok_or("the model has been removed")?.clone();
-        let config = match state.is_embedder(model) {
-            true => Config::Embedder(EmbedderConfig::from_json(entry.config.as_bytes())?.into()),
-            false => Config::Tower(TowerConfig::from_json(&entry.config)?.into()),
-        };
+        let entry = record.details.encoder().ok_or(FindError::Removed)?.clone();
+        let config = Config::parse(&entry.config, state.is_embedder(model))?;
         let version = BlobId::of(&[&entry.weights.id.0[..], entry.config.as_bytes()].concat());
         Ok(Self { model, name: record.registration.name.clone(), version, entry, config })
     }
@@ -128,7 +145,10 @@ impl Registered {
         let scratch = match (&self.config, job) {
             (Config::Embedder(config), Job::Load { .. }) => working_bytes(config, 0),
             (Config::Embedder(config), Job::Embed { lane, inputs }) if *lane != Lane::Image => {
-                inputs.iter().try_for_each(|input| config.check(input)).map_err(Fault::Invalid)?;
+                inputs
+                    .iter()
+                    .try_for_each(|input| config.check(input))
+                    .map_err(|error| Fault::Invalid(error.to_string()))?;
                 let tokens: usize = inputs.iter().map(|input| input.tokens.len()).sum();
                 if tokens > lane.chunk_tokens() && (*lane, inputs.len()) != (Lane::Bulk, 1) {
                     return Err(Fault::Invalid(format!("a chunk of {tokens} tokens is too long")));
@@ -164,11 +184,9 @@ impl Registered {
         }
     }
 
-    pub fn load(&self, tensors: &Tensors) -> Result<Weights, String> {
+    pub fn load(&self, tensors: &Tensors) -> Result<Weights, EncoderError> {
         Ok(match &self.config {
-            Config::Tower(config) => {
-                Weights::Tower(Tower::load(config, tensors).map_err(|why| why.to_string())?.into())
-            }
+            Config::Tower(config) => Weights::Tower(Tower::load(config, tensors)?.into()),
             Config::Embedder(config) => Weights::Embedder(Embedder::load(config, tensors)?.into()),
         })
     }
@@ -183,7 +201,7 @@ impl Weights {
             }
             (Self::Embedder(embedder), Job::Embed { inputs, .. }) => match embedder.embed(cpu, inputs, proceed) {
                 Ok(vectors) => Ok(vectors.concat()),
-                Err(EmbedError::Invalid(why)) => Err(Fault::Invalid(why)),
+                Err(EmbedError::Invalid(error)) => Err(Fault::Invalid(error.to_string())),
                 Err(error) => Err(Fault::Unavailable(error.to_string())),
             },
             _ => Err(wrong_kind()),

@@ -149,7 +149,7 @@ impl Encoders {
     }
 
     fn find(&self, model: ModelId) -> Result<Registered, ServiceError> {
-        Registered::find(&self.0.view.mesh(), model).map_err(ServiceError::NotReady)
+        Registered::find(&self.0.view.mesh(), model).map_err(|error| ServiceError::NotReady(error.to_string()))
     }
 
     /// The tower's rows for `image`. Dropping the future cancels the work.

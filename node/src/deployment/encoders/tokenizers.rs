@@ -86,10 +86,11 @@ impl Encoders {
             };
             let charge = node.tokenizers.reserve(&node.loans, bytes, evict).await;
             let built = node.store.tokenizer(encoder.model, &encoder.entry).await;
-            built.map(|tokenizer| Arc::new(ChargedTokenizer { tokenizer, charge })).map_err(|error| error.to_string())
+            built.map(|tokenizer| Arc::new(ChargedTokenizer { tokenizer, charge }))
         };
         let cell = record.change(|it| it.tokenizer.clone());
-        let tokenizer = cell.get_or_try_init(build).await.map_err(ServiceError::NotReady)?.clone();
+        let built = cell.get_or_try_init(build).await;
+        let tokenizer = built.map_err(|error| ServiceError::NotReady(error.to_string()))?.clone();
         node.tokenizers.cached.notify_waiters();
         Ok(tokenizer)
     }

@@ -1,5 +1,6 @@
 //! A request's images on its entry node, from its model's tower to the error for one that cannot be encoded.
 
+use std::fmt::Display;
 use std::sync::Arc;
 
 use coel_api::service::ServiceError;
@@ -25,7 +26,7 @@ pub(super) struct RequestImages {
     offers: Vec<Offer>,
 }
 
-fn refusal(why: String) -> ServiceError {
+fn refusal(why: impl Display) -> ServiceError {
     ServiceError::Invalid { param: Some("messages"), message: format!("this model cannot read images: {why}") }
 }
 
@@ -43,7 +44,7 @@ impl RequestHandles {
         if images.is_empty() {
             return Ok(None);
         }
-        let tower = self.tower(meta.id).ok_or_else(|| refusal("it has no vision tower".into()))?;
+        let tower = self.tower(meta.id).ok_or_else(|| refusal("it has no vision tower"))?;
         let config = TowerConfig::from_json(&tower.config).map_err(refusal)?;
         let vision = Vision::new(config, tower.weights.id.0, &meta.text.tokenizer).map_err(refusal)?;
         Ok(Some(ImagePrompt::new(vision, images)))
@@ -74,7 +75,7 @@ impl RequestHandles {
         image: Image,
         tokens_max: usize,
     ) -> Result<Vec<f32>, ServiceError> {
-        let encoders = self.encoders.as_ref().ok_or_else(|| refusal("this node runs no encoders".into()))?;
+        let encoders = self.encoders.as_ref().ok_or_else(|| refusal("this node runs no encoders"))?;
         let rows = encoders.encode_image(model, image.clone(), tokens_max).await.inspect_err(|error| {
             if let ServiceError::Invalid { message, .. } = error {
                 image.record_failure(message);

@@ -1,10 +1,9 @@
 //! The errors of a ladder's files and rungs.
 
-use std::error::Error;
 use std::io;
 use std::path::PathBuf;
 
-use coel_store::internal::Ladder;
+use coel_store::internal::{Ladder, LadderError as InvalidRungs};
 
 /// Why files cannot become the rungs of a model.
 #[derive(Debug, thiserror::Error)]
@@ -29,8 +28,8 @@ pub(crate) enum LadderError {
     )]
     TooManyRungs { rungs: Vec<String> },
     /// The log would not accept the rungs.
-    #[error("{0}")]
-    Invalid(Box<dyn Error + Send + Sync>),
+    #[error(transparent)]
+    Invalid(InvalidRungs),
     #[error("there are no machines")]
     NoMachines,
     #[error("the model was removed")]
@@ -45,12 +44,6 @@ pub(crate) enum LadderError {
     FileChanged { path: PathBuf },
     #[error("{}: {cause}", .path.display())]
     NoteUnwritten { path: PathBuf, cause: io::Error },
-}
-
-impl LadderError {
-    pub fn invalid(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self::Invalid(cause.into())
-    }
 }
 
 /// How two GGUF files differ, beyond their quantization.

@@ -158,7 +158,7 @@ pub(crate) async fn ladder_sizes(location: &Location, machines: &[&Limits]) -> R
     }
     let mut files = compare(opened).await?;
     files[0].rung.is_registered = true;
-    let ladder = Ladder::new(files.iter().map(|file| file.rung.clone()).collect()).map_err(LadderError::invalid)?;
+    let ladder = Ladder::new(files.iter().map(|file| file.rung.clone()).collect()).map_err(LadderError::Invalid)?;
     let spec = files[0].checkpoint.headers().spec();
     let parts = files[0].checkpoint.parts();
     let unhashed =

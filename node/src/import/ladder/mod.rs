@@ -189,7 +189,7 @@ fn relocated(ladder: &Ladder, newer: &[Rung], source: Option<&String>) -> Result
     let current = ladder.iter().map(|(_, rung)| newer.iter().find(|it| it.name == rung.name).unwrap_or(rung).clone());
     let mut rungs = Vec::from_iter(current);
     rungs.iter_mut().filter(|rung| rung.is_registered).for_each(|rung| rung.location = source.cloned());
-    Ladder::new(rungs).map_err(LadderError::invalid)
+    Ladder::new(rungs).map_err(LadderError::Invalid)
 }
 
 /// Gives a `damaged` rung from the Hub its repaired `blobs`. The log of every release keeps the first hashes of a file.
@@ -208,7 +208,7 @@ async fn replace_hashes(
     let old = rung.location.take().unwrap_or_default();
     rung.location = Some(old.strip_prefix("hf://").map_or_else(|| format!("hf://{old}"), str::to_owned));
     let rung = rung.clone();
-    let relisted = Ladder::new(rungs).map_err(LadderError::invalid)?;
+    let relisted = Ladder::new(rungs).map_err(LadderError::Invalid)?;
     importer.attach(model, Attachment::Ladder(relisted)).await?;
     hashing::record(importer, model, &rung, blobs).await?;
     importer.view.until_applied_everywhere().await;
@@ -250,7 +250,7 @@ fn merge(known: Option<&Ladder>, named: Vec<Rung>) -> Result<Ladder, LadderError
     if rungs.len() > Ladder::RUNGS_MAX {
         return Err(LadderError::TooManyRungs { rungs: rungs.iter().map(|rung| rung.name.clone()).collect() });
     }
-    Ladder::new(rungs).map_err(LadderError::invalid)
+    Ladder::new(rungs).map_err(LadderError::Invalid)
 }
 
 /// Gives a registered model the rungs that it lacks, and the `newer` commits of those that it has.

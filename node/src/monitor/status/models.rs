@@ -41,7 +41,7 @@ impl StatusView {
         let agreed = deployments.view().agreed();
         (base.applied, base.state_hash) = (agreed.applied.index, state_hash(&agreed));
         base.models = state.models.keys().filter_map(info).collect();
-        base.warnings.extend(selected.draft_mismatch());
+        base.warnings.extend(selected.draft_mismatch().map(|mismatch| mismatch.to_string()));
         extra.own.gpu_fallbacks = super::GpuFallback::all(deployments);
         base.warnings.extend(extra.own.gpu_fallbacks.iter().map(ToString::to_string));
         extra.selected_model = selected.model.as_ref().and_then(info);
