@@ -5,19 +5,21 @@
 //! complete or absent. The registry knows nothing of loaded weights or budgets.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, PoisonError};
 
 use coel_base::internal::{MemoryLedger, MemoryUse};
 use coel_model::internal::{USER_TEMPLATE, knows_turns, lenient_text_model, tokenizer_memory, with_turns};
 use coel_model::serve::session::SessionOptions;
-use coel_model::text::model::TextModel;
-use coel_model::weights::config::{ModelConfig, ModelSpec};
+use coel_model::text::model::{TextError, TextModel};
+use coel_model::weights::config::{ConfigError, ModelConfig, ModelSpec};
 use coel_model::weights::model_files::is_extra;
 use coel_store::internal::{Ladder, MeshState};
 use coel_store::manifest::MANIFEST_BYTES_MAX;
 use coel_store::{
-    AttachedManifest, BlobEntry, BlobId, Blobs, CHUNK_BYTES, Manifest, Model, ModelDetails, ModelId, replace_file,
+    AttachedManifest, BlobEntry, BlobId, Blobs, CHUNK_BYTES, Manifest, ManifestError, Model, ModelDetails, ModelId,
+    replace_file,
 };
 use tokio::sync::{Mutex, watch};
 
@@ -65,6 +67,35 @@ pub enum RegistryError {
     Unusable(String),
 }
 
+impl RegistryError {
+    fn unusable(why: impl ToString) -> Self {
+        Self::Unusable(why.to_string())
+    }
+}
+
+/// Why a manifest and its files do not describe a supported model.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MetadataError {
+    #[error(transparent)]
+    Manifest(#[from] ManifestError),
+    #[error("its attached manifest {attached} lists the weights of another model, {listed}")]
+    OtherWeights { attached: ModelId, listed: ModelId },
+    #[error("it has no config.json")]
+    NoConfig,
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Text(#[from] TextError),
+}
+
+/// The copy of a model's extra files in a data folder is unreadable or malformed.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {cause}; remove it, or import the checkpoint again", .path.display())]
+pub(crate) struct ExtraFilesError {
+    path: PathBuf,
+    cause: io::Error,
+}
+
 impl ModelMeta {
     /// Builds the metadata from a manifest and the model's files.
     ///
@@ -76,7 +107,7 @@ impl ModelMeta {
         manifest_bytes: u64,
         files: &BTreeMap<String, Vec<u8>>,
     ) -> Result<Self, String> {
-        Self::build(id, manifest, manifest_bytes, files, None)
+        Self::build(id, manifest, manifest_bytes, files, None).map_err(|error| error.to_string())
     }
 
     /// Like [`Self::new`]. Passing `text` avoids parsing the tokenizer again.
@@ -86,11 +117,10 @@ impl ModelMeta {
         manifest_bytes: u64,
         files: &BTreeMap<String, Vec<u8>>,
         text: Option<TextModel>,
-    ) -> Result<Self, String> {
-        let config = files.get("config.json").ok_or("it has no config.json")?;
-        let spec = ModelSpec::from_bytes(config).map_err(|error| error.to_string())?;
-        let text =
-            text.map_or_else(|| lenient_text_model(spec.config(), files), Ok).map_err(|error| error.to_string())?;
+    ) -> Result<Self, MetadataError> {
+        let config = files.get("config.json").ok_or(MetadataError::NoConfig)?;
+        let spec = ModelSpec::from_bytes(config)?;
+        let text = text.map_or_else(|| lenient_text_model(spec.config(), files), Ok)?;
         let tokens = 0..text.tokenizer.vocab_size() as u32;
         let token_bytes_max = tokens.map(|token| text.tokenizer.token_bytes(token).len()).max().unwrap_or(1);
         let sizes = Arc::new(ModelSizes::of_spec(&manifest, manifest_bytes, &spec));
@@ -166,6 +196,14 @@ struct Built {
     /// The entry without its ladder.
     registered: Arc<ModelMeta>,
     ladder: Option<Arc<Ladder>>,
+}
+
+/// A model's manifest and metadata files, from which its entry is built.
+struct Contents {
+    manifest: Manifest,
+    /// Length of the encoded manifest.
+    manifest_bytes: u64,
+    files: BTreeMap<String, Vec<u8>>,
 }
 
 /// The models that this node knows. Clones share them.
@@ -380,7 +418,7 @@ impl ModelRegistry {
         sources: &[BlobSource],
     ) -> Result<Arc<ModelMeta>, RegistryError> {
         let state = self.state.get().map(|state| state.borrow().clone()).unwrap_or_default();
-        state.check_chat_model(id).map_err(|refusal| RegistryError::Unusable(refusal.to_string()))?;
+        state.check_chat_model(id).map_err(RegistryError::unusable)?;
         let details = &state.record(id).details;
         let was_sliced_later =
             details.attached.is_some() && details.preparation.as_ref().is_some_and(|it| it.has_slices());
@@ -416,73 +454,119 @@ impl ModelRegistry {
         sources: &[BlobSource],
     ) -> Result<Arc<ModelMeta>, RegistryError> {
         let wanted = Basis::of(details);
-        // A caller that read the log just before the slices were attached must not revert the entry.
-        let is_ahead = |basis: &Basis| {
-            let logged = self.state.get().and_then(|state| state.borrow().record(id).details.attached);
-            logged.is_some() && (basis.attached, &basis.files) == (logged, &wanted.files)
-        };
-        let current = || self.get_if(id, |basis| *basis == wanted || is_ahead(basis));
-        let is_combined = || {
-            let ladder = self.latest_ladder(id, details);
-            self.bases.borrow().get(&id).is_none_or(|built| built.ladder == ladder)
-        };
-        if is_combined()
-            && let Some(meta) = current()
+        if self.is_combined(id, details)
+            && let Some(meta) = self.current(id, &wanted)
         {
             return Ok(meta);
         }
         let turn = self.reading.lock().await.entry(id).or_default().clone();
         let _turn = turn.lock().await;
-        if let Some(meta) = current() {
-            let Some(built) = self.bases.borrow().get(&id).cloned() else { return Ok(meta) };
-            let registry = self.clone();
-            let details = details.clone();
-            return Ok(run_blocking(move || registry.publish(built.registered, built.basis, &details)).await);
+        if let Some(meta) = self.current(id, &wanted) {
+            return Ok(self.recombine(id, details).await.unwrap_or(meta));
         }
-        let (hash, manifest_bytes) = details.attached.map_or((id, registered.manifest_bytes), |it| (it.id, it.bytes));
-        let blobs = self.blobs.clone();
-        let bytes = match run_blocking(move || held_manifest(&blobs, hash)).await {
-            Some(bytes) => bytes,
-            None => self.fetcher.fetch_manifest(BlobId(hash.0), manifest_bytes, sources).await?,
+        let contents = self.obtain_contents(id, registered, details, sources).await?;
+        let meta = self.build_entry(id, contents, registered, details).await.map_err(RegistryError::unusable)?;
+        self.keep_copy(id, &details.files).await;
+        Ok(self.insert_with(meta, details))
+    }
+
+    /// The model's entry, if it was built from `wanted` or from a manifest that the log has attached since. A caller
+    /// that read the log just before the slices were attached must not revert the entry.
+    fn current(&self, id: ModelId, wanted: &Basis) -> Option<Arc<ModelMeta>> {
+        let is_ahead = |basis: &Basis| {
+            let logged = self.state.get().and_then(|state| state.borrow().record(id).details.attached);
+            logged.is_some() && basis.attached == logged && basis.files == wanted.files
         };
+        self.get_if(id, |basis| basis == wanted || is_ahead(basis))
+    }
+
+    /// False if the model's entry has an outdated ladder.
+    fn is_combined(&self, id: ModelId, details: &ModelDetails) -> bool {
+        let ladder = self.latest_ladder(id, details);
+        self.bases.borrow().get(&id).is_none_or(|built| built.ladder == ladder)
+    }
+
+    /// Combines the model's entry with its latest ladder. `None` for an entry from [`Self::insert`], which has none.
+    async fn recombine(&self, id: ModelId, details: &ModelDetails) -> Option<Arc<ModelMeta>> {
+        let built = self.bases.borrow().get(&id).cloned()?;
+        let registry = self.clone();
+        let details = details.clone();
+        Some(run_blocking(move || registry.publish(built.registered, built.basis, &details)).await)
+    }
+
+    /// Reads or fetches the model's latest manifest, and the files that it lists.
+    async fn obtain_contents(
+        &self,
+        id: ModelId,
+        registered: &Model,
+        details: &ModelDetails,
+        sources: &[BlobSource],
+    ) -> Result<Contents, RegistryError> {
+        let (hash, listed_bytes) = details.attached.map_or((id, registered.manifest_bytes), |it| (it.id, it.bytes));
+        let encoded = self.obtain_manifest(hash, listed_bytes, sources).await?;
+        let manifest_bytes = encoded.len() as u64;
         let blobs = self.blobs.clone();
-        let manifest_bytes = bytes.len() as u64;
-        let manifest = run_blocking(move || decode(&blobs, &bytes, hash, id)).await.map_err(RegistryError::Unusable)?;
+        let decoded = run_blocking(move || decode(&blobs, &encoded, hash, id)).await;
+        let manifest = decoded.map_err(RegistryError::unusable)?;
         let mut files: BTreeMap<_, _> = text_files(&details.files).collect();
         for file in &manifest.files {
             let what = format!("the file {}", file.name);
             let read = self.fetcher.obtain(&what, &file.blob, sources).await?;
             files.insert(file.name.clone(), read);
         }
+        Ok(Contents { manifest, manifest_bytes, files })
+    }
+
+    /// The encoded manifest with this `hash` and length, from this node's disk or else from `sources`.
+    async fn obtain_manifest(&self, hash: ModelId, bytes: u64, sources: &[BlobSource]) -> Result<Vec<u8>, FetchError> {
+        let blobs = self.blobs.clone();
+        match run_blocking(move || held_manifest(&blobs, hash)).await {
+            Some(encoded) => Ok(encoded),
+            None => self.fetcher.fetch_manifest(BlobId(hash.0), bytes, sources).await,
+        }
+    }
+
+    /// Parses `contents` on a blocking thread. An earlier entry's tokenizer is reused if the extra files are the same.
+    async fn build_entry(
+        &self,
+        id: ModelId,
+        contents: Contents,
+        registered: &Model,
+        details: &ModelDetails,
+    ) -> Result<ModelMeta, MetadataError> {
         let text = self.get_if(id, |basis| basis.files == details.files).map(|known| known.text.clone());
-        let registered = registered.clone();
-        let logged = details.clone();
         let registry = self.clone();
-        let build = move || {
+        let registered = registered.clone();
+        let details = details.clone();
+        run_blocking(move || {
+            let Contents { manifest, manifest_bytes, files } = contents;
             let meta = ModelMeta::build(id, manifest, manifest_bytes, &files, text)?;
             drop(files);
             trim_heap();
-            if truncated::lacks_layers(meta.sizes.spec(), &meta.manifest, &registry.blobs)
-                && registry.truncated.send_if_modified(|models| models.insert(id))
-            {
-                tracing::warn!("{}", truncated::warning(&registered.name));
-            }
-            Ok::<_, String>(meta.sized_for(&registered, &logged))
-        };
-        let meta = run_blocking(build).await.map_err(RegistryError::Unusable)?;
-        self.keep_copy(id, &details.files).await;
-        Ok(self.insert_with(meta, details))
+            registry.note_if_truncated(&meta, &registered.name);
+            Ok(meta.sized_for(&registered, &details))
+        })
+        .await
+    }
+
+    /// Records a model that was registered without its last layer, and warns once. Blocks.
+    fn note_if_truncated(&self, meta: &ModelMeta, name: &str) {
+        if truncated::lacks_layers(meta.sizes.spec(), &meta.manifest, &self.blobs)
+            && self.truncated.send_if_modified(|models| models.insert(meta.id))
+        {
+            tracing::warn!("{}", truncated::warning(name));
+        }
     }
 }
 
 /// Decodes the manifest with this `hash`. An attached manifest must list the source weights of `model`. The source
 /// manifest is then stored too, because it identifies the model if the log is lost.
-fn decode(blobs: &Blobs, bytes: &[u8], hash: ModelId, model: ModelId) -> Result<Manifest, String> {
-    let manifest = Manifest::decode_as(bytes, hash).map_err(|error| error.to_string())?;
+fn decode(blobs: &Blobs, bytes: &[u8], hash: ModelId, model: ModelId) -> Result<Manifest, MetadataError> {
+    let manifest = Manifest::decode_as(bytes, hash)?;
     if hash != model {
-        let (source, id) = manifest.source().encode().map_err(|error| error.to_string())?;
+        let (source, id) = manifest.source().encode()?;
         if id != model {
-            return Err(format!("its attached manifest {hash} lists the weights of another model, {id}"));
+            return Err(MetadataError::OtherWeights { attached: hash, listed: id });
         }
         if let Err(error) = blobs.put(&source) {
             tracing::debug!(%error, "cannot store the manifest of the model's source");
@@ -496,13 +580,13 @@ pub(crate) fn extra_files_path(data_dir: &Path, id: ModelId) -> PathBuf {
 }
 
 /// The copy of a model's extra files in a data folder; empty if there is none.
-pub(crate) fn held_extra_files(data_dir: &Path, id: ModelId) -> Result<ExtraFiles, String> {
+pub(crate) fn held_extra_files(data_dir: &Path, id: ModelId) -> Result<ExtraFiles, ExtraFilesError> {
     let path = extra_files_path(data_dir, id);
     let read = match std::fs::read(&path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(ExtraFiles::new()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(ExtraFiles::new()),
         read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
     };
-    read.map_err(|error| format!("{}: {error}; remove it, or import the checkpoint again", path.display()))
+    read.map_err(|cause| ExtraFilesError { path, cause })
 }
 
 /// The manifest from this node's disk, if it is there and undamaged.

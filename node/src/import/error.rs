@@ -2,7 +2,6 @@
 //!
 //! Each message includes its cause, so print it with `{}` alone.
 
-use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -32,6 +31,7 @@ use crate::catalog::cloud::checkpoint::CloudError;
 use crate::catalog::encoder_files::EncoderError;
 use crate::catalog::imports::BeginError;
 use crate::catalog::inventory::succession::BeingRemoved;
+use crate::catalog::registry::MetadataError;
 use crate::mesh::local::ChangeError;
 
 /// Why a model was not added. Only an [outage](Self::is_outage) is worth an automatic retry.
@@ -61,9 +61,8 @@ pub(crate) enum ImportError {
     Source(#[from] SourceError),
     #[error(transparent)]
     UnusedTensor(#[from] UnusedTensor),
-    /// The configuration and the tokenizer do not describe a supported model.
-    #[error("{0}")]
-    Metadata(Box<dyn Error + Send + Sync>),
+    #[error(transparent)]
+    Metadata(MetadataError),
     #[error(transparent)]
     Text(#[from] TextError),
     #[error(transparent)]

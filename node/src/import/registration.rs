@@ -130,7 +130,7 @@ impl Hashed {
         let is_own = stored.id == source_id || state.models.contains_key(&stored.id) || manifest.format != FORMAT;
         let own = if is_own { stored } else { put_manifest(blobs, &source)? };
         let built = ModelMeta::build(own.id, manifest, stored.bytes, &files, Some(text));
-        let meta = built.map_err(|cause| ImportError::Metadata(cause.into()))?;
+        let meta = built.map_err(ImportError::Metadata)?;
 
         let old = old.filter(|_| !state.models.contains_key(&own.id));
         // The calibration is still valid for identical weights, and reusing it keeps the plan unchanged.

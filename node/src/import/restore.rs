@@ -4,7 +4,6 @@
 //! so all experts count as equally popular until the checkpoint is imported again.
 
 use std::collections::BTreeSet;
-use std::error::Error;
 use std::io;
 use std::sync::Arc;
 
@@ -22,7 +21,7 @@ use crate::catalog::blob_users::{OnDisk, has_weights, manifest_of, models_on_dis
 use crate::catalog::encoders::{UNKNOWN_GGUF_TOWER, read_note};
 use crate::catalog::inventory::fate::Fate;
 use crate::catalog::records::{self, Record};
-use crate::catalog::registry::{ModelMeta, RegistryError, held_extra_files};
+use crate::catalog::registry::{ExtraFilesError, ModelMeta, RegistryError, held_extra_files};
 use crate::catalog::unregistered::Unregistered;
 use crate::catalog::variants;
 use crate::catalog::work::NOTE;
@@ -47,9 +46,8 @@ pub(crate) enum RestoreError {
     /// The model cannot have its name.
     #[error(transparent)]
     Name(ChangeError),
-    /// The copy of the model's extra files cannot be read.
-    #[error("{0}")]
-    ExtraFiles(Box<dyn Error + Send + Sync>),
+    #[error(transparent)]
+    ExtraFiles(ExtraFilesError),
     #[error("an embedding model on this disk cannot be restored; import it again")]
     NoEncoderEntry,
     #[error(transparent)]
@@ -207,7 +205,7 @@ async fn restore_next(
             details.provenance.iter_mut().for_each(|provenance| provenance.replaces = None);
         }
     }
-    details.files = files.map_err(|cause| RestoreError::ExtraFiles(cause.into()))?;
+    details.files = files.map_err(RestoreError::ExtraFiles)?;
     details.attached = attached.filter(|_| ladder.is_none());
     details.ladder = ladder.map(Arc::new);
     if manifest.architecture == EncoderEntry::PART {

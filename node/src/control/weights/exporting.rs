@@ -227,7 +227,7 @@ async fn metadata_files(stock: &Stock) -> anyhow::Result<Vec<(String, Vec<u8>)>>
     }
     let extra = match &stock.running {
         Some(running) => running.view.mesh().record(stock.model).details.files.clone(),
-        None => held_extra_files(&stock.data, stock.model).map_err(anyhow::Error::msg)?,
+        None => held_extra_files(&stock.data, stock.model)?,
     };
     files.extend(extra.into_iter().filter(|(name, _)| is_extra(name)).map(|(name, text)| (name, text.into_bytes())));
     files.sort_by_key(|(name, _)| name == "config.json");
