@@ -85,22 +85,22 @@ pub(super) async fn handle(
     until_readable(node).await;
     let registry = node.status.loaded.adapters().registry()?;
     Ok(match request {
-        AdapterRequest::List { only } => json!(registry.list(only.as_deref()).await.map_err(anyhow::Error::msg)?),
+        AdapterRequest::List { only } => json!(registry.list(only.as_deref()).await?),
         AdapterRequest::Model => {
             let config = registry.meta.manifest.file("config.json").context("the model has no config.json")?;
             let sources = node.view.blob_sources(&node.view.mesh(), registry.meta.id, None);
             let text = node.importer.fetcher.obtain("the file config.json", config, &sources).await;
             json!(text?)
         }
-        AdapterRequest::Resolve { reference } => json!(registry.pinned_id(&reference).map_err(anyhow::Error::msg)?),
+        AdapterRequest::Resolve { reference } => json!(registry.pinned_id(&reference)?),
         AdapterRequest::Publish { name, manifest_bytes } => {
             json!(receive(conversation, node, &registry, &name, manifest_bytes).await?)
         }
         AdapterRequest::Download { reference } => json!(send(conversation, node, &registry, &reference).await?),
         AdapterRequest::RollBack { reference } => {
-            json!(registry.roll_back(&reference).await.map_err(anyhow::Error::msg)?)
+            json!(registry.roll_back(&reference).await?)
         }
-        AdapterRequest::Remove { reference } => json!(registry.remove(&reference).await.map_err(anyhow::Error::msg)?),
+        AdapterRequest::Remove { reference } => json!(registry.remove(&reference).await?),
     })
 }
 
@@ -132,7 +132,7 @@ pub(super) async fn list_all(models: &[CommandHandles]) -> anyhow::Result<Value>
         let state = model.view.mesh();
         if model.view.model().is_none_or(|id| !state.deployment(id).adapters.is_empty()) {
             let registry = model.status.loaded.adapters().registry()?;
-            all.extend(registry.list(None).await.map_err(anyhow::Error::msg)?);
+            all.extend(registry.list(None).await?);
         }
     }
     Ok(json!(all))
@@ -165,10 +165,10 @@ async fn receive(
         let entry = entry.clone();
         let meta = registry.meta.clone();
         let checked = run_blocking(move || entry.decode(&blob)?.check(meta.sizes.spec(), entry.layer).map(|()| blob));
-        registry.store(checked.await?).await.map_err(anyhow::Error::msg)?;
+        registry.store(checked.await?).await?;
     }
-    registry.store(encoded).await.map_err(anyhow::Error::msg)?;
-    let mut published = registry.publish(name, id, manifest_bytes, manifest).await.map_err(anyhow::Error::msg)?;
+    registry.store(encoded).await?;
+    let mut published = registry.publish(name, id, manifest_bytes, manifest).await?;
     published.warnings.extend(adapted.warnings);
     Ok(published)
 }
@@ -188,7 +188,7 @@ async fn send(
     registry: &Registry,
     reference: &str,
 ) -> anyhow::Result<()> {
-    let id = registry.find(reference).map_err(anyhow::Error::msg)?.1.manifest;
+    let id = registry.find(reference)?.1.manifest;
     let _pinned = node.importer.blobs.pin(vec![id]);
     let manifest = registry.manifest(id).await?;
     write_blob(conversation, &manifest.encode()).await?;

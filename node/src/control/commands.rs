@@ -108,7 +108,7 @@ impl CommandHandles {
     /// The handles for the chat model that a request names. Without `deployments`, returns `self`.
     fn of_model(&self, deployments: Option<&Deployments>, asked: Option<&str>) -> anyhow::Result<Self> {
         let Some(deployments) = deployments else { return Ok(self.clone()) };
-        let deployment = deployments.find(asked).map_err(anyhow::Error::msg)?;
+        let deployment = deployments.find(asked)?;
         if let Some(id) = deployment.model {
             self.view.mesh().check_chat_model(id)?;
         }
@@ -192,7 +192,7 @@ pub(crate) async fn converse_with(
     let answer = match request {
         Request::Status => match deployments {
             Some(all) => {
-                let found = all.find(asked.as_deref()).map_err(anyhow::Error::msg);
+                let found = all.find(asked.as_deref()).map_err(anyhow::Error::from);
                 found.and_then(|one| json(&node.status.full_for(all, &one)))
             }
             None => json(&node.status.full()),

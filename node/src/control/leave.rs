@@ -93,7 +93,7 @@ async fn until_imported(imports: &Imports, talk: &Talk) {
 async fn hand_over_last_copies(models: &[CommandHandles], checks: &mut Checks, talk: &Talk) -> anyhow::Result<()> {
     for model in models {
         if let Ok(adapters) = model.status.loaded.adapters().registry() {
-            adapters.hand_over().await.map_err(anyhow::Error::msg)?;
+            adapters.hand_over().await?;
         }
         weights::hand_over(model, checks, talk).await?;
     }

@@ -137,7 +137,7 @@ pub(super) async fn handle(
     view.gossip().confirmed().await?;
     let find = || {
         let name = asked.as_deref().context("the request names no model")?;
-        let deployment = deployments.find(Some(name)).map_err(anyhow::Error::msg)?;
+        let deployment = deployments.find(Some(name))?;
         let id = deployment
             .model
             .context("the mesh has no models; add one with `coel model pull` or `coel model import`")?;
@@ -181,7 +181,7 @@ pub(super) async fn handle(
         }
         ModelRequest::Unload => {
             let (id, deployment) = find()?;
-            with_progress(conversation, &deployment, deployments.unload(id)).await?.map_err(anyhow::Error::msg)?;
+            with_progress(conversation, &deployment, deployments.unload(id)).await??;
             json!(deployment.summary())
         }
         ModelRequest::Remove => {
@@ -208,8 +208,7 @@ pub(super) async fn handle(
             }
             let is_unregistered = !view.unscoped().agreed().models.contains_key(&id);
             let manifests = Vec::from_iter(manifest_blobs(id, view.mesh().record(id).details.attached));
-            let absent =
-                with_progress(conversation, &deployment, deployments.remove(id)).await?.map_err(anyhow::Error::msg)?;
+            let absent = with_progress(conversation, &deployment, deployments.remove(id)).await??;
             // The log cannot record this removal. Without its manifests, `gc` frees the model instead of keeping it.
             if is_unregistered {
                 let blobs = importer.blobs.clone();
@@ -265,12 +264,12 @@ async fn load(
         commit(view, Update::Pin { model, pinned }).await?;
     }
     let loaded = with_progress(conversation, deployment, deployments.load(model)).await?;
-    let Err(why) = loaded.map_err(anyhow::Error::msg) else { return Ok(()) };
+    let Err(why) = loaded else { return Ok(()) };
     match change {
         Some(true) if commit(view, Update::Pin { model, pinned: false }).await.is_err() => {
             Err(anyhow!("{why}. It stays pinned until `coel model unload`"))
         }
-        _ => Err(why),
+        _ => Err(why.into()),
     }
 }
 

@@ -18,6 +18,7 @@ mod tasks;
 
 use std::sync::Arc;
 
+use coel_api::service::ServiceError;
 use coel_store::{Blobs, ModelId};
 use coel_transfer::fetch::Fetcher;
 
@@ -199,7 +200,7 @@ impl Deployment {
     }
 
     /// Loads the model if necessary, and keeps it loaded until the hold is dropped.
-    pub async fn hold(&self) -> Result<Hold, String> {
-        self.admitter.hold().await.map_err(|error| error.to_string())
+    pub async fn hold(&self) -> Result<Hold, ServiceError> {
+        self.admitter.hold().await
     }
 }

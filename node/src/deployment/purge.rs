@@ -5,13 +5,13 @@
 //! or restorable models and of running imports are kept, and so is every external file that a blob only refers to.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coel_store::internal::{MeshState, import_note, mesh_state};
-use coel_store::{BlobId, Blobs, Manifest, ModelId, Removed, Update};
+use coel_store::{BlobError, BlobId, Blobs, Manifest, ModelId, Removed, Update};
 use coel_transfer::fetch::Fetcher;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -26,6 +26,7 @@ use crate::catalog::imports::{Imports, rungs_path};
 use crate::catalog::inventory::fate::Fate;
 use crate::catalog::registry::{ModelRegistry, extra_files_path};
 use crate::catalog::{records, unrecorded, variants};
+use crate::mesh::consensus::updates::UpdateError;
 use crate::mesh::weights::quota::Disk;
 
 /// The pause after a purge that could not finish. It doubles up to the maximum, since each attempt is a log entry.
@@ -33,6 +34,29 @@ const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 /// The number of blobs deleted between two checks of the log.
 const BLOBS_PER_CHECK: usize = 256;
+
+/// Why a purge has not finished. It is tried again in every case.
+#[derive(Debug, thiserror::Error)]
+enum PurgeError {
+    #[error("its tasks are still running")]
+    TasksRunning,
+    #[error("the live members lack its new version; `coel model restore` lists the old one again")]
+    SuccessorMissing,
+    #[error("it may share weights with '{model}', whose manifest has not reached this node")]
+    ManifestMissing { model: String },
+    #[error("the mesh's models have changed")]
+    ModelsChanged,
+    #[error("an import, a download or a request is using {blobs} of its blobs")]
+    InUse { blobs: usize },
+    #[error(transparent)]
+    Log(#[from] UpdateError),
+    #[error(transparent)]
+    Blob(#[from] BlobError),
+    #[error(transparent)]
+    PromptCache(io::Error),
+    #[error("{}: {cause}", .path.display())]
+    File { path: PathBuf, cause: io::Error },
+}
 
 /// The node handles that a purge uses.
 #[derive(Clone)]
@@ -83,7 +107,8 @@ impl PurgeHandles {
             }
             let mut is_done = true;
             for (model, removed) in &removals {
-                let Err(why) = self.purge(*model, removed).await else { continue };
+                let Err(error) = self.purge(*model, removed).await else { continue };
+                let why = error.to_string();
                 is_done = false;
                 match pause < RETRY_MAX && 2 * pause >= RETRY_MAX {
                     true => warn!(model = removed.name, why, "cannot free the disk of a removed model yet; retrying"),
@@ -115,29 +140,29 @@ impl PurgeHandles {
         .await
     }
 
-    async fn purge(&self, model: ModelId, removed: &Removed) -> Result<(), String> {
+    async fn purge(&self, model: ModelId, removed: &Removed) -> Result<(), PurgeError> {
         let view = self.deployments.view();
         let freed = Update::Freed { model, node: view.node(), removal: removed.number };
         let fate = records::fate_of(&self.data, &self.log(), view.node(), model);
         if fate == Fate::Kept {
-            view.update(freed).await.map_err(|error| error.to_string())?;
+            view.update(freed).await?;
             return Ok(());
         }
         let stopped = async {
             self.deployments.until_stopped(model).await;
             self.parts.until_sliced().await;
         };
-        timeout(RETRY_MAX, stopped).await.map_err(|_| "its tasks are still running")?;
+        timeout(RETRY_MAX, stopped).await.map_err(|_| PurgeError::TasksRunning)?;
         let disk = Disk::new(view.unscoped(), self.registry.clone(), self.blobs.clone(), self.fetcher.clone());
         if !disk.may_delete(fate).await {
-            return Err("the live members lack its new version; `coel model restore` lists the old one again".into());
+            return Err(PurgeError::SuccessorMissing);
         }
         let node = self.clone();
         let record = removed.clone();
         let unlisted = run_blocking(move || node.unlisted_blobs(model, &record).unwrap_or_default()).await;
         let _tracker = self.blobs.track();
         // Sync first: a log that is still catching up may show a removal that a later import has undone.
-        view.update(Update::Sync).await.map_err(|error| error.to_string())?;
+        view.update(Update::Sync).await?;
         let node = self.clone();
         let log = self.log();
         let removal = removed.number;
@@ -148,7 +173,7 @@ impl PurgeHandles {
         // Do this even after a partial purge: if the model is imported again, its files have to be fetched again.
         self.registry.forget(model).await;
         deleted?;
-        view.update(freed).await.map_err(|error| error.to_string())?;
+        view.update(freed).await?;
         info!(model = removed.name, "deleted a removed model from this node's disk");
         Ok(())
     }
@@ -175,14 +200,14 @@ impl PurgeHandles {
         Some(noted.flat_map(|slices| [slices.base, slices.refine]).flatten().map(|blob| blob.id).collect())
     }
 
-    fn delete(&self, model: ModelId, unlisted: Vec<BlobId>, log: &MeshState) -> Result<(), String> {
+    fn delete(&self, model: ModelId, unlisted: Vec<BlobId>, log: &MeshState) -> Result<(), PurgeError> {
         let Some(removed) = &log.removal(model) else { return Ok(()) };
         let check_current = || {
             let now = self.log();
             let is_same = is_pending(&now, model, removed.number) && now.models.keys().eq(log.models.keys());
-            is_same.then_some(()).ok_or("the mesh's models have changed")
+            is_same.then_some(()).ok_or(PurgeError::ModelsChanged)
         };
-        self.deployments.view().prompt_cache().clear(Some(model.0)).map_err(|error| error.to_string())?;
+        self.deployments.view().prompt_cache().clear(Some(model.0)).map_err(PurgeError::PromptCache)?;
         let manifest = self.manifest(model, removed);
         let weights = manifest.iter().flat_map(|manifest| manifest.blobs()).map(|blob| blob.id);
         let layers = removed.adapters.iter().filter_map(|version| adapter_layers(*version, &self.blobs)).flatten();
@@ -200,18 +225,18 @@ impl PurgeHandles {
         used.add_restorable(&self.data, &self.blobs, log, self.deployments.view().node(), Some(model));
         let steps = used.purge_order(contents, manifests).map_err(|other| {
             let name = log.registration(other).map_or_else(|| other.to_string(), |model| model.name.clone());
-            format!("it may share weights with '{name}', whose manifest has not reached this node")
+            PurgeError::ManifestMissing { model: name }
         })?;
         for unused in steps {
             let mut busy = 0;
             for some in unused.chunks(BLOBS_PER_CHECK) {
                 check_current()?;
-                let kept = self.blobs.purge(some).map_err(|error| error.to_string())?;
+                let kept = self.blobs.purge(some)?;
                 some.iter().filter(|id| !kept.contains(id)).for_each(|id| self.fetcher.forget(id));
                 busy += kept.len();
             }
             if busy > 0 {
-                return Err(format!("an import, a download or a request is using {busy} of its blobs"));
+                return Err(PurgeError::InUse { blobs: busy });
             }
         }
         check_current()?;
@@ -224,8 +249,8 @@ impl PurgeHandles {
             predictor::files_of(&self.data, model).into_iter().chain(notes).chain([records::path(&self.data, model)])
         {
             match std::fs::remove_file(&file) {
-                Err(error) if error.kind() != ErrorKind::NotFound => {
-                    return Err(format!("{}: {error}", file.display()));
+                Err(cause) if cause.kind() != ErrorKind::NotFound => {
+                    return Err(PurgeError::File { path: file, cause });
                 }
                 _ => {}
             }

@@ -211,7 +211,7 @@ impl Service for NodeService {
                 {
                     Ok(())
                 }
-                _ => self.deployments.unload(id).await.map_err(ServiceError::NotReady),
+                _ => self.deployments.unload(id).await.map_err(|error| ServiceError::NotReady(error.to_string())),
             }
         }
         .boxed()

@@ -103,7 +103,7 @@ impl Training {
     async fn lend(&self, link: &mut Link, name: Option<&str>) -> Result<(), Fault> {
         let why =
             "the mesh has no model; add one with `coel model pull` or `coel model import`, or pass --model and --out";
-        let model = self.deployments.find(name).map_err(Fault::Failed)?.model;
+        let model = self.deployments.find(name).map_err(|error| Fault::Failed(error.to_string()))?.model;
         let model = self.of(model.ok_or_else(|| Fault::Failed(why.into()))?)?;
         let files = link.during(model.model_files(), || Packet::Alive).await?;
         link.send_message(wire::encode(&files)).await?;

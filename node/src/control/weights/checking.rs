@@ -211,7 +211,8 @@ async fn replace(stock: &Stock, part: &ModelPart<'_>, slice: Slice, entry: &Blob
 /// Replaces a damaged blob of an adapter.
 async fn replace_adapter(stock: &Stock, id: BlobId, bytes: u64) -> anyhow::Result<()> {
     let running = stock.running.as_ref().ok_or_else(|| needs_peers(stock))?;
-    running.loaded.adapters().registry()?.repair(id, bytes).await.map_err(anyhow::Error::msg)
+    let registry = running.loaded.adapters().registry()?;
+    Ok(registry.repair(id, bytes).await?)
 }
 
 fn needs_peers(stock: &Stock) -> anyhow::Error {

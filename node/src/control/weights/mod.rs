@@ -331,7 +331,7 @@ async fn run_here(
     }
     let mut stocks = Vec::new();
     let chosen = match asked {
-        Some(_) => vec![deployments.find(asked).map_err(anyhow::Error::msg)?],
+        Some(_) => vec![deployments.find(asked)?],
         None if task.covers_disk() => deployments.all(),
         None if node.view.mesh().default.is_none() => deployments.all().into_iter().take(1).collect(),
         None => vec![deployments.default()],

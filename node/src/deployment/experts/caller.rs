@@ -177,7 +177,7 @@ impl ExpertSource for Caller {
             // During shutdown or a change of layers, return without a reply. Dropping the request fails it.
             let Some(loaded) = handles.loaded.upgrade() else { return };
             let Some(model) = loaded.engine_for(ExpertId { layer: request.call.layer, index: 0 }) else { return };
-            drive(&handles, &loaded, &model, (&hosts, &arrangement), request).await;
+            drive(&handles, &loaded, &model, &hosts, &arrangement, request).await;
         });
     }
 
@@ -259,7 +259,8 @@ async fn drive(
     handles: &CallerHandles,
     loaded: &Loaded,
     model: &LoadedModel,
-    (hosts, arrangement): (&Mutex<HostTable>, &KnownArrangement),
+    hosts: &Mutex<HostTable>,
+    arrangement: &KnownArrangement,
     request: ExpertRequest,
 ) {
     let ExpertRequest { call, mut reply } = request;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use coel_gossip::{Frame, FrameStream, Incoming, PeerId};
+use coel_gossip::{Frame, FrameStream, Incoming, PeerId, StreamError};
 use coel_model::nn::adapter::RowAdapter;
 use coel_model::nn::codec::RowFormat;
 use coel_model::serve::engine::{EngineError, Summed};
@@ -47,17 +47,17 @@ pub(crate) async fn serve_models(mut incoming: Incoming, handles: Hosts) {
         tokio::spawn(async move {
             let _permit = permit;
             if let Err(error) = answer(peer, stream, &handles).await {
-                debug!(%peer, error, "an expert stream ended");
+                debug!(%peer, error = error.to_string(), "an expert stream ended");
             }
         });
     }
 }
 
-async fn answer(peer: PeerId, mut stream: FrameStream, handles: &Hosts) -> Result<(), String> {
-    while let Some(frame) = stream.recv().await.map_err(|error| error.to_string())? {
+async fn answer(peer: PeerId, mut stream: FrameStream, handles: &Hosts) -> Result<(), StreamError> {
+    while let Some(frame) = stream.recv().await? {
         let _first = handles.uploads.yield_to_call();
         let reply = compute(peer, &frame, handles).await;
-        stream.send(&reply).await.map_err(|error| error.to_string())?;
+        stream.send(&reply).await?;
     }
     Ok(())
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use coel_store::internal::spare_room_bytes;
 use coel_store::{BlobEntry, ModelId, Slice};
+use coel_transfer::fetch::FetchError;
 use coel_transfer::sources::Priority;
 use futures::future::join_all;
 use tokio::time::sleep;
@@ -30,6 +31,15 @@ const BATCH_BLOBS: usize = 32;
 /// The number of failed batches after which the rest is postponed. Each failure leaves partial files.
 const FAILURES_MAX: usize = 3;
 
+/// Why a share was not copied completely.
+#[derive(Debug, thiserror::Error)]
+enum CopyError {
+    #[error("the disk has no room to spare")]
+    NoRoom,
+    #[error(transparent)]
+    Fetch(FetchError),
+}
+
 fn share(census: &Census, model: ModelId) -> &[(usize, Slice)] {
     census.plan.models.get(&model).map(|plan| plan.fetch.as_slice()).unwrap_or_default()
 }
@@ -52,7 +62,7 @@ impl HostingHandles {
             self.take_inventory(&meta).await;
             // Ignore a failure if the share is now empty, which happens when its sources go offline.
             let copied = if share(&*self.view.take_census().await, model).is_empty() { Ok(()) } else { copied };
-            match &copied {
+            match copied.as_ref().map_err(CopyError::to_string) {
                 Err(why) if pause == 2 * SETTLE => warn!(%model, why, "cannot copy a model to this disk; retrying"),
                 Err(why) => debug!(%model, why, "cannot copy a model to this disk"),
                 Ok(()) => {}
@@ -79,7 +89,7 @@ impl HostingHandles {
     }
 
     /// Fetches the share until it is complete or the [loads](Self::loads) change.
-    async fn copy_share(&self, meta: &ModelMeta, loads: u64) -> Result<(), String> {
+    async fn copy_share(&self, meta: &ModelMeta, loads: u64) -> Result<(), CopyError> {
         let census = self.view.take_census().await;
         let parts = ModelPart::all(&meta.manifest);
         let mut open = Vec::new();
@@ -109,7 +119,7 @@ impl HostingHandles {
             }
             let blobs = self.blobs.clone();
             if run_blocking(move || spare_room_bytes(&blobs)).await < bytes {
-                return Err("the disk has no room to spare".into());
+                return Err(CopyError::NoRoom);
             }
             let is_link_paced = self.view.has_requests();
             faults.extend(join_all(batch).await.into_iter().find_map(Result::err));
@@ -123,7 +133,7 @@ impl HostingHandles {
             let model = self.view.mesh().record(meta.id).registration.name.clone();
             info!(model, size = %Size(copied_bytes), "copied weights to this disk, as a replica");
         }
-        faults.pop().map_or(Ok(()), Err)
+        faults.pop().map_or(Ok(()), |fault| Err(CopyError::Fetch(fault)))
     }
 
     async fn copy_blob(
@@ -132,14 +142,13 @@ impl HostingHandles {
         part: &ModelPart<'_>,
         slice: Slice,
         blob: &BlobEntry,
-    ) -> Result<(), String> {
+    ) -> Result<(), FetchError> {
         let _claim = self.parts.claim(&part.origin(slice).1.id).await;
         if self.parts.has(blob).await {
             return Ok(());
         }
         let expert = if let PartName::Expert(expert) = part.name { Some((expert, slice)) } else { None };
         let peers = self.view.blob_peers(&self.view.mesh(), model, expert);
-        let fetched = self.fetcher.replace(&part.name.to_string(), blob, &peers, Priority::Finer).await;
-        fetched.map_err(|error| error.to_string())
+        self.fetcher.replace(&part.name.to_string(), blob, &peers, Priority::Finer).await
     }
 }

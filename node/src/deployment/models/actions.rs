@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use coel_api::service::ServiceError;
 use coel_store::internal::MeshState;
 use coel_store::{ModelId, NodeId, Update, Wish};
 use tokio::time::timeout;
@@ -13,6 +14,7 @@ use tokio::time::timeout;
 use super::Deployments;
 use crate::base::system::run_blocking;
 use crate::deployment::Deployment;
+use crate::mesh::local::ChangeError;
 use crate::placement::Residence;
 
 /// The interval at which a wait checks the quorum and which members are down.
@@ -20,12 +22,39 @@ const POLL: Duration = Duration::from_millis(250);
 /// The longest that a removal waits for live members to delete the model. They keep deleting after the timeout.
 const FREEING_MAX: Duration = Duration::from_secs(120);
 
+/// Why a load, an unload or a removal has failed, or has not finished.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ActionError {
+    #[error("the model has been removed")]
+    Removed,
+    /// The live members cannot serve the model. `why` is the planner's explanation.
+    #[error("{why}")]
+    NotLoadable { why: String },
+    /// The model has not become ready.
+    #[error(transparent)]
+    Service(#[from] ServiceError),
+    #[error("the unload was cancelled by a later `coel model load`")]
+    UnloadCancelled,
+
+    // The wish may not be in the log.
+    #[error(transparent)]
+    Change(#[from] ChangeError),
+    #[error("this node is stopping; remove the model again once it is up")]
+    RemovalInterrupted,
+
+    // The wish is in the log, and only the wait has ended.
+    #[error("{why}. The command takes effect once enough nodes are back")]
+    QuorumLost { why: String },
+    #[error("this node is stopping; the command still takes effect")]
+    Stopping,
+}
+
 impl Deployments {
     /// Loads a model, evicting others if necessary, and waits until it serves.
-    pub async fn load(&self, id: ModelId) -> Result<(), String> {
+    pub async fn load(&self, id: ModelId) -> Result<(), ActionError> {
         let deployment = self.registered(id)?;
         if deployment.embedder().is_some() {
-            return self.encoders().load(id).await.map_err(|error| error.to_string());
+            return Ok(self.encoders().load(id).await?);
         }
         let residence = deployment.admitter.with(|state| state.admission.residence());
         if !matches!(residence, Residence::Loaded { .. }) || self.view().mesh().record(id).wish.is_some() {
@@ -37,7 +66,7 @@ impl Deployments {
                 view.review_local().await;
             }
             if let Some(why) = run_blocking(move || view.why_not_loadable(id)).await {
-                return Err(why);
+                return Err(ActionError::NotLoadable { why });
             }
             // In local mode, do not request the load of a model that only peers can serve. The wait below creates the
             // demand that makes them load it.
@@ -45,11 +74,11 @@ impl Deployments {
                 self.wish(id, Wish::Load).await?;
             }
         }
-        deployment.admitter.wait().await.map(drop).map_err(|error| error.to_string())
+        deployment.admitter.wait().await.map(drop).map_err(ActionError::Service)
     }
 
     /// Unpins and unloads a model once its requests have ended, and waits until its memory on this node is free.
-    pub async fn unload(&self, id: ModelId) -> Result<(), String> {
+    pub async fn unload(&self, id: ModelId) -> Result<(), ActionError> {
         let deployment = self.registered(id)?;
         if deployment.embedder().is_none() {
             self.unload_engines(id, &deployment).await?;
@@ -60,14 +89,14 @@ impl Deployments {
         Ok(())
     }
 
-    async fn unload_engines(&self, id: ModelId, deployment: &Deployment) -> Result<(), String> {
+    async fn unload_engines(&self, id: ModelId, deployment: &Deployment) -> Result<(), ActionError> {
         self.wish(id, Wish::Unload).await?;
         let load_in = |log: &MeshState| log.resident(id).map(|resident| resident.load);
         let is_pending = |log: &MeshState| matches!(log.record(id).wish, Some(Wish::Unload | Wish::Remove));
         let draining = Some(self.view().mesh()).filter(|log| is_pending(log)).and_then(|log| load_in(&log));
         let load = self.until(|log| (!is_pending(log)).then(|| load_in(log))).await?;
         if draining.is_some() && load == draining {
-            return Err("the unload was cancelled by a later `coel model load`".into());
+            return Err(ActionError::UnloadCancelled);
         }
         // A waiting request may have loaded it again already.
         let mut changes = deployment.admitter.changes();
@@ -78,7 +107,7 @@ impl Deployments {
 
     /// Removes a model once its requests have ended, and waits until the live members have deleted it. Returns the
     /// members that have not deleted it yet.
-    pub async fn remove(&self, id: ModelId) -> Result<BTreeSet<NodeId>, String> {
+    pub async fn remove(&self, id: ModelId) -> Result<BTreeSet<NodeId>, ActionError> {
         self.request_removal(id).await?;
         self.until(|log| (log.record(id).wish != Some(Wish::Remove)).then_some(())).await?;
         let removed_at = Instant::now();
@@ -93,7 +122,7 @@ impl Deployments {
 
     /// The log removes an embedding model at once, so its requests are waited for first, in a task that outlives an
     /// interrupted command.
-    async fn request_removal(&self, id: ModelId) -> Result<(), String> {
+    async fn request_removal(&self, id: ModelId) -> Result<(), ActionError> {
         if !self.view().mesh().is_embedder(id) {
             return self.wish(id, Wish::Remove).await;
         }
@@ -105,25 +134,25 @@ impl Deployments {
             };
             node.0.node.lifecycle.stopping().run_until_cancelled(removal).await
         });
-        requested.await.ok().flatten().ok_or("this node is stopping; remove the model again once it is up")?
+        requested.await.ok().flatten().ok_or(ActionError::RemovalInterrupted)?
     }
 
-    fn registered(&self, id: ModelId) -> Result<Deployment, String> {
-        self.get(id).ok_or_else(|| "the model has been removed".into())
+    fn registered(&self, id: ModelId) -> Result<Deployment, ActionError> {
+        self.get(id).ok_or(ActionError::Removed)
     }
 
     /// Records a wish, and returns once this node has applied it.
-    async fn wish(&self, model: ModelId, wish: Wish) -> Result<(), String> {
+    async fn wish(&self, model: ModelId, wish: Wish) -> Result<(), ActionError> {
         let view = self.view();
-        view.update_or_local(Update::Wish { model, wish }).await.map_err(|error| error.to_string())?;
-        match view.is_local() {
-            true => Ok(()),
-            false => view.update_for_person(Update::Sync).await.map_err(|error| error.describe(view)),
+        view.update_or_local(Update::Wish { model, wish }).await?;
+        if !view.is_local() {
+            view.update_for_person(Update::Sync).await.map_err(|error| ChangeError::of(error, view))?;
         }
+        Ok(())
     }
 
     /// Waits until `found` returns a value for the log's state. Fails if the log cannot advance.
-    async fn until<T>(&self, found: impl Fn(&MeshState) -> Option<T>) -> Result<T, String> {
+    async fn until<T>(&self, found: impl Fn(&MeshState) -> Option<T>) -> Result<T, ActionError> {
         let mut log = self.view().watch_mesh();
         loop {
             let now = log.borrow_and_update().clone();
@@ -131,11 +160,11 @@ impl Deployments {
                 return Ok(found);
             }
             if let Some(why) = self.view().quorum_lost().filter(|_| !self.view().fork(|fork| fork.is_alone)) {
-                return Err(format!("{why}. The command takes effect once enough nodes are back"));
+                return Err(ActionError::QuorumLost { why });
             }
             let is_closed = matches!(timeout(POLL, log.changed()).await, Ok(Err(_)));
             if is_closed || self.0.node.lifecycle.stopping().is_cancelled() {
-                return Err("this node is stopping; the command still takes effect".into());
+                return Err(ActionError::Stopping);
             }
         }
     }

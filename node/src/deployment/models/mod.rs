@@ -38,6 +38,20 @@ const ID_PREFIX_MIN: usize = 6;
 /// Names of the default model.
 const DEFAULT_NAMES: [&str; 2] = ["default", "coel"];
 
+/// Why a name or an id selects no registered model.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UnknownModel {
+    /// It was removed or replaced. `why` is from [`Deployments::why_gone`].
+    #[error("{why}")]
+    Gone { why: String },
+    #[error("unknown model '{asked}' (not registered yet); {progress}")]
+    Importing { asked: String, progress: String },
+    #[error("unknown model '{asked}'; the mesh has no models")]
+    NoModels { asked: String },
+    #[error("unknown model '{asked}'; the mesh has: {}", .names.join(", "))]
+    NoMatch { asked: String, names: Vec<String> },
+}
+
 /// One deployment for each registered model, loaded or not. Cloning is cheap.
 #[derive(Clone)]
 pub(crate) struct Deployments(Arc<Inner>);
@@ -95,23 +109,25 @@ impl Deployments {
     }
 
     /// The model with this name, alias, id or id prefix, or the default model if `asked` is `None`.
-    pub fn find(&self, asked: Option<&str>) -> Result<Deployment, String> {
+    pub fn find(&self, asked: Option<&str>) -> Result<Deployment, UnknownModel> {
         let Some(asked) = asked else { return Ok(self.default()) };
         let log = self.view().mesh();
-        resolve(&log, asked).and_then(|id| self.get(id)).ok_or_else(|| {
-            if let Some(why) = asked.parse().ok().and_then(|id| self.why_gone(id)) {
-                return why;
-            }
-            if let Some(importing) = self.view().import_progress(Some(asked)) {
-                return format!("unknown model '{asked}' (not registered yet); {importing}");
-            }
-            let mut names: Vec<_> = log.registrations().map(|(_, model)| model.name.as_str()).collect();
-            names.sort_unstable();
-            match names.join(", ") {
-                names if names.is_empty() => format!("unknown model '{asked}'; the mesh has no models"),
-                names => format!("unknown model '{asked}'; the mesh has: {names}"),
-            }
-        })
+        resolve(&log, asked).and_then(|id| self.get(id)).ok_or_else(|| self.why_unknown(&log, asked))
+    }
+
+    fn why_unknown(&self, log: &MeshState, asked: &str) -> UnknownModel {
+        if let Some(why) = asked.parse().ok().and_then(|id| self.why_gone(id)) {
+            return UnknownModel::Gone { why };
+        }
+        if let Some(progress) = self.view().import_progress(Some(asked)) {
+            return UnknownModel::Importing { asked: asked.into(), progress };
+        }
+        let mut names: Vec<_> = log.registrations().map(|(_, model)| model.name.clone()).collect();
+        names.sort_unstable();
+        match names.is_empty() {
+            true => UnknownModel::NoModels { asked: asked.into() },
+            false => UnknownModel::NoMatch { asked: asked.into(), names },
+        }
     }
 
     /// The current version of a model that has been replaced.

@@ -25,6 +25,23 @@ const CHECK_READY: Duration = Duration::from_millis(500);
 /// The longest time between two checks while loading.
 const CHECK_MAX: Duration = Duration::from_secs(1);
 
+/// The unexpected end of one of a deployment's tasks.
+#[derive(Debug, thiserror::Error)]
+enum TaskError {
+    #[error("the task '{name}' ended")]
+    Returned { name: &'static str },
+    /// It has panicked, or was cancelled.
+    #[error(transparent)]
+    Aborted(#[from] JoinError),
+}
+
+impl TaskError {
+    /// `ended` has the name of a task that has returned.
+    fn of(ended: Result<&'static str, JoinError>) -> Self {
+        ended.map_or_else(Self::Aborted, |name| Self::Returned { name })
+    }
+}
+
 /// The task that runs all deployments.
 pub(crate) struct Supervisor {
     deployments: Deployments,
@@ -50,8 +67,8 @@ impl Supervisor {
                     running.spawn(supervise(deployments.clone(), deployment, uploads.clone()));
                 }
                 Some(ended) = running.join_next() => {
-                    if let Err(why) = ended.unwrap_or_else(|error| Err(error.to_string())) {
-                        return deployments.0.node.lifecycle.fail(why);
+                    if let Err(error) = ended.unwrap_or_else(|error| Err(TaskError::Aborted(error))) {
+                        return deployments.0.node.lifecycle.fail(error.to_string());
                     }
                 }
             }
@@ -60,7 +77,7 @@ impl Supervisor {
 }
 
 /// Runs one deployment until its model has been removed and its memory is free.
-async fn supervise(deployments: Deployments, deployment: Deployment, uploads: Uploads) -> Result<(), String> {
+async fn supervise(deployments: Deployments, deployment: Deployment, uploads: Uploads) -> Result<(), TaskError> {
     let model = deployment.model.expect("the placeholder is not supervised");
     let is_this = |other: &Deployment| other.admitter.is_same(&deployment.admitter);
     // If the model was removed and registered again, wait for its earlier deployments to end, because they use the same
@@ -81,20 +98,16 @@ async fn supervise(deployments: Deployments, deployment: Deployment, uploads: Up
         hosted = host(&deployment) => hosted?,
         never = report_drains(&deployment, model) => match never {},
         never = follow_readiness(&deployment) => match never {},
-        Some(ended) = tasks.join_next() => return Err(failure(ended)),
+        Some(ended) = tasks.join_next() => return Err(TaskError::of(ended)),
     }
     tasks.shutdown().await;
     deployments.0.retired.send_modify(|retired| retired.retain(|other| !is_this(other)));
     Ok(())
 }
 
-fn failure(ended: Result<&str, JoinError>) -> String {
-    ended.map_or_else(|error| error.to_string(), |name| format!("the task '{name}' ended"))
-}
-
 /// Starts and stops hosting, until the deployment is retired. A store-only node stores a model whether or not it is
 /// loaded.
-async fn host(deployment: &Deployment) -> Result<(), String> {
+async fn host(deployment: &Deployment) -> Result<(), TaskError> {
     let admitter = &deployment.admitter;
     let mut changes = admitter.changes();
     let mut log = deployment.view.watch_mesh();
@@ -120,7 +133,7 @@ async fn host(deployment: &Deployment) -> Result<(), String> {
             task.spawn(deployment.host_until(stop.clone()));
         } else if !is_wanted && !task.is_empty() {
             stop.cancel();
-            task.join_next().await.transpose().map_err(|error| error.to_string())?;
+            task.join_next().await.transpose()?;
             info!(model = deployment.name(), "unloaded");
         }
         if duty == Some(Duty::Stop) {
@@ -133,7 +146,7 @@ async fn host(deployment: &Deployment) -> Result<(), String> {
         tokio::select! {
             _ = changes.changed() => {}
             Ok(()) = log.changed() => {}
-            Some(ended) = task.join_next() => return Err(failure(ended.map(|()| "hosting"))),
+            Some(ended) = task.join_next() => return Err(TaskError::of(ended.map(|()| "hosting"))),
         }
     }
 }

@@ -43,7 +43,7 @@ pub(crate) enum ChangeError {
 }
 
 impl ChangeError {
-    fn of(error: UpdateError, view: &MeshView) -> Self {
+    pub(crate) fn of(error: UpdateError, view: &MeshView) -> Self {
         match error {
             UpdateError::Refused(refusal) => Self::Refused(refusal),
             UpdateError::Uncommitted(error) => Self::Uncommitted { why: error.describe(view) },

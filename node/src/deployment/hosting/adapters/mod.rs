@@ -9,6 +9,7 @@
 //! | [`cache`] | the LRU cache of loaded adapters (pure) |
 //! | [`memory`] | loads adapters within the memory budget |
 //! | [`chat`] | the chat templates of adapters |
+//! | [`error`] | the failures of all of these |
 //!
 //! Invariants: every blob is verified when it is read; a version stays loaded while a session or call holds it, and on
 //! disk while a request has it [pinned](Adapters::pin), even if it was removed; and adapters never lower the precision
@@ -16,6 +17,7 @@
 
 mod cache;
 mod chat;
+mod error;
 mod memory;
 mod registry;
 mod replication;
@@ -38,32 +40,13 @@ use super::HostingHandles;
 use crate::catalog::registry::ModelMeta;
 use cache::Cache;
 pub(crate) use chat::Adapted;
+pub(crate) use error::AdapterError;
 pub use registry::{AdapterStatus, VersionStatus};
 pub(crate) use registry::{Published, Registry};
 pub(crate) use storage::{AdapterBlobs, read_stored};
 
 /// The timeout of a load. Layers that were fetched before the timeout stay on disk, so the next attempt resumes.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Why a version of an adapter cannot be used on this node.
-#[derive(Debug, Clone, thiserror::Error)]
-pub(crate) enum AdapterError {
-    /// Its blobs cannot be read or fetched now. A later attempt or another node may succeed.
-    #[error("{0}")]
-    Unavailable(String),
-    /// It does not fit the memory budget.
-    #[error("{0}")]
-    Memory(String),
-    /// It is malformed, or does not fit the model.
-    #[error("{0}")]
-    Unusable(String),
-}
-
-impl From<coel_adapters::AdapterError> for AdapterError {
-    fn from(error: coel_adapters::AdapterError) -> Self {
-        Self::Unusable(error.to_string())
-    }
-}
 
 /// The adapters on this node. Cloning is cheap, and all clones share the state.
 #[derive(Clone, Default)]

@@ -14,11 +14,13 @@ use coel_store::{AdapterVersion, BlobId, Update, UpdateRefusal};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::error::CommandError;
 use super::{Adapters, versions};
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::hosting::HostingHandles;
 use crate::mesh::advert::log_of;
 use crate::mesh::consensus::updates::UpdateError;
+use crate::mesh::local::ChangeError;
 use crate::mesh::planning::routing;
 use crate::mesh::{PROPOSE_DEADLINE, now_ms};
 
@@ -143,27 +145,32 @@ impl Registry {
     }
 
     /// Finds the version `asked` among the `versions` of the adapter `name`. `None` selects the current version.
-    fn choose(&self, name: &str, versions: &[AdapterVersion], asked: Option<&str>) -> Result<AdapterVersion, String> {
+    fn choose(
+        &self,
+        name: &str,
+        versions: &[AdapterVersion],
+        asked: Option<&str>,
+    ) -> Result<AdapterVersion, CommandError> {
         self.info(name, versions.to_vec()).version(asked).ok_or_else(|| match asked {
             Some(asked) if !versions.is_empty() => {
-                format!("the adapter '{name}' has no version '{asked}'; `coel adapter ls {name}` lists its versions")
+                CommandError::UnknownVersion { name: name.into(), asked: asked.into() }
             }
-            _ => format!("the mesh has no adapter '{name}'; `coel adapter ls` lists them"),
+            _ => CommandError::UnknownAdapter { name: name.into() },
         })
     }
 
     /// The adapter's name and the version that `reference` stands for.
-    pub fn find<'a>(&self, reference: &'a str) -> Result<(&'a str, AdapterVersion), String> {
+    pub fn find<'a>(&self, reference: &'a str) -> Result<(&'a str, AdapterVersion), CommandError> {
         let (name, asked) = self.parse(reference);
         Ok((name, self.choose(name, &self.catalog().remove(name).unwrap_or_default(), asked)?))
     }
 
     /// An API model id that keeps selecting the version that `reference` names now, even after another becomes current.
-    pub fn pinned_id(&self, reference: &str) -> Result<String, String> {
+    pub fn pinned_id(&self, reference: &str) -> Result<String, CommandError> {
         let (name, version) = self.find(reference)?;
         let models = self.models();
         let adapter = self.info(name, vec![version]);
-        Ok(Selected::of(&models, &adapter, None).ok_or("the model is not registered")?.pinned_id())
+        Ok(Selected::of(&models, &adapter, None).ok_or(CommandError::ModelRemoved)?.pinned_id())
     }
 
     /// Every adapter, as far as this node knows without asking others.
@@ -194,7 +201,7 @@ impl Registry {
     }
 
     /// Every adapter, or the one that `only` names, with the number of its copies.
-    pub async fn list(&self, only: Option<&str>) -> Result<Vec<AdapterStatus>, String> {
+    pub async fn list(&self, only: Option<&str>) -> Result<Vec<AdapterStatus>, CommandError> {
         let only = only.map(|reference| self.find(reference)).transpose()?;
         let ids: Vec<_> = self.listed().into_keys().collect();
         for id in &ids {
@@ -213,7 +220,13 @@ impl Registry {
 
     /// Makes the stored manifest `id`, whose size is `bytes`, the current version of `name`, and waits until a peer has
     /// a copy. The caller has pinned the version's blobs.
-    pub async fn publish(&self, name: &str, id: BlobId, bytes: u64, manifest: Manifest) -> Result<Published, String> {
+    pub async fn publish(
+        &self,
+        name: &str,
+        id: BlobId,
+        bytes: u64,
+        manifest: Manifest,
+    ) -> Result<Published, CommandError> {
         let now_ms = now_ms();
         let manifest = Arc::new(manifest);
         let was_listed = self.listed().contains_key(&id);
@@ -238,12 +251,11 @@ impl Registry {
 
     /// Rolls back to the version that `reference` names. If it names no version, rolls back to the one published before
     /// the current one.
-    pub async fn roll_back(&self, reference: &str) -> Result<Published, String> {
+    pub async fn roll_back(&self, reference: &str) -> Result<Published, CommandError> {
         let (name, asked) = self.parse(reference);
         let current = self.change(name, |versions| {
             let named = self.choose(name, versions, asked)?;
-            let oldest =
-                || format!("the adapter '{name}' has no version before {}; `coel adapter rm` removes it", named.number);
+            let oldest = || CommandError::NoEarlierVersion { name: name.into(), number: named.number };
             let wanted = if asked.is_some() { named } else { versions::previous(versions).ok_or_else(oldest)? };
             Ok(versions::make_current(versions, wanted))
         });
@@ -252,7 +264,7 @@ impl Registry {
 
     /// Removes the version that `reference` names, or else the whole adapter. Returns the current version, if any is
     /// left.
-    pub async fn remove(&self, reference: &str) -> Result<Option<Published>, String> {
+    pub async fn remove(&self, reference: &str) -> Result<Option<Published>, CommandError> {
         let (name, asked) = self.parse(reference);
         let current = self.change(name, |versions| {
             let named = self.choose(name, versions, asked)?;
@@ -265,22 +277,18 @@ impl Registry {
     }
 
     /// Waits until every version on this node is also on a peer, so that the node can leave.
-    pub async fn hand_over(&self) -> Result<(), String> {
+    pub async fn hand_over(&self) -> Result<(), CommandError> {
         let known = self.adapters.manifests().clone();
         let bytes: u64 = known.values().map(|manifest| manifest.bytes()).sum();
         let wait_max = COPY_TIMEOUT + Duration::from_secs(bytes / COPY_BYTES_PER_SECOND);
         match self.until_copied(&self.listed().into_keys().collect::<Vec<_>>(), wait_max).await.first() {
             None => Ok(()),
-            Some(id) => Err(format!(
-                "this node has the only copy of {}. Start the other nodes or give one more --disk, or save it with `coel adapter \
-                 export` and remove it",
-                self.label(*id)
-            )),
+            Some(id) => Err(CommandError::OnlyCopy { label: self.label(*id) }),
         }
     }
 
-    async fn outcome(&self, name: &str, current: Option<AdapterVersion>) -> Result<Published, String> {
-        let current = current.ok_or("the adapter has no version")?;
+    async fn outcome(&self, name: &str, current: Option<AdapterVersion>) -> Result<Published, CommandError> {
+        let current = current.ok_or(CommandError::NoVersion)?;
         let _ = self.manifest(current.manifest).await;
         let (own, peers) = self.copies(&[current.manifest]).await.remove(&current.manifest).unwrap_or_default();
         let copies = usize::from(own) + peers;
@@ -312,12 +320,12 @@ impl Registry {
     async fn change(
         &self,
         name: &str,
-        change: impl Fn(&[AdapterVersion]) -> Result<Vec<AdapterVersion>, String>,
-    ) -> Result<Option<AdapterVersion>, String> {
+        change: impl Fn(&[AdapterVersion]) -> Result<Vec<AdapterVersion>, CommandError>,
+    ) -> Result<Option<AdapterVersion>, CommandError> {
         let view = &self.node.view;
         let model = self.meta.id;
         let deadline = Instant::now() + PROPOSE_DEADLINE;
-        view.gossip().confirmed().await.map_err(|duplicate| duplicate.to_string())?;
+        view.gossip().confirmed().await?;
         let mut state = view.watch_mesh();
         loop {
             let expect = self.catalog().remove(name).unwrap_or_default();
@@ -328,7 +336,7 @@ impl Registry {
                 Ok(()) if versions == expect => return Ok(versions.last().copied()),
                 Ok(()) => None,
                 Err(error @ UpdateError::Refused(UpdateRefusal::AdapterChanged(_))) => Some(error),
-                Err(error) => return Err(error.describe(view)),
+                Err(error) => return Err(ChangeError::of(error, view).into()),
             };
             let differs =
                 state.wait_for(|now| now.deployment(model).adapters.get(name).map_or(&[][..], Vec::as_slice) != expect);
@@ -339,7 +347,7 @@ impl Registry {
                     return Ok(versions.last().copied());
                 }
                 Some(_) if has_changed && Instant::now() < deadline => {}
-                Some(error) => return Err(error.to_string()),
+                Some(error) => return Err(ChangeError::of(error, view).into()),
             }
         }
     }

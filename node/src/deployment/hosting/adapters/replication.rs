@@ -14,6 +14,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
+use super::error::CopyError;
 use super::storage::{blobs_of, stored_manifest};
 use super::{Adapters, Registry};
 use crate::base::beat;
@@ -67,7 +68,7 @@ impl Adapters {
             };
             let mut changes = registry.node.view.watch_mesh();
             let before = registry.catalog();
-            let fault = registry.copy_all(&before).await.err();
+            let fault = registry.copy_all(&before).await.err().map(|error| error.to_string());
             if let Some(error) = fault.as_ref().filter(|_| fault != logged) {
                 warn!(error, "cannot copy an adapter to this node; retrying");
             }
@@ -85,7 +86,7 @@ impl Adapters {
 
 impl Registry {
     /// Copies the missing blobs, current versions first. A failed version does not block the others.
-    async fn copy_all(&self, catalog: &BTreeMap<String, Vec<AdapterVersion>>) -> Result<(), String> {
+    async fn copy_all(&self, catalog: &BTreeMap<String, Vec<AdapterVersion>>) -> Result<(), CopyError> {
         let current = catalog.values().filter_map(|versions| Some((versions.last()?, true)));
         let older = catalog.values().flat_map(|versions| versions.iter().rev().skip(1).map(|older| (older, false)));
         let mut copied = Ok(());
@@ -97,7 +98,7 @@ impl Registry {
                 && is_current
                 && self.copies(&[version.manifest]).await.values().all(|(_, peers)| *peers == 0)
             {
-                lost = Some(why.clone());
+                lost = Some(why.to_string());
             }
             copied = copied.and(result);
         }
@@ -105,9 +106,9 @@ impl Registry {
         copied
     }
 
-    async fn copy(&self, version: &AdapterVersion, is_current: bool) -> Result<(), String> {
+    async fn copy(&self, version: &AdapterVersion, is_current: bool) -> Result<(), CopyError> {
         let id = version.manifest;
-        let manifest = self.manifest(id).await.map_err(|error| error.to_string())?;
+        let manifest = self.manifest(id).await?;
         let mut wanted = vec![(id, version.manifest_bytes)];
         wanted.extend(manifest.layers.iter().map(|entry| (BlobId(entry.hash), entry.bytes)));
         let blobs = self.node.blobs.clone();

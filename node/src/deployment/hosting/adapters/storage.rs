@@ -8,6 +8,7 @@ use coel_store::{BlobError, BlobId, Blobs, CHUNK_BYTES, Deployment};
 use rand::seq::SliceRandom;
 use tracing::debug;
 
+use super::error::{CommandError, CopyError};
 use super::{AdapterError, Adapters, Registry};
 use crate::base::system::run_blocking;
 
@@ -143,25 +144,25 @@ impl Registry {
     }
 
     /// Stores a blob of an adapter that is being published. The caller has pinned it.
-    pub async fn store(&self, content: Vec<u8>) -> Result<(), String> {
+    pub async fn store(&self, content: Vec<u8>) -> Result<(), CommandError> {
         self.node.discard_weights(&self.meta, content.len() as u64, true).await;
         let _writing = self.adapters.0.writing.lock().await;
-        self.put(content).await.1.map_err(|error| format!("the adapter cannot be stored: {error}"))
+        self.put(content).await.1.map_err(CommandError::Unstored)
     }
 
     /// Replaces a blob of the version `version` that is missing or damaged on disk.
-    pub(super) async fn restore(&self, version: BlobId, id: BlobId, bytes: u64) -> Result<(), String> {
+    pub(super) async fn restore(&self, version: BlobId, id: BlobId, bytes: u64) -> Result<(), CopyError> {
         let _writing = self.adapters.0.writing.lock().await;
         if self.read(id, bytes).await.is_some() {
             self.node.fetcher.note_whole(id).await;
             return Ok(());
         }
-        let content = self.fetch(version, id, bytes).await.map_err(|error| error.to_string())?;
-        self.put(content).await.1.map_err(|error| error.to_string())
+        let content = self.fetch(version, id, bytes).await?;
+        self.put(content).await.1.map_err(CopyError::Store)
     }
 
     /// Replaces a damaged blob, whose size is `bytes`, with a peer's copy.
-    pub async fn repair(&self, id: BlobId, bytes: u64) -> Result<(), String> {
+    pub async fn repair(&self, id: BlobId, bytes: u64) -> Result<(), CopyError> {
         let has_it = |(version, manifest): (&BlobId, &Arc<Manifest>)| {
             blobs_of(*version, manifest).any(|blob| blob == id).then_some(*version)
         };

@@ -104,7 +104,7 @@ impl Machine {
             && (survey.space_bytes.is_none() || model.sizes.check_memory("", &self.budget(0).net()).is_err())
             && self.situation(model, survey).cannot_serve(model.sizes.fits_a_layer(&self.budget(0).net()))
         {
-            return self.give_up(why.clone(), false);
+            return self.give_up(why.to_string(), false);
         }
         if self.latest.is_restart_due {
             if let Some((_, fault)) = self.around.lost_engine.clone() {
@@ -193,7 +193,7 @@ impl Machine {
     }
 
     /// Decides how to continue after `action` has failed.
-    pub(super) fn failed(&mut self, action: &Action, (fault, why): (Fault, String), engines: &[EngineState]) {
+    pub(super) fn failed(&mut self, action: &Action, fault: Fault, why: String, engines: &[EngineState]) {
         let rest = std::mem::take(&mut self.actions);
         if self.is_shrinking() || matches!(action, Action::Probe(_) if self.survey.is_some()) {
             info!(error = why, "cannot change the share in place; restarting the engines");

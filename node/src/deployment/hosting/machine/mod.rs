@@ -299,7 +299,7 @@ impl Machine {
                     survey.speeds.entry(start.index).or_insert(speed);
                 }
             }
-            (Some(action), Event::Failed(fault, why)) => self.failed(&action, (fault, why), engines),
+            (Some(action), Event::Failed(fault, why)) => self.failed(&action, fault, why, engines),
             _ => {}
         }
     }

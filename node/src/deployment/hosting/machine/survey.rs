@@ -28,7 +28,7 @@ pub(super) struct Survey {
     pub devices: Vec<Device>,
     pub budgets: Vec<Budget>,
     /// The precision at which the first device would hold the whole trunk, or why it cannot.
-    pub whole: Result<Precision, String>,
+    pub whole: Result<Precision, TrunkShortage>,
     /// The KV pool that the first device would reserve beside that trunk, and the minimum context that it was computed
     /// for.
     pub kv_tokens: usize,
@@ -38,6 +38,30 @@ pub(super) struct Survey {
     /// The first benchmark of each device.
     pub speeds: BTreeMap<u8, DeviceOffer>,
     pub is_offered: bool,
+}
+
+/// Why a device cannot hold the whole trunk. Each `why` is an explanation from the model's sizes.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(super) enum TrunkShortage {
+    #[error("this node offers no memory")]
+    NoBudget,
+    #[error(transparent)]
+    Device(DeviceError),
+    /// `flag` sets the budget.
+    #[error("{why}{}. {} is missing", scratch_note(*.scratch_bytes, .flag), Rounded::Up(*.missing_bytes))]
+    Memory { why: String, flag: &'static str, scratch_bytes: u64, missing_bytes: u64 },
+    /// The disk budget or the free disk space is too small.
+    #[error("{why}")]
+    Disk { why: String },
+    #[error("the model shares this node with other models, and its share is {}: {cause}", Size(*.share_bytes))]
+    Shared { share_bytes: u64, cause: Box<TrunkShortage> },
+}
+
+fn scratch_note(scratch_bytes: u64, flag: &str) -> String {
+    match scratch_bytes {
+        0 => String::new(),
+        bytes => format!(". Another {} of {flag} is set aside for scratch memory", Rounded::Up(bytes)),
+    }
 }
 
 impl Machine {
@@ -142,7 +166,7 @@ impl Machine {
         let sizes = &model.sizes;
         let allotment = self.allotment.clone();
         let mut budgets = Vec::<Budget>::new();
-        let mut whole = Err(String::new());
+        let mut whole = Err(TrunkShortage::NoBudget);
         let context_floor = self.around.facts.context_floor();
         let mut reserved = 0;
         // The memory of running engines is only estimated, so their budgets must not grow beyond the first measurement.
@@ -169,9 +193,11 @@ impl Machine {
                 }
                 reserved = self.whole_kv_tokens(&budget);
                 let shortage = gpu.and_then(|gpu| request.shortage(sizes, &budget, gpu));
-                whole = match shortage.map(|missing| DeviceError::Missing { device, missing }.to_string()) {
-                    Some(why) if request.gives_up_gpu(sizes, self.split()) => return Err((Fault::Device, why)),
-                    Some(why) => Err(why),
+                whole = match shortage.map(|missing| DeviceError::Missing { device, missing }) {
+                    Some(error) if request.gives_up_gpu(sizes, self.split()) => {
+                        return Err((Fault::Device, error.to_string()));
+                    }
+                    Some(error) => Err(TrunkShortage::Device(error)),
                     None => self.whole_trunk(model, &budget, reserved, engines),
                 };
             }
@@ -190,8 +216,8 @@ impl Machine {
             log(device, gpu, &request.limits, &budget, !is_bounded);
             budgets.push(budget);
         }
-        if let (Err(why), Some(share)) = (&mut whole, allotment.share) {
-            *why = format!("the model shares this node with other models, and its share is {}: {why}", Size(share));
+        if let Some(share_bytes) = allotment.share {
+            whole = whole.map_err(|cause| TrunkShortage::Shared { share_bytes, cause: Box::new(cause) });
         }
         let devices = devices.iter().map(|(device, _)| *device).collect();
         let kv_tokens = if whole.is_ok() { reserved } else { budgets[0].granted.kv_tokens };
@@ -228,7 +254,7 @@ impl Machine {
         budget: &Budget,
         kv_tokens: usize,
         engines: &[EngineState],
-    ) -> Result<Precision, String> {
+    ) -> Result<Precision, TrunkShortage> {
         let Surroundings { facts, .. } = &self.around;
         let sizes = &model.sizes;
         let limits = budget.net();
@@ -236,12 +262,11 @@ impl Machine {
             |short| if self.split() == Split::Experts { sizes.explain(&short) } else { sizes.describe(&short) };
         let (flag, fixed_bytes_max) = limits.fixed_budget();
         let disk_bytes = self.disk_bytes(model);
-        sizes.check_memory(self.name(), &limits).map_err(|short| {
-            let scratch = match budget.scratch_bytes {
-                0 => String::new(),
-                bytes => format!(". Another {} of {flag} is set aside for scratch memory", Rounded::Up(bytes)),
-            };
-            format!("{}{scratch}. {} is missing", explain(short), Rounded::Up(budget.missing_bytes(sizes)))
+        sizes.check_memory(self.name(), &limits).map_err(|short| TrunkShortage::Memory {
+            why: explain(short),
+            flag,
+            scratch_bytes: budget.scratch_bytes,
+            missing_bytes: budget.missing_bytes(sizes),
         })?;
         // Prefer the previous load's trunk precision, because the retained placement was planned for it. Choose again
         // if other models may have taken the trunk's disk space since then.
@@ -256,11 +281,13 @@ impl Machine {
         let trunk = trunk.unwrap_or_else(|| sizes.trunk_precision(&limits, disk_bytes, self.hosts().count()));
         let trunk = trunk.min(self.obtainable_trunk(&Role::Whole, self.gone()).unwrap_or(trunk));
         let trunk = trunk.min(self.storable_trunk(model, &limits, 0));
-        disk_bytes.map_or(Ok(()), |bytes| sizes.check_disk(self.name(), bytes, trunk)).map_err(explain)?;
+        if let Some(bytes) = disk_bytes {
+            sizes.check_disk(self.name(), bytes, trunk).map_err(|short| TrunkShortage::Disk { why: explain(short) })?;
+        }
         // A serving engine already has its weights, so free disk space no longer matters.
         let is_served = engines.iter().any(|engine| engine.is_serving && engine.role == Role::Whole);
         if let Some(bytes) = self.around.space_bytes.filter(|_| !is_served) {
-            sizes.check_space(bytes, &limits, trunk, self.split())?;
+            sizes.check_space(bytes, &limits, trunk, self.split()).map_err(|why| TrunkShortage::Disk { why })?;
         }
         Ok(trunk)
     }
@@ -268,8 +295,9 @@ impl Machine {
     /// Publishes the survey as this node's offer, unless it is already published.
     pub(super) fn offer(&mut self, model: &ModelFacts) {
         let Some(survey) = self.survey.as_mut().filter(|survey| !survey.is_offered) else { return };
-        if let Err(why) = &survey.whole {
-            warn!(reason = why, "this node cannot run all layers; it takes requests, and runs a stage if one fits");
+        if let Err(shortage) = &survey.whole {
+            let reason = shortage.to_string();
+            warn!(reason, "this node cannot run all layers; it takes requests, and runs a stage if one fits");
         }
         survey.is_offered = true;
         let survey = survey.clone();
@@ -281,7 +309,7 @@ impl Machine {
         let nothing = Limits { memory_bytes: 0, vram_bytes: None, offload_bytes: None, ..self.setup.request.limits };
         let (devices, budgets) = self.setup.devices.iter().map(|(device, _)| (*device, Budget::from(nothing))).unzip();
         let allotment = self.allotment.clone();
-        let whole = Err(String::new());
+        let whole = Err(TrunkShortage::NoBudget);
         let speeds = BTreeMap::new();
         let kv_tokens = nothing.kv_tokens;
         let survey = Survey {
