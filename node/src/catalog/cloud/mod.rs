@@ -32,6 +32,7 @@ use coel_base::system::run_blocking;
 use coel_placement::ids;
 use coel_transfer::link::ChunkReader;
 use coel_transfer::sources::Place;
+use ranges::RangesError;
 use rungs::Denial;
 
 /// Subfolders of the node's cloud folder.
@@ -45,6 +46,8 @@ pub(crate) enum OriginError {
     Cloud(Box<CloudError>),
     #[error(transparent)]
     Denied(Denial),
+    #[error(transparent)]
+    Ranges(Box<RangesError>),
     #[error("the blob has no such chunk")]
     NoSuchChunk,
     #[error("it no longer has any {0}")]

@@ -9,14 +9,15 @@ use std::io::{self, Write};
 use std::ops::Range;
 use std::sync::{Arc, LazyLock};
 
-use anyhow::{Context, Error};
 use bytes::{Buf, Bytes};
 use coel_base::system::run_blocking;
 use coel_cloud::Reader;
+use coel_model::weights::error::LoadError;
 use coel_model::weights::parts::{Part, PartKind};
+use coel_model::weights::slices::SliceError;
 use coel_model::weights::slicing::part_slices::check_part;
 use coel_store::internal::{keep_drafts, keep_written};
-use coel_store::{BlobEntry, Blobs, Draft, NewPart, NewSlices, PartKey};
+use coel_store::{BlobEntry, BlobError, Blobs, Draft, NewPart, NewSlices, PartKey};
 use coel_transfer::exact::ExactBlob;
 use futures::{StreamExt, stream};
 use tokio::sync::Semaphore;
@@ -122,6 +123,23 @@ pub(crate) enum FillError {
     Write { part: PartKind, source: io::Error },
 }
 
+/// An error in [`CloudCheckpoint::download`].
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RangesError {
+    /// The file no longer has this part, or has it with another size.
+    #[error("its {0} has changed; pull the model again")]
+    PartChanged(PartKind),
+    #[error(transparent)]
+    Fill(#[from] FillError),
+    #[error(transparent)]
+    Blob(#[from] BlobError),
+    /// A downloaded blob has an invalid header.
+    #[error(transparent)]
+    Header(#[from] LoadError),
+    #[error(transparent)]
+    Weights(#[from] SliceError),
+}
+
 /// The drafts of a download, which take pieces in any order.
 struct Filling {
     drafts: Vec<Draft>,
@@ -210,11 +228,15 @@ impl CloudCheckpoint {
 
     /// Downloads `parts`, given in the manifest's order with their pending entries. Each is then [noted](Blobs::noted)
     /// under its placeholder id. A later call continues where a failed one stopped.
-    pub(crate) async fn download(&self, blobs: &Arc<Blobs>, parts: Vec<(PartKind, BlobEntry)>) -> Result<(), Error> {
+    pub(crate) async fn download(
+        &self,
+        blobs: &Arc<Blobs>,
+        parts: Vec<(PartKind, BlobEntry)>,
+    ) -> Result<(), RangesError> {
         let mut wanted = Vec::new();
         for (kind, BlobEntry { id, bytes, .. }) in parts {
             let part = self.part(&kind).filter(|part| part.header().len() as u64 + part.data_bytes() == bytes);
-            wanted.push((part.with_context(|| format!("its {kind} has changed; pull the model again"))?, id.0));
+            wanted.push((part.ok_or(RangesError::PartChanged(kind))?, id.0));
         }
         let reads: Vec<_> = wanted
             .chunk_by(|(a, _), (b, _)| {
@@ -227,7 +249,7 @@ impl CloudCheckpoint {
         Ok(())
     }
 
-    async fn download_run<'a>(&'a self, blobs: Arc<Blobs>, run: &'a [(&'a Part, PartKey)]) -> Result<(), Error> {
+    async fn download_run<'a>(&'a self, blobs: Arc<Blobs>, run: &'a [(&'a Part, PartKey)]) -> Result<(), RangesError> {
         let (parts, keys): (Vec<_>, Vec<_>) = run.iter().copied().unzip();
         let store = blobs.clone();
         let names = Vec::from_iter(run.iter().map(|(part, key)| (part.kind.clone(), *key)));
@@ -239,7 +261,7 @@ impl CloudCheckpoint {
 }
 
 /// Checks the weights in complete `drafts`, and notes each under the key in `names`. Blocks.
-fn keep_checked(blobs: &Blobs, names: Vec<(PartKind, PartKey)>, drafts: Vec<Draft>) -> Result<(), Error> {
+fn keep_checked(blobs: &Blobs, names: Vec<(PartKind, PartKey)>, drafts: Vec<Draft>) -> Result<(), RangesError> {
     let mut made = Vec::new();
     for ((kind, key), entry) in names.into_iter().zip(keep_drafts(blobs, drafts)?) {
         let source = ExactBlob::open(blobs, &entry)?;

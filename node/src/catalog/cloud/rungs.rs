@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_cloud::{Location, Problem};
+use coel_model::weights::parts::PartKind;
 use coel_os::sync::lock;
-use coel_store::ModelId;
+use coel_store::{BlobEntry, Blobs, ModelId};
 
 use super::checkpoint::{CloudCheckpoint, CloudError, HeaderRead};
+use super::ranges::{FillError, RangesError};
 use super::{CloudModels, OriginError};
 
 /// Time for which an access denial is cached. Otherwise each expert would cost a rate-limited request.
@@ -52,8 +54,24 @@ impl CloudModels {
         })
     }
 
+    /// [Downloads](CloudCheckpoint::download) `parts` from the `checkpoint` that [`Self::open_rung`] has returned.
+    pub(crate) async fn download_rung(
+        &self,
+        rung: &Location,
+        checkpoint: &CloudCheckpoint,
+        blobs: &Arc<Blobs>,
+        parts: Vec<(PartKind, BlobEntry)>,
+    ) -> Result<(), OriginError> {
+        let Err(error) = checkpoint.download(blobs, parts).await else { return Ok(()) };
+        self.forget(rung);
+        Err(match error {
+            RangesError::Fill(FillError::Cloud(error)) => self.explain(rung, &error),
+            error => OriginError::Ranges(Box::new(error)),
+        })
+    }
+
     /// Adds the remedy to a rung's access denial, and caches the denial briefly.
-    pub(crate) fn explain(&self, rung: &Location, error: &coel_cloud::Error) -> OriginError {
+    pub(super) fn explain(&self, rung: &Location, error: &coel_cloud::Error) -> OriginError {
         let problem @ (Problem::Gated | Problem::Denied { .. }) = error.problem() else {
             return CloudError::Cloud(error.clone()).into();
         };
@@ -106,5 +124,31 @@ mod tests {
         assert!(refusal(&other).await.unwrap().contains("denied"));
         node.forget_credentials(model);
         assert!(refusal(&rung).await.unwrap().contains("denied"));
+    }
+
+    #[tokio::test]
+    async fn a_denial_during_a_download_has_its_remedy_and_is_cached() {
+        let served = Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/gguf");
+        let hub = Hub::start("coel/tiny", &served).await.unwrap();
+        hub.require_token("old");
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = Arc::new(Blobs::open(dir.path().join("blobs")).unwrap());
+        let variables = [("HF_ENDPOINT", hub.endpoint()), ("HF_TOKEN", "old".into()), ("HF_HUB_OFFLINE", "0".into())];
+        let cloud = CloudModels::new(dir.path().join("cloud")).for_command(&Environment::new(variables));
+        let rung: Location = format!("coel/tiny@{COMMIT}:granite-moe.gguf").parse().unwrap();
+        let checkpoint = cloud.open_rung(&rung).await.unwrap();
+        let part = checkpoint.parts().iter().find(|part| part.expert().is_some()).unwrap();
+        let pending = BlobEntry { bytes: part.header().len() as u64 + part.data_bytes(), ..BlobEntry::default() };
+
+        // The token is revoked, and the signed URL that was resolved with it expires.
+        hub.require_token("new");
+        hub.expire_signatures();
+        let downloaded = cloud.download_rung(&rung, &checkpoint, &blobs, vec![(part.kind.clone(), pending)]).await;
+        let error = downloaded.unwrap_err();
+        assert!(error.to_string().contains("repeat the pull with HF_TOKEN"), "{error}");
+
+        let requests = hub.requests().len();
+        assert!(matches!(cloud.open_rung(&rung).await, Err(OriginError::Denied(_))));
+        assert_eq!(hub.requests().len(), requests);
     }
 }

@@ -9,19 +9,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_cloud::Location;
+use coel_cloud::{Location, LocationError};
 use coel_model::weights::parts::PartKind;
 use coel_placement::internal::expert_position;
-use coel_store::internal::Nesting;
-use coel_store::{BlobEntry, BlobId, Precision};
+use coel_store::internal::{Ladder, Nesting, Rung};
+use coel_store::{BlobEntry, BlobId, ModelId, Precision};
 use coel_transfer::fetch::FetchError;
 use coel_transfer::sources::SourceFault;
+use coel_transfer::watch::CloudClaim;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep};
 
 use super::{HostingError, HostingHandles, RETRY};
 use crate::base::system::run_blocking;
 use crate::base::{ids, scale};
+use crate::catalog::cloud::OriginError;
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 
@@ -32,7 +34,50 @@ const GROUP_PARTS: usize = 32;
 const BATCH_PERIOD: Duration = Duration::from_secs(2);
 
 /// Pending parts of one rung, by their position in the manifest.
-type Group = BTreeMap<u32, (PartKind, BlobEntry)>;
+type Parts = BTreeMap<u32, (PartKind, BlobEntry)>;
+/// The entries of a rung's downloaded parts, with their positions in the manifest.
+type Hashes = Vec<(u32, BlobEntry)>;
+
+/// Neighboring parts that are claimed together.
+struct Group {
+    /// The rung's place in the ladder.
+    slot: Precision,
+    /// The position of its parts, divided by [`GROUP_PARTS`].
+    number: usize,
+    parts: Parts,
+}
+
+/// Downloaded groups whose hashes are not in the log yet.
+#[derive(Default)]
+struct Batch {
+    /// Held until the hashes are committed.
+    claims: Vec<CloudClaim>,
+    /// By [`Rung::key`].
+    hashes: BTreeMap<BlobId, Hashes>,
+    /// The error of the last group that failed.
+    failure: Option<FetchError>,
+}
+
+/// Why a group was not downloaded completely.
+#[derive(Debug, thiserror::Error)]
+enum GroupError {
+    #[error(transparent)]
+    Location(#[from] LocationError),
+    #[error(transparent)]
+    Origin(#[from] OriginError),
+    #[error("this node has no disk space for another {}; free some, or raise --disk", Size(*.bytes))]
+    NoSpace { bytes: u64 },
+    #[error("the download has disappeared from this node's disk")]
+    Disappeared,
+}
+
+impl GroupError {
+    /// The error of a fetch whose only source is the cloud. `claim` names the group.
+    fn to_fetch_error(&self, claim: BlobId, rung: &Rung) -> FetchError {
+        let tried = vec![("the cloud".into(), SourceFault::Unreachable(self.to_string()))];
+        FetchError::NoSource { blob: claim, what: format!("rung {}", rung.name), tried }
+    }
+}
 
 /// A range that is in the cloud and has no hashes yet.
 pub(super) struct Pending<'a> {
@@ -60,16 +105,17 @@ pub(super) fn pending<'a>(meta: &'a ModelMeta, kind: &PartKind, rung: Precision)
 
 /// Groups the pending ones among `parts` by rung and group number. The groups are ordered by their first appearance in
 /// `parts`.
-fn groups(meta: &ModelMeta, parts: &[(PartKind, Precision)]) -> Vec<((Precision, usize), Group)> {
+fn groups(meta: &ModelMeta, parts: &[(PartKind, Precision)]) -> Vec<Group> {
     let mut positions = BTreeMap::new();
-    let mut groups = Vec::new();
+    let mut groups = Vec::<Group>::new();
     for (kind, rung) in parts {
         if let Some(Pending { index, rung, entry }) = pending(meta, kind, *rung) {
-            let position = *positions.entry((rung, index / GROUP_PARTS)).or_insert_with_key(|key| {
-                groups.push((*key, Group::new()));
+            let number = index / GROUP_PARTS;
+            let position = *positions.entry((rung, number)).or_insert_with(|| {
+                groups.push(Group { slot: rung, number, parts: Parts::new() });
                 groups.len() - 1
             });
-            groups[position].1.insert(index as u32, (kind.clone(), entry.clone()));
+            groups[position].parts.insert(index as u32, (kind.clone(), entry.clone()));
         }
     }
     groups
@@ -95,93 +141,114 @@ impl HostingHandles {
         _turn: OwnedMutexGuard<()>,
     ) -> Result<(), HostingError> {
         let model = self.meta()?.id;
-        let logged = || self.view.mesh().record(model).details.ladder.clone();
-        let ladder = logged().ok_or_else(|| HostingError::load("a range", "the model no longer has a ladder"))?;
+        let ladder = self.logged_ladder(model);
+        let ladder = ladder.ok_or_else(|| HostingError::load("a range", "the model no longer has a ladder"))?;
         let Some(meta) = self.obtain().await? else { return Ok(()) };
-        let deadline = Instant::now() + scale::period(BATCH_PERIOD, meta.manifest.experts.len());
         // No manifest lists the new blobs yet. The tracker keeps them from being discarded.
         let _tracker = self.blobs.track();
-        let mut claims = Vec::new();
-        let mut outcome = Ok(());
-        let mut batches = BTreeMap::<_, Vec<_>>::new();
-        let mut failed = Vec::new();
         let groups = groups(&meta, parts);
         let has_work = !groups.is_empty();
-        for ((slot, number), mut group) in groups {
+        let Batch { claims, hashes, failure } = self.download_batch(&meta, &ladder, groups).await;
+        if has_work && claims.is_empty() {
+            sleep(RETRY).await;
+        }
+        for (rung, entries) in hashes {
+            let recorded = self.view.record_hashes(model, rung, entries).await;
+            recorded.map_err(|why| HostingError::load("a new range", why))?;
+        }
+        drop(claims);
+        failure.map_or(Ok(()), |error| Err(HostingError::Fetch(error)))
+    }
+
+    fn logged_ladder(&self, model: ModelId) -> Option<Arc<Ladder>> {
+        self.view.mesh().record(model).details.ladder.clone()
+    }
+
+    /// Claims and downloads one group after another, until the batch's period is over or the ladder's files change.
+    /// After a failure, the other groups of that rung are skipped.
+    async fn download_batch(&self, meta: &ModelMeta, ladder: &Ladder, groups: Vec<Group>) -> Batch {
+        let deadline = Instant::now() + scale::period(BATCH_PERIOD, meta.manifest.experts.len());
+        let mut batch = Batch::default();
+        let mut failed = Vec::new();
+        for Group { slot, number, parts } in groups {
             let Some(rung) = ladder.rung(slot).filter(|_| !failed.contains(&slot)) else { continue };
-            let peers: Vec<_> = self.view.members_there().into_iter().map(|(peer, _)| peer).collect();
-            let name = BlobId::of(format!("{model} {} {number}", rung.name).as_bytes());
-            let Some(claim) = self.fetcher.claim_cloud(name, &peers).await else { continue };
-            claims.push(claim);
-            self.view.catch_up().await;
-            let Some(now) = logged().filter(|now| now.has_same_files(&ladder)) else { break };
-            group.retain(|part, _| now.rung(slot).is_some_and(|rung| rung.recorded(*part).is_none()));
-            let batch = batches.entry(rung.key()).or_default();
-            let location = rung.location.clone().unwrap_or_default();
-            if let Err(why) = self.download_group(&meta, &location, group, batch).await {
-                let tried = vec![("the cloud".into(), SourceFault::Unreachable(why))];
-                outcome = Err(FetchError::NoSource { blob: name, what: format!("rung {}", rung.name), tried }.into());
+            let name = BlobId::of(format!("{} {} {number}", meta.id, rung.name).as_bytes());
+            let Some(claim) = self.claim_group(name).await else { continue };
+            batch.claims.push(claim);
+            let Some(parts) = self.still_pending(meta.id, ladder, slot, parts).await else { break };
+            let hashes = batch.hashes.entry(rung.key()).or_default();
+            if let Err(error) = self.download_group(meta, rung, parts, hashes).await {
+                batch.failure = Some(error.to_fetch_error(name, rung));
                 failed.push(slot);
             } else if Instant::now() >= deadline {
                 break;
             }
         }
-        if has_work && claims.is_empty() {
-            sleep(RETRY).await;
-        }
-        for (rung, entries) in batches {
-            let recorded = self.view.record_hashes(model, rung, entries).await;
-            recorded.map_err(|why| HostingError::load("a new range", why))?;
-        }
-        outcome
+        batch
     }
 
-    /// Downloads as much of `group` as fits the disk. Completed parts are added to `batch` even if others fail.
+    /// Obtains the claim with this name from the live peers. `None` if another download has it.
+    async fn claim_group(&self, name: BlobId) -> Option<CloudClaim> {
+        let peers: Vec<_> = self.view.members_there().into_iter().map(|(peer, _)| peer).collect();
+        self.fetcher.claim_cloud(name, &peers).await
+    }
+
+    /// Catches up with the log, and returns the `parts` that an earlier holder of the claim has not recorded. `None` if
+    /// the model no longer has the files of `ladder`.
+    async fn still_pending(&self, model: ModelId, ladder: &Ladder, slot: Precision, mut parts: Parts) -> Option<Parts> {
+        self.view.catch_up().await;
+        let now = self.logged_ladder(model).filter(|now| now.has_same_files(ladder))?;
+        parts.retain(|part, _| now.rung(slot).is_some_and(|rung| rung.recorded(*part).is_none()));
+        Some(parts)
+    }
+
+    /// Downloads as many of `parts` as fit the disk. Completed parts are added to `hashes` even if others fail.
     async fn download_group(
         &self,
         meta: &ModelMeta,
-        location: &str,
-        group: Group,
-        batch: &mut Vec<(u32, BlobEntry)>,
-    ) -> Result<(), String> {
-        let mut group = self.take_downloaded(group, batch).await;
-        if group.is_empty() {
+        rung: &Rung,
+        parts: Parts,
+        hashes: &mut Hashes,
+    ) -> Result<(), GroupError> {
+        let parts = self.take_downloaded(parts, hashes).await;
+        if parts.is_empty() {
             return Ok(());
         }
-        let location = location.parse::<Location>().map_err(|error| error.to_string())?;
+        let location = rung.location.as_deref().unwrap_or_default().parse::<Location>()?;
         let cloud = self.cloud.for_rung(&location);
-        let checkpoint = cloud.open_rung(&location).await.map_err(|error| error.to_string())?;
-        let lacking =
-            |(_, entry): &(PartKind, BlobEntry)| entry.bytes.saturating_sub(self.blobs.begun_bytes(&entry.id.0));
-        let bytes: u64 = group.values().map(lacking).sum();
-        self.discard_weights(meta, bytes, true).await;
-        let mut room = self.blobs.space_bytes(0);
-        group.retain(|_, part| room.checked_sub(lacking(part)).inspect(|left| room = *left).is_some());
-        if group.is_empty() {
-            return Err(format!("this node has no disk space for another {}; free some, or raise --disk", Size(bytes)));
-        }
-        let downloaded = checkpoint.download(&self.blobs, group.values().cloned().collect()).await;
-        let missing = self.take_downloaded(group, batch).await;
-        downloaded.inspect_err(|_| cloud.forget(&location)).map_err(|error| match error.downcast_ref() {
-            Some(error) => cloud.explain(&location, error).to_string(),
-            None => error.to_string(),
-        })?;
-        if missing.is_empty() { Ok(()) } else { Err("the download has disappeared from this node's disk".into()) }
+        let checkpoint = cloud.open_rung(&location).await?;
+        let parts = self.fit_to_disk(meta, parts).await?;
+        let wanted = Vec::from_iter(parts.values().cloned());
+        let downloaded = cloud.download_rung(&location, &checkpoint, &self.blobs, wanted).await;
+        let missing = self.take_downloaded(parts, hashes).await;
+        downloaded?;
+        if missing.is_empty() { Ok(()) } else { Err(GroupError::Disappeared) }
     }
 
-    /// Moves the parts that are already on disk to `batch`, and returns the rest. Parts downloaded before a restart
+    /// Frees disk space for `parts`, and returns those that fit. Fails if none does.
+    async fn fit_to_disk(&self, meta: &ModelMeta, mut parts: Parts) -> Result<Parts, GroupError> {
+        let lacking =
+            |(_, entry): &(PartKind, BlobEntry)| entry.bytes.saturating_sub(self.blobs.begun_bytes(&entry.id.0));
+        let bytes: u64 = parts.values().map(lacking).sum();
+        self.discard_weights(meta, bytes, true).await;
+        let mut room = self.blobs.space_bytes(0);
+        parts.retain(|_, part| room.checked_sub(lacking(part)).inspect(|left| room = *left).is_some());
+        if parts.is_empty() { Err(GroupError::NoSpace { bytes }) } else { Ok(parts) }
+    }
+
+    /// Moves the parts that are already on disk to `hashes`, and returns the rest. Parts downloaded before a restart
     /// count too.
-    async fn take_downloaded(&self, mut group: Group, batch: &mut Vec<(u32, BlobEntry)>) -> Group {
+    async fn take_downloaded(&self, mut parts: Parts, hashes: &mut Hashes) -> Parts {
         let blobs = self.blobs.clone();
         let (found, rest) = run_blocking(move || {
             let found =
-                group.iter().filter_map(|(part, (_, entry))| Some((*part, blobs.noted(&entry.id.0).ok()??.exact)));
+                parts.iter().filter_map(|(part, (_, entry))| Some((*part, blobs.noted(&entry.id.0).ok()??.exact)));
             let found: BTreeMap<_, _> = found.collect();
-            group.retain(|part, _| !found.contains_key(part));
-            (found, group)
+            parts.retain(|part, _| !found.contains_key(part));
+            (found, parts)
         })
         .await;
-        batch.extend(found);
+        hashes.extend(found);
         rest
     }
 }
