@@ -56,15 +56,18 @@ pub(crate) async fn serve_models(mut incoming: Incoming, handles: Hosts) {
 async fn answer(peer: PeerId, mut stream: FrameStream, handles: &Hosts) -> Result<(), StreamError> {
     while let Some(frame) = stream.recv().await? {
         let _first = handles.uploads.yield_to_call();
-        let reply = compute(peer, &frame, handles).await;
+        let reply = compute(peer, frame, handles).await;
         stream.send(&reply).await?;
     }
     Ok(())
 }
 
-async fn compute(peer: PeerId, frame: &Frame, handles: &Hosts) -> Frame {
+async fn compute(peer: PeerId, frame: Frame, handles: &Hosts) -> Frame {
     let since = Instant::now();
-    let (Call { model, format, sums: sum_format, experts: call }, requests) = match decode_call_with(frame) {
+    let decoded = decode_call_with(&frame);
+    // The call may wait for an adapter or for the engine, and no budget covers its frame.
+    drop(frame);
+    let (Call { model, format, sums: sum_format, experts: call }, requests) = match decoded {
         Ok(call) => call,
         Err(error) => {
             debug!(%peer, %error, "refused a malformed expert call");
