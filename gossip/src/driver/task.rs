@@ -453,7 +453,8 @@ impl Driver {
 
     fn on_round_trip(&mut self, peer: PeerId, sample: Duration) {
         if self.members.contains(&peer) {
-            self.rtt.insert(peer, (RttFilter::after(self.rtt.get(&peer).map(|(rtt, _)| *rtt), sample), Instant::now()));
+            let previous = self.rtt.get(&peer).map(|(filter, _)| *filter);
+            self.rtt.insert(peer, (RttFilter::after(previous, sample), Instant::now()));
             self.on_heard(peer);
         }
     }
@@ -471,7 +472,10 @@ impl Driver {
 
     /// Counts the frames that a member has sent since the last call as a sign of life, and returns their number.
     fn take_heard(&mut self, peer: PeerId) -> u32 {
-        let link = self.endpoint.link(&peer).filter(|_| self.members.contains(&peer));
+        if !self.members.contains(&peer) {
+            return 0;
+        }
+        let link = self.endpoint.link(&peer);
         let Some((frames, last)) = link.and_then(|link| link.take_heard()) else { return 0 };
         // Silence counts from the tick after the frame, even if that tick was skipped.
         self.on_heard_at(peer, Instant::now().min(last + TICK));
@@ -632,7 +636,9 @@ impl Driver {
         }
         self.probe_connections(peer);
         // A TCP connection would already have reported a dead process.
-        if let Some(remote) = self.connections.latest(&peer).filter(|_| !self.connections.has_tcp(&peer)) {
+        if let Some(remote) = self.connections.latest(&peer)
+            && !self.connections.has_tcp(&peer)
+        {
             self.check_port(peer, remote, Duration::ZERO);
         }
     }

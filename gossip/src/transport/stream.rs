@@ -50,7 +50,7 @@ pub struct FrameStream {
     peer: PeerId,
     protocol: Protocol,
     /// Held by inbound streams.
-    _place: Option<StreamPermit>,
+    _permit: Option<StreamPermit>,
 }
 
 impl FrameStream {
@@ -62,7 +62,7 @@ impl FrameStream {
         permit: Option<StreamPermit>,
     ) -> FrameStream {
         let framed = Framed::new(stream, protocol.frame_bytes_max);
-        FrameStream { framed, link, peer, protocol, _place: permit }
+        FrameStream { framed, link, peer, protocol, _permit: permit }
     }
 
     pub fn peer(&self) -> PeerId {
@@ -272,7 +272,8 @@ async fn accept(
         }
         let Ok(backlog) = accepted.clone().try_reserve_owned() else {
             // Logged once, so that a flood of streams cannot fill the disk.
-            if !std::mem::replace(&mut has_warned, true) {
+            if !has_warned {
+                has_warned = true;
                 tracing::warn!(%peer, protocol = protocol.name, "the stream backlog is full; closing new streams");
             }
             continue;
