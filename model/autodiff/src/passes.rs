@@ -178,7 +178,8 @@ impl<B: Backend, K: Primitives<B>> Runner<B, K> {
             routing = used;
             ops.experts(x, gates, routes)
         });
-        (graph.finish(sequences.unused.into_iter().fold(output, tie)), routing, sequences.selection)
+        let output = sequences.unused.into_iter().fold(output, tie);
+        (graph.finish(output), routing, sequences.selection)
     }
 
     /// Runs one layer's backward pass, and adds its updates' gradients to `gradients`. Returns the input gradient,
@@ -236,24 +237,24 @@ impl<B: Backend, K: Primitives<B>> Passes for Runner<B, K> {
             // The embedding is frozen, so nothing before the model's first update needs a gradient.
             let needs_input_gradient = layers.start > 0 || !entries.is_empty();
             let needed = needs_input_gradient || adapter.get(&layer).is_some_and(|updates| !updates.is_empty());
-            let (taped, whole) = match keep {
+            let (is_taped, keeps_activations) = match keep {
                 Keep::Tape { activations } if needed => (true, layers.end - layer <= activations),
                 _ => (false, false),
             };
             stream = borrow(source, Part::Layer(layer), |tensors| {
                 let visit = Visit { layer, tensors, layout: &layout, adapter };
-                let mut recorded = self.start(whole);
+                let mut recorded = self.start(keeps_activations);
                 let lent = self.lend(&visit, &recorded.frozen)?;
                 let input = Input { rows: stream, lookups, selection: mem::take(&mut selection) };
-                let copy = (taped && !whole).then(|| input.clone());
-                let (output, used, chosen) =
-                    self.record(&visit, &mut recorded, &lent, input, whole && needs_input_gradient);
-                routing.push(used);
+                let saved_input = (is_taped && !keeps_activations).then(|| input.clone());
+                let (output, layer_routing, next_selection) =
+                    self.record(&visit, &mut recorded, &lent, input, keeps_activations && needs_input_gradient);
+                routing.push(layer_routing);
                 if !self.spec.can_cut_before(layer + 1) {
-                    selection = chosen;
+                    selection = next_selection;
                 }
-                if taped {
-                    let kept = copy.map_or_else(|| Kept::Activations(Box::new(recorded)), Kept::Input);
+                if is_taped {
+                    let kept = saved_input.map_or_else(|| Kept::Activations(Box::new(recorded)), Kept::Input);
                     entries.push(Entry { needs_input_gradient, kept });
                 }
                 Ok(self.primitives.download(output))

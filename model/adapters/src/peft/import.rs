@@ -18,6 +18,10 @@ use crate::{
     lora::{is_zero, transposed},
 };
 
+/// The indices of the two parameters in [`names::fused`] and [`Target::of_expert`].
+const GATE_UP: usize = 0;
+const DOWN: usize = 1;
+
 /// Reads the PEFT adapter at `path` (see [`locate`](super::locate)) and checks it against the model.
 ///
 /// Updates and rank components that are zero are dropped, so untrained experts cost neither memory nor time.
@@ -61,7 +65,7 @@ fn read(dir: &Path, file: &Path, bytes: &[u8], config: &Config, spec: &ModelSpec
     // A square matrix does not show its orientation (Granite's gate_up_proj is square), but the other fused parameter
     // does.
     let mut fused = modules.iter().filter(|module| module.place == Place::Experts);
-    let shown = fused.find_map(|module| module.fused(config, spec).ok()?.1);
+    let shown = fused.find_map(|module| module.fused(config, spec).ok()?.is_oriented);
     let is_oriented = shown.unwrap_or(config.is_oriented || names::alternates_experts(spec));
     let mut halves = BTreeMap::<(usize, u16), [Option<Lora>; 2]>::new();
     for module in &modules {
@@ -71,7 +75,8 @@ fn read(dir: &Path, file: &Path, bytes: &[u8], config: &Config, spec: &ModelSpec
                 .and_then(|lora| add(&mut adapter, module.layer, target, lora, &module.name)),
             Place::ExpertHalf { expert, half } => {
                 module.lora(config, spec, Target::ExpertGateUp(expert), 2).and_then(|lora| {
-                    check_vacant(halves.entry((module.layer, expert)).or_default()[half].replace(lora), &module.name)
+                    let pair = halves.entry((module.layer, expert)).or_default();
+                    check_vacant(pair[half].replace(lora), &module.name)
                 })
             }
             Place::Experts => module.add_experts(config, spec, is_oriented, &mut adapter),
@@ -159,6 +164,14 @@ struct Module<'a> {
     b: Factor<'a>,
 }
 
+/// The fused parameter that a module updates.
+struct FusedParameter {
+    /// [`GATE_UP`] or [`DOWN`].
+    which: usize,
+    /// Whether A is the input-side factor. `None` for a square matrix, whose shape does not show it.
+    is_oriented: Option<bool>,
+}
+
 /// Pairs up the tensors, and refuses those that coel would have to ignore.
 fn modules<'a>(spec: &ModelSpec, tensors: &SafeTensors<'a>) -> Result<Vec<Module<'a>>, AdapterError> {
     let mut sorted = tensors.tensors();
@@ -176,7 +189,9 @@ fn modules<'a>(spec: &ModelSpec, tensors: &SafeTensors<'a>) -> Result<Vec<Module
                 "it holds {what} ({name}), and coel serves only plain LoRA"
             )));
         };
-        if pairs.entry(module).or_default()[factor].replace(Factor::new(&name, &tensor)?).is_some() {
+        let pair = pairs.entry(module).or_default();
+        let previous = pair[factor].replace(Factor::new(&name, &tensor)?);
+        if previous.is_some() {
             return Err(invalid(format!("the file holds several adapters ({name}); save each to a folder of its own")));
         }
     }
@@ -234,17 +249,18 @@ impl Module<'_> {
         Lora::new(rank, config.scale(&self.name, rank)?, self.a.values(), transposed(&self.b.values(), rank))
     }
 
-    /// The index in [`names::fused`] of the parameter that this module updates, and whether A is the input-side factor,
-    /// which is `None` for a square matrix.
-    fn fused(&self, config: &Config, spec: &ModelSpec) -> Result<(usize, Option<bool>), AdapterError> {
+    /// Identifies the fused parameter by the shapes of the factors.
+    fn fused(&self, config: &Config, spec: &ModelSpec) -> Result<FusedParameter, AdapterError> {
         let found = [self.b.rows, self.a.columns];
         // An ungated expert's up has the shape of its transposed down, so the names decide between them.
-        let [up, down] = [0, 1].map(|which| config.targets(&names::parameter(spec, &self.name, which)));
+        let [up, down] = [GATE_UP, DOWN].map(|which| config.targets(&names::parameter(spec, &self.name, which)));
         let is_up = self.name.ends_with(".base_layer") || (up && !down);
-        for which in if is_up { [0, 1] } else { [1, 0] } {
+        let candidates = if is_up { [GATE_UP, DOWN] } else { [DOWN, GATE_UP] };
+        for which in candidates {
             let [outputs, inputs] = self.expected(spec, Target::of_expert(0)[which])?;
             if found == [outputs, inputs] || found == [inputs, outputs] {
-                return Ok((which, (inputs != outputs).then_some(found == [outputs, inputs])));
+                let is_oriented = (inputs != outputs).then_some(found == [outputs, inputs]);
+                return Ok(FusedParameter { which, is_oriented });
             }
         }
         let is_gate_up = self.name.ends_with(".base_layer") || self.name.ends_with(".input_linear");
@@ -261,7 +277,7 @@ impl Module<'_> {
         is_oriented: bool,
         adapter: &mut Adapter,
     ) -> Result<(), AdapterError> {
-        let (which, shown) = self.fused(config, spec)?;
+        let FusedParameter { which, is_oriented: shown } = self.fused(config, spec)?;
         let count = spec.layers()[self.layer].experts().map_or(1, |experts| experts.count);
         if !self.a.rows.is_multiple_of(count) {
             let why = format!("lora_A of {} has {} rows, which {count} experts cannot share", self.name, self.a.rows);
@@ -275,7 +291,7 @@ impl Module<'_> {
             let bt = all_bt.chunks(self.b.rows).skip(expert).step_by(count).collect::<Vec<_>>().concat();
             // The other orientation holds the factors of the transposed update.
             let (a, mut bt) = if shown.unwrap_or(is_oriented) { (a.to_vec(), bt) } else { (bt, a.to_vec()) };
-            if which == 0 && names::alternates_experts(spec) {
+            if which == GATE_UP && names::alternates_experts(spec) {
                 bt = bt.chunks(bt.len() / rank).flat_map(|row| transposed(row, 2)).collect();
             }
             let target = Target::of_expert(expert as u16)[which];

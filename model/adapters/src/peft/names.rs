@@ -36,14 +36,16 @@ pub(super) fn factor(tensor: &str) -> Option<(String, usize)> {
     let factors = ["lora_A", "lora_B", "lora_embedding_A", "lora_embedding_B"];
     let (at, factor) =
         parts.iter().enumerate().find_map(|(at, part)| Some((at, factors.iter().position(|f| f == part)?)))?;
+    let is_embedding = factor >= 2;
     // Checkpoints of training frameworks keep the adapter's name: `lora_A.default.weight`.
-    if factor < 2 && !matches!(parts[at + 1..], ["weight"] | [_, "weight"]) {
+    if !is_embedding && !matches!(parts[at + 1..], ["weight"] | [_, "weight"]) {
         return None;
     }
     let start = parts.iter().take_while(|part| matches!(**part, "module" | "base_model" | "model")).count();
     let module = parts[start..at].join(".");
     let is_outside = module == "lm_head" || module.starts_with("backbone.");
-    Some((if is_outside { module } else { format!("model.{module}") }, factor % 2))
+    let module = if is_outside { module } else { format!("model.{module}") };
+    Some((module, factor % 2))
 }
 
 /// The layer and place of a module. The error says what the module is instead.

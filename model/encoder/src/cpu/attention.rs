@@ -71,13 +71,15 @@ impl<'a> Attention<'a> {
         let simd = cpu.simd;
         let Spec { heads, kv_heads, head_size, .. } = *self.spec;
         cpu.each(blocks, |&mut Block { first_strip, first_column, ref mut strips }, scratch| {
-            let column = first_column / head_size / (heads / kv_heads) * head_size;
+            let kv_head = first_column / head_size / (heads / kv_heads);
+            let column = kv_head * head_size;
             let start = first_row + first_strip * LANES;
             let end = first_row + (first_strip + strips.len()) * LANES;
             let later = &self.sequences[self.sequences.partition_point(|rows| rows.end <= start)..];
             for rows in later.iter().take_while(|rows| rows.start < end) {
-                let own = rows.start.saturating_sub(start) / LANES..(rows.end.min(end) - start).div_ceil(LANES);
-                self.head(simd, rows, column, start + own.start * LANES, &mut strips[own], scratch);
+                let own_start = rows.start.saturating_sub(start) / LANES;
+                let own_end = (rows.end.min(end) - start).div_ceil(LANES);
+                self.head(simd, rows, column, start + own_start * LANES, &mut strips[own_start..own_end], scratch);
             }
         });
     }
@@ -138,7 +140,8 @@ fn padded<T: Default, const N: usize>(mut items: impl Iterator<Item = T>) -> [T;
 per_isa! {
     /// Turns a block's scores into weights, and rescales the `sums` of earlier blocks to the new maximum.
     fn weigh(simd: Simd, scores: &mut [Line], scale: f32, state: &mut Softmax, sums: &mut [Line]) {
-        let (mut max, mut total) = (state.max, Line::ZERO);
+        let mut max = state.max;
+        let mut total = Line::ZERO;
         for score in &*scores {
             max = lanes!(|l| if max.0[l] > score.0[l] { max.0[l] } else { score.0[l] });
         }

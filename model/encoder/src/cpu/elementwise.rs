@@ -28,7 +28,8 @@ pub(super) fn exp2(x: f32) -> f32 {
     const POWER: [f32; 6] = [1.3265462e-3, 9.671106e-3, 5.5507284e-2, 0.24022248, 0.693147, 1.0];
     let shifted = x + ROUND;
     let whole = f32::from_bits(if x < -64.0 { 0 } else { shifted.to_bits() << 23 });
-    whole * polynomial(POWER, if x < -64.0 { 0.0 } else { x - (shifted - ROUND) })
+    let fraction = if x < -64.0 { 0.0 } else { x - (shifted - ROUND) };
+    whole * polynomial(POWER, fraction)
 }
 
 #[inline(always)]
@@ -128,7 +129,10 @@ per_isa! {
         let half = cos.len() / blocks;
         for (block, (cos, sin)) in x.chunks_exact_mut(2 * half).zip(cos.chunks(half).zip(sin.chunks(half)).cycle()) {
             for index in 0..half {
-                let (a, b, cos, sin) = (block[index].0, block[half + index].0, cos[index].0, sin[index].0);
+                let a = block[index].0;
+                let b = block[half + index].0;
+                let cos = cos[index].0;
+                let sin = sin[index].0;
                 block[index] = lanes!(|l| a[l] * cos[l] - b[l] * sin[l]);
                 block[half + index] = lanes!(|l| b[l] * cos[l] + a[l] * sin[l]);
             }

@@ -9,6 +9,13 @@ use super::{
 };
 use crate::Spec;
 
+/// The values of the `pooling_type` key.
+const POOLING_NONE: i64 = 0;
+const POOLING_MEAN: i64 = 1;
+const POOLING_CLS: i64 = 2;
+const POOLING_LAST: i64 = 3;
+const POOLING_RANK: i64 = 4;
+
 impl EmbedderConfig {
     /// Describes a GGUF file, and checks the names and shapes of its tensors.
     pub fn from_gguf(metadata: &Metadata, tensors: &Tensors) -> Result<Self, EmbedderConfigError> {
@@ -73,14 +80,14 @@ fn pooling(metadata: &Metadata, key: &str, family: Family, tensors: &Tensors) ->
     let classifier_layers =
         ["cls.weight", "cls.output.weight"].into_iter().filter_map(|name| tensors.get(name)).count();
     match (metadata.integer(key).map_err(EmbedderConfigError::metadata)?, classifier_layers) {
-        (Some(1), 0) => Ok(Pooling::Mean),
-        (Some(2), 0) => Ok(Pooling::First),
-        (Some(3), 0) => Ok(Pooling::Last),
-        (Some(4), _) | (_, 1..) if family == Family::Qwen3 => Err(EmbedderConfigError::Qwen3Reranker),
+        (Some(POOLING_MEAN), 0) => Ok(Pooling::Mean),
+        (Some(POOLING_CLS), 0) => Ok(Pooling::First),
+        (Some(POOLING_LAST), 0) => Ok(Pooling::Last),
+        (Some(POOLING_RANK), _) | (_, 1..) if family == Family::Qwen3 => Err(EmbedderConfigError::Qwen3Reranker),
         // Most rerankers' files have no pooling type.
         (_, 2) => Ok(Pooling::Classifier),
-        (Some(4), _) | (_, 1..) => Err(EmbedderConfigError::PartialClassifier),
-        (None | Some(0), _) => Err(EmbedderConfigError::NoPoolingType { key: key.into() }),
+        (Some(POOLING_RANK), _) | (_, 1..) => Err(EmbedderConfigError::PartialClassifier),
+        (None | Some(POOLING_NONE), _) => Err(EmbedderConfigError::NoPoolingType { key: key.into() }),
         (Some(value), _) => Err(EmbedderConfigError::PoolingType { key: key.into(), value }),
     }
 }

@@ -11,36 +11,39 @@ use super::{
 use crate::{Role, Spec};
 
 /// Metadata, and the prefix of the keys to read.
-struct Keys<'a>(&'a Metadata, String);
+struct Keys<'a> {
+    metadata: &'a Metadata,
+    prefix: String,
+}
 
 impl Keys<'_> {
     /// The full name of the first of `keys` that is set, or else of the first.
     fn name(&self, keys: &[&str]) -> String {
-        let full = |key: &&str| format!("{}.{key}", self.1);
-        keys.iter().map(full).find(|name| self.0.get(name).is_some()).unwrap_or_else(|| full(&keys[0]))
+        let full = |key: &&str| format!("{}.{key}", self.prefix);
+        keys.iter().map(full).find(|name| self.metadata.get(name).is_some()).unwrap_or_else(|| full(&keys[0]))
     }
 
     /// Ollama writes 0 for a size that its source lacks.
     fn size(&self, keys: &[&str], default: Option<usize>) -> Result<usize, TowerConfigError> {
         let key = self.name(keys);
-        let value = self.0.integer(&key).map_err(TowerConfigError::Metadata)?;
+        let value = self.metadata.integer(&key).map_err(TowerConfigError::Metadata)?;
         let value = value.and_then(|value| usize::try_from(value).ok()).filter(|value| *value > 0);
         value.or(default).ok_or(TowerConfigError::MissingSize { key })
     }
 
     fn list(&self, keys: &[&str]) -> Result<Vec<usize>, TowerConfigError> {
         let key = self.name(keys);
-        let values = self.0.integers(&key).map_err(TowerConfigError::Metadata)?;
+        let values = self.metadata.integers(&key).map_err(TowerConfigError::Metadata)?;
         let values = values.unwrap_or_default().into_iter().map(usize::try_from);
         values.collect::<Result<_, _>>().map_err(|_| TowerConfigError::NegativeValue { key })
     }
 
     fn float(&self, key: &str, default: f32) -> Result<f32, TowerConfigError> {
-        Ok(self.0.float(&self.name(&[key])).map_err(TowerConfigError::Metadata)?.unwrap_or(default))
+        Ok(self.metadata.float(&self.name(&[key])).map_err(TowerConfigError::Metadata)?.unwrap_or(default))
     }
 
     fn channels(&self, key: &str, default: [f32; 3]) -> Result<[f32; 3], TowerConfigError> {
-        let values = self.0.floats(&self.name(&[key])).map_err(TowerConfigError::Metadata)?;
+        let values = self.metadata.floats(&self.name(&[key])).map_err(TowerConfigError::Metadata)?;
         Ok(values.and_then(|values| values.first_chunk().copied()).unwrap_or(default))
     }
 }
@@ -58,8 +61,8 @@ impl TowerConfig {
         }
         let architecture = string(model, "general.architecture")?.unwrap_or_default();
         let container = string(&tower.metadata, "general.architecture")?.unwrap_or("clip");
-        let text = Keys(model, architecture.into());
-        let vision = Keys(&tower.metadata, format!("{container}.vision"));
+        let text = Keys { metadata: model, prefix: architecture.into() };
+        let vision = Keys { metadata: &tower.metadata, prefix: format!("{container}.vision") };
         let shape_of = |name: &str| tower.tensors.iter().find(|one| one.name == name).map(|one| one.shape.clone());
         let names = Names::new(&shape_of);
         let family = family(architecture, &vision, &names)?;
@@ -78,7 +81,8 @@ impl TowerConfig {
         let positions = rows(names.tensor(POSITIONS))?;
         if let Family::Gemma { .. } = config.family {
             // No key records the mask. Only the models with per-layer embeddings, which coel refuses, are causal.
-            (config.positions, config.is_bidirectional) = (positions / 2, true);
+            config.is_bidirectional = true;
+            config.positions = positions / 2;
             config.spec.head_size = rows(names.layer(0, Role::Query) + ".weight")? / heads;
             config.spec.kv_heads = rows(names.layer(0, Role::Key) + ".weight")? / config.spec.head_size.max(1);
         } else {
@@ -89,7 +93,8 @@ impl TowerConfig {
         let is_vl = architecture.starts_with("qwen3vl");
         if let Family::Qwen { .. } = config.family {
             let sections = text.list(&["rope.dimension_sections", "rope.mrope_section", "mrope_sections"])?;
-            config.mrope = sections.first_chunk().copied().or(Some(if is_vl { [24, 20, 20] } else { [11, 11, 10] }));
+            let default_sections = if is_vl { [24, 20, 20] } else { [11, 11, 10] };
+            config.mrope = Some(sections.first_chunk().copied().unwrap_or(default_sections));
             let flags = vision.list(&["is_deepstack_layers"])?;
             config.taps = vision.list(&["deepstack_visual_indexes"])?;
             config.taps.extend((0..flags.len()).filter(|layer| flags[*layer] != 0));
@@ -114,7 +119,8 @@ impl TowerConfig {
 }
 
 fn family(architecture: &str, vision: &Keys<'_>, names: &Names<'_>) -> Result<Family, TowerConfigError> {
-    let projector = string(vision.0, "clip.vision.projector_type")?.or(string(vision.0, "clip.projector_type")?);
+    let projector =
+        string(vision.metadata, "clip.vision.projector_type")?.or(string(vision.metadata, "clip.projector_type")?);
     match (architecture, projector) {
         ("qwen3vl" | "qwen3vlmoe" | "qwen35" | "qwen35moe" | "qwen4exp", None | Some("qwen3vl_merger")) => {
             Ok(Family::Qwen {
