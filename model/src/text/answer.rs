@@ -221,44 +221,23 @@ impl AnswerParser {
             }
             _ => None,
         };
-        let whole = |(calls, length): (Vec<Part>, usize)| {
-            json.is_some_and(|json| json[length..].trim().is_empty()).then_some(calls)
-        };
-        match json.and_then(|json| self.calls(json)).and_then(whole) {
-            Some(calls) => calls,
-            // White space after the last call is dropped.
-            None if rest.is_empty() || self.called && rest.trim().is_empty() => Vec::new(),
-            None => vec![Part::Text(rest)],
+        if let Some(json) = json
+            && let Some((calls, length)) = self.calls(json)
+            && json[length..].trim().is_empty()
+        {
+            return calls;
         }
+        // White space after the last call is dropped.
+        if rest.is_empty() || self.called && rest.trim().is_empty() {
+            return Vec::new();
+        }
+        vec![Part::Text(rest)]
     }
 
     /// Emits the next part of `held` that later text cannot change. Returns whether there may be more.
     fn step(&mut self, parts: &mut Vec<Part>) -> bool {
         match self.state {
-            State::Start | State::Answering => {
-                let begun = self.held.trim_start();
-                if begun.is_empty() {
-                    return false;
-                }
-                if self.state == State::Start {
-                    if let Some(thoughts) = begun.strip_prefix(THOUGHT.0) {
-                        self.held = thoughts.to_owned();
-                        self.state = State::Opened;
-                        return true;
-                    }
-                    if THOUGHT.0.starts_with(begun) {
-                        return false;
-                    }
-                } else {
-                    self.held = begun.to_owned();
-                }
-                self.state = if !self.tools.is_empty() && self.held.trim_start().starts_with(['{', '[']) {
-                    State::Bare
-                } else {
-                    State::Text
-                };
-                true
-            }
+            State::Start | State::Answering => self.step_at_start(),
             State::Opened => {
                 self.held = self.held.trim_start().to_owned();
                 if self.held.is_empty() {
@@ -268,78 +247,8 @@ impl AnswerParser {
                 true
             }
             State::Thinking => self.step_in_reasoning(parts),
-            State::Text => {
-                if self.called {
-                    let rest = self.held.trim_start();
-                    if let Some(rest) = rest.strip_prefix(CALLS[0].1) {
-                        // Skip a closing marker that has no opening marker.
-                        self.held = rest.to_owned();
-                    } else if CALLS[0].1.starts_with(rest) {
-                        return false;
-                    }
-                }
-                if self.tools.is_empty() {
-                    parts.extend((!self.held.is_empty()).then(|| Part::Text(std::mem::take(&mut self.held))));
-                    return false;
-                }
-                let found =
-                    CALLS.iter().enumerate().filter_map(|(form, (open, _))| Some((self.held.find(open)?, form)));
-                let call = found.min();
-                let end = match call {
-                    Some((start, _)) => self.held[..start].trim_end().len(),
-                    None => certain(&self.held, &CALLS.map(|(open, _)| open)),
-                };
-                let rest = self.held.split_off(end);
-                let text = std::mem::replace(&mut self.held, rest);
-                self.called &= text.is_empty();
-                parts.extend((!text.is_empty()).then_some(Part::Text(text)));
-                if let Some((_, form)) = call {
-                    self.state = State::Call(form);
-                }
-                call.is_some()
-            }
-            State::Call(form) => {
-                let (open, close) = CALLS[form];
-                let marker = self.held.find(open).unwrap_or_default();
-                let start = marker + marker_length(form);
-                let body = &self.held[start..];
-                let begun =
-                    beginning(body).filter(|(name, _)| self.early && form == HERMES && self.tool(name).is_some());
-                if let Some((name, arguments)) = begun {
-                    parts.push(Part::Begun(name.to_owned()));
-                    self.held = arguments.to_owned();
-                    self.state = State::Arguments(Object::default());
-                    return true;
-                }
-                // A list is self-delimiting.
-                let (calls, end) = if close.is_empty() || body.trim_start().starts_with('[') {
-                    match self.calls(body) {
-                        Some((calls, length)) => (Some(calls), start + length),
-                        None if self.is_incomplete(body) => return false,
-                        None => (None, marker + open.len()),
-                    }
-                } else {
-                    // A closing marker inside a string does not end the call.
-                    if !body.contains(close) || self.is_incomplete(body) {
-                        return false;
-                    }
-                    match keyed::read(body, |name| self.tool(name).is_some()) {
-                        Ok(call) => (self.typed_call(call.name, call.arguments), self.held.len() - call.rest.len()),
-                        Err(NoCall::Yet) => return false,
-                        Err(NoCall::Never) => {
-                            let first = self.calls(body).map_or(0, |(_, length)| length);
-                            let Some(length) = body[first..].find(close).map(|at| first + at) else { return false };
-                            (self.all_calls(&body[..length]), start + length + close.len())
-                        }
-                    }
-                };
-                let rest = self.held.split_off(end);
-                let raw = std::mem::replace(&mut self.held, rest);
-                self.called = calls.is_some();
-                parts.extend(calls.unwrap_or_else(|| vec![Part::Text(raw)]));
-                self.state = State::Text;
-                true
-            }
+            State::Text => self.step_in_text(parts),
+            State::Call(form) => self.step_in_call(form, parts),
             State::Bare => {
                 let written = || self.held.chars().filter(|c| !c.is_whitespace());
                 if BARE.iter().any(|start| start.chars().zip(written()).all(|(expected, found)| expected == found)) {
@@ -352,23 +261,135 @@ impl AnswerParser {
                 let (piece, rest) = object.read(&self.held);
                 self.state = if rest.is_some() { State::Called } else { State::Arguments(object) };
                 self.held = rest.unwrap_or_default().to_owned();
-                parts.extend((!piece.is_empty()).then_some(Part::Arguments(piece)));
+                if !piece.is_empty() {
+                    parts.push(Part::Arguments(piece));
+                }
                 self.state == State::Called
             }
             State::Called => {
                 let (open, close) = CALLS[HERMES];
                 if let Some(rest) = after_call(&self.held).filter(|rest| rest.starts_with('{')) {
                     // Another call follows before the closing marker.
-                    (self.held, self.state) = (format!("{open}{rest}"), State::Call(HERMES));
+                    self.held = format!("{open}{rest}");
+                    self.state = State::Call(HERMES);
                     return true;
                 }
                 // The call's remaining fields are skipped.
                 let Some(end) = self.held.find(close) else { return false };
                 self.held = self.held.split_off(end + close.len());
-                (self.called, self.state) = (true, State::Text);
+                self.called = true;
+                self.state = State::Text;
                 true
             }
         }
+    }
+
+    /// Decides how the reply, or the answer after its reasoning, begins.
+    fn step_at_start(&mut self) -> bool {
+        let begun = self.held.trim_start();
+        if begun.is_empty() {
+            return false;
+        }
+        if self.state == State::Start {
+            if let Some(thoughts) = begun.strip_prefix(THOUGHT.0) {
+                self.held = thoughts.to_owned();
+                self.state = State::Opened;
+                return true;
+            }
+            if THOUGHT.0.starts_with(begun) {
+                return false;
+            }
+        } else {
+            self.held = begun.to_owned();
+        }
+        self.state = if !self.tools.is_empty() && self.held.trim_start().starts_with(['{', '[']) {
+            State::Bare
+        } else {
+            State::Text
+        };
+        true
+    }
+
+    /// Emits text up to the next call, or up to what may be the start of its marker.
+    fn step_in_text(&mut self, parts: &mut Vec<Part>) -> bool {
+        if self.called {
+            let rest = self.held.trim_start();
+            if let Some(rest) = rest.strip_prefix(CALLS[HERMES].1) {
+                // Skip a closing marker that has no opening marker.
+                self.held = rest.to_owned();
+            } else if CALLS[HERMES].1.starts_with(rest) {
+                return false;
+            }
+        }
+        if self.tools.is_empty() {
+            if !self.held.is_empty() {
+                parts.push(Part::Text(std::mem::take(&mut self.held)));
+            }
+            return false;
+        }
+        let found = CALLS.iter().enumerate().filter_map(|(form, (open, _))| Some((self.held.find(open)?, form)));
+        let call = found.min();
+        let end = match call {
+            Some((start, _)) => self.held[..start].trim_end().len(),
+            None => certain(&self.held, &CALLS.map(|(open, _)| open)),
+        };
+        let text = self.take_held(end);
+        if !text.is_empty() {
+            self.called = false;
+            parts.push(Part::Text(text));
+        }
+        if let Some((_, form)) = call {
+            self.state = State::Call(form);
+        }
+        call.is_some()
+    }
+
+    /// Parses the call in the format `CALLS[form]` that `held` begins with. An invalid call is emitted as text.
+    fn step_in_call(&mut self, form: usize, parts: &mut Vec<Part>) -> bool {
+        let (open, close) = CALLS[form];
+        let marker = self.held.find(open).unwrap_or_default();
+        let start = marker + marker_length(form);
+        let body = &self.held[start..];
+        let begun = beginning(body).filter(|(name, _)| self.early && form == HERMES && self.tool(name).is_some());
+        if let Some((name, arguments)) = begun {
+            parts.push(Part::Begun(name.to_owned()));
+            self.held = arguments.to_owned();
+            self.state = State::Arguments(Object::default());
+            return true;
+        }
+        // A list is self-delimiting.
+        let (calls, end) = if close.is_empty() || body.trim_start().starts_with('[') {
+            match self.calls(body) {
+                Some((calls, length)) => (Some(calls), start + length),
+                None if self.is_incomplete(body) => return false,
+                None => (None, marker + open.len()),
+            }
+        } else {
+            // A closing marker inside a string does not end the call.
+            if !body.contains(close) || self.is_incomplete(body) {
+                return false;
+            }
+            match keyed::read(body, |name| self.tool(name).is_some()) {
+                Ok(call) => (self.typed_call(call.name, call.arguments), self.held.len() - call.rest.len()),
+                Err(NoCall::Yet) => return false,
+                Err(NoCall::Never) => {
+                    let first = self.calls(body).map_or(0, |(_, length)| length);
+                    let Some(length) = body[first..].find(close).map(|at| first + at) else { return false };
+                    (self.all_calls(&body[..length]), start + length + close.len())
+                }
+            }
+        };
+        let raw = self.take_held(end);
+        self.called = calls.is_some();
+        parts.extend(calls.unwrap_or_else(|| vec![Part::Text(raw)]));
+        self.state = State::Text;
+        true
+    }
+
+    /// Removes and returns the first `length` bytes of `held`.
+    fn take_held(&mut self, length: usize) -> String {
+        let rest = self.held.split_off(length);
+        std::mem::replace(&mut self.held, rest)
     }
 
     /// Finds a tool by name.
@@ -386,10 +407,10 @@ impl AnswerParser {
             if let Some(rest) = rest.trim_start().strip_prefix(FUNCTION.1) {
                 return Ok((self.typed_call(name, written).ok_or(NoCall::Never)?, text.len() - rest.len()));
             }
-            let (name, begun) = tag(rest, PARAMETER.0)?;
+            let (parameter, begun) = tag(rest, PARAMETER.0)?;
             let (value, after) = closed_value(begun, PARAMETER.1, [PARAMETER.0, FUNCTION.1])?;
             let value = value.strip_prefix('\n').unwrap_or(value);
-            written.push((name, value.strip_suffix('\n').unwrap_or(value)));
+            written.push((parameter, value.strip_suffix('\n').unwrap_or(value)));
             rest = after;
         }
     }

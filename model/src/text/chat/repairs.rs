@@ -82,9 +82,10 @@ impl Repairs {
         for repair in searched {
             repairs.0.remove(repair);
             let trial = repairs.apply(Cow::Borrowed(&outline));
-            let lost = if trial == repaired { fewest_lost } else { lost(&trial) };
-            if lost <= fewest_lost {
-                (repaired, fewest_lost) = (trial, lost);
+            let trial_lost = if trial == repaired { fewest_lost } else { lost(&trial) };
+            if trial_lost <= fewest_lost {
+                repaired = trial;
+                fewest_lost = trial_lost;
             } else {
                 repairs.0.insert(*repair);
             }

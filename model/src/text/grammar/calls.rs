@@ -276,13 +276,10 @@ impl Rules<'_> {
         };
         let body = match schema.shape(value) {
             Shape::Text { lengths, is_nullable } => {
+                let optional = if lengths.least == 0 { "?" } else { "" };
                 let text = match lengths.most {
                     Some(0) => String::new(),
-                    _ => format!(
-                        "/(?s:.{})/{}",
-                        lengths.at_least_one().repetition(),
-                        if lengths.least == 0 { "?" } else { "" }
-                    ),
+                    _ => format!("/(?s:.{})/{optional}", lengths.at_least_one().repetition()),
                 };
                 format!("{quote} {text} {quote}{}", if is_nullable { " | \"null\"" } else { "" })
             }

@@ -19,6 +19,9 @@ pub(super) const PLUS: &str = "_plus";
 /// The filter that the `source` module applies to the iterable of a loop.
 pub(super) const SIZED: &str = "_sized";
 
+/// The bytes reserved for each item of a result, in addition to its text.
+const ITEM_BYTES: usize = 64;
+
 pub(super) fn add_to(environment: &mut Environment<'static>) {
     let own: [(&str, Filter); 36] = [
         ("tojson", tojson),
@@ -108,7 +111,7 @@ fn map(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, Error>
     let mapped: Result<Value, Error> = if let Some(filter) = args.first().and_then(Value::as_str) {
         let apply = |item| {
             let mapped = state.apply_filter(filter, &[&[item], &args[1..]].concat())?;
-            reserve(state, 64 + mapped.as_str().map_or(0, str::len)).map(|()| mapped)
+            reserve(state, ITEM_BYTES + mapped.as_str().map_or(0, str::len)).map(|()| mapped)
         };
         items.try_iter()?.map(apply).collect()
     } else {
@@ -116,7 +119,10 @@ fn map(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, Error>
         let path = str(state, attribute.required()?)?;
         let step = |item: Value, key: &str| {
             let found = item.get_item(&key.parse::<usize>().map_or_else(|_| key.into(), Value::from))?;
-            Ok(default.value().filter(|_| found.is_undefined()).cloned().unwrap_or(found))
+            Ok(match default.value() {
+                Some(default) if found.is_undefined() => default.clone(),
+                _ => found,
+            })
         };
         items.try_iter()?.map(|item| path.split('.').try_fold(item, step)).collect()
     };
@@ -180,13 +186,19 @@ fn int(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, Error>
     let [default, base] = bind(args, ["default", "base"])?;
     let base = base.integer()?.and_then(|base| u32::try_from(base).ok());
     let number = stock::int(state, &numeric(value), None, base, by_name(&[], [])?).ok();
-    Ok(number.filter(|_| !value.is_none()).or(default.0).unwrap_or_else(|| 0.into()))
+    match number {
+        Some(number) if !value.is_none() => Ok(number),
+        _ => Ok(default.0.unwrap_or_else(|| 0.into())),
+    }
 }
 
 fn float(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, Error> {
     let [default] = bind(args, ["default"])?;
     let number = stock::float(state, &numeric(value), None, by_name(&[], [])?).ok();
-    Ok(number.filter(|_| !value.is_none()).or(default.0).unwrap_or_else(|| 0.0.into()))
+    match number {
+        Some(number) if !value.is_none() => Ok(number),
+        _ => Ok(default.0.unwrap_or_else(|| 0.0.into())),
+    }
 }
 
 fn join(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, Error> {
@@ -204,8 +216,11 @@ fn join(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, Error
     for (index, item) in items.try_iter()?.checked().enumerate() {
         let item = item?;
         let item = str(state, &item)?;
-        reserve(state, 64 + separator.len() + item.len())?;
-        joined.extend([if index > 0 { &*separator } else { "" }, &item]);
+        reserve(state, ITEM_BYTES + separator.len() + item.len())?;
+        if index > 0 {
+            joined.push_str(&separator);
+        }
+        joined.push_str(&item);
     }
     Ok(joined.into())
 }
@@ -220,7 +235,13 @@ fn indent(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, Err
     let mut indented = String::new();
     for (index, line) in lines.into_iter().enumerate() {
         let is_indented = if index == 0 { first.is_true() } else { blank.is_true() || !line.is_empty() };
-        indented.extend([if index > 0 { "\n" } else { "" }, if is_indented { &indent } else { "" }, line]);
+        if index > 0 {
+            indented.push('\n');
+        }
+        if is_indented {
+            indented.push_str(&indent);
+        }
+        indented.push_str(line);
     }
     Ok(indented.into())
 }
@@ -241,8 +262,11 @@ fn truncate(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, E
         return Ok(value.clone());
     }
     let kept: String = input.chars().take(length.saturating_sub(end.chars().count())).collect();
-    let whole_words = kept.rsplit_once(' ').filter(|_| !cuts_words.is_true());
-    Ok(format!("{}{end}", whole_words.map_or(kept.as_str(), |(words, _)| words)).into())
+    let kept = match kept.rsplit_once(' ') {
+        Some((whole_words, _)) if !cuts_words.is_true() => whole_words,
+        _ => kept.as_str(),
+    };
+    Ok(format!("{kept}{end}").into())
 }
 
 fn escape(state: &mut State, value: &Value, _: &[Value]) -> Result<Value, Error> {
@@ -265,7 +289,7 @@ fn urlencode(state: &mut State, value: &Value, _: &[Value]) -> Result<Value, Err
                 _ => write!(quoted, "%{byte:02X}")?,
             }
         }
-        reserve(state, 64 + quoted.len()).map(|()| quoted)
+        reserve(state, ITEM_BYTES + quoted.len()).map(|()| quoted)
     };
     let pairs = match value.kind() {
         ValueKind::Map => stock::items(value)?,
@@ -298,7 +322,8 @@ fn plus(state: &mut State, left: &Value, args: &[Value]) -> Result<Value, Error>
     let [right] = bind(args, ["right"])?;
     let right = right.required()?;
     if left.is_safe() || right.is_safe() {
-        let (left, right) = (escape(state, left, &[])?, escape(state, right, &[])?);
+        let left = escape(state, left, &[])?;
+        let right = escape(state, right, &[])?;
         return Ok(Value::from_safe_string(format!("{left}{right}")));
     }
     if right.is_undefined() {

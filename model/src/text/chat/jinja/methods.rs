@@ -161,7 +161,9 @@ pub(super) fn lines(string: &str, keep_ends: bool) -> Vec<&str> {
         lines.push(&rest[..if keep_ends { next } else { end }]);
         rest = &rest[next..];
     }
-    lines.extend((!rest.is_empty()).then_some(rest));
+    if !rest.is_empty() {
+        lines.push(rest);
+    }
     lines
 }
 
@@ -169,7 +171,8 @@ pub(super) fn lines(string: &str, keep_ends: bool) -> Vec<&str> {
 fn search(string: &str, method: &str, args: &[Value]) -> Result<Value, Error> {
     let [wanted, start, end] = bind(args, ["sub", "start", "end"])?;
     let start = offset(string, &start)?.unwrap_or(0);
-    let window = &string[start..offset(string, &end)?.unwrap_or(string.len()).max(start)];
+    let end = offset(string, &end)?.unwrap_or(string.len()).max(start);
+    let window = &string[start..end];
     if matches!(method, "startswith" | "endswith") {
         let wanted = wanted.required()?;
         let affixes = if wanted.as_str().is_some() { vec![wanted.clone()] } else { wanted.try_iter()?.collect() };
@@ -180,7 +183,8 @@ fn search(string: &str, method: &str, args: &[Value]) -> Result<Value, Error> {
     if method == "count" {
         return Ok(window.matches(wanted).count().into());
     }
-    match if method.starts_with('r') { window.rfind(wanted) } else { window.find(wanted) } {
+    let found = if method.starts_with('r') { window.rfind(wanted) } else { window.find(wanted) };
+    match found {
         Some(at) => Ok(string[..start + at].chars().count().into()),
         None if method.ends_with("find") => Ok((-1).into()),
         None => Err(invalid("substring not found")),
@@ -205,6 +209,7 @@ pub(super) fn pad(string: &str, method: &str, width: usize, fill: char) -> Strin
         }
         "ljust" => 0,
         "rjust" => missing,
+        // Python puts an odd fill character on the left only if the width is odd.
         _ => missing / 2 + (missing & width & 1),
     };
     let filling = |count| std::iter::repeat_n(fill, count);

@@ -12,7 +12,8 @@ const TYPES: [&str; 6] = ["null", "boolean", "number", "string", "array", "objec
 
 /// A schema whose values all violate `schema`. `None` if it has a keyword that cannot be negated.
 pub(super) fn negate<'a>(document: &Document<'a>, schema: &'a Value) -> Option<Value> {
-    negate_within(document, schema, &mut { SUBSCHEMAS_MAX })
+    let mut budget = SUBSCHEMAS_MAX;
+    negate_within(document, schema, &mut budget)
 }
 
 fn negate_within<'a>(document: &Document<'a>, schema: &'a Value, budget: &mut usize) -> Option<Value> {
@@ -98,7 +99,8 @@ fn other_values(listed: &[Value]) -> Option<Value> {
             return None;
         }
         gap["exclusiveMaximum"] = number.into();
-        others.push(std::mem::replace(&mut gap, json!({ "type": "number", "exclusiveMinimum": number })));
+        others.push(gap);
+        gap = json!({ "type": "number", "exclusiveMinimum": number });
     }
     others.push(gap);
     Some(any_of(others))

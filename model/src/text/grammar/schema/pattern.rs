@@ -12,6 +12,9 @@ const ANY_TEXT: &str = r"[\s\S]*";
 const LOOKAHEADS_MAX: usize = 8;
 /// A complement is built from an automaton with at most this many states.
 const STATES_MAX: usize = 32;
+/// The two states that are added to that automaton for state elimination.
+const START: usize = STATES_MAX;
+const END: usize = STATES_MAX + 1;
 /// The maximum length of a complement pattern, and of each of its parts.
 const COMPLEMENT_BYTES_MAX: usize = 16 << 10;
 
@@ -63,7 +66,8 @@ pub(super) fn read(source: &str) -> Result<Patterns, PatternError> {
     let mut all = vec![main];
     for (is_negative, body) in lookaheads {
         let anchored = format!("^(?:{body})");
-        match if is_negative { complement(&anchored) } else { check(&anchored).ok().map(|()| anchored) } {
+        let enforced = if is_negative { complement(&anchored) } else { check(&anchored).is_ok().then_some(anchored) };
+        match enforced {
             Some(pattern) => all.push(pattern),
             None => is_exact = false,
         }
@@ -92,7 +96,9 @@ impl Translator<'_> {
     }
 
     fn eat(&mut self, prefix: &str) -> bool {
-        self.rest.strip_prefix(prefix).map(|rest| self.rest = rest).is_some()
+        let Some(rest) = self.rest.strip_prefix(prefix) else { return false };
+        self.rest = rest;
+        true
     }
 
     /// Reads up to the end of a group, or of the whole pattern. Unsupported constructs are replaced by more permissive
@@ -128,11 +134,15 @@ impl Translator<'_> {
             return Ok(());
         };
         let is_leading = is_outermost && matches!(out.as_str(), "" | "^");
-        let was_exact = std::mem::replace(&mut self.is_exact, true);
+        let is_lookahead = matches!(kind, "?=" | "?!");
+        // Track the exactness of the body alone.
+        let was_exact = self.is_exact;
+        self.is_exact = true;
         let body = self.group(false)?;
-        if self.is_exact && kind.len() == 2 && is_leading && self.lookaheads.len() < LOOKAHEADS_MAX {
+        if self.is_exact && is_lookahead && is_leading && self.lookaheads.len() < LOOKAHEADS_MAX {
             self.lookaheads.push((kind == "?!", body));
-            (*out, self.is_exact) = ("^".into(), was_exact);
+            *out = "^".into();
+            self.is_exact = was_exact;
         } else {
             out.extend(["(?:", if kind == "?P=" { ANY_TEXT } else { "" }, ")"]);
             self.is_exact = false;
@@ -248,8 +258,7 @@ pub(super) fn complement(pattern: &str) -> Option<String> {
     let mut states = vec![automaton.initial_state()];
     // Patterns by source and target state.
     let mut edges = BTreeMap::<(usize, usize), String>::new();
-    let (start, end) = (STATES_MAX, STATES_MAX + 1);
-    edges.insert((start, 0), String::new());
+    edges.insert((START, 0), String::new());
     for from in 0..=STATES_MAX {
         let Some(&state) = states.get(from) else { break };
         let mut target = |character: char| {
@@ -272,10 +281,16 @@ pub(super) fn complement(pattern: &str) -> Option<String> {
         }
         edges.extend(classes.into_iter().map(|(to, class)| ((from, to), format!("[{class}]"))));
         if state.is_dead() || !automaton.is_accepting(state) {
-            edges.insert((from, end), String::new());
+            edges.insert((from, END), String::new());
         }
     }
-    for state in (0..states.len()).rev() {
+    eliminate_states(edges, states.len())
+}
+
+/// Removes the states `0..count` one by one, and returns the pattern of all paths from [`START`] to [`END`]. `None` if
+/// there is no path, or if a pattern grows too large.
+fn eliminate_states(mut edges: BTreeMap<(usize, usize), String>, count: usize) -> Option<String> {
+    for state in (0..count).rev() {
         let repeated = edges.remove(&(state, state)).map(|cycle| format!("(?:{cycle})*")).unwrap_or_default();
         let (touching, others) = edges.into_iter().partition(|((from, to), _)| *from == state || *to == state);
         edges = others;
@@ -291,5 +306,5 @@ pub(super) fn complement(pattern: &str) -> Option<String> {
             }
         }
     }
-    Some(format!("^(?:{})$", edges.get(&(start, end))?))
+    Some(format!("^(?:{})$", edges.get(&(START, END))?))
 }
