@@ -82,7 +82,10 @@ async fn step<D: Driver, G: Guide<D::Error>>(
     mut prefilled: Option<Vec<f32>>,
     speculation: &mut Speculation,
 ) -> Result<(G, Next), D::Error> {
-    let want = sequence.top().filter(|_| is_free).map_or(Want::Last, Want::Top);
+    let want = match sequence.top() {
+        Some(count) if is_free => Want::Top(count),
+        _ => Want::Last,
+    };
     let mut mask = match is_free {
         true => Mask::Ready(guide, None),
         false => Mask::Pending(D::spawn(move || guide.allowed().map(|allowed| (guide, allowed)))),

@@ -139,21 +139,21 @@ impl ForwardContext<'_> {
         batch.normed_rows(self.kernels)
     }
 
-    /// Launches the pending experts that `held` returns, and the shared expert if `shared` is set. Does not wait for
-    /// the device.
+    /// Launches the pending experts that `held` returns, and the shared expert if `with_shared` is set. Does not wait
+    /// for the device.
     pub(crate) fn run_experts<'e>(
         &mut self,
         batch: &Batch,
         held: impl Fn(u16) -> Option<&'e DeviceExpert>,
-        shared: bool,
+        with_shared: bool,
     ) -> PendingOutputs {
-        let shared = self.trunk.shared(batch.layer).filter(|_| shared);
         let groups = batch.adapters.groups(batch.layer(), &batch.routes);
         let held: Vec<_> = groups.iter().filter_map(|group| Some((held(group.expert)?, group))).collect();
         let mut calls: Vec<_> =
             held.iter().map(|(expert, group)| (*expert, group.rows(), group.terms.as_deref())).collect();
         let adapted = batch.adapters.of_layer(batch.layer);
-        let shared = match shared {
+        let shared_expert = if with_shared { self.trunk.shared(batch.layer) } else { None };
+        let shared = match shared_expert {
             None => PendingShared::None,
             Some(shared) if shared.shares_input() => {
                 let parts = block_rows(batch.routes.len(), &adapted);
@@ -164,11 +164,11 @@ impl ForwardContext<'_> {
         };
         let (work, terms): (Vec<_>, Vec<_>) =
             calls.iter().map(|(expert, rows, terms)| (DeviceWork { expert, rows }, *terms)).unzip();
-        let weighted = |pair: &Pair| Weighted { row: pair.row, weight: pair.weight };
-        let weighted = held.iter().flat_map(|(_, group)| &group.pairs).map(weighted).collect();
+        let weigh = |pair: &Pair| Weighted { row: pair.row, weight: pair.weight };
+        let pairs = held.iter().flat_map(|(_, group)| &group.pairs).map(weigh).collect();
         let values = (!work.is_empty()).then(|| gated(self.kernels, &batch.stream.input, &work, &terms));
         let sums = zeroed_sums(RowPool::of(self.kernels), batch.steps.clone(), self.trunk.spec.expert_row_width());
-        PendingOutputs { values, pairs: weighted, shared, sums }
+        PendingOutputs { values, pairs, shared, sums }
     }
 
     /// Takes the outputs of all pending experts and continues the pass.
@@ -281,8 +281,10 @@ impl ForwardContext<'_> {
         // Gates do not apply to a hashed router, because the token id alone determines its experts.
         let fixed = selector.experts_of(batch.tokens());
         let is_plain = fixed.is_some() || (near.is_none() && batch.gates.iter().all(Option::is_none));
-        let block =
-            blocks.fused().filter(|_| is_plain && !selector.repeats_experts()).map(|fused| fused.block(batch.layer));
+        let block = match blocks.fused() {
+            Some(fused) if is_plain && !selector.repeats_experts() => Some(fused.block(batch.layer)),
+            _ => None,
+        };
         batch.on_device = block.and_then(|block| block.route_on(self.kernels, &batch.stream, fixed.as_deref()));
         if batch.on_device.is_some() {
             return;
@@ -310,13 +312,18 @@ impl ForwardContext<'_> {
                 }
             })
         };
+        self.choose_sum_steps(batch, experts);
+    }
+
+    /// Chooses the fixed-point unit in which each row's expert outputs are summed.
+    fn choose_sum_steps(&mut self, batch: &mut Batch, experts: &Experts) {
         let d = self.trunk.config.hidden_size;
         let eps = self.trunk.spec.layers()[batch.layer].norm.eps;
         batch.steps = if experts.shared == Shared::Normed {
             let rows = self.rows(batch);
             let rows = batch.normed_values.insert(rows);
             RowPool::of(self.kernels).map(rows, d, |_, row| SumStep::below_normed(row, eps))
-        } else if blocks.fused().is_some() {
+        } else if self.trunk.blocks.fused().is_some() {
             // These blocks keep the residual at the host's scale.
             map_device_rows(self.kernels, &batch.stream.residual, |_, row| SumStep::below(row))
         } else {
@@ -338,10 +345,10 @@ impl ForwardContext<'_> {
     /// rows.
     fn outputs(&mut self, batch: &mut Batch) -> Vec<Vec<f32>> {
         let Trunk { config, spec, blocks, .. } = self.trunk;
-        let mut first = 0;
+        let mut end = 0;
         let wanted = batch.chunks.iter().map(|chunk| {
-            first += chunk.tokens.len();
-            (first - chunk.wanted, chunk.wanted)
+            end += chunk.tokens.len();
+            (end - chunk.wanted, chunk.wanted)
         });
         let wanted: Vec<(usize, usize)> = wanted.collect();
         let ranges: Vec<_> = wanted.iter().copied().filter(|(_, count)| *count > 0).collect();

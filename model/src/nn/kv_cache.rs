@@ -128,8 +128,15 @@ impl CachePlan {
     }
 
     fn empty(pages: usize, page_tokens: usize, state_slots: usize) -> Self {
-        let (windows, groups, first_layer, slots) = Default::default();
-        Self { pages, page_tokens, state_slots, windows, groups, first_layer, slots }
+        Self {
+            pages,
+            page_tokens,
+            state_slots,
+            windows: Vec::new(),
+            groups: Vec::new(),
+            first_layer: 0,
+            slots: Vec::new(),
+        }
     }
 
     /// Without `has_windows`, all layers use the full page table.
@@ -138,9 +145,9 @@ impl CachePlan {
         let page_tokens = self.page_tokens;
         let mut of_layers = Vec::new();
         for layer in layers {
-            let mut pool = |window: Option<Window>| match window.filter(|_| has_windows) {
-                Some(window) => (Some(intern(&mut self.windows, window)), window.pool_pages(pages)),
-                None => (None, pages),
+            let mut pool = |window: Option<Window>| match window {
+                Some(window) if has_windows => (Some(intern(&mut self.windows, window)), window.pool_pages(pages)),
+                _ => (None, pages),
             };
             let (table, pages) = pool(Window::of_layer(layer, page_tokens));
             let shape = |heads, kv_heads, head_dim| CacheShape {
@@ -186,15 +193,22 @@ impl CachePlan {
 
     /// Splits the groups into [`CPU_RUNS`]. On a GPU they stay whole, because each uploads its page tables.
     fn split_for(mut self, kernels: &dyn DynKernels) -> Self {
-        let run_layers = self.slots.len().div_ceil(if kernels.class().starts_with("cpu") { CPU_RUNS } else { 1 });
+        let runs = if kernels.class().starts_with("cpu") { CPU_RUNS } else { 1 };
+        let run_layers = self.slots.len().div_ceil(runs);
         let whole = std::mem::take(&mut self.groups);
         let mut keys = Vec::new();
         for (layer, slots) in self.slots.iter_mut().enumerate() {
             for (group, slot) in slots {
                 let index = intern(&mut keys, (layer / run_layers, *group));
-                *slot = self.groups.get_mut(index).map_or(0, |group| *group.layers());
-                self.groups.resize(keys.len(), whole[*group]);
-                (*group, *self.groups[index].layers()) = (index, *slot + 1);
+                if index == self.groups.len() {
+                    let mut part = whole[*group];
+                    *part.layers() = 0;
+                    self.groups.push(part);
+                }
+                let layers = self.groups[index].layers();
+                *group = index;
+                *slot = *layers;
+                *layers += 1;
             }
         }
         self

@@ -132,15 +132,14 @@ impl Admission {
     /// Like [`new`](Self::new), with an additional pool for each of `windows`.
     pub(crate) fn with_windows(kv_tokens: usize, page_tokens: usize, windows: &[Window]) -> Self {
         let pages = Pools::new(kv_tokens, page_tokens, windows.iter().copied());
-        let (keys, chains, holds_entries, evicted, sequences) = Default::default();
         Self {
             pages,
-            keys,
+            keys: Keys::default(),
             role: Role::Whole,
-            chains,
-            holds_entries,
-            evicted,
-            sequences,
+            chains: None,
+            holds_entries: false,
+            evicted: Vec::new(),
+            sequences: BTreeMap::new(),
             changed: false,
             releases: 1,
             preempted: 0,
@@ -193,12 +192,21 @@ impl Admission {
             "a request must be non-empty and fit its capacity"
         );
         let sequence = self.sequences.entry(session).or_default();
-        (sequence.capacity, sequence.priority) = (capacity, terms.priority);
+        sequence.capacity = capacity;
+        sequence.priority = terms.priority;
         sequence.is_memory_only |= !terms.is_stored;
         let input = Some((past, tokens));
-        let (started, starts, has_entered, outgrew_shared) = Default::default();
-        sequence.request =
-            Some(Pending { id, input, past, terms, every_row, started, starts, has_entered, outgrew_shared });
+        sequence.request = Some(Pending {
+            id,
+            input,
+            past,
+            terms,
+            every_row,
+            started: false,
+            starts: 0,
+            has_entered: false,
+            outgrew_shared: false,
+        });
         self.changed = true;
     }
 
@@ -213,8 +221,9 @@ impl Admission {
 
     /// Removes a failed or cancelled request.
     pub fn cancel(&mut self, session: SessionId, request: RequestId) {
-        let sequence = self.sequences.get_mut(&session);
-        if sequence.is_some_and(|sequence| sequence.request.take_if(|pending| pending.id == request).is_some()) {
+        let Some(sequence) = self.sequences.get_mut(&session) else { return };
+        let cancelled = sequence.request.take_if(|pending| pending.id == request);
+        if cancelled.is_some() {
             self.note_release();
         }
     }
@@ -293,24 +302,24 @@ impl Admission {
                 self.sequences.insert(id, sequence);
                 continue;
             }
-            let origin = match sequence.has_pages() {
-                true if sequence.only_cached => self.enter(&mut sequence, arrangement, &earlier),
-                true => {
-                    let has_grown = self.grow_or_preempt(id, &mut sequence, &mut changes.stop);
-                    has_grown.then(Origin::default)
-                }
-                false if self.is_being_computed(&sequence) => {
-                    self.sequences.insert(id, sequence);
-                    continue;
-                }
-                false => self.enter(&mut sequence, arrangement, &earlier),
+            if !sequence.has_pages() && self.is_being_computed(&sequence) {
+                self.sequences.insert(id, sequence);
+                continue;
+            }
+            let origin = if enters {
+                self.enter(&mut sequence, arrangement, &earlier)
+            } else {
+                let has_grown = self.grow_or_preempt(id, &mut sequence, &mut changes.stop);
+                has_grown.then(Origin::default)
             };
             if origin.is_none() {
                 earlier.push(id);
             }
             if let (Some(origin), Some(request)) = (origin, &mut sequence.request) {
                 let cached = if request.starts > 0 { 0 } else { sequence.stored.saturating_sub(request.past) };
-                (request.started, request.starts, request.has_entered) = (true, request.starts + 1, enters);
+                request.started = true;
+                request.starts += 1;
+                request.has_entered = enters;
                 let rows = sequence.tokens.len() - sequence.stored;
                 changes.start.push(Start { request: request.id, session: id, rows, cached, origin });
             }
@@ -333,10 +342,14 @@ impl Admission {
     /// ends, so the chunk may be shortened.
     pub(crate) fn chunk_rows(&self, session: SessionId, rows: usize) -> usize {
         let sequence = &self.sequences[&session];
-        let rows = match sequence.floor.filter(|_| sequence.table.has_state()) {
-            Some(floor) if sequence.stored >= floor => return rows,
-            Some(floor) => rows.min(floor - sequence.stored),
-            None => rows,
+        let rows = match sequence.floor {
+            Some(floor) if sequence.table.has_state() => {
+                if sequence.stored >= floor {
+                    return rows;
+                }
+                rows.min(floor - sequence.stored)
+            }
+            _ => rows,
         };
         if !sequence.takes_snapshots() {
             return rows;
@@ -385,9 +398,10 @@ impl Admission {
         let ranked = || self.sequences.iter().map(|(id, sequence)| ((sequence.priority, *id), sequence));
         let blocked = ranked().filter(|(_, sequence)| sequence.waits() && sequence.shortage.is_some_and(counts));
         let oldest = blocked.map(|(rank, _)| rank).min()?;
+        let (oldest_priority, _) = oldest;
         let holders = ranked().filter(|(_, sequence)| sequence.has_pages() && !sequence.in_batch);
         let yielding = holders.filter(|(rank, sequence)| match &sequence.request {
-            None => sequence.priority >= oldest.0,
+            None => sequence.priority >= oldest_priority,
             Some(request) => !request.started && *rank > oldest,
         });
         yielding.map(|(rank, _)| rank).max().map(|(_, id)| id)
@@ -407,16 +421,19 @@ impl Admission {
     /// the batch.
     pub fn computed(&mut self, session: SessionId, rows: usize, by: Option<(u64, Origin)>) {
         let Some(sequence) = self.sequences.get_mut(&session) else { return };
-        let by = by.filter(|_| sequence.upstream != Input::UNCACHEABLE).and_then(|(arrangement, origin)| {
+        let cacheable = if sequence.upstream == Input::UNCACHEABLE { None } else { by };
+        let keyed = cacheable.and_then(|(arrangement, origin)| {
             let own = self.keys.page_key(sequence.upstream, arrangement);
-            Some((self.keys.join(sequence.stored_keys(self.pages.page_tokens())?.chain([own]))?, origin))
+            let stored_keys = sequence.stored_keys(self.pages.page_tokens())?;
+            let key = self.keys.join(stored_keys.chain([own]))?;
+            Some((key, origin))
         });
         sequence.stored += rows;
-        sequence.tail = match (mem::take(&mut sequence.tail), by) {
-            (Tail::Empty, Some((arrangement, origin))) => Tail::Of(arrangement, origin),
-            (Tail::Of(_, mut origin), Some((arrangement, more))) => {
+        sequence.tail = match (mem::take(&mut sequence.tail), keyed) {
+            (Tail::Empty, Some((key, origin))) => Tail::Of(key, origin),
+            (Tail::Of(_, mut origin), Some((key, more))) => {
                 origin.add(&more);
-                Tail::Of(arrangement, origin)
+                Tail::Of(key, origin)
             }
             _ => Tail::Mixed,
         };
@@ -468,7 +485,10 @@ impl Admission {
         let Some(request) = &mut sequence.request else { return };
         let Some((past, tokens)) = request.input.take() else { return };
         let Terms { upstream, cache_end, floor, turns, .. } = request.terms;
-        (sequence.upstream, sequence.cache_end, sequence.floor, sequence.turns) = (upstream, cache_end, floor, turns);
+        sequence.upstream = upstream;
+        sequence.cache_end = cache_end;
+        sequence.floor = floor;
+        sequence.turns = turns;
         self.truncate(sequence, past);
         sequence.cache_pages(&mut self.pages);
         sequence.tokens.extend(tokens);
@@ -514,9 +534,10 @@ impl Admission {
     /// Admits a session that has no pages or only cached ones, if pages and queue order allow. Returns the origin of
     /// its cached pages.
     fn enter(&mut self, sequence: &mut Sequence, arrangement: u64, earlier: &[SessionId]) -> Option<Origin> {
-        if mem::replace(&mut sequence.tried, self.releases) == self.releases {
+        if sequence.tried == self.releases {
             return None;
         }
+        sequence.tried = self.releases;
         sequence.shortage = None;
         let passes = earlier.iter().filter_map(|id| self.sequences.get(id)).map(|earlier| earlier.passes);
         if passes.max().is_some_and(|most| most >= PASSES_MAX) {
@@ -559,8 +580,10 @@ impl Admission {
         }
         sequence.arrangements = arrangements;
         sequence.only_cached = false;
-        (sequence.table, sequence.stored, sequence.tail, sequence.passes) =
-            (table, found * page_tokens, Tail::Empty, 0);
+        sequence.table = table;
+        sequence.stored = found * page_tokens;
+        sequence.tail = Tail::Empty;
+        sequence.passes = 0;
         for id in earlier {
             self.sequences.entry(*id).and_modify(|earlier| earlier.passes += 1);
         }
@@ -583,31 +606,31 @@ impl Admission {
             let is_oldest = oldest.is_none_or(|other| other > rank);
             let may_grow =
                 |other: &Sequence| other.table.pages().len() < pages_for(other.capacity, self.pages.page_tokens());
-            let others = others().filter(|(other, _)| is_oldest || Some(*other) != oldest);
-            let youngest = others.map(|(other, sequence)| (may_grow(sequence), other, sequence.in_batch)).max();
-            match youngest {
-                // This session is itself the victim.
-                _ if !is_oldest && youngest.is_none_or(|(grows, other, _)| (grows, other) < (true, rank)) => {
-                    // In a pipeline, other stages may need its rows, so it waits instead. Older sessions preempt it
-                    // when they need its pages.
-                    if self.role != Role::Whole {
-                        sequence.shortage = Some(shortage);
-                        return false;
-                    }
-                    self.preempt(sequence, stop);
-                    if let Some(request) = &mut sequence.request {
-                        request.outgrew_shared |= shortage == Shortage::Window;
-                    }
+            let candidates = others().filter(|(other, _)| is_oldest || Some(*other) != oldest);
+            // Sessions that can still grow are preempted first, and among equals the youngest.
+            let victim = candidates.map(|(other, sequence)| (may_grow(sequence), other, sequence.in_batch)).max();
+            let is_own_victim = !is_oldest && victim.is_none_or(|(grows, other, _)| (grows, other) < (true, rank));
+            if is_own_victim {
+                // In a pipeline, other stages may need its rows, so it waits instead. Older sessions preempt it when
+                // they need its pages.
+                if self.role != Role::Whole {
+                    sequence.shortage = Some(shortage);
                     return false;
                 }
-                Some((_, (_, other), false)) => {
-                    let Some(mut other_sequence) = self.sequences.remove(&other) else { return false };
-                    self.preempt(&mut other_sequence, stop);
-                    self.sequences.insert(other, other_sequence);
+                self.preempt(sequence, stop);
+                if let Some(request) = &mut sequence.request {
+                    request.outgrew_shared |= shortage == Shortage::Window;
                 }
-                // The victim is in a batch, and is preempted once that batch ends.
-                _ => return false,
+                return false;
             }
+            let Some((_, (_, victim_id), is_in_batch)) = victim else { return false };
+            if is_in_batch {
+                // The victim is preempted once its batch ends.
+                return false;
+            }
+            let Some(mut victim) = self.sequences.remove(&victim_id) else { return false };
+            self.preempt(&mut victim, stop);
+            self.sequences.insert(victim_id, victim);
         }
         sequence.passes = 0;
         true

@@ -216,7 +216,8 @@ impl Batches {
         let pages = self.admission.pages();
         activity.waiting_for_pages = self.admission.waiting();
         activity.waiting = activity.waiting_for_pages + self.scheduler.waiting();
-        (activity.pages_used, activity.pages_cached) = (pages.used(), pages.unused());
+        activity.pages_used = pages.used();
+        activity.pages_cached = pages.unused();
         activity.preempted = self.admission.preempted();
     }
 
@@ -247,8 +248,9 @@ impl Batches {
 
     fn step(&mut self, executor: &mut Executor, mut batch: InFlightBatch, clock: &dyn Fn() -> Instant) {
         let stepped = executor.step(&mut batch).and_then(|outputs| {
-            let mut own = outputs.iter().flatten().filter(|_| !batch.has_bad_input);
-            own.try_for_each(|values| self.state.check_outputs(values))?;
+            if !batch.has_bad_input {
+                outputs.iter().flatten().try_for_each(|values| self.state.check_outputs(values))?;
+            }
             Ok(outputs)
         });
         match stepped {
@@ -326,7 +328,8 @@ impl Batches {
     /// Called when no batch can start. Preempts an idle session that has blocked a request for [`IDLE_GRACE`].
     fn unblock(&mut self, now: Instant) -> Turn {
         let is_chained = !self.state.runs_all_layers();
-        let Some(session) = self.admission.idle_blocker(is_chained).filter(|_| !self.has_batch_in_flight()) else {
+        let blocker = if self.has_batch_in_flight() { None } else { self.admission.idle_blocker(is_chained) };
+        let Some(session) = blocker else {
             self.blocked_since = None;
             return Turn::Wait(None);
         };
@@ -518,8 +521,8 @@ impl Batches {
             if wanted > 0 {
                 top = top.zip(kind.top()).map(|(others, count)| count.max(others));
             }
-            (entry.watch, entry.drafts) =
-                (rows_from(kind.first_watched(first, end)) > 0, rows_from(kind.verified(end)));
+            entry.watch = rows_from(kind.first_watched(first, end)) > 0;
+            entry.drafts = rows_from(kind.verified(end));
             chunks.push(SequenceChunk { tokens, past, pages, wanted });
             let journaled = |start| Journaled { journal: self.journals.entry(session).or_default().clone(), start };
             journals.push(self.admission.journal_start(session).map(journaled));
@@ -586,7 +589,7 @@ impl Batches {
         let mut shortlists = std::mem::take(&mut batch.batch.shortlists).into_iter();
         for ((entry, mut logits), chunk) in batch.entries.into_iter().zip(logits).zip(batch.batch.chunks()) {
             let shortlists: Vec<_> = shortlists.by_ref().take(chunk.wanted).collect();
-            let by = arrangement.filter(|_| !entry.has_fallback).map(|id| (id, entry.advanced.origin()));
+            let by = if entry.has_fallback { None } else { arrangement.map(|id| (id, entry.advanced.origin())) };
             if let Some(saved) = &mut self.saved_rows {
                 saved.write(&chunk.pages, chunk.past, &std::mem::take(&mut logits));
             }
@@ -613,21 +616,26 @@ impl Batches {
             }
         }
         for id in self.scheduler.completed(&chunks, now, took) {
-            if let Some(request) = self.requests.get(&id).filter(|request| request.position < request.end) {
-                if !self.admission.waits(request.session) {
-                    self.submit(id);
-                }
-            } else if let Some(OpenRequest { session, past, end, reply, mut result, .. }) = self.requests.remove(&id) {
-                let result = self.saved(session, past..end).map(|saved| {
-                    (result.ran.rows, result.ran.lineage) = saved;
-                    result
-                });
-                let _ = reply.send(Ok(result));
-            }
+            self.continue_or_reply(id);
         }
         // A request without window pages for its next rows is resubmitted once it has them.
         for (chunk, _) in chunks.iter().zip(sessions).filter(|(_, session)| self.admission.waits(*session)) {
             self.scheduler.cancel(chunk.request);
+        }
+    }
+
+    /// Resubmits a request whose scheduled rows are computed, or sends its result if it has no more.
+    fn continue_or_reply(&mut self, id: RequestId) {
+        if let Some(request) = self.requests.get(&id).filter(|request| request.position < request.end) {
+            if !self.admission.waits(request.session) {
+                self.submit(id);
+            }
+        } else if let Some(OpenRequest { session, past, end, reply, mut result, .. }) = self.requests.remove(&id) {
+            let result = self.saved(session, past..end).map(|saved| {
+                (result.ran.rows, result.ran.lineage) = saved;
+                result
+            });
+            let _ = reply.send(Ok(result));
         }
     }
 

@@ -97,7 +97,7 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
     let per_row = |values: usize| floats(CHUNK_ROWS * values);
     // The input of a matmul also has an int8 copy, with a scale for each group.
     let input = |values: usize| per_row(values) / 16 * 21;
-    let (width, outputs) = match &layer.feed_forward {
+    let (ffn_width, ffn_outputs) = match &layer.feed_forward {
         FeedForward::Sparse(experts) => {
             let top_k = experts.router.top_k;
             (top_k * experts.width + experts.shared_width.unwrap_or(0), top_k + 1)
@@ -106,7 +106,7 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
         _ => (0, 0),
     };
     let mut buffers = vec![input(config.hidden_size); ROW_BUFFERS];
-    buffers.extend([per_row(2 * width), input(width), per_row(outputs * config.hidden_size)]);
+    buffers.extend([per_row(2 * ffn_width), input(ffn_width), per_row(ffn_outputs * config.hidden_size)]);
     let recurrent = spec.layers().iter().filter_map(|layer| layer.delta_net());
     buffers
         .extend(recurrent.map(|net| floats(JOURNAL_ROWS * (net.conv_width() + net.value_width() + net.decay_width()))));
@@ -114,11 +114,13 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
     let partial = |heads: usize, kv_heads: usize, values: usize| {
         // The kernel always takes enough rows to fill groups of eight queries, even if that exceeds `ATTENTION_MAX`.
         let row = floats(heads * (values + 2)).saturating_mul(runs);
-        let together = 8 >> (heads / kv_heads).trailing_zeros().min(3);
-        row.saturating_mul(CHUNK_ROWS as u64).min(ATTENTION_MAX).max(row.saturating_mul(together))
+        let rows_min = 8 >> (heads / kv_heads).trailing_zeros().min(3);
+        row.saturating_mul(CHUNK_ROWS as u64).min(ATTENTION_MAX).max(row.saturating_mul(rows_min))
     };
     buffers.extend(vec![input(spec.residual_width()); stream_buffers(layer)]);
-    buffers.extend(layer.pools().next().map(|_| per_row(pooling_values(layer))));
+    if layer.pools().next().is_some() {
+        buffers.push(per_row(pooling_values(layer)));
+    }
     let index_scores =
         layer.indexer().map(|indexer| per_row(config.max_position_embeddings.div_ceil(indexer.keys.block)));
     buffers.extend(index_scores.map(|bytes| bytes.min(ATTENTION_MAX)));
@@ -126,7 +128,9 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
         Mixer::Attention(attention) => {
             buffers.push(partial(attention.heads, attention.kv_heads, attention.head_dim));
             buffers.push(per_row((attention.heads + 2 * attention.kv_heads) * attention.head_dim));
-            buffers.extend(attention.output_gate.then(|| [input(attention.q_width()); 2]).into_iter().flatten());
+            if attention.output_gate {
+                buffers.extend([input(attention.q_width()); 2]);
+            }
         }
         Mixer::Latent(latent) => {
             buffers.extend([partial(latent.heads, 1, latent.kv_rank), input(latent.value_width())]);

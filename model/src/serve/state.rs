@@ -109,18 +109,17 @@ pub(crate) struct Accounts {
 
 impl Accounts {
     fn new(layers: Range<usize>, disk_cache_bytes: u64) -> Self {
-        let (trunk_bytes, in_memory, on_disk, held_count, changed, changes) = Default::default();
         Self {
-            trunk_bytes,
+            trunk_bytes: None,
             mtp_bytes: 0,
-            in_memory,
+            in_memory: BTreeMap::new(),
             in_memory_bytes: 0,
-            on_disk,
+            on_disk: BTreeMap::new(),
             disk_cache_bytes,
             layers,
-            held_count,
-            changed,
-            changes,
+            held_count: 0,
+            changed: BTreeSet::new(),
+            changes: 0,
         }
     }
 
@@ -133,7 +132,11 @@ impl Accounts {
         let before = self.held(id);
         if before != held && self.layers.contains(&id.layer.into()) {
             self.held_count = self.held_count + usize::from(held.is_some()) - usize::from(before.is_some());
-            self.changes += u64::from(!self.changed.insert(id));
+            let is_first_change = self.changed.insert(id);
+            if !is_first_change {
+                // This change may revert the earlier one, which the arrangement's id would not show.
+                self.changes += 1;
+            }
         }
         self.in_memory_bytes -= self.in_memory.remove(&id).map_or(0, |(_, bytes)| bytes);
         self.on_disk.remove(&id);
@@ -295,7 +298,8 @@ impl EngineState {
 
     pub(crate) fn set_trunk_identity(&self, class: &str, trunk: &Tensors) {
         let mut locked = lock(&self.locked);
-        (locked.trunk, locked.sources) = (Some(TrunkIdentity::new(class, trunk)), None);
+        locked.trunk = Some(TrunkIdentity::new(class, trunk));
+        locked.sources = None;
     }
 
     pub(crate) fn activity(&self) -> Activity {
@@ -316,12 +320,12 @@ impl EngineState {
         let needed = self.needed_source();
         let elsewhere = needed.as_ref().map(|source| source.arrangement());
         let remote = needed.and_then(|source| source.remote_experts());
-        let opaque = elsewhere.filter(|_| remote.is_none()).map(|elsewhere| elsewhere.id);
+        let opaque = if remote.is_none() { elsewhere.map(|elsewhere| elsewhere.id) } else { None };
         let sources = Sources { tolerance: self.source().and_then(|source| source.tolerance()), remote, opaque };
         let mut guard = lock(&self.locked);
         let locked = &mut *guard;
         let is_stale = !locked.accounts.changed.is_empty() || locked.sources.as_ref() != Some(&sources);
-        if let Some(trunk) = locked.trunk.as_ref().filter(|_| is_stale) {
+        if is_stale && let Some(trunk) = &locked.trunk {
             let id = self.keys.adopt(&Plan {
                 config: &self.config,
                 options: &self.options,
@@ -330,7 +334,10 @@ impl EngineState {
                 bias: locked.gate_bias.as_deref(),
                 sources: &sources,
             });
-            locked.accounts.changes += u64::from(std::mem::replace(&mut locked.arrangement, id) != id);
+            if locked.arrangement != id {
+                locked.arrangement = id;
+                locked.accounts.changes += 1;
+            }
             locked.accounts.changed.clear();
         }
         locked.sources = Some(sources);
@@ -351,7 +358,10 @@ impl EngineState {
     pub(crate) fn reduction(&self) -> Reduction {
         let EngineOptions { page_tokens, rows_max, .. } = self.options;
         let has_windows = page_tokens.is_multiple_of(WINDOW_TOKENS) && rows_max >= WINDOW_TOKENS;
-        self.needed_source().filter(|_| has_windows).map_or(Reduction::OFF, |source| source.reduction())
+        match self.needed_source() {
+            Some(source) if has_windows => source.reduction(),
+            _ => Reduction::OFF,
+        }
     }
 
     pub(crate) fn is_batch_invariant(&self) -> bool {
@@ -361,7 +371,9 @@ impl EngineState {
 
     /// The source, unless the engine has all experts of its layers.
     pub(crate) fn needed_source(&self) -> Option<Arc<dyn ExpertSource>> {
-        self.source().filter(|_| self.accounts(|accounts| accounts.held_count) < self.routed_experts())
+        let source = self.source()?;
+        let held = self.accounts(|accounts| accounts.held_count);
+        (held < self.routed_experts()).then_some(source)
     }
 
     /// Whether all experts of the engine's layers are in memory, and it pages no others.
@@ -387,7 +399,8 @@ impl EngineState {
             let own = accounts.in_memory.iter().filter(|(id, _)| times.layers.contains(&id.layer.into()));
             for (_, &(precision, bytes)) in own {
                 let (count, total) = &mut times.experts[precision as usize];
-                (*count, *total) = (*count + 1, *total + bytes);
+                *count += 1;
+                *total += bytes;
             }
         });
         self.has_resident_experts().then_some(times)
@@ -400,7 +413,8 @@ impl EngineState {
 
     pub(crate) fn set_gate_bias(&self, bias: Option<GateBias>) {
         let mut locked = lock(&self.locked);
-        (locked.gate_bias, locked.sources) = (bias.map(Arc::new), None);
+        locked.gate_bias = bias.map(Arc::new);
+        locked.sources = None;
     }
 
     pub(crate) fn gate_bias(&self) -> Option<Arc<GateBias>> {
@@ -429,7 +443,10 @@ impl EngineState {
         let can_draft = self.has_head() && !self.layers().is_empty() && self.setup.executor == ExecutorKind::Tuned;
         let pool =
             Pool { pages: self.activity().pages, page_tokens: self.options.page_tokens, precision: self.options.kv };
-        Some((MtpSpec::of(&self.spec).filter(|_| can_draft)?, pool))
+        if !can_draft {
+            return None;
+        }
+        Some((MtpSpec::of(&self.spec)?, pool))
     }
 
     pub(crate) fn expert_loaded(&self, id: ExpertId, precision: Precision, bytes: u64) {
@@ -519,8 +536,11 @@ impl EngineState {
         let mut locked = lock(&self.locked);
         locked.accounts = Accounts::new(self.layers(), 0);
         let activity = &mut locked.activity;
-        (activity.waiting, activity.waiting_for_pages) = (0, 0);
-        (activity.pages, activity.pages_used, activity.pages_cached) = (0, 0, 0);
+        activity.waiting = 0;
+        activity.waiting_for_pages = 0;
+        activity.pages = 0;
+        activity.pages_used = 0;
+        activity.pages_cached = 0;
     }
 
     pub(crate) fn has_ended(&self) -> bool {

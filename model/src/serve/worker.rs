@@ -74,7 +74,7 @@ pub(super) fn start_with(
         watch(Arc::downgrade(&state), limit)?;
     }
     let (ready, started) = sync_mpsc::channel();
-    let run = move || {
+    let compute = move || {
         // An emulated device simulates compute by sleeping and must wake on time, so it keeps its priority.
         let yielding = (state.options.low_priority && !matches!(device, Device::Emulated { .. })).then(|| {
             lower_priority();
@@ -84,18 +84,21 @@ pub(super) fn start_with(
         // Polling keeps the core warm, since a core is slower for a while after it sleeps. Low-priority nodes never
         // poll.
         let may_poll = device == Device::Cpu && !state.options.low_priority;
-        if run(open, state.clone(), queue, ready, may_poll, yielding) {
+        let device_works = run(open, state.clone(), queue, ready, may_poll, yielding);
+        if device_works {
             retire_this_thread(device);
             // Reclaim GPU memory only after an explicit shutdown. Otherwise the process may be exiting, and must not
             // call the driver.
-            if let Some(gpu) = device.gpu().filter(|_| state.is_shut_down()) {
+            if let Some(gpu) = device.gpu()
+                && state.is_shut_down()
+            {
                 state.watchdog.begin(Duration::ZERO);
                 coel_gpu::reclaim::reclaim(gpu);
                 state.watchdog.rest();
             }
         }
     };
-    let thread = thread::Builder::new().name(format!("coel-{device}")).spawn(run);
+    let thread = thread::Builder::new().name(format!("coel-{device}")).spawn(compute);
     let thread = thread.map_err(|error| EngineError::Start(error.to_string()))?;
     let limit = limit.unwrap_or(Duration::MAX);
     match in_ticks(limit, |tick| started.recv_timeout(tick)) {
@@ -140,7 +143,7 @@ fn run(
     // A broken driver can make the backend panic. Treat that as a failed start.
     let first = catch_unwind(AssertUnwindSafe(|| {
         let mut kernels = open()?;
-        kernels.works().then_some(kernels).ok_or(DriverError::WrongResult)
+        if kernels.works() { Ok(kernels) } else { Err(DriverError::WrongResult) }
     }));
     let kernels = match first.unwrap_or_else(|cause| Err(CallError::of_panic(&*cause).into())) {
         Ok(kernels) => kernels,
@@ -165,17 +168,21 @@ fn run(
             cpu.rest();
         }
         let stalled = batches.wait_for_disk().then(Instant::now);
-        let poll_until = batches.poll_until().filter(|_| may_poll);
+        let poll_until = if may_poll { batches.poll_until() } else { None };
         let holds_scores = executor.kernels().cpu().is_some_and(|cpu| cpu.holds_scores());
         let idle_at = holds_scores.then(|| Instant::now() + SCORES_KEPT_FOR);
         let until = [until, idle_at].into_iter().flatten().min();
         let awaited = poll_fn(|context| {
-            let came = batches.poll_replies(context).is_ready() | executor.poll_disk(context).is_ready();
-            match came {
-                true => Poll::Ready(Some(Job::Wake)),
+            // Poll both, so that each registers the waker.
+            let has_reply = batches.poll_replies(context).is_ready();
+            let has_read = executor.poll_disk(context).is_ready();
+            if has_reply || has_read {
+                Poll::Ready(Some(Job::Wake))
+            } else if remote_calls.are_full() {
                 // Backpressure: take no jobs while the list of waiting calls is full.
-                false if remote_calls.are_full() => Poll::Pending,
-                false => queue.poll_recv(context),
+                Poll::Pending
+            } else {
+                queue.poll_recv(context)
             }
         });
         let received = block_until(awaited, until, poll_until);

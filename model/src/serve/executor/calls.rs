@@ -124,11 +124,12 @@ impl Executor {
                 computed.truncate(start);
             }
         }
-        let whole = (rows.len() / width).max(1);
+        let call_rows = (rows.len() / width).max(1);
         for id in ready {
-            let used: usize = experts.iter().filter(|call| call.0 == id.index).map(|call| call.1.len()).sum();
-            // With a score, a prompt's experts would displace those of its own later layers, and decode's.
-            let share = if self.is_prompt_call(call) { 0.0 } else { used as f64 / whole as f64 };
+            let entries = experts.iter().filter(|(index, _)| *index == id.index);
+            let used: usize = entries.map(|(_, rows)| rows.len()).sum();
+            // A prompt's experts get no cache score, or they would evict those of its later layers and of decode.
+            let share = if self.is_prompt_call(call) { 0.0 } else { used as f64 / call_rows as f64 };
             self.computed(claim, &[(id, share)]);
         }
         self.settle_swaps();
@@ -207,22 +208,21 @@ impl Executor {
             self.flush();
         }
         let phase = phase_of_rows(all_rows.len() / hidden);
-        let on_cpu = if on_cpu.is_empty() { None } else { self.compute_offloaded(rows.to_vec(), &on_cpu, phase) };
-        let on_device = pending.map_or_else(Vec::new, |rows| self.kernels.download(rows));
+        let cpu_outputs = if on_cpu.is_empty() { None } else { self.compute_offloaded(rows.to_vec(), &on_cpu, phase) };
+        let device_outputs = pending.map_or_else(Vec::new, |rows| self.kernels.download(rows));
         let computed = experts.iter().map(|(index, rows)| (ExpertId { layer, index: *index }, rows.len()));
         self.record_throughput(computed, 0, layer, since);
-        let Some(on_cpu) = on_cpu else { return Ok(on_device) };
-        let mut on_cpu = on_cpu.as_slice();
-        let mut on_device = on_device.as_slice();
-        let mut outputs = Vec::with_capacity(on_cpu.len() + on_device.len());
+        let Some(cpu_outputs) = cpu_outputs else { return Ok(device_outputs) };
+        // Interleave the two in call order.
+        let mut cpu_rest = cpu_outputs.as_slice();
+        let mut device_rest = device_outputs.as_slice();
+        let mut outputs = Vec::with_capacity(cpu_rest.len() + device_rest.len());
         for (index, rows) in experts {
-            let of = match self.experts.contains_key(&ExpertId { layer, index: *index }) {
-                true => &mut on_device,
-                false => &mut on_cpu,
-            };
-            let (mine, rest) = of.split_at(rows.len() * hidden);
-            outputs.extend_from_slice(mine);
-            *of = rest;
+            let is_on_device = self.experts.contains_key(&ExpertId { layer, index: *index });
+            let source = if is_on_device { &mut device_rest } else { &mut cpu_rest };
+            let (own, rest) = source.split_at(rows.len() * hidden);
+            outputs.extend_from_slice(own);
+            *source = rest;
         }
         Ok(outputs)
     }

@@ -13,7 +13,8 @@ use crate::{
     serve::{batch::InFlightBatch, error::EngineError},
 };
 
-/// The phase of work whose shortest sequence has `rows` rows. A token beside a prompt waits for no upload.
+/// The phase of work whose shortest sequence has `rows` rows. A mixed batch counts as decode, so that its decode rows
+/// wait for no upload.
 pub(super) fn phase_of_rows(rows: usize) -> Phase {
     if rows > FEW_ROWS { Phase::Prefill } else { Phase::Decode }
 }
@@ -128,10 +129,12 @@ impl Executor {
         let Some(cpu) = &self.cpu else { return };
         let uses = cpu.uses();
         self.state.meter.update(|stats| {
-            (stats.device.experts, stats.device.bytes) = (self.experts.len(), cpu.device_bytes());
+            stats.device.experts = self.experts.len();
+            stats.device.bytes = cpu.device_bytes();
             stats.device.on_disk_bytes = cpu.on_disk_bytes();
             stats.device.bytes_promoted = cpu.promoted_bytes();
-            (stats.device.hits, stats.device.promoted) = (uses.hits, uses.promoted);
+            stats.device.hits = uses.hits;
+            stats.device.promoted = uses.promoted;
             stats.device.on_cpu = uses.on_cpu;
         });
     }

@@ -471,9 +471,12 @@ impl Executor {
         let bytes_read = disk.bytes_read();
         let in_memory = disk.in_memory();
         self.state.meter.update(|stats| {
-            (stats.hits, stats.misses) = (counts.hits, counts.misses);
-            (stats.prefetched, stats.prefetch_used) = (counts.prefetched, counts.prefetch_used);
-            (stats.bytes_read, stats.in_memory) = (bytes_read, in_memory);
+            stats.hits = counts.hits;
+            stats.misses = counts.misses;
+            stats.prefetched = counts.prefetched;
+            stats.prefetch_used = counts.prefetch_used;
+            stats.bytes_read = bytes_read;
+            stats.in_memory = in_memory;
             stats.bytes_in_memory = bytes_in_memory;
         });
     }
@@ -558,11 +561,11 @@ impl Executor {
         };
         let pending = context.run_experts(batch, held, shared);
         self.flush();
-        let on_cpu: Vec<_> = on_cpu.iter().map(|(id, rows, terms)| (*id, &rows[..], terms.as_deref())).collect();
-        let on_cpu = rows.and_then(|rows| self.compute_offloaded(rows, &on_cpu, cpu_offload::phase_of(batch)));
+        let cpu_calls: Vec<_> = on_cpu.iter().map(|(id, rows, terms)| (*id, &rows[..], terms.as_deref())).collect();
+        let cpu_outputs = rows.and_then(|rows| self.compute_offloaded(rows, &cpu_calls, cpu_offload::phase_of(batch)));
         let mut outputs = pending.outputs(&mut *self.kernels);
-        if let Some((on_cpu, cpu)) = on_cpu.zip(self.cpu.as_mut()) {
-            add(cpu.row_pool(), &mut outputs.sums, &weighted, &on_cpu);
+        if let Some((cpu_outputs, cpu)) = cpu_outputs.zip(self.cpu.as_mut()) {
+            add(cpu.row_pool(), &mut outputs.sums, &weighted, &cpu_outputs);
         }
         // The host did not wait for device-routed experts, so the elapsed time is not a valid throughput sample.
         if batch.is_on_device() {
@@ -596,8 +599,10 @@ impl Executor {
             })
         });
         let config = &self.state.config;
-        let shared = self.trunk.as_ref().and_then(|(trunk, _)| trunk.shared_expert(layer)).filter(|_| shared_rows > 0);
-        if let Some((width, (precision, bytes))) = config.shared_expert_intermediate_size.zip(shared) {
+        let shared = self.trunk.as_ref().and_then(|(trunk, _)| trunk.shared_expert(layer));
+        if shared_rows > 0
+            && let Some((width, (precision, bytes))) = config.shared_expert_intermediate_size.zip(shared)
+        {
             let experts = width as f64 / config.moe_intermediate_size as f64;
             work = work.with(experts, precision, bytes as f64, shared_rows);
         }

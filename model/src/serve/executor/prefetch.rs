@@ -90,15 +90,19 @@ impl Executor {
         if let (Some(claim), Some((disk, mut sink))) = (batch.claim, self.disk()) {
             disk.reach(claim, batch.batch.layer(), from_disk, &mut sink);
         }
-        if let Some(next) = self.predicted_layer(batch).filter(|_| self.needs_nearly_all(batch)) {
+        if let Some(next) = self.predicted_layer(batch)
+            && self.needs_nearly_all(batch)
+        {
             self.prefetch(batch, &ids(next, 0..self.state.config.num_experts as u16));
         }
     }
 
     /// Predicts the coming layers' experts from what `layer` has computed so far, and prefetches them.
     pub(super) fn predict(&mut self, batch: &mut InFlightBatch, layer: &PendingLayer) -> Result<(), EngineError> {
+        if self.is_trained {
+            return self.predict_trained(batch, layer);
+        }
         match self.predicted_layer(batch) {
-            _ if self.is_trained => self.predict_trained(batch, layer),
             Some(next) if self.state.predictor.mode() != PredictorMode::Off => self.look_ahead(batch, next, layer),
             _ => Ok(()),
         }
@@ -106,7 +110,8 @@ impl Executor {
 
     /// The next MoE layer, if prediction is enabled.
     fn predicted_layer(&self, batch: &InFlightBatch) -> Option<usize> {
-        self.sparse_layer_from(usize::from(batch.batch.layer()) + 1).filter(|_| self.predicts())
+        let next = self.sparse_layer_from(usize::from(batch.batch.layer()) + 1)?;
+        self.predicts().then_some(next)
     }
 
     /// Runs lookahead, but only while the layer waits for experts. Otherwise the next layer's real routes would be
@@ -182,7 +187,9 @@ impl Executor {
         let waits_long = pending.from_disk.len() >= ATTENTION_READS_MIN || pending.remote.is_some();
         let pays_off = waits_long && !nearly_all && self.hides_attention(&batch.batch, pending);
         let with_attention = !targets.is_empty() && (measured || pays_off);
-        horizons.extend(with_attention.then_some(Horizon::OneWithAttention));
+        if with_attention {
+            horizons.push(Horizon::OneWithAttention);
+        }
 
         let all = ids(layer, 0..state.config.num_experts as u16);
         let is_missing = |id: &ExpertId| pending.from_disk.contains(id) || self.precision(*id).is_none();
@@ -219,8 +226,11 @@ impl Executor {
 
         // For each layer, the latest guess is the best.
         let latest: BTreeMap<usize, &Guess> = batch.guesses.iter().map(|guess| (guess.target, guess)).collect();
-        if let Some((next, guess)) = latest.first_key_value().filter(|_| first_row == 0) {
-            (batch.prediction.layer, batch.prediction.late) = (*next, guess.routes.clone());
+        if first_row == 0
+            && let Some((next, guess)) = latest.first_key_value()
+        {
+            batch.prediction.layer = *next;
+            batch.prediction.late = guess.routes.clone();
         }
         if !nearly_all {
             let experts: Vec<ExpertId> = latest.into_values().flat_map(confident).collect();

@@ -65,11 +65,14 @@ pub(super) fn plan(
             // End the run at the next resume point, because the store links each point to a run that ends at its
             // position.
             let limit = points.range(page + 1..).copied().fold(alike_end, usize::min);
-            let end =
-                cuts.range(page + 1..).copied().fold(limit.min(new_run_end(page, catalog.rows_bytes)), usize::min);
+            let end_max = limit.min(new_run_end(page, catalog.rows_bytes));
+            let end = cuts.range(page + 1..).copied().fold(end_max, usize::min);
             let has_rows = rows.is_some_and(|rows| pages[page..end].iter().all(|page| rows.page(*page).is_some()));
             match catalog.span(&plan.prefixes[..=limit], page, &tracks) {
-                Some(span) if span.extra.is_some() || !has_rows => (page, last_stored) = (span.pages.end, Some(span)),
+                Some(span) if span.extra.is_some() || !has_rows => {
+                    page = span.pages.end;
+                    last_stored = Some(span);
+                }
                 _ => {
                     plan.writes.push_back(Write { kind: Kind::Pages, pages: page..end, tracks: tracks.clone() });
                     page = end;

@@ -74,15 +74,15 @@ pub fn eval_text_against(
     file: &Path,
     window: usize,
 ) -> Result<TextReport, EvalError> {
-    let shapes = [model, exact].map(|model| {
-        let config = model.engine.config();
-        [config.vocab_size, config.num_hidden_layers, config.hidden_size, config.num_experts]
-    });
-    let what = ["tokens in their vocabularies", "layers", "hidden dimensions", "experts per layer"];
-    if let Some(at) = (0..what.len()).find(|at| shapes[0][*at] != shapes[1][*at]) {
-        let one = shapes[0][at];
-        let other = shapes[1][at];
-        let what = what[at];
+    let ours = model.engine.config();
+    let theirs = exact.engine.config();
+    let sizes = [
+        ("tokens in their vocabularies", ours.vocab_size, theirs.vocab_size),
+        ("layers", ours.num_hidden_layers, theirs.num_hidden_layers),
+        ("hidden dimensions", ours.hidden_size, theirs.hidden_size),
+        ("experts per layer", ours.num_experts, theirs.num_experts),
+    ];
+    if let Some((what, one, other)) = sizes.into_iter().find(|(_, one, other)| one != other) {
         let why = format!("the models have {one} and {other} {what}: they are not the same model");
         return Err(EvalError::Input { file: file.display().to_string(), why });
     }
@@ -106,13 +106,13 @@ fn measure(
     }
     let open = |model: &LocalModel| model.engine.open_session(tokens.len());
     let mut session = open(model)?;
-    let mut exact = exact.map(open).transpose()?;
+    let mut exact_session = exact.map(open).transpose()?;
     let mut surprise = 0.0f64;
     let mut predicted = 0usize;
-    let mut closeness = exact.as_ref().map(|_| Closeness::default());
+    let mut closeness = exact_session.is_some().then(Closeness::default);
     let mut count = tokens.len();
     while tokens.len() > 1 {
-        for session in std::iter::once(&mut session).chain(&mut exact) {
+        for session in std::iter::once(&mut session).chain(&mut exact_session) {
             session.truncate(0)?;
         }
         let inputs = &tokens[..tokens.len() - 1];
@@ -123,11 +123,11 @@ fn measure(
             for (row, target) in logits.chunks_exact(vocab).zip(&mut targets) {
                 surprise -= log_probability(row, *target);
             }
-            if let Some((session, closeness)) = exact.as_mut().zip(closeness.as_mut()) {
-                let exact = block_on(session.advance(inputs, Want::All))?.logits;
-                for (exact, row) in exact.chunks_exact(vocab).zip(logits.chunks_exact(vocab)) {
-                    closeness.kl_divergence += divergence(exact, row);
-                    closeness.same_top += f64::from(top(exact) == top(row));
+            if let Some((exact_session, closeness)) = exact_session.as_mut().zip(closeness.as_mut()) {
+                let exact_logits = block_on(exact_session.advance(inputs, Want::All))?.logits;
+                for (exact_row, row) in exact_logits.chunks_exact(vocab).zip(logits.chunks_exact(vocab)) {
+                    closeness.kl_divergence += divergence(exact_row, row);
+                    closeness.same_top += f64::from(top(exact_row) == top(row));
                 }
             }
         }

@@ -75,7 +75,8 @@ pub fn eval_prompts(
         }
         count += tokens.len();
         while tokens.len() > 1 {
-            let (prompt, rest) = tokens.split_at((prompt * tokens.len() / window).clamp(1, tokens.len() - 1));
+            let prompt_length = (prompt * tokens.len() / window).clamp(1, tokens.len() - 1);
+            let (prompt, rest) = tokens.split_at(prompt_length);
             let mut session = exact.engine.open_session(tokens.len())?;
             let mut expected = block_on(session.advance(prompt, Want::Last))?.logits;
             continue_with(&mut session, rest, |logits| expected.extend_from_slice(logits))?;

@@ -27,6 +27,10 @@ use crate::nn::{
     trunk::Trunk,
 };
 
+/// Indices into the arrays that have one entry for each side.
+const DEVICE: usize = 0;
+const CPU: usize = 1;
+
 /// The rows of the short sequence, which has page 0 and state slot 0.
 const SHORT_ROWS: usize = 3;
 /// The pages that the long sequence writes.
@@ -61,13 +65,21 @@ struct Side<'a> {
     batch: Batch,
 }
 
-/// A stream on the host: the residual, the next block's input, and the gates or else that input again.
-type Values = [Vec<f32>; 3];
+/// A stream on the host.
+struct Values {
+    residual: Vec<f32>,
+    /// The next block's input.
+    input: Vec<f32>,
+    /// A copy of `input` if the stream has no gates.
+    gates: Vec<f32>,
+}
 
 impl Side<'_> {
     fn read(&mut self, Stream { residual, input, gates }: Stream) -> Values {
         let all = vec![residual, input.clone(), gates.unwrap_or(input)];
-        download_all(self.pass.kernels, all).try_into().expect("three tensors")
+        let [residual, input, gates]: [Vec<f32>; 3] =
+            download_all(self.pass.kernels, all).try_into().expect("three tensors");
+        Values { residual, input, gates }
     }
 
     fn upload(&self, values: &[f32], rows: &mut DeviceRows) {
@@ -113,8 +125,8 @@ impl LayerTrial<'_> {
         rng: &mut ChaCha8Rng,
         scores: &mut Scores,
     ) -> Option<()> {
-        let spec = &trunks[0].spec;
-        let layers = trunks[1].range().start..layer + 1;
+        let spec = &trunks[DEVICE].spec;
+        let layers = trunks[CPU].range().start..layer + 1;
         let sizes = [CONTEXT_PAGES.end as usize, STATE_SLOTS];
         let [mut on_device, mut on_cpu] =
             [&*device, &*cpu].map(|it| KvCache::with_context(it, spec, layers.clone(), sizes, kv, rng.clone()));
@@ -122,7 +134,8 @@ impl LayerTrial<'_> {
         let pages = Vec::from_iter(CONTEXT_PAGES.cycle().take(past / PAGE_TOKENS).chain(WRITTEN_PAGES));
         for (&(phase, rows), step) in phases(device).iter().zip(0..) {
             let short = if step == 0 { SHORT_ROWS } else { 0 };
-            let long = (rows - short, past, pages.clone(), [1 + step % 2, 2 - step % 2]);
+            let long_slots = [1 + step % 2, 2 - step % 2];
+            let long = (rows - short, past, pages.clone(), long_slots);
             let sequences = [(short, 0, vec![0], [0, 0]), long].into_iter().filter(|(rows, ..)| *rows > 0);
             let sequences = sequences.map(|(rows, past, pages, slots)| {
                 let tokens = (0..rows).map(|_| rng.random_range(0..spec.config().vocab_size as u32)).collect();
@@ -131,8 +144,8 @@ impl LayerTrial<'_> {
             let (chunks, windows): (Vec<_>, Vec<_>) = sequences.unzip();
             let hidden = noise(rng, rows * spec.residual_width(), INPUT_MAX);
             let passes = [
-                ForwardContext { kernels: device, trunk: trunks[0], cache: &mut on_device, gate_bias: None },
-                ForwardContext { kernels: cpu, trunk: trunks[1], cache: &mut on_cpu, gate_bias: None },
+                ForwardContext { kernels: device, trunk: trunks[DEVICE], cache: &mut on_device, gate_bias: None },
+                ForwardContext { kernels: cpu, trunk: trunks[CPU], cache: &mut on_cpu, gate_bias: None },
             ];
             let [first, second] = passes.map(|mut pass| {
                 let chunks = chunks.clone();
@@ -173,8 +186,10 @@ impl LayerTrial<'_> {
 
     /// Compares the streams after a block, and returns the device's values.
     fn compare(&mut self, block: &str, tolerance: f32, chooses: bool, streams: &[Stream; 2]) -> Option<Values> {
-        let [found, expected] = [0, 1].map(|side| self.sides[side].read(streams[side].clone()));
-        let [residuals, inputs, gates] = [0, 1, 2].map(|part| [found[part].clone(), expected[part].clone()]);
+        let [found, expected] = [DEVICE, CPU].map(|side| self.sides[side].read(streams[side].clone()));
+        let residuals = [found.residual.clone(), expected.residual];
+        let inputs = [found.input.clone(), expected.input];
+        let gates = [found.gates.clone(), expected.gates];
         let before = std::mem::replace(&mut self.before, residuals.clone());
         let rows = self.rows;
         let case = self.case(block, tolerance).choosing(chooses);
@@ -186,21 +201,24 @@ impl LayerTrial<'_> {
 
     /// Like [`compare`](Self::compare). Both sides then continue from the device's stream.
     fn advance(&mut self, block: &str, tolerance: f32, chooses: bool, streams: [Stream; 2]) -> Option<()> {
-        let [residual, input, gates] = self.compare(block, tolerance, chooses, &streams)?;
+        let Values { residual, input, gates } = self.compare(block, tolerance, chooses, &streams)?;
         let [device, cpu] = &mut self.sides;
         let [found, mut copy] = streams;
         cpu.upload(&residual, &mut copy.residual);
         cpu.upload(&input, &mut copy.input);
         copy.gates.iter_mut().for_each(|rows| cpu.upload(&gates, rows));
-        (device.batch.stream, cpu.batch.stream, self.before[1]) = (found, copy, residual);
+        device.batch.stream = found;
+        cpu.batch.stream = copy;
+        self.before[CPU] = residual;
         Some(())
     }
 
     fn mixer(&mut self, layers: Range<usize>, hidden: &[f32]) -> Option<()> {
-        let streams = [0, 1].map(|side| {
+        let streams = [DEVICE, CPU].map(|side| {
             let Side { pass, batch } = &mut self.sides[side];
             for layer in layers.clone() {
-                (batch.layer, batch.stream) = (layer, pass.trunk.blocks.enter(pass.kernels, layer, hidden.to_vec()));
+                batch.layer = layer;
+                batch.stream = pass.trunk.blocks.enter(pass.kernels, layer, hidden.to_vec());
                 self.before[side] = pass.kernels.download(batch.stream.residual.clone());
                 batch.stream = pass.mix_sequences(batch);
             }
@@ -253,16 +271,16 @@ impl LayerTrial<'_> {
         let top_k = experts.router.top_k;
         cpu.batch.routes.clone_from(&routes);
         let case = self.case("routes", tolerance(false)).choosing(experts.router.groups.is_some());
-        logits[0].chunks_exact(experts.count).enumerate().try_for_each(|(row, logits)| {
+        logits[DEVICE].chunks_exact(experts.count).enumerate().try_for_each(|(row, logits)| {
             case.routes(selector, logits, fixed.as_ref().map(|all| &all[row * top_k..][..top_k]), &routes[row])
         })
     }
 
     /// A narrow random expert. The real ones are loaded after the trunk, if at all, and have a trial of their own.
     fn stand_in(&mut self) -> Gated<Weight> {
-        let Side { pass, batch } = &mut self.sides[0];
-        // Tensor cores have their own work plan, and take only quantized weights.
+        let Side { pass, batch } = &mut self.sides[DEVICE];
         let width = batch.stream.input.dims()[1];
+        // Tensor cores have their own work plan, and take only quantized weights.
         let is_sliced = has_tensor_cores(pass.kernels);
         let mut weight = |rows, cols| {
             let matrix = random_matrix(self.rng, rows, cols);
@@ -285,10 +303,10 @@ impl LayerTrial<'_> {
             let input = pass.kernels.select(&batch.stream.input, &[(self.rows - rows, rows)]);
             pass.trunk.blocks.logits(pass.kernels, &input)
         });
-        let values = [0, 1].map(|side| self.sides[side].pass.kernels.download(logits[side].clone()));
+        let values = [DEVICE, CPU].map(|side| self.sides[side].pass.kernels.download(logits[side].clone()));
         self.scores.case(format!("output head, {}", self.phase), self.tolerance).compare(rows, &values, None)?;
-        let Some(routing) = self.sides[0].pass.kernels.routing() else { return Some(()) };
-        let shortlists = routing.shortlist(&logits[0], SHORTLIST)?;
+        let Some(routing) = self.sides[DEVICE].pass.kernels.routing() else { return Some(()) };
+        let shortlists = routing.shortlist(&logits[DEVICE], SHORTLIST)?;
         let words = routing.read(&[&shortlists.words])().remove(0);
         let case = self.scores.case(format!("shortlist, {}", self.phase), tolerance(false));
         let best = |logits: &[f32]| {
@@ -296,10 +314,12 @@ impl LayerTrial<'_> {
             sorted.sort_unstable_by(|a, b| b.total_cmp(a));
             sorted.into_iter().take(SHORTLIST)
         };
-        let all = values[0].chunks_exact(self.spec.config().vocab_size);
+        let all = values[DEVICE].chunks_exact(self.spec.config().vocab_size);
         shortlists.rows(&words).zip(all).try_for_each(|((tokens, listed), all)| {
             let of_tokens = tokens.iter().filter_map(|token| all.get(*token as usize).copied());
-            case.compare(1, &[best(&listed).chain(listed).collect(), best(all).chain(of_tokens).collect()], None)
+            let found = best(&listed).chain(listed).collect();
+            let expected = best(all).chain(of_tokens).collect();
+            case.compare(1, &[found, expected], None)
         })
     }
 }
