@@ -7,7 +7,7 @@
 //! Invariants: parts cover every tensor exactly once, a checkpoint gives the same bytes on every machine, and
 //! [`Part::of_blob`] recovers a part from its exact blob. This module neither hashes nor opens files.
 
-use std::io;
+use std::{io, iter};
 
 use safetensors::{Dtype, tensor::Metadata};
 use serde_json::Value;
@@ -24,6 +24,8 @@ use crate::{
 
 /// Alignment of a blob's data in bytes, so that mapped blobs are aligned for vector loads.
 const ALIGNMENT: usize = 64;
+/// Bytes of the header length with which a safetensors file starts.
+const PREFIX_BYTES: usize = 8;
 
 /// The identity of a part.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -69,7 +71,8 @@ impl TensorRange {
 
     /// The tensor's encoding; `None` for floats and for scales.
     pub fn encoding(&self) -> Option<Encoding> {
-        self.packing()?.0.encoding()
+        let (packing, _) = self.packing()?;
+        packing.encoding()
     }
 
     /// The tensor's name in the layout.
@@ -84,8 +87,11 @@ impl TensorRange {
     }
 
     pub(crate) fn packing(&self) -> Option<(Packing, &str)> {
+        if self.dtype != DType::F32 {
+            return None;
+        }
         let elements = self.shape.iter().fold(1u64, |elements, side| elements.saturating_mul(*side as u64));
-        Packing::of_range(&self.name, elements, self.bytes).filter(|_| self.dtype == DType::F32)
+        Packing::of_range(&self.name, elements, self.bytes)
     }
 }
 
@@ -99,7 +105,7 @@ pub struct Part {
 impl Part {
     /// All of `tensors` in the order of their files, so that they are read in few ranges.
     pub(crate) fn of_all(name: &str, tensors: &Tensors) -> Self {
-        let names = tensors.iter().flat_map(|(name, _)| [Some(name.to_owned()), tensors.scales_name(name)]).flatten();
+        let names = tensors.iter().flat_map(|(name, _)| iter::once(name.to_owned()).chain(tensors.scales_name(name)));
         let mut ranges: Vec<_> = names.map(|name| tensor_range(tensors, name)).collect();
         ranges.sort_by_key(|range| (range.file, range.offset));
         Self { kind: PartKind::Trunk { name: name.into() }, tensors: ranges }
@@ -124,25 +130,26 @@ impl Part {
         let malformed = |why: String| LoadError::Header { file: file.clone(), why };
         let read =
             |offset, into: &mut [u8]| read(offset, into).map_err(|source| LoadError::Io { file: file.clone(), source });
-        let mut prefix = [0; 8];
+        let mut prefix = [0; PREFIX_BYTES];
         read(0, &mut prefix)?;
         let length = u64::from_le_bytes(prefix);
-        if length > HEADER_BYTES_MAX as u64 || length > bytes.saturating_sub(8) {
+        if length > HEADER_BYTES_MAX as u64 || length > bytes.saturating_sub(PREFIX_BYTES as u64) {
             return Err(malformed(format!("it claims to be {length} bytes long")));
         }
         let mut header = prefix.to_vec();
-        header.resize(8 + length as usize, 0);
-        read(8, &mut header[8..])?;
-        let metadata: Metadata = serde_json::from_slice(&header[8..]).map_err(|error| malformed(error.to_string()))?;
+        header.resize(PREFIX_BYTES + length as usize, 0);
+        read(PREFIX_BYTES as u64, &mut header[PREFIX_BYTES..])?;
+        let metadata: Metadata =
+            serde_json::from_slice(&header[PREFIX_BYTES..]).map_err(|error| malformed(error.to_string()))?;
         let start = header.len() as u64;
         if start.checked_add(metadata.data_len() as u64) != Some(bytes) {
             return Err(malformed(format!("the length that it describes is not the blob's {bytes} bytes")));
         }
         let range = |name: String| {
             let info = metadata.info(&name)?;
-            let packed = Packing::of_stored(&name, info.dtype, &info.shape).map(|(_, _, shape)| shape);
+            let packed_shape = Packing::of_stored(&name, info.dtype, &info.shape).map(|(_, _, shape)| shape);
             let dtype = match info.dtype {
-                _ if packed.is_some() => DType::F32,
+                _ if packed_shape.is_some() => DType::F32,
                 Dtype::BF16 => DType::BF16,
                 Dtype::F16 => DType::F16,
                 Dtype::F32 => DType::F32,
@@ -151,14 +158,8 @@ impl Part {
             let (from, to) = info.data_offsets;
             let offset = start + from as u64;
             let bytes = (to - from) as u64;
-            Some(TensorRange {
-                name,
-                dtype,
-                shape: packed.unwrap_or_else(|| info.shape.clone()),
-                file: 0,
-                offset,
-                bytes,
-            })
+            let shape = packed_shape.unwrap_or_else(|| info.shape.clone());
+            Some(TensorRange { name, dtype, shape, file: 0, offset, bytes })
         };
         let tensors = metadata.offset_keys().into_iter().map(range).collect::<Option<Vec<_>>>();
         let part = tensors.map(|tensors| Self { kind, tensors });
@@ -225,7 +226,7 @@ pub fn frame(metadata: Option<&str>, entries: &[Entry<'_>]) -> Vec<u8> {
         start = end;
     }
     let mut json = format!("{{{}}}", fields.join(",")).into_bytes();
-    json.resize((8 + json.len()).next_multiple_of(ALIGNMENT) - 8, b' ');
+    json.resize((PREFIX_BYTES + json.len()).next_multiple_of(ALIGNMENT) - PREFIX_BYTES, b' ');
     let mut header = (json.len() as u64).to_le_bytes().to_vec();
     header.append(&mut json);
     header
@@ -265,7 +266,7 @@ pub fn parts(checkpoint: &Checkpoint) -> Vec<Part> {
     let tensors = checkpoint.tensors();
     let ranges = |spec: TensorSpec| {
         let scales = tensors.scales_name(&spec.name);
-        std::iter::once(spec.name).chain(scales).map(|name| tensor_range(tensors, name))
+        iter::once(spec.name).chain(scales).map(|name| tensor_range(tensors, name))
     };
     let kinds = part_kinds(checkpoint.spec()).into_iter();
     kinds.map(|(kind, specs)| Part { kind, tensors: specs.into_iter().flat_map(ranges).collect() }).collect()

@@ -113,30 +113,7 @@ impl Tensors {
         rename: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, LoadError> {
         let file = || source.to_owned();
-        let header = |why: String| LoadError::Header { file: file(), why };
-        let found = pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
-        let first = pieces.first().map_or(&[][..], WeightBytes::as_slice);
-        let Some((prefix, rest)) = first.split_first_chunk::<8>() else {
-            return Err(LoadError::Length { file: file(), expected: 8, found });
-        };
-        let header_bytes = u64::from_le_bytes(*prefix);
-        if header_bytes > HEADER_BYTES_MAX as u64 {
-            return Err(header(format!("it claims to be {header_bytes} bytes long")));
-        }
-        let Some(described) = rest.get(..header_bytes as usize) else {
-            return Err(LoadError::Length { file: file(), expected: header_bytes + 8, found });
-        };
-        let start = 8 + described.len();
-        let metadata: Metadata = serde_json::from_slice(described).map_err(|error| {
-            let why = error.to_string();
-            // For example a dtype newer than this reader. The file itself is valid.
-            if why.contains("unknown variant") { LoadError::Unknown { file: file(), why } } else { header(why) }
-        })?;
-        let expected = (start as u64).saturating_add(metadata.data_len() as u64);
-        if expected != found {
-            let named = packing::truncation(&metadata, start as u64, found).map(|why| LoadError::invalid(source, why));
-            return Err(named.unwrap_or(LoadError::Length { file: file(), expected, found }));
-        }
+        let (metadata, data_start) = read_header(pieces, source)?;
         let slice = slice_of(metadata.metadata().as_ref().unwrap_or(&HashMap::new()), source)?;
         let mut tensors = Self::of_sources(vec![file()]);
         for (name, info) in metadata.tensors() {
@@ -159,18 +136,19 @@ impl Tensors {
                     return Err(LoadError::Type { file: file(), tensor: name, found, accepted });
                 }
             };
-            let range = start + info.data_offsets.0..start + info.data_offsets.1;
-            let view = slice_of_pieces(pieces, range.clone()).filter(|view| {
-                let elements = info.shape.iter().try_fold(1usize, |product, side| product.checked_mul(*side));
-                let size = packed.as_ref().map_or(element.size(), |(packing, ..)| packing.stored_size());
-                elements.and_then(|elements| elements.checked_mul(size)) == Some(view.len())
-            });
-            let view = view.ok_or_else(|| header(format!("tensor {name} extends outside the file")))?;
+            let (from, to) = info.data_offsets;
+            let range = data_start + from..data_start + to;
+            let elements = info.shape.iter().try_fold(1usize, |product, side| product.checked_mul(*side));
+            let element_bytes = packed.as_ref().map_or(element.size(), |(packing, ..)| packing.stored_size());
+            let length = elements.and_then(|elements| elements.checked_mul(element_bytes));
+            let Some(bytes) = slice_of_pieces(pieces, range.clone()).filter(|bytes| Some(bytes.len()) == length) else {
+                return Err(LoadError::Header { file: file(), why: format!("tensor {name} extends outside the file") });
+            };
             let (packing, name, shape) = match packed {
                 Some((packing, plain, shape)) => (Some(packing), plain.to_owned(), shape),
                 None => (None, name.clone(), info.shape.clone()),
             };
-            let view = TensorView { element, shape, bytes: view, refine: None, offset: range.start as u64, source: 0 };
+            let view = TensorView { element, shape, bytes, refine: None, offset: range.start as u64, source: 0 };
             tensors.insert(name, view, packing)?;
         }
         Ok(tensors)
@@ -188,7 +166,9 @@ impl Tensors {
             let other = self.sources[twin.source].clone();
             return Err(LoadError::Duplicate { file, tensor: name, other });
         }
-        self.packings.extend(packing.map(|packing| (name.clone(), packing)));
+        if let Some(packing) = packing {
+            self.packings.insert(name.clone(), packing);
+        }
         self.entries.insert(name, view);
         Ok(())
     }
@@ -248,7 +228,7 @@ impl Tensors {
         let Some(view) = self.entries.get(&whole.name) else { return Ok(()) };
         self.check(&whole.name, view, &whole.shape)?;
         let scales = self.scales(&whole.name)?.map(|scales| (scales.name, scales.block));
-        let (Some(packing), Some((scales, [down, across]))) = (self.packing(&whole.name), scales) else {
+        let (Some(packing), Some((scales, [block_rows, block_cols]))) = (self.packing(&whole.name), scales) else {
             return self.cut_one(&whole.name, pieces);
         };
         if let Packing::Blocks(_) = packing {
@@ -259,15 +239,15 @@ impl Tensors {
         let height = whole.shape[whole.shape.len() - 2];
         let pieces: Vec<_> = pieces.collect();
         let scales_of = |piece: &TensorSpec| match piece.shape[..] {
-            [rows, cols] if rows == height || rows.is_multiple_of(down) => {
+            [rows, cols] if rows == height || rows.is_multiple_of(block_rows) => {
                 let name = packing.scales_name(&piece.name)?;
-                let shape = vec![rows.div_ceil(down), cols.div_ceil(across)];
+                let shape = vec![rows.div_ceil(block_rows), cols.div_ceil(block_cols)];
                 Some(TensorSpec { name, shape })
             }
             _ => None,
         };
         let Some(cut_scales) = pieces.iter().map(scales_of).collect::<Option<Vec<_>>>() else {
-            let why = format!("tensor {} has blocks of {down} rows, which span two of its matrices", whole.name);
+            let why = format!("tensor {} has blocks of {block_rows} rows, which span two of its matrices", whole.name);
             return Err(LoadError::invalid(&self.sources[view.source], why));
         };
         self.cut_one(&scales, cut_scales.into_iter())?;
@@ -284,11 +264,8 @@ impl Tensors {
                 None => shape.iter().product::<usize>() * view.element.size(),
             };
             let bytes = view.bytes.slice(start..start + length).expect("the pieces make up the whole");
-            self.insert(
-                name,
-                TensorView { shape, bytes, offset: view.offset + start as u64, ..view.clone() },
-                packing,
-            )?;
+            let piece = TensorView { shape, bytes, offset: view.offset + start as u64, ..view.clone() };
+            self.insert(name, piece, packing)?;
             start += length;
         }
         Ok(())
@@ -307,7 +284,10 @@ impl Tensors {
     /// The name of the tensor that holds the scales of `name`, if it is quantized and they are separate.
     pub(crate) fn scales_name(&self, name: &str) -> Option<String> {
         let packing = self.packing(name)?;
-        packing.scales_name(name).filter(|scales| !matches!(packing, Packing::Blocks(_)) || self.get(scales).is_some())
+        let scales = packing.scales_name(name)?;
+        // ggml blocks contain their scales, and only some have a global scale as well.
+        let is_optional = matches!(packing, Packing::Blocks(_));
+        if is_optional && self.get(&scales).is_none() { None } else { Some(scales) }
     }
 
     /// The encoding of the tensor `name`; `None` for floats and slices.
@@ -435,7 +415,9 @@ impl Tensors {
         let mut kept = Self { label: self.label, ..Self::of_sources(self.sources.clone()) };
         for name in names.into_iter().flat_map(|name| [Some(name.to_owned()), self.scales_name(name)]).flatten() {
             let Some(view) = self.entries.get(&name) else { continue };
-            kept.packings.extend(self.packing(&name).map(|packing| (name.clone(), packing)));
+            if let Some(packing) = self.packing(&name) {
+                kept.packings.insert(name.clone(), packing);
+            }
             kept.entries.insert(name, view.clone());
         }
         kept
@@ -540,6 +522,37 @@ impl Tensors {
     }
 }
 
+/// Parses the header of a safetensors file, and checks the file's length against it. Also returns the offset of the
+/// tensors' data.
+fn read_header(pieces: &[WeightBytes], source: &str) -> Result<(Metadata, usize), LoadError> {
+    let file = || source.to_owned();
+    let malformed = |why: String| LoadError::Header { file: file(), why };
+    let found = pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
+    let first = pieces.first().map_or(&[][..], WeightBytes::as_slice);
+    let Some((prefix, rest)) = first.split_first_chunk::<8>() else {
+        return Err(LoadError::Length { file: file(), expected: 8, found });
+    };
+    let header_bytes = u64::from_le_bytes(*prefix);
+    if header_bytes > HEADER_BYTES_MAX as u64 {
+        return Err(malformed(format!("it claims to be {header_bytes} bytes long")));
+    }
+    let Some(json) = rest.get(..header_bytes as usize) else {
+        return Err(LoadError::Length { file: file(), expected: header_bytes + 8, found });
+    };
+    let data_start = 8 + json.len();
+    let metadata: Metadata = serde_json::from_slice(json).map_err(|error| {
+        let why = error.to_string();
+        // For example a dtype newer than this reader. The file itself is valid.
+        if why.contains("unknown variant") { LoadError::Unknown { file: file(), why } } else { malformed(why) }
+    })?;
+    let expected = (data_start as u64).saturating_add(metadata.data_len() as u64);
+    if expected != found {
+        let named = packing::truncation(&metadata, data_start as u64, found).map(|why| LoadError::invalid(source, why));
+        return Err(named.unwrap_or(LoadError::Length { file: file(), expected, found }));
+    }
+    Ok((metadata, data_start))
+}
+
 fn is_cells(shape: &[usize], slice: Slice) -> bool {
     matches!(shape, [_, _, cell] if *cell == slice.cell())
 }
@@ -562,11 +575,14 @@ fn slice_of(metadata: &HashMap<String, String>, file: &str) -> Result<Option<Sli
 /// The bytes `range` of consecutive pieces, if one piece has all of them.
 fn slice_of_pieces(pieces: &[WeightBytes], range: Range<usize>) -> Option<WeightBytes> {
     let mut start = 0;
-    pieces.iter().find_map(|piece| {
-        let from = range.start.checked_sub(start);
+    for piece in pieces {
+        let from = range.start.checked_sub(start)?;
+        if let Some(bytes) = piece.slice(from..from + range.len()) {
+            return Some(bytes);
+        }
         start += piece.len();
-        from.and_then(|from| piece.slice(from..from + range.len()))
-    })
+    }
+    None
 }
 
 #[cfg(test)]

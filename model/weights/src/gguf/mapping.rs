@@ -112,8 +112,14 @@ impl<'a> Mapper<'a> {
         for (fused, names) in FUSED {
             let fused = format!("blk.{index}.{fused}");
             if self.table.has(&fused) {
-                let take = |name| tensors.iter().position(|(found, _)| found == name).map(|at| tensors.remove(at).1);
-                self.rows(&fused, names.iter().filter_map(take).collect())?;
+                let mut pieces = Vec::new();
+                for name in names {
+                    if let Some(at) = tensors.iter().position(|(found, _)| found == name) {
+                        let (_, piece) = tensors.remove(at);
+                        pieces.push(piece);
+                    }
+                }
+                self.rows(&fused, pieces)?;
             }
         }
         for (name, tensor) in tensors {
@@ -134,24 +140,31 @@ impl<'a> Mapper<'a> {
             let tensors = layout::expert_tensors(spec, ExpertId { layer: layer as u16, index: index as u16 });
             tensors.into_iter().filter(move |tensor| tensor.shape.len() == rank)
         };
-        let words = &PROJECTIONS[usize::from(!spec.has_gates())..];
+        let projections = if spec.has_gates() { &PROJECTIONS[..] } else { &PROJECTIONS[1..] };
         for (kind, rank) in [("weight", 2), ("bias", 1)] {
             let shapes: Vec<_> = of_expert(0, rank).map(|tensor| tensor.shape).collect();
             let fused = format!("blk.{layer}.ffn_gate_up_exps.{kind}");
             let is_fused = shapes.len() == PROJECTIONS.len() && self.table.has(&fused);
+            // A fused tensor holds the first two projections, gate and up.
+            let fused_count = if is_fused { 2 } else { 0 };
             if is_fused {
-                let shape = [&[count, 2 * shapes[0][0]], &shapes[0][1..]].concat();
-                self.cut(&fused, &shape, (0..count).flat_map(|index| of_expert(index, rank).take(2)))?;
+                let gate_shape = &shapes[0];
+                let shape = [&[count, fused_count * gate_shape[0]], &gate_shape[1..]].concat();
+                self.cut(&fused, &shape, (0..count).flat_map(|index| of_expert(index, rank).take(fused_count)))?;
             }
-            for (at, (word, shape)) in words.iter().zip(&shapes).enumerate().skip(if is_fused { 2 } else { 0 }) {
+            for (at, (projection, shape)) in projections.iter().zip(&shapes).enumerate().skip(fused_count) {
                 let pieces = (0..count).filter_map(|index| of_expert(index, rank).nth(at));
                 // Early Mixtral files have a separate tensor for each expert.
-                if self.table.has(&format!("blk.{layer}.{word}.0.{kind}")) {
+                if self.table.has(&format!("blk.{layer}.{projection}.0.{kind}")) {
                     for (index, piece) in pieces.enumerate() {
-                        self.whole(&format!("blk.{layer}.{word}.{index}.{kind}"), piece)?;
+                        self.whole(&format!("blk.{layer}.{projection}.{index}.{kind}"), piece)?;
                     }
                 } else {
-                    self.cut(&format!("blk.{layer}.{word}_exps.{kind}"), &[&[count], &shape[..]].concat(), pieces)?;
+                    self.cut(
+                        &format!("blk.{layer}.{projection}_exps.{kind}"),
+                        &[&[count], &shape[..]].concat(),
+                        pieces,
+                    )?;
                 }
             }
         }
@@ -204,18 +217,17 @@ impl<'a> Mapper<'a> {
             let bytes = whole.slice(start..start + length).expect("the pieces make up the whole");
             let element = ElementType::Weight(dtype);
             let offset = info.offset + start as u64;
-            if let Some((scales, name)) = global_scales.as_ref().and_then(|it| Some((it, packing?.scales_name(&name)?)))
+            if let Some(scales) = &global_scales
+                && let Some(scale_name) = packing.and_then(|packing| packing.scales_name(&name))
             {
-                let at = start / (whole.len() / scales.shape[0]) * size_of::<f32>();
+                let matrix_bytes = whole.len() / scales.shape[0];
+                let at = start / matrix_bytes * size_of::<f32>();
                 let bytes = scales.bytes.slice(at..at + size_of::<f32>()).expect("one scale for each matrix");
                 let scale = TensorView { shape: vec![1], bytes, offset: scales.offset + at as u64, ..scales.clone() };
-                self.tensors.insert(name, scale, None)?;
+                self.tensors.insert(scale_name, scale, None)?;
             }
-            self.tensors.insert(
-                name,
-                TensorView { element, shape, bytes, refine: None, offset, source: *shard },
-                packing,
-            )?;
+            let view = TensorView { element, shape, bytes, refine: None, offset, source: *shard };
+            self.tensors.insert(name, view, packing)?;
             start += length;
         }
         self.used.insert(&info.name);
@@ -225,9 +237,15 @@ impl<'a> Mapper<'a> {
     /// The tensor `NAME.scale` of a quantized `NAME.weight`, with a factor for each matrix of `shape`. `None` if the
     /// file has none, or the layer already applies it, as Gemma 4's router does with `ffn_down_exps.scale`.
     fn global_scales(&mut self, weight: &TensorInfo, shape: &[usize]) -> Result<Option<TensorView>, LoadError> {
-        let stem = weight.name.strip_suffix(".weight").filter(|_| weight.kind.encoding().is_some());
-        let found = stem.and_then(|stem| self.table.tensors.get(format!("{stem}.scale").as_str()));
-        let Some((shard, info)) = found.filter(|(_, info)| self.used.insert(&info.name)) else { return Ok(None) };
+        if weight.kind.encoding().is_none() {
+            return Ok(None);
+        }
+        let Some(stem) = weight.name.strip_suffix(".weight") else { return Ok(None) };
+        let Some((shard, info)) = self.table.tensors.get(format!("{stem}.scale").as_str()) else { return Ok(None) };
+        let was_unused = self.used.insert(&info.name);
+        if !was_unused {
+            return Ok(None);
+        }
         let shape = vec![if weight.name.ends_with("_exps.weight") { shape[0] } else { 1 }];
         let TensorInfo { name, kind, shape: found, offset, .. } = info;
         if kind.dtype() != Some(DType::F32) || !is_same_shape(found, &shape) {
@@ -245,7 +263,7 @@ impl<'a> Mapper<'a> {
 fn is_same_shape(found: &[usize], expected: &[usize]) -> bool {
     let squeezed = |shape: &[usize]| shape.iter().copied().filter(|side| *side != 1).collect::<Vec<_>>();
     match (found, expected) {
-        ([stack, height, width], [rows, cols]) => (stack.checked_mul(*height), width) == (Some(*rows), cols),
+        ([stack, height, width], [rows, cols]) => stack.checked_mul(*height) == Some(*rows) && width == cols,
         _ => squeezed(found) == squeezed(expected),
     }
 }

@@ -50,13 +50,13 @@ pub(super) fn head_name(architecture: &str, role: Role) -> &'static str {
 /// The GGUF name of a layer's tensor, without its `blk.N.` prefix.
 pub(super) fn layer_name(architecture: &str, layer: &LayerSpec, role: Role) -> &'static str {
     let is_compressed = layer.compressed().is_some();
-    let is_gated = architecture == "qwen4exp";
+    let has_gated_streams = architecture == "qwen4exp";
     let has_query_rank = is_compressed || layer.latent().is_some_and(|latent| latent.query_rank.is_some());
-    let is_shared = layer.experts().is_some_and(|experts| experts.shared != Shared::Normed);
+    let uses_shexp_names = layer.experts().is_some_and(|experts| experts.shared != Shared::Normed);
     let recurrence = layer.delta_net().map(|net| net.recurrence);
     let is_per_channel = matches!(recurrence, Some(Recurrence::ChannelDelta { .. }));
     match role {
-        Role::InputNorm if is_gated => "hc_attn_norm.weight",
+        Role::InputNorm if has_gated_streams => "hc_attn_norm.weight",
         Role::InputNorm => "attn_norm.weight",
         Role::Query if has_query_rank => "attn_q_b.weight",
         Role::Query | Role::AttentionGate => "attn_q.weight",
@@ -101,14 +101,14 @@ pub(super) fn layer_name(architecture: &str, layer: &LayerSpec, role: Role) -> &
         Role::DeltaNorm => "ssm_norm.weight",
         Role::MixerOutputNorm => "post_attention_norm.weight",
         Role::FeedForwardNorm if layer.mixer == Mixer::None => "attn_norm.weight",
-        Role::FeedForwardNorm if is_gated => "hc_ffn_norm.weight",
+        Role::FeedForwardNorm if has_gated_streams => "hc_ffn_norm.weight",
         Role::FeedForwardNorm if ["qwen3next", "qwen35", "qwen35moe", "gpt-oss", "glm4moe"].contains(&architecture) => {
             "post_attention_norm.weight"
         }
         Role::FeedForwardNorm => "ffn_norm.weight",
-        Role::Gate if is_shared => "ffn_gate_shexp.weight",
-        Role::Up if is_shared => "ffn_up_shexp.weight",
-        Role::Down if is_shared => "ffn_down_shexp.weight",
+        Role::Gate if uses_shexp_names => "ffn_gate_shexp.weight",
+        Role::Up if uses_shexp_names => "ffn_up_shexp.weight",
+        Role::Down if uses_shexp_names => "ffn_down_shexp.weight",
         Role::Gate => "ffn_gate.weight",
         Role::Up => "ffn_up.weight",
         Role::Down => "ffn_down.weight",
@@ -125,13 +125,13 @@ pub(super) fn layer_name(architecture: &str, layer: &LayerSpec, role: Role) -> &
         Role::RoutedDown => "ffn_latent_down.weight",
         Role::RoutedUp => "ffn_latent_up.weight",
         Role::LayerScale => "layer_output_scale.weight",
-        Role::MixerStreamMix if is_gated => "hc_attn_inject.weight",
+        Role::MixerStreamMix if has_gated_streams => "hc_attn_inject.weight",
         Role::MixerStreamMix => "hc_attn_fn.weight",
         Role::MixerStreamBias => "hc_attn_base.weight",
         Role::MixerStreamScale => "hc_attn_scale.weight",
         Role::MixerStreamDown => "hc_attn_down.weight",
         Role::MixerStreamUp => "hc_attn_up.weight",
-        Role::FeedForwardStreamMix if is_gated => "hc_ffn_inject.weight",
+        Role::FeedForwardStreamMix if has_gated_streams => "hc_ffn_inject.weight",
         Role::FeedForwardStreamMix => "hc_ffn_fn.weight",
         Role::FeedForwardStreamBias => "hc_ffn_base.weight",
         Role::FeedForwardStreamScale => "hc_ffn_scale.weight",

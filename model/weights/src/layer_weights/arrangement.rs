@@ -18,7 +18,9 @@ pub(crate) fn arrangement(layer: &LayerSpec, storage: Storage) -> Vec<(Role, Rol
                 list.push((Role::Query, Role::Query, half_split(heads, 0, head_dim)));
                 list.push((Role::Key, Role::Key, half_split(kv_heads, 0, head_dim)));
             }
-            if let Some(indexer) = indexer.filter(|_| storage.fused_indexer) {
+            if storage.fused_indexer
+                && let Some(indexer) = indexer
+            {
                 let [queries, key] = runs(1, [indexer.heads * indexer.keys.width, indexer.keys.width]);
                 list.push((Role::IndexQuery, Role::IndexQuery, queries));
                 list.push((Role::IndexQuery, Role::IndexPoolValue, key));
@@ -49,7 +51,10 @@ pub(crate) fn arrangement(layer: &LayerSpec, storage: Storage) -> Vec<(Role, Rol
         }
         Mixer::Latent(_) | Mixer::Compressed(_) | Mixer::None => {}
     }
-    if let (Some(latent), Some(indexer), true) = (layer.latent(), layer.indexer(), storage.interleaved_indexer) {
+    if storage.interleaved_indexer
+        && let Some(latent) = layer.latent()
+        && let Some(indexer) = layer.indexer()
+    {
         let width = indexer.keys.width;
         let key: Vec<_> = half_split(1, 0, latent.rope_dim).into_iter().chain(latent.rope_dim..width).collect();
         list.push((Role::IndexQuery, Role::IndexQuery, of_each_head(indexer.heads, width, key.iter().copied())));

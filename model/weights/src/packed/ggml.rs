@@ -32,51 +32,63 @@ impl Encoding {
     pub fn levels(self, row: &[u8], group: usize) -> Levels {
         let groups = (self.block_cols() / 32).max(1);
         let block = &row[group / groups * self.block_bytes()..][..self.block_bytes()];
+        // The index of the group within its block.
         let g = group % groups;
-        let half = |at: usize| f16::from_le_bytes([block[at], block[at + 1]]).to_f32_const();
+        let f16_at = |at: usize| f16::from_le_bytes([block[at], block[at + 1]]).to_f32_const();
         let run = |at: usize| -> [u8; 32] { block[at..at + 32].try_into().expect("32 bytes") };
         // Sixteen bytes with the first 16 columns in their low nibbles.
         let nibbles = |at: usize| -> [u8; 32] {
             let bytes = &block[at..at + 16];
             from_fn(|j| if j < 16 { bytes[j] & 15 } else { bytes[j - 16] >> 4 })
         };
+        // Four bytes with the fifth bit of each column, followed by the nibbles.
         let five_bits = |at: usize| -> [u8; 32] {
             let high = u32::from_le_bytes(block[at..at + 4].try_into().expect("4 bytes"));
             let low = nibbles(at + 4);
             from_fn(|j| low[j] | ((high >> j & 1) as u8) << 4)
         };
-        let less = |levels: [u8; 32], zero: i8| levels.map(|level| level as i8 - zero);
-        let table = |levels: [u8; 32], table: &[i8; 16]| levels.map(|level| table[usize::from(level & 15)]);
+        let centered = |levels: [u8; 32], zero: i8| levels.map(|level| level as i8 - zero);
+        let mapped = |levels: [u8; 32], table: &[i8; 16]| levels.map(|level| table[usize::from(level & 15)]);
         let (levels, scales, minimums) = match self {
-            Self::Q4_0 => (less(nibbles(2), 8), [half(0); 2], [0.0; 2]),
-            Self::Q4_1 => (less(nibbles(4), 0), [half(0); 2], [-half(2); 2]),
-            Self::Q5_0 => (less(five_bits(2), 16), [half(0); 2], [0.0; 2]),
-            Self::Q5_1 => (less(five_bits(4), 0), [half(0); 2], [-half(2); 2]),
-            Self::Q8_0 => (less(run(2), 0), [half(0); 2], [0.0; 2]),
-            Self::IQ4_NL => (table(nibbles(2), &IQ4_LEVELS), [half(0); 2], [0.0; 2]),
-            Self::MXFP4 => (table(nibbles(1), &FP4_LEVELS), [half_of_e8m0(block[0]); 2], [0.0; 2]),
+            Self::Q4_0 => (centered(nibbles(2), 8), [f16_at(0); 2], [0.0; 2]),
+            Self::Q4_1 => (centered(nibbles(4), 0), [f16_at(0); 2], [-f16_at(2); 2]),
+            Self::Q5_0 => (centered(five_bits(2), 16), [f16_at(0); 2], [0.0; 2]),
+            Self::Q5_1 => (centered(five_bits(4), 0), [f16_at(0); 2], [-f16_at(2); 2]),
+            Self::Q8_0 => (centered(run(2), 0), [f16_at(0); 2], [0.0; 2]),
+            Self::IQ4_NL => (mapped(nibbles(2), &IQ4_LEVELS), [f16_at(0); 2], [0.0; 2]),
+            Self::MXFP4 => (mapped(nibbles(1), &FP4_LEVELS), [half_of_e8m0(block[0]); 2], [0.0; 2]),
             Self::NVFP4 => {
                 let codes = from_fn(|j| block[4 + 16 * g + j / 16 * 8 + j % 8] >> (j / 8 % 2 * 4));
-                (table(codes, &FP4_LEVELS), from_fn(|h| half_of_ue4m3(block[2 * g + h])), [0.0; 2])
+                (mapped(codes, &FP4_LEVELS), from_fn(|h| half_of_ue4m3(block[2 * g + h])), [0.0; 2])
             }
-            Self::Q1_0 => (less(from_fn(|j| 2 * (block[2 + 4 * g + j / 8] >> (j % 8) & 1)), 1), [half(0); 2], [0.0; 2]),
-            Self::Q2_0 => (less(from_fn(|j| block[2 + 8 * g + j / 4] >> (j % 4 * 2) & 3), 1), [half(0); 2], [0.0; 2]),
-            Self::TQ1_0 => (less(from_fn(|j| ternary_digit(block, 32 * g + j)), 1), [half(52); 2], [0.0; 2]),
-            Self::TQ2_0 => (less(run(32 * (g / 4)).map(|byte| byte >> (2 * (g % 4)) & 3), 1), [half(64); 2], [0.0; 2]),
+            Self::Q1_0 => {
+                (centered(from_fn(|j| 2 * (block[2 + 4 * g + j / 8] >> (j % 8) & 1)), 1), [f16_at(0); 2], [0.0; 2])
+            }
+            Self::Q2_0 => {
+                (centered(from_fn(|j| block[2 + 8 * g + j / 4] >> (j % 4 * 2) & 3), 1), [f16_at(0); 2], [0.0; 2])
+            }
+            Self::TQ1_0 => (centered(from_fn(|j| ternary_digit(block, 32 * g + j)), 1), [f16_at(52); 2], [0.0; 2]),
+            Self::TQ2_0 => {
+                (centered(run(32 * (g / 4)).map(|byte| byte >> (2 * (g % 4)) & 3), 1), [f16_at(64); 2], [0.0; 2])
+            }
             Self::Q2_K => {
                 let levels = run(16 + 32 * (g / 4)).map(|byte| byte >> (2 * (g % 4)) & 3);
                 let pair = [block[2 * g], block[2 * g + 1]];
-                let scale = half(80);
-                let minimum = half(82);
-                (less(levels, 0), pair.map(|c| scale * f32::from(c & 15)), pair.map(|c| minimum * f32::from(c >> 4)))
+                let scale = f16_at(80);
+                let minimum = f16_at(82);
+                (
+                    centered(levels, 0),
+                    pair.map(|c| scale * f32::from(c & 15)),
+                    pair.map(|c| minimum * f32::from(c >> 4)),
+                )
             }
             Self::Q3_K => {
                 let (high, low) = (run(0), run(32 + 32 * (g / 4)));
                 let levels = from_fn(|j| low[j] >> (2 * (g % 4)) & 3 | (high[j] >> g & 1) << 2);
                 let code =
                     |i: usize| block[96 + i % 8] >> (4 * (i / 8)) & 15 | (block[104 + i % 4] >> (2 * (i / 4)) & 3) << 4;
-                let scale = half(108);
-                (less(levels, 4), from_fn(|h| scale * (f32::from(code(2 * g + h)) - 32.0)), [0.0; 2])
+                let scale = f16_at(108);
+                (centered(levels, 4), from_fn(|h| scale * (f32::from(code(2 * g + h)) - 32.0)), [0.0; 2])
             }
             Self::Q4_K | Self::Q5_K => {
                 let nibble = |byte: u8| byte >> (4 * (g % 2)) & 15;
@@ -92,17 +104,17 @@ impl Encoding {
                     ..4 => (codes[g] & 63, codes[g + 4] & 63),
                     _ => (codes[g + 4] & 15 | (codes[g - 4] >> 6) << 4, codes[g + 4] >> 4 | (codes[g] >> 6) << 4),
                 };
-                (less(levels, 0), [half(0) * f32::from(scale); 2], [half(2) * f32::from(minimum); 2])
+                (centered(levels, 0), [f16_at(0) * f32::from(scale); 2], [f16_at(2) * f32::from(minimum); 2])
             }
             Self::Q6_K => {
                 let (low, high) = (run(64 * (g / 4) + 32 * (g % 2)), run(128 + 32 * (g / 4)));
                 let levels = from_fn(|j| low[j] >> (4 * (g % 4 / 2)) & 15 | (high[j] >> (2 * (g % 4)) & 3) << 4);
-                let scale = half(208);
-                (less(levels, 32), from_fn(|h| scale * f32::from(block[192 + 2 * g + h] as i8)), [0.0; 2])
+                let scale = f16_at(208);
+                (centered(levels, 32), from_fn(|h| scale * f32::from(block[192 + 2 * g + h] as i8)), [0.0; 2])
             }
             Self::IQ4_XS => {
                 let code = block[4 + g / 2] >> (4 * (g % 2)) & 15 | (block[2 + g / 4] >> (2 * (g % 4)) & 3) << 4;
-                (table(nibbles(8 + 16 * g), &IQ4_LEVELS), [half(0) * (f32::from(code) - 32.0); 2], [0.0; 2])
+                (mapped(nibbles(8 + 16 * g), &IQ4_LEVELS), [f16_at(0) * (f32::from(code) - 32.0); 2], [0.0; 2])
             }
             Self::IQ1_S | Self::IQ1_M | Self::IQ2_XXS | Self::IQ2_XS | Self::IQ2_S | Self::IQ3_XXS | Self::IQ3_S => {
                 return look_up(self, block, g);
@@ -123,22 +135,26 @@ fn look_up(encoding: Encoding, block: &[u8], g: usize) -> Levels {
     };
     let byte = |at: usize| usize::from(block[at]);
     // Where seven signs are stored, the eighth makes the number of negative columns even.
-    let even = |signs: usize| signs | (signs.count_ones() as usize & 1) << 7;
+    let with_parity = |signs: usize| signs | (signs.count_ones() as usize & 1) << 7;
     let signed = |entry: [i8; 8], signs: usize| from_fn(|j| entry[j] * (1 - 2 * (signs >> j & 1) as i8));
     let pair = |entries: [[i8; 4]; 2]| from_fn(|j| entries[j / 4][j % 4]);
     // IQ1 adds a delta of +-1/8 to an entry, so its levels are in eighths.
-    let moved = |index: usize, down: usize| codebooks::IQ1[index].map(|level| 8 * level + 1 - 2 * down as i8);
+    let with_delta = |index: usize, down: usize| codebooks::IQ1[index].map(|level| 8 * level + 1 - 2 * down as i8);
     let runs: [[i8; 8]; 4] = from_fn(|r| {
         let run = 4 * g + r;
         match encoding {
-            Encoding::IQ1_S => moved(byte(2 + run) | bits(34 + 2 * g, 3 * r, 3) << 8, bits(34 + 2 * g, 15, 1)),
-            Encoding::IQ1_M => moved(byte(run) | bits(32, 4 * run, 3) << 8, bits(32, 4 * run + 3, 1)),
-            Encoding::IQ2_XXS => signed(codebooks::IQ2_XXS[byte(2 + 8 * g + r)], even(bits(6 + 8 * g, 7 * r, 7))),
-            Encoding::IQ2_XS => signed(codebooks::IQ2_XS[bits(2 + 2 * run, 0, 9)], even(bits(2 + 2 * run, 9, 7))),
+            Encoding::IQ1_S => with_delta(byte(2 + run) | bits(34 + 2 * g, 3 * r, 3) << 8, bits(34 + 2 * g, 15, 1)),
+            Encoding::IQ1_M => with_delta(byte(run) | bits(32, 4 * run, 3) << 8, bits(32, 4 * run + 3, 1)),
+            Encoding::IQ2_XXS => {
+                signed(codebooks::IQ2_XXS[byte(2 + 8 * g + r)], with_parity(bits(6 + 8 * g, 7 * r, 7)))
+            }
+            Encoding::IQ2_XS => {
+                signed(codebooks::IQ2_XS[bits(2 + 2 * run, 0, 9)], with_parity(bits(2 + 2 * run, 9, 7)))
+            }
             Encoding::IQ2_S => signed(codebooks::IQ2_S[byte(2 + run) | bits(66, 2 * run, 2) << 8], byte(34 + run)),
             Encoding::IQ3_XXS => {
                 let entries = [2 * run, 2 * run + 1].map(|i| codebooks::IQ3_XXS[byte(2 + i)]);
-                signed(pair(entries), even(bits(66 + 4 * g, 7 * r, 7)))
+                signed(pair(entries), with_parity(bits(66 + 4 * g, 7 * r, 7)))
             }
             _ => {
                 let entries = [2 * run, 2 * run + 1].map(|i| codebooks::IQ3_S[byte(2 + i) | bits(66, i, 1) << 8]);
@@ -155,11 +171,12 @@ fn look_up(encoding: Encoding, block: &[u8], g: usize) -> Levels {
         Encoding::IQ3_XXS => (0.25, [bits(66 + 4 * g, 28, 4); 2]),
         _ => (1.0, [bits(106, 4 * g, 4); 2]),
     };
-    let half = match encoding {
+    // IQ1_M spreads its f16 scale over the top nibbles of four 16-bit words.
+    let scale_bits = match encoding {
         Encoding::IQ1_M => (0..4).map(|i| bits(48 + 2 * i, 12, 4) << (4 * i)).sum(),
         _ => bits(0, 0, 16),
     };
-    let unit = f16::from_bits(half as u16).to_f32_const() * factor;
+    let unit = f16::from_bits(scale_bits as u16).to_f32_const() * factor;
     let scales = codes.map(|code| unit * f32::from(2 * code as u8 + 1));
     Levels { levels: from_fn(|j| runs[j / 8][j % 8]), scales, minimums: [0.0; 2] }
 }

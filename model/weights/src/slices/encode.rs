@@ -13,7 +13,7 @@
 //! gives `q = 0`. A weight of -0.0 counts as 0.0, so that minimum and maximum are unique. An [`EncodeError`] gives the
 //! position in the block, and the caller adds the tensor's name.
 
-use std::{ops::Range, sync::OnceLock};
+use std::sync::OnceLock;
 
 use super::{
     Precision,
@@ -159,25 +159,29 @@ pub fn slice_matrix(matrix: &Matrix, precision: Precision) -> Option<Result<Slic
     let (rows, cols) = (matrix.rows(), matrix.cols());
     let cells = cells(rows, cols)?;
     let groups = cols / GROUP;
-    let refined = precision != Precision::Q4;
+    let keeps_refine = precision != Precision::Q4;
+    let refine_block_bytes = groups * REFINE_CELL;
     let mut base = vec![0; cells * BASE_CELL];
-    let mut refine = vec![0; if refined { cells } else { groups } * REFINE_CELL];
-    let mut refined_blocks = refine.chunks_exact_mut(groups * REFINE_CELL);
-    let mut spare = refined_blocks.next();
-    for (block, base) in base.chunks_exact_mut(groups * BASE_CELL).enumerate() {
-        let first = block * BLOCK_ROWS;
-        let range: Range<usize> = first..rows.min(first + BLOCK_ROWS);
-        let into = spare.as_deref_mut().expect("one per block, or one for all");
-        let decoded = matrix.encoding().and_then(|_| matrix.row_range(range.clone())).map(|rows| rows.widened());
-        let bytes = decoded.as_ref().map_or_else(|| matrix.rows_bytes(range), Matrix::bytes);
-        if let Err(error) = Encoder::best().block(matrix.dtype(), bytes, cols, base, into) {
-            return Some(Err(EncodeError { row: first + error.row, ..error }));
-        }
-        if refined {
-            spare = refined_blocks.next();
+    // The encoder always writes refine cells. If they are not kept, every block overwrites the same scratch space.
+    let mut refine = vec![0; if keeps_refine { cells * REFINE_CELL } else { refine_block_bytes }];
+    for (block, base_block) in base.chunks_exact_mut(groups * BASE_CELL).enumerate() {
+        let refine_start = if keeps_refine { block * refine_block_bytes } else { 0 };
+        let refine_block = &mut refine[refine_start..][..refine_block_bytes];
+        let first_row = block * BLOCK_ROWS;
+        let block_rows = first_row..rows.min(first_row + BLOCK_ROWS);
+        // A matrix that is already quantized is decoded first, one block at a time.
+        let decoded;
+        let bytes = if matrix.encoding().is_some() {
+            decoded = matrix.row_range(block_rows).expect("the block is within the matrix").widened();
+            decoded.bytes()
+        } else {
+            matrix.rows_bytes(block_rows)
+        };
+        if let Err(error) = Encoder::best().block(matrix.dtype(), bytes, cols, base_block, refine_block) {
+            return Some(Err(EncodeError { row: first_row + error.row, ..error }));
         }
     }
-    let refine = refined.then(|| refine.into());
+    let refine = keeps_refine.then(|| refine.into());
     let mut sliced = Sliced::new(rows, cols, base.into(), refine).expect("sized by its shape");
     sliced.epilogue = matrix.epilogue.clone();
     Some(Ok(sliced))
@@ -189,10 +193,13 @@ pub fn first_not_finite(dtype: DType, bytes: &[u8]) -> Option<usize> {
         // Check chunks without branches, at memory speed, and search only a chunk that has a bad weight.
         const RUN: usize = 4096;
         let elements = bytes.as_chunks::<N>().0;
-        let bad = elements.chunks(RUN).position(|run| !run.iter().fold(true, |all, raw| all & finite(*raw)))?;
-        let within = elements[bad * RUN..].iter().position(|raw| !finite(*raw))?;
-        Some(bad * RUN + within)
+        let all_finite = |run: &[[u8; N]]| run.iter().fold(true, |all, raw| all & finite(*raw));
+        let bad_run = elements.chunks(RUN).position(|run| !all_finite(run))?;
+        let start = bad_run * RUN;
+        let within = elements[start..].iter().position(|raw| !finite(*raw))?;
+        Some(start + within)
     }
+    // Infinities and NaNs have all exponent bits set.
     match dtype {
         DType::BF16 => find(bytes, |raw| u16::from_le_bytes(raw) & 0x7f80 != 0x7f80),
         DType::F16 => find(bytes, |raw| u16::from_le_bytes(raw) & 0x7c00 != 0x7c00),

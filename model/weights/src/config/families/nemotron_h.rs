@@ -84,6 +84,7 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
     }
     refuse_if("mlp_hidden_act", keys.mlp_hidden_act.as_ref().filter(|name| *name != "relu2"), "it computes relu2")?;
     refuse_if("sliding_window", common.limiting(keys.sliding_window)?, "it computes full attention in this family")?;
+    // The pattern has one letter for each layer.
     let letters = keys.hybrid_override_pattern.as_deref().unwrap_or("ME*-");
     let (key, types): (_, Vec<_>) = match keys.layers_block_type.as_ref().or(keys.layer_types.as_ref()) {
         Some(types) => ("layers_block_type", types.iter().map(String::as_str).collect()),
@@ -122,8 +123,9 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
     };
     let layers = types.iter().copied().map(layer).collect::<Result<Vec<_>, _>>()?;
     let mixers = layers.iter().filter(|layer| layer.mixer != Mixer::None).count();
+    let lacks_a_kind = mixers == 0 || mixers == layers.len();
     let supported = "it needs a mamba or attention layer, and a moe or mlp layer";
-    refuse_if(key, [0, layers.len()].contains(&mixers).then(|| types.join(" ")), supported)?;
+    refuse_if(key, lacks_a_kind.then(|| types.join(" ")), supported)?;
     Ok(Description { storage, ..layers.into() })
 }
 
@@ -135,9 +137,13 @@ impl Keys {
             "it computes silu",
         )?;
         // transformers 5 writes an infinite bound as an object.
-        let limits = |limit: &&Value| limit[0].as_f64() != Some(0.0) || limit[1].as_f64().is_some_and(|max| max < 1e30);
+        let clamps = |limit: &&Value| {
+            let min = limit[0].as_f64();
+            let max = limit[1].as_f64();
+            min != Some(0.0) || max.is_some_and(|max| max < 1e30)
+        };
         let limit = self.mamba_dt_limit.as_ref().or(self.time_step_limit.as_ref());
-        refuse_if("time_step_limit", limit.filter(limits), "it does not clamp time steps")?;
+        refuse_if("time_step_limit", limit.filter(clamps), "it does not clamp time steps")?;
         let net = DeltaNet {
             key_heads: size("n_groups", self.mamba_n_groups.or(self.n_groups).unwrap_or(8))?,
             value_heads: size("mamba_num_heads", self.mamba_num_heads.unwrap_or(128))?,
@@ -151,6 +157,7 @@ impl Keys {
         if !net.value_heads.is_multiple_of(net.key_heads) {
             return Err(invalid("mamba_num_heads", net.value_heads, "it must be a multiple of n_groups"));
         }
+        // Only check that these sizes are not too large.
         product("ssm_state_size", net.key_dim, product("mamba_head_dim", net.value_dim, net.value_heads)?)?;
         product("conv_kernel", net.conv_kernel, net.conv_width())?;
         Ok(net)

@@ -24,19 +24,19 @@ pub(super) fn gemma4(source: &Source, config: &mut Config) -> Result<(), Setting
     let Source { keys, table, layers, .. } = source;
     let sliding = source.sliding(6)?;
     let kv_heads = keys.per_layer(KV_HEADS, *layers)?.unwrap_or_else(|| vec![source.heads; *layers]);
-    let [local, global] = [true, false].map(|slides| {
+    let common_kv_heads = |slides: bool| {
         let of_kind = kv_heads.iter().zip(&sliding).filter(|(_, sliding)| **sliding == slides);
         keys.common(KV_HEADS, of_kind.map(|(heads, _)| *heads))
-    });
-    let local = local?;
-    let global = global?;
+    };
+    let sliding_kv_heads = common_kv_heads(true)?;
+    let full_kv_heads = common_kv_heads(false)?;
     let has = |layer: usize, tensor: &str| table.has(&format!("blk.{layer}.{tensor}.weight"));
     let lacks_values = |layer: usize| !sliding[layer] && has(layer, "attn_k") && !has(layer, "attn_v");
     // The divisors are 1 for the rotated pairs, and huge for the rest.
     let divisors = table.rope_freqs(source.head_dim / 2)?;
     let divisors = divisors.ok_or_else(|| TensorError::Missing { name: ROPE_FREQS.to_owned() })?;
-    let turning = divisors.iter().take_while(|divisor| **divisor == 1.0).count();
-    if divisors[turning..].iter().any(|divisor| *divisor < 1e20) {
+    let rotated_pairs = divisors.iter().take_while(|divisor| **divisor == 1.0).count();
+    if divisors[rotated_pairs..].iter().any(|divisor| *divisor < 1e20) {
         return Err(SettingError::RopeNotProportional);
     }
     config.family("Gemma4ForCausalLM", "gemma4_text");
@@ -45,15 +45,15 @@ pub(super) fn gemma4(source: &Source, config: &mut Config) -> Result<(), Setting
         "attention_bias": source.has_qkv_bias(),
         "head_dim": keys.size("attention.key_length_swa")?,
         "global_head_dim": source.head_dim,
-        "num_key_value_heads": local.or(global),
-        "num_global_key_value_heads": global.or(local),
+        "num_key_value_heads": sliding_kv_heads.or(full_kv_heads),
+        "num_global_key_value_heads": full_kv_heads.or(sliding_kv_heads),
         "attention_k_eq_v": (0..*layers).any(lacks_values),
         "sliding_window": keys.size("attention.sliding_window")?,
         "layer_types": layer_types(&sliding, "sliding_attention"),
         "rope_parameters": {
             "full_attention": {
                 "rope_type": "proportional",
-                "partial_rotary_factor": rotary_factor(2 * turning, source.head_dim),
+                "partial_rotary_factor": rotary_factor(2 * rotated_pairs, source.head_dim),
                 "rope_theta": source.theta()?,
             },
             "sliding_attention": {"rope_type": "default", "rope_theta": keys.float("rope.freq_base_swa")?.unwrap_or(10_000.0)},

@@ -47,24 +47,37 @@ enum Kind {
 }
 
 impl Kind {
+    /// The values of `tokenizer.ggml.token_type`.
+    const STORED_NORMAL: i64 = 1;
+    const STORED_UNKNOWN: i64 = 2;
+    const STORED_CONTROL: i64 = 3;
+    const STORED_USER_DEFINED: i64 = 4;
+    const STORED_UNUSED: i64 = 5;
+    const STORED_BYTE: i64 = 6;
+
     fn of(stored: i64, text: &str) -> Self {
         // Converters store some control tokens as user-defined so that llama.cpp prints them. Gemma's have a bar on
         // only one side, as in `<|turn>` and `<turn|>`.
         let looks_like_control = text.starts_with('<') && text.ends_with('>') && text.contains(['|', '｜']);
         match stored {
-            2 | 3 => Self::Control,
-            4 if looks_like_control => Self::Control,
-            4 => Self::UserDefined,
-            5 => Self::Unused,
-            6 => Self::Byte,
+            Self::STORED_UNKNOWN | Self::STORED_CONTROL => Self::Control,
+            Self::STORED_USER_DEFINED if looks_like_control => Self::Control,
+            Self::STORED_USER_DEFINED => Self::UserDefined,
+            Self::STORED_UNUSED => Self::Unused,
+            Self::STORED_BYTE => Self::Byte,
             _ => Self::Normal,
         }
     }
 }
 
+struct Token<'a> {
+    text: Cow<'a, str>,
+    kind: Kind,
+}
+
 pub(super) struct Vocabulary<'a> {
     /// Indexed by id. Unused tokens at the end are dropped.
-    tokens: Vec<(Cow<'a, str>, Kind)>,
+    tokens: Vec<Token<'a>>,
     ids: HashMap<Cow<'a, str>, usize>,
     /// Tokens with this id or higher are left out of the BPE model, which could otherwise produce them from plain text.
     model_len: usize,
@@ -81,20 +94,20 @@ impl<'a> Vocabulary<'a> {
         let kinds_key = key("token_type");
         let texts = metadata.get_strings(&key("tokens"))?.filter(|texts| !texts.is_empty());
         let Some(texts) = texts else { return Err(TokenizerError::NoTokens) };
-        let kinds = metadata.get_integers(&kinds_key)?.unwrap_or_else(|| vec![1; texts.len()]);
+        let kinds = metadata.get_integers(&kinds_key)?.unwrap_or_else(|| vec![Kind::STORED_NORMAL; texts.len()]);
         if kinds.len() < texts.len() {
             return Err(TokenizerError::TooFewEntries { key: kinds_key, entries: kinds.len(), tokens: texts.len() });
         }
         let token = |(id, (text, kind)): (usize, (&'a String, i64))| match text.as_str() {
-            "" => (format!("[EMPTY_{id}]").into(), Kind::Unused),
-            text => (Cow::Borrowed(text), Kind::of(kind, text)),
+            "" => Token { text: format!("[EMPTY_{id}]").into(), kind: Kind::Unused },
+            text => Token { text: Cow::Borrowed(text), kind: Kind::of(kind, text) },
         };
         let mut tokens: Vec<_> = texts.iter().zip(kinds).enumerate().map(token).collect();
 
         // An id outside the vocabulary, such as -1, stands for none.
         let id = |name: &str, sentencepiece_default: Option<i64>| {
             let stored = metadata.get_integer(&key(&format!("{name}_token_id")))?;
-            let id = stored.or(sentencepiece_default.filter(|_| is_sentencepiece));
+            let id = if is_sentencepiece { stored.or(sentencepiece_default) } else { stored };
             Ok::<_, KeyError>(id.and_then(|id| usize::try_from(id).ok()).filter(|id| *id < texts.len()))
         };
         let bos = id("bos", Some(1))?;
@@ -103,34 +116,34 @@ impl<'a> Vocabulary<'a> {
         let padding = id("padding", None)?;
         let mut ends: BTreeSet<_> = [eos, id("eot", None)?, id("eom", None)?].into_iter().flatten().collect();
         // Require a control token, because `</s>` is an HTML tag in Qwen's and Gemma's vocabularies.
-        let is_end = |(text, kind): &(Cow<str>, Kind)| *kind == Kind::Control && END_TOKENS.contains(&text.as_ref());
+        let is_end = |token: &Token| token.kind == Kind::Control && END_TOKENS.contains(&token.text.as_ref());
         ends.extend((0..tokens.len()).filter(|id| is_end(&tokens[*id])));
         // GLM has no end-of-turn token: it ends its turn by emitting the next role's token.
-        let find = |name: &str| tokens.iter().position(|(text, kind)| *kind == Kind::Control && text == name);
+        let find = |name: &str| tokens.iter().position(|token| token.kind == Kind::Control && token.text == name);
         if let (Some(user), Some(observation), Some(_)) = (find("<|user|>"), find("<|observation|>"), find("[gMASK]")) {
             ends.extend([user, observation]);
         }
         for id in &ends {
-            tokens[*id].1 = Kind::Control;
+            tokens[*id].kind = Kind::Control;
         }
         // Mark BOS as a control token, unless it is an ordinary token. Some converters name one as the BOS of a model
         // that has none.
-        if let Some(id) = bos.filter(|id| tokens[*id].1 != Kind::Normal || tokens[*id].0.starts_with('<')) {
-            tokens[id].1 = Kind::Control;
+        if let Some(id) = bos.filter(|id| tokens[*id].kind != Kind::Normal || tokens[*id].text.starts_with('<')) {
+            tokens[id].kind = Kind::Control;
         }
-        if ends.iter().any(|id| tokens[*id].0 == "<|return|>") {
+        if ends.iter().any(|id| tokens[*id].text == "<|return|>") {
             // In Harmony, `<|end|>` ends one message and not the whole reply.
-            ends.retain(|id| tokens[*id].0 != "<|end|>");
+            ends.retain(|id| tokens[*id].text != "<|end|>");
         }
 
         let after_last = |is_counted: fn(Kind) -> bool| {
-            tokens.iter().rposition(|(_, kind)| is_counted(*kind)).map_or(0, |last| last + 1)
+            tokens.iter().rposition(|token| is_counted(token.kind)).map_or(0, |last| last + 1)
         };
         let model_len = after_last(|kind| matches!(kind, Kind::Normal | Kind::Byte));
         tokens.truncate(after_last(|kind| kind != Kind::Unused));
         let mut ids = HashMap::with_capacity(tokens.len());
-        for (id, (text, _)) in tokens.iter().enumerate() {
-            if let Some(first) = ids.insert(text.clone(), id) {
+        for (id, token) in tokens.iter().enumerate() {
+            if let Some(first) = ids.insert(token.text.clone(), id) {
                 return Err(TokenizerError::DuplicateToken { first, second: id });
             }
         }
@@ -142,11 +155,11 @@ impl<'a> Vocabulary<'a> {
     }
 
     pub fn text(&self, id: usize) -> &str {
-        &self.tokens[id].0
+        &self.tokens[id].text
     }
 
     pub fn is_control(&self, id: usize) -> bool {
-        self.tokens.get(id).is_some_and(|(_, kind)| *kind == Kind::Control)
+        self.tokens.get(id).is_some_and(|token| token.kind == Kind::Control)
     }
 
     /// Whether merges may use or produce this text. They never produce a control token.
@@ -157,14 +170,14 @@ impl<'a> Vocabulary<'a> {
     /// The `added_tokens` of `tokenizer.json`. Readers assign ids beyond the BPE model by position, so the list must
     /// have no gaps there.
     pub fn added_tokens(&self) -> Vec<Value> {
-        let added = self.tokens.iter().enumerate();
-        let added =
-            added.filter(|(id, (_, kind))| *id >= self.model_len || matches!(kind, Kind::Control | Kind::UserDefined));
-        let describe = |(id, (text, kind)): (usize, &(Cow<str>, Kind))| {
-            json!({"id": id, "content": text, "single_word": false, "lstrip": false, "rstrip": false,
-                "normalized": false, "special": *kind != Kind::UserDefined})
+        let is_added = |(id, token): &(usize, &Token)| {
+            *id >= self.model_len || matches!(token.kind, Kind::Control | Kind::UserDefined)
         };
-        added.map(describe).collect()
+        let describe = |(id, token): (usize, &Token)| {
+            json!({"id": id, "content": token.text, "single_word": false, "lstrip": false, "rstrip": false,
+                "normalized": false, "special": token.kind != Kind::UserDefined})
+        };
+        self.tokens.iter().enumerate().filter(is_added).map(describe).collect()
     }
 }
 

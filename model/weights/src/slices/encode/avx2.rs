@@ -17,8 +17,10 @@ mod search;
 
 use search::Groups;
 
-/// Vectors of a group.
+/// Vectors of eight floats in a group.
 const VECTORS: usize = GROUP / 8;
+/// A cell stores the nibbles of eight columns together: four bytes for each row.
+const STRIPE_BYTES: usize = 4 * BLOCK_ROWS;
 
 /// Encodes a block; `false` if a group cannot be quantized.
 ///
@@ -34,10 +36,10 @@ pub(super) unsafe fn encode(block: Block<'_>, base: &mut [[u8; BASE_CELL]], refi
             return false;
         };
         for row in 0..BLOCK_ROWS {
-            levels(&weights[row], scales[row], offsets[row], row, base, refine);
+            quantize_row(&weights[row], scales[row], offsets[row], row, base, refine);
         }
         if rows < BLOCK_ROWS {
-            clear(rows, base, refine);
+            clear_padding(rows, base, refine);
         }
     }
     true
@@ -85,7 +87,7 @@ fn constants(
         }
         let min = _mm256_min_ps(_mm256_min_ps(v[0], v[1]), _mm256_min_ps(v[2], v[3]));
         let max = _mm256_max_ps(_mm256_max_ps(v[0], v[1]), _mm256_max_ps(v[2], v[3]));
-        (mins[row], maxs[row]) = across(min, max);
+        (mins[row], maxs[row]) = horizontal_min_max(min, max);
     }
     let f32_max = _mm256_set1_epi32(0x7f7f_ffff);
     if _mm256_movemask_epi8(_mm256_cmpgt_epi32(largest, f32_max)) != 0 {
@@ -115,7 +117,7 @@ fn constants(
 /// The horizontal minimum of `min` and maximum of `max`.
 #[target_feature(enable = "avx2")]
 #[inline]
-fn across(min: __m256, max: __m256) -> (f32, f32) {
+fn horizontal_min_max(min: __m256, max: __m256) -> (f32, f32) {
     let min = _mm_min_ps(_mm256_castps256_ps128(min), _mm256_extractf128_ps::<1>(min));
     let max = _mm_max_ps(_mm256_castps256_ps128(max), _mm256_extractf128_ps::<1>(max));
     let min = _mm_min_ps(min, _mm_movehl_ps(min, min));
@@ -128,23 +130,23 @@ fn across(min: __m256, max: __m256) -> (f32, f32) {
 /// Writes the nibbles of one row.
 #[target_feature(enable = "avx2")]
 #[inline]
-fn levels(
+fn quantize_row(
     weights: &[f32; GROUP],
-    s: f32,
-    m: f32,
+    scale: f32,
+    offset: f32,
     row: usize,
     base: &mut [u8; BASE_CELL],
     refine: &mut [u8; REFINE_CELL],
 ) {
-    let scale = _mm256_set1_ps(s);
-    let offset = _mm256_set1_ps(m);
+    let scale = _mm256_set1_ps(scale);
+    let offset = _mm256_set1_ps(offset);
     let zero = _mm256_setzero_ps();
-    let some = _mm256_cmp_ps::<_CMP_NEQ_OQ>(scale, zero);
+    let has_scale = _mm256_cmp_ps::<_CMP_NEQ_OQ>(scale, zero);
     let level = |index: usize| {
         // SAFETY: `index` is below four, so eight floats at `8 * index` are inside the 32 of the array.
         let w = unsafe { _mm256_loadu_ps(weights.as_ptr().add(8 * index)) };
         // A zero scale divides by zero here, and the mask discards the result.
-        let q = _mm256_and_ps(_mm256_div_ps(_mm256_sub_ps(w, offset), scale), some);
+        let q = _mm256_and_ps(_mm256_div_ps(_mm256_sub_ps(w, offset), scale), has_scale);
         _mm256_cvtps_epi32(_mm256_min_ps(_mm256_max_ps(q, zero), _mm256_set1_ps(255.0)))
     };
     let q: [__m256i; VECTORS] = std::array::from_fn(level);
@@ -165,17 +167,17 @@ fn levels(
         _mm256_storeu_si256(fine_bytes.as_mut_ptr().cast(), fine);
     }
     for j in 0..VECTORS {
-        let at = 64 * j + 4 * row;
+        let at = STRIPE_BYTES * j + 4 * row;
         base[at..at + 4].copy_from_slice(&coarse_bytes[8 * j..][..4]);
         refine[at..at + 4].copy_from_slice(&fine_bytes[8 * j..][..4]);
     }
 }
 
-/// Zeroes the bytes of padding rows.
-fn clear(rows: usize, base: &mut [u8; BASE_CELL], refine: &mut [u8; REFINE_CELL]) {
+/// Zeroes the bytes of the padding rows that follow the first `rows`.
+fn clear_padding(rows: usize, base: &mut [u8; BASE_CELL], refine: &mut [u8; REFINE_CELL]) {
     for j in 0..VECTORS {
-        base[64 * j + 4 * rows..64 * (j + 1)].fill(0);
-        refine[64 * j + 4 * rows..64 * (j + 1)].fill(0);
+        base[STRIPE_BYTES * j + 4 * rows..STRIPE_BYTES * (j + 1)].fill(0);
+        refine[STRIPE_BYTES * j + 4 * rows..STRIPE_BYTES * (j + 1)].fill(0);
     }
     base[NIBBLES + size_of::<Constants>() * rows..].fill(0);
 }
