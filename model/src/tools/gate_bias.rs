@@ -8,7 +8,10 @@
 use std::{ops::Range, path::Path};
 
 use crate::{
-    nn::{batch::Want, router::GateBias},
+    nn::{
+        batch::Want,
+        router::{GateBias, Route},
+    },
     serve::engine::{Engine, EngineError, block_on},
     tools::{
         eval::{EvalError, divergence},
@@ -107,28 +110,8 @@ fn fit_on<E: From<EngineError>>(
     let layers = near.len();
     let fitted_on = &(0..count / 2);
     let checked_on = &(count / 2..count);
-    let is_mixed = |layer: &usize| near[*layer].contains(&true) && near[*layer].contains(&false);
-    let alone = |layer: usize, strength: f32| {
-        let mut strengths = vec![0.0; layers];
-        strengths[layer] = strength;
-        strengths
-    };
-    let tried: Vec<(usize, f32)> =
-        (0..layers).filter(is_mixed).flat_map(|layer| STRENGTHS.map(|strength| (layer, strength))).collect();
+    let steps = measure_steps(engine, fitted_on, &read, near)?;
     let none = vec![0.0; layers];
-    let trials: Vec<_> = [none.clone()].into_iter().chain(tried.iter().map(|&(layer, s)| alone(layer, s))).collect();
-    let effects = measure(engine, fitted_on, &read, near, &trials)?;
-    let Some((before, effects)) = effects.split_first() else { unreachable!("each trial has an effect") };
-    let steps: Vec<Step> = tried
-        .iter()
-        .zip(effects)
-        .map(|(&(layer, strength), effect)| Step {
-            layer,
-            strength,
-            saves: before.remote[layer] - effect.remote[layer],
-            costs: effect.kl_divergence.max(0.0),
-        })
-        .collect();
     let remote_rounds = measure(engine, checked_on, &read, near, std::slice::from_ref(&none))?[0].rounds();
     let mut fitted = Fitted { strengths: none, kl_divergence: 0.0, remote_rounds, remote_rounds_before: remote_rounds };
     let mut aim = kl_max;
@@ -148,6 +131,39 @@ fn fit_on<E: From<EngineError>>(
     Ok(fitted)
 }
 
+/// Measures each of [`STRENGTHS`] in one layer at a time, for the layers that have both near and remote experts.
+fn measure_steps<E: From<EngineError>>(
+    engine: &Engine,
+    tokens: &Range<usize>,
+    read: impl Fn(Range<usize>) -> Result<Vec<u32>, E>,
+    near: &[Vec<bool>],
+) -> Result<Vec<Step>, E> {
+    let layers = near.len();
+    let is_mixed = |layer: &usize| near[*layer].contains(&true) && near[*layer].contains(&false);
+    let alone = |layer: usize, strength: f32| {
+        let mut strengths = vec![0.0; layers];
+        strengths[layer] = strength;
+        strengths
+    };
+    let tried: Vec<(usize, f32)> =
+        (0..layers).filter(is_mixed).flat_map(|layer| STRENGTHS.map(|strength| (layer, strength))).collect();
+    let unbiased = vec![0.0; layers];
+    let trials: Vec<_> = [unbiased].into_iter().chain(tried.iter().map(|&(layer, s)| alone(layer, s))).collect();
+    let effects = measure(engine, tokens, read, near, &trials)?;
+    let Some((before, effects)) = effects.split_first() else { unreachable!("each trial has an effect") };
+    let steps = tried
+        .iter()
+        .zip(effects)
+        .map(|(&(layer, strength), effect)| Step {
+            layer,
+            strength,
+            saves: before.remote[layer] - effect.remote[layer],
+            costs: effect.kl_divergence.max(0.0),
+        })
+        .collect();
+    Ok(steps)
+}
+
 /// One candidate strength for one layer.
 #[derive(Clone, Copy, Debug)]
 struct Step {
@@ -159,20 +175,29 @@ struct Step {
     costs: f64,
 }
 
+/// The effect of replacing a layer's chosen step by `step`.
+struct Upgrade {
+    step: Step,
+    extra_cost: f64,
+    /// Extra saving per unit of extra cost.
+    ratio: f64,
+}
+
 /// Greedily chooses the strengths with the best ratio of saving to cost, within `kl_max`.
 fn choose(steps: &[Step], layers: usize, kl_max: f64) -> Vec<f32> {
     let mut chosen: Vec<Option<Step>> = vec![None; layers];
     let mut left = kl_max;
     loop {
-        let gains = steps.iter().filter_map(|step| {
-            let (saved, cost) = chosen[step.layer].map_or((0.0, 0.0), |now| (now.saves, now.costs));
-            let saves = step.saves - saved;
-            let costs = step.costs - cost;
-            (saves > 0.0 && costs <= left).then(|| (saves / costs.max(1e-12), costs, *step))
+        let upgrades = steps.iter().filter_map(|&step| {
+            let current = chosen[step.layer];
+            let extra_saving = step.saves - current.map_or(0.0, |current| current.saves);
+            let extra_cost = step.costs - current.map_or(0.0, |current| current.costs);
+            let is_eligible = extra_saving > 0.0 && extra_cost <= left;
+            is_eligible.then(|| Upgrade { step, extra_cost, ratio: extra_saving / extra_cost.max(1e-12) })
         });
-        let Some((_, costs, best)) = gains.max_by(|a, b| a.0.total_cmp(&b.0)) else { break };
-        left -= costs;
-        chosen[best.layer] = Some(best);
+        let Some(best) = upgrades.max_by(|a, b| a.ratio.total_cmp(&b.ratio)) else { break };
+        left -= best.extra_cost;
+        chosen[best.step.layer] = Some(best.step);
     }
     chosen.into_iter().map(|step| step.map_or(0.0, |step| step.strength)).collect()
 }
@@ -200,8 +225,7 @@ fn measure<E: From<EngineError>>(
             let rows = exact.chunks_exact(vocab).zip(advanced.logits.chunks_exact(vocab));
             effect.kl_divergence += rows.map(|(exact, row)| divergence(exact, row)).sum::<f64>() / tokens.len() as f64;
             for ((remote, near), rows) in effect.remote.iter_mut().zip(near).zip(&routes) {
-                let is_remote =
-                    |row: &&Vec<_>| row.iter().any(|route: &crate::nn::router::Route| !near[usize::from(route.expert)]);
+                let is_remote = |row: &&Vec<Route>| row.iter().any(|route| !near[usize::from(route.expert)]);
                 *remote += rows.iter().filter(is_remote).count() as f64 / tokens.len() as f64;
             }
         }

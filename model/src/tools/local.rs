@@ -214,10 +214,11 @@ impl LocalModel {
         let options = &LocalOptions { kv_tokens, trunk: held.trunk, experts: held.experts, ..options.clone() };
         folder.verify(options.trunk, options.experts)?;
         let text = TextModel::load(config, &folder.read_files()?.into_iter().collect())?;
+        let text_bytes = logit_rows.map_or(0, |rows| READING_BYTES + 4 * (rows * config.vocab_size) as u64);
         // An adapter's weights are already resident. Reserve memory for their BF16 copy, which is made on first use and
         // takes a third of `adapter.bytes()`.
-        let reserved = logit_rows.map_or(0, |rows| READING_BYTES + 4 * (rows * config.vocab_size) as u64)
-            + adapter.as_ref().map_or(0, |adapter| adapter.bytes() / 3);
+        let adapter_bytes = adapter.as_ref().map_or(0, |adapter| adapter.bytes() / 3);
+        let reserved = text_bytes + adapter_bytes;
         let process = resident_bytes() + reserved;
         if let Some(budget) = options.memory {
             check_slicing(&folder, process, options, executor, budget).map_err(LocalError::with_margin)?;
@@ -226,30 +227,7 @@ impl LocalModel {
         let device_reserved = adapter.as_ref().map_or(0, |adapter| adapter.device_bytes());
         let loader =
             Loader { folder: &folder, trunk, process, reserved, device_reserved, options, executor, loads_mtp };
-        // With --vram, the user has asked for a GPU, so it is not benchmarked against the CPU.
-        let workload = options
-            .vram
-            .is_none()
-            .then(|| device::Workload::of_folder(&folder, [options.trunk, options.experts], options.threads));
-        let mut failed = Vec::new();
-        let engine = loop {
-            let selection = device::select_except(options.device, executor, workload.as_ref(), &failed);
-            let device = selection.map_err(EngineError::from)?.device;
-            match scratch::gpu_memory(device, executor, Some(folder.spec())) {
-                None if options.vram.is_some() => return Err(LocalError::NoDevice),
-                None => {
-                    break loader
-                        .load(device, MemoryPlan::single(options, loader.context()))
-                        .map_err(LocalError::with_margin)?;
-                }
-                Some(gpu) => match loader.load_on_gpu(device, gpu) {
-                    Err(LocalError::Engine(error)) if options.device == Device::Auto && options.vram.is_none() => {
-                        failed.push((device, device::blame(error)?));
-                    }
-                    loaded => break loaded.map_err(LocalError::with_margin)?,
-                },
-            }
-        };
+        let engine = loader.select_device_and_load().map_err(LocalError::with_margin)?;
         Ok(Self { engine: engine.with_sessions(SessionOptions::default().with_adapter(adapter)), text })
     }
 
@@ -284,20 +262,46 @@ impl Loader<'_> {
         Needs { device_trunk: needs.device_trunk + self.device_reserved, ..needs }
     }
 
+    /// Loads the model on the selected device. If an automatically selected GPU fails, selects again without it.
+    fn select_device_and_load(&self) -> Result<Engine, LocalError> {
+        let options = self.options;
+        let has_vram = options.vram.is_some();
+        // With --vram, the user has asked for a GPU, so it is not benchmarked against the CPU.
+        let workload = (!has_vram)
+            .then(|| device::Workload::of_folder(self.folder, [options.trunk, options.experts], options.threads));
+        let mut failed = Vec::new();
+        loop {
+            let selection = device::select_except(options.device, self.executor, workload.as_ref(), &failed);
+            let device = selection.map_err(EngineError::from)?.device;
+            let Some(gpu) = scratch::gpu_memory(device, self.executor, Some(self.folder.spec())) else {
+                if has_vram {
+                    return Err(LocalError::NoDevice);
+                }
+                return self.load(device, MemoryPlan::single(options, self.context()));
+            };
+            match self.load_on_gpu(device, gpu) {
+                Err(LocalError::Engine(error)) if options.device == Device::Auto && !has_vram => {
+                    failed.push((device, device::blame(error)?));
+                }
+                loaded => return loaded,
+            }
+        }
+    }
+
     fn load_on_gpu(&self, device: Device, gpu: GpuMemory) -> Result<Engine, LocalError> {
         let options = self.options;
         let mib = |bytes: u64| bytes.div_ceil(1 << 20);
         if let Some(tokens) = options.kv_tokens {
             check_pool(self.folder.spec(), tokens, options.kv)?;
         }
-        let is_measured = options.vram.is_none_or(|vram| vram > gpu.free);
-        if is_measured && options.vram.is_some() {
+        let is_limited_by_free = options.vram.is_none_or(|vram| vram > gpu.free);
+        if is_limited_by_free && options.vram.is_some() {
             tracing::warn!("--vram is more than the GPU has free; using {} MiB", mib(gpu.budget(options.vram)));
         }
         let plan = match MemoryPlan::on_gpu(options, self.context(), gpu, |tokens| self.needs(tokens)) {
             Ok(plan) => plan,
             // The limit is the GPU's free memory, so replace the usual error, which suggests raising --vram.
-            Err(DeviceTooSmall { budget, least, trunk, kv, buffers }) if is_measured => {
+            Err(DeviceTooSmall { budget, least, trunk, kv, buffers }) if is_limited_by_free => {
                 let [budget, least, trunk, kv, buffers] = [budget, least, trunk, kv, buffers].map(mib);
                 let missing = format!(
                     "the model does not fit: it needs {least} MiB (trunk {trunk}, KV cache {kv}, buffers {buffers}), and \
@@ -358,7 +362,7 @@ impl Loader<'_> {
                 for id in layout::experts(self.folder.config()) {
                     block_on(engine.load_expert_tensors(id, self.folder.expert(id, self.options.experts)?))?;
                 }
-                self.load_mtp(&engine, needs.spare(budget.unwrap_or(memory_bytes() / 4 * 3)));
+                self.load_mtp(&engine, needs.spare(budget.unwrap_or(default_budget())));
             }
             Fit::DiskOffload { embedding_on_disk, .. } => {
                 load_trunk(&engine, owned(&self.trunk, embedding_on_disk)?, embedding_on_disk)?;
@@ -392,7 +396,7 @@ impl Loader<'_> {
             Some(budget) => needs.fit_host(budget, device_experts)?,
             None if is_sliced_on_load(self.folder, self.options.experts) => unbounded,
             None => needs
-                .fit_host((memory_bytes() / 4 * 3).saturating_sub(shared_bytes), device_experts)
+                .fit_host(default_budget().saturating_sub(shared_bytes), device_experts)
                 .or_else(|short| needs.fit_host(short.least, device_experts))?,
         };
         engine.predictor().set_spare_bytes(host.map_or(u64::MAX, |budget| needs.host_spare(budget, device_experts)));
@@ -408,8 +412,8 @@ impl Loader<'_> {
                         tensors.release();
                     }
                 }
-                let host = host.map_or(u64::MAX, |budget| needs.host_spare(budget, device_experts));
-                self.load_mtp(&engine, device_experts.saturating_sub(needs.experts).min(host));
+                let host_spare = host.map_or(u64::MAX, |budget| needs.host_spare(budget, device_experts));
+                self.load_mtp(&engine, device_experts.saturating_sub(needs.experts).min(host_spare));
             }
             Some(bytes) => {
                 block_on(engine.set_disk_cache_bytes(bytes))?;
@@ -421,7 +425,8 @@ impl Loader<'_> {
 
     /// Loads the checkpoint's MTP layer if it fits `spare_bytes`.
     fn load_mtp(&self, engine: &Engine, spare_bytes: u64) {
-        if let (true, ModelFolder::Checkpoint(checkpoint)) = (self.loads_mtp, self.folder)
+        if self.loads_mtp
+            && let ModelFolder::Checkpoint(checkpoint) = self.folder
             && let Some(tensors) = mtp_tensors(checkpoint)
             && engine.mtp_cache_bytes().is_some_and(|cache| tensors.data_bytes() + cache <= spare_bytes)
             && let Err(error) = block_on(engine.set_mtp(Some(tensors.clone())))
@@ -438,6 +443,11 @@ impl Loader<'_> {
         }
         Ok(())
     }
+}
+
+/// The host memory to plan with if there is no budget: three quarters of what this process may use.
+fn default_budget() -> u64 {
+    memory_bytes() / 4 * 3
 }
 
 fn load_trunk(engine: &Engine, trunk: Tensors, embedding_on_disk: bool) -> Result<(), EngineError> {
@@ -514,15 +524,15 @@ fn needs(
     let table = trunk.get(layout::EMBED);
     let tied = config.tie_word_embeddings;
     let on_disk = table.filter(|table| table.bytes.is_mapped() && !tied).map_or(0, |table| table.data_bytes());
-    let table = table.map_or(0, |table| table.data_bytes());
+    let table_bytes = table.map_or(0, |table| table.data_bytes());
     // An expert is read from up to three file ranges, and page alignment can add a page at both ends of each.
     let whole_pages = |bytes: u64| bytes + 3 * 2 * PAGE as u64;
     Needs {
         process,
         trunk: trunk.data_bytes(),
         embedding: on_disk,
-        table,
-        device_trunk: trunk.data_bytes() - if tied { 0 } else { table },
+        table: table_bytes,
+        device_trunk: trunk.data_bytes() - if tied { 0 } else { table_bytes },
         kv: Footprint::of_spec(folder.spec()).kv_bytes(kv, kv_tokens),
         buffers: inventory.buffer_bytes + scratch::executor_bytes(executor, folder.spec(), kv_tokens),
         // An unavailable precision counts as 0 bytes here, since loading rejects it later.

@@ -210,6 +210,7 @@ fn run(
     let trunk = Trunk::load_with_spec(kernels, spec, tensors)?;
     let window = WINDOW_TOKENS.min(CHUNK_ROWS).min(config.max_position_embeddings);
     let mut batches = Vec::new();
+    // The first window is repeated once for each trial.
     let repeated = tokens.chunks(window).take(1).cycle().take(wires.len());
     for tokens in tokens.chunks(window).chain(repeated) {
         source.pause();
@@ -221,9 +222,10 @@ fn run(
             batches.push(batch);
         }
     }
-    let Some(surveyed) = batches.len().checked_sub(wires.len()).filter(|count| *count > 0) else {
+    let surveyed = batches.len().saturating_sub(wires.len());
+    if surveyed == 0 {
         return Ok(found);
-    };
+    }
     for layer in config.sparse_layers().map(|layer| layer as u16) {
         let cache = &mut KvCache::for_one_chunk(kernels, spec, window);
         let context = &mut ForwardContext { kernels, trunk: &trunk, cache, gate_bias: None };
@@ -240,6 +242,7 @@ fn run(
         }
     }
     if !wires.is_empty() {
+        // Keep the first window, as the baseline, and the trials that repeat it.
         batches.drain(1..surveyed);
         (found.wire, found.lossy) =
             wire::costs(kernels, &trunk, &batches[0], wires, &batches[1..], &mut || source.pause());
@@ -284,6 +287,7 @@ fn measure(
         give_way(threads, || yields);
         let id = ExpertId { layer, index };
         let rows: Vec<f32> = places.iter().flat_map(|(batch, pair)| calls[*batch].row(pair.row)).copied().collect();
+        // Rows of the text come before those of the trials, and only they are counted.
         let counted = places.partition_point(|(batch, _)| *batch < surveyed);
         let missing = || LoadError::Missing { file: id.to_string(), tensor: "exact weights".into() };
         let tensors = source.expert(id, Precision::Exact)?.ok_or_else(missing)?;
@@ -319,8 +323,9 @@ fn measure(
             survey.losses[usize::from(layer)][usize::from(index)] = is_measured.then_some(loss);
         }
     }
-    for (((sums, call), batch), wire) in sums.iter_mut().zip(&calls).zip(batches).skip(surveyed).zip(wires) {
-        *sums = wire.receive(call, sums, batch);
+    for (batch, wire) in (surveyed..).zip(wires) {
+        let sums = &mut sums[batch];
+        *sums = wire.receive(&calls[batch], sums, &batches[batch]);
     }
     Ok(sums.into_iter().map(LayerOutputs::from).collect())
 }

@@ -36,6 +36,8 @@ pub const NAMES: [&str; 1] = ["qwen1.5-moe-a2.7b"];
 const SHARD_BYTES_MAX: u64 = 4_000_000_000;
 /// Weight bytes generated at a time.
 const PIECE_BYTES: usize = 1 << 18;
+/// The index of a sharded checkpoint.
+const INDEX_FILE: &str = "model.safetensors.index.json";
 /// The default of `initializer_range`.
 const DEVIATION: f64 = 0.02;
 
@@ -83,7 +85,8 @@ impl SynthSpec {
             }
         }
         if let Some(layers) = layers {
-            set_layers(if json["text_config"].is_object() { &mut json["text_config"] } else { &mut json }, layers);
+            let text_config = if json["text_config"].is_object() { &mut json["text_config"] } else { &mut json };
+            set_layers(text_config, layers);
         }
         let parsed = ModelSpec::parse(&json.to_string());
         let model = parsed.map_err(|source| SynthError::Config { file: format!("{like}/config.json"), source })?;
@@ -96,7 +99,8 @@ impl SynthSpec {
 
     /// Bytes of all weights.
     pub fn weight_bytes(&self) -> u64 {
-        self.plan().0.iter().map(Part::data_bytes).sum()
+        let (parts, _) = self.plan();
+        parts.iter().map(Part::data_bytes).sum()
     }
 
     /// Writes a checkpoint folder. `progress` gets the weight bytes done and their total.
@@ -110,7 +114,7 @@ impl SynthSpec {
         let mut done = 0;
         let total = parts.iter().map(Part::data_bytes).sum();
         let shards = shards(parts);
-        let name = |index: usize| match shards.len() {
+        let shard_name = |index: usize| match shards.len() {
             1 => "model.safetensors".to_owned(),
             count => format!("model-{:05}-of-{count:05}.safetensors", index + 1),
         };
@@ -118,18 +122,18 @@ impl SynthSpec {
         // rename to `config.json` removes the marker.
         let marker = out.join("config.json.partial");
         if !marker.exists() {
-            let index = (shards.len() > 1).then(|| "model.safetensors.index.json".to_owned());
-            let weights = (0..shards.len()).map(name).chain(index).map(|name| (name, Vec::new()));
+            let index = (shards.len() > 1).then(|| INDEX_FILE.to_owned());
+            let weights = (0..shards.len()).map(shard_name).chain(index).map(|name| (name, Vec::new()));
             for (name, contents) in weights.chain(self.text_files()) {
                 let path = out.join(name);
                 target::check_replaceable(&path, &contents).map_err(|source| named(&path, source))?;
             }
             fs::write(&marker, "").map_err(|source| named(&marker, source))?;
         }
-        let mut map = Map::new();
+        let mut weight_map = Map::new();
         for (index, shard) in shards.iter().enumerate() {
-            let name = name(index);
-            map.extend(shard.iter().map(|tensor| (tensor.name.clone(), json!(name))));
+            let name = shard_name(index);
+            weight_map.extend(shard.iter().map(|tensor| (tensor.name.clone(), json!(name))));
             let written = write_file(out, &name, |file| {
                 let entries: Vec<_> = shard.iter().map(Entry::of).collect();
                 file.write_all(&frame(Some(r#"{"format":"pt"}"#), &entries))?;
@@ -149,8 +153,8 @@ impl SynthSpec {
         }
         let mut files = self.text_files();
         if shards.len() > 1 {
-            let index = json!({"metadata": {"total_size": total}, "weight_map": map});
-            files.insert(0, ("model.safetensors.index.json".to_owned(), pretty(&index)));
+            let index = json!({"metadata": {"total_size": total}, "weight_map": weight_map});
+            files.insert(0, (INDEX_FILE.to_owned(), pretty(&index)));
         }
         // config.json comes last, so that an incomplete folder is not taken for a checkpoint.
         for (name, contents) in files {
@@ -211,7 +215,8 @@ fn special_fills(model: &ModelSpec, seed: u64) -> BTreeMap<String, Fill> {
         let fill = match role {
             Role::TokenExperts => Fill::Experts { key: gauss::key(seed, &name), count, top_k },
             Role::RouterNorm | Role::ExpertScales | Role::LayerScale => Fill::Ones,
-            _ => name.contains("norm").then_some(Fill::Ones)?,
+            _ if name.contains("norm") => Fill::Ones,
+            _ => return None,
         };
         Some((name, fill))
     };
@@ -330,6 +335,7 @@ fn set_layers(json: &mut Value, layers: usize) {
     if let Some(Value::Object(sizes)) = json.get_mut("per_layer_config") {
         sizes.retain(|layer, _| layer.parse().is_ok_and(|layer: usize| layer < layers));
     }
+    // `first` is the number that each list gives to the first layer.
     for (key, first) in [("mlp_only_layers", 0), ("ple_layer_ids", 1)] {
         if let Some(Value::Array(listed)) = json.get_mut(key) {
             listed.retain(|layer| layer.as_u64().is_some_and(|layer| layer < first + layers as u64));

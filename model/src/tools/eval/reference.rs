@@ -43,14 +43,14 @@ pub struct ReferenceReport {
 struct Reference {
     rows: usize,
     /// Input tokens per row.
-    input: usize,
+    input_len: usize,
     /// Generated tokens per row.
-    follow: usize,
+    generated_len: usize,
     input_ids: Vec<u32>,
     /// `[rows, input, vocab]`, left in the file.
     logits: WeightBytes,
     dtype: DType,
-    /// `[rows, input + follow]`
+    /// `[rows, input + generated]`
     greedy: Vec<u32>,
     /// `[rows, layers with experts, input, k]`
     routes: Option<Vec<i64>>,
@@ -66,27 +66,26 @@ pub fn eval_reference(model: &LocalModel, file: &Path) -> Result<ReferenceReport
     let mut greedy_equal = 0;
     let mut routes_equal = 0;
     let sparse: Vec<usize> = config.sparse_layers().collect();
-    let mut session = model.engine.open_session(reference.input + reference.follow)?;
+    let mut session = model.engine.open_session(reference.input_len + reference.generated_len)?;
     for row in 0..reference.rows {
         session.truncate(0)?;
-        let tokens = &reference.input_ids[row * reference.input..][..reference.input];
-        let mut last = Vec::new();
+        let tokens = &reference.input_ids[row * reference.input_len..][..reference.input_len];
+        let mut last_logits = Vec::new();
         for (index, chunk) in tokens.chunks(ROWS_AT_ONCE).enumerate() {
             let first = index * ROWS_AT_ONCE;
             let logits = watch(&mut session, chunk, |layer, position, experts| {
-                let layer = sparse.partition_point(|sparse| *sparse < layer);
-                routes_equal += usize::from(reference.same_route(row, layer, first + position, experts));
+                let sparse_index = sparse.partition_point(|sparse| *sparse < layer);
+                routes_equal += usize::from(reference.same_route(row, sparse_index, first + position, experts));
             })?;
-            for (position, found) in (row * reference.input + first..).zip(logits.chunks_exact(vocab)) {
+            for (position, found) in (row * reference.input_len + first..).zip(logits.chunks_exact(vocab)) {
                 errors.add(found, &reference.logits_at(position, vocab));
             }
-            last = logits[logits.len() - vocab..].to_vec();
+            last_logits = logits[logits.len() - vocab..].to_vec();
         }
-        let expected = &reference.greedy[row * (reference.input + reference.follow)..][reference.input..];
-        greedy_equal += continue_greedily(model, &mut session, tokens, last, &expected[..reference.follow])?;
+        greedy_equal += continue_greedily(model, &mut session, tokens, last_logits, reference.generated(row))?;
     }
-    let greedy_total = reference.rows * reference.follow;
-    let routes_total = reference.routes.as_ref().map_or(0, |_| reference.rows * sparse.len() * reference.input);
+    let greedy_total = reference.rows * reference.generated_len;
+    let routes_total = if reference.routes.is_some() { reference.rows * sparse.len() * reference.input_len } else { 0 };
     let max_rel_logit_error = errors.relative();
     let close = max_rel_logit_error <= LOGIT_ERROR_MAX;
     Ok(ReferenceReport {
@@ -130,8 +129,8 @@ fn continue_greedily(
     }
     let params = GenerateParams { sampling: SamplingParams::greedy(), ignore_eos: true, ..GenerateParams::default() };
     let sequence = Sequence::new(prompt.to_vec(), params, prompt.len() + expected.len(), model.text.tokenizer.clone())?;
-    let chosen = model.complete(session, sequence, Some(logits), Speculation::off(), |_| {})?.0.tokens;
-    Ok(chosen.iter().zip(expected).filter(|(chosen, expected)| chosen == expected).count())
+    let (completed, ..) = model.complete(session, sequence, Some(logits), Speculation::off(), |_| {})?;
+    Ok(completed.tokens.iter().zip(expected).filter(|(chosen, expected)| chosen == expected).count())
 }
 
 #[derive(Default)]
@@ -184,7 +183,7 @@ impl Reference {
             return Err(wrong("logits", &logits_shape, format!("[{rows}, {input}, {}]", config.vocab_size)));
         }
         let (greedy_shape, greedy) = tensors.integers("greedy")?;
-        let follow = match greedy_shape[..] {
+        let generated_len = match greedy_shape[..] {
             [greedy_rows, length] if greedy_rows == rows && length >= input => length - input,
             _ => return Err(wrong("greedy", &greedy_shape, format!("[{rows}, {input} + g]"))),
         };
@@ -212,7 +211,13 @@ impl Reference {
         let input_ids = ids.iter().map(token).collect::<Result<_, _>>()?;
         let greedy = greedy.iter().map(token).collect::<Result<_, _>>()?;
         tensors.release();
-        Ok(Self { rows, input, follow, input_ids, logits, dtype, greedy, routes })
+        Ok(Self { rows, input_len: input, generated_len, input_ids, logits, dtype, greedy, routes })
+    }
+
+    /// The tokens that the reference generated after the input of `row`.
+    fn generated(&self, row: usize) -> &[u32] {
+        let start = row * (self.input_len + self.generated_len) + self.input_len;
+        &self.greedy[start..][..self.generated_len]
     }
 
     /// The logits at a position, counted over all rows.
@@ -230,8 +235,8 @@ impl Reference {
     fn same_route(&self, row: usize, layer: usize, position: usize, experts: &[u16]) -> bool {
         let Some(routes) = &self.routes else { return false };
         let k = experts.len();
-        let layers = routes.len() / (self.rows * self.input * k);
-        let start = ((row * layers + layer) * self.input + position) * k;
+        let layers = routes.len() / (self.rows * self.input_len * k);
+        let start = ((row * layers + layer) * self.input_len + position) * k;
         let mut expected = routes[start..start + k].to_vec();
         expected.sort_unstable();
         expected.iter().zip(experts).all(|(expected, found)| *expected == i64::from(*found))

@@ -28,8 +28,19 @@ const REASONING: [&str; 3] = ["reasoning_content", "reasoning", "thinking"];
 /// Keys of context that accompanies a pair's prompt: text to append, or earlier messages.
 const CONTEXT: [&str; 3] = ["input", "context", "contexts"];
 
-/// Messages, each with whether to train on it.
-type Turns = Vec<(Message, bool)>;
+/// A message, and whether to train on it.
+struct Turn {
+    message: Message,
+    is_trained: bool,
+}
+
+impl Turn {
+    fn untrained(message: Message) -> Self {
+        Self { message, is_trained: false }
+    }
+}
+
+type Turns = Vec<Turn>;
 
 /// A parsed record.
 pub(super) enum Content {
@@ -65,9 +76,10 @@ pub(super) fn parse(value: &Value, reading: Reading, left_out: &LeftOut) -> Resu
         let turns = chat.messages(list, key)?;
         return chat.finish(turns);
     }
-    let further = PAIRS_WITHOUT_TEXT.into_iter().filter(|_| record.peek("text").is_none());
-    if let Some((prompt_key, answer_key)) =
-        PAIRS.into_iter().chain(further).find(|(one, other)| record.peek(one).and(record.peek(other)).is_some())
+    let further_pairs: &[_] = if record.peek("text").is_none() { &PAIRS_WITHOUT_TEXT } else { &[] };
+    let mut pairs = PAIRS.iter().chain(further_pairs);
+    if let Some(&(prompt_key, answer_key)) =
+        pairs.find(|(prompt, answer)| record.peek(prompt).and(record.peek(answer)).is_some())
     {
         return pair(&record, prompt_key, answer_key, reading);
     }
@@ -122,7 +134,8 @@ fn pair(
                 continue;
             };
             // A `prompt` column often includes the context already.
-            if !(context.is_empty() || prompt_key == "prompt" && prompt.contains(&context)) {
+            let is_included = prompt_key == "prompt" && prompt.contains(&context);
+            if !context.is_empty() && !is_included {
                 prompt.extend(["\n\n", &context]);
             }
         }
@@ -140,12 +153,12 @@ fn pair(
     };
     match is_messages(asked) {
         true => turns.extend(chat.messages(asked, prompt_key)?),
-        false => turns.push((Message::user(filled(prompt()?, prompt_key)?), false)),
+        false => turns.push(Turn::untrained(Message::user(filled(prompt()?, prompt_key)?))),
     }
-    turns.iter_mut().for_each(|(_, is_trained)| *is_trained = false);
+    turns.iter_mut().for_each(|turn| turn.is_trained = false);
     match is_messages(answered) {
         true => turns.extend(chat.messages(answered, answer_key)?),
-        false => turns.push((Message::new("assistant", answer()?), true)),
+        false => turns.push(Turn { message: Message::new("assistant", answer()?), is_trained: true }),
     }
     chat.finish(turns)
 }
@@ -170,7 +183,8 @@ fn exchanges(list: &Value) -> Option<Turns> {
         let prompt = text(prompt, "prompt").ok()?;
         let reply = text(reply, "reply").ok()?;
         let is_trained = !reply.trim().is_empty();
-        turns.extend([(Message::user(prompt), false), (Message::new("assistant", reply), is_trained)]);
+        turns.push(Turn::untrained(Message::user(prompt)));
+        turns.push(Turn { message: Message::new("assistant", reply), is_trained });
     }
     Some(turns)
 }
@@ -198,7 +212,7 @@ impl<'a> Chat<'a> {
     /// Builds the conversation from `turns` and the record's history, system prompt, reasoning and template variables.
     fn finish(self, mut turns: Turns) -> Result<Content, RecordError> {
         let record = self.record;
-        let has_system = |turns: &Turns| turns.first().is_some_and(|(first, _)| first.role == "system");
+        let has_system = |turns: &Turns| turns.first().is_some_and(|first| first.message.role == "system");
         let start = usize::from(has_system(&turns));
         let list = |value| Some(unquoted(value)).filter(Value::is_array);
         if let Some((key, history)) = record.first(&["history", "chat_history"], list) {
@@ -208,16 +222,16 @@ impl<'a> Chat<'a> {
         if !has_system(&turns)
             && let Some((_, system)) = record.first(&["system", "system_prompt"], prompt)
         {
-            turns.insert(0, (Message::new("system", system), false));
+            turns.insert(0, Turn::untrained(Message::new("system", system)));
         }
         // An opening assistant message has no prompt, so it is not trained.
-        let trained: Vec<_> = (1..turns.len()).filter(|index| turns[*index].1).collect();
+        let trained: Vec<_> = (1..turns.len()).filter(|index| turns[*index].is_trained).collect();
         let &last = trained.last().ok_or(RecordError::NoReply)?;
         if turns.len() > last + 1 {
             record.leave_out("messages after the last trained reply");
             turns.truncate(last + 1);
         }
-        let reply = &mut turns[last].0;
+        let reply = &mut turns[last].message;
         if reply.reasoning.is_none() && !reply.content.contains("</think>") {
             reply.reasoning = record.string(&REASONING);
         }
@@ -231,7 +245,7 @@ impl<'a> Chat<'a> {
             }
         };
         variables.extend(field("documents").map(|documents| ("documents".to_owned(), documents)));
-        let messages = turns.into_iter().map(|(message, _)| message).collect();
+        let messages = turns.into_iter().map(|turn| turn.message).collect();
         Ok(Content::Chat(Conversation { messages, tools: self.tools, variables }, trained))
     }
 
@@ -253,7 +267,7 @@ impl<'a> Chat<'a> {
         items.iter().enumerate().map(read).collect()
     }
 
-    fn message(&self, item: &Fields, path: &str) -> Result<(Message, bool), RecordError> {
+    fn message(&self, item: &Fields, path: &str) -> Result<Turn, RecordError> {
         let Some(name) = item.string(&["role", "from"]) else {
             return Err(RecordError::NoRole { path: path.into() });
         };
@@ -297,12 +311,12 @@ impl<'a> Chat<'a> {
         let flag = |value: &Value| {
             value.as_bool().or(value.as_f64().filter(|weight| [0.0, 1.0].contains(weight)).map(|weight| weight > 0.0))
         };
-        let is_trained = item.first(&["weight", "train", "training", "loss"], flag).is_none_or(|(_, flag)| flag)
-            && role == "assistant";
+        let is_enabled = item.first(&["weight", "train", "training", "loss"], flag).is_none_or(|(_, flag)| flag);
+        let is_trained = is_enabled && role == "assistant";
         if is_trained && message.content.trim().is_empty() && message.calls.is_empty() {
             return Err(RecordError::EmptyReply { path: path.into() });
         }
-        Ok((message, is_trained))
+        Ok(Turn { message, is_trained })
     }
 
     /// Parses a tool call. If it `was_quoted` as a JSON string, its nulls are intentional and are kept.

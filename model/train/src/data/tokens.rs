@@ -28,7 +28,8 @@ const WINDOW_TOKENS_MAX: usize = 512;
 /// A few short texts are split into about this many windows, so that one can be held out.
 const WINDOWS_MIN: usize = 10;
 const WINDOW_TOKENS_MIN: usize = 32;
-const THINK: [&str; 2] = ["<think>", "</think>"];
+const THINK_OPEN: &str = "<think>";
+const THINK_CLOSE: &str = "</think>";
 
 /// Turns records into examples, and collects errors and warnings about them.
 pub(crate) struct Encoder<'a> {
@@ -59,10 +60,10 @@ impl<'a> Encoder<'a> {
     pub fn encode(&mut self, dataset: &Dataset, what: &str) -> Vec<Vec<Example>> {
         let mut groups = Vec::new();
         let mut overlong = 0;
-        let mut spelled = 0;
+        let mut with_control_names = 0;
         self.problems.extend_from_slice(&dataset.problems);
         for record in &dataset.records {
-            spelled += usize::from(self.text.tokenizer.plain(&record.json) != record.json);
+            with_control_names += usize::from(self.text.tokenizer.plain(&record.json) != record.json);
             let value: Value = serde_json::from_str(&record.json).unwrap_or_default();
             let left_out = LeftOut::default();
             let parsed = record::parse(&value, self.reading, &left_out).map_err(EncodeError::Record);
@@ -93,10 +94,10 @@ impl<'a> Encoder<'a> {
             self.notes
                 .push(format!("{verb} {overlong} of the {what} records, which have over {} tokens.", self.length_max));
         }
-        if spelled > 0 {
+        if with_control_names > 0 {
             self.notes.push(format!(
-                "The names of control tokens appear in {spelled} of the {what} records. They are trained as plain text; give \
-                 chats as `messages`, not with a template applied."
+                "The names of control tokens appear in {with_control_names} of the {what} records. They are \
+                 trained as plain text; give chats as `messages`, not with a template applied."
             ));
         }
         for file in &dataset.named_splits {
@@ -108,7 +109,8 @@ impl<'a> Encoder<'a> {
     /// The examples of an earlier run, whose `--chat` setting was `chat`. Call it last, since it changes the encoder's
     /// settings.
     pub fn encode_earlier(&mut self, dataset: &Dataset, chat: bool) -> Vec<Example> {
-        (self.overlong, self.reading.chat) = (Overlong::Skip, chat);
+        self.overlong = Overlong::Skip;
+        self.reading.chat = chat;
         self.encode(dataset, "earlier").concat()
     }
 
@@ -153,8 +155,11 @@ impl<'a> Encoder<'a> {
     fn document(&self, text: &str, records: usize) -> Result<Vec<Vec<Example>>, EncodeError> {
         let mut tokens = self.plain(text)?;
         tokens.extend(self.end().filter(|end| tokens.last() != Some(end)));
-        let window = (tokens.len() * records / WINDOWS_MIN).clamp(WINDOW_TOKENS_MIN, WINDOW_TOKENS_MAX);
-        let window = if records < WINDOWS_MIN { window } else { WINDOW_TOKENS_MAX };
+        let window = if records < WINDOWS_MIN {
+            (tokens.len() * records / WINDOWS_MIN).clamp(WINDOW_TOKENS_MIN, WINDOW_TOKENS_MAX)
+        } else {
+            WINDOW_TOKENS_MAX
+        };
         Ok(windows(&tokens, window.min(self.length_max)).map(|example| vec![example]).collect())
     }
 
@@ -177,6 +182,7 @@ impl<'a> Encoder<'a> {
         for &index in trained {
             let (mut tokens, reply) = self.turn(conversation, index)?;
             let targets = tokens.len().max(1)..tokens.len() + reply.len();
+            // A turn that continues the previous example replaces it, and takes over its targets.
             let earlier = examples.pop_if(|last| tokens.starts_with(&last.tokens));
             let trained = earlier.into_iter().flat_map(|earlier| earlier.trained).chain([targets]).collect();
             tokens.extend(reply);
@@ -227,21 +233,22 @@ impl<'a> Encoder<'a> {
     /// goes between the tags that serving parses for every model. Nothing is inserted if `prompt` has turned thinking
     /// off.
     fn with_reasoning(&self, prompt: &str, reply: String, message: &Message) -> String {
-        let [open, close] = THINK;
         let [opening, closing] = self.text.think_tags();
-        let (inline, answer) = message.content.split_once(close).unwrap_or(("", &message.content));
-        let reasoning = message.reasoning.as_deref().unwrap_or(inline.trim_start().trim_start_matches(open)).trim();
+        let (inline, answer) = message.content.split_once(THINK_CLOSE).unwrap_or(("", &message.content));
+        let reasoning =
+            message.reasoning.as_deref().unwrap_or(inline.trim_start().trim_start_matches(THINK_OPEN)).trim();
         let shown = without_breaks(&reply);
         // Search only before the answer, since the answer or the template's closing text may contain a short reasoning
         // by chance.
         let before_answer = &shown[..shown.rfind(answer.trim()).unwrap_or(shown.len())];
-        if before_answer.contains(reasoning) || prompt.trim_end().ends_with(close) {
+        if before_answer.contains(reasoning) || prompt.trim_end().ends_with(THINK_CLOSE) {
             return reply;
         }
-        let opening = if prompt.trim_end().ends_with(open) { "" } else { &opening };
-        let rest = [open, close]
-            .iter()
-            .fold(reply.trim_start(), |rest, tag| rest.strip_prefix(tag).unwrap_or(rest).trim_start());
+        let opening = if prompt.trim_end().ends_with(THINK_OPEN) { "" } else { &opening };
+        let mut rest = reply.trim_start();
+        for tag in [THINK_OPEN, THINK_CLOSE] {
+            rest = rest.strip_prefix(tag).unwrap_or(rest).trim_start();
+        }
         [opening, &self.text.tokenizer.plain(reasoning), &closing, rest].concat()
     }
 
@@ -263,9 +270,10 @@ impl<'a> Encoder<'a> {
         let message = &conversation.messages[index];
         let reasoning = tokenizer.plain(message.reasoning.as_deref().unwrap_or_default());
         // Some templates open the reasoning in the prompt, and leave it out of the history.
-        let (before, thought) = match prompt.trim_end().strip_suffix(THINK[0]) {
-            Some(before) if !whole.starts_with(&prompt) && !message.content.contains(THINK[1]) => {
-                (before, reasoning + self.text.think_tags()[1].as_str())
+        let (before, thought) = match prompt.trim_end().strip_suffix(THINK_OPEN) {
+            Some(before) if !whole.starts_with(&prompt) && !message.content.contains(THINK_CLOSE) => {
+                let [_, closing] = self.text.think_tags();
+                (before, reasoning + closing.as_str())
             }
             _ => (prompt.as_str(), String::new()),
         };
@@ -281,10 +289,15 @@ impl<'a> Encoder<'a> {
         if !message.calls.is_empty() {
             return Err(EncodeError::UnknownGeneration { index });
         }
-        let content = message.content.strip_prefix(THINK[0]).filter(|_| prompt.trim_end().ends_with(THINK[0]));
-        let content = tokenizer.plain(content.map_or(message.content.as_str(), str::trim_start));
+        let content = match message.content.strip_prefix(THINK_OPEN) {
+            // The prompt has already opened the reasoning.
+            Some(rest) if prompt.trim_end().ends_with(THINK_OPEN) => rest.trim_start(),
+            _ => message.content.as_str(),
+        };
+        let content = tokenizer.plain(content);
         let mut reply = self.continuation(&prompt, &self.with_reasoning(&prompt, thought + &content, message))?;
-        reply.extend(self.tokens(&whole, false)?.into_iter().rfind(|token| tokenizer.is_eos(*token)).or(self.end()));
+        let template_end = self.tokens(&whole, false)?.into_iter().rfind(|token| tokenizer.is_eos(*token));
+        reply.extend(template_end.or(self.end()));
         Ok((self.tokens(&prompt, false)?, reply))
     }
 }

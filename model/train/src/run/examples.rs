@@ -46,9 +46,12 @@ impl Examples {
         let training = encoder.encode(&job.data, "training");
         let validation = job.validation.as_ref().map(|dataset| encoder.encode(dataset, "validation"));
         let left_out = overview::fields(&encoder.left_out);
-        let earlier = history.found.iter().filter(|_| settings.replay > 0);
-        let earlier = earlier.flat_map(|(name, dataset)| encoder.encode_earlier(dataset, name.ends_with(CHAT)));
-        let earlier: Vec<_> = earlier.collect();
+        let mut earlier = Vec::new();
+        if settings.replay > 0 {
+            for (name, dataset) in &history.found {
+                earlier.extend(encoder.encode_earlier(dataset, name.ends_with(CHAT)));
+            }
+        }
         if !encoder.problems.is_empty() {
             encoder.problems.sort();
             encoder.problems.dedup();
@@ -81,8 +84,8 @@ impl Examples {
 
         let length_max = settings.max_length.min(context);
         let targets = training.iter().map(Example::target_count).sum::<usize>();
-        let anchors_per_step =
-            general::anchors_per_step(targets * settings.batch_size.min(training.len()) / training.len());
+        let targets_per_step = targets * settings.batch_size.min(training.len()) / training.len();
+        let anchors_per_step = general::anchors_per_step(targets_per_step);
         let count = anchors_per_step * plan::steps(settings, training.len());
         let anchors = match settings.kl_weight > 0.0 {
             true => general::anchors(&encoder, job.kl_text.as_deref(), count, length_max, settings.seed)?,

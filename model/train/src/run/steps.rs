@@ -35,7 +35,9 @@ impl Run {
         if self.is_saved {
             let mut reader = Reader::open(self.dir.join(CHECKPOINT))?;
             self.progress = reader.read()?;
-            (0..self.spec.layers().len()).try_for_each(|layer| pipeline.load(layer, reader.read()?))?;
+            for layer in 0..self.spec.layers().len() {
+                pipeline.load(layer, reader.read()?)?;
+            }
             pipeline.fit(self.examples.longest())?;
         } else {
             self.prepare(pipeline, tell)?;
@@ -123,7 +125,10 @@ impl Run {
 
         // An earlier run's checkpoint must never be paired with these examples.
         checkpoint::remove(&self.dir.join(CHECKPOINT))?;
-        checkpoint::write(&self.dir, PREPARED, |file| file.push(examples).and_then(|()| file.push(&self.references)))?;
+        checkpoint::write(&self.dir, PREPARED, |file| {
+            file.push(examples)?;
+            file.push(&self.references)
+        })?;
         let progress = Progress { report, routing: pipeline.no_routing(), ..self.progress.clone() };
         self.save(&progress, pipeline)
     }
@@ -152,11 +157,11 @@ impl Run {
             }
             let loss = self.step(progress, pipeline)?;
             let done = step + 1;
-            if self
-                .job
-                .checkpoint_every
-                .map_or(saved.elapsed() >= CHECKPOINT_PERIOD, |period| done % period.max(1) == 0)
-            {
+            let is_checkpoint_due = match self.job.checkpoint_every {
+                Some(period) => done.is_multiple_of(period.max(1)),
+                None => saved.elapsed() >= CHECKPOINT_PERIOD,
+            };
+            if is_checkpoint_due {
                 self.save(progress, pipeline)?;
                 saved = Instant::now();
             }
@@ -184,8 +189,9 @@ impl Run {
         let started = Instant::now();
         let new =
             plan::batch(settings, examples.training.len(), step).into_iter().map(|index| &examples.training[index]);
-        let replayed = (settings.batch_size.min(examples.training.len()) * usize::from(settings.replay)).div_ceil(100);
-        let replayed = plan::cycle(examples.replay.len(), replayed, step).map(|index| &examples.replay[index]);
+        let replay_count =
+            (settings.batch_size.min(examples.training.len()) * usize::from(settings.replay)).div_ceil(100);
+        let replayed = plan::cycle(examples.replay.len(), replay_count, step).map(|index| &examples.replay[index]);
         let batch: Vec<&Example> = new.chain(replayed).collect();
         let targets: usize = batch.iter().map(|example| example.target_count()).sum();
 
@@ -225,7 +231,9 @@ impl Run {
                 reference,
             };
             items.push(item(settings.kl_weight, Some(&self.references[index].0[..])));
-            items.extend((is_first_use && settings.lm_weight > 0.0).then(|| item(settings.lm_weight, None)));
+            if is_first_use && settings.lm_weight > 0.0 {
+                items.push(item(settings.lm_weight, None));
+            }
         }
         items
     }
@@ -235,7 +243,8 @@ impl Run {
             file.push(progress)?;
             (0..self.spec.layers().len()).try_for_each(|layer| file.push(&pipeline.save(layer)?))
         })?;
-        (self.progress, self.is_saved) = (progress.clone(), true);
+        self.progress = progress.clone();
+        self.is_saved = true;
         let svg = plot::svg(&progress.report);
         Ok(atomic_file::write_file(&self.dir, PLOT, |file| file.write_all(svg.as_bytes()))
             .map_err(fault::at(&self.dir))?)
