@@ -26,13 +26,13 @@ use prompts::PromptMetrics;
 
 /// Precision as a label.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct At {
+struct ByPrecision {
     precision: &'static str,
 }
 
 /// A source of weights as a label.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct From {
+struct BySource {
     source: String,
 }
 
@@ -99,7 +99,7 @@ pub struct Metrics {
     /// Bytes of duplicate or corrupt weights received.
     pub bytes_wasted: Counter,
     /// Chunks that did not match the manifest, by source.
-    wrong_chunks: Family<From, Counter>,
+    wrong_chunks: Family<BySource, Counter>,
     /// Bytes received from the Hub, buckets and web servers.
     cloud_bytes: Counter,
     cloud_probe: OnceLock<Probe>,
@@ -128,9 +128,9 @@ pub struct Metrics {
     /// Statistics on expert offload.
     offload: OffloadMetrics,
     /// Experts loaded, by precision.
-    experts: Family<At, Gauge>,
+    experts: Family<ByPrecision, Gauge>,
     /// Their weights in bytes, by precision.
-    expert_bytes: Family<At, Gauge>,
+    expert_bytes: Family<ByPrecision, Gauge>,
     /// The total of the memory ledger, in bytes.
     pub memory_bytes: Gauge,
     /// The limit on that total, in bytes.
@@ -309,7 +309,7 @@ impl Default for Metrics {
 impl Metrics {
     /// Counts a chunk of weights that did not match the manifest.
     pub fn note_wrong_chunk(&self, source: &str) {
-        self.wrong_chunks.get_or_create(&From { source: crate::text::single_line(source).into_owned() }).inc();
+        self.wrong_chunks.get_or_create(&BySource { source: crate::text::single_line(source).into_owned() }).inc();
     }
 
     /// Copies the engine's counters and gauges.
@@ -343,18 +343,20 @@ impl Metrics {
         offload.stall_seconds.inner().store(stats.stall.as_secs_f64().to_bits(), Ordering::Relaxed);
         offload.on_disk.set(stats.on_disk as i64);
         let device = &offload.device;
-        let of = &stats.device;
+        let device_stats = &stats.device;
         for (counter, count) in [
-            (&device.hits, of.hits),
-            (&device.promoted, of.promoted),
-            (&device.on_cpu, of.on_cpu),
-            (&device.promoted_bytes, of.bytes_promoted),
+            (&device.hits, device_stats.hits),
+            (&device.promoted, device_stats.promoted),
+            (&device.on_cpu, device_stats.on_cpu),
+            (&device.promoted_bytes, device_stats.bytes_promoted),
         ] {
             counter.inner().store(count, Ordering::Relaxed);
         }
-        for (gauge, value) in
-            [(&device.experts, of.experts as u64), (&device.bytes, of.bytes), (&device.budget_bytes, of.budget_bytes)]
-        {
+        for (gauge, value) in [
+            (&device.experts, device_stats.experts as u64),
+            (&device.bytes, device_stats.bytes),
+            (&device.budget_bytes, device_stats.budget_bytes),
+        ] {
             gauge.set(value as i64);
         }
         for (layer, recall) in (0..).zip(&stats.recall) {
@@ -371,12 +373,13 @@ impl Metrics {
         let mut totals = Precision::ALL.map(|precision| (precision, 0, 0));
         for (precision, bytes) in experts {
             let (_, count, sum) = &mut totals[precision as usize];
-            (*count, *sum) = (*count + 1, *sum + bytes as i64);
+            *count += 1;
+            *sum += bytes as i64;
         }
         for (precision, count, bytes) in totals {
-            let at = At { precision: precision.name() };
-            self.experts.get_or_create(&at).set(count);
-            self.expert_bytes.get_or_create(&at).set(bytes);
+            let label = ByPrecision { precision: precision.name() };
+            self.experts.get_or_create(&label).set(count);
+            self.expert_bytes.get_or_create(&label).set(bytes);
         }
     }
 

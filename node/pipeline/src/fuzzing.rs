@@ -26,10 +26,8 @@ pub fn accepts(mut bytes: &[u8]) -> bool {
     let mut host = Host::new(Slot::new(NODE, 1), Settings::default());
     host.serve(Some(Serving::new(0, 1..2, 3, WIDTH)));
     let mut entry = Entry::new(NODE, Settings::default());
-    entry.update(
-        Topology::new(0, 3, hops().into_iter().map(|hop| Candidate::new(hop.slot, hop.layers, 64)).collect()),
-        now,
-    );
+    let stages = hops().into_iter().map(|hop| Candidate::new(hop.slot, hop.layers, 64)).collect();
+    entry.update(Topology::new(0, 3, stages), now);
     entry.open(REQUEST.nonce, 0, 64, now);
     entry.advance(REQUEST, Advance::new(0, &[5; 40], Vec::new()), now);
     entry.advance(REQUEST, Advance { verified: Some(40), ..Advance::new(40, &[6], Vec::new()) }, now);

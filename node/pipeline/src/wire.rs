@@ -24,6 +24,37 @@ const TEXT_BYTES_MAX: usize = 1024;
 /// Upper bound on the size of an encoded message.
 pub const MESSAGE_BYTES_MAX: usize = 4 * ROW_VALUES_MAX + OPAQUE_BYTES_MAX + (1 << 17);
 
+/// The first byte of an encoded [`Body`].
+mod body_tag {
+    pub(super) const OPEN: u8 = 0;
+    pub(super) const FORWARD: u8 = 1;
+    pub(super) const HEARTBEAT: u8 = 2;
+    pub(super) const RENEW: u8 = 3;
+    pub(super) const CLOSE: u8 = 4;
+    pub(super) const OPENED: u8 = 5;
+    pub(super) const DONE: u8 = 6;
+    pub(super) const ALIVE: u8 = 7;
+    pub(super) const FAILED: u8 = 8;
+    pub(super) const CANCEL: u8 = 9;
+    pub(super) const CONFIRM: u8 = 10;
+    pub(super) const ROWS: u8 = 11;
+    pub(super) const PROGRESS: u8 = 12;
+}
+
+/// The first byte of an encoded [`Fault`].
+mod fault_tag {
+    pub(super) const EVICTED: u8 = 0;
+    pub(super) const LOST: u8 = 1;
+    pub(super) const UNREACHABLE: u8 = 2;
+    pub(super) const NOT_SERVING: u8 = 3;
+    pub(super) const BUSY: u8 = 4;
+    pub(super) const EXPERTS_AWAY: u8 = 5;
+    pub(super) const EXPERTS_MISSING: u8 = 6;
+    pub(super) const INTERNAL: u8 = 7;
+    pub(super) const TOO_LONG: u8 = 8;
+    pub(super) const REFUSES_DRAFTS: u8 = 9;
+}
+
 /// A malformed message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -119,10 +150,12 @@ impl Writer<'_> {
     fn body(&mut self, body: &Body) {
         match body {
             Body::Open(open) => {
-                self.put([0]);
+                self.put([body_tag::OPEN]);
                 self.put(open.model.to_le_bytes());
                 self.put([u8::from(open.adapter.is_some())]);
-                open.adapter.into_iter().for_each(|version| self.put(version));
+                if let Some(version) = open.adapter {
+                    self.put(version);
+                }
                 self.images(&open.images);
                 self.u32(open.hops.len() as u32);
                 for hop in &open.hops {
@@ -139,7 +172,7 @@ impl Writer<'_> {
                 self.tally(&open.tally);
             }
             Body::Forward(chunk) => {
-                self.put([1]);
+                self.put([body_tag::FORWARD]);
                 self.u32(chunk.number);
                 self.u32(chunk.position);
                 self.put(chunk.digest.to_le_bytes());
@@ -147,53 +180,57 @@ impl Writer<'_> {
                 self.list(&chunk.skips, u16::to_le_bytes);
                 self.put(chunk.lineage.to_le_bytes());
                 self.put([u8::from(chunk.verified.is_some())]);
-                chunk.verified.into_iter().for_each(|verified| self.u32(verified));
+                if let Some(verified) = chunk.verified {
+                    self.u32(verified);
+                }
                 self.put([u8::from(chunk.query.is_some())]);
-                chunk.query.iter().for_each(|query| self.bytes(query));
+                if let Some(query) = &chunk.query {
+                    self.bytes(query);
+                }
                 self.tally(&chunk.tally);
                 self.list(&chunk.rows, f32::to_le_bytes);
             }
             Body::Heartbeat { sent } => {
-                self.put([2]);
+                self.put([body_tag::HEARTBEAT]);
                 self.u32(*sent);
             }
-            Body::Renew => self.put([3]),
-            Body::Close => self.put([4]),
+            Body::Renew => self.put([body_tag::RENEW]),
+            Body::Close => self.put([body_tag::CLOSE]),
             Body::Opened { held, tally } => {
-                self.put([5]);
+                self.put([body_tag::OPENED]);
                 self.list(held, u32::to_le_bytes);
                 self.tally(tally);
             }
             Body::Done(done) => {
-                self.put([6]);
+                self.put([body_tag::DONE]);
                 self.u32(done.number);
                 self.bytes(&done.answer);
                 self.tally(&done.tally);
             }
             Body::Alive { sent } => {
-                self.put([7]);
+                self.put([body_tag::ALIVE]);
                 self.u32(*sent);
             }
             Body::Failed(fault) => {
-                self.put([8]);
+                self.put([body_tag::FAILED]);
                 self.fault(fault);
             }
             Body::Cancel { next } => {
-                self.put([9]);
+                self.put([body_tag::CANCEL]);
                 self.u32(*next);
             }
             Body::Confirm { rows } => {
-                self.put([10]);
+                self.put([body_tag::CONFIRM]);
                 self.u32(*rows);
             }
             Body::Rows { number, offset, values } => {
-                self.put([11]);
+                self.put([body_tag::ROWS]);
                 self.u32(*number);
                 self.u32(*offset);
                 self.list(values, f32::to_le_bytes);
             }
             Body::Progress { position } => {
-                self.put([12]);
+                self.put([body_tag::PROGRESS]);
                 self.u32(*position);
             }
         }
@@ -201,22 +238,24 @@ impl Writer<'_> {
 
     fn fault(&mut self, fault: &Fault) {
         let (tag, text) = match fault {
-            Fault::Evicted => (0, None),
-            Fault::Lost => (1, None),
-            Fault::Unreachable => (2, None),
-            Fault::NotServing => (3, None),
-            Fault::Busy => (4, None),
-            Fault::ExpertsAway(why) => (5, Some(why)),
-            Fault::ExpertsMissing(why) => (6, Some(why)),
-            Fault::Internal(why) => (7, Some(why)),
+            Fault::Evicted => (fault_tag::EVICTED, None),
+            Fault::Lost => (fault_tag::LOST, None),
+            Fault::Unreachable => (fault_tag::UNREACHABLE, None),
+            Fault::NotServing => (fault_tag::NOT_SERVING, None),
+            Fault::Busy => (fault_tag::BUSY, None),
+            Fault::ExpertsAway(why) => (fault_tag::EXPERTS_AWAY, Some(why)),
+            Fault::ExpertsMissing(why) => (fault_tag::EXPERTS_MISSING, Some(why)),
+            Fault::Internal(why) => (fault_tag::INTERNAL, Some(why)),
             Fault::TooLong { limit } => {
-                self.put([8]);
+                self.put([fault_tag::TOO_LONG]);
                 return self.u32(*limit);
             }
-            Fault::RefusesDrafts => (9, None),
+            Fault::RefusesDrafts => (fault_tag::REFUSES_DRAFTS, None),
         };
         self.put([tag]);
-        text.into_iter().for_each(|text| self.text(text));
+        if let Some(text) = text {
+            self.text(text);
+        }
     }
 }
 
@@ -317,7 +356,7 @@ impl<'a> Reader<'a> {
 
     fn body(&mut self) -> Result<Body, WireError> {
         Ok(match self.u8()? {
-            0 => Body::Open(Open {
+            body_tag::OPEN => Body::Open(Open {
                 model: self.u64()?,
                 adapter: if self.flag()? { Some(self.take()?) } else { None },
                 images: self.images()?.into(),
@@ -332,7 +371,7 @@ impl<'a> Reader<'a> {
                 is_open_ended: false,
                 tally: self.tally()?,
             }),
-            1 => Body::Forward(Forward {
+            body_tag::FORWARD => Body::Forward(Forward {
                 number: self.u32()?,
                 position: self.u32()?,
                 digest: self.u64()?,
@@ -346,37 +385,39 @@ impl<'a> Reader<'a> {
                 tally: self.tally()?,
                 rows: self.list("values", ROW_VALUES_MAX, f32::from_le_bytes)?,
             }),
-            2 => Body::Heartbeat { sent: self.u32()? },
-            3 => Body::Renew,
-            4 => Body::Close,
-            5 => Body::Opened { held: self.list("stages", HOPS_MAX, u32::from_le_bytes)?, tally: self.tally()? },
-            6 => Body::Done(Done { number: self.u32()?, answer: self.opaque()?, tally: self.tally()? }),
-            7 => Body::Alive { sent: self.u32()? },
-            8 => Body::Failed(self.fault()?),
-            9 => Body::Cancel { next: self.u32()? },
-            10 => Body::Confirm { rows: self.u32()? },
-            11 => Body::Rows {
+            body_tag::HEARTBEAT => Body::Heartbeat { sent: self.u32()? },
+            body_tag::RENEW => Body::Renew,
+            body_tag::CLOSE => Body::Close,
+            body_tag::OPENED => {
+                Body::Opened { held: self.list("stages", HOPS_MAX, u32::from_le_bytes)?, tally: self.tally()? }
+            }
+            body_tag::DONE => Body::Done(Done { number: self.u32()?, answer: self.opaque()?, tally: self.tally()? }),
+            body_tag::ALIVE => Body::Alive { sent: self.u32()? },
+            body_tag::FAILED => Body::Failed(self.fault()?),
+            body_tag::CANCEL => Body::Cancel { next: self.u32()? },
+            body_tag::CONFIRM => Body::Confirm { rows: self.u32()? },
+            body_tag::ROWS => Body::Rows {
                 number: self.u32()?,
                 offset: self.u32()?,
                 values: self.list("values", ROW_VALUES_MAX, f32::from_le_bytes)?,
             },
-            12 => Body::Progress { position: self.u32()? },
+            body_tag::PROGRESS => Body::Progress { position: self.u32()? },
             _ => return Err(WireError::Invalid("kind")),
         })
     }
 
     fn fault(&mut self) -> Result<Fault, WireError> {
         Ok(match self.u8()? {
-            0 => Fault::Evicted,
-            1 => Fault::Lost,
-            2 => Fault::Unreachable,
-            3 => Fault::NotServing,
-            4 => Fault::Busy,
-            5 => Fault::ExpertsAway(self.text()?),
-            6 => Fault::ExpertsMissing(self.text()?),
-            7 => Fault::Internal(self.text()?),
-            8 => Fault::TooLong { limit: self.u32()? },
-            9 => Fault::RefusesDrafts,
+            fault_tag::EVICTED => Fault::Evicted,
+            fault_tag::LOST => Fault::Lost,
+            fault_tag::UNREACHABLE => Fault::Unreachable,
+            fault_tag::NOT_SERVING => Fault::NotServing,
+            fault_tag::BUSY => Fault::Busy,
+            fault_tag::EXPERTS_AWAY => Fault::ExpertsAway(self.text()?),
+            fault_tag::EXPERTS_MISSING => Fault::ExpertsMissing(self.text()?),
+            fault_tag::INTERNAL => Fault::Internal(self.text()?),
+            fault_tag::TOO_LONG => Fault::TooLong { limit: self.u32()? },
+            fault_tag::REFUSES_DRAFTS => Fault::RefusesDrafts,
             _ => return Err(WireError::Invalid("fault")),
         })
     }

@@ -69,12 +69,14 @@ pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Res
         ..SamplingPreferences::default()
     };
     let only_warms_cache = whole(&fields.peek("max_tokens")) == Some(0);
+    let max_tokens = if only_warms_cache {
+        fields.take("max_tokens");
+        Some(0)
+    } else {
+        sampling::token_limit(&mut fields, "max_tokens")?
+    };
     let params = GenerateParams {
-        max_tokens: if only_warms_cache {
-            fields.take("max_tokens").map(|_| 0)
-        } else {
-            sampling::token_limit(&mut fields, "max_tokens")?
-        },
+        max_tokens,
         sampling: SamplingParams { seed, ..SamplingParams::default() },
         stop: sampling::stops(&mut fields, "stop_sequences")?,
         ..GenerateParams::default()
@@ -137,8 +139,12 @@ fn tool(tool: &mut Fields) -> Result<Offered, ApiError> {
 /// Reads `tool_choice`, and whether parallel calls are allowed.
 fn choice(fields: &mut Fields) -> Result<(Choice, bool), ApiError> {
     let Some(value) = fields.take("tool_choice") else { return Ok((Choice::Auto, true)) };
-    let name = if value["type"] == "tool" { "name" } else { "type" };
-    fields.ignored.unread(value.as_object(), "tool_choice", &["type", name, "disable_parallel_tool_use"]);
+    let read_keys: &[&str] = if value["type"] == "tool" {
+        &["type", "name", "disable_parallel_tool_use"]
+    } else {
+        &["type", "disable_parallel_tool_use"]
+    };
+    fields.ignored.unread(value.as_object(), "tool_choice", read_keys);
     let several = value["disable_parallel_tool_use"] != true;
     let choice = match (value["type"].as_str(), value["name"].as_str()) {
         (Some("auto"), _) => Choice::Auto,

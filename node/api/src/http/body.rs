@@ -103,14 +103,15 @@ pub(super) async fn expand<T: Send + 'static>(
 
 /// Runs `work` with the parsing lock, unless its `bytes` do not fit in memory beside the parsed body.
 pub(super) async fn run_if_fits(turns: &Turns, turn: &mut Turn, bytes: u64, work: impl FnOnce() + Send + 'static) {
-    let is_large = turn.is_some();
+    // A lock that the caller held is handed back, and one that is taken here is released.
+    let held_lock = turn.is_some();
     let lock = if let Some(lock) = turn.take() { lock } else { turns.parse(None).await };
     let charge = (bytes <= lock.size.spare_bytes() as u64).then(|| turns.charge(bytes));
     *turn = run_blocking(move || {
         if let Some(_charge) = charge {
             work();
         }
-        is_large.then_some(lock)
+        held_lock.then_some(lock)
     })
     .await;
 }
@@ -157,7 +158,7 @@ async fn collect(
     let timed_out = |message: String| ApiError::refused(StatusCode::REQUEST_TIMEOUT, message);
     let announced = body.size_hint().lower() as usize;
     let mut frames = body.into_data_stream();
-    let mut body = Buffer::default();
+    let mut buffer = Buffer::default();
     let mut arrival = Arrival::Small;
     let mut length = 0;
     let mut pace = Pace { since: Instant::now(), length: 0 };
@@ -174,7 +175,7 @@ async fn collect(
             frame = timeout(stall, frames.next()) => frame,
         };
         let frame = frame.map_err(|_| timed_out(format!("the request body stalled for {} s", stall.as_secs())))?;
-        let Some(frame) = frame else { return Ok((body.bytes, arrival, charge)) };
+        let Some(frame) = frame else { return Ok((buffer.bytes, arrival, charge)) };
         let frame = frame.map_err(|error| ApiError::request(format!("the request body could not be read: {error}")))?;
         length += frame.len();
         let expected = announced.max(length).min(BODY_BYTES_MAX);
@@ -182,7 +183,7 @@ async fn collect(
             None if length > SMALL_BYTES => {
                 let Ok(admitted) = timeout(patience, turns.admit(expected)).await else { break overloaded() };
                 charge = Some(admitted);
-                body.bytes.reserve_exact(expected - body.bytes.len());
+                buffer.bytes.reserve_exact(expected - buffer.bytes.len());
             }
             // The length of a chunked body is not announced.
             Some(charge) if charge.bytes() < expected as u64 => charge.resize(expected.next_power_of_two() as u64),
@@ -194,11 +195,12 @@ async fn collect(
             pace = Pace { since: Instant::now(), length };
         }
         // Images cannot be dropped from compressed bytes.
-        if (length > BODY_BYTES_MAX && encoding != ContentEncoding::Plain) || body.write_all(&frame).is_err() {
+        if (length > BODY_BYTES_MAX && encoding != ContentEncoding::Plain) || buffer.write_all(&frame).is_err() {
             break too_large();
         }
     };
-    drop((body, arrival, charge));
+    drop((buffer, arrival, charge));
+    // Drain the refused body, so that the client can read the error.
     let end = announced.max(length + DISCARDED_BYTES);
     let discard = async {
         while length <= end

@@ -51,8 +51,9 @@ const UNSENT_BYTES_MAX: u32 = 16 << 10;
 /// The connections that the kernel queues until they are accepted. It may reset those of a larger burst.
 const BACKLOG: i32 = 4096;
 
-/// The time for which a refused client may go on sending: while further refusals wait, and otherwise.
+/// The time for which a refused client may go on sending while further refusals wait.
 const LINGER_MIN: Duration = Duration::from_millis(250);
+/// The same limit while none waits.
 const LINGER_MAX: Duration = Duration::from_secs(10);
 
 /// Limits on connections.
@@ -104,7 +105,7 @@ pub(super) async fn serve(listeners: Vec<TcpListener>, app: Router, limits: Limi
         let refusals = refusals.clone();
         let open = open.clone();
         let app = app.clone();
-        let tasks_of = tasks.clone();
+        let connection_tasks = tasks.clone();
         let stopping = stopping.clone();
         tasks.spawn(async move {
             while let Some(connection) = stopping.run_until_cancelled(accept(&listener)).await {
@@ -116,7 +117,7 @@ pub(super) async fn serve(listeners: Vec<TcpListener>, app: Router, limits: Limi
                     // Waits until the evicted connection's descriptor is free, or counts as a refusal.
                     closed.cancelled().await;
                 }
-                tasks_of.spawn(serve_connection(
+                connection_tasks.spawn(serve_connection(
                     connection,
                     app.clone(),
                     slot,
@@ -189,7 +190,8 @@ async fn accept(listener: &TcpListener) -> TcpStream {
         match listener.accept().await {
             Ok((connection, _)) => return connection,
             Err(error) => {
-                if !std::mem::replace(&mut is_logged, true) {
+                if !is_logged {
+                    is_logged = true;
                     tracing::warn!(%error, "cannot accept connections; retrying");
                 }
                 sleep(ACCEPT_PAUSE).await;
@@ -228,7 +230,7 @@ async fn serve_connection(
         let answering = answering.clone();
         async move {
             let mut request = request.map(Body::new);
-            *request.uri_mut() = normal(request.uri());
+            *request.uri_mut() = normalized(request.uri());
             request.extensions_mut().insert(answering.clone());
             if let Some(endpoints) = endpoints {
                 request.extensions_mut().insert(endpoints);
@@ -242,16 +244,16 @@ async fn serve_connection(
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(limits.headers);
     let connection = Arc::new(connection);
-    let waits = slot.taken.answering.clone();
-    let io = TokioIo::new(WriteTimeout::new(connection.clone(), limits.unread, waits.clone()));
+    let progress = slot.taken.answering.clone();
+    let io = TokioIo::new(WriteTimeout::new(connection.clone(), limits.unread, progress.clone()));
     let mut serving = std::pin::pin!(http.serve_connection(io, answer));
     let ended = tokio::select! {
         ended = serving.as_mut() => ended,
         () = slot.taken.evicted.cancelled() => {
-            if !waits.has(Answering::RESPONDING) {
+            if !progress.has(Answering::RESPONDING) {
                 refusals.send(connection.clone()).await;
                 Ok(())
-            } else if waits.has(Answering::RECEIVED) {
+            } else if progress.has(Answering::RECEIVED) {
                 // Its request was read and accepted just as it was evicted.
                 slot.taken.closed.cancel();
                 serving.as_mut().graceful_shutdown();
@@ -260,7 +262,7 @@ async fn serve_connection(
                 Ok(())
             }
         }
-        () = disconnected(&connection, &waits) => Ok(()),
+        () = disconnected(&connection, &progress) => Ok(()),
         () = stopping.cancelled() => {
             serving.as_mut().graceful_shutdown();
             serving.await
@@ -273,25 +275,25 @@ async fn serve_connection(
 
 /// Resolves once a client has disconnected while awaiting its response. hyper misses that if the client had sent bytes
 /// beyond its request.
-async fn disconnected(connection: &TcpStream, waits: &Answering) {
+async fn disconnected(connection: &TcpStream, progress: &Answering) {
     loop {
         sleep(DISCONNECT_CHECK).await;
         let seen = connection.ready(Interest::READABLE).now_or_never();
         let closed = seen.is_some_and(|seen| seen.is_ok_and(Ready::is_read_closed));
-        if closed && waits.has(Answering::RECEIVED) {
+        if closed && progress.has(Answering::RECEIVED) {
             return;
         }
     }
 }
 
 /// Removes empty path segments: `//v1/models/` becomes `/v1/models`.
-fn normal(uri: &Uri) -> Uri {
+fn normalized(uri: &Uri) -> Uri {
     let path = uri.path();
     if !path.contains("//") && (path.len() == 1 || !path.ends_with('/')) {
         return uri.clone();
     }
-    let parts = path.split('/').filter(|part| !part.is_empty());
-    let mut normal: String = parts.flat_map(|part| ["/", part]).collect();
+    let segments = path.split('/').filter(|segment| !segment.is_empty());
+    let mut normal: String = segments.flat_map(|segment| ["/", segment]).collect();
     if normal.is_empty() {
         normal.push('/');
     }
@@ -403,9 +405,8 @@ impl Open {
         let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut closed = None;
         if slots.taken.len() >= connections_max {
-            let idle = slots.taken.iter().find(|(_, taken)| !taken.answering.has(Answering::RECEIVED));
-            let number = *idle?.0;
-            let victim = slots.taken.remove(&number)?;
+            let (&idle, _) = slots.taken.iter().find(|(_, taken)| !taken.answering.has(Answering::RECEIVED))?;
+            let victim = slots.taken.remove(&idle)?;
             victim.evicted.cancel();
             closed = Some(victim.closed);
         }
@@ -517,7 +518,7 @@ mod tests {
             ("http://localhost:1/v1/models/", "http://localhost:1/v1/models"),
             ("*", "*"),
         ] {
-            assert_eq!(normal(&given.parse().unwrap()).to_string(), expected, "{given}");
+            assert_eq!(normalized(&given.parse().unwrap()).to_string(), expected, "{given}");
         }
     }
 

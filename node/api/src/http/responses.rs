@@ -74,14 +74,7 @@ pub fn responses(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
 
 fn read(body: Value, references: References, seed: u64, takes_images: TakesImages<'_>) -> Result<Read, ApiError> {
     let mut fields = Fields::of_request(body)?;
-    let mut repeated = Map::from_iter(REPEATED.iter().map(|name| ((*name).to_owned(), fields.peek(name))));
-    for (name, absent) in
-        [("tool_choice", "auto".into()), ("parallel_tool_calls", true.into()), ("metadata", json!({}))]
-    {
-        if repeated[name].is_null() {
-            repeated[name] = absent;
-        }
-    }
+    let mut repeated = repeated_fields(&fields);
     for name in ["conversation", "prompt"] {
         if fields.take(name).is_some() {
             let message = format!(
@@ -105,7 +98,7 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
         items::drop_data(&mut item.value, &mut |_| images.are_taken);
     }
     let stores = fields.take("store").is_none_or(|store| store != false);
-    let conversation = stores.then(|| items_to_store(&input));
+    let mut conversation = stores.then(|| items_to_store(&input));
 
     let mut offer = Offer::new(&fields);
     if let Some(tools) = fields.take("tools") {
@@ -134,7 +127,9 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
     // A response has one completion.
     fields.unsupported("n", |value| whole(value) == Some(1))?;
     let (mut asked, include_progress) = common(&mut fields, seed)?;
-    asked.ignored.extend(include_progress.then(|| "stream_options.include_progress".to_owned()));
+    if include_progress {
+        asked.ignored.push("stream_options.include_progress".to_owned());
+    }
     asked.ignored.extend(offer.ignored.into_iter().chain(history.ignored));
     let limits = [sampling::token_limit(&mut fields, "max_output_tokens")?, asked.params.max_tokens];
     asked.params.max_tokens = limits.into_iter().flatten().min();
@@ -148,8 +143,8 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
 
     let repeated_size = Size::of(&serde_json::to_vec(&repeated).expect("it was parsed from JSON"));
     let stored_bytes: usize = conversation.iter().flatten().map(Item::bytes).sum();
-    let conversation = conversation.filter(|_| stored_bytes + repeated_size.bytes <= CONVERSATION_BYTES_MAX);
-    if stores && conversation.is_none() {
+    if stores && stored_bytes + repeated_size.bytes > CONVERSATION_BYTES_MAX {
+        conversation = None;
         fields.ignored.no_effect("store");
     }
     let held_bytes = repeated_size.parsed_bytes() + if conversation.is_some() { stored_bytes } else { 0 };
@@ -165,6 +160,19 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
     let memory_only = openai::memory_only(&mut fields)?;
     let submission = Submission::new(openai::finish(asked, fields)?, budget, memory_only);
     Ok(Read { submission: Submission { images: history.images, ..submission }, conversation, held_bytes })
+}
+
+/// The fields that a reply echoes, with defaults for those that must not be null.
+fn repeated_fields(fields: &Fields) -> Map<String, Value> {
+    let mut repeated = Map::from_iter(REPEATED.iter().map(|name| ((*name).to_owned(), fields.peek(name))));
+    for (name, default) in
+        [("tool_choice", "auto".into()), ("parallel_tool_calls", true.into()), ("metadata", json!({}))]
+    {
+        if repeated[name].is_null() {
+            repeated[name] = default;
+        }
+    }
+    repeated
 }
 
 /// The conversation as it is stored. The oldest images lose their data if all of them exceed [`IMAGE_BYTES_MAX`].

@@ -157,13 +157,17 @@ impl Attempt {
                 || Chunks::plan(&cx.router.topology, &self.hops, &self.held, goal.end, self.joining, cx.settings);
             let chunks = self.chunks.get_or_insert_with(plan);
             let rows = chunks.rows(position..goal.end, load);
-            let tail = goal.end - goal.query.map_or(0, |(_, rows)| rows);
+            let query_start = goal.end - goal.query.map_or(0, |(_, rows)| rows);
             // A window of drafts shares no chunk with replayed positions, so that stages schedule it as a decode step.
-            let is_last = position >= tail || (position + rows >= goal.end && goal.verified.is_none());
-            let end =
-                if is_last { goal.end } else { tail.min(goal.tokens.images().chunk_end(position, position + rows)) };
+            let is_last = position >= query_start || (position + rows >= goal.end && goal.verified.is_none());
+            let end = if is_last {
+                goal.end
+            } else {
+                query_start.min(goal.tokens.images().chunk_end(position, position + rows))
+            };
             let verified = goal.verified.filter(|&verified| is_last || verified <= end);
-            let has_room = chunks.has_room(end - position, self.in_flight.iter().map(Range::len).sum(), load);
+            let rows_in_flight = self.in_flight.iter().map(Range::len).sum();
+            let has_room = chunks.has_room(end - position, rows_in_flight, load);
             if self.in_flight.len() >= window(self.hops.len(), verified.is_some()) || !has_room {
                 break;
             }
@@ -178,7 +182,7 @@ impl Attempt {
                 lineage: 0,
                 provenance: Vec::new(),
                 verified: verified.map(|verified| verified as u32),
-                query: goal.query.filter(|_| is_last).map(|(query, _)| query.to_vec()),
+                query: if is_last { goal.query.map(|(query, _)| query.to_vec()) } else { None },
                 tally: Tally::default(),
             };
             self.send(Body::Forward(chunk), cx);
@@ -192,7 +196,10 @@ impl Attempt {
 
     pub fn receive(&mut self, from: NodeId, message: Message, now: Instant) -> Result<Option<Progress>, Break> {
         let sender = self.hops.iter().position(|hop| hop.slot == Slot::new(from, message.device));
-        let Some(hop) = sender.filter(|_| message.attempt == self.number) else { return Ok(None) };
+        let Some(hop) = sender else { return Ok(None) };
+        if message.attempt != self.number {
+            return Ok(None);
+        }
         let is_last = hop + 1 == self.hops.len();
         let lost = Err(Break::Fault(hop, Fault::Lost));
         let progress = match message.body {
@@ -221,13 +228,17 @@ impl Attempt {
             }
             Body::Done(done) if is_last && done.number >= self.received => {
                 let is_next = self.is_opened() && done.number == self.received;
-                let Some(chunk) = self.in_flight.pop_front().filter(|_| is_next) else { return lost };
+                let Some(chunk) = self.in_flight.pop_front() else { return lost };
+                if !is_next {
+                    return lost;
+                }
                 Progress::Done { end: chunk.end, answer: done.answer, tally: done.tally }
             }
             _ => return Ok(None),
         };
         self.received += 1;
-        (self.heard_at, self.heartbeat_at) = (now, now);
+        self.heard_at = now;
+        self.heartbeat_at = now;
         Ok(Some(progress))
     }
 

@@ -155,7 +155,8 @@ impl Client {
     }
 
     pub fn keep_off_disk(&mut self) {
-        (self.may_store, self.standby.may_store) = (false, false);
+        self.may_store = false;
+        self.standby.may_store = false;
     }
 
     pub fn set_open_ended(&mut self) {
@@ -202,7 +203,8 @@ impl Client {
 
     pub fn note_computed(&mut self, position: usize, tokens: &[u32]) {
         self.tokens.splice(position, tokens);
-        (self.computed, self.cacheable) = (self.tokens.len(), self.tokens.len());
+        self.computed = self.tokens.len();
+        self.cacheable = self.tokens.len();
     }
 
     /// The positions that are being computed, from the first one that is not reported as done.
@@ -248,7 +250,12 @@ impl Client {
         if !self.pending.is_empty() && (verified.is_none() || position != self.tokens.len()) {
             // Their replies must not be mistaken for this one's.
             self.pending.clear();
-            self.attempt.take_if(|attempt| !attempt.cancel(position, cx));
+            if let Some(attempt) = &mut self.attempt {
+                let is_cancelled = attempt.cancel(position, cx);
+                if !is_cancelled {
+                    self.attempt = None;
+                }
+            }
         }
         if self.pending.is_empty() {
             self.pause = None;
@@ -270,7 +277,8 @@ impl Client {
             self.standby.rewind(position, cx);
         }
         self.tokens.splice(position, tokens);
-        (self.computed, self.cacheable) = (self.computed.min(position), self.cacheable.min(position));
+        self.computed = self.computed.min(position);
+        self.cacheable = self.cacheable.min(position);
         self.verified = verified;
         // The request has outgrown this route. Sending the tokens would make every stage refuse them, including stages
         // that have space and are needed for the next route.
@@ -288,17 +296,24 @@ impl Client {
 
     fn check(&self, position: usize, tokens: usize, query_bytes: usize, rows_wanted: usize) -> Result<(), Failure> {
         let known = self.tokens.len();
-        Err(Failure::Internal(if position > known {
-            format!("cannot advance from position {position}: the request has {known} tokens")
-        } else if rows_wanted > tokens.min(CHUNK_ROWS_MAX) {
-            format!("a query needs {rows_wanted} rows of an advance by {tokens} tokens; the limit is {CHUNK_ROWS_MAX}")
-        } else if query_bytes > OPAQUE_BYTES_MAX {
-            format!("a query has {query_bytes} bytes; the limit is {OPAQUE_BYTES_MAX}")
-        } else if position + tokens > self.capacity {
+        if position > known {
+            let why = format!("cannot advance from position {position}: the request has {known} tokens");
+            return Err(Failure::Internal(why));
+        }
+        if rows_wanted > tokens.min(CHUNK_ROWS_MAX) {
+            let why = format!(
+                "a query needs {rows_wanted} rows of an advance by {tokens} tokens; the limit is {CHUNK_ROWS_MAX}"
+            );
+            return Err(Failure::Internal(why));
+        }
+        if query_bytes > OPAQUE_BYTES_MAX {
+            let why = format!("a query has {query_bytes} bytes; the limit is {OPAQUE_BYTES_MAX}");
+            return Err(Failure::Internal(why));
+        }
+        if position + tokens > self.capacity {
             return Err(Failure::TooLong { limit: self.capacity });
-        } else {
-            return Ok(());
-        }))
+        }
+        Ok(())
     }
 
     /// Ends all pending advances, and the attempt.
@@ -319,7 +334,10 @@ impl Client {
     }
 
     fn note_progress(&mut self) {
-        (self.failures, self.silences, self.waited, self.retried_at) = (0, 0, Duration::ZERO, None);
+        self.failures = 0;
+        self.silences = 0;
+        self.waited = Duration::ZERO;
+        self.retried_at = None;
     }
 
     fn stream(&mut self, cx: &mut Context<'_>) {
@@ -343,7 +361,8 @@ impl Client {
             return self.fail(Failure::ModelChanged, cx);
         }
         if let Some(pause) = &mut self.pause {
-            let elapsed = cx.now.saturating_duration_since(mem::replace(&mut pause.counted_until, cx.now));
+            let elapsed = cx.now.saturating_duration_since(pause.counted_until);
+            pause.counted_until = cx.now;
             let waited = if pause.wait == Wait::Experts { &mut self.waited_for_experts } else { &mut self.waited };
             if pause.wait != Wait::Memory {
                 *waited += elapsed;
@@ -378,8 +397,10 @@ impl Client {
             is_open_ended: self.is_open_ended,
             tally: Tally::default(),
         };
-        self.retried_at = self.pause.as_ref().filter(|pause| pause.wait == Wait::Experts).map(|_| cx.now);
-        (self.attempt, self.pause) = (Some(Attempt::open(self.id, self.attempts, open, cx)), None);
+        let follows_expert_wait = self.pause.as_ref().is_some_and(|pause| pause.wait == Wait::Experts);
+        self.retried_at = follows_expert_wait.then_some(cx.now);
+        self.attempt = Some(Attempt::open(self.id, self.attempts, open, cx));
+        self.pause = None;
         self.stream(cx);
     }
 
@@ -431,7 +452,8 @@ impl Client {
         match progress {
             Progress::Opened(tally) => {
                 pending.tally.add(tally);
-                if mem::take(&mut self.is_failing_over) {
+                if self.is_failing_over {
+                    self.is_failing_over = false;
                     self.failovers += 1;
                     cx.stats.failovers += 1;
                 }
@@ -445,16 +467,9 @@ impl Client {
                 if end == pending.end {
                     let tally = mem::take(&mut pending.tally);
                     let cached_tokens = pending.cached_tokens;
-                    self.finish(
-                        Ok(Reply {
-                            answer,
-                            tally,
-                            cached_tokens,
-                            route: self.route.clone(),
-                            failovers: self.failovers,
-                        }),
-                        cx,
-                    );
+                    let route = self.route.clone();
+                    let reply = Reply { answer, tally, cached_tokens, route, failovers: self.failovers };
+                    self.finish(Ok(reply), cx);
                 }
                 if end > self.computed {
                     self.computed = end;
@@ -532,10 +547,15 @@ impl Client {
         let cause = format!("{stage}: {why}");
         cx.effects.push(EntryEffect::Interrupted { request: self.id, cause: cause.clone() });
         self.failures += 1;
-        let pause =
-            self.failures.checked_sub(IMMEDIATE_RETRIES + 1).map(|doublings| PAUSE_MIN * (1 << doublings.min(16)));
-        let retry_at = cx.now + pause.unwrap_or_default().min(cx.settings.pause_max);
-        let counted_until = self.retried_at.take().filter(|_| wait == Wait::Experts).unwrap_or(cx.now);
+        let backoff = match self.failures.checked_sub(IMMEDIATE_RETRIES + 1) {
+            Some(doublings) => PAUSE_MIN * (1 << doublings.min(16)),
+            None => Duration::ZERO,
+        };
+        let retry_at = cx.now + backoff.min(cx.settings.pause_max);
+        let counted_until = match self.retried_at.take() {
+            Some(retried_at) if wait == Wait::Experts => retried_at,
+            _ => cx.now,
+        };
         self.pause = Some(Pause { counted_until, retry_at, wait, cause });
         self.reopen(cx);
     }

@@ -76,10 +76,9 @@ impl Speeds {
         let mut links = BTreeMap::new();
         for (&home, report) in reports {
             let pair = |node: NodeId| (home.min(node), home.max(node));
-            report
-                .round_trip_us
-                .iter()
-                .for_each(|(&node, &us)| keep(&mut round_trips, pair(node), round_trip_s(us), f64::min));
+            for (&node, &ping_us) in &report.round_trip_us {
+                keep(&mut round_trips, pair(node), round_trip_s(ping_us), f64::min);
+            }
             for (&node, way) in &report.ways {
                 keep(&mut calls, pair(node), call_s(way.call_us), f64::min);
                 if let Some(bytes_s) = way.bytes_s {
@@ -90,8 +89,8 @@ impl Speeds {
         for (pair, round_trip_s) in &mut round_trips {
             *round_trip_s += calls.get(pair).map_or(0.0, |call_s| call_s - CALL_S);
         }
-        let worked = reports.iter().filter_map(|(&home, report)| Some((home, report.speed?)));
-        let nodes = offered.into_iter().chain(worked).filter(|(_, speed)| speed.is_plausible());
+        let reported = reports.iter().filter_map(|(&home, report)| Some((home, report.speed?)));
+        let nodes = offered.into_iter().chain(reported).filter(|(_, speed)| speed.is_plausible());
         let nodes: BTreeMap<NodeId, SpeedReport> = nodes.collect();
         let wire = reports.iter().map(|(&home, report)| (home, report.wire.coarsest()));
         Self {
@@ -216,9 +215,8 @@ impl Speeds {
 
     /// A node's download rate over its best link, in bytes per second.
     pub(crate) fn fetch_bytes_s(&self, node: NodeId, nodes: &[NodeId]) -> f64 {
-        let links = nodes.iter().filter(|other| **other != node);
-        let links = links.map(|&other| self.link_bytes_s.get(&(node.min(other), node.max(other))).copied());
-        links.map(|bytes_s| bytes_s.unwrap_or(LINK_BYTES_S)).reduce(f64::max).unwrap_or(LINK_BYTES_S)
+        let others = nodes.iter().filter(|other| **other != node);
+        others.map(|&other| self.link_bytes_s(node, other)).reduce(f64::max).unwrap_or(LINK_BYTES_S)
     }
 
     /// Mean response time of `node`, in seconds, when another of the `nodes` calls one expert of `bytes`.
@@ -324,7 +322,7 @@ pub(crate) fn decode(decoding: &Decoding<'_>, queues: &Queues, mut tell: impl Fn
     let mut expert_s = remote_expert_s.clone();
     let mut shared_s: Vec<f64> = nodes.iter().map(|&node| speeds.shared_s(node, bytes)).collect();
     for seconds in [&mut expert_s, &mut shared_s] {
-        seconds.iter_mut().zip(&queues.own).for_each(|(seconds, longer)| *seconds *= longer);
+        seconds.iter_mut().zip(&queues.own).for_each(|(seconds, slowdown)| *seconds *= slowdown);
     }
     let links_s = |&home: &NodeId| nodes.iter().map(|&host| speeds.link_s(home, host)).collect();
     let mut link_s: Vec<Vec<f64>> = nodes.iter().map(links_s).collect();
@@ -340,30 +338,33 @@ pub(crate) fn decode(decoding: &Decoding<'_>, queues: &Queues, mut tell: impl Fn
             let tokens = (routes.len() / chosen).max(1) as f64;
             for experts in routes.chunks_exact(chosen) {
                 asked.fill(0.0);
-                let mut slowest = 0.0;
+                let mut slowest_s = 0.0;
                 let mut slowest_host = home;
                 for &expert in experts {
                     if kept[home][layer][usize::from(expert)] {
                         asked[home] += 1.0;
                         continue;
                     }
-                    let mut soonest = f64::INFINITY;
-                    let mut asks = home;
+                    // Ask the host that would answer first, given the experts that it was already asked for.
+                    let mut soonest_s = f64::INFINITY;
+                    let mut soonest_host = home;
                     for &host in &hosts[usize::from(expert)] {
                         let answer_s = link_s[home][host] + (asked[host] + 1.0) * remote_expert_s[host];
-                        if answer_s < soonest {
-                            (soonest, asks) = (answer_s, host);
+                        if answer_s < soonest_s {
+                            soonest_s = answer_s;
+                            soonest_host = host;
                         }
                     }
-                    asked[asks] += 1.0;
-                    if soonest > slowest {
-                        (slowest, slowest_host) = (soonest, asks);
+                    asked[soonest_host] += 1.0;
+                    if soonest_s > slowest_s {
+                        slowest_s = soonest_s;
+                        slowest_host = soonest_host;
                     }
                 }
                 let own_s = shared_s[home] + asked[home] * expert_s[home];
-                let waits_for = (slowest > 0.0).then(|| (slowest_host, (slowest - own_s).max(0.0)));
+                let waits_for = (slowest_s > 0.0).then(|| (slowest_host, (slowest_s - own_s).max(0.0)));
                 tell(&Dispatch { home, experts: &asked, waits_for, share: 1.0 / tokens });
-                layer_s += slowest.max(own_s);
+                layer_s += slowest_s.max(own_s);
             }
             *total_s += layer_s / tokens;
         }

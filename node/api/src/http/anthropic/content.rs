@@ -52,8 +52,12 @@ impl Chat {
                 return Err(outside(&fields.path("role"), format_args!("\"{role}\""), "user or assistant"));
             }
             let path = fields.path("content");
-            let content = fields.take("content").or_else(|| (role == "assistant").then(|| "".into()));
-            chat.add(&role, content.ok_or_else(|| missing(&path, "give the message's text"))?, &path)?;
+            let content = match fields.take("content") {
+                Some(content) => content,
+                None if role == "assistant" => "".into(),
+                None => return Err(missing(&path, "give the message's text")),
+            };
+            chat.add(&role, content, &path)?;
         }
         chat.join_final_replies();
         Ok(chat)
@@ -88,8 +92,12 @@ impl Chat {
                 continue;
             }
             let mut block = Fields::nested(block, &path, &self.ignored)?;
-            let kind = block.string("type")?.or_else(|| (role == "system").then(|| "text".into()));
-            match kind.ok_or_else(|| missing(&block.path("type"), "text, tool_use or tool_result"))?.as_str() {
+            let kind = match block.string("type")? {
+                Some(kind) => kind,
+                None if role == "system" => "text".into(),
+                None => return Err(missing(&block.path("type"), "text, tool_use or tool_result")),
+            };
+            match kind.as_str() {
                 "text" => {
                     let text = block.string("text")?.unwrap_or_default();
                     turn.content.push_str(if role == "system" { without_billing_line(&text) } else { &text });
@@ -120,8 +128,10 @@ impl Chat {
             }
         }
         turn.reasoning = (!thoughts.is_empty()).then_some(thoughts);
-        let is_spent = has_results || has_omitted && role == "system";
-        if !is_spent || !turn.content.is_empty() || !turn.calls.is_empty() {
+        let is_empty = turn.content.is_empty() && turn.calls.is_empty();
+        // Tool results became messages of their own, and a system message may have had only omitted blocks.
+        let drops_if_empty = has_results || has_omitted && role == "system";
+        if !(is_empty && drops_if_empty) {
             self.messages.push(turn);
         }
         Ok(())

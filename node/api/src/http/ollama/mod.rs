@@ -155,19 +155,23 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
         if truncates {
             let dropped = truncation::truncate(&*app.service, &target, chat, &images.files, asked.params.max_tokens);
             let dropped = until_closing(app, dropped).await.map_err(|error| target.refusal(app, &error))?;
-            let remark = format!("the oldest {dropped} messages (they do not fit the context)");
-            asked.ignored.extend((dropped > 0).then_some(remark));
+            if dropped > 0 {
+                asked.ignored.push(format!("the oldest {dropped} messages (they do not fit the context)"));
+            }
         }
         // As in Ollama, `context` carries no images.
-        let as_text =
-            |turn: &Message| Message::new(&turn.role, images.files.replace(&turn.content, |_| PLACEHOLDER.into()));
+        let as_text = |message: &Message| {
+            Message::new(&message.role, images.files.replace(&message.content, |_| PLACEHOLDER.into()))
+        };
         history = (endpoint == Endpoint::Generate).then(|| chat.messages.iter().map(as_text).collect());
     }
     if truncates {
         let fitted = until_closing(app, images.fit(&*app.service, &target, &mut asked, &mut turn)).await;
         fitted.map_err(|error| target.refusal(app, &error))?;
     }
-    if let (Endpoint::Generate, Some(prompt)) = (endpoint, asked.prompts.first_mut()) {
+    if endpoint == Endpoint::Generate
+        && let Some(prompt) = asked.prompts.first_mut()
+    {
         adapt(app, &target, prompt, suffix)?;
     }
     let shape = if endpoint == Endpoint::Chat { OllamaShape::Chat } else { OllamaShape::Generate(history) };
@@ -185,13 +189,17 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
     let is_streamed = asked.stream;
     let prepared = Prepared { asked, images, options, turn };
     let response = answer::respond(app, &target, prepared, Box::new(reply), Framing::Lines).await?;
-    match unloads.then(|| Unload::new(app, &target)) {
-        Some(unload) if is_streamed => {
-            let hold = move |_: &_| _ = &unload;
-            Ok(response.map(|body| Body::from_stream(body.into_data_stream().inspect(hold))))
-        }
-        _ => Ok(response),
+    if !unloads {
+        return Ok(response);
     }
+    let unload = Unload::new(app, &target);
+    if !is_streamed {
+        drop(unload);
+        return Ok(response);
+    }
+    // The stream owns the guard, so the model is unloaded once the body is dropped.
+    let hold = move |_: &_| _ = &unload;
+    Ok(response.map(|body| Body::from_stream(body.into_data_stream().inspect(hold))))
 }
 
 /// Applies the model-dependent rewrites to a prompt of `/api/generate`: adds fill-in-the-middle tokens for a `suffix`,
@@ -201,8 +209,8 @@ fn adapt(app: &App, target: &Target, prompt: &mut Prompt, suffix: Option<String>
     match (&*prompt, suffix) {
         (Prompt::Text(prefix), Some(suffix)) => {
             let unknown = || ServiceError::NotReady("the model's tokenizer has not reached this node yet".into());
-            let Some([before, between, after]) = details().ok_or_else(|| target.refusal(app, &unknown()))?.infill
-            else {
+            let infill = details().ok_or_else(|| target.refusal(app, &unknown()))?.infill;
+            let Some([before, between, after]) = infill else {
                 let message = format!(
                     "{} does not support insert: its tokenizer has no fill-in-the-middle tokens, so leave out `suffix`",
                     target.name

@@ -79,7 +79,7 @@ pub(super) fn generate(body: &[u8], seed: u64, takes_images: TakesImages<'_>) ->
     if prompt.is_empty() && suffix.is_none() {
         return Ok(read);
     }
-    read.asked.prompts.push(if is_raw || template.is_some() || suffix.is_some() {
+    let prompt = if is_raw || template.is_some() || suffix.is_some() {
         // These fields have no effect on a prompt that bypasses the chat template.
         let given = [
             ("system", system.is_some()),
@@ -98,9 +98,11 @@ pub(super) fn generate(body: &[u8], seed: u64, takes_images: TakesImages<'_>) ->
         }
         messages.push(Message::user(prompt));
         Prompt::Chat(Conversation { messages, tools: Vec::new(), variables })
-    });
+    };
+    read.asked.prompts.push(prompt);
     // A raw prompt already has its fill-in-the-middle markers.
-    Ok(Read { suffix: suffix.filter(|_| !is_raw), ..read })
+    let suffix = if is_raw { None } else { suffix };
+    Ok(Read { suffix, ..read })
 }
 
 /// The model of `/api/show` or `/api/pull`. `name` is the older spelling.
@@ -156,11 +158,12 @@ fn common(mut fields: Fields, seed: u64, images: Images) -> Result<Read, ApiErro
 
 /// Reads `keep_alive`, and returns whether it is 0.
 pub(in crate::http) fn unloads(fields: &mut Fields) -> Result<bool, ApiError> {
-    let unloads = fields.take("keep_alive").map(|duration| is_zero(&duration)).transpose()?;
-    if unloads == Some(false) {
+    let Some(duration) = fields.take("keep_alive") else { return Ok(false) };
+    let unloads = is_zero(&duration)?;
+    if !unloads {
         fields.ignored.no_effect("keep_alive");
     }
-    Ok(unloads == Some(true))
+    Ok(unloads)
 }
 
 fn format(fields: &mut Fields) -> Result<Option<Form>, ApiError> {

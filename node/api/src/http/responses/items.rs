@@ -33,7 +33,10 @@ pub(super) struct History {
 /// Takes the `tools` out of an input item that adds tools to the request.
 pub(super) fn take_tools(item: &mut Value) -> Option<Value> {
     let adds_tools = matches!(item["type"].as_str(), Some("additional_tools" | "tool_search_output"));
-    item.get_mut("tools").filter(|tools| adds_tools && !tools.is_null()).map(Value::take)
+    if !adds_tools {
+        return None;
+    }
+    item.get_mut("tools").filter(|tools| !tools.is_null()).map(Value::take)
 }
 
 /// Drops the data of an item's attachments, except that of the images for which `keeps` holds. It is called from the
@@ -42,10 +45,13 @@ pub(super) fn drop_data(item: &mut Value, keeps: &mut dyn FnMut(&Value) -> bool)
     let mut has_dropped = false;
     for name in ["content", "output"] {
         for part in item.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten().rev() {
-            if !is_image(part) || !keeps(part) {
-                has_dropped |= is_image(part);
-                tool_result::drop_data(part);
+            if is_image(part) {
+                if keeps(part) {
+                    continue;
+                }
+                has_dropped = true;
             }
+            tool_result::drop_data(part);
         }
     }
     has_dropped
