@@ -131,7 +131,8 @@ pub struct Leader {
 #[derive(Debug)]
 struct Idle {
     facts: PlanFacts,
-    absent: [BTreeSet<NodeId>; 2],
+    waited_for: BTreeSet<NodeId>,
+    gone: BTreeSet<NodeId>,
     reports_taken: Option<Instant>,
     hysteresis: Hysteresis,
     is_stalled: bool,
@@ -149,8 +150,10 @@ impl PartialEq for Idle {
     fn eq(&self, other: &Self) -> bool {
         self.is_for(&other.facts)
             && self.is_stalled == other.is_stalled
-            && (&self.absent, self.reports_taken, self.hysteresis)
-                == (&other.absent, other.reports_taken, other.hysteresis)
+            && self.waited_for == other.waited_for
+            && self.gone == other.gone
+            && self.reports_taken == other.reports_taken
+            && self.hysteresis == other.hysteresis
     }
 }
 
@@ -159,51 +162,72 @@ impl Leader {
     pub(crate) fn decide(&mut self, facts: &PlanFacts, now: Instant) -> Decisions {
         let membership = self.decide_membership(facts, now);
         self.mute_since.update(&facts.mute(), now);
-        let mut effects = Vec::new();
-        let mut moves = Vec::new();
-        let mut update = None;
+        let mut decisions = Decisions::default();
         let mut report = LeaderReport::default();
         if facts.leads() {
             let (unavailable, inputs) = self.observe(facts, now);
-            let mut idle = Some(inputs);
             report = self.report.clone();
             // A leader that has left the mesh still reconciles voters until it is replaced, but no longer plans.
-            if self.idle != idle && facts.state.members.contains_key(&facts.node) {
-                let mut considered = considered(facts, &unavailable);
-                let former = self.restart.stages();
-                let is_stalled = self.stall.is_stalled;
-                match self.staging.step(facts, &unavailable, &self.reports, former, is_stalled, now) {
-                    RolloutStep::Experts => {
-                        if let Some((effect, begun)) = self.place(facts, unavailable, &mut report, now) {
-                            effects.push(effect);
-                            moves = begun;
-                        }
-                        report.problem = report.problem.or_else(|| self.staging.rollout.failure().cloned());
-                    }
-                    RolloutStep::Wait => (considered, idle) = (None, None),
-                    RolloutStep::Staged(action) => {
-                        (self.settled, self.target) = (None, None);
-                        report = LeaderReport { problem: action.problem, awaited: unavailable.waited_for };
-                        effects.extend(action.effect);
-                        (moves, update) = (action.moves, action.update);
-                    }
-                }
-                update = update.or(considered.filter(|_| effects.is_empty()));
-                let has_deadline = facts.state.default_record().deployment.pending.is_some()
-                    || self.staging.rollout.failure().is_some();
-                self.idle = idle.filter(|_| effects.is_empty() && update.is_none() && !has_deadline);
+            if self.idle.as_ref() != Some(&inputs) && facts.state.members.contains_key(&facts.node) {
+                decisions = self.decide_placement(facts, unavailable, inputs, &mut report, now);
             }
             // Last, because reconciling voters is slow and would let the plan's facts go stale.
-            effects.extend(membership);
+            decisions.effects.extend(membership);
         } else {
             (self.settled, self.target, self.reports) = (None, None, Arc::default());
             (self.staging, self.restart, self.stall, self.idle) = Default::default();
         }
         if report != self.report {
             self.report = report.clone();
-            effects.insert(0, Effect::Report(report));
+            decisions.effects.insert(0, Effect::Report(report));
         }
-        Decisions { effects, moves, update }
+        decisions
+    }
+
+    /// Plans the next change of stages or experts. If there is nothing to do or wait for, remembers `inputs` as idle.
+    fn decide_placement(
+        &mut self,
+        facts: &PlanFacts,
+        unavailable: Unavailable,
+        inputs: Idle,
+        report: &mut LeaderReport,
+        now: Instant,
+    ) -> Decisions {
+        let mut decisions = Decisions::default();
+        let considered = considered(facts, &unavailable);
+        let former = self.restart.stages();
+        let is_stalled = self.stall.is_stalled;
+        match self.staging.step(facts, &unavailable, &self.reports, former, is_stalled, now) {
+            RolloutStep::Experts => {
+                if let Some((effect, moves)) = self.place(facts, unavailable, report, now) {
+                    decisions.effects.push(effect);
+                    decisions.moves = moves;
+                }
+                if report.problem.is_none() {
+                    report.problem = self.staging.rollout.failure().cloned();
+                }
+            }
+            RolloutStep::Wait => {
+                self.idle = None;
+                return decisions;
+            }
+            RolloutStep::Staged(action) => {
+                self.settled = None;
+                self.target = None;
+                *report = LeaderReport { problem: action.problem, awaited: unavailable.waited_for };
+                decisions.effects.extend(action.effect);
+                decisions.moves = action.moves;
+                decisions.update = action.update;
+            }
+        }
+        if decisions.effects.is_empty() && decisions.update.is_none() {
+            decisions.update = considered;
+        }
+        let has_deadline =
+            facts.state.default_record().deployment.pending.is_some() || self.staging.rollout.failure().is_some();
+        let is_idle = decisions.effects.is_empty() && decisions.update.is_none() && !has_deadline;
+        self.idle = is_idle.then_some(inputs);
+        decisions
     }
 
     pub(crate) fn take_explanation(&mut self) -> Option<String> {
@@ -230,19 +254,20 @@ impl Leader {
             self.stall.observe(facts, now);
         }
         self.stall.advance(now);
-        let is_first = facts.reports.keys().any(|node| !self.reports.contains_key(node));
+        let has_first_report = facts.reports.keys().any(|node| !self.reports.contains_key(node));
         self.moved.retain(|at| now < *at + HOUR);
-        let is_due = self.reports_taken.is_none_or(|taken| now >= taken + REPORT_INTERVAL);
+        let has_interval_passed = self.reports_taken.is_none_or(|taken| now >= taken + REPORT_INTERVAL);
         // While a command waits for a model to load, measurements mostly reflect the model's downloads. Moving experts
         // because of them would delay the command.
-        let is_due = is_first || is_due && self.moved.len() < MOVES_PER_HOUR && !facts.has_waiting_command;
+        let may_move = self.moved.len() < MOVES_PER_HOUR && !facts.has_waiting_command;
         self.note_slowed(facts, now);
-        if is_due {
+        if has_first_report || (has_interval_passed && may_move) {
             self.take_reports(facts, now);
         }
         let inputs = Idle {
             facts: facts.clone(),
-            absent: [unavailable.waited_for.clone(), unavailable.gone.clone()],
+            waited_for: unavailable.waited_for.clone(),
+            gone: unavailable.gone.clone(),
             reports_taken: self.reports_taken,
             hysteresis: self.staging.hysteresis(facts, &self.reports, now),
             is_stalled: self.stall.is_stalled,
@@ -304,7 +329,8 @@ impl Leader {
             // Keep the last report of members that have sent none this time.
             let known = self.reports.iter().filter(|(node, _)| facts.state.members.contains_key(node));
             let known = known.map(|(&node, report)| (node, report.clone())).chain(reports);
-            (self.reports, self.reports_taken) = (Arc::new(known.collect()), Some(now));
+            self.reports = Arc::new(known.collect());
+            self.reports_taken = Some(now);
         }
     }
 }
@@ -314,7 +340,10 @@ impl Leader {
 fn considered(facts: &PlanFacts, unavailable: &Unavailable) -> Option<Update> {
     let (_, model) = facts.served()?;
     let deployment = facts.state.deployment(model.id);
-    facts.state.placement_of(model.id).filter(|_| deployment.pending.is_none())?;
+    if facts.state.placement_of(model.id).is_none() || deployment.pending.is_some() {
+        return None;
+    }
+    // There are no candidates while an offer is missing.
     facts.candidates(model, &unavailable.all(), facts.state.precision().bounds)?;
     let out = &unavailable.gone | &facts.without_share();
     let down = facts.down();

@@ -134,36 +134,40 @@ impl Proposal {
     ) -> Result<(Self, PipelinePlan), ProposalError> {
         let (_, model) = facts.served().ok_or(ProposalError::NoModel)?;
         let split = split.unwrap_or(facts.state.settings.split);
-        let whole = |copies: &BTreeSet<NodeId>| Self::without_stages(facts, trace, answers, copies);
+        let plan_whole = |copies: &BTreeSet<NodeId>| Self::without_stages(facts, trace, answers, copies);
         let pooled = BTreeSet::new();
         if !facts.has_stages() {
-            return Ok((whole(&pooled)?, PipelinePlan::whole(split)));
+            return Ok((plan_whole(&pooled)?, PipelinePlan::whole(split)));
         }
-        trace.map(|trace| traffic_of(trace, &model.sizes)).transpose()?;
+        // Reject the trace of another model, even if the plan will have stages and not use it.
+        if let Some(trace) = trace {
+            traffic_of(trace, &model.sizes)?;
+        }
         let resources =
             facts.resources(model, &facts.down(), facts.state.precision().bounds).ok_or(ProposalError::NoBudgets)?;
         let loss = facts.expected_loss();
         let mut input = facts.stage_input(model, &resources, &loss, &facts.reports);
-        (input.split, input.gain_min) = (split, SETTLED_GAIN);
+        input.split = split;
+        input.gain_min = SETTLED_GAIN;
         let decision = match input.decide_under(&facts.pressure(&resources.devices)) {
             Ok(decision) => decision,
             Err(no_chain) => {
-                let whole = whole(&pooled)?;
-                let problem = whole.problem.filter(|_| !whole.homes.is_empty());
+                let whole = plan_whole(&pooled)?;
+                let problem = if whole.homes.is_empty() { None } else { whole.problem };
                 let problem = problem.or_else(|| Some(facts.explain(model, no_chain.to_string())));
                 return Ok((Self { problem, ..whole }, PipelinePlan::whole(split)));
             }
         };
         let name = |node| facts.state.members.get(&node).map(|member| member.name.clone()).unwrap_or_default();
         let (proposal, pipeline) = match &decision.mode {
-            Mode::Whole(copies) => (whole(copies)?, PipelinePlan::whole(split)),
+            Mode::Whole(copies) => (plan_whole(copies)?, PipelinePlan::whole(split)),
             Mode::Staged(plan) => {
                 let stages = facts.state.deployment(model.id).stages.clone();
                 let replicas = facts.state.placement_of(model.id).map(|placed| assignment(&placed.replicas));
                 let deployed = Layout::new(stages, replicas.unwrap_or_default());
                 let (mut staged, pipeline) = pipeline::describe(&input, plan, &deployed, name);
                 if deployed.stages.is_empty() {
-                    for today in whole(&input.complete)?.homes {
+                    for today in plan_whole(&input.complete)?.homes {
                         let same = staged.homes.iter_mut().filter(|home| home.node == today.node);
                         same.for_each(|home| home.now = today.now);
                     }

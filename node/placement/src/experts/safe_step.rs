@@ -3,6 +3,7 @@
 //! Invariants: an expert that is served now stays served until another replica is ready, and no intermediate step
 //! exceeds a node's budget. When a replica becomes ready, replanning yields the next step.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use coel_store::{Assignment, ExpertId, NodeId, Placement, Precision, Replica};
@@ -28,6 +29,29 @@ pub fn next_safe_step(
 ) -> Plan {
     let aim = plan.clone();
     let budgets: BTreeMap<_, _> = candidates.iter().map(|c| (c.node, Budget::of(c, &plan, experts))).collect();
+    let kept = keep_serving_replicas(&mut plan, placed, &budgets, leaving);
+    let waiting = defer_growth(&mut plan, placed, experts, &budgets, kept);
+    // A transfer in progress may unblock the next step by itself.
+    let mut held = placed.replicas.values().flatten().filter(|(node, _)| budgets.contains_key(node));
+    let is_at_rest = held.all(|(_, replica)| replica.is_settled());
+    // Displace only under uniform precision. With mixed precision, dropping replicas would change the next plan.
+    let may_displace = is_at_rest && aim.uniform_precision().is_some();
+    if may_displace && plan.replicas != aim.replicas && is_assigned(placed, &plan.replicas) {
+        for (node, waiting) in waiting {
+            displace_spares(&mut plan, &aim, placed, experts, node, &waiting);
+        }
+    }
+    plan
+}
+
+/// Adds to `plan` the best live replica of each expert that none of its planned nodes serves yet, and the expert's
+/// replicas on `leaving` nodes. Returns the experts that each live node keeps for that reason.
+fn keep_serving_replicas(
+    plan: &mut Plan,
+    placed: &Placement,
+    budgets: &BTreeMap<NodeId, Budget>,
+    leaving: &BTreeSet<NodeId>,
+) -> BTreeMap<NodeId, BTreeSet<ExpertId>> {
     let mut kept = BTreeMap::<NodeId, BTreeSet<ExpertId>>::new();
     for (expert, held) in &placed.replicas {
         let wanted = plan.replicas.entry(*expert).or_default();
@@ -38,17 +62,28 @@ pub fn next_safe_step(
         let going = held.iter().filter(|(node, _)| leaving.contains(node));
         wanted.extend(going.map(|(&node, replica)| (node, replica.ready.unwrap_or(replica.precision))));
         let serving = held.keys().filter(|node| budgets.contains_key(node));
-        let serving = serving.filter_map(|node| Some((ready(node)?, std::cmp::Reverse(*node))));
-        if let Some((precision, node)) = serving.max() {
-            wanted.insert(node.0, precision);
-            kept.entry(node.0).or_default().insert(*expert);
+        let serving = serving.filter_map(|node| Some((ready(node)?, Reverse(*node))));
+        if let Some((precision, Reverse(node))) = serving.max() {
+            wanted.insert(node, precision);
+            kept.entry(node).or_default().insert(*expert);
         }
     }
+    kept
+}
+
+/// Removes growth from `plan` until each node's `kept` experts fit its budget. Returns the new replicas that must wait.
+fn defer_growth(
+    plan: &mut Plan,
+    placed: &Placement,
+    experts: &ExpertSizes,
+    budgets: &BTreeMap<NodeId, Budget>,
+    kept: BTreeMap<NodeId, BTreeSet<ExpertId>>,
+) -> BTreeMap<NodeId, Vec<Growth>> {
     let mut waiting = BTreeMap::<NodeId, Vec<Growth>>::new();
     for (node, kept) in kept {
         let mut used = plan.bytes_on(experts, node);
         let budget = &budgets[&node];
-        for growth in Growth::of(&plan, placed, experts, node, &kept) {
+        for growth in Growth::of(plan, placed, experts, node, &kept) {
             let limit = if growth.now.is_some() { budget.upgrades_bytes_max } else { budget.bytes_max };
             if used <= limit {
                 continue;
@@ -64,17 +99,7 @@ pub fn next_safe_step(
             };
         }
     }
-    // A transfer in progress may unblock the next step by itself.
-    let mut held = placed.replicas.values().flatten().filter(|(node, _)| budgets.contains_key(node));
-    let is_at_rest = held.all(|(_, replica)| replica.is_settled());
-    // Displace only under uniform precision. With mixed precision, dropping replicas would change the next plan.
-    let may_displace = is_at_rest && aim.uniform_precision().is_some();
-    if may_displace && plan.replicas != aim.replicas && is_assigned(placed, &plan.replicas) {
-        for (node, waiting) in waiting {
-            displace_spares(&mut plan, &aim, placed, experts, node, &waiting);
-        }
-    }
-    plan
+    waiting
 }
 
 /// Breaks a deadlock: some of the replicas `waiting` for memory on `node` displace replicas of experts that another
@@ -139,8 +164,7 @@ impl Budget {
 /// A new replica or an upgrade that the plan adds to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Growth {
-    /// The order of deferral: upgrades first, then additional replicas, then sole replicas.
-    rank: u8,
+    kind: GrowthKind,
     /// The replica is already assigned to the node.
     is_coming: bool,
     expert: ExpertId,
@@ -148,6 +172,14 @@ struct Growth {
     now: Option<Precision>,
     wanted: Precision,
     bytes: u64,
+}
+
+/// The kinds of growth, in the order of deferral.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum GrowthKind {
+    Upgrade,
+    AdditionalReplica,
+    SoleReplica,
 }
 
 impl Growth {
@@ -164,9 +196,13 @@ impl Growth {
             let now = placed.replicas.get(&expert).and_then(|held| serves(held.get(&node)?));
             let size = |precision| experts.get(&expert).and_then(|choices| choices.bytes(precision)).unwrap_or(0);
             let bytes = size(wanted).saturating_sub(now.map_or(0, size));
-            let rank = if now.is_some() { 0 } else { 1 + u8::from(replicas < 2) };
+            let kind = match now {
+                Some(_) => GrowthKind::Upgrade,
+                None if replicas > 1 => GrowthKind::AdditionalReplica,
+                None => GrowthKind::SoleReplica,
+            };
             let is_coming = placed.replicas.get(&expert).is_some_and(|held| held.contains_key(&node));
-            (bytes > 0).then_some(Self { rank, is_coming, expert, now, wanted, bytes })
+            (bytes > 0).then_some(Self { kind, is_coming, expert, now, wanted, bytes })
         });
         growth.collect()
     }

@@ -41,12 +41,13 @@ pub(crate) fn devices_of(
     // margin, and on a full disk it is only just enough for the stored stage.
     let exchange_bytes = sizes.largest_expert_bytes(Precision::Exact);
     let space_bytes = stage_offer.space_bytes.map(|bytes| bytes.saturating_add(exchange_bytes));
-    let disk_bytes = offer.disk_bytes.filter(|_| !has_all).into_iter().chain(space_bytes).min();
+    let quota_bytes = if has_all { None } else { offer.disk_bytes };
+    let disk_bytes = quota_bytes.into_iter().chain(space_bytes).min();
     let pages = offer.disk_bytes.is_some();
     // Space that no stage could fill counts as unlimited, so that its changes do not trigger replanning.
-    let limits =
+    let is_limit =
         |bytes: &u64| pages || u128::from(bytes.saturating_sub(sizes.disk_fixed_bytes(Precision::Exact))) < memory;
-    let disk = sizes.offered_disk(&Offer { disk_bytes, ..Offer::default() }, false).filter(limits);
+    let disk = sizes.offered_disk(&Offer { disk_bytes, ..Offer::default() }, false).filter(is_limit);
     let each = (0..).zip(devices).map(|(index, device)| Device {
         slot: Slot::new(node, index),
         memory_bytes: device.memory_bytes,
@@ -194,9 +195,11 @@ impl PlanFacts {
                 links.round_trip_s.entry((*a, *b)).or_insert(round_trip_s(one.max(other)));
             }
         }
-        let [mut speeds, at_start] = [reports, &BTreeMap::new()].map(|reports| -> Vec<_> {
+        let speeds_with = |reports: &BTreeMap<NodeId, HomeReport>| -> Vec<_> {
             resources.devices.iter().map(|device| self.speed(model, device.slot, reports)).collect()
-        });
+        };
+        let mut speeds = speeds_with(reports);
+        let at_start = speeds_with(&BTreeMap::new());
         let times = self.stage_times();
         let times = Vec::from_iter(resources.devices.iter().map(|device| times.get(&device.slot)));
         let deployment = self.state.deployment(model.id);
@@ -247,7 +250,10 @@ impl PlanFacts {
     /// The timings that devices advertise. Without stages nothing renews them, so they are ignored.
     pub(crate) fn stage_times(&self) -> BTreeMap<Slot, StageTimes> {
         let is_staged = self.served().is_some_and(|(_, model)| self.state.deployment(model.id).is_staged());
-        let each = self.stage_offers.iter().filter(|_| is_staged).flat_map(|(&node, offer)| {
+        if !is_staged {
+            return BTreeMap::new();
+        }
+        let each = self.stage_offers.iter().flat_map(|(&node, offer)| {
             let devices = (0..=u8::MAX).zip(&offer.devices);
             devices.filter_map(move |(index, device)| Some((Slot::new(node, index), device.times.clone()?)))
         });
@@ -298,9 +304,9 @@ impl PlanFacts {
         reports: &BTreeMap<NodeId, HomeReport>,
     ) -> DeviceSpeed {
         let offered = self.stage_offers.get(&node).and_then(|offer| offer.devices.get(usize::from(device)));
-        let first =
-            [reports.get(&node).and_then(|report| report.speed), self.offer(node).and_then(|offer| offer.speed)];
-        let [reported, at_start] = first.map(|speed| speed.filter(|_| device == 0));
+        let is_first = device == 0;
+        let reported = if is_first { reports.get(&node).and_then(|report| report.speed) } else { None };
+        let at_start = if is_first { self.offer(node).and_then(|offer| offer.speed) } else { None };
         let known = [reported, offered.and_then(|device| device.speed), at_start];
         let measured = |speed| {
             DeviceSpeed::measured(speed, offered.and_then(|device| device.prefill_percent), model.sizes.block_weights())

@@ -20,12 +20,20 @@ use crate::usage::popularity::Popularity;
 /// One node's options for its trunk and experts.
 #[derive(Debug, Clone)]
 pub(crate) struct Choices {
-    /// The trunks that it can hold, ascending, each with the bytes that are left for experts. Never empty.
-    trunks: Vec<(Precision, u64)>,
+    /// The trunks that it can hold, ascending. Never empty.
+    trunks: Vec<TrunkChoice>,
     /// The precisions at which it may hold experts.
     accepts: Option<Bounds>,
     /// Bytes of the largest expert at the lowest accepted precision.
     expert_bytes_min: u64,
+}
+
+/// A trunk that a node can hold.
+#[derive(Debug, Clone)]
+struct TrunkChoice {
+    precision: Precision,
+    /// The bytes that it leaves for experts.
+    room_bytes: u64,
 }
 
 impl Choices {
@@ -46,13 +54,14 @@ impl Choices {
         };
         let mut accepted = sizes.trunks_within(sizes.trunk_bounds(limits));
         let lowest = accepted.next().unwrap_or(Precision::Exact);
-        let room = |trunk| {
+        let choice = |trunk| {
             let offer = Offer { disk_bytes, ..sizes.offer(limits, trunk) };
-            (trunk, sizes.offered_room(&offer, false, wanted).0)
+            let (room_bytes, _) = sizes.offered_room(&offer, false, wanted);
+            TrunkChoice { precision: trunk, room_bytes }
         };
         let accepts = sizes.expert_bounds(limits.experts, wanted);
         Self {
-            trunks: [lowest].into_iter().chain(accepted.filter(fits)).map(room).collect(),
+            trunks: [lowest].into_iter().chain(accepted.filter(fits)).map(choice).collect(),
             accepts,
             expert_bytes_min: sizes.largest_expert_bytes(accepts.map_or(Precision::Exact, Bounds::lowest)).max(1),
         }
@@ -67,7 +76,7 @@ pub fn trunk_fits(sizes: &ModelSizes, limits: &Limits, kv_tokens: usize, trunk: 
 /// The trunk precision of each of `nodes`.
 pub(crate) fn choose(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) -> Vec<Precision> {
     let chosen = choose_indices(sizes, &loss.for_trunks(sizes), nodes);
-    nodes.iter().zip(chosen).map(|(node, index)| node.trunks[index].0).collect()
+    nodes.iter().zip(chosen).map(|(node, index)| node.trunks[index].precision).collect()
 }
 
 fn choose_indices(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) -> Vec<usize> {
@@ -81,17 +90,16 @@ fn choose_indices(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) ->
     let mut chosen = vec![0; nodes.len()];
     for to in [Precision::Q8, Precision::Exact] {
         for (index, node) in nodes.iter().enumerate() {
-            let Some(next) =
-                node.trunks.iter().position(|(trunk, _)| *trunk == to).filter(|next| *next > chosen[index])
-            else {
+            let Some(next) = node.trunks.iter().position(|trunk| trunk.precision == to) else { continue };
+            if next <= chosen[index] {
                 continue;
-            };
+            }
             let mut raised = chosen.clone();
             raised[index] = next;
             let (Some(before), Some(after)) = (upgrades.spare(nodes, &chosen), upgrades.spare(nodes, &raised)) else {
                 continue;
             };
-            let saved = trunk_loss[node.trunks[chosen[index]].0 as usize] - trunk_loss[to as usize];
+            let saved = trunk_loss[node.trunks[chosen[index]].precision as usize] - trunk_loss[to as usize];
             if saved >= upgrades.displaced(after, before.saturating_sub(after)) {
                 chosen = raised;
             }
@@ -110,14 +118,15 @@ fn fit_to_disks(
     chosen: Vec<usize>,
 ) -> Vec<usize> {
     for (node, space) in nodes.iter_mut().zip(spaces) {
-        for (trunk, room) in &mut node.trunks {
-            let left = space.unwrap_or(u64::MAX).saturating_sub(sizes.disk_fixed_bytes(*trunk));
-            *room = left.min(*room);
+        for trunk in &mut node.trunks {
+            let left = space.unwrap_or(u64::MAX).saturating_sub(sizes.disk_fixed_bytes(trunk.precision));
+            trunk.room_bytes = left.min(trunk.room_bytes);
         }
     }
     let upgrades = ExpertUpgrades::new(sizes, loss, &nodes);
     let lowest = vec![0; nodes.len()];
-    let ample_lowered = chosen.iter().zip(spaces).map(|(index, space)| space.map_or(0, |_| *index)).collect();
+    let ample_lowered =
+        chosen.iter().zip(spaces).map(|(index, space)| if space.is_some() { *index } else { 0 }).collect();
     // A lone node keeps its trunk if a lower one would not let it serve either.
     let otherwise = if nodes.len() == 1 { chosen.clone() } else { lowest.clone() };
     [chosen, ample_lowered, lowest].into_iter().find(|it| upgrades.spare(&nodes, it).is_some()).unwrap_or(otherwise)
@@ -128,7 +137,7 @@ fn holds_exactly(sizes: &ModelSizes, nodes: &[Choices], chosen: &[usize]) -> boo
     let each = sizes.largest_expert_bytes(Precision::Exact).max(1);
     let exact =
         nodes.iter().zip(chosen).filter(|(node, _)| node.accepts.is_some_and(|accepts| accepts.has(Precision::Exact)));
-    exact.map(|(node, index)| node.trunks[*index].1 / each * each).fold(0, u64::saturating_add)
+    exact.map(|(node, index)| node.trunks[*index].room_bytes / each * each).fold(0, u64::saturating_add)
         >= sizes.experts_bytes(Precision::Exact)
 }
 
@@ -149,7 +158,9 @@ impl ExpertUpgrades {
         let floor = accepted().map(Bounds::lowest).min().unwrap_or(Precision::Q4);
         let ceiling = accepted().map(Bounds::highest).max().unwrap_or(Precision::Exact);
         let mut hot = loss.replicated_first(sizes.experts());
-        hot.retain(|_| nodes.len() > 1);
+        if nodes.len() <= 1 {
+            hot.clear();
+        }
         let steps = ranked_steps(sizes.experts(), loss, floor..=ceiling, |expert| 1 + u64::from(hot.contains(&expert)));
         Self {
             floor_bytes: sizes.experts_bytes(floor),
@@ -163,7 +174,7 @@ impl ExpertUpgrades {
     /// Bytes left once every expert is held beside the `chosen` trunks; `None` if they do not all fit.
     fn spare(&self, nodes: &[Choices], chosen: &[usize]) -> Option<u64> {
         let whole_experts = nodes.iter().zip(chosen).map(|(node, index)| {
-            let room = node.trunks[*index].1.saturating_sub(self.exchange_bytes);
+            let room = node.trunks[*index].room_bytes.saturating_sub(self.exchange_bytes);
             // A node that accepts only higher precisions holds fewer experts in the same memory.
             room / node.expert_bytes_min * self.largest_bytes
         });
@@ -207,18 +218,18 @@ impl PlanFacts {
         let resident = self.resident();
         let choices = |members: &[NodeId]| {
             let each = members.iter().map(|&node| {
-                let mut limits = self
-                    .offer(node)
-                    .filter(|_| node != self.node)
-                    .map_or(*limits, |offer| limits_of(offer, self.trunk_accepts.get(&node).copied()));
+                let mut limits = match self.offer(node) {
+                    Some(offer) if node != self.node => limits_of(offer, self.trunk_accepts.get(&node).copied()),
+                    _ => *limits,
+                };
                 // Right after a load, a peer's offer may still exceed its share. Cap it, so that a trunk chosen now
                 // leaves enough for experts.
                 let share = resident.as_ref().and_then(|resident| resident.share(node));
                 if let Some(memory_bytes) = share.filter(|share| node != self.node && *share < limits.memory_bytes) {
                     limits = Limits { memory_bytes, vram_bytes: None, offload_bytes: None, ..limits };
                 }
-                let disk_bytes =
-                    limits.disk_bytes.filter(|_| self.offer(node).is_none_or(|offer| !offer.has_all_of(*id)));
+                let has_all = self.offer(node).is_some_and(|offer| offer.has_all_of(*id));
+                let disk_bytes = if has_all { None } else { limits.disk_bytes };
                 Choices::new(sizes, &limits, disk_bytes, members.len(), self.state.precision().bounds)
             });
             each.collect::<Vec<_>>()
@@ -241,7 +252,7 @@ impl PlanFacts {
         if spaces.iter().any(Option::is_some) {
             chosen = fit_to_disks(sizes, &loss, nodes.clone(), &spaces, chosen);
         }
-        Some(nodes[own].trunks[chosen[own]].0)
+        Some(nodes[own].trunks[chosen[own]].precision)
     }
 
     pub(crate) fn offer(&self, node: NodeId) -> Option<&Offer> {

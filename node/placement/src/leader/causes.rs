@@ -34,6 +34,7 @@ impl Reason {
         let nobody = BTreeMap::new();
         for (expert, new) in &after.replicas {
             let old = before.replicas.get(expert).unwrap_or(&nobody);
+            // The node whose record gets all changes of this expert, if the cause names nodes.
             let subject = match self {
                 Self::Nodes(nodes) => {
                     let involved = nodes.keys().find(|node| old.get(node) != new.get(node));
@@ -83,12 +84,17 @@ impl Reason {
     /// Like [`Self::moves`], for a change of stages. A change that moves no expert, as in a dense model, still records
     /// its cause.
     pub fn stage_moves(&self, before: (&Stages, &Plan), after: (&Stages, &Plan)) -> Vec<Move> {
-        let moves = self.moves(before.1, after.1);
-        let slots = before.0.keys().chain(after.0.keys()).filter(|slot| before.0.get(slot) != after.0.get(slot));
+        let (old_stages, old_plan) = before;
+        let (new_stages, new_plan) = after;
+        let moves = self.moves(old_plan, new_plan);
+        if !moves.is_empty() {
+            return moves;
+        }
+        let slots = old_stages.keys().chain(new_stages.keys());
+        let changed = slots.filter(|slot| old_stages.get(slot) != new_stages.get(slot));
         let nodes: BTreeSet<NodeId> = match self {
-            _ if !moves.is_empty() => return moves,
             Self::Nodes(nodes) => nodes.keys().copied().collect(),
-            Self::Mesh(_) => slots.map(|slot| slot.node).collect(),
+            Self::Mesh(_) => changed.map(|slot| slot.node).collect(),
         };
         nodes.into_iter().map(|node| Move::new(node, self.cause(node))).collect()
     }

@@ -30,6 +30,14 @@ pub(super) struct PlanInputs {
     reports: Arc<BTreeMap<NodeId, HomeReport>>,
 }
 
+/// The best plan for a model that does not fit.
+struct PartialPlan {
+    /// The shortfall, as a message for users.
+    problem: String,
+    plan: Plan,
+    reason: Reason,
+}
+
 impl Leader {
     /// Returns a proposal if the next step differs from the placement, with the move records of the change that it
     /// starts.
@@ -66,34 +74,18 @@ impl Leader {
             return None;
         }
         report.awaited.clone_from(&inputs.awaited);
-        let PlanInputs { goal: Goal { experts, candidates, .. }, loads, placement: placed, .. } = &inputs;
+        let PlanInputs { goal: Goal { experts, candidates, .. }, placement: placed, .. } = &inputs;
         let was_accepted = |step: &Assignment| placed.as_ref().is_some_and(|placed| is_assigned(placed, step));
-        if let Some(target) = self.target.as_mut().filter(|_| self.proposed.as_ref().is_some_and(was_accepted)) {
+        if let Some(target) = &mut self.target
+            && self.proposed.as_ref().is_some_and(was_accepted)
+        {
             target.unrecorded = None;
         }
         self.proposed = None;
         let (wanted, moves) = match placed {
             Some(placed) if !inputs.awaited.is_empty() => {
                 let popularity = Popularity::new(registered.popularity.clone());
-                let replicas = restore_coverage(placed, &loads.limit(candidates), &absent, experts, &popularity);
-                // Cover the remaining experts within the full budgets. If that exceeds a node's allowance, the node
-                // pages the excess.
-                let mut covered = placed.clone();
-                for (expert, nodes) in &mut covered.replicas {
-                    for (&node, &precision) in &replicas[expert] {
-                        nodes.entry(node).or_insert(Replica::wanted(precision));
-                    }
-                }
-                let replicas = restore_coverage(&covered, candidates, &absent, experts, &popularity);
-                let wanted = Plan { replicas, ..Plan::default() };
-                let reason = |cause| Reason::Nodes(inputs.awaited.iter().map(|&node| (node, cause)).collect());
-                let moves = reason(Cause::Down).moves(&as_plan(Some(placed)), &wanted);
-                if let Some(target) = self.target.as_mut().filter(|_| !moves.is_empty()) {
-                    // If the awaited nodes return, the target removes these copies again.
-                    let from = Plan { paged_bytes: target.plan.paged_bytes.clone(), ..wanted.clone() };
-                    target.unrecorded = Some(TargetChange { reason: reason(Cause::Joined), from });
-                }
-                (wanted, moves)
+                self.cover_awaited(placed, &inputs, &absent, &popularity)
             }
             // A new leader does not know the latencies yet. Keep the placement until the nodes have reported them.
             Some(_) if facts.reports.is_empty() && !is_outgrown(facts, model, candidates) => return None,
@@ -120,6 +112,38 @@ impl Leader {
         Some((Effect::Propose { command, nodes, paged_bytes: wanted.paged_bytes }, moves))
     }
 
+    /// Adds replicas of the experts that only `absent` nodes serve, and returns the plan with its move records.
+    fn cover_awaited(
+        &mut self,
+        placed: &Placement,
+        inputs: &PlanInputs,
+        absent: &BTreeSet<NodeId>,
+        popularity: &Popularity,
+    ) -> (Plan, Vec<Move>) {
+        let PlanInputs { goal: Goal { experts, candidates, .. }, loads, .. } = inputs;
+        let replicas = restore_coverage(placed, &loads.limit(candidates), absent, experts, popularity);
+        // Cover the remaining experts within the full budgets. If that exceeds a node's allowance, the node
+        // pages the excess.
+        let mut covered = placed.clone();
+        for (expert, nodes) in &mut covered.replicas {
+            for (&node, &precision) in &replicas[expert] {
+                nodes.entry(node).or_insert(Replica::wanted(precision));
+            }
+        }
+        let replicas = restore_coverage(&covered, candidates, absent, experts, popularity);
+        let wanted = Plan { replicas, ..Plan::default() };
+        let reason = |cause| Reason::Nodes(inputs.awaited.iter().map(|&node| (node, cause)).collect());
+        let moves = reason(Cause::Down).moves(&as_plan(Some(placed)), &wanted);
+        if let Some(target) = &mut self.target
+            && !moves.is_empty()
+        {
+            // If the awaited nodes return, the target removes these copies again.
+            let from = Plan { paged_bytes: target.plan.paged_bytes.clone(), ..wanted.clone() };
+            target.unrecorded = Some(TargetChange { reason: reason(Cause::Joined), from });
+        }
+        (wanted, moves)
+    }
+
     /// The part of the plan that may be proposed now, and the plan's move records if they are not in the log yet.
     fn planned(
         &mut self,
@@ -140,8 +164,8 @@ impl Leader {
         let previous = self.target.take();
         let target = match self.retarget(previous, facts, model, inputs, now)? {
             Ok(target) => target,
-            Err((why, partial, reason)) => {
-                report.problem = Some(why);
+            Err(PartialPlan { problem, plan: partial, reason }) => {
+                report.problem = Some(problem);
                 // A first placement must cover the model. An existing one follows the partial plan, so that the log
                 // reflects what nodes hold.
                 let from = Plan { paged_bytes: partial.paged_bytes.clone(), ..as_plan(Some(placed.as_ref()?)) };
@@ -156,9 +180,7 @@ impl Leader {
         Some(planned)
     }
 
-    /// The target for these inputs, reusing the previous one if they have not changed. The error has the shortfall
-    /// message and the best partial plan.
-    #[allow(clippy::type_complexity)]
+    /// The target for these inputs, reusing the previous one if they have not changed.
     fn retarget(
         &mut self,
         previous: Option<Target>,
@@ -166,7 +188,7 @@ impl Leader {
         model: &ModelFacts,
         inputs: &PlanInputs,
         now: Instant,
-    ) -> Option<Result<Target, (String, Plan, Reason)>> {
+    ) -> Option<Result<Target, PartialPlan>> {
         let PlanInputs { goal, loads, placement: placed, reports, .. } = inputs;
         let is_reached = |plan: &Plan| placed.as_ref().is_some_and(|placed| is_assigned(placed, &plan.replicas));
         // Traffic may change during a rollout. Finish the plan before reacting to it.
@@ -222,7 +244,9 @@ impl Leader {
             Err(shortfall) => {
                 let why = why_unobtainable(model, experts, candidates).unwrap_or_else(|| shortfall.to_string());
                 let reason = reason(&shortfall.partial);
-                return Some(Err((facts.explain(model, why), loads.shed(&shortfall.partial, &input), reason)));
+                let problem = facts.explain(model, why);
+                let plan = loads.shed(&shortfall.partial, &input);
+                return Some(Err(PartialPlan { problem, plan, reason }));
             }
         };
         let plan = loads.shed(&full, &input);

@@ -55,10 +55,25 @@ impl From<Action> for RolloutStep {
 pub(super) struct Rollout {
     /// The revision of the pending layout, and the time since which this leader has waited for it.
     waiting: Option<(u64, Instant)>,
-    /// The stages whose download timed out, with the time and the error message.
-    failed: Option<(Stages, Instant, String)>,
-    /// The expert plan whose move records were last proposed, and the step that carried them.
-    recorded: Option<(Plan, Assignment)>,
+    failed: Option<FailedDownload>,
+    recorded: Option<Recorded>,
+}
+
+/// A layout whose download timed out.
+#[derive(Debug)]
+struct FailedDownload {
+    stages: Stages,
+    at: Instant,
+    /// The error message.
+    why: String,
+}
+
+/// The expert plan whose move records were last proposed.
+#[derive(Debug)]
+struct Recorded {
+    plan: Plan,
+    /// The step that carried the records.
+    first_step: Assignment,
 }
 
 impl Rollout {
@@ -72,7 +87,7 @@ impl Rollout {
     ) -> RolloutStep {
         let deployment = facts.state.deployment(model.id);
         let withdrawal = deployment.pending.as_ref().map(|_| Update::Prepare { model: model.id, layout: None });
-        self.failed.take_if(|(stages, at, _)| {
+        self.failed.take_if(|FailedDownload { stages, at, .. }| {
             now >= *at + RETRY_AFTER || !matches!(aim, Aim::Layout { plan, .. } if plan.stages == *stages)
         });
         let (plan, can_wait) = match aim {
@@ -83,14 +98,14 @@ impl Rollout {
                 return Action { update: withdrawal, problem: Some(why.clone()), ..Action::default() }.into();
             }
         };
-        let placed = facts.state.placement_of(model.id);
-        let mut action = match placed.filter(|placed| {
-            plan.stages == deployment.stages || can_wait || is_serving(&model.sizes, deployment, placed, &facts.down())
-        }) {
+        let keeps_stages = plan.stages == deployment.stages;
+        // A placement that neither serves nor will serve again is replaced at once.
+        let is_usable = |placed: &&Placement| {
+            keeps_stages || can_wait || is_serving(&model.sizes, deployment, placed, &facts.down())
+        };
+        let mut action = match facts.state.placement_of(model.id).filter(is_usable) {
             None => self.deploy(facts, model, deployment, plan, plan.layout(), reason),
-            Some(placed) if plan.stages == deployment.stages && withdrawal.is_none() && self.is_done(plan, placed) => {
-                Action::default()
-            }
+            Some(placed) if keeps_stages && withdrawal.is_none() && self.is_done(plan, placed) => Action::default(),
             Some(placed) if interrupts(facts, deployment, placed, &plan.stages) => {
                 match self.prepare(facts, model, deployment, plan, now) {
                     Some(step) => return step,
@@ -103,17 +118,13 @@ impl Rollout {
                 let leaving = &(&facts.up() - &present) - &facts.without_share();
                 let next =
                     next_safe_step(plan.experts.clone(), placed, &plan.candidates, &leaving, model.sizes.experts());
-                match (plan.stages == deployment.stages, withdrawal) {
-                    (false, _) => self.deploy(
-                        facts,
-                        model,
-                        deployment,
-                        plan,
-                        Layout::new(plan.stages.clone(), next.replicas),
-                        reason,
-                    ),
-                    (true, None) => self.place(facts, model, placed, plan, next, reason),
-                    (true, update) => Action { update, ..Action::default() },
+                if !keeps_stages {
+                    let layout = Layout::new(plan.stages.clone(), next.replicas);
+                    self.deploy(facts, model, deployment, plan, layout, reason)
+                } else if withdrawal.is_some() {
+                    Action { update: withdrawal, ..Action::default() }
+                } else {
+                    self.place(facts, model, placed, plan, next, reason)
                 }
             }
         };
@@ -124,14 +135,14 @@ impl Rollout {
     /// Whether the experts of `plan` are placed and their moves recorded. This is a fast path that avoids copying the
     /// plan.
     fn is_done(&self, plan: &StagedPlan, placed: &Placement) -> bool {
-        self.recorded.as_ref().is_some_and(|(recorded, _)| *recorded == plan.experts)
+        self.recorded.as_ref().is_some_and(|recorded| recorded.plan == plan.experts)
             && placed.replicas.len() == plan.experts.replicas.len()
             && is_assigned(placed, &plan.experts.replicas)
     }
 
     /// The reason that the latest layout was withdrawn, until it is retried.
     pub fn failure(&self) -> Option<&String> {
-        self.failed.as_ref().map(|(.., why)| why)
+        self.failed.as_ref().map(|failed| &failed.why)
     }
 
     /// Assigns the layers of absent nodes to idle nodes, and changes nothing else.
@@ -166,8 +177,8 @@ impl Rollout {
         now: Instant,
     ) -> Option<RolloutStep> {
         let prepare = |layout| Some(Update::Prepare { model: model.id, layout });
-        if let Some((.., why)) = &self.failed {
-            let update = deployment.pending.as_ref().and_then(|_| prepare(None));
+        if let Some(FailedDownload { why, .. }) = &self.failed {
+            let update = if deployment.pending.is_some() { prepare(None) } else { None };
             let is_whole = update.is_none() && !deployment.is_staged();
             return Some(if is_whole {
                 RolloutStep::Experts
@@ -201,7 +212,7 @@ impl Rollout {
             facts.state.labels().list(missing.iter().copied()),
             wait.as_secs() / 60
         );
-        self.failed = Some((plan.stages.clone(), now, why.clone()));
+        self.failed = Some(FailedDownload { stages: plan.stages.clone(), at: now, why: why.clone() });
         Some(Action { update: prepare(None), problem: Some(why), ..Action::default() }.into())
     }
 
@@ -216,7 +227,7 @@ impl Rollout {
     ) -> Action {
         let before = as_plan(facts.state.placement_of(model.id));
         let moves = reason.stage_moves((&deployment.stages, &before), (&plan.stages, &plan.experts));
-        self.recorded = Some((plan.experts.clone(), layout.replicas.clone()));
+        self.recorded = Some(Recorded { plan: plan.experts.clone(), first_step: layout.replicas.clone() });
         let update = Some(Update::Deploy { expect: facts.state.epoch(), model: model.id, layout });
         Action { update, moves, ..Action::default() }
     }
@@ -234,15 +245,16 @@ impl Rollout {
         let is_placed = is_assigned(placed, &next.replicas);
         let (is_recorded, paged_bytes) = match &self.recorded {
             // A first step that the log has not accepted is proposed again with its records.
-            Some((recorded, first)) => {
-                (*recorded == plan.experts && (is_placed || *first != next.replicas), recorded.paged_bytes.clone())
+            Some(recorded) => {
+                let is_accepted = is_placed || recorded.first_step != next.replicas;
+                (recorded.plan == plan.experts && is_accepted, recorded.plan.paged_bytes.clone())
             }
             None => (false, if is_placed { plan.experts.paged_bytes.clone() } else { BTreeMap::new() }),
         };
         let before = Plan { paged_bytes, ..as_plan(Some(placed)) };
         let moves = if is_recorded { Vec::new() } else { reason.moves(&before, &plan.experts) };
         if !is_recorded {
-            self.recorded = Some((plan.experts.clone(), next.replicas.clone()));
+            self.recorded = Some(Recorded { plan: plan.experts.clone(), first_step: next.replicas.clone() });
         }
         // If only paging changes, propose the same replicas once more to record the cause.
         if is_placed && moves.is_empty() {

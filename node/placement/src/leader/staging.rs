@@ -95,11 +95,43 @@ pub(super) struct Hysteresis {
     disturbed: usize,
 }
 
+/// The planning inputs other than the [`LayoutGoal`].
+#[derive(Debug, PartialEq)]
+struct Observations {
+    reports: Arc<BTreeMap<NodeId, HomeReport>>,
+    hysteresis: Hysteresis,
+    deployed: Stages,
+    disks: DiskRates,
+}
+
+/// The kind of event that has caused a new plan.
+struct Trigger {
+    /// Only measurements or CPU load have changed.
+    is_by_speed: bool,
+    /// Layers may move regardless of the hysteresis.
+    is_urgent: bool,
+}
+
+/// A value, and the time when it last changed.
+#[derive(Debug, Default)]
+struct Tracked<T> {
+    value: T,
+    changed_at: Option<Instant>,
+}
+
+impl<T: PartialEq> Tracked<T> {
+    fn set(&mut self, value: T, now: Instant) {
+        if value != self.value {
+            self.value = value;
+            self.changed_at = Some(now);
+        }
+    }
+}
+
 #[derive(Debug)]
 struct LayoutTarget {
     goal: LayoutGoal,
-    /// The other planning inputs: the reports, the hysteresis, the deployed stages and the disks' rates.
-    seen: (Arc<BTreeMap<NodeId, HomeReport>>, Hysteresis, Stages, DiskRates),
+    seen: Observations,
     aim: Aim,
     reason: Reason,
 }
@@ -120,10 +152,10 @@ pub(super) struct Staging {
     moved: Vec<Instant>,
     /// Each node's speed, and the time since which it has been steady.
     speeds: BTreeMap<NodeId, (SpeedReport, Instant)>,
-    /// The devices' timings, and when they last changed.
-    times: (BTreeMap<Slot, StageTimes>, Option<Instant>),
-    /// The depth of the typical request, and when it last changed.
-    depth: (Depth, Option<Instant>),
+    /// The devices' timings.
+    times: Tracked<BTreeMap<Slot, StageTimes>>,
+    /// The depth of the typical request.
+    depth: Tracked<Depth>,
     /// The corrections since layers last moved for another reason.
     recuts: usize,
     /// The time since which a plan has been waiting for a first ping.
@@ -152,7 +184,8 @@ impl Staging {
         let deployment = facts.state.deployment(model.id);
         if !deployment.is_staged() && (!facts.has_stages() || facts.state.settings.split == Split::Experts) {
             self.copies.clear();
-            (self.target, self.was_forbidden) = (None, facts.state.settings.split == Split::Experts);
+            self.target = None;
+            self.was_forbidden = facts.state.settings.split == Split::Experts;
             return self.rollout.step(facts, model, &Aim::Experts, &Reason::Mesh(Cause::Setting), now);
         }
         if self.deployed.as_ref().is_none_or(|(stages, _)| *stages != deployment.stages) {
@@ -183,8 +216,13 @@ impl Staging {
             resources,
             is_stalled,
         };
-        let seen =
-            (reports.clone(), self.hysteresis(facts, reports, now), deployment.stages.clone(), facts.disk_rates());
+        let hysteresis = self.hysteresis(facts, reports, now);
+        let seen = Observations {
+            reports: reports.clone(),
+            hysteresis,
+            deployed: deployment.stages.clone(),
+            disks: facts.disk_rates(),
+        };
         let change = match &self.target {
             Some(target) => target.goal.change_to(&goal, &facts.state),
             None => self.was_forbidden.then_some(Reason::Mesh(Cause::Setting)),
@@ -202,32 +240,19 @@ impl Staging {
             }
             let mut input = facts.stage_input(model, &goal.resources, &loss, reports);
             input.incumbents.extend(former.cloned());
-            // Memory pressure moves layers only if they no longer fit under it, and they move back when it ends.
-            let is_by_load = self.target.as_ref().is_some_and(|target| {
-                let unloaded = LayoutGoal { pressure: goal.pressure.clone(), ..target.goal.clone() };
-                change.is_some() && unloaded.change_to(&goal, &facts.state).is_none()
-            });
-            // CPU load counts as a measurement.
-            let is_by_speed = self.target.as_ref().is_some_and(|target| {
-                change.is_none() || (is_by_load && target.goal.pressure.memory_bytes == goal.pressure.memory_bytes)
-            });
-            let is_urgent = change.is_some() && !is_by_speed && (!is_by_load || self.is_displaced);
-            input.gain_min = if is_urgent { GAIN_MIN } else { seen.1.gain_min };
-            let is_calm = seen.1.gain_min.is_finite() && goal.pressure.busy.is_empty();
-            if is_calm && seen.1.timed_at.is_some() && self.recuts < RECUTS_MAX {
-                input.timed = self.times.0.keys().copied().collect();
+            let Trigger { is_by_speed, is_urgent } = self.trigger(&goal, change.is_some(), &facts.state);
+            input.gain_min = if is_urgent { GAIN_MIN } else { hysteresis.gain_min };
+            let is_calm = hysteresis.gain_min.is_finite() && goal.pressure.busy.is_empty();
+            if is_calm && hysteresis.timed_at.is_some() && self.recuts < RECUTS_MAX {
+                input.timed = self.times.value.keys().copied().collect();
             }
             // A new leader cannot tell whether budgets have changed, so it may still move layers for precision.
             input.is_held = input.gain_min.is_infinite() && self.target.is_some();
-            let is_pinged = |node: NodeId| node == facts.node || facts.round_trips_us.contains_key(&node);
-            let is_known =
-                !facts.expects_stage_offers || input.devices.iter().all(|device| is_pinged(device.slot.node));
-            self.unpinged_since = (!is_known).then(|| self.unpinged_since.unwrap_or(now));
-            if self.unpinged_since.is_some_and(|since| now < since + PING_WAIT) && !input.is_plainly_whole() {
+            if self.waits_for_pings(facts, &input, now) {
                 return RolloutStep::Wait;
             }
             let mut decision = input.decide_under(&goal.pressure);
-            let reshuffle_gain = self.reshuffle_gain(model, &deployment.stages, seen.1);
+            let reshuffle_gain = self.reshuffle_gain(model, &deployment.stages, hysteresis);
             if reshuffle_gain > input.gain_min
                 && decision.as_ref().is_ok_and(|decision| is_reshuffle(&deployment.stages, decision))
                 && self.target.as_ref().is_some_and(|target| target.goal.has_constraints_of(&goal))
@@ -266,24 +291,55 @@ impl Staging {
                 Err(_) if has_homes && !deployment.is_staged() => Aim::Experts,
                 Err(no_chain) => Aim::Problem(facts.explain(model, no_chain.to_string())),
             };
-            let reason = match &self.target {
-                _ if facts.state.placement_of(model.id).is_none() => Reason::Mesh(Cause::FirstPlacement),
-                Some(target) if target.goal.routing != goal.routing => {
-                    change.unwrap_or(Reason::Mesh(Cause::Popularity))
-                }
-                Some(target) if target.goal.is_stalled != is_stalled => change.unwrap_or(Reason::Mesh(Cause::Budget)),
-                Some(_) => change.unwrap_or(Reason::Mesh(Cause::Traffic)),
-                None => change.unwrap_or_else(|| first_reason(&goal, &deployment.stages, &facts.state)),
-            };
+            let reason = self.reason(facts, &goal, change);
             self.target = Some(LayoutTarget { goal, seen, aim, reason: reason.given(facts) });
         }
         let Some(LayoutTarget { aim, reason, .. }) = &self.target else { return RolloutStep::Wait };
         self.rollout.step(facts, model, aim, reason, now)
     }
 
+    /// Classifies the step from the present target to `goal`. `has_changed` means that more than measurements differ.
+    fn trigger(&self, goal: &LayoutGoal, has_changed: bool, state: &MeshState) -> Trigger {
+        // Memory pressure moves layers only if they no longer fit under it, and they move back when it ends.
+        let is_by_load = self.target.as_ref().is_some_and(|target| {
+            let unloaded = LayoutGoal { pressure: goal.pressure.clone(), ..target.goal.clone() };
+            has_changed && unloaded.change_to(goal, state).is_none()
+        });
+        // CPU load counts as a measurement.
+        let is_by_speed = self.target.as_ref().is_some_and(|target| {
+            !has_changed || (is_by_load && target.goal.pressure.memory_bytes == goal.pressure.memory_bytes)
+        });
+        let is_urgent = has_changed && !is_by_speed && (!is_by_load || self.is_displaced);
+        Trigger { is_by_speed, is_urgent }
+    }
+
+    /// Whether to delay the plan, because the round trip to some node is unknown and may affect it.
+    fn waits_for_pings(&mut self, facts: &PlanFacts, input: &StageInput<'_>, now: Instant) -> bool {
+        let is_pinged = |node: NodeId| node == facts.node || facts.round_trips_us.contains_key(&node);
+        if !facts.expects_stage_offers || input.devices.iter().all(|device| is_pinged(device.slot.node)) {
+            self.unpinged_since = None;
+            return false;
+        }
+        let since = *self.unpinged_since.get_or_insert(now);
+        now < since + PING_WAIT && !input.is_plainly_whole()
+    }
+
+    /// The cause to record for the layout of `goal`. `change` is the difference from the present target's goal.
+    fn reason(&self, facts: &PlanFacts, goal: &LayoutGoal, change: Option<Reason>) -> Reason {
+        if facts.state.placement_of(goal.model).is_none() {
+            return Reason::Mesh(Cause::FirstPlacement);
+        }
+        change.unwrap_or_else(|| match &self.target {
+            Some(target) if target.goal.routing != goal.routing => Reason::Mesh(Cause::Popularity),
+            Some(target) if target.goal.is_stalled != goal.is_stalled => Reason::Mesh(Cause::Budget),
+            Some(_) => Reason::Mesh(Cause::Traffic),
+            None => first_reason(goal, &facts.state.deployment(goal.model).stages, &facts.state),
+        })
+    }
+
     /// The speedup that a [reshuffle](is_reshuffle) of the `deployed` stages needs.
     fn reshuffle_gain(&self, model: &ModelFacts, deployed: &Stages, hysteresis: Hysteresis) -> f64 {
-        let is_timed = deployed.keys().all(|slot| self.times.0.contains_key(slot));
+        let is_timed = deployed.keys().all(|slot| self.times.value.contains_key(slot));
         let is_doubtful = !is_timed && (self.may_have_restarted || is_too_small_to_time(&model.sizes));
         let is_settled = hysteresis.gain_min < LARGE_GAIN;
         if is_doubtful && !is_settled { hysteresis.gain_min.max(DOUBTFUL_GAIN) } else { hysteresis.gain_min }
@@ -301,7 +357,7 @@ impl Staging {
         let devices = input.devices.iter().zip(&input.speeds).map(|(device, speed)| {
             let [byte_ps, mac_ps] = [speed.byte_s, speed.mac_s].map(|costs| costs.map(|seconds| seconds * 1e12));
             let host = speed.host.map(|host| format!(" {host:.1?}")).unwrap_or_default();
-            let times = self.times.0.get(&device.slot).map(|it| (&it.engine.layers, it.engine.phases));
+            let times = self.times.value.get(&device.slot).map(|it| (&it.engine.layers, it.engine.phases));
             format!("; {}: byte_ps={byte_ps:.2?} mac_ps={mac_ps:.2?} times={times:?}{host}", name(&device.slot))
         });
         format!(
@@ -321,23 +377,18 @@ impl Staging {
         reports: &BTreeMap<NodeId, HomeReport>,
         now: Instant,
     ) -> Hysteresis {
-        let times = facts.stage_times();
-        if times != self.times.0 {
-            self.times = (times, Some(now));
-        }
+        self.times.set(facts.stage_times(), now);
         let speeds = reports.iter().filter_map(|(&node, report)| {
             let speed = report.speed?;
             let known = self.speeds.get(&node).copied();
             Some((node, known.filter(|(old, _)| old.is_like(speed)).unwrap_or((speed, now))))
         });
         self.speeds = speeds.collect();
-        let timed_at = self.times.1.filter(|at| now >= *at + TIMES_WAIT);
+        let timed_at = self.times.changed_at.filter(|at| now >= *at + TIMES_WAIT);
         let depth = facts.depth();
-        if depth != self.depth.0 {
-            self.depth = (depth, Some(now));
-        }
-        let is_steady = timed_at == self.times.1
-            && self.depth.1.is_none_or(|since| now >= since + STEADY_FOR)
+        self.depth.set(depth, now);
+        let is_steady = timed_at == self.times.changed_at
+            && self.depth.changed_at.is_none_or(|since| now >= since + STEADY_FOR)
             && self.speeds.values().all(|(_, since)| now >= *since + STEADY_FOR);
         self.moved.retain(|at| now < *at + HOUR);
         let hold = HOLD_FOR * 2u32.pow(self.moved.len().min(8) as u32);
@@ -448,10 +499,12 @@ impl LayoutGoal {
         let load = after.iter().filter_map(|&node| {
             let [was, is] = [self, new].map(|goal| goal.pressure.memory_bytes.get(&node).copied().unwrap_or(u64::MAX));
             let [was_busy, is_busy] = [self, new].map(|goal| goal.pressure.busy.contains(&node));
-            match () {
-                () if is < was => Some((node, Cause::MemoryPressure)),
-                () if is_busy && !was_busy => Some((node, Cause::Busy)),
-                () => (is > was || is_busy != was_busy).then_some((node, Cause::LoadEnded)),
+            if is < was {
+                Some((node, Cause::MemoryPressure))
+            } else if is_busy && !was_busy {
+                Some((node, Cause::Busy))
+            } else {
+                (is > was || is_busy != was_busy).then_some((node, Cause::LoadEnded))
             }
         });
         let resized = new.resources.devices.iter().filter(|device| !self.resources.devices.contains(device));

@@ -43,7 +43,8 @@ impl ResidencyFacts {
             ..StageInput::new(sizes, sizes.experts(), &loss, devices)
         };
         let is_exact = |merit: &Merit| !Merit::default().is_more_precise_than(merit);
-        match input.decide().ok().filter(|decision| decision.merit.as_ref().is_some_and(is_exact)).map(|it| it.mode) {
+        let decision = input.decide().ok().filter(|decision| decision.merit.as_ref().is_some_and(is_exact));
+        match decision.map(|decision| decision.mode) {
             Some(Mode::Whole(copies)) => {
                 // The importer's own copy serves without waiting for the others.
                 let copies = if copies.contains(&self.node) { [self.node].into() } else { copies };

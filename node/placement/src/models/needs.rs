@@ -28,10 +28,23 @@ pub(super) const FLOOR: Level = 0;
 pub(super) const BEST: Level = LEVELS.len() - 1;
 
 /// The precisions of trunk and experts at each level. A node uses the nearest precision that it accepts.
-const LEVELS: [(Precision, Precision); 6] = {
+const LEVELS: [Targets; 6] = {
     use Precision::{Exact, Q4, Q8};
-    [(Q4, Q4), (Q4, Q4), (Q8, Q4), (Q8, Q8), (Exact, Q8), (Exact, Exact)]
+    [
+        Targets { trunk: Q4, experts: Q4 },
+        Targets { trunk: Q4, experts: Q4 },
+        Targets { trunk: Q8, experts: Q4 },
+        Targets { trunk: Q8, experts: Q8 },
+        Targets { trunk: Exact, experts: Q8 },
+        Targets { trunk: Exact, experts: Exact },
+    ]
 };
+
+/// The target precisions of one level.
+struct Targets {
+    trunk: Precision,
+    experts: Precision,
+}
 
 /// Memory and disk of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,7 +113,7 @@ struct OnNode {
 impl OnNode {
     /// The precision of the trunk at `level`.
     fn trunk_at(&self, level: Level) -> Precision {
-        self.trunk[LEVELS[level].0 as usize]
+        self.trunk[LEVELS[level].trunk as usize]
     }
 }
 
@@ -176,7 +189,7 @@ impl<'a> Needs<'a> {
         hosts: impl IntoIterator<Item = (NodeId, Host)>,
     ) -> Self {
         let layers = LayerSizes::new(sizes);
-        let weights = LEVELS.map(|(trunk, experts)| sizes.trunk_bytes(trunk) + sizes.experts_bytes(experts));
+        let weights = LEVELS.map(|Targets { trunk, experts }| sizes.trunk_bytes(trunk) + sizes.experts_bytes(experts));
         let sized = |host: Host| {
             let limits = host.budget.limits(0);
             let accepts = sizes.expert_bounds(limits.experts, precisions);
@@ -299,15 +312,19 @@ impl<'a> Needs<'a> {
     pub fn disk_bytes(&self, node: NodeId, level: Level) -> u64 {
         let Some(sized) = self.nodes.get(&node).filter(|sized| !sized.host.is_complete) else { return 0 };
         let fixed = self.sizes.disk_fixed_bytes(sized.trunk_at(level)) + self.largest_bytes;
-        let fallback = self.sizes.fallback_bytes(Precision::Q4, LEVELS[level].1);
+        let fallback = self.sizes.fallback_bytes(Precision::Q4, LEVELS[level].experts);
         let bytes = fixed + fallback + self.expert_bytes(sized, &self.all(), level).unwrap_or(0);
         bytes.saturating_sub(sized.host.disk_kept_bytes).saturating_sub(sized.host.disk_used_bytes)
     }
 
     /// The model's limit on the file system of `node`.
     pub fn space_bytes(&self, node: NodeId, room: Room) -> Option<u64> {
-        let host = self.nodes.get(&node).filter(|_| room.space != Space::Unlimited)?.host;
-        Some(host.space_bytes?.saturating_add(if room.space == Space::Alone { host.space_taken_bytes } else { 0 }))
+        let host = self.nodes.get(&node)?.host;
+        match room.space {
+            Space::BesideLoaded => host.space_bytes,
+            Space::Alone => Some(host.space_bytes?.saturating_add(host.space_taken_bytes)),
+            Space::Unlimited => None,
+        }
     }
 
     /// The part of the quota of `node` that the model would free if it were unloaded.
@@ -348,7 +365,7 @@ impl<'a> Needs<'a> {
         let quota_bytes = sized.host.disk_bytes(room);
         let space_bytes = self.space_bytes(node, room);
 
-        let trunk = sized.trunk[0];
+        let trunk = sized.trunk_at(FLOOR);
         let holds_trunk = |bytes: Option<u64>| bytes.is_none_or(|bytes| sizes.disk_fixed_bytes(trunk) <= bytes);
         let is_whole = self.fixed_bytes(sized, &self.all(), trunk, FLOOR) <= fixed_bytes_max
             && holds_trunk(space_bytes)
@@ -389,7 +406,10 @@ impl<'a> Needs<'a> {
 
     /// The limits that each device of `node` would offer under `room`; `None` if the model could not start there.
     fn device(&self, node: NodeId, room: Room) -> Option<DeviceShare<'_>> {
-        let sized = self.nodes.get(&node).filter(|_| room.memory_bytes > 0)?;
+        if room.memory_bytes == 0 {
+            return None;
+        }
+        let sized = self.nodes.get(&node)?;
         let Host { budget, scratch_bytes, is_complete, .. } = sized.host;
         let limits: Limits = budget.limits(room.memory_bytes);
         let fixed_bytes_max = limits.fixed_budget().1.checked_sub(scratch_bytes)?;
@@ -414,7 +434,7 @@ impl<'a> Needs<'a> {
 
     /// Bytes of the experts of `layers`, plus the exchange headroom.
     fn expert_bytes(&self, sized: &OnNode, layers: &Range<usize>, level: Level) -> Option<u64> {
-        let aim = LEVELS[level].1 as usize;
+        let aim = LEVELS[level].experts as usize;
         Some(sized.experts.as_ref()?[aim].of(layers) + self.exchange_bytes.max(sized.largest_bytes[aim]))
     }
 
@@ -503,7 +523,7 @@ impl<'a> Needs<'a> {
         let held = |device: &DeviceShare<'_>| {
             let reserve = self.expert_bytes(device.sized, &(0..0), level)?;
             let room = self.expert_room(device, &self.all(), level)?.checked_sub(reserve)?;
-            room.checked_div(device.sized.largest_bytes[LEVELS[level].1 as usize])
+            room.checked_div(device.sized.largest_bytes[LEVELS[level].experts as usize])
         };
         !self.experts.is_empty()
             && nodes.iter().filter_map(held).fold(0, u64::saturating_add) >= self.experts.len() as u64

@@ -50,10 +50,10 @@ pub fn expected_kv_tokens(
     let sizes = facts.sizes.get(&model)?;
     let placement = facts.state.placement_of(model);
     let deployment = facts.state.deployment(model);
-    let count = sizes.spec().layers().len();
+    let layer_count = sizes.spec().layers().len();
     let bounds = facts.state.record(model).precision.bounds;
     let loss = ExpectedLoss::of_record(facts.state.record(model));
-    let alone = |node: NodeId, limits: &Limits| {
+    let reserved_alone = |node: NodeId, limits: &Limits| {
         let device = Device { grows_kv: true, ..sole_device(sizes, node, limits, None, true, None, bounds) };
         let input = StageInput::new(sizes, sizes.experts(), &loss, vec![device]);
         StageInput { context_floor: deployment.context_floor as usize, ..input }.home_kv_tokens(0)
@@ -63,11 +63,14 @@ pub fn expected_kv_tokens(
     let has_disk = facts.live().any(|(_, node)| node.budget.is_some_and(|budget| budget.disk_bytes.is_some()));
     let lacks_memory = has_disk && facts.lacks_memory_for(model) == Some(true);
     let pool = |node: NodeId, stage: Option<&Stage>| {
-        let all = facts.nodes.get(&node).filter(|_| rooms.contains_key(&node))?.budget?.limits(u64::MAX);
+        if !rooms.contains_key(&node) {
+            return None;
+        }
+        let all = facts.nodes.get(&node)?.budget?.limits(u64::MAX);
         let limits = Limits { memory_bytes: all.fixed_budget().1, offload_bytes: None, ..all };
         let must_page = pagers.contains(&node) || (lacks_memory && facts.nodes[&node].budget?.disk_bytes.is_some());
         let paging = must_page.then(|| paging_kv_tokens(sizes, &all, deployment.context_floor as usize));
-        let sizes = sizes.of_range(stage.map_or(0..count, |it| it.layers.start.into()..it.layers.end.into()));
+        let sizes = sizes.of_range(stage.map_or(0..layer_count, |it| it.layers.start.into()..it.layers.end.into()));
         sizes.check_memory("", &limits).ok()?;
         if !grows(node, limits.kv_tokens) {
             return Some(sizes.kv_tokens(limits.kv_tokens));
@@ -75,21 +78,22 @@ pub fn expected_kv_tokens(
         if let Some(tokens) = paging {
             return Some(sizes.kv_tokens(tokens.max(stage.map_or(0, |it| it.reserved_tokens as usize))));
         }
-        let reserved = stage.map_or_else(|| alone(node, &all), |it| it.reserved_tokens as usize);
+        let reserved = stage.map_or_else(|| reserved_alone(node, &all), |it| it.reserved_tokens as usize);
         let placed = placement.map(|placed| placed.of(node).map(|(it, at)| sizes.expert_bytes(it, at.precision)).sum());
         let experts = placed.unwrap_or_else(|| sizes.experts_bytes(limits.experts.highest()));
         let nodes = if facts.state.settings.split == Split::Experts { rooms.len() } else { 1 };
-        let whole = || sizes.trunk_precision(&Limits { kv_tokens: reserved, ..limits }, None, nodes);
-        Some(sizes.grown_kv_tokens(&limits, stage.map_or_else(whole, |it| it.trunk), experts).max(reserved))
+        let whole_trunk = || sizes.trunk_precision(&Limits { kv_tokens: reserved, ..limits }, None, nodes);
+        Some(sizes.grown_kv_tokens(&limits, stage.map_or_else(whole_trunk, |it| it.trunk), experts).max(reserved))
     };
-    let mut stages: Vec<_> = deployment.stages.iter().filter(|(_, it)| usize::from(it.layers.end) <= count).collect();
+    let mut stages: Vec<_> =
+        deployment.stages.iter().filter(|(_, it)| usize::from(it.layers.end) <= layer_count).collect();
     stages.sort_by_key(|(_, stage)| stage.layers.start);
     // `largest[layer]` is the largest pool of any chain of stages that ends before that layer.
-    let mut largest = vec![None; count + 1];
+    let mut largest = vec![None; layer_count + 1];
     largest[0] = Some(usize::MAX);
     for (slot, stage) in stages {
         let [start, end] = [stage.layers.start, stage.layers.end].map(usize::from);
         largest[end] = largest[end].max(largest[start].min(pool(slot.node, Some(stage))));
     }
-    largest[count].or_else(|| rooms.keys().filter_map(|node| pool(*node, None)).max())
+    largest[layer_count].or_else(|| rooms.keys().filter_map(|node| pool(*node, None)).max())
 }

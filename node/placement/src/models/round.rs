@@ -200,8 +200,9 @@ impl<'a> Round<'a> {
                 continue;
             }
             let is_stranded = self.stranded.contains(&id);
-            let victims = || self.victims(Some(id)).or_else(|| self.victims_without_demand(id));
-            match (!is_stranded).then(victims).flatten() {
+            let victims =
+                if is_stranded { None } else { self.victims(Some(id)).or_else(|| self.victims_without_demand(id)) };
+            match victims {
                 Some(victims) if victims.is_empty() || (next.is_none() && self.are_drained(&victims)) => {
                     self.switch(&victims, Some(id));
                     return true;
@@ -290,14 +291,14 @@ impl<'a> Round<'a> {
         let given = |node| {
             present.values().filter_map(|shares| shares.get(node)).fold(0, |sum: u64, bytes| sum.saturating_add(*bytes))
         };
-        let is_broken = self.rooms.iter().any(|(node, room)| given(node) > room.memory_bytes)
+        let is_invalid = self.rooms.iter().any(|(node, room)| given(node) > room.memory_bytes)
             || present
                 .iter()
                 .any(|(id, shares)| !self.stranded.contains(id) && !self.tenants[id].is_served(shares, &self.rooms));
         let division = self.divide(loaded);
         // A model that has to be paged gets the memory of the others.
-        let is_broken =
-            is_broken || (division.is_none() && loaded.iter().any(|id| self.tenants[id].needs.has_pagers()));
+        let must_page = division.is_none() && loaded.iter().any(|id| self.tenants[id].needs.has_pagers());
+        let is_broken = is_invalid || must_page;
         // A restarting node returns before others could fetch its weights, so it is replaced only if every model then
         // gets its best precision.
         let (victims, is_due) = match self.missing.is_expected {
@@ -344,10 +345,12 @@ impl<'a> Round<'a> {
         if gained + lost > 0 {
             return lost == 0 || (self.may_trade && gained >= TRADE_GAIN * lost);
         }
-        let [before, after] = [present, next]
+        let [present_bytes, next_bytes] = [present, next]
             .map(|all| all.values().flat_map(Shares::values).map(|bytes| u128::from(*bytes)).sum::<u128>());
-        pairs.iter().all(|(before, after)| after >= before)
-            && (pairs.iter().any(|(before, after)| after > before) || after > before + before / 16)
+        let none_is_worse = pairs.iter().all(|(before, after)| after >= before);
+        let some_are_better = pairs.iter().any(|(before, after)| after > before);
+        let uses_more_memory = next_bytes > present_bytes + present_bytes / 16;
+        none_is_worse && (some_are_better || uses_more_memory)
     }
 
     /// The fewest loaded models to evict so that the others and `newcomer` fit, least recently used first, plus
@@ -434,8 +437,8 @@ impl<'a> Round<'a> {
             let whole = self.facts.budgets();
             let shares = self.without_pressed_nodes([(only, whole.clone())].into()).remove(&only);
             self.change.loaded.insert(only, shares.filter(|shares| *shares != whole));
-        } else if let Some(division) =
-            self.divide(&models).filter(|_| newcomer.is_some() || victims.is_empty() || !self.missing.is_expected)
+        } else if let Some(division) = self.divide(&models)
+            && (newcomer.is_some() || victims.is_empty() || !self.missing.is_expected)
         {
             for (id, mut shares) in division {
                 shares.extend(self.kept_shares(id));
@@ -525,7 +528,10 @@ impl<'a> Round<'a> {
     }
 
     fn divide(&self, models: &[ModelId]) -> Option<BTreeMap<ModelId, Shares>> {
-        let shares = self.knows(models).then(|| divide(&self.tenants(models), &self.rooms))??;
+        if !self.knows(models) {
+            return None;
+        }
+        let shares = divide(&self.tenants(models), &self.rooms)?;
         let (stranded, placed): (Vec<_>, Vec<_>) = models.iter().copied().partition(|id| self.stranded.contains(id));
         let nothing = stranded.into_iter().map(|id| (id, Shares::new()));
         Some(self.without_pressed_nodes(placed.into_iter().zip(shares).chain(nothing).collect()))

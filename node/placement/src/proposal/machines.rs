@@ -169,7 +169,10 @@ fn plan_joins(
     answers: f64,
     settings: &MachineSettings,
 ) -> Planned {
-    trace.map(|trace| traffic_of(trace, sizes)).transpose()?;
+    // Reject the trace of another model before using its popularity.
+    if let Some(trace) = trace {
+        traffic_of(trace, sizes)?;
+    }
     let nodes = numbered(machines);
     let split = settings.split;
     let loss = expected_loss(sizes, trace).with_disks(settings.disk_rates());
@@ -193,20 +196,13 @@ fn plan_joins(
         ..StageInput::new(sizes, sizes.experts(), &loss, devices.collect())
     };
     for &next in nodes.keys().skip(machines.len().saturating_sub(JOINS_MAX)) {
-        (input.incumbents, input.helpers, input.complete) =
-            match input.only(|node| node < next).decide().map(|it| it.mode) {
-                Ok(Mode::Staged(plan)) => {
-                    let is_helper = |node: &NodeId| plan.stages.keys().all(|slot| slot.node != *node);
-                    let helpers = plan.layout().nodes().filter(is_helper).collect();
-                    (vec![plan.stages], helpers, BTreeSet::new())
-                }
-                Ok(Mode::Whole(copies)) => (vec![Stages::new()], BTreeSet::new(), copies),
-                Err(_) => Default::default(),
-            };
+        assume_deployed_before(&mut input, next);
     }
     let without_stages = |copies: &BTreeSet<NodeId>| {
         let mut homes = nodes.clone();
-        (0..).zip(homes.values_mut()).for_each(|(index, home)| home.limits.kv_tokens = input.home_kv_tokens(index));
+        for (index, home) in homes.values_mut().enumerate() {
+            home.limits.kv_tokens = input.home_kv_tokens(index);
+        }
         // Treat disk space below the budget as a quota. Ignore larger values, since a quota would enable paging.
         homes.retain(|&node, Machine { limits, .. }| {
             let small = space(node).filter(|bytes| *bytes < limits.disk_bytes.unwrap_or(limits.memory_bytes));
@@ -229,6 +225,26 @@ fn plan_joins(
         Mode::Whole(copies) => without_stages(copies)?,
     };
     Ok(annotate(proposal, pipeline, &input, &decision, name))
+}
+
+/// Plans for the nodes that joined before `next`, and makes the result the deployed layout of `input`.
+fn assume_deployed_before(input: &mut StageInput<'_>, next: NodeId) {
+    let mode = input.only(|node| node < next).decide().map(|decision| decision.mode);
+    input.incumbents.clear();
+    input.helpers.clear();
+    input.complete.clear();
+    match mode {
+        Ok(Mode::Staged(plan)) => {
+            let is_helper = |node: &NodeId| plan.stages.keys().all(|slot| slot.node != *node);
+            input.helpers = plan.layout().nodes().filter(is_helper).collect();
+            input.incumbents.push(plan.stages);
+        }
+        Ok(Mode::Whole(copies)) => {
+            input.incumbents.push(Stages::new());
+            input.complete = copies;
+        }
+        Err(_) => {}
+    }
 }
 
 fn expected_loss(sizes: &ModelSizes, trace: Option<&RouteTrace>) -> ExpectedLoss {

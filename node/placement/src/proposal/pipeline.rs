@@ -185,7 +185,10 @@ fn trunk_bytes(input: &StageInput<'_>, node: NodeId, deployed: &Layout, planned:
 pub(super) fn alternatives(input: &StageInput<'_>, planned: Outlook) -> Vec<Alternative> {
     let mut by_size: Vec<usize> = (0..input.devices.len()).collect();
     by_size.sort_by_key(|&index| input.devices[index].memory_bytes);
-    let (Some(&smallest), false) = (by_size.first(), input.experts.is_empty()) else { return Vec::new() };
+    if by_size.is_empty() || input.experts.is_empty() {
+        return Vec::new();
+    }
+    let smallest = by_size[0];
     let median = by_size[by_size.len() / 2];
     let like = &input.devices[median];
     let another = NodeId(input.devices.iter().map(|device| device.slot.node.0).max().unwrap_or(0).saturating_add(1));
@@ -216,8 +219,9 @@ pub(super) fn alternatives(input: &StageInput<'_>, planned: Outlook) -> Vec<Alte
     let fewer_bits = with(Change::Precision(q4), &|changed| {
         changed.devices.iter_mut().for_each(|device| device.accepts = device.accepts.and_then(|own| own.and(q4)));
     });
-    [memory, node]
-        .into_iter()
-        .chain(Some(fewer_bits).filter(|one| one.outlook.tokens_s > LOWER_PRECISION_GAIN * planned.tokens_s))
-        .collect()
+    let mut alternatives = vec![memory, node];
+    if fewer_bits.outlook.tokens_s > LOWER_PRECISION_GAIN * planned.tokens_s {
+        alternatives.push(fewer_bits);
+    }
+    alternatives
 }

@@ -60,6 +60,7 @@ pub(crate) fn spread(
     let mut price = PRICE_INITIAL * slowest;
     let nothing = bytes.iter().map(|layer| vec![false; layer.len()]).collect::<Vec<_>>();
     let mut kept: Kept = vec![nothing; homes.len()];
+    // The number of replicas of each expert: on all homes, and on hosts.
     let mut held: Vec<Vec<usize>> = bytes.iter().map(|layer| vec![0; layer.len()]).collect();
     let mut hosted = held.clone();
     for _ in 0..PRICE_ROUNDS {
@@ -144,7 +145,8 @@ impl<'a> Layer<'a> {
     fn reorder(&mut self, bytes: &[u64], missing: Vec<f64>) {
         if missing != self.missing {
             let harm = missing.iter().zip(&self.stays).map(|(missing, stays)| missing + stays).collect();
-            (self.order, self.missing) = (LayerOrder::new(&self.used, bytes, harm), missing);
+            self.order = LayerOrder::new(&self.used, bytes, harm);
+            self.missing = missing;
         }
     }
 }

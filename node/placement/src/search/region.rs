@@ -33,6 +33,15 @@ pub(crate) fn limits(answers_s: &[f64]) -> impl Iterator<Item = f64> {
     gaps.into_iter().take(REGIONS_MAX).map(|(_, limit)| limit)
 }
 
+/// A plan in which only some nodes are hosts.
+struct Region {
+    plan: Plan,
+    hosts: Vec<NodeId>,
+    tokens_s: f64,
+    /// The speedup over the plan with all nodes that it must exceed.
+    gain_min: f64,
+}
+
 impl PlannerInput<'_> {
     /// Returns a plan in which only the faster nodes are hosts, if it decodes much faster than `all`, which uses every
     /// node. Otherwise returns `all`.
@@ -46,8 +55,8 @@ impl PlannerInput<'_> {
         let speeds = self.speeds_with(&all.replicas);
         let bytes = self.bytes_of_one(&all);
         let answers_s: Vec<f64> = nodes.iter().map(|&node| speeds.answer_s(node, &nodes, bytes)).collect();
-        let keeps = exchange_bytes(self.experts);
-        let least: u64 = self.experts.values().filter_map(|sizes| sizes.bytes(sizes.sensible().next()?)).sum();
+        let headroom = exchange_bytes(self.experts);
+        let bytes_min: u64 = self.experts.values().filter_map(|sizes| sizes.bytes(sizes.sensible().next()?)).sum();
         let regions = limits(&answers_s).filter_map(|limit| {
             let slow = nodes.iter().zip(&answers_s).filter(|(_, seconds)| **seconds > limit).map(|(&node, _)| node);
             let slow: BTreeSet<NodeId> = slow.collect();
@@ -64,28 +73,29 @@ impl PlannerInput<'_> {
                 })
                 .collect();
             // Check the total first, since a failing plan takes longer than a successful one.
-            if fast.iter().map(|host| host.expert_bytes_max.saturating_sub(keeps)).sum::<u64>() < least {
+            if fast.iter().map(|host| host.expert_bytes_max.saturating_sub(headroom)).sum::<u64>() < bytes_min {
                 return None;
             }
             let plan = plan_replicated(self.experts, &fast, self.current, self.loss, self.replicas).ok()?;
             let plan = self.with_whole_layers(plan, &fast);
             let plan = self.with_spares(plan, hosts.iter().copied().filter(|host| slow.contains(&host.node)));
-            let needed = match self.preference {
+            let gain = match self.preference {
                 Preference::Exact => PRECISION_SLOWDOWN_MAX,
                 Preference::Speed => LOWER_PRECISION_GAIN,
             };
-            let needed = if self.are_excluded(&slow) { (needed * EXCLUDED_HYSTERESIS).max(1.0) } else { needed };
+            let gain_min = if self.are_excluded(&slow) { (gain * EXCLUDED_HYSTERESIS).max(1.0) } else { gain };
             let hosts: Vec<NodeId> = nodes.iter().copied().filter(|node| !slow.contains(node)).collect();
-            Some((self.outlook_of(&plan).tokens_s, needed, hosts, plan))
+            let tokens_s = self.outlook_of(&plan).tokens_s;
+            Some(Region { plan, hosts, tokens_s, gain_min })
         });
-        let now = self.outlook_of(&all).tokens_s;
-        let better = regions.filter(|(tokens_s, needed, hosts, plan)| {
-            let saved_s = HORIZON_S * (1.0 - now / tokens_s);
-            *tokens_s > needed * now
+        let all_tokens_s = self.outlook_of(&all).tokens_s;
+        let better = regions.filter(|Region { plan, hosts, tokens_s, gain_min }| {
+            let saved_s = HORIZON_S * (1.0 - all_tokens_s / tokens_s);
+            *tokens_s > gain_min * all_tokens_s
                 && saved_s > PAYBACK_FACTOR * (self.fetch_s(plan, hosts) - self.fetch_s(&all, hosts))
                 && is_reachable(plan, self.current, candidates, self.experts)
         });
-        better.max_by(|(a, ..), (b, ..)| a.total_cmp(b)).map_or(all, |(.., plan)| plan)
+        better.max_by(|a, b| a.tokens_s.total_cmp(&b.tokens_s)).map_or(all, |region| region.plan)
     }
 
     /// Whether the current placement already excludes these nodes: others hold all their experts at least as precisely.
@@ -99,9 +109,9 @@ impl PlannerInput<'_> {
     /// Adds the plan's missing replicas on the `spare` nodes: first the experts that they already hold, then the most
     /// popular. Spares have the primary's precision, because a node uses its own replicas for its own requests.
     pub(super) fn with_spares<'c>(&self, mut plan: Plan, spare: impl Iterator<Item = &'c Candidate>) -> Plan {
-        let keeps = exchange_bytes(self.experts);
+        let headroom = exchange_bytes(self.experts);
         let mut room: Vec<(&Candidate, u64)> =
-            spare.map(|host| (host, host.expert_bytes_max.saturating_sub(keeps))).collect();
+            spare.map(|host| (host, host.expert_bytes_max.saturating_sub(headroom))).collect();
         let has = |expert, node| self.current.get(&expert).is_some_and(|held| held.contains_key(&node));
         let mut ranked = self.loss.popularity().ranked(self.experts.keys().copied());
         ranked.sort_by_cached_key(|&expert| !room.iter().any(|(host, _)| has(expert, host.node)));

@@ -104,7 +104,8 @@ impl ExpertSums {
                     break;
                 };
                 let (bytes, count) = &mut each[usize::from(expert.layer)][target as usize][precision as usize];
-                (*bytes, *count) = (*bytes + sizes.nearest(precision), *count + 1);
+                *bytes += sizes.nearest(precision);
+                *count += 1;
             }
         }
         let sums = |of: fn((u64, u64)) -> u64| {
@@ -123,6 +124,13 @@ pub(crate) fn nearest(sizes: SizeByPrecision, accepts: Option<Bounds>, target: P
         .reduce(|low, high| if high <= target { high } else { low })
 }
 
+/// The size of a KV pool.
+#[derive(Clone)]
+struct Pool {
+    tokens: usize,
+    sizes: PoolSizes,
+}
+
 /// A [`StageInput`] with its totals per layer.
 #[derive(Clone)]
 pub(super) struct Planner<'a> {
@@ -137,13 +145,15 @@ pub(super) struct Planner<'a> {
     /// The expert precisions of each device.
     pub accepts: Vec<Option<Bounds>>,
     pub exchange_bytes: u64,
-    /// The KV pool of each device, in tokens and in bytes.
-    pools: Vec<(usize, PoolSizes)>,
+    /// The KV pool of each device.
+    pools: Vec<Pool>,
     /// The trunk precisions that each device accepts and the model has, ascending.
     trunks: Vec<Vec<Precision>>,
     /// Layers whose trunk cannot be obtained at each precision.
     unobtainable: [LayerSums; 3],
+    /// The totals for each distinct value of `accepts`.
     experts: Vec<ExpertSums>,
+    /// The index of each device in `experts`.
     experts_of: Vec<usize>,
     paging_bytes_min: [u64; 3],
     /// The loss that each device would reach with unlimited memory.
@@ -218,7 +228,7 @@ impl<'a> Planner<'a> {
 
     /// The context that a device's KV pool allows.
     pub fn context(&self, device: usize) -> usize {
-        self.pools[device].0.min(self.input.sizes.context_limit())
+        self.pools[device].tokens.min(self.input.sizes.context_limit())
     }
 
     /// All layers.
@@ -266,14 +276,14 @@ impl<'a> Planner<'a> {
 
     /// Bytes of a stage's trunk, KV pool and buffers.
     pub fn fixed_bytes(&self, device: usize, layers: &Range<usize>, trunk: Precision) -> u64 {
-        self.layers.fixed_bytes(layers, trunk, &self.pools[device].1)
+        self.layers.fixed_bytes(layers, trunk, &self.pools[device].sizes)
     }
 
     /// The bytes that a stage leaves for experts; `None` if it does not fit even without them.
     pub fn room(&self, device: usize, layers: &Range<usize>, trunk: Precision) -> Option<ExpertRoom> {
         let Device { memory_bytes, fixed_bytes_max, disk_bytes, .. } = self.input.devices[device];
         let limits = DeviceLimits { memory_bytes, fixed_bytes_max, disk_bytes: disk_bytes.unwrap_or(u64::MAX) };
-        self.layers.expert_room(layers, trunk, &self.pools[device].1, limits)
+        self.layers.expert_room(layers, trunk, &self.pools[device].sizes, limits)
     }
 
     /// Bytes of experts that a device without a stage can hold.
@@ -315,7 +325,10 @@ impl<'a> Planner<'a> {
     /// The stage that runs `layers` on `device`, if it fits at this level.
     pub fn fit(&self, device: usize, layers: Range<usize>, level: Level) -> Option<Fitted> {
         let trunk = self.trunk(device, &layers, level.trunk);
-        let room = self.room(device, &layers, trunk).filter(|_| self.can_hold(device, &layers))?;
+        let room = self.room(device, &layers, trunk)?;
+        if !self.can_hold(device, &layers) {
+            return None;
+        }
         let mix = self.mix(device, &layers, level.fill);
         let needed = mix.total_bytes();
         let usable = room.memory_bytes.saturating_sub(self.reserve_bytes(&mix)) as f64;
@@ -365,7 +378,7 @@ impl<'a> Planner<'a> {
     }
 }
 
-fn pool(input: &StageInput<'_>, layers: &LayerSizes, device: &Device, reserved: usize) -> (usize, PoolSizes) {
+fn pool(input: &StageInput<'_>, layers: &LayerSizes, device: &Device, reserved: usize) -> Pool {
     let tokens = input.sizes.kv_tokens(device.kv_tokens.max(if device.grows_kv { reserved } else { 0 }));
-    (tokens, layers.pool(tokens, device.kv))
+    Pool { tokens, sizes: layers.pool(tokens, device.kv) }
 }

@@ -36,31 +36,50 @@ impl Planner<'_> {
     pub fn replicas(&self, chain: &[Fitted], kept: &Stages) -> Vec<Fitted> {
         let mut all = chain.to_vec();
         for copies in 2..=self.input.replicas.min(self.input.devices.len()) {
-            for (device, budget) in self.input.devices.iter().enumerate() {
-                let Some(stage) = kept.get(&budget.slot) else { continue };
-                let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
-                if layers.end <= self.layers.count() && layers.clone().all(|layer| count(&all, layer) < copies) {
-                    // A piece of a multi-device replica was already evaluated together with the other pieces.
-                    // Evaluating it alone would charge it for a detour that no route takes.
-                    let is_piece = chain.iter().all(|stage| stage.layers.start != layers.start)
-                        || chain.iter().all(|stage| stage.layers.end != layers.end);
-                    let replica = self.copy(device, layers, chain, &all);
-                    all.extend(
-                        replica
-                            .filter(|it| is_piece || self.is_useful(chain, std::slice::from_ref(it), DEPLOYED_SLACK)),
-                    );
+            self.keep_replicas(chain, kept, copies, &mut all);
+            self.add_replicas(chain, copies, &mut all);
+        }
+        self.without_loose_pieces(chain, all.split_off(chain.len()))
+    }
+
+    /// Adds to `all` the replicas in `kept` that are still useful, and whose layers have fewer than `copies` stages.
+    fn keep_replicas(&self, chain: &[Fitted], kept: &Stages, copies: usize, all: &mut Vec<Fitted>) {
+        for (device, budget) in self.input.devices.iter().enumerate() {
+            let Some(stage) = kept.get(&budget.slot) else { continue };
+            let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
+            if layers.end <= self.layers.count() && layers.clone().all(|layer| count(all, layer) < copies) {
+                // A piece of a multi-device replica was already evaluated together with the other pieces.
+                // Evaluating it alone would charge it for a detour that no route takes.
+                let is_piece = chain.iter().all(|stage| stage.layers.start != layers.start)
+                    || chain.iter().all(|stage| stage.layers.end != layers.end);
+                if let Some(replica) = self.copy(device, layers, chain, all)
+                    && (is_piece || self.is_useful(chain, std::slice::from_ref(&replica), DEPLOYED_SLACK))
+                {
+                    all.push(replica);
                 }
             }
-            for (index, stage) in chain.iter().enumerate() {
-                let lacks = |stage: &&Fitted| stage.layers.clone().all(|layer| count(&all, layer) < copies);
-                let ends: Vec<usize> = chain[index..].iter().take_while(lacks).map(|stage| stage.layers.end).collect();
-                let whole = ends.iter().rev().find_map(|&end| self.on_one_device(stage.layers.start..end, chain, &all));
-                let pieces = || ends.first().and_then(|_| self.in_pieces(stage, chain, &all));
-                all.extend(whole.map(|replica| vec![replica]).or_else(pieces).into_iter().flatten());
+        }
+    }
+
+    /// Adds to `all` new replicas of the stages whose layers have fewer than `copies` stages. A replica covers as many
+    /// consecutive stages as one device can hold, or else one stage on several devices.
+    fn add_replicas(&self, chain: &[Fitted], copies: usize, all: &mut Vec<Fitted>) {
+        for (index, stage) in chain.iter().enumerate() {
+            let lacks = |stage: &&Fitted| stage.layers.clone().all(|layer| count(all, layer) < copies);
+            let ends: Vec<usize> = chain[index..].iter().take_while(lacks).map(|stage| stage.layers.end).collect();
+            let whole = ends.iter().rev().find_map(|&end| self.on_one_device(stage.layers.start..end, chain, all));
+            if let Some(replica) = whole {
+                all.push(replica);
+            } else if !ends.is_empty()
+                && let Some(pieces) = self.in_pieces(stage, chain, all)
+            {
+                all.extend(pieces);
             }
         }
-        // Drop partial replicas that have lost a neighbouring piece.
-        let mut replicas = all.split_off(chain.len());
+    }
+
+    /// Drops the partial replicas that have lost a neighbouring piece.
+    fn without_loose_pieces(&self, chain: &[Fitted], mut replicas: Vec<Fitted>) -> Vec<Fitted> {
         loop {
             let stages = || chain.iter().chain(&replicas);
             let is_linked = |Fitted { layers, .. }: &Fitted| {
@@ -114,7 +133,10 @@ impl Planner<'_> {
         }
         let originals = || chain.iter().filter(|stage| overlap(&stage.layers, &layers));
         let trunk = originals().next()?.trunk;
-        let room = self.room(device, &layers, trunk).filter(|_| self.trunk(device, &layers, trunk) == trunk)?;
+        let room = self.room(device, &layers, trunk)?;
+        if self.trunk(device, &layers, trunk) != trunk {
+            return None;
+        }
         let mut bytes = 0;
         let mut reserve = 0;
         let mut fill = FILL_MAX;
@@ -131,7 +153,8 @@ impl Planner<'_> {
             }
             let own_reserve = if is_mixed { self.exchange_bytes } else { self.reserve_bytes(&mix(FILL_MAX)) };
             bytes += mix(original.fill).total_bytes() as u64;
-            (reserve, fill) = (reserve.max(own_reserve), fill.min(original.fill));
+            reserve = reserve.max(own_reserve);
+            fill = fill.min(original.fill);
         }
         (bytes + reserve <= room.memory_bytes).then_some(Fitted { device, layers, trunk, fill, excess: 0.0 })
     }
@@ -185,7 +208,8 @@ impl Planner<'_> {
                     .iter_mut()
                     .filter_map(|(helper, free)| Some((*helper, free.checked_sub(bytes(*helper)?)?, free)));
                 let Some((helper, rest, free)) = roomy.next() else { break };
-                (*free, left) = (rest, left - bytes(*device)?);
+                left -= bytes(*device)?;
+                *free = rest;
                 *shares.entry(helper).or_default() += bytes(*device)? as f64 / mix.total_bytes();
                 spill.hosts.insert(expert, helper);
             }
