@@ -122,29 +122,7 @@ impl AdapterCommand {
         match self {
             Self::Ls { name, client } => list(&adapters::list(client.scope(), name.as_deref()).await?, client.output),
             Self::Import { dir, name, chat_template, no_chat_template, client } => {
-                let given = template::read(chat_template.as_deref())?;
-                let rescued = rescue::read(&dir)?;
-                let found = std::path::absolute(if rescued.is_some() { dir.clone() } else { peft::locate(&dir)? })?;
-                let name = name.map_or_else(|| name_of(&found), Ok)?;
-                if dir.is_dir() && found != std::path::absolute(&dir)? {
-                    note(format_args!("Reading {}.", found.display()));
-                }
-                // Import from `dir` instead of `found`, because the argument may name one of several weight files.
-                let mut adapter = match rescued {
-                    Some(adapter) => adapter,
-                    None => peft::import(&dir, &adapters::model_spec(client.scope()).await?)?,
-                };
-                let format = &mut adapter.metadata.chat_format;
-                match given {
-                    Some(given) => format.get_or_insert_default().templates = given.templates,
-                    None if no_chat_template => *format = None,
-                    None => {}
-                }
-                let published = adapters::publish(client.scope(), &name, &adapter).await?;
-                if adapter.metadata.chat_format.is_some() {
-                    note(format_args!("Requests for {name} use the adapter's own chat template."));
-                }
-                print_current(&published, client.output)
+                import(&dir, name, chat_template.as_deref(), no_chat_template, &client).await
             }
             Self::Export { adapter, dir, out, force, client } => {
                 let dir = dir.or(out).expect("clap requires one");
@@ -182,6 +160,39 @@ impl AdapterCommand {
     }
 }
 
+/// `coel adapter import`.
+async fn import(
+    dir: &Path,
+    name: Option<String>,
+    chat_template: Option<&Path>,
+    no_chat_template: bool,
+    client: &ScopedArgs,
+) -> Result<(), Failure> {
+    let given = template::read(chat_template)?;
+    let rescued = rescue::read(dir)?;
+    let found = std::path::absolute(if rescued.is_some() { dir.to_owned() } else { peft::locate(dir)? })?;
+    let name = name.map_or_else(|| name_of(&found), Ok)?;
+    if dir.is_dir() && found != std::path::absolute(dir)? {
+        note(format_args!("Reading {}.", found.display()));
+    }
+    // Import from `dir` instead of `found`, because the argument may name one of several weight files.
+    let mut adapter = match rescued {
+        Some(adapter) => adapter,
+        None => peft::import(dir, &adapters::model_spec(client.scope()).await?)?,
+    };
+    let format = &mut adapter.metadata.chat_format;
+    match given {
+        Some(given) => format.get_or_insert_default().templates = given.templates,
+        None if no_chat_template => *format = None,
+        None => {}
+    }
+    let published = adapters::publish(client.scope(), &name, &adapter).await?;
+    if adapter.metadata.chat_format.is_some() {
+        note(format_args!("Requests for {name} use the adapter's own chat template."));
+    }
+    print_current(&published, client.output)
+}
+
 /// The default name of the adapter in `dir`: the repository name if it is in the Hugging Face cache, else the folder
 /// name.
 fn name_of(dir: &Path) -> Result<String, Failure> {
@@ -197,7 +208,9 @@ impl Merge {
         if !self.weights.is_empty() && self.weights.len() != count {
             return Err(Failure::usage(format!("--weights has {} values for {count} adapters", self.weights.len())));
         }
-        self.out.as_ref().map_or(Ok(()), |dir| peft::check_destination(dir, self.force))?;
+        if let Some(dir) = &self.out {
+            peft::check_destination(dir, self.force)?;
+        }
         let model = self.model.as_deref().map(Path::to_string_lossy);
         let scope = Scope { data, model: model.as_deref() };
         let checkpoint = match &self.model {

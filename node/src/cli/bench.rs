@@ -95,6 +95,26 @@ pub struct BenchArgs {
 
 /// Prompt length of each concurrent sequence, in tokens.
 const CONCURRENT_PROMPT: usize = 64;
+/// Extra KV tokens for each of several sessions, which may leave part of a page unused.
+const PAGE_SLACK: usize = 32;
+
+/// One engine's throughput in each round, in tokens per second.
+#[derive(Default)]
+struct RateSamples {
+    prefill: Vec<f64>,
+    decode: Vec<f64>,
+    concurrent: Vec<f64>,
+}
+
+impl RateSamples {
+    fn medians(&self) -> Rates {
+        Rates {
+            prefill_tok_s: median(&self.prefill).unwrap_or(0.0),
+            decode_tok_s: median(&self.decode).unwrap_or(0.0),
+            concurrent_tok_s: median(&self.concurrent),
+        }
+    }
+}
 
 /// One engine's median throughput, in tokens per second.
 #[derive(Debug, Serialize)]
@@ -120,9 +140,9 @@ impl AdapterFigures {
     fn of(model: &LocalModel, rounds: &[[f64; 2]]) -> Option<Self> {
         let of = |figure: fn(&[f64; 2]) -> f64| median(&rounds.iter().map(figure).collect::<Vec<_>>());
         Some(Self {
-            decode_tok_s: of(|rates| rates[0])?,
-            base_decode_tok_s: of(|rates| rates[1])?,
-            decode_ratio: of(|rates| rates[0] / rates[1])?,
+            decode_tok_s: of(|[adapted, _]| *adapted)?,
+            base_decode_tok_s: of(|[_, base]| *base)?,
+            decode_ratio: of(|[adapted, base]| adapted / base)?,
             bytes: model.engine.session_options().adapter.as_ref()?.bytes(),
         })
     }
@@ -292,12 +312,7 @@ impl BenchArgs {
         let read_bytes = self.local.memory().map_or(READ_BYTES, |budget| READ_BYTES.min(budget as usize / 2));
         let read = read_gb_s(threads, read_bytes, READ_ROUNDS);
         let started = Instant::now();
-        let context = CONCURRENT_PROMPT + self.r#gen;
-        let has_adapter = self.local.has_adapter();
-        // With an adapter, two sessions decode side by side. Each may leave part of a page unused.
-        let decoded = if has_adapter { 2 * (self.context + self.r#gen + 32) } else { self.context + self.r#gen };
-        let kv_tokens = (self.context + self.prompt).max(decoded).max(self.concurrent.unwrap_or(0) * (context + 32));
-        let model = self.local.open_with(Some(kv_tokens), false)?;
+        let model = self.local.open_with(Some(self.kv_tokens()), false)?;
         let prefill_context =
             self.context.min(model.engine.config().max_position_embeddings.saturating_sub(self.prompt));
         if prefill_context < self.context {
@@ -308,39 +323,41 @@ impl BenchArgs {
         let mut bench = Bench::new(&model, 1);
         bench.decode(0, 1)?;
         let first_token_ms = started.elapsed().as_secs_f64() * 1e3;
-        let mut coel: [Vec<f64>; 3] = Default::default();
-        let mut llama: [Vec<f64>; 3] = Default::default();
+        let mut coel = RateSamples::default();
+        let mut llama = RateSamples::default();
         bench.decode(0, 8)?; // warm-up: touches pages that the first token did not
         let mut tiers = DiskOffloadFigures::default();
-        let mut turns: [Vec<f64>; 2] = Default::default();
+        let mut cached_turns_ms = Vec::new();
+        let mut cold_turns_ms = Vec::new();
         let mut adapted = Vec::new();
         let mut prefills = OffloadStats::default();
         for _ in 0..self.rounds {
             let before_prefill = model.engine.offload_stats();
-            coel[0].push(bench.prefill_at(prefill_context, self.prompt)?);
-            let before = model.engine.offload_stats();
-            prefills.add(&before.since(&before_prefill));
-            coel[1].push(bench.decode(self.context, self.r#gen)?);
-            tiers.add(&model.engine.offload_stats().since(&before), self.r#gen);
-            if has_adapter {
+            coel.prefill.push(bench.prefill_at(prefill_context, self.prompt)?);
+            let before_decode = model.engine.offload_stats();
+            prefills.add(&before_decode.since(&before_prefill));
+            coel.decode.push(bench.decode(self.context, self.r#gen)?);
+            tiers.add(&model.engine.offload_stats().since(&before_decode), self.r#gen);
+            if self.local.has_adapter() {
                 adapted.push(bench.decode_with_and_without_adapter(self.context, self.r#gen)?);
             }
             if let Some(new) = self.turn {
-                let seconds = bench.turn(self.prompt, new.min(self.prompt))?;
-                turns.iter_mut().zip(seconds).for_each(|(all, seconds)| all.push(seconds * 1e3));
+                let [cached_s, cold_s] = bench.turn(self.prompt, new.min(self.prompt))?;
+                cached_turns_ms.push(cached_s * 1e3);
+                cold_turns_ms.push(cold_s * 1e3);
             }
             if let Some(requests) = self.concurrent {
-                coel[2].push(bench.concurrent(requests, CONCURRENT_PROMPT, self.r#gen)?);
+                coel.concurrent.push(bench.concurrent(requests, CONCURRENT_PROMPT, self.r#gen)?);
             }
             if let (Some(program), Some(gguf)) = (&self.llama_bench, &self.gguf) {
                 let [prefill, decode] = self.llama_bench(program, gguf, threads)?;
-                llama[0].push(prefill);
-                llama[1].push(decode);
+                llama.prefill.push(prefill);
+                llama.decode.push(decode);
             }
             if let (Some(program), Some(gguf), Some(requests)) =
                 (&self.llama_batched_bench, &self.gguf, self.concurrent)
             {
-                llama[2].push(self.llama_batched_bench(program, gguf, threads, requests)?);
+                llama.concurrent.push(self.llama_batched_bench(program, gguf, threads, requests)?);
             }
         }
         tiers.prefill_read_bytes = prefills.bytes_read / u64::from(self.rounds);
@@ -354,16 +371,26 @@ impl BenchArgs {
             prefill_context,
             bound: if has_bound { Bound::measure(&self, &mut bench, prefill_context)? } else { None },
             first_token_ms,
-            turn_ms: median(&turns[0]).zip(median(&turns[1])).map(Into::into),
+            turn_ms: median(&cached_turns_ms).zip(median(&cold_turns_ms)).map(Into::into),
             read_gb_s: read,
-            coel: rates(&coel),
+            coel: coel.medians(),
             adapter: AdapterFigures::of(&model, &adapted),
-            llama_cpp: self.llama_bench.as_ref().map(|_| rates(&llama)),
+            llama_cpp: self.llama_bench.as_ref().map(|_| llama.medians()),
             device: CpuOffloadFigures::of(&tiers.sums.device, tiers.tokens, prefill_uploaded_bytes),
             tiers: (model.engine.offload_stats().on_disk > 0).then_some(tiers),
         };
         let report = self.report(&model, &bench, measured);
         if self.output.json { print::json(&report) } else { report.print() }
+    }
+
+    /// The KV pool that the largest measurement needs, in tokens.
+    fn kv_tokens(&self) -> usize {
+        let prefill = self.context + self.prompt;
+        let one_decode = self.context + self.r#gen;
+        // With an adapter, two sessions decode side by side.
+        let decode = if self.local.has_adapter() { 2 * (one_decode + PAGE_SLACK) } else { one_decode };
+        let concurrent = self.concurrent.unwrap_or(0) * (CONCURRENT_PROMPT + self.r#gen + PAGE_SLACK);
+        prefill.max(decode).max(concurrent)
     }
 
     /// The model's GGUF file, or its first shard.
@@ -507,14 +534,6 @@ fn not_understood(program: &Path, why: &dyn std::fmt::Display) -> Failure {
     Failure { message: format!("{}: cannot parse its output: {why}", program.display()), code: 1 }
 }
 
-fn rates([prefill, decode, concurrent]: &[Vec<f64>; 3]) -> Rates {
-    Rates {
-        prefill_tok_s: median(prefill).unwrap_or(0.0),
-        decode_tok_s: median(decode).unwrap_or(0.0),
-        concurrent_tok_s: median(concurrent),
-    }
-}
-
 /// Peak RSS of this process; 0 if the OS does not report it.
 fn peak_rss_bytes() -> u64 {
     coel_os::process::memory(std::process::id()).map_or(0, |memory| memory.peak_bytes)
@@ -522,21 +541,20 @@ fn peak_rss_bytes() -> u64 {
 
 impl Report {
     fn print(&self) -> Result<(), Failure> {
-        let mut rows = vec![("prefill", Some(self.coel.prefill_tok_s)), ("decode", Some(self.coel.decode_tok_s))];
-        rows.push(("concurrent", self.coel.concurrent_tok_s));
-        let others = self
-            .llama_cpp
-            .as_ref()
-            .map(|rates| [Some(rates.prefill_tok_s), Some(rates.decode_tok_s), rates.concurrent_tok_s]);
-        let rows = rows.into_iter().enumerate().filter_map(|(index, (name, rate))| {
+        let llama_cpp = self.llama_cpp.as_ref();
+        let rates = [
+            ("prefill", Some(self.coel.prefill_tok_s), llama_cpp.map(|rates| rates.prefill_tok_s)),
+            ("decode", Some(self.coel.decode_tok_s), llama_cpp.map(|rates| rates.decode_tok_s)),
+            ("concurrent", self.coel.concurrent_tok_s, llama_cpp.and_then(|rates| rates.concurrent_tok_s)),
+        ];
+        let rows = rates.into_iter().filter_map(|(name, rate, other)| {
             let rate = rate?;
-            let other = others.and_then(|others| others[index]);
-            let of = |value: Option<String>| value.unwrap_or_else(|| "-".into());
+            let or_dash = |value: Option<String>| value.unwrap_or_else(|| "-".into());
             Some(vec![
                 name.to_owned(),
                 format!("{rate:.1}"),
-                of(other.map(|other| format!("{other:.1}"))),
-                of(other.map(|other| format!("{:.2}x", rate / other))),
+                or_dash(other.map(|other| format!("{other:.1}"))),
+                or_dash(other.map(|other| format!("{:.2}x", rate / other))),
             ])
         });
         let out = &mut super::console::stdout();

@@ -71,6 +71,19 @@ impl ChatArgs {
         }
         Ok(())
     }
+
+    /// The body of each request, without its messages.
+    fn request(&self, model: Option<String>) -> Value {
+        let stream_options = json!({ "include_usage": true, "include_progress": true });
+        let mut request = json!({ "stream": true, "stream_options": stream_options, "temperature": self.temperature });
+        if let Some(max_tokens) = self.max_tokens {
+            request["max_tokens"] = max_tokens.into();
+        }
+        if let Some(model) = model {
+            request["model"] = model.into();
+        }
+        request
+    }
 }
 
 /// Chats with the scope's model.
@@ -84,33 +97,12 @@ pub async fn chat(scope: Scope<'_>, mut args: ChatArgs, api_key: Option<String>)
         }
         status => Some(status?),
     };
-    let stream_options = json!({ "include_usage": true, "include_progress": true });
-    let mut request = json!({ "stream": true, "stream_options": stream_options, "temperature": args.temperature });
-    if let Some(max_tokens) = args.max_tokens {
-        request["max_tokens"] = max_tokens.into();
-    }
-    let mut model_name = scope.model.unwrap_or("the mesh's default model").to_owned();
-    let mut local = None;
-    if let Some(model) = scope.model {
-        request["model"] = model.into();
-    }
-    if let Some(status) = &status {
-        let model = selected_model(status)?;
-        (model_name, request["model"]) = (model.name.clone(), model.id.as_str().into());
-        local = Some(Node {
-            name: format!("node {}", status.labels().get(status.node_id).unwrap_or(&status.name)),
-            url: status.api.clone(),
-        });
-    }
-    match (&args.adapter, &status) {
-        // Pin the version's id, so that failover continues with the same weights.
-        (Some(adapter), Some(_)) => {
-            (model_name, request["model"]) = (adapter.clone(), adapters::pinned_id(scope, adapter).await?.into())
-        }
-        (Some(adapter), None) if adapter.contains(':') => request["model"] = adapter.as_str().into(),
-        (Some(adapter), None) => request["model"] = format!("{}:{adapter}", scope.model.unwrap_or("default")).into(),
-        (None, _) => {}
-    }
+    let ChosenModel { id, name: model_name } = choose_model(scope, status.as_ref(), args.adapter.as_deref()).await?;
+    let request = args.request(id);
+    let local = status.as_ref().map(|status| Node {
+        name: format!("node {}", status.labels().get(status.node_id).unwrap_or(&status.name)),
+        url: status.api.clone(),
+    });
     let api = ChatApi::new(api_key.or_else(|| Flags::in_file(data).ok()?.api_key))?;
     // Refuse an embedding model before the user types a message. Other errors are left to the first request.
     if let (Some(node), Some(id)) = (&local, request["model"].as_str())
@@ -141,6 +133,37 @@ pub async fn chat(scope: Scope<'_>, mut args: ChatArgs, api_key: Option<String>)
         Err(ReplyError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
         ended => Ok(ended?),
     }
+}
+
+/// The model or adapter to chat with.
+struct ChosenModel {
+    /// The `model` field of requests. `None` selects the mesh's default model.
+    id: Option<String>,
+    /// Its name in messages to the user.
+    name: String,
+}
+
+/// Resolves the scope's model and `adapter`. Without the local node's `status`, a fallback node resolves the names.
+async fn choose_model(
+    scope: Scope<'_>,
+    status: Option<&FullStatus>,
+    adapter: Option<&str>,
+) -> Result<ChosenModel, Failure> {
+    let Some(status) = status else {
+        let id = match adapter {
+            Some(adapter) if adapter.contains(':') => Some(adapter.to_owned()),
+            Some(adapter) => Some(format!("{}:{adapter}", scope.model.unwrap_or("default"))),
+            None => scope.model.map(str::to_owned),
+        };
+        return Ok(ChosenModel { id, name: scope.model.unwrap_or("the mesh's default model").to_owned() });
+    };
+    let model = selected_model(status)?;
+    let Some(adapter) = adapter else {
+        return Ok(ChosenModel { id: Some(model.id.as_str().to_owned()), name: model.name.clone() });
+    };
+    // Pin the version's id, so that failover continues with the same weights.
+    let id = adapters::pinned_id(scope, adapter).await?;
+    Ok(ChosenModel { id: Some(id), name: adapter.to_owned() })
 }
 
 /// The model that the status describes, or why there is none.
@@ -243,7 +266,9 @@ impl Conversation {
 
     /// Reports the busy nodes that slow replies, whenever that set changes.
     fn note_busy_nodes(&mut self, busy_nodes: Vec<String>) {
-        if let Some(slow) = slow_replies(&busy_nodes).filter(|_| busy_nodes != self.busy_nodes) {
+        if let Some(slow) = slow_replies(&busy_nodes)
+            && busy_nodes != self.busy_nodes
+        {
             note(format_args!("({slow}.)"));
         }
         self.busy_nodes = busy_nodes;
@@ -265,7 +290,9 @@ impl Conversation {
         }
         let Finished { was_cut_off, route, omitted_images } = streamed?;
         ended.map_err(ReplyError::Output)?;
-        if omitted_images > std::mem::replace(&mut self.omitted_images, omitted_images) || unsent_images > 0 {
+        let omitted_more = omitted_images > self.omitted_images;
+        self.omitted_images = omitted_images;
+        if omitted_more || unsent_images > 0 {
             note("(The conversation has too many images, so the oldest were omitted.)");
         }
         if was_cut_off && io::stderr().is_terminal() {
@@ -273,7 +300,8 @@ impl Conversation {
         }
         self.note_busy_nodes(route.as_ref().map(|route| route.busy_nodes.clone()).unwrap_or_default());
         let route = route.filter(|route| route.route.len() > 1 || route.failovers > 0).map(|route| route.to_string());
-        if let Some(route) = route.as_ref().filter(|route| Some(*route) != self.route.as_ref())
+        if route != self.route
+            && let Some(route) = &route
             && io::stderr().is_terminal()
         {
             note(format_args!("(Route: {route}.)"));

@@ -157,38 +157,48 @@ impl Inspection {
             rows.extend([row("experts", &inventory.experts), row("one expert", &inventory.expert)]);
         }
         writeln!(out, "{}", print::table(&["bytes", "base (q4)", "refine", "q8", exact], 1, rows))?;
-        let Some(budget) = &self.budget else {
-            return Ok(());
-        };
-        if is_dense {
-            let memory = Size(budget.memory_bytes);
-            let tokens = budget.kv_tokens;
-            writeln!(out, "In {memory}, with a KV cache of {tokens} tokens:")?;
-            let rows = budget.fits.iter().map(|fit| {
-                let fits = if fit.fixed_bytes <= budget.memory_bytes { "yes" } else { "no" };
-                vec![fit.trunk.to_string(), Size(fit.fixed_bytes).to_string(), fits.into()]
-            });
-            return Ok(writeln!(out, "{}", print::table(&["precision", "trunk, cache and buffers", "fits"], 1, rows))?);
+        match &self.budget {
+            Some(budget) if is_dense => budget.print_dense(&mut out),
+            Some(budget) => budget.print_experts(&mut out, inventory.experts_total),
+            None => Ok(()),
         }
+    }
+}
+
+impl Budget {
+    /// Prints whether a dense model fits, at each precision.
+    fn print_dense(&self, out: &mut impl Write) -> Result<(), Failure> {
+        let memory = Size(self.memory_bytes);
+        let tokens = self.kv_tokens;
+        writeln!(out, "In {memory}, with a KV cache of {tokens} tokens:")?;
+        let rows = self.fits.iter().map(|fit| {
+            let fits = if fit.fixed_bytes <= self.memory_bytes { "yes" } else { "no" };
+            vec![fit.trunk.to_string(), Size(fit.fixed_bytes).to_string(), fits.into()]
+        });
+        Ok(writeln!(out, "{}", print::table(&["precision", "trunk, cache and buffers", "fits"], 1, rows))?)
+    }
+
+    /// Prints how many experts fit, at each precision of the trunk and the experts.
+    fn print_experts(&self, out: &mut impl Write, experts_total: usize) -> Result<(), Failure> {
         writeln!(
             out,
             "In {}, beside a KV cache of {} tokens, this many of the {} experts fit:",
-            Size(budget.memory_bytes),
-            budget.kv_tokens,
-            inventory.experts_total
+            Size(self.memory_bytes),
+            self.kv_tokens,
+            experts_total
         )?;
         let count = |experts: &Option<usize>| match experts {
-            Some(experts) if *experts == inventory.experts_total => "all".to_owned(),
+            Some(experts) if *experts == experts_total => "all".to_owned(),
             Some(experts) => experts.to_string(),
             None => "-".to_owned(),
         };
-        let rows = budget.fits.iter().map(|fit| {
+        let rows = self.fits.iter().map(|fit| {
             let fixed = format!("{} ({})", fit.trunk, Size(fit.fixed_bytes));
             std::iter::once(fixed).chain(fit.experts.iter().map(count)).collect()
         });
         let header = ["trunk, cache and buffers", "experts at q4", "at q8", "exact"];
         writeln!(out, "{}", print::table(&header, 1, rows))?;
-        let least = budget.fits.iter().map(|fit| fit.fixed_bytes).min().filter(|least| *least > budget.memory_bytes);
+        let least = self.fits.iter().map(|fit| fit.fixed_bytes).min().filter(|least| *least > self.memory_bytes);
         if let Some(least) = least {
             writeln!(out, "nothing fits: trunk, cache and buffers alone take at least {}", Size(least))?;
         }

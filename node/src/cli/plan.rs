@@ -142,41 +142,51 @@ fn ping_ms<'de, D: Deserializer<'de>>(from: D) -> Result<Option<f64>, D::Error> 
 
 impl PlanArgs {
     pub async fn run(self) -> Result<(), Failure> {
-        let answers = self.answers.map(f64::from);
-        let Some((file, model)) = self.nodes.as_deref().zip(self.model.as_deref()) else {
-            let file = self.trace.map(|trace| FileForNode::new(&trace, &self.client.data.dir)).transpose()?;
-            let trace = file.as_ref().map(|file| file.path.clone());
-            let request = Request::Plan { trace, answers };
-            let scope = Scope { data: &self.client.data.dir, model: self.model.as_deref() };
-            let mut plan: Extended<FullPlan, Stages> = ask_plan(scope, &request, self.split).await?;
-            if self.client.output.json {
-                return print::json(&plan);
-            }
-            let status = scope.status().await?;
-            if status.selected_summary().is_some_and(|model| model.state == ModelState::Unloaded) {
-                note("The model is not loaded. This plan gives it the whole budget of every node that is up.");
-            }
-            let labels = status.labels();
-            print::relabel_plan(&mut plan.base.base, &mut plan.extra.pipeline, &labels);
-            plan.base.extra.relabel(&labels);
-            let rungs = &plan.base.extra.rungs;
-            show(&plan, &plan.extra.pipeline, rungs)?;
-            print::source_type(&mut std::io::stdout(), plan.base.extra.source_type.as_deref(), rungs)?;
-            if plan.layers == 0 && plan.extra.pipeline.stages.is_empty() {
-                return Ok(());
-            }
-            return print::placement_details(&mut std::io::stdout(), &plan.base.extra, plan.layers == 0);
-        };
+        match (&self.nodes, &self.model) {
+            (Some(file), Some(model)) => self.run_for_machines(file, model).await,
+            _ => self.run_for_mesh().await,
+        }
+    }
+
+    /// Asks the running node to plan for its mesh.
+    async fn run_for_mesh(&self) -> Result<(), Failure> {
+        let data = &self.client.data.dir;
+        let trace_file = self.trace.as_ref().map(|trace| FileForNode::new(trace, data)).transpose()?;
+        let trace = trace_file.as_ref().map(|file| file.path.clone());
+        let request = Request::Plan { trace, answers: self.answers.map(f64::from) };
+        let scope = Scope { data, model: self.model.as_deref() };
+        let reply: Extended<FullPlan, Stages> = ask_plan(scope, &request, self.split).await?;
+        if self.client.output.json {
+            return print::json(&reply);
+        }
+        let Extended { base: plan, extra: Stages { mut pipeline } } = reply;
+        let Extended { base: mut proposal, extra: mut details } = plan;
+
+        let status = scope.status().await?;
+        if status.selected_summary().is_some_and(|model| model.state == ModelState::Unloaded) {
+            note("The model is not loaded. This plan gives it the whole budget of every node that is up.");
+        }
+        let labels = status.labels();
+        print::relabel_plan(&mut proposal, &mut pipeline, &labels);
+        details.relabel(&labels);
+
+        show(&proposal, &pipeline, &details.rungs)?;
+        print::source_type(&mut std::io::stdout(), details.source_type.as_deref(), &details.rungs)?;
+        let is_dense = proposal.layers == 0;
+        if is_dense && pipeline.stages.is_empty() {
+            return Ok(());
+        }
+        print::placement_details(&mut std::io::stdout(), &details, is_dense)
+    }
+
+    /// Plans `model` for the machines that `file` describes, without a node.
+    async fn run_for_machines(&self, file: &Path, model: &str) -> Result<(), Failure> {
         let (mut machines, settings) = read_nodes(file).map_err(Failure::usage)?;
         if !self.client.output.json {
             print::label_machines(&mut machines);
         }
         let trace = self.trace.as_deref().map(RouteTrace::read).transpose().map_err(Failure::usage)?;
-        let limits = Vec::from_iter(machines.iter().map(|machine| &machine.limits));
-        let sizes = match paths::location(model.as_ref()).ok().filter(Location::is_ladder) {
-            Some(ladder) => ladder_sizes(&ladder, &limits).await.map_err(Failure::new)?,
-            None => ModelSizes::of_folder(&open_headers(Path::new(model)).await?),
-        };
+        let sizes = model_sizes(model, &machines).await?;
         for Machine { name, limits, .. } in &machines {
             if let Err(unmet) = sizes.check_precisions(limits) {
                 note(format_args!("Warning: node {} would ignore {unmet}.", single_line(name)));
@@ -185,7 +195,7 @@ impl PlanArgs {
         let source_type = rung_names::source_type(&sizes);
         let source_type = source_type.as_deref();
         let rungs = &RungNames::of(sizes.rungs());
-        let answers = answers.unwrap_or(1.0);
+        let answers = self.answers.map_or(1.0, f64::from);
         let split = self.split.unwrap_or_default();
         let cards = machines.iter().map(|machine| machine.limits.vram_bytes);
         let scratch_bytes =
@@ -200,19 +210,42 @@ impl PlanArgs {
         }
         show(&proposal, &pipeline, rungs)?;
         print::source_type(&mut std::io::stdout(), source_type, rungs)?;
-        for Machine { name, .. } in machines.iter().filter(|_| pipeline.stages.is_empty()) {
-            let mut out = std::io::stdout();
-            let shown = single_line(name);
-            match proposal.homes.iter().zip(&pipeline.trunks).find(|(home, _)| home.name == *name) {
-                None => writeln!(out, "{shown} is too small for the trunk, and would forward its requests.")?,
-                Some((_, trunk)) if sizes.is_dense() && *trunk != Precision::Exact => {
-                    writeln!(out, "{shown} would hold it at {}.", single_line(rungs.name(*trunk)))?
-                }
-                Some(_) => {}
-            }
+        if pipeline.stages.is_empty() {
+            show_trunks(&machines, &proposal, &pipeline, &sizes, rungs)?;
         }
         Ok(())
     }
+}
+
+/// Reads the sizes of `model`. The machines' limits select the rungs of a ladder.
+async fn model_sizes(model: &str, machines: &[Machine]) -> Result<ModelSizes, Failure> {
+    let limits = Vec::from_iter(machines.iter().map(|machine| &machine.limits));
+    match paths::location(model.as_ref()).ok().filter(Location::is_ladder) {
+        Some(ladder) => ladder_sizes(&ladder, &limits).await.map_err(Failure::new),
+        None => Ok(ModelSizes::of_folder(&open_headers(Path::new(model)).await?)),
+    }
+}
+
+/// For a plan without stages, names the machines that cannot hold the trunk, or would quantize a dense model.
+fn show_trunks(
+    machines: &[Machine],
+    proposal: &Proposal,
+    pipeline: &PipelinePlan,
+    sizes: &ModelSizes,
+    rungs: &RungNames,
+) -> Result<(), Failure> {
+    let mut out = std::io::stdout();
+    for Machine { name, .. } in machines {
+        let shown = single_line(name);
+        match proposal.homes.iter().zip(&pipeline.trunks).find(|(home, _)| home.name == *name) {
+            None => writeln!(out, "{shown} is too small for the trunk, and would forward its requests.")?,
+            Some((_, trunk)) if sizes.is_dense() && *trunk != Precision::Exact => {
+                writeln!(out, "{shown} would hold it at {}.", single_line(rungs.name(*trunk)))?
+            }
+            Some(_) => {}
+        }
+    }
+    Ok(())
 }
 
 fn show(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Result<(), Failure> {
@@ -270,7 +303,8 @@ fn machines(text: &str) -> anyhow::Result<(Vec<Machine>, MachineSettings)> {
 
 impl NodeTable {
     fn gpu_bytes_s(&self) -> Option<u64> {
-        self.vram.and(Some(self.vram_reads.map_or(VRAM_BYTES_S, |Rate(bytes_s)| bytes_s)))
+        let bytes_s = self.vram_reads.map_or(VRAM_BYTES_S, |Rate(bytes_s)| bytes_s);
+        self.vram.is_some().then_some(bytes_s)
     }
 
     fn machine(&self) -> anyhow::Result<Machine> {

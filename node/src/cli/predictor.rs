@@ -210,16 +210,18 @@ impl Bench {
             }
         }
         drop(progress);
-        let means = [&lookahead, &trained].map(|rounds| DecodeFigures::mean(rounds));
-        let speedup = means[1].tokens_per_second / means[0].tokens_per_second;
+        let lookahead_mean = DecodeFigures::mean(&lookahead);
+        let trained_mean = DecodeFigures::mean(&trained);
+        let speedup = trained_mean.tokens_per_second / lookahead_mean.tokens_per_second;
         let file = file.map(|file| file.display().to_string());
         if output.json {
             return print::json(&json!({
-                "experts": experts, "file": file, "speedup": speedup, "lookahead": means[0], "trained": means[1],
+                "experts": experts, "file": file, "speedup": speedup,
+                "lookahead": lookahead_mean, "trained": trained_mean,
                 "rounds": {"lookahead": lookahead, "trained": trained},
             }));
         }
-        let rows = ["lookahead", "trained"].into_iter().zip(means).map(|(name, mean)| {
+        let rows = [("lookahead", lookahead_mean), ("trained", trained_mean)].into_iter().map(|(name, mean)| {
             vec![
                 name.to_owned(),
                 format!("{:.1}", mean.tokens_per_second),

@@ -93,7 +93,8 @@ impl Failover {
                             Err(error) => error,
                         };
                         if partial.deltas > before {
-                            (cause, lost_at) = (None, Some(Instant::now()));
+                            cause = None;
+                            lost_at = Some(Instant::now());
                         }
                         error
                     }
@@ -111,20 +112,21 @@ impl Failover {
             }
             // The remaining nodes may first have to take over the lost node's layers or experts.
             let may_wait = nodes.len() > 1 && lost_at.is_some_and(|at| at.elapsed() < WAIT_MAX);
-            match not_ready {
-                Some(why) if may_wait => {
-                    if !std::mem::replace(&mut has_noted_wait, true) {
-                        partial.note(&format!("Waiting for a node to take over. {why}"));
-                    }
-                    tokio::time::sleep(RETRY_AFTER).await;
+            if may_wait && let Some(why) = &not_ready {
+                if !has_noted_wait {
+                    has_noted_wait = true;
+                    partial.note(&format!("Waiting for a node to take over. {why}"));
                 }
-                other => {
-                    if let Some(why) = other.or(refused).filter(|_| lost_at.is_some() && nodes.len() > 1) {
-                        partial.note(&format!("No other node took over. {why}"));
-                    }
-                    return Err(cause.expect("every node has failed"));
-                }
+                tokio::time::sleep(RETRY_AFTER).await;
+                continue;
             }
+            if nodes.len() > 1
+                && lost_at.is_some()
+                && let Some(why) = not_ready.or(refused)
+            {
+                partial.note(&format!("No other node took over. {why}"));
+            }
+            return Err(cause.expect("every node has failed"));
         }
     }
 }

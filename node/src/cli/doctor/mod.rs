@@ -115,11 +115,16 @@ fn devices(config: &NodeConfig, status: Option<&FullStatus>) -> Vec<Finding> {
     if let listed @ [_, _, ..] = config.devices() {
         // A running node has already checked every listed GPU.
         let check = |device| if running.is_some() { Ok(()) } else { select(device, config.executor()).map(drop) };
-        let recorded = listed.iter().filter(|_| running.is_none()).flat_map(|device| verdicts(*device));
-        return listed.iter().map(|&device| checks::listed_gpu(device, check(device))).chain(recorded).collect();
+        let mut findings: Vec<_> = listed.iter().map(|&device| checks::listed_gpu(device, check(device))).collect();
+        if running.is_none() {
+            findings.extend(listed.iter().flat_map(|device| verdicts(*device)));
+        }
+        return findings;
     }
     // The node has checked its own device, and may have left no memory on it for a second check.
-    if let Some(class) = running.as_ref().filter(|_| config.device != Device::Auto || runs_on("cuda")) {
+    if let Some(class) = &running
+        && (config.device != Device::Auto || runs_on("cuda"))
+    {
         return vec![checks::device(Ok(class.clone()))];
     }
     let selection = match select(config.device, config.executor()) {
@@ -152,32 +157,30 @@ fn verdicts(device: Device) -> impl Iterator<Item = Finding> {
 /// Checks the mesh through the local node, and probes its peers.
 async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
     let (own, peers): (Vec<_>, Vec<_>) = status.nodes.iter().partition(|node| node.node_id == status.node_id);
-    let own: Vec<_> = own.iter().flat_map(|node| endpoints(&node.addresses)).collect();
-    let replies = join_all(peers.iter().map(|peer| {
-        // Skip addresses that lead to this machine: this node's own, and loopback unless the peer has no other.
-        let mut theirs = endpoints(&peer.addresses);
-        let is_local = |endpoint: &Endpoint| endpoint.address.ip().is_loopback();
-        let is_elsewhere = !theirs.iter().all(is_local);
-        theirs.retain(|endpoint| !(own.contains(endpoint) || is_elsewhere && is_local(endpoint)));
-        let theirs = theirs.into_iter();
-        join_all(theirs.take(ENDPOINTS_MAX).map(probe))
-    }));
-    let replies = replies.await;
+    let own_endpoints: Vec<_> = own.iter().flat_map(|node| endpoints(&node.addresses)).collect();
+    let probes = peers.iter().map(|peer| {
+        let endpoints = endpoints_to_probe(&peer.addresses, &own_endpoints);
+        join_all(endpoints.into_iter().take(ENDPOINTS_MAX).map(probe))
+    });
+    let replies = join_all(probes).await;
     let is_placed = status.model.is_some();
     let deployment = status.extra.deployment.clone();
     let models = &status.extra.model_details;
     // The status has details for only one model. They fully explain a peer's role only if that model is loaded and does
     // not share the nodes' memory with other models.
-    let is_all =
+    let has_all_memory =
         status.selected_summary().is_none_or(|it| it.state != ModelState::Unloaded && it.share_bytes.is_none());
     let mut idle = Idle {
-        models: (!is_all).then(|| models.clone()),
+        models: (!has_all_memory).then(|| models.clone()),
         is_placed,
         is_dense: status.is_dense(),
         deployment,
         slow: Default::default(),
     };
-    if is_all && idle.is_placed && !idle.is_dense && peers.iter().any(|peer| peer.liveness == "up" && peer.experts == 0)
+    if has_all_memory
+        && idle.is_placed
+        && !idle.is_dense
+        && peers.iter().any(|peer| peer.liveness == "up" && peer.experts == 0)
     {
         let plan = Request::Plan { trace: None, answers: None };
         if let Ok(proposal) = ask::<Proposal>(&config.data, &plan, |_, _, _| ()).await {
@@ -187,13 +190,29 @@ async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
     }
     let offsets = ask::<BTreeMap<NodeId, i64>>(&config.data, &Request::Clocks, |_, _, _| ()).await;
     let clocks = checks::clocks(&status.nodes, &offsets.unwrap_or_default());
-    let peers = peers.iter().zip(&replies);
-    let blocked = peers.clone().find_map(|(peer, replies)| checks::local_network(peer, replies));
+    let probed = peers.iter().zip(&replies);
+    let blocked = probed.clone().find_map(|(peer, replies)| checks::local_network(peer, replies));
     let blocked = blocked.filter(|_| coel_os::local_network::is_restricted());
-    let peers = peers.map(|(peer, replies)| checks::peer(peer, replies, &idle)).chain(blocked);
+    let peer_findings = probed.map(|(peer, replies)| checks::peer(peer, replies, &idle)).chain(blocked);
     let single = status.extra.single_copies.iter().filter(|single| !single.stalled);
     let only_embeds = !models.is_empty() && models.iter().all(|model| !model.kind.generates());
-    let models = models.iter().map(checks::model).chain(single.map(|single| checks::warning(&single.message)));
+    let model_findings = models.iter().map(checks::model).chain(single.map(|single| checks::warning(&single.message)));
     let notes = status.extra.notes.iter().chain(&status.extra.paging).map(|note| checks::note(note));
-    checks::mesh(status, only_embeds).into_iter().chain(notes).chain(models).chain(clocks).chain(peers).collect()
+    checks::mesh(status, only_embeds)
+        .into_iter()
+        .chain(notes)
+        .chain(model_findings)
+        .chain(clocks)
+        .chain(peer_findings)
+        .collect()
+}
+
+/// A peer's endpoints, without those that lead to this machine: the node's `own`, and loopback unless the peer has no
+/// other address.
+fn endpoints_to_probe(addresses: &[String], own: &[Endpoint]) -> Vec<Endpoint> {
+    let mut theirs = endpoints(addresses);
+    let is_loopback = |endpoint: &Endpoint| endpoint.address.ip().is_loopback();
+    let is_elsewhere = !theirs.iter().all(is_loopback);
+    theirs.retain(|endpoint| !(own.contains(endpoint) || (is_elsewhere && is_loopback(endpoint))));
+    theirs
 }

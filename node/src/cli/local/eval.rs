@@ -95,16 +95,7 @@ impl Eval {
         if self.policies {
             check_files()?;
             self.local.fetch()?;
-            // Each policy rereads the files, so streams are copied first.
-            let copies = texts.iter().map(|text| Rereadable::new(text)).collect::<Result<Vec<_>, _>>()?;
-            let texts = &copies.iter().map(|copy| copy.path().to_owned()).collect::<Vec<_>>();
-            let questions = self.measure.qa.as_deref().map(Rereadable::new).transpose()?;
-            let questions = questions.as_ref().map(Rereadable::path);
-            let window = self.window;
-            let bits = self.bits;
-            let seeds = self.seeds;
-            let compared = Comparison { texts, questions, window, bits, seeds };
-            return policies::run(&self.local, &compared, self.output);
+            return self.compare_policies();
         }
         if !texts.is_empty() && self.measure.qa.is_some() {
             return Err(Failure::usage("name either --text or --qa, or compare policies on both with --policies"));
@@ -118,15 +109,15 @@ impl Eval {
         self.lossy.check(self.window, !texts.is_empty())?;
         check_files()?;
         self.local.fetch()?;
-        let remote = self.quality.map(|_| "--quality").or(self.lossy.flag());
-        if let Some(flag) = self.recall.then_some("--recall").or(remote) {
+        let remote_flag = self.quality.map(|_| "--quality").or(self.lossy.flag());
+        if let Some(flag) = self.recall.then_some("--recall").or(remote_flag) {
             require_experts(self.local.dir(), flag)?;
         }
         self.against = self.against.as_deref().map(model_dir).transpose()?;
-        let window = Some(self.window).filter(|_| !texts.is_empty() && remote.is_none());
+        let window = (!texts.is_empty() && remote_flag.is_none()).then_some(self.window);
         let logit_rows = if self.measure.qa.is_some() { 0 } else { LOGIT_ROWS };
         let model = self.local.open_for_texts(window, logit_rows, self.recall)?;
-        if remote.is_some() {
+        if remote_flag.is_some() {
             return self.at_quality(&model, self.quality.unwrap_or_default());
         }
         // References come from the exact model. At lower precision the results only measure the distance, with no pass
@@ -157,6 +148,17 @@ impl Eval {
             Some(report) => self.verdict(&model, &report, Some(report.passed), "the perplexity is not a number"),
             None => Err(Failure::usage("name one of --reference, --text, --qa")),
         }
+    }
+
+    /// `coel eval --policies`.
+    fn compare_policies(&self) -> Result<(), Failure> {
+        // Each policy rereads the files, so streams are copied first.
+        let copies = self.measure.text.iter().map(|text| Rereadable::new(text)).collect::<Result<Vec<_>, _>>()?;
+        let texts = &copies.iter().map(|copy| copy.path().to_owned()).collect::<Vec<_>>();
+        let questions_copy = self.measure.qa.as_deref().map(Rereadable::new).transpose()?;
+        let questions = questions_copy.as_ref().map(Rereadable::path);
+        let compared = Comparison { texts, questions, window: self.window, bits: self.bits, seeds: self.seeds };
+        policies::run(&self.local, &compared, self.output)
     }
 
     /// Evaluates the model with remote experts behind a loopback link.
@@ -197,10 +199,14 @@ impl Eval {
     ) -> Result<(), Failure> {
         let mut fields = serde_json::to_value(report)?;
         self.local.describe_source(model, &mut fields);
-        if let (None, Some(fields)) = (passed, fields.as_object_mut()) {
+        if passed.is_none()
+            && let Some(fields) = fields.as_object_mut()
+        {
             fields.remove("passed");
         }
-        if let (true, Some(fields)) = (self.recall, fields.as_object_mut()) {
+        if self.recall
+            && let Some(fields) = fields.as_object_mut()
+        {
             let stats = model.engine.offload_stats();
             let [early, late] = stats.mean_recall();
             fields.insert("recall_early".into(), early.into());

@@ -106,11 +106,11 @@ impl Generate {
             }
         };
         let context = model.engine.config().max_position_embeddings.min(model.engine.kv_tokens());
-        let sequence = |prompt| Sequence::new(prompt, params, context, model.text.tokenizer.clone());
+        let new_sequence = |prompt| Sequence::new(prompt, params, context, model.text.tokenizer.clone());
         let sequence = if self.chat || format.is_some() {
-            sequence(model.text.chat_prompt(&vec![Message::user(&prompt)].into())?)?.starting_text().chat_reply()
+            new_sequence(model.text.chat_prompt(&vec![Message::user(&prompt)].into())?)?.starting_text().chat_reply()
         } else {
-            sequence(model.text.tokenizer.encode(&prompt, true)?)?
+            new_sequence(model.text.tokenizer.encode(&prompt, true)?)?
         };
         let (answer, drafts) = run_speculating(&model, sequence, speculation, show)?;
         shown?;

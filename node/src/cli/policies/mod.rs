@@ -85,9 +85,9 @@ pub fn run(local: &LocalArgs, compared: &Comparison<'_>, output: Output) -> Resu
     let measured = measure(&folder, local.threads(), &mut progress)?;
     let mut bench = Bench::new(local, &folder, compared)?;
     let mut rows = vec![bench.exact()?];
-    let lots = (0..compared.seeds).map(|seed| Policy::Random { seed: u64::from(seed) });
+    let random = (0..compared.seeds).map(|seed| Policy::Random { seed: u64::from(seed) });
     let rules: Vec<Policy> =
-        [Policy::Uniform, Policy::Popularity, Policy::ExpectedLoss].into_iter().chain(lots).collect();
+        [Policy::Uniform, Policy::Popularity, Policy::ExpectedLoss].into_iter().chain(random).collect();
     let mut step = |done: usize| progress.set("evaluating policies", done as u64 + 1, rules.len() as u64 + 3);
     step(0);
     let q4 = bench.hold_all(Precision::Q4, "q4")?;
@@ -98,7 +98,7 @@ pub fn run(local: &LocalArgs, compared: &Comparison<'_>, output: Output) -> Resu
     let experts: ExpertSizes = bench.held.keys().map(|&expert| (ids::to_store(expert), choices)).collect();
     let bytes_max = bytes_at(compared.bits, q4.expert_bytes, q8.expert_bytes);
     rows.extend([q8, q4]);
-    let mut drawn = Vec::new();
+    let mut random_rows = Vec::new();
     for (index, rule) in rules.iter().enumerate() {
         step(index + 2);
         let mixed = rule.assign(&experts, bytes_max, &measured).expect("at least Q4's bytes");
@@ -106,11 +106,11 @@ pub fn run(local: &LocalArgs, compared: &Comparison<'_>, output: Output) -> Resu
         let wanted = wanted.map(|(expert, precision)| (ids::to_model(expert), ids::to_model_precision(precision)));
         let row = bench.hold(&wanted.collect(), rule.name())?;
         match rule {
-            Policy::Random { .. } => drawn.push(row),
+            Policy::Random { .. } => random_rows.push(row),
             _ => rows.push(row),
         }
     }
-    rows.extend(mean(&drawn));
+    rows.extend(mean(&random_rows));
     drop(progress);
     let finite = rows.iter().all(|row| row.perplexity.is_finite() && row.kl_divergence.is_finite());
     let report = Report {
@@ -132,7 +132,7 @@ fn show(report: &Report, output: Output) -> Result<(), Failure> {
     if output.json {
         return print::json(report);
     }
-    let asked = report.policies.iter().any(|row| row.accuracy.is_some());
+    let has_accuracy = report.policies.iter().any(|row| row.accuracy.is_some());
     let rows = report.policies.iter().map(|row| {
         let mut cells = vec![
             if row.runs > 1 { format!("{}, mean of {}", row.policy, row.runs) } else { row.policy.to_owned() },
@@ -146,7 +146,7 @@ fn show(report: &Report, output: Output) -> Result<(), Failure> {
         cells
     });
     let mut header = vec!["experts", "bytes", "at q8", "perplexity", "KL divergence", "top-1 agreement"];
-    header.extend(asked.then_some("accuracy"));
+    header.extend(has_accuracy.then_some("accuracy"));
     writeln!(std::io::stdout(), "{}", print::table(&header, 1, rows))?;
     writeln!(
         std::io::stdout(),
@@ -186,9 +186,9 @@ struct Bench<'a> {
 
 impl<'a> Bench<'a> {
     fn new(local: &LocalArgs, folder: &'a ModelFolder, compared: &'a Comparison<'a>) -> Result<Self, Failure> {
-        let kv_tokens = Some(compared.window.min(folder.config().max_position_embeddings));
+        let window = compared.window.min(folder.config().max_position_embeddings);
         // Both models answer the questions, which may need the full context.
-        let kv_tokens = kv_tokens.filter(|_| compared.questions.is_none());
+        let kv_tokens = compared.questions.is_none().then_some(window);
         let exact = local.open_as(Precision::Exact, Precision::Exact, kv_tokens)?;
         let mixed = local.open_as(local.trunk(), Precision::Q4, kv_tokens)?;
         let held = layout::experts(folder.config()).map(|expert| (expert, Precision::Q4)).collect();

@@ -113,7 +113,10 @@ impl CloudCheckpoint {
         how: HeaderRead,
     ) -> Result<Self, CloudError> {
         let opened = Self::open_files(repository, folder, wanted, how, None).await?;
-        opened.chat_refusal().map_or(Ok(opened), Err)
+        match opened.chat_refusal() {
+            Some(refusal) => Err(refusal),
+            None => Ok(opened),
+        }
     }
 
     /// Opens the repository's model, or else the `projector` file of a model that is already open.
@@ -129,9 +132,9 @@ impl CloudCheckpoint {
             Some(file) => (Some(vec![file.name.clone()]), vec![file]),
             None => (repository.gguf_files().await?, repository.files().await?.to_vec()),
         };
-        let first = gguf.as_ref().and_then(|files| files.first()).cloned();
+        let first_gguf = gguf.as_ref().and_then(|files| files.first()).cloned();
         let location =
-            first.as_ref().map_or(repository.location().clone(), |name| repository.location().with_gguf(name));
+            first_gguf.as_ref().map_or(repository.location().clone(), |name| repository.location().with_gguf(name));
 
         let bytes = listed.iter().map(|file| (file.name.as_str(), file.bytes)).collect();
         let copy = LocalCopy { repository: &repository, location: &location, folder, bytes };
@@ -144,18 +147,20 @@ impl CloudCheckpoint {
         for name in &weight_files {
             // A missing shard is reported below.
             let Some(&bytes) = copy.bytes.get(name.as_str()) else { continue };
-            let pieces = match first {
+            let pieces = match first_gguf {
                 Some(_) => read_gguf_header(&repository, name, bytes, how, model.is_none()).await?,
                 None => vec![(0, read_header(&repository, name, bytes).await?)],
             };
             header_ranges.push(copy.write_header(name, bytes, pieces).await?);
         }
 
-        let path = first.as_ref().map_or(folder.to_owned(), |name| folder.join(name));
+        let path = first_gguf.as_ref().map_or(folder.to_owned(), |name| folder.join(name));
         let interpreted = run_blocking(move || interpret(&path, model)).await;
         let (checkpoint, encoder) = interpreted.map_err(|error| copy.malformed(&error))?;
-        let parts =
-            checkpoint.as_ref().map_or_else(|| encoder.iter().flatten().map(|it| it.part.clone()).collect(), parts);
+        let parts = match &checkpoint {
+            Some(checkpoint) => parts(checkpoint),
+            None => encoder.iter().flatten().map(|found| found.part.clone()).collect(),
+        };
         let mut exact_only = checkpoint.as_ref().map(|it| ExactOnly::of(it.spec(), &parts)).unwrap_or_default();
         exact_only.trunk |= checkpoint.is_none();
 
@@ -166,7 +171,7 @@ impl CloudCheckpoint {
             cached.push(repository.cached(name).await?);
         }
         let belongs =
-            |file: &&File| (first.is_none() && is_model_file(&file.name)) || weight_files.contains(&file.name);
+            |file: &&File| (first_gguf.is_none() && is_model_file(&file.name)) || weight_files.contains(&file.name);
         let files = listed.iter().filter(belongs).cloned().collect();
         Ok(Self {
             repository,
@@ -188,7 +193,10 @@ impl CloudCheckpoint {
     }
 
     pub(super) async fn open_projector(&self) -> Result<Option<Arc<Self>>, CloudError> {
-        let Some(model) = self.gguf_file().filter(|_| self.encoder().is_none()) else { return Ok(None) };
+        let Some(model) = self.gguf_file() else { return Ok(None) };
+        if self.encoder().is_some() {
+            return Ok(None);
+        }
         let listed = self.repository.files().await?;
         let file = match self.location.folder().map(Path::to_owned) {
             // The repository of a local file lists only that file.
@@ -215,10 +223,12 @@ impl CloudCheckpoint {
 
 /// The language model and the encoder in the local copy at `path`. With a `model`, that is the model's `mmproj` file.
 fn interpret(path: &Path, model: Option<Checkpoint>) -> Result<(Option<Checkpoint>, EncoderOutcome), LoadError> {
-    let alone =
-        model.as_ref().map_or_else(|| FoundEncoder::embedder(path, None), |it| FoundEncoder::tower(it, Some(path)));
-    if model.is_some() || !matches!(alone, Ok(None)) {
-        return Ok((None, alone));
+    if let Some(model) = &model {
+        return Ok((None, FoundEncoder::tower(model, Some(path))));
+    }
+    let embedder = FoundEncoder::embedder(path, None);
+    if !matches!(embedder, Ok(None)) {
+        return Ok((None, embedder));
     }
     let checkpoint = Checkpoint::open_headers(path)?;
     let tower = FoundEncoder::tower(&checkpoint, None);
