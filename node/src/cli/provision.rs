@@ -129,7 +129,11 @@ async fn until_served(data: &Path, mut model: ModelInfo, gives_up: bool) -> Resu
         let waited = wait_until_ready(Scope::new(data, &model.id), gives_up, |_| false).await;
         // After a model update, the same name refers to the new version, which has another id.
         let is_successor = |other: &ModelInfo| other.name == model.name && other.id != model.id;
-        if waited.as_ref().ok().is_none_or(|status| status.models.iter().any(is_successor)) {
+        let may_be_replaced = match &waited {
+            Ok(status) => status.models.iter().any(is_successor),
+            Err(_) => true,
+        };
+        if may_be_replaced {
             let current = named(data, &model.name).await;
             if let Some(successor) = current.ok().filter(is_successor) {
                 model = successor;
@@ -161,8 +165,8 @@ async fn find_or_add(
 ) -> Result<ModelInfo, Failure> {
     let matching = |found| status.models.iter().filter(move |model| wanted.compare(model) == found);
     let text = wanted.to_string();
-    let aliased = status.extra.model_details.iter().find(|model| model.aliases.contains(&text));
-    let aliased = status.models.iter().find(|model| aliased.is_some_and(|aliased| aliased.id == model.id));
+    let alias_owner = status.extra.model_details.iter().find(|model| model.aliases.contains(&text));
+    let aliased = status.models.iter().find(|model| alias_owner.is_some_and(|owner| owner.id == model.id));
     // A node of an older release has one model, and would accept any name for it.
     let is_older = status.extra.selected_model.is_none();
     let until_leader = || interruptible(wait_until_ready(data.into(), gives_up, takes_imports));
@@ -308,6 +312,14 @@ async fn settled_status(data: &Path, wanted: &WantedModel) -> Result<FullStatus,
     }
 }
 
+/// How far a model's load has come. Any change counts as progress.
+#[derive(Clone, Copy, PartialEq)]
+struct LoadProgress {
+    bytes_held: u64,
+    coverage: f64,
+    work_done: u64,
+}
+
 /// Waits until the node serves the scope's model, or its status satisfies `is_enough`. Loads the model if the scope
 /// names one that is unloaded.
 async fn wait_until_ready(
@@ -318,7 +330,7 @@ async fn wait_until_ready(
     let mut load_failure = None;
     let mut progress = Progress::new();
     let mut reached = None;
-    let mut since = Instant::now();
+    let mut reached_at = Instant::now();
     let mut explained = None;
     loop {
         let asked = Instant::now();
@@ -354,23 +366,26 @@ async fn wait_until_ready(
         let id = status.selected_model().map_or("", |model| model.id.as_str());
         // A failing load restarts repeatedly, which does not count as progress.
         let is_sound = status.selected_summary().is_some_and(|model| model.problem.is_none());
-        let now =
-            Some((readiness.bytes_held, readiness.coverage, if is_sound { WorkStatus::advance(steps, id) } else { 0 }));
-        if reached != now {
-            (reached, since) = (now, Instant::now());
+        let work_done = if is_sound { WorkStatus::advance(steps, id) } else { 0 };
+        let latest = Some(LoadProgress { bytes_held: readiness.bytes_held, coverage: readiness.coverage, work_done });
+        if reached != latest {
+            reached = latest;
+            reached_at = Instant::now();
         }
-        if gives_up && since.elapsed() >= timeout(&status) {
+        if gives_up && reached_at.elapsed() >= timeout(&status) {
             return Err(Failure::new(format!(
                 "the model cannot be served: {readiness}\nTo add machines, keep this node running with `coel up` and see `coel invite`"
             )));
         }
-        if since.elapsed() < EXPLAIN_AFTER {
+        if reached_at.elapsed() < EXPLAIN_AFTER {
             match WorkStatus::leading(steps, id) {
                 Some(step) => progress.set(&step.what(), step.done, step.total),
                 None => progress.set(LOADING, readiness.bytes_held, readiness.bytes_assigned),
             }
         } else if explained != reached {
-            (progress, explained) = (Progress::new(), reached);
+            // Dropping the old bar clears it from the terminal.
+            progress = Progress::new();
+            explained = reached;
             note(format_args!("Not ready yet: {readiness}"));
         }
         sleep(pause).await;

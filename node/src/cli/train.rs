@@ -25,7 +25,7 @@ use crate::control::training::Mesh;
 use crate::control::{Scope, adapters};
 
 /// The maximum number of retries after losing a stage. A new checkpoint resets the count.
-const LOSSES_MAX: usize = 3;
+const STAGES_LOST_MAX: usize = 3;
 /// Signals within this interval count as one, because `timeout` and `sudo` forward a signal that the process group also
 /// receives.
 const SIGNAL_ECHO: Duration = Duration::from_millis(200);
@@ -54,7 +54,8 @@ impl Train {
         let target = self.target()?;
         let (text, work_dir) = match &target {
             Target::Mesh { mesh, name } => {
-                (job.model_id, job.model_name) = (mesh.id.clone(), mesh.name.clone());
+                job.model_id = mesh.id.clone();
+                job.model_name = mesh.name.clone();
                 job.model_id.extend(self.precision.map(|precision| precision.name()));
                 (&mesh.text, self.node_work_dir(name))
             }
@@ -67,15 +68,18 @@ impl Train {
         let work_dir = self.work_dir.clone().unwrap_or(work_dir);
         if let Some(from) = &self.from {
             let (adapter, earlier_work_dir) = self.adapter_to_continue(from, &target)?;
-            (job.from, job.replay_folders) = (Some(adapter), vec![examples_folder(&earlier_work_dir)]);
+            job.from = Some(adapter);
+            job.replay_folders = vec![examples_folder(&earlier_work_dir)];
         }
         let mut run = Run::open(&work_dir, job, target.spec(), text).inspect_err(|error| {
             if let Error::BadData(problems) = error {
                 problems.iter().for_each(|problem| note(single_line(&problem.to_string())));
             }
         })?;
-        // Line by line, because `note` abridges a long message.
-        run.overview().iter().filter(|_| !run.is_finished()).flat_map(|paragraph| paragraph.split('\n')).for_each(note);
+        if !run.is_finished() {
+            // Line by line, because `note` abridges a long message.
+            run.overview().iter().flat_map(|paragraph| paragraph.split('\n')).for_each(note);
+        }
         run.notes().iter().for_each(note);
         let resumed_at = run.report().losses.len();
         match run.is_finished() {
@@ -93,21 +97,23 @@ impl Train {
         let text = |path: &Option<PathBuf>| {
             path.as_deref().map(|path| input::text::read_at_most(path, TEXT_BYTES_MAX)).transpose()
         };
-        (job.general_text, job.kl_text) = (text(&self.general_text)?, text(&self.kl_text)?);
+        job.general_text = text(&self.general_text)?;
+        job.kl_text = text(&self.kl_text)?;
         job.chat_format = template::read(self.chat_template.as_deref())?;
         let is_stdin = |path: &Path| path == Path::new("-") && !path.exists();
         let files = self.files.iter().map(|path| if is_stdin(path) { "/dev/stdin".into() } else { path.clone() });
         let files: Vec<_> = files.collect();
         let real = |path: &PathBuf| canonicalize(path).ok().filter(|path| path.is_file());
-        if self.general_text.iter().filter_map(real).any(|text| files.iter().filter_map(real).any(|file| file == text))
-        {
+        let is_training_data = |text: PathBuf| files.iter().filter_map(real).any(|file| file == text);
+        if self.general_text.as_ref().and_then(real).is_some_and(is_training_data) {
             return Err(Failure::usage("--general-text must not be part of the training data"));
         }
         let others =
             [&self.validation, &self.general_text, &self.kl_text, &self.chat_template, &self.out, &self.work_dir];
         job.data = Dataset::read(&files, &others.into_iter().flatten().cloned().collect::<Vec<_>>());
         job.validation = self.validation.as_ref().map(|path| Dataset::read(std::slice::from_ref(path), &[]));
-        (job.checkpoint_every, job.restart) = (self.checkpoint_every.map(usize::from), self.restart);
+        job.checkpoint_every = self.checkpoint_every.map(usize::from);
+        job.restart = self.restart;
         Ok(job)
     }
 
@@ -168,7 +174,7 @@ impl Train {
     fn train(&self, run: &mut Run, target: &Target) -> Result<(), Failure> {
         let stop = stop_on_signal()?;
         let mut display = Display::new();
-        let mut losses = 0;
+        let mut stages_lost = 0;
         let mut saved_steps = run.report().losses.len();
         loop {
             let pipeline = self.pipeline(run, target, &stop)?;
@@ -179,9 +185,10 @@ impl Train {
                 Error::Interrupted if self.restart => return Err(Failure::new(format!("{error}, without --restart"))),
                 error => return Err(error.into()),
             };
-            losses = if run.report().losses.len() > saved_steps { 1 } else { losses + 1 };
-            saved_steps = run.report().losses.len();
-            if losses > LOSSES_MAX || stop.load(Ordering::Relaxed) {
+            let steps = run.report().losses.len();
+            stages_lost = if steps > saved_steps { 1 } else { stages_lost + 1 };
+            saved_steps = steps;
+            if stages_lost > STAGES_LOST_MAX || stop.load(Ordering::Relaxed) {
                 return Err(Failure::new(format!("{cause}. Run the same command again to resume")));
             }
             display.pause(format_args!("Lost a stage ({cause}); returning to the last checkpoint."));

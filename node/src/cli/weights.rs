@@ -171,7 +171,8 @@ async fn transfer(
         None => None,
     };
     let rest = if all { Selection::All } else { Selection::Placed };
-    Ok((select(which, rest, client).await.inspect_err(fail)?, precision))
+    let selection = select(which, rest, client).await.inspect_err(fail)?;
+    Ok((selection, precision))
 }
 
 impl Weights {
@@ -254,7 +255,9 @@ async fn run_offline(Scope { data, model }: Scope<'_>, task: Task, screen: &mut 
         Ok(_) => {}
         Err(error) if error.kind() == ErrorKind::PermissionDenied => return Err(denied(error)),
         Err(_) => {
-            unusable_folder(data).map_or(Ok(()), |why| Err(failed(why)))?;
+            if let Some(why) = unusable_folder(data) {
+                return Err(failed(why));
+            }
             let data = data.display();
             return Err(failed(format!(
                 "{data} holds no weights, and no node runs on it; select the data folder with --data"
@@ -336,7 +339,8 @@ impl Screen {
             (Style::Lines { last, done: before }, Reply::Progress { what, done, total }) => {
                 if last.elapsed() >= LINE_PERIOD {
                     note(progress(what, *done, *total, done.saturating_sub(*before), last.elapsed()));
-                    (*last, *before) = (Instant::now(), *done);
+                    *last = Instant::now();
+                    *before = *done;
                 }
             }
             (Style::Lines { .. }, Reply::Step(step)) if is_listed(step.did) => note(line(step)),
@@ -400,7 +404,8 @@ fn event(kind: &str, mut fields: Value) -> std::io::Result<()> {
 fn fields(step: &Step) -> Value {
     let mut fields = json!(step);
     if let Some((slice, rung)) = step.slice_and_rung() {
-        (fields["slice"], fields["rung"]) = (slice.into(), rung.into());
+        fields["slice"] = slice.into();
+        fields["rung"] = rung.into();
     }
     fields
 }

@@ -61,6 +61,8 @@ pub(crate) const CACHE_DISK_BYTES: u64 = 4 << 30;
 pub const NAME_BYTES_MAX: usize = 64;
 /// Default port for peers, TCP and UDP.
 const PEER_PORT: u16 = 4600;
+/// Default port of the HTTP API.
+const API_PORT: u16 = 4680;
 
 /// Maximum size of the CPU kernels' thread pool.
 const THREADS_MAX: usize = 256;
@@ -204,7 +206,7 @@ impl Flags {
     pub fn check(self, data: PathBuf) -> Result<NodeConfig, InvalidSetting> {
         let args = self;
         let devices = args.devices()?;
-        let api = args.api.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 4680)));
+        let api = args.api.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], API_PORT)));
         if args.api_key.as_deref().is_some_and(str::is_empty) {
             return Err(InvalidSetting::EmptyApiKey);
         }
@@ -390,7 +392,9 @@ impl NodeConfig {
         if let (Some(vram), Device::Cpu) = (self.limits.vram_bytes, self.device) {
             return Err(InvalidSetting::VramOnCpu(Size(vram)));
         }
-        if let (true, Some(vram)) = (self.store_only, self.limits.vram_bytes) {
+        if self.store_only
+            && let Some(vram) = self.limits.vram_bytes
+        {
             return Err(InvalidSetting::StoreOnlyWithVram(Size(vram)));
         }
         if self.limits.disk_bytes == Some(0) {
@@ -404,10 +408,11 @@ impl NodeConfig {
 pub(crate) fn data_folder(data: &Path) -> Result<PathBuf, ConfigError> {
     let data = std::path::absolute(data)
         .map_err(|error| ConfigError::Value(format!("--data: {}", fault::cause(data, &error))))?;
-    match folder::file_in_the_way(&data) {
-        Some(file) => Err(ConfigError::NoFolder { file: file.to_owned(), data }),
-        None => stored_formats::check(&data).map(|()| data).map_err(|error| ConfigError::Value(error.to_string())),
+    if let Some(file) = folder::file_in_the_way(&data) {
+        return Err(ConfigError::NoFolder { file: file.to_owned(), data });
     }
+    stored_formats::check(&data).map_err(|error| ConfigError::Value(error.to_string()))?;
+    Ok(data)
 }
 
 fn default_listen(port: u16) -> Vec<Multiaddr> {

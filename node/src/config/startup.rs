@@ -107,7 +107,10 @@ impl StartArgs {
         };
 
         let resets_all = reset.iter().any(|key| key == ALL);
-        let previous = Settings::read(&data).or_else(|error| resets_all.then(Settings::default).ok_or(error))?;
+        let previous = match Settings::read(&data) {
+            Err(_) if resets_all => Settings::default(),
+            read => read?,
+        };
         let is_replaced =
             |key: &str| resets_all || given.has(key) || reset.iter().chain(&file_keys).any(|other| other == key);
         let restored = previous.clone().without(is_replaced);
@@ -119,8 +122,9 @@ impl StartArgs {
         let mut notes: Vec<_> = conflicts.iter().map(dropped).collect();
 
         let mut args = explicit.over(restored.parse(&data)?);
-        if let Some(api) =
-            args.api.filter(|api| restored.has("api") && http::check_bind(*api, args.api_key.as_deref()).is_err())
+        if let Some(api) = args.api
+            && restored.has("api")
+            && http::check_bind(api, args.api_key.as_deref()).is_err()
         {
             args.api = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, api.port())));
             notes.push(format!(
@@ -133,11 +137,9 @@ impl StartArgs {
         let is_guarded = |key: &str| key_is_forgotten && matches!(key, "cors" | "api_name" | "api_pull");
         let kl_budget = wire_setting(&given, &document, &restored).and_then(WireSetting::budget);
         // Show the limit in both megabytes and megabits, because users write `mb/s` for either.
-        notes.extend(
-            args.upload_limit.map(|Rate(bytes)| {
-                format!("Upload limit: {} MB/s ({} Mbit/s)", bytes as f64 / 1e6, bytes as f64 / 125e3)
-            }),
-        );
+        if let Some(Rate(bytes)) = args.upload_limit {
+            notes.push(format!("Upload limit: {} MB/s ({} Mbit/s)", bytes as f64 / 1e6, bytes as f64 / 125e3));
+        }
         // Validation errors name flags. If the value came from the file, prefix the error with its line.
         let locate = |invalid: InvalidSetting| {
             let key = invalid.key();

@@ -13,6 +13,11 @@ use crate::config::Size;
 use crate::monitor::status::Counts;
 use crate::placement::{Alternative, Change, JudgedBy, Machine, PipelinePlan, Proposal, Share, StagePlan};
 
+/// The column "prefill tokens/s" in the plan of a model that is not split by layers.
+const PREFILL_COLUMN: usize = 6;
+/// The column "experts" in the plan of a model that is split by layers.
+const EXPERTS_COLUMN: usize = 3;
+
 /// Replaces the names in a mesh's plan with the labels of its members.
 pub(crate) fn relabel_plan(proposal: &mut Proposal, pipeline: &mut PipelinePlan, labels: &NodeLabels) {
     let names: Vec<_> = proposal.homes.iter().map(|home| (home.node, home.name.clone())).collect();
@@ -55,10 +60,10 @@ pub fn proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
     // Compute speed is unknown for machines from a `--nodes` file.
     let knows_prompts = proposal.homes.iter().any(|home| home.planned.prompt_tokens_s.is_some());
     if knows_prompts {
-        header.insert(6, "prefill tokens/s");
+        header.insert(PREFILL_COLUMN, "prefill tokens/s");
     }
-    let is_first = proposal.homes.iter().all(|home| home.now.experts == 0);
-    let change = |now: String, planned: String| match now == planned || is_first {
+    let is_first_plan = proposal.homes.iter().all(|home| home.now.experts == 0);
+    let change = |now: String, planned: String| match now == planned || is_first_plan {
         true => planned,
         false => format!("{now} → {planned}"),
     };
@@ -83,21 +88,21 @@ pub fn proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
             .into(),
         ];
         if knows_prompts {
-            row.insert(6, each(&|share| tokens_s(share.prompt_tokens_s)));
+            row.insert(PREFILL_COLUMN, each(&|share| tokens_s(share.prompt_tokens_s)));
         }
         row
     });
     let mut out = stdout();
     writeln!(out, "{}", table(&header, 1, rows))?;
+    let load = match proposal.answers {
+        ..1.05 => "one request".to_owned(),
+        answers => format!("{} requests", (answers * 10.0).round() / 10.0),
+    };
+    let prefill = if knows_prompts && proposal.answers >= 1.05 { ", prefill for a single request" } else { "" };
     writeln!(
         out,
-        "Remote rounds are the layers, of {}, in which a token needs another node. Speeds are predicted for {} at a time{}.",
-        proposal.layers,
-        match proposal.answers {
-            ..1.05 => "one request".to_owned(),
-            answers => format!("{} requests", (answers * 10.0).round() / 10.0),
-        },
-        if knows_prompts && proposal.answers >= 1.05 { ", prefill for a single request" } else { "" }
+        "Remote rounds are the layers, of {}, in which a token needs another node. Speeds are predicted for {load} at a time{prefill}.",
+        proposal.layers
     )?;
     for left_out in proposal.left_out() {
         writeln!(
@@ -149,7 +154,9 @@ pub(crate) fn staged_proposal(proposal: &Proposal, pipeline: &PipelinePlan, rung
     });
     let mut out = stdout();
     let mut holdings = table(&["node", "layers", "trunk", "experts", "to fetch", "free memory"], 1, holdings);
-    if let Some(experts) = holdings.column_mut(3).filter(|_| proposal.layers == 0) {
+    if proposal.layers == 0
+        && let Some(experts) = holdings.column_mut(EXPERTS_COLUMN)
+    {
         experts.set_constraint(ColumnConstraint::Hidden);
     }
     writeln!(out, "{holdings}")?;
@@ -157,17 +164,11 @@ pub(crate) fn staged_proposal(proposal: &Proposal, pipeline: &PipelinePlan, rung
         let hops = route.stages.iter().filter_map(|&index| pipeline.stages.get(index));
         let hops: Vec<_> = hops.map(|stage| format!("{} {}", device(stage), layers(stage))).collect();
         let now = proposal.homes.iter().find(|home| home.node == route.entry).map(|home| home.now);
-        let rate = |now: Option<f64>, planned: Option<f64>| match [now, planned]
-            .map(|rate| rate.map(|rate| format!("{rate:.1}")))
-        {
-            [Some(now), Some(planned)] if now != planned => format!("{now} → {planned}"),
-            [_, planned] => planned.unwrap_or_else(|| "-".to_owned()),
-        };
         vec![
             route.name.clone(),
             hops.join(" → "),
-            rate(now.and_then(|now| now.tokens_s), Some(route.tokens_s)),
-            rate(now.and_then(|now| now.prompt_tokens_s), route.prompt_tokens_s),
+            rate_change(now.and_then(|now| now.tokens_s), Some(route.tokens_s)),
+            rate_change(now.and_then(|now| now.prompt_tokens_s), route.prompt_tokens_s),
         ]
     });
     writeln!(out, "{}", table(&["entry", "route", "decode tokens/s", "prefill tokens/s"], 2, routes))?;
@@ -177,6 +178,15 @@ pub(crate) fn staged_proposal(proposal: &Proposal, pipeline: &PipelinePlan, rung
         pipeline.split, pipeline.prompt_tokens
     )?;
     conclusions(&mut out, proposal, rungs)
+}
+
+/// Formats a planned rate, preceded by the current one if that differs.
+fn rate_change(now: Option<f64>, planned: Option<f64>) -> String {
+    let text = |rate: f64| format!("{rate:.1}");
+    match (now.map(text), planned.map(text)) {
+        (Some(now), Some(planned)) if now != planned => format!("{now} → {planned}"),
+        (_, planned) => planned.unwrap_or_else(|| "-".to_owned()),
+    }
 }
 
 /// Prints the plan of a dense model, which has no experts to place.

@@ -32,7 +32,9 @@ pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
         served(out, status, model)?;
         writeln!(out, "next      {}", line(&next_step(status, model)))?;
         attention(out, status, model)?;
-        model.map_or(Ok(()), |model| cache_hits(out, &model.prefix_cache))?;
+        if let Some(model) = model {
+            cache_hits(out, &model.prefix_cache)?;
+        }
         let memory = &status.extra.own.memory;
         if memory.excess_bytes >= EXCESS_SHOWN_BYTES || (verbose && memory.total_bytes > 0) {
             writeln!(out, "memory    {}", line(&memory.to_string()))?;
@@ -56,16 +58,11 @@ pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
 }
 
 fn served(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary>) -> io::Result<()> {
-    let what = model.map_or(status.any_import().map_or("none", |_| "importing").into(), |model| {
-        let weights = model.source_type.as_ref().filter(|name| !model.name.contains(*name));
-        let weights = weights.map(|name| format!(" ({name})")).unwrap_or_default();
-        let state = match model.state {
-            ModelState::Loaded if status.readiness.ready || !model.kind.generates() => "ready".into(),
-            ModelState::Loaded => "unavailable".into(),
-            _ => models::state(model),
-        };
-        format!("{}{weights}, {state}", model.name)
-    });
+    let what = match model {
+        Some(model) => name_and_state(status, model),
+        None if status.any_import().is_some() => "importing".to_owned(),
+        None => "none".to_owned(),
+    };
     writeln!(out, "model     {}", line(&what))?;
     let api = local_api(status);
     let others = if api == status.api { "" } else { ", and this machine's other addresses" };
@@ -78,6 +75,18 @@ fn served(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary
     let context = model.and_then(|model| status.extra.context_tokens.get(&model.id));
     let advice = status.extra.deployment.context_advice.as_ref().map_or(String::new(), |advice| format!(". {advice}"));
     context.map_or(Ok(()), |tokens| writeln!(out, "context   {tokens} tokens{}", line(&advice)))
+}
+
+/// Describes a model, as in `NAME (WEIGHT TYPE), ready`. The type is left out if the name contains it.
+fn name_and_state(status: &FullStatus, model: &ModelSummary) -> String {
+    let weights = model.source_type.as_ref().filter(|name| !model.name.contains(*name));
+    let weights = weights.map(|name| format!(" ({name})")).unwrap_or_default();
+    let state = match model.state {
+        ModelState::Loaded if status.readiness.ready || !model.kind.generates() => "ready".into(),
+        ModelState::Loaded => "unavailable".into(),
+        _ => models::state(model),
+    };
+    format!("{}{weights}, {state}", model.name)
 }
 
 /// An address of the API that a client on this machine can open.
@@ -133,9 +142,14 @@ fn problem<'a>(status: &'a FullStatus, model: Option<&'a ModelSummary>) -> Optio
 fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary>) -> io::Result<()> {
     let own = &status.extra.own;
     // Fall back to `importing` for a node of an older release, whose status has no `progress` list.
-    let importing = status.importing.as_ref().filter(|_| status.any_import().is_none()).map(ToString::to_string);
-    let waiting = status.readiness.waiting_for.as_ref().filter(|_| model.is_some() || status.leader.is_none());
-    let waiting = waiting.map(|reason| without_progress(reason).to_owned());
+    let importing = match &status.importing {
+        Some(import) if status.any_import().is_none() => Some(import.to_string()),
+        _ => None,
+    };
+    let waiting = match &status.readiness.waiting_for {
+        Some(reason) if model.is_some() || status.leader.is_none() => Some(without_progress(reason).to_owned()),
+        _ => None,
+    };
     let causes = [
         ("problem", problem(status, model)),
         ("not ready", waiting.as_ref()),
@@ -148,7 +162,9 @@ fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSumm
         let cause = text.split_once(": ").map_or(text.as_str(), |(_, cause)| cause);
         if !shown.iter().any(|other| other.contains(cause)) {
             writeln!(out, "{label:<10}{}", line(text))?;
-            shown.extend((label != "warning").then_some(text.as_str()));
+            if label != "warning" {
+                shown.push(text.as_str());
+            }
         }
     }
     models::progress(out, &status.extra.progress)?;
@@ -257,7 +273,8 @@ fn internals(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
 
 /// Prints this node's memory use, summed over all models.
 fn memory(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
-    let (Some(ledger), own) = (&status.own.ledger, &status.extra.own) else { return Ok(()) };
+    let Some(ledger) = &status.own.ledger else { return Ok(()) };
+    let own = &status.extra.own;
     let experts = ledger.expert_bytes + ledger.disk_cache_bytes_reserved + ledger.disk_cache_bytes_promoted;
     let weights = match has_experts(status) {
         true => format!("trunk {}, experts {}", Size(ledger.trunk_bytes), Size(experts)),
