@@ -400,26 +400,25 @@ async fn retry_refused<F: Future<Output = Result<Outcome, ProposalError>>>(
 /// Removes a member, whether it is up or not.
 async fn kick(view: &MeshView, name: &str) -> anyhow::Result<()> {
     check_quorum(view)?;
-    match find_member(&view.mesh(), name)? {
-        node if node == view.node() => Err(anyhow!("this node cannot kick itself; `coel leave` leaves the mesh")),
-        node => {
-            let_go(view, &Command::Kick { node }).await?;
-            // Wait until replication to the removed member has stopped. Until then it could still receive log entries,
-            // including the next invite.
-            let deadline = Instant::now() + PROPOSE_DEADLINE;
-            sleep(2 * FAREWELL).await;
-            while view.log().peers().contains_key(&node) {
-                if Instant::now() > deadline {
-                    bail!(
-                        "node {name} was removed, but its vote still counts; wait until the vote has been handed \
-                         over before you invite another node"
-                    );
-                }
-                sleep(RETRY_INTERVAL).await;
-            }
-            Ok(())
-        }
+    let node = find_member(&view.mesh(), name)?;
+    if node == view.node() {
+        bail!("this node cannot kick itself; `coel leave` leaves the mesh");
     }
+    let_go(view, &Command::Kick { node }).await?;
+    // Wait until replication to the removed member has stopped. Until then it could still receive log entries,
+    // including the next invite.
+    let deadline = Instant::now() + PROPOSE_DEADLINE;
+    sleep(2 * FAREWELL).await;
+    while view.log().peers().contains_key(&node) {
+        if Instant::now() > deadline {
+            bail!(
+                "node {name} was removed, but its vote still counts; wait until the vote has been handed over before \
+                 you invite another node"
+            );
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// The members that match `name`. An id takes precedence over a name.
@@ -555,9 +554,11 @@ async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> a
     }
     // An unloaded model has no memory share, and the share of one among several can change. In both cases, check
     // against the memory that the model could get.
-    match view.model().filter(|_| resident(view).is_none_or(|resident| resident.shares.is_some())) {
-        Some(model) => once_known(view, || view.model_inputs().can_hold(model, bounds).map_err(unplaceable)).await?,
-        None => once_known(view, || view.plan_facts().can_hold(bounds)).await?,
+    match view.model() {
+        Some(model) if resident(view).is_none_or(|resident| resident.shares.is_some()) => {
+            once_known(view, || view.model_inputs().can_hold(model, bounds).map_err(unplaceable)).await?
+        }
+        _ => once_known(view, || view.plan_facts().can_hold(bounds)).await?,
     }
     propose(view, Command::Precisions { bounds, preference }).await
 }

@@ -100,6 +100,46 @@ async fn hand_over_last_copies(models: &[CommandHandles], checks: &mut Checks, t
     Ok(())
 }
 
+/// Refuses to leave unless the other nodes can take over this node's part of every model.
+async fn check_can_be_spared(view: &MeshView, models: &[CommandHandles]) -> anyhow::Result<()> {
+    let node = view.node();
+    for CommandHandles { view, .. } in models {
+        check_not_upgrading(view)?;
+        if resident(view).is_some_and(|resident| resident.shares.is_none()) {
+            once_known(view, || view.plan_facts().can_spare(node)).await?;
+        }
+    }
+    if models.iter().any(|model| resident(&model.view).is_some_and(|resident| resident.shares.is_some())) {
+        once_known(view, || view.model_inputs().can_spare(node).map_err(unplaceable)).await?;
+    }
+    Ok(())
+}
+
+/// Repeats the handover of last copies until no import runs and the mesh's weights have not changed during a round.
+async fn hand_over_late_copies(
+    handles: &CommandHandles,
+    deployments: Option<&Deployments>,
+    checks: &mut Checks,
+    talk: &Talk,
+) -> anyhow::Result<()> {
+    let view = &handles.view;
+    loop {
+        let before = view.unscoped().mesh();
+        hand_over_last_copies(&handles.of_each_model(deployments), checks, talk).await?;
+        let is_importing = handles.importer.imports.is_running();
+        let now = view.unscoped().mesh();
+        if is_importing {
+            // The API is closed by now, so this wait must be short.
+            if timeout(LATE_IMPORT_TIMEOUT, handles.importer.imports.until_idle()).await.is_err() {
+                bail!("an import or a pull has started on this node; run `coel leave` again");
+            }
+            view.catch_up().await;
+        } else if has_same_weights(&before, &now) {
+            return Ok(());
+        }
+    }
+}
+
 /// Hands over this node's weights, then leaves. If the others lack the capacity, it fails before changing anything.
 pub(super) async fn leave(
     handles: &CommandHandles,
@@ -123,19 +163,13 @@ pub(super) async fn leave(
     check_quorum(view)?;
     check_nobody_stranded(view)?;
     let models = handles.of_each_model(deployments);
-    for CommandHandles { view, .. } in &models {
-        check_not_upgrading(view)?;
-        if resident(view).is_some_and(|resident| resident.shares.is_none()) {
-            once_known(view, || view.plan_facts().can_spare(node)).await?;
-        }
-    }
-    if models.iter().any(|model| resident(&model.view).is_some_and(|resident| resident.shares.is_some())) {
-        once_known(view, || view.model_inputs().can_spare(node).map_err(unplaceable)).await?;
-    }
+    check_can_be_spared(view, &models).await?;
     // The others may need lower precisions to take over, and slicing can take longer than the handover's time limit.
-    for model in view.mesh().residency().into_keys().filter(|_| handles.importer.limits.memory_bytes > 0) {
-        if let Err(why) = view.until_sliced(model).await {
-            warn!(why = why.to_string(), "leaving before the model is sliced");
+    if handles.importer.limits.memory_bytes > 0 {
+        for model in view.mesh().residency().into_keys() {
+            if let Err(why) = view.until_sliced(model).await {
+                warn!(why = why.to_string(), "leaving before the model is sliced");
+            }
         }
     }
     let mut checks = Checks::default();
@@ -160,24 +194,7 @@ pub(super) async fn leave(
     // Meanwhile a model may have been added, or a peer may have left or handed its own last copies to this node.
     view.catch_up().await;
     check_nobody_stranded(view).inspect_err(|_| handles.answers.open())?;
-    loop {
-        let before = view.unscoped().mesh();
-        hand_over_last_copies(&handles.of_each_model(deployments), &mut checks, &talk)
-            .await
-            .inspect_err(|_| handles.answers.open())?;
-        let is_importing = handles.importer.imports.is_running();
-        let now = view.unscoped().mesh();
-        if is_importing {
-            // The API is closed by now, so this wait must be short.
-            if timeout(LATE_IMPORT_TIMEOUT, handles.importer.imports.until_idle()).await.is_err() {
-                handles.answers.open();
-                bail!("an import or a pull has started on this node; run `coel leave` again");
-            }
-            view.catch_up().await;
-        } else if has_same_weights(&before, &now) {
-            break;
-        }
-    }
+    hand_over_late_copies(handles, deployments, &mut checks, &talk).await.inspect_err(|_| handles.answers.open())?;
     handles.lifecycle.set_leaving(true);
     match let_go(view, &Command::Leave { node }).await {
         Err(why) if view.mesh().members.contains_key(&node) => {

@@ -143,6 +143,7 @@ pub(super) async fn handle(
             .context("the mesh has no models; add one with `coel model pull` or `coel model import`")?;
         anyhow::Ok((id, deployment))
     };
+    let find_id = || find().map(|(id, _)| id);
     Ok(match request {
         ModelRequest::Identify { dir } => json!(registered_as(importer, &dir).await?),
         ModelRequest::Pull { location } => {
@@ -154,9 +155,12 @@ pub(super) async fn handle(
             .await?
         }
         ModelRequest::Brought => json!(brought(importer).await),
-        ModelRequest::Q8Gain => json!(Q8Gain::of(&find()?.1)),
+        ModelRequest::Q8Gain => {
+            let (_, deployment) = find()?;
+            json!(Q8Gain::of(&deployment))
+        }
         ModelRequest::Locate => {
-            let id = find()?.0;
+            let id = find_id()?;
             let meta = importer.registry.get(id).context("this node has not read the model's manifest yet")?;
             let extra = view.mesh().record(id).details.files.clone();
             let blobs = importer.blobs.clone();
@@ -164,7 +168,7 @@ pub(super) async fn handle(
             run_blocking(locate).await?
         }
         ModelRequest::Await => {
-            let _waiter = view.waiters().wait_for_load(find()?.0);
+            let _waiter = view.waiters().wait_for_load(find_id()?);
             conversation.closed().await;
             Value::Null
         }
@@ -176,7 +180,10 @@ pub(super) async fn handle(
                     break json!(deployment.summary());
                 };
                 let next = deployments.successor(id).and_then(|next| Some((next, deployments.get(next)?)));
-                (id, deployment) = next.ok_or_else(|| deployments.why_gone(id).map_or(why, |gone| anyhow!(gone)))?;
+                let Some(next) = next else {
+                    return Err(deployments.why_gone(id).map_or(why, |gone| anyhow!(gone)));
+                };
+                (id, deployment) = next;
             }
         }
         ModelRequest::Unload => {
@@ -186,45 +193,10 @@ pub(super) async fn handle(
         }
         ModelRequest::Remove => {
             let (id, deployment) = find()?;
-            let ModelSummary { name, aliases, default, .. } = deployment.summary();
-            if let Some(alias) = asked.as_ref().filter(|asked| aliases.contains(asked)) {
-                bail!(
-                    "'{alias}' is an alias. `coel model alias --rm {alias}` removes the alias, and `coel model rm {name}` the model"
-                );
-            }
-            // Refuse the reserved names, because repeating the command would remove the next default model too.
-            if let Some(word) = asked.as_deref().filter(|asked| RESERVED.contains(asked) && *asked != name) {
-                bail!("'{word}' is an alias of the default model. `coel model rm {name}` removes it");
-            }
-            // The command cannot have saved the adapters yet.
-            if importer.registry.is_unread(id) && !view.mesh().deployment(id).adapters.is_empty() {
-                bail!("this node has just started and has not read the model's adapters; try again in a moment");
-            }
-            // The command exports adapters only if this node can read their model.
-            if deployment.loaded.adapters().registry().is_err() {
-                for what in rescue::save_all(importer, id).await? {
-                    conversation.say(&Reply::Progress { what, done: 0, total: 0 }).await;
-                }
-            }
-            let is_unregistered = !view.unscoped().agreed().models.contains_key(&id);
-            let manifests = Vec::from_iter(manifest_blobs(id, view.mesh().record(id).details.attached));
-            let absent = with_progress(conversation, &deployment, deployments.remove(id)).await??;
-            // The log cannot record this removal. Without its manifests, `gc` frees the model instead of keeping it.
-            if is_unregistered {
-                let blobs = importer.blobs.clone();
-                run_blocking(move || blobs.purge(&manifests)).await?;
-            }
-            let labels = view.mesh().labels();
-            let successor = Some(deployments.default()).filter(|next| default && next.model.is_some());
-            json!(Removed {
-                id: id.to_string(),
-                name,
-                absent: absent.into_iter().map(|node| labels.of(node)).collect(),
-                new_default: successor.map(|next| next.summary().name),
-            })
+            json!(remove(conversation, importer, deployments, id, &deployment).await?)
         }
         ModelRequest::Template { source } => {
-            let id = find()?.0;
+            let id = find_id()?;
             view.mesh().check_chat_model(id)?;
             json!(template::handle(view, &importer.registry, id, source).await?)
         }
@@ -241,12 +213,60 @@ pub(super) async fn handle(
             bail!("'{alias}' always means the default model; set that with `coel model default MODEL`");
         }
         ModelRequest::Alias { alias } => {
-            json!(commit(view, Update::Alias { name: alias, model: Some(find()?.0) }).await?)
+            json!(commit(view, Update::Alias { name: alias, model: Some(find_id()?) }).await?)
         }
         ModelRequest::Unalias { alias } if !view.mesh().aliases.contains_key(&alias) => {
             bail!(unknown_alias(&alias));
         }
         ModelRequest::Unalias { alias } => json!(commit(view, Update::Alias { name: alias, model: None }).await?),
+    })
+}
+
+/// Removes the model, unless the request names it by an alias or its adapters cannot be saved.
+async fn remove(
+    conversation: &mut Conversation,
+    importer: &Importer,
+    deployments: &Deployments,
+    id: ModelId,
+    deployment: &Deployment,
+) -> anyhow::Result<Removed> {
+    let view = deployments.view();
+    let asked = conversation.model.clone();
+    let ModelSummary { name, aliases, default, .. } = deployment.summary();
+    if let Some(alias) = asked.as_ref().filter(|asked| aliases.contains(asked)) {
+        bail!(
+            "'{alias}' is an alias. `coel model alias --rm {alias}` removes the alias, and `coel model rm {name}` the model"
+        );
+    }
+    // Refuse the reserved names, because repeating the command would remove the next default model too.
+    if let Some(word) = asked.as_deref().filter(|asked| RESERVED.contains(asked) && *asked != name) {
+        bail!("'{word}' is an alias of the default model. `coel model rm {name}` removes it");
+    }
+    // The command cannot have saved the adapters yet.
+    if importer.registry.is_unread(id) && !view.mesh().deployment(id).adapters.is_empty() {
+        bail!("this node has just started and has not read the model's adapters; try again in a moment");
+    }
+    // The command exports adapters only if this node can read their model.
+    if deployment.loaded.adapters().registry().is_err() {
+        for what in rescue::save_all(importer, id).await? {
+            conversation.say(&Reply::Progress { what, done: 0, total: 0 }).await;
+        }
+    }
+    let is_unregistered = !view.unscoped().agreed().models.contains_key(&id);
+    let manifests = Vec::from_iter(manifest_blobs(id, view.mesh().record(id).details.attached));
+    let absent = with_progress(conversation, deployment, deployments.remove(id)).await??;
+    // The log cannot record this removal. Without its manifests, `gc` frees the model instead of keeping it.
+    if is_unregistered {
+        let blobs = importer.blobs.clone();
+        run_blocking(move || blobs.purge(&manifests)).await?;
+    }
+    let labels = view.mesh().labels();
+    let successor = Some(deployments.default()).filter(|next| default && next.model.is_some());
+    Ok(Removed {
+        id: id.to_string(),
+        name,
+        absent: absent.into_iter().map(|node| labels.of(node)).collect(),
+        new_default: successor.map(|next| next.summary().name),
     })
 }
 
@@ -306,12 +326,17 @@ async fn with_progress<T>(
         let steps = deployment.view.work();
         let now = Some((is_registered, model.state, model.bytes_held, WorkStatus::advance(&steps, &model.id)));
         if last != now {
-            (last, since, explained) = (now, Instant::now(), false);
+            last = now;
+            since = Instant::now();
+            explained = false;
         }
-        if let Some(step) = WorkStatus::leading(&steps, &model.id).filter(|_| model.state == ModelState::Loading) {
+        if model.state == ModelState::Loading
+            && let Some(step) = WorkStatus::leading(&steps, &model.id)
+        {
             conversation.say(&Reply::Progress { what: step.what(), done: step.done, total: step.total }).await;
         }
-        if since.elapsed() >= QUIET_WAIT && !std::mem::replace(&mut explained, true) {
+        if since.elapsed() >= QUIET_WAIT && !explained {
+            explained = true;
             let what = if is_registered { reason(&model) } else { "Waiting for the nodes to free their disks.".into() };
             conversation.say(&Reply::Progress { what, done: 0, total: 0 }).await;
         }

@@ -65,8 +65,10 @@ fn if_loaded_alone(
         let budget = known.budget.filter(|budget| budget.memory_bytes > 0)?;
         let speed = facts.members.get(&node).and_then(|member| member.offer.as_ref()?.speed);
         let mut limits = budget.limits(budget.memory_bytes);
-        limits.experts =
-            Some(facts.state.precision().bounds).filter(|set| *set != Default::default()).unwrap_or(limits.experts);
+        let bounds = facts.state.precision().bounds;
+        if bounds != Default::default() {
+            limits.experts = bounds;
+        }
         let host_bytes_s = demand(&node).offload_bytes_s.map(|[_, host]| host.get());
         let bytes_s = host_bytes_s.or(speed.map(|speed| speed.bytes_s)).map(|bytes_s| bytes_s as f64);
         let ping_us = round_trips_us.get(&node).copied();
@@ -96,13 +98,17 @@ fn if_loaded_alone(
     };
     let (mut proposal, mut pipeline) =
         plan_machines(name, &model.sizes, &machines, trace, answers, &settings).map_err(anyhow::Error::msg)?;
-    // The plan numbers its machines from 1.
-    let id = |number: NodeId| (1..).map(NodeId).zip(&ids).find(|(own, _)| *own == number).map_or(number, |(_, id)| *id);
+    restore_node_ids(&mut proposal, &mut pipeline, &ids);
+    Ok((proposal, pipeline))
+}
+
+/// Replaces the plan's machine numbers, which count from 1, with the nodes' `ids` in the same order.
+fn restore_node_ids(proposal: &mut Proposal, pipeline: &mut PipelinePlan, ids: &[NodeId]) {
+    let id = |number: NodeId| (1..).map(NodeId).zip(ids).find(|(own, _)| *own == number).map_or(number, |(_, id)| *id);
     proposal.homes.iter_mut().for_each(|home| home.node = id(home.node));
     for hosts in proposal.replicas.values_mut() {
         *hosts = hosts.iter().map(|(node, precision)| (id(*node), *precision)).collect();
     }
     pipeline.stages.iter_mut().for_each(|stage| stage.node = id(stage.node));
     pipeline.routes.iter_mut().for_each(|route| route.entry = id(route.entry));
-    Ok((proposal, pipeline))
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::anyhow;
-use coel_store::{BlobEntry, BlobError, BlobHasher, BlobId, Blobs, CHUNK_BYTES, Slice};
+use coel_store::{BlobEntry, BlobError, BlobHasher, BlobId, Blobs, CHUNK_BYTES, ModelId, Slice};
 
 use super::stock::Stock;
 use super::{Did, FetchFrom, Report, Step, Stocks, Talk, count};
@@ -35,7 +35,7 @@ enum BlobRole<'a> {
 pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> anyhow::Result<Report> {
     let stock = stocks.any();
     let looking = stocks.clone();
-    let (held, others, ranges, adapters) = run_blocking(move || {
+    let (held, others, disposable, adapters) = run_blocking(move || {
         let adapters = looking.models.iter().map(|(stock, shares)| shares.adapters(stock).names);
         (looking.any().blobs.list(), looking.others(), looking.disposable(), adapters.collect::<Vec<_>>())
     })
@@ -53,9 +53,9 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> anyhow
     held.retain(|(id, _)| uses.contains_key(id) || !others.has(id));
     let mut done = 0;
     let total = held.iter().map(|(_, bytes)| bytes).sum();
-    let mut notes = Vec::new();
-    let mut first = None;
-    let mut has_cleared = false;
+    let mut results = Vec::new();
+    let mut first_failure = None;
+    let mut has_cleared_prompts = false;
     for (id, bytes) in held {
         talk.progress("verifying", done, total);
         let known = uses.get(&id).copied();
@@ -72,37 +72,27 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> anyhow
         };
         let entry = if let Some((_, BlobRole::Part(_, _, entry))) = known { Some(entry.clone()) } else { None };
         let fault = check(stock, id, bytes, entry).await;
-        notes.push((id, fault.is_none()));
+        results.push((id, fault.is_none()));
         match fault {
             None => talk.did(step(Did::Verified)).await,
             Some(fault) => {
                 talk.did(step(Did::Damaged).because(&fault)).await;
-                if !has_cleared && let Some((_, BlobRole::Part(part, _, entry))) = known {
-                    has_cleared = !matches!(part.name, PartName::File(_)) && clear_prompts(stock, entry).await;
+                if !has_cleared_prompts && let Some((_, BlobRole::Part(part, _, entry))) = known {
+                    has_cleared_prompts = !matches!(part.name, PartName::File(_)) && clear_prompts(stock, entry).await;
                 }
-                if let Some(running) = stock.running.as_ref().filter(|_| !repair) {
-                    // Queues a background repair, as when a peer reports damage. If the queue is full, the next check
-                    // reports it again.
-                    let _ = running.complain.try_send(id);
-                }
-                if repair && ranges.contains(&id) && !others.has(&id) && drop_range(stock, id).await {
+                if !repair {
+                    if let Some(running) = &stock.running {
+                        // Queues a background repair, as when a peer reports damage. If the queue is full, the next
+                        // check reports it again.
+                        let _ = running.complain.try_send(id);
+                    }
+                } else if disposable.contains(&id) && !others.has(&id) && drop_range(stock, id).await {
                     talk.did(step(Did::Dropped).because("it is not in use, and the cloud has it")).await;
-                } else if repair {
-                    let repaired = match known {
-                        Some((stock, BlobRole::Part(part, slice, entry))) => replace(stock, part, slice, entry).await,
-                        Some((stock, BlobRole::Adapter(_))) => replace_adapter(stock, id, bytes).await,
-                        Some((stock, BlobRole::Manifest)) => replace_other(stock, id).await,
-                        None => match others.unknown {
-                            Some(model) => {
-                                Err(anyhow!("it may belong to the model {model}, whose manifest is missing"))
-                            }
-                            None => replace_other(stock, id).await,
-                        },
-                    };
-                    match repaired {
+                } else {
+                    match repair_blob(stock, id, bytes, known, others.unknown).await {
                         Ok(()) => talk.did(step(Did::Repaired)).await,
                         Err(why) => {
-                            first.get_or_insert_with(|| why.to_string());
+                            first_failure.get_or_insert_with(|| why.to_string());
                             talk.did(step(Did::Failed).because(why)).await;
                         }
                     }
@@ -110,13 +100,15 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> anyhow
             }
         }
         done += bytes;
-        if notes.len() >= RESULTS_PER_WRITE {
-            note(stock, std::mem::take(&mut notes)).await;
+        if results.len() >= RESULTS_PER_WRITE {
+            record_results(stock, std::mem::take(&mut results)).await;
         }
     }
-    note(stock, notes).await;
-    for running in stocks.models.iter().filter_map(|(stock, _)| stock.running.as_ref()).filter(|_| repair) {
-        running.offer_inventory().await;
+    record_results(stock, results).await;
+    if repair {
+        for running in stocks.models.iter().filter_map(|(stock, _)| stock.running.as_ref()) {
+            running.offer_inventory().await;
+        }
     }
     let report = talk.report(None);
     let fault = match (report.blobs(Did::Damaged), report.blobs(Did::Failed)) {
@@ -125,7 +117,7 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> anyhow
             Some(format!("{} damaged; `coel weights verify --repair` replaces what is damaged", are(damaged)))
         }
         (_, 0) => None,
-        (_, failed) => Some(format!("{} still damaged: {}", are(failed), first.unwrap_or_default())),
+        (_, failed) => Some(format!("{} still damaged: {}", are(failed), first_failure.unwrap_or_default())),
     };
     Ok(Report { fault, ..report })
 }
@@ -172,7 +164,7 @@ fn check_name(blobs: &Blobs, id: BlobId, bytes: u64) -> Result<(), BlobError> {
 }
 
 /// Records when the blobs were verified. A failure is harmless: they are then verified again sooner.
-async fn note(stock: &Stock, checked: Vec<(BlobId, bool)>) {
+async fn record_results(stock: &Stock, checked: Vec<(BlobId, bool)>) {
     let blobs = stock.blobs.clone();
     if let Err(error) = run_blocking(move || blobs.note_checked(&checked)).await {
         tracing::debug!(%error, "cannot record verification times");
@@ -183,7 +175,32 @@ async fn note(stock: &Stock, checked: Vec<(BlobId, bool)>) {
 async fn drop_range(stock: &Stock, id: BlobId) -> bool {
     let blobs = stock.blobs.clone();
     let dropped = run_blocking(move || blobs.discard(&id)).await;
-    dropped.inspect(|()| stock.running.iter().for_each(|running| running.fetcher.forget(&id))).is_ok()
+    if dropped.is_ok()
+        && let Some(running) = &stock.running
+    {
+        running.fetcher.forget(&id);
+    }
+    dropped.is_ok()
+}
+
+/// Repairs a damaged blob according to its `known` model and role. A blob without one is deleted, unless it may belong
+/// to `unread_model`, whose manifest is missing.
+async fn repair_blob(
+    stock: &Stock,
+    id: BlobId,
+    bytes: u64,
+    known: Option<(&Stock, BlobRole<'_>)>,
+    unread_model: Option<ModelId>,
+) -> anyhow::Result<()> {
+    match known {
+        Some((owner, BlobRole::Part(part, slice, entry))) => replace(owner, part, slice, entry).await,
+        Some((owner, BlobRole::Adapter(_))) => replace_adapter(owner, id, bytes).await,
+        Some((owner, BlobRole::Manifest)) => replace_other(owner, id).await,
+        None => match unread_model {
+            Some(model) => Err(anyhow!("it may belong to the model {model}, whose manifest is missing")),
+            None => replace_other(stock, id).await,
+        },
+    }
 }
 
 /// Replaces a damaged blob of the model.
@@ -199,9 +216,12 @@ async fn replace(stock: &Stock, part: &ModelPart<'_>, slice: Slice, entry: &Blob
             }
         };
     }
-    let Some((kind, slices)) = stock.slices(&part.name).filter(|_| slice != part.origin(slice).0) else {
+    // A stopped node can only derive a slice from other local weights.
+    let Some((kind, slices)) = stock.slices(&part.name) else { return Err(needs_peers(stock)) };
+    let (origin, _) = part.origin(slice);
+    if slice == origin {
         return Err(needs_peers(stock));
-    };
+    }
     let blobs = stock.blobs.clone();
     let slices = slices.clone();
     let made = run_blocking(move || make_slices(&blobs, kind, &slices, &[slice])).await;

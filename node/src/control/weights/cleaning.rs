@@ -82,7 +82,9 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
                 kept.push(one);
                 continue;
             }
-            if let Some(running) = stock.running.as_ref().filter(|_| done.did == Did::Dropped) {
+            if done.did == Did::Dropped
+                && let Some(running) = &stock.running
+            {
                 running.fetcher.forget(&file.id);
             }
             if done.did != Did::Kept {
@@ -100,20 +102,20 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
     }
     offer_inventories(stocks).await;
     let used = stock.blobs.usage().used_bytes;
-    let limit = (keep_bytes > 0 && used > keep_bytes && !dry_run).then(|| {
+    let over_target = (keep_bytes > 0 && used > keep_bytes && !dry_run).then(|| {
         format!(
             "{} of weights remain, more than the target of {}: the node needs them, or too few other nodes have them",
             Size(used),
             Size(keep_bytes)
         )
     });
-    let outcome = Some(replica_bytes).filter(|bytes| *bytes > 0).map(|bytes| {
-        let size = Size(bytes);
+    let kept_notice = (replica_bytes > 0).then(|| {
+        let size = Size(replica_bytes);
         let replicas = census.facts.replicas;
         format!("{size} kept so that the weights stay on {replicas} disks; `coel model replicas` changes that")
     });
-    let outcome = outcome.into_iter().chain(notices).reduce(|first, second| format!("{first}. {second}"));
-    Ok(Report { outcome, ..talk.report(limit) })
+    let outcome = kept_notice.into_iter().chain(notices).reduce(|first, second| format!("{first}. {second}"));
+    Ok(Report { outcome, ..talk.report(over_target) })
 }
 
 async fn offer_inventories(stocks: &Stocks) {
@@ -154,10 +156,11 @@ async fn confirm(stock: &Stock, going: &mut [Judged]) -> Checks {
     let intact =
         run_blocking(move || BTreeSet::from_iter(exact.into_iter().filter(|id| blobs.check(id).unwrap_or(false))))
             .await;
-    going
-        .iter_mut()
-        .filter(|it| it.made_from.is_some_and(|id| intact.contains(&id)))
-        .for_each(|it| it.copies_wanted = 0);
+    for one in going.iter_mut() {
+        if one.made_from.is_some_and(|id| intact.contains(&id)) {
+            one.copies_wanted = 0;
+        }
+    }
     let mut checks = Checks::default();
     if let Some(running) = &stock.running {
         Disk::of(&running.view, stock.blobs.clone(), running.fetcher.clone())

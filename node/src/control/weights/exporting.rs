@@ -87,7 +87,7 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
         check_complete(stock, &weights)?;
     }
     // A tower that is unavailable must not prevent the rescue of the language model.
-    let (tower, mut left_out) = match Box::pin(obtain_tower(stock, config)).await {
+    let (tower, mut tower_notice) = match Box::pin(obtain_tower(stock, config)).await {
         Ok(None) if spec.is_gguf() && stock.state.registration(stock.model).is_none() => {
             (None, Some(UNKNOWN_GGUF_TOWER.to_owned()))
         }
@@ -103,18 +103,20 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
     let written: Vec<_> = sources.iter().map(|(_, part)| part.exact().id).collect();
     let checkpoint_bytes: u64 = stock.manifest.source().total_bytes();
     let mut originals: Option<Originals> = None;
-    let mut no_originals = None;
+    let mut originals_notice = None;
     if spec.is_gguf() {
         let obtained = Box::pin(Originals::obtain(stock, &written)).await;
         match obtained.and_then(|found| found.check_room(dir, checkpoint_bytes).map(|()| found)) {
             Ok(found) => originals = Some(found),
-            Err(why) => no_originals = Some(format!("the export lacks the original GGUF files: {why}")),
+            Err(why) => originals_notice = Some(format!("the export lacks the original GGUF files: {why}")),
         }
     }
     let further_parts = originals.as_ref().map(|it| ModelPart::all(&it.stock.manifest)).unwrap_or_default();
     if let Some(originals) = &originals {
         sources.extend(further_parts.iter().map(|part| (&originals.stock, part)));
-        left_out = left_out.filter(|_| !originals.has_tower());
+        if originals.has_tower() {
+            tower_notice = None;
+        }
     }
     let files = Arc::new(files);
     let mut types = Types::new(spec.config().dtype);
@@ -136,9 +138,9 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
         }
     };
     run_blocking(move || target.finish(&files)).await?;
-    let outcome = stock.ladder().map(|_| format!("exported the rung {}", stock.rung_names().name(exported(stock))));
-    let outcome =
-        outcome.into_iter().chain(left_out).chain(no_originals).reduce(|first, second| format!("{first}; {second}"));
+    let rung_notice = stock.ladder().map(|_| format!("exported the rung {}", stock.rung_names().name(exported(stock))));
+    let notices = rung_notice.into_iter().chain(tower_notice).chain(originals_notice);
+    let outcome = notices.reduce(|first, second| format!("{first}; {second}"));
     let fault = match &originals {
         Some(originals) => originals.verify(dir).await,
         None => None,
@@ -305,7 +307,7 @@ async fn headers(
             PartKind::Trunk { .. } => None,
         };
         if found.is_none() {
-            get(stock, part).await?;
+            fetch_required(stock, part).await?;
             *found = header(stock, part).await?;
             found.iter().for_each(|part| types.learn(part));
         }
@@ -327,7 +329,7 @@ async fn header(stock: &Stock, part: &ModelPart<'_>) -> anyhow::Result<Option<Pa
 }
 
 /// Like [`fetch`], for a part without which the export fails.
-async fn get(stock: &Stock, part: &ModelPart<'_>) -> anyhow::Result<()> {
+async fn fetch_required(stock: &Stock, part: &ModelPart<'_>) -> anyhow::Result<()> {
     stock.running()?;
     fetch(stock, part).await.map_err(|why| anyhow!("{why}. Progress is saved; run the same export again to resume"))
 }
@@ -371,7 +373,7 @@ async fn write_weights(
                 None => None,
             };
             if !stock.blobs.has(&entry.id) {
-                get(stock, part).await?;
+                fetch_required(stock, part).await?;
             }
             let write = || {
                 let target = target.clone();
@@ -384,7 +386,7 @@ async fn write_weights(
                 if stock.running.is_none() {
                     bail!("{} is damaged here; `coel weights verify --repair` replaces it", part.name);
                 }
-                get(stock, part).await?;
+                fetch_required(stock, part).await?;
                 written = write().await?;
             }
             match written {
@@ -413,6 +415,12 @@ enum State {
     Finished,
 }
 
+/// An open weight file of the export.
+struct OutputFile {
+    file: File,
+    state: State,
+}
+
 /// The output folder.
 struct Target {
     dir: PathBuf,
@@ -420,7 +428,7 @@ struct Target {
     headers: Vec<Vec<u8>>,
     assembly: Assembly,
     /// The weight files. Those that an earlier export has finished are only read.
-    files: Vec<(File, State)>,
+    files: Vec<OutputFile>,
     /// Whether all files were empty, so that there is nothing to resume.
     is_fresh: bool,
     /// The folder's lock: one export writes to it at a time.
@@ -433,7 +441,7 @@ impl Target {
         dir: &Path,
         headers: Vec<Vec<u8>>,
         assembly: Assembly,
-        describing: &[(String, Vec<u8>)],
+        small_files: &[(String, Vec<u8>)],
     ) -> Result<Arc<Self>, FolderError> {
         let fault = |path: &Path| {
             let path = path.to_owned();
@@ -441,20 +449,7 @@ impl Target {
         };
         target::create_folder(dir).map_err(FolderError::Io)?;
         let turn = lock_output_folder(dir)?;
-        let index = assembly.index.iter().map(|index| (INDEX, index));
-        let small = describing.iter().map(|(name, bytes)| (name.as_str(), bytes)).chain(index);
-        let small: BTreeMap<&str, &Vec<u8>> = small.collect();
-        let top_level = small.keys().filter_map(|name| name.split('/').next());
-        let own = assembly.files.iter().filter_map(|file| file.name.split('/').next()).chain(top_level).collect();
-        let found = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(fault(dir))?;
-        let found = found.into_iter().map(|entry| entry.file_name().to_string_lossy().into_owned());
-        let found = found.filter(|name| !target::is_clutter(name));
-        let nested = small.keys().filter(|name| name.contains('/') && dir.join(name).exists());
-        let found = found.map(|name| (!is_own(&name, &own), name)).chain(nested.map(|name| (false, name.to_string())));
-        let differs = |name: &str| small.get(name).is_some_and(|bytes| !has_content(&dir.join(name), bytes));
-        if let Some((_, foreign)) = found.into_iter().find(|(is_foreign, name)| *is_foreign || differs(name)) {
-            return Err(occupied(dir, &foreign));
-        }
+        check_unoccupied(dir, &assembly, small_files)?;
         let mut missing = 0;
         let mut is_fresh = true;
         let mut files = Vec::new();
@@ -471,7 +466,7 @@ impl Target {
                     return Err(occupied(dir, &file.name));
                 }
                 is_fresh = false;
-                files.push((opened, State::Finished));
+                files.push(OutputFile { file: opened, state: State::Finished });
                 continue;
             }
             partial.parent().map_or(Ok(()), fs::create_dir_all).map_err(fault(&partial))?;
@@ -480,17 +475,18 @@ impl Target {
             let there = opened.metadata().map_err(fault(&partial))?;
             is_fresh &= there.len() == 0;
             missing += file.bytes.saturating_sub(Stamp::of(&partial).map_err(fault(&partial))?.allocated_bytes);
-            files.push((opened, State::Partial));
+            files.push(OutputFile { file: opened, state: State::Partial });
         }
         let free = free_disk_bytes(dir).unwrap_or(u64::MAX);
         if missing > free {
             return Err(FolderError::Full { dir: dir.to_owned(), free: Size(free), missing: Size(missing) });
         }
         reclaim_space(dir, missing.saturating_add(Blobs::RESERVE_BYTES));
-        let partial = files.iter().zip(&assembly.files).filter(|((_, state), _)| *state == State::Partial);
-        for ((file, _), of) in partial {
-            let prepared = file.set_len(of.bytes).and_then(|()| file.write_all_at(&of.header, 0));
-            prepared.map_err(fault(&dir.join(&of.name)))?;
+        for (OutputFile { file, state }, layout) in files.iter().zip(&assembly.files) {
+            if *state == State::Partial {
+                let prepared = file.set_len(layout.bytes).and_then(|()| file.write_all_at(&layout.header, 0));
+                prepared.map_err(fault(&dir.join(&layout.name)))?;
+            }
         }
         Ok(Arc::new(Self { dir: dir.to_owned(), headers, assembly, files, is_fresh, _turn: turn }))
     }
@@ -510,7 +506,7 @@ impl Target {
                 bytes[..shared].copy_from_slice(&rest[..shared]);
             }
             for (range, file, offset) in pieces(&self.assembly.runs[part], start, bytes.len()) {
-                let read = self.files[file].0.read_exact_at(&mut bytes[range], offset);
+                let read = self.files[file].file.read_exact_at(&mut bytes[range], offset);
                 read.map_err(|error| self.explain(file, &error))?;
             }
             if !entry.chunk_matches(chunk, bytes) {
@@ -528,7 +524,7 @@ impl Target {
 
     fn holds(&self, file: usize, offset: u64, bytes: &[u8]) -> bool {
         let mut found = vec![0; bytes.len()];
-        self.files[file].0.read_exact_at(&mut found, offset).is_ok() && found == bytes
+        self.files[file].file.read_exact_at(&mut found, offset).is_ok() && found == bytes
     }
 
     /// Copies the part's tensors from its exact blob.
@@ -548,7 +544,7 @@ impl Target {
                 return Ok(Written::Mispredicted);
             }
             for (range, file, offset) in pieces(&self.assembly.runs[part], start, bytes.len()) {
-                let (to, state) = &self.files[file];
+                let OutputFile { file: to, state } = &self.files[file];
                 if *state == State::Partial {
                     to.write_all_at(&bytes[range], offset).map_err(|error| self.explain(file, &error))?;
                 } else if !self.holds(file, offset, &bytes[range]) {
@@ -561,11 +557,13 @@ impl Target {
 
     /// Renames the weight files into place, then writes the index and the small `files` in order.
     fn finish(&self, files: &[(String, Vec<u8>)]) -> Result<(), FolderError> {
-        let files_of = self.files.iter().zip(&self.assembly.files).enumerate();
-        for (index, ((file, _), of)) in files_of.filter(|(_, ((_, state), _))| *state == State::Partial) {
-            let partial = self.dir.join(format!("{}{PARTIAL}", of.name));
-            let named = durable::sync(file).and_then(|()| durable::rename(partial, self.dir.join(&of.name)));
-            named.map_err(|error| self.explain(index, &error))?;
+        for (OutputFile { file, state }, layout) in self.files.iter().zip(&self.assembly.files) {
+            if *state == State::Partial {
+                let partial = self.dir.join(format!("{}{PARTIAL}", layout.name));
+                let whole = self.dir.join(&layout.name);
+                let renamed = durable::sync(file).and_then(|()| durable::rename(partial, &whole));
+                renamed.map_err(|error| explain(&whole, &error))?;
+            }
         }
         let index = self.assembly.index.iter().map(|index| (INDEX, index));
         for (name, bytes) in index.chain(files.iter().map(|(name, bytes)| (name.as_str(), bytes))) {
@@ -580,6 +578,31 @@ impl Target {
     fn explain(&self, file: usize, error: &io::Error) -> FolderError {
         explain(&self.dir.join(&self.assembly.files[file].name), error)
     }
+}
+
+/// Fails if the folder has a file that the export does not write, or one of its small files with other contents.
+fn check_unoccupied(dir: &Path, assembly: &Assembly, small_files: &[(String, Vec<u8>)]) -> Result<(), FolderError> {
+    let index = assembly.index.iter().map(|index| (INDEX, index));
+    let small = small_files.iter().map(|(name, bytes)| (name.as_str(), bytes)).chain(index);
+    let small: BTreeMap<&str, &Vec<u8>> = small.collect();
+    let paths = assembly.files.iter().map(|file| file.name.as_str()).chain(small.keys().copied());
+    let own: BTreeSet<&str> = paths.filter_map(|path| path.split('/').next()).collect();
+    let differs = |name: &str| small.get(name).is_some_and(|bytes| !has_content(&dir.join(name), bytes));
+
+    let entries = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    for entry in entries.map_err(|error| explain(dir, &error))? {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if !target::is_clutter(&name) && (!is_own(&name, &own) || differs(&name)) {
+            return Err(occupied(dir, &name));
+        }
+    }
+    // The listing does not cover subfolders.
+    for name in small.keys().copied() {
+        if name.contains('/') && dir.join(name).exists() && differs(name) {
+            return Err(occupied(dir, name));
+        }
+    }
+    Ok(())
 }
 
 /// Locks the folder. Waits for a cancelled export that is still finishing a write.

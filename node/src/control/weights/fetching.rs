@@ -52,7 +52,7 @@ pub(super) async fn fetch(
     talk: &Talk,
 ) -> anyhow::Result<Report> {
     let running = stock.running()?;
-    let unasked = stock.source().filter(|_| matches!(from, FetchFrom::Peers));
+    let skipped_cloud = stock.source().filter(|_| matches!(from, FetchFrom::Peers));
     let from = running.sources(stock, from)?;
     let needed = needed_bytes(stock, chosen).await?;
     let disk = Disk::of(&running.view, stock.blobs.clone(), running.fetcher.clone());
@@ -66,8 +66,11 @@ pub(super) async fn fetch(
     check_room(needed, stock.blobs.usage().room_bytes(), free)?;
 
     let first_read = download_pending(stock, chosen, &from, talk).await?;
-    let manifest =
-        running.latest().filter(|_| !first_read.is_empty()).map_or(stock.manifest.clone(), |it| it.manifest.clone());
+    // The new hashes are in the latest manifest.
+    let manifest = match running.latest() {
+        Some(latest) if !first_read.is_empty() => latest.manifest.clone(),
+        _ => stock.manifest.clone(),
+    };
     let stock = &Stock { manifest, ..stock.clone() };
     let all: BTreeMap<_, _> =
         ModelPart::all(&stock.manifest).into_iter().map(|part| (part.name.clone(), part)).collect();
@@ -76,13 +79,13 @@ pub(super) async fn fetch(
         running,
         from: &from,
         talk,
-        what: what(stock, shares, chosen, &from),
+        what: progress_label(stock, shares, chosen, &from),
         wanted: chosen.iter().flat_map(|(part, precision)| part.at(*precision)).map(|(_, b)| (b.id, b.bytes)).collect(),
         settled: Mutex::default(),
     };
     let mut each = Vec::new();
     for (part, precision) in chosen {
-        each.push(get(stock, running, part, *precision, first_read.contains(&part.name), &meter));
+        each.push(fetch_part(stock, running, part, *precision, first_read.contains(&part.name), &meter));
     }
     let mut parts = stream::iter(each).buffer_unordered(FETCHES_MAX);
     let mut faults = Vec::new();
@@ -101,7 +104,8 @@ pub(super) async fn fetch(
     let report = talk.report(None);
     let fault = faults.first().map(|first| {
         let failed = count(report.blobs(Did::Failed));
-        let also = unasked.map(|source| format!(", and without --no-cloud it also asks {source}")).unwrap_or_default();
+        let also =
+            skipped_cloud.map(|source| format!(", and without --no-cloud it also asks {source}")).unwrap_or_default();
         format!("{failed} could not be fetched: {first}. Progress is saved; run the same command again to resume{also}")
     });
     Ok(Report { fault, ..report })
@@ -261,7 +265,7 @@ fn check_room(needed: u64, budget: Option<u64>, free: u64) -> Result<(), NoRoom>
 }
 
 /// The progress label, which names the possible sources of the missing slices.
-fn what(stock: &Stock, shares: &Shares, chosen: &[(ModelPart<'_>, Precision)], from: &Sources) -> String {
+fn progress_label(stock: &Stock, shares: &Shares, chosen: &[(ModelPart<'_>, Precision)], from: &Sources) -> String {
     let holders = shares.holders(stock);
     let mut nodes = BTreeSet::new();
     let mut clouds = BTreeSet::new();
@@ -311,7 +315,7 @@ impl Meter<'_> {
 
 /// Fetches one part. Set `is_first_read` if [`download_pending`] has just downloaded the part. The part is then
 /// reported as fetched.
-async fn get(
+async fn fetch_part(
     stock: &Stock,
     running: &Running,
     part: &ModelPart<'_>,
@@ -319,7 +323,8 @@ async fn get(
     is_first_read: bool,
     meter: &Meter<'_>,
 ) -> anyhow::Result<()> {
-    let _claim = running.parts.claim(&part.origin(slice_of(precision)).1.id).await;
+    let (_, origin) = part.origin(slice_of(precision));
+    let _claim = running.parts.claim(&origin.id).await;
     let what = part.name.to_string();
     let mut missing = Vec::new();
     for (slice, entry) in part.at(precision) {

@@ -71,7 +71,7 @@ async fn hand_over_stock(node: &CommandHandles, stock: &Stock, checks: &mut Chec
     let files = Vec::from_iter(files.map(|blob| WeightFile { id: blob.id, bytes: blob.bytes, is_whole: true }));
     let tenant = Tenant { manifest: &stock.manifest, ladder: None, needed: DiskShare::default(), used_at: 0 };
     info!(model = name, blobs = files.len(), "asking the other nodes to check their copies");
-    let mut attempts = 0..ATTEMPTS;
+    let mut attempts = 0;
     let mut fault = None;
     let last = loop {
         let ledger =
@@ -102,9 +102,10 @@ async fn hand_over_stock(node: &CommandHandles, stock: &Stock, checks: &mut Chec
             }
             continue;
         }
-        if last.is_empty() || fault.is_some() || attempts.next().is_none() {
+        if last.is_empty() || fault.is_some() || attempts == ATTEMPTS {
             break last;
         }
+        attempts += 1;
         info!(model = name, parts = last.len(), "handing over weights that no other node has");
         fault = spread(stock, &peers, &last).await.err();
     };
