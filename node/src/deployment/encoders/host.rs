@@ -130,7 +130,10 @@ impl Encoders {
         let work: Work = Box::new(move |cpu, proceed| {
             *lock(&hosted.last) = None;
             let result = hosted.weights.compute(&job, cpu, proceed);
-            *lock(&hosted.last) = result.as_ref().ok().filter(|_| lane == Lane::Image).map(|rows| (job, rows.clone()));
+            *lock(&hosted.last) = match &result {
+                Ok(rows) if lane == Lane::Image => Some((job, rows.clone())),
+                _ => None,
+            };
             *lock(&hosted.used_at) = Instant::now();
             result
         });
@@ -187,33 +190,29 @@ impl Encoders {
         if self.loaded(&encoder, 0).is_none() {
             node.store.fetch(model, &encoder.entry).await.map_err(unavailable)?;
         }
-        // An encoder whose memory is free passes one that waits for a chat model, if both fit.
+        // Skip the queue behind an encoder that waits for a chat model's memory, if both fit.
         let now = node.loans.accounts();
-        let passes =
+        let skips_queue =
             !displaces && now.awaited_bytes > 0 && now.held_bytes + now.awaited_bytes + bytes <= now.room(true);
-        let _turn = if passes { None } else { Some(node.borrowing.lock().await) };
+        let _turn = if skips_queue { None } else { Some(node.borrowing.lock().await) };
         let left = self.check_room(model, bytes, displaces)?;
         // A tower gets a margin, so that each larger photo does not resize the KV pool again.
         let peak = bytes + if encoder.kind() == ModelKind::Vision { left.min(bytes / 4) } else { 0 };
-        let shrinks = now.held_bytes + peak > now.room(false) && now.models.values().any(|it| it.grown > it.planned);
+        let shrinks_kv = now.held_bytes + peak > now.room(false) && now.models.values().any(|it| it.grown > it.planned);
         self.record(model).change(|it| {
-            it.aside_bytes = if bytes > it.aside_bytes { peak } else { it.aside_bytes };
-            it.displaced_at = (shrinks || it.displaced_at.is_some()).then(Instant::now);
-        });
-        node.hosted.send_modify(|all| {
-            let others = all.iter().filter(|(id, _)| **id != model);
-            let mut others: Vec<_> = others.map(|(id, it)| (idle_time(it), *id, it.loan.bytes())).collect();
-            others.sort_unstable();
-            while others.iter().map(|(.., bytes)| bytes).sum::<u64>() > left
-                && let Some((_, idlest, _)) = others.pop()
-            {
-                all.remove(&idlest);
+            if bytes > it.aside_bytes {
+                it.aside_bytes = peak;
+            }
+            if shrinks_kv || it.displaced_at.is_some() {
+                it.displaced_at = Some(Instant::now());
             }
         });
+        self.evict_others(model, left);
         self.sweep();
         let present = self.loaded(&encoder, 0);
         let loan = node.loans.open();
-        if timeout(FREEING_MAX, present.as_ref().map_or(&loan, |it| &it.loan).grow(bytes)).await != Ok(true) {
+        let growing = present.as_ref().map_or(&loan, |it| &it.loan);
+        if timeout(FREEING_MAX, growing.grow(bytes)).await != Ok(true) {
             self.check_room(model, bytes, true)?;
             return Err(unavailable("its chat models have not freed the memory"));
         }
@@ -232,6 +231,20 @@ impl Encoders {
         Ok(hosted)
     }
 
+    /// Frees encoders other than that of `model`, the idlest first, until they hold at most `bytes_max`.
+    fn evict_others(&self, model: ModelId, bytes_max: u64) {
+        self.0.hosted.send_modify(|all| {
+            let others = all.iter().filter(|(id, _)| **id != model);
+            let mut others: Vec<_> = others.map(|(id, it)| (idle_time(it), *id, it.loan.bytes())).collect();
+            others.sort_unstable();
+            while others.iter().map(|(.., bytes)| bytes).sum::<u64>() > bytes_max
+                && let Some((_, idlest, _)) = others.pop()
+            {
+                all.remove(&idlest);
+            }
+        });
+    }
+
     /// Calls [`Self::sweep`] whenever its inputs change, until the node stops.
     pub async fn follow(self) {
         let node = &self.0;
@@ -243,7 +256,9 @@ impl Encoders {
             self.sweep();
             let Accounts { held_bytes, tokenizer_bytes, .. } = node.loans.accounts();
             let displaces = lock(&node.records).values().any(|it| it.change(|it| it.displaced_at.is_some()));
-            if std::mem::replace(&mut held, held_bytes + tokenizer_bytes) > held {
+            let held_before = held;
+            held = held_bytes + tokenizer_bytes;
+            if held < held_before {
                 run_blocking(trim_heap).await;
             }
             tokio::select! {

@@ -180,6 +180,13 @@ struct Attempt {
     rows_ahead: usize,
 }
 
+/// The links on which rounded rows use difference coding.
+#[derive(Debug, Default)]
+struct DifferenceCoding {
+    on_any_link: bool,
+    on_slow_link: bool,
+}
+
 /// The state of one layer's expert call.
 #[derive(Debug)]
 pub struct LayerCall {
@@ -203,8 +210,7 @@ pub struct LayerCall {
     /// The wire precision of rows and sums.
     wire: WireMode,
     requests: CallRequests,
-    /// Whether rounded rows use difference coding: `[on any link, on a slow link]`.
-    differences: [bool; 2],
+    differences: DifferenceCoding,
     /// Hosts that turned out to hold the experts at exact precision, although the placement says otherwise.
     exact: BTreeSet<NodeId>,
     nesting: Nesting,
@@ -228,7 +234,7 @@ impl LayerCall {
             sums: ExpertSums::new(call.steps.clone(), call.hidden),
             wire: WireMode::EXACT,
             requests: CallRequests::default(),
-            differences: [false; 2],
+            differences: DifferenceCoding::default(),
             exact: BTreeSet::new(),
             nesting: Nesting::Nested,
             calls_together: 1,
@@ -257,7 +263,8 @@ impl LayerCall {
     /// Sets the requests that the rows belong to. `reductions` is `[on any link, on a slow link]`. Call it before
     /// [`CallInput::Start`].
     pub(super) fn with_requests(self, requests: CallRequests, reductions: [Reduction; 2]) -> Self {
-        Self { requests, differences: reductions.map(Reduction::sends_differences), ..self }
+        let [on_any_link, on_slow_link] = reductions.map(Reduction::sends_differences);
+        Self { requests, differences: DifferenceCoding { on_any_link, on_slow_link }, ..self }
     }
 
     /// Sets the model's nesting. The lower rungs of a precision ladder are not slices, so their hosts need unquantized
@@ -290,7 +297,8 @@ impl LayerCall {
         }
         match input {
             CallInput::Start => {
-                if !std::mem::replace(&mut self.started, true) {
+                if !self.started {
+                    self.started = true;
                     turn.hosts.age(turn.now);
                     self.place(pairs_of(&self.call), &mut turn);
                 }
@@ -343,7 +351,7 @@ impl LayerCall {
             Ok(assignments) => assignments.into_iter().for_each(|assignment| self.launch(assignment, turn)),
             Err(missing) => {
                 if self.chance.is_none() && !self.schedule_retry(turn) {
-                    let error = self.without(missing);
+                    let error = self.missing_error(missing);
                     return self.finish(Err(error), turn);
                 }
                 let layer = self.call.layer;
@@ -357,7 +365,7 @@ impl LayerCall {
     }
 
     /// The error for a call whose `missing` experts have no host left.
-    fn without(&mut self, missing: MissingExperts) -> CallError {
+    fn missing_error(&mut self, missing: MissingExperts) -> CallError {
         let failures = std::mem::take(&mut self.failures);
         let fails_permanently = |node| failures.iter().any(|(failed, why)| *failed == node && !why.is_passing());
         let is_expected = |expert: &ExpertId| self.replicas.placed(expert.index).any(|node| !fails_permanently(node));
@@ -421,7 +429,7 @@ impl LayerCall {
         let experts = self.part(&assignment, &rows, precision);
         let (format, sums) = precision.formats(&experts.rows, experts.hidden, is_sliced);
         let is_rounded = !is_here && format == RowFormat::Rounded;
-        let differences = is_rounded && self.differences[usize::from(turn.hosts.times(host).wants_differences())];
+        let differences = is_rounded && self.uses_differences(host, turn.hosts);
         let requests = self.requests.part(&rows, differences);
         let mut asked = Call { model: model_tag(self.model), format, sums, experts };
         let mut deadline = Duration::ZERO;
@@ -443,6 +451,11 @@ impl LayerCall {
         }
         let sent_at = turn.now;
         self.attempts.insert(attempt, Attempt { assignment, asked, requests, bytes, sent_at, deadline, rows_ahead });
+    }
+
+    /// Whether rounded rows for `host` use difference coding.
+    fn uses_differences(&self, host: NodeId, hosts: &mut HostTable) -> bool {
+        if hosts.times(host).wants_differences() { self.differences.on_slow_link } else { self.differences.on_any_link }
     }
 
     /// The part of the call for one host: its `rows`, rounded to `precision`, each with only the routes assigned to
@@ -486,8 +499,9 @@ impl LayerCall {
 
     /// Closes a remote attempt, if it is still open.
     fn end_remote(&mut self, id: AttemptId, turn: &mut Turn<'_, impl Rng>) -> Option<Attempt> {
-        let home = self.replicas.home;
-        self.attempts.get(&id).filter(|attempt| attempt.assignment.host != home)?;
+        if self.attempts.get(&id)?.assignment.host == self.replicas.home {
+            return None;
+        }
         let attempt = self.attempts.remove(&id)?;
         turn.hosts.settled(attempt.assignment.host, attempt.assignment.pairs.len());
         Some(attempt)
@@ -495,7 +509,9 @@ impl LayerCall {
 
     /// Closes a local attempt, if it is still open.
     fn end_local(&mut self, id: AttemptId) -> Option<Attempt> {
-        self.attempts.get(&id).filter(|attempt| attempt.assignment.host == self.replicas.home)?;
+        if self.attempts.get(&id)?.assignment.host != self.replicas.home {
+            return None;
+        }
         self.attempts.remove(&id)
     }
 
@@ -530,10 +546,10 @@ impl LayerCall {
             ReplyHeader::NotHeld(experts) => {
                 // If the reply names no requested expert, nothing would be excluded and the call would loop forever.
                 let layer = self.call.layer;
-                let asked = |expert: &ExpertId| {
+                let was_asked = |expert: &ExpertId| {
                     expert.layer == layer && assignment.pairs.iter().any(|pair| pair.expert == expert.index)
                 };
-                let absent: Vec<_> = experts.into_iter().filter(asked).map(|expert| expert.index).collect();
+                let absent: Vec<_> = experts.into_iter().filter(was_asked).map(|expert| expert.index).collect();
                 if absent.is_empty() {
                     return self.on_failure(assignment, HostFailure::Unasked, turn);
                 }

@@ -293,9 +293,9 @@ async fn drive(
                 CallEffect::Compute { attempt, experts } => {
                     // `adapters` is `None` only if the call has already finished, so the attempt needs no outcome.
                     let adapters = running.call.requests_of(attempt).and_then(|rows| rows.adapters(reply.adapters()));
-                    pending.extend(
-                        adapters.map(|adapters| compute(model.engine.clone(), attempt, experts, adapters).boxed()),
-                    );
+                    if let Some(adapters) = adapters {
+                        pending.push(compute(model.engine.clone(), attempt, experts, adapters).boxed());
+                    }
                 }
                 CallEffect::ArmSecondChance { chance, after } => {
                     let due = tokio::time::sleep(after).map(move |()| CallInput::SecondChanceDue { chance });

@@ -226,9 +226,10 @@ impl DispatchContext<'_> {
     /// programs only if all of them give identical outputs.
     fn estimate_among(&self, equals: &[NodeId], node: NodeId, rows: usize) -> Duration {
         let is_substitute = |other: &NodeId| !self.hosts.have_different_kernels(node, *other);
-        let busy = self.hosts.estimate_if_busy(node, self.replicas.round_trip(node), rows);
-        busy.filter(|_| equals.len() > 1 && equals.iter().all(is_substitute))
-            .unwrap_or_else(|| self.estimate(node, rows))
+        match self.hosts.estimate_if_busy(node, self.replicas.round_trip(node), rows) {
+            Some(busy) if equals.len() > 1 && equals.iter().all(is_substitute) => busy,
+            _ => self.estimate(node, rows),
+        }
     }
 
     fn is_available(&self, node: NodeId, expert: u16) -> bool {
@@ -296,21 +297,21 @@ pub fn assign(
     choices.sort_by_key(|(best, pairs)| (best.len(), pairs[0].expert));
     let mut assigned = BTreeMap::<NodeId, Vec<Pair>>::new();
     // A lower bound on the layer's latency, set by the hosts that are the only choice for some expert.
-    let mut ends = 0f64;
+    let mut latency_min = 0f64;
     for (best, pairs) in choices {
         let rows_of = |node: NodeId| assigned.get(&node).map_or(0, Vec::len) + pairs.len();
         let estimate = |node: &NodeId| context.estimate_among(&best, *node, rows_of(*node)).as_secs_f64();
-        let (near, far): (Vec<_>, Vec<_>) =
+        let (in_use, unused): (Vec<_>, Vec<_>) =
             best.iter().copied().partition(|node| assigned.contains_key(node) || contacted.contains(node));
-        let near = near.into_iter().min_by(|a, b| estimate(a).total_cmp(&estimate(b)));
-        let host = match (near, soonest(&far, estimate, rng)) {
-            (Some(near), Some(far)) if estimate(&near) > SPEEDUP_MIN * estimate(&far).max(ends) => far,
-            (Some(near), _) => near,
-            (None, Some(far)) => far,
+        let best_in_use = in_use.into_iter().min_by(|a, b| estimate(a).total_cmp(&estimate(b)));
+        let host = match (best_in_use, soonest(&unused, estimate, rng)) {
+            (Some(used), Some(extra)) if estimate(&used) > SPEEDUP_MIN * estimate(&extra).max(latency_min) => extra,
+            (Some(used), _) => used,
+            (None, Some(extra)) => extra,
             (None, None) => unreachable!("every expert that is left has a choice"),
         };
         if best.len() == 1 {
-            ends = ends.max(estimate(&host));
+            latency_min = latency_min.max(estimate(&host));
         }
         assigned.entry(host).or_default().extend(pairs);
     }

@@ -104,9 +104,9 @@ impl Completion {
 
         // The last token never comes from the cache, so leave it out of the lookup.
         let prefix = Prompt { tokens: &tokens[..tokens.len().saturating_sub(1)], ..prompt };
-        let located = match stages.as_ref().filter(|_| seeks_prefix) {
-            Some(stages) => stages.locate(prefix).await,
-            None => None,
+        let located = match &stages {
+            Some(stages) if seeks_prefix => stages.locate(prefix).await,
+            _ => None,
         };
 
         let ahead = located.as_ref().filter(|_| stays_home).map(|it| it.ahead_of(own)).unwrap_or_default();
@@ -119,10 +119,10 @@ impl Completion {
         let client = if stays_home { follow_prefix(&ahead, place) } else { place() };
 
         let is_local = client.as_ref().is_none_or(|client| runs_only_on(client, own));
-        if let Some(model) = self.node.loaded.whole().filter(|_| is_local) {
+        if is_local && let Some(model) = self.node.loaded.whole() {
             // A node's stages do not overlap, so the one that runs all layers is its only stage.
             let device = self.node.loaded.stages().first().map_or(0, |(device, _)| *device);
-            if let Some(stages) = stages.as_ref().filter(|_| seeks_prefix) {
+            if seeks_prefix && let Some(stages) = &stages {
                 stages.gather(device, prefix, located.clone()).await;
             }
             let options = self.session_options(&model, tokens).await?;
@@ -225,7 +225,8 @@ impl Completion {
         let end = staged.position + tokens.len();
         staged.client.send(staged.position, tokens, None, query);
         let Some(reply) = self.receive(staged, end).await? else { return Ok(None) };
-        (staged.position, staged.is_unconfirmed) = (end, false);
+        staged.position = end;
+        staged.is_unconfirmed = false;
         self.count_rows(reply.cached_tokens, reply.pairs_local, reply.pairs_remote);
         Ok(Some(reply.answer))
     }
@@ -254,7 +255,8 @@ impl Completion {
             }
             Some(reply) => reply.map_err(|failure| stage_error(failure, tokens))?,
         };
-        self.failovers += reply.failovers.saturating_sub(std::mem::replace(&mut staged.failovers, reply.failovers));
+        self.failovers += reply.failovers.saturating_sub(staged.failovers);
+        staged.failovers = reply.failovers;
         self.count_staged(&reply);
         staged.verifier = reply.is_batch_invariant.then(|| Verifier {
             stages: Some((reply.compute, reply.slowest)),
@@ -272,7 +274,9 @@ impl Completion {
     ) -> Result<Option<Advanced>, ServiceError> {
         let position = local.session.used();
         let Some((advanced, _)) = self.step(local, tokens, Step::Final(want)).await? else { return Ok(None) };
-        local.client.iter().for_each(|client| client.note_computed(position, tokens));
+        if let Some(client) = &local.client {
+            client.note_computed(position, tokens);
+        }
         self.count_rows(advanced.cached_tokens, advanced.pairs_here, advanced.pairs_elsewhere);
         Ok(Some(advanced))
     }
@@ -285,7 +289,7 @@ impl Completion {
         tokens: &[u32],
         step: Step,
     ) -> Result<Option<(Advanced, Vec<Advanced>)>, ServiceError> {
-        let mut drops = 0..DROPPED_RETRIES_MAX;
+        let mut retries_left = DROPPED_RETRIES_MAX;
         let position = local.session.used();
         let outdone = local.client.as_ref().map(|it| it.outdone.clone()).unwrap_or_default();
         loop {
@@ -301,7 +305,7 @@ impl Completion {
                 }
                 Some(Err(error)) => error,
             };
-            let recovery = self.recovery(error, local, step, position..position + tokens.len(), &mut drops)?;
+            let recovery = self.recovery(error, local, step, position..position + tokens.len(), &mut retries_left)?;
             match recovery {
                 Recovery::Reopen => {
                     self.failovers += 1;
@@ -327,8 +331,8 @@ impl Completion {
         self.treatment.get_or_insert(local.session.prompt_treatment());
     }
 
-    /// Decides how to continue after the forward pass over `positions` has failed. `drops` has the retries that are
-    /// left for evicted experts.
+    /// Decides how to continue after the forward pass over `positions` has failed. A retry for an evicted expert
+    /// uses up one of `retries_left`.
     ///
     /// # Errors
     /// If the pass cannot be recovered.
@@ -338,7 +342,7 @@ impl Completion {
         local: &Local,
         step: Step,
         positions: Range<usize>,
-        drops: &mut Range<usize>,
+        retries_left: &mut usize,
     ) -> Result<Recovery, ServiceError> {
         let is_window = matches!(step, Step::Window(_));
         match error {
@@ -357,7 +361,10 @@ impl Completion {
                 Err(ServiceError::MissingExperts(why))
             }
             // A paged expert was dropped while the batch waited for it. The next attempt calls another replica.
-            EngineError::NotHeld(_) if drops.next().is_some() => Ok(Recovery::Retry),
+            EngineError::NotHeld(_) if *retries_left > 0 => {
+                *retries_left -= 1;
+                Ok(Recovery::Retry)
+            }
             EngineError::TooLong { .. } | EngineError::Decode(DecodeError::CacheFull { .. })
                 if is_window || self.node.context(&self.meta) >= Some(self.prompt.tokens().max(positions.end)) =>
             {

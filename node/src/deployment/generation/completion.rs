@@ -204,8 +204,8 @@ impl Completion {
             sequence.forget_cache();
         }
         // The gate is fitted on the base model, from tokens alone.
-        let gate =
-            Some(self.node.gate.clone()).filter(|_| self.adapter.is_none() && self.images.layout.spans().is_empty());
+        let feeds_gate = self.adapter.is_none() && self.images.layout.spans().is_empty();
+        let gate = feeds_gate.then(|| self.node.gate.clone());
         let speculation = self.speculation();
         let mut driver = NodeDriver::new(self, queue, slot);
         let (sequence, reason) = generate_speculating(&mut driver, sequence, guide, None, speculation).await?;
@@ -226,7 +226,8 @@ impl Completion {
         let route = self.route.get_or_init(|| {
             let mut route = RouteUsage::new(stages.collect(), self.failovers).with_reduced(self.reduced);
             route.adapter = self.adapter.as_ref().map(|adapter| adapter.usage.clone());
-            (route.drafted_tokens, route.accepted_tokens) = (self.drafts.drafted as u64, self.drafts.accepted as u64);
+            route.drafted_tokens = self.drafts.drafted as u64;
+            route.accepted_tokens = self.drafts.accepted as u64;
             let if_any = |tokens: usize| (tokens > 0).then_some(tokens as u64);
             route.cached_tokens_disk = if_any(self.lookup.disk_tokens);
             route.cached_tokens_earlier_plan = if_any(self.lookup.earlier_tokens);
@@ -277,7 +278,8 @@ impl Completion {
         let found = self.prefill.local_lookup().unwrap_or(self.lookup);
         let cached_tokens = self.usage.cached_tokens;
         // `found` has the maximum over the stages, whereas `cached_tokens` counts only what every stage had.
-        let [disk_tokens, earlier_tokens] = [found.disk_tokens, found.earlier_tokens].map(|n| n.min(cached_tokens));
+        let disk_tokens = found.disk_tokens.min(cached_tokens);
+        let earlier_tokens = found.earlier_tokens.min(cached_tokens);
         self.lookup = Lookup { disk_tokens, earlier_tokens, ..found };
         let hops = self.hops.clone();
         let precisions = self.usage.precisions.clone();

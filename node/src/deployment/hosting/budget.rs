@@ -71,8 +71,10 @@ impl Budget {
             (Some(_), Some(host)) => host_bytes.is_some_and(|bytes| bytes <= host),
             (before, after) => before == after,
         };
-        let fits = fits_host && self.scratch_bytes + peak_bytes <= next.granted.fixed_budget().1;
-        ((fits || moved == self) && self.granted.kv_tokens <= next.granted.kv_tokens).then_some(moved)
+        let (_, device_bytes) = next.granted.fixed_budget();
+        let fits = fits_host && self.scratch_bytes + peak_bytes <= device_bytes;
+        let keeps_kv = self.granted.kv_tokens <= next.granted.kv_tokens;
+        ((fits || moved == self) && keeps_kv).then_some(moved)
     }
 
     /// The limits minus scratch memory. The planner and hosting divide these among weights, the KV cache and the
@@ -201,7 +203,8 @@ impl Request {
 
     /// The limits on `gpu`, or on the CPU, independent of any model.
     pub fn limits_on(&self, gpu: Option<GpuMemory>) -> Limits {
-        let (limits, Some(gpu)) = (self.limits, gpu) else { return self.limits };
+        let limits = self.limits;
+        let Some(gpu) = gpu else { return limits };
         let vram = gpu.budget(limits.vram_bytes);
         let total = limits.memory_bytes;
         // The default for --memory is a share of host memory, so it does not limit a GPU with dedicated memory.
@@ -250,18 +253,21 @@ impl Request {
         floor: usize,
     ) -> Budget {
         let limits = portion.map_or_else(|| self.limits_on(gpu), |portion| self.limits_within(gpu, portion));
-        let overhead = gpu.filter(|_| limits.vram_bytes.is_some()).map_or(0, |gpu| gpu.overhead);
-        let with = |limits, kv_tokens| Budget {
+        let overhead = match gpu {
+            Some(gpu) if limits.vram_bytes.is_some() => gpu.overhead,
+            _ => 0,
+        };
+        let with_context = |limits, kv_tokens| Budget {
             granted: Limits { kv_tokens, ..limits },
             scratch_bytes: overhead + executor_bytes(self.executor, sizes.spec(), kv_tokens),
         };
-        let mut budget = with(limits, limits.kv_tokens);
+        let mut budget = with_context(limits, limits.kv_tokens);
         // With several devices the trunk is split among them, so no device has to shorten its context to fit the whole
         // trunk.
         let may_resize_kv = self.kv_tokens_is_default && self.devices == 1;
         if may_resize_kv && limits.vram_bytes.is_some() {
             for tokens in shorter_contexts(limits.kv_tokens) {
-                budget = with(limits, tokens);
+                budget = with_context(limits, tokens);
                 if sizes.check_memory("", &budget.net()).is_ok() {
                     break;
                 }
@@ -286,7 +292,7 @@ impl Request {
             let experts = sizes.experts_bytes(limits.experts.highest());
             let longer = shorter_contexts(sizes.grown_kv_tokens(&budget.net(), trunk, experts));
             let longer = longer.take_while(|tokens| *tokens > budget.granted.kv_tokens);
-            let mut longer = longer.map(|tokens| with(budget.granted, tokens));
+            let mut longer = longer.map(|tokens| with_context(budget.granted, tokens));
             return longer.find(|longer| holds_everything(sizes, &longer.net())).unwrap_or(budget);
         }
         budget
@@ -317,8 +323,9 @@ impl Request {
 /// precision.
 fn holds_everything(sizes: &ModelSizes, limits: &Limits) -> bool {
     let experts = sizes.experts_bytes(limits.experts.highest()) + sizes.largest_expert_bytes(Precision::Exact);
-    sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, sizes.trunk_bounds(limits).highest()) + experts
-        <= limits.fixed_budget().1
+    let fixed = sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, sizes.trunk_bounds(limits).highest());
+    let (_, device_bytes) = limits.fixed_budget();
+    fixed + experts <= device_bytes
 }
 
 /// Whether offload is both possible and needed. Offload allocates the GPU's whole budget up front, so it stays off for

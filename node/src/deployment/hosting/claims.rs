@@ -85,16 +85,21 @@ async fn gather(view: &MeshView, loaded: &Loaded) {
     let mut batches = loaded.batches();
     let mut model = loaded.model_changes();
     let mut awaited = Vec::new();
-    let mut awaited_with = None;
+    // The members that were down when `awaited` was computed.
+    let mut known_down = None;
     loop {
-        let (is_moving, down) = (batches.borrow_and_update().moving > 0, view.down());
-        if is_moving && awaited_with.as_ref() != Some(&down) {
-            (awaited, awaited_with) = (unserved(view, &down), Some(down));
+        let is_moving = batches.borrow_and_update().moving > 0;
+        let down = view.down();
+        if is_moving && known_down.as_ref() != Some(&down) {
+            awaited = unserved(view, &down);
+            known_down = Some(down);
         }
-        let was_awaited = !awaited.is_empty();
+        let was_awaiting = !awaited.is_empty();
         while awaited.pop_if(|expert| loaded.held().contains_key(expert)).is_some() {}
-        let left = if is_moving { longest } else { GATHER }.saturating_sub(began.elapsed());
-        if left.is_zero() || (was_awaited && awaited.is_empty()) || (!is_moving && is_complete(view, loaded)) {
+        let have_arrived = was_awaiting && awaited.is_empty();
+        let limit = if is_moving { longest } else { GATHER };
+        let left = limit.saturating_sub(began.elapsed());
+        if left.is_zero() || have_arrived || (!is_moving && is_complete(view, loaded)) {
             return;
         }
         tokio::select! {

@@ -106,16 +106,17 @@ impl HostingHandles {
             served.extend(blobs.into_iter().flatten().map(|(_, blob)| blob.id));
         }
         // A ladder's trunk is loaded at a lower rung until the planned one has arrived.
-        for (_, stage) in self.loaded.stages().into_iter().filter(|_| !nesting.derives()) {
+        if !nesting.derives() {
             let spec = meta.sizes.spec();
-            let layers = stage.engine.layers();
-            let parts = manifest
-                .trunk
-                .iter()
-                .filter(|part| range_needs(spec, &layers, &PartKind::Trunk { name: part.name.clone() }));
-            served.extend(
-                parts.filter_map(|part| nesting.blobs(&part.slices, stage.trunk)).flatten().map(|(_, blob)| blob.id),
-            );
+            for (_, stage) in self.loaded.stages() {
+                let layers = stage.engine.layers();
+                for part in &manifest.trunk {
+                    if range_needs(spec, &layers, &PartKind::Trunk { name: part.name.clone() }) {
+                        let blobs = nesting.blobs(&part.slices, stage.trunk);
+                        served.extend(blobs.into_iter().flatten().map(|(_, blob)| blob.id));
+                    }
+                }
+            }
         }
         self.disk()
             .evict(move |other| other == model, bytes, |blob| may_go(blob) && !served.contains(&blob.file.id))
@@ -147,17 +148,7 @@ impl HostingHandles {
                 if needs_log || !known.open(&going).is_empty() {
                     return Ok(Some(going));
                 }
-                let mut blobs = 0;
-                for one in going.iter().filter(|it| known.allows(it) && !node.blobs.is_marked(&it.file.id)) {
-                    if one.is_outdated(node.blobs.has(&one.file.id)) {
-                        continue;
-                    }
-                    match node.blobs.discard(&one.file.id) {
-                        // It is being downloaded.
-                        Err(BlobError::Busy { .. }) => {}
-                        discarded => blobs += discarded.map(|()| 1)?,
-                    }
-                }
+                let blobs = node.discard_confirmed(&going, &known)?;
                 if blobs > 0 {
                     info!(blobs, budget = %Size(budget), "discarded weights that this node was not assigned, to keep within --disk");
                 }
@@ -175,6 +166,24 @@ impl HostingHandles {
                 Err(error) => return warn!(%error, "cannot free any disk space"),
             }
         }
+    }
+
+    /// Deletes the files of `going` that `checks` allows and nothing uses. Returns their number.
+    fn discard_confirmed(&self, going: &[Judged], checks: &Checks) -> Result<usize, BlobError> {
+        let mut discarded = 0;
+        for one in going {
+            let id = &one.file.id;
+            if !checks.allows(one) || self.blobs.is_marked(id) || one.is_outdated(self.blobs.has(id)) {
+                continue;
+            }
+            match self.blobs.discard(id) {
+                Ok(()) => discarded += 1,
+                // It is being downloaded.
+                Err(BlobError::Busy { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(discarded)
     }
 
     /// Whether other members may commit log entries that do not reach this node.
@@ -239,9 +248,9 @@ impl HostingHandles {
         needed.add_experts((*self.loaded.held()).clone());
         let complete = self.complete_peers(model);
         let claim = |node| (node, if complete.contains(&node) { own.clone() } else { layouts.served_by(node) });
-        let claims = checks.without_refuted(Claims::from_iter(
-            view.others(model).0.into_iter().filter(|node| view.is_staying(*node)).map(claim),
-        ));
+        let (peers, _) = view.others(model);
+        let staying = peers.into_iter().filter(|node| view.is_staying(*node));
+        let claims = checks.without_refuted(Claims::from_iter(staying.map(claim)));
         let tenants = vec![Tenant { manifest, ladder: None, needed, used_at: 0 }];
         // Unknown files may be parts of a pull whose registration this node has missed.
         let keeps_unknown =

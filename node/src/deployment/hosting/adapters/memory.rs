@@ -37,7 +37,8 @@ struct Available {
     most: u64,
 }
 
-/// The raise of a `whole` budget that takes a model from `granted` to `needed` bytes, if it gets only its `share`.
+/// How much the node's `whole` budget must grow for a model to go from `granted` to `needed` bytes. The model gets only
+/// the fraction `share / whole` of any increase.
 fn raise_for_share(needed: u64, granted: u64, share: u64, whole: u64) -> u64 {
     needed.saturating_sub(granted).saturating_mul(whole.div_ceil(share.max(1)))
 }
@@ -61,7 +62,9 @@ impl Registry {
         let sizes = manifest.layers.iter().filter(|entry| layers.contains(&entry.layer)).map(|entry| entry.bytes);
         // Reserve 1.5 times the stored size, because kernels may add a BF16 copy of the f32 weights. Add the largest
         // layer, because each layer is in memory twice while it is packed.
-        self.reserve(id, sizes.clone().sum::<u64>().saturating_mul(3) / 2 + sizes.max().unwrap_or(0)).await?;
+        let stored_bytes: u64 = sizes.clone().sum();
+        let largest_layer_bytes = sizes.max().unwrap_or(0);
+        self.reserve(id, stored_bytes.saturating_mul(3) / 2 + largest_layer_bytes).await?;
         let mut adapter = self.pack(id, &manifest, layers.start).await?;
         for layer in layers.clone().skip(1) {
             adapter.append(self.pack(id, &manifest, layer).await?);
@@ -156,7 +159,13 @@ impl Registry {
     }
 
     fn reserve_at_least(&self, bytes: u64) {
-        self.adapters.0.reserved.send_if_modified(|reserved| std::mem::replace(reserved, bytes.max(*reserved)) < bytes);
+        self.adapters.0.reserved.send_if_modified(|reserved| {
+            let grows = bytes > *reserved;
+            if grows {
+                *reserved = bytes;
+            }
+            grows
+        });
     }
 
     fn available(&self) -> Available {
@@ -197,7 +206,11 @@ impl Registry {
         // Lower the reservation only after an eviction or when the cache is empty. Returning the unused part of a
         // reservation right after each load would move experts twice per load.
         if bytes < before || bytes == 0 {
-            self.adapters.0.reserved.send_if_modified(|reserved| std::mem::replace(reserved, bytes) != bytes);
+            self.adapters.0.reserved.send_if_modified(|reserved| {
+                let changes = *reserved != bytes;
+                *reserved = bytes;
+                changes
+            });
         }
     }
 }

@@ -31,7 +31,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(20);
 const STALL_PERIOD: Duration = Duration::from_millis(100);
 /// A CPU's KV pool is copied in this many runs of layers.
 const RESIZE_RUNS: u64 = 8;
-/// The weights that a benchmark makes up, unless one layer's are larger.
+/// The size of a benchmark's synthetic weights, unless one layer's are larger.
 const BENCHMARK_BYTES: usize = 64 << 20;
 
 async fn resize_kv(engine: &Engine, tokens: usize) -> Result<(), EngineError> {
@@ -265,9 +265,8 @@ impl Driver {
         let parts = trunk_parts(meta, role, *trunk);
         let state = self.node.view.mesh();
         let each: Vec<_> = parts.iter().map(|part| self.node.hold(part, &state, meta)).collect();
-        Ok(self
-            .interruptible(stream::iter(each).buffer_unordered(self.node.fetches_max()).try_collect::<()>())
-            .await??)
+        let fetching = stream::iter(each).buffer_unordered(self.node.fetches_max()).try_collect::<()>();
+        Ok(self.interruptible(fetching).await??)
     }
 
     /// Loads or replaces the trunk. The old one is freed before the new one is read, so the budget is never exceeded.

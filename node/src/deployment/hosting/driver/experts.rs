@@ -115,10 +115,10 @@ impl Driver {
         }
         let before = node.loaded.held().get(&expert).copied();
         let bytes = size(precision);
-        let pages = engine.offload_stats().budget_bytes > 0;
+        let has_disk_cache = engine.offload_stats().budget_bytes > 0;
         let most = budget.ledger_bytes_max;
         let total = || engine.memory().total() + bytes;
-        let exchanging = if before.is_some() || pages { Some(self.exchange.lock().await) } else { None };
+        let exchanging = if before.is_some() || has_disk_cache { Some(self.exchange.lock().await) } else { None };
         let is_spare = || steps::stays_elsewhere(&node.view.mesh(), expert, node.view.node(), &node.view.down());
         let resident_bytes = || {
             let held = node.loaded.held().get(&expert).copied();
@@ -130,7 +130,7 @@ impl Driver {
         if exchanging.is_some() && !fits() {
             return Err(no_room().into());
         }
-        if pages {
+        if has_disk_cache {
             let rest = budget.cache_bytes(&engine.memory(), bytes);
             let why = || format!("the cache of experts on disk did not shrink to {} in time", Size(rest));
             let shrunk = timeout(SHRINK_DEADLINE, set_cache(model, rest)).await;
@@ -226,7 +226,10 @@ impl Driver {
             let blobs = wanted.blobs()?;
             let checks = blobs.iter().map(|(_, entry)| self.node.fetcher.held(&wanted.what, entry, Blobs::verify));
             let is_intact = join_all(checks).await.iter().all(|checked| matches!(checked, Ok(Some(()))));
-            let Some(Ok(tensors)) = is_intact.then(|| self.map_verified(&wanted)) else { return Ok(()) };
+            if !is_intact {
+                return Ok(());
+            }
+            let Ok(tensors) = self.map_verified(&wanted) else { return Ok(()) };
             self.page(model, expert, precision, tensors).await
         };
         for batch in experts.chunks(ENGINE_JOBS) {

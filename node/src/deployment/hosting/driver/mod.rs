@@ -98,7 +98,9 @@ async fn run_with_rungs(
     let model = state.default;
     let details = state.default_record().details.clone();
     drop(state);
-    if let Some(model) = model.filter(|_| details.ladder.is_some()) {
+    if details.ladder.is_some()
+        && let Some(model) = model
+    {
         stop.run_until_cancelled(node.registry.refresh(model)).await?;
     }
     if node.loaded.remembered().rungs != details.rungs() {
@@ -109,22 +111,20 @@ async fn run_with_rungs(
     let is_store_only = node.offer.get().store_only;
     let request = settings.request.with_returned(returned_bytes);
     let setup = Setup { request, devices, split: settings.split, is_store_only };
-    let (interrupt, waiting, started, exchange, disk, trunk_bytes_read, refused_mtp, ended) = Default::default();
     let lease = settings.broker.lease();
-    let loads = Semaphore::new(LOADS_MAX);
     let driver = Driver {
         node,
         settings,
         lease,
-        interrupt,
-        waiting,
-        started,
-        loads,
-        exchange,
-        disk,
-        trunk_bytes_read,
-        refused_mtp,
-        ended,
+        interrupt: watch::Sender::default(),
+        waiting: watch::Sender::default(),
+        started: Arc::default(),
+        loads: Semaphore::new(LOADS_MAX),
+        exchange: Mutex::default(),
+        disk: Mutex::default(),
+        trunk_bytes_read: AtomicU64::new(0),
+        refused_mtp: watch::Sender::default(),
+        ended: CancellationToken::new(),
     };
     let _ends = driver.ended.clone().drop_guard();
     let HostingHandles { loaded, offer, .. } = &driver.node;
@@ -198,14 +198,15 @@ impl Driver {
             let around = self.surroundings(log_changes);
             let states = self.engine_states(engines);
             let mut reserve = around.encoders;
+            let experts_to_visit = if machine.is_settled() { 0 } else { view.expert_count() };
+            let decide = move || {
+                let action = machine.next(event, around, &states, Instant::now());
+                // This visits every expert, so skip it while nothing changes.
+                let occupancy = (!machine.is_settled()).then(|| machine.occupancy(&states));
+                (action, occupancy, machine, states)
+            };
             let (action, occupancy): (Action, _);
-            (action, occupancy, machine, engines) =
-                scale::run(if machine.is_settled() { 0 } else { view.expert_count() }, move || {
-                    let action = machine.next(event, around, &states, Instant::now());
-                    // This visits every expert, so skip it while nothing changes.
-                    (action, (!machine.is_settled()).then(|| machine.occupancy(&states)), machine, states)
-                })
-                .await;
+            (action, occupancy, machine, engines) = scale::run(experts_to_visit, decide).await;
             self.node.claim_preloaded(&action, |index| self.engine(index)).await;
             if let Some(occupancy) = occupancy {
                 loans.occupy(self.lease.id, occupancy).await;
@@ -301,7 +302,10 @@ impl Driver {
                 }
             }
             Action::Pause(time) => sleep(time).await,
-            Action::Obtain => drop(self.interruptible(node.obtain()).await?.inspect_err(|why| node.report_full(why))?),
+            Action::Obtain => {
+                let obtained = self.interruptible(node.obtain()).await?;
+                obtained.inspect_err(|why| node.report_full(why))?;
+            }
             Action::Store => node.store().await?,
             Action::TakeInventory => {
                 node.take_inventory(&self.meta()?).await;
@@ -340,10 +344,8 @@ impl Driver {
                 let meta = self.meta()?;
                 let paged = loaded.paged();
                 experts.retain(|(expert, _)| paged.contains(expert));
-                loaded.note_paged_out(
-                    experts.len() as u64,
-                    experts.iter().map(|(it, at)| meta.sizes.expert_bytes(*it, *at)).sum(),
-                );
+                let bytes = experts.iter().map(|(expert, at)| meta.sizes.expert_bytes(*expert, *at)).sum();
+                loaded.note_paged_out(experts.len() as u64, bytes);
             }
             Action::BeginPaging(index, experts, budget) => {
                 self.begin_paging(&self.engine(index), &experts, &budget).await?
