@@ -1,8 +1,8 @@
-//! Reclaims memory for the charges of the node's ledger.
+//! Frees memory when the allocations charged to the node's ledger exceed the unused part of its budget.
 //!
-//! The order is: preloaded weights, the tables of idle tokenizers, and then a [loan](super::loans), which takes
-//! the growth of KV pools and last experts. If no loan can be large enough, recently used tables go too. No step
-//! changes a precision or a reserved context.
+//! Preloaded weights are freed first, then the lookup tables of idle tokenizers. After that, the node takes a
+//! [loan](super::loans) from its models, which shrink their KV pools and, as a last resort, page experts. If the models
+//! cannot lend enough, recently used tokenizer tables are freed too. No step changes a precision or a reserved context.
 
 use std::time::{Duration, Instant};
 
@@ -16,35 +16,41 @@ use crate::base::beat;
 use crate::base::system::{run_blocking, trim_heap};
 use crate::mesh::MeshView;
 
-/// A charge must last from one pass to the next before a model gives way to it.
+/// The interval between passes. Only a charge that lasts for two passes takes memory from a model.
 const PERIOD: Duration = Duration::from_secs(1);
-/// The excess that a full node accepts. It holds one large tokenizer, so a first request resizes no KV pool.
+/// The amount by which charges may exceed the budget. It fits one large tokenizer, so that a model's first request
+/// resizes no KV pool.
 const TOLERATED_BYTES: u64 = 96 << 20;
-/// The loan changes in steps and shrinks late, because each change may resize a KV pool.
+/// The loan is a multiple of this, because each change may resize a KV pool.
 const LOAN_STEP_BYTES: u64 = 64 << 20;
+/// The loan shrinks only after it has been too large for this long, for the same reason.
 const LOAN_KEPT_FOR: Duration = Duration::from_secs(60);
+/// The idle time after which a tokenizer's tables are freed if that is not urgent.
 const TOKENIZER_IDLE_MAX: Duration = Duration::from_secs(10);
 /// The heap is trimmed whenever this much has been released.
 const TRIM_BYTES: u64 = 16 << 20;
 /// The shortest time between two updates of the tallied buffers, some of which change with every token.
 const TALLY_PERIOD: Duration = Duration::from_millis(250);
 
-/// Whether a use is part of the loan. Those of encoders borrow at once instead. Hosting's own actions cannot borrow,
-/// because hosting frees memory only between them.
+/// Whether the loan covers charges for `purpose`. Encoders borrow separately, at the time of the charge. Hosting's own
+/// downloads, resizes and device checks are not covered, because hosting cannot free memory while it runs one of them.
 fn borrows(purpose: &MemoryUse) -> bool {
     use MemoryUse::{DeviceChecks, Downloads, EmbeddingTokenizers, ImageRows, Resizes};
     !matches!(purpose, EmbeddingTokenizers | ImageRows | Downloads | Resizes | DeviceChecks)
 }
 
+/// The total of the charges that the loan covers.
 fn borrowing_bytes(ledger: &MemoryLedger) -> u64 {
     MemoryUse::ALL.into_iter().filter(borrows).map(|purpose| ledger.bytes(purpose)).sum()
 }
 
+/// The part of `bytes` above [`TOLERATED_BYTES`], rounded up to whole loan steps.
 fn beyond_tolerance(bytes: u64) -> u64 {
     bytes.saturating_sub(TOLERATED_BYTES).next_multiple_of(LOAN_STEP_BYTES)
 }
 
-/// The memory that preloaded weights leave to the charges. A checked trunk is left out, as it is made of those weights.
+/// The memory that preloading must leave free for the ledger's charges. Device checks are not counted, because the
+/// trunk that they check consists of the preloaded weights.
 pub(super) fn displaced_preload_bytes(ledger: &MemoryLedger) -> u64 {
     beyond_tolerance(borrowing_bytes(ledger) + ledger.bytes(MemoryUse::Downloads) + ledger.bytes(MemoryUse::Resizes))
 }
@@ -52,69 +58,88 @@ pub(super) fn displaced_preload_bytes(ledger: &MemoryLedger) -> u64 {
 /// Checks that the models can lend a further lasting charge of `bytes`. `kept_bytes` is as for [`sufficient_budget`].
 ///
 /// # Errors
-/// A value of `--memory` with which they can.
+/// The models cannot lend that much. The error is a sufficient value of `--memory`, in bytes.
 pub(crate) fn check_loan(loans: &Loans, bytes: u64, kept_bytes: u64) -> Result<(), u64> {
     let accounts = loans.accounts();
     let loan_bytes = (borrowing_bytes(loans.ledger()) + bytes).saturating_sub(TOLERATED_BYTES);
-    if loan_bytes <= accounts.room(true).saturating_sub(accounts.encoder_bytes()) {
+    let may_displace_models = true;
+    let lendable_bytes = accounts.room(may_displace_models).saturating_sub(accounts.encoder_bytes());
+    if loan_bytes <= lendable_bytes {
         return Ok(());
     }
-    // Whole steps keep the amount from changing with every small charge.
+    // Round up, so that the suggested budget does not change with every small charge.
     let needed_bytes = (loan_bytes + accounts.encoder_bytes()).next_multiple_of(LOAN_STEP_BYTES);
     Err(sufficient_budget(needed_bytes, kept_bytes).saturating_add(accounts.unplanned_bytes()))
 }
 
+/// How short of memory the node is.
 #[derive(Clone, Copy)]
 enum Shortage {
     None,
     /// The models can lend what the charges need.
     Lendable,
+    /// The charges need more than the models can lend.
     BeyondLoans,
 }
 
 impl Shortage {
     fn of(loans: &Loans, is_short: bool) -> Self {
-        match (is_short, check_loan(loans, 0, 0)) {
-            (false, _) => Self::None,
-            (true, Ok(())) => Self::Lendable,
-            (true, Err(_)) => Self::BeyondLoans,
+        // Check the current charges alone. `kept_bytes` affects only the suggested budget, which is not used here.
+        let further_bytes = 0;
+        let kept_bytes = 0;
+        let can_lend = check_loan(loans, further_bytes, kept_bytes).is_ok();
+        if !is_short {
+            Self::None
+        } else if can_lend {
+            Self::Lendable
+        } else {
+            Self::BeyondLoans
         }
     }
 }
 
-/// Whether a tokenizer's tables go after being `idle` since an earlier pass. Those used last stay for longer, so that a
-/// tiny node does not build them for every request.
+/// Whether to free a tokenizer's tables. `idle` counts from the first pass after their last use, so it is zero if they
+/// were used since the previous pass. `is_loaded` refers to the tokenizer's model.
 fn frees_tables(idle: Duration, is_loaded: bool, was_used_last: bool, shortage: Shortage) -> bool {
-    match (is_loaded, shortage) {
-        (true, Shortage::None) => false,
-        (true, Shortage::BeyondLoans) if !was_used_last => !idle.is_zero(),
-        (true, _) | (false, Shortage::None) => idle >= TOKENIZER_IDLE_MAX,
-        // They go in the pass that would otherwise borrow for them.
-        (false, _) => !idle.is_zero(),
+    let is_idle = !idle.is_zero();
+    let is_long_idle = idle >= TOKENIZER_IDLE_MAX;
+    match shortage {
+        Shortage::None => !is_loaded && is_long_idle,
+        Shortage::Lendable => {
+            // Free an unloaded model's tables before the loan grows to cover them.
+            if is_loaded { is_long_idle } else { is_idle }
+        }
+        Shortage::BeyondLoans => {
+            // Keep the most recently used tables longer, so that a small node does not rebuild them for every request.
+            if is_loaded && was_used_last { is_long_idle } else { is_idle }
+        }
     }
 }
 
 /// Sizes the loan from successive readings of the ledger. Pure.
 #[derive(Default)]
 struct Borrower {
+    /// The charged bytes at the previous reading.
     charged_before: u64,
     loan_bytes: u64,
+    /// The last time that the whole loan was needed.
     needed_at: Option<Instant>,
 }
 
 impl Borrower {
+    /// Returns the new size of the loan. It grows only while memory `is_short`, and shrinks after [`LOAN_KEPT_FOR`].
     fn observe(&mut self, charged_bytes: u64, is_short: bool, now: Instant) -> u64 {
-        let lasting = charged_bytes.min(std::mem::replace(&mut self.charged_before, charged_bytes));
-        let wanted = beyond_tolerance(lasting);
-        let is_due = if wanted >= self.loan_bytes {
+        let lasting_bytes = charged_bytes.min(self.charged_before);
+        self.charged_before = charged_bytes;
+        let wanted_bytes = beyond_tolerance(lasting_bytes);
+        if wanted_bytes >= self.loan_bytes {
             self.needed_at = Some(now);
-            is_short
-        } else {
-            self.needed_at.is_none_or(|at| now - at >= LOAN_KEPT_FOR)
-        };
-        if is_due {
-            self.loan_bytes = wanted;
+            if is_short {
+                self.loan_bytes = wanted_bytes;
+            }
+        } else if self.needed_at.is_none_or(|at| now - at >= LOAN_KEPT_FOR) {
             self.needed_at = Some(now);
+            self.loan_bytes = wanted_bytes;
         }
         self.loan_bytes
     }
@@ -134,7 +159,8 @@ async fn free_idle_tokenizers(view: &MeshView, loans: &Loans, is_short: bool) ->
     let mut has_tables = false;
     for (since, meta) in built {
         let is_loaded = state.resident(meta.id).is_some();
-        if frees_tables(now - since, is_loaded, Some(meta.id) == last_used, Shortage::of(loans, is_short)) {
+        let was_used_last = Some(meta.id) == last_used;
+        if frees_tables(now - since, is_loaded, was_used_last, Shortage::of(loans, is_short)) {
             run_blocking(move || tokenizer_memory::free_tables(&meta.text)).await;
         } else {
             has_tables = true;
@@ -143,7 +169,7 @@ async fn free_idle_tokenizers(view: &MeshView, loans: &Loans, is_short: bool) ->
     has_tables
 }
 
-/// Charges the buffers that code without access to the ledger [tallies](Tally).
+/// Copies the [tallies](Tally) into the ledger. They count the buffers of code that has no access to the ledger.
 async fn charge_tallies(ledger: &MemoryLedger) {
     static CHANGED: Notify = Notify::const_new();
     Tally::observe(|| CHANGED.notify_waiters());
@@ -179,7 +205,8 @@ async fn reclaim(loans: &Loans, view: MeshView) {
     loop {
         let is_critical = view.offer().allowance().borrow().critical;
         let has_tables = free_idle_tokenizers(&view, loans, is_critical || is_short()).await;
-        // A trim locks the allocator, so it waits for running drafts, whose logits are released all the time.
+        // A trim locks the allocator, and running drafts release logits all the time. So unless memory is short, trim
+        // only while no logits are charged.
         let may_trim = is_short() || ledger.bytes(MemoryUse::Logits) == 0;
         if may_trim && ledger.released_bytes() - trimmed_bytes >= TRIM_BYTES {
             trimmed_bytes = ledger.released_bytes();
