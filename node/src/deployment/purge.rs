@@ -92,8 +92,11 @@ impl PurgeHandles {
         let mut log = view.watch_mesh();
         let node = view.node();
         let due = |log: &MeshState| -> Vec<(ModelId, Removed)> {
-            let removed = log.removed.iter().filter(|_| log.members.contains_key(&node));
-            removed.filter(|(_, removed)| removed.awaits(node)).map(|(id, removed)| (*id, removed.clone())).collect()
+            if !log.members.contains_key(&node) {
+                return Vec::new();
+            }
+            let awaiting = log.removed.iter().filter(|(_, removed)| removed.awaits(node));
+            awaiting.map(|(id, removed)| (*id, removed.clone())).collect()
         };
         let numbers = |due: &[(ModelId, Removed)]| due.iter().map(|(_, removed)| removed.number).collect::<Vec<_>>();
         let mut pause = RETRY_MIN;
@@ -110,9 +113,11 @@ impl PurgeHandles {
                 let Err(error) = self.purge(*model, removed).await else { continue };
                 let why = error.to_string();
                 is_done = false;
-                match pause < RETRY_MAX && 2 * pause >= RETRY_MAX {
-                    true => warn!(model = removed.name, why, "cannot free the disk of a removed model yet; retrying"),
-                    false => debug!(model = removed.name, why, "cannot free the disk of a removed model yet"),
+                // Warn once, when the backoff is about to reach its maximum.
+                if pause < RETRY_MAX && 2 * pause >= RETRY_MAX {
+                    warn!(model = removed.name, why, "cannot free the disk of a removed model yet; retrying");
+                } else {
+                    debug!(model = removed.name, why, "cannot free the disk of a removed model yet");
                 }
             }
             let is_news = |log: &Arc<MeshState>| {
@@ -205,7 +210,7 @@ impl PurgeHandles {
         let check_current = || {
             let now = self.log();
             let is_same = is_pending(&now, model, removed.number) && now.models.keys().eq(log.models.keys());
-            is_same.then_some(()).ok_or(PurgeError::ModelsChanged)
+            if is_same { Ok(()) } else { Err(PurgeError::ModelsChanged) }
         };
         self.deployments.view().prompt_cache().clear(Some(model.0)).map_err(PurgeError::PromptCache)?;
         let manifest = self.manifest(model, removed);
@@ -245,9 +250,8 @@ impl PurgeHandles {
             self.cloud.forget_origin(&manifest);
         }
         let notes = [extra_files_path(&self.data, model), rungs_path(&self.data, model), note_path(&self.data, model)];
-        for file in
-            predictor::files_of(&self.data, model).into_iter().chain(notes).chain([records::path(&self.data, model)])
-        {
+        let files = predictor::files_of(&self.data, model).into_iter().chain(notes);
+        for file in files.chain([records::path(&self.data, model)]) {
             match std::fs::remove_file(&file) {
                 Err(cause) if cause.kind() != ErrorKind::NotFound => {
                     return Err(PurgeError::File { path: file, cause });

@@ -40,9 +40,10 @@ impl ReadinessView {
     pub fn now(&self) -> Readiness {
         let state = self.view.mesh();
         let unloaded = state.default.filter(|id| state.resident(*id).is_none() && !state.is_embedder(*id));
-        let Some(model) = unloaded.filter(|_| self.view.is_member(&state) && !self.is_store_only()) else {
+        let Some(model) = unloaded else { return self.of_loaded() };
+        if !self.view.is_member(&state) || self.is_store_only() {
             return self.of_loaded();
-        };
+        }
         let leaderless = || self.lacks_planner().then(|| self.why_leaderless());
         let unknown = || self.view.model_meta(model).is_none().then(|| "fetching the model's files".to_owned());
         let problem = self.view.why_not_loadable(model);

@@ -88,10 +88,12 @@ impl HostingHandles {
 
     async fn fetch_and_report(&self, model: ModelId, pending: &Pending) {
         let meta = loop {
-            match self.registry.get(model).filter(|_| self.offer.stage_offer().is_some()) {
-                Some(meta) => break meta,
-                None => sleep(OFFER_PERIOD).await,
+            if let Some(meta) = self.registry.get(model)
+                && self.offer.stage_offer().is_some()
+            {
+                break meta;
             }
+            sleep(OFFER_PERIOD).await;
         };
         // If this node has not advertised a space limit, the layout may not fit its disk. The fetch must then fail, so
         // that the current layout keeps serving until the leader replans.
@@ -99,8 +101,9 @@ impl HostingHandles {
         let is_limited = self.offer.space_bytes().is_some();
         while let Err(error) = self.fetch_layout(&meta, &pending.layout, is_limited).await {
             let fault = error.to_string();
-            if logged.replace(fault.clone()).as_ref() != Some(&fault) {
+            if logged.as_ref() != Some(&fault) {
                 warn!(error = fault, "cannot fetch the weights of the next layout yet; retrying");
+                logged = Some(fault);
             }
             sleep(RETRY).await;
         }
@@ -147,7 +150,9 @@ impl HostingHandles {
             for (_, blob) in part.blobs()? {
                 bytes += if self.parts.has(blob).await { 0 } else { blob.bytes };
             }
-            missing.extend((bytes > 0).then_some((part, bytes)));
+            if bytes > 0 {
+                missing.push((part, bytes));
+            }
         }
         if missing.is_empty() {
             return Ok(());
@@ -174,7 +179,10 @@ impl HostingHandles {
         let state = self.view.mesh();
         let fetches: Vec<_> = parts.iter().map(|part| self.hold_at(part, &state, meta, Priority::Finer)).collect();
         let fetched: Vec<_> = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect().await;
-        fetched.into_iter().filter_map(Result::err).min_by_key(ToString::to_string).map_or(Ok(()), Err)?;
+        // Choose the error by its text, so that it does not depend on the order in which the fetches ended.
+        if let Some(error) = fetched.into_iter().filter_map(Result::err).min_by_key(ToString::to_string) {
+            return Err(error);
+        }
         info!(size = %Size(bytes), postponed = %Size(all - bytes), "fetched the weights of the next layout");
         Ok(())
     }

@@ -37,10 +37,21 @@ pub struct RepairHandles {
     pub parts: PartStore,
 }
 
+/// The last check of a blob.
+struct LastCheck {
+    at: Instant,
+    needs_retry: bool,
+}
+
+impl LastCheck {
+    fn is_recent(&self) -> bool {
+        self.at.elapsed() < PAUSE
+    }
+}
+
 /// Checks and repairs the blobs that arrive on `damaged`, until the node stops.
 pub async fn follow(node: RepairHandles, mut damaged: mpsc::Receiver<BlobId>) {
-    // The time of each blob's last check, and whether it needs another.
-    let mut seen: BTreeMap<BlobId, (Instant, bool)> = BTreeMap::new();
+    let mut checks: BTreeMap<BlobId, LastCheck> = BTreeMap::new();
     let fetcher = node.fetcher.clone();
     let mut due = run_blocking(move || fetcher.unchecked()).await;
     // Blobs cannot be matched to a model until one is known.
@@ -58,18 +69,18 @@ pub async fn follow(node: RepairHandles, mut damaged: mpsc::Receiver<BlobId>) {
                     None => return,
                 },
                 _ = again.tick() => {
-                    let open = seen.iter().filter(|(_, (at, is_open))| *is_open && at.elapsed() >= PAUSE);
-                    due.extend(open.map(|(blob, _)| *blob));
+                    let retries = checks.iter().filter(|(_, check)| check.needs_retry && !check.is_recent());
+                    due.extend(retries.map(|(blob, _)| *blob));
                     continue;
                 }
             },
         };
-        seen.retain(|_, (at, open)| *open || at.elapsed() < PAUSE);
-        if seen.get(&blob).is_some_and(|(at, _)| at.elapsed() < PAUSE) {
+        checks.retain(|_, check| check.needs_retry || check.is_recent());
+        if checks.get(&blob).is_some_and(LastCheck::is_recent) {
             continue;
         }
-        let is_open = !node.repair_in_any(blob).await;
-        seen.insert(blob, (Instant::now(), is_open));
+        let needs_retry = !node.repair_in_any(blob).await;
+        checks.insert(blob, LastCheck { at: Instant::now(), needs_retry });
     }
 }
 
@@ -132,7 +143,10 @@ impl RepairHandles {
         if ladder.is_some() && disposable(&meta.manifest, ladder, &view.assigned_share(&state, meta)).contains(&blob) {
             self.parts.note_corruption(entry).await;
             let dropped = self.fetcher.held(&what, entry, |blobs, entry| blobs.discard(&entry.id)).await;
-            return dropped.inspect(|_| self.fetcher.forget(&blob)).is_ok();
+            if dropped.is_ok() {
+                self.fetcher.forget(&blob);
+            }
+            return dropped.is_ok();
         }
         let expert = if let PartName::Expert(expert) = name { Some(*expert) } else { None };
         let trunk = |name: &String| meta.manifest.trunk.iter().find(|part| part.name == *name);
@@ -143,9 +157,9 @@ impl RepairHandles {
             }
             PartName::Expert(expert) => WantedPart::expert(meta, *expert, Precision::Exact).ok(),
         };
-        let sources = |slice| match wanted.as_ref().filter(|_| meta.sizes.is_ladder()) {
-            Some(wanted) => view.part_sources(&state, meta, &wanted.kind, slice),
-            None => view.blob_sources(&state, meta.id, expert.map(|expert| (expert, slice))),
+        let sources = |slice| match &wanted {
+            Some(wanted) if meta.sizes.is_ladder() => view.part_sources(&state, meta, &wanted.kind, slice),
+            _ => view.blob_sources(&state, meta.id, expert.map(|expert| (expert, slice))),
         };
         let repaired = match &wanted {
             Some(wanted) => self.parts.bring(wanted, &[(slice, entry)], &sources, Priority::Placed).await,

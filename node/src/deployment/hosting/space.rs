@@ -21,6 +21,12 @@ use crate::catalog::registry::{ModelMeta, RegistryError};
 /// The interval between two readings of the free space, each of which is one system call.
 const PERIOD: Duration = Duration::from_secs(5);
 
+/// A blob that the deployed layout assigns to this node.
+struct DeployedBlob {
+    bytes: u64,
+    is_loaded: bool,
+}
+
 impl HostingHandles {
     /// Bytes that the file system has free for the blob store; `u64::MAX` if the quota is the tighter limit.
     fn free_bytes(&self) -> u64 {
@@ -57,7 +63,7 @@ impl HostingHandles {
     pub(super) async fn measure_space(&self, meta: &Arc<ModelMeta>, found: &Arc<Found>) {
         let state = self.view.mesh();
         let members = self.view.members_of(meta.id);
-        // A member without weights proves nothing: the log may still list a host that can no longer load its trunk.
+        // Ignore members without assigned weights: the log may still list a host that can no longer load its trunk.
         let mut hosts = members.values().filter(|it| it.bytes_assigned > 0);
         let is_under_way = hosts.any(|it| it.is_ready || (it.bytes_held < it.bytes_assigned && it.problem.is_none()));
         let mut reading = SpaceReading {
@@ -88,14 +94,17 @@ impl HostingHandles {
             // Count loaded and unhashed blobs as stored, so that a touched or moved checkpoint causes no replan.
             let mut here = scan.here(&node.blobs);
             let deployed = node.deployed_blobs(&model);
-            here.extend(
-                deployed.iter().filter(|(_, (_, is_loaded))| *is_loaded).map(|(id, _)| id).chain(&scan.unhashed),
-            );
+            let loaded = deployed.iter().filter(|(_, blob)| blob.is_loaded).map(|(id, _)| id);
+            here.extend(loaded.chain(&scan.unhashed));
             let held = model.manifest.slices().flat_map(Slices::blobs).filter(|blob| here.contains(&blob.id));
             reading.held_bytes = held.map(|blob| blob.bytes).sum::<u64>() + partial_bytes(&node.blobs);
-            for (id, (bytes, _)) in deployed {
-                *if here.contains(&id) { &mut reading.stored_bytes } else { &mut reading.missing_bytes } += bytes;
-                reading.is_failing |= has_problem && bytes > reading.free_bytes && !here.contains(&id);
+            for (id, DeployedBlob { bytes, .. }) in deployed {
+                if here.contains(&id) {
+                    reading.stored_bytes += bytes;
+                } else {
+                    reading.missing_bytes += bytes;
+                    reading.is_failing |= has_problem && bytes > reading.free_bytes;
+                }
             }
             reading
         })
@@ -106,12 +115,14 @@ impl HostingHandles {
         let (spare_bytes, taken_bytes) =
             if stays_unlimited { (0, 0) } else { self.disk().reclaimable_bytes(meta.id).await };
         // Do not count evictable space if a download is failing, since it has already evicted all that it can.
-        reading.free_bytes += if reading.is_failing { 0 } else { spare_bytes };
+        if !reading.is_failing {
+            reading.free_bytes += spare_bytes;
+        }
         self.offer.observe_space(&meta.sizes, reading, taken_bytes);
     }
 
-    /// The blobs that the deployed layout assigns to this node, each with its size and whether it is loaded.
-    fn deployed_blobs(&self, meta: &ModelMeta) -> BTreeMap<BlobId, (u64, bool)> {
+    /// The blobs that the deployed layout assigns to this node.
+    fn deployed_blobs(&self, meta: &ModelMeta) -> BTreeMap<BlobId, DeployedBlob> {
         let state = self.view.mesh();
         let node = self.view.node();
         let deployment = state.deployment(meta.id);
@@ -130,7 +141,9 @@ impl HostingHandles {
             .filter_map(|(id, at)| Some((WantedPart::expert(meta, *id, *at).ok()?, held.get(id) == Some(at))));
         let mut blobs = BTreeMap::new();
         for (part, is_loaded) in trunk.chain(experts) {
-            blobs.extend(part.blobs().unwrap_or_default().iter().map(|(_, blob)| (blob.id, (blob.bytes, is_loaded))));
+            for (_, blob) in part.blobs().unwrap_or_default() {
+                blobs.insert(blob.id, DeployedBlob { bytes: blob.bytes, is_loaded });
+            }
         }
         blobs
     }

@@ -23,7 +23,9 @@ use coel_transfer::sources::{Likelihood, Priority};
 impl HostingHandles {
     /// Runs one pass that fetches the missing parts that fit.
     pub(super) async fn store(&self) -> Result<(), HostingError> {
-        let (Some(meta), state) = (self.obtain().await?, &self.view.mesh()) else { return Ok(()) };
+        let meta = self.obtain().await?;
+        let state = &self.view.mesh();
+        let Some(meta) = meta else { return Ok(()) };
         self.take_inventory(&meta).await;
         let stored = stored_precision(&meta.manifest);
         let trunk = meta.manifest.trunk.iter().map(|part| Ok(WantedPart::trunk(part, stored).in_model(&meta.manifest)));
@@ -48,7 +50,9 @@ impl HostingHandles {
         let mut room = self.blobs.usage().room_bytes().unwrap_or(u64::MAX);
         missing.retain(|(_, _, blob)| {
             let fits = blob.bytes <= room;
-            room -= if fits { blob.bytes } else { 0 };
+            if fits {
+                room -= blob.bytes;
+            }
             fits
         });
         if missing.is_empty() {

@@ -35,7 +35,7 @@ struct Inner {
     readiness: ReadinessView,
     whole_mesh: MeshView,
     lifecycle: Lifecycle,
-    /// Subscribers are notified when [`State::news`] changes.
+    /// Subscribers are notified when [`State::watched`] changes.
     state: watch::Sender<State>,
     /// Why the model cannot be loaded, and when that was found.
     verdict: Mutex<Option<(Instant, Option<String>)>>,
@@ -51,15 +51,31 @@ pub(super) struct State {
     ready: Option<u64>,
 }
 
+/// The part of [`State`] whose changes wake its subscribers.
+#[derive(PartialEq)]
+struct Watched {
+    residence: Residence,
+    duty: Option<Duty>,
+    hosted: Option<u64>,
+    is_ready: bool,
+    is_retired: bool,
+    is_removing: bool,
+}
+
 impl State {
     pub fn is_ready(&self) -> bool {
         self.ready.is_some() && self.ready == self.admission.residence().load() && self.admission.is_hosting()
     }
 
-    fn news(&self) -> (Residence, Option<Duty>, Option<u64>, [bool; 3]) {
-        let admission = &self.admission;
-        let flags = [self.is_ready(), self.is_retired, self.is_removing];
-        (admission.residence(), admission.duty(), admission.hosted(), flags)
+    fn watched(&self) -> Watched {
+        Watched {
+            residence: self.admission.residence(),
+            duty: self.admission.duty(),
+            hosted: self.admission.hosted(),
+            is_ready: self.is_ready(),
+            is_retired: self.is_retired,
+            is_removing: self.is_removing,
+        }
     }
 
     /// Starts a new request if the model serves now.
@@ -112,15 +128,18 @@ impl Admitter {
     pub(super) fn with<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut result = None;
         self.0.state.send_if_modified(|state| {
-            let news = state.news();
-            let activity = (state.admission.activity(), state.is_ready());
+            let watched_before = state.watched();
+            let activity_before = state.admission.activity();
+            let was_ready = state.is_ready();
             self.follow_log(state);
             result = Some(change(state));
-            let now @ ((waiting, running), is_ready) = (state.admission.activity(), state.is_ready());
-            if now != activity && !state.is_retired {
+            let activity = state.admission.activity();
+            let is_ready = state.is_ready();
+            if (activity != activity_before || is_ready != was_ready) && !state.is_retired {
+                let (waiting, running) = activity;
                 self.view().offer().set_activity(waiting, running, is_ready && !self.is_store_only());
             }
-            state.news() != news
+            state.watched() != watched_before
         });
         result.expect("the closure has run")
     }
@@ -143,7 +162,8 @@ impl Admitter {
 
     pub(super) fn retire(&self) {
         self.with(|state| {
-            (state.is_retired, state.is_removing) = (true, true);
+            state.is_retired = true;
+            state.is_removing = true;
             state.admission.follow(Residence::Unloaded);
         });
     }
@@ -160,10 +180,11 @@ impl Admitter {
     /// member.
     pub(super) fn check_ready(&self) -> bool {
         let load = self.with(|state| state.admission.residence().load().filter(|_| state.admission.is_hosting()));
-        let ready = load.filter(|_| match self.0.model {
+        let serves = || match self.0.model {
             Some(model) if self.is_store_only() => self.view().members_of(model).values().any(|it| it.is_ready),
             _ => self.0.readiness.of_loaded().ready,
-        });
+        };
+        let ready = if load.is_some() && serves() { load } else { None };
         self.with(|state| {
             state.ready = ready;
             state.is_ready()
@@ -307,11 +328,10 @@ impl Admitter {
         let of_leader = || self.0.readiness.leader_report().problem.filter(|_| !waits_for_memory);
         let problem = readiness.problem.clone().or(of_peer).or_else(of_leader);
         // A load that keeps failing restarts repeatedly, which must not count as progress.
-        let advance = self
-            .0
-            .model
-            .filter(|_| problem.is_none())
-            .map_or(0, |model| WorkStatus::advance(&view.work(), &model.to_string()));
+        let advance = match self.0.model {
+            Some(model) if problem.is_none() => WorkStatus::advance(&view.work(), &model.to_string()),
+            _ => 0,
+        };
         Observed {
             is_behind_requests: problem.is_none() && waits_for_memory,
             blocked: is_stuck.then(|| readiness.to_string()).or(failing),
@@ -326,11 +346,15 @@ impl Admitter {
 
     async fn why_not_loadable(&self, model: ModelId) -> Option<String> {
         let mut verdict = self.0.verdict.lock().await;
-        // A refusal expires sooner, because another model may just have been unpinned.
-        if verdict.as_ref().is_none_or(|(at, why)| at.elapsed() > if why.is_some() { POLL } else { VERDICT_AGE_MAX }) {
+        let is_fresh = verdict.as_ref().is_some_and(|(at, refusal)| {
+            // A refusal expires sooner, because another model may just have been unpinned.
+            let age_max = if refusal.is_some() { POLL } else { VERDICT_AGE_MAX };
+            at.elapsed() <= age_max
+        });
+        if !is_fresh {
             let view = self.view().clone();
             *verdict = Some((Instant::now(), run_blocking(move || view.why_not_loadable(model)).await));
         }
-        verdict.as_ref()?.1.clone()
+        verdict.as_ref().and_then(|(_, refusal)| refusal.clone())
     }
 }

@@ -149,16 +149,20 @@ impl Deployment {
 
     pub(crate) fn state(&self) -> ModelState {
         if let Some(id) = self.embedder() {
-            return match self.encoders.hosts(id).is_empty() {
-                true if self.counts().running > 0 => ModelState::Loading,
-                true => ModelState::Unloaded,
-                false => ModelState::Loaded,
+            return if !self.encoders.hosts(id).is_empty() {
+                ModelState::Loaded
+            } else if self.counts().running > 0 {
+                ModelState::Loading
+            } else {
+                ModelState::Unloaded
             };
         }
         let (residence, is_ready, is_removing) =
             self.admitter.with(|state| (state.admission.residence(), state.is_ready(), state.is_removing));
+        if is_removing {
+            return ModelState::Removing;
+        }
         match residence {
-            _ if is_removing => ModelState::Removing,
             Residence::Loaded { .. } if is_ready || self.admitter.check_ready() => ModelState::Loaded,
             Residence::Loaded { .. } => ModelState::Loading,
             Residence::Draining { .. } => ModelState::Unloading,

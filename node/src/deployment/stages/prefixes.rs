@@ -231,7 +231,9 @@ impl Stages {
     pub async fn locate(&self, prompt: Prompt<'_>) -> Option<Located> {
         let mut located = self.locate_here(prompt)?;
         let usable = located.topology.stages.iter().filter(|stage| stage.is_usable);
-        if usable.map(|stage| stage.hop.layers.len()).sum::<usize>() <= usize::from(located.topology.layers) {
+        let usable_layers: usize = usable.map(|stage| stage.hop.layers.len()).sum();
+        // There is a choice of routes only if the usable stages overlap.
+        if usable_layers <= usize::from(located.topology.layers) {
             return None;
         }
         self.ask_peers(&mut located, prompt).await;
@@ -301,8 +303,10 @@ impl Stages {
         let generation = cache.generation();
         let has_asked = located.is_some();
         let lacks = |it: &Located| it.held().get(&slot).is_some_and(|held| held + GAIN_TOKENS_MIN <= it.tokens);
-        let located = cache.is_enabled().then(|| located.or_else(|| self.locate_here(prompt))).flatten();
-        let Some(mut located) = located else { return };
+        if !cache.is_enabled() {
+            return;
+        }
+        let Some(mut located) = located.or_else(|| self.locate_here(prompt)) else { return };
         located.discount_memory(slot.node);
         if !lacks(&located) {
             return;
@@ -365,9 +369,11 @@ impl Stages {
 
     async fn copy(&self, piece: Piece, generation: u64, deadline: Duration) -> Result<(), PrefixError> {
         let Piece { from, id, layers, bytes } = piece;
-        let step = (layers.len() as u64).div_ceil(bytes.div_ceil(FETCH_BYTES).max(1)) as u16;
-        for start in layers.clone().step_by(step.into()) {
-            let question = Question::File { id, layers: start..layers.end.min(start.saturating_add(step)) };
+        let fetches = bytes.div_ceil(FETCH_BYTES).max(1);
+        let layers_per_fetch = (layers.len() as u64).div_ceil(fetches) as u16;
+        for start in layers.clone().step_by(layers_per_fetch.into()) {
+            let end = layers.end.min(start.saturating_add(layers_per_fetch));
+            let question = Question::File { id, layers: start..end };
             let file = self.ask(from, &question, deadline).await?;
             let cache = self.cache();
             if file.is_empty() {

@@ -42,13 +42,17 @@ impl Experts {
         let layers = model.engine.layers();
         let mut all = Self::default();
         for (&index, layer) in coverage.layers.range(layers.start as u16..layers.end as u16) {
-            (all.missing, all.paged_bytes) = (all.missing + layer.missing, all.paged_bytes + layer.paged_bytes);
+            all.missing += layer.missing;
+            all.paged_bytes += layer.paged_bytes;
             for (&(host, precision), &(more, more_bytes)) in &layer.hosted {
                 let (count, bytes) = all.hosted.entry((host, precision)).or_default();
-                (*count, *bytes) = (*count + more, *bytes + more_bytes);
+                *count += more;
+                *bytes += more_bytes;
                 if let Some(host) = host {
-                    let (count, ms) = all.remote.entry(index).or_default();
-                    (*count, *ms) = (*count + more, round_trips.get(&host).map_or(1, |us| us.div_ceil(1000)).max(*ms));
+                    let round_trip_ms = round_trips.get(&host).map_or(1, |us| us.div_ceil(1000));
+                    let (remote_count, longest_ms) = all.remote.entry(index).or_default();
+                    *remote_count += more;
+                    *longest_ms = round_trip_ms.max(*longest_ms);
                 }
             }
         }
@@ -75,14 +79,22 @@ impl Experts {
     }
 }
 
-/// A device's decode time per byte of weights, and its prefill time per row in one feed-forward block, in seconds.
+/// A device's compute times, in seconds.
+struct Rates {
+    /// The decode time per byte of weights.
+    byte_s: f64,
+    /// The prefill time per row in one feed-forward block.
+    block_s: f64,
+}
+
+/// A device's rates at `precision`.
 ///
 /// Both come from the device's benchmark. Speeds measured while serving are not used, because they would make an idle
 /// device look faster than an identical busy one. With CPU offload, `on_gpu` is the fraction of the weights on the GPU,
 /// if that is known.
-fn rates(device: Option<&DeviceOffer>, on_gpu: Option<f64>, precision: Precision, sizes: &ModelSizes) -> (f64, f64) {
+fn rates(device: Option<&DeviceOffer>, on_gpu: Option<f64>, precision: Precision, sizes: &ModelSizes) -> Rates {
     let Some((device, speed)) = device.and_then(|device| Some((device, device.speed?))) else {
-        return (1.0 / BYTES_S_UNKNOWN, sizes.block_weights() as f64 / MACS_S_UNKNOWN);
+        return Rates { byte_s: 1.0 / BYTES_S_UNKNOWN, block_s: sizes.block_weights() as f64 / MACS_S_UNKNOWN };
     };
     let Some((both, on_gpu)) = device.offload.zip(on_gpu) else {
         return rates_at(speed, device.prefill_percent, precision);
@@ -90,14 +102,14 @@ fn rates(device: Option<&DeviceOffer>, on_gpu: Option<f64>, precision: Precision
     let gpu = rates_at(both.gpu, device.prefill_percent, precision);
     let host = rates_at(both.host, Some(both.host_prefill_percent), precision);
     let mean = |gpu_s: f64, host_s: f64| on_gpu * gpu_s + (1.0 - on_gpu) * host_s;
-    (mean(gpu.0, host.0), mean(gpu.1, host.1))
+    Rates { byte_s: mean(gpu.byte_s, host.byte_s), block_s: mean(gpu.block_s, host.block_s) }
 }
 
-fn rates_at(speed: SpeedReport, prefill_percent: Option<[u32; 2]>, precision: Precision) -> (f64, f64) {
+fn rates_at(speed: SpeedReport, prefill_percent: Option<[u32; 2]>, precision: Precision) -> Rates {
     let index = precision as usize;
     let bytes_s = speed.sliced_bytes_s.and_then(|sliced| sliced.get(index).copied()).unwrap_or(speed.bytes_s);
     let percent = prefill_percent.and_then(|sliced| sliced.get(index).copied()).unwrap_or(100);
-    (1.0 / bytes_s.max(1) as f64, 100.0 / (speed.rows_s as f64 * f64::from(percent)).max(1.0))
+    Rates { byte_s: 1.0 / bytes_s.max(1) as f64, block_s: 100.0 / (speed.rows_s as f64 * f64::from(percent)).max(1.0) }
 }
 
 /// The fraction of this node's experts of a stage that fit the GPU. `None` without CPU offload.
@@ -129,14 +141,14 @@ pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedMod
         rates(offer.devices.first(), None, precision, sizes)
     };
     let share = model.engine.layers().len() as f64 / config.num_hidden_layers.max(1) as f64;
-    let (byte_s, block_s) = rates(measured.as_ref(), Some(1.0), model.trunk, sizes);
+    let Rates { byte_s, block_s } = rates(measured.as_ref(), Some(1.0), model.trunk, sizes);
     let blocks = sizes.trunk_experts() + sizes.shared_experts() * config.sparse_layers().count() as f64;
     let mut step_s = share * sizes.trunk_bytes_read(model.trunk) as f64 * byte_s;
     let mut row_s = share * blocks * block_s;
     // The chance that a token uses a given expert.
     let active = sizes.pairs_per_token() as f64 / sizes.experts().len().max(1) as f64;
     for (&(host, precision), &(count, bytes)) in &experts.hosted {
-        let (byte_s, block_s) = rates_of(host, precision);
+        let Rates { byte_s, block_s } = rates_of(host, precision);
         step_s += active * bytes as f64 * byte_s;
         row_s += active * count as f64 * block_s;
     }
@@ -150,6 +162,7 @@ pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedMod
         if experts.paged_bytes > 0 { paged_chunk_rows(sizes, model.engine.layers().len()) } else { CHUNK_ROWS_MAX };
     row_s = row_s.max(paged_row_s(paged_s, chunk_rows));
     for &(count, round_trip_ms) in experts.remote.values() {
+        // The chance that a token uses at least one remote expert of this layer.
         let calls = 1.0 - (1.0 - active).powi(count as i32);
         let round_trip_s = f64::from(round_trip_ms) / 1e3;
         step_s += calls * round_trip_s;

@@ -121,7 +121,8 @@ impl Worker {
                     result = job => result.unwrap_or_else(|_| Err(Fault::Internal("it panicked; see its log".into()))),
                 };
                 if matches!(result, Err(Fault::NotServing | Fault::Internal(_) | Fault::TooLong { .. })) {
-                    (work.session, work.kv) = (None, None);
+                    work.session = None;
+                    work.kv = None;
                 }
                 work.stages.switchboard().finished(device, key, result);
             }
@@ -155,7 +156,9 @@ impl Drop for Work {
     fn drop(&mut self) {
         let node = &self.stages.0.node;
         let confirmed = self.confirmed.load(Ordering::Relaxed);
-        if let Some(session) = self.session.as_mut().filter(|_| confirmed > 0) {
+        if confirmed > 0
+            && let Some(session) = &mut self.session
+        {
             session.confirm(confirmed);
             node.traffic.note_routes(&session.take_decoded_routes());
         }
@@ -165,7 +168,7 @@ impl Drop for Work {
             let is_slowed = node.view.gossip().status().is_some_and(|status| status.compute < SLOWED_BELOW);
             let times = model.engine.take_times();
             tracing::debug!(device = self.device, ?times, is_slowed, "timed a request");
-            if let Some(times) = times.filter(|_| !is_slowed) {
+            if !is_slowed && let Some(times) = times {
                 node.offer.note_times(self.device.into(), &model.meta.sizes, model.trunk, times);
             }
         }
@@ -238,7 +241,9 @@ impl Work {
         if job.may_store && job.stages.is_some() && self.session.is_none() {
             self.stages.gather(self.device, prompt, None).await;
         }
-        job.stages.into_iter().for_each(|stages| engine.set_pipeline_depth(stages));
+        if let Some(stages) = job.stages {
+            engine.set_pipeline_depth(stages);
+        }
         let mut kv = self.stages.0.node.loaded.hold_kv();
         let capacity = job.capacity.min(engine.kv_tokens()).min(model.meta.config.max_position_embeddings);
         if coel_pipeline::internal::is_open_ended(&job) {
@@ -270,7 +275,8 @@ impl Work {
         session.set_upstream(job.upstream.and(Provenance::decode(&job.provenance)));
         let resumed = session.resume(&job.tokens, upstream).await.map_err(fault)?;
         let mut outcome = Outcome::default();
-        (outcome.held, outcome.lineage) = (resumed.held, Some(resumed.lineage.0));
+        outcome.held = resumed.held;
+        outcome.lineage = Some(resumed.lineage.0);
         outcome.provenance = provenance(session);
         outcome.paged_rows = paged_rows;
         let lookup = resumed.lookup;
@@ -346,7 +352,8 @@ impl Work {
         } else {
             outcome.rows.extend(rows);
         }
-        (outcome.lineage, outcome.provenance) = (Some(lineage.0), provenance(session));
+        outcome.lineage = Some(lineage.0);
+        outcome.provenance = provenance(session);
         count(&mut outcome, model, &mut advanced);
         if job.query.is_some() {
             let answer = answer(session, query, job.tokens, sampled.unwrap_or_else(|| vec![advanced])).await?;
@@ -356,11 +363,13 @@ impl Work {
             if may_run_ahead && let Answer::Token(choice) = &answer {
                 self.expected = Some(Step { position: compute.end, token: choice.token, want });
             }
-            (outcome.answer, outcome.profile.proposes) = (answer.encode(), model.engine.has_mtp());
+            outcome.answer = answer.encode();
+            outcome.profile.proposes = model.engine.has_mtp();
         }
         let took = time_ahead + began.elapsed();
-        let profile = &mut outcome.profile;
-        (profile.compute, profile.slowest, profile.load) = (took, took, model.engine.active_sessions() as u32);
+        outcome.profile.compute = took;
+        outcome.profile.slowest = took;
+        outcome.profile.load = model.engine.active_sessions() as u32;
         Ok(outcome)
     }
 }

@@ -22,7 +22,7 @@ use crate::budget::ModelSizes;
 use crate::config::{Limits, Size};
 use crate::placement::ModelFacts;
 
-/// The fault for which a GPU is given up. A lack of memory is none, since the load is retried with less.
+/// The fault that makes the node give up a GPU. Running out of memory is not one: the load is retried with less.
 fn gpu_fault(event: &Event, lost_engine: Option<(GpuFault, String)>) -> Option<(GpuFault, String)> {
     match event {
         Event::Failed(Fault::DeviceFull, _) => None,
@@ -31,8 +31,11 @@ fn gpu_fault(event: &Event, lost_engine: Option<(GpuFault, String)>) -> Option<(
     }
 }
 
-/// The actions that give up a GPU. A failed kernel may have left cached pages unwritten. But a lost GPU returns
-/// no values, and one that fails its check has served nothing. After non-finite values, stopping the engines clears.
+/// The actions that give up a GPU.
+///
+/// The prompt caches are cleared only if a kernel failure killed the engine, which may have left cached pages
+/// unwritten. A lost GPU returns no values, and one that fails its check has served nothing. After non-finite values,
+/// stopping the engines already clears the caches.
 fn leave_gpu(rejection: Rejection, has_engine_died: bool) -> impl Iterator<Item = Action> {
     let clear = (has_engine_died && rejection.fault == GpuFault::Kernels).then_some(Action::ClearPromptCaches);
     [Some(Action::StopEngines), clear, Some(Action::Reject(rejection))].into_iter().flatten()
@@ -42,6 +45,10 @@ impl Machine {
     fn situation<'a>(&'a self, model: &'a ModelFacts, survey: &Survey) -> Situation<'a> {
         let Surroundings { facts, .. } = &self.around;
         let kept = self.kept_trunk(model);
+        let offered_bytes = match &self.offered {
+            Some(offered) if survey.is_offered => offered.memory_bytes,
+            _ => survey.memory_bytes(model),
+        };
         Situation {
             node: facts.node,
             model: model.id,
@@ -55,11 +62,7 @@ impl Machine {
             is_only_host: self.hosts().eq([facts.node]),
             has_kept_trunk: survey.whole.as_ref().is_ok_and(|trunk| kept >= Some(*trunk)),
             is_bystander: facts.bystanders().contains(&facts.node),
-            offered_bytes: self
-                .offered
-                .as_ref()
-                .filter(|_| survey.is_offered)
-                .map_or_else(|| survey.memory_bytes(model), |it| it.memory_bytes),
+            offered_bytes,
         }
     }
 
@@ -80,17 +83,18 @@ impl Machine {
     /// Whether the engines must restart: their layers differ from those in the log, one has died or cannot read its
     /// trunk, or a KV pool that cannot grow is smaller than its reserved context.
     pub(super) fn is_restart_due(&self) -> bool {
-        let started = self.around.facts.model.as_ref().zip(self.survey.as_ref()).filter(|_| !self.roles.is_empty());
-        started.is_some_and(|(model, survey)| {
-            let is_short = |(&index, &pool): (&u8, &usize)| {
-                let stage = self.roles.get(usize::from(index)).filter(|role| matches!(role, Role::Stage(_)));
-                stage.is_some_and(|role| pool < self.planned_kv_tokens(model, index, role))
-            };
-            self.around.lost_engine.is_some()
-                || self.around.has_unreadable_trunk
-                || self.fixed_pools.iter().any(is_short)
-                || self.wanted_roles(model, survey) != self.roles
-        })
+        let (Some(model), Some(survey)) = (&self.around.facts.model, &self.survey) else { return false };
+        if self.roles.is_empty() {
+            return false;
+        }
+        let is_short = |(&index, &pool): (&u8, &usize)| {
+            let stage = self.roles.get(usize::from(index)).filter(|role| matches!(role, Role::Stage(_)));
+            stage.is_some_and(|role| pool < self.planned_kv_tokens(model, index, role))
+        };
+        self.around.lost_engine.is_some()
+            || self.around.has_unreadable_trunk
+            || self.fixed_pools.iter().any(is_short)
+            || self.wanted_roles(model, survey) != self.roles
     }
 
     /// Starts or restarts the engines. This precedes the offer, so that a device that fails to start is assigned no
@@ -100,7 +104,8 @@ impl Machine {
         let Some(survey) = self.survey.as_ref() else { return };
         // Give up only before the first offer: a node that is already serving may be needed for the Raft quorum that
         // reverts the split setting. Do not give up if only disk space is lacking, since it may be freed.
-        if let (Err(why), false) = (&survey.whole, survey.is_offered)
+        if let Err(why) = &survey.whole
+            && !survey.is_offered
             && (survey.space_bytes.is_none() || model.sizes.check_memory("", &self.budget(0).net()).is_err())
             && self.situation(model, survey).cannot_serve(model.sizes.fits_a_layer(&self.budget(0).net()))
         {
@@ -112,7 +117,9 @@ impl Machine {
                 let is_final = is_gpu(survey.devices[0]) && engines.iter().all(|engine| engine.is_serving);
                 self.fail(Fault::Passing, format!("the compute thread: {fault}"));
                 let why = format!("the compute thread: {fault}; restart the node");
-                self.actions.extend(is_final.then_some(Action::GiveUp { why, is_device_fault: true }));
+                if is_final {
+                    self.actions.push_back(Action::GiveUp { why, is_device_fault: true });
+                }
             } else {
                 self.do_first([Step::StartEngines]);
             }
@@ -181,7 +188,10 @@ impl Machine {
 
     /// The GPU to leave, if its engine has died or `event` shows that it cannot run the model.
     pub(super) fn rejection(&self, event: &Event) -> Option<Rejection> {
-        let device = Some(self.survey.as_ref()?.devices[0]).filter(|it| self.setup.request.falls_back_from(*it))?;
+        let device = self.survey.as_ref()?.devices[0];
+        if !self.setup.request.falls_back_from(device) {
+            return None;
+        }
         let (fault, why) = gpu_fault(event, self.around.lost_engine.clone())?;
         Some(Rejection { device, model: self.around.facts.model.as_ref()?.id, fault, why })
     }
@@ -216,9 +226,9 @@ impl Machine {
                 warn!(error = why, %precision, "the trunk cannot be fetched at this precision; keeping the present one");
             }
             (Action::Load(..) | Action::RestoreFiles(_), ..) if fault != Fault::Device => {
-                match engine.filter(|_| fault == Fault::DeviceFull) {
-                    Some(engine) => self.lower_budget(engine),
-                    None => self.actions = rest,
+                match engine {
+                    Some(engine) if fault == Fault::DeviceFull => self.lower_budget(engine),
+                    _ => self.actions = rest,
                 }
                 self.fault.get_or_insert((fault, why));
             }
@@ -236,7 +246,8 @@ impl Machine {
                 self.retry_with_less(*index, fixed + engine.gpu_expert_bytes + budget.scratch_bytes, why);
             }
             (Action::Start(start), _, Fault::DeviceFull) => {
-                self.retry_with_less(start.index, self.budget(start.index).granted.fixed_budget().1, why);
+                let (_, fixed_bytes_max) = self.budget(start.index).granted.fixed_budget();
+                self.retry_with_less(start.index, fixed_bytes_max, why);
             }
             (.., Fault::Device) => self.abandon_device(why),
             (Action::Start(_), ..) => {
@@ -266,7 +277,8 @@ impl Machine {
         let lowered = budget.lowered_to(engine.ledger.total() - spare, kv_tokens);
         if budget.granted.offload_bytes.is_none() && lowered != *budget {
             warn!(vram = %Size(lowered.granted.memory_bytes), "the GPU ran out of memory; lowering its budget");
-            (*budget, survey.is_offered) = (lowered, false);
+            *budget = lowered;
+            survey.is_offered = false;
             survey.kv_tokens = survey.kv_tokens.max(kv_tokens);
             self.gpu_bytes_max.insert(engine.index, lowered.granted.memory_bytes);
             self.actions.push_back(Action::SetBudgets(survey.budgets.clone()));
@@ -274,8 +286,8 @@ impl Machine {
         }
     }
 
-    /// Lowers the GPU's assumed capacity for the next pass. That pass starts after a pause, in which the failed
-    /// engine's thread frees its memory.
+    /// Lowers the GPU's assumed capacity by a quarter for the next pass. That pass starts after a pause, in which the
+    /// failed engine's thread frees its memory.
     fn retry_with_less(&mut self, index: u8, bytes: u64, why: String) {
         let Some(device) = self.survey.take().map(|survey| survey.devices[usize::from(index)]) else { return };
         warn!(error = why, "{device} ran out of memory while loading {}; trying again with less", Size(bytes));
@@ -290,7 +302,8 @@ impl Machine {
             return self.give_up(why, true);
         }
         warn!(reason = why, "computing on the CPU instead of the GPU");
-        (self.survey, self.is_on_cpu) = (None, true);
+        self.survey = None;
+        self.is_on_cpu = true;
         self.continue_with([]);
         self.actions.push_back(Action::StopEngines);
     }
@@ -298,9 +311,12 @@ impl Machine {
     /// Leaves the model to the peers, and tries again later.
     pub(super) fn give_up(&mut self, why: String, is_device_fault: bool) {
         let problem = HostingError::load("the model", &why).to_string();
-        (self.given_up, self.offered) = (Some((problem.clone(), self.allotment.clone(), self.now)), None);
+        self.given_up = Some((problem.clone(), self.allotment.clone(), self.now));
+        self.offered = None;
         self.fail(Fault::Lasting, problem);
-        self.actions.extend(self.allotment.share.is_none().then_some(Action::GiveUp { why, is_device_fault }));
+        if self.allotment.share.is_none() {
+            self.actions.push_back(Action::GiveUp { why, is_device_fault });
+        }
         self.actions.extend([Action::StopEngines, Action::Withdraw]);
         if let Some(model) = self.around.facts.model.clone() {
             self.offer_nothing(&model);

@@ -50,9 +50,11 @@ impl DeviceView<'_> {
     fn popularity(&self) -> Popularity {
         let record = self.machine.around.facts.state.record(self.model.id);
         let live = record.routing_checkpoint.as_deref().or(record.routing.as_deref());
-        Popularity::new(
-            live.filter(|_| record.details.awaits_calibration()).unwrap_or(&record.registration.popularity).clone(),
-        )
+        let counts = match live {
+            Some(live) if record.details.awaits_calibration() => live,
+            _ => &record.registration.popularity,
+        };
+        Popularity::new(counts.clone())
     }
 
     /// Whether the device pages all its experts: it offers a disk, and is assigned more than fit in memory.
@@ -108,6 +110,9 @@ impl DeviceView<'_> {
 
     /// Moves the next batch of excess experts to disk at their current precision. Stops if the previous batch freed
     /// nothing, which happens when the experts' files are damaged.
+    ///
+    /// `left_before` is the number of experts that were left to move before the previous batch, or `usize::MAX` for
+    /// the first batch.
     pub fn page_excess(&self, left_before: usize) -> (Vec<Action>, Option<DeviceStep>) {
         let EngineState { sizes, held, paged, ledger, .. } = self.engine;
         let machine = self.machine;
@@ -118,14 +123,15 @@ impl DeviceView<'_> {
         if left == 0 || left >= left_before {
             return (vec![self.grow_cache()], None);
         }
-        if left_before == usize::MAX {
+        let is_first_batch = left_before == usize::MAX;
+        if is_first_batch {
             let size = Size(self.engine.bytes_of(&experts.iter().copied().collect()));
-            match is_under_pressure {
-                true => {
-                    info!(experts = left, %size, critical = machine.limit().critical, "memory pressure: moved experts to disk")
-                }
-                false if machine.lends => info!(experts = left, %size, "moved experts to disk for an encoder"),
-                false => info!(experts = left, %size, "moved experts to disk until the placement fits the new share"),
+            if is_under_pressure {
+                info!(experts = left, %size, critical = machine.limit().critical, "memory pressure: moved experts to disk");
+            } else if machine.lends {
+                info!(experts = left, %size, "moved experts to disk for an encoder");
+            } else {
+                info!(experts = left, %size, "moved experts to disk until the placement fits the new share");
             }
         }
         // The cache starts with the lease's free memory, and grows with each batch.
@@ -137,21 +143,19 @@ impl DeviceView<'_> {
             // then register them as paged.
             experts.retain(|(expert, at)| {
                 let is_needed = cache_bytes < two_experts;
-                cache_bytes += if is_needed { sizes.expert_bytes(*expert, *at) } else { 0 };
+                if is_needed {
+                    cache_bytes += sizes.expert_bytes(*expert, *at);
+                }
                 is_needed
             });
-            vec![Action::BeginPaging(
-                self.index,
-                experts,
-                ExpertBudget { cache_bytes_min: two_experts.min(cache_bytes), ..self.expert_budget() },
-            )]
+            let budget = ExpertBudget { cache_bytes_min: two_experts.min(cache_bytes), ..self.expert_budget() };
+            vec![Action::BeginPaging(self.index, experts, budget)]
         } else {
             experts.truncate(if cache_bytes < self.least_cache() { ENGINE_JOBS } else { left });
             let page_out = Action::PageOut(self.index, experts);
             vec![Action::SetCache(self.index, cache_bytes.min(self.least_cache())), page_out]
         };
-        if let Some(Action::BeginPaging(_, moved, _) | Action::PageOut(_, moved)) =
-            actions.last().filter(|_| is_under_pressure)
+        if is_under_pressure && let Some(Action::BeginPaging(_, moved, _) | Action::PageOut(_, moved)) = actions.last()
         {
             actions.push(Action::CountReleased(moved.clone()));
         }
@@ -162,14 +166,21 @@ impl DeviceView<'_> {
     /// to free more.
     pub fn begin_paging(&self) -> Vec<Action> {
         let EngineState { sizes, held, paged, ledger, .. } = self.engine;
-        let mut actions = Vec::from_iter(self.is_placed.then_some(Action::TrimDisk));
-        actions.extend((!paged.is_empty()).then_some(Action::DropMissing(self.index)));
+        let mut actions = Vec::new();
+        if self.is_placed {
+            actions.push(Action::TrimDisk);
+        }
+        if !paged.is_empty() {
+            actions.push(Action::DropMissing(self.index));
+        }
         if self.pages_all() && self.excess().is_some() {
             let least = sizes.paging_bytes_min(self.assigned.values().copied().max().unwrap_or(Precision::Exact));
             let mut ranked = self.popularity().ranked(held.keys().copied().filter(|expert| !paged.contains(expert)));
             let mut going = Vec::new();
             let mut free = self.expert_budget().cache_bytes(ledger, 0);
-            while let Some(expert) = ranked.pop().filter(|_| free < least) {
+            while free < least
+                && let Some(expert) = ranked.pop()
+            {
                 going.push((expert, held[&expert]));
                 free += sizes.expert_bytes(expert, held[&expert]);
             }
@@ -224,7 +235,9 @@ impl DeviceView<'_> {
             info!("every expert is in memory again");
             actions.push(Action::SetCache(self.index, 0));
         }
-        actions.extend(self.machine.fault.is_none().then_some(Action::RestoreFiles(self.index)));
+        if self.machine.fault.is_none() {
+            actions.push(Action::RestoreFiles(self.index));
+        }
         actions.push(Action::TakeInventory);
         actions
     }

@@ -73,10 +73,13 @@ impl Machine {
         // If the disk space changes while only some engines serve, just update the offer. A new survey would stop those
         // engines.
         let some_serve = !all_serve && engines.iter().any(|engine| engine.is_serving);
-        if let Some((survey, model)) = self.survey.as_mut().filter(|_| some_serve).zip(self.around.facts.model.clone())
+        if some_serve
+            && let Some(survey) = &mut self.survey
+            && let Some(model) = self.around.facts.model.clone()
             && survey.space_bytes != self.around.space_bytes
         {
-            (survey.space_bytes, survey.is_offered) = (self.around.space_bytes, false);
+            survey.space_bytes = self.around.space_bytes;
+            survey.is_offered = false;
             self.offer(&model);
         }
         match &self.survey {
@@ -126,44 +129,20 @@ impl Machine {
 
     /// The budget and trunk with which the engine can continue within the survey's budget, if any.
     fn keep_engine(&self, engine: &EngineState, survey: &Survey) -> Option<(Budget, Precision)> {
-        let EngineState { index, sizes, trunk, kv_tokens: pool, .. } = engine;
+        let EngineState { index, sizes, .. } = engine;
+        let is_whole = engine.role == Role::Whole;
         // Memory was budgeted for the offered trunk precision, which a ladder may not have loaded yet.
-        let target =
-            self.offered.as_ref().and_then(|it| it.trunk).filter(|_| sizes.is_ladder() && engine.role == Role::Whole);
-        let trunk = &target.map_or(*trunk, |target| target.max(*trunk));
-        let now = self.budget(*index);
+        let trunk = match self.offered.as_ref().and_then(|it| it.trunk) {
+            Some(offered) if sizes.is_ladder() && is_whole => offered.max(engine.trunk),
+            _ => engine.trunk,
+        };
         let next = survey.budgets[usize::from(*index)];
-        let best = if engine.role == Role::Whole { survey.whole.clone().ok()? } else { *trunk };
-        if best != *trunk && self.offered.as_ref()?.is_trunk_fixed {
+        let best = if is_whole { survey.whole.clone().ok()? } else { trunk };
+        if best != trunk && self.offered.as_ref()?.is_trunk_fixed {
             return None;
         }
         if is_gpu(survey.devices[usize::from(*index)]) || self.setup.request.executor != ExecutorKind::Tuned {
-            let mut bytes = engine.peak_bytes;
-            let fixed = sizes.fixed_bytes_with(*pool, now.granted.kv, *trunk);
-            let old = self.survey.as_ref()?;
-            let mut reserved = self.planned_kv_tokens(self.around.facts.model.as_ref()?, *index, &engine.role);
-            if engine.role == Role::Whole && (self.grows_kv() || old.context_floor != survey.context_floor) {
-                // This engine cannot resize its KV pool, so restart it if the reserved context outgrows the pool. Also
-                // restart if the reservation equalled the pool and is now smaller, because the planner will assign the
-                // difference to experts.
-                let before = std::mem::replace(&mut reserved, sizes.kv_tokens(survey.kv_tokens));
-                if reserved != before && (reserved > *pool || before == *pool) {
-                    return None;
-                }
-            }
-            if *pool > reserved {
-                // The leader does not count the part of a pool beyond its reservation, so the pool must leave memory
-                // for all experts that may be assigned.
-                bytes = bytes.max(fixed + sizes.experts_bytes(now.granted.experts.highest()));
-            }
-            let mut host_bytes = None;
-            let experts = sizes.experts_bytes(Precision::Exact);
-            if now.granted.offload_bytes.is_some() {
-                bytes = fixed + engine.gpu_expert_bytes;
-                // If the GPU holds every expert, repartitioning its memory would gain nothing.
-                host_bytes = (engine.gpu_expert_bytes >= experts).then(|| sizes.offload_fixed_bytes(*trunk) + experts);
-            }
-            return Some((now.moved_into(next, bytes, host_bytes)?, *trunk));
+            return Some((self.fixed_engine_budget(engine, survey, trunk)?, trunk));
         }
         let Limits { kv_tokens, kv, memory_bytes, .. } = next.net();
         let paged = engine.held.values().max().map_or(0, |highest| sizes.paging_bytes_min(*highest));
@@ -172,11 +151,46 @@ impl Machine {
         let fits = |trunk: &Precision| sizes.fixed_bytes_with(kv_tokens, kv, *trunk) + least <= memory_bytes;
         // A longer reserved context assumes the `best` trunk, so do not keep a larger one.
         let kept = if survey.kv_tokens > kv_tokens && survey.allotment == self.survey.as_ref()?.allotment {
-            best.min(*trunk)
+            best.min(trunk)
         } else {
-            *trunk
+            trunk
         };
         Some((next, [kept, best].into_iter().find(fits)?))
+    }
+
+    /// The budget with which a GPU or burn engine can continue, or `None` if it must restart. Such an engine cannot
+    /// free memory.
+    fn fixed_engine_budget(&self, engine: &EngineState, survey: &Survey, trunk: Precision) -> Option<Budget> {
+        let EngineState { index, sizes, kv_tokens: pool, .. } = engine;
+        let now = self.budget(*index);
+        let next = survey.budgets[usize::from(*index)];
+        let mut bytes = engine.peak_bytes;
+        let fixed = sizes.fixed_bytes_with(*pool, now.granted.kv, trunk);
+        let old = self.survey.as_ref()?;
+        let mut reserved = self.planned_kv_tokens(self.around.facts.model.as_ref()?, *index, &engine.role);
+        if engine.role == Role::Whole && (self.grows_kv() || old.context_floor != survey.context_floor) {
+            // This engine cannot resize its KV pool, so restart it if the reserved context outgrows the pool. Also
+            // restart if the reservation equalled the pool and is now smaller, because the planner will assign the
+            // difference to experts.
+            let reserved_before = reserved;
+            reserved = sizes.kv_tokens(survey.kv_tokens);
+            if reserved != reserved_before && (reserved > *pool || reserved_before == *pool) {
+                return None;
+            }
+        }
+        if *pool > reserved {
+            // The leader does not count the part of a pool beyond its reservation, so the pool must leave memory
+            // for all experts that may be assigned.
+            bytes = bytes.max(fixed + sizes.experts_bytes(now.granted.experts.highest()));
+        }
+        let mut host_bytes = None;
+        let experts = sizes.experts_bytes(Precision::Exact);
+        if now.granted.offload_bytes.is_some() {
+            bytes = fixed + engine.gpu_expert_bytes;
+            // If the GPU holds every expert, repartitioning its memory would gain nothing.
+            host_bytes = (engine.gpu_expert_bytes >= experts).then(|| sizes.offload_fixed_bytes(trunk) + experts);
+        }
+        now.moved_into(next, bytes, host_bytes)
     }
 
     /// Frees memory down to the budgets, without a download.

@@ -105,8 +105,14 @@ impl Machine {
     }
 
     pub(super) fn begin_survey(&mut self, model: &ModelFacts) {
-        if self.given_up.take_if(|(_, with, at)| *with != self.allotment || self.now >= *at + RECHECK).is_some() {
-            (self.gpu_bytes_max, self.is_on_cpu) = Default::default();
+        let is_retry_due = self
+            .given_up
+            .as_ref()
+            .is_some_and(|(_, allotment, since)| *allotment != self.allotment || self.now >= *since + RECHECK);
+        if is_retry_due {
+            self.given_up = None;
+            self.gpu_bytes_max.clear();
+            self.is_on_cpu = false;
         }
         if let Some((why, ..)) = &self.given_up {
             self.fail(Fault::Lasting, why.clone());
@@ -127,13 +133,17 @@ impl Machine {
         let Some(model) = self.around.facts.model.clone() else {
             return self.continue_with([Step::Retire, Step::Finish]);
         };
-        match self.survey(&model, devices, engines) {
-            surveyed if self.survey.is_some() => {
-                let resumable_tokens = surveyed.as_ref().map_or(0, |next| self.resumable_tokens(next, engines));
-                if surveyed.ok().and_then(|survey| self.rebudget(survey, &model, engines)).is_none() {
-                    self.retire_resuming(resumable_tokens, engines);
-                }
+        let surveyed = self.survey(&model, devices, engines);
+        if self.survey.is_some() {
+            // Keep the running engines if they fit the new survey.
+            let resumable_tokens = surveyed.as_ref().map_or(0, |next| self.resumable_tokens(next, engines));
+            let keeps_engines = surveyed.is_ok_and(|survey| self.rebudget(survey, &model, engines).is_some());
+            if !keeps_engines {
+                self.retire_resuming(resumable_tokens, engines);
             }
+            return;
+        }
+        match surveyed {
             Ok(survey) => {
                 self.actions.push_back(Action::SetBudgets(survey.budgets.clone()));
                 self.survey = Some(survey);
@@ -152,7 +162,8 @@ impl Machine {
         gpu.free = gpu.free.saturating_add(taken);
         if let Some(&most) = self.gpu_bytes_max.get(&index).filter(|most| **most < gpu.free) {
             // `most` already excludes the headroom. Set the total to 0, so that it is not subtracted again.
-            (gpu.free, gpu.total) = (most, 0);
+            gpu.free = most;
+            gpu.total = 0;
         }
         gpu
     }
@@ -204,12 +215,8 @@ impl Machine {
             if whole.is_err() {
                 // The whole trunk does not fit even with a shorter context. Restore the context, since a stage needs
                 // less memory.
-                budget = Request { kv_tokens_is_default: false, ..request }.budget_within(
-                    sizes,
-                    gpu,
-                    portion,
-                    context_floor,
-                );
+                let unshortened = Request { kv_tokens_is_default: false, ..request };
+                budget = unshortened.budget_within(sizes, gpu, portion, context_floor);
             }
             let offload = sizes.check_offload(&budget.net(), whole.clone().unwrap_or(Precision::Q4));
             offload.map_err(|short| (Fault::Lasting, short.to_string()))?;
@@ -286,7 +293,7 @@ impl Machine {
         }
         // A serving engine already has its weights, so free disk space no longer matters.
         let is_served = engines.iter().any(|engine| engine.is_serving && engine.role == Role::Whole);
-        if let Some(bytes) = self.around.space_bytes.filter(|_| !is_served) {
+        if !is_served && let Some(bytes) = self.around.space_bytes {
             sizes.check_space(bytes, &limits, trunk, self.split()).map_err(|why| TrunkShortage::Disk { why })?;
         }
         Ok(trunk)
@@ -335,11 +342,13 @@ impl Machine {
             let mut offer = survey.speeds.get(&index).cloned().unwrap_or_default();
             offer.name = device.to_string();
             offer.memory_bytes = model.sizes.memory_bytes(&budget.net(), Precision::Exact);
-            offer.fixed_bytes_max = budget.net().fixed_budget().1.min(offer.memory_bytes);
+            let (_, fixed_bytes_max) = budget.net().fixed_budget();
+            offer.fixed_bytes_max = fixed_bytes_max.min(offer.memory_bytes);
             offer
         });
         let mut stages = StageOffer::default();
-        (stages.devices, stages.trunk) = (devices.collect(), model.sizes.trunk_bounds(&self.setup.request.limits));
+        stages.devices = devices.collect();
+        stages.trunk = model.sizes.trunk_bounds(&self.setup.request.limits);
         let granted = survey.budgets[0].granted;
         stages.kv_tokens_min = self.grows_kv().then_some(granted.kv_tokens as u32);
         stages.space_bytes = survey.space_bytes;
