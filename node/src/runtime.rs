@@ -62,6 +62,8 @@ const PORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time to wait for a port after an in-process restart, while the old connections close. A QUIC handshake times out
 /// after 10 s.
 const RESTART_PORT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The interval between attempts to bind a port that is in use.
+const PORT_RETRY: Duration = Duration::from_millis(250);
 const BALLAST_PERIOD: Duration = Duration::from_secs(60);
 
 /// The way in which a node enters a mesh.
@@ -225,20 +227,16 @@ pub(crate) async fn run_until(
     };
     let mut origin = origin;
     let mut kept = None;
-    while let Ended::Restart { api, blobs } = run_once(
-        config.clone(),
-        broker.clone(),
-        identity.clone(),
-        origin,
-        Stores { blobs: kept, cache: cache.clone() },
-        &mut tell,
-        &mut signals,
-    )
-    .await?
-    {
+    loop {
+        let stores = Stores { blobs: kept, cache: cache.clone() };
+        let ended =
+            run_once(config.clone(), broker.clone(), identity.clone(), origin, stores, &mut tell, &mut signals).await?;
+        let Ended::Restart { api, blobs } = ended else { break };
         // Restart on the same port, so that clients can reconnect.
         config.api = api;
-        (origin, kept, broker) = (Origin::Existing, Some(blobs), Broker::with(broker.devices()));
+        origin = Origin::Existing;
+        kept = Some(blobs);
+        broker = Broker::with(broker.devices());
     }
     Ok(())
 }
@@ -376,7 +374,7 @@ async fn start_network(config: &NodeConfig, identity: Identity, port_timeout: Du
         swarm.status.threshold = config.load_threshold;
         match coel_gossip::start_as(swarm, mesh::membership::releases::agent()).await {
             Err(StartError::PortInUse { .. }) if tokio::time::Instant::now() < deadline => {
-                tokio::time::sleep(Duration::from_millis(250)).await;
+                tokio::time::sleep(PORT_RETRY).await;
             }
             Err(StartError::PortInUse { address })
                 if !is_tcp(&address) && listen.contains(&address) && listen.iter().any(is_tcp) =>

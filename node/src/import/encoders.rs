@@ -44,8 +44,11 @@ pub(super) fn find_tower(
     if matches!(own, Ok(Some(_))) || !model.is_gguf() {
         return Ok(own?);
     }
-    let beside = || Ok(projector_beside(model.dir()));
-    match ollama.map_or_else(beside, |it| it.projector.clone().transpose()).map_err(OllamaError::Layer)? {
+    let projector = match ollama {
+        Some(ollama) => ollama.projector.clone().transpose().map_err(OllamaError::Layer)?,
+        None => projector_beside(model.dir()),
+    };
+    match projector {
         Some(path) => FoundEncoder::tower(model, Some(&path)).map_err(|cause| ImportError::Projector { path, cause }),
         None => Ok(own?),
     }
@@ -117,7 +120,9 @@ pub(super) async fn register_embedder(
         None => context.check_name_for(importer, known.map(|_| id).as_slice())?,
     }
     // A local copy of a pulled model leaves its cloud source in place.
-    if let Some(known) = known.filter(|_| entry.source.is_none()) {
+    if entry.source.is_none()
+        && let Some(known) = known
+    {
         entry.clone_from(known);
     }
     let registered = state.registration(old.unwrap_or(id)).map(|model| &model.name);
@@ -136,13 +141,16 @@ pub(super) async fn register_embedder(
     };
     let _links = staged.map_err(|cause| ImportError::not_updated(&name, cause))?;
     // The log removes the old version at once, unless an alias from another source keeps it.
-    if let Some(retired) = old.or(context.merged_into(&state, id)).filter(|_| context.heir(&state).is_none()) {
+    if let Some(retired) = old.or(context.merged_into(&state, id))
+        && context.heir(&state).is_none()
+    {
         turn.set("waiting for the old version's requests", 0, 0);
         importer.imports.drain(retired).await;
     }
     let model = Model { name: name.clone(), manifest_bytes, source, ..Model::default() };
     let mut details = ModelDetails::default();
-    (details.embedder, details.provenance) = (Some(entry.into()), context.provenance_of(importer, id));
+    details.embedder = Some(entry.into());
+    details.provenance = context.provenance_of(importer, id);
     details.frame = frame;
     context.drop_foreign_frame(&importer.view.mesh(), id, &mut details);
     let movable = context.movable_alias.clone();

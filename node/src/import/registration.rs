@@ -117,7 +117,10 @@ impl Hashed {
             make_room(importer, &workspace.runtime, None, missing_bytes)?;
             slices::complete(workspace, &mut manifest, &announced, true).map_err(|why| {
                 let missing_bytes = slices::resume(blobs, &mut manifest, &announced);
-                check_room(blobs, &importer.data, missing_bytes).err().map_or(ImportError::Work(why), ImportError::Room)
+                match check_room(blobs, &importer.data, missing_bytes) {
+                    Ok(()) => ImportError::Work(why),
+                    Err(full) => ImportError::Room(full),
+                }
             })?;
         }
         // A model imported by an earlier release keeps its manifest, because the model's id is the hash of that
@@ -141,23 +144,27 @@ impl Hashed {
         // them.
         let is_last_chance = !is_own && importer.limits.disk_bytes.is_some() && !is_local();
         let calibrates_later = !is_calibrated && until != Until::Complete && !meta.sizes.is_dense() && !is_last_chance;
-        let (mut measured, mut details) = match is_calibrated || calibrates_later {
-            true => (Model { popularity: unmeasured(&meta), ..Model::default() }, ModelDetails::default()),
-            false => {
-                let input = calibration::Input::of(&meta)?;
-                calibrate(workspace, &input, importer.registry.ledger())?
-            }
+        let (mut measured, mut details) = if is_calibrated || calibrates_later {
+            (Model { popularity: unmeasured(&meta), ..Model::default() }, ModelDetails::default())
+        } else {
+            let input = calibration::Input::of(&meta)?;
+            calibrate(workspace, &input, importer.registry.ledger())?
         };
-        if let Some(old) = inherited.filter(|_| is_calibrated) {
+        if is_calibrated && let Some(old) = inherited {
             measured = Model { source: None, ..Model::clone(&old.registration) };
-            (details.wire_kl, details.gate_energy) = (old.details.wire_kl.clone(), old.details.gate_energy.clone());
+            details.wire_kl = old.details.wire_kl.clone();
+            details.gate_energy = old.details.gate_energy.clone();
         }
         if slices_later || calibrates_later {
-            announced.retain(|_| slices_later);
+            if !slices_later {
+                announced.clear();
+            }
             details.preparation = Some(Preparation::new(importer.view.node(), &announced).into());
         }
-        (details.files, details.attached) = (files::extra(&files), (!is_own).then_some(stored));
-        (details.ladder, details.provenance) = (ladder, context.provenance_of(importer, own.id));
+        details.files = files::extra(&files);
+        details.attached = (!is_own).then_some(stored);
+        details.ladder = ladder;
+        details.provenance = context.provenance_of(importer, own.id);
         details.tower = tower.to_log(&state.record(own.id).details);
         let registered = state.registration(own.id).map(|model| &model.name).or(old.map(|old| &old.name));
         let name = context.asked.as_ref().or(registered).unwrap_or(&context.called).clone();
@@ -184,7 +191,10 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
         let refusal = |cause: ImportError| ImportError::not_updated(&name, cause);
         if let (None, Some(tower)) = (&details.tower, importer.view.mesh().record(old).details.tower.clone()) {
             // Only a repair has the same weights, for which the old tower is still valid.
-            details.tower = Some(context.is_repair.then_some(tower).ok_or_else(|| refusal(ImportError::LosesTower))?);
+            if !context.is_repair {
+                return Err(refusal(ImportError::LosesTower));
+            }
+            details.tower = Some(tower);
         }
         links.extend(stage(importer, old, None, &meta.manifest, turn).boxed().await.map_err(refusal)?);
         if let Some(tower) = &details.tower {
@@ -290,7 +300,8 @@ pub(super) fn adopt_slices(blobs: &Blobs, manifest: &mut Manifest, announced: &[
             blobs.mark_used(theirs.blobs().map(|blob| blob.id));
             let are_here = theirs.base.iter().chain(&theirs.refine).all(|slice| blobs.segments(slice).is_ok());
             if are_here || !blobs.has(&own.exact.id) {
-                (own.base, own.refine) = (theirs.base.clone(), theirs.refine.clone());
+                own.base = theirs.base.clone();
+                own.refine = theirs.refine.clone();
             }
         }
     }

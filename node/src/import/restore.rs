@@ -104,14 +104,17 @@ pub(crate) async fn restore_with_notes(
         return Ok(renamed);
     }
     let mut tried = BTreeSet::new();
-    let mut first = restore_next(importer, name.clone(), &mut tried, notes).await;
-    if first.is_err() && name.is_some() {
-        return first;
+    let mut outcome = restore_next(importer, name.clone(), &mut tried, notes).await;
+    if outcome.is_err() && name.is_some() {
+        return outcome;
     }
     // A damaged model must not keep the others from being restored.
     while restorable(importer, &importer.view.mesh()).await.iter().any(|model| !tried.contains(&model.id)) {
-        let next = restore_next(importer, None, &mut tried, notes).await;
-        let other = if first.is_err() && next.is_ok() { std::mem::replace(&mut first, next) } else { next };
+        let mut other = restore_next(importer, None, &mut tried, notes).await;
+        // Return the first success, and report every other result as a note.
+        if outcome.is_err() && other.is_ok() {
+            std::mem::swap(&mut outcome, &mut other);
+        }
         match other {
             Ok(model) => notes.push(format!("{NOTE}also restored '{}'.", model.name)),
             Err(why) => {
@@ -120,7 +123,7 @@ pub(crate) async fn restore_with_notes(
             }
         }
     }
-    first
+    outcome
 }
 
 /// Makes aliases of the names that listed models had in another mesh, and returns one of them.
@@ -301,7 +304,9 @@ fn missing_slices(blobs: &Blobs, meta: &ModelMeta) -> Option<Vec<SliceBytes>> {
     }
     let each = kinds(&meta.manifest).into_iter().zip(meta.manifest.slices());
     let parts = each.map(|(kind, slices)| ExactBlob::open(blobs, &slices.exact).ok()?.part(kind).ok());
-    Some(announce(meta.sizes.spec(), &parts.collect::<Option<Vec<_>>>()?)).filter(|all| all.iter().any(Option::is_some))
+    let parts = parts.collect::<Option<Vec<_>>>()?;
+    let announced = announce(meta.sizes.spec(), &parts);
+    announced.iter().any(Option::is_some).then_some(announced)
 }
 
 /// A model on this disk, and how many of its parts are here.

@@ -102,12 +102,16 @@ impl IncomingVersion {
             let has = |blob: &BlobEntry| blobs.has(&blob.id) && fetcher.has(blob);
             // The log has an encoder's manifest, so that is not copied.
             let is_encoder = new.architecture == EncoderEntry::PART;
-            let before =
-                if is_encoder { encoder.as_ref() } else { before.as_ref().map(|it| &*it.manifest) }.unwrap_or(&new);
-            let rung =
-                slot.map(|slot| with_weights(before, before.slices().filter_map(|it| Some(it.at(slot)?.pop()?.1))));
-            let (stager, mut missing) = share_of(rung.as_ref().unwrap_or(before), &new, has);
-            missing.extend((slot.is_none() && !is_encoder).then_some(manifest));
+            let old_manifest = if is_encoder { encoder.as_ref() } else { before.as_ref().map(|it| &*it.manifest) };
+            let old_manifest = old_manifest.unwrap_or(&new);
+            let old_rung = slot.map(|slot| {
+                let rung_blobs = old_manifest.slices().filter_map(|slices| slices.at(slot)?.pop());
+                with_weights(old_manifest, rung_blobs.map(|(_, blob)| blob))
+            });
+            let (stager, mut missing) = share_of(old_rung.as_ref().unwrap_or(old_manifest), &new, has);
+            if slot.is_none() && !is_encoder {
+                missing.push(manifest);
+            }
             missing.retain(|blob| !has(blob));
             // The partial files of an interrupted update are already charged to the quota.
             let files = BTreeMap::from_iter(blobs.files().unwrap_or_default());
@@ -208,19 +212,31 @@ async fn greet(importer: &Importer, node: NodeId, greeting: &Frame) -> Result<(O
 }
 
 async fn poll(importer: &Importer, node: NodeId, greeting: &Frame, link: &mut Option<Link>, stager: &mut Stager) {
-    let reply = match link.as_mut().filter(|_| stager.fault.is_none()) {
+    if stager.fault.is_some() {
+        return;
+    }
+    let reply = match link.as_mut() {
         Some(Link::Here(share)) => Ok(share.advance().await),
         Some(Link::Member(stream)) => exchange(stream, &Frame::default()).await,
         None => return,
     };
     match reply {
-        Ok(now) => (stager.missing_bytes, stager.fault) = (now.missing_bytes, now.fault),
+        Ok(now) => {
+            stager.missing_bytes = now.missing_bytes;
+            stager.fault = now.fault;
+        }
         // Reconnect after a short outage. If that fails, record a fault instead of ignoring the member as down. This
         // node may have lost its own network.
-        Err(why) => match sleep(GREETING_RETRY).then(|()| greet(importer, node, greeting)).await {
-            Ok(again @ (Some(_), _)) => (*link, *stager) = again,
-            _ => stager.lose(why.to_string()),
-        },
+        Err(why) => {
+            sleep(GREETING_RETRY).await;
+            match greet(importer, node, greeting).await {
+                Ok((Some(new_link), new_stager)) => {
+                    *link = Some(new_link);
+                    *stager = new_stager;
+                }
+                _ => stager.lose(why.to_string()),
+            }
+        }
     }
 }
 
@@ -274,7 +290,11 @@ pub(super) async fn stage(
         let is_required = slot.is_none_or(|slot| slot == state.record(old).precision.bounds.lowest());
         let step = next_step(&members, if is_required { state.settings.replicas() } else { 1 });
         let skipped = members.keys().filter(|node| step != StagingStep::Refuse(**node)).filter_map(explain);
-        skipped.filter(|why| told.insert(why.clone())).for_each(|why| turn.note(&why));
+        for why in skipped {
+            if told.insert(why.clone()) {
+                turn.note(&why);
+            }
+        }
         match step {
             StagingStep::Fetch => {}
             StagingStep::Refuse(node) => {

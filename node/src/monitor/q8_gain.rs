@@ -28,6 +28,10 @@ pub(crate) struct Q8Gain {
     pub has_peers: bool,
 }
 
+/// Indices into the arrays of a [`Cost`].
+const AT_EXACT: usize = 0;
+const AT_Q8: usize = 1;
+
 /// The seconds that a token spends in one stage. Each array is `[exact, Q8]`.
 struct Cost {
     trunk_s: [f64; 2],
@@ -59,12 +63,15 @@ impl Q8Gain {
         let cost = |hop: &HopStatus| {
             let offer = facts.members.get(&hop.node)?.offer.as_ref().filter(|offer| offer.accepts.has(Q8))?;
             let stage = status.stages.iter().find(|stage| stage.hop == *hop);
-            stage.map(|stage| stage.trunk).or(offer.trunk).filter(|trunk| *trunk == Exact)?;
+            let trunk = stage.map(|stage| stage.trunk).or(offer.trunk)?;
             let [first, end] = hop.layers.map(usize::from);
-            let sizes = (first < end && end <= status.layers).then(|| meta.sizes.of_range(first..end))?;
+            if trunk != Exact || first >= end || end > status.layers {
+                return None;
+            }
+            let sizes = meta.sizes.of_range(first..end);
             let speed = offer.speed?;
             let exact_bytes_s = speed.bytes_s as f64;
-            let q8_bytes_s = speed.sliced_bytes_s?[1] as f64;
+            let [_, q8_bytes_s] = speed.sliced_bytes_s?.map(|bytes_s| bytes_s as f64);
             let seconds = |bytes: &dyn Fn(Precision) -> u64| {
                 // Weights that are quantized already stay as they are.
                 let bytes_s = if bytes(Q8) < bytes(Exact) { q8_bytes_s } else { exact_bytes_s };
@@ -94,8 +101,11 @@ impl Q8Gain {
         let token_s = |trunk: usize, experts: usize| -> f64 {
             stages.iter().map(|stage| stage.trunk_s[trunk] + stage.experts_s[experts] + stage.rest_s).sum()
         };
-        let gain = |trunk| Some(token_s(0, 0) / token_s(trunk, 1)).filter(|gain| gain.is_finite() && *gain >= GAIN_MIN);
-        Some(Self { all_weights: gain(1)?, experts_only: gain(0), has_peers })
+        let gain = |trunk| {
+            let gain = token_s(AT_EXACT, AT_EXACT) / token_s(trunk, AT_Q8);
+            (gain.is_finite() && gain >= GAIN_MIN).then_some(gain)
+        };
+        Some(Self { all_weights: gain(AT_Q8)?, experts_only: gain(AT_EXACT), has_peers })
     }
 }
 

@@ -91,6 +91,7 @@ pub(crate) async fn run(handles: PerceptionHandles) {
     let mut governor = Governor::default();
     let cpu_threads = compute_threads();
     let mut is_idle = false;
+    // The bytes in use on each GPU when the GPUs were last queried.
     let mut asked = Vec::new();
     let mut asked_at = Instant::now();
     loop {
@@ -108,7 +109,8 @@ pub(crate) async fn run(handles: PerceptionHandles) {
         } else {
             let load = training.clone();
             (headroom, source) = run_blocking(move || (source.sample(usage, &gpus, &load, true), source)).await;
-            (asked, asked_at) = (on_gpus, Instant::now());
+            asked = on_gpus;
+            asked_at = Instant::now();
         }
         let Headroom { status, critical } = headroom;
         if critical && training.evict() {

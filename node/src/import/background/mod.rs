@@ -133,7 +133,8 @@ impl Background {
             let kind = match (preparation.has_slices() && view.lacks_slices(model), preparation.is_urgent) {
                 (true, true) => Kind::UrgentSlices,
                 (true, false) => Kind::Slices,
-                (false, _) => view.needs_calibration(model).then_some(Kind::Calibration)?,
+                (false, _) if view.needs_calibration(model) => Kind::Calibration,
+                (false, _) => return None,
             };
             Some((Job { kind, model }, preparation.clone()))
         });
@@ -247,14 +248,16 @@ impl Background {
         let most = if kind == Kind::UrgentSlices { RETRY_MAX_URGENT } else { RETRY_MAX };
         let pause = self.failures.get(&job).map_or(RETRY_MIN, |(_, pause)| most.min(2 * *pause));
         self.failures.insert(job, (Instant::now(), pause));
-        let Some(preparation) = self.open().remove(&job).filter(|_| !self.importer.stopping.is_cancelled()) else {
+        let Some(preparation) = self.open().remove(&job) else { return };
+        if self.importer.stopping.is_cancelled() {
             return;
-        };
+        }
         let state = self.importer.view.mesh();
         let verb = if kind == Kind::Calibration { "calibrate" } else { "slice" };
         let node = state.labels().of(self.importer.view.node());
         let name = &state.record(model).registration.name;
         let problem = format!("{node} cannot {verb} '{name}' yet: {why}");
+        // A character takes up to four bytes.
         let problem: String = problem.chars().take(Preparation::PROBLEM_BYTES_MAX / 4).collect();
         if preparation.problem.as_ref() != Some(&problem) {
             warn!("{problem}");
@@ -328,7 +331,7 @@ impl JobThread {
             yield_to_everybody();
         }
         let mut resumed = Instant::now();
-        let mut first = None;
+        let mut done_at_start = None;
         let step = if self.kind == Kind::Calibration { calibration::STEP } else { slices::STEP };
         let reached = watch::Sender::new((0, 0));
         let show = |what: &str| {
@@ -340,6 +343,7 @@ impl JobThread {
             let may_rest = || !is_urgent && !importer.stopping.is_cancelled();
             while may_rest() && self.pace.borrow().rests(since - resumed, since, Instant::now()) {
                 let cause = self.pace.borrow().cause(Instant::now());
+                // The step reads "name, unit", so this inserts the cause after the name.
                 show(&step.replace(',', &format!(" (paused {cause}),")));
                 std::thread::sleep(PERIOD);
             }
@@ -355,7 +359,7 @@ impl JobThread {
         let progress = &mut |what: &str, done: u64, total: u64| {
             reached.send_replace((done, total));
             show(what);
-            self.advanced.send_if_modified(|()| total > 0 && *first.get_or_insert(done) < done);
+            self.advanced.send_if_modified(|()| total > 0 && *done_at_start.get_or_insert(done) < done);
         };
         let runtime = self.runtime.clone();
         let borrow = Some(&*self.borrow);

@@ -160,8 +160,8 @@ async fn add(
     Ok(model)
 }
 
-/// The rungs among `files` that replace an earlier commit in the model's ladder. Only the model's own source can do that,
-/// which has just resolved to `registered`.
+/// The rungs among `files` that replace an earlier commit in the model's ladder. Empty unless `registered`, the
+/// location of the file that was just registered, is the model's own source.
 async fn outdated_rungs(
     importer: &Importer,
     model: ModelId,
@@ -192,8 +192,10 @@ fn relocated(ladder: &Ladder, newer: &[Rung], source: Option<&String>) -> Result
     Ladder::new(rungs).map_err(LadderError::Invalid)
 }
 
-/// Gives a `damaged` rung from the Hub its repaired `blobs`. The log of every release keeps the first hashes of a file.
-/// The rung is therefore listed again under the other spelling of its location. That also reloads the model.
+/// Gives a `damaged` rung from the Hub its repaired `blobs`.
+///
+/// In every release, the log keeps the first hashes that it records for a file. So this lists the rung again with the
+/// `hf://` prefix of its location added or removed, which makes it a new file. That also reloads the model.
 async fn replace_hashes(
     importer: &Importer,
     model: ModelId,
@@ -206,7 +208,11 @@ async fn replace_hashes(
     let mut rungs = Vec::from_iter(ladder.iter().map(|(_, rung)| rung.clone()));
     let rung = rungs.iter_mut().find(|it| it.key() == damaged.key()).ok_or(LadderError::RungGone)?;
     let old = rung.location.take().unwrap_or_default();
-    rung.location = Some(old.strip_prefix("hf://").map_or_else(|| format!("hf://{old}"), str::to_owned));
+    let respelled = match old.strip_prefix("hf://") {
+        Some(bare) => bare.to_owned(),
+        None => format!("hf://{old}"),
+    };
+    rung.location = Some(respelled);
     let rung = rung.clone();
     let relisted = Ladder::new(rungs).map_err(LadderError::Invalid)?;
     importer.attach(model, Attachment::Ladder(relisted)).await?;

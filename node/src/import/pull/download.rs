@@ -109,7 +109,9 @@ impl Download {
             let files = checkpoint.weight_files().await?;
             let (downloaded, damaged) = Box::pin(self.attempt(importer, &checkpoint, &files, turn)).await?;
             let Some(&first) = damaged.first() else {
-                if let Some(notice) = unchecked_notice(&files).filter(|_| checkpoint.location().folder().is_none()) {
+                if let Some(notice) = unchecked_notice(&files)
+                    && checkpoint.location().folder().is_none()
+                {
                     turn.note(&notice);
                 }
                 return Ok(downloaded);
@@ -128,7 +130,8 @@ impl Download {
                 turn.note(&format!("{name} does not match its published SHA-256, and is downloaded again{advice}"));
             }
             checkpoint.bypass_cache(&damaged);
-            (self.damaged, self.what) = (damaged, "pulling damaged weights again, bytes".into());
+            self.damaged = damaged;
+            self.what = "pulling damaged weights again, bytes".into();
             checkpoint = importer.cloud.reopen(&checkpoint).await?;
         }
     }
@@ -154,7 +157,8 @@ impl Download {
         turn: &Turn,
     ) -> Result<(Downloaded, Vec<usize>), ImportError> {
         let mut puller = importer.pulled.clone();
-        (puller.makes_slices, puller.damaged) = (self.slicing != Slicing::Later, self.damaged.clone());
+        puller.makes_slices = self.slicing != Slicing::Later;
+        puller.damaged = self.damaged.clone();
         let expected = self.expected(checkpoint.parts());
         let mut lanes = Lanes::open(importer, checkpoint, puller.clone(), &expected).await?;
         let needed_bytes = lanes.needed_bytes();
@@ -202,10 +206,9 @@ impl Download {
             }
         };
         let is_checked = files.iter().all(|file| file.sha256.is_some());
-        Ok((
-            Downloaded { checkpoint: checkpoint.clone(), blobs, tower, mtp, is_checked, _held: (lanes, ahead) },
-            damaged,
-        ))
+        let downloaded =
+            Downloaded { checkpoint: checkpoint.clone(), blobs, tower, mtp, is_checked, _held: (lanes, ahead) };
+        Ok((downloaded, damaged))
     }
 
     /// Hashes a fully cached checkpoint in place, as an import does, and concurrently checks its published SHA-256.

@@ -77,12 +77,12 @@ pub struct HelperHandles {
 
 /// Serves pull requests until the swarm stops.
 pub async fn serve(mut incoming: Incoming, helper: HelperHandles) {
-    let places = Arc::new(Semaphore::new(STREAMS_MAX));
+    let permits = Arc::new(Semaphore::new(STREAMS_MAX));
     while let Some((peer, mut stream)) = incoming.next().await {
-        let Ok(place) = places.clone().try_acquire_owned() else { continue };
+        let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
         let helper = helper.clone();
         tokio::spawn(async move {
-            let _place = place;
+            let _permit = permit;
             let _tracker = helper.parts.track();
             let mut helping = None;
             if let Err(error) = help(&mut stream, &helper, &mut helping).await {
@@ -91,7 +91,9 @@ pub async fn serve(mut incoming: Incoming, helper: HelperHandles) {
                 let _ = stream.send(&encode(&Answer::Refused(why))).await;
             }
             // Catch up before releasing the parts: until this node's log lists the new model, they look like garbage.
-            if let Some(disk) = helper.parts.shared_disk().filter(|_| helping.is_some()) {
+            if let Some(disk) = helper.parts.shared_disk()
+                && helping.is_some()
+            {
                 disk.catch_up().await;
             }
         });
@@ -181,7 +183,7 @@ async fn pull(
         helper.parts.pull_parts(checkpoint, &parts, &count).await
     };
     tokio::pin!(pulling);
-    let mut told = 0;
+    let mut reported_bytes = 0;
     let mut waits = checkpoint.repository().waits();
     loop {
         tokio::select! {
@@ -192,10 +194,11 @@ async fn pull(
                 });
             }
             () = tokio::time::sleep(REPORT_PERIOD) => {
-                let now = *came.borrow();
+                let received_bytes = *came.borrow();
+                // Report only the latest retry delay.
                 let wait = std::iter::from_fn(|| waits.next().now_or_never()).last().map(|wait| wait.to_string());
-                stream.send(&encode_came(now - told, wait)).await.map_err(Box::new)?;
-                told = now;
+                stream.send(&encode_came(received_bytes - reported_bytes, wait)).await.map_err(Box::new)?;
+                reported_bytes = received_bytes;
             }
         }
     }

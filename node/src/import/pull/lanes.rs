@@ -30,6 +30,8 @@ use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile};
 use crate::import::turn::Turn;
 use crate::import::{ImportError, Importer};
 
+/// This node's index in [`Lanes::nodes`].
+const THIS_NODE: usize = 0;
 /// After this many failed batches, a node is assigned no more.
 const FAILURES_MAX: usize = 3;
 /// Time to wait for a lost member before its parts are downloaded again. It is long enough for Wi-Fi to reconnect.
@@ -120,21 +122,20 @@ impl Lanes {
         let space_bytes = puller.space_bytes(checkpoint).await;
         let is_cached =
             puller.takes_cached(checkpoint) && parts.iter().all(|part| checkpoint.cached_files(part).is_some());
-        let (nodes, greetings, open, reserved, faults) = Default::default();
         let gossip = importer.view.gossip().clone();
         let known = known.to_vec();
         let arrived = Arrived::new(vec![None; parts.len()]);
         let mut lanes = Self {
             checkpoint: checkpoint.clone(),
             puller,
-            nodes,
-            greetings,
+            nodes: Vec::new(),
+            greetings: FuturesUnordered::new(),
             known,
             gossip,
-            open,
-            reserved,
+            open: Vec::new(),
+            reserved: BTreeSet::new(),
             arrived,
-            faults,
+            faults: Vec::new(),
         };
         lanes.reopen(0..parts.len());
         let idle = (0..LANES).map(|_| None).collect();
@@ -225,10 +226,17 @@ impl Lanes {
     fn lose(&mut self, node: usize, why: &str) {
         let mut lost = Vec::new();
         self.arrived.send_modify(|all| {
-            lost.extend((0..all.len()).filter(|index| all[*index].take_if(|pulled| pulled.node == node).is_some()));
+            for (index, pulled) in all.iter_mut().enumerate() {
+                if pulled.as_ref().is_some_and(|pulled| pulled.node == node) {
+                    *pulled = None;
+                    lost.push(index);
+                }
+            }
         });
-        let joined = self.nodes.iter().filter(|other| other.peer == self.nodes[node].peer).count();
-        if let Some(peer) = self.nodes[node].peer.filter(|_| joined <= FAILURES_MAX) {
+        let times_joined = self.nodes.iter().filter(|other| other.peer == self.nodes[node].peer).count();
+        if times_joined <= FAILURES_MAX
+            && let Some(peer) = self.nodes[node].peer
+        {
             self.invite(peer, self.nodes[node].name.clone(), REJOIN_TIMEOUT);
             self.reserved.extend(&lost);
         }
@@ -275,20 +283,22 @@ impl Lanes {
     /// Bytes of exact weights that this node may still download while members help. It reserves space for what it must
     /// fetch from them: the rest of the trunk, and one expert for calibration.
     fn own_room_bytes(&self, sizes: &[u64]) -> u64 {
-        let Some(room) = self.puller.room_bytes().filter(|_| self.nodes[1..].iter().any(Node::is_active)) else {
+        let Some(room) = self.puller.room_bytes() else { return u64::MAX };
+        let members = &self.nodes[THIS_NODE + 1..];
+        if !members.iter().any(Node::is_active) {
             return u64::MAX;
-        };
+        }
         let mut trunk = 0;
         let mut expert = 0;
         for ((part, &bytes), pulled) in self.checkpoint.parts().iter().zip(sizes).zip(self.arrived.borrow().iter()) {
             match (part.expert(), pulled) {
                 (Some(_), _) => expert = bytes.max(expert),
-                (None, Some(Pulled { node: 0, .. })) => {}
+                (None, Some(Pulled { node: THIS_NODE, .. })) => {}
                 (None, _) => trunk += bytes,
             }
         }
         // A part takes 1.5 times its size with its slices.
-        (room.saturating_sub(trunk + expert) / 3 * 2).saturating_sub(self.nodes[0].running_bytes)
+        (room.saturating_sub(trunk + expert) / 3 * 2).saturating_sub(self.nodes[THIS_NODE].running_bytes)
     }
 
     /// Gives a node its next batch. Parts that the node had before come first, then parts that no node has.
@@ -302,18 +312,22 @@ impl Lanes {
         let own = self.open.iter().copied().filter(|index| node.kept.contains(index));
         let mut batch = batches::take(own, sizes, wanted, u64::MAX);
         if batch.is_empty() {
-            let room = if number == 0 { self.own_room_bytes(sizes) } else { u64::MAX };
+            let room = if number == THIS_NODE { self.own_room_bytes(sizes) } else { u64::MAX };
             // If a disk fills up, all of its running batches fail. So shrink the batches as its space runs out.
             let wanted = wanted.min(node.space_bytes / (2 * LANES as u64));
             batch = batches::take(self.missing().filter(|index| sizes[*index] <= room), sizes, wanted, room);
         }
+        if batch.is_empty() {
+            return None;
+        }
         let node = &mut self.nodes[number];
-        let lane = node.idle.pop_if(|_| !batch.is_empty())?;
+        let lane = node.idle.pop()?;
         self.open.retain(|index| !batch.contains(index));
         let new = batch.iter().filter(|index| !node.kept.contains(*index));
         let stored = new.map(|index| stored_bytes(&self.checkpoint, &self.checkpoint.parts()[*index]));
         node.space_bytes = node.space_bytes.saturating_sub(stored.sum());
-        (node.running, node.running_bytes) = (node.running + 1, node.running_bytes + bytes_of(&batch, sizes));
+        node.running += 1;
+        node.running_bytes += bytes_of(&batch, sizes);
         Some((lane, batch))
     }
 
@@ -326,7 +340,8 @@ impl Lanes {
         outcome: Result<(Lane, Vec<Slices>), ImportError>,
     ) {
         let node = &mut self.nodes[number];
-        (node.running, node.running_bytes) = (node.running - 1, node.running_bytes - bytes_of(&batch, sizes));
+        node.running -= 1;
+        node.running_bytes -= bytes_of(&batch, sizes);
         match outcome {
             Ok(_) if node.is_lost => self.reopen(batch),
             Ok((lane, pulled)) => {
@@ -361,7 +376,7 @@ impl Lanes {
         let sizes = Vec::from_iter(parts.iter().map(|part| part.header().len() as u64 + part.data_bytes()));
         for (part, slices) in extras {
             parts.push(part);
-            arrived.send_modify(|all| all.push(Some(Pulled { slices: slices.clone(), node: 0, member: None })));
+            arrived.send_modify(|all| all.push(Some(Pulled { slices: slices.clone(), node: THIS_NODE, member: None })));
         }
         let total = sizes.iter().sum::<u64>();
         let (events, mut reports) = unbounded_channel();
@@ -387,7 +402,7 @@ impl Lanes {
             }
             let is_downloaded = running.is_empty() && self.open.is_empty();
             debug!(done, checked, total, running = running.len(), after = ?began.elapsed(), "pulling");
-            if let Some(damaged) = damaged.take_if(|_| is_downloaded) {
+            if is_downloaded && let Some(damaged) = damaged.take() {
                 turn.set(what, total, total);
                 let pulled = arrived.send_replace(Vec::new()).into_iter().flatten().take(sizes.len());
                 return Ok((pulled.map(|pulled| pulled.slices).collect(), damaged));
@@ -407,20 +422,25 @@ impl Lanes {
                     Some((outcome, node, batch)) = running.next() => break self.settle(node, batch, &sizes, outcome),
                     outcome = &mut checking, if damaged.is_none() => break match outcome {
                         Ok(found) => damaged = Some(found),
-                        Err(CheckError { node: 0, cause }) => return Err(ImportError::Unchecked { cause }),
+                        Err(CheckError { node: THIS_NODE, cause }) => return Err(ImportError::Unchecked { cause }),
                         Err(CheckError { node, cause }) => {
                             self.lose(node, &cause.to_string());
                             // The lost member's parts may be downloaded again with other content, so restart the check.
-                            (checking, checked) = (check.damaged().boxed(), 0);
+                            checking = check.damaged().boxed();
+                            checked = 0;
                             done = done.min(total - bytes_of(&self.open, &sizes));
                         }
                     },
                 }
                 let step = (began.elapsed().as_millis() / REPORT_PERIOD_MS, done * REPORT_STEPS / total.max(1));
-                match is_downloaded {
-                    _ if shown.replace(step) == Some(step) => {}
-                    true => turn.set(CHECKING, checked, checked_bytes(files)),
-                    false => turn.set(what, done, total),
+                if shown == Some(step) {
+                    continue;
+                }
+                shown = Some(step);
+                if is_downloaded {
+                    turn.set(CHECKING, checked, checked_bytes(files));
+                } else {
+                    turn.set(what, done, total);
                 }
             }
         }

@@ -45,7 +45,7 @@ pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: 
             continue;
         }
         if has_remote_leader(&view) {
-            if let Some(data) = data.filter(|_| !is_lost) {
+            if !is_lost && let Some(data) = data {
                 orphan::unmark(data);
             }
             reported_by = None;

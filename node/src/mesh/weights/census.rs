@@ -84,9 +84,9 @@ fn contents(model: ModelId, advert: &ModelAdvert) -> Option<Contents> {
 impl MeshView {
     /// The current census of all models. It is replanned only if something has changed.
     pub(crate) fn census(&self) -> Arc<Census> {
-        let (latest, news) = self.census_changes();
-        let Some(news) = news else { return latest };
-        let census = Arc::new(Census { plan: plan(&news.facts, self.node()), ..news });
+        let (latest, updated) = self.census_changes();
+        let Some(updated) = updated else { return latest };
+        let census = Arc::new(Census { plan: plan(&updated.facts, self.node()), ..updated });
         // Readers must not wait for the plan, so it is made outside the lock.
         let is_published = self.heard().census().send_if_modified(|known| {
             let is_next = Arc::ptr_eq(known, &latest);
@@ -100,9 +100,9 @@ impl MeshView {
 
     /// Like [`Self::census`], but a large replan runs on a blocking thread.
     pub(crate) async fn take_census(&self) -> Arc<Census> {
-        let (latest, news) = self.census_changes();
+        let (latest, updated) = self.census_changes();
         let view = self.unscoped();
-        if news.is_some() { scale::run(view.expert_count(), move || view.census()).await } else { latest }
+        if updated.is_some() { scale::run(view.expert_count(), move || view.census()).await } else { latest }
     }
 
     /// Returns the latest census. If its inputs have changed, also returns an updated census, whose plan has yet to be
@@ -111,8 +111,8 @@ impl MeshView {
         let latest = self.heard().census().borrow().clone();
         let mut remembered = latest.remembered.clone();
         let facts = self.unscoped().disk_facts(&latest.facts, &mut remembered);
-        let is_news = facts != latest.facts || remembered != latest.remembered;
-        (latest, is_news.then(|| Census { facts, plan: ReplicationPlan::default(), remembered }))
+        let has_changed = facts != latest.facts || remembered != latest.remembered;
+        (latest, has_changed.then(|| Census { facts, plan: ReplicationPlan::default(), remembered }))
     }
 
     pub(crate) fn watch_census(&self) -> watch::Receiver<Arc<Census>> {
@@ -146,16 +146,17 @@ impl MeshView {
                 let Some((liveness, Some(advert))) = adverts.get(&node) else { continue };
                 known.models.extend(contents(*id, advert).map(|contents| (*id, contents)));
                 rooms.extend(advert.disk.as_ref().map(|disk| disk.room_bytes));
-                if let Some((entry, said)) = state.record(*id).details.encoder().zip(advert.encoder_disk) {
+                if let Some((entry, encoder_disk)) = state.record(*id).details.encoder().zip(advert.encoder_disk) {
                     let Stored { id, manifest, .. } = &encoders[&census_id(entry)];
                     let nothing =
                         Holdings::of(*id, manifest, |_| false).map(|holds| Contents::Listed { holds, lost: None });
                     let contents =
-                        if said.held == Some(entry.weights.id) { Some(Contents::Everything) } else { nothing };
+                        if encoder_disk.held == Some(entry.weights.id) { Some(Contents::Everything) } else { nothing };
                     known.models.extend(contents.map(|contents| (*id, contents)));
-                    rooms.push(said.room_bytes);
+                    rooms.push(encoder_disk.room_bytes);
                 }
-                (disk.is_up, disk.is_store_only) = (*liveness != Liveness::Down, advert.offer.store_only);
+                disk.is_up = *liveness != Liveness::Down;
+                disk.is_store_only = advert.offer.store_only;
             }
             if known.observe(disk.is_up, now_ms()) {
                 disk.room_bytes = rooms.into_iter().min().unwrap_or(0);
@@ -171,6 +172,7 @@ impl MeshView {
             })
         };
         let mut models: Vec<_> = state.models.keys().filter_map(stored).chain(encoders.into_values()).collect();
+        // The default model comes first.
         models.sort_by_key(|model| Some(model.id) != state.default);
         DiskFacts { replicas: state.settings.replicas(), models, disks }
     }
@@ -192,7 +194,8 @@ pub(crate) async fn follow(view: MeshView, data: PathBuf) {
     let mut seen = Arc::new(Census { remembered: saved.clone(), ..Census::default() });
     view.heard().census().send_replace(seen.clone());
     loop {
-        let before = std::mem::replace(&mut seen, view.take_census().await);
+        let before = seen;
+        seen = view.take_census().await;
         if !Arc::ptr_eq(&before, &seen) {
             let mut others = seen.remembered.clone();
             others.retain(|node, known| *node != view.node() && !known.models.is_empty());

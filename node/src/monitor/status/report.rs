@@ -234,10 +234,10 @@ impl StatusView {
         let other_releases = self.view.other_releases();
         let facts = self.view.plan_facts();
         let each = state.members.iter().map(|(&node_id, member)| {
-            let view = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
+            let peer = ids::peer_id(&member.peer).and_then(|id| peers.get(&id));
             let allowed_bytes = facts.allowances.get(&node_id).and_then(|allowance| allowance.memory_bytes);
-            let mut status = self.member(node_id, member, view, allowed_bytes, placement, meta.as_deref());
-            let offer = self.view.offer_of(node_id, view);
+            let mut status = self.member(node_id, member, peer, allowed_bytes, placement, meta.as_deref());
+            let offer = self.view.offer_of(node_id, peer);
             let devices = facts.stage_offers.get(&node_id);
             status.memory_budget_bytes = offer.as_ref().map(|offer| budget_bytes(offer, devices, |_| true));
             // For a ladder, report this node's loaded rung. Its offer names the target rung, which may not be loaded
@@ -247,14 +247,17 @@ impl StatusView {
             status.trunk = own.map(|own| own.trunk).or(status.trunk);
             if !deployment.stages.is_empty() {
                 status.trunk = deployment.stages_of(node_id).map(|stage| stage.trunk).min();
-                let known = placement.zip(meta.as_deref()).zip(offer);
-                status.paged_bytes = known.zip(devices).and_then(|(((placement, meta), offer), devices)| {
-                    let node = StagedNode { id: node_id, offer: &offer, devices, allowed_bytes };
-                    node.paged_bytes(&meta.sizes, placement, deployment)
-                });
+                status.paged_bytes = match (placement, meta.as_deref(), &offer, devices) {
+                    (Some(placement), Some(meta), Some(offer), Some(devices)) => {
+                        let node = StagedNode { id: node_id, offer, devices, allowed_bytes };
+                        node.paged_bytes(&meta.sizes, placement, deployment)
+                    }
+                    _ => None,
+                };
             }
             if let Some(other) = other_releases.get(&node_id) {
-                (status.liveness, status.version) = ("incompatible".into(), Some(other.release.clone()));
+                status.liveness = "incompatible".into();
+                status.version = Some(other.release.clone());
             }
             NodeStatus { voter: voters.contains(&node_id), ..status }
         });
@@ -265,24 +268,24 @@ impl StatusView {
         &self,
         node_id: NodeId,
         member: &Member,
-        view: Option<&PeerView>,
+        peer: Option<&PeerView>,
         allowed_bytes: Option<u64>,
         placement: Option<&Placement>,
         meta: Option<&ModelMeta>,
     ) -> NodeStatus {
-        let offer = self.view.offer_of(node_id, view);
-        let about = self.view.about(node_id, view);
+        let offer = self.view.offer_of(node_id, peer);
+        let about = self.view.about(node_id, peer);
         let speed = offer.as_ref().and_then(|offer| offer.speed);
         let is_own = node_id == self.view.node();
-        let headroom = if is_own { self.view.gossip().status() } else { view.and_then(|view| view.status) };
-        let age = |of: fn(&PeerView) -> Option<Instant>| view.and_then(of).map(|at| at.elapsed().as_secs_f64());
+        let headroom = if is_own { self.view.gossip().status() } else { peer.and_then(|peer| peer.status) };
+        let age = |of: fn(&PeerView) -> Option<Instant>| peer.and_then(of).map(|at| at.elapsed().as_secs_f64());
         let placed = || placement.into_iter().flat_map(|placement| placement.of(node_id));
         let served = || placed().filter_map(|(expert, replica)| Some((expert, replica.ready?)));
         NodeStatus {
             node_id,
             name: member.name.clone(),
-            peer_id: ids::peer_id(&member.peer).map(|peer| peer.to_string()).unwrap_or_default(),
-            liveness: match view.map(|view| view.liveness) {
+            peer_id: ids::peer_id(&member.peer).map(|id| id.to_string()).unwrap_or_default(),
+            liveness: match peer.map(|peer| peer.liveness) {
                 _ if is_own => "self",
                 Some(Liveness::Up) => "up",
                 Some(Liveness::Suspect) => "suspect",
@@ -291,15 +294,15 @@ impl StatusView {
             .into(),
             leaving: member.leaving,
             voter: false,
-            addresses: match view.map(|view| &view.addresses).filter(|addresses| !addresses.is_empty()) {
+            addresses: match peer.map(|peer| &peer.addresses).filter(|addresses| !addresses.is_empty()) {
                 Some(addresses) => addresses.iter().map(ToString::to_string).collect(),
                 None => member.addresses.clone(),
             },
-            heard_s: age(|view| view.last_heard),
-            rtt_ms: view.and_then(|view| view.rtt).map(|rtt| rtt.smoothed.as_secs_f64() * 1e3),
-            relay: view.filter(|view| view.connected).and_then(|view| self.relay(view.path)),
-            memory_headroom: headroom.map(|status| f64::from(status.memory) / 255.0),
-            compute_headroom: headroom.map(|status| f64::from(status.compute) / 255.0),
+            heard_s: age(|peer| peer.last_heard),
+            rtt_ms: peer.and_then(|peer| peer.rtt).map(|rtt| rtt.smoothed.as_secs_f64() * 1e3),
+            relay: peer.filter(|peer| peer.connected).and_then(|peer| self.relay(peer.path)),
+            memory_headroom: headroom.map(|status| f64::from(status.memory) / f64::from(u8::MAX)),
+            compute_headroom: headroom.map(|status| f64::from(status.compute) / f64::from(u8::MAX)),
             memory_budget_bytes: offer.as_ref().map(|offer| offer.memory_bytes),
             store_only: offer.as_ref().is_some_and(|offer| offer.store_only),
             disk_budget_bytes: offer.as_ref().and_then(|offer| offer.disk_bytes).filter(|it| *it != AUTO_DISK_BYTES),
@@ -321,13 +324,13 @@ impl StatusView {
             read_bytes_s: speed.map(|speed| speed.bytes_s),
             // Each row takes one multiplication and one addition for each weight of an expert's three matrices.
             flop_s: speed.zip(meta).map(|(speed, meta)| speed.rows_s as f64 * (2 * meta.sizes.block_weights()) as f64),
-            throughput_bytes_s: view.and_then(|view| view.throughput_bytes_s),
+            throughput_bytes_s: peer.and_then(|peer| peer.throughput_bytes_s),
             ages: Ages {
-                budgets_s: age(|view| view.facts_said),
-                load_s: age(|view| view.status_said),
+                budgets_s: age(|peer| peer.facts_said),
+                load_s: age(|peer| peer.status_said),
                 speed_s: about.as_ref().and_then(|about| about.speed_age_s).map(|seconds| seconds as f64),
-                rtt_s: age(|view| view.rtt_measured),
-                throughput_s: age(|view| view.throughput_measured),
+                rtt_s: age(|peer| peer.rtt_measured),
+                throughput_s: age(|peer| peer.throughput_measured),
             },
             version: about.map(|about| about.release),
         }

@@ -39,8 +39,8 @@ impl SingleCopy {
             let (id, name) = crate::catalog::encoders::owner(&state, model.id);
             let parts = plan.single.len();
             let bytes = plan.single.iter().map(|(_, bytes)| bytes).sum::<u64>();
-            let [held_by, copying_to]: [Vec<String>; 2] =
-                [&plan.sole_holders, &plan.receivers].map(|nodes| nodes.iter().map(|node| labels.of(*node)).collect());
+            let held_by: Vec<String> = plan.sole_holders.iter().map(|node| labels.of(*node)).collect();
+            let copying_to: Vec<String> = plan.receivers.iter().map(|node| labels.of(*node)).collect();
             let total = model.manifest.trunk.len() + model.manifest.experts.len();
             let what = if parts == total {
                 format!("model '{name}' ({})", Size(bytes))
@@ -55,7 +55,7 @@ impl SingleCopy {
             };
             let down: Vec<_> = facts.disks.iter().filter(|(_, disk)| !disk.is_up).map(|(node, _)| *node).collect();
             let absent: Vec<_> = down.iter().copied().filter(|node| plan.sole_holders.contains(node)).collect();
-            let is_counting = |disk: &MemberDisk| disk.is_up && !disk.models.contains_key(&model.id);
+            let awaits_inventory = |disk: &MemberDisk| disk.is_up && !disk.models.contains_key(&model.id);
             let (stalled, next) = if state.members.len() == 1 {
                 (false, "The mesh has no other node".to_owned())
             } else if facts.replicas == 1 {
@@ -64,7 +64,7 @@ impl SingleCopy {
                 (true, format!("Start {} so that it can be copied", labels.list(absent)))
             } else if !copying_to.is_empty() {
                 (false, format!("A copy to {} is pending", copying_to.join(", ")))
-            } else if facts.disks.values().any(is_counting) {
+            } else if facts.disks.values().any(awaits_inventory) {
                 (false, "Not every node has listed its weights yet".to_owned())
             } else if !down.is_empty() {
                 (true, format!("No running node can take a copy; start {}", labels.list(down)))

@@ -22,11 +22,10 @@ pub(super) fn warnings(
     let names = |nodes: BTreeSet<NodeId>| labels.list(nodes);
     let voters = quorum.voters.len();
     let members = state.members.len();
-    let mut warnings: Vec<_> = quorum
-        .why_missing(&labels)
-        .map(|missing| format!("the mesh cannot commit changes: {missing}"))
-        .into_iter()
-        .collect();
+    let mut warnings = Vec::new();
+    if let Some(missing) = quorum.why_missing(&labels) {
+        warnings.push(format!("the mesh cannot commit changes: {missing}"));
+    }
     if !copied.is_empty() {
         warnings.push(format!(
             "two processes run as {}: the data folder was copied or restored while the original runs. The one that started later stops \
