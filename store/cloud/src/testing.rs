@@ -79,7 +79,9 @@ struct Shared {
 #[derive(Debug)]
 struct State {
     faults: VecDeque<Fault>,
+    /// A period in responses, and the fault that is injected once per period.
     regular: Option<(u64, Fault)>,
+    /// The number of responses so far that could have had a fault.
     answers: u64,
     token: Option<String>,
     /// Signed URLs of earlier generations have expired.
@@ -89,13 +91,32 @@ struct State {
     commit: String,
     /// The SHA-256 in the description, by file name.
     listed: BTreeMap<String, String>,
-    /// A file, the offset of a byte in it, and how many more times that byte is sent wrong.
-    damage: (PathBuf, u64, u32),
+    damage: Damage,
     delay: Duration,
     /// All requests so far.
     requests: Vec<Request>,
     /// The earliest time for the next send under the rate limit.
     free: Instant,
+}
+
+/// A byte of a file that is sent with a flipped bit.
+#[derive(Debug, Default)]
+struct Damage {
+    path: PathBuf,
+    offset: u64,
+    /// How many more times the byte is sent wrong.
+    times: u32,
+}
+
+impl Damage {
+    /// Flips the bit if it is in `block`, which was read from `path` at offset `start`.
+    fn apply(&mut self, path: &Path, start: u64, block: &mut [u8]) {
+        let range = start..start + block.len() as u64;
+        if self.times > 0 && self.path.as_path() == path && range.contains(&self.offset) {
+            block[(self.offset - start) as usize] ^= 1;
+            self.times -= 1;
+        }
+    }
 }
 
 /// A received request.
@@ -129,7 +150,7 @@ impl Hub {
             sends_hashes: false,
             commit: COMMIT.into(),
             listed: BTreeMap::new(),
-            damage: Default::default(),
+            damage: Damage::default(),
             delay: Duration::ZERO,
             requests: Vec::new(),
             free: Instant::now(),
@@ -249,7 +270,8 @@ impl Shared {
         let (path, query) = request.path.split_once('?').unwrap_or((&request.path, ""));
         let path = unescaped(path);
         if request.is_for_weights {
-            if ![None, request.headers.get("range")].into_iter().any(|range| query == self.signature(range)) {
+            let is_signed = query == self.signature(None) || query == self.signature(request.headers.get("range"));
+            if !is_signed {
                 return Answer::status(403);
             }
             return path.strip_prefix("/signed/").map_or(Answer::status(404), |name| self.file(name));
@@ -441,7 +463,8 @@ async fn send(
             }
             if asked.start >= total {
                 headers.push(("content-range", format!("bytes */{total}")));
-                (status, range) = (416, 0..0);
+                status = 416;
+                range = 0..0;
             } else {
                 range = asked.start..asked.end.min(total);
                 headers.push(("content-range", format!("bytes {}-{}/{total}", range.start, range.end - 1)));
@@ -452,8 +475,11 @@ async fn send(
     let mut promised = range.end - range.start;
     let mut sent = range.end - range.start;
     match &fault {
-        Some(Fault::Status(other, more)) => {
-            (status, headers, promised, sent) = (*other, more.clone(), 0, 0);
+        Some(Fault::Status(fault_status, fault_headers)) => {
+            status = *fault_status;
+            headers.clone_from(fault_headers);
+            promised = 0;
+            sent = 0;
         }
         Some(Fault::BreakOff(bytes) | Fault::Stall(bytes)) => sent = sent.min(*bytes),
         Some(Fault::Promise(bytes)) => promised = *bytes,
@@ -492,13 +518,7 @@ async fn send_file(stream: &mut TcpStream, path: &Path, range: Range<u64>, share
         let bytes = left.min(BLOCK_BYTES as u64) as usize;
         let start = range.end - left;
         file.read_exact_at(&mut block[..bytes], start)?;
-        if let (damaged, offset, times @ 1..) = &mut shared.state().damage
-            && damaged.as_path() == path
-            && (start..start + bytes as u64).contains(&*offset)
-        {
-            block[(*offset - start) as usize] ^= 1;
-            *times -= 1;
-        }
+        shared.state().damage.apply(path, start, &mut block[..bytes]);
         shared.until_released(start + bytes as u64, stream).await?;
         shared.pace(bytes).await;
         stream.write_all(&block[..bytes]).await?;
@@ -510,7 +530,7 @@ async fn send_file(stream: &mut TcpStream, path: &Path, range: Range<u64>, share
 
 /// Settings of a [`Hub`] that only coel's own tests use.
 pub(crate) mod controls {
-    use super::{Duration, Hub, files_below, io, sha256};
+    use super::{Damage, Duration, Hub, files_below, io, sha256};
 
     /// Hashes each file now, and publishes its SHA-256 in the repository's description. Blocks.
     pub fn list_hashes(hub: &Hub) -> io::Result<()> {
@@ -529,7 +549,7 @@ pub(crate) mod controls {
 
     /// Flips a bit of a file's byte at `offset`, the next `times` that it is sent.
     pub fn damage(hub: &Hub, name: &str, offset: u64, times: u32) {
-        hub.shared.state().damage = (hub.shared.folder.join(name), offset, times);
+        hub.shared.state().damage = Damage { path: hub.shared.folder.join(name), offset, times };
     }
 
     /// Stalls every response before it reaches `offset` in its file, until [`release`].

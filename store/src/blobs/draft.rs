@@ -27,6 +27,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const BUFFER_BYTES: usize = 1 << 18;
 /// A large draft is written back in steps of this size, so that its final sync is short.
 const WRITEBACK_BYTES: u64 = 8 << 20;
+/// Size of a chunk's hash in the sidecar file of a resumable draft.
+const HASH_BYTES: usize = 32;
 /// Maximum size of an import note. A part of 256 GB has 8 MB of hashes in each of its slices.
 pub(super) const NOTE_BYTES_MAX: usize = 32 << 20;
 /// The first byte of a note's key in the index.
@@ -77,7 +79,8 @@ impl Write for Hashed {
         let written = self.file.write(bytes).inspect_err(|_| quota.release_bytes(wanted))?;
         quota.release_bytes(wanted - written as u64);
         self.hash(&bytes[..written])?;
-        if self.hasher.bytes() % WRITEBACK_BYTES < written as u64 {
+        let completes_step = self.hasher.bytes() % WRITEBACK_BYTES < written as u64;
+        if completes_step {
             begin_writing(&self.file);
         }
         Ok(written)
@@ -144,7 +147,7 @@ fn resume(path: &Path) -> std::io::Result<(File, File, BlobHasher)> {
     let mut hasher = BlobHasher::default();
     let whole = file.metadata()?.len() / CHUNK_BYTES as u64;
     let mut chunk = vec![0; if whole > 0 { CHUNK_BYTES } else { 0 }];
-    let mut noted = [0; 32];
+    let mut noted = [0; HASH_BYTES];
     for index in 0..whole as u32 {
         file.read_exact(&mut chunk)?;
         if chunks.read_exact(&mut noted).is_err() || tree::value(index, &chunk) != noted {
@@ -152,14 +155,19 @@ fn resume(path: &Path) -> std::io::Result<(File, File, BlobHasher)> {
         }
         hasher.update(&chunk);
     }
-    for (file, bytes) in [(&mut file, hasher.bytes()), (&mut chunks, hasher.chunks().len() as u64 * 32)] {
-        // Avoid a needless truncation: after truncation to zero length, ext4 flushes the file on close.
-        if file.metadata()?.len() != bytes {
-            file.set_len(bytes)?;
-        }
-        file.seek(SeekFrom::Start(bytes))?;
-    }
+    truncate_and_seek(&mut file, hasher.bytes())?;
+    truncate_and_seek(&mut chunks, hasher.chunks().len() as u64 * HASH_BYTES as u64)?;
     Ok((file, chunks, hasher))
+}
+
+/// Keeps the first `bytes` of a file, and moves its cursor to their end.
+fn truncate_and_seek(file: &mut File, bytes: u64) -> std::io::Result<()> {
+    // Avoid a needless truncation: after truncation to zero length, ext4 flushes the file on close.
+    if file.metadata()?.len() != bytes {
+        file.set_len(bytes)?;
+    }
+    file.seek(SeekFrom::Start(bytes))?;
+    Ok(())
 }
 
 /// Identifies a checkpoint's part for [`Blobs::noted`].
@@ -253,9 +261,11 @@ impl Blobs {
     pub fn discard_drafts(&self) -> Result<(), BlobError> {
         for (name, _) in quota::files(&self.0.partial)? {
             let key = name.strip_suffix(CHUNKS_SUFFIX).and_then(|name| name.strip_suffix('.')?.parse::<BlobId>().ok());
-            match key.map(|key| self.discard(&key)) {
-                None | Some(Err(BlobError::Busy { .. })) => {}
-                Some(discarded) => discarded?,
+            let Some(key) = key else { continue };
+            match self.discard(&key) {
+                // The draft is open.
+                Err(BlobError::Busy { .. }) => {}
+                discarded => discarded?,
             }
         }
         Ok(())
@@ -271,16 +281,16 @@ impl Blobs {
         mut parts: Vec<NewPart>,
         is_intact: impl Fn(&BlobEntry) -> bool,
     ) -> Result<Vec<Slices>, BlobError> {
-        let mut count = 0;
+        let mut draft_count = 0;
         for part in &mut parts {
             let NewSlices::Made(drafts) = &mut part.slices else { continue };
             for draft in drafts {
                 draft.flush().map_err(io(&draft.path))?;
                 begin_writing(&draft.file.get_ref().file);
-                count += 1;
+                draft_count += 1;
             }
         }
-        let sync = if sync_together(&self.0.partial, count) { check_written } else { sync_ordered };
+        let sync = if sync_together(&self.0.partial, draft_count) { check_written } else { sync_ordered };
         let mut batch = WriteBatch::default();
         let mut renames = Renames::default();
         let mut kept = Vec::with_capacity(parts.len());
@@ -312,13 +322,15 @@ impl Blobs {
                     for (draft, entry) in drafts.iter().zip([&base, &refine]) {
                         self.name(draft, entry, &mut batch, &mut renames)?;
                     }
-                    (slices.base, slices.refine) = (Some(base), Some(refine));
+                    slices.base = Some(base);
+                    slices.refine = Some(refine);
                 }
                 NewSlices::Held([base, refine]) => {
                     self.mark_used([base.id, refine.id]);
                     self.segments(&base)?;
                     self.segments(&refine)?;
-                    (slices.base, slices.refine) = (Some(base), Some(refine));
+                    slices.base = Some(base);
+                    slices.refine = Some(refine);
                 }
             }
             put_record(&mut batch, &note_key(&part.key), &slices, NOTE_BYTES_MAX)?;

@@ -68,22 +68,24 @@ pub(super) fn follow(sources: Sources) -> Followed {
             let seen = metrics.borrow_and_update().clone();
             voters.send_if_modified(|known| {
                 let now = voters_now(known, &seen);
-                std::mem::replace(known, now.clone()) != now
+                set_if_different(known, now)
             });
             admitted.send_modify(|known| {
                 let index = seen.membership_config.log_id().map_or(0, |entry| entry.index);
-                seen.membership_config.nodes().for_each(|(node, _)| _ = known.entry(*node).or_insert(index));
+                for (node, _) in seen.membership_config.nodes() {
+                    known.entry(*node).or_insert(index);
+                }
             });
             // In a joint configuration, the first voter set is the old one.
-            if let Some(voters) = seen.membership_config.membership().get_joint_config().first()
+            if let Some(old_voters) = seen.membership_config.membership().get_joint_config().first()
                 && *seen.membership_config.log_id() <= seen.last_applied
             {
-                settled.send_replace(voters.clone());
+                settled.send_replace(old_voters.clone());
             }
             let is_stuck = full.borrow_and_update().is_some()
                 || (standing.borrow_and_update().is_lost() && votes_alone(seen.id, slice::from_ref(&voters.borrow())));
             let now = known_leader(&seen, timing, &links).filter(|leader| !is_stuck || *leader != seen.id);
-            leader.send_if_modified(|known| std::mem::replace(known, now) != now);
+            leader.send_if_modified(|known| set_if_different(known, now));
             let changed = tokio::select! {
                 biased;
                 changed = metrics.changed() => changed,
@@ -101,6 +103,13 @@ pub(super) fn follow(sources: Sources) -> Followed {
         tokio::join!(leader.closed(), voters.closed(), fault.closed(), published.closed());
     });
     followed
+}
+
+/// Assigns `new` to `known`. Returns whether that changed it.
+fn set_if_different<T: PartialEq>(known: &mut T, new: T) -> bool {
+    let is_different = *known != new;
+    *known = new;
+    is_different
 }
 
 /// The current voters. While a membership change is uncommitted, those in `before` count too.

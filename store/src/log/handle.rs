@@ -230,10 +230,11 @@ impl Log {
             .await
             .map_err(|error| LogError::Fatal(error.to_string()))?;
         let voters = raft.with_raft_state(|state| {
-            let memberships = [state.membership_state.committed(), state.membership_state.effective()];
+            let committed = state.membership_state.committed();
+            let effective = state.membership_state.effective();
             // In a joint configuration, the first voter set is the old one.
-            let settled = memberships[0].membership().get_joint_config().first().cloned().unwrap_or_default();
-            (memberships.into_iter().flat_map(|membership| membership.voter_ids()).collect(), settled)
+            let settled = committed.membership().get_joint_config().first().cloned().unwrap_or_default();
+            (committed.voter_ids().chain(effective.voter_ids()).collect(), settled)
         });
         let (voters, settled_voters) = voters.await.map_err(|error| LogError::Fatal(error.to_string()))?;
         let followed = follow(Sources {
@@ -432,8 +433,10 @@ impl Log {
     /// Wraps a per-model command in an update that names its model.
     fn operation_for(&self, command: Command) -> Operation {
         let model = match command {
-            Command::Place { model, .. } => self.model().and(Some(model)),
-            _ => self.model_to_name().filter(|_| command.is_per_model()),
+            Command::Place { model, .. } if self.model().is_some() => Some(model),
+            Command::Place { .. } => None,
+            _ if command.is_per_model() => self.model_to_name(),
+            _ => None,
         };
         match model {
             Some(model) => Operation::Update(Update::Command { model, command }),
@@ -504,7 +507,11 @@ impl Log {
     }
 
     pub(crate) fn set_down(&self, down: &BTreeSet<NodeId>) {
-        self.0.attendance.down.send_if_modified(|known| std::mem::replace(known, down.clone()) != *down);
+        self.0.attendance.down.send_if_modified(|known| {
+            let is_changed = *known != *down;
+            known.clone_from(down);
+            is_changed
+        });
     }
 
     /// The voters that respond within the timeout, including this node if it is one. Up to 4 s are added if a link

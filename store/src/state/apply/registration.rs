@@ -39,6 +39,7 @@ pub(super) fn register(
     if state.models.contains_key(&id) {
         return amend(state, id, model, details);
     }
+    // A replacement takes effect only while the old model still has the name.
     let replaced = details.replaces().filter(|old| announces && state.named(&model.name) == Some(*old));
     if let Some(old) = replaced {
         staying(state, old)?;
@@ -48,13 +49,14 @@ pub(super) fn register(
     }
     let provenance = details.provenance.as_deref();
     let mirrors = replaced.zip(provenance).map(|(old, next)| state.staying_aliases(old, next)).unwrap_or_default();
-    let retired = replaced.filter(|_| mirrors.is_empty());
+    let retired = if mirrors.is_empty() { replaced } else { None };
     if origin.is_some() {
         at_most("models of the mesh", state.models.len() + usize::from(retired.is_none()), MODELS_MAX)?;
     }
     let aliased = state.aliases.get(&model.name).copied();
     let takes_alias = aliased.is_some() && aliased == provenance.and_then(|it| it.takes_name_of);
-    if let Some(other) = state.named(&model.name).or(aliased.filter(|_| !takes_alias))
+    let alias_holder = if takes_alias { None } else { aliased };
+    if let Some(other) = state.named(&model.name).or(alias_holder)
         && replaced.is_none()
     {
         return Err(Refusal::NameTaken { name: model.name.clone(), id: other }.into());
@@ -63,8 +65,8 @@ pub(super) fn register(
     let previous = replaced.and_then(|old| state.record(old).details.provenance.as_deref());
     let was_alias = takes_alias || previous.is_some_and(|it| it.was_alias);
     let is_embedder = details.embedder.is_some();
-    let mut record =
-        Arc::unwrap_or_clone(if is_embedder { Arc::default() } else { std::mem::take(&mut state.template) });
+    let template = if is_embedder { Arc::default() } else { std::mem::take(&mut state.template) };
+    let mut record = Arc::unwrap_or_clone(template);
     let mut details = details.without_hashes();
     details.drop_replaced_slices();
     if let Some(provenance) = &mut details.provenance {
@@ -72,14 +74,16 @@ pub(super) fn register(
         provenance.was_alias |= was_alias;
         provenance.takes_name_of = None;
     }
-    (record.registration, record.details) = (Arc::new(model.clone()), Arc::new(details));
+    record.registration = Arc::new(model.clone());
+    record.details = Arc::new(details);
     if let Some(old) = replaced {
         if !is_embedder {
             super::replacement::hand_over(state, old, id, &mut record);
         }
         super::replacement::vacate(state, old, id, mirrors);
     } else if !is_embedder && state.default.is_none() {
-        (state.default, record.resident) = (Some(id), Some(Resident::new(state.loads, None)));
+        state.default = Some(id);
+        record.resident = Some(Resident::new(state.loads, None));
     } else if !is_embedder && announces {
         record.wish = Some(Wish::Added);
         state.revision += 1;
@@ -123,14 +127,16 @@ fn check(model: &Model, details: &ModelDetails) -> Result<(), Refusal> {
 
 pub(super) fn attach(record: &mut ModelRecord, id: ModelId, attachment: &Attachment) -> Step<()> {
     let mut details = ModelDetails::clone(&record.details);
-    let preparation = details.preparation.iter_mut();
     match attachment {
         Attachment::Manifest { manifest, .. } if details.attached == Some(*manifest) => return Ok(()),
         Attachment::Manifest { expect, manifest } => {
-            if details.attached.replace(*manifest).map(|known| known.id) != *expect {
+            if details.attached.map(|known| known.id) != *expect {
                 return Err(UpdateRefusal::ManifestChanged(id));
             }
-            preparation.for_each(|it| it.problem = None);
+            details.attached = Some(*manifest);
+            if let Some(preparation) = &mut details.preparation {
+                preparation.problem = None;
+            }
         }
         Attachment::Calibration(calibration) if details.gate_energy.is_empty() => {
             let (model, measured) = &**calibration;
@@ -138,9 +144,18 @@ pub(super) fn attach(record: &mut ModelRecord, id: ModelId, attachment: &Attachm
         }
         Attachment::Calibration(_) => return Ok(()),
         Attachment::Urgency => {
-            preparation.filter(|it| !it.is_urgent).for_each(|it| (it.is_urgent, it.problem) = (true, None))
+            if let Some(preparation) = &mut details.preparation
+                && !preparation.is_urgent
+            {
+                preparation.is_urgent = true;
+                preparation.problem = None;
+            }
         }
-        Attachment::Problem(why) => preparation.for_each(|it| it.problem.clone_from(why)),
+        Attachment::Problem(why) => {
+            if let Some(preparation) = &mut details.preparation {
+                preparation.problem.clone_from(why);
+            }
+        }
         Attachment::Mtp(blob) => details.mtp = Some(blob.clone()),
         Attachment::Tower(tower) => {
             tower.check()?;
@@ -162,7 +177,8 @@ fn calibrate(record: &mut ModelRecord, id: ModelId, model: &Model, details: &Mod
     check(&model, &details)?;
     register_again(record, id, &model, &details)?;
     // Drop the old routing counts. They were blended with a uniform popularity and computed without gate weights.
-    (record.routing, record.routing_checkpoint) = (None, None);
+    record.routing = None;
+    record.routing_checkpoint = None;
     Ok(())
 }
 
@@ -278,7 +294,8 @@ pub(super) fn alias(state: &mut MeshState, name: &str, model: Option<ModelId>) -
 /// Deletes an alias and the record of its source.
 fn remove_alias(state: &mut MeshState, name: &str) {
     let has_source = state.mirror_of(name).is_some();
-    if let Some(holder) = state.aliases.remove(name).filter(|_| has_source)
+    let Some(holder) = state.aliases.remove(name) else { return };
+    if has_source
         && let Some(record) = state.models.get_mut(&holder).map(Arc::make_mut)
         && let Some(provenance) = &mut Arc::make_mut(&mut record.details).provenance
     {
