@@ -60,44 +60,34 @@ pub(super) async fn open_log(
         Origin::Existing => open_existing(gossip, data, transport, timing).await?,
         Origin::Join(invite) => {
             let own = if Log::exists(data) { own_membership(data).await? } else { None };
-            let former = own.map(|(_, mesh)| mesh).filter(|mesh| *mesh != invite.mesh);
-            // The sole member of a mesh can abandon it, since no other node depends on it.
-            let former = if former.is_some() && Log::is_alone(data).await? { None } else { former };
-            // A `joining` file means that a join was interrupted after the admission, and can be resumed. A member with
-            // neither that file nor a log has lost its log, and must join as a new node.
-            let noted = std::fs::read(joining_path(data)).ok();
-            let noted: Option<Readmitted> = noted.and_then(|bytes| serde_json::from_slice(&bytes).ok());
-            let resumes = own.is_none() && noted.is_some_and(|noted| noted.mesh == invite.mesh);
+            let former = former_mesh(data, own, invite.mesh).await?;
+            let resumes = own.is_none() && was_join_interrupted(data, invite.mesh);
             // An orphan's log has diverged. The node therefore starts with an empty log, even if it gets its old id
             // back. The old log is set aside only after the admission has succeeded.
             let is_orphan = orphan::is_marked(data);
-            let anew = is_orphan || !resumes && own.is_none_or(|(_, mesh)| mesh != invite.mesh);
+            let is_member = own.is_some_and(|(_, mesh)| mesh == invite.mesh);
+            let keeps_id = is_member || resumes;
             let me = Newcomer {
                 name: config.name.clone(),
                 addresses: members::own_addresses(gossip, &config.announce),
                 former,
-                anew,
+                anew: is_orphan || !keeps_id,
             };
             let joining = protocol::join(gossip, &invite, me);
-            // A node that is already a member can start without the inviter's reply, so it waits only briefly.
             let was_removed = own.is_some_and(|(node, mesh)| removal::is_recorded(data, node, mesh));
-            let joined = match own {
-                Some((_, mesh)) if mesh == invite.mesh && !is_orphan && !was_removed => {
-                    timeout(REJOIN_DEADLINE, joining)
-                        .await
-                        .unwrap_or_else(|_| Err(JoinError::Broken("timed out".into())))
-                }
-                _ => joining.await,
+            // A node that is already a member can start without the inviter's reply, so it waits only briefly.
+            let joined = if is_member && !is_orphan && !was_removed {
+                timeout(REJOIN_DEADLINE, joining).await.unwrap_or_else(|_| Err(JoinError::Broken("timed out".into())))
+            } else {
+                joining.await
             };
             if joined.is_ok() {
                 removal::clear(data).map_err(io("the removal record"))?;
             }
-            match (joined, own) {
+            match joined {
                 // The next two arms handle a member that is restarted with its original `coel join` command. It resumes
                 // with its log even if the join fails, because the mesh may be down or the invite used up.
-                (Ok(Admitted { node, members, .. }), Some((same, mesh)))
-                    if (node, invite.mesh) == (same, mesh) && !is_orphan =>
-                {
+                Ok(Admitted { node, members, .. }) if own == Some((node, invite.mesh)) && !is_orphan => {
                     let log = open_existing(gossip, data, transport, timing).await?;
                     if !can_follow(&log, gossip, &ids::peer_key(invite.peer), &members).await {
                         info!(
@@ -109,7 +99,7 @@ pub(super) async fn open_log(
                     }
                     log
                 }
-                (Err(error), Some((_, mesh))) if mesh == invite.mesh && !was_removed => {
+                Err(error) if is_member && !was_removed => {
                     if is_orphan {
                         warn!(%error, "this node cannot rejoin, and resumes with its outdated log; it needs a new invite");
                     } else {
@@ -121,8 +111,8 @@ pub(super) async fn open_log(
                         opened => opened?,
                     }
                 }
-                (Err(error), _) => return Err(error.into()),
-                (Ok(admitted), _) => {
+                Err(error) => return Err(error.into()),
+                Ok(admitted) => {
                     // An earlier release has kept the names of its models only in the log.
                     if own.is_some()
                         && let Ok(former) = Recovery::open(data).await
@@ -130,23 +120,49 @@ pub(super) async fn open_log(
                         let state = former.into_state().await;
                         records::write(data, records::of_state(&state)).map_err(io("the records of the models"))?;
                     }
-                    if Log::exists(data) {
-                        let kept = Log::set_aside(data).await?;
-                        info!(kept = %kept.display(), "this node is rejoining; its former log is kept");
-                    }
-                    bootstrap::write(data, &admitted.members).map_err(io("the members of the mesh"))?;
-                    let note = Readmitted { node: admitted.node, mesh: invite.mesh };
-                    write_joining(data, note).map_err(io("the join record"))?;
-                    bootstrap::admit(gossip, &admitted.members);
-                    let members = bootstrap::peers(&admitted.members);
-                    let log = Log::join(data, admitted.node, invite.mesh, members, transport, timing).await?;
-                    remove_note(&joining_path(data)).map_err(io("the join record"))?;
-                    log
+                    create_joined(gossip, data, &admitted, invite.mesh, transport, timing).await?
                 }
             }
         }
     };
     info!(node = %log.node_id(), mesh = %log.mesh_id(), peer = %gossip.local_peer_id(), "in the mesh");
+    Ok(log)
+}
+
+/// The mesh that the data folder belongs to, unless it is the `invited` one. Also `None` for the sole member of a mesh,
+/// which can abandon it since no other node depends on it.
+async fn former_mesh(data: &Path, own: Option<(NodeId, MeshId)>, invited: MeshId) -> Result<Option<MeshId>, LogError> {
+    let Some((_, mesh)) = own else { return Ok(None) };
+    if mesh == invited || Log::is_alone(data).await? { Ok(None) } else { Ok(Some(mesh)) }
+}
+
+/// Whether a join of `mesh` was interrupted after the admission, and can be resumed. A member with neither a `joining`
+/// file nor a log has lost its log, and must join as a new node.
+fn was_join_interrupted(data: &Path, mesh: MeshId) -> bool {
+    let Ok(bytes) = std::fs::read(joining_path(data)) else { return false };
+    serde_json::from_slice::<Readmitted>(&bytes).is_ok_and(|note| note.mesh == mesh)
+}
+
+/// Creates the empty log of a node that was just admitted to `mesh`. A former log is set aside.
+async fn create_joined(
+    gossip: &Handle,
+    data: &Path,
+    admitted: &Admitted,
+    mesh: MeshId,
+    transport: Arc<raft_network::RaftNetwork>,
+    timing: Timing,
+) -> Result<Log, RunError> {
+    if Log::exists(data) {
+        let kept = Log::set_aside(data).await?;
+        info!(kept = %kept.display(), "this node is rejoining; its former log is kept");
+    }
+    bootstrap::write(data, &admitted.members).map_err(io("the members of the mesh"))?;
+    let note = Readmitted { node: admitted.node, mesh };
+    write_joining(data, note).map_err(io("the join record"))?;
+    bootstrap::admit(gossip, &admitted.members);
+    let members = bootstrap::peers(&admitted.members);
+    let log = Log::join(data, admitted.node, mesh, members, transport, timing).await?;
+    remove_note(&joining_path(data)).map_err(io("the join record"))?;
     Ok(log)
 }
 
@@ -199,7 +215,8 @@ async fn open_existing(
     }
     let log = Log::open(data, transport, timing).await?;
     remove_note(&joining_path(data)).map_err(io("the join record"))?;
-    let (state, node) = (mesh_state(&log).borrow().clone(), log.node_id());
+    let state = mesh_state(&log).borrow().clone();
+    let node = log.node_id();
     let own = ids::peer_key(gossip.local_peer_id());
     let admitted = state.members.contains_key(&node);
     if state.members.get(&node).is_some_and(|member| member.peer != own) {

@@ -177,6 +177,7 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
         pulled,
         stopping: lifecycle.stopping().clone(),
     };
+    // The first call takes the measurement that the status reports later.
     data_bytes_at_start();
     let status = StatusView {
         name: config.name.clone(),

@@ -101,10 +101,10 @@ impl Training {
     /// Sends the model's files, and holds the model loaded until the command ends. Only this connection of a run takes
     /// a hold. A second hold could deadlock, by queueing behind a drain that waits for the first hold.
     async fn lend(&self, link: &mut Link, name: Option<&str>) -> Result<(), Fault> {
-        let why =
+        let no_model =
             "the mesh has no model; add one with `coel model pull` or `coel model import`, or pass --model and --out";
-        let model = self.deployments.find(name).map_err(|error| Fault::Failed(error.to_string()))?.model;
-        let model = self.of(model.ok_or_else(|| Fault::Failed(why.into()))?)?;
+        let id = self.deployments.find(name).map_err(|error| Fault::Failed(error.to_string()))?.model;
+        let model = self.of(id.ok_or_else(|| Fault::Failed(no_model.into()))?)?;
         let files = link.during(model.model_files(), || Packet::Alive).await?;
         link.send_message(wire::encode(&files)).await?;
         tokio::select! {
@@ -188,9 +188,9 @@ impl ModelTraining<'_> {
             link.during(sliced, || Packet::Alive).await?;
         }
         let start = Instant::now();
-        let mut told = None;
+        let mut told: Option<String> = None;
         let mut stuck_since = start;
-        let mut held_bytes = 0;
+        let mut last_held_bytes = 0;
         loop {
             let why = match link.during(async { Ok(self.plan(job).await) }, || Packet::Alive).await? {
                 Ok(plan) => return link.send_message(wire::encode(&Ok::<_, String>(plan))).await,
@@ -199,14 +199,21 @@ impl ModelTraining<'_> {
             };
             // The timeout does not run while an on-demand load is queued or weights are arriving.
             let view = &self.node.view;
-            let held = view.members_of(self.model).values().map(|member| u128::from(member.bytes_held)).sum::<u128>();
-            if view.resident().is_none() || std::mem::replace(&mut held_bytes, held) < held {
+            let held_bytes =
+                view.members_of(self.model).values().map(|member| u128::from(member.bytes_held)).sum::<u128>();
+            if view.resident().is_none() {
                 stuck_since = Instant::now();
+            } else {
+                if held_bytes > last_held_bytes {
+                    stuck_since = Instant::now();
+                }
+                last_held_bytes = held_bytes;
             }
             if stuck_since.elapsed() >= ROUTE_WAIT {
                 return Err(Fault::Failed(format!("after waiting {} s: {why}", ROUTE_WAIT.as_secs())));
             }
-            if start.elapsed() >= QUIET_WAIT && told.replace(why.clone()).as_ref() != Some(&why) {
+            if start.elapsed() >= QUIET_WAIT && told.as_ref() != Some(&why) {
+                told = Some(why.clone());
                 link.send_message(wire::encode(&Err::<TrainingPlan, _>(why))).await?;
             }
             link.send(&Packet::Alive).await?;
@@ -281,14 +288,15 @@ impl ModelTraining<'_> {
                 });
             }
         };
-        let trunk = |end: Option<&(NodeId, _)>, layer: u16| {
-            let runs = |it: &&coel_pipeline::Candidate| {
-                end.is_some_and(|(node, _)| it.hop.slot.node == *node) && it.hop.layers.contains(&layer)
-            };
-            job.precision.or(deployed.stages.iter().find(runs).map(|it| it.trunk)).unwrap_or(Precision::Exact)
+        // The job's precision, or else the one at which the node at this end of the route serves `layer`.
+        let trunk_precision = |end: Option<&(NodeId, _)>, layer: u16| {
+            let serving = deployed.stages.iter().find(|stage| {
+                end.is_some_and(|(node, _)| stage.hop.slot.node == *node) && stage.hop.layers.contains(&layer)
+            });
+            job.precision.or(serving.map(|stage| stage.trunk)).unwrap_or(Precision::Exact)
         };
-        let embedding = trunk(ranges.first(), 0);
-        let head = trunk(ranges.last(), deployed.layers.saturating_sub(1));
+        let embedding = trunk_precision(ranges.first(), 0);
+        let head = trunk_precision(ranges.last(), deployed.layers.saturating_sub(1));
         let stage = |(node, layers): &(NodeId, std::ops::Range<u16>)| {
             let stages_here = ranges.iter().filter(|(other, _)| other == node).count() as u16;
             (*node, labels.of(*node), Open { job, layers: layers.clone(), stages_here })

@@ -49,6 +49,7 @@ struct Lease {
 }
 
 impl Lease {
+    /// Adds the lease to the metrics if `sign` is 1, and removes it if `sign` is -1.
     fn report(&self, sign: i64) {
         self.metrics.training.layers.inc_by(sign * self.layers as i64);
         self.metrics.training.memory_bytes.inc_by(sign * self.counted.share.host_bytes as i64);
@@ -124,24 +125,26 @@ impl ModelTraining<'_> {
         self.check_allowed()?;
         let meta = self.meta()?;
         let layers = usize::from(open.layers.start)..usize::from(open.layers.end);
-        let parts = self.parts_by_layer(&meta, &open.job)?;
-        let own: Vec<_> = parts.get(layers.clone()).unwrap_or_default().iter().flatten().collect();
-        let meta = self.with_hashes(link, &own).await?;
-        let parts = self.parts_by_layer(&meta, &open.job)?;
-        let parts = parts.get(layers.clone()).filter(|parts| !parts.is_empty());
-        let parts = parts.ok_or_else(|| Fault::invalid("the model has no such layers"))?;
+        let unhashed = self.parts_by_layer(&meta, &open.job)?;
+        let unhashed: Vec<_> = unhashed.get(layers.clone()).unwrap_or_default().iter().flatten().collect();
+        // List the parts again, from the metadata that has their hashes.
+        let meta = self.with_hashes(link, &unhashed).await?;
+        let all_layers = self.parts_by_layer(&meta, &open.job)?;
+        let own_layers = all_layers.get(layers.clone()).filter(|own| !own.is_empty());
+        let own_layers = own_layers.ok_or_else(|| Fault::invalid("the model has no such layers"))?;
         let gate = CloseOnDrop(self.all.runs.admit(open.job.run, open.stages_here, client)?);
 
-        let stored = parts.iter().map(|parts| parts.iter().map(StoredPart::of).collect());
+        let stored = own_layers.iter().map(|parts| parts.iter().map(StoredPart::of).collect());
         let stored: Vec<Vec<StoredPart>> = stored.collect::<Result<_, _>>()?;
-        let layer_bytes = stored.iter().map(|parts| parts.iter().map(StoredPart::bytes).sum()).max().unwrap_or(0);
-        let layer_bytes = lent_bytes(meta.sizes.spec(), layer_bytes);
+        let largest_layer_bytes =
+            stored.iter().map(|parts| parts.iter().map(StoredPart::bytes).sum()).max().unwrap_or(0);
+        let layer_bytes = lent_bytes(meta.sizes.spec(), largest_layer_bytes);
         let (device, grant) = self.grant(&open, &layers).await;
         let Some(worker_bytes) = grant.bytes.checked_sub(layer_bytes).filter(|bytes| *bytes > 0) else {
             return Err(Fault::Failed(format!("the weights of one layer take {}, and {grant}", Size(layer_bytes))));
         };
 
-        let parts = parts.iter().flatten().collect::<Vec<_>>();
+        let parts = own_layers.iter().flatten().collect::<Vec<_>>();
         let progress = DiskProgress::default();
         let fetch = async { Ok(self.node.keep_on_disk(&meta, &parts, &progress).await?) };
         let pinned = with_progress(link, &progress, fetch).await?;
@@ -196,9 +199,10 @@ impl ModelTraining<'_> {
     /// The stage's device and memory.
     async fn grant(&self, open: &Open, layers: &Range<usize>) -> (Device, Grant) {
         let mut stages = self.node.loaded.stages();
+        // Prefer the GPU of the stage that serves the first of these layers.
         stages.sort_by_key(|(_, stage)| !stage.engine.layers().contains(&layers.start));
-        let cuda = stages.iter().filter(|_| open.job.cuda).find_map(|(_, stage)| match stage.engine.device() {
-            EngineDevice::Cuda(index) => Some(index),
+        let cuda = stages.iter().find_map(|(_, stage)| match stage.engine.device() {
+            EngineDevice::Cuda(index) if open.job.cuda => Some(index),
             _ => None,
         });
         let gpu = run_blocking(move || device::memory(EngineDevice::Cuda(cuda?))).await;

@@ -62,6 +62,19 @@ enum DiskResult {
     Finished(Vec<(BlobId, Result<(), Arc<BlobError>>)>),
 }
 
+/// Both ends of a channel on which other tasks report to [`Downloads`].
+struct Inbox<T> {
+    sender: UnboundedSender<T>,
+    receiver: UnboundedReceiver<T>,
+}
+
+impl<T> Inbox<T> {
+    fn new() -> Self {
+        let (sender, receiver) = unbounded_channel();
+        Self { sender, receiver }
+    }
+}
+
 /// A download in progress.
 struct Job {
     what: String,
@@ -99,10 +112,12 @@ pub struct Downloads {
     links_made: u64,
     names: BTreeMap<Source, String>,
     orders: UnboundedReceiver<Order>,
-    answers: (UnboundedSender<LinkEvent>, UnboundedReceiver<LinkEvent>),
-    disk: (UnboundedSender<Vec<DiskResult>>, UnboundedReceiver<Vec<DiskResult>>),
-    /// Disk operations that are not dispatched yet, and their total bytes.
-    group: (Vec<DiskWork>, u64),
+    answers: Inbox<LinkEvent>,
+    disk: Inbox<Vec<DiskResult>>,
+    /// Disk operations that are not dispatched yet.
+    group: Vec<DiskWork>,
+    /// The total bytes of the operations in `group`.
+    group_bytes: u64,
 }
 
 impl Downloads {
@@ -131,9 +146,10 @@ impl Downloads {
             links_made: 0,
             names: BTreeMap::new(),
             orders,
-            answers: unbounded_channel(),
-            disk: unbounded_channel(),
-            group: Default::default(),
+            answers: Inbox::new(),
+            disk: Inbox::new(),
+            group: Vec::new(),
+            group_bytes: 0,
         }
     }
 
@@ -152,20 +168,19 @@ impl Downloads {
             let may_start_pacing = self.schedule.is_background && !self.had_requests;
             tokio::select! {
                 Some(order) = self.orders.recv() => self.accept_order(order),
-                Some(answer) = self.answers.1.recv() => self.handle_link_event(answer),
-                Some(done) = self.disk.1.recv() => done.into_iter().for_each(|result| self.handle_disk_result(result)),
+                Some(answer) = self.answers.receiver.recv() => self.handle_link_event(answer),
+                Some(done) = self.disk.receiver.recv() => done.into_iter().for_each(|result| self.handle_disk_result(result)),
                 _ = tick.tick(), if !is_idle => self.sweep(),
                 _ = poll.tick(), if may_start_pacing => self.had_requests = (self.has_requests)(),
             }
             while let Ok(order) = self.orders.try_recv() {
                 self.accept_order(order);
             }
-            while let Ok(answer) = self.answers.1.try_recv() {
+            while let Ok(answer) = self.answers.receiver.try_recv() {
                 self.handle_link_event(answer);
             }
             self.step();
-            let (group, _) = std::mem::take(&mut self.group);
-            self.spawn_disk_work(group);
+            self.dispatch_group();
             // Sync once half of the blobs are complete, so that syncing overlaps downloading. Smaller batches wait for
             // the next tick.
             if 2 * self.complete.len() >= self.jobs.len() {
@@ -232,18 +247,23 @@ impl Downloads {
     }
 
     fn batch_disk_work(&mut self, bytes: u64, work: DiskWork) {
-        self.group.0.push(work);
-        self.group.1 = self.group.1.saturating_add(bytes);
-        if self.group.1 >= GROUP_BYTES {
-            let (group, _) = std::mem::take(&mut self.group);
-            self.spawn_disk_work(group);
+        self.group.push(work);
+        self.group_bytes = self.group_bytes.saturating_add(bytes);
+        if self.group_bytes >= GROUP_BYTES {
+            self.dispatch_group();
         }
+    }
+
+    fn dispatch_group(&mut self) {
+        let group = std::mem::take(&mut self.group);
+        self.group_bytes = 0;
+        self.spawn_disk_work(group);
     }
 
     /// Runs disk operations on a blocking thread.
     fn spawn_disk_work(&self, group: Vec<DiskWork>) {
         if !group.is_empty() {
-            let results = self.disk.0.clone();
+            let results = self.disk.sender.clone();
             tokio::task::spawn_blocking(move || _ = results.send(group.into_iter().map(|work| work()).collect()));
         }
     }
@@ -255,14 +275,11 @@ impl Downloads {
         match answer {
             Answer::Chunk { blob, chunk, bytes } => {
                 let is_wanted = self.schedule.arrived(at, source, blob, chunk);
-                match self.jobs.get_mut(&blob).filter(|_| is_wanted) {
-                    Some(job) => {
-                        job.arrived.push((chunk, bytes));
-                        self.write(blob);
-                    }
-                    None => {
-                        self.metrics.bytes_wasted.inc_by(bytes.len() as u64);
-                    }
+                if is_wanted && let Some(job) = self.jobs.get_mut(&blob) {
+                    job.arrived.push((chunk, bytes));
+                    self.write(blob);
+                } else {
+                    self.metrics.bytes_wasted.inc_by(bytes.len() as u64);
                 }
             }
             Answer::Lacks { blob, chunk, fault } => self.schedule.lacks(at, source, (blob, chunk), fault),
@@ -296,7 +313,8 @@ impl Downloads {
                 let missing = partial.missing();
                 let sources = job.sources.clone();
                 let want = Want { bytes: job.entry.bytes, missing, sources, priority: job.priority };
-                (job.partial, job.scheduled) = (Some(partial), true);
+                job.partial = Some(partial);
+                job.scheduled = true;
                 self.schedule.want(Instant::now(), blob, want);
             }
             // The blob was sliced locally or imported in the meantime.
@@ -406,7 +424,7 @@ impl Downloads {
         self.links.entry(source).or_insert_with(|| {
             self.links_made += 1;
             let number = self.links_made;
-            let answers = &self.answers.0;
+            let answers = &self.answers.sender;
             match source {
                 Source::Peer(peer) => Link::to_peer(number, &self.gossip, peer, answers, &self.pacer),
                 Source::Cloud(place) => Link::to_cloud(number, place, self.cloud.clone(), answers),
@@ -431,10 +449,13 @@ impl Downloads {
         let mut orphans = Vec::new();
         for (blob, job) in &mut self.jobs {
             job.replies.retain(|reply| !reply.is_closed());
-            let since = job.replies.is_empty().then(|| job.orphaned_at.unwrap_or_else(Instant::now));
-            job.orphaned_at = since;
+            if !job.replies.is_empty() {
+                job.orphaned_at = None;
+                continue;
+            }
+            let orphaned_at = *job.orphaned_at.get_or_insert_with(Instant::now);
             // Never cancel while a disk thread owns the file.
-            if since.is_some_and(|since| since.elapsed() > ORPHAN_GRACE) && job.partial.is_some() {
+            if orphaned_at.elapsed() > ORPHAN_GRACE && job.partial.is_some() {
                 orphans.push(*blob);
             }
         }

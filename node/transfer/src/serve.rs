@@ -120,17 +120,21 @@ async fn answer(
         let Some(frame) = asked_in_time? else { return Ok(()) };
         match decode_request(&frame) {
             Ok(Ask::Chunk { blob, chunk }) => {
-                let (key, whole) = match begun.take().filter(|(key, _)| *key == (blob, chunk)) {
-                    Some(begun) => begun,
-                    None => ((blob, chunk), reply(peer, blob, chunk, handles).await),
+                let key = (blob, chunk);
+                let whole = match begun.take().filter(|(begun_key, _)| *begun_key == key) {
+                    Some((_, whole)) => whole,
+                    None => reply(peer, blob, chunk, handles).await,
                 };
                 let range = piece_asked(&frame, whole.payload.len());
-                let chunk = Frame { header: whole.header.clone(), payload: whole.payload.slice(range.clone()) };
-                begun = (range.end < whole.payload.len()).then_some((key, whole));
-                let _turn = handles.uploads.turn(chunk.payload.len()).await;
-                handles.metrics.bytes_sent.inc_by(chunk.payload.len() as u64);
-                send(&mut stream, &chunk, stream_timeout).await?;
-                // Only a paced request has a payload. A rest follows it, which must not trigger a trim during decode.
+                let piece = Frame { header: whole.header.clone(), payload: whole.payload.slice(range.clone()) };
+                if range.end < whole.payload.len() {
+                    begun = Some((key, whole));
+                }
+                let _turn = handles.uploads.turn(piece.payload.len()).await;
+                handles.metrics.bytes_sent.inc_by(piece.payload.len() as u64);
+                send(&mut stream, &piece, stream_timeout).await?;
+                // Only a paced request has a payload. The pause that follows it is not the end of a burst, and must
+                // not trigger a heap trim during decode.
                 if frame.payload.is_empty() {
                     sent.send_replace(());
                 }
@@ -143,28 +147,9 @@ async fn answer(
                 send(&mut stream, &encode(&ChunkReply::Held, held.into()), stream_timeout).await?;
             }
             Ok(Ask::Verify { blob }) => {
-                let blobs = handles.blobs.clone();
-                handles.uploads.give_way().await;
-                // An empty payload also asks for a promise to keep the blob. If two nodes want to drop the same blob,
-                // the one with the lower peer id keeps it.
+                // An empty payload also asks for a promise to keep the blob.
                 let promises = frame.payload.is_empty();
-                let is_firm = handles.fetcher.peer() < peer;
-                let verified = run_blocking(move || {
-                    // Never promise an absent blob: the promise would block the eviction of a copy that is downloaded
-                    // later.
-                    blobs.bytes(&blob)?;
-                    // Promise first, so that the blob is not deleted between the check and the reply.
-                    if promises {
-                        blobs.promise(&blob, is_firm);
-                    }
-                    blobs.check(&blob)
-                })
-                .await;
-                if let Ok(false) = verified {
-                    warn!(%peer, %blob, "a blob that a peer relies on is damaged; replacing it");
-                    let _ = handles.damaged.try_send(blob);
-                }
-                let reply = if verified.unwrap_or(false) { ChunkReply::Verified } else { ChunkReply::NotHeld };
+                let reply = verify(peer, blob, promises, handles).await;
                 send(&mut stream, &encode(&reply, Bytes::new()), stream_timeout).await?;
             }
             Ok(Ask::Damaged { blob, chunk }) => {
@@ -183,6 +168,29 @@ async fn answer(
 async fn send(stream: &mut FrameStream, frame: &Frame, stream_timeout: Duration) -> Result<(), ServeError> {
     let sent = timeout(stream_timeout, stream.send(frame)).await.map_err(|_| ServeError::NotReading)?;
     Ok(sent?)
+}
+
+/// Checks a stored blob for `peer`, and builds the reply. With `promises`, this node also promises to keep the blob.
+async fn verify(peer: PeerId, blob: BlobId, promises: bool, handles: &ServeHandles) -> ChunkReply {
+    let blobs = handles.blobs.clone();
+    handles.uploads.give_way().await;
+    // If two nodes want to drop the same blob, the one with the lower peer id keeps it.
+    let is_firm = handles.fetcher.peer() < peer;
+    let verified = run_blocking(move || {
+        // Never promise an absent blob: the promise would block the eviction of a copy that is downloaded later.
+        blobs.bytes(&blob)?;
+        // Promise first, so that the blob is not deleted between the check and the reply.
+        if promises {
+            blobs.promise(&blob, is_firm);
+        }
+        blobs.check(&blob)
+    })
+    .await;
+    if let Ok(false) = verified {
+        warn!(%peer, %blob, "a blob that a peer relies on is damaged; replacing it");
+        let _ = handles.damaged.try_send(blob);
+    }
+    if verified.unwrap_or(false) { ChunkReply::Verified } else { ChunkReply::NotHeld }
 }
 
 /// Builds the reply to a chunk request.
