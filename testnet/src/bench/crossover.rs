@@ -67,31 +67,19 @@ pub async fn measure(model: &Path, svg: Option<&Path>, runs: bool) -> Result<()>
         };
         let fits_ms = token_ms(1, ALL, 0.0)?;
         let pages_ms = fits_ms + MISSES * read_bytes / DISK_BYTES_S * 1e3;
-        let two = PINGS_MS.into_iter().map(|ping_ms| Ok((ping_ms, token_ms(2, SHARE, ping_ms)?)));
-        let two: Vec<(f64, f64)> = two.collect::<Result<_>>()?;
+        let predicted = PINGS_MS.into_iter().map(|ping_ms| Ok((ping_ms, token_ms(2, SHARE, ping_ms)?)));
+        let predicted: Vec<(f64, f64)> = predicted.collect::<Result<_>>()?;
         let tokens_s = |token_ms: f64| format!("{:.1} tokens/s", 1e3 / token_ms);
-        let below = |found: &[(f64, f64)], limit_ms: f64| match (crossing(found, limit_ms), found.first(), found.last())
-        {
-            (None, Some((0.0, _)), _) => "never".to_owned(),
-            (None, first, _) => format!("not at {:.1} ms", first.map_or(0.0, |first| first.0)),
-            (Some(at), _, Some(last)) if at >= last.0 => format!("beyond {at:.0} ms"),
-            (Some(at), ..) => format!("below {at:.2} ms"),
-        };
         let mut row = vec![format!("{gb_s} GB/s"), tokens_s(fits_ms), tokens_s(pages_ms)];
-        row.extend([fits_ms, pages_ms].map(|limit_ms| below(&two, limit_ms)));
-        let points = measured.iter().filter(|point| point.gb_s == gb_s);
-        let points: Vec<_> = points.map(|point| (point.ping_ms, fits_ms / point.over_one)).collect();
+        row.extend([fits_ms, pages_ms].map(|limit_ms| describe_crossing(&predicted, limit_ms)));
+        let at_this_speed = measured.iter().filter(|point| point.gb_s == gb_s);
+        let observed: Vec<_> = at_this_speed.map(|point| (point.ping_ms, fits_ms / point.over_one)).collect();
         if runs {
-            row.extend([fits_ms, pages_ms].map(|limit_ms| below(&points, limit_ms)));
+            row.extend([fits_ms, pages_ms].map(|limit_ms| describe_crossing(&observed, limit_ms)));
         }
         table.add_row(row);
-        let dots = points.iter().map(|found| (found.0, 1e3 / found.1)).collect();
-        series.push(Series {
-            name: format!("{gb_s} GB/s"),
-            points: two.iter().map(|found| (found.0, 1e3 / found.1)).collect(),
-            is_line: true,
-        });
-        series.push(Series { name: format!("{gb_s} GB/s"), points: dots, is_line: false });
+        series.push(Series { name: format!("{gb_s} GB/s"), points: speeds(&predicted), is_line: true });
+        series.push(Series { name: format!("{gb_s} GB/s"), points: speeds(&observed), is_line: false });
     }
     for column in table.column_iter_mut().skip(1) {
         column.set_cell_alignment(CellAlignment::Right);
@@ -118,17 +106,36 @@ pub async fn measure(model: &Path, svg: Option<&Path>, runs: bool) -> Result<()>
     Ok(())
 }
 
-/// The largest ping at which a token takes at most `limit`, interpolated between the `(ping, token time)` points.
-fn crossing(found: &[(f64, f64)], limit: f64) -> Option<f64> {
-    let (first, last) = (found.first()?, found.last()?);
-    if first.1 > limit {
+/// Converts `(ping, token time)` points to `(ping, tokens per second)`.
+fn speeds(points: &[(f64, f64)]) -> Vec<(f64, f64)> {
+    points.iter().map(|&(ping_ms, token_ms)| (ping_ms, 1e3 / token_ms)).collect()
+}
+
+/// The table cell for the [`crossing`] of the `(ping, token time)` points.
+fn describe_crossing(points: &[(f64, f64)], limit_ms: f64) -> String {
+    let first_ping_ms = points.first().map(|&(ping_ms, _)| ping_ms);
+    let last_ping_ms = points.last().map(|&(ping_ms, _)| ping_ms);
+    match crossing(points, limit_ms) {
+        None if first_ping_ms == Some(0.0) => "never".to_owned(),
+        None => format!("not at {:.1} ms", first_ping_ms.unwrap_or(0.0)),
+        Some(ping_ms) if last_ping_ms.is_some_and(|last| ping_ms >= last) => format!("beyond {ping_ms:.0} ms"),
+        Some(ping_ms) => format!("below {ping_ms:.2} ms"),
+    }
+}
+
+/// The largest ping at which a token takes at most `limit_ms`, interpolated between the `(ping, token time)` points.
+fn crossing(points: &[(f64, f64)], limit_ms: f64) -> Option<f64> {
+    let &(_, first_token_ms) = points.first()?;
+    if first_token_ms > limit_ms {
         return None;
     }
-    let pair = found.windows(2).find(|pair| pair[1].1 > limit);
-    Some(pair.map_or(last.0, |pair| {
-        let [(a, below), (b, above)] = [pair[0], pair[1]];
-        a + (b - a) * (limit - below) / (above - below)
-    }))
+    for (&(low_ping_ms, low_token_ms), &(high_ping_ms, high_token_ms)) in points.iter().zip(&points[1..]) {
+        if high_token_ms > limit_ms {
+            let past_low_ms = (high_ping_ms - low_ping_ms) * (limit_ms - low_token_ms) / (high_token_ms - low_token_ms);
+            return Some(low_ping_ms + past_low_ms);
+        }
+    }
+    points.last().map(|&(ping_ms, _)| ping_ms)
 }
 
 #[cfg(test)]

@@ -80,13 +80,13 @@ impl Kills {
         )?;
         let oracle = Mutex::new(oracle);
         let half = usize::from(self.kills) / 2;
-        let (first, second) =
+        let (single_outcome, replicated_outcome) =
             tokio::join!(single.run(half, &oracle), replicated.run(usize::from(self.kills) - half, &oracle));
         let tallies = [&single.tally, &replicated.tally];
         let text = if self.json { json!({"seed": self.seed, "meshes": tallies}).to_string() } else { text(tallies) };
         print_report(&text, self.json)?;
         let mut failures = Vec::new();
-        for (arena, outcome) in [(&mut single, first), (&mut replicated, second)] {
+        for (arena, outcome) in [(&mut single, single_outcome), (&mut replicated, replicated_outcome)] {
             arena.tally.failures.extend(outcome.err().map(|error| format!("{error:#}")));
             if !arena.tally.failures.is_empty() {
                 arena.mesh.keep();
@@ -135,7 +135,8 @@ impl Arena {
     async fn start(launcher: &Launcher, replicated: bool, seed: u64) -> Result<Self> {
         let mut mesh = Mesh::new(launcher.clone())?;
         let shares = oracle::shares()?;
-        for number in 1..=if replicated { 4 } else { 2 } {
+        let stage_nodes = if replicated { 4 } else { 2 };
+        for number in 1..=stage_nodes {
             let mut spec = stages::spec(&format!("stage-{number}"), shares.stage(2), &shares);
             spec.flags.extend(["--standby".into(), (number % 2 == 0).to_string().into()]);
             mesh.add(spec)?;
@@ -179,20 +180,21 @@ impl Arena {
         let has_hit_stage = self.tally.kills > self.tally.of_entry;
         let victim = if self.rng.random_bool(ENTRY_SHARE) && has_hit_stage { entry } else { stage };
         let in_prefill = self.rng.random::<bool>();
-        let share = self.rng.random::<f64>();
+        // How far into prefill or decode the kill happens.
+        let fraction = self.rng.random::<f64>();
 
         let client = Client::of(&self.mesh.nodes()[entry])?;
-        let started = client.metrics().await?.get("coel_requests_total")?;
+        let requests_before = client.metrics().await?.get("coel_requests_total")?;
         let mut reply = client.start(case.body.clone());
         if in_prefill {
             // Wait until the request is admitted. Until then, a node without a route may refuse it.
-            while client.metrics().await?.get("coel_requests_total")? == started && !reply.has_ended() {
+            while client.metrics().await?.get("coel_requests_total")? == requests_before && !reply.has_ended() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
-            let delay = Duration::from_secs_f64(case.expected.first_token_s() * share);
+            let delay = Duration::from_secs_f64(case.expected.first_token_s() * fraction);
             let _ = tokio::time::timeout(delay, reply.receives(1)).await;
         } else {
-            reply.receives(1 + (share * LAST_KILL_TOKEN as f64) as usize).await;
+            reply.receives(1 + (fraction * LAST_KILL_TOKEN as f64) as usize).await;
         }
         let received = reply.received();
         let killed = Instant::now();
@@ -218,7 +220,9 @@ impl Arena {
             self.tally.in_prefill += usize::from(received == 0);
             self.tally.seeded += usize::from(case.is_seeded());
             self.tally.of_entry += usize::from(victim == entry);
-            self.tally.recovery_s.0.extend((victim != entry).then(|| killed.elapsed().as_secs_f64()));
+            if victim != entry {
+                self.tally.recovery_s.0.push(killed.elapsed().as_secs_f64());
+            }
         } else {
             self.tally.missed += 1;
         }
@@ -246,8 +250,14 @@ impl Arena {
             tally.wrong_replies += 1;
             tally.failures.push(format!("{what}: {mistake}"));
         }
-        if let Some(error) = reply.error.as_ref().filter(|_| reply.timed_out || !may_break_off) {
-            *if reply.timed_out { &mut tally.hangs } else { &mut tally.errors } += 1;
+        if let Some(error) = &reply.error
+            && (reply.timed_out || !may_break_off)
+        {
+            if reply.timed_out {
+                tally.hangs += 1;
+            } else {
+                tally.errors += 1;
+            }
             tally.failures.push(format!("{what}: {error}"));
         }
     }

@@ -47,6 +47,8 @@ const MINUTES: usize = 4;
 /// Gate bias strengths in standard deviations of the router's logits, and the texts they are evaluated on.
 const GATE_BIASES: [f32; 6] = [0.0, 0.05, 0.1, 0.2, 0.4, 0.8];
 const GATE_TEXTS: [&str; 2] = ["code", UNSEEN];
+/// The home whose gate is biased: the second.
+const GATE_HOME: usize = 1;
 /// KL bounds for fitted per-layer strengths, and the separate text they are fitted on.
 const GATE_KL: [f64; 3] = [5e-4, 1e-3, 2e-3];
 const FITTED_TEXT: &str = "chat";
@@ -60,6 +62,12 @@ const EXPERT_BYTES: u64 = 1000;
 type Token = Vec<u16>;
 /// Each home's experts, by layer and index.
 type Held = Vec<BTreeSet<(usize, u16)>>;
+
+/// A half of a text. Placements are planned on the first and evaluated on the second.
+enum Half {
+    First,
+    Second,
+}
 
 /// Runs the comparison and prints the tables.
 ///
@@ -84,7 +92,9 @@ pub fn measure(model: &Path) -> Result<()> {
 /// # Errors
 /// A trace that cannot be read, is too short, or comes from another model than the rest.
 pub fn measure_traces(folder: &Path) -> Result<()> {
-    compare(&Traces::collect(|text| Ok(RouteTrace::read(&folder.join(text).with_extension("safetensors"))?))?).map(drop)
+    let traces = Traces::collect(|text| Ok(RouteTrace::read(&folder.join(text).with_extension("safetensors"))?))?;
+    compare(&traces)?;
+    Ok(())
 }
 
 /// Prints the table of placements. Returns the one that coel plans from sampled tokens.
@@ -92,9 +102,9 @@ fn compare(traces: &Traces) -> Result<Held> {
     let workloads = |of: &dyn Fn(&str, usize) -> Vec<Token>| -> Vec<Vec<Token>> {
         WORKLOADS.iter().map(|parts| parts.iter().flat_map(|&(text, tokens)| of(text, tokens)).collect()).collect()
     };
-    let seen = workloads(&|text, tokens| traces.half(text, false, tokens));
-    let later = workloads(&|text, tokens| traces.half(text, true, tokens));
-    let unseen = vec![traces.half(UNSEEN, true, usize::MAX); WORKLOADS.len()];
+    let seen = workloads(&|text, tokens| traces.half(text, Half::First, tokens));
+    let later = workloads(&|text, tokens| traces.half(text, Half::Second, tokens));
+    let unseen = vec![traces.half(UNSEEN, Half::Second, usize::MAX); WORKLOADS.len()];
     let shuffled: Vec<_> = seen.iter().map(|tokens| traces.shuffled(tokens)).collect();
 
     let paired: Vec<_> = seen.iter().map(|tokens| traces.by_pairs(tokens)).collect();
@@ -103,20 +113,21 @@ fn compare(traces: &Traces) -> Result<Held> {
         held.iter().map(|held| traces.remote_rounds(held, tokens)).sum::<f64>() / held.len() as f64
     };
     let planned = traces.planned(Some(&seen));
+    let eplb = vec![traces.eplb(&seen)];
+    let best = vec![traces.planned(Some(&later))];
+    let eplb_rounds = rounds(&eplb, &later);
+    let best_rounds = rounds(&best, &later);
     let placements = [
         ("random, mean of 5", random),
         ("round-robin", vec![traces.round_robin()]),
-        ("EPLB: by load alone", vec![traces.eplb(&seen)]),
+        ("EPLB: by load alone", eplb),
         ("CoEL paper: sub-models, with replicas", vec![traces.submodels(&seen)?]),
         ("coel, from expert frequencies", vec![traces.planned(None)]),
         ("coel, from 256 tokens of each home", vec![planned.clone()]),
         ("the same, each expert's choices shuffled", vec![traces.planned(Some(&shuffled))]),
         ("coel, from expert pair counts", vec![traces.planned(Some(&paired))]),
-        ("coel, from the evaluation tokens", vec![traces.planned(Some(&later))]),
+        ("coel, from the evaluation tokens", best),
     ];
-    let [eplb, .., best] = &placements[2..] else { unreachable!("there are nine") };
-    let eplb = rounds(&eplb.1, &later);
-    let best = rounds(&best.1, &later);
     let mut table = Table::new();
     table.load_style(UTF8_HORIZONTAL_ONLY).set_header([
         "placement",
@@ -126,12 +137,12 @@ fn compare(traces: &Traces) -> Result<Held> {
         "transitions within a node",
     ]);
     for (name, held) in &placements {
-        let found = rounds(held, &later);
-        let closed = format!("{:.0} %", (eplb - found) / (eplb - best) * 100.0);
+        let later_rounds = rounds(held, &later);
+        let closed = format!("{:.0} %", (eplb_rounds - later_rounds) / (eplb_rounds - best_rounds) * 100.0);
         let within = held.iter().map(|held| traces.transitions_within(held, &later)).sum::<f64>() / held.len() as f64;
-        let unseen = format!("{:.2}", rounds(held, &unseen));
+        let unseen_rounds = format!("{:.2}", rounds(held, &unseen));
         let within = format!("{:.0} %", within * 100.0);
-        table.add_row([(*name).into(), format!("{found:.2}"), closed, unseen, within]);
+        table.add_row([(*name).into(), format!("{later_rounds:.2}"), closed, unseen_rounds, within]);
     }
     for column in table.column_iter_mut().skip(1) {
         column.set_cell_alignment(CellAlignment::Right);
@@ -188,10 +199,13 @@ impl Traces {
     }
 
     /// Up to `wanted` evenly spaced tokens from the first or the second half of a text.
-    fn half(&self, text: &str, second: bool, wanted: usize) -> Vec<Token> {
+    fn half(&self, text: &str, which: Half, wanted: usize) -> Vec<Token> {
         let tokens = &self.tokens[text];
-        let (first, last) = tokens.split_at(tokens.len() / 2);
-        let half = if second { last } else { first };
+        let (first, second) = tokens.split_at(tokens.len() / 2);
+        let half = match which {
+            Half::First => first,
+            Half::Second => second,
+        };
         half.iter().step_by((half.len() / wanted).max(1)).take(wanted).cloned().collect()
     }
 
@@ -316,10 +330,9 @@ impl Traces {
         let mut held: Held = vec![BTreeSet::new(); capacity.len()];
         let mut next = 0;
         for expert in self.all().into_iter().cycle().take(self.layers * self.experts * capacity.len()) {
-            let open = (0..capacity.len()).map(|step| (next + step) % capacity.len());
-            if let Some(home) =
-                open.into_iter().find(|&home| held[home].len() < capacity[home] && !held[home].contains(&expert))
-            {
+            let mut homes = (0..capacity.len()).map(|step| (next + step) % capacity.len());
+            let open = homes.find(|&home| held[home].len() < capacity[home] && !held[home].contains(&expert));
+            if let Some(home) = open {
                 held[home].insert(expert);
                 next = home + 1;
             }
@@ -390,17 +403,7 @@ impl Traces {
             accepts: Bounds::AUTO,
         });
         let candidates: Vec<_> = candidates.collect();
-        let mut counts = vec![vec![0u32; self.experts]; self.layers];
-        for (layer, expert) in self
-            .tokens
-            .iter()
-            .filter(|(text, _)| *text != UNSEEN)
-            .flat_map(|(_, tokens)| &tokens[..tokens.len() / 2])
-            .flat_map(|token| token.iter().enumerate().map(|(slot, &expert)| (slot / self.chosen, expert)))
-        {
-            counts[layer][usize::from(expert)] += 1;
-        }
-        let popularity = Popularity::new(counts);
+        let popularity = self.popularity();
         let evidence = Evidence {
             traffic,
             load: Load::default(),
@@ -412,12 +415,24 @@ impl Traces {
         (covered.expect("165 % hold everything"), experts, candidates, evidence)
     }
 
+    /// Expert frequencies in the first half of each text that is not held out.
+    fn popularity(&self) -> Popularity {
+        let mut counts = vec![vec![0u32; self.experts]; self.layers];
+        let seen_texts = self.tokens.iter().filter(|(text, _)| *text != UNSEEN);
+        for token in seen_texts.flat_map(|(_, tokens)| &tokens[..tokens.len() / 2]) {
+            for (slot, &expert) in token.iter().enumerate() {
+                counts[slot / self.chosen][usize::from(expert)] += 1;
+            }
+        }
+        Popularity::new(counts)
+    }
+
     /// Prints the effect of a gate bias on the second home's remote rounds and output quality.
     fn gate(&self, model: &Path, held: &Held) -> Result<()> {
-        let [biased, exact] = [(); 2].map(|()| LocalModel::open(model, Device::Cpu));
-        let biased = biased?;
-        let exact = exact?;
-        let near = |layer: usize| (0..self.experts as u16).map(move |expert| held[1].contains(&(layer, expert)));
+        let biased = LocalModel::open(model, Device::Cpu)?;
+        let exact = LocalModel::open(model, Device::Cpu)?;
+        let near =
+            |layer: usize| (0..self.experts as u16).map(move |expert| held[GATE_HOME].contains(&(layer, expert)));
         let near: Vec<Vec<bool>> = (0..self.layers).map(|layer| near(layer).collect()).collect();
         let mut table = Table::new();
         let header = ["gate bias", "remote rounds per token", "KL divergence", "top-1 agreement"];
@@ -442,7 +457,7 @@ impl Traces {
                 let trace = block_on(RouteTrace::record(&biased.engine, &tokens))?;
                 let tokens: Vec<Token> =
                     trace.experts.chunks_exact(self.layers * self.chosen).map(<[u16]>::to_vec).collect();
-                rounds.push(self.remote_rounds(&vec![held[1].clone()], &[tokens]));
+                rounds.push(self.remote_rounds(&vec![held[GATE_HOME].clone()], &[tokens]));
             }
             let closeness = TextReport::together(&reports).and_then(|report| report.closeness);
             let closeness = closeness.context("nothing was compared")?;
@@ -457,7 +472,7 @@ impl Traces {
         writeln!(
             std::io::stdout(),
             "The second home, with memory for {} % of the experts; {}.",
-            BUDGETS[1],
+            BUDGETS[GATE_HOME],
             GATE_TEXTS.join(" and ")
         )?;
         Ok(())
@@ -558,8 +573,12 @@ fn large_plan(sampled: bool) -> f64 {
     let mut draw =
         || Popularity::new((0..48).map(|_| (0..128).map(|_| random.random_range(1..100)).collect()).collect());
     let popularity = draw();
-    let homes = candidates.iter().filter(|_| sampled);
-    let traffic = homes.map(|home| (home.node, Traffic::assumed(&draw(), experts.keys().copied(), 8))).collect();
+    let mut traffic = BTreeMap::new();
+    if sampled {
+        for home in &candidates {
+            traffic.insert(home.node, Traffic::assumed(&draw(), experts.keys().copied(), 8));
+        }
+    }
     let since = Instant::now();
     let covered = plan(&experts, &candidates, &Current::new(), &ExpectedLoss::new(popularity.clone(), Vec::new()));
     let evidence = Evidence {

@@ -97,7 +97,7 @@ pub(crate) async fn against_curl(mesh: &Mesh, file: &Path) -> Result<()> {
     curl.arg(format!("{}/{REPOSITORY}/resolve/main/model.gguf", hub.endpoint()));
     ensure!(curl.status().await.context("curl cannot be started")?.success(), "curl failed");
     let curl_s = since.elapsed().as_secs_f64();
-    let requests = hub.requests().len();
+    let curl_requests = hub.requests().len();
     std::fs::remove_file(copy)?;
 
     let mut mesh = Mesh::new(mesh.launcher().clone())?;
@@ -112,10 +112,10 @@ pub(crate) async fn against_curl(mesh: &Mesh, file: &Path) -> Result<()> {
     let data = mesh.create(spec).await?.data();
     let request = Request::Pull { location: REPOSITORY.parse()?, name: None };
     let since = Instant::now();
-    let mut first_s = f64::MAX;
-    let mut last_s = f64::MAX;
+    let mut weights_begun_s = f64::MAX;
+    let mut weights_ended_s = f64::MAX;
     add_model(&data, &request, true, &mut |_, done, total| {
-        let mark = if done < total { &mut first_s } else { &mut last_s };
+        let mark = if done < total { &mut weights_begun_s } else { &mut weights_ended_s };
         if total > 0 {
             *mark = mark.min(since.elapsed().as_secs_f64());
         }
@@ -123,15 +123,17 @@ pub(crate) async fn against_curl(mesh: &Mesh, file: &Path) -> Result<()> {
     .await?;
     let pull_s = since.elapsed().as_secs_f64();
     mesh.shut_down().await;
+    // `curl` has downloaded one of the copies.
+    let pulled_copies = hub.bytes_sent() as f64 / bytes as f64 - 1.0;
     writeln!(
         std::io::stdout(),
         "{:.2} GB at 100 ms and 1 Gbit/s: curl {curl_s:.1} s, pull {pull_s:.1} s (weights from {:.1} to {:.1} s), \
          {} requests, {:.3} copies\nrate of the pull over that of curl: {:.2}",
         bytes as f64 / 1e9,
-        first_s.min(pull_s),
-        last_s.min(pull_s),
-        hub.requests().len() - requests,
-        hub.bytes_sent() as f64 / bytes as f64 - 1.0,
+        weights_begun_s.min(pull_s),
+        weights_ended_s.min(pull_s),
+        hub.requests().len() - curl_requests,
+        pulled_copies,
         curl_s / pull_s
     )?;
     Ok(())

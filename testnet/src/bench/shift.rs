@@ -40,6 +40,8 @@ const REPOSITORY: &str = "coel/shift";
 const KV_TOKENS: usize = 1024;
 pub(super) const PROMPT_TOKENS: usize = 256;
 const COMPLETION_TOKENS: usize = 4;
+/// Bits per weight at Q4, including the scales.
+const Q4_BITS: f64 = 4.5;
 /// A placement that is unchanged for this long counts as final. This exceeds the leader's interval between replans.
 pub(super) const QUIET: Duration = Duration::from_secs(16);
 const SETTLE_LIMIT: Duration = Duration::from_secs(1800);
@@ -96,14 +98,15 @@ impl Shift {
             file.display(),
             2 * PROMPT_TOKENS + 1
         );
-        let expert_bytes = self.expert_bytes(&sizes, tokio::task::block_in_place(|| evaluator.hot_experts())?);
+        let hot_experts = tokio::task::block_in_place(|| evaluator.hot_experts())?;
+        let expert_bytes = self.expert_bytes(&sizes, hot_experts);
         progress.done("sized the nodes");
 
         progress.step("pulling the model");
         let hub = Hub::start(REPOSITORY, &checkpoint).await?;
         let scratch_bytes = executor_bytes(self.executor.executor, sizes.spec(), KV_TOKENS);
-        let model =
-            start(mesh, &hub, sizes.fixed_bytes(KV_TOKENS, Precision::Exact) + scratch_bytes + expert_bytes).await?;
+        let memory_bytes = sizes.fixed_bytes(KV_TOKENS, Precision::Exact) + scratch_bytes + expert_bytes;
+        let model = start(mesh, &hub, memory_bytes).await?;
         let before = settled(mesh, &hub).await?;
         progress.done("placed by the built-in calibration text");
         progress.step("serving the new domain");
@@ -134,7 +137,7 @@ impl Shift {
             let held = replicas.iter().flat_map(|(&expert, nodes)| nodes.values().map(move |&at| (expert, at)));
             let bytes: u64 = held.clone().map(|(expert, at)| sizes.expert_bytes(expert, at)).sum();
             let q4_bytes: u64 = held.clone().map(|(expert, _)| sizes.expert_bytes(expert, Precision::Q4)).sum();
-            let bits = 4.5 * bytes as f64 / q4_bytes as f64;
+            let bits = Q4_BITS * bytes as f64 / q4_bytes as f64;
             writeln!(out, "{name:<30} {:>8} {:>12} {bits:>6.2} {kl:>9.3e}", held.count(), Size(bytes).to_string())?;
         }
         match scores.gap_closed {
@@ -150,7 +153,7 @@ impl Shift {
     /// swap.
     fn expert_bytes(&self, sizes: &ModelSizes, hot: usize) -> u64 {
         let replicas = 1.0 + hot as f64 / sizes.experts().len() as f64;
-        let bytes = sizes.experts_bytes(Precision::Q4) as f64 * self.bits / 4.5 * replicas;
+        let bytes = sizes.experts_bytes(Precision::Q4) as f64 * self.bits / Q4_BITS * replicas;
         bytes as u64 / NODES as u64 + sizes.largest_expert_bytes(Precision::Q8)
     }
 
@@ -202,7 +205,8 @@ async fn start(mesh: &mut Mesh, hub: &Hub, memory_bytes: u64) -> Result<String> 
 /// Waits until every replica is ready and the placement has stopped changing.
 async fn settled(mesh: &mut Mesh, hub: &Hub) -> Result<Snapshot> {
     let start = Instant::now();
-    let mut last = None;
+    // The epoch at which the mesh is ready, and the time when that was first seen.
+    let mut ready_since: Option<(u64, Instant)> = None;
     while start.elapsed() < SETTLE_LIMIT {
         let statuses: Vec<Status> = mesh.statuses().await.into_iter().collect::<Result<_>>()?;
         let is_ready = |status: &Status| status.readiness.ready && status.placement.values().flatten().all(|r| r.ready);
@@ -210,9 +214,12 @@ async fn settled(mesh: &mut Mesh, hub: &Hub) -> Result<Snapshot> {
         let full: serde_json::Value = mesh.nodes()[0].ask(&Request::Status, |_, _, _| ()).await?;
         let is_copying = full["single_copies"][0]["copying_to"][0].is_string();
         let epoch = statuses[0].epoch;
-        let is_ready = !is_copying && statuses.iter().all(is_ready);
-        last = is_ready.then(|| last.filter(|(seen, _)| *seen == epoch).unwrap_or((epoch, Instant::now())));
-        if last.is_some_and(|(_, since)| since.elapsed() > QUIET) {
+        if is_copying || !statuses.iter().all(is_ready) {
+            ready_since = None;
+        } else if ready_since.is_none_or(|(ready_epoch, _)| ready_epoch != epoch) {
+            ready_since = Some((epoch, Instant::now()));
+        }
+        if ready_since.is_some_and(|(_, since)| since.elapsed() > QUIET) {
             let replicas = statuses[0].placement.iter().map(|(expert, replicas)| {
                 Ok((expert.parse()?, replicas.iter().map(|replica| (replica.node, replica.precision)).collect()))
             });

@@ -219,11 +219,15 @@ impl Soak {
             let lasts = period.mul_f64(FAULT_SHARE * rng.random::<f64>());
             workload.before_fault.notify_waiters();
             tokio::time::sleep(Duration::from_millis(rng.random_range(10..100))).await;
-            let step = u64::from(fault != Fault::SlowLink);
-            workload.disturbances[node].fetch_add(step, Ordering::SeqCst);
+            let may_fail_requests = fault != Fault::SlowLink;
+            if may_fail_requests {
+                workload.disturbances[node].fetch_add(1, Ordering::SeqCst);
+            }
             inject(rig, fault, node, lasts).await?;
             stages::wait_for(&mut rig.mesh, goal).await?;
-            workload.disturbances[node].fetch_add(step, Ordering::SeqCst);
+            if may_fail_requests {
+                workload.disturbances[node].fetch_add(1, Ordering::SeqCst);
+            }
             tally.faults += 1;
             let name = rig.mesh.nodes()[node].name();
             let recovered = begun.elapsed();
@@ -268,8 +272,8 @@ impl Workload {
     async fn ask(self: Arc<Self>, mut rng: SmallRng) -> Result<Tally> {
         let mut tally = Tally::default();
         while Instant::now() < self.ends {
-            let _ =
-                tokio::time::timeout(THINK_TIME.mul_f64(2.0 * rng.random::<f64>()), self.before_fault.notified()).await;
+            let think_time = THINK_TIME.mul_f64(2.0 * rng.random::<f64>());
+            let _ = tokio::time::timeout(think_time, self.before_fault.notified()).await;
             let node = rng.random_range(0..NODES);
             let case = &self.cases[rng.random_range(0..CASES)];
             let before = self.disturbances[node].load(Ordering::SeqCst);
@@ -279,7 +283,8 @@ impl Workload {
                 continue;
             }
             let reply = reply.finish().await?;
-            let is_disturbed = before % 2 == 1 || before != self.disturbances[node].load(Ordering::SeqCst);
+            let began_in_fault = before % 2 == 1;
+            let is_disturbed = began_in_fault || before != self.disturbances[node].load(Ordering::SeqCst);
             tally.failed_over += usize::from(reply.failovers() > 0);
             let mistake = case.mistake(&reply);
             tally.wrong_replies += usize::from(mistake.is_some());

@@ -245,6 +245,25 @@ impl Bench {
 }
 
 impl Args {
+    /// Whether the command shapes links.
+    fn needs_namespaces(&self) -> bool {
+        match &self.command {
+            Some(Command::Run(_)) => true,
+            Some(Command::Bench(bench)) => bench.needs_namespaces(),
+            _ => false,
+        }
+    }
+
+    fn needs_exact_links(&self) -> bool {
+        match &self.command {
+            Some(Command::Run(run)) => run.is_household(),
+            Some(Command::Bench(Bench::Pipeline(_) | Bench::Speculation(_) | Bench::Paging(_) | Bench::Paper(_))) => {
+                true
+            }
+            _ => false,
+        }
+    }
+
     fn keeps(&self) -> bool {
         self.keep
             || matches!(&self.command, Some(Command::Run(run)) if run.keep)
@@ -309,14 +328,12 @@ pub fn main() -> ExitCode {
     {
         return exit_code(Err(error));
     }
-    let needs_namespaces = matches!(&args.command, Some(Command::Run(_)))
-        || matches!(&args.command, Some(Command::Bench(bench)) if bench.needs_namespaces());
-    let needs_exact_links = matches!(
-        &args.command,
-        Some(Command::Bench(Bench::Pipeline(_) | Bench::Speculation(_) | Bench::Paging(_) | Bench::Paper(_)))
-    ) || matches!(&args.command, Some(Command::Run(run)) if run.is_household());
-    let entered = if needs_namespaces { namespaces::enter(needs_exact_links) } else { Ok(()) };
-    exit_code(entered.and_then(|()| run(&args)))
+    if args.needs_namespaces()
+        && let Err(error) = namespaces::enter(args.needs_exact_links())
+    {
+        return exit_code(Err(error));
+    }
+    exit_code(run(&args))
 }
 
 fn run(args: &Args) -> Result<()> {
@@ -348,13 +365,14 @@ fn run(args: &Args) -> Result<()> {
 
 async fn run_on(args: &Args, mut mesh: Mesh, ending: &Ending) -> Result<()> {
     let mut interrupt = Interrupt::new(ending.clone())?;
-    let outcome = tokio::select! {
+    // `None` if the work has succeeded and the mesh stays up.
+    let ended = tokio::select! {
         // Check for a signal first: Ctrl-C also kills child processes, which `work` would report as a failure.
         biased;
         stop = interrupt.next() => Some(ending.outcome(stop)),
-        outcome = work(args, &mut mesh) => Some(outcome).filter(|outcome| outcome.is_err() || !ending.stays),
+        outcome = work(args, &mut mesh) => if outcome.is_ok() && ending.stays { None } else { Some(outcome) },
     };
-    let outcome = match outcome {
+    let outcome = match ended {
         Some(outcome) => outcome,
         None => stay(&mut mesh, &mut interrupt).await.and_then(|stop| ending.outcome(stop)),
     };
@@ -373,18 +391,18 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     if cfg!(debug_assertions) && matches!(args.command, Some(Command::Bench(_) | Command::Run(_))) {
         note(format_args!("note: this build is only partly optimized; measure speed with `cargo run --release`"));
     }
-    let plain = mesh.launcher().clone().with_speculation(false);
+    let without_speculation = mesh.launcher().clone().with_speculation(false);
     match &args.command {
         Some(Command::Run(run)) if run.is_household() => return household::run(run, mesh.launcher()).await,
         Some(Command::Run(run)) => return run.run(mesh).await,
         Some(Command::Tour { .. }) => return crate::tour::run(mesh).await,
         Some(Command::Model) => return Ok(writeln!(std::io::stdout(), "{}", bundled::model()?.display())?),
-        Some(Command::Bench(Bench::Pipeline(pipeline))) => return pipeline.run(&plain).await,
+        Some(Command::Bench(Bench::Pipeline(pipeline))) => return pipeline.run(&without_speculation).await,
         Some(Command::Bench(Bench::Speculation(bench))) => return bench.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::FullSize(bench))) => return bench.run(mesh.launcher(), mesh.folder()).await,
-        Some(Command::Bench(Bench::Agent(agent))) => return agent.run(&plain, mesh.folder()).await,
+        Some(Command::Bench(Bench::Agent(agent))) => return agent.run(&without_speculation, mesh.folder()).await,
         Some(Command::Bench(Bench::Paging(paging))) => return paging.run(mesh.launcher(), mesh.folder()).await,
-        Some(Command::Bench(Bench::Paper(paper))) => return paper.run(&plain, mesh.folder()).await,
+        Some(Command::Bench(Bench::Paper(paper))) => return paper.run(&without_speculation, mesh.folder()).await,
         Some(Command::Bench(Bench::Kills(kills))) => return kills.run(mesh.launcher()).await,
         Some(Command::Bench(Bench::Soak(soak))) => return soak.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::Models(models))) => return models.run(mesh.launcher(), mesh.folder()).await,

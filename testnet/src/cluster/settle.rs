@@ -68,12 +68,12 @@ pub fn judge(statuses: &[Status], wanted: Wanted) -> Verdict {
     if first.placement.len() < wanted.experts || statuses.iter().any(|status| status.coverage < 1.0) {
         return Verdict::Waiting(format!("{} of {} experts are placed", first.placement.len(), wanted.experts));
     }
-    let (have, all) = statuses
-        .iter()
-        .flat_map(|status| status.placement.values().flatten())
-        .fold((0, 0), |(have, all), replica| (have + usize::from(replica.ready), all + 1));
+    let replicas = statuses.iter().flat_map(|status| status.placement.values().flatten());
+    let have = replicas.clone().filter(|replica| replica.ready).count();
+    let all = replicas.count();
     let fewest = statuses.iter().map(|status| status.replicas_min).min().unwrap_or(0);
     if have < all || fewest < wanted.replicas {
+        // Every status lists the replicas of the whole mesh.
         let have = have / statuses.len();
         let all = all / statuses.len();
         return Verdict::Waiting(format!("{have} of {all} replicas are ready, each expert has at least {fewest}"));
@@ -132,9 +132,9 @@ impl Patience {
         };
         self.rounds = if same { self.rounds + 1 } else { 1 };
         self.last = Some(verdict.clone());
-        let quiet = if self.wanted.replicas >= 2 { 2 } else { STABLE_ROUNDS };
+        let rounds_needed = if self.wanted.replicas >= 2 { 2 } else { STABLE_ROUNDS };
         match verdict {
-            Verdict::Settled(..) if self.rounds >= quiet => Decision::Go,
+            Verdict::Settled(..) if self.rounds >= rounds_needed => Decision::Go,
             Verdict::Settled(..) => Decision::Wait("ready; waiting for the placement to be stable".into()),
             Verdict::Waiting(how_far) => Decision::Wait(how_far),
             Verdict::Fault(fault) if self.rounds >= FAULT_ROUNDS => Decision::GiveUp(fault),

@@ -70,6 +70,7 @@ impl Goal {
     /// The first unmet condition in any node's view.
     fn missing(&self, views: &[(Status, Layout)]) -> Option<String> {
         views.iter().find_map(|(status, layout)| {
+            let (first_status, first_layout) = &views[0];
             let is_up = |name: &String| {
                 status.nodes.iter().any(|node| node.name == *name && ["self", "up"].contains(&node.liveness.as_str()))
             };
@@ -99,7 +100,7 @@ impl Goal {
                 format!("there are {} replicas instead of {}", status.replicas_min, self.replicas)
             } else if status.nodes.iter().filter(|node| node.voter).count() < self.voters {
                 format!("there are fewer than {} voters", self.voters)
-            } else if (status.epoch, &layout.stages) != (views[0].0.epoch, &views[0].1.stages) {
+            } else if (status.epoch, &layout.stages) != (first_status.epoch, &first_layout.stages) {
                 "the log is replicating".into()
             } else {
                 return None;
@@ -154,7 +155,7 @@ pub(crate) async fn wait_for_new(mesh: &mut Mesh, goal: Goal) -> Result<Vec<Layo
 }
 
 async fn wait(mesh: &mut Mesh, goal: Goal, may_restart: bool) -> Result<Vec<Layout>> {
-    let mut last = None;
+    let mut last_state = None;
     let mut changed = Instant::now();
     let mut healthy = Instant::now();
     let mut remeasured = Instant::now();
@@ -165,9 +166,11 @@ async fn wait(mesh: &mut Mesh, goal: Goal, may_restart: bool) -> Result<Vec<Layo
             views.push(view(&mesh.nodes()[index]).await?);
         }
         let missing = goal.missing(&views);
-        let now = Some((missing.clone(), views[0].0.epoch, views[0].1.stages.clone()));
-        if now != last {
-            (last, changed) = (now, Instant::now());
+        let (first_status, first_layout) = &views[0];
+        let state = Some((missing.clone(), first_status.epoch, first_layout.stages.clone()));
+        if state != last_state {
+            last_state = state;
+            changed = Instant::now();
         }
         let Some(missing) = missing else {
             if changed.elapsed() >= goal.stable_for {
@@ -178,16 +181,16 @@ async fn wait(mesh: &mut Mesh, goal: Goal, may_restart: bool) -> Result<Vec<Layo
             continue;
         };
         let problem = views.iter().find_map(|(status, _)| {
-            Some(format!("{}: {}", status.name, status.readiness.problem.as_ref().or(status.planner.as_ref())?))
+            let problem = status.readiness.problem.as_ref().or(status.planner.as_ref())?;
+            Some(format!("{}: {problem}", status.name))
         });
         match problem {
             Some(problem) if healthy.elapsed() > PROBLEM_TIMEOUT => bail!("the mesh cannot serve: {problem}"),
             Some(_) => {}
             None => healthy = Instant::now(),
         }
-        let layout = &views[0].1;
-        if may_restart && !layout.is_changing && changed.max(remeasured).elapsed() > REMEASURE_AFTER {
-            restart_idle_nodes(mesh, layout).await?;
+        if may_restart && !first_layout.is_changing && changed.max(remeasured).elapsed() > REMEASURE_AFTER {
+            restart_idle_nodes(mesh, first_layout).await?;
             remeasured = Instant::now();
         }
         if changed.elapsed() > STEP_LIMIT {

@@ -31,7 +31,8 @@ const GB_S: f64 = 0.5;
 const CALL_S: f64 = 0.2e-3;
 /// The target duration of a decode measurement, and the minimum and maximum number of its tokens.
 const DECODE_S: f64 = 3.0;
-const TOKENS: [f64; 2] = [8.0, 32.0];
+const TOKENS_MIN: f64 = 8.0;
+const TOKENS_MAX: f64 = 32.0;
 const PROMPT_WORDS: usize = 4;
 const KV_TOKENS: usize = 4096;
 
@@ -117,10 +118,13 @@ async fn compare(
 ) -> Result<Vec<Measured>> {
     let Sweep { real, speeds_gb_s, pings_ms, share } = sweep;
     let links = machines::start(scenario, mesh, progress).await?;
-    let shape = |delay_s: f64, bytes_s: f64| LinkTable {
-        delay: Some(Time(Duration::from_secs_f64(delay_s))),
-        rate: Some(Rate(bytes_s as u64)),
-        ..LinkTable::default()
+    let with_links = |delay_s: f64, bytes_s: f64| {
+        let table = LinkTable {
+            delay: Some(Time(Duration::from_secs_f64(delay_s))),
+            rate: Some(Rate(bytes_s as u64)),
+            ..LinkTable::default()
+        };
+        Scenario { links: vec![table], ..scenario.clone() }
     };
     let mut round = 0;
     let everywhere: Assignment = sizes
@@ -144,11 +148,12 @@ async fn compare(
             let plan = Proposal::for_machines("the scaled-down mesh", sizes, &vec![one; 2], None, 1.0)
                 .map_err(|why| anyhow!(why))?;
             progress.step(format!("two machines of {gb_s} GB/s, {ping_ms} ms from each other"));
-            reshape(&Scenario { links: vec![shape(0.0, 1e9)], ..scenario.clone() }, mesh, &links);
+            // Move the experts over fast links, then slow the links for the measurement.
+            reshape(&with_links(0.0, 1e9), mesh, &links);
             place(mesh, &plan.replicas).await?;
-            reshape(&Scenario { links: vec![shape(ping_s / 2.0, link_bytes_s)], ..scenario.clone() }, mesh, &links);
+            reshape(&with_links(ping_s / 2.0, link_bytes_s), mesh, &links);
             round += 1;
-            let tokens = (DECODE_S * plan.outlook.tokens_s).clamp(TOKENS[0], TOKENS[1]) as usize;
+            let tokens = (DECODE_S * plan.outlook.tokens_s).clamp(TOKENS_MIN, TOKENS_MAX) as usize;
             let together_s = token_s(scenario, mesh, tokens, round).await?;
             progress.done(&format!(
                 "{gb_s} GB/s, {ping_ms} ms: {:.2} times the decode speed of one machine; {:.1} tokens/s here, {:.1} predicted",

@@ -103,10 +103,8 @@ async fn experiment(
     let remote_rounds = match scenario.expect.remote_rounds {
         Some(wanted) => {
             progress.step("comparing the current placement with the best placement for the last requests");
-            Some(
-                rounds::judge(scenario, stage.mesh, &requests, &disturbed[disturbed.len() - requests.len()..], wanted)
-                    .await?,
-            )
+            let last_pass = &disturbed[disturbed.len() - requests.len()..];
+            Some(rounds::judge(scenario, stage.mesh, &requests, last_pass, wanted).await?)
         }
         None => None,
     };
@@ -123,8 +121,9 @@ async fn experiment(
             ("links.svg", report::links_plot(scenario, &record).svg()),
             ("answers.svg", report::answers_plot(&undisturbed, &disturbed, &record).svg()),
         ];
-        let load = trace.as_ref().map(|trace| ("load.svg", load::chart(scenario, trace, &disturbed, &record.events)));
-        for (name, svg) in plots.into_iter().chain(load) {
+        let load_plot =
+            trace.as_ref().map(|trace| ("load.svg", load::chart(scenario, trace, &disturbed, &record.events)));
+        for (name, svg) in plots.into_iter().chain(load_plot) {
             let path = folder.join(name);
             std::fs::write(&path, svg).with_context(|| format!("cannot write {}", path.display()))?;
         }

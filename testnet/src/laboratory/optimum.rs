@@ -46,8 +46,19 @@ const FINALISTS: usize = 3;
 const WARM_UP_TOKENS: usize = 300;
 const PROMPT_WORDS: usize = 4;
 
-/// Seconds per token summed over all homes, and the plan.
-type Judged<'a> = (f64, &'a Assignment);
+/// A measured plan.
+#[derive(Clone, Copy)]
+struct Timed<'a> {
+    plan: &'a Assignment,
+    /// Seconds per token, summed over all homes.
+    token_s: f64,
+}
+
+/// The synthetic model for meshes of one size.
+struct Model {
+    experts_per_layer: u16,
+    checkpoint: PathBuf,
+}
 
 /// Measures one random mesh for each seed in `meshes`, and prints the table.
 ///
@@ -66,11 +77,13 @@ pub async fn measure(meshes: Range<u64>) -> Result<()> {
         ];
         let folder = folder.path().join(nodes.to_string());
         std::fs::create_dir(&folder)?;
-        models.insert(nodes, (experts, synthetic::checkpoint(&folder, LAYERS, &shape).await?.0));
+        let (checkpoint, _) = synthetic::checkpoint(&folder, LAYERS, &shape).await?;
+        models.insert(nodes, Model { experts_per_layer: experts, checkpoint });
     }
     let mut progress = Progress::new();
     let mut table = Table::new();
-    let mut ratios = [Vec::new(), Vec::new()];
+    let mut ratios_to_best = Vec::new();
+    let mut ratios_to_any = Vec::new();
     table.load_style(UTF8_HORIZONTAL_ONLY).set_header([
         "mesh",
         "ms per expert",
@@ -85,7 +98,7 @@ pub async fn measure(meshes: Range<u64>) -> Result<()> {
     ]);
     for seed in meshes {
         let scenario = random(seed, &models);
-        let experts = models[&scenario.nodes.len()].0;
+        let experts = models[&scenario.nodes.len()].experts_per_layer;
         let mut mesh = Mesh::new(Launcher::this_program()?.with_speculation(false))?;
         let found = try_all(&scenario, experts, &mut mesh, &mut progress).await;
         mesh.shut_down().await;
@@ -93,9 +106,8 @@ pub async fn measure(meshes: Range<u64>) -> Result<()> {
         let each = |of: &dyn Fn(&NodeTable) -> String| scenario.nodes.iter().map(of).collect::<Vec<_>>().join(" ");
         let pings = scenario.links.iter().filter_map(|link| Some(format!("{:.1}", link.delay?.0.as_secs_f64() * 2e3)));
         let ms = |seconds: f64| format!("{:.1}", seconds * 1e3);
-        for (ratios, best_s) in ratios.iter_mut().zip([best_s, any_s]) {
-            ratios.push(chosen_s / best_s);
-        }
+        ratios_to_best.push(chosen_s / best_s);
+        ratios_to_any.push(chosen_s / any_s);
         table.add_row([
             seed.to_string(),
             each(&|node| {
@@ -116,17 +128,21 @@ pub async fn measure(meshes: Range<u64>) -> Result<()> {
         column.set_cell_alignment(CellAlignment::Right);
     }
     writeln!(std::io::stdout(), "{table}")?;
-    for (of, mut ratios) in ["", ", those with fewer replicas included"].into_iter().zip(ratios) {
-        ensure!(!ratios.is_empty(), "there is no mesh to measure");
-        ratios.sort_by(f64::total_cmp);
-        writeln!(
-            std::io::stdout(),
-            "Plans take {:.3} times the best one's time on average{of}, {:.3} times in half of the meshes, and {:.3} times at worst.",
-            ratios.iter().sum::<f64>() / ratios.len() as f64,
-            ratios[ratios.len() / 2],
-            ratios[ratios.len() - 1]
-        )?;
-    }
+    print_summary("", ratios_to_best)?;
+    print_summary(", those with fewer replicas included", ratios_to_any)
+}
+
+/// Prints the mean, median and maximum of `ratios`. `scope` says which plans the best one was taken from.
+fn print_summary(scope: &str, mut ratios: Vec<f64>) -> Result<()> {
+    ensure!(!ratios.is_empty(), "there is no mesh to measure");
+    ratios.sort_by(f64::total_cmp);
+    writeln!(
+        std::io::stdout(),
+        "Plans take {:.3} times the best one's time on average{scope}, {:.3} times in half of the meshes, and {:.3} times at worst.",
+        ratios.iter().sum::<f64>() / ratios.len() as f64,
+        ratios[ratios.len() / 2],
+        ratios[ratios.len() - 1]
+    )?;
     Ok(())
 }
 
@@ -142,11 +158,11 @@ fn capacity(node: &NodeTable, experts: u16) -> usize {
 
 /// A random mesh whose machines hold the model only together. It has three machines for every third seed, and otherwise
 /// two.
-fn random(seed: u64, models: &BTreeMap<usize, (u16, PathBuf)>) -> Scenario {
+fn random(seed: u64, models: &BTreeMap<usize, Model>) -> Scenario {
     let mut rng = SmallRng::seed_from_u64(seed);
     let count = if seed % 3 == 2 { 3 } else { 2 };
-    let (experts, model) = &models[&count];
-    let all = usize::from(LAYERS * experts);
+    let model = &models[&count];
+    let all = usize::from(LAYERS * model.experts_per_layer);
     let nodes = (0..count).map(|index| {
         let gb_s = expert_bytes() / between(EXPERT_S, &mut rng) / 1e9;
         let fits = rng.random_range(all / 2..all) as f64;
@@ -160,7 +176,7 @@ fn random(seed: u64, models: &BTreeMap<usize, (u16, PathBuf)>) -> Scenario {
         }
     });
     let nodes = nodes.collect();
-    Scenario { model: Some(model.clone()), ..far_apart(seed, nodes, DELAY_S, &mut rng) }
+    Scenario { model: Some(model.checkpoint.clone()), ..far_apart(seed, nodes, DELAY_S, &mut rng) }
 }
 
 /// The results of one mesh, in seconds per token summed over all homes.
@@ -193,34 +209,46 @@ async fn try_all(scenario: &Scenario, experts: u16, mesh: &mut Mesh, progress: &
     let name = describe(&proposal.replicas, &nodes);
     let chosen =
         plans.iter().find(|plan| describe(plan, &nodes) == name).with_context(|| format!("{name} is not a plan"))?;
-    let mut judged: Vec<Judged> = Vec::new();
+    let mut screened = Vec::new();
     for (number, plan) in plans.iter().enumerate() {
         progress.step(format!("mesh {}: plan {} of {}", scenario.seed, number + 1, plans.len()));
-        judged.push((token_s(scenario, mesh, plan, texts(FIRST_TOKENS, 1)).await?, plan));
+        screened.push(Timed { plan, token_s: token_s(scenario, mesh, plan, texts(FIRST_TOKENS, 1)).await? });
     }
-    judged.sort_by(|(a, _), (b, _)| a.total_cmp(b));
+    screened.sort_by(|a, b| a.token_s.total_cmp(&b.token_s));
     progress.step(format!("mesh {}: the best plans again, and the planner's", scenario.seed));
-    let last = texts(LAST_TOKENS, 2);
-    let chosen_s = token_s(scenario, mesh, chosen, last).await?;
-    let mut best = [(chosen_s, chosen); 2];
-    for (best, is_as_safe) in best.iter_mut().zip([true, false]) {
-        let others = judged.iter().filter(|(_, plan)| (replicas(plan) >= wanted) == is_as_safe && *plan != chosen);
-        for (_, plan) in others.take(FINALISTS) {
-            let seconds = token_s(scenario, mesh, plan, last).await?;
-            if seconds < best.0 {
-                *best = (seconds, plan);
-            }
-        }
-    }
-    let [best, any] = best;
+    let long_texts = texts(LAST_TOKENS, 2);
+    let chosen_s = token_s(scenario, mesh, chosen, long_texts).await?;
+    let baseline = Timed { plan: chosen, token_s: chosen_s };
+    let others = screened.iter().map(|timed| timed.plan).filter(|plan| *plan != chosen);
+    let (as_replicated, less_replicated): (Vec<_>, Vec<_>) = others.partition(|plan| replicas(plan) >= wanted);
+    let best = fastest(scenario, mesh, baseline, &as_replicated, long_texts).await?;
+    let best_of_fewer = fastest(scenario, mesh, baseline, &less_replicated, long_texts).await?;
     progress.done(&format!(
         "mesh {}: {:.3} times the best one's time; chosen {name}, best {}, with fewer replicas {}",
         scenario.seed,
-        chosen_s / best.0,
-        describe(best.1, &nodes),
-        describe(any.1, &nodes)
+        chosen_s / best.token_s,
+        describe(best.plan, &nodes),
+        describe(best_of_fewer.plan, &nodes)
     ));
-    Ok(Found { plans: plans.len(), chosen_s, best_s: best.0, any_s: any.0.min(best.0) })
+    Ok(Found { plans: plans.len(), chosen_s, best_s: best.token_s, any_s: best_of_fewer.token_s.min(best.token_s) })
+}
+
+/// Remeasures the first [`FINALISTS`] of the `ranked` plans. Returns the fastest of them and `baseline`.
+async fn fastest<'a>(
+    scenario: &Scenario,
+    mesh: &mut Mesh,
+    baseline: Timed<'a>,
+    ranked: &[&'a Assignment],
+    texts: Texts,
+) -> Result<Timed<'a>> {
+    let mut best = baseline;
+    for &plan in ranked.iter().take(FINALISTS) {
+        let seconds = token_s(scenario, mesh, plan, texts).await?;
+        if seconds < best.token_s {
+            best = Timed { plan, token_s: seconds };
+        }
+    }
+    Ok(best)
 }
 
 /// Seconds per token with this plan, summed over all homes.

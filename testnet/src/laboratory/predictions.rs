@@ -40,17 +40,52 @@ const TRIES: usize = 4;
 /// Words of the measured prompt: about 300 tokens.
 const PROMPT_WORDS: usize = 200;
 
-/// One home's speed, in tokens per second.
+/// A predicted speed and its measurement, in tokens per second.
 #[derive(Clone, Copy)]
-struct Found {
+struct Speed {
     predicted: f64,
     measured: f64,
 }
 
-impl Found {
+impl Speed {
+    /// Pairs a prediction with the median of its samples. A missing value counts as zero.
+    fn new(predicted: Option<f64>, samples: &[f64]) -> Self {
+        Self { predicted: predicted.unwrap_or(0.0), measured: upper_median(samples).unwrap_or(0.0) }
+    }
+
     /// The relative error, positive if the prediction was too high.
     fn error(&self) -> f64 {
         self.predicted / self.measured - 1.0
+    }
+
+    fn error_text(&self) -> String {
+        format!("{:+.0} %", self.error() * 100.0)
+    }
+
+    /// The table cells for the prediction, the measurement and the error.
+    fn cells(&self) -> [String; 3] {
+        [format!("{:.1}", self.predicted), format!("{:.1}", self.measured), self.error_text()]
+    }
+}
+
+/// The results of one node.
+struct NodeSpeeds {
+    /// The number of experts that it holds.
+    experts: usize,
+    decode: Speed,
+    prefill: Speed,
+}
+
+impl NodeSpeeds {
+    /// Compares the planner's `prediction` with the node's outcome in each of the `rounds`.
+    fn new(node: usize, prediction: &Share, rounds: &[Vec<Outcome>]) -> Self {
+        let decode_samples: Vec<f64> = rounds.iter().filter_map(|round| round[node].tokens_per_s).collect();
+        let prefill_samples: Vec<f64> = rounds.iter().filter_map(|round| prompt_tokens_s(&round[node])).collect();
+        Self {
+            experts: prediction.experts,
+            decode: Speed::new(prediction.tokens_s, &decode_samples),
+            prefill: Speed::new(prediction.prompt_tokens_s, &prefill_samples),
+        }
     }
 }
 
@@ -62,23 +97,23 @@ impl Found {
 pub async fn measure(meshes: Range<u64>, at_once: bool) -> Result<()> {
     let mut progress = Progress::new();
     let mut table = Table::new();
-    let mut errors = [Vec::new(), Vec::new()];
+    let mut decode_errors = Vec::new();
+    let mut prefill_errors = Vec::new();
     let header = ["mesh", "node", "GB/s", "experts", "tokens/s", "measured", "error", "prefill", "measured", "error"];
     table.load_style(UTF8_HORIZONTAL_ONLY).set_header(header);
     for seed in meshes {
         let scenario = random(seed);
         let mut mesh = Mesh::new(Launcher::this_program()?.with_speculation(false))?;
-        let found = predict_and_ask(&scenario, at_once, &mut mesh, &mut progress).await;
+        let outcome = predict_and_ask(&scenario, at_once, &mut mesh, &mut progress).await;
         mesh.shut_down().await;
-        for (node, (experts, found)) in scenario.nodes.iter().zip(found?) {
+        for (node, NodeSpeeds { experts, decode, prefill }) in scenario.nodes.iter().zip(outcome?) {
             let gb_s = node.compute.map_or(0.0, |compute| compute.gb_s);
             let mut row = vec![seed.to_string(), node.name.clone(), format!("{gb_s:.2}"), experts.to_string()];
-            for (found, errors) in found.iter().zip(&mut errors) {
-                errors.push(found.error().abs());
-                row.extend([found.predicted, found.measured].map(|tokens_s| format!("{tokens_s:.1}")));
-                row.push(format!("{:+.0} %", found.error() * 100.0));
-            }
+            row.extend(decode.cells());
+            row.extend(prefill.cells());
             table.add_row(row);
+            decode_errors.push(decode.error().abs());
+            prefill_errors.push(prefill.error().abs());
         }
     }
     progress.clear();
@@ -86,17 +121,21 @@ pub async fn measure(meshes: Range<u64>, at_once: bool) -> Result<()> {
         column.set_cell_alignment(CellAlignment::Right);
     }
     writeln!(std::io::stdout(), "{table}")?;
-    for (what, mut errors) in ["answers", "prompts"].into_iter().zip(errors) {
-        ensure!(!errors.is_empty(), "there is no mesh to measure");
-        errors.sort_by(f64::total_cmp);
-        let within = errors.iter().filter(|error| **error <= 0.2).count();
-        writeln!(
-            std::io::stdout(),
-            "Half of the predictions for {what} have an error of at most {:.0} %; {within} of {} are within 20 %.",
-            errors[errors.len() / 2] * 100.0,
-            errors.len()
-        )?;
-    }
+    print_summary("answers", decode_errors)?;
+    print_summary("prompts", prefill_errors)
+}
+
+/// Prints the median of the absolute `errors`, and how many are within 20 %.
+fn print_summary(what: &str, mut errors: Vec<f64>) -> Result<()> {
+    ensure!(!errors.is_empty(), "there is no mesh to measure");
+    errors.sort_by(f64::total_cmp);
+    let within = errors.iter().filter(|error| **error <= 0.2).count();
+    writeln!(
+        std::io::stdout(),
+        "Half of the predictions for {what} have an error of at most {:.0} %; {within} of {} are within 20 %.",
+        errors[errors.len() / 2] * 100.0,
+        errors.len()
+    )?;
     Ok(())
 }
 
@@ -123,7 +162,7 @@ async fn predict_and_ask(
     at_once: bool,
     mesh: &mut Mesh,
     progress: &mut Progress,
-) -> Result<Vec<(usize, [Found; 2])>> {
+) -> Result<Vec<NodeSpeeds>> {
     let links = machines::start(scenario, mesh, progress).await?;
     progress.step("each node decodes, to collect routing statistics");
     let nodes = scenario.nodes.len();
@@ -131,44 +170,34 @@ async fn predict_and_ask(
     ask(scenario, mesh, texts(WARM_UP_TOKENS, 0), nodes).await?;
     reshape(scenario, mesh, &links);
     notice_links(scenario, mesh).await?;
-    let answers = if at_once { scenario.nodes.len() } else { 1 };
+    let concurrency = if at_once { nodes } else { 1 };
     for attempt in 0..TRIES as u64 {
         progress.step("predicting, then measuring");
         let epoch = emulated::epoch(mesh).await?;
-        let shares = plan(scenario, answers, mesh).await?;
+        let predictions = plan(scenario, concurrency, mesh).await?;
+        // Round 0 was the warm-up.
+        let first_round = 1 + attempt * ROUNDS as u64;
         let mut rounds = Vec::new();
-        for round in 0..ROUNDS as u64 {
-            rounds
-                .push(ask(scenario, mesh, texts(MEASURED_TOKENS, 1 + attempt * ROUNDS as u64 + round), answers).await?);
+        for round in first_round..first_round + ROUNDS as u64 {
+            rounds.push(ask(scenario, mesh, texts(MEASURED_TOKENS, round), concurrency).await?);
         }
-        if emulated::epoch(mesh).await? == epoch {
-            let found = shares.into_iter().enumerate().map(|(node, share)| {
-                let measured = |of: fn(&Outcome) -> Option<f64>| {
-                    let values: Vec<f64> = rounds.iter().filter_map(|round| of(&round[node])).collect();
-                    upper_median(&values).unwrap_or(0.0)
-                };
-                let found = [
-                    (share.tokens_s, measured(|answer| answer.tokens_per_s)),
-                    (share.prompt_tokens_s, measured(prompt_tokens_s)),
-                ];
-                (
-                    share.experts,
-                    found.map(|(predicted, measured)| Found { predicted: predicted.unwrap_or(0.0), measured }),
-                )
-            });
-            let found: Vec<_> = found.collect();
-            let errors = |which: usize| {
-                let each = found.iter().map(|(_, found)| format!("{:+.0} %", found[which].error() * 100.0));
-                each.collect::<Vec<_>>().join(", ")
-            };
-            progress.done(&format!(
-                "mesh {}: prediction error {} for decode, {} for prefill",
-                scenario.seed,
-                errors(0),
-                errors(1)
-            ));
-            return Ok(found);
+        if emulated::epoch(mesh).await? != epoch {
+            continue;
         }
+        let speeds: Vec<_> = predictions
+            .iter()
+            .enumerate()
+            .map(|(node, prediction)| NodeSpeeds::new(node, prediction, &rounds))
+            .collect();
+        let decode_errors: Vec<_> = speeds.iter().map(|node| node.decode.error_text()).collect();
+        let prefill_errors: Vec<_> = speeds.iter().map(|node| node.prefill.error_text()).collect();
+        progress.done(&format!(
+            "mesh {}: prediction error {} for decode, {} for prefill",
+            scenario.seed,
+            decode_errors.join(", "),
+            prefill_errors.join(", ")
+        ));
+        return Ok(speeds);
     }
     bail!("mesh {}: the placement does not stabilize", scenario.seed)
 }

@@ -56,6 +56,14 @@ impl fmt::Display for RemoteRounds {
     }
 }
 
+/// The text of a request and of its reply.
+struct Exchange {
+    /// The index of the node that got the request.
+    home: usize,
+    prompt: String,
+    answer: String,
+}
+
 /// Scores the placement on the second half of the replies. Waits up to [`FOLLOW_LIMIT`] for the placement to need at
 /// most `wanted` times the remote rounds of the best one.
 ///
@@ -69,10 +77,11 @@ pub async fn judge(
     wanted: f64,
 ) -> Result<RemoteRounds> {
     let model = scenario.model.clone().unwrap_or_else(crate::bundled_model);
-    let second = requests.iter().zip(answers).enumerate().filter(|(index, _)| is_second_half(*index, requests.len()));
-    let texts = second.map(|(_, (request, answer))| {
+    let exchanges = requests.iter().zip(answers).enumerate();
+    let second_half = exchanges.filter(|(index, _)| is_second_half(*index, requests.len()));
+    let texts = second_half.map(|(_, (request, answer))| {
         let (Prompt::Question(prompt) | Prompt::Text(prompt)) = &request.prompt;
-        (request.node, prompt.clone(), answer.text.clone())
+        Exchange { home: request.node, prompt: prompt.clone(), answer: answer.text.clone() }
     });
     let texts = texts.collect();
     let folder = model.clone();
@@ -111,15 +120,15 @@ pub async fn judge(
     let covered = covered.map_err(|shortfall| anyhow!("{shortfall}"))?;
     let best = arrange(covered, sizes.experts(), &candidates, &Current::new(), &evidence).replicas;
 
-    let mean = |keeps: &dyn Fn(ExpertId, NodeId) -> bool| {
+    let mean_rounds = |keeps: &dyn Fn(ExpertId, NodeId) -> bool| {
         let homes = traffic.iter().map(|(&node, trace)| remote_rounds(trace, |expert| keeps(expert, node)));
         homes.sum::<f64>() / traffic.len().max(1) as f64
     };
-    let fewest = mean(&|expert, node| best.get(&expert).is_some_and(|hosts| hosts.contains_key(&node)));
+    let fewest = mean_rounds(&|expert, node| best.get(&expert).is_some_and(|hosts| hosts.contains_key(&node)));
     let begun = Instant::now();
     loop {
         let status = mesh.nodes()[0].status().await?;
-        let placed = mean(&|expert, node| {
+        let placed = mean_rounds(&|expert, node| {
             let replicas = status.placement.get(&expert.to_string()).into_iter().flatten();
             replicas.filter(|replica| replica.ready).any(|replica| replica.node == node)
         });
@@ -140,15 +149,15 @@ fn remote_rounds(trace: &RouteTrace, keeps: impl Fn(ExpertId) -> bool) -> f64 {
 }
 
 /// The routing trace of each home's reply tokens.
-fn routes(model: &std::path::Path, texts: Vec<(usize, String, String)>) -> Result<BTreeMap<usize, RouteTrace>> {
+fn routes(model: &std::path::Path, texts: Vec<Exchange>) -> Result<BTreeMap<usize, RouteTrace>> {
     let local = LocalModel::open(model, Device::Cpu)?;
     let mut routes = BTreeMap::<usize, RouteTrace>::new();
-    for (home, prompt, answer) in texts {
-        let before = local.text.tokenizer.encode(&prompt, false)?.len();
+    for Exchange { home, prompt, answer } in texts {
+        let prompt_tokens = local.text.tokenizer.encode(&prompt, false)?.len();
         let tokens = local.text.tokenizer.encode(&(prompt + &answer), false)?;
         let mut trace = block_on(RouteTrace::record(&local.engine, &tokens))?;
-        let width = trace.layers.len() * trace.num_experts_per_tok;
-        trace.experts.drain(..(before * width).min(trace.experts.len()));
+        let experts_per_token = trace.layers.len() * trace.num_experts_per_tok;
+        trace.experts.drain(..(prompt_tokens * experts_per_token).min(trace.experts.len()));
         match routes.get_mut(&home) {
             Some(known) => known.experts.append(&mut trace.experts),
             None => drop(routes.insert(home, trace)),

@@ -422,6 +422,7 @@ impl Scenario {
         self.events.iter().flat_map(|event| event.action.names()).try_for_each(|name| known("events", name))?;
         self.workload.ask.iter().try_for_each(|name| known("workload.ask", name))?;
         self.check_nodes()?;
+        self.check_disk_events()?;
         self.check_workload()
     }
 
@@ -432,10 +433,10 @@ impl Scenario {
                 first.name
             );
         }
-        let others = self.nodes.iter().filter(|node| node.run.is_some()).count();
-        if others != 0 && others != self.nodes.len() {
+        let with_command = self.nodes.iter().filter(|node| node.run.is_some()).count();
+        if with_command != 0 && with_command != self.nodes.len() {
             bail!(
-                "nodes: {others} of {} have run; either every node runs coel, or each has a command",
+                "nodes: {with_command} of {} have run; either every node runs coel, or each has a command",
                 self.nodes.len()
             );
         }
@@ -460,6 +461,11 @@ impl Scenario {
         if let Some(node) = self.nodes.iter().find(|node| node.api.is_some() && node.run.is_none()) {
             bail!("nodes: {} has api but no run; api applies only to nodes with a custom command", node.name);
         }
+        Ok(())
+    }
+
+    /// Checks that the events on disks suit the nodes' disks.
+    fn check_disk_events(&self) -> Result<()> {
         for node in self.nodes.iter().filter(|node| node.disk.is_some()) {
             if self.events.iter().any(|event| event.action.replaces_disk_of(&node.name)) {
                 bail!(
@@ -521,9 +527,9 @@ impl Scenario {
             *requests == 0 || !domains.is_empty(),
             "workload: domains = [] has no prompts; name one, e.g. \"chat\""
         );
-        let emulated = self.nodes.iter().any(|node| node.compute.is_some() || node.run.is_some());
+        let all_compute_with_coel = self.nodes.iter().all(|node| node.compute.is_none() && node.run.is_none());
         ensure!(
-            self.expect.remote_rounds.is_none() || !emulated,
+            self.expect.remote_rounds.is_none() || all_compute_with_coel,
             "expect: remote_rounds needs nodes that run coel and compute; leave it out"
         );
         let asked = self.asked();

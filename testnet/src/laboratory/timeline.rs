@@ -97,8 +97,8 @@ impl<'a> Stage<'a> {
         events.sort_by_key(|event| event.at);
         let mut events = events.into_iter().peekable();
         let mut record = Record::default();
-        // A wait postpones all later events, so that they keep their spacing.
         let mut actions = Vec::new();
+        // A wait postpones all later events, so that they keep their spacing.
         let mut delay = Duration::ZERO;
         while !*is_over.borrow() || !work.is_finished() {
             let elapsed = begun.elapsed();
@@ -122,9 +122,13 @@ impl<'a> Stage<'a> {
             if record.samples.last().is_none_or(|last| elapsed >= last.at + SAMPLE) {
                 record.samples.push(Sample { at: elapsed, traffic: self.links.lock().traffic() });
             }
-            let next = self.keep_pace(elapsed).min(if self.load.is_some() { LoadDriver::STEP } else { SAMPLE });
-            let next = events.peek().map_or(next, |event| next.min((event.at.0 + delay).saturating_sub(elapsed)));
-            tokio::time::sleep(next).await;
+            let poll_period = if self.load.is_some() { LoadDriver::STEP } else { SAMPLE };
+            let mut pause = self.keep_pace(elapsed).min(poll_period);
+            if let Some(event) = events.peek() {
+                let until_due = (event.at.0 + delay).saturating_sub(elapsed);
+                pause = pause.min(until_due);
+            }
+            tokio::time::sleep(pause).await;
         }
         self.resume_all();
         record.samples.push(Sample { at: begun.elapsed(), traffic: self.links.lock().traffic() });

@@ -144,14 +144,8 @@ impl Job {
                 "warning: the nodes may need {needed} in {folder}, and {free} are free; TMPDIR moves it"
             )));
         }
-        let outcome = self.steps(source, quality, mesh, progress, &budget).await;
-        match outcome {
-            Ok(()) => Ok(budget),
-            Err(error) => {
-                progress.clear();
-                Err(error)
-            }
-        }
+        self.steps(source, quality, mesh, progress, &budget).await.inspect_err(|_| progress.clear())?;
+        Ok(budget)
     }
 
     async fn steps(
@@ -238,8 +232,12 @@ impl Job {
         };
         progress.step(step);
         let deadline = Instant::now() + STEP_LIMIT;
-        while mesh.nodes()[0].status().await?.nodes.iter().filter(|node| node.liveness == "up").count() + 1 < self.nodes
-        {
+        loop {
+            // A node lists itself as "self", not as "up".
+            let peers_up = mesh.nodes()[0].status().await?.nodes.iter().filter(|node| node.liveness == "up").count();
+            if peers_up + 1 >= self.nodes {
+                break;
+            }
             if Instant::now() > deadline {
                 bail!(
                     "the nodes did not find each other within {} s\n{}",

@@ -163,9 +163,9 @@ impl FullSize {
     /// Adds the part's tables to `reports`, so that they survive an error.
     async fn measure(&self, part: FullSizePart, rounds: &Rounds, reports: &mut Vec<Report>) -> Result<()> {
         let temporary = tempfile::tempdir()?;
-        let shape = |args: String| Shape::new(&self.python, self.keep.as_deref().unwrap_or(temporary.path()), args);
-        let layers = |usual: u8| usize::from(self.layers.unwrap_or(usual));
-        let setup = |model: &Path, machines: usize, memory_bytes: u64| -> Result<Setup> {
+        let shape_of = |args: String| Shape::new(&self.python, self.keep.as_deref().unwrap_or(temporary.path()), args);
+        let layers_or = |usual: u8| usize::from(self.layers.unwrap_or(usual));
+        let setup_of = |model: &Path, machines: usize, memory_bytes: u64| -> Result<Setup> {
             machine::check_memory(machines as u64 * memory_bytes)?;
             let model = absolute(model)?;
             let logs = absolute(self.logs.join(part.name()))?;
@@ -175,11 +175,11 @@ impl FullSize {
             FullSizePart::Mesh | FullSizePart::Idle | FullSizePart::Paper => {
                 // With these budgets, the model needs all of the machines.
                 let (name, layers, machines, percent) = match part {
-                    FullSizePart::Paper => ("qwen1.5-moe-a2.7b", layers(24), 3, 45),
-                    _ => ("qwen3.6-35b-a3b", layers(28), 2, 63),
+                    FullSizePart::Paper => ("qwen1.5-moe-a2.7b", layers_or(24), 3, 45),
+                    _ => ("qwen3.6-35b-a3b", layers_or(28), 2, 63),
                 };
-                let shape = shape(format!("{name} --layers {layers} --full-vocabulary")).await?;
-                let setup = setup(&shape.path, machines, share(shape.bytes, percent))?;
+                let shape = shape_of(format!("{name} --layers {layers} --full-vocabulary")).await?;
+                let setup = setup_of(&shape.path, machines, share(shape.bytes, percent))?;
                 shape.write(setup.peer_bytes()).await?;
                 let report = begin(reports, format!("{name}, {layers} layers, {setup}"));
                 let running =
@@ -191,34 +191,34 @@ impl FullSize {
             FullSizePart::Import => {
                 let model = remote::folder(Some(&self.model), &mut Progress::new()).await?;
                 let bytes = machine::bytes_of(&model)?;
-                let setup = setup(&model, 2, share(bytes, 85))?;
+                let setup = setup_of(&model, 2, share(bytes, 85))?;
                 machine::check_disk(temporary.path(), 2 * bytes)?;
                 rounds.start(&setup, begin(reports, format!("{}, {setup}", self.model.display()))).await?;
             }
             FullSizePart::OneMachine => {
                 for (number, file) in (1..).zip(&self.gguf) {
                     let bytes = machine::bytes_of(file)?;
-                    let setup = setup(file, 1, ample(bytes))?.below(&format!("file-{number}"));
+                    let setup = setup_of(file, 1, ample(bytes))?.below(&format!("file-{number}"));
                     machine::check_disk(temporary.path(), bytes)?;
                     rounds.alone(&setup, 1, begin(reports, format!("{}, one machine", file.display()))).await?;
                 }
             }
             FullSizePart::Context => {
-                let layers = layers(4);
+                let layers = layers_or(4);
                 let context = usize::from(self.context);
-                let shape = shape(format!("qwen3.6-35b-a3b --layers {layers}")).await?;
-                let setup = setup(&shape.path, 1, ample(shape.bytes))?;
+                let shape = shape_of(format!("qwen3.6-35b-a3b --layers {layers}")).await?;
+                let setup = setup_of(&shape.path, 1, ample(shape.bytes))?;
                 shape.write(0).await?;
                 let title = format!("qwen3.6-35b-a3b, {layers} layers, one machine, {context} tokens of context");
                 rounds.alone(&setup, context, begin(reports, title)).await?;
             }
             FullSizePart::Experts => {
-                let layers = layers(40);
+                let layers = layers_or(40);
                 let mut models = Vec::new();
                 for experts in [64, 256, 768] {
                     let name = format!("tiny-{experts}");
-                    let shape = shape(format!("{name} --layers {layers} --full-vocabulary")).await?;
-                    let setup = setup(&shape.path, 3, 24 * MIB + shape.bytes * 60 / 100)?.below(&name);
+                    let shape = shape_of(format!("{name} --layers {layers} --full-vocabulary")).await?;
+                    let setup = setup_of(&shape.path, 3, 24 * MIB + shape.bytes * 60 / 100)?.below(&name);
                     shape.write(setup.peer_bytes()).await?;
                     models.push((layers * experts, setup));
                 }

@@ -94,7 +94,10 @@ pub(crate) async fn run(args: &Run, launcher: &Launcher) -> Result<()> {
 struct Household {
     home: Rig,
     alone: Rig,
-    cores: [usize; 2],
+    /// The core of the desktop and of its standalone copy.
+    desktop_core: usize,
+    /// The core of the laptops and of the link emulation.
+    laptop_core: usize,
     models: Vec<Model>,
     samples: Vec<Sample>,
 }
@@ -103,7 +106,7 @@ impl Household {
     /// Imports the models, and starts the desktop and its standalone copy (the baseline) on the first core. The laptops
     /// and the link emulation share the second core.
     async fn start(args: &Run, launcher: &Launcher, progress: &mut Progress) -> Result<Self> {
-        let cores = two_cores()?;
+        let [desktop_core, laptop_core] = two_cores()?;
         let mut models = Vec::new();
         for (name, source) in sources(args) {
             let dir = std::path::absolute(remote::folder(Some(&source), progress).await?)?;
@@ -123,7 +126,7 @@ impl Household {
                 home.add(spec)?;
             } else {
                 home.add(NodeSpec {
-                    cores: vec![cores[1]],
+                    cores: vec![laptop_core],
                     env: vec![(SLOWDOWN_VARIABLE.into(), SLOWDOWN.to_string().into())],
                     ..spec
                 })?;
@@ -136,16 +139,16 @@ impl Household {
         home.mesh.node(DESKTOP).stop().await;
         clone_data(&home.mesh.nodes()[DESKTOP].data(), &alone.mesh.nodes()[DESKTOP].data())?;
         progress.step("starting the desktop, and a copy that stays alone");
-        pin(std::process::id(), cores[1])?;
+        pin(std::process::id(), laptop_core)?;
         for rig in [&mut alone, &mut home] {
-            rig.mesh.node(DESKTOP).pin(vec![cores[0]]);
+            rig.mesh.node(DESKTOP).pin(vec![desktop_core]);
             rig.mesh.node(DESKTOP).start(&Start::Again).await?;
             for model in &mut models {
                 rig.client()?.complete(model.request()).await?;
             }
         }
         progress.done("the desktop serves every model");
-        Ok(Self { home, alone, cores, models, samples: Vec::new() })
+        Ok(Self { home, alone, desktop_core, laptop_core, models, samples: Vec::new() })
     }
 
     async fn spend_day(mut self, progress: &mut Progress) -> Result<Report> {
@@ -211,10 +214,16 @@ impl Household {
                 // The baseline shares the desktop's core. Move the desktop to the other core during a baseline request,
                 // so that its uploads do not slow the baseline.
                 let desktop = self.home.mesh.node(DESKTOP);
-                let moved = desktop.pid().filter(|_| *name == ALONE && desktop.is_running());
-                moved.iter().try_for_each(|&pid| pin(pid, self.cores[1]))?;
+                let desktop_pid = desktop.pid();
+                let moved =
+                    if desktop_pid.is_some() && *name == ALONE && desktop.is_running() { desktop_pid } else { None };
+                if let Some(pid) = moved {
+                    pin(pid, self.laptop_core)?;
+                }
                 let reply = client.start(model.request()).finish().await?;
-                moved.iter().try_for_each(|&pid| pin(pid, self.cores[0]))?;
+                if let Some(pid) = moved {
+                    pin(pid, self.desktop_core)?;
+                }
                 self.samples.push(Sample::new(hour, name, &model.name, &reply));
             }
         }

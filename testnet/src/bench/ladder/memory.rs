@@ -24,11 +24,13 @@ pub(super) async fn run(
 ) -> Result<(String, Result<()>)> {
     let files = observer.files;
     let mut progress = Progress::new();
+    // The table has a row for each single file, followed by a row for each budget of the ladder.
     let singles = files.rungs.len();
     let mut names: Vec<_> = files.rungs.iter().map(|rung| rung.tag.clone()).collect();
     let mut mixes: Vec<_> = (0..singles).map(|rung| files.only(rung)).collect();
     // Test the budget of each file, and the midpoint between adjacent files. The smallest and largest files' budgets
-    // are skipped, because there the ladder equals that file.
+    // are skipped, because there the ladder equals that file. A budget is the midpoint of a pair of rungs: (0, 1),
+    // (1, 1), (1, 2) and so on.
     let pairs: Vec<_> = (1..2 * (singles - 1)).map(|step| (step / 2, step.div_ceil(2))).collect();
     for &(lower, upper) in &pairs {
         let name = match lower == upper {
@@ -59,38 +61,47 @@ pub(super) async fn run(
     progress.done(&format!("scored {} tokens", tokens.len()));
 
     let mut out = std::io::stdout();
-    let point = |row: usize| (files.bytes(&mixes[row]) as f64 / 1e6, kl[row]);
+    let megabytes = |row: usize| files.bytes(&mixes[row]) as f64 / 1e6;
+    let point = |row: usize| (megabytes(row), kl[row]);
     writeln!(out, "{:<40} {:>9} {:>6} {:>9}", "weights", "MB", "bits", "KL")?;
     for (row, name) in names.iter().enumerate() {
-        writeln!(out, "{name:<40} {:>9.1} {:>6.2} {:>9.5}", point(row).0, files.bits_per_weight(&mixes[row]), kl[row])?;
+        writeln!(
+            out,
+            "{name:<40} {:>9.1} {:>6.2} {:>9.5}",
+            megabytes(row),
+            files.bits_per_weight(&mixes[row]),
+            kl[row]
+        )?;
     }
     for (row, &(lower, _)) in (singles..).zip(&pairs) {
         writeln!(out, "{}: KL over that of {}: {:.2}", names[row], names[lower], kl[row] / kl[lower])?;
     }
 
-    let ladder: Vec<_> = [0].into_iter().chain(singles..mixes.len()).chain([singles - 1]).map(point).collect();
+    // The ladder's curve runs from the smallest file, through the measured budgets, to the largest file.
+    let ladder_rows = [0].into_iter().chain(singles..mixes.len()).chain([singles - 1]);
+    let ladder: Vec<_> = ladder_rows.map(point).collect();
     // Without a ladder, KL is a step function: extra memory is unused until the next file fits.
-    let stairs = (1..singles).flat_map(|rung| [point(rung - 1), (point(rung).0, kl[rung - 1]), point(rung)]);
+    let stairs = (1..singles).flat_map(|rung| [point(rung - 1), (megabytes(rung), kl[rung - 1]), point(rung)]);
     let single = "the largest single file that fits";
-    let series = [
-        ("ladder", ladder.clone(), true),
-        ("ladder", ladder, false),
-        (single, stairs.collect(), true),
-        (single, (0..singles).map(point).collect(), false),
+    let series = vec![
+        Series { name: "ladder".into(), points: ladder.clone(), is_line: true },
+        Series { name: "ladder".into(), points: ladder, is_line: false },
+        Series { name: single.into(), points: stairs.collect(), is_line: true },
+        Series { name: single.into(), points: (0..singles).map(point).collect(), is_line: false },
     ];
     let plot = Plot {
         title: "KL divergence against memory".into(),
         x: "weights, MB".into(),
         y: "KL, nats".into(),
-        series: series.map(|(name, points, is_line)| Series { name: name.into(), points, is_line }).into(),
-        marks: (0..singles).map(|rung| (point(rung).0, names[rung].clone())).collect(),
+        series,
+        marks: (0..singles).map(|rung| (megabytes(rung), names[rung].clone())).collect(),
     };
     let verdict = (singles..).zip(&pairs).try_for_each(|(row, &(lower, upper))| {
         let name = &names[row];
         let ratio = kl[row] / kl[lower];
         let most = if lower == upper { 1.0 } else { 0.5 };
         ensure!(ratio <= most, "the {name} has {ratio:.2} times the KL of {}, more than {most}", names[lower]);
-        ensure!(point(row).0 <= point(lower).0.midpoint(point(upper).0), "the {name} exceeds that size");
+        ensure!(megabytes(row) <= megabytes(lower).midpoint(megabytes(upper)), "the {name} exceeds that size");
         Ok(())
     });
     Ok((plot.svg(), verdict))

@@ -44,7 +44,9 @@ impl Traffic {
         let prompt = prompt(text, self.sent);
         let body = json!({"model": self.model, "prompt": prompt[..prompt_tokens], "max_tokens": SHORT_TOKENS, "temperature": 0});
         self.sent += 1;
-        self.failures.extend(ask::stream(&url, body, |_| ()).await.err().map(|error| error.to_string()));
+        if let Err(error) = ask::stream(&url, body, |_| ()).await {
+            self.failures.push(error.to_string());
+        }
     }
 
     /// Sends short requests until `work` is done, and lets the last one finish.
@@ -61,17 +63,25 @@ impl Traffic {
             is_done.set(true);
             outcome
         };
-        tokio::join!(requests, work).1
+        let ((), outcome) = tokio::join!(requests, work);
+        outcome
     }
 }
 
 /// A per-node budget with which two nodes fit their default KV caches, plus weights whose size is halfway between the
 /// two smallest files.
 fn memory_bytes(files: &Files) -> u64 {
-    let [lowest, next] = [0, 1].map(|rung| files.bytes(&files.only(rung)));
-    let half_kv_bytes = |tokens| files.rungs[0].sizes.kv_bytes(tokens, KvPrecision::default()) / 2;
-    let bytes = lowest.midpoint(next) / 2 + files.rungs[0].memory_bytes(0).saturating_sub(lowest);
-    bytes + (bytes / 3).clamp(half_kv_bytes(KV_TOKENS), half_kv_bytes(CONTEXT_TOKENS))
+    let lowest = &files.rungs[0];
+    let lowest_weight_bytes = files.bytes(&files.only(0));
+    let next_weight_bytes = files.bytes(&files.only(1));
+    // Each of the two nodes holds half of the weights and half of the KV cache, and pays the whole overhead.
+    let weight_bytes = lowest_weight_bytes.midpoint(next_weight_bytes) / 2;
+    let overhead_bytes = lowest.memory_bytes(0).saturating_sub(lowest_weight_bytes);
+    let bytes_without_kv = weight_bytes + overhead_bytes;
+    let half_kv_bytes = |tokens| lowest.sizes.kv_bytes(tokens, KvPrecision::default()) / 2;
+    // A default KV cache takes up to a quarter of the budget, which is a third of the rest.
+    let kv_bytes = (bytes_without_kv / 3).clamp(half_kv_bytes(KV_TOKENS), half_kv_bytes(CONTEXT_TOKENS));
+    bytes_without_kv + kv_bytes
 }
 
 /// Prints the figures. Returns their plot, and whether the run meets the requirements.
@@ -86,11 +96,7 @@ pub(super) async fn run(
     let (code, held_out) = reference.text("code", HELD_OUT_TOKENS)?;
     let memory_bytes = memory_bytes(files);
     let mut marks = Vec::new();
-    let mut states = Vec::new();
-    let mut reached = |name: &'static str, sample: Sample, progress: &mut Progress| {
-        progress.done(&files.describe(sample.mix.as_deref().unwrap_or_default()));
-        states.push((name, sample));
-    };
+    let describe = |sample: &Sample| files.describe(sample.mix.as_deref().unwrap_or_default());
 
     progress.step(format!("two nodes of {} pull the ladder", Size(memory_bytes)));
     mesh.create(observer.node(1, memory_bytes)).await?;
@@ -99,7 +105,8 @@ pub(super) async fn run(
     mesh.until_up().await?;
     let model = observer.pull(mesh).await?;
     let pull_requests = observer.hub.requests().len();
-    reached("two nodes", observer.settle(mesh).await?, &mut progress);
+    let two_nodes = observer.settle(mesh).await?;
+    progress.done(&describe(&two_nodes));
     let apis = [mesh.nodes()[0].api()?, mesh.nodes()[1].api()?];
     let mut traffic = Traffic { apis, model, sent: 0, failures: Vec::new() };
 
@@ -109,7 +116,8 @@ pub(super) async fn run(
         mesh.join(vec![observer.node(3, memory_bytes)], &invite).await?;
         observer.settle(mesh).await
     };
-    reached("three nodes", traffic.during(&prose, join).await?, &mut progress);
+    let three_nodes = traffic.during(&prose, join).await?;
+    progress.done(&describe(&three_nodes));
 
     progress.step("traffic shifts to code");
     marks.push((observer.now_s(), "traffic shifts to code".into()));
@@ -120,7 +128,8 @@ pub(super) async fn run(
         Ok(())
     };
     observer.during(mesh, shift).await?;
-    reached("after the shift", observer.settle(mesh).await?, &mut progress);
+    let after_shift = observer.settle(mesh).await?;
+    progress.done(&describe(&after_shift));
 
     progress.step("the third node leaves");
     marks.push((observer.now_s(), "the third node leaves".into()));
@@ -128,11 +137,18 @@ pub(super) async fn run(
         observer.during(mesh, mesh.nodes()[2].ask::<Value>(&Request::Leave, |_, _, _| ())).await?;
         observer.settle(mesh).await
     };
-    reached("two nodes again", traffic.during(&code, leave).await?, &mut progress);
+    let two_nodes_again = traffic.during(&code, leave).await?;
+    progress.done(&describe(&two_nodes_again));
 
     progress.step("scoring held-out code");
-    let first = observer.samples.iter().find(|sample| sample.mix.is_some()).expect("a settled mesh serves");
-    states.insert(0, ("first served", first.clone()));
+    let first_served = observer.samples.iter().find(|sample| sample.mix.is_some()).expect("a settled mesh serves");
+    let states = [
+        ("first served", first_served),
+        ("two nodes", &two_nodes),
+        ("three nodes", &three_nodes),
+        ("after the shift", &after_shift),
+        ("two nodes again", &two_nodes_again),
+    ];
     let mixes: Vec<_> = states.iter().filter_map(|(_, sample)| sample.mix.clone()).collect();
     let kl = tokio::task::block_in_place(|| reference.score(&mixes, &held_out))?;
     progress.done(&format!("scored {} tokens", held_out.len()));
@@ -146,30 +162,44 @@ pub(super) async fn run(
     writeln!(out, "requests to the hub: {limited} rate-limited, and {} to its CDN", requests.len() - limited)?;
     writeln!(out, "failed requests: {} of {}", traffic.failures.len(), traffic.sent)?;
     let plot = chart(&observer, states.iter().map(|(_, sample)| sample.at_s).zip(kl).collect(), &marks);
-    let bits = [0, 1, 2, 4].map(|state| files.bits_per_weight(&mixes[state]));
+    let bits = [first_served, &two_nodes, &three_nodes, &two_nodes_again].map(|sample| served_bits(files, sample));
     // After the rungs have changed, compare with the ranges ever used, since earlier downloads are no longer in use.
-    let overhead = cloud_ratios(files, &states[1].1)[0].max(cloud_ratios(files, &states[4].1)[1]);
+    let overhead =
+        CloudRatios::of(files, &two_nodes).over_in_use.max(CloudRatios::of(files, &two_nodes_again).over_ever_used);
     Ok((plot, judge(&traffic.failures, repeated, limited).and(judge_rungs(bits, overhead))))
 }
 
-/// Two ratios of downloaded to used bytes. Both count the lowest rung as used. The first adds the higher ranges in use
-/// now, and the second those ever used.
-fn cloud_ratios(files: &Files, sample: &Sample) -> [f64; 2] {
-    [sample.used_bytes, sample.ever_used_bytes]
-        .map(|bytes| sample.cloud_bytes as f64 / (files.rungs[0].file_bytes + bytes) as f64)
+/// The bits per weight that are served at this moment.
+fn served_bits(files: &Files, sample: &Sample) -> f64 {
+    files.bits_per_weight(sample.mix.as_deref().unwrap_or_default())
 }
 
-fn print(files: &Files, states: &[(&str, Sample)], kl: &[f64]) -> Result<()> {
+/// Ratios of downloaded to used bytes. Both count the whole lowest rung as used.
+struct CloudRatios {
+    /// Also counts the higher ranges that are in use now.
+    over_in_use: f64,
+    /// Also counts the higher ranges that were ever used.
+    over_ever_used: f64,
+}
+
+impl CloudRatios {
+    fn of(files: &Files, sample: &Sample) -> Self {
+        let ratio = |higher_bytes: u64| sample.cloud_bytes as f64 / (files.rungs[0].file_bytes + higher_bytes) as f64;
+        Self { over_in_use: ratio(sample.used_bytes), over_ever_used: ratio(sample.ever_used_bytes) }
+    }
+}
+
+fn print(files: &Files, states: &[(&str, &Sample)], kl: &[f64]) -> Result<()> {
     let mut out = std::io::stdout();
     writeln!(out, "state                 s   bits        KL  peers, MB  cloud, MB  over in use  over ever used")?;
     for ((name, sample), kl) in states.iter().zip(kl) {
         let at_s = sample.at_s;
-        let bits = files.bits_per_weight(sample.mix.as_deref().unwrap_or_default());
+        let bits = served_bits(files, sample);
         let [peers, cloud] = [sample.peer_bytes, sample.cloud_bytes].map(|bytes| bytes as f64 / 1e6);
-        let [now, ever] = cloud_ratios(files, sample);
+        let CloudRatios { over_in_use, over_ever_used } = CloudRatios::of(files, sample);
         writeln!(
             out,
-            "{name:<16} {at_s:>6.0} {bits:>6.2} {kl:>9.5} {peers:>10.1} {cloud:>10.1} {now:>12.3} {ever:>15.3}"
+            "{name:<16} {at_s:>6.0} {bits:>6.2} {kl:>9.5} {peers:>10.1} {cloud:>10.1} {over_in_use:>12.3} {over_ever_used:>15.3}"
         )?;
     }
     Ok(writeln!(out, "The ratios are cloud bytes over the lowest rung plus the higher ranges in use, or ever used.")?)

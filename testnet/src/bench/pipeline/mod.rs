@@ -32,6 +32,9 @@ use crate::system::process::Launcher;
 /// One machine, then two on each link.
 const SETUPS: [Option<Link>; 4] =
     [None, Some(Link::GIGABIT), Some(Link { rtt_ms: 5.0, mbit_s: 100.0 }), Some(Link { rtt_ms: 20.0, mbit_s: 100.0 })];
+/// Indices into [`SETUPS`].
+const ONE_MACHINE: usize = 0;
+const TWO_ON_GIGABIT: usize = 1;
 const SHORT_PROMPT_TOKENS: usize = 4;
 const PROMPT_TOKENS: usize = 512;
 const OUTPUT_TOKENS: usize = 64;
@@ -129,15 +132,21 @@ impl Pipeline {
             progress.step(format!("round {} of {}", round + 1, self.rounds));
             // llama.cpp decodes before coel in rounds 1, 3 and so on, and after it in the others.
             let is_llama_first = round % 2 == 0;
-            if let Some(llama) = llama.as_mut().filter(|_| is_llama_first) {
+            if is_llama_first && let Some(llama) = &mut llama {
                 self.measure_llama(llama, &machines, round, &order, &mut results).await?;
             }
             for row in [Row::Decode, Row::Prefill, Row::LongPrefill, Row::Batch] {
                 let is_on_every_link = matches!(row, Row::Decode | Row::Prefill);
-                for &setup in order.iter().filter(|setup| self.has(row) && (is_on_every_link || **setup < 2)) {
-                    measure_row(&mut machines, row, setup, &mut results).await?;
+                for &setup in &order {
+                    let applies = is_on_every_link || matches!(setup, ONE_MACHINE | TWO_ON_GIGABIT);
+                    if self.has(row) && applies {
+                        measure_row(&mut machines, row, setup, &mut results).await?;
+                    }
                 }
-                if let Some(llama) = llama.as_mut().filter(|_| row == Row::Decode && !is_llama_first) {
+                if row == Row::Decode
+                    && !is_llama_first
+                    && let Some(llama) = &mut llama
+                {
                     self.measure_llama(llama, &machines, round, &order, &mut results).await?;
                 }
             }
@@ -146,7 +155,7 @@ impl Pipeline {
         drop(llama);
         if has_pause {
             if self.has(Row::Pause) && !self.has(Row::LongPrefill) {
-                measure_row(&mut machines, Row::LongPrefill, 0, &mut results).await?;
+                measure_row(&mut machines, Row::LongPrefill, ONE_MACHINE, &mut results).await?;
             }
             let standbys: &[bool] = if self.has(Row::Pause) { &[false, true] } else { &[true] };
             pause::measure(machines, self.rounds, standbys, &mut results, progress).await?;
@@ -170,7 +179,8 @@ impl Pipeline {
             rows.flat_map(|(row, _)| order.iter().map(move |&setup| Test { setup, is_prefill: row == Row::Prefill }));
         for (test, tokens_s) in llama.measure(machines, tests.collect()).await? {
             let setup = &mut results.setups[test.setup];
-            if test.is_prefill { &mut setup.llama_prefill } else { &mut setup.llama_decode }.push(tokens_s);
+            let samples = if test.is_prefill { &mut setup.llama_prefill } else { &mut setup.llama_decode };
+            samples.push(tokens_s);
         }
         Ok(())
     }
@@ -184,7 +194,7 @@ async fn measure_row(machines: &mut Machines, row: Row, setup: usize, results: &
     }
     // The single machine is measured in pairs with each link, so it needs no samples of its own.
     let Some(link) = SETUPS[setup] else { return Ok(()) };
-    let mut pair = [(0, machines.prepare(None).await?), (setup, machines.prepare(Some(link)).await?)];
+    let mut pair = [(ONE_MACHINE, machines.prepare(None).await?), (setup, machines.prepare(Some(link)).await?)];
     for _ in 0..DECODE_PAIRS {
         for (setup, client) in &pair {
             sample(machines, client, row, *setup, results).await?;

@@ -71,7 +71,10 @@ impl Results {
 
     /// Compares the latest decode sample on a link with the latest on one machine.
     pub fn pair_last_decodes(&mut self, setup: usize) {
-        let [one, two] = [0, setup].map(|setup| self.setups[setup].decode.0.last().map(|tokens_s| 1e3 / tokens_s));
+        let last_token_ms = |setup: &Setup| setup.decode.0.last().map(|tokens_s| 1e3 / tokens_s);
+        let [one_machine, ..] = &self.setups;
+        let one = last_token_ms(one_machine);
+        let two = last_token_ms(&self.setups[setup]);
         if let (Some(one_ms), Some(two_ms), Some(link)) = (one, two, self.setups[setup].link) {
             self.setups[setup].extra_ms.push(two_ms - one_ms - link.rtt_ms);
         }
@@ -181,7 +184,8 @@ mod tests {
         results.setups[2].llama_decode = Samples(vec![10.0, 30.0]);
         results.setups[0].batch = Samples(vec![100.0]);
         results.setups[1].batch = Samples(vec![110.0]);
-        (results.stage_prefill_s, results.pause_s) = (Samples(vec![6.0]), Samples(vec![6.5]));
+        results.stage_prefill_s = Samples(vec![6.0]);
+        results.pause_s = Samples(vec![6.5]);
         let figures = results.figures();
         let found: Vec<_> = figures.iter().map(|figure| (format!("{:.2}", figure.measured), figure.meets)).collect();
         let expected = [("2.00", "required"), ("1.56", "aim"), ("1.10", "neither"), ("6.50", "required")];
