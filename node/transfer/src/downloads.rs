@@ -169,7 +169,9 @@ impl Downloads {
             tokio::select! {
                 Some(order) = self.orders.recv() => self.accept_order(order),
                 Some(answer) = self.answers.receiver.recv() => self.handle_link_event(answer),
-                Some(done) = self.disk.receiver.recv() => done.into_iter().for_each(|result| self.handle_disk_result(result)),
+                Some(done) = self.disk.receiver.recv() => {
+                    done.into_iter().for_each(|result| self.handle_disk_result(result));
+                }
                 _ = tick.tick(), if !is_idle => self.sweep(),
                 _ = poll.tick(), if may_start_pacing => self.had_requests = (self.has_requests)(),
             }

@@ -199,7 +199,8 @@ fn print(files: &Files, states: &[(&str, &Sample)], kl: &[f64]) -> Result<()> {
         let CloudRatios { over_in_use, over_ever_used } = CloudRatios::of(files, sample);
         writeln!(
             out,
-            "{name:<16} {at_s:>6.0} {bits:>6.2} {kl:>9.5} {peers:>10.1} {cloud:>10.1} {over_in_use:>12.3} {over_ever_used:>15.3}"
+            "{name:<16} {at_s:>6.0} {bits:>6.2} {kl:>9.5} {peers:>10.1} {cloud:>10.1} \
+             {over_in_use:>12.3} {over_ever_used:>15.3}"
         )?;
     }
     Ok(writeln!(out, "The ratios are cloud bytes over the lowest rung plus the higher ranges in use, or ever used.")?)
