@@ -9,8 +9,8 @@ use std::time::Duration;
 use coel_gossip::{Frame, FrameStream, Handle, OpenError, PeerId, Protocol, RequestError};
 use tokio::time::{Instant, sleep};
 
-/// The identity check takes up to 3 s.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The identity check takes up to 3 s. The margin is wide because an update is not staged on a member that misses it.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Whether to repeat a call that has failed with `error`, `waited` after its first attempt.
