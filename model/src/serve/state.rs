@@ -103,6 +103,8 @@ pub(crate) struct Accounts {
     held_count: usize,
     /// The experts of these layers that were loaded or dropped since the arrangement was last read.
     changed: BTreeSet<ExpertId>,
+    /// The experts that changed more than once in that time, with each precision that they had meanwhile.
+    revisited: BTreeSet<(ExpertId, Precision)>,
     /// Counts the changes of the arrangement, including those that may have been reverted before it was read.
     changes: u64,
 }
@@ -119,6 +121,7 @@ impl Accounts {
             layers,
             held_count: 0,
             changed: BTreeSet::new(),
+            revisited: BTreeSet::new(),
             changes: 0,
         }
     }
@@ -135,7 +138,7 @@ impl Accounts {
             let is_first_change = self.changed.insert(id);
             if !is_first_change {
                 // This change may revert the earlier one, which the arrangement's id would not show.
-                self.changes += 1;
+                self.revisited.extend(before.into_iter().chain(held).map(|(precision, _)| (id, precision)));
             }
         }
         self.in_memory_bytes -= self.in_memory.remove(&id).map_or(0, |(_, bytes)| bytes);
@@ -162,6 +165,21 @@ struct Locked {
     panicked: Option<String>,
     /// The fault that ended the compute thread.
     fault: Option<String>,
+}
+
+impl Locked {
+    /// Counts a change if an expert that came and went since the last read may have computed other bits meanwhile. One
+    /// that only moved between this engine and an equal host has not. `sources` are the present ones.
+    fn count_reverted_changes(&mut self, sources: &Sources) {
+        let revisited = std::mem::take(&mut self.accounts.revisited);
+        let has_only_moved = |&(id, precision): &(ExpertId, Precision)| {
+            let (Some(trunk), Some(earlier)) = (&self.trunk, &self.sources) else { return false };
+            earlier.equals_local(id, precision, trunk) && sources.equals_local(id, precision, trunk)
+        };
+        if !revisited.iter().all(has_only_moved) {
+            self.accounts.changes += 1;
+        }
+    }
 }
 
 pub(crate) struct EngineState {
@@ -324,6 +342,7 @@ impl EngineState {
         let sources = Sources { tolerance: self.source().and_then(|source| source.tolerance()), remote, opaque };
         let mut guard = lock(&self.locked);
         let locked = &mut *guard;
+        locked.count_reverted_changes(&sources);
         let is_stale = !locked.accounts.changed.is_empty() || locked.sources.as_ref() != Some(&sources);
         if is_stale && let Some(trunk) = &locked.trunk {
             let id = self.keys.adopt(&Plan {

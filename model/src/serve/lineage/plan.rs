@@ -119,6 +119,18 @@ pub(crate) struct Sources {
     pub(crate) opaque: Option<u64>,
 }
 
+impl Sources {
+    /// Whether the expert's hosts compute the same bits as an engine with this `trunk` that holds it at `precision`.
+    pub(crate) fn equals_local(&self, id: ExpertId, precision: Precision, trunk: &TrunkIdentity) -> bool {
+        let Some(remote) = &self.remote else { return false };
+        let Some(called) = remote.experts.get(&id) else { return false };
+        remote.rounding.is_none()
+            && called.precision == precision
+            && called.unnamed_hosts.is_empty()
+            && called.kernels.iter().all(|name| **name == *trunk.kernels)
+    }
+}
+
 /// Everything that an engine's rows depend on, besides a request's tokens and [input](super::Input).
 pub(crate) struct Plan<'a> {
     pub(crate) config: &'a ModelConfig,

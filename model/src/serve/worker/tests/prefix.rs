@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU64;
 use coel_weights::folder::ModelFolder;
 
 use super::*;
+use crate::serve::lineage::{RemoteExpert, RemoteExperts, kernels_name};
 
 /// Runs `tokens` in a new session, bypassing the prefix cache if `cold`. `answer` serves any pending remote expert
 /// calls.
@@ -120,6 +121,7 @@ struct MockSource {
     held: Held,
     arrangement: AtomicU64,
     changes: AtomicU64,
+    remote: Option<Arc<RemoteExperts>>,
 }
 
 impl ExpertSource for MockSource {
@@ -129,6 +131,10 @@ impl ExpertSource for MockSource {
 
     fn arrangement(&self) -> Arrangement {
         Arrangement { id: self.arrangement.load(Ordering::Relaxed), changes: self.changes.load(Ordering::Relaxed) }
+    }
+
+    fn remote_experts(&self) -> Option<Arc<RemoteExperts>> {
+        self.remote.clone()
     }
 }
 
@@ -192,6 +198,26 @@ fn rows_computed_during_a_short_outage_are_not_cached() {
         advance(&mut bench, &first, false, answer).cached_tokens
     };
     assert_eq!([run(2), run(0), run(0)], [0, 0, 32]);
+}
+
+#[test]
+fn an_expert_that_comes_and_goes_during_a_batch_counts_only_if_its_host_differs() {
+    let expert = ExpertId { layer: 0, index: 0 };
+    let is_cacheable = |class: &str, precision: Precision, rounding: Option<&str>| {
+        let host = RemoteExpert { precision, kernels: vec![kernels_name(class).into()], unnamed_hosts: Vec::new() };
+        let remote = RemoteExperts { experts: [(expert, host)].into(), rounding: rounding.map(str::to_owned) };
+        let (bench, ..) = apart();
+        bench.engine.set_source(Arc::new(MockSource { remote: Some(Arc::new(remote)), ..MockSource::default() }));
+        let state = bench.worker.executor.state();
+        let began = state.arrangement();
+        state.expert_on_disk(expert, Precision::Exact, 1);
+        state.expert_dropped(expert);
+        state.arrangement_since(began).is_some()
+    };
+    assert!(is_cacheable("cpu", Precision::Exact, None));
+    assert!(!is_cacheable("cpu", Precision::Q4, None));
+    assert!(!is_cacheable("cuda", Precision::Exact, None));
+    assert!(!is_cacheable("cpu", Precision::Exact, Some("q8")));
 }
 
 #[test]
