@@ -12,6 +12,7 @@ mod restart;
 mod rollout;
 mod staging;
 mod stall;
+mod steady_disks;
 mod takeover;
 mod target;
 pub(crate) mod unavailable;
@@ -27,6 +28,7 @@ use self::restart::Restart;
 use self::rollout::RolloutStep;
 use self::staging::{Hysteresis, Staging};
 use self::stall::Stall;
+use self::steady_disks::SteadyDisks;
 use self::target::Target;
 use self::unavailable::{Unavailable, unavailable};
 use crate::cost::report::HomeReport;
@@ -123,6 +125,7 @@ pub struct Leader {
     staging: Staging,
     restart: Restart,
     stall: Stall,
+    disks: SteadyDisks,
     idle: Option<Idle>,
 }
 
@@ -160,6 +163,8 @@ impl PartialEq for Idle {
 impl Leader {
     /// Returns the actions to take now. Call it whenever the facts change, and periodically on the leader.
     pub(crate) fn decide(&mut self, facts: &PlanFacts, now: Instant) -> Decisions {
+        let steady = self.disks.apply(facts, now);
+        let facts: &PlanFacts = &steady;
         let membership = self.decide_membership(facts, now);
         self.mute_since.update(&facts.mute(), now);
         let mut decisions = Decisions::default();
@@ -236,6 +241,8 @@ impl Leader {
 
     /// Updates the timers without planning, and returns whether [`Self::decide`] would return only membership effects.
     pub(crate) fn stays_idle(&mut self, facts: &PlanFacts, now: Instant) -> bool {
+        let steady = self.disks.apply(facts, now);
+        let facts: &PlanFacts = &steady;
         if !self.idle.as_ref().is_some_and(|idle| idle.is_for(facts)) {
             return false;
         }

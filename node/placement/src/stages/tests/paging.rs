@@ -103,6 +103,28 @@ fn slow_disks_on_a_fast_link_read_each_layer_together() {
 }
 
 #[test]
+fn paged_experts_follow_only_a_lasting_change_of_disk_rates() {
+    let advertise = |mesh: &mut Mesh, node: u64, bytes_s: u64| {
+        Arc::make_mut(mesh.context.stage_offers.get_mut(&NodeId(node)).unwrap()).disk_bytes_s = Some(bytes_s);
+        mesh.settle();
+    };
+    let mut mesh = with_disks(100, &[GB / 10; 2]).with(Split::Experts, 2);
+    let even = mesh.layout();
+    // Both disks slow down, and one node notices first.
+    for node in [2, 1] {
+        advertise(&mut mesh, node, GB / 60);
+        mesh.after(30);
+        assert!(mesh.layout() == even, "{:?}", mesh.log);
+    }
+    mesh.after(600);
+    assert!(mesh.layout() == even, "{:?}", mesh.log);
+
+    advertise(&mut mesh, 1, GB / 10);
+    mesh.after(600);
+    assert!(percent_on_second(&mesh, 0..24) < 45);
+}
+
+#[test]
 fn a_node_that_joined_with_a_bad_ping_shares_the_paging_once_it_improves() {
     let mut mesh = Mesh::settled(GRANITE, [pager(300)]);
     mesh.start(2, pager(1_000_000));
