@@ -178,6 +178,8 @@ async fn a_model_that_fits_in_no_other_way_is_paged_without_a_disk_budget() {
     let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
     let status = until(&mut mesh, 0, "all experts are paged", |it| it.readiness.ready && it.own.paged == EXPERTS).await;
     assert_eq!(status.nodes[0].disk_budget_bytes, None);
+    let engine_bytes = status.own.ledger.unwrap().total();
+    assert!(engine_bytes < status.own.memory_budget_bytes, "the cache leaves nothing to other uses: {:?}", status.own);
     let plan = coel_at(&data, ["plan"]).await;
     assert!(plan.printed().contains("more memory would end that"), "{plan:#?}");
     let shown = coel_at(&data, ["status"]).await;

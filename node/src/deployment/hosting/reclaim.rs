@@ -20,7 +20,7 @@ use crate::mesh::MeshView;
 const PERIOD: Duration = Duration::from_secs(1);
 /// The amount by which charges may exceed the budget. It fits one large tokenizer, so that a model's first request
 /// resizes no KV pool.
-const TOLERATED_BYTES: u64 = 96 << 20;
+pub(super) const TOLERATED_BYTES: u64 = 96 << 20;
 /// The loan is a multiple of this, because each change may resize a KV pool.
 const LOAN_STEP_BYTES: u64 = 64 << 20;
 /// The loan shrinks only after it has been too large for this long, for the same reason.

@@ -1,19 +1,23 @@
 //! Decides which of the assigned experts are in memory, and which are paged from disk.
 //!
 //! If a node that offers a disk is assigned more experts than fit in memory, it pages all through a cache that takes
-//! all of its expert memory. With or without `--disk`, a node also pages the experts that exceed its
-//! [limit](super::limit) or a reduced budget, until the leader replans.
+//! its expert memory, less a spare part for the node's other charges. With or without `--disk`, a node also pages the
+//! experts that exceed its [limit](super::limit) or a reduced budget, until the leader replans.
 
 use std::collections::BTreeSet;
 
 use coel_store::{ExpertId, Precision};
 use tracing::info;
 
+use super::super::reclaim::TOLERATED_BYTES;
 use super::super::{ENGINE_JOBS, HeldExperts, steps};
 use super::victims::{Assigned, to_page};
 use super::{Action, DeviceStep, DeviceView, EngineState, ExpertBudget, ExpertLoad};
 use crate::config::Size;
 use crate::placement::Popularity;
+
+/// The cache leaves at most one part in this many to the node's other charges.
+const SPARE_PARTS: u64 = 64;
 
 impl DeviceView<'_> {
     /// The smallest cache for the experts that the device holds or is assigned.
@@ -32,13 +36,24 @@ impl DeviceView<'_> {
         self.machine.limit().is_set() || self.machine.limit().encoder_bytes > 0
     }
 
+    /// The memory that the cache leaves to the charges that are too small for a loan. It is fixed, so that the cache is
+    /// not resized for every request.
+    fn spare_bytes(&self) -> u64 {
+        if self.is_gpu || !self.pages_all() {
+            return 0;
+        }
+        let above_minimum = self.expert_room().saturating_sub(self.paging_bytes_min());
+        (above_minimum / SPARE_PARTS).min(TOLERATED_BYTES)
+    }
+
     fn expert_budget(&self) -> ExpertBudget {
         let sizes = self.engine.sizes.clone();
         let trunk = self.engine.trunk;
         // The minimum cache may exceed the memory-pressure limit, because paged experts must still be served.
         let cache_bytes_min = if self.is_limited() { self.least_cache() } else { 0 };
         let ledger_bytes_max = sizes.memory_bytes(&self.limits, trunk);
-        ExpertBudget { ledger_bytes_max, sizes, allowed: self.beside_encoders(), trunk, cache_bytes_min }
+        let spare_bytes = self.spare_bytes();
+        ExpertBudget { ledger_bytes_max, sizes, allowed: self.beside_encoders(), trunk, cache_bytes_min, spare_bytes }
     }
 
     /// Gives the cache all remaining expert memory.

@@ -121,6 +121,8 @@ pub struct ExpertBudget {
     pub(super) allowed: Limits,
     pub(super) trunk: Precision,
     pub(super) cache_bytes_min: u64,
+    /// The memory that the cache leaves to the node's other charges.
+    pub(super) spare_bytes: u64,
 }
 
 /// The bytes of `ledger` that a smaller cache would not free.
@@ -139,7 +141,7 @@ impl ExpertBudget {
     /// `more` bytes of experts that are about to become resident.
     pub fn cache_bytes(&self, ledger: &Ledger, more: u64) -> u64 {
         // Derive the free memory from the ledger, because the KV pool may have grown beyond its size in the limits.
-        let free = self.ledger_bytes_max.saturating_sub(uncached_bytes(ledger) + more);
+        let free = self.ledger_bytes_max.saturating_sub(uncached_bytes(ledger) + more + self.spare_bytes);
         // While an expert becomes resident, the cache may shrink below its minimum, because the budget may not hold
         // both that expert and the minimum cache.
         let least = if more > 0 { self.cache_bytes_min.min(free) } else { self.cache_bytes_min };
