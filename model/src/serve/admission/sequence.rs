@@ -20,49 +20,52 @@ pub(super) struct Pending {
     pub(super) id: RequestId,
     /// The request's `past` and tokens, until they are applied to the session.
     pub(super) input: Option<(usize, Vec<u32>)>,
+    /// The position of the request's first new token.
     pub(super) past: usize,
     pub(super) terms: Terms,
+    /// Whether the request needs the output of every new token, so that none of them may come from the prefix cache.
     pub(super) every_row: bool,
     pub(super) started: bool,
-    /// How often it has been started.
+    /// The number of times that the request has been started.
     pub(super) starts: usize,
-    /// Whether its latest start admitted the session from the prefix cache.
+    /// Whether the request's latest start admitted the session from the prefix cache.
     pub(super) has_entered: bool,
     /// Whether the request preempted itself for lack of window pages. Readmitting it with shared pages would fail again
     /// at the same row.
     pub(super) outgrew_shared: bool,
 }
 
-/// The arrangement under which the rows after the last cached page were computed.
+/// The [page key](super::Keys::page_key) of the rows after the last cached page.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) enum Tail {
     #[default]
     Empty,
+    /// All these rows have this page key and origin.
     Of(u64, Origin),
-    /// Several arrangements, or an unknown one. These rows and all later ones cannot be cached.
+    /// Several page keys, or an unknown one. These rows and all later ones cannot be cached.
     Mixed,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Sequence {
     pub(super) capacity: usize,
-    /// Sessions are ordered by this, and then by their ids. A lower value counts as older.
+    /// The session's rank by age: a lower value counts as older. Session ids break ties.
     pub(super) priority: u64,
     /// The full length of the prompt, if it arrives in several requests.
     pub(super) expected: usize,
-    /// The prompt's [match](super::Found::matched) in the prefix cache.
+    /// The page keys of the prompt's [match](super::Found::matched) in the prefix cache, one for each page.
     pub(super) matched: Vec<u64>,
     /// See [`Terms::turns`].
     pub(super) turns: Turns,
     /// Lineage of the latest request's input.
     pub(super) upstream: Input,
-    /// The [keys](super::Keys::usable) that its latest lookup accepted.
+    /// The [page keys](super::Keys::usable) that the session's latest cache lookup accepted.
     pub(super) usable: Vec<u64>,
-    /// Keeps its pages off the disk.
+    /// Whether the session's pages must not be written to disk.
     pub(super) is_memory_only: bool,
-    /// See [`Terms::cache_end`].
+    /// The position after which pages are neither cached nor looked up. See [`Terms::cache_end`].
     pub(super) cache_end: Option<usize>,
-    /// See [`Terms::floor`].
+    /// The position that the prefix cache must not advance past. See [`Terms::floor`].
     pub(super) floor: Option<usize>,
     /// Whether the session holds only the cached pages that it was resumed with, and has not been admitted yet.
     pub(super) only_cached: bool,
@@ -71,7 +74,7 @@ pub(super) struct Sequence {
     /// The number of tokens whose keys and values are in the KV cache.
     pub(super) stored: usize,
     pub(super) table: Tables,
-    /// The [key](super::Keys::page_key) of each cached page that the session holds, or held before it was preempted.
+    /// The [page key](super::Keys::page_key) of each cached page that the session holds, or held before it was preempted.
     pub(super) arrangements: Vec<u64>,
     pub(super) tail: Tail,
     pub(super) request: Option<Pending>,
@@ -87,7 +90,8 @@ pub(super) struct Sequence {
 }
 
 impl Sequence {
-    /// The rows of its longest chunk that cannot be split. A longer image fails the request that reaches it.
+    /// The row count of the longest bidirectional image span, which must be computed in one chunk. It is capped at
+    /// [`WHOLE_ROWS_MAX`], because a request fails when it reaches a longer span.
     pub(super) fn whole_rows(&self) -> usize {
         let spans = self.images.bidirectional(0..usize::MAX).iter();
         spans.map(|span| span.positions().len()).fold(0, usize::max).min(WHOLE_ROWS_MAX)
@@ -117,18 +121,21 @@ impl Sequence {
     pub(super) fn reusable(&self) -> usize {
         match &self.request {
             Some(request) if request.every_row => request.past,
-            request => self.tokens.len() - request.as_ref().map_or(1, |request| request.terms.sampled.max(1)),
+            // The rows that are sampled must be computed, and so must the last row.
+            Some(request) => self.tokens.len() - request.terms.sampled.max(1),
+            None => self.tokens.len() - 1,
         }
     }
 
     /// Caches the pages that have become full and final.
     pub(super) fn cache_pages(&mut self, pages: &mut Pools) {
-        let (Tail::Of(arrangement, origin), page_tokens) = (&self.tail, pages.page_tokens()) else { return };
+        let Tail::Of(key, origin) = &self.tail else { return };
+        let page_tokens = pages.page_tokens();
         for index in self.arrangements.len()..self.cacheable(self.stored) / page_tokens {
             let mut tokens = self.tokens[index * page_tokens..][..page_tokens].to_vec();
             key_page(&mut tokens, index, &self.images);
-            pages.cache(&mut self.table, index, *arrangement, &tokens, origin.clone());
-            self.arrangements.push(*arrangement);
+            pages.cache(&mut self.table, index, *key, &tokens, origin.clone());
+            self.arrangements.push(*key);
         }
         if self.stored == self.arrangements.len() * page_tokens {
             self.tail = Tail::Empty;

@@ -99,7 +99,12 @@ pub(crate) struct TrunkIdentity {
 impl TrunkIdentity {
     pub(crate) fn new(class: &str, trunk: &Tensors) -> Self {
         let layer_of = |name: &str| -> Option<usize> {
-            if name == EMBED { Some(0) } else { name.split_once("layers.")?.1.split_once('.')?.0.parse().ok() }
+            if name == EMBED {
+                return Some(0);
+            }
+            let (_, rest) = name.split_once("layers.")?;
+            let (number, _) = rest.split_once('.')?;
+            number.parse().ok()
         };
         let mut bytes = BTreeMap::<usize, u64>::new();
         for (layer, view) in trunk.iter().filter_map(|(name, view)| Some((layer_of(name)?, view))) {
@@ -123,11 +128,11 @@ impl Sources {
     /// Whether the expert's hosts compute the same bits as an engine with this `trunk` that holds it at `precision`.
     pub(crate) fn equals_local(&self, id: ExpertId, precision: Precision, trunk: &TrunkIdentity) -> bool {
         let Some(remote) = &self.remote else { return false };
-        let Some(called) = remote.experts.get(&id) else { return false };
+        let Some(expert) = remote.experts.get(&id) else { return false };
         remote.rounding.is_none()
-            && called.precision == precision
-            && called.unnamed_hosts.is_empty()
-            && called.kernels.iter().all(|name| **name == *trunk.kernels)
+            && expert.precision == precision
+            && expert.unnamed_hosts.is_empty()
+            && expert.kernels.iter().all(|name| **name == *trunk.kernels)
     }
 }
 
@@ -142,48 +147,87 @@ pub(crate) struct Plan<'a> {
     pub(crate) sources: &'a Sources,
 }
 
+/// The properties of one expert that its layer's fingerprint covers.
+#[derive(Default)]
+struct ExpertIdentity<'a> {
+    /// `None` if neither the engine nor another node is known to hold the expert.
+    precision: Option<Precision>,
+    /// The size of a local expert outside a mesh, and otherwise 0.
+    bytes: u64,
+    /// Whether its rows are rounded on the wire.
+    is_rounded: bool,
+    /// See [`RemoteExpert::unnamed_hosts`]. Empty for a local expert.
+    unnamed_hosts: &'a [u64],
+    /// See [`RemoteExpert::kernels`]. Empty for a local expert.
+    kernels: &'a [Arc<str>],
+}
+
 impl Plan<'_> {
     pub(super) fn fingerprints(&self, layers: Range<usize>) -> Vec<Fingerprint> {
         layers.map(|layer| self.fingerprint(layer)).collect()
     }
 
-    fn fingerprint(&self, layer: usize) -> Fingerprint {
-        let trunk = self.trunk;
-        let tolerance = self.sources.tolerance.as_deref();
-        let remote = self.sources.remote.as_deref();
-        let mut precisions = trunk_bit(trunk.precision);
-        let mut loss = tolerance.map_or(0, |it| it.trunk_losses[trunk.precision as usize]);
-        let mut weights = vec![precisions.into(), trunk.bytes.get(&layer).copied().unwrap_or(0)];
-        let mut classes = BTreeSet::from([trunk.kernels.as_bytes()]);
-        let mut other_kernels = Vec::<u8>::new();
-        let count = if self.config.is_sparse(layer) { self.config.num_experts } else { 0 };
-        for id in (0..count).map(|index| ExpertId { layer: layer as u16, index: index as u16 }) {
-            let held = (self.held)(id);
-            let called = remote.filter(|_| held.is_none()).and_then(|remote| remote.experts.get(&id));
-            let precision = held.map(|(precision, _)| precision).or(called.map(|it| it.precision));
-            if let Some(precision) = precision {
-                precisions |= expert_bit(precision);
-                let losses = tolerance.and_then(|it| it.expert_losses.get(&id));
-                loss = loss.saturating_add(losses.map_or(0, |losses| losses[precision as usize]));
-            }
+    fn expert(&self, id: ExpertId) -> ExpertIdentity<'_> {
+        if let Some((precision, bytes)) = (self.held)(id) {
             // Outside a mesh there is no `Tolerance::rungs`, so use the expert's size to distinguish quantizations.
-            let bytes = held.filter(|_| tolerance.is_none()).map_or(0, |(_, bytes)| bytes);
-            let is_rounded = called.is_some() && remote.is_some_and(|remote| remote.rounding.is_some());
-            let hosts = called.map_or(&[][..], |it| it.unnamed_hosts.as_slice());
-            weights.extend([u64::from(precision.map_or(0, expert_bit)), bytes, is_rounded.into(), hosts.len() as u64]);
-            weights.extend(hosts);
-            if let Some(called) = called.filter(|it| it.kernels.iter().any(|name| **name != *trunk.kernels)) {
-                classes.extend(called.kernels.iter().map(|name| name.as_bytes()));
-                other_kernels.extend(id.index.to_le_bytes());
-                other_kernels.extend(digest(&called.kernels.iter().map(|name| name.as_bytes()).collect::<Vec<_>>()));
-            }
+            let bytes = if self.sources.tolerance.is_none() { bytes } else { 0 };
+            return ExpertIdentity { precision: Some(precision), bytes, ..ExpertIdentity::default() };
         }
-        let basis = self.basis(layer, &digest(&Vec::from_iter(classes)));
-        let weights: Vec<u8> = weights.into_iter().flat_map(u64::to_le_bytes).collect();
-        Fingerprint { id: digest(&[&basis, &weights, &other_kernels]), basis, loss, precisions }
+        let Some(remote) = &self.sources.remote else { return ExpertIdentity::default() };
+        let Some(expert) = remote.experts.get(&id) else { return ExpertIdentity::default() };
+        ExpertIdentity {
+            precision: Some(expert.precision),
+            bytes: 0,
+            is_rounded: remote.rounding.is_some(),
+            unnamed_hosts: &expert.unnamed_hosts,
+            kernels: &expert.kernels,
+        }
     }
 
-    fn basis(&self, layer: usize, classes: &[u8]) -> [u8; 32] {
+    /// The predicted loss of an expert at `precision`, or 0 if there is no prediction.
+    fn expert_loss(&self, id: ExpertId, precision: Precision) -> u64 {
+        let Some(tolerance) = &self.sources.tolerance else { return 0 };
+        tolerance.expert_losses.get(&id).map_or(0, |losses| losses[precision as usize])
+    }
+
+    fn fingerprint(&self, layer: usize) -> Fingerprint {
+        let trunk = self.trunk;
+        let trunk_bytes = trunk.bytes.get(&layer).copied().unwrap_or(0);
+        let mut precisions = trunk_bit(trunk.precision);
+        let mut loss = self.sources.tolerance.as_ref().map_or(0, |it| it.trunk_losses[trunk.precision as usize]);
+
+        // The inputs of the hashes. Stored pages depend on their order and encoding.
+        let mut identity_words = vec![u64::from(precisions), trunk_bytes];
+        let mut kernel_names = BTreeSet::from([trunk.kernels.as_bytes()]);
+        // The index and kernel digest of each expert that may run on kernels other than the trunk's.
+        let mut other_kernels = Vec::<u8>::new();
+
+        let count = if self.config.is_sparse(layer) { self.config.num_experts } else { 0 };
+        for id in (0..count).map(|index| ExpertId { layer: layer as u16, index: index as u16 }) {
+            let ExpertIdentity { precision, bytes, is_rounded, unnamed_hosts, kernels } = self.expert(id);
+            if let Some(precision) = precision {
+                precisions |= expert_bit(precision);
+                loss = loss.saturating_add(self.expert_loss(id, precision));
+            }
+            let precision_bit = u64::from(precision.map_or(0, expert_bit));
+            identity_words.extend([precision_bit, bytes, is_rounded.into(), unnamed_hosts.len() as u64]);
+            identity_words.extend(unnamed_hosts);
+            if kernels.iter().any(|name| **name != *trunk.kernels) {
+                let names: Vec<&[u8]> = kernels.iter().map(|name| name.as_bytes()).collect();
+                kernel_names.extend(names.iter().copied());
+                other_kernels.extend(id.index.to_le_bytes());
+                other_kernels.extend(digest(&names));
+            }
+        }
+
+        let kernels_digest = digest(&Vec::from_iter(kernel_names));
+        let basis = self.basis(layer, &kernels_digest);
+        let identity_bytes: Vec<u8> = identity_words.into_iter().flat_map(u64::to_le_bytes).collect();
+        let id = digest(&[&basis, &identity_bytes, &other_kernels]);
+        Fingerprint { id, basis, loss, precisions }
+    }
+
+    fn basis(&self, layer: usize, kernels_digest: &[u8]) -> [u8; 32] {
         let Sources { tolerance, remote, opaque } = self.sources;
         let kv = match self.options.kv {
             KvPrecision::F32 => "f32",
@@ -196,7 +240,7 @@ impl Plan<'_> {
         digest(&[
             &(layer as u64).to_le_bytes(),
             self.trunk.kernels.as_bytes(),
-            classes,
+            kernels_digest,
             kv.as_bytes(),
             &(self.options.page_tokens as u64).to_le_bytes(),
             &bias,

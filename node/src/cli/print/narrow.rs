@@ -30,21 +30,27 @@ pub fn wrapped(out: &mut impl Write, lines: impl FnOnce(&mut Vec<u8>) -> io::Res
 /// Wraps the cells of a table that is too wide. Words are broken only if wrapping between them is not enough.
 pub fn fit(mut table: Table) -> String {
     let mut widths = table.column_max_content_widths();
-    let longest_word = |column| {
-        let cells = table.column_cells_with_header_iter(column).flatten();
-        cells.filter_map(|cell| cell.content().split(' ').map(|word| word.chars().count() as u16).max()).max()
-    };
-    let words: Vec<_> = (0..widths.len()).map(|column| longest_word(column).unwrap_or(0)).collect();
-    // Each column has one space of padding, plus one separator between columns.
-    let total: u16 = widths.iter().map(|width| width + 2).sum();
-    for _ in WIDTH + 1..total {
-        let loosest = widths.iter_mut().zip(&words).max_by_key(|(width, word)| (width.saturating_sub(**word), **width));
-        if let Some((width, _)) = loosest {
-            *width -= 1;
+    let longest_words: Vec<_> = (0..widths.len()).map(|column| longest_word(&table, column)).collect();
+    // Each column has one space of padding, and every column but the last is followed by a separator.
+    let table_width = widths.iter().map(|width| width + 2).sum::<u16>().saturating_sub(1);
+    let excess = table_width.saturating_sub(WIDTH);
+    for _ in 0..excess {
+        // Narrow the column with the most room beyond its longest word. Among equals, narrow the widest.
+        let slack = |column: usize| widths[column].saturating_sub(longest_words[column]);
+        let loosest = (0..widths.len()).max_by_key(|&column| (slack(column), widths[column]));
+        if let Some(column) = loosest {
+            widths[column] -= 1;
         }
     }
     for (column, width) in table.column_iter_mut().zip(widths) {
         column.set_padding((0, 1)).set_constraint(ColumnConstraint::Absolute(Width::Fixed(width + 1)));
     }
     table.trim_fmt()
+}
+
+/// The length in characters of the longest word in a column, including its header.
+fn longest_word(table: &Table, column: usize) -> u16 {
+    let cells = table.column_cells_with_header_iter(column).flatten();
+    let lengths = cells.filter_map(|cell| cell.content().split(' ').map(|word| word.chars().count() as u16).max());
+    lengths.max().unwrap_or(0)
 }

@@ -11,6 +11,22 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Run(u16, Option<BlobId>);
 
+/// Merges neighbouring runs that have the same adapter, in place.
+fn merge_by_adapter(runs: &mut Vec<Run>) {
+    let mut kept = 0;
+    for index in 0..runs.len() {
+        let Run(count, adapter) = runs[index];
+        match runs[..kept].last_mut() {
+            Some(Run(last_count, last_adapter)) if *last_adapter == adapter => *last_count += count,
+            _ => {
+                runs[kept] = Run(count, adapter);
+                kept += 1;
+            }
+        }
+    }
+    runs.truncate(kept);
+}
+
 /// The request boundaries and adapters of a call's rows. The default is a *plain* call: no adapters and no difference
 /// coding.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,23 +64,30 @@ impl CallRequests {
     /// The requests of a subset of the call's `rows`, which must be ascending. `differences` takes effect only if some
     /// request keeps more than one row.
     pub(super) fn part(&self, rows: &[u16], differences: bool) -> Self {
-        let mut end = 0;
-        let mut rest = rows;
-        let runs = self.runs.iter().filter_map(|&Run(count, adapter)| {
-            end += count;
-            let taken = rest.split_off(..rest.partition_point(|row| *row < end))?;
-            (!taken.is_empty()).then_some(Run(taken.len() as u16, adapter))
-        });
-        let mut runs: Vec<_> = runs.collect();
-        if differences && runs.iter().any(|run| run.0 > 1) {
+        let mut runs = self.runs_of(rows);
+        if differences && runs.iter().any(|&Run(count, _)| count > 1) {
             return Self { runs, differences };
         }
-        runs.dedup_by(|next, run| {
-            let is_alike = next.1 == run.1;
-            run.0 += if is_alike { next.0 } else { 0 };
-            is_alike
-        });
-        if runs.iter().all(|run| run.1.is_none()) { Self::default() } else { Self { runs, differences: false } }
+        // Without difference coding, only the adapter of each row matters.
+        merge_by_adapter(&mut runs);
+        let has_adapters = runs.iter().any(|Run(_, adapter)| adapter.is_some());
+        if has_adapters { Self { runs, differences: false } } else { Self::default() }
+    }
+
+    /// The runs restricted to the ascending `rows`. Runs that keep no row are left out.
+    fn runs_of(&self, rows: &[u16]) -> Vec<Run> {
+        let mut runs = Vec::new();
+        let mut end = 0;
+        let mut rest = rows;
+        for &Run(count, adapter) in &self.runs {
+            end += count;
+            let kept = rest.partition_point(|row| *row < end);
+            rest = &rest[kept..];
+            if kept > 0 {
+                runs.push(Run(kept as u16, adapter));
+            }
+        }
+        runs
     }
 
     pub(super) fn is_plain(&self) -> bool {
@@ -94,7 +117,15 @@ impl CallRequests {
     /// The adapter of each row, from those that are `known`. `None` if one is missing.
     pub(super) fn adapters(&self, known: &[RowAdapter]) -> Option<Vec<RowAdapter>> {
         let find = |version: BlobId| known.iter().flatten().find(|adapter| adapter.version() == version.0).cloned();
-        self.versions().map(|version| version.map_or(Some(None), |version| find(version).map(Some))).collect()
+        let mut adapters = Vec::new();
+        for version in self.versions() {
+            let adapter = match version {
+                Some(version) => Some(find(version)?),
+                None => None,
+            };
+            adapters.push(adapter);
+        }
+        Some(adapters)
     }
 }
 

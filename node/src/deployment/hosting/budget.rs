@@ -71,8 +71,7 @@ impl Budget {
             (Some(_), Some(host)) => host_bytes.is_some_and(|bytes| bytes <= host),
             (before, after) => before == after,
         };
-        let (_, device_bytes) = next.granted.fixed_budget();
-        let fits = fits_host && self.scratch_bytes + peak_bytes <= device_bytes;
+        let fits = fits_host && self.scratch_bytes + peak_bytes <= device_bytes(&next.granted);
         let keeps_kv = self.granted.kv_tokens <= next.granted.kv_tokens;
         ((fits || moved == self) && keeps_kv).then_some(moved)
     }
@@ -81,7 +80,7 @@ impl Budget {
     /// buffers that the ledger counts.
     pub fn net(&self) -> Limits {
         let Self { granted, scratch_bytes } = *self;
-        let scratch_bytes = scratch_bytes.min(granted.fixed_budget().1);
+        let scratch_bytes = scratch_bytes.min(device_bytes(&granted));
         Limits {
             memory_bytes: granted.memory_bytes - scratch_bytes,
             vram_bytes: granted.vram_bytes.map(|bytes| bytes.saturating_sub(scratch_bytes)),
@@ -89,11 +88,12 @@ impl Budget {
         }
     }
 
-    /// The further memory with which the trunk fits. Unlike a total, it also holds beside a draft model.
+    /// The bytes to add to this budget so that the trunk, the KV cache and scratch memory fit. A difference, unlike
+    /// a total, stays correct when a draft model takes part of the configured memory.
     pub(super) fn missing_bytes(&self, sizes: &ModelSizes) -> u64 {
         let limits = &self.granted;
         let fixed_bytes = sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, sizes.trunk_bounds(limits).lowest());
-        (fixed_bytes + self.scratch_bytes).saturating_sub(limits.fixed_budget().1)
+        (fixed_bytes + self.scratch_bytes).saturating_sub(device_bytes(limits))
     }
 
     /// Lowers the budget of a GPU without offload to `ledger_bytes`, which turned out to be the GPU's real capacity.
@@ -103,6 +103,12 @@ impl Budget {
         let bytes = self.granted.memory_bytes.min(ledger_bytes + self.scratch_bytes);
         Self { granted: on_gpu(Limits { kv_tokens, ..self.granted }, bytes, None), ..self }
     }
+}
+
+/// The budget of the memory that holds the trunk and the KV cache.
+fn device_bytes(limits: &Limits) -> u64 {
+    let (_, bytes) = limits.fixed_budget();
+    bytes
 }
 
 /// `limits` with these budgets of GPU and host memory.
@@ -257,43 +263,39 @@ impl Request {
             Some(gpu) if limits.vram_bytes.is_some() => gpu.overhead,
             _ => 0,
         };
-        let with_context = |limits, kv_tokens| Budget {
+        let with_context = |limits: Limits, kv_tokens: usize| Budget {
             granted: Limits { kv_tokens, ..limits },
             scratch_bytes: overhead + executor_bytes(self.executor, sizes.spec(), kv_tokens),
         };
-        let mut budget = with_context(limits, limits.kv_tokens);
         // With several devices the trunk is split among them, so no device has to shorten its context to fit the whole
         // trunk.
         let may_resize_kv = self.kv_tokens_is_default && self.devices == 1;
+
+        let mut budget = with_context(limits, limits.kv_tokens);
         if may_resize_kv && limits.vram_bytes.is_some() {
-            for tokens in shorter_contexts(limits.kv_tokens) {
-                budget = with_context(limits, tokens);
-                if sizes.check_memory("", &budget.net()).is_ok() {
-                    break;
-                }
-            }
+            budget = shorten_context(sizes, budget, with_context);
         }
-        let mut reserving = budget.net();
-        if self.kv_tokens_is_default {
-            reserving.kv_tokens = context_target(sizes, &reserving, floor);
-        }
-        if self.limits.offload_bytes.is_none()
-            && let Some(vram) = limits.vram_bytes
-            && !gains_from_offload(sizes, &reserving, self.devices)
-        {
-            budget.granted = on_gpu(budget.granted, vram, None);
-        }
-        // With burn, working memory grows with the KV cache, so both are sized here. They may grow only into the memory
-        // that remains once the whole model is loaded.
+        budget = self.without_needless_offload(sizes, budget, floor);
         let is_bounded =
             gpu.is_none() || (budget.granted.vram_bytes.is_some() && budget.granted.offload_bytes.is_none());
         if self.executor == ExecutorKind::Burn && may_resize_kv && is_bounded {
             let trunk = sizes.trunk_bounds(&limits).highest();
-            let experts = sizes.experts_bytes(limits.experts.highest());
-            let longer = shorter_contexts(sizes.grown_kv_tokens(&budget.net(), trunk, experts));
-            let longer = longer.take_while(|tokens| *tokens > budget.granted.kv_tokens);
-            let mut longer = longer.map(|tokens| with_context(budget.granted, tokens));
-            return longer.find(|longer| holds_everything(sizes, &longer.net())).unwrap_or(budget);
+            budget = grow_context(sizes, budget, trunk, with_context);
+        }
+        budget
+    }
+
+    /// Turns offload off, unless the user asked for it or the model gains from it.
+    fn without_needless_offload(&self, sizes: &ModelSizes, mut budget: Budget, floor: usize) -> Budget {
+        let mut at_target_context = budget.net();
+        if self.kv_tokens_is_default {
+            at_target_context.kv_tokens = context_target(sizes, &at_target_context, floor);
+        }
+        if self.limits.offload_bytes.is_none()
+            && let Some(vram) = budget.granted.vram_bytes
+            && !gains_from_offload(sizes, &at_target_context, self.devices)
+        {
+            budget.granted = on_gpu(budget.granted, vram, None);
         }
         budget
     }
@@ -301,8 +303,11 @@ impl Request {
     /// Explains why `budget` is too small for the model, if the cause is the free memory of `gpu` rather than a flag.
     pub fn shortage(&self, sizes: &ModelSizes, budget: &Budget, gpu: GpuMemory) -> Option<String> {
         let Limits { kv_tokens, kv, vram_bytes, .. } = budget.granted;
-        let is_measured = |bytes: &u64| *bytes == gpu.budget(None) && vram_bytes != self.limits.vram_bytes;
-        let available = vram_bytes.filter(is_measured)?;
+        let available = vram_bytes?;
+        let is_set_by_free_memory = available == gpu.budget(None) && vram_bytes != self.limits.vram_bytes;
+        if !is_set_by_free_memory {
+            return None;
+        }
         let trunk = sizes.trunk_bounds(&budget.granted).lowest();
         let needed = sizes.fixed_bytes_with(kv_tokens, kv, trunk) + budget.scratch_bytes;
         (needed > available).then(|| {
@@ -319,19 +324,48 @@ impl Request {
     }
 }
 
+/// Shortens the context until the model fits, or to the shortest context if it never does. `with_context` builds the
+/// budget for a context length.
+fn shorten_context(sizes: &ModelSizes, mut budget: Budget, with_context: impl Fn(Limits, usize) -> Budget) -> Budget {
+    let limits = budget.granted;
+    for tokens in shorter_contexts(limits.kv_tokens) {
+        budget = with_context(limits, tokens);
+        if sizes.check_memory("", &budget.net()).is_ok() {
+            break;
+        }
+    }
+    budget
+}
+
+/// Grows the context into the memory that remains once the whole model is loaded. With burn, working memory grows
+/// with the KV cache, so `with_context` sizes both.
+fn grow_context(
+    sizes: &ModelSizes,
+    budget: Budget,
+    trunk: Precision,
+    with_context: impl Fn(Limits, usize) -> Budget,
+) -> Budget {
+    let experts_bytes = sizes.experts_bytes(budget.granted.experts.highest());
+    let tokens_max = sizes.grown_kv_tokens(&budget.net(), trunk, experts_bytes);
+    shorter_contexts(tokens_max)
+        .take_while(|tokens| *tokens > budget.granted.kv_tokens)
+        .map(|tokens| with_context(budget.granted, tokens))
+        .find(|candidate| holds_everything(sizes, &candidate.net()))
+        .unwrap_or(budget)
+}
+
 /// Whether the device holds the whole model at the highest accepted precision, plus one spare expert for a change of
 /// precision.
 fn holds_everything(sizes: &ModelSizes, limits: &Limits) -> bool {
     let experts = sizes.experts_bytes(limits.experts.highest()) + sizes.largest_expert_bytes(Precision::Exact);
     let fixed = sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, sizes.trunk_bounds(limits).highest());
-    let (_, device_bytes) = limits.fixed_budget();
-    fixed + experts <= device_bytes
+    fixed + experts <= device_bytes(limits)
 }
 
 /// Whether offload is both possible and needed. Offload allocates the GPU's whole budget up front, so it stays off for
 /// a model that fits the GPUs.
 fn gains_from_offload(sizes: &ModelSizes, limits: &Limits, devices: u64) -> bool {
-    let together = on_gpu(*limits, limits.fixed_budget().1.saturating_mul(devices), None);
+    let together = on_gpu(*limits, device_bytes(limits).saturating_mul(devices), None);
     let least = sizes.offload_fixed_bytes(Precision::Exact) + sizes.paging_bytes_min(limits.experts.lowest());
     !sizes.experts().is_empty()
         && limits.offload_bytes.is_some_and(|host| host >= least)
