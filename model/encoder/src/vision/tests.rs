@@ -122,7 +122,7 @@ fn a_written_processor_file_gives_the_same_tower() {
         let config = checkpoint(name).0;
         let files = [config.processor_file(), ("config.json".to_owned(), read(&format!("{name}/config.json")))];
         let find = |file: &str| files.iter().find(|found| found.0 == file).map(|found| found.1.clone());
-        assert_eq!(TowerConfig::from_files(&find), Ok(Some(config)), "{name}");
+        assert_eq!(TowerConfig::from_files(&find).unwrap(), Some(config), "{name}");
     }
 }
 
@@ -204,7 +204,7 @@ fn ollama_files_give_the_same_rows() {
     assert_eq!(check_gguf("qwen3-vl-moe", &qwen, &qwen.metadata).mrope, Some([24, 20, 20]));
 
     let mut gemma = file("gemma4", "gemma4");
-    assert_eq!(TowerConfig::from_gguf(&header(&gemma.to_bytes()), &gemma.metadata), Ok(None));
+    assert_eq!(TowerConfig::from_gguf(&header(&gemma.to_bytes()), &gemma.metadata).unwrap(), None);
     gemma.tensors = mmproj("gemma4").tensors;
     gemma.tensors.iter_mut().for_each(|tensor| tensor.name = tensor.name.replace("v.std", "model.vision_tower.std"));
     let config = check_gguf("gemma4", &gemma, &gemma.metadata);
