@@ -160,8 +160,20 @@ impl<'a> Search<'a> {
             ring.sort_by_key(|&device| Reverse(planner.input.devices[device].disk_bytes.unwrap_or(u64::MAX)));
             (planner.layers.table_bytes(&planner.all(), self.level.trunk) > 0).then(|| self.cut(&ring))?
         })?;
-        let mut prefetched = self.as_prefetched(set).into_iter().flatten();
-        Some(prefetched.find(|chain| self.cost(chain) <= PREFETCHED_COST_MAX * self.cost(&best)).unwrap_or(best))
+        Some(self.prefetched_instead_of(&best, set).unwrap_or(best))
+    }
+
+    /// A chain that reuses the import's downloads, unless it is clearly slower than `best`. A disturbed benchmark is no
+    /// reason to reorder the devices, which would discard all those downloads.
+    fn prefetched_instead_of(&self, best: &[Fitted], set: &BTreeSet<usize>) -> Option<Vec<Fitted>> {
+        let mut chains = self.as_prefetched(set)?;
+        let cost_max = PREFETCHED_COST_MAX * self.cost(best);
+        if let Some(index) = chains.iter().position(|chain| self.cost(chain) <= cost_max) {
+            return Some(chains.swap_remove(index));
+        }
+        let input = self.planner.input;
+        let is_disturbed = set.iter().any(|&device| input.disturbed.contains(&input.devices[device].slot));
+        if is_disturbed { chains.pop() } else { None }
     }
 
     /// Chains that reuse the downloads made during the import: first with the same layer boundaries, then with only the

@@ -1,6 +1,8 @@
 //! A disturbed benchmark does not move layers.
 
 use super::*;
+use crate::stages::capacity::{Level, Planner};
+use crate::stages::chain::Search;
 
 fn machine(speed: f64) -> Node {
     Node { speed, ping_us: 30, ..node(8 * GB) }
@@ -61,4 +63,25 @@ fn a_cut_outlasts_a_restart_of_a_follower() {
 fn a_model_that_is_too_small_to_time_keeps_its_cut() {
     let shape = Shape { hidden: 256, heads: [4, 2, 64], width: 64, vocabulary: 1024, ..GRANITE };
     assert_moves_only_once_settled(disturbed_pair(shape));
+}
+
+#[test]
+fn a_disturbed_benchmark_keeps_the_order_in_which_layers_were_prefetched() {
+    let half = |speed| Node { accepts: Bounds::only(Precision::Q4), speed, ..node(580 * MIB) };
+    let order = |is_disturbed: bool| {
+        // The head belongs on node 1, which is faster, but node 2 has prefetched the last layers.
+        let mut mesh = Mesh::new(GRANITE, [half(1.0), half(0.1)]);
+        mesh.device(2).is_disturbed = is_disturbed;
+        let facts = mesh.plan_facts();
+        let model = facts.model.as_ref().unwrap();
+        let loss = facts.expected_loss();
+        let resources = facts.resources(model, &BTreeSet::new(), Bounds::AUTO).unwrap();
+        let mut input = facts.stage_input(model, &resources, &loss, &facts.reports);
+        input.prefetched = BTreeMap::from([(NodeId(1), 0), (NodeId(2), 12)]);
+        let planner = Planner::new(&input);
+        let chains = Search::new(&planner, Level::LOWEST).chains(2);
+        Vec::from_iter(chains[0].iter().map(|stage| planner.node(stage.device).0))
+    };
+    assert_eq!(order(false), [2, 1]);
+    assert_eq!(order(true), [1, 2]);
 }
