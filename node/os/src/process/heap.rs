@@ -27,7 +27,7 @@ pub fn register_arena() {
 }
 
 /// `malloc_trim` releases the free chunks of all arenas, but the top of only the main one. Each of the others, of which
-/// there are up to eight per core, would keep as much as 64 MiB for good. Their tops shrink only when a large chunk of
+/// there are up to eight per core, would keep as much as 64 MiB resident. Their tops shrink only when a large chunk of
 /// the same arena is freed, and `realloc` stays in a block's arena whichever thread calls it. So this module keeps a
 /// small block in each arena, its *anchor*, and grows and shrinks that.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]

@@ -22,7 +22,7 @@ const DENIAL_TTL: Duration = Duration::from_secs(10);
 #[error("{problem}; repeat the pull with {credentials} on that node, or restart the node with {credentials}")]
 pub(crate) struct Denial {
     problem: Problem,
-    /// What the user must supply.
+    /// The credentials that the source requires, as named in the message.
     credentials: &'static str,
 }
 

@@ -71,7 +71,8 @@ fn hashed(checkpoint: &Checkpoint, blobs: &Blobs) -> Result<Manifest, CutError> 
 
 fn run(dir: &Path, data: &Path, stop_after: Option<usize>) -> Result<(Vec<Part>, Vec<Slices>), ImportError> {
     let (blobs, checkpoint) = (Blobs::open(data).unwrap(), Checkpoint::open(dir).unwrap());
-    let (mut manifest, parts) = (hashed(&checkpoint, &blobs)?, parts(&checkpoint));
+    let mut manifest = hashed(&checkpoint, &blobs)?;
+    let parts = parts(&checkpoint);
     let announced = announce(checkpoint.spec(), &parts);
     resume(&blobs, &mut manifest, &announced);
     complete(&mut LocalWorkspace(&blobs, stop_after.unwrap_or(usize::MAX)), &mut manifest, &announced, true)?;
