@@ -49,7 +49,8 @@ pub struct PlanArgs {
     nodes: Option<PathBuf>,
     /// Name, id or alias of one of the mesh's models [default: the default model].
     ///
-    /// With --nodes: a model directory, a Hub name, or a URL as for `coel model pull`. Only headers are read, and samples of a ladder's files.
+    /// With --nodes: a checkpoint folder, a GGUF file, a Hugging Face name such as ORG/NAME[:Q4_K_M], or another
+    /// location that `coel model pull` accepts. Only headers are read, and samples of a ladder's files.
     #[arg(long, value_name = "MODEL")]
     model: Option<String>,
     /// Plan as if the mesh had this `--split`: auto, experts or layers [default: the mesh's setting, or auto with --nodes].
