@@ -68,8 +68,7 @@ impl Connections {
             other_answered: None,
             moved: false,
         });
-        let open = connections.iter_mut().filter(|connection| !connection.closing);
-        let mut open: Vec<_> = open.collect();
+        let mut open: Vec<_> = connections.iter_mut().filter(|connection| !connection.closing).collect();
         if open.len() <= CONNECTIONS_PER_PEER_MAX {
             return None;
         }
@@ -84,7 +83,11 @@ impl Connections {
             return false;
         };
         connections.retain(|connection| connection.id != id);
-        connections.is_empty() && self.0.remove(peer).is_some()
+        let was_last = connections.is_empty();
+        if was_last {
+            self.0.remove(peer);
+        }
+        was_last
     }
 
     /// Peers with several connections, one of which is due for a probe. Traffic on one connection says nothing about
@@ -97,12 +100,12 @@ impl Connections {
     /// Records that one end of the `affected` connections lost its address. Returns the connections to probe: all of
     /// the peer's, even those that answered recently.
     pub fn moved(&mut self, peer: &PeerId, affected: &[ConnectionId], now: Instant) -> Vec<ConnectionId> {
-        let ask = |connection: &mut Connection| {
+        let start_probe = |connection: &mut Connection| {
             connection.probed = Some(now);
             connection.moved |= affected.contains(&connection.id);
             connection.id
         };
-        self.0.get_mut(peer).into_iter().flatten().map(ask).collect()
+        self.0.get_mut(peer).into_iter().flatten().map(start_probe).collect()
     }
 
     /// Returns the peer's connections that have neither a recent answer nor an outstanding probe, and marks them as
@@ -122,7 +125,9 @@ impl Connections {
     pub fn answered(&mut self, peer: &PeerId, id: ConnectionId, now: Instant) {
         for connection in self.0.get_mut(peer).into_iter().flatten() {
             if connection.id == id {
-                (connection.last_answer, connection.probed, connection.other_answered) = (now, None, None);
+                connection.last_answer = now;
+                connection.probed = None;
+                connection.other_answered = None;
                 connection.moved = false;
             } else if connection.is_probed(now) {
                 connection.other_answered.get_or_insert(now);

@@ -274,19 +274,24 @@ impl Paths {
     }
 
     pub fn answered(&mut self, peer: &PeerId, id: ConnectionId, now: Instant) {
-        let connections = self.connections.get_mut(peer).into_iter().flatten();
-        connections.filter(|connection| connection.id == id).for_each(|connection| connection.answered = Some(now));
+        for connection in self.connections.get_mut(peer).into_iter().flatten() {
+            if connection.id == id {
+                connection.answered = Some(now);
+            }
+        }
     }
 
     /// Handles an identify message: `seen` is the observed address of this node, and `listens` are the peer's
     /// addresses.
     pub fn identified(&mut self, peer: PeerId, id: ConnectionId, seen: &Multiaddr, listens: &[Multiaddr]) -> Seen {
         let circuits = self.usable(peer, listens);
-        if let Some(known) = self.circuits.get_mut(&peer).filter(|_| !circuits.is_empty()) {
+        if !circuits.is_empty()
+            && let Some(known) = self.circuits.get_mut(&peer)
+        {
             *known = circuits;
         }
-        let connections = self.connections.get_mut(&peer).into_iter().flatten();
-        let Some(connection) = connections.into_iter().find(|connection| connection.id == id) else {
+        let mut connections = self.connections.get_mut(&peer).into_iter().flatten();
+        let Some(connection) = connections.find(|connection| connection.id == id) else {
             return Seen::Nothing;
         };
         let (seen, _) = split_peer(seen);
@@ -295,10 +300,7 @@ impl Paths {
             // Only own listen addresses count, so a peer cannot inject others.
             return if self.reached.insert(seen.clone()) { Seen::Reached(seen) } else { Seen::Nothing };
         }
-        match connection.is_mapped() && !self.is_own(&seen) {
-            true => Seen::Mapped(seen),
-            false => Seen::Nothing,
-        }
+        if connection.is_mapped() && !self.is_own(&seen) { Seen::Mapped(seen) } else { Seen::Nothing }
     }
 
     fn is_own(&self, seen: &Multiaddr) -> bool {
@@ -353,9 +355,12 @@ impl Paths {
             // Close the connections made for NAT mapping. Streams would keep using them, and weights transfer faster
             // over TCP.
             let (mapped, others): (Vec<_>, Vec<_>) = self.connections[relay].iter().partition(|one| one.is_mapped());
-            steps.extend(mapped.iter().filter(|_| !others.is_empty()).map(|connection| Step::Close(connection.id)));
+            if !others.is_empty() {
+                steps.extend(mapped.iter().map(|connection| Step::Close(connection.id)));
+            }
         }
-        let is_relayed = members.iter().any(|peer| self.path(peer) != Path::Direct);
+        let has_relayed_path = members.iter().any(|peer| self.path(peer) != Path::Direct);
+        // For each reservation, whether its relay is global.
         let mut taken: Vec<bool> = self.reservations.keys().map(|relay| self.is_global(relay)).collect();
         let mut relays: Vec<&PeerId> = members.iter().filter(|peer| self.connections.contains_key(peer)).collect();
         relays.sort_by_key(|relay| !self.is_global(relay));
@@ -367,15 +372,17 @@ impl Paths {
                 let has_mapping = self.connections[relay].iter().any(Connection::is_mapped);
                 let mapping = self.mapping.entry(*relay).or_insert(Backoff::after(Duration::ZERO, now));
                 // NAT mappings expire, so refresh this one before the next hole punch.
-                if !has_mapping && (mapping.made == 0 || is_relayed) && mapping.take(UPGRADE_BACKOFF, now) {
+                let needs_mapping = !has_mapping && (mapping.made == 0 || has_relayed_path);
+                if needs_mapping && mapping.take(UPGRADE_BACKOFF, now) {
                     steps.push(Step::DiscoverMapping(*relay));
                 }
                 continue;
             }
             let is_global = self.is_global(relay);
-            let rivals = taken.iter().filter(|other| **other || !is_global).count();
+            // Only global reservations count against a global relay. All count against a private one.
+            let counted = if is_global { taken.iter().filter(|global| **global).count() } else { taken.len() };
             let reserve_backoff = self.reserve_backoff.entry(*relay).or_insert(Backoff::after(Duration::ZERO, now));
-            if rivals < RELAYS && reserve_backoff.take(RESERVE_BACKOFF, now) {
+            if counted < RELAYS && reserve_backoff.take(RESERVE_BACKOFF, now) {
                 taken.push(is_global);
                 steps.push(Step::Reserve { relay: *relay, listen });
             }
@@ -400,13 +407,13 @@ impl Paths {
 
     /// The circuit address to listen on, if `relay` sees this node behind a NAT or cannot connect to it.
     fn reservation_address(&self, relay: &PeerId, now: Instant) -> Option<Multiaddr> {
-        let is_closed = |connection: &&Connection| {
+        let needs_relay = |connection: &&Connection| {
             let Some(seen) = &connection.seen else { return false };
             // Checked per relay, because other peers may have connected from inside the firewall.
             self.is_behind_nat(seen) || (now >= connection.since + FIREWALL_TIMEOUT && !self.reached_by.contains(relay))
         };
         let connection =
-            self.connections.get(relay)?.iter().filter(|connection| connection.is_plain_dial()).find(is_closed)?;
+            self.connections.get(relay)?.iter().filter(|connection| connection.is_plain_dial()).find(needs_relay)?;
         let (address, _) = split_peer(connection.end.get_remote_address());
         Some(address.with(Protocol::P2p(*relay)).with(Protocol::P2pCircuit))
     }
@@ -423,8 +430,10 @@ impl Paths {
         let is_one_way = connections.iter().all(|connection| connection.end.is_listener());
         let is_wanted = is_neighbour || !self.dialled_back.contains(&peer);
         let attempt = dial_back_backoff.made;
-        (is_one_way && is_wanted && dial_back_backoff.take(DIAL_BACK_BACKOFF, now))
-            .then_some(Step::DialBack { peer, attempt })
+        if !is_one_way || !is_wanted {
+            return None;
+        }
+        dial_back_backoff.take(DIAL_BACK_BACKOFF, now).then_some(Step::DialBack { peer, attempt })
     }
 
     /// Dials a member through relays if there is no direct connection and an attempt is due.
@@ -445,10 +454,14 @@ impl Paths {
     fn preferred_circuits(&self, circuits: &[Multiaddr]) -> Vec<Multiaddr> {
         let mut relays = BTreeSet::new();
         let is_connected = |relay: &PeerId| self.path(relay) == Path::Direct && self.connections.contains_key(relay);
-        let near =
-            circuits.iter().filter(|at| relay_of(at).is_some_and(|relay| is_connected(&relay) && relays.insert(relay)));
-        let near: Vec<_> = near.cloned().collect();
-        if near.is_empty() { circuits.to_vec() } else { near }
+        let mut preferred = Vec::new();
+        for circuit in circuits {
+            let Some(relay) = relay_of(circuit) else { continue };
+            if is_connected(&relay) && relays.insert(relay) {
+                preferred.push(circuit.clone());
+            }
+        }
+        if preferred.is_empty() { circuits.to_vec() } else { preferred }
     }
 }
 
@@ -458,12 +471,12 @@ fn surplus(connections: &[Connection]) -> Vec<ConnectionId> {
     let direct = connections.iter().filter(|connection| !is_relayed(connection));
     // A direct connection counts only if it has answered since the relayed one opened. The relayed one may have been
     // dialled because the direct one went silent.
-    let proven = direct.filter_map(|connection| connection.answered).max();
+    let last_direct_answer = direct.filter_map(|connection| connection.answered).max();
     let answering = connections.iter().filter(|connection| connection.answered.is_some());
-    let latest = answering.filter(is_relayed).map(|connection| connection.since).max();
+    let newest_relayed = answering.filter(is_relayed).map(|connection| connection.since).max();
     let is_surplus = |connection: &&Connection| {
-        proven.is_some_and(|proven| connection.since < proven)
-            || latest.is_some_and(|latest| connection.since + SIMULTANEOUS_DIAL_WINDOW < latest)
+        last_direct_answer.is_some_and(|answered| connection.since < answered)
+            || newest_relayed.is_some_and(|newest| connection.since + SIMULTANEOUS_DIAL_WINDOW < newest)
     };
     connections.iter().filter(is_relayed).filter(is_surplus).map(|connection| connection.id).collect()
 }

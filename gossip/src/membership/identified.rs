@@ -49,7 +49,8 @@ impl IdentifiedPeers {
         if !is_member {
             self.0.remove(peer);
         } else if let Some(entry) = self.0.get_mut(peer).filter(|entry| entry.connected) {
-            (entry.connected, entry.last_seen) = (false, now);
+            entry.connected = false;
+            entry.last_seen = now;
         }
     }
 

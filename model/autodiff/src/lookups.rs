@@ -52,15 +52,16 @@ pub fn look_up(
     batch: &Batch,
     tokens: &[u32],
 ) -> Result<Vec<f32>, Error> {
-    let of = spec.layers().get(layer).ok_or_else(|| Error::Invalid(format!("the model has no layer {layer}")))?;
+    let layer_spec =
+        spec.layers().get(layer).ok_or_else(|| Error::Invalid(format!("the model has no layer {layer}")))?;
     require(batch.rows() == tokens.len(), || {
         format!("{} tokens are not the {} rows of the batch", tokens.len(), batch.rows())
     })?;
     tokens.iter().try_for_each(|token| check_token(spec, *token))?;
     let Layout { forest, .. } = Layout::new(batch)?;
-    let [width, top_k] = widths(of);
+    let [width, top_k] = widths(layer_spec);
     let mut values = vec![0.0; tokens.len() * width];
-    if let Some((ngrams, table)) = of.ngrams.as_ref().zip(NgramTable::read(spec, layer, tensors)?) {
+    if let Some((ngrams, table)) = layer_spec.ngrams.as_ref().zip(NgramTable::read(spec, layer, tensors)?) {
         for (row, values) in values.chunks_mut(width).enumerate() {
             let mut recent: Vec<_> = forest.path(row).take(ngrams.order).map(|row| tokens[row]).collect();
             recent.reverse();
@@ -68,9 +69,8 @@ pub fn look_up(
         }
     }
     if let Some(table) = token_experts(spec, layer, tensors)? {
-        values.extend(
-            tokens.iter().flat_map(|token| &table[*token as usize * top_k..][..top_k]).map(|it| f32::from(*it)),
-        );
+        let experts = tokens.iter().flat_map(|token| &table[*token as usize * top_k..][..top_k]);
+        values.extend(experts.map(|expert| f32::from(*expert)));
     }
     Ok(values)
 }
@@ -93,10 +93,10 @@ impl Lookups {
         let mut rest = &input[rows * spec.residual_width()..];
         let mut all = Vec::new();
         for layer in layers {
-            let of = &spec.layers()[layer];
+            let layer_spec = &spec.layers()[layer];
             let [ngrams, experts] =
-                widths(of).map(|width| rest.split_off(..rows * width).expect("the size was checked"));
-            if let Some(Experts { count, router, .. }) = hashed(of) {
+                widths(layer_spec).map(|width| rest.split_off(..rows * width).expect("the size was checked"));
+            if let Some(Experts { count, router, .. }) = hashed(layer_spec) {
                 let exists = |expert: &f32| (0.0..*count as f32).contains(expert) && expert.fract() == 0.0;
                 require(experts.iter().all(exists), || {
                     format!("each row needs {} experts of the {count} in layer {layer}", router.top_k)

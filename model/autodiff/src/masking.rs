@@ -35,21 +35,29 @@ impl Masking {
         let group = |key: usize| positions[key] / ratio;
         let is_chosen = |key| chosen.as_ref().is_none_or(|chosen| chosen[row].binary_search(&group(key)).is_ok());
         let Some(ends) = pooled else {
-            return recent.filter(|key| group(*key) >= (positions[row] + 1) / ratio || is_chosen(*key)).collect();
+            let complete_groups = (positions[row] + 1) / ratio;
+            return recent.filter(|key| group(*key) >= complete_groups || is_chosen(*key)).collect();
         };
         let entries = forest.path(row).filter(|key| is_chosen(*key)).filter_map(|key| ends.binary_search(&key).ok());
         recent.chain(entries.map(|entry| positions.len() + entry)).collect()
     }
 
     pub(crate) fn mask(&self, rows: Range<usize>) -> Mask {
+        // The batch's keys, then room for as many pooled ones.
         let mut is_seen = vec![false; 2 * self.layout.positions.len()];
-        rows.clone().flat_map(|row| self.keys(row)).for_each(|key| is_seen[key] = true);
+        for key in rows.clone().flat_map(|row| self.keys(row)) {
+            is_seen[key] = true;
+        }
         let keys: Vec<_> = (0..is_seen.len()).filter(|key| is_seen[*key]).collect();
         let mut columns = vec![0; is_seen.len()];
         let mut visible = vec![false; rows.len() * keys.len()];
-        keys.iter().enumerate().for_each(|(column, key)| columns[*key] = column);
+        for (column, key) in keys.iter().enumerate() {
+            columns[*key] = column;
+        }
         for (row, visible) in rows.clone().zip(visible.chunks_mut(keys.len())) {
-            self.keys(row).into_iter().for_each(|key| visible[columns[key]] = true);
+            for key in self.keys(row) {
+                visible[columns[key]] = true;
+            }
         }
         Mask { rows, keys, visible }
     }

@@ -159,10 +159,11 @@ impl<B: Backend> Kernels for BurnKernels<B> {
         let platform = &*self.platform;
         let x = Array::from(x);
         let work: Vec<_> = work.iter().enumerate().filter(|(_, work)| !work.rows.is_empty()).collect();
-        let expert = |index: usize| {
-            let (index, ExpertWork { expert, rows }) = work[index];
-            let pairs = pairs.get(index).copied().flatten().into_iter().flat_map(GatedPairs::each).enumerate();
-            let terms = pairs.filter_map(|(matrix, pair)| Some(Term::new(matrix, pair.as_ref()?, 0..rows.len())));
+        let expert = |task: usize| {
+            let (index, ExpertWork { expert, rows }) = work[task];
+            let expert_pairs = pairs.get(index).copied().flatten();
+            let by_matrix = expert_pairs.into_iter().flat_map(GatedPairs::each).enumerate();
+            let terms = by_matrix.filter_map(|(matrix, pair)| Some(Term::new(matrix, pair.as_ref()?, 0..rows.len())));
             let x = x.clone().rows(rows.iter().map(|&row| row as usize));
             ops::adapted_gated(platform, x, expert, &terms.collect::<Vec<_>>())
         };
@@ -177,32 +178,36 @@ impl<B: Backend> Interpreter for BurnKernels<B> {
         layers: Range<usize>,
         tensors: &Tensors,
     ) -> Result<Box<dyn decoder::Decoder>, LoadError> {
-        Ok(Box::new(Erased(Decoder::load_on(self.platform.clone(), spec, layers, tensors)?, self.tag())))
+        let decoder = Decoder::load_on(self.platform.clone(), spec, layers, tensors)?;
+        Ok(Box::new(Erased { decoder, tag: self.tag() }))
     }
 }
 
 /// A [`Decoder`] behind the engine's type-erased handles.
-struct Erased<B: Backend>(Decoder<B>, DeviceTag);
+struct Erased<B: Backend> {
+    decoder: Decoder<B>,
+    tag: DeviceTag,
+}
 
 impl<B: Backend> Erased<B> {
     fn typed(&self, rows: &DeviceRows) -> Tensor<B, 2> {
-        self.1.check(rows);
+        self.tag.check(rows);
         rows.as_tensor::<BurnKernels<B>>().clone()
     }
 
     fn typed_cache<'a>(&self, cache: &'a mut DeviceCache) -> &'a mut Cache<B> {
-        self.1.check(cache);
+        self.tag.check(cache);
         cache.get_mut::<BurnKernels<B>>()
     }
 
     fn erased(&self, rows: Tensor<B, 2>) -> DeviceRows {
-        DeviceRows::tagged::<BurnKernels<B>>(rows, self.1)
+        DeviceRows::tagged::<BurnKernels<B>>(rows, self.tag)
     }
 }
 
 impl<B: Backend> decoder::Decoder for Erased<B> {
     fn embed(&self, rows: DeviceRows) -> DeviceRows {
-        self.erased(self.0.embed(self.typed(&rows)))
+        self.erased(self.decoder.embed(self.typed(&rows)))
     }
 
     fn mix(
@@ -213,7 +218,9 @@ impl<B: Backend> decoder::Decoder for Erased<B> {
         slot: usize,
         spans: &[Span<'_>],
     ) -> [DeviceRows; 2] {
-        self.0.mix(layer, self.typed(residual), self.typed_cache(cache), slot, spans).map(|rows| self.erased(rows))
+        self.decoder
+            .mix(layer, self.typed(residual), self.typed_cache(cache), slot, spans)
+            .map(|rows| self.erased(rows))
     }
 
     fn adapted_mix(
@@ -225,31 +232,33 @@ impl<B: Backend> decoder::Decoder for Erased<B> {
         spans: &[Span<'_>],
         adapted: &[AdaptedRows<'_>],
     ) -> Option<[DeviceRows; 2]> {
-        let mut of = Mixing::new(cache, slot, spans);
-        of.adapted = adapted;
-        self.mix_layer(layer, residual, of)
+        let mut mixing = Mixing::new(cache, slot, spans);
+        mixing.adapted = adapted;
+        self.mix_layer(layer, residual, mixing)
     }
 
-    fn mix_layer(&self, layer: usize, residual: &DeviceRows, of: Mixing<'_>) -> Option<[DeviceRows; 2]> {
-        let Mixing { cache, slot, spans, states, adapted, mut sides, ngrams, images, selection, .. } = of;
-        let mut cached = Cached { states, images, ..self.0.cached(self.typed_cache(cache), slot, spans) };
-        for SideShape { side, .. } in SideShape::of_layer(&self.0.spec().layers()[layer]) {
+    fn mix_layer(&self, layer: usize, residual: &DeviceRows, mixing: Mixing<'_>) -> Option<[DeviceRows; 2]> {
+        let Mixing { cache, slot, spans, states, adapted, mut sides, ngrams, images, selection, .. } = mixing;
+        let mut cached = Cached { states, images, ..self.decoder.cached(self.typed_cache(cache), slot, spans) };
+        for SideShape { side, .. } in SideShape::of_layer(&self.decoder.spec().layers()[layer]) {
             let Paged { cache, slot, spans } = sides.take(side);
             cached.sides.push((side, SideCache { pages: self.typed_cache(cache).pages_mut(), slot, spans }));
         }
         let ngrams = ngrams.map(|rows| self.typed(rows).into());
-        if !self.0.spec().can_cut_before(layer) {
-            cached.load_selection(self.typed(selection.as_deref()?.as_ref()?).into());
+        // Layers that cannot be cut apart pass a selection from one to the next.
+        if !self.decoder.spec().can_cut_before(layer) {
+            let previous = selection.as_deref()?.as_ref()?;
+            cached.load_selection(self.typed(previous).into());
         }
-        let mixed = self.0.mix_cached(layer, self.typed(residual), &mut cached, ngrams, adapted);
-        if !self.0.spec().can_cut_before(layer + 1) {
+        let mixed = self.decoder.mix_cached(layer, self.typed(residual), &mut cached, ngrams, adapted);
+        if !self.decoder.spec().can_cut_before(layer + 1) {
             *selection? = Some(self.erased(cached.selection_rows().into()));
         }
         Some(mixed.map(|rows| self.erased(rows)))
     }
 
     fn skip_mixer(&self, layer: usize, residual: &DeviceRows, adapted: &[AdaptedRows<'_>]) -> Option<[DeviceRows; 2]> {
-        Some(self.0.skip_mixer(layer, self.typed(residual), adapted).map(|rows| self.erased(rows)))
+        Some(self.decoder.skip_mixer(layer, self.typed(residual), adapted).map(|rows| self.erased(rows)))
     }
 
     fn recurrent_mix(
@@ -262,7 +271,7 @@ impl<B: Backend> decoder::Decoder for Erased<B> {
     ) -> Option<[DeviceRows; 2]> {
         let residual = self.typed(residual);
         let cache = self.typed_cache(cache);
-        Some(self.0.recurrent_mix(layer, residual, cache, slot, spans)?.map(|rows| self.erased(rows)))
+        Some(self.decoder.recurrent_mix(layer, residual, cache, slot, spans)?.map(|rows| self.erased(rows)))
     }
 
     fn scores(&self, layer: usize, normed: &DeviceRows) -> DeviceRows {
@@ -270,11 +279,11 @@ impl<B: Backend> decoder::Decoder for Erased<B> {
     }
 
     fn stream_scores(&self, layer: usize, residual: &DeviceRows, normed: &DeviceRows) -> DeviceRows {
-        self.erased(self.0.scores(layer, self.typed(residual), self.typed(normed)))
+        self.erased(self.decoder.scores(layer, self.typed(residual), self.typed(normed)))
     }
 
     fn choose(&self, layer: usize, scores: DeviceRows) -> Vec<Vec<(u16, f32)>> {
-        self.0.choose(layer, self.typed(&scores))
+        self.decoder.choose(layer, self.typed(&scores))
     }
 
     fn feed_forward(
@@ -284,7 +293,7 @@ impl<B: Backend> decoder::Decoder for Erased<B> {
         normed: &DeviceRows,
         routed: Option<DeviceRows>,
     ) -> DeviceRows {
-        self.erased(self.0.feed_forward(
+        self.erased(self.decoder.feed_forward(
             layer,
             self.typed(residual),
             self.typed(normed),
@@ -300,13 +309,13 @@ impl<B: Backend> decoder::Decoder for Erased<B> {
         routed: Option<DeviceRows>,
         adapted: &[AdaptedRows<'_>],
     ) -> Option<DeviceRows> {
-        let [residual, normed] = [residual, normed].map(|rows| self.typed(rows));
-        let routed = routed.as_ref();
-        let routed = routed.map(|rows| self.typed(rows));
-        Some(self.erased(self.0.adapted_feed_forward(layer, residual, normed, routed, adapted)))
+        let residual = self.typed(residual);
+        let normed = self.typed(normed);
+        let routed = routed.as_ref().map(|rows| self.typed(rows));
+        Some(self.erased(self.decoder.adapted_feed_forward(layer, residual, normed, routed, adapted)))
     }
 
     fn logits(&self, residual: &DeviceRows) -> DeviceRows {
-        self.erased(self.0.logits(self.typed(residual)))
+        self.erased(self.decoder.logits(self.typed(residual)))
     }
 }

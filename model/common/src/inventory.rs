@@ -134,18 +134,21 @@ impl Inventory {
     /// count as if they kept every token. For recurrent layers, subtract [`Footprint::state_bytes`] from the budget
     /// first.
     pub fn fits(&self, budget_bytes: u64, kv_tokens: usize) -> Vec<Fit> {
-        let here = |precision: &Precision| self.has_exact || *precision != Precision::Exact;
+        let is_available = |precision: &Precision| self.has_exact || *precision != Precision::Exact;
         let fit = |trunk| {
             let cache = self.kv_bytes_per_token.saturating_mul(kv_tokens as u64);
             let fixed = self.trunk.at(trunk)?.saturating_add(cache).saturating_add(self.buffer_bytes);
             let experts = Precision::ALL.map(|precision| {
-                let room = budget_bytes.checked_sub(fixed)?;
-                let each = self.expert.at(precision).filter(|_| here(&precision))?;
-                Some(usize::try_from(room / each.max(1)).unwrap_or(usize::MAX).min(self.experts_total))
+                if !is_available(&precision) {
+                    return None;
+                }
+                let free_bytes = budget_bytes.checked_sub(fixed)?;
+                let expert_bytes = self.expert.at(precision)?;
+                Some(usize::try_from(free_bytes / expert_bytes.max(1)).unwrap_or(usize::MAX).min(self.experts_total))
             });
             Some(Fit { trunk, fixed_bytes: fixed, experts })
         };
-        Precision::ALL.into_iter().filter(here).filter_map(fit).collect()
+        Precision::ALL.into_iter().filter(is_available).filter_map(fit).collect()
     }
 }
 
@@ -157,7 +160,8 @@ pub fn range_needs(spec: &ModelSpec, layers: &Range<usize>, part: &PartKind) -> 
         _ if layers.is_empty() => false,
         PartKind::Expert(expert) => layers.contains(&usize::from(expert.layer)),
         PartKind::Trunk { name } => {
-            match name.strip_prefix("layer.").and_then(|layer| layer.parse().ok()).or_else(|| table_layer(name)) {
+            let named_layer = name.strip_prefix("layer.").and_then(|layer| layer.parse().ok());
+            match named_layer.or_else(|| table_layer(name)) {
                 Some(layer) => layers.contains(&layer),
                 None if name == "embeddings" => layers.start == 0 || (is_last && spec.config().tie_word_embeddings),
                 None => is_last,

@@ -39,7 +39,8 @@ impl GateBias {
     /// A layer's bias and nearby experts. `None` if it has no bias.
     pub fn of(&self, layer: usize) -> Option<(f32, &[bool])> {
         let strength = *self.strengths.get(layer).or(self.strengths.last())?;
-        self.near.get(layer).filter(|_| strength > 0.0).map(|near| (strength, near.as_slice()))
+        let near = self.near.get(layer)?;
+        (strength > 0.0).then_some((strength, near.as_slice()))
     }
 }
 
@@ -166,9 +167,13 @@ impl Selector {
         self.preferences(&mut ranks);
         let mean = ranks.iter().sum::<f32>() / count;
         let deviation = (ranks.iter().map(|rank| (rank - mean).powi(2)).sum::<f32>() / count).sqrt();
-        let first = best(&ranks, 0..ranks.len(), 1);
-        ranks.iter_mut().zip(near).for_each(|(rank, near)| *rank += if *near { strength * deviation } else { 0.0 });
-        first.into_iter().for_each(|first| ranks[first] = f32::INFINITY);
+        let top = best(&ranks, 0..ranks.len(), 1);
+        for (rank, is_near) in ranks.iter_mut().zip(near) {
+            *rank += if *is_near { strength * deviation } else { 0.0 };
+        }
+        if let Some(&top_expert) = top.first() {
+            ranks[top_expert] = f32::INFINITY;
+        }
         self.score(logits);
         self.weighted(best(&ranks, 0..ranks.len(), self.top_k), logits)
     }
@@ -178,9 +183,9 @@ impl Selector {
     pub fn route_among(&self, scores: &[f32], allowed: impl Fn(usize) -> bool) -> Vec<Route> {
         let ranks = self.biased(scores);
         let kept = self.kept(&ranks);
-        let allowed = (0..ranks.len()).filter(|expert| allowed(*expert));
-        let (inside, outside): (Vec<_>, Vec<_>) =
-            allowed.partition(|expert| kept.as_ref().is_none_or(|of| of[*expert]));
+        let in_kept_group = |expert: &usize| kept.as_ref().is_none_or(|kept| kept[*expert]);
+        let candidates = (0..ranks.len()).filter(|expert| allowed(*expert));
+        let (inside, outside): (Vec<_>, Vec<_>) = candidates.partition(in_kept_group);
         let mut chosen = best(&ranks, inside, self.top_k);
         chosen.extend(best(&ranks, outside, self.top_k - chosen.len()));
         // Sorting makes the weights add up in a fixed order.
@@ -215,11 +220,12 @@ impl Selector {
 
     /// For each expert, whether its group is kept. `None` without groups.
     fn kept(&self, ranks: &[f32]) -> Option<Vec<bool>> {
-        let (count, kept) = self.groups?;
-        let size = ranks.len() / count;
+        let (group_count, kept_count) = self.groups?;
+        let size = ranks.len() / group_count;
         let top_two = |group: &[f32]| best(group, 0..size, 2).into_iter().map(|expert| group[expert]).sum();
-        let kept = best(&ranks.chunks_exact(size).map(top_two).collect::<Vec<f32>>(), 0..count, kept);
-        Some((0..ranks.len()).map(|expert| kept.contains(&(expert / size))).collect())
+        let group_ranks: Vec<f32> = ranks.chunks_exact(size).map(top_two).collect();
+        let kept_groups = best(&group_ranks, 0..group_count, kept_count);
+        Some((0..ranks.len()).map(|expert| kept_groups.contains(&(expert / size))).collect())
     }
 
     /// Lowers the ranks in dropped groups below the top k of the kept ones. They stay finite and close to the rest, so
@@ -228,7 +234,11 @@ impl Selector {
         let Some(kept) = self.kept(ranks) else { return };
         let order = best(ranks, (0..ranks.len()).filter(|expert| kept[*expert]), self.top_k + 1);
         let limit = order.last().map_or(f32::INFINITY, |last| ranks[*last].next_down());
-        ranks.iter_mut().zip(kept).filter(|(_, kept)| !kept).for_each(|(rank, _)| *rank = rank.min(limit));
+        for (rank, is_kept) in ranks.iter_mut().zip(kept) {
+            if !is_kept {
+                *rank = rank.min(limit);
+            }
+        }
     }
 
     fn weighted(&self, mut chosen: Vec<usize>, scores: &[f32]) -> Vec<Route> {
@@ -238,8 +248,8 @@ impl Selector {
         chosen.sort_unstable();
         let route = |expert: usize| {
             let share = if self.normalize { scores[expert] / total } else { scores[expert] };
-            let own = self.expert_scales.as_ref().map_or(1.0, |scales| scales[expert]);
-            Route { expert: expert as u16, weight: share * self.scale * own }
+            let expert_scale = self.expert_scales.as_ref().map_or(1.0, |scales| scales[expert]);
+            Route { expert: expert as u16, weight: share * self.scale * expert_scale }
         };
         chosen.into_iter().map(route).collect()
     }

@@ -35,8 +35,12 @@ impl Settings {
         Ok(Self { name, values: values.into() })
     }
 
+    /// The first of `keys` whose value is not null, and that value.
     pub fn find<'k>(&self, keys: &[&'k str]) -> Option<(&'k str, &Value)> {
-        keys.iter().find_map(|key| Some((*key, self.values.pointer(&format!("/{key}")).filter(|it| !it.is_null())?)))
+        keys.iter().find_map(|key| {
+            let value = self.values.pointer(&format!("/{key}"))?;
+            (!value.is_null()).then_some((*key, value))
+        })
     }
 
     pub fn get<T: DeserializeOwned>(&self, keys: &[&str]) -> Result<T, SettingsError> {
@@ -48,11 +52,12 @@ impl Settings {
     }
 
     pub fn or<T: DeserializeOwned>(&self, keys: &[&str], default: T) -> Result<T, SettingsError> {
-        self.find(keys).map_or(Ok(default), |_| self.get(keys))
+        if self.find(keys).is_some() { self.get(keys) } else { Ok(default) }
     }
 
     pub fn size(&self, keys: &[&str]) -> Result<usize, SettingsError> {
-        Some(self.get(keys)?).filter(|size| *size <= SIZE_MAX).ok_or_else(|| self.unsupported(keys))
+        let size: usize = self.get(keys)?;
+        if size <= SIZE_MAX { Ok(size) } else { Err(self.unsupported(keys)) }
     }
 
     /// Fails if a key of the object `supported` is set to another value.

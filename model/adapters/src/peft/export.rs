@@ -71,6 +71,7 @@ fn modules<'a>(adapter: &'a Adapter, spec: &ModelSpec) -> Vec<Module<'a>> {
         let count = spec.layers()[layer].experts().map_or(0, |experts| experts.count);
         let experts = names::experts(spec);
         let has_down = updates.experts.values().any(|expert| expert.down.is_some());
+        // An expert's input projection, then its down projection.
         for which in 0..2 {
             // PEFT wraps the module once for each parameter, so the first one ends up inside the second's wrapper.
             let module = if which == 0 && has_down { format!("{experts}.base_layer") } else { experts.into() };
@@ -88,6 +89,7 @@ fn commonest<T: Ord>(values: impl Iterator<Item = T>) -> Option<T> {
 }
 
 fn config(adapter: &Adapter, spec: &ModelSpec, modules: &[Module], rank: usize, scale: f32) -> Value {
+    // An integer if that gives the same scale.
     let alpha = |rank: usize| {
         let exact = f64::from(scale) * rank as f64;
         let whole = exact.round() as i64;
@@ -97,7 +99,8 @@ fn config(adapter: &Adapter, spec: &ModelSpec, modules: &[Module], rank: usize, 
     let pattern = |value: &dyn Fn(usize) -> Value| -> Map<_, _> {
         others().map(|module| (names::in_model(spec, module.layer, &module.target), value(module.rank))).collect()
     };
-    let [target_modules, target_parameters] = [false, true].map(|is_parameter| targets(spec, modules, is_parameter));
+    let target_modules = targets(spec, modules, false);
+    let target_parameters = targets(spec, modules, true);
     json!({
         "peft_type": "LORA",
         // The version tells readers the orientation of fused experts.
@@ -131,9 +134,9 @@ fn targets(spec: &ModelSpec, modules: &[Module], is_parameter: bool) -> BTreeSet
             // In a model with experts, PEFT matches a bare `gate_proj` to the routed experts too. Bare attention names
             // other than the usual four could also match an indexer's modules.
             let is_usual = |name: &&str| Target::ATTENTION.iter().any(|usual| usual.to_string() == *name);
-            let short =
-                target.strip_prefix("self_attn.").filter(is_usual).or(target.strip_prefix("mlp.").filter(|_| is_dense));
-            names.insert(short.unwrap_or(target).to_owned());
+            let attention_name = target.strip_prefix("self_attn.").filter(is_usual);
+            let mlp_name = if is_dense { target.strip_prefix("mlp.") } else { None };
+            names.insert(attention_name.or(mlp_name).unwrap_or(target).to_owned());
         }
     }
     names
@@ -152,7 +155,8 @@ impl Module<'_> {
         let [outputs, inputs] = self.shape;
         let count = self.loras.len();
         let [mut a, mut bt] = self.shapes().map(|[rows, columns]| vec![0.0; rows * columns]);
-        for (expert, lora) in self.loras.iter().enumerate().filter_map(|(expert, lora)| Some((expert, (*lora)?))) {
+        for (expert, lora) in self.loras.iter().enumerate() {
+            let Some(lora) = lora else { continue };
             a[expert * self.rank * inputs..][..lora.a().len()].copy_from_slice(lora.a());
             let factor = lora.scale() / scale;
             for (to, from) in bt.chunks_mut(outputs).skip(expert).step_by(count).zip(lora.bt().chunks(outputs)) {

@@ -91,8 +91,9 @@ struct Routed {
 impl Routed {
     fn mixture<'a>(&'a self, matrices: &'a Matrices<Weight>) -> Mixture<'a> {
         let experts = self.routes.used().zip(self.places.chunks(2)).map(|((index, rows), places)| {
-            let [gate_up, down] =
-                [0, 1].map(|i| linear(matrices, Site::of_expert(index)[i], &places[i], &self.updates));
+            let [gate_up_site, down_site] = Site::of_expert(index);
+            let gate_up = linear(matrices, gate_up_site, &places[0], &self.updates);
+            let down = linear(matrices, down_site, &places[1], &self.updates);
             Expert { index: index.into(), rows, gate_up, down }
         });
         Mixture { experts: experts.collect(), x: &self.x, gates: &self.gates }
@@ -145,7 +146,10 @@ impl Primitives<Flex> for Fused {
         let mut y = vec![0.0; g.len()];
         Gating::of(activation).forward(&g, &u, 1.0, &mut y);
         operation([&gate, &up], g.like(y), move |d, _| {
-            let [Floats(mut g), Floats(mut u), Floats(mut d)] = [g, u, Floats::new(d)];
+            let Floats(mut g) = g;
+            let Floats(mut u) = u;
+            let Floats(mut d) = Floats::new(d);
+            // Overwrites the gate and up values with their gradients.
             Gating::of(activation).backward(g.storage_mut(), u.storage_mut(), 1.0, d.storage_mut());
             [Some(Array(g)), Some(Array(u))]
         })

@@ -82,9 +82,10 @@ pub(crate) fn matmul<B: Backend, const D: usize>(
     let platform = platform.clone();
     let a = value(&left);
     let b = value(&right);
-    operation([&left, &right], platform.matmul(a.clone(), b.clone()), move |d, [left, right]| {
-        let left = left.then(|| platform.matmul(d.clone(), b.swap(D - 2, D - 1)));
-        [left, right.then(|| platform.matmul(a.swap(D - 2, D - 1), d))]
+    operation([&left, &right], platform.matmul(a.clone(), b.clone()), move |d, [for_left, for_right]| {
+        let d_left = for_left.then(|| platform.matmul(d.clone(), b.swap(D - 2, D - 1)));
+        let d_right = for_right.then(|| platform.matmul(a.swap(D - 2, D - 1), d));
+        [d_left, d_right]
     })
 }
 
@@ -95,9 +96,14 @@ impl<B: Backend> Generic<B> {
 
     /// Multiplies by one packed matrix of `site`, which is widened a tile at a time in both directions.
     fn frozen(&self, x: &Var<B>, frozen: &Frozen<Uploaded<B>>, site: Site, index: usize) -> Var<B> {
-        let (product, frozen, matrix) = (self.product(), frozen.clone(), &frozen.get()[&site][index]);
-        let y = product(matrix, value(x), Direction::Forward);
-        let y = matrix.bias.iter().fold(y, |y, bias| y + Array::row(bias.clone(), self.0.device()));
+        let product = self.product();
+        let matrices = frozen.get();
+        let matrix = &matrices[&site][index];
+        let mut y = product(matrix, value(x), Direction::Forward);
+        if let Some(bias) = &matrix.bias {
+            y = y + Array::row(bias.clone(), self.0.device());
+        }
+        let frozen = frozen.clone();
         unary(x, y, move |d| product(&frozen.get()[&site][index], d, Direction::Backward))
     }
 
@@ -164,10 +170,12 @@ impl<B: Backend> Primitives<B> for Generic<B> {
         let y = Array::cat(parts.collect(), 1);
         let Updates { values, places } = updates(&[site]);
         let Some(place) = &places[0] else { return y };
-        let [a, b] = place.sizes;
-        let [a, bt] =
-            [0..a, a..a + b].map(|part| values.clone().slice(0, part.clone()).rows_of(part.len() / place.rank));
-        y + matmul::<B, 2>(&self.0, matmul::<B, 2>(&self.0, x.clone(), a.swap(0, 1)) * place.scale, bt)
+        let [a_len, b_len] = place.sizes;
+        let factor = |start: usize, len: usize| values.clone().slice(0, start..start + len).rows_of(len / place.rank);
+        let a = factor(0, a_len);
+        let bt = factor(a_len, b_len);
+        let low = matmul::<B, 2>(&self.0, x.clone(), a.swap(0, 1)) * place.scale;
+        y + matmul::<B, 2>(&self.0, low, bt)
     }
 
     fn attend(&self, qkv: [Var<B>; 3], masking: Masking) -> Var<B> {
@@ -191,10 +199,15 @@ impl<B: Backend> Primitives<B> for Generic<B> {
             let both = self.linear(&take(x, rows.clone()), frozen, Site::GateUp(index), updates);
             let [_, width] = both.dims();
             let activation = frozen.get()[&Site::GateUp(index)][0].activation;
-            let each = if activation.is_gated() { width / 2 } else { width };
-            let hidden = activate(activation, both.clone().slice(1, 0..each), both.slice(1, width - each..width));
+            // Without a gate, both slices are the whole output.
+            let hidden_width = if activation.is_gated() { width / 2 } else { width };
+            let gate = both.clone().slice(1, 0..hidden_width);
+            let up = both.slice(1, width - hidden_width..width);
+            let hidden = activate(activation, gate, up);
             let output = self.linear(&hidden, frozen, Site::Down(index), updates);
-            take(&(output * take(&gates, routes.cells(index).map(Some))), inverse(rows, count))
+            let weighted = output * take(&gates, routes.cells(index).map(Some));
+            // Back to the rows of the batch, with zeros for those that did not choose this expert.
+            take(&weighted, inverse(rows, count))
         };
         routes.used().map(expert).reduce(|sum, output| sum + output).expect("every row chooses an expert")
     }
