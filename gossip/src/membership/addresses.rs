@@ -127,21 +127,21 @@ impl AddressBook {
     /// Replaces the members and their registered addresses. Returns the members that have a new address.
     pub fn set_members(&mut self, members: &BTreeMap<PeerId, Vec<Multiaddr>>) -> Vec<PeerId> {
         let mut before = std::mem::take(&mut self.members);
-        let mut news = Vec::new();
+        let mut changed = Vec::new();
         for (peer, addresses) in members {
-            let stranger = || {
+            let take_stranger = || {
                 self.order.retain(|known| known != peer);
                 self.strangers.remove(peer)
             };
-            let mut entry = before.remove(peer).or_else(stranger).unwrap_or_default();
+            let mut entry = before.remove(peer).or_else(take_stranger).unwrap_or_default();
             let known = entry.addresses();
             entry.given = addresses.iter().filter_map(|address| stripped(*peer, address)).collect();
             if entry.given.iter().any(|address| !known.contains(address)) {
-                news.push(*peer);
+                changed.push(*peer);
             }
             self.members.insert(*peer, entry);
         }
-        news
+        changed
     }
 
     /// Records an address at which a dial succeeded. Returns whether it was unknown.
@@ -158,8 +158,8 @@ impl AddressBook {
     /// Learns the listen addresses that a peer reported over a connection from `remote`. Returns whether any was
     /// unknown.
     pub fn identified(&mut self, peer: PeerId, listens: &[Multiaddr], remote: &Multiaddr) -> bool {
-        let neighbour = ip(remote).is_some_and(|ip| self.is_local(ip));
-        self.learn_all(peer, listens, neighbour, ip(remote))
+        let is_same_machine = ip(remote).is_some_and(|ip| self.is_local(ip));
+        self.learn_all(peer, listens, is_same_machine, ip(remote))
     }
 
     /// Forgets and returns the addresses that the peer used to report but no longer does.
@@ -181,25 +181,31 @@ impl AddressBook {
     /// Learns the addresses in an mDNS announcement. Returns whether any was unknown.
     pub fn announced(&mut self, peer: PeerId, addresses: &[Multiaddr]) -> bool {
         // An announcement has no source address. Treat the peer as local if all its non-loopback addresses are ours.
-        let mut elsewhere = addresses.iter().filter_map(ip).filter(|ip| !ip.is_loopback()).peekable();
-        let neighbour = elsewhere.peek().is_some() && elsewhere.all(|ip| self.own.contains(&ip));
-        self.learn_all(peer, addresses, neighbour, None)
+        let mut non_loopback = addresses.iter().filter_map(ip).filter(|ip| !ip.is_loopback()).peekable();
+        let is_same_machine = non_loopback.peek().is_some() && non_loopback.all(|ip| self.own.contains(&ip));
+        self.learn_all(peer, addresses, is_same_machine, None)
     }
 
     /// Learns the best of `addresses`, preferring those at `remote`, the IP address that the peer is connected from.
-    fn learn_all(&mut self, peer: PeerId, addresses: &[Multiaddr], neighbour: bool, remote: Option<IpAddr>) -> bool {
-        let leads_there = |address: &Multiaddr| neighbour || !ip(address).is_some_and(|ip| self.is_local(ip));
+    fn learn_all(
+        &mut self,
+        peer: PeerId,
+        addresses: &[Multiaddr],
+        is_same_machine: bool,
+        remote: Option<IpAddr>,
+    ) -> bool {
+        let leads_there = |address: &Multiaddr| is_same_machine || !ip(address).is_some_and(|ip| self.is_local(ip));
         let mut best =
             rank_addresses(addresses.iter().filter_map(|address| stripped(peer, address)).filter(leads_there));
         best.sort_by_key(|address| remote.is_none() || ip(address) != remote);
         // Bounded before anything is stored: a peer can claim any number of addresses.
         best.truncate(LEARNED_MAX);
-        let mut news = false;
+        let mut any_unknown = false;
         // The address learned last is dialled first.
         for address in best.into_iter().rev() {
-            news |= self.entry(peer).learn(address);
+            any_unknown |= self.entry(peer).learn(address);
         }
-        news
+        any_unknown
     }
 
     /// Forgets an address of `peer` at which another peer answers.

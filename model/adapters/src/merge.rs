@@ -38,7 +38,7 @@ pub struct Merged {
 /// only one adapter's data used therefore keeps that adapter's whole update.
 pub fn merge(inputs: &[(&Adapter, f32)], options: &MergeOptions) -> Result<Merged, AdapterError> {
     check(inputs, options)?;
-    let Adapter { base, range, .. } = inputs[0].0;
+    let (Adapter { base, range, .. }, _) = inputs[0];
     let mut adapter =
         Adapter { base: base.clone(), range: range.clone(), metadata: metadata(inputs), layers: BTreeMap::new() };
     let places: BTreeSet<_> = inputs
@@ -50,14 +50,10 @@ pub fn merge(inputs: &[(&Adapter, f32)], options: &MergeOptions) -> Result<Merge
     let mut total = 0.0;
     let mut scale = None;
     for (layer, target) in places {
-        let loras = inputs.iter().map(|(input, _)| input.layer(layer)?.get(target));
-        let terms = loras.zip(coefficients(inputs, options, layer, target));
-        let terms: Vec<_> = terms
-            .filter_map(|(lora, coefficient)| Some((lora.filter(|lora| !lora.is_zero())?, coefficient)))
-            .filter(|(_, coefficient)| *coefficient != 0.0)
-            .collect();
+        let terms = nonzero_terms(inputs, options, layer, target);
         let Some(&(first, _)) = terms.first() else { continue };
         let expected = first.shape();
+        // Every merged update gets the scale of the very first term.
         let scale = *scale.get_or_insert(first.scale());
         if let Some((other, _)) = terms.iter().find(|(lora, _)| lora.shape() != expected) {
             return Err(AdapterError::Shape { layer, target, found: other.shape(), expected });
@@ -69,7 +65,8 @@ pub fn merge(inputs: &[(&Adapter, f32)], options: &MergeOptions) -> Result<Merge
         }
         if let Some(rank) = options.rank {
             let truncated = svd::truncate(stack, rank);
-            (removed, total) = (removed + truncated.removed, total + truncated.total);
+            removed += truncated.removed;
+            total += truncated.total;
             stack = truncated.factors;
         } else if stack.rank > RANK_MAX {
             let why = format!(
@@ -107,10 +104,27 @@ fn check(inputs: &[(&Adapter, f32)], options: &MergeOptions) -> Result<(), Adapt
             return refuse(format!("the weight {weight} is negative, which a sum allows and a mean does not"));
         }
     }
-    match inputs.iter().all(|(_, weight)| *weight == 0.0) {
-        true => refuse("all weights are zero".into()),
-        false => Ok(()),
+    if inputs.iter().all(|(_, weight)| *weight == 0.0) {
+        return refuse("all weights are zero".into());
     }
+    Ok(())
+}
+
+/// The inputs' updates of `target` that contribute to the result, each with its coefficient.
+fn nonzero_terms<'a>(
+    inputs: &[(&'a Adapter, f32)],
+    options: &MergeOptions,
+    layer: usize,
+    target: Target,
+) -> Vec<(&'a Lora, f64)> {
+    let mut terms = Vec::new();
+    for (&(input, _), coefficient) in inputs.iter().zip(coefficients(inputs, options, layer, target)) {
+        let Some(lora) = input.layer(layer).and_then(|updates| updates.get(target)) else { continue };
+        if !lora.is_zero() && coefficient != 0.0 {
+            terms.push((lora, coefficient));
+        }
+    }
+    terms
 }
 
 /// The coefficient of each input's update of `target`.
@@ -123,7 +137,8 @@ fn coefficients(inputs: &[(&Adapter, f32)], options: &MergeOptions, layer: usize
     let share = |input: &Adapter| {
         let counts = input.metadata.expert_tokens.get(&layer)?;
         let all: f64 = counts.iter().map(|count| *count as f64).sum();
-        (all > 0.0).then_some(*counts.get(usize::from(target.expert()?))? as f64 / all)
+        let count = *counts.get(usize::from(target.expert()?))?;
+        (all > 0.0).then_some(count as f64 / all)
     };
     let by_tokens: Option<Vec<_>> =
         inputs.iter().map(|(input, weight)| Some(share(input)? * f64::from(*weight))).collect();

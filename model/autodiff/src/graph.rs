@@ -214,11 +214,11 @@ impl<B: Backend> Graph<B> {
         self.anchor = None;
         *self.seed.lock().unwrap_or_else(PoisonError::into_inner) = Some(gradient);
         let mut gradients = root.0.backward();
-        let mut of =
+        let mut gradient_of =
             |leaf: Var<B>| Array(leaf.0.grad_remove(&mut gradients).expect("the output depends on every leaf"));
         Derivatives {
-            input: input.map(&mut of),
-            updates: leaves.into_iter().map(|leaf| (of(leaf.values), leaf.places)).collect(),
+            input: input.map(&mut gradient_of),
+            updates: leaves.into_iter().map(|leaf| (gradient_of(leaf.values), leaf.places)).collect(),
         }
     }
 }
@@ -231,7 +231,9 @@ impl<B: Backend> Drop for Graph<B> {
         if thread::panicking() {
             return;
         }
-        (self.root, self.input, self.leaves) = (None, None, Vec::new());
+        self.root = None;
+        self.input = None;
+        self.leaves = Vec::new();
         match self.anchor.take() {
             Some(anchor) => drop(anchor.0.backward()),
             None => drop(constant(Array::<Flex>::new(vec![0.0], [1], &FlexDevice)).0.require_grad().backward()),

@@ -88,9 +88,10 @@ impl<B: Backend> Array<B> {
     /// The transpose of a matrix, stored row by row.
     pub fn transposed(self) -> Self {
         let [rows, cols] = self.dims();
-        match rows == 1 || cols == 1 {
-            true => self.reshape([cols, rows]),
-            false => self.swap(0, 1).reshape([rows * cols]).reshape([cols, rows]),
+        if rows == 1 || cols == 1 {
+            self.reshape([cols, rows])
+        } else {
+            self.swap(0, 1).reshape([rows * cols]).reshape([cols, rows])
         }
     }
 
@@ -111,10 +112,7 @@ impl<B: Backend> Array<B> {
 
     pub fn slice(self, dim: usize, range: Range<usize>) -> Self {
         let shape = self.0.shape();
-        match range.len() == shape[dim] {
-            true => self,
-            false => Self(B::float_slice(self.0, &along(&shape, dim, range))),
-        }
+        if range.len() == shape[dim] { self } else { Self(B::float_slice(self.0, &along(&shape, dim, range))) }
     }
 
     /// Gathers rows of a matrix.

@@ -64,7 +64,8 @@ enum Tile<B: Backend> {
 
 impl<B: Backend> Matrix<B> {
     pub fn new(platform: &dyn Platform<B>, weight: Weight) -> Self {
-        let (rows, cols) = (weight.rows(), weight.cols());
+        let rows = weight.rows();
+        let cols = weight.cols();
         let bias = weight.bias().map(<[f32]>::to_vec);
         let activation = weight.activation();
         if platform.is_host() || weight.encoding().is_some() || rows == 0 {
@@ -135,7 +136,10 @@ impl<B: Backend> Matrix<B> {
             }
         };
         let weight = weight.expect("the tiles hold the whole matrix").with_activation(self.activation);
-        self.bias.iter().fold(weight, |weight, bias| weight.with_bias(bias.clone()).expect("one value for each row"))
+        match &self.bias {
+            Some(bias) => weight.with_bias(bias.clone()).expect("one value for each row"),
+            None => weight,
+        }
     }
 
     /// `W x` for the columns of `x [cols, n]`, as `[rows, n]`.
@@ -186,7 +190,8 @@ fn host_tile<B: Backend>(weight: &Weight, rows: Range<usize>, device: &B::Device
     let cols = weight.cols();
     let shape = [rows.len(), weight.cols()];
     if let Weight::Exact(exact) = weight
-        && (exact.encoding(), exact.dtype()) == (None, DType::F32)
+        && exact.encoding().is_none()
+        && exact.dtype() == DType::F32
         && exact.bytes().as_ptr().cast::<f32>().is_aligned()
     {
         let memory = exact.memory().slice(4 * cols * rows.start..4 * cols * rows.end).expect("rows of the matrix");
@@ -247,6 +252,7 @@ impl<B: Backend> Tile<B> {
             let halves = split_bits::<B>(bytes, 4).map(|half| Array::<B>(B::int_into_float(half, FloatDType::F32)));
             Array::cat(halves.map(|half| half.rows_of(4)).into(), 1)
         };
+        // Without the low nibbles, a level is the middle of the 16 that it could be.
         let levels = match low {
             Some(low) => nibbles(high) * 16.0 + nibbles(low),
             None => nibbles(high) * 16.0 + 7.5,
@@ -255,6 +261,7 @@ impl<B: Backend> Tile<B> {
             let entries = table.len();
             by_row(Array::new(table, [entries, 1], platform.device()).select(codes), groups, 1)
         };
+        // Each constant has a 7-bit code for the zero point below a 9-bit code for the scale.
         let [zeros, scales] = split_bits::<B>(constants, 7);
         let zeros = look_up((0..1 << 7).map(|code| Constants::new(0, code).zero()).collect(), zeros);
         let scales = look_up((0..1 << 9).map(|code| Constants::new(code, 0).scale()).collect(), scales);

@@ -140,9 +140,10 @@ impl<B: Backend> Table<B> {
             KvPrecision::F32 => Self::Floats(floats(width, FloatDType::F32)),
             KvPrecision::F16 => Self::Floats(floats(width, FloatDType::F16)),
             KvPrecision::Q8 => {
-                let levels = match platform.is_host() {
-                    true => B::int_from_data(untouched(positions * width, DType::I8), device),
-                    false => B::int_empty([positions * width].into(), device, IntDType::I8),
+                let levels = if platform.is_host() {
+                    B::int_from_data(untouched(positions * width, DType::I8), device)
+                } else {
+                    B::int_empty([positions * width].into(), device, IntDType::I8)
                 };
                 let steps = floats(shape.kv_heads, FloatDType::F32);
                 Self::Quantized { levels: B::int_reshape(levels, [positions, width].into()), steps }
@@ -265,9 +266,10 @@ pub(crate) fn float_table<B: Backend>(
 ) -> FloatTensor<B> {
     let device = platform.device();
     let count = shape[0] * shape[1];
-    let flat = match platform.is_host() {
-        true => B::float_from_data(untouched(count, dtype.into()), device),
-        false => B::float_empty([count].into(), device, dtype),
+    let flat = if platform.is_host() {
+        B::float_from_data(untouched(count, dtype.into()), device)
+    } else {
+        B::float_empty([count].into(), device, dtype)
     };
     B::float_reshape(flat, shape.into())
 }

@@ -61,8 +61,13 @@ impl Rows {
     }
 
     fn page_bytes(self, precision: KvPrecision) -> u64 {
-        let shape = self.side.map(|side| side.cache_shape(1, PAGE_TOKENS, precision));
-        let (rows, precision) = shape.map_or((PAGE_TOKENS, precision), |it| (it.pages * it.page_tokens, it.precision));
+        let (rows, precision) = match self.side {
+            Some(side) => {
+                let shape = side.cache_shape(1, PAGE_TOKENS, precision);
+                (shape.pages * shape.page_tokens, shape.precision)
+            }
+            None => (PAGE_TOKENS, precision),
+        };
         (rows * precision.row_bytes(self.width)) as u64
     }
 }
@@ -124,7 +129,10 @@ impl Footprint {
         let streams = most(&|layer| Some(stream_buffers(layer))) * residual;
         let ngrams: usize = layers.iter().filter_map(|layer| Some(layer.ngrams.as_ref()?.width())).sum();
         // A selection that later layers reuse is held between layers.
-        let selection = most(&|layer| Some(spec.indexer_for(layer).filter(|_| layer.indexer().is_none())?.top_k));
+        let selection = most(&|layer| {
+            let indexer = spec.indexer_for(layer)?;
+            layer.indexer().is_none().then_some(indexer.top_k)
+        });
         let carried = ngrams as u64 + selection;
         let queries = most(&|layer| Some(mixer_width(layer)));
         let attention = 2 * d + most(&|layer| Some(mixer_values(layer) + pooling_values(layer)));
@@ -200,7 +208,11 @@ impl Footprint {
         let mut too_many = usize::MAX / PAGE_TOKENS + 1;
         while too_many - fitting > 1 {
             let pages = fitting.midpoint(too_many);
-            *if self.kv_bytes(precision, pages * PAGE_TOKENS) <= bytes { &mut fitting } else { &mut too_many } = pages;
+            if self.kv_bytes(precision, pages * PAGE_TOKENS) <= bytes {
+                fitting = pages;
+            } else {
+                too_many = pages;
+            }
         }
         fitting * PAGE_TOKENS
     }
@@ -243,7 +255,8 @@ pub fn measured_blocks(spec: &ModelSpec) -> TokenExperts {
     let (layers, per_layer, intermediate_size) = match experts().max_by_key(|experts| experts.width) {
         Some(widest) => (experts().count(), widest.router.top_k, widest.width),
         None => {
-            (layers.iter().filter_map(dense_width).count(), 1, layers.iter().filter_map(dense_width).max().unwrap_or(0))
+            let widths = || layers.iter().filter_map(dense_width);
+            (widths().count(), 1, widths().max().unwrap_or(0))
         }
     };
     // The benchmark's blocks are gated, so they match the weights of ungated ones at two thirds of the width.

@@ -85,7 +85,9 @@ impl Encoder {
         assert_eq!(batch.angles.map(|angles| angles.cos().len()), (spec.rotary_blocks > 0).then_some(count * half));
         let mut step = || if proceed() { Ok(()) } else { Err(Cancelled) };
 
-        let chunk_rows = count.max(1).div_ceil(count.max(1).div_ceil(CHUNK_ROWS)).next_multiple_of(GROUP_ROWS);
+        // Spread the rows evenly over as few chunks as possible.
+        let chunk_count = count.max(1).div_ceil(CHUNK_ROWS);
+        let chunk_rows = count.max(1).div_ceil(chunk_count).next_multiple_of(GROUP_ROWS);
         let split = |rows: &[f32], width: usize| -> Vec<_> {
             rows.chunks(chunk_rows * width).map(|rows| Strips::from_rows(rows, width)).collect()
         };
@@ -115,7 +117,11 @@ impl Encoder {
                 step()?;
                 self.mlp(cpu, layer, x, &mut buffers);
             }
-            taps.iter_mut().zip(batch.taps).filter(|(_, tap)| **tap == index).for_each(|(rows, _)| *rows = join(&x));
+            for (rows, tap) in taps.iter_mut().zip(batch.taps) {
+                if *tap == index {
+                    *rows = join(&x);
+                }
+            }
         }
         Ok(Encoded { rows: join(&x), taps })
     }
@@ -126,7 +132,9 @@ impl Encoder {
         for (index, (out, angles)) in qkv.into_iter().zip([angles, angles, None]).enumerate() {
             layer.qkv[index].project(cpu, x, out, &|_, _, _| ());
             cpu.each(out.iter_mut().enumerate(), |(at, strip), _| {
-                layer.head_norms[index].iter().for_each(|norm| norm.normalize(simd, strip));
+                if let Some(norm) = &layer.head_norms[index] {
+                    norm.normalize(simd, strip);
+                }
                 if let Some([cos, sin]) = angles {
                     rotate(simd, strip, cos.strip(at), sin.strip(at), self.spec.rotary_blocks);
                 }
@@ -150,7 +158,8 @@ impl Encoder {
 
 /// Returns `x`, or its normalized copy in `buffer`.
 fn block_input<'a>(cpu: &mut Cpu, norms: &BlockNorms, x: &'a Strips, buffer: &'a mut Strips) -> &'a Strips {
-    let (Some(norm), simd) = (&norms.input, cpu.simd) else { return x };
+    let Some(norm) = &norms.input else { return x };
+    let simd = cpu.simd;
     buffer.reshape(x.rows(), norm.weight.len());
     cpu.each(buffer.iter_mut().zip(x.iter()), |(strip, x), _| {
         strip.copy_from_slice(x);
@@ -162,8 +171,12 @@ fn block_input<'a>(cpu: &mut Cpu, norms: &BlockNorms, x: &'a Strips, buffer: &'a
 fn add_block_output(cpu: &mut Cpu, norms: &BlockNorms, x: &mut Strips, output: &mut Strips) {
     let simd = cpu.simd;
     cpu.each(x.iter_mut().zip(output.iter_mut()), |(x, output), _| {
-        norms.output.iter().for_each(|norm| norm.normalize(simd, output));
+        if let Some(norm) = &norms.output {
+            norm.normalize(simd, output);
+        }
         add(simd, x, output);
-        norms.sum.iter().for_each(|norm| norm.normalize(simd, x));
+        if let Some(norm) = &norms.sum {
+            norm.normalize(simd, x);
+        }
     });
 }

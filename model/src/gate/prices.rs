@@ -26,8 +26,8 @@ pub(super) fn load(gate: &CostGate, routes: &LayerRoutes<'_>) -> [f64; BANDS] {
     let mut load = [0.0; BANDS];
     for (layer, rows) in routes.iter().enumerate().filter(|(_, rows)| !rows.is_empty()) {
         let displaced = rows.iter().filter_map(|row| gate.shortcut(layer, row)).map(|shortcut| shortcut.displaced);
-        load[band(layer, routes.len())] +=
-            displaced.map(|weight| f64::from(weight).powi(2)).sum::<f64>() / rows.len() as f64;
+        let squares: f64 = displaced.map(|weight| f64::from(weight).powi(2)).sum();
+        load[band(layer, routes.len())] += squares / rows.len() as f64;
     }
     load
 }
@@ -39,10 +39,13 @@ fn cheapest(costs: &ExpertCosts, routes: &LayerRoutes<'_>, weights: [f64; BANDS]
         let price = |layer| (log_scale.exp() * weights[band(layer, costs.len())]) as f32;
         CostGate::new(costs.clone(), (0..costs.len()).map(price).collect())
     };
+    // Bands without load are skipped, since their weight may be infinite.
     let weighted = |gate: &CostGate| -> f64 {
         load(gate, routes).iter().zip(weights).filter(|(load, _)| **load > 0.0).map(|(load, by)| load * by).sum()
     };
-    let (mut low, mut high) = (-30.0, 30.0);
+    // Bisect the logarithm of the factor that all prices share.
+    let mut low = -30.0;
+    let mut high = 30.0;
     for _ in 0..16 {
         let middle = (low + high) / 2.0;
         if weighted(&gate(middle)) <= limit {

@@ -74,19 +74,25 @@ impl Prediction {
 
     fn divergence(&self, logits: &[f32]) -> f64 {
         let total = log_total(logits);
-        let mut rest = [1.0, 1.0];
+        // The probability of all other tokens: `p` is this prediction, and `q` is that of `logits`.
+        let mut p_rest = 1.0_f64;
+        let mut q_rest = 1.0_f64;
         let mut kl = 0.0;
-        for &(token, p) in &self.0 {
-            let [p, q] = [p, logits[token as usize] - total].map(f64::from);
-            kl += p.exp() * (p - q);
-            rest = [rest[0] - p.exp(), rest[1] - q.exp()];
+        for &(token, log_p) in &self.0 {
+            let log_p = f64::from(log_p);
+            let log_q = f64::from(logits[token as usize] - total);
+            kl += log_p.exp() * (log_p - log_q);
+            p_rest -= log_p.exp();
+            q_rest -= log_q.exp();
         }
         // Clamp the remaining probabilities, since values below 1e-6 are only rounding errors of the sums.
-        let [p, q] = rest.map(|rest| rest.max(1e-6));
-        kl + p * (p / q).ln()
+        let p_rest = p_rest.max(1e-6);
+        let q_rest = q_rest.max(1e-6);
+        kl + p_rest * (p_rest / q_rest).ln()
     }
 }
 
+/// The log-sum-exp of `logits`.
 fn log_total(logits: &[f32]) -> f32 {
     let max = logits.iter().copied().fold(f32::NEG_INFINITY, f32::max);
     max + logits.iter().map(|logit| f64::from((logit - max).exp())).sum::<f64>().ln() as f32
@@ -140,10 +146,9 @@ impl Reference {
 
     pub(super) fn baseline(&self, costs: &ExpertCosts) -> Effect {
         let mut effect = Effect::default();
-        self.0
-            .iter()
-            .flat_map(|sample| &sample.routes)
-            .for_each(|chunk| effect.add_routes(chunk, costs, self.tokens()));
+        for chunk in self.0.iter().flat_map(|sample| &sample.routes) {
+            effect.add_routes(chunk, costs, self.tokens());
+        }
         effect
     }
 

@@ -45,7 +45,8 @@ impl Driver {
         let now = Instant::now();
         self.dirty = true;
         if now >= self.news_at || self.members.len() < FEW_MEMBERS {
-            (self.urgent, self.news_at) = (true, now + TICK);
+            self.urgent = true;
+            self.news_at = now + TICK;
         } else {
             self.unsettled_until = self.unsettled_until.max(now);
         }
@@ -53,7 +54,8 @@ impl Driver {
 
     pub(super) fn on_tick(&mut self, is_beat: bool) {
         let now = Instant::now();
-        let ticks = (now - std::mem::replace(&mut self.ticked, now)).div_duration_f32(TICK).max(1.0) as u32;
+        let ticks = (now - self.ticked).div_duration_f32(TICK).max(1.0) as u32;
+        self.ticked = now;
         for peer in self.members.clone() {
             self.observe_link(peer, ticks, now, is_beat);
         }
@@ -87,9 +89,10 @@ impl Driver {
             self.feed_state(state::Input::Used(peer));
         }
         // Replace RTT samples that were inflated while a transfer saturated the link.
-        let was_filled = link.last_transfer().is_some_and(|at| now < at + RTT_INFLATION_WINDOW);
-        let is_doubtful = self.rtt.get(&peer).is_some_and(|(it, _)| {
-            it.is_unconfirmed() || was_filled && it.rtt.smoothed > 2 * it.rtt.least + RTT_INFLATION_MIN
+        let had_transfer = link.last_transfer().is_some_and(|at| now < at + RTT_INFLATION_WINDOW);
+        let is_doubtful = self.rtt.get(&peer).is_some_and(|(estimate, _)| {
+            let is_inflated = || estimate.rtt.smoothed > 2 * estimate.rtt.least + RTT_INFLATION_MIN;
+            estimate.is_unconfirmed() || (had_transfer && is_inflated())
         });
         if frames >= BUSY_FRAMES || is_doubtful {
             self.measure(peer, now, is_beat);
@@ -117,8 +120,11 @@ impl Driver {
         for (peer, connection) in self.connections.all() {
             self.swarm.behaviour_mut().probe.keep(peer, connection, self.neighbours.contains(&peer));
         }
-        let due = self.connections.due(now).into_iter().filter(|peer| self.neighbours.contains(peer));
-        due.collect::<Vec<_>>().into_iter().for_each(|peer| self.probe_connections(peer));
+        let mut due = self.connections.due(now);
+        due.retain(|peer| self.neighbours.contains(peer));
+        for peer in due {
+            self.probe_connections(peer);
+        }
     }
 
     /// Requests an RTT sample from a busy member, at most once per [`BUSY_PERIOD`].

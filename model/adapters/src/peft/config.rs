@@ -66,13 +66,13 @@ impl Config {
         let keys: Keys = json::parse_text(&text).map_err(malformed)?;
         let patterns = |key, patterns| Patterns::new(patterns).map_err(|why| unusable(path, format!("{key}: {why}")));
         let version = keys.peft_version.unwrap_or_default();
-        let version = version.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().unwrap_or(0u64));
+        let version_numbers = version.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().unwrap_or(0u64));
         Ok(Self {
             // PEFT's defaults.
             rank: keys.r.unwrap_or(8),
             alpha: keys.lora_alpha.unwrap_or(8.0),
             base_model_name: keys.base_model_name_or_path.filter(|name| !name.is_empty()),
-            is_oriented: version.ge(ORIENTED_SINCE),
+            is_oriented: version_numbers.ge(ORIENTED_SINCE),
             is_rank_stabilized: keys.use_rslora.unwrap_or(false),
             ranks: patterns("rank_pattern", keys.rank_pattern)?,
             alphas: patterns("alpha_pattern", keys.alpha_pattern)?,
@@ -100,7 +100,8 @@ impl Config {
 
 fn check_variant(keys: &Map<String, Value>) -> Result<(), AdapterError> {
     let refuse = |why| Err(AdapterError::Unsupported(why));
-    if let Some(kind) = keys.get("peft_type").and_then(Value::as_str).filter(|kind| !kind.eq_ignore_ascii_case("lora"))
+    if let Some(kind) = keys.get("peft_type").and_then(Value::as_str)
+        && !kind.eq_ignore_ascii_case("lora")
     {
         return refuse(format!("its peft_type is {kind}, and coel serves only LORA"));
     }
@@ -135,6 +136,14 @@ enum Pattern {
     Regex(Regex),
 }
 
+/// Whether a [plain](Pattern::Plain) pattern matches all of `name`, or all that follows one of its dots.
+fn matches_suffix(pattern: &str, name: &str) -> bool {
+    let Some(start) = name.len().checked_sub(pattern.len()) else { return false };
+    let (before, suffix) = name.as_bytes().split_at(start);
+    let is_at_boundary = matches!(before, [] | [.., b'.']);
+    is_at_boundary && pattern.bytes().zip(suffix).all(|(wanted, found)| wanted == b'.' || wanted == *found)
+}
+
 /// An entry of `rank_pattern` or `alpha_pattern` that cannot be used.
 #[derive(Debug, thiserror::Error)]
 enum PatternError {
@@ -163,10 +172,7 @@ impl Patterns {
     fn get(&self, name: &str) -> Result<Option<f64>, AdapterError> {
         for (pattern, value) in &self.0 {
             let is_match = match pattern {
-                Pattern::Plain(key) => name.len().checked_sub(key.len()).is_some_and(|start| {
-                    let (before, end) = name.as_bytes().split_at(start);
-                    matches!(before, [] | [.., b'.']) && key.bytes().zip(end).all(|(k, n)| k == b'.' || k == *n)
-                }),
+                Pattern::Plain(key) => matches_suffix(key, name),
                 Pattern::Regex(regex) => regex.is_match(name).map_err(|error| {
                     AdapterError::Invalid(format!("the pattern {regex} cannot be matched against {name}: {error}"))
                 })?,

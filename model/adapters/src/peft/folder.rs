@@ -36,9 +36,10 @@ pub(super) fn unusable(path: &Path, why: impl Into<String>) -> AdapterError {
 pub fn locate(path: &Path) -> Result<PathBuf, AdapterError> {
     let has_adapter = |dir: &Path| dir.join(CONFIG_FILE).exists();
     let is_dir = fs::metadata(path).map_err(at(path))?.is_dir();
-    let dir = match is_dir {
-        true => hub_cache::checkpoint(path),
-        false => path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")).to_owned(),
+    let dir = if is_dir {
+        hub_cache::checkpoint(path)
+    } else {
+        path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")).to_owned()
     };
     if has_adapter(&dir) {
         return Ok(dir);
@@ -89,14 +90,16 @@ pub(super) fn weights(path: &Path, dir: &Path) -> Result<PathBuf, AdapterError> 
 /// The folder may hold other files. An adapter in it is an error unless `overwrite` is set.
 pub fn check_destination(dir: &Path, overwrite: bool) -> Result<(), AdapterError> {
     target::check_folder(dir).map_err(AdapterError::Io)?;
-    let has = |name: &&str| dir.join(name).symlink_metadata().is_ok();
-    match [CONFIG_FILE, WEIGHTS_FILE, PICKLE_FILE].iter().any(has) {
-        true if !overwrite => Err(AdapterError::Exists(dir.to_owned())),
-        // transformers applies an adapter that it finds in a model's folder, so writing one there would change the
-        // model.
-        false if has(&"config.json") => Err(unusable(dir, "it holds a model; choose another folder for the adapter")),
-        _ => Ok(()),
+    let has = |name: &str| dir.join(name).symlink_metadata().is_ok();
+    let has_adapter = has(CONFIG_FILE) || has(WEIGHTS_FILE) || has(PICKLE_FILE);
+    if has_adapter && !overwrite {
+        return Err(AdapterError::Exists(dir.to_owned()));
     }
+    // transformers applies an adapter that it finds in a model's folder, so writing one there would change the model.
+    if !has_adapter && has("config.json") {
+        return Err(unusable(dir, "it holds a model; choose another folder for the adapter"));
+    }
+    Ok(())
 }
 
 /// Puts an adapter into `dir`. Each file is complete and on disk before it appears under its name, and the folder never
@@ -120,7 +123,7 @@ pub(super) fn write(
         // Without an adapter in the folder, these templates are the user's. Only name clashes count as stale.
         stale.retain(|file| chat.contains_key(file));
     }
-    if let Some(file) = stale.first().filter(|_| !overwrite) {
+    if !overwrite && let Some(file) = stale.first() {
         return Err(unusable(
             &dir.join(file),
             "the adapter has another chat template; move this file, or choose another folder",
@@ -131,7 +134,9 @@ pub(super) fn write(
     let replace = || {
         write_file(dir, &new_weights, weights)?;
         write_file(dir, &new_config, |file| file.write_all(config))?;
-        if fs::read(dir.join(CONFIG_FILE)).is_ok_and(|old| old != config || !stale.is_empty() || !chat.is_empty()) {
+        // Unless only the weights change, the folder has no configuration until all other files are in place.
+        let touches_templates = !stale.is_empty() || !chat.is_empty();
+        if fs::read(dir.join(CONFIG_FILE)).is_ok_and(|old| old != config || touches_templates) {
             fs::remove_file(dir.join(CONFIG_FILE))?;
         }
         stale.iter().try_for_each(|file| fs::remove_file(dir.join(file)))?;

@@ -88,8 +88,10 @@ pub(super) fn others(dir: &Path, files: &Files) -> Vec<String> {
 
 pub(super) fn write(dir: &Path, files: &Files) -> io::Result<()> {
     for (file, source) in files {
-        let (folder, name) =
-            file.split_once('/').map_or((dir.to_owned(), file.as_str()), |(folder, name)| (dir.join(folder), name));
+        let (folder, name) = match file.split_once('/') {
+            Some((subfolder, name)) => (dir.join(subfolder), name),
+            None => (dir.to_owned(), file.as_str()),
+        };
         fs::create_dir_all(&folder)?;
         write_file(&folder, name, |file| file.write_all(source.as_bytes()))?;
     }

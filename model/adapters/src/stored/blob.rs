@@ -38,14 +38,18 @@ impl LayerAdapter {
         let mut reader = Reader(blob.strip_prefix(MAGIC).ok_or_else(|| invalid("a blob is not an adapter layer"))?);
         check_version(reader.word()?)?;
         let mut layer = Self::default();
-        let mut previous = None;
+        let mut previous: Option<u32> = None;
         for _ in 0..reader.word()? {
             let code = reader.word()?;
             let target = Target::of_code(code).ok_or_else(|| invalid(format!("a layer has unknown target {code}")))?;
-            if previous.replace(code) >= Some(code) {
+            if previous.is_some_and(|previous| previous >= code) {
                 return Err(invalid(format!("a layer lists {target} twice or out of order")));
             }
-            let [rank, inputs, outputs, scale] = [reader.word()?, reader.word()?, reader.word()?, reader.word()?];
+            previous = Some(code);
+            let rank = reader.word()?;
+            let inputs = reader.word()?;
+            let outputs = reader.word()?;
+            let scale = reader.word()?;
             let a = reader.matrix(rank, inputs)?;
             let bt = reader.matrix(rank, outputs)?;
             layer.insert(target, Lora::new(rank as usize, f32::from_bits(scale), a, bt)?);

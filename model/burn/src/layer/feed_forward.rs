@@ -96,13 +96,17 @@ impl<B: Backend> Layer<'_, B> {
     /// The residual stream after the layer. `routed` is the weighted sum of the chosen experts' outputs, if the layer
     /// has any.
     pub(crate) fn feed_forward(&self, residual: Array<B>, normed: Array<B>, routed: Option<Array<B>>) -> Array<B> {
-        let own = self.has(Role::Up).then(|| {
+        let dense = self.has(Role::Up).then(|| {
             let x = self.trunk_input(residual.clone(), normed);
             let output = self.norm(self.ops.gated(x.clone()), Role::SharedOutputNorm);
             if self.has(Role::SharedGate) { output * self.linear(&x, Role::SharedGate).sigmoid() } else { output }
         });
         let routed = routed.map(|routed| self.norm(self.project(routed, Role::RoutedUp), Role::RoutedOutputNorm));
-        let residual = match routed.into_iter().chain(own).reduce(|routed, shared| routed + shared) {
+        let output = match (routed, dense) {
+            (Some(routed), Some(shared)) => Some(routed + shared),
+            (routed, dense) => routed.or(dense),
+        };
+        let residual = match output {
             Some(output) => {
                 self.add(residual, self.norm(output, Role::FeedForwardOutputNorm), StreamRoles::FEED_FORWARD)
             }
@@ -126,8 +130,10 @@ fn best(mut candidates: Vec<usize>, count: usize, score: impl Fn(usize) -> f32) 
 /// The experts of the groups whose two best scores have the highest sum, ascending.
 fn in_best_groups(groups: Groups, experts: usize, score: impl Fn(usize) -> f32) -> Vec<usize> {
     let size = experts / groups.count;
-    let sum =
-        |group: usize| best((group * size..(group + 1) * size).collect(), 2, &score).into_iter().map(&score).sum();
-    let kept = best((0..groups.count).collect(), groups.kept, sum);
+    let group_score = |group: usize| {
+        let members = (group * size..(group + 1) * size).collect();
+        best(members, 2, &score).into_iter().map(&score).sum()
+    };
+    let kept = best((0..groups.count).collect(), groups.kept, group_score);
     (0..experts).filter(|expert| kept.contains(&(expert / size))).collect()
 }

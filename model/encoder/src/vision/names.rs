@@ -48,9 +48,9 @@ impl<'a> Names<'a> {
         let norm = shape_of("v.blk.0.ln1.weight");
         let is_swapped = up.zip(norm).is_some_and(|(up, norm)| up.last() != norm.last());
         let mut names = Self { shape_of, layers: String::new(), is_swapped };
-        for layers in
-            ROOTS.iter().flat_map(|root| ["blk", "blocks", "encoder.layers"].map(|list| format!("{root}{list}")))
-        {
+        let prefixes =
+            ROOTS.iter().flat_map(|root| ["blk", "blocks", "encoder.layers"].map(|list| format!("{root}{list}")));
+        for layers in prefixes {
             names.layers = layers;
             if names.has(&(names.layer(0, Role::Output) + ".weight")) {
                 return names;
@@ -111,8 +111,8 @@ impl<'a> Names<'a> {
     /// The tensors of the patch embedding. An mmproj file has one for each frame.
     pub fn patch_weights(&self) -> Vec<String> {
         let first = self.module(PATCHES) + ".weight";
-        let second = Some(format!("{first}.1")).filter(|name| self.has(name));
-        [first].into_iter().chain(second).collect()
+        let second = format!("{first}.1");
+        if self.has(&second) { vec![first, second] } else { vec![first] }
     }
 
     /// The norm, the hidden layer and the projection of an output. Output 0 is the embedding, and the others are `taps`.
@@ -126,8 +126,11 @@ impl<'a> Names<'a> {
                 "embedding_projection",
                 "input_projection",
             ];
-            return [&["post_ln", "merger.norm", "post_layernorm"][..], &["merger.linear_fc1", "0"], &projection]
-                .map(|aliases| self.module(aliases));
+            return [
+                self.module(&["post_ln", "merger.norm", "post_layernorm"]),
+                self.module(&["merger.linear_fc1", "0"]),
+                self.module(&projection),
+            ];
         };
         [("norm", "norm"), ("fc1", "linear_fc1"), ("fc2", "linear_fc2")].map(|(short, long)| {
             let [listed, ollama] = ["merger_list", "merger"].map(|list| format!("deepstack_{list}.{index}.{long}"));
@@ -149,43 +152,46 @@ impl TowerConfig {
         let width = self.spec.width;
         let merged = self.merged_width();
         let is_gemma = matches!(self.family, Family::Gemma { .. });
-        let tensor = |name: &str, expected: &[usize]| match names.shape(name)? {
+        let check_tensor = |name: &str, expected: &[usize]| match names.shape(name)? {
             found if found == expected => Ok(()),
             found => Err(TowerConfigError::Shape { name: name.into(), found, expected: expected.to_vec() }),
         };
-        let bias = |name: &str, size: usize| if is_gemma { Ok(()) } else { tensor(&format!("{name}.bias"), &[size]) };
-        let module = |name: &str, shape: &[usize]| tensor(&format!("{name}.weight"), shape).and(bias(name, shape[0]));
+        let check_bias =
+            |name: &str, size: usize| if is_gemma { Ok(()) } else { check_tensor(&format!("{name}.bias"), &[size]) };
+        let check_module = |name: &str, shape: &[usize]| {
+            check_tensor(&format!("{name}.weight"), shape).and(check_bias(name, shape[0]))
+        };
 
         let frames = if let Family::Qwen { frames, .. } = self.family { frames } else { 1 };
         let weights = names.patch_weights();
         let side = self.patch;
-        let each = frames.div_ceil(weights.len());
+        let frames_per_tensor = frames.div_ceil(weights.len());
         for name in &weights {
             // Sources group the dimensions differently.
-            if names.values(name)? != width * self.patch_values() * each {
-                tensor(name, &[width, 3, each, side, side])?;
+            if names.values(name)? != width * self.patch_values() * frames_per_tensor {
+                check_tensor(name, &[width, 3, frames_per_tensor, side, side])?;
             }
         }
-        bias(&names.module(PATCHES), width)?;
-        tensor(&names.tensor(POSITIONS), &self.positions_shape())?;
+        check_bias(&names.module(PATCHES), width)?;
+        check_tensor(&names.tensor(POSITIONS), &self.positions_shape())?;
 
         let roles = spec.modules(names.has(&(names.layer(0, Role::Qkv) + ".weight")));
         for layer in 0..spec.layers {
-            roles.iter().try_for_each(|(role, shape)| module(&names.layer(layer, *role), shape))?;
+            roles.iter().try_for_each(|(role, shape)| check_module(&names.layer(layer, *role), shape))?;
         }
 
         for output in 0..=self.taps.len() {
             let [norm, hidden, projection] = names.merger(output, &self.taps);
-            tensor(&format!("{projection}.weight"), &[self.output, if is_gemma { width } else { merged }])?;
+            check_tensor(&format!("{projection}.weight"), &[self.output, if is_gemma { width } else { merged }])?;
             if !is_gemma {
-                module(&norm, &[if output == 0 { width } else { merged }])?;
+                check_module(&norm, &[if output == 0 { width } else { merged }])?;
             }
             if let Family::Qwen { .. } = self.family {
-                module(&hidden, &[merged, merged]).and(bias(&projection, self.output))?;
+                check_module(&hidden, &[merged, merged]).and(check_bias(&projection, self.output))?;
             }
         }
         if let Family::Gemma { is_standardized: true, .. } = self.family {
-            STANDARDIZATION.iter().try_for_each(|aliases| tensor(&names.tensor(aliases), &[width]))?;
+            STANDARDIZATION.iter().try_for_each(|aliases| check_tensor(&names.tensor(aliases), &[width]))?;
         }
         Ok(())
     }

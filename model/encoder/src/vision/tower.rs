@@ -137,7 +137,9 @@ impl Tower {
         let patches: Vec<_> = tokens.cells().flat_map(patches_of).collect();
         let mut rows = Vec::with_capacity(patches.len() * spec.width);
         for step in patches.chunks(STEP_ROWS) {
-            proceed().then_some(()).ok_or(Cancelled)?;
+            if !proceed() {
+                return Err(Cancelled);
+            }
             rows.extend(self.embed(view, step, cpu));
         }
 
@@ -148,12 +150,14 @@ impl Tower {
         let batch = Batch { rows: &rows, lengths: &[patches.len()], angles: angles.as_ref(), taps };
         let encoded = self.encoder.forward(cpu, batch, proceed)?;
 
-        for (index, (merger, rows)) in
-            self.mergers.iter().zip([encoded.rows].into_iter().chain(encoded.taps)).enumerate()
-        {
+        let outputs = [encoded.rows].into_iter().chain(encoded.taps);
+        for (index, (merger, rows)) in self.mergers.iter().zip(outputs).enumerate() {
+            // A token's row in `out` holds the result of each merger in turn.
             let mut targets = out.chunks_exact_mut(output).skip(index).step_by(self.mergers.len());
             for step in rows.chunks(STEP_ROWS * self.config.merged_width()) {
-                proceed().then_some(()).ok_or(Cancelled)?;
+                if !proceed() {
+                    return Err(Cancelled);
+                }
                 let mut x = if is_gemma { self.pool(step) } else { step.to_vec() };
                 merger.norm.apply(&mut x);
                 if let Some(hidden) = &merger.hidden {
@@ -180,8 +184,9 @@ impl Tower {
         // Bilinear interpolation with aligned corners: the two nearest entries along an axis, and their weights.
         let nearest = |at: usize, pixels: usize| {
             let exact = (at * (side - 1)) as f32 / (pixels / patch - 1).max(1) as f32;
-            [(0, 1.0 - exact.fract()), (1, exact.fract())]
-                .map(|(next, share)| ((exact as usize + next).min(side - 1), share))
+            let below = (exact as usize).min(side - 1);
+            let above = (exact as usize + 1).min(side - 1);
+            [(below, 1.0 - exact.fract()), (above, exact.fract())]
         };
         for (row, &[y, x]) in rows.chunks_exact_mut(spec.width).zip(patches) {
             let mut add = |index: usize, weight: f32| {
@@ -190,12 +195,15 @@ impl Tower {
             };
             match self.config.family {
                 Family::Idefics { .. } => add(y * side + x, 1.0),
-                Family::Gemma { .. } => [x, side + y].into_iter().for_each(|index| add(index, 1.0)),
+                Family::Gemma { .. } => {
+                    add(x, 1.0);
+                    add(side + y, 1.0);
+                }
                 Family::Qwen { .. } => {
-                    for (y, down) in nearest(y, view.size.height) {
-                        nearest(x, view.size.width)
-                            .into_iter()
-                            .for_each(|(x, across)| add(y * side + x, down * across));
+                    for (table_y, weight_y) in nearest(y, view.size.height) {
+                        for (table_x, weight_x) in nearest(x, view.size.width) {
+                            add(table_y * side + table_x, weight_y * weight_x);
+                        }
                     }
                 }
             }
@@ -229,9 +237,15 @@ fn patch_embedding(config: &TowerConfig, tensors: &Tensors, names: &Names<'_>) -
         let has_channels_last = module.ends_with(GEMMA_PATCHES);
         // The other sources have `[width, 3, frames, area]`.
         for (at, value) in stored.iter().enumerate() {
-            let plane = at / (frames * area);
-            weights[if has_channels_last { at / frames } else { (plane / 3 * area + at % area) * 3 + plane % 3 }] +=
-                value;
+            let index = if has_channels_last {
+                at / frames
+            } else {
+                let plane = at / (frames * area);
+                let output = plane / 3;
+                let channel = plane % 3;
+                (output * area + at % area) * 3 + channel
+            };
+            weights[index] += value;
         }
     }
     let bytes: Vec<u8> = weights.into_iter().flat_map(f32::to_le_bytes).collect();

@@ -86,8 +86,11 @@ impl Places {
         };
         let in_root =
             |root: &PathBuf| names.folders.iter().flat_map(|folder| in_folder(&root.join(folder))).collect::<Vec<_>>();
-        let asked = self.cuda_path.iter().flat_map(in_root).chain(self.library_path.iter().flat_map(|f| in_folder(f)));
-        distinct(asked.chain(names.sonames.iter().map(PathBuf::from)).chain(self.roots.iter().flat_map(in_root)))
+        let configured =
+            self.cuda_path.iter().flat_map(in_root).chain(self.library_path.iter().flat_map(|f| in_folder(f)));
+        let sonames = names.sonames.iter().map(PathBuf::from);
+        let installed = self.roots.iter().flat_map(in_root);
+        distinct(configured.chain(sonames).chain(installed))
     }
 
     /// The folders that contain [`HEADER`], for NVRTC `version` at the path `library`. Headers of the same version come

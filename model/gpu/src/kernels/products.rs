@@ -87,9 +87,10 @@ pub(super) fn expert_tables(experts: &[Option<&Gated<GpuMatrix>>], d: usize, sla
         // The empty gate of an ungated expert has no parts, and so no entries.
         assert_eq!(gate.rows, if gate.activation.is_gated() { up.rows } else { 0 });
     }
-    [0..2, 2..3].map(|half| {
+    // The first table has each expert's gate and up matrices, and the second its down matrix.
+    [0..2, 2..3].map(|indices| {
         let entries = experts.iter().map(|expert| {
-            let matrices = expert.iter().flat_map(|expert| half.clone().map(|index| expert.each()[index]));
+            let matrices = expert.iter().flat_map(|expert| indices.clone().map(|index| expert.each()[index]));
             matrices.zip(0..).map(|(matrix, offset)| Entry { matrix, bias: Bias::Own, offset, heads: 1 }).collect()
         });
         Table::new(&entries.collect::<Vec<_>>(), slabs_max)
@@ -162,21 +163,24 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let pairs = work.iter().flat_map(|work| work.rows.iter().map(|row| (*row, work.expert.up.rows)));
         let (pairs, hidden) = tables::pairs(pairs);
         let units = plan.len() / tables::unit_words(unit_rows);
-        let [first, second, words, pairs] = self.queue.upload_recurring([&gate_up.words, &down.words, &plan, &pairs]);
+        let [gate_up_words, down_words, words, pairs] =
+            self.queue.upload_recurring([&gate_up.words, &down.words, &plan, &pairs]);
         let plan = RowAssignment { words, units, unit_rows, pairs: Pairs { words: pairs, hidden } };
-        let mut done = 0;
-        let terms = work.iter().zip(adapted).filter_map(|(work, pairs)| {
-            let at = Strided { first: done, step: 1, count: work.rows.len() };
-            done += at.count;
-            Some(ExpertTerms { expert: work.expert, pairs: (*pairs)?, at })
-        });
+        let mut terms = Vec::new();
+        let mut first = 0;
+        for (item, pairs) in work.iter().zip(adapted) {
+            let count = item.rows.len();
+            if let Some(pairs) = *pairs {
+                terms.push(ExpertTerms { expert: item.expert, pairs, at: Strided { first, step: 1, count } });
+            }
+            first += count;
+        }
         let activations = work.chunk_by(|a, b| a.expert.gate.activation == b.expert.gate.activation).map(|run| {
             let values = run.iter().map(|work| work.rows.len() * work.expert.up.rows.next_multiple_of(GROUP));
             (run[0].expert.gate.activation, values.sum())
         });
         let activations: Vec<_> = activations.collect();
-        let terms: Vec<_> = terms.collect();
-        self.feed_forward(x, &[gate_up.at(first), down.at(second)], &plan, &activations, &terms)
+        self.feed_forward(x, &[gate_up.at(gate_up_words), down.at(down_words)], &plan, &activations, &terms)
     }
 
     /// Runs the experts of `plan`, and returns `[pairs, d]`. A pair's output is undefined if its expert is not in the
@@ -309,7 +313,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let arena = self.arena.borrow();
         let emulated = self.tensor_cores == TensorCores::Emulated;
         for (Launch { form, slabs, outputs }, launch) in table.launches.iter().zip(0..) {
-            let bound = self.slabs_max().min(if slabs.len() <= SLABS_FEW { SLABS_FEW } else { SLABS_MANY });
+            let slab_count = if slabs.len() <= SLABS_FEW { SLABS_FEW } else { SLABS_MANY };
+            let bound = self.slabs_max().min(slab_count);
             let product = ProductLaunch::new(
                 slabs.iter().cycle().take(bound).map(|slab| arena.slab(*slab).arg()).collect(),
                 table.words.arg(),
@@ -325,7 +330,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
                 rows.start as u32,
             );
             let grid = |blocks: usize, tile: usize| {
-                let [x, y] = [outputs.div_ceil(blocks * BLOCK), rows.len().div_ceil(tile)];
+                let x = outputs.div_ceil(blocks * BLOCK);
+                let y = rows.len().div_ceil(tile);
                 CubeCount::Static(x as u32, y as u32, table.parts as u32)
             };
             let out = out.arg();
