@@ -128,8 +128,8 @@ pub struct State {
 
 /// Whether any part of `theirs` is newer than `ours`.
 fn is_ahead(theirs: Stamp, ours: Stamp) -> bool {
-    theirs.incarnation > ours.incarnation
-        || theirs.incarnation == ours.incarnation && (theirs.load() > ours.load() || theirs.facts > ours.facts)
+    let has_newer_version = theirs.load() > ours.load() || theirs.facts > ours.facts;
+    theirs.incarnation > ours.incarnation || (theirs.incarnation == ours.incarnation && has_newer_version)
 }
 
 impl State {
@@ -245,9 +245,11 @@ impl State {
     }
 
     fn set_facts(&mut self, facts: Bytes, now: Instant) {
-        let said = self.own.facts.as_ref().is_some_and(|own| own.value == facts);
-        if said || self.next_facts.as_ref().is_none_or(|(next, _)| *next != facts) {
-            self.next_facts = (!said).then_some((facts, now));
+        let is_published = self.own.facts.as_ref().is_some_and(|own| own.value == facts);
+        let is_pending = self.next_facts.as_ref().is_some_and(|(next, _)| *next == facts);
+        if is_published || !is_pending {
+            // Going back to the published facts cancels the pending ones.
+            self.next_facts = (!is_published).then_some((facts, now));
             self.publish_facts(now);
         }
     }
@@ -257,8 +259,10 @@ impl State {
     fn publish_facts(&mut self, now: Instant) {
         let crowd = if self.overlay.is_full() || self.has_urgent_facts { 0 } else { self.members.len() as u32 };
         let gap = self.policy.gap.max(FACTS_GAP_PER_MEMBER * crowd);
-        let early = self.facts_sent.is_some_and(|at| now.saturating_duration_since(at) < gap);
-        let Some((value, at)) = self.next_facts.take_if(|_| !early) else { return };
+        if self.facts_sent.is_some_and(|at| now.saturating_duration_since(at) < gap) {
+            return;
+        }
+        let Some((value, at)) = self.next_facts.take() else { return };
         self.own.facts = Some(Said { version: self.own.stamp().facts + 1, at, value });
         self.facts_sent = Some(now);
         self.push(Advert { status: None, ..self.own_advert(now) });

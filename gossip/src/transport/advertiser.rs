@@ -56,9 +56,12 @@ impl Candidates {
         selected.extend(rank_circuits(with_relays(1)).into_iter().take(RELAYED_MAX));
         let mut budget = BYTES_MAX;
         selected.retain(|address| {
-            let left = budget.checked_sub(address.len() + FIELD_BYTES);
-            budget = left.unwrap_or(budget);
-            left.is_some()
+            let bytes = address.len() + FIELD_BYTES;
+            let fits = bytes <= budget;
+            if fits {
+                budget -= bytes;
+            }
+            fits
         });
         selected
     }
@@ -88,8 +91,12 @@ impl Advertiser {
     /// A member sees this node at `address`. If this node listens on that IP address, it is advertised in preference to
     /// others.
     pub fn observed_at(&mut self, address: &Multiaddr) {
-        let Some(seen) = ip(address).filter(|_| relays(address) == 0) else { return };
-        if self.candidates.listening.iter().any(|own| ip(own) == Some(seen)) && self.candidates.observed.insert(seen) {
+        if relays(address) > 0 {
+            return;
+        }
+        let Some(seen) = ip(address) else { return };
+        let is_listen_ip = self.candidates.listening.iter().any(|own| ip(own) == Some(seen));
+        if is_listen_ip && self.candidates.observed.insert(seen) {
             self.update();
         }
     }
@@ -114,7 +121,8 @@ impl Advertiser {
         for addr in difference(&listening, &self.listening) {
             identify.on_swarm_event(FromSwarm::NewListenAddr(NewListenAddr { listener_id, addr }));
         }
-        (self.listening, self.external) = (listening, external);
+        self.listening = listening;
+        self.external = external;
     }
 }
 

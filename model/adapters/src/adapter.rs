@@ -51,8 +51,9 @@ impl BaseModel {
     /// Like `==`, but treats families that share a GGUF architecture as equal.
     pub(crate) fn matches(&self, other: &Self) -> bool {
         let alike = [Family::DeepseekV3, Family::Glm4MoeLite, Family::KimiK2].map(Family::name);
-        let are_alike = [self, other].iter().all(|base| alike.contains(&base.architecture.as_str()));
-        self == other || (are_alike && *other == Self { architecture: other.architecture.clone(), ..self.clone() })
+        let are_alike = alike.contains(&self.architecture.as_str()) && alike.contains(&other.architecture.as_str());
+        let equal_otherwise = || *other == Self { architecture: other.architecture.clone(), ..self.clone() };
+        self == other || (are_alike && equal_otherwise())
     }
 
     /// Checks that this describes the model.
@@ -61,10 +62,12 @@ impl BaseModel {
         if self.matches(&model) {
             return Ok(());
         }
-        Err(AdapterError::WrongModel(match self.to_string() == model.to_string() {
-            true => format!("both are {model}, but their attention or feed-forward widths differ"),
-            false => format!("it needs {self}, not {model}"),
-        }))
+        let why = if self.to_string() == model.to_string() {
+            format!("both are {model}, but their attention or feed-forward widths differ")
+        } else {
+            format!("it needs {self}, not {model}")
+        };
+        Err(AdapterError::WrongModel(why))
     }
 }
 
@@ -154,10 +157,10 @@ impl Adapter {
     }
 
     pub(crate) fn check_whole(&self) -> Result<(), AdapterError> {
-        match self.range == (0..self.base.layers) {
-            true => Ok(()),
-            false => Err(invalid(format!("only layers {:?} of {} were loaded", self.range, self.base.layers))),
+        if self.range != (0..self.base.layers) {
+            return Err(invalid(format!("only layers {:?} of {} were loaded", self.range, self.base.layers)));
         }
+        Ok(())
     }
 
     /// Removes the updates that have no effect, and the layers that this leaves empty.

@@ -46,8 +46,8 @@ pub fn merge(inputs: &[(&Adapter, f32)], options: &MergeOptions) -> Result<Merge
         .flat_map(|(input, _)| &input.layers)
         .flat_map(|(layer, updates)| updates.pairs().map(|(target, _)| (*layer, target)))
         .collect();
-    let mut removed = 0.0;
-    let mut total = 0.0;
+    let mut removed: f64 = 0.0;
+    let mut total: f64 = 0.0;
     let mut scale = None;
     for (layer, target) in places {
         let terms = nonzero_terms(inputs, options, layer, target);

@@ -17,11 +17,13 @@ pub struct Piece {
 
 /// The piece of each matrix of a layer that can be updated, apart from those of routed experts.
 pub fn pieces(spec: &ModelSpec, layer: usize) -> BTreeMap<Role, Piece> {
-    let cuts = cuts(spec, layer).into_iter();
-    cuts.filter_map(|cut| {
-        Some((cut.role, Piece { target: Target::of_role(cut.module)?, sides: [cut.columns, cut.rows] }))
-    })
-    .collect()
+    let mut pieces = BTreeMap::new();
+    for cut in cuts(spec, layer) {
+        if let Some(target) = Target::of_role(cut.module) {
+            pieces.insert(cut.role, Piece { target, sides: [cut.columns, cut.rows] });
+        }
+    }
+    pieces
 }
 
 impl Piece {
@@ -53,7 +55,10 @@ impl Piece {
         let rank = lora.rank();
         for ((sums, gradient), side) in lora.weights_mut().into_iter().zip(gradients).zip(&self.sides) {
             let whole = sums.len() / rank;
-            let width = Some(side.as_ref().map_or(whole, Vec::len)).filter(|width| rank * width == gradient.len())?;
+            let width = side.as_ref().map_or(whole, Vec::len);
+            if rank * width != gradient.len() {
+                return None;
+            }
             for (sums, gradient) in sums.chunks_mut(whole).zip(gradient.chunks(width)) {
                 match side {
                     Some(side) => side.iter().zip(gradient).for_each(|(at, value)| sums[*at] += value),

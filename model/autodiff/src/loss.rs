@@ -100,8 +100,12 @@ impl<'a, B: Backend, K: Primitives<B>> Head<'a, B, K> {
             let rows: Vec<_> = targets.iter().map(|target| &hidden[target.row * width..][..width]).collect();
             let (mut logits, graph) = self.logits(&rows, gradient);
             self.score(threads, targets, &mut logits, losses);
-            let seed = |logits| Array::new(logits, [targets.len(), vocab], self.primitives.platform().device());
-            if let Some(input) = gradient.then(|| graph.backward(seed(logits)).input).flatten() {
+            if !gradient {
+                continue;
+            }
+            // `score` has replaced the logits with their gradient.
+            let seed = Array::new(logits, [targets.len(), vocab], self.primitives.platform().device());
+            if let Some(input) = graph.backward(seed).input {
                 for (target, values) in targets.iter().zip(self.primitives.download(input).chunks(width)) {
                     accumulate(&mut result.gradient[target.row * width..][..width], values);
                 }
@@ -113,13 +117,15 @@ impl<'a, B: Backend, K: Primitives<B>> Head<'a, B, K> {
     /// Writes each target's loss, and replaces its logits with their gradient.
     fn score(&self, threads: &Threads, targets: &[Target<'_>], logits: &mut [f32], losses: &mut [f32]) {
         let vocab = self.spec.config().vocab_size;
-        let reference = |target: &Target<'_>| matches!(target.label, Label::Hidden(_));
         let rows =
             targets.iter().filter_map(|target| if let Label::Hidden(row) = target.label { Some(row) } else { None });
         let rows: Vec<_> = rows.collect();
         let mut references = if rows.is_empty() { Vec::new() } else { self.logits(&rows, false).0 };
         let mut references = references.chunks_mut(vocab);
-        let targets = targets.iter().map(|target| (target, reference(target).then(|| references.next()).flatten()));
+        let targets = targets.iter().map(|target| match target.label {
+            Label::Token(_) => (target, None),
+            Label::Hidden(_) => (target, references.next()),
+        });
         threads.each(targets.zip(logits.chunks_mut(vocab)).zip(losses), |(((target, reference), logits), loss)| {
             *loss = match target.label {
                 Label::Token(token) => cross_entropy(logits, 1.0, token as usize, target.weight),

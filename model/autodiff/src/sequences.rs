@@ -71,9 +71,10 @@ impl<B: Backend, K: Primitives<B>> Sequences<Autodiff<B>> for Whole<'_, B, K> {
         let sinks = sinks.map(|sinks| self.primitives.download(value(&sinks))).unwrap_or_default();
         let masking = Masking { shape, layout: self.layout.clone(), sinks, groups };
         let mixed = self.primitives.attend([q, k.clone(), v.unwrap_or(k)], masking);
-        match value_dim == head_dim {
-            true => mixed,
-            false => mixed.rows_of(head_dim).slice(1, 0..value_dim).rows_of(heads * value_dim),
+        if value_dim == head_dim {
+            mixed
+        } else {
+            mixed.rows_of(head_dim).slice(1, 0..value_dim).rows_of(heads * value_dim)
         }
     }
 
@@ -132,6 +133,7 @@ impl<B: Backend, K: Primitives<B>> Sequences<Autodiff<B>> for Whole<'_, B, K> {
     ) -> Vec<Vec<usize>> {
         let Layout { forest, positions } = &**self.layout;
         let ends = self.layout.group_ends(ratio);
+        // The number of complete groups that a row sees. If that is at most `count`, it chooses them all.
         let seen = |row: usize| (positions[row] + 1) / ratio;
         let mut chosen: Vec<Vec<_>> = (0..positions.len()).map(|row| (0..seen(row).min(count)).collect()).collect();
         let Some(keys) = keys else { return chosen };

@@ -83,7 +83,10 @@ impl WirePrecision {
     /// Approximate bytes per value for a row and its sum together. `is_sliced` is whether the host's experts are
     /// sliced.
     pub fn bytes(self, is_sliced: bool) -> f64 {
-        let row = |format| if is_sliced { RowFormat::Quantized } else { format }.bytes(GROUP) as f64 / GROUP as f64;
+        let row = |unsliced: RowFormat| {
+            let format = if is_sliced { RowFormat::Quantized } else { unsliced };
+            format.bytes(GROUP) as f64 / GROUP as f64
+        };
         match self {
             Self::Exact => row(RowFormat::F32) + SUM_BYTES as f64,
             Self::Bf16 => row(RowFormat::Bf16) + 2.0,
@@ -96,14 +99,14 @@ impl WirePrecision {
     pub fn round(self, row: &mut [f32], routes: &[Route], step: &mut SumStep) {
         let Self::Bits(bits) = self else { return };
         *step = step.coarser(FINER_BITS - i32::from(bits) + SUM_BITS);
-        let of_row =
+        let row_step =
             SumStep::below(row).coarser(FINER_BITS - i32::from(bits) + ROW_BITS - weight_exponent(routes)).value();
         vectorized(
             #[inline(always)]
             move || {
-                let inverse = of_row.recip();
+                let inverse = row_step.recip();
                 for value in row {
-                    *value = (*value * inverse).round_ties_even() * of_row;
+                    *value = (*value * inverse).round_ties_even() * row_step;
                 }
             },
         );
@@ -142,7 +145,9 @@ impl Default for WireMode {
 /// The binary exponent of the L2 norm of a row's gate weights.
 fn weight_exponent(routes: &[Route]) -> i32 {
     let squares: f32 = routes.iter().map(|route| route.weight * route.weight).sum();
-    ((squares.to_bits() >> 23) as i32 - 127) >> 1
+    let exponent = (squares.to_bits() >> 23) as i32 - 127;
+    // The square root halves the exponent.
+    exponent >> 1
 }
 
 impl fmt::Display for WirePrecision {

@@ -66,16 +66,19 @@ impl Layer<'_> {
         let mask = |at: usize| if spec.causal && at % tokens > at / tokens { -1e30 } else { 0.0 };
         let mask = rows(&(0..tokens * tokens).map(mask).collect::<Vec<_>>(), tokens);
         let heads = (0..spec.heads).map(|head| {
+            // `qkv` has the query heads, then the key heads, then the value heads.
             let key = spec.heads + head * spec.kv_heads / spec.heads;
             let [mut q, mut k, mut v] = [head, key, key + spec.kv_heads].map(|at| part(&qkv, at, spec.head_size));
             if spec.qk_norm {
-                (q, k) = (self.norm(NormKind::Rms, Role::QueryNorm, q), self.norm(NormKind::Rms, Role::KeyNorm, k));
+                q = self.norm(NormKind::Rms, Role::QueryNorm, q);
+                k = self.norm(NormKind::Rms, Role::KeyNorm, k);
             }
             if spec.v_norm {
                 v = self.rms(v);
             }
             if spec.rotary_blocks > 0 {
-                (q, k) = (self.rotate(q), self.rotate(k));
+                q = self.rotate(q);
+                k = self.rotate(k);
             }
             let scores = q.matmul(k.transpose()) * spec.score_scale() + mask.clone();
             let weights = (scores.clone() - scores.max_dim(1)).exp();
@@ -124,7 +127,10 @@ impl Layer<'_> {
     }
 
     fn add_bias(&self, role: Role, x: Rows) -> Rows {
-        self.tensor(role, "bias").into_iter().fold(x, Tensor::add)
+        match self.tensor(role, "bias") {
+            Some(bias) => x.add(bias),
+            None => x,
+        }
     }
 
     fn tensor(&self, role: Role, suffix: &str) -> Option<Rows> {

@@ -12,7 +12,7 @@ use crate::{
     spec::Spec,
 };
 
-/// Called between steps, while the other threads are idle. It may block to pause the pass, or return false to cancel it.
+/// Called between steps, while the other threads are idle. It may block to pause the pass, or return false to cancel.
 pub type Proceed<'a> = &'a mut dyn FnMut() -> bool;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

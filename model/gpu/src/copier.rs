@@ -84,7 +84,8 @@ fn for_each_part(
     let mut places = places.iter().enumerate();
     let mut put = |pieces: &[&[u8]]| {
         let (index, place) = places.next()?;
-        write(index, pieces).ok().map(|()| place.clone())
+        write(index, pieces).ok()?;
+        Some(place.clone())
     };
     GpuMatrix::in_store(&mut Store { bytes_max, put: &mut put }, weight).map(drop).ok_or(CopyFailed)
 }
@@ -115,7 +116,7 @@ impl<R: Runtime> Copier<R> {
         matches!(self.api, Api::Wgpu(_))
     }
 
-    /// Makes later copies go through the queue. Returns whether they did not already.
+    /// Makes later copies go through the queue. Returns `false` if the copier was already stopped.
     pub(crate) fn stop(&self) -> bool {
         !self.is_stopped.swap(true, Ordering::Relaxed)
     }
@@ -144,9 +145,9 @@ impl<R: Runtime> Copier<R> {
             self.send_fence(fence);
         }
         let bytes_max = arena.allocation_bytes_max();
-        let mut put = |pieces: &[&[u8]]| match is_staged {
-            true => self.staging.take(word_count(pieces)),
-            false => arena.try_place(queue, word_count(pieces)),
+        let mut put = |pieces: &[&[u8]]| {
+            let words = word_count(pieces);
+            if is_staged { self.staging.take(words) } else { arena.try_place(queue, words) }
         };
         let matrix = GpuMatrix::in_store(&mut Store { bytes_max, put: &mut put }, weight)?;
         let places: Vec<_> = matrix.parts.iter().map(|part| part.place.clone()).collect();
@@ -215,7 +216,10 @@ impl<R: Runtime> Copier<R> {
                     let each = targets.iter().zip(sizes).map(|(from, bytes)| ring.read(from.address, bytes));
                     each.collect::<Result<_, _>>()?
                 }
-                Link::Wgpu(_) => queued.ok_or(CopyFailed)?().iter().map(|bytes| bytes.to_vec()).collect(),
+                Link::Wgpu(_) => {
+                    let finish_read = queued.ok_or(CopyFailed)?;
+                    finish_read().iter().map(|bytes| bytes.to_vec()).collect()
+                }
             };
             let weight = matrix.rebuild(&parts);
             drop(matrix);

@@ -72,7 +72,9 @@ pub fn has_nvidia_gpu() -> bool {
     const NVIDIA: &str = "0x10de";
     const DISPLAY: &str = "0x03";
     let devices = fs::read_dir("/sys/bus/pci/devices").into_iter().flatten().flatten();
-    let says =
+    let starts_with =
         |device: &Path, file, value| fs::read_to_string(device.join(file)).is_ok_and(|text| text.starts_with(value));
-    devices.map(|device| device.path()).any(|device| says(&device, "vendor", NVIDIA) && says(&device, "class", DISPLAY))
+    devices
+        .map(|device| device.path())
+        .any(|device| starts_with(&device, "vendor", NVIDIA) && starts_with(&device, "class", DISPLAY))
 }

@@ -47,15 +47,23 @@ impl SideShape {
     /// The side caches of `layer`.
     pub fn of_layer(layer: &LayerSpec) -> Vec<Self> {
         let inputs = |side, width, window| Self { side, width, ratio: 1, window: Some(window) };
-        let pooled = |pool: Pool, side, from| {
-            let inputs = Self::keeps_inputs(pool).then(|| inputs(from, pool.input_width(), pool.span()));
-            [Self { side, width: pool.width, ratio: pool.block, window: None }].into_iter().chain(inputs)
+        let mut shapes = Vec::new();
+        let mut add_pool = |pool: Pool, pooled_side, input_side| {
+            shapes.push(Self { side: pooled_side, width: pool.width, ratio: pool.block, window: None });
+            if Self::keeps_inputs(pool) {
+                shapes.push(inputs(input_side, pool.input_width(), pool.span()));
+            }
         };
-        let attended = layer.compressed().and_then(|attention| attention.pool);
-        let attended = attended.map(|pool| pooled(pool, Side::Compressed, Side::CompressorInputs));
-        let index = layer.indexer().map(|indexer| pooled(indexer.keys, Side::IndexKeys, Side::IndexInputs));
-        let ngrams = layer.ngrams.as_ref().map(|ngrams| inputs(Side::NgramInputs, ngrams.channels, ngrams.reach() + 1));
-        attended.into_iter().chain(index).flatten().chain(ngrams).collect()
+        if let Some(pool) = layer.compressed().and_then(|attention| attention.pool) {
+            add_pool(pool, Side::Compressed, Side::CompressorInputs);
+        }
+        if let Some(indexer) = layer.indexer() {
+            add_pool(indexer.keys, Side::IndexKeys, Side::IndexInputs);
+        }
+        if let Some(ngrams) = &layer.ngrams {
+            shapes.push(inputs(Side::NgramInputs, ngrams.channels, ngrams.reach() + 1));
+        }
+        shapes
     }
 
     /// The shape of this side cache for one layer, given the precision `kv` of the main cache.

@@ -91,14 +91,16 @@ pub struct ExpertSpeed {
 
 impl ExpertSpeed {
     pub fn measure(kernels: &mut dyn DynKernels, token: TokenExperts) -> Self {
-        let mut reading = |precision| {
+        let mut decode_bytes_s = |precision| {
             let bytes = token.expert(precision)?.each().iter().map(|weight| weight.bytes()).sum::<usize>();
             let layers = token.layers.min(BYTES_MAX / (token.per_layer * bytes).max(1)).max(1);
             let experts = token.experts(kernels, layers, precision);
             Some((experts.len() * bytes) as f64 / fastest(kernels, token, &experts, 1))
         };
-        let exact = reading(Precision::Exact).expect("every shape supports exact precision");
-        let bytes_s = [reading(Precision::Q4).unwrap_or(exact), reading(Precision::Q8).unwrap_or(exact), exact];
+        let exact = decode_bytes_s(Precision::Exact).expect("every shape supports exact precision");
+        let q4 = decode_bytes_s(Precision::Q4).unwrap_or(exact);
+        let q8 = decode_bytes_s(Precision::Q8).unwrap_or(exact);
+        let bytes_s = [q4, q8, exact];
         let layer = token.experts(kernels, 1, Precision::Exact);
         let rows = (layer.len() * PROMPT_ROWS as usize) as f64;
         Self { bytes_s, rows_s: rows / fastest(kernels, token, &layer, PROMPT_ROWS) }

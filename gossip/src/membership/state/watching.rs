@@ -43,8 +43,8 @@ pub(super) struct Watch {
     watched: BTreeSet<PeerId>,
     /// The local failure detector's verdicts on them.
     seen: BTreeMap<PeerId, Liveness>,
-    /// Members found down and not heard from since: the time of the last verdict, and whether it was gossiped.
-    missed: BTreeMap<PeerId, (Instant, bool)>,
+    /// Members found down and not heard from since.
+    missed: BTreeMap<PeerId, Missed>,
     /// When to reselect the overlay neighbours.
     choose_at: Option<Instant>,
     /// When to next try a member that is reported down.
@@ -52,6 +52,15 @@ pub(super) struct Watch {
     /// Time of the last refutation. `to_refute` holds a suspicion deferred by the rate limit.
     refuted: Option<Instant>,
     to_refute: Option<Stamp>,
+}
+
+/// A local verdict that a member is down.
+#[derive(Debug)]
+struct Missed {
+    /// Time of the last such verdict.
+    at: Instant,
+    /// Whether one of them was gossiped.
+    is_reported: bool,
 }
 
 impl Watch {
@@ -95,12 +104,12 @@ impl State {
         if self.overlay.is_full() {
             return seen.unwrap_or(Liveness::Suspect);
         }
-        let heard = self.records.get(peer).filter(|record| record.stamp() != Stamp::default());
-        let said = heard.map_or(Liveness::Suspect, |record| record.liveness);
+        let record = self.records.get(peer).filter(|record| record.stamp() != Stamp::default());
+        let gossiped = record.map_or(Liveness::Suspect, |record| record.liveness);
         match seen {
             Some(Liveness::Up) => Liveness::Up,
-            Some(seen) => seen.max(said),
-            None => said,
+            Some(seen) => seen.max(gossiped),
+            None => gossiped,
         }
     }
 
@@ -127,11 +136,13 @@ impl State {
     pub(super) fn choose_neighbours(&mut self, now: Instant) {
         let watch = &self.watch;
         let stance = |peer: &PeerId| {
-            let missed = watch.missed.get(peer).map(|(at, _)| now.saturating_duration_since(*at) < UNREACHABLE_TTL);
+            let missed = watch.missed.get(peer);
+            let is_unreachable =
+                missed.is_some_and(|missed| now.saturating_duration_since(missed.at) < UNREACHABLE_TTL);
+            let is_reported_down = self.records.get(peer).is_some_and(|record| record.liveness == Liveness::Down);
             if watch.seen.get(peer) == Some(&Liveness::Up) {
                 Stance::There
-            } else if missed == Some(true) || self.records.get(peer).is_some_and(|said| said.liveness == Liveness::Down)
-            {
+            } else if is_unreachable || is_reported_down {
                 Stance::Gone
             } else if missed.is_some() {
                 Stance::Doubtful
@@ -143,7 +154,7 @@ impl State {
         let new: Vec<PeerId> = beside.difference(&self.watch.beside).copied().collect();
         self.watch.beside = beside;
         self.watch.choose_at =
-            self.watch.missed.values().map(|(at, _)| *at + UNREACHABLE_TTL).filter(|at| *at > now).min();
+            self.watch.missed.values().map(|missed| missed.at + UNREACHABLE_TTL).filter(|at| *at > now).min();
         self.watch();
         for peer in new {
             self.watch.followers.remove(&peer);
@@ -181,8 +192,8 @@ impl State {
             Liveness::Suspect => before == Some(Liveness::Up),
             Liveness::Down => {
                 // Report it only once. If others can reach the member, it refutes the report.
-                let is_reported = watch.missed.get(&peer).is_some_and(|(_, is_reported)| *is_reported);
-                watch.missed.insert(peer, (now, is_reported || is_monitor));
+                let is_reported = watch.missed.get(&peer).is_some_and(|missed| missed.is_reported);
+                watch.missed.insert(peer, Missed { at: now, is_reported: is_reported || is_monitor });
                 !is_reported
             }
         };
@@ -219,7 +230,8 @@ impl State {
     /// Periodically picks a random member and contacts it if it is reported down. This heals a partition even if the
     /// nodes that monitored across it have died.
     pub(super) fn search(&mut self, now: Instant, rng: &mut impl Rng) {
-        if now < *self.watch.search_at.get_or_insert(now + SEARCH_PERIOD) {
+        let due = *self.watch.search_at.get_or_insert(now + SEARCH_PERIOD);
+        if now < due {
             return;
         }
         self.watch.search_at = Some(now + SEARCH_PERIOD);

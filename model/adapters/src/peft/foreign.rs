@@ -45,15 +45,21 @@ pub(super) fn check(path: &Path) -> Result<(), AdapterError> {
 fn format_of(file: &Path) -> Option<&'static str> {
     let mut head = Vec::new();
     // Opening a pipe would block.
-    File::open(file.is_file().then_some(file)?).ok()?.take(HEAD_BYTES).read_to_end(&mut head).ok()?;
+    if !file.is_file() {
+        return None;
+    }
+    File::open(file).ok()?.take(HEAD_BYTES).read_to_end(&mut head).ok()?;
     let name = file.file_name()?.to_string_lossy().to_lowercase();
     match name.rsplit('.').next()? {
         _ if head.starts_with(b"GGUF") => Some("GGUF format (llama.cpp, Ollama)"),
         _ if head.starts_with(b"algg") => Some("llama.cpp's old GGLA format"),
         "safetensors" => {
             let head = String::from_utf8_lossy(&head);
-            let found = TENSOR_NAMES.iter().find(|(part, _)| head.contains(part));
-            found.filter(|_| !head.contains("\"base_model.model.model.")).map(|(_, format)| *format)
+            let is_peft = head.contains("\"base_model.model.model.");
+            if is_peft {
+                return None;
+            }
+            TENSOR_NAMES.iter().find(|(part, _)| head.contains(part)).map(|(_, format)| *format)
         }
         "npz" => Some(MLX),
         "nemo" => Some("NeMo's format"),

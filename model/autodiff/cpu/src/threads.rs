@@ -29,8 +29,12 @@ impl Threads {
 
     /// Calls `task` for every item. Each free thread takes the next one.
     pub fn each<T>(&self, items: impl Iterator<Item = T> + Send, task: impl Fn(T) + Sync) {
-        let helpers = items.size_hint().1.unwrap_or(usize::MAX).min(self.count()).saturating_sub(1);
-        let (Some(pool), 1..) = (&self.0, helpers) else { return items.for_each(task) };
+        let (_, items_max) = items.size_hint();
+        let helpers = items_max.unwrap_or(usize::MAX).min(self.count()).saturating_sub(1);
+        let pool = match &self.0 {
+            Some(pool) if helpers > 0 => pool,
+            _ => return items.for_each(task),
+        };
         let items = Mutex::new(items);
         let next = || items.lock().unwrap_or_else(PoisonError::into_inner).next();
         let work = || std::iter::from_fn(next).for_each(&task);
@@ -48,6 +52,7 @@ impl Threads {
         task: impl Fn(T) -> R + Sync,
         combine: impl FnMut(usize, R) + Send,
     ) {
+        // The index to combine next, and the results that finished ahead of it.
         let state = Mutex::new((0, BTreeMap::new(), combine));
         self.each(items.enumerate(), |(index, item)| {
             let result = task(item);

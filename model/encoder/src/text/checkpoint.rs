@@ -144,12 +144,14 @@ fn output(files: &Files, config: &Settings, family: Family) -> Result<(Pooling, 
             _ => return Err(EmbedderConfigError::Module { kind: kind.clone(), path: path.clone() }),
         }
     }
-    if modules.len() > 1 && files.contains_key(POOLING) {
-        return Ok((pooling(&read(files, POOLING)?)?, modules.len() > 2));
+    let has_pooling = modules.len() > 1;
+    let normalizes = modules.len() > 2;
+    if has_pooling && files.contains_key(POOLING) {
+        return Ok((pooling(&read(files, POOLING)?)?, normalizes));
     }
-    if !config.get::<String>(&["architectures/0"]).is_ok_and(|name| name.ends_with("ForSequenceClassification"))
-        || modules.len() > 1
-    {
+    let is_classifier =
+        config.get::<String>(&["architectures/0"]).is_ok_and(|name| name.ends_with("ForSequenceClassification"));
+    if has_pooling || !is_classifier {
         return Err(EmbedderConfigError::NoPoolingFiles);
     }
     match (family, config.values["id2label"].as_object().map_or(1, Map::len)) {

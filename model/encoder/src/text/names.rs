@@ -98,7 +98,9 @@ impl EmbedderConfig {
         let mut names = BTreeSet::new();
         let mut add = |module: String, has_bias: bool| {
             names.insert(format!("{module}.weight"));
-            names.extend(has_bias.then(|| format!("{module}.bias")));
+            if has_bias {
+                names.insert(format!("{module}.bias"));
+            }
         };
         let norm_bias = self.spec.norm == NormKind::Layer;
         let linear_bias = matches!(self.family, Family::Bert | Family::XlmRoberta);
@@ -126,10 +128,14 @@ impl EmbedderConfig {
         let mut needed = self.needed(tensors);
         for (name, _) in tensors.iter() {
             let bare = name.strip_prefix(self.prefix()).unwrap_or(name);
-            if !needed.remove(name) && !OPTIONAL.iter().any(|start| bare.starts_with(start)) {
+            let is_needed = needed.remove(name);
+            if !is_needed && !OPTIONAL.iter().any(|start| bare.starts_with(start)) {
                 return Err(EmbedderConfigError::UnusedTensor { name: name.to_owned(), family: self.family() });
             }
         }
-        needed.pop_first().map_or(Ok(self), |name| Err(EmbedderConfigError::MissingTensor(name)))
+        match needed.pop_first() {
+            Some(name) => Err(EmbedderConfigError::MissingTensor(name)),
+            None => Ok(self),
+        }
     }
 }

@@ -115,7 +115,7 @@ impl<'a> Names<'a> {
         if self.has(&second) { vec![first, second] } else { vec![first] }
     }
 
-    /// The norm, the hidden layer and the projection of an output. Output 0 is the embedding, and the others are `taps`.
+    /// The norm, the hidden layer and the projection of an output. Output 0 is the embedding; the others are `taps`.
     pub fn merger(&self, output: usize, taps: &[usize]) -> [String; 3] {
         let Some(index) = output.checked_sub(1) else {
             let projection = [

@@ -104,8 +104,8 @@ impl Places {
         let all = self.cuda_path.iter().cloned().chain(beside.into_iter().flatten()).chain(self.roots.iter().cloned());
         let mut found = distinct(all.filter(|root| root.join(HEADER).is_file()));
         found.sort_by_key(|root| match header_version(root) {
-            Some(its) if its == version => 0,
-            Some(its) if its.0 != version.0 => 2,
+            Some(of_headers) if of_headers == version => 0,
+            Some(Version(major, _)) if major != version.0 => 2,
             _ => 1,
         });
         found

@@ -53,7 +53,7 @@ impl Heads<'_> {
     pub fn forward(&self, threads: &Threads, qkv: [&[f32]; 3]) -> Vec<f32> {
         let dim = self.shape.head_dim;
         let mut out = vec![0.0; qkv[0].len()];
-        let head = |head: usize| {
+        let head_forward = |head: usize| {
             let mut out = vec![0.0; self.forest.parents.len() * dim];
             for (segment, sequence, mask) in self.runs() {
                 self.blocks(qkv, head, segment, &sequence, mask, |block| {
@@ -63,7 +63,7 @@ impl Heads<'_> {
             }
             out
         };
-        threads.in_order(0..self.shape.heads, head, |head, values| {
+        threads.in_order(0..self.shape.heads, head_forward, |head, values| {
             self.add_head(&mut out, self.shape.heads, head, &values)
         });
         out
@@ -72,8 +72,8 @@ impl Heads<'_> {
     /// The gradients of `qkv` from that of the result.
     pub fn backward(&self, threads: &Threads, qkv: [&[f32]; 3], d: &[f32]) -> [Vec<f32>; 3] {
         let mut gradients = qkv.map(|values| vec![0.0; values.len()]);
-        let head = |head| self.head_backward(qkv, d, head);
-        threads.in_order(0..self.shape.heads, head, |head, [dq, dk, dv]| {
+        let head_backward = |head| self.head_backward(qkv, d, head);
+        threads.in_order(0..self.shape.heads, head_backward, |head, [dq, dk, dv]| {
             self.add_head(&mut gradients[0], self.shape.heads, head, &dq);
             self.add_head(&mut gradients[1], self.shape.kv_heads, self.kv_head(head), &dk);
             self.add_head(&mut gradients[2], self.shape.kv_heads, self.kv_head(head), &dv);
@@ -85,9 +85,11 @@ impl Heads<'_> {
         let dim = self.shape.head_dim;
         let serial = Threads::SERIAL;
         let mut dq = vec![0.0; d.len() / self.shape.heads];
-        let [mut dk, mut dv] = [(); 2].map(|()| vec![0.0; qkv[1].len() / self.shape.kv_heads]);
+        let mut dk = vec![0.0; qkv[1].len() / self.shape.kv_heads];
+        let mut dv = vec![0.0; dk.len()];
         for (segment, sequence, mask) in self.runs() {
-            let [mut d_keys, mut d_values] = [(); 2].map(|()| vec![0.0; sequence.len() * dim]);
+            let mut d_keys = vec![0.0; sequence.len() * dim];
+            let mut d_values = vec![0.0; sequence.len() * dim];
             self.blocks(qkv, head, segment, &sequence, mask, |Block { rows, seen, q, k, v, weights }| {
                 let d = self.queries(d, head, &rows);
                 let keys = seen.len();
@@ -149,9 +151,11 @@ impl Heads<'_> {
                 }
             }
             for (visible, weights) in rows.clone().map(visible).zip(weights.chunks_mut(seen.len())) {
-                let (start, end) = (visible.start - seen.start, visible.end - seen.start);
+                let start = visible.start - seen.start;
+                let end = visible.end - seen.start;
                 let log_total = softmax(Isa::best(), &mut weights[start..end], self.shape.scale);
                 if let Some(sink) = self.sinks.get(head) {
+                    // The part of the probability that the sink leaves to the keys.
                     let share = (1.0 + (f64::from(*sink) - log_total).exp()).recip() as f32;
                     weights.iter_mut().for_each(|weight| *weight *= share);
                 }
