@@ -214,7 +214,8 @@ impl Detector {
 
     /// Records that `peer` has restarted. The next call of [`Self::handle`] returns the resulting outputs.
     pub(crate) fn restarted(&mut self, peer: PeerId, now: Instant) {
-        if self.watched.get_mut(&peer).and_then(|watched| watched.left.take()).is_some() {
+        let goodbye = self.watched.get_mut(&peer).and_then(|watched| watched.left.take());
+        if goodbye.is_some() {
             self.heard(peer, now);
         }
     }
@@ -256,8 +257,10 @@ impl Detector {
         if !watched.connected {
             return;
         }
-        if let Some(ended) = watched.left.map(|at| at + SHUTDOWN_WINDOW).filter(|ended| now < *ended) {
-            watched.dial_at = Some(ended);
+        if let Some(left) = watched.left
+            && now < left + SHUTDOWN_WINDOW
+        {
+            watched.dial_at = Some(left + SHUTDOWN_WINDOW);
             return;
         }
         watched.left = None;
@@ -307,7 +310,8 @@ impl Detector {
         let Some(watched) = self.watched.get_mut(&peer) else {
             return;
         };
-        if watched.liveness == Liveness::Up && !std::mem::replace(&mut watched.doubted, true) {
+        if watched.liveness == Liveness::Up && !watched.doubted {
+            watched.doubted = true;
             self.dial_afresh(peer);
         }
     }
@@ -346,7 +350,12 @@ impl Detector {
             return;
         };
         let is_late = now.saturating_duration_since(watched.heard) >= self.thresholds.ask_after;
-        if watched.liveness == Liveness::Suspect || (watched.liveness == Liveness::Up && (is_late || watched.doubted)) {
+        let is_evidence = match watched.liveness {
+            Liveness::Up => is_late || watched.doubted,
+            Liveness::Suspect => true,
+            Liveness::Down => false,
+        };
+        if is_evidence {
             watched.refusals = watched.refusals.saturating_add(1);
             if watched.refusals >= self.thresholds.refusals_down {
                 self.declare(peer, Liveness::Down);
@@ -374,8 +383,8 @@ impl Detector {
                 self.dial_afresh(peer);
             }
             let watched = &self.watched[&peer];
-            let is_watched = watched.connected && watched.liveness != Liveness::Down;
-            if is_watched && silence >= self.thresholds.ask_after {
+            let can_answer = watched.connected && watched.liveness != Liveness::Down;
+            if can_answer && silence >= self.thresholds.ask_after {
                 self.out.push(Output::Ask(peer));
             }
             if watched.dial_at.is_some_and(|at| at <= now) {
@@ -392,7 +401,8 @@ impl Detector {
             return;
         }
         watched.liveness = liveness;
-        if liveness == Liveness::Down && std::mem::take(&mut watched.connected) {
+        if liveness == Liveness::Down && watched.connected {
+            watched.connected = false;
             self.out.push(Output::Close(peer));
         }
         self.out.push(Output::Changed(peer, liveness));
@@ -413,7 +423,8 @@ impl Detector {
             return;
         };
         watched.dial_at = None;
-        if !std::mem::replace(&mut watched.dialing, true) {
+        if !watched.dialing {
+            watched.dialing = true;
             self.out.push(Output::Dial { peer, attempt: watched.attempt });
         }
     }

@@ -195,7 +195,8 @@ impl ConnectionHandler for Handler {
             ConnectionEvent::FullyNegotiatedInbound(accepted) => {
                 let (protocol, stream) = accepted.protocol;
                 let server = lock(&self.registry).servers.get(&protocol).cloned();
-                if server.is_none_or(|server| server.try_send((self.peer, stream)).is_err()) {
+                let is_queued = server.is_some_and(|server| server.try_send((self.peer, stream)).is_ok());
+                if !is_queued {
                     tracing::debug!(peer = %self.peer, %protocol, "reset an inbound stream: its server is busy or gone");
                 }
             }

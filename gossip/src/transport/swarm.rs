@@ -174,7 +174,11 @@ pub(crate) async fn listen(swarm: &mut Swarm<Behaviour>, config: &Config) -> Res
     };
     // Check all ports before the first listener starts: a wildcard of one IP family may cover the other.
     for address in &config.listen {
-        probe(address).or_else(|error| if may_fail(address, &error) { Ok(()) } else { Err(error) })?;
+        if let Err(error) = probe(address)
+            && !may_fail(address, &error)
+        {
+            return Err(error);
+        }
     }
     let mut listening = Listening { addresses: Vec::new(), listeners: Vec::new(), early: Vec::new() };
     for address in &config.listen {
@@ -210,7 +214,12 @@ impl Listening {
         };
         let timeout = StartError::NoAddress { address: address.clone(), after: LISTEN_TIMEOUT };
         let found = tokio::time::timeout(LISTEN_TIMEOUT, first).await.unwrap_or(Err(timeout));
-        found.map(|()| self.listeners.push(listener)).inspect_err(|_| _ = swarm.remove_listener(listener))
+        if found.is_ok() {
+            self.listeners.push(listener);
+        } else {
+            swarm.remove_listener(listener);
+        }
+        found
     }
 }
 
@@ -250,8 +259,8 @@ pub(crate) fn is_refusal(error: &DialError) -> bool {
                 TransportError::Other(cause) => io_kind(cause),
                 TransportError::MultiaddrNotSupported(_) => None,
             });
-            let mut heard = kinds.filter(|kind| !kind.is_some_and(is_unroutable)).peekable();
-            heard.peek().is_some() && heard.all(|kind| kind == Some(io::ErrorKind::ConnectionRefused))
+            let mut routable = kinds.filter(|kind| !kind.is_some_and(is_unroutable)).peekable();
+            routable.peek().is_some() && routable.all(|kind| kind == Some(io::ErrorKind::ConnectionRefused))
         }
         _ => false,
     }
@@ -269,9 +278,9 @@ pub(crate) fn nobody_listens(error: &DialError) -> bool {
         TransportError::Other(cause) => (address.iter().next(), io_kind(cause)),
         TransportError::MultiaddrNotSupported(_) => (address.iter().next(), None),
     });
-    let heard: Vec<_> = kinds.filter(|(_, kind)| !kind.is_some_and(is_unroutable)).collect();
-    let refuses = |machine| heard.contains(&(machine, Some(io::ErrorKind::ConnectionRefused)));
-    !heard.is_empty() && heard.iter().all(|(machine, _)| refuses(machine.clone()))
+    let routable: Vec<_> = kinds.filter(|(_, kind)| !kind.is_some_and(is_unroutable)).collect();
+    let refuses = |host| routable.contains(&(host, Some(io::ErrorKind::ConnectionRefused)));
+    !routable.is_empty() && routable.iter().all(|(host, _)| refuses(host.clone()))
 }
 
 /// Whether the error means that this host has no route to the address.

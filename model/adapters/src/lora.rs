@@ -38,6 +38,7 @@ impl Lora {
     ) -> Result<Self, AdapterError> {
         check_rank(rank)?;
         let bound = 1.0 / (inputs as f32).sqrt();
+        // 24 random bits, scaled to `[-1, 1)`.
         let a = (0..rank * inputs).map(|_| ((rng.next_u32() >> 8) as f32 / (1 << 23) as f32 - 1.0) * bound).collect();
         Self::new(rank, scale, a, vec![0.0; rank * outputs])
     }

@@ -85,7 +85,9 @@ impl<B: Backend> Sequences<B> for Cached<'_, B> {
         self.cache.pages_mut().write(self.platform, self.slot, self.spans, [k].into_iter().chain(v).collect());
         let mut pooled = None;
         if let Some(Groups { ratio, keys: GroupKeys::Pooled(rows), .. }) = &how.groups {
-            pooled.insert(self.take(Side::Compressed)).store_groups(self.platform, rows.clone(), *ratio);
+            let mut side = self.take(Side::Compressed);
+            side.store_groups(self.platform, rows.clone(), *ratio);
+            pooled = Some(side);
         }
         let pooled = pooled.as_ref().map(|side| (&*side.pages, side.slot, &side.spans[..]));
         let selection = how.groups.as_ref().map(|groups| Selection {
@@ -181,17 +183,17 @@ impl<B: Backend> Sequences<B> for Cached<'_, B> {
             let state = pool.read(platform, self.slot, span.read, first..first + spec.matrix_values());
             let mut state = state.reshape([heads, key_dim, value_dim]);
             for row in outputs.len()..outputs.len() + span.rows {
-                let of = |x: &Array<B>| {
+                let of_row = |x: &Array<B>| {
                     let width = x.dims::<2>()[1];
                     x.clone().slice(0, row * heads..(row + 1) * heads).reshape([heads, 1, width])
                 };
-                state = state * of(&decay).reshape([heads, decays, 1]);
+                state = state * of_row(&decay).reshape([heads, decays, 1]);
                 let error = match spec.recurrence {
-                    Recurrence::Mamba2 => of(&v),
-                    _ => of(&v) - platform.matmul(of(&k), state.clone()),
+                    Recurrence::Mamba2 => of_row(&v),
+                    _ => of_row(&v) - platform.matmul(of_row(&k), state.clone()),
                 };
-                state = state + of(&k).reshape([heads, key_dim, 1]) * (error * of(&beta));
-                outputs.push(platform.matmul(of(&q), state.clone()).rows_of(heads * value_dim));
+                state = state + of_row(&k).reshape([heads, key_dim, 1]) * (error * of_row(&beta));
+                outputs.push(platform.matmul(of_row(&q), state.clone()).rows_of(heads * value_dim));
             }
             pool.write(platform, self.slot, span.write, first, state);
         }

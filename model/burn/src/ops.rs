@@ -146,7 +146,8 @@ pub(crate) fn position<B: Backend>(
     rotary: &Rotary<'_, Array<B>>,
 ) -> [Array<B>; 3] {
     if let Some([q_weight, k_weight]) = rotary.norms {
-        (q, k) = (rms_norm(q, q_weight, rotary.eps), rms_norm(k, k_weight, rotary.eps));
+        q = rms_norm(q, q_weight, rotary.eps);
+        k = rms_norm(k, k_weight, rotary.eps);
     }
     if let Some(limit) = rotary.clip {
         [q, k, v] = [q, k, v].map(|x| x.clamp(-limit, limit));
@@ -196,7 +197,8 @@ pub fn rotate<B: Backend>(x: Array<B>, cos: &Array<B>, sin: &Array<B>) -> Array<
     let heads = width / (2 * half);
     let [cos, sin] = [cos, sin].map(|table| table.clone().rows((0..rows * heads).map(|head| head / heads)));
     let x = x.rows_of(2 * half);
-    let (a, b) = (x.clone().slice(1, 0..half), x.slice(1, half..2 * half));
+    let a = x.clone().slice(1, 0..half);
+    let b = x.slice(1, half..2 * half);
     let first = a.clone() * cos.clone() - b.clone() * sin.clone();
     let second = b * cos + a * sin;
     Array::cat(vec![first, second], 1).reshape([rows, width])

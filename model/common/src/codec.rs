@@ -112,7 +112,9 @@ impl RowFormat {
     /// The row width implied by `bytes`, or `None` if they cannot hold `rows` rows.
     pub fn width(self, bytes: &[u8], rows: usize) -> Option<usize> {
         let Some((unit, values)) = self.unit() else {
-            return Some(u16::from_le_bytes(*bytes.first_chunk()?).into()).filter(|width| *width > 0);
+            // Variable-length rows start with their width.
+            let width = usize::from(u16::from_le_bytes(*bytes.first_chunk()?));
+            return (width > 0).then_some(width);
         };
         let row = bytes.len().checked_div(rows)?;
         let is_whole = row > 0 && row * rows == bytes.len() && row.is_multiple_of(unit);
@@ -269,6 +271,8 @@ pub fn common_exponent(row: &[f32]) -> i8 {
     let mut least = u32::MAX;
     for value in row {
         let bits = value.abs().to_bits();
+        // Clearing the lowest set bit of the significand lowers the value by the largest power of two that divides
+        // it. With an empty mantissa, that is the whole value.
         let without_lowest_bit = if bits << 9 == 0 { 0 } else { bits & (bits - 1) };
         least = least.min((value.abs() - f32::from_bits(without_lowest_bit)).to_bits().wrapping_sub(1));
     }

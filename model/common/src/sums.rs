@@ -34,7 +34,7 @@ impl SumStep {
         let mut sum = 0u32;
         let mut count = 0u32;
         for value in residual {
-            let exponent = value.to_bits() >> 23 & 0xff;
+            let exponent = (value.to_bits() >> 23) & 0xff;
             sum += exponent;
             count += u32::from(exponent > 0);
         }
@@ -124,9 +124,8 @@ impl ExpertSums {
 
     /// Adds `other`, whose rows map to `rows` of this sum. Its steps must be equal or coarser.
     pub fn join(&mut self, rows: impl IntoIterator<Item = usize>, other: &Self) {
-        for (row, (step, others)) in
-            rows.into_iter().zip(other.steps.iter().zip(other.multiples.chunks_exact(self.width)))
-        {
+        let other_rows = other.steps.iter().zip(other.multiples.chunks_exact(self.width));
+        for (row, (step, others)) in rows.into_iter().zip(other_rows) {
             debug_assert!(self.steps[row].0 <= step.0);
             let ratio = f64::from(step.value() / self.steps[row].value());
             let sums = &mut self.multiples[row * self.width..][..self.width];
@@ -159,6 +158,7 @@ impl ExpertSums {
         Self { width, multiples: pool.build([steps.len(), width], |_, _| {}), steps, added: 0 }
     }
 
+    /// Adds each term to its row of `tiles`, in parallel over the rows.
     pub(crate) fn add_on(pool: RowPool<'_>, tiles: Vec<&mut Self>, mut terms: Vec<SumTerm<'_>>) {
         terms.sort_by_key(|term| term.place);
         let mut by_row = terms.chunk_by(|a, b| a.place == b.place).peekable();

@@ -48,7 +48,10 @@ impl Linear {
                 None => Matrix::new(stored.memory().clone(), stored.dtype(), outputs, inputs),
             }
         });
-        let matrix = reshaped.map_or_else(|| tensors.matrix(&name, &[outputs, inputs]), Ok)?;
+        let matrix = match reshaped {
+            Some(matrix) => matrix,
+            None => tensors.matrix(&name, &[outputs, inputs])?,
+        };
         Ok(Self { matrix, bias: bias(tensors, module, outputs)? })
     }
 

@@ -155,7 +155,10 @@ pub fn causal_parts<'a>(
 ) -> Option<Vec<CausalPart<'a>>> {
     let has_image =
         |(span, images): (&Span<'_>, &ImageLayout)| !images.bidirectional(span.past..span.past + span.rows).is_empty();
-    let window = window.filter(|_| spans.iter().zip(images).any(has_image))?;
+    let window = window?;
+    if !spans.iter().zip(images).any(has_image) {
+        return None;
+    }
     let mut parts = Vec::<CausalPart<'a>>::new();
     let mut row = 0;
     for (span, images) in spans.iter().zip(images) {

@@ -88,7 +88,8 @@ impl<B: Backend> Layer<'_, B> {
         let q = q.rows_of(spec.heads * spec.row_width());
 
         let how = Attend { value_dim: spec.kv_rank, groups, ..Attend::new(spec.row_width(), spec.score_scale) };
-        self.linear(&self.ops.head_linear(&sequences.attend(q, row, None, how), Role::ValueUp), Role::Output)
+        let attended = sequences.attend(q, row, None, how);
+        self.linear(&self.ops.head_linear(&attended, Role::ValueUp), Role::Output)
     }
 
     /// Attention over a window and over pooled groups, in which one row is the key and the value of all heads.

@@ -38,7 +38,8 @@ impl Strips {
 
     /// Sets the shape, and leaves the values unspecified.
     pub(crate) fn reshape(&mut self, rows: usize, width: usize) {
-        (self.rows, self.width) = (rows, width);
+        self.rows = rows;
+        self.width = width;
         self.lines.resize(self.lines.len().max(rows.div_ceil(LANES) * width), Line::ZERO);
     }
 

@@ -44,7 +44,8 @@ impl Embedder {
             let name = format!("{module}.weight");
             let rows = table_rows(tensors, module)?.max(rows_min);
             let is_flat = rows == 1 && tensors.get(&name).is_some_and(|view| view.shape.len() == 1);
-            tensors.matrix(&name, &[rows, spec.width][usize::from(is_flat)..]).map_err(failed)
+            let shape: &[usize] = if is_flat { &[spec.width] } else { &[rows, spec.width] };
+            tensors.matrix(&name, shape).map_err(failed)
         };
         let linear = |module: &str, outputs| Linear::load(tensors, module, outputs, spec.width).map_err(failed);
         Ok(Self {
@@ -80,10 +81,8 @@ impl Embedder {
             outputs.push(self.pool(cpu, own));
             rest = later;
         }
-        match outputs.iter().flatten().all(|value| value.is_finite()) {
-            true => Ok(outputs),
-            false => Err(EmbedError::NotFinite),
-        }
+        let is_finite = outputs.iter().flatten().all(|value| value.is_finite());
+        if is_finite { Ok(outputs) } else { Err(EmbedError::NotFinite) }
     }
 
     /// The last hidden states of all inputs, `[tokens, width]`.
@@ -95,11 +94,13 @@ impl Embedder {
         let mut term = vec![0.0; spec.width];
         for (row, (input, at)) in rows.chunks_exact_mut(spec.width).zip(positions()) {
             self.tokens.widen_row(input.tokens[at] as usize, row);
-            let token_type =
-                self.types.as_ref().map(|table| (table, usize::from(at >= input.second && table.rows() > 1)));
-            let position = self.positions.as_ref().map(|(table, offset)| (table, offset + at));
-            for (table, index) in token_type.into_iter().chain(position) {
-                table.widen_row(index, &mut term);
+            if let Some(table) = &self.types {
+                let is_second = at >= input.second && table.rows() > 1;
+                table.widen_row(usize::from(is_second), &mut term);
+                add(row, &term);
+            }
+            if let Some((table, offset)) = &self.positions {
+                table.widen_row(offset + at, &mut term);
                 add(row, &term);
             }
         }

@@ -33,9 +33,10 @@ pub(super) fn device_count() -> Result<usize, Unavailable> {
             // Toolkits ship a stub of the driver for linking.
             Ok(_) | Err(DriverError(CUresult::CUDA_ERROR_NO_DEVICE | CUresult::CUDA_ERROR_STUB_LIBRARY)) => {
                 let is_hidden = std::env::var_os("CUDA_VISIBLE_DEVICES").is_some();
-                let reason = match is_hidden {
-                    true => "the NVIDIA driver sees no device (CUDA_VISIBLE_DEVICES is set)",
-                    false => "the NVIDIA driver sees no device",
+                let reason = if is_hidden {
+                    "the NVIDIA driver sees no device (CUDA_VISIBLE_DEVICES is set)"
+                } else {
+                    "the NVIDIA driver sees no device"
                 };
                 Err(Unavailable::new(reason, !is_hidden && has_nvidia_gpu()))
             }
@@ -76,10 +77,11 @@ pub(super) struct Card(sys::CUdevice);
 
 impl Card {
     pub(super) fn get(index: usize) -> Result<Self, CardError> {
-        match device_count().map_err(|driver| CardError::Unavailable { driver })? {
-            count if index >= count => Err(CardError::NoSuchDevice { count }),
-            _ => result::device::get(index as i32).map(Self).map_err(failed("open the device")),
+        let count = device_count().map_err(|driver| CardError::Unavailable { driver })?;
+        if index >= count {
+            return Err(CardError::NoSuchDevice { count });
         }
+        result::device::get(index as i32).map(Self).map_err(failed("open the device"))
     }
 
     fn attribute(self, attribute: Attribute) -> Result<u32, CardError> {
@@ -141,7 +143,8 @@ impl Card {
         let (free, total) = result::mem_get_info().map_err(failed("report free memory"))?;
         let is_integrated = self.is_integrated()?;
         // On an integrated device, the driver counts the page cache as used, although the OS can reclaim it.
-        let free = is_integrated.then(coel_os::machine::available_bytes).flatten().unwrap_or(free as u64);
+        let available = if is_integrated { coel_os::machine::available_bytes() } else { None };
+        let free = available.unwrap_or(free as u64);
         Ok(DeviceMemory::new(free, total as u64, is_integrated))
     }
 }

@@ -43,7 +43,8 @@ impl Target {
     pub(super) fn objection(self, version: Version, architectures: &[u32]) -> Option<String> {
         let Self { driver, architecture } = self;
         let is_dropped = version > LAST_BEFORE_13 && architecture < TURING;
-        if is_dropped || !(architectures.is_empty() || architectures.contains(&architecture)) {
+        let is_unlisted = !architectures.is_empty() && !architectures.contains(&architecture);
+        if is_dropped || is_unlisted {
             Some(format!("cannot compile for sm_{architecture}"))
         } else if version > driver {
             Some(format!("is newer than the driver, which supports CUDA {driver} and would reject its PTX"))

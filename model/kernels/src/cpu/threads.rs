@@ -48,6 +48,7 @@ const THREADS_MAX: usize = 256;
 /// region.
 const OPEN: u64 = 1 << 16;
 const REGION: u64 = 1 << 17;
+const HELPERS_INSIDE: u64 = OPEN - 1;
 
 type Task<'a> = &'a (dyn Fn(usize) + Sync);
 /// Computes a range of pieces on a worker.
@@ -156,11 +157,12 @@ impl Pool {
         let own = catch_unwind(AssertUnwindSafe(|| task(0)));
         let mut state = self.shared.state.fetch_and(!OPEN, Ordering::AcqRel) & !OPEN;
         let mut spins = 0u32;
-        while state & (OPEN - 1) != 0 {
+        while state & HELPERS_INSIDE != 0 {
             spins += 1;
-            match spins.is_multiple_of(SPINS_PER_CHECK * SPINS_PER_CHECK) {
-                true => thread::yield_now(),
-                false => hint::spin_loop(),
+            if spins.is_multiple_of(SPINS_PER_CHECK * SPINS_PER_CHECK) {
+                thread::yield_now();
+            } else {
+                hint::spin_loop();
             }
             state = self.shared.state.load(Ordering::Acquire);
         }
@@ -258,16 +260,16 @@ impl Run {
     /// Atomically splits the range into the `(kept, taken)` that `f` returns. Returns `taken`, or `None` if the range
     /// is empty.
     fn split(&self, f: impl Fn(Range<usize>) -> (Range<usize>, Range<usize>)) -> Option<Range<usize>> {
-        let mut now = self.0.load(Ordering::Relaxed);
+        let mut word = self.0.load(Ordering::Relaxed);
         loop {
-            let pieces = (now >> 32) as usize..(now & u64::from(u32::MAX)) as usize;
+            let pieces = (word >> 32) as usize..(word & u64::from(u32::MAX)) as usize;
             if pieces.is_empty() {
                 return None;
             }
-            let (left, taken) = f(pieces);
-            match self.0.compare_exchange_weak(now, Self::of(left), Ordering::Relaxed, Ordering::Relaxed) {
+            let (kept, taken) = f(pieces);
+            match self.0.compare_exchange_weak(word, Self::of(kept), Ordering::Relaxed, Ordering::Relaxed) {
                 Ok(_) => return Some(taken),
-                Err(found) => now = found,
+                Err(found) => word = found,
             }
         }
     }
