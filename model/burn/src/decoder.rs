@@ -113,7 +113,8 @@ impl<B: Backend> Decoder<B> {
 
     /// Sequences without recurrent state or side caches.
     pub(crate) fn cached<'a>(&'a self, cache: &'a mut Cache<B>, slot: usize, spans: &'a [Span<'a>]) -> Cached<'a, B> {
-        let (sides, selection) = Default::default();
+        let sides = Vec::new();
+        let selection = Vec::new();
         Cached { platform: &*self.platform, cache, slot, spans, states: &[], images: &[], sides, selection }
     }
 

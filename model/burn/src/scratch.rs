@@ -53,7 +53,9 @@ fn activations(spec: &ModelSpec, rows: usize, context: usize, threads: usize) ->
         ]
     });
     let logits = vec![(2, (rows * vocab).min(LOGIT_VALUES.max(LOGIT_ROWS * vocab)))];
-    [vec![(8, rows * spec.residual_width())], steps.chain([logits]).max_by_key(bytes).unwrap_or_default()].concat()
+    let residual = vec![(8, rows * spec.residual_width())];
+    let largest_step = steps.chain([logits]).max_by_key(bytes).unwrap_or_default();
+    [residual, largest_step].concat()
 }
 
 /// The embeddings; keys, queries and values; the convolution's input, terms and output.
@@ -149,7 +151,7 @@ fn largest_tile(spec: &ModelSpec, weights: usize) -> usize {
     });
     let shapes = widths.flatten().flat_map(|width| [(width, hidden), (hidden, width)]).chain([(vocab, hidden)]);
     // With several residual streams, many matrices have no dimension equal to `hidden`.
-    let layers = (0..spec.layers().len()).filter(|_| spec.streams().is_some());
+    let layers = if spec.streams().is_some() { 0..spec.layers().len() } else { 0..0 };
     let others = layers.flat_map(|layer| layer_tensors(spec, layer)).filter_map(|(_, tensor)| match tensor.shape[..] {
         [rows, cols] => Some((rows, cols)),
         _ => None,

@@ -114,11 +114,17 @@ impl LowRank {
 /// share is counted once.
 pub fn bytes<'a>(pairs: impl IntoIterator<Item = &'a LowRank>) -> u64 {
     let mut previous: Option<&LowRank> = None;
-    let exact = pairs.into_iter().map(|pair| {
-        let is_shared = previous.replace(pair).is_some_and(|previous| Arc::ptr_eq(&previous.a, &pair.a));
-        pair.b.bytes().len() + if is_shared { 0 } else { pair.a.bytes().len() }
-    });
-    exact.sum::<usize>() as u64 * 3 / 2
+    let mut f32_bytes: usize = 0;
+    for pair in pairs {
+        let shares_a = previous.is_some_and(|previous| Arc::ptr_eq(&previous.a, &pair.a));
+        if !shares_a {
+            f32_bytes += pair.a.bytes().len();
+        }
+        f32_bytes += pair.b.bytes().len();
+        previous = Some(pair);
+    }
+    // A BF16 copy adds half.
+    f32_bytes as u64 * 3 / 2
 }
 
 /// The pairs of a gated block.

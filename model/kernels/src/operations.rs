@@ -52,7 +52,8 @@ macro_rules! operations {
                 matrices: &[(&handle![Matrix], Option<&handle![Vector]>)],
                 terms: &[Term<'_>]
             ) -> Vec<handle![Rows]> {
-                let (outputs, x) = (self.linears(x, matrices), self.download(x.clone()));
+                let outputs = self.linears(x, matrices);
+                let x = self.download(x.clone());
                 let adapt = |(matrix, output): (usize, handle![Rows])| {
                     let width = output.dims()[1];
                     let mut values = self.download(output);
@@ -117,15 +118,19 @@ macro_rules! operations {
 
             /// Applies `function` to each value.
             fn elementwise(self: &mut Self, x: handle![Rows], function: Elementwise) -> handle![Rows] {
-                let (width, mut values) = (x.dims()[1], self.download(x));
+                let width = x.dims()[1];
+                let mut values = self.download(x);
                 function.apply(&mut values);
                 self.upload(values, width)
             };
 
             /// `x * sigmoid(gate)`, for tensors of one shape.
             fn sigmoid_gate(self: &mut Self, x: handle![Rows], gate: &handle![Rows]) -> handle![Rows] {
-                let (width, mut values) = (x.dims()[1], self.download(x));
-                values.iter_mut().zip(self.download(gate.clone())).for_each(|(x, gate)| *x *= $crate::math::sigmoid(gate));
+                let width = x.dims()[1];
+                let mut values = self.download(x);
+                for (x, gate) in values.iter_mut().zip(self.download(gate.clone())) {
+                    *x *= $crate::math::sigmoid(gate);
+                }
                 self.upload(values, width)
             };
 

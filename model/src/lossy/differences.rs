@@ -101,7 +101,10 @@ fn encode_request(rows: &[f64], width: usize, header: &mut BytesMut, blocks: &mu
 pub fn decode_sums(mut bytes: &[u8], rows: usize, width: usize) -> Option<Vec<f64>> {
     let mut references = Vec::new();
     for _ in 0..rows {
-        let count = Some(usize::from(*bytes.split_off_first()?)).filter(|count| *count <= REFERENCES_MAX)?;
+        let count = usize::from(*bytes.split_off_first()?);
+        if count > REFERENCES_MAX {
+            return None;
+        }
         let read = |mut bytes: &[u8]| Reference { back: bytes.get_u8(), weight: bytes.get_i16_le() };
         references.push(bytes.split_off(..3 * count)?.chunks_exact(3).map(read).collect::<Vec<_>>());
     }
@@ -125,14 +128,18 @@ fn add_predictions(sums: &mut [f64], width: usize, references: &[Vec<Reference>]
         if !references.is_empty() {
             let is_usable =
                 |reference: &Reference| usable.get(index.wrapping_sub(reference.back.into())) == Some(&true);
-            references.iter().all(is_usable).then_some(())?;
+            if !references.iter().all(is_usable) {
+                return None;
+            }
             predict(earlier, references, &mut prediction);
             for (number, predicted) in row.iter_mut().zip(&prediction) {
                 *number += predicted;
             }
         }
         usable.push(is_small(row));
-        (usable[index] || references.is_empty()).then_some(())?;
+        if !references.is_empty() && !usable[index] {
+            return None;
+        }
     }
     Some(())
 }

@@ -57,7 +57,8 @@ impl Mixture<'_> {
 
     /// The index in `gates` of a row's weight for `expert`.
     fn gate(&self, expert: &Expert<'_>, row: usize) -> usize {
-        row * (self.gates.len() / (self.x.len() / self.hidden())) + expert.index
+        let row_count = self.x.len() / self.hidden();
+        row * (self.gates.len() / row_count) + expert.index
     }
 
     /// Runs `task` for each expert and its item, busiest expert first, and scatter-adds the returned rows. `keep`
@@ -103,12 +104,13 @@ impl Mixture<'_> {
     pub fn forward(&self, threads: &Threads, keep: bool) -> (Vec<f32>, Vec<Kept>) {
         let mut kept: Vec<_> = self.experts.iter().map(|_| Kept::default()).collect();
         let task = |threads: &Threads, expert: &Expert<'_>, kept: &mut Kept| {
-            let (mut gate_up, first) = expert.gate_up.forward(threads, &gather(self.x, self.hidden(), expert.rows));
+            let (mut gate_up, gate_up_low) =
+                expert.gate_up.forward(threads, &gather(self.x, self.hidden(), expert.rows));
             add_biases(&expert.gate_up, &mut gate_up, |_| 1.0);
-            let (mut y, second) = expert.down.forward(threads, &self.activate(expert, &gate_up));
+            let (mut y, down_low) = expert.down.forward(threads, &self.activate(expert, &gate_up));
             add_biases(&expert.down, &mut y, |row| self.gates[self.gate(expert, expert.rows[row])]);
             if keep {
-                *kept = Kept { gate_up, lows: [first, second] };
+                *kept = Kept { gate_up, lows: [gate_up_low, down_low] };
             }
             (y, ())
         };
@@ -141,13 +143,14 @@ impl Mixture<'_> {
         dy: &[f32],
         updates: &mut [f32],
     ) -> (Vec<f32>, Vec<f32>) {
-        let (Expert { rows, gate_up, down, .. }, Kept { gate_up: mut values, lows }) = (expert, kept);
-        let (first, second) = updates.split_at_mut(gate_up.parameters());
+        let Expert { rows, gate_up, down, .. } = expert;
+        let Kept { gate_up: mut values, lows } = kept;
+        let (d_gate_up_update, d_down_update) = updates.split_at_mut(gate_up.parameters());
 
         let dy = gather(dy, self.hidden(), rows);
         let d_low = down.low_gradient(threads, &dy);
         if down.update.is_some() {
-            down.update_gradient(threads, [&self.activate(expert, &values), &d_low], [&lows[1], &dy], second);
+            down.update_gradient(threads, [&self.activate(expert, &values), &d_low], [&lows[1], &dy], d_down_update);
         }
         let width = down.inputs();
         let mut d_active = down.input_gradient(threads, &dy, &d_low);
@@ -155,12 +158,14 @@ impl Mixture<'_> {
         let mut d_gates: Vec<_> = dy.chunks(self.hidden()).map(through_bias).collect();
         drop(dy);
 
+        // This loop replaces `values` with their gradient.
         let each = rows.iter().zip(values.chunks_mut(gate_up.outputs())).zip(d_active.chunks_mut(width));
         for (((row, values), d), d_gate) in each.zip(&mut d_gates) {
             let mut backward = |gate: &mut [f32], up: &mut [f32]| {
                 *d_gate += expert.gating().backward(gate, up, self.gates[self.gate(expert, *row)], d);
             };
             match values.split_at_mut(width) {
+                // An ungated expert uses up as its gate, so up gets both gradients.
                 (up, []) => {
                     let mut gate = up.to_vec();
                     backward(&mut gate, up);
@@ -176,7 +181,7 @@ impl Mixture<'_> {
                 threads,
                 [&gather(self.x, self.hidden(), rows), &d_low],
                 [&lows[0], &values],
-                first,
+                d_gate_up_update,
             );
         }
         (gate_up.input_gradient(threads, &values, &d_low), d_gates)

@@ -178,13 +178,15 @@ per_isa! {
     fn multiply<V: MatmulLanes>(isa: Isa, step: &Step<'_>) {
         let ([rows, cols], [tile_rows, tile_lines]) = (step.shape, V::TILE);
         let (tiles, depth) = (rows.div_ceil(tile_rows), step.panel.len() / LINES);
+        // Bytes by which the prefetch address advances for each row of the panel.
         let pace = step.ahead.len().div_ceil(tiles * depth * LINES / tile_lines).min(size_of::<Line>());
         let mut ahead = if step.ahead.is_empty() { step.panel.as_ptr().cast() } else { step.ahead.as_ptr() };
         for line in (0..cols.div_ceil(LANES)).step_by(tile_lines) {
             let wide = tile_lines == 2 && cols > LANES;
             let mut row = 0;
-            for left in (1..=tiles).rev() {
-                let count = (rows - row).div_ceil(left);
+            for tiles_left in (1..=tiles).rev() {
+                // Spread the rows evenly over the tiles.
+                let count = (rows - row).div_ceil(tiles_left);
                 macro_rules! by_count {
                     ($($count:literal)*) => {
                         match count {

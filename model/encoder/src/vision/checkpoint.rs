@@ -21,7 +21,10 @@ impl TowerConfig {
         let parse = |name| Settings::parse(name, read(name).as_deref());
         let whole = parse("config.json")?;
         let vision = Settings { name: "vision_config", values: whole.values["vision_config"].clone() };
-        let family = match whole.values["model_type"].as_str().filter(|_| vision.values.is_object()) {
+        if !vision.values.is_object() {
+            return Ok(None);
+        }
+        let read_family = match whole.values["model_type"].as_str() {
             Some("qwen3_vl" | "qwen3_vl_moe" | "qwen3_5" | "qwen3_5_moe" | "qwen4" | "qwen4_moe" | "qwen4_exp") => qwen,
             Some("idefics3") => idefics,
             Some("gemma4") => gemma,
@@ -33,7 +36,7 @@ impl TowerConfig {
             Value::Null => separate,
             values => Settings { name: PROCESSOR_FILES[1], values },
         };
-        let mut config = family(&whole, &vision, &processor)?;
+        let mut config = read_family(&whole, &vision, &processor)?;
         for key in ["hidden_act", "hidden_activation"] {
             if let Some(name) = vision.or::<Option<String>>(&[key], None)? {
                 config.spec.activation = Activation::from_name(&name).ok_or_else(|| vision.unsupported(&[key]))?;

@@ -61,36 +61,31 @@ impl TowerConfig {
             Family::Gemma { .. } => {
                 spec = Spec { norm: NormKind::Rms, norm_place: NormPlace::Sandwich, gated: true, ..spec };
                 spec = Spec { qk_norm: true, v_norm: true, rotary_blocks: 2, scale: Some(1.0), ..spec };
-                (merge, rope_theta) = (3, 100.0);
+                merge = 3;
+                rope_theta = 100.0;
             }
         }
-        let mrope = None;
-        let is_bidirectional = false;
-        let taps = Vec::new();
-        let mean = [0.5; 3];
-        let std = [0.5; 3];
         Self {
             output,
-            mrope,
-            is_bidirectional,
+            mrope: None,
+            is_bidirectional: false,
             family,
             spec,
             patch,
             merge,
             positions: 0,
             rope_theta,
-            taps,
+            taps: Vec::new(),
             filter,
-            mean,
-            std,
+            mean: [0.5; 3],
+            std: [0.5; 3],
         }
     }
 
     /// Bounds every size, so that no later arithmetic overflows or divides by zero.
     pub(super) fn validated(self) -> Result<Self, TowerConfigError> {
-        let within = |name: &'static str, value: usize, max: usize| match (1..=max).contains(&value) {
-            true => Ok(()),
-            false => Err(TowerConfigError::OutOfRange { name, value, max }),
+        let within = |name: &'static str, value: usize, max: usize| {
+            if (1..=max).contains(&value) { Ok(()) } else { Err(TowerConfigError::OutOfRange { name, value, max }) }
         };
         let require = |holds: bool, error: TowerConfigError| if holds { Ok(()) } else { Err(error) };
         self.spec.check().map_err(TowerConfigError::Spec)?;

@@ -165,6 +165,7 @@ impl TowerConfig {
                 if views.count() == 1 || views.count() * cap <= tokens_max.min(TOKENS_MAX) {
                     return views;
                 }
+                // Too many tokens: try the next lower multiple of the tile size.
                 edge = (edge - 1) / tile * tile;
             },
         };
@@ -190,9 +191,10 @@ fn tiling(size: Size, edge: usize, tile: usize) -> (Size, Grid) {
     let scaled = |size: Size, long: usize, multiple: usize| {
         let ratio = size.width as f64 / size.height as f64;
         let short = |side: f64| (side as usize).next_multiple_of(multiple).clamp(1, long);
-        match size.width >= size.height {
-            true => Size { width: long, height: short(long as f64 / ratio) },
-            false => Size { width: short(long as f64 * ratio), height: long },
+        if size.width >= size.height {
+            Size { width: long, height: short(long as f64 / ratio) }
+        } else {
+            Size { width: short(long as f64 * ratio), height: long }
         }
     };
     let first = scaled(size, edge, 2);
