@@ -123,8 +123,9 @@ impl ReducedCall {
             reduced.spans.push((rows, cleared.map(|row| pairs[row]).sum()));
             first += span.rows;
         }
-        let rows = pairs.iter().zip(&call.routes);
-        let mut is_sent = rows.flat_map(|(pairs, routes)| std::iter::repeat_n(!routes.is_empty(), *pairs));
+        // One flag for each entry of `slots`.
+        let mut is_sent =
+            pairs.iter().zip(&call.routes).flat_map(|(count, routes)| std::iter::repeat_n(!routes.is_empty(), *count));
         slots.retain(|_| is_sent.next() == Some(true));
         reduced
     }
@@ -202,17 +203,22 @@ struct Candidate {
     length: f32,
 }
 
-/// The row of `sent` that is most similar to `row`, if the similarity reaches `least`. Similarity is the cosine of the
-/// values times the cosine of the routing weights, so similar rows must also be routed to the same experts.
-fn most_similar(call: &ExpertCall, row: Candidate, sent: &[Candidate], least: f32) -> Option<usize> {
+/// The row of `sent` that is most similar to `candidate`, if the similarity reaches `least`. Similarity is the cosine
+/// of the values times the cosine of the routing weights, so similar rows must also be routed to the same experts.
+fn most_similar(call: &ExpertCall, candidate: Candidate, sent: &[Candidate], least: f32) -> Option<usize> {
+    let Candidate { row, weight, length } = candidate;
     let similarities = sent.iter().filter_map(|other| {
-        let routes = route_product(&call.routes[row.row], &call.routes[other.row]) / (row.weight * other.weight);
-        let values = || dot(call.row(row.row as u32), call.row(other.row as u32)) / (row.length * other.length);
+        let route_cosine = route_product(&call.routes[row], &call.routes[other.row]) / (weight * other.weight);
         // A NaN passes neither test.
-        let similarity = (routes >= least).then(|| routes * values()).filter(|similarity| *similarity >= least)?;
-        Some((similarity, other.row))
+        if route_cosine >= least {
+            let value_cosine = dot(call.row(row as u32), call.row(other.row as u32)) / (length * other.length);
+            let similarity = route_cosine * value_cosine;
+            (similarity >= least).then_some((similarity, other.row))
+        } else {
+            None
+        }
     });
-    similarities.max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, row)| row)
+    similarities.max_by(|(a, _), (b, _)| a.total_cmp(b)).map(|(_, row)| row)
 }
 
 /// The dot product of two rows' routing weights.

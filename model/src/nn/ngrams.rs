@@ -79,19 +79,23 @@ impl NgramTables {
         chunks: &[SequenceChunk],
         history: &[Vec<u32>],
     ) -> Result<BTreeMap<usize, DeviceRows>, DecodeError> {
-        let embed = |(layer, (table, width)): (&usize, &(NgramTable, usize))| {
-            let joined = chunks.iter().zip(history).map(|(chunk, before)| {
+        let mut rows = BTreeMap::new();
+        for (layer, (table, width)) in &self.tables {
+            // Each chunk's history followed by its tokens, with the index of its first token.
+            let mut joined = Vec::new();
+            for (chunk, before) in chunks.iter().zip(history) {
                 assert!(chunk.past == 0 || !before.is_empty(), "n-grams need the tokens before a chunk");
-                (before.len(), [&before[..], &chunk.tokens].concat())
-            });
-            let joined: Vec<_> = joined.collect();
-            let contexts =
-                joined.iter().flat_map(|(first, tokens)| (*first..tokens.len()).map(|last| &tokens[..=last]));
-            Ok((*layer, kernels.upload(read(table, *width, &contexts.collect::<Vec<_>>())?, *width)))
-        };
-        let rows = self.tables.iter().map(embed).collect::<Result<BTreeMap<_, _>, DecodeError>>()?;
+                joined.push((before.len(), [&before[..], &chunk.tokens].concat()));
+            }
+            let contexts: Vec<_> =
+                joined.iter().flat_map(|(first, tokens)| (*first..tokens.len()).map(|last| &tokens[..=last])).collect();
+            let embeddings = read(table, *width, &contexts)?;
+            rows.insert(*layer, kernels.upload(embeddings, *width));
+        }
         // Checked last, so that a write during the reads is noticed too.
-        if let Some((file, &token)) = self.changed_file().zip(chunks.iter().find_map(|chunk| chunk.tokens.first())) {
+        if let Some(file) = self.changed_file()
+            && let Some(&token) = chunks.iter().find_map(|chunk| chunk.tokens.first())
+        {
             let why = ReadError::Io { file: file.into(), why: "the file changed after the model was loaded".into() };
             return Err(DecodeError::Embedding { token, why });
         }

@@ -86,7 +86,10 @@ impl FromStr for WireSetting {
             "auto" => Some(KlBudget::DEFAULT),
             _ => text.strip_prefix("auto:").and_then(KlBudget::parse),
         };
-        budget.map_or_else(|| text.parse().map(Self::Mode), |budget| Ok(Self::Budget(budget)))
+        match budget {
+            Some(budget) => Ok(Self::Budget(budget)),
+            None => text.parse().map(Self::Mode),
+        }
     }
 }
 
@@ -122,8 +125,10 @@ impl WireCosts {
 
     /// The divergences, keyed by the name of the precision. Empty if any divergence is not finite.
     pub fn to_map(&self) -> BTreeMap<String, f32> {
-        let is_valid = self.0.iter().all(|(_, nats)| nats.is_finite());
-        self.0.iter().filter(|_| is_valid).map(|(precision, nats)| (precision.to_string(), *nats)).collect()
+        if self.0.iter().any(|(_, nats)| !nats.is_finite()) {
+            return BTreeMap::new();
+        }
+        self.0.iter().map(|(precision, nats)| (precision.to_string(), *nats)).collect()
     }
 
     /// The reverse of [`to_map`](Self::to_map); `None` if a precision is missing.

@@ -43,8 +43,10 @@ enum FetchError {
 /// The rows of one of a session's next images.
 pub(super) struct Fetch {
     key: [u8; 32],
-    /// The number of rows that the image's spans read, and the values in each.
-    shape: [usize; 2],
+    /// The number of rows that the image's spans read.
+    count: usize,
+    /// The number of values in a row.
+    width: usize,
     reply: oneshot::Receiver<Result<ImageRows, String>>,
     result: Option<Result<ImageRows, FetchError>>,
 }
@@ -55,7 +57,8 @@ impl Fetch {
         let count = spans.map(|span| span.first_row + span.positions().len()).fold(0, usize::max);
         let (sender, reply) = oneshot::channel();
         source.0.fetch(key, sender);
-        Self { key, shape: [count, (1 + images.style().deepstack) * hidden], reply, result: None }
+        let width = (1 + images.style().deepstack) * hidden;
+        Self { key, count, width, reply, result: None }
     }
 
     /// Ready once, when the source replies.
@@ -64,7 +67,7 @@ impl Fetch {
             return Poll::Pending;
         }
         let reply = ready!(Pin::new(&mut self.reply).poll(context));
-        let [count, width] = self.shape;
+        let Self { count, width, .. } = *self;
         self.result = Some(match reply {
             Err(_) => Err(FetchError::Dropped),
             Ok(Ok(rows)) if rows.len() / width < count || !rows.len().is_multiple_of(width) => {
@@ -115,7 +118,10 @@ impl Batches {
     /// Submits the requests whose image has arrived.
     pub(super) fn submit_awaiting(&mut self) {
         let awaiting = self.requests.iter().filter(|(_, request)| request.awaits_image);
-        Vec::from_iter(awaiting.map(|(id, _)| *id)).into_iter().for_each(|id| self.submit(id));
+        let ids: Vec<_> = awaiting.map(|(id, _)| *id).collect();
+        for id in ids {
+            self.submit(id);
+        }
     }
 
     /// The rows that have arrived for a session, by image.
@@ -129,7 +135,7 @@ impl Batches {
         let streamed = self.in_flight.iter().find(|batch| batch.stream.is_some()).map(|batch| batch.entries[0].session);
         let waiting = self.fetches.iter().filter(|(session, _)| Some(**session) != streamed);
         let gathered = waiting.flat_map(|(_, fetches)| fetches.iter().skip(1));
-        gathered.map(|fetch| 4 * (fetch.shape[0] * fetch.shape[1]) as u64).sum()
+        gathered.map(|fetch| size_of::<f32>() as u64 * (fetch.count * fetch.width) as u64).sum()
     }
 
     /// The position up to which a submitted request lacks no image rows.
@@ -147,7 +153,10 @@ impl Batches {
         let OpenRequest { session, position, end, ref options, .. } = *request;
         let images = &options.images;
         let reads_rows = self.state.layers().start <= images.style().deepstack;
-        let Some(source) = options.image_source.as_ref().filter(|_| reads_rows) else { return Ok(end) };
+        if !reads_rows {
+            return Ok(end);
+        }
+        let Some(source) = options.image_source.as_ref() else { return Ok(end) };
         let chunk_end = position + self.streamed_rows_max(request);
         // On a stage, an image may continue in a later request.
         let later = images.overlapping(position..usize::MAX);

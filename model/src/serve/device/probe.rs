@@ -60,10 +60,11 @@ pub(crate) fn with_kernels<T: Send + 'static>(
         // A measurement that runs out of memory must still free its allocations.
         let measured =
             catch_unwind(AssertUnwindSafe(|| open_kernels(device, executor, threads).map(|mut it| measure(&mut *it))));
-        if measured
-            .as_ref()
-            .map_or_else(|cause| matches!(cause.downcast_ref(), Some(DeviceFault::Full { .. })), Result::is_ok)
-        {
+        let must_free = match &measured {
+            Ok(opened) => opened.is_ok(),
+            Err(cause) => matches!(cause.downcast_ref(), Some(DeviceFault::Full { .. })),
+        };
+        if must_free {
             retire_this_thread(device);
         }
         measured.unwrap_or_else(|cause| resume_unwind(cause))
@@ -76,11 +77,17 @@ type Failed = (Device, String);
 /// Whether `other` is Vulkan's name for a card like the CUDA device `cuda`.
 fn is_same_card(cuda: Device, other: Device) -> bool {
     let (Device::Cuda(index), Device::Vulkan(number)) = (cuda, other) else { return false };
-    let [cuda, vulkan] = [cuda_gpus(), vulkan_gpus()].map(Result::unwrap_or_default);
-    cuda.get(index).zip(vulkan.get(number)).is_some_and(|(cuda, it)| cuda.name.starts_with(&format!("{} (", it.name)))
+    let cuda_cards = cuda_gpus().unwrap_or_default();
+    let vulkan_cards = vulkan_gpus().unwrap_or_default();
+    let (Some(cuda_card), Some(vulkan_card)) = (cuda_cards.get(index), vulkan_cards.get(number)) else { return false };
+    cuda_card.name.starts_with(&format!("{} (", vulkan_card.name))
 }
 
-struct ThisMachine<'a>(ExecutorKind, Option<&'a Workload>, &'a [Failed]);
+struct ThisMachine<'a> {
+    executor: ExecutorKind,
+    workload: Option<&'a Workload>,
+    failed: &'a [Failed],
+}
 
 impl Machine for ThisMachine<'_> {
     fn cuda(&self) -> Result<Vec<GpuKind>, Unavailable> {
@@ -92,17 +99,20 @@ impl Machine for ThisMachine<'_> {
     }
 
     fn check(&self, device: Device) -> Result<(), ProbeError> {
-        let failed = self.2.iter().find(|(failed, _)| *failed == device || is_same_card(*failed, device));
-        failed.map_or_else(|| examine(device, self.0), |(_, why)| Err(ProbeError::FailedBefore(why.clone())))
+        match self.failed.iter().find(|(failed, _)| *failed == device || is_same_card(*failed, device)) {
+            Some((_, why)) => Err(ProbeError::FailedBefore(why.clone())),
+            None => examine(device, self.executor),
+        }
     }
 
     fn knows_model(&self) -> bool {
-        self.1.is_some()
+        self.workload.is_some()
     }
 
     fn time(&self, device: Device) -> Result<TokenTimes, ProbeError> {
-        let workload = self.1.cloned().unwrap_or_else(Workload::typical);
-        let times = with_kernels(device, self.0, workload.threads, move |kernels| timing::measure(kernels, &workload));
+        let workload = self.workload.cloned().unwrap_or_else(Workload::typical);
+        let times =
+            with_kernels(device, self.executor, workload.threads, move |kernels| timing::measure(kernels, &workload));
         let TokenTimes { decode_s, prefill_s } = times.map_err(|source| ProbeError::Timing { device, source })?;
         tracing::debug!(%device, decode_s, prefill_s, "timed the matmuls of a token");
         let speedup = device.gpu().and_then(|_| std::env::var(TEST_SPEEDUP).ok()?.parse::<f64>().ok()).unwrap_or(1.0);
@@ -137,7 +147,7 @@ pub fn select_except(
     failed: &[Failed],
 ) -> Result<Selection, DeviceError> {
     static AUTO: Memo<(ExecutorKind, Option<Workload>, Vec<Failed>), Selection> = Memo::new();
-    let machine = ThisMachine(executor, workload, failed);
+    let machine = ThisMachine { executor, workload, failed };
     let missing = |missing| DeviceError::Missing { device, missing };
     match device {
         Device::Cpu | Device::Emulated { .. } => Ok(Selection::of(device)),

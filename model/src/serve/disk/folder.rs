@@ -138,13 +138,19 @@ impl Folder {
             open_private(&path, Open::New)
         })?;
         file.write_all(&bytes)?;
-        if file.metadata()?.len() > bytes.len() as u64 { file.set_len(bytes.len() as u64) } else { Ok(()) }
+        if file.metadata()?.len() > bytes.len() as u64 {
+            file.set_len(bytes.len() as u64)?;
+        }
+        Ok(())
     }
 }
 
 fn read_small(path: &Path, key: &Hash) -> Option<Vec<u8>> {
+    if !path.is_file() {
+        return None;
+    }
     let mut bytes = Vec::new();
-    path.is_file().then(|| File::open(path))?.ok()?.take(SMALL_BYTES_MAX).read_to_end(&mut bytes).ok()?;
+    File::open(path).ok()?.take(SMALL_BYTES_MAX).read_to_end(&mut bytes).ok()?;
     checked(key, &bytes).map(<[u8]>::to_vec)
 }
 

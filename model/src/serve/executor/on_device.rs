@@ -62,8 +62,11 @@ impl Executor {
         self.compute(|Self { kernels, trunk, experts, gate_bias, state, .. }| {
             let (trunk, cache) = trunk.as_mut().ok_or(EngineError::NoTrunk)?;
             let ids = (0..state.config.num_experts as u16).map(|index| ExpertId { layer, index });
-            let plain = |id: ExpertId| experts.get(&id).filter(|_| !adapters.adapt_expert(layer, id.index));
-            let held: Vec<_> = ids.map(|id| plain(id).map(|(expert, _)| expert)).collect();
+            let unadapted = |id: ExpertId| {
+                let (expert, _) = experts.get(&id)?;
+                (!adapters.adapt_expert(layer, id.index)).then_some(expert)
+            };
+            let held: Vec<_> = ids.map(unadapted).collect();
             let mut context = ForwardContext { kernels: &mut **kernels, trunk, cache, gate_bias: gate_bias.as_deref() };
             Ok(compute(&mut context, &held))
         })

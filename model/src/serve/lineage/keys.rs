@@ -60,8 +60,12 @@ impl Recent {
         if self.0.len() >= KEYS_MAX {
             // Prefer to evict the oldest key without rows. Spare the newest keys, whose first batch may still be
             // running.
-            let passing = self.0.iter().rposition(|(_, known)| !known.has_rows).filter(|age| *age >= KEYS_MAX / 8);
-            self.0.remove(passing.unwrap_or(KEYS_MAX - 1));
+            let oldest_without_rows = self.0.iter().rposition(|(_, known)| !known.has_rows);
+            let evicted = match oldest_without_rows {
+                Some(age) if age >= KEYS_MAX / 8 => age,
+                _ => KEYS_MAX - 1,
+            };
+            self.0.remove(evicted);
         }
         self.0.push_front((key, layers));
         key
@@ -73,7 +77,8 @@ impl Recent {
         for key in keys {
             let used = self.remove(*key)?;
             self.0.push_front(used);
-            all = all.blend(&self.0[0].1)?;
+            let (_, layers) = &self.0[0];
+            all = all.blend(layers)?;
         }
         Some(self.insert(all))
     }
@@ -156,17 +161,17 @@ impl Keys {
         let mut known = lock(&self.0);
         let key = known.page_key(input, arrangement);
         let mut usable = vec![key];
-        if let (Some(tolerance), Some(last)) =
-            (&known.tolerance, known.pages.get(key).and_then(|it| it.fingerprints.last()))
-        {
-            // Compare with the loss under the current plans, not with the input's actual loss. Otherwise the tolerated
-            // extra loss would compound from stage to stage.
-            let present = Fingerprint { loss: known.present_loss(input.provenance), ..*last };
-            let is_tolerated =
-                |layers: &Layers| layers.fingerprints.last().is_some_and(|it| tolerance.accepts(it, &present));
-            let earlier =
-                known.pages.0.iter().filter(|(other, layers)| *other != key && layers.has_rows && is_tolerated(layers));
-            usable.extend(earlier.map(|(other, _)| *other));
+        let Some(tolerance) = &known.tolerance else { return usable };
+        let Some(last) = known.pages.get(key).and_then(|layers| layers.fingerprints.last()) else { return usable };
+        // Compare with the loss under the current plans, not with the input's actual loss. Otherwise the tolerated
+        // extra loss would compound from stage to stage.
+        let present = Fingerprint { loss: known.present_loss(input.provenance), ..*last };
+        let is_tolerated =
+            |layers: &Layers| layers.fingerprints.last().is_some_and(|it| tolerance.accepts(it, &present));
+        for (other_key, layers) in &known.pages.0 {
+            if *other_key != key && layers.has_rows && is_tolerated(layers) {
+                usable.push(*other_key);
+            }
         }
         usable
     }
@@ -226,9 +231,11 @@ impl Keys {
         let chains = note::covering(&note::decode(note), layers);
         let mut known = lock(&self.0);
         for fingerprints in chains.into_iter().rev() {
-            // If the key is already known, keep its fingerprints, since their predicted loss is more recent than the note's.
-            let fingerprints =
-                known.pages.get(key_of(&fingerprints)).map_or(fingerprints, |layers| layers.fingerprints.clone());
+            // A known key keeps its fingerprints, since their predicted loss is more recent than the note's.
+            let fingerprints = match known.pages.get(key_of(&fingerprints)) {
+                Some(layers) => layers.fingerprints.clone(),
+                None => fingerprints,
+            };
             known.pages.insert(Layers { fingerprints, is_stable: true, has_rows: true });
         }
     }

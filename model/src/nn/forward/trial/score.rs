@@ -20,6 +20,17 @@ pub(super) fn tolerance(rounds: bool) -> f32 {
     if rounds { 2e-2 } else { 2e-3 }
 }
 
+/// The Euclidean norm, which shows many small errors, and the maximum norm, which shows a single large one.
+fn norms(values: impl Iterator<Item = f64>) -> [f64; 2] {
+    let mut squares = 0.0_f64;
+    let mut largest = 0.0_f64;
+    for value in values {
+        squares += value * value;
+        largest = value.abs().max(largest);
+    }
+    [squares.sqrt(), largest]
+}
+
 /// The error of one block against the CPU.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Comparison {
@@ -70,25 +81,23 @@ impl Case {
     /// Compares the device's `rows` with the CPU's, or the changes of both since `before`. `None` if either is not
     /// finite. For the CPU's rows that is the fault of the weights, and no error is recorded.
     pub(super) fn compare(&mut self, rows: usize, both: &[Vec<f32>; 2], before: Option<&[Vec<f32>; 2]>) -> Option<()> {
-        self.check_reference(&both[1])?;
-        if both[0].len() != both[1].len() || both[0].iter().any(|value| !value.is_finite()) {
+        const DEVICE: usize = 0;
+        const CPU: usize = 1;
+        self.check_reference(&both[CPU])?;
+        if both[DEVICE].len() != both[CPU].len() || both[DEVICE].iter().any(|value| !value.is_finite()) {
             return self.add(f32::NAN);
         }
-        let width = both[1].len() / rows;
+        let width = both[CPU].len() / rows;
         let change = |side: usize, at: usize| f64::from(both[side][at] - before.map_or(0.0, |it| it[side][at]));
-        (0..rows).try_for_each(|row| {
-            // The Euclidean norm shows many small errors, and the maximum norm a single large one.
-            let norms = |value: &dyn Fn(usize) -> f64| {
-                let values = (row * width..(row + 1) * width).map(value);
-                let (squares, most) = values.fold((0.0, 0.0), |(sum, most), it| (sum + it * it, it.abs().max(most)));
-                [squares.sqrt(), most]
-            };
-            let error = norms(&|at| change(0, at) - change(1, at));
-            let size = norms(&|at| change(1, at));
-            let least = norms(&|at| RESOLUTION * f64::from(both[1][at]));
-            let relative = |norm: usize| error[norm] / size[norm].max(least[norm]).max(f64::MIN_POSITIVE);
-            self.add(relative(0).max(relative(1)) as f32)
-        })
+        for row in 0..rows {
+            let indices = row * width..(row + 1) * width;
+            let error = norms(indices.clone().map(|at| change(DEVICE, at) - change(CPU, at)));
+            let size = norms(indices.clone().map(|at| change(CPU, at)));
+            let size_min = norms(indices.map(|at| RESOLUTION * f64::from(both[CPU][at])));
+            let relative = |norm: usize| error[norm] / size[norm].max(size_min[norm]).max(f64::MIN_POSITIVE);
+            self.add(relative(0).max(relative(1)) as f32)?;
+        }
+        Some(())
     }
 
     /// Checks the `routes` that a device chose for a row's `logits`. `fixed` are the experts of a hashed router.
@@ -101,11 +110,14 @@ impl Case {
     ) -> Option<()> {
         let experts = |routes: &[Route]| Vec::from_iter(routes.iter().map(|route| route.expert));
         let chosen = experts(routes);
-        if !chosen.is_sorted_by(|a, b| a < b) || chosen.last().is_none_or(|last| usize::from(*last) >= logits.len()) {
+        let is_ascending = chosen.is_sorted_by(|a, b| a < b);
+        let is_in_range = chosen.last().is_some_and(|last| usize::from(*last) < logits.len());
+        if !is_ascending || !is_in_range {
             return self.add(f32::NAN);
         }
         let expected = selector.route_to(&mut logits.to_vec(), fixed.unwrap_or(&chosen));
-        self.compare(1, &[routes, &expected].map(|it| it.iter().map(|route| route.weight).collect()), None)?;
+        let weights = |routes: &[Route]| Vec::from_iter(routes.iter().map(|route| route.weight));
+        self.compare(1, &[weights(routes), weights(&expected)], None)?;
         if fixed.is_some() {
             return self.add(if experts(&expected) == chosen { 0.0 } else { f32::NAN });
         }
@@ -130,7 +142,8 @@ impl Case {
     }
 
     fn may_be_chance(&self) -> bool {
-        self.error() < if self.chooses { INVALID } else { ROUNDING_MAX }
+        let error_limit = if self.chooses { INVALID } else { ROUNDING_MAX };
+        self.error() < error_limit
     }
 }
 
@@ -144,6 +157,21 @@ impl Scores {
         self.0.last_mut().expect("a case was added")
     }
 
+    /// Lowers each row's error to its error in `other`, a trial on another input. A case of `other` whose error cannot
+    /// be chance replaces this one's.
+    fn merge(&mut self, other: Self) {
+        for (case, other_case) in self.0.iter_mut().zip(other.0) {
+            if other_case.may_be_chance() {
+                for (error, other_error) in case.errors.iter_mut().zip(other_case.errors) {
+                    *error = error.min(other_error);
+                }
+            } else {
+                *case = other_case;
+            }
+        }
+    }
+
+    /// Whether a case is out of tolerance, but chance could explain every error.
     fn is_doubtful(&self) -> bool {
         self.0.iter().any(|case| case.error() > case.tolerance) && self.0.iter().all(Case::may_be_chance)
     }
@@ -168,15 +196,19 @@ impl Findings {
     pub(super) fn of(trial: &mut Trial<'_>) -> Self {
         let mut draw = |seed| {
             let mut scores = Scores::default();
-            (trial(&mut ChaCha8Rng::seed_from_u64(seed), &mut scores).is_some(), scores)
+            let is_complete = trial(&mut ChaCha8Rng::seed_from_u64(seed), &mut scores).is_some();
+            (is_complete, scores)
         };
         let (is_complete, mut scores) = draw(0);
-        let mut seeds = 1..if scores.is_doubtful() && draw(0).1 == scores { DRAWS } else { 1 };
-        while let Some(seed) = seeds.next().filter(|_| scores.is_doubtful()) {
-            for (case, other) in scores.0.iter_mut().zip(draw(seed).1.0) {
-                match other.may_be_chance() {
-                    true => case.errors.iter_mut().zip(other.errors).for_each(|(it, other)| *it = it.min(other)),
-                    false => *case = other,
+        if scores.is_doubtful() {
+            let (_, repeated) = draw(0);
+            if repeated == scores {
+                for seed in 1..DRAWS {
+                    let (_, other) = draw(seed);
+                    scores.merge(other);
+                    if !scores.is_doubtful() {
+                        break;
+                    }
                 }
             }
         }

@@ -38,27 +38,31 @@ pub(super) fn adapt(source: &str) -> Adapted {
         |filter: &str| filter.trim_start().split(|c| !is_word(c)).next().is_some_and(|name| MARKUP.contains(&name));
     let has_markup = source.split('|').skip(1).any(is_markup);
     let mut rest = source.as_str();
-    while let Some(start) =
-        rest.match_indices('{').map(|(at, _)| at).find(|at| rest[at + 1..].starts_with(['{', '%', '#']))
-    {
+    while let Some(start) = next_opening(rest) {
         let opening = &rest[start..start + 2];
         let body = start + 2 + usize::from(rest[start + 2..].starts_with(['-', '+']));
         adapted.source.push_str(&rest[..body]);
         rest = &rest[body..];
-        let verbatim = if opening == "{#" {
+        let verbatim_length = if opening == "{#" {
             rest.find("#}").unwrap_or(rest.len())
         } else {
-            let tag = Tag::read(rest, if opening == "{%" { "%}" } else { "}}" });
+            let is_statement = opening == "{%";
+            let tag = Tag::read(rest, if is_statement { "%}" } else { "}}" });
             rest = &rest[tag.length..];
-            let is_raw = opening == "{%" && tag.text(0) == "raw";
-            tag.write(opening == "{%", has_markup, &mut adapted);
+            let is_raw = is_statement && tag.text(0) == "raw";
+            tag.write(is_statement, has_markup, &mut adapted);
             if is_raw { raw_length(rest) } else { 0 }
         };
-        adapted.source.push_str(&rest[..verbatim]);
-        rest = &rest[verbatim..];
+        adapted.source.push_str(&rest[..verbatim_length]);
+        rest = &rest[verbatim_length..];
     }
     adapted.source.push_str(rest);
     adapted
+}
+
+/// The offset of the first `{{`, `{%` or `{#` in `text`.
+fn next_opening(text: &str) -> Option<usize> {
+    text.match_indices('{').map(|(at, _)| at).find(|at| text[at + 1..].starts_with(['{', '%', '#']))
 }
 
 /// The length of `text` up to its `{% endraw %}`.
@@ -134,18 +138,12 @@ impl<'a> Tag<'a> {
         }
     }
 
+    /// Appends the rewritten tokens to `adapted`, and records their words.
     fn write(&self, is_statement: bool, has_markup: bool, adapted: &mut Adapted) {
         let mut texts: Vec<_> = self.tokens.iter().map(|token| python_literal(token.text)).collect();
         for (index, token) in self.tokens.iter().enumerate() {
             let before = self.text(index.wrapping_sub(1));
-            let word = if is_string(token.text) { token.text.trim_matches(['\'', '"']) } else { token.text };
-            if (is_string(token.text) || before == ".") && word.chars().all(is_word) {
-                adapted.words.insert(word.to_owned());
-            } else if is_string(token.text) && matches!(self.text(index + 1), "." | "|" | "%") {
-                let fields =
-                    word.split(['{', '(', '[', '.']).skip(1).filter_map(|field| field.split(|c| !is_word(c)).next());
-                adapted.words.extend(fields.map(str::to_owned));
-            }
+            self.collect_words(index, &mut adapted.words);
             let follows_operand = before.ends_with(|c| is_word(c) || "'\")]}.|".contains(c));
             let is_first = index == usize::from(is_statement);
             if is_first || !follows_operand || KEYWORDS.contains(&before) {
@@ -161,6 +159,21 @@ impl<'a> Tag<'a> {
         adapted.source.extend(self.tokens.iter().zip(&texts).flat_map(|(token, text)| [token.space, text]));
     }
 
+    /// Adds what the token at `index` contributes to [`Adapted::words`].
+    fn collect_words(&self, index: usize, words: &mut BTreeSet<String>) {
+        let text = self.text(index);
+        let unquoted = if is_string(text) { text.trim_matches(['\'', '"']) } else { text };
+        let is_attribute = self.text(index.wrapping_sub(1)) == ".";
+        let may_be_format_string = is_string(text) && matches!(self.text(index + 1), "." | "|" | "%");
+        if (is_string(text) || is_attribute) && unquoted.chars().all(is_word) {
+            words.insert(unquoted.to_owned());
+        } else if may_be_format_string {
+            let after_delimiters = unquoted.split(['{', '(', '[', '.']).skip(1);
+            let fields = after_delimiters.filter_map(|field| field.split(|c| !is_word(c)).next());
+            words.extend(fields.map(str::to_owned));
+        }
+    }
+
     fn adapt_statement(&self, texts: &mut [String]) {
         let mut length = self.tokens.len();
         if self.text(length.wrapping_sub(1)) == ":" {
@@ -170,6 +183,8 @@ impl<'a> Tag<'a> {
         match self.text(0) {
             "generation" => texts[0] = "with".into(),
             "endgeneration" => texts[0] = "endwith".into(),
+            // The tokens are numbered:  set a = ns . b . append ( c )
+            //                           0   1 2 3  4 5 6 7      8 9
             "set" if [2, 4, 6, 8].map(|at| self.text(at)) == ["=", ".", ".", "("] && self.skip(8) == length => {
                 let list = format!("{}.{}", self.text(3), self.text(5));
                 let (start, end) = match (self.text(7), self.text(9), length) {
@@ -178,9 +193,11 @@ impl<'a> Tag<'a> {
                     _ => return,
                 };
                 texts[3..8].fill(String::new());
-                (texts[8], texts[length - 1]) = (start, end);
+                texts[8] = start;
+                texts[length - 1] = end;
             }
             "for" => {
+                // The indices of the tokens that are not inside brackets.
                 let mut outermost =
                     std::iter::successors(Some(1), |at| Some(self.skip(*at))).take_while(|at| *at < length);
                 let Some(start) = outermost.find(|at| self.text(*at) == "in") else { return };
@@ -198,12 +215,14 @@ impl<'a> Tag<'a> {
         let before = self.text(start.wrapping_sub(1));
         // Skip the right operand of a product, because a filter would apply to that factor alone. Also skip an operand
         // after a unary minus, which was handled starting at the sign.
-        if PRODUCTS.contains(&before) || before == "-" && self.is_sign(start - 1) {
+        if PRODUCTS.contains(&before) || (before == "-" && self.is_sign(start - 1)) {
             return;
         }
         let Some(end) = self.operand_end(start) else { return };
         let after = self.text(end);
         let is_literal = is_string(self.text(start)) && end == start + 1;
+        let is_concatenated = before == "~" || after == "~";
+        let next_binds_tighter = PRODUCTS.contains(&after) || after == "is";
         // Rewrite the operator as a filter only if no tighter-binding operator claims its right operand.
         let mut as_filter = |filter: &str, tighter: &[&str]| {
             if let Some(last) = self.operand_end(end + 1).filter(|last| !tighter.contains(&self.text(*last))) {
@@ -215,7 +234,7 @@ impl<'a> Tag<'a> {
             as_filter(PERCENT, &["**", "is"]);
         } else if after == "+" && has_markup && !matches!(before, "~" | "-") {
             as_filter(PLUS, &[&PRODUCTS[..], &["~", "is"]].concat());
-        } else if (before == "~" || after == "~") && !is_literal && !PRODUCTS.contains(&after) && after != "is" {
+        } else if is_concatenated && !is_literal && !next_binds_tighter {
             texts[end - 1].push_str("|string");
         }
     }
@@ -250,8 +269,8 @@ fn token_length(source: &str) -> usize {
         source.len()
     } else if is_word(first) {
         let is_exponent_sign = |at: usize| first.is_ascii_digit() && source[..at].ends_with(['e', 'E']);
-        let ends = |&(at, c): &(usize, char)| !(is_word(c) || matches!(c, '-' | '+') && is_exponent_sign(at));
-        characters.find(ends).map_or(source.len(), |(at, _)| at)
+        let continues = |at: usize, c: char| is_word(c) || (matches!(c, '-' | '+') && is_exponent_sign(at));
+        characters.find(|&(at, c)| !continues(at, c)).map_or(source.len(), |(at, _)| at)
     } else if source.starts_with("**") || source.starts_with("//") {
         2
     } else {
