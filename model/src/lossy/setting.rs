@@ -140,12 +140,12 @@ impl LossySettings {
     /// The reduction for a slow link. Without a calibration, `auto` is `off`.
     pub fn resolve(self, wire: WireSetting, costs: Option<(&WireCosts, &LossyCosts)>) -> Reduction {
         let Some((rounding, costs)) = costs else { return self.fixed() };
-        let [fuse, prune] = self.choices(wire).map(|choice| choice == Choice::Auto);
+        let is_auto = self.choices(wire).map(|choice| choice == Choice::Auto);
         let precision = rounding.resolve(wire).coarsest();
         let used = rounding.nats(WireMode::Fixed(precision));
         let spare = wire.budget().map_or(AUTO_BUDGET as f32, |budget| budget.nats() - used);
         let fixed = self.fixed();
-        let chosen = costs.choose(rounding, precision, spare, [fuse, prune]);
+        let chosen = costs.choose(rounding, precision, spare, is_auto);
         Reduction { similarity: fixed.similarity.or(chosen.similarity), effect: fixed.effect.or(chosen.effect) }
     }
 

@@ -52,9 +52,11 @@ impl CostGate {
         let costs = self.costs.get(layer)?;
         let price = *self.prices.get(layer)?;
         let cost = |route: &Route| costs[usize::from(route.expert)];
-        let kept = cost(routes.iter().rev().max_by(|a, b| a.weight.total_cmp(&b.weight))?);
+        let top_route = routes.iter().rev().max_by(|a, b| a.weight.total_cmp(&b.weight))?;
+        let top_cost = cost(top_route);
         let waited = wait(costs, routes);
-        let mut limits: Vec<f32> = costs.iter().copied().filter(|limit| (kept..waited).contains(limit)).collect();
+        // A limit must allow the top expert, and exclude the slowest chosen one.
+        let mut limits: Vec<f32> = costs.iter().copied().filter(|limit| (top_cost..waited).contains(limit)).collect();
         limits.sort_by(f32::total_cmp);
         limits.dedup();
         let options = limits.into_iter().filter_map(|limit| {
@@ -63,7 +65,7 @@ impl CostGate {
             let has_enough = || costs.iter().filter(|cost| **cost <= limit).count() >= routes.len();
             (gain > 0.0 && has_enough()).then_some((gain, Shortcut { limit, displaced }))
         });
-        options.max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, shortcut)| shortcut)
+        options.max_by(|(a, _), (b, _)| a.total_cmp(b)).map(|(_, shortcut)| shortcut)
     }
 }
 

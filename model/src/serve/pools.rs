@@ -235,12 +235,8 @@ impl Pools {
         if end - tables.pages().len() > self.full.available() {
             return Err(Shortage::Full);
         }
-        if self
-            .windows
-            .iter()
-            .zip(&tables.windows)
-            .any(|(pool, table)| pool.missing(table, end) > pool.pages.available())
-        {
+        let mut windows = self.windows.iter().zip(&tables.windows);
+        if windows.any(|(pool, table)| pool.missing(table, end) > pool.pages.available()) {
             return Err(Shortage::Window);
         }
         match (&self.state, &tables.state) {
@@ -276,8 +272,10 @@ impl Pools {
         if let (Some(pool), Some(table)) = (&self.state, &mut tables.state) {
             pool.roll_back(table, position);
         }
-        let whole = position / self.page_tokens();
-        self.cut(tables, whole + usize::from(!self.is_cached(tables, whole)));
+        let whole_pages = position / self.page_tokens();
+        // The page that holds `position` is kept only if it can still be written.
+        let kept = if self.is_cached(tables, whole_pages) { whole_pages } else { whole_pages + 1 };
+        self.cut(tables, kept);
         position
     }
 
@@ -313,8 +311,10 @@ impl Pools {
 
     /// See [`StatePool::chunk_end`].
     pub(super) fn chunk_end(&self, tables: &Tables, end: usize, length: usize, forks: Forks) -> usize {
-        let state = self.state.as_ref().zip(tables.state.as_ref());
-        state.map_or(end, |(pool, table)| pool.chunk_end(table, end, length, forks))
+        match (&self.state, &tables.state) {
+            (Some(pool), Some(table)) => pool.chunk_end(table, end, length, forks),
+            _ => end,
+        }
     }
 
     /// Prepares for a batch that computes the session's `rows`.
@@ -334,16 +334,22 @@ impl Pools {
     }
 
     fn begin_state(&mut self, table: &mut StateTable, rows: Range<usize>, pass: Pass) {
-        if self.state.as_mut().is_some_and(|pool| pool.begin(table, rows, pass)) {
+        let Some(pool) = &mut self.state else { return };
+        let needs_slot = pool.begin(table, rows, pass);
+        if needs_slot {
             self.free_slot();
-            self.state.iter_mut().for_each(|pool| pool.allocate(table));
+            if let Some(pool) = &mut self.state {
+                pool.allocate(table);
+            }
         }
     }
 
     /// Ends a batch that computed up to `position`. The pages that it filled must already be [cached](Self::cache)
     /// where possible.
     pub(super) fn end(&mut self, tables: &mut Tables, position: usize) {
-        if tables.state.as_mut().is_some_and(|table| !table.end_tentative(position)) {
+        let Some(table) = &mut tables.state else { return };
+        let was_tentative = table.end_tentative(position);
+        if !was_tentative {
             self.commit(tables, position);
             self.commit_snapshots(tables);
         }
@@ -375,8 +381,14 @@ impl Pools {
         if let (Some(pool), Some(table)) = (&mut self.state, &mut tables.state) {
             let last = (position - 1) / page_tokens;
             let ends_cached = position.is_multiple_of(page_tokens) && self.full.is_cached(&tables.full, last);
-            pool.commit(table, position, ends_cached.then(|| self.full.cached(&tables.full, last).0));
-            if let Some(chat) = tables.chat.filter(|_| ends_cached) {
+            let key = if ends_cached {
+                let (key, _) = self.full.cached(&tables.full, last);
+                Some(key)
+            } else {
+                None
+            };
+            pool.commit(table, position, key);
+            if ends_cached && let Some(chat) = tables.chat {
                 self.add_point(chat, position);
             }
         }
@@ -387,16 +399,22 @@ impl Pools {
         self.full.cache(&mut tables.full, index, arrangement, tokens, by);
         self.cache_windows(tables, index);
         if let Some(chat) = tables.chat {
-            self.extend_chat(chat, index, self.full.cached(&tables.full, index).0);
+            self.extend_chat(chat, index, self.key_at(&tables.full, index));
         }
     }
 
     /// Caches the session's `index`-th page in the windows that reach back to it.
     fn cache_windows(&mut self, tables: &mut Tables, index: usize) {
-        let (key, _) = self.full.cached(&tables.full, index);
+        let key = self.key_at(&tables.full, index);
         for (pool, table) in self.windows.iter_mut().zip(&mut tables.windows).filter(|(_, it)| it.keeps(index)) {
             pool.pages.cache_under(&mut table.held, index - table.first, key, ());
         }
+    }
+
+    /// The key of the cached page at `index` in a table of the full pool.
+    fn key_at(&self, table: &PageTable, index: usize) -> u64 {
+        let (key, _) = self.full.cached(table, index);
+        key
     }
 
     /// Whether the session's `index`-th pages are cached, and so must not be written.
@@ -412,9 +430,9 @@ impl Pools {
                 found = keys[..found].iter().rposition(|key| pool.offers(*key)).map_or(0, |last| last + 1);
             }
             // Skip the shorter prefixes whose window contains the same missing page.
-            let missing =
+            let last_missing =
                 |pool: &WindowPool| pool.seen(found).rfind(|index| pool.pages.page_under(keys[*index]).is_none());
-            let Some(missing) = self.windows.iter().find_map(missing) else { return found };
+            let Some(missing) = self.windows.iter().find_map(last_missing) else { return found };
             found = missing;
         }
     }
@@ -424,7 +442,7 @@ impl Pools {
         let mut arrangements = self.full.path(tokens, known, usable);
         let tokens = &tokens[..arrangements.len() * self.page_tokens()];
         let mut full = self.full.find(tokens, |index| arrangements[index], |_| {});
-        let keys: Vec<u64> = (0..full.pages().len()).map(|index| self.full.cached(&full, index).0).collect();
+        let keys: Vec<u64> = (0..full.pages().len()).map(|index| self.key_at(&full, index)).collect();
         let found = self.resumable(&keys);
         arrangements.truncate(found);
         let state = self.state.as_mut().map(|pool| pool.find(&keys[..found]));

@@ -124,13 +124,14 @@ struct Template {
 
 impl Template {
     fn compile(source: &str) -> Result<Self, minijinja::Error> {
+        let (open_tag, close_tag) = THOUGHT;
         Ok(Self {
             program: Program::compile(source)?,
             tools: OnceLock::new(),
             efforts: OnceLock::new(),
             needs_parts: OnceLock::new(),
-            has_reasoning: source.contains(THOUGHT.0),
-            has_tight_tags: source.contains(&[THOUGHT.0, THOUGHT.1].concat()),
+            has_reasoning: source.contains(open_tag),
+            has_tight_tags: source.contains(&[open_tag, close_tag].concat()),
         })
     }
 }
@@ -142,7 +143,8 @@ impl ChatTemplate {
         let files = [("chat_template.jinja", jinja), (CONFIG, tokenizer_config)];
         let files = files.into_iter().filter_map(|(name, bytes)| Some((name, bytes?))).collect();
         let chat = Self::load(&files, &TokenizerConfig::read(&files)?)?;
-        chat.check_default().map(|()| chat)
+        chat.check_default()?;
+        Ok(chat)
     }
 
     /// Fails if the default template does not compile.
@@ -167,7 +169,9 @@ impl ChatTemplate {
     /// Sets the model's markup, and installs the built-in template for it if the checkpoint has none. Call this before
     /// the first rendering.
     pub(crate) fn with_markup(mut self, markup: Option<Markup>) -> Self {
-        if let Some(source) = sources::built_in(markup).filter(|_| !self.is_present()) {
+        if let Some(source) = sources::built_in(markup)
+            && !self.is_present()
+        {
             self.templates.insert(DEFAULT.into(), Template::compile(&source.text));
             self.sources.insert(DEFAULT.into(), source);
         }
@@ -193,9 +197,9 @@ impl ChatTemplate {
             ("tools", tools::probe()),
         ];
         let mut failures = Vec::new();
-        for (with, conversation) in &trials {
+        for (description, conversation) in &trials {
             if let Err(error @ ChatError::Failed(_)) = self.render(conversation, true) {
-                tracing::warn!(%error, "a trial chat with {with} does not render");
+                tracing::warn!(%error, "a trial chat with {description} does not render");
                 failures.push(error);
             }
         }
@@ -284,10 +288,10 @@ impl ChatTemplate {
             self.efforts(template).adapt(&mut variables);
         }
         let mut prompt = if is_off {
-            thinking::render_off(&variables, add_generation_prompt, template.has_tight_tags, render)
+            thinking::render_off(&variables, add_generation_prompt, template.has_tight_tags, render)?
         } else {
-            render(&variables)
-        }?;
+            render(&variables)?
+        };
         if add_generation_prompt {
             markup::finish_prompt(self.markup, is_off, template.has_reasoning, &mut prompt);
         }

@@ -44,9 +44,10 @@ fn has_tensor_cores(kernels: &mut dyn DynKernels) -> bool {
 
 /// The name and the rows of a batch for each matmul kernel. A prefill fills one tile and part of the next.
 fn phases(kernels: &mut dyn DynKernels) -> &'static [(&'static str, usize)] {
-    match has_tensor_cores(kernels) {
-        true => &[("prefill", 35), ("small batch", 8), ("decode", 1)],
-        false => &[("prefill", 11), ("decode", 1)],
+    if has_tensor_cores(kernels) {
+        &[("prefill", 35), ("small batch", 8), ("decode", 1)]
+    } else {
+        &[("prefill", 11), ("decode", 1)]
     }
 }
 
@@ -71,16 +72,20 @@ pub(crate) fn stored_form(tensors: &Tensors, name: &str) -> String {
 /// kind if their caches, rotary widths, activations and tensor shapes are equal. The last layer is always included.
 pub(crate) fn representatives(spec: &ModelSpec, range: Range<usize>, tensors: &Tensors) -> Vec<usize> {
     let mut seen = BTreeSet::new();
-    let adds_something = |layer: &usize| {
-        let listed = layer_tensors(spec, *layer);
-        let before = seen.len();
+    let mut chosen = Vec::new();
+    for layer in range.rev() {
+        let listed = layer_tensors(spec, layer);
         let shapes = Vec::from_iter(listed.iter().map(|(role, tensor)| (*role, tensor.shape.clone())));
-        let of = &spec.layers()[*layer];
-        let kind = (of.cache, of.rotary().map(|(_, width)| width), format!("{:?}", of.activation), shapes);
+        let layer_spec = &spec.layers()[layer];
+        let rotary_width = layer_spec.rotary().map(|(_, width)| width);
+        let kind = (layer_spec.cache, rotary_width, format!("{:?}", layer_spec.activation), shapes);
+        let seen_before = seen.len();
         seen.extend(listed.iter().map(|(role, tensor)| (kind.clone(), *role, stored_form(tensors, &tensor.name))));
-        seen.len() > before
-    };
-    range.rev().filter(adds_something).collect()
+        if seen.len() > seen_before {
+            chosen.push(layer);
+        }
+    }
+    chosen
 }
 
 /// Compares `layer` of the device's `trunk`, which was loaded from `tensors`, and the output head if that comes next.
@@ -91,7 +96,8 @@ pub(crate) fn layer(both: Both<'_>, trunk: &Trunk, tensors: &Tensors, layer: usi
     let reference = (trunk.range().start..=layer).rev().find_map(|first| {
         let tensors = tensors.select(needed_tensors(&trunk.spec, first..end).iter().map(|it| it.name.as_str()));
         let rounds = tensors.is_packed() || tensors.precision() != Precision::Exact || kv == KvPrecision::Q8;
-        Some((Trunk::load_range(cpu, &trunk.spec, first..end, &tensors).ok()?, tolerance(rounds)))
+        let loaded = Trunk::load_range(cpu, &trunk.spec, first..end, &tensors).ok()?;
+        Some((loaded, tolerance(rounds)))
     });
     let Some((reference, tolerance)) = reference else { return Findings::default() };
     Findings::of(&mut |rng, scores| {
@@ -116,7 +122,7 @@ fn indexer(
     let head_dim = indexer.keys.width;
     let ratio = indexer.keys.block;
     let groups = 4 * count;
-    let pages = Vec::from_iter(0..(4 * count).div_ceil(PAGE_TOKENS) as u32);
+    let pages = Vec::from_iter(0..groups.div_ceil(PAGE_TOKENS) as u32);
     let shape = CacheShape {
         layers: 1,
         pages: pages.len(),
@@ -138,10 +144,10 @@ fn indexer(
         kernels.download(chosen)
     });
     let case = scores.case(format!("layer {layer} indexer"), tolerance(false)).choosing(true);
-    found
-        .chunks(count)
-        .zip(expected.chunks(count))
-        .try_for_each(|(found, expected)| case.add(f32::from(found != expected)))
+    for (found_row, expected_row) in found.chunks(count).zip(expected.chunks(count)) {
+        case.add(f32::from(found_row != expected_row))?;
+    }
+    Some(())
 }
 
 /// Compares a routed expert.

@@ -96,14 +96,19 @@ impl NextToken {
         for run in runs {
             let found = earlier.iter().position(|row| row.awaits == (run.sequence, run.position));
             let mut last = found.map(|index| earlier.swap_remove(index));
-            for ((index, (row, chosen)), position) in rows.by_ref().take(run.rows).zip(run.position..) {
+            for (offset, (index, (row, chosen))) in rows.by_ref().take(run.rows).enumerate() {
                 let previous = last.take();
                 if index >= first_row {
-                    last = Some(self.step(previous.filter(|_| learns), row, chosen, (run.sequence, position + 1)));
+                    let to_learn_from = if learns { previous } else { None };
+                    let awaits = (run.sequence, run.position + offset + 1);
+                    last = Some(self.step(to_learn_from, row, chosen, awaits));
                 }
             }
             let rates = self.rates();
-            let predicted = last.as_ref().filter(|_| !is_interleaved).map_or(&rates, |last| &last.predicted);
+            let predicted = match &last {
+                Some(last) if !is_interleaved => &last.predicted,
+                _ => &rates,
+            };
             for ((outlook, next), later) in outlooks.iter_mut().zip(predicted).zip(&rates) {
                 *outlook =
                     Outlook { next: either(outlook.next, chance(*next)), later: either(outlook.later, chance(*later)) };
@@ -115,21 +120,30 @@ impl NextToken {
         outlooks
     }
 
+    /// Learns from the error of the `previous` prediction, if any, and predicts the experts of the row after `row`.
     fn step(&mut self, previous: Option<Pending>, row: &[f32], chosen: &[Route], awaits: (u64, usize)) -> Pending {
         let mut used = vec![0.0; self.uses[0].len()];
-        chosen.iter().for_each(|route| used[usize::from(route.expert)] = 1.0);
+        for route in chosen {
+            used[usize::from(route.expert)] = 1.0;
+        }
         if let Some(Pending { inputs, predicted, .. }) = previous {
             let errors: Vec<f32> = used.iter().zip(predicted).map(|(used, predicted)| used - predicted).collect();
             self.correction.update(&inputs, &errors, RATE);
         }
         let mut folded = [0.0; FOLDED];
-        row.chunks(FOLDED).for_each(|part| folded.iter_mut().zip(part).for_each(|(sum, value)| *sum += value));
+        for part in row.chunks(FOLDED) {
+            for (sum, value) in folded.iter_mut().zip(part) {
+                *sum += value;
+            }
+        }
         let mut inputs = Vec::with_capacity(FOLDED + used.len());
         self.state.push(&folded, STATE_LENGTH, &mut inputs);
         inputs.extend(used.iter().zip(self.rates()).map(|(used, rate)| USE_SCALE * (used - rate)));
         for (uses, rate) in self.uses.iter_mut().zip(USE_RATES) {
             // The floor keeps the average of an unused expert from becoming a subnormal number, which is slow.
-            uses.iter_mut().zip(&used).for_each(|(mean, used)| *mean = (*mean + rate * (used - *mean)).max(1e-6));
+            for (mean, used) in uses.iter_mut().zip(&used) {
+                *mean = (*mean + rate * (used - *mean)).max(1e-6);
+            }
         }
         Pending { awaits, predicted: self.correction.apply(&inputs, &self.rates()), inputs }
     }

@@ -14,13 +14,14 @@ use crate::{
 impl Pools {
     /// Starts the chat of a session that holds only cached pages. `matched` has the keys of its longest match.
     pub(super) fn open_chat(&mut self, tables: &mut Tables, matched: &[u64], forks: Forks) {
-        let held = Vec::from_iter((0..tables.pages().len()).map(|index| self.full.cached(&tables.full, index).0));
+        let held = Vec::from_iter((0..tables.pages().len()).map(|index| self.key_at(&tables.full, index)));
         let resumed = held.len() * self.page_tokens();
         let keys = if matched.starts_with(&held) { matched.to_vec() } else { held };
         self.keep_full(&keys, true);
         let (chat, replaced) = self.retention.open(keys, forks);
         self.keep_full(&replaced, false);
-        (tables.chat, tables.forks) = (Some(chat), forks);
+        tables.chat = Some(chat);
+        tables.forks = forks;
         for position in self.retention.wanted(chat).into_iter().chain([resumed]) {
             self.add_point(chat, position);
         }
@@ -32,7 +33,8 @@ impl Pools {
         let replaced = self.retention.extend(chat, index, key);
         self.keep_full(&replaced, false);
         let end = (index + 1) * self.page_tokens();
-        if end % STRIDE < self.page_tokens() || self.retention.wanted(chat).contains(&end) {
+        let reaches_stride = end % STRIDE < self.page_tokens();
+        if reaches_stride || self.retention.wanted(chat).contains(&end) {
             self.add_point(chat, end);
         }
     }
@@ -60,9 +62,13 @@ impl Pools {
 
     /// Makes the page boundary at `position` a resume point, if its window pages and state snapshot are all cached.
     pub(super) fn add_point(&mut self, chat: ChatId, position: usize) {
-        let Some(keys @ [.., key]) = self.retention.keys(chat).get(..position / self.page_tokens()) else { return };
-        let point = Point { position, key: *key };
-        let is_possible = self.state.as_ref().map_or(!self.windows.is_empty(), |pool| pool.has(point.key));
+        let Some(keys) = self.retention.keys(chat).get(..position / self.page_tokens()) else { return };
+        let Some(&key) = keys.last() else { return };
+        let point = Point { position, key };
+        let is_possible = match &self.state {
+            Some(pool) => pool.has(key),
+            None => !self.windows.is_empty(),
+        };
         if !is_possible || self.points.contains_key(&point) {
             return;
         }
@@ -91,7 +97,9 @@ impl Pools {
     /// Drops the points whose prefix the full pool has evicted.
     fn drop_unreachable(&mut self) {
         let lost = self.points.keys().copied().filter(|point| self.full.page_of(point.key).is_none());
-        Vec::from_iter(lost).into_iter().for_each(|point| self.drop_point(point));
+        for point in Vec::from_iter(lost) {
+            self.drop_point(point);
+        }
     }
 
     /// Drops points until window pool `index` has `count` spare pages. That many must be available.
@@ -105,7 +113,8 @@ impl Pools {
             // but lets the next eviction free more.
             let size = |pages: &[u32]| {
                 let unused = || pages.iter().filter_map(|page| pool.keepers_of_unused(*page));
-                unused().next().map(|_| unused().filter(|keepers| *keepers == 1).count().max(1))
+                let has_unused = unused().next().is_some();
+                has_unused.then(|| unused().filter(|keepers| *keepers == 1).count().max(1))
             };
             let points = Vec::from_iter(self.points.iter().map(|(point, pages)| (*point, size(&pages[index]))));
             let (point, _) = self.retention.cheapest(&points).expect("points keep the other available pages");
@@ -133,14 +142,17 @@ impl Pools {
         let slots = self.slots_for(pages);
         while self.state.is_some() && self.points.len() > slots.total() {
             let points = Vec::from_iter(self.points.keys().map(|point| (*point, Some(1))));
-            self.drop_point(self.retention.cheapest(&points).expect("there are points").0);
+            let (point, _) = self.retention.cheapest(&points).expect("there are points");
+            self.drop_point(point);
         }
         for index in 0..self.windows.len() {
             let total = self.windows[index].window.pool_pages(pages);
             self.free_window_pages(index, self.windows[index].pages.total().saturating_sub(total));
             let kept = self.windows[index].pages.resize(total);
-            let listed = self.points.values_mut().flat_map(|pages| &mut pages[index]);
-            listed.for_each(|page| *page = kept.partition_point(|old| old < page) as u32);
+            // A page's new number is its index in `kept`.
+            for page in self.points.values_mut().flat_map(|pages| &mut pages[index]) {
+                *page = kept.partition_point(|old| *old < *page) as u32;
+            }
             carried.push((CachePool::Window(index), kept));
         }
         carried.extend(self.state.as_mut().map(|pool| (CachePool::State, pool.resize(slots))));

@@ -39,9 +39,16 @@ pub struct Verdict {
     pub(crate) comparisons: Vec<Comparison>,
 }
 
-/// The verdicts that this process has reached, oldest first, by store and key.
-fn reached() -> MutexGuard<'static, Vec<([Hash; 2], Verdict)>> {
-    static REACHED: Mutex<Vec<([Hash; 2], Verdict)>> = Mutex::new(Vec::new());
+/// A verdict that this process has reached.
+struct Reached {
+    store: Hash,
+    key: Hash,
+    verdict: Verdict,
+}
+
+/// The verdicts that this process has reached, oldest first.
+fn reached() -> MutexGuard<'static, Vec<Reached>> {
+    static REACHED: Mutex<Vec<Reached>> = Mutex::new(Vec::new());
     REACHED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -78,27 +85,33 @@ impl Store {
 
     pub(super) fn get(&self, key: Hash) -> Option<Verdict> {
         // A failure counts only while its file exists, so that a running node notices when it is forgotten.
-        let known = reached().iter().find(|(of, it)| *of == [self.id, key] && it.is_usable).map(|(_, it)| it.clone());
+        let is_usable_match = |it: &Reached| it.store == self.id && it.key == key && it.verdict.is_usable;
+        let known = reached().iter().find(|it| is_usable_match(it)).map(|it| it.verdict.clone());
         known.or_else(|| read(&self.file(key)?))
     }
 
     pub(super) fn put(&self, key: Hash, verdict: &Verdict) {
-        if let Some(Err(error)) = self.folder.as_ref().zip(self.file(key)).map(|(at, file)| write(at, &file, verdict)) {
+        if let Some(folder) = &self.folder
+            && let Some(file) = self.file(key)
+            && let Err(error) = write(folder, &file, verdict)
+        {
             tracing::debug!(%error, "cannot cache the verdict of the self-check");
         }
         let mut reached = reached();
-        reached.retain(|(of, _)| *of != [self.id, key]);
-        reached.push(([self.id, key], verdict.clone()));
+        reached.retain(|it| it.store != self.id || it.key != key);
+        reached.push(Reached { store: self.id, key, verdict: verdict.clone() });
     }
 
     /// The verdicts of the checks that this process has run.
     pub(crate) fn fresh(&self) -> Vec<Verdict> {
-        reached().iter().filter(|([of, _], _)| *of == self.id).map(|(_, verdict)| verdict.clone()).collect()
+        reached().iter().filter(|it| it.store == self.id).map(|it| it.verdict.clone()).collect()
     }
 
     /// Deletes the verdicts on disk, so that later processes run the checks again.
     pub(crate) fn forget(&self) {
-        self.folder.iter().for_each(|folder| _ = fs::remove_dir_all(folder));
+        if let Some(folder) = &self.folder {
+            _ = fs::remove_dir_all(folder);
+        }
     }
 }
 
@@ -112,7 +125,10 @@ pub fn recorded_verdicts(device: Device) -> Vec<Verdict> {
 }
 
 fn read(file: &Path) -> Option<Verdict> {
-    fs::metadata(file).ok().filter(|it| it.is_file() && it.len() <= FILE_BYTES_MAX)?;
+    let metadata = fs::metadata(file).ok()?;
+    if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
+        return None;
+    }
     serde_json::from_slice(&fs::read(file).ok()?).ok()
 }
 
