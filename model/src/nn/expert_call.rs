@@ -38,16 +38,18 @@ pub fn by_expert(routes: &[Vec<Route>]) -> BTreeMap<u16, Vec<Pair>> {
     let indices = || routes.iter().flatten().map(|route| usize::from(route.expert));
     let mut counts = vec![0usize; indices().max().map_or(0, |last| last + 1)];
     indices().for_each(|index| counts[index] += 1);
-    let mut places: Vec<Option<u16>> = vec![None; counts.len()];
+    // For each expert that has been seen, its index in `experts`.
+    let mut positions: Vec<Option<u16>> = vec![None; counts.len()];
     let mut experts: Vec<(u16, Vec<Pair>)> = Vec::new();
     let rows = routes.iter().zip(0..).flat_map(|(routes, row)| routes.iter().map(move |route| (row, route)));
     for ((row, route), slot) in rows.zip(0..) {
         let index = usize::from(route.expert);
-        let place = *places[index].get_or_insert_with(|| {
+        let position = *positions[index].get_or_insert_with(|| {
             experts.push((route.expert, Vec::with_capacity(counts[index])));
             (experts.len() - 1) as u16
         });
-        experts[usize::from(place)].1.push(Pair { row, slot, weight: route.weight });
+        let (_, pairs) = &mut experts[usize::from(position)];
+        pairs.push(Pair { row, slot, weight: route.weight });
     }
     BTreeMap::from_iter(experts)
 }
@@ -81,7 +83,9 @@ impl ExpertCall {
         for routes in &mut self.routes {
             routes.retain(|route| {
                 let keep = wanted(route.expert);
-                slots.extend(keep.then_some(slot));
+                if keep {
+                    slots.push(slot);
+                }
                 slot += 1;
                 keep
             });

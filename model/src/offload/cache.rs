@@ -146,9 +146,13 @@ impl<Id: Copy + Ord> Cache<Id> {
     /// Adds a non-resident entry. If it replaces an entry, it inherits the score, pins and predictions.
     pub(super) fn insert(&mut self, id: Id, bytes: u64) {
         self.evict(id);
-        let (score, pins, predictions) =
-            self.entries.get(&id).map_or((Score::NONE, 0, 0), |old| (old.score, old.pins, old.predictions));
-        self.entries.insert(id, Entry { bytes, resident: false, score, last_used: 0, pins, predictions });
+        let mut entry = Entry { bytes, resident: false, score: Score::NONE, last_used: 0, pins: 0, predictions: 0 };
+        if let Some(old) = self.entries.get(&id) {
+            entry.score = old.score;
+            entry.pins = old.pins;
+            entry.predictions = old.predictions;
+        }
+        self.entries.insert(id, entry);
     }
 
     /// Removes an entry, with its pins and predictions.
@@ -263,6 +267,8 @@ impl<Id: Copy + Ord> Cache<Id> {
         if excess == 0 {
             return Vec::new();
         }
+        // A prediction gives no protection here. The candidates are enough unpredicted entries and all predicted ones,
+        // sorted by score and recency alone.
         let unpredicted = self.evictable.iter().take_while(|(rank, _)| !rank.is_predicted);
         let predicted = self.evictable.iter().rev().take_while(|(rank, _)| rank.is_predicted);
         let (mut candidates, _) = self.victims(excess, unpredicted.map(|(_, id)| *id));

@@ -19,11 +19,13 @@ impl Score {
     #[must_use]
     pub(super) fn after_use(self, tick: u64, share: f64) -> Self {
         let use_now = tick as f64 / HALF_LIFE + share.max(f64::MIN_POSITIVE).log2();
-        let (low, high) = (self.0.min(use_now), self.0.max(use_now));
-        Self(match low == f64::NEG_INFINITY {
-            true => high,
-            false => high + (low - high).exp2().ln_1p() / std::f64::consts::LN_2,
-        })
+        let low = self.0.min(use_now);
+        let high = self.0.max(use_now);
+        if low == f64::NEG_INFINITY {
+            return Self(high);
+        }
+        // log2(2^high + 2^low), without overflow.
+        Self(high + (low - high).exp2().ln_1p() / std::f64::consts::LN_2)
     }
 
     /// The score of an entry that is used `factor` times less.

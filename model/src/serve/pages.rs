@@ -92,18 +92,31 @@ impl<T> Pages<T> {
         let total = pages_for(tokens, page_tokens);
         let free = (0..u32::try_from(total).expect("a pool has fewer than 2^32 pages")).rev().collect();
         let pages = (0..total).map(|_| Page { tables: 0, cached: None }).collect();
-        let (unused, unkept, by_contents, numbers) = Default::default();
-        Self { page_tokens, pages, free, unused, unkept, by_contents, numbers, clock: 0 }
+        Self {
+            page_tokens,
+            pages,
+            free,
+            unused: BTreeMap::new(),
+            unkept: BTreeSet::new(),
+            by_contents: HashMap::new(),
+            numbers: HashMap::new(),
+            clock: 0,
+        }
     }
 
     /// Resizes a pool that no table uses, and evicts the pages that exceed it. The others move to its start. Returns
     /// their old numbers, in ascending order.
     pub(super) fn resize(&mut self, total: usize) -> Vec<u32> {
         assert_eq!(self.used(), 0, "sessions release their pages before a resize");
-        (total..self.unused()).for_each(|_| _ = self.evict());
+        for _ in total..self.unused() {
+            self.evict();
+        }
         let kept = Vec::from_iter((0..self.total() as u32).filter(|page| self.number(*page).is_some()));
         let listed = self.unused.values_mut().chain(self.by_contents.values_mut()).chain(self.numbers.values_mut());
-        listed.for_each(|page| *page = kept.partition_point(|old| old < page) as u32);
+        // A page's new number is its index in `kept`.
+        for page in listed {
+            *page = kept.partition_point(|old| *old < *page) as u32;
+        }
         self.pages.retain(|page| page.cached.is_some());
         self.pages.resize_with(total, || Page { tables: 0, cached: None });
         self.free = (kept.len() as u32..total as u32).rev().collect();
@@ -136,13 +149,15 @@ impl<T> Pages<T> {
     /// Grows a table to `wanted` pages. Returns false and changes nothing if too few are available.
     pub fn grow(&mut self, table: &mut PageTable, wanted: usize) -> bool {
         let missing = wanted.saturating_sub(table.0.len());
-        let fits = missing <= self.available();
-        for _ in 0..if fits { missing } else { 0 } {
+        if missing > self.available() {
+            return false;
+        }
+        for _ in 0..missing {
             let page = self.free.pop().unwrap_or_else(|| self.evict());
             self.pages[page as usize].tables = 1;
             table.0.push(page);
         }
-        fits
+        true
     }
 
     /// Appends a table's uncached page `index` to it once more. That page must never be cached.
@@ -172,7 +187,9 @@ impl<T> Pages<T> {
                 self.clock += 1;
                 cached.unused = self.clock;
                 self.unused.insert(self.clock, page);
-                self.unkept.extend((cached.keepers == 0).then_some(self.clock));
+                if cached.keepers == 0 {
+                    self.unkept.insert(self.clock);
+                }
             }
             (0, None) => self.free.push(page),
             _ => {}
@@ -236,13 +253,16 @@ impl<T> Pages<T> {
     /// The arrangement of each page of the longest cached prefix of `tokens`. The first pages must have the `known`
     /// arrangements, and later ones any of the `usable`. Among equally long prefixes, earlier entries of `usable` win.
     pub(super) fn path(&self, tokens: &[u32], known: &[u64], usable: &[u64]) -> Vec<u64> {
+        // The numbers of the last pages of all matching prefixes of the current length.
         let mut ends = vec![0];
         for (index, tokens) in tokens.chunks_exact(self.page_tokens).enumerate() {
             let mut contents = Contents { after: 0, arrangement: 0, tokens: tokens.into() };
             let mut next = Vec::new();
+            let allowed = known.get(index..=index).unwrap_or(usable);
             for after in &ends {
-                for arrangement in known.get(index..=index).unwrap_or(usable) {
-                    (contents.after, contents.arrangement) = (*after, *arrangement);
+                for arrangement in allowed {
+                    contents.after = *after;
+                    contents.arrangement = *arrangement;
                     next.extend(self.by_contents.get(&contents).and_then(|page| self.number(*page)));
                 }
             }
@@ -251,6 +271,7 @@ impl<T> Pages<T> {
             }
             ends = next;
         }
+        // Follow the preferred prefix back from its last page.
         let cached = |number| self.pages[self.page_of(number)? as usize].cached.as_ref();
         let pages = iter::successors(cached(ends[0]), |page| cached(page.contents.after));
         let mut path = Vec::from_iter(pages.map(|page| page.contents.arrangement));
@@ -301,7 +322,8 @@ impl<T> Pages<T> {
     /// The number of keepers of a cached page, if it is in no table.
     pub(super) fn keepers_of_unused(&self, page: u32) -> Option<u32> {
         let state = &self.pages[page as usize];
-        state.cached.as_ref().filter(|_| state.tables == 0).map(|cached| cached.keepers)
+        let cached = state.cached.as_ref()?;
+        (state.tables == 0).then_some(cached.keepers)
     }
 
     /// Pages that are in no table and have no keeper.

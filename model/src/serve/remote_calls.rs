@@ -39,7 +39,10 @@ impl RemoteCalls {
     pub(super) fn step_all(&mut self, executor: &mut Executor) {
         let mut index = 0;
         while index < self.0.len() {
-            index += usize::from(!self.step(index, executor));
+            let was_removed = self.step(index, executor);
+            if !was_removed {
+                index += 1;
+            }
         }
     }
 
@@ -47,10 +50,7 @@ impl RemoteCalls {
     /// a panic fails it with the others.
     fn step(&mut self, index: usize, executor: &mut Executor) -> bool {
         let (pending, reply) = &mut self.0[index];
-        let done = match reply.is_closed() {
-            true => Ok(true),
-            false => executor.step_call(pending),
-        };
+        let done = if reply.is_closed() { Ok(true) } else { executor.step_call(pending) };
         if let Ok(false) = done {
             return false;
         }

@@ -49,7 +49,9 @@ impl Lookup {
         for (Index { latest, previous }, key_tokens) in self.indexes.iter_mut().zip(KEY_TOKENS) {
             latest.resize(1 << BUCKET_BITS, 0);
             for position in previous.len()..verified {
-                previous.push(std::mem::replace(&mut latest[bucket(&tokens[..position], key_tokens)], position as u32));
+                let head = &mut latest[bucket(&tokens[..position], key_tokens)];
+                previous.push(*head);
+                *head = position as u32;
             }
             let first = latest[bucket(tokens, key_tokens)];
             let chain = std::iter::successors(Some(first), |position| previous.get(*position as usize).copied());
@@ -69,7 +71,9 @@ impl Drafter for Lookup {
     fn draft<'a>(&'a mut self, request: DraftRequest<'a>) -> Drafting<'a> {
         let DraftRequest { tokens, verified, count, floor } = request;
         let mut matches = self.matches(tokens, verified);
+        // Tokens with their probabilities.
         let mut drafts = Vec::<(u32, f32)>::new();
+        // The candidates for the next token, with their weights.
         let mut votes = Vec::<(u32, f32)>::new();
         let mut product = 1.0;
         while drafts.len() < count && product >= floor {
@@ -85,12 +89,13 @@ impl Drafter for Lookup {
                 let token = next(found);
                 let weight = length * length.sqrt();
                 total += weight;
-                match votes.iter_mut().find(|vote| vote.0 == token) {
-                    Some(vote) => vote.1 += weight,
+                match votes.iter_mut().find(|(candidate, _)| *candidate == token) {
+                    Some((_, sum)) => *sum += weight,
                     None => votes.push((token, weight)),
                 }
             }
-            let Some((token, weight)) = votes.drain(..).min_by(|a, b| b.1.total_cmp(&a.1)) else { break };
+            // The heaviest vote wins. Unlike `max_by`, a reversed `min_by` gives a tie to the most recent match.
+            let Some((token, weight)) = votes.drain(..).min_by(|(_, a), (_, b)| b.total_cmp(a)) else { break };
             matches.retain(|found| next(found) == token);
             drafts.push((token, weight / total));
             product *= weight / total;

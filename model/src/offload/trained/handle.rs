@@ -128,7 +128,10 @@ impl PredictorHandle {
 
     /// Writes the weights to `file`. An earlier file is replaced only by a complete one.
     pub fn save(&self, file: &Path) -> Result<(), PredictorError> {
-        let shape = self.trained_tokens().and_then(|_| self.lock().shape.clone()).ok_or(PredictorError::NotInUse)?;
+        if self.trained_tokens().is_none() {
+            return Err(PredictorError::NotInUse);
+        }
+        let shape = self.lock().shape.clone().ok_or(PredictorError::NotInUse)?;
         let layer = |index| {
             let layer = self.with(|network| network.layers.get(&index).cloned()).flatten();
             layer.ok_or_else(|| io::Error::other(PredictorError::NotInUse))
@@ -149,7 +152,8 @@ impl PredictorHandle {
     pub(crate) fn set_shape(&self, shape: Shape) {
         let mut shared = self.lock();
         if shared.shape.as_ref() != Some(&shape) {
-            (shared.shape, shared.network) = (Some(shape), None);
+            shared.shape = Some(shape);
+            shared.network = None;
         }
     }
 
@@ -160,15 +164,16 @@ impl PredictorHandle {
         let bytes = shared.shape.as_ref().map_or(0, Shape::bytes);
         let cache = offload.disk_cache_bytes;
         let fits_cache = |share| bytes <= cache / share && cache - bytes >= offload.disk_cache_bytes_min;
-        let is_asked_for =
-            shared.mode == PredictorMode::Trained && (cache > 0 || offload.to_cpu || offload.is_measuring);
+        let needs_predictions = cache > 0 || offload.to_cpu || offload.is_measuring;
+        let is_asked_for = shared.mode == PredictorMode::Trained && needs_predictions;
         let runs = match shared.mode {
             PredictorMode::Auto => fits_cache(AUTO_SHARE) && !offload.is_measuring,
             _ if cache > 0 => is_asked_for && fits_cache(TRAINED_SHARE),
             _ => is_asked_for && bytes <= shared.spare_bytes,
         };
         let Some(shape) = shared.shape.as_ref().filter(|_| runs && bytes > 0) else {
-            if is_asked_for && bytes > 0 && !std::mem::replace(&mut shared.has_warned, true) {
+            if is_asked_for && bytes > 0 && !shared.has_warned {
+                shared.has_warned = true;
                 tracing::warn!(
                     "the trained predictor ({} KiB) does not fit the memory budget; using lookahead",
                     bytes >> 10
@@ -179,7 +184,8 @@ impl PredictorHandle {
             return false;
         };
         reserve(if cache > 0 { bytes } else { 0 });
-        shared.network.get_or_insert_with(|| Network::new(shape)).is_frozen = shared.is_frozen;
+        let network = shared.network.get_or_insert_with(|| Network::new(shape));
+        network.is_frozen = shared.is_frozen;
         true
     }
 

@@ -17,6 +17,10 @@ use crate::{budget::footprint::measured_blocks, nn::batch::CHUNK_ROWS};
 /// A type with less than `1 / SHARE_DIVISOR` of a token's weights is not timed.
 const SHARE_DIVISOR: usize = 50;
 
+/// The indices of the two groups of tensors, in arrays with a value for each.
+const TRUNK: usize = 0;
+const EXPERTS: usize = 1;
+
 /// The storage format of a matrix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TensorType {
@@ -44,7 +48,11 @@ impl TensorType {
         let mut names = Encoding::ALL.iter().rev().map(|it| (it.name(), *it)).chain([("IQ2", IQ2_S), ("IQ3", IQ3_S)]);
         let float = Self::Float(DType::BF16);
         let named = names.find(|(name, _)| quantization.contains(*name)).map_or(float, |(_, it)| Self::Packed(it));
-        let Some(bytes) = bytes.filter(|bytes| !(0.8..1.25).contains(&(bytes / named.bytes()))) else { return named };
+        let Some(bytes) = bytes else { return named };
+        let size_matches_name = (0.8..1.25).contains(&(bytes / named.bytes()));
+        if size_matches_name {
+            return named;
+        }
         let common = [Q2_K, Q3_K, Q4_K, Q5_K, Q6_K, Q8_0].map(Self::Packed).into_iter().chain([float]);
         let distance = |it: &Self| (it.bytes() - bytes).abs();
         common.min_by(|a, b| distance(a).total_cmp(&distance(b))).unwrap_or(named)
@@ -112,9 +120,9 @@ impl Workload {
     pub fn inferred(spec: &ModelSpec, held: [(&str, Option<u64>); 2], threads: usize) -> Self {
         let [trunk, experts] = tensors(spec).map(|tensors| tensors.iter().map(weights).sum::<usize>() as f64);
         let counts = [trunk, experts * spec.config().num_experts as f64];
-        let kinds = [0, 1].map(|group: usize| {
-            let name = held[group].0;
-            let bytes = held[group].1.map(|bytes| bytes as f64 / counts[group]);
+        let kinds = [TRUNK, EXPERTS].map(|group| {
+            let (name, total_bytes) = held[group];
+            let bytes = total_bytes.map(|bytes| bytes as f64 / counts[group]);
             match (Precision::ALL.into_iter().find(|it| it.name() == name), spec.quantization()) {
                 (Some(Precision::Exact), None) => TensorType::Float(spec.config().dtype),
                 (Some(Precision::Exact), Some(quantization)) => TensorType::infer(quantization, bytes),
@@ -131,7 +139,7 @@ impl Workload {
         Self::new(&spec, 0, |_, _| TensorType::Packed(Encoding::Q4_K))
     }
 
-    /// `kind(group, tensor)` returns a matrix's type. `group` is 0 for the trunk and 1 for the experts.
+    /// `kind(group, tensor)` returns a matrix's type. `group` is [`TRUNK`] or [`EXPERTS`].
     fn new(spec: &ModelSpec, threads: usize, kind: impl Fn(usize, &TensorSpec) -> TensorType) -> Self {
         let config = spec.config();
         let blocks = measured_blocks(spec);
@@ -139,23 +147,33 @@ impl Workload {
         let experts = config.num_experts.max(1);
         let head = if config.tie_word_embeddings { layout::EMBED } else { layout::HEAD };
         let is_multiplied = |it: &&TensorSpec| it.shape.len() > 1 && (it.name != layout::EMBED || it.name == head);
+        // By group and type, the weights that a token is multiplied with in decode and in prefill.
         let mut counts = BTreeMap::<_, [usize; 2]>::new();
         for (group, tensors) in tensors(spec).iter().enumerate() {
             for tensor in tensors.iter().filter(is_multiplied) {
                 let [decode, prefill] = counts.entry((group, kind(group, tensor))).or_default();
-                let count = weights(tensor) * [1, blocks.per_layer][group];
+                let uses = if group == TRUNK { 1 } else { blocks.per_layer };
+                let count = weights(tensor) * uses;
                 *decode += count;
-                *prefill += if tensor.name == head { 0 } else { count };
+                if tensor.name != head {
+                    *prefill += count;
+                }
             }
         }
         let least = counts.values().map(|[decode, _]| decode).sum::<usize>() / SHARE_DIVISOR;
-        let parts = counts.into_iter().filter(|(_, [decode, _])| *decode >= least).map(|((group, kind), counts)| {
-            let (width, chosen, all) = [(hidden, 1, 1), (blocks.intermediate_size, blocks.per_layer, experts)][group];
-            let decode = Phase { weights: counts[0], blocks: chosen, rows: 1 };
-            let prefill = Phase { weights: counts[1], blocks: all, rows: (CHUNK_ROWS * chosen).div_ceil(all) };
-            MatrixGroup { kind, width, phases: [decode, prefill] }
-        });
-        Self { hidden, parts: parts.collect(), threads }
+        let mut parts = Vec::new();
+        for ((group, kind), [decode_weights, prefill_weights]) in counts {
+            if decode_weights < least {
+                continue;
+            }
+            let width = if group == TRUNK { hidden } else { blocks.intermediate_size };
+            let chosen = if group == TRUNK { 1 } else { blocks.per_layer };
+            let all = if group == TRUNK { 1 } else { experts };
+            let decode = Phase { weights: decode_weights, blocks: chosen, rows: 1 };
+            let prefill = Phase { weights: prefill_weights, blocks: all, rows: (CHUNK_ROWS * chosen).div_ceil(all) };
+            parts.push(MatrixGroup { kind, width, phases: [decode, prefill] });
+        }
+        Self { hidden, parts, threads }
     }
 }
 

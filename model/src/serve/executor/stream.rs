@@ -25,7 +25,8 @@ use crate::{
 
 /// The window takes at most one in this many bytes of the cache, and at most one layer's experts.
 const WINDOW_SHARE: u64 = 4;
-/// The most demand reads beside other sessions, whose own reads queue behind them. The rest of the window is prefetched.
+/// The most demand reads beside other sessions, whose own reads queue behind them. The rest of the window is
+/// prefetched.
 const SHARED_READS_MAX: usize = 4;
 
 impl Executor {
@@ -76,10 +77,12 @@ impl Executor {
         }
         let mut computed = Vec::new();
         for (id, share) in stream.shares.extract_if(.., |id, _| !queued.contains(id)) {
-            computed.push((id, if stream.passing.remove(&id) { 0.0 } else { share }));
+            let was_passing = stream.passing.remove(&id);
+            computed.push((id, if was_passing { 0.0 } else { share }));
         }
         self.computed(claims.needed, &computed);
 
+        // Fill the window with this layer's queued experts, and then with those of the next layer.
         let experts = self.state.config.num_experts as u16;
         let later = next_layer.into_iter().flat_map(|layer| (0..experts).map(move |index| ExpertId { layer, index }));
         let coming = queued.iter().copied().chain(later.filter(|id| self.comes_from_disk(*id)));
@@ -87,6 +90,7 @@ impl Executor {
         let window = Vec::from_iter(passing.take(self.window_experts()));
         stream.passing.extend(&window);
 
+        // Pin the queued experts that are in memory, and read the queued ones of the window on demand.
         let is_shared = self.state.active_sessions.load(Ordering::Relaxed) > 1;
         let absent = window.iter().filter(|id| queued.contains(*id) && !self.is_in_memory(**id));
         let reads = absent.take(if is_shared { SHARED_READS_MAX } else { usize::MAX });
@@ -94,7 +98,10 @@ impl Executor {
         self.need(claims.needed, &needed);
         self.prefetch_from_disk(claims.ahead, &window);
         let lost = self.ready(claims.needed)?.into_iter().find(|id| !self.is_in_memory(*id));
-        lost.map_or(Ok(()), |id| Err(EngineError::NotHeld(id)))
+        match lost {
+            Some(id) => Err(EngineError::NotHeld(id)),
+            None => Ok(()),
+        }
     }
 
     pub(super) fn window_experts(&self) -> usize {

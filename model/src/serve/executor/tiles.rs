@@ -13,6 +13,11 @@ use crate::{
     serve::{batch::InFlightBatch, error::EngineError, setup::ExecutorKind},
 };
 
+/// Whether the tiles wait for the reply to a call to a peer.
+fn awaits_reply(batch: &InFlightBatch, tiles: &Tiles) -> bool {
+    batch.stream.as_ref().is_some_and(|stream| stream.calls.iter().any(|(rows, _)| tiles.awaits(rows.start)))
+}
+
 impl Executor {
     fn supports_tiles(&self) -> bool {
         self.state.setup.executor == ExecutorKind::Tuned && !self.state.options.measure_recall
@@ -80,7 +85,7 @@ impl Executor {
             if is_waiting && batch.stream.as_ref().is_none_or(|stream| stream.claims.is_none()) {
                 return Err(EngineError::NotHeld(ExpertId { layer, index }));
             }
-        } else if batch.stream.iter().flat_map(|stream| &stream.calls).any(|(rows, _)| tiles.awaits(rows.start)) {
+        } else if awaits_reply(batch, tiles) {
             is_waiting = true;
         } else if tiles.has_trunk_work() {
             if let Some(finished) = self.queue(|context| Ok(context.advance_tile(tiles)))? {
@@ -89,20 +94,26 @@ impl Executor {
         } else if let Step::Logits(outputs) = self.join_tiles(&mut batch.batch, tiles)? {
             return Ok(Some(outputs));
         } else {
-            let (remote, _) = self.settle_routes(batch);
-            self.call_peers(batch, tiles, &remote)?;
-            tiles.dispatch(&batch.batch, &remote);
-            let layer = batch.batch.layer();
-            let needs = Vec::from_iter(tiles.queued().map(|(index, rows)| (ExpertId { layer, index }, rows)));
-            self.promote(&needs, batch.batch.routes().len(), Phase::Prefill);
-            if let Some(stream) = &mut batch.stream {
-                stream.counts.rows += needs.iter().map(|(_, rows)| rows).sum::<usize>();
-                stream.next_layer = usize::from(layer) + 1;
-            }
+            self.dispatch_tiles(batch, tiles)?;
         }
         if let Some(stream) = &mut batch.stream {
             stream.is_waiting = is_waiting;
         }
         Ok(None)
+    }
+
+    /// Sends the layer's remote experts to peers, and queues the local ones.
+    fn dispatch_tiles(&mut self, batch: &mut InFlightBatch, tiles: &mut Tiles) -> Result<(), EngineError> {
+        let (remote, _) = self.settle_routes(batch);
+        self.call_peers(batch, tiles, &remote)?;
+        tiles.dispatch(&batch.batch, &remote);
+        let layer = batch.batch.layer();
+        let needs = Vec::from_iter(tiles.queued().map(|(index, rows)| (ExpertId { layer, index }, rows)));
+        self.promote(&needs, batch.batch.routes().len(), Phase::Prefill);
+        if let Some(stream) = &mut batch.stream {
+            stream.counts.rows += needs.iter().map(|(_, rows)| rows).sum::<usize>();
+            stream.next_layer = usize::from(layer) + 1;
+        }
+        Ok(())
     }
 }

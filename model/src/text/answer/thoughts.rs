@@ -10,18 +10,20 @@ use crate::text::tokenizer::BREAK;
 impl AnswerParser {
     /// Emits the buffered text that is certain to be reasoning. Returns whether the reasoning has ended.
     pub(super) fn step_in_reasoning(&mut self, parts: &mut Vec<Part>) -> bool {
+        let (_, close_tag) = THOUGHT;
         let held = &self.held;
-        let (reasoning, answer) = match held.split_once(THOUGHT.1) {
+        let (reasoning, answer) = match held.split_once(close_tag) {
             Some((reasoning, answer)) => (reasoning, Some(answer)),
-            None => (&held[..certain(held, &[THOUGHT.1])], None),
+            None => (&held[..certain(held, &[close_tag])], None),
         };
-        let is_last = answer.is_none_or(|answer| answer.trim().is_empty());
-        let calls = is_last.then(|| self.trailing_calls(reasoning, answer.is_some())).flatten();
+        let has_answer_text = answer.is_some_and(|answer| !answer.trim().is_empty());
+        let calls = if has_answer_text { None } else { self.trailing_calls(reasoning, answer.is_some()) };
         let has_ended = calls.is_none() && answer.is_some();
         let (released, rest) = match (calls, answer) {
             (Some((start, _)), _) => held.split_at(held[..start].trim_end().len()),
             (None, Some(answer)) => (reasoning.trim_end(), answer),
             (None, None) if self.tools.is_empty() => held.split_at(reasoning.len()),
+            // Also hold back text that may be the start of a call marker.
             (None, None) => held.split_at(certain(held, &CALLS.map(|(open, _)| open)).min(reasoning.len())),
         };
         parts.extend(thought(released));
@@ -34,7 +36,8 @@ impl AnswerParser {
 
     /// Parses the text that was `held` when the reply ended inside its reasoning.
     pub(super) fn finish_reasoning(&self, held: &str) -> Vec<Part> {
-        let reasoning = held.split_once(THOUGHT.1).map_or(held, |(reasoning, _)| reasoning);
+        let (_, close_tag) = THOUGHT;
+        let reasoning = held.split_once(close_tag).map_or(held, |(reasoning, _)| reasoning);
         match self.trailing_calls(reasoning, true) {
             Some((start, calls)) => thought(reasoning[..start].trim_end()).into_iter().chain(calls).collect(),
             None => thought(reasoning).into_iter().collect(),
@@ -65,7 +68,8 @@ impl AnswerParser {
     /// Whether the pending call marker was only mentioned in prose.
     fn is_in_prose(&self) -> bool {
         let State::Call(form) = self.state else { return false };
-        let Some(marker) = self.held.find(CALLS[form].0) else { return false };
+        let (open, _) = CALLS[form];
+        let Some(marker) = self.held.find(open) else { return false };
         let body = self.held[marker + marker_length(form)..].trim_start();
         !body.starts_with(['{', '[', '<'])
             && matches!(keyed::read(body, |name| self.tool(name).is_some()), Err(NoCall::Never))
@@ -73,5 +77,6 @@ impl AnswerParser {
 }
 
 fn thought(text: &str) -> Option<Part> {
-    Some(text.replace(BREAK, "")).filter(|text| !text.is_empty()).map(Part::Thought)
+    let text = text.replace(BREAK, "");
+    if text.is_empty() { None } else { Some(Part::Thought(text)) }
 }

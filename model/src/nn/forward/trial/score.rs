@@ -191,8 +191,8 @@ pub(crate) struct Findings {
 }
 
 impl Findings {
-    /// Runs `trial`. Rounding and near-ties affect a row only for some inputs, and always in the same way. So a row that
-    /// is out of tolerance is excused if the error repeats exactly, and the row is right for another input.
+    /// Runs `trial`. Rounding and near-ties affect a row only for some inputs, and always in the same way. So a row
+    /// that is out of tolerance is excused if the error repeats exactly, and the row is right for another input.
     pub(super) fn of(trial: &mut Trial<'_>) -> Self {
         let mut draw = |seed| {
             let mut scores = Scores::default();

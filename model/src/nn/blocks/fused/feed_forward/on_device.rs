@@ -53,7 +53,8 @@ impl FeedForward {
         let mut step_rows = residual;
         match shared.as_ref().map(|shared| &shared.join) {
             Some(Join::Normed { routed, .. }) if self.output_norm.is_some() => {
-                (step_rows, router.finer_bits) = (x, FINER_BITS + NORMED_MARGIN_BITS);
+                step_rows = x;
+                router.finer_bits = FINER_BITS + NORMED_MARGIN_BITS;
                 scoring.square_step_min = Some(SumStep::below_normed(&[0.0], routed.eps).exponent());
             }
             Some(Join::Normed { .. }) => return None,
@@ -62,19 +63,22 @@ impl FeedForward {
             Some(Join::Added) => scoring.ungated_shared = latent.is_none(),
             None => {}
         }
-        let vectors = [bias, selection_bias, expert_scales].map(Option::as_ref);
-        [scoring.logit_bias, scoring.selection_bias, scoring.expert_scales] = vectors;
+        scoring.logit_bias = bias.as_ref();
+        scoring.selection_bias = selection_bias.as_ref();
+        scoring.expert_scales = expert_scales.as_ref();
         (scoring.groups, scoring.top_groups) = spec.groups.map_or((1, 1), |groups| (groups.count, groups.kept));
-        (scoring.sigmoid, scoring.scale) = (spec.scoring == config::Scoring::Sigmoid, spec.scale);
+        scoring.scale = spec.scale;
+        scoring.sigmoid = spec.scoring == config::Scoring::Sigmoid;
         scoring.sqrt_softplus = spec.scoring == config::Scoring::SqrtSoftplus;
         scoring.chosen = if spec.hashed { Some(chosen?) } else { None };
         let is_top_softmax = spec.scoring == config::Scoring::Softmax && !spec.hashed;
         let has_options = !is_top_softmax || scoring.ungated_shared || spec.groups.is_some() || spec.scale != 1.0;
-        if !has_options && router_norm.is_none() && vectors.iter().all(Option::is_none) {
+        let has_vectors = bias.is_some() || selection_bias.is_some() || expert_scales.is_some();
+        if !has_options && !has_vectors && router_norm.is_none() {
             return routing(kernels).route(x, residual, router);
         }
-        let own = router_norm.as_ref().map(|norm| norm.apply(kernels, residual));
-        routing(kernels).scored_route(own.as_ref().unwrap_or(x), step_rows, router, scoring)
+        let normed = router_norm.as_ref().map(|norm| norm.apply(kernels, residual));
+        routing(kernels).scored_route(normed.as_ref().unwrap_or(x), step_rows, router, scoring)
     }
 
     /// Launches the shared expert and the (row, expert) pairs of resident experts. `held` has an entry for every expert
@@ -90,7 +94,8 @@ impl FeedForward {
     ) -> DeviceOutputs {
         let together = self.shared().filter(|shared| shared.shares_input()).map(|shared| &shared.expert);
         let experts = [held, &[together]].concat();
-        let shared = self.shared().filter(|_| together.is_none()).map(|shared| shared.apply(kernels, stream, adapted));
+        let separate = self.shared().filter(|shared| !shared.shares_input());
+        let shared = separate.map(|shared| shared.apply(kernels, stream, adapted));
         let routed = match adapted {
             [] => routing(kernels).routed_experts(layer, x, routes, &experts),
             _ => routing(kernels).adapted_routed_experts(layer, x, routes, &experts, adapted).expect(ADAPTS),
@@ -117,18 +122,20 @@ impl FeedForward {
             }
             return self.end(kernels, stream, sum, next);
         }
-        let (Some(Join::Normed { output, routed }), Some(shared), Some(last)) =
-            (self.shared().map(|shared| &shared.join), &outputs.shared, &self.output_norm)
-        else {
-            if let Connection::Single(norm) = next {
-                return routing(kernels).mix(&stream.residual, &outputs.routed, others, &norm.weight, norm.eps).into();
-            }
-            let sum = routing(kernels).sum(&outputs.routed, others).expect(SUMS);
-            return self.end(kernels, stream, sum, next);
-        };
-        let sum = routing(kernels).normed_sum(&outputs.routed, others, &routed.weight, routed.eps);
-        let shared = output.apply(kernels, shared);
-        let [_, both] = last.of_sum(kernels, &shared, sum.expect("a device that routes this layer can norm its sum"));
-        self.end(kernels, stream, both, next)
+        if let Some(SharedExpert { join: Join::Normed { output, routed }, .. }) = self.shared()
+            && let Some(shared) = &outputs.shared
+            && let Some(output_norm) = &self.output_norm
+        {
+            let sum = routing(kernels).normed_sum(&outputs.routed, others, &routed.weight, routed.eps);
+            let shared = output.apply(kernels, shared);
+            let sum = sum.expect("a device that routes this layer can norm its sum");
+            let [_, both] = output_norm.of_sum(kernels, &shared, sum);
+            return self.end(kernels, stream, both, next);
+        }
+        if let Connection::Single(norm) = next {
+            return routing(kernels).mix(&stream.residual, &outputs.routed, others, &norm.weight, norm.eps).into();
+        }
+        let sum = routing(kernels).sum(&outputs.routed, others).expect(SUMS);
+        self.end(kernels, stream, sum, next)
     }
 }
