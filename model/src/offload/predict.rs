@@ -77,20 +77,22 @@ pub(crate) struct Prediction {
 impl Prediction {
     /// Counts how many of the routes `chosen` in `layer` were predicted, over the rows that `counts` accepts.
     pub(crate) fn recall(&self, layer: usize, chosen: &[Vec<Route>], counts: impl Fn(usize) -> bool) -> LayerRecall {
+        if self.layer != layer {
+            return LayerRecall::default();
+        }
         let tally = |predicted: &[Vec<Route>]| {
             let mut tally = Tally::default();
-            let rows = predicted.iter().zip(chosen).enumerate().filter(|(row, _)| counts(*row));
-            for (predicted, chosen) in rows.map(|(_, row)| row) {
+            for (row, (predicted, chosen)) in predicted.iter().zip(chosen).enumerate() {
+                if !counts(row) {
+                    continue;
+                }
                 let found = |route: &&Route| predicted.iter().any(|other| other.expert == route.expert);
                 tally.pairs += chosen.len() as u64;
                 tally.found += chosen.iter().filter(found).count() as u64;
             }
             tally
         };
-        match self.layer == layer {
-            true => LayerRecall { early: tally(&self.early), late: tally(&self.late) },
-            false => LayerRecall::default(),
-        }
+        LayerRecall { early: tally(&self.early), late: tally(&self.late) }
     }
 }
 
@@ -101,7 +103,7 @@ pub(crate) fn by_weight(routes: &[Vec<Route>]) -> Vec<u16> {
         *weights.entry(route.expert).or_default() += route.weight;
     }
     let mut experts: Vec<(u16, f32)> = weights.into_iter().collect();
-    experts.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
+    experts.sort_by(|(a, a_weight), (b, b_weight)| b_weight.total_cmp(a_weight).then(a.cmp(b)));
     experts.into_iter().map(|(expert, _)| expert).collect()
 }
 

@@ -15,9 +15,9 @@
 //!
 //! On a stage of a pipeline, sessions are divided into groups and prompts are taken in order instead (`pipeline`).
 //!
-//! Invariants: a session is in at most one batch; all batches together use the buffers of at most [`Limits::rows`] rows;
-//! a request runs until it completes, is cancelled, or fails in a batch of its own. The scheduler knows neither tokens
-//! nor pages.
+//! Invariants: a session is in at most one batch; all batches together use the buffers of at most [`Limits::rows`]
+//! rows; a request runs until it completes, is cancelled, or fails in a batch of its own. The scheduler knows neither
+//! tokens nor pages.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -120,7 +120,8 @@ impl Limits {
         let prompt_room = if long.is_empty() { 0 } else { room.saturating_sub(self.decode_rows_kept) };
         let beside = prompt_room.min(self.prompt_rows_beside);
         let mut chunks = Vec::new();
-        let mut left = room - PREFILL_CHUNK_MIN.min(beside).min(room / 2);
+        let reserved_for_prefill = PREFILL_CHUNK_MIN.min(beside).min(room / 2);
+        let mut left = room - reserved_for_prefill;
         for request in few {
             // Strict FIFO: a request that does not fit goes first in the next batch. Only the first request is ever
             // split, which happens if the row limit is tiny.
@@ -146,7 +147,9 @@ fn share(mut room: usize, long: &[&QueuedRequest]) -> Vec<ScheduledChunk> {
     for (index, request) in sharing.iter().enumerate() {
         let rows = request.rows.min(room / (sharing.len() - index));
         room -= rows;
-        chunks.extend((rows > 0).then_some(ScheduledChunk { request: request.id, rows }));
+        if rows > 0 {
+            chunks.push(ScheduledChunk { request: request.id, rows });
+        }
     }
     chunks
 }
@@ -245,8 +248,11 @@ impl Scheduler {
     /// Cancels a request. If it is in a batch, its session stays busy until the batch ends.
     pub fn cancel(&mut self, id: RequestId) {
         self.waiting.retain(|request| request.id != id);
-        let batched = self.in_flight.iter_mut().filter(|batched| batched.chunk.request == id);
-        batched.for_each(|batched| batched.cancelled = true);
+        for batched in &mut self.in_flight {
+            if batched.chunk.request == id {
+                batched.cancelled = true;
+            }
+        }
     }
 
     /// Stops waiting for a session to return.
@@ -282,8 +288,12 @@ impl Scheduler {
             (None, None, Some(until)) => return Decision::WaitUntil(*until),
             (None, None, None) => self.limits.fill(room, &ready),
         };
-        let whole = alone.filter(|_| self.in_flight.is_empty()).map_or(0, |request| request.multiple);
-        let chunks = align(chunks, &ready, room.max(whole));
+        // A request that cannot be split may exceed the row limit, if no other batch is in flight.
+        let rows_max = match alone {
+            Some(request) if self.in_flight.is_empty() => room.max(request.multiple),
+            _ => room,
+        };
+        let chunks = align(chunks, &ready, rows_max);
         if chunks.is_empty() {
             return Decision::Idle;
         }
@@ -309,8 +319,12 @@ impl Scheduler {
     pub(crate) fn shorten(&mut self, chunk: &mut ScheduledChunk, rows: usize) {
         assert!((1..=chunk.rows).contains(&rows), "a shortened chunk must be non-empty and no longer than before");
         chunk.rows = rows;
-        let batched = self.in_flight.iter_mut().filter(|batched| batched.chunk.request == chunk.request);
-        batched.for_each(|batched| (batched.chunk, batched.reserved) = (*chunk, rows.min(batched.reserved)));
+        for batched in &mut self.in_flight {
+            if batched.chunk.request == chunk.request {
+                batched.chunk = *chunk;
+                batched.reserved = rows.min(batched.reserved);
+            }
+        }
     }
 
     /// The rows, at most `rows_max`, to which the batch that was just formed may be [lengthened](Self::lengthen).
@@ -319,16 +333,20 @@ impl Scheduler {
         let [Batched { chunk, request, .. }] = self.in_flight[..] else { return None };
         let is_alone = self.waiting.is_empty() && !self.pipeline.as_ref().is_some_and(Pipeline::is_decoding);
         let is_plain = request.multiple == 1 && !request.alone && !request.has_drafts;
-        (is_alone && is_plain && request.rows > chunk.rows && rows_max > self.limits.rows).then(|| {
-            let even = request.rows.div_ceil(request.rows.div_ceil(rows_max));
-            even.next_multiple_of(PAGE_TOKENS).min(request.rows)
-        })
+        let can_grow = request.rows > chunk.rows && rows_max > self.limits.rows;
+        if !(is_alone && is_plain && can_grow) {
+            return None;
+        }
+        let chunk_count = request.rows.div_ceil(rows_max);
+        let even_rows = request.rows.div_ceil(chunk_count);
+        Some(even_rows.next_multiple_of(PAGE_TOKENS).min(request.rows))
     }
 
     /// Makes the only chunk in flight a long one. Between its steps, other batches may use the buffers of its tile.
     pub(crate) fn lengthen(&mut self, chunk: &mut ScheduledChunk, rows: usize) {
         chunk.rows = rows;
-        (self.in_flight[0].chunk, self.in_flight[0].reserved) = (*chunk, self.limits.rows - TILE_ROWS);
+        self.in_flight[0].chunk = *chunk;
+        self.in_flight[0].reserved = self.limits.rows - TILE_ROWS;
     }
 
     /// Whether the other batches leave the buffers for a long chunk in place of the batch that was just `formed`.

@@ -60,7 +60,10 @@ impl CallError {
 
 /// `default`, unless the user has set another limit.
 pub(crate) fn limit(default: Duration) -> Result<Duration, BadLimit> {
-    env::var_os(VARIABLE).filter(|text| !text.is_empty()).map_or(Ok(default), |text| parse(&text.to_string_lossy()))
+    match env::var_os(VARIABLE) {
+        Some(text) if !text.is_empty() => parse(&text.to_string_lossy()),
+        _ => Ok(default),
+    }
 }
 
 fn parse(text: &str) -> Result<Duration, BadLimit> {
@@ -110,9 +113,15 @@ pub(crate) fn in_ticks<T>(
 
 /// The message of a panic payload.
 pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    let text = text.or_else(|| panic.downcast_ref().map(DeviceFault::to_string));
-    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "no message".to_owned())
+    if let Some(text) = panic.downcast_ref::<&str>() {
+        (*text).to_owned()
+    } else if let Some(fault) = panic.downcast_ref::<DeviceFault>() {
+        fault.to_string()
+    } else if let Some(text) = panic.downcast_ref::<String>() {
+        text.clone()
+    } else {
+        "no message".to_owned()
+    }
 }
 
 /// A step that the compute thread has begun.
@@ -151,10 +160,10 @@ impl Watchdog {
     /// Counts `elapsed` against the current step, and returns whether the step has exceeded `limit` plus its grace
     /// time.
     pub(crate) fn tick(&self, elapsed: Duration, limit: Duration) -> bool {
-        self.step().as_mut().is_some_and(|step| {
-            step.taken += elapsed;
-            step.taken > limit.saturating_add(step.grace)
-        })
+        let mut current = self.step();
+        let Some(step) = current.as_mut() else { return false };
+        step.taken += elapsed;
+        step.taken > limit.saturating_add(step.grace)
     }
 
     /// Ends every present and future wait in [`unless_hung`](Self::unless_hung).

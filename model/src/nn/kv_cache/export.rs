@@ -22,7 +22,8 @@ pub(crate) enum CachePool {
     State,
 }
 
-/// The pages of each pool that survive a resize: the old number of each, indexed by its new one. The full pool is first.
+/// The pages of each pool that survive a resize: the old number of each, indexed by its new one. The full pool is
+/// first.
 pub(crate) type Carried = Vec<(CachePool, Vec<u32>)>;
 
 /// Pages per copy in a resize, which bounds a GPU's staging buffers.
@@ -63,10 +64,10 @@ impl Part {
     /// The number of bytes that a sequence has written at the start of its `index`-th page. The remaining bytes are
     /// stale data from the page's previous user.
     fn written(self, index: usize, page_tokens: usize) -> usize {
-        self.uneven_ratio.map_or(self.bytes, |ratio| {
-            let groups = (index + 1) * page_tokens / ratio - index * page_tokens / ratio;
-            groups * (self.bytes / page_tokens.div_ceil(ratio))
-        })
+        let Some(ratio) = self.uneven_ratio else { return self.bytes };
+        let groups = (index + 1) * page_tokens / ratio - index * page_tokens / ratio;
+        let row_bytes = self.bytes / page_tokens.div_ceil(ratio);
+        groups * row_bytes
     }
 }
 
@@ -81,18 +82,19 @@ impl CachePlan {
         let slots = self.slots.get(layer.checked_sub(self.first_layer)?)?;
         let page_tokens = self.page_tokens;
         let paged = |table: Table| table.map_or(CachePool::Full, CachePool::Window);
-        let row = |shape: CacheShape| shape.kv_heads * shape.precision.row_bytes(shape.head_dim);
+        let row_bytes = |shape: CacheShape| shape.kv_heads * shape.precision.row_bytes(shape.head_dim);
         let part = |&(group, slot): &(usize, usize)| {
-            let (used, bytes, ratio) = match self.groups[group] {
-                Group::KeysAndValues(table, shape) => (paged(table), 2 * page_tokens * row(shape), 1),
-                Group::Latent(table, shape) => (paged(table), page_tokens * row(shape), 1),
+            let (group_pool, bytes, ratio) = match self.groups[group] {
+                Group::KeysAndValues(table, shape) => (paged(table), 2 * page_tokens * row_bytes(shape), 1),
+                Group::Latent(table, shape) => (paged(table), page_tokens * row_bytes(shape), 1),
                 Group::Side(table, shape, side) => {
-                    (paged(table), GroupPages::new(page_tokens, side.ratio).rows_per_page() * row(shape), side.ratio)
+                    let rows = GroupPages::new(page_tokens, side.ratio).rows_per_page();
+                    (paged(table), rows * row_bytes(shape), side.ratio)
                 }
                 Group::Recurrent(shape) => (CachePool::State, shape.slot_bytes() as usize / shape.layers, 1),
             };
             let uneven_ratio = (!page_tokens.is_multiple_of(ratio)).then_some(ratio);
-            (used == pool).then_some(Part { group, slot, bytes, uneven_ratio })
+            (group_pool == pool).then_some(Part { group, slot, bytes, uneven_ratio })
         };
         Some(slots.iter().filter_map(part).collect())
     }
@@ -160,6 +162,7 @@ impl KvCache {
         let mut offset = 0;
         for part in parts {
             let shares = bytes.chunks_exact(page_bytes).map(|page| &page[offset..offset + part.bytes]);
+            // A part that fills the page is imported without a copy.
             let gathered = (part.bytes < page_bytes).then(|| shares.collect::<Vec<_>>().concat());
             let pages = part.device_pages(pages, self.plan.page_tokens);
             kernels.import_pages(&mut self.memory[part.group], part.slot, &pages, gathered.as_deref().unwrap_or(bytes));
@@ -208,14 +211,17 @@ impl KvCache {
                 let parts = (plan.first_layer..).map_while(|layer| plan.parts(layer, *pool)).flatten();
                 for part in parts.filter(|part| part.group == group) {
                     for (from, to) in pages.chunks(COPY_PAGES).zip(renumbered.chunks(COPY_PAGES)) {
-                        let [from, to] = [from, to].map(|pages| part.device_pages(pages, plan.page_tokens));
+                        let from = part.device_pages(from, plan.page_tokens);
+                        let to = part.device_pages(to, plan.page_tokens);
                         copies.push((part.slot, to, kernels.export_pages(&old, part.slot, &from)));
                     }
                 }
             }
             drop(old);
             let mut new = plan.groups[group].allocate(kernels);
-            copies.into_iter().for_each(|(slot, to, bytes)| kernels.import_pages(&mut new, slot, &to, &bytes));
+            for (slot, to, bytes) in copies {
+                kernels.import_pages(&mut new, slot, &to, &bytes);
+            }
             memory.push(new);
         }
         Self { plan, memory }

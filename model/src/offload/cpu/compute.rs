@@ -30,8 +30,11 @@ impl CpuOffload {
     /// once its work is queued.
     pub(crate) fn stage(&mut self, ids: &[ExpertId], kernels: &dyn DynKernels) -> BTreeMap<ExpertId, DeviceExpert> {
         let mut wave = BTreeMap::new();
-        let area = ids.first().map(|id| staging_bytes(self.cache.bytes(*id)));
-        let Some(area) = area.filter(|area| kernels.reserve_expert_staging(*area)) else { return wave };
+        let Some(first) = ids.first() else { return wave };
+        let area = staging_bytes(self.cache.bytes(*first));
+        if !kernels.reserve_expert_staging(area) {
+            return wave;
+        }
         let since = self.costs.wants_upload_sample().then(|| {
             kernels.wait();
             Instant::now()
@@ -40,13 +43,18 @@ impl CpuOffload {
         let mut bytes = 0;
         for id in ids {
             taken += self.cache.bytes(*id);
-            let Some(weights) = self.weights(*id).filter(|_| taken <= area / 2) else { break };
+            let Some(weights) = self.weights(*id) else { break };
+            if taken > area / 2 {
+                break;
+            }
             let copy = unless_full(|| kernels.start_expert_upload(weights, Destination::Staging));
             let Some(copy) = copy.flatten() else { break };
             bytes += weight_bytes(weights);
             wave.insert(*id, copy);
         }
-        if let Some(since) = since.filter(|_| bytes > 0) {
+        if let Some(since) = since
+            && bytes > 0
+        {
             kernels.wait();
             self.costs.moved(bytes, since.elapsed().as_secs_f64());
         }
@@ -66,23 +74,25 @@ impl CpuOffload {
         phase: Phase,
         kernels: &mut dyn DynKernels,
     ) -> Vec<f32> {
-        let is_streamed =
-            |index: &usize| phase == Phase::Prefill && self.streams(calls[*index].0, calls[*index].1.len());
+        let is_streamed = |index: &usize| {
+            let (id, rows, _) = calls[*index];
+            phase == Phase::Prefill && self.streams(id, rows.len())
+        };
         let mut streamed = Vec::from_iter((0..calls.len()).filter(is_streamed));
         if streamed.is_empty() {
             return self.compute_on_cpu(rows, hidden, calls, phase);
         }
         let input = kernels.upload(rows.clone(), hidden);
-        let (pending, launched) =
-            self.launch_waves(&input, &Vec::from_iter(streamed.iter().map(|index| calls[*index])), kernels);
+        let streamed_calls = Vec::from_iter(streamed.iter().map(|index| calls[*index]));
+        let (pending, launched) = self.launch_waves(&input, &streamed_calls, kernels);
         streamed.truncate(launched);
         let rest = (0..calls.len()).filter(|index| !streamed.contains(index)).map(|index| calls[index]);
-        let on_cpu = self.compute_on_cpu(rows, hidden, &Vec::from_iter(rest), phase);
-        let on_gpu = download_all(kernels, pending).concat();
-        let mut sources = [on_cpu.into_iter(), on_gpu.into_iter()];
+        let mut on_cpu = self.compute_on_cpu(rows, hidden, &Vec::from_iter(rest), phase).into_iter();
+        let mut on_gpu = download_all(kernels, pending).concat().into_iter();
         let mut outputs = Vec::new();
         for (index, (_, rows, _)) in calls.iter().enumerate() {
-            outputs.extend(sources[usize::from(streamed.contains(&index))].by_ref().take(rows.len() * hidden));
+            let source = if streamed.contains(&index) { &mut on_gpu } else { &mut on_cpu };
+            outputs.extend(source.take(rows.len() * hidden));
         }
         outputs
     }
@@ -98,7 +108,7 @@ impl CpuOffload {
         let mut launched = 0;
         loop {
             let rest = &calls[launched..];
-            let mut ids = Vec::from_iter(rest.iter().map(|call| call.0));
+            let mut ids = Vec::from_iter(rest.iter().map(|(id, ..)| *id));
             ids.dedup();
             let wave = self.stage(&ids, kernels);
             if wave.is_empty() {

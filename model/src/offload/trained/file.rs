@@ -56,16 +56,19 @@ impl Checksum {
 }
 
 /// A stream with a running checksum.
-struct Checked<T>(T, Checksum);
+struct Checked<T> {
+    stream: T,
+    checksum: Checksum,
+}
 
 impl<T: Read> Checked<T> {
     fn take<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut bytes = [0; N];
-        self.0.read_exact(&mut bytes).map_err(|error| match error.kind() {
+        self.stream.read_exact(&mut bytes).map_err(|error| match error.kind() {
             ErrorKind::UnexpectedEof => damaged("it ends early"),
             _ => error,
         })?;
-        self.1.add(&bytes);
+        self.checksum.add(&bytes);
         Ok(bytes)
     }
 
@@ -76,8 +79,8 @@ impl<T: Read> Checked<T> {
 
 impl<T: Write> Checked<T> {
     fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.1.add(bytes);
-        self.0.write_all(bytes)
+        self.checksum.add(bytes);
+        self.stream.write_all(bytes)
     }
 
     fn numbers(&mut self, numbers: &[u64]) -> io::Result<()> {
@@ -103,7 +106,7 @@ pub(super) fn write(
     shape: &Shape,
     mut layer: impl FnMut(usize) -> io::Result<Layer>,
 ) -> io::Result<()> {
-    let mut out = Checked(out, Checksum::default());
+    let mut out = Checked { stream: out, checksum: Checksum::default() };
     out.put(&MAGIC)?;
     out.numbers(&[FORMAT, shape.hidden as u64, shape.experts as u64, shape.top_k as u64, shape.routers.len() as u64])?;
     for (index, router) in &shape.routers {
@@ -111,23 +114,21 @@ pub(super) fn write(
         out.numbers(&[*index as u64, *router, layer.rows])?;
         layer.parameters().try_for_each(|value| out.put(&value.to_le_bytes()))?;
     }
-    out.numbers(&[out.1.value()])?;
-    out.0.flush()
+    out.numbers(&[out.checksum.value()])?;
+    out.stream.flush()
 }
 
 /// Reads a predictor for `shape`. Layers that the file lacks are untrained. Bad content is [`ErrorKind::InvalidData`].
 pub(super) fn read(from: impl Read, shape: &Shape) -> io::Result<Network> {
-    let mut from = Checked(from, Checksum::default());
+    let mut from = Checked { stream: from, checksum: Checksum::default() };
     match from.take() {
         Ok(MAGIC) => {}
         Err(error) if error.kind() != ErrorKind::InvalidData => return Err(error),
         _ => return Err(invalid("this is not a predictor file; `coel predictor train` writes one")),
     }
-    match from.number()? {
-        FORMAT => {}
-        format => {
-            return Err(invalid(format!("predictor format {format}; this release of coel reads format {FORMAT}")));
-        }
+    let format = from.number()?;
+    if format != FORMAT {
+        return Err(invalid(format!("predictor format {format}; this release of coel reads format {FORMAT}")));
     }
     for (name, own) in [("hidden size", shape.hidden), ("experts per layer", shape.experts), ("top-k", shape.top_k)] {
         let stored = from.number()?;
@@ -136,6 +137,7 @@ pub(super) fn read(from: impl Read, shape: &Shape) -> io::Result<Network> {
         }
     }
     let mut network = Network::new(shape);
+    // Receives the layers that this engine does not run.
     let mut unused = Layer::new(shape);
     let mut differing = None;
     for _ in 0..from.number()? {
@@ -153,7 +155,9 @@ pub(super) fn read(from: impl Read, shape: &Shape) -> io::Result<Network> {
             }
         }
     }
-    if from.1.value() != from.number()? || from.0.read(&mut [0])? > 0 {
+    let computed = from.checksum.value();
+    // The stored checksum must match, and end the file.
+    if from.number()? != computed || from.stream.read(&mut [0])? > 0 {
         return Err(damaged("wrong checksum"));
     }
     match differing {

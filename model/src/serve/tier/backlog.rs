@@ -57,6 +57,16 @@ struct Chat {
 }
 
 impl Chat {
+    fn urgency(&self, flushes: bool, now: Instant) -> Urgency {
+        if flushes || self.pauses_at + DEFERRAL_MAX <= now {
+            Urgency::Last
+        } else if self.is_hastened || self.pauses_at <= now {
+            Urgency::Paused
+        } else {
+            Urgency::Routine
+        }
+    }
+
     fn is_at_risk(&self) -> bool {
         !self.is_continued && self.served < Some(Urgency::Paused)
     }
@@ -138,18 +148,11 @@ impl Backlog {
         now: Instant,
         write: impl FnOnce(&PageChain, Urgency, u64) -> (T, bool),
     ) -> Option<T> {
-        let urgency = |chat: &Chat| match (
-            flushes || chat.pauses_at + DEFERRAL_MAX <= now,
-            chat.is_hastened || chat.pauses_at <= now,
-        ) {
-            (true, _) => Urgency::Last,
-            (false, true) => Urgency::Paused,
-            (false, false) => Urgency::Routine,
-        };
-        let index = self.chats.iter().position(|chat| chat.served < Some(urgency(chat)))?;
-        let urgency = urgency(&self.chats[index]);
-        self.chats[index].served = Some(urgency);
-        let (written, has_deferred) = write(&self.chats[index].chain, urgency, self.chats[index].used_ms);
+        let index = self.chats.iter().position(|chat| chat.served < Some(chat.urgency(flushes, now)))?;
+        let chat = &mut self.chats[index];
+        let urgency = chat.urgency(flushes, now);
+        chat.served = Some(urgency);
+        let (written, has_deferred) = write(&chat.chain, urgency, chat.used_ms);
         if !has_deferred || urgency == Urgency::Last {
             self.chats.remove(index);
         }

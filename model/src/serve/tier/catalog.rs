@@ -121,10 +121,14 @@ impl Catalog {
     pub(super) fn point_parts(&self, end: usize) -> Vec<(CachePool, Range<usize>)> {
         let mut windows = Vec::from_iter(self.caches.windows().iter().copied().zip(0..));
         windows.sort_unstable();
-        let windows = windows
-            .into_iter()
-            .map(|(window, index)| (CachePool::Window(index), window.first_page(end * self.page_tokens)..end));
-        windows.chain(self.caches.has_state().then_some((CachePool::State, end - 1..end))).collect()
+        let mut parts = Vec::new();
+        for (window, index) in windows {
+            parts.push((CachePool::Window(index), window.first_page(end * self.page_tokens)..end));
+        }
+        if self.caches.has_state() {
+            parts.push((CachePool::State, end - 1..end));
+        }
+        parts
     }
 
     /// The size of `parts` in all layers.
@@ -185,13 +189,16 @@ impl Catalog {
         let prefixes = self.prefixes(&query.tokens);
         let mut usable = Vec::from_iter(query.keys.iter().filter_map(|key| self.tracks(*key)));
         let mut spans = Vec::new();
-        while page < limit
-            && let Some((index, span)) =
-                (0..usable.len()).find_map(|it| Some((it, self.span(&prefixes, page, &usable[it])?)))
-        {
+        while page < limit {
+            let found = usable
+                .iter()
+                .enumerate()
+                .find_map(|(index, tracks)| Some((index, self.span(&prefixes, page, tracks)?)));
+            let Some((index, span)) = found else { break };
             // The next run probably has the same key, so try that key right after the current plan's, which stays
             // first.
             usable.swap(index.min(1), index);
+            // The hit ends before the first page whose output rows are needed but not stored.
             let lacks_rows = |page: &usize| span.extra.is_none() && rows_needed.contains(&prefixes[page + 1]);
             limit = span.pages.clone().filter(lacks_rows).fold(limit, usize::min);
             page = span.pages.end;
