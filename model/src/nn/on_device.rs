@@ -101,8 +101,10 @@ impl ForwardContext<'_> {
     /// The batch's last readback. It includes the final hidden rows, if those are wanted.
     fn read_last(&mut self, batch: &mut Batch, rows: Option<&DeviceRows>) -> Option<Values> {
         let normed = batch.wants_final_rows.then_some(&batch.stream.input);
-        let mut values = self.begin_read(batch, rows.into_iter().chain(normed))(batch);
-        batch.normed_values = values.pop_if(|_| batch.wants_final_rows).map(|values| values.to_vec());
+        let read = self.begin_read(batch, rows.into_iter().chain(normed));
+        let mut values = read(batch);
+        let final_rows = if batch.wants_final_rows { values.pop() } else { None };
+        batch.normed_values = final_rows.map(|values| values.to_vec());
         values.pop()
     }
 
@@ -114,7 +116,10 @@ impl ForwardContext<'_> {
         Box::new(|batch| {
             let mut values = read().into_iter();
             let passed = batch.unread.drain(..).zip(&mut values);
-            batch.passed.extend(passed.map(|((layer, routes), words)| (layer, decode(&routes, &words).0)));
+            batch.passed.extend(passed.map(|((layer, routes), words)| {
+                let (decoded, _) = decode(&routes, &words);
+                (layer, decoded)
+            }));
             values.collect()
         })
     }
@@ -125,7 +130,8 @@ impl ForwardContext<'_> {
             Some(launched) => launched,
             None => &self.launch(batch, &[])?,
         };
-        Some(self.mix(batch, launched, (outputs.sums.added() > 0).then(|| outputs.sums.multiples())))
+        let host_sums = (outputs.sums.added() > 0).then(|| outputs.sums.multiples());
+        Some(self.mix(batch, launched, host_sums))
     }
 
     fn mix(&mut self, batch: &Batch, launched: &Launched, others: Option<&[f64]>) -> Stream {

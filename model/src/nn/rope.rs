@@ -63,10 +63,11 @@ pub(super) struct Ropes(Vec<Rope>);
 impl Ropes {
     /// The index of `rope`, which is added if it is new.
     pub(super) fn index(&mut self, rope: Rope) -> usize {
-        self.0.iter().position(|known| *known == rope).unwrap_or_else(|| {
-            self.0.push(rope);
-            self.0.len() - 1
-        })
+        if let Some(index) = self.0.iter().position(|known| *known == rope) {
+            return index;
+        }
+        self.0.push(rope);
+        self.0.len() - 1
     }
 
     /// The angles of `positions` for each embedding, in index order.

@@ -46,18 +46,17 @@ pub(super) struct BatchEntry {
 
 impl BatchEntry {
     pub(super) fn new(chunk: ScheduledChunk, session: SessionId, prompt: Option<ReducedPrompt>) -> Self {
-        let (advanced, routes, reduced, drafts_elsewhere) = Default::default();
         Self {
             chunk,
             session,
             watch: false,
             drafts: 0,
-            drafts_elsewhere,
+            drafts_elsewhere: Vec::new(),
             has_fallback: false,
-            advanced,
-            routes,
+            advanced: Advanced::default(),
+            routes: Routes::default(),
             prompt,
-            reduced,
+            reduced: ReducedRows::default(),
         }
     }
 }
@@ -209,19 +208,18 @@ impl PendingLayer {
 
 impl InFlightBatch {
     pub(super) fn new(batch: Batch, entries: Vec<BatchEntry>, since: Instant, arrangement: Arrangement) -> Self {
-        let (tiles, layer, claim, prediction, guesses, has_bad_input) = Default::default();
         Self {
             batch,
-            tiles,
+            tiles: None,
             stream: None,
             entries,
             since,
             arrangement,
-            layer,
-            claim,
-            prediction,
-            guesses,
-            has_bad_input,
+            layer: None,
+            claim: None,
+            prediction: Prediction::default(),
+            guesses: Vec::new(),
+            has_bad_input: false,
         }
     }
 
@@ -272,8 +270,11 @@ impl InFlightBatch {
     /// most experts anyway.
     pub(super) fn take_recall(&mut self, all_rows: bool) -> LayerRecall {
         let prediction = std::mem::take(&mut self.prediction);
-        let rows = self.entries.iter().map(|entry| (entry.chunk.rows <= entry.drafts + 1, entry.chunk.rows));
-        let decoding: Vec<bool> = rows.flat_map(|(decodes, rows)| std::iter::repeat_n(decodes, rows)).collect();
+        let mut decoding = Vec::new();
+        for entry in &self.entries {
+            let is_decode = entry.chunk.rows <= entry.drafts + 1;
+            decoding.extend(std::iter::repeat_n(is_decode, entry.chunk.rows));
+        }
         prediction.recall(usize::from(self.batch.layer()), self.batch.routes(), |row| all_rows || decoding[row])
     }
 
@@ -295,6 +296,7 @@ impl InFlightBatch {
 
     /// Attributes remotely computed pairs to their entries.
     pub(super) fn note_remote(&mut self, outputs: &ExpertOutputs, slots: &[u32]) {
+        // For each row: the end of its slots, the index of its entry, and the number of later rows in that entry.
         let mut ends = Vec::new();
         let mut slot = 0;
         let mut rows = self.batch.routes().iter();
@@ -309,7 +311,8 @@ impl InFlightBatch {
                 let (_, index, later_rows) = ends[ends.partition_point(|(end, ..)| end <= slot)];
                 let entry = &mut self.entries[index];
                 entry.has_fallback |= share.is_fallback;
-                let (Some(class), advanced) = (&share.elsewhere, &mut entry.advanced) else { continue };
+                let Some(class) = &share.elsewhere else { continue };
+                let advanced = &mut entry.advanced;
                 advanced.pairs_here = advanced.pairs_here.saturating_sub(1);
                 advanced.pairs_elsewhere += 1;
                 advanced.note_class(class.clone());

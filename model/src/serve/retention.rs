@@ -176,16 +176,26 @@ impl Retention {
     pub(super) fn open(&mut self, keys: Vec<u64>, forks: Forks) -> (ChatId, Vec<u64>) {
         self.opened += 1;
         let id = ChatId(self.opened);
-        let ended = self.chats.iter().filter(|chat| !chat.is_running);
-        let sequels =
-            Vec::from_iter(ended.filter_map(|chat| Some((chat.id, chat.sequel(&keys, forks, self.page_tokens)?))));
+        let mut sequels = Vec::new();
+        for chat in self.chats.iter().filter(|chat| !chat.is_running) {
+            if let Some(sequel) = chat.sequel(&keys, forks, self.page_tokens) {
+                sequels.push((chat.id, sequel));
+            }
+        }
         let sequel_of = |id: ChatId| sequels.iter().find(|(chat, _)| *chat == id).map(|(_, sequel)| *sequel);
         let mut first = forks;
         let mut dropped = Vec::new();
         self.chats.retain_mut(|chat| {
             let Some(sequel) = sequel_of(chat.id) else { return true };
             first = chat.first;
-            let is_replaced = sequel == Sequel::Extends || chat.rewritten_by.replace(id).and_then(sequel_of).is_some();
+            let is_replaced = match sequel {
+                Sequel::Extends => true,
+                // A rewritten chat is replaced once a prompt also continues the request that rewrote it.
+                Sequel::Rewrites => {
+                    let earlier_rewrite = chat.rewritten_by.replace(id);
+                    earlier_rewrite.and_then(sequel_of).is_some()
+                }
+            };
             if is_replaced {
                 dropped.append(&mut chat.keys);
             }
@@ -223,7 +233,7 @@ impl Retention {
         if self.chats.len() > CHATS_MAX {
             let ended = self.chats.iter().enumerate().filter(|(_, chat)| !chat.is_running);
             let values = ended.map(|(age, chat)| (age, Chat::weight(age) * chat.keys.len() as f64));
-            if let Some((age, _)) = values.min_by(|a, b| a.1.total_cmp(&b.1)) {
+            if let Some((age, _)) = values.min_by(|(_, a), (_, b)| a.total_cmp(b)) {
                 dropped.extend(self.chats.remove(age).keys);
             }
         }
@@ -256,7 +266,7 @@ impl Retention {
         }
         let values = points.iter().zip(savings);
         let values = values.filter_map(|(&(point, size), saving)| Some((point, saving / size? as f64)));
-        values.min_by(|a, b| a.1.total_cmp(&b.1))
+        values.min_by(|(_, a), (_, b)| a.total_cmp(b))
     }
 
     fn age(&self, id: ChatId) -> usize {

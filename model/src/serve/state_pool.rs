@@ -82,8 +82,11 @@ impl StateTable {
 
     /// The last position up to `limit` that the session can roll back to.
     pub(super) fn reachable(&self, limit: usize) -> Option<usize> {
-        let journaled = limit.clamp(self.position, self.position + self.journaled);
-        [Some(journaled), self.undo].into_iter().flatten().find(|position| *position <= limit)
+        if limit >= self.position {
+            Some(limit.min(self.position + self.journaled))
+        } else {
+            self.undo.filter(|position| *position <= limit)
+        }
     }
 
     /// The position of the committed state, if the session needs a journal from there on.
@@ -100,7 +103,8 @@ impl StateTable {
     /// which case the caller must [commit](StatePool::commit) it.
     pub(super) fn end_tentative(&mut self, position: usize) -> bool {
         if self.is_tentative {
-            (self.journaled, self.is_ahead) = (position - self.position, true);
+            self.journaled = position - self.position;
+            self.is_ahead = true;
         }
         self.is_tentative
     }
@@ -119,7 +123,8 @@ impl StatePool {
         Self { size, page_tokens, slots: vec![Slot::default(); size.total()], running: 0 }
     }
 
-    /// Resizes a pool that no table uses. The kept snapshots, which must fit, move to its start. Returns their old slots.
+    /// Resizes a pool that no table uses. The kept snapshots, which must fit, move to its start. Returns their old
+    /// slots.
     pub(super) fn resize(&mut self, size: StateSlots) -> Vec<u32> {
         let kept = (0..).zip(&self.slots).filter_map(|(index, slot)| slot.is_kept.then_some(index)).collect();
         self.slots.retain(|slot| slot.is_kept);
@@ -145,6 +150,7 @@ impl StatePool {
         self.slot_of(key).is_some_and(|slot| self.slots[slot].waiting > 0 || self.awaited() < self.size.snapshots())
     }
 
+    /// The number of pinned snapshots: the slots with [waiting](Slot::waiting) references.
     fn awaited(&self) -> usize {
         self.slots.iter().filter(|slot| slot.waiting > 0).count()
     }
@@ -157,15 +163,17 @@ impl StatePool {
         let slot = self.slot_of(key).expect("the pool has a snapshot for this key");
         self.slots[slot].tables += 1;
         self.slots[slot].waiting += 1;
-        (table.committed, table.latest) = (Some(slot as u32), Some(Point { position, key }));
+        table.committed = Some(slot as u32);
+        table.latest = Some(Point { position, key });
         table
     }
 
     /// Reserves a table's slots, unless they are already reserved. The pool must [have space](Self::has_space).
     pub(super) fn start(&mut self, table: &mut StateTable) {
-        if std::mem::replace(&mut table.is_running, true) {
+        if table.is_running {
             return;
         }
+        table.is_running = true;
         self.running += 1;
         if let Some(slot) = table.committed {
             self.slots[slot as usize].waiting -= 1;
@@ -200,11 +208,11 @@ impl StatePool {
         snapshot
     }
 
-    /// Releases the slots of a batch's inner snapshots. Caches those whose position has a `key`, and returns them.
-    pub(super) fn end_inner(&mut self, table: &mut StateTable, key: impl Fn(usize) -> Option<u64>) -> Vec<Point> {
+    /// Releases the slots of a batch's inner snapshots. Caches those whose position has a key, and returns them.
+    pub(super) fn end_inner(&mut self, table: &mut StateTable, key_at: impl Fn(usize) -> Option<u64>) -> Vec<Point> {
         let mut points = Vec::new();
         for Snapshot { position, slot } in table.inner.drain(..) {
-            let key = key(position);
+            let key = key_at(position);
             let snapshot = key.filter(|key| !self.has(*key));
             self.slots[slot as usize] = Slot { snapshot, ..Slot::default() };
             points.extend(key.map(|key| Point { position, key }));
@@ -220,11 +228,12 @@ impl StatePool {
     /// The first position in `rows` that is worth a snapshot after the `latest`, or else their end.
     fn next_snapshot(&self, latest: Option<usize>, rows: Range<usize>, length: usize, forks: Forks) -> usize {
         let Range { start, end } = rows;
-        let pays = |at: &usize| *at >= latest.unwrap_or(0) + SNAPSHOT_GAIN_MIN;
+        let saves_enough = |at: &usize| *at >= latest.unwrap_or(0) + SNAPSHOT_GAIN_MIN;
         let ends = [forks.cached, self.page_start(forks.repeated())].into_iter();
         let turns =
             [forks.turns.system_end, forks.turns.user_start, forks.turns.user_end].map(|at| self.page_start(at));
-        let likely = ends.filter(|at| latest.is_none() || pays(at)).chain(turns.into_iter().filter(pays));
+        let likely =
+            ends.filter(|at| latest.is_none() || saves_enough(at)).chain(turns.into_iter().filter(saves_enough));
         // The request has more rows than this chunk takes, so a shorter chunk seldom adds a batch.
         let is_due = end < length && end >= latest.unwrap_or(0) + STRIDE / 2;
         let periodic = is_due.then(|| self.page_start(end));
@@ -238,9 +247,12 @@ impl StatePool {
     /// Begins a running table's batch of these `rows`. Returns whether the slot that it will write must still be
     /// [allocated](Self::allocate).
     pub(super) fn begin(&mut self, table: &mut StateTable, rows: Range<usize>, pass: Pass) -> bool {
-        (table.undo, table.is_ahead, table.is_tentative) = (None, false, matches!(pass, Pass::Tentative));
+        table.undo = None;
+        table.is_ahead = false;
+        table.is_tentative = matches!(pass, Pass::Tentative);
         let start = table.position + if table.is_tentative { table.journaled } else { 0 };
         assert!(table.is_running && start == rows.start, "a batch continues the committed state");
+        // A snapshot is never written again, so the table gives up that slot.
         if let Some(slot) = table.other.take_if(|slot| self.slots[*slot as usize].snapshot.is_some()) {
             self.slots[slot as usize].tables -= 1;
         }
@@ -259,8 +271,10 @@ impl StatePool {
     pub(super) fn commit(&mut self, table: &mut StateTable, position: usize, key: Option<u64>) {
         let [_, written] = table.slots();
         std::mem::swap(&mut table.committed, &mut table.other);
-        (table.journaled, table.is_ahead) = (table.journaled.saturating_sub(position - table.position), false);
-        table.undo = Some(std::mem::replace(&mut table.position, position));
+        table.journaled = table.journaled.saturating_sub(position - table.position);
+        table.is_ahead = false;
+        table.undo = Some(table.position);
+        table.position = position;
         let Some(key) = key else { return };
         if !self.has(key) {
             self.slots[written as usize].snapshot = Some(key);
@@ -270,7 +284,8 @@ impl StatePool {
 
     /// Rolls a table back to a [reachable](StateTable::reachable) position.
     pub(super) fn roll_back(&self, table: &mut StateTable, position: usize) {
-        (table.journaled, table.is_ahead) = (position.saturating_sub(table.position), false);
+        table.journaled = position.saturating_sub(table.position);
+        table.is_ahead = false;
         if position >= table.position {
             return;
         }
@@ -285,9 +300,13 @@ impl StatePool {
         let StateTable { is_running, committed, other, .. } = table;
         for slot in committed.into_iter().chain(other) {
             self.slots[slot as usize].tables -= 1;
-            self.slots[slot as usize].waiting -= u32::from(!is_running);
+            if !is_running {
+                self.slots[slot as usize].waiting -= 1;
+            }
         }
-        self.running -= usize::from(is_running);
+        if is_running {
+            self.running -= 1;
+        }
     }
 
     /// Whether there is a snapshot under `key`.

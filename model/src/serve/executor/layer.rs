@@ -60,9 +60,9 @@ impl Executor {
 
     /// Whether anything can be computed for a batch now.
     pub(crate) fn can_step(&self, batch: &InFlightBatch) -> bool {
-        let claim = batch.stream.as_ref().and_then(|stream| stream.claims).map(|claims| claims.needed).or(batch.claim);
-        let comes_from_disk = || claim.is_some_and(|claim| self.is_ready(claim));
-        batch.can_step() || comes_from_disk()
+        let stream_claims = batch.stream.as_ref().and_then(|stream| stream.claims);
+        let claim = stream_claims.map(|claims| claims.needed).or(batch.claim);
+        batch.can_step() || claim.is_some_and(|claim| self.is_ready(claim))
     }
 
     /// Computes the layer's resident experts. Once all outputs have arrived, advances to the next layer's experts, or
@@ -239,7 +239,9 @@ impl Executor {
             reduced.restore(&remote.sums, batch.batch.steps(), &mut layer.outputs.sums);
             batch.note_reduced(&reduced);
         }
-        if let Some(claim) = batch.claim.filter(|_| !layer.from_disk.is_empty()) {
+        if let Some(claim) = batch.claim
+            && !layer.from_disk.is_empty()
+        {
             let ready = self.ready(claim)?;
             if !ready.is_empty() {
                 self.promote_for_batch(&mut batch.entries, batch.batch.layer(), batch.batch.routes(), |id| {
@@ -260,17 +262,18 @@ impl Executor {
         slots: &[u32],
         rows: usize,
     ) -> Result<(), EngineError> {
-        let more = &remote.sums;
-        if (more.rows(), more.width(), more.added()) != (rows, self.state.spec.expert_row_width(), slots.len()) {
+        let sums = &remote.sums;
+        let expected_shape = (rows, self.state.spec.expert_row_width(), slots.len());
+        if (sums.rows(), sums.width(), sums.added()) != expected_shape {
             let why = format!(
                 "got {} expert outputs for {} rows, expected {} outputs",
-                more.added(),
-                more.rows(),
+                sums.added(),
+                sums.rows(),
                 slots.len()
             );
             return Err(SourceError::Failed(why).into());
         }
-        batch.has_bad_input |= self.state.checks_outputs() && more.multiples().iter().any(|sum| !sum.is_finite());
+        batch.has_bad_input |= self.state.checks_outputs() && sums.multiples().iter().any(|sum| !sum.is_finite());
         batch.note_remote(remote, slots);
         Ok(())
     }
@@ -294,7 +297,9 @@ impl Executor {
         let on_cpu = self.promote(&needs, routes.len(), phase);
         each_route(entries, routes, |entry, route| {
             let id = ExpertId { layer, index: route.expert };
-            if let Some(precision) = self.precision(id).filter(|_| on_cpu.contains(&id)) {
+            if let Some(precision) = self.precision(id)
+                && on_cpu.contains(&id)
+            {
                 entry.advanced.note_class(format!("{}/{precision}", CpuOffload::class()));
             }
         });
@@ -336,9 +341,10 @@ impl Executor {
             let mut is_noted = vec![false; self.state.config.num_experts];
             for route in rows.by_ref().take(entry.chunk.rows).flatten() {
                 entry.advanced.pairs_here += 1;
-                if std::mem::replace(&mut is_noted[usize::from(route.expert)], true) {
+                if is_noted[usize::from(route.expert)] {
                     continue;
                 }
+                is_noted[usize::from(route.expert)] = true;
                 let id = ExpertId { layer, index: route.expert };
                 match self.precision(id) {
                     Some(precision) => _ = entry.advanced.precisions.insert(precision),

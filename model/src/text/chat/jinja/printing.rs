@@ -51,7 +51,10 @@ pub(super) fn print(state: &State, value: &Value, style: &Style) -> Result<Strin
 /// `json.dumps(value, ensure_ascii=False)`, outside a template.
 pub(in crate::text::chat) fn json_text(value: &serde_json::Value) -> String {
     let mut printer = Printer { state: None, style: &JSON, text: String::new() };
-    printer.value(&from_json(value), 0).map_or_else(|_| value.to_string(), |()| printer.text)
+    match printer.value(&from_json(value), 0) {
+        Ok(()) => printer.text,
+        Err(_) => value.to_string(),
+    }
 }
 
 struct Printer<'a, 'b, 'c> {
@@ -64,7 +67,9 @@ struct Printer<'a, 'b, 'c> {
 
 impl Printer<'_, '_, '_> {
     fn push(&mut self, text: &str) -> Result<(), Error> {
-        self.state.map_or(Ok(()), |state| state.consume_fuel(1 + text.len() as u64 / 64))?;
+        if let Some(state) = self.state {
+            state.consume_fuel(1 + text.len() as u64 / 64)?;
+        }
         self.text.push_str(text);
         Ok(())
     }
@@ -76,10 +81,12 @@ impl Printer<'_, '_, '_> {
         let is_json = self.style.is_json;
         match value.kind() {
             ValueKind::Seq | ValueKind::Iterable => {
-                let brackets = match value.is_tuple() && !is_json {
-                    true if value.len() == Some(1) => ["(", ",)"],
-                    true => ["(", ")"],
-                    false => ["[", "]"],
+                let brackets = if is_json || !value.is_tuple() {
+                    ["[", "]"]
+                } else if value.len() == Some(1) {
+                    ["(", ",)"]
+                } else {
+                    ["(", ")"]
                 };
                 self.container(brackets, value.try_iter()?.map(|item| (None, item)), depth)
             }
@@ -109,13 +116,16 @@ impl Printer<'_, '_, '_> {
         self.push(open)?;
         let mut is_empty = true;
         for (key, item) in items {
-            if !std::mem::take(&mut is_empty) {
+            if !is_empty {
                 self.push(self.style.item_separator)?;
             }
+            is_empty = false;
             self.new_line(depth + 1)?;
             if let Some(key) = key {
-                let is_quoted = self.style.is_json && key.as_object().is_none() && key.as_str().is_none();
-                self.value(&if is_quoted { scalar(&key, true).into() } else { key }, depth + 1)?;
+                // JSON keys are strings, so other scalars are converted.
+                let needs_quotes = self.style.is_json && key.as_object().is_none() && key.as_str().is_none();
+                let key = if needs_quotes { Value::from(scalar(&key, true)) } else { key };
+                self.value(&key, depth + 1)?;
                 self.push(self.style.key_separator)?;
             }
             self.value(&item, depth + 1)?;
@@ -128,7 +138,9 @@ impl Printer<'_, '_, '_> {
 
     fn new_line(&mut self, depth: usize) -> Result<(), Error> {
         let Some(indent) = self.style.indent else { return Ok(()) };
-        self.state.map_or(Ok(()), |state| super::reserve(state, indent.len() * depth))?;
+        if let Some(state) = self.state {
+            super::reserve(state, indent.len() * depth)?;
+        }
         self.text.push('\n');
         self.text.extend(std::iter::repeat_n(indent, depth));
         Ok(())
@@ -195,10 +207,10 @@ fn repr_string(text: &str) -> String {
 }
 
 fn is_printable(character: char) -> bool {
-    match character.is_ascii() {
-        true => !character.is_ascii_control(),
-        // Rust escapes the same Unicode categories as Python. It also escapes a leading combining mark, which the `a`
-        // prevents.
-        false => String::from_iter(['a', character]).escape_debug().count() == 2,
+    if character.is_ascii() {
+        return !character.is_ascii_control();
     }
+    // Rust escapes the same Unicode categories as Python. It also escapes a leading combining mark, which the `a`
+    // prevents.
+    String::from_iter(['a', character]).escape_debug().count() == 2
 }
