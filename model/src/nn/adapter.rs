@@ -127,9 +127,12 @@ impl Layer {
             LowRank::split(lora.a(), lora.bt(), lora.rank(), lora.scale()).expect(CHECKED)
         }
         let pack = |lora: Option<&Lora>| lora.map(split).map(|[pair]| pair);
-        let pieces = pieces(spec, index).into_iter();
-        let mut pairs: BTreeMap<_, _> =
-            pieces.filter_map(|(role, piece)| Some((role, pack(piece.of(layer).as_deref())?))).collect();
+        let mut pairs = BTreeMap::new();
+        for (role, piece) in pieces(spec, index) {
+            if let Some(pair) = pack(piece.of(layer).as_deref()) {
+                pairs.insert(role, pair);
+            }
+        }
         let [gate, up, down] = [Role::Gate, Role::Up, Role::Down].map(|role| pairs.remove(&role));
         let has_pairs = |block: &GatedPairs| block.each().into_iter().any(Option::is_some);
         let mut trunk = LayerPairs::default();
@@ -180,7 +183,8 @@ pub(crate) struct BatchAdapters {
 impl BatchAdapters {
     /// Appends `rows` rows that use `adapter`.
     pub(crate) fn push(&mut self, rows: usize, adapter: &RowAdapter) {
-        let (start, end) = (self.rows, self.rows + rows);
+        let start = self.rows;
+        let end = start + rows;
         self.rows = end;
         match (self.runs.last_mut(), adapter) {
             (Some((run, last)), Some(adapter)) if run.end == start && Arc::ptr_eq(last, adapter) => run.end = end,
@@ -200,8 +204,10 @@ impl BatchAdapters {
 
     /// The adapter of each row. Empty if no row has an adapter.
     pub(crate) fn by_row(&self) -> Vec<RowAdapter> {
-        let rows = if self.runs.is_empty() { 0 } else { self.rows };
-        (0..rows).map(|row| self.of_row(row).cloned()).collect()
+        if self.runs.is_empty() {
+            return Vec::new();
+        }
+        (0..self.rows).map(|row| self.of_row(row).cloned()).collect()
     }
 
     /// The rows that have terms for a layer's attention, dense block or shared expert.

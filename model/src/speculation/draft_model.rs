@@ -102,7 +102,11 @@ impl Loader {
                     }
                     return Ok((engine, bytes));
                 }
-                Err(error) if has_fallback => self.failed.push((device, device::blame(*error.downcast()?)?)),
+                Err(error) if has_fallback => {
+                    // An error that cannot be blamed on the device is returned.
+                    let why = device::blame(*error.downcast()?)?;
+                    self.failed.push((device, why));
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -206,7 +210,8 @@ impl DraftModel {
         if let Some(stopped) = &stopped {
             hosted.loader.failed.push((stopped.device(), stopped.fault().unwrap_or_else(|| "it has stopped".into())));
         }
-        if stopped.is_some() || hosted.retry_at.take_if(|at| *at <= Instant::now()).is_some() {
+        let must_reload = stopped.is_some() || hosted.retry_at.take_if(|at| *at <= Instant::now()).is_some();
+        if must_reload {
             let model = self.clone();
             if let Err(error) = thread::Builder::new().name("coel-draft".into()).spawn(move || model.reload(stopped)) {
                 tracing::warn!(%error, "cannot reload the draft model");
@@ -261,7 +266,9 @@ impl DraftModel {
     /// Exempts the draft model from yielding the CPU while `foreground` is active.
     pub fn set_foreground(&self, foreground: Foreground) {
         let mut hosted = lock(&self.hosted);
-        hosted.engine.iter().for_each(|engine| engine.set_foreground(foreground.clone()));
+        if let Some(engine) = &hosted.engine {
+            engine.set_foreground(foreground.clone());
+        }
         hosted.loader.foreground = foreground;
     }
 
@@ -278,7 +285,8 @@ impl DraftModel {
             return Err(VocabularyMismatch::Size { draft: own_size, target: target_size });
         }
         let mut differing = self.samples.iter().filter(|(token, text)| target.token_bytes(*token) != text);
-        match differing.nth(self.samples.len() * DIFFERING_PERCENT_MAX / 100) {
+        let tolerated = self.samples.len() * DIFFERING_PERCENT_MAX / 100;
+        match differing.nth(tolerated) {
             Some((token, text)) => Err(VocabularyMismatch::Token {
                 token: *token,
                 draft: String::from_utf8_lossy(text).into_owned(),
@@ -311,7 +319,8 @@ impl ModelDrafter {
         if self.session.take().is_some() {
             self.model.is_taken.store(false, Ordering::Release);
         }
-        (self.start, self.held) = (0, Vec::new());
+        self.start = 0;
+        self.held = Vec::new();
     }
 
     async fn try_draft(&mut self, request: DraftRequest<'_>) -> Result<Vec<(u32, f32)>, EngineError> {
@@ -321,12 +330,20 @@ impl ModelDrafter {
         let unverified_max = unverified_rows_max(engine.spec()).min(capacity / 2);
         let count = request.count.min(unverified_max.saturating_sub(request.tokens.len() - request.verified));
         if self.session.is_none() {
-            self.session = Some(engine.open_session(capacity)?).filter(|_| !is_taken.swap(true, Ordering::AcqRel));
+            let session = engine.open_session(capacity)?;
+            let was_taken = is_taken.swap(true, Ordering::AcqRel);
+            if !was_taken {
+                self.session = Some(session);
+            }
         }
-        let Some(session) = self.session.as_mut().filter(|_| count > 0) else { return Ok(Vec::new()) };
+        let Some(session) = self.session.as_mut() else { return Ok(Vec::new()) };
+        if count == 0 {
+            return Ok(Vec::new());
+        }
         if request.tokens.len() + count > self.start + capacity {
             *session = engine.open_session(capacity)?;
-            (self.start, self.held) = (request.verified.saturating_sub(capacity / 2), Vec::new());
+            self.start = request.verified.saturating_sub(capacity / 2);
+            self.held = Vec::new();
         }
         // Clamp token ids that only the target's vocabulary has.
         let mut tokens: Vec<_> =

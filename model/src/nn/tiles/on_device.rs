@@ -59,7 +59,7 @@ impl ForwardContext<'_> {
     /// Reads the routes and rows of the tiles that the device has routed. Must precede [`Tiles::join`].
     pub(crate) fn read_tiles(&mut self, tiles: &mut Tiles) {
         tiles.on_device = None;
-        let d = self.trunk.spec.expert_row_width();
+        let width = self.trunk.spec.expert_row_width();
         let Some(routing) = self.kernels.routing() else { return };
         let batches = tiles.next.iter().map(|tile| &tile.batch);
         let unread = batches.filter_map(|batch| Some([&batch.on_device.as_ref()?.words, &batch.stream.input]));
@@ -67,12 +67,13 @@ impl ForwardContext<'_> {
         if unread.is_empty() {
             return;
         }
-        let mut values = routing.read(&unread)().into_iter();
+        let read = routing.read(&unread);
+        let mut values = read().into_iter();
         for tile in &mut tiles.next {
             let Some(routes) = &tile.batch.on_device else { continue };
             (tile.batch.routes, tile.batch.steps) = decode(routes, &values.next().expect("the routes were read"));
             tile.input = values.next().expect("the rows were read").to_vec();
-            tile.sums = ExpertSums::new(tile.batch.steps.clone(), d);
+            tile.sums = ExpertSums::new(tile.batch.steps.clone(), width);
         }
         if let Some(summing) = routing.summing()
             && tiles.next.iter().all(|tile| tile.batch.is_on_device())
@@ -108,14 +109,14 @@ impl ForwardContext<'_> {
 
     /// Adds the `outputs` for `groups` from [`Tiles::take_for_host`].
     pub(crate) fn add_host_outputs(&mut self, tiles: &mut Tiles, groups: &[ExpertGroup], outputs: Vec<f32>) {
-        let d = self.trunk.spec.expert_row_width();
+        let width = self.trunk.spec.expert_row_width();
         let terms = tiles.sum_terms(groups);
         if let Some(DeviceSums { sums, .. }) = &tiles.on_device {
-            let outputs = self.kernels.upload(outputs, d);
+            let outputs = self.kernels.upload(outputs, width);
             self.summing().add_terms(sums, &outputs, &terms);
             return;
         }
-        for (term, output) in terms.iter().zip(outputs.chunks_exact(d)) {
+        for (term, output) in terms.iter().zip(outputs.chunks_exact(width)) {
             let (tile, row) = tiles.places[term.row as usize];
             tiles.current[tile].sums.add(row, term.weight, output);
         }
@@ -124,7 +125,8 @@ impl ForwardContext<'_> {
     /// Frees the experts' input before the first tile leaves the layer. Moves the sums to the host if it has some too.
     pub(super) fn close_device_sums(&mut self, tiles: &mut Tiles) {
         let Some(on_device) = &mut tiles.on_device else { return };
-        if on_device.input.take().is_none() || tiles.current.iter().all(|tile| tile.sums.added() == 0) {
+        let was_open = on_device.input.take().is_some();
+        if !was_open || tiles.current.iter().all(|tile| tile.sums.added() == 0) {
             return;
         }
         let mut multiples = self.summing().read_sums(&on_device.sums);

@@ -111,8 +111,12 @@ pub(in crate::serve) fn now_ms() -> u64 {
 
 impl PromptCache {
     fn new(dir: &Path, room: Room) -> Self {
-        let (changing, state) = Default::default();
-        Self(Arc::new(Shared { folder: Folder(dir.to_owned()), room, changing, state }))
+        Self(Arc::new(Shared {
+            folder: Folder(dir.to_owned()),
+            room,
+            changing: Mutex::default(),
+            state: Mutex::default(),
+        }))
     }
 
     /// Indexes the entries in `dir`, and deletes those that have expired or exceed the budget. The first write creates
@@ -215,7 +219,9 @@ impl PromptCache {
     /// Deletes everything, and refuses all further writes.
     pub fn turn_off(&self) -> io::Result<()> {
         self.state().budget_bytes = 0;
-        self.clear(None).map(|()| self.folder().remove_root())
+        self.clear(None)?;
+        self.folder().remove_root();
+        Ok(())
     }
 
     /// Frees space for a file of `cost` without evicting the prefix that the file continues, and charges the file to
@@ -252,10 +258,13 @@ impl PromptCache {
         let items = state.index.items(pinned);
         drop(state);
         // Free a little more than needed, so that a full cache does not have to rank all its entries on every write.
-        let ample = excess.plus(Cost { bytes: limit.bytes / 64, records: excess.records.min(1) * limit.records / 64 });
+        let extra_records = if excess.records > 0 { limit.records / 64 } else { 0 };
+        let ample = excess.plus(Cost { bytes: limit.bytes / 64, records: extra_records });
         let chosen = victims(&items, ample, now_ms()).or_else(|| victims(&items, excess, now_ms()));
         debug!(?excess, entries = ?chosen.as_ref().map(Vec::len), "evicting from the prompt cache");
-        chosen.map(|ids| self.delete(ids)).is_some()
+        let Some(ids) = chosen else { return false };
+        self.delete(ids);
+        true
     }
 
     /// Drops the entries of all models whose files are gone, and returns whether there were any. The caller holds

@@ -72,6 +72,7 @@ impl Index {
         self._memory = Tally::new(Tallied::PromptCache, self.links.len() * LINK_BYTES);
     }
 
+    /// The entries that have `link` among their [`links`].
     fn holders(&self, link: u64) -> impl Iterator<Item = (u64, &Header)> {
         self.links.range((link, 0)..=(link, u64::MAX)).map(|(_, id)| (*id, &self.entries[id].header))
     }
@@ -79,7 +80,8 @@ impl Index {
     /// The entry with the longest record of this name, and the record's index in it.
     pub(super) fn find(&self, name: &Hash) -> Option<(u64, &Header, usize)> {
         let found = self.holders(link(name)).filter_map(|(id, header)| {
-            Some((id, header, header.records.iter().position(|record| record.name == *name)?))
+            let index = header.records.iter().position(|record| record.name == *name)?;
+            Some((id, header, index))
         });
         found.min_by_key(|(_, header, _)| header.tokens.start)
     }

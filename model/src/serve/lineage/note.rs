@@ -38,14 +38,14 @@ pub(super) fn decode(mut note: &[u8]) -> Vec<Entry> {
 pub(super) fn encode(entries: impl Iterator<Item = Entry>) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut seen = HashSet::new();
-    for Entry { first, fingerprints } in entries.filter(|entry| seen.insert(key_of(&entry.fingerprints))).take(KEYS_MAX)
-    {
-        let whole = bytes.len();
+    let distinct = entries.filter(|entry| seen.insert(key_of(&entry.fingerprints)));
+    for Entry { first, fingerprints } in distinct.take(KEYS_MAX) {
+        let entry_start = bytes.len();
         bytes.extend((first as u16).to_le_bytes());
         bytes.extend(((fingerprints.len() - 1) as u16).to_le_bytes());
         fingerprints.iter().for_each(|fingerprint| fingerprint.encode(&mut bytes));
         if bytes.len() > BYTES_MAX {
-            bytes.truncate(whole);
+            bytes.truncate(entry_start);
             break;
         }
     }
@@ -56,21 +56,28 @@ pub(super) fn encode(entries: impl Iterator<Item = Entry>) -> Vec<u8> {
 /// layer. An entry that ends before the last layer is joined with every entry that took its output rows as input.
 pub(super) fn covering(entries: &[Entry], layers: Range<usize>) -> Vec<Vec<Fingerprint>> {
     let end = layers.end;
-    let from = |layer: usize| {
-        let tails = entries.iter().filter_map(move |entry| entry.fingerprints.get(layer.checked_sub(entry.first)?..));
-        tails
-            .filter(|fingerprints| fingerprints.len() > 1)
-            .map(move |fingerprints| &fingerprints[..fingerprints.len().min(end - layer + 1)])
+    // Of each entry that has `layer`, the fingerprints from that layer's input up to `end` at most.
+    let tails_from = |layer: usize| {
+        entries.iter().filter_map(move |entry| {
+            let tail = entry.fingerprints.get(layer.checked_sub(entry.first)?..)?;
+            if tail.len() <= 1 {
+                return None;
+            }
+            Some(&tail[..tail.len().min(end - layer + 1)])
+        })
     };
-    let mut chains: Vec<Vec<Fingerprint>> = from(layers.start).map(<[Fingerprint]>::to_vec).collect();
+    let mut chains: Vec<Vec<Fingerprint>> = tails_from(layers.start).map(<[Fingerprint]>::to_vec).collect();
     for layer in layers.clone() {
         let at = layer - layers.start;
         let mut longer = Vec::new();
         for chain in chains {
-            match chain.len() > at + 1 {
-                true => longer.push(chain),
-                false => longer
-                    .extend(from(layer).filter(|it| it[0].id == chain[at].id).map(|it| [&chain[..at], it].concat())),
+            let has_layer = chain.len() > at + 1;
+            if has_layer {
+                longer.push(chain);
+            } else {
+                for tail in tails_from(layer).filter(|tail| tail[0].id == chain[at].id) {
+                    longer.push([&chain[..at], tail].concat());
+                }
             }
             longer.truncate(KEYS_MAX);
         }

@@ -60,25 +60,30 @@ pub fn parse_arguments(json: &str) -> serde_json::Result<Value> {
     let mut rest = json;
     while let Some(start) = rest.find(|next: char| next == '"' || next == '-' || next.is_ascii_digit()) {
         let (before, token) = rest.split_at(start);
-        let mut escaped = false;
-        let length = match token.strip_prefix('"') {
-            Some(string) => {
-                let ends = |next: char| {
-                    let is_plain = !escaped;
-                    escaped = is_plain && next == '\\';
-                    is_plain && next == '"'
-                };
-                string.find(ends).map(|end| end + 2)
-            }
-            None => token.find(|next: char| !next.is_ascii_digit() && !"+-.eE".contains(next)),
-        };
-        let (token, after) = token.split_at(length.unwrap_or(token.len()));
+        let (token, after) = token.split_at(token_length(token));
         let is_integer = token.trim_start_matches('-').bytes().all(|byte| byte.is_ascii_digit());
-        let quote =
-            if is_integer && token.parse::<i64>().is_err() && token.parse::<u64>().is_err() { "\"" } else { "" };
+        let is_too_large = is_integer && token.parse::<i64>().is_err() && token.parse::<u64>().is_err();
+        let quote = if is_too_large { "\"" } else { "" };
         quoted.extend([before, quote, token, quote]);
         rest = after;
     }
     quoted.push_str(rest);
     if quoted.len() == json.len() { Ok(value) } else { serde_json::from_str(&quoted) }
+}
+
+/// The length of the JSON string or number that `json` begins with.
+fn token_length(json: &str) -> usize {
+    if !json.starts_with('"') {
+        return json.find(|next: char| !next.is_ascii_digit() && !"+-.eE".contains(next)).unwrap_or(json.len());
+    }
+    let mut is_escaped = false;
+    for (at, character) in json.char_indices().skip(1) {
+        match character {
+            _ if is_escaped => is_escaped = false,
+            '\\' => is_escaped = true,
+            '"' => return at + 1,
+            _ => {}
+        }
+    }
+    json.len()
 }

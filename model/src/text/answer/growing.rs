@@ -29,7 +29,10 @@ pub(crate) fn whole_json(text: &str) -> Option<String> {
     // Wrap the text in an array, so that the closing bracket terminates a number or a literal.
     let listed = format!("[{text}]");
     let (json, rest) = Object::default().read(&listed);
-    let json = json.strip_prefix('[')?.strip_suffix(']').filter(|_| rest == Some(""))?;
+    if rest != Some("") {
+        return None;
+    }
+    let json = json.strip_prefix('[')?.strip_suffix(']')?;
     serde_json::from_str::<serde_json::Value>(json).is_ok().then(|| json.to_owned())
 }
 
@@ -65,7 +68,10 @@ impl Object {
             match character {
                 // After a word, `'` is an apostrophe and does not open a string.
                 '\'' if word.is_some() => {}
-                '"' | '\'' => (self.quote, written) = (Some(character), '"'),
+                '"' | '\'' => {
+                    self.quote = Some(character);
+                    written = '"';
+                }
                 '{' | '[' => self.depth += 1,
                 '}' | ']' => self.depth = self.depth.saturating_sub(1),
                 ',' | ':' => {}
@@ -73,7 +79,9 @@ impl Object {
                 '<' => return (piece, Some(&text[at..])),
                 _ => {
                     // `1 2` must not become `12`.
-                    piece.extend((word.is_some() && after_space).then_some(' '));
+                    if word.is_some() && after_space {
+                        piece.push(' ');
+                    }
                     let (first, length) = word.unwrap_or((character, 0));
                     self.word = Some((first, length + 1));
                     written = json_letter(first, length, character);
@@ -91,7 +99,10 @@ impl Object {
         match character {
             _ if self.escaped => {
                 self.escaped = false;
-                piece.extend((character != '\'').then_some('\\'));
+                // JSON has no escape for `'`.
+                if character != '\'' {
+                    piece.push('\\');
+                }
                 piece.push(character);
             }
             '\\' => self.escaped = true,
@@ -116,5 +127,8 @@ fn json_letter(first: char, index: usize, character: char) -> char {
         'N' => ("None", "null"),
         _ => return character,
     };
-    python.chars().zip(json.chars()).nth(index).filter(|(own, _)| *own == character).map_or(character, |(_, json)| json)
+    match python.chars().zip(json.chars()).nth(index) {
+        Some((in_python, in_json)) if in_python == character => in_json,
+        _ => character,
+    }
 }

@@ -51,13 +51,13 @@ pub(super) struct Pool {
 
 impl Pool {
     pub(super) fn load(loader: &Loader<'_>, spec: config::Pool, roles: PoolRoles, rope: &Rope, pairs: Pairs) -> Self {
+        let eps = if spec.token_norm { config::Pool::TOKEN_NORM_EPS } else { loader.spec.norm.eps };
         Self {
             spec,
             value: loader.projection(roles.value, None),
             gate: loader.optional_projection(roles.gate),
             bias: loader.vector(roles.bias),
-            norm: loader
-                .norm(roles.norm, if spec.token_norm { config::Pool::TOKEN_NORM_EPS } else { loader.spec.norm.eps }),
+            norm: loader.norm(roles.norm, eps),
             norm_bias: spec.token_norm.then(|| loader.kernels.vector(loader.values(Role::IndexPoolNormBias))),
             rope: rope.clone(),
             pairs,
@@ -69,13 +69,13 @@ impl Pool {
         [&self.value].into_iter().chain(&self.gate)
     }
 
-    /// Takes this pool's outputs from `projected` and stores them in the cache `inputs`. Then pools each newly
-    /// completed group into the cache `pooled`, and returns that cache.
+    /// Takes this pool's outputs from `projected` and stores them in the cache `inputs_side`. Then pools each newly
+    /// completed group into the cache `pooled_side`, and returns that cache.
     pub(super) fn append<'a>(
         &self,
         kernels: &mut dyn DynKernels,
         projected: &mut Projected,
-        [inputs, pooled]: [Side; 2],
+        [inputs_side, pooled_side]: [Side; 2],
         of: &mut Sequences<'a>,
     ) -> Paged<'a> {
         let mut rows = projected.take();
@@ -83,11 +83,11 @@ impl Pool {
         if let Some(bias) = &self.norm_bias {
             rows = kernels.layer_norm(&rows, &self.norm.weight, bias, self.norm.eps);
         }
-        let mut inputs = SideShape::keeps_inputs(self.spec).then(|| of.sides.take(inputs));
+        let mut inputs = SideShape::keeps_inputs(self.spec).then(|| of.sides.take(inputs_side));
         if let Some(inputs) = &mut inputs {
             kernels.store_rows(inputs.cache, inputs.slot, &inputs.spans, &rows, logits.as_ref());
         }
-        let pooled = of.sides.take(pooled);
+        let pooled = of.sides.take(pooled_side);
         let ratio = self.spec.block;
         let overlap = self.spec.pooling == config::Pooling::Overlapping;
         let spans: Vec<_> =
