@@ -157,20 +157,21 @@ impl Mtp {
     ) -> Vec<(u32, f32)> {
         let CachedSequence { pages, images } = sequence;
         let mut row = self.rows.before(pages, held).to_vec();
+        // The extra page of the pool follows those of the sequence.
         let pages = [&pages[..held.div_ceil(self.pool.page_tokens)], &[self.pool.pages as u32]].concat();
         let mut chunk = SequenceChunk { tokens: vec![token], past: held, pages, wanted: 1 };
         let context_left = trunk.config.max_position_embeddings.saturating_sub(held);
         let count = count.min(DRAFTS_MAX).min(self.pool.page_tokens).min(context_left);
         let images = std::slice::from_ref(images);
         let mut drafts = Vec::new();
-        let mut together = 1.0;
-        while drafts.len() < count
-            && together >= PROBABILITY_MIN
-            && let Some((token, probability)) = self.step(kernels, trunk, &chunk, images, &mut row).and_then(likeliest)
-        {
+        let mut joint_probability = 1.0;
+        while drafts.len() < count && joint_probability >= PROBABILITY_MIN {
+            let Some(logits) = self.step(kernels, trunk, &chunk, images, &mut row) else { break };
+            let Some((token, probability)) = likeliest(logits) else { break };
             drafts.push((token, probability));
-            together *= probability;
-            (chunk.tokens[0], chunk.past) = (token, chunk.past + 1);
+            joint_probability *= probability;
+            chunk.tokens[0] = token;
+            chunk.past += 1;
         }
         drafts
     }
@@ -213,7 +214,10 @@ impl Mtp {
         let mut scores = kernels.download(scores);
         // Scores may be non-finite: on a GPU, this layer's cache is uninitialized for pages that the model filled
         // before the layer was loaded.
-        let routes = scores.iter().all(|score| score.is_finite()).then(|| selector.route(&mut scores))?;
+        if !scores.iter().all(|score| score.is_finite()) {
+            return None;
+        }
+        let routes = selector.route(&mut scores);
         let work =
             routes.iter().map(|route| DeviceWork { expert: &self.experts[usize::from(route.expert)], rows: &[0] });
         let outputs = kernels.experts(&stream.input, &work.collect::<Vec<_>>());
@@ -289,5 +293,6 @@ impl Mtp {
 /// The token with the highest logit, and its probability. `None` if the probability is NaN.
 fn likeliest(mut logits: Vec<f32>) -> Option<(u32, f32)> {
     math::softmax(&mut logits);
-    (0..).zip(logits).max_by(|a, b| a.1.total_cmp(&b.1)).filter(|(_, probability)| (0.0..=1.0).contains(probability))
+    let (token, probability) = (0_u32..).zip(logits).max_by(|(_, a), (_, b)| a.total_cmp(b))?;
+    (0.0..=1.0).contains(&probability).then_some((token, probability))
 }

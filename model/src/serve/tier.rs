@@ -174,7 +174,8 @@ impl Tier {
             return None;
         }
         self.backlog.hasten();
-        Some(*self.hold_until.get_or_insert(now + HOLD_MAX)).filter(|until| now < *until)
+        let until = *self.hold_until.get_or_insert(now + HOLD_MAX);
+        (now < until).then_some(until)
     }
 
     /// Fills the I/O queue with reads, and then with writes. If `flushes` is set, deferred writes are queued too, and
@@ -190,7 +191,9 @@ impl Tier {
         // A request waits for these reads, so start them before copying records.
         self.io.submit();
         self.backlog.extend(admission.take_chains(), now, now_ms());
-        if self.checkpoint_at.take_if(|at| *at <= now).is_some() || (flushes && self.flush_until.is_none()) {
+        let is_checkpoint_due = self.checkpoint_at.take_if(|at| *at <= now).is_some();
+        let begins_flush = flushes && self.flush_until.is_none();
+        if is_checkpoint_due || begins_flush {
             self.backlog.extend(admission.running_chains(), now, now_ms());
         }
         self.flush_until = flushes.then(|| self.flush_until.unwrap_or(now + FLUSH_MAX));
@@ -219,7 +222,7 @@ impl Tier {
 
     /// The next time at which there is something to [send](Self::send).
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let due = self.backlog.deadline().filter(|_| self.writer.is_none());
+        let due = if self.writer.is_none() { self.backlog.deadline() } else { None };
         [self.checkpoint_at, self.flush_until, due].into_iter().flatten().min()
     }
 }

@@ -79,7 +79,8 @@ fn slope_of(cost: f32, rows: usize) -> f32 {
 
 impl Measurements {
     pub fn add(&mut self, pass: Pass, load: usize) {
-        if std::mem::replace(&mut self.load, load) != load {
+        if self.load != load {
+            self.load = load;
             self.step = Median::default();
         }
         let compute = pass.compute.max(1e-9);
@@ -94,11 +95,16 @@ impl Measurements {
             if self.slope.0.is_empty() {
                 self.slope.add(SLOPE_ASSUMED);
             }
-        } else if let Some(step) = self.step.get().filter(|_| load <= 1) {
+        } else if let Some(step) = self.step.get()
+            && load <= 1
+        {
             // Use the latency minus the usual link time if that exceeds the compute time. Compute time alone can
             // understate a window's cost: extra rows take longer to send on slow links, and stages can precompute
             // single steps but not windows.
-            let cost = pass.latency.zip(self.link.get()).map_or(compute, |(latency, link)| compute.max(latency - link));
+            let cost = match (pass.latency, self.link.get()) {
+                (Some(latency), Some(link)) => compute.max(latency - link),
+                _ => compute,
+            };
             self.slope.add(slope_of(cost / step, pass.rows).max(SLOPE_MIN));
             self.single_passes = 0;
         }
@@ -154,18 +160,21 @@ impl Costs {
     /// The window size, in rows, that yields the most tokens per second. `chances` are the acceptance probabilities of
     /// the drafts after the first row. `drafting` is the time to generate each draft, or 0 if the drafts already exist.
     pub fn best_rows(&self, chances: &[f32], rows_max: usize, drafting: f32) -> usize {
-        let mut best = (0.0, 1);
+        let mut best_rate = 0.0;
+        let mut best_rows = 1;
+        // The expected tokens of a window of `rows`, and the probability that all drafts so far are accepted.
         let mut tokens = 0.0;
         let mut reach = 1.0;
         for (rows, chance) in (1..=rows_max.min(self.rows_max)).zip(chances.iter().chain(&[0.0])) {
             tokens += reach;
             reach *= chance;
             let time = self.compute(rows) + self.link + drafting * (rows - 1) as f32 - reach * self.overlapped(rows);
-            if tokens / time > best.0 {
-                best = (tokens / time, rows);
+            if tokens / time > best_rate {
+                best_rate = tokens / time;
+                best_rows = rows;
             }
         }
-        best.1
+        best_rows
     }
 
     /// Whether to send another window while windows of `in_flight` rows are pending. `reach` is the probability that

@@ -133,7 +133,8 @@ impl Speculation {
     /// `drafter` takes the place of the MTP layer.
     #[must_use]
     pub fn with_drafter(mut self, drafter: Box<dyn Drafter>) -> Self {
-        (self.drafters[MODEL], self.uses_mtp) = (drafter, false);
+        self.drafters[MODEL] = drafter;
+        self.uses_mtp = false;
         self
     }
 
@@ -178,7 +179,8 @@ impl Speculation {
         self.in_flight.clear();
         self.guesses.clear();
         self.tokens.truncate(self.verified);
-        (self.timed, self.measurements) = Default::default();
+        self.timed = None;
+        self.measurements = Measurements::default();
     }
 
     fn drafts_in_flight(&self) -> usize {
@@ -193,26 +195,30 @@ impl Speculation {
     /// [`send`](Self::send) must follow.
     pub(crate) async fn plan(&mut self, sequence: &Sequence, verifier: Option<Verifier>) -> Vec<u32> {
         self.tokens.extend(sequence.tokens().get(self.tokens.len()..).unwrap_or_default());
-        (self.verified, self.costs) = (sequence.tokens().len(), None);
+        self.verified = sequence.tokens().len();
+        self.costs = None;
         if !is_decoding(sequence) {
             self.restart();
         }
         self.guesses.truncate(self.drafts_in_flight());
         let Some(verifier) = verifier else { return Vec::new() };
         self.measure(&verifier);
-        let costs = self.measurements.costs(verifier.load, verifier.stages.is_some());
-        self.costs = costs.filter(|_| verifier.load <= LOAD_MAX);
-        let Some(costs) = self.costs.filter(|costs| self.may_send(*costs, self.guesses.len())) else {
+        if verifier.load <= LOAD_MAX {
+            self.costs = self.measurements.costs(verifier.load, verifier.stages.is_some());
+        }
+        let Some(costs) = self.costs else { return Vec::new() };
+        if !self.may_send(costs, self.guesses.len()) {
             return Vec::new();
-        };
+        }
         // The last token of a reply is sampled, but never fed back to the model.
         let end = verifier.capacity.min(sequence.window_tokens_max() - 1);
         let room = end.saturating_sub(self.verified).min(verifier.unverified_max / verifier.load.max(1));
         if room <= self.guesses.len() {
             return Vec::new();
         }
+        let drafts_max = if verifier.stages.is_some() { room } else { room.min(WINDOW_ROWS_MAX) };
         // Draft one extra token, to tell whether another window could follow the last one.
-        let count = if verifier.stages.is_some() { room } else { room.min(WINDOW_ROWS_MAX) } + 1 - self.guesses.len();
+        let count = drafts_max + 1 - self.guesses.len();
         let guesses = self.draft(costs, count).await;
         let is_usable = |it: &Guess| {
             (it.token as usize) < verifier.vocab
@@ -224,13 +230,15 @@ impl Speculation {
         if self.is_idle() && matches!(self.planned[..], [Shape { rows: 1, proposals: 0 }]) {
             return Vec::new();
         }
-        let first = self.tokens.last().copied().filter(|_| self.is_idle());
+        // Only the oldest window starts with the last verified token.
+        let first = if self.is_idle() { self.tokens.last().copied() } else { None };
         first.into_iter().chain(self.guesses.range(drafts).map(|guess| guess.token)).collect()
     }
 
     fn measure(&mut self, verifier: &Verifier) {
         let Some(Timed { rows, sent_at, proposing }) = self.timed.take() else { return };
         let latency = sent_at.map(|sent_at| (self.clock)() - sent_at);
+        // Without timings of the stages, the whole latency counts as one stage.
         let Some((compute, slowest)) = verifier.stages.or(latency.zip(latency)) else { return };
         let net = |time: Duration| time.saturating_sub(proposing).as_secs_f32();
         let pass = Pass { rows, compute: net(compute), slowest: net(slowest), latency: latency.map(net) };
@@ -260,6 +268,7 @@ impl Speculation {
         if !self.uses_mtp {
             self.records[MODEL].note_call(costs, self.verified, made.len(), ((self.clock)() - began).as_secs_f32());
         }
+        // The expected number of accepted drafts: each counts only if all before it are accepted.
         let expected = |all: &[Guess]| all.iter().rfold(0.0, |later, guess| self.chance(guess) * (1.0 + later));
         if expected(&made) > expected(&found) { made } else { found }
     }
@@ -284,7 +293,8 @@ impl Speculation {
         let mut begun = covered + usize::from(!self.is_idle());
         while begun <= room && self.may_send(costs, begun) {
             let rows = costs.best_rows(&chances[begun..], rows_max.min(room - begun + 1), 0.0);
-            (covered, begun) = (begun + rows - 1, begun + rows);
+            begun += rows;
+            covered = begun - 1;
             let lookup_continues = !is_proposed && chances.get(covered).is_some_and(|chance| *chance >= CONFIDENT);
             self.planned.push(Shape { rows, proposals: if lookup_continues { 0 } else { proposals } });
         }
@@ -333,7 +343,9 @@ impl Speculation {
         if let Some(timed) = &mut self.timed {
             timed.proposing = proposing;
         }
-        if let Some(costs) = self.costs.filter(|_| proposals > 0) {
+        if let Some(costs) = self.costs
+            && proposals > 0
+        {
             self.records[MODEL].note_call(costs, self.verified, proposed.len(), proposing.as_secs_f32());
             self.drafters[MODEL].offer(self.verified + choices.len(), proposed);
         }

@@ -94,8 +94,13 @@ impl DeviceCache {
     pub(super) fn fill(&mut self, in_memory: impl Fn(ExpertId) -> bool) -> Vec<ExpertId> {
         let mut absent: Vec<(ExpertId, Score)> = self.cache.absent().filter(|(id, _)| in_memory(*id)).collect();
         absent.sort_by(|(_, a), (_, b)| b.total_cmp(a));
-        absent.retain(|(id, _)| self.promote_if_free(*id));
-        absent.into_iter().map(|(id, _)| id).collect()
+        let mut promoted = Vec::new();
+        for (id, _) in absent {
+            if self.promote_if_free(id) {
+                promoted.push(id);
+            }
+        }
+        promoted
     }
 
     /// Advances the clock. Called once per batch.
@@ -120,7 +125,7 @@ impl DeviceCache {
                 missed.push((need.id, score));
             }
         }
-        missed.sort_by(|(a, score), (b, higher)| higher.total_cmp(score).then(a.cmp(b)));
+        missed.sort_by(|(a, a_score), (b, b_score)| b_score.total_cmp(a_score).then(a.cmp(b)));
         let moves = self.promote_first(missed);
         for need in needs {
             self.cache.unpin(need.id);
@@ -182,7 +187,8 @@ impl DeviceCache {
         let admission = Admission::IfWorth(score.divided_by(MARGIN));
         let mut victims = Vec::new();
         // Free bytes may be scattered, but a victim of the same size always leaves a slot that fits.
-        let needs_slot = self.refused.remove(&bytes) || self.cache.used() + bytes > self.capacity();
+        let was_refused = self.refused.remove(&bytes);
+        let needs_slot = was_refused || self.cache.used() + bytes > self.capacity();
         if needs_slot && let Some(victim) = self.cache.victim_of_size(bytes, admission, VICTIM_SEARCH) {
             self.cache.evict(victim);
             victims.push(victim);

@@ -86,7 +86,9 @@ impl OpenRequest {
     /// ordinary batch.
     fn long_end(&self) -> usize {
         let Self { kind, past, end, .. } = *self;
-        kind.floor(end).unwrap_or(end).min((end + 1).saturating_sub(kind.sampled(end - past)))
+        let drafts_start = kind.floor(end).unwrap_or(end);
+        let after_first_sampled = (end + 1).saturating_sub(kind.sampled(end - past));
+        drafts_start.min(after_first_sampled)
     }
 
     fn spare_bytes(&self, long: &LongChunks) -> u64 {
@@ -155,19 +157,24 @@ impl Batches {
     }
 
     fn lengthen_in_memory(&mut self, executor: &Executor, chunk: &mut ScheduledChunk) -> Option<LongChunk> {
-        let rows = self.scheduler.long_rows(self.long.rows_max)?;
+        let allowed_rows = self.scheduler.long_rows(self.long.rows_max)?;
         let request = &self.requests[&chunk.request];
         let session = request.session;
-        let rows = self.admission.chunk_rows(session, rows.min(request.long_end().saturating_sub(request.position)));
-        let is_long = rows > chunk.rows
+        let rows_left = request.long_end().saturating_sub(request.position);
+        let rows = self.admission.chunk_rows(session, allowed_rows.min(rows_left));
+        let is_eligible = rows > chunk.rows
             && self.admission.journal_start(session).is_none()
             && executor.can_tile()
-            && self.state.has_resident_experts()
-            && self.admission.cover_long_chunk(session, rows);
-        if is_long {
-            self.scheduler.lengthen(chunk, rows);
+            && self.state.has_resident_experts();
+        if !is_eligible {
+            return None;
         }
-        is_long.then(LongChunk::default)
+        let is_covered = self.admission.cover_long_chunk(session, rows);
+        if !is_covered {
+            return None;
+        }
+        self.scheduler.lengthen(chunk, rows);
+        Some(LongChunk::default())
     }
 
     /// The streamed chunk that replaces an ordinary `chunk`, if it is longer. Takes its window pages.
@@ -190,6 +197,7 @@ impl Batches {
             return None;
         }
         let (snapshots, end) = self.admission.plan_snapshots(session, end);
+        // A bidirectional image cannot be split, so the chunk ends before it.
         let split_image = request.options.images.bidirectional(position..end).last().filter(|span| span.end() > end);
         let rows = split_image.map_or(end, |span| span.start).saturating_sub(position);
         let snapshots = Vec::from_iter(snapshots.into_iter().filter(|at| *at < position + rows));
@@ -209,7 +217,12 @@ impl Batches {
         let host_bytes = self.long.lendable_bytes.map(|lendable| lendable + request.spare_bytes(&self.long));
         let on_host = host_bytes.map(|bytes| (bytes / self.streamed_row_bytes(request)) as usize);
         let on_device = self.long.to_device.then_some(self.long.device_limit.rows());
-        on_host.into_iter().chain(on_device).min().unwrap_or(0).min(PAGED_CHUNK_ROWS_MAX)
+        let rows = match (on_host, on_device) {
+            (Some(host), Some(device)) => host.min(device),
+            (Some(only), None) | (None, Some(only)) => only,
+            (None, None) => 0,
+        };
+        rows.min(PAGED_CHUNK_ROWS_MAX)
     }
 
     fn streamed_row_bytes(&self, request: &OpenRequest) -> u64 {

@@ -98,9 +98,9 @@ impl ModelCache {
         }
         let found = Found { start: header.tokens.start, bytes: header.records[index].bytes as usize };
         // Check the header's token range, because callers use `start` before the record has been authenticated.
-        let fits =
-            header.tokens.end == address.end.tokens() && header.tokens.is_empty() == (address.kind == Kind::State);
-        fits.then(|| (id, header.offset(index)..header.offset(index + 1), found))
+        let has_same_end = header.tokens.end == address.end.tokens();
+        let has_same_kind = header.tokens.is_empty() == (address.kind == Kind::State);
+        (has_same_end && has_same_kind).then(|| (id, header.offset(index)..header.offset(index + 1), found))
     }
 
     /// Looks up a record in the index. Does no I/O.
