@@ -97,8 +97,10 @@ impl Engine {
     ) -> Result<Self, EngineError> {
         let count = spec.config().num_hidden_layers;
         let has_layers = setup.layers != Some(0..0);
-        let is_bad = |layers: &&Range<usize>| has_layers && (layers.is_empty() || layers.end > count);
-        if let Some(layers) = setup.layers.as_ref().filter(is_bad) {
+        if has_layers
+            && let Some(layers) = &setup.layers
+            && (layers.is_empty() || layers.end > count)
+        {
             return Err(EngineError::Start(format!("layers {layers:?} are not a non-empty range within 0..{count}")));
         }
         let is_auto = device == Device::Auto;
@@ -107,20 +109,20 @@ impl Engine {
                 // The caller cannot change the device once weights load.
                 device::probe::examine_fully(device, setup.executor).collect::<Result<(), EngineError>>()?;
             }
-            let device_expert_bytes = options.device_expert_bytes.filter(|_| device != Device::Cpu);
+            let device_expert_bytes = if device == Device::Cpu { None } else { options.device_expert_bytes };
             let kv_tokens = if has_layers { options.kv_tokens } else { 0 };
             let options = EngineOptions { device_expert_bytes, kv_tokens, ..options.clone() };
-            let (queue, jobs) =
-                JobQueue::new(Arc::new(EngineState::new(spec.clone(), options, setup.clone()).on(device)));
+            let state = EngineState::new(spec.clone(), options, setup.clone()).on(device);
+            let (queue, jobs) = JobQueue::new(Arc::new(state));
             let class = worker::start(device, queue.state.clone(), jobs)?;
             tracing::debug!(%device, class, "started the compute thread");
             Ok(Self::new(queue, device, &class))
         };
-        let workload = (device == Device::Auto && spec.is_complete())
+        let workload = (is_auto && spec.is_complete())
             .then(|| device::Workload::inferred(&spec, [("exact", None); 2], options.threads));
         let resolved = device::select_for(device, setup.executor, workload.as_ref())?.device;
         match start(resolved) {
-            Err(error) if device == Device::Auto && resolved != Device::Cpu => {
+            Err(error) if is_auto && resolved != Device::Cpu => {
                 tracing::warn!(%error, "cannot start {resolved}; computing on the CPU");
                 start(Device::Cpu)
             }
@@ -557,7 +559,9 @@ impl Engine {
     }
 
     fn new_session(&self, capacity_tokens: usize, options: &SessionOptions) -> Result<SessionId, EngineError> {
-        options.adapter.iter().try_for_each(|adapter| self.check_adapter(adapter, self.layers()))?;
+        if let Some(adapter) = &options.adapter {
+            self.check_adapter(adapter, self.layers())?;
+        }
         self.queue.state.check_capacity(capacity_tokens)?;
         Ok(SessionId(self.next_session.fetch_add(1, Ordering::Relaxed)))
     }
@@ -595,7 +599,7 @@ impl Engine {
     ) -> Result<Summed, EngineError> {
         let ExpertCall { layer, hidden, rows, routes, steps } = call;
         let expected = self.queue.state.spec.expert_row_width();
-        if hidden != expected || [routes.len(), steps.len()] != [rows.len() / hidden; 2] {
+        if hidden != expected || routes.len() != rows.len() / hidden || steps.len() != routes.len() {
             let count = steps.len();
             return Err(EngineError::Call(format!(
                 "got {count} rows of {hidden} values; each row needs {expected} values, a list of routes and a step"

@@ -54,7 +54,8 @@ impl Throttle {
         threads: usize,
         read: impl FnOnce() -> Option<Reading>,
     ) -> Option<Duration> {
-        let elapsed = now.saturating_sub(std::mem::replace(&mut self.at, now));
+        let elapsed = now.saturating_sub(self.at);
+        self.at = now;
         self.debt += cost.as_secs_f64() - elapsed.as_secs_f64() * self.duty(threads).unwrap_or(KEPT);
         if self.debt < 0.0 {
             // After an idle period, the load estimate is stale.
@@ -68,7 +69,8 @@ impl Throttle {
                 self.forgive();
                 return None;
             };
-            if let Some((at, before)) = self.sample.replace((now, reading)).filter(|_| is_due) {
+            let previous = self.sample.replace((now, reading));
+            if is_due && let Some((at, before)) = previous {
                 self.observe(before, reading, now - at);
             }
             self.is_probing = wants_probe(self);
@@ -88,15 +90,19 @@ impl Throttle {
 
     /// Cancels the rest of a pause.
     pub fn forgive(&mut self) {
-        (self.debt, self.is_probing) = (self.debt.min(BURST), false);
+        self.debt = self.debt.min(BURST);
+        self.is_probing = false;
     }
 
     /// The number of threads that fit beside other programs. It is unlimited while they want less than half a CPU.
     pub fn threads_max(&self) -> usize {
-        match self.cpus() - self.wanted {
-            _ if self.wanted < 0.5 => usize::MAX,
-            ..FULL_BELOW => (self.cpus() * KEPT / KEPT_OF_CPU_MAX).ceil() as usize,
-            free => free.round().max(1.0) as usize,
+        let free = self.cpus() - self.wanted;
+        if self.wanted < 0.5 {
+            usize::MAX
+        } else if free < FULL_BELOW {
+            (self.cpus() * KEPT / KEPT_OF_CPU_MAX).ceil() as usize
+        } else {
+            free.round().max(1.0) as usize
         }
     }
 
@@ -119,9 +125,10 @@ impl Throttle {
             .map(|(after, before)| after.saturating_sub(before) as f64);
         let total = spent.iter().sum::<f64>().max(1.0);
         let [normal, niced, idle] = spent.map(|ticks| ticks / total * self.cpus());
+        let own_cpus = own.saturating_sub(own_before).div_duration_f64(elapsed);
         // Exclude niced threads and this process. The kernel does not report how much of this process's time was niced,
         // so subtract whichever of the two is larger.
-        let others = (normal + niced - own.saturating_sub(own_before).div_duration_f64(elapsed)).min(normal).max(0.0);
+        let others = (normal + niced - own_cpus).min(normal).max(0.0);
         self.is_unsure = others >= NOISE && idle < 0.5;
         self.wanted = if self.is_unsure && !self.is_probing { self.wanted.max(others) } else { others };
     }

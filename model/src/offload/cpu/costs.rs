@@ -1,8 +1,8 @@
 //! Measured costs of streaming an expert to the GPU and of computing it on the CPU.
 //!
 //! Both are moving averages in seconds per byte of weights, so they are comparable for experts of any size. The CPU's
-//! cost has a fixed part and a part per row. The driver takes the timings. A side whose timing is due gets the next work,
-//! so that one bad sample cannot exclude it for good.
+//! cost has a fixed part and a part per row. The driver takes the timings. A side whose timing is due gets the next
+//! work, so that one bad sample cannot exclude it for good.
 
 use std::{env, num::NonZeroU64};
 
@@ -85,8 +85,14 @@ impl Costs {
 
     /// Whether to stream an expert with `rows` rows, instead of computing it on the CPU.
     pub(super) fn prefers_upload(&self, rows: usize) -> bool {
-        let Some(many) = self.many.filter(|_| self.until_cpu_sample > 0) else { return false };
-        let Some(upload) = self.upload.filter(|_| !self.wants_upload_sample()) else { return true };
+        if self.until_cpu_sample == 0 {
+            return false;
+        }
+        let Some(many) = self.many else { return false };
+        if self.wants_upload_sample() {
+            return true;
+        }
+        let Some(upload) = self.upload else { return true };
         // More rows never cost less. Without a plausible second point, the whole cost counts as per row.
         let few = self.few.filter(|few| few.cost < many.cost).unwrap_or_default();
         let per_row = (many.cost - few.cost) / (many.rows - few.rows);

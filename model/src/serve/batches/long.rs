@@ -86,9 +86,9 @@ impl OpenRequest {
     /// ordinary batch.
     fn long_end(&self) -> usize {
         let Self { kind, past, end, .. } = *self;
-        let drafts_start = kind.floor(end).unwrap_or(end);
+        let rollback_floor = kind.floor(end).unwrap_or(end);
         let after_first_sampled = (end + 1).saturating_sub(kind.sampled(end - past));
-        drafts_start.min(after_first_sampled)
+        rollback_floor.min(after_first_sampled)
     }
 
     fn spare_bytes(&self, long: &LongChunks) -> u64 {

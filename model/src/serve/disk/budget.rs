@@ -103,7 +103,10 @@ pub(super) fn victims(items: &[Item], mut excess: Cost, now_ms: u64) -> Option<V
     let mut victims = Vec::new();
     while !excess.is_zero() {
         let leaves = forest.leaves(now_ms);
-        for &leaf in leaves.get(..=leaves.len() / ROUND_PARTS)? {
+        if leaves.is_empty() {
+            return None;
+        }
+        for &leaf in &leaves[..=leaves.len() / ROUND_PARTS] {
             for index in forest.freed_with(leaf) {
                 forest.is_evicted[index] = true;
                 items[index].parents.iter().for_each(|&parent| forest.children[parent] -= 1);
@@ -138,9 +141,8 @@ impl Forest<'_> {
     /// A leaf, and the runs that are useless without it.
     fn freed_with(&self, leaf: usize) -> Vec<usize> {
         let is_useless = |run: usize| self.items[run].needs_state && self.children[run] == 1;
-        self.path(leaf)
-            .take_while(|&index| index == leaf || is_useless(index) && !self.items[index].is_pinned)
-            .collect()
+        let is_freed = |index: usize| index == leaf || (is_useless(index) && !self.items[index].is_pinned);
+        self.path(leaf).take_while(|&index| is_freed(index)).collect()
     }
 
     /// The evictable leaves, starting with the one that saves the least prefill per byte.
@@ -151,28 +153,31 @@ impl Forest<'_> {
             let awaits_state =
                 item.needs_state && !item.tokens.is_empty() && now_ms.saturating_sub(item.used_ms) < STATE_DELAY_MS;
             let bytes: u64 = self.freed_with(index).iter().map(|&freed| self.items[freed].cost.bytes).sum();
-            (if awaits_state { f64::INFINITY } else { savings[index] / bytes as f64 }, item.used_ms, index)
+            let value = if awaits_state { f64::INFINITY } else { savings[index] / bytes as f64 };
+            (value, item.used_ms, index)
         }));
-        leaves.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
+        leaves.sort_by(|(a, a_used_ms, _), (b, b_used_ms, _)| a.total_cmp(b).then(a_used_ms.cmp(b_used_ms)));
         leaves.into_iter().map(|(_, _, index)| index).collect()
     }
 
     /// The prefill tokens that each item saves as a resume point, weighted by how likely it is to be used.
     fn savings(&self) -> Vec<f64> {
         let items = self.items;
+        // A tip is the last item of a chat's path. `points[run]` lists the items that are resume points at its end.
         let mut is_tip = vec![true; items.len()];
         let mut points = vec![Vec::new(); items.len()];
         for (index, item) in self.remaining() {
-            match (item.parents.first(), item.tokens.is_empty()) {
-                (Some(&run), true) => {
+            let is_state = item.tokens.is_empty();
+            match item.parents.first() {
+                Some(&run) if is_state => {
                     is_tip[index] = false;
                     points[run].push(index);
                 }
-                (None, true) => points[index].push(index),
-                (Some(&run), false) => is_tip[run] = false,
-                (None, false) => {}
+                Some(&run) => is_tip[run] = false,
+                None if is_state => points[index].push(index),
+                None => {}
             }
-            if !item.needs_state && !item.tokens.is_empty() {
+            if !item.needs_state && !is_state {
                 points[index].push(index);
             }
         }

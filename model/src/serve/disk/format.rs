@@ -13,7 +13,9 @@ use crate::serve::retention::Forks;
 
 /// The last byte is the format's version.
 const MAGIC: [u8; 8] = *b"coel-kv\x01";
+/// The magic, the record count, `needs_state`, two tags and seven positions.
 const FIXED_BYTES: usize = 8 + 2 + 1 + 2 * 8 + 7 * 4;
+/// A record's name, parent, layer and length.
 const RECORD_BYTES: usize = 32 + 8 + 2 + 4;
 const CHECKSUM_BYTES: usize = 32;
 /// The most records in an entry. This is several times the layer count of the deepest model.
@@ -103,8 +105,11 @@ impl Header {
     /// Reads the header of a file of `file_bytes`. `None` if it is damaged, or of another model or version.
     pub(super) fn decode(model: &Hash, file: &mut dyn Read, file_bytes: u64) -> Option<Self> {
         let header = Self::parse(file)?;
-        (header.file_bytes() == file_bytes && header.encode(model).ends_with(&take::<CHECKSUM_BYTES>(file)?))
-            .then_some(header)
+        if header.file_bytes() != file_bytes {
+            return None;
+        }
+        let checksum = take::<CHECKSUM_BYTES>(file)?;
+        header.encode(model).ends_with(&checksum).then_some(header)
     }
 
     /// Reads a header up to its checksum.
@@ -132,8 +137,8 @@ impl Header {
         }
         let [start, end, cached, prompt_end, system_end, user_start, user_end] = positions;
         let forks = Forks { cached, prompt_end, turns: Turns { system_end, user_start, user_end } };
-        Some(Self { tokens: start..end, tag, start_tag, needs_state: needs_state == 1, forks, records })
-            .filter(Self::is_valid)
+        let header = Self { tokens: start..end, tag, start_tag, needs_state: needs_state == 1, forks, records };
+        header.is_valid().then_some(header)
     }
 }
 

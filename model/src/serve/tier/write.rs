@@ -79,11 +79,17 @@ impl Writer {
         if let Some(record) = self.next_record(pools, memory) {
             return Some(Command::Push(record));
         }
-        if let Some(entry) = self.plan.writes.pop_front().and_then(|write| self.begin(write, catalog, pools, memory)) {
+        if let Some(write) = self.plan.writes.pop_front()
+            && let Some(entry) = self.begin(write, catalog, pools, memory)
+        {
             return Some(Command::Begin(Box::new(entry)));
         }
         self.skip_rest();
-        (!mem::replace(&mut self.has_ended, true)).then_some(Command::End)
+        if self.has_ended {
+            return None;
+        }
+        self.has_ended = true;
+        Some(Command::End)
     }
 
     fn begin(&mut self, write: Write, catalog: &Catalog, pools: &Pools, memory: &mut Memory<'_>) -> Option<NewEntry> {
@@ -118,9 +124,10 @@ impl Writer {
             let held = pools.locate(*pool, &self.chain.numbers[pages.clone()])?;
             let exported = memory.executor.export_pages(layer, *pool, pages.start, &held);
             let bytes = exported.inspect_err(|error| tracing::debug!(%error, layer, "cannot export pages")).ok()?;
-            match record.is_empty() {
-                true => record = bytes,
-                false => record.extend(bytes),
+            if record.is_empty() {
+                record = bytes;
+            } else {
+                record.extend(bytes);
             }
         }
         Some(record)

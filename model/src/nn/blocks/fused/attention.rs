@@ -45,9 +45,10 @@ impl Attention {
     pub(super) fn load(loader: &Loader<'_>, spec: &config::Attention, ropes: &mut Ropes) -> Self {
         let layer = loader.spec;
         let rope = Rope::of(&spec.rotary, spec.rotary_dim);
-        let (rope, scale) = match layer.is_plain() {
-            true => (rope.scaled(loader.scaling.rotary(spec.head_dim)), None),
-            false => (rope, Some(loader.scaling.scores(spec.head_dim))),
+        let (rope, scale) = if layer.is_plain() {
+            (rope.scaled(loader.scaling.rotary(spec.head_dim)), None)
+        } else {
+            (rope, Some(loader.scaling.scores(spec.head_dim)))
         };
         Self {
             query: loader.projection(Role::Query, Role::QueryBias),
@@ -99,7 +100,8 @@ impl Attention {
             None => kernels.attention(q, of.cache, of.slot, window, spans),
             Some(scale) => {
                 let mut how = Attend::new(scale);
-                (how.window, how.sinks) = (window, self.sinks.as_ref());
+                how.window = window;
+                how.sinks = self.sinks.as_ref();
                 match &self.indexer {
                     None => kernels.attend(q, of.cache, of.slot, spans, how),
                     Some(indexer) => {

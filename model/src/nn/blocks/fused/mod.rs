@@ -284,7 +284,8 @@ impl Blocks for Fused {
             let residual = ngrams.apply(kernels, &stream.residual, &mut of);
             connection.read(kernels, residual)
         });
-        let stream @ Stream { input: x, .. } = with_ngrams.as_ref().unwrap_or(stream);
+        let stream = with_ngrams.as_ref().unwrap_or(stream);
+        let x = &stream.input;
         let adapted = of.adapted;
         let mut output = match self.layer(layer).mixer() {
             Mixer::Attention(attention) => attention.apply(kernels, x, of),
