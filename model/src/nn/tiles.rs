@@ -135,7 +135,11 @@ impl Tiles {
     /// Whether the next tile must wait for the reply to a call that starts at `row`. A device's sums are joined for
     /// all tiles at once.
     pub(crate) fn awaits(&self, row: usize) -> bool {
-        self.on_device.is_some() || self.places[row].0 <= self.departed()
+        if self.on_device.is_some() {
+            return true;
+        }
+        let (tile, _) = self.places[row];
+        tile <= self.departed()
     }
 
     /// The number of tiles that have gone on from the chunk's layer.
@@ -219,10 +223,18 @@ impl ForwardContext<'_> {
                 gates: gates.clone(),
             })?;
             // A tile reads the slot that the previous one wrote, and updates it in place unless it is a snapshot.
-            if let Some(slots) = tile.windows[0].last_mut().filter(|_| has_state) {
-                let next = snapshots.iter().find(|snapshot| snapshot.position >= range.end);
-                slots[1] = next.map_or(slots[1], |snapshot| snapshot.slot);
-                slots[0] = written.replace(slots[1]).unwrap_or(slots[0]);
+            if let Some(slots) = tile.windows[0].last_mut()
+                && has_state
+            {
+                const READ: usize = 0;
+                const WRITE: usize = 1;
+                if let Some(snapshot) = snapshots.iter().find(|snapshot| snapshot.position >= range.end) {
+                    slots[WRITE] = snapshot.slot;
+                }
+                if let Some(previous) = written {
+                    slots[READ] = previous;
+                }
+                written = Some(slots[WRITE]);
             }
             tiles.places.extend((0..own.len()).map(|row| (index, row)));
             tiles.entered.push_back(tile);
@@ -236,17 +248,10 @@ impl ForwardContext<'_> {
     /// Runs one tile up to its next experts. Returns the tile if it has passed the last layer instead.
     pub(crate) fn advance_tile(&mut self, tiles: &mut Tiles) -> Option<Batch> {
         let d = self.trunk.spec.expert_row_width();
-        let mut batch = tiles.entered.pop_front().or_else(|| {
-            self.close_device_sums(tiles);
-            let Routed { mut batch, input, sums } = tiles.current.pop_front()?;
-            if !batch.is_on_device() {
-                batch.stream.input = self.kernels.upload(input, d);
-            }
-            let outputs = self.tile_outputs(tiles, &batch, sums);
-            batch.stream = self.finish_layer(&batch, &outputs);
-            batch.layer += 1;
-            Some(batch)
-        })?;
+        let mut batch = match tiles.entered.pop_front() {
+            Some(batch) => batch,
+            None => self.finish_tile_layer(tiles)?,
+        };
         // Reading no outputs would still wait for the device.
         if batch.layer == self.trunk.range().end && batch.chunks[0].wanted == 0 {
             return Some(batch);
@@ -266,7 +271,21 @@ impl ForwardContext<'_> {
         None
     }
 
-    /// Computes the queued experts that `held` returns, as many as fit a tile's buffers. Returns whether there were any.
+    /// Takes the next tile at the chunk's layer, and finishes that layer with its experts' sums.
+    fn finish_tile_layer(&mut self, tiles: &mut Tiles) -> Option<Batch> {
+        self.close_device_sums(tiles);
+        let Routed { mut batch, input, sums } = tiles.current.pop_front()?;
+        if !batch.is_on_device() {
+            batch.stream.input = self.kernels.upload(input, self.trunk.spec.expert_row_width());
+        }
+        let outputs = self.tile_outputs(tiles, &batch, sums);
+        batch.stream = self.finish_layer(&batch, &outputs);
+        batch.layer += 1;
+        Some(batch)
+    }
+
+    /// Computes the queued experts that `held` returns, as many as fit a tile's buffers. Returns whether there were
+    /// any.
     pub(crate) fn run_tile_experts<'e>(
         &mut self,
         tiles: &mut Tiles,
@@ -284,8 +303,9 @@ impl ForwardContext<'_> {
         }
         let pairs = groups.iter().flat_map(|group| &group.pairs);
         let pairs = Vec::from_iter(pairs.map(|pair| (tiles.places[pair.row as usize], pair.weight)));
-        let input = Vec::from_iter(pairs.iter().map(|&((tile, row), _)| &tiles.current[tile].input[row * d..][..d]));
-        let input = RowPool::of(self.kernels).gather(&input);
+        let input_rows =
+            Vec::from_iter(pairs.iter().map(|&((tile, row), _)| &tiles.current[tile].input[row * d..][..d]));
+        let input = RowPool::of(self.kernels).gather(&input_rows);
         let input = self.kernels.upload(input, d);
         let rows = Vec::from_iter(0..pairs.len() as u32);
         let mut work = Vec::new();
@@ -298,9 +318,9 @@ impl ForwardContext<'_> {
         let terms = Vec::from_iter(groups.iter().map(|group| group.terms.as_deref()));
         let outputs = gated(self.kernels, &input, &work, &terms);
         let outputs = self.kernels.download(outputs);
-        let outputs = pairs.into_iter().zip(outputs.chunks_exact(d));
-        let outputs = outputs.map(|((place, weight), output)| SumTerm { place, weight, output }).collect();
-        add_terms(RowPool::of(self.kernels), tiles.current.iter_mut().map(|tile| &mut tile.sums).collect(), outputs);
+        let pair_outputs = pairs.into_iter().zip(outputs.chunks_exact(d));
+        let sum_terms = pair_outputs.map(|((place, weight), output)| SumTerm { place, weight, output }).collect();
+        add_terms(RowPool::of(self.kernels), tiles.current.iter_mut().map(|tile| &mut tile.sums).collect(), sum_terms);
         true
     }
 }

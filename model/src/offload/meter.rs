@@ -79,8 +79,10 @@ impl DeviceStats {
     }
 
     fn add(&mut self, other: &Self) {
-        (self.budget_bytes, self.experts) = (other.budget_bytes, other.experts);
-        (self.bytes, self.on_disk_bytes) = (other.bytes, other.on_disk_bytes);
+        self.budget_bytes = other.budget_bytes;
+        self.experts = other.experts;
+        self.bytes = other.bytes;
+        self.on_disk_bytes = other.on_disk_bytes;
         self.hits += other.hits;
         self.promoted += other.promoted;
         self.on_cpu += other.on_cpu;
@@ -145,8 +147,11 @@ impl OffloadStats {
 
     /// Adds the counters of another interval, and takes its gauges.
     pub fn add(&mut self, other: &Self) {
-        (self.on_disk, self.budget_bytes, self.in_memory) = (other.on_disk, other.budget_bytes, other.in_memory);
-        (self.bytes_in_memory, self.embedding_on_disk) = (other.bytes_in_memory, other.embedding_on_disk);
+        self.on_disk = other.on_disk;
+        self.budget_bytes = other.budget_bytes;
+        self.in_memory = other.in_memory;
+        self.bytes_in_memory = other.bytes_in_memory;
+        self.embedding_on_disk = other.embedding_on_disk;
         self.hits += other.hits;
         self.misses += other.misses;
         self.prefetched += other.prefetched;

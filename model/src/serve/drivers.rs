@@ -166,7 +166,9 @@ pub(crate) fn open_kernels(
 /// Records that this thread has dropped all its allocations on `device`. The next [`memory`] or [`open_with`] call
 /// frees them.
 pub(crate) fn retire_this_thread(device: Device) {
-    device.gpu().into_iter().for_each(reclaim::retire_this_thread);
+    if let Some(gpu) = device.gpu() {
+        reclaim::retire_this_thread(gpu);
+    }
 }
 
 /// The current memory of a resolved GPU, after reclaiming the memory of stopped engines. `None` for other devices, and
@@ -175,8 +177,12 @@ pub fn memory(device: Device) -> Option<DeviceMemory> {
     /// Devices whose query timed out. Querying them again would leak a thread each time.
     static UNRESPONSIVE: Mutex<Vec<Device>> = Mutex::new(Vec::new());
     let unresponsive = || UNRESPONSIVE.lock().unwrap_or_else(PoisonError::into_inner);
-    let gpu = device.gpu().filter(|_| probe(device).is_ok() && !unresponsive().contains(&device))?;
-    let read = within(work_limit(device).ok()??, move || {
+    let gpu = device.gpu()?;
+    if probe(device).is_err() || unresponsive().contains(&device) {
+        return None;
+    }
+    let timeout = work_limit(device).ok()??;
+    let read = within(timeout, move || {
         reclaim::reclaim(gpu);
         match device {
             Device::Cuda(index) => cuda::memory(index),

@@ -55,7 +55,9 @@ fn variant(kernels: &mut dyn DynKernels) -> Variant {
 }
 
 fn set_variant(kernels: &mut dyn DynKernels, variant: Variant) {
-    kernels.routing().into_iter().for_each(|routing| routing.set_variant(variant));
+    if let Some(routing) = kernels.routing() {
+        routing.set_variant(variant);
+    }
 }
 
 /// Says which instructions `kernels` go without, if any.
@@ -136,7 +138,10 @@ impl SelfCheck {
         let was_invalid = self.has_invalid_weights;
         self.decide(kernels, &format, tensors, &|both, index| (index == 0).then(|| trial::expert(both, weights)))?;
         // An invalid expert proves nothing, so the next one is checked too.
-        self.experts.extend((was_invalid || !self.has_invalid_weights).then_some(format));
+        let is_newly_invalid = !was_invalid && self.has_invalid_weights;
+        if !is_newly_invalid {
+            self.experts.insert(format);
+        }
         Ok(())
     }
 
@@ -208,7 +213,8 @@ impl SelfCheck {
         let Some(failure) = attempt([kernels, &mut *cpu], trials, &mut verdict)? else { return Ok(verdict) };
         for simpler in usual.simpler() {
             // The first wait may still report the failed work. On a lost device, every wait fails.
-            if (0..2).all(|_| catch_unwind(AssertUnwindSafe(|| kernels.wait())).is_err()) {
+            let is_lost = (0..2).all(|_| catch_unwind(AssertUnwindSafe(|| kernels.wait())).is_err());
+            if is_lost {
                 break;
             }
             set_variant(kernels, simpler);
@@ -232,27 +238,30 @@ fn attempt(
     trials: &Trials<'_>,
     verdict: &mut Verdict,
 ) -> Result<Option<String>, DeviceFault> {
-    let run = AssertUnwindSafe(|| {
-        (0..)
-            .map_while(|index| {
-                let findings = trials([&mut *kernels, &mut *cpu], index)?;
-                kernels.routing().into_iter().for_each(|routing| routing.release_memory());
-                Some(findings)
-            })
-            .find_map(|Findings { comparisons, is_complete, has_invalid_weights }| {
-                let failure = comparisons.iter().find_map(Comparison::failure);
-                if !is_complete && failure.is_none() {
-                    tracing::warn!(
-                        "part of the self-check is skipped, because the CPU cannot compute with the weights either"
-                    );
-                    verdict.is_final = false;
-                    verdict.has_invalid_weights |= has_invalid_weights;
-                }
-                verdict.comparisons.extend(comparisons);
-                failure
-            })
-    });
-    catch_unwind(run).or_else(|cause| {
+    let run = || {
+        let mut index = 0;
+        while let Some(findings) = trials([&mut *kernels, &mut *cpu], index) {
+            if let Some(routing) = kernels.routing() {
+                routing.release_memory();
+            }
+            let Findings { comparisons, is_complete, has_invalid_weights } = findings;
+            let failure = comparisons.iter().find_map(Comparison::failure);
+            if !is_complete && failure.is_none() {
+                tracing::warn!(
+                    "part of the self-check is skipped, because the CPU cannot compute with the weights either"
+                );
+                verdict.is_final = false;
+                verdict.has_invalid_weights |= has_invalid_weights;
+            }
+            verdict.comparisons.extend(comparisons);
+            if failure.is_some() {
+                return failure;
+            }
+            index += 1;
+        }
+        None
+    };
+    catch_unwind(AssertUnwindSafe(run)).or_else(|cause| {
         // A driver's error may pass, unlike a wrong result.
         verdict.is_final = false;
         match cause.downcast_ref() {

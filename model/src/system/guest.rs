@@ -64,20 +64,27 @@ impl Foreground {
     }
 }
 
-static SETTINGS: Mutex<(usize, Yields)> = Mutex::new((0, Yields::Never));
+#[derive(Clone, Copy)]
+struct Settings {
+    threads: usize,
+    yields: Yields,
+}
+
+static SETTINGS: Mutex<Settings> = Mutex::new(Settings { threads: 0, yields: Yields::Never });
 
 /// Sets this process's [`compute_threads`] (0 for the default) and which work yields in [`give_way`].
 pub fn set_cpu_use(threads: usize, yields: Yields) {
-    *SETTINGS.lock().unwrap_or_else(PoisonError::into_inner) = (threads_or_default(threads), yields);
+    *SETTINGS.lock().unwrap_or_else(PoisonError::into_inner) =
+        Settings { threads: threads_or_default(threads), yields };
 }
 
-fn settings() -> (usize, Yields) {
+fn settings() -> Settings {
     *SETTINGS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Whether this process exempts foreground work from yielding.
 pub fn favors_foreground() -> bool {
-    settings().1 == Yields::ExceptForeground
+    settings().yields == Yields::ExceptForeground
 }
 
 /// Lowers the calling thread to the priority of compute threads that yield.
@@ -87,7 +94,7 @@ pub(crate) fn lower_priority() {
 
 /// How many threads this process computes on.
 pub fn compute_threads() -> usize {
-    threads_or_default(settings().0)
+    threads_or_default(settings().threads)
 }
 
 /// `threads`, or one per physical core if that is 0.
@@ -101,7 +108,7 @@ pub fn give_way(threads: usize, is_wanted: impl Fn() -> bool) {
     thread_local! {
         static GUEST: RefCell<Option<Guest>> = const { RefCell::new(None) };
     }
-    if settings().1 != Yields::Never {
+    if settings().yields != Yields::Never {
         GUEST.with_borrow_mut(|guest| {
             guest
                 .get_or_insert_with(|| Guest::new(threads == 1))
@@ -112,7 +119,7 @@ pub fn give_way(threads: usize, is_wanted: impl Fn() -> bool) {
 
 /// Runs `work` at the priority of the compute threads, so that it shares a CPU with them instead of preempting them.
 pub fn at_compute_priority<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    if settings().1 == Yields::Never {
+    if settings().yields == Yields::Never {
         return work();
     }
     // Use a temporary thread, since a thread cannot raise its priority again.
@@ -154,20 +161,24 @@ impl Guest {
         if began < self.resumed + SLICE {
             return;
         }
-        let (clock, parts): (fn() -> Duration, _) =
-            if self.takes_part { (thread_cpu_time, 1) } else { (process_cpu_time, threads as u32) };
+        let clock: fn() -> Duration = if self.takes_part { thread_cpu_time } else { process_cpu_time };
+        let parts = if self.takes_part { 1 } else { threads as u32 };
         let mut now = began;
         let mut used = clock();
         let mut cost = used.saturating_sub(self.used.unwrap_or(used)) / parts;
-        while let Some(pause) = self.throttle.pause(now, std::mem::take(&mut cost), threads, read_load) {
+        while let Some(pause) = self.throttle.pause(now, cost, threads, read_load) {
             if !may_pause(now - began) {
                 self.throttle.forgive();
                 break;
             }
             thread::sleep(pause);
-            (now, used) = (monotonic(), clock());
+            // The cost is charged only once.
+            cost = Duration::ZERO;
+            now = monotonic();
+            used = clock();
         }
-        (self.resumed, self.used) = (now, Some(used));
+        self.resumed = now;
+        self.used = Some(used);
     }
 
     /// The number of threads that fit beside other programs. Work within this limit pauses only on a full machine.

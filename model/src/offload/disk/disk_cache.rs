@@ -230,7 +230,9 @@ impl DiskCache {
             claim.failed.remove(&id);
             claim.needs.push(id);
             self.cache.pin(id);
-            self.counts.prefetch_used += u64::from(self.unused_prefetches.remove(&id));
+            if self.unused_prefetches.remove(&id) {
+                self.counts.prefetch_used += 1;
+            }
             if self.cache.is_resident(id) {
                 self.counts.hits += 1;
                 continue;
@@ -396,9 +398,9 @@ impl DiskCache {
             let evicted = self.cache.shrink();
             self.note_evicted(&evicted);
         }
-        let current =
-            self.loads.values().map(|load| self.current_loads.get(&load.id).map(|current| &self.loads[current]));
-        let mut urgent = current.flatten().filter(|load| load.urgent && !load.abandoned).count();
+        let current_ids = self.loads.values().filter_map(|load| self.current_loads.get(&load.id));
+        let current = current_ids.map(|load_id| &self.loads[load_id]);
+        let mut urgent = current.filter(|load| load.urgent && !load.abandoned).count();
         let mut prefetches = self.loads.len() - urgent;
         // A decode step does not wait for a prompt's whole layer.
         let mut claims = Vec::from_iter(self.claims.values());
@@ -443,12 +445,13 @@ impl DiskCache {
 
     /// Starts reading an expert if enough memory is free or can be evicted. Returns whether it did.
     fn begin_load(&mut self, id: ExpertId, urgent: bool) -> bool {
-        let admission = match urgent {
-            true => Some(Admission::Required),
-            false => self.cache.score_if_used(id, PREDICTED_SHARE).map(Admission::IfWorth),
+        let admission = if urgent {
+            Admission::Required
+        } else {
+            let Some(score) = self.cache.score_if_used(id, PREDICTED_SHARE) else { return false };
+            Admission::IfWorth(score)
         };
-        let reserved = admission.and_then(|admission| self.reserve(id, admission));
-        let Some((reservation, evicted)) = reserved else { return false };
+        let Some((reservation, evicted)) = self.reserve(id, admission) else { return false };
         self.note_evicted(&evicted);
         let load = LoadId(self.next_load);
         self.next_load += 1;

@@ -127,6 +127,7 @@ impl Head {
         Self { correction: Linear::new(Self::inputs(experts), experts), prior, logits, slope: SLOPE_START }
     }
 
+    /// A row's inputs are the prior, the source layer's logits, the weights of its missing experts, and a bias.
     fn inputs(experts: usize) -> usize {
         3 * experts + 1
     }
@@ -146,10 +147,17 @@ impl Head {
     pub fn guess(&mut self, from: &Source<'_>, horizon: Horizon, target: usize, prior: &[f32], top_k: usize) -> Guess {
         let experts = from.missing.len();
         let first_row = from.first_row;
-        let (inputs, routes) = Default::default();
         let needs = vec![0.0; experts];
-        let mut guess =
-            Guess { source: from.layer, horizon, target, first_row, inputs, prior: Vec::new(), needs, routes };
+        let mut guess = Guess {
+            source: from.layer,
+            horizon,
+            target,
+            first_row,
+            inputs: Vec::new(),
+            prior: Vec::new(),
+            needs,
+            routes: Vec::new(),
+        };
         let rows = prior.chunks_exact(experts).zip(from.logits.chunks_exact(experts)).zip(from.routes);
         for ((prior, logits), routes) in rows.skip(first_row) {
             let prior = without_mean(prior);

@@ -43,11 +43,17 @@ impl Attempts {
     }
 
     fn end(&mut self, outcome: &Outcome, page_tokens: usize) {
-        match (mem::take(&mut self.is_running), outcome) {
+        if !self.is_running {
             // The restore was begun by a request that has been cancelled.
-            (false, _) => {}
-            (true, Outcome::Restored(pages)) => self.restored_tokens = pages.len() * page_tokens,
-            (true, Outcome::Failed { pages_max }) => (self.pages_max, self.has_failed) = (*pages_max, true),
+            return;
+        }
+        self.is_running = false;
+        match outcome {
+            Outcome::Restored(pages) => self.restored_tokens = pages.len() * page_tokens,
+            Outcome::Failed { pages_max } => {
+                self.pages_max = *pages_max;
+                self.has_failed = true;
+            }
         }
     }
 
@@ -98,8 +104,11 @@ impl Batches {
     fn follow_clears(&mut self) {
         let Some((cache, known)) = &mut self.store else { return };
         let generation = cache.generation();
-        if mem::replace(known, generation) != generation {
-            self.tier.iter_mut().for_each(|tier| tier.begin_generation(generation));
+        if *known != generation {
+            *known = generation;
+            if let Some(tier) = &mut self.tier {
+                tier.begin_generation(generation);
+            }
             self.admission.clear_cache();
         }
     }
@@ -107,7 +116,9 @@ impl Batches {
     pub(super) fn note_prompt(&mut self, tokens: &[u32], images: &ImageLayout) {
         self.follow_clears();
         let page_tokens = self.state.options.page_tokens;
-        self.tier.iter_mut().for_each(|tier| tier.note_prompt(&cache_tokens(tokens, images, page_tokens)));
+        if let Some(tier) = &mut self.tier {
+            tier.note_prompt(&cache_tokens(tokens, images, page_tokens));
+        }
     }
 
     /// Queues a request to resume a session.
@@ -130,11 +141,14 @@ impl Batches {
             }
             let Held { tokens: held, cached, key, origin } =
                 self.admission.resume(&open.resume, self.state.arrangement().id);
-            let cached = held.saturating_sub(*open.own.get_or_insert(held - cached));
+            // Count from the first attempt, so that tokens restored since then count as cached.
+            let own = *open.own.get_or_insert(held - cached);
+            let cached = held.saturating_sub(own);
             let on_disk = self.tier.as_ref().zip(self.admission.resume_query(&open.resume));
             let uses_disk = on_disk.is_some();
             if on_disk.is_some_and(|(tier, query)| tier.find(&query, open.attempts.pages_max).is_some()) {
-                let id = *open.request.insert(self.new_id());
+                let id = self.new_id();
+                open.request = Some(id);
                 self.admission.ask_for_restore(id, &open.resume);
                 self.resumes.push(open);
                 continue;
@@ -205,7 +219,10 @@ impl Batches {
     pub(in crate::serve) fn resize_pool(&mut self, executor: &mut Executor, pages: usize) {
         let (stopped, carried) = self.admission.resize_pool(pages);
         stopped.into_iter().for_each(|id| self.stop(id));
-        self.saved_rows.iter_mut().for_each(|rows| rows.keep(&carried[0].1));
+        if let Some(rows) = &mut self.saved_rows {
+            let (_, full_pages) = &carried[0];
+            rows.keep(full_pages);
+        }
         executor.carry_kv(pages, &carried);
         self.fit_requests();
     }
@@ -213,7 +230,9 @@ impl Batches {
     /// Drops the disk tier's work after the pools have been emptied.
     pub(super) fn reset_tier(&mut self) {
         self.admission.take_chains();
-        self.tier.iter_mut().for_each(Tier::reset);
+        if let Some(tier) = &mut self.tier {
+            tier.reset();
+        }
         self.requests.values_mut().for_each(|request| request.attempts.renew());
         for open in &mut self.resumes {
             open.cancel_request(&mut self.admission);
@@ -235,7 +254,9 @@ impl Batches {
         // This page has no output rows, because it was stored by a stage with a different last layer. Hide it, so that
         // the next resume stops before it.
         let tokens = self.admission.hide_page(session, index);
-        self.tier.iter_mut().for_each(|tier| tier.require_rows(&tokens));
+        if let Some(tier) = &mut self.tier {
+            tier.require_rows(&tokens);
+        }
         if !self.admission.is_in_batch(session) {
             self.admission.preempt_idle(session).into_iter().for_each(|id| self.stop(id));
         }

@@ -135,7 +135,8 @@ impl Sparse {
         if let Some([_, up]) = &self.latent {
             let narrow = kernels.upload(sum, d);
             let wide = up.apply(kernels, &narrow, adapted);
-            (d, sum) = (wide.dims()[1], kernels.download(wide));
+            d = wide.dims()[1];
+            sum = kernels.download(wide);
         }
         let Some(shared) = &self.shared else { return kernels.upload(sum, d) };
         let output = experts.shared.map(Cow::Borrowed).unwrap_or_else(|| {
