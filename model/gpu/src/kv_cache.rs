@@ -31,6 +31,8 @@ mod side;
 
 /// The most floats of intermediate results in attention or an indexer. Larger batches are processed in chunks of rows.
 const SCRATCH_FLOATS_MAX: usize = 16 << 20;
+/// A negative limit turns off clipping in the append kernel.
+const NO_CLIP: f32 = -1.0;
 
 /// Keys and values of all sessions on one device.
 #[derive(Debug)]
@@ -54,13 +56,17 @@ fn rows(spans: &[Span<'_>]) -> usize {
 /// Builds the page table. It has two words for each row that ends a group of `ratio` positions: the row's visible
 /// position count and the offset of its session's page list. The page lists follow.
 fn table(spans: &[Span<'_>], ratio: usize) -> Vec<u32> {
-    let spans = spans.iter().map(|span| completed(span, ratio));
-    let rows: usize = spans.clone().map(|span| span.rows).sum();
+    // These spans count groups instead of positions.
+    let group_spans = spans.iter().map(|span| completed(span, ratio));
+    let rows: usize = group_spans.clone().map(|span| span.rows).sum();
     let mut table = Vec::with_capacity(2 * rows);
     let mut pages = Vec::new();
-    for span in spans {
-        let first = (2 * rows + pages.len()) as u32;
-        table.extend((span.past..span.past + span.rows).flat_map(|group| [((group + 1) * ratio) as u32, first]));
+    for span in group_spans {
+        let pages_offset = (2 * rows + pages.len()) as u32;
+        for group in span.past..span.past + span.rows {
+            let visible_positions = ((group + 1) * ratio) as u32;
+            table.extend([visible_positions, pages_offset]);
+        }
         pages.extend_from_slice(span.pages);
     }
     table.extend(pages);
@@ -69,7 +75,10 @@ fn table(spans: &[Span<'_>], ratio: usize) -> Vec<u32> {
 
 /// The fewest rows whose queries for one KV head fill whole cubes.
 fn tile_rows(shape: CacheShape) -> usize {
-    attention::QUERIES >> (shape.heads / shape.kv_heads).trailing_zeros().min(attention::QUERIES.ilog2())
+    let row_queries = shape.heads / shape.kv_heads;
+    // `QUERIES` is a power of two, so the result is `QUERIES / gcd(QUERIES, row_queries)`.
+    let common_twos = row_queries.trailing_zeros().min(attention::QUERIES.ilog2());
+    attention::QUERIES >> common_twos
 }
 
 /// The first row of each tile, and the end of the last. A tile is up to `rows` rows of one session.
@@ -101,7 +110,8 @@ impl PagedCache {
         let words = shape.pages * shape.kv_heads * shape.page_tokens * Self::row_words(shape);
         let layers = (0..shape.layers).map(|_| {
             let keys = queue.reserve(words);
-            [keys.clone(), if is_latent { keys } else { queue.reserve(words) }]
+            let values = if is_latent { keys.clone() } else { queue.reserve(words) };
+            [keys, values]
         });
         Self { shape, layers: layers.collect(), is_latent, spans: RefCell::default() }
     }
@@ -152,8 +162,11 @@ impl PagedCache {
         assert_eq!([q.len(), k.len(), v.len()], [heads, kv_heads, kv_heads].map(|heads| n * heads * head_dim));
         assert!(!self.is_latent, "a latent cache stores no values");
         assert!(2 * half <= head_dim);
-        let projected = |values: &Words, which: usize, heads: usize| {
-            let norm = norms.map_or(values, |norms| &norms[which].words);
+        let q_norm = norms.map(|[q_norm, _]| q_norm);
+        let k_norm = norms.map(|[_, k_norm]| k_norm);
+        let projected = |values: &Words, norm: Option<&GpuVector>, heads: usize| {
+            // The values are a placeholder for a missing norm.
+            let norm = norm.map_or(values, |norm| &norm.words);
             ProjectedLaunch::new(values.arg(), norm.arg(), norm.len() as u32, heads as u32)
         };
         let queries = queue.empty(q.len());
@@ -166,8 +179,8 @@ impl PagedCache {
                 CubeCount::Static(heads as u32, n as u32, 1),
                 append::THREADS,
                 [
-                    projected(&q, 0, heads),
-                    projected(&k, 1, kv_heads),
+                    projected(&q, q_norm, heads),
+                    projected(&k, k_norm, kv_heads),
                     v.arg(),
                     cos.arg(),
                     sin.arg(),
@@ -176,7 +189,7 @@ impl PagedCache {
                     keys.arg(),
                     values.arg(),
                     eps,
-                    clip.unwrap_or(-1.0),
+                    clip.unwrap_or(NO_CLIP),
                     half as u32
                 ],
                 [norms.is_some(), Self::kind(self.shape), head_dim]
@@ -231,7 +244,8 @@ impl PagedCache {
     /// The distinct buffers of `layer`, and the words that a page takes in each.
     pub(crate) fn buffers(&self, layer: usize) -> (&[Words], usize) {
         let count = if self.is_latent { 1 } else { 2 };
-        (&self.layers[layer][..count], self.shape.kv_heads * self.shape.page_tokens * Self::row_words(self.shape))
+        let page_words = self.shape.kv_heads * self.shape.page_tokens * Self::row_words(self.shape);
+        (&self.layers[layer][..count], page_words)
     }
 
     pub(crate) fn shape(&self) -> CacheShape {

@@ -28,6 +28,7 @@ pub(crate) trait Argument<R: Runtime>: Sized {
     /// The parameter type in the kernel's signature. All arrays of 32-bit values are passed the same way.
     type Declared: LaunchArg<RuntimeArg<R> = Self>;
 
+    /// Registers the argument with `launcher`. An array also becomes the target of a planted fault, if there is one.
     fn pass(self, launcher: &mut KernelLauncher<R>, _: &mut Option<Corruption>) -> Compiled<Self::Declared> {
         Self::Declared::register(self, launcher)
     }
@@ -39,7 +40,9 @@ impl<R: Runtime> Argument<R> for ArrayArg<R> {
     type Declared = Array<u32>;
 
     fn pass(self, launcher: &mut KernelLauncher<R>, planted: &mut Option<Corruption>) -> Compiled<Array<u32>> {
-        planted.iter_mut().for_each(|corruption| corruption.aim_at(&self));
+        if let Some(corruption) = planted {
+            corruption.aim_at(&self);
+        }
         <Array<u32> as LaunchArg>::register(self, launcher)
     }
 }
@@ -77,15 +80,18 @@ macro_rules! launch {
         launch!(@evaluate [$($argument,)*] [] $module::$function::$kernel, $queue, $cubes, $threads,
             [$($($constant),*)?])
     };
+    // Evaluates the next argument. Macro hygiene makes each `argument` a distinct variable.
     (@evaluate [$next:expr, $($rest:expr,)*] [$($evaluated:ident)*] $($call:tt)*) => {
         // Unlike `let`, this keeps the argument's temporary buffers alive.
         match $next {
             argument => launch!(@evaluate [$($rest,)*] [$($evaluated)* argument] $($call)*),
         }
     };
+    // All arguments are evaluated, so the kernel is launched.
     (@evaluate [] [$($argument:ident)*] $module:ident::$function:ident::$kernel:ident, $queue:expr, $cubes:expr,
      $threads:expr, [$($constant:expr),*]) => {{
-        let (client, dim) = ($queue.launch(), cubecl::CubeDim::new_1d($threads as u32));
+        let client = $queue.launch();
+        let dim = cubecl::CubeDim::new_1d($threads as u32);
         if false {
             // Never runs. It makes the compiler type-check the arguments against the kernel.
             $module::$function::launch_unchecked::<R>(client, $cubes, dim, $($argument,)* $($constant),*);

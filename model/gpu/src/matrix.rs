@@ -101,22 +101,26 @@ impl Blocks {
         let scales = matrix.scales()?;
         let rows = matrix.rows();
         let cols = matrix.cols();
-        let [down, across] = [scales.block()[0].min(rows), scales.block()[1].min(cols)];
-        if rows == 0 || cols == 0 || !cols.is_multiple_of(GROUP) || !across.is_multiple_of(GROUP) {
+        let block_rows = scales.block()[0].min(rows);
+        let block_cols = scales.block()[1].min(cols);
+        if rows == 0 || cols == 0 || !cols.is_multiple_of(GROUP) || !block_cols.is_multiple_of(GROUP) {
             return None;
         }
         // A row range of a larger matrix may start in the middle of a scale block. Scales are then stored per row.
-        let down = if std::ptr::eq(scales.of_row(0), scales.of_row(down - 1)) { down } else { 1 };
-        let scales = rows.div_ceil(down) * cols.div_ceil(across);
-        Some(Self { scaled: [down, across], scales, ..Self::default() })
+        let starts_at_block = std::ptr::eq(scales.of_row(0), scales.of_row(block_rows - 1));
+        let rows_per_scale = if starts_at_block { block_rows } else { 1 };
+        let scale_count = rows.div_ceil(rows_per_scale) * cols.div_ceil(block_cols);
+        Some(Self { scaled: [rows_per_scale, block_cols], scales: scale_count, ..Self::default() })
     }
 }
 
 /// The table that [`codebook`] reads: each codebook's word offset, indexed by encoding, followed by the entries.
 pub(crate) fn codebooks() -> Vec<u32> {
     let mut words = vec![0; codebook::IQ3_S + 1];
+    // An entry for each byte of two nibbles: the low nibble's level in byte 0, and the high nibble's in byte 2.
     let pairs =
         |levels: [i8; 16]| Vec::from_iter((0..256).flat_map(|byte| [levels[byte % 16], 0, levels[byte / 16], 0]));
+    // IQ1 levels in eighths, with the offset of -1/8 already applied.
     let eighths = Vec::from_iter(codebooks::IQ1.as_flattened().iter().map(|level| 8 * level - 1));
     for (encoding, levels) in [
         (blocks::IQ4_NL, &pairs(IQ4_LEVELS)[..]),
@@ -131,6 +135,7 @@ pub(crate) fn codebooks() -> Vec<u32> {
         words[encoding] = words.len() as u32;
         words.extend(levels.as_chunks::<4>().0.iter().map(|four| u32::from_le_bytes(four.map(i8::cast_unsigned))));
     }
+    // These encodings share a codebook.
     words[blocks::IQ4_XS] = words[blocks::IQ4_NL];
     words[codebook::IQ1_M] = words[codebook::IQ1_S];
     words
@@ -203,16 +208,19 @@ impl GpuMatrix {
     pub(crate) fn in_store(store: &mut Store<'_>, weight: &Weight) -> Option<Self> {
         let bias = weight.bias().unwrap_or_default();
         let has_bias = weight.bias().is_some();
-        let (source, (form, parts)) = match weight {
-            Weight::Sliced(sliced) => (Source::Plain, put_sliced(store, sliced, bias)?),
+        let mut source = Source::Plain;
+        let (form, parts) = match weight {
+            Weight::Sliced(sliced) => put_sliced(store, sliced, bias)?,
             Weight::Exact(matrix) => match (matrix.encoding(), Blocks::of(matrix)) {
-                (None, _) => (Source::Plain, put_floats(store, matrix, bias)?),
+                (None, _) => put_floats(store, matrix, bias)?,
                 (Some(encoding), Some(blocks)) => {
+                    source = Source::Packed(encoding, blocks);
                     let form = if encoding == Encoding::FP8 { Form::Exact(exact::FP8) } else { Form::Packed };
-                    (Source::Packed(encoding, blocks), (form, put_packed(store, matrix, blocks, bias)?))
+                    (form, put_packed(store, matrix, blocks, bias)?)
                 }
                 (Some(_), None) => {
-                    (Source::Widened(Box::new(matrix.clone())), put_floats(store, &matrix.widened(), bias)?)
+                    source = Source::Widened(Box::new(matrix.clone()));
+                    put_floats(store, &matrix.widened(), bias)?
                 }
             },
         };
@@ -247,7 +255,9 @@ impl GpuMatrix {
     /// Downloads the original weight.
     pub(crate) fn weight<R: Runtime>(&self, queue: &Queue<R>, arena: &Arena) -> Weight {
         let read = |part: &MatrixPart| {
-            bytemuck::cast_slice::<f32, u8>(&queue.read(vec![arena.words(&part.place)])()[0][..]).to_vec()
+            let wait = queue.read(vec![arena.words(&part.place)]);
+            let buffers = wait();
+            bytemuck::cast_slice::<f32, u8>(&buffers[0][..]).to_vec()
         };
         self.rebuild(&self.parts.iter().map(read).collect::<Vec<_>>())
     }
@@ -257,73 +267,85 @@ impl GpuMatrix {
         if let Source::Widened(original) = &self.source {
             return Weight::Exact(Matrix::clone(original));
         }
-        let count = self.blocks().scales + if self.has_bias { self.rows } else { 0 };
-        let mut scales: Vec<f32> = match self.parts.first().filter(|_| count > 0) {
-            Some(part) => {
-                let floats = &stored[0][4 * (part.floats_at - part.place.at()) as usize..][..4 * count];
-                floats.as_chunks::<4>().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect()
-            }
-            None => Vec::new(),
-        };
+        let mut scales = self.scales_and_bias(stored);
         let bias = scales.split_off(self.blocks().scales);
-        let weight = self.elements(stored, scales).with_activation(self.activation);
+        let weight = match self.form {
+            Form::Packed | Form::Exact(exact::FP8) => self.rebuild_packed(stored, scales),
+            Form::Sliced { refined } => self.rebuild_sliced(stored, refined),
+            Form::Exact(kind) => self.rebuild_floats(stored, kind),
+        };
+        let weight = weight.with_activation(self.activation);
         if self.has_bias { weight.with_bias(bias).expect("one value for each row") } else { weight }
     }
 
-    /// The weight without its bias and activation.
-    fn elements(&self, stored: &[Vec<u8>], scales: Vec<f32>) -> Weight {
-        let Self { rows, cols, form, parts, .. } = self;
-        match form {
-            Form::Packed | Form::Exact(exact::FP8) => {
-                let Source::Packed(encoding, blocks) = self.source else { unreachable!("the form of a packed source") };
-                let row = encoding.row_bytes(*cols).expect("whole blocks");
-                let mut bytes = buffer(rows * row);
-                for (part, found) in parts.iter().zip(stored) {
-                    let count = part.rows * row;
-                    bytes.as_mut_slice()[part.first * row..][..count].copy_from_slice(&found[..count]);
-                }
-                let matrix = match encoding {
-                    Encoding::FP8 => Matrix::fp8(bytes.into(), *rows, *cols, scales, blocks.scaled),
-                    _ => Matrix::packed(bytes.into(), encoding, *rows, *cols)
-                        .map(|matrix| matrix.with_global_scale(self.global_scale)),
-                };
-                Weight::Exact(matrix.expect("the shape is unchanged since upload"))
+    /// The FP8 scales followed by the bias, read from the first part. Either may be absent.
+    fn scales_and_bias(&self, stored: &[Vec<u8>]) -> Vec<f32> {
+        let count = self.blocks().scales + if self.has_bias { self.rows } else { 0 };
+        match self.parts.first() {
+            Some(part) if count > 0 => {
+                let first_word = (part.floats_at - part.place.at()) as usize;
+                let floats = &stored[0][4 * first_word..][..4 * count];
+                floats.as_chunks::<4>().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect()
             }
-            Form::Sliced { refined } => {
-                let cells = |rows: usize| rows.div_ceil(BLOCK_ROWS) * cols / GROUP;
-                let mut base = buffer(cells(*rows) * BASE_CELL);
-                let mut refine = refined.then(|| buffer(cells(*rows) * REFINE_CELL));
-                for (part, found) in parts.iter().zip(stored) {
-                    let bytes = [BASE_CELL, if *refined { REFINE_CELL } else { 0 }].map(|cell| cells(part.rows) * cell);
-                    let found = &found[..bytes[0] + bytes[1]];
-                    let (first, second) = found.split_at(bytes[0]);
-                    let at = cells(part.first);
-                    base.as_mut_slice()[at * BASE_CELL..][..bytes[0]].copy_from_slice(first);
-                    if let Some(refine) = &mut refine {
-                        refine.as_mut_slice()[at * REFINE_CELL..][..bytes[1]].copy_from_slice(second);
-                    }
-                }
-                let sliced = Sliced::new(*rows, *cols, base.into(), refine.map(Into::into));
-                Weight::Sliced(sliced.expect("the shape is unchanged since upload"))
-            }
-            Form::Exact(kind) => {
-                let dtype = match *kind {
-                    exact::BF16 => DType::BF16,
-                    exact::F16 => DType::F16,
-                    _ => DType::F32,
-                };
-                let row = cols * dtype.size();
-                let padded = padded(*cols, dtype);
-                let mut bytes = buffer(rows * row);
-                for (part, found) in parts.iter().zip(stored) {
-                    let found = &found[..part.rows * padded];
-                    let into = bytes.as_mut_slice()[part.first * row..].chunks_exact_mut(row);
-                    into.zip(found.chunks_exact(padded)).for_each(|(to, wide)| to.copy_from_slice(&wide[..row]));
-                }
-                let matrix = Matrix::new(bytes.into(), dtype, *rows, *cols);
-                Weight::Exact(matrix.expect("the shape is unchanged since upload"))
+            _ => Vec::new(),
+        }
+    }
+
+    fn rebuild_packed(&self, stored: &[Vec<u8>], scales: Vec<f32>) -> Weight {
+        let Self { rows, cols, .. } = *self;
+        let Source::Packed(encoding, blocks) = self.source else { unreachable!("the form of a packed source") };
+        let row_bytes = encoding.row_bytes(cols).expect("whole blocks");
+        let mut bytes = buffer(rows * row_bytes);
+        for (part, stored) in self.parts.iter().zip(stored) {
+            let part_bytes = part.rows * row_bytes;
+            bytes.as_mut_slice()[part.first * row_bytes..][..part_bytes].copy_from_slice(&stored[..part_bytes]);
+        }
+        let matrix = match encoding {
+            Encoding::FP8 => Matrix::fp8(bytes.into(), rows, cols, scales, blocks.scaled),
+            _ => Matrix::packed(bytes.into(), encoding, rows, cols)
+                .map(|matrix| matrix.with_global_scale(self.global_scale)),
+        };
+        Weight::Exact(matrix.expect("the shape is unchanged since upload"))
+    }
+
+    fn rebuild_sliced(&self, stored: &[Vec<u8>], refined: bool) -> Weight {
+        let cells = |rows: usize| rows.div_ceil(BLOCK_ROWS) * self.cols / GROUP;
+        let mut base = buffer(cells(self.rows) * BASE_CELL);
+        let mut refine = refined.then(|| buffer(cells(self.rows) * REFINE_CELL));
+        for (part, stored) in self.parts.iter().zip(stored) {
+            let first_cell = cells(part.first);
+            let base_bytes = cells(part.rows) * BASE_CELL;
+            base.as_mut_slice()[first_cell * BASE_CELL..][..base_bytes].copy_from_slice(&stored[..base_bytes]);
+            if let Some(refine) = &mut refine {
+                let refine_bytes = cells(part.rows) * REFINE_CELL;
+                let stored_refine = &stored[base_bytes..][..refine_bytes];
+                refine.as_mut_slice()[first_cell * REFINE_CELL..][..refine_bytes].copy_from_slice(stored_refine);
             }
         }
+        let sliced = Sliced::new(self.rows, self.cols, base.into(), refine.map(Into::into));
+        Weight::Sliced(sliced.expect("the shape is unchanged since upload"))
+    }
+
+    /// Removes the padding from rows whose element type is `kind`.
+    fn rebuild_floats(&self, stored: &[Vec<u8>], kind: u32) -> Weight {
+        let Self { rows, cols, .. } = *self;
+        let dtype = match kind {
+            exact::BF16 => DType::BF16,
+            exact::F16 => DType::F16,
+            _ => DType::F32,
+        };
+        let row_bytes = cols * dtype.size();
+        let padded_bytes = padded(cols, dtype);
+        let mut bytes = buffer(rows * row_bytes);
+        for (part, stored) in self.parts.iter().zip(stored) {
+            let padded_rows = stored[..part.rows * padded_bytes].chunks_exact(padded_bytes);
+            let part_rows = bytes.as_mut_slice()[part.first * row_bytes..].chunks_exact_mut(row_bytes);
+            for (row, padded_row) in part_rows.zip(padded_rows) {
+                row.copy_from_slice(&padded_row[..row_bytes]);
+            }
+        }
+        let matrix = Matrix::new(bytes.into(), dtype, rows, cols);
+        Weight::Exact(matrix.expect("the shape is unchanged since upload"))
     }
 }
 
@@ -337,10 +359,11 @@ impl MatrixPart {
         refine: &[u8],
         floats: &[f32],
     ) -> Option<Self> {
-        let (words, rest) = bytes.split_at(bytes.len() / 4 * 4);
-        let mut last = rest.to_vec();
-        last.resize(rest.len().next_multiple_of(4), 0);
-        let place = (store.put)(&[words, &last[..], refine, bytemuck::cast_slice(floats)])?;
+        // Pad `bytes` to whole words, and copy only the last of them.
+        let (words, tail) = bytes.split_at(bytes.len() / 4 * 4);
+        let mut last_word = tail.to_vec();
+        last_word.resize(tail.len().next_multiple_of(4), 0);
+        let place = (store.put)(&[words, &last_word[..], refine, bytemuck::cast_slice(floats)])?;
         let refine_at = place.at() + bytes.len().div_ceil(4) as u32;
         Some(Self { first, rows, place, refine_at, floats_at: refine_at + (refine.len() / 4) as u32 })
     }
@@ -388,10 +411,14 @@ fn put_floats(store: &mut Store<'_>, matrix: &Matrix, bias: &[f32]) -> Option<(F
 }
 
 fn put_packed(store: &mut Store<'_>, matrix: &Matrix, blocks: Blocks, bias: &[f32]) -> Option<Vec<MatrixPart>> {
-    let scales = matrix.scales().into_iter();
-    let scales =
-        scales.flat_map(|scales| (0..matrix.rows()).step_by(blocks.scaled[0]).flat_map(|row| scales.of_row(row)));
-    let floats: Vec<f32> = scales.chain(bias).copied().collect();
+    let mut floats: Vec<f32> = Vec::new();
+    if let Some(scales) = matrix.scales() {
+        let [rows_per_scale, _] = blocks.scaled;
+        for row in (0..matrix.rows()).step_by(rows_per_scale) {
+            floats.extend_from_slice(scales.of_row(row));
+        }
+    }
+    floats.extend_from_slice(bias);
     let parts = cut(matrix.rows(), BLOCK_ROWS, BLOCK_ROWS * matrix.row_bytes(), part_bytes_max(store, &floats));
     let put = |(first, rows)| MatrixPart::put(store, first, rows, matrix.rows_bytes(first..first + rows), &[], &floats);
     parts.into_iter().map(put).collect()
@@ -419,11 +446,10 @@ fn buffer(bytes: usize) -> Buffer {
     Buffer::new(bytes).expect("the host memory was freed on upload")
 }
 
-/// Splits `rows` rows into `(first, count)` parts of at most `most` bytes, at block boundaries. A block has `block`
-/// rows and `bytes` bytes.
-fn cut(rows: usize, block: usize, bytes: usize, most: usize) -> Vec<(usize, usize)> {
-    assert!(bytes <= most, "a block of {bytes} bytes exceeds the binding limit of this device");
-    let step = most / bytes.max(1) * block;
+/// Splits `rows` rows into `(first, count)` parts of at most `bytes_max` bytes, at block boundaries.
+fn cut(rows: usize, block_rows: usize, block_bytes: usize, bytes_max: usize) -> Vec<(usize, usize)> {
+    assert!(block_bytes <= bytes_max, "a block of {block_bytes} bytes exceeds the binding limit of this device");
+    let step = bytes_max / block_bytes.max(1) * block_rows;
     (0..rows).step_by(step).map(|first| (first, step.min(rows - first))).collect()
 }
 

@@ -41,8 +41,11 @@ struct Fault {
 }
 
 fn parse(text: &str) -> Option<Fault> {
-    let (device, text) = text.split_once('=').map_or((None, text), |(device, rest)| (Some(device.into()), rest));
-    let mut parts = text.splitn(3, ':');
+    let (device, description) = match text.split_once('=') {
+        Some((device, description)) => (Some(device.into()), description),
+        None => (None, text),
+    };
+    let mut parts = description.splitn(3, ':');
     let kind = match parts.next()? {
         "lost" => Kind::Lost,
         "fail" => Kind::Fail,
@@ -99,29 +102,29 @@ impl Site {
     /// Applies the active fault to a launch: fails it, loses the device, or returns the damage to its output.
     pub(crate) fn strike(&self, module: &str, kernel: &str, lost: &Lost) -> Option<Corruption> {
         let fault = self.fault()?;
-        let shuffles = self.uses_subgroups && kernel == "packed";
-        if !(["*", module, kernel, &format!("{module}.{kernel}")].contains(&fault.kernel.as_str())
-            || (shuffles && fault.kernel == "subgroups"))
-        {
+        let is_named = ["*", module, kernel, &format!("{module}.{kernel}")].contains(&fault.kernel.as_str());
+        let uses_shuffles = self.uses_subgroups && kernel == "packed";
+        let is_selected = is_named || (uses_shuffles && fault.kernel == "subgroups");
+        if !is_selected {
             return None;
         }
-        let (keep, set, floats_only) = match fault.kind {
+        let wrong_floats = Corruption { keep: !WRONG_BIT, set: 0, floats_only: true, output: None };
+        match fault.kind {
             Kind::Lost => {
                 lost.get_or_init(|| "it was reset or removed: a planted fault".into());
-                return None;
+                None
             }
             Kind::Fail => checked(|| Err(format!("a planted fault in the kernel {kernel}"))),
             // Stale values are finite and wrong. Skipping the launch could also leave indices out of range.
             Kind::Drop => {
                 self.has_dropped.set(true);
-                (!WRONG_BIT, 0, true)
+                Some(wrong_floats)
             }
             // A plan has no floats, so it is emptied.
-            Kind::Wrong if kernel == "plan" => (0, 0, false),
-            Kind::Wrong => (!WRONG_BIT, 0, true),
-            Kind::Nan => (0, f32::NAN.to_bits(), true),
-        };
-        Some(Corruption { keep, set, floats_only, output: None })
+            Kind::Wrong if kernel == "plan" => Some(Corruption { keep: 0, set: 0, floats_only: false, output: None }),
+            Kind::Wrong => Some(wrong_floats),
+            Kind::Nan => Some(Corruption { keep: 0, set: f32::NAN.to_bits(), floats_only: true, output: None }),
+        }
     }
 }
 
@@ -130,6 +133,7 @@ pub(crate) struct Corruption {
     keep: u32,
     set: u32,
     floats_only: bool,
+    /// The output buffer and its length in words, once the launch's arguments are known.
     output: Option<(Binding, usize)>,
 }
 
@@ -153,7 +157,8 @@ impl Corruption {
     }
 }
 
-/// Small integers, which later kernels may use as indices, do not look like normal floats.
+/// With `floats_only`, it changes only words that are normal floats. That spares small integers, which later kernels may
+/// use as indices.
 #[cube(launch_unchecked)]
 fn corrupt(output: &mut Array<u32>, words: u32, keep: u32, set: u32, floats_only: u32) {
     let index = ABSOLUTE_POS;

@@ -12,6 +12,8 @@ pub(crate) const PIECE_BYTES: usize = 2 << 20;
 pub(crate) const SCRATCH_ALIGNMENT: u64 = 512;
 
 const MIB: u64 = 1 << 20;
+/// Pages that are derived from device limits are rounded to a multiple of this many bytes.
+const PAGE_ALIGNMENT: u64 = 512;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Pool {
@@ -23,11 +25,12 @@ struct Pool {
 impl Pool {
     /// A pool also takes a buffer that fills more than four fifths of a page.
     fn accepts(self, bytes: u64) -> bool {
-        bytes <= self.buffer_max || bytes <= self.page && (self.page - bytes) * 5 < self.page
+        let nearly_fills_page = bytes <= self.page && (self.page - bytes) * 5 < self.page;
+        bytes <= self.buffer_max || nearly_fills_page
     }
 }
 
-/// The page sizes of one device.
+/// The pools of one device, from the smallest page size to the largest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pools(Vec<Pool>);
 
@@ -37,7 +40,8 @@ impl Pools {
     pub fn cuda(total: u64) -> Self {
         let mut pools = vec![Pool { page: total / 4, buffer_max: total / 4 }];
         while pools[0].page >= 32 * MIB {
-            let page = (pools[0].page / 4).next_multiple_of(512);
+            let page = (pools[0].page / 4).next_multiple_of(PAGE_ALIGNMENT);
+            // Each smaller pool takes buffers of half as large a fraction of its page.
             pools.insert(0, Pool { page, buffer_max: page >> pools.len() });
         }
         Self(pools)
@@ -54,7 +58,7 @@ impl Pools {
     pub(crate) fn configuration(&self, binding_max: u64) -> cubecl::MemoryConfiguration {
         use cubecl_runtime::memory_management::{MemoryPoolOptions, PoolType};
 
-        let page = binding_max / 512 * 512;
+        let page = binding_max / PAGE_ALIGNMENT * PAGE_ALIGNMENT;
         let smaller = self.0.iter().copied().filter(|pool| pool.page < page);
         let sliced = smaller
             .chain([Pool { page, buffer_max: page }])
@@ -74,11 +78,12 @@ impl Pools {
         let mut buffers: Vec<u64> = buffers.iter().copied().chain((0..kept_count).map(|_| kept_bytes)).collect();
         buffers.sort_unstable_by(|a, b| b.cmp(a));
         let mut reserved = 0;
-        let mut below = 0;
+        let mut previous_buffer_max = 0;
         for pool in &self.0 {
             // The free bytes of each page, filled first fit.
             let mut pages: Vec<u64> = Vec::new();
-            for &bytes in buffers.iter().filter(|bytes| **bytes > below) {
+            for &bytes in buffers.iter().filter(|bytes| **bytes > previous_buffer_max) {
+                // A buffer that is too large for this pool counts as the largest that a smaller batch would put here.
                 let bytes = if pool.accepts(bytes) { bytes } else { pool.buffer_max };
                 match pages.iter_mut().find(|free| **free >= bytes) {
                     Some(free) => *free -= bytes,
@@ -86,11 +91,11 @@ impl Pools {
                 }
             }
             reserved += pages.len() as u64 * pool.page;
-            below = pool.buffer_max;
+            previous_buffer_max = pool.buffer_max;
         }
         // Add the buffers that are too large for any pool, so that the caller's budget check fails before their
         // allocation does.
-        reserved + buffers.iter().filter(|bytes| **bytes > below).sum::<u64>()
+        reserved + buffers.iter().filter(|bytes| **bytes > previous_buffer_max).sum::<u64>()
     }
 }
 

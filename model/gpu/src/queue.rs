@@ -7,7 +7,6 @@ use std::{
     cell::{Cell, RefCell},
     collections::HashMap,
     future::poll_fn,
-    mem,
     ops::Deref,
     sync::{Arc, atomic::Ordering},
     task::{Context, Poll, Waker},
@@ -151,6 +150,7 @@ impl<R: Runtime> Queue<R> {
         let is_dropped = self.site.has_dropped.take();
         match &self.submissions {
             Some(submissions) => submissions.seal(&self.client, is_dropped),
+            // Without a counter, a planted drop shows as a lost device.
             None if is_dropped => _ = self.lost.set(DROPPED.into()),
             None => {}
         }
@@ -290,8 +290,8 @@ impl<R: Runtime> Queue<R> {
             all.resize((first + count).next_multiple_of(self.alignment()), 0);
             (first, count)
         });
-        let all = upload(all);
-        places.map(|(first, count)| all.part(first, count))
+        let uploaded = upload(all);
+        places.map(|(first, count)| uploaded.part(first, count))
     }
 
     /// Starts an asynchronous download. On CUDA it goes through pinned memory.
@@ -309,23 +309,25 @@ impl<R: Runtime> Queue<R> {
         }
         // On Vulkan, a read does not report failures of earlier launches, but a flush does.
         self.flush();
+        // On wgpu, the submission counter is read as one more buffer.
         let (counter, expected) = self.submissions.as_ref().map(Submissions::counter).unzip();
         let handles: Vec<Handle> = words.iter().map(|words| resolve(&words.0)).chain(counter).collect();
         let client = self.client.clone();
         // CubeCL's future borrows its client, so an async block owns both. Its first poll only queues the read.
         let mut read = Box::pin(async move {
             let read = client.read_async(handles);
-            let mut polled = false;
-            poll_fn(|_| if mem::replace(&mut polled, true) { Poll::Ready(()) } else { Poll::Pending }).await;
+            pending_once().await;
             read.await
         });
         checked(|| Ok::<_, String>(read.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready()));
         let lost = self.lost.clone();
         Box::new(move || {
             let mut buffers = checked(|| block_on(read, &lost));
-            let is_complete =
-                expected.is_none_or(|count| buffers.pop().is_some_and(|found| found[..] == count.to_le_bytes()));
-            checked(|| is_complete.then_some(buffers).ok_or(DROPPED))
+            let is_complete = match expected {
+                Some(count) => buffers.pop().is_some_and(|counter| counter[..] == count.to_le_bytes()),
+                None => true,
+            };
+            checked(|| if is_complete { Ok(buffers) } else { Err(DROPPED) })
         })
     }
 
@@ -347,7 +349,9 @@ impl<R: Runtime> Queue<R> {
         self.seal();
         // On CUDA a flush waits for the work before the previous flush, so skip it if nothing new is queued.
         let QueueCounts { launches, uploads, .. } = self.counts();
-        if self.flushed.replace(launches + uploads) != launches + uploads {
+        let queued = launches + uploads;
+        if self.flushed.get() != queued {
+            self.flushed.set(queued);
             checked(|| self.client.flush());
         }
     }
@@ -358,9 +362,20 @@ impl<R: Runtime> Queue<R> {
         self.seal();
         checked(|| block_on(self.client.sync(), &self.lost));
         if self.submissions.is_some() {
+            // A read of no buffers still checks the submission counter.
             self.start_read(Vec::new())();
         }
     }
+}
+
+/// Is pending at its first poll, and ready at the second. It wakes no task, so the caller must poll again on its own.
+async fn pending_once() {
+    let mut polls = 0;
+    poll_fn(|_| {
+        polls += 1;
+        if polls == 1 { Poll::Pending } else { Poll::Ready(()) }
+    })
+    .await;
 }
 
 /// Views downloaded bytes as f32 without a copy.
@@ -383,6 +398,7 @@ struct SmallBuffers {
     buffers: HashMap<usize, Vec<Words>>,
     /// Recurring uploads, by their contents. No kernel writes to them.
     tables: HashMap<Vec<u32>, Words>,
+    /// The total size of `buffers` and `tables`.
     words: usize,
     /// The fault count when the cache was created. A later fault invalidates the cache, because one of its allocations
     /// may have failed.
@@ -413,7 +429,9 @@ impl SmallBuffers {
     /// buffer, which is safe because launches run in order.
     fn get(&mut self, words: usize, allocate: impl FnOnce() -> Words) -> Words {
         self.forget_if_stale_or_full();
-        if let Some(free) = self.buffers.get(&words).into_iter().flatten().find(|buffer| buffer.0.can_mut()) {
+        if let Some(cached) = self.buffers.get(&words)
+            && let Some(free) = cached.iter().find(|buffer| buffer.0.can_mut())
+        {
             return free.clone();
         }
         let buffer = allocate();
@@ -427,7 +445,15 @@ impl SmallBuffers {
 
 /// An LRU cache of `N` device values. Entries are rebuilt after a fault, because their upload may have failed.
 #[derive(Debug)]
-pub(crate) struct Memo<K, V, const N: usize = 1>([Option<(K, u64, Arc<V>)>; N]);
+pub(crate) struct Memo<K, V, const N: usize = 1>([Option<MemoEntry<K, V>>; N]);
+
+#[derive(Debug)]
+struct MemoEntry<K, V> {
+    key: K,
+    /// The fault count when the value was made.
+    faults: u64,
+    value: Arc<V>,
+}
 
 impl<K, V, const N: usize> Default for Memo<K, V, N> {
     fn default() -> Self {
@@ -438,15 +464,15 @@ impl<K, V, const N: usize> Default for Memo<K, V, N> {
 impl<K: PartialEq, V, const N: usize> Memo<K, V, N> {
     pub(crate) fn get(&mut self, key: K, make: impl FnOnce(&K) -> V) -> Arc<V> {
         let faults = FAULTS.load(Ordering::Relaxed);
-        let found =
-            self.0.iter().position(|kept| kept.as_ref().is_some_and(|(old, then, _)| *old == key && *then == faults));
+        let is_wanted = |entry: &MemoEntry<K, V>| entry.key == key && entry.faults == faults;
+        let found = self.0.iter().position(|entry| entry.as_ref().is_some_and(is_wanted));
+        // The most recently used entry comes first. On a miss, the last entry moves to the front and is replaced.
         self.0[..=found.unwrap_or(N - 1)].rotate_right(1);
-        self.0[0].take_if(|_| found.is_none());
-        let made = || {
-            let value = Arc::new(make(&key));
-            (key, faults, value)
-        };
-        self.0[0].get_or_insert_with(made).2.clone()
+        if found.is_none() {
+            self.0[0] = None;
+        }
+        let entry = self.0[0].get_or_insert_with(|| MemoEntry { value: Arc::new(make(&key)), key, faults });
+        entry.value.clone()
     }
 }
 

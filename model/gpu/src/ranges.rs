@@ -37,14 +37,15 @@ impl Ranges {
     /// Allocates `words` words, first fit.
     pub(crate) fn take(&mut self, words: u32) -> Option<Range> {
         let words = words.max(1).checked_next_multiple_of(ALIGNED)?;
-        self.slabs.iter_mut().enumerate().find_map(|(slab, free)| {
-            let (&at, &found) = free.iter().find(|(_, found)| **found >= words)?;
+        for (slab, free) in self.slabs.iter_mut().enumerate() {
+            let Some((&at, &free_words)) = free.iter().find(|(_, free_words)| **free_words >= words) else { continue };
             free.remove(&at);
-            if found > words {
-                free.insert(at + words, found - words);
+            if free_words > words {
+                free.insert(at + words, free_words - words);
             }
-            Some(Range { slab, at, words })
-        })
+            return Some(Range { slab, at, words });
+        }
+        None
     }
 
     /// Frees a range from [`take`](Self::take).
@@ -55,7 +56,8 @@ impl Ranges {
         if let Some((&before, &size)) = free.range(..at).next_back() {
             assert!(before + size <= at, "double free of a range");
             if before + size == at {
-                (at, words) = (before, size + words);
+                at = before;
+                words += size;
             }
         }
         if let Some(size) = free.remove(&(range.at + range.words)) {

@@ -35,11 +35,12 @@ type Cleaned = Arc<Mutex<Vec<StreamId>>>;
 fn cleaned(gpu: Gpu) -> Cleaned {
     static ALL: Mutex<Vec<(Gpu, Cleaned)>> = Mutex::new(Vec::new());
     let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
-    let index = all.iter().position(|(of, _)| *of == gpu).unwrap_or_else(|| {
-        all.push((gpu, Cleaned::default()));
-        all.len() - 1
-    });
-    all[index].1.clone()
+    if let Some((_, streams)) = all.iter().find(|(device, _)| *device == gpu) {
+        return streams.clone();
+    }
+    let streams = Cleaned::default();
+    all.push((gpu, streams.clone()));
+    streams
 }
 
 /// Records that the calling thread has dropped all of its buffers on `gpu`. It does not call the driver, because the
@@ -63,13 +64,15 @@ pub fn reclaim(gpu: Gpu) {
     let cleaned = cleaned(gpu);
     let mut cleaned = cleaned.lock().unwrap_or_else(PoisonError::into_inner);
     let retired: Vec<_> =
-        RETIRED.lock().unwrap_or_else(PoisonError::into_inner).extract_if(.., |(of, _)| *of == gpu).collect();
+        RETIRED.lock().unwrap_or_else(PoisonError::into_inner).extract_if(.., |(device, _)| *device == gpu).collect();
     for (_, stream) in retired {
         match gpu {
             Gpu::Cuda(index) => clean(CudaRuntime::client(&CudaDevice::new(index)), stream),
             Gpu::Vulkan(number) => {
                 // Skip a lost device, because waiting for it would block forever.
-                if let Some(opened) = vulkan::open(number).ok().filter(|opened| opened.lost.get().is_none()) {
+                if let Ok(opened) = vulkan::open(number)
+                    && opened.lost.get().is_none()
+                {
                     clean(WgpuRuntime::client(&opened.device), stream);
                 }
             }

@@ -36,15 +36,17 @@ pub(crate) fn resolve(handle: &Handle) -> Handle {
         return handle.clone();
     }
     let address = handle.offset_start.unwrap_or(0);
+    // Slabs are `SLAB_BYTES_MAX` apart in the address space.
     let start = address % SLAB_BYTES_MAX;
     let slab = lock(&SLABS).get(&(address - start)).cloned().expect("rows do not outlive their kernels");
-    let after = slab.size_in_used() - start - handle.size_in_used();
-    slab.offset_start(start).offset_end(after)
+    let bytes_after = slab.size_in_used() - start - handle.size_in_used();
+    slab.offset_start(start).offset_end(bytes_after)
 }
 
 struct Slab {
     address: u64,
     bytes: u64,
+    /// Whether the slab is beyond the planned size. [`Scratch::trim`] drops such a slab once it is unused.
     is_overflow: bool,
     ranges: Ranges,
     /// Each temporary with two clones of its handle, so that `can_mut` is true once nobody else has one.
@@ -63,8 +65,8 @@ impl Slab {
         self.collect();
         let range = self.ranges.take((bytes.next_multiple_of(SCRATCH_ALIGNMENT) / 4) as u32)?;
         let start = self.address + 4 * u64::from(range.at);
-        let whole = Handle::new(StreamId::current(), ADDRESS_SPACE);
-        let handle = whole.offset_start(start).offset_end(ADDRESS_SPACE - start - bytes);
+        let address_space = Handle::new(StreamId::current(), ADDRESS_SPACE);
+        let handle = address_space.offset_start(start).offset_end(ADDRESS_SPACE - start - bytes);
         self.lent.push((range, [handle.clone(), handle.clone()]));
         Some(handle)
     }

@@ -28,7 +28,7 @@ fn slot_values(shape: DeltaShape) -> usize {
 
 /// The entries of rows and of spans, as [`delta`] reads them.
 fn tables(spans: &[StateSpan], shape: StateShape) -> [Vec<u32>; 2] {
-    let start = |slot: u32| {
+    let slot_offset = |slot: u32| {
         assert!((slot as usize) < shape.slots, "slot {slot} is outside a pool of {}", shape.slots);
         (slot as usize * slot_values(shape.delta)) as u32
     };
@@ -38,9 +38,13 @@ fn tables(spans: &[StateSpan], shape: StateShape) -> [Vec<u32>; 2] {
     for span in spans {
         assert!(span.rows > 0);
         let last = span.rows as u32 - 1;
-        let read = span.read.map_or(NONE, start);
-        let write = start(span.write);
-        rows.extend((0..=last).flat_map(|position| [position, read, if position == last { write } else { NONE }]));
+        let read = span.read.map_or(NONE, slot_offset);
+        let write = slot_offset(span.write);
+        for position in 0..=last {
+            // Only the span's last row writes its state.
+            let row_write = if position == last { write } else { NONE };
+            rows.extend([position, read, row_write]);
+        }
         bounds.extend([first, first + last]);
         first += last + 1;
     }
@@ -73,6 +77,41 @@ fn channel_decay<R: Runtime>(
         );
     }
     out
+}
+
+/// The kernel arguments that depend on the [`Rule`].
+struct RuleInputs<'a> {
+    /// The rule's code in [`delta`].
+    rule: u32,
+    /// The decay factors of Kimi delta attention, which take the place of the projection `a`.
+    decay_factors: Option<Words>,
+    /// The projection `b`. Mamba-2 does not use it, and passes its skip weights instead.
+    b: &'a Words,
+    /// The bias of the convolution.
+    bias: Option<&'a GpuVector>,
+}
+
+impl<'a> RuleInputs<'a> {
+    fn new<R: Runtime>(
+        queue: &Queue<R>,
+        shape: DeltaShape,
+        a: &Words,
+        b: &'a Words,
+        weights: &DeltaNet<'a, GpuVector>,
+    ) -> Self {
+        match weights.rule {
+            Rule::Delta => Self { rule: delta::DELTA, decay_factors: None, b, bias: None },
+            Rule::ChannelDelta { lower_bound } => {
+                let decay_factors = Some(channel_decay(queue, a, weights, lower_bound));
+                Self { rule: delta::CHANNEL_DELTA, decay_factors, b, bias: None }
+            }
+            Rule::StateSpace { convolution_bias, skip } => {
+                assert_eq!([convolution_bias.values.len(), skip.values.len()], [shape.channels(), shape.value_heads]);
+                Self { rule: delta::STATE_SPACE, decay_factors: None, b: &skip.words, bias: Some(convolution_bias) }
+            }
+            _ => panic!("the GPU kernels do not have this recurrence"),
+        }
+    }
 }
 
 impl StatePool {
@@ -109,17 +148,7 @@ impl StatePool {
         assert_eq!([weights.convolution.values.len(), weights.decay.values.len()], [taps * channels, value_heads]);
         let decays = value_heads * if matches!(weights.rule, Rule::ChannelDelta { .. }) { key_dim } else { 1 };
         assert_eq!([a.len(), weights.step_bias.values.len()], [n * decays, decays]);
-        let (rule, a, b, bias) = match weights.rule {
-            Rule::Delta => (delta::DELTA, a, &b, None),
-            Rule::ChannelDelta { lower_bound } => {
-                (delta::CHANNEL_DELTA, channel_decay(queue, &a, weights, lower_bound), &b, None)
-            }
-            Rule::StateSpace { convolution_bias, skip } => {
-                assert_eq!([convolution_bias.values.len(), skip.values.len()], [channels, value_heads]);
-                (delta::STATE_SPACE, a, &skip.words, Some(convolution_bias))
-            }
-            _ => panic!("the GPU kernels do not have this recurrence"),
-        };
+        let RuleInputs { rule, decay_factors, b, bias } = RuleInputs::new(queue, shape, &a, &b, weights);
         let tables = self.tables.get(tables(spans, self.shape), |[rows, bounds]| queue.upload_all([rows, bounds]));
         let [rows, bounds] = &*tables;
         let pool = &self.layers[layer];
@@ -152,7 +181,7 @@ impl StatePool {
                 delta::THREADS,
                 [
                     convolved.arg(),
-                    rates(&a, b, weights),
+                    rates(decay_factors.as_ref().unwrap_or(&a), b, weights),
                     rows.arg(),
                     bounds.arg(),
                     pool.arg(),

@@ -41,11 +41,15 @@ impl Entry<'_> {
     fn pieces(&self) -> impl Iterator<Item = (&MatrixPart, usize, Range<usize>)> {
         let Self { matrix, heads, .. } = *self;
         assert!(matrix.rows.is_multiple_of(heads) && (heads == 1 || !matches!(matrix.form, Form::Sliced { .. })));
-        let each = matrix.rows / heads;
+        let head_rows = matrix.rows / heads;
         matrix.parts.iter().flat_map(move |part| {
-            let end = part.first + part.rows;
-            let rows = move |head: usize| part.first.max(head * each)..end.min((head + 1) * each);
-            (part.first / each..end.div_ceil(each)).map(move |head| (part, head, rows(head)))
+            let part_end = part.first + part.rows;
+            let part_heads = part.first / head_rows..part_end.div_ceil(head_rows);
+            part_heads.map(move |head| {
+                let start = part.first.max(head * head_rows);
+                let end = part_end.min((head + 1) * head_rows);
+                (part, head, start..end)
+            })
         })
     }
 }
@@ -77,13 +81,15 @@ impl<W> Table<W> {
 impl Table<Vec<u32>> {
     /// Builds the table of `experts`. An absent expert has no entries. A launch binds at most `slabs_max` slabs.
     pub(crate) fn new(experts: &[Vec<Entry<'_>>], slabs_max: usize) -> Self {
-        let parts = |entries: &Vec<Entry<'_>>| entries.iter().map(|entry| entry.pieces().count()).sum::<usize>();
-        let parts = experts.iter().map(parts).max().unwrap_or(0).max(1);
+        let piece_count = |entries: &Vec<Entry<'_>>| entries.iter().map(|entry| entry.pieces().count()).sum::<usize>();
+        let parts = experts.iter().map(piece_count).max().unwrap_or(0).max(1);
         let mut words = vec![NONE; experts.len() * parts * ENTRY];
         let mut launches = Vec::new();
         for (expert, entries) in experts.iter().enumerate() {
             let mut at = expert * parts * ENTRY;
-            for entry @ Entry { matrix, bias, offset, heads } in entries {
+            for entry in entries {
+                let Entry { matrix, bias, offset, heads } = entry;
+                // A given bias is appended after all entries.
                 let mut bias_at = NONE as usize;
                 if let Bias::Given(values) = bias {
                     bias_at = words.len();
@@ -92,7 +98,7 @@ impl Table<Vec<u32>> {
                 for (part, head, rows) in entry.pieces() {
                     let (launch, slab) = bind(&mut launches, matrix.form, part.place.slab(), slabs_max);
                     launches[launch].outputs = launches[launch].outputs.max(rows.len());
-                    let own_bias = matrix.bias_at(part).filter(|_| matches!(bias, Bias::Own));
+                    let own_bias = if matches!(bias, Bias::Own) { matrix.bias_at(part) } else { None };
                     let blocks = matrix.blocks();
                     let fields = [
                         (LAUNCH, launch),
@@ -117,7 +123,9 @@ impl Table<Vec<u32>> {
                         (SCALE_ROWS, blocks.scaled[0]),
                         (SCALE_COLUMNS, blocks.scaled[1]),
                     ];
-                    fields.into_iter().for_each(|(field, value)| words[at + field] = value as u32);
+                    for (field, value) in fields {
+                        words[at + field] = value as u32;
+                    }
                     at += ENTRY;
                 }
             }
@@ -159,6 +167,9 @@ pub(crate) fn pairs(pairs: impl Iterator<Item = (u32, usize)>) -> (Vec<u32>, usi
 }
 
 /// Builds the plan for pairs that are already sorted by expert. `counts` has the number of pairs of each expert.
+///
+/// A unit is its expert, its number of pairs, and `unit_rows` pair indices, of which the excess is padding. If
+/// `unit_rows` is 1, a unit is only its expert.
 pub(crate) fn plan(counts: impl Iterator<Item = usize>, unit_rows: usize) -> Vec<u32> {
     let mut words = Vec::new();
     let mut first = 0;

@@ -113,28 +113,34 @@ pub fn describe(number: usize) -> Result<GpuInfo, String> {
 /// A device's current memory. All of it counts as free if the driver reports no budget.
 pub fn memory(number: usize) -> Option<DeviceMemory> {
     let name = &listed().get(number)?.name;
-    budget::memory(name, listed()[..number].iter().filter(|other| other.name == *name).count())
+    let same_name_index = listed()[..number].iter().filter(|other| other.name == *name).count();
+    budget::memory(name, same_name_index)
 }
 
 /// The default device: the first discrete GPU, else the first integrated one, and never any other kind.
 fn best(kinds: impl Iterator<Item = GpuKind>) -> Option<usize> {
+    // `GpuKind` is ordered from best to worst.
     kinds.zip(0..).filter(|(kind, _)| *kind <= GpuKind::Integrated).min().map(|(_, number)| number)
 }
 
 /// Whether this machine may have a GPU at all. Without one, querying the drivers would needlessly load a software
 /// renderer and its compiler into the process.
 fn may_have_gpu() -> bool {
-    let nodes = |dir: &str, prefix: &str| {
-        let names = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
-        names.into_iter().any(|name| name.to_string_lossy().starts_with(prefix))
+    let has_file = |dir: &str, prefix: &str| {
+        let Ok(entries) = std::fs::read_dir(dir) else { return false };
+        entries.flatten().any(|entry| entry.file_name().to_string_lossy().starts_with(prefix))
     };
     // The device files of Mesa, NVIDIA and WSL.
-    !cfg!(target_os = "linux") || nodes("/dev/dri", "renderD") || nodes("/dev", "nvidia") || nodes("/dev", "dxg")
+    !cfg!(target_os = "linux")
+        || has_file("/dev/dri", "renderD")
+        || has_file("/dev", "nvidia")
+        || has_file("/dev", "dxg")
 }
 
 /// All devices in order of their numbers. Fails unless at least one is a real GPU.
 pub fn gpus() -> Result<Vec<GpuInfo>, Unavailable> {
     if std::env::var_os(TEST_SPEEDUP).is_some() && !listed().is_empty() {
+        // Tests present a software renderer as a real GPU.
         let kind = |kind| if kind == GpuKind::Software { GpuKind::Discrete } else { kind };
         return Ok(listed().iter().map(|gpu| GpuInfo { kind: kind(gpu.kind), ..gpu.clone() }).collect());
     }
@@ -177,8 +183,8 @@ pub fn open(number: usize) -> Result<Opened, String> {
     };
     let (device, queue) = block_on(adapter.request_device(&descriptor)).map_err(|error| format!("{name}: {error}"))?;
     let lost = Lost::default();
-    let noted = lost.clone();
-    device.set_device_lost_callback(move |_, why| _ = noted.set(format!("it was reset or removed: {why}")));
+    let callback_lost = lost.clone();
+    device.set_device_lost_callback(move |_, why| _ = callback_lost.set(format!("it was reset or removed: {why}")));
     let memory_config = Pools::vulkan().configuration(device.limits().max_storage_buffer_binding_size);
     let has_shuffles = device.features().contains(Features::SUBGROUP);
     let setup = WgpuSetup { instance, adapter, device, queue: queue.clone(), backend: BACKEND };

@@ -18,6 +18,11 @@ use std::{
 use coel_kernels::fault::DeviceFault;
 use cubecl::{Runtime, client::ComputeClient, stream_id::StreamId};
 
+/// How often a blocked thread checks whether its device is lost.
+const LOSS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The most words of a failure's reason that are reported.
+const REASON_WORDS_MAX: usize = 40;
+
 /// The driver's reason for losing a device, set once that happens.
 pub(crate) type Lost = Arc<OnceLock<String>>;
 
@@ -56,10 +61,10 @@ fn watch_this_thread() {
     static HOOK: Once = Once::new();
     WATCHED.set(true);
     HOOK.call_once(|| {
-        let others = panic::take_hook();
+        let previous_hook = panic::take_hook();
         panic::set_hook(Box::new(move |panic| {
             if !WATCHED.get() {
-                return others(panic);
+                return previous_hook(panic);
             }
             let why = || panic.payload_as_str().unwrap_or("no message").to_owned();
             PANICS.lock().unwrap_or_else(PoisonError::into_inner).entry(StreamId::current()).or_insert_with(why);
@@ -91,7 +96,7 @@ pub(crate) fn block_on<T, E>(work: impl Future<Output = Result<T, E>>, lost: &Lo
         match (work.as_mut().poll(&mut Context::from_waker(&waker)), lost.get()) {
             (_, Some(why)) => return Err(WaitError::Lost(why.clone())),
             (Poll::Ready(result), None) => return result.map_err(WaitError::Failed),
-            (Poll::Pending, None) => thread::park_timeout(Duration::from_millis(100)),
+            (Poll::Pending, None) => thread::park_timeout(LOSS_CHECK_INTERVAL),
         }
     }
 }
@@ -109,7 +114,8 @@ pub fn attempt<T, E: Display>(call: impl FnOnce() -> Result<T, E>) -> Result<T, 
     FAULTS.fetch_add(1, Ordering::Relaxed);
     tracing::debug!(why, "work on the GPU failed");
     // Truncate, because drivers append backtraces and whole kernel sources.
-    Err(why.split_whitespace().take_while(|word| !word.starts_with("Backtrace")).take(40).collect::<Vec<_>>().join(" "))
+    let words = why.split_whitespace().take_while(|word| !word.starts_with("Backtrace"));
+    Err(words.take(REASON_WORDS_MAX).collect::<Vec<_>>().join(" "))
 }
 
 /// Like [`attempt`], but a failure raises [`DeviceFault::Failed`].

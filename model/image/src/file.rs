@@ -14,6 +14,8 @@ use crate::{
 pub const PIXELS_MAX: u64 = 1 << 26;
 /// Longest side accepted, which is JPEG's and GIF's own limit. It bounds row buffers and filter tables.
 const SIDE_MAX: u32 = 65_535;
+/// The allowance for row buffers and filter tables, for each pixel of the width and of the height.
+const BYTES_PER_SIDE_PIXEL: u64 = 512;
 
 /// Why a file is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,7 +59,7 @@ impl Image {
         guarded(move || {
             let mut decoder = open(&bytes, format)?;
             let (width, height) = decoder.dimensions();
-            let samples = decoder.total_bytes();
+            let sample_bytes = decoder.total_bytes();
             let exif = decoder.exif_metadata().ok().flatten().unwrap_or_default();
             drop(decoder);
             // Some writers of WebP and PNG keep the prefix that EXIF has in a JPEG.
@@ -65,20 +67,11 @@ impl Image {
             let orientation = orientation.unwrap_or(Orientation::NoTransforms);
             let size = Size { width: width as usize, height: height as usize }.oriented(orientation);
             let pixels = size.pixels() as u64;
-            let rows = 512 * u64::from(width + height);
-            // The decoder's own buffers. An RGB copy takes their place afterwards.
-            let buffers = match format {
-                ImageFormat::Jpeg => {
-                    let jpeg = Jpeg::new(&bytes).ok_or_else(|| damaged("the JPEG file is truncated"))?;
-                    let unsupported = "this JPEG file's subsampling is unsupported; save it again, or as PNG";
-                    jpeg.buffer_bytes().ok_or_else(|| damaged(unsupported))? * pixels
-                }
-                // A lossy partition is allocated at its stated size, which has 24 bits.
-                ImageFormat::WebP => 9 * pixels + (1 << 24),
-                ImageFormat::Gif => 5 * pixels,
-                _ => 0,
-            };
-            let decode_bytes = samples.max(3 * pixels) + buffers.max(3 * pixels) + rows + metadata_bytes_max(&bytes);
+            let rgb_bytes = 3 * pixels;
+            // An RGB copy takes the place of the decoder's buffers afterwards.
+            let buffer_bytes = decoder_buffer_bytes(&bytes, format, pixels)?.max(rgb_bytes);
+            let side_bytes = BYTES_PER_SIDE_PIXEL * u64::from(width + height);
+            let decode_bytes = sample_bytes.max(rgb_bytes) + buffer_bytes + side_bytes + metadata_bytes_max(&bytes);
             Ok(Self { hash: blake3::hash(&bytes).into(), format, orientation, size, decode_bytes, bytes: bytes.into() })
         })
     }
@@ -117,8 +110,10 @@ impl Image {
                 && let Some(jpeg) = Jpeg::new(&self.bytes).filter(Jpeg::is_misread)
             {
                 let decode = |file| Self::new(file).ok()?.decode().ok();
-                let samples = jpeg.decode_scans(self.size.oriented(self.orientation), decode);
-                return Ok((samples.ok_or_else(|| damaged("a scan of the JPEG file is malformed"))?, ColorType::Rgb8));
+                let stored_size = self.size.oriented(self.orientation);
+                let samples = jpeg.decode_scans(stored_size, decode);
+                let samples = samples.ok_or_else(|| damaged("a scan of the JPEG file is malformed"))?;
+                return Ok((samples, ColorType::Rgb8));
             }
             let decoder = open(&self.bytes, self.format)?;
             let color = decoder.color_type();
@@ -134,6 +129,21 @@ fn guarded<T>(run: impl FnOnce() -> Result<T, ImageError> + panic::UnwindSafe) -
     panic::catch_unwind(run).unwrap_or_else(|_| Err(damaged("the file is malformed")))
 }
 
+/// The size of the decoder's own buffers for an image of `pixels` pixels.
+fn decoder_buffer_bytes(file: &[u8], format: ImageFormat, pixels: u64) -> Result<u64, ImageError> {
+    Ok(match format {
+        ImageFormat::Jpeg => {
+            let jpeg = Jpeg::new(file).ok_or_else(|| damaged("the JPEG file is truncated"))?;
+            let unsupported = "this JPEG file's subsampling is unsupported; save it again, or as PNG";
+            jpeg.buffer_bytes().ok_or_else(|| damaged(unsupported))? * pixels
+        }
+        // A lossy partition is allocated at its stated size, which has 24 bits.
+        ImageFormat::WebP => 9 * pixels + (1 << 24),
+        ImageFormat::Gif => 5 * pixels,
+        _ => 0,
+    })
+}
+
 /// The allowance for a decoder's tables, its copies of the file, and decompressed metadata.
 fn metadata_bytes_max(file: &[u8]) -> u64 {
     3 * file.len() as u64 + (2 << 20)
@@ -147,8 +157,12 @@ fn open(file: &[u8], format: ImageFormat) -> Result<Box<dyn ImageDecoder + '_>, 
     };
     let mut decoder: Box<dyn ImageDecoder> = match format {
         ImageFormat::Png => {
-            container::png_size(file).map_or(Ok(()), |(width, height)| check_size(width, height))?;
-            container::is_whole_png(file).then_some(()).ok_or_else(|| damaged("the PNG file is truncated"))?;
+            if let Some((width, height)) = container::png_size(file) {
+                check_size(width, height)?;
+            }
+            if !container::is_whole_png(file) {
+                return Err(damaged("the PNG file is truncated"));
+            }
             Box::new(codecs::png::PngDecoder::with_limits(Cursor::new(file), limits(0)).map_err(damaged)?)
         }
         ImageFormat::Jpeg => {

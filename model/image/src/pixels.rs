@@ -16,8 +16,13 @@ impl Size {
 
     /// The displayed size of a stored image, or the reverse.
     pub(crate) fn oriented(self, orientation: Orientation) -> Self {
-        if orientation.to_exif() > 4 { Self { width: self.height, height: self.width } } else { self }
+        if swaps_axes(orientation) { Self { width: self.height, height: self.width } } else { self }
     }
+}
+
+/// Whether stored rows are displayed as columns.
+fn swaps_axes(orientation: Orientation) -> bool {
+    orientation.to_exif() > 4
 }
 
 /// An image in memory.
@@ -42,20 +47,30 @@ impl Pixels {
         }
         let channels = usize::from(color.channel_count());
         let pixel_bytes = usize::from(color.bytes_per_pixel());
-        let sample = |pixel: &[u8], channel: usize| match pixel_bytes == channels {
-            true => u32::from(pixel[channel]),
-            false => (u32::from(u16::from_ne_bytes([pixel[2 * channel], pixel[2 * channel + 1]])) + 128) / 257,
+        let is_8_bit = pixel_bytes == channels;
+        let sample = |pixel: &[u8], channel: usize| {
+            if is_8_bit {
+                u32::from(pixel[channel])
+            } else {
+                // Scale 0..=65535 to 0..=255, rounding to nearest.
+                (u32::from(u16::from_ne_bytes([pixel[2 * channel], pixel[2 * channel + 1]])) + 128) / 257
+            }
         };
-        let exif = orientation.to_exif();
+        let has_alpha = channels.is_multiple_of(2);
+        let is_grey = channels <= 2;
+        let is_transposed = swaps_axes(orientation);
+        let flips_x = matches!(orientation.to_exif(), 2 | 3 | 6 | 7);
+        let flips_y = matches!(orientation.to_exif(), 3 | 4 | 7 | 8);
         let mut rgb = vec![[0; 3]; size.pixels()];
         for (row, pixels) in samples.chunks_exact(size.oriented(orientation).width * pixel_bytes).enumerate() {
             for (column, pixel) in pixels.chunks_exact(pixel_bytes).enumerate() {
-                let (x, y) = if exif > 4 { (row, column) } else { (column, row) };
-                let x = if matches!(exif, 2 | 3 | 6 | 7) { size.width - 1 - x } else { x };
-                let y = if matches!(exif, 3 | 4 | 7 | 8) { size.height - 1 - y } else { y };
-                let alpha = if channels.is_multiple_of(2) { sample(pixel, channels - 1) } else { 255 };
+                let (x, y) = if is_transposed { (row, column) } else { (column, row) };
+                let x = if flips_x { size.width - 1 - x } else { x };
+                let y = if flips_y { size.height - 1 - y } else { y };
+                let alpha = if has_alpha { sample(pixel, channels - 1) } else { 255 };
                 for (channel, out) in rgb[y * size.width + x].iter_mut().enumerate() {
-                    let value = sample(pixel, if channels > 2 { channel } else { 0 });
+                    let value = sample(pixel, if is_grey { 0 } else { channel });
+                    // Blend onto white, rounding to nearest.
                     *out = ((value * alpha + 255 * (255 - alpha) + 127) / 255) as u8;
                 }
             }

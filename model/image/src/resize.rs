@@ -11,6 +11,8 @@ use crate::pixels::{Pixels, Size};
 
 /// A window's weights are padded with zeros to a multiple of this, so that dot products vectorize without a tail.
 const LANES: usize = 8;
+/// The most fractional bits of a weight.
+const BITS_MAX: u32 = 22;
 
 /// A resampling filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +55,7 @@ struct Axis {
 impl Axis {
     fn new(filter: Filter, from: usize, to: usize) -> Self {
         let scale = from as f64 / to as f64;
+        // Scaling down widens the filter, which antialiases.
         let radius = filter.radius() * scale.max(1.0);
         let step = 1.0 / scale.max(1.0);
         let window = |index: usize| {
@@ -67,18 +70,25 @@ impl Axis {
         };
         let exact: Vec<_> = (0..to).map(window).collect();
         let largest = exact.iter().flat_map(|(_, weights)| weights).copied().fold(0.0, f64::max);
-        let bits = (1..22u32).find(|bits| largest * f64::from(2u32 << bits) + 0.5 >= 32768.0).unwrap_or(22);
-        let fixed = |(start, weights): (usize, Vec<f64>)| {
-            let weight =
-                |at| weights.get(at).map_or(0, |weight: &f64| (weight * f64::from(1u32 << bits)).round() as i16);
-            (start, (0..weights.len().next_multiple_of(LANES)).map(weight).collect())
-        };
-        Self { windows: exact.into_iter().map(fixed).collect(), bits }
+        let next_bit_overflows = |bits: &u32| largest * f64::from(2u32 << bits) + 0.5 >= 32768.0;
+        let bits = (1..BITS_MAX).find(next_bit_overflows).unwrap_or(BITS_MAX);
+        let windows = exact.into_iter().map(|(start, weights)| (start, to_fixed_point(&weights, bits))).collect();
+        Self { windows, bits }
     }
 
+    /// Converts a fixed-point sum to the nearest byte.
     fn round(&self, sum: i32) -> u8 {
         ((sum + (1 << (self.bits - 1))) >> self.bits).clamp(0, 255) as u8
     }
+}
+
+/// `weights` with `bits` fractional bits, padded to a multiple of [`LANES`].
+fn to_fixed_point(weights: &[f64], bits: u32) -> Vec<i16> {
+    let mut fixed = vec![0; weights.len().next_multiple_of(LANES)];
+    for (fixed, weight) in fixed.iter_mut().zip(weights) {
+        *fixed = (weight * f64::from(1u32 << bits)).round() as i16;
+    }
+    fixed
 }
 
 impl Pixels {
@@ -96,6 +106,7 @@ impl Pixels {
 
     fn filter_rows(&mut self, axis: &Axis) {
         let mut rgb = Vec::with_capacity(axis.windows.len() * self.size.height * 3);
+        // One row of each channel, with room for the padding of the last window.
         let mut planes = [(); 3].map(|()| vec![0; self.size.width + LANES]);
         for row in self.rgb.as_chunks::<3>().0.chunks_exact(self.size.width) {
             for (channel, plane) in planes.iter_mut().enumerate() {
@@ -108,7 +119,8 @@ impl Pixels {
                 }
             }
         }
-        (self.size.width, self.rgb) = (axis.windows.len(), rgb);
+        self.size.width = axis.windows.len();
+        self.rgb = rgb;
     }
 
     fn filter_columns(&mut self, axis: &Axis) {
@@ -121,6 +133,7 @@ impl Pixels {
             }
             rgb.extend(sums.iter().map(|sum| axis.round(*sum)));
         }
-        (self.size.height, self.rgb) = (axis.windows.len(), rgb);
+        self.size.height = axis.windows.len();
+        self.rgb = rgb;
     }
 }

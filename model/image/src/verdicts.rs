@@ -29,7 +29,8 @@ impl Image {
 
     /// Takes the verdict from the message of another node's failure to encode the image, if damage was the cause.
     pub fn record_failure(&self, message: &str) {
-        if let Some(why) = message.strip_prefix(&ImageError::Damaged(String::new()).to_string()) {
+        let damaged_prefix = ImageError::Damaged(String::new()).to_string();
+        if let Some(why) = message.strip_prefix(&damaged_prefix) {
             self.record(Err(ImageError::Damaged(why.into())));
         }
     }

@@ -13,11 +13,13 @@ use crate::{
 };
 
 impl<R: CubeRuntime> GpuKernels<R> {
+    /// Concatenates the columns of three tensors with equally many rows.
     pub(super) fn side_by_side(&self, [a, b, c]: &[Rows<R>; 3]) -> Rows<R> {
-        let [n, b_at] = a.dims();
+        let [n, a_width] = a.dims();
         assert_eq!([b.dims()[0], c.dims()[0]], [n; 2]);
-        let c_at = b_at + b.dims()[1];
-        let width = c_at + c.dims()[1];
+        let b_start = a_width;
+        let c_start = b_start + b.dims()[1];
+        let width = c_start + c.dims()[1];
         let out = self.queue.empty(n * width);
         // SAFETY: all parts have `n` rows.
         unsafe {
@@ -26,7 +28,15 @@ impl<R: CubeRuntime> GpuKernels<R> {
                 self.queue,
                 CubeCount::new_2d(width.div_ceil(quantize::THREADS) as u32, n as u32),
                 quantize::THREADS,
-                [words(a).arg(), words(b).arg(), words(c).arg(), out.arg(), b_at as u32, c_at as u32, width as u32]
+                [
+                    words(a).arg(),
+                    words(b).arg(),
+                    words(c).arg(),
+                    out.arg(),
+                    b_start as u32,
+                    c_start as u32,
+                    width as u32
+                ]
             );
         }
         self.rows(out, [n, width])
@@ -44,6 +54,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         assert!(y.len() == n * width && width == shape.value_heads * shape.value_dim);
         if matches!(weights.rule, Rule::StateSpace { .. }) {
             assert!(weights.norm.values.len() == width && width.is_multiple_of(shape.key_heads));
+            // Mamba-2 gates first, and then norms each row in `key_heads` equal runs.
             let runs = n * shape.key_heads;
             let (norm, out) = self.norm([runs, width / shape.key_heads], weights.norm, weights.eps);
             // SAFETY: all lengths were checked above.
@@ -58,6 +69,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             }
             return self.rows(out, [n, width]);
         }
+        // The delta rules norm each value head first, and then gate it.
         assert_eq!(weights.norm.values.len(), shape.value_dim);
         let MatmulInput { words: out, int8_at } = self.operand([n, width]);
         // SAFETY: all lengths were checked above.

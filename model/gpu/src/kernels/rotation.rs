@@ -13,8 +13,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
     /// The cosines and sines of `n` rows on the device. Recent uploads are reused.
     pub(super) fn angles(&mut self, angles: &Angles, n: usize) -> Arc<[Words; 2]> {
         assert_eq!(angles.cos().len(), n * angles.half());
-        let angles = [angles.cos(), angles.sin()].map(|values| bytemuck::cast_slice(values).to_vec());
-        self.angles.get(angles, |[cos, sin]| self.queue.upload_all([cos, sin]))
+        let tables = [angles.cos(), angles.sin()].map(|values| bytemuck::cast_slice(values).to_vec());
+        self.angles.get(tables, |[cos, sin]| self.queue.upload_all([cos, sin]))
     }
 
     pub(super) fn rotated(&mut self, x: &Rows<R>, how: Rotation<'_, GpuVector>) -> Rows<R> {
@@ -24,6 +24,9 @@ impl<R: CubeRuntime> GpuKernels<R> {
         assert!(width.is_multiple_of(head_dim) && first + 2 * half <= head_dim);
         assert!(norm.is_none_or(|norm| norm.values.len() == head_dim));
         let [cos, sin] = &*self.angles(angles, n);
+        let direction = if inverse { -1.0f32 } else { 1.0 };
+        // The distance between the two values that are rotated together.
+        let pair_distance = if interleaved { 1 } else { half as u32 };
         let out = self.queue.empty(n * width);
         // SAFETY: all lengths were checked above. `cos` is a placeholder for a missing norm, and is not read as one.
         unsafe {
@@ -39,11 +42,11 @@ impl<R: CubeRuntime> GpuKernels<R> {
                     sin.arg(),
                     out.arg(),
                     eps,
-                    if inverse { -1.0f32 } else { 1.0 },
+                    direction,
                     head_dim as u32,
                     first as u32,
                     half as u32,
-                    if interleaved { 1 } else { half as u32 }
+                    pair_distance
                 ],
                 [norm.is_some()]
             );

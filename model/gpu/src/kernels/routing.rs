@@ -1,12 +1,15 @@
 //! [`Routing`] on a GPU. A layer's MoE block takes six launches, plus one to plan a batch of several rows.
 
+use std::sync::Arc;
+
 use burn_cubecl::CubeRuntime;
 use coel_kernels::{
-    DeviceExpert, DeviceRows, DeviceVector,
+    DeviceExpert, DeviceRows, DeviceVector, Gated,
     internal::{Summing, Variant},
     low_rank::AdaptedRows,
     routing::{PendingRead, QueueCounts, RoutedOutputs, Router, Routes, Routing, Scoring, Shortlists},
 };
+use coel_weights::matrix::Activation;
 use cubecl::CubeCount;
 
 use super::{
@@ -18,6 +21,7 @@ use super::{
 use crate::{
     device::{mix, norm, product::ENTRY, route, shortlist},
     launch::launch,
+    matrix::GpuMatrix,
     queue::Words,
     tables,
 };
@@ -46,12 +50,23 @@ struct Outputs {
 }
 
 /// Splits a fixed-point sum into the high and low words that `device::mix` reads.
-fn split_fixed_point(whole: f64) -> [i32; 2] {
+fn split_fixed_point(sum: f64) -> [i32; 2] {
     // Valid sums are below 2^53. NaN fails the comparison, and is encoded as a negative low word.
-    match whole.abs() < (1u64 << 53) as f64 {
-        true => [(whole as i64 >> mix::LOW_BITS) as i32, (whole as i64 & ((1 << mix::LOW_BITS) - 1)) as i32],
-        false => [0, -1],
+    let is_valid = sum.abs() < (1u64 << 53) as f64;
+    if !is_valid {
+        return [0, -1];
     }
+    let high = sum as i64 >> mix::LOW_BITS;
+    let low = sum as i64 & ((1 << mix::LOW_BITS) - 1);
+    [high as i32, low as i32]
+}
+
+/// The activation that all of a layer's experts on the device have.
+fn common_activation(experts: &[Option<&Gated<GpuMatrix>>]) -> Activation {
+    let mut activations = experts.iter().flatten().map(|expert| expert.gate.activation);
+    let activation = activations.next().unwrap_or_default();
+    assert!(activations.all(|other| other == activation), "the experts of a layer have one activation");
+    activation
 }
 
 impl<R: CubeRuntime> GpuKernels<R> {
@@ -64,7 +79,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
         rows.iter().map(|rows| floats(rows.as_tensor::<Self>())).collect()
     }
 
-    /// [`Routing::mix`], with or without a residual and a norm. Without a norm, both results are the sum.
+    /// [`Routing::mix`], with or without a residual and a norm. Returns the sum and the normed sum, or the sum twice if
+    /// there is no norm. `others` has the host's fixed-point sums of the experts that ran elsewhere.
     fn add_up(
         &self,
         residual: Option<&DeviceRows>,
@@ -75,24 +91,25 @@ impl<R: CubeRuntime> GpuKernels<R> {
     ) -> [DeviceRows; 2] {
         let Outputs { values, routes, table, expert_words, sums } = outputs.0.downcast_ref().expect("outputs of a GPU");
         self.tag.check(&([residual, Some(&routes.words)], norm));
-        let [n, d] = [routes.rows(), values.len() / (routes.rows() * (routes.top_k + 1))];
+        let n = routes.rows();
+        let d = values.len() / (n * (routes.top_k + 1));
         let weight = norm.map(DeviceVector::get::<Self>);
         assert!(residual.is_none_or(|residual| residual.dims() == [n, d]));
         let residual = residual.map(|residual| words(residual.as_tensor::<Self>()));
-        assert!(
-            weight.is_none_or(|weight| weight.values.len() == d) && others.is_none_or(|others| others.len() == n * d)
-        );
-        let others =
+        assert!(weight.is_none_or(|weight| weight.values.len() == d));
+        assert!(others.is_none_or(|others| others.len() == n * d));
+        let uploaded =
             others.map(|others| self.queue.upload(&others.iter().copied().map(split_fixed_point).collect::<Vec<_>>()));
-        assert!(others.is_none() || sums.is_none(), "partial sums are either on the host or on the device");
-        let others = others.or_else(|| sums.clone());
+        assert!(uploaded.is_none() || sums.is_none(), "partial sums are either on the host or on the device");
+        let partial_sums = uploaded.or_else(|| sums.clone());
         let sum = self.queue.empty(n * d);
-        let (norm, out) = match weight {
+        let (norm_argument, out) = match weight {
             Some(weight) => self.norm([n, d], weight, eps),
             // Without a norm, the kernel reads only the width, so the other arguments are placeholders.
             None => (norm::NormLaunch::new(table.arg(), 1, d as u32, eps, 0), self.queue.empty(1)),
         };
-        // SAFETY: the routes, outputs and partial sums all have `n` rows.
+        // SAFETY: the routes, outputs and partial sums all have `n` rows. `values` and `table` are also the
+        // placeholders for a missing residual and missing partial sums.
         unsafe {
             launch!(
                 mix::mix::Mix,
@@ -104,27 +121,43 @@ impl<R: CubeRuntime> GpuKernels<R> {
                     words(routes.words.as_tensor::<Self>()).arg(),
                     values.arg(),
                     table.arg(),
-                    others.as_ref().unwrap_or(table).arg(),
-                    norm,
+                    partial_sums.as_ref().unwrap_or(table).arg(),
+                    norm_argument,
                     sum.arg(),
                     out.arg(),
                     *expert_words as u32,
-                    u32::from(others.is_some()),
+                    u32::from(partial_sums.is_some()),
                     u32::from(residual.is_some())
                 ],
                 [routes.top_k, weight.is_some()]
             );
         }
-        [sum.clone(), if weight.is_some() { out } else { sum }].map(|words| self.handle(words, [n, d]))
+        let normed = if weight.is_some() { out } else { sum.clone() };
+        [self.handle(sum, [n, d]), self.handle(normed, [n, d])]
     }
 
-    /// Sorts the pairs of `routes` by expert. `experts` is the number of experts.
+    /// The (row, expert) pairs of `n` rows: for each row, `top_k` routed experts and then the shared one, which is the
+    /// last of `experts`. Every routed pair has room for the hidden values of the widest routed expert.
+    fn routed_pairs(&mut self, n: usize, top_k: usize, experts: &[Option<&Gated<GpuMatrix>>]) -> Arc<Pairs> {
+        let mut widths = experts.iter().map(|expert| expert.map_or(0, |expert| expert.up.rows));
+        let shared_width = widths.next_back().unwrap_or(0);
+        let routed_width = widths.max().unwrap_or(0);
+        self.pairs.get([n, top_k, routed_width, shared_width], |_| {
+            let row_pairs = |row| std::iter::repeat_n((row, routed_width), top_k).chain([(row, shared_width)]);
+            let (words, hidden) = tables::pairs((0..n as u32).flat_map(row_pairs));
+            Pairs { words: self.queue.upload(&words), hidden }
+        })
+    }
+
+    /// Sorts the pairs of `routes` by expert, into units of up to `unit_rows` pairs. `experts` is the number of experts.
     fn plan(&self, routes: &Routes, experts: usize, unit_rows: usize, pairs: Pairs) -> RowAssignment {
         let count = routes.rows() * (routes.top_k + 1);
         let chosen = words(routes.words.as_tensor::<Self>());
         if unit_rows == 1 {
+            // Routes start with the expert of each pair, which is already a plan with one pair per unit.
             return RowAssignment { words: chosen, units: count, unit_rows, pairs };
         }
+        // An upper bound: the full units, plus a partial one for each expert that has a pair.
         let units = experts.min(count) + count / unit_rows;
         let plan = self.queue.empty(units * tables::unit_words(unit_rows));
         // SAFETY: expert ids in the routes are below `experts`, and their pairs fill at most `units` units.
@@ -162,24 +195,33 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         let [n, d] = residual.dims();
         let experts = matrix.get::<Self>().rows;
         assert!(x.dims()[0] == n && (1..=experts).contains(&top_k));
-        let vectors @ [logit_bias, selection_bias, scales] = vectors.map(|it| it.map(DeviceVector::get::<Self>));
-        assert!(experts.is_multiple_of(groups) && vectors.iter().flatten().all(|it| it.values.len() == experts));
+        let vectors = vectors.map(|vector| vector.map(DeviceVector::get::<Self>));
+        assert!(experts.is_multiple_of(groups));
+        assert!(vectors.iter().flatten().all(|vector| vector.values.len() == experts));
+        let [logit_bias, selection_bias, scales] = vectors;
         if experts > EXPERTS_MAX || top_k > TOP_K_MAX || groups > route::THREADS {
             return None;
         }
+
+        // The router's logits come first. If the shared expert has a gate, its logits come last.
         let gate = shared_gate.map(|gate| (gate.get::<Self>(), None));
-        let matrices = [(matrix.get::<Self>(), logit_bias)].into_iter().chain(gate);
-        let logits = self.project(x.as_tensor::<Self>(), &matrices.collect::<Vec<_>>(), 1);
+        let mut matrices = vec![(matrix.get::<Self>(), logit_bias)];
+        matrices.extend(gate);
+        let logits = self.project(x.as_tensor::<Self>(), &matrices, 1);
+
+        // One kernel argument holds either the experts that the caller has chosen, or the selection bias.
         let given = scoring.chosen.map(|chosen| {
             assert!(chosen.len() == n * top_k && chosen.iter().all(|expert| usize::from(*expert) < experts));
             self.queue.upload(&Vec::from_iter(chosen.iter().copied().map(u32::from)))
         });
         let selection = given.as_ref().or(selection_bias.map(|bias| &bias.words));
+        let has_selection_bias = given.is_none() && selection.is_some();
         let kind = match (sigmoid, scoring.sqrt_softplus) {
             (true, _) => route::SIGMOID,
             (false, true) => route::SQRT_SOFTPLUS,
             (false, false) => route::SOFTMAX,
         };
+        // Words per row of `Routes`.
         let width = 2 * (top_k + 1) + 1;
         let routes = self.queue.empty(n * width);
         // SAFETY: there are logits for each row. They are also the placeholder for a missing gate or vector, whose
@@ -210,7 +252,7 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
                     norm_topk_prob,
                     kind,
                     given.is_some(),
-                    given.is_none() && selection.is_some(),
+                    has_selection_bias,
                     scales.is_some(),
                     scoring.square_step_min.is_some(),
                     groups
@@ -247,31 +289,30 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         let ids = experts.iter().map(|expert| expert.map(|expert| expert.gate.id)).collect();
         let tables = self.layers.entry(layer).or_default().get(ids, |_| {
             let [gate_up, down] = expert_tables(&experts, d, slabs_max);
-            let [first, second] = self.queue.upload_all([&gate_up.words, &down.words]);
-            [gate_up.at(first), down.at(second)]
+            let [gate_up_words, down_words] = self.queue.upload_all([&gate_up.words, &down.words]);
+            [gate_up.at(gate_up_words), down.at(down_words)]
         });
-        let mut widths = experts.iter().map(|expert| expert.map_or(0, |expert| expert.up.rows));
-        let shared = widths.next_back().unwrap_or(0);
-        let routed = widths.max().unwrap_or(0);
-        let pairs = self.pairs.get([n, top_k, routed, shared], |_| {
-            let of_row = |row| std::iter::repeat_n((row, routed), top_k).chain([(row, shared)]);
-            let (words, hidden) = tables::pairs((0..n as u32).flat_map(of_row));
-            Pairs { words: self.queue.upload(&words), hidden }
-        });
-        let plan = self.plan(routes, experts.len(), self.unit_rows(n, &tables[0]), Pairs::clone(&pairs));
-        // The shared expert is each row's last pair.
-        let terms = adapted.iter().filter_map(|(rows, pairs)| {
+        let gate_up_table = &tables[0];
+        let down_table = &tables[1];
+        let pairs = self.routed_pairs(n, top_k, &experts);
+        let plan = self.plan(routes, experts.len(), self.unit_rows(n, gate_up_table), Pairs::clone(&pairs));
+        let activations = [(common_activation(&experts), plan.pairs.hidden)];
+
+        // LoRA terms apply to the shared expert, which is the last expert and each row's last pair.
+        let shared_expert = experts.last().copied().flatten();
+        let mut terms = Vec::new();
+        for (rows, adapter) in adapted {
             assert!(rows.end <= n);
-            let at = Strided { first: rows.start * (top_k + 1) + top_k, step: top_k + 1, count: rows.len() };
-            Some(ExpertTerms { expert: (*experts.last()?)?, pairs: pairs.block.as_ref()?, at })
-        });
-        let mut activations = experts.iter().flatten().map(|expert| expert.gate.activation);
-        let activation = activations.next().unwrap_or_default();
-        assert!(activations.all(|other| other == activation), "the experts of a layer have one activation");
-        let activations = [(activation, plan.pairs.hidden)];
-        let values = self.feed_forward(x.as_tensor::<Self>(), &tables, &plan, &activations, &terms.collect::<Vec<_>>());
-        let table = tables[1].words.clone();
-        let expert_words = tables[1].parts * ENTRY;
+            if let Some(expert) = shared_expert
+                && let Some(pairs) = adapter.block.as_ref()
+            {
+                let at = Strided { first: rows.start * (top_k + 1) + top_k, step: top_k + 1, count: rows.len() };
+                terms.push(ExpertTerms { expert, pairs, at });
+            }
+        }
+        let values = self.feed_forward(x.as_tensor::<Self>(), &tables, &plan, &activations, &terms);
+        let table = down_table.words.clone();
+        let expert_words = down_table.parts * ENTRY;
         Some(RoutedOutputs(Box::new(Outputs { values, routes: routes.clone(), table, expert_words, sums: None })))
     }
 

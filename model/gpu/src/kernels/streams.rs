@@ -16,7 +16,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
     pub(super) fn gates(&self, logits: &Rows<R>, how: StreamGates<'_, GpuVector>) -> Rows<R> {
         let StreamGates { streams, scale, bias, iterations, eps } = how;
         let [n, width] = logits.dims();
-        assert!([streams, streams * (streams + 2)].contains(&width));
+        // A row has either only the `pre` gates, or `pre`, `post` and `comb`.
+        assert!(width == streams || width == streams * (streams + 2));
         assert_eq!([scale.values.len(), bias.values.len()], [width; 2]);
         let out = self.queue.empty(n * width);
         // SAFETY: all lengths were checked above.
@@ -42,14 +43,14 @@ impl<R: CubeRuntime> GpuKernels<R> {
         self.rows(out, [n, width])
     }
 
+    /// Combines the streams `x [n, streams * d]` into a block's input `[n, d]`.
     pub(super) fn block_input(&self, x: &Rows<R>, gates: &Rows<R>, streams: Streams) -> Rows<R> {
         let count = streams.count();
         let mixed = matches!(streams, Streams::Mixed(_));
         let [n, width] = x.dims();
         let [rows, row_gates] = gates.dims();
-        assert!(
-            rows == n && width.is_multiple_of(count) && if mixed { row_gates >= count } else { row_gates == width }
-        );
+        let has_enough_gates = if mixed { row_gates >= count } else { row_gates == width };
+        assert!(rows == n && width.is_multiple_of(count) && has_enough_gates);
         let d = width / count;
         let MatmulInput { words: out, int8_at } = self.operand([n, d]);
         // SAFETY: all lengths were checked above.
@@ -66,11 +67,14 @@ impl<R: CubeRuntime> GpuKernels<R> {
         self.rows(out, [n, d])
     }
 
+    /// The streams `x [n, streams * d]` after adding the block's output `y [n, d]`.
     pub(super) fn after_block(&self, [x, y, gates]: [&Rows<R>; 3], streams: Streams) -> Rows<R> {
         let count = streams.count();
         let mixed = matches!(streams, Streams::Mixed(_));
         let [n, d] = y.dims();
-        assert_eq!([x.dims(), gates.dims()], [[n, count * d], [n, if mixed { count * (count + 2) } else { count }]]);
+        let row_gates = if mixed { count * (count + 2) } else { count };
+        assert_eq!(x.dims(), [n, count * d]);
+        assert_eq!(gates.dims(), [n, row_gates]);
         let out = self.queue.empty(n * count * d);
         // SAFETY: all lengths were checked above.
         unsafe {

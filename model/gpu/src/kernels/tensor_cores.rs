@@ -29,15 +29,19 @@ impl<R: CubeRuntime> GpuKernels<R> {
     pub(super) fn choose_variant(&mut self) {
         let tensor_cores = self.tensor_cores == TensorCores::Auto && self.has_tensor_cores();
         self.offered = Variant { tensor_cores, subgroups: self.instructions.shuffles };
-        // Faulty shuffles must not be blamed on the tensor cores.
+        // The test is repeated without shuffles, so that faulty shuffles are not blamed on the tensor cores.
         let is_exact = tensor_cores
-            && [true, false].into_iter().any(|subgroups| {
-                self.use_variant(Variant { tensor_cores, subgroups });
-                catch_unwind(AssertUnwindSafe(|| self.batches_are_exact())).unwrap_or(false)
-            });
+            && (self.passes_self_test(Variant { tensor_cores, subgroups: true })
+                || self.passes_self_test(Variant { tensor_cores, subgroups: false }));
         if !is_exact {
             self.use_variant(Variant { tensor_cores: false, ..self.offered });
         }
+    }
+
+    /// Switches to `variant`, and tests it. A panic counts as a failure.
+    fn passes_self_test(&mut self, variant: Variant) -> bool {
+        self.use_variant(variant);
+        catch_unwind(AssertUnwindSafe(|| self.batches_are_exact())).unwrap_or(false)
     }
 
     pub(super) fn used_variant(&self) -> Variant {
@@ -63,7 +67,9 @@ impl<R: CubeRuntime> GpuKernels<R> {
 
     /// Whether a batch on tensor cores is bit-identical to its rows computed one by one, on the regular ALUs.
     fn batches_are_exact(&mut self) -> bool {
+        const BATCH_ROWS: usize = 11;
         let noise = |index: usize| ((index as u32).wrapping_mul(0x9E37_79B9) >> 24) as u8;
+        // A sliced matrix of one cell, with arbitrary levels and a different scale in each row.
         let constants = |row| Constants::new(Constants::scale_code(1.0 + row as f32), 7).0.to_le_bytes();
         let base: Vec<u8> = (0..NIBBLES).map(noise).chain((0..BLOCK_ROWS).flat_map(constants)).collect();
         let refine: Vec<u8> = (BASE_CELL..BASE_CELL + REFINE_CELL).map(noise).collect();
@@ -73,12 +79,15 @@ impl<R: CubeRuntime> GpuKernels<R> {
             Matrix::random(Encoding::Q6_K, 2 * BLOCK_ROWS, Encoding::Q6_K.block_cols(), 0).expect("whole blocks");
         [Weight::Sliced(sliced), packed.into()].into_iter().all(|weight| {
             let matrix = self.matrix(weight);
-            let x: Vec<f32> = (0..11 * matrix.cols).map(|index| f32::from(noise(index * index) as i8)).collect();
-            let mut product = |x: &[f32]| {
+            let x: Vec<f32> =
+                (0..BATCH_ROWS * matrix.cols).map(|index| f32::from(noise(index * index) as i8)).collect();
+            let mut multiply = |x: &[f32]| {
                 let product = self.linear(&self.upload(x.to_vec(), matrix.cols), &matrix, None);
                 self.download(product)
             };
-            product(&x) == x.chunks(matrix.cols).flat_map(product).collect::<Vec<_>>()
+            let batched = multiply(&x);
+            let row_by_row: Vec<f32> = x.chunks(matrix.cols).flat_map(multiply).collect();
+            batched == row_by_row
         })
     }
 }

@@ -49,14 +49,22 @@ pub(super) struct Operands<'a> {
 }
 
 impl<R: CubeRuntime> GpuKernels<R> {
-    /// Adds the LoRA term of the factors `pair` to the outputs of `matrix`, which begin at `offset`.
-    pub(super) fn add_term(&self, matrix: &GpuMatrix, pair: &LowRank, of: &Operands<'_>, offset: usize, at: Strided) {
+    /// Adds the LoRA term of the factors `pair` to the outputs of `matrix`, which begin at `offset`. `at`
+    /// selects the rows or pairs that get the term.
+    pub(super) fn add_term(
+        &self,
+        matrix: &GpuMatrix,
+        pair: &LowRank,
+        operands: &Operands<'_>,
+        offset: usize,
+        at: Strided,
+    ) {
         assert_eq!([pair.outputs(), pair.inputs()], [matrix.rows, matrix.cols]);
         if at.count == 0 {
             return;
         }
         let [a, b] = pair.factors().map(|factor| self.factor(factor));
-        let int8_at = if matrix.form.reads_int8() { of.x.int8_at } else { 0 };
+        let int8_at = if matrix.form.reads_int8() { operands.x.int8_at } else { 0 };
         // SAFETY: the LoRA factors match the matrix's shape, and the matmul has read and written the same ranges.
         unsafe {
             launch!(
@@ -65,12 +73,12 @@ impl<R: CubeRuntime> GpuKernels<R> {
                 CubeCount::new_1d(at.count as u32),
                 low_rank::THREADS,
                 [
-                    of.x.words.arg(),
-                    of.pairs.arg(),
+                    operands.x.words.arg(),
+                    operands.pairs.arg(),
                     a.arg(),
                     b.arg(),
-                    of.out.arg(),
-                    of.stage,
+                    operands.out.arg(),
+                    operands.stage,
                     int8_at,
                     at.first as u32,
                     at.step as u32,

@@ -1,5 +1,7 @@
 //! Launches split-KV attention over one or two caches: one launch for the runs of each cache, and one to combine them.
 
+use std::{ops::Range, sync::Arc};
+
 use coel_kernels::{
     attention::Attend,
     kv::{CacheShape, Span},
@@ -40,15 +42,21 @@ impl Reach {
 
     /// The largest number of runs that are visible to the rows of any one span.
     fn runs(self, spans: &[Span<'_>]) -> usize {
-        let length =
-            |seen: usize| (seen / self.ratio).min(self.groups_max as usize) * self.group_rows + seen % self.group_rows;
-        let of_span = |span: &Span<'_>| {
-            let first = length(span.past + 1).saturating_sub(self.window as usize) / attention::RUN;
-            // A list shrinks when its incomplete group is completed, so the last row may not have the longest list.
-            let last = (span.past + 1..=span.past + span.rows).rev().take(self.group_rows);
-            last.map(|seen| length(seen).div_ceil(attention::RUN) - first).max()
-        };
-        spans.iter().filter_map(of_span).fold(1, usize::max)
+        spans.iter().filter_map(|span| self.span_runs(span)).fold(1, usize::max)
+    }
+
+    /// The number of runs that the rows of `span` see. `None` if it has no rows.
+    fn span_runs(self, span: &Span<'_>) -> Option<usize> {
+        let first_run = self.list_length(span.past + 1).saturating_sub(self.window as usize) / attention::RUN;
+        // A list shrinks when its incomplete group is completed, so the last row may not have the longest list.
+        let last_rows = (span.past + 1..=span.past + span.rows).rev().take(self.group_rows);
+        last_rows.map(|seen| self.list_length(seen).div_ceil(attention::RUN) - first_run).max()
+    }
+
+    /// The entries in the list of a row that sees `seen` positions: its whole groups, then its incomplete one.
+    fn list_length(self, seen: usize) -> usize {
+        let groups = (seen / self.ratio).min(self.groups_max as usize);
+        groups * self.group_rows + seen % self.group_rows
     }
 }
 
@@ -91,69 +99,120 @@ pub(crate) fn attend<R: Runtime>(
     assert!(q.len() == n * heads * head_dim && value_dim <= head_dim);
     assert!(sinks.is_none_or(|sinks| sinks.values.len() == heads));
     let positions = |span: &Span<'_>| (span.past, span.rows);
-    for Source { cache, spans: own, .. } in sources {
-        assert!(
-            latent.is_some() == cache.is_latent && [cache.shape.kv_heads, cache.shape.head_dim] == [kv_heads, head_dim]
-        );
-        assert!(own.iter().map(positions).eq(spans.iter().map(positions)));
+    for source in sources {
+        let shape = source.cache.shape;
+        assert!(latent.is_some() == source.cache.is_latent && shape.kv_heads == kv_heads && shape.head_dim == head_dim);
+        assert!(source.spans.iter().map(positions).eq(spans.iter().map(positions)));
     }
     let tables: Vec<_> = sources.iter().map(|source| source.cache.spans(queue, source.spans)).collect();
     let runs: Vec<_> = sources.iter().map(|source| source.reach.runs(spans)).collect();
-    let view = |index: usize| {
-        let Reach { window, ratio, group_rows, groups_max } = sources[index].reach;
-        ViewLaunch::new(window, ratio as u32, group_rows as u32, groups_max, runs[..index].iter().sum::<usize>() as u32)
-    };
-    let [table, tiles_there] = &*tables[0];
-    let tiles = tiles(spans, tile_rows);
     let all_runs = runs.iter().sum::<usize>();
+    let tiles = tiles(spans, tile_rows);
     let row_floats = heads * all_runs * (value_dim + 2);
-    let together = (SCRATCH_FLOATS_MAX / row_floats).max(tile_rows).min(n);
-    let parts = queue.empty(together * row_floats);
+    let chunk_rows_max = (SCRATCH_FLOATS_MAX / row_floats).max(tile_rows).min(n);
+    let parts = queue.empty(chunk_rows_max * row_floats);
+    let call = Call { sources, tables: &tables, runs: &runs, all_runs, tiles: &tiles, parts: &parts, value_dim };
+
+    // Each chunk is as many whole tiles as `parts` has room for.
     let mut first = 0;
     while first + 1 < tiles.len() {
-        let end = tiles.partition_point(|row| *row <= tiles[first] + together as u32) - 1;
+        let end = tiles.partition_point(|row| *row <= tiles[first] + chunk_rows_max as u32) - 1;
         let rows = (tiles[end] - tiles[first]) as usize;
         queue.add_work(rows * heads * all_runs * attention::RUN * (head_dim + value_dim));
-        for (index, Source { cache, layer, chosen, .. }) in sources.iter().enumerate() {
-            // Rows with their own list of groups cannot share a tile.
-            let (first, count, tile_rows) = match chosen {
-                Some(_) => (tiles[first], rows, 1),
-                None => (first as u32, end - first, tile_rows),
-            };
-            let [keys, values] = &cache.layers[*layer];
-            let eights = (tile_rows * heads / kv_heads).div_ceil(attention::QUERIES);
-            // SAFETY: the caller has checked that the spans' pages are within their cache, and `parts` is large enough
-            // for these rows.
-            unsafe {
-                launch!(
-                    attention::run::Run,
-                    queue,
-                    CubeCount::Static(runs[index] as u32, (kv_heads * eights) as u32, count as u32),
-                    attention::RUN,
-                    [
-                        q.arg(),
-                        keys.arg(),
-                        values.arg(),
-                        cache.pages(&tables[index][0]),
-                        chosen.as_ref().unwrap_or(tiles_there).arg(),
-                        parts.arg(),
-                        view(index),
-                        first,
-                        all_runs as u32,
-                        heads as u32,
-                        scale
-                    ],
-                    [chosen.is_some(), language, PagedCache::kind(cache.shape), head_dim, value_dim]
-                );
-            }
+        for index in 0..sources.len() {
+            call.launch_runs(queue, index, first..end, q, scale, language);
         }
-        let views: SequenceArg<R, attention::View> = (0..sources.len()).map(view).collect();
-        // SAFETY: the launches above wrote every part that these rows see.
+        call.combine(queue, first..end, sinks, out);
+        first = end;
+    }
+}
+
+/// What the launches of one [`attend`] share.
+struct Call<'a> {
+    sources: &'a [Source<'a>],
+    /// Each source's page table and tiles, on the device.
+    tables: &'a [Arc<[Words; 2]>],
+    /// Each source's number of runs, and their sum.
+    runs: &'a [usize],
+    all_runs: usize,
+    /// The first row of each tile, and the end of the last.
+    tiles: &'a [u32],
+    /// `[rows of a chunk, heads, all_runs, value_dim + 2]`: each run's weighted values, highest score and sum of
+    /// exponentials.
+    parts: &'a Words,
+    value_dim: usize,
+}
+
+impl Call<'_> {
+    fn view<R: Runtime>(&self, index: usize) -> ViewLaunch<R> {
+        let Reach { window, ratio, group_rows, groups_max } = self.sources[index].reach;
+        let earlier_runs = self.runs[..index].iter().sum::<usize>();
+        ViewLaunch::new(window, ratio as u32, group_rows as u32, groups_max, earlier_runs as u32)
+    }
+
+    /// Writes the parts of source `index` for the tiles in `chunk`.
+    fn launch_runs<R: Runtime>(
+        &self,
+        queue: &Queue<R>,
+        index: usize,
+        chunk: Range<usize>,
+        q: &Words,
+        scale: f32,
+        language: Language,
+    ) {
+        let Self { sources, tables, runs, all_runs, tiles, parts, value_dim } = *self;
+        let Source { cache, layer, chosen, .. } = &sources[index];
+        let shape = sources[0].cache.shape;
+        let CacheShape { heads, kv_heads, head_dim, .. } = shape;
+        let chunk_rows = (tiles[chunk.end] - tiles[chunk.start]) as usize;
+        // Rows with their own list of groups cannot share a tile, so each of them is a tile of its own.
+        let is_listed = chosen.is_some();
+        let first_tile = if is_listed { tiles[chunk.start] } else { chunk.start as u32 };
+        let tile_count = if is_listed { chunk_rows } else { chunk.len() };
+        let rows_per_tile = if is_listed { 1 } else { tile_rows(shape) };
+        let cubes_per_kv_head = (rows_per_tile * heads / kv_heads).div_ceil(attention::QUERIES);
+        let [keys, values] = &cache.layers[*layer];
+        let [table, _] = &*tables[index];
+        let [_, device_tiles] = &*tables[0];
+        // SAFETY: the caller has checked that the spans' pages are within their cache, and `parts` is large enough for
+        // these rows.
+        unsafe {
+            launch!(
+                attention::run::Run,
+                queue,
+                CubeCount::Static(runs[index] as u32, (kv_heads * cubes_per_kv_head) as u32, tile_count as u32),
+                attention::RUN,
+                [
+                    q.arg(),
+                    keys.arg(),
+                    values.arg(),
+                    cache.pages(table),
+                    chosen.as_ref().unwrap_or(device_tiles).arg(),
+                    parts.arg(),
+                    self.view::<R>(index),
+                    first_tile,
+                    all_runs as u32,
+                    heads as u32,
+                    scale
+                ],
+                [is_listed, language, PagedCache::kind(cache.shape), head_dim, value_dim]
+            );
+        }
+    }
+
+    /// Merges the parts of all sources into `out`, for the tiles in `chunk`.
+    fn combine<R: Runtime>(&self, queue: &Queue<R>, chunk: Range<usize>, sinks: Option<&GpuVector>, out: &MatmulInput) {
+        let Self { sources, tables, all_runs, tiles, parts, value_dim, .. } = *self;
+        let heads = sources[0].cache.shape.heads;
+        let chunk_rows = (tiles[chunk.end] - tiles[chunk.start]) as usize;
+        let [table, _] = &*tables[0];
+        let views: SequenceArg<R, attention::View> = (0..sources.len()).map(|index| self.view::<R>(index)).collect();
+        // SAFETY: `launch_runs` has written every part that these rows see.
         unsafe {
             launch!(
                 attention::combine::Combine,
                 queue,
-                cubes((rows * heads * value_dim).div_ceil(quantize::THREADS)),
+                cubes((chunk_rows * heads * value_dim).div_ceil(quantize::THREADS)),
                 quantize::THREADS,
                 [
                     parts.arg(),
@@ -162,15 +221,14 @@ pub(crate) fn attend<R: Runtime>(
                     out.words.arg(),
                     views,
                     out.int8_at,
-                    tiles[first],
-                    tiles[end],
+                    tiles[chunk.start],
+                    tiles[chunk.end],
                     heads as u32,
                     all_runs as u32
                 ],
                 [sinks.is_some(), value_dim]
             );
         }
-        first = end;
     }
 }
 

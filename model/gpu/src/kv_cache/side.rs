@@ -76,7 +76,7 @@ impl PagedCache {
         let dim = how.dim(self.shape.head_dim);
         let Pooling { ratio, overlap, bias } = how;
         let n = spans.iter().map(|span| completed(span, ratio).rows).sum::<usize>();
-        let halves = 1 + usize::from(overlap);
+        let halves: usize = if overlap { 2 } else { 1 };
         assert!(n > 0 && bias.is_none_or(|bias| bias.values.len() == ratio * halves * dim));
         let [table, _] = &*self.group_ends(queue, spans, ratio);
         let out = queue.empty(n * dim);
@@ -118,15 +118,16 @@ impl PagedCache {
         let dim = self.shape.head_dim;
         let heads = q.len() / (n * dim);
         assert!(q.len() == n * heads * dim && weights.is_none_or(|weights| weights.len() == n * heads));
-        let groups = spans.iter().map(|span| (span.past + span.rows) / ratio).fold(1, usize::max);
-        let pass_heads = (1..=indexer::HEADS_MAX).rfind(|count| heads.is_multiple_of(*count)).unwrap_or(1);
-        let stride = groups.next_multiple_of(indexer::THREADS);
-        let together = (SCRATCH_FLOATS_MAX / stride).clamp(1, n);
+        let groups_max = spans.iter().map(|span| (span.past + span.rows) / ratio).fold(1, usize::max);
+        // The heads that the kernel scores in one pass: the largest divisor of `heads` that it supports.
+        let pass_heads = (1..=indexer::HEADS_MAX).rfind(|divisor| heads.is_multiple_of(*divisor)).unwrap_or(1);
+        let stride = groups_max.next_multiple_of(indexer::THREADS);
+        let chunk_rows = (SCRATCH_FLOATS_MAX / stride).clamp(1, n);
         let [table, _] = &*self.spans(queue, spans);
-        let scores = queue.empty(together * stride);
+        let scores = queue.empty(chunk_rows * stride);
         let chosen = queue.empty(n * count);
-        for first in (0..n).step_by(together) {
-            let rows = together.min(n - first) as u32;
+        for first in (0..n).step_by(chunk_rows) {
+            let rows = chunk_rows.min(n - first) as u32;
             queue.add_work(rows as usize * stride * heads * dim);
             // SAFETY: as in `store`, and `scores` holds these rows. `q` is a placeholder for missing weights, and is
             // not read as such.

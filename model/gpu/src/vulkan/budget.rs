@@ -26,10 +26,17 @@ struct Listed {
     handle: vk::PhysicalDevice,
     name: String,
     shares_host_memory: bool,
-    /// The memory that the firmware sets aside for an integrated GPU, and the memory that is left to the host.
-    carve_out: Option<(u64, u64)>,
+    carve_out: Option<CarveOut>,
     /// Whether the device supports Vulkan 1.1 and `VK_EXT_memory_budget`.
     has_budget: bool,
+}
+
+/// The memory that the firmware sets aside for an integrated GPU.
+#[derive(Clone, Copy)]
+struct CarveOut {
+    bytes: u64,
+    /// The memory that is left to the host.
+    host_bytes: u64,
 }
 
 /// Every device. The drivers are asked once, because a node polls [`memory`] several times a second.
@@ -39,32 +46,30 @@ fn devices() -> &'static [Listed] {
         let Some(instance) = instance() else { return Vec::new() };
         // SAFETY: the instance is alive.
         let handles = unsafe { instance.enumerate_physical_devices() }.unwrap_or_default();
-        let describe = |handle| {
-            // SAFETY: the device is the instance's own.
-            let (properties, extensions) = unsafe {
-                (
-                    instance.get_physical_device_properties(handle),
-                    instance.enumerate_device_extension_properties(handle),
-                )
-            };
-            let is_budget = |extension: &vk::ExtensionProperties| {
-                extension.extension_name_as_c_str().is_ok_and(|name| name == ash::ext::memory_budget::NAME)
-            };
-            let shared = [vk::PhysicalDeviceType::INTEGRATED_GPU, vk::PhysicalDeviceType::CPU];
-            let is_integrated = properties.device_type == vk::PhysicalDeviceType::INTEGRATED_GPU;
-            let carve_out =
-                is_integrated.then(|| coel_os::carve_out::bytes(properties.vendor_id, properties.device_id));
-            Listed {
-                handle,
-                name: properties.device_name_as_c_str().unwrap_or_default().to_string_lossy().into_owned(),
-                shares_host_memory: shared.contains(&properties.device_type),
-                carve_out: carve_out.flatten().map(|bytes| (bytes, coel_os::machine::memory_bytes())),
-                has_budget: properties.api_version >= vk::API_VERSION_1_1
-                    && extensions.is_ok_and(|all| all.iter().any(is_budget)),
-            }
-        };
-        handles.into_iter().map(describe).collect()
+        handles.into_iter().map(|handle| describe(instance, handle)).collect()
     })
+}
+
+/// `handle` must be a device of `instance`.
+fn describe(instance: &Instance, handle: vk::PhysicalDevice) -> Listed {
+    // SAFETY: the device is the instance's own.
+    let properties = unsafe { instance.get_physical_device_properties(handle) };
+    // SAFETY: as above.
+    let extensions = unsafe { instance.enumerate_device_extension_properties(handle) };
+    let is_budget = |extension: &vk::ExtensionProperties| {
+        extension.extension_name_as_c_str().is_ok_and(|name| name == ash::ext::memory_budget::NAME)
+    };
+    let is_integrated = properties.device_type == vk::PhysicalDeviceType::INTEGRATED_GPU;
+    let carve_out_bytes =
+        if is_integrated { coel_os::carve_out::bytes(properties.vendor_id, properties.device_id) } else { None };
+    Listed {
+        handle,
+        name: properties.device_name_as_c_str().unwrap_or_default().to_string_lossy().into_owned(),
+        shares_host_memory: is_integrated || properties.device_type == vk::PhysicalDeviceType::CPU,
+        carve_out: carve_out_bytes.map(|bytes| CarveOut { bytes, host_bytes: coel_os::machine::memory_bytes() }),
+        has_budget: properties.api_version >= vk::API_VERSION_1_1
+            && extensions.is_ok_and(|all| all.iter().any(is_budget)),
+    }
 }
 
 /// The memory in the largest device-local heap of the device called `name`, skipping `same_name_index` earlier devices
@@ -86,10 +91,13 @@ pub(super) fn memory(name: &str, same_name_index: usize) -> Option<DeviceMemory>
     let heaps = memory.memory_heaps_as_slice().iter().enumerate();
     let local = heaps.filter(|(_, heap)| heap.flags.contains(vk::MemoryHeapFlags::DEVICE_LOCAL));
     let (index, heap) = local.max_by_key(|(_, heap)| heap.size)?;
-    let free = budget.heap_budget[index].saturating_sub(budget.heap_usage[index]);
-    let heap =
-        DeviceMemory::new(if device.has_budget { free } else { heap.size }, heap.size, device.shares_host_memory);
-    Some(device.carve_out.and_then(|(bytes, host_bytes)| dedicated(heap, bytes, host_bytes)).unwrap_or(heap))
+    let free =
+        if device.has_budget { budget.heap_budget[index].saturating_sub(budget.heap_usage[index]) } else { heap.size };
+    let heap_memory = DeviceMemory::new(free, heap.size, device.shares_host_memory);
+    match device.carve_out {
+        Some(CarveOut { bytes, host_bytes }) => Some(dedicated(heap_memory, bytes, host_bytes).unwrap_or(heap_memory)),
+        None => Some(heap_memory),
+    }
 }
 
 /// The part of an integrated GPU's heap that is not host memory. `None` if the GPU gets clearly more by sharing the
@@ -97,7 +105,11 @@ pub(super) fn memory(name: &str, same_name_index: usize) -> Option<DeviceMemory>
 fn dedicated(heap: DeviceMemory, carve_out_bytes: u64, host_bytes: u64) -> Option<DeviceMemory> {
     let total = heap.total.min(carve_out_bytes);
     let used = heap.total - heap.free;
-    (total >= heap.total.min(host_bytes) / 4 * 3).then(|| DeviceMemory::new(total.saturating_sub(used), total, false))
+    let shared_total = heap.total.min(host_bytes);
+    if total < shared_total / 4 * 3 {
+        return None;
+    }
+    Some(DeviceMemory::new(total.saturating_sub(used), total, false))
 }
 
 #[cfg(test)]

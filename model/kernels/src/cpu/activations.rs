@@ -69,16 +69,19 @@ impl NarrowOffsets {
 
 #[inline(always)]
 fn summarize(isa: Isa, values: &Values) -> (Halves, NarrowOffsets) {
-    let [[a, b, early @ ..], [c, d, late @ ..]] = match isa.level() {
+    // `a` and `b` are the narrow sums of the first half of the group, and `c` and `d` those of the second.
+    let [[a, b, early_magnitudes @ ..], [c, d, late_magnitudes @ ..]] = match isa.level() {
         // SAFETY: an `Isa` proves CPU support.
         #[cfg(target_arch = "x86_64")]
         Level::Avx2 | Level::AvxVnni | Level::Avx512 => unsafe { narrow_sums_avx2(values) },
         _ => narrow_sums(values),
     };
-    let most = early[0].max(early[1]).max(late[0].max(late[1]));
-    let flag = if most > i16::MAX / i16::from(NarrowOffsets::LEVEL_MAX) { NarrowOffsets::CAN_OVERFLOW } else { 0 };
+    let largest = early_magnitudes[0].max(early_magnitudes[1]).max(late_magnitudes[0].max(late_magnitudes[1]));
+    let can_overflow = largest > i16::MAX / i16::from(NarrowOffsets::LEVEL_MAX);
+    let flag = if can_overflow { NarrowOffsets::CAN_OVERFLOW } else { 0 };
     let pair = |low: i16, high: i16| Pair::from(low as u16) | Pair::from(high as u16) << 16;
     let six_bits = [pair(-32 * a, -32 * b), pair(-32 * c, -32 * d)];
+    // Twice the bias needs twice the offset. The mask keeps the low i16 from shifting into the high one.
     let [first, second] = six_bits.map(|pair| (pair & 0x7FFF_7FFF) << 1);
     let halves = Halves { offsets: [-32 * i32::from(a + b), -32 * i32::from(c + d)], sums: pair(a + b, c + d) };
     (halves, NarrowOffsets { six_bits, seven_bits: [first | flag, second] })
@@ -87,6 +90,7 @@ fn summarize(isa: Isa, values: &Values) -> (Halves, NarrowOffsets) {
 /// For each half of a group: the two narrow sums of its values, then the two narrow sums of their magnitudes.
 fn narrow_sums(values: &Values) -> [[i16; 4]; 2] {
     [0, 16].map(|first| {
+        // Value `at` of each of the half's four runs of four columns.
         let column = |at: usize| [0, 4, 8, 12].map(|quad| i16::from(values.0[first + quad + at]));
         let [a, b, c, d]: [i16; 4] = std::array::from_fn(|at| column(at).iter().sum());
         let [e, f, g, h]: [i16; 4] = std::array::from_fn(|at| column(at).map(i16::abs).iter().sum());
@@ -99,7 +103,8 @@ fn narrow_sums(values: &Values) -> [[i16; 4]; 2] {
 fn narrow_sums_avx2(values: &Values) -> [[i16; 4]; 2] {
     use std::{arch::x86_64::*, mem::transmute};
     // SAFETY: both are 32 bytes, and every bit pattern is valid.
-    let (values, ones) = (unsafe { transmute::<Values, __m256i>(*values) }, _mm256_set1_epi8(1));
+    let values = unsafe { transmute::<Values, __m256i>(*values) };
+    let ones = _mm256_set1_epi8(1);
     let sums = _mm256_maddubs_epi16(ones, values);
     let magnitudes = _mm256_maddubs_epi16(ones, _mm256_abs_epi8(values));
     let both = _mm256_add_epi16(_mm256_unpacklo_epi32(sums, magnitudes), _mm256_unpackhi_epi32(sums, magnitudes));
@@ -148,7 +153,8 @@ impl Quantized {
     /// Resizes to `rows` rows of `cols` values, a multiple of [`GROUP`]. The content is then unspecified.
     pub fn reset(&mut self, rows: usize, cols: usize) {
         assert!(cols.is_multiple_of(GROUP));
-        (self.rows, self.groups) = (rows, cols / GROUP);
+        self.rows = rows;
+        self.groups = cols / GROUP;
         // The buffers never shrink, because growing them again would zero them on one thread.
         if self.groups * rows <= self.values.len() {
             return;
@@ -185,7 +191,8 @@ impl Quantized {
         for group in 0..x.groups {
             for (at, row) in (group * rows.len()..).zip(rows) {
                 let (values, scale) = x.group(group, *row as usize);
-                (self.values[at], self.scales[at]) = (Values(*values), scale);
+                self.values[at] = Values(*values);
+                self.scales[at] = scale;
                 self.halves[at] = x.halves[group * x.rows + *row as usize];
                 self.narrow[at] = x.narrow[group * x.rows + *row as usize];
             }
@@ -300,11 +307,11 @@ fn quantize_avx2(x: &[f32; GROUP], values: &mut Values) -> Scale {
     let [a, b, c, d] = unsafe { transmute::<[f32; GROUP], [__m256i; 4]>(*x) };
     let mask = _mm256_set1_epi32(MAGNITUDE as i32);
     let larger = |a, b| _mm256_max_epi32(_mm256_and_si256(a, mask), _mm256_and_si256(b, mask));
-    let most = _mm256_max_epi32(larger(a, b), larger(c, d));
-    let most = _mm_max_epi32(_mm256_castsi256_si128(most), _mm256_extracti128_si256::<1>(most));
-    let most = _mm_max_epi32(most, _mm_shuffle_epi32::<0b1110>(most));
-    let most = _mm_cvtsi128_si32(_mm_max_epi32(most, _mm_shuffle_epi32::<1>(most)));
-    let Some((step, scale)) = scales(most as u32) else {
+    let largest = _mm256_max_epi32(larger(a, b), larger(c, d));
+    let largest = _mm_max_epi32(_mm256_castsi256_si128(largest), _mm256_extracti128_si256::<1>(largest));
+    let largest = _mm_max_epi32(largest, _mm_shuffle_epi32::<0b1110>(largest));
+    let largest = _mm_cvtsi128_si32(_mm_max_epi32(largest, _mm_shuffle_epi32::<1>(largest)));
+    let Some((step, scale)) = scales(largest as u32) else {
         return quantize_body(x, values);
     };
     // SAFETY: each load is eight of the array's floats, and the transmuted types are 32 bytes, and every bit pattern is
@@ -314,10 +321,12 @@ fn quantize_avx2(x: &[f32; GROUP], values: &mut Values) -> Scale {
             |at: usize| _mm256_cvtps_epi32(_mm256_mul_ps(_mm256_loadu_ps(x.as_ptr().add(at)), _mm256_set1_ps(scale)));
         let packed =
             _mm256_packs_epi16(_mm256_packs_epi32(round(0), round(8)), _mm256_packs_epi32(round(16), round(24)));
+        // Packing works within 128-bit halves, so the runs of four values are put back in order.
         *values = transmute::<__m256i, Values>(_mm256_permutevar8x32_epi32(
             packed,
             _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7),
         ));
+        // `vpsadbw` adds unsigned bytes, so each of the 32 values is first raised by 128.
         let sums = _mm256_sad_epu8(_mm256_xor_si256(packed, _mm256_set1_epi8(i8::MIN)), _mm256_setzero_si256());
         let sum = transmute::<__m256i, [i64; 4]>(sums).iter().sum::<i64>() - 32 * 128;
         Scale { step, sum: step * sum as f32 }
@@ -349,18 +358,18 @@ const MAGNITUDE: u32 = 0x7FFF_FFFF;
 
 /// `d` and `127 / a`, given the bits of the largest magnitude `a`. `None` if `a` is below [`TINY`] or not finite.
 #[inline(always)]
-fn scales(most: u32) -> Option<(f32, f32)> {
-    let most = f32::from_bits(most);
-    (TINY..f32::INFINITY).contains(&most).then(|| (most / 127.0, 127.0 / most))
+fn scales(largest_bits: u32) -> Option<(f32, f32)> {
+    let largest = f32::from_bits(largest_bits);
+    if (TINY..f32::INFINITY).contains(&largest) { Some((largest / 127.0, 127.0 / largest)) } else { None }
 }
 
 #[inline(always)]
 fn quantize_body(x: &[f32; GROUP], values: &mut Values) -> Scale {
     // Magnitudes have the same order as their bit patterns, in which infinity and NaN are the largest.
-    let most = x.iter().fold(0, |most, x| most.max(x.to_bits() & MAGNITUDE));
-    let Some((step, scale)) = scales(most) else {
+    let largest = x.iter().fold(0, |largest, x| largest.max(x.to_bits() & MAGNITUDE));
+    let Some((step, scale)) = scales(largest) else {
         *values = Values::default();
-        let step = if f32::from_bits(most).is_finite() { 0.0 } else { f32::NAN };
+        let step = if f32::from_bits(largest).is_finite() { 0.0 } else { f32::NAN };
         return Scale { step, sum: step };
     };
     // Adding 1.5 * 2^23 rounds to an integer, ties to even, which is then found in the low bits.
@@ -368,9 +377,9 @@ fn quantize_body(x: &[f32; GROUP], values: &mut Values) -> Scale {
     let mut sum = 0;
     for (value, x) in values.0.iter_mut().zip(x) {
         // The result is at most 127, since the division and the product each round by at most half an ulp.
-        let whole = (x * scale + ROUND).to_bits() as i32 - ROUND.to_bits() as i32;
-        sum += whole;
-        *value = whole as i8;
+        let rounded = (x * scale + ROUND).to_bits() as i32 - ROUND.to_bits() as i32;
+        sum += rounded;
+        *value = rounded as i8;
     }
     Scale { step, sum: step * sum as f32 }
 }

@@ -48,6 +48,7 @@ pub(super) struct Scratch {
     q: Vec<Line>,
     /// `[blocks, queries, BLOCK]` or `[bands, positions]`, over the positions that any row of the unit sees.
     scores: Vec<Line>,
+    /// Accounts for the memory of `scores`.
     scores_tally: Tally,
     /// Each query's largest scores by lane, and the largest of these and its sink.
     highest: Vec<Line>,
@@ -73,6 +74,7 @@ struct Unit<'a> {
     /// The first query head, and the head count.
     head: usize,
     heads: usize,
+    /// Whether `bands` computes the unit instead of `tiles`.
     is_banded: bool,
 }
 
@@ -231,9 +233,10 @@ pub(super) fn attention_with(
     each_with(pool, scratch.as_mut_slice(), &mut plan.whole, |scratch, unit| {
         call.gather(unit, &mut scratch.q);
         scratch.out.resize(unit.queries() * value_dim, 0.0);
-        match unit.is_banded {
-            true => bands::attend(isa, unit, &call, scratch),
-            false => tiles::attend(isa, unit, &call, scratch),
+        if unit.is_banded {
+            bands::attend(isa, unit, &call, scratch);
+        } else {
+            tiles::attend(isa, unit, &call, scratch);
         }
         // SAFETY: units cover disjoint (row, head) pairs.
         unsafe { call.scatter(unit, 0..value_dim, &scratch.out) };
@@ -241,8 +244,8 @@ pub(super) fn attention_with(
     if !plan.divided.is_empty() {
         divided::attend(pool, isa, scratch, &plan.divided, &call);
     }
-    for own in scratch {
-        own.scores_tally.set(size_of_val(own.scores.as_slice()));
+    for buffers in scratch {
+        buffers.scores_tally.set(size_of_val(buffers.scores.as_slice()));
     }
     // SAFETY: the units cover every (row, head) pair, and each has written all its columns.
     unsafe { results.set_len(n * heads * value_dim) };

@@ -52,9 +52,13 @@ fn layer_values(shape: DeltaShape) -> usize {
 fn unpadded(shape: DeltaShape) -> impl Iterator<Item = Range<usize>> {
     let strips = shape.value_dim.div_ceil(STRIP);
     let rows = shape.value_heads * strips * shape.key_dim;
-    let columns = move |row: usize| STRIP.min(shape.value_dim - row / shape.key_dim % strips * STRIP);
-    let runs = (0..rows).map(move |row| (row * STRIP, columns(row))).chain([(rows * STRIP, shape.window_values())]);
-    runs.map(|(first, count)| 4 * first..4 * (first + count))
+    let matrix_rows = (0..rows).map(move |row| {
+        let strip = row / shape.key_dim % strips;
+        let columns = STRIP.min(shape.value_dim - strip * STRIP);
+        row * STRIP..row * STRIP + columns
+    });
+    let window = rows * STRIP..rows * STRIP + shape.window_values();
+    matrix_rows.chain(std::iter::once(window)).map(|values| 4 * values.start..4 * values.end)
 }
 
 impl StatePool {
@@ -141,14 +145,47 @@ struct Unit<'a> {
     /// The span's index in the batch.
     span: usize,
     head: usize,
-    /// The span's rows of `qkv`, `z`, `b` and `a`.
-    rows: [&'a [f32]; 4],
-    /// The convolution window and the head's state matrix before the first row. `None` means all zeros.
-    before: Option<(&'a [f32], &'a [f32])>,
+    /// The span's rows of the four projections: the convolution's input, the output gate, the write strength and the
+    /// decay.
+    qkv: &'a [f32],
+    z: &'a [f32],
+    b: &'a [f32],
+    a: &'a [f32],
+    /// The state before the first row. `None` means all zeros.
+    before: Option<State<'a>>,
+}
+
+/// The convolution window, and one head's state matrix.
+#[derive(Clone, Copy)]
+struct State<'a> {
+    window: &'a [f32],
+    matrix: &'a [f32],
+}
+
+/// Panics unless every span has rows, uses only the first `slots` slots, and writes a slot that no other span uses.
+fn check_spans(spans: &[StateSpan], slots: usize) {
+    for (index, span) in spans.iter().enumerate() {
+        for (other_index, other) in spans.iter().enumerate() {
+            let uses_slot = other.read == Some(span.write) || other.write == span.write;
+            assert!(other_index == index || !uses_slot, "slot {} is written while it is in use", span.write);
+        }
+        assert!(span.rows > 0 && span.read.is_none_or(|slot| (slot as usize) < slots) && (span.write as usize) < slots);
+    }
+}
+
+/// The first row of each span in the batch.
+fn first_rows(spans: &[StateSpan]) -> Vec<usize> {
+    let mut firsts = Vec::with_capacity(spans.len());
+    let mut next = 0;
+    for span in spans {
+        firsts.push(next);
+        next += span.rows;
+    }
+    firsts
 }
 
 /// Runs the rows of `spans` through layer `layer` of `states`. Returns `[n, value_heads * value_dim]`. `scratch` has
-/// one entry per thread. Mamba-2's norm spans several heads, and is left to the caller.
+/// one entry per thread, and `rows` is `[qkv, z, b, a]`. Mamba-2's norm spans several heads, and is left to the caller.
 #[allow(clippy::too_many_arguments)]
 pub(super) fn delta_net(
     pool: &mut Pool,
@@ -166,66 +203,61 @@ pub(super) fn delta_net(
     let widths = [shape.channels(), heads * value_dim, heads, decays];
     let n: usize = spans.iter().map(|span| span.rows).sum();
     assert!(layer < layers && rows.map(<[f32]>::len) == widths.map(|width| n * width));
-    for (index, span) in spans.iter().enumerate() {
-        let is_used = |(at, other): (usize, &StateSpan)| {
-            at != index && (other.read == Some(span.write) || other.write == span.write)
-        };
-        assert!(!spans.iter().enumerate().any(is_used), "slot {} is written while it is in use", span.write);
-        assert!(span.rows > 0 && span.read.into_iter().chain([span.write]).all(|slot| (slot as usize) < slots));
-    }
-    let firsts: Vec<usize> =
-        spans.iter().scan(0, |next, span| Some(std::mem::replace(next, *next + span.rows))).collect();
-    let start = |slot: u32| (slot as usize * layers + layer) * layer_values(shape);
-    let matrix = head_values(shape);
-    let window = shape.window_values();
+    check_spans(spans, slots);
+    let firsts = first_rows(spans);
+    // Offsets and lengths in the values of the pool.
+    let matrix_len = head_values(shape);
+    let window_len = shape.window_values();
+    let matrix_at = |slot: u32, head: usize| (slot as usize * layers + layer) * layer_values(shape) + head * matrix_len;
+    let window_at = |slot: u32| matrix_at(slot, heads);
+
     scratch.resize_with(pool.threads().max(scratch.len()), Scratch::default);
     scratch.iter_mut().for_each(|scratch| scratch.group = None);
-    let mut out = Box::<[f32]>::new_uninit_slice(rows[1].len());
+    let mut out = Box::<[f32]>::new_uninit_slice(n * heads * value_dim);
     // All heads read the window, so a span that updates its slot in place needs a copy.
-    let windows = Vec::from_iter(spans.iter().map(|span| {
-        (span.read == Some(span.write))
-            .then(|| states.values()[start(span.write) + heads * matrix..][..window].to_vec())
+    let window_copies = Vec::from_iter(spans.iter().map(|span| {
+        let is_in_place = span.read == Some(span.write);
+        is_in_place.then(|| states.values()[window_at(span.write)..][..window_len].to_vec())
     }));
     // SAFETY: the units only write.
     let shares = unsafe { Shares::uninit(&mut out[..]) };
     let scratch = Shares::of(scratch);
     let states = Shares::of(states.values());
     pool.each(spans.len() * heads, 1, |worker, index| {
-        let span = spans[index / heads];
-        let first = firsts[index / heads];
+        let span_index = index / heads;
         let head = index % heads;
-        let stored = |slot: u32, first: usize, len: usize| {
-            // SAFETY: a slot that is read is written only by the same span, as asserted above. In that case, a unit reads
-            // only its own head, and copies it before writing.
-            unsafe { states.shared(start(slot) + first, len) }
+        let span = spans[span_index];
+        let first = firsts[span_index];
+        let stored = |at: usize, len: usize| {
+            // SAFETY: a slot that is read is written only by the same span, as `check_spans` asserts. In that case, a
+            // unit reads only its own head, and copies it before writing.
+            unsafe { states.shared(at, len) }
         };
-        let copy;
-        let before = match &windows[index / heads] {
+        let matrix_copy;
+        let before = match &window_copies[span_index] {
             Some(window) => {
-                copy = stored(span.write, head * matrix, matrix).to_vec();
-                Some((&window[..], &copy[..]))
+                matrix_copy = stored(matrix_at(span.write, head), matrix_len).to_vec();
+                Some(State { window, matrix: &matrix_copy })
             }
-            None => span.read.map(|slot| (stored(slot, heads * matrix, window), stored(slot, head * matrix, matrix))),
+            None => span.read.map(|slot| State {
+                window: stored(window_at(slot), window_len),
+                matrix: stored(matrix_at(slot, head), matrix_len),
+            }),
         };
-        let rows = std::array::from_fn(|at| &rows[at][first * widths[at]..][..span.rows * widths[at]]);
-        let unit = Unit { shape, weights, span: index / heads, head, rows, before };
+        let [qkv, z, b, a]: [&[f32]; 4] =
+            std::array::from_fn(|at| &rows[at][first * widths[at]..][..span.rows * widths[at]]);
+        let unit = Unit { shape, weights, span: span_index, head, qkv, z, b, a, before };
         // SAFETY: each worker has its own scratch and is in one unit at a time.
         let scratch = unsafe { &mut scratch.part(worker, 1)[0] };
         // SAFETY: only this span uses the slot, and only this unit uses the head.
-        run(isa, &unit, unsafe { states.part(start(span.write) + head * matrix, matrix) }, scratch);
+        run(isa, &unit, unsafe { states.part(matrix_at(span.write, head), matrix_len) }, scratch);
         for (row, values) in (first..).zip(scratch.outputs.chunks_exact(value_dim.next_multiple_of(STRIP))) {
             // SAFETY: no two units have a row and a head in common.
             unsafe { shares.write((row * heads + head) * value_dim, &values[..value_dim]) };
         }
         if head == 0 {
             // SAFETY: only this span uses the slot, and only this unit uses its window.
-            let after = unsafe { states.part(start(span.write) + heads * matrix, window) };
-            for (back, to) in after.chunks_exact_mut(widths[0]).rev().enumerate() {
-                match unit.input(span.rows - 1, back) {
-                    Some(row) => to.copy_from_slice(row),
-                    None => to.fill(0.0),
-                }
-            }
+            unit.write_window(span.rows - 1, unsafe { states.part(window_at(span.write), window_len) });
         }
     });
     // SAFETY: the units have written every head of every row.
@@ -233,13 +265,25 @@ pub(super) fn delta_net(
 }
 
 impl Unit<'_> {
+    /// Fills `window` with the convolution's inputs up to `last_row`, oldest first.
+    fn write_window(&self, last_row: usize, window: &mut [f32]) {
+        for (back, to) in window.chunks_exact_mut(self.shape.channels()).rev().enumerate() {
+            match self.input(last_row, back) {
+                Some(row) => to.copy_from_slice(row),
+                None => to.fill(0.0),
+            }
+        }
+    }
+
     /// The convolution's input `back` positions before `row`; `None` before the start of the sequence.
     #[inline(always)]
     fn input(&self, row: usize, back: usize) -> Option<&[f32]> {
         let channels = self.shape.channels();
         match row.checked_sub(back) {
-            Some(row) => Some(&self.rows[0][row * channels..][..channels]),
-            None => self.before.map(|(window, _)| &window[window.len() - (back - row) * channels..][..channels]),
+            Some(row) => Some(&self.qkv[row * channels..][..channels]),
+            None => {
+                self.before.map(|State { window, .. }| &window[window.len() - (back - row) * channels..][..channels])
+            }
         }
     }
 
@@ -256,8 +300,8 @@ impl Unit<'_> {
         const RUN: usize = 4;
         let channels = self.shape.channels();
         let taps = self.shape.taps;
-        prefetch(self.rows[0], (row + ROWS_AHEAD) * channels + first, out.len());
-        let (runs, rest) = out.as_chunks_mut::<{ RUN * LANES }>();
+        prefetch(self.qkv, (row + ROWS_AHEAD) * channels + first, out.len());
+        let (runs, tail) = out.as_chunks_mut::<{ RUN * LANES }>();
         for (run, out) in runs.iter_mut().enumerate() {
             // SAFETY: the caller enables the instruction set of `V`, and all slices have `RUN` vectors.
             unsafe {
@@ -275,13 +319,13 @@ impl Unit<'_> {
                 }
             }
         }
-        if !rest.is_empty() {
-            rest.fill(0.0);
+        if !tail.is_empty() {
+            tail.fill(0.0);
             for index in 0..taps {
-                let Some((x, weights)) = self.tap(row, index, first + runs.len() * RUN * LANES, rest.len()) else {
+                let Some((x, weights)) = self.tap(row, index, first + runs.len() * RUN * LANES, tail.len()) else {
                     continue;
                 };
-                rest.iter_mut().zip(x).zip(weights).for_each(|((out, x), weight)| *out += x * weight);
+                tail.iter_mut().zip(x).zip(weights).for_each(|((out, x), weight)| *out += x * weight);
             }
         }
         if let Rule::StateSpace { convolution_bias, .. } = self.weights.rule {
@@ -295,8 +339,8 @@ impl Unit<'_> {
         let rate = self.weights.decay[self.head];
         let biases = self.weights.step_bias;
         let first = self.head * out.len();
-        prefetch(self.rows[3], (row + ROWS_AHEAD) * biases.len() + first, out.len());
-        let channels = out.iter_mut().zip(&self.rows[3][row * biases.len() + first..]).zip(&biases[first..]);
+        prefetch(self.a, (row + ROWS_AHEAD) * biases.len() + first, out.len());
+        let channels = out.iter_mut().zip(&self.a[row * biases.len() + first..]).zip(&biases[first..]);
         if let Some(bound) = lower_bound {
             for ((out, a), bias) in channels {
                 *out = math::exp(bound * math::sigmoid(-rate * (a + bias)));
@@ -325,7 +369,7 @@ unsafe fn dot<V: Lanes>(a: &[f32], b: &[f32]) -> f32 {
 per_isa! {
     /// Writes the unit's outputs to `scratch.outputs` and its new state matrix to `after`.
     fn run(isa: Isa, unit: &Unit<'_>, after: &mut [f32], scratch: &mut Scratch)
-        = run_body, is_batch: unit.rows[2].len() > 4 * unit.shape.value_heads
+        = run_body, is_batch: unit.b.len() > 4 * unit.shape.value_heads
 }
 
 #[inline(always)]
@@ -334,32 +378,40 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
     after: &mut [f32],
     scratch: &mut Scratch,
 ) {
-    let Unit { shape, weights, span, head, rows: [_, z, b, a], before } = *unit;
+    let Unit { shape, weights, span, head, z, b, a, before, .. } = *unit;
     let DeltaShape { key_heads, value_heads: heads, key_dim, value_dim, .. } = shape;
     let rows = b.len() / heads;
     let key_head = weights.key_head(shape, head);
     let padded = value_dim.next_multiple_of(STRIP);
     let Scratch { inputs, group, gates, outputs } = scratch;
     let by_channel = matches!(weights.rule, Rule::ChannelDelta { .. });
-    let has_keys = group.replace([span, key_head]) == Some([span, key_head]) && !by_channel;
+    let is_delta = !matches!(weights.rule, Rule::StateSpace { .. });
+    // Decays by channel are multiplied into the query and the key, so the next head cannot reuse those.
+    let has_keys = *group == Some([span, key_head]) && !by_channel;
+    *group = Some([span, key_head]);
+    // A row of `inputs` is the convolved query, key and padded value. With decays by channel, the key without decays
+    // and the decays follow.
     let convolved = 2 * key_dim + padded;
     let stride = convolved + if by_channel { 2 * key_dim } else { 0 };
     let inputs = &mut Line::values(Line::grow(inputs, (rows * stride).div_ceil(LANES)))[..rows * stride];
     outputs.resize(rows * padded, 0.0);
     gates.clear();
-    let reused = if has_keys { 2 } else { 0 };
+
+    // Step 1: the inputs and the gates of each row. Its three parts are the query, the key and the value.
+    let reused_parts = if has_keys { 2 } else { 0 };
     for (row, inputs) in inputs.chunks_exact_mut(stride).enumerate() {
-        let (inputs, rest) = inputs.split_at_mut(convolved);
-        let firsts = [key_head * key_dim, (key_heads + key_head) * key_dim, 2 * key_heads * key_dim + head * value_dim];
-        for (part, len) in [key_dim, key_dim, value_dim].into_iter().enumerate().skip(reused) {
+        let (inputs, channel_inputs) = inputs.split_at_mut(convolved);
+        let first_channels =
+            [key_head * key_dim, (key_heads + key_head) * key_dim, 2 * key_heads * key_dim + head * value_dim];
+        for (part, len) in [key_dim, key_dim, value_dim].into_iter().enumerate().skip(reused_parts) {
             // SAFETY: the caller enables the instruction set of `V`.
-            unsafe { unit.convolve::<V>(row, firsts[part], &mut inputs[part * key_dim..][..len]) };
+            unsafe { unit.convolve::<V>(row, first_channels[part], &mut inputs[part * key_dim..][..len]) };
         }
         inputs[2 * key_dim + value_dim..].fill(0.0);
-        inputs[reused * key_dim..].iter_mut().for_each(|value| *value = math::silu(*value));
+        inputs[reused_parts * key_dim..].iter_mut().for_each(|value| *value = math::silu(*value));
         let (q, k) = inputs[..2 * key_dim].split_at_mut(key_dim);
-        let is_delta = !matches!(weights.rule, Rule::StateSpace { .. });
         if is_delta && !has_keys {
+            // Scale the query and the key to these lengths.
             for (values, length) in [(&mut *q, 1.0 / (key_dim as f32).sqrt()), (&mut *k, 1.0)] {
                 // SAFETY: the caller enables the instruction set of `V`.
                 let scale = length / (unsafe { dot::<V>(values, values) } + L2_EPS).sqrt();
@@ -367,13 +419,15 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
             }
         }
         // SAFETY: as above.
-        let (overlap, beta) = (unsafe { dot::<V>(q, k) }, math::sigmoid(b[row * heads + head]));
+        let overlap = unsafe { dot::<V>(q, k) };
+        let beta = math::sigmoid(b[row * heads + head]);
         gates.push(if let Rule::ChannelDelta { lower_bound } = weights.rule {
-            let (written, decays) = rest.split_at_mut(key_dim);
+            let (written, decays) = channel_inputs.split_at_mut(key_dim);
             written.copy_from_slice(k);
             unit.channel_decays(row, lower_bound, decays);
             for ((q, k), decay) in q.iter_mut().zip(k).zip(&*decays) {
-                (*q, *k) = (*q * decay, *k * decay);
+                *q *= decay;
+                *k *= decay;
             }
             Gates { decay: 1.0, beta, overlap }
         } else {
@@ -381,7 +435,9 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
             Gates { decay: math::exp(weights.decay[head] * step), beta: if is_delta { beta } else { step }, overlap }
         });
     }
-    let before = before.map(|(_, matrix)| matrix);
+
+    // Step 2: the recurrence.
+    let before = before.map(|state| state.matrix);
     // SAFETY: as above.
     unsafe {
         match weights.rule {
@@ -390,6 +446,8 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
             Rule::StateSpace { .. } => scan::<V, C, STATE_SPACE>(key_dim, inputs, gates, before, after, outputs),
         }
     }
+
+    // Step 3: Mamba-2's skip connection or the delta rules' norm, and then the output gate.
     for (row, out) in outputs.chunks_exact_mut(padded).enumerate() {
         let out = &mut out[..value_dim];
         let first = (row * heads + head) * value_dim;
@@ -404,7 +462,8 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
         // SAFETY: as above.
         let scale = 1.0 / (unsafe { dot::<V>(out, out) } / value_dim as f32 + weights.eps).sqrt();
         for ((out, weight), z) in out.iter_mut().zip(weights.norm).zip(&z[first..]) {
-            *out = weight * (*out * scale) * if weights.sigmoid_gate { math::sigmoid(*z) } else { math::silu(*z) };
+            let gate = if weights.sigmoid_gate { math::sigmoid(*z) } else { math::silu(*z) };
+            *out = weight * (*out * scale) * gate;
         }
     }
 }
@@ -442,17 +501,19 @@ unsafe fn scan<V: Lanes, const C: usize, const RULE: u8>(
         let to = strip.as_mut_ptr();
         let mut from = from.map_or(to.cast_const(), <[f32]>::as_ptr);
         // Narrower registers do not hold both sums and the update of a whole strip.
-        let fits = C > VECTORS || RULE == STATE_SPACE;
+        let strip_fits_registers = C > VECTORS || RULE == STATE_SPACE;
         // SAFETY: the caller enables the instruction set of `V`. Both strips have `key_dim` rows.
         unsafe {
             let mut products = pass::<V, VECTORS, RULE>(from, to, key_dim, None, Some(row(0)));
             for (at, gates) in gates.iter().enumerate() {
                 let update =
                     Some(products.output(row(at), *gates, &mut outputs[at * padded + index * STRIP..][..STRIP]));
-                products = match at + 1 < rows {
-                    true if fits => pass::<V, VECTORS, RULE>(from, to, key_dim, update, Some(row(at + 1))),
-                    true => pass::<V, 1, RULE>(from, to, key_dim, update, Some(row(at + 1))),
-                    false => pass::<V, VECTORS, RULE>(from, to, key_dim, update, None),
+                products = if at + 1 == rows {
+                    pass::<V, VECTORS, RULE>(from, to, key_dim, update, None)
+                } else if strip_fits_registers {
+                    pass::<V, VECTORS, RULE>(from, to, key_dim, update, Some(row(at + 1)))
+                } else {
+                    pass::<V, 1, RULE>(from, to, key_dim, update, Some(row(at + 1)))
                 };
                 from = to;
             }

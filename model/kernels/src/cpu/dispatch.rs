@@ -90,6 +90,7 @@ macro_rules! per_isa {
     ) => {
         $(#[$meta])*
         $vis fn $name($isa: $chooser, $($arg: $ty),*) {
+            // The condition if one is given, and otherwise false.
             let is_batch = [$($is_batch,)? false][0];
             $crate::per_isa!(@dispatch $body($isa: $chooser, $($arg: $ty),*), is_batch)
         }

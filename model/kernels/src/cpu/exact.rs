@@ -34,6 +34,8 @@ pub(super) use batch::Floats;
 const FEW_ROWS: usize = 2;
 /// Rows of a packed matrix that are decoded at a time for [`FEW_ROWS`].
 const ROWS_DECODED: usize = 4;
+/// [`Lanes::load_e4m3`] returns values that are too small by this factor.
+const E4M3_FACTOR: f32 = 256.0;
 
 /// Computes output rows `16 * block..` of `matrix` for `rows` of `x [n, cols]` into `sums`. Outputs past the matrix's
 /// last row are left unchanged. A packed matrix gives the same bits as its F32 copy.
@@ -49,18 +51,22 @@ pub(super) fn block_of(isa: Isa, matrix: &Matrix, block: usize, x: Floats<'_>, r
     let len = matrix.cols();
     let range = block * BLOCK_ROWS..matrix.rows().min((block + 1) * BLOCK_ROWS);
     let is_batch = rows.len() > FEW_ROWS;
-    let mut multiply = |weights: (DType, &[u8]), lane| match is_batch {
-        true => batch::floats(isa, weights, len, x, rows, sums),
-        false => floats(isa, weights, len, x.values(), rows, lane, sums),
+    // `lane` is the first of the weight rows within the block. A batch takes the whole block at once.
+    let mut multiply = |weights: (DType, &[u8]), lane| {
+        if is_batch {
+            batch::floats(isa, weights, len, x, rows, sums);
+        } else {
+            floats(isa, weights, len, x.values(), rows, lane, sums);
+        }
     };
     if matrix.encoding().is_none() {
         return multiply((matrix.dtype(), matrix.rows_bytes(range)), 0);
     }
-    let together = if is_batch { BLOCK_ROWS } else { ROWS_DECODED };
+    let rows_at_once = if is_batch { BLOCK_ROWS } else { ROWS_DECODED };
     DECODED.with_borrow_mut(|decoded| {
-        let decoded = Line::values(Line::grow(decoded, (together * len).div_ceil(LANES)));
-        for first in range.clone().step_by(together) {
-            let decoded = &mut decoded[..together.min(range.end - first) * len];
+        let decoded = Line::values(Line::grow(decoded, (rows_at_once * len).div_ceil(LANES)));
+        for first in range.clone().step_by(rows_at_once) {
+            let decoded = &mut decoded[..rows_at_once.min(range.end - first) * len];
             decode(isa, matrix, first, decoded);
             // SAFETY: the same memory, and any f32 is four valid bytes.
             let bytes = unsafe { std::slice::from_raw_parts(decoded.as_ptr().cast(), size_of_val(decoded)) };
@@ -143,7 +149,9 @@ unsafe fn decode_body<V: Lanes, const R: usize, const C: usize>(matrix: &Matrix,
                 for ((bytes, out), scale) in blocks.zip(scales.of_row(row)) {
                     for (bytes, out) in bytes.as_chunks::<LANES>().0.iter().zip(out.as_chunks_mut::<LANES>().0) {
                         // SAFETY: both arrays have sixteen elements; the caller enables the instruction set of `V`.
-                        unsafe { V::load_e4m3(bytes.as_ptr()).times(V::splat(256.0 * scale)).store(out.as_mut_ptr()) };
+                        unsafe {
+                            V::load_e4m3(bytes.as_ptr()).times(V::splat(E4M3_FACTOR * scale)).store(out.as_mut_ptr())
+                        };
                     }
                 }
             }
@@ -156,7 +164,7 @@ unsafe fn decode_body<V: Lanes, const R: usize, const C: usize>(matrix: &Matrix,
 /// The scales of an FP8 matrix, if its block width and row length are both multiples of [`LANES`].
 #[inline]
 pub(super) fn lane_scales(matrix: &Matrix) -> Option<&BlockScales> {
-    matrix.scales().filter(|scales| (scales.block()[1] | matrix.cols()).is_multiple_of(LANES))
+    matrix.scales().filter(|scales| scales.block()[1].is_multiple_of(LANES) && matrix.cols().is_multiple_of(LANES))
 }
 
 /// Dot products of `x` with the first rows of `w`, which are FP8 with a scale for each `width` columns.
@@ -168,7 +176,7 @@ unsafe fn fp8_tile<V: Lanes>(x: &[f32], mut w: Rows, scales: [&[f32]; STREAMS], 
         let mut factors = [V::zero(); STREAMS];
         for (block, x) in x.chunks(width).enumerate() {
             for c in 0..STREAMS {
-                factors[c] = V::splat(256.0 * scales[c][block]);
+                factors[c] = V::splat(E4M3_FACTOR * scales[c][block]);
             }
             for x in x.as_chunks::<LANES>().0 {
                 for c in 0..STREAMS {
@@ -227,6 +235,7 @@ unsafe fn floats_body<V: Lanes, const R: usize, const C: usize>(
     }
 }
 
+/// [`floats`] for weights of the type `E`.
 #[inline(always)]
 unsafe fn typed<V: Lanes, E: Element>(
     weights: &[u8],
@@ -242,8 +251,15 @@ unsafe fn typed<V: Lanes, E: Element>(
         // SAFETY: the caller enables the instruction set of `V`, and `x` has these rows.
         unsafe {
             match rows {
-                [a] => [[sums[0][lane]]] = tile::<V, E, 1, 1>([from(a)], weights, len),
-                [a, b] => [[sums[0][lane]], [sums[1][lane]]] = tile::<V, E, 2, 1>([from(a), from(b)], weights, len),
+                [a] => {
+                    let [[dot]] = tile::<V, E, 1, 1>([from(a)], weights, len);
+                    sums[0][lane] = dot;
+                }
+                [a, b] => {
+                    let [[dot_a], [dot_b]] = tile::<V, E, 2, 1>([from(a), from(b)], weights, len);
+                    sums[0][lane] = dot_a;
+                    sums[1][lane] = dot_b;
+                }
                 _ => assert!(rows.is_empty()),
             }
         }

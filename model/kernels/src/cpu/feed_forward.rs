@@ -65,6 +65,7 @@ struct Hidden {
 #[derive(Clone, Copy)]
 struct Item<'a> {
     work: ExpertWork<'a, Weight>,
+    /// Write access to the two fields of the expert's [`Hidden`].
     values: Shares<'a, f32>,
     slots: Slots<'a>,
     /// The low-rank terms of gate and up, each `[rows, width]` or empty.
@@ -84,61 +85,96 @@ pub(super) fn experts(
     pairs: &[Option<&GatedPairs>],
 ) -> Vec<f32> {
     assert!(pairs.is_empty() || pairs.len() == work.len());
-    // An expert with many rows becomes one item for each pass, which leaves the order of the outputs unchanged.
-    let mut passes = Vec::with_capacity(work.len());
-    let mut their_pairs = Vec::new();
-    for (index, &ExpertWork { expert, rows }) in work.iter().enumerate() {
-        for rows in rows.chunks(pass_rows(rows.len(), &expert.up)) {
-            passes.push(ExpertWork { expert, rows });
-            their_pairs.extend(pairs.get(index).copied());
-        }
-    }
-    let work = &passes[..];
-    let pairs = &their_pairs[..];
+    let (work, pairs) = split_into_passes(work, pairs);
     let Some(first) = work.first() else {
         return Vec::new();
     };
     let d = first.expert.gate.cols();
     assert!(x.len().is_multiple_of(d));
-    let most = work.iter().map(|work| work.rows.len()).max().unwrap_or(0);
-    let slots: usize = work.iter().map(|work| work.rows.len()).sum();
+    let rows_max = work.iter().map(|work| work.rows.len()).max().unwrap_or(0);
+    let first_rows: Vec<u32> = (0..rows_max as u32).collect();
+    let call = Call { isa, d, work: &work, pairs: &pairs, first_rows: &first_rows };
+
     let Scratch { input, hidden, gathered } = scratch;
-    match work.iter().any(|work| reads_int8(&work.expert.gate) || reads_int8(&work.expert.up)) {
-        true => input.fill(pool, isa, x, d),
-        false => input.reset(0, 0),
+    if work.iter().any(|work| reads_int8(&work.expert.gate) || reads_int8(&work.expert.up)) {
+        input.fill(pool, isa, x, d);
+    } else {
+        input.reset(0, 0);
     }
     let batch = Batch { x: Floats::new(x), quantized: input.view() };
-    let terms: Vec<OnceLock<Terms>> = match most > CHUNK_ROWS_SMALL {
-        true => gate_up_terms(Some(pool), isa, batch, work, pairs).into_iter().map(OnceLock::from).collect(),
-        false => vec![OnceLock::new(); pairs.len()],
+    let terms: Vec<OnceLock<Terms>> = if rows_max > CHUNK_ROWS_SMALL {
+        gate_up_terms(Some(pool), isa, batch, &work, &pairs).into_iter().map(OnceLock::from).collect()
+    } else {
+        vec![OnceLock::new(); pairs.len()]
     };
     hidden.resize_with(hidden.len().max(work.len()), Hidden::default);
+    let buffer_indices = buffer_indices(&work);
+    let outputs = striped_outputs(pool, isa, batch, &work);
+    let items = prepare_items(&work, d, hidden, &buffer_indices, &outputs);
+    call.compute_hidden(pool, batch, &items, &terms, gathered);
 
-    // Buffers are assigned by descending size, so retained memory does not depend on the order of `work`.
-    let mut by_need: Vec<usize> = (0..work.len()).collect();
-    by_need.sort_by_key(|index| Reverse(work[*index].rows.len() * work[*index].expert.up.rows()));
-    let mut places = vec![0; work.len()];
-    by_need.iter().zip(0..).for_each(|(index, place)| places[*index] = place);
+    let buffers = buffer_indices.iter().map(|index| &hidden[*index]);
+    let down_inputs: Vec<_> =
+        buffers.map(|buffer| Batch { x: Floats::new(&buffer.values), quantized: buffer.quantized.view() }).collect();
+    call.compute_down(pool, &down_inputs)
+}
+
+/// Turns an expert with many rows into one item for each pass, which leaves the order of the outputs unchanged. Returns
+/// the new `work` and `pairs`.
+fn split_into_passes<'a>(
+    work: &[ExpertWork<'a, Weight>],
+    pairs: &[Option<&'a GatedPairs>],
+) -> (Vec<ExpertWork<'a, Weight>>, Vec<Option<&'a GatedPairs>>) {
+    let mut passes = Vec::with_capacity(work.len());
+    let mut pass_pairs = Vec::new();
+    for (index, &ExpertWork { expert, rows }) in work.iter().enumerate() {
+        for rows in rows.chunks(pass_rows(rows.len(), &expert.up)) {
+            passes.push(ExpertWork { expert, rows });
+            if !pairs.is_empty() {
+                pass_pairs.push(pairs[index]);
+            }
+        }
+    }
+    (passes, pass_pairs)
+}
+
+/// For each of `work`, the index of its [`Hidden`] buffer. Buffers are assigned by descending size, so retained memory
+/// does not depend on the order of `work`.
+fn buffer_indices(work: &[ExpertWork<'_, Weight>]) -> Vec<usize> {
+    let mut by_size: Vec<usize> = (0..work.len()).collect();
+    by_size.sort_by_key(|index| Reverse(work[*index].rows.len() * work[*index].expert.up.rows()));
+    let mut indices = vec![0; work.len()];
+    for (buffer, index) in by_size.into_iter().enumerate() {
+        indices[index] = buffer;
+    }
+    indices
+}
+
+/// Checks each expert's shape, and resizes its buffer in `hidden`. The items have no LoRA terms yet.
+fn prepare_items<'a>(
+    work: &[ExpertWork<'a, Weight>],
+    d: usize,
+    hidden: &'a mut [Hidden],
+    buffer_indices: &[usize],
+    outputs: &'a [[Vec<f32>; 2]],
+) -> Vec<Item<'a>> {
     let mut free: Vec<_> = hidden.iter_mut().map(Some).collect();
-
-    let outputs = striped_outputs(pool, isa, batch, work);
     let mut items = Vec::with_capacity(work.len());
-    let mut pieces = Vec::new();
     for (index, work) in work.iter().enumerate() {
-        let hidden = free[places[index]].take().expect("each expert has its own buffer");
+        let Hidden { values, quantized } = free[buffer_indices[index]].take().expect("each expert has its own buffer");
         let expert = work.expert;
         let rows = work.rows.len();
-        let width = work.expert.up.rows();
+        let width = expert.up.rows();
+        let gate_rows = if expert.gate.activation().is_gated() { width } else { 0 };
         assert!(expert.gate.cols() == d && expert.up.cols() == d && expert.down.rows() == d);
-        assert!(
-            expert.gate.rows() == width * usize::from(expert.gate.activation().is_gated())
-                && expert.down.cols() == width
-        );
-        match reads_int8(&expert.down) {
-            true => (hidden.quantized.reset(rows, width), hidden.values.clear()),
-            false => (hidden.quantized.reset(0, 0), hidden.values.resize(rows * width, 0.0)),
-        };
-        let Hidden { values, quantized } = hidden;
+        assert!(expert.gate.rows() == gate_rows && expert.down.cols() == width);
+        if reads_int8(&expert.down) {
+            quantized.reset(rows, width);
+            values.clear();
+        } else {
+            quantized.reset(0, 0);
+            values.resize(rows * width, 0.0);
+        }
         items.push(Item {
             work: *work,
             values: Shares::of(values),
@@ -146,81 +182,114 @@ pub(super) fn experts(
             terms: [&[]; 2],
             outputs: &outputs[index],
         });
-        pieces.extend((0..width.div_ceil(GROUP)).map(|piece| (index, piece)));
     }
-    let rows: Vec<u32> = (0..most as u32).collect();
-    gathered.resize_with(pool.threads(), Gathered::default);
-    gathered.iter_mut().for_each(|own| own.expert = None);
-    let gathered = Shares::of(gathered);
-    pool.each(pieces.len(), 1, |worker, piece| {
-        let (index, group) = pieces[piece];
-        let mut item = items[index];
-        let mut batch = batch;
-        if let Some(Some(_)) = pairs.get(index) {
-            let compute = || gate_up_terms(None, isa, batch, &work[index..=index], &pairs[index..=index]).remove(0);
-            item.terms = terms[index].get_or_init(compute).each_ref().map(Vec::as_slice);
-        }
-        let ExpertWork { expert, rows: chosen } = item.work;
-        let is_scattered = (2..x.len() / d).contains(&chosen.len());
-        if is_scattered && reads_int8(&expert.gate) && reads_int8(&expert.up) {
-            // SAFETY: each worker has its own buffer and runs one piece at a time.
-            let own = unsafe { &mut gathered.part(worker, 1)[0] };
-            if own.expert.replace(index) != Some(index) {
-                own.rows.gather(batch.quantized, chosen);
-            }
-            (item.work.rows, batch) = (&rows[..chosen.len()], Batch { x: Floats::EMPTY, quantized: own.rows.view() });
-        }
-        // SAFETY: each piece is a distinct group of an expert, so no other worker accesses these columns.
-        unsafe {
-            match chosen.len() {
-                ..=CHUNK_ROWS_SMALL => gate_up::<CHUNK_ROWS_SMALL>(isa, item, group, batch),
-                count if count <= CHUNK_ROWS => gate_up::<CHUNK_ROWS>(isa, item, group, batch),
-                _ => gate_up::<CHUNK_ROWS_LARGE>(isa, item, group, batch),
-            }
-        }
-    });
+    items
+}
 
-    let mut output = Box::<[f32]>::new_uninit_slice(slots * d);
-    let mut rest = &mut *output;
-    let mut parts = Vec::with_capacity(work.len());
-    let down_blocks = d.div_ceil(BLOCK_ROWS);
-    for work in work {
-        let (own, others) = rest.split_at_mut(work.rows.len() * d);
-        // SAFETY: `columns` only writes.
-        parts.push(unsafe { Shares::uninit(own) });
-        rest = others;
+/// What the two main parallel regions of [`experts`] share.
+struct Call<'a> {
+    isa: Isa,
+    /// The width of the input and of the output.
+    d: usize,
+    work: &'a [ExpertWork<'a, Weight>],
+    pairs: &'a [Option<&'a GatedPairs>],
+    /// `0, 1, 2, ...`, as many as any expert has rows. A prefix selects all rows of a buffer of one expert.
+    first_rows: &'a [u32],
+}
+
+impl Call<'_> {
+    /// The first region, which fills the hidden buffers of `items`. It computes those `terms` that are still missing.
+    fn compute_hidden(
+        &self,
+        pool: &mut Pool,
+        batch: Batch<'_>,
+        items: &[Item<'_>],
+        terms: &[OnceLock<Terms>],
+        gathered: &mut Vec<Gathered>,
+    ) {
+        let Self { isa, d, work, pairs, first_rows } = *self;
+        let n = batch.x.values().len() / d;
+        let mut pieces = Vec::new();
+        for (index, work) in work.iter().enumerate() {
+            pieces.extend((0..work.expert.up.rows().div_ceil(GROUP)).map(|group| (index, group)));
+        }
+        gathered.resize_with(pool.threads(), Gathered::default);
+        gathered.iter_mut().for_each(|buffer| buffer.expert = None);
+        let gathered = Shares::of(gathered);
+        pool.each(pieces.len(), 1, |worker, piece| {
+            let (index, group) = pieces[piece];
+            let mut item = items[index];
+            let mut batch = batch;
+            if let Some(Some(_)) = pairs.get(index) {
+                let compute = || gate_up_terms(None, isa, batch, &work[index..=index], &pairs[index..=index]).remove(0);
+                item.terms = terms[index].get_or_init(compute).each_ref().map(Vec::as_slice);
+            }
+            let ExpertWork { expert, rows: chosen } = item.work;
+            let is_scattered = (2..n).contains(&chosen.len());
+            if is_scattered && reads_int8(&expert.gate) && reads_int8(&expert.up) {
+                // SAFETY: each worker has its own buffer and runs one piece at a time.
+                let buffer = unsafe { &mut gathered.part(worker, 1)[0] };
+                if buffer.expert != Some(index) {
+                    buffer.expert = Some(index);
+                    buffer.rows.gather(batch.quantized, chosen);
+                }
+                item.work.rows = &first_rows[..chosen.len()];
+                batch = Batch { x: Floats::EMPTY, quantized: buffer.rows.view() };
+            }
+            // SAFETY: each piece is a distinct group of an expert, so no other worker accesses these columns.
+            unsafe {
+                match chosen.len() {
+                    ..=CHUNK_ROWS_SMALL => gate_up::<CHUNK_ROWS_SMALL>(isa, item, group, batch),
+                    count if count <= CHUNK_ROWS => gate_up::<CHUNK_ROWS>(isa, item, group, batch),
+                    _ => gate_up::<CHUNK_ROWS_LARGE>(isa, item, group, batch),
+                }
+            }
+        });
     }
-    drop(free);
-    let hidden = places.iter().map(|place| &hidden[*place]);
-    let hidden: Vec<_> =
-        hidden.map(|own| Batch { x: Floats::new(&own.values), quantized: own.quantized.view() }).collect();
-    let mut down_terms = vec![Vec::new(); pairs.len()];
-    let jobs = pairs.iter().zip(&mut down_terms).enumerate().filter_map(|(index, (pairs, terms))| {
-        let ExpertWork { expert, rows: chosen } = work[index];
-        let pair = (*pairs)?.down.as_ref()?;
-        Some((job(&expert.down, pair, hidden[index], &rows[..chosen.len()]), terms))
-    });
-    let term_pieces = low_rank::pieces(jobs);
-    pool.each(term_pieces.len() + work.len() * down_blocks, 1, |_, piece| {
-        let Some(piece) = piece.checked_sub(term_pieces.len()) else { return term_pieces[piece].compute(isa) };
-        let index = piece / down_blocks;
-        let block = piece % down_blocks;
-        let down = &work[index].expert.down;
-        let down = (down, down.bias());
-        let rows = &rows[..work[index].rows.len()];
-        let next = work.get(index + 1).map(|work| &work.expert.down);
-        // SAFETY: no two pieces are the same block of the same expert.
-        unsafe { columns(isa, down, next, block, hidden[index], rows, parts[index]) }
-    });
-    // SAFETY: the pieces have written every column of every row.
-    let mut output = unsafe { output.assume_init() }.into_vec();
-    let mut first = 0;
-    for (work, terms) in work.iter().zip(&down_terms) {
-        let adapted = &mut output[first..][..terms.len()];
-        pool.rows().update(adapted, d, |row, output| low_rank::add(output, &terms[row * d..]));
-        first += work.rows.len() * d;
+
+    /// The second region, which multiplies each expert's `hidden` rows by its `down`. Returns the result of [`experts`].
+    fn compute_down(&self, pool: &mut Pool, hidden: &[Batch<'_>]) -> Vec<f32> {
+        let Self { isa, d, work, pairs, first_rows } = *self;
+        let total_rows: usize = work.iter().map(|work| work.rows.len()).sum();
+        let mut output = Box::<[f32]>::new_uninit_slice(total_rows * d);
+        let mut unassigned = &mut *output;
+        let mut parts = Vec::with_capacity(work.len());
+        for work in work {
+            let (part, later_parts) = unassigned.split_at_mut(work.rows.len() * d);
+            // SAFETY: `columns` only writes.
+            parts.push(unsafe { Shares::uninit(part) });
+            unassigned = later_parts;
+        }
+        let mut down_terms = vec![Vec::new(); pairs.len()];
+        let jobs = pairs.iter().zip(&mut down_terms).enumerate().filter_map(|(index, (pairs, terms))| {
+            let ExpertWork { expert, rows: chosen } = work[index];
+            let pair = (*pairs)?.down.as_ref()?;
+            Some((job(&expert.down, pair, hidden[index], &first_rows[..chosen.len()]), terms))
+        });
+        let term_pieces = low_rank::pieces(jobs);
+
+        // The pieces are the LoRA terms, followed by each block of each expert.
+        let down_blocks = d.div_ceil(BLOCK_ROWS);
+        pool.each(term_pieces.len() + work.len() * down_blocks, 1, |_, piece| {
+            let Some(piece) = piece.checked_sub(term_pieces.len()) else { return term_pieces[piece].compute(isa) };
+            let index = piece / down_blocks;
+            let block = piece % down_blocks;
+            let down = &work[index].expert.down;
+            let rows = &first_rows[..work[index].rows.len()];
+            let next = work.get(index + 1).map(|work| &work.expert.down);
+            // SAFETY: no two pieces are the same block of the same expert.
+            unsafe { columns(isa, (down, down.bias()), next, block, hidden[index], rows, parts[index]) }
+        });
+        // SAFETY: the pieces have written every column of every row.
+        let mut output = unsafe { output.assume_init() }.into_vec();
+        let mut first = 0;
+        for (work, terms) in work.iter().zip(&down_terms) {
+            let adapted = &mut output[first..][..terms.len()];
+            pool.rows().update(adapted, d, |row, output| low_rank::add(output, &terms[row * d..]));
+            first += work.rows.len() * d;
+        }
+        output
     }
-    output
 }
 
 /// For each of `work`, the outputs of gate and up without their biases, padded to whole blocks. They are empty unless
@@ -271,14 +340,17 @@ fn gate_up_terms(
     pairs: &[Option<&GatedPairs>],
 ) -> Vec<Terms> {
     let mut terms = vec![[Vec::new(), Vec::new()]; pairs.len()];
-    let adapted = work.iter().zip(pairs).zip(&mut terms);
-    let jobs =
-        adapted.filter_map(|((work, pairs), terms)| Some((work, (*pairs)?, terms))).flat_map(|(work, pairs, terms)| {
-            let halves = work.expert.each().into_iter().zip(pairs.each()).zip(terms);
-            halves
-                .filter_map(move |((weight, pair), terms)| Some((job(weight, pair.as_ref()?, batch, work.rows), terms)))
-        });
-    let pieces = low_rank::pieces(jobs);
+    let mut jobs = Vec::new();
+    for ((work, pairs), [gate_terms, up_terms]) in work.iter().zip(pairs).zip(&mut terms) {
+        let Some(pairs) = *pairs else { continue };
+        if let Some(pair) = &pairs.gate {
+            jobs.push((job(&work.expert.gate, pair, batch, work.rows), gate_terms));
+        }
+        if let Some(pair) = &pairs.up {
+            jobs.push((job(&work.expert.up, pair, batch, work.rows), up_terms));
+        }
+    }
+    let pieces = low_rank::pieces(jobs.into_iter());
     let groups: Vec<_> = pieces.chunk_by(Piece::shares_a).collect();
     match pool {
         Some(pool) => pool.each(groups.len(), 1, |_, group| Piece::compute_together(groups[group], isa)),
@@ -287,15 +359,18 @@ fn gate_up_terms(
     terms
 }
 
-/// Computes the hidden columns `32 * group..` of one expert for all of its rows.
+/// Computes the hidden columns `32 * group..` of one expert for all of its rows, `HELD` rows at a time.
 ///
 /// # Safety
 /// No other thread may access these columns during the call.
 unsafe fn gate_up<const HELD: usize>(isa: Isa, item: Item<'_>, group: usize, batch: Batch<'_>) {
+    /// Blocks of output rows per group.
     const HALVES: usize = GROUP / BLOCK_ROWS;
     let expert = item.work.expert;
     let width = expert.up.rows();
-    let mut gate = [[[0.0; BLOCK_ROWS]; HALVES]; HELD];
+    // Side 0 is the gate, which an ungated expert lacks, and side 1 is up.
+    let first_side = if expert.gate.rows() == 0 { 1 } else { 0 };
+    let mut activated = [[[0.0; BLOCK_ROWS]; HALVES]; HELD];
     let mut sums = [Held([[0.0; BLOCK_ROWS]; HELD]); 2];
     for (part, rows) in item.work.rows.chunks(HELD).enumerate() {
         for half in 0..HALVES.min((width - group * GROUP).div_ceil(BLOCK_ROWS)) {
@@ -303,12 +378,11 @@ unsafe fn gate_up<const HELD: usize>(isa: Isa, item: Item<'_>, group: usize, bat
             let [Held(gates), Held(ups)] = &mut sums;
             let gates = &mut gates[..rows.len()];
             let ups = &mut ups[..rows.len()];
-            for (side, sums) in
-                [&mut *gates, &mut *ups].into_iter().enumerate().skip(usize::from(expert.gate.rows() == 0))
-            {
+            for (side, sums) in [&mut *gates, &mut *ups].into_iter().enumerate().skip(first_side) {
                 let weight = expert.each()[side];
                 let terms = item.terms[side];
                 match item.outputs[side].as_chunks().0.get(index) {
+                    // A striped matrix has already been multiplied with its single row.
                     Some(outputs) => sums[0] = *outputs,
                     None => block(isa, weight, index, batch, rows, sums),
                 }
@@ -323,21 +397,20 @@ unsafe fn gate_up<const HELD: usize>(isa: Isa, item: Item<'_>, group: usize, bat
                 Activation::Silu => primitives::silu_times(isa, gates.as_flattened_mut(), ups.as_flattened()),
                 other => activate(isa, other, gates.as_flattened_mut(), ups.as_flattened()),
             }
-            for (to, from) in gate.iter_mut().zip(gates) {
+            for (to, from) in activated.iter_mut().zip(gates) {
                 to[half] = *from;
             }
         }
-        for (row, values) in gate[..rows.len()].iter().enumerate() {
+        for (row, values) in activated[..rows.len()].iter().enumerate() {
             let row = part * HELD + row;
             let values = values.as_flattened();
             // SAFETY: the caller has exclusive access to these hidden columns.
             unsafe {
-                match reads_int8(&expert.down) {
-                    true => item.slots.put(isa, group, row, values.try_into().expect("a whole group")),
-                    false => {
-                        let len = GROUP.min(width - group * GROUP);
-                        item.values.part(row * width + group * GROUP, len).copy_from_slice(&values[..len]);
-                    }
+                if reads_int8(&expert.down) {
+                    item.slots.put(isa, group, row, values.try_into().expect("a whole group"));
+                } else {
+                    let len = GROUP.min(width - group * GROUP);
+                    item.values.part(row * width + group * GROUP, len).copy_from_slice(&values[..len]);
                 }
             }
         }

@@ -45,11 +45,14 @@ pub(super) fn rotate_row(isa: Isa, row: usize, values: &mut [f32], how: &Rotatio
     }
 }
 
+/// Rotates each pair by its angle. A `sign` of -1 rotates backwards.
 #[inline(always)]
 fn turn<'a>(pairs: impl Iterator<Item = (&'a mut f32, &'a mut f32)>, (cos, sin): (&[f32], &[f32]), sign: f32) {
     for (((a, b), cos), sin) in pairs.zip(cos).zip(sin) {
         let sin = sign * sin;
-        (*a, *b) = (*a * cos - *b * sin, *b * cos + *a * sin);
+        let rotated_a = *a * cos - *b * sin;
+        *b = *b * cos + *a * sin;
+        *a = rotated_a;
     }
 }
 
@@ -75,11 +78,13 @@ pub(super) fn head_linear(pool: &mut Pool, isa: Isa, x: &[f32], matrix: &Matrix,
     if inputs * outputs >= LARGE_HEAD {
         (0..heads).for_each(|head| product(pool, head, 0..n));
     } else {
+        // A piece is one head for a band of rows, and runs on a single thread.
         let band = band_rows(n, heads, pool.threads());
         let bands = n.div_ceil(band);
         pool.each(heads * bands, 1, |_, piece| {
+            let head = piece / bands;
             let first = piece % bands * band;
-            product(&mut Pool::new(1), piece / bands, first..n.min(first + band));
+            product(&mut Pool::new(1), head, first..n.min(first + band));
         });
     }
     // SAFETY: the pieces have written every head of every row.

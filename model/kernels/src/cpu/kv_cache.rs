@@ -86,9 +86,10 @@ impl CpuCache {
     /// Byte offset of a head's first position in a page.
     fn at(&self, page: u32, layer: usize, half: Half, head: usize) -> usize {
         let CacheShape { layers, kv_heads, page_tokens, head_dim, precision, .. } = self.shape;
-        let place =
-            (page as usize * layers + layer) * self.halves + usize::from(half == Half::Values && !self.is_latent());
-        (place * kv_heads + head) * page_tokens * precision.row_bytes(head_dim)
+        // A latent cache reads its keys as values.
+        let half_in_layer = if half == Half::Values && !self.is_latent() { 1 } else { 0 };
+        let half_index = (page as usize * layers + layer) * self.halves + half_in_layer;
+        (half_index * kv_heads + head) * page_tokens * precision.row_bytes(head_dim)
     }
 
     /// One head of a page: `page_tokens` stored rows.
@@ -145,16 +146,18 @@ impl CpuCache {
         let CacheShape { kv_heads, page_tokens, head_dim, precision, .. } = self.shape;
         let row_bytes = precision.row_bytes(head_dim);
         let width = kv_heads * head_dim;
+        // The byte offset of each row's first head.
         let mut offsets = Vec::new();
         for span in spans {
             offsets.extend((span.past..span.past + span.rows).map(|position| {
                 self.at(span.pages[position / page_tokens], layer, half, 0) + position % page_tokens * row_bytes
             }));
         }
-        // If a page table repeats a page, the later row must win.
+        // If a page table repeats a page, the later row must win, so the rows are then stored on one thread.
         let mut sorted = offsets.clone();
         sorted.sort_unstable();
-        let pool = if sorted.is_sorted_by(|a, b| a < b) { pool } else { RowPool::default() };
+        let are_distinct = sorted.is_sorted_by(|a, b| a < b);
+        let pool = if are_distinct { pool } else { RowPool::default() };
         let bytes = Shares::of(self.bytes.as_mut_slice());
         pool.run(offsets.len().min(rows.len() / width), width, &|row| {
             for (head, values) in rows[row * width..][..width].chunks_exact(head_dim).enumerate() {
@@ -247,12 +250,13 @@ fn store(precision: KvPrecision, values: &[f32], to: &mut [u8]) {
             }
         }
         KvPrecision::F16 => {
-            let most = f16::MAX.to_f32();
-            let saturate = |value: f32| if value.is_finite() { value.clamp(-most, most) } else { f32::NAN };
+            let limit = f16::MAX.to_f32();
+            let saturate = |value: f32| if value.is_finite() { value.clamp(-limit, limit) } else { f32::NAN };
             // Convert in chunks, because the slice conversion uses vector instructions.
-            let mut clamped = [0.0; 64];
-            let mut halves = [f16::ZERO; 64];
-            for (values, to) in values.chunks(64).zip(to.as_chunks_mut::<2>().0.chunks_mut(64)) {
+            const CHUNK: usize = 64;
+            let mut clamped = [0.0; CHUNK];
+            let mut halves = [f16::ZERO; CHUNK];
+            for (values, to) in values.chunks(CHUNK).zip(to.as_chunks_mut::<2>().0.chunks_mut(CHUNK)) {
                 clamped.iter_mut().zip(values).for_each(|(to, value)| *to = saturate(*value));
                 halves.convert_from_f32_slice(&clamped);
                 to.iter_mut().zip(&halves).for_each(|(to, half)| *to = half.to_le_bytes());
@@ -260,12 +264,15 @@ fn store(precision: KvPrecision, values: &[f32], to: &mut [u8]) {
         }
         KvPrecision::Q8 => {
             // Magnitudes have the same order as their bit patterns, in which infinity and NaN are the largest.
-            let most = f32::from_bits(values.iter().fold(0, |most: u32, value| most.max(value.abs().to_bits())));
+            let largest =
+                f32::from_bits(values.iter().fold(0, |largest: u32, value| largest.max(value.abs().to_bits())));
             // A smaller maximum would overflow the division.
-            let (scale, step) = if most < 1e-30 { (0.0, 0.0) } else { (127.0 / most, most / 127.0) };
-            let (first, rest) = to.split_at_mut(4);
-            first.copy_from_slice(&step.to_le_bytes());
-            for (value, to) in values.iter().zip(rest) {
+            let is_tiny = largest < 1e-30;
+            let scale = if is_tiny { 0.0 } else { 127.0 / largest };
+            let step = if is_tiny { 0.0 } else { largest / 127.0 };
+            let (step_bytes, value_bytes) = to.split_at_mut(4);
+            step_bytes.copy_from_slice(&step.to_le_bytes());
+            for (value, to) in values.iter().zip(value_bytes) {
                 *to = (value * scale).round_ties_even() as i8 as u8;
             }
         }

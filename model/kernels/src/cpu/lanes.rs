@@ -30,12 +30,13 @@ pub trait Lanes: Copy {
     unsafe fn load_e4m3(from: *const u8) -> Self {
         // SAFETY: `from` is readable for 16 elements, by the trait's contract, and so is the array.
         unsafe {
-            let (bytes, mut halves) = (from.cast::<[i8; LANES]>().read(), [0; LANES]);
+            let bytes = from.cast::<[i8; LANES]>().read();
+            let mut halves = [0; LANES];
             for lane in 0..LANES {
                 // Sign extension copies the sign into the top bit of the F16 exponent, and the XOR clears that bit. For
                 // NaN, the addition carries into the bit, so the XOR sets it instead.
                 let fields = i16::from(bytes[lane]) << 7;
-                halves[lane] = (fields ^ (fields + 0x80) & 0x4000).to_le();
+                halves[lane] = (fields ^ ((fields + 0x80) & 0x4000)).to_le();
             }
             Self::load_f16(halves.as_ptr().cast())
         }
@@ -45,14 +46,15 @@ pub trait Lanes: Copy {
     /// Loads sixteen little-endian F32 values.
     #[inline(always)]
     unsafe fn load_f32(from: *const u8) -> Self {
-        match cfg!(target_endian = "little") {
+        if cfg!(target_endian = "little") {
             // SAFETY: `from` is readable for 16 elements and needs no alignment, by the trait's contract.
-            true => unsafe { Self::load(from.cast()) },
+            unsafe { Self::load(from.cast()) }
+        } else {
             // SAFETY: as above; the array that is loaded has 16 elements.
-            false => unsafe {
+            unsafe {
                 let raw = from.cast::<[[u8; 4]; LANES]>().read_unaligned().map(f32::from_le_bytes);
                 Self::load(raw.as_ptr())
-            },
+            }
         }
     }
     unsafe fn store(self, to: *mut f32);
@@ -69,16 +71,16 @@ pub trait Lanes: Copy {
     /// `x` where it is greater than `self`, otherwise `self`.
     #[inline(always)]
     unsafe fn larger(self, x: Self) -> Self {
-        let mut own = [0.0f32; LANES];
+        let mut result = [0.0f32; LANES];
         let mut other = [0.0f32; LANES];
         // SAFETY: the instruction set is enabled, by the trait's contract, and the arrays have 16 elements.
         unsafe {
-            self.store(own.as_mut_ptr());
+            self.store(result.as_mut_ptr());
             x.store(other.as_mut_ptr());
             for lane in 0..LANES {
-                own[lane] = if other[lane] > own[lane] { other[lane] } else { own[lane] };
+                result[lane] = if other[lane] > result[lane] { other[lane] } else { result[lane] };
             }
-            Self::load(own.as_ptr())
+            Self::load(result.as_ptr())
         }
     }
     /// Horizontal sum in the fixed tree order.
@@ -110,6 +112,7 @@ pub(super) unsafe fn totals<V: Lanes, const R: usize, const C: usize>(tile: [[V;
     let mut out = [[0.0; C]; R];
     // SAFETY: the caller enables the instruction set of `V`.
     unsafe {
+        // Tiles of four or sixteen accumulators have faster horizontal sums.
         if let Ok(four) = tile.as_flattened().try_into() {
             out.as_flattened_mut().copy_from_slice(&V::sums(four));
             return out;
@@ -504,7 +507,8 @@ mod x86 {
         unsafe fn sums([a, b, c, d]: [Self; 4]) -> [f32; 4] {
             // SAFETY: AVX2 is enabled, by the trait's contract.
             unsafe {
-                let (a, b) = (_mm256_add_ps(a.0, a.1), _mm256_add_ps(b.0, b.1));
+                let a = _mm256_add_ps(a.0, a.1);
+                let b = _mm256_add_ps(b.0, b.1);
                 let c = _mm256_add_ps(c.0, c.1);
                 let d = _mm256_add_ps(d.0, d.1);
                 let ac = _mm256_add_ps(_mm256_blend_ps::<0xF0>(a, c), _mm256_permute2f128_ps::<0x21>(a, c));
@@ -516,6 +520,7 @@ mod x86 {
         }
     }
 
+    /// Converts eight BF16 values, by moving each into the high half of its lane.
     #[inline(always)]
     unsafe fn widen_8(from: *const u8) -> __m256 {
         // SAFETY: the caller enables AVX2, and `from` is readable for eight elements of two bytes.

@@ -30,6 +30,7 @@ use crate::{
 
 /// Rows per piece. It is a multiple of every instruction set's tile.
 const PIECE_ROWS: usize = 12;
+/// A prefix selects all rows of a dequantized input.
 const FIRST_ROWS: [u32; PIECE_ROWS] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11];
 
 /// The rows that a term reads.
@@ -50,14 +51,17 @@ pub(super) struct Job<'a> {
 }
 
 /// Some rows of a job, and their output buffer.
-pub(super) struct Piece<'a>(Job<'a>, Mutex<&'a mut [f32]>);
+pub(super) struct Piece<'a> {
+    job: Job<'a>,
+    terms: Mutex<&'a mut [f32]>,
+}
 
 /// Resizes each job's buffer to `[rows, outputs]`, and splits the jobs into pieces of up to [`PIECE_ROWS`] rows.
 pub(super) fn pieces<'a, 'j: 'a>(jobs: impl Iterator<Item = (Job<'j>, &'a mut Vec<f32>)>) -> Vec<Piece<'a>> {
     let pieces = jobs.flat_map(|(job, terms)| {
         terms.resize(job.rows.len() * job.pair.outputs(), 0.0);
         let parts = job.rows.chunks(PIECE_ROWS).zip(terms.chunks_mut(PIECE_ROWS * job.pair.outputs()));
-        parts.map(move |(rows, terms)| Piece(Job { rows, ..job }, Mutex::new(terms)))
+        parts.map(move |(rows, terms)| Piece { job: Job { rows, ..job }, terms: Mutex::new(terms) })
     });
     pieces.collect()
 }
@@ -69,16 +73,13 @@ impl Piece<'_> {
 
     /// Whether two pieces over the same batch have the same `A x`, as the halves of a fused gate and up projection do.
     pub(super) fn shares_a(&self, other: &Self) -> bool {
-        let own = self.0;
-        let other = other.0;
-        Arc::ptr_eq(own.pair.factors()[0], other.pair.factors()[0])
-            && own.narrow == other.narrow
-            && own.rows == other.rows
+        let has_same_a = Arc::ptr_eq(self.job.pair.factors()[0], other.job.pair.factors()[0]);
+        has_same_a && self.job.narrow == other.job.narrow && self.job.rows == other.job.rows
     }
 
     /// Computes `pieces`, which must be non-empty and [share `A`](Self::shares_a).
     pub(super) fn compute_together(pieces: &[Self], isa: Isa) {
-        let Job { pair, narrow, input, rows } = pieces[0].0;
+        let Job { pair, narrow, input, rows } = pieces[0].job;
         let a = pair.factors()[0].matrix(narrow);
         let mut widened = Vec::new();
         let (x, rows) = match input {
@@ -91,6 +92,7 @@ impl Piece<'_> {
         };
         let x = exact::Floats::new(x);
         let stride = pair.rank().next_multiple_of(BLOCK_ROWS);
+        // `A x`, as `[rows, stride]`.
         let mut shrunk = vec![0.0; rows.len() * stride];
         let mut sums = [[0.0; BLOCK_ROWS]; PIECE_ROWS];
         for block in 0..stride / BLOCK_ROWS {
@@ -99,7 +101,7 @@ impl Piece<'_> {
                 row[block * BLOCK_ROWS..][..BLOCK_ROWS].copy_from_slice(sums);
             }
         }
-        for Piece(job, terms) in pieces {
+        for Piece { job, terms } in pieces {
             let b = job.pair.factors()[1].matrix(narrow);
             expand(isa, b, &shrunk, stride, &mut terms.lock().unwrap_or_else(PoisonError::into_inner));
         }

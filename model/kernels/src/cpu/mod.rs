@@ -144,7 +144,11 @@ impl CpuKernels {
         assert!(inputs.iter().all(|input| input.layout().shape()[0] == n));
         let inputs = inputs.each_ref().map(FlexTensor::storage::<f32>);
         let out = self.pool.rows().build([n, width], |row, out: &mut [f32]| {
-            f(isa, row, inputs.map(|all| &all[row * (all.len() / n)..][..all.len() / n]), out);
+            let input_rows = inputs.map(|input| {
+                let input_width = input.len() / n;
+                &input[row * input_width..][..input_width]
+            });
+            f(isa, row, input_rows, out);
         });
         tensor(out, width)
     }
@@ -242,8 +246,10 @@ impl Kernels for CpuKernels {
         mut qkv: [FlexRows; 3],
         rotary: Rotary<'_, Vec<f32>>,
     ) -> FlexRows {
-        for (rows, weight) in qkv.iter_mut().zip(rotary.norms.into_iter().flatten()) {
-            *rows = self.rms_norm(rows, weight, rotary.eps);
+        if let Some([q_norm, k_norm]) = rotary.norms {
+            let [q, k, _] = &mut qkv;
+            *q = self.rms_norm(q, q_norm, rotary.eps);
+            *k = self.rms_norm(k, k_norm, rotary.eps);
         }
         if let Some(limit) = rotary.clip {
             qkv = qkv.map(|rows| {
@@ -344,12 +350,14 @@ impl Kernels for CpuKernels {
         assert!(cache.is_latent() && head_dim == rank + 2 * angles.half());
         let [absorbed, rotary, compressed] = &rows;
         let n = compressed.dims()[0];
+        // A stored row is the normed latent followed by the rotated key.
         let stored = self.map_rows([compressed], [n, head_dim], |isa, row, [compressed], out| {
             primitives::rms_norm(isa, &compressed[..rank], norm, eps, &mut out[..rank]);
             out[rank..].copy_from_slice(&compressed[rank..]);
             rotate(row, out, head_dim, rank, angles);
         });
         cache.store_on(self.pool.rows(), layer, Half::Keys, spans, storage(&stored).storage());
+        // A query head has the same layout: its absorbed part followed by its rotated part.
         self.map_rows([absorbed, rotary], [n, heads * head_dim], |_, row, [absorbed, rotary], out| {
             let parts = absorbed.chunks_exact(rank).zip(rotary.chunks_exact(head_dim - rank));
             for (head, (absorbed, rotary)) in out.chunks_exact_mut(head_dim).zip(parts) {
@@ -373,6 +381,7 @@ impl Kernels for CpuKernels {
         weights: DeltaNet<'_, Vec<f32>>,
     ) -> FlexRows {
         let Self { pool, isa, delta_net: scratch, .. } = self;
+        // The output is as wide as the gate `z`.
         let width = rows[1].dims()[1];
         let rows = rows.map(primitive);
         let rows = rows.each_ref().map(|rows| rows.storage());
@@ -472,6 +481,7 @@ impl Kernels for CpuKernels {
         let Self { pool, isa, sparse: scratch, .. } = self;
         let mut rows = cache.positions(layer, spans);
         let weights = weights.map(storage);
+        // Replace each row's position by the number of whole groups that it sees.
         rows.iter_mut().for_each(|(_, seen)| *seen = (*seen + 1) / ratio);
         let weights = weights.as_ref().map(FlexTensor::storage);
         tensor(sparse::top_groups(pool, *isa, scratch, storage(q).storage(), weights, &rows, count), count)

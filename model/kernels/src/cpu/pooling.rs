@@ -22,20 +22,25 @@ fn read(isa: Isa, session: SessionRows<'_>, positions: impl Iterator<Item = usiz
 /// Computes the pooled row of `group`. `out` starts as zeros.
 pub(super) fn pool(isa: Isa, session: SessionRows<'_>, group: usize, how: &Pooling<'_, Vec<f32>>, out: &mut [f32]) {
     let Pooling { ratio, overlap, bias } = *how;
-    let positions = group.saturating_sub(overlap.into()) * ratio..(group + 1) * ratio;
+    let first_group = if overlap { group.saturating_sub(1) } else { group };
+    let positions = first_group * ratio..(group + 1) * ratio;
     let (rows, stride) = read(isa, session, positions.clone());
     let Some(bias) = bias else {
         assert!(!overlap, "mean pooling does not support overlapping groups");
         for row in rows.chunks_exact(stride) {
             out.iter_mut().zip(row).for_each(|(out, value)| *out += value);
         }
-        return out.iter_mut().for_each(|out| *out /= ratio as f32);
+        out.iter_mut().for_each(|out| *out /= ratio as f32);
+        return;
     };
     let dim = out.len();
     let width = bias.len() / ratio;
     let terms = rows.chunks_exact(stride).zip(positions).map(|(row, position)| {
+        // With overlap, the group's own positions contribute their second half, and the previous group's their first.
         let first = if position / ratio == group { width - dim } else { 0 };
-        [row, &row[width..], &bias[position % ratio * width..]].map(|part| &part[first..first + dim])
+        let logits = &row[width..];
+        let position_bias = &bias[position % ratio * width..];
+        [row, logits, position_bias].map(|part| &part[first..first + dim])
     });
     softmax_sum(isa, &terms.collect::<Vec<_>>(), out);
 }
@@ -76,6 +81,7 @@ pub(super) fn add_convolution(
     addends: [&[f32]; 2],
     out: &mut [f32],
 ) {
+    // Near the start of a session, only the last taps have a position to read.
     let taps = (weights.len() / out.len()).min(position / dilation + 1);
     let (rows, stride) = read(isa, session, (0..taps).rev().map(|back| position - back * dilation));
     convolve(isa, &rows, stride, &weights[weights.len() - taps * out.len()..], addends, out);

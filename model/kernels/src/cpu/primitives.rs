@@ -57,8 +57,8 @@ unsafe fn add_whole_body<V: Lanes, const R: usize, const C: usize>(
         let term = if term > WHOLE_MAX { WHOLE_MAX } else { term };
         let term = if term < -WHOLE_MAX { -WHOLE_MAX } else { term };
         // NaN if `x` is infinite, otherwise zero. Clamping alone would hide the overflow.
-        let odd = x * 0.0;
-        *sum += f64::from(term + odd) + ROUND - ROUND;
+        let nan_if_infinite = x * 0.0;
+        *sum += f64::from(term + nan_if_infinite) + ROUND - ROUND;
     }
 }
 

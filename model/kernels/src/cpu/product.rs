@@ -10,7 +10,7 @@ use super::{
     activations::{Quantized, View},
     exact,
     isa::Isa,
-    low_rank::{self, Input, Job},
+    low_rank::{self, Input, Job, Piece},
     packed::{self, Pair},
     sliced::{self, Sums},
     stripe::{DEPTH, STREAMS, Stripe},
@@ -106,37 +106,24 @@ pub(super) fn linears(
     let mut added = vec![Vec::new(); terms.len()];
     // Terms are the largest pieces, so they come first.
     let term_pieces = low_rank::pieces(jobs.zip(&mut added));
-    let block_count: usize = matrices.iter().map(|(weight, _)| blocks(weight)).sum();
     let largest = matrices.iter().map(|(weight, _)| weight).max_by_key(|weight| weight.rows());
-    let step = largest.map_or(n.max(1), |weight| pass_rows(n, weight));
-    for (pass, x) in x.chunks(step * cols).enumerate() {
-        match matrices.iter().any(|(weight, _)| reads_int8(weight)) {
-            true => quantized.fill(pool, isa, x, cols),
-            false => quantized.reset(0, 0),
+    let rows_per_pass = largest.map_or(n.max(1), |weight| pass_rows(n, weight));
+    for (pass, x) in x.chunks(rows_per_pass * cols).enumerate() {
+        if matrices.iter().any(|(weight, _)| reads_int8(weight)) {
+            quantized.fill(pool, isa, x, cols);
+        } else {
+            quantized.reset(0, 0);
         }
         let batch = Batch { x: exact::Floats::new(x), quantized: quantized.view() };
         let rows = &rows[..x.len() / cols];
-        let parts =
-            outputs.iter_mut().zip(matrices).map(|(output, (weight, _))| &mut output[pass * step * weight.rows()..]);
+        let parts = outputs
+            .iter_mut()
+            .zip(matrices)
+            .map(|(output, (weight, _))| &mut output[pass * rows_per_pass * weight.rows()..]);
         // SAFETY: `columns` only writes.
         let shares: Vec<_> = parts.map(|part| unsafe { Shares::uninit(part) }).collect();
         let term_pieces = if pass == 0 { &term_pieces[..] } else { &[] };
-        let band = band_rows(rows.len(), block_count, pool.threads());
-        pool.each(term_pieces.len() + rows.len().div_ceil(band) * block_count, 1, |_, piece| {
-            let Some(piece) = piece.checked_sub(term_pieces.len()) else { return term_pieces[piece].compute(isa) };
-            let first = piece / block_count * band;
-            let rows = &rows[first..rows.len().min(first + band)];
-            let mut block = piece % block_count;
-            let mut index = 0;
-            while block >= blocks(matrices[index].0) {
-                block -= blocks(matrices[index].0);
-                index += 1;
-            }
-            let next = matrices.get(index + 1).map(|(weight, _)| *weight);
-            let output = shares[index].skip(first * matrices[index].0.rows());
-            // SAFETY: no two pieces are the same block of the same matrix for the same rows.
-            unsafe { columns(isa, matrices[index], next, block, batch, rows, output) }
-        });
+        run_pass(pool, isa, matrices, batch, rows, &shares, term_pieces);
     }
     // SAFETY: the pieces have written every column of every row.
     let mut outputs: Vec<_> = outputs.into_iter().map(|output| unsafe { output.assume_init() }.into_vec()).collect();
@@ -146,6 +133,38 @@ pub(super) fn linears(
         pool.rows().update(adapted, width, |row, output| low_rank::add(output, &added[row * width..]));
     }
     outputs
+}
+
+/// One parallel region of [`linears`]. Its pieces are `term_pieces`, followed by each block of each matrix for each band
+/// of `rows`. `outputs` has one entry for each matrix.
+fn run_pass(
+    pool: &mut Pool,
+    isa: Isa,
+    matrices: &[Linear<'_>],
+    batch: Batch<'_>,
+    rows: &[u32],
+    outputs: &[Shares<'_, f32>],
+    term_pieces: &[Piece<'_>],
+) {
+    let block_count: usize = matrices.iter().map(|(weight, _)| blocks(weight)).sum();
+    let band = band_rows(rows.len(), block_count, pool.threads());
+    pool.each(term_pieces.len() + rows.len().div_ceil(band) * block_count, 1, |_, piece| {
+        let Some(piece) = piece.checked_sub(term_pieces.len()) else { return term_pieces[piece].compute(isa) };
+        let first = piece / block_count * band;
+        let rows = &rows[first..rows.len().min(first + band)];
+        // Find the matrix that has this block.
+        let mut block = piece % block_count;
+        let mut index = 0;
+        while block >= blocks(matrices[index].0) {
+            block -= blocks(matrices[index].0);
+            index += 1;
+        }
+        let (weight, bias) = matrices[index];
+        let next = matrices.get(index + 1).map(|(weight, _)| *weight);
+        let output = outputs[index].skip(first * weight.rows());
+        // SAFETY: no two pieces are the same block of the same matrix for the same rows.
+        unsafe { columns(isa, (weight, bias), next, block, batch, rows, output) }
+    });
 }
 
 /// The rows per piece for `n` rows of `parts` blocks or heads. A matrix as small as a router has too few blocks for all
@@ -158,12 +177,14 @@ pub(super) fn band_rows(n: usize, parts: usize, threads: usize) -> usize {
 
 /// The most of `n` rows in one pass over `weight`. Every block reads all of them, so they should stay in the L2 cache.
 pub(super) fn pass_rows(n: usize, weight: &Weight) -> usize {
-    const BYTES: usize = 384 << 10;
-    let most = match reads_int8(weight) {
-        true => CHUNK_ROWS_LARGE,
-        false => (BYTES / size_of::<f32>() / weight.cols() / TILE * TILE).clamp(CHUNK_ROWS, CHUNK_ROWS_LARGE),
+    const INPUT_BYTES_MAX: usize = 384 << 10;
+    let rows_max = if reads_int8(weight) {
+        CHUNK_ROWS_LARGE
+    } else {
+        let fitting_rows = INPUT_BYTES_MAX / size_of::<f32>() / weight.cols();
+        (fitting_rows / TILE * TILE).clamp(CHUNK_ROWS, CHUNK_ROWS_LARGE)
     };
-    sliced::tile_rows(n.max(1), most).next_multiple_of(TILE)
+    sliced::tile_rows(n.max(1), rows_max).next_multiple_of(TILE)
 }
 
 /// Computes stripe or block `index` of `output [rows.len(), weight.rows()]`. `next` is the matrix that is read
@@ -180,7 +201,9 @@ pub(super) unsafe fn columns(
     rows: &[u32],
     output: Shares<'_, f32>,
 ) {
-    let (&[row], Some(stripe)) = (rows, striped(weight).and_then(|matrix| Stripe::new(matrix, index))) else {
+    // Only a single row is computed in stripes.
+    let stripe = if rows.len() == 1 { striped(weight).and_then(|matrix| Stripe::new(matrix, index)) } else { None };
+    let Some(stripe) = stripe else {
         // SAFETY: blocks are disjoint, and stripes never include the rows of a partial block.
         return unsafe {
             match rows.len() {
@@ -190,18 +213,21 @@ pub(super) unsafe fn columns(
             }
         };
     };
+    let row = rows[0];
     let cols = weight.cols();
     let mut sums = [0.0; BLOCK_ROWS];
-    match reads_int8(weight) {
-        true => sums = packed::stripe(isa, stripe, next.and_then(striped), batch.quantized, row),
-        false => exact::stripe(isa, stripe, &batch.x.values()[row as usize * cols..][..cols], &mut sums),
+    if reads_int8(weight) {
+        sums = packed::stripe(isa, stripe, next.and_then(striped), batch.quantized, row);
+    } else {
+        exact::stripe(isa, stripe, &batch.x.values()[row as usize * cols..][..cols], &mut sums);
     }
+    // Each stream's outputs are consecutive in `output`, and `STREAMS` apart in `sums`.
     for stream in 0..STREAMS {
         let first = stripe.row(stream);
-        let own: [f32; DEPTH] = std::array::from_fn(|at| sums[at * STREAMS + stream]);
-        let own = bias.map_or(own, |bias| std::array::from_fn(|at| own[at] + bias[first + at]));
+        let products: [f32; DEPTH] = std::array::from_fn(|at| sums[at * STREAMS + stream]);
+        let values = bias.map_or(products, |bias| std::array::from_fn(|at| products[at] + bias[first + at]));
         // SAFETY: stripes are disjoint.
-        unsafe { output.write(first, &own) };
+        unsafe { output.write(first, &values) };
     }
 }
 
@@ -273,9 +299,10 @@ unsafe fn write_sums<const HELD: usize, const BLOCKS: usize>(
         // SAFETY: guaranteed by the caller.
         unsafe {
             // A constant-size copy is inlined.
-            match width == BLOCKS * BLOCK_ROWS {
-                true => output.write(at(row), sums),
-                false => output.write(at(row), &sums[..width]),
+            if width == BLOCKS * BLOCK_ROWS {
+                output.write(at(row), sums);
+            } else {
+                output.write(at(row), &sums[..width]);
             }
         }
     }

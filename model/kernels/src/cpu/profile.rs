@@ -39,8 +39,15 @@ pub(super) struct Recorder {
     last_end: Instant,
     /// Serial time, by the regions before and after it.
     serial: BTreeMap<[Site; 2], Duration>,
-    /// The total of all pieces, and the least time that their regions take.
-    regions: BTreeMap<Site, [Duration; 2]>,
+    regions: BTreeMap<Site, SectionTimes>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct SectionTimes {
+    /// The time on one thread.
+    work: Duration,
+    /// The least time on all threads.
+    bound: Duration,
 }
 
 /// The time of a computation on one thread, and a lower bound on its time on several.
@@ -77,7 +84,7 @@ impl Recorder {
 
     /// Ends the region that was opened last.
     pub(super) fn close(&mut self, pieces: Pieces, now: Instant) {
-        let [work, bound] = self.regions.entry(self.last_site).or_default();
+        let SectionTimes { work, bound } = self.regions.entry(self.last_site).or_default();
         *work += pieces.total;
         *bound += pieces.longest.max(pieces.total / self.threads as u32);
         self.last_end = now;
@@ -85,7 +92,10 @@ impl Recorder {
 
     pub(super) fn finish(mut self, site: Site, now: Instant) -> Profile {
         self.open(site, now);
-        let serial = self.serial.iter().map(|([from, to], time)| section(format!("{from} to {to}"), [*time; 2]));
+        let serial = self
+            .serial
+            .iter()
+            .map(|([from, to], &time)| section(format!("{from} to {to}"), SectionTimes { work: time, bound: time }));
         let serial = Vec::from_iter(serial);
         let regions = Vec::from_iter(self.regions.iter().map(|(site, times)| section(site.to_string(), *times)));
         Profile {
@@ -98,7 +108,7 @@ impl Recorder {
     }
 }
 
-fn section(site: String, [work, bound]: [Duration; 2]) -> Section {
+fn section(site: String, SectionTimes { work, bound }: SectionTimes) -> Section {
     Section { site, work_s: work.as_secs_f64(), bound_s: bound.as_secs_f64() }
 }
 

@@ -31,9 +31,10 @@ impl<'a> RowPool<'a> {
     /// Calls `f` for each of `rows` rows, which costs about as much as a pass over `cost` values.
     #[track_caller]
     pub(super) fn run(self, rows: usize, cost: usize, f: &(dyn Fn(usize) + Sync)) {
-        match self.0.filter(|_| rows > SERIAL_ROWS_MAX || rows * cost > SERIAL_VALUES_MAX) {
-            Some(pool) => pool.each(rows, GRAIN / cost.max(1), |_, row| f(row)),
-            None => (0..rows).for_each(f),
+        let is_worth_threads = rows > SERIAL_ROWS_MAX || rows * cost > SERIAL_VALUES_MAX;
+        match self.0 {
+            Some(pool) if is_worth_threads => pool.each(rows, GRAIN / cost.max(1), |_, row| f(row)),
+            _ => (0..rows).for_each(f),
         }
     }
 

@@ -17,20 +17,24 @@ use crate::{
     queue::Words,
 };
 
-/// The table of `mix::add_terms`, and the number of rows in it.
+/// Words per term in the table of `mix::add_terms`: its row of the outputs, and its weight.
+const TERM_WORDS: usize = 2;
+
+/// The table of `mix::add_terms`, and the number of rows in it. It has an entry for each row that has terms, followed by
+/// all terms, sorted by row.
 fn term_table(terms: &[RowWeight]) -> (Vec<u32>, usize) {
     let mut order = Vec::from_iter(0..terms.len());
     order.sort_by_key(|index| terms[*index].row);
-    let rows = Vec::from_iter(order.chunk_by(|a, b| terms[*a].row == terms[*b].row));
+    let by_row = Vec::from_iter(order.chunk_by(|a, b| terms[*a].row == terms[*b].row));
     let mut table = Vec::new();
-    let mut first = rows.len() * mix::ROW_WORDS;
-    for indices in &rows {
+    let mut terms_offset = by_row.len() * mix::ROW_WORDS;
+    for indices in &by_row {
         let RowWeight { row, step, .. } = terms[indices[0]];
-        table.extend([row, i32::from(step) as u32, first as u32, indices.len() as u32]);
-        first += 2 * indices.len();
+        table.extend([row, i32::from(step) as u32, terms_offset as u32, indices.len() as u32]);
+        terms_offset += TERM_WORDS * indices.len();
     }
     table.extend(order.iter().flat_map(|index| [*index as u32, terms[*index].weight.to_bits()]));
-    (table, rows.len())
+    (table, by_row.len())
 }
 
 impl<R: CubeRuntime> GpuKernels<R> {
@@ -52,11 +56,12 @@ impl<R: CubeRuntime> GpuKernels<R> {
 
 impl<R: CubeRuntime> Summing for GpuKernels<R> {
     fn zeroed_sums(&self, [n, d]: [usize; 2]) -> Option<DeviceRows> {
-        // A binding may start at any row.
+        // `attach_sums` binds the sums from any row on, so every row must be aligned.
         if !(2 * d).is_multiple_of(self.queue.alignment()) {
             return None;
         }
         let sums = self.queue.empty(2 * n * d);
+        // An entry without terms for each row.
         let table = Vec::from_iter((0..n as u32).flat_map(|row| [row, 0, 0, 0]));
         self.update_sums(&sums, None, &table, [n, d]);
         Some(self.handle(sums, [n, 2 * d]))
@@ -66,7 +71,8 @@ impl<R: CubeRuntime> Summing for GpuKernels<R> {
         let dims: [usize; 2] = [parts.iter().map(|part| part.dims()[0]).sum(), parts[0].dims()[1]];
         assert!(parts.iter().all(|part| part.dims()[1] == dims[1]));
         let floats = joined::join(&self.queue, &self.buffers(parts));
-        self.handle(if dims[1].is_multiple_of(GROUP) { self.quantized(&floats, dims).words } else { floats }, dims)
+        let input = if dims[1].is_multiple_of(GROUP) { self.quantized(&floats, dims).words } else { floats };
+        self.handle(input, dims)
     }
 
     fn add_terms(&self, sums: &DeviceRows, outputs: &DeviceRows, terms: &[RowWeight]) {
@@ -79,11 +85,11 @@ impl<R: CubeRuntime> Summing for GpuKernels<R> {
 
     fn read_sums(&self, sums: &DeviceRows) -> Vec<f64> {
         let words = self.queue.read(self.buffers(&[sums]))();
-        let whole = |pair: &[f32; 2]| {
+        let join_words = |pair: &[f32; 2]| {
             let [high, low] = pair.map(|word| i64::from(word.to_bits() as i32));
             if low < 0 { f64::NAN } else { ((high << mix::LOW_BITS) + low) as f64 }
         };
-        words[0].as_chunks::<2>().0.iter().map(whole).collect()
+        words[0].as_chunks::<2>().0.iter().map(join_words).collect()
     }
 
     fn attach_sums(&self, outputs: &mut RoutedOutputs, sums: &DeviceRows, first_row: usize) {

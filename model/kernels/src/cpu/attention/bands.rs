@@ -71,6 +71,7 @@ unsafe fn attend_body<V: Lanes, const R: usize, const C: usize>(
         max[query / LANES].0[query % LANES] = call.sink(unit, query);
     }
 
+    // Step 1: the scores `[bands, stride]` and each query's maximum, `KEYS` positions at a time.
     // The next keys are prefetched over the steps of all bands.
     let pause = (1usize << bands.ilog2()) - 1;
     let keys = stored(unit, call, Half::Keys);
@@ -81,11 +82,14 @@ unsafe fn attend_body<V: Lanes, const R: usize, const C: usize>(
             widen::<V, KEYS>(shape.precision, keys, 0..lines, wide);
             for (band, q) in q.chunks_exact(LANES * lines).enumerate() {
                 let scores = &mut scores[band * stride + first..][..KEYS];
-                match R * C >= KEYS {
-                    true => score::<V, KEYS>(q, wide, call.scale, scores, &mut ahead, pause),
-                    false => score::<V, { KEYS / 2 }>(q, wide, call.scale, scores, &mut ahead, pause),
+                // `R * C` accumulators fit in the registers.
+                if R * C >= KEYS {
+                    score::<V, KEYS>(q, wide, call.scale, scores, &mut ahead, pause);
+                } else {
+                    score::<V, { KEYS / 2 }>(q, wide, call.scale, scores, &mut ahead, pause);
                 }
-                if first < seen[seen.len() - 1].start || first + KEYS > seen[0].end() {
+                let has_hidden_keys = first < seen[seen.len() - 1].start || first + KEYS > seen[0].end();
+                if has_hidden_keys {
                     mask(scores, first, &seen[band * LANES..]);
                 }
                 max[band].raise::<V>(scores);
@@ -94,13 +98,15 @@ unsafe fn attend_body<V: Lanes, const R: usize, const C: usize>(
     }
     drop(keys);
 
+    // Step 2: the exponentials, their sums and the weighted values, `VALUES` positions at a time.
     let weights = Line::grow(weights, bands * VALUES);
     Line::zeros(sums, bands * LANES);
     let sums = sums.as_chunks_mut::<LANES>().0;
     let values = stored(unit, call, Half::Values);
-    let lines = call.value_dim.div_ceil(LANES);
+    let value_lines = call.value_dim.div_ceil(LANES);
     mixed.clear();
-    mixed.resize(lines.div_ceil(STRIP) * seen.len(), Default::default());
+    mixed.resize(value_lines.div_ceil(STRIP) * seen.len(), Default::default());
+    // The next values are prefetched over the tiles of all strips.
     let rows_per_tile = VALUES.div_ceil(mixed.len().div_ceil(QUERIES));
     for first in (0..positions).step_by(VALUES) {
         let (values, mut ahead) = split(&values[first..], VALUES);
@@ -109,27 +115,30 @@ unsafe fn attend_body<V: Lanes, const R: usize, const C: usize>(
             exponentials(&mut scores[band * stride..][block.clone()], max[band], weights, &mut sums[band]);
         }
         for (strip, mixed) in mixed.chunks_exact_mut(seen.len()).enumerate() {
-            // SAFETY: the caller enables the instruction set of `V`, and values have at least `lines` lines.
+            // SAFETY: the caller enables the instruction set of `V`, and values have at least `value_lines` lines.
             unsafe {
-                widen::<V, VALUES>(shape.precision, values, strip * STRIP..lines.min((strip + 1) * STRIP), wide);
+                widen::<V, VALUES>(shape.precision, values, strip * STRIP..value_lines.min((strip + 1) * STRIP), wide);
                 for (tile, (mixed, seen)) in mixed.chunks_mut(QUERIES).zip(seen.chunks(QUERIES)).enumerate() {
                     prefetch(&mut ahead, rows_per_tile);
                     let band = tile * QUERIES / LANES;
                     let lane = tile * QUERIES % LANES;
                     if strip == 0 {
+                        // Each of a band's tiles prefetches its share of the band's next scores.
                         let next = scores.as_ptr().wrapping_add(band * stride + block.end + lane * VALUES / LANES);
                         (0..QUERIES * VALUES / LANES).for_each(|line| fetch_far(next.wrapping_add(line).cast()));
                     }
                     let weights = &weights[band * VALUES..][..block.len()];
-                    match R * C >= QUERIES * STRIP {
-                        true => mix::<V, STRIP>(weights, lane, wide, seen, first, mixed),
-                        false => mix::<V, 1>(weights, lane, wide, seen, first, mixed),
+                    if R * C >= QUERIES * STRIP {
+                        mix::<V, STRIP>(weights, lane, wide, seen, first, mixed);
+                    } else {
+                        mix::<V, 1>(weights, lane, wide, seen, first, mixed);
                     }
                 }
             }
         }
     }
 
+    // Step 3: divide by each query's sum of exponentials, which includes its sink.
     for (query, out) in out.chunks_exact_mut(call.value_dim).enumerate() {
         let partial = sums[query / LANES].each_ref().map(|sums| sums.0[query % LANES]);
         // SAFETY: the caller enables the instruction set of `V`.
@@ -159,7 +168,9 @@ fn stored<'a>(unit: &Unit<'_>, call: &Call<'a>, half: Half) -> Vec<&'a [u8]> {
     for page in &unit.span.pages[start / shape.page_tokens..(start + unit.positions()).div_ceil(shape.page_tokens)] {
         let page = call.cache.head(*page, call.layer, half, unit.kv_head);
         let page = page.chunks_exact(shape.precision.row_bytes(shape.head_dim));
-        rows.extend(page.skip(std::mem::take(&mut skipped)).take(unit.positions() - rows.len()));
+        rows.extend(page.skip(skipped).take(unit.positions() - rows.len()));
+        // Only the first page has positions before the start.
+        skipped = 0;
     }
     rows
 }
@@ -180,7 +191,7 @@ fn transpose(by_row: &[Line], lines: usize, q: &mut Vec<Line>) {
 /// Stored keys or values.
 type Rows<'a> = &'a [&'a [u8]];
 
-/// The first two runs of up to `count` rows.
+/// The first `count` rows, and the `count` rows after them, which are to be prefetched. Either may be shorter.
 fn split(rows: Rows<'_>, count: usize) -> (Rows<'_>, Rows<'_>) {
     rows[..rows.len().min(2 * count)].split_at(rows.len().min(count))
 }
@@ -194,7 +205,8 @@ fn prefetch(rows: &mut Rows<'_>, count: usize) {
     }
 }
 
-/// Converts `lines` of up to `N` rows into `wide [lines.len(), N]`. Its stale contents reach only padding.
+/// Converts `lines` of up to `N` rows into `wide [lines.len(), N]`. With fewer than `N` rows, the rest of
+/// `wide` is stale, which affects only padding.
 #[inline(always)]
 unsafe fn widen<V: Lanes, const N: usize>(kind: KvPrecision, rows: Rows<'_>, lines: Range<usize>, wide: &mut [Line]) {
     let wide = &mut wide.as_chunks_mut::<N>().0[..lines.len()];
@@ -296,19 +308,25 @@ unsafe fn mix<V: Lanes, const C: usize>(
     first: usize,
     mixed: &mut [[Line; STRIP]],
 ) {
-    let own =
+    // The start and end of the positions that a query sees, as indices of `weights`.
+    let visible =
         |query: usize| [seen[query].start, seen[query].end()].map(|at| at.saturating_sub(first).min(weights.len()));
     // Hidden positions are skipped instead of weighted by zero, because their rows may hold anything.
     // SAFETY: the caller enables the instruction set of `V`.
     unsafe {
         let mut done = 0;
-        if seen.len() == QUERIES && own(0)[0] == own(QUERIES - 1)[0] {
-            done = own(0)[1];
-            add_weighted::<V, QUERIES, C>(weights, lane, values, own(0)[0]..done, mixed);
+        if seen.len() == QUERIES {
+            // If all queries start together, they share the positions up to the end of the first one.
+            let [start, end] = visible(0);
+            let [last_start, _] = visible(QUERIES - 1);
+            if start == last_start {
+                done = end;
+                add_weighted::<V, QUERIES, C>(weights, lane, values, start..end, mixed);
+            }
         }
         if done < weights.len() {
             for query in 0..seen.len() {
-                let [start, end] = own(query);
+                let [start, end] = visible(query);
                 add_weighted::<V, 1, STRIP>(weights, lane + query, values, start.max(done)..end, &mut mixed[query..]);
             }
         }

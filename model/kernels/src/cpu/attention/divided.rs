@@ -67,7 +67,8 @@ pub(super) fn attend(pool: &mut Pool, isa: Isa, scratch: &mut [Scratch], units: 
         call.gather(unit, &mut q);
         let scores = lines..lines + unit.blocks().len() * unit.queries() * BLOCK_LINES;
         lines = scores.end;
-        shared.push(Shared { unit, q, scores, max: (0..unit.queries()).map(|query| call.sink(unit, query)).collect() });
+        let max = (0..unit.queries()).map(|query| call.sink(unit, query)).collect();
+        shared.push(Shared { unit, q, scores, max });
     }
     // No thread needs scores of its own here, so the first one's buffer holds those of all units.
     let mut scores = std::mem::take(&mut scratch[0].scores);
@@ -102,9 +103,10 @@ fn weigh(
 ) {
     let piece_lines = scores.len().div_ceil(pool.threads() * PIECES_PER_THREAD);
     let piece_blocks = |unit: &Unit<'_>| piece_lines.div_ceil(unit.queries() * BLOCK_LINES);
-    let counts =
-        shared.iter().map(|Shared { unit, .. }| unit.blocks().len().div_ceil(piece_blocks(unit)) * unit.queries());
-    let mut maxima = vec![0.0f32; counts.sum()];
+    let piece_count = |unit: &Unit<'_>| unit.blocks().len().div_ceil(piece_blocks(unit));
+    // Each piece has a maximum for each query of its unit.
+    let maxima_count: usize = shared.iter().map(|Shared { unit, .. }| piece_count(unit) * unit.queries()).sum();
+    let mut maxima = vec![0.0f32; maxima_count];
     let mut maxima = maxima.as_mut_slice();
     let mut pieces = Vec::new();
     for (index, Shared { unit, .. }) in shared.iter().enumerate() {
@@ -127,7 +129,9 @@ fn weigh(
         piece.max.iter_mut().zip(highest).for_each(|(max, line)| *max = largest(*line));
     });
     for piece in &pieces {
-        shared[piece.unit].max.iter_mut().zip(&*piece.max).for_each(|(max, own)| *max = larger(*max, *own));
+        for (max, piece_max) in shared[piece.unit].max.iter_mut().zip(&*piece.max) {
+            *max = larger(*max, *piece_max);
+        }
     }
     each_with(pool, scratch, &mut pieces, |_, piece| {
         let Shared { unit, max, .. } = &shared[piece.unit];

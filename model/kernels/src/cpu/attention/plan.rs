@@ -37,8 +37,9 @@ impl<'a> Plan<'a> {
     pub(super) fn new(shape: CacheShape, window: usize, threads: usize, spans: &[Span<'a>]) -> Self {
         let n: usize = spans.iter().map(|span| span.rows).sum();
         let group = shape.heads / shape.kv_heads;
-        let split_heads = unit_heads(shape, n, threads);
-        let per_thread = n * (shape.heads / split_heads) / threads;
+        let whole_unit_heads = unit_heads(shape, n, threads);
+        // With more rows than this in a unit, some thread would get no unit.
+        let rows_per_thread = n * (shape.heads / whole_unit_heads) / threads;
         let mut plan = Self::default();
         let mut first = 0;
         for span in spans.iter().filter(|span| span.rows > 0) {
@@ -46,15 +47,13 @@ impl<'a> Plan<'a> {
             let fills_bands =
                 span.rows > 1 && span.rows * group >= BANDED_MIN && span.rows * shape.heads >= threads * LANES;
             let is_divided = !fills_bands && repays_division(positions, span.rows * group * shape.head_dim);
-            let (units, heads, together) = if is_divided {
-                (&mut plan.divided, group, span.rows)
-            } else {
-                let queries = (SCORES_BYTES / size_of::<Line>() / positions * LANES).clamp(LANES, BANDED_MAX);
-                let most = (queries / split_heads).min(per_thread).max(1);
-                (&mut plan.whole, split_heads, span.rows.div_ceil(span.rows.div_ceil(most)))
-            };
-            for offset in (0..span.rows).step_by(together).rev() {
-                let rows = together.min(span.rows - offset);
+            // A divided unit has all rows of its span, and the whole group of heads that share a KV head.
+            let heads = if is_divided { group } else { whole_unit_heads };
+            let unit_rows =
+                if is_divided { span.rows } else { whole_unit_rows(span.rows, positions, heads, rows_per_thread) };
+            let units = if is_divided { &mut plan.divided } else { &mut plan.whole };
+            for offset in (0..span.rows).step_by(unit_rows).rev() {
+                let rows = unit_rows.min(span.rows - offset);
                 let is_banded = !is_divided && span.rows > 1 && (BANDED_MIN..=BANDED_MAX).contains(&(rows * heads));
                 units.extend((0..shape.heads).step_by(heads).map(|head| Unit {
                     span: *span,
@@ -77,16 +76,27 @@ impl<'a> Plan<'a> {
     }
 }
 
+/// The rows per undivided unit of `heads` heads, such that a span's units are nearly equal.
+fn whole_unit_rows(span_rows: usize, positions: usize, heads: usize, rows_per_thread: usize) -> usize {
+    // A band has one line of scores for each position.
+    let bands_max = SCORES_BYTES / size_of::<Line>() / positions;
+    let queries_max = (bands_max * LANES).clamp(LANES, BANDED_MAX);
+    let rows_max = (queries_max / heads).min(rows_per_thread).max(1);
+    let units = span_rows.div_ceil(rows_max);
+    span_rows.div_ceil(units)
+}
+
 /// The number of query heads per unit: all that share a KV head, or fewer if that exceeds [`UNIT_HEADS_MAX`] or leaves
 /// threads idle.
 fn unit_heads(shape: CacheShape, rows: usize, threads: usize) -> usize {
-    let mut heads = shape.heads / shape.kv_heads;
-    let smaller = (UNIT_HEADS_MIN..heads).rev().filter(move |part| heads.is_multiple_of(*part));
-    for part in smaller {
-        if heads <= UNIT_HEADS_MAX && rows * (shape.heads / heads) >= threads {
+    let group = shape.heads / shape.kv_heads;
+    let mut heads = group;
+    for divisor in (UNIT_HEADS_MIN..group).rev().filter(|divisor| group.is_multiple_of(*divisor)) {
+        let occupies_all_threads = rows * (shape.heads / heads) >= threads;
+        if heads <= UNIT_HEADS_MAX && occupies_all_threads {
             break;
         }
-        heads = part;
+        heads = divisor;
     }
     heads
 }
@@ -121,6 +131,8 @@ impl Load {
 
     /// Whether whole units finish within an eighth of the time that a perfect division would take.
     pub(in crate::cpu) fn is_balanced(self, threads: usize) -> bool {
+        // Two upper bounds on the time of all threads together: one unit per thread and round, or all threads busy
+        // until one of them starts the longest unit.
         let in_rounds = self.count.next_multiple_of(threads) * self.longest;
         let with_stealing = self.total + (threads - 1) * self.longest;
         in_rounds.min(with_stealing) <= self.total + self.total / 8
@@ -129,9 +141,14 @@ impl Load {
     /// The number of columns, in whole lines, into which to cut each unit's values so that threads finish soonest.
     pub(in crate::cpu) fn piece_columns(self, columns: usize, threads: usize) -> usize {
         let lines = columns.div_ceil(LANES);
+        // The total work, rounded to a number of units as long as the longest.
         let long_units = (self.total + self.longest / 2) / self.longest;
-        // Every piece reads all weights, which is estimated to cost as much as half a line of values.
-        let time = |width: &usize| (long_units * lines.div_ceil(*width)).div_ceil(threads) * (2 * width + 1);
+        let time = |width: &usize| {
+            let rounds = (long_units * lines.div_ceil(*width)).div_ceil(threads);
+            // In half lines. Every piece reads all weights, which is estimated to cost as much as half a line of values.
+            let piece_time = 2 * width + 1;
+            rounds * piece_time
+        };
         (1..=lines).rev().min_by_key(time).unwrap_or(1) * LANES
     }
 }

@@ -88,15 +88,20 @@ impl<'a> Prefetch<'a> {
     ) -> Self {
         let streams = if is_far { 2 * STREAMS } else { STREAMS };
         let row_bytes = shape.precision.row_bytes(shape.head_dim);
+        // The byte offset of a vector in a stored row. `offset(0)` is the size of the row's scale, if it has one.
         let offset = |line: usize| shape.precision.row_bytes(line * LANES);
         let part_rows = shape.page_tokens.min(BLOCK).div_ceil(streams);
         let part_bytes = part_rows * row_bytes;
-        let (segments, segment_bytes, wanted) = if lines.len() * LANES >= shape.head_dim {
-            (1, part_bytes, 0..part_bytes)
+        let reads_whole_rows = lines.len() * LANES >= shape.head_dim;
+        let segments = if reads_whole_rows { 1 } else { part_rows };
+        let segment_bytes = if reads_whole_rows { part_bytes } else { row_bytes };
+        let wanted = if reads_whole_rows {
+            0..part_bytes
         } else if row_bytes.is_multiple_of(LINE) {
-            (part_rows, row_bytes, offset(lines.start) / LINE * LINE..offset(lines.end))
+            offset(lines.start) / LINE * LINE..offset(lines.end)
         } else {
-            (part_rows, row_bytes, offset(lines.start)..offset(lines.end) + LINE - 1)
+            // Rows start anywhere in a cache line, so the range may touch one more line.
+            offset(lines.start)..offset(lines.end) + LINE - 1
         };
         let requests = segments * wanted.len().div_ceil(LINE);
         Self {
@@ -129,6 +134,7 @@ impl<'a> Prefetch<'a> {
         self.work = 0;
     }
 
+    /// Issues the requests that are due after `work` more vector multiply-adds.
     #[inline(always)]
     pub(super) fn advance(&mut self, work: usize) {
         self.work += work;

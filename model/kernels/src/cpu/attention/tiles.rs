@@ -51,7 +51,8 @@ pub(super) fn attend(isa: Isa, unit: &Unit<'_>, call: &Call<'_>, scratch: &mut s
     max.clear();
     max.extend(highest.iter().enumerate().map(|(query, line)| larger(call.sink(unit, query), largest(*line))));
     exponentials(isa, unit, scores, max);
-    mix(isa, Input { unit, call, runs: &runs[runs.len() / 2..] }, scores, max, 0..call.value_dim, tiles, out);
+    let value_runs = &runs[runs.len() / 2..];
+    mix(isa, Input { unit, call, runs: value_runs }, scores, max, 0..call.value_dim, tiles, out);
 }
 
 /// The maximum, which ignores a NaN in `b`.
@@ -144,24 +145,25 @@ impl Source {
         !matches!(precision, KvPrecision::F32) && cfg!(target_endian = "little")
     }
 
-    /// Loads `C` vectors, `step` apart from `[row, line]` on. With `keep`, also writes them to the copy.
+    /// Loads `C` vectors from `[row, line]` on, each `[row_step, line_step]` after the previous one. With `keep`, also
+    /// writes them to the copy.
     #[inline(always)]
     unsafe fn load<V: Lanes, S: Stored, const C: usize>(
         self,
         [row, line]: [usize; 2],
-        step: [usize; 2],
+        [row_step, line_step]: [usize; 2],
         keep: bool,
     ) -> [V; C] {
         // SAFETY: the caller enables the instruction set of `V`, and stays within the bounds that `new` checked.
         unsafe {
             let mut vectors = [V::zero(); C];
             for c in 0..C {
-                let stored = self.start.add((row + c * step[0]) * self.row_bytes);
-                vectors[c] = S::load::<V>(stored, (self.first_line + line + c * step[1]) * LANES);
+                let stored = self.start.add((row + c * row_step) * self.row_bytes);
+                vectors[c] = S::load::<V>(stored, (self.first_line + line + c * line_step) * LANES);
             }
             if keep && Self::is_copied(S::PRECISION) {
                 for c in 0..C {
-                    vectors[c].store(self.wide.add((row + c * step[0]) * self.lines + line + c * step[1]).cast());
+                    vectors[c].store(self.wide.add((row + c * row_step) * self.lines + line + c * line_step).cast());
                 }
             }
             vectors
@@ -202,12 +204,12 @@ unsafe fn score_body<V: Lanes, const R: usize, const C: usize>(
     let queries = unit.queries();
     let lines = call.cache.shape().head_dim.div_ceil(LANES);
     assert!(q.len() == queries * lines && highest.len() == queries);
-    let together = if R * C >= LARGE_TILE || queries <= 2 {
+    let keys_at_once = if R * C >= LARGE_TILE || queries <= 2 {
         BLOCK
     } else {
         (KEY_LINES / lines).next_power_of_two().clamp(8, BLOCK)
     };
-    let wide = Line::grow(&mut scratch.wide, together * lines);
+    let wide = Line::grow(&mut scratch.wide, keys_at_once * lines);
     let ahead = &mut Prefetch::new(runs, call.cache.shape(), 0..lines, queries, false);
     highest.fill(Line([f32::NEG_INFINITY; LANES]));
     for (scores, runs) in scores.chunks_exact_mut(queries * BLOCK_LINES).zip(runs.chunk_by(Run::shares_block)) {
@@ -215,7 +217,8 @@ unsafe fn score_body<V: Lanes, const R: usize, const C: usize>(
             ahead.turn();
             let mut first = run.positions.start;
             while first < run.positions.end {
-                let mut keys = Source::new(call, run, first..run.positions.end.min(first + together), 0..lines, wide);
+                let mut keys =
+                    Source::new(call, run, first..run.positions.end.min(first + keys_at_once), 0..lines, wide);
                 let mut query = 0;
                 while query < queries {
                     let q = &q[query * lines..];
@@ -231,7 +234,7 @@ unsafe fn score_body<V: Lanes, const R: usize, const C: usize>(
                     };
                     keys = keys.converted();
                 }
-                first += together;
+                first += keys_at_once;
             }
         }
         let first = runs[0].positions.start / BLOCK * BLOCK;
@@ -349,7 +352,8 @@ unsafe fn mix_body<V: Lanes, const R: usize, const C: usize>(
     let wide = Line::grow(wide, BLOCK * STRIP);
     Line::zeros(sums, queries);
     Line::zeros(mixed, queries * stride);
-    // Part of each row takes less time than a whole row, so memory needs more runs of notice. Narrower parts gain nothing.
+    // Part of a row takes less time to compute than a whole row, so it is prefetched more runs ahead. That does not
+    // help parts narrower than a strip.
     let is_far = columns.len() < call.value_dim && stride >= STRIP;
     let ahead = &mut Prefetch::new(runs, call.cache.shape(), lines.clone(), queries, is_far);
     let blocks = weights.as_chunks::<BLOCK_LINES>().0.chunks_exact(queries);
@@ -363,14 +367,17 @@ unsafe fn mix_body<V: Lanes, const R: usize, const C: usize>(
         for run in runs {
             ahead.turn();
             // Hidden positions are skipped instead of weighted by zero, because their rows may hold anything.
-            let (passes, together) =
-                if unit.all_see(run.positions.clone()) { (1, queries) } else { (unit.rows, unit.heads) };
+            // A run that some row sees only in part therefore takes one pass for each row.
+            let is_seen_by_all = unit.all_see(run.positions.clone());
+            let passes = if is_seen_by_all { 1 } else { unit.rows };
+            let pass_queries = if is_seen_by_all { queries } else { unit.heads };
             for row in 0..passes {
                 let seen = unit.seen(row).within(run.positions.clone());
-                let weights = Weights { by_query: &weights[row * together..][..together], first: seen.start % BLOCK };
+                let weights =
+                    Weights { by_query: &weights[row * pass_queries..][..pass_queries], first: seen.start % BLOCK };
                 for line in lines.clone().step_by(STRIP) {
                     let values = Source::new(call, run, seen.clone(), line..lines.end.min(line + STRIP), wide);
-                    let mixed = &mut mixed[row * together * stride + line - lines.start..];
+                    let mixed = &mut mixed[row * pass_queries * stride + line - lines.start..];
                     // SAFETY: the caller enables the instruction set of `V`.
                     unsafe { mix_strip::<V, R, C>(values, weights, mixed, stride, ahead) };
                 }
@@ -405,16 +412,16 @@ unsafe fn mix_strip<V: Lanes, const R: usize, const C: usize>(
 ) {
     let mut query = 0;
     while query < weights.by_query.len() {
-        let rest = Weights { by_query: &weights.by_query[query..], ..weights };
+        let remaining = Weights { by_query: &weights.by_query[query..], ..weights };
         let to = &mut mixed[query * stride..];
         // SAFETY: the caller enables the instruction set of `V`.
         query += unsafe {
-            match rest.by_query.len() {
-                8.. if R * C >= LARGE_TILE => tile!(mix_rows, 8, 2, values, rest, to, stride, ahead),
-                4.. if R * C >= LARGE_TILE => tile!(mix_rows, 4, 4, values, rest, to, stride, ahead),
-                4.. => tile!(mix_rows, 4, 1, values, rest, to, stride, ahead),
-                2 | 3 => tile!(mix_rows, 2, 2, values, rest, to, stride, ahead),
-                _ => tile!(mix_rows, 1, 4, values, rest, to, stride, ahead),
+            match remaining.by_query.len() {
+                8.. if R * C >= LARGE_TILE => tile!(mix_rows, 8, 2, values, remaining, to, stride, ahead),
+                4.. if R * C >= LARGE_TILE => tile!(mix_rows, 4, 4, values, remaining, to, stride, ahead),
+                4.. => tile!(mix_rows, 4, 1, values, remaining, to, stride, ahead),
+                2 | 3 => tile!(mix_rows, 2, 2, values, remaining, to, stride, ahead),
+                _ => tile!(mix_rows, 1, 4, values, remaining, to, stride, ahead),
             }
         };
         values = values.converted();

@@ -104,7 +104,8 @@ struct Run {
 }
 
 impl Run {
-    fn experts(&mut self, precision: Precision) {
+    /// As many experts as fit in the working set, stored back to back in it.
+    fn synthetic_experts(&self, precision: Precision) -> Vec<Gated<Weight>> {
         let KernelBench { hidden_size: d, intermediate_size: width, .. } = self.bench;
         let mut end = self.memory.as_slice().as_ptr().align_offset(64);
         let mut take = |bytes: usize| {
@@ -120,23 +121,22 @@ impl Run {
             }
         };
         let expert = || Some(Gated { gate: matrix(width, d)?, up: matrix(width, d)?, down: matrix(d, width)? });
-        let all: Vec<_> = std::iter::from_fn(expert).collect();
+        std::iter::from_fn(expert).collect()
+    }
+
+    fn experts(&mut self, precision: Precision) {
+        let KernelBench { hidden_size: d, intermediate_size: width, .. } = self.bench;
+        let all = self.synthetic_experts(precision);
         let bytes = 3 * all[0].gate.bytes();
         let mut scratch = feed_forward::Scratch::default();
         for rows in EXPERT_ROWS {
             let x = vec![0.5; rows * d];
-            let every = Vec::from_iter(0..rows as u32);
+            let row_indices = Vec::from_iter(0..rows as u32);
             let kernel = format!("expert {precision}");
             let macs = 3 * rows * d * width;
             self.measure(Call { kernel, rows, arithmetic: precision, bytes, macs }, |pool, isa, turn| {
-                experts(
-                    pool,
-                    isa,
-                    &mut scratch,
-                    &x,
-                    &[ExpertWork { expert: &all[turn % all.len()], rows: &every }],
-                    &[],
-                )
+                let work = [ExpertWork { expert: &all[turn % all.len()], rows: &row_indices }];
+                experts(pool, isa, &mut scratch, &x, &work, &[])
             });
         }
     }
@@ -154,16 +154,17 @@ impl Run {
         let pages = Vec::from_iter(0..pages as u32);
         let x = vec![0.5; context * d];
         let mut scratch = Vec::new();
-        let last = |rows| [Span { rows, past: context - rows, pages: &pages }];
+        let last_rows = |rows| [Span { rows, past: context - rows, pages: &pages }];
         for layer in 0..layers {
-            cache.store(layer, Half::Keys, &last(context), &x);
-            cache.store(layer, Half::Values, &last(context), &x);
+            cache.store(layer, Half::Keys, &last_rows(context), &x);
+            cache.store(layer, Half::Values, &last_rows(context), &x);
         }
         for rows in ATTENTION_ROWS {
             let kernel = format!("attention {precision}");
+            // Each row multiplies the keys and the values of the positions that it sees.
             let macs = rows * (2 * context - rows + 1) * d;
             self.measure(Call { kernel, rows, arithmetic: Precision::Exact, bytes, macs }, |pool, isa, turn| {
-                attention(pool, isa, &mut scratch, &x[..rows * d], &cache, turn % layers, None, &last(rows))
+                attention(pool, isa, &mut scratch, &x[..rows * d], &cache, turn % layers, None, &last_rows(rows))
             });
         }
     }
@@ -173,31 +174,39 @@ impl Run {
         let sets = Isa::available();
         let pool = &mut self.pool;
         let sample = self.bench.sample;
-        for &isa in &sets[usize::from(sets.len() > 1)..] {
-            let mut samples: [Vec<f64>; 3] = Default::default();
+        // The first set is portable code.
+        let measured = if sets.len() > 1 { &sets[1..] } else { &sets[..] };
+        for &isa in measured {
+            let mut memory_rates = Vec::new();
+            let mut port_rates = Vec::new();
+            let mut call_rates = Vec::new();
             for _ in 0..self.rounds.max(1) {
-                samples[0].push(rate(sample, |_| read(pool, self.memory.as_slice())));
-                samples[1].push(rate(sample, |_| saturate(pool, isa, call.arithmetic)));
-                samples[2].push(rate(sample, |turn| {
+                memory_rates.push(rate(sample, |_| read(pool, self.memory.as_slice())));
+                port_rates.push(rate(sample, |_| saturate(pool, isa, call.arithmetic)));
+                call_rates.push(rate(sample, |turn| {
                     black_box(kernel(pool, isa, turn));
                     1
                 }));
             }
-            let [memory_gb_s, ports, calls] = samples.map(|mut rates| {
-                rates.sort_by(f64::total_cmp);
-                rates[rates.len() / 2] / 1e9
-            });
+            let memory_gb_s = median(memory_rates) / 1e9;
+            let ports_gmac_s = median(port_rates) / 1e9;
+            let gigacalls_s = median(call_rates) / 1e9;
             self.figures.push(KernelFigures {
                 kernel: call.kernel.clone(),
                 isa: isa.name(),
                 rows: call.rows,
-                gb_s: calls * call.bytes as f64,
+                gb_s: gigacalls_s * call.bytes as f64,
                 memory_gb_s,
-                gmac_s: calls * call.macs as f64,
-                ports_gmac_s: (ports > 0.0).then_some(ports),
+                gmac_s: gigacalls_s * call.macs as f64,
+                ports_gmac_s: (ports_gmac_s > 0.0).then_some(ports_gmac_s),
             });
         }
     }
+}
+
+fn median(mut rates: Vec<f64>) -> f64 {
+    rates.sort_by(f64::total_cmp);
+    rates[rates.len() / 2]
 }
 
 /// Repeats `work` for at least `time`, and returns the sum of its results per second.

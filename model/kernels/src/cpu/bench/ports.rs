@@ -36,6 +36,7 @@ macro_rules! steps {
 /// Saturates the ports briefly, and returns the equivalent number of multiply-adds at `precision`. Returns 0 for
 /// portable code, whose instructions the compiler chooses.
 pub(super) fn saturate(isa: Isa, precision: Precision) -> usize {
+    // Without VNNI, each of Q8's two slices takes a pass of its own.
     #[cfg(target_arch = "x86_64")]
     let passes = if precision == Precision::Q8 { 2 } else { 1 };
     match (isa.level(), precision) {

@@ -23,6 +23,7 @@ use crate::{
     per_isa,
 };
 
+/// The most input rows in a panel.
 const ROWS: usize = 6;
 /// Vectors in each row of a panel, which then takes 12 KiB.
 const STEPS: usize = 32;
@@ -91,9 +92,10 @@ unsafe fn multiply_body<V: Lanes, const R: usize, const C: usize>(
 ) {
     // SAFETY: the caller enables the instruction set of `V`.
     unsafe {
-        match const { R >= ROWS } {
-            true => panels::<V, C>(weights, len, x, rows, kept, sums),
-            false => panels::<V, 1>(weights, len, x, rows, kept, sums),
+        if const { R >= ROWS } {
+            panels::<V, C>(weights, len, x, rows, kept, sums);
+        } else {
+            panels::<V, 1>(weights, len, x, rows, kept, sums);
         }
     }
 }
@@ -108,38 +110,45 @@ unsafe fn panels<V: Lanes, const C: usize>(
     kept: &mut Panels,
     mut sums: &mut [Sums],
 ) {
-    let size = dtype.size();
-    let whole = len / LANES * LANES;
-    let outputs = weights.len() / (len * size);
+    let element_bytes = dtype.size();
+    let vector_columns = len / LANES * LANES;
+    let outputs = weights.len() / (len * element_bytes);
     assert!(sums.len() == rows.len() && (1..=BLOCK_ROWS).contains(&outputs));
     // The columns after the last whole vector are padded with zeros, and form a panel of their own.
-    let tails = (whole < len).then(|| tails(weights, len * size, whole * size));
-    let step = (C * LANES * size).div_ceil(rows.len().div_ceil(ROWS));
+    let tails = (vector_columns < len).then(|| tails(weights, len * element_bytes, vector_columns * element_bytes));
+    let step = (C * LANES * element_bytes).div_ceil(rows.len().div_ceil(ROWS));
     let mut ahead = Prefetch { next: weights.as_ptr_range().end, step };
-    let is_filled = kept.source.take() == Some((x.id, len)) && kept.rows == rows;
+    // The panels of the last call may be those of these rows. They count as invalid until this call has finished.
+    let is_filled = kept.source == Some((x.id, len)) && kept.rows == rows;
+    kept.source = None;
     rows.clone_into(&mut kept.rows);
-    let lines = rows.len().next_multiple_of(ROWS) * len.div_ceil(LANES);
-    let keeps = lines <= LINES_KEPT_MAX;
-    let lines = Line::grow(&mut kept.lines, if keeps { lines } else { STEPS * ROWS });
+    let all_lines = rows.len().next_multiple_of(ROWS) * len.div_ceil(LANES);
+    let keeps_panels = all_lines <= LINES_KEPT_MAX;
+    let lines = Line::grow(&mut kept.lines, if keeps_panels { all_lines } else { STEPS * ROWS });
     const { assert!(size_of::<V>() == size_of::<Line>()) };
     // SAFETY: a vector is sixteen floats, like a line, whose alignment equals its size.
     let mut columns: &mut [Column<V>] =
         unsafe { std::slice::from_raw_parts_mut(lines.as_mut_ptr().cast(), lines.len() / ROWS) };
+    // The sums over the panels so far, by weight row and then by input row.
     let mut partial = [[MaybeUninit::<V>::uninit(); ROWS]; BLOCK_ROWS];
     while !rows.is_empty() {
         let count = tile_rows(rows.len(), ROWS);
         let mut first = 0;
         while first < len {
+            // The panel's last column plus one, its weights, and the bytes from one weight row to the next.
             let (end, weights, stride) = match &tails {
-                Some(tails) if first == whole => (len, tails.as_flattened(), size_of_val(&tails[0])),
-                _ => (whole.min(first + STEPS * LANES), &weights[first * size..], len * size),
+                Some(tails) if first == vector_columns => (len, tails.as_flattened(), size_of_val(&tails[0])),
+                _ => {
+                    (vector_columns.min(first + STEPS * LANES), &weights[first * element_bytes..], len * element_bytes)
+                }
             };
             let steps = (end - first).div_ceil(LANES);
             let panel = &mut columns[..steps];
             // SAFETY: the caller enables the instruction set of `V`. Each weight row has the panel's columns, and the
             // first panel initializes the partial sums of `count` rows.
             unsafe {
-                for (r, row) in (0..ROWS).zip(&rows[..if is_filled { 0 } else { count }]) {
+                let rows_to_copy = if is_filled { 0 } else { count };
+                for (r, row) in (0..ROWS).zip(&rows[..rows_to_copy]) {
                     let (vectors, tail) = x.values[*row as usize * len..][first..end].as_chunks::<LANES>();
                     for (column, vector) in panel.iter_mut().zip(vectors) {
                         column[r].write(V::load(vector.as_ptr()));
@@ -170,25 +179,27 @@ unsafe fn panels<V: Lanes, const C: usize>(
                 }
             }
             first = end;
-            if keeps {
+            if keeps_panels {
                 columns = &mut columns[steps..];
             }
         }
+        // Add up the lanes of each output, for four outputs at a time.
         for (r, sums) in (0..ROWS).zip(&mut sums[..count]) {
-            let (fours, rest) = sums[..outputs].as_chunks_mut::<4>();
+            let (fours, leftover) = sums[..outputs].as_chunks_mut::<4>();
             // SAFETY: as above.
             unsafe {
                 for (sums, [a, b, c, d]) in fours.iter_mut().zip(partial.as_chunks().0) {
                     *sums = V::sums([a[r].assume_init(), b[r].assume_init(), c[r].assume_init(), d[r].assume_init()]);
                 }
-                for (sum, partial) in rest.iter_mut().zip(&partial[4 * fours.len()..]) {
+                for (sum, partial) in leftover.iter_mut().zip(&partial[4 * fours.len()..]) {
                     *sum = partial[r].assume_init().sum();
                 }
             }
         }
-        (rows, sums) = (&rows[count..], &mut sums[count..]);
+        rows = &rows[count..];
+        sums = &mut sums[count..];
     }
-    kept.source = keeps.then_some((x.id, len));
+    kept.source = keeps_panels.then_some((x.id, len));
 }
 
 /// The bytes from `first` on of each weight row, padded with zeros.

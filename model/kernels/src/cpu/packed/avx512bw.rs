@@ -20,6 +20,7 @@ use super::{
 const TILE_ROWS: usize = 7;
 /// Larger batches take one group at a time through all rows, which reads them in address order.
 const TILED_ROWS_MAX: usize = 32;
+/// The fewest rows for which two blocks are multiplied together.
 const PAIR_ROWS_MIN: usize = 16;
 
 /// The parts of a kernel that depend on the matrix's type.
@@ -54,11 +55,12 @@ macro_rules! with_rows {
 /// A [`Kernel`](super::Kernel).
 #[target_feature(enable = "avx512f,avx512bw,avx2,fma,f16c")]
 pub(super) unsafe fn block(block: Block, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
-    let run = loops::run_rows(rows);
+    let run_rows = loops::run_rows(rows);
     // SAFETY: guaranteed by the caller. `unpack` initializes the groups that `multiply` reads.
     unsafe {
-        if block.encoding == Encoding::Q4_K && run == x.rows() && (2..=TILE_ROWS).contains(&run) {
-            return with_rows!(R = run, fused_q4_k::<R>(block, x, sums));
+        let is_one_tile = run_rows == x.rows() && (2..=TILE_ROWS).contains(&run_rows);
+        if block.encoding == Encoding::Q4_K && is_one_tile {
+            return with_rows!(R = run_rows, fused_q4_k::<R>(block, x, sums));
         }
         let Typed { bits, unpack } = by_format!(block.encoding, typed)();
         let multiply = by_width!(bits, multiply);
@@ -68,9 +70,10 @@ pub(super) unsafe fn block(block: Block, x: View<'_>, rows: &[u32], sums: &mut [
             let groups = first..x.groups().min(first + CHUNK);
             let mut prefetch = unpack(block, groups.clone(), &mut chunk);
             let mut at = 0;
-            for run in rows.chunks(run) {
+            for run in rows.chunks(run_rows) {
                 multiply(&chunk, groups.clone(), prefetch, x, run[0] as usize, &mut sums[at..][..run.len()]);
-                (prefetch, at) = (prefetch.finished(), at + run.len());
+                prefetch = prefetch.finished();
+                at += run.len();
             }
         }
     }
@@ -129,7 +132,9 @@ unsafe fn multiply<const BITS: u8>(
                     R = rows,
                     loops::multiply_tile::<Avx512, BITS, 1, R>(chunk, groups.clone(), prefetch, x, first, sums)
                 );
-                (prefetch, first, sums) = (prefetch.finished(), first + rows, &mut sums[rows..]);
+                prefetch = prefetch.finished();
+                first += rows;
+                sums = &mut sums[rows..];
             }
         } else {
             loops::multiply::<Avx512, BITS, 1, 4>(chunk, groups, prefetch, x, first, sums);
@@ -169,6 +174,7 @@ unsafe fn pair<const BITS: u8>(blocks: [Block; 2], x: View<'_>, row: usize, sums
                 }
                 let cells = [early[at][0].assume_init(), late[at][0].assume_init()];
                 let operand = Operand::<Avx512, BITS, 2>::plain(&cells);
+                // Tiles of three rows, and then the remaining rows one by one.
                 let rest = operand.tiles::<3, _>(x, (group * x.rows() + row, &mut *sums));
                 operand.tiles::<1, _>(x, rest);
             }

@@ -50,49 +50,59 @@ macro_rules! indices {
 
 formats! {
     Iq1S, IQ1_S, FOUR_BITS, |block, put| {
-        let (unit, low, rest) = (unit::<V>(block, 0.25), V::eight_words(block.at(2)), V::words(block.at(34)));
+        let unit = unit::<V>(block, 0.25);
+        let low = V::eight_words(block.at(2));
+        // Sixteen bits per group: the three high bits of four indices, a three-bit scale code, and the delta's sign.
+        let extra = V::words(block.at(34));
         let indices = indices!(group in 8 => {
-            let rest = rest[group / 2].shr(16 * (group as u32 % 2));
-            let high = rest.and(V::splat(63)).or(rest.shl(10));
+            let extra = extra[group / 2].shr(16 * (group as u32 % 2));
+            let high = extra.and(V::splat(63)).or(extra.shl(10));
             join(&IQ1, low[group], [high.shl(8), high.shl(5)])
         });
         for group in 0..8 {
-            let (runs, rest) = (look_up(&IQ1, &indices[group]), rest[group / 2].shr(16 * (group as u32 % 2)));
+            let runs = look_up(&IQ1, &indices[group]);
+            let extra = extra[group / 2].shr(16 * (group as u32 % 2));
             // A nibble becomes (level + 9) / 2.
-            let up = rest.shl(16).shr_signed(31).and(bytes(0x11)).xor(bytes(0x11));
-            put!(centered(quads(each!(run in 0 1 2 3 => runs[run].or(up))), scale(unit, rest, 12, 7), 4.5));
+            let up = extra.shl(16).shr_signed(31).and(bytes(0x11)).xor(bytes(0x11));
+            put!(centered(quads(each!(run in 0 1 2 3 => runs[run].or(up))), scale(unit, extra, 12, 7), 4.5));
         }
     }
 
     Iq1M, IQ1_M, SIX_BITS, |block, put| {
-        let (low, rest, [.., early, late]) = (V::eight_words(block), V::words(block.at(32)), V::words(block.at(40)));
+        let low = V::eight_words(block);
+        // A nibble per index: its three high bits, and the sign of its delta.
+        let extra = V::words(block.at(32));
+        let [.., early, late] = V::words(block.at(40));
         // The f16 scale is in the top nibbles of four 16-bit words.
         let nibbles = early.shr(12).and(V::splat(0xF_000F)).or(late.shr(4).and(V::splat(0xF00_0F00)));
         let unit = nibbles.or(nibbles.shr(12)).widen_f16().times(V::splat(0.125f32.to_bits()));
         let codes = [early, early.shr(16), late, late.shr(16)];
         let indices = indices!(group in 8 => {
-            let high = pick(rest[group / 2].shr(16 * (group as u32 % 2)), [0, 0, 1, 1]);
+            let high = pick(extra[group / 2].shr(16 * (group as u32 % 2)), [0, 0, 1, 1]);
             join(&IQ1, low[group], [high, high.shr(4)])
         });
         for group in 0..8 {
-            let (runs, rest) = (look_up(&IQ1, &indices[group]), rest[group / 2].shr(16 * (group as u32 % 2)));
-            let runs = each!(run in 0 1 2 3 => runs[run].or(rest.shl(28 - 4 * run as u32).shr_signed(31).and(bytes(0x11))));
+            let runs = look_up(&IQ1, &indices[group]);
+            let extra = extra[group / 2].shr(16 * (group as u32 % 2));
+            let runs = each!(run in 0 1 2 3 => runs[run].or(extra.shl(28 - 4 * run as u32).shr_signed(31).and(bytes(0x11))));
             let codes = codes[group / 2].shr(6 * (group as u32 % 2));
             put!(Cell::new(levels(runs, IQ1_M_LEVELS), [scale(unit, codes, 0, 7), scale(unit, codes, 3, 7)]));
         }
     }
 
     Iq2Xxs, IQ2_XXS, SEVEN_BITS_WHOLE, |block, put| {
-        let (unit, words) = (unit::<V>(block, 0.125), [V::eight_words(block.at(2)), V::eight_words(block.at(34))]);
-        for [indices, rest] in words.as_flattened().as_chunks().0 {
+        let unit = unit::<V>(block, 0.125);
+        let words = [V::eight_words(block.at(2)), V::eight_words(block.at(34))];
+        for [indices, signs_and_scale] in words.as_flattened().as_chunks().0 {
             let runs = each!(run in 0 1 2 3 => indices.gather::<u8>(run, &IQ2_XXS));
-            let runs = with_signs(runs, with_parity(spread_sevens(*rest)));
-            put!(Cell::new(levels(runs, IQ2_LEVELS), [scale(unit, *rest, 28, 15); 2]));
+            let runs = with_signs(runs, with_parity(spread_sevens(*signs_and_scale)));
+            put!(Cell::new(levels(runs, IQ2_LEVELS), [scale(unit, *signs_and_scale, 28, 15); 2]));
         }
     }
 
     Iq2Xs, IQ2_XS, SEVEN_BITS, |block, put| {
-        let (unit, words) = (unit::<V>(block, 0.125), [V::eight_words(block.at(2)), V::eight_words(block.at(34))]);
+        let unit = unit::<V>(block, 0.125);
+        let words = [V::eight_words(block.at(2)), V::eight_words(block.at(34))];
         let (words, tail) = (words.as_flattened().as_chunks::<2>().0, V::words(block.at(58)));
         let indices = indices!(group in 8 => each!(half in 0 1 => words[group][half].and(V::splat(0x1FF_01FF))));
         for (group, [early, late]) in words.iter().enumerate() {
@@ -105,7 +115,9 @@ formats! {
     }
 
     Iq2S, IQ2_S, SEVEN_BITS, |block, put| {
-        let (unit, low, signs) = (unit::<V>(block, 0.125), V::eight_words(block.at(2)), V::eight_words(block.at(34)));
+        let unit = unit::<V>(block, 0.125);
+        let low = V::eight_words(block.at(2));
+        let signs = V::eight_words(block.at(34));
         let tail = V::words(block.at(66));
         let indices = indices!(group in 8 => {
             let high = tail[group / 4].shr(8 * (group as u32 % 4));
@@ -120,17 +132,21 @@ formats! {
     }
 
     Iq3Xxs, IQ3_XXS, SIX_BITS_WHOLE, |block, put| {
-        let (unit, words) = (unit::<V>(block, 0.5), [V::eight_words(block.at(2)), V::eight_words(block.at(34))]);
-        for (indices, rest) in words.as_flattened().as_chunks::<2>().0.iter().zip(&V::eight_words(block.at(66))) {
+        let unit = unit::<V>(block, 0.5);
+        let words = [V::eight_words(block.at(2)), V::eight_words(block.at(34))];
+        for (indices, signs_and_scale) in words.as_flattened().as_chunks::<2>().0.iter().zip(&V::eight_words(block.at(66))) {
             let quads = each!(half in 0 1 => each!(quad in 0 1 2 3 => indices[half].gather_nibbles(quad, &IQ3_XXS)));
-            let runs = with_signs(runs(quads), with_parity(spread_sevens(*rest)));
-            put!(Cell::new(levels(runs, IQ3_XXS_LEVELS), [scale(unit, *rest, 28, 15); 2]));
+            let runs = with_signs(runs(quads), with_parity(spread_sevens(*signs_and_scale)));
+            put!(Cell::new(levels(runs, IQ3_XXS_LEVELS), [scale(unit, *signs_and_scale, 28, 15); 2]));
         }
     }
 
     Iq3S, IQ3_S, FOUR_BITS, |block, put| {
-        let (unit, words) = (unit::<V>(block, 2.0), [V::eight_words(block.at(2)), V::eight_words(block.at(34))]);
-        let (high, signs, codes) = (V::words(block.at(66)), V::eight_words(block.at(74)), V::words(block.at(94))[3]);
+        let unit = unit::<V>(block, 2.0);
+        let words = [V::eight_words(block.at(2)), V::eight_words(block.at(34))];
+        let high = V::words(block.at(66));
+        let signs = V::eight_words(block.at(74));
+        let codes = V::words(block.at(94))[3];
         let indices = indices!(half in 16 => {
             let high = high[half / 8].shr(4 * (half as u32 % 8));
             let high = pick(high, [-1, 0, -1, -1]).or(high.shl(22));
@@ -250,10 +266,13 @@ unsafe fn runs<V: Vector>([[a, b, c, d], [e, f, g, h]]: [[V; 4]; 2]) -> [V; 4] {
     unsafe { [a.or(b.shl(4)), c.or(d.shl(4)), e.or(f.shl(4)), g.or(h.shl(4))] }
 }
 
+/// Separates the nibbles of four runs of eight columns into a byte per column.
 #[inline(always)]
 unsafe fn quads<V: Vector>(runs: [V; 4]) -> [V; QUADS] {
     // SAFETY: the caller enables the instruction set.
-    let ([a, c, e, g], [b, d, f, h]) = unsafe { (field(runs, 0, 15), field(runs, 4, 15)) };
+    let [a, c, e, g] = unsafe { field(runs, 0, 15) };
+    // SAFETY: as above.
+    let [b, d, f, h] = unsafe { field(runs, 4, 15) };
     [a, b, c, d, e, f, g, h]
 }
 

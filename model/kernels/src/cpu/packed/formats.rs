@@ -70,6 +70,8 @@ pub(super) trait Format {
     unsafe fn read<V: Vector>(block: Rows, sink: &mut impl Sink<V>);
 }
 
+/// Defines a [`Format`] for each entry `Name, ENCODING, BITS, |block, put| { .. }`. The body reads `block`, and calls
+/// `put!(cell)` for each of its groups in order.
 macro_rules! formats {
     ($($name:ident, $encoding:ident, $bits:ident, |$block:ident, $put:ident| $body:block)*) => {$(
         pub(super) struct $name;
@@ -133,25 +135,34 @@ formats! {
 
     Iq4Xs, IQ4_XS, EIGHT_BITS, |block, put| {
         let [first, mut low, ..] = V::words(block);
-        let (unit, mut high) = (first.widen_f16(), first.shr(12));
+        let unit = first.widen_f16();
+        // A group's scale code has four bits in `low` and two in `high`, and a bias of 32.
+        let mut high = first.shr(12);
         for group in 0..8 {
             let code = low.and(V::splat(15)).or(high.and(V::splat(0x30))).add(V::splat(-32i32 as u32));
-            (low, high) = (low.shr(4), high.shr(2));
+            low = low.shr(4);
+            high = high.shr(2);
             put!(centered(translate(nibbles(block.at(8 + 16 * group)), IQ4_UNSIGNED), unit.times(code.float()), 128.0));
         }
     }
 
     Q2K, Q2_K, TWO_BITS, |block, put| {
-        let (units, codes) = (V::words(block.at(68))[3], V::words(block));
-        let (unit, offset) = (units.widen_f16(), units.shr(16).widen_f16().xor(V::splat(1 << 31)));
+        let units = V::words(block.at(68))[3];
+        let codes = V::words(block);
+        let unit = units.widen_f16();
+        let offset = units.shr(16).widen_f16().xor(V::splat(1 << 31));
         // Odd groups skip a shift: their levels stay multiplied by four, and their scale is divided by four.
         let units = [unit, unit.times(V::splat(0.25f32.to_bits()))];
         for half in 0..2 {
             let words = V::eight_words(block.at(16 + 32 * half));
             each!(group in 0 1 2 3 => {
-                let (codes, at) = (codes[2 * half + group / 2], group as i8 % 2 * 2);
-                let (scales, minimums) = (codes.and(bytes(15)), codes.shr(4).and(bytes(15)));
-                let (first, second) = (pick(scales, [at, -1, at, -1]), pick(scales, [at + 1, -1, at + 1, -1]));
+                let codes = codes[2 * half + group / 2];
+                // The first of the group's two bytes in `codes`.
+                let at = group as i8 % 2 * 2;
+                let scales = codes.and(bytes(15));
+                let minimums = codes.shr(4).and(bytes(15));
+                let first = pick(scales, [at, -1, at, -1]);
+                let second = pick(scales, [at + 1, -1, at + 1, -1]);
                 put!(Cell {
                     levels: field(words, group as i32 / 2 * 4, 3 << at),
                     constants: [units[group % 2], offset],
@@ -162,7 +173,8 @@ formats! {
     }
 
     Q3K, Q3_K, SIX_BITS, |block, put| {
-        let ((unit, codes), mut high) = (half_scales::<V, Self>(block), V::eight_words(block));
+        let (unit, codes) = half_scales::<V, Self>(block);
+        let mut high = V::eight_words(block);
         for half in 0..2 {
             let low = V::eight_words(block.at(32 + 32 * half));
             each!(group in 0 1 2 3 => {
@@ -184,7 +196,8 @@ formats! {
     }
 
     Q5K, Q5_K, FIVE_BITS, |block, put| {
-        let (mut scales, mut high) = (KScales::<V>::read(block), V::eight_words(block.at(16)));
+        let mut scales = KScales::<V>::read(block);
+        let mut high = V::eight_words(block.at(16));
         for pair in 0..4 {
             let both = V::eight_words(block.at(48 + 32 * pair));
             put!(Cell::new(join(field(both, 0, 15), field(high, -4, 16)), scales.next()));
@@ -199,8 +212,10 @@ formats! {
     Q6K, Q6_K, SIX_BITS, |block, put| {
         let (unit, codes) = half_scales::<V, Self>(block);
         for half in 0..2 {
-            let (high, first) = (V::eight_words(block.at(128 + 32 * half)), V::eight_words(block.at(64 * half)));
-            let (early, late) = (codes[2 * half], codes[2 * half + 1]);
+            let high = V::eight_words(block.at(128 + 32 * half));
+            let first = V::eight_words(block.at(64 * half));
+            let early = codes[2 * half];
+            let late = codes[2 * half + 1];
             put!(six_bits(field(first, 0, 15), field(high, -4, 0x30), unit, early));
             let second = V::eight_words(block.at(64 * half + 32));
             put!(six_bits(field(second, 0, 15), field(high, -2, 0x30), unit, early.shr(16)));
@@ -213,6 +228,7 @@ formats! {
 const IQ4_UNSIGNED: [u8; 16] = unsigned(IQ4_LEVELS, 128);
 pub(super) const FP4_UNSIGNED: [u8; 16] = unsigned(FP4_LEVELS, 12);
 
+/// `levels` with a bias of `zero`.
 pub(super) const fn unsigned(levels: [i8; 16], zero: u8) -> [u8; 16] {
     let mut table = [0; 16];
     let mut at = 0;
@@ -269,28 +285,33 @@ impl<V: Vector> KScales<V> {
     pub(super) unsafe fn read(block: Rows) -> Self {
         // SAFETY: guaranteed by the caller.
         unsafe {
-            let [units, scales, minimums, rest] = V::words(block);
+            let [units, scales, minimums, later_nibbles] = V::words(block);
             Self {
                 units: [units.widen_f16(), units.shr(16).widen_f16().xor(V::splat(1 << 31))],
                 codes: [scales.and(bytes(63)), minimums.and(bytes(63))],
                 later: [
-                    rest.and(bytes(15)).or(scales.shr(2).and(bytes(0x30))),
-                    rest.shr(4).and(bytes(15)).or(minimums.shr(2).and(bytes(0x30))),
+                    later_nibbles.and(bytes(15)).or(scales.shr(2).and(bytes(0x30))),
+                    later_nibbles.shr(4).and(bytes(15)).or(minimums.shr(2).and(bytes(0x30))),
                 ],
             }
         }
     }
 
+    /// The scale and the offset of the next group.
     #[inline(always)]
     pub(super) unsafe fn next(&mut self) -> [V; 2] {
         let mut constants = self.units;
         for (constant, codes) in constants.iter_mut().zip(&mut self.codes) {
             // SAFETY: the caller enables the instruction set.
-            unsafe { (*constant, *codes) = (constant.times(codes.and(V::splat(255)).float()), codes.shr(8)) };
+            unsafe {
+                *constant = constant.times(codes.and(V::splat(255)).float());
+                *codes = codes.shr(8);
+            }
         }
         constants
     }
 
+    /// Must be called after each pair of groups. After the second pair, it switches to the last four groups.
     #[inline(always)]
     pub(super) fn end_pair(&mut self, pair: usize) {
         if pair == 1 {
@@ -334,6 +355,7 @@ pub(super) unsafe fn field<V: Vector, const N: usize>(mut words: [V; N], shift: 
     words
 }
 
+/// Combines the low and the high bits of levels, which are already in position.
 #[inline(always)]
 unsafe fn join<V: Vector>(mut low: [V; QUADS], high: [V; QUADS]) -> [V; QUADS] {
     for quad in 0..QUADS {

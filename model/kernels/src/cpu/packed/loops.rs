@@ -24,6 +24,8 @@ use crate::cpu::{
 
 /// Groups that are unpacked at a time: two blocks of the largest types.
 pub(super) const CHUNK: usize = 16;
+/// A one in both 16-bit halves of a lane. [`Vector::dot_pairs`] with it adds up a lane's two narrow sums.
+const ONES: u32 = 0x1_0001;
 
 /// Unpacked groups of a block of rows, each as `P` vectors.
 pub(super) type Chunk<V, const P: usize> = [[MaybeUninit<Cell<V>>; P]; CHUNK];
@@ -61,14 +63,15 @@ macro_rules! kernel {
                         return loops::single::<$dot, F>(block, x, *row, sums);
                     }
                     let multiply = by_width!(F::BITS, multiply);
-                    let run = loops::run_rows(rows);
+                    let run_rows = loops::run_rows(rows);
                     sums.fill([0.0; BLOCK_ROWS]);
                     let mut chunk: Chunk<V, P> = [[const { std::mem::MaybeUninit::uninit() }; P]; CHUNK];
                     for first in (0..x.groups()).step_by(CHUNK) {
                         let groups = first..x.groups().min(first + CHUNK);
                         unpack::<F>(block, groups.clone(), &mut chunk);
-                        let (mut prefetch, mut at) = (Prefetch::after_unpack::<F>(block, &groups), 0);
-                        for run in rows.chunks(run) {
+                        let mut prefetch = Prefetch::after_unpack::<F>(block, &groups);
+                        let mut at = 0;
+                        for run in rows.chunks(run_rows) {
                             multiply(
                                 &chunk,
                                 groups.clone(),
@@ -77,7 +80,8 @@ macro_rules! kernel {
                                 run[0] as usize,
                                 &mut sums[at..][..run.len()],
                             );
-                            (prefetch, at) = (prefetch.finished(), at + run.len());
+                            prefetch = prefetch.finished();
+                            at += run.len();
                         }
                     }
                 }
@@ -142,6 +146,7 @@ impl Prefetch {
         Self::new::<F>(block, (groups.start + groups.end) * BLOCK_ROWS / 2, BLOCK_ROWS / 2)
     }
 
+    /// A prefetcher that requests nothing more, for further passes over the same chunk.
     #[inline(always)]
     pub(super) fn finished(self) -> Self {
         Self { step: 0, ..self }
@@ -173,6 +178,7 @@ impl Prefetch {
 /// The number of rows that [`multiply`] can take at once: all if they are consecutive, otherwise one.
 #[inline(never)]
 pub(super) fn run_rows(rows: &[u32]) -> usize {
+    // Zero if each row is one more than the previous one.
     let gaps = rows.windows(2).fold(0, |gaps, pair| gaps | (pair[0].wrapping_add(1) ^ pair[1]));
     if gaps == 0 { rows.len().max(1) } else { 1 }
 }
@@ -192,8 +198,8 @@ pub(super) unsafe fn read<V: Vector, F: Format>(
     sink: &mut impl Sink<V>,
 ) {
     let rows = block.rows.skip(part * V::LANES);
-    let each = F::ENCODING.block_cols() / GROUP;
-    for index in groups.start / each..groups.end / each {
+    let block_groups = F::ENCODING.block_cols() / GROUP;
+    for index in groups.start / block_groups..groups.end / block_groups {
         // SAFETY: the caller enables the instruction set, and the rows have these groups.
         unsafe { F::read(rows.at(index * F::ENCODING.block_bytes()), sink) };
     }
@@ -267,8 +273,9 @@ pub(super) unsafe fn unpack<V: Vector, F: Format, const P: usize>(
     }
 
     for part in 0..P {
-        let prefetch =
-            Prefetch::new::<F>(block, groups.start * BLOCK_ROWS + part * groups.len() * V::LANES / 2, V::LANES / 2);
+        // Earlier chunks have prefetched their whole share, and earlier parts of this chunk half of theirs.
+        let done = groups.start * BLOCK_ROWS + part * groups.len() * V::LANES / 2;
+        let prefetch = Prefetch::new::<F>(block, done, V::LANES / 2);
         // SAFETY: guaranteed by the caller.
         unsafe { read::<V, F>(block, part, groups.clone(), &mut Store { chunk, group: 0, part, prefetch }) };
     }
@@ -371,7 +378,8 @@ unsafe fn convert<D: Dot, const BITS: u8, const P: usize>(cells: &[Cell<D::Vecto
         // SAFETY: the caller enables the instruction set.
         unsafe {
             if BITS == EIGHT_BITS && D::NARROW {
-                (*levels, high[part].levels) = (field(*levels, 0, 15), field(*levels, 4, 15));
+                high[part].levels = field(*levels, 4, 15);
+                *levels = field(*levels, 0, 15);
             } else if BITS == EIGHT_BITS && D::SIGNED {
                 for level in levels {
                     *level = level.xor(D::Vector::splat(0x8080_8080));
@@ -434,6 +442,7 @@ impl<'c, D: Dot, const BITS: u8, const P: usize> Operand<'c, D, BITS, P> {
             } else if const { matches!(BITS & !WHOLE, SIX_BITS | SEVEN_BITS) } {
                 return self.add_halves_to(x, sums);
             } else if const { BITS == EIGHT_BITS && D::SIGNED } {
+                // Signed levels lack their bias of 128, so start from 128 times the sum of the values.
                 for r in 0..R {
                     dots[r] = [D::Vector::splat((-4 * (x[r].halves.offsets[0] + x[r].halves.offsets[1])) as u32); P];
                 }
@@ -473,7 +482,7 @@ impl<'c, D: Dot, const BITS: u8, const P: usize> Operand<'c, D, BITS, P> {
                     high[r][part] = D::add(high[r][part], self.high[part].levels[quad], values, quad);
                 }
             });
-            let one = D::Vector::splat(0x1_0001);
+            let one = D::Vector::splat(ONES);
             let sixteen = D::Vector::splat(0x10_0010);
             for r in 0..R {
                 for part in 0..P {
@@ -497,10 +506,11 @@ impl<'c, D: Dot, const BITS: u8, const P: usize> Operand<'c, D, BITS, P> {
             for r in 0..R {
                 for part in 0..P {
                     let [unit, offset] = self.cells[part].constants;
-                    let codes = self.cells[part].codes.assume_init();
-                    let dot =
-                        first[r][part].dot_pairs(codes[0].and(mask)).add(second[r][part].dot_pairs(codes[1].and(mask)));
-                    let minimum = codes[2].dot_pairs(D::Vector::splat(x[r].halves.sums));
+                    let [first_scale, second_scale, minimums] = self.cells[part].codes.assume_init();
+                    let dot = first[r][part]
+                        .dot_pairs(first_scale.and(mask))
+                        .add(second[r][part].dot_pairs(second_scale.and(mask)));
+                    let minimum = minimums.dot_pairs(D::Vector::splat(x[r].halves.sums));
                     let both = dot.float().times(unit).add_product(minimum.float(), offset);
                     sums[r][part] = sums[r][part].add_product(both, D::Vector::splat(x[r].scale.step.to_bits()));
                 }
@@ -531,6 +541,7 @@ impl<'c, D: Dot, const BITS: u8, const P: usize> Operand<'c, D, BITS, P> {
         unsafe {
             let mut dots = [[D::Vector::splat(0); P]; R];
             for r in 0..R {
+                // The initial sums cancel the bias of the levels, which is twice as large at seven bits.
                 let offset = match (D::NARROW, BITS & !WHOLE == SEVEN_BITS) {
                     (true, false) => D::Vector::splat(x[r].narrow.six_bits[FROM / 4]),
                     // Volatile, because a broadcast from memory is cheaper than one from the register that held the
@@ -543,7 +554,7 @@ impl<'c, D: Dot, const BITS: u8, const P: usize> Operand<'c, D, BITS, P> {
             dots = Self::sum::<R, FROM, TO>(self.cells, x, dots);
             if D::NARROW {
                 for dot in dots.as_flattened_mut() {
-                    *dot = dot.dot_pairs(D::Vector::splat(0x1_0001));
+                    *dot = dot.dot_pairs(D::Vector::splat(ONES));
                 }
             }
             dots
@@ -563,7 +574,7 @@ impl<'c, D: Dot, const BITS: u8, const P: usize> Operand<'c, D, BITS, P> {
                     let values = D::values(x[r].values, quad);
                     for part in 0..P {
                         let sums = D::add(zero, self.cells[part].levels[quad], values, quad);
-                        dots[r][part] = dots[r][part].add(sums.dot_pairs(D::Vector::splat(0x1_0001)));
+                        dots[r][part] = dots[r][part].add(sums.dot_pairs(D::Vector::splat(ONES)));
                     }
                 }
             }
@@ -571,6 +582,7 @@ impl<'c, D: Dot, const BITS: u8, const P: usize> Operand<'c, D, BITS, P> {
         }
     }
 
+    /// Scales the dot products of the two halves of a group, and adds them to `sums`.
     #[inline(always)]
     unsafe fn scale_halves<const R: usize>(
         &self,
@@ -607,12 +619,13 @@ impl<'c, D: Dot, const BITS: u8, const P: usize> Operand<'c, D, BITS, P> {
     ) {
         // SAFETY: the caller enables the instruction set.
         unsafe {
-            let sums =
-                Self::sum::<R, FROM, TO>(cells, x, if D::NARROW { [[D::Vector::splat(0); P]; R] } else { *dots });
+            // Wide sums continue from `dots`. Narrow ones start from zero, and are widened before they are added.
+            let initial = if D::NARROW { [[D::Vector::splat(0); P]; R] } else { *dots };
+            let sums = Self::sum::<R, FROM, TO>(cells, x, initial);
             for r in 0..R {
                 for part in 0..P {
                     let sums = sums[r][part];
-                    let ones = D::Vector::splat(0x1_0001);
+                    let ones = D::Vector::splat(ONES);
                     dots[r][part] = if D::NARROW { dots[r][part].add(sums.dot_pairs(ones)) } else { sums };
                 }
             }

@@ -23,6 +23,7 @@ formats! {
     Q10, Q1_0, FOUR_BITS, |block, put| {
         let scale = V::words(block)[0].widen_f16().times(V::splat(2f32.to_bits()));
         for word in V::words(block.at(2)) {
+            // Each byte of a quad keeps the bit of its own column, and becomes 0 or 1.
             let levels = each!(quad in 0 1 2 3 4 5 6 7 => {
                 pick(word, [quad as i8 / 2; 4]).and(V::splat(0x0804_0201 << (quad % 2 * 4))).min_bytes(bytes(1))
             });
@@ -31,9 +32,11 @@ formats! {
     }
 
     Q20, Q2_0, FOUR_BITS, |block, put| {
-        let (scale, words) = (V::words(block)[0].widen_f16(), V::words(block.at(2)));
+        let scale = V::words(block)[0].widen_f16();
+        let words = V::words(block.at(2));
         each!(group in 0 1 => {
-            let ([a, b, c, d], [e, f, g, h]) = (spread_codes(words[2 * group]), spread_codes(words[2 * group + 1]));
+            let [a, b, c, d] = spread_codes(words[2 * group]);
+            let [e, f, g, h] = spread_codes(words[2 * group + 1]);
             put!(centered([a, b, c, d, e, f, g, h], scale, 1.0))
         });
     }
@@ -42,6 +45,7 @@ formats! {
         let scale = V::words(block.at(38))[3].shr(16).widen_f16();
         let mut groups = [[V::splat(0); QUADS]; 8];
         let quads = groups.as_flattened_mut();
+        // The block has 32 bytes and then 16 bytes of five digits each, and 4 bytes of four digits.
         spread_digits::<V, 8, 5>(V::eight_words(block), &mut quads[..40]);
         spread_digits::<V, 4, 5>(V::words(block.at(32)), &mut quads[40..60]);
         spread_digits::<V, 1, 4>([V::words(block.at(36))[3]], &mut quads[60..]);
@@ -66,7 +70,8 @@ formats! {
         let codes = codes.add(codes.xor(bytes(0x7F)).min_bytes(bytes(1)).xor(bytes(1)));
         each!(group in 0 1 => {
             let words = V::words(block.at(4 + 16 * group));
-            let ([a, b, e, f], [c, d, g, h]) = (field(words, 0, 15), field(words, 4, 15));
+            let [a, b, e, f] = field(words, 0, 15);
+            let [c, d, g, h] = field(words, 4, 15);
             let scales = each!(half in 0 1 => {
                 // As an f16, a code has 1/256 of its value. The levels are doubled.
                 let code = codes.shr(8 * (2 * group + half) as u32).and(V::splat(0x7F));
@@ -106,13 +111,13 @@ unsafe fn spread_digits<V: Vector, const N: usize, const COUNT: usize>(words: [V
     // SAFETY: the caller enables the instruction set.
     unsafe {
         for at in 0..N {
-            let mut rest = widen_bytes(words[at]);
+            let mut fractions = widen_bytes(words[at]);
             let mut pair = V::splat(0);
             for digit in 0..COUNT {
                 if digit % 2 == 0 {
-                    let ninefold = each!(odd in 0 1 => rest[odd].shl(3).add(rest[odd]));
+                    let ninefold = each!(odd in 0 1 => fractions[odd].shl(3).add(fractions[odd]));
                     pair = pick(ninefold[0], [1, -1, 3, -1]).or(ninefold[1].and(V::splat(0xFF00_FF00)));
-                    rest = each!(odd in 0 1 => ninefold[odd].and(V::splat(0x00FF_00FF)));
+                    fractions = each!(odd in 0 1 => ninefold[odd].and(V::splat(0x00FF_00FF)));
                 }
                 quads[digit * N + at] = V::repeat(DIGITS[digit % 2]).shuffle(pair);
             }

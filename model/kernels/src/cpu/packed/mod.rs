@@ -117,7 +117,10 @@ impl<'a> Pair<'a> {
             _ => None,
         };
         let first = (block - block % 2) * BLOCK_ROWS;
-        kernel.filter(|_| first + 2 * BLOCK_ROWS <= matrix.rows()).map(|kernel| Self { kernel, matrix, first, rows })
+        if first + 2 * BLOCK_ROWS > matrix.rows() {
+            return None;
+        }
+        kernel.map(|kernel| Self { kernel, matrix, first, rows })
     }
 
     pub(super) fn multiply(&self, x: View<'_>, sums: &mut [[Sums; 2]]) {
@@ -125,8 +128,9 @@ impl<'a> Pair<'a> {
         let encoding = checked_encoding(matrix, x, rows);
         assert!(sums.len() == rows.len());
         let bytes = matrix.rows_bytes(first..first + 2 * BLOCK_ROWS);
-        let own = Rows::consecutive(bytes.as_ptr(), matrix.row_bytes());
-        let blocks = [own, own.skip(BLOCK_ROWS)].map(|rows| Block { encoding, rows, ahead: rows.at(bytes.len()) });
+        let first_rows = Rows::consecutive(bytes.as_ptr(), matrix.row_bytes());
+        let blocks =
+            [first_rows, first_rows.skip(BLOCK_ROWS)].map(|rows| Block { encoding, rows, ahead: rows.at(bytes.len()) });
         // SAFETY: `new` chose the kernel for this CPU and these rows, and shapes are checked.
         unsafe { kernel(blocks, x, rows[0] as usize, sums) };
         apply_global_scale(matrix, sums.as_flattened_mut());
@@ -152,6 +156,7 @@ fn apply_global_scale(matrix: &Matrix, sums: &mut [Sums]) {
     }
 }
 
+/// The prefetch distance in blocks.
 fn blocks_ahead(matrix: &Matrix) -> usize {
     AHEAD_BYTES_MIN.div_ceil((BLOCK_ROWS * matrix.row_bytes()).max(1))
 }
@@ -195,6 +200,7 @@ unsafe fn block_with(kernel: Kernel, matrix: &Matrix, block: usize, x: View<'_>,
     let first = block * BLOCK_ROWS;
     let len = BLOCK_ROWS * matrix.row_bytes();
     let mut bytes = matrix.rows_bytes(first..matrix.rows().min(first + BLOCK_ROWS));
+    // Kernels read whole blocks, so a matrix's partial last block is padded with zeros.
     let mut padded = Vec::new();
     if bytes.len() < len {
         padded.resize(len, 0);
@@ -206,9 +212,10 @@ unsafe fn block_with(kernel: Kernel, matrix: &Matrix, block: usize, x: View<'_>,
         // The first blocks have no earlier block to prefetch them.
         (0..blocks_ahead * len).step_by(64).for_each(|at| fetch_far(bytes.as_ptr().wrapping_add(at)));
     }
-    let ahead = if first + blocks_ahead * BLOCK_ROWS < matrix.rows() { blocks_ahead * len } else { 0 };
-    let own = Rows::consecutive(bytes.as_ptr(), matrix.row_bytes());
+    let has_later_block = first + blocks_ahead * BLOCK_ROWS < matrix.rows();
+    let bytes_ahead = if has_later_block { blocks_ahead * len } else { 0 };
+    let block_rows = Rows::consecutive(bytes.as_ptr(), matrix.row_bytes());
     // SAFETY: shapes and rows agree by the assertions, and the caller guarantees the instruction set.
-    unsafe { kernel(Block { encoding, rows: own, ahead: own.at(ahead) }, x, rows, sums) };
+    unsafe { kernel(Block { encoding, rows: block_rows, ahead: block_rows.at(bytes_ahead) }, x, rows, sums) };
     apply_global_scale(matrix, sums);
 }

@@ -29,17 +29,23 @@ macro_rules! kernel {
             let bytes = Encoding::$encoding.block_bytes();
             let blocks = 32 * x.groups() / Encoding::$encoding.block_cols();
             // In a wide matrix, prefetching half a stripe ahead is enough.
-            let ahead = match V::LANES * bytes * blocks >= AHEAD_BYTES_MIN {
-                true => [block.rows.skip(V::LANES), block.ahead],
-                false => [block.ahead, block.ahead.skip(V::LANES)],
+            let is_wide = V::LANES * bytes * blocks >= AHEAD_BYTES_MIN;
+            // The rows to prefetch during each half of the stripe.
+            let ahead = if is_wide {
+                [block.rows.skip(V::LANES), block.ahead]
+            } else {
+                [block.ahead, block.ahead.skip(V::LANES)]
             };
             for (part, sums) in sums[0].chunks_exact_mut(V::LANES).enumerate() {
-                let (mut weights, mut ahead) = (block.rows.skip(part * V::LANES), ahead[part]);
-                let (mut sum, mut input) = (_mm256_setzero_si256(), Input { x, at: rows[0] as usize });
+                let mut weights = block.rows.skip(part * V::LANES);
+                let mut ahead = ahead[part];
+                let mut sum = _mm256_setzero_si256();
+                let mut input = Input { x, at: rows[0] as usize };
                 for _ in 0..blocks {
                     // SAFETY: guaranteed by the caller.
                     sum = unsafe { $add(weights, ahead, &mut input, sum) };
-                    (weights, ahead) = (weights.at(bytes), ahead.at(bytes * V::LANES / STREAMS));
+                    weights = weights.at(bytes);
+                    ahead = ahead.at(bytes * V::LANES / STREAMS);
                 }
                 // SAFETY: `sums` has the size of a vector.
                 unsafe { sums.as_mut_ptr().cast::<V>().write_unaligned(sum) };
@@ -62,6 +68,7 @@ struct Input<'a> {
 }
 
 impl<'a> Input<'a> {
+    /// The next group's values as a vector, and the group itself.
     #[inline(always)]
     unsafe fn next(&mut self) -> (V, Group<'a>) {
         // SAFETY: the caller enables the instruction set, and the row has another group.
@@ -97,6 +104,7 @@ unsafe fn fold([a, b]: [V; 2]) -> V {
     unsafe { _mm256_add_epi16(_mm256_unpacklo_epi32(a, b), _mm256_unpackhi_epi32(a, b)) }
 }
 
+/// Adds the two 16-bit sums of each lane.
 #[inline(always)]
 unsafe fn widen(sums: V) -> V {
     // SAFETY: the caller enables the instruction set.
@@ -110,10 +118,11 @@ unsafe fn add_q4_k(block: Rows, ahead: Rows, input: &mut Input<'_>, mut sum: V) 
         prefetch(ahead, 0);
         let mut scales = KScales::<V>::read(block);
         // Compute all integer sums first, so that they do not wait on the dependency chain of float additions.
-        let mut late = *input;
+        let mut second_pass = *input;
         let sums = each!(pair in 0 1 2 3 => {
             prefetch(ahead, 1 + pair);
-            let (levels, x) = (block.at(16 + 32 * pair), [input.next(), input.next()]);
+            let levels = block.at(16 + 32 * pair);
+            let x = [input.next(), input.next()];
             let swapped = each!(group in 0 1 => _mm256_permute2x128_si256::<1>(x[group].0, x[group].0));
             let folded = each!(first in 0 2 => {
                 // The low half of a vector belongs to one of the first four rows, and the high half to one of the
@@ -130,13 +139,15 @@ unsafe fn add_q4_k(block: Rows, ahead: Rows, input: &mut Input<'_>, mut sum: V) 
             });
             each!(group in 0 1 => {
                 // Sixteen products of a level below 16 fit in 16 bits.
-                let (a, b) = (folded[0][group], folded[1][group]);
+                let a = folded[0][group];
+                let b = folded[1][group];
                 pin(_mm256_add_epi16(_mm256_unpacklo_epi64(a, b), _mm256_unpackhi_epi64(a, b)))
             })
         });
         each!(pair in 0 1 2 3 => {
             for sums in sums[pair] {
-                let ([scale, offset], x) = (scales.next(), late.next().1.scale);
+                let [scale, offset] = scales.next();
+                let x = second_pass.next().1.scale;
                 sum = sum.add_product(widen(sums).float(), scale.times(V::splat(x.step.to_bits())));
                 sum = pin(sum.add_product(offset, V::splat(x.sum.to_bits())));
             }
@@ -245,18 +256,22 @@ unsafe fn add_halves<F: Format>(block: Rows, ahead: Rows, input: &mut Input<'_>,
                     each!(group in 0 1 2 3 => widen(pin(fold([products[0][group], products[1][group]]))))
                 });
                 each!(group in 0 1 2 3 => {
-                    let (a, b) = (folded[0][group], folded[1][group]);
+                    let a = folded[0][group];
+                    let b = folded[1][group];
                     _mm256_unpacklo_epi64(a, b).add(_mm256_unpackhi_epi64(a, b))
                 })
             });
             each!(group in 0 1 2 3 => {
-                let (a, b, x) = (dots[0][group], dots[1][group], x[group].1);
+                let a = dots[0][group];
+                let b = dots[1][group];
+                let x = x[group].1;
                 let dots = [_mm256_permute2x128_si256::<0x20>(a, b), _mm256_permute2x128_si256::<0x31>(a, b)];
-                let [first, second] = each!(side in 0 1 => {
+                let [(first_dot, first_scale), (second_dot, second_scale)] = each!(side in 0 1 => {
+                    // Sign-extend this half's byte of the scale codes.
                     let code = codes[2 * half + group / 2].shl(24 - 8 * (group % 2 * 2 + side) as u32).shr_signed(24);
                     (dots[side].add(V::splat(x.halves.offsets[side] as u32)).float(), unit.times(code.float()))
                 });
-                let both = first.0.times(first.1).add_product(second.0, second.1);
+                let both = first_dot.times(first_scale).add_product(second_dot, second_scale);
                 sum = pin(sum.add_product(both, V::splat(x.scale.step.to_bits())));
             });
         });

@@ -16,7 +16,9 @@ pub(super) trait Vector: Copy {
     #[inline(always)]
     unsafe fn eight_words(rows: Rows) -> [Self; 8] {
         // SAFETY: guaranteed by the caller.
-        let ([a, b, c, d], [e, f, g, h]) = unsafe { (Self::words(rows), Self::words(rows.at(16))) };
+        let [a, b, c, d] = unsafe { Self::words(rows) };
+        // SAFETY: as above.
+        let [e, f, g, h] = unsafe { Self::words(rows.at(16)) };
         [a, b, c, d, e, f, g, h]
     }
     /// Per-lane table lookup. Reads each lane as an array of `I`, and uses its element `field` as the index, which must

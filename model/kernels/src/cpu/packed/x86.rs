@@ -103,7 +103,8 @@ impl Vector for __m256i {
         fn times(self, other: Self) =
             _mm256_castps_si256(_mm256_mul_ps(_mm256_castsi256_ps(self), _mm256_castsi256_ps(other)));
         fn add_product(self, a: Self, b: Self) = {
-            let (a, b) = (_mm256_castsi256_ps(a), _mm256_castsi256_ps(b));
+            let a = _mm256_castsi256_ps(a);
+            let b = _mm256_castsi256_ps(b);
             _mm256_castps_si256(_mm256_fmadd_ps(a, b, _mm256_castsi256_ps(self)))
         };
     }
@@ -176,6 +177,8 @@ impl Vector for __m512i {
                 table.add(at).read_unaligned().or(table.add(at + 8).read_unaligned().shl(4))
             });
             let [a, b, c, d] = each!(at in 0 2 4 6 => _mm512_permutex2var_epi32(folded[at], index, folded[at + 1]));
+            // The low five bits of the index have chosen within a pair of vectors. Bits 5 and 6 choose the pair, and bit 7
+            // the nibble.
             let [odd, late, high] = each!(bit in 5 6 7 => _mm512_test_epi32_mask(index, Self::splat(1 << bit)));
             let both =
                 _mm512_mask_blend_epi32(late, _mm512_mask_blend_epi32(odd, a, b), _mm512_mask_blend_epi32(odd, c, d));
@@ -202,7 +205,8 @@ impl Vector for __m512i {
         fn times(self, other: Self) =
             _mm512_castps_si512(_mm512_mul_ps(_mm512_castsi512_ps(self), _mm512_castsi512_ps(other)));
         fn add_product(self, a: Self, b: Self) = {
-            let (a, b) = (_mm512_castsi512_ps(a), _mm512_castsi512_ps(b));
+            let a = _mm512_castsi512_ps(a);
+            let b = _mm512_castsi512_ps(b);
             _mm512_castps_si512(_mm512_fmadd_ps(a, b, _mm512_castsi512_ps(self)))
         };
     }

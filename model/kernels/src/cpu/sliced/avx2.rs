@@ -142,6 +142,7 @@ unsafe fn nibbles(cell: &[u8], quad: usize, high: bool) -> Halves {
     unsafe {
         let mut halves = cell[64 * (quad / 2)..][..64].as_ptr().cast::<Halves>().read_unaligned();
         for half in &mut halves {
+            // Even quads are stored in the low nibbles, and odd ones in the high nibbles.
             let moved = match (quad % 2, high) {
                 (0, true) => _mm256_slli_epi16::<4>(*half),
                 (1, false) => _mm256_srli_epi16::<4>(*half),
@@ -196,17 +197,19 @@ unsafe fn pass<D: Dot, const R: usize>(
             ($($quad:literal)*) => {$(
                 let quad = (*levels)(pass, $quad);
                 for r in 0..R {
+                    let (row_values, _) = x[r];
                     // Volatile, so that a second pass broadcasts again instead of spilling the first one's vectors.
-                    let values = _mm256_set1_epi32(x[r].0.0.as_ptr().cast::<i32>().add($quad).read_volatile());
+                    let values = _mm256_set1_epi32(row_values.0.as_ptr().cast::<i32>().add($quad).read_volatile());
                     sums[r] = [D::add(sums[r][0], quad[0], values), D::add(sums[r][1], quad[1], values)];
                 }
             )*};
         }
         quads!(0 1 2 3 4 5 6 7);
-        let worth = _mm256_set1_epi16([16, 1][pass]);
+        // The first pass has multiplied the high nibbles.
+        let place_value = _mm256_set1_epi16(if pass == 0 { 16 } else { 1 });
         for r in 0..R {
             for half in 0..2 {
-                let wide = if D::WIDE { sums[r][half] } else { _mm256_madd_epi16(sums[r][half], worth) };
+                let wide = if D::WIDE { sums[r][half] } else { _mm256_madd_epi16(sums[r][half], place_value) };
                 dots[r][half] = _mm256_add_epi32(dots[r][half], wide);
             }
         }
@@ -225,8 +228,9 @@ unsafe fn add<const R: usize>(
     // SAFETY: the caller enables the instruction set; a row's sums are two vectors.
     unsafe {
         for r in 0..R {
-            let step = _mm256_set1_ps(x[r].1.step);
-            let total = _mm256_set1_ps(x[r].1.sum);
+            let (_, row_scale) = x[r];
+            let step = _mm256_set1_ps(row_scale.step);
+            let total = _mm256_set1_ps(row_scale.sum);
             for half in 0..2 {
                 let (scale, offset) = constants[half];
                 let at = sums[r].as_mut_ptr().add(8 * half);

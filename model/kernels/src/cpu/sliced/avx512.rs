@@ -65,6 +65,7 @@ unsafe fn tile<const R: usize, const REFINED: bool>(cells: Cells<'_>, x: View<'_
         for group in 0..cells.groups {
             let base = cells.base.as_ptr().add(group * BASE_CELL);
             fetch_ahead::<BASE_CELL>(base);
+            // A vector for each four columns. A level's high nibble is from the base, and its low one from the refine slice.
             let mut levels = [_mm512_setzero_si512(); 8];
             if REFINED {
                 let refine = cells.refine.unwrap_unchecked().as_ptr().add(group * REFINE_CELL);
@@ -72,7 +73,7 @@ unsafe fn tile<const R: usize, const REFINED: bool>(cells: Cells<'_>, x: View<'_
                 for pair in 0..4 {
                     let upper = _mm512_loadu_si512(base.add(64 * pair).cast());
                     let lower = _mm512_loadu_si512(refine.add(64 * pair).cast());
-                    // mask ? a : b, bit by bit
+                    // Ternary logic 0xCA takes the bits of `high` from its second operand, and the others from its third.
                     levels[2 * pair] = _mm512_ternarylogic_epi32::<0xCA>(high, _mm512_slli_epi16::<4>(upper), lower);
                     levels[2 * pair + 1] =
                         _mm512_ternarylogic_epi32::<0xCA>(high, upper, _mm512_srli_epi16::<4>(lower));

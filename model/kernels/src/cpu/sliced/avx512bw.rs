@@ -36,6 +36,7 @@ impl Kernel for Cell {
         unsafe {
             let mut levels = [[_mm512_setzero_si512(); QUADS]; 2];
             let refined = cell.refine.is_some();
+            // The base is a placeholder for a missing refine slice, whose sums are then ignored.
             let slices = [cell.base.as_ptr(), cell.refine.map_or(cell.base.as_ptr(), |refine| refine.as_ptr())];
             for slice in 0..2 {
                 for pair in 0..QUADS / 2 {
@@ -65,6 +66,7 @@ impl Kernel for Cell {
                             _mm512_add_epi16(narrow[slice], _mm512_maddubs_epi16(self.levels[slice][quad], values));
                     }
                 }
+                // The base slice has the high nibbles, which count sixteen times.
                 let mut dot = _mm512_madd_epi16(narrow[0], _mm512_set1_epi16(16));
                 if self.refined {
                     dot = _mm512_add_epi32(dot, _mm512_madd_epi16(narrow[1], _mm512_set1_epi16(1)));

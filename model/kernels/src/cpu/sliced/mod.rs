@@ -87,8 +87,9 @@ pub fn block(isa: Isa, matrix: &Sliced, block: usize, x: View<'_>, rows: &[u32],
     }
 }
 
-/// The size of the next tile with `left` rows remaining. Tiles are nearly equal and have at most `most` rows.
+/// The size of the next tile with `left` rows remaining. Tiles are nearly equal and have at most `rows_max` rows.
 #[inline(always)]
-pub(super) fn tile_rows(left: usize, most: usize) -> usize {
-    left.div_ceil(left.div_ceil(most))
+pub(super) fn tile_rows(left: usize, rows_max: usize) -> usize {
+    let tiles = left.div_ceil(rows_max);
+    left.div_ceil(tiles)
 }

@@ -98,6 +98,7 @@ impl Quarter for Sdot {
                     dot = sdot::<2>(dot, self.levels[4 * half + 2], values[half]);
                     dot = sdot::<3>(dot, self.levels[4 * half + 3], values[half]);
                 }
+                // Undo the conversion to signed levels: Q8 has lost 128 times the values' sum, and Q4 a factor of 16.
                 let total = vaddlvq_s16(vpadalq_s8(vpaddlq_s8(values[0]), values[1]));
                 let dot = if self.refined { vaddq_s32(dot, vdupq_n_s32(128 * total)) } else { vshlq_n_s32::<4>(dot) };
                 self.scaling.add(dot, x[r], &mut sums[r].as_chunks_mut().0[quarter]);
@@ -130,9 +131,10 @@ impl Quarter for Mmla {
     unsafe fn tile<const R: usize>(&self, quarter: usize, x: [Group<'_>; R], sums: &mut [Sums; R]) {
         // SAFETY: the caller enables the instruction set.
         unsafe {
-            for two in 0..R.div_ceil(2) {
+            for row_pair in 0..R.div_ceil(2) {
                 // An odd last row is paired with itself.
-                let (a, b) = (2 * two, (2 * two + 1).min(R - 1));
+                let a = 2 * row_pair;
+                let b = (2 * row_pair + 1).min(R - 1);
                 let mut dots = [vdupq_n_s32(0); 2];
                 for pair in 0..QUADS / 2 {
                     let [a, b] = [a, b].map(|r| vreinterpretq_s64_s8(values(x[r])[pair / 2]));

@@ -21,7 +21,8 @@ impl Cell {
             let pair = at / QUAD;
             let row = at % QUAD / 4;
             let column = at % 4;
-            let (high, low) = (base[at], refine.map_or(0, |refine| refine[at]));
+            let high = base[at];
+            let low = refine.map_or(0, |refine| refine[at]);
             levels[8 * pair + column][row] = i16::from(high << 4 | low & 15);
             levels[8 * pair + 4 + column][row] = i16::from(high & 0xF0 | low >> 4);
         }
@@ -61,9 +62,9 @@ pub(super) fn block(cells: Cells<'_>, x: View<'_>, rows: &[u32], sums: &mut [Sum
         for (row, sums) in rows.iter().zip(sums.iter_mut()) {
             let (values, scale) = x.group(group, *row as usize);
             let dots = cell.dot(values);
-            for (row, sum) in sums.iter_mut().enumerate() {
-                *sum = (dots[row] as f32).mul_add(cell.scale[row] * scale.step, *sum);
-                *sum = cell.offset[row].mul_add(scale.sum, *sum);
+            for (output, sum) in sums.iter_mut().enumerate() {
+                *sum = (dots[output] as f32).mul_add(cell.scale[output] * scale.step, *sum);
+                *sum = cell.offset[output].mul_add(scale.sum, *sum);
             }
         }
     }

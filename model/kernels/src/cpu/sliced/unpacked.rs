@@ -62,8 +62,8 @@ unsafe fn groups<K: Kernel, const REFINED: bool>(cells: Cells<'_>, x: View<'_>, 
     // SAFETY: the caller upholds this function's contract; `group` is below `cells.groups`.
     unsafe {
         if (1..=2 * TILE).contains(&rows.len()) {
-            let each = tile_rows(rows.len(), TILE);
-            for (rows, sums) in rows.chunks(each).zip(sums.chunks_mut(each)) {
+            let rows_per_tile = tile_rows(rows.len(), TILE);
+            for (rows, sums) in rows.chunks(rows_per_tile).zip(sums.chunks_mut(rows_per_tile)) {
                 match *rows {
                     [a] => few::<K, 1, REFINED>(cells, x, [a], sums),
                     [a, b] => few::<K, 2, REFINED>(cells, x, [a, b], sums),
@@ -84,6 +84,7 @@ unsafe fn groups<K: Kernel, const REFINED: bool>(cells: Cells<'_>, x: View<'_>, 
     }
 }
 
+/// Multiplies one tile of rows with all groups, and keeps its sums in registers.
 #[inline(always)]
 unsafe fn few<K: Kernel, const R: usize, const REFINED: bool>(
     cells: Cells<'_>,
@@ -91,12 +92,12 @@ unsafe fn few<K: Kernel, const R: usize, const REFINED: bool>(
     rows: [u32; R],
     sums: &mut [Sums],
 ) {
-    let mut own = [[0.0; BLOCK_ROWS]; R];
+    let mut tile_sums = [[0.0; BLOCK_ROWS]; R];
     for group in 0..cells.groups {
         // SAFETY: the caller upholds this function's contract; `group` is below `cells.groups`.
-        unsafe { K::once(packed::<REFINED>(cells, group), rows.map(|row| group_of(x, group, row)), &mut own) };
+        unsafe { K::once(packed::<REFINED>(cells, group), rows.map(|row| group_of(x, group, row)), &mut tile_sums) };
     }
-    sums.copy_from_slice(&own);
+    sums.copy_from_slice(&tile_sums);
 }
 
 /// Processes all whole tiles, and returns the remaining rows and sums.
@@ -107,13 +108,13 @@ unsafe fn tiles<'a, K: Kernel, const R: usize>(
     group: usize,
     (rows, sums): (&'a [u32], &'a mut [Sums]),
 ) -> (&'a [u32], &'a mut [Sums]) {
-    let rows = rows.as_chunks::<R>();
-    let sums = sums.as_chunks_mut::<R>();
-    for (rows, sums) in rows.0.iter().zip(sums.0) {
+    let (tiled_rows, other_rows) = rows.as_chunks::<R>();
+    let (tiled_sums, other_sums) = sums.as_chunks_mut::<R>();
+    for (rows, sums) in tiled_rows.iter().zip(tiled_sums) {
         // SAFETY: guaranteed by the caller.
         unsafe { cell.tile(rows.map(|row| group_of(x, group, row)), sums) };
     }
-    (rows.1, sums.1)
+    (other_rows, other_sums)
 }
 
 /// Returns the cell of `group`, and prefetches a later one.

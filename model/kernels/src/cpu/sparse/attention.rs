@@ -72,34 +72,44 @@ pub(in crate::cpu) fn attend_groups(
     let n = rows.len();
     assert!(q.len() == n * heads * dim && how.latent.is_none_or(|width| width <= dim));
     let pooled = groups.pooled.map(|(cache, layer, spans)| cache.positions(layer, spans));
-    let list = |row: usize| List {
-        session: rows[row].0,
-        pooled: pooled.as_ref().map(|pooled| pooled[row].0),
-        chosen: groups.chosen.map(|all| &all[row * (all.len() / n)..][..all.len() / n]),
-        ratio: groups.ratio,
-        end: rows[row].1 + 1,
-        window: how.window,
+    let list = |row: usize| {
+        let (session, position) = rows[row];
+        List {
+            session,
+            pooled: pooled.as_ref().map(|pooled| pooled[row].0),
+            chosen: groups.chosen.map(|all| &all[row * (all.len() / n)..][..all.len() / n]),
+            ratio: groups.ratio,
+            end: position + 1,
+            window: how.window,
+        }
     };
-    let sharing = heads / kv_heads;
+    let heads_per_kv = heads / kv_heads;
     let load = Load::of((0..n * kv_heads).map(|unit| list(unit / kv_heads).entries()));
-    let is_long = repays_division(load.longest, sharing.next_multiple_of(LANES) * dim);
+    let is_long = repays_division(load.longest, heads_per_kv.next_multiple_of(LANES) * dim);
     // Short lists are split by bands of heads instead, which needs only one parallel region.
     let splits = if is_long { 1 } else { pool.threads().div_ceil(n * kv_heads) };
-    let together = sharing.div_ceil(splits).next_multiple_of(LANES);
+    let unit_heads_max = heads_per_kv.div_ceil(splits).next_multiple_of(LANES);
     let mut units = Vec::new();
     for row in 0..n {
         for kv_head in 0..kv_heads {
-            for own in cut(kv_head * sharing..(kv_head + 1) * sharing, together) {
-                units.push(Unit { list: list(row), kv_head, first: (row * heads + own.start) * dim, heads: own });
+            for unit_heads in cut(kv_head * heads_per_kv..(kv_head + 1) * heads_per_kv, unit_heads_max) {
+                units.push(Unit {
+                    list: list(row),
+                    kv_head,
+                    first: (row * heads + unit_heads.start) * dim,
+                    heads: unit_heads,
+                });
             }
         }
     }
     scratch.resize_with(pool.threads(), Scratch::default);
     let call = Call { isa, shape, how, value_dim: how.latent.unwrap_or(dim), q: Shares::of(q) };
     // Divided units hold all their scores at once, so their number is limited.
-    match is_long && units.len() < 2 * pool.threads() && !load.is_balanced(pool.threads()) {
-        true => call.attend_divided(pool, scratch, &units, load),
-        false => call.attend_whole(pool, scratch, &mut units),
+    let has_few_units = units.len() < 2 * pool.threads();
+    if is_long && has_few_units && !load.is_balanced(pool.threads()) {
+        call.attend_divided(pool, scratch, &units, load);
+    } else {
+        call.attend_whole(pool, scratch, &mut units);
     }
 }
 
@@ -128,6 +138,7 @@ impl Call<'_> {
         let mut q = mem::take(&mut scratch[0].q);
         self.transpose(pool, scratch, units, Line::grow(&mut q, units.len() * unit_lines));
 
+        // Scores, divided by entries.
         let part_entries = load.longest.div_ceil(pool.threads()).next_multiple_of(TILE);
         let mut parts: Vec<Part<'_>> = Vec::new();
         for (unit, Unit { list, .. }) in units.iter().enumerate() {
@@ -139,16 +150,18 @@ impl Call<'_> {
         });
         scratch[0].q = q;
 
+        // Exponentials, relative to the highest score in any of the unit's parts.
         let mut highest = vec![vec![Line([f32::NEG_INFINITY; LANES]); bands]; units.len()];
         for part in &parts {
-            for (highest, own) in highest[part.unit].iter_mut().zip(part.highest.chunks(1)) {
-                softmax::raise(self.isa, highest, own);
+            for (highest, part_highest) in highest[part.unit].iter_mut().zip(part.highest.chunks(1)) {
+                softmax::raise(self.isa, highest, part_highest);
             }
         }
         each_with(pool, scratch, &mut parts, |_, part| {
             self.exponentials(&mut part.scores, part.entries.len(), &highest[part.unit]);
         });
 
+        // Weighted values, divided by columns.
         let width = load.piece_columns(self.value_dim, pool.threads());
         let mut pieces: Vec<(&[Part<'_>], Range<usize>)> = Vec::new();
         for parts in parts.chunk_by(|a, b| a.unit == b.unit) {

@@ -22,6 +22,19 @@ const CHUNK_ROWS: usize = 16;
 /// The fewest groups for which threads share one row's selection. An estimate.
 const SHARED_SELECTION_MIN: usize = 4096;
 
+/// One thread's buffers.
+struct Worker<'a> {
+    scratch: &'a mut Scratch,
+    /// The first row of the queries that `scratch` holds.
+    loaded_row: Option<usize>,
+}
+
+/// A unit of work: some rows of one session, counted within their chunk, against some groups.
+struct Unit {
+    rows: Range<usize>,
+    groups: Range<usize>,
+}
+
 /// The top `count` groups of each row, `[n, count]`. `rows` has each row's cached keys and its number of visible
 /// groups.
 pub(in crate::cpu) fn top_groups(
@@ -39,60 +52,82 @@ pub(in crate::cpu) fn top_groups(
     let threads = pool.threads();
     let chunk_rows = CHUNK_ROWS.next_multiple_of(threads);
     scratch.resize_with(threads, Scratch::default);
-    // Each thread's buffers, and the first row of the queries that they hold.
-    let mut workers: Vec<(&mut Scratch, Option<usize>)> = scratch.iter_mut().map(|scratch| (scratch, None)).collect();
+    let mut workers: Vec<_> = scratch.iter_mut().map(|scratch| Worker { scratch, loaded_row: None }).collect();
     let mut out = vec![-1.0; rows.len() * count];
-    for (part, (rows, out)) in rows.chunks(chunk_rows).zip(out.chunks_mut(chunk_rows * count)).enumerate() {
-        let first = part * chunk_rows;
+    for (chunk, (rows, out)) in rows.chunks(chunk_rows).zip(out.chunks_mut(chunk_rows * count)).enumerate() {
+        let chunk_start = chunk * chunk_rows;
         let mut units = units(rows, (LANES / heads).max(1), threads);
-        let stride = rows.iter().fold(0, |most, (_, seen)| most.max(*seen));
+        let stride = rows.iter().fold(0, |longest, (_, seen)| longest.max(*seen));
+        // `[rows, stride]`
         let mut scores = vec![0.0f32; rows.len() * stride];
         let shares = Shares::of(&mut scores);
-        each_with(pool, &mut workers, &mut units, |(scratch, loaded), [own, groups]| {
-            let keys: Vec<_> = groups.clone().map(|group| rows[own.start].0.row(group, Half::Keys, 0)).collect();
-            if loaded.replace(first + own.start) != Some(first + own.start) {
-                scratch.load(&q[(first + own.start) * width..][..own.len() * width], shape.head_dim);
+        each_with(pool, &mut workers, &mut units, |Worker { scratch, loaded_row }, unit| {
+            let (session, _) = rows[unit.rows.start];
+            let keys: Vec<_> = unit.groups.clone().map(|group| session.row(group, Half::Keys, 0)).collect();
+            let first_row = chunk_start + unit.rows.start;
+            if *loaded_row != Some(first_row) {
+                *loaded_row = Some(first_row);
+                scratch.load(&q[first_row * width..][..unit.rows.len() * width], shape.head_dim);
             }
             scratch.block.score(isa, shape, &scratch.q, &keys, &mut scratch.scores);
-            for row in own.clone() {
+            // A group's score is the weighted sum over heads of `relu(query . key)`.
+            for row in unit.rows.clone() {
                 // SAFETY: no two units have a row and a group in common.
-                let sums = unsafe { shares.part(row * stride + groups.start, groups.len()) };
+                let sums = unsafe { shares.part(row * stride + unit.groups.start, unit.groups.len()) };
                 for head in 0..heads {
-                    let weight = weights.map_or(1.0, |weights| weights[(first + row) * heads + head]);
-                    let dots = scratch.scores.row((row - own.start) * heads + head);
+                    let weight = weights.map_or(1.0, |weights| weights[(chunk_start + row) * heads + head]);
+                    let dots = scratch.scores.row((row - unit.rows.start) * heads + head);
                     sums.iter_mut().zip(dots).for_each(|(sum, dot)| *sum += weight * if dot > 0.0 { dot } else { 0.0 });
                 }
             }
         });
-        let visible = |row: usize| &scores[row * stride..][..rows[row].1];
-        if 2 * rows.len() <= threads && stride >= SHARED_SELECTION_MIN.max(2 * count) {
-            for (row, out) in out.chunks_exact_mut(count).enumerate() {
-                keep_best(&shortlist(pool, visible(row), count), out);
-            }
-        } else {
-            let out = Shares::of(out);
-            pool.each(rows.len(), 1, |_, row| {
-                let all: Vec<_> = candidates(visible(row), 0..rows[row].1).collect();
-                // SAFETY: each piece has its own row.
-                keep_best(&all, unsafe { out.part(row * count, count) });
-            });
-        }
+        select(pool, rows, &scores, stride, count, out);
     }
     out
 }
 
-/// Splits the work into units of `[rows, groups]`. Up to `together` rows of one session share a vector's lanes.
-fn units(rows: &[(SessionRows<'_>, usize)], together: usize, threads: usize) -> Vec<[Range<usize>; 2]> {
-    let total = rows.iter().map(|(_, seen)| seen).sum::<usize>() / together.min(rows.len());
-    let size =
-        total.div_ceil(threads * UNITS_PER_THREAD).next_multiple_of(TILE).clamp(UNIT_GROUPS_MIN, UNIT_GROUPS_MAX);
+/// Writes the best `count` visible groups of each row of `scores [rows, stride]` to `out [rows, count]`.
+fn select(
+    pool: &mut Pool,
+    rows: &[(SessionRows<'_>, usize)],
+    scores: &[f32],
+    stride: usize,
+    count: usize,
+    out: &mut [f32],
+) {
+    let visible = |row: usize| {
+        let (_, seen) = rows[row];
+        &scores[row * stride..][..seen]
+    };
+    let has_few_rows = 2 * rows.len() <= pool.threads();
+    if has_few_rows && stride >= SHARED_SELECTION_MIN.max(2 * count) {
+        for (row, out) in out.chunks_exact_mut(count).enumerate() {
+            keep_best(&shortlist(pool, visible(row), count), out);
+        }
+    } else {
+        let out = Shares::of(out);
+        pool.each(rows.len(), 1, |_, row| {
+            let row_scores = visible(row);
+            let all: Vec<_> = candidates(row_scores, 0..row_scores.len()).collect();
+            // SAFETY: each piece has its own row.
+            keep_best(&all, unsafe { out.part(row * count, count) });
+        });
+    }
+}
+
+/// Splits the work into units. Up to `unit_rows` rows of one session share a vector's lanes.
+fn units(rows: &[(SessionRows<'_>, usize)], unit_rows: usize, threads: usize) -> Vec<Unit> {
+    let total_groups = rows.iter().map(|(_, seen)| seen).sum::<usize>() / unit_rows.min(rows.len());
+    let even_share = total_groups.div_ceil(threads * UNITS_PER_THREAD);
+    let unit_groups = even_share.next_multiple_of(TILE).clamp(UNIT_GROUPS_MIN, UNIT_GROUPS_MAX);
     let mut units = Vec::new();
     let mut first = 0;
-    let sessions = rows.chunk_by(|a, b| std::ptr::eq(a.0.pages, b.0.pages) && a.1 <= b.1);
-    for rows in sessions.flat_map(|rows| rows.chunks(together)) {
+    // A session's rows have the same page list, and each sees at least as many groups as the one before.
+    let sessions = rows.chunk_by(|(a, a_seen), (b, b_seen)| std::ptr::eq(a.pages, b.pages) && a_seen <= b_seen);
+    for rows in sessions.flat_map(|rows| rows.chunks(unit_rows)) {
         let end = first + rows.len();
-        let seen = rows[rows.len() - 1].1;
-        units.extend(cut(0..seen, size).map(|groups| [first..end, groups]));
+        let (_, seen) = rows[rows.len() - 1];
+        units.extend(cut(0..seen, unit_groups).map(|groups| Unit { rows: first..end, groups }));
         first = end;
     }
     units
@@ -128,17 +163,24 @@ fn cutoff(mut all: Vec<Candidate>, count: usize) -> Candidate {
 /// Candidates that include the best `count`, in order of groups. Each thread finds the cutoff for its proportional
 /// share of them among some groups. At least `count` groups reach the worst of these cutoffs, so no other is chosen.
 fn shortlist(pool: &mut Pool, scores: &[f32], count: usize) -> Vec<Candidate> {
+    struct Part {
+        groups: Range<usize>,
+        cutoff: Candidate,
+        kept: Vec<Candidate>,
+    }
     let ranges = cut(0..scores.len(), scores.len().div_ceil(pool.threads()).max(1));
-    let mut parts: Vec<(_, _, Vec<Candidate>)> = ranges.map(|groups| (groups, Candidate::WORST, Vec::new())).collect();
+    let mut parts: Vec<Part> =
+        ranges.map(|groups| Part { groups, cutoff: Candidate::WORST, kept: Vec::new() }).collect();
     let mut no_scratch = vec![(); pool.threads()];
-    each_with(pool, no_scratch.as_mut_slice(), &mut parts, |_, (groups, own, _)| {
-        *own = cutoff(candidates(scores, groups.clone()).collect(), (count * groups.len()).div_ceil(scores.len()));
+    each_with(pool, no_scratch.as_mut_slice(), &mut parts, |_, part| {
+        let share = (count * part.groups.len()).div_ceil(scores.len());
+        part.cutoff = cutoff(candidates(scores, part.groups.clone()).collect(), share);
     });
-    let worst = parts.iter().map(|(_, own, _)| *own).max().unwrap_or(Candidate::WORST);
-    each_with(pool, no_scratch.as_mut_slice(), &mut parts, |_, (groups, _, kept)| {
-        *kept = candidates(scores, groups.clone()).filter(|candidate| *candidate <= worst).collect();
+    let worst = parts.iter().map(|part| part.cutoff).max().unwrap_or(Candidate::WORST);
+    each_with(pool, no_scratch.as_mut_slice(), &mut parts, |_, part| {
+        part.kept = candidates(scores, part.groups.clone()).filter(|candidate| *candidate <= worst).collect();
     });
-    parts.into_iter().flat_map(|(_, _, kept)| kept).collect()
+    parts.into_iter().flat_map(|part| part.kept).collect()
 }
 
 /// Writes the groups of the best candidates, keeping their order.
