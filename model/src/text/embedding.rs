@@ -66,10 +66,10 @@ impl EmbeddingTokenizer {
             serde_json::from_str::<serde::de::IgnoredAny>(&json).map_err(|error| damaged(&error.to_string()))?;
             let build = || tokenizer::encoder::<ModelWrapper>(json.as_bytes(), &declared, config.vocab_size);
             let mut encoder = tokenizers::Tokenizer::from(in_turn(json.len(), build)?);
-            let tokenizer = encoder.get_vocab_size(false);
-            let model = config.vocab_size;
-            if tokenizer > model {
-                return Err(TokenizerError::VocabularyMismatch { tokenizer, model }.into());
+            let vocab_size = encoder.get_vocab_size(false);
+            if vocab_size > config.vocab_size {
+                let mismatch = TokenizerError::VocabularyMismatch { tokenizer: vocab_size, model: config.vocab_size };
+                return Err(mismatch.into());
             }
             encoder.set_encode_special_tokens(true);
             let slot = |token_type| Encoding::from_tokens(vec![Token::new(SLOT, String::new(), (0, 0))], token_type);
@@ -78,10 +78,11 @@ impl EmbeddingTokenizer {
             Ok(Self { config: config.clone(), spellings: spellings(&encoder), encoder, templates })
         })?;
         // Find a tokenizer that cannot serve this model now, and not on its first request.
-        match config.is_reranker() {
-            true => tokenizer.pair("a", "b", usize::MAX)?,
-            false => tokenizer.text("a b", usize::MAX)?,
-        };
+        if config.is_reranker() {
+            tokenizer.pair("a", "b", usize::MAX)?;
+        } else {
+            tokenizer.text("a b", usize::MAX)?;
+        }
         Ok(tokenizer)
     }
 
@@ -150,7 +151,9 @@ impl EmbeddingTokenizer {
         let mut second = None;
         let mut index = 0;
         for (&id, &token_type) in template.get_ids().iter().zip(template.get_type_ids()) {
-            second = second.or((token_type > 0).then_some(tokens.len()));
+            if token_type > 0 && second.is_none() {
+                second = Some(tokens.len());
+            }
             if id == SLOT {
                 tokens.extend_from_slice(&texts[index].tokens[..kept[index]]);
                 index += 1;
@@ -160,7 +163,8 @@ impl EmbeddingTokenizer {
         }
         let input = Input { second: second.unwrap_or(tokens.len()), tokens };
         self.config.check(&input)?;
-        Ok((input, kept != lengths || texts.iter().any(|text| !text.is_whole)))
+        let is_truncated = kept != lengths || texts.iter().any(|text| !text.is_whole);
+        Ok((input, is_truncated))
     }
 }
 

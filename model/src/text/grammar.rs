@@ -151,10 +151,12 @@ impl Form {
         loop {
             let mut texts = serde_json::Deserializer::from_str(rest).into_iter::<String>();
             texts.next()?.ok()?;
-            match &rest[texts.byte_offset()..] {
-                "" => return Some(count),
-                more => (rest, count) = (more.strip_prefix(" | ")?, count + 1),
+            let after = &rest[texts.byte_offset()..];
+            if after.is_empty() {
+                return Some(count);
             }
+            rest = after.strip_prefix(" | ")?;
+            count += 1;
         }
     }
 
@@ -186,7 +188,8 @@ impl Form {
     /// Whether this is a regex or grammar that may describe the reasoning too: it mentions `<think>`, a channel marker
     /// or a token id.
     fn describes_reasoning(&self) -> bool {
-        matches!(self, Self::Regex(text) | Self::Lark(text) if ["think>", "<[", "<|channel"].iter().any(|part| text.contains(part)))
+        let (Self::Regex(text) | Self::Lark(text)) = self else { return false };
+        ["think>", "<[", "<|channel"].iter().any(|part| text.contains(part))
     }
 }
 
@@ -276,11 +279,13 @@ impl Grammars {
             // Treat end tokens as special, because one that matched as text could end the output in the middle of a
             // string. Single-byte tokens are exempt, since the parser needs them to spell literals.
             let is_end = tokenizer.is_eos(token) && bytes.len() > 1;
-            match (tokenizer.is_special(token) || is_marker || is_end, bytes.len()) {
-                (_, TOKEN_BYTES_MAX..) => Vec::new(),
+            if bytes.len() >= TOKEN_BYTES_MAX {
+                Vec::new()
+            } else if tokenizer.is_special(token) || is_marker || is_end {
                 // This byte never occurs in UTF-8, so no text matches a special token.
-                (true, _) => [&[TokTrie::SPECIAL_TOKEN_MARKER], bytes].concat(),
-                (false, _) => bytes.to_vec(),
+                [&[TokTrie::SPECIAL_TOKEN_MARKER], bytes].concat()
+            } else {
+                bytes.to_vec()
             }
         };
         let size = tokenizer.vocab_size() as u32;

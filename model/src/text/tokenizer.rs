@@ -142,13 +142,13 @@ impl Tokenizer {
         let added = encoder.get_added_tokens_decoder();
         let hidden = |token: &AddedToken| token.special && !is_marker(&token.content);
         let special = added.iter().filter(|(_, token)| hidden(token)).map(|(id, _)| *id).collect();
-        let id =
+        let added_id =
             |name: &str| encoder.token_to_id(name).filter(|id| added.contains_key(id) && (*id as usize) < vocab_size);
-        let markers = Markers::find(id);
+        let markers = Markers::find(added_id);
         let is_markup = |id: u32| markers.as_ref().is_some_and(|markers| markers.name(id).is_some());
-        let steering =
+        let control =
             added.iter().filter(|(id, token)| token.special || is_markup(**id) || is_control_name(&token.content));
-        let (names, special_names) = searched(steering.map(|(_, token)| token.content.clone()).collect())?;
+        let (names, special_names) = name_matchers(control.map(|(_, token)| token.content.clone()).collect())?;
         let eos = config.named().filter(|(name, _)| *name == "eos_token");
         let eos = eos.filter_map(|(_, token)| encoder.token_to_id(token));
         let eos = eos.chain(markers.iter().flat_map(Markers::ends)).collect();
@@ -343,7 +343,7 @@ impl Tokenizer {
             "the model lacks some tokens that were added to the tokenizer; they are not used"
         );
         beyond.extend(Arc::unwrap_or_clone(self.names).into_names());
-        (self.names, self.special_names) = searched(beyond.into_iter().collect())?;
+        (self.names, self.special_names) = name_matchers(beyond.into_iter().collect())?;
         Arc::make_mut(&mut self.ends).truncate(vocab_size);
         self.eos.retain(|token| (*token as usize) < vocab_size);
         Ok(self)
@@ -371,15 +371,15 @@ fn is_control_name(name: &str) -> bool {
     ends::is_unambiguous(name)
         || TOOL_RESULTS.contains(&name)
         || ARGUMENT_TAGS.contains(&name)
-        || name.starts_with("<｜") && name.ends_with("｜>")
+        || (name.starts_with("<｜") && name.ends_with("｜>"))
 }
 
 /// Builds the matchers for `names`. Single characters are left out, since a break cannot go inside them.
-fn searched(mut names: Vec<String>) -> Result<(Arc<Fragments>, AhoCorasick), TokenizerError> {
+fn name_matchers(mut names: Vec<String>) -> Result<(Arc<Fragments>, AhoCorasick), TokenizerError> {
     names.retain(|name| name.chars().count() > 1);
-    let searched = AhoCorasick::new(&names)
+    let matcher = AhoCorasick::new(&names)
         .map_err(|error| TokenizerError::Unsupported(config::without_type_names(&error.to_string())))?;
-    Ok((Fragments::new(names).into(), searched))
+    Ok((Fragments::new(names).into(), matcher))
 }
 
 /// The ids of all tokens, including added ones, in ascending order.
@@ -422,6 +422,7 @@ fn add_declared_tokens(
     let present = encoder.get_added_tokens_decoder();
     let after_added = present.keys().max().map_or(0, |id| *id as usize + 1);
     let mut free_ids = after_added.max(encoder.get_vocab_size(false))..vocab_size;
+    // A token that is not in the vocabulary yet uses up one of the free ids.
     let fits = |token: &AddedToken| encoder.token_to_id(&token.content).is_some() || free_ids.next().is_some();
     let (tokens, beyond): (Vec<_>, Vec<_>) = config.missing(present.values()).into_iter().partition(fits);
     if let Some(first) = beyond.first() {

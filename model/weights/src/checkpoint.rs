@@ -126,12 +126,16 @@ impl Checkpoint {
             let skipped_before = skipped.borrow().len();
             parts.push(Tensors::parse_renamed(&bytes, &file, |stored| {
                 let name = layout::canonical(&spec, stored);
-                skipped.borrow_mut().extend(name.is_none().then(|| stored.to_owned()));
+                if name.is_none() {
+                    skipped.borrow_mut().push(stored.to_owned());
+                }
                 name
             })?);
-            mtp_parts.push(match mtp.as_ref().filter(|_| skipped.borrow().len() > skipped_before) {
-                Some(mtp) => Tensors::parse_renamed(&bytes, &file, |name| mtp.canonical(name)),
-                None => Ok(Tensors::of_sources(vec![file])),
+            // Only a file with skipped tensors can hold a part of the MTP layer.
+            let has_skipped = skipped.borrow().len() > skipped_before;
+            mtp_parts.push(match &mtp {
+                Some(mtp) if has_skipped => Tensors::parse_renamed(&bytes, &file, |name| mtp.canonical(name)),
+                _ => Ok(Tensors::of_sources(vec![file])),
             });
         }
         let mut tensors = Tensors::merge(parts)?;
@@ -140,7 +144,7 @@ impl Checkpoint {
         }
         let hash_constants = ngram_table::arrange(&spec, &mut tensors)?;
         let weight_files = names.iter().map(|name| dir.join(name)).collect();
-        let copied_head = config.tie_word_embeddings.then(|| tensors.take(layout::HEAD)).flatten();
+        let copied_head = if config.tie_word_embeddings { tensors.take(layout::HEAD) } else { None };
         let mtp = mtp.and_then(|mtp| mtp::usable(mtp.gather(mtp_parts)));
         let stray = mtp::stray_tensor(skipped.into_inner().iter(), spec.layers().len()).cloned();
         let checkpoint = Self {
@@ -308,7 +312,8 @@ impl Checkpoint {
                         "BF16, F16 and F32 without a quantization_config",
                     ));
                 }
-                self.tensors.check_scales(&spec.name, self.spec.fp8_block().filter(|_| !is_on_disk(&spec.name)))?;
+                let block = if is_on_disk(&spec.name) { None } else { self.spec.fp8_block() };
+                self.tensors.check_scales(&spec.name, block)?;
             }
             expected.insert(spec.name);
         }
@@ -353,11 +358,11 @@ pub fn folder_of(path: &Path) -> &Path {
 /// precedence.
 fn gguf_file(path: &Path) -> Result<Option<PathBuf>, LoadError> {
     let is_there = |name: &str| path.join(name).symlink_metadata().is_ok();
-    match path.is_dir() {
-        true if is_there("config.json") && (is_there(SINGLE) || is_there(INDEX)) => Ok(None),
-        true => gguf::only_model(path),
-        false => Ok(gguf::is_file(path).then(|| path.to_owned())),
+    if !path.is_dir() {
+        return Ok(gguf::is_file(path).then(|| path.to_owned()));
     }
+    let has_safetensors = is_there("config.json") && (is_there(SINGLE) || is_there(INDEX));
+    if has_safetensors { Ok(None) } else { gguf::only_model(path) }
 }
 
 /// The content of each of these files.
@@ -460,20 +465,20 @@ fn shards(path: &Path) -> Result<Vec<String>, LoadError> {
         }
         names.insert(name.to_owned());
     }
-    match names.is_empty() {
-        true => Err(malformed("weight_map is empty".into())),
-        false => Ok(names.into_iter().collect()),
+    if names.is_empty() {
+        return Err(malformed("weight_map is empty".into()));
     }
+    Ok(names.into_iter().collect())
 }
 
 /// Fails if the file is a Git LFS pointer. Read errors are left for the actual read to report.
 fn reject_lfs_pointer(name: &str, path: &Path) -> Result<(), LoadError> {
     let mut beginning = [0; LFS_POINTER.len()];
     let read = fs::File::open(path).and_then(|mut file| file.read_exact(&mut beginning));
-    match read.is_ok() && beginning == LFS_POINTER {
-        true => Err(LoadError::Pointer { file: path.display().to_string(), name: name.to_owned() }),
-        false => Ok(()),
+    if read.is_ok() && beginning == LFS_POINTER {
+        return Err(LoadError::Pointer { file: path.display().to_string(), name: name.to_owned() });
     }
+    Ok(())
 }
 
 /// Compares two tensors, then releases their pages, since each is as large as an embedding table.

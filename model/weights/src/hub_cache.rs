@@ -30,9 +30,14 @@ pub fn checkpoint(dir: &Path) -> PathBuf {
         return dir.to_owned();
     }
     let main = fs::read_to_string(dir.join("refs/main")).ok().map(|commit| snapshots.join(commit.trim()));
-    let mut all = fs::read_dir(&snapshots).into_iter().flatten().flatten().map(|entry| entry.path());
-    let only = all.next().filter(|_| all.next().is_none());
-    main.filter(|snapshot| snapshot.is_dir()).or(only).unwrap_or_else(|| dir.to_owned())
+    if let Some(main) = main.filter(|snapshot| snapshot.is_dir()) {
+        return main;
+    }
+    let mut entries = fs::read_dir(&snapshots).into_iter().flatten().flatten();
+    match (entries.next(), entries.next()) {
+        (Some(only), None) => only.path(),
+        _ => dir.to_owned(),
+    }
 }
 
 #[cfg(test)]

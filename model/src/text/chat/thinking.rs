@@ -44,11 +44,13 @@ impl Efforts {
     /// Replaces an effort that is not accepted with the nearest one that is, choosing the higher one on a tie. A prompt
     /// without reasoning gets the lowest effort if it would otherwise ask for the highest.
     pub fn adapt(self, variables: &mut Cow<'_, Map<String, Value>>) {
-        let asked = match is_off(variables) {
-            true => self.falls_back_to_max.then_some(0),
-            false => EFFORTS.iter().position(|effort| variables.get(EFFORT).is_some_and(|given| given == effort)),
+        let asked = if is_off(variables) {
+            self.falls_back_to_max.then_some(0)
+        } else {
+            EFFORTS.iter().position(|effort| variables.get(EFFORT).is_some_and(|given| given == effort))
         };
         let Some(asked) = asked.filter(|asked| !self.accepted[*asked]) else { return };
+        // Level 0, `none`, is never a replacement.
         let accepted = (1..EFFORTS.len()).filter(|level| self.accepted[*level]);
         if let Some(nearest) = accepted.min_by_key(|level| (level.abs_diff(asked), Reverse(*level))) {
             variables.to_mut().insert(EFFORT.into(), EFFORTS[nearest].into());

@@ -70,7 +70,7 @@ fn own_format(markup: Option<Markup>, offer: &str, history: Option<&str>) -> Opt
         // The first V3 template renders calls only in a message whose content is null, so it has no `history` and is
         // recognized by its user marker.
         Some(Markup::DeepSeek)
-            if shows(&[deepseek::SEPARATOR, PROBE_TOOL]) || history.is_none() && offer.contains("<｜User｜>") =>
+            if shows(&[deepseek::SEPARATOR, PROBE_TOOL]) || (history.is_none() && offer.contains("<｜User｜>")) =>
         {
             CallFormat::DeepSeek { is_fenced: true }
         }
@@ -86,6 +86,14 @@ fn own_format(markup: Option<Markup>, offer: &str, history: Option<&str>) -> Opt
         _ if shows(&["<tool_call>", PROBE_TOOL, "\n", ARGUMENT_KEY.0]) => CallFormat::Keyed { has_newlines: true },
         _ if shows(&["<tool_call>", PROBE_TOOL, ARGUMENT_KEY.0]) => CallFormat::Keyed { has_newlines: false },
         _ => return None,
+    })
+}
+
+/// The marker before a JSON list of calls in `history`. Without a history, a marker that `offer` mentions.
+fn list_marker(offer: &str, history: Option<&str>) -> Option<&'static str> {
+    LIST_MARKERS.into_iter().find(|&marker| match history {
+        Some(history) => history.split(marker).skip(1).any(|call| call.trim_start().starts_with("[{")),
+        None => offer.contains(marker),
     })
 }
 
@@ -113,9 +121,12 @@ fn describe(tools: &[Value], format: CallFormat) -> String {
 /// Writes calls with these names and arguments in DeepSeek's format.
 fn deepseek_calls(calls: impl Iterator<Item = (String, String)>, is_fenced: bool) -> String {
     use deepseek::{CLOSE_CALL, CLOSE_CALLS, OPEN_CALL, OPEN_CALLS, SEPARATOR};
-    let written = calls.map(|(name, arguments)| match is_fenced {
-        true => format!("{OPEN_CALL}function{SEPARATOR}{name}\n```json\n{arguments}\n```{CLOSE_CALL}"),
-        false => format!("{OPEN_CALL}{name}{SEPARATOR}{arguments}{CLOSE_CALL}"),
+    let written = calls.map(|(name, arguments)| {
+        if is_fenced {
+            format!("{OPEN_CALL}function{SEPARATOR}{name}\n```json\n{arguments}\n```{CLOSE_CALL}")
+        } else {
+            format!("{OPEN_CALL}{name}{SEPARATOR}{arguments}{CLOSE_CALL}")
+        }
     });
     format!("{OPEN_CALLS}{}{CLOSE_CALLS}", written.collect::<Vec<_>>().join(if is_fenced { "\n" } else { "" }))
 }
@@ -145,17 +156,13 @@ impl ToolSupport {
             history.contains(PROBE_ARGUMENT).then_some((calls, history))
         });
         let lists_tools = offer.contains(PROBE_TOOL);
-        let opens_list =
-            |history: &str, marker| history.split(marker).skip(1).any(|call| call.trim_start().starts_with("[{"));
-        let marker = LIST_MARKERS.into_iter().filter(|_| lists_tools).find(|marker| match &history {
-            Some((_, history)) => opens_list(history, *marker),
-            None => offer.contains(marker),
-        });
         let rendered = history.as_ref().map(|(_, history)| history.as_str());
+        let marker = if lists_tools { list_marker(&offer, rendered) } else { None };
         let format = own_format(markup, &offer, rendered).or(marker.map(CallFormat::List)).unwrap_or_default();
         let calls = history.map_or(Calls::Dropped, |(calls, _)| calls);
         // A template without tool support may print any role, but its model was not trained on the `tool` role.
-        let renders_results = (lists_tools || calls != Calls::Dropped || format != CallFormat::Hermes)
+        let knows_tools = lists_tools || calls != Calls::Dropped || format != CallFormat::Hermes;
+        let renders_results = knows_tools
             && render(&Self { calls, format, ..native }.adapt(&chat)).is_some_and(|text| text.contains(PROBE_RESULT));
         Self { lists_tools, calls, renders_results, format }
     }
@@ -193,10 +200,7 @@ impl ToolSupport {
         let mut follows_result = false;
         for message in &conversation.messages {
             let is_result = message.role == "tool" && !support.renders_results;
-            let message = match is_result {
-                true => result_as_text(message),
-                false => support.with_calls(message.clone()),
-            };
+            let message = if is_result { result_as_text(message) } else { support.with_calls(message.clone()) };
             match messages.last_mut() {
                 Some(last) if follows_result && message.role == "user" => last.content.extend(["\n", &message.content]),
                 _ => messages.push(message),

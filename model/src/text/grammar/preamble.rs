@@ -33,9 +33,10 @@ pub(super) fn grammar(
     let ChatPrompt { tokens: prompt, tokenizer } = chat;
     let markers = tokenizer.markers();
     let position = Reader::after(prompt, tokenizer).map_or(Position::Text, |reader| reader.position());
+    let (open_tag, close_tag) = THOUGHT;
     // GLM-4.5 and Kimi K2 Thinking open their reasoning themselves, and were never trained on replies without the tags.
     let expects_tags = matches!(format, CallFormat::Keyed { .. })
-        || format == CallFormat::Kimi && tokenizer.token_named(THOUGHT.0).is_some();
+        || (format == CallFormat::Kimi && tokenizer.token_named(open_tag).is_some());
     let (rule, role) = match (markers.map(|markers| markers.markup), position) {
         (Some(Markup::Harmony), Position::Header | Position::Reasoning) => {
             use harmony::{CHANNEL, END, MESSAGE, START};
@@ -63,15 +64,16 @@ pub(super) fn grammar(
             }
         }
         // Let a reasoning model, such as Qwen3, reason before it chooses between calls and an answer.
-        _ if expects_tags || is_optional && tokenizer.token_named(THOUGHT.0).is_some() => {
+        _ if expects_tags || (is_optional && tokenizer.token_named(open_tag).is_some()) => {
             let tail = tokenizer.decode(tail(prompt));
-            if [THOUGHT.0, THOUGHT.1].iter().any(|tag| tail.trim_end().ends_with(tag)) {
+            if [open_tag, close_tag].iter().any(|tag| tail.trim_end().ends_with(tag)) {
                 return None;
             }
-            let open = match expects_tags {
-                true => format!("\"\\n\"? {}", lark_string(THOUGHT.0)),
+            let open = if expects_tags {
+                format!("\"\\n\"? {}", lark_string(open_tag))
+            } else {
                 // Match `<think>` as a single token, so that the text `<` can still begin a call.
-                false => format!("<[{}]>", tokenizer.token_named(THOUGHT.0)?),
+                format!("<[{}]>", tokenizer.token_named(open_tag)?)
             };
             (open, Role::OpensReasoning)
         }

@@ -57,7 +57,8 @@ impl TokenizerConfig {
         if let Some(decoder) = json.get("added_tokens_decoder").and_then(Value::as_object) {
             let entry =
                 |(id, value): (&String, &Value)| Some((id.parse().ok()?, token(value, value["special"] == true)?));
-            (config.added, config.overrides) = (decoder.iter().filter_map(entry).collect(), true);
+            config.added = decoder.iter().filter_map(entry).collect();
+            config.overrides = true;
         } else {
             config.read_special(&object(files, SPECIAL_TOKENS)?, SPECIAL_TOKENS)?;
             for (content, id) in object(files, ADDED_TOKENS)? {
@@ -100,12 +101,18 @@ impl TokenizerConfig {
         let mut known: BTreeMap<&str, &AddedToken> = present.map(|token| (token.content.as_str(), token)).collect();
         let mut missing = Vec::new();
         for token in self.added.values() {
-            if known.insert(&token.content, token).is_none_or(|known| self.overrides && known != token) {
+            let previous = known.insert(&token.content, token);
+            if previous.is_none_or(|previous| self.overrides && previous != token) {
                 let special = token.special || self.named().any(|(_, content)| content == token.content);
                 missing.push(AddedToken { special, ..token.clone() });
             }
         }
-        missing.extend(self.special().filter(|token| known.insert(&token.content, token).is_none()).cloned());
+        for token in self.special() {
+            let is_new = known.insert(&token.content, token).is_none();
+            if is_new {
+                missing.push(token.clone());
+            }
+        }
         missing
     }
 }

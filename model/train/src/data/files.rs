@@ -40,15 +40,14 @@ impl Dataset {
         let mut dataset = Self::default();
         for path in paths {
             let before = dataset.records.len() + dataset.problems.len();
-            match path.is_dir() {
-                true => dataset.read_folder(path, &other_uses),
-                false => {
-                    let split = kind(path).and_then(|kind| splits::named(path.file_name()?.as_ref(), kind));
-                    if paths.len() > 1 && split.is_some_and(|split| split != Split::Train) {
-                        dataset.named_splits.push(path.display().to_string());
-                    }
-                    dataset.read_file(path);
+            if path.is_dir() {
+                dataset.read_folder(path, &other_uses);
+            } else {
+                let split = kind(path).and_then(|kind| splits::named(path.file_name()?.as_ref(), kind));
+                if paths.len() > 1 && split.is_some_and(|split| split != Split::Train) {
+                    dataset.named_splits.push(path.display().to_string());
                 }
+                dataset.read_file(path);
             }
             if dataset.records.len() + dataset.problems.len() == before {
                 let is_empty_folder = path.is_dir();
@@ -150,7 +149,10 @@ impl Dataset {
             return;
         }
         let body = without_fence(content);
-        if !has_extension(path, &JSON) && !looks_like_json(if has_extension(path, &TEXT) { content } else { body }) {
+        // In a text file, a code fence is part of the text.
+        let sniffed = if has_extension(path, &TEXT) { content } else { body };
+        let is_json = has_extension(path, &JSON) || looks_like_json(sniffed);
+        if !is_json {
             let json = json!({ "text": content }).to_string();
             return self.records.push(Record { file, place: Place::Line(1), json });
         }
@@ -162,6 +164,11 @@ impl Dataset {
             }
             None => body.split(['\n', '\r']).collect(),
         };
+        self.add_records(&file, content, pieces);
+    }
+
+    /// Parses each of `pieces` as a record. They are slices of `content` in order, which gives their line numbers.
+    fn add_records(&mut self, file: &Arc<str>, content: &str, pieces: Vec<&str>) {
         let mut line = 1;
         let mut counted = 0;
         let line_end = if content.contains('\n') { '\n' } else { '\r' };
@@ -174,8 +181,10 @@ impl Dataset {
             let place = if is_numbered { Place::Record(index + 1) } else { Place::Line(line) };
             // Files that were concatenated have a byte order mark each.
             let piece = piece.trim_matches(|c: char| c == '\u{feff}' || c.is_whitespace());
+            if piece.is_empty() {
+                continue;
+            }
             match json::parse_text::<Value>(piece) {
-                _ if piece.is_empty() => {}
                 Ok(value) => self.records.push(Record { file: file.clone(), place, json: value.to_string() }),
                 Err(error) => {
                     // The parser saw only this line, so its line number is meaningless.
@@ -195,8 +204,15 @@ fn is_output(folder: &Path) -> bool {
 }
 
 fn kind(path: &Path) -> Option<Kind> {
-    let kinds: [(&[&str], _); 3] = [(&JSON, Kind::Json), (&["txt", "text"], Kind::Text), (&TEXT, Kind::Page)];
-    kinds.into_iter().find(|(extensions, _)| has_extension(path, extensions)).map(|(_, kind)| kind)
+    if has_extension(path, &JSON) {
+        Some(Kind::Json)
+    } else if has_extension(path, &["txt", "text"]) {
+        Some(Kind::Text)
+    } else if has_extension(path, &TEXT) {
+        Some(Kind::Page)
+    } else {
+        None
+    }
 }
 
 fn has_extension(path: &Path, extensions: &[&str]) -> bool {
@@ -228,10 +244,12 @@ fn values(content: &str) -> Option<Vec<&str>> {
     let values: Vec<_> = values.map(|value| Some(value.ok()?.get())).collect::<Option<_>>()?;
     let [only] = values[..] else { return Some(values) };
     let fields: BTreeMap<String, &RawValue> = serde_json::from_str(only).unwrap_or_default();
-    let wrapped = WRAPPERS.iter().find_map(|key| fields.get(*key)).filter(|_| !fields.contains_key("messages"));
+    let is_chat = fields.contains_key("messages");
+    let wrapped = if is_chat { None } else { WRAPPERS.iter().find_map(|key| fields.get(*key)) };
     let list = wrapped.map_or(only, |list| list.get());
     let is_message =
         |item: &&RawValue| serde_json::from_str(item.get()).is_ok_and(|item: Value| item["role"].is_string());
+    // An array of messages is one record.
     Some(match serde_json::from_str::<Vec<&RawValue>>(list) {
         Ok(items) if !items.first().is_some_and(is_message) => items.into_iter().map(RawValue::get).collect(),
         _ => values,

@@ -10,9 +10,8 @@ pub(super) fn without_nulls(value: &Value) -> Value {
     match value {
         Value::Array(items) => items.iter().map(without_nulls).collect(),
         Value::Object(fields) => {
-            let kept = fields
-                .iter()
-                .filter(|(key, field)| !field.is_null() || *key == "default" && allows_null(vec![value], value));
+            let is_null_default = |key: &str| key == "default" && allows_null(vec![value], value);
+            let kept = fields.iter().filter(|(key, field)| !field.is_null() || is_null_default(key));
             kept.map(|(key, field)| (key.clone(), without_nulls(field))).collect()
         }
         other => other.clone(),
@@ -24,17 +23,19 @@ pub(super) fn arguments(value: &Value, parameters: &Value) -> Value {
     within(value, vec![parameters], parameters)
 }
 
+/// `value` without the null fields that `schemas` do not declare as nullable. References are resolved in `root`.
 fn within<'a>(value: &Value, schemas: Vec<&'a Value>, root: &'a Value) -> Value {
     let schemas = alternatives(schemas, root);
     match value {
         Value::Array(items) => {
-            let of_item = || schemas.iter().filter_map(|schema| schema.get("items")).collect();
-            items.iter().map(|item| within(item, of_item(), root)).collect()
+            let item_schemas = || schemas.iter().filter_map(|schema| schema.get("items")).collect();
+            items.iter().map(|item| within(item, item_schemas(), root)).collect()
         }
         Value::Object(fields) => {
-            let of = |key: &str| schemas.iter().filter_map(|schema| schema["properties"].get(key)).collect::<Vec<_>>();
-            let kept = fields.iter().filter(|(key, field)| !field.is_null() || allows_null(of(key), root));
-            kept.map(|(key, field)| (key.clone(), within(field, of(key), root))).collect()
+            let field_schemas =
+                |key: &str| schemas.iter().filter_map(|schema| schema["properties"].get(key)).collect::<Vec<_>>();
+            let kept = fields.iter().filter(|(key, field)| !field.is_null() || allows_null(field_schemas(key), root));
+            kept.map(|(key, field)| (key.clone(), within(field, field_schemas(key), root))).collect()
         }
         other => other.clone(),
     }

@@ -39,8 +39,9 @@ pub(super) enum Kind {
 /// The split that a folder in `path` is named after, or else the last split name among the words of `path`.
 pub(super) fn named(path: &Path, kind: Kind) -> Option<Split> {
     let folder = path.parent()?;
-    let stem = path.file_stem().filter(|_| kind != Kind::Page);
-    let words = if kind == Kind::Page { folder } else { path }.to_string_lossy();
+    // A page's file name is a topic, so only its folder counts.
+    let (stem, searched) = if kind == Kind::Page { (None, folder) } else { (path.file_stem(), path) };
+    let words = searched.to_string_lossy();
     match folder.iter().rev().find_map(|name| of_word(name.to_str()?)) {
         // `training/test.jsonl` is still held out.
         Some(Split::Train) => stem.and_then(|stem| of_word(stem.to_str()?)).or(Some(Split::Train)),
@@ -61,22 +62,29 @@ fn of_word(word: &str) -> Option<Split> {
 
 /// The role of each of a folder's files, which are given relative to it.
 pub(super) fn roles(files: &[(&Path, Kind)]) -> Vec<Role> {
-    let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-    let is_notice = |path: &Path| ["readme.", "license."].iter().any(|start| name(path).starts_with(start));
     // If some text files belong to no split, folders such as `training/` and `dev/` are topics.
     let texts_are_splits =
         files.iter().all(|&(path, kind)| kind == Kind::Json || is_notice(path) || named(path, kind).is_some());
-    let claimed = |&(path, kind): &(&Path, Kind)| named(path, kind).filter(|_| kind == Kind::Json || texts_are_splits);
-    let has_train = files.iter().any(|file| claimed(file) == Some(Split::Train));
+    let can_be_train = |kind: Kind| kind == Kind::Json || texts_are_splits;
+    let has_train = files.iter().any(|&(path, kind)| can_be_train(kind) && named(path, kind) == Some(Split::Train));
+    // The names of text files count only in a folder with a training split.
+    let split_of = |path: &Path, kind: Kind| {
+        let name_counts = kind == Kind::Json || (texts_are_splits && has_train);
+        if name_counts { named(path, kind) } else { None }
+    };
+
     let is_dataset = has_train || files.iter().any(|(_, kind)| *kind == Kind::Json);
-    let is_description = |path: &Path| METADATA.contains(&name(path).as_str()) || is_dataset && is_notice(path);
-    let split = |file: &(&Path, Kind)| claimed(file).filter(|_| has_train || file.1 == Kind::Json);
-    let splits: Vec<_> = files.iter().filter(|(path, _)| !is_description(path)).map(split).collect();
-    let is_divided =
-        splits.iter().any(|split| *split != splits[0]) && splits.iter().flatten().any(|split| *split != Split::Train);
+    let is_description =
+        |path: &Path| METADATA.contains(&lowercase_name(path).as_str()) || (is_dataset && is_notice(path));
+    let data_files = files.iter().filter(|(path, _)| !is_description(path));
+    let splits: Vec<_> = data_files.map(|&(path, kind)| split_of(path, kind)).collect();
+    let splits_differ = splits.iter().any(|split| *split != splits[0]);
+    let has_held_out = splits.iter().flatten().any(|split| *split != Split::Train);
+    let is_divided = splits_differ && has_held_out;
     let has_validation = splits.contains(&Some(Split::Validation));
-    let role = |file: &(&Path, Kind)| match split(file) {
-        _ if is_description(file.0) => Role::LeftOut("describes the dataset"),
+
+    let role = |&(path, kind): &(&Path, Kind)| match split_of(path, kind) {
+        _ if is_description(path) => Role::LeftOut("describes the dataset"),
         _ if !is_divided => Role::Training,
         // It may be the file that the splits were cut from.
         None if has_train => Role::LeftOut("in none of the folder's splits"),
@@ -86,4 +94,14 @@ pub(super) fn roles(files: &[(&Path, Kind)]) -> Vec<Role> {
         Some(Split::Eval | Split::Test) => Role::TEST,
     };
     files.iter().map(role).collect()
+}
+
+fn lowercase_name(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().to_lowercase()
+}
+
+/// Whether `path` is a README or a license.
+fn is_notice(path: &Path) -> bool {
+    let name = lowercase_name(path);
+    name.starts_with("readme.") || name.starts_with("license.")
 }

@@ -93,10 +93,18 @@ pub(super) enum ShapeError {
 impl TensorType {
     /// The type with this number in a file.
     pub fn of(number: u32) -> Option<Self> {
-        let float = FLOATS.iter().find(|float| float.0 == number).map(|(_, dtype)| (dtype.name(), 1, dtype.size()));
-        let packed = Encoding::from_ggml_type(number).map(|it| (it.name(), it.block_cols(), it.block_bytes()));
-        let other = OTHERS.iter().find(|other| other.0 == number).map(|other| (other.1, other.2, other.3));
-        let (name, block_cols, block_bytes) = float.or(packed).or(other)?;
+        if let Some((_, dtype)) = FLOATS.iter().find(|(known, _)| *known == number) {
+            return Some(Self { number, name: dtype.name(), block_cols: 1, block_bytes: dtype.size() });
+        }
+        if let Some(packed) = Encoding::from_ggml_type(number) {
+            return Some(Self {
+                number,
+                name: packed.name(),
+                block_cols: packed.block_cols(),
+                block_bytes: packed.block_bytes(),
+            });
+        }
+        let &(_, name, block_cols, block_bytes) = OTHERS.iter().find(|(known, ..)| *known == number)?;
         Some(Self { number, name, block_cols, block_bytes })
     }
 
@@ -106,7 +114,7 @@ impl TensorType {
     }
 
     pub fn dtype(self) -> Option<DType> {
-        FLOATS.iter().find(|float| float.0 == self.number).map(|float| float.1)
+        FLOATS.iter().find(|(number, _)| *number == self.number).map(|(_, dtype)| *dtype)
     }
 
     /// `None` for floats, and for types that coel cannot decode.
@@ -136,7 +144,7 @@ impl TensorType {
 
 impl From<DType> for TensorType {
     fn from(dtype: DType) -> Self {
-        let number = FLOATS.iter().find(|float| float.1 == dtype).map(|float| float.0);
+        let number = FLOATS.iter().find(|(_, known)| *known == dtype).map(|(number, _)| *number);
         number.and_then(Self::of).expect("every float type is listed")
     }
 }

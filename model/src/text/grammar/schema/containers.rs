@@ -47,10 +47,16 @@ impl<'a> Rewriter<'a> {
     ) -> Result<Option<Value>, GrammarError> {
         let others = ["if", "dependentSchemas", "contains"];
         let is_alone = !node.has_subschemas_in_place() && others.iter().all(|other| node.source.get(other).is_none());
-        let given = node.take(keyword).map(|source| (keyword, source));
-        let implied = (given.is_some() || is_alone || node.source[unevaluated] == true).then(|| node.take(unevaluated));
-        let source = given.or(implied.flatten().map(|source| (unevaluated, source)));
-        source.map(|(keyword, source)| self.child(&[keyword], source)).transpose()
+        if let Some(source) = node.take(keyword) {
+            // `keyword` leaves nothing unevaluated.
+            node.take(unevaluated);
+            return self.child(&[keyword], source).map(Some);
+        }
+        let is_equivalent = is_alone || node.source[unevaluated] == true;
+        if !is_equivalent {
+            return Ok(None);
+        }
+        node.take(unevaluated).map(|source| self.child(&[unevaluated], source)).transpose()
     }
 
     /// Enforces `contains` by generating the matching items at the start of the array.
@@ -135,8 +141,9 @@ impl<'a> Rewriter<'a> {
             keywords.extend(schema.as_object().into_iter().flatten().map(|(key, value)| (key.clone(), value.clone())));
         }
         keywords.retain(|key, value| {
-            let is_vacuous = ANNOTATIONS.contains(&key.as_str()) || key == "type" && *value == "string";
-            !(is_vacuous || key == "$ref" && target.is_some() && *value == source["$ref"])
+            let is_vacuous = ANNOTATIONS.contains(&key.as_str()) || (key == "type" && *value == "string");
+            let is_resolved = key == "$ref" && target.is_some() && *value == source["$ref"];
+            !is_vacuous && !is_resolved
         });
         if keywords.is_empty() && *source != false {
             return Ok(());
@@ -149,9 +156,13 @@ impl<'a> Rewriter<'a> {
         let closed =
             |keyword: &str, names: Map<String, Value>| json!({ keyword: names, "additionalProperties": false });
         let matching = |pattern: String| closed("patternProperties", Map::from_iter([(pattern, true.into())]));
-        let listed = keywords.remove("enum").or_else(|| Some(json!([keywords.remove("const")?])));
+        let listed = if *source == false {
+            Some(json!([]))
+        } else {
+            keywords.remove("enum").or_else(|| keywords.remove("const").map(|name| json!([name])))
+        };
         let mut is_exact = true;
-        if let Some(listed) = listed.or((*source == false).then(|| json!([]))) {
+        if let Some(listed) = listed {
             let names = items(&listed).iter().filter_map(Value::as_str).map(|name| (name.to_owned(), true.into()));
             node.also.push(closed("properties", names.collect()));
         } else if let Some(Value::String(source)) = keywords.remove("pattern") {
@@ -186,7 +197,8 @@ impl<'a> Rewriter<'a> {
         for keyword in ["minProperties", "maxProperties"] {
             let Some(count) = self.count(node, keyword)? else { continue };
             let is_minimum = keyword == "minProperties";
-            if if is_minimum { count == 0 } else { is_closed && count >= declared.len() as u64 } {
+            let always_holds = if is_minimum { count == 0 } else { is_closed && count >= declared.len() as u64 };
+            if always_holds {
                 continue;
             }
             let mut counted = outline.clone();

@@ -34,6 +34,14 @@ fn format_schema(format: &str) -> Option<Value> {
     }
 }
 
+/// Which of a string's constraints are enforced.
+#[derive(Clone, Copy, Default)]
+struct Enforced {
+    format: bool,
+    /// The number of patterns, counted from the first.
+    patterns: usize,
+}
+
 impl<'a> Rewriter<'a> {
     pub(super) fn strings(&mut self, node: &mut Node<'a>) -> Result<(), GrammarError> {
         self.keep_counts(node, ["minLength", "maxLength"])?;
@@ -45,7 +53,7 @@ impl<'a> Rewriter<'a> {
         }
         let may_be_string = node.source["type"].as_str().is_none_or(|declared| declared == "string");
         let known_format = format.filter(|_| may_be_string).and_then(format_schema);
-        let all: Vec<_> =
+        let pattern_schemas: Vec<_> =
             patterns.iter().flat_map(|patterns| &patterns.all).map(|one| json!({ "pattern": one })).collect();
         let mut lengths = json!({ "type": "string" });
         for keyword in ["minLength", "maxLength"].into_iter().filter(|keyword| node.own.contains_key(*keyword)) {
@@ -54,24 +62,36 @@ impl<'a> Rewriter<'a> {
 
         // Fall back to fewer constraints if their intersection is too complex. A generated schema's pattern may also
         // contradict its format, and then the format is dropped.
-        let choices = [(true, all.len()), (false, all.len()), (true, 1), (false, 1), (true, 0)];
-        let chosen = |(with_format, count): (bool, usize)| {
-            all.iter().take(count).chain(known_format.iter().filter(move |_| with_format)).cloned()
+        let choices = [
+            Enforced { format: true, patterns: pattern_schemas.len() },
+            Enforced { format: false, patterns: pattern_schemas.len() },
+            Enforced { format: true, patterns: 1 },
+            Enforced { format: false, patterns: 1 },
+            Enforced { format: true, patterns: 0 },
+        ];
+        let schemas = |choice: Enforced| {
+            let format_schema = if choice.format { known_format.as_ref() } else { None };
+            pattern_schemas.iter().take(choice.patterns).chain(format_schema).cloned()
         };
-        let compiles = |choice: &(bool, usize)| match compile(&all_of(
-            [lengths.clone()].into_iter().chain(chosen(*choice)).collect(),
-        )) {
-            Ok(()) => true,
-            Err(Failure::Unsatisfiable(_)) => !choice.0 || all.is_empty(),
-            Err(Failure::Other(_)) => false,
+        let compiles = |choice: &Enforced| {
+            let intersection = all_of([lengths.clone()].into_iter().chain(schemas(*choice)).collect());
+            match compile(&intersection) {
+                Ok(()) => true,
+                Err(Failure::Unsatisfiable(_)) => !choice.format || pattern_schemas.is_empty(),
+                Err(Failure::Other(_)) => false,
+            }
         };
-        let choice =
-            choices.into_iter().filter(|_| self.attempt < Attempt::Minimal).find(compiles).unwrap_or((false, 0));
-        node.also.extend(chosen(choice));
-        if format.is_some() && !(choice.0 && known_format.is_some()) {
+        let enforced = if self.attempt < Attempt::Minimal {
+            choices.into_iter().find(compiles).unwrap_or_default()
+        } else {
+            Enforced::default()
+        };
+        node.also.extend(schemas(enforced));
+        let keeps_format = enforced.format && known_format.is_some();
+        if format.is_some() && !keeps_format {
             self.lose("format");
         }
-        if patterns.is_some_and(|patterns| !patterns.is_exact || choice.1 < all.len()) {
+        if patterns.is_some_and(|patterns| !patterns.is_exact || enforced.patterns < pattern_schemas.len()) {
             self.lose("pattern");
         }
         Ok(())
