@@ -70,7 +70,7 @@ fn type_of(value: &Value) -> u8 {
 }
 
 impl<'a> Values<'a> {
-    pub const ALL: Self = Self::of_types(127);
+    pub const ALL: Self = Self::of_types(NULL | BOOLEAN | INTEGER | FRACTION | STRING | ARRAY | OBJECT);
     pub const NONE: Self = Self::of_types(0);
 
     const fn of_types(types: u8) -> Self {
@@ -78,8 +78,9 @@ impl<'a> Values<'a> {
     }
 
     pub fn contains(&self, value: &Value) -> bool {
+        // `Value` does not consider 1 and 1.0 equal.
         let same =
-            |listed: &&Value| *listed == value || value.is_f64() != listed.is_f64() && equal_numbers(listed, value);
+            |listed: &&Value| *listed == value || (value.is_f64() != listed.is_f64() && equal_numbers(listed, value));
         self.types & type_of(value) != 0 || self.listed.iter().any(same)
     }
 
@@ -226,11 +227,12 @@ impl<'a> Document<'a> {
             values = values.intersection(&self.query(part, subject, depth + 1, visits));
         }
         let is_argument = matches!(subject, Subject::Argument(_));
-        let conditional = [&schema["then"], &schema["else"]].into_iter().filter(|_| is_argument).collect();
+        let conditional = if is_argument { vec![&schema["then"], &schema["else"]] } else { Vec::new() };
         let lists: [Vec<_>; 2] = ["anyOf", "oneOf"].map(|keyword| items(&schema[keyword]).iter().collect());
         for alternatives in lists.into_iter().chain([conditional]) {
             let each = alternatives.into_iter().map(|one| self.query(one, subject, depth + 1, visits));
-            if let Some(any) = each.filter(|one| !is_argument || *one != Values::ALL).reduce(Values::union) {
+            let counted = each.filter(|one| !is_argument || *one != Values::ALL);
+            if let Some(any) = counted.reduce(Values::union) {
                 values = values.intersection(&any);
             }
         }
@@ -291,6 +293,7 @@ fn property_schema<'a>(schema: &'a Map<String, Value>, name: &str) -> Option<&'a
 fn index_names<'a>(value: &'a Value, has_names: bool, index: &mut Index<'a>) {
     items(value).iter().for_each(|item| index_names(item, false, index));
     let add = |name: String, index: &mut Index<'a>| {
+        // A name that a different subschema already has becomes ambiguous.
         index.entry(name).and_modify(|known| *known = known.filter(|known| *known == value)).or_insert(Some(value));
     };
     for (key, inner) in value.as_object().into_iter().flatten() {

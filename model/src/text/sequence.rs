@@ -309,7 +309,8 @@ impl Sequence {
 
     /// The number of top logits that decide the next step. `None` if it needs all.
     pub fn top(&self) -> Option<usize> {
-        self.sampler.top().filter(|_| self.logprobs.is_none() && !self.budget.as_ref().is_some_and(Budget::is_closing))
+        let is_closing = self.budget.as_ref().is_some_and(Budget::is_closing);
+        if self.logprobs.is_some() || is_closing { None } else { self.sampler.top() }
     }
 
     /// Like [`accept`](Self::accept), from the `logits` of only the tokens in `shortlist`. These must be ascending and
@@ -370,7 +371,7 @@ impl Sequence {
     }
 
     fn check_open(&self) -> Result<(), SequenceError> {
-        self.finish.map_or(Ok(()), |_| Err(SequenceError::Finished))
+        if self.finish.is_some() { Err(SequenceError::Finished) } else { Ok(()) }
     }
 
     /// Returns the text that was held back. It may complete a stop string, which changes the finish reason.
@@ -406,8 +407,11 @@ impl Sequence {
         self.tokens.push(token);
 
         let ends = self.tokenizer.is_eos(token);
+        let marker = match self.tokenizer.markers() {
+            Some(markers) if self.reader.is_some() => markers.name(token),
+            _ => None,
+        };
         // An ignored end-of-text token is not shown either, special or not.
-        let marker = self.tokenizer.markers().filter(|_| self.reader.is_some()).and_then(|markers| markers.name(token));
         let is_hidden = ends || marker.is_some() || self.tokenizer.is_special(token);
         let mut text = String::new();
         if is_hidden && let Some(name) = self.name_in_stop(token) {
@@ -435,7 +439,7 @@ impl Sequence {
         if self.finish.is_some() && !self.stop.found() {
             text.push_str(&self.flush());
         }
-        let logprobs = choice.logprobs.filter(|_| !ends || self.eos_logprobs);
+        let logprobs = if ends && !self.eos_logprobs { None } else { choice.logprobs };
         let stopped_by = self.stop.which().map(str::to_owned);
         Emitted { token, text, logprobs, finish: self.finish, stopped_by }
     }

@@ -77,8 +77,8 @@ pub enum TokenizerError {
     )]
     VocabularyMismatch { tokenizer: usize, model: usize },
     #[error(
-        "the text has the token `{0}`, which was added to the tokenizer and not to the model: leave it out, or take the model's own \
-         tokenizer.json"
+        "the text has the token `{0}`, which was added to the tokenizer and not to the model: leave it out, or \
+         take the model's own tokenizer.json"
     )]
     BeyondModel(String),
     #[error("the text cannot be tokenized: {0}")]

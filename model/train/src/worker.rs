@@ -80,11 +80,16 @@ impl Worker {
     }
 
     fn limits(&self, longest: usize) -> Limits {
+        // Binary search for the most rows that fit the memory.
         let mut fits = 0;
         let mut too_many = ROWS_MAX + 1;
         while too_many - fits > 1 {
             let rows = usize::midpoint(fits, too_many);
-            *(if self.needed_bytes(rows, longest) <= self.memory_bytes { &mut fits } else { &mut too_many }) = rows;
+            if self.needed_bytes(rows, longest) <= self.memory_bytes {
+                fits = rows;
+            } else {
+                too_many = rows;
+            }
         }
         let longest = longest.min(ROWS_MAX);
         let missing_bytes = self.needed_bytes(longest, longest).saturating_sub(self.memory_bytes);
@@ -92,10 +97,10 @@ impl Worker {
     }
 
     fn check_layer(&self, layer: usize) -> Result<(), StageError> {
-        match self.layers.contains(&layer) {
-            true => Ok(()),
-            false => Err(StageError::Failed(format!("layer {layer} is not in this stage, {:?}", self.layers))),
+        if !self.layers.contains(&layer) {
+            return Err(StageError::Failed(format!("layer {layer} is not in this stage, {:?}", self.layers)));
         }
+        Ok(())
     }
 
     fn load(&mut self, layer: usize, LayerState { weights, moments }: LayerState) -> Result<Reply, StageError> {

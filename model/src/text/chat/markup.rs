@@ -37,8 +37,8 @@ pub(super) fn variables(
                 variables.to_mut()[EFFORT] = "max".into();
             }
             let is_asked = effort.is_some() || SWITCHES.iter().any(|name| given.get(*name) == Some(&true.into()));
-            for name in SWITCHES.into_iter().filter(|name| given.get(*name).is_none_or(Value::is_null)) {
-                if is_asked && !is_off {
+            if is_asked && !is_off {
+                for name in SWITCHES.into_iter().filter(|name| given.get(*name).is_none_or(Value::is_null)) {
                     variables.to_mut().insert(name.into(), true.into());
                 }
             }

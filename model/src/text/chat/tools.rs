@@ -113,8 +113,8 @@ fn describe(tools: &[Value], format: CallFormat) -> String {
     let sections: String = tools.iter().map(section).collect();
     let example = deepseek_calls([("tool_call_name".into(), "tool_call_arguments".into())].into_iter(), is_fenced);
     format!(
-        "## Tools\nYou can call these tools:\n\n{sections}To call a tool, write exactly this, with its name and with JSON \
-         that follows its parameters:\n{example}"
+        "## Tools\nYou can call these tools:\n\n{sections}To call a tool, write exactly this, with its name and with \
+         JSON that follows its parameters:\n{example}"
     )
 }
 

@@ -38,11 +38,13 @@ struct Types<'a> {
 }
 
 impl Types<'_> {
+    /// The TypeScript type of `schema`, or `None` if it cannot be expressed.
     fn of(&self, schema: &Value, indent: &str) -> Option<String> {
         if let Some(reference) = schema.get("$ref") {
             let name = reference.as_str()?.strip_prefix("#/$defs/")?;
             let is_word = name.chars().all(|letter| letter.is_alphanumeric() || "_-.".contains(letter));
-            return self.definitions.get(name).filter(|_| is_word).map(|_| name.to_owned());
+            let is_defined = self.definitions.get(name).is_some();
+            return (is_word && is_defined).then(|| name.to_owned());
         }
         match (&schema["anyOf"], &schema["enum"], &schema["type"]) {
             (Value::Array(all), ..) => union(all, |one| self.of(one, indent)),
@@ -69,6 +71,7 @@ impl Types<'_> {
         let inner = format!("{indent}  ");
         let required: HashSet<_> = items(&schema["required"]).iter().filter_map(Value::as_str).collect();
         let mut properties: Vec<_> = schema["properties"].as_object().into_iter().flatten().collect();
+        // Required properties come first.
         properties.sort_by_key(|(name, _)| !required.contains(name.as_str()));
         let mut fields = Vec::new();
         for (name, property) in properties {
@@ -104,9 +107,8 @@ fn named(name: &Value) -> Option<String> {
 }
 
 fn description(schema: &Value, indent: &str) -> String {
-    let lines =
-        schema["description"].as_str().filter(|text| !text.is_empty()).into_iter().flat_map(|text| text.split('\n'));
-    lines.map(|line| if line.is_empty() { "\n".into() } else { format!("{indent}// {line}\n") }).collect()
+    let Some(text) = schema["description"].as_str().filter(|text| !text.is_empty()) else { return String::new() };
+    text.split('\n').map(|line| if line.is_empty() { "\n".into() } else { format!("{indent}// {line}\n") }).collect()
 }
 
 /// A schema's description and bounds, as TypeScript comments.

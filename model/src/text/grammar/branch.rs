@@ -74,9 +74,16 @@ impl Branch {
     /// A new branch in which `token` starts the tool calls inside the reasoning. `None` unless this branch expects
     /// calls after the reasoning and they can start with `token`.
     pub fn call_in_reasoning(&self, token: u32) -> Option<Self> {
-        let waiting = (self.kind == Kind::Calls && self.is_waiting).then(|| self.clone())?;
-        let mut begun =
-            Self { kind: Kind::CallsInReasoning, reasoning: Reasoning::Over, is_waiting: false, mask: None, ..waiting };
+        if self.kind != Kind::Calls || !self.is_waiting {
+            return None;
+        }
+        let mut begun = Self {
+            kind: Kind::CallsInReasoning,
+            reasoning: Reasoning::Over,
+            is_waiting: false,
+            mask: None,
+            ..self.clone()
+        };
         begun.allows(token).then_some(begun)
     }
 
@@ -85,7 +92,10 @@ impl Branch {
     }
 
     pub fn allowed(&mut self) -> Result<&Allowed, GrammarError> {
-        let mask = self.mask.take().map_or_else(|| self.compute_mask(), Ok)?;
+        let mask = match self.mask.take() {
+            Some(mask) => mask,
+            None => self.compute_mask()?,
+        };
         Ok(self.mask.insert(mask))
     }
 
@@ -105,13 +115,11 @@ impl Branch {
     }
 
     fn allowed_in_form(&mut self) -> Result<Allowed, GrammarError> {
-        let allowed = match self.is_waiting {
-            true => Allowed::uniform(self.tokens.trie().vocab_size(), true),
-            false => Allowed(
-                self.matcher
-                    .compute_mask_or_eos()
-                    .map_err(|error| GrammarError::from_llguidance(&error.to_string()))?,
-            ),
+        let allowed = if self.is_waiting {
+            Allowed::uniform(self.tokens.trie().vocab_size(), true)
+        } else {
+            let mask = self.matcher.compute_mask_or_eos();
+            Allowed(mask.map_err(|error| GrammarError::from_llguidance(&error.to_string()))?)
         };
         let barred = self.barred();
         if barred.is_empty() {
@@ -153,9 +161,11 @@ impl Branch {
         }
         preamble.consume_token(token).map_err(|error| GrammarError::from_llguidance(&error.to_string()))?;
         if !preamble.is_stopped() {
-            (self.preamble, self.has_begun) = (Some((preamble, role)), true);
+            self.preamble = Some((preamble, role));
+            self.has_begun = true;
         } else if role == Role::OpensReasoning {
-            (self.reasoning, self.is_waiting) = (Reasoning::Open(Vec::new()), true);
+            self.reasoning = Reasoning::Open(Vec::new());
+            self.is_waiting = true;
         }
         Ok(true)
     }

@@ -196,6 +196,7 @@ impl<'a> Rewriter<'a> {
 
     fn finish(mut self) -> Result<Rewritten, GrammarError> {
         self.define(self.document.root)?;
+        // Definitions are numbered in order, and the root is the first.
         let root = self.definitions["0"].clone();
         if self.unlisted > 0 {
             self.unenforced.push(format!("… and {} more", self.unlisted));

@@ -11,8 +11,12 @@ use super::{Markup, dsml, minimax};
 use crate::text::answer::{JsonObject, NoCall, UNTYPED, after_tag, closed_value, whole_json};
 use crate::text::tokenizer::BREAK;
 
-/// The start of an opening tag, and the closing tag.
-type Tags = (String, String);
+#[derive(Debug)]
+struct Tags {
+    /// The start of the opening tag.
+    open: String,
+    close: String,
+}
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum State {
@@ -36,7 +40,7 @@ pub(super) struct Invokes {
 
 impl Invokes {
     pub fn new(markup: Markup) -> Option<Self> {
-        let (block, prefix) = match markup {
+        let ([open, close], prefix) = match markup {
             Markup::MiniMax => {
                 ([minimax::OPEN_CALLS, minimax::CLOSE_CALLS].map(|name| format!("{BREAK}{name}")), String::new())
             }
@@ -46,16 +50,25 @@ impl Invokes {
             }
             _ => return None,
         };
-        let [invoke, parameter] =
-            ["invoke", "parameter"].map(|name| (format!("<{prefix}{name} name=\""), format!("</{prefix}{name}>")));
+        let [invoke, parameter] = ["invoke", "parameter"]
+            .map(|name| Tags { open: format!("<{prefix}{name} name=\""), close: format!("</{prefix}{name}>") });
         let is_typed = matches!(markup, Markup::Dsml(_));
-        Some(Self { block: block.into(), invoke, parameter, is_typed, state: State::Outside, held: String::new() })
+        Some(Self {
+            block: Tags { open, close },
+            invoke,
+            parameter,
+            is_typed,
+            state: State::Outside,
+            held: String::new(),
+        })
     }
 
     /// Appends the control token `marker` if there is one, and `text` otherwise. Returns the calls that are complete
     /// now, as JSON, and the text that follows them.
     pub fn push(&mut self, text: &str, marker: Option<&str>) -> (Vec<String>, String) {
-        self.held.extend(marker.map(|_| BREAK));
+        if marker.is_some() {
+            self.held.push(BREAK);
+        }
         self.held.extend(marker.unwrap_or(text).split(BREAK));
         let mut calls = Vec::new();
         let mut released = String::new();
@@ -70,13 +83,13 @@ impl Invokes {
     /// Returns the text that was held back. A block's closing tag may be missing.
     pub fn finish(&mut self) -> String {
         let held = std::mem::take(&mut self.held);
-        let is_end = self.state == State::Called && self.block.1.starts_with(held.trim_start());
+        let is_end = self.state == State::Called && self.block.close.starts_with(held.trim_start());
         if is_end { String::new() } else { plain(&held) }
     }
 
     /// Returns whether more of the held text can be read.
     fn step(&mut self, calls: &mut Vec<String>, released: &mut String) -> bool {
-        let (open, close) = &self.block;
+        let Tags { open, close } = &self.block;
         let body = match self.state {
             State::Outside => {
                 let found = self.held.find(open);
@@ -103,25 +116,27 @@ impl Invokes {
             }
             _ => return false,
         };
-        (self.state, self.held) = (state, rest.to_owned());
+        self.held = rest.to_owned();
+        self.state = state;
         true
     }
 
     /// The call that `text` begins with, and what follows it.
     fn call<'a>(&self, text: &'a str) -> Result<(String, &'a str), NoCall> {
-        let (name, _, body) = opening(text, &self.invoke.0)?;
+        let (name, _, body) = opening(text, &self.invoke.open)?;
         // The grammar of a required call falls back to JSON arguments if it cannot express the schema with tags.
-        let (key, (arguments, rest)) = match body.trim_start().starts_with('{') {
-            true => ("arguments", object(body)?),
-            false => (if self.is_typed { "arguments" } else { UNTYPED }, self.parameters(body)?),
+        let (key, (arguments, rest)) = if body.trim_start().starts_with('{') {
+            ("arguments", object(body)?)
+        } else {
+            (if self.is_typed { "arguments" } else { UNTYPED }, self.parameters(body)?)
         };
-        Ok((format!("{{\"name\": {}, \"{key}\": {arguments}}}", string(name)), after_tag(rest, &self.invoke.1)?))
+        Ok((format!("{{\"name\": {}, \"{key}\": {arguments}}}", string(name)), after_tag(rest, &self.invoke.close)?))
     }
 
     /// Parses the parameters up to the end of their call into a JSON object. A repeated name keeps its last value.
     fn parameters<'a>(&self, mut rest: &'a str) -> Result<(String, &'a str), NoCall> {
-        let (open, close) = &self.parameter;
-        let end = &self.invoke.1;
+        let Tags { open, close } = &self.parameter;
+        let end = &self.invoke.close;
         let mut written = Vec::<(&str, &str, &str)>::new();
         while after_tag(rest, end) == Err(NoCall::Never) {
             let (name, attributes, begun) = opening(rest, open)?;
@@ -133,14 +148,14 @@ impl Invokes {
             written.push((name, attributes, value));
             rest = after;
         }
-        let last: HashMap<_, _> = written.iter().map(|(name, ..)| *name).zip(0..).collect();
-        let kept = written.into_iter().zip(0_usize..).filter_map(|(one, index)| (last[one.0] == index).then_some(one));
+        let last_index: HashMap<_, _> = written.iter().enumerate().map(|(index, (name, ..))| (*name, index)).collect();
+        let kept = written.into_iter().enumerate().filter(|&(index, (name, ..))| last_index[name] == index);
         let field = |(name, attributes, value): (&str, &str, &str)| {
             let is_json = self.is_typed && attributes.trim() != "string=\"true\"";
-            let json = is_json.then(|| whole_json(&plain(value))).flatten();
+            let json = if is_json { whole_json(&plain(value)) } else { None };
             format!("{}:{}", string(name), json.unwrap_or_else(|| string(value)))
         };
-        Ok((format!("{{{}}}", kept.map(field).collect::<Vec<_>>().join(",")), rest))
+        Ok((format!("{{{}}}", kept.map(|(_, parameter)| field(parameter)).collect::<Vec<_>>().join(",")), rest))
     }
 }
 

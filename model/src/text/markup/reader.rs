@@ -98,6 +98,7 @@ impl Reader {
                 return Some(Self { thinking: thinking_after(prompt, tokenizer), ..new(State::Text) });
             }
         };
+        // Replay the prompt from the marker that opens its last part, and keep only the resulting state.
         let mut replay = new(State::Text);
         for &token in start.map_or(&[][..], |(at, _)| &prompt[at..]) {
             replay.push(&tokenizer.token_text(token), markers.name(token));
@@ -119,7 +120,8 @@ impl Reader {
 
     /// Reads one token. `marker` is its name if it is a control token of the markup.
     pub fn push(&mut self, text: &str, marker: Option<&str>) -> Output {
-        if self.draft.as_mut().is_some_and(|draft| draft.push(text, marker)) {
+        let is_held_back = self.draft.as_mut().is_some_and(|draft| draft.push(text, marker));
+        if is_held_back {
             return Output::default();
         }
         let drafted = self.draft.take().map(|draft| draft.text).unwrap_or_default();
@@ -265,9 +267,10 @@ impl Reader {
             State::Reasoning(String::new())
         } else {
             // Commentary without a recipient is meant for the user too.
-            if replace(&mut self.follows_text, true) {
+            if self.follows_text {
                 self.output.structure.push_str("\n\n");
             }
+            self.follows_text = true;
             State::Text
         };
     }
@@ -282,7 +285,9 @@ impl Reader {
     }
 
     fn open_reasoning(&mut self) {
-        self.output.structure.extend(self.has_output.then_some(RESTART));
+        if self.has_output {
+            self.output.structure.push_str(RESTART);
+        }
         self.output.structure.push_str(THOUGHT.0);
     }
 
@@ -341,7 +346,9 @@ fn escape_reasoning(text: &str, tail: &mut String, output: &mut String) {
             tail.clear();
         }
         tail.push(character);
-        output.extend((tail == THOUGHT.1).then_some(BREAK));
+        if tail == THOUGHT.1 {
+            output.push(BREAK);
+        }
         output.push(character);
         if !THOUGHT.1.starts_with(tail.as_str()) {
             tail.clear();

@@ -102,8 +102,14 @@ impl TextModel {
         }
         let is_in_token = |site: &Site<'_>| {
             let mut trial = guarded.clone();
-            let tools = trial.tools.iter_mut().filter(|_| site.path[0] == "tools");
-            tools.chain(trial.variables.get_mut(site.path[0])).for_each(|value| mark(value, &site.path[1..], site));
+            let root = site.path[0];
+            let rest = &site.path[1..];
+            if root == "tools" {
+                trial.tools.iter_mut().for_each(|tool| mark(tool, rest, site));
+            }
+            if let Some(variable) = trial.variables.get_mut(root) {
+                mark(variable, rest, site);
+            }
             // If the template rejects the marked word, it accepts only fixed values at this site, which is safe.
             render(&trial).is_ok_and(|marked| {
                 let count = |text: &str| self.tokenizer.control_names(text).count();
@@ -155,7 +161,9 @@ fn mark(value: &mut Value, path: &[&str], site: &Site<'_>) {
     match (value, path) {
         (Value::Array(items), _) => items.iter_mut().for_each(|item| mark(item, path, site)),
         (Value::Object(fields), [key, rest @ ..]) => {
-            fields.get_mut(*key).into_iter().for_each(|field| mark(field, rest, site));
+            if let Some(field) = fields.get_mut(*key) {
+                mark(field, rest, site);
+            }
         }
         (Value::Object(fields), []) if site.is_key => {
             if let Some(field) = fields.get(site.word).cloned() {

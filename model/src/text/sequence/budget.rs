@@ -90,9 +90,11 @@ impl Budget {
             }
             return;
         };
-        self.step = match self.closing[step].contains(&token) {
-            true => Some(step + 1).filter(|next| *next < self.closing.len()),
-            false => is_reasoning.then_some(step),
+        self.step = if self.closing[step].contains(&token) {
+            let next = step + 1;
+            (next < self.closing.len()).then_some(next)
+        } else {
+            is_reasoning.then_some(step)
         };
         self.left = REOPENED_TOKENS_MIN;
     }

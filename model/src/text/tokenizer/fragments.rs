@@ -31,7 +31,10 @@ impl Fragments {
         let is_suffix = |head: &[u8]| self.suffix_from(head) == Some(head);
         let name = self.names.get(self.names.partition_point(|name| name.as_bytes() < text)).map(String::as_bytes);
         let is_inside = [name, self.suffix_from(text)].into_iter().flatten().any(|found| found.starts_with(text));
-        !text.is_empty() && is_inside || (1..=text.len().min(self.longest)).any(|length| is_suffix(&text[..length]))
+        if is_inside && !text.is_empty() {
+            return true;
+        }
+        (1..=text.len().min(self.longest)).any(|length| is_suffix(&text[..length]))
     }
 
     /// Whether `text` ends with a proper prefix of a name.

@@ -40,7 +40,7 @@ impl Resolved {
             }
             return Ok(held);
         };
-        let (packed, exact) = match folder {
+        let ([is_trunk_packed, are_experts_packed], checkpoint_parts) = match folder {
             ModelFolder::Checkpoint(checkpoint) => {
                 let parts = parts(checkpoint);
                 let packed = ExactOnly::of(spec, &parts);
@@ -48,20 +48,24 @@ impl Resolved {
             }
             ModelFolder::Sliced(_) => ([true; 2], None),
         };
-        let classes = [(&mut held.trunk, packed[0], false), (&mut held.experts, packed[1] && has_experts, true)];
+        let classes =
+            [(&mut held.trunk, is_trunk_packed, false), (&mut held.experts, are_experts_packed && has_experts, true)];
         for (precision, is_packed, of_experts) in classes {
             let asked = *precision;
             if !is_packed || asked == Precision::Exact {
                 continue;
             }
             let has_fewer_bits = source.resolve(asked)? != Precision::Exact;
-            if exact.as_ref().is_some_and(|parts| !has_fewer_bits || !is_q4_smaller(parts, of_experts)) {
+            let stays_exact =
+                checkpoint_parts.as_ref().is_some_and(|parts| !has_fewer_bits || !is_q4_smaller(parts, of_experts));
+            if stays_exact {
                 *precision = Precision::Exact;
                 let as_they_are =
                     || format!("the model's weights are {source} already, and are used as they are for {asked}");
                 held.notice.get_or_insert_with(as_they_are);
             } else {
-                (held.notice, held.is_requantized) = (Some(source.quantized_twice(asked)), true);
+                held.notice = Some(source.quantized_twice(asked));
+                held.is_requantized = true;
             }
         }
         Ok(held)

@@ -134,13 +134,18 @@ impl Run {
     /// A saved run with other data or settings is an error if it is unfinished, and is replaced otherwise.
     pub fn open(dir: &Path, mut job: Job, spec: &ModelSpec, text: &TextModel) -> Result<Self, Error> {
         job.settings.validate().map_err(Error::Invalid)?;
-        job.from.iter().try_for_each(|from| from.check(spec))?;
+        if let Some(from) = &job.from {
+            from.check(spec)?;
+        }
         if job.general_text.is_some() && job.general_text == job.kl_text {
             return Err(Error::Invalid("--general-text must not be the text that --kl-text trains on".into()));
         }
         job.chat_format = chat_format(&job, text);
         let saved = saved_identity(dir).filter(|_| !job.restart);
-        let is_undivided = saved.as_ref().is_some_and(|saved| restore_undivided(&mut job, saved));
+        let is_undivided = match &saved {
+            Some(saved) => restore_undivided(&mut job, saved),
+            None => false,
+        };
         job.validation = job.data.take_validation(job.validation.take());
         let identity = identity(&job);
         let replaced = job.chat_format.as_ref().map(|format| with_chat_format(text, format)).transpose();
@@ -160,18 +165,30 @@ impl Run {
             notes
                 .push("The saved run uses every file of its folders. Add --restart to keep their splits apart.".into());
         }
-        if job.from.is_some() && job.settings.replay > 0 && (history.missing > 0 || history.found.is_empty()) {
+        let wants_replay = job.from.is_some() && job.settings.replay > 0;
+        if wants_replay && (history.missing > 0 || history.found.is_empty()) {
             let which = if history.found.is_empty() { "The" } else { "Some of the" };
             notes.push(format!(
-                "{which} examples that the adapter was trained on are not on this machine and cannot be replayed. To keep what \
-                 it learned from them, add them to the data."
+                "{which} examples that the adapter was trained on are not on this machine and cannot be replayed. \
+                 To keep what it learned from them, add them to the data."
             ));
         }
         let progress = Progress { identity, ..Progress::default() };
-        let (dir, _lock, spec, references) = (dir.to_owned(), lock(dir)?, spec.clone(), Vec::new());
+        let lock = lock(dir)?;
         let overview = overview::files(&job.data, job.validation.as_ref());
-        let mut run =
-            Self { dir, _lock, job, spec, history, examples, references, notes, overview, progress, is_saved: false };
+        let mut run = Self {
+            dir: dir.to_owned(),
+            _lock: lock,
+            job,
+            spec: spec.clone(),
+            history,
+            examples,
+            references: Vec::new(),
+            notes,
+            overview,
+            progress,
+            is_saved: false,
+        };
         if !run.job.restart && run.dir.join(CHECKPOINT).exists() {
             run.resume()?;
         }
@@ -185,7 +202,8 @@ impl Run {
         if saved.identity == self.progress.identity {
             let mut prepared = Reader::open(self.dir.join(PREPARED))?;
             (self.examples, self.references) = (prepared.read()?, prepared.read()?);
-            (self.progress, self.is_saved) = (saved, true);
+            self.progress = saved;
+            self.is_saved = true;
         } else if !saved.is_finished && !saved.report.losses.is_empty() {
             let changes = changes(&saved.identity, &self.progress.identity);
             return Err(Error::Changed { step: saved.report.losses.len(), steps: saved.report.steps, changes });
@@ -239,10 +257,12 @@ impl Run {
 
         let metadata = &mut adapter.metadata;
         if let Some(from) = &self.job.from {
-            (metadata.tokens, metadata.expert_tokens) = (from.metadata.tokens, from.metadata.expert_tokens.clone());
+            metadata.tokens = from.metadata.tokens;
+            metadata.expert_tokens.clone_from(&from.metadata.expert_tokens);
             metadata.figures.extend(replay::marks(from));
         }
-        (metadata.rank, metadata.alpha) = (self.job.settings.rank, self.job.settings.alpha());
+        metadata.rank = self.job.settings.rank;
+        metadata.alpha = self.job.settings.alpha();
         metadata.chat_format.clone_from(&self.job.chat_format);
         metadata.base_model_name = Some(self.job.model_name.clone());
         metadata.tokens = metadata.tokens.saturating_add(report.rows);
@@ -279,7 +299,9 @@ impl Run {
 /// Creates `dir` for its owner alone, since it holds training data, and locks it.
 fn lock(dir: &Path) -> Result<File, Error> {
     target::check_folder(dir)?;
-    dir.parent().filter(|parent| !parent.as_os_str().is_empty()).map_or(Ok(()), target::create_folder)?;
+    if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+        target::create_folder(parent)?;
+    }
     coel_os::access::create_private_folder(dir).map_err(fault::at(dir))?;
     let path = dir.join("lock");
     let file = File::create(&path).map_err(fault::at(&path))?;
@@ -295,9 +317,9 @@ fn lock(dir: &Path) -> Result<File, Error> {
 /// The templates to train with, or `None` for those that ship with the model. A user's override for the model may
 /// change later, so the adapter keeps a copy of it.
 fn chat_format(job: &Job, text: &TextModel) -> Option<ChatFormat> {
-    let of_user =
+    let user_override =
         template_source(&text.chat).filter(|(_, is_users)| *is_users).map(|(source, _)| ChatFormat::new(source.into()));
-    job.chat_format.clone().or_else(|| job.from.as_ref()?.metadata.chat_format.clone()).or(of_user)
+    job.chat_format.clone().or_else(|| job.from.as_ref()?.metadata.chat_format.clone()).or(user_override)
 }
 
 /// `None` without a readable checkpoint. [`Run::resume`] reports a damaged one.
@@ -313,11 +335,13 @@ fn restore_undivided(job: &mut Job, saved: &BTreeMap<String, String>) -> bool {
     }
     let data = job.data.undivided();
     let validation = job.validation.as_ref().map(Dataset::undivided);
-    let divided = (mem::replace(&mut job.data, data), mem::replace(&mut job.validation, validation));
+    let divided_data = mem::replace(&mut job.data, data);
+    let divided_validation = mem::replace(&mut job.validation, validation);
     // A file that was set aside may add problems without adding records.
     let matches = identity(job) == *saved && is_readable(job);
     if !matches {
-        (job.data, job.validation) = divided;
+        job.data = divided_data;
+        job.validation = divided_validation;
     }
     matches
 }

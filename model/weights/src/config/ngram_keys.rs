@@ -57,8 +57,9 @@ impl Keys {
     /// The n-gram embeddings of the model's `index`th table.
     fn ngrams(&self, common: &Common, index: usize, channels: usize) -> Result<Ngrams, ConfigError> {
         let order = within("ngram_size", self.ngram_size.unwrap_or(3), 2..=8, "it must be between 2 and 8")?;
-        let each = within("heads_per_ngram", self.heads_per_ngram.unwrap_or(8), 1..=32, "it must be between 1 and 32")?;
-        let count = (order - 1) * each;
+        let per_ngram =
+            within("heads_per_ngram", self.heads_per_ngram.unwrap_or(8), 1..=32, "it must be between 1 and 32")?;
+        let count = (order - 1) * per_ngram;
         let width = size("ple_embed_dim", self.ple_embed_dim.unwrap_or(common.hidden_size))?;
         if !width.is_multiple_of(count) {
             return Err(invalid("ple_embed_dim", width, "it must be a multiple of the number of n-gram heads"));
@@ -67,7 +68,10 @@ impl Keys {
         product("ple_conv_kernel_size", conv_kernel, order * channels)?;
         let shards = self.split_ngram_parts.unwrap_or(512);
         let shards = within("split_ngram_parts", shards, 1..=4096, "it must be between 1 and 4096")?;
-        let hash = self.ngram_hash.clone().map_or_else(|| self.derive(common, index, order, count), Ok)?;
+        let hash = match &self.ngram_hash {
+            Some(hash) => hash.clone(),
+            None => self.derive(common, index, order, count)?,
+        };
         let why = "it needs a multiplier for each token of an n-gram, and rows inside the table for each head";
         let heads = hash.heads(order, count).ok_or_else(|| invalid("ngram_hash", "{...}", why))?;
         Ok(Ngrams {
@@ -94,13 +98,15 @@ impl Keys {
         let padding = size("make_ngram_vocab_size_divisible_by", padding)? as u64;
         let seed = (self.seed.unwrap_or(1234) as u64).wrapping_add(10_007 * index as u64);
         let bound = i64::MAX as u64 / common.vocab_size as u64 / 2;
-        let own = self.text_eos_token_id.as_ref().and_then(|ids| ids.get(0).unwrap_or(ids).as_u64()?.try_into().ok());
+        // The key holds an id, or a list whose first id counts.
+        let text_eos =
+            self.text_eos_token_id.as_ref().and_then(|ids| ids.get(0).unwrap_or(ids).as_u64()?.try_into().ok());
         Ok(Hash {
             multipliers: (2..).take(order).map(|step| 2 * (split_mix(seed, step) % bound) + 1).collect(),
             offsets: (0..heads).map(|head| sizes[..head].iter().sum()).collect(),
             rows: sizes.iter().sum::<u64>().next_multiple_of(padding),
             sizes,
-            separator: own.or(common.eos_token_id.first().copied()).ok_or(ConfigError::Missing("eos_token_id"))?,
+            separator: text_eos.or(common.eos_token_id.first().copied()).ok_or(ConfigError::Missing("eos_token_id"))?,
         })
     }
 }
@@ -122,6 +128,7 @@ impl Hash {
 /// Output number `step` of the SplitMix64 generator, counted from 1.
 fn split_mix(seed: u64, step: u64) -> u64 {
     let state = seed.wrapping_add(step.wrapping_mul(0x9E37_79B9_7F4A_7C15));
-    let rounds = [(30, 0xBF58_476D_1CE4_E5B9), (27, 0x94D0_49BB_1331_11EB), (31, 1)];
-    rounds.into_iter().fold(state, |value, (shift, factor)| (value ^ value >> shift).wrapping_mul(factor))
+    let mixed = (state ^ (state >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+    mixed ^ (mixed >> 31)
 }

@@ -24,9 +24,10 @@ pub fn is_model_name(name: &str) -> bool {
     let is_quantization = |word: &str| {
         word.ends_with("fp4") || matches!(word.trim_start_matches(['i', 't']).as_bytes(), [b'q', b'1'..=b'8', ..])
     };
+    let is_importance_matrix = name.ends_with(".imatrix.gguf") && !name.split(['-', '.', '_']).any(is_quantization);
     let is_companion = name.contains("mmproj")
         || ["mtp-", "eagle3-", "dflash-", "dspark-", "imatrix", "._"].iter().any(|start| name.starts_with(start))
-        || name.ends_with(".imatrix.gguf") && !name.split(['-', '.', '_']).any(is_quantization);
+        || is_importance_matrix;
     has_extension(&name) && !is_companion
 }
 
@@ -79,9 +80,9 @@ pub(crate) fn only_model(dir: &Path) -> Result<Option<PathBuf>, LoadError> {
     };
     let mut found = names(dir);
     if hub_cache::repository(dir).is_some() {
-        let inner =
-            |folder: &String| names(&dir.join(folder)).into_iter().map(|name| format!("{folder}/{name}")).collect();
-        found.extend(found.iter().map(inner).collect::<Vec<Vec<_>>>().concat());
+        for folder in found.clone() {
+            found.extend(names(&dir.join(&folder)).into_iter().map(|name| format!("{folder}/{name}")));
+        }
     }
     // Maps each model's first shard name to one of its files that exists.
     let mut models = BTreeMap::new();

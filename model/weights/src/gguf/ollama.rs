@@ -97,11 +97,16 @@ pub(super) fn translates(architecture: &str) -> bool {
 /// case this returns a built-in one as `chat_template.json`, which is not part of the model id.
 pub(super) fn translate(metadata: &mut Metadata, table: &mut Table) -> Result<Option<Vec<u8>>, OllamaError> {
     let found = metadata.get_string(ARCHITECTURE)?.unwrap_or_default();
-    let Some(family) = FAMILIES.iter().find(|one| one.architecture.0 == found || one.architecture.1 == found) else {
-        return Ok(None);
+    let is_family = |family: &&Family| {
+        let (theirs, usual) = family.architecture;
+        found == theirs || found == usual
     };
+    let Some(family) = FAMILIES.iter().find(is_family) else { return Ok(None) };
     let (theirs, usual) = family.architecture;
-    let is_translated = found == theirs && (fix_tensors(table, family.tensors) || theirs != usual);
+    let has_their_name = found == theirs;
+    let has_fixed_tensors = has_their_name && fix_tensors(table, family.tensors);
+    // Where both projects use the same name, only the tensors tell an Ollama file apart.
+    let is_translated = has_fixed_tensors || (has_their_name && theirs != usual);
     if is_translated {
         let prefix = format!("{theirs}.");
         let renamed =
@@ -146,6 +151,7 @@ fn fix_tokens(metadata: &mut Metadata) -> Result<(), KeyError> {
     const TYPES: &str = "tokenizer.ggml.token_type";
     const UNUSED_TYPE: i32 = 5;
     let keys = ["eos", "eot", "eom"].map(|name| format!("tokenizer.ggml.{name}_token_id"));
+    // End ids that none of these keys holds yet go into the keys that are unset.
     let mut ends = metadata.get_integers(END_IDS)?.unwrap_or_default();
     ends.retain(|id| keys.iter().all(|key| metadata.get_integer(key) != Ok(Some(*id))));
     let free: Vec<_> = keys.iter().filter(|key| metadata.get(key).is_none()).collect();
@@ -178,7 +184,10 @@ fn qwen3_5(metadata: &mut Metadata, _: &Table) -> Result<(), OllamaError> {
     let [kv_heads, recurrent_layers, reordered] =
         ["attention.head_count_kv", "attention.recurrent_layers", "ssm.v_head_reordered"]
             .map(|key| format!("{architecture}.{key}"));
-    if let Some(found) = metadata.get_boolean(&reordered)?.filter(|found| *found == (architecture == "qwen3next")) {
+    let must_be_reordered = architecture != "qwen3next";
+    if let Some(found) = metadata.get_boolean(&reordered)?
+        && found != must_be_reordered
+    {
         return Err(OllamaError::ValueHeadOrder { key: reordered, found });
     }
     // Recurrent layers have 0 KV heads.

@@ -93,7 +93,8 @@ impl<'a> Schema<'a> {
         let mut pending = vec![schema];
         while let Some(next) = pending.pop() {
             let name = next["$ref"].as_str().and_then(|reference| reference.strip_prefix(DEFINITION));
-            if let Some((name, target)) = name.and_then(|name| Some((name, self.whole["$defs"].get(name)?)))
+            if let Some(name) = name
+                && let Some(target) = self.whole["$defs"].get(name)
                 && !definitions.contains_key(name)
             {
                 definitions.insert(name.to_owned(), target.clone());
@@ -105,8 +106,12 @@ impl<'a> Schema<'a> {
     }
 
     pub fn shape(&self, schema: &'a Value) -> Shape<'a> {
+        // Follow references that have no sibling keywords.
         let target = |schema: &&'a Value| {
-            self.document.resolve(schema["$ref"].as_str().filter(|_| has_only(schema, &["$ref"]))?)
+            if !has_only(schema, &["$ref"]) {
+                return None;
+            }
+            self.document.resolve(schema["$ref"].as_str()?)
         };
         let schema = std::iter::successors(Some(schema), target).take(REFERENCES_MAX).last().unwrap_or(schema);
         match schema {
@@ -122,7 +127,8 @@ impl<'a> Schema<'a> {
         let types: Vec<_> =
             [&schema["type"]].into_iter().chain(items(&schema["type"])).filter_map(Value::as_str).collect();
         if has_only(schema, &["anyOf"]) {
-            return Some(items(&schema["anyOf"])).filter(|all| !all.is_empty()).map(Shape::Union);
+            let alternatives = items(&schema["anyOf"]);
+            return (!alternatives.is_empty()).then_some(Shape::Union(alternatives));
         }
         if schema.get("enum").or(schema.get("const")).is_some() {
             let allowed = self.document.values(schema);
@@ -162,7 +168,8 @@ fn object(schema: &Value) -> Option<Shape<'_>> {
     let others = &schema["additionalProperties"];
     let is_complete = required.iter().all(|name| members.iter().any(|member| member.name == *name));
     let is_free = members.is_empty() && *others != false;
-    (is_complete && !others.is_object() && (is_free || *others != true)).then_some(Shape::Object { members, is_free })
+    let allows_undeclared = others.is_object() || (*others == true && !is_free);
+    (is_complete && !allows_undeclared).then_some(Shape::Object { members, is_free })
 }
 
 fn has_only(schema: &Value, keywords: &[&str]) -> bool {

@@ -105,7 +105,9 @@ impl<'a> Parser<'a, '_> {
     }
 
     fn eat(&mut self, prefix: &str) -> bool {
-        self.rest.strip_prefix(prefix).map(|rest| self.rest = rest).is_some()
+        let Some(rest) = self.rest.strip_prefix(prefix) else { return false };
+        self.rest = rest;
+        true
     }
 
     fn expect(&mut self, prefix: &str) -> Result<(), GrammarError> {
@@ -113,15 +115,16 @@ impl<'a> Parser<'a, '_> {
     }
 
     fn take_while(&mut self, belongs: impl Fn(char) -> bool) -> &'a str {
-        let taken;
-        (taken, self.rest) = self.rest.split_at(self.rest.find(|next| !belongs(next)).unwrap_or(self.rest.len()));
+        let end = self.rest.find(|next| !belongs(next)).unwrap_or(self.rest.len());
+        let (taken, rest) = self.rest.split_at(end);
+        self.rest = rest;
         taken
     }
 
     /// Skips spaces and comments.
     fn skip_space(&mut self, across_lines: bool) {
         loop {
-            self.take_while(|next| matches!(next, ' ' | '\t') || across_lines && matches!(next, '\r' | '\n'));
+            self.take_while(|next| matches!(next, ' ' | '\t') || (across_lines && matches!(next, '\r' | '\n')));
             if !self.eat("#") {
                 return;
             }
@@ -268,8 +271,11 @@ impl<'a> Parser<'a, '_> {
                 'r' => '\r'.into(),
                 't' => '\t'.into(),
                 kind @ ('x' | 'u' | 'U') => {
-                    let length =
-                        [('x', 2), ('u', 4)].iter().find(|(one, _)| *one == kind).map_or(8, |(_, length)| *length);
+                    let length = match kind {
+                        'x' => 2,
+                        'u' => 4,
+                        _ => 8,
+                    };
                     let code = (0..length).try_fold(0, |code, _| Some(code << 4 | characters.next()?.to_digit(16)?));
                     code.ok_or_else(|| self.error_at(place, &format!("`\\{kind}` needs {length} hexadecimal digits")))?
                 }

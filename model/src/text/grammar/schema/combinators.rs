@@ -64,19 +64,24 @@ impl<'a> Rewriter<'a> {
         let allowed = document.values(parent);
         let values: Vec<_> = alternatives.iter().map(|one| document.values(one)).collect();
         let mut object_pairs = 0;
-        let mut are_disjoint = |a: usize, b: usize| {
+        let mut is_disjoint_pair = |a: usize, b: usize| {
             let common = values[a].intersection(&values[b]).intersection(&allowed);
             if common == Values::NONE {
                 return true;
             }
             object_pairs += 1;
-            let (a, b) = (&alternatives[a], &alternatives[b]);
-            let differs = |name| document.property(a, name).intersection(&document.property(b, name)) == Values::NONE;
-            common.has_only_objects()
-                && object_pairs <= OBJECT_PAIRS_MAX
-                && tag.into_iter().chain([parent, a, b].into_iter().flat_map(|one| document.required(one))).any(differs)
+            if !common.has_only_objects() || object_pairs > OBJECT_PAIRS_MAX {
+                return false;
+            }
+            // Two objects are disjoint if they share no value for a required property.
+            let first = &alternatives[a];
+            let second = &alternatives[b];
+            let differs =
+                |name| document.property(first, name).intersection(&document.property(second, name)) == Values::NONE;
+            let required = [parent, first, second].into_iter().flat_map(|one| document.required(one));
+            tag.into_iter().chain(required).any(differs)
         };
-        (0..values.len()).all(|a| (0..a).all(|b| are_disjoint(a, b)))
+        (0..values.len()).all(|a| (0..a).all(|b| is_disjoint_pair(a, b)))
     }
 
     /// The negation of each alternative.
@@ -129,7 +134,11 @@ impl<'a> Rewriter<'a> {
         let condition = node.take("if");
         let then = node.take("then");
         let otherwise = node.take("else");
-        let Some(condition) = condition.filter(|_| then.or(otherwise).is_some()) else { return Ok(()) };
+        let Some(condition) = condition else { return Ok(()) };
+        if then.is_none() && otherwise.is_none() {
+            return Ok(());
+        }
+        // Only a condition that can be negated counts towards the limit.
         let Some(negated) = negate(self.document, condition).filter(|_| self.take_conditional()) else {
             for (keyword, given) in [("if", Some(condition)), ("then", then), ("else", otherwise)] {
                 if given.is_some() {

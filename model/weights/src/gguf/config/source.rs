@@ -38,9 +38,8 @@ impl<'a> Source<'a> {
         }
         let norm = if keys.architecture == "qwen4exp" { "hc_attn_norm" } else { "attn_norm" };
         // Check the layer count against the tensors before anything is allocated per layer.
-        if let Some(tensor) =
-            (0..layers.max(1)).map(|layer| format!("blk.{layer}.{norm}.weight")).find(|name| !table.has(name))
-        {
+        let mut norms = (0..layers.max(1)).map(|layer| format!("blk.{layer}.{norm}.weight"));
+        if let Some(tensor) = norms.find(|name| !table.has(name)) {
             return Err(SettingError::MissingLayer { tensor, layers });
         }
         if keys.boolean("attention.causal")? == Some(false) {
@@ -107,7 +106,11 @@ impl<'a> Source<'a> {
         let stated = stated.and_then(|number| file_type(number, packed.keys().copied()));
         let commonest = packed.into_iter().max_by_key(|(_, bytes)| *bytes).map(|(encoding, _)| encoding.name());
         // gpt-oss keeps its experts in MXFP4, even if `general.file_type` names another type for the remaining tensors.
-        Ok((dtype, commonest.map(|commonest| stated.filter(|_| commonest != "MXFP4").unwrap_or(commonest))))
+        let quantization = match commonest {
+            None | Some("MXFP4") => commonest,
+            Some(_) => stated.or(commonest),
+        };
+        Ok((dtype, quantization))
     }
 
     /// The keys of grouped-query attention that rotates whole heads.
@@ -177,9 +180,10 @@ impl<'a> Source<'a> {
     /// For each layer, whether the array `key` marks it. Without the array, all layers are marked except every
     /// `period`th.
     pub fn pattern(&self, key: &str, period: usize) -> Result<Vec<bool>, KeyError> {
-        match self.keys.is_array(key) {
-            true => Ok(self.keys.per_layer(key, self.layers)?.into_iter().flatten().map(|mark| mark != 0).collect()),
-            false => Ok((1..=self.layers).map(|number| !number.is_multiple_of(period)).collect()),
+        if self.keys.is_array(key) {
+            Ok(self.keys.per_layer(key, self.layers)?.into_iter().flatten().map(|mark| mark != 0).collect())
+        } else {
+            Ok((1..=self.layers).map(|number| !number.is_multiple_of(period)).collect())
         }
     }
 
