@@ -80,10 +80,10 @@ impl Assembly {
             // An MXFP4 matrix is stored as two tensors, with the suffixes `_blocks` and `_scales`.
             for suffix in ["", "_blocks", "_scales"] {
                 let names = pieces.iter().map(|piece| format!("{}{suffix}", piece.name));
-                let is_there = |name: String| {
+                let can_fuse = |name: String| {
                     tensors.get(&name).is_some_and(|piece| piece.tensor.encoding() != Some(Encoding::FP8))
                 };
-                if pieces.is_empty() || !names.clone().all(is_there) {
+                if pieces.is_empty() || !names.clone().all(can_fuse) {
                     continue;
                 }
                 let pieces: Vec<_> = names.filter_map(|name| tensors.remove(&name)).collect();
@@ -151,7 +151,8 @@ impl Assembly {
 pub fn pieces(runs: &[Run], start: u64, bytes: usize) -> impl Iterator<Item = (Range<usize>, usize, u64)> {
     let end = start + bytes as u64;
     runs.iter().filter_map(move |run| {
-        let (from, to) = (run.start.max(start), (run.start + run.bytes).min(end));
+        let from = run.start.max(start);
+        let to = (run.start + run.bytes).min(end);
         let range = || (from - start) as usize..(to - start) as usize;
         (from < to).then(|| (range(), run.file, run.offset + (from - run.start)))
     })
@@ -253,6 +254,7 @@ fn declared(name: &str) -> Vec<usize> {
         "bias",
     ];
     let rank = |word: &str| WORDS.iter().position(|one| *one == word).unwrap_or(WORDS.len());
+    // A number, such as a layer's index, is its own rank.
     name.split('.').map(|word| word.parse().unwrap_or_else(|_| rank(word))).collect()
 }
 
@@ -291,8 +293,8 @@ fn header(shard: &[Placed], rename: &dyn Fn(&str) -> String) -> Vec<u8> {
     let entries: Vec<_> = named.iter().map(|(name, tensor)| Entry { name, ..Entry::of(tensor) }).collect();
     let mut header = frame(Some(r#"{"format":"pt"}"#), &entries);
     header.truncate(header.trim_ascii_end().len().next_multiple_of(8));
-    let json = header.len() as u64 - 8;
-    header[..8].copy_from_slice(&json.to_le_bytes());
+    let json_bytes = header.len() as u64 - 8;
+    header[..8].copy_from_slice(&json_bytes.to_le_bytes());
     header
 }
 

@@ -117,7 +117,8 @@ impl DeviceReport {
         }
     }
 
-    /// Also times a long request, if the measured model did not fit the GPU. `start` loads it again, with a larger KV cache.
+    /// Also times a long request, if the measured model did not fit the GPU. `start` loads it again, with a larger KV
+    /// cache.
     #[doc(hidden)]
     pub fn measure_offloaded<E: fmt::Display>(&mut self, start: impl FnOnce(Device, usize) -> Result<Engine, E>) {
         let offloaded = self.speed.as_ref().filter(|speed| speed.is_offloaded);
@@ -135,7 +136,7 @@ impl DeviceReport {
 
     fn time_request<E: fmt::Display>(&mut self, start: impl FnOnce(Device, usize) -> Result<Engine, E>) {
         let gpu = self.selected.filter(|device| device.gpu().is_some() && self.error.is_none());
-        let Some((device, short)) = gpu.zip(self.speed.as_ref()) else { return };
+        let Some((device, short_speed)) = gpu.zip(self.speed.as_ref()) else { return };
         let engine = match start(device, offload::KV_TOKENS) {
             Ok(engine) => engine,
             // A budget that fits the short requests may have no space for this KV cache.
@@ -144,7 +145,7 @@ impl DeviceReport {
                 return self.skipped.push(Skipped { device: device.to_string(), reason });
             }
         };
-        match Offloaded::measure(&engine, short) {
+        match Offloaded::measure(&engine, short_speed) {
             Ok(offloaded) => self.offloaded = Some(offloaded),
             Err(error) => self.error = Some(format!("with offloaded experts: {error}")),
         }
@@ -164,7 +165,7 @@ fn gpus(wanted: Device, works: bool) -> Vec<Gpu> {
         all.extend(drivers::probe(wanted).ok().map(|info| (wanted, info)));
     }
     let described = all.into_iter().map(|(device, info)| {
-        let memory = (works && device == wanted).then(|| device::memory(device)).flatten();
+        let memory = if works && device == wanted { device::memory(device) } else { None };
         Gpu {
             device: device.to_string(),
             name: info.name,

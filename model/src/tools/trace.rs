@@ -83,16 +83,20 @@ pub fn write_trace(model: &LocalModel, files: &[PathBuf], out: &Path) -> Result<
     let beside = out.ancestors().skip(1).map(|folder| Path::new(".").join(folder)).find(|folder| folder.is_dir());
     let scratch = || {
         let beside = beside.as_ref().filter(|folder| !coel_os::path::is_device(folder));
-        beside.and_then(|folder| scratch_file(folder).ok()).map_or_else(|| scratch_file(&std::env::temp_dir()), Ok)
+        match beside.and_then(|folder| scratch_file(folder).ok()) {
+            Some(file) => Ok(file),
+            None => scratch_file(&std::env::temp_dir()),
+        }
     };
     let mut weights = scratch()?;
     let mut experts = scratch()?;
     let mut tokens = 0;
     record_windows(model, files.iter().map(PathBuf::as_path), |window, trace| {
         tokens += window.len();
-        let written = weights.write_all(&Vec::from_iter(trace.weights.iter().flat_map(|weight| weight.to_le_bytes())));
-        let bytes = Vec::from_iter(trace.experts.iter().flat_map(|expert| expert.to_le_bytes()));
-        written.and_then(|()| experts.write_all(&bytes)).map_err(failed(out))
+        let weight_bytes = Vec::from_iter(trace.weights.iter().flat_map(|weight| weight.to_le_bytes()));
+        let expert_bytes = Vec::from_iter(trace.experts.iter().flat_map(|expert| expert.to_le_bytes()));
+        weights.write_all(&weight_bytes).map_err(failed(out))?;
+        experts.write_all(&expert_bytes).map_err(failed(out))
     })?;
     if tokens == 0 {
         let names: Vec<_> = files.iter().map(|file| file.display().to_string()).collect();

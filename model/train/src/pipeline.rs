@@ -120,7 +120,8 @@ impl Pipeline {
             let sendable = rows_per_message(input_width(&self.spec, layers.clone()));
             if longest > sendable && stage.place().is_some() {
                 return Err(Error::Invalid(format!(
-                    "a sequence of {longest} tokens is too long to send to another node. Lower --max-length to {sendable}"
+                    "a sequence of {longest} tokens is too long to send to another node. Lower --max-length to \
+                     {sendable}"
                 )));
             }
             let limits = describe(stage.as_mut(), longest)?;
@@ -140,7 +141,8 @@ impl Pipeline {
 
     fn stage_of(&mut self, layer: usize) -> &mut dyn Stage {
         let found = self.stages.iter_mut().find(|(layers, _)| layers.contains(&layer));
-        found.expect("the stages cover the model").1.as_mut()
+        let (_, stage) = found.expect("the stages cover the model");
+        stage.as_mut()
     }
 
     pub(crate) fn load(&mut self, layer: usize, state: LayerState) -> Result<(), Error> {
@@ -190,9 +192,10 @@ impl Pipeline {
             }
             let loss = self.ends.loss(&hidden, &targets, pass == Pass::Train)?;
             let mut losses = loss.losses.into_iter().map(f64::from);
-            passed
-                .losses
-                .extend(items.iter().map(|item| losses.by_ref().take(item.example.target_count()).sum::<f64>()));
+            for item in items {
+                let item_losses = losses.by_ref().take(item.example.target_count());
+                passed.losses.push(item_losses.sum::<f64>());
+            }
             passed.rows += packed.tokens.len();
             if pass == Pass::Train {
                 self.backward(loss.gradient)?;

@@ -17,8 +17,9 @@ use crate::{Settings, data::Example};
 
 /// More held-out records would slow validation without improving it much.
 const VALIDATION_RECORDS_MAX: usize = 200;
-/// By default, a run uses the fewest epochs in this range that reach `STEPS_MIN` steps.
-const EPOCHS: (usize, usize) = (3, 10);
+/// By default, a run uses the fewest epochs from `EPOCHS_MIN` to `EPOCHS_MAX` that reach `STEPS_MIN` steps.
+const EPOCHS_MIN: usize = 3;
+const EPOCHS_MAX: usize = 10;
 const STEPS_MIN: usize = 40;
 
 /// Selects an independent random stream for each kind of shuffle.
@@ -47,18 +48,19 @@ pub(crate) fn split(records: Vec<Vec<Example>>, settings: &Settings) -> Option<(
     if distinct.len() < 2 {
         return None;
     }
+    // The share is a percentage, and the count is rounded to the nearest record.
     let count = ((distinct.len() * usize::from(settings.validation_share) + 50) / 100).clamp(1, VALIDATION_RECORDS_MAX);
     let order = shuffled(distinct.len(), settings.seed, Purpose::Split, 0);
     let held: Vec<_> = order[..count].iter().map(|index| distinct[*index].clone()).collect();
-    let is_held: HashSet<_> = held.iter().collect();
-    let training = records.into_iter().filter(|record| !is_held.contains(record)).flatten().collect();
+    let held_set: HashSet<_> = held.iter().collect();
+    let training = records.into_iter().filter(|record| !held_set.contains(record)).flatten().collect();
     Some((training, held.concat()))
 }
 
 /// The number of steps in a run over `examples` examples.
 pub(crate) fn steps(settings: &Settings, examples: usize) -> usize {
     let per_epoch = examples.div_ceil(settings.batch_size);
-    let epochs = settings.epochs.unwrap_or_else(|| STEPS_MIN.div_ceil(per_epoch).clamp(EPOCHS.0, EPOCHS.1));
+    let epochs = settings.epochs.unwrap_or_else(|| STEPS_MIN.div_ceil(per_epoch).clamp(EPOCHS_MIN, EPOCHS_MAX));
     settings.steps.unwrap_or(epochs * per_epoch)
 }
 
@@ -68,10 +70,10 @@ pub(crate) fn batch(settings: &Settings, examples: usize, step: usize) -> Vec<us
     let epoch = step / per_epoch;
     let index = step % per_epoch;
     let range = index * examples / per_epoch..(index + 1) * examples / per_epoch;
-    match settings.no_shuffle {
-        true => range.collect(),
-        false => shuffled(examples, settings.seed, Purpose::Training, epoch)[range].to_vec(),
+    if settings.no_shuffle {
+        return range.collect();
     }
+    shuffled(examples, settings.seed, Purpose::Training, epoch)[range].to_vec()
 }
 
 /// The `per_step` indices of `step`, taken round-robin from `0..count`.
@@ -89,12 +91,16 @@ pub(crate) fn micro_batches(sequences: &[&[u32]], rows_max: usize, sequences_max
     for (index, sequence) in sequences.iter().enumerate() {
         let common = |other: &&[u32]| other.iter().zip(*sequence).take_while(|(one, other)| one == other).count();
         rows += sequence.len() - sequences[start..index].iter().map(common).max().unwrap_or(0);
-        if (rows > rows_max && index > start) || index - start == sequences_max {
+        let has_too_many_rows = rows > rows_max && index > start;
+        if has_too_many_rows || index - start == sequences_max {
             batches.push(start..index);
-            (start, rows) = (index, sequence.len());
+            start = index;
+            rows = sequence.len();
         }
     }
-    batches.extend((start < sequences.len()).then_some(start..sequences.len()));
+    if start < sequences.len() {
+        batches.push(start..sequences.len());
+    }
     batches
 }
 
@@ -115,12 +121,16 @@ pub(crate) fn covering_experts(mass: &[f64], percent: u8) -> BTreeSet<usize> {
     let mut order: Vec<_> = (0..mass.len()).collect();
     order.sort_by(|one, other| mass[*other].total_cmp(&mass[*one]));
     let mut missing = mass.iter().sum::<f64>() * f64::from(percent) / 100.0;
-    let is_needed = |expert: &usize| {
+    let mut covering = BTreeSet::new();
+    for expert in order {
         let is_needed = missing > 0.0 || percent == 100;
-        missing -= mass[*expert];
-        is_needed
-    };
-    order.into_iter().take_while(is_needed).collect()
+        if !is_needed {
+            break;
+        }
+        missing -= mass[expert];
+        covering.insert(expert);
+    }
+    covering
 }
 
 #[cfg(test)]

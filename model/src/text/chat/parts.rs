@@ -28,9 +28,10 @@ impl References {
 
     /// The pieces of `text` between references, each with the index of the image before it.
     pub fn split<'a>(&'a self, text: &'a str) -> impl Iterator<Item = (Option<usize>, &'a str)> {
-        text.split(self.prefix.as_str()).enumerate().map(|(number, piece)| {
-            let halves = piece.split_once(EDGE).filter(|_| number > 0);
-            halves.map_or((None, piece), |(index, rest)| (index.parse().ok(), rest))
+        text.split(self.prefix.as_str()).enumerate().map(|(number, piece)| match piece.split_once(EDGE) {
+            // The first piece follows no reference.
+            Some((index, rest)) if number > 0 => (index.parse().ok(), rest),
+            _ => (None, piece),
         })
     }
 
@@ -77,7 +78,8 @@ impl ImageMarks<'_> {
         let inline = run(&as_text)?;
         let order: Vec<_> = self.references.indices(&inline).collect();
         for in_any_role in [true, false] {
-            if let Ok(prompt) = run(&|message| self.content(&message.content, in_any_role || message.role == "user"))
+            let rendered = run(&|message| self.content(&message.content, in_any_role || message.role == "user"));
+            if let Ok(prompt) = rendered
                 && prompt.matches(self.placeholder).count() == order.len()
             {
                 let references = order.iter().map(|&index| self.references.to(index));

@@ -46,12 +46,17 @@ fn pairs(round: &[Message]) -> Vec<(usize, usize)> {
         unanswered.entry(&call.id).or_default().push_back(index);
     }
     let results = || round.iter().enumerate().skip(1).filter(|(_, message)| message.role == "tool");
-    let by_id =
-        |(at, result): (usize, &Message)| Some((at, unanswered.get_mut(result.call_id.as_deref()?)?.pop_front()?));
-    let mut pairs: Vec<_> = results().filter_map(by_id).collect();
+    let mut pairs = Vec::new();
+    for (at, result) in results() {
+        let calls = result.call_id.as_deref().and_then(|id| unanswered.get_mut(id));
+        if let Some(call) = calls.and_then(VecDeque::pop_front) {
+            pairs.push((at, call));
+        }
+    }
     let mut rest: Vec<_> = unanswered.into_values().flatten().collect();
     rest.sort_unstable();
-    pairs.extend(results().filter(|(_, result)| result.call_id.is_none()).map(|(at, _)| at).zip(rest));
+    let without_id = results().filter(|(_, result)| result.call_id.is_none()).map(|(at, _)| at);
+    pairs.extend(without_id.zip(rest));
     pairs.sort_unstable();
     pairs
 }

@@ -286,7 +286,7 @@ impl Reader {
 
     fn open_reasoning(&mut self) {
         if self.has_output {
-            self.output.structure.push_str(RESTART);
+            self.output.structure.push(RESTART);
         }
         self.output.structure.push_str(THOUGHT.0);
     }

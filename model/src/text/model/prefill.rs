@@ -26,6 +26,8 @@ impl TextModel {
         let markup = self.tokenizer.markers().map(|markers| markers.markup);
         let is_harmony = markup == Some(Markup::Harmony) && prompt.ends_with(&format!("{START}assistant"));
         let is_gemma = markup == Some(Markup::Gemma);
+        // `open` and `close` surround the reasoning, and `open_text` precedes the content. `is_open` says whether the
+        // prompt ends inside the reasoning.
         let (open, close, open_text, mut is_open) = if is_harmony {
             let open = |channel| format!("{CHANNEL}{channel}{MESSAGE}");
             (open("analysis"), format!("{END}{START}assistant"), open("final"), false)
@@ -41,14 +43,16 @@ impl TextModel {
             (open, close, String::new(), prompt.trim_end().ends_with(THOUGHT.0))
         };
         if let Some(reasoning) = prefill.and_then(|message| message.reasoning.as_ref()) {
-            if !std::mem::replace(&mut is_open, true) {
+            if !is_open {
                 prompt.push_str(&open);
+                is_open = true;
             }
             prompt.push_str(&self.tokenizer.plain(reasoning));
         }
         if let Some(content) = prefill.map(|message| &message.content).filter(|content| !content.is_empty()) {
-            if std::mem::take(&mut is_open) {
+            if is_open {
                 prompt.push_str(&close);
+                is_open = false;
             }
             prompt.extend([open_text, self.tokenizer.plain(content)]);
         }

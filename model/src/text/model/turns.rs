@@ -44,7 +44,9 @@ impl TextModel {
         // Mistral's templates require ids of nine characters.
         let call = ToolCall { id: "call00001".into(), name: "look_up".into(), arguments: json!({}) };
         let result = Message { call_id: Some(call.id.clone()), ..Message::new("tool", "") };
-        let result = self.around(&[user, Message { calls: vec![call], ..reply }, result], 2).and_then(|[before, _]| {
+        let chat_with_result = [user, Message { calls: vec![call], ..reply }, result];
+        // A tool's result may open like a user message. Record its longer opening, to tell the two apart.
+        let result = self.around(&chat_with_result, 2).and_then(|[before, _]| {
             let start = occurrences(&before, &open).nth(1)?;
             (start + open.len() < before.len()).then(|| before[start..].to_vec())
         });
@@ -71,11 +73,13 @@ fn occurrences(tokens: &[u32], part: &[u32]) -> impl DoubleEndedIterator<Item = 
 }
 
 fn common_prefix(one: &[u32], other: &[u32]) -> Vec<u32> {
-    one[..one.iter().zip(other).take_while(|(a, b)| a == b).count()].to_vec()
+    let length = one.iter().zip(other).take_while(|(a, b)| a == b).count();
+    one[..length].to_vec()
 }
 
 fn common_suffix(one: &[u32], other: &[u32]) -> Vec<u32> {
-    one[one.len() - one.iter().rev().zip(other.iter().rev()).take_while(|(a, b)| a == b).count()..].to_vec()
+    let length = one.iter().rev().zip(other.iter().rev()).take_while(|(a, b)| a == b).count();
+    one[one.len() - length..].to_vec()
 }
 
 #[cfg(test)]

@@ -53,7 +53,9 @@ impl Query {
                     masks[1..].iter().for_each(|mask| out.mask(mask.as_ref()));
                 }
                 out.size(if penalty_window.is_some() { WINDOWED_TOKEN } else { TOKEN });
-                penalty_window.iter().for_each(|tokens| out.size(*tokens));
+                if let Some(tokens) = penalty_window {
+                    out.size(*tokens);
+                }
                 out.params(params);
                 out.size(*prompt_tokens);
                 out.size(logprobs.map_or(0, |top| top.saturating_add(1)));
@@ -86,9 +88,11 @@ impl Query {
         let query = match kind {
             NOTHING => Self::Nothing,
             TOKEN | WINDOWED_TOKEN => Self::Sample(SampleQuery {
-                penalty_window: (kind == WINDOWED_TOKEN)
-                    .then(|| input.size("penalty window", usize::MAX))
-                    .transpose()?,
+                penalty_window: if kind == WINDOWED_TOKEN {
+                    Some(input.size("penalty window", usize::MAX)?)
+                } else {
+                    None
+                },
                 params: input.params()?,
                 prompt_tokens: input.size("prompt length", usize::MAX)?,
                 logprobs: input.size("number of alternatives", usize::MAX)?.checked_sub(1),

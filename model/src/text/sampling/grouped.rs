@@ -32,9 +32,10 @@ pub(super) fn draw(scores: &Scores<'_>, temperature: f32, top_p: f32, min_p: f32
     let groups = Groups::new(scores, temperature, if bands.is_some() { floor_for(0.0) } else { floor }, bands);
     let mut total = groups.total;
     if let Some(bands) = bands {
-        let last;
-        (last, total) = groups.locate(f64::from(top_p) * total)?;
+        let (last, top_p_total) = groups.locate(f64::from(top_p) * total)?;
+        total = top_p_total;
         if last.score < floor {
+            // Min-p drops more tokens than top-p does, so sum the weights down to its floor instead.
             let band = bands.index(floor);
             let kept = groups.members(band).into_iter().filter(|it| it.score >= floor);
             total =
@@ -46,12 +47,17 @@ pub(super) fn draw(scores: &Scores<'_>, temperature: f32, top_p: f32, min_p: f32
 
 /// The lowest finite score for which the monotonic predicate `holds` is true, or infinity if there is none.
 fn lowest_score(holds: impl Fn(f32) -> bool) -> f32 {
+    // Binary search over the ranks of floats: a rank is the bits of the magnitude, with the float's sign.
     let score = |rank: i32| f32::from_bits(rank.unsigned_abs()).copysign(rank as f32);
     let mut high = f32::INFINITY.to_bits().cast_signed();
     let mut low = -high;
     while low + 1 < high {
         let middle = low.midpoint(high);
-        *(if holds(score(middle)) { &mut high } else { &mut low }) = middle;
+        if holds(score(middle)) {
+            high = middle;
+        } else {
+            low = middle;
+        }
     }
     score(high)
 }
@@ -174,7 +180,8 @@ impl<'a> Groups<'a> {
         let mut before = 0.0;
         let mut group = 0;
         while before + self.sums.get(group)? <= target {
-            (before, group) = (before + self.sums[group], group + 1);
+            before += self.sums[group];
+            group += 1;
         }
         // In score order, the first token has no lower boundary: not even a negligible token precedes it.
         let is_first = |before| before == 0.0 && self.bands.is_some();

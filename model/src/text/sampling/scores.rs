@@ -114,6 +114,7 @@ impl<'a> Scores<'a> {
                 self.gather(index, |score| score >= floor, &mut kept);
             }
             if kept.len() / 2 >= count {
+                // Later tokens have higher ids and lose ties, so they must beat the `count`-th score.
                 floor = kept.select_nth_unstable_by(count - 1, by_score).1.score.next_up();
                 kept.truncate(count);
             }

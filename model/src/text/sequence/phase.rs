@@ -41,7 +41,7 @@ impl Phase {
         let mut shown = String::new();
         let mut answer = String::new();
         for character in piece.chars() {
-            self.follows_reasoning = self.is_reasoning() || self.follows_reasoning && character.is_whitespace();
+            self.follows_reasoning = self.is_reasoning() || (self.follows_reasoning && character.is_whitespace());
             self.reasoning = match character {
                 RESTART if is_exempt => Reasoning::Possible(Vec::new()),
                 _ => self.reasoning.after(character.encode_utf8(&mut [0; 4]).as_bytes()),
@@ -52,7 +52,8 @@ impl Phase {
                     shown.push_str(&stop.push(&take(&mut answer)));
                 }
                 if !stop.found() {
-                    shown.extend([&stop.finish(), &self.held].map(String::as_str));
+                    shown.push_str(&stop.finish());
+                    shown.push_str(&self.held);
                 }
                 self.held.clear();
             } else if stop.is_empty() || !self.may_open() {

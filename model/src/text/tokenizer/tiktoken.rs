@@ -56,8 +56,10 @@ pub(crate) fn tokenizer_json(
 ) -> Result<Vec<u8>, TiktokenError> {
     let tokens = read(file, vocab_size)?;
     let mut known = HashSet::with_capacity(tokens.len());
-    if let Some(rank) = tokens.iter().position(|token| !known.insert(token.as_str())) {
-        return Err(TiktokenError::RepeatedToken { rank });
+    for (rank, token) in tokens.iter().enumerate() {
+        if !known.insert(token.as_str()) {
+            return Err(TiktokenError::RepeatedToken { rank });
+        }
     }
     if let Some(byte) = byte_alphabet().iter().position(|letter| !known.contains(letter.to_string().as_str())) {
         return Err(TiktokenError::MissingByte(byte));
@@ -120,7 +122,8 @@ fn control_tokens(ranked: &HashSet<&str>, config: &TokenizerConfig, vocab_size: 
     let describe = |id: u64| {
         let reserved = || AddedToken::from(format!("<|reserved_token_{id}|>"), true);
         let token = config.added.get(&id).cloned().unwrap_or_else(reserved);
-        if token.content.is_empty() || ranked.contains(token.content.as_str()) || !names.insert(token.content.clone()) {
+        let is_repeated = !names.insert(token.content.clone());
+        if token.content.is_empty() || is_repeated || ranked.contains(token.content.as_str()) {
             return Err(TiktokenError::ControlTokenText { id });
         }
         let mut described = json!(token);

@@ -39,18 +39,25 @@ struct Fault {
 /// Deletes the cached verdicts on the GPUs that `asked` may select.
 pub(super) fn forget(asked: Device) {
     let all = if asked == Device::Auto { drivers::gpus() } else { Vec::new() };
-    let gpus = all.into_iter().map(|(device, _)| device).chain(asked.gpu().map(|_| asked));
-    gpus.for_each(|device| Store::of(device).forget());
+    for (device, _) in all {
+        Store::of(device).forget();
+    }
+    if asked.gpu().is_some() {
+        Store::of(asked).forget();
+    }
 }
 
 impl Checks {
     /// Completes the checks of the `tried` devices, and collects their results.
     pub(super) fn run(tried: Vec<Device>, executor: ExecutorKind) -> Self {
         let mut checks = Self::default();
-        // A GPU without any verdict cannot be opened, or hangs.
-        for gpu in tried.into_iter().filter(|device| device.gpu().is_some() && !Store::of(*device).fresh().is_empty()) {
+        for gpu in tried.into_iter().filter(|device| device.gpu().is_some()) {
+            // A GPU without any verdict cannot be opened, or hangs.
+            if Store::of(gpu).fresh().is_empty() {
+                continue;
+            }
             // A failed check leaves a verdict, and the others still run.
-            let ended = probe::examine_fully(gpu, executor).find_map(|checked| match checked {
+            let abort_reason = probe::examine_fully(gpu, executor).find_map(|checked| match checked {
                 Ok(()) | Err(EngineError::Device(_)) => None,
                 Err(EngineError::Start(why)) => Some(why),
                 Err(error) => Some(error.to_string()),
@@ -67,7 +74,7 @@ impl Checks {
             }
             let fault =
                 |reason| Fault { device: device(), model: "the remaining checks".into(), usable: false, reason };
-            checks.faults.extend(ended.map(fault));
+            checks.faults.extend(abort_reason.map(fault));
         }
         checks
     }
@@ -86,13 +93,17 @@ impl Checks {
             let passed = Vec::from_iter(all.iter().filter(|it| it.comparison.passed()));
             let Checked { device, model, comparison } = passed.iter().max_by(|a, b| share(a).total_cmp(&share(b)))?;
             let Comparison { case, error, tolerance } = comparison;
-            let passed = passed.len();
-            let all = all.len();
-            Some(format!("{passed} of {all} passed on {device}: {model}; closest: {case}, error {error:.1e}, tolerance {tolerance:.0e}"))
+            let counts = format!("{} of {}", passed.len(), all.len());
+            Some(format!(
+                "{counts} passed on {device}: {model}; closest: {case}, error {error:.1e}, tolerance {tolerance:.0e}"
+            ))
         });
-        let faults = self.faults.iter().map(|Fault { device, model, usable, reason }| match usable {
-            true => format!("{device} runs {model} {reason}"),
-            false => format!("FAILED on {device}: {model}: {reason}"),
+        let faults = self.faults.iter().map(|Fault { device, model, usable, reason }| {
+            if *usable {
+                format!("{device} runs {model} {reason}")
+            } else {
+                format!("FAILED on {device}: {model}: {reason}")
+            }
         });
         let lines = Vec::from_iter(models.chain(faults));
         if lines.is_empty() { vec!["no GPU completed it".into()] } else { lines }

@@ -32,10 +32,13 @@ pub(super) struct Trial {
     reduction: Reduction,
     /// The current layer's reduced call.
     reduced: ReducedCall,
-    /// Prompt rows in total, and those that were not sent.
-    rows: [u64; 2],
-    /// Bytes in the plain format, and as differences.
-    bytes: [usize; 2],
+    prompt_rows: u64,
+    /// The prompt rows that were not sent.
+    saved_rows: u64,
+    /// Bytes in the plain format.
+    plain_bytes: usize,
+    /// Bytes of the same values as differences.
+    coded_bytes: usize,
 }
 
 impl Trial {
@@ -73,8 +76,8 @@ impl Trial {
             self.reduced = ReducedCall::new(call, &mut Vec::new(), &spans, spec);
         }
         for (counts, _) in &self.reduced.spans {
-            self.rows[0] += first_scored as u64 + 1;
-            self.rows[1] += counts.fused + counts.pruned;
+            self.prompt_rows += first_scored as u64 + 1;
+            self.saved_rows += counts.fused + counts.pruned;
         }
         for ((row, routes), step) in call.rows.chunks_exact_mut(call.hidden).zip(&call.routes).zip(&mut call.steps) {
             self.precision.round(row, routes, step);
@@ -96,7 +99,8 @@ impl Trial {
             SumFormat::Whole.encode(sums.multiples(), width, &mut plain);
             differences::encode_rows(&call.rows, width, &requests, &mut coded);
             differences::encode_sums(sums.multiples(), width, &requests, &mut coded);
-            self.bytes = [self.bytes[0] + plain.len(), self.bytes[1] + coded.len()];
+            self.plain_bytes += plain.len();
+            self.coded_bytes += coded.len();
         }
         let mut received = arrive(sums, batch, self.precision);
         self.reduced.restore(sums, batch.steps(), &mut received);
@@ -115,13 +119,14 @@ pub(super) fn costs(
     pause: &mut dyn FnMut(),
 ) -> (WireCosts, LossyCosts) {
     let nats = divergences(kernels, trunk, exact, trials, batches, pause);
-    let bytes = |index: usize| trials.iter().map(|trial| trial.bytes[index]).sum::<usize>().max(1) as f32;
+    let plain_bytes = trials.iter().map(|trial| trial.plain_bytes).sum::<usize>().max(1) as f32;
+    let coded_bytes = trials.iter().map(|trial| trial.coded_bytes).sum::<usize>().max(1) as f32;
     let measured = |index: usize| {
         let index = WireCosts::MEASURED.len() + index;
-        let [all, saved] = trials[index].rows;
-        Measured { saved: saved as f32 / all.max(1) as f32, nats: nats[index] }
+        let trial = &trials[index];
+        Measured { saved: trial.saved_rows as f32 / trial.prompt_rows.max(1) as f32, nats: nats[index] }
     };
-    let lossy = LossyCosts::measured(1.0 - bytes(1) / bytes(0), std::array::from_fn(measured));
+    let lossy = LossyCosts::measured(1.0 - coded_bytes / plain_bytes, std::array::from_fn(measured));
     (WireCosts::measured(std::array::from_fn(|index| nats[index])), lossy)
 }
 

@@ -82,10 +82,13 @@ impl<'a> Common<'a> {
         if let (RotaryKeys::WholeOr(fields), None, None) = (dialect.rotary, &raw.rope_parameters, &raw.rope_scaling) {
             raw.rope_parameters = Some(json::parse_text(fields)?);
         }
-        raw.head_dim = raw.head_dim.filter(|_| !dialect.ignores_head_dim);
-        let (eps_key, eps) = match dialect.layer_norm_epsilon {
-            true => ("layer_norm_epsilon", raw.layer_norm_epsilon),
-            false => ("rms_norm_eps", raw.rms_norm_eps),
+        if dialect.ignores_head_dim {
+            raw.head_dim = None;
+        }
+        let (eps_key, eps) = if dialect.layer_norm_epsilon {
+            ("layer_norm_epsilon", raw.layer_norm_epsilon)
+        } else {
+            ("rms_norm_eps", raw.rms_norm_eps)
         };
         let vocab_size = size("vocab_size", raw.vocab_size.unwrap_or(default.vocab_size))?;
         let hidden_size = size("hidden_size", raw.hidden_size.unwrap_or(default.hidden_size))?;
@@ -190,26 +193,25 @@ pub(super) fn within(
 
 /// Checks the number of rotated values per head.
 pub(super) fn rotated(field: &'static str, width: usize, head_dim: usize) -> Result<usize, ConfigError> {
-    match (2..=head_dim).contains(&width) && width.is_multiple_of(2) {
-        true => Ok(width),
-        false => Err(invalid(field, width, "it must select an even number of a head's values")),
+    if (2..=head_dim).contains(&width) && width.is_multiple_of(2) {
+        Ok(width)
+    } else {
+        Err(invalid(field, width, "it must select an even number of a head's values"))
     }
 }
 
 /// Checks a number of layers or of experts per layer. An expert's id is two u16.
 pub(super) fn count(field: &'static str, value: usize) -> Result<usize, ConfigError> {
-    match size(field, value)? <= usize::from(u16::MAX) {
-        true => Ok(value),
-        false => Err(invalid(field, value, "at most 65535 are addressable")),
+    if size(field, value)? <= usize::from(u16::MAX) {
+        Ok(value)
+    } else {
+        Err(invalid(field, value, "at most 65535 are addressable"))
     }
 }
 
 /// Checks the value of a key that is a positive, finite number.
 pub(super) fn positive(field: &'static str, value: f32) -> Result<f32, ConfigError> {
-    match value > 0.0 && value.is_finite() {
-        true => Ok(value),
-        false => Err(invalid(field, value, "it must be positive")),
-    }
+    if value > 0.0 && value.is_finite() { Ok(value) } else { Err(invalid(field, value, "it must be positive")) }
 }
 
 /// For `deserialize_with`: distinguishes a key that is `null` (`Some(None)`) from a missing one (`None`).

@@ -50,8 +50,10 @@ impl Ngrams {
     /// Each head's table row for the last of `tokens`. `tokens` is the whole sequence, or at least its last `order`
     /// tokens.
     pub(crate) fn rows(&self, tokens: &[u32]) -> Vec<usize> {
+        // Newest first, back to the start of the document, then padded with the separator.
         let recent = tokens.iter().rev().enumerate().take_while(|(age, token)| *age == 0 || **token != self.separator);
         let recent = recent.map(|(_, token)| *token).chain(std::iter::repeat(self.separator));
+        // The hash of each n-gram length, from 1 on.
         let hashes = recent.zip(self.multipliers.iter()).scan(0, |hash, (token, multiplier)| {
             *hash ^= u64::from(token).wrapping_mul(*multiplier);
             Some(*hash)

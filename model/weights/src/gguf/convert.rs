@@ -63,6 +63,7 @@ pub(crate) fn convert(
             let is_rotated = matches!(role, Role::Query | Role::Key | Role::QueryBias | Role::KeyBias);
             if is_rotated && ["llama", "granitemoe"].contains(&architecture) {
                 let rows = tensor.shape[0];
+                // Interleave the two halves of each head, so that rotary pairs are adjacent.
                 let source = |row: usize| row / head_dim * head_dim + row % 2 * (head_dim / 2) + row % head_dim / 2;
                 // A bias is read as one row. Reshape it to a column, so that it is permuted like the matrix's rows.
                 let cols = matrix.rows() * matrix.cols() / rows;
@@ -150,7 +151,7 @@ fn add_tokenizer(metadata: &mut Metadata, spec: &ModelSpec, files: &[(String, Ve
     const CONTROL: i32 = 3;
     const USER_DEFINED: i32 = 4;
     const UNUSED: i32 = 5;
-    let file = |name: &str| files.iter().find(|file| file.0 == name).map(|file| file.1.as_slice());
+    let file = |name: &str| files.iter().find(|(known, _)| known == name).map(|(_, bytes)| bytes.as_slice());
     let Some(tokenizer) = file("tokenizer.json") else { return Ok(()) };
     let tokenizer: Value = serde_json::from_slice(tokenizer).map_err(ConvertError::MalformedTokenizer)?;
     if tokenizer["model"]["type"] != "BPE" || tokenizer["pre_tokenizer"]["type"] != "ByteLevel" {
@@ -191,7 +192,8 @@ fn add_tokenizer(metadata: &mut Metadata, spec: &ModelSpec, files: &[(String, Ve
 /// Adds the matrices of `stack` as one tensor. As in real files, vectors are F32 and routers are never quantized.
 fn add(writer: &mut Writer, name: &str, shape: &[usize], stack: &[Matrix], choose: Choose) -> Result<(), ConvertError> {
     let is_quantizable = shape.len() > 1 && !name.contains("ffn_gate_inp") && stack[0].cols().is_multiple_of(32);
-    let Some(encoding) = is_quantizable.then(|| choose(name, shape)).flatten() else {
+    let encoding = if is_quantizable { choose(name, shape) } else { None };
+    let Some(encoding) = encoding else {
         let dtype = if shape.len() == 1 { DType::F32 } else { stack[0].dtype() };
         let bytes = |matrix: &Matrix| {
             if matrix.dtype() == dtype { matrix.bytes().to_vec() } else { matrix.widened().bytes().to_vec() }

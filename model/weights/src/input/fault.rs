@@ -30,10 +30,11 @@ pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
 /// Describes why an operation on `path` failed with `error`.
 pub fn cause(path: &Path, error: &io::Error) -> String {
     let plain = without_errno(&error.to_string());
-    let is_own =
+    // These two kinds are explained even without an errno, unless the error has a message of its own.
+    let is_bare_kind =
         error.get_ref().is_none() && matches!(error.kind(), ErrorKind::IsADirectory | ErrorKind::NotADirectory);
     let found = match error.kind() {
-        _ if error.raw_os_error().is_none() && !is_own => None,
+        _ if error.raw_os_error().is_none() && !is_bare_kind => None,
         _ if is_link_loop(error) => obstacle(path),
         ErrorKind::NotFound => obstacle(path).or_else(|| missing(path)),
         ErrorKind::NotADirectory | ErrorKind::AlreadyExists => obstacle(path).or_else(|| not_a_folder(path)),
@@ -108,11 +109,14 @@ fn missing(path: &Path) -> Option<String> {
     let part = existing_part(path);
     let name = path.strip_prefix(&part).ok()?.iter().next()?;
     let first = part.join(name);
-    let mut cause = match first == path {
-        true => "no such file or folder".to_owned(),
-        false => format!("the folder {} does not exist", first.display()),
+    let mut cause = if first == path {
+        "no such file or folder".to_owned()
+    } else {
+        format!("the folder {} does not exist", first.display())
     };
-    if let Some(current) = std::env::current_dir().ok().filter(|_| path.is_relative()) {
+    if path.is_relative()
+        && let Ok(current) = std::env::current_dir()
+    {
         cause += &format!(" (the working directory is {})", current.display());
     }
     // Windows and macOS ignore case, and Notepad appends `.txt`.
@@ -130,7 +134,9 @@ fn denied(path: &Path, links: usize) -> Option<String> {
     let part = existing_part(path);
     let part = or_current(&part);
     let Ok(found) = fs::metadata(part) else {
-        return denied(&part.parent()?.join(fs::read_link(part).ok()?), links.checked_sub(1)?);
+        // `part` exists but cannot be inspected, so follow it as a link.
+        let target = part.parent()?.join(fs::read_link(part).ok()?);
+        return denied(&target, links.checked_sub(1)?);
     };
     let Ownership { user, owner, mode } = ownership(&found)?;
     Some(format!("for user {user}: {} belongs to {owner} and has mode {mode:o}", subject(part, path)))

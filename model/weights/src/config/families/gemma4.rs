@@ -95,7 +95,9 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
         let mixer = Mixer::Attention(keys.attention(common, slides, heads)?);
         let cache = window.filter(|_| slides).map_or(CacheKind::Full, CacheKind::Window);
         let mut layer = LayerSpec::new(common.rms_norm_eps, mixer, feed_forward.clone(), cache);
-        (layer.norm.outputs, layer.scaled, layer.activation) = (true, true, Activation::GeluTanh);
+        layer.norm.outputs = true;
+        layer.scaled = true;
+        layer.activation = Activation::GeluTanh;
         layers.push(layer);
     }
     let multipliers = Multipliers {
@@ -135,7 +137,8 @@ impl Keys {
         let mut all = vec![Heads::default(); sliding.len()];
         for (key, heads) in per_layer {
             let layer = key.parse().ok().and_then(|layer: usize| all.get_mut(layer));
-            *layer.ok_or_else(|| invalid("per_layer_config", key, "its keys must be indices of layers"))? = *heads;
+            let layer = layer.ok_or_else(|| invalid("per_layer_config", key, "its keys must be indices of layers"))?;
+            *layer = *heads;
         }
         Ok(all)
     }
@@ -163,12 +166,10 @@ impl Keys {
     }
 
     fn rotary(&self, common: &Common, slides: bool) -> Result<Rotary, ConfigError> {
-        let (kind, default) = match slides {
-            true => ("sliding_attention", json!({"rope_theta": 1e4})),
-            false => (
-                "full_attention",
-                json!({"rope_type": "proportional", "partial_rotary_factor": 0.25, "rope_theta": 1e6}),
-            ),
+        let (kind, default) = if slides {
+            ("sliding_attention", json!({"rope_theta": 1e4}))
+        } else {
+            ("full_attention", json!({"rope_type": "proportional", "partial_rotary_factor": 0.25, "rope_theta": 1e6}))
         };
         let fields = self.rope_parameters.as_ref().map_or(Some(&default), |by_type| by_type.get(kind));
         match fields.and_then(Value::as_object) {

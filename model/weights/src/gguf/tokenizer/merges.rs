@@ -16,6 +16,7 @@ pub(super) fn listed<'a>(metadata: &'a Metadata, vocabulary: &Vocabulary) -> Res
     let Some(stored) = metadata.get_strings(&key("merges"))? else { return Err(TokenizerError::NoMerges) };
     let mut merges = Vec::new();
     for (index, merge) in stored.iter().enumerate() {
+        // The left token may itself start with a space.
         let space = merge.match_indices(' ').map(|(at, _)| at).find(|at| *at > 0);
         let Some(space) = space else { return Err(TokenizerError::MalformedMerge { index }) };
         let (left, right) = (&merge[..space], &merge[space + 1..]);
