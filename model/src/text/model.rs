@@ -112,6 +112,7 @@ impl TextModel {
         // Older checkpoints keep these settings in config.json.
         if let Some(json) = files.get("generation_config.json").or(files.get("config.json")) {
             let json: Value = input::json::parse(json).map_err(TextError::GenerationConfig)?;
+            // The key holds one id or a list of them.
             let ids = json.get("eos_token_id");
             let many = ids.and_then(Value::as_array).into_iter().flatten();
             let all = ids.into_iter().chain(many).filter_map(Value::as_u64);
@@ -172,7 +173,7 @@ impl TextModel {
 
     /// Frees the tables for encoding and for structured output. Their next use builds them again.
     pub(crate) fn free_tables(&self) {
-        // The first search encodes sample chats, which would bring the tables back.
+        // The first search for user messages encodes sample chats, which would bring the tables back, so do it now.
         self.user_messages(&[]);
         self.tokenizer.lazy_model().free_tables();
         self.grammars.lock().unwrap_or_else(PoisonError::into_inner).clear();

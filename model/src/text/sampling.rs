@@ -146,7 +146,7 @@ impl SamplingParams {
     }
 
     fn has_penalty(&self) -> bool {
-        (self.repetition_penalty, self.frequency_penalty, self.presence_penalty) != (1.0, 0.0, 0.0)
+        self.repetition_penalty != 1.0 || self.frequency_penalty != 0.0 || self.presence_penalty != 0.0
     }
 
     /// The largest temperature or penalty that the sampler accepts. It keeps penalized logits finite.
@@ -176,10 +176,10 @@ impl SamplingParams {
         {
             check(field, penalty, penalty.abs() <= max, range)?;
         }
-        let biases = self.logit_bias.values();
-        biases
-            .copied()
-            .try_for_each(|bias| check("logit_bias", bias, (-100.0..=100.0).contains(&bias), "between -100 and 100"))
+        for &bias in self.logit_bias.values() {
+            check("logit_bias", bias, (-100.0..=100.0).contains(&bias), "between -100 and 100")?;
+        }
+        Ok(())
     }
 }
 
@@ -307,27 +307,28 @@ impl Sampler {
     fn adjust<'a>(&self, logits: &'a [f32], prompt: &[u32], answer: &[u32]) -> Vec<Cow<'a, [f32]>> {
         let SamplingParams { repetition_penalty, frequency_penalty, presence_penalty, logit_bias, .. } = &self.params;
         let last = |count: usize| prompt.iter().chain(answer).rev().take(count);
-        let repeated = self.penalty_window.unwrap_or(usize::MAX);
-        let counted = self.penalty_window.unwrap_or(answer.len());
+        let repetition_window = self.penalty_window.unwrap_or(usize::MAX);
+        let occurrence_window = self.penalty_window.unwrap_or(answer.len());
         let mut scores = blocks(logits);
         // A client may supply the prompt as token ids, so skip ids outside the vocabulary.
-        let mut change = |token: u32, change: &dyn Fn(f32) -> f32| {
+        let mut change = |token: u32, adjusted: &dyn Fn(f32) -> f32| {
             if (token as usize) < logits.len() {
                 let score = &mut scores[token as usize / BLOCK].to_mut()[token as usize % BLOCK];
-                *score = change(*score);
+                *score = adjusted(*score);
             }
         };
         if *repetition_penalty != 1.0 {
             // Computed from the raw logit, so that the penalty applies once however often the token occurred.
-            for &token in last(repeated) {
+            for &token in last(repetition_window) {
                 change(token, &|_| {
                     let logit = logits[token as usize];
+                    // Divide a positive logit and multiply a negative one, without a branch.
                     [logit * repetition_penalty, logit / repetition_penalty][usize::from(logit > 0.0)]
                 });
             }
         }
-        if (*frequency_penalty, *presence_penalty) != (0.0, 0.0) {
-            let mut tokens: Vec<_> = last(counted).copied().collect();
+        if *frequency_penalty != 0.0 || *presence_penalty != 0.0 {
+            let mut tokens: Vec<_> = last(occurrence_window).copied().collect();
             tokens.sort_unstable();
             for same in tokens.chunk_by(u32::eq) {
                 change(same[0], &|score| score - frequency_penalty * same.len() as f32 - presence_penalty);
@@ -393,7 +394,9 @@ fn check_logits(logits: &[f32]) -> Result<(), SamplingError> {
         return Err(SamplingError::Empty);
     }
     // `x * 0.0` is zero only for a finite `x`. The fold has no early exit, so it is vectorized.
-    if logits.iter().fold(0, |bits, logit| bits | (logit * 0.0).to_bits()) << 1 == 0 {
+    let bits = logits.iter().fold(0, |bits, logit| bits | (logit * 0.0).to_bits());
+    // The shift drops the sign bit.
+    if bits << 1 == 0 {
         return Ok(());
     }
     // No model masks a token with -inf: it indicates an overflow, and would make the next sum NaN.

@@ -65,8 +65,8 @@ impl<'a> Bench<'a> {
         Ok(session)
     }
 
-    /// Profiles `n` tokens after `context`, in requests of `step` tokens, with the work cut for `threads`. `None` unless
-    /// the engine runs the CPU's tuned kernels.
+    /// Profiles `n` tokens after `context`, in requests of `step` tokens, with the work cut for `threads`. `None`
+    /// unless the engine runs the CPU's tuned kernels.
     #[doc(hidden)]
     pub fn profile(
         &mut self,
@@ -185,8 +185,8 @@ impl<'a> Bench<'a> {
     pub fn bytes_per_token(&self) -> u64 {
         let trunk_bytes = self.engine().memory().trunk_bytes;
         let config = self.engine().config();
-        let counted = !config.tie_word_embeddings && !self.engine().offload_stats().embedding_on_disk;
-        let embeddings = if counted { embedding_bytes(self.engine().spec(), trunk_bytes) } else { 0 };
+        let holds_unread_table = !config.tie_word_embeddings && !self.engine().offload_stats().embedding_on_disk;
+        let embeddings = if holds_unread_table { embedding_bytes(self.engine().spec(), trunk_bytes) } else { 0 };
         let per_layer = config.num_experts_per_tok as u64;
         let layers: u64 = sparse_layers(config);
         let experts = layout::experts(config).count() as u64;

@@ -39,8 +39,10 @@ impl FromStr for PredictorChoice {
     type Err = Infallible;
 
     fn from_str(text: &str) -> Result<Self, Infallible> {
-        let file = || Self { mode: PredictorMode::Trained, file: Some(text.into()) };
-        Ok(text.parse().map_or_else(|_| file(), |mode| Self { mode, file: None }))
+        Ok(match text.parse() {
+            Ok(mode) => Self { mode, file: None },
+            Err(_) => Self { mode: PredictorMode::Trained, file: Some(text.into()) },
+        })
     }
 }
 
@@ -71,8 +73,15 @@ impl PredictorChoice {
             PredictorMode::Auto => engine.offload_stats().on_disk > 0,
             mode => mode == PredictorMode::Trained,
         };
-        let file = Some(default_file(dir)).filter(|file| may_run && file.exists());
-        Ok(file.filter(|file| predictor.load(file).inspect_err(|error| tracing::warn!("ignoring {error}")).is_ok()))
+        let file = default_file(dir);
+        if !may_run || !file.exists() {
+            return Ok(None);
+        }
+        if let Err(error) = predictor.load(&file) {
+            tracing::warn!("ignoring {error}");
+            return Ok(None);
+        }
+        Ok(Some(file))
     }
 }
 

@@ -36,7 +36,10 @@ pub(crate) fn open(path: &Path) -> Result<Reader<File>, EvalError> {
 /// Fails early if one of `paths` is missing or a folder, instead of hours into a run. Reads nothing.
 pub fn check<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> Result<(), EvalError> {
     paths.into_iter().try_for_each(|path| match fs::metadata(path) {
-        Ok(found) if found.is_dir() => Err(failed(path)(fault::at(path)(io::ErrorKind::IsADirectory.into()))),
+        Ok(found) if found.is_dir() => {
+            let error = fault::at(path)(io::ErrorKind::IsADirectory.into());
+            Err(failed(path)(error))
+        }
         Err(_) if is_standard_stream(path) => Ok(()),
         found => found.map(drop).map_err(fault::at(path)).map_err(failed(path)),
     })
@@ -122,6 +125,7 @@ pub(crate) struct TextTokens<'a> {
     files: VecDeque<&'a Path>,
     /// The reader of the first of `files`, once it is open.
     reader: Option<Reader<File>>,
+    /// Whether `reader` has reached the end of its file.
     is_read: bool,
     splicer: Splicer,
     tokens: VecDeque<u32>,
@@ -157,7 +161,8 @@ impl<'a> TextTokens<'a> {
             }
             if self.splicer.is_empty() {
                 self.files.pop_front();
-                (self.reader, self.is_read) = (None, false);
+                self.reader = None;
+                self.is_read = false;
             } else {
                 let tokens = self.next_piece(path)?;
                 self.tokens.extend(tokens);

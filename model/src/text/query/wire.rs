@@ -225,7 +225,9 @@ impl Writer {
     fn choice(&mut self, Choice { token, logprobs }: &Choice) {
         self.integer((*token).into());
         self.size(logprobs.is_some().into());
-        logprobs.iter().for_each(|logprobs| self.logprobs(logprobs));
+        if let Some(logprobs) = logprobs {
+            self.logprobs(logprobs);
+        }
     }
 
     fn logprobs(&mut self, logprobs: &Logprobs) {
@@ -340,7 +342,10 @@ impl<'a> Reader<'a> {
     }
 
     fn choice(&mut self) -> Result<Choice, QueryError> {
-        Ok(Choice { token: self.token()?, logprobs: self.list("logprobs flag", 1, Self::logprobs)?.pop() })
+        let token = self.token()?;
+        let has_logprobs = self.size("logprobs flag", 1)? == 1;
+        let logprobs = if has_logprobs { Some(self.logprobs()?) } else { None };
+        Ok(Choice { token, logprobs })
     }
 
     fn logprobs(&mut self) -> Result<Logprobs, QueryError> {

@@ -114,7 +114,8 @@ impl ModelSpec {
 
     /// The number of weights in the matrices of one routed expert; 0 in a dense model.
     pub fn expert_weights(&self) -> u64 {
-        (2 + u64::from(self.has_gates())) * self.config.moe_intermediate_size as u64 * self.expert_row_width() as u64
+        let matrices = if self.has_gates() { 3 } else { 2 };
+        matrices * self.config.moe_intermediate_size as u64 * self.expert_row_width() as u64
     }
 
     /// Whether the feed-forward blocks have gate projections. All layers agree on this.
@@ -170,12 +171,15 @@ impl ModelSpec {
 
     /// This spec with the MTP layer appended, which copies the model's last full attention and its feed-forward block.
     pub(crate) fn with_mtp_layer(&self) -> Option<Self> {
+        if self.storage.prediction_layers == 0 || self.streams().is_some() {
+            return None;
+        }
         let last = |is: fn(&LayerSpec) -> bool| self.layers.iter().rev().find(|layer| is(layer));
-        let attending = last(|layer| layer.delta_net().is_none() && layer.cache.window().is_none());
-        let mut layer = attending.filter(|_| self.storage.prediction_layers > 0 && self.streams().is_none())?.clone();
+        let mut layer = last(|layer| layer.delta_net().is_none() && layer.cache.window().is_none())?.clone();
         // Drafts are verified, so the layer may attend to all tokens and needs no cache of index keys.
         if let Mixer::Latent(latent) = &mut layer.mixer {
-            (latent.indexer, latent.selection_from) = (None, None);
+            latent.indexer = None;
+            latent.selection_from = None;
         }
         if let Some(sparse) = last(|layer| layer.experts().is_some()) {
             layer.feed_forward = sparse.feed_forward.clone();

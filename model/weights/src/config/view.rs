@@ -27,6 +27,7 @@ pub(super) fn config(common: &Common, Description { layers, pattern, storage, ..
         num_key_value_heads: attention.kv_heads,
         head_dim: attention.head_dim,
         max_position_embeddings: common.context,
+        // NaN marks a view that omits part of its model.
         rms_norm_eps: if is_complete { common.rms_norm_eps } else { f32::NAN },
         rope_theta: attention.rotary.theta,
         rope_scaling: match attention.rotary.scaling {

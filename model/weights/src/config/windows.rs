@@ -42,10 +42,10 @@ impl Common<'_> {
     /// Like [`windows`](Self::windows), for a family with a window in all layers or in none.
     pub fn uniform_window(&self, width: Option<usize>) -> Result<Vec<CacheKind>, ConfigError> {
         let caches = self.windows(width, |_| true)?;
-        match self.limiting(width)?.is_some() && caches.contains(&CacheKind::Full) {
-            true => Err(unsupported_types("a mixture", "all layers of this family attend alike")),
-            false => Ok(caches),
+        if self.limiting(width)?.is_some() && caches.contains(&CacheKind::Full) {
+            return Err(unsupported_types("a mixture", "all layers of this family attend alike"));
         }
+        Ok(caches)
     }
 
     /// Like [`windows`](Self::windows), for a family without windows. Rejects a `width` shorter than the context.

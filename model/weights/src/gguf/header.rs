@@ -22,6 +22,12 @@ pub(super) const ROPE_FREQS: &str = "rope_freqs.weight";
 
 /// The limit on metadata keys, and on tensors. Real files have dozens of keys and a few thousand tensors.
 const ENTRIES_MAX: u64 = 1 << 18;
+/// The magic, the version and the two counts.
+const FIRST_FIELDS_BYTES: u64 = 24;
+/// The fixed-size fields of a metadata entry: its key's length and its value's type.
+const KEY_FIELDS_BYTES: u64 = 12;
+/// The fixed-size fields of a tensor's entry: its name's length, number of dimensions, type and offset.
+const TENSOR_FIELDS_BYTES: u64 = 24;
 /// ggml's limit on the dimensions of a tensor.
 const DIMENSIONS_MAX: u32 = 4;
 /// Deepest nesting of arrays accepted.
@@ -154,8 +160,10 @@ pub(super) fn alignment(metadata: &Metadata) -> Result<u64, DataError> {
 /// Converts the offsets of `tensors` from relative to `start` to absolute, and validates them.
 fn place(tensors: &mut [TensorInfo], start: u64, alignment: u64, file_bytes: u64) -> Result<(), DataError> {
     let mut names = BTreeSet::new();
-    if let Some(twin) = tensors.iter().find(|tensor| !names.insert(tensor.name.as_str())) {
-        return Err(DataError::Duplicate { name: twin.name.clone() });
+    for tensor in tensors.iter() {
+        if !names.insert(tensor.name.as_str()) {
+            return Err(DataError::Duplicate { name: tensor.name.clone() });
+        }
     }
     let mut in_order: Vec<_> = tensors.iter_mut().collect();
     in_order.sort_by_key(|tensor| (tensor.offset, tensor.bytes));
@@ -189,7 +197,7 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     fn new(prefix: &'a [u8], file_bytes: u64) -> Self {
-        Self { prefix, file_bytes, at: 0, announced: 24, place: "its first fields".into() }
+        Self { prefix, file_bytes, at: 0, announced: FIRST_FIELDS_BYTES, place: "its first fields".into() }
     }
 
     /// Reads the fields before the metadata, and returns the numbers of tensors and of keys.
@@ -209,8 +217,7 @@ impl<'a> Reader<'a> {
         if tensor_count.max(key_count) > ENTRIES_MAX {
             return Err(format!("its header claims {tensor_count} tensors and {key_count} metadata keys").into());
         }
-        // Count the fixed-size fields of each entry towards the header's length.
-        self.announce(12 * key_count + 24 * tensor_count);
+        self.announce(KEY_FIELDS_BYTES * key_count + TENSOR_FIELDS_BYTES * tensor_count);
         Ok((tensor_count, key_count))
     }
 
@@ -242,8 +249,9 @@ impl<'a> Reader<'a> {
     }
 
     fn take(&mut self, bytes: u64) -> Result<&'a [u8], HeaderError> {
-        let end = self.require(bytes)?;
-        Ok(&self.prefix[std::mem::replace(&mut self.at, end)..end])
+        let start = self.at;
+        self.at = self.require(bytes)?;
+        Ok(&self.prefix[start..self.at])
     }
 
     fn u32(&mut self) -> Result<u32, HeaderError> {
@@ -280,10 +288,12 @@ impl<'a> Reader<'a> {
         match kind.size() {
             Some(size) => Ok(Stored::Number(kind, self.take_new(size as u64)?.to_vec())),
             None if kind == Kind::String => {
+                // The string's length.
                 self.announce(8);
                 self.string().map(Stored::String)
             }
             None => {
+                // The array's element type and count.
                 self.announce(12);
                 self.array(1)
             }

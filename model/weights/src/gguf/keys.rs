@@ -76,9 +76,10 @@ impl Keys<'_> {
     pub fn common<T: PartialEq>(&self, key: &str, values: impl IntoIterator<Item = T>) -> Result<Option<T>, KeyError> {
         let mut values = values.into_iter();
         let first = values.next();
-        match values.all(|value| Some(value) == first) {
-            true => Ok(first),
-            false => Err(KeyError::DiffersBetweenLayers { key: self.name(key) }),
+        if values.all(|value| Some(value) == first) {
+            Ok(first)
+        } else {
+            Err(KeyError::DiffersBetweenLayers { key: self.name(key) })
         }
     }
 

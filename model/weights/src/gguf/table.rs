@@ -51,7 +51,9 @@ impl<'a> Table<'a> {
             let parsed = Header::parse(bytes.as_slice(), bytes.len() as u64);
             bytes.intact()?;
             let header = parsed.map_err(|error| LoadError::invalid(file, error))?;
-            bytes.slice(0..header.bytes as usize).iter().for_each(WeightBytes::release);
+            if let Some(header_bytes) = bytes.slice(0..header.bytes as usize) {
+                header_bytes.release();
+            }
             check_shard(&header.metadata, index, shards.len()).map_err(|error| LoadError::invalid(file, error))?;
             for tensor in header.tensors {
                 if let Some((other, twin)) = tensors.insert(tensor.name.clone(), (index, tensor)) {
@@ -116,9 +118,10 @@ pub(super) fn layer_of(name: &str) -> Option<(usize, &str)> {
 /// Checks that a file is shard `index` of `count`. Merged files have a `split.count` of 0.
 fn check_shard(metadata: &Metadata, index: usize, count: usize) -> Result<(), ShardError> {
     let total = metadata.get_integer("split.count")?.unwrap_or(1).max(1);
-    let number = metadata.get_integer("split.no")?.filter(|_| total > 1).unwrap_or(0).saturating_add(1);
-    match (number, total) == (index as i64 + 1, count as i64) {
-        true => Ok(()),
-        false => Err(ShardError::Misnamed { number, total }),
+    let stated_index = metadata.get_integer("split.no")?.unwrap_or(0);
+    let number = if total > 1 { stated_index.saturating_add(1) } else { 1 };
+    if number != index as i64 + 1 || total != count as i64 {
+        return Err(ShardError::Misnamed { number, total });
     }
+    Ok(())
 }

@@ -157,9 +157,12 @@ pub(super) fn feed_forwards(
     let experts = experts(common, &default)?;
     let first = common.keys::<SparseKeys>()?.first_k_dense_replace.unwrap_or(default.dense_layers);
     let dense = dense.unwrap_or_else(|| (0..common.num_hidden_layers).map(|layer| layer < first).collect());
-    let block = |is_dense| match is_dense {
-        true => Ok(FeedForward::Dense { width: common.intermediate_size()? }),
-        false => Ok(FeedForward::Sparse(experts.clone())),
+    let block = |is_dense: bool| {
+        if is_dense {
+            Ok(FeedForward::Dense { width: common.intermediate_size()? })
+        } else {
+            Ok(FeedForward::Sparse(experts.clone()))
+        }
     };
     dense.into_iter().map(block).collect()
 }
@@ -203,7 +206,8 @@ pub(super) fn experts(common: &Common, default: &SparseDefaults) -> Result<Exper
     let kept = keys.topk_group.unwrap_or(default.kept_groups);
     experts.router.groups = groups(&experts, keys.n_group.unwrap_or(default.groups), kept)?;
     experts.router.scale = positive("routed_scaling_factor", keys.routed_scaling_factor.unwrap_or(default.scale))?;
-    (experts.router.scoring, experts.router.selection_bias) = (Scoring::Sigmoid, true);
+    experts.router.scoring = Scoring::Sigmoid;
+    experts.router.selection_bias = true;
     Ok(experts)
 }
 

@@ -72,10 +72,11 @@ struct Keys {
 fn describe(common: &Common) -> Result<Description, ConfigError> {
     let keys: Keys = common.keys()?;
     let (streams, activation) = streams_and_activation(common)?;
-    let rotaries = [keys.rotary(common, false)?, keys.rotary(common, true)?];
+    let unpooled_rotary = keys.rotary(common, false)?;
+    let pooled_rotary = keys.rotary(common, true)?;
     let layer = |index| {
         let pool = keys.pool(index, common.attention.head_dim)?;
-        let (rotary, rope_dim) = rotaries[usize::from(pool.is_some())].clone();
+        let (rotary, rope_dim) = if pool.is_some() { pooled_rotary.clone() } else { unpooled_rotary.clone() };
         let attention = keys.attention(common, pool, rotary, rope_dim)?;
         let cache = CacheKind::Window(attention.window);
         let experts = FeedForward::Sparse(keys.experts(index)?);
@@ -202,7 +203,8 @@ impl Keys {
             Some(kind @ ("hash_moe" | "moe")) => kind == "hash_moe",
             Some(other) => return Err(invalid("mlp_layer_types", other, "each must be hash_moe or moe")),
         };
-        (router.scoring, router.selection_bias) = (Scoring::SqrtSoftplus, !router.hashed);
+        router.scoring = Scoring::SqrtSoftplus;
+        router.selection_bias = !router.hashed;
         router.scale = positive("routed_scaling_factor", self.routed_scaling_factor.unwrap_or(1.5))?;
         Ok(Experts { shared_width: Some(width), shared: Shared::Added, ..experts })
     }
@@ -245,7 +247,10 @@ const NAMES: &[[&str; 2]] = &[
 ];
 
 fn rename(stored: &str) -> Option<String> {
-    let inner = Some(stored.strip_prefix("model.").unwrap_or(stored)).filter(|name| !name.starts_with("mtp."))?;
+    let inner = stored.strip_prefix("model.").unwrap_or(stored);
+    if inner.starts_with("mtp.") {
+        return None;
+    }
     // transformers saves `kv_norm` as `norm`, which is neither the published name nor its in-memory one.
     let mut name = format!("model.{inner}").replace(".attn.norm.", ".attn.kv_norm.");
     if let Some(module) = name.strip_suffix(".scale").filter(|module| !module.ends_with("_hc")) {
@@ -255,6 +260,7 @@ fn rename(stored: &str) -> Option<String> {
 }
 
 fn export(name: &str) -> String {
+    // The patterns in `NAMES` start with a dot, so one is prepended here and split off at the end.
     let name = format!(".{}", name.strip_prefix("model.").unwrap_or(name)).replace(".weight_scale_inv", ".scale");
     replaced(name, NAMES.iter().rev().map(|&[published, own]| [own, published])).split_off(1)
 }

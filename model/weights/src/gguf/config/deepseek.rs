@@ -95,7 +95,8 @@ pub(super) fn glm4_moe(source: &Source, config: &mut Config) -> Result<(), Setti
     Ok(())
 }
 
-/// The keys of DeepSeek-V3's experts and router, which GLM shares.
+/// The keys of DeepSeek-V3's experts and router, which GLM shares. `groups` has the defaults for the number of expert
+/// groups, and for the number that a token uses.
 pub(super) fn grouped_experts(source: &Source, groups: [usize; 2]) -> Result<Value, SettingError> {
     let keys = &source.keys;
     if !source.has_sigmoid_router()? {
