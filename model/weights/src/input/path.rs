@@ -80,7 +80,8 @@ fn clean_with(mut text: &[u8], variable: Variables<'_>) -> Result<Vec<u8>, PathE
     let is_escape = |at: usize| path[at] == b'\\' && path.get(at + 1).is_some_and(|next| b" ()[]&'#".contains(next));
     let unescaped: Vec<u8> = (0..path.len()).filter(|at| !is_escape(*at)).map(|at| path[at]).collect();
     let slashed = with_slashes(&path);
-    Ok([&path, &unescaped, &slashed].into_iter().find(|path| exists(path)).unwrap_or(&path).clone())
+    let existing = [&path, &unescaped, &slashed].into_iter().find(|path| exists(path));
+    Ok(existing.unwrap_or(&path).clone())
 }
 
 /// `text` without one outer layer of white space or quotes.
@@ -99,6 +100,7 @@ fn from_url(url: &[u8]) -> Result<Vec<u8>, PathError> {
     let host = path.split(|byte| *byte == b'/').next().unwrap_or_default();
     match path.as_slice() {
         [] => Err(PathError::Empty),
+        // A drive letter, as in `file:///C:/models`.
         [b'/', _, b':', b'/', ..] => Ok(path[1..].to_vec()),
         [b'/' | b'~' | b'$' | b'.', ..] | [_, b':', ..] => Ok(path),
         _ if exists(host) => Ok(path),
@@ -126,6 +128,7 @@ fn from_windows(path: Vec<u8>) -> Result<Vec<u8>, PathError> {
     }
 }
 
+/// Expands a leading home folder, then the variables.
 fn expand(path: &[u8], variable: Variables<'_>) -> Result<Vec<u8>, PathError> {
     let (first, rest) = path.split_at(path.iter().position(|byte| is_separator((*byte).into())).unwrap_or(path.len()));
     let home = match first {
@@ -138,11 +141,17 @@ fn expand(path: &[u8], variable: Variables<'_>) -> Result<Vec<u8>, PathError> {
         _ => None,
     };
     let path = home.map_or_else(|| path.to_vec(), |home| [home.as_encoded_bytes(), rest].concat());
+    expand_variables(&path, variable)
+}
+
+/// Expands `$NAME` and `${NAME}`. An unset variable is an error only if it is clearly meant as one.
+fn expand_variables(path: &[u8], variable: Variables<'_>) -> Result<Vec<u8>, PathError> {
     // A dollar sign in the name of an existing folder is literal.
-    let literal = existing_part(&from_bytes(&path));
-    let literal = if path.starts_with(literal.as_os_str().as_encoded_bytes()) { literal.as_os_str().len() } else { 0 };
-    let mut expanded = path[..literal].to_vec();
-    let mut rest = &path[literal..];
+    let existing = existing_part(&from_bytes(path));
+    let existing = existing.as_os_str().as_encoded_bytes();
+    let literal_bytes = if path.starts_with(existing) { existing.len() } else { 0 };
+    let mut expanded = path[..literal_bytes].to_vec();
+    let mut rest = &path[literal_bytes..];
     while let Some(at) = rest.iter().position(|byte| *byte == b'$') {
         expanded.extend(&rest[..at]);
         let after = &rest[at + 1..];
@@ -156,7 +165,7 @@ fn expand(path: &[u8], variable: Variables<'_>) -> Result<Vec<u8>, PathError> {
             None => behind,
         };
         let begins_name = expanded.last().is_none_or(|byte| *byte == b'/');
-        let is_meant = braced.is_some() || begins_name && name.starts_with(|c: char| c.is_ascii_uppercase());
+        let is_meant = braced.is_some() || (begins_name && name.starts_with(|c: char| c.is_ascii_uppercase()));
         match variable(&name) {
             Some(value) => expanded.extend(value.as_encoded_bytes()),
             None if is_meant => return Err(PathError::Unset(name)),

@@ -63,9 +63,12 @@ pub fn pass_rows(sizes: &ModelSizes) -> usize {
 fn row_s(sizes: &ModelSizes, phase: usize, times: BatchTimes) -> Option<f64> {
     let BatchTimes { batches, rows, micros, .. } = times;
     let overhead = |rows: f64| if phase == PREFILL { 1.0 + fixed_rows(sizes, rows) / rows } else { 1.0 };
-    (batches.min(rows).min(micros) > 0).then(|| {
-        micros as f64 / 1e6 / rows as f64 * overhead(PIPELINED_ROWS as f64) / overhead(rows as f64 / batches as f64)
-    })
+    if batches == 0 || rows == 0 || micros == 0 {
+        return None;
+    }
+    let measured_s = micros as f64 / 1e6 / rows as f64;
+    let rows_per_batch = rows as f64 / batches as f64;
+    Some(measured_s * overhead(PIPELINED_ROWS as f64) / overhead(rows_per_batch))
 }
 
 fn costs_in(phase: usize, speed: &DeviceSpeed) -> [f64; 3] {
@@ -95,26 +98,30 @@ impl RecentTimes {
         let layers_max = engine.layers.len().max(self.advertised.as_ref().map_or(0, |old| old.layers_max));
         let mut best = StageTimes { trunk, engine, layers_max };
         if !self.stage.as_ref().is_some_and(|stage| stage.has_weights_of(&best)) {
-            (self.stage, self.requests) = (Some(best.clone()), Default::default());
+            self.stage = Some(best.clone());
+            self.requests = Default::default();
         }
         let old = self.advertised.as_ref().filter(|old| old.has_weights_of(&best));
-        let mut is_news = false;
+        let mut has_changed = false;
         for (phase, requests) in self.requests.iter_mut().enumerate() {
             if phases[phase].batches >= BATCHES_MIN[phase] {
                 requests.push_front(phases[phase]);
                 requests.truncate(REQUESTS.end);
             }
-            let each = requests.iter().filter_map(|times| Some((row_s(sizes, phase, *times)?, *times)));
-            let fastest = each.min_by(|a, b| a.0.total_cmp(&b.0)).filter(|_| requests.len() >= REQUESTS.start);
-            let Some((new_s, times)) = fastest else { continue };
+            if requests.len() < REQUESTS.start {
+                continue;
+            }
+            let timed = requests.iter().filter_map(|times| Some((row_s(sizes, phase, *times)?, *times)));
+            let Some((new_s, times)) = timed.min_by(|(a_s, _), (b_s, _)| a_s.total_cmp(b_s)) else { continue };
             best.engine.phases[phase] = times;
             let old_s = old.and_then(|old| old.row_s(sizes, phase));
-            is_news |= old_s.is_none_or(|old_s| !is_within(CHANGE_MIN, old_s, new_s));
+            has_changed |= old_s.is_none_or(|old_s| !is_within(CHANGE_MIN, old_s, new_s));
         }
         // A phase without timings falls back to the benchmark, so wait a while for those that were advertised.
         let was_timed = |phase| self.advertised.as_ref().is_some_and(|old| old.row_s(sizes, phase).is_some());
         let loses_phase = [DECODE, PREFILL].into_iter().any(|it| was_timed(it) && best.row_s(sizes, it).is_none());
-        if is_news && (!loses_phase || self.requests.iter().any(|requests| requests.len() == REQUESTS.end)) {
+        let has_waited = self.requests.iter().any(|requests| requests.len() == REQUESTS.end);
+        if has_changed && (!loses_phase || has_waited) {
             self.advertised = Some(best);
         }
     }
@@ -128,7 +135,11 @@ impl RecentTimes {
 impl StageTimes {
     /// The prefill time per row, if the stage ran these `layers`.
     pub fn prefill(&self, sizes: &ModelSizes, layers: Range<usize>) -> Option<Duration> {
-        Duration::try_from_secs_f64(self.row_s(sizes, PREFILL).filter(|_| layers == self.engine.layers)?).ok()
+        let seconds = self.row_s(sizes, PREFILL)?;
+        if layers != self.engine.layers {
+            return None;
+        }
+        Duration::try_from_secs_f64(seconds).ok()
     }
 
     fn row_s(&self, sizes: &ModelSizes, phase: usize) -> Option<f64> {
@@ -137,8 +148,10 @@ impl StageTimes {
 
     /// Whether both ran the same layers at nearly the same precisions.
     fn has_weights_of(&self, other: &Self) -> bool {
-        let [own, others] = [self, other].map(|it| it.engine.experts.iter().map(|(_, bytes)| *bytes as f64).sum());
-        (self.trunk, &self.engine.layers) == (other.trunk, &other.engine.layers) && is_within(CHANGE_MIN, own, others)
+        let expert_bytes = |stage: &Self| stage.engine.experts.iter().map(|(_, bytes)| *bytes as f64).sum::<f64>();
+        self.trunk == other.trunk
+            && self.engine.layers == other.engine.layers
+            && is_within(CHANGE_MIN, expert_bytes(self), expert_bytes(other))
     }
 }
 
@@ -177,8 +190,8 @@ impl Model<'_> {
         let on_gpu = gpu_share(gpu_room_bytes, times.engine.experts.iter().map(|(_, bytes)| *bytes as f64).sum());
         let scaled = |costs: [f64; 3], by: f64| costs.map(|s| s * by.clamp(1.0 / CORRECTION_MAX, CORRECTION_MAX));
         if let Some(timed_s) = times.row_s(self.sizes, PREFILL) {
-            speed.mac_s =
-                scaled(speed.mac_s, timed_s / self.predict(times, PREFILL, speed, on_gpu).iter().sum::<f64>());
+            let predicted_s: f64 = self.predict(times, PREFILL, speed, on_gpu).iter().sum();
+            speed.mac_s = scaled(speed.mac_s, timed_s / predicted_s);
         }
         if let Some(timed_s) = times.row_s(self.sizes, DECODE) {
             let [weights_s, attention_s] = self.predict(times, DECODE, speed, on_gpu);
@@ -217,17 +230,21 @@ impl Model<'_> {
             None => costs[device].iter().sum(),
         };
         let mut order = Vec::from_iter(0..speeds.len());
+        // The devices so far that differ from every faster one by more than noise.
         let mut distinct = Vec::<usize>::new();
         order.sort_by(|a, b| seconds(*a).total_cmp(&seconds(*b)));
         for own in order {
             let compare =
                 |&it: &usize| (it, self.significance(phase, [speeds[it], speeds[own]], [times[it], times[own]]));
-            let nearest = distinct.iter().map(compare).filter(|it| it.1 < 1.0).min_by(|a, b| a.1.total_cmp(&b.1));
+            let similar = distinct.iter().map(compare).filter(|(_, part)| *part < 1.0);
+            let nearest = similar.min_by(|(_, a), (_, b)| a.total_cmp(b));
             if let Some((faster, part)) = nearest {
                 costs[own] =
                     std::array::from_fn(|at| costs[faster][at] * (costs[own][at] / costs[faster][at]).powf(part));
             }
-            distinct.extend(nearest.is_none_or(|(_, part)| part > 0.0).then_some(own));
+            if nearest.is_none_or(|(_, part)| part > 0.0) {
+                distinct.push(own);
+            }
         }
         costs
     }

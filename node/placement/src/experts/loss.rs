@@ -42,7 +42,8 @@ impl RungErrors {
             let mut below = f64::MAX;
             Precision::ALL.map(|slot| {
                 if let Some(rung) = rungs.get(slot) {
-                    below = (f64::from(error(rung)) / f64::from(REFERENCE_ERROR)).max(1e-6).min(0.99 * below);
+                    let relative = f64::from(error(rung)) / f64::from(REFERENCE_ERROR);
+                    below = relative.max(1e-6).min(0.99 * below);
                 }
                 below
             })
@@ -198,16 +199,17 @@ impl ExpectedLoss {
     fn expected(&self, expert: ExpertId, precision: Precision) -> f64 {
         let layer = usize::from(expert.layer);
         let measured = self.sensitivity.get(layer).and_then(|layer| layer.get(usize::from(expert.index)));
-        let loss =
-            measured.copied().filter(|loss| loss.q4 > 0.0).or(self.means.get(layer).copied()).unwrap_or(DEFAULT_LOSS);
+        let measured = measured.copied().filter(|loss| loss.q4 > 0.0);
+        let sensitivity = measured.or(self.means.get(layer).copied()).unwrap_or(DEFAULT_LOSS);
         let loss = match (&self.rungs, precision) {
-            (Some(rungs), _) => f64::from(loss.q4) * rungs.experts[precision as usize],
-            (None, Precision::Q4) => f64::from(loss.q4),
-            (None, Precision::Q8) => f64::from(loss.q8.min(loss.q4)),
+            (Some(rungs), _) => f64::from(sensitivity.q4) * rungs.experts[precision as usize],
+            (None, Precision::Q4) => f64::from(sensitivity.q4),
+            (None, Precision::Q8) => f64::from(sensitivity.q8.min(sensitivity.q4)),
             (None, Precision::Exact) => 0.0,
         };
         // Add-one smoothing, because an expert with a count of zero may still be selected for other texts.
-        (f64::from(self.routing.as_ref().unwrap_or(&self.popularity).of(expert)) + 1.0) * loss
+        let count = self.routing.as_ref().unwrap_or(&self.popularity).of(expert);
+        (f64::from(count) + 1.0) * loss
     }
 
     /// A plan's total loss. Each expert counts with the mean of its replicas, since any of them may be called.

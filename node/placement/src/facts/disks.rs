@@ -45,8 +45,12 @@ impl Disks<'_> {
             && (0..self.manifest.experts.len()).all(|index| lists.iter().any(|holds| holds.has(index, Slice::Base)))
     }
 
+    /// The best obtainable precision of each part: the trunk's parts, then the experts.
     fn best(&self) -> Vec<Option<Precision>> {
-        self.listed(&self.offers).filter(|_| !self.has_origin).unwrap_or_else(|| self.exact())
+        match self.listed(&self.offers) {
+            Some(listed) if !self.has_origin => listed,
+            _ => self.exact(),
+        }
     }
 
     fn exact(&self) -> Vec<Option<Precision>> {

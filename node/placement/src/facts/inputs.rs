@@ -110,10 +110,15 @@ impl PlanFacts {
     /// compared.
     pub fn has_same_offers(&self, other: &Self) -> bool {
         let model = |facts: &Self| facts.model.as_ref().map(|it| (Arc::as_ptr(&it.manifest), Arc::as_ptr(&it.sizes)));
-        (self.leader, &self.members, model(self)) == (other.leader, &other.members, model(other))
-            && (&self.incompatible, &self.stopped) == (&other.incompatible, &other.stopped)
-            && (&self.trunk_accepts, &self.stage_offers) == (&other.trunk_accepts, &other.stage_offers)
-            && (&self.allowances, self.cannot_raise) == (&other.allowances, other.cannot_raise)
+        self.leader == other.leader
+            && self.members == other.members
+            && model(self) == model(other)
+            && self.incompatible == other.incompatible
+            && self.stopped == other.stopped
+            && self.trunk_accepts == other.trunk_accepts
+            && self.stage_offers == other.stage_offers
+            && self.allowances == other.allowances
+            && self.cannot_raise == other.cannot_raise
     }
 
     /// Members that are up, including this node.
@@ -179,8 +184,11 @@ impl PlanFacts {
         let kept = placed.filter(|(_, replica)| replica.ready <= Some(replica.precision));
         let served: u64 = kept.filter_map(|(expert, replica)| Some(sizes.expert_bytes(expert, replica.ready?))).sum();
         let most = sizes.assignable_bytes(left, sizes.experts_bytes(Precision::Q4)).max(served);
-        let [expert_bytes_max, page_bytes_max] = [full.expert_bytes_max, full.page_bytes_max].map(|it| it.min(most));
-        Candidate { expert_bytes_max, page_bytes_max, ..full }
+        Candidate {
+            expert_bytes_max: full.expert_bytes_max.min(most),
+            page_bytes_max: full.page_bytes_max.min(most),
+            ..full
+        }
     }
 
     /// The experts at the precisions that the members other than `gone` can provide. A leaving member counts as a
@@ -209,7 +217,9 @@ impl PlanFacts {
         let mut experts = from(&staying);
         let from_all = from(&all);
         for (expert, bytes) in &mut experts {
-            if *bytes == SizeByPrecision::in_manifest(&model.manifest.experts[expert], Nesting::of(&model.manifest)) {
+            let every_precision =
+                SizeByPrecision::in_manifest(&model.manifest.experts[expert], Nesting::of(&model.manifest));
+            if *bytes == every_precision {
                 // `model.sizes` also includes slices that are not attached yet.
                 *bytes = if from_all[expert] == *bytes { model.sizes.experts()[expert] } else { from_all[expert] };
             }
@@ -283,15 +293,17 @@ pub(crate) fn is_serving(
 ) -> bool {
     let mut running: Vec<_> = deployment.running.iter().filter(|(slot, _)| !down.contains(&slot.node)).collect();
     running.sort_by_key(|(_, running)| running.stage.layers.start);
+    // The layer boundaries that a chain of running stages reaches from layer 0.
     let mut reached = BTreeSet::from([0]);
     for (_, running) in running {
         if reached.contains(&running.stage.layers.start) {
             reached.insert(running.stage.layers.end);
         }
     }
-    let has_route = match deployment.is_staged() {
-        true => reached.contains(&(sizes.spec().layers().len() as u16)),
-        false => !placed.trunk_ready.is_subset(down),
+    let has_route = if deployment.is_staged() {
+        reached.contains(&(sizes.spec().layers().len() as u16))
+    } else {
+        !placed.trunk_ready.is_subset(down)
     };
     has_route && placed.replicas.keys().all(|&expert| placed.hosts(expert).any(|(node, _)| !down.contains(&node)))
 }

@@ -26,14 +26,16 @@ impl<'a> Sources<'a> {
     pub fn of(facts: &'a PlanFacts) -> Self {
         let model = facts.model.as_ref().filter(|model| model.sizes.is_ladder());
         let down = facts.down();
-        let live = facts.members.keys().filter(|node| !down.contains(node)).map(|node| {
-            facts.offer(*node)?.holds.as_ref().filter(|holds| model.is_some_and(|model| holds.model() == model.id))
+        let live = facts.members.keys().filter(|node| !down.contains(node));
+        let lists = live.map(|node| {
+            let holds = facts.offer(*node)?.holds.as_ref()?;
+            (holds.model() == model?.id).then_some(holds)
         });
         let own_min = facts.offer(facts.node).map_or(Precision::Q4, |offer| offer.accepts.lowest());
         Self {
             model,
-            is_partial: live.clone().any(|list| list.is_none()),
-            lists: live.flatten().collect(),
+            is_partial: lists.clone().any(|list| list.is_none()),
+            lists: lists.flatten().collect(),
             trunk_min: facts.stage_offers.get(&facts.node).map_or(Precision::Q4, |offer| offer.trunk.lowest()),
             expert_min: own_min.max(facts.state.precision().bounds.lowest()),
         }
@@ -75,6 +77,7 @@ impl<'a> Sources<'a> {
         parts.all(|index| self.lists.iter().any(|list| list.has_trunk(index, blob_of(at))))
     }
 
+    /// The highest rung in `least..=target` that `is_there`, or else the lowest one. `target` if the range has no rung.
     fn best(&self, least: Precision, target: Precision, is_there: impl Fn(Precision) -> bool) -> Precision {
         let rungs = self.model.iter().flat_map(|model| model.sizes.rungs().iter()).map(|(at, _)| at);
         let accepted = rungs.filter(|at| (least..=target).contains(at));

@@ -117,8 +117,11 @@ impl Target {
     }
 
     fn load_change(&self, node: NodeId, loads: &Loads) -> Option<Cause> {
-        let [before, after] = [&self.loads, loads].map(|loads| loads.rooms.get(&node).copied().unwrap_or(u64::MAX));
-        let [was_busy, is_busy] = [&self.loads, loads].map(|loads| loads.busy.contains(&node));
+        let room = |loads: &Loads| loads.rooms.get(&node).copied().unwrap_or(u64::MAX);
+        let before = room(&self.loads);
+        let after = room(loads);
+        let was_busy = self.loads.busy.contains(&node);
+        let is_busy = loads.busy.contains(&node);
         if after < before {
             Some(Cause::MemoryPressure)
         } else if is_busy && !was_busy {
@@ -141,17 +144,18 @@ pub(super) fn first_reason(goal: &Goal, loads: &Loads, placed: &Plan, full: &Pla
     let joined = &holders(&full.replicas) - &holding;
     // Assume that a node's budget has changed if its placed experts no longer fit, or if the plan gives it much more.
     let resized = goal.candidates.iter().filter(|candidate| {
-        let [before, after] = [placed, full].map(|plan| plan.bytes_on(&goal.experts, candidate.node));
+        let before = placed.bytes_on(&goal.experts, candidate.node);
+        let after = full.bytes_on(&goal.experts, candidate.node);
         before > after.max(candidate.expert_bytes_max) || after > before + before / 8
     });
-    let candidates: [BTreeMap<_, _>; 5] = [
+    let by_priority: [BTreeMap<_, _>; 5] = [
         absent.collect(),
         short.map(|(&node, _)| (node, Cause::MemoryPressure)).collect(),
         loads.busy.iter().map(|&node| (node, Cause::Busy)).collect(),
         joined.into_iter().map(|node| (node, Cause::Joined)).collect(),
         resized.map(|candidate| (candidate.node, Cause::Budget)).collect(),
     ];
-    candidates.into_iter().find(|nodes| !nodes.is_empty()).map_or(Reason::Mesh(Cause::Traffic), Reason::Nodes)
+    by_priority.into_iter().find(|nodes| !nodes.is_empty()).map_or(Reason::Mesh(Cause::Traffic), Reason::Nodes)
 }
 
 pub(super) fn why_absent(node: NodeId, state: &MeshState) -> Cause {

@@ -70,9 +70,12 @@ impl Prospects {
             let is_servable = able.contains(&facts.node);
             let has_route = serves(facts, agreed, id, |node| down.contains(node));
             // The choice of host is deterministic, so every live node makes the same one.
-            let hosts = able.into_iter().filter(|host| !has_route || serves(facts, agreed, id, |node| node != host));
+            let holds_all = |host: &NodeId| serves(facts, agreed, id, |node| node != host);
+            let hosts = able.into_iter().filter(|host| !has_route || holds_all(host));
             let host = hosts.min_by_key(|host| (!is_ready(host), *host));
-            all.guests.extend(unable.into_iter().filter(|_| host == Some(facts.node)).map(|guest| (id, guest)));
+            if host == Some(facts.node) {
+                all.guests.extend(unable.into_iter().map(|guest| (id, guest)));
+            }
             let own = all.demand(facts, id);
             let prospect = Prospect {
                 is_servable,
@@ -180,7 +183,9 @@ impl Prospects {
             }
             record.resident = None;
         }
-        if let Some(resident) = record.resident.as_mut().filter(|_| cover != Cover::Own) {
+        if cover != Cover::Own
+            && let Some(resident) = &mut record.resident
+        {
             // The new load number tells live peers that this node no longer runs its committed part.
             state.loads += 1;
             resident.load = state.loads;
@@ -206,8 +211,11 @@ impl Prospects {
 /// Whether `node` has every part of `model` at some precision, and the memory for it.
 fn can_serve_alone(facts: &ResidencyFacts, node: NodeId, model: ModelId) -> bool {
     let mut alone = ResidencyFacts { node, ..facts.clone() }.alone();
-    let loaded = Arc::make_mut(&mut alone.state).models.values_mut().filter(|record| record.resident.is_some());
-    loaded.for_each(|record| Arc::make_mut(record).resident = None);
+    for record in Arc::make_mut(&mut alone.state).models.values_mut() {
+        if record.resident.is_some() {
+            Arc::make_mut(record).resident = None;
+        }
+    }
     // Automatic paging counts only if the live members together lack the memory too.
     if let Some(budget) = alone.nodes.get_mut(&node).and_then(|own| own.budget.as_mut()) {
         budget.auto_paging = facts.pagers_of(model).contains(&node);
@@ -237,14 +245,17 @@ fn cover(facts: &ResidencyFacts, agreed: &MeshState, id: ModelId, is_loading: im
     }
 }
 
+/// Computes [`Prospect::needs_peers`].
 fn needs_peers(facts: &ResidencyFacts, agreed: &MeshState, id: ModelId) -> bool {
     let own = facts.node;
     let down = facts.down();
-    let has_part = || !serves(facts, agreed, id, |node| *node == own || down.contains(node));
+    let peers_need_this_node = || !serves(facts, agreed, id, |node| *node == own || down.contains(node));
     let mut asking = facts.demand(id).filter(|(_, demand)| demand.waiting > 0 || demand.running > 0);
-    serves(facts, agreed, id, |node| down.contains(node))
-        && !serves(facts, agreed, id, |node| *node != own)
-        && asking.any(|(node, _)| (node == own || has_part()) && !can_serve_alone(facts, node, id))
+    let live_nodes_serve = serves(facts, agreed, id, |node| down.contains(node));
+    let serves_alone = || serves(facts, agreed, id, |node| *node != own);
+    live_nodes_serve
+        && !serves_alone()
+        && asking.any(|(node, _)| (node == own || peers_need_this_node()) && !can_serve_alone(facts, node, id))
 }
 
 fn keep_only(state: &mut Arc<MeshState>, node: NodeId) {

@@ -60,9 +60,11 @@ pub(crate) fn arrange_replicated(
 ) -> Plan {
     let Some(space) = SearchSpace::of(&plan, experts, candidates, current, evidence, replicas) else { return plan };
     let copies = space.copies();
-    let now = current.iter().flat_map(|(&expert, nodes)| nodes.iter().map(move |held| (expert, held)));
-    let now = now.filter(|(_, (_, replica))| replica.precision == space.precision);
-    let now = space.kept(now.map(|(expert, (&node, _))| (expert, node)));
+    let held = current.iter().flat_map(|(&expert, nodes)| {
+        let at_precision = nodes.iter().filter(|(_, replica)| replica.precision == space.precision);
+        at_precision.map(move |(&node, _)| (expert, node))
+    });
+    let now = space.kept(held);
     let planned = plan.replicas.iter().flat_map(|(&expert, nodes)| nodes.keys().map(move |&node| (expert, node)));
     let planned = space.kept(planned);
     // Keep the current placement if it has enough replicas. `plan` may have fewer, since it lacks the extra replicas
@@ -111,6 +113,11 @@ pub(crate) fn is_reachable(plan: &Plan, current: &Current, candidates: &[Candida
     false
 }
 
+/// Whether some home saves more than [`GAIN_MIN`] of its time per token.
+fn some_home_gains(stay_s: &[f64], moved_s: &[f64]) -> bool {
+    stay_s.iter().zip(moved_s).any(|(stay, moved)| *moved < stay * (1.0 - GAIN_MIN))
+}
+
 /// The search's input, with experts and nodes as array indices.
 struct SearchSpace<'a> {
     /// The precision of every replica.
@@ -122,6 +129,7 @@ struct SearchSpace<'a> {
     /// `[layers][experts]`.
     experts: Vec<Vec<ExpertId>>,
     bytes: Vec<Vec<u64>>,
+    /// The current replicas, at any precision.
     has: Kept,
     /// `[nodes][layers]` of `[tokens, experts per token]`.
     routes: Vec<Vec<Vec<u16>>>,
@@ -152,8 +160,12 @@ impl<'a> SearchSpace<'a> {
             return None;
         }
         let space = Self::new(sizes, precision, replicas.clamp(1, hosts.len()), &hosts, current, evidence);
-        let mut places = space.experts.iter().flat_map(|layer| layer.iter().enumerate());
-        places.all(|(place, expert)| place == usize::from(expert.index)).then_some(space)
+        // The search uses an expert's index as its position in the layer.
+        let has_no_gaps = space
+            .experts
+            .iter()
+            .all(|layer| layer.iter().enumerate().all(|(position, expert)| position == usize::from(expert.index)));
+        has_no_gaps.then_some(space)
     }
 
     fn new(
@@ -200,9 +212,10 @@ impl<'a> SearchSpace<'a> {
         let homes: BTreeMap<NodeId, usize> = self.nodes.iter().copied().zip(0..).collect();
         let layers: BTreeMap<u16, usize> = self.experts.iter().map(|layer| layer[0].layer).zip(0..).collect();
         for (expert, node) in replicas {
-            let layer = homes.get(&node).zip(layers.get(&expert.layer)).map(|(&home, &layer)| &mut kept[home][layer]);
-            if let Some(place) = layer.and_then(|layer| layer.get_mut(usize::from(expert.index))) {
-                *place = true;
+            let Some(&home) = homes.get(&node) else { continue };
+            let Some(&layer) = layers.get(&expert.layer) else { continue };
+            if let Some(is_kept) = kept[home][layer].get_mut(usize::from(expert.index)) {
+                *is_kept = true;
             }
         }
         kept
@@ -244,26 +257,34 @@ impl<'a> SearchSpace<'a> {
         let stay_s = self.token_s(stay);
         let stay_total_s = self.total_s(&stay_s);
         let stay_fetch_s = self.fetch_s(stay);
+        let is_stay_complete = stay_fetch_s == 0.0;
         let worthwhile = alternatives.into_iter().filter_map(|moved| {
             let moved_s = self.token_s(&moved);
             let total_s = self.total_s(&moved_s);
-            let gains = stay_s.iter().zip(&moved_s).any(|(stay, moved)| *moved < stay * (1.0 - GAIN_MIN));
+            let is_faster = some_home_gains(&stay_s, &moved_s) && total_s < stay_total_s;
             let saved_s = HORIZON_S * (1.0 - total_s / stay_total_s);
             let is_repaid = saved_s > PAYBACK_FACTOR * (self.fetch_s(&moved) - stay_fetch_s);
-            let lost_s: Vec<f64> = stay_s.iter().zip(&moved_s).map(|(stay, moved)| (moved - stay).max(0.0)).collect();
-            let lost_s = self.total_s(&lost_s);
-            let is_trade = stay_fetch_s == 0.0 && lost_s > LOSS_MAX * (stay_total_s - total_s + lost_s);
+            let losses_s: Vec<f64> = stay_s.iter().zip(&moved_s).map(|(stay, moved)| (moved - stay).max(0.0)).collect();
+            let lost_s = self.total_s(&losses_s);
+            let gained_s = stay_total_s - total_s + lost_s;
+            let is_trade = is_stay_complete && lost_s > LOSS_MAX * gained_s;
             let is_noise = || {
-                let [stay_s, moved_s] = [stay, &moved].map(|kept| self.token_s_at(&self.speeds.levelled(), kept));
-                let gains = stay_s.iter().zip(&moved_s).any(|(stay, moved)| *moved < stay * (1.0 - GAIN_MIN));
-                let is_sure = gains && self.total_s(&moved_s) < self.total_s(&stay_s);
-                stay_fetch_s == 0.0 && total_s * SPEED_GAIN > stay_total_s && !is_sure
+                let is_sure = self.is_faster_without_noise(&moved, stay);
+                is_stay_complete && total_s * SPEED_GAIN > stay_total_s && !is_sure
             };
-            (gains && total_s < stay_total_s && is_repaid && !is_trade && !is_noise()).then_some((total_s, moved))
+            (is_faster && is_repaid && !is_trade && !is_noise()).then_some((total_s, moved))
         });
         let mut worthwhile: Vec<_> = worthwhile.collect();
         worthwhile.sort_by(|(a, _), (b, _)| a.total_cmp(b));
         worthwhile.into_iter().map(|(_, moved)| moved)
+    }
+
+    /// Whether `moved` beats `stay` at [levelled](Speeds::levelled) speeds.
+    fn is_faster_without_noise(&self, moved: &Kept, stay: &Kept) -> bool {
+        let levelled = self.speeds.levelled();
+        let stay_s = self.token_s_at(&levelled, stay);
+        let moved_s = self.token_s_at(&levelled, moved);
+        some_home_gains(&stay_s, &moved_s) && self.total_s(&moved_s) < self.total_s(&stay_s)
     }
 
     /// Adds the wanted replicas where they fit: second ones before third ones, the most popular first. They are for
@@ -271,12 +292,12 @@ impl<'a> SearchSpace<'a> {
     fn replicated(&self, mut kept: Kept) -> Kept {
         let mut free: Vec<u64> =
             kept.iter().zip(&self.room_bytes).map(|(home, room)| room.saturating_sub(self.used_bytes(home))).collect();
-        let places = self.experts.iter().enumerate();
-        let places = places.flat_map(|(layer, experts)| experts.iter().map(move |expert| (*expert, layer)));
-        let places: BTreeMap<_, _> = places.collect();
-        let ranked = self.evidence.popularity.ranked(places.keys().copied());
+        let layers = self.experts.iter().enumerate();
+        let layer_of: BTreeMap<_, _> =
+            layers.flat_map(|(layer, experts)| experts.iter().map(move |expert| (*expert, layer))).collect();
+        let ranked = self.evidence.popularity.ranked(layer_of.keys().copied());
         for (level, &expert) in (2..=self.replicas).flat_map(|level| ranked.iter().map(move |expert| (level, expert))) {
-            let layer = places[&expert];
+            let layer = layer_of[&expert];
             let index = usize::from(expert.index);
             let bytes = self.bytes[layer][index];
             if kept.iter().filter(|home| home[layer][index]).count() >= level {

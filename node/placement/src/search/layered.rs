@@ -28,7 +28,8 @@ impl PlannerInput<'_> {
         if hosts.len() < 2 || is_ample || !spread.paged_bytes.is_empty() {
             return spread;
         }
-        let Some(layered) = plan_in_place(self.experts, candidates, &self.deal(&hosts), self.loss, self.replicas)
+        let Some(layered) =
+            plan_in_place(self.experts, candidates, &self.assign_layers(&hosts), self.loss, self.replicas)
         else {
             return spread;
         };
@@ -51,22 +52,24 @@ impl PlannerInput<'_> {
     }
 
     /// Assigns one host to each expert. A layer stays with a node that holds all of it, if that node's quota allows.
-    fn deal(&self, hosts: &[&Candidate]) -> Current {
+    fn assign_layers(&self, hosts: &[&Candidate]) -> Current {
         let mut layers = BTreeMap::<u16, Vec<ExpertId>>::new();
-        self.experts.keys().for_each(|&expert| layers.entry(expert.layer).or_default().push(expert));
+        for &expert in self.experts.keys() {
+            layers.entry(expert.layer).or_default().push(expert);
+        }
         let loss =
             |experts: &[ExpertId]| experts.iter().map(|&expert| self.loss.of(expert, Precision::Q4)).sum::<f64>();
         let mut layers: Vec<_> = layers.into_values().map(|experts| (loss(&experts), experts)).collect();
-        layers.sort_by(|a, b| b.0.total_cmp(&a.0));
+        layers.sort_by(|(a_loss, _), (b_loss, _)| b_loss.total_cmp(a_loss));
         let reserve = exchange_bytes(self.experts);
         let rooms: Vec<f64> = hosts.iter().map(|host| host.expert_bytes_max.saturating_sub(reserve) as f64).collect();
-        let per_byte = self.experts.len() as f64 / rooms.iter().sum::<f64>().max(1.0);
-        let quotas: Vec<f64> = rooms.iter().map(|room| (room * per_byte).max(f64::MIN_POSITIVE)).collect();
+        let experts_per_byte = self.experts.len() as f64 / rooms.iter().sum::<f64>().max(1.0);
+        let quotas: Vec<f64> = rooms.iter().map(|room| (room * experts_per_byte).max(f64::MIN_POSITIVE)).collect();
         let mut left = quotas.clone();
-        let mut dealt = Current::new();
+        let mut assigned = Current::new();
         let mut give = |expert: ExpertId, host: usize, left: &mut [f64]| {
             left[host] -= 1.0;
-            dealt.insert(expert, BTreeMap::from([(hosts[host].node, Replica::wanted(Precision::Q4))]));
+            assigned.insert(expert, BTreeMap::from([(hosts[host].node, Replica::wanted(Precision::Q4))]));
         };
         let held = |experts: &[ExpertId], host: usize| {
             experts
@@ -74,12 +77,17 @@ impl PlannerInput<'_> {
                 .filter(|expert| self.current.get(expert).is_some_and(|nodes| nodes.contains_key(&hosts[host].node)))
                 .count()
         };
+        // First assign the layers that can stay where they are, then the others. `layers` keeps the unassigned ones.
         for must_hold in [true, false] {
             layers.retain(|(_, experts)| {
                 let roomy = (0..hosts.len()).rev().filter(|&host| left[host] >= experts.len() as f64);
                 let roomy = roomy.filter(|&host| !must_hold || held(experts, host) == experts.len());
                 let host = roomy.max_by(|&a, &b| (left[a] / quotas[a]).total_cmp(&(left[b] / quotas[b])));
-                host.inspect(|&host| experts.iter().for_each(|&expert| give(expert, host, &mut left))).is_none()
+                let Some(host) = host else { return true };
+                for &expert in experts {
+                    give(expert, host, &mut left);
+                }
+                false
             });
         }
         // Split the layers that fit no single node across the remaining quotas.
@@ -90,7 +98,7 @@ impl PlannerInput<'_> {
             }
             give(expert, host, &mut left);
         }
-        dealt
+        assigned
     }
 }
 
