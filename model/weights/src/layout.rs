@@ -164,12 +164,17 @@ pub fn canonical(spec: &ModelSpec, stored: &str) -> Option<String> {
     if module == "mtp" && spec.storage().prediction_layers > 0 {
         return None;
     }
-    let layer = rest.split('.').next().and_then(|layer| layer.parse::<usize>().ok()).filter(|_| module == "layers");
-    if layer.is_some_and(|layer| is_unused_indexer(spec, layer, rest)) {
-        return None;
+    if module == "layers"
+        && let Some(layer) = rest.split('.').next().and_then(|layer| layer.parse::<usize>().ok())
+    {
+        // Multi-token prediction layers are numbered after the last layer.
+        let past_last = layer.checked_sub(spec.layers().len());
+        let is_prediction_layer = past_last.is_some_and(|past| past < spec.storage().prediction_layers);
+        if is_prediction_layer || is_unused_indexer(spec, layer, rest) {
+            return None;
+        }
     }
-    let past_last = layer.and_then(|layer| layer.checked_sub(spec.layers().len()));
-    past_last.is_none_or(|past| past >= spec.storage().prediction_layers).then(|| stored.to_owned())
+    Some(stored.to_owned())
 }
 
 /// Whether `name` belongs to the indexer of a layer that reuses another's selection. Some checkpoints keep those.
@@ -282,7 +287,8 @@ pub fn expert_tensors(spec: &ModelSpec, id: ExpertId) -> Vec<TensorSpec> {
             let bias =
                 |matrix: &TensorSpec| TensorSpec::new(matrix.name.replace(".weight", ".bias"), &matrix.shape[..1]);
             let biases: Vec<_> = matrices.iter().filter(|_| has_biases).map(bias).collect();
-            return matrices.into_iter().skip(usize::from(!spec.has_gates())).chain(biases).collect();
+            let absent_gates = usize::from(!spec.has_gates());
+            return matrices.into_iter().skip(absent_gates).chain(biases).collect();
         }
         ExpertForm::Interleaved => [[2 * width, d], [d, width]],
         ExpertForm::Transposed | ExpertForm::TransposedHalves => [[d, 2 * width], [width, d]],

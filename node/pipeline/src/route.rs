@@ -260,11 +260,12 @@ impl Topology {
             let before = reached.iter().enumerate().filter(|(_, it)| it.stage.hop.layers.end == layer);
             let before = before.filter(|(_, it)| it.hops <= hops_max);
             let costs = before.map(|(index, it)| (it.cost + link_cost(it.stage.hop.slot.node, node), index));
-            costs.min_by(|a, b| a.0.total_cmp(&b.0))
+            costs.min_by(|(a, _), (b, _)| a.total_cmp(b))
         };
         let mut reached: Vec<Reached<'_>> = Vec::new();
         for stage in stages {
-            let (Some(own), node) = (stage_cost(stage), stage.hop.slot.node) else { continue };
+            let Some(own) = stage_cost(stage) else { continue };
+            let node = stage.hop.slot.node;
             if stage.hop.layers.start == 0 {
                 reached.push(Reached { stage, cost: link_cost(entry, node) + own, hops: 1, previous: None });
             } else if let Some((cost, index)) = arrive(&reached, stage.hop.layers.start, node, HOPS_MAX - 1) {
@@ -296,7 +297,8 @@ impl Topology {
                     ends.extend(usable().filter(|layers| layers.start == layer).map(|layers| layers.end));
                 }
             }
-            missing.push(ends.range(..self.layers).next_back().copied().unwrap_or(0)..self.layers);
+            let furthest = ends.range(..self.layers).next_back().copied().unwrap_or(0);
+            missing.push(furthest..self.layers);
         }
         let gap = |layers: Range<u16>| {
             let absent = self.stages.iter().filter(|stage| !stage.is_usable && overlap(&stage.hop.layers, &layers) > 0);

@@ -33,8 +33,8 @@ pub fn modules(spec: &ModelSpec, layer: usize) -> Vec<(Role, TensorSpec)> {
 
 /// Maps each of the [`modules`] to the executor's matrices.
 pub fn cuts(spec: &ModelSpec, layer: usize) -> Vec<Cut> {
-    let of = &spec.layers()[layer];
-    let arranged = arrangement(of, storage(spec, layer)).into_iter();
+    let layer_spec = &spec.layers()[layer];
+    let arranged = arrangement(layer_spec, storage(spec, layer)).into_iter();
     let mut cuts: Vec<_> =
         arranged.map(|(module, role, rows)| Cut { module, role, rows: Some(rows), columns: None }).collect();
     for (role, _) in modules(spec, layer) {
@@ -42,7 +42,7 @@ pub fn cuts(spec: &ModelSpec, layer: usize) -> Vec<Cut> {
             cuts.push(Cut { module: role, role, rows: None, columns: None });
         }
     }
-    if let Some(net) = of.delta_net().filter(|net| net.tiled_values) {
+    if let Some(net) = layer_spec.delta_net().filter(|net| net.tiled_values) {
         cuts.iter_mut().for_each(|cut| cut.tile(net));
     }
     cuts
@@ -51,6 +51,7 @@ pub fn cuts(spec: &ModelSpec, layer: usize) -> Vec<Cut> {
 impl Cut {
     /// Puts the value heads in the order of [`DeltaNet::tiled_values`].
     fn tile(&mut self, net: &DeltaNet) {
+        // The axis that has the value heads, the index at which they start, and the width of one.
         let (side, first, width) = match self.role {
             Role::DeltaInput => (&mut self.rows, 2 * net.key_width(), net.value_dim),
             Role::DeltaGate => (&mut self.rows, 0, net.value_dim),
@@ -58,8 +59,8 @@ impl Cut {
             Role::Output => (&mut self.columns, 0, net.value_dim),
             _ => return,
         };
-        let heads = (0..net.value_heads)
-            .map(|head| net.key_head(head) * (net.value_heads / net.key_heads) + head / net.key_heads);
+        let values_per_key = net.value_heads / net.key_heads;
+        let heads = (0..net.value_heads).map(|head| net.key_head(head) * values_per_key + head / net.key_heads);
         let order = (0..first).chain(heads.flat_map(|head| first + head * width..first + (head + 1) * width));
         *side = Some(order.map(|at| side.as_ref().map_or(at, |side| side[at])).collect());
     }

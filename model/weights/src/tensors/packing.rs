@@ -63,7 +63,9 @@ impl Packing {
         if shape.is_empty() || shape.contains(&0) {
             return None;
         }
-        let indices = Some(name.strip_suffix(I32_MARK).unwrap_or(name)).filter(|name| name.ends_with(".tid2eid"));
+        // Only a hashed router's table holds plain integers.
+        let unmarked = name.strip_suffix(I32_MARK).unwrap_or(name);
+        let indices = unmarked.ends_with(".tid2eid").then_some(unmarked);
         match (dtype, Self::of_name(name), shape) {
             (Dtype::I32, None, _) => Some((Self::I32, indices?, shape.to_vec())),
             (Dtype::I64, None, _) => Some((Self::I64, indices?, shape.to_vec())),
@@ -104,9 +106,13 @@ impl Packing {
             let encoding = Encoding::from_name(encoding).filter(|encoding| encoding.ggml_type().is_some())?;
             return Some((Self::Blocks(encoding), plain));
         }
-        let values = stored.strip_suffix(MXFP4_VALUES).map(|plain| (Self::Mxfp4, plain));
-        let values = values.or_else(|| stored.strip_suffix(INT4_VALUES).map(|plain| (Self::Int4, plain)));
-        values.or_else(|| stored.ends_with(MXFP4_SCALES).then_some((Self::Exponents, stored)))
+        if let Some(plain) = stored.strip_suffix(MXFP4_VALUES) {
+            return Some((Self::Mxfp4, plain));
+        }
+        if let Some(plain) = stored.strip_suffix(INT4_VALUES) {
+            return Some((Self::Int4, plain));
+        }
+        stored.ends_with(MXFP4_SCALES).then_some((Self::Exponents, stored))
     }
 
     pub fn stored_name(self, plain: &str) -> String {
@@ -214,16 +220,7 @@ impl Tensors {
         if !fits || !matches!(view.element, super::ElementType::Weight(_)) {
             return Err(self.wrong_type(&scales, view, accepted));
         }
-        let side = |length: usize, count: usize| {
-            let side = length.div_ceil(count.max(1)).checked_next_power_of_two()?;
-            (length.div_ceil(side) == count).then_some(side)
-        };
-        let block = match (&values.shape[..], &view.shape[..]) {
-            ([outer @ .., rows, cols], [same @ .., down, across]) if outer == same => {
-                side(*rows, *down).zip(side(*cols, *across)).map(<[usize; 2]>::from)
-            }
-            _ => None,
-        };
+        let block = implied_block(&values.shape, &view.shape);
         let block = match packing {
             Packing::Blocks(_) => (view.shape == [1]).then_some([usize::MAX; 2]),
             Packing::Fp8 => block,
@@ -246,6 +243,7 @@ impl Tensors {
         let (Some(scales), Some(block), Some(Packing::Fp8)) = (self.scales(name)?, block, self.packing(name)) else {
             return Ok(());
         };
+        // A block side that exceeds the tensor's side counts as that side.
         let mut sides = self.entries[name].shape.iter().rev().zip(block.iter().zip(scales.block).rev());
         if sides.all(|(side, (stated, found))| *stated.min(side) == found.min(*side)) {
             return Ok(());
@@ -272,7 +270,8 @@ impl Tensors {
                 Matrix::packed(view.bytes.clone(), encoding, rows, cols).map(|matrix| matrix.with_global_scale(scale))
             }
             (Some(Packing::Fp8), Some(scales)) if view.shape.len() == 2 => {
-                Matrix::fp8(view.bytes.clone(), rows, cols, self.floats(&scales.name)?.1, scales.block)
+                let (_, floats) = self.floats(&scales.name)?;
+                Matrix::fp8(view.bytes.clone(), rows, cols, floats, scales.block)
             }
             (Some(packing @ (Packing::Mxfp4 | Packing::Fp4 | Packing::Int4)), Some(scales)) => {
                 let (blocks, encoding) = match packing {
@@ -301,7 +300,22 @@ impl Tensors {
     /// at most 2^-25, and one above 65504 becomes infinite. No value is refused here, because an expert on disk is
     /// validated without being read.
     fn half_scales(&self, scales: &Scales) -> Result<Vec<[u8; 2]>, LoadError> {
-        Ok(Vec::<f16>::from_f32_slice(&self.floats(&scales.name)?.1).into_iter().map(f16::to_le_bytes).collect())
+        let (_, floats) = self.floats(&scales.name)?;
+        Ok(Vec::<f16>::from_f32_slice(&floats).into_iter().map(f16::to_le_bytes).collect())
+    }
+}
+
+/// The rows and columns per scale, as powers of two, for values and scales of these shapes. `None` if none fit.
+fn implied_block(values: &[usize], scales: &[usize]) -> Option<[usize; 2]> {
+    let side = |length: usize, count: usize| {
+        let side = length.div_ceil(count.max(1)).checked_next_power_of_two()?;
+        (length.div_ceil(side) == count).then_some(side)
+    };
+    match (values, scales) {
+        ([outer @ .., rows, cols], [same @ .., down, across]) if outer == same => {
+            side(*rows, *down).zip(side(*cols, *across)).map(<[usize; 2]>::from)
+        }
+        _ => None,
     }
 }
 
@@ -315,7 +329,10 @@ fn decoded<const N: usize>(bytes: &[u8], rows: usize, cols: usize, decode: fn([u
 /// `None` if it holds them all, or has no quantized tensor: such files are reported as [`LoadError::Length`].
 pub(super) fn truncation(metadata: &Metadata, start: u64, file_bytes: u64) -> Option<String> {
     let tensors = metadata.tensors();
-    tensors.iter().find(|(name, info)| Packing::of_stored(name, info.dtype, &info.shape).is_some())?;
+    let has_packed = tensors.iter().any(|(name, info)| Packing::of_stored(name, info.dtype, &info.shape).is_some());
+    if !has_packed {
+        return None;
+    }
     let ends = tensors.iter().map(|(name, info)| (start.saturating_add(info.data_offsets.1 as u64), name));
     let (end, name) = ends.filter(|(end, _)| *end > file_bytes).min()?;
     Some(format!(

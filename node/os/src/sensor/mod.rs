@@ -61,8 +61,10 @@ pub struct Sensor {
     files: OpenFiles,
     cgroups: Cgroups,
     rates: Rates,
-    /// Other processes that count as this one, and their anonymous memory.
-    own: (BTreeSet<u32>, u64),
+    /// Other processes that count as this one.
+    joined: BTreeSet<u32>,
+    /// Their anonymous memory.
+    joined_bytes: u64,
 }
 
 #[derive(Default)]
@@ -103,14 +105,16 @@ impl Sensor {
         processes.remove(&std::process::id());
         self.rates.0.retain(|counter, _| !matches!(counter, Counter::ProcessCpu(id) if !processes.contains(id)));
         let bytes = processes.iter().copied().filter_map(anonymous_bytes).sum();
-        self.own = (processes, bytes);
+        self.joined = processes;
+        self.joined_bytes = bytes;
         bytes
     }
 
     /// Takes a sample with blocking I/O. Rates are averages since the last call, which must be at least 200 ms ago.
     pub fn read(&mut self) -> Sample {
-        let mut sample = procfs::EXISTS.then(|| self.read_proc()).flatten().unwrap_or_else(|| self.read_portable());
-        sample.anonymous_bytes = sample.anonymous_bytes.map(|bytes| bytes + self.own.1);
+        let from_proc = if procfs::EXISTS { self.read_proc() } else { None };
+        let mut sample = from_proc.unwrap_or_else(|| self.read_portable());
+        sample.anonymous_bytes = sample.anonymous_bytes.map(|bytes| bytes + self.joined_bytes);
         sample
     }
 
@@ -140,7 +144,9 @@ impl Sensor {
         let names = files.read(Path::new("/proc/self/cgroup"));
         if names != cgroups.names || cgroups.memory.is_empty() || cgroups.cpu.is_empty() {
             *files = OpenFiles::default();
-            (cgroups.names, cgroups.memory, cgroups.cpu) = (names, folders("memory"), folders("cpu"));
+            cgroups.names = names;
+            cgroups.memory = folders("memory");
+            cgroups.cpu = folders("cpu");
         }
         cgroups.found_at = Some(Instant::now());
     }
@@ -159,10 +165,8 @@ impl Sensor {
         let each = self.cgroups.memory.iter().filter_map(|folder| {
             let memory = cgroup::memory(|file| self.files.read(&folder.join(file)), machine_bytes)?;
             let total = self.files.read(&folder.join("memory.pressure")).as_deref().and_then(cgroup::stalled);
-            Some(Memory {
-                stalled: self.rates.of(Counter::Stalled(Some(folder.clone())), total).unwrap_or(0.0),
-                ..memory
-            })
+            let stalled = self.rates.of(Counter::Stalled(Some(folder.clone())), total).unwrap_or(0.0);
+            Some(Memory { stalled, ..memory })
         });
         each.collect()
     }
@@ -170,16 +174,14 @@ impl Sensor {
     fn cpu(&mut self, allowed: Option<&BTreeSet<usize>>) -> Vec<Cpu> {
         let (count, used) = self.usage.read(allowed);
         let Some(own) = self.rates.of(Counter::OwnCpu, Some(clock::process_cpu_time())) else { return Vec::new() };
-        let joined = self.own.0.iter().filter_map(|&id| self.rates.of(Counter::ProcessCpu(id), process::cpu_time(id)));
+        let joined = self.joined.iter().filter_map(|&id| self.rates.of(Counter::ProcessCpu(id), process::cpu_time(id)));
         let own = own + joined.sum::<f64>();
         let shared = |cores: f64, used: f64| Cpu { cores, used_by_others: (used - own).max(0.0) };
         let quotas = self.cgroups.cpu.iter().filter_map(|folder| {
             let read_file = |file: &str| self.files.read(&folder.join(file));
             let quota = cgroup::quota(read_file)?;
-            Some(shared(
-                quota,
-                self.rates.of(Counter::GroupCpu(folder.clone()), cgroup::cpu_time(read_file)).unwrap_or(0.0),
-            ))
+            let group_used = self.rates.of(Counter::GroupCpu(folder.clone()), cgroup::cpu_time(read_file));
+            Some(shared(quota, group_used.unwrap_or(0.0)))
         });
         quotas.chain((count > 0.0).then(|| shared(count, used))).collect()
     }

@@ -58,6 +58,7 @@ impl Chunks {
         let page = settings.page_tokens.max(1);
         let start = held.iter().copied().min().unwrap_or(0);
         let rows = end.saturating_sub(start);
+        // A stage is busy if it has at least a quarter of the rows to compute.
         let busy = hops.iter().zip(held).filter(|(_, held)| end.saturating_sub(**held) * 4 >= rows);
         let busy: Vec<&Candidate> = busy.filter_map(|(hop, _)| topology.usable(hop)).collect();
         let even = match busy.len().saturating_sub(1) {
@@ -110,14 +111,22 @@ impl Chunks {
             return rows.min(most);
         }
         let ramp = |growth: f64, rows: usize| self.even as f64 / growth + (growth - 1.0) * rows as f64;
-        let rising = self.growth[0].map(|growth| ramp(growth, rest.start.saturating_sub(self.start)));
-        let falling = self.growth[1].map(|growth| ramp(growth, rest.len()) / growth);
-        let rows = rising.into_iter().chain(falling).reduce(f64::min).map_or(self.even, |rows| rows as usize);
-        let rows = ((rows + self.page / 2) / self.page).max(1) * self.page;
-        let rows = if rest.len() < rows + self.rest_min { rows.max(rest.len()) } else { rows };
-        let snapshot = self.snapshot.filter(|at| *at >= rest.start + self.snapshot_gain_min);
-        let rows = snapshot.map_or(rows, |at| rows.min(at - rest.start));
-        rows.min(most).min(if load == 1 { self.rows_max } else { self.rows_max.min(CHUNK_ROWS_MAX) })
+        let [from_start, towards_end] = self.growth;
+        let rising = from_start.map(|growth| ramp(growth, rest.start.saturating_sub(self.start)));
+        let falling = towards_end.map(|growth| ramp(growth, rest.len()) / growth);
+        let ideal = rising.into_iter().chain(falling).reduce(f64::min).map_or(self.even, |rows| rows as usize);
+        let pages = ((ideal + self.page / 2) / self.page).max(1);
+        let mut rows = pages * self.page;
+        if rest.len() < rows + self.rest_min {
+            rows = rows.max(rest.len());
+        }
+        if let Some(at) = self.snapshot
+            && at >= rest.start + self.snapshot_gain_min
+        {
+            rows = rows.min(at - rest.start);
+        }
+        let rows_max = if load == 1 { self.rows_max } else { self.rows_max.min(CHUNK_ROWS_MAX) };
+        rows.min(most).min(rows_max)
     }
 }
 

@@ -121,7 +121,8 @@ impl Standby {
         if !cx.settings.standby || tokens.len() < cx.settings.standby_tokens_min {
             return;
         }
-        let end = images.floor(tokens.len() - tokens.len() % cx.settings.page_tokens.max(1));
+        let page_start = tokens.len() - tokens.len() % cx.settings.page_tokens.max(1);
+        let end = images.floor(page_start);
         let replicas = (0..route.len()).filter_map(|hop| Some((hop, self.replica_of(route, hop, tokens.len(), cx)?)));
         let Some((hop, replica)) = replicas.min_by_key(|(_, replica)| self.primed(replica.hop.slot)) else { return };
         if self.primed(replica.hop.slot) + cx.settings.standby_lag_tokens.max(1) > end {
@@ -169,16 +170,20 @@ impl Standby {
         let fits = |other: &&Candidate| {
             let slot = other.hop.slot;
             let is_due = |replica: &Replica| !replica.forgets && replica.retry_at.is_none_or(|at| at <= cx.now);
+            let is_equivalent = other.hop.layers == stage.hop.layers && other.has_bits_of(stage);
+            let is_idle = || cx.router.load(other) == 0;
+            let keeps_up = || !topology.is_whole(stage) || other.prefill <= stage.prefill * SLOWDOWN_MAX;
+            // The first stage is sent tokens, not rows.
+            let is_near = || hop == 0 || topology.round_trip(sender, slot.node) <= ROUND_TRIP_MAX;
             other.is_usable
                 && other.is_ready
                 && slot.node != stage.hop.slot.node
-                && other.hop.layers == stage.hop.layers && other.has_bits_of(stage)
+                && is_equivalent
                 && other.kv_tokens > tokens
-                && cx.router.load(other) == 0
-                && (!topology.is_whole(stage) || other.prefill <= stage.prefill * SLOWDOWN_MAX)
+                && is_idle()
+                && keeps_up()
                 && self.replicas.get(&slot).is_none_or(is_due)
-                // The first stage is sent tokens, not rows.
-                && (hop == 0 || topology.round_trip(sender, slot.node) <= ROUND_TRIP_MAX)
+                && is_near()
         };
         topology.stages.iter().filter(fits).max_by_key(|other| self.primed(other.hop.slot))
     }

@@ -39,6 +39,8 @@ fn may_leave(table: &Table<'_>, expert: ExpertId, node: NodeId) -> bool {
 }
 
 /// An index of spare replicas by node and size. The table must not gain further spares while it is in use.
+///
+/// A candidate is `(rank, expert, node)`, where the least popular expert has rank 0.
 pub(super) struct Spares(Index<(NodeId, u64), (usize, ExpertId, NodeId)>);
 
 impl Spares {
@@ -46,7 +48,9 @@ impl Spares {
     pub fn new(table: &Table<'_>, ranked: &[ExpertId]) -> Self {
         let mut index = Index::default();
         for (rank, &expert) in ranked.iter().rev().filter(|expert| table.count(**expert) > 1).enumerate() {
-            table.of(expert).for_each(|(node, at)| index.insert((node, table.bytes(expert, at)), (rank, expert, node)));
+            for (node, precision) in table.of(expert) {
+                index.insert((node, table.bytes(expert, precision)), (rank, expert, node));
+            }
         }
         Self(index)
     }
@@ -82,7 +86,9 @@ fn add(movable: &mut Movable, table: &Table<'_>, expert: ExpertId, from: NodeId,
 impl Exchanges {
     /// Must be called when the replicas of `expert` have changed.
     pub fn note(&mut self, table: &Table<'_>, expert: ExpertId) {
-        self.0.iter_mut().for_each(|(&(from, to), movable)| add(movable, table, expert, from, to));
+        for (&(from, to), movable) in &mut self.0 {
+            add(movable, table, expert, from, to);
+        }
     }
 
     /// Replicates `expert` when the only nodes with free memory already hold it: moves another expert from a full node
@@ -97,6 +103,7 @@ impl Exchanges {
         }
     }
 
+    /// A move `(other, from, to)` that frees enough memory on `from` for `expert`.
     fn find(&mut self, table: &Table<'_>, expert: ExpertId) -> Option<(ExpertId, NodeId, NodeId)> {
         let roomy = table.of(expert).map(|(to, _)| to).filter(|&to| table.room(to) >= table.least_bytes());
         let pairs = roomy.flat_map(|to| table.nodes().map(move |from| (from, to)));

@@ -129,7 +129,8 @@ fn plan_again(
     }
     // Otherwise the memory of a cold expert's second replica is better spent on precision.
     let kept = |expert| if hot.contains(&expert) { planner.hot_replicas() } else { 1 };
-    let stay = planner.refine(planner.mixed(&hot, kept).0);
+    let (unmoved, _) = planner.mixed(&hot, kept);
+    let stay = planner.refine(unmoved);
     // Spreading the lowest precision in proportion to the budgets leaves every node memory for upgrades, and gives late
     // joiners their share.
     let levelled = planner.levelled(&hot, kept).or_else(|| planner.levelled(&hot, |_| 1));
@@ -252,8 +253,8 @@ impl<'a> ExpertPlanner<'a> {
         for &expert in &self.by_weight() {
             for _ in 0..kept(expert) {
                 let Some(emptiest) = table.emptiest_for(expert) else { break };
-                let level = |node: &NodeId| table.room_share(emptiest) - table.room_share(*node) <= LAG_MAX;
-                let node = self.holder(&table, expert).filter(level).unwrap_or(emptiest);
+                let is_level = |node: &NodeId| table.room_share(emptiest) - table.room_share(*node) <= LAG_MAX;
+                let node = self.holder(&table, expert).filter(is_level).unwrap_or(emptiest);
                 table.put_floor(expert, node);
             }
             if table.count(expert) == 0 {
@@ -312,13 +313,17 @@ impl<'a> ExpertPlanner<'a> {
     /// Places one replica of each expert, largest first so that the smallest fill the last gaps. Returns the experts
     /// that fit nowhere.
     fn cover(&self, table: &mut Table<'_>) -> Vec<ExpertId> {
-        let mut missing = self.by_weight();
+        let mut missing = Vec::new();
         let mut spares = None;
-        missing.retain(|&expert| {
-            table.count(expert) == 0
-                && !place(table, expert)
-                && !spares.get_or_insert_with(|| Spares::new(table, &self.ranked)).evict_for(table, expert)
-        });
+        for expert in self.by_weight() {
+            if table.count(expert) > 0 || place(table, expert) {
+                continue;
+            }
+            let spares = spares.get_or_insert_with(|| Spares::new(table, &self.ranked));
+            if !spares.evict_for(table, expert) {
+                missing.push(expert);
+            }
+        }
         missing
     }
 
@@ -397,5 +402,7 @@ impl<'a> ExpertPlanner<'a> {
 /// Adds a replica on the emptiest node (by fraction of its budget) that has enough free memory and does not hold the
 /// expert. Returns whether there was such a node.
 fn place(table: &mut Table<'_>, expert: ExpertId) -> bool {
-    table.emptiest_for(expert).map(|node| table.put_floor(expert, node)).is_some()
+    let Some(node) = table.emptiest_for(expert) else { return false };
+    table.put_floor(expert, node);
+    true
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_store::{Layout, NodeId};
+use coel_store::{Layout, NodeId, Precision};
 
 use super::placing::as_plan;
 use crate::facts::disks::Disks;
@@ -34,6 +34,7 @@ pub(super) fn is_due(
 fn has_route(layout: &Layout, input: &StageInput<'_>) -> bool {
     let mut live = Vec::from_iter(input.devices.iter().filter_map(|device| layout.stages.get(&device.slot)));
     live.sort_by_key(|stage| stage.layers.start);
+    // The layer boundaries that a chain of live stages reaches from layer 0.
     let mut reached = BTreeSet::from([0]);
     for stage in live {
         if reached.contains(&stage.layers.start) {
@@ -48,10 +49,10 @@ fn has_weights(facts: &PlanFacts, model: &ModelFacts, input: &StageInput<'_>, de
     let has_origin = facts.state.registration(model.id).is_some_and(|registered| registered.source.is_some());
     let offers = facts.up().into_iter().map(|node| facts.offer(node)).collect();
     let disks = Disks { model: model.id, manifest: &model.manifest, has_origin, offers };
-    let has_trunk = deployed
-        .stages
-        .values()
-        .all(|stage| stage.layers.clone().all(|layer| input.trunk_max.get(usize::from(layer)) >= Some(&stage.trunk)));
+    let has_layer =
+        |layer: u16, trunk: Precision| input.trunk_max.get(usize::from(layer)).is_some_and(|best| *best >= trunk);
+    let has_trunk =
+        deployed.stages.values().all(|stage| stage.layers.clone().all(|layer| has_layer(layer, stage.trunk)));
     let has_experts = deployed.replicas.iter().all(|(expert, hosts)| {
         hosts.values().all(|precision| input.experts.get(expert).is_some_and(|sizes| sizes.bytes(*precision).is_some()))
     });

@@ -55,15 +55,17 @@ pub fn unavailable(facts: &PlanFacts, down_since: &Since, now: Instant) -> Unava
     let without_share = facts.without_share();
     let down = facts.down();
     let holds = |node: &NodeId| {
-        placed.filter(|_| !without_share.contains(node)).is_some_and(|placed| {
-            let mut stages = facts.state.deployment(placed.model).stages_of(*node);
-            // If the last node that runs all layers is down, replacement stages have no other source of weights.
-            let is_last_whole = facts.has_stages()
-                && facts.state.settings.split != Split::Experts
-                && placed.trunk_ready.contains(node)
-                && placed.trunk_ready.is_subset(&down);
-            placed.of(*node).next().is_some() || stages.next().is_some() || is_last_whole
-        })
+        let Some(placed) = placed else { return false };
+        if without_share.contains(node) {
+            return false;
+        }
+        let mut stages = facts.state.deployment(placed.model).stages_of(*node);
+        // If the last node that runs all layers is down, replacement stages have no other source of weights.
+        let is_last_whole = facts.has_stages()
+            && facts.state.settings.split != Split::Experts
+            && placed.trunk_ready.contains(node)
+            && placed.trunk_ready.is_subset(&down);
+        placed.of(*node).next().is_some() || stages.next().is_some() || is_last_whole
     };
     let mut unavailable = down_since.unavailable_if(holds, now);
     let stopped = &(&facts.stopped & &down) - &facts.incompatible;
@@ -72,7 +74,11 @@ pub fn unavailable(facts: &PlanFacts, down_since: &Since, now: Instant) -> Unava
         unavailable.gone.extend(stopped);
     }
     for &node in &facts.incompatible {
-        if holds(&node) { &mut unavailable.waited_for } else { &mut unavailable.gone }.insert(node);
+        if holds(&node) {
+            unavailable.waited_for.insert(node);
+        } else {
+            unavailable.gone.insert(node);
+        }
     }
     unavailable
 }
@@ -120,10 +126,10 @@ pub fn restore_coverage(
         let Some(precision) = nodes.values().copied().max() else { continue };
         let Some(bytes) = experts.get(&expert).and_then(|choices| choices.bytes(precision)) else { continue };
         let fitting = candidates.iter().filter(|c| c.accepts.has(precision) && rooms[&c.node].free_bytes >= bytes);
-        let emptiest = fitting.max_by_key(|c| (rooms[&c.node].share(), Reverse(c.node))).map(|c| c.node);
-        if let Some(room) = emptiest.and_then(|node| rooms.get_mut(&node)) {
+        let Some(emptiest) = fitting.max_by_key(|c| (rooms[&c.node].share(), Reverse(c.node))) else { continue };
+        if let Some(room) = rooms.get_mut(&emptiest.node) {
             room.free_bytes -= bytes;
-            nodes.extend(emptiest.map(|node| (node, precision)));
+            nodes.insert(emptiest.node, precision);
         }
     }
     covered
@@ -132,7 +138,7 @@ pub fn restore_coverage(
 /// A node's free and total capacity for experts.
 struct ExpertCapacity {
     free_bytes: u64,
-    of_bytes: u64,
+    total_bytes: u64,
 }
 
 impl ExpertCapacity {
@@ -148,13 +154,13 @@ impl ExpertCapacity {
         // With mixed precision, keep headroom for an exchange, during which one expert is held twice.
         let mixed = placed.replicas.values().flat_map(BTreeMap::values).any(|r| r.precision != Precision::Exact);
         let exchange = if mixed { exchange_bytes(experts) } else { 0 };
-        let of_bytes = if pages { candidate.page_bytes_max } else { candidate.expert_bytes_max };
-        Self { free_bytes: of_bytes.saturating_sub(used + exchange), of_bytes }
+        let total_bytes = if pages { candidate.page_bytes_max } else { candidate.expert_bytes_max };
+        Self { free_bytes: total_bytes.saturating_sub(used + exchange), total_bytes }
     }
 
     /// The free fraction, in millionths.
     fn share(&self) -> u128 {
-        u128::from(self.free_bytes) * 1_000_000 / u128::from(self.of_bytes.max(1))
+        u128::from(self.free_bytes) * 1_000_000 / u128::from(self.total_bytes.max(1))
     }
 }
 

@@ -72,11 +72,14 @@ fn raise(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<(Vec<Level>, Packing)
         return Some(best);
     }
     let (mut levels, mut packing) = at(vec![FLOOR; tenants.len()])?;
+    // The tenants whose level may still rise.
     let mut open: Vec<usize> = (0..tenants.len()).collect();
     loop {
         open.retain(|&index| levels[index] < BEST);
         let price = |&index: &usize| {
-            let [now, next] = [0, 1].map(|step| tenants[index].needs.memory_bytes(levels[index] + step).unwrap_or(0));
+            let bytes_at = |level| tenants[index].needs.memory_bytes(level).unwrap_or(0);
+            let now = bytes_at(levels[index]);
+            let next = bytes_at(levels[index] + 1);
             next.saturating_sub(now) / tenants[index].weight
         };
         let Some(cheapest) = open.iter().copied().min_by_key(price) else { return Some((levels, packing)) };
@@ -97,10 +100,13 @@ fn with_paging(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<Vec<Shares>> {
     by_size.into_iter().find_map(|index| {
         let mut others = tenants.to_vec();
         let pager = others.remove(index);
-        if !others.iter().all(|other| other.is_pinned) && (!pager.is_pinned || pager.needs.holds(rooms, FLOOR)) {
+        let is_forced =
+            others.iter().all(|other| other.is_pinned) || (pager.is_pinned && !pager.needs.holds(rooms, FLOOR));
+        if !is_forced {
             return None;
         }
-        [BEST, FLOOR].into_iter().take(if others.is_empty() { 1 } else { 2 }).find_map(|level| {
+        let levels: &[Level] = if others.is_empty() { &[BEST] } else { &[BEST, FLOOR] };
+        levels.iter().find_map(|&level| {
             let Packing { mut shares, mut free } = pack(&others, &vec![level; others.len()], rooms)?;
             free.retain(|node, room| others.is_empty() || pager.needs.can_use(*node, *room));
             shares.insert(index, free.iter().map(|(node, room)| (*node, room.memory_bytes)).collect());
@@ -165,7 +171,7 @@ impl Division<'_> {
             for node in nodes {
                 let copies = tenant.quality(&self.packing.shares[index], self.rooms).copies;
                 let is_wanted = copies < tenant.copies || tenant.entries.contains(&node);
-                if let Some(bytes) = tenant.needs.share_alone(node, self.free(node), BEST).filter(|_| is_wanted) {
+                if is_wanted && let Some(bytes) = tenant.needs.share_alone(node, self.free(node), BEST) {
                     self.grant(index, node, bytes);
                 }
             }

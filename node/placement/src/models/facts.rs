@@ -40,8 +40,15 @@ pub struct NodeFacts {
 impl NodeFacts {
     /// A member without demand or blobs.
     pub fn new(liveness: Liveness, budget: Option<NodeBudget>) -> Self {
-        let (demand, complete, offers, allowance) = Default::default();
-        Self { liveness, budget, demand, complete, offers, allowance, stopped: false }
+        Self {
+            liveness,
+            budget,
+            demand: BTreeMap::new(),
+            complete: BTreeSet::new(),
+            offers: BTreeMap::new(),
+            allowance: Allowance::default(),
+            stopped: false,
+        }
     }
 }
 
@@ -72,7 +79,8 @@ impl ResidencyFacts {
 
     /// The members that are down.
     pub(super) fn down(&self) -> BTreeSet<NodeId> {
-        &self.state.members.keys().copied().collect::<BTreeSet<_>>() - &self.live().map(|(node, _)| node).collect()
+        let live: BTreeSet<_> = self.live().map(|(node, _)| node).collect();
+        self.state.members.keys().copied().filter(|node| !live.contains(node)).collect()
     }
 
     /// The live members that have not reported their budgets.
@@ -107,11 +115,10 @@ impl ResidencyFacts {
 
     /// Whether `node` has every part of `model` at some precision.
     pub(super) fn stores(&self, node: NodeId, model: ModelId) -> bool {
-        let offer = self.nodes.get(&node).and_then(|own| own.offers.get(&model));
-        let listed = offer.filter(|offer| offer.holds.is_some() || offer.has_all_of(model));
-        listed.zip(self.manifests.get(&model)).is_some_and(|(offer, manifest)| {
-            Disks { model, manifest, has_origin: false, offers: vec![Some(&**offer)] }.is_obtainable()
-        })
+        let Some(offer) = self.nodes.get(&node).and_then(|own| own.offers.get(&model)) else { return false };
+        let Some(manifest) = self.manifests.get(&model) else { return false };
+        let is_listed = offer.holds.is_some() || offer.has_all_of(model);
+        is_listed && Disks { model, manifest, has_origin: false, offers: vec![Some(&**offer)] }.is_obtainable()
     }
 
     fn disks(&self, model: ModelId) -> Option<Disks<'_>> {
@@ -231,7 +238,7 @@ fn placed(
 ) -> Shares {
     // Without stages, the log does not record the precision of each node's trunk.
     let level = needs.level(rooms).unwrap_or(FLOOR);
-    let on = |(&node, &room): (&NodeId, &Room)| {
+    let share_on = |(&node, &room): (&NodeId, &Room)| {
         let held: Vec<(ExpertId, u64)> = placement
             .into_iter()
             .flat_map(|placement| placement.of(node))
@@ -240,13 +247,8 @@ fn placed(
         let all_bytes = held.iter().map(|(_, bytes)| bytes).sum();
         let stages = deployment.stages_of(node).map(|(_, stage)| {
             let bytes = held.iter().filter(|(expert, _)| stage.layers.contains(&expert.layer)).map(|(_, bytes)| bytes);
-            needs.share_for(
-                node,
-                &(stage.layers.start.into()..stage.layers.end.into()),
-                stage.trunk,
-                bytes.sum(),
-                level,
-            )
+            let layers = stage.layers.start.into()..stage.layers.end.into();
+            needs.share_for(node, &layers, stage.trunk, bytes.sum(), level)
         });
         let bytes = match stages.max() {
             Some(bytes) => bytes,
@@ -261,5 +263,5 @@ fn placed(
         };
         Some((node, bytes))
     };
-    rooms.iter().filter_map(on).collect()
+    rooms.iter().filter_map(share_on).collect()
 }

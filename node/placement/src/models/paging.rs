@@ -99,12 +99,12 @@ impl ResidencyFacts {
         }
         let Some(needs) = self.needs(model, &rooms, None) else { return BTreeSet::new() };
         // If the absent members had no part, the others already have all that they page.
-        let goes_on = |node: NodeId| {
+        let keeps_paging = |node: NodeId| {
             self.nodes[&node].offers.get(&model).is_some_and(|offer| offer.disk_bytes == Some(AUTO_DISK_BYTES))
                 && self.down().first().is_some_and(|absent| self.is_served_without(model, *absent))
         };
         self.pagers(&needs, |node| {
-            self.nodes[&node].complete.contains(&model) || self.stores(node, model) || goes_on(node)
+            self.nodes[&node].complete.contains(&model) || self.stores(node, model) || keeps_paging(node)
         })
     }
 
@@ -144,7 +144,7 @@ impl ResidencyFacts {
     /// The requirements of a model that is not registered yet.
     pub(super) fn needs_of_new<'a>(&self, sizes: &'a ModelSizes, is_in_place: bool) -> Needs<'a> {
         let mut hosts = self.hosts(None, &self.rooms());
-        if let Some(host) = hosts.get_mut(&self.node).filter(|_| is_in_place) {
+        if is_in_place && let Some(host) = hosts.get_mut(&self.node) {
             host.is_complete = true;
             host.space_bytes = None;
         }

@@ -106,16 +106,19 @@ impl ModelPlanner {
         let down = facts.down();
         let missing = &down | &facts.mute();
         self.missing_since.update(&missing, now);
-        let [sure, mut gone] = [COVER_AFTER, REPLACE_AFTER].map(|time| self.missing_since.longer_than(time, now));
+        let sure = self.missing_since.longer_than(COVER_AFTER, now);
+        let mut gone = self.missing_since.longer_than(REPLACE_AFTER, now);
         let has_stopped = |node: &NodeId| facts.nodes.get(node).is_some_and(|facts| facts.stopped);
         let stopped: BTreeSet<_> = down.difference(&gone).copied().filter(has_stopped).collect();
-        let excused = &(&(&sure & &down) | &gone) | &stopped;
+        let surely_down = sure.intersection(&down);
+        let excused = surely_down.chain(&gone).chain(&stopped).copied().collect();
         // An unobtainable model is not placed, so it causes no download either.
         let is_free = |&id: &ModelId| facts.needs_no_download(id) || !facts.can_obtain(id);
         if !stopped.is_empty() && residency.keys().all(is_free) {
             gone.extend(stopped);
         }
-        Missing { is_unsure: &sure | &gone != missing, is_expected: gone != missing, excused }
+        let confirmed = &sure | &gone;
+        Missing { is_unsure: confirmed != missing, is_expected: gone != missing, excused }
     }
 
     /// Tracks the models that memory pressure has evicted. Followers do so too, so that a new leader reloads them.
@@ -128,7 +131,11 @@ impl ModelPlanner {
                 Some(resident) => resident.drain.as_ref().and(pressed_at),
                 None => before.get(id).map(|at| pressed_at.unwrap_or(*at)),
             };
-            self.displaced.extend(at.filter(|at| now < *at + RETURN_WITHIN).map(|at| (*id, at)));
+            if let Some(at) = at
+                && now < at + RETURN_WITHIN
+            {
+                self.displaced.insert(*id, at);
+            }
         }
     }
 

@@ -150,7 +150,7 @@ impl ResidencyFacts {
         }
         // Report pinned models only if this model would fit without them.
         let pinned = if !pinned.is_empty() && fit(&[tenant], rooms) { pinned } else { &[] };
-        let others = &others[..pinned.len()];
+        let others = &others[..pinned.len()]; // All of them, or none.
         let free = pack(others, &vec![FLOOR; others.len()], rooms).map(|packing| packing.free).unwrap_or_default();
         let free = with_space(&free, if pinned.is_empty() { Space::Alone } else { Space::BesideLoaded });
         let (on_disk, small_disks) = short_of_space(&tenant.needs, &free).unzip();
@@ -182,8 +182,11 @@ fn short_of_space(needs: &Needs<'_>, free: &Rooms) -> Option<((u64, u64), Vec<No
     let space = |node: &NodeId| needs.space_bytes(*node, free[node]).filter(|bytes| *bytes < needed);
     let short: Vec<_> = free.keys().copied().filter(|node| space(node).is_some()).collect();
     let usable = free.iter().map(|(node, room)| space(node).unwrap_or(room.memory_bytes)).fold(0, u64::saturating_add);
-    (!short.is_empty() && !needs.is_servable(free) && needs.is_servable(&with_space(free, Space::Unlimited)))
-        .then_some(((needed, usable), short))
+    if short.is_empty() || needs.is_servable(free) {
+        return None;
+    }
+    let would_fit = needs.is_servable(&with_space(free, Space::Unlimited));
+    would_fit.then_some(((needed, usable), short))
 }
 
 /// The required and available disk space; `None` unless larger quotas would make the model fit.

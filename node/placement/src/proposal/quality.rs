@@ -54,8 +54,11 @@ pub(super) fn annotate(
 fn forward(proposal: &mut Proposal, input: &StageInput<'_>, merit: &mut Merit) {
     let own = proposal.homes.clone();
     for home in &mut proposal.homes {
-        let host = merit.first_hops.get(&home.node).filter(|host| **host != home.node);
-        let Some(host) = own.iter().find(|other| Some(&other.node) == host) else { continue };
+        let Some(&first_hop) = merit.first_hops.get(&home.node) else { continue };
+        if first_hop == home.node {
+            continue;
+        }
+        let Some(host) = own.iter().find(|other| other.node == first_hop) else { continue };
         let round_trip_s = input.links.round_trip_s(home.node, host.node);
         let forwarded = |there: Share| there.tokens_s.map(|tokens_s| 1.0 / (1.0 / tokens_s + round_trip_s));
         let is_much_faster = home.planned.tokens_s > forwarded(host.planned).map(|it| it * FORWARDING_SLOWDOWN_MAX);
@@ -66,7 +69,8 @@ fn forward(proposal: &mut Proposal, input: &StageInput<'_>, merit: &mut Merit) {
         for (share, there) in [(&mut home.now, host.now), (&mut home.planned, host.planned)] {
             if there.experts == input.experts.len() {
                 share.tokens_s = forwarded(there);
-                (share.prompt_tokens_s, share.remote_rounds) = (there.prompt_tokens_s, 0.0);
+                share.prompt_tokens_s = there.prompt_tokens_s;
+                share.remote_rounds = 0.0;
             }
         }
         let is_unique = own.iter().filter(|other| other.name == host.name).count() == 1;
@@ -81,6 +85,7 @@ fn forward(proposal: &mut Proposal, input: &StageInput<'_>, merit: &mut Merit) {
 /// A message that names a layout which would decode noticeably faster than the `planned` one, and what the plan gains
 /// instead.
 fn tradeoff(input: &StageInput<'_>, planned: &Merit, name: impl Fn(NodeId) -> String) -> Option<String> {
+    // The message up to "slower than", if `other` is noticeably faster and the plan gains something over it.
     let compare = |other: Merit| {
         let gains = [
             planned.is_more_precise_than(&other).then(|| "higher precision".to_owned()),
@@ -92,13 +97,14 @@ fn tradeoff(input: &StageInput<'_>, planned: &Merit, name: impl Fn(NodeId) -> St
             .tokens_s
             .iter()
             .filter_map(|(node, faster)| Some((*node, 1.0 - planned.tokens_s.get(node)? / faster)));
-        let (node, lost) = slowdowns.max_by(|a, b| a.1.total_cmp(&b.1)).filter(|(_, lost)| *lost > SLOWDOWN_MAX)?;
+        let (node, lost) =
+            slowdowns.max_by(|(_, a), (_, b)| a.total_cmp(b)).filter(|(_, lost)| *lost > SLOWDOWN_MAX)?;
         Some(format!("For {gains}, requests to {} decode {:.0} % slower than", name(node), 100.0 * lost))
     };
     let nodes: BTreeSet<NodeId> = input.devices.iter().map(|device| device.slot.node).collect();
     let without = |left_out: NodeId| {
-        let said = compare(input.only(|node| node != left_out).merit()?)?;
-        Some(format!("{said} without {}.", name(left_out)))
+        let opening = compare(input.only(|node| node != left_out).merit()?)?;
+        Some(format!("{opening} without {}.", name(left_out)))
     };
     let at_lowest = || Some(input.lowest_merits().find_map(compare)? + " they could.");
     nodes.into_iter().rev().take(LEFT_OUT_MAX).find_map(without).or_else(at_lowest)
