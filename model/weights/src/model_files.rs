@@ -55,9 +55,9 @@ pub fn files_beside(dir: &Path) -> Vec<(String, PathBuf)> {
     templates.sort();
     let vocabulary = (!dir.join("tokenizer.json").is_file()).then_some(TIKTOKEN);
     let names = FILES.into_iter().chain(vocabulary).chain(EXTRA_FILES).map(str::to_owned).chain(templates);
-    names
-        .map(|name| (dir.join(&name), name))
-        .filter(|(path, _)| path.is_file())
-        .map(|(path, name)| (name, path))
-        .collect()
+    let files = names.map(|name| {
+        let path = dir.join(&name);
+        (name, path)
+    });
+    files.filter(|(_, path)| path.is_file()).collect()
 }

@@ -43,9 +43,10 @@ fn write_symbol(out: &mut String, c: char) {
 /// Replaces control characters and bidi overrides with visible symbols. Tabs and line breaks (LF or CRLF) stay.
 pub fn printable(text: &str) -> Cow<'_, str> {
     let is_unsafe = |c| is_active(c) && !matches!(c, '\n' | '\t');
-    match text.contains("\r\n") {
-        true => replace(&text.replace("\r\n", "\n"), is_unsafe, write_symbol).into_owned().into(),
-        false => replace(text, is_unsafe, write_symbol),
+    if text.contains("\r\n") {
+        replace(&text.replace("\r\n", "\n"), is_unsafe, write_symbol).into_owned().into()
+    } else {
+        replace(text, is_unsafe, write_symbol)
     }
 }
 
@@ -75,7 +76,8 @@ pub fn abridged(text: &str, chars_max: usize) -> Cow<'_, str> {
 /// Formats an error or a notice for stderr: makes it [`printable`], and abridges long lines and long messages.
 pub fn message(text: &str) -> String {
     let mut lines: Vec<_> = text.split('\n').map(|line| abridged(line, LINE_CHARS_MAX)).collect();
-    if let omitted @ 1.. = lines.len().saturating_sub(LINES_MAX) {
+    let omitted = lines.len().saturating_sub(LINES_MAX);
+    if omitted > 0 {
         lines.splice(LINES_MAX / 2..LINES_MAX / 2 + omitted, [format!("[… {omitted} lines …]").into()]);
     }
     printable(&lines.join("\n")).into_owned()

@@ -1,15 +1,15 @@
 //! Embeds the Git commit in a binary.
 //!
-//! This is a macro and not a build script because a build script's output belongs to its whole package: every commit would
-//! recompile the libraries. A macro that only `main.rs` invokes recompiles only the binaries.
+//! This is a macro and not a build script because a build script's output belongs to its whole package: every commit
+//! would recompile the libraries. A macro that only `main.rs` invokes recompiles only the binaries.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use proc_macro::TokenStream;
 
-/// Expands to an `Option<&'static str>`: the hash of the commit that the workspace has checked out, or `None` without Git or
-/// outside a checkout. The calling package must be directly below the workspace root.
+/// Expands to an `Option<&'static str>`: the hash of the commit that the workspace has checked out, or `None` without
+/// Git or outside a checkout. The calling package must be directly below the workspace root.
 #[proc_macro]
 pub fn commit(_: TokenStream) -> TokenStream {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").map(PathBuf::from);

@@ -27,26 +27,28 @@ pub fn folders(controller: &str) -> Vec<PathBuf> {
 }
 
 fn folders_by(controller: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<PathBuf> {
-    let [groups, mounts] =
-        ["/proc/self/cgroup", "/proc/self/mountinfo"].map(|file| read(Path::new(file)).unwrap_or_default());
+    let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
+    let mounts = read(Path::new("/proc/self/mountinfo")).unwrap_or_default();
     mounts.lines().filter_map(|mount| group_folders(controller, mount, &groups)).flatten().collect()
 }
 
 /// The cgroup folders under one `mountinfo` entry, innermost first.
 fn group_folders(controller: &str, mount: &str, groups: &str) -> Option<impl Iterator<Item = PathBuf> + use<>> {
-    let (place, kind) = mount.split_once(" - ")?;
-    let mut place = place.split(' ').skip(3);
-    let root = place.next()?;
-    let top = PathBuf::from(place.next()?);
-    let mut kind = kind.split(' ');
-    let version = kind.next()?;
-    let options = kind.next_back()?;
-    let has_it = |controllers: &str| controllers.split(',').any(|name| name == controller);
+    // An entry is `ID PARENT DEVICE ROOT MOUNT_POINT ... - TYPE SOURCE OPTIONS`.
+    let (before, after) = mount.split_once(" - ")?;
+    let mut mount_fields = before.split(' ').skip(3);
+    let root = mount_fields.next()?;
+    let top = PathBuf::from(mount_fields.next()?);
+    let mut file_system_fields = after.split(' ');
+    let version = file_system_fields.next()?;
+    let options = file_system_fields.next_back()?;
+    let has_controller = |controllers: &str| controllers.split(',').any(|name| name == controller);
     let group = groups.lines().find_map(|line| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+        let (_hierarchy, rest) = line.split_once(':')?;
+        let (controllers, path) = rest.split_once(':')?;
         let is_shown = match version {
             "cgroup2" => controllers.is_empty(),
-            "cgroup" => has_it(options) && has_it(controllers),
+            "cgroup" => has_controller(options) && has_controller(controllers),
             _ => false,
         };
         is_shown.then_some(Path::new(path))

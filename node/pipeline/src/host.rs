@@ -111,10 +111,10 @@ impl Host {
     pub fn receive(&mut self, from: NodeId, message: Message, now: Instant) -> Vec<HostEffect> {
         let Message { request, attempt, body, .. } = message;
         let mut effects = Vec::new();
-        let has_space = |bytes| self.queued_bytes() + bytes <= self.settings.queued_bytes_max;
+        let fits_queue = |bytes| self.queued_bytes() + bytes <= self.settings.queued_bytes_max;
         // Decode steps are small and few, so they are accepted even when prompt chunks have filled the queue.
         let is_step = |chunk: &Forward| chunk.tokens.len() <= chunk.verified.map_or(1, |_| DRAFT_ROWS_MAX);
-        let has_space = matches!(&body, Body::Forward(chunk) if is_step(chunk)) || has_space(body.bytes());
+        let has_space = matches!(&body, Body::Forward(chunk) if is_step(chunk)) || fits_queue(body.bytes());
         match (body, self.sessions.get_mut(&request)) {
             (Body::Open(open), _) => {
                 if self.is_new_attempt(from, request, attempt, &open)
@@ -182,7 +182,9 @@ impl Host {
         let hop = open.held.len();
         let serving = self.serving.as_ref().ok_or(Fault::NotServing)?;
         session::check_open(&open, serving)?;
-        self.sessions.get(&request).map_or(Ok(()), |session| session.check_reopen(&open))?;
+        if let Some(session) = self.sessions.get(&request) {
+            session.check_reopen(&open)?;
+        }
         let width = serving.width;
         if !open.standby {
             // A real request evicts the standby sessions that are priming this stage.
@@ -243,7 +245,9 @@ impl Host {
     fn end(&mut self, fault: Option<Fault>, ends: impl Fn(RequestId, &Session) -> bool) -> Vec<HostEffect> {
         let mut effects = Vec::new();
         for (_, mut session) in self.sessions.extract_if(.., |&request, session| ends(request, session)) {
-            fault.iter().for_each(|fault| session.fail(fault.clone(), &mut effects));
+            if let Some(fault) = &fault {
+                session.fail(fault.clone(), &mut effects);
+            }
             self.requests.remove(&session.key);
             effects.push(HostEffect::Release { session: session.key });
         }

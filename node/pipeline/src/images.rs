@@ -40,7 +40,8 @@ pub struct Images {
 impl Images {
     /// Whether the spans are nonempty, ordered, disjoint and within the protocol's limits.
     pub(crate) fn is_valid(&self) -> bool {
-        let lengths = 1..=if self.bidirectional { LONG_CHUNK_ROWS_MAX } else { TOKENS_MAX };
+        let length_max = if self.bidirectional { LONG_CHUNK_ROWS_MAX } else { TOKENS_MAX };
+        let lengths = 1..=length_max;
         let fits =
             |span: &Span| lengths.contains(&(span.end() - span.start)) && span.end().max(span.first_row) <= TOKENS_MAX;
         self.spans.iter().all(fits) && self.spans.is_sorted_by(|span, next| span.end() <= next.start)

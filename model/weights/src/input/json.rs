@@ -20,6 +20,7 @@ pub fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
 pub fn parse_text<T: DeserializeOwned>(json: &str) -> Result<T, Error> {
     let json = &*with_finite_limit(json.trim_start_matches('\u{feff}'));
     serde_json::from_str(json).map_err(|error| {
+        // Parse again without a type, to tell a wrong value from wrong syntax.
         Error::custom(match serde_json::from_str(json) {
             Ok(value) => wrong_value::<T>(json, &value).unwrap_or_else(|| error.to_string()),
             Err(error) => wrong_syntax(json, &error),
@@ -81,7 +82,8 @@ fn wrong_value<T: DeserializeOwned>(json: &str, root: &Value) -> Option<String> 
         return Some(format!("the content is {}; expected an object", shortened(&root.to_string())));
     }
     let error = serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_str(json)).err()?;
-    let mut key = error.path().to_string();
+    let is_root = error.path().iter().next().is_none();
+    let key = if is_root { "the content".to_owned() } else { error.path().to_string() };
     let mut value = root;
     for segment in error.path() {
         let inner = match segment {
@@ -92,15 +94,14 @@ fn wrong_value<T: DeserializeOwned>(json: &str, root: &Value) -> Option<String> 
         value = inner.unwrap_or(value);
     }
     let message = message(error.inner());
-    if error.path().iter().next().is_none() {
-        key = "the content".into();
-    }
     let shown = shortened(&value.to_string());
     Some(if let Some(field) = message.strip_prefix("missing field ") {
         format!("{key} lacks {field}")
     } else if let Some(field) = message.strip_prefix("duplicate field ") {
         format!("{field} is set twice, the second time on line {}; remove one", error.inner().line())
-    } else if let Some((_, expected)) = message.rsplit_once(", expected ").filter(|_| message.starts_with("invalid ")) {
+    } else if message.starts_with("invalid ")
+        && let Some((_, expected)) = message.rsplit_once(", expected ")
+    {
         let is_quoted = value.as_str().is_some_and(|text| text.parse::<f64>().is_ok() || text.parse::<bool>().is_ok());
         format!("{key} is {shown}; expected {}{}", plain(expected), if is_quoted { ", without quotes" } else { "" })
     } else if message.contains("untagged enum") {

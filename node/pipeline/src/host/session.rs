@@ -66,11 +66,14 @@ pub(super) fn check_open(open: &Open, serving: &Serving) -> Result<(), Fault> {
     if open.model != serving.model || open.hops[open.held.len()].layers != serving.layers {
         return Err(Fault::NotServing);
     }
+    // `None` if the hops leave a gap or overlap.
     let end = open
         .hops
         .iter()
         .try_fold(0, |end, hop| (hop.layers.start == end && !hop.layers.is_empty()).then_some(hop.layers.end));
-    if !end.is_some_and(|end| end == serving.layers_total || (open.standby && end < serving.layers_total)) {
+    let is_complete =
+        end.is_some_and(|end| end == serving.layers_total || (open.standby && end < serving.layers_total));
+    if !is_complete {
         return Err(Fault::Internal("the route does not cover the model's layers".into()));
     }
     if open.tokens.len() > open.capacity as usize {
@@ -163,16 +166,21 @@ impl Session {
 
     pub fn open(&mut self, attempt: u32, open: Open, effects: &mut Vec<HostEffect>) {
         self.abandon();
-        (self.attempt, self.hops, self.hop) = (attempt, open.hops.clone(), open.held.len());
-        (self.capacity, self.is_standby) = (open.capacity as usize, open.standby);
+        self.attempt = attempt;
+        self.hops = open.hops.clone();
+        self.hop = open.held.len();
+        self.capacity = open.capacity as usize;
+        self.is_standby = open.standby;
         self.opened_tokens = open.tokens.len();
-        (self.received, self.sent, self.fault) = (0, 0, None);
+        self.received = 0;
+        self.sent = 0;
+        self.fault = None;
         self.enqueue(Body::Open(open), effects);
     }
 
     /// The bytes of the messages that wait for the engine.
     pub fn waiting_bytes(&self) -> usize {
-        self.queued_bytes + 4 * self.leading_rows.len()
+        self.queued_bytes + size_of_val(self.leading_rows.as_slice())
     }
 
     /// Takes the `values` from `offset` on of the rows of chunk `number`.
@@ -233,7 +241,8 @@ impl Session {
             self.work = Work::Abandoned;
             effects.push(HostEffect::Cancel { session: self.key });
         }
-        (self.received, self.sent) = (self.received.max(next), next);
+        self.received = self.received.max(next);
+        self.sent = next;
         if let Some(stage) = self.next() {
             self.tell_next(stage, Body::Cancel { next }, effects);
         }
@@ -250,7 +259,9 @@ impl Session {
         if self.reports_progress {
             self.tell_entry(Body::Progress { position: self.position as u32 }, effects);
         }
-        if let Some(next) = self.next().filter(|_| self.sent > 0) {
+        if self.sent > 0
+            && let Some(next) = self.next()
+        {
             self.tell_next(next, Body::Heartbeat { sent: self.sent }, effects);
         }
     }
@@ -401,7 +412,8 @@ impl Session {
             ..Tally::default()
         });
         if let Some(lineage) = outcome.lineage {
-            (self.lineage, self.provenance) = (lineage, mem::take(&mut outcome.provenance));
+            self.lineage = lineage;
+            self.provenance = mem::take(&mut outcome.provenance);
         }
         self.sent += 1;
     }
@@ -413,7 +425,8 @@ impl Session {
         joining.stages = joining.stages.saturating_add(1);
         joining.paged_rows = joining.paged_rows.max(outcome.paged_rows.min(PAGED_CHUNK_ROWS_MAX) as u16);
         open.held.push(self.tokens.len() as u32);
-        (open.lineage, open.provenance) = (self.lineage, self.provenance.clone());
+        open.lineage = self.lineage;
+        open.provenance = self.provenance.clone();
         match self.next() {
             Some(next) => self.tell_next(next, Body::Open(open), effects),
             None => self.tell_entry(Body::Opened { held: open.held, tally: open.tally }, effects),
@@ -438,11 +451,15 @@ impl Session {
         let (skip, unneeded) = self.skips(&chunk);
         let first = skip.min(unneeded);
         let values = outcome.rows.len();
-        if values != (chunk.tokens.len() - first) * self.width || (values > ROW_VALUES_MAX && chunk.message_rows == 0) {
+        let expected = (chunk.tokens.len() - first) * self.width;
+        let is_too_large = values > ROW_VALUES_MAX && chunk.message_rows == 0;
+        if values != expected || is_too_large {
             return Err(Fault::Internal(format!("its engine returned {values} values for rows of {}", self.width)));
         }
         outcome.rows.drain(..(unneeded - first) * self.width);
-        (chunk.rows, chunk.lineage, chunk.provenance) = (outcome.rows, self.lineage, self.provenance.clone());
+        chunk.rows = outcome.rows;
+        chunk.lineage = self.lineage;
+        chunk.provenance = self.provenance.clone();
         self.send_chunk(next, chunk, effects);
         Ok(())
     }
@@ -450,7 +467,7 @@ impl Session {
     /// Sends a chunk to the next stage, in several messages if its rows exceed one.
     fn send_chunk(&self, next: Slot, mut chunk: Forward, effects: &mut Vec<HostEffect>) {
         let most = (usize::from(chunk.message_rows) * self.width).min(ROW_VALUES_MAX);
-        if (1..chunk.rows.len()).contains(&most) {
+        if most > 0 && chunk.rows.len() > most {
             let rows = mem::take(&mut chunk.rows);
             let mut parts = rows.chunks(most);
             chunk.rows = parts.next_back().unwrap_or_default().to_vec();

@@ -87,7 +87,9 @@ impl LayerSizes {
                 None if name == EMBEDDINGS => &mut embeddings,
                 None => &mut head,
             };
-            Precision::ALL.into_iter().for_each(|precision| total[precision as usize] += bytes.nearest(precision));
+            for precision in Precision::ALL {
+                total[precision as usize] += bytes.nearest(precision);
+            }
         }
         let table = |layer, precision| {
             sizes.tables.iter().filter(|(of, _)| *of == layer).map(|(_, shard)| shard.nearest(precision)).sum()
@@ -163,8 +165,10 @@ impl LayerSizes {
         limits: DeviceLimits,
     ) -> Option<ExpertRoom> {
         let fixed_bytes = self.fixed_bytes(layers, trunk, pool);
-        let memory_bytes =
-            limits.memory_bytes.checked_sub(fixed_bytes).filter(|_| fixed_bytes <= limits.fixed_bytes_max)?;
+        if fixed_bytes > limits.fixed_bytes_max {
+            return None;
+        }
+        let memory_bytes = limits.memory_bytes.checked_sub(fixed_bytes)?;
         let disk_bytes = limits.disk_bytes.checked_sub(self.stored_bytes(layers, trunk))?;
         Some(ExpertRoom { memory_bytes: memory_bytes.min(disk_bytes), disk_bytes })
     }
@@ -196,7 +200,11 @@ pub(crate) fn longest_fit(start: usize, limit: usize, fits: impl Fn(Range<usize>
     let mut too_long = limit;
     while too_long - fitting > 1 {
         let end = fitting.midpoint(too_long);
-        *if fits(start..end) { &mut fitting } else { &mut too_long } = end;
+        if fits(start..end) {
+            fitting = end;
+        } else {
+            too_long = end;
+        }
     }
     fitting
 }

@@ -405,7 +405,7 @@ impl ModelSizes {
     }
 
     pub(crate) fn expert_position(&self, expert: ExpertId) -> Option<usize> {
-        Some(self.experts.find(expert)?.0)
+        self.experts.find(expert).map(|(position, _)| position)
     }
 
     /// Bytes of the largest expert at this precision. An expert that lacks it counts as exact.
@@ -475,7 +475,9 @@ impl ModelSizes {
             let fixed_bytes = self.fixed_bytes(kv_tokens, trunk);
             let experts = Precision::ALL.map(|precision| {
                 let room = memory_bytes.checked_sub(fixed_bytes)?;
-                self.experts.values().any(|bytes| bytes.bytes(precision).is_some()).then_some(())?;
+                if self.experts.values().all(|bytes| bytes.bytes(precision).is_none()) {
+                    return None;
+                }
                 let each = self.largest_expert_bytes(precision).max(1);
                 Some(usize::try_from(room / each).unwrap_or(usize::MAX).min(self.experts.len()))
             });
@@ -487,10 +489,12 @@ impl ModelSizes {
     /// The precisions at which a node accepts the trunk. For a dense model, `--precision` applies unless `--trunk` is
     /// set.
     pub fn trunk_bounds(&self, limits: &Limits) -> Bounds {
-        match self.is_dense() && limits.trunk == Bounds::AUTO {
-            _ if self.exact_only.trunk => Bounds::only(Precision::Exact),
-            true => limits.experts,
-            false => limits.trunk,
+        if self.exact_only.trunk {
+            Bounds::only(Precision::Exact)
+        } else if self.is_dense() && limits.trunk == Bounds::AUTO {
+            limits.experts
+        } else {
+            limits.trunk
         }
     }
 
@@ -610,7 +614,8 @@ impl ModelSizes {
         // Resident experts are also stored on disk.
         let in_memory = disk.map_or(memory, |disk| memory.min(disk));
         let pages = memory >= self.paging_bytes_min(accepts.lowest());
-        (in_memory, disk.filter(|_| pages).unwrap_or(0))
+        let with_paging = if pages { disk.unwrap_or(0) } else { 0 };
+        (in_memory, with_paging)
     }
 }
 

@@ -20,8 +20,10 @@ pub fn best_trunk(
     holders: &[Option<&Offer>],
 ) -> Option<Precision> {
     let lists = holders.iter().map(|offer| {
-        offer.filter(|offer| !offer.has_all_of(model))?.holds.as_ref().filter(|holds| holds.model() == model)
+        let partial = offer.filter(|offer| !offer.has_all_of(model))?;
+        partial.holds.as_ref().filter(|holds| holds.model() == model)
     });
+    // A holder without a list has every blob, or is assumed to.
     let Some(lists) = lists.collect::<Option<Vec<_>>>() else { return Some(Precision::Exact) };
     let best = |index| precision(manifest, |slice| lists.iter().any(|holds| holds.has_trunk(index, slice)));
     needed_parts(manifest, spec, layers).map(best).min().unwrap_or(Some(Precision::Exact))

@@ -152,8 +152,9 @@ impl DeviceSpeed {
         let is_slowdown = |ratio: &f64| *ratio != 1.0 && (*ratio > 1.0 || within_noise(*ratio, 1.0));
         for (speed, own) in at_work.iter_mut().zip(&ratios) {
             for (index, figure) in speed.figures().enumerate().filter(|(index, _)| own[*index] == 1.0) {
-                let worked = ratios.iter().map(|other| other[index]).filter(is_slowdown);
-                *figure *= (worked.clone().map(f64::ln).sum::<f64>() / worked.count().max(1) as f64).exp();
+                let slowdowns = ratios.iter().map(|other| other[index]).filter(is_slowdown);
+                let mean_log = slowdowns.clone().map(f64::ln).sum::<f64>() / slowdowns.count().max(1) as f64;
+                *figure *= mean_log.exp();
             }
         }
     }
@@ -174,16 +175,15 @@ pub(crate) fn attention_macs(spec: &ModelSpec, layer: &LayerSpec, context: usize
         .map_or(context, |indexer| indexer.top_k.saturating_mul(indexer.keys.block).min(context));
     let pooled = layer.compressed().and_then(|attention| attention.pool).map_or(0, |pool| chosen / pool.block);
     let seen = layer.cache.window().map_or(chosen, |window| window.min(context)) + pooled;
-    let indexed = layer
-        .indexer()
-        .filter(|_| chosen < context)
-        .map_or(0, |it| it.heads * it.keys.width * (context / it.keys.block));
+    let indexed = match layer.indexer() {
+        Some(indexer) if chosen < context => indexer.heads * indexer.keys.width * (context / indexer.keys.block),
+        _ => 0,
+    };
     let compressed = layer.compressed().map(|attention| 2 * attention.q_width());
     let grouped = layer.attention().map(|attention| 2 * attention.q_width());
     let latent = layer.latent().map(|latent| latent.heads * (latent.row_width() + latent.kv_rank));
-    grouped.or(latent).or(compressed).unwrap_or(0) as u64 * seen as u64
-        + indexed as u64
-        + 3 * layer.state_per_sequence() as u64
+    let macs_per_position = grouped.or(latent).or(compressed).unwrap_or(0);
+    macs_per_position as u64 * seen as u64 + indexed as u64 + 3 * layer.state_per_sequence() as u64
 }
 
 #[cfg(test)]

@@ -59,7 +59,7 @@ pub(crate) struct Queues {
     pub own: Vec<f64>,
 }
 
-/// Mean seconds per token at each node under `load`.
+/// Mean seconds per token at each node under `load`. `tell` sees each dispatch of the final pass.
 pub(crate) fn token_s(decoding: &Decoding<'_>, load: &Load, mut tell: impl FnMut(&Dispatch<'_>)) -> Vec<f64> {
     let Decoding { speeds, nodes, .. } = decoding;
     // Shared experts belong to the trunk, but `decode` counts them, because they overlap with remote calls.
@@ -68,7 +68,7 @@ pub(crate) fn token_s(decoding: &Decoding<'_>, load: &Load, mut tell: impl FnMut
     let trunk_s = nodes.iter().map(|node| speeds.trunk_s(*node, trunk_bytes(node).max(0.0)));
     let trunk_s: Vec<f64> = trunk_s.collect();
     let mut queues = Queues::default();
-    let in_all = |queues: &Queues, experts_s: Vec<f64>| -> Vec<f64> {
+    let with_trunk = |queues: &Queues, experts_s: Vec<f64>| -> Vec<f64> {
         let own = |node: usize| queues.own.get(node).copied().unwrap_or(1.0);
         experts_s.into_iter().enumerate().map(|(node, experts_s)| experts_s + trunk_s[node] * own(node)).collect()
     };
@@ -78,9 +78,10 @@ pub(crate) fn token_s(decoding: &Decoding<'_>, load: &Load, mut tell: impl FnMut
         for _ in 0..PASSES {
             let mut work = Work::new(decoding, &trunk_s);
             let experts_s = decode(decoding, &queues, |asked| work.note(asked));
-            let token_s = in_all(&queues, experts_s);
+            let token_s = with_trunk(&queues, experts_s);
             let mut changes = token_s.iter().zip(&before).map(|(now, before)| (now / before - 1.0).abs());
-            if !before.is_empty() && !changes.any(|change| change > TOLERANCE) {
+            let has_converged = !before.is_empty() && !changes.any(|change| change > TOLERANCE);
+            if has_converged {
                 break;
             }
             queues = work.queues(&busy, &token_s, &queues);
@@ -88,7 +89,7 @@ pub(crate) fn token_s(decoding: &Decoding<'_>, load: &Load, mut tell: impl FnMut
         }
     }
     let experts_s = decode(decoding, &queues, |asked| tell(asked));
-    in_all(&queues, experts_s)
+    with_trunk(&queues, experts_s)
 }
 
 /// The service demand of one token of each home on each node, `[homes][hosts]`.
@@ -134,15 +135,16 @@ impl Work {
             let present = busy[home] * there_s / token_s[home];
             if present.is_finite() { present.min(1.0) } else { 0.0 }
         };
-        let one_s = |home: usize, host: usize| self.seconds[home][host] / self.calls[home][host].max(f64::MIN_POSITIVE);
+        let per_call_s =
+            |home: usize, host: usize| self.seconds[home][host] / self.calls[home][host].max(f64::MIN_POSITIVE);
         let wait_s = |home: usize, host: usize| -> f64 {
             let others = nodes.clone().filter(|other| *other != home);
-            let found_s = others.map(|other| present(other, host) * one_s(other, host)).sum();
+            let found_s = others.map(|other| present(other, host) * per_call_s(other, host)).sum();
             waited_s(home, host).map_or(found_s, |waited_s| (waited_s + found_s) / 2.0)
         };
         let call_s: Vec<Vec<f64>> =
             nodes.clone().map(|home| nodes.clone().map(|host| wait_s(home, host)).collect()).collect();
-        let own = |node: usize| match one_s(node, node) {
+        let own = |node: usize| match per_call_s(node, node) {
             0.0 => 1.0,
             layer_s => 1.0 + call_s[node][node] / layer_s,
         };

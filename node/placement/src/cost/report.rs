@@ -67,10 +67,10 @@ impl HomeReport {
             (Some(new), Some(old)) => new.is_like(old),
             (new, _) => new.is_none(),
         };
-        let [written, wrote] = [self.written, before.written].map(|tokens| f64::from(tokens) + TOKENS_PRIOR);
+        let smoothed = |tokens: u32| f64::from(tokens) + TOKENS_PRIOR;
         self.traffic != before.traffic
             || self.wire != before.wire
-            || !within_noise(written, wrote)
+            || !within_noise(smoothed(self.written), smoothed(before.written))
             || !self.round_trip_us.iter().all(is_same_ping)
             || !self.ways.iter().all(is_same_way)
             || !is_same_speed
@@ -84,9 +84,8 @@ impl WayReport {
     }
 
     fn is_like(self, other: Self) -> bool {
-        let [bytes_s, others] = [self, other].map(|way| way.bytes_s.map(|bytes_s| bytes_s as f64));
-        let is_same_throughput = match (bytes_s, others) {
-            (Some(new), Some(old)) => within_noise(new, old),
+        let is_same_throughput = match (self.bytes_s, other.bytes_s) {
+            (Some(new), Some(old)) => within_noise(new as f64, old as f64),
             (new, _) => new.is_none(),
         };
         is_same_throughput && within_noise(call_s(self.call_us), call_s(other.call_us))

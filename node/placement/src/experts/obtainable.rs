@@ -22,23 +22,23 @@ pub fn obtainable(
     holders: &[Option<&Holdings>],
     serves: impl Fn(ExpertId) -> Option<Precision>,
 ) -> ExpertSizes {
-    let told: Option<Vec<_>> = holders.iter().map(|holds| holds.filter(|holds| holds.model() == model)).collect();
+    let lists: Option<Vec<_>> = holders.iter().map(|holds| holds.filter(|holds| holds.model() == model)).collect();
     let nesting = Nesting::of(manifest);
     let each = manifest.experts.iter().enumerate().map(|(index, (&expert, slices))| {
         let all = SizeByPrecision::in_manifest(slices, nesting);
-        let Some(told) = &told else { return (expert, all) };
+        let Some(lists) = &lists else { return (expert, all) };
         let served = serves(expert);
         let held = |slice: Slice| {
-            told.iter().any(|holds| holds.has(index, slice))
+            lists.iter().any(|holds| holds.has(index, slice))
                 || served.is_some_and(|served| nesting.needs(slice, served))
         };
-        let some = all.only(|precision| {
+        let available = all.only(|precision| {
             let mut blobs = nesting.blobs(slices, precision).into_iter().flatten();
             rungs.get(precision).is_some_and(|rung| rung.is_in_cloud)
                 || (nesting.derives() && held(Slice::Exact))
                 || blobs.all(|(slice, _)| held(slice))
         });
-        (expert, if some == SizeByPrecision::default() { all } else { some })
+        (expert, if available == SizeByPrecision::default() { all } else { available })
     });
     each.collect()
 }
@@ -51,9 +51,10 @@ pub fn explain_unobtainable(
     accepted: impl Fn(Precision) -> bool,
     lowest: Precision,
 ) -> Option<String> {
-    let can = |bytes: &SizeByPrecision| Precision::ALL.into_iter().any(|p| accepted(p) && bytes.bytes(p).is_some());
+    let is_usable =
+        |bytes: &SizeByPrecision| Precision::ALL.into_iter().any(|p| accepted(p) && bytes.bytes(p).is_some());
     let all = manifest.experts.len();
-    let unsliced = |slices: &Slices| !can(&SizeByPrecision::in_manifest(slices, Nesting::of(manifest)));
+    let unsliced = |slices: &Slices| !is_usable(&SizeByPrecision::in_manifest(slices, Nesting::of(manifest)));
     let without: Vec<_> = manifest.experts.iter().filter(|(_, slices)| unsliced(slices)).collect();
     if let Some((expert, _)) = without.first() {
         return Some(format!(
@@ -64,7 +65,7 @@ pub fn explain_unobtainable(
             without.len(),
         ));
     }
-    let lost: BTreeMap<_, _> = obtainable.iter().filter(|(_, bytes)| !can(bytes)).collect();
+    let lost: BTreeMap<_, _> = obtainable.iter().filter(|(_, bytes)| !is_usable(bytes)).collect();
     let (expert, _) = lost.first_key_value()?;
     let rest = match Nesting::of(manifest) {
         Nesting::Nested => "precision, nor exact weights to make them from. Import the checkpoint",

@@ -97,8 +97,9 @@ impl Paging<'_> {
             let roomy: Vec<_> = self.table.nodes().filter(|&node| self.table.may_hold_floor(expert, node)).collect();
             let within = |node: &NodeId| self.used(*node) + self.floor_bytes(expert, *node) <= limits[node];
             let held: Vec<_> = self.best_held(expert, &roomy).into_iter().filter(within).collect();
-            let stays = self.least_loaded(expert, &held);
-            stays.map(|node| self.table.put_floor(expert, node)).is_none()
+            let Some(node) = self.least_loaded(expert, &held) else { return true };
+            self.table.put_floor(expert, node);
+            false
         });
         // Largest first, so that the smallest fill the last gaps.
         open.sort_by_key(|&expert| Reverse(self.table.heaviest_bytes(expert)));
@@ -106,8 +107,10 @@ impl Paging<'_> {
             let roomy: Vec<_> = self.table.nodes().filter(|&node| self.table.may_hold_floor(expert, node)).collect();
             let fits = |node: &NodeId| self.used(*node) + self.floor_bytes(expert, *node) <= self.budget[node];
             let spared: Vec<_> = roomy.iter().copied().filter(fits).collect();
-            let node = self.least_loaded(expert, if spared.is_empty() { &roomy } else { &spared });
-            node.map(|node| self.table.put_floor(expert, node)).is_none()
+            let nodes = if spared.is_empty() { &roomy } else { &spared };
+            let Some(node) = self.least_loaded(expert, nodes) else { return true };
+            self.table.put_floor(expert, node);
+            false
         });
         open
     }
@@ -127,14 +130,15 @@ impl Paging<'_> {
     /// share of the unplaced experts in `open`, rounded up by one expert.
     fn limits(&self, open: &[ExpertId]) -> BTreeMap<NodeId, u64> {
         let cap = |node: NodeId| self.used(node) + self.table.room(node);
-        let at = |node: NodeId, load: u128| {
+        let bytes_at = |node: NodeId, load: u128| {
             let resident = u128::from(self.memory[&node]) * load.min(LOAD_SCALE) / LOAD_SCALE;
             let excess = u128::from(self.weight[&node]).saturating_mul(load.saturating_sub(LOAD_SCALE)) / LOAD_SCALE;
             (resident + excess).clamp(u128::from(self.used(node)), u128::from(cap(node))) as u64
         };
-        let sum = |load: u128| self.table.nodes().map(|node| u128::from(at(node, load))).sum::<u128>();
+        let sum = |load: u128| self.table.nodes().map(|node| u128::from(bytes_at(node, load))).sum::<u128>();
         let placed = self.table.nodes().map(|node| u128::from(self.used(node))).sum::<u128>();
         let wanted = placed + open.iter().map(|&expert| u128::from(self.table.lightest_bytes(expert))).sum::<u128>();
+        // Bisect for the lowest common load at which the nodes together hold `wanted` bytes.
         let mut below = 0;
         let mut load = u128::from(u64::MAX) * LOAD_SCALE;
         while load - below > 1 {
@@ -142,8 +146,8 @@ impl Paging<'_> {
             if sum(middle) >= wanted { load = middle } else { below = middle }
         }
         let rounded = |node: NodeId| {
-            let expert = open.iter().map(|&expert| self.floor_bytes(expert, node)).max().unwrap_or(0);
-            at(node, load).saturating_add(expert.saturating_sub(1))
+            let largest = open.iter().map(|&expert| self.floor_bytes(expert, node)).max().unwrap_or(0);
+            bytes_at(node, load).saturating_add(largest.saturating_sub(1))
         };
         self.table.nodes().map(|node| (node, rounded(node))).collect()
     }

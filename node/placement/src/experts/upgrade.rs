@@ -72,7 +72,7 @@ pub(crate) fn ranked_steps(
     precisions: RangeInclusive<Precision>,
     replicas: impl Fn(ExpertId) -> u64,
 ) -> Vec<(u64, f64)> {
-    let mut steps = Vec::new();
+    let mut steps: Vec<(u64, f64)> = Vec::new();
     for (&expert, bytes) in experts {
         let forms = || bytes.sensible().filter(|form| precisions.contains(form));
         for (from, to) in forms().zip(forms().skip(1)) {
@@ -80,7 +80,7 @@ pub(crate) fn ranked_steps(
             steps.push((more, (loss.of(expert, from) - loss.of(expert, to)) / more as f64));
         }
     }
-    steps.sort_by(|a, b| b.1.total_cmp(&a.1));
+    steps.sort_by(|(_, a_density), (_, b_density)| b_density.total_cmp(a_density));
     steps
 }
 
@@ -109,14 +109,14 @@ pub(crate) fn rebalance(table: &mut Table<'_>, loss: &ExpectedLoss) -> bool {
         .filter(|&(expert, _, _)| table.count(expert) == 1)
         .map(|(expert, node, precision)| (loss.of(expert, precision), expert, node, precision))
         .collect();
-    worst.sort_by(|a, b| b.0.total_cmp(&a.0).then_with(|| a.1.cmp(&b.1)));
+    worst.sort_by(|(a_loss, a, ..), (b_loss, b, ..)| b_loss.total_cmp(a_loss).then_with(|| a.cmp(b)));
     let mut moved = false;
-    for (now, expert, from, precision) in worst {
+    for (held_loss, expert, from, precision) in worst {
         let choices = |node: NodeId| table.choices(expert, node).map(move |to| (to, node));
         let better =
             table.nodes().flat_map(choices).filter(|&(to, node)| to > precision && table.may_hold(expert, node, to));
         let step = |(to, node)| {
-            let density = (now - loss.of(expert, to)) / table.bytes(expert, to) as f64;
+            let density = (held_loss - loss.of(expert, to)) / table.bytes(expert, to) as f64;
             UpgradeStep { density, expert, node, to }
         };
         let best = better.map(step).filter(|step| step.density > 0.0).max();

@@ -32,7 +32,10 @@ impl PlanFacts {
     pub fn bystanders(&self) -> BTreeSet<NodeId> {
         let down = self.down();
         let is_host = |node: &NodeId| self.offer(*node).is_none_or(|offer| offer.memory_bytes > 0 && !offer.store_only);
-        let Some((_, model)) = self.served().filter(|_| down.iter().any(is_host)) else { return BTreeSet::new() };
+        let Some((_, model)) = self.served() else { return BTreeSet::new() };
+        if !down.iter().any(is_host) {
+            return BTreeSet::new();
+        }
         let disks = Disks { model: model.id, manifest: &model.manifest, has_origin: false, offers: Vec::new() };
         let live = || {
             let staying = self.state.members.iter().filter(|(node, member)| !down.contains(*node) && !member.leaving);
@@ -82,7 +85,12 @@ impl PlanFacts {
             frozen.get(expert).is_some_and(|wanted| !nodes.values().any(|held| held == wanted))
         };
         let count = plan.replicas.iter().filter(differs).count();
-        (count > 0).then(|| format!("{count} expert(s) are not at their frozen precision, because no member that is up has those weights; output may differ until one is back"))
+        (count > 0).then(|| {
+            format!(
+                "{count} expert(s) are not at their frozen precision, because no member that is up has those weights; \
+                 output may differ until one is back"
+            )
+        })
     }
 
     /// The outside load on `candidates`.
@@ -90,14 +98,17 @@ impl PlanFacts {
         let mut loads = Loads::default();
         for full in candidates {
             let Some(allowance) = self.allowances.get(&full.node) else { continue };
-            loads.busy.extend(allowance.busy.then_some(full.node));
+            if allowance.busy {
+                loads.busy.insert(full.node);
+            }
             let offer = self.members.get(&full.node).and_then(|member| member.offer.as_deref());
             let Some((offer, memory_bytes)) = offer.zip(allowance.memory_bytes) else { continue };
             // A KV pool takes memory only as it is written, so a reservation displaces no experts here.
             let kv_tokens = self.kv_tokens_min(full.node, offer);
-            let (offer, has_all) = (Offer { memory_bytes, kv_tokens, ..offer.clone() }, offer.has_all_of(model.id));
+            let reduced = Offer { memory_bytes, kv_tokens, ..offer.clone() };
+            let has_all = offer.has_all_of(model.id);
             let room =
-                candidate(&model.sizes, full.node, &offer, has_all, self.state.precision().bounds).expert_bytes_max;
+                candidate(&model.sizes, full.node, &reduced, has_all, self.state.precision().bounds).expert_bytes_max;
             if room < full.expert_bytes_max {
                 loads.rooms.insert(full.node, room);
             }

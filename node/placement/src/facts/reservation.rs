@@ -36,7 +36,9 @@ impl PlanFacts {
         let devices = [Device { grows_kv: true, ..own }].into_iter().chain(peers.flatten()).collect();
         let experts = self.plannable(self.experts(model, gone));
         let loss = self.expected_loss();
-        StageInput { split, context_floor, ..StageInput::new(&model.sizes, &experts, &loss, devices) }.home_kv_tokens(0)
+        let input = StageInput { split, context_floor, ..StageInput::new(&model.sizes, &experts, &loss, devices) };
+        // This node's device is the first.
+        input.home_kv_tokens(0)
     }
 
     /// The precision of this node's whole trunk. A node that can serve the model alone ignores the other members,
@@ -55,9 +57,10 @@ impl PlanFacts {
     pub fn context_advice(&self, tokens: usize) -> Option<String> {
         let sizes = &self.model.as_ref()?.sizes;
         let down = self.down();
-        let set = self.stage_offers.iter().filter(|(node, it)| it.kv_tokens_min.is_none() && !down.contains(node));
-        let mut set = set.filter_map(|(node, _)| self.offer(*node));
-        let is_set = set.any(|offer| sizes.kv_tokens(offer.kv_tokens as usize) == tokens);
+        let fixed_pools =
+            self.stage_offers.iter().filter(|(node, it)| it.kv_tokens_min.is_none() && !down.contains(node));
+        let mut offers = fixed_pools.filter_map(|(node, _)| self.offer(*node));
+        let is_set = offers.any(|offer| sizes.kv_tokens(offer.kv_tokens as usize) == tokens);
         let kv = self.offer(self.node).and_then(|offer| offer.kv).unwrap_or_default();
         sizes.context_advice(tokens, kv, self.context_floor(), is_set)
     }

@@ -30,7 +30,8 @@ impl Stall {
         let is_missing = |&(expert, rung): &(ExpertId, Precision)| {
             placed.hosts(expert).all(|(_, ready)| ready != rung) && downloads.is_needed(expert, rung)
         };
-        if !self.awaited.iter().all(is_missing) {
+        let has_progressed = !self.awaited.iter().all(is_missing);
+        if has_progressed {
             *self = Self::default();
         }
         let up = facts.up();
