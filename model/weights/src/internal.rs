@@ -41,7 +41,10 @@ pub fn is_wrapped(spec: &ModelSpec) -> bool {
 pub fn exported_name(spec: &ModelSpec, name: &str) -> String {
     let family = spec.family();
     let is_as_published = !spec.is_gguf() && spec.is_wrapped == family.is_multimodal();
-    family.spelling().export.filter(|_| is_as_published).map_or_else(|| name.to_owned(), |export| export(name))
+    match family.spelling().export {
+        Some(export) if is_as_published => export(name),
+        _ => name.to_owned(),
+    }
 }
 
 /// The small tensors that [`check_hash_constants`] reads. They do not belong to any part.

@@ -42,15 +42,15 @@ impl LayerWeights {
     /// # Panics
     /// If the model has no such layer.
     pub fn read(spec: &ModelSpec, layer: usize, tensors: &Tensors) -> Result<Self, LoadError> {
-        let of = &spec.layers()[layer];
+        let layer_spec = &spec.layers()[layer];
         let storage = spec.storage();
         let mut weights = Self::of_table(layer_tensors(spec, layer), storage, tensors)?;
         if let Some(gate) = weights.matrices.remove(&Role::Gate) {
-            weights.matrices.insert(Role::Gate, gate.with_activation(of.activation));
+            weights.matrices.insert(Role::Gate, gate.with_activation(layer_spec.activation));
         }
-        weights.activation = of.activation;
-        weights.arrange(of, storage);
-        if let Some(net) = of.delta_net() {
+        weights.activation = layer_spec.activation;
+        weights.arrange(layer_spec, storage);
+        if let Some(net) = layer_spec.delta_net() {
             weights.arrange_convolution(net);
         }
         Ok(weights)
@@ -149,7 +149,10 @@ impl LayerWeights {
                 self.vectors.entry(*role).and_modify(|values| *values = rows.iter().map(|row| values[*row]).collect());
             }
         }
-        if let (Some(latent), Some(Weight::Exact(both))) = (layer.latent(), self.matrices.remove(&Role::KeyValueUp)) {
+        let key_value_up = self.matrices.remove(&Role::KeyValueUp);
+        if let Some(latent) = layer.latent()
+            && let Some(Weight::Exact(both)) = key_value_up
+        {
             let rows = runs(latent.heads, [latent.nope_dim, latent.value_dim]);
             let [keys, values] = rows.map(|rows| both.select_rows(rows).expect("the shape was checked"));
             self.matrices.insert(Role::KeyUp, transpose_runs(&keys, latent.nope_dim).into());
@@ -182,7 +185,8 @@ pub(crate) fn norm(spec: &ModelSpec, name: &str, tensors: &Tensors) -> Result<Ve
 pub fn expert(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Result<[Weight; 3], LoadError> {
     let list = expert_tensors(spec, id);
     let form = spec.storage().experts;
-    let (matrices, biases) = list.split_at(if form == ExpertForm::Separate && spec.has_gates() { 3 } else { 2 });
+    let matrix_count = if form == ExpertForm::Separate && spec.has_gates() { 3 } else { 2 };
+    let (matrices, biases) = list.split_at(matrix_count);
     let mut biases = biases.iter().map(|bias| values(tensors, bias)).collect::<Result<Vec<_>, _>>()?;
     let transposed = |TensorSpec { name, shape }: &TensorSpec| {
         let stored = tensors.matrix(name, shape)?;
@@ -208,6 +212,7 @@ pub fn expert(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Result<[Weig
         }
         ExpertForm::Interleaved | ExpertForm::Transposed => {
             let both = read(&matrices[0])?;
+            // Even rows are the gate's and odd rows the up projection's. Their shared bias is split the same way.
             let both_biases = biases.remove(0);
             let [gate, up] = [0, 1].map(|first| {
                 let rows: Vec<usize> = (first..both.rows()).step_by(2).collect();

@@ -96,8 +96,12 @@ pub fn check_file(path: &Path, inputs: &[impl AsRef<Path>]) -> io::Result<()> {
 
 /// Creates or truncates the file `path`, and creates its missing parents.
 pub fn create_file(path: &Path) -> io::Result<File> {
-    let parent = path.parent().filter(|_| !is_standard_stream(path));
-    parent.map_or(Ok(()), fs::create_dir_all).and_then(|()| file::create(path)).map_err(at(path))
+    if !is_standard_stream(path)
+        && let Some(parent) = path.parent()
+    {
+        fs::create_dir_all(parent).map_err(at(path))?;
+    }
+    file::create(path).map_err(at(path))
 }
 
 /// Checks that writing `contents` to `path` would destroy nothing. As with [`std::fs`], the error does not name the

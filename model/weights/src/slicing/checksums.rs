@@ -48,9 +48,9 @@ impl Verified {
 /// # Errors
 /// [`LoadError::Corrupt`] names a file whose checksum differs; [`LoadError::Io`].
 pub fn verify(dir: &Path, files: Vec<(&str, &str)>) -> Result<(), LoadError> {
-    let mut noted = read_cache(dir);
+    let mut cache = read_cache(dir);
     let known = |name: &str, checksum: &str| {
-        noted.get(name).is_some_and(|seen| Verified::now(&dir.join(name), checksum).is_ok_and(|now| now == *seen))
+        cache.get(name).is_some_and(|seen| Verified::now(&dir.join(name), checksum).is_ok_and(|now| now == *seen))
     };
     let unknown: Vec<_> = files.into_iter().filter(|(name, checksum)| !known(name, checksum)).collect();
     if unknown.is_empty() {
@@ -77,9 +77,9 @@ pub fn verify(dir: &Path, files: Vec<(&str, &str)>) -> Result<(), LoadError> {
         }
     });
     let seen = found.into_inner().unwrap_or_else(PoisonError::into_inner)?;
-    noted.extend(seen.into_iter().filter_map(|(name, seen)| Some((name, seen?))));
-    let note = serde_json::to_vec(&noted).expect("strings and numbers");
-    if let Err(error) = write_file(dir, CACHE_FILE, |file| file.write_all(&note)) {
+    cache.extend(seen.into_iter().filter_map(|(name, seen)| Some((name, seen?))));
+    let json = serde_json::to_vec(&cache).expect("strings and numbers");
+    if let Err(error) = write_file(dir, CACHE_FILE, |file| file.write_all(&json)) {
         tracing::debug!(%error, "cannot write {CACHE_FILE}; files will be verified again at the next start");
     }
     Ok(())
@@ -90,10 +90,8 @@ fn check(dir: &Path, name: &str, checksum: &str) -> Result<Option<Verified>, Loa
     let path = dir.join(name);
     let file = path.display().to_string();
     let seen = Verified::now(&path, checksum).ok();
-    match checksum_of_file(&path).map_err(|source| LoadError::Io { file: file.clone(), source })? == checksum {
-        true => Ok(seen),
-        false => Err(LoadError::Corrupt { file }),
-    }
+    let found = checksum_of_file(&path).map_err(|source| LoadError::Io { file: file.clone(), source })?;
+    if found == checksum { Ok(seen) } else { Err(LoadError::Corrupt { file }) }
 }
 
 /// BLAKE3 of a file's content, in hexadecimal.

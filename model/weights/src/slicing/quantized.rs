@@ -12,8 +12,8 @@ pub struct SourceType<'a>(&'a str);
 /// The requested precision is higher than the source's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the model's weights are {source_type}, and {asked} is more precision than they have; use them as they are (exact), \
-     or pull a {tag} GGUF of the model (ORG/NAME:{tag}) or its original BF16 checkpoint{exception}",
+    "the model's weights are {source_type}, and {asked} is more precision than they have; use them as they are \
+     (exact), or pull a {tag} GGUF of the model (ORG/NAME:{tag}) or its original BF16 checkpoint{exception}",
     tag = if *.asked == Precision::Q4 { "Q4_K_M" } else { "Q8_0" },
     exception = if .source_type == "MXFP4" { " (gpt-oss has no more precise version)" } else { "" }
 )]
@@ -52,8 +52,8 @@ impl<'a> SourceType<'a> {
     /// The warning about requantizing these weights.
     pub fn quantized_twice(self, precision: Precision) -> String {
         format!(
-            "the model's weights are {self} already, so {precision} quantizes them twice, which loses more than quantizing once; \
-             a Q4_K_M GGUF of the model (ORG/NAME:Q4_K_M) or its original BF16 checkpoint avoids that"
+            "the model's weights are {self} already, so {precision} quantizes them twice, which loses more than \
+             quantizing once; a Q4_K_M GGUF of the model (ORG/NAME:Q4_K_M) or its original BF16 checkpoint avoids that"
         )
     }
 }

@@ -62,8 +62,9 @@ impl Manager for Launchd {
         // `bootout` fails if the job is not loaded, and may return or report "in progress" while the node stops.
         let began = Instant::now();
         let (accepted, said) = ask(&mut self.launchctl("bootout")?)?;
-        while ask(&mut self.launchctl("print")?)?.0 {
-            if !accepted && !said.contains("in progress") || began.elapsed().as_secs() > EXIT_TIMEOUT_S + 10 {
+        let is_refused = !accepted && !said.contains("in progress");
+        while self.is_loaded()? {
+            if is_refused || began.elapsed().as_secs() > EXIT_TIMEOUT_S + 10 {
                 return Err(io::Error::other(format!("launchctl did not stop {LABEL}. {said}")));
             }
             std::thread::sleep(Duration::from_millis(100));
@@ -94,6 +95,11 @@ impl Launchd {
 
     fn domain(&self) -> io::Result<String> {
         Ok(if self.is_system { "system".into() } else { format!("gui/{}", run(Command::new("id").arg("-u"))?) })
+    }
+
+    fn is_loaded(&self) -> io::Result<bool> {
+        let (succeeded, _) = ask(&mut self.launchctl("print")?)?;
+        Ok(succeeded)
     }
 
     fn launchctl(&self, action: &str) -> io::Result<Command> {

@@ -25,6 +25,7 @@ impl Manager for Startup {
         let words = unit.command_line();
         let variables = &unit.variables;
         let values = variables.public.iter().chain(&variables.private).map(|(name, value)| (name, value));
+        // The error names a variable by its name, and an argument by itself.
         for (name, value) in values.chain(words.iter().zip(&words)) {
             if value.contains(|c: char| c == '"' || c.is_control()) {
                 return Err(io::Error::other(format!(

@@ -28,9 +28,10 @@ impl Manager for Systemd {
     }
 
     fn path(&self) -> io::Result<PathBuf> {
-        let folder = match self.is_system {
-            true => PathBuf::from("/etc/systemd/system"),
-            false => user_folder("XDG_CONFIG_HOME", ".config").ok_or_else(no_home)?.join("systemd/user"),
+        let folder = if self.is_system {
+            PathBuf::from("/etc/systemd/system")
+        } else {
+            user_folder("XDG_CONFIG_HOME", ".config").ok_or_else(no_home)?.join("systemd/user")
         };
         Ok(folder.join(UNIT))
     }
@@ -51,7 +52,8 @@ impl Manager for Systemd {
     fn start(&self, _: &Unit) -> io::Result<&'static str> {
         run(self.systemctl().arg("daemon-reload"))?;
         run(self.systemctl().args(["enable", "--now", UNIT]))?;
-        let at_login = "The node has been started, and will start when you log in. Use `loginctl enable-linger` to start it at boot.";
+        let at_login = "The node has been started, and will start when you log in. \
+                        Use `loginctl enable-linger` to start it at boot.";
         Ok(if self.is_system { AT_BOOT } else { at_login })
     }
 

@@ -48,8 +48,8 @@ fn parent(process: &Path) -> Option<PathBuf> {
 /// The text of a script that a process runs, unless it is large or not a regular file.
 fn script(process: &Path, path: &str) -> Option<String> {
     let path = process.join("cwd").join(path);
-    fs::metadata(&path).ok().filter(|file| file.is_file() && file.len() <= SCRIPT_BYTES_MAX)?;
-    fs::read_to_string(path).ok()
+    let is_small_file = fs::metadata(&path).is_ok_and(|file| file.is_file() && file.len() <= SCRIPT_BYTES_MAX);
+    if is_small_file { fs::read_to_string(path).ok() } else { None }
 }
 
 /// Whether the program with this command line may read its stdin itself. `load` gives the text of a script.

@@ -133,13 +133,17 @@ impl Router {
     pub fn update(&mut self, topology: Topology) -> Vec<Slot> {
         let mut improved = Vec::new();
         for stage in topology.stages.iter().filter(|stage| stage.is_usable && stage.is_ready) {
-            match self.topology.usable(&stage.hop).filter(|before| before.is_ready) {
-                // It was unavailable, which explains its earlier failures.
-                None => self.recovered(stage.hop.slot),
-                Some(before) if stage.step < before.step || before.is_less_precise_than(stage) => {}
-                Some(_) => continue,
+            let has_improved = match self.topology.usable(&stage.hop).filter(|before| before.is_ready) {
+                Some(before) => stage.step < before.step || before.is_less_precise_than(stage),
+                None => {
+                    // It was unavailable, which explains its earlier failures.
+                    self.recovered(stage.hop.slot);
+                    true
+                }
+            };
+            if has_improved {
+                improved.push(stage.hop.slot);
             }
-            improved.push(stage.hop.slot);
         }
         self.topology = topology;
         improved
@@ -218,11 +222,8 @@ impl Router {
             let failure = FAILED_STAGE * self.freshness(self.failed_stages.get(&stage.hop.slot), now);
             // A complete copy computes the next token during the round trip.
             let overlapped = stage.step.min(self.topology.round_trip(self.node, stage.hop.slot.node));
-            Some(
-                cost(stage) - cost_if(self.topology.is_whole(stage), overlapped.as_secs_f64())
-                    + cost_if(!needs.is_on(stage), drawbacks)
-                    + failure,
-            )
+            let base = cost(stage) - cost_if(self.topology.is_whole(stage), overlapped.as_secs_f64());
+            Some(base + cost_if(!needs.is_on(stage), drawbacks) + failure)
         };
         let link_cost = |from: NodeId, to: NodeId| {
             let failed = self.failed_links.get(&(from.min(to), from.max(to)));
@@ -315,10 +316,12 @@ impl Router {
 
     /// Records the stages that a request runs on. An empty list removes the request.
     pub fn occupy(&mut self, request: RequestId, stages: &[Candidate], tokens: usize) {
-        match stages {
-            [] => self.sessions.remove(&request),
-            _ => self.sessions.insert(request, (stages.iter().map(|stage| stage.hop.slot).collect(), tokens)),
-        };
+        if stages.is_empty() {
+            self.sessions.remove(&request);
+        } else {
+            let slots = stages.iter().map(|stage| stage.hop.slot).collect();
+            self.sessions.insert(request, (slots, tokens));
+        }
     }
 
     /// Notes that the prefix caches of these stages have `tokens`.
@@ -326,6 +329,7 @@ impl Router {
         let digests = self.digests(tokens);
         let slots = stages.iter().map(|stage| stage.hop.slot).collect();
         if !digests.is_empty() {
+            // Drop the earlier prompts that this one extends on the same stages.
             self.recent.retain(|recent| !(digests.starts_with(&recent.digests) && recent.slots == slots));
             self.recent.truncate(RECENT_MAX - 1);
             self.recent.push_front(Recent { digests, slots });

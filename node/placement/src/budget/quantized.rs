@@ -46,16 +46,15 @@ impl ModelSizes {
         if let Some(lowest) = self.rungs.get(Precision::Q4) {
             return format!(". The model's lowest rung is {}; a ladder from a smaller file needs less", lowest.name);
         }
-        let Some(source) = SourceType::of(&self.spec).filter(|_| self.exact_only.experts || self.exact_only.trunk)
-        else {
+        if !self.exact_only.experts && !self.exact_only.trunk {
             return String::new();
-        };
-        let remedy = match self.spec.is_gguf() {
-            true => {
-                "use a ladder that starts at a smaller quantization: `coel run ORG/NAME:auto`, or \
-                     `coel model import SMALLER.gguf THIS.gguf`"
-            }
-            false => "pull a smaller quantization",
+        }
+        let Some(source) = SourceType::of(&self.spec) else { return String::new() };
+        let remedy = if self.spec.is_gguf() {
+            "use a ladder that starts at a smaller quantization: `coel run ORG/NAME:auto`, or \
+             `coel model import SMALLER.gguf THIS.gguf`"
+        } else {
+            "pull a smaller quantization"
         };
         format!(". The model's weights are {source} and are held as they are; for a lower precision, {remedy}")
     }
@@ -73,9 +72,10 @@ impl ModelSizes {
     /// # Errors
     /// [`Unmet`].
     pub fn check_precisions(&self, limits: &Limits) -> Result<(), Unmet> {
-        let (trunk_flag, trunk) = match self.is_dense() && limits.trunk == Bounds::AUTO {
-            true => ("--precision", limits.experts),
-            false => ("--trunk", limits.trunk),
+        let (trunk_flag, trunk) = if self.is_dense() && limits.trunk == Bounds::AUTO {
+            ("--precision", limits.experts)
+        } else {
+            ("--trunk", limits.trunk)
         };
         let asked =
             [(self.exact_only.experts, "--precision", limits.experts), (self.exact_only.trunk, trunk_flag, trunk)];
@@ -103,8 +103,9 @@ impl ModelSizes {
         }
         if source.exceeds(highest) {
             return Err(Unmet::TooCoarse(format!(
-                "the model's weights are {source}, and a mesh holds them as they are, because {highest} would quantize them \
-                 twice; for fewer bits, pull a Q4_K_M GGUF of the model (ORG/NAME:Q4_K_M) or its original BF16 checkpoint"
+                "the model's weights are {source}, and a mesh holds them as they are, because {highest} would \
+                 quantize them twice; for fewer bits, pull a Q4_K_M GGUF of the model (ORG/NAME:Q4_K_M) or its \
+                 original BF16 checkpoint"
             )));
         }
         Ok(())

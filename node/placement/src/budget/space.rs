@@ -69,17 +69,17 @@ impl SpaceOffer {
         let fits = missing_bytes <= free_bytes;
         let unassigned = held_bytes.saturating_sub(stored_bytes);
         let before = std::mem::replace(&mut self.circumstances, (reading.members_up, reading.precisions));
-        self.blocked_bytes = match () {
-            () if before != self.circumstances => 0,
-            () if reading.is_failing && is_needed && !fits => unassigned,
-            () => self.blocked_bytes.min(unassigned),
+        self.blocked_bytes = if before != self.circumstances {
+            0
+        } else if reading.is_failing && is_needed && !fits {
+            unassigned
+        } else {
+            self.blocked_bytes.min(unassigned)
         };
         let held = held_bytes - self.blocked_bytes;
         let ample = ample_space_bytes(sizes, limits);
-        let all = match reading.is_complete && self.blocked_bytes == 0 {
-            true => u64::MAX,
-            false => free_bytes.saturating_add(held + sizes.files_bytes()),
-        };
+        let needs_no_space = reading.is_complete && self.blocked_bytes == 0;
+        let all = if needs_no_space { u64::MAX } else { free_bytes.saturating_add(held + sizes.files_bytes()) };
         let (drift, parts) = if is_needed { (0, MARGIN_PARTS) } else { (free_bytes / DRIFT_PARTS, DRIFT_PARTS) };
         let wanted = if all >= ample { u64::MAX } else { sizes.space_to_offer(free_bytes - drift, held, None) };
         // Plans reserve headroom for exchanging one expert. Add it to the offer, so that a node with a full disk keeps
@@ -91,8 +91,11 @@ impl SpaceOffer {
         let last = *self.bytes.get_or_insert_with(lowered);
         let is_larger = wanted > last.saturating_add(last / parts);
         self.larger_since = is_larger.then(|| self.larger_since.unwrap_or(now));
-        if self.larger_since.take_if(|since| is_needed || now >= *since + self.hold).is_some() {
-            (self.bytes, self.has_risen) = (Some(wanted), !is_needed);
+        let may_rise = self.larger_since.is_some_and(|since| is_needed || now >= since + self.hold);
+        if may_rise {
+            self.larger_since = None;
+            self.bytes = Some(wanted);
+            self.has_risen = !is_needed;
         } else if all < last.min(ample) && (!keeps_part || reading.is_changing) {
             self.bytes = Some(lowered().min(last));
             if std::mem::take(&mut self.has_risen) {
@@ -127,7 +130,8 @@ impl ModelSizes {
         // slices.
         let all = held_bytes.saturating_add(free_bytes).saturating_add(self.files_bytes());
         let margin = all / MARGIN_PARTS;
-        last.filter(|last| (all - 2 * margin..=all).contains(last)).unwrap_or(all - margin.min(free_bytes))
+        let within_margin = all - 2 * margin..=all;
+        last.filter(|last| within_margin.contains(last)).unwrap_or(all - margin.min(free_bytes))
     }
 
     /// Checks that `space_bytes` are enough to run all layers.

@@ -48,9 +48,9 @@ pub fn chunks(lengths: &[usize], tokens: usize) -> Vec<Range<usize>> {
     let mut filled = 0;
     for (index, &length) in lengths.iter().enumerate() {
         filled += length;
-        match chunks.last_mut().filter(|_| filled <= tokens) {
-            Some(last) => last.end += 1,
-            None => {
+        match chunks.last_mut() {
+            Some(last) if filled <= tokens => last.end += 1,
+            _ => {
                 chunks.push(index..index + 1);
                 filled = length;
             }
@@ -80,8 +80,13 @@ impl Schedule {
             let for_image = Reverse((lane == Lane::Image).then_some((it.threads, it.aside_bytes)));
             (it.is_impaired, for_image, !it.is_stored, it.calls, !it.is_loaded, it.round_trip_us, it.node)
         });
-        let (full, hosts) = Default::default();
-        Self { candidates: nodes.into(), full, hosts, asked: 0, unfinished: (0..chunks).collect() }
+        Self {
+            candidates: nodes.into(),
+            full: BTreeMap::new(),
+            hosts: BTreeMap::new(),
+            asked: 0,
+            unfinished: (0..chunks).collect(),
+        }
     }
 
     /// The next call to start, with its chunk. If there is none and no call is in flight, the request has either
@@ -93,10 +98,12 @@ impl Schedule {
         // At the end, idle hosts repeat the others' chunks, so that a slow or sleeping host delays nothing.
         let chunk = fresh.or_else(|| self.unfinished.iter().rev().copied().min_by_key(copies))?;
         let (attempt, chunks) = self.hosts.values_mut().min_by_key(|(_, chunks)| chunks.len())?;
-        (chunks.len() < if fresh.is_some() { DEPTH } else { 1 }).then(|| {
-            chunks.push(chunk);
-            (*attempt, chunk)
-        })
+        let depth = if fresh.is_some() { DEPTH } else { 1 };
+        if chunks.len() >= depth {
+            return None;
+        }
+        chunks.push(chunk);
+        Some((*attempt, chunk))
     }
 
     fn recruit(&mut self) {
@@ -126,7 +133,9 @@ impl Schedule {
     /// Gives the chunks of a host that has failed, or that `lacks_memory`, to the others.
     pub fn failed(&mut self, attempt: Attempt, lacks_memory: bool) {
         for (rank, _) in self.hosts.extract_if(.., |_, (host, _)| *host == attempt) {
-            self.full.extend((lacks_memory && !attempt.displaces).then_some((rank, attempt.node)));
+            if lacks_memory && !attempt.displaces {
+                self.full.insert(rank, attempt.node);
+            }
         }
     }
 

@@ -72,8 +72,8 @@ pub fn explain_unobtainable(
         Nesting::Separate => "rung. Import that rung's file",
     };
     Some(format!(
-        "no reachable node has the weights of {} of the model's {all} experts (the first is {expert}) at an accepted {rest} \
-         again on a node, or bring back a node that has them",
+        "no reachable node has the weights of {} of the model's {all} experts (the first is {expert}) at an accepted \
+         {rest} again on a node, or bring back a node that has them",
         lost.len(),
     ))
 }

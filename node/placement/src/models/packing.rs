@@ -41,16 +41,15 @@ pub(super) struct Tenant<'a> {
 impl<'a> Tenant<'a> {
     /// A model that is not loaded, has no blobs anywhere and is not in demand.
     pub fn new(needs: Needs<'a>) -> Self {
-        let (placed, complete, entries) = Default::default();
         Self {
             needs,
             weight: 1,
             is_pinned: false,
             shares: None,
-            placed,
+            placed: Shares::new(),
             is_staged: false,
-            complete,
-            entries,
+            complete: BTreeSet::new(),
+            entries: BTreeSet::new(),
             copies: 1,
         }
     }
@@ -82,7 +81,10 @@ impl Packing {
     /// Adds `bytes` to the share that the tenant at `index` has of `node`, and sets disk aside for its blobs at
     /// `level`.
     pub fn grant(&mut self, index: usize, needs: &Needs<'_>, level: Level, node: NodeId, bytes: u64) {
-        let Some(free) = self.free.get_mut(&node).filter(|_| bytes > 0) else { return };
+        if bytes == 0 {
+            return;
+        }
+        let Some(free) = self.free.get_mut(&node) else { return };
         let share = self.shares[index].entry(node).or_default();
         let blobs = needs.disk_bytes(node, level);
         let more = (*share + bytes).min(blobs) - (*share).min(blobs);
@@ -147,19 +149,22 @@ fn pack_in(
             .free
             .iter()
             .filter_map(|(&node, &room)| Some((node, tenant.needs.share_alone(node, room, level)?, room.memory_bytes)));
-        let whole = match is_tight {
-            true => fitting.min_by_key(|(_, bytes, free)| free - bytes),
-            false => fitting.max_by_key(|&(node, bytes, free)| {
+        let whole = if is_tight {
+            fitting.min_by_key(|(_, bytes, free)| free - bytes)
+        } else {
+            fitting.max_by_key(|&(node, bytes, free)| {
                 let harm = displaced(tenants, &packing, index, node, free - bytes);
                 let stays = (tenant.used(node) > 0, tenant.has_share(node));
                 (stays, Reverse(harm), tenant.affinity(node), free, Reverse(node))
-            }),
+            })
         };
-        let shares = match whole {
+        let shares: Shares = match whole {
             Some((node, bytes, _)) => [(node, bytes)].into(),
             None => span(tenant, level, &packing.free, is_tight)?,
         };
-        shares.into_iter().for_each(|(node, bytes)| packing.grant(index, &tenant.needs, level, node, bytes));
+        for (node, bytes) in shares {
+            packing.grant(index, &tenant.needs, level, node, bytes);
+        }
     }
     Some(packing)
 }
@@ -183,8 +188,12 @@ fn displaced(tenants: &[&Tenant<'_>], packing: &Packing, index: usize, node: Nod
 fn span(tenant: &Tenant<'_>, level: Level, free: &Rooms, is_tight: bool) -> Option<Shares> {
     let holds = |rooms: &Rooms| tenant.needs.holds(rooms, level);
     let mut rooms = Rooms::new();
-    for (node, bytes) in tenant.placed.iter().filter(|_| !is_tight) {
-        rooms.extend(free.get(node).map(|room| (*node, Room { memory_bytes: room.memory_bytes.min(*bytes), ..*room })));
+    if !is_tight {
+        for (node, bytes) in &tenant.placed {
+            if let Some(room) = free.get(node) {
+                rooms.insert(*node, Room { memory_bytes: room.memory_bytes.min(*bytes), ..*room });
+            }
+        }
     }
     if !holds(&rooms) {
         rooms.iter_mut().for_each(|(node, room)| *room = free[node]);
@@ -195,6 +204,12 @@ fn span(tenant: &Tenant<'_>, level: Level, free: &Rooms, is_tight: bool) -> Opti
         let (node, room) = others.pop()?;
         rooms.insert(*node, *room);
     }
+    Some(minimal_shares(rooms, is_tight, holds))
+}
+
+/// Shrinks `rooms` for as long as `holds` stays true: drops nodes, then scales all of them down unless `is_tight`, then
+/// trims each one. Small nodes go first.
+fn minimal_shares(mut rooms: Rooms, is_tight: bool, holds: impl Fn(&Rooms) -> bool) -> Shares {
     let mut by_size: Vec<NodeId> = rooms.keys().copied().collect();
     by_size.sort_by_key(|node| rooms[node].memory_bytes);
     for node in &by_size {
@@ -212,7 +227,7 @@ fn span(tenant: &Tenant<'_>, level: Level, free: &Rooms, is_tight: bool) -> Opti
         let with = |memory_bytes| rooms.clone().into_iter().chain([(node, Room { memory_bytes, ..room })]).collect();
         rooms = with(least(room.memory_bytes, |bytes| holds(&with(bytes))));
     }
-    Some(rooms.into_iter().map(|(node, room)| (node, room.memory_bytes)).collect())
+    rooms.into_iter().map(|(node, room)| (node, room.memory_bytes)).collect()
 }
 
 /// `rooms` with their memory scaled by `parts` / [`PARTS`].

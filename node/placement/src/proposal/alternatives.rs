@@ -46,16 +46,16 @@ impl PlannerInput<'_> {
         let mut tightest: Vec<&Candidate> = self.candidates.iter().filter(|node| node.expert_bytes_max > 0).collect();
         tightest.sort_by_key(|candidate| (candidate.expert_bytes_max, candidate.node));
         // More memory does not help a node that is limited by its disk. Only one node of each size is tried.
-        let has_disk = |node: &&&Candidate| node.page_bytes_max == 0 || node.expert_bytes_max < node.page_bytes_max;
-        let mut tried: Vec<_> = tightest.iter().filter(has_disk).collect();
+        let has_spare_disk =
+            |node: &&&Candidate| node.page_bytes_max == 0 || node.expert_bytes_max < node.page_bytes_max;
+        let mut tried: Vec<_> = tightest.iter().filter(has_spare_disk).collect();
         tried.dedup_by_key(|candidate| candidate.expert_bytes_max);
         let with_memory = tried.into_iter().take(TRIED_MAX).map(|grown| {
             let mut candidates = self.candidates.to_vec();
-            let more = candidates.iter_mut().filter(|candidate| candidate.node == grown.node);
-            more.for_each(|candidate| {
+            for candidate in candidates.iter_mut().filter(|candidate| candidate.node == grown.node) {
                 let disk = if candidate.page_bytes_max > 0 { candidate.page_bytes_max } else { u64::MAX };
                 candidate.expert_bytes_max = disk.min(candidate.expert_bytes_max + MORE_BYTES);
-            });
+            }
             let outlook = PlannerInput { candidates: &candidates, ..*self }.outlook();
             Alternative { change: Change::Memory(grown.node), outlook }
         });

@@ -28,11 +28,15 @@ impl Prefill<'_> {
         let block_weights = self.sizes.block_weights() as f64;
         let mut evidence = Evidence::clone(input.evidence);
         let rows_s = self.nodes.iter().map(|(&node, HomeSpeed { experts: speed, trunk, .. })| {
-            let held = replicas.iter().filter_map(|(&expert, hosts)| {
-                Some((f64::from(evidence.popularity.of(expert)) + 1.0, speed.mac_s[*hosts.get(&node)? as usize]))
-            });
-            let (uses, seconds) =
-                held.fold((0.0, 0.0), |(all, seconds), (uses, mac_s)| (all + uses, seconds + uses * mac_s));
+            // The mean cost of the node's experts, weighted by popularity.
+            let mut uses = 0.0_f64;
+            let mut seconds = 0.0_f64;
+            for (&expert, hosts) in replicas {
+                let Some(&precision) = hosts.get(&node) else { continue };
+                let weight = f64::from(evidence.popularity.of(expert)) + 1.0;
+                uses += weight;
+                seconds += weight * speed.mac_s[precision as usize];
+            }
             let mac_s = if uses > 0.0 { seconds / uses } else { speed.mac_s[*trunk as usize] };
             (node, 1.0 / (mac_s * block_weights))
         });
@@ -50,7 +54,7 @@ impl Prefill<'_> {
             let HomeSpeed { device: speed, trunk, .. } = self.nodes.get(&node)?;
             let trunk_s = trunk_macs * speed.mac_s[*trunk as usize] + speed.attention_s(attention);
             let row_s = prediction.prompt_row_s? + trunk_s;
-            // No disk reads during the last layer's trunk, and a peer's does not during the first layer's.
+            // Every disk is idle during the last layer's trunk, and a peer's disk also during the first layer's.
             let calls_peers = replicas.values().any(|hosts| !hosts.contains_key(&node));
             let idle_layers = layers.min(1 + usize::from(calls_peers));
             Some((node, 1.0 / row_s.max(disk_row_s + trunk_s * idle_layers as f64 / layers as f64)))

@@ -54,7 +54,10 @@ impl RoutingTracker {
     /// The update to propose now, if any. `windows` has the latest window of each member. Outdated and malformed ones
     /// are ignored.
     pub(crate) fn propose(&mut self, facts: &PlanFacts, windows: &[&RoutingWindow], now: Instant) -> Option<Update> {
-        let (_, model) = facts.served().filter(|_| facts.leads())?;
+        if !facts.leads() {
+            return None;
+        }
+        let (_, model) = facts.served()?;
         let accepts = facts.members.iter().filter_map(|(&node, member)| {
             let own = member.offer.as_ref()?.accepts;
             Some((node, model.sizes.expert_bounds(own, facts.state.precision().bounds).unwrap_or(own)))
@@ -82,7 +85,10 @@ impl RoutingTracker {
             }
             self.rejected = judged;
         }
-        self.unsaved_since.take_if(|since| now >= *since + CHECKPOINT_AFTER)?;
+        if now < self.unsaved_since? + CHECKPOINT_AFTER {
+            return None;
+        }
+        self.unsaved_since = None;
         Some(Update::RoutingCheckpoint { model, counts })
     }
 
@@ -102,7 +108,8 @@ impl Inputs<'_> {
     /// counts would not fix.
     fn is_worth_replanning(&self, blended: &[Vec<u32>]) -> bool {
         let mut precisions = self.placement.replicas.values().flatten().map(|(_, replica)| replica.precision);
-        if precisions.next().is_none_or(|first| precisions.all(|precision| precision == first)) {
+        let is_uniform = precisions.next().is_none_or(|first| precisions.all(|precision| precision == first));
+        if is_uniform {
             return false;
         }
         let old = ExpectedLoss::of_record(self.record);

@@ -43,9 +43,10 @@ impl Round<'_> {
                 return true;
             }
             if let Some(&id) = models.iter().find(|id| self.may_unload(**id, node)) {
-                match self.is_drained(id) {
-                    true => self.switch(&[id], None),
-                    false => self.drain(&[id], &why),
+                if self.is_drained(id) {
+                    self.switch(&[id], None);
+                } else {
+                    self.drain(&[id], &why);
                 }
                 return true;
             }
@@ -110,9 +111,10 @@ impl Round<'_> {
     fn trunk_bytes(&self, model: ModelId, node: NodeId) -> u64 {
         let tenant = &self.tenants[&model];
         let trunk = self.facts.nodes[&node].offers.get(&model).and_then(|offer| offer.trunk);
-        trunk
-            .filter(|_| !tenant.is_staged)
-            .map_or(0, |at| tenant.needs.share_for(node, &tenant.needs.all(), at, 0, FLOOR))
+        match trunk {
+            Some(trunk) if !tenant.is_staged => tenant.needs.share_for(node, &tenant.needs.all(), trunk, 0, FLOOR),
+            _ => 0,
+        }
     }
 
     /// Whether the other nodes serve `model` at the same level without `node`. Never true during a training run, which
