@@ -77,7 +77,8 @@ impl MtpSpec {
         let rest = [own.as_str(), "mtp.layers.0.", "mtp."].into_iter().find_map(|prefix| inner.strip_prefix(prefix))?;
         // Match by prefix, because an FP8 matrix's scales have the matrix's name plus a suffix.
         let outer = NAMES.iter().find_map(|[name, deepseek, qwen, _]| {
-            Some(format!("{name}{}", rest.strip_prefix(deepseek).or(rest.strip_prefix(qwen))?))
+            let suffix = rest.strip_prefix(deepseek).or(rest.strip_prefix(qwen))?;
+            Some(format!("{name}{suffix}"))
         });
         Some(outer.unwrap_or_else(|| format!("model.{own}{rest}")))
     }
@@ -115,8 +116,11 @@ pub(crate) fn stray_tensor<'a>(names: impl Iterator<Item = &'a String>, layers: 
             .into_iter()
             .find_map(|prefix| name.strip_prefix(prefix))?;
         let mut words = inner.split('.');
-        Some((words.next()?.parse::<usize>().ok()?, !MODULES.contains(&words.next()?), name))
+        let layer = words.next()?.parse::<usize>().ok()?;
+        let is_ordinary = !MODULES.contains(&words.next()?);
+        Some((layer, is_ordinary, name))
     };
+    // The minimum is in the first extra layer, and is an MTP tensor if that layer has one.
     let (_, is_ordinary, name) = names.filter_map(parse).filter(|(layer, ..)| *layer >= layers).min()?;
     is_ordinary.then_some(name)
 }

@@ -37,6 +37,7 @@ impl ProgramPages {
 
     /// A file belongs to the program if any of its mappings is executable.
     fn parse(smaps: &str) -> Self {
+        // By device and inode: whether the file has code, and its pages. Inode 0 is anonymous memory.
         let mut files = BTreeMap::<(&str, &str), (bool, Self)>::new();
         let mut file = ("", "0");
         for line in smaps.lines() {

@@ -218,11 +218,15 @@ impl Entry {
     }
 
     pub(crate) fn keep_off_disk(&mut self, request: RequestId) {
-        self.clients.get_mut(&request).into_iter().for_each(Client::keep_off_disk);
+        if let Some(client) = self.clients.get_mut(&request) {
+            client.keep_off_disk();
+        }
     }
 
     pub(crate) fn set_open_ended(&mut self, request: RequestId) {
-        self.clients.get_mut(&request).into_iter().for_each(Client::set_open_ended);
+        if let Some(client) = self.clients.get_mut(&request) {
+            client.set_open_ended();
+        }
     }
 
     pub(crate) fn set_images(&mut self, request: RequestId, images: Arc<Images>) {
@@ -291,18 +295,27 @@ impl Entry {
     /// Tells the stages that the first `rows` positions are final. Each advance also reports this, so the call is only
     /// needed before closing.
     pub fn confirm(&mut self, request: RequestId, rows: usize, now: Instant) -> Vec<EntryEffect> {
-        self.with(now, |clients, cx| clients.get(&request).into_iter().for_each(|client| client.confirm(rows, cx)))
+        self.with(now, |clients, cx| {
+            if let Some(client) = clients.get(&request) {
+                client.confirm(rows, cx);
+            }
+        })
     }
 
     /// Ends a request, and its sessions on all stages.
     pub fn close(&mut self, request: RequestId, now: Instant) -> Vec<EntryEffect> {
-        self.with(now, |clients, cx| clients.remove(&request).into_iter().for_each(|client| client.close(cx)))
+        self.with(now, |clients, cx| {
+            if let Some(client) = clients.remove(&request) {
+                client.close(cx);
+            }
+        })
     }
 
     /// Handles a message that [is for the entry](Message::is_for_entry).
     pub fn receive(&mut self, from: NodeId, message: Message, now: Instant) -> Vec<EntryEffect> {
         self.with(now, |clients, cx| {
             let id = message.request;
+            // A priming's messages go to the request that it belongs to.
             let id = if clients.contains_key(&id) { id } else { standby::twin(id) };
             if let Some(client) = clients.get_mut(&id) {
                 client.receive(from, message, cx);

@@ -199,7 +199,8 @@ impl Admission {
 
     /// The driver has carried out [`Duty::Stop`].
     pub fn hosting_stopped(&mut self) {
-        (self.hosted, self.is_stopping) = (None, false);
+        self.hosted = None;
+        self.is_stopping = false;
     }
 
     /// This node's requests.

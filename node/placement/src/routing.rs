@@ -98,7 +98,9 @@ impl RoutingBase {
             for window in windows.iter().filter(|window| window.belongs_to(self)) {
                 let shares = &window.shares[layer];
                 let total = sum(shares);
-                let weight = (-(1.0 - (total / ONE).min(1.0)).ln()).min(WINDOW_HORIZONS_MAX);
+                // A window fills as `1 - exp(-horizons)`, so inverting that gives its traffic.
+                let filled = (total / ONE).min(1.0);
+                let weight = (-(1.0 - filled).ln()).min(WINDOW_HORIZONS_MAX);
                 for (live, share) in live.iter_mut().zip(shares) {
                     *live += weight * f64::from(*share) / total.max(1.0);
                 }
@@ -166,7 +168,9 @@ impl RoutingWindow {
         // Without gate weights, every row counts the same.
         routed.gate_energy = base.shares.iter().map(|shares| vec![0.0; shares.len()]).collect();
         if routed.rows.iter().flatten().any(|rows| *rows > 0) {
-            (0..steps).for_each(|_| self.record(base, &routed, experts_per_token));
+            for _ in 0..steps {
+                self.record(base, &routed, experts_per_token);
+            }
         }
     }
 
@@ -205,7 +209,8 @@ fn mean_gates(energy: &[Vec<f32>], rows: &[Vec<u32>]) -> Option<Vec<Vec<f64>>> {
         energy.iter().zip(rows).map(|(energy, rows)| (f64::from(*energy) + mean) / (f64::from(*rows) + 1.0)).collect()
     };
     let gates: Vec<Vec<f64>> = energy.iter().zip(rows).map(layer).collect();
-    (same_shape(energy, rows) && gates.iter().flatten().all(|gate| gate.is_finite() && *gate > 0.0)).then_some(gates)
+    let is_valid = same_shape(energy, rows) && gates.iter().flatten().all(|gate| gate.is_finite() && *gate > 0.0);
+    is_valid.then_some(gates)
 }
 
 /// A hash that is the same in every build, which the standard library's is not.

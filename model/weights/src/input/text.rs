@@ -35,7 +35,8 @@ const FORMATS: [(&[u8], &str); 9] = [
 #[non_exhaustive]
 pub enum DecodeError {
     #[error(
-        "line {line} is not UTF-8 (byte 0x{byte:02X}); the encoding may be Windows-1252 or another code page. Save the text as UTF-8"
+        "line {line} is not UTF-8 (byte 0x{byte:02X}); the encoding may be Windows-1252 or another code page. \
+         Save the text as UTF-8"
     )]
     NotUtf8 { line: u64, byte: u8 },
     #[error("line {line} is not valid UTF-16; save the text as UTF-8")]
@@ -100,8 +101,10 @@ impl Decoder {
         };
         self.line += text.matches('\n').count() as u64;
         let line = self.line;
+        if is_valid && (used == bytes.len() || !is_last) {
+            return Ok((text, used));
+        }
         Err(match self.format {
-            _ if is_valid && (used == bytes.len() || !is_last) => return Ok((text, used)),
             Some(format) => DecodeError::Binary(format),
             None if self.encoding == Encoding::Utf8 && bytes.contains(&0) => DecodeError::Binary("binary data"),
             None if is_valid => DecodeError::Truncated { line },
@@ -133,7 +136,11 @@ fn utf16_prefix(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Prefix<'static> {
                 text.push(character);
                 used += 2 * character.len_utf16();
             }
-            Err(error) => return (text.into(), used, error.unpaired_surrogate() < 0xdc00 && bytes.len() - used < 4),
+            Err(error) => {
+                // A high surrogate at the end may get its other half from the next piece.
+                let is_incomplete = error.unpaired_surrogate() < 0xdc00 && bytes.len() - used < 4;
+                return (text.into(), used, is_incomplete);
+            }
         }
     }
     (text.into(), used, true)
@@ -141,7 +148,8 @@ fn utf16_prefix(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Prefix<'static> {
 
 /// Decodes `bytes` and drops the byte order mark. Line endings stay as they are.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
-    Ok(match Decoder::new(bytes)?.decode(bytes, true)?.0 {
+    let (text, _) = Decoder::new(bytes)?.decode(bytes, true)?;
+    Ok(match text {
         Cow::Borrowed(text) => text.trim_start_matches(BOM).into(),
         Cow::Owned(text) => text.trim_start_matches(BOM).to_owned().into(),
     })
@@ -215,7 +223,8 @@ impl<R: Read> Reader<R> {
 
     fn refill(&mut self) -> io::Result<()> {
         let invalid = |error| io::Error::new(ErrorKind::InvalidData, error);
-        let is_last = self.source.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut self.pending)? < CHUNK_BYTES;
+        let read_bytes = self.source.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut self.pending)?;
+        let is_last = read_bytes < CHUNK_BYTES;
         let is_first = self.decoder.is_none();
         let decoder = match &mut self.decoder {
             Some(decoder) => decoder,
@@ -227,7 +236,8 @@ impl<R: Read> Reader<R> {
         self.holds_cr = !is_last && self.text.ends_with('\r');
         self.text = self.text[..self.text.len() - usize::from(self.holds_cr)].replace("\r\n", "\n");
         self.pending.drain(..used);
-        (self.consumed, self.is_at_end) = (0, is_last);
+        self.consumed = 0;
+        self.is_at_end = is_last;
         Ok(())
     }
 }

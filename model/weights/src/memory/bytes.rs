@@ -156,10 +156,10 @@ impl MappedFiles {
     /// # Errors
     /// [`ReadError::Lost`] names a file. Results computed from it may be wrong.
     pub fn intact(&self) -> Result<(), ReadError> {
-        match is_any_lost() {
-            true => self.0.values().filter_map(Weak::upgrade).try_for_each(|mapped| intact(&mapped)),
-            false => Ok(()),
+        if !is_any_lost() {
+            return Ok(());
         }
+        self.0.values().filter_map(Weak::upgrade).try_for_each(|mapped| intact(&mapped))
     }
 }
 

@@ -204,7 +204,7 @@ impl<'a> FolderSink<'a> {
             let wanted = part_files(part)?;
             let found = slices.parts.iter().find(|found| found.part == wanted.part).ok_or_else(occupied)?;
             let same = |found: &SliceFile, wanted: &SliceFile| {
-                (&found.file, found.bytes) == (&wanted.file, wanted.bytes) && !found.blake3.is_empty()
+                found.file == wanted.file && found.bytes == wanted.bytes && !found.blake3.is_empty()
             };
             if !same(&found.base, &wanted.base) || !same(&found.refine, &wanted.refine) {
                 return Err(occupied());
@@ -246,10 +246,11 @@ impl<'a> FolderSink<'a> {
         let slices = serde_json::to_vec_pretty(&slices).expect("strings and numbers");
         let written = write_file(self.out, SLICES, |file| file.write_all(&slices));
         written.map_err(|error| failed(&self.out.join(SLICES), error))?;
-        [CHECKSUMS, MARKER]
-            .map(|name| self.out.join(name))
-            .iter()
-            .try_for_each(|path| fs::remove_file(path).map_err(io_error(path)))
+        for name in [CHECKSUMS, MARKER] {
+            let path = self.out.join(name);
+            fs::remove_file(&path).map_err(io_error(&path))?;
+        }
+        Ok(())
     }
 
     fn failed(&self, file: &str, error: io::Error) -> SlicingError {

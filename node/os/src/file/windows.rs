@@ -139,8 +139,9 @@ pub fn is_link_loop(error: &io::Error) -> bool {
 
 pub(super) fn stat(path: &Path) -> io::Result<Stat> {
     let file = open_any(path, File::options().access_mode(FILE_READ_ATTRIBUTES))?;
-    let (mut ids, mut times, mut sizes) =
-        <(BY_HANDLE_FILE_INFORMATION, FILE_BASIC_INFO, FILE_STANDARD_INFO)>::default();
+    let mut ids = BY_HANDLE_FILE_INFORMATION::default();
+    let mut times = FILE_BASIC_INFO::default();
+    let mut sizes = FILE_STANDARD_INFO::default();
     // SAFETY: the handle is open, and each structure matches its information class.
     unsafe {
         let query = |class, size, into| check(GetFileInformationByHandleEx(file.as_raw_handle(), class, into, size));

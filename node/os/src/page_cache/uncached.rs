@@ -58,8 +58,8 @@ fn if_cold(file: &File, offset: u64, len: usize, read: impl FnOnce() -> bool) ->
     Ok(is_read)
 }
 
-/// Writes the whole blocks of `bytes` with direct I/O if they are aligned, and returns how many bytes it wrote. The caller
-/// must write the rest, which also reports any fault of the disk. No other thread may use `file` meanwhile.
+/// Writes the whole blocks of `bytes` with direct I/O if they are aligned, and returns how many bytes it wrote. The
+/// caller must write the rest, which also reports any fault of the disk. No other thread may use `file` meanwhile.
 pub fn write(file: &File, offset: u64, bytes: &[u8]) -> io::Result<usize> {
     if bytes.len() < BYTES_MIN || fcntl_setfl(file, OFlags::DIRECT).is_err() {
         return Ok(0);
@@ -83,7 +83,7 @@ fn cached_bytes(file: &File, offset: u64, len: usize) -> Option<usize> {
 fn read_aligned(file: &File, offset: u64, target: &mut [u8]) -> bool {
     let skip = (offset % ALIGN as u64) as usize;
     let end = skip + target.len();
-    let len = (skip + target.len()).next_multiple_of(ALIGN);
+    let len = end.next_multiple_of(ALIGN);
     let fill = |blocks: &mut [u8]| file.read_at(blocks, offset - skip as u64).is_ok_and(|read| read >= end);
     if len == target.len() && target.as_ptr().addr().is_multiple_of(ALIGN) {
         return fill(target);
@@ -92,7 +92,9 @@ fn read_aligned(file: &File, offset: u64, target: &mut [u8]) -> bool {
     let mut buffer = free.unwrap_or_else(|| {
         BUFFERS[file.as_raw_fd() as usize % BUFFERS.len()].lock().unwrap_or_else(PoisonError::into_inner)
     });
-    *buffer = buffer.take().or_else(huge_page);
+    if buffer.is_none() {
+        *buffer = huge_page();
+    }
     let Some(blocks) = buffer.as_mut().and_then(|page| page.get_mut(..len)) else { return false };
     let is_read = fill(blocks);
     target.copy_from_slice(&blocks[skip..end]);

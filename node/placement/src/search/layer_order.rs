@@ -28,8 +28,10 @@ impl<'a> LayerUse<'a> {
         let tokens = (routes.len() / chosen).max(1) as f64;
         let at = |elsewhere: usize| layer_s[elsewhere.min(chosen)] / tokens;
         let mut tokens_of = vec![Vec::new(); experts];
-        for (token, chosen) in (0u32..).zip(routes.chunks_exact(chosen)) {
-            chosen.iter().for_each(|&expert| tokens_of[usize::from(expert)].push(token));
+        for (token, route) in (0u32..).zip(routes.chunks_exact(chosen)) {
+            for &expert in route {
+                tokens_of[usize::from(expert)].push(token);
+            }
         }
         let steps = (0..=chosen).map(|elsewhere| at(elsewhere + 1) - at(elsewhere)).collect();
         Self { routes, chosen, steps, most_s: at(chosen), tokens_of }
@@ -62,6 +64,7 @@ impl LayerOrder {
         let rare = |expert: usize| 1e-9 * used.most_s * tokens_of[expert].len() as f64;
         let mut worth =
             ExpertValues::new((0..experts).map(|expert| (harm[expert] + rare(expert)) * per_byte[expert]).collect());
+        // The number of each token's experts that have been dropped.
         let mut elsewhere = vec![0u8; routes.len() / chosen];
         let mut order = Vec::with_capacity(experts);
         let mut loss = vec![0.0];
@@ -172,13 +175,14 @@ pub(crate) fn choose<'a>(orders: impl Iterator<Item = &'a LayerOrder>, room_byte
         pairs.map(move |[now, more]| (order.gain(now, more), layer, more))
     });
     let mut steps: Vec<_> = steps.collect();
-    steps.sort_by(|a, b| b.0.total_cmp(&a.0));
-    let mut counts = vec![0; layers.len()];
+    steps.sort_by(|(a_gain, ..), (b_gain, ..)| b_gain.total_cmp(a_gain));
+    let mut counts = vec![0_usize; layers.len()];
     let mut room = room_bytes;
     for (_, layer, more) in steps {
         let bytes = layers[layer].bytes[more] - layers[layer].bytes[counts[layer]];
         let Some(left) = room.checked_sub(bytes) else { break };
-        (counts[layer], room) = (more, left);
+        counts[layer] = more;
+        room = left;
     }
     while let Some((layer, more)) = best_addition(&layers, &counts, room) {
         room -= layers[layer].bytes[more] - layers[layer].bytes[counts[layer]];
@@ -186,7 +190,10 @@ pub(crate) fn choose<'a>(orders: impl Iterator<Item = &'a LayerOrder>, room_byte
     }
     let each = layers.iter().zip(counts).map(|(order, count)| {
         let mut kept = vec![false; order.order.len()];
-        order.order[order.order.len() - count..].iter().for_each(|&expert| kept[usize::from(expert)] = true);
+        let dropped = order.order.len() - count;
+        for &expert in &order.order[dropped..] {
+            kept[usize::from(expert)] = true;
+        }
         kept
     });
     each.collect()
