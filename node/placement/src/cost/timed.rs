@@ -230,7 +230,7 @@ impl Model<'_> {
             None => costs[device].iter().sum(),
         };
         let mut order = Vec::from_iter(0..speeds.len());
-        // The devices so far that differ from every faster one by more than noise.
+        // The devices seen so far, without those whose difference from a faster one is only noise.
         let mut distinct = Vec::<usize>::new();
         order.sort_by(|a, b| seconds(*a).total_cmp(&seconds(*b)));
         for own in order {
