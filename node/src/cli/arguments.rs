@@ -137,7 +137,11 @@ fn from_variable(arg: &Arg, value: &str) -> anyhow::Result<Option<String>> {
     if arg.get_id() == "api_key" {
         return Ok(Some(value.trim_end_matches(['\r', '\n']).to_owned()));
     }
-    Some(unquote(value)).filter(|value| !value.is_empty()).map(|value| plain(arg, value)).transpose()
+    let value = unquote(value);
+    if value.is_empty() {
+        return Ok(None);
+    }
+    plain(arg, value).map(Some)
 }
 
 fn invalid(name: &str, cause: &anyhow::Error) -> clap::Error {
@@ -145,7 +149,7 @@ fn invalid(name: &str, cause: &anyhow::Error) -> clap::Error {
 }
 
 fn take_if(words: &mut VecDeque<OsString>, is_wanted: impl FnOnce(&OsString) -> bool) -> Option<OsString> {
-    words.front().is_some_and(is_wanted).then(|| words.pop_front())?
+    if words.front().is_some_and(is_wanted) { words.pop_front() } else { None }
 }
 
 /// Whether the `text` between a flag and an invite looks like part of the paste. Examples are `>`, `coel join` and
@@ -178,6 +182,10 @@ impl<'a> Line<'a> {
         self.command().get_arguments().chain(outer.filter(|arg| arg.is_global_set()))
     }
 
+    fn takes_invite(&self) -> bool {
+        self.command().get_positionals().any(|arg| arg.get_id() == "invite")
+    }
+
     fn flag(&self, word: &str) -> Option<&'a Arg> {
         let name = word.strip_prefix("--")?.split('=').next()?;
         self.arguments()
@@ -190,10 +198,10 @@ impl<'a> Line<'a> {
             Self { commands: vec![command], flags_start: words.len(), words, given: Vec::new(), invite: None };
         while let Some(word) = rest.pop_front() {
             let text = word.to_string_lossy().into_owned();
-            if line.continues_invite(&text) {
+            if line.append_to_invite(&text) {
                 continue;
             }
-            if text == "--" || text == "help" && line.command().has_subcommands() {
+            if text == "--" || (text == "help" && line.command().has_subcommands()) {
                 line.words.push(word);
                 line.words.extend(rest.drain(..));
             } else if let Some(arg) = line.flag(&text) {
@@ -204,8 +212,7 @@ impl<'a> Line<'a> {
                 if let Some(subcommand) = line.command().find_subcommand(&text) {
                     line.commands.push(subcommand);
                     line.flags_start = line.words.len();
-                } else if !text.starts_with('-') && line.command().get_positionals().any(|arg| arg.get_id() == "invite")
-                {
+                } else if !text.starts_with('-') && line.takes_invite() {
                     line.invite = Some(line.words.len() - 1);
                 }
             }
@@ -215,24 +222,30 @@ impl<'a> Line<'a> {
 
     /// If `word` belongs to an invite that the shell has split, appends it to the invite and returns true. Such a word
     /// may start with `-`, which is in the base64url alphabet.
-    fn continues_invite(&mut self, word: &str) -> bool {
-        let Some(at) = self.invite.filter(|_| self.flag(word).is_none()) else { return false };
+    fn append_to_invite(&mut self, word: &str) -> bool {
+        let Some(at) = self.invite else { return false };
+        if self.flag(word).is_some() {
+            return false;
+        }
         let so_far = self.words[at].to_string_lossy();
         let is_incomplete = invite::is_in(&so_far) && so_far.parse::<Invite>().is_err();
         // Autocorrection turns the hyphens of a flag into a dash.
-        let is_flag = word.starts_with('-') || word.starts_with(['–', '—']) && word.contains(char::is_alphabetic);
+        let is_flag = word.starts_with('-') || (word.starts_with(['–', '—']) && word.contains(char::is_alphabetic));
         // Text that was pasted with the invite follows it directly. If a flag comes in between, as in `--store-only
         // false` or `--data my folder`, the extra word is a usage error.
         let is_adjacent = at + 1 == self.words.len();
         let is_piece = if is_incomplete { !["-h", "--help"].contains(&word) } else { is_adjacent && !is_flag };
-        if is_piece && at > self.flags_start && invite::is_in(word) && !introduces_invite(&so_far) {
+        if !is_piece {
+            return false;
+        }
+        if at > self.flags_start && invite::is_in(word) && !introduces_invite(&so_far) {
             // Put the invite first, so that clap's error names the stray words.
             let stray = std::mem::replace(&mut self.words[at], word.into());
             self.words.push(stray);
-        } else if is_piece {
+        } else {
             self.words[at].push(format!(" {word}"));
         }
-        is_piece
+        true
     }
 
     fn read_flag(&mut self, arg: &Arg, word: OsString, rest: &mut VecDeque<OsString>) -> Result<(), clap::Error> {
@@ -245,9 +258,9 @@ impl<'a> Line<'a> {
         let is_value =
             |next: &str| next.strip_prefix('-').is_none_or(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
         let next = rest.front().and_then(|next| next.to_str()).filter(|next| takes_next && is_value(next));
-        let Some(mut value) =
-            attached.or(next.map(str::to_owned)).filter(|_| !is_verbatim && arg.get_action().takes_values())
-        else {
+        let is_normalized = !is_verbatim && arg.get_action().takes_values();
+        let value = if is_normalized { attached.or(next.map(str::to_owned)) } else { None };
+        let Some(mut value) = value else {
             self.words.push(word);
             // The value must not be taken for a subcommand or an invite.
             self.words.extend(take_if(rest, |next| takes_next && !next.as_encoded_bytes().starts_with(b"--")));
@@ -330,10 +343,10 @@ fn hide_variables(command: Command, names: &[OsString]) -> Command {
 }
 
 fn without_invite(error: clap::Error) -> clap::Error {
-    match error.use_stderr() && invite::is_in(&error.to_string()) {
-        true => clap::Error::raw(error.kind(), "an invite does not belong there; run `coel join INVITE`\n"),
-        false => error,
+    if error.use_stderr() && invite::is_in(&error.to_string()) {
+        return clap::Error::raw(error.kind(), "an invite does not belong there; run `coel join INVITE`\n");
     }
+    error
 }
 
 #[cfg(test)]

@@ -136,12 +136,14 @@ impl Document {
 fn without_secret(line: &str) -> Option<String> {
     let key = line.trim_start().trim_start_matches("export ").split(['=', ':', ' ']).next().unwrap_or_default();
     let is_random = |word: &str| word.len() >= 32 && word.contains(|c: char| c.is_ascii_uppercase());
-    let words = |text: &str| text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '_').any(is_random);
-    if words(key) {
+    let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '_';
+    let has_random_word = |text: &str| text.split(is_separator).any(is_random);
+    if has_random_word(key) {
         return Some("...".into());
     }
     let name = key.trim_matches('"').to_ascii_lowercase();
-    let is_secret = SECRETS.iter().any(|secret| name.ends_with(secret)) || line.contains("coel1") && words(line);
+    let has_invite = line.contains("coel1") && has_random_word(line);
+    let is_secret = SECRETS.iter().any(|secret| name.ends_with(secret)) || has_invite;
     is_secret.then(|| format!("{key} = ..."))
 }
 
@@ -154,7 +156,9 @@ fn syntax_cause(line: &str, message: &str) -> String {
     let is_key = |key: &str| !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
     let pair = |separator| {
         let (key, value) = line.split_once(separator)?;
-        Some((key.trim(), value.split(" #").next()?.trim())).filter(|(key, _)| is_key(key))
+        let key = key.trim();
+        let value = value.split(" #").next()?.trim();
+        is_key(key).then_some((key, value))
     };
     if is_repeated(message) {
         let hint = if line.starts_with('[') { "; a repeated table needs double brackets, [[NAME]]" } else { "" };
@@ -190,7 +194,8 @@ fn value_cause(line: &str, message: &str) -> String {
         return "expected a name in quotes".into();
     }
     let start = ["invalid type: ", "invalid value: ", "invalid length "].iter().find_map(|start| message.find(start));
-    let Some((start, (found, expected))) = start.zip(message.rsplit_once(", expected ")) else { return message.into() };
+    let Some(start) = start else { return message.into() };
+    let Some((found, expected)) = message.rsplit_once(", expected ") else { return message.into() };
     let table = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).filter(|name| !name.starts_with('['));
     let is_header = line.starts_with("[[");
     let expected = match expected {
@@ -212,8 +217,11 @@ fn value_cause(line: &str, message: &str) -> String {
     };
     let is_quoted = found.contains("string \"") && (expected.contains("number") || expected.contains("boolean"));
     // If the quoted line is a table header, it does not show the bad value, so add that to the message.
-    let value = found.find(['`', '"']).filter(|_| is_header).map(|at| format!(", not {}", &found[at..]));
-    let end = value.unwrap_or_else(|| if is_quoted { ", without quotes" } else { "" }.into());
+    let end = match found.find(['`', '"']) {
+        Some(at) if is_header => format!(", not {}", &found[at..]),
+        _ if is_quoted => ", without quotes".to_owned(),
+        _ => String::new(),
+    };
     format!("{}expected {expected}{end}", &message[..start])
 }
 
@@ -239,7 +247,7 @@ fn repair(text: &str) -> String {
             (_, '"' | '“' | '”' | '„') => string(line, first, &['"', '“', '”']),
             (_, '\'' | '‘' | '’' | '‚') => string(line, first, &['\'', '‘', '’']),
             // Some Windows tools end a file with Ctrl-Z.
-            (_, blank) if blank != '\n' && is_blank(blank) || blank == '\u{1a}' => (" ".into(), blank.len_utf8()),
+            (_, blank) if (blank != '\n' && is_blank(blank)) || blank == '\u{1a}' => (" ".into(), blank.len_utf8()),
             (_, other) => (other.into(), other.len_utf8()),
         };
         repaired.push_str(&piece);
@@ -251,10 +259,12 @@ fn repair(text: &str) -> String {
 /// Rewrites the string at the start of `line` as valid TOML. Also returns its original length.
 fn string(line: &str, open: char, closers: &[char]) -> (String, usize) {
     let ends = || line.char_indices().skip(1).filter(|(_, c)| closers.contains(c));
-    let is_valid = |&(end, close): &(usize, char)| close == open && toml::de::DeValue::parse(&line[..=end]).is_ok();
     // Only the first unescaped quote can end a well-formed string.
     let straight = ends().find(|&(end, close)| close == open && (open == '\'' || !is_escaped(&line[..end])));
-    if let Some((end, _)) = straight.filter(|end| open.is_ascii() && is_valid(end)) {
+    if let Some((end, _)) = straight
+        && open.is_ascii()
+        && toml::de::DeValue::parse(&line[..=end]).is_ok()
+    {
         return (line[..=end].to_owned(), end + 1);
     }
     let is_last = |rest: &str| rest.trim_start().chars().next().is_none_or(|next| ",]}#=.".contains(next));
@@ -262,9 +272,10 @@ fn string(line: &str, open: char, closers: &[char]) -> (String, usize) {
         return (line.to_owned(), line.len());
     };
     let content = &line[open.len_utf8()..end];
-    let quoted = match content.contains('\\') && !content.contains('\'') {
-        true => format!("'{content}'"),
-        false => format!("\"{}\"", content.replace('\\', "\\\\").replace('"', "\\\"")),
+    let quoted = if content.contains('\\') && !content.contains('\'') {
+        format!("'{content}'")
+    } else {
+        format!("\"{}\"", content.replace('\\', "\\\\").replace('"', "\\\""))
     };
     (quoted, end + close.len_utf8())
 }

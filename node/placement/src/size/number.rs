@@ -74,13 +74,15 @@ impl Decimal {
     /// # Errors
     /// [`BadNumber::TooLarge`].
     pub fn times(self, factor: u64) -> Result<u64, BadNumber> {
-        let product = self.digits.checked_mul(factor.into());
+        let product = self.digits.checked_mul(factor.into()).ok_or(BadNumber::TooLarge)?;
         let power = 10u128.checked_pow(self.exponent.unsigned_abs());
-        let scaled = match self.exponent < 0 {
-            true => product.map(|product| power.map_or(0, |power| product / power)),
-            false => product.zip(power).and_then(|(product, power)| product.checked_mul(power)),
+        let scaled = if self.exponent < 0 {
+            // A divisor that overflows exceeds every product.
+            power.map_or(0, |power| product / power)
+        } else {
+            power.and_then(|power| product.checked_mul(power)).ok_or(BadNumber::TooLarge)?
         };
-        scaled.and_then(|scaled| scaled.try_into().ok()).ok_or(BadNumber::TooLarge)
+        u64::try_from(scaled).map_err(|_| BadNumber::TooLarge)
     }
 
     /// Whether it has no fraction.
@@ -120,14 +122,18 @@ fn separate<'a>(number: &'a str, unit: &str) -> Result<(String, &'a str), BadNum
     let (whole, fraction) = point.map_or((number, ""), |at| (&number[..at], &number[at + 1..]));
     let groups: Vec<&str> = whole.split(|c: char| !c.is_ascii_digit()).collect();
     let can_lead = (1..=3).contains(&groups[0].len()) && !groups[0].starts_with('0');
-    let is_grouped = groups.len() == 1 || can_lead && groups[1..].iter().all(|group| group.len() == 3);
-    if !is_grouped || !fraction.bytes().all(|byte| byte.is_ascii_digit()) || whole.is_empty() && fraction.is_empty() {
+    let is_grouped = groups.len() == 1 || (can_lead && groups[1..].iter().all(|group| group.len() == 3));
+    let is_empty = whole.is_empty() && fraction.is_empty();
+    if !is_grouped || !fraction.bytes().all(|byte| byte.is_ascii_digit()) || is_empty {
         return Err(BadNumber::Malformed);
     }
     let is_comma = point.is_some_and(|at| &number[at..=at] == ",");
-    match is_comma && groups.len() == 1 && can_lead && fraction.len() == 3 {
-        true if unit.is_empty() => Ok((format!("{whole}{fraction}"), "")),
-        true => Err(BadNumber::Ambiguous(format!("{whole}{fraction}{unit}"), format!("{whole}.{fraction}{unit}"))),
-        false => Ok((groups.concat(), fraction)),
+    let may_separate_thousands = is_comma && groups.len() == 1 && can_lead && fraction.len() == 3;
+    if !may_separate_thousands {
+        return Ok((groups.concat(), fraction));
     }
+    if unit.is_empty() {
+        return Ok((format!("{whole}{fraction}"), ""));
+    }
+    Err(BadNumber::Ambiguous(format!("{whole}{fraction}{unit}"), format!("{whole}.{fraction}{unit}")))
 }

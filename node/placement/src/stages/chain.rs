@@ -33,9 +33,13 @@ pub(super) struct Search<'a> {
 
 impl<'a> Search<'a> {
     pub fn new(planner: &'a Planner<'a>, level: Level) -> Self {
-        let reach = |device| match planner.admits(device, level) {
-            true => planner.all().map(|start| planner.reach(device, start, level)).collect(),
-            false => planner.all().collect(),
+        let reach = |device| {
+            if planner.admits(device, level) {
+                planner.all().map(|start| planner.reach(device, start, level)).collect()
+            } else {
+                // Each range ends at its start, so the device holds nothing.
+                planner.all().collect()
+            }
         };
         let reach: Vec<Vec<usize>> = planner.devices().map(reach).collect();
         let longest = |ends: &Vec<usize>| ends.iter().enumerate().map(|(start, end)| end - start).max().unwrap_or(0);
@@ -61,7 +65,8 @@ impl<'a> Search<'a> {
                 if chains.len() - before >= PREFIXES_KEPT {
                     break;
                 }
-                if count > stages_min + PREFIXES_TRIED && count == longest && !chains.is_empty() {
+                let is_last_resort = count > stages_min + PREFIXES_TRIED && count == longest;
+                if is_last_resort && !chains.is_empty() {
                     continue;
                 }
                 if tried.insert(set.clone()) {
@@ -140,7 +145,8 @@ impl<'a> Search<'a> {
         let mut ring = vec![*rest.first()?];
         rest.remove(0);
         rest.sort_by(|&a, &b| share(a).total_cmp(&share(b)).then(a.cmp(&b)));
-        while let Some(&last) = ring.last().filter(|_| !rest.is_empty()) {
+        while !rest.is_empty() {
+            let last = *ring.last()?;
             let hop_s = |index: usize| planner.hop_s(last, rest[index]);
             let nearest = (0..rest.len()).min_by(|&a, &b| hop_s(a).total_cmp(&hop_s(b)))?;
             ring.push(rest.remove(nearest));
@@ -158,7 +164,8 @@ impl<'a> Search<'a> {
         let best = best.or_else(|| {
             // An n-gram table belongs to an early layer, and may fit only the largest disk.
             ring.sort_by_key(|&device| Reverse(planner.input.devices[device].disk_bytes.unwrap_or(u64::MAX)));
-            (planner.layers.table_bytes(&planner.all(), self.level.trunk) > 0).then(|| self.cut(&ring))?
+            let has_table = planner.layers.table_bytes(&planner.all(), self.level.trunk) > 0;
+            if has_table { self.cut(&ring) } else { None }
         })?;
         Some(self.prefetched_instead_of(&best, set).unwrap_or(best))
     }
@@ -186,11 +193,14 @@ impl<'a> Search<'a> {
         *bounds.first_mut()? = 0;
         bounds.push(planner.layers.count());
         let stages = order.iter().zip(bounds.windows(2)).map(|(&device, bounds)| {
-            let (start, end) = (bounds[0], bounds[1]);
+            let start = bounds[0];
+            let end = bounds[1];
             let is_possible = start < end && end <= self.reach[device][start] && planner.layers.is_boundary(end);
-            is_possible.then(|| planner.fit(device, start..end, self.level))?
+            if is_possible { planner.fit(device, start..end, self.level) } else { None }
         });
-        Some(stages.collect::<Option<_>>().into_iter().chain(self.cut(&order)).collect())
+        let same_boundaries: Option<Vec<Fitted>> = stages.collect();
+        let same_order = self.cut(&order);
+        Some(same_boundaries.into_iter().chain(same_order).collect())
     }
 
     /// A new cut over the deployed devices in their current order, which moves the fewest layers. Lost devices are
@@ -210,6 +220,7 @@ impl<'a> Search<'a> {
         // For each layer boundary, the best timing on the devices so far, and the start of its last stage.
         let mut rows: Vec<Vec<Option<(Timing, usize)>>> = vec![vec![None; layers + 1]];
         rows[0][0] = Some((Timing::default(), 0));
+        // The most layers that the devices after the current one can hold.
         let mut later: usize = order.iter().map(|&device| self.capacity[device]).sum();
         for (position, &device) in order.iter().enumerate() {
             later -= self.capacity[device];
@@ -217,7 +228,7 @@ impl<'a> Search<'a> {
             for (start, before) in rows[position][..layers].iter().enumerate() {
                 let Some((before, _)) = *before else { continue };
                 let before =
-                    position.checked_sub(1).map_or(before, |from| planner.forwarded(before, order[from], device));
+                    if position == 0 { before } else { planner.forwarded(before, order[position - 1], device) };
                 let ends = (start + 1).max(layers.saturating_sub(later))..=self.reach[device][start];
                 let ends = ends.filter(|end| planner.layers.is_boundary(*end));
                 for stage in ends.filter_map(|end| planner.fit(device, start..end, self.level)) {
@@ -247,6 +258,6 @@ impl<'a> Search<'a> {
 
     fn fastest(&self, chains: impl Iterator<Item = Vec<Fitted>>) -> Option<Vec<Fitted>> {
         let timed = chains.map(|chain| (self.cost(&chain), chain));
-        timed.min_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, chain)| chain)
+        timed.min_by(|(a, _), (b, _)| a.total_cmp(b)).map(|(_, chain)| chain)
     }
 }

@@ -111,7 +111,13 @@ impl StageInput<'_> {
     /// The error to give if the model would fit with more free disk space.
     fn lack_of_space(&self) -> Option<NoChain> {
         let mut ample = self.clone();
-        ample.devices.iter_mut().filter(|it| !it.pages).filter_map(|it| it.disk_bytes.take()).max()?;
+        let mut was_limited = false;
+        for device in ample.devices.iter_mut().filter(|device| !device.pages) {
+            was_limited |= device.disk_bytes.take().is_some();
+        }
+        if !was_limited {
+            return None;
+        }
         ample.decide().is_ok().then(|| NoChain::Space {
             needed_bytes: self.sizes.stored_trunk_bytes(Precision::Q4) + self.sizes.experts_bytes(Precision::Q4),
             has_table: self.sizes.table_bytes(Precision::Q4) > 0,
@@ -162,11 +168,13 @@ impl Planner<'_> {
         if input.is_plainly_whole() || (input.devices.len() == 1 && !all.is_empty()) {
             return self.pick(all);
         }
-        self.forced_stages().or_else(|| {
-            let has_copies = !all.is_empty();
-            all.extend(self.chains(1).into_iter().filter(|it| it.is_incumbent || !has_copies || !self.is_copy(it)));
-            self.pick(all).map(|chosen| self.or_pooled(chosen))
-        })
+        if let Some(forced) = self.forced_stages() {
+            return Some(forced);
+        }
+        let has_copies = !all.is_empty();
+        let duplicates_a_copy = |chain: &Contender| !chain.is_incumbent && has_copies && self.is_copy(chain);
+        all.extend(self.chains(1).into_iter().filter(|chain| !duplicates_a_copy(chain)));
+        self.pick(all).map(|chosen| self.or_pooled(chosen))
     }
 
     /// The best layout with stages.
@@ -175,7 +183,7 @@ impl Planner<'_> {
     }
 
     fn forced_stages(&self) -> Option<Contender> {
-        (self.input.split == Split::Layers).then(|| self.pick(self.chains(2)))?
+        if self.input.split == Split::Layers { self.pick(self.chains(2)) } else { None }
     }
 
     pub fn decision(&self, Contender { design, merit, is_incumbent, .. }: Contender) -> Option<Decision> {
@@ -204,14 +212,24 @@ impl Planner<'_> {
         if self.input.split == Split::Auto && all.iter().any(|one| !one.merit.pages) {
             self.keep_independent_or_fast(&mut all);
         }
+        self.pick_by_time(all)
+    }
+
+    /// The cheapest contender. The best chain competes with the layouts without stages by its request time. If the
+    /// deployed chain wins, a cheaper cut of the same devices may still replace it.
+    fn pick_by_time(&self, all: Vec<Contender>) -> Option<Contender> {
         let least_loss = all.iter().map(|one| one.merit.loss).fold(f64::MAX, f64::min);
-        let (mut chains, mut both): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| one.chain().is_some());
-        chains.retain(|one| both.is_empty() || !self.is_copy(one));
-        both.extend(self.cheapest(&chains, least_loss).map(|it| Contender { cost_s: it.merit.request_s, ..it }));
-        let chosen = self.cheapest(&both, least_loss)?;
-        let Some(deployed) = self.cheapest(&chains, least_loss).filter(|it| it.is_deployed && chosen.chain().is_some())
-        else {
-            return Some(chosen);
+        let (mut chains, mut finalists): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| one.chain().is_some());
+        if !finalists.is_empty() {
+            chains.retain(|one| !self.is_copy(one));
+        }
+        if let Some(best_chain) = self.cheapest(&chains, least_loss) {
+            finalists.push(Contender { cost_s: best_chain.merit.request_s, ..best_chain });
+        }
+        let chosen = self.cheapest(&finalists, least_loss)?;
+        let deployed = match self.cheapest(&chains, least_loss) {
+            Some(best_chain) if best_chain.is_deployed && chosen.chain().is_some() => best_chain,
+            _ => return Some(chosen),
         };
         chains.retain(|new| self.is_recut(&deployed, new) && new.cost_s * new.fetching * RECUT_GAIN < deployed.cost_s);
         self.cheapest(&chains, least_loss).or(Some(chosen))
@@ -275,14 +293,14 @@ impl Planner<'_> {
         let is_worth_bits =
             new.loss * LOSS_HYSTERESIS < old.loss && new.request_s < PRECISION_SLOWDOWN_MAX * old.request_s;
         let is_more_precise = !self.prefers_speed() && new.is_more_precise_than(old);
-        (new.context > context && (is_free || is_needed || is_much_longer))
-            || (is_more_precise && (is_free || self.is_best(new.loss) || is_worth_bits))
+        let gains_context = new.context > context && (is_free || is_needed || is_much_longer);
+        gains_context || (is_more_precise && (is_free || self.is_best(new.loss) || is_worth_bits))
     }
 
     /// Whether no entry node decodes noticeably more slowly. If any node has its own traffic, only such nodes count.
     fn keeps_speed(&self, old: &Contender, new: &Contender) -> bool {
-        // A forced split is cut for the whole request. Decode alone is fastest with a single layer on the slower device,
-        // so this check would make such a cut permanent.
+        // A forced split is cut for the whole request. Decode alone is fastest with a single layer on the slower
+        // device, so this check would make such a cut permanent.
         if self.input.split == Split::Layers && moves_only_boundaries(old, new) {
             return true;
         }
@@ -307,10 +325,15 @@ impl Planner<'_> {
         };
         let alone_s = all.iter().filter(|one| is_alone(one)).map(|one| one.merit.token_s).fold(f64::MAX, f64::min);
         let fastest_s = all.iter().map(|one| one.merit.token_s).fold(f64::MAX, f64::min);
-        let stays = |one: &&Contender| match one.merit.token_s {
-            _ if is_alone(one) => true,
-            token_s if one.is_incumbent => token_s * GAIN_MIN <= alone_s,
-            token_s => token_s * DEPENDENCE_GAIN <= alone_s && token_s * (1.0 - SLOWDOWN_MAX) <= fastest_s,
+        let stays = |one: &&Contender| {
+            let token_s = one.merit.token_s;
+            if is_alone(one) {
+                true
+            } else if one.is_incumbent {
+                token_s * GAIN_MIN <= alone_s
+            } else {
+                token_s * DEPENDENCE_GAIN <= alone_s && token_s * (1.0 - SLOWDOWN_MAX) <= fastest_s
+            }
         };
         *all = all.iter().filter(stays).cloned().collect();
     }
@@ -337,14 +360,18 @@ impl Planner<'_> {
     /// The fastest contender, or an incumbent that is within [`StageInput::gain_min`] of it.
     fn cheapest(&self, all: &[Contender], least_loss: f64) -> Option<Contender> {
         let cost_s = |one: &Contender| {
-            let bits =
-                if self.prefers_speed() && one.merit.loss > least_loss + EPSILON { LOWER_PRECISION_GAIN } else { 1.0 };
-            one.cost_s * bits * if one.is_incumbent { 1.0 } else { one.fetching }
+            let is_less_precise = one.merit.loss > least_loss + EPSILON;
+            let precision_penalty = if self.prefers_speed() && is_less_precise { LOWER_PRECISION_GAIN } else { 1.0 };
+            let fetch_penalty = if one.is_incumbent { 1.0 } else { one.fetching };
+            one.cost_s * precision_penalty * fetch_penalty
         };
         let cheaper = |a: &&Contender, b: &&Contender| cost_s(a).total_cmp(&cost_s(b));
         let best = all.iter().min_by(cheaper)?;
         let incumbent = all.iter().filter(|it| it.is_incumbent).min_by(cheaper);
-        Some(incumbent.filter(|one| cost_s(one) <= cost_s(best) * self.input.gain_min).unwrap_or(best).clone())
+        match incumbent {
+            Some(incumbent) if cost_s(incumbent) <= cost_s(best) * self.input.gain_min => Some(incumbent.clone()),
+            _ => Some(best.clone()),
+        }
     }
 
     fn no_chain(&self) -> NoChain {

@@ -52,10 +52,8 @@ impl Copies<'_> {
             PartName::File(_) => placement.trunk_ready.contains(&node).then_some(Precision::Exact),
             // The offered rung proves nothing: the node may still be downloading it while serving a lower one.
             PartName::Trunk(_) if part.has_rungs() => None,
-            PartName::Trunk(_) => {
-                let offer = self.others.get(&node).and_then(Option::as_ref);
-                offer.and_then(|offer| offer.trunk).filter(|_| placement.trunk_ready.contains(&node))
-            }
+            PartName::Trunk(_) if !placement.trunk_ready.contains(&node) => None,
+            PartName::Trunk(_) => self.others.get(&node).and_then(Option::as_ref).and_then(|offer| offer.trunk),
             PartName::Expert(expert) => {
                 let replica = placement.replicas.get(expert).and_then(|nodes| nodes.get(&node));
                 // A replica that is changing precision is about to drop its current slices.
@@ -88,16 +86,18 @@ impl Holders<'_> {
     pub fn add_claims(&self, manifest: &Manifest, claims: &mut Claims) {
         for part in ModelPart::all(manifest) {
             for (slice, blob) in &part.blobs {
-                self.of(&part, *slice).into_iter().for_each(|node| _ = claims.entry(node).or_default().insert(blob.id));
+                for node in self.of(&part, *slice) {
+                    claims.entry(node).or_default().insert(blob.id);
+                }
             }
         }
     }
 
     fn listed(&self, part: &ModelPart<'_>, slice: Slice) -> BTreeSet<NodeId> {
-        let Some(stages) =
-            self.stages.as_ref().filter(|_| !matches!(part.name, PartName::Expert(_)) && !part.has_rungs())
-        else {
-            return self.copies.of(part, slice);
+        let is_expert = matches!(part.name, PartName::Expert(_));
+        let stages = match &self.stages {
+            Some(stages) if !is_expert && !part.has_rungs() => stages,
+            _ => return self.copies.of(part, slice),
         };
         let runs = |node: &NodeId| stages.get(node).is_some_and(|share| share.has(part, slice));
         self.copies.others.keys().copied().filter(|node| runs(node) || self.copies.offers(*node, part, slice)).collect()

@@ -169,9 +169,9 @@ fn best(part: &ModelPart<'_>, held: Held) -> Option<Precision> {
 struct Row<'a> {
     index: usize,
     part: ModelPart<'a>,
-    /// `needed` is the highest precision that the disks have, capped at the part's upper precision bound. `lowest` is
-    /// the part's lower precision bound.
+    /// The highest precision that the disks have, capped at the part's upper precision bound.
     needed: Precision,
+    /// The part's lower precision bound.
     lowest: Precision,
     /// Indexed by disk: the current slices, and those after the plan is carried out.
     held: Vec<Held>,
@@ -192,8 +192,9 @@ impl Row<'_> {
     }
 
     fn assign(&mut self, disk: usize, ceiling: Precision) {
-        let held = self.planned[disk];
-        self.planned[disk] = lacking(&self.part, held, self.level(ceiling)).fold(held, |all, (it, _)| all | bit(it));
+        for (slice, _) in lacking(&self.part, self.planned[disk], self.level(ceiling)) {
+            self.planned[disk] |= bit(slice);
+        }
     }
 }
 
@@ -245,7 +246,9 @@ impl<'a> Table<'a> {
             // Among complete copies, rank this node's last. If there are too many, `gc` then frees space on the node
             // where the user ran it.
             let is_surplus = lacks == 0 && own == Some(disk);
-            (lacks > 0, is_surplus, !member.is_store_only, lacks > total / 2, Reverse(member.memory_bytes), lacks)
+            let is_incomplete = lacks > 0;
+            let lacks_most = lacks > total / 2;
+            (is_incomplete, is_surplus, !member.is_store_only, lacks_most, Reverse(member.memory_bytes), lacks)
         });
         // If every part already has enough copies, a complete one only helps a node that can serve the model alone.
         let is_short = self.rows.iter().any(|row| row.copies(&row.held, ceiling) < self.replicas);
@@ -283,7 +286,8 @@ impl<'a> Table<'a> {
             for (disk, room) in left.iter_mut().enumerate() {
                 let bytes = row.lacking_bytes(row.planned[disk], ceiling);
                 if open > 0 && (1..=*room).contains(&bytes) {
-                    (*room, open) = (*room - bytes, open - 1);
+                    *room -= bytes;
+                    open -= 1;
                     chosen.push((at, disk));
                 }
             }
@@ -308,8 +312,8 @@ impl<'a> Table<'a> {
         let mut plan = ModelPlan { survives_at: Precision::ALL.into_iter().rfind(survives), ..ModelPlan::default() };
         for row in &self.rows {
             let disks = || 0..self.disks.len();
-            plan.receivers
-                .extend(disks().filter(|disk| row.planned[*disk] != row.held[*disk]).map(|it| self.nodes[it]));
+            let receivers = disks().filter(|disk| row.planned[*disk] != row.held[*disk]);
+            plan.receivers.extend(receivers.map(|disk| self.nodes[disk]));
             let mut single_bytes = 0;
             for (slice, blob) in row.part.at(row.needed) {
                 let mut holders = disks().filter(|disk| row.held[*disk] & (bit(slice) | bit(Slice::Exact)) != 0);
@@ -318,13 +322,19 @@ impl<'a> Table<'a> {
                     plan.sole_holders.insert(self.nodes[only]);
                 }
             }
-            plan.single.extend((single_bytes > 0).then(|| (row.part.name.clone(), single_bytes)));
+            if single_bytes > 0 {
+                plan.single.push((row.part.name.clone(), single_bytes));
+            }
             let Some(own) = own else { continue };
             let live = self.live(row, own).into_iter().fold(0, |all, one| all | one);
+            // Every slice can be derived from exact weights.
             let supplied = if live & bit(Slice::Exact) == 0 { live } else { Held::MAX };
             let wanted = row.planned[own] & !row.held[own] & supplied;
-            plan.fetch
-                .extend(row.part.blobs.iter().filter(|(it, _)| wanted & bit(*it) != 0).map(|(it, _)| (row.index, *it)));
+            for (slice, _) in &row.part.blobs {
+                if wanted & bit(*slice) != 0 {
+                    plan.fetch.push((row.index, *slice));
+                }
+            }
         }
         plan
     }
@@ -333,8 +343,9 @@ impl<'a> Table<'a> {
         let mut worths = Vec::new();
         for row in &self.rows {
             let held = row.held[own];
-            let level = best(&row.part, held).map(|best| best.min(row.needed)).filter(|_| self.replicas > 1);
+            let level = if self.replicas > 1 { best(&row.part, held).map(|best| best.min(row.needed)) } else { None };
             let slices = level.map_or(0, |level| row.part.at(level).map(|(slice, _)| bit(slice)).sum::<Held>());
+            // The node's copy consists of the slices for that level if it has them all, or else of the exact weights.
             let copy = if held & slices == slices { slices } else { bit(Slice::Exact) };
             let others = self.live(row, own).into_iter().filter(|theirs| best(&row.part, *theirs) >= level).count();
             let worth = if self.keepers.get(&own) == Some(&true) || others < self.replicas {
@@ -342,11 +353,13 @@ impl<'a> Table<'a> {
             } else {
                 Worth::Surplus
             };
-            let here =
-                row.part.blobs.iter().filter(|(slice, _)| held & bit(*slice) != 0 || !is_counted(&row.part, *slice));
-            worths.extend(
-                here.map(|(slice, blob)| (blob.id, if copy & bit(*slice) == 0 { Worth::Extra } else { worth })),
-            );
+            for (slice, blob) in &row.part.blobs {
+                let is_held = held & bit(*slice) != 0;
+                if is_held || !is_counted(&row.part, *slice) {
+                    let is_in_copy = copy & bit(*slice) != 0;
+                    worths.push((blob.id, if is_in_copy { worth } else { Worth::Extra }));
+                }
+            }
         }
         worths
     }

@@ -48,7 +48,8 @@ impl Stager {
 /// metadata files. It also stores the new version of each blob that it has from `old`.
 pub fn share_of(old: &Manifest, new: &Manifest, has: impl Fn(&BlobEntry) -> bool) -> (Stager, Vec<BlobEntry>) {
     let mut share: BTreeMap<_, _> = new.files.iter().map(|file| (file.blob.id, &file.blob)).collect();
-    let [old, new] = [old, new].map(|manifest| ModelPart::all(manifest).split_off(manifest.files.len()));
+    let old = weight_parts(old);
+    let new = weight_parts(new);
     let by_name: BTreeMap<_, _> = old.iter().map(|part| (&part.name, part)).collect();
     let mut stager = Stager::default();
     for (index, part) in new.iter().enumerate() {
@@ -61,12 +62,21 @@ pub fn share_of(old: &Manifest, new: &Manifest, has: impl Fn(&BlobEntry) -> bool
         if blobs.contains(&part.exact()) || has(part.exact()) {
             blobs = vec![part.exact()];
         }
-        stager.wanted.extend(blobs.iter().any(|blob| !has(blob)).then_some(index));
-        stager.held.extend((has(part.exact()) || part.blob(Slice::Base).is_some_and(&has)).then_some(index));
+        if blobs.iter().any(|blob| !has(blob)) {
+            stager.wanted.insert(index);
+        }
+        if has(part.exact()) || part.blob(Slice::Base).is_some_and(&has) {
+            stager.held.insert(index);
+        }
         share.extend(blobs.into_iter().map(|blob| (blob.id, blob)));
     }
     stager.missing_bytes = share.values().filter(|blob| !has(blob)).map(|blob| blob.bytes).sum();
     (stager, share.into_values().cloned().collect())
+}
+
+/// The parts of `manifest` without its metadata files.
+fn weight_parts(manifest: &Manifest) -> Vec<ModelPart<'_>> {
+    ModelPart::all(manifest).split_off(manifest.files.len())
 }
 
 /// A copy of `manifest` without slices, in which one rung's `blobs` replace the exact weights.
@@ -78,8 +88,8 @@ pub(crate) fn with_weights<'a>(manifest: &Manifest, blobs: impl Iterator<Item = 
 
 /// The live members whose disks cannot hold both versions, assuming that the update changes every weight of `old`.
 pub(crate) fn small_disks(facts: &DiskFacts, old: ModelId) -> Vec<NodeId> {
-    let manifest = facts.models.iter().find(|model| model.id == old).map(|model| &model.manifest);
-    let parts = manifest.map(|it| ModelPart::all(it).split_off(it.files.len())).unwrap_or_default();
+    let model = facts.models.iter().find(|model| model.id == old);
+    let parts = model.map(|model| weight_parts(&model.manifest)).unwrap_or_default();
     let share_bytes = |disk: &MemberDisk| -> u64 {
         let has = |part: &ModelPart<'_>, slice| match disk.models.get(&old) {
             Some(Contents::Listed { holds, .. }) => part.is_in(holds, slice),
@@ -88,10 +98,11 @@ pub(crate) fn small_disks(facts: &DiskFacts, old: ModelId) -> Vec<NodeId> {
         parts
             .iter()
             .filter_map(|part| part.blobs.iter().find(|(slice, _)| has(part, *slice)))
-            .map(|it| it.1.bytes)
+            .map(|(_, blob)| blob.bytes)
             .sum()
     };
-    facts.disks.iter().filter(|(_, disk)| disk.is_up && share_bytes(disk) > disk.room_bytes).map(|it| *it.0).collect()
+    let small = facts.disks.iter().filter(|(_, disk)| disk.is_up && share_bytes(disk) > disk.room_bytes);
+    small.map(|(node, _)| *node).collect()
 }
 
 /// The next step of an update.

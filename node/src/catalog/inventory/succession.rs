@@ -56,15 +56,19 @@ impl Origin {
     /// Whether the command refers to the model called `name`. A custom name matches only if the user gives it again.
     fn means(&self, name: &str) -> bool {
         // A local ladder is named after its lowest file and its highest rung.
-        let file = name.split("..").next().filter(|_| self.remote.is_empty()).unwrap_or(name);
-        name == self.called || (!self.is_named && [name, file].iter().any(|it| self.default_names.contains(*it)))
+        let file = match name.split_once("..") {
+            Some((lowest, _)) if self.remote.is_empty() => lowest,
+            _ => name,
+        };
+        let is_default = self.default_names.contains(name) || self.default_names.contains(file);
+        name == self.called || (!self.is_named && is_default)
     }
 
     pub(crate) fn shares_source(&self, record: &ModelRecord, is_named: bool) -> bool {
         let place = record.details.provenance.as_ref().map(|it| it.place.as_str());
         let rungs = record.details.ladder.iter().flat_map(|it| it.iter()).filter(|(_, rung)| !rung.is_registered);
-        let rungs = rungs.filter_map(|(_, rung)| rung.location.as_ref()?.parse::<Location>().ok());
-        let mut files = rungs.chain(own_source(record));
+        let rung_files = rungs.filter_map(|(_, rung)| rung.location.as_ref()?.parse::<Location>().ok());
+        let mut files = rung_files.chain(own_source(record));
         let is_pulled = |known: Location| {
             self.remote.iter().any(|(asked, file)| {
                 follows(place, asked, is_named) && file.without_revision() == known.without_revision()

@@ -46,7 +46,8 @@ pub fn select(all: impl IntoIterator<Item = (OsString, OsString)>, folder: &Path
         let value = with_absolute_paths(&name, value, folder);
         // A unit file cannot hold control characters, so such a value also goes into the private environment file.
         let is_private = is_secret(&name, &value) || value.contains(char::is_control);
-        if is_private { &mut variables.private } else { &mut variables.public }.push((name, value));
+        let list = if is_private { &mut variables.private } else { &mut variables.public };
+        list.push((name, value));
     }
     Ok(variables)
 }
@@ -60,39 +61,40 @@ fn is_carried(name: &str) -> bool {
 
 fn holds_path(name: &str) -> bool {
     let is_key_file = ["GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT", "SERVICE_ACCOUNT"].contains(&name);
-    let is_file = !name.starts_with("COEL_") && !name.starts_with("AWS_EXECUTION") && !name.contains("DISABLE");
-    is_key_file || is_file && name.rsplit('_').next().is_some_and(|last| PATH_WORDS.contains(&last))
+    let ends_in_path_word = name.rsplit('_').next().is_some_and(|last| PATH_WORDS.contains(&last));
+    let is_exception = name.starts_with("COEL_") || name.starts_with("AWS_EXECUTION") || name.contains("DISABLE");
+    is_key_file || (ends_in_path_word && !is_exception)
 }
 
 fn is_secret(name: &str, value: &str) -> bool {
-    let is_named_so = name.split('_').any(|word| SECRET_WORDS.contains(&word)) && !holds_path(name);
+    let has_secret_name = name.split('_').any(|word| SECRET_WORDS.contains(&word)) && !holds_path(name);
     // Check proxies separately: `user:password@host` has no scheme, so `is_url_with_secret` would miss it.
     let has_login = name.to_ascii_uppercase().ends_with("_PROXY") && value.contains('@');
-    !value.is_empty() && (is_named_so || has_login || is_url_with_secret(value))
+    !value.is_empty() && (has_secret_name || has_login || is_url_with_secret(value))
 }
 
 /// Whether `text` contains a URL with credentials or a query string. A query may hold the signature of a presigned URL.
 pub fn is_url_with_secret(text: &str) -> bool {
     text.split_once("://").is_some_and(|(scheme, rest)| {
         // In a Hub address, `@` precedes the revision.
-        let revision = scheme.ends_with("hf") || rest.starts_with("huggingface.co/");
-        rest.contains('?') || rest.contains('@') && !revision
+        let is_hub = scheme.ends_with("hf") || rest.starts_with("huggingface.co/");
+        rest.contains('?') || (rest.contains('@') && !is_hub)
     })
 }
 
 fn with_absolute_paths(name: &str, value: String, folder: &Path) -> String {
-    let absolute = |path: &str| match path.is_empty() || path.starts_with(['/', '~', '$', '%', '"', '\'']) {
-        true => path.to_owned(),
-        false => folder.join(path).display().to_string(),
-    };
-    match holds_path(name) {
-        true if PATH_LISTS.contains(&name) => {
-            let paths = std::env::split_paths(&value).map(|path| absolute(&path.to_string_lossy()));
-            std::env::join_paths(paths).map_or_else(|_| value.clone(), |paths| paths.display().to_string())
-        }
-        true => absolute(&value),
-        false => value,
+    if !holds_path(name) {
+        return value;
     }
+    let absolute = |path: &str| {
+        let is_kept = path.is_empty() || path.starts_with(['/', '~', '$', '%', '"', '\'']);
+        if is_kept { path.to_owned() } else { folder.join(path).display().to_string() }
+    };
+    if !PATH_LISTS.contains(&name) {
+        return absolute(&value);
+    }
+    let paths = std::env::split_paths(&value).map(|path| absolute(&path.to_string_lossy()));
+    std::env::join_paths(paths).map_or_else(|_| value.clone(), |paths| paths.display().to_string())
 }
 
 #[cfg(test)]
