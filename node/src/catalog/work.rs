@@ -62,7 +62,8 @@ impl Step {
 
     /// The step with its estimate adjusted for a report that is `age` old.
     pub fn aged(self, age: Duration) -> Self {
-        Self { left: self.left.filter(|_| age < ESTIMATE_AGE_MAX).and_then(|left| left.checked_sub(age)), ..self }
+        let left = if age < ESTIMATE_AGE_MAX { self.left.and_then(|left| left.checked_sub(age)) } else { None };
+        Self { left, ..self }
     }
 }
 
@@ -96,13 +97,19 @@ impl Pace {
             *self = Self { what: what.to_owned(), marks: None };
         }
         let marks = self.marks.get_or_insert([(now, done); 2]);
-        if now.duration_since(marks[1].0) >= RATE_WINDOW {
+        let (newer_at, _) = marks[1];
+        if now.duration_since(newer_at) >= RATE_WINDOW {
             *marks = [marks[1], (now, done)];
         }
-        let span = now.duration_since(marks[0].0);
-        let advance = done - marks[0].1;
+        let (older_at, older_done) = marks[0];
+        let span = now.duration_since(older_at);
+        let advance = done - older_done;
         let seconds = total.checked_sub(done)? as f64 * span.as_secs_f64() / advance as f64;
-        Duration::try_from_secs_f64(seconds).ok().filter(|_| span >= RATE_SPAN_MIN)
+        if span < RATE_SPAN_MIN {
+            return None;
+        }
+        // Without progress, `seconds` is infinite or NaN, and the conversion fails.
+        Duration::try_from_secs_f64(seconds).ok()
     }
 }
 

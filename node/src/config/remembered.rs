@@ -45,7 +45,9 @@ impl Settings {
     /// The values in `matches` that come from one of `sources`.
     pub(super) fn given(matches: &ArgMatches, sources: &[ValueSource]) -> Self {
         let given = keys().into_iter().filter_map(|key| {
-            matches.value_source(&key).filter(|source| sources.contains(source))?;
+            if !sources.contains(&matches.value_source(&key)?) {
+                return None;
+            }
             // Store paths as absolute, because the next start may be from another working directory.
             if let Ok(Some(path)) = matches.try_get_one::<PathBuf>(&key)
                 && path.exists()
@@ -65,8 +67,9 @@ impl Settings {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
             Err(error) => Err(fault::cause(&data.join(FILE_NAME), &error)),
         };
+        let stored = read.map_err(|why| invalid(data, &why))?;
         let known = keys();
-        Ok(read.map_err(|why| invalid(data, &why))?.without(|key| !known.iter().any(|known| known == key)))
+        Ok(stored.without(|key| !known.iter().any(|known| known == key)))
     }
 
     /// Atomically replaces the data folder's settings.

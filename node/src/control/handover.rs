@@ -39,6 +39,7 @@ impl Handover<'_> {
         }
         let running = self.deployment.running.iter().filter(|(slot, _)| is_other(&slot.node));
         let ranges: BTreeSet<_> = running.map(|(_, one)| (one.stage.layers.start, one.stage.layers.end)).collect();
+        // The layer boundaries that a chain of these ranges reaches from layer 0.
         let mut reached = BTreeSet::from([0]);
         for (start, end) in ranges {
             if reached.contains(&usize::from(start)) {
@@ -67,11 +68,16 @@ impl Takeover {
 
     /// Whether the model is unloaded, or the node has no part of it and other nodes run its `layers`.
     pub fn is_done(&mut self, state: &MeshState, layers: Option<usize>, down: &BTreeSet<NodeId>) -> bool {
-        let is_loaded = state.resident(self.model).is_some();
-        let Some(placement) = state.placement_of(self.model).filter(|_| is_loaded) else { return true };
+        if state.resident(self.model).is_none() {
+            return true;
+        }
+        let Some(placement) = state.placement_of(self.model) else { return true };
         let handover = Handover { node: self.node, placement, deployment: state.deployment(self.model) };
         self.ran_layers |= handover.runs_layers();
-        !handover.is_assigned() && (!self.ran_layers || layers.is_some_and(|layers| handover.is_covered(layers, down)))
+        if handover.is_assigned() {
+            return false;
+        }
+        !self.ran_layers || layers.is_some_and(|layers| handover.is_covered(layers, down))
     }
 }
 

@@ -188,8 +188,8 @@ impl<'a> Shedding<'a> {
         for is_strict in [true, false] {
             for node in self.short.clone() {
                 for expert in self.shedding_order(node) {
-                    if self.is_over(node) && self.is_spare(expert, node, |other| !is_strict || self.is_unloaded(other))
-                    {
+                    let counts = |other: NodeId| !is_strict || self.is_unloaded(other);
+                    if self.is_over(node) && self.is_spare(expert, node, counts) {
                         self.take(expert, node);
                     }
                 }
@@ -200,8 +200,12 @@ impl<'a> Shedding<'a> {
     fn hand_over(&mut self) {
         for node in self.short.clone() {
             for expert in self.shedding_order(node) {
+                if !self.is_over(node) {
+                    continue;
+                }
                 // An earlier handover may have left a copy elsewhere.
-                if self.is_over(node) && (self.is_spare(expert, node, |_| true) || self.copy(expert, node, true)) {
+                let is_held_elsewhere = self.is_spare(expert, node, |_| true) || self.copy(expert, node, true);
+                if is_held_elsewhere {
                     self.take(expert, node);
                 }
             }
@@ -246,10 +250,15 @@ impl<'a> Shedding<'a> {
     fn relieve_busy(&mut self) {
         for &node in &self.loads.busy {
             let mut held = self.shedding_order(node);
+            // The experts that only this node currently hosts go last.
             held.sort_by_key(|&expert| self.is_placed(expert, node) && self.input.current[&expert].len() == 1);
             for expert in held {
                 let is_covered = self.is_spare(expert, node, |other| !self.loads.busy.contains(&other));
-                if !is_covered && self.copy(expert, node, false) && self.replicas[&expert].len() > self.input.replicas {
+                if is_covered {
+                    continue;
+                }
+                let is_copied = self.copy(expert, node, false);
+                if is_copied && self.replicas[&expert].len() > self.input.replicas {
                     self.take(expert, node);
                 }
             }
@@ -274,8 +283,13 @@ impl<'a> Shedding<'a> {
             let in_layer = self.in_layer.get(&(node, expert.layer)).copied().unwrap_or(0);
             Reverse((self.is_placed(expert, node), self.is_unloaded(node), free >= needed, in_layer, free))
         });
-        let taker = peers.into_iter().find(|&(node, needed)| self.make_room(node, needed, expert));
-        taker.map(|(node, _)| self.put(expert, node, precision)).is_some()
+        for (node, needed) in peers {
+            if self.make_room(node, needed, expert) {
+                self.put(expert, node, precision);
+                return true;
+            }
+        }
+        false
     }
 
     /// Drops the node's spare replicas other than `keep` until `bytes` are free. It drops none if that would not be

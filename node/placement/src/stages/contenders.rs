@@ -97,8 +97,8 @@ impl Planner<'_> {
             // Always try the deployed stages with their helpers. `climb` may skip them once a node that accepts higher
             // precisions has joined, because that raises the lossless level.
             let tokens = stages.values().map(|stage| stage.reserved_tokens as usize).max().unwrap_or(0);
-            let is_set = self.input.devices.iter().any(|it| !it.grows_kv && stages.contains_key(&it.slot));
-            if !self.input.helpers.is_empty() && (is_set || tokens >= self.input.context_floor.max(1)) {
+            let has_fixed_pool = self.input.devices.iter().any(|it| !it.grows_kv && stages.contains_key(&it.slot));
+            if !self.input.helpers.is_empty() && (has_fixed_pool || tokens >= self.input.context_floor.max(1)) {
                 let level = Level { overflow: Overflow::Peers, ..Level::BEST };
                 kept.extend(self.reserving(tokens).kept(stages, level, stages_min));
             }
@@ -120,22 +120,28 @@ impl Planner<'_> {
     fn climb(&self, grades: &[Grade], search: &dyn Fn(&Self, Level) -> Vec<Contender>) -> Vec<Contender> {
         let Some(lossless) = grades.iter().position(|grade| grade.level == Level::BEST) else { return Vec::new() };
         let longest = self.reserving(grades[grades.len() - 1].tokens);
-        let mut lengths: BTreeSet<usize> = self.devices().map(|device| longest.context(device)).collect();
-        lengths.pop_last();
+        // Each of these limits excludes the devices whose context is no longer. The longest would exclude them all.
+        let mut short_contexts: BTreeSet<usize> = self.devices().map(|device| longest.context(device)).collect();
+        short_contexts.pop_last();
         let strict = Level { is_strict: true, ..Level::BEST };
         let is_mixed = self.devices().any(|device| !self.admits(device, strict));
+        let strictness: &[bool] = if is_mixed { &[false, true] } else { &[false] };
         let mut all = Vec::new();
-        for tokens_min in [0].into_iter().chain(lengths.into_iter().map(|tokens| tokens + 1)) {
-            for is_strict in [false].into_iter().chain(is_mixed.then_some(true)) {
-                let at = |index: usize, overflow, most: f64| {
+        for tokens_min in [0].into_iter().chain(short_contexts.into_iter().map(|tokens| tokens + 1)) {
+            for &is_strict in strictness {
+                let at = |index: usize, overflow, fill_max: f64| {
                     let Grade { level: Level { trunk, fill, .. }, tokens } = grades[index];
-                    let level = Level { trunk, fill: fill.min(most), overflow, is_strict, tokens_min };
+                    let level = Level { trunk, fill: fill.min(fill_max), overflow, is_strict, tokens_min };
                     search(&self.reserving(tokens), level)
                 };
-                let top_under = |most: f64| {
-                    let fitting = |index| Some(at(index, Overflow::Nowhere, most)).filter(|found| !found.is_empty());
+                let top_under = |fill_max: f64| {
+                    let fitting = |index| {
+                        let found = at(index, Overflow::Nowhere, fill_max);
+                        (!found.is_empty()).then_some(found)
+                    };
                     highest(0..grades.len(), fitting)
                 };
+                // For each fill ceiling, the index of the highest grade that fits in memory, and its contenders.
                 let (tops, found): (Vec<_>, Vec<_>) = self.fill_ceilings().map_while(top_under).unzip();
                 let top = tops.first().copied();
                 all.extend(found.into_iter().flatten());
@@ -146,7 +152,8 @@ impl Planner<'_> {
                         self.paging_contexts().into_iter().rev().map(|tokens| search(&self.reserving(tokens), level));
                     all.extend(longer.find(|found| !found.is_empty()).unwrap_or_default());
                 }
-                if top.unwrap_or(0) < lossless && is_strict == is_mixed {
+                let is_strictest = is_strict == is_mixed;
+                if top.unwrap_or(0) < lossless && is_strictest {
                     all.extend(at(lossless, Overflow::Peers, FILL_MAX));
                 }
             }
@@ -222,7 +229,8 @@ impl Planner<'_> {
         let mut stages = chain.to_vec();
         let mut spill = Spill::default();
         if chain.iter().any(|stage| stage.excess > 0.0) {
-            spill = self.spill(chain, level, !kept.is_empty() && self.input.incumbents.first() == Some(kept))?;
+            let is_deployed = !kept.is_empty() && self.input.incumbents.first() == Some(kept);
+            spill = self.spill(chain, level, is_deployed)?;
         } else if chain.iter().all(|stage| self.input.devices[stage.device].grows_kv) {
             stages.extend(self.replicas(chain, kept));
         } else {
@@ -273,15 +281,17 @@ impl Planner<'_> {
             let node = self.node(stage.device);
             let layers = &stage.layers;
             let own: Vec<_> = input.incumbents.iter().flatten().filter(|(slot, _)| slot.node == node).collect();
-            let new =
+            let new_layers =
                 layers.clone().filter(|&layer| !own.iter().any(|(_, held)| held.layers.contains(&(layer as u16))));
             let bytes = self.layers.trunk_bytes(layers, stage.trunk) as f64
                 + self.mix(stage.device, layers, stage.fill).total_bytes();
             let device = &input.devices[stage.device];
             let pages_alone = device.pages && *layers == self.all();
             let bytes = if pages_alone { bytes } else { bytes.min(device.memory_bytes as f64) };
-            let tables: u64 = new.clone().map(|layer| self.layers.table_bytes(&(layer..layer + 1), stage.trunk)).sum();
-            (bytes * new.count() as f64 / layers.len() as f64 + tables as f64) / input.links.fetch_bytes_s(node, &nodes)
+            let tables: u64 =
+                new_layers.clone().map(|layer| self.layers.table_bytes(&(layer..layer + 1), stage.trunk)).sum();
+            let missing_bytes = bytes * new_layers.count() as f64 / layers.len() as f64 + tables as f64;
+            missing_bytes / input.links.fetch_bytes_s(node, &nodes)
         });
         1.0 + PAYBACK_FACTOR * seconds.fold(0.0, f64::max) / HORIZON_S
     }

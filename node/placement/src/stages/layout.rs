@@ -67,6 +67,7 @@ impl Planner<'_> {
 
     pub fn realize(&self, chain: &Chain) -> Option<StagedPlan> {
         let Chain { stages, len: chain_len, spill } = chain;
+        // Each stage and each helper: its device, its room and the experts that it hosts.
         let mut held: Vec<(usize, ExpertRoom, ExpertSizes)> = Vec::new();
         for Fitted { device, layers, trunk, .. } in &stages[..*chain_len] {
             let own = self.experts_in(layers).filter(|(expert, _)| !spill.hosts.contains_key(expert));
@@ -87,9 +88,12 @@ impl Planner<'_> {
             let capped = Candidate { expert_bytes_max: room.memory_bytes.min(at_grade), ..candidate.clone() };
             let own = plan_replicated(&experts, &[capped], &Current::new(), self.input.loss, 1).ok()?;
             plan.replicas.extend(own.replicas);
-            own.paged_bytes.into_iter().for_each(|(node, bytes)| *plan.paged_bytes.entry(node).or_default() += bytes);
+            for (node, bytes) in own.paged_bytes {
+                *plan.paged_bytes.entry(node).or_default() += bytes;
+            }
             candidates.push(candidate);
         }
+        // A replica holds each expert at the same precision as the chain.
         for Fitted { device, layers, trunk, .. } in &stages[*chain_len..] {
             for (expert, _) in self.experts_in(layers) {
                 let hosts = plan.replicas.get_mut(expert)?;
@@ -109,6 +113,12 @@ impl Planner<'_> {
     }
 }
 
+/// The fraction of a stage's experts that its `peers` hold together.
+fn remote_share(peers: &[(usize, f64)]) -> f64 {
+    peers.iter().map(|(_, share)| share).sum()
+}
+
+/// Merges the candidates of each node's devices.
 fn by_node(devices: Vec<Candidate>) -> Vec<Candidate> {
     let mut nodes = BTreeMap::<NodeId, Candidate>::new();
     for device in devices {
@@ -128,8 +138,7 @@ impl StageInput<'_> {
         let observed = planner.devices().filter_map(|device| planner.observe(device, layout));
         let (stages, peers): (Vec<_>, Vec<_>) = observed.unzip();
         let chunk_rows = stages.iter().zip(&peers).find_map(|(stage, peers): (&Fitted, &Vec<(usize, f64)>)| {
-            let remote: f64 = peers.iter().map(|(_, share)| share).sum();
-            let pages = self.devices[stage.device].pages && stage.excess > remote + EPSILON;
+            let pages = self.devices[stage.device].pages && stage.excess > remote_share(peers) + EPSILON;
             pages.then(|| paged_chunk_rows(self.sizes, stage.layers.len()))
         });
         if chunk_rows.is_some() {
@@ -145,9 +154,7 @@ impl StageInput<'_> {
         let works: Vec<_> = stages.iter().zip(&peers).map(|(stage, peers)| planner.work(stage, peers)).collect();
         let forecast = |&(entry, _): &(usize, f64)| {
             let (route, timing) = planner.route(&stages, &works, entry)?;
-            let remote = |&index: &usize| {
-                peers[index].iter().map(|(_, share)| share).sum::<f64>() * stages[index].layers.len() as f64
-            };
+            let remote_layers = |index: usize| remote_share(&peers[index]) * stages[index].layers.len() as f64;
             let forecast = Forecast {
                 route: route.iter().map(|&index| self.devices[stages[index].device].slot).collect(),
                 timing,
@@ -155,7 +162,7 @@ impl StageInput<'_> {
                     Some(rows) => PAGED_CHUNK_ROWS_MAX as f64 / timing.prompt_s(PAGED_CHUNK_ROWS_MAX, rows),
                     None => PROMPT_TOKENS as f64 / timing.prefill_s(),
                 },
-                remote_layers: route.iter().map(|index| remote(index).ceil() as usize).sum(),
+                remote_layers: route.iter().map(|&index| remote_layers(index).ceil() as usize).sum(),
                 is_measured: route.iter().all(|&index| self.speeds[stages[index].device].is_measured),
             };
             Some((planner.node(entry), forecast))
@@ -167,8 +174,7 @@ impl StageInput<'_> {
     pub fn serves(&self, layout: &Layout) -> bool {
         let planner = Planner::new(self);
         let fits = |(stage, peers): &(Fitted, Vec<(usize, f64)>)| {
-            self.devices[stage.device].pages
-                || stage.excess <= peers.iter().map(|(_, share)| share).sum::<f64>() + EPSILON
+            self.devices[stage.device].pages || stage.excess <= remote_share(peers) + EPSILON
         };
         let observed = planner.devices().filter_map(|device| planner.observe(device, layout)).filter(fits);
         let stages: Vec<Fitted> = observed.map(|(stage, _)| stage).collect();
@@ -212,15 +218,17 @@ impl StageInput<'_> {
             });
             let held: Vec<_> = held.collect();
             let is_mixed = held.iter().any(|(_, precision, _)| *precision != Precision::Exact);
-            let bytes =
-                held.iter().map(|(.., bytes)| bytes).sum::<u64>() + if is_mixed { planner.exchange_bytes } else { 0 };
+            let exchange_bytes = if is_mixed { planner.exchange_bytes } else { 0 };
+            let bytes = held.iter().map(|(.., bytes)| bytes).sum::<u64>() + exchange_bytes;
+            let accepts_all = |device: usize| {
+                held.iter().all(|(_, precision, _)| planner.accepts[device].is_some_and(|own| own.has(*precision)))
+            };
+            let is_idle = |device: usize| layout.nodes().all(|node| node != planner.node(device));
             let fits = |&device: &usize| {
                 planner.trunk(device, &layers, stage.trunk) == stage.trunk
                     && planner.room(device, &layers, stage.trunk).is_some_and(|room| bytes <= room.memory_bytes)
-                    && held
-                        .iter()
-                        .all(|(_, precision, _)| planner.accepts[device].is_some_and(|own| own.has(*precision)))
-                    && layout.nodes().all(|node| node != planner.node(device))
+                    && accepts_all(device)
+                    && is_idle(device)
             };
             let distance_s = |device: usize| planner.entered(Timing::default(), device, device).token_s();
             let nearest = planner.devices().filter(fits).min_by(|&a, &b| distance_s(a).total_cmp(&distance_s(b)));
@@ -240,7 +248,10 @@ impl Planner<'_> {
     fn observe(&self, device: usize, layout: &Layout) -> Option<(Fitted, Vec<(usize, f64)>)> {
         let stage = layout.stages.get(&self.input.devices[device].slot)?;
         let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
-        let room = (layers.end <= self.layers.count()).then(|| self.room(device, &layers, stage.trunk))??;
+        if layers.end > self.layers.count() {
+            return None;
+        }
+        let room = self.room(device, &layers, stage.trunk)?;
         let mut total = 0.0;
         let mut hosted = BTreeMap::<usize, f64>::new();
         for (expert, sizes) in self.experts_in(&layers) {
@@ -252,10 +263,13 @@ impl Planner<'_> {
         }
         let resident = hosted.remove(&device).unwrap_or(0.0).min(room.memory_bytes as f64);
         let [lowest, q8, best] = [0.0, 1.0, FILL_MAX].map(|fill| self.mix(device, &layers, fill).total_bytes());
-        let fill = match total {
-            _ if total >= best => FILL_MAX,
-            _ if total >= q8 => 1.0 + (total - q8) / (best - q8),
-            _ => ((total - lowest) / (q8 - lowest)).max(0.0),
+        // Interpolate the fill that gives `total` bytes.
+        let fill = if total >= best {
+            FILL_MAX
+        } else if total >= q8 {
+            1.0 + (total - q8) / (best - q8)
+        } else {
+            ((total - lowest) / (q8 - lowest)).max(0.0)
         };
         let excess = if total > 0.0 { 1.0 - resident / total } else { 0.0 };
         let peers = hosted.into_iter().map(|(peer, bytes)| (peer, bytes / total)).collect();

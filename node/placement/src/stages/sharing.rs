@@ -70,7 +70,7 @@ impl Planner<'_> {
         self.devices().filter(|&it| self.input.devices[it].pages && self.input.speeds[it].host.is_none()).collect()
     }
 
-    /// Predicts the speed of a layout that was chosen with levelled figures from the measured ones.
+    /// Takes a layout that was chosen with adjusted speeds, and predicts its timing again with the measured ones.
     fn retimed(&self, chosen: Contender) -> Contender {
         let Merit { pages, loss, context, exact, .. } = chosen.merit;
         let measured = match &chosen.design {
@@ -101,11 +101,12 @@ impl Planner<'_> {
         speeds
     }
 
-    /// Replaces a node that pages alone for the same gain as when another node joins. A new node's first measurements
-    /// are its worst, and the usual hysteresis would make their verdict last.
+    /// Replans a deployed layout in which one node pages alone, with the lower minimum gain that applies when a node
+    /// joins. A new node's first measurements are its worst, and the usual hysteresis would keep that node unused.
     fn or_shared(&self, chosen: Contender) -> Contender {
         let gain_min = self.input.gain_min;
-        if !chosen.is_deployed || !chosen.is_one_device() || gain_min <= GAIN_MIN || gain_min.is_infinite() {
+        let keeps_gain_min = gain_min <= GAIN_MIN || gain_min.is_infinite();
+        if !chosen.is_deployed || !chosen.is_one_device() || keeps_gain_min {
             return chosen;
         }
         let joining = StageInput { gain_min: GAIN_MIN, ..self.input.clone() };

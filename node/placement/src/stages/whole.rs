@@ -52,19 +52,23 @@ impl Planner<'_> {
     fn pooled_context(&self, device: usize) -> Option<usize> {
         let input = self.input;
         let budget = &self.input.devices[device];
-        let own = |planner: &Self| {
+        let own_copies = |planner: &Self| {
             let home = planner.homes(Precision::Q4).find(|(home, _)| *home == device)?;
             Some(planner.pooled_copies([home].into_iter()))
         };
         // If the homes together hold less than one copy, experts may also need the headroom that `pooled_copies`
         // excludes, so reserve nothing.
         let copies = self.pooled_copies(self.homes(Precision::Q4));
-        let needed = own(self).filter(|_| !input.experts.is_empty() && copies >= 1.0)? / copies;
+        let holds_a_copy = !input.experts.is_empty() && copies >= 1.0;
+        if !holds_a_copy {
+            return None;
+        }
+        let needed = own_copies(self)? / copies;
         let most = input.sizes.context_in(budget.memory_bytes, budget.kv, input.context_floor);
         let mut planner = self.clone();
         let fits = |steps: usize| {
             planner.reserve(device, most.min(steps * KV_TOKENS_STEP));
-            (own(&planner)? >= needed).then(|| planner.context(device))
+            (own_copies(&planner)? >= needed).then(|| planner.context(device))
         };
         highest(0..most.div_ceil(KV_TOKENS_STEP) + 1, fits).map(|(_, tokens)| tokens)
     }
@@ -102,9 +106,10 @@ impl Planner<'_> {
             copies.partition(|copy| copy.excess == 0.0 && (input.replicas > 1 || input.experts.is_empty()));
         let groups = [together].into_iter().chain(apart.into_iter().map(|copy| vec![copy]));
         let capped = groups.flat_map(|copies| {
-            let at =
-                move |most: f64| copies.iter().map(|it| Fitted { fill: it.fill.min(most), ..it.clone() }).collect();
-            self.fill_ceilings().map(at)
+            let capped_at = move |fill_max: f64| {
+                copies.iter().map(|copy| Fitted { fill: copy.fill.min(fill_max), ..copy.clone() }).collect()
+            };
+            self.fill_ceilings().map(capped_at)
         });
         capped.filter_map(|copies| planner.whole(copies)).collect()
     }

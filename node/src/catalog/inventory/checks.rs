@@ -35,7 +35,8 @@ impl Checks {
             let pending = one.copies.iter().filter(|(node, id)| asked.get(node).is_some_and(|ids| ids.contains(id)));
             keepers.extend(pending.map(|(node, _)| *node));
             for &(node, id) in one.copies.iter().filter(|copy| !self.0.contains_key(*copy)) {
-                if keepers.len() < one.copies_wanted && keepers.insert(node) {
+                if keepers.len() < one.copies_wanted && !keepers.contains(&node) {
+                    keepers.insert(node);
                     asked.entry(node).or_default().insert(id);
                 }
             }
@@ -45,11 +46,11 @@ impl Checks {
 
     /// The file's verdict if only confirmed copies count.
     pub fn verdict(&self, judged: &Judged) -> Verdict {
-        match self.keepers(judged).len() {
-            keepers if judged.verdict != Verdict::Elsewhere || keepers >= judged.copies_wanted => judged.verdict,
-            0 => Verdict::LastCopy,
-            _ => Verdict::Needed,
+        let keepers = self.keepers(judged).len();
+        if judged.verdict != Verdict::Elsewhere || keepers >= judged.copies_wanted {
+            return judged.verdict;
         }
+        if keepers == 0 { Verdict::LastCopy } else { Verdict::Needed }
     }
 
     /// Whether the file may be deleted now.
@@ -58,7 +59,9 @@ impl Checks {
     }
 
     pub fn without_refuted(&self, mut claims: Claims) -> Claims {
-        claims.iter_mut().for_each(|(node, ids)| ids.retain(|id| self.0.get(&(*node, *id)) != Some(&false)));
+        for (node, ids) in &mut claims {
+            ids.retain(|id| self.0.get(&(*node, *id)) != Some(&false));
+        }
         claims
     }
 

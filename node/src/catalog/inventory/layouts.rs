@@ -41,7 +41,8 @@ impl Layouts<'_> {
     pub fn served_by(&self, node: NodeId) -> BTreeSet<BlobId> {
         let mut share = self.with_running(DiskShare::files(self.manifest), node);
         let placed = self.placement.into_iter().flat_map(|it| it.of(node));
-        share.add_experts(placed.filter_map(|(expert, it)| Some((expert, it.ready.filter(|at| *at == it.precision)?))));
+        let loaded = placed.filter(|(_, replica)| replica.ready == Some(replica.precision));
+        share.add_experts(loaded.map(|(expert, replica)| (expert, replica.precision)));
         share.blobs(self.manifest)
     }
 
@@ -56,7 +57,11 @@ impl Layouts<'_> {
         let mut share = DiskShare::files(self.manifest);
         let pending = self.deployment.pending.as_ref().map(|it| &it.layout);
         for stages in pending.map(|layout| &layout.stages).into_iter().chain([&self.deployment.stages]) {
-            trunks.iter().filter(|_| stages.is_empty()).for_each(|at| share.add_trunk(self.manifest, *at));
+            if stages.is_empty() {
+                for precision in trunks {
+                    share.add_trunk(self.manifest, *precision);
+                }
+            }
             let own = stages.iter().filter(|(slot, _)| slot.node == node);
             own.for_each(|(_, stage)| self.add_stage(&mut share, stage));
         }
@@ -71,8 +76,11 @@ impl Layouts<'_> {
     /// Allows the [replaceable](Self::replaceable) last copies to be deleted.
     pub fn release(&self, judged: &mut [Judged], is_in_cloud: bool, here: impl Fn(&BlobId) -> bool) {
         let replaceable = self.replaceable(is_in_cloud, here);
-        let last = judged.iter_mut().filter(|it| it.verdict == Verdict::LastCopy);
-        last.filter(|it| replaceable.contains(&it.file.id)).for_each(|it| it.verdict = Verdict::Useless);
+        for one in judged {
+            if one.verdict == Verdict::LastCopy && replaceable.contains(&one.file.id) {
+                one.verdict = Verdict::Useless;
+            }
+        }
     }
 
     /// Expert blobs that may be deleted even if no peer has a copy. No node needs them for serving or slicing, and they
@@ -85,12 +93,14 @@ impl Layouts<'_> {
             let Some(hosts) = self.placement.and_then(|it| it.replicas.get(&expert)) else { continue };
             let next = self.deployment.pending.iter().filter_map(|it| it.layout.replicas.get(&expert)).flatten();
             let now = hosts.values().map(|it| (it.precision, it.ready == Some(it.precision)));
+            // Each assigned precision, and whether its host has loaded it.
             let wanted = Vec::from_iter(now.chain(next.map(|(_, at)| (*at, false))));
             for &(slice, blob) in &part.blobs {
                 let is_exact = slice == Slice::Exact;
                 let is_wanted = wanted.iter().any(|&(at, is_ready)| slice.is_part_of(at) || (is_exact && !is_ready));
                 let may_go = !is_wanted && (is_in_cloud || (!is_exact && here(&part.exact().id)));
-                if may_go { &mut unused } else { &mut kept }.insert(blob.id);
+                let set = if may_go { &mut unused } else { &mut kept };
+                set.insert(blob.id);
             }
         }
         &unused - &kept

@@ -50,7 +50,10 @@ impl DiskShare {
         let mut assigned = layouts.needed_by(node, &Vec::from_iter(Precision::ALL.into_iter().filter(may_hold)));
         for (expert, replica) in placement.iter().flat_map(|placed| placed.of(node)) {
             // An expert of a ladder may be loaded at its lowest rung first.
-            assigned.add_experts(replica.ready.or((!derives).then_some(Precision::Q4)).map(|at| (expert, at)));
+            let first_loaded = if derives { None } else { Some(Precision::Q4) };
+            if let Some(precision) = replica.ready.or(first_loaded) {
+                assigned.add_experts([(expert, precision)]);
+            }
         }
         assigned
     }

@@ -59,8 +59,9 @@ fn memory(node: &NodeStatus) -> Option<String> {
 
 /// Prints a member's role, budgets and measurements, with the age of each.
 pub fn details(out: &mut impl Write, node: &NodeStatus, rungs: &RungNames) -> io::Result<()> {
-    let aged = |fact: Option<String>, seconds: Option<f64>| {
-        fact.map(|fact| fact + &seconds.map(|seconds| format!(" ({} ago)", age(seconds))).unwrap_or_default())
+    let aged = |fact: Option<String>, seconds: Option<f64>| match (fact, seconds) {
+        (Some(fact), Some(seconds)) => Some(format!("{fact} ({} ago)", age(seconds))),
+        (fact, _) => fact,
     };
     let role = if node.voter { "voter" } else { "learner" };
     let disk = node.disk_budget_bytes.map(|bytes| format!(", disk {}", Size(bytes))).unwrap_or_default();
@@ -81,6 +82,9 @@ pub fn details(out: &mut impl Write, node: &NodeStatus, rungs: &RungNames) -> io
         ("transfer", aged(throughput, node.ages.throughput_s)),
         ("last seen", node.heard_s.map(|seconds| ago(Some(seconds)))),
     ];
-    let mut known = lines.into_iter().filter_map(|(label, value)| Some((label, value?)));
-    known.try_for_each(|(label, value)| writeln!(out, "{label:<10}{}", line(&value)))
+    for (label, value) in lines {
+        let Some(value) = value else { continue };
+        writeln!(out, "{label:<10}{}", line(&value))?;
+    }
+    Ok(())
 }

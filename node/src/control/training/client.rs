@@ -63,7 +63,11 @@ pub(crate) struct MeshRoute {
 
 impl MeshRoute {
     pub fn pipeline(self, device: Device, stop: Arc<AtomicBool>) -> Result<Pipeline, coel_train::Error> {
-        Ok(self.tables.into_iter().fold(Pipeline::new(self.base, self.stages, device, stop)?, with_tables))
+        let pipeline = Pipeline::new(self.base, self.stages, device, stop)?;
+        Ok(match self.tables {
+            Some(tables) => with_tables(pipeline, tables),
+            None => pipeline,
+        })
     }
 }
 
@@ -125,7 +129,8 @@ impl Mesh {
         // Send every open request before waiting for a reply, so that the nodes prepare in parallel.
         let mut remotes = Vec::new();
         for (node, name, open) in plan.stages {
-            let (first, last) = (open.layers.start, open.layers.end.saturating_sub(1));
+            let first = open.layers.start;
+            let last = open.layers.end.saturating_sub(1);
             let layers = if first == last { format!("layer {first}") } else { format!("layers {first}-{last}") };
             let connection = Connection::open(&self.data, &Ask::Stage(node))?;
             let place = format!("{layers} on node {}", single_line(&name));
@@ -180,11 +185,18 @@ impl Mesh {
     }
 }
 
+/// A stage's progress in getting its weights, in bytes.
+#[derive(Clone, Copy, Default)]
+struct Loaded {
+    done: u64,
+    total: u64,
+}
+
 /// Waits until every stage is ready. The connections are read round-robin, because a stage whose heartbeats go unread
 /// would block during a long download.
 fn prepare(remotes: &mut [Remote], progress: Progress<'_>) -> Result<Vec<Ready>, Fault> {
     let mut ready: Vec<Option<Ready>> = vec![None; remotes.len()];
-    let mut bytes = vec![(0, 0); remotes.len()];
+    let mut loaded = vec![Loaded::default(); remotes.len()];
     while ready.contains(&None) {
         for (index, remote) in remotes.iter_mut().enumerate() {
             if ready[index].is_some() {
@@ -192,17 +204,16 @@ fn prepare(remotes: &mut [Remote], progress: Progress<'_>) -> Result<Vec<Ready>,
             }
             match remote.connection.packet().map_err(|fault| remote.locate(fault))? {
                 Packet::Data { bytes, .. } => {
-                    ready[index] = Some(wire::decode(&bytes).map_err(|it| remote.locate(it))?)
+                    ready[index] = Some(wire::decode(&bytes).map_err(|fault| remote.locate(fault))?);
+                    loaded[index].done = loaded[index].total;
                 }
-                Packet::Progress { done, total } => bytes[index] = (done, total),
+                Packet::Progress { done, total } => loaded[index] = Loaded { done, total },
                 _ => {}
             }
-            if ready[index].is_some() {
-                bytes[index].0 = bytes[index].1;
-            }
         }
-        let add = |all: (u64, u64), one: &(u64, u64)| (all.0.saturating_add(one.0), all.1.saturating_add(one.1));
-        if let (done, total @ 1..) = bytes.iter().fold((0, 0), add) {
+        let done = loaded.iter().map(|stage| stage.done).fold(0, u64::saturating_add);
+        let total = loaded.iter().map(|stage| stage.total).fold(0, u64::saturating_add);
+        if total > 0 {
             progress("weights", done, total);
         }
     }

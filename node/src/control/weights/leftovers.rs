@@ -37,7 +37,11 @@ pub(super) fn keep_unknown(files: &[WeightFile], ledger: &mut Ledger<'_>) -> Opt
     known.ids.extend(ledger.tenants.iter().flat_map(|it| it.manifest.blobs()).map(|blob| blob.id));
     let mut bytes = 0u64;
     for file in files {
-        if file.is_whole && !known.has(&file.id) && ledger.reserved.ids.insert(file.id) {
+        if !file.is_whole || known.has(&file.id) {
+            continue;
+        }
+        let is_newly_reserved = ledger.reserved.ids.insert(file.id);
+        if is_newly_reserved {
             bytes += file.bytes;
         }
     }
@@ -118,12 +122,13 @@ pub(super) async fn run(
     let bytes = |may_go| judged.iter().filter(|it| it.verdict.may_go() == may_go).map(|it| it.file.bytes).sum::<u64>();
     let unused = bytes(true);
     let kept = bytes(false);
-    let outcome = (kept > 0).then(|| match is_importing {
-        true => format!("{} is kept while an import is running", Size(kept)),
-        false => unlisted_notice(kept),
+    let outcome = (kept > 0).then(|| {
+        if is_importing { format!("{} is kept while an import is running", Size(kept)) } else { unlisted_notice(kept) }
     });
     let Task::Gc { keep_bytes, dry_run } = task else {
-        let sentences = Vec::from_iter([NO_MODEL.to_owned()].into_iter().chain(leftover_notice(unused)).chain(outcome));
+        let mut sentences = vec![NO_MODEL.to_owned()];
+        sentences.extend(leftover_notice(unused));
+        sentences.extend(outcome);
         bail!(sentences.join(". "));
     };
     // Without a target, empty drafts go too.
