@@ -140,9 +140,11 @@ impl FoundEncoder {
         };
         let Some(config) = config else { return Ok(None) };
         let needs = &|name: &str| config.needs(name);
-        let tensors = match model.is_gguf() {
-            true => map_files(&paths).and_then(|shards| gguf_tensors_where(&shards, needs))?.1,
-            false => safetensors(&paths, needs)?,
+        let tensors = if model.is_gguf() {
+            let (_, tensors) = map_files(&paths).and_then(|shards| gguf_tensors_where(&shards, needs))?;
+            tensors
+        } else {
+            safetensors(&paths, needs)?
         };
         if tensors.is_empty() {
             return Err(EncoderError::NoTensors);
@@ -158,11 +160,12 @@ impl FoundEncoder {
             *types.entry(tensor.encoding().map_or(tensor.dtype.name(), |it| it.name())).or_default() += tensor.bytes;
         }
         let files = self.files.iter().map(|(name, bytes)| FileEntry { name: name.clone(), blob: BlobEntry::of(bytes) });
+        let (main_type, _) = types.into_iter().max_by_key(|(_, bytes)| *bytes).unwrap_or_default();
         EncoderEntry {
             config: self.config.clone(),
             weights,
             files: files.collect(),
-            weight_type: types.into_iter().max_by_key(|(_, bytes)| *bytes).unwrap_or_default().0.into(),
+            weight_type: main_type.into(),
             is_gguf: self.is_gguf,
             ..EncoderEntry::default()
         }
@@ -188,16 +191,18 @@ pub(crate) fn tokenizer(config: &str, files: &Files) -> Result<EmbeddingTokenize
 pub(crate) fn projector_beside(model: &Path) -> Option<PathBuf> {
     let folder = model.parent()?;
     let name = model.file_name()?.to_str()?;
-    let is_subfolder = |folder: &str| Quantization::tag_of(folder).is_some();
-    let above = folder.parent().filter(|_| folder.file_name().and_then(|it| it.to_str()).is_some_and(is_subfolder));
+    let folder_name = folder.file_name().and_then(|name| name.to_str());
+    let is_quantization_folder = folder_name.is_some_and(|name| Quantization::tag_of(name).is_some());
+    let above = if is_quantization_folder { folder.parent() } else { None };
     [folder].into_iter().chain(above).find_map(|folder| {
         let names = Vec::from_iter(fs::read_dir(folder).ok()?.filter_map(|it| it.ok()?.file_name().into_string().ok()));
         let projector = folder.join(choose_projector(&names.iter().map(String::as_str).collect(), name)?);
         // Many repositories name the file `mmproj-F16.gguf`, so in a folder of downloads it may be another model's.
         let title = |path: &Path| Some(header(path).ok()?.metadata.string("general.name").ok()??.to_lowercase());
-        let foreign = title(&projector).filter(|made_for| title(model).as_ref() != Some(made_for));
-        let is_owner = |name: &String| is_model_name(name) && title(&folder.join(name)) == foreign;
-        (foreign.is_none() || !names.iter().any(is_owner)).then_some(projector)
+        let foreign_title = title(&projector).filter(|made_for| title(model).as_ref() != Some(made_for));
+        let is_owner = |name: &String| is_model_name(name) && title(&folder.join(name)) == foreign_title;
+        let has_other_owner = foreign_title.is_some() && names.iter().any(is_owner);
+        (!has_other_owner).then_some(projector)
     })
 }
 

@@ -69,6 +69,7 @@ impl Layout {
 
     /// The ranges that no weight blob holds, as runs of a frame whose header ends at `start`.
     pub fn gaps(&self, mut start: u64) -> Vec<Run> {
+        // The offset and length of each held range, by file. An empty range at the end of a file closes its last gap.
         let mut held: Vec<_> = self.files.iter().map(|file| vec![(file.bytes, 0)]).collect();
         for &StoredRun(_, bytes, file, offset) in self.runs.values().flatten() {
             held[file].push((offset, bytes));

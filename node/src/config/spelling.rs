@@ -45,9 +45,8 @@ fn bad(text: &str, expected: &'static str, error: BadNumber, hint: &'static str)
 
 /// A whole number, with or without thousands separators.
 pub(crate) fn whole_number(text: &str) -> Result<u64, BadValue> {
-    let read = Decimal::split(text).and_then(|(number, unit)| match unit.is_empty() && is_integer(number, text) {
-        true => number.times(1),
-        false => Err(BadNumber::Malformed),
+    let read = Decimal::split(text).and_then(|(number, unit)| {
+        if unit.is_empty() && is_integer(number, text) { number.times(1) } else { Err(BadNumber::Malformed) }
     });
     read.map_err(|error| bad(text, "a whole number of 0 or more", error, "write digits only"))
 }
@@ -102,10 +101,11 @@ fn decimal_point(text: &str) -> Result<String, BadNumber> {
     if decimals == 0 || !whole.trim_start_matches('-').bytes().all(|byte| byte.is_ascii_digit()) {
         return Ok(text.to_owned());
     }
-    match decimals == 3 && !whole.starts_with('0') {
-        true => Err(BadNumber::Ambiguous(format!("{whole}{rest}"), format!("{whole}.{rest}"))),
-        false => Ok(format!("{whole}.{rest}")),
+    let may_separate_thousands = decimals == 3 && !whole.starts_with('0');
+    if may_separate_thousands {
+        return Err(BadNumber::Ambiguous(format!("{whole}{rest}"), format!("{whole}.{rest}")));
     }
+    Ok(format!("{whole}.{rest}"))
 }
 
 pub(crate) fn boolean(text: &str) -> Result<bool, BadValue> {
@@ -179,9 +179,12 @@ pub fn ranges(text: &str) -> Result<Vec<RangeInclusive<u64>>, String> {
 
 /// Like [`ranges`], with a typed error.
 pub(crate) fn parse_ranges(text: &str) -> Result<Vec<RangeInclusive<u64>>, BadValue> {
-    let number = |text: &str| match text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'+') {
-        true => whole_number(text),
-        false => Err(BadValue::malformed(text, "a whole number", "write a number, a list or a range, e.g. 3 or 0-3,5")),
+    let number = |text: &str| {
+        if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'+') {
+            whole_number(text)
+        } else {
+            Err(BadValue::malformed(text, "a whole number", "write a number, a list or a range, e.g. 3 or 0-3,5"))
+        }
     };
     let range = |(first, last): (String, String)| match (number(&first)?, number(&last)?) {
         (first, last) if first > last => Err(BadValue::BackwardsRange { first, last }),
@@ -267,7 +270,11 @@ impl<'de> Visitor<'de> for Texts {
         if !self.is_list {
             return Err(A::Error::custom("expected a single value, not a list"));
         }
-        std::iter::from_fn(|| items.next_element::<Scalar>().transpose()).map(|item| Ok(item?.0)).collect()
+        let mut texts = Vec::new();
+        while let Some(Scalar(text)) = items.next_element::<Scalar>()? {
+            texts.push(text);
+        }
+        Ok(texts)
     }
 }
 

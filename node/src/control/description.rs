@@ -50,12 +50,8 @@ impl Description {
         let details =
             of_embedder.or_else(|| meta.as_ref().map(|meta| ModelDetails::new(meta.sizes.spec(), &meta.text)));
         let pinned = state.registration(id).and_then(|model| model.source.clone());
-        let place = state
-            .record(id)
-            .details
-            .provenance
-            .as_ref()
-            .map(|provenance| with_label(&provenance.place, &state.labels()));
+        let provenance = state.record(id).details.provenance.as_ref();
+        let place = provenance.map(|provenance| with_label(&provenance.place, &state.labels()));
         let abilities = capabilities(summary.kind, &details.clone().unwrap_or_default());
         Self {
             source: pinned.or(place),

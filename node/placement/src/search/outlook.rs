@@ -54,7 +54,8 @@ impl PlannerInput<'_> {
             if next != plan && !is_reachable(&next, self.current, self.candidates, self.experts) {
                 break;
             }
-            seen.push(std::mem::replace(&mut plan, next).replicas);
+            seen.push(plan.replicas);
+            plan = next;
         }
         Ok(plan)
     }
@@ -83,7 +84,8 @@ impl PlannerInput<'_> {
         if hosts.iter().filter(|host| host.page_bytes_max > 0).count() < 2 {
             return None;
         }
-        plan_replicated(self.experts, &hosts, self.current, self.loss, 1).ok().filter(|it| !it.paged_bytes.is_empty())
+        let plan = plan_replicated(self.experts, &hosts, self.current, self.loss, 1).ok()?;
+        (!plan.paged_bytes.is_empty()).then_some(plan)
     }
 
     /// Plans each complete copy as if its node were alone, with spare replicas on the other nodes. `None` if no copy
@@ -92,12 +94,18 @@ impl PlannerInput<'_> {
         let mut plan = Plan::default();
         let mut others = Vec::new();
         for host in candidates {
-            let alone = || plan_replicated(self.experts, std::slice::from_ref(host), self.current, self.loss, 1).ok();
-            let Some(own) = self.copies.contains(&host.node).then(alone).flatten() else {
+            let own = if self.copies.contains(&host.node) {
+                plan_replicated(self.experts, std::slice::from_ref(host), self.current, self.loss, 1).ok()
+            } else {
+                None
+            };
+            let Some(own) = own else {
                 others.push(host);
                 continue;
             };
-            own.replicas.into_iter().for_each(|(expert, held)| plan.replicas.entry(expert).or_default().extend(held));
+            for (expert, held) in own.replicas {
+                plan.replicas.entry(expert).or_default().extend(held);
+            }
             plan.paged_bytes.extend(own.paged_bytes);
         }
         (others.len() < candidates.len()).then(|| self.with_spares(plan, others.into_iter()))
@@ -113,12 +121,16 @@ impl PlannerInput<'_> {
             self.outlook_of(plan).tokens_s * if most == placed { LOWER_PRECISION_GAIN } else { 1.0 }
         };
         let fewer_bits = self.with_lower_precisions().filter_map(|(_, candidates)| self.plan_for(&candidates).ok());
-        let first = (tokens_s(&plan), plan);
-        let better = |best: (f64, Plan), plan: Plan| match tokens_s(&plan) {
-            faster if faster > LOWER_PRECISION_GAIN * best.0 => (faster, plan),
-            _ => best,
-        };
-        fewer_bits.fold(first, better).1
+        let mut best_tokens_s = tokens_s(&plan);
+        let mut best = plan;
+        for lower in fewer_bits {
+            let lower_tokens_s = tokens_s(&lower);
+            if lower_tokens_s > LOWER_PRECISION_GAIN * best_tokens_s {
+                best_tokens_s = lower_tokens_s;
+                best = lower;
+            }
+        }
+        best
     }
 
     /// The candidates capped at Q8, and at Q4, for each cap that is below their current maximum.
@@ -170,6 +182,7 @@ impl PlannerInput<'_> {
             let bytes = self.experts.get(expert)?.bytes(*nodes.get(&pager.node)?)?;
             Some((self.evidence.popularity.of(*expert) + 1, bytes))
         });
+        // The use count and the bytes of each expert on the pager, the most popular first.
         let mut each: Vec<(u32, u64)> = each.collect();
         each.sort_by(|a, b| b.cmp(a));
         let mut uses = 0.0;

@@ -26,7 +26,10 @@ pub(super) fn highest<T>(mut range: Range<usize>, mut found: impl FnMut(usize) -
     let mut index = range.end.checked_sub(1)?;
     while !range.is_empty() {
         match found(index) {
-            Some(it) => (best, range.start) = (Some((index, it)), index + 1),
+            Some(value) => {
+                best = Some((index, value));
+                range.start = index + 1;
+            }
             None => range.end = index,
         }
         index = range.start.midpoint(range.end);
@@ -72,6 +75,7 @@ impl Planner<'_> {
         lengths.retain(|tokens| input.devices.iter().any(|device| device.grows_kv && device.kv_tokens < *tokens));
         lengths.sort_unstable();
         lengths.dedup();
+        // Within a level, context grows up to the first context of the next level.
         let ends = steps[1..].iter().map(|next| next.tokens);
         let ends = ends.chain([input.sizes.context_in(memory_bytes, first.kv, floor)]);
         let grades = steps.iter().zip(ends).flat_map(|(&step, end)| {
@@ -97,6 +101,7 @@ impl Planner<'_> {
             let room = self.room(device, &all, self.fit(device, all.clone(), level)?.trunk)?;
             (self.mix(device, &all, level.fill).total_bytes() as u64 + spare <= room.memory_bytes).then_some(tokens)
         };
+        // Find the highest level that fits, then the longest context at that level.
         let longest = highest(0..steps.len(), |index| fits(steps[index])).and_then(|(index, _)| {
             let pages = steps.get(index + 1).map_or(wanted, |next| next.tokens).div_ceil(PAGE_TOKENS);
             highest(0..pages + 1, |pages| fits(Grade { tokens: pages * PAGE_TOKENS, ..steps[index] }))

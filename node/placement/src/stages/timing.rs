@@ -111,6 +111,14 @@ impl Timing {
     }
 }
 
+/// The fastest path from the entry device to the end of one stage.
+#[derive(Clone, Copy)]
+struct BestPath {
+    timing: Timing,
+    /// The index of the stage before it. `None` for a first stage.
+    previous: Option<usize>,
+}
+
 impl Planner<'_> {
     /// Seconds that a small message takes from one device to another.
     pub fn hop_s(&self, from: usize, to: usize) -> f64 {
@@ -123,7 +131,8 @@ impl Planner<'_> {
 
     /// Seconds to transmit `bytes` between two devices.
     pub fn transfer_s(&self, from: usize, to: usize, bytes: u64) -> f64 {
-        let (from, to) = (self.node(from), self.node(to));
+        let from = self.node(from);
+        let to = self.node(to);
         if from == to { 0.0 } else { bytes as f64 / self.input.links.link_bytes_s(from, to) }
     }
 
@@ -202,23 +211,28 @@ impl Planner<'_> {
     pub fn route(&self, stages: &[Fitted], works: &[Work], entry: usize) -> Option<(Vec<usize>, Timing)> {
         let mut order: Vec<usize> = (0..stages.len()).collect();
         order.sort_by_key(|&index| stages[index].layers.start);
-        // The best timing up to the end of each stage, and its predecessor on that path.
-        let mut best: Vec<Option<(Timing, Option<usize>)>> = vec![None; stages.len()];
+        let mut best: Vec<Option<BestPath>> = vec![None; stages.len()];
         for &index in &order {
             let Fitted { device, layers, .. } = &stages[index];
-            let first = (layers.start == 0).then(|| (Timing::default().delayed(self.hop_s(entry, *device)), None));
-            let before = (0..stages.len()).filter(|&before| stages[before].layers.end == layers.start);
-            let later = before.filter_map(|before| {
-                Some((self.forwarded(best[before]?.0, stages[before].device, *device), Some(before)))
+            let from_entry = (layers.start == 0).then(|| {
+                let timing = Timing::default().delayed(self.hop_s(entry, *device));
+                BestPath { timing: timing.with(works[index]), previous: None }
             });
-            let ways = first.into_iter().chain(later).map(|(timing, before)| (timing.with(works[index]), before));
-            best[index] = ways.min_by(|a, b| a.0.token_s().total_cmp(&b.0.token_s()));
+            let predecessors = (0..stages.len()).filter(|&other| stages[other].layers.end == layers.start);
+            let from_stages = predecessors.filter_map(|previous| {
+                let timing = self.forwarded(best[previous]?.timing, stages[previous].device, *device);
+                Some(BestPath { timing: timing.with(works[index]), previous: Some(previous) })
+            });
+            let paths = from_entry.into_iter().chain(from_stages);
+            best[index] = paths.min_by(|a, b| a.timing.token_s().total_cmp(&b.timing.token_s()));
         }
-        let last = order.into_iter().filter(|&index| stages[index].layers.end == self.layers.count());
-        let rounds =
-            last.filter_map(|last| Some((last, best[last]?.0.delayed(self.hop_s(stages[last].device, entry)))));
-        let (last, timing) = rounds.min_by(|a, b| a.1.token_s().total_cmp(&b.1.token_s()))?;
-        let mut route: Vec<usize> = std::iter::successors(Some(last), |&index| best[index]?.1).collect();
+        let last_stages = order.into_iter().filter(|&index| stages[index].layers.end == self.layers.count());
+        let round_trips = last_stages.filter_map(|last| {
+            let timing = best[last]?.timing.delayed(self.hop_s(stages[last].device, entry));
+            Some((last, timing))
+        });
+        let (last, timing) = round_trips.min_by(|(_, a), (_, b)| a.token_s().total_cmp(&b.token_s()))?;
+        let mut route: Vec<usize> = std::iter::successors(Some(last), |&index| best[index]?.previous).collect();
         route.reverse();
         Some((route, timing))
     }
@@ -232,9 +246,16 @@ impl Planner<'_> {
 
     /// The timing of one chain, averaged over the entry nodes.
     pub fn chain_timing(&self, chain: &[Fitted]) -> Timing {
-        let stages = chain.iter().fold(Timing::default(), |timing, stage| timing.with(self.work(stage, &[])));
-        let linked =
-            chain.windows(2).fold(stages, |timing, pair| self.forwarded(timing, pair[0].device, pair[1].device));
-        chain.first().zip(chain.last()).map_or(linked, |(first, last)| self.entered(linked, first.device, last.device))
+        let mut timing = Timing::default();
+        for stage in chain {
+            timing = timing.with(self.work(stage, &[]));
+        }
+        for pair in chain.windows(2) {
+            timing = self.forwarded(timing, pair[0].device, pair[1].device);
+        }
+        match (chain.first(), chain.last()) {
+            (Some(first), Some(last)) => self.entered(timing, first.device, last.device),
+            _ => timing,
+        }
     }
 }

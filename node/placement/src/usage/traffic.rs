@@ -64,10 +64,10 @@ impl Traffic {
             };
             let mut times: Vec<_> = experts.iter().map(time).collect();
             if experts_per_token < times.len() {
-                times.select_nth_unstable_by(experts_per_token, |a, b| a.0.total_cmp(&b.0));
+                times.select_nth_unstable_by(experts_per_token, |(a, _), (b, _)| a.total_cmp(b));
                 times.truncate(experts_per_token);
             }
-            times.sort_by(|a, b| a.0.total_cmp(&b.0));
+            times.sort_by(|(a, _), (b, _)| a.total_cmp(b));
             times.into_iter().map(|(_, expert)| expert).collect()
         };
         let routes =
@@ -81,8 +81,8 @@ impl Traffic {
         experts.keys().for_each(|expert| *counts.entry(expert.layer).or_default() += 1);
         let is_sound = |(layer, routes): (&u16, &Vec<u16>)| {
             let count = counts.get(layer).copied().unwrap_or(0);
-            let whole = routes.len().is_multiple_of(experts_per_token.max(1)) && !routes.is_empty();
-            whole
+            let has_whole_tokens = routes.len().is_multiple_of(experts_per_token.max(1)) && !routes.is_empty();
+            has_whole_tokens
                 && routes.len() <= TOKENS * experts_per_token
                 && routes.iter().all(|expert| usize::from(*expert) < count)
         };
@@ -137,21 +137,24 @@ impl RecentTraffic {
         if self.traffic.experts_per_token != chosen || !self.traffic.routes.keys().eq(token.keys()) {
             // The model has changed.
             let routes = token.keys().map(|&layer| (layer, Vec::new())).collect();
-            (self.traffic, self.tokens) = (Traffic::seen(chosen, routes), 0);
+            self.traffic = Traffic::seen(chosen, routes);
+            self.tokens = 0;
         }
-        let place = match self.tokens {
-            TOKENS.. if self.random.random::<f64>() >= REPLACE_PROBABILITY => return false,
-            TOKENS.. => self.random.random_range(0..TOKENS),
-            tokens => tokens,
+        let slot = if self.tokens < TOKENS {
+            self.tokens
+        } else if self.random.random::<f64>() < REPLACE_PROBABILITY {
+            self.random.random_range(0..TOKENS)
+        } else {
+            return false;
         };
         for (routes, experts) in self.traffic.routes.values_mut().zip(token.values()) {
-            if place == self.tokens {
+            if slot == self.tokens {
                 routes.extend(experts);
             } else {
-                routes[place * chosen..][..chosen].copy_from_slice(experts);
+                routes[slot * chosen..][..chosen].copy_from_slice(experts);
             }
         }
-        self.tokens = self.tokens.max(place + 1);
+        self.tokens = self.tokens.max(slot + 1);
         true
     }
 

@@ -78,8 +78,7 @@ struct Client {
 
 impl Client {
     fn new(cloud: Result<Cloud, Problem>) -> Arc<Self> {
-        let (opened, refusals) = Default::default();
-        Arc::new(Self { cloud, opened, refusals })
+        Arc::new(Self { cloud, opened: Mutex::default(), refusals: Mutex::default() })
     }
 }
 
@@ -90,6 +89,7 @@ struct Inner {
     origins: Mutex<HashMap<blake3::Hash, Vec<Arc<CloudModel>>>>,
     /// Temporary download locations that commands have added with [`CloudModels::borrow_from`].
     places: Mutex<HashMap<Place, Arc<CloudModel>>>,
+    /// The number of places added so far, from which the next one takes its id.
     borrowed: AtomicU32,
     /// For each rung that was pulled through this node: its model, and the client with the pull's credentials.
     pulled_with: Mutex<HashMap<Location, (ModelId, Arc<Client>)>>,
@@ -118,8 +118,13 @@ impl CloudModels {
         let cloud = Cloud::new(Environment::of_process(), Limits::default());
         // Headers from earlier runs are fetched again on demand.
         let _ = std::fs::remove_dir_all(folder.join(HEADERS));
-        let (origins, places, borrowed, pulled_with) = Default::default();
-        let node = Arc::new(Inner { folder, origins, places, borrowed, pulled_with });
+        let node = Arc::new(Inner {
+            folder,
+            origins: Mutex::default(),
+            places: Mutex::default(),
+            borrowed: AtomicU32::new(0),
+            pulled_with: Mutex::default(),
+        });
         Self { node, client: Client::new(cloud) }
     }
 
@@ -227,11 +232,23 @@ impl CloudModels {
     /// Like [`Self::serve_from`], but also records the origin of each rung's hashed ranges. `manifest` is the
     /// registered manifest, without rungs.
     pub(crate) fn set_origins(&self, source: Option<Location>, manifest: &Manifest, ladder: Option<&Ladder>) {
-        let rungs = ladder.into_iter().flat_map(Ladder::iter).filter(|(_, it)| !it.is_registered || source.is_none());
-        let rungs = rungs.filter_map(|(_, rung)| Some((rung.location.as_ref()?.parse().ok()?, Some(rung))));
-        let files = rungs.chain(source.clone().map(|source| (source, None)));
-        let models = files.map(|(at, rung)| CloudModel::new(self.client.clone(), at, manifest, rung));
-        let models: Vec<_> = models.map(|model| Arc::new(CloudModel { is_rung: ladder.is_some(), ..model })).collect();
+        let model_at = |location: Location, rung: Option<&Rung>| {
+            let model = CloudModel::new(self.client.clone(), location, manifest, rung);
+            Arc::new(CloudModel { is_rung: ladder.is_some(), ..model })
+        };
+        let mut models = Vec::new();
+        for (_, rung) in ladder.into_iter().flat_map(Ladder::iter) {
+            // The registered rung is read from `source`, if there is one.
+            if rung.is_registered && source.is_some() {
+                continue;
+            }
+            if let Some(location) = rung.location.as_ref().and_then(|text| text.parse::<Location>().ok()) {
+                models.push(model_at(location, Some(rung)));
+            }
+        }
+        if let Some(source) = source {
+            models.push(model_at(source, None));
+        }
         if !models.is_empty() {
             self.origins().insert(origin_key(manifest), models);
         }
@@ -304,9 +321,10 @@ impl CloudModels {
 
     /// Opens the files that hold `origin`. An encoder may be in an `mmproj` file beside the model.
     async fn open_origin(&self, model: &CloudModel, origin: &Origin) -> Result<Arc<CloudCheckpoint>, OriginError> {
-        let checkpoint = match model.is_rung {
-            true => self.open_rung(&model.location).await?,
-            false => self.open_any(&model.location, HeaderRead::Ahead).await?,
+        let checkpoint = if model.is_rung {
+            self.open_rung(&model.location).await?
+        } else {
+            self.open_any(&model.location, HeaderRead::Ahead).await?
         };
         let is_encoder = matches!(origin, Origin::Part(PartKind::Trunk { name }) if name == EncoderEntry::PART);
         let encoder_source = if is_encoder { checkpoint.encoder_source().await? } else { None };
@@ -331,7 +349,11 @@ impl CloudModel {
         let trunk = manifest.trunk.iter().map(|trunk| PartKind::Trunk { name: trunk.name.clone() });
         let kinds = trunk.chain(manifest.experts.keys().map(|id| PartKind::Expert(ids::to_model(*id))));
         let parts = (0..).zip(kinds.zip(manifest.slices())).filter_map(|(index, (kind, slices))| {
-            Some((rung.map_or(Some(&slices.exact), |rung| rung.recorded(index))?.id, Origin::Part(kind)))
+            let blob = match rung {
+                Some(rung) => rung.recorded(index)?,
+                None => &slices.exact,
+            };
+            Some((blob.id, Origin::Part(kind)))
         });
         Self { client, location, is_rung: false, blobs: files.chain(parts).collect() }
     }

@@ -89,10 +89,10 @@ pub fn memory(allowance: &Allowance, budget: u64) -> Finding {
     if allowed < machine {
         found += &format!("; the machine has {}, but a cgroup (container or service) limits it", Size(machine));
     }
-    match budget > allowed {
-        true => failed("memory", found, "Lower --memory, or the system will kill the node"),
-        false => passed("memory", found),
+    if budget > allowed {
+        return failed("memory", found, "Lower --memory, or the system will kill the node");
     }
+    passed("memory", found)
 }
 
 /// Reports the available processors.
@@ -104,10 +104,10 @@ pub fn processors(allowance: &Allowance) -> Finding {
 /// Checks the limit on open files.
 pub fn open_files(allowance: &Allowance) -> Finding {
     let found = format!("limit of {} open files and connections", allowance.open_files);
-    match allowance.open_files < OPEN_FILES_MIN {
-        true => failed("files", found, "Raise it: `ulimit -n 65536`, or LimitNOFILE=65536 in a systemd unit"),
-        false => passed("files", found),
+    if allowance.open_files < OPEN_FILES_MIN {
+        return failed("files", found, "Raise it: `ulimit -n 65536`, or LimitNOFILE=65536 in a systemd unit");
     }
+    passed("files", found)
 }
 
 /// Reports the compute device, or why the requested one is unusable.
@@ -134,11 +134,10 @@ pub fn listed_gpu(device: Device, checked: Result<(), DeviceError>) -> Finding {
 pub fn skipped(device: Device, reason: &str, is_faulty: bool) -> Finding {
     let check = device.to_string();
     let found = format!("skipped: {reason}");
-    match is_faulty {
-        true => {
-            failed(check, found, "Fix this to use the GPU, or choose a device with --device (for this command too)")
-        }
-        false => passed(check, found),
+    if is_faulty {
+        failed(check, found, "Fix this to use the GPU, or choose a device with --device (for this command too)")
+    } else {
+        passed(check, found)
     }
 }
 

@@ -27,9 +27,9 @@ pub(super) struct Folders {
 impl Folders {
     pub(super) fn find(args: &Arguments) -> Self {
         let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let system = match variable("ProgramData").filter(|_| cfg!(windows)) {
-            Some(shared) => shared.join("OpenAI").join("Codex"),
-            None => "/etc/codex".into(),
+        let system = match variable("ProgramData") {
+            Some(shared) if cfg!(windows) => shared.join("OpenAI").join("Codex"),
+            _ => "/etc/codex".into(),
         };
         let user = variable("CODEX_HOME").unwrap_or_else(|| std::env::home_dir().unwrap_or_default().join(".codex"));
         let working =
@@ -101,6 +101,7 @@ pub(super) fn confine(
     let mut profiles = args.values(&["-p", "--profile"]);
     let profile_files = profiles.iter().map(|name| folders.user.join(format!("{name}.config.toml")));
     let files = folders.all().map(|folder| folder.join("config.toml")).chain(profile_files);
+    // The flags of a launch override the `lower` layers, but not the `higher` ones.
     let lower = Vec::from_iter(files.filter_map(Layer::read));
 
     let managed = if cfg!(windows) { &folders.user } else { &folders.system };
@@ -118,7 +119,9 @@ pub(super) fn confine(
     }
     profiles.extend(lower.iter().chain(&higher).filter_map(|layer| layer.settings["profile"].as_str()));
     for layer in lower.iter().chain(&higher) {
-        profiles.iter().try_for_each(|name| layer.require(&["profiles", name, "model_provider"], "coel"))?;
+        for &name in &profiles {
+            layer.require(&["profiles", name, "model_provider"], "coel")?;
+        }
     }
     // This is not always passed, because older versions take every unknown key of `agents` for a subagent.
     if lower.iter().chain(&higher).any(|layer| layer.settings["agents"]["default_subagent_model"].is_string()) {

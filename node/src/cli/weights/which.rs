@@ -47,12 +47,17 @@ fn experts(text: &str) -> anyhow::Result<List<Expert>> {
     };
     let range = |(first_text, last_text): (String, String)| {
         let first: Expert = expert(&first_text)?;
-        match last_text.parse().map_or_else(|_| expert(&last_text), |index| Ok((first.0, index)))? {
-            last if last < first => {
-                Err(anyhow!("{first_text}-{last_text} runs backwards; write {}.{}-{first_text}", last.0, last.1))
-            }
-            last => Ok(first..=last),
+        let (first_layer, _) = first;
+        // In `3.0-7`, the end is an index in the same layer.
+        let last: Expert = match last_text.parse() {
+            Ok(index) => (first_layer, index),
+            Err(_) => expert(&last_text)?,
+        };
+        if last < first {
+            let (layer, index) = last;
+            return Err(anyhow!("{first_text}-{last_text} runs backwards; write {layer}.{index}-{first_text}"));
         }
+        Ok(first..=last)
     };
     // `3:17` is a misspelled expert, not a range.
     if text.contains(':') && !text.contains('.') {
@@ -86,7 +91,10 @@ impl Which {
         }
         for range in self.experts() {
             let ((layer, first), (last_layer, last)) = range.clone().into_inner();
-            let layer = small(layer).filter(|_| layer == last_layer)?;
+            if layer != last_layer {
+                return None;
+            }
+            let layer = small(layer)?;
             experts.extend((small(first)?..=small(last)?).map(|index| ExpertId::new(layer, index)));
         }
         Some(Selection::These { experts: Vec::from_iter(experts), layers: Vec::from_iter(layers) })

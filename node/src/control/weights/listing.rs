@@ -96,13 +96,24 @@ impl FullListing {
     /// Replaces node names with unique labels, so that nodes of the same name stay distinct, and slice names with rung
     /// names.
     pub(crate) fn labelled(mut self) -> Listing {
-        let relabel = |(node, name): (&NodeId, &mut String)| {
-            self.labels.get(node).into_iter().for_each(|label| name.clone_from(label));
+        let relabel = |node: &NodeId, name: &mut String| {
+            if let Some(label) = self.labels.get(node) {
+                name.clone_from(label);
+            }
         };
-        self.node_id.iter().zip([&mut self.node]).for_each(relabel);
+        if let Some(node) = &self.node_id {
+            relabel(node, &mut self.node);
+        }
         for FullRow { row, other_ids, from_ids, rung, .. } in &mut self.slices {
-            rung.iter().for_each(|rung| row.slice.clone_from(rung));
-            other_ids.iter().zip(&mut row.others).chain(from_ids.iter().zip(&mut row.from)).for_each(relabel);
+            if let Some(rung) = rung.as_ref() {
+                row.slice.clone_from(rung);
+            }
+            for (node, name) in other_ids.iter().zip(&mut row.others) {
+                relabel(node, name);
+            }
+            for (node, name) in from_ids.iter().zip(&mut row.from) {
+                relabel(node, name);
+            }
         }
         Listing { model: self.model, node: self.node, slices: self.slices.into_iter().map(|full| full.row).collect() }
     }
@@ -244,6 +255,7 @@ impl Listing {
     /// Groups the files, trunk parts and experts that have the same holders.
     pub fn groups(&self) -> Vec<Group> {
         let mut groups: Vec<Group> = Vec::new();
+        // For each key, the index of its group and its number of rows.
         let mut found = BTreeMap::new();
         for row in &self.slices {
             let kind = match (row.slice.as_str(), row.part.parse::<coel_store::ExpertId>()) {
