@@ -86,10 +86,14 @@ impl<'a> Unit<'a> {
             let prefix = lower.strip_suffix(name)?;
             let factor = PREFIXES.into_iter().zip(1..).find_map(|((letter, decimal, binary), power)| {
                 // A letter alone is binary, as for Docker and systemd.
-                let is_binary =
-                    prefix == binary || prefix.strip_suffix('i') == Some(letter) || prefix == letter && name.is_empty();
-                let is_decimal = prefix == letter || prefix == decimal;
-                (is_binary || is_decimal).then(|| if is_binary { 1024u64 } else { 1000 }.pow(power))
+                let is_bare_letter = prefix == letter && name.is_empty();
+                if prefix == binary || prefix.strip_suffix('i') == Some(letter) || is_bare_letter {
+                    Some(1024u64.pow(power))
+                } else if prefix == letter || prefix == decimal {
+                    Some(1000u64.pow(power))
+                } else {
+                    None
+                }
             });
             let factor = if prefix.is_empty() { 1 } else { factor? };
             let (prefix, base) = unit.split_at(prefix.len());
@@ -178,7 +182,8 @@ impl Rate {
             (_, "b") if prefix.starts_with(|c: char| c.is_ascii_uppercase()) => true,
             _ => false,
         };
-        match number.times(factor)? / if is_bits { 8 } else { 1 } {
+        let units_per_byte = if is_bits { 8 } else { 1 };
+        match number.times(factor)? / units_per_byte {
             0 => Err(Misspelling::ZeroRate),
             bytes => Ok(bytes),
         }

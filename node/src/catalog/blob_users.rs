@@ -103,8 +103,10 @@ impl UsedBlobs {
             let Some(ladder) = record.details.ladder.as_deref() else { continue };
             self.add_ladder(Some(ladder));
             let is_hashing = ladder.iter().any(|(_, rung)| rung.location.is_none() && rung.pending().next().is_some());
-            let manifest = manifest_of(*model, None, blobs, None).filter(|it| !is_hashing && ladder.fits(it));
-            let Some(manifest) = manifest else { return };
+            let Some(manifest) = manifest_of(*model, None, blobs, None) else { return };
+            if is_hashing || !ladder.fits(&manifest) {
+                return;
+            }
             let combined = ladder.combine(&manifest);
             for blob in combined.blobs().filter(|blob| blob.is_pending()) {
                 let Ok(note) = import_note(blobs, &blob.id.0) else { return };

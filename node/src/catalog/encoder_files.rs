@@ -1,5 +1,5 @@
-//! Finds an embedding model, a reranker or a vision tower in local files. Only headers are read, so the files may be the
-//! sparse copies of a pull. Every function that takes a path blocks.
+//! Finds an embedding model, a reranker or a vision tower in local files. Only headers are read, so the files may be
+//! the sparse copies of a pull. Every function that takes a path blocks.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

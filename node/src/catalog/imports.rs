@@ -211,7 +211,8 @@ impl Imports {
         let mut last = None;
         while let Some(same) = self.helping().filter(|progress| progress.source == source) {
             // Call `shown` only if the progress has changed, because `shown` may itself trigger a change notification.
-            if last.replace(same.done) != Some(same.done) {
+            if last != Some(same.done) {
+                last = Some(same.done);
                 shown(&same);
             }
             let _ = changes.changed().await;

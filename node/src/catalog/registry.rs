@@ -132,19 +132,20 @@ impl ModelMeta {
     /// Includes the source manifest, the attached manifest and the announced slices in the sizes, so that plans do not
     /// depend on when slices are attached.
     pub(crate) fn sized_for(self, registered: &Model, details: &ModelDetails) -> Self {
-        let sizes = match details.preparation.as_ref().filter(|_| details.awaits_slices()) {
-            Some(preparation) => {
+        let sizes = match &details.preparation {
+            Some(preparation) if details.awaits_slices() => {
                 let mut announced = Manifest::clone(&self.manifest);
                 for (slices, bytes) in announced.slices_mut().zip(preparation.slice_bytes()) {
                     let entry = |index: usize| Some(BlobEntry { bytes: bytes?[index], ..BlobEntry::default() });
-                    (slices.base, slices.refine) = (entry(0), entry(1));
+                    slices.base = entry(0);
+                    slices.refine = entry(1);
                 }
                 // The attached manifest lists three blobs per source blob, so the two together take four times the size
                 // of the source manifest.
                 ModelSizes::of_spec(&announced, 4 * self.manifest_bytes, self.sizes.spec())
             }
-            None if details.attached.is_none() => return self,
-            None => {
+            _ if details.attached.is_none() => return self,
+            _ => {
                 let bytes = self.manifest_bytes + registered.manifest_bytes.min(self.manifest_bytes);
                 ModelSizes::of_spec(&self.manifest, bytes, self.sizes.spec())
             }
@@ -341,7 +342,12 @@ impl ModelRegistry {
     fn get_if(&self, id: ModelId, suits: impl FnOnce(&Basis) -> bool) -> Option<Arc<ModelMeta>> {
         let models = self.models.borrow();
         let bases = self.bases.borrow();
-        models.get(&id).filter(|_| suits(bases.get(&id).map_or(&Basis::default(), |built| &built.basis))).cloned()
+        let meta = models.get(&id)?;
+        let is_suitable = match bases.get(&id) {
+            Some(built) => suits(&built.basis),
+            None => suits(&Basis::default()),
+        };
+        is_suitable.then(|| meta.clone())
     }
 
     /// The model, if it is known with this attached manifest.
@@ -353,7 +359,8 @@ impl ModelRegistry {
     /// is kept.
     pub(crate) async fn refresh(&self, id: ModelId) {
         let state = self.state.get().map(|state| state.borrow().clone()).unwrap_or_default();
-        if let Some(registered) = state.registration(id).filter(|_| self.get(id).is_some())
+        if let Some(registered) = state.registration(id)
+            && self.get(id).is_some()
             && let Err(error) = self.obtain(id, registered, &[]).await
         {
             tracing::debug!(%error, "the model keeps its earlier tokenizer files");
@@ -362,7 +369,9 @@ impl ModelRegistry {
 
     /// Saves a local copy of extra files that the log has accepted.
     pub(crate) async fn keep_copy(&self, id: ModelId, files: &ExtraFiles) {
-        if let Some(dir) = self.data_dir.as_ref().filter(|_| !files.is_empty()) {
+        if let Some(dir) = &self.data_dir
+            && !files.is_empty()
+        {
             let path = extra_files_path(dir, id);
             let json = serde_json::json!(files).to_string();
             if let Err(error) = run_blocking(move || replace_file(&path, json.as_bytes())).await {
@@ -384,21 +393,25 @@ impl ModelRegistry {
     }
 
     fn publish(&self, registered: Arc<ModelMeta>, basis: Basis, details: &ModelDetails) -> Arc<ModelMeta> {
-        let (_turn, id) = (self.combining.lock().unwrap_or_else(PoisonError::into_inner), registered.id);
+        let _turn = self.combining.lock().unwrap_or_else(PoisonError::into_inner);
+        let id = registered.id;
         let ladder = self.latest_ladder(id, details);
         let before = self.bases.borrow().get(&id).filter(|it| Arc::ptr_eq(&it.registered, &registered)).cloned();
-        let meta = match (&ladder, before.and_then(|built| built.ladder).zip(self.get(id))) {
+        // The current entry with its ladder, if it was built from the same registered model.
+        let previous = before.and_then(|built| built.ladder).zip(self.get(id));
+        let meta = match (&ladder, previous) {
             (None, _) => registered.clone(),
             (Some(ladder), Some((known, meta))) if *ladder == known => return meta,
             (Some(ladder), _) if !ladder.fits(&registered.manifest) => {
                 tracing::warn!(model = %id, "ignoring a ladder whose parts do not match the model's manifest");
                 registered.clone()
             }
-            (Some(ladder), known) => {
-                let same =
-                    known.filter(|(known, meta)| known.has_same_files(ladder) && *meta.sizes.rungs() == ladder.rungs());
-                Arc::new(registered.with_ladder(ladder, same.map(|(_, meta)| meta.sizes.clone())))
+            (Some(ladder), Some((known, meta)))
+                if known.has_same_files(ladder) && *meta.sizes.rungs() == ladder.rungs() =>
+            {
+                Arc::new(registered.with_ladder(ladder, Some(meta.sizes.clone())))
             }
+            (Some(ladder), _) => Arc::new(registered.with_ladder(ladder, None)),
         };
         self.models.send_modify(|models| {
             self.bases.send_modify(|bases| drop(bases.insert(id, Built { basis, registered, ladder })));
@@ -551,9 +564,11 @@ impl ModelRegistry {
 
     /// Records a model that was registered without its last layer, and warns once. Blocks.
     fn note_if_truncated(&self, meta: &ModelMeta, name: &str) {
-        if truncated::lacks_layers(meta.sizes.spec(), &meta.manifest, &self.blobs)
-            && self.truncated.send_if_modified(|models| models.insert(meta.id))
-        {
+        if !truncated::lacks_layers(meta.sizes.spec(), &meta.manifest, &self.blobs) {
+            return;
+        }
+        let is_new = self.truncated.send_if_modified(|models| models.insert(meta.id));
+        if is_new {
             tracing::warn!("{}", truncated::warning(name));
         }
     }

@@ -106,15 +106,26 @@ impl Unregistered {
     /// The attachments that this record has and the log's details (`known`) lack.
     fn attachments(&self, known: &ModelDetails) -> Vec<Attachment> {
         let own = &self.details;
-        let manifest = own.attached.filter(|_| known.attached.is_none());
-        let is_calibration = known.gate_energy.is_empty() && !own.gate_energy.is_empty();
-        let mut all = Vec::from_iter(manifest.map(|manifest| Attachment::Manifest { expect: None, manifest }));
-        all.extend(is_calibration.then(|| Attachment::Calibration(Box::new((self.model.clone(), own.clone())))));
-        all.extend(own.mtp.clone().filter(|_| known.mtp.is_none()).map(Attachment::Mtp));
-        all.extend(own.tower.clone().filter(|_| known.tower.is_none()).map(Attachment::Tower));
-        if let Some((own, known)) = own.preparation.as_ref().zip(known.preparation.as_ref()) {
-            all.extend((own.is_urgent && !known.is_urgent).then_some(Attachment::Urgency));
-            all.extend((own.problem != known.problem).then(|| Attachment::Problem(own.problem.clone())));
+        let mut all = Vec::new();
+        if let (Some(manifest), None) = (own.attached, known.attached) {
+            all.push(Attachment::Manifest { expect: None, manifest });
+        }
+        if known.gate_energy.is_empty() && !own.gate_energy.is_empty() {
+            all.push(Attachment::Calibration(Box::new((self.model.clone(), own.clone()))));
+        }
+        if known.mtp.is_none() {
+            all.extend(own.mtp.clone().map(Attachment::Mtp));
+        }
+        if known.tower.is_none() {
+            all.extend(own.tower.clone().map(Attachment::Tower));
+        }
+        if let (Some(own), Some(known)) = (&own.preparation, &known.preparation) {
+            if own.is_urgent && !known.is_urgent {
+                all.push(Attachment::Urgency);
+            }
+            if own.problem != known.problem {
+                all.push(Attachment::Problem(own.problem.clone()));
+            }
         }
         if let Some(own) = &own.ladder {
             // The mesh may have changed the rungs meanwhile. Keep the log's ladder, unless the local one only adds
@@ -124,7 +135,9 @@ impl Unregistered {
             };
             let kept = known.ladder.as_deref().filter(|known| !is_extended(known));
             let bare = own.without_hashes();
-            all.extend(kept.is_none().then(|| Attachment::Ladder(bare.clone())));
+            if kept.is_none() {
+                all.push(Attachment::Ladder(bare.clone()));
+            }
             all.extend(own.hashes_beyond(kept.unwrap_or(&bare)).into_iter().map(Attachment::Ranges));
         }
         all
@@ -132,7 +145,10 @@ impl Unregistered {
 
     /// Registers the model `name` again if only this record has its frame, which no attachment carries.
     fn frame_update(&self, name: &str, known: &ModelDetails) -> Option<Update> {
-        let frame = self.details.frame.clone().filter(|_| known.frame.is_none() && !self.is_attachment)?;
+        if known.frame.is_some() || self.is_attachment {
+            return None;
+        }
+        let frame = self.details.frame.clone()?;
         let mut details = ModelDetails::default();
         details.frame = Some(frame);
         details.embedder.clone_from(&known.embedder);

@@ -34,9 +34,8 @@ pub(super) async fn membership(data: &Path) -> Option<(NodeId, MeshId)> {
 /// first sync however long it takes. Prints nothing if the node has stopped, since the caller reports that.
 pub(super) async fn announce(config: &NodeConfig, inviter: &str, former: Option<(NodeId, MeshId)>, role: Role) {
     let Some(mut status) = status_with_sizes(&config.data).await else { return };
-    if status.has_joined()
-        && former.is_some_and(|(node, mesh)| node == status.node_id && mesh.to_string() == status.mesh)
-    {
+    let is_same_member = former.is_some_and(|(node, mesh)| node == status.node_id && mesh.to_string() == status.mesh);
+    if status.has_joined() && is_same_member {
         return note("This node had joined the mesh before, and resumes as the same member.");
     }
     if !status.has_joined() {

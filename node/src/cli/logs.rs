@@ -74,7 +74,8 @@ fn find(data: &Path) -> Result<Source, Failure> {
     let logged = modified(&log);
     let has_own_node = started.or(logged).is_some();
     for (definition, source) in [false, true].into_iter().filter_map(installed_service) {
-        if logged < started.or(modified(&definition)) && (!has_own_node || may_serve(&definition, data)) {
+        let is_log_older = logged < started.or(modified(&definition));
+        if is_log_older && (!has_own_node || may_serve(&definition, data)) {
             note(format_args!("The output of the service {}:", definition.display()));
             return Ok(source);
         }

@@ -14,7 +14,10 @@ use crate::catalog::encoder_files::{NOT_A_CHAT_MODEL, is_embedder};
 
 /// The remote checkpoint that a model argument names; `None` for a path.
 fn remote(model: &Path) -> Result<Option<Location>, Failure> {
-    let Some(text) = model.to_str().filter(|_| !paths::is_local(model)) else { return Ok(None) };
+    let Some(text) = model.to_str() else { return Ok(None) };
+    if paths::is_local(model) {
+        return Ok(None);
+    }
     match text.parse::<Location>() {
         Ok(location) => Ok(Some(location).filter(|location| location.folder().is_none())),
         Err(LocationError::Unknown(_)) if !text.contains("://") => Ok(None),
@@ -45,7 +48,10 @@ pub fn model_dir(model: &Path) -> Result<PathBuf, Failure> {
         dir = standalone::download(&location, |done, total| progress.set("downloading, bytes", done, total)).await?;
         Ok(())
     })?;
-    if let Some(file) = dir.file_name().filter(|_| (location.gguf().is_none() || location.is_ladder()) && dir.is_file())
+    let names_one_file = location.gguf().is_some() && !location.is_ladder();
+    if let Some(file) = dir.file_name()
+        && !names_one_file
+        && dir.is_file()
     {
         console::note(format_args!("Using {}; {}:TAG chooses another quantization.", file.display(), location.name()));
     }

@@ -39,9 +39,9 @@ fn with_clean_path(mut arg: Arg) -> Arg {
     }
     let is_file = arg.get_value_names().is_some_and(|names| names == ["FILE"]);
     let stream = if arg.get_id() == "out" || arg.get_id() == "svg" { "/dev/stdout" } else { "/dev/stdin" };
-    arg.value_parser(OsStringValueParser::new().try_map(move |text| match is_file && text == "-" {
-        true if !Path::new("-").exists() => Ok(stream.into()),
-        _ => clean(text),
+    arg.value_parser(OsStringValueParser::new().try_map(move |text| {
+        let means_stream = is_file && text == "-" && !Path::new("-").exists();
+        if means_stream { Ok(PathBuf::from(stream)) } else { clean(text) }
     }))
 }
 
@@ -55,8 +55,9 @@ pub fn is_local(model: &Path) -> bool {
 pub(super) fn location(text: &Path) -> Result<Location, BoxedError> {
     let cleaned = clean(text)?;
     let path = folder_of(&cleaned);
-    let Some(text) = path.to_str().filter(|_| !is_local(path)) else {
-        return Ok(path.to_owned().into());
+    let text = match path.to_str() {
+        Some(text) if !is_local(path) => text,
+        _ => return Ok(path.to_owned().into()),
     };
     // An unrecognized argument whose first component exists locally is probably a mistyped path, such as
     // `models/org/name`, so treat it as a path.
@@ -70,7 +71,10 @@ pub(super) fn location(text: &Path) -> Result<Location, BoxedError> {
 /// Looks up a model argument in Ollama's store. Paths and plain `ORG/NAME` Hub names are not looked up.
 pub(super) fn in_ollama(model: &Path) -> Result<Option<OllamaModel>, Failure> {
     let is_ollama_name = location(model).is_err() || (model.starts_with("hf.co") && !is_local(model));
-    model.to_str().filter(|_| is_ollama_name).map_or(Ok(None), OllamaModel::find).map_err(Failure::new)
+    match model.to_str() {
+        Some(name) if is_ollama_name => OllamaModel::find(name).map_err(Failure::new),
+        _ => Ok(None),
+    }
 }
 
 /// The argument of `coel model pull`.
@@ -131,8 +135,9 @@ pub(super) struct FileForNode {
 
 impl FileForNode {
     pub fn new(path: &Path, data: &Path) -> Result<Self, Failure> {
-        if let Some(real) =
-            coel_os::path::canonicalize(path).ok().filter(|real| real.is_file() && real.to_str().is_some())
+        if let Ok(real) = coel_os::path::canonicalize(path)
+            && real.is_file()
+            && real.to_str().is_some()
         {
             return Ok(Self { path: real, is_copy: false });
         }

@@ -65,13 +65,15 @@ impl Precision {
         let bounds =
             self.bounds.as_ref().map(|BoundsText(text)| rungs.parse(text)).transpose().map_err(Failure::usage)?;
         let sets_bounds = bounds.is_some() || self.prefer.is_some();
-        let frozen = match self.freeze || self.unfreeze {
-            true => send(scope, SettingsRequest::Freeze { frozen: self.freeze }).await?.frozen,
+        let frozen = if self.freeze || self.unfreeze {
+            send(scope, SettingsRequest::Freeze { frozen: self.freeze }).await?.frozen
+        } else if sets_bounds && !self.client.output.json {
             // Skip the query: `frozen` is not printed in this case, and a node that is still catching up does not know
             // it.
-            false if sets_bounds && !self.client.output.json => false,
+            false
+        } else {
             // A node of an older release does not support freezing.
-            false => ask_settings(scope, SettingsRequest::Settings).await?.is_some_and(|settings| settings.frozen),
+            ask_settings(scope, SettingsRequest::Settings).await?.is_some_and(|settings| settings.frozen)
         };
         let mut settings = PrecisionSettings { bounds: precisions, preference, frozen, rungs };
         if sets_bounds {
@@ -130,7 +132,8 @@ impl Context {
     pub async fn run(self) -> Result<(), Failure> {
         let scope = self.client.scope();
         let request = self.floor.map_or(SettingsRequest::Settings, |Floor(tokens)| SettingsRequest::Context { tokens });
-        let floor = Some(send(scope, request).await?.context_floor as usize).filter(|tokens| *tokens > 0);
+        let stored_floor = send(scope, request).await?.context_floor as usize;
+        let floor = (stored_floor > 0).then_some(stored_floor);
         // The setting is already stored, so a failure to plan is not an error.
         let plan: Option<Stages> = ask_plan(scope, &Request::Plan { trace: None, answers: None }, None).await.ok();
         let plan = plan.map(|plan| plan.pipeline).unwrap_or_default();

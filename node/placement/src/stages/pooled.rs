@@ -25,6 +25,15 @@ struct Home {
     paged: f64,
 }
 
+/// A home before it is given its share of the experts that do not fit in memory.
+struct Pager {
+    home: Home,
+    /// Its weight in dividing those experts. 0 if it cannot page.
+    weight: f64,
+    /// The fraction of all experts that its disk can hold.
+    held_max: f64,
+}
+
 impl Planner<'_> {
     /// Replaces a `chosen` layout that pages with the split by experts, if that has its quality and is faster.
     pub fn or_pooled(&self, chosen: Contender) -> Contender {
@@ -98,19 +107,23 @@ impl Planner<'_> {
     fn paging_homes(&self, nodes: &BTreeSet<NodeId>) -> Option<Vec<Home>> {
         let mut all = Vec::new();
         for (device, room) in self.homes(Precision::Exact).filter(|(device, _)| nodes.contains(&self.node(*device))) {
-            let trunk = self.input.devices[device].whole_trunk.filter(|_| self.can_hold(device, &self.all()))?;
+            let trunk = self.input.devices[device].whole_trunk?;
+            if !self.can_hold(device, &self.all()) {
+                return None;
+            }
             let bytes = self.mix(device, &self.all(), 0.0).total_bytes().max(1.0);
             let weight = self.input.loss.disks().weight(self.node(device), room.memory_bytes) as f64;
             let stage = Fitted { device, layers: self.all(), trunk, fill: 0.0, excess: 0.0 };
             let home = Home { stage, held: room.memory_bytes as f64 / bytes, paged: 0.0 };
-            all.push((home, if self.can_page(device, room) { weight } else { 0.0 }, room.disk_bytes as f64 / bytes));
+            let weight = if self.can_page(device, room) { weight } else { 0.0 };
+            all.push(Pager { home, weight, held_max: room.disk_bytes as f64 / bytes });
         }
-        let excess = 1.0 - all.iter().map(|(home, ..)| home.held).sum::<f64>();
-        if excess <= 0.0 || all.iter().filter(|(_, weight, _)| *weight > 0.0).count() < 2 {
+        let excess = 1.0 - all.iter().map(|pager| pager.home.held).sum::<f64>();
+        if excess <= 0.0 || all.iter().filter(|pager| pager.weight > 0.0).count() < 2 {
             return None;
         }
-        let weights: f64 = all.iter().map(|(_, weight, _)| weight).sum();
-        let each = all.into_iter().map(|(mut home, weight, held_max)| {
+        let weights: f64 = all.iter().map(|pager| pager.weight).sum();
+        let each = all.into_iter().map(|Pager { mut home, weight, held_max }| {
             home.paged = excess * weight / weights;
             home.held += home.paged;
             (home.held <= held_max).then_some(home)

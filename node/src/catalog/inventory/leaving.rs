@@ -27,8 +27,12 @@ pub fn last_copies(
     let mut only_here = here - elsewhere;
     for (index, part) in (0..).zip(parts) {
         if part.has_rungs() {
-            let rungs = part.blobs.iter().filter(|(_, blob)| only_here.remove(&blob.id));
-            last.extend(rungs.map(|(slice, _)| (index, slot_of(*slice))));
+            for (slice, blob) in &part.blobs {
+                // Removing the id lists a shared blob only once.
+                if only_here.remove(&blob.id) {
+                    last.push((index, slot_of(*slice)));
+                }
+            }
         } else if best(part, &both) > best(part, elsewhere) {
             last.extend(best(part, here).or(best(part, &both)).map(|at| (index, at)));
         }
@@ -66,7 +70,9 @@ impl Loss {
             .map(|there| last_copies(&parts, &there, &elsewhere).into_iter().map(|(index, _)| index).collect());
         let mut loss = Self::default();
         for (index, part) in (0u32..).zip(&parts) {
-            match (last.as_ref().map(|last| last.contains(&index)), has_part(part, &elsewhere)) {
+            let had_last_copy = last.as_ref().map(|last| last.contains(&index));
+            let is_elsewhere = has_part(part, &elsewhere);
+            match (had_last_copy, is_elsewhere) {
                 (Some(true) | None, false) => loss.missing.push(part.name.clone()),
                 (Some(true), true) => loss.reduced.push(part.name.clone()),
                 _ => {}

@@ -85,7 +85,9 @@ impl Judged {
         if worth != Some(Worth::Extra) {
             self.copies_wanted *= replicas.max(1);
         }
-        self.made_from = self.made_from.filter(|_| worth != Some(Worth::Surplus));
+        if worth == Some(Worth::Surplus) {
+            self.made_from = None;
+        }
     }
 }
 
@@ -99,7 +101,8 @@ impl Ledger<'_> {
             for part in ModelPart::all(tenant.manifest) {
                 for &(slice, blob) in &part.blobs {
                     let Some(&file) = files.get(&blob.id) else { continue };
-                    let exact = Some(part.origin(slice).1.id).filter(|exact| *exact != file.id);
+                    let (_, origin) = part.origin(slice);
+                    let exact = (origin.id != file.id).then_some(origin.id);
                     let copies = Vec::from_iter([file.id].into_iter().chain(exact).flat_map(|id| self.claims_of(id)));
                     let made_from = exact.filter(|exact| self.here.contains(exact));
                     let verdict = if tenant.needed.has(&part, slice) || self.reserved.has(&file.id) {
@@ -155,12 +158,15 @@ impl Ledger<'_> {
 
 /// Takes deletable files in order until their sizes add up to `bytes`, or until none is left.
 pub fn enough(judged: &[Judged], mut bytes: u64) -> Vec<Judged> {
-    let is_wanted = |it: &&Judged| {
-        let is_short = bytes > 0;
-        bytes = bytes.saturating_sub(it.file.bytes);
-        is_short
-    };
-    judged.iter().filter(|it| it.verdict.may_go()).take_while(is_wanted).cloned().collect()
+    let mut taken = Vec::new();
+    for one in judged.iter().filter(|it| it.verdict.may_go()) {
+        if bytes == 0 {
+            break;
+        }
+        bytes = bytes.saturating_sub(one.file.bytes);
+        taken.push(one.clone());
+    }
+    taken
 }
 
 #[cfg(test)]

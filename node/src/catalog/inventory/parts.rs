@@ -94,7 +94,10 @@ impl<'a> ModelPart<'a> {
 
     /// The blob from which a slice can be derived: the exact one, or for a rung the rung itself.
     pub(crate) fn origin(&self, slice: Slice) -> (Slice, &'a BlobEntry) {
-        self.blob(slice).filter(|_| self.has_rungs()).map_or((Slice::Exact, self.exact()), |blob| (slice, blob))
+        match self.blob(slice) {
+            Some(blob) if self.has_rungs() => (slice, blob),
+            _ => (Slice::Exact, self.exact()),
+        }
     }
 
     /// The slices needed to hold the part at `precision`. Falls back to the exact blob if the part lacks that
@@ -236,8 +239,10 @@ impl Extent {
     }
 
     pub fn check_layer(&self, layer: u64) -> Result<(), SelectionError> {
+        if u16::try_from(layer).is_ok_and(|layer| self.layers.contains(&layer)) {
+            return Ok(());
+        }
         match self.layers.last() {
-            _ if u16::try_from(layer).is_ok_and(|layer| self.layers.contains(&layer)) => Ok(()),
             Some(&last) => Err(SelectionError::Layer { layer, last }),
             None => Err(SelectionError::NoLayers),
         }

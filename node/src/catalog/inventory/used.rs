@@ -50,7 +50,9 @@ impl UsedBlobs {
     pub fn add_unlisted(&mut self, model: ModelId, manifest: &Manifest, details: &ModelDetails) {
         let mut ranges = Self::default();
         ranges.add_ladder(details.ladder.as_deref());
-        manifest.blobs().for_each(|blob| _ = ranges.ids.remove(&blob.id));
+        for blob in manifest.blobs() {
+            ranges.ids.remove(&blob.id);
+        }
         self.ids.extend(ranges.ids.into_iter().chain(manifest_blobs(model, details.attached)));
         self.pending.extend(ranges.pending);
         self.add_logged(details);

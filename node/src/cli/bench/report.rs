@@ -38,9 +38,10 @@ pub(super) fn run(mut local: LocalArgs, json: bool) -> Result<(), Failure> {
         format!("{name}, {}", print::weight_precisions(is_dense, local.precision(), local.trunk()))
     };
     note(format_args!("checking and measuring; this takes a minute or two"));
-    let mut start = |device, kv_tokens| match is_synthetic {
-        true => start_synthetic(device, executor, threads, kv_tokens).map_err(|error| error.to_string()),
-        false => {
+    let mut start = |device, kv_tokens| {
+        if is_synthetic {
+            start_synthetic(device, executor, threads, kv_tokens).map_err(|error| error.to_string())
+        } else {
             // The report is about the GPU, even if the CPU is faster on this model.
             local.set_device(device);
             local.open_with(Some(kv_tokens), false).map(|model| model.engine).map_err(|failure| failure.message)

@@ -324,7 +324,10 @@ pub(super) fn proxy_exceptions(node: SocketAddr, inherited: &BTreeMap<String, St
     let values = |wanted: &'static str| {
         inherited.iter().filter(move |(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value.as_str())
     };
-    ["http_proxy", "https_proxy", "all_proxy"].into_iter().flat_map(values).find(|proxy| !proxy.is_empty())?;
+    let has_proxy = ["http_proxy", "https_proxy", "all_proxy"].into_iter().flat_map(values).any(|it| !it.is_empty());
+    if !has_proxy {
+        return None;
+    }
     let node = node.ip().to_string();
     let mut hosts = Vec::new();
     for host in values("no_proxy").flat_map(|list| list.split(',')).map(str::trim).chain([node.as_str()]) {

@@ -76,8 +76,11 @@ impl LossyArgs {
         fn or_unset<T: Copy>(values: &[T]) -> Vec<Option<T>> {
             if values.is_empty() { vec![None] } else { values.iter().copied().map(Some).collect() }
         }
+        if self.flag().is_none() {
+            return Vec::new();
+        }
         let with = |fuse| or_unset(&self.prune).into_iter().map(move |prune| LossySettings::new(fuse, prune));
-        or_unset(&self.fuse).into_iter().flat_map(with).filter(|_| self.flag().is_some()).collect()
+        or_unset(&self.fuse).into_iter().flat_map(with).collect()
     }
 
     /// Returns the coarsest precision that `wire` allows for the model in `dir`. Also returns, for each combination of
@@ -117,7 +120,8 @@ impl LossyArgs {
         let bytes = |report: &PromptReport| report.prompt_bytes / report.prompt_tokens.max(1) as u64;
         let record = |reduction: &Reduction| {
             let alone = &reports[0];
-            let report = &reports[distinct.iter().take_while(|other| *other != reduction).count()];
+            let position = distinct.iter().take_while(|other| *other != reduction).count();
+            let report = &reports[position];
             let mut fields = serde_json::to_value(&report.text)?;
             fields["fuse"] = reduction.fuse().to_string().into();
             fields["prune"] = reduction.prune().to_string().into();

@@ -73,9 +73,13 @@ fn device(hop: &HopStatus) -> String {
 /// Formats hops as in `desk 0-11 → rack/cuda:0 12-17 → rack/cuda:1 18-23`. The device is shown only for nodes that have
 /// several.
 fn hops(hops: &[HopStatus], separator: &str) -> String {
-    let each = hops.iter().map(|hop| match hops.iter().any(|other| other.node == hop.node && other.device > 0) {
-        true => format!("{}/{} {}", hop.name, device(hop), hop.layers_text()),
-        false => format!("{} {}", hop.name, hop.layers_text()),
+    let each = hops.iter().map(|hop| {
+        let shows_device = hops.iter().any(|other| other.node == hop.node && other.device > 0);
+        if shows_device {
+            format!("{}/{} {}", hop.name, device(hop), hop.layers_text())
+        } else {
+            format!("{} {}", hop.name, hop.layers_text())
+        }
     });
     each.collect::<Vec<_>>().join(separator)
 }
