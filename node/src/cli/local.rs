@@ -100,7 +100,8 @@ impl LocalArgs {
             let held = Resolved::new(&folder, self.trunk(), self.precision).map_err(Failure::usage)?;
             held.notice.iter().for_each(|notice| note(format_args!("Warning: {notice}.")));
             self.precision = held.experts;
-            self.trunk = self.trunk.map(|_| held.trunk).or(Some(held.trunk).filter(|trunk| *trunk != held.experts));
+            let has_own_precision = self.trunk.is_some() || held.trunk != held.experts;
+            self.trunk = has_own_precision.then_some(held.trunk);
             self.is_requantized = held.is_requantized;
         }
         Ok(())

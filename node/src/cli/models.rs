@@ -208,7 +208,7 @@ impl Alias {
         let Self { alias, model, rm, client } = self;
         let data = &*client.data.dir;
         let is_change = rm || model.is_some();
-        if let Some(alias) = alias.clone().filter(|_| is_change) {
+        if is_change && let Some(alias) = alias.clone() {
             let request = if rm { ModelRequest::Unalias { alias } } else { ModelRequest::Alias { alias } };
             send::<()>(Scope { data, model: model.as_deref() }, request).await?;
         }

@@ -193,7 +193,8 @@ impl Progress {
         if coel_cloud::Wait::is_message(what) || what.starts_with(NOTE) {
             return self.note(what);
         }
-        let label = bar_label(phase_and_unit(what).0);
+        let (phase, _) = phase_and_unit(what);
+        let label = bar_label(phase);
         if !std::io::stderr().is_terminal() {
             let left = self.pace.left(what, done, total, Instant::now());
             if self.line.elapsed() >= LINE_PERIOD && total > 0 {
@@ -205,9 +206,10 @@ impl Progress {
         }
         if self.what != what && self.started.elapsed() > Duration::from_secs(1) {
             self.bar.finish_and_clear();
-            let template = match what.ends_with("bytes") {
-                true => "{msg} {wide_bar} {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}, {eta} left",
-                false => "{msg} {wide_bar} {percent} %, {eta} left",
+            let template = if what.ends_with("bytes") {
+                "{msg} {wide_bar} {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}, {eta} left"
+            } else {
+                "{msg} {wide_bar} {percent} %, {eta} left"
             };
             let style = ProgressStyle::with_template(template).expect("constant templates");
             self.bar = ProgressBar::hidden().with_style(style).with_message(label).with_position(done);

@@ -46,7 +46,8 @@ fn read_lines(input: impl BufRead, lines_read: u64) -> io::Result<String> {
     let mut input = input.take(BYTES_MAX + 1);
     let mut bytes = Vec::new();
     input.read_until(b'\n', &mut bytes)?;
-    if lines_read == 0 && (bytes.contains(&0) || matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..])) {
+    let is_utf16 = lines_read == 0 && (bytes.contains(&0) || matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]));
+    if is_utf16 {
         input.read_to_end(&mut bytes)?;
     }
     if bytes.len() as u64 > BYTES_MAX {
@@ -82,10 +83,11 @@ fn piped_text(is_forced: bool) -> io::Result<String> {
     let timeout = if stdin.is_terminal() { Duration::MAX } else { SILENCE_TIMEOUT };
     let bytes = collect(&read_chunks(stdin.try_clone()?)?, timeout, |has_begun| {
         let waits = is_forced || has_begun || stdin::pipeline_is_running();
-        note(match waits {
-            true => "Waiting for the end of stdin.",
-            false => "Ignoring stdin, which has no data yet; pass --stdin to wait for it, or add </dev/null.",
-        });
+        if waits {
+            note("Waiting for the end of stdin.");
+        } else {
+            note("Ignoring stdin, which has no data yet; pass --stdin to wait for it, or add </dev/null.");
+        }
         waits
     })?;
     if kind == Kind::File && !is_forced {
@@ -96,13 +98,14 @@ fn piped_text(is_forced: bool) -> io::Result<String> {
 }
 
 fn decode(bytes: &[u8], lines_read: u64) -> io::Result<String> {
-    Err(io::Error::other(match decode_lines(bytes) {
+    let error = match decode_lines(bytes) {
         Ok(text) if !text.contains('\0') => return Ok(text.into()),
         Ok(_) => DecodeError::Binary("binary data"),
         Err(DecodeError::NotUtf8 { line, byte }) => DecodeError::NotUtf8 { line: lines_read + line, byte },
         Err(DecodeError::Truncated { line }) => DecodeError::Truncated { line: lines_read + line },
         Err(error) => error,
-    }))
+    };
+    Err(io::Error::other(error))
 }
 
 /// Reads on its own thread, so that the read can be abandoned. The channel closes at the end of the input.

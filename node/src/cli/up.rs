@@ -114,7 +114,8 @@ impl Up {
     /// folder. The exit code is 1, so that a service manager retries.
     fn check_mesh(&self) -> Result<(), Failure> {
         let marker = self.mesh_marker.as_ref().filter(|marker| marker.exists());
-        if !self.require_mesh && marker.is_none() || runtime::has_mesh(&self.data.dir) {
+        let requires_mesh = self.require_mesh || marker.is_some();
+        if !requires_mesh || runtime::has_mesh(&self.data.dir) {
             return Ok(());
         }
         let afresh = marker.map(|marker| format!(". To create a new mesh, delete {}", marker.display()));
@@ -129,7 +130,7 @@ impl Up {
 /// `coel join`.
 pub fn join(invite: Option<String>, detach: DetachArgs, data: &Path, node: StartArgs) -> Result<(), Failure> {
     let role = detach.take_role()?;
-    let invite = match invite.filter(|line| !unquote(line).is_empty()) {
+    let text = match invite.filter(|line| !unquote(line).is_empty()) {
         Some(line) if line == "-" => {
             let mut text = String::new();
             Reader::new(std::io::stdin(), "standard input").take(1 << 20).read_to_string(&mut text)?;
@@ -138,10 +139,10 @@ pub fn join(invite: Option<String>, detach: DetachArgs, data: &Path, node: Start
         Some(line) => Ok(Some(line)),
         None => Flags::in_file(data).map(|file| file.invite),
     };
-    let none =
+    let no_invite =
         "which mesh? Pass the output of `coel invite` as an argument, in COEL_INVITE, or as `invite` in coel.toml";
-    let invite: Invite =
-        invite.map_err(Failure::usage)?.ok_or_else(|| Failure::usage(none))?.parse().map_err(Failure::usage)?;
+    let text = text.map_err(Failure::usage)?.ok_or_else(|| Failure::usage(no_invite))?;
+    let invite: Invite = text.parse().map_err(Failure::usage)?;
     let startup = node.resolve(data).map_err(Failure::usage)?;
     let inviter = invite.peer.to_string();
     block_on(async {

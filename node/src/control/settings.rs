@@ -111,10 +111,10 @@ async fn commit(view: &MeshView, update: Update, is_applied: impl Fn(&MeshState)
 
 /// Refuses an expert setting for a dense model, with `instead` as a hint.
 pub(super) fn check_has_experts(view: &MeshView, instead: &str) -> anyhow::Result<()> {
-    match view.plan_facts().model.is_some_and(|model| model.sizes.is_dense()) {
-        true => Err(anyhow!("this setting is for experts, and the model is dense: {instead}")),
-        false => Ok(()),
+    if view.plan_facts().model.is_some_and(|model| model.sizes.is_dense()) {
+        bail!("this setting is for experts, and the model is dense: {instead}");
     }
+    Ok(())
 }
 
 /// Refuses a change of the precision settings while the assignment is frozen, because it could not take effect.

@@ -46,8 +46,11 @@ pub(crate) fn partition(parts: &[SubmodelHost<'_>], bytes: &[Vec<u64>]) -> Optio
         search.regroup(layer, [next(layer), None]);
     }
     for _ in 0..SWEEPS_MAX {
-        let changed = layers.clone().filter(|&layer| search.regroup(layer, [previous(layer), next(layer)])).count();
-        if changed == 0 {
+        let mut has_changed = false;
+        for layer in layers.clone() {
+            has_changed |= search.regroup(layer, [previous(layer), next(layer)]);
+        }
+        if !has_changed {
             break;
         }
     }

@@ -45,11 +45,11 @@ impl Levels {
         let mut levels = Self { order: Vec::new(), errors, expert_bytes, effective: Vec::new() };
         let curve = levels.error_curve(sizes, &loss.for_trunks(sizes));
         let [low, middle, high] = errors.experts;
-        let effective = curve.iter().map(|&(_, error)| match error > middle {
-            true => (low - error) / (low - middle),
-            false => 1.0 + (middle - error) / (middle - high),
+        let effective = curve.iter().map(|&(_, error)| {
+            if error > middle { (low - error) / (low - middle) } else { 1.0 + (middle - error) / (middle - high) }
         });
-        (levels.order, levels.effective) = (levels.front(sizes, &curve), effective.collect());
+        levels.order = levels.front(sizes, &curve);
+        levels.effective = effective.collect();
         levels
     }
 
@@ -63,7 +63,10 @@ impl Levels {
     /// The fill at which upgrading randomly chosen experts gives the same loss as upgrading the most important ones to
     /// `fill`.
     pub fn effective_fill(&self, fill: f64) -> f64 {
-        self.effective.get((fill * f64::from(FILLS)) as usize).copied().filter(|_| fill < FILL_MAX).unwrap_or(fill)
+        match self.effective.get((fill * f64::from(FILLS)) as usize) {
+            Some(&effective) if fill < FILL_MAX => effective,
+            _ => fill,
+        }
     }
 
     /// The experts' importance-weighted error at each fill, if its bytes go to the best upgrades first. Returns (fill,
@@ -77,7 +80,8 @@ impl Levels {
         let mut saved = 0.0;
         let each = (0..=2 * FILLS).map(|step| f64::from(step) / f64::from(FILLS)).map(|fill| {
             while let Some((bytes, density)) = steps.next_if(|(bytes, _)| spent + bytes <= self.expert_bytes(fill)) {
-                (spent, saved) = (spent + bytes, saved + bytes as f64 * density / total);
+                spent += bytes;
+                saved += bytes as f64 * density / total;
             }
             (fill, (low * (1.0 - saved)).max(high))
         });

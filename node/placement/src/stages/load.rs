@@ -40,7 +40,8 @@ impl StageInput<'_> {
         let mut loaded = self.under(pressure);
         // A shortage of memory cannot wait. CPU load only changes speeds, so the hysteresis applies to it.
         if !short.is_empty() {
-            (loaded.gain_min, loaded.is_held) = (GAIN_MIN, false);
+            loaded.gain_min = GAIN_MIN;
+            loaded.is_held = false;
         }
         let planner = Planner::new(&loaded);
         let may_page = short

@@ -212,7 +212,8 @@ impl CloudCheckpoint {
 
     /// The path of the first file in the repository, for a GGUF model.
     pub(super) fn gguf_file(&self) -> Option<&str> {
-        self.weight_files.first().filter(|_| self.decoder().is_some_and(Checkpoint::is_gguf)).map(String::as_str)
+        let is_gguf = self.decoder().is_some_and(Checkpoint::is_gguf);
+        if is_gguf { self.weight_files.first().map(String::as_str) } else { None }
     }
 
     /// The sparse local checkpoint, which has no weights.

@@ -60,8 +60,10 @@ impl Placed {
 fn order(mut pending: Vec<Placed>, mut due: Vec<u64>) -> Vec<Placed> {
     pending.sort_by_key(|range| (range.file, range.bytes.start));
     let mut ordered = Vec::new();
+    // The length of each range that would be buffered, by part and blob offset.
     let mut early = HashMap::<(usize, u64), u64>::new();
     while let Some(first) = pending.iter().position(|range| range.at == due[range.part]) {
+        // From the run of adjacent ranges around `first`, take those that are due or fit the buffer.
         let begins_run = |index: &usize| !pending[index - 1].is_followed_by(&pending[*index]);
         let start = (1..=first).rfind(begins_run).unwrap_or(0);
         let end = (first + 1..pending.len()).find(begins_run).unwrap_or(pending.len());
@@ -103,8 +105,9 @@ impl Response {
             if self.received.is_empty() {
                 self.received = self.reader.next().await?.expect("the range is within the request");
             }
-            let [from, to] =
-                [range.start, range.end].map(|at| at.saturating_sub(self.at).min(self.received.len() as u64));
+            let within_received = |offset: u64| offset.saturating_sub(self.at).min(self.received.len() as u64);
+            let from = within_received(range.start);
+            let to = within_received(range.end);
             taken.extend_from_slice(&self.received[from as usize..to as usize]);
             self.received.advance(to as usize);
             self.at += to;
@@ -238,6 +241,7 @@ impl CloudCheckpoint {
             let part = self.part(&kind).filter(|part| part.header().len() as u64 + part.data_bytes() == bytes);
             wanted.push((part.ok_or(RangesError::PartChanged(kind))?, id.0));
         }
+        // Consecutive experts of a layer form one run.
         let reads: Vec<_> = wanted
             .chunk_by(|(a, _), (b, _)| {
                 a.expert().zip(b.expert()).is_some_and(|(a, b)| (a.layer, a.index + 1) == (b.layer, b.index))

@@ -20,7 +20,8 @@ pub(crate) fn disposable(manifest: &Manifest, ladder: Option<&Ladder>, needed: &
             let rung = ladder.rung(slot).filter(|rung| slot != Precision::Q4 && rung.location.is_some());
             // The manifest may be older than the ladder, and have another file in this slot.
             let is_cached = rung.and_then(|rung| rung.recorded(index)).is_some_and(|range| range.id == blob.id);
-            if is_cached && !needed.has(part, slice) { &mut cached } else { &mut kept }.insert(blob.id);
+            let set = if is_cached && !needed.has(part, slice) { &mut cached } else { &mut kept };
+            set.insert(blob.id);
         }
     }
     &cached - &kept

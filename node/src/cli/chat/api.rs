@@ -203,10 +203,15 @@ impl ReplyStream {
                 on_delta(delta)
             };
             match chunk.and_then(|chunk| chunk.ok_or_else(|| lost("the reply ended early"))) {
-                Ok(chunk) if !events.read(&chunk, &mut on_delta)? => {}
+                Ok(chunk) => {
+                    let is_complete = events.read(&chunk, &mut on_delta)?;
+                    if is_complete {
+                        return Ok(events.finished);
+                    }
+                }
                 // Errors count only before the finish reason. After it, only the usage statistics can be lost.
                 Err(error) if !events.has_finish_reason => return Err(error),
-                _ => return Ok(events.finished),
+                Err(_) => return Ok(events.finished),
             }
         }
     }

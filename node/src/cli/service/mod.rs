@@ -176,9 +176,10 @@ fn write_files(manager: &dyn Manager, unit: &Unit, path: &Path) -> io::Result<BT
     if let Some(folder) = path.parent() {
         std::fs::create_dir_all(folder).map_err(fault::at(folder))?;
     }
-    match unit.variables.private.is_empty() {
-        false => write_private(file, &manager.environment(unit)).map_err(fault::at(file))?,
-        true => remove_if_present(file)?,
+    if unit.variables.private.is_empty() {
+        remove_if_present(file)?;
+    } else {
+        write_private(file, &manager.environment(unit)).map_err(fault::at(file))?;
     }
     write_private(path, &manager.definition(unit)?).map_err(fault::at(path))?;
     Ok(dropped)

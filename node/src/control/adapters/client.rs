@@ -18,9 +18,9 @@ use crate::deployment::adapters::AdapterStatus;
 /// Lists the adapter named `only`, or else all adapters of the scope's model. If the scope names no model, lists those
 /// of every model.
 pub(crate) async fn list(scope: Scope<'_>, only: Option<&str>) -> Result<Vec<AdapterStatus>, ControlError> {
-    let (scope, only) =
-        only.map(|only| scope.of_adapter(only)).map_or((scope, None), |(scope, only)| (scope, Some(only)));
-    ask(scope, AdapterRequest::List { only: only.map(str::to_owned) }).await
+    let Some(only) = only else { return ask(scope, AdapterRequest::List { only: None }).await };
+    let (scope, only) = scope.of_adapter(only);
+    ask(scope, AdapterRequest::List { only: Some(only.to_owned()) }).await
 }
 
 /// The configuration of the scope's model.

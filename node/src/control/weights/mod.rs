@@ -277,19 +277,19 @@ pub(crate) async fn run_one(stock: &stock::Stock, task: Task, talk: &Talk) -> an
 /// The weights of the model that `node` is scoped to. If the task lists, moves or deletes slices, waits until the model
 /// is sliced.
 async fn stock_for(node: &CommandHandles, task: &Task, talk: &Talk) -> anyhow::Result<stock::Stock> {
-    let (waits, is_required) = match task {
-        Task::Verify { .. } | Task::Export { .. } => (false, false),
-        Task::Ls { .. } | Task::Gc { .. } => (true, false),
-        Task::Fetch { precision, .. } | Task::Push { precision, .. } => {
-            (*precision != Some(Precision::Exact), precision.is_some())
-        }
+    let needs_slices = match task {
+        Task::Verify { .. } | Task::Export { .. } => false,
+        Task::Ls { .. } | Task::Gc { .. } => true,
+        Task::Fetch { precision, .. } | Task::Push { precision, .. } => *precision != Some(Precision::Exact),
     };
-    if let Some(model) = node.view.mesh().default.filter(|model| waits && node.view.lacks_slices(*model)) {
+    let asks_for_precision =
+        matches!(task, Task::Fetch { precision: Some(_), .. } | Task::Push { precision: Some(_), .. });
+    if let Some(model) = node.view.mesh().default.filter(|model| needs_slices && node.view.lacks_slices(*model)) {
         talk.progress("waiting until the model is sliced", 0, 0);
         // A slicing error fails only a task that asks for a precision. Other tasks run, since they may find or fix its
         // cause.
         let sliced = node.view.until_sliced(model).await;
-        if is_required {
+        if asks_for_precision {
             sliced?;
         }
         node.view.until_applied_everywhere().await;
@@ -307,6 +307,7 @@ pub(crate) async fn run_named(
     talk: &Talk,
 ) -> anyhow::Result<serde_json::Value> {
     let done = run_here(node, deployments, asked, task.clone(), talk).await?;
+    // Only a full `gc` of all models also sweeps the other members.
     let (None, Task::Gc { keep_bytes: 0, dry_run }) = (asked, task) else { return Ok(done) };
     let mut report: Report = serde_json::from_value(done)?;
     let elsewhere = leftovers::sweep_members(&node.view, dry_run).await;
@@ -361,14 +362,21 @@ pub(crate) async fn run_stopped(
     task: Task,
     talk: &Talk,
 ) -> anyhow::Result<serde_json::Value> {
-    let wanted = model.map_or(if task.covers_disk() { Wanted::All } else { Wanted::Default }, Wanted::Named);
+    let wanted = match model {
+        Some(name) => Wanted::Named(name),
+        None if task.covers_disk() => Wanted::All,
+        None => Wanted::Default,
+    };
     let in_folder = |why: &dyn Display| anyhow!("{}: {why}", data.display());
     let (log, node) = stocks::read_log(folder).await;
     // The other members may have registered a model since this node stopped.
     let has_peers = log.members.len() > 1 && node.is_some_and(|node| log.members.contains_key(&node));
     let is_stale = has_peers && matches!(task, Task::Gc { .. });
     let Some(mut stocks) = Stocks::with_log(folder, log, node, wanted).await? else {
-        let folder = model.is_none().then(|| folder.to_owned()).ok_or_else(|| in_folder(&stock::NO_MODEL))?;
+        if model.is_some() {
+            return Err(in_folder(&stock::NO_MODEL));
+        }
+        let folder = folder.to_owned();
         let blobs = run_blocking(move || Blobs::open(folder)).await?;
         return leftovers::run(data.into(), blobs.into(), Default::default(), false, is_stale, task, talk)
             .await
@@ -407,7 +415,12 @@ async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> anyhow::Result<ser
     }
     // Rehash changed files first. `verify` skips this, because it hashes everything anyway. So does `ls` on a running
     // node, because the node rehashes changed files in the background.
-    if !matches!(task, Task::Verify { .. }) && (stock.running.is_none() || !matches!(task, Task::Ls { .. })) {
+    let needs_rehash = match task {
+        Task::Verify { .. } => false,
+        Task::Ls { .. } => stock.running.is_none(),
+        _ => true,
+    };
+    if needs_rehash {
         for (stock, _) in &stocks.models {
             stock.rehash_changed().await;
         }
@@ -428,9 +441,11 @@ async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> anyhow::Result<ser
             if which == Selection::All {
                 report = fetching::fetch_tower(stock, from, report, talk).await?;
             }
-            match precision.filter(|_| report.fault.is_none()) {
-                Some(precision) => Report { outcome: fetching::prefer(stock, &chosen, precision).await?, ..report },
-                None => report,
+            match precision {
+                Some(precision) if report.fault.is_none() => {
+                    Report { outcome: fetching::prefer(stock, &chosen, precision).await?, ..report }
+                }
+                _ => report,
             }
         }
         Task::Verify { repair } => checking::verify(stocks, repair, talk).await?,

@@ -171,16 +171,16 @@ pub(crate) async fn serve_models(incoming: Incoming, node: CommandHandles, deplo
 }
 
 pub(crate) async fn accept(mut incoming: Incoming, node: CommandHandles, deployments: Option<Deployments>) {
-    let places = Arc::new(Semaphore::new(PUSHES_MAX));
+    let permits = Arc::new(Semaphore::new(PUSHES_MAX));
     while let Some((peer, stream)) = incoming.next().await {
-        let Ok(place) = places.clone().try_acquire_owned() else { continue };
+        let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
         let node = node.clone();
         let deployments = deployments.clone();
         tokio::spawn(async move {
             if let Err(error) = answer(stream, &node, deployments.as_ref()).await {
                 debug!(%peer, error = error.to_string(), "a push ended early");
             }
-            drop(place);
+            drop(permit);
         });
     }
 }
@@ -218,9 +218,10 @@ async fn answer(
         let shares = Shares::of(&stock, Deployment::default()).await;
         let all = ModelPart::all(&stock.manifest);
         let listed = parts.iter().map(|(index, precision)| Some((all.get(*index as usize)?.clone(), *precision)));
-        let chosen = match parts.is_empty() {
-            true => which.choose_for(&stock.manifest, &shares.own(&stock), precision)?,
-            false => listed.collect::<Option<Vec<_>>>().context("the model has no such part")?,
+        let chosen = if parts.is_empty() {
+            which.choose_for(&stock.manifest, &shares.own(&stock), precision)?
+        } else {
+            listed.collect::<Option<Vec<_>>>().context("the model has no such part")?
         };
         let fetching = async {
             let report = fetch(&stock, &shares, &chosen, FetchFrom::Node(from.to_string()), &talk).await?;

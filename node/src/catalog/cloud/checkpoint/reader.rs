@@ -65,7 +65,8 @@ pub(in crate::catalog::cloud) fn pieces(part: &Part, range: Range<u64>) -> VecDe
         pieces.push_back(Piece::Header(header.slice(range.start as usize..range.end.min(at) as usize)));
     }
     for tensor in &part.tensors {
-        let (from, to) = (range.start.max(at), range.end.min(at + tensor.bytes));
+        let from = range.start.max(at);
+        let to = range.end.min(at + tensor.bytes);
         if from < to {
             let bytes = tensor.offset + (from - at)..tensor.offset + (to - at);
             match pieces.back_mut() {
