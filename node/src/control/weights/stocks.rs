@@ -56,10 +56,10 @@ impl Stocks {
                 Err(why) => skipped = skipped.or(Some(why)),
             }
         }
-        match models.is_empty() {
-            true => Err(skipped.unwrap_or_else(|| StockError::NoModel.into())),
-            false => Ok(Self { models, skipped: skipped.map(|why| why.to_string()), is_stale: false, logged: None }),
+        if models.is_empty() {
+            return Err(skipped.unwrap_or_else(|| StockError::NoModel.into()));
         }
+        Ok(Self { models, skipped: skipped.map(|why| why.to_string()), is_stale: false, logged: None })
     }
 
     /// Opens the data folder of a stopped node, whose lock the caller holds. Without a log, models are found by their
@@ -115,13 +115,20 @@ impl Stocks {
         &self.models[0].0
     }
 
+    /// The state of the whole mesh: a running node's current one, or else a stopped node's log.
+    fn whole_log(&self) -> Option<Arc<MeshState>> {
+        match &self.any().running {
+            Some(running) => Some(running.view.unscoped().mesh()),
+            None => self.logged.clone(),
+        }
+    }
+
     /// The blobs of the models that the task does not cover. Reads files.
     pub fn others(&self) -> UsedBlobs {
-        let Stock { data, blobs, running, .. } = self.any();
+        let Stock { data, blobs, .. } = self.any();
         let read = |id| (id, Unregistered::read(data, id).map(|model| model.details).unwrap_or_default());
         let unregistered: Vec<_> = unregistered::ids(data).into_iter().map(read).collect();
-        let live = running.as_ref().map(|running| running.view.unscoped().mesh());
-        let (mut models, log) = match live.or_else(|| self.logged.clone()) {
+        let (mut models, log) = match self.whole_log() {
             Some(log) => (log.models.keys().map(|id| (*id, None)).collect::<Vec<_>>(), log),
             None => {
                 (models_on_disk(blobs).into_iter().map(|model| (model.id, model.attached)).collect(), Arc::default())
@@ -133,7 +140,9 @@ impl Stocks {
         // If the log does not name an attached manifest, treat it as a separate model, so that its blobs count as used.
         let others = models.into_iter().flat_map(|(id, attached)| attached.map(|it| it.id).into_iter().chain([id]));
         let mut used = UsedBlobs::of(others, &log, blobs, None);
-        unlogged.into_iter().for_each(|model| used.add_noted(data, blobs, model));
+        for model in unlogged {
+            used.add_noted(data, blobs, model);
+        }
         for (_, details) in &unregistered {
             used.add_ladder(details.ladder.as_deref());
             used.add_logged(details);
@@ -144,9 +153,8 @@ impl Stocks {
     /// The blobs of the unlisted models, which `coel model restore` could register. A lost log or a change of mesh
     /// leaves such models, so their absence from the log is no reason to delete them. Reads files.
     pub fn restorable(&self) -> BTreeSet<BlobId> {
-        let Stock { data, blobs, running, .. } = self.any();
-        let live = running.as_ref().map(|running| running.view.unscoped().mesh());
-        let Some(log) = live.or_else(|| self.logged.clone()) else { return BTreeSet::new() };
+        let Stock { data, blobs, .. } = self.any();
+        let Some(log) = self.whole_log() else { return BTreeSet::new() };
         let mut used = UsedBlobs::default();
         for OnDisk { id, attached, manifest } in models_on_disk(blobs) {
             let is_listed = log.ids().any(|(listed, _)| listed == id || attached.is_some_and(|it| it.id == listed));
@@ -195,11 +203,13 @@ impl Stocks {
             let lacks_attached = details.attached.is_some_and(|it| !manifests.contains_key(&BlobId(it.id.0)));
             ledger.is_importing |= adapters.has_unknown || details.awaits_slices() || lacks_attached;
         }
-        encoders.iter().for_each(|id| _ = ledger.reserved.ids.remove(id));
-        let Stock { data, blobs, running, .. } = self.any();
+        for id in &encoders {
+            ledger.reserved.ids.remove(id);
+        }
+        let Stock { data, blobs, .. } = self.any();
         if !ledger.reserved.pending.is_empty()
             && unregistered::ids(data).is_empty()
-            && let Some(log) = running.as_ref().map(|it| it.view.unscoped().mesh()).or_else(|| self.logged.clone())
+            && let Some(log) = self.whole_log()
         {
             ledger.reserved.resolve_pending(&log, blobs);
         }
@@ -220,24 +230,25 @@ impl Stocks {
 
     /// Prefixes the step's part with the model's name if the task covers several models.
     pub fn labelled(&self, stock: &Stock, step: Step) -> Step {
-        match self.models.iter().all(|(other, _)| other.model == stock.model) {
-            true => step,
-            false => Step { part: format!("{}: {}", stock.model_name(), step.part), ..step },
+        let is_only_model = self.models.iter().all(|(other, _)| other.model == stock.model);
+        if is_only_model {
+            return step;
         }
+        Step { part: format!("{}: {}", stock.model_name(), step.part), ..step }
     }
 }
 
 /// A stopped node's state and id. Both are empty if it has no readable log.
 pub(super) async fn read_log(data: &Path) -> (Arc<MeshState>, Option<NodeId>) {
-    match Log::exists(data) {
-        false => Default::default(),
-        true => match Recovery::open(data).await {
-            Ok(log) => (Arc::new(log.state().clone()), Some(log.node())),
-            Err(error) => {
-                warn!(%error, "cannot read this node's assignment from the log");
-                Default::default()
-            }
-        },
+    if !Log::exists(data) {
+        return Default::default();
+    }
+    match Recovery::open(data).await {
+        Ok(log) => (Arc::new(log.state().clone()), Some(log.node())),
+        Err(error) => {
+            warn!(%error, "cannot read this node's assignment from the log");
+            Default::default()
+        }
     }
 }
 
@@ -249,8 +260,10 @@ fn models_of(log: &MeshState, blobs: &Blobs) -> Vec<(ModelId, Option<Arc<Manifes
             let details = &log.record(id).details;
             let embedder = details.embedder.as_ref().map(|entry| Arc::new(entry.manifest()));
             let stored = embedder.or_else(|| manifest_of(id, details.attached, blobs, None))?;
-            let ladder = details.ladder.as_ref().filter(|ladder| ladder.fits(&stored));
-            Some(ladder.map(|ladder| Arc::new(ladder.combine(&stored))).unwrap_or(stored))
+            match &details.ladder {
+                Some(ladder) if ladder.fits(&stored) => Some(Arc::new(ladder.combine(&stored))),
+                _ => Some(stored),
+            }
         };
         return [default].into_iter().chain(others).map(|id| (id, manifest(id))).collect();
     }

@@ -227,8 +227,9 @@ impl Loaded {
 
     /// The total budget of all devices, as shown to users.
     pub(crate) fn granted(&self) -> Option<Limits> {
-        let now = self.0.budgets.borrow().values().map(|budget| budget.granted).reduce(budget::sum);
-        now.into_iter().chain(*self.0.former.borrow()).max_by_key(|limits| limits.memory_bytes)
+        let current = self.0.budgets.borrow().values().map(|budget| budget.granted).reduce(budget::sum);
+        let former = *self.0.former.borrow();
+        current.into_iter().chain(former).max_by_key(|limits| limits.memory_bytes)
     }
 
     /// The model's share of the node; `None` before it was first hosted.
@@ -258,8 +259,8 @@ impl Loaded {
 
     /// The measured speed of the engine on `device`, or else the benchmark result of an earlier engine on that device.
     pub(crate) fn speed_of(&self, device: u8) -> Option<SpeedReport> {
-        let at_work = self.0.engines.borrow().get(&device)?.engine.speed().map(SpeedReport::from);
-        at_work.or_else(|| self.0.remembered.borrow().speeds.get(&device)?.offer.speed)
+        let measured = self.0.engines.borrow().get(&device)?.engine.speed().map(SpeedReport::from);
+        measured.or_else(|| self.0.remembered.borrow().speeds.get(&device)?.offer.speed)
     }
 
     /// The latest benchmark of `device`.
@@ -287,7 +288,8 @@ impl Loaded {
     /// The devices that hold weights: the first device, and those that run layers. Each has its limits net of scratch
     /// memory, and its engine once that is loaded. Empty until the budgets are settled.
     pub(crate) fn in_use(&self) -> Vec<(Limits, Option<Engine>)> {
-        let (budgets, engines) = (self.0.budgets.borrow().clone(), self.0.engines.borrow());
+        let budgets = self.0.budgets.borrow().clone();
+        let engines = self.0.engines.borrow();
         let used =
             budgets.iter().filter(|(device, _)| **device == 0 || engines.get(device).is_some_and(Hosted::has_layers));
         used.map(|(device, budget)| (budget.net(), engines.get(device).map(|model| model.engine.clone()))).collect()
@@ -418,7 +420,8 @@ impl Loaded {
 
     /// The coverage of the view's model, as of the latest [batch](Self::batches).
     pub(crate) fn coverage(&self, view: &MeshView, state: &Arc<MeshState>) -> Arc<Coverage> {
-        let (batch, meta) = (self.0.batches.borrow().number, state.default.and_then(|id| view.model_meta(id)));
+        let batch = self.0.batches.borrow().number;
+        let meta = state.default.and_then(|id| view.model_meta(id));
         let inputs = (batch, Version::of(state), meta.as_ref().map(Version::of), [view.down(), view.unheard()]);
         self.0.coverage.get(inputs, |(.., [down, unheard])| {
             let hosts = Hosts { own: view.node(), held: &self.held(), paged: &self.paged(), down, unheard };
@@ -550,9 +553,9 @@ impl Loaded {
     /// Sets or clears the fault that waiting alone does not fix.
     pub(super) fn set_problem(&self, problem: Option<String>) {
         self.0.progress.send_if_modified(|progress| {
-            let news = progress.problem != problem;
+            let is_changed = progress.problem != problem;
             progress.problem = problem;
-            news
+            is_changed
         });
     }
 }

@@ -70,7 +70,8 @@ impl Deployments {
             }
             // In local mode, do not request the load of a model that only peers can serve. The wait below creates the
             // demand that makes them load it.
-            if !self.view().fork(|fork| fork.can_load(id) && !fork.prospects.get(id).is_servable) {
+            let needs_peers = self.view().fork(|fork| fork.can_load(id) && !fork.prospects.get(id).is_servable);
+            if !needs_peers {
                 self.wish(id, Wish::Load).await?;
             }
         }
@@ -93,8 +94,12 @@ impl Deployments {
         self.wish(id, Wish::Unload).await?;
         let load_in = |log: &MeshState| log.resident(id).map(|resident| resident.load);
         let is_pending = |log: &MeshState| matches!(log.record(id).wish, Some(Wish::Unload | Wish::Remove));
-        let draining = Some(self.view().mesh()).filter(|log| is_pending(log)).and_then(|log| load_in(&log));
+        let draining = {
+            let log = self.view().mesh();
+            if is_pending(&log) { load_in(&log) } else { None }
+        };
         let load = self.until(|log| (!is_pending(log)).then(|| load_in(log))).await?;
+        // The wish is no longer pending, yet the load that was draining is still resident.
         if draining.is_some() && load == draining {
             return Err(ActionError::UnloadCancelled);
         }
@@ -159,7 +164,9 @@ impl Deployments {
             if let Some(found) = found(&now) {
                 return Ok(found);
             }
-            if let Some(why) = self.view().quorum_lost().filter(|_| !self.view().fork(|fork| fork.is_alone)) {
+            if let Some(why) = self.view().quorum_lost()
+                && !self.view().fork(|fork| fork.is_alone)
+            {
                 return Err(ActionError::QuorumLost { why });
             }
             let is_closed = matches!(timeout(POLL, log.changed()).await, Ok(Err(_)));

@@ -124,9 +124,10 @@ impl Deployments {
         }
         let mut names: Vec<_> = log.registrations().map(|(_, model)| model.name.clone()).collect();
         names.sort_unstable();
-        match names.is_empty() {
-            true => UnknownModel::NoModels { asked: asked.into() },
-            false => UnknownModel::NoMatch { asked: asked.into(), names },
+        if names.is_empty() {
+            UnknownModel::NoModels { asked: asked.into() }
+        } else {
+            UnknownModel::NoMatch { asked: asked.into(), names }
         }
     }
 
@@ -224,18 +225,23 @@ impl Deployments {
 /// Resolves any name that the API accepts, or a unique prefix of an id.
 fn resolve(state: &MeshState, asked: &str) -> Option<ModelId> {
     let default = || state.default.filter(|_| DEFAULT_NAMES.contains(&asked));
-    let similar = || {
+    let by_api_name = || {
         let each = state.registrations().map(|(id, model)| ModelInfo { id: id.to_string(), name: model.name.clone() });
         let models: Vec<_> = each.collect();
-        let mut prefixed =
+        let found = ModelInfo::find(&models, Some(asked))?;
+        state.find(&found.id)
+    };
+    let by_id_prefix = || {
+        let mut matching =
             state.ids().filter(|(id, _)| asked.len() >= ID_PREFIX_MIN && id.to_string().starts_with(asked));
-        let named = ModelInfo::find(&models, Some(asked)).and_then(|found| state.find(&found.id));
-        named.or_else(|| prefixed.next().filter(|_| prefixed.count() == 0).map(|(_, model)| model))
+        let (_, model) = matching.next()?;
+        let is_unique = matching.next().is_none();
+        is_unique.then_some(model)
     };
     // A pulled model's name omits the Hub's URL prefix.
     let pulled = || {
         let location = asked.parse::<coel_cloud::Location>().ok()?.to_string();
         state.find(location.strip_prefix("hf://")?)
     };
-    state.find(asked).or_else(default).or_else(similar).or_else(pulled)
+    state.find(asked).or_else(default).or_else(by_api_name).or_else(by_id_prefix).or_else(pulled)
 }

@@ -54,9 +54,11 @@ impl Memory {
     pub fn new(budgets: &[u64], overhead_bytes: u64) -> Self {
         let total = budgets.iter().fold(0u64, |sum, bytes| sum.saturating_add(*bytes));
         let largest = budgets.iter().copied().max().unwrap_or(0);
-        let [total_bytes, reduced_bytes] =
-            [total, largest.max(total - largest)].map(|bytes| bytes.saturating_sub(overhead_bytes));
-        Self { total_bytes, reduced_bytes }
+        let reduced = largest.max(total - largest);
+        Self {
+            total_bytes: total.saturating_sub(overhead_bytes),
+            reduced_bytes: reduced.saturating_sub(overhead_bytes),
+        }
     }
 
     /// Scales the memory up to account for n-gram tables, which stay on disk. They are assumed to take the same
@@ -75,22 +77,25 @@ fn best(files: &[Offered], score: impl Fn(&Offered, u32) -> Option<f64>) -> Opti
         let (bits, merit) = file.kind()?;
         Some((index, score(file, bits)? * merit))
     });
-    scored.max_by(|a, b| a.1.total_cmp(&b.1)).map(|(index, _)| index)
+    scored.max_by(|(_, a), (_, b)| a.total_cmp(b)).map(|(index, _)| index)
 }
 
 /// The lowest rung for this memory; `None` if no file fits. One-bit files are the last resort.
 pub(super) fn lowest(files: &[Offered], memory: Memory) -> Option<usize> {
     let is_safe = |file: &Offered| file.bytes as f64 <= memory.reduced_bytes as f64 * LOWEST_SHARE;
     let fits = |file: &Offered| file.bytes <= memory.total_bytes;
-    best(files, |file, bits| ((2..=4).contains(&bits) && is_safe(file)).then_some(file.bytes as f64))
-        .or_else(|| best(files, |file, bits| (bits >= 2 && fits(file)).then(|| 1.0 / file.bytes as f64)))
-        .or_else(|| best(files, |file, _| fits(file).then_some(file.bytes as f64)))
+    let largest_safe =
+        best(files, |file, bits| ((2..=4).contains(&bits) && is_safe(file)).then_some(file.bytes as f64));
+    let smallest_multi_bit = || best(files, |file, bits| (bits >= 2 && fits(file)).then(|| 1.0 / file.bytes as f64));
+    let largest_fitting = || best(files, |file, _| fits(file).then_some(file.bytes as f64));
+    largest_safe.or_else(smallest_multi_bit).or_else(largest_fitting)
 }
 
 /// Among the files between the lowest and the highest of `rungs`, the one nearest to a target size. The target is the
 /// geometric mean of those two rungs' sizes, capped at `bytes_max`.
 fn middle(files: &[Offered], rungs: &BTreeSet<usize>, bytes_max: f64) -> Option<usize> {
-    let (low, high) = (files[*rungs.first()?], files[*rungs.last()?]);
+    let low = files[*rungs.first()?];
+    let high = files[*rungs.last()?];
     let target = (low.bytes as f64 * high.bytes as f64).sqrt().min(bytes_max).max(low.bytes as f64);
     best(files, |file, bits| {
         let ratio = file.bytes as f64 / target;
@@ -100,8 +105,12 @@ fn middle(files: &[Offered], rungs: &BTreeSet<usize>, bytes_max: f64) -> Option<
 
 /// Adds the first and the last file to `rungs`, and a middle one if there are still fewer than `slots` rungs.
 pub(super) fn of_range(files: &[Offered], mut rungs: BTreeSet<usize>, slots: usize) -> BTreeSet<usize> {
-    rungs.extend((0..files.len()).filter(|index| [0, files.len() - 1].contains(index)));
-    rungs.extend(middle(files, &rungs, f64::INFINITY).filter(|_| rungs.len() < slots));
+    if !files.is_empty() {
+        rungs.extend([0, files.len() - 1]);
+    }
+    if rungs.len() < slots {
+        rungs.extend(middle(files, &rungs, f64::INFINITY));
+    }
     rungs
 }
 
@@ -115,13 +124,22 @@ pub(super) fn of_memory(
 ) -> BTreeSet<usize> {
     let mut readable = (0..files.len()).filter(|index| files[*index].kind().is_some());
     let low = lowest(files, memory).or_else(|| readable.clone().next());
-    let low = low.filter(|low| rungs.first().is_none_or(|first| files[*low].is_well_below(&files[*first])));
-    rungs.extend(low.filter(|_| rungs.len() < slots));
-    let high = readable.next_back();
-    let high = high.filter(|high| rungs.last().is_none_or(|last| files[*last].is_well_below(&files[*high])));
-    rungs.extend(high.filter(|_| rungs.len() < slots));
-    let bytes_max = memory.total_bytes as f64 * MIDDLE_OVER_MEMORY;
-    rungs.extend(middle(files, &rungs, bytes_max).filter(|_| rungs.len() < slots));
+    if rungs.len() < slots
+        && let Some(low) = low
+        && rungs.first().is_none_or(|first| files[low].is_well_below(&files[*first]))
+    {
+        rungs.insert(low);
+    }
+    if rungs.len() < slots
+        && let Some(high) = readable.next_back()
+        && rungs.last().is_none_or(|last| files[*last].is_well_below(&files[high]))
+    {
+        rungs.insert(high);
+    }
+    if rungs.len() < slots {
+        let bytes_max = memory.total_bytes as f64 * MIDDLE_OVER_MEMORY;
+        rungs.extend(middle(files, &rungs, bytes_max));
+    }
     rungs
 }
 

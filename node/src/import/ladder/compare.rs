@@ -38,10 +38,13 @@ const UNDERFLOW: f64 = 1e-8;
 
 /// Checks everything but the weights' values. Chat templates and sampling defaults may differ.
 pub(super) fn check_headers(files: [&Checkpoint; 2], parts: [&[Part]; 2]) -> Result<(), Mismatch> {
-    let file = |name: &str| {
-        files.map(|file| file.generated_files().iter().find(|made| made.0 == name).map_or(&[][..], |made| &made.1))
+    let generated = |name: &str| {
+        files.map(|file| {
+            let found = file.generated_files().iter().find(|(file_name, _)| *file_name == name);
+            found.map_or(&[][..], |(_, bytes)| bytes)
+        })
     };
-    let [one, other] = file("config.json").map(|text| {
+    let [one, other] = generated("config.json").map(|text| {
         let mut config: serde_json::Map<_, _> = serde_json::from_slice(text).unwrap_or_default();
         config.remove("dtype");
         if let Some(Value::Object(gguf)) = config.get_mut("gguf") {
@@ -53,7 +56,8 @@ pub(super) fn check_headers(files: [&Checkpoint; 2], parts: [&[Part]; 2]) -> Res
         let [first, second] = [&one, &other].map(|config| config.get(key).map_or("absent".into(), Value::to_string));
         return Err(Mismatch::Config { key: key.clone(), first, second });
     }
-    if matches!(file("tokenizer.json"), [one, other] if one != other) {
+    let [one_tokenizer, other_tokenizer] = generated("tokenizer.json");
+    if one_tokenizer != other_tokenizer {
         return Err(Mismatch::Tokenizers);
     }
     // Gemma 4's router holds these scales, so its NVFP4 experts are correct only with their own file's trunk.
@@ -124,16 +128,19 @@ impl Sample {
         for (part, own) in files[0].iter().enumerate().filter(|(_, own)| !is_table(own)) {
             for (tensor, (_, range)) in without_scales(own).enumerate() {
                 let whole = Self { part, tensor, elements: 0..elements(range), group: Group::Trunk };
-                let group = match files.iter().any(|parts| whole.tensor(parts).is_packed()) {
+                let is_quantized = files.iter().any(|parts| whole.tensor(parts).is_packed());
+                let group = match is_quantized {
                     true if own.expert().is_some() => Group::Experts,
                     true => Group::Trunk,
                     false if range.shape.len() > 1 => Group::FloatMatrices,
                     false => Group::FloatVectors,
                 };
                 // A global scale follows its tensor, so one range covers it and the last elements.
-                let start = match files.iter().any(|parts| whole.scale_bytes(parts) > 0) {
-                    true => elements(range).saturating_sub(SAMPLE_ELEMENTS),
-                    false => elements(range) / SAMPLE_ELEMENTS / 2 * SAMPLE_ELEMENTS,
+                let has_global_scale = files.iter().any(|parts| whole.scale_bytes(parts) > 0);
+                let start = if has_global_scale {
+                    elements(range).saturating_sub(SAMPLE_ELEMENTS)
+                } else {
+                    elements(range) / SAMPLE_ELEMENTS / 2 * SAMPLE_ELEMENTS
                 };
                 let elements = start..elements(range).min(start + SAMPLE_ELEMENTS);
                 groups[group as usize].push(Self { part, tensor, elements, group });
@@ -165,8 +172,8 @@ impl Sample {
     pub fn range(&self, parts: &[Part]) -> Range<u64> {
         let part = &parts[self.part];
         let tensor = self.tensor(parts);
-        let start =
-            part.header().len() as u64 + part.tensors[..self.index(parts)].iter().map(|it| it.bytes).sum::<u64>();
+        let earlier_bytes: u64 = part.tensors[..self.index(parts)].iter().map(|it| it.bytes).sum();
+        let start = part.header().len() as u64 + earlier_bytes;
         let (cols, bytes) =
             tensor.encoding().map_or((1, tensor.dtype.size()), |it| (it.block_cols(), it.block_bytes()));
         let at = |element: u64| start + element / cols as u64 * bytes as u64;
@@ -206,24 +213,33 @@ pub(super) fn check_weights(samples: &[Sample], one: &Sampled, other: &Sampled) 
     for group in [Group::FloatMatrices, Group::FloatVectors, Group::Experts, Group::Trunk] {
         let mut excesses = Vec::new();
         let mut outliers = 0;
-        let mut worst = (0.0, "");
+        let mut worst_excess = 0.0;
+        let mut worst_tensor = "";
         for (index, sample) in samples.iter().enumerate().filter(|(_, sample)| sample.group == group) {
-            let (a, b) = (sample.tensor(one.parts), sample.tensor(other.parts));
+            let a = sample.tensor(one.parts);
+            let b = sample.tensor(other.parts);
             let is_packed = a.is_packed() || b.is_packed();
-            let found = distance(&one.values[index], &other.values[index], if is_packed { UNDERFLOW } else { 0.0 });
+            let tolerance = if is_packed { UNDERFLOW } else { 0.0 };
+            let found = distance(&one.values[index], &other.values[index], tolerance);
             if is_packed {
                 let nominal = nominal_error(a) + nominal_error(b);
                 let excess = found / nominal;
                 let limit = if nominal > COARSE { COARSE_DISTANCE_MAX } else { DISTANCE_MAX };
                 outliers += usize::from(excess > EXCESS_MAX || found > limit);
                 excesses.push(excess);
-                worst = if excess > worst.0 { (excess, a.plain_name()) } else { worst };
-            } else if found > if a.dtype == b.dtype { SAME_FLOATS } else { ROUNDED_FLOATS } {
-                return Err(Mismatch::Unquantized { tensor: a.name.clone() });
+                if excess > worst_excess {
+                    worst_excess = excess;
+                    worst_tensor = a.plain_name();
+                }
+            } else {
+                let limit = if a.dtype == b.dtype { SAME_FLOATS } else { ROUNDED_FLOATS };
+                if found > limit {
+                    return Err(Mismatch::Unquantized { tensor: a.name.clone() });
+                }
             }
         }
         if outliers > 1 || lower_median(&excesses).is_some_and(|excess| excess > MEDIAN_EXCESS_MAX) {
-            return Err(Mismatch::Quantized { tensor: worst.1.to_owned() });
+            return Err(Mismatch::Quantized { tensor: worst_tensor.to_owned() });
         }
     }
     Ok(())
@@ -232,19 +248,33 @@ pub(super) fn check_weights(samples: &[Sample], one: &Sampled, other: &Sampled) 
 /// The relative mean squared errors of a file's experts and of its trunk. The nominal error follows from the tensor
 /// types in the headers, and is corrected by the measured distance to `top`, the most precise file.
 pub(super) fn errors(samples: &[Sample], file: &Sampled, top: &Sampled) -> [f32; 2] {
-    let [experts, trunk] = [Group::Experts, Group::Trunk].map(|group| {
-        let parts = file.parts.iter().filter(|part| part.expert().is_some() == (group == Group::Experts));
-        let tensors = parts.filter(|part| !is_table(part)).flat_map(|part| &part.tensors);
-        let count: u64 = tensors.clone().map(elements).sum();
-        let sum: f64 = tensors.map(|tensor| elements(tensor) as f64 * nominal_error(tensor)).sum();
-        let ratios = samples.iter().enumerate().filter_map(|(index, sample)| {
-            let [own, finer] = [file, top].map(|it| nominal_error(sample.tensor(it.parts)));
-            let is_telling = sample.group == group && sample.tensor(file.parts).is_packed() && finer < own;
-            is_telling.then(|| distance(&file.values[index], &top.values[index], 0.0) / (own + finer))
-        });
-        (count > 0).then(|| (sum / count as f64 * lower_median(&ratios.collect::<Vec<_>>()).unwrap_or(1.0)) as f32)
-    });
-    [experts.or(trunk), trunk].map(Option::unwrap_or_default)
+    let experts = group_error(Group::Experts, samples, file, top);
+    let trunk = group_error(Group::Trunk, samples, file, top);
+    [experts.or(trunk).unwrap_or_default(), trunk.unwrap_or_default()]
+}
+
+/// The [error](errors) of either the experts or the trunk. `None` if the file has no such weights.
+fn group_error(group: Group, samples: &[Sample], file: &Sampled, top: &Sampled) -> Option<f32> {
+    let parts = file.parts.iter().filter(|part| part.expert().is_some() == (group == Group::Experts));
+    let tensors = parts.filter(|part| !is_table(part)).flat_map(|part| &part.tensors);
+    let count: u64 = tensors.clone().map(elements).sum();
+    if count == 0 {
+        return None;
+    }
+    let nominal_sum: f64 = tensors.map(|tensor| elements(tensor) as f64 * nominal_error(tensor)).sum();
+
+    // Measured over nominal error, for each sample that `top` stores more precisely.
+    let mut ratios = Vec::new();
+    for (index, sample) in samples.iter().enumerate() {
+        let tensor = sample.tensor(file.parts);
+        let own_error = nominal_error(tensor);
+        let top_error = nominal_error(sample.tensor(top.parts));
+        if sample.group == group && tensor.is_packed() && top_error < own_error {
+            ratios.push(distance(&file.values[index], &top.values[index], 0.0) / (own_error + top_error));
+        }
+    }
+    let correction = lower_median(&ratios).unwrap_or(1.0);
+    Some((nominal_sum / count as f64 * correction) as f32)
 }
 
 #[cfg(test)]

@@ -69,11 +69,14 @@ impl Adapters {
             let mut changes = registry.node.view.watch_mesh();
             let before = registry.catalog();
             let fault = registry.copy_all(&before).await.err().map(|error| error.to_string());
-            if let Some(error) = fault.as_ref().filter(|_| fault != logged) {
+            if let Some(error) = &fault
+                && fault != logged
+            {
                 warn!(error, "cannot copy an adapter to this node; retrying");
             }
             let next = beat::sleep(if fault.is_some() { pause } else { RECHECK });
-            (pause, logged) = (if fault.is_some() { RECHECK.min(2 * pause) } else { PERIOD }, fault);
+            pause = if fault.is_some() { RECHECK.min(2 * pause) } else { PERIOD };
+            logged = fault;
             let model = registry.meta.id;
             let changed = async { changes.wait_for(|now| now.deployment(model).adapters != before).await.is_ok() };
             tokio::select! {
@@ -198,9 +201,9 @@ impl Registry {
     /// have one.
     pub(super) async fn copies(&self, versions: &[BlobId]) -> BTreeMap<BlobId, (bool, usize)> {
         let known = self.adapters.manifests().clone();
-        let each = versions.iter().filter_map(|id| Some((*id, blobs_of(*id, known.get(id)?).collect::<Vec<_>>())));
-        let each: Vec<_> = each.collect();
-        let all: Vec<_> = each.iter().flat_map(|(_, blobs)| blobs).copied().collect();
+        let version_blobs: Vec<_> =
+            versions.iter().filter_map(|id| Some((*id, blobs_of(*id, known.get(id)?).collect::<Vec<_>>()))).collect();
+        let all: Vec<_> = version_blobs.iter().flat_map(|(_, blobs)| blobs).copied().collect();
         let peers = if all.is_empty() { Vec::new() } else { self.node.view.members_there() };
         let asked = peers.iter().map(|(peer, _)| timeout(QUERY_TIMEOUT, self.node.fetcher.held_by(*peer, &all)));
         let theirs: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
@@ -210,7 +213,7 @@ impl Registry {
             let has_all = |held: &BTreeSet<BlobId>| blobs.iter().all(|blob| held.contains(blob));
             (id, (has_all(&own), theirs.iter().filter(|held| has_all(held)).count()))
         };
-        each.into_iter().map(count).collect()
+        version_blobs.into_iter().map(count).collect()
     }
 
     async fn is_checked_by_a_peer(&self, version: BlobId) -> bool {

@@ -23,9 +23,10 @@ impl Machine {
 
     /// The pool size, in tokens, that a device running all layers reserves within `budget`.
     pub(super) fn whole_kv_tokens(&self, budget: &Budget) -> usize {
-        match self.grows_kv() {
-            true => self.around.facts.reserved_kv_tokens(&budget.net(), self.split(), self.gone()),
-            false => budget.granted.kv_tokens,
+        if self.grows_kv() {
+            self.around.facts.reserved_kv_tokens(&budget.net(), self.split(), self.gone())
+        } else {
+            budget.granted.kv_tokens
         }
     }
 
@@ -76,29 +77,32 @@ impl DeviceView<'_> {
         };
         // A device that pages experts gets only the minimum pool, unless it pages because of memory pressure or an
         // encoder. Those are temporary, and shrinking the pool would fail long requests.
-        let fitting = |limits| match self.engine.cache_bytes == 0 || machine.is_shedding() || machine.lends {
-            true if holds_reserved(&limits) => sizes.grown_kv_tokens(&limits, trunk, expert_bytes).max(reserved),
-            true => sizes.grown_kv_tokens(&limits, trunk, expert_bytes),
-            false => sizes.kv_tokens(self.limits.kv_tokens),
+        let may_exceed_minimum = self.engine.cache_bytes == 0 || machine.is_shedding() || machine.lends;
+        let fitting = |limits: Limits| {
+            if !may_exceed_minimum {
+                return sizes.kv_tokens(self.limits.kv_tokens);
+            }
+            let grown = sizes.grown_kv_tokens(&limits, trunk, expert_bytes);
+            if holds_reserved(&limits) { grown.max(reserved) } else { grown }
         };
         // Memory pressure only limits the pool's growth, whereas adapters can shrink it.
-        let most = fitting(self.beside_adapters(self.limits));
-        let allowed = fitting(self.allowed());
+        let kept_max = fitting(self.beside_adapters(self.limits));
+        let grown_max = fitting(self.allowed());
         // Encoders can shrink it too, but not below the reserved context.
         let beside_encoders = self.without(self.beside_adapters(self.limits), aside_bytes);
         let left = sizes.grown_kv_tokens(&beside_encoders, trunk, expert_bytes).max(reserved);
-        let most = most.min(left);
-        let allowed = allowed.min(left);
+        let kept_max = kept_max.min(left);
+        let grown_max = grown_max.min(left);
         // With offload, cap the pool at the reserved context, because a larger trunk may need the remaining GPU memory.
-        let most = if self.limits.offload_bytes.is_some() { most.min(reserved) } else { most };
-        if *now > most {
-            let wait = (!self.blocks_requests() && !machine.limit().critical)
-                .then_some(Action::AwaitLongRequests(self.index, most));
-            return wait.into_iter().chain([Action::SetKvPool(self.index, Some(most))]).collect();
+        let kept_max = if self.limits.offload_bytes.is_some() { kept_max.min(reserved) } else { kept_max };
+        if *now > kept_max {
+            let can_wait = !self.blocks_requests() && !machine.limit().critical;
+            let wait = can_wait.then_some(Action::AwaitLongRequests(self.index, kept_max));
+            return wait.into_iter().chain([Action::SetKvPool(self.index, Some(kept_max))]).collect();
         }
         // A resize preempts running requests, so grow the pool only while no request uses it.
         let may_grow = self.is_placed && !self.is_gpu && self.engine.pool.pages_used == 0 && !machine.is_shedding();
-        vec![Action::SetKvPool(self.index, (*now < allowed && may_grow).then_some(allowed))]
+        vec![Action::SetKvPool(self.index, (*now < grown_max && may_grow).then_some(grown_max))]
     }
 
     /// Whether requests are waiting for an expert that this device has yet to load. Waiting for those requests would

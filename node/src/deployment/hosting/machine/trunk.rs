@@ -106,11 +106,12 @@ impl DeviceView<'_> {
         if self.engine.is_serving {
             return Vec::new();
         }
-        if let Some(rung) = self.machine.first_rung(&self.engine.role, self.wanted_trunk().min(self.engine.trunk)) {
+        let target = self.wanted_trunk().min(self.engine.trunk);
+        if let Some(rung) = self.machine.first_rung(&self.engine.role, target) {
             return vec![Action::LoadTrunk(self.index, rung)];
         }
-        let trunk = self.fetchable(self.wanted_trunk().min(self.engine.trunk));
-        let offer = self.machine.offer_trunk(trunk).filter(|_| self.engine.role == Role::Whole);
+        let trunk = self.fetchable(target);
+        let offer = if self.engine.role == Role::Whole { self.machine.offer_trunk(trunk) } else { None };
         offer.into_iter().chain([Action::LoadTrunk(self.index, trunk)]).collect()
     }
 
@@ -134,9 +135,13 @@ impl DeviceView<'_> {
         // ladder's sizes already include that space.
         let is_swap = is_whole && direction.is_gt() && !machine.is_ladder();
         let beside = if is_swap { self.engine.ledger.trunk_bytes } else { 0 };
-        let suited = suited.min(machine.storable_trunk(self.model, &limits, beside));
-        let best = machine.obtainable_trunk(&Role::Whole, machine.gone()).max(is_whole.then_some(self.engine.trunk));
-        let wanted = Some(suited.min(best.unwrap_or(offered))).filter(|wanted| wanted.cmp(&offered) == direction)?;
+        let storable = machine.storable_trunk(self.model, &limits, beside);
+        let loaded = is_whole.then_some(self.engine.trunk);
+        let available = machine.obtainable_trunk(&Role::Whole, machine.gone()).max(loaded).unwrap_or(offered);
+        let wanted = suited.min(storable).min(available);
+        if wanted.cmp(&offered) != direction {
+            return None;
+        }
         // If disk space is limited, offer a lower trunk precision before fetching it. Should its files not fit, the
         // node stops counting the loaded trunk's files as space that experts could use.
         let offers_first = direction.is_lt() && machine.around.space_bytes.is_some();
@@ -150,14 +155,21 @@ impl DeviceView<'_> {
         let engine = self.engine;
         let index = self.index;
         let planned = self.wanted_trunk();
-        let wanted = match self.machine.is_ladder() {
-            true if planned < engine.trunk => self.fetchable(planned),
-            true => engine.trunk,
-            false => self.fetchable(planned).max(planned.min(engine.trunk)),
+        let wanted = if !self.machine.is_ladder() {
+            self.fetchable(planned).max(planned.min(engine.trunk))
+        } else if planned < engine.trunk {
+            self.fetchable(planned)
+        } else {
+            // A ladder's trunk is raised in the background instead of swapped here.
+            engine.trunk
         };
+        if engine.role == Role::NoLayers {
+            return Vec::new();
+        }
+        if engine.ledger.trunk_bytes == 0 {
+            return vec![Action::LoadTrunk(index, wanted.min(engine.trunk))];
+        }
         match wanted.cmp(&engine.trunk) {
-            _ if engine.role == Role::NoLayers => Vec::new(),
-            _ if engine.ledger.trunk_bytes == 0 => vec![Action::LoadTrunk(index, wanted.min(engine.trunk))],
             Ordering::Equal => Vec::new(),
             Ordering::Greater if self.machine.is_shrinking() || !self.has_room_for(wanted) => Vec::new(),
             _ => vec![Action::FetchTrunk(index, wanted), Action::LoadTrunk(index, wanted)],

@@ -56,10 +56,16 @@ impl Reach {
         let memory = nodes.iter().flat_map(|node| &node.memory).filter(|(layers, _)| layers.contains(&layer));
         let mut files: Vec<_> = nodes.iter().flat_map(|it| &it.disk).filter(|it| it.layers.contains(&layer)).collect();
         files.sort_by_key(|file| file.tokens.start);
+        let mut pages = 0;
+        for file in &files {
+            if file.tokens.start <= pages {
+                pages = file.tokens.end.max(pages);
+            }
+        }
         let points = files.iter().filter(|file| file.tokens.is_empty()).map(|file| file.tokens.end);
         Self {
             memory: memory.map(|(_, tokens)| *tokens).max().unwrap_or(0),
-            pages: files.iter().fold(0, |end, it| if it.tokens.start <= end { it.tokens.end.max(end) } else { end }),
+            pages,
             // `needs_state` is set if any layer of a file needs state. A single file without it therefore proves that
             // this layer needs none.
             points: files.iter().all(|file| file.needs_state).then(|| points.collect()),
@@ -68,7 +74,10 @@ impl Reach {
 
     fn last_up_to(&self, limit: usize) -> usize {
         let pages = self.pages.min(limit);
-        let disk = self.points.as_ref().map_or(pages, |points| points.range(..=pages).next_back().map_or(0, |at| *at));
+        let disk = match &self.points {
+            Some(points) => points.range(..=pages).next_back().copied().unwrap_or(0),
+            None => pages,
+        };
         disk.max(self.memory.min(limit))
     }
 }
@@ -125,7 +134,9 @@ impl Located {
     /// Ignores the pages in the memory of `node` if its layers need a resume point. A chat that has moved there brought
     /// all its pages but only its last point, so a prompt that diverges earlier still needs a point from the old host.
     pub(super) fn discount_memory(&mut self, node: NodeId) {
-        if let Some(held) = self.nodes.get_mut(&node).filter(|held| held.disk.iter().any(|file| file.needs_state)) {
+        if let Some(held) = self.nodes.get_mut(&node)
+            && held.disk.iter().any(|file| file.needs_state)
+        {
             held.memory.clear();
         }
     }
@@ -167,9 +178,10 @@ impl Located {
         // This approximates the engine's rule that pages from another precision plan may have 1.25 times the loss.
         let loss_max = stage.expert_loss.saturating_add(stage.expert_loss / 4);
         let is_alike = |other: &Candidate| {
-            (kernels_name(&other.class) == kernels_name(&stage.class) && other.kv_bits == stage.kv_bits)
-                && (other.hop.layers != stage.hop.layers
-                    || (other.trunk >= stage.trunk && other.expert_loss <= loss_max))
+            let has_same_kernels = kernels_name(&other.class) == kernels_name(&stage.class);
+            let has_same_layers = other.hop.layers == stage.hop.layers;
+            let is_precise_enough = other.trunk >= stage.trunk && other.expert_loss <= loss_max;
+            has_same_kernels && other.kv_bits == stage.kv_bits && (!has_same_layers || is_precise_enough)
         };
         known().next().is_none() || known().any(is_alike)
     }
@@ -186,12 +198,19 @@ impl Located {
         let sources = || self.nodes.iter().filter(|(node, _)| self.may_share(stage, **node));
         let usable = Vec::from_iter(sources().map(|(_, held)| held));
         let all = Vec::from_iter(self.nodes.values());
-        let reach = |layer: u16| match layers.contains(&layer) {
-            true => Reach { memory: 0, ..Reach::of(layer, &usable) },
-            false => Reach::of(layer, &all),
+        let reach = |layer: u16| {
+            if layers.contains(&layer) {
+                Reach { memory: 0, ..Reach::of(layer, &usable) }
+            } else {
+                Reach::of(layer, &all)
+            }
         };
         let point = common_point(&Vec::from_iter((0..self.topology.layers).map(reach)), self.tokens);
-        let gain = point.checked_sub(*self.held().get(&slot)?).filter(|gain| *gain >= GAIN_TOKENS_MIN)?;
+        let held_tokens = *self.held().get(&slot)?;
+        let gain = point.checked_sub(held_tokens)?;
+        if gain < GAIN_TOKENS_MIN {
+            return None;
+        }
         let files = sources().flat_map(|(&node, held)| held.disk.iter().map(move |file| (node, file)));
         let pieces = missing_pieces(&Vec::from_iter(files), slot.node, layers.clone(), point);
         let takes = pieces.iter().map(|it| copy_time(it.from, it.bytes)).fold(Duration::ZERO, Duration::saturating_add);
@@ -216,11 +235,13 @@ fn missing_pieces(files: &[(NodeId, &Stored)], own: NodeId, layers: Range<u16>, 
         // Follow each run back to its parent, as a restore does.
         let run_to = |end: usize| best(&|tokens| tokens.start < end && end <= tokens.end);
         let runs = std::iter::successors(run_to(point), |(_, file)| run_to(file.tokens.start));
-        for (from, file) in runs.chain(best(&|tokens| *tokens == (point..point))).filter(|(node, _)| *node != own) {
+        let resume_point = best(&|tokens| *tokens == (point..point));
+        for (from, file) in runs.chain(resume_point).filter(|(node, _)| *node != own) {
             let empty = Piece { from, id: file.id, layers: layer..layer, bytes: 0 };
             let piece = pieces.entry((file.tokens.start, from, file.id)).or_insert(empty);
             piece.layers.end = layer + 1;
-            piece.bytes = file.bytes / file.layers.len() as u64 * piece.layers.len().min(file.layers.len()) as u64;
+            let layer_bytes = file.bytes / file.layers.len() as u64;
+            piece.bytes = layer_bytes * piece.layers.len().min(file.layers.len()) as u64;
         }
     }
     pieces.into_values().collect()
