@@ -27,35 +27,43 @@ pub(crate) fn start(
 ) {
     let view = deployments.view().clone();
     let registered = deployments.changes();
-    let find = move |tag| {
+    let find_loaded = move |tag| {
         let registered = registered.borrow();
         registered.iter().find(|(id, _)| model_tag(**id) == tag).map(|(_, deployment)| deployment.loaded.clone())
     };
-    let hosts = Hosts { find: Arc::new(find), metrics, uploads };
+    let hosts = Hosts { find: Arc::new(find_loaded), metrics, uploads };
     spawn("experts", calls.serve(wire::PROTOCOL, Access::Members, |calls| host::serve_models(calls, hosts)));
+
     let all = deployments.clone();
-    let find = move |id| all.get(id).map(|deployment| deployment.stages);
-    let prefixes = find.clone();
+    let find_stages = move |id| all.get(id).map(|deployment| deployment.stages);
+    let prefixes = find_stages.clone();
     let serve = |calls| stages::prefixes::serve(calls, prefixes);
     spawn("prefixes", calls.serve(stages::prefixes::PROTOCOL, Access::Members, serve));
-    let images = find.clone();
+    let images = find_stages.clone();
     let serve = |calls| stages::images::serve(calls, images);
     spawn("images", calls.serve(stages::images::PROTOCOL, Access::Members, serve));
-    spawn("stages", calls.serve(stages::PROTOCOL, Access::Members, |calls| stages::accept(calls, find)));
+    spawn("stages", calls.serve(stages::PROTOCOL, Access::Members, |calls| stages::accept(calls, find_stages)));
+
     let all = deployments.clone();
     // The leader may ask about a model that this node does not know yet. The placeholder deployment then replies,
     // because the leader still needs this node's round-trip times.
-    let find = move |id: Option<ModelId>| {
+    let find_measurements = move |id: Option<ModelId>| {
         let known = id.map_or_else(|| Some(all.default()), |id| all.get(id));
         known.as_ref().unwrap_or(all.placeholder()).measurements()
     };
-    spawn("reports", calls.serve(reports::PROTOCOL, Access::Members, |calls| reports::serve_models(calls, find)));
+    spawn(
+        "reports",
+        calls.serve(reports::PROTOCOL, Access::Members, |calls| reports::serve_models(calls, find_measurements)),
+    );
+
     let all = deployments.clone();
-    let find = move |id| all.get(id).map(|deployment| deployment.traffic);
-    spawn("routing", calls.serve(routing::PROTOCOL, Access::Members, |calls| routing::receive(calls, find)));
+    let find_traffic = move |id| all.get(id).map(|deployment| deployment.traffic);
+    spawn("routing", calls.serve(routing::PROTOCOL, Access::Members, |calls| routing::receive(calls, find_traffic)));
+
     let service = deployments.encoders().clone();
     spawn("encoders", Box::pin(service.clone().follow()));
     spawn("encoder calls", calls.serve(encoders::wire::PROTOCOL, Access::Members, |calls| service.serve(calls)));
+
     spawn("voters", Box::pin(leader::run_membership(view.clone())));
     spawn("local mode", Box::pin(deployments.clone().follow_quorum()));
     spawn("disk space", Box::pin(deployments.placeholder().hosting().watch_space()));

@@ -96,9 +96,13 @@ impl OllamaModel {
 
     /// The model whose manifest is at `path`; `None` if `path` is not an Ollama manifest.
     pub fn at(path: &Path) -> Result<Option<Self>, OllamaError> {
+        // The four levels are HOST/NAMESPACE/MODEL/TAG.
         let tree = path.ancestors().nth(4).filter(|dir| TREES.iter().any(|(tree, _)| dir.ends_with(tree)));
-        let store = tree.and_then(Path::parent).filter(|store| path.is_file() && store.join("blobs").is_dir());
-        store.map(|store| Self::read(store.into(), path.into())).transpose()
+        let Some(store) = tree.and_then(Path::parent) else { return Ok(None) };
+        if !path.is_file() || !store.join("blobs").is_dir() {
+            return Ok(None);
+        }
+        Self::read(store.into(), path.into()).map(Some)
     }
 
     fn read(store: PathBuf, manifest: PathBuf) -> Result<Self, OllamaError> {
@@ -161,6 +165,7 @@ fn find_in(stores: impl IntoIterator<Item = PathBuf>, name: &str) -> Result<Opti
 /// Finds an entry of `folder` case-insensitively, as Ollama does. A listing has no `..`, so no name escapes the store.
 fn child(folder: &Path, name: &str) -> io::Result<PathBuf> {
     let matching = fs::read_dir(folder)?.flatten().filter(|entry| entry.file_name().eq_ignore_ascii_case(name));
+    // An exact match wins.
     Ok(matching.max_by_key(|entry| entry.file_name() == name).ok_or(ErrorKind::NotFound)?.path())
 }
 
@@ -182,6 +187,7 @@ fn weights(store: &Path, manifest: &Path) -> Result<(PathBuf, Vec<Layer>), Ollam
         (None, Some(digest)) => model_file(store, read_json::<Manifest>(&blob_path(store, &digest)?)?.layers),
         (layers, _) => model_file(store, layers),
     });
+    // Prefer the first success to the first error. Without entries, the manifest has its own layers.
     files.min_by_key(Result::is_err).unwrap_or_else(|| model_file(store, layers))
 }
 
@@ -202,9 +208,9 @@ fn model_file(store: &Path, layers: Option<Vec<Layer>>) -> Result<(PathBuf, Vec<
 }
 
 fn blob_path(store: &Path, digest: &str) -> Result<PathBuf, LayerError> {
-    let hash = digest.strip_prefix("sha256:").filter(|hash| hash.len() == 64);
-    let hash = hash.filter(|hash| hash.bytes().all(|digit| digit.is_ascii_hexdigit()));
-    let blob = store.join(format!("blobs/sha256-{}", hash.ok_or(LayerError::InvalidDigest)?));
+    let is_sha256 = |hash: &&str| hash.len() == 64 && hash.bytes().all(|digit| digit.is_ascii_hexdigit());
+    let hash = digest.strip_prefix("sha256:").filter(is_sha256).ok_or(LayerError::InvalidDigest)?;
+    let blob = store.join(format!("blobs/sha256-{hash}"));
     match blob.try_exists() {
         Ok(false) => Err(LayerError::Missing { blob }),
         _ => Ok(blob),

@@ -52,7 +52,8 @@ impl Encoders {
                 None => {}
                 Some(Ok(floats)) => {
                     results[chunk] = floats;
-                    jobs[chunk].1.cancel();
+                    let (_, done) = &jobs[chunk];
+                    done.cancel();
                     schedule.done(chunk);
                 }
                 Some(Err(Fault::Invalid(message))) => return Err(ServiceError::Invalid { param: None, message }),
@@ -121,11 +122,12 @@ impl Encoders {
             }
         };
         let absent = down.iter().filter(|node| !faults.contains_key(node));
-        let causes = faults.iter().map(cause).chain(absent.map(|node| format!("{} is down", labels.of(*node))));
-        let causes = causes.reduce(|all, one| format!("{all}; {one}"));
-        let causes = causes.as_deref().unwrap_or("no member has offered any memory");
+        let mut causes: Vec<String> = faults.iter().map(cause).collect();
+        causes.extend(absent.map(|node| format!("{} is down", labels.of(*node))));
+        let causes = if causes.is_empty() { "no member has offered any memory".to_owned() } else { causes.join("; ") };
         let message = format!("no node can run {}: {causes}", encoder.label());
-        if down.is_empty() && !faults.is_empty() && faults.values().all(|it| matches!(it, Fault::Memory { .. })) {
+        let all_lack_memory = !faults.is_empty() && faults.values().all(|it| matches!(it, Fault::Memory { .. }));
+        if down.is_empty() && all_lack_memory {
             let message = format!("{message}. Raise --memory, set a smaller --kv-tokens, or add a node");
             return ServiceError::Invalid { param: Some("model"), message };
         }

@@ -103,7 +103,8 @@ struct Usage {
 
 impl Usage {
     fn free_tokenizer(&mut self, idle_max: Duration) {
-        if self.counts.running == 0 && self.asked_at.take_if(|at| at.elapsed() >= idle_max).is_some() {
+        if self.counts.running == 0 && self.asked_at.is_some_and(|at| at.elapsed() >= idle_max) {
+            self.asked_at = None;
             self.tokenizer = Arc::default();
         }
     }
@@ -188,7 +189,8 @@ impl Encoders {
         let tower = self.find(model)?;
         let job = Job::Load { decode_bytes };
         let aside_bytes = self.0.view.encoder_nodes(model).iter().map(|it| it.aside_bytes).max();
-        if tower.memory_bytes(&job).ok() > aside_bytes || self.record(model).change(|it| it.was_refused) {
+        let needs_more_memory = tower.memory_bytes(&job).ok() > aside_bytes;
+        if needs_more_memory || self.record(model).change(|it| it.was_refused) {
             self.run_tower(&tower, job).await?;
         }
         Ok(())

@@ -77,7 +77,7 @@ impl<'a> WantedPart<'a> {
     pub fn trunk(part: &'a PartEntry, precision: Precision) -> Self {
         let what = format!("the trunk part {}", part.name);
         let kind = PartKind::Trunk { name: part.name.clone() };
-        let precision = part.slices.nearest(precision).0;
+        let (precision, _) = part.slices.nearest(precision);
         Self::of(what, kind, &part.slices, precision)
     }
 
@@ -126,9 +126,9 @@ impl HostingHandles {
         let read = |blobs: &Blobs, entry: &BlobEntry| {
             Preload::of(blobs).take(&entry.id).map_or_else(|| blobs.read_verified_into(entry, Resident::new), Ok)
         };
-        let mut read = self.checked(wanted, state, meta, read).await?.into_iter().map(WeightBytes::from);
+        let mut contents = self.checked(wanted, state, meta, read).await?.into_iter().map(WeightBytes::from);
         let none = || HostingError::load(&wanted.what, "it has no blobs");
-        let blobs = PartBlobs { main: read.next().ok_or_else(none)?, refine: read.next() };
+        let blobs = PartBlobs { main: contents.next().ok_or_else(none)?, refine: contents.next() };
         let tensors = Tensors::parse_part(blobs, &wanted.what).map_err(|why| HostingError::load(&wanted.what, why))?;
         Ok(wanted.label(tensors))
     }
@@ -172,8 +172,9 @@ impl HostingHandles {
         let blobs = blobs.collect::<Result<Vec<Vec<BlobEntry>>, HostingError>>()?;
         let fetcher = self.fetcher.clone();
         let is_gone = move |blob: &BlobEntry| fetcher.is_expected(&blob.id) && !fetcher.has(blob);
-        let gone = run_blocking(move || blobs.iter().map(|part| part.iter().any(&is_gone)).collect::<Vec<_>>()).await;
-        let gone = parts.iter().zip(gone).filter(|(_, is_gone)| *is_gone).map(|(part, _)| part);
+        let gone_mask =
+            run_blocking(move || blobs.iter().map(|part| part.iter().any(&is_gone)).collect::<Vec<_>>()).await;
+        let gone = parts.iter().zip(gone_mask).filter(|(_, is_gone)| *is_gone).map(|(part, _)| part);
         let fetches: Vec<_> = gone
             .map(|part| async {
                 let restored = self.hold(part, state, meta).await;
@@ -184,7 +185,9 @@ impl HostingHandles {
             .collect();
         // A part without a source must not block the others.
         let restored: Vec<_> = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect().await;
-        restored.into_iter().filter_map(Result::err).min_by_key(ToString::to_string).map_or(Ok(()), Err)
+        // The fetches end in any order. Choosing by message keeps the reported error stable.
+        let error = restored.into_iter().filter_map(Result::err).min_by_key(ToString::to_string);
+        error.map_or(Ok(()), Err)
     }
 
     /// Ensures that the part's blobs are on disk.
@@ -205,10 +208,14 @@ impl HostingHandles {
         meta: &ModelMeta,
         priority: Priority,
     ) -> Result<(), HostingError> {
-        let rung = wanted.blobs()?.pop().filter(|_| !wanted.nesting.derives());
+        // A ladder's rungs are claimed separately. Slices share the claim of the exact blob that they are made from.
+        let claimed_id = match wanted.blobs()?.pop() {
+            Some((_, rung)) if !wanted.nesting.derives() => rung.id,
+            _ => wanted.slices.exact.id,
+        };
         // Background work may hold the part's lock throughout a paced download.
         let unpaced = (priority != Priority::Finer).then(|| coel_transfer::internal::unpaced(&self.fetcher));
-        let _claim = self.parts.claim(&rung.map_or(wanted.slices.exact.id, |(_, blob)| blob.id)).await;
+        let _claim = self.parts.claim(&claimed_id).await;
         drop(unpaced);
         let mut missing = Vec::new();
         let mut bytes = 0;
@@ -371,12 +378,12 @@ impl PartStore {
         };
         // The cloud has only exact weights, from which the slices can be made.
         let is_lost = matches!(fault, FetchError::NoSource { .. } | FetchError::Lost { .. });
-        let is_made = is_lost
-            && wanted.nesting.derives()
-            && failed.iter().all(|(slice, _)| *slice != Slice::Exact)
-            && self.fetch(wanted, Slice::Exact, &wanted.slices.exact, sources, priority).await.is_ok()
-            && self.make(wanted, &failed).await;
-        if is_made { Ok(()) } else { Err(fault) }
+        let can_slice = wanted.nesting.derives() && failed.iter().all(|(slice, _)| *slice != Slice::Exact);
+        if !is_lost || !can_slice {
+            return Err(fault);
+        }
+        let has_exact = self.fetch(wanted, Slice::Exact, &wanted.slices.exact, sources, priority).await.is_ok();
+        if has_exact && self.make(wanted, &failed).await { Ok(()) } else { Err(fault) }
     }
 
     /// Whether the blob is on this disk and not known to be damaged.

@@ -62,6 +62,7 @@ impl HostingHandles {
             self.take_inventory(&meta).await;
             // Ignore a failure if the share is now empty, which happens when its sources go offline.
             let copied = if share(&*self.view.take_census().await, model).is_empty() { Ok(()) } else { copied };
+            // Warn once, on the second failure in a row.
             match copied.as_ref().map_err(CopyError::to_string) {
                 Err(why) if pause == 2 * SETTLE => warn!(%model, why, "cannot copy a model to this disk; retrying"),
                 Err(why) => debug!(%model, why, "cannot copy a model to this disk"),
@@ -112,10 +113,10 @@ impl HostingHandles {
             let mut bytes = 0;
             while bytes < BATCH_BYTES
                 && batch.len() < BATCH_BLOBS
-                && let Some(next) = open.pop_if(|next| bytes == 0 || next.2.bytes <= BATCH_BYTES)
+                && let Some((part, slice, blob)) = open.pop_if(|(_, _, blob)| bytes == 0 || blob.bytes <= BATCH_BYTES)
             {
-                bytes += next.2.bytes;
-                batch.push(self.copy_blob(meta.id, next.0, next.1, next.2));
+                bytes += blob.bytes;
+                batch.push(self.copy_blob(meta.id, part, slice, blob));
             }
             let blobs = self.blobs.clone();
             if run_blocking(move || spare_room_bytes(&blobs)).await < bytes {
@@ -143,7 +144,8 @@ impl HostingHandles {
         slice: Slice,
         blob: &BlobEntry,
     ) -> Result<(), FetchError> {
-        let _claim = self.parts.claim(&part.origin(slice).1.id).await;
+        let (_, origin) = part.origin(slice);
+        let _claim = self.parts.claim(&origin.id).await;
         if self.parts.has(blob).await {
             return Ok(());
         }

@@ -13,26 +13,29 @@ use tokio::sync::watch;
 
 /// The node's [`Accounts`], and its ledger, whose room follows them. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Loans(Arc<watch::Sender<Accounts>>, MemoryLedger);
+pub(crate) struct Loans {
+    accounts: Arc<watch::Sender<Accounts>>,
+    ledger: MemoryLedger,
+}
 
 impl Loans {
     pub fn accounts(&self) -> Accounts {
-        self.0.borrow().clone()
+        self.accounts.borrow().clone()
     }
 
     pub fn ledger(&self) -> &MemoryLedger {
-        &self.1
+        &self.ledger
     }
 
     pub fn changes(&self) -> watch::Receiver<Accounts> {
-        self.0.subscribe()
+        self.accounts.subscribe()
     }
 
     pub fn change(&self, change: impl FnOnce(&mut Accounts)) {
-        self.0.send_if_modified(|accounts| {
+        self.accounts.send_if_modified(|accounts| {
             let before = accounts.clone();
             change(accounts);
-            self.1.set_room(accounts.unused_bytes().saturating_sub(accounts.held_bytes));
+            self.ledger.set_room(accounts.unused_bytes().saturating_sub(accounts.held_bytes));
             *accounts != before
         });
     }
@@ -62,7 +65,7 @@ impl Loans {
 
     fn charge(&self, purpose: MemoryUse, account: fn(&mut Accounts) -> &mut u64, bytes: u64) -> Charge {
         self.change(|accounts| *account(accounts) += bytes);
-        Charge { from: self.clone(), account, counted: self.1.charge(purpose, bytes) }
+        Charge { from: self.clone(), account, counted: self.ledger.charge(purpose, bytes) }
     }
 }
 
@@ -92,7 +95,10 @@ pub(crate) struct Loan {
 }
 
 /// Counts bytes as awaited until it is dropped.
-struct Awaited<'a>(&'a Loans, u64);
+struct Awaited<'a> {
+    from: &'a Loans,
+    bytes: u64,
+}
 
 impl Loan {
     pub fn bytes(&self) -> u64 {
@@ -101,21 +107,21 @@ impl Loan {
 
     /// Raises the loan to `bytes` once that much is unused. Returns `false` if the chat models cannot free enough.
     pub async fn grow(&self, bytes: u64) -> bool {
-        let mut awaited = Awaited(&self.from, bytes.saturating_sub(self.bytes()));
+        let mut awaited = Awaited { from: &self.from, bytes: bytes.saturating_sub(self.bytes()) };
         let mut changes = self.from.changes();
-        self.from.change(|accounts| accounts.awaited_bytes += awaited.1);
+        self.from.change(|accounts| accounts.awaited_bytes += awaited.bytes);
         loop {
             self.from.change(|accounts| {
-                if accounts.held_bytes + awaited.1 <= accounts.unused_bytes() {
-                    accounts.held_bytes += awaited.1;
-                    accounts.awaited_bytes -= awaited.1;
-                    self.bytes.fetch_add(std::mem::take(&mut awaited.1), Ordering::Relaxed);
+                if accounts.held_bytes + awaited.bytes <= accounts.unused_bytes() {
+                    accounts.held_bytes += awaited.bytes;
+                    accounts.awaited_bytes -= awaited.bytes;
+                    self.bytes.fetch_add(std::mem::take(&mut awaited.bytes), Ordering::Relaxed);
                 }
             });
             let now = self.from.accounts();
             let is_recalled = self.bytes() > 0 && now.held_bytes > now.unused_bytes();
-            if awaited.1 == 0 || is_recalled || bytes > now.room(true) {
-                return awaited.1 == 0;
+            if awaited.bytes == 0 || is_recalled || bytes > now.room(true) {
+                return awaited.bytes == 0;
             }
             let _ = changes.changed().await;
         }
@@ -130,7 +136,7 @@ impl Drop for Loan {
 
 impl Drop for Awaited<'_> {
     fn drop(&mut self) {
-        self.0.change(|accounts| accounts.awaited_bytes -= self.1);
+        self.from.change(|accounts| accounts.awaited_bytes -= self.bytes);
     }
 }
 

@@ -105,6 +105,7 @@ impl Deployments {
         }
         // A waiting request may have loaded it again already.
         let mut changes = deployment.admitter.changes();
+        // The empty change brings the admitter up to date with the log.
         deployment.admitter.with(|_| ());
         let _ = changes.wait_for(|state| state.admission.hosted().is_none() || state.admission.is_hosting()).await;
         Ok(())

@@ -37,7 +37,7 @@ impl Deployments {
             let is_led = view.leader().is_some_and(|leader| *missed.borrow() != Some(leader)) && !is_lost;
             leaderless_since = (!is_led && is_member_down).then(|| leaderless_since.unwrap_or_else(Instant::now));
             let is_overdue = leaderless_since.is_some_and(|since| since.elapsed() >= LEADERLESS_MAX);
-            let is_timed = if is_led {
+            let needs_poll = if is_led {
                 let is_due = view.fork(|fork| fork.lost_at.is_some() || !fork.unregistered.is_empty());
                 is_due && !self.rejoin(&mut handovers).await
             } else if (is_lost || is_overdue || view.is_local()) && view.is_member(&view.mesh()) {
@@ -52,7 +52,7 @@ impl Deployments {
                 Ok(()) = missed.changed() => {}
                 () = view.until_fork(|fork| fork.lost_at.is_some() != was_local) => {}
                 Some(_) = handovers.join_next() => {}
-                () = sleep(RETRY), if is_timed => {}
+                () = sleep(RETRY), if needs_poll => {}
             }
         }
     }
@@ -82,7 +82,10 @@ impl Deployments {
         let facts = self.view().model_inputs();
         let hold = |deployment: Deployment| {
             let model = deployment.model?;
-            facts.state.resident(model).filter(|resident| resident.load >= LOCAL_NUMBERS)?;
+            let is_local_load = facts.state.resident(model)?.load >= LOCAL_NUMBERS;
+            if !is_local_load {
+                return None;
+            }
             let idle_ms = facts.nodes.get(&facts.node)?.demand.get(&model)?.idle_ms.unwrap_or(u64::MAX);
             let is_peer = |node: &NodeId| *node != facts.node;
             let mut others = facts.nodes.iter().filter(|(node, _)| is_peer(node)).flat_map(|(_, peer)| &peer.demand);

@@ -190,7 +190,9 @@ impl Locked<'_> {
     pub fn follow_engines(&mut self) -> bool {
         let devices: BTreeSet<_> = self.stages.0.node.loaded.stages().iter().map(|(device, _)| *device).collect();
         let known: BTreeSet<_> = self.board.hosts.keys().copied().collect();
-        devices.union(&known).for_each(|&device| self.follow_engine(device));
+        for &device in devices.union(&known) {
+            self.follow_engine(device);
+        }
         let node = &self.stages.0.node;
         for (&device, hosted) in &mut self.board.hosts {
             hosted.profile =
@@ -203,7 +205,9 @@ impl Locked<'_> {
 
     pub fn update(&mut self, mut topology: Topology, down: &BTreeSet<NodeId>) {
         let has_stages = self.follow_engines();
-        down.iter().for_each(|&node| self.hosts(|host, _| host.node_down(node)));
+        for &node in down {
+            self.hosts(|host, _| host.node_down(node));
+        }
         let Switchboard { node: own, entry, hosts, .. } = &*self.board;
         for stage in topology.stages.iter_mut().filter(|stage| stage.hop.slot.node == *own) {
             let Some(hosted) = hosts.get(&stage.hop.slot.device) else { continue };
@@ -222,7 +226,9 @@ impl Locked<'_> {
         }
         self.entry(|entry, now| entry.update(topology, now));
         peers.remove(&self.board.node);
-        peers.difference(down).for_each(|&node| _ = self.link(node));
+        for &node in peers.difference(down) {
+            self.link(node);
+        }
         self.deliver_own();
     }
 
@@ -235,12 +241,16 @@ impl Locked<'_> {
         self.entry(Entry::tick);
         self.hosts(Host::tick);
         for Hosted { host, workers, .. } in self.board.hosts.values_mut() {
-            let positions = workers.iter().filter_map(|(session, worker)| Some((*session, worker.position()?)));
-            positions.for_each(|(session, position)| note_progress(host, session, position));
+            for (session, worker) in workers.iter() {
+                if let Some(position) = worker.position() {
+                    note_progress(host, *session, position);
+                }
+            }
         }
         self.deliver_own();
         self.report_metrics();
-        !self.report_load() || self.is_busy()
+        let is_load_reported = self.report_load();
+        !is_load_reported || self.is_busy()
     }
 
     /// The messages that wait for this node's stages or links.
@@ -343,7 +353,9 @@ impl Locked<'_> {
 
     fn hosts(&mut self, step: impl Fn(&mut Host, Instant) -> Vec<HostEffect>) {
         let devices: Vec<_> = self.board.hosts.keys().copied().collect();
-        devices.into_iter().for_each(|device| self.host(device, &step));
+        for device in devices {
+            self.host(device, &step);
+        }
     }
 
     fn host(&mut self, device: u8, step: impl FnOnce(&mut Host, Instant) -> Vec<HostEffect>) {
@@ -357,16 +369,22 @@ impl Locked<'_> {
                     hosted.workers.entry(session).or_insert_with(spawn).start(job);
                 }
                 (HostEffect::Cancel { session, .. }, _) => {
-                    hosted.workers.get_mut(&session).into_iter().for_each(Worker::cancel)
+                    if let Some(worker) = hosted.workers.get_mut(&session) {
+                        worker.cancel();
+                    }
                 }
                 (HostEffect::Confirm { session, rows, .. }, _) => {
-                    hosted.workers.get(&session).into_iter().for_each(|worker| worker.confirm(rows));
+                    if let Some(worker) = hosted.workers.get(&session) {
+                        worker.confirm(rows);
+                    }
                 }
                 (HostEffect::Release { session }, _) => _ = hosted.workers.remove(&session),
                 _ => warn!(device, "unknown effect"),
             }
         }
-        sends.into_iter().for_each(|(to, message)| self.send(to, message));
+        for (to, message) in sends {
+            self.send(to, message);
+        }
     }
 
     fn report_metrics(&mut self) {
@@ -397,14 +415,15 @@ impl Locked<'_> {
             Some(StageLoad { sessions, entries, kv_tokens, ..hosted.profile.clone()? })
         };
         let loads = Vec::from_iter(self.board.hosts.iter().filter_map(load));
-        let said = node.offer.stage_loads();
-        if loads == said {
+        let reported = node.offer.stage_loads();
+        if loads == reported {
             return true;
         }
         let offered = |load: &StageLoad| (load.device, load.kv_tokens, load.has_experts);
-        if loads.iter().map(offered).eq(said.iter().map(offered))
-            && self.board.load_reported_at.is_some_and(|at| self.now.saturating_duration_since(at) < LOAD_PERIOD)
-        {
+        let is_same_offer = loads.iter().map(offered).eq(reported.iter().map(offered));
+        let is_recent =
+            self.board.load_reported_at.is_some_and(|at| self.now.saturating_duration_since(at) < LOAD_PERIOD);
+        if is_same_offer && is_recent {
             self.stages.0.busy.notify_one();
             return false;
         }

@@ -51,6 +51,8 @@ const TURN_BYTES: u64 = 32 << 20;
 /// Hashing pauses while this much waits for the peers. It keeps them busy during the importer's own turns.
 const OUTBOX_BYTES_MAX: u64 = 4 * TURN_BYTES;
 const OUTBOX_POLL: Duration = Duration::from_millis(10);
+/// The nice value for hashing at low priority.
+const NICE_LOW: i32 = 7;
 
 static WAITS_FOR_SLOW_PEERS: AtomicBool = AtomicBool::new(false);
 
@@ -93,8 +95,8 @@ impl Ahead {
         }
         let mesh = importer.view.model_inputs();
         let mut layers = BTreeMap::<_, Vec<_>>::new();
-        for (node, range) in mesh.expected_layers(&ModelSizes::of_folder(&ModelFolder::Checkpoint(checkpoint.clone())))
-        {
+        let sizes = ModelSizes::of_folder(&ModelFolder::Checkpoint(checkpoint.clone()));
+        for (node, range) in mesh.expected_layers(&sizes) {
             layers.entry(node).or_default().push(range);
         }
         let gossip = importer.view.gossip();
@@ -126,11 +128,11 @@ impl Ahead {
     /// The nice value for hashing. Uploads to peers are the bottleneck, so hashing runs at low priority, unless that
     /// would also make it yield to other programs.
     pub fn hashing_nice(&self) -> i32 {
-        if !favors_foreground() || (self.is_idle && !self.peers.is_empty()) { 7 } else { NICE_FAIR }
+        if !favors_foreground() || (self.is_idle && !self.peers.is_empty()) { NICE_LOW } else { NICE_FAIR }
     }
 
-    /// Sorts part indices so that the nodes take turns, and all have their last part at about the same time. Tables come
-    /// last, or they would fill the memory in which a peer preloads.
+    /// Sorts part indices so that the nodes take turns, and all have their last part at about the same time. Tables
+    /// come last, or they would fill the memory in which a peer preloads.
     pub fn sort(&self, parts: &[Part], order: &mut [usize]) {
         let node = |index: usize| self.peers.iter().position(|peer| peer.needs[index]).unwrap_or(self.peers.len());
         let mut totals = vec![0; self.peers.len() + 1];
@@ -140,6 +142,7 @@ impl Ahead {
             totals[node(index)] += parts[index].data_bytes();
         }
         order.sort_by_cached_key(|&index| {
+            // The fraction of its node's turns that precede the part, in 32-bit fixed point.
             let progress = |turn: u64| (turn << 32) / totals[node(index)].div_ceil(TURN_BYTES).max(1);
             (turns[index].map_or(u64::MAX, progress), node(index))
         });
@@ -163,20 +166,30 @@ impl Ahead {
         let bytes = part.header().len() as u64 + part.data_bytes();
         let is_loaded = self.own.get(index) == Some(&true);
         loop {
-            let (peers, backlog) = self.backlog().map_or((0, 0), |bytes| (self.receivers(index).count(), bytes));
+            let (peers, backlog) = match self.backlog() {
+                Some(backlog) => (self.receivers(index).count(), backlog),
+                None => (0, 0),
+            };
             let is_due = peers == 0 || backlog < OUTBOX_BYTES_MAX;
-            match is_due.then(|| self.preload.hasher(bytes, is_loaded, peers)).flatten() {
-                None if backlog > 0 => std::thread::sleep(OUTBOX_POLL),
-                hasher => return PartDigest { ahead: self, index, hasher: hasher.unwrap_or_default() },
+            let hasher = if is_due { self.preload.hasher(bytes, is_loaded, peers) } else { None };
+            // Without a backlog, waiting frees no memory, so the part is hashed without being kept.
+            if hasher.is_some() || backlog == 0 {
+                return PartDigest { ahead: self, index, hasher: hasher.unwrap_or_default() };
             }
+            std::thread::sleep(OUTBOX_POLL);
         }
     }
 
     /// Announces parts that can now be fetched, given with their indices, to the peers that need them.
     pub fn announce<'a>(&self, hashed: impl Iterator<Item = (usize, &'a BlobEntry)> + Clone) {
         for Peer { needs, lists, announced } in &self.peers {
-            let new = hashed.clone().filter(|(index, blob)| needs[*index] && lock(announced).insert(blob.id));
-            let list: Vec<_> = new.map(|(_, blob)| blob.clone()).collect();
+            let mut list = Vec::new();
+            for (index, blob) in hashed.clone() {
+                let is_new = needs[index] && lock(announced).insert(blob.id);
+                if is_new {
+                    list.push(blob.clone());
+                }
+            }
             if !list.is_empty() {
                 let _ = lists.send(list);
             }
@@ -189,13 +202,16 @@ impl Ahead {
             std::thread::sleep(OUTBOX_POLL);
         }
         if self.backlog().is_none() {
-            info!(sent_bytes = self.preload.outbox_bytes().1, "no longer waiting for slow peers");
+            let (_, sent_bytes) = self.preload.outbox_bytes();
+            info!(sent_bytes, "no longer waiting for slow peers");
         }
     }
 
     /// Stops the peers' downloads, which would otherwise disturb the benchmarks that the leader's plan is based on.
     pub fn stop(&self) {
-        self.peers.iter().for_each(|peer| _ = peer.lists.send(Vec::new()));
+        for peer in &self.peers {
+            let _ = peer.lists.send(Vec::new());
+        }
         self.preload.clear_outbox();
     }
 }
@@ -244,7 +260,9 @@ async fn send_lists(
             biased;
             declined = stream.recv() => {
                 for blob in decode_ahead(&declined.ok()??.payload)? {
-                    (0..blob.chunks.len() as u32).for_each(|chunk| _ = preload.take_chunk(blob.id, chunk));
+                    for chunk in 0..blob.chunks.len() as u32 {
+                        _ = preload.take_chunk(blob.id, chunk);
+                    }
                 }
             }
             list = lists.recv() => {

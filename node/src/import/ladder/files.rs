@@ -58,9 +58,9 @@ pub(super) async fn compare(opened: Vec<Arc<CloudCheckpoint>>) -> Result<Vec<Run
     let mut files = opened.into_iter().map(RungFile::new).collect::<Result<Vec<_>, _>>()?;
     files.sort_by_key(|file| file.rung.bytes());
     let pairs: Vec<_> = (0..files.len()).flat_map(|high| (0..high).map(move |low| [low, high])).collect();
-    let both = |pair: [usize; 2]| pair.map(|index| files[index].label());
+    let labels = |pair: [usize; 2]| pair.map(|index| files[index].label());
     let refusal =
-        |pair, mismatch: Mismatch| LadderError::OtherModel { files: both(pair), mismatch: Box::new(mismatch) };
+        |pair, mismatch: Mismatch| LadderError::OtherModel { files: labels(pair), mismatch: Box::new(mismatch) };
     for &pair in &pairs {
         let pair_files = pair.map(|index| &*files[index].checkpoint);
         check_headers(pair_files.map(CloudCheckpoint::headers), pair_files.map(CloudCheckpoint::parts))
@@ -74,9 +74,10 @@ pub(super) async fn compare(opened: Vec<Arc<CloudCheckpoint>>) -> Result<Vec<Run
     }
     for pair @ [low, high] in pairs {
         check_weights(&samples, &sampled[low], &sampled[high]).map_err(|mismatch| refusal(pair, mismatch))?;
-        let (low, high) = (&files[low].rung, &files[high].rung);
-        if low.name == high.name || low.bytes() == high.bytes() {
-            return Err(LadderError::SameQuantization { files: both(pair) }.into());
+        let low_rung = &files[low].rung;
+        let high_rung = &files[high].rung;
+        if low_rung.name == high_rung.name || low_rung.bytes() == high_rung.bytes() {
+            return Err(LadderError::SameQuantization { files: labels(pair) }.into());
         }
     }
     let estimates: Vec<_> = sampled.iter().map(|file| errors(&samples, file, &sampled[files.len() - 1])).collect();

@@ -139,9 +139,14 @@ impl Registry {
             self.node.view.mesh().find(base) == Some(self.meta.id)
                 || ModelInfo::find(&self.models(), Some(base)).is_some_and(|one| one.id == self.meta.id.to_string())
         };
-        let reference =
-            reference.rsplit_once(':').filter(|(base, _)| is_served(base)).map_or(reference, |(_, rest)| rest);
-        reference.split_once('@').map_or((reference, None), |(name, version)| (name, Some(version)))
+        let adapter = match reference.rsplit_once(':') {
+            Some((base, rest)) if is_served(base) => rest,
+            _ => reference,
+        };
+        match adapter.split_once('@') {
+            Some((name, version)) => (name, Some(version)),
+            None => (adapter, None),
+        }
     }
 
     /// Finds the version `asked` among the `versions` of the adapter `name`. `None` selects the current version.

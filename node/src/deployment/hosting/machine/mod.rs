@@ -322,12 +322,22 @@ impl Machine {
     fn note(&mut self, action: &Action) {
         match action {
             Action::Offer(offer) => self.record_offer(offer),
-            Action::Withdraw => (self.offered, self.survey) = (None, None),
-            Action::Start(start) if super::is_gpu(start.device) || (self.grows_kv() && self.must_page()) => {
-                _ = self.fixed_pools.insert(start.index, start.kv_tokens)
+            Action::Withdraw => {
+                self.offered = None;
+                self.survey = None;
             }
-            Action::SetKvPool(index, Some(tokens)) => _ = self.fixed_pools.entry(*index).and_modify(|it| *it = *tokens),
-            Action::StopEngines => (self.roles, self.fixed_pools) = Default::default(),
+            Action::Start(start) if super::is_gpu(start.device) || (self.grows_kv() && self.must_page()) => {
+                self.fixed_pools.insert(start.index, start.kv_tokens);
+            }
+            Action::SetKvPool(index, Some(tokens)) => {
+                if let Some(fixed_tokens) = self.fixed_pools.get_mut(index) {
+                    *fixed_tokens = *tokens;
+                }
+            }
+            Action::StopEngines => {
+                self.roles.clear();
+                self.fixed_pools.clear();
+            }
             _ => {}
         }
     }
@@ -336,8 +346,10 @@ impl Machine {
         // Do not remember the trunk precision if exact weights were unobtainable, so that the next load chooses
         // again.
         let best = self.obtainable_trunk(&Role::Whole, &self.around.facts.down());
-        self.last_trunk =
-            offer.trunk.filter(|_| best == Some(Precision::Exact)).map(|trunk| (self.allotment.shares.clone(), trunk));
+        self.last_trunk = match offer.trunk {
+            Some(trunk) if best == Some(Precision::Exact) => Some((self.allotment.shares.clone(), trunk)),
+            _ => None,
+        };
         self.offered = Some(offer.clone());
         if let Some((survey, trunk)) = self.survey.as_mut().zip(offer.trunk) {
             survey.whole = Ok(trunk);
@@ -367,11 +379,12 @@ impl Machine {
     fn queue_pass(&mut self) {
         use Step::{Finish, FollowPlacement, FollowShare, Offer, SettleLease, StartEngines};
         self.continue_with([]);
+        if self.setup.is_store_only {
+            self.actions.push_back(Action::Store);
+            self.steps.push_back(Finish);
+            return;
+        }
         match self.goal.allotment.clone() {
-            _ if self.setup.is_store_only => {
-                self.actions.push_back(Action::Store);
-                self.steps.push_back(Finish);
-            }
             None => self.actions.push_back(Action::Wait(RECHECK)),
             Some(next) if next.bytes > self.around.leased_bytes => {
                 self.actions.push_back(Action::GrowLease(next.bytes))
@@ -397,7 +410,9 @@ impl Machine {
         let limit = self.limit();
         let is_busy = facts.allowances.get(&facts.node).is_some_and(|allowance| allowance.busy);
         self.sheds = is_busy || limit.critical || (limit.is_set() && short_members(facts).contains(&facts.node));
-        self.shed_at = self.sheds.then_some(self.now).or(self.shed_at);
+        if self.sheds {
+            self.shed_at = Some(self.now);
+        }
         self.lends = limit.encoder_bytes > 0 || (self.lends && engines.iter().any(|engine| engine.cache_bytes > 0));
     }
 
@@ -430,7 +445,8 @@ impl Machine {
         let assigned = self.assigned.get(inputs, |_| self.assigned_by_device(model));
         if let Some(device) = DeviceView::new(self, model, engines, index, &assigned) {
             let (actions, then) = device.decide(step);
-            (self.device, self.is_device_serving) = (index, device.engine.is_serving);
+            self.is_device_serving = device.engine.is_serving;
+            self.device = index;
             self.is_raising = matches!(step, DeviceStep::RaiseTrunk | DeviceStep::RaiseExperts);
             self.actions.extend(actions);
             self.do_first(then.map(|step| Step::Device(index, step)));
@@ -444,8 +460,8 @@ impl Machine {
     }
 
     fn finish(&mut self) {
-        let has_arrived = matches!(self.fault, None | Some((Fault::FilesGone, _)));
-        self.next_pass = self.now + if has_arrived { RECHECK } else { RETRY };
+        let is_loaded = matches!(self.fault, None | Some((Fault::FilesGone, _)));
+        self.next_pass = self.now + if is_loaded { RECHECK } else { RETRY };
         self.steps.push_back(Step::Rest);
         if self.roles.is_empty() {
             self.goal.trunks.clear();
@@ -475,7 +491,9 @@ impl Machine {
             self.actions.push_back(Action::SetProblem(Some(why.clone())));
         }
         // Take the inventory again, because the pass may have failed on a full disk.
-        self.actions.extend(self.survey.is_some().then_some(Action::Recheck));
+        if self.survey.is_some() {
+            self.actions.push_back(Action::Recheck);
+        }
         self.failures = (count + 1, Some(why));
     }
 
@@ -495,7 +513,10 @@ impl Machine {
     /// Skips the pass that is due, unless the inventory has found a change.
     fn recheck(&mut self) {
         if self.is_settled() {
-            (self.next_pass, self.shed_at) = (self.now + RECHECK, self.sheds.then_some(self.now).or(self.shed_at));
+            self.next_pass = self.now + RECHECK;
+            if self.sheds {
+                self.shed_at = Some(self.now);
+            }
             self.steps.push_back(Step::Rest);
         }
     }

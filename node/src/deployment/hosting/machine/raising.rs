@@ -18,7 +18,8 @@ impl Machine {
     /// passes alternate between trying all rungs and trying only the lowest.
     pub(super) fn sources(&self) -> Sources<'_> {
         let sources = Sources::of(&self.around.facts);
-        if (self.failures.0 / super::FAILURES_MAX) % 2 == 1 { sources.lowest_only() } else { sources }
+        let (failed_passes, _) = self.failures;
+        if (failed_passes / super::FAILURES_MAX) % 2 == 1 { sources.lowest_only() } else { sources }
     }
 }
 
@@ -64,12 +65,14 @@ impl DeviceView<'_> {
         }
         let sources = Sources::of(&self.machine.around.facts);
         let layers = self.engine.role.layers(self.model.sizes.spec());
-        let trunk = match self.may_use_cloud() {
-            true => sources.final_trunk(&layers, self.wanted_trunk()),
-            false => sources.first_trunk(&layers, self.wanted_trunk()),
+        let trunk = if self.may_use_cloud() {
+            sources.final_trunk(&layers, self.wanted_trunk())
+        } else {
+            sources.first_trunk(&layers, self.wanted_trunk())
         };
         // Clear an earlier pass's problem now, or it would stay visible throughout a long download.
-        let is_solved = self.machine.failures.0 > 0 && self.machine.fault.is_none();
+        let (failed_passes, _) = self.machine.failures;
+        let is_solved = failed_passes > 0 && self.machine.fault.is_none();
         let mut actions = Vec::from_iter(is_solved.then_some(Action::SetProblem(None)));
         if trunk > self.engine.trunk && self.has_room_for(trunk) {
             let index = self.index;
@@ -84,28 +87,33 @@ impl DeviceView<'_> {
 
     /// Raises first the experts whose higher rungs are on members' disks, and then those that need the cloud.
     pub fn raise_experts(&self) -> Vec<Action> {
-        let Some(excess) = self.may_raise().then(|| self.excess()).flatten() else { return Vec::new() };
+        if !self.may_raise() {
+            return Vec::new();
+        }
+        let Some(excess) = self.excess() else { return Vec::new() };
         let sources = Sources::of(&self.machine.around.facts);
         let may_use_cloud = self.may_use_cloud();
-        let mut batches: [Vec<(ExpertId, Precision)>; 2] = Default::default();
+        let mut from_members: Vec<(ExpertId, Precision)> = Vec::new();
+        let mut from_cloud = Vec::new();
         let sizes = &self.engine.sizes;
         let unassigned =
             sizes.expert_room(&self.limits, self.wanted_trunk()).checked_sub(self.engine.bytes_of(self.assigned));
+        // Skip enough upgrades to leave the calibration its memory.
         let mut to_withhold = unassigned.map_or(0, |bytes| self.calibration_bytes().saturating_sub(bytes));
         for (&expert, &target) in self.assigned {
             let Some(&now) = self.engine.held.get(&expert).filter(|now| **now < target) else { continue };
-            match sources.first_expert(expert, target) {
-                _ if to_withhold > 0 => {
-                    let bytes = sizes.expert_bytes(expert, target).saturating_sub(sizes.expert_bytes(expert, now));
-                    to_withhold = to_withhold.saturating_sub(bytes);
-                }
-                first if first < target && may_use_cloud => batches[1].push((expert, target)),
-                first if first > now => batches[0].push((expert, first)),
-                _ => {}
+            let first = sources.first_expert(expert, target);
+            if to_withhold > 0 {
+                let bytes = sizes.expert_bytes(expert, target).saturating_sub(sizes.expert_bytes(expert, now));
+                to_withhold = to_withhold.saturating_sub(bytes);
+            } else if first < target && may_use_cloud {
+                from_cloud.push((expert, target));
+            } else if first > now {
+                from_members.push((expert, first));
             }
         }
         let pages_all = self.pages_all();
-        let mut actions = self.loads(batches, |expert| pages_all || excess.contains(expert));
+        let mut actions = self.loads([from_members, from_cloud], |expert| pages_all || excess.contains(expert));
         actions.push(Action::TakeInventory);
         actions
     }
