@@ -131,18 +131,19 @@ impl<'a> Cut<'a> {
     ) -> Result<Vec<Slices>, CutError> {
         let stamps: Vec<_> = self.paths.iter().map(|path| (path, FileStamp::of(path))).collect();
         let mut cut = self.keys.iter().map(|key| self.blobs.noted(key)).collect::<Result<Vec<_>, _>>()?;
-        let mut open: Vec<_> = (0..cut.len()).filter(|index| cut[*index].is_none()).collect();
+        let mut unhashed: Vec<_> = (0..cut.len()).filter(|index| cut[*index].is_none()).collect();
         let total: u64 = self.parts.iter().map(Part::data_bytes).sum();
-        let mut done = total - open.iter().map(|index| self.parts[*index].data_bytes()).sum::<u64>();
+        let mut done = total - unhashed.iter().map(|index| self.parts[*index].data_bytes()).sum::<u64>();
         ahead.announce(cut.iter().enumerate().filter_map(|(index, noted)| Some((index, &noted.as_ref()?.exact))));
-        ahead.sort(&self.parts, &mut open);
+        ahead.sort(&self.parts, &mut unhashed);
         let mut batch = Vec::new();
-        let mut kept = done;
-        let mut left = open.len();
-        let hashed = hash_parts(&self.parts, &self.source, self.paths, &open, ahead, |index, exact| {
+        let mut committed = done;
+        let mut parts_left = unhashed.len();
+        let hashed = hash_parts(&self.parts, &self.source, self.paths, &unhashed, ahead, |index, exact| {
             batch.push((index, self.part(index, exact)));
-            (done, left) = (done + self.parts[index].data_bytes(), left - 1);
-            if done - kept >= BATCH_BYTES || batch.len() >= BATCH_PARTS || left == 0 {
+            done += self.parts[index].data_bytes();
+            parts_left -= 1;
+            if done - committed >= BATCH_BYTES || batch.len() >= BATCH_PARTS || parts_left == 0 {
                 let (indices, parts): (Vec<usize>, Vec<_>) = batch.drain(..).unzip();
                 // The store records the stamps of the files now at these paths. Check that they are still the files
                 // that were hashed.
@@ -151,8 +152,10 @@ impl<'a> Cut<'a> {
                 }
                 let blobs = self.blobs.keep(parts)?;
                 ahead.announce(indices.iter().copied().zip(blobs.iter().map(|slices| &slices.exact)));
-                indices.into_iter().zip(blobs).for_each(|(index, slices)| cut[index] = Some(slices));
-                kept = done;
+                for (index, slices) in indices.into_iter().zip(blobs) {
+                    cut[index] = Some(slices);
+                }
+                committed = done;
             }
             progress("hashing weights, bytes", done, total);
             if stopped() { Err(CutError::Stopped) } else { Ok(()) }

@@ -15,9 +15,10 @@ fn can_merge(old: &ModelRecord, twin: &ModelRecord) -> bool {
         return false;
     };
     let template = old.details.files.get(USER_TEMPLATE);
-    (own.was_alias || other.was_alias)
-        && (template.is_none() || template == twin.details.files.get(USER_TEMPLATE))
-        && old.deployment.adapters.iter().all(|(name, versions)| twin.deployment.adapters.get(name) == Some(versions))
+    let keeps_template = template.is_none() || template == twin.details.files.get(USER_TEMPLATE);
+    let keeps_adapters =
+        old.deployment.adapters.iter().all(|(name, versions)| twin.deployment.adapters.get(name) == Some(versions));
+    (own.was_alias || other.was_alias) && keeps_template && keeps_adapters
 }
 
 /// Whether the frame in `next` may take the place of the `logged` one. Files with equal weights can have other headers,
@@ -50,9 +51,11 @@ impl ImportContext {
 
     /// Refuses an update whose old version must stay, if the mesh cannot have both.
     pub fn check_room_for_heir(&self, state: &MeshState) -> Result<(), Conflict> {
-        match self.heir(state).filter(|_| state.models.len() >= MODELS_MAX) {
-            Some(alias) => Err(Conflict::Full { model: self.called.clone(), alias }),
-            None => Ok(()),
+        match self.heir(state) {
+            Some(alias) if state.models.len() >= MODELS_MAX => {
+                Err(Conflict::Full { model: self.called.clone(), alias })
+            }
+            _ => Ok(()),
         }
     }
 

@@ -34,9 +34,11 @@ pub(super) fn part_of(checkpoint: &Checkpoint) -> Option<Part> {
 
 /// Hashes the layer in place. Blocks.
 pub(super) fn hash(importer: &Importer, checkpoint: &Checkpoint) -> Option<Arc<BlobEntry>> {
-    let hashed = Cut::of_files(checkpoint.weight_files(), vec![part_of(checkpoint)?], &importer.blobs)
+    let part = part_of(checkpoint)?;
+    let hashed = Cut::of_files(checkpoint.weight_files(), vec![part], &importer.blobs)
         .and_then(|cut| cut.run(&Ahead::default(), &mut |_, _, _| (), &|| importer.stopping.is_cancelled()));
-    Some(hashed.inspect_err(|error| warn!("{LEFT_OUT}: {error}")).ok()?.pop()?.exact.into())
+    let slices = hashed.inspect_err(|error| warn!("{LEFT_OUT}: {error}")).ok()?.pop()?;
+    Some(slices.exact.into())
 }
 
 /// Downloads a registered model's MTP layer to this node, unless a live member already has it.
@@ -45,7 +47,8 @@ pub(super) async fn pull(importer: &Importer, checkpoint: &Arc<CloudCheckpoint>,
     let known = importer.view.mesh().record(model).details.mtp.as_ref().map(|blob| blob.id);
     let noted = importer.blobs.noted(&checkpoint.part_key(&part)).ok().flatten().map(|slices| slices.exact.id);
     // If the downloaded blob differs from the registered one, this pull has repaired the layer and must attach it.
-    if let Some(id) = known.filter(|id| noted.is_none_or(|noted| noted == *id))
+    if let Some(id) = known
+        && noted.is_none_or(|noted| noted == id)
         && (importer.blobs.has(&id) || importer.disk().held_by_peers(&[id]).await.values().any(|it| it.contains(&id)))
     {
         return;

@@ -72,7 +72,9 @@ impl Stock {
         let registered = state.registration(model).ok_or(StockError::NoModel)?;
         let sources = view.blob_sources(&state, model, None);
         let details = &state.record(model).details;
-        details.encoder().into_iter().for_each(|entry| importer.cloud.serve_encoder(entry));
+        if let Some(entry) = details.encoder() {
+            importer.cloud.serve_encoder(entry);
+        }
         let (manifest, meta) = match &details.embedder {
             Some(entry) => (Arc::new(entry.manifest()), None),
             None => {
@@ -229,17 +231,16 @@ impl Stock {
             let experts = self.manifest.experts.iter().map(|(expert, slices)| (*expert, stored(slices))).collect();
             return Assigned { experts, trunk: default };
         }
-        let here = |precision: &Precision| {
-            let parts = self
-                .manifest
-                .trunk
-                .iter()
-                .filter_map(|part| nesting.blobs(&part.slices, nesting.nearest(&part.slices, *precision).0));
+        let has_trunk_at = |precision: &Precision| {
+            let parts = self.manifest.trunk.iter().filter_map(|part| {
+                let (nearest, _) = nesting.nearest(&part.slices, *precision);
+                nesting.blobs(&part.slices, nearest)
+            });
             parts.flatten().all(|(_, blob)| self.blobs.has(&blob.id))
         };
         let offered = self.running.as_ref().and_then(|running| running.offer.trunk());
         // A stopped node's trunk precision is not recorded, so infer it from the blobs on disk.
-        let trunk = offered.or_else(|| Precision::ALL.into_iter().rev().find(here)).unwrap_or(default);
+        let trunk = offered.or_else(|| Precision::ALL.into_iter().rev().find(has_trunk_at)).unwrap_or(default);
         Assigned { experts: self.node.map(|node| self.placed(node)).unwrap_or_default(), trunk }
     }
 
@@ -278,7 +279,11 @@ impl Stock {
 
     /// The model's cloud origin, if it was pulled.
     pub fn source(&self) -> Option<&String> {
-        self.encoder().map_or(&self.state.registration(self.model)?.source, |entry| &entry.source).as_ref()
+        let registered = self.state.registration(self.model)?;
+        match self.encoder() {
+            Some(entry) => entry.source.as_ref(),
+            None => registered.source.as_ref(),
+        }
     }
 
     /// A member's name, with its id if that is needed to tell it from another.

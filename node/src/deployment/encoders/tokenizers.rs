@@ -97,11 +97,15 @@ impl Encoders {
 
     /// Frees the tokenizers of models without a running request.
     pub(super) fn free_idle_tokenizers(&self) {
-        lock(&self.0.records).values().for_each(|it| it.change(|it| it.free_tokenizer(Duration::ZERO)));
+        for record in lock(&self.0.records).values() {
+            record.change(|usage| usage.free_tokenizer(Duration::ZERO));
+        }
     }
 
     fn evict_tokenizers(&self) {
-        lock(&self.0.records).values().for_each(|it| it.evict_tokenizer());
+        for record in lock(&self.0.records).values() {
+            record.evict_tokenizer();
+        }
     }
 
     /// Keeps only the tokenizer that was used last, if several are beyond the budget because a model or an encoder has

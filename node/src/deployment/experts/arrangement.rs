@@ -63,7 +63,9 @@ impl KnownArrangement {
         let rounding = (coarsest != WirePrecision::Exact).then(|| wire.to_string());
         let mut known = lock(&self.known);
         if known.kernels != kernels || known.rounding != rounding {
-            (known.kernels, known.rounding, known.from) = (kernels, rounding, None);
+            known.kernels = kernels;
+            known.rounding = rounding;
+            known.from = None;
         }
     }
 
@@ -74,6 +76,7 @@ impl KnownArrangement {
         if known.from.as_ref() == Some(&from) {
             return known.arrangement;
         }
+        let (_, live) = &from;
         let mut experts = BTreeMap::new();
         let mut hasher = DefaultHasher::new();
         let placed = state.placement().into_iter().flat_map(|placement| &placement.replicas);
@@ -85,8 +88,9 @@ impl KnownArrangement {
             // If an expert has no live host, describe it by its assigned replicas. Rows that need the expert wait for
             // those replicas, so an outage does not change how the rows are computed.
             let assigned = || computed_by(replicas.iter().map(|(node, it)| (*node, precision_of(it))), &known.kernels);
-            let called = among(&|node| node != self.home && from.1.contains(&node)).or_else(assigned);
-            (expert, among(&|node| node == self.home).as_ref().or(called.as_ref())).hash(&mut hasher);
+            let called = among(&|node| node != self.home && live.contains(&node)).or_else(assigned);
+            let local = among(&|node| node == self.home);
+            (expert, local.as_ref().or(called.as_ref())).hash(&mut hasher);
             experts.extend(called.map(|called| (ids::to_model(*expert), called)));
         }
         let id = hasher.finish();
@@ -98,7 +102,8 @@ impl KnownArrangement {
             known.recent.truncate(RECENT_MAX);
         }
         known.remote = (rung_names(state) == self.rungs).then(|| Arc::new(remote));
-        (known.arrangement, known.from) = (Arrangement { id, changes }, Some(from));
+        known.arrangement = Arrangement { id, changes };
+        known.from = Some(from);
         known.arrangement
     }
 
@@ -148,7 +153,9 @@ fn tolerance(layers: &Range<usize>, state: &MeshState, sizes: &ModelSizes, limit
     let placed = state.placement().into_iter().flat_map(|placement| &placement.replicas);
     let later_experts =
         placed.filter(|(expert, _)| usize::from(expert.layer) >= layers.end).filter_map(|(expert, nodes)| {
-            Some(shares.experts.get(expert)?[nodes.values().map(precision_of).max()? as usize])
+            let losses = shares.experts.get(expert)?;
+            let best = nodes.values().map(precision_of).max()?;
+            Some(losses[best as usize])
         });
     let later_trunks = (layers.end..sizes.spec().layers().len()).filter_map(|layer| {
         let stages = record.deployment.stages.values().filter(|stage| stage.layers.contains(&(layer as u16)));

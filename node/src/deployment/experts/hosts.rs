@@ -156,8 +156,13 @@ impl HostTable {
         let mean = host.row_s.filter(|_| !host.is_stale);
         host.row_s = Some(mean.map_or(row_s, |mean| mean + EWMA_WEIGHT * (row_s - mean)));
         // One slow reply at most doubles the bound.
-        let bound = host.round_trip_max.filter(|_| !host.is_stale).map_or(took, |before| took.min(2 * before));
-        host.round_trip_max = Some(bound.max(ROUND_TRIP_PRIOR)).filter(|bound| Some(*bound) < round_trip);
+        let bound = match host.round_trip_max {
+            Some(before) if !host.is_stale => took.min(2 * before),
+            _ => took,
+        };
+        let bound = bound.max(ROUND_TRIP_PRIOR);
+        let is_below_ping = round_trip.is_some_and(|ping| bound < ping);
+        host.round_trip_max = is_below_ping.then_some(bound);
         host.failed_at = None;
     }
 
@@ -166,7 +171,8 @@ impl HostTable {
     pub fn travelled(&mut self, node: NodeId, rows: usize, bytes: usize, took: Duration, now: Instant) {
         let host = self.records.entry(node).or_default();
         host.way.note(rows, bytes, took.as_secs_f64(), now);
-        (host.answered_at, host.is_stale) = (Some(now), false);
+        host.answered_at = Some(now);
+        host.is_stale = false;
     }
 
     /// The host's latency model.
@@ -215,7 +221,11 @@ impl HostTable {
 
     /// Whether the replies of two hosts show that they compute with different kernels, and so with different rounding.
     pub(super) fn have_different_kernels(&self, a: NodeId, b: NodeId) -> bool {
-        let kernels = |node: NodeId| Some(self.records.get(&node)?.classes.last()?.rsplit_once('/')?.0);
+        let kernels = |node: NodeId| {
+            let class = self.records.get(&node)?.classes.last()?;
+            let (kernels, _precisions) = class.rsplit_once('/')?;
+            Some(kernels)
+        };
         kernels(a).zip(kernels(b)).is_some_and(|(a, b)| a != b)
     }
 
@@ -258,8 +268,12 @@ impl HostTable {
 
     /// The ping round trip, unless recent calls were faster.
     fn round_trip(&self, node: NodeId, ping: Option<Duration>) -> Option<Duration> {
+        if self.ignores_timings {
+            return None;
+        }
+        let ping = ping?;
         let bound = self.records.get(&node).filter(|host| !host.is_stale).and_then(|host| host.round_trip_max);
-        ping.filter(|_| !self.ignores_timings).map(|ping| ping.min(bound.unwrap_or(ping)))
+        Some(bound.map_or(ping, |bound| ping.min(bound)))
     }
 
     fn latency(&self, node: NodeId, round_trip: Option<Duration>, rows: usize, row_s: f64) -> Duration {
@@ -314,13 +328,19 @@ impl HostTable {
         class
     }
 
+    /// The host's seconds per row: its own measurement, or else the mean of the other hosts, or else the prior.
     fn row_s(&self, node: NodeId) -> f64 {
         let measured = |host: &HostRecord| host.row_s.filter(|_| !host.is_stale && !self.ignores_timings);
-        self.records.get(&node).and_then(measured).unwrap_or_else(|| {
-            let (count, sum) =
-                self.records.values().filter_map(measured).fold((0, 0.0), |(n, sum), s| (n + 1, sum + s));
-            if count == 0 { ROW_SECONDS_PRIOR } else { sum / f64::from(count) }
-        })
+        if let Some(row_s) = self.records.get(&node).and_then(measured) {
+            return row_s;
+        }
+        let mut count = 0;
+        let mut sum = 0.0;
+        for row_s in self.records.values().filter_map(measured) {
+            count += 1;
+            sum += row_s;
+        }
+        if count == 0 { ROW_SECONDS_PRIOR } else { sum / f64::from(count) }
     }
 }
 

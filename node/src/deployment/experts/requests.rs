@@ -96,7 +96,7 @@ impl CallRequests {
 
     /// Whether the call is plain, or its runs are all non-empty and add up to exactly `rows` rows.
     pub(super) fn fits(&self, rows: usize) -> bool {
-        let counts = || self.runs.iter().map(|run| usize::from(run.0));
+        let counts = || self.runs.iter().map(|&Run(count, _)| usize::from(count));
         self.is_plain() || (counts().all(|count| count > 0) && counts().sum::<usize>() == rows)
     }
 
@@ -106,7 +106,7 @@ impl CallRequests {
 
     /// The number of rows of each request.
     pub(super) fn sizes(&self) -> Vec<usize> {
-        self.runs.iter().map(|run| run.0.into()).collect()
+        self.runs.iter().map(|&Run(count, _)| count.into()).collect()
     }
 
     /// The adapter version of each row. Empty for a plain call.

@@ -43,7 +43,7 @@ impl Found {
         let expected: Vec<_> =
             manifest.blobs().map(|blob| blob.id).filter(|id| is_complete || fetcher.is_expected(id)).collect();
         let gone: BTreeSet<_> = expected.iter().copied().filter(|id| !is_complete && !blobs.has(id)).collect();
-        let lost = gone.first().and_then(|_| Holdings::of(meta.id, manifest, |id| gone.contains(id)));
+        let lost = if gone.is_empty() { None } else { Holdings::of(meta.id, manifest, |id| gone.contains(id)) };
         let unhashed = expected.iter().copied().filter(|id| standing(blobs, id).needs_hashing()).collect();
         Self { is_complete, holds, lost, unhashed, expected, gone, damaged, manifest: Version::of(manifest), changes }
     }
@@ -84,14 +84,17 @@ impl Inventory {
                 && found.damaged == damaged_ids(fetcher)
                 && sample(&found.expected, *turn).all(|id| {
                     let now = standing(blobs, id);
-                    now.counts() != found.gone.contains(id) && now.needs_hashing() == found.unhashed.contains(id)
+                    let was_counted = !found.gone.contains(id);
+                    now.counts() == was_counted && now.needs_hashing() == found.unhashed.contains(id)
                 })
         });
         let usage = blobs.usage();
         if current.is_none() || usage.budget_bytes.is_some_and(|budget| usage.used_bytes > budget) {
             self.changes.fetch_add(1, Ordering::Relaxed);
         }
-        latest.insert(current.unwrap_or_else(|| Arc::new(Found::scan(meta, blobs, fetcher)))).clone()
+        let found = current.unwrap_or_else(|| Arc::new(Found::scan(meta, blobs, fetcher)));
+        *latest = Some(found.clone());
+        found
     }
 
     /// A counter that increases whenever the disk is found changed or over its quota.

@@ -23,13 +23,16 @@ pub(crate) async fn follow(preload: Preload, loans: Loans, view: MeshView) {
     let mut allowance = view.offer().allowance();
     let mut kept = None;
     loop {
-        let (accounts, allowed, preload) = (loans.accounts(), *allowance.borrow(), preload.clone());
+        let accounts = loans.accounts();
+        let allowed = *allowance.borrow();
+        let preload = preload.clone();
         let withheld = allowed.memory_bytes.map_or(0, |bytes| accounts.budget_bytes.saturating_sub(bytes));
         let displaced = displaced_preload_bytes(loans.ledger());
         let lent = accounts.encoder_bytes() + accounts.awaited_bytes + displaced;
         let free = accounts.unused_bytes().saturating_sub(lent + withheld);
         let is_used = preload.bytes() > 0;
-        let released = std::mem::replace(&mut kept, (is_used && is_loading(&view)).then(|| preload.enable()));
+        let keep_alive = (is_used && is_loading(&view)).then(|| preload.enable());
+        let released = std::mem::replace(&mut kept, keep_alive);
         run_blocking(move || {
             drop(released);
             preload.set_limit(if allowed.critical { 0 } else { free });
@@ -68,7 +71,10 @@ impl HostingHandles {
     /// otherwise displace them.
     pub(super) async fn claim_preloaded(&self, action: &Action, engine: impl Fn(u8) -> Hosted) {
         let preload = Preload::of(&self.blobs);
-        let Some(Ok(meta)) = (preload.bytes() > 0).then(|| self.meta()) else { return };
+        if preload.bytes() == 0 {
+            return;
+        }
+        let Ok(meta) = self.meta() else { return };
         preload.claim(match action {
             Action::LoadTrunk(index, trunk) => blob_ids(trunk_parts(&meta, &engine(*index).role, *trunk)),
             Action::Load(_, loads, _) => {

@@ -90,7 +90,11 @@ pub(super) struct Pending<'a> {
 /// The part's range at this rung, if it is pending. Ranges of a local file are excluded, because only the node that
 /// imported the file can read them.
 pub(super) fn pending<'a>(meta: &'a ModelMeta, kind: &PartKind, rung: Precision) -> Option<Pending<'a>> {
-    let (trunk, experts) = meta.sizes.is_ladder().then_some((&meta.manifest.trunk, &meta.manifest.experts))?;
+    if !meta.sizes.is_ladder() {
+        return None;
+    }
+    let trunk = &meta.manifest.trunk;
+    let experts = &meta.manifest.experts;
     let (index, slices) = match kind {
         PartKind::Trunk { name } => trunk.iter().position(|it| it.name == *name).map(|at| (at, &trunk[at].slices))?,
         PartKind::Expert(expert) => {
@@ -98,7 +102,7 @@ pub(super) fn pending<'a>(meta: &'a ModelMeta, kind: &PartKind, rung: Precision)
             (trunk.len() + expert_position(&meta.sizes, expert)?, experts.get(&expert)?)
         }
     };
-    let rung = Nesting::Separate.nearest(slices, rung).0;
+    let (rung, _) = Nesting::Separate.nearest(slices, rung);
     let (_, entry) = Nesting::Separate.blobs(slices, rung)?.pop()?;
     (entry.is_pending() && meta.sizes.rungs().get(rung)?.is_in_cloud).then_some(Pending { index, rung, entry })
 }
@@ -171,7 +175,10 @@ impl HostingHandles {
         let mut batch = Batch::default();
         let mut failed = Vec::new();
         for Group { slot, number, parts } in groups {
-            let Some(rung) = ladder.rung(slot).filter(|_| !failed.contains(&slot)) else { continue };
+            if failed.contains(&slot) {
+                continue;
+            }
+            let Some(rung) = ladder.rung(slot) else { continue };
             let name = BlobId::of(format!("{} {} {number}", meta.id, rung.name).as_bytes());
             let Some(claim) = self.claim_group(name).await else { continue };
             batch.claims.push(claim);
@@ -231,8 +238,15 @@ impl HostingHandles {
             |(_, entry): &(PartKind, BlobEntry)| entry.bytes.saturating_sub(self.blobs.begun_bytes(&entry.id.0));
         let bytes: u64 = parts.values().map(lacking).sum();
         self.discard_weights(meta, bytes, true).await;
-        let mut room = self.blobs.space_bytes(0);
-        parts.retain(|_, part| room.checked_sub(lacking(part)).inspect(|left| room = *left).is_some());
+        let mut free_bytes = self.blobs.space_bytes(0);
+        parts.retain(|_, part| {
+            let needed_bytes = lacking(part);
+            let fits = needed_bytes <= free_bytes;
+            if fits {
+                free_bytes -= needed_bytes;
+            }
+            fits
+        });
         if parts.is_empty() { Err(GroupError::NoSpace { bytes }) } else { Ok(parts) }
     }
 

@@ -151,7 +151,8 @@ impl StageClient {
         }
         let mut advance = Advance::new(position, tokens, query.encode());
         let end = position + tokens.len();
-        (advance.rows_wanted, advance.verified) = (query.rows(), verified);
+        advance.rows_wanted = query.rows();
+        advance.verified = verified;
         let is_step = tokens.len() == 1 || verified.is_some_and(|verified| verified < end);
         let result = self.stages.switchboard().advance(self.id, advance);
         self.unanswered.push_back(Sent { end, query, is_step, result });
@@ -177,8 +178,11 @@ impl StageClient {
             },
         };
         let Sent { query, is_step, .. } = self.unanswered.pop_front().expect("it was just awaited");
-        self.slowest_step = self.slowest_step.max(is_step.then(|| began.elapsed()));
-        Ok((query, result.map_err(|_| internal("this node is stopping"))??))
+        if is_step {
+            self.slowest_step = self.slowest_step.max(Some(began.elapsed()));
+        }
+        let Ok(reply) = result else { return Err(internal("this node is stopping")) };
+        Ok((query, reply?))
     }
 
     /// The answer to the oldest unanswered advance. Handles failover, and waits for a new placement if necessary.

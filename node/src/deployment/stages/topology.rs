@@ -97,9 +97,11 @@ pub(crate) fn of_model(view: &MeshView, loaded: &Loaded, model: ModelId) -> Topo
     topology.names = state.labels().into_map();
     topology.prefers_exact = state.precision().preference == Preference::Exact;
     let spec = meta.sizes.spec();
-    let width = meta.sizes.spec().residual_width();
-    topology.row_bytes = size_of::<f32>() * if spec.streams().is_some() { width } else { width.min(WIDTH_COUNTED_MAX) };
-    (topology.pass_rows, topology.long_chunk_rows) = (pass_rows(&meta.sizes), meta.sizes.long_chunk_rows());
+    let width = spec.residual_width();
+    let counted_width = if spec.streams().is_some() { width } else { width.min(WIDTH_COUNTED_MAX) };
+    topology.row_bytes = size_of::<f32>() * counted_width;
+    topology.pass_rows = pass_rows(&meta.sizes);
+    topology.long_chunk_rows = meta.sizes.long_chunk_rows();
     topology.snapshot_margin =
         spec.layers().iter().any(|layer| layer.state_per_sequence() > 0).then_some(PROMPT_MARGIN);
     topology.snapshot_gain_min = SNAPSHOT_GAIN_MIN;
@@ -131,7 +133,8 @@ fn describe_own(stage: &mut Candidate, view: &MeshView, loaded: &Loaded, model: 
         return;
     };
     let load = profile::of(view, loaded, device, &own);
-    (stage.trunk, stage.kv_tokens) = (own.trunk, load.kv_tokens as usize);
+    stage.trunk = own.trunk;
+    stage.kv_tokens = load.kv_tokens as usize;
     stage.timed_prefill = timed_prefill(&stage.hop, view.offer().stage_offer().as_deref(), &own.meta);
     describe(stage, load, view.gossip().status());
 }
@@ -168,12 +171,15 @@ fn timed_prefill(Hop { slot, layers, .. }: &Hop, offer: Option<&StageOffer>, met
 }
 
 fn describe(stage: &mut Candidate, load: StageLoad, status: Option<Status>) {
-    // Scale the times by the compute that other programs leave free.
+    // Scale the times by the compute that other programs leave free (0 to 255), by a factor of at most 16.
     let free = status.map_or(1.0, |status| f64::from(status.compute.max(16)) / 255.0);
-    [stage.step, stage.prefill] =
-        [load.step_us, load.prefill_us].map(|us| Duration::from_micros(us.into()).div_f64(free));
-    (stage.class, stage.is_ready) = (load.class, load.has_experts);
-    (stage.calls_peers, stage.expert_loss, stage.kv_bits) = (load.calls_peers, load.expert_loss, load.kv_bits);
+    stage.step = Duration::from_micros(load.step_us.into()).div_f64(free);
+    stage.prefill = Duration::from_micros(load.prefill_us.into()).div_f64(free);
+    stage.class = load.class;
+    stage.is_ready = load.has_experts;
+    stage.calls_peers = load.calls_peers;
+    stage.expert_loss = load.expert_loss;
+    stage.kv_bits = load.kv_bits;
 }
 
 /// This node's round trips to its peers. After a recent download from a peer, the round trip is capped at twice its
@@ -184,7 +190,9 @@ fn own_round_trips_us(view: &MeshView) -> BTreeMap<NodeId, u32> {
     let peers = view.peers();
     let limit_us = |node| {
         let peer = peers.get(&ids::peer_id(&state.members.get(&node)?.peer)?)?;
-        peer.throughput_measured.filter(|at| at.elapsed() < DRAINS_WITHIN)?;
+        if peer.throughput_measured?.elapsed() >= DRAINS_WITHIN {
+            return None;
+        }
         u32::try_from(2 * peer.rtt?.least.as_micros()).ok()
     };
     view.round_trips_us().into_iter().map(|(node, us)| (node, us.min(limit_us(node).unwrap_or(us)))).collect()
@@ -198,7 +206,8 @@ fn round_trips(view: &MeshView, stages: &[Candidate]) -> BTreeMap<(NodeId, NodeI
     let reports = view.reports();
     let mut round_trips: BTreeMap<_, _> = own.iter().map(|(&node, &us)| ((view.node(), node), us)).collect();
     for (before, after) in stages.iter().flat_map(|a| stages.iter().map(move |b| (&a.hop, &b.hop))) {
-        let (from, to) = (before.slot.node, after.slot.node);
+        let from = before.slot.node;
+        let to = after.slot.node;
         if before.layers.end == after.layers.start
             && let (Some(&a), Some(&b)) = (own.get(&from), own.get(&to))
         {

@@ -33,8 +33,11 @@ impl Throttle {
     /// Records the mesh's current activity. `loads` is a progress counter, or `None` if no model is being imported or
     /// loaded.
     pub fn observe(&mut self, loads: Option<u64>, is_serving: bool, now: Instant) {
-        self.loads =
-            loads.map(|progress| self.loads.filter(|(before, _)| *before == progress).unwrap_or((progress, now)));
+        self.loads = match (loads, self.loads) {
+            (Some(progress), Some((before, since))) if progress == before => Some((progress, since)),
+            (Some(progress), _) => Some((progress, now)),
+            (None, _) => None,
+        };
         if self.is_loading(now) {
             self.loaded_at = Some(now);
         }

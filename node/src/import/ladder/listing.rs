@@ -56,8 +56,11 @@ async fn memory_of(budgets: &[u64], limits: &Limits, file: &Arc<CloudCheckpoint>
     let table_bytes: u64 = tables.map(|part| part.data_bytes()).sum();
     let all_bytes = lengths(file.parts()).iter().sum();
     let file = file.clone();
-    let sizes = move || (ModelSizes::of_folder(&ModelFolder::Checkpoint(file.headers().clone())), header_bytes(&file));
-    let (sizes, header_bytes) = run_blocking(sizes).await;
+    let (sizes, header_bytes) = run_blocking(move || {
+        let sizes = ModelSizes::of_folder(&ModelFolder::Checkpoint(file.headers().clone()));
+        (sizes, header_bytes(&file))
+    })
+    .await;
     let fixed = sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, Precision::Exact);
     let overhead = (fixed - sizes.trunk_bytes(Precision::Exact)).saturating_sub(header_bytes.max(0) as u64);
     Memory::new(budgets, overhead).with_tables(table_bytes, all_bytes)
@@ -71,7 +74,9 @@ fn choose(
     slots: usize,
     memory: Memory,
 ) -> BTreeSet<usize> {
-    match location.gguf().unwrap_or_default().split("..").count() {
+    // The selector is `auto`, a range `LOW..HIGH`, or a list of all rungs.
+    let selector = location.gguf().unwrap_or_default();
+    match selector.split("..").count() {
         1 => choice::of_memory(&offered(listed), kept, slots, memory),
         2 => choice::of_range(&offered(listed), kept, slots),
         _ => (0..listed.len()).collect(),
@@ -89,7 +94,9 @@ fn suspect(importer: &Importer, model: &KnownModel, listed: &[Quantization], oth
     let source = source.and_then(|source| source.parse::<Location>().ok());
     let named = listed.iter().position(|file| source.as_ref().is_some_and(|it| it.gguf() == file.location.gguf()));
     let bytes = i128::from(manifest.slices().map(|slices| slices.exact.bytes).sum::<u64>()) + header_bytes(other);
-    let (gap, nearest) = listed.iter().map(|file| (i128::from(file.bytes) - bytes).abs()).zip(0..).min()?;
+    let gaps = listed.iter().map(|file| (i128::from(file.bytes) - bytes).abs());
+    let (nearest, gap) = gaps.enumerate().min_by_key(|(_, gap)| *gap)?;
+    // Unless the model's source names a listed file, accept the nearest size within 5%.
     named.or((gap <= bytes / 20).then_some(nearest))
 }
 
@@ -183,7 +190,7 @@ pub async fn suggestion(importer: &Importer, asked: &Location, file: &Arc<CloudC
     let low = &low.tag;
     let high = &high.tag;
     Some(format!(
-        "{high} has {bytes}, and the mesh has {free} of memory for weights. The ladder {repository}:{low}..{high} fits: it \
-         starts at {low} and raises as many experts as memory allows"
+        "{high} has {bytes}, and the mesh has {free} of memory for weights. The ladder {repository}:{low}..{high} fits: \
+         it starts at {low} and raises as many experts as memory allows"
     ))
 }

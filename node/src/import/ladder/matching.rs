@@ -1,4 +1,4 @@
-//! Finds the registered models that a ladder is not, although they may have one of its files.
+//! Finds the registered models that differ from an imported ladder, although they may share a file with it.
 
 use std::collections::BTreeSet;
 
@@ -65,7 +65,8 @@ pub(super) async fn with_other_rungs(
         pairs.extend(rungs.iter().map(|_| Pair::Single));
         // Another repository adds rungs to a pulled model only if the user names that model.
         let is_foreign = own_source(record).is_some_and(|own| own.name() != registered.checkpoint.location().name());
-        if !is_same_ladder(&pairs, !is_foreign || context.asked.as_ref() == Some(&model.name)) {
+        let may_extend = !is_foreign || context.asked.as_ref() == Some(&model.name);
+        if !is_same_ladder(&pairs, may_extend) {
             others.insert(id);
         }
     }

@@ -36,7 +36,10 @@ impl LocalFile {
     /// Fails if the file has changed, since it could be another model now.
     pub fn reopen(&self) -> Result<Checkpoint, ImportError> {
         let (now, checkpoint) = Self::open(&self.path)?;
-        (now == *self).then_some(checkpoint).ok_or_else(|| LadderError::FileChanged { path: self.path.clone() }.into())
+        if now != *self {
+            return Err(LadderError::FileChanged { path: self.path.clone() }.into());
+        }
+        Ok(checkpoint)
     }
 }
 
@@ -53,7 +56,9 @@ impl Note {
     pub fn read(data: &Path, model: ModelId) -> Self {
         let path = rungs_path(data, model);
         let read = std::fs::read(&path).and_then(|bytes| cbor::from_slice(&bytes, BYTES_MAX).map_err(io::Error::other));
-        if let Some(error) = read.as_ref().err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
+        if let Err(error) = &read
+            && error.kind() != io::ErrorKind::NotFound
+        {
             warn!("{}: {error}; import the model's files again", path.display());
         }
         read.unwrap_or_default()

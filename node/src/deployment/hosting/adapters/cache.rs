@@ -52,12 +52,16 @@ impl<T> Cache<T> {
     /// Evicts the least recently used entries until at most `bytes_max` are left. An entry is kept if it is still
     /// referenced, or if it has been unused for less than `idle(version)`.
     pub fn evict(&mut self, bytes_max: u64, idle: impl Fn(BlobId) -> Duration, now: Instant) {
-        self.entries.iter_mut().filter(|entry| Arc::strong_count(&entry.adapter) > 1).for_each(|held| held.used = now);
+        for entry in &mut self.entries {
+            if Arc::strong_count(&entry.adapter) > 1 {
+                entry.used = now;
+            }
+        }
         while self.bytes() > bytes_max {
             let is_idle =
                 |entry: &Entry<T>| Arc::strong_count(&entry.adapter) == 1 && entry.used + idle(entry.id) <= now;
-            let idle = self.entries.iter().enumerate().filter(|(_, entry)| is_idle(entry));
-            let Some((oldest, _)) = idle.min_by_key(|(_, entry)| entry.used) else { return };
+            let evictable = self.entries.iter().enumerate().filter(|(_, entry)| is_idle(entry));
+            let Some((oldest, _)) = evictable.min_by_key(|(_, entry)| entry.used) else { return };
             self.entries.remove(oldest);
         }
     }

@@ -134,6 +134,7 @@ impl Adapters {
 
     /// Waits until the model's tasks have started. They may have ended since.
     pub async fn until_started(&self) {
+        // `node` is an empty `Weak` until `connect` is called.
         let _ = self.0.node.subscribe().wait_for(|node| !node.ptr_eq(&Weak::new())).await;
     }
 

@@ -74,11 +74,11 @@ pub(crate) fn correction_with(
     if !serves {
         return None;
     }
-    let news = placement.of(node).filter_map(|(expert, replica)| {
+    let changed = placement.of(node).filter_map(|(expert, replica)| {
         let now = holds(&expert)?;
         (replica.ready != Some(now)).then_some((expert, now))
     });
-    let experts: BTreeMap<_, _> = news.collect();
+    let experts: BTreeMap<_, _> = changed.collect();
     let is_reported = experts.is_empty() && (!trunk || placement.trunk_ready.contains(&node));
     (!is_reported).then_some(Command::Ready { node, epoch: placement.epoch, experts, trunk })
 }

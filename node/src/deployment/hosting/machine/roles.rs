@@ -104,7 +104,8 @@ impl Situation<'_> {
     /// hold even one layer.
     pub fn cannot_serve(&self, fits_a_layer: bool) -> bool {
         let must_run_all = self.split == Split::Experts && !self.deployment.is_staged();
-        !self.fits_whole && (must_run_all || (self.state.members.keys().eq([&self.node]) && !fits_a_layer))
+        let is_only_member = self.state.members.keys().eq([&self.node]);
+        !self.fits_whole && (must_run_all || (is_only_member && !fits_a_layer))
     }
 
     fn should_run_all(&self) -> bool {

@@ -26,7 +26,10 @@ type Encode = Box<dyn Fn() -> BoxFuture<'static, Result<Vec<f32>, ServiceError>>
 
 /// The images for one model. Cloning is cheap.
 #[derive(Clone, Default)]
-pub(crate) struct ImageStore(Arc<Mutex<State>>, Loans);
+pub(crate) struct ImageStore {
+    state: Arc<Mutex<State>>,
+    loans: Loans,
+}
 
 #[derive(Default)]
 struct State {
@@ -53,12 +56,12 @@ pub(crate) struct Offer {
 
 impl ImageStore {
     pub fn new(loans: Loans) -> Self {
-        Self(Arc::default(), loans)
+        Self { state: Arc::default(), loans }
     }
 
     /// Counts `rows` against the node's memory.
     pub(super) fn charge(&self, rows: &[f32]) -> Charge {
-        self.1.charge_rows(size_of_val(rows) as u64)
+        self.loans.charge_rows(size_of_val(rows) as u64)
     }
 
     pub fn offer(&self, key: Key, encode: Encode) -> Offer {
@@ -70,25 +73,31 @@ impl ImageStore {
             waiters: Vec::new(),
             failure: None,
         };
-        lock(&self.0).offered.entry(key).or_insert(new).offers += 1;
+        lock(&self.state).offered.entry(key).or_insert(new).offers += 1;
         Offer { store: self.clone(), key }
     }
 
     /// Frees the recent rows.
     pub fn clear(&self) {
-        lock(&self.0).recent.clear();
+        lock(&self.state).recent.clear();
     }
 
     /// Sends an image's rows to `reply`, now or once they are encoded. Never waits.
     pub fn ask(&self, key: Key, may_encode: bool, reply: ImageReply) {
-        let State { offered, recent } = &mut *lock(&self.0);
-        let Some(image) = offered.get_mut(&key) else { return drop(reply.send(Err("the request has ended".into()))) };
+        let State { offered, recent } = &mut *lock(&self.state);
+        let Some(image) = offered.get_mut(&key) else {
+            _ = reply.send(Err("the request has ended".into()));
+            return;
+        };
         if let Some(found) = recent.iter().position(|(other, ..)| *other == key).and_then(|at| recent.remove(at)) {
-            _ = reply.send(Ok(found.1.clone()));
-            return recent.push_front(found);
+            let (_, rows, _) = &found;
+            _ = reply.send(Ok(rows.clone()));
+            recent.push_front(found);
+            return;
         }
         if !may_encode {
-            return drop(reply.send(Err("the image would have to be encoded again".into())));
+            _ = reply.send(Err("the image would have to be encoded again".into()));
+            return;
         }
         image.waiters.retain(|waiter| !waiter.is_closed());
         image.waiters.push(reply);
@@ -103,10 +112,13 @@ impl ImageStore {
     }
 
     fn finish(&self, key: Key, result: Result<ImageRows, ServiceError>) {
-        let State { offered, recent } = &mut *lock(&self.0);
+        let State { offered, recent } = &mut *lock(&self.state);
         if let Some(image) = offered.get_mut(&key) {
-            (image.encoding, image.failure) = (None, result.clone().err());
-            image.waiters.drain(..).for_each(|waiter| _ = waiter.send(result.clone().map_err(|it| it.to_string())));
+            image.encoding = None;
+            image.failure = result.clone().err();
+            for waiter in image.waiters.drain(..) {
+                _ = waiter.send(result.clone().map_err(|it| it.to_string()));
+            }
         }
         if let Ok(rows) = result {
             let mut bytes = size_of_val(&*rows);
@@ -129,14 +141,16 @@ impl ImageSource for ImageStore {
 impl Offer {
     /// Why the latest encoding failed. Engines and stages pass on only the message.
     pub fn failure(&self) -> Option<ServiceError> {
-        lock(&self.store.0).offered.get(&self.key)?.failure.clone()
+        lock(&self.store.state).offered.get(&self.key)?.failure.clone()
     }
 }
 
 impl Drop for Offer {
     fn drop(&mut self) {
-        lock(&self.store.0).offered.retain(|key, image| {
-            image.offers -= usize::from(*key == self.key);
+        lock(&self.store.state).offered.retain(|key, image| {
+            if *key == self.key {
+                image.offers -= 1;
+            }
             image.offers > 0
         });
     }
@@ -205,7 +219,7 @@ mod tests {
             assert!(has(1));
         }
         assert_eq!([2, 3].map(has), [false, true]);
-        let halves = || store.1.accounts().row_bytes as usize / (RECENT_BYTES_MAX / 2);
+        let halves = || store.loans.accounts().row_bytes as usize / (RECENT_BYTES_MAX / 2);
         let _prefilling = [1, 3].map(|key| ask(&store, key, false));
         assert_eq!(halves(), 2);
         store.finish([2; 32], Ok(half()));
