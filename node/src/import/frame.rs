@@ -75,7 +75,9 @@ impl Input {
     fn read(&self, range: Range<u64>) -> Result<Vec<u8>, FrameError> {
         let held = self.file.local_ranges.iter().find(|held| held.contains(&range.start));
         let end = range.end.min(range.start + READ_BYTES).min(held.map_or(u64::MAX, |held| held.end));
-        if let Some(remote) = self.remote.as_ref().filter(|_| held.is_none()) {
+        if let Some(remote) = &self.remote
+            && held.is_none()
+        {
             let read = Handle::current().block_on(remote.repository().read(&self.file.name, range.start..end));
             return Ok(read.map_err(CloudError::from)?.to_vec());
         }
@@ -154,7 +156,10 @@ impl Builder {
 
     /// An intact frame on this disk with the same header. Published hashes in the header show that the files are equal.
     fn stored_before(&self, importer: &Importer, header: &[u8]) -> Option<Arc<BlobEntry>> {
-        self.layout.files.first()?.sha256.as_ref()?;
+        let has_published_hash = self.layout.files.first()?.sha256.is_some();
+        if !has_published_hash {
+            return None;
+        }
         let state = importer.view.mesh();
         let mut frames = state.models.values().filter_map(|record| record.details.frame.clone());
         let mut found = vec![0; header.len()];
@@ -200,6 +205,7 @@ impl Builder {
     }
 }
 
+/// The stored frame, or `None` after telling the user why there is none.
 fn noted(stored: Result<Arc<BlobEntry>, FrameError>, turn: &Turn) -> Option<Arc<BlobEntry>> {
     stored.inspect_err(|why| turn.note(&format!("an export will lack the original files: {why}"))).ok()
 }
@@ -212,17 +218,21 @@ pub(super) fn import(
     weights: &Weights<'_>,
     turn: &Turn,
 ) -> Option<Arc<BlobEntry>> {
+    if !checkpoint.is_gguf() {
+        return None;
+    }
     let store = || -> Result<_, FrameError> {
         let mut frame = Builder::of_model(checkpoint, local_inputs(checkpoint.weight_files())?, weights);
         if let Some(entry) = weights.tower
             && let Ok(Some(found)) = find_tower(checkpoint, ollama)
         {
             let is_separate = found.paths != checkpoint.weight_files();
-            frame.add_tower(&found, entry, is_separate.then(|| local_inputs(&found.paths)).transpose()?);
+            let projector = if is_separate { Some(local_inputs(&found.paths)?) } else { None };
+            frame.add_tower(&found, entry, projector);
         }
         frame.store(importer)
     };
-    noted(checkpoint.is_gguf().then(store)?, turn)
+    noted(store(), turn)
 }
 
 /// The frame of a pulled chat model.

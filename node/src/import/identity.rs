@@ -30,7 +30,8 @@ impl Tower {
     /// The entry to log for a model that has `known`. A local copy leaves a cloud source in place.
     pub fn to_log(&self, known: &ModelDetails) -> Option<Arc<EncoderEntry>> {
         let entry = self.entry()?;
-        known.tower.as_ref().is_none_or(|known| entry.source.is_some() && known != entry).then(|| entry.clone())
+        let is_update = known.tower.as_ref().is_none_or(|known| entry.source.is_some() && known != entry);
+        is_update.then(|| entry.clone())
     }
 }
 
@@ -77,11 +78,15 @@ pub(super) fn identify(content: &Content<'_>, models: &[Registered<'_>]) -> Resu
     let siblings = Vec::from_iter(siblings.filter(|(_, manifest)| without_variant(manifest).same_content(&plain)));
     let matching = siblings.iter().filter(|(model, _)| content.matches(model));
     let closest = matching.min_by_key(|(model, _)| {
-        (model.relation != Relation::Predecessor, model.details.tower.is_some() != content.tower.entry().is_some())
+        let is_predecessor = model.relation == Relation::Predecessor;
+        let agrees_on_tower = model.details.tower.is_some() == content.tower.entry().is_some();
+        (!is_predecessor, !agrees_on_tower)
     });
     if let Some((model, manifest)) = closest {
         return Ok(Identity { architecture: manifest.architecture.clone(), registered: Some(model.id) });
     }
+
+    // Try the plain architecture, and then one variant hash after another.
     let mut hash = content.variant_hash();
     let mut manifest = plain.clone();
     loop {

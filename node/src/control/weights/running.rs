@@ -55,10 +55,14 @@ impl Sources {
     /// applies only to the rung that the model was registered with.
     pub(super) fn cloud_of(&self, stock: &Stock, part: &ModelPart<'_>, slice: Slice) -> Option<BlobSource> {
         let is_registered = !part.has_rungs() || stock.rung(&part.name, slice).is_some_and(|rung| rung.is_registered);
-        self.cloud.clone().filter(|_| is_registered).or_else(|| {
-            let name = stock.source_of(part, slice).filter(|_| self.reads_rungs)?.clone();
-            Some(BlobSource { source: Source::Cloud(Place::ORIGIN), name, likelihood: Likelihood::Cloud })
-        })
+        if is_registered && self.cloud.is_some() {
+            return self.cloud.clone();
+        }
+        if !self.reads_rungs {
+            return None;
+        }
+        let name = stock.source_of(part, slice)?.clone();
+        Some(BlobSource { source: Source::Cloud(Place::ORIGIN), name, likelihood: Likelihood::Cloud })
     }
 
     /// Whether to retry after this error. An unreachable peer may return shortly.
@@ -153,7 +157,10 @@ impl Running {
         loop {
             let others: Vec<_> = self.view.members_there().into_iter().map(|(peer, _)| peer).collect();
             let claim = match source {
-                Some(_) => self.fetcher.claim_cloud(part.origin(slice).1.id, &others).await,
+                Some(_) => {
+                    let (_, origin) = part.origin(slice);
+                    self.fetcher.claim_cloud(origin.id, &others).await
+                }
                 None => None,
             };
             let cloud = source.as_ref().filter(|_| claim.is_some());
@@ -188,7 +195,12 @@ impl Running {
             };
             let mut sources = self.view.blob_peers(&state, stock.model, expert);
             sources.retain(|known| only.is_none_or(|only| known.source == Source::Peer(only)));
-            sources.extend(cloud.cloned().filter(|_| slice == part.origin(slice).0));
+            if let Some(cloud) = cloud {
+                let (cloud_slice, _) = part.origin(slice);
+                if slice == cloud_slice {
+                    sources.push(cloud.clone());
+                }
+            }
             sources
         };
         match stock.slices(&part.name) {

@@ -43,28 +43,30 @@ impl Shares {
     pub fn own(&self, stock: &Stock) -> DiskShare {
         let assigned = stock.assigned();
         let stores_only = stock.running.as_ref().is_some_and(|running| running.offer.get().store_only);
-        match stock.node.filter(|_| !stores_only) {
-            Some(node) => self.assigned(stock, node, assigned.trunk),
-            None => DiskShare::whole(&stock.manifest, &assigned),
+        match stock.node {
+            Some(node) if !stores_only => self.assigned(stock, node, assigned.trunk),
+            _ => DiskShare::whole(&stock.manifest, &assigned),
         }
     }
 
     /// The assignment of `node`. `whole` is its trunk precision if it runs all layers.
     pub fn assigned(&self, stock: &Stock, node: NodeId, whole: Precision) -> DiskShare {
-        self.layouts(stock)
-            .assigned_to(node, (!self.too_small.contains(&node) && !stock.is_encoder()).then_some(whole).as_slice())
+        let may_run_all = !self.too_small.contains(&node) && !stock.is_encoder();
+        self.layouts(stock).assigned_to(node, may_run_all.then_some(whole).as_slice())
     }
 
     /// The parts that this node must keep: those assigned to it and those it has loaded.
     pub fn needed(&self, stock: &Stock) -> DiskShare {
         let mut share = self.own(stock);
         share.add_experts(stock.serves());
-        for (_, loaded) in
-            stock.running.iter().filter(|_| !stock.is_encoder()).flat_map(|running| running.loaded.stages())
+        if let Some(running) = &stock.running
+            && !stock.is_encoder()
         {
-            let layers = loaded.engine.layers();
-            self.layouts(stock)
-                .add_stage(&mut share, &Stage::new(layers.start as u16..layers.end as u16, loaded.trunk));
+            for (_, loaded) in running.loaded.stages() {
+                let layers = loaded.engine.layers();
+                let stage = Stage::new(layers.start as u16..layers.end as u16, loaded.trunk);
+                self.layouts(stock).add_stage(&mut share, &stage);
+            }
         }
         share
     }
@@ -87,12 +89,10 @@ impl Shares {
                 share.add_stage(&stock.manifest, spec, &running.stage);
             }
         }
-        let census = stock
-            .running
-            .as_ref()
-            .filter(|_| !stock.is_encoder())
-            .map(|running| running.view.census())
-            .unwrap_or_default();
+        let census = match &stock.running {
+            Some(running) if !stock.is_encoder() => running.view.census(),
+            _ => Default::default(),
+        };
         let lost = census.facts.disks.iter().filter_map(|(node, disk)| match disk.models.get(&stock.model)? {
             Contents::Listed { lost, .. } => Some((*node, lost.clone()?)),
             Contents::Everything | Contents::Unlisted => None,

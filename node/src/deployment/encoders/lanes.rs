@@ -82,6 +82,7 @@ impl Shared {
         let mut pool = None;
         let mut pace = Pace::default();
         let mut mark = Instant::now();
+        // The time since the previous call.
         let mut lap = || std::mem::replace(&mut mark, Instant::now()).elapsed();
         for Task { work, foreground, reply, turn } in tasks {
             register_arena();
@@ -92,9 +93,10 @@ impl Shared {
             }
             pace.rest(lap());
             let mut proceed = || {
-                match self.serving.outranks(lane) {
-                    true => pace.charge(lap()),
-                    false => pace.rest(lap()),
+                if self.serving.outranks(lane) {
+                    pace.charge(lap());
+                } else {
+                    pace.rest(lap());
                 }
                 while pace.must_pause(lane) && self.serving.outranks(lane) && !reply.is_closed() {
                     std::thread::sleep(POLL);

@@ -78,6 +78,7 @@ impl Loopback {
         let setup = host.engine.setup().clone();
         let engine = Engine::start_with(device, folder.spec().clone(), engine_options, setup)?;
         block_on(engine.load_trunk_tensors(folder.trunk(options.trunk)?))?;
+        // Spread the held experts evenly: hold one wherever the running percentage reaches another whole expert.
         let held_before = |index: u16| usize::from(index) * usize::from(options.held) / 100;
         for id in layout::experts(&config).filter(|id| held_before(id.index) < held_before(id.index + 1)) {
             block_on(engine.load_expert_tensors(id, folder.expert(id, options.experts)?))?;
@@ -88,7 +89,7 @@ impl Loopback {
         let served = link.clone();
         // The thread ends with the engine, which owns the sender.
         std::thread::spawn(move || asked.iter().for_each(|request| serve(request, &host_engine, options, &served)));
-        engine.set_source(Arc::new(Requests(requests, link.clone())));
+        engine.set_source(Arc::new(Requests { sender: requests, link: link.clone() }));
         let engine = engine.with_sessions(host.engine.session_options().clone());
         Ok(Self { model: LocalModel { engine, text: host.text.clone() }, link })
     }
@@ -106,7 +107,8 @@ impl RemoteExperts for Loopback {
 
     fn set_reduction(&self, reduction: Reduction) {
         let mut current = self.link.reduction.lock().unwrap_or_else(PoisonError::into_inner);
-        *current = (reduction, current.1 + 1);
+        let (_, changes) = *current;
+        *current = (reduction, changes + 1);
     }
 
     fn bytes(&self) -> u64 {
@@ -114,21 +116,25 @@ impl RemoteExperts for Loopback {
     }
 }
 
-struct Requests(mpsc::Sender<ExpertRequest>, Arc<Link>);
+struct Requests {
+    sender: mpsc::Sender<ExpertRequest>,
+    link: Arc<Link>,
+}
 
 impl ExpertSource for Requests {
     fn ask(&self, request: ExpertRequest) {
         // If the serving thread is gone, the request is dropped, and the engine sees it fail.
-        let _ = self.0.send(request);
+        let _ = self.sender.send(request);
     }
 
     fn arrangement(&self) -> Arrangement {
-        let (_, changes) = self.1.reduction();
+        let (_, changes) = self.link.reduction();
         Arrangement { id: changes, changes }
     }
 
     fn reduction(&self) -> Reduction {
-        self.1.reduction().0
+        let (reduction, _) = self.link.reduction();
+        reduction
     }
 }
 
@@ -143,9 +149,10 @@ fn serve(request: ExpertRequest, host: &Engine, options: LoopbackOptions, link: 
         ..LayerReplicas::default()
     };
     let requests = CallRequests::of(&call, reply.requests(), reply.adapters());
+    let (reduction, _) = link.reduction();
     let mut call = LayerCall::new(ModelId([0; 32]), call, replicas)
         .rounded(WireMode::Fixed(options.wire))
-        .with_requests(requests, [link.reduction().0; 2]);
+        .with_requests(requests, [reduction; 2]);
     let mut hosts = HostTable::default();
     let mut input = CallInput::Start;
     loop {

@@ -92,8 +92,9 @@ impl HitLog {
     pub fn record(&mut self, new: Prefilled, metrics: &PromptMetrics, now_ms: u64) {
         let prompt_tokens = new.prompt.tokens;
         let cached_tokens = new.cached_tokens;
-        let disk = new.lookup.disk_tokens;
-        let [memory, disk, computed] = [cached_tokens - disk, disk, prompt_tokens - cached_tokens].map(|n| n as u64);
+        let memory = (cached_tokens - new.lookup.disk_tokens) as u64;
+        let disk = new.lookup.disk_tokens as u64;
+        let computed = (prompt_tokens - cached_tokens) as u64;
         metrics.note_prompt(memory, disk, computed);
         self.hits.prompts += 1;
         self.hits.memory_tokens += memory;

@@ -90,17 +90,20 @@ impl Prefill {
         loop {
             tokio::time::sleep(PERIOD).await;
             let now = self.phase();
-            let is_news = std::mem::replace(&mut reported, now) != now;
-            task.take_if(|_| now.is_none());
-            prompt.set_progress(now.and_then(|(what, done, total)| {
-                let task = task.get_or_insert_with(|| work.begin(Purpose::Background(model)));
-                // Report only changes. The position can stand still for many seconds, as while a layer waits for a
-                // peer, so repeating it would understate the prefill rate.
-                if is_news {
-                    task.set(what, done, total);
-                }
-                client_progress(done, total, task.left())
-            }));
+            let has_changed = reported != now;
+            reported = now;
+            let Some((what, done, total)) = now else {
+                task = None;
+                prompt.set_progress(None);
+                continue;
+            };
+            let task = task.get_or_insert_with(|| work.begin(Purpose::Background(model)));
+            // Report only changes. The position can stand still for many seconds, as while a layer waits for a
+            // peer, so repeating it would understate the prefill rate.
+            if has_changed {
+                task.set(what, done, total);
+            }
+            prompt.set_progress(client_progress(done, total, task.left()));
         }
     }
 }

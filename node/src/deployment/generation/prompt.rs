@@ -78,7 +78,9 @@ impl Encoding {
             let _turn = turn;
             let messages = if let Prompt::Chat(chat) = &prompt { chat.messages.len() } else { 0 };
             let encoded = encode(&meta, prompt, images, prefill.as_ref(), limit)?;
-            limit.map_or(Ok(()), |limit| limit.check(encoded.tokens.len(), messages))?;
+            if let Some(limit) = limit {
+                limit.check(encoded.tokens.len(), messages)?;
+            }
             Ok(encoded)
         })
         .await
@@ -170,7 +172,8 @@ fn encode(
     let tokens = match &mut images {
         Some(images) => {
             // No template has written the markers of images in a plain prompt or in the beginning of a reply.
-            let rest = images.render_text(&text.split_off(text.floor_char_boundary(templated)));
+            let untemplated = text.split_off(text.floor_char_boundary(templated));
+            let rest = images.render_text(&untemplated);
             images.encode(&meta.text.tokenizer, &(text + rest.as_str()), add_special)
         }
         None => meta.text.tokenizer.encode_in_pieces(&text, add_special),

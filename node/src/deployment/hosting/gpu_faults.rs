@@ -70,10 +70,10 @@ impl GpuFaults {
 
     /// Whether `model` has left a GPU for a fault that its weights would explain too.
     pub fn doubts_weights(&self, model: ModelId) -> bool {
-        self.rejections.iter().any(|it| (it.model, it.fault) == (model, GpuFault::NonFinite))
+        self.rejections.iter().any(|it| it.model == model && it.fault == GpuFault::NonFinite)
     }
 
-    /// Records that `model` gives non-finite values on the CPU. Returns whether that is news.
+    /// Records that `model` gives non-finite values on the CPU. Returns whether that was not known yet.
     pub fn blame_weights(&mut self, model: ModelId) -> bool {
         self.rejections.retain(|it| (it.model, it.fault) != (model, GpuFault::NonFinite));
         self.bad_weights.insert(model)

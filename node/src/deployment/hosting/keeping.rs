@@ -52,6 +52,7 @@ impl HostingHandles {
         };
         loop {
             let seen = described(&log.borrow_and_update());
+            let (_, _, attached, _) = &seen;
             let is_usable = match self.obtain().await {
                 Ok(None) => return,
                 Err(HostingError::Registry(RegistryError::Fetch(error))) => {
@@ -69,7 +70,7 @@ impl HostingHandles {
             let changed = async { log.wait_for(|log| described(log) != seen).await.is_ok() };
             tokio::select! {
                 true = forgotten, if is_usable => {}
-                () = beat::sleep(PERIOD), if is_usable && seen.2.is_some() && self.view.lacks_slices(model) => {}
+                () = beat::sleep(PERIOD), if is_usable && attached.is_some() && self.view.lacks_slices(model) => {}
                 is_running = changed => if !is_running { return },
             }
         }
@@ -90,10 +91,8 @@ impl HostingHandles {
         // A node without a memory budget offers its disk only if it was given a quota.
         let is_client = self.limits.memory_bytes == 0 && !self.offer.get().store_only;
         self.offer.set_inventory(meta.id, found.is_complete, found.holds.clone());
-        self.offer.set_disk_state(
-            if is_client && self.limits.disk_bytes.is_none() { 0 } else { room_bytes },
-            found.lost.clone(),
-        );
+        let offered_bytes = if is_client && self.limits.disk_bytes.is_none() { 0 } else { room_bytes };
+        self.offer.set_disk_state(offered_bytes, found.lost.clone());
         self.measure_space(&seen, &found).await;
         self.measure_disk(&seen, &found).await;
         found
@@ -171,7 +170,8 @@ impl HostingHandles {
         let mut census = self.view.watch_census();
         let mut blobs = blob_changes(&self.blobs);
         loop {
-            let (revision, offered) = (state.borrow_and_update().revision, Instant::now());
+            let revision = state.borrow_and_update().revision;
+            let offered = Instant::now();
             census.mark_unchanged();
             blobs.mark_unchanged();
             let mut entries = state.clone();

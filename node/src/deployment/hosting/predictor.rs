@@ -49,12 +49,12 @@ enum Action {
 impl Stored {
     /// The action that is due for a predictor that has been trained on `tokens`.
     fn action(&self, tokens: u64, now: Instant) -> Option<Action> {
-        match self.tokens.and_then(|stored| tokens.checked_sub(stored)) {
-            None => Some(Action::Load),
-            Some(new) => {
-                (new >= SAVE_TOKENS && self.saved_at.is_none_or(|at| now >= at + SAVE_PERIOD)).then_some(Action::Save)
-            }
+        let Some(stored_tokens) = self.tokens else { return Some(Action::Load) };
+        if stored_tokens > tokens {
+            return Some(Action::Load);
         }
+        let is_period_over = self.saved_at.is_none_or(|at| now >= at + SAVE_PERIOD);
+        (tokens - stored_tokens >= SAVE_TOKENS && is_period_over).then_some(Action::Save)
     }
 }
 
@@ -80,12 +80,15 @@ fn file_of(data: &Path, model: ModelId, is_default: bool, device: u8) -> PathBuf
 pub(crate) fn files_of(data: &Path, model: ModelId) -> Vec<PathBuf> {
     let id = model.to_string();
     let owns_plain_name = owns_plain_name(data, model);
-    let is_own = |name: &str| match name.strip_prefix(FILE_NAME).map(|rest| rest.split('.').nth(1)) {
-        None => false,
-        Some(Some(part)) if part.len() == id.len() => part == id,
-        Some(None) => owns_plain_name && name == FILE_NAME,
-        Some(Some(part)) => {
-            owns_plain_name && ([OWNER_SUFFIX, "partial"].contains(&part) || part.parse::<u8>().is_ok())
+    let is_own = |name: &str| {
+        let Some(rest) = name.strip_prefix(FILE_NAME) else { return false };
+        // Only the first suffix matters. It is a model id unless the file has the plain name.
+        match rest.split('.').nth(1) {
+            None => owns_plain_name && rest.is_empty(),
+            Some(suffix) if suffix.len() == id.len() => suffix == id,
+            Some(suffix) => {
+                owns_plain_name && ([OWNER_SUFFIX, "partial"].contains(&suffix) || suffix.parse::<u8>().is_ok())
+            }
         }
     };
     let entries = std::fs::read_dir(data).into_iter().flatten().flatten();
@@ -101,7 +104,9 @@ fn default_model(view: &MeshView) -> Option<ModelId> {
 pub(crate) async fn follow(loaded: Loaded, mode: PredictorMode, data: PathBuf, view: MeshView) {
     let mut models = loaded.model_changes();
     let mut files = BTreeMap::<u8, Stored>::new();
-    if let Some(default) = default_model(&view).filter(|_| data.join(FILE_NAME).exists()) {
+    if let Some(default) = default_model(&view)
+        && data.join(FILE_NAME).exists()
+    {
         // A file from an earlier release has no owner. Claim it for the default model now, before the default can
         // change.
         file_of(&data, default, true, 0);

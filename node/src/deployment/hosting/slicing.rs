@@ -68,9 +68,11 @@ impl SliceSink for ManifestSink<'_> {
     }
 
     fn begin(&mut self, _: usize) -> Result<Option<[Out; 2]>, MakeError> {
-        let out = |slice, entry: &Option<BlobEntry>| match entry.clone().filter(|_| self.wanted.contains(&slice)) {
-            Some(entry) => self.blobs.draft().map(|draft| Out(Some((draft, entry)))),
-            None => Ok(Out(None)),
+        let out = |slice, entry: &Option<BlobEntry>| match entry {
+            Some(entry) if self.wanted.contains(&slice) => {
+                self.blobs.draft().map(|draft| Out(Some((draft, entry.clone()))))
+            }
+            _ => Ok(Out(None)),
         };
         Ok(Some([out(Slice::Base, &self.slices.base)?, out(Slice::Refine, &self.slices.refine)?]))
     }

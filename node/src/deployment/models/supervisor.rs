@@ -126,7 +126,8 @@ async fn host(deployment: &Deployment) -> Result<(), TaskError> {
                 _ => {}
             }
             let is_hosting = state.admission.hosted().is_some() && duty != Some(Duty::Stop);
-            (duty, if is_store_only { !state.is_retired } else { is_hosting }, state.is_retired)
+            let is_wanted = if is_store_only { !state.is_retired } else { is_hosting };
+            (duty, is_wanted, state.is_retired)
         });
         if is_wanted && task.is_empty() {
             stop = CancellationToken::new();
@@ -183,7 +184,7 @@ async fn follow_readiness(deployment: &Deployment) -> Infallible {
         // This cannot fail, because the admitter holds the sender.
         let _ = state.wait_for(|state| state.admission.is_hosting()).await;
         let is_ready = admitter.check_ready();
-        let news = async {
+        let check_is_due = async {
             if is_ready {
                 beat::sleep(CHECK_READY).await
             } else {
@@ -198,7 +199,7 @@ async fn follow_readiness(deployment: &Deployment) -> Infallible {
             }
         };
         tokio::select! {
-            () = news => {}
+            () = check_is_due => {}
             _ = async { state.wait_for(|state| state.is_ready() != is_ready).await.map(drop) } => {}
         }
     }

@@ -92,8 +92,9 @@ impl Stages {
         struct Stop<'a>(&'a Stages);
         impl Drop for Stop<'_> {
             fn drop(&mut self) {
-                self.0.switchboard().stop();
-                self.0.0.stopped.cancel();
+                let Self(stages) = self;
+                stages.switchboard().stop();
+                stages.0.stopped.cancel();
             }
         }
         let _stop = Stop(self);
@@ -117,7 +118,8 @@ impl Stages {
             let is_loaded = view.resident().is_some();
             // An idle node with a complete copy needs no routes, so it refreshes them only when a peer goes down or
             // returns.
-            let has_changed = std::mem::replace(&mut down, view.down()) != down;
+            let was_down = std::mem::replace(&mut down, view.down());
+            let has_changed = was_down != down;
             if is_busy || (is_loaded && (has_changed || loaded.whole().is_none())) {
                 self.refresh();
             } else {

@@ -33,7 +33,8 @@ impl Room {
     fn take(&mut self, blob: &BlobEntry) -> bool {
         let fits = blob.bytes <= self.bytes && self.blobs > 0;
         if fits {
-            (self.bytes, self.blobs) = (self.bytes - blob.bytes, self.blobs - 1);
+            self.bytes -= blob.bytes;
+            self.blobs -= 1;
         }
         fits
     }
@@ -52,7 +53,10 @@ pub(crate) async fn serve(mut incoming: Incoming, node: Importer) {
         let sources = [source(&node, peer)];
         // Use at most half of the free space, in case the leader assigns other layers than the predicted ones.
         let room = Room { bytes: run_blocking(move || blobs.space_bytes(0) / 2).await, blobs: BLOBS_MAX };
-        let (node, sources, session) = (&node, &sources, &Session::begin(&node));
+        let session = &Session::begin(&node);
+        // The `async move` blocks below capture these as references.
+        let node = &node;
+        let sources = &sources;
         let lists = stream::unfold((&mut stream, room), |(stream, mut room)| async move {
             let list = decode_ahead(&stream.recv().await.ok()??.payload).filter(|list| !list.is_empty())?;
             let (wanted, declined): (Vec<_>, Vec<_>) =
@@ -69,6 +73,7 @@ pub(crate) async fn serve(mut incoming: Incoming, node: Importer) {
         };
         let begun = download(lists.boxed(), fetch).await;
         debug!(blobs = begun.len(), "downloaded ahead of an import");
+        // The stream closes when the import ends.
         while let Ok(Some(_)) = stream.recv().await {}
         delete_unused(node, begun).await;
     }
@@ -116,6 +121,7 @@ async fn delete_unused(node: &Importer, mut blobs: Vec<BlobId>) {
     for attempt in 0..TRIES {
         let disk = node.disk();
         let used = run_blocking(move || disk.used_by_others(None)).await;
+        // Delete nothing while it is unknown which blobs a model uses.
         blobs.retain(|id| used.unknown.is_none() && !used.has(id));
         if blobs.is_empty() {
             return;

@@ -46,10 +46,11 @@ async fn pulled_before(importer: &Importer, model: &CloudCheckpoint, source: &Cl
         let is_from_there = entry.source.is_some() && entry.source == source_of(model);
         let has_version =
             version.is_some() && entry.version == version && (is_from_there || model.location().is_on_hub());
-        (has_version || (is_from_there && version.is_none() && model.location().is_pinned()))
-            && (&entry.weight_type, entry.weights.bytes) == (&read.weight_type, bytes)
-            // These come from a GGUF file's header, which is checked only with the whole file.
-            && (!read.is_gguf || (&entry.config, &entry.files) == (&read.config, &read.files))
+        let has_commit = is_from_there && version.is_none() && model.location().is_pinned();
+        let has_same_format = entry.weight_type == read.weight_type && entry.weights.bytes == bytes;
+        // These come from a GGUF file's header, which is checked only with the whole file.
+        let has_same_header = !read.is_gguf || (entry.config == read.config && entry.files == read.files);
+        (has_version || has_commit) && has_same_format && has_same_header
     };
     let weights = state.encoders().map(|(_, entry)| entry).find(is_same)?.weights.clone();
     live_blobs(importer, vec![weights.clone()]).await.contains(&weights.id).then_some(weights)
@@ -161,7 +162,9 @@ async fn fetch_tower(
         }
     };
     let tower = entry(model, &source, weights)?;
-    note_tower(&tower, source.files().first().filter(|_| source.decoder().is_none()).map(|it| it.name.as_str()), turn);
+    let is_separate = source.decoder().is_none();
+    let own_file = if is_separate { source.files().first() } else { None };
+    note_tower(&tower, own_file.map(|file| file.name.as_str()), turn);
     Ok(Tower::Found(tower.into()))
 }
 

@@ -122,11 +122,14 @@ impl Guesses {
     /// Drops guesses that could explain why these files failed their check, and returns whether there were any. The
     /// extras go first, because they are small and may be all that has changed.
     pub fn refute(&mut self, failed: &[usize]) -> bool {
-        [&mut self.extras, &mut self.parts].into_iter().any(|guesses| {
+        for guesses in [&mut self.extras, &mut self.parts] {
             let before = guesses.len();
             guesses.retain(|_, guess| !guess.files.iter().any(|file| failed.contains(file)));
-            guesses.len() < before
-        })
+            if guesses.len() < before {
+                return true;
+            }
+        }
+        false
     }
 }
 

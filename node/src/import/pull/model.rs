@@ -87,7 +87,9 @@ impl Pull<'_> {
         }
         // A variant needs the weights pinned and checked like a download.
         let Some(same) = self.identify(&model.meta.manifest, &tower)? else { return Box::pin(self.repair(id)).await };
-        if let Some(notice) = unchecked_notice(&self.weight_files).filter(|_| self.context.source.is_some()) {
+        if let Some(notice) = unchecked_notice(&self.weight_files)
+            && self.context.source.is_some()
+        {
             self.turn.note(&notice);
         }
         self.amend(&same, &tower, None).await
@@ -131,9 +133,12 @@ impl Pull<'_> {
         download: &Download,
         outcome: Result<Downloaded, ImportError>,
     ) -> Result<ModelInfo, ImportError> {
-        let downloaded = outcome.map_err(|why| match download.damaged.is_empty() {
-            true => why,
-            false => ImportError::NotRepaired { what: format!("model '{}'", model.name), cause: Box::new(why) },
+        let downloaded = outcome.map_err(|why| {
+            if download.damaged.is_empty() {
+                why
+            } else {
+                ImportError::NotRepaired { what: format!("model '{}'", model.name), cause: Box::new(why) }
+            }
         })?;
         let id = model.meta.id;
         let is_first_check = downloaded.is_checked && !self.is_checked(id);
@@ -176,7 +181,9 @@ impl Pull<'_> {
             Some(model) => Guesses::of_model(importer, checkpoint, weight_files, model).await,
             None => Guesses::by_file(importer, checkpoint, weight_files, &context.known).await?,
         };
-        if let Some(old) = context.provenance.replaces.filter(|_| twin.is_none()) {
+        if let Some(old) = context.provenance.replaces
+            && twin.is_none()
+        {
             staging::warn_of_small_disks(importer, old, turn).await;
         }
         let slicing = match self.until {
@@ -212,9 +219,10 @@ impl Pull<'_> {
         if !alike.is_empty() {
             return Ok(());
         }
-        let advice = match self.context.has_rungs {
-            false => ladder::listing::suggestion(self.importer, location, &self.checkpoint).await,
-            true => None,
+        let advice = if self.context.has_rungs {
+            None
+        } else {
+            ladder::listing::suggestion(self.importer, location, &self.checkpoint).await
         };
         let importer = self.importer.clone();
         let checkpoint = self.checkpoint.clone();
@@ -226,7 +234,10 @@ impl Pull<'_> {
         match (checked.await, advice) {
             (Err(cause), Some(advice)) => Err(ImportError::WithAdvice { cause: Box::new(cause), advice }),
             (checked, advice) => {
-                checked?.iter().chain(&advice).for_each(|line| self.turn.note(line));
+                let warnings = checked?;
+                for line in warnings.iter().chain(&advice) {
+                    self.turn.note(line);
+                }
                 Ok(())
             }
         }
@@ -248,7 +259,8 @@ impl Pull<'_> {
         }
     }
 
-    /// The registered model that has this content, unless it must be assembled. Fails if a new one cannot have its name.
+    /// The registered model that has this content, unless it must be assembled. Fails if a new one cannot have its
+    /// name.
     fn identify(&mut self, manifest: &Manifest, tower: &Tower) -> Result<Option<KnownModel>, ImportError> {
         let identity = self.context.identify(&self.importer.view.mesh(), manifest, tower, &self.files)?;
         let Some(id) = identity.registered else {

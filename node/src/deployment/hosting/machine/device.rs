@@ -93,8 +93,8 @@ impl Machine {
     pub(super) fn assigned_by_device(&self, model: &ModelFacts) -> Vec<HeldExperts> {
         let facts = &self.around.facts;
         let mut devices = vec![Vec::new(); self.setup.devices.len()];
-        for (expert, replica) in facts.state.placement_of(model.id).into_iter().flat_map(|placed| placed.of(facts.node))
-        {
+        let replicas = facts.state.placement_of(model.id).into_iter().flat_map(|placed| placed.of(facts.node));
+        for (expert, replica) in replicas {
             let runs = |role: &Role| matches!(role, Role::Stage(layers) if layers.contains(&expert.layer.into()));
             devices[self.roles.iter().position(runs).unwrap_or(0)].push((expert, replica.precision));
         }
@@ -205,7 +205,8 @@ impl<'a> DeviceView<'a> {
     pub fn exchanged_bytes(&self) -> u64 {
         let EngineState { sizes, held, .. } = self.engine;
         let exchanged = self.assigned.iter().filter_map(|(expert, to)| {
-            Some(sizes.expert_bytes(*expert, *held.get(expert).filter(|from| *from != to)?.min(to)))
+            let from = held.get(expert)?;
+            (from != to).then(|| sizes.expert_bytes(*expert, *from.min(to)))
         });
         exchanged.max().unwrap_or(0)
     }

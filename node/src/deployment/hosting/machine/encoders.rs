@@ -22,10 +22,16 @@ impl Machine {
         let assigned = self.assigned.get(inputs, |_| self.assigned_by_device(model));
         let in_use = engines.iter().filter(|engine| engine.is_in_use());
         let devices = in_use.filter_map(|engine| DeviceView::new(self, model, engines, engine.index, &assigned));
-        let sum = |all: [u64; 6], own: [u64; 6]| std::array::from_fn(|index| all[index].saturating_add(own[index]));
-        let [used, unplanned, budget, grown, planned, least] =
-            devices.map(|device| device.occupancy()).fold([0; 6], sum);
-        Occupancy { used, unplanned, budget, grown, planned, least }
+        let mut total = Occupancy::default();
+        for own in devices.map(|device| device.occupancy()) {
+            total.used = total.used.saturating_add(own.used);
+            total.unplanned = total.unplanned.saturating_add(own.unplanned);
+            total.budget = total.budget.saturating_add(own.budget);
+            total.grown = total.grown.saturating_add(own.grown);
+            total.planned = total.planned.saturating_add(own.planned);
+            total.least = total.least.saturating_add(own.least);
+        }
+        total
     }
 
     /// Whether the GPUs' memory is not part of `--memory`, and so of no use to an encoder.
@@ -38,8 +44,8 @@ impl Machine {
 }
 
 impl DeviceView<'_> {
-    /// The fields of the device's [`Occupancy`], in their order.
-    fn occupancy(&self) -> [u64; 6] {
+    /// The device's part of the model's [`Occupancy`].
+    fn occupancy(&self) -> Occupancy {
         let machine = self.machine;
         let EngineState { sizes, trunk, role, kv_tokens: pool, .. } = self.engine;
         let granted = machine.budget(self.index).granted;
@@ -52,11 +58,17 @@ impl DeviceView<'_> {
         // A pool grows only while it leaves room to exchange an expert.
         let exchange = if *pool > kept { sizes.largest_expert_bytes(Precision::Exact) } else { 0 };
         let unpaged = unpaged_bytes(experts, self.paging_bytes_min());
-        let levels = [fixed(*pool) + experts + exchange, fixed(kept) + experts, fixed(kept) + unpaged];
-        let [grown, planned, least] = levels.map(|bytes| bytes.min(budget));
         let on_gpu = granted.vram_bytes.filter(|_| machine.has_dedicated_gpu()).unwrap_or(0);
-        [self.ledger_after_action() + adapters, adapters, budget, grown, planned, least]
-            .map(|bytes| (bytes + (granted.memory_bytes - budget)).saturating_sub(on_gpu))
+        // Adds the granted memory that the ledger cannot use, and leaves out that of a dedicated GPU.
+        let shared = |bytes: u64| (bytes + (granted.memory_bytes - budget)).saturating_sub(on_gpu);
+        Occupancy {
+            used: shared(self.ledger_after_action() + adapters),
+            unplanned: shared(adapters),
+            budget: shared(budget),
+            grown: shared(budget.min(fixed(*pool) + experts + exchange)),
+            planned: shared(budget.min(fixed(kept) + experts)),
+            least: shared(budget.min(fixed(kept) + unpaged)),
+        }
     }
 
     /// The larger of the ledger's totals before and after the running action. A guard cannot replace this forecast:

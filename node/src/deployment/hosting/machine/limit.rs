@@ -53,7 +53,10 @@ impl Tracker {
             // Further reductions of the limit do not extend a grace period that has already begun.
             self.grace_ends.get_or_insert(now + GRACE);
         }
-        self.grace_ends.take_if(|ends| now >= *ends || critical || memory_bytes.is_none());
+        let has_expired = self.grace_ends.is_some_and(|ends| now >= ends);
+        if has_expired || critical || memory_bytes.is_none() {
+            self.grace_ends = None;
+        }
         self.memory_bytes = memory_bytes;
         Limit { memory_bytes, critical, in_grace: self.grace_ends.is_some(), ..Limit::default() }
     }
