@@ -202,21 +202,24 @@ impl ImportContext {
         let is_default_taken = self.asked.is_none() && log.find(&self.called).is_some();
         let alike = candidates.iter().copied();
         let outcomes: Vec<_> = alike.chain([NEW_MODEL]).chain(self.lost.iter().copied()).map(check).collect();
-        match outcomes.into_iter().reduce(|first, next| if next.is_ok() { next } else { first }) {
-            Some(Err(_)) if log.models.len() >= MODELS_MAX && candidates.is_empty() => {
-                Err(Conflict::TooManyModels.into())
-            }
-            Some(Err(_))
-                if self.ollama.is_some() && candidates.is_empty() && log.aliases.contains_key(&self.called) =>
-            {
-                Err(Conflict::AliasOfOther { name: self.called.clone() }.into())
-            }
-            Some(Err(_)) if is_default_taken && candidates.is_empty() => {
-                Err(Conflict::DefaultNameTaken { name: self.called.clone() }.into())
-            }
-            Some(Err(refusal)) => Err(refusal.into()),
-            _ => Ok(()),
+        if outcomes.iter().any(Result::is_ok) {
+            return Ok(());
         }
+        let Some(Err(refusal)) = outcomes.into_iter().next() else { return Ok(()) };
+
+        // Without a candidate, give a more specific reason if there is one.
+        if candidates.is_empty() {
+            if log.models.len() >= MODELS_MAX {
+                return Err(Conflict::TooManyModels.into());
+            }
+            if self.ollama.is_some() && log.aliases.contains_key(&self.called) {
+                return Err(Conflict::AliasOfOther { name: self.called.clone() }.into());
+            }
+            if is_default_taken {
+                return Err(Conflict::DefaultNameTaken { name: self.called.clone() }.into());
+            }
+        }
+        Err(refusal.into())
     }
 
     /// Refuses a new model that the mesh could not run. `is_in_place` is set if this node reads it without keeping a
@@ -260,7 +263,8 @@ pub(super) fn check_fit(importer: &Importer, name: &str, sizes: &ModelSizes, is_
     if !is_serving && (is_useless || mesh.state.settings.split == Split::Experts) {
         sizes.check_memory(name, &importer.limits).map_err(|short| Unfit::Node { why: sizes.explain(&short) })?;
     }
-    match if is_in_place { mesh.can_import(name, sizes) } else { mesh.can_add(name, sizes) } {
+    let fit = if is_in_place { mesh.can_import(name, sizes) } else { mesh.can_add(name, sizes) };
+    match fit {
         Err(Unloadable::Short(shortage)) if is_serving && shortage.down.is_empty() => {
             return Err(Unfit::Mesh(Unloadable::Short(shortage)));
         }

@@ -140,13 +140,17 @@ impl Experts<'_> {
             trim_heap();
         }
         let tensors = Tensors::parse(self.read(entry).map_err(failed)?, &file)?;
-        Ok(self.present.insert((id, tensors)).1.clone())
+        self.present = Some((id, tensors.clone()));
+        Ok(tensors)
     }
 
     fn stored(&self, slices: &Slices, precision: Precision) -> Option<PartBlobs> {
         let main = self.read(slices.base.as_ref()?).ok()?;
-        let refine = slices.refine.as_ref().filter(|_| precision == Precision::Q8);
-        Some(PartBlobs { main, refine: refine.map(|entry| self.read(entry)).transpose().ok()? })
+        let refine = match &slices.refine {
+            Some(entry) if precision == Precision::Q8 => Some(self.read(entry).ok()?),
+            _ => None,
+        };
+        Some(PartBlobs { main, refine })
     }
 }
 

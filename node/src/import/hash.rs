@@ -57,14 +57,18 @@ impl ReadAt for Reader<'_> {
         }
         let began = Instant::now();
         let slow_reads = self.slow_reads.get();
-        match &*open {
-            Some((_, opened)) if slow_reads < Some(SLOW_READS_MAX) && read_uncached(opened, offset, into)? => {
+        let may_bypass_cache = slow_reads.is_none_or(|count| count < SLOW_READS_MAX);
+        if let Some((_, opened)) = &*open
+            && may_bypass_cache
+        {
+            let was_read = read_uncached(opened, offset, into)?;
+            if was_read {
                 let is_slow = began.elapsed().as_secs_f64() * FAST_DISK > into.len() as f64;
-                self.slow_reads.set(slow_reads.filter(|_| is_slow).map(|count| count + 1));
-                Ok(())
+                self.slow_reads.set(if is_slow { slow_reads.map(|count| count + 1) } else { None });
+                return Ok(());
             }
-            _ => self.source.read_at(file, offset, into),
         }
+        self.source.read_at(file, offset, into)
     }
 }
 
@@ -81,9 +85,11 @@ pub(super) fn hash_parts<E: Send>(
     let hash = |reader: &Reader<'_>, index: usize| {
         let part = &parts[index];
         let exact = digest_part(reader, part, ahead.digest(index, part));
-        let mut files = part.tensors.chunk_by(|a, b| a.file == b.file);
-        files.try_for_each(|tensors| source.check_unchanged(tensors[0].file))?;
-        Ok::<_, PartError<E>>((index, exact.map_err(|source| PartError::Slice { part: part.kind.clone(), source })?))
+        for tensors in part.tensors.chunk_by(|a, b| a.file == b.file) {
+            source.check_unchanged(tensors[0].file)?;
+        }
+        let exact = exact.map_err(|source| PartError::Slice { part: part.kind.clone(), source })?;
+        Ok::<_, PartError<E>>((index, exact))
     };
     let mut bytes = 0;
     let ends_run = |index: &usize| {
@@ -108,9 +114,12 @@ pub(super) fn hash_parts<E: Send>(
                     open: RefCell::new(None),
                     slow_reads: Cell::new(Some(0)),
                 };
-                while let Some(run) = runs.get(next.fetch_add(1, Ordering::Relaxed))
-                    && sender.send(run.iter().map(|index| hash(&reader, *index)).collect()).is_ok()
-                {}
+                while let Some(run) = runs.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    let blobs = run.iter().map(|index| hash(&reader, *index)).collect();
+                    if sender.send(blobs).is_err() {
+                        break;
+                    }
+                }
             });
         }
         for run in hashed {

@@ -265,7 +265,9 @@ fn cut(
     let cut = Cut::new(checkpoint, &importer.blobs)?;
     let mut candidates = Vec::new();
     for model in context.known.iter().filter(|model| model.has_files(&files)) {
-        candidates.extend(cut.could_be(&model.meta.manifest)?.then(|| model.clone()));
+        if cut.could_be(&model.meta.manifest)? {
+            candidates.push(model.clone());
+        }
     }
     // Report tokenizer and name errors before the weights are read.
     let text = load_text(checkpoint.config(), &files, candidates.is_empty() && !checkpoint.is_gguf())?;

@@ -24,7 +24,8 @@ impl ImportContext {
     pub fn resolve_aliases(&mut self, importer: &Importer, asked: &Location, opened: &CloudCheckpoint) {
         let state = importer.view.mesh();
         // An unconfirmed snapshot has no place, since it may be older than what the name serves.
-        self.claimed = self.asked.clone().or_else(|| source_name(asked)).filter(|_| !self.origin.places.is_empty());
+        let has_place = !self.origin.places.is_empty();
+        self.claimed = if has_place { self.asked.clone().or_else(|| source_name(asked)) } else { None };
         let holder = self.claimed.as_ref().and_then(|name| state.find(name));
         self.mergeable = holder.filter(|id| !is_in_training(importer, *id));
         let mirror = self.claimed.as_ref().and_then(|name| state.mirror_of(name));
@@ -45,9 +46,10 @@ impl ImportContext {
         let Some(model) = state.aliases.get(&name).and_then(|id| self.model(*id)) else { return };
         // A pull only ever made an alias for a model of the same shape. Any other is the user's.
         let manifest = &model.meta.manifest;
-        let has_shape = match asked.is_ladder() {
-            true => manifest.slices().count() == opened.parts().len(),
-            false => are_parts_of(manifest, opened.parts()),
+        let has_shape = if asked.is_ladder() {
+            manifest.slices().count() == opened.parts().len()
+        } else {
+            are_parts_of(manifest, opened.parts())
         };
         let keeps_both_versions = self.asked.is_some() && self.is_source_of(&state, model.meta.id);
         self.movable_alias = (has_shape && !keeps_both_versions).then_some(name);

@@ -22,15 +22,18 @@ const TOKENS_MAX: usize = 1 << 23;
 const QUOTED_IDS_MAX: usize = 16;
 
 /// Counts a request as running, here and in the node's advert, until it is dropped.
-struct Running(Arc<Record>, OwnOffer);
+struct Running {
+    record: Arc<Record>,
+    offer: OwnOffer,
+}
 
 impl Running {
     fn count(&self, change: i32) {
-        self.0.change(|it| {
+        self.record.change(|it| {
             it.counts.running = it.counts.running.saturating_add_signed(change);
             it.counts.requests_total += u64::from(change > 0);
             it.asked_at = Some(Instant::now());
-            self.1.set_activity(0, it.counts.running, false);
+            self.offer.set_activity(0, it.counts.running, false);
         });
     }
 }
@@ -54,10 +57,10 @@ impl Encoders {
             let message = format!("'{}' is not an embedding model", encoder.name);
             return Err(ServiceError::Invalid { param: Some("model"), message });
         };
-        let running = Running(self.record(model), self.0.view.offer().for_model(model));
-        let _open = running.0.requests.begin();
+        let running = Running { record: self.record(model), offer: self.0.view.offer().for_model(model) };
+        let _open = running.record.requests.begin();
         running.count(1);
-        let charged = self.tokenizer(&encoder, config.vocab_size, &running.0).await?;
+        let charged = self.tokenizer(&encoder, config.vocab_size, &running.record).await?;
         let limit = config.tokens_max.min(request.tokens_max.unwrap_or(usize::MAX));
         let dropped = CancellationToken::new();
         let _guard = dropped.clone().drop_guard();
@@ -83,10 +86,14 @@ impl Encoders {
         let encoder = self.find(model).ok()?;
         let mut details = ModelDetails::default();
         let Config::Embedder(config) = &encoder.config else { return None };
-        (details.family, details.parameters) = (config.family().into(), config.parameters());
-        (details.layers, details.hidden_size) = (config.layers(), config.dimensions());
-        (details.is_gguf, details.weight_type) = (encoder.entry.is_gguf, encoder.entry.weight_type.clone());
-        (details.size_bytes, details.memory_bytes) = (encoder.entry.weights.bytes, self.memory_bytes(model));
+        details.family = config.family().into();
+        details.parameters = config.parameters();
+        details.layers = config.layers();
+        details.hidden_size = config.dimensions();
+        details.is_gguf = encoder.entry.is_gguf;
+        details.weight_type = encoder.entry.weight_type.clone();
+        details.size_bytes = encoder.entry.weights.bytes;
+        details.memory_bytes = self.memory_bytes(model);
         details.context_tokens = config.tokens_max;
         Some(details)
     }

@@ -203,9 +203,10 @@ pub fn decode_call_with(frame: &Frame) -> Result<(Call, CallRequests), WireError
     if count.checked_mul(hidden * SUM_BYTES_MAX).is_none_or(|bytes| bytes > ROW_BYTES_MAX) {
         return Err(WireError::Invalid("the call has more rows than one reply can carry"));
     }
-    let rows = match requests.has_differences() {
-        true => differences::decode_rows(rest, count, hidden),
-        false => format.decode(rest, count, hidden),
+    let rows = if requests.has_differences() {
+        differences::decode_rows(rest, count, hidden)
+    } else {
+        format.decode(rest, count, hidden)
     };
     let experts = ExpertCall { layer, hidden, rows: rows.ok_or_else(payload)?, routes, steps };
     Ok((Call { model, format, sums, experts }, requests))
@@ -225,9 +226,12 @@ pub fn encode_done_with(
     requests: &CallRequests,
 ) -> Frame {
     let bytes = sums.multiples().len() * 4;
-    let write = |payload: &mut BytesMut| match requests.has_differences() {
-        true => differences::encode_sums(sums.multiples(), sums.width(), &requests.sizes(), payload),
-        false => format.encode(sums.multiples(), sums.width(), payload),
+    let write = |payload: &mut BytesMut| {
+        if requests.has_differences() {
+            differences::encode_sums(sums.multiples(), sums.width(), &requests.sizes(), payload)
+        } else {
+            format.encode(sums.multiples(), sums.width(), payload)
+        }
     };
     match class::number(class) {
         Some(number) => buffers::frame(&ShortDone(number, took_us), bytes, write),
@@ -273,9 +277,10 @@ pub fn decode_reply_with(
             if !class::check(class) {
                 return Err(WireError::Invalid("the kernel class is too long, not printable, or names no precision"));
             }
-            let multiples = match requests.has_differences() {
-                true => differences::decode_sums(&frame.payload, call.steps.len(), call.hidden),
-                false => format.decode(&frame.payload, call.steps.len(), call.hidden),
+            let multiples = if requests.has_differences() {
+                differences::decode_sums(&frame.payload, call.steps.len(), call.hidden)
+            } else {
+                format.decode(&frame.payload, call.steps.len(), call.hidden)
             };
             let multiples = multiples.ok_or_else(payload)?;
             let sums = ExpertSums::from_multiples(call.steps.clone(), call.hidden, multiples, call.slots());

@@ -82,10 +82,10 @@ impl RequestHandles {
             }
         })?;
         // The rows of another tower must not be cached under this one's keys.
-        if tower
+        let is_same_tower = tower
             .zip(self.tower(model))
-            .is_none_or(|(old, new)| old.weights.id != new.weights.id || old.config != new.config)
-        {
+            .is_some_and(|(old, new)| old.weights.id == new.weights.id && old.config == new.config);
+        if !is_same_tower {
             return Err(ServiceError::NotReady("the model's vision tower was replaced; send the request again".into()));
         }
         Ok(rows)

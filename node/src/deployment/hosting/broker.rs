@@ -132,7 +132,9 @@ impl Broker {
     pub(super) fn reject(&self, rejection: Rejection, next: Option<Limits>) {
         self.devices.send_if_modified(|devices| {
             let is_new = devices.faults.reject(rejection);
-            if let Some(next) = next.filter(|_| is_new) {
+            if let Some(next) = next
+                && is_new
+            {
                 devices.limits = vec![next];
                 devices.measured_gpu = None;
                 devices.returned_bytes = 0;
@@ -165,7 +167,9 @@ impl Broker {
     pub(super) fn note_offer(&self, model: ModelId, bytes: u64) {
         self.outcomes.send_modify(|(has_offered, failed)| {
             *has_offered = true;
-            failed.retain(|other| *other != model || bytes == 0);
+            if bytes > 0 {
+                failed.remove(&model);
+            }
         });
     }
 
@@ -205,12 +209,12 @@ impl Lease {
     /// Raises the lease to `bytes` if other models have left enough memory. Returns whether the lease is now at least
     /// `bytes`.
     pub fn grow(&self, bytes: u64) -> bool {
-        let mut has = false;
+        let mut is_enough = false;
         self.leases.send_if_modified(|leases| {
-            has = leases.grow(self.id, bytes);
+            is_enough = leases.grow(self.id, bytes);
             false
         });
-        has
+        is_enough
     }
 
     /// Lowers the lease to `bytes`. The memory above that must already be freed.

@@ -96,7 +96,11 @@ impl Link {
 
     pub fn send(&self, message: Message) {
         let is_queued = self.queue.outbox().push(message);
-        if is_queued { &self.queue.filled } else { &self.queue.overflowed }.notify_one();
+        if is_queued {
+            self.queue.filled.notify_one();
+        } else {
+            self.queue.overflowed.notify_one();
+        }
     }
 }
 

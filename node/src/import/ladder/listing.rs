@@ -190,7 +190,7 @@ pub async fn suggestion(importer: &Importer, asked: &Location, file: &Arc<CloudC
     let low = &low.tag;
     let high = &high.tag;
     Some(format!(
-        "{high} has {bytes}, and the mesh has {free} of memory for weights. The ladder {repository}:{low}..{high} fits: \
-         it starts at {low} and raises as many experts as memory allows"
+        "{high} has {bytes}, and the mesh has {free} of memory for weights. The ladder \
+         {repository}:{low}..{high} fits: it starts at {low} and raises as many experts as memory allows"
     ))
 }

@@ -137,7 +137,8 @@ impl Registry {
         }
         let why = if faults.is_empty() { "no other node is up".into() } else { Vec::from_iter(faults).join("; ") };
         Err(AdapterError::Unavailable(format!(
-            "{} has no intact copy of {} and cannot fetch one ({why}); start a node that has it, import it again, or roll it back",
+            "{} has no intact copy of {} and cannot fetch one ({why}); start a node that has it, import it again, \
+             or roll it back",
             self.node_name(),
             self.label(version)
         )))
@@ -147,7 +148,8 @@ impl Registry {
     pub async fn store(&self, content: Vec<u8>) -> Result<(), CommandError> {
         self.node.discard_weights(&self.meta, content.len() as u64, true).await;
         let _writing = self.adapters.0.writing.lock().await;
-        self.put(content).await.1.map_err(CommandError::Unstored)
+        let (_, stored) = self.put(content).await;
+        stored.map_err(CommandError::Unstored)
     }
 
     /// Replaces a blob of the version `version` that is missing or damaged on disk.
@@ -158,7 +160,8 @@ impl Registry {
             return Ok(());
         }
         let content = self.fetch(version, id, bytes).await?;
-        self.put(content).await.1.map_err(CopyError::Store)
+        let (_, stored) = self.put(content).await;
+        stored.map_err(CopyError::Store)
     }
 
     /// Replaces a damaged blob, whose size is `bytes`, with a peer's copy.

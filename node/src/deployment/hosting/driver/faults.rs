@@ -79,9 +79,10 @@ impl Driver {
             Start(_) | Panicked(_) | Stopped => error.to_string(),
             _ => return HostingError::load(what, error).into(),
         };
-        match self.settings.request.falls_back_from(device) {
-            true => Stop::Device(Fault::Device, why),
-            false => Stop::Device(Fault::Device, DeviceError::Missing { device, missing: why }.to_string()),
+        if self.settings.request.falls_back_from(device) {
+            Stop::Device(Fault::Device, why)
+        } else {
+            Stop::Device(Fault::Device, DeviceError::Missing { device, missing: why }.to_string())
         }
     }
 

@@ -19,8 +19,10 @@ const WHAT: &str = "the multi-token prediction layer";
 
 /// The embedding table at its lowest precision, for a stage that does not already have the table.
 fn embeddings(Hosted { meta, engine, .. }: &Hosted) -> Option<WantedPart<'_>> {
-    let part =
-        meta.manifest.trunk.iter().find(|part| part.name == "embeddings").filter(|_| engine.layers().start > 0)?;
+    if engine.layers().start == 0 {
+        return None;
+    }
+    let part = meta.manifest.trunk.iter().find(|part| part.name == "embeddings")?;
     Some(WantedPart::trunk(part, Precision::Q4).in_model(&meta.manifest))
 }
 

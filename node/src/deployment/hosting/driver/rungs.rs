@@ -43,10 +43,14 @@ impl Driver {
         let mut total = 0;
         loop {
             let model = Hosted { trunk, ..self.engine(index) };
-            let kinds = trunk_parts(&model.meta, &model.role, trunk).into_iter().map(|part| part.kind);
-            let (lengths, parts): (Vec<u64>, Vec<_>) =
-                kinds.filter_map(|kind| Some((pending(&model.meta, &kind, trunk)?.entry.bytes, (kind, trunk)))).unzip();
-            let left = lengths.iter().sum::<u64>();
+            let mut parts = Vec::new();
+            let mut left: u64 = 0;
+            for part in trunk_parts(&model.meta, &model.role, trunk) {
+                if let Some(range) = pending(&model.meta, &part.kind, trunk) {
+                    left += range.entry.bytes;
+                    parts.push((part.kind, trunk));
+                }
+            }
             if left == 0 {
                 return Ok(model);
             }
@@ -68,13 +72,15 @@ impl Driver {
         let task = self.node.imports.background(self.engine(index).meta.id);
         let mut total = 0;
         let mut loaded = Ok(());
-        let mut recorded = Ok(());
+        let mut recorded: Result<(), Stop> = Ok(());
         while !loads.is_empty() {
             let model = self.engine(index);
             let bytes = |load: &ExpertLoad| Some(pending(&model.meta, &kind(load), load.precision)?.entry.bytes);
             let known: Vec<_> = loads.extract_if(.., |load| bytes(load).is_none()).collect();
             // After a failed download, load only what has already arrived.
-            loads.retain(|_| recorded.is_ok());
+            if recorded.is_err() {
+                loads.clear();
+            }
             let left = loads.iter().filter_map(bytes).sum::<u64>();
             total = left.max(total);
             if left > 0 {
@@ -85,7 +91,10 @@ impl Driver {
                 (Err(stop @ (Stop::Device(..) | Stop::Interrupted)), _) | (_, Err(stop @ Stop::Interrupted)) => {
                     return Err(stop);
                 }
-                (load, record) => (loaded, recorded) = (loaded.and(load), recorded.and(record)),
+                (load, record) => {
+                    loaded = loaded.and(load);
+                    recorded = recorded.and(record);
+                }
             }
         }
         recorded.and(loaded)

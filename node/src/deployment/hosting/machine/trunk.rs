@@ -160,7 +160,7 @@ impl DeviceView<'_> {
         } else if planned < engine.trunk {
             self.fetchable(planned)
         } else {
-            // A ladder's trunk is raised in the background instead of swapped here.
+            // A ladder's trunk is upgraded later in the pass, by `raise_trunk`.
             engine.trunk
         };
         if engine.role == Role::NoLayers {
