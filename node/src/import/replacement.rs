@@ -94,24 +94,33 @@ impl ImportContext {
         // In Ollama's store and the Hugging Face cache, the path of the weights changes with each version. Record a
         // name that stays the same instead.
         let ollama = self.ollama.clone();
-        let path = ollama.as_ref().map_or_else(|| hub_cache::checkpoint(path), |model| model.manifest.clone());
+        let path = match &ollama {
+            Some(model) => model.manifest.clone(),
+            None => hub_cache::checkpoint(path),
+        };
         let path = canonical(&path).unwrap_or(path);
         let place = on_cached_branch(&path).unwrap_or_else(|| path.display().to_string());
         self.provenance.place = node_prefix(importer) + &place;
         self.origin.places.insert(self.provenance.place.clone());
-        let former = ollama.as_ref().and_then(|model| model.former_manifest());
-        self.origin.places.extend(former.map(|path| format!("{}{}", node_prefix(importer), path.display())));
-        self.origin.default_names.extend(default_name(&path).filter(|_| ollama.is_none()));
+        if let Some(former) = ollama.as_ref().and_then(|model| model.former_manifest()) {
+            self.origin.places.insert(format!("{}{}", node_prefix(importer), former.display()));
+        }
+
         let state = importer.view.mesh();
-        let names = state.registrations().map(|(_, model)| model.name.clone());
-        self.origin.default_names.extend(names.filter(|name| ollama.as_ref().is_some_and(|it| it.has_name(name))));
+        if let Some(ollama) = &ollama {
+            let names = state.registrations().map(|(_, model)| model.name.clone());
+            self.origin.default_names.extend(names.filter(|name| ollama.has_name(name)));
+        } else {
+            self.origin.default_names.extend(default_name(&path));
+        }
+
         for model @ KnownModel { meta, .. } in &self.known {
-            // Earlier releases recorded no source path, so compare the files that the blobs refer to.
-            let mut files = files_of(importer, model).map(|file| file == path || file.parent() == Some(&path));
+            // A model without a recorded source path is matched by the files that its blobs refer to.
             let is_unrecorded = state.record(meta.id).details.provenance.is_none();
-            if (is_unrecorded && files.next() == Some(true) && files.all(|is_there| is_there))
-                || is_changed_rung(&importer.data, meta.id, &path)
-            {
+            let is_at_path = |file: PathBuf| file == path || file.parent() == Some(&path);
+            let mut files = files_of(importer, model).peekable();
+            let is_stored_here = is_unrecorded && files.peek().is_some() && files.all(is_at_path);
+            if is_stored_here || is_changed_rung(&importer.data, meta.id, &path) {
                 self.origin.read_by.insert(meta.id);
             }
         }
@@ -133,7 +142,7 @@ impl ImportContext {
         let state = importer.view.mesh();
         if let Some(aliased) = state.find(self.provenance.place.trim_start_matches("hf://")) {
             let record = state.record(aliased);
-            let name = &state.record(aliased).registration.name;
+            let name = &record.registration.name;
             let first = record.details.provenance.as_ref().and_then(|it| it.place.parse::<Location>().ok());
             let mut defaults = first.iter().chain([opened.location()]).map(Location::model_name);
             let was_alias = record.details.provenance.as_ref().is_some_and(|it| it.was_alias);
@@ -157,10 +166,11 @@ impl ImportContext {
     fn pins_version(&self, importer: &Importer, old: &KnownModel, alias: &str) -> bool {
         let revision_of = |text: &str| revision(&text.parse().ok()?);
         let tag = self.ollama.as_ref().and_then(|new| new.sibling(alias).filter(|tag| tag.file != new.file));
-        revision_of(alias).is_some_and(|pinned| Some(pinned) != revision_of(&self.provenance.place))
-            || tag
-                .and_then(|tag| canonical(&tag.file).ok())
-                .is_some_and(|file| files_of(importer, old).any(|it| it == file))
+        if revision_of(alias).is_some_and(|pinned| Some(pinned) != revision_of(&self.provenance.place)) {
+            return true;
+        }
+        let tagged_file = tag.and_then(|tag| canonical(&tag.file).ok());
+        tagged_file.is_some_and(|tagged| files_of(importer, old).any(|file| file == tagged))
     }
 
     /// The model that the checkpoint replaces if it has changed.
@@ -192,6 +202,7 @@ impl ImportContext {
         self.source.as_ref().is_some_and(|source| source.without_revision() == location.without_revision())
     }
 
+    /// How the registered model `id` relates to the command's checkpoint.
     pub fn relation(&self, state: &MeshState, id: ModelId) -> Relation {
         if self.with_other_rungs.contains(&id) {
             return Relation::Mixed;
@@ -208,11 +219,15 @@ impl ImportContext {
             (None, Some(own)) => self.source.is_none() || self.is_same_repository(own),
             (None, None) => true,
         };
+        if is_meant {
+            return Relation::Related;
+        }
         let tower = record.details.tower.as_ref().and_then(|it| it.source.as_ref()?.parse::<Location>().ok());
-        let is_released = record.details.provenance.as_ref().is_none_or(|it| it.source.is_none());
+        let has_no_recorded_source = record.details.provenance.as_ref().is_none_or(|it| it.source.is_none());
         match own.zip(tower) {
-            _ if is_meant => Relation::Related,
-            Some((own, tower)) if is_released && own.without_revision() != tower.without_revision() => Relation::Mixed,
+            Some((own, tower)) if has_no_recorded_source && own.without_revision() != tower.without_revision() => {
+                Relation::Mixed
+            }
             _ => Relation::Foreign,
         }
     }
@@ -275,7 +290,8 @@ impl ImportContext {
         let now = Provenance { replaces: record.details.replaces(), ..self.provenance.clone() };
         let is_own = self.is_source_of(&state, id);
         let Some(known) = record.details.provenance.as_deref() else {
-            return (self.source.is_none() || is_own || record.registration.source.is_none()).then(|| now.into());
+            let is_other_source = self.source.is_some() && !is_own && record.registration.source.is_some();
+            return (!is_other_source).then(|| now.into());
         };
         let path = known.place.strip_prefix(&node_prefix(importer)).map(Path::new);
         let has_moved = path.is_some_and(|path| path.is_absolute() && !path.exists());

@@ -107,9 +107,10 @@ pub(crate) fn tag(name: &str) -> Option<&str> {
         bits.is_some_and(|bits| bits.starts_with(|c: char| c.is_ascii_digit()))
             || ["F16", "FP16", "BF16", "F32", "FP32"].contains(&word.as_str())
     };
+    // Candidates are tried from the right. One may start after an underscore, but does not end at one.
     let starts = stem.rmatch_indices(['-', '.', '_', '/']).map(|(at, _)| at + 1).chain([0]);
-    let words = starts.map(|start| (start, stem[start..].split(['-', '.', '/']).next().unwrap_or_default()));
-    let (start, word) = words.into_iter().find(|(_, word)| is_type(word))?;
+    let word_at = |start: usize| stem[start..].split(['-', '.', '/']).next().unwrap_or_default();
+    let (start, word) = starts.map(|start| (start, word_at(start))).find(|(_, word)| is_type(word))?;
     let prefix = if stem[..start].ends_with("UD-") { "UD-".len() } else { 0 };
     Some(&stem[start - prefix..start + word.len()])
 }
@@ -118,10 +119,11 @@ fn is_model(name: &str) -> bool {
     let file = name.rsplit('/').next().unwrap_or(name).to_ascii_lowercase();
     // Tell an importance matrix from a model quantized with one: the model has a quantization tag, while the matrix has
     // no tag or only a float tag.
-    let is_matrix = file.ends_with(".imatrix.gguf")
-        && !tag(&file).is_some_and(|tag| tag.contains('q') || tag.contains("fp4"))
-        || file.contains("imatrix") && tag(name).is_none();
-    is_gguf(name) && !is_matrix && !file.contains("mmproj") && !COMPANIONS.iter().any(|start| file.starts_with(start))
+    let is_quantized = || tag(&file).is_some_and(|tag| tag.contains('q') || tag.contains("fp4"));
+    let is_matrix =
+        (file.ends_with(".imatrix.gguf") && !is_quantized()) || (file.contains("imatrix") && tag(name).is_none());
+    let is_companion = file.contains("mmproj") || COMPANIONS.iter().any(|start| file.starts_with(start));
+    is_gguf(name) && !is_matrix && !is_companion
 }
 
 /// One file of each model.
@@ -154,19 +156,20 @@ fn family(name: &str) -> String {
 /// named after the model is preferred, then the nearest, then one of 16 bits. One with another name counts only if there
 /// is no other model that it could belong to.
 pub fn choose_projector<'a>(names: &BTreeSet<&'a str>, model: &str) -> Option<&'a str> {
-    let own = family(model);
-    let is_alone = models(names).iter().all(|name| family(name) == own);
+    let model_family = family(model);
+    let is_only_model = models(names).iter().all(|name| family(name) == model_family);
     let rank = |name: &'a str| {
         let (folder, file) = name.split_at(name.rfind('/').map_or(0, |at| at + 1));
         // In `NAME.Q8_0_mmproj.gguf`, the tag is found only without that word.
-        let rest = file.to_ascii_lowercase().replace("mmproj", "-");
-        let named = family(&rest);
-        let named = named.trim_end_matches("model");
-        let shared = own.contains(named).then_some(named.len());
-        let precision = ["f32", "bf16", "f16"].iter().position(|wanted| tag(&rest) == Some(wanted));
-        let is_projector = is_gguf(file) && rest.len() < file.len() && !file.starts_with("._");
-        (is_projector && model.starts_with(folder) && (is_alone || shared.is_some()))
-            .then_some(((shared, folder.len(), precision), name))
+        let unmarked = file.to_ascii_lowercase().replace("mmproj", "-");
+        let has_marker = unmarked.len() < file.len();
+        let projector_family = family(&unmarked);
+        let projector_family = projector_family.trim_end_matches("model");
+        let shared_name_len = model_family.contains(projector_family).then_some(projector_family.len());
+        let precision_rank = ["f32", "bf16", "f16"].iter().position(|wanted| tag(&unmarked) == Some(wanted));
+        let is_projector = is_gguf(file) && has_marker && !file.starts_with("._");
+        let fits_model = model.starts_with(folder) && (is_only_model || shared_name_len.is_some());
+        (is_projector && fits_model).then_some(((shared_name_len, folder.len(), precision_rank), name))
     };
     names.iter().copied().filter_map(rank).max().map(|(_, name)| name)
 }
@@ -175,12 +178,11 @@ pub fn choose_projector<'a>(names: &BTreeSet<&'a str>, model: &str) -> Option<&'
 /// contain a safetensors checkpoint or no model. A range selects its first rung, and `auto` the default quantization.
 pub(crate) fn choose(names: &BTreeSet<&str>, choice: Option<&Choice>) -> Result<Option<Vec<String>>, ChoiceError> {
     let models = models(names);
+    let has_safetensors = names.contains(SINGLE) || names.contains(INDEX);
     let chosen = match choice {
-        None if models.is_empty() || names.contains(SINGLE) || names.contains(INDEX) => return Ok(None),
+        None if models.is_empty() || has_safetensors => return Ok(None),
         Some(Choice::File(name)) if names.contains(name.as_str()) => name.as_str(),
-        Some(_) if models.is_empty() && (names.contains(SINGLE) || names.contains(INDEX)) => {
-            return Err(ChoiceError::OnlySafetensors);
-        }
+        Some(_) if models.is_empty() && has_safetensors => return Err(ChoiceError::OnlySafetensors),
         Some(_) if models.is_empty() => return Err(ChoiceError::NoGguf),
         Some(Choice::File(name)) => {
             return Err(ChoiceError::UnknownFile { name: name.clone(), available: list(&models) });
@@ -252,25 +254,28 @@ pub(crate) fn quantizations(
         return Err(ChoiceError::UnorderedRange { first: tags[at].to_owned(), second: tags[at + 1].to_owned() });
     }
     if let [(low, _), (high, _)] = rungs[..] {
-        rungs.splice(1..1, all.into_iter().filter(|(bytes, _)| low < *bytes && *bytes < high));
+        let between = all.into_iter().filter(|(bytes, _)| low < *bytes && *bytes < high);
+        rungs.splice(1..1, between);
     }
     Ok(rungs)
 }
 
 /// The models that match `wanted` best. Those without `MTP` or `imatrix` in their paths win.
 fn tagged<'a>(models: &[&'a str], wanted: &str) -> Vec<&'a str> {
-    let is = |text: &str| text.eq_ignore_ascii_case(wanted);
+    let is_wanted = |text: &str| text.eq_ignore_ascii_case(wanted);
     let words = |text: &str| format!("-{}-", text.to_ascii_lowercase().replace(['.', '/'], "-"));
+    // Strictest first. The first rule that matches any model decides.
     let rules: [&dyn Fn(&str) -> bool; 4] = [
-        &|name| is(stem(name)) || stem(name).rsplit('/').next().is_some_and(is),
-        &|name| tag(name).is_some_and(is),
+        &|name| is_wanted(stem(name)) || stem(name).rsplit('/').next().is_some_and(is_wanted),
+        &|name| tag(name).is_some_and(is_wanted),
         &|name| words(stem(name)).contains(&words(wanted)),
         // `MXFP4` for `MXFP4_MOE`.
-        &|name| tag(name).and_then(|tag| tag.to_ascii_uppercase().strip_suffix("_MOE").map(is)) == Some(true),
+        &|name| tag(name).and_then(|tag| tag.to_ascii_uppercase().strip_suffix("_MOE").map(is_wanted)) == Some(true),
     ];
-    let mut found = rules.iter().map(|rule| models.iter().copied().filter(|name| rule(name)).collect::<Vec<_>>());
-    let found = without(found.find(|found| !found.is_empty()).unwrap_or_default(), "mtp");
-    let (weighted, plain): (Vec<_>, _) = found.into_iter().partition(|name| name.to_lowercase().contains("imatrix"));
+    let mut by_rule = rules.iter().map(|rule| models.iter().copied().filter(|name| rule(name)).collect::<Vec<_>>());
+    let best = by_rule.find(|found| !found.is_empty()).unwrap_or_default();
+    let (weighted, plain): (Vec<_>, _) =
+        without(best, "mtp").into_iter().partition(|name| name.to_lowercase().contains("imatrix"));
     if plain.is_empty() { weighted } else { plain }
 }
 
@@ -279,7 +284,9 @@ fn list(models: &[&str]) -> String {
     let label = |name: &&str| tag(name).filter(|tag| tagged(models, tag) == [*name]).unwrap_or(name).to_owned();
     let mut labels: Vec<_> = models.iter().take(LISTED_MAX).map(label).collect();
     labels.sort();
-    labels.extend((models.len() > LISTED_MAX).then(|| format!("and {} more", models.len() - LISTED_MAX)));
+    if models.len() > LISTED_MAX {
+        labels.push(format!("and {} more", models.len() - LISTED_MAX));
+    }
     labels.join(", ")
 }
 

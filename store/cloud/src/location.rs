@@ -76,12 +76,15 @@ impl Location {
     /// [`LocationError`].
     pub fn from_argument(text: &str) -> Result<Self, LocationError> {
         let path = Path::new(text);
-        match !text.contains("://") && (path.is_dir() || (is_gguf(text) && path.is_file())) {
-            // A leading `./` keeps it from being parsed as a Hub name after it is printed.
-            true if !path.starts_with(".") && !path.starts_with("..") => Ok(Path::new(".").join(path).into()),
-            true => Ok(path.to_owned().into()),
-            false => text.parse(),
+        let exists_locally = !text.contains("://") && (path.is_dir() || (is_gguf(text) && path.is_file()));
+        if !exists_locally {
+            return text.parse();
         }
+        if path.starts_with(".") || path.starts_with("..") {
+            return Ok(path.to_owned().into());
+        }
+        // A leading `./` keeps it from being parsed as a Hub name after it is printed.
+        Ok(Path::new(".").join(path).into())
     }
 
     /// Whether it is a repository on the Hugging Face Hub.
@@ -91,14 +94,14 @@ impl Location {
 
     /// The checkpoint's display name: `ORG/NAME`, or the last path component.
     pub fn name(&self) -> &str {
-        let last = |path: &'_ str| path.trim_end_matches('/').rsplit('/').next().map_or(0, str::len);
+        let last_len = |path: &'_ str| path.trim_end_matches('/').rsplit('/').next().map_or(0, str::len);
         match &self.0 {
             Place::HuggingFace { name, .. } => name,
             Place::Bucket { bucket, folder, .. } if folder.is_empty() => bucket,
-            Place::Bucket { folder, .. } => &folder[folder.len() - last(folder)..],
+            Place::Bucket { folder, .. } => &folder[folder.len() - last_len(folder)..],
             Place::Web(url) => {
                 let path = url.path().trim_end_matches('/');
-                if path.is_empty() { url.host_str().unwrap_or_default() } else { &path[path.len() - last(path)..] }
+                if path.is_empty() { url.host_str().unwrap_or_default() } else { &path[path.len() - last_len(path)..] }
             }
             Place::Folder(path) => path.file_name().and_then(|name| name.to_str()).unwrap_or("checkpoint"),
         }
@@ -212,10 +215,12 @@ impl FromStr for Location {
         let Some((scheme, rest)) = text.split_once("://") else {
             let is_folder = !matches!(Path::new(text).components().next(), None | Some(Component::Normal(_)));
             let page = HUB_HOSTS.iter().find_map(|host| hub_page(text.strip_prefix(host)?.strip_prefix('/')?));
-            return if is_folder { folder(text) } else { page.or_else(|| hugging_face(text)) }.ok_or_else(unknown);
+            let location = if is_folder { folder(text) } else { page.or_else(|| hugging_face(text)) };
+            return location.ok_or_else(unknown);
         };
-        if rest.split('/').next().is_some_and(|host| host.contains('@') && scheme != "hf") || rest.contains(['?', '#'])
-        {
+        // In `hf://` addresses, `@` introduces a revision.
+        let has_user_info = scheme != "hf" && rest.split('/').next().is_some_and(|host| host.contains('@'));
+        if has_user_info || rest.contains(['?', '#']) {
             return Err(LocationError::Secret);
         }
         match scheme {
@@ -256,8 +261,8 @@ fn hugging_face(text: &str) -> Option<Location> {
         Some(tag) if is_word(tag) => Some(Choice::Tag(tag.into())),
         Some(_) => return None,
     };
-    (is_word(org) && is_word(model) && revision.is_none_or(is_revision))
-        .then(|| Location(Place::HuggingFace { name: name.into(), revision: revision.map(Into::into) }, choice))
+    let is_valid = is_word(org) && is_word(model) && revision.is_none_or(is_revision);
+    is_valid.then(|| Location(Place::HuggingFace { name: name.into(), revision: revision.map(Into::into) }, choice))
 }
 
 /// `ORG/NAME/FILE.gguf`.
@@ -270,9 +275,11 @@ fn hub_file(text: &str) -> Option<Location> {
 fn hub_page(path: &str) -> Option<Location> {
     let path = percent_decode_str(path.trim_matches('/')).decode_utf8().ok()?;
     let [org, model, kind, rest] = path.splitn(4, '/').collect::<Vec<_>>()[..] else { return hugging_face(&path) };
-    let segments = if rest.starts_with("refs/pr/") { 3 } else { 1 };
-    let end = rest.match_indices('/').nth(segments - 1).map(|(end, _)| end);
-    match (kind, end.map(|end| (&rest[..end], &rest[end + 1..]))) {
+    // `rest` is `REVISION[/PATH]`. A pull request's revision, `refs/pr/NUMBER`, contains slashes itself.
+    let revision_segments = if rest.starts_with("refs/pr/") { 3 } else { 1 };
+    let revision_end = rest.match_indices('/').nth(revision_segments - 1).map(|(end, _)| end);
+    let revision_and_path = revision_end.map(|end| (&rest[..end], &rest[end + 1..]));
+    match (kind, revision_and_path) {
         ("blob" | "resolve", Some((revision, file))) if is_gguf(file) => {
             hugging_face(&format!("{org}/{model}@{revision}:{file}"))
         }
@@ -286,12 +293,17 @@ fn hub_page(path: &str) -> Option<Location> {
 
 /// `BUCKET[/FOLDER][/FILE.gguf]`.
 fn bucket(scheme: Scheme, text: &str) -> Option<Location> {
-    let file = text.rsplit_once('/').filter(|(rest, file)| is_gguf(file) && is_inside(file) && !rest.ends_with('/'));
-    let (text, file) = file.map_or((text, None), |(rest, file)| (rest, Some(Choice::File(file.into()))));
-    let (bucket, folder) = text.trim_end_matches('/').split_once('/').unwrap_or((text.trim_end_matches('/'), ""));
+    let (path, file) = match text.rsplit_once('/') {
+        Some((parent, file)) if is_gguf(file) && is_inside(file) && !parent.ends_with('/') => {
+            (parent, Some(Choice::File(file.into())))
+        }
+        _ => (text, None),
+    };
+    let path = path.trim_end_matches('/');
+    let (bucket, folder) = path.split_once('/').unwrap_or((path, ""));
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
-    (!bucket.is_empty() && bucket.bytes().all(is_allowed) && (folder.is_empty() || is_inside(folder)))
-        .then(|| Location(Place::Bucket { scheme, bucket: bucket.into(), folder: folder.into() }, file))
+    let is_valid = !bucket.is_empty() && bucket.bytes().all(is_allowed) && (folder.is_empty() || is_inside(folder));
+    is_valid.then(|| Location(Place::Bucket { scheme, bucket: bucket.into(), folder: folder.into() }, file))
 }
 
 /// Parses the URL of a folder or GGUF file on a web server. A repository's page on huggingface.co maps to that

@@ -193,8 +193,12 @@ impl Cloud {
 /// a blob.
 async fn local_file(location: &Location) -> Option<(Location, Choice)> {
     let path = std::path::absolute(location.folder()?).ok()?;
-    tokio::fs::metadata(&path).await.ok().filter(std::fs::Metadata::is_file)?;
-    Some((path.parent()?.to_owned().into(), Choice::File(path.file_name()?.to_str()?.to_owned())))
+    if !tokio::fs::metadata(&path).await.ok()?.is_file() {
+        return None;
+    }
+    let folder = Location::from(path.parent()?.to_owned());
+    let name = path.file_name()?.to_str()?.to_owned();
+    Some((folder, Choice::File(name)))
 }
 
 impl Repository {
@@ -283,8 +287,9 @@ impl Repository {
         let hash = if let Source::Hub(hub) = &self.0.source { hub.listed_hash(name) } else { None };
         for _ in 0..download::ATTEMPTS {
             let whole = self.whole(name, most).await.map_err(|problem| self.error(Some(name), problem))?;
+            let is_intact = hash.as_ref().is_none_or(|hash| download::has_hash(&whole, hash));
             // A cached file may differ from its hash, because users edit cached configurations on purpose.
-            if hash.as_ref().is_none_or(|hash| download::has_hash(&whole, hash)) || self.cached(name).await?.is_some() {
+            if is_intact || self.cached(name).await?.is_some() {
                 return Ok(whole.into());
             }
         }
@@ -386,10 +391,11 @@ impl Repository {
         self.found(names, shards.into_iter().chain([CONFIG.to_owned()]).collect()).await
     }
 
-    /// The `needed` files, and those of `names` that exist.
-    async fn found(&self, names: BTreeSet<String>, needed: BTreeSet<String>) -> Result<Vec<File>, Problem> {
-        let files = names.into_iter().map(|name| (name, false)).chain(needed.into_iter().map(|name| (name, true)));
-        let files = stream::iter(files).map(|(name, is_needed)| async move {
+    /// The `needed` files, and the `optional` ones that exist.
+    async fn found(&self, optional: BTreeSet<String>, needed: BTreeSet<String>) -> Result<Vec<File>, Problem> {
+        let optional = optional.into_iter().map(|name| (name, false));
+        let needed = needed.into_iter().map(|name| (name, true));
+        let files = stream::iter(optional.chain(needed)).map(|(name, is_needed)| async move {
             match self.length(&name).await {
                 Ok(bytes) => Ok(Some(File { name, bytes })),
                 // A bucket without list permission answers 403 for missing files.

@@ -111,6 +111,7 @@ impl History {
             let newcomers = now.state.members.keys().filter(|node| !last.state.members.contains_key(node));
             last.fetched_bytes.extend(newcomers.map(|&node| (node, 0)));
             differences(&last, &now).into_iter().for_each(|event| self.add(event, now_ms));
+            // A counter or leader that this snapshot lacks keeps its last known value.
             last.fetched_bytes.append(&mut now.fetched_bytes);
             now = Snapshot { leader: now.leader.or(last.leader), fetched_bytes: last.fetched_bytes, ..now };
         }
@@ -118,13 +119,17 @@ impl History {
     }
 
     fn add(&mut self, event: Event, now_ms: u64) {
-        let lately = self.events.iter().rev().take_while(|(_, entry)| entry.at_ms + MERGE_WINDOW_MS >= now_ms);
-        let grown = lately.filter_map(|(&number, entry)| Some((number, entry.event.and(event)?))).next();
+        let recent = self.events.iter().rev().take_while(|(_, entry)| entry.at_ms + MERGE_WINDOW_MS >= now_ms);
+        let merged = recent.filter_map(|(&number, entry)| Some((number, entry.event.and(event)?))).next();
         let number = self.events.last_key_value().map_or(0, |(number, _)| number + 1);
-        if let Some((before, _)) = grown {
-            self.events.remove(&before);
-        }
-        self.events.insert(number, Entry { at_ms: now_ms, event: grown.map_or(event, |(_, event)| event) });
+        let event = match merged {
+            Some((earlier_number, merged)) => {
+                self.events.remove(&earlier_number);
+                merged
+            }
+            None => event,
+        };
+        self.events.insert(number, Entry { at_ms: now_ms, event });
         if self.events.len() > EVENTS_MAX {
             self.events.pop_first();
         }
@@ -154,10 +159,16 @@ fn differences(before: &Snapshot, now: &Snapshot) -> Vec<Event> {
     events.extend(
         before.down.difference(&now.down).filter(|node| are.contains_key(node)).map(|&node| Event::Back { node }),
     );
-    events.extend(now.leader.filter(|_| now.leader != before.leader).map(|node| Event::Leads { node }));
+    if let Some(node) = now.leader
+        && now.leader != before.leader
+    {
+        events.push(Event::Leads { node });
+    }
     let ranges =
         |seen: &Snapshot| seen.stages.iter().map(|(slot, stage)| (*slot, stage.layers.clone())).collect::<Vec<_>>();
-    events.extend((ranges(before) != ranges(now)).then_some(Event::Split { stages: now.stages.len() }));
+    if ranges(before) != ranges(now) {
+        events.push(Event::Split { stages: now.stages.len() });
+    }
     if !Arc::ptr_eq(&before.state, &now.state) {
         events.extend(placed(before.state.placement(), now.state.placement()));
     }
@@ -178,15 +189,19 @@ fn placed(before: Option<&Placement>, now: Option<&Placement>) -> Vec<Event> {
         let held = before.and_then(|before| before.replicas.get(expert));
         for (&node, replica) in replicas {
             let was = held.and_then(|held| held.get(&node));
-            *(if was.is_some() { &mut kept } else { &mut added }) += 1;
+            if was.is_some() {
+                kept += 1;
+            } else {
+                added += 1;
+            }
             if replica.ready.is_some() && replica.ready != was.and_then(|was| was.ready) {
                 *loaded.entry(node).or_default() += 1;
             }
         }
     }
-    let held = before.map_or(0, |before| before.replicas.values().map(BTreeMap::len).sum());
+    let replicas_before = before.map_or(0, |before| before.replicas.values().map(BTreeMap::len).sum());
     let is_new = before.is_none_or(|before| before.epoch != now.epoch);
-    let placed = Event::Placed { epoch: now.epoch.0, added, removed: held - kept };
+    let placed = Event::Placed { epoch: now.epoch.0, added, removed: replicas_before - kept };
     let loaded = loaded.into_iter().map(|(node, experts)| Event::Loaded { node, experts });
     is_new.then_some(placed).into_iter().chain(loaded).collect()
 }
