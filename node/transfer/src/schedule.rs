@@ -40,7 +40,8 @@ const RATE_LIFETIME: Duration = Duration::from_secs(5);
 /// A source is late after this multiple of its expected time per chunk.
 const LATE_FACTOR: f64 = 4.0;
 /// Lower and upper bounds on the silence after which a source is late.
-const LATE_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
+const LATE_MIN: Duration = Duration::from_secs(1);
+const LATE_MAX: Duration = Duration::from_secs(20);
 /// Silence after which a source that has delivered nothing yet is late.
 const FIRST_LATE: Duration = Duration::from_secs(3);
 /// Silence after which a peer is abandoned, even if it is the only source. Tolerates a node that is suspended for 40 s.
@@ -140,6 +141,21 @@ struct InFlight {
     is_paced: bool,
 }
 
+/// Exponentially decayed sums of bytes and seconds. Using the ratio of the sums keeps a buffered burst from inflating
+/// the rate for long.
+#[derive(Debug, Default)]
+struct Throughput {
+    bytes: f64,
+    seconds: f64,
+}
+
+impl Throughput {
+    fn record(&mut self, bytes: u64, elapsed: Duration) {
+        self.bytes = self.bytes * RATE_DECAY + bytes as f64;
+        self.seconds = self.seconds * RATE_DECAY + elapsed.as_secs_f64();
+    }
+}
+
 /// Outstanding requests and statistics of one source.
 #[derive(Debug)]
 struct Link {
@@ -147,9 +163,7 @@ struct Link {
     heard: Instant,
     /// Whether its outstanding chunks were reopened to other sources.
     is_reopened: bool,
-    /// Exponentially decayed sums of bytes and seconds. Using the ratio of the sums keeps a buffered burst from
-    /// inflating the rate for long.
-    rate: (f64, f64),
+    rate: Throughput,
     /// Minimum observed request latency.
     latency_min: Option<Duration>,
     /// Stream failures since the last reply.
@@ -165,7 +179,7 @@ impl Link {
             in_flight: VecDeque::new(),
             heard: now,
             is_reopened: false,
-            rate: (0.0, 0.0),
+            rate: Throughput::default(),
             latency_min: None,
             failures: 0,
             retry_at: now,
@@ -175,7 +189,7 @@ impl Link {
     }
 
     fn bytes_per_s(&self) -> Option<f64> {
-        (self.rate.1 > 0.0).then(|| self.rate.0 / self.rate.1)
+        (self.rate.seconds > 0.0).then(|| self.rate.bytes / self.rate.seconds)
     }
 
     fn in_flight_bytes(&self) -> u64 {
@@ -209,10 +223,9 @@ impl Link {
     /// The silence after which the source is late. A paced chunk takes seconds, whatever the source's rate.
     fn late_after(&self) -> Duration {
         if self.is_paced {
-            return LATE_BOUNDS.1;
+            return LATE_MAX;
         }
-        self.expected(0)
-            .map_or(FIRST_LATE, |expected| expected.mul_f64(LATE_FACTOR).clamp(LATE_BOUNDS.0, LATE_BOUNDS.1))
+        self.expected(0).map_or(FIRST_LATE, |expected| expected.mul_f64(LATE_FACTOR).clamp(LATE_MIN, LATE_MAX))
     }
 
     fn is_late(&self, now: Instant) -> bool {
@@ -279,7 +292,7 @@ impl Schedule {
             link.failures = link.failures.min(FAILURES_MAX - 1);
             // The link may have become slower, and pacing cannot hold back chunks that are already requested.
             if want.priority == Priority::Finer && link.in_flight.is_empty() && now > link.heard + RATE_LIFETIME {
-                link.rate = (0.0, 0.0);
+                link.rate = Throughput::default();
             }
         }
         self.complete(blob);
@@ -320,17 +333,17 @@ impl Schedule {
             since = since.min(link.late_after());
         }
         let Some(InFlight { bytes, asked, .. }) = link.remove_request(blob, chunk) else { return false };
-        link.rate = (link.rate.0 * RATE_DECAY + bytes as f64, link.rate.1 * RATE_DECAY + since.as_secs_f64());
+        link.rate.record(bytes, since);
         let took = now.saturating_duration_since(asked);
         link.latency_min = Some(link.latency_min.map_or(took, |latency_min| latency_min.min(took)));
-        (link.heard, link.failures) = (now, 0);
+        link.heard = now;
+        link.failures = 0;
         if std::mem::take(&mut link.is_reopened) {
             self.reclaim_requests(source);
         }
-        let is_needed = self.blobs.get_mut(&blob).is_some_and(|wanted| {
-            wanted.open.remove(&chunk);
-            wanted.missing.remove(&chunk)
-        });
+        let Some(wanted) = self.blobs.get_mut(&blob) else { return false };
+        wanted.open.remove(&chunk);
+        let is_needed = wanted.missing.remove(&chunk);
         if is_needed {
             self.storing.insert((blob, chunk), (source, bytes));
         }
@@ -386,7 +399,8 @@ impl Schedule {
     /// Records that a source cannot supply a requested chunk, and stops using it for that blob.
     pub fn lacks(&mut self, now: Instant, source: Source, (blob, chunk): (BlobId, u32), fault: SourceFault) {
         let Some(link) = self.links.get_mut(&source) else { return };
-        (link.heard, link.failures) = (now, 0);
+        link.heard = now;
+        link.failures = 0;
         let Some(request) = link.remove_request(blob, chunk) else { return };
         self.reopen(&[request]);
         if let Some(wanted) = self.blobs.get_mut(&blob) {
@@ -399,7 +413,7 @@ impl Schedule {
     pub fn broke(&mut self, now: Instant, source: Source, why: &str, is_final: bool) {
         let Some(link) = self.links.get_mut(&source) else { return };
         // Do not retry a cloud source that never delivered: its reader has already retried for a minute.
-        let is_final = is_final || matches!(source, Source::Cloud(_)) && link.latency_min.is_none();
+        let is_final = is_final || (matches!(source, Source::Cloud(_)) && link.latency_min.is_none());
         link.failures = if is_final { FAILURES_MAX } else { link.failures + 1 };
         link.retry_at = now + RECONNECT_BACKOFF * 2u32.pow(link.failures.min(8));
         link.is_reopened = false;
@@ -505,15 +519,18 @@ impl Schedule {
         let in_flight: u64 = self.links.values().filter(|link| !link.is_late(now)).map(Link::in_flight_bytes).sum();
         let background_bytes = (link.bytes_per_s().unwrap_or(0.0) * BACKGROUND_WINDOW_S) as u64;
         let is_short = link.in_flight_bytes() < background_bytes.max(CHUNK_BYTES as u64 / 2);
+        let fits_background_window = is_short || !self.is_background || matches!(source, Source::Cloud(_));
         // Paced sources take turns, so that further ones do not multiply the rate.
-        let has_turn = |other: &Link| other.is_paced && !other.in_flight.is_empty() && !other.is_late(now);
-        let is_free = !link.is_paced || !self.links.values().any(has_turn);
+        let holds_turn = |other: &Link| other.is_paced && !other.in_flight.is_empty() && !other.is_late(now);
+        let waits_for_turn = link.is_paced && self.links.values().any(holds_turn);
+        let fits_source_window = || link.in_flight_bytes() + storing(Some(source)) < link.window_bytes();
+        let fits_total_limit = || in_flight + storing(None) < BYTES_MAX;
         now >= link.retry_at
-            && is_free
-            && (is_short || !self.is_background || matches!(source, Source::Cloud(_)))
+            && !waits_for_turn
+            && fits_background_window
             && !link.is_late(now)
-            && link.in_flight_bytes() + storing(Some(source)) < link.window_bytes()
-            && in_flight + storing(None) < BYTES_MAX
+            && fits_source_window()
+            && fits_total_limit()
     }
 
     fn rank(&self, now: Instant, source: Source, likelihood: Likelihood) -> Rank {

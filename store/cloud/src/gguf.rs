@@ -153,8 +153,8 @@ fn family(name: &str) -> String {
 }
 
 /// The vision projector among `names` for the GGUF file `model`, from its folder or one above it. A projector that is
-/// named after the model is preferred, then the nearest, then one of 16 bits. One with another name counts only if there
-/// is no other model that it could belong to.
+/// named after the model is preferred, then the nearest, then one of 16 bits. One with another name counts only if
+/// there is no other model that it could belong to.
 pub fn choose_projector<'a>(names: &BTreeSet<&'a str>, model: &str) -> Option<&'a str> {
     let model_family = family(model);
     let is_only_model = models(names).iter().all(|name| family(name) == model_family);

@@ -74,10 +74,12 @@ impl Pull<'_> {
         let own = own_source(record);
         if !self.checkpoint.location().is_on_hub() {
             let is_same_file = own == self.context.source;
-            return provenance.filter(|it| is_same_file && it.place == self.context.provenance.place)?.version;
+            let provenance = provenance?;
+            let is_same_address = is_same_file && provenance.place == self.context.provenance.place;
+            return if is_same_address { provenance.version } else { None };
         }
         let own = own.filter(|own| own.is_on_hub())?;
-        // Earlier releases recorded no version, or sometimes that of a later commit.
+        // A record without a source has no version, or possibly that of a later commit, so ask the Hub.
         if provenance.is_none_or(|it| it.source.is_none()) && self.context.is_same_repository(&own) {
             return version_of(&*self.importer.cloud.open(&own).await.ok()?);
         }

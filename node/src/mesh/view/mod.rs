@@ -239,11 +239,11 @@ impl MeshView {
 
     /// Explains a lost quorum and how to restore it. `None` unless the quorum is lost.
     pub fn quorum_lost(&self) -> Option<String> {
-        let lost = || {
-            let lost = self.quorum().why_lost(&self.mesh().labels());
-            lost.map(|lost| self.exclusion().or_else(|| self.upgrade_blocks_quorum()).unwrap_or(lost))
-        };
-        self.only_voter_lost().or_else(lost)
+        if let Some(why) = self.only_voter_lost() {
+            return Some(why);
+        }
+        let general_reason = self.quorum().why_lost(&self.mesh().labels())?;
+        Some(self.exclusion().or_else(|| self.upgrade_blocks_quorum()).unwrap_or(general_reason))
     }
 
     /// The explanation if the only voter cannot commit because its log was rolled back or diverged.
@@ -412,16 +412,19 @@ impl MeshView {
             ..PlanFacts::default()
         };
         let mut demands = Vec::new();
-        for (node, (state_of_node, advert)) in adverts {
+        for (node, (node_liveness, advert)) in adverts {
             let of_peer = || peers.get(&ids::peer_id(&state.members.get(&node)?.peer)?)?.status;
             let status = if node == self.node() { self.gossip.status() } else { of_peer() };
             let advert = advert.unwrap_or_default();
-            facts.cannot_raise |= state_of_node != Liveness::Down && advert.progress.stall.is_some();
+            let is_live = node_liveness != Liveness::Down;
+            facts.cannot_raise |= is_live && advert.progress.stall.is_some();
             facts.stage_offers.extend(advert.stage_offer.map(|offer| (node, Arc::new(offer))));
             facts.compute.extend(status.map(|status| (node, status.compute)));
             facts.allowances.insert(node, advert.allowance);
             facts.trunk_accepts.extend(advert.trunk_accepts.map(|bounds| (node, bounds)));
-            demands.extend((state_of_node != Liveness::Down).then_some(advert.demand));
+            if is_live {
+                demands.push(advert.demand);
+            }
         }
         facts.recent_context = mesh_context(&demands);
         facts
@@ -615,8 +618,30 @@ pub struct Changes {
     direct: watch::Receiver<()>,
     models: watch::Receiver<BTreeMap<ModelId, Arc<ModelMeta>>>,
     releases: Releases,
-    /// Each peer's liveness, start time and advert version, and whether it has been heard from, as last reported.
-    seen: Vec<(PeerId, Liveness, u64, u64, bool)>,
+    /// The peers as last reported.
+    seen: Vec<PeerSummary>,
+}
+
+/// The state of a peer, without the measurements that change even in an idle mesh.
+#[derive(PartialEq)]
+struct PeerSummary {
+    peer: PeerId,
+    liveness: Liveness,
+    started_ms: u64,
+    facts_version: u64,
+    is_heard: bool,
+}
+
+impl PeerSummary {
+    fn new(peer: PeerId, view: &PeerView) -> Self {
+        Self {
+            peer,
+            liveness: liveness(view),
+            started_ms: view.started_ms,
+            facts_version: view.facts_version,
+            is_heard: view.last_heard.is_some(),
+        }
+    }
 }
 
 impl Changes {
@@ -639,10 +664,9 @@ impl Changes {
                 }
                 let peers = self.peers.borrow().clone();
                 let peers = self.releases.split(peers).usable;
-                let now = peers
-                    .iter()
-                    .map(|(id, it)| (*id, liveness(it), it.started_ms, it.facts_version, it.last_heard.is_some()));
-                if std::mem::replace(&mut self.seen, now.collect()) != self.seen {
+                let current: Vec<_> = peers.iter().map(|(peer, view)| PeerSummary::new(*peer, view)).collect();
+                if current != self.seen {
+                    self.seen = current;
                     break changed;
                 }
             }

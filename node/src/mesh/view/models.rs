@@ -173,8 +173,10 @@ impl MeshView {
         let round_trips = self.round_trips_us();
         let Some(entry) = state.record(model).details.encoder() else { return Vec::new() };
         let each = self.each_member(|node, peer| {
-            let liveness = Some(peer.map_or(Liveness::Up, liveness)).filter(|it| *it != Liveness::Down)?;
-            self.node_budget(node, peer).filter(|budget| budget.memory_bytes > 0)?;
+            let liveness = peer.map_or(Liveness::Up, liveness);
+            if liveness == Liveness::Down || self.node_budget(node, peer)?.memory_bytes == 0 {
+                return None;
+            }
             let ModelAdvert { encoder, encoder_disk, allowance, .. } =
                 self.advert_for(Some(model), node, peer).unwrap_or_default();
             let EncoderAdvert { threads, is_loaded, aside_bytes } = encoder.unwrap_or_default();
@@ -235,14 +237,16 @@ impl MeshView {
         if self.registry().is_unread(id) || self.unscoped().mesh().is_embedder(id) {
             return None;
         }
-        coel_placement::internal::obstacle(&self.inputs_for(id), id)
-            .or_else(|| self.model().filter(|own| *own == id).and_then(|_| self.lack_of_space()))
+        if let Some(obstacle) = coel_placement::internal::obstacle(&self.inputs_for(id), id) {
+            return Some(obstacle);
+        }
+        if self.model() == Some(id) { self.lack_of_space() } else { None }
     }
 
     /// Why the model that is being loaded has no placement, if the cause is free disk space.
     pub(crate) fn lack_of_space(&self) -> Option<String> {
         let is_unplaced = self.resident().is_some() && self.mesh().placement().is_none();
-        is_unplaced.then(|| self.planning_inputs().lack_of_space())?
+        if is_unplaced { self.planning_inputs().lack_of_space() } else { None }
     }
 
     /// The inputs of a model's planner. If a live member's offer was made for another model load or memory share, it is
@@ -255,7 +259,8 @@ impl MeshView {
             let Some((advert, resident)) = advert.as_mut().zip(resident.as_ref()) else { continue };
             let wanted = Basis { load: resident.load, share_bytes: resident.share(node) };
             if *liveness != Liveness::Down && !advert.is_for(wanted) {
-                (Arc::make_mut(&mut advert.offer).trunk, advert.stage_offer) = (None, None);
+                Arc::make_mut(&mut advert.offer).trunk = None;
+                advert.stage_offer = None;
             }
         }
         self.localized(self.for_planning(self.facts_from(state, adverts)))

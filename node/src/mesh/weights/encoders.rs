@@ -142,9 +142,15 @@ impl EncoderStore {
     }
 
     fn set_failed(&self, model: ModelId, blob: BlobId, has_failed: bool) {
-        self.failures.send_if_modified(|all| match has_failed {
-            true => all.insert(model, blob).is_none(),
-            false => all.get(&model) == Some(&blob) && all.remove(&model).is_some(),
+        self.failures.send_if_modified(|all| {
+            if has_failed {
+                return all.insert(model, blob).is_none();
+            }
+            let is_recorded = all.get(&model) == Some(&blob);
+            if is_recorded {
+                all.remove(&model);
+            }
+            is_recorded
         });
     }
 
@@ -257,12 +263,12 @@ impl EncoderStore {
                 let held = self.has(&entry).await.then_some(entry.weights.id);
                 let store = self.clone();
                 let room_bytes = run_blocking(move || {
-                    store
-                        .keep_entry(model, &entry)
-                        .unwrap_or_else(|error| debug!(%model, %error, "cannot save an encoder's entry"));
+                    if let Err(error) = store.keep_entry(model, &entry) {
+                        debug!(%model, %error, "cannot save an encoder's entry");
+                    }
                     if offers_disk { spare_room_bytes(&store.blobs) } else { 0 }
-                });
-                let room_bytes = room_bytes.await;
+                })
+                .await;
                 let has_failed = failed.contains_key(&model);
                 self.view.offer().for_model(model).set_encoder_disk(EncoderDisk { held, room_bytes, has_failed });
             }
@@ -270,10 +276,11 @@ impl EncoderStore {
                 sleep(SCAN_PERIOD).await;
                 let _ = beat::timeout(RECHECK, changes.changed()).await;
             };
+            let encoders_changed = async { log.wait_for(|log| encoders(log) != seen).await.is_ok() };
             tokio::select! {
                 () = due, if !seen.is_empty() => {}
                 Ok(()) = failures.changed() => {}
-                is_running = async { log.wait_for(|log| encoders(log) != seen).await.is_ok() } => if !is_running { return },
+                is_running = encoders_changed => if !is_running { return },
             }
         }
     }
@@ -295,7 +302,8 @@ impl EncoderStore {
         let mut missing = Vec::new();
         for (model, entry) in self.view.mesh().encoders().filter(|(_, entry)| !census.holders(entry).is_empty()) {
             let is_planned = census.plan.models.get(&census_id(entry)).is_some_and(|plan| !plan.fetch.is_empty());
-            let weights = Some(&entry.weights).filter(|_| is_planned || self.view.offer().get().store_only);
+            let wants_weights = is_planned || self.view.offer().get().store_only;
+            let weights = wants_weights.then_some(&entry.weights);
             let wanted = entry.files.iter().map(|file| &file.blob).chain(weights);
             missing.extend(wanted.filter(|blob| !self.blobs.has(&blob.id)).map(|blob| (model, blob.clone())));
         }
@@ -324,9 +332,10 @@ impl EncoderStore {
                 }
             }
             pause = if has_failed { RETRY_MAX.min(2 * pause) } else { SETTLE };
+            let frames_changed = async { log.wait_for(|log| frames(log) != seen).await.is_ok() };
             tokio::select! {
                 () = sleep(pause), if has_failed => {}
-                is_running = async { log.wait_for(|log| frames(log) != seen).await.is_ok() } => if !is_running { return },
+                is_running = frames_changed => if !is_running { return },
             }
         }
     }

@@ -157,8 +157,12 @@ impl Disk {
             let held_bytes = self.occupied(move |id| id == other).await.kept_bytes;
             awaited_bytes += self.floor_bytes(&log, other).saturating_sub(held_bytes);
         }
-        let left = |taken: u64| budget.saturating_sub(taken.next_multiple_of((budget / STEPS).max(1)));
-        Some(left(kept_bytes + awaited_bytes).max(self.floor_bytes(&log, model).min(left(kept_bytes))))
+        let step = (budget / STEPS).max(1);
+        let left_after = |taken: u64| budget.saturating_sub(taken.next_multiple_of(step));
+        let unreserved_bytes = left_after(kept_bytes + awaited_bytes);
+        // The reservation does not reduce the offer below this model's own floor.
+        let guaranteed_bytes = self.floor_bytes(&log, model).min(left_after(kept_bytes));
+        Some(unreserved_bytes.max(guaranteed_bytes))
     }
 
     /// The quota that the model's tower takes, if no live peer has a copy and it therefore cannot be evicted.
@@ -254,7 +258,8 @@ impl Disk {
             if checks.allows(&blob) {
                 let blobs = self.blobs.clone();
                 let id = blob.file.id;
-                if run_blocking(move || !blobs.is_marked(&id) && blobs.discard_copy(&id).is_ok()).await {
+                let is_discarded = run_blocking(move || !blobs.is_marked(&id) && blobs.discard_copy(&id).is_ok()).await;
+                if is_discarded {
                     self.fetcher.forget(&id);
                     freed += blob.file.bytes;
                 }
@@ -270,10 +275,10 @@ impl Disk {
     pub async fn confirm(&self, checks: &mut Checks, judged: &[Judged], promises: impl Fn(NodeId) -> bool) {
         loop {
             let open = checks.open(judged);
-            let mut asked = Vec::new();
             if open.is_empty() {
                 return;
             }
+            let mut asked = Vec::new();
             for (node, ids) in &open {
                 asked.push(self.ask_to_check(*node, ids.iter().copied().collect(), promises(*node)));
             }
@@ -289,8 +294,8 @@ impl Disk {
     async fn ask_to_check(&self, node: NodeId, ids: Vec<BlobId>, promises: bool) -> Option<BTreeSet<BlobId>> {
         let peer = ids::peer_id(&self.log().members.get(&node)?.peer)?;
         let mut changes = self.view.changes();
-        let each = ids.chunks(ids.len().div_ceil(CHECKS_AT_ONCE));
-        let asked = Vec::from_iter(each.map(|some| checked_by(&self.fetcher, peer, some, promises)));
+        let batches = ids.chunks(ids.len().div_ceil(CHECKS_AT_ONCE));
+        let asked = Vec::from_iter(batches.map(|batch| checked_by(&self.fetcher, peer, batch, promises)));
         let gone = async {
             while self.view.is_staying(node) && !self.view.down().contains(&node) && changes.changed().await {}
         };
@@ -339,10 +344,10 @@ impl Disk {
     }
 
     async fn occupied_by_others(&self, own: Option<ModelId>) -> Occupied {
-        match self.has_others(own) {
-            true => self.occupied(move |model| Some(model) != own).await,
-            false => Occupied::default(),
+        if !self.has_others(own) {
+            return Occupied::default();
         }
+        self.occupied(move |model| Some(model) != own).await
     }
 
     /// The usage of the `chosen` models, excluding blobs that they share with other models.

@@ -23,7 +23,9 @@ impl MeshView {
         let members = self.members(&self.mesh(), model);
         let there = members.iter().filter(|(node, facts)| **node != self.node() && facts.liveness != Liveness::Down);
         let complete = |facts: &MemberFacts| facts.offer.as_ref().is_some_and(|offer| offer.has_all_of(model));
-        (there.clone().map(|(&node, _)| node).collect(), there.clone().any(|(_, facts)| complete(facts)))
+        let nodes = there.clone().map(|(&node, _)| node).collect();
+        let has_complete = there.clone().any(|(_, facts)| complete(facts));
+        (nodes, has_complete)
     }
 
     /// The sources of a blob: other members, and the cloud if it is this node's turn. `expert` is `None` for a trunk
@@ -78,7 +80,8 @@ impl MeshView {
             range_needs(meta.sizes.spec(), &layers, part).then_some(slot.node)
         };
         let running = deployment.running.iter().map(|(slot, running)| (slot, &running.stage));
-        let holders = &running.filter_map(loads).collect() | &serving(state, meta.id, None);
+        let mut holders: BTreeSet<_> = running.filter_map(loads).collect();
+        holders.extend(serving(state, meta.id, None));
         let wanting: BTreeSet<_> = planned_stages(deployment).filter_map(loads).collect();
 
         let peers: Vec<_> = holders.iter().filter_map(|node| ids::peer_id(&state.members.get(node)?.peer)).collect();
@@ -146,7 +149,8 @@ impl MeshView {
         let members = self.members(state, model);
         let is_there = |node: &NodeId| members.get(node).is_some_and(|facts| facts.liveness == Liveness::Up);
         let lacking = lacking.into_iter().filter(is_there).chain([self.node()]);
-        (reads_cloud(what, lacking, now_ms()) == Some(self.node())).then_some(BlobSource {
+        let is_own_turn = reads_cloud(what, lacking, now_ms()) == Some(self.node());
+        is_own_turn.then_some(BlobSource {
             source: Source::Cloud(Place::ORIGIN),
             name: location,
             likelihood: Likelihood::Cloud,
