@@ -11,24 +11,37 @@ use super::wire::Capacity;
 
 pub(super) type Ranges = Vec<(NodeId, Range<u16>)>;
 
+/// The constraints on the size of each node's range.
+#[derive(Clone, Copy)]
+struct Strategy {
+    /// Size it in proportion to the bytes that the node already has, so that no disk fills with the whole model.
+    in_proportion: bool,
+    /// Limit it to the layers that fit the node's free disk space.
+    within_free: bool,
+}
+
+/// Tried in order. The last one relies on nodes to discard weights that they were not assigned.
+const STRATEGIES: [Strategy; 3] = [
+    Strategy { in_proportion: true, within_free: true },
+    Strategy { in_proportion: false, within_free: true },
+    Strategy { in_proportion: true, within_free: false },
+];
+
 /// The layer range of each node. `nodes` must be non-empty, in order of preference, and each [`Capacity`] must cover
 /// all `layers`. Ranges start only at layers that `can_start` accepts.
 pub(super) fn divide(nodes: &[(NodeId, Capacity)], layers: u16, can_start: &dyn Fn(u16) -> bool) -> Ranges {
     if let Some((node, _)) = nodes.iter().find(|(_, disk)| disk.missing_bytes.iter().all(|bytes| *bytes == 0)) {
         return vec![(*node, 0..layers)];
     }
-    // Try three strategies in order. First, size each node's range in proportion to the bytes that it already has, so
-    // that no disk fills with the whole model. Second, use any ranges that fit the disks. Last, ignore free space, and
-    // rely on nodes to discard weights that they were not assigned.
     let preferred: Vec<_> = nodes.iter().collect();
     let mut by_holdings = preferred.clone();
     by_holdings.sort_by(|(_, a), (_, b)| centre_of_missing(b).total_cmp(&centre_of_missing(a)));
-    let cheapest = |(in_proportion, within_free)| {
-        let plans =
-            [&preferred, &by_holdings].map(|order| assign(order, layers, can_start, in_proportion, within_free));
+    let cheapest = |strategy: Strategy| {
+        let plans = [&preferred, &by_holdings].map(|order| assign(order, layers, can_start, strategy));
         plans.into_iter().flatten().min_by_key(|(_, fetched_bytes)| *fetched_bytes)
     };
-    [(true, true), (false, true), (true, false)].into_iter().find_map(cheapest).unwrap_or_default().0
+    let (ranges, _) = STRATEGIES.into_iter().find_map(cheapest).unwrap_or_default();
+    ranges
 }
 
 /// The mean layer index of the bytes that a node lacks. A node that lacks late layers is best given early ones.
@@ -43,30 +56,37 @@ fn assign(
     nodes: &[&(NodeId, Capacity)],
     layers: u16,
     can_start: &dyn Fn(u16) -> bool,
-    in_proportion: bool,
-    within_free: bool,
+    strategy: Strategy,
 ) -> Option<(Ranges, u128)> {
     let weight = |disk: &Capacity| u128::from(disk.held_bytes) + 1;
-    let mut weights: u128 = nodes.iter().map(|(_, disk)| weight(disk)).sum();
+    let mut weight_left: u128 = nodes.iter().map(|(_, disk)| weight(disk)).sum();
     let mut ranges = Vec::new();
     let mut start = 0;
     let mut fetched_bytes = 0;
     for (node, disk) in nodes {
         let mut count = layers - start;
-        if in_proportion {
-            count = ((u128::from(count) * weight(disk) + weights / 2) / weights) as u16;
+        if strategy.in_proportion {
+            count = ((u128::from(count) * weight(disk) + weight_left / 2) / weight_left) as u16;
         }
         let missing = disk.missing_bytes.iter().skip(start.into());
-        if within_free {
-            let wanted = missing.clone().take(count.into());
-            let fitting = wanted.scan(disk.free_bytes, |free, bytes| free.checked_sub(*bytes).map(|rest| *free = rest));
-            count = fitting.count() as u16;
+        if strategy.within_free {
+            let mut free_bytes = disk.free_bytes;
+            let mut fitting = 0;
+            for bytes in missing.clone().take(count.into()) {
+                let Some(rest) = free_bytes.checked_sub(*bytes) else { break };
+                free_bytes = rest;
+                fitting += 1;
+            }
+            count = fitting;
         }
+        // Shorten the range until it ends the model, or ends where the next one can start.
         count = (1..=count).rfind(|count| start + count == layers || can_start(start + count)).unwrap_or(0);
-        ranges.extend((count > 0).then_some((*node, start..start + count)));
+        if count > 0 {
+            ranges.push((*node, start..start + count));
+        }
         fetched_bytes += missing.take(count.into()).map(|bytes| u128::from(*bytes)).sum::<u128>();
         start += count;
-        weights -= weight(disk);
+        weight_left -= weight(disk);
     }
     (start == layers).then_some((ranges, fetched_bytes))
 }

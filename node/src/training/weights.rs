@@ -85,7 +85,8 @@ impl ModelTraining<'_> {
             let experts = ExpertId::new(layer, 0)..=ExpertId::new(layer, u16::MAX);
             for (&expert, slices) in meta.manifest.experts.range(experts) {
                 let precision = job.precision.or_else(|| held.get(&expert).copied()).or_else(|| elsewhere(expert));
-                parts.push(WantedPart::expert(meta, expert, slices.nearest(precision.unwrap_or(trunk)).0)?);
+                let (nearest, _) = slices.nearest(precision.unwrap_or(trunk));
+                parts.push(WantedPart::expert(meta, expert, nearest)?);
             }
             Ok(parts)
         };
@@ -106,8 +107,8 @@ impl ModelTraining<'_> {
     /// Reports how many bytes of each layer this node would have to fetch, how many it has in total, and how much disk
     /// space is free.
     pub(super) async fn capacity(&self, meta: &ModelMeta, job: &Job) -> Result<Capacity, Fault> {
-        if job.precision.is_some_and(|precision| precision != Precision::Exact) && self.node.view.lacks_slices(meta.id)
-        {
+        let needs_slices = job.precision.is_some_and(|precision| precision != Precision::Exact);
+        if needs_slices && self.node.view.lacks_slices(meta.id) {
             return Err(Fault::Lost("it does not know the model's slices yet".into()));
         }
         let stored = |parts: &Vec<WantedPart<'_>>| parts.iter().map(StoredPart::of).collect::<Result<Vec<_>, _>>();

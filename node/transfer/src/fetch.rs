@@ -115,19 +115,10 @@ impl Fetcher {
         let (orders, ordered) = unbounded_channel();
         let watch = Arc::<DownloadWatch>::default();
         let downloads = Downloads::new(gossip.clone(), blobs.clone(), metrics.clone(), watch.clone(), cloud, ordered);
-        (
-            Self {
-                gossip,
-                blobs,
-                metrics,
-                orders,
-                watch,
-                pacer: downloads.pacer.clone(),
-                damaged: Arc::default(),
-                queries: Arc::default(),
-            },
-            downloads,
-        )
+        let pacer = downloads.pacer.clone();
+        let fetcher =
+            Self { gossip, blobs, metrics, orders, watch, pacer, damaged: Arc::default(), queries: Arc::default() };
+        (fetcher, downloads)
     }
 
     /// Download progress and distrusted sources.
@@ -415,7 +406,9 @@ impl Fetcher {
             for some in blobs.chunks(BLOBS_MAX) {
                 stream.send(&ask_held(some)).await.ok()?;
                 let answer = stream.recv().await.ok()??;
-                decode_header::<ChunkReply>(&answer).ok().filter(|reply| *reply == ChunkReply::Held)?;
+                if decode_header::<ChunkReply>(&answer).ok()? != ChunkReply::Held {
+                    return None;
+                }
                 status.extend(answer.payload.iter().take(some.len()));
             }
             Some(status)

@@ -40,8 +40,7 @@ const RATE_LIFETIME: Duration = Duration::from_secs(5);
 /// A source is late after this multiple of its expected time per chunk.
 const LATE_FACTOR: f64 = 4.0;
 /// Lower and upper bounds on the silence after which a source is late.
-const LATE_MIN: Duration = Duration::from_secs(1);
-const LATE_MAX: Duration = Duration::from_secs(20);
+const LATE_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
 /// Silence after which a source that has delivered nothing yet is late.
 const FIRST_LATE: Duration = Duration::from_secs(3);
 /// Silence after which a peer is abandoned, even if it is the only source. Tolerates a node that is suspended for 40 s.
@@ -222,10 +221,11 @@ impl Link {
 
     /// The silence after which the source is late. A paced chunk takes seconds, whatever the source's rate.
     fn late_after(&self) -> Duration {
+        let (late_min, late_max) = LATE_BOUNDS;
         if self.is_paced {
-            return LATE_MAX;
+            return late_max;
         }
-        self.expected(0).map_or(FIRST_LATE, |expected| expected.mul_f64(LATE_FACTOR).clamp(LATE_MIN, LATE_MAX))
+        self.expected(0).map_or(FIRST_LATE, |expected| expected.mul_f64(LATE_FACTOR).clamp(late_min, late_max))
     }
 
     fn is_late(&self, now: Instant) -> bool {

@@ -90,7 +90,10 @@ impl Cache {
 /// The real path of a cached file, if it exists and has the expected size.
 pub(crate) fn usable(path: &Path, bytes: Option<u64>) -> Option<PathBuf> {
     let found = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
-    bytes.is_none_or(|bytes| bytes == found.len()).then(|| coel_os::path::canonicalize(path).ok())?
+    if bytes.is_some_and(|bytes| bytes != found.len()) {
+        return None;
+    }
+    coel_os::path::canonicalize(path).ok()
 }
 
 /// Whether `text` is a SHA-256 or a Git object hash, by which the Hub names contents.

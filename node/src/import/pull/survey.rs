@@ -87,8 +87,8 @@ impl Pull<'_> {
     }
 }
 
-/// Whether live members have every part of `model`. Slices count in place of exact weights that have no room here, since
-/// a disk budget evicts those.
+/// Whether live members have every part of `model`. Slices count in place of exact weights that have no room here,
+/// since a disk budget evicts those.
 async fn is_whole(importer: &Importer, model: &KnownModel, record: &ModelRecord) -> bool {
     // Only a ladder's lowest rung is kept whole.
     if record.details.ladder.as_ref().is_some_and(|ladder| ladder.registered() != Precision::Q4) {

@@ -67,30 +67,37 @@ fn cover(bytes: u64, mut tensors: Vec<Span>, local: &[Range<u64>]) -> VecDeque<S
     let mut start = 0;
     while start < bytes {
         while tensors.next_if(|(range, _)| range.end <= start).is_some() {}
-        let next = tensors.peek().map_or(bytes, |(range, _)| range.start);
+        let tensor_start = tensors.peek().map_or(bytes, |(range, _)| range.start);
         let (end, origin) = match (tensors.peek(), local.iter().find(|range| range.contains(&start))) {
-            (Some((range, Origin::Part { index, at })), _) if next <= start => {
-                (range.end, Origin::Part { index: *index, at: at + start - next })
+            (Some((range, Origin::Part { index, at })), _) if tensor_start <= start => {
+                (range.end, Origin::Part { index: *index, at: at + start - tensor_start })
             }
-            (_, Some(range)) => (range.end.min(next), Origin::Local),
+            (_, Some(range)) => (range.end.min(tensor_start), Origin::Local),
             _ => {
                 let later = local.iter().map(|range| range.start).filter(|later| *later > start);
-                (later.fold(next, u64::min), Origin::Cloud { until: 0 })
+                (later.fold(tensor_start, u64::min), Origin::Cloud { until: 0 })
             }
         };
         let end = end.min(start + SPAN_BYTES);
         spans.push_back((start..end, origin));
         start = end;
     }
+    merge_requests(&mut spans);
+    spans
+}
+
+/// Sets `until` in each cloud span, so that spans at most [`NEAR_BYTES`] apart share a request.
+fn merge_requests(spans: &mut VecDeque<Span>) {
+    // Going backwards, these bound the request that follows the current span.
     let mut request_start = u64::MAX;
     let mut request_end = 0;
     for (range, origin) in spans.iter_mut().rev() {
         if let Origin::Cloud { until } = origin {
             *until = if request_start - range.end <= NEAR_BYTES { request_end } else { range.end };
-            (request_start, request_end) = (range.start, *until);
+            request_start = range.start;
+            request_end = *until;
         }
     }
-    spans
 }
 
 /// A node could not hash its ranges.
@@ -132,9 +139,9 @@ impl Check<'_> {
         let mut damaged = Vec::new();
         for (index, tensors) in self.tensors().into_iter().enumerate() {
             let WeightFile { sha256: Some(published), bytes, local_ranges, .. } = &self.files[index] else { continue };
-            if self.hash(index, cover(*bytes, tensors, local_ranges)).await? != *published
-                || !self.has_headers(index).await?
-            {
+            let hash = self.hash(index, cover(*bytes, tensors, local_ranges)).await?;
+            let is_intact = hash == *published && self.has_headers(index).await?;
+            if !is_intact {
                 damaged.push(index);
             }
         }
@@ -208,7 +215,8 @@ impl Check<'_> {
                     run_blocking(move || hash.over(&bytes)).await
                 }
             };
-            (self.hashed)(spans.front().map_or(self.files[file].bytes, |(next, _)| next.start) - start);
+            let hashed_until = spans.front().map_or(self.files[file].bytes, |(next, _)| next.start);
+            (self.hashed)(hashed_until - start);
         }
         Ok(hash.finish())
     }

@@ -67,28 +67,35 @@ pub(super) struct Activity {
 impl Activity {
     /// Records the present counts, and returns whether they changed.
     pub fn set_requests(&mut self, waiting: u32, running: u32, is_ready: bool, now: Instant) -> bool {
-        let is_news = (self.waiting, self.running, self.is_ready) != (waiting, running, is_ready);
+        let has_changed = (self.waiting, self.running, self.is_ready) != (waiting, running, is_ready);
         if running != self.running {
             self.used = Some((now, self.per_minute(now) + f64::from(running.saturating_sub(self.running))));
         }
         self.waiting_since = (waiting > 0).then(|| self.waiting_since.unwrap_or(now));
-        (self.waiting, self.running, self.is_ready) = (waiting, running, is_ready);
-        is_news
+        self.waiting = waiting;
+        self.running = running;
+        self.is_ready = is_ready;
+        has_changed
     }
 
     fn per_minute(&self, now: Instant) -> f64 {
-        self.used.map_or(0.0, |(at, rate)| rate / now.saturating_duration_since(at).div_duration_f64(RATE_WINDOW).exp())
+        let Some((at, rate)) = self.used else { return 0.0 };
+        let windows = now.saturating_duration_since(at).div_duration_f64(RATE_WINDOW);
+        rate / windows.exp()
     }
 
     /// The demand at `now`. `load` is the number of the model load that the node hosts.
     pub fn demand(&self, load: Option<u64>, now: Instant) -> Demand {
         let ms_since = |at: Instant| now.saturating_duration_since(at).as_millis() as u64;
         let mut demand = Demand::default();
-        (demand.waiting, demand.waited_ms) = (self.waiting, self.waiting_since.map_or(0, ms_since));
-        (demand.running, demand.per_minute) = (self.running, self.per_minute(now).round() as u32);
+        demand.waiting = self.waiting;
+        demand.waited_ms = self.waiting_since.map_or(0, ms_since);
+        demand.running = self.running;
+        demand.per_minute = self.per_minute(now).round() as u32;
         demand.idle_ms = self.used.map(|(at, _)| if self.running > 0 { 0 } else { ms_since(at) });
         demand.ready = load.filter(|_| self.is_ready);
-        (demand.kept, demand.scratch_bytes) = (self.keepers > 0, self.scratch_bytes);
+        demand.kept = self.keepers > 0;
+        demand.scratch_bytes = self.scratch_bytes;
         (demand.disk_kept_bytes, demand.disk_used_bytes) = self.disk_bytes;
         (demand.space_bytes, demand.space_taken_bytes) = self.space_bytes;
         demand.context_tokens = self.contexts.advertised();
@@ -110,16 +117,18 @@ impl Activity {
     /// one, every change between busy and idle is advertised promptly too.
     pub fn due(&self, said: &Self, said_at: Instant, may_be_evicted: bool) -> Option<Instant> {
         let has_paused = self.used.zip(said.used).is_none_or(|((now, _), (then, _))| now >= then + IDLE_PERIOD);
-        let at_once =
-            self.is_urgent_after(said) || ((may_be_evicted || has_paused) && self.running > 0 && said.running == 0);
-        let idle_since = self.used.filter(|_| may_be_evicted && self.running == 0 && self.used != said.used);
-        let each = [
+        let became_busy = self.running > 0 && said.running == 0;
+        let at_once = self.is_urgent_after(said) || (became_busy && (may_be_evicted || has_paused));
+        let became_idle = self.running == 0 && self.used != said.used;
+        let idle_since = self.used.filter(|_| may_be_evicted && became_idle);
+        let has_progressed = self.progress != said.progress || self.disk_bytes != said.disk_bytes;
+        let deadlines = [
             at_once.then_some(said_at),
             idle_since.map(|(since, _)| since + IDLE_AFTER),
-            (self.progress != said.progress || self.disk_bytes != said.disk_bytes).then(|| said_at + PROGRESS_GAP),
+            has_progressed.then(|| said_at + PROGRESS_GAP),
             (self != said).then(|| said_at + COUNTS_GAP),
         ];
-        each.into_iter().flatten().min()
+        deadlines.into_iter().flatten().min()
     }
 }
 

@@ -60,9 +60,11 @@ impl Heard {
     fn read<T>(&self, node: NodeId, view: &PeerView, read: impl FnOnce(&Member) -> T) -> T {
         let mut members = self.members();
         let member = members.entry(node).or_default();
+        // `encoded` keeps its buffer alive, so the same address means the same advert.
         let address = |bytes: &Option<Bytes>| bytes.as_ref().map(|bytes| bytes.as_ptr_range());
         if address(&member.encoded) != address(&view.facts) {
-            (member.encoded, member.gossiped) = (view.facts.clone(), decode(view));
+            member.gossiped = decode(view);
+            member.encoded.clone_from(&view.facts);
         }
         read(member)
     }

@@ -59,7 +59,7 @@ impl Fork {
     pub fn advance(&mut self, agreed: &MeshState, node: NodeId, prospects: Prospects, is_alone: bool) {
         let was_forked = self.state.is_some();
         let was_alone = self.is_alone;
-        let before = self.prospects.servable();
+        let servable_before = self.prospects.servable();
         let mut state = self.state.take().filter(|_| was_alone && is_alone).unwrap_or_else(|| agreed.clone());
         for model in &self.unregistered {
             for update in model.updates(&state) {
@@ -68,20 +68,26 @@ impl Fork {
             }
         }
         if is_alone && !was_alone {
+            // Each era has its own range of numbers.
             state.loads = LOCAL_NUMBERS + (self.era << 32);
             state.revision = state.loads;
         }
         let servable = prospects.servable();
         if is_alone {
-            let models = if was_alone { &servable - &before } else { state.chat_models().collect() };
+            let models = if was_alone { &servable - &servable_before } else { state.chat_models().collect() };
             models.into_iter().for_each(|model| prospects.take_over(&mut state, node, model));
         }
         for (model, _) in prospects.borrowed() {
             state.models.entry(model).and_modify(|record| Arc::make_mut(record).resident = None);
         }
         let is_forked = is_alone || prospects.borrowed().next().is_some() || !self.unregistered.is_empty();
-        self.era += u64::from((is_forked, is_alone) != (was_forked, was_alone) || (is_alone && servable != before));
-        (self.state, self.is_alone, self.prospects) = (is_forked.then_some(state), is_alone, prospects);
+        let has_changed_mode = is_forked != was_forked || is_alone != was_alone;
+        if has_changed_mode || (is_alone && servable != servable_before) {
+            self.era += 1;
+        }
+        self.state = is_forked.then_some(state);
+        self.is_alone = is_alone;
+        self.prospects = prospects;
     }
 
     /// The state that the view shows, or `None` for the agreed state.
@@ -93,8 +99,13 @@ impl Fork {
 
     /// Returns to the agreed state.
     pub fn end(&mut self) {
-        self.era += u64::from(self.state.take().is_some());
-        (self.lost_at, self.prospects, self.is_alone) = Default::default();
+        if self.state.is_some() {
+            self.era += 1;
+        }
+        self.state = None;
+        self.lost_at = None;
+        self.prospects = Prospects::default();
+        self.is_alone = false;
     }
 }
 

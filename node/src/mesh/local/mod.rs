@@ -164,16 +164,14 @@ impl MeshView {
                 let middle_rung = (Nesting::of(manifest) == Nesting::Separate).then_some(Slice::Refine);
                 let is_whole = |parts: usize, has: fn(&Holdings, usize, Slice) -> bool| {
                     (0..parts).all(|part| {
-                        [Slice::Exact, Slice::Base]
-                            .into_iter()
-                            .chain(middle_rung)
-                            .any(|it| has(&holds, part, it) && !has(&lost, part, it))
+                        let is_intact = |slice: Slice| has(&holds, part, slice) && !has(&lost, part, slice);
+                        is_intact(Slice::Exact) || is_intact(Slice::Base) || middle_rung.is_some_and(is_intact)
                     })
                 };
-                if !is_whole(manifest.trunk.len(), Holdings::has_trunk)
-                    || !is_whole(manifest.experts.len(), Holdings::has)
-                {
-                    facts.nodes.entry(node).and_modify(|member| drop(member.offers.remove(id)));
+                let is_damaged = !is_whole(manifest.trunk.len(), Holdings::has_trunk)
+                    || !is_whole(manifest.experts.len(), Holdings::has);
+                if is_damaged && let Some(member) = facts.nodes.get_mut(&node) {
+                    member.offers.remove(id);
                 }
             }
         }
@@ -187,8 +185,10 @@ impl MeshView {
             if !fork.is_local(model) {
                 return facts;
             }
-            for id in facts.state.residency().into_keys().filter(|_| !fork.is_alone) {
-                fork.prospects.take_over(Arc::make_mut(&mut facts.state), facts.node, id);
+            if !fork.is_alone {
+                for id in facts.state.residency().into_keys() {
+                    fork.prospects.take_over(Arc::make_mut(&mut facts.state), facts.node, id);
+                }
             }
             facts.alone()
         })
@@ -201,11 +201,12 @@ impl MeshView {
         if !is_for_fork {
             return None;
         }
-        Some(
-            self.change_fork(
-                |fork| if is_outdated(fork) { Err(self.no_quorum()) } else { self.apply_to(fork, update) },
-            ),
-        )
+        Some(self.change_fork(|fork| {
+            if is_outdated(fork) {
+                return Err(self.no_quorum());
+            }
+            self.apply_to(fork, update)
+        }))
     }
 
     fn apply_to(&self, fork: &mut Fork, update: &Update) -> Result<Outcome, UpdateError> {

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use coel_store::internal::MeshState;
 use coel_store::{ModelId, Update};
 use tracing::{info, warn};
 
@@ -11,6 +12,25 @@ use crate::base::system::run_blocking;
 use crate::catalog::unregistered::{self, Unregistered};
 use crate::mesh::consensus::updates::UpdateError;
 use crate::mesh::{MeshView, now_ms};
+
+/// The notice for a model that the mesh has registered as `name`, if it did not get the name or the tower that it was
+/// imported with.
+fn rename_notice(pending: &Unregistered, agreed: &MeshState, name: &str) -> Option<String> {
+    let asked = &pending.model.name;
+    if pending.is_attachment {
+        None
+    } else if pending.has_other_tower(agreed) {
+        Some(format!(
+            "the mesh has the weights of '{asked}' as '{name}', with another vision tower; repeat its pull or import"
+        ))
+    } else if agreed.find(asked) != Some(pending.id) {
+        Some(format!(
+            "the model imported here as '{asked}' is now called '{name}', since the mesh could not give it that name"
+        ))
+    } else {
+        None
+    }
+}
 
 impl MeshView {
     fn data_dir(&self) -> Result<PathBuf, ChangeError> {
@@ -76,7 +96,9 @@ impl MeshView {
             // Save the registration even if this node's log already lists the model, because the rest of the mesh may
             // have removed the model meanwhile.
             Update::RegisterModel { id, .. } | Update::Attach { model: id, .. } => {
-                if agreed.models.get(id).is_some_and(|known| known.details.files != next.record(*id).details.files) {
+                let changes_files =
+                    agreed.models.get(id).is_some_and(|known| known.details.files != next.record(*id).details.files);
+                if changes_files {
                     return Err(ChangeError::no_quorum(self));
                 }
                 let (aliases, imported_ms) =
@@ -109,7 +131,6 @@ impl MeshView {
         for pending in self.fork(|fork| fork.unregistered.clone()) {
             let agreed = self.agreed();
             let id = pending.id;
-            let asked = &pending.model.name;
             let name = pending.name_in(&agreed);
             if !pending.is_attachment && agreed.check_registration(id, &name).is_err() {
                 continue;
@@ -125,17 +146,14 @@ impl MeshView {
                 agreed.registration(id).ok_or_else(|| self.no_quorum())?;
                 info!(%id, name, "registered a model that was imported without a quorum");
             }
-            let has_other_tower = pending.has_other_tower(&agreed);
-            let renamed = (!pending.is_attachment && (has_other_tower || agreed.find(asked) != Some(id))).then(|| {
-                if has_other_tower {
-                    return format!("the mesh has the weights of '{asked}' as '{name}', with another vision tower; repeat its pull or import");
-                }
-                format!("the model imported here as '{asked}' is now called '{name}', since the mesh could not give it that name")
-            });
+            let renamed = rename_notice(&pending, &agreed, &name);
             let undeleted = self.forget_pending(id).await.err().map(|error| error.to_string());
             self.change_fork(|fork| {
                 fork.unregistered.retain(|model| model.id != id);
-                fork.notices.extend(renamed.into_iter().chain(undeleted).inspect(|notice| warn!("{notice}")));
+                for notice in renamed.into_iter().chain(undeleted) {
+                    warn!("{notice}");
+                    fork.notices.push(notice);
+                }
             });
         }
         Ok(())
@@ -152,7 +170,8 @@ impl MeshView {
             format!("'{}' was imported on this node without a quorum, and {fate}", model.model.name)
         };
         self.fork(|fork| {
-            let mode = fork.lost_at.filter(|_| !self.offer().get().store_only).map(|_| {
+            let serves_locally = fork.lost_at.is_some() && !self.offer().get().store_only;
+            let mode = serves_locally.then(|| {
                 "local mode: until the quorum returns, this node loads only models that are whole on its disk and fit \
                  its memory. Commands that load, unload or pin a model affect only this node"
                     .to_owned()

@@ -38,7 +38,10 @@ impl OtherRelease {
         // If the agent string has no versions, derive them from the peer's protocol names. A peer that is still
         // starting does not list all its protocols yet.
         let version = |name: &str| protocols.iter().find_map(|protocol| protocol.strip_prefix(name));
-        let gossip = version("/coel/gossip/").filter(|_| !protocols.iter().any(|name| name == GOSSIP_PROTOCOL))?;
+        if protocols.iter().any(|name| name == GOSSIP_PROTOCOL) {
+            return None;
+        }
+        let gossip = version("/coel/gossip/")?;
         let others = [("expert calls", "/coel/expert/"), ("weights", "/coel/weights/")];
         let others = others.into_iter().filter_map(|(what, name)| Some(format!(", {what} {}", version(name)?)));
         Self::new(agent, &format!("gossip {gossip}{}", others.collect::<String>()))
@@ -90,7 +93,8 @@ impl Releases {
 
     pub fn split(&self, peers: Peers) -> SplitPeers {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        if !Arc::ptr_eq(&last.0, &peers) {
+        let (cached_peers, cached_split) = &mut *last;
+        if !Arc::ptr_eq(cached_peers, &peers) {
             let running = peers.iter().filter(|(_, view)| view.liveness != Liveness::Down);
             let others: BTreeMap<_, _> =
                 running.filter_map(|(&peer, view)| Some((peer, self.of(peer, view)?))).collect();
@@ -98,9 +102,10 @@ impl Releases {
             for peer in others.keys() {
                 Arc::make_mut(&mut usable).entry(*peer).and_modify(|view| view.liveness = Liveness::Down);
             }
-            *last = (peers, SplitPeers { usable, others: Arc::new(others) });
+            *cached_peers = peers;
+            *cached_split = SplitPeers { usable, others: Arc::new(others) };
         }
-        last.1.clone()
+        cached_split.clone()
     }
 
     fn of(&self, peer: PeerId, view: &PeerView) -> Option<OtherRelease> {

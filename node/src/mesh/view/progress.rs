@@ -77,7 +77,8 @@ impl WorkStatus {
     /// being transferred.
     pub fn leading<'a>(all: &'a [Self], model_id: &str) -> Option<&'a Self> {
         let loads = all.iter().filter(|work| work.is_for(WorkKind::Load, model_id) && work.total > 0);
-        loads.max_by_key(|work| (work.phase == phase_and_unit(TRANSFERRING).0, work.total))
+        let (transfer_phase, _) = phase_and_unit(TRANSFERRING);
+        loads.max_by_key(|work| (work.phase == transfer_phase, work.total))
     }
 
     /// Formats the status with its model, as in `importing /models/a: hashing weights on desk, 45 % of 14.0 GiB, about
@@ -93,7 +94,8 @@ impl fmt::Display for WorkStatus {
         let Self { done, total, .. } = *self;
         let background = if self.kind == WorkKind::Background { " in the background" } else { "" };
         write!(f, "{}{background} on {}", single_line(&self.phase), single_line(&self.name))?;
-        match ((u128::from(done) * 100).checked_div(total.into()), self.unit.as_deref()) {
+        let percent = (u128::from(done) * 100).checked_div(total.into());
+        match (percent, self.unit.as_deref()) {
             (None, _) => {}
             (Some(percent), None) => write!(f, ", {percent} %")?,
             (Some(percent), Some("bytes")) => write!(f, ", {percent} % of {}", Size(total))?,
@@ -118,12 +120,12 @@ impl MeshView {
         let state = self.unscoped().mesh();
         let labels = state.labels();
         let status = |(node, step): (NodeId, Step)| {
-            let other = if step.is_prefill() { WorkKind::Prefill } else { WorkKind::Background };
+            let background_kind = if step.is_prefill() { WorkKind::Prefill } else { WorkKind::Background };
             let Step { purpose, what, done, total, left } = step;
             let (kind, model, id) = match purpose {
                 Purpose::Import(source) | Purpose::Help(source) => (WorkKind::Import, source, None),
                 Purpose::Load(id) => (WorkKind::Load, state.registration(id)?.name.clone(), Some(id)),
-                Purpose::Background(id) => (other, state.registration(id)?.name.clone(), Some(id)),
+                Purpose::Background(id) => (background_kind, state.registration(id)?.name.clone(), Some(id)),
             };
             let (phase, unit) = phase_and_unit(&what);
             Some(WorkStatus {

@@ -129,7 +129,8 @@ impl MemberStats {
         self.asked = Some(Instant::now());
         let with_experts = is_watched && is_older(self.experts_asked, EXPERTS_PERIOD);
         if with_experts {
-            (self.experts_asked, self.shown) = (self.asked, None);
+            self.experts_asked = self.asked;
+            self.shown = None;
         }
         for (node, mut stats) in stats::gather(own, with_experts).await {
             self.speeds.note(node, stats.tokens, Instant::now());
@@ -140,10 +141,14 @@ impl MemberStats {
 
     /// The `layer/N` and `use/N` parts of the overview. They are rebuilt only if the cache is stale.
     fn parts(&mut self, state: &Arc<MeshState>) -> Overview {
-        let shown = self.shown.take().filter(|(of, _)| Arc::ptr_eq(of, state));
-        let (_, parts) =
-            self.shown.insert(shown.unwrap_or_else(|| (state.clone(), parts::experts(state, &self.experts))));
-        parts.clone()
+        if let Some((built_from, parts)) = &self.shown
+            && Arc::ptr_eq(built_from, state)
+        {
+            return parts.clone();
+        }
+        let parts = parts::experts(state, &self.experts);
+        self.shown = Some((state.clone(), parts.clone()));
+        parts
     }
 }
 
@@ -205,11 +210,12 @@ pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusView, own:
         dashboard.picked().retain(|model, channel| is_watched(channel) && deployments.get(*model).is_some());
         for (index, deployment) in all.iter().enumerate() {
             let picked = deployment.model.and_then(|model| dashboard.picked().get(&model).cloned());
-            let channels: Vec<_> = picked.iter().chain((index == 0).then_some(&dashboard.0.overview)).collect();
+            let is_default = index == 0;
+            let channels: Vec<_> = picked.iter().chain(is_default.then_some(&dashboard.0.overview)).collect();
             let page = pages.entry(deployment.model).or_default();
             let status = status.scoped(deployment);
-            let mut overview =
-                page.update(&status, &own.scoped(deployment), channels.iter().copied().any(is_watched)).await;
+            let has_viewers = channels.iter().copied().any(is_watched);
+            let mut overview = page.update(&status, &own.scoped(deployment), has_viewers).await;
             if let Some(overview) = &mut overview {
                 let importing = status.readiness.imports.progress();
                 parts::put_models(overview, &deployments.summaries(), importing.as_ref(), &status.view.work());

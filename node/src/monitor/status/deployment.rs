@@ -68,10 +68,9 @@ impl HopStatus {
 
     /// The layers as text: `0-11`, or `7`.
     pub(crate) fn layers_text(&self) -> String {
-        match [self.layers[0], self.layers[1].saturating_sub(1)] {
-            [first, last] if first == last => first.to_string(),
-            [first, last] => format!("{first}-{last}"),
-        }
+        let [first, end] = self.layers;
+        let last = end.saturating_sub(1);
+        if first == last { first.to_string() } else { format!("{first}-{last}") }
     }
 }
 
@@ -144,16 +143,16 @@ impl DeploymentStatus {
     /// The deployment as this node sees it now.
     pub(crate) fn of(view: &MeshView, loaded: &Loaded) -> Self {
         let state = view.mesh();
-        let facts = view.plan_facts();
-        let split = facts.state.settings.split;
+        let plan = view.plan_facts();
+        let split = plan.state.settings.split;
         let Some(model) = state.default else { return Self { split, ..Self::default() } };
         let limit = view.model_meta(model).map(|meta| meta.config.max_position_embeddings);
         let context_tokens = stages::kv_tokens_max(view, loaded, model).min(limit);
-        let context_advice = context_tokens.and_then(|tokens| facts.context_advice(tokens));
+        let context_advice = context_tokens.and_then(|tokens| plan.context_advice(tokens));
         let facts = Facts {
             state: &state,
-            deployment: facts.state.deployment(model),
-            devices: &facts.stage_offers,
+            deployment: plan.state.deployment(model),
+            devices: &plan.stage_offers,
             too_small: view.too_small_for_trunk(),
             down: view.down(),
         };
@@ -197,9 +196,12 @@ impl Facts<'_> {
             let trunk = running.map_or(trunk_wanted, |running| running.stage.trunk);
             StageStatus { hop, trunk, trunk_wanted, state, kv_tokens: running.map(|running| running.kv_tokens) }
         };
-        let is_entry_only = |node: &NodeId| match deployment.is_staged() {
-            true => deployment.stages_of(*node).next().is_none(),
-            false => self.too_small.contains(node),
+        let is_entry_only = |node: &NodeId| {
+            if deployment.is_staged() {
+                deployment.stages_of(*node).next().is_none()
+            } else {
+                self.too_small.contains(node)
+            }
         };
         let computing = || self.devices.keys().copied();
         let pending = deployment.pending.as_ref().map(|pending| {

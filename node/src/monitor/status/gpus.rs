@@ -25,25 +25,28 @@ impl GpuFallback {
         let models = deployments.all();
         let state = deployments.view().mesh();
         let name = |id| Some(state.registration(id)?.name.clone());
+
+        // Each item is a device, the model that avoids it (`None` for all), and the reason.
         let unusable = devices.unusable.iter().map(|(device, why)| (*device, None, why));
         let rejected = devices.faults.rejections().iter().map(|it| (it.device, it.scope(), &it.why));
         let avoided = unusable.chain(rejected).filter(|(_, scope, _)| scope.is_none_or(|id| name(id).is_some()));
         let avoided = avoided.map(|(device, scope, why)| {
-            let affected = models.iter().filter(|one| scope.is_none() || one.model == scope);
-            let uses = affected.filter_map(|one| Some(one.loaded.model()?.engine.device())).find(|it| *it != device);
-            let model = scope.and_then(name);
-            let uses = uses.map(|it| it.to_string());
-            Self { device: device.to_string(), model, uses, reason: why.clone() }
+            let affected = models.iter().filter(|deployment| scope.is_none() || deployment.model == scope);
+            let mut in_use = affected.filter_map(|deployment| Some(deployment.loaded.model()?.engine.device()));
+            let uses = in_use.find(|other| *other != device).map(|other| other.to_string());
+            Self { device: device.to_string(), model: scope.and_then(name), uses, reason: why.clone() }
         });
-        let simpler = models.iter().flat_map(|one| one.loaded.engines()).filter_map(|model| {
+
+        let simpler = models.iter().flat_map(|deployment| deployment.loaded.engines()).filter_map(|model| {
             let reason = simpler_kernels(&model.engine)?;
             let device = model.engine.device().to_string();
             Some(Self { uses: Some(device.clone()), device, model: name(model.meta.id), reason })
         });
-        let (uses, left) = deployments.draft().map(DraftModel::devices).unwrap_or_default();
-        let draft = left.into_iter().map(|(device, reason)| {
+
+        let (draft_device, abandoned) = deployments.draft().map(DraftModel::devices).unwrap_or_default();
+        let draft = abandoned.into_iter().map(|(device, reason)| {
             let model = Some("the draft model".into());
-            let uses = uses.map(|it| it.to_string());
+            let uses = draft_device.map(|it| it.to_string());
             Self { device: device.to_string(), model, uses, reason }
         });
         avoided.chain(simpler).chain(draft).collect()

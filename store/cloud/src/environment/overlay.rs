@@ -96,11 +96,12 @@ impl Environment {
             unset(&CACHES);
         }
         ALIASES.into_iter().filter(|names| sets_any(names)).for_each(unset);
-        merged.extend(
-            command.0.iter().filter(|(name, _)| command.get(name).is_some()).map(|(n, v)| (n.clone(), v.clone())),
-        );
+        let command_variables = command.0.iter().filter(|(name, _)| command.get(name).is_some());
+        merged.extend(command_variables.map(|(name, value)| (name.clone(), value.clone())));
         // Keep the node's home as a fallback: the node may run as another user, who cannot read the command's home.
-        merged.extend(self.get("HOME").filter(|_| keeps_home).map(|home| (FALLBACK_HOME.to_owned(), home.to_owned())));
+        if keeps_home && let Some(home) = self.get("HOME") {
+            merged.insert(FALLBACK_HOME.to_owned(), home.to_owned());
+        }
         if command.get("HF_ENDPOINT").is_some_and(|url| url != self.hugging_face_endpoint()) {
             // The token file of the node counts as one of its credentials.
             let file = command.hugging_face_token_file().and_then(|file| file.into_os_string().into_string().ok());

@@ -38,9 +38,12 @@ impl Connector {
 
 /// The connect timeout of these options, unless it is `object_store`'s default.
 fn connect_timeout(options: &ClientOptions) -> Option<Duration> {
-    let [set, default] =
-        [options, &ClientOptions::default()].map(|options| options.get_config_value(&ClientConfigKey::ConnectTimeout));
-    humantime::parse_duration(&set.filter(|set| Some(set) != default.as_ref())?).ok()
+    let timeout = options.get_config_value(&ClientConfigKey::ConnectTimeout)?;
+    let default = ClientOptions::default().get_config_value(&ClientConfigKey::ConnectTimeout);
+    if default.as_ref() == Some(&timeout) {
+        return None;
+    }
+    humantime::parse_duration(&timeout).ok()
 }
 
 impl HttpConnector for Connector {

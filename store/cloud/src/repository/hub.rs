@@ -36,10 +36,10 @@ pub(super) struct HubSource {
 impl HubSource {
     /// The URL of a file; an error in offline mode.
     pub(super) fn url(&self, name: &str) -> Result<Url, Problem> {
-        match self.is_offline {
-            true => Err(not_cached(self.cache.as_ref())),
-            false => Ok(below(&self.folder, name.split('/'))),
+        if self.is_offline {
+            return Err(not_cached(self.cache.as_ref()));
         }
+        Ok(below(&self.folder, name.split('/')))
     }
 
     pub(super) fn note_hashes(&self, files: &[Sibling]) {
