@@ -56,9 +56,16 @@ pub struct Headroom {
 pub struct Estimator {
     memory: VecDeque<u8>,
     stalled_samples: usize,
-    /// For each GPU, the bytes that this process held and the bytes available at the last sample.
-    gpus: Vec<Option<(u64, u64)>>,
+    /// The last sample of each GPU.
+    gpus: Vec<Option<GpuSample>>,
     compute: ComputeFilter,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct GpuSample {
+    /// The memory that this process held.
+    held_bytes: u64,
+    available_bytes: u64,
 }
 
 /// The bytes that a node may use of one memory pool.
@@ -101,11 +108,12 @@ impl Estimator {
         let host = self.usable_on_host(readings, usage);
         let gpu = self.usable_on_gpus(gpus, usage.gpu_budget_bytes);
         let budget_bytes = usage.host_budget_bytes as f64 + usage.gpu_budget_bytes as f64;
-        let memory = if budget_bytes > 0.0 { (host.bytes as f64 + gpu.bytes as f64) / budget_bytes } else { 1.0 };
+        let memory_share = if budget_bytes > 0.0 { (host.bytes as f64 + gpu.bytes as f64) / budget_bytes } else { 1.0 };
         // A quota below one core counts as a small machine, not as load.
         let threads = readings.cpu.iter().map(|cpu| cpu.cores).fold(usage.threads.max(1) as f64, f64::min);
-        let compute = readings.cpu.iter().map(|cpu| (cpu.cores - cpu.used_by_others) / threads).fold(1.0, f64::min);
-        let sample = Status::from_shares(memory, compute);
+        let compute_share =
+            readings.cpu.iter().map(|cpu| (cpu.cores - cpu.used_by_others) / threads).fold(1.0, f64::min);
+        let sample = Status::from_shares(memory_share, compute_share);
         let critical = host.critical || gpu.critical;
 
         push(&mut self.memory, sample.memory, MEMORY_SAMPLES);
@@ -140,16 +148,18 @@ impl Estimator {
         each.fold(Usable::unlimited(budget_bytes), Usable::tighter)
     }
 
-    fn usable_on_gpu(gpu: &Gpu, last: &mut Option<(u64, u64)>) -> Usable {
+    fn usable_on_gpu(gpu: &Gpu, last: &mut Option<GpuSample>) -> Usable {
         let budget = Usable::unlimited(gpu.budget_bytes);
         let Some(memory) = &gpu.memory else { return budget };
         // The GPU allocator may keep memory that the ledger no longer counts. It belongs to this node until the GPU
         // reports it as available.
         let available_bytes = memory.available_bytes();
-        let kept_bytes =
-            last.map_or(0, |(held, available)| held.saturating_sub(available_bytes.saturating_sub(available)));
+        let kept_bytes = last.map_or(0, |last| {
+            let released_bytes = available_bytes.saturating_sub(last.available_bytes);
+            last.held_bytes.saturating_sub(released_bytes)
+        });
         let held_bytes = gpu.bytes.max(kept_bytes);
-        *last = Some((held_bytes, available_bytes));
+        *last = Some(GpuSample { held_bytes, available_bytes });
         // Use a smaller reserve: a GPU is commonly filled almost completely, and has no page cache to protect.
         budget.tighter(Usable::of(memory, held_bytes, reserve_bytes(memory.limit_bytes) / 4, false))
     }

@@ -167,7 +167,8 @@ impl Service for NodeService {
         let meta = deployment.requests.adapted(model).or_else(|| deployment.view.model_meta(deployment.model?))?;
         let mut details = ModelDetails::new(meta.sizes.spec(), &meta.text);
         details.weight_type = crate::base::rung_names::source_type(&meta.sizes).unwrap_or(details.weight_type);
-        (details.size_bytes, details.memory_bytes) = (deployment.size_bytes()?, deployment.loaded.ledger_bytes());
+        details.size_bytes = deployment.size_bytes()?;
+        details.memory_bytes = deployment.loaded.ledger_bytes();
         details.memory_bytes += deployment.encoders.memory_bytes(deployment.model?);
         for model in deployment.loaded.engines() {
             if matches!(model.engine.device(), Device::Cuda(_) | Device::Vulkan(_)) {
@@ -205,14 +206,12 @@ impl Service for NodeService {
                     "the model '{name}' is pinned; unload it with `coel model unload {name}`"
                 )));
             }
-            match deployment.state() {
-                deployment::ModelState::Unloaded | deployment::ModelState::Removing
-                    if deployment.embedder().is_none() =>
-                {
-                    Ok(())
-                }
-                _ => self.deployments.unload(id).await.map_err(|error| ServiceError::NotReady(error.to_string())),
+            let is_unloaded =
+                matches!(deployment.state(), deployment::ModelState::Unloaded | deployment::ModelState::Removing);
+            if is_unloaded && deployment.embedder().is_none() {
+                return Ok(());
             }
+            self.deployments.unload(id).await.map_err(|error| ServiceError::NotReady(error.to_string()))
         }
         .boxed()
     }

@@ -28,6 +28,8 @@ use super::exact::ExactBlob;
 const CACHE_BYTES: usize = 32 << 20;
 /// Idle time after which the cache is dropped.
 const CACHE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The nice value of the background thread.
+const NICE_LOWEST: i32 = 19;
 
 /// A slice and the exact blob that it is derived from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -122,7 +124,7 @@ impl Deriver {
 fn spawn(blobs: Arc<Blobs>, is_foreground: bool) -> Sender<Request> {
     let (sender, requests) = channel();
     let work = move || {
-        coel_os::priority::lower_to(if is_foreground { NICE_FAIR } else { 19 });
+        coel_os::priority::lower_to(if is_foreground { NICE_FAIR } else { NICE_LOWEST });
         run_worker(&blobs, &requests, is_foreground);
     };
     if let Err(error) = std::thread::Builder::new().name("coel-derive".into()).spawn(work) {
@@ -195,10 +197,11 @@ impl Slicer {
         let mut bytes = Vec::with_capacity((end - start) as usize);
         for (index, piece) in open.pieces.iter().enumerate() {
             let range = piece.range(*slice);
-            let (from, to) = (range.start.max(start), range.end.min(end));
+            let from = range.start.max(start);
+            let to = range.end.min(end);
             if from < to {
-                let pair = self.piece(&open, index)?;
-                let data = &pair[usize::from(*slice == Slice::Refine)];
+                let [base, refine] = self.piece(&open, index)?;
+                let data = if *slice == Slice::Refine { refine } else { base };
                 bytes.extend_from_slice(&data[(from - range.start) as usize..(to - range.start) as usize]);
             }
         }
@@ -213,7 +216,8 @@ impl Slicer {
         let pair = match self.cache.iter().position(|(known, _)| *known == key).and_then(|at| self.cache.remove(at)) {
             Some((_, pair)) => pair,
             None => {
-                let [mut base, mut refine] = [Vec::new(), Vec::new()];
+                let mut base = Vec::new();
+                let mut refine = Vec::new();
                 open.pieces[index].write(&open.part, &open.source, &mut base, &mut refine)?;
                 [base, refine]
             }

@@ -379,6 +379,7 @@ impl Fetcher {
         let Ok(mut stream) = self.gossip.open(peer, PROTOCOL).await else { return verified };
         for &blob in blobs {
             let asking = async {
+                // An empty payload also asks the peer to promise to keep the blob.
                 let payload = if is_promised { Bytes::new() } else { Bytes::from_static(&[1]) };
                 stream.send(&Frame { payload, ..request(Ask::Verify { blob }) }).await.ok()?;
                 decode_header::<ChunkReply>(&stream.recv().await.ok()??).ok()

@@ -78,11 +78,11 @@ impl Http {
             |name: &str| Problem::Environment(format!("the environment's {name} is not an HTTP proxy address"));
         let mut proxies = Vec::new();
         let excluded = format!("{METADATA_HOSTS},{}", environment.proxy("no").unwrap_or_default());
-        for (scheme, proxy) in [("http", Proxy::http as fn(String) -> _), ("https", Proxy::https), ("all", Proxy::all)]
-        {
+        let constructors = [("http", Proxy::http as fn(String) -> _), ("https", Proxy::https), ("all", Proxy::all)];
+        for (scheme, new_proxy) in constructors {
             if let Some(address) = environment.proxy(scheme) {
                 let proxy =
-                    proxy(address.to_owned()).map_err(|_| unusable(&format!("{}_PROXY", scheme.to_uppercase())))?;
+                    new_proxy(address.to_owned()).map_err(|_| unusable(&format!("{}_PROXY", scheme.to_uppercase())))?;
                 proxies.push(proxy.no_proxy(NoProxy::from_string(&excluded)));
             }
         }
@@ -234,8 +234,9 @@ fn version(headers: &HeaderMap) -> Option<String> {
     let tag = text(ETAG).filter(|tag| !tag.starts_with("W/"));
     let changed = || {
         let changed = text(LAST_MODIFIED)?;
-        let [then, now] = [changed, text(DATE)?].map(httpdate::parse_http_date);
-        let age = now.ok()?.duration_since(then.ok()?).ok()?;
+        let changed_at = httpdate::parse_http_date(changed).ok()?;
+        let now = httpdate::parse_http_date(text(DATE)?).ok()?;
+        let age = now.duration_since(changed_at).ok()?;
         (age >= Duration::from_secs(1)).then_some(changed)
     };
     tag.or_else(changed).map(str::to_owned)

@@ -87,11 +87,11 @@ impl Partial {
             }
         }
         // Reserve the full length, so that a started download can finish.
-        let there = quota::length(&path);
-        if there < entry.bytes {
-            blobs.0.room.check(entry.bytes - there)?;
+        let existing_bytes = quota::length(&path);
+        if existing_bytes < entry.bytes {
+            blobs.0.room.check(entry.bytes - existing_bytes)?;
         }
-        blobs.0.quota.resize(there, entry.bytes)?;
+        blobs.0.quota.resize(existing_bytes, entry.bytes)?;
         let opened = Self::open_file(&path, entry);
         if opened.is_err() {
             blobs.0.quota.release_bytes(entry.bytes.saturating_sub(quota::length(&path)));

@@ -185,7 +185,8 @@ impl PartPuller {
                 came(bytes);
             }
         };
-        Ok(tokio::join!(pulling, reporting).0?.remove(0))
+        let (pulled, ()) = tokio::join!(pulling, reporting);
+        Ok(pulled?.remove(0))
     }
 
     /// Like [`Self::pull`] for several parts, whose neighboring ranges share requests.
@@ -258,11 +259,13 @@ impl PartPuller {
         let kinds = Vec::from_iter(parts.iter().map(|part| (part.kind.clone(), self.is_sliced(checkpoint, part))));
         let received = began.elapsed();
         let slices_any = kinds.iter().any(|(_, is_sliced)| *is_sliced);
+        // A batch with nothing to slice takes no permit.
         let _turn = self.slicing.acquire_many(slices_any.into()).await;
         let blobs = self.blobs.clone();
         run_blocking(move || {
             let mut made = Vec::new();
-            for (((kind, is_sliced), key), exact) in kinds.into_iter().zip(keys).zip(keep_drafts(&blobs, drafts)?) {
+            let exact_blobs = keep_drafts(&blobs, drafts)?;
+            for (((kind, is_sliced), key), exact) in kinds.into_iter().zip(keys).zip(exact_blobs) {
                 let source = ExactBlob::open(&blobs, &exact)?;
                 let segments = blobs.segments(&exact)?;
                 let slices = slice(&blobs, &source.part(kind)?, &source, is_sliced)?;

@@ -266,27 +266,28 @@ enum Attempt {
 pub async fn join(gossip: &Handle, invite: &Invite, me: Newcomer) -> Result<Admitted, JoinError> {
     let begun = Instant::now();
     let mut asked = BTreeSet::new();
-    let mut why = None;
-    let mut silence = None;
+    let mut busy_reason = None;
+    let mut dial_error = None;
     loop {
         match try_join(gossip, invite, me.clone(), &mut asked).await? {
             Attempt::Admitted(admitted) => return Ok(admitted),
             Attempt::Retry(reason) => {
                 debug!(reason, "no member has admitted this node yet");
-                why = Some(reason);
+                busy_reason = Some(reason);
             }
-            Attempt::NoResponse(error) if why.is_none() && !error.is_retryable() => {
+            Attempt::NoResponse(error) if busy_reason.is_none() && !error.is_retryable() => {
                 return Err(unreachable_at(invite, &error));
             }
             Attempt::NoResponse(error) => {
-                if why.is_none() && silence.is_none() {
+                let is_first_attempt = busy_reason.is_none() && dial_error.is_none();
+                if is_first_attempt {
                     info!(%error, "no member has responded yet; retrying for {} s", JOIN_TIMEOUT.as_secs());
                 }
-                silence = Some(error);
+                dial_error = Some(error);
             }
         }
         if begun.elapsed() > JOIN_TIMEOUT {
-            return Err(match (why, silence) {
+            return Err(match (busy_reason, dial_error) {
                 (None, Some(error)) => unreachable_at(invite, &error),
                 (why, _) => JoinError::Busy { tried_for: JOIN_TIMEOUT, why: why.unwrap_or_default() },
             });
@@ -337,7 +338,8 @@ fn next_addresses(invite: &Invite, asked: &mut BTreeSet<PeerId>) -> Vec<Multiadd
 async fn dial_preferring_tcp(gossip: &Handle, addresses: Vec<Multiaddr>) -> Result<PeerId, DialError> {
     let tcp: Vec<_> =
         addresses.iter().filter(|address| address.protocol_stack().any(|it| it == "tcp")).cloned().collect();
-    if (1..addresses.len()).contains(&tcp.len()) {
+    let has_both_transports = !tcp.is_empty() && tcp.len() < addresses.len();
+    if has_both_transports {
         // Ignore the result: the dial below reuses this connection, or reports why there is none.
         let _ = gossip.dial(tcp, None, TCP_HEAD_START).await;
     }

@@ -19,9 +19,9 @@ impl Slots {
     /// Takes a slot. The returned token is cancelled if the peer is evicted.
     pub fn take(&mut self, peer: PeerId) -> CancellationToken {
         let own = self.0.iter().position(|(other, _)| *other == peer);
-        let longest = (self.0.len() >= SLOTS).then_some(0);
-        if let Some((_, lost)) = own.or(longest).and_then(|index| self.0.remove(index)) {
-            lost.cancel();
+        let oldest_if_full = (self.0.len() >= SLOTS).then_some(0);
+        if let Some((_, evicted)) = own.or(oldest_if_full).and_then(|index| self.0.remove(index)) {
+            evicted.cancel();
         }
         let slot = CancellationToken::new();
         self.0.push_back((peer, slot.clone()));

@@ -66,11 +66,14 @@ fn may_evict(log: &Log) -> bool {
 
 /// The latest advert. Publishing ends only when the node stops, so dropping this sends a final advert that announces
 /// the shutdown. Gossip sends that advert before its own goodbye message.
-struct Latest<'a>(&'a Handle, Advert);
+struct Latest<'a> {
+    handle: &'a Handle,
+    advert: Advert,
+}
 
 impl Latest<'_> {
     fn gossip(&mut self, is_urgent: bool) {
-        if let Err(error) = self.0.set_facts(encode_within_limit(&mut self.1), is_urgent) {
+        if let Err(error) = self.handle.set_facts(encode_within_limit(&mut self.advert), is_urgent) {
             warn!(%error, "this node's advertisement is too large to gossip");
         }
     }
@@ -78,7 +81,7 @@ impl Latest<'_> {
 
 impl Drop for Latest<'_> {
     fn drop(&mut self) {
-        self.1.is_last = true;
+        self.advert.is_last = true;
         self.gossip(true);
     }
 }
@@ -106,7 +109,9 @@ impl Published {
         let parts = parts(own, models);
         let each = parts.iter().map(|(id, offer, activity)| (*id, offer.advert_with(activity.clone()))).collect();
         let mut adverts = ModelAdverts { each, ..self.adverts };
-        adverts.serial += u64::from(adverts.each != self.adverts.each);
+        if adverts.each != self.adverts.each {
+            adverts.serial += 1;
+        }
         let activities: BTreeMap<_, _> = parts.into_iter().map(|(id, _, activity)| (id, activity)).collect();
         let mut allowances: Vec<_> = adverts.each.values().map(|advert| advert.allowance).collect();
         allowances.push(*own.allowance().borrow());
@@ -120,7 +125,9 @@ impl Published {
         }
         let is_news =
             activities != self.activities || allowances != self.allowances || adverts.offers_other_than(&self.adverts);
-        (self.adverts, self.activities, self.allowances) = (adverts, activities, allowances);
+        self.adverts = adverts;
+        self.activities = activities;
+        self.allowances = allowances;
         is_news
     }
 
@@ -222,7 +229,7 @@ impl<'a> Publisher<'a> {
             voters: log.voters(),
             models: Vec::new(),
             said: Published::new(),
-            latest: Latest(gossip, Advert::default()),
+            latest: Latest { handle: gossip, advert: Advert::default() },
             gossip,
             own,
             log,
@@ -236,7 +243,8 @@ impl<'a> Publisher<'a> {
         self.voters.mark_unchanged();
         self.listening.mark_unchanged();
         self.leader.mark_unchanged();
-        for id in std::mem::replace(&mut self.models, registered(&self.log)) {
+        let previous_models = std::mem::replace(&mut self.models, registered(&self.log));
+        for id in previous_models {
             if !self.models.contains(&id) {
                 // The model was removed, so its blobs are being deleted. Reset its offer in case it is registered
                 // again.
@@ -254,7 +262,7 @@ impl<'a> Publisher<'a> {
 
     fn gossip_advert(&mut self) {
         let log = &self.log;
-        self.latest.1 = Advert {
+        self.latest.advert = Advert {
             log: Some((log.mesh_id(), log.node_id(), log.progress())),
             has_lost_log: self.standing.borrow_and_update().is_lost(),
             addresses: unlogged(log, own_addresses(self.gossip, &self.announced)),
@@ -263,23 +271,24 @@ impl<'a> Publisher<'a> {
         // A voter's adverts are always urgent, because peers detect its rollback by comparing with the progress that it
         // last advertised.
         let is_voter = self.voters.borrow().contains(&log.node_id());
-        let is_urgent = is_voter || !self.latest.1.addresses.is_empty() || self.said.at < self.said.urgent_until;
+        let is_urgent = is_voter || !self.latest.advert.addresses.is_empty() || self.said.at < self.said.urgent_until;
         self.latest.gossip(is_urgent);
     }
 
     /// Hands the models' adverts to [`direct`](super::direct).
     fn send_directly(&self) {
-        self.own.said().send_replace(Arc::new(self.latest.1.models.clone()));
+        self.own.said().send_replace(Arc::new(self.latest.advert.models.clone()));
     }
 
     /// Waits until the next advert is due. `steps` reports changes of the long-running steps. Fails once an input has
     /// closed.
     async fn until_due(&mut self, steps: watch::Receiver<Tasks>) -> Result<(), RecvError> {
         loop {
+            let said_work = &self.latest.advert.work;
             let log_changed = tokio::select! {
                 changed = self.offer_changes.changed() => return changed,
                 () = self.said.until_due(&self.own, &self.models, may_evict(&self.log)) => return Ok(()),
-                () = work::until_due(self.own.work(), steps.clone(), &self.latest.1.work, self.said.at) => return Ok(()),
+                () = work::until_due(self.own.work(), steps.clone(), said_work, self.said.at) => return Ok(()),
                 changed = self.standing.changed() => return changed,
                 changed = self.listening.changed() => return changed,
                 changed = self.leader.changed() => changed,

@@ -175,6 +175,8 @@ fn describe(machine: &Machine, leaving: bool, allowance: Option<&NodeAllowance>)
         })
     });
     let ms = |us: u32| (f64::from(us) / 100.0).round() / 10.0;
+    let round_trip_ms: Option<BTreeMap<_, _>> =
+        stats.map(|stats| stats.round_trip_us.iter().map(|(&node, &us)| (node, ms(us))).collect());
     json!({
         "presence": presence,
         "leaving": leaving,
@@ -183,7 +185,7 @@ fn describe(machine: &Machine, leaving: bool, allowance: Option<&NodeAllowance>)
         "memory_budget": memory_bytes,
         "memory": memory,
         "tokens_s": stats.and(*tokens_s).map(|speed| (speed * 10.0).round() / 10.0),
-        "round_trip_ms": stats.map(|stats| stats.round_trip_us.iter().map(|(&node, &us)| (node, ms(us))).collect::<BTreeMap<_, _>>()),
+        "round_trip_ms": round_trip_ms,
     })
 }
 
@@ -212,16 +214,16 @@ fn layers(
 /// `y` or `z` on a GPU. A replica that is not loaded yet is `-`.
 fn mark(replica: &Replica, tier: impl Fn() -> Tier) -> char {
     let Some(precision) = replica.ready else { return '-' };
-    let marks = match tier() {
+    let [q4, q8, exact] = match tier() {
         Tier::Memory => ['a', 'b', 'c'],
         Tier::Disk => ['A', 'B', 'C'],
         Tier::Gpu => ['x', 'y', 'z'],
     };
-    marks[match precision {
-        Precision::Q4 => 0,
-        Precision::Q8 => 1,
-        Precision::Exact => 2,
-    }]
+    match precision {
+        Precision::Q4 => q4,
+        Precision::Q8 => q8,
+        Precision::Exact => exact,
+    }
 }
 
 /// The routing frequency of each of a layer's experts, scaled so that the mean is 10. It is summed over the recent
@@ -231,7 +233,9 @@ fn uses(layer: u16, count: usize, counted: Option<&Vec<u32>>, said: &BTreeMap<No
     for uses in said.values().filter_map(|stats| stats.uses.get(&layer)) {
         chosen.iter_mut().zip(uses.iter()).for_each(|(sum, uses)| *sum += u64::from(*uses));
     }
-    if let Some(counted) = counted.filter(|_| chosen.iter().sum::<u64>() < CHOICES_PER_EXPERT * count as u64) {
+    if let Some(counted) = counted
+        && chosen.iter().sum::<u64>() < CHOICES_PER_EXPERT * count as u64
+    {
         chosen = counted.iter().map(|uses| u64::from(*uses)).collect();
     }
     let total = chosen.iter().sum::<u64>().max(1);

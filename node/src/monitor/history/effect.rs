@@ -64,8 +64,10 @@ impl<'a> Describer<'a> {
             Command::Place { model, replicas, .. } => {
                 self.about(Some(*model), &joined(&self.replicas(*model, replicas), "keeps the placement"))
             }
-            Command::Precisions { bounds, preference } => self
-                .about(model, &format!("sets the precision to {} (prefer {preference})", rungs.bounds_text(*bounds))),
+            Command::Precisions { bounds, preference } => {
+                let bounds = rungs.bounds_text(*bounds);
+                self.about(model, &format!("sets the precision to {bounds} (prefer {preference})"))
+            }
             Command::Prefer { experts: ids, precision } => {
                 self.about(model, &format!("asks for {} at {}", experts(ids), rungs.name(*precision)))
             }
@@ -208,11 +210,9 @@ fn ready(loaded: &BTreeMap<ExpertId, Precision>, has_trunk: bool, rungs: &RungNa
         by_precision.entry(*precision).or_default().push(*expert);
     }
     let each = by_precision.iter().map(|(precision, ids)| format!("{} at {}", experts(ids), rungs.name(*precision)));
-    let parts = has_trunk.then(|| "the trunk".to_owned()).into_iter().chain(each);
-    format!(
-        "has loaded {}",
-        parts.reduce(|all, one| format!("{all} and {one}")).as_deref().unwrap_or("nothing further")
-    )
+    let trunk = has_trunk.then(|| "the trunk".to_owned());
+    let parts: Vec<String> = trunk.into_iter().chain(each).collect();
+    if parts.is_empty() { "has loaded nothing further".into() } else { format!("has loaded {}", parts.join(" and ")) }
 }
 
 fn attached(attachment: &Attachment) -> String {

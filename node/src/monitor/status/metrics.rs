@@ -44,9 +44,12 @@ fn figures(deployment: &Deployment) -> ModelFigures {
     let mut figures = ModelFigures::default();
     figures.state = summary.state.name();
     figures.share_bytes = summary.shares.iter().find(|share| share.node == node).map_or(0, |share| share.bytes);
-    (figures.name, figures.memory_bytes) = (summary.name, summary.memory_bytes);
-    (figures.requests_running, figures.requests_waiting) = (counts.running.into(), counts.waiting.into());
-    (figures.requests, figures.loads) = (counts.requests_total, counts.loads_total);
+    figures.name = summary.name;
+    figures.memory_bytes = summary.memory_bytes;
+    figures.requests_running = counts.running.into();
+    figures.requests_waiting = counts.waiting.into();
+    figures.requests = counts.requests_total;
+    figures.loads = counts.loads_total;
     figures
 }
 

@@ -81,22 +81,26 @@ impl Http {
         loop {
             let slot = self.targets.slot(url);
             let target = self.fill(&slot, url, token).await?;
-            let may_renew = std::mem::take(&mut is_first) && target.url != *url;
-            if !(may_renew && is_retry && target.resolved.elapsed() > RETRY_AGE) {
-                let is_endpoint = target.url.origin() == url.origin();
-                match self.follow(&target.url, token.filter(|_| is_endpoint), Some(range)).await {
-                    Ok((served_by, part)) => {
-                        if is_endpoint && served_by.origin() != url.origin() && !slot.needs_get {
-                            self.targets.discard(url, &slot, true);
-                        }
-                        return Ok(part);
-                    }
-                    // The URL has expired, or was signed for HEAD alone.
-                    Err(problem) if may_renew && problem.kind() == Kind::Refused => {}
-                    Err(problem) => return Err(problem),
-                }
+            let may_renew = is_first && target.url != *url;
+            is_first = false;
+            if may_renew && is_retry && target.resolved.elapsed() > RETRY_AGE {
+                self.targets.discard(url, &slot, true);
+                continue;
             }
-            self.targets.discard(url, &slot, true);
+            let is_endpoint = target.url.origin() == url.origin();
+            match self.follow(&target.url, token.filter(|_| is_endpoint), Some(range)).await {
+                Ok((served_by, part)) => {
+                    // If the endpoint redirects GET but did not redirect HEAD, resolve with GET next time.
+                    let was_redirected = is_endpoint && served_by.origin() != url.origin();
+                    if was_redirected && !slot.needs_get {
+                        self.targets.discard(url, &slot, true);
+                    }
+                    return Ok(part);
+                }
+                // The URL has expired, or was signed for HEAD alone.
+                Err(problem) if may_renew && problem.kind() == Kind::Refused => self.targets.discard(url, &slot, true),
+                Err(problem) => return Err(problem),
+            }
         }
     }
 
