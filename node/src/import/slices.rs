@@ -84,7 +84,10 @@ pub(super) fn resume(blobs: &Blobs, manifest: &mut Manifest, announced: &[SliceB
 /// Checks that the disk budget and the file system of `folder` hold this many bytes of slices.
 pub(super) fn check_room(blobs: &Blobs, folder: &Path, bytes: u64) -> Result<(), RoomError> {
     let usage = blobs.usage();
-    if let Some((budget_bytes, room)) = usage.budget_bytes.zip(usage.room_bytes()).filter(|(_, room)| bytes > *room) {
+    if let Some(budget_bytes) = usage.budget_bytes
+        && let Some(room) = usage.room_bytes()
+        && bytes > room
+    {
         let used_bytes = usage.used_bytes;
         return Err(RoomError::Budget { needed_bytes: bytes, budget_bytes, used_bytes, missing_bytes: bytes - room });
     }
@@ -120,9 +123,10 @@ pub(super) fn complete(
         let loan = workspace.obtain(&kind, &exact)?;
         done += exact.bytes;
         if loan.is_some() || !may_store {
-            if let Some([base, refine]) = write(&blobs, &kind, &exact, [HashWriter::default(), HashWriter::default()])?
-            {
-                (slices.base, slices.refine) = (Some(base.0.finish()), Some(refine.0.finish()));
+            let hashers = [HashWriter::default(), HashWriter::default()];
+            if let Some([HashWriter(base), HashWriter(refine)]) = write(&blobs, &kind, &exact, hashers)? {
+                slices.base = Some(base.finish());
+                slices.refine = Some(refine.finish());
             }
             continue;
         }

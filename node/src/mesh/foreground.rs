@@ -119,8 +119,15 @@ impl Shared {
         if tracked.own.strong_count() > 0 {
             return true;
         }
-        let fresh = tracked.reading.filter(|(at, _)| at.elapsed() < READING_TTL);
-        tracked.reading.insert(fresh.unwrap_or_else(|| (Instant::now(), self.is_raised_by_other(Some(need))))).1
+        if let Some((read_at, is_raised)) = tracked.reading
+            && read_at.elapsed() < READING_TTL
+        {
+            return is_raised;
+        }
+        let read_at = Instant::now();
+        let is_raised = self.is_raised_by_other(Some(need));
+        tracked.reading = Some((read_at, is_raised));
+        is_raised
     }
 
     fn is_any_model_awaited(&self) -> bool {

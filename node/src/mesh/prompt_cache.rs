@@ -108,7 +108,8 @@ pub(crate) fn clear_folder(data: &Path, mesh: Option<MeshId>) -> std::io::Result
     if let Some(mesh) = mesh {
         clear_stopped(data, mesh);
     }
-    open(data.to_owned(), 0).0.clear(None)
+    let (cache, _reclaimable) = open(data.to_owned(), 0);
+    cache.clear(None)
 }
 
 /// Calls `clear` when a blob is found corrupt, and again when the repair has finished. A repair may replace thousands

@@ -42,7 +42,7 @@ impl MemoryBounds {
             (self.gpu, "the GPU's free memory; lower the node's --vram, or train on the CPU"),
         ];
         let others = others.into_iter().filter_map(|(bytes, bound)| Some((bytes?, bound)));
-        let (bytes, bound) = others.fold(free, |least, next| if next.0 < least.0 { next } else { least });
+        let (bytes, bound) = std::iter::once(free).chain(others).min_by_key(|(bytes, _)| *bytes).unwrap_or(free);
         Grant { bytes: bytes / u64::from(stages.max(1)), bound }
     }
 }
@@ -91,12 +91,15 @@ impl Runs {
     /// Admits one of the `stages` of `run`. The stage counts as running until the returned gate is dropped.
     pub fn admit(&self, run: u64, stages: u16, client: &str) -> Result<Arc<Gate>, Fault> {
         let mut current = self.current();
+        // The check also forgets the stages that have ended, so it runs before they are counted.
         let checked = current.check(run);
-        if current.id != run || current.stages.len() >= usize::from(stages) {
+        let joins_current_run = current.id == run && current.stages.len() < usize::from(stages);
+        if !joins_current_run {
             checked?;
         }
         let gate = Arc::<Gate>::default();
-        (current.id, current.client) = (run, client.to_owned());
+        current.id = run;
+        current.client = client.to_owned();
         current.stages.push(Arc::downgrade(&gate));
         Ok(gate)
     }

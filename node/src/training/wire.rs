@@ -150,7 +150,8 @@ impl Assembler {
             let max = self.bytes_max;
             return Err(Fault::Failed(format!("a message of {total} bytes exceeds the memory limit of {max} bytes")));
         }
-        if *self.total.get_or_insert(total) != total || (piece.is_empty() && rest > 0) {
+        let first_total = *self.total.get_or_insert(total);
+        if first_total != total || (piece.is_empty() && rest > 0) {
             return Err(Fault::invalid("inconsistent chunk lengths"));
         }
         self.bytes.extend_from_slice(piece);

@@ -101,7 +101,10 @@ impl Folder {
 pub(crate) async fn get_local(path: &std::path::Path, range: Option<Range<u64>>) -> Result<Part, Problem> {
     let file = tokio::fs::File::open(path).await?;
     let total = file.metadata().await?.len();
-    let range = Some(range.unwrap_or(0..total)).filter(|range| range.end <= total).ok_or(Problem::PastEnd)?;
+    let range = range.unwrap_or(0..total);
+    if range.end > total {
+        return Err(Problem::PastEnd);
+    }
     Ok(Part { total: Some(total), version: None, body: read_range(file, range).await? })
 }
 

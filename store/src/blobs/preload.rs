@@ -32,9 +32,16 @@ struct State {
     blobs: BTreeMap<BlobId, Content>,
     /// The blobs that are exempt from the limit.
     claimed: BTreeSet<BlobId>,
-    /// Chunks, each with the number of peers that have yet to ask for it.
-    outbox: BTreeMap<(BlobId, u32), (Vec<u8>, usize, Reservation)>,
+    /// Chunks that wait for peers, by blob and chunk index.
+    outbox: BTreeMap<(BlobId, u32), OutboxChunk>,
     sent_bytes: u64,
+}
+
+struct OutboxChunk {
+    bytes: Vec<u8>,
+    /// The number of peers that have yet to ask for it.
+    peers: usize,
+    reservation: Reservation,
 }
 
 /// Memory that counts towards the limit until this is dropped.
@@ -107,7 +114,10 @@ impl Preload {
         let mut excess = (self.bytes() - exempt).saturating_sub(bytes);
         let mut unclaimed = blobs.extract_if(.., |id, _| !claimed.contains(id));
         while excess > 0 {
-            let Some((_, content)) = unclaimed.next() else { return outbox.clear() };
+            let Some((_, content)) = unclaimed.next() else {
+                outbox.clear();
+                return;
+            };
             excess = excess.saturating_sub(content.reservation.bytes);
             freed.push(content);
         }
@@ -147,7 +157,7 @@ impl Preload {
     /// Memory for a download, if the blob is expected and fits.
     pub(super) fn receive(&self, entry: &BlobEntry) -> Option<Content> {
         let is_expected = lock(&self.state).expected.remove(&entry.id);
-        is_expected.then(|| Content::new(self.reserve(entry.bytes)?))?
+        if is_expected { Content::new(self.reserve(entry.bytes)?) } else { None }
     }
 
     /// Lists verified content, unless the limit has fallen since its memory was reserved.
@@ -166,9 +176,9 @@ impl Preload {
     /// Hands over a chunk for one peer.
     pub fn take_chunk(&self, id: BlobId, chunk: u32) -> Option<Vec<u8>> {
         let mut state = lock(&self.state);
-        let (bytes, peers, reservation) = state.outbox.remove(&(id, chunk))?;
+        let OutboxChunk { bytes, peers, reservation } = state.outbox.remove(&(id, chunk))?;
         if peers > 1 {
-            state.outbox.insert((id, chunk), (bytes.clone(), peers - 1, reservation));
+            state.outbox.insert((id, chunk), OutboxChunk { bytes: bytes.clone(), peers: peers - 1, reservation });
         }
         state.sent_bytes += bytes.len() as u64;
         Some(bytes)
@@ -177,7 +187,7 @@ impl Preload {
     /// The bytes that wait for peers, and those that peers have taken.
     pub fn outbox_bytes(&self) -> (u64, u64) {
         let state = lock(&self.state);
-        (state.outbox.values().map(|(bytes, ..)| bytes.len() as u64).sum(), state.sent_bytes)
+        (state.outbox.values().map(|chunk| chunk.bytes.len() as u64).sum(), state.sent_bytes)
     }
 
     pub fn clear_outbox(&self) {
@@ -210,7 +220,8 @@ impl PreloadHasher {
             }
             let (now, later) = bytes.split_at(bytes.len().min(CHUNK_BYTES - at % CHUNK_BYTES));
             chunks[at / CHUNK_BYTES].extend_from_slice(now);
-            (at, bytes) = (at + now.len(), later);
+            at += now.len();
+            bytes = later;
         }
     }
 
@@ -224,7 +235,7 @@ impl PreloadHasher {
         let mut state = lock(&self.preload.state);
         for (index, chunk) in (0..).zip(chunks) {
             let reservation = all.split_off(chunk.len() as u64);
-            state.outbox.insert((entry.id, index), (chunk, self.peers, reservation));
+            state.outbox.insert((entry.id, index), OutboxChunk { bytes: chunk, peers: self.peers, reservation });
         }
         (entry, true)
     }

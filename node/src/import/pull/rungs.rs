@@ -47,13 +47,17 @@ pub(in crate::import) async fn recheck_rung(
         is_rung: true,
         ..Download::default()
     };
-    let checked = async { download.run(importer, importer.cloud.open(&source).await?, turn).await }.await;
+    let checked = async {
+        let checkpoint = importer.cloud.open(&source).await?;
+        download.run(importer, checkpoint, turn).await
+    }
+    .await;
     let name = &download.name;
     match checked {
-        Ok(it) if !it.is_checked => {}
-        Ok(it) if download.is_known(&it) => turn.note(&format!("{name} matches its published SHA-256")),
+        Ok(downloaded) if !downloaded.is_checked => {}
+        Ok(downloaded) if download.is_known(&downloaded) => turn.note(&format!("{name} matches its published SHA-256")),
+        Ok(mut downloaded) => return Ok(Some((std::mem::take(&mut downloaded.blobs), downloaded))),
         Err(why) if is_optional && download.damaged.is_empty() => turn.note(&format!("{name} stays unchecked: {why}")),
-        Ok(mut it) => return Ok(Some((std::mem::take(&mut it.blobs), it))),
         Err(why) => return Err(ImportError::NotRepaired { what: name.clone(), cause: Box::new(why) }),
     }
     Ok(None)
@@ -91,7 +95,10 @@ pub(in crate::import) async fn may_be_file_of(
     }
     let version = record.details.provenance.as_ref().and_then(|it| it.version);
     let has_version = version.is_some() && version == version_of(file);
-    Ok(model.has_files(&read_files(file.headers())?) && (has_version || is_like(file, &model.meta.manifest).await?))
+    if !model.has_files(&read_files(file.headers())?) {
+        return Ok(false);
+    }
+    Ok(has_version || is_like(file, &model.meta.manifest).await?)
 }
 
 /// Whether `file` is a later commit of `rung`, whose own commit is gone or may have other content.

@@ -132,7 +132,9 @@ fn without_escapes(text: &str) -> String {
 
 /// Reads the invite at the start of `letters`, which follow the prefix.
 fn decode(letters: &str) -> Result<Invite, BadInvite> {
-    let padded = format!("{letters}{}", &"AAA"[..letters.len().next_multiple_of(4) - letters.len()]);
+    // The invite's length is not known yet. Pad with zero bits (`A`) to whole base64 groups, so that any text decodes.
+    let padding = letters.len().next_multiple_of(4) - letters.len();
+    let padded = format!("{letters}{}", &"AAA"[..padding]);
     let mut bytes = BASE64URL_NOPAD.decode(padded.as_bytes()).map_err(|_| CHANGED)?;
     bytes.truncate(letters.len() * 3 / 4);
     let mut rest = &bytes[..];
@@ -140,6 +142,7 @@ fn decode(letters: &str) -> Result<Invite, BadInvite> {
     let token = take_array(&mut rest)?;
     let peer = PeerId::from_bytes(take(&mut rest)?).map_err(|_| CHANGED)?;
     let mut addresses = Vec::new();
+    // Read addresses until the next bytes are the checksum of everything before them.
     loop {
         let length = bytes.len() - rest.len();
         let checksum = rest.get(..CHECKSUM_BYTES).ok_or(TRUNCATED)?;

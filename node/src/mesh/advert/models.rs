@@ -107,8 +107,11 @@ impl ModelAdvert {
 
     /// Whether the two adverts differ in anything that affects plans, routes or refusals.
     fn offers_other_than(&self, other: &Self) -> bool {
-        (&self.offer, self.basis, &self.stage_offer) != (&other.offer, other.basis, &other.stage_offer)
-            || (&self.kernels, self.encoder) != (&other.kernels, other.encoder)
+        self.offer != other.offer
+            || self.basis != other.basis
+            || self.stage_offer != other.stage_offer
+            || self.kernels != other.kernels
+            || self.encoder != other.encoder
             || self.demand.kept != other.demand.kept
     }
 }
@@ -141,7 +144,9 @@ impl ModelAdverts {
         let least = listed.min_by_key(|(id, advert)| (!advert.offer.has_all_of(**id), advert.basis.is_some()));
         let Some((_, advert)) = least else { return false };
         Arc::make_mut(&mut advert.offer).holds = None;
-        advert.disk.iter_mut().for_each(|disk| disk.lost = None);
+        if let Some(disk) = &mut advert.disk {
+            disk.lost = None;
+        }
         true
     }
 }

@@ -41,6 +41,7 @@ struct Node {
     whole: Arc<ModelOffer>,
     models: Mutex<Models>,
     limits: Mutex<Limits>,
+    /// The number of devices, and whether plans may enlarge their KV pools.
     devices: OnceLock<(usize, bool)>,
     api: OnceLock<ApiAddress>,
     /// Notified when the node-wide offer or any model's changes.
@@ -236,7 +237,8 @@ impl OwnOffer {
         }
         let (devices, grows_kv) = self.node.devices.get().copied().unwrap_or((1, false));
         let mut budget = NodeBudget::new(&self.limits(), devices);
-        (budget.grows_kv, budget.space_bytes) = (grows_kv, *self.node.space.borrow());
+        budget.grows_kv = grows_kv;
+        budget.space_bytes = *self.node.space.borrow();
         budget.disk_bytes_s = self.disk_bytes_s();
         budget.auto_paging = self.has_auto_paging();
         budget
@@ -305,7 +307,8 @@ impl OwnOffer {
         let mut stages = StageOffer::default();
         let mut device = DeviceOffer::default();
         device.memory_bytes = self.limits().memory_bytes;
-        (stages.devices, stages.space_bytes) = (vec![device], Some(0));
+        stages.devices = vec![device];
+        stages.space_bytes = Some(0);
         self.details().activity.space_bytes = (Some(0), 0);
         self.set_stage_offer(stages);
     }
@@ -317,7 +320,8 @@ impl OwnOffer {
         let mut details = self.details();
         details.space.observe(sizes, &limits, reading, Instant::now());
         let space = details.space.bytes().map_or((None, 0), |bytes| (Some(bytes), taken_bytes));
-        self.notify(std::mem::replace(&mut details.activity.space_bytes, space) != space);
+        let previous = std::mem::replace(&mut details.activity.space_bytes, space);
+        self.notify(previous != space);
     }
 
     /// Subscribes to the part of the offer that other programs leave available.
@@ -418,10 +422,14 @@ impl OwnOffer {
     pub(crate) fn withdraw(&self) {
         let whole = self.whole().get();
         self.change_and_notify(|offer| {
-            (offer.trunk, offer.memory_bytes, offer.kv_tokens) = (None, whole.memory_bytes, whole.kv_tokens);
+            offer.trunk = None;
+            offer.memory_bytes = whole.memory_bytes;
+            offer.kv_tokens = whole.kv_tokens;
             self.part.is_trunk_fixed.store(false, Ordering::Release);
             let mut details = self.details();
-            (details.stage_offer, details.stage_loads, details.basis) = (None, Vec::new(), None);
+            details.stage_offer = None;
+            details.stage_loads = Vec::new();
+            details.basis = None;
         });
     }
 
@@ -612,7 +620,10 @@ impl OwnOffer {
     /// Sets the budgets chosen for the node's device. `memory_bytes` is the ledger's limit.
     pub(crate) fn set_limits(&self, limits: &Limits, memory_bytes: u64) {
         self.details().vram_bytes = limits.vram_bytes;
-        self.change_and_notify(|offer| (offer.memory_bytes, offer.kv_tokens) = (memory_bytes, limits.kv_tokens as u64));
+        self.change_and_notify(|offer| {
+            offer.memory_bytes = memory_bytes;
+            offer.kv_tokens = limits.kv_tokens as u64;
+        });
     }
 
     /// Sets which of a model's blobs are stored here, and whether that is all of them.

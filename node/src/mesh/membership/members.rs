@@ -54,8 +54,8 @@ pub fn own_addresses(gossip: &Handle, announced: &[Multiaddr]) -> Vec<String> {
 }
 
 fn select_addresses(announced: &[Multiaddr], listening: Vec<Multiaddr>, outward: &[IpAddr]) -> Vec<Multiaddr> {
-    let news = listening.into_iter().filter(|address| !announced.contains(address) && !is_of_one_link(address));
-    let (mut relayed, direct): (Vec<_>, Vec<_>) = news.partition(|address| relay_of(address).is_some());
+    let unannounced = listening.into_iter().filter(|address| !announced.contains(address) && !is_of_one_link(address));
+    let (mut relayed, direct): (Vec<_>, Vec<_>) = unannounced.partition(|address| relay_of(address).is_some());
     let (mut direct, others): (Vec<_>, Vec<_>) =
         direct.into_iter().partition(|address| address_rank(address, outward) == 0);
     // Rank the other addresses, so that container bridges do not push a second network card or a VPN off the list.
@@ -112,14 +112,17 @@ impl AdmissionCache {
         now: Instant,
     ) -> BTreeMap<PeerId, Vec<Multiaddr>> {
         let Self { members, grace_deadlines, .. } = self;
+        let is_gone = |node: &NodeId| !state.members.contains_key(node) && !voters.contains(node);
         members.retain(|node, _| {
-            let stays = state.members.contains_key(node) || voters.contains(node);
-            stays || now < *grace_deadlines.entry(*node).or_insert(now + FAREWELL)
+            if !is_gone(node) {
+                return true;
+            }
+            // The grace period starts when the node is first found to be gone.
+            let deadline = *grace_deadlines.entry(*node).or_insert(now + FAREWELL);
+            now < deadline
         });
-        let is_leaving = |node: &NodeId| !state.members.contains_key(node) && !voters.contains(node);
-        grace_deadlines.retain(|node, _| members.contains_key(node) && is_leaving(node));
-        let members = state.members.iter();
-        self.members.extend(members.filter_map(|(&node, member)| {
+        grace_deadlines.retain(|node, _| members.contains_key(node) && is_gone(node));
+        self.members.extend(state.members.iter().filter_map(|(&node, member)| {
             Some((node, (ids::peer_id(&member.peer)?, parse_addresses(&member.addresses))))
         }));
         let mut admitted: BTreeMap<_, _> = self.members.values().cloned().collect();
@@ -170,8 +173,8 @@ fn gossiped_addresses(peers: &Peers) -> BTreeMap<PeerId, Vec<Multiaddr>> {
 fn add_gossiped_addresses(admitted: &mut BTreeMap<PeerId, Vec<Multiaddr>>, peers: &Peers) {
     let said = gossiped_addresses(peers);
     for (peer, addresses) in admitted {
-        let news = said.get(peer).into_iter().flatten().filter(|address| !addresses.contains(address));
-        *addresses = news.chain(&*addresses).cloned().collect();
+        let unlogged = said.get(peer).into_iter().flatten().filter(|address| !addresses.contains(address));
+        *addresses = unlogged.chain(&*addresses).cloned().collect();
     }
 }
 
@@ -191,32 +194,33 @@ pub async fn follow(gossip: Handle, log: Log) {
     let mut told = BTreeMap::new();
     let mut cache = AdmissionCache::default();
     loop {
-        let now = state.borrow_and_update().clone();
-        let mut admitted = cache.update(&now, &voters.borrow_and_update(), Instant::now());
+        let current = state.borrow_and_update().clone();
+        let mut admitted = cache.update(&current, &voters.borrow_and_update(), Instant::now());
         let missed = facts_of_missing_members(&peers.borrow());
         add_gossiped_addresses(&mut admitted, &peers.borrow());
-        let caught_up = now.next_node_id > log.node_id().0 || !told.is_empty();
+        let caught_up = current.next_node_id > log.node_id().0 || !told.is_empty();
         if caught_up && told != admitted {
             gossip.set_members(admitted.clone());
             told = admitted;
         }
 
-        let moved = async {
+        let addresses_changed = async {
             sleep_until(Instant::now() + ADDRESS_CHECK_INTERVAL).await;
             peers.wait_for(|peers| facts_of_missing_members(peers) != missed).await.map(drop)
         };
         let expiry = cache.next_expiry();
+        let expired = sleep_until(expiry.unwrap_or_else(Instant::now));
         tokio::select! {
             changed = state.changed() => if changed.is_err() { return },
             changed = voters.changed() => if changed.is_err() { return },
-            changed = moved => if changed.is_err() { return },
+            changed = addresses_changed => if changed.is_err() { return },
             attempt = unauthorized.recv() => match attempt {
                 // Before its own admission, this node knows no member that could vouch.
                 Ok(peer) if caught_up => cache.admit_if_vouched(&log, peer).await,
                 Ok(_) | Err(RecvError::Lagged(_)) => {}
                 Err(RecvError::Closed) => return,
             },
-            () = sleep_until(expiry.unwrap_or_else(Instant::now)), if expiry.is_some() => cache.renew_vouched(&log).await,
+            () = expired, if expiry.is_some() => cache.renew_vouched(&log).await,
         }
     }
 }

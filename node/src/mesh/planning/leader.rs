@@ -166,7 +166,8 @@ async fn record(view: &MeshView, moves: &[Move], epoch: Epoch) {
     let mut moves = moves.to_vec();
     let at_ms = now_ms();
     for record in &mut moves {
-        (record.epoch, record.at_ms) = (epoch, at_ms);
+        record.epoch = epoch;
+        record.at_ms = at_ms;
     }
     if let Err(error) = view.update(Update::ModelMoves { model, moves }).await {
         warn!(%error, %epoch, "cannot record the cause of a placement change");

@@ -65,7 +65,10 @@ impl OwnTraffic {
     /// Records a decoded token's chosen experts, by layer.
     pub fn note(&self, token: &BTreeMap<u16, Vec<u16>>) {
         let mut own = self.lock();
-        own.version = own.version.wrapping_add(u64::from(own.recent.note(token)));
+        let has_changed = own.recent.note(token);
+        if has_changed {
+            own.version = own.version.wrapping_add(1);
+        }
         own.written.note(Instant::now());
     }
 
@@ -178,9 +181,10 @@ pub async fn gather(own: &OwnMeasurements) -> BTreeMap<NodeId, HomeReport> {
     let state = view.mesh();
     let said = answers.into_iter().filter_map(|(node, answer)| {
         let mut report: HomeReport = cbor::from_slice(&answer, BYTES_MAX).ok()?;
-        if let Some(known) = known
-            .get(&node)
-            .filter(|known| known.traffic_version == report.traffic_version && known.traffic_version != 0)
+        // A member omits traffic that has not changed since the version in the request.
+        if let Some(known) = known.get(&node)
+            && known.traffic_version == report.traffic_version
+            && known.traffic_version != 0
         {
             report.traffic = report.traffic.or_else(|| known.traffic.clone());
         }

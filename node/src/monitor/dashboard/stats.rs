@@ -122,14 +122,12 @@ impl OwnStats {
     pub async fn now(&self, with_experts: bool) -> NodeStats {
         let ledger = total_ledger(&self.loaded);
         let experts = if with_experts { Some(self.experts().await) } else { None };
+        let loaded_bytes = || ledger.map_or(0, |ledger| ledger.total()) + self.loaded.adapters().loaded_bytes();
         NodeStats {
             tokens: self.metrics.tokens.get(),
             fetched_bytes: self.metrics.bytes_fetched.get(),
             ledger,
-            loading_bytes: self
-                .loaded
-                .ledger_bytes()
-                .saturating_sub(ledger.map_or(0, |ledger| ledger.total()) + self.loaded.adapters().loaded_bytes()),
+            loading_bytes: self.loaded.ledger_bytes().saturating_sub(loaded_bytes()),
             round_trip_us: self.view.round_trips_us(),
             clock_ms: Some(now_ms()),
             experts,
@@ -165,8 +163,10 @@ pub(crate) async fn serve_from(
     stats_of: impl Fn(Option<ModelId>) -> OwnStats + Clone + Send + Sync + 'static,
 ) {
     let answer = move |question: Bytes| {
-        let own = stats_of(question.get(1..).and_then(|id| id.try_into().ok()).map(ModelId));
-        async move { cbor::to_vec(&own.now(question.first() == Some(&1)).await).expect("numbers are plain data") }
+        let with_experts = question.first() == Some(&1);
+        let model = question.get(1..).and_then(|id| id.try_into().ok()).map(ModelId);
+        let own = stats_of(model);
+        async move { cbor::to_vec(&own.now(with_experts).await).expect("numbers are plain data") }
     };
     fan_out::serve(incoming, answer).await;
 }

@@ -28,11 +28,15 @@ pub(super) fn lagging(view: &MeshView, state: &MeshState) -> Vec<String> {
     let log = view.log();
     let peers = view.peers();
     let other_releases = view.other_releases();
-    let (voters, parted) = (log.voters().borrow().clone(), log.parted().borrow().clone());
+    let voters = log.voters().borrow().clone();
+    let parted = log.parted().borrow().clone();
     let labels = state.labels();
     let positions = state.members.iter().filter_map(|(node, member)| {
         let (applied, uptime) = if *node == view.node() {
-            (!log.standing().borrow().is_lost()).then_some((state.applied.index, Duration::MAX))?
+            if log.standing().borrow().is_lost() {
+                return None;
+            }
+            (state.applied.index, Duration::MAX)
         } else {
             let peer = peers.get(&ids::peer_id(&member.peer)?)?;
             let (mesh, id, progress) = log_of(peer)?;
@@ -43,8 +47,10 @@ pub(super) fn lagging(view: &MeshView, state: &MeshState) -> Vec<String> {
             let is_current =
                 peer.liveness != Liveness::Down && (voters.contains(node) || state.members.len() <= FULL_MAX);
             let is_same_log = (mesh, id) == (log.mesh_id(), *node) && !has_lost_log(peer) && !parted.contains_key(node);
-            (is_current && is_same_log && !other_releases.contains_key(node))
-                .then_some((progress.applied.index, uptime))?
+            if !is_current || !is_same_log || other_releases.contains_key(node) {
+                return None;
+            }
+            (progress.applied.index, uptime)
         };
         Some(Position { name: labels.get(*node)?, applied, lag: log.lag(applied).min(uptime) })
     });

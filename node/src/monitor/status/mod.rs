@@ -316,14 +316,15 @@ impl Counts {
 
     /// Counts the occurrences of each precision.
     pub fn of(precisions: impl Iterator<Item = Precision>) -> Self {
-        precisions.fold(Self::default(), |mut counts, precision| {
-            *match precision {
-                Precision::Q4 => &mut counts.q4,
-                Precision::Q8 => &mut counts.q8,
-                Precision::Exact => &mut counts.exact,
-            } += 1;
-            counts
-        })
+        let mut counts = Self::default();
+        for precision in precisions {
+            match precision {
+                Precision::Q4 => counts.q4 += 1,
+                Precision::Q8 => counts.q8 += 1,
+                Precision::Exact => counts.exact += 1,
+            }
+        }
+        counts
     }
 }
 

@@ -102,8 +102,8 @@ impl Download<'_> {
                     return Err(self.error(mismatch(&id)));
                 }
             }
-            let (from, to) = (partial, blob.clone());
-            blocking(move || durable::rename(from, to)).await.map_err(self.io(&blob))?;
+            let destination = blob.clone();
+            blocking(move || durable::rename(partial, destination)).await.map_err(self.io(&blob))?;
         }
         (self.progress)(self.bytes);
         cache.link(&hub.commit, self.name, &id).map_err(self.io(&cache.snapshot(&hub.commit)))
@@ -163,8 +163,11 @@ async fn lock(path: &Path) -> io::Result<std::fs::File> {
         match file.try_lock() {
             Ok(()) => return Ok(file),
             Err(TryLockError::Error(error)) => return Err(error),
-            Err(TryLockError::WouldBlock) if std::mem::replace(&mut has_warned, true) => {}
-            Err(TryLockError::WouldBlock) => tracing::warn!(lock = %path.display(), "waiting for another download"),
+            Err(TryLockError::WouldBlock) if has_warned => {}
+            Err(TryLockError::WouldBlock) => {
+                tracing::warn!(lock = %path.display(), "waiting for another download");
+                has_warned = true;
+            }
         }
         tokio::time::sleep(LOCK_POLL).await;
     }
