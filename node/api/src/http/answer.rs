@@ -27,7 +27,7 @@ use super::responses::Keeper;
 use super::routes::{App, unix_seconds};
 use super::stream::{self, Events, Framing, Source};
 use crate::service::{
-    GenerateRequest, LOAD_SILENCE, ModelKind, ModelState, Prompt, Readiness, ServiceError, SubmitOptions,
+    GenerateRequest, LOAD_SILENCE, ModelKind, ModelState, Prompt, PromptUsage, Readiness, ServiceError, SubmitOptions,
 };
 
 /// How often a pending submission checks whether it is waiting for its model to load.
@@ -98,7 +98,7 @@ impl Target {
             pinned_id: found.pinned_id(),
             is_default: catalog.default_model().is_none_or(|default| default == found.model),
             prompt_field,
-            _foreground: super::origin::is_local().then(|| app.service.prioritize(&found.model.id)).flatten(),
+            _foreground: if super::origin::is_local() { app.service.prioritize(&found.model.id) } else { None },
         })
     }
 
@@ -168,7 +168,8 @@ pub(super) async fn check(app: &App, prompt_field: &'static str, asked: &mut Ask
 
 /// The length to which a prompt is shortened, so that the reply has space in the context.
 pub(super) fn prompt_tokens_max(context: usize, max_tokens: Option<usize>) -> usize {
-    context - (context / 4).min(REPLY_TOKENS_MAX).min(max_tokens.unwrap_or(usize::MAX))
+    let reply_tokens = (context / 4).min(REPLY_TOKENS_MAX).min(max_tokens.unwrap_or(usize::MAX));
+    context - reply_tokens
 }
 
 /// Submits a request, and sends its events through `reply`.
@@ -207,6 +208,7 @@ pub(super) async fn respond(
             }
             Source::Running(events)
         }
+        // The model is still loading, so the stream starts with keep-alives.
         None => Source::Waiting(submission.inspect(move |_| drop(turn)).boxed()),
     };
 
@@ -255,17 +257,19 @@ async fn submit(
     mut events: Events,
 ) -> Submitted {
     let echoed = if asked.echo { asked.prompts.clone() } else { Vec::new() };
-    let mut first = None;
+    let mut first_prompt: Option<Arc<PromptUsage>> = None;
     for prompt in std::mem::take(&mut asked.prompts) {
         let request = generate_request(&target, &asked, prompt);
         let submitted = app.service.submit_with_images(request, options, images.clone());
         let answers = events.read_during(until_closing(&app, submitted)).await?;
-        first = first.or_else(|| answers.first().map(|answer| answer.prompt.clone()));
+        if first_prompt.is_none() {
+            first_prompt = answers.first().map(|answer| answer.prompt.clone());
+        }
         events.add(answers);
     }
     let spell = target.spell(&app);
     let accepted = Accepted {
-        prompt: first.unwrap_or_default(),
+        prompt: first_prompt.unwrap_or_default(),
         prefixes: echoed.into_iter().flat_map(|prompt| vec![echo_text(prompt, &spell); asked.answers]).collect(),
         source_type: app.service.source_type(&target.id),
         rungs: app.service.rungs(&target.id),
@@ -337,6 +341,7 @@ pub(super) fn callable(asked: &Asked) -> Callable {
     Callable { tools: offered(&asked.prompts).to_vec(), once: asked.one_call, has_form }
 }
 
+/// The tools that the request offers. Only a chat has any.
 fn offered(prompts: &[Prompt]) -> &[Value] {
     match prompts.first() {
         Some(Prompt::Chat(conversation)) => &conversation.tools,
@@ -344,6 +349,7 @@ fn offered(prompts: &[Prompt]) -> &[Value] {
     }
 }
 
+/// Creates the dialect's reply builder.
 fn reply(
     app: &App,
     dialect: Dialect,
@@ -391,7 +397,9 @@ fn check_history(field: &str, asked: &Asked) -> Result<(), ApiError> {
 /// Refuses unknown fields in strict mode. Otherwise logs each unknown field name once.
 pub(super) fn check_ignored(app: &App, ignored: &[String]) -> Result<(), ApiError> {
     let unknown = ignored.iter().filter(|name| !is_tolerated(name));
-    if let (true, Some(name)) = (app.strict, unknown.clone().next()) {
+    if app.strict
+        && let Some(name) = unknown.clone().next()
+    {
         let message = format!("this API does not know `{name}`: check its spelling, or leave it out");
         return Err(ApiError::field(name, message).code("unknown_parameter"));
     }

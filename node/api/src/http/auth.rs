@@ -82,8 +82,9 @@ impl Auth {
         let name = host_name(headers);
         // An IP address cannot be rebound. Browsers always send `Host`, so an empty one is safe too.
         let is_address = name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-        let is_own = name == "localhost" || name.ends_with(".localhost");
-        if name.is_empty() || is_address || is_own || self.names.iter().any(|own| own.eq_ignore_ascii_case(&name)) {
+        let is_localhost = name == "localhost" || name.ends_with(".localhost");
+        let is_listed = self.names.iter().any(|allowed| allowed.eq_ignore_ascii_case(&name));
+        if name.is_empty() || is_address || is_localhost || is_listed {
             return Ok(());
         }
         let name: String = name.chars().take(100).collect();
@@ -144,6 +145,7 @@ pub fn check_bind(address: SocketAddr, key: Option<&str>) -> Result<(), BindRefu
     Err(BindRefused { address, key: if key.is_some() { "blank" } else { "not set" } })
 }
 
+/// The key without surrounding white space, or `None` if it is blank.
 fn effective(key: Option<&str>) -> Option<&str> {
     key.map(str::trim).filter(|key| !key.is_empty())
 }

@@ -26,14 +26,8 @@ impl Cors {
     /// # Errors
     /// Names the first invalid origin.
     pub fn new(origins: &[String]) -> Result<Self, BadOrigin> {
-        let origin = |given: &String| {
-            let bad = || BadOrigin(given.clone());
-            let given = given.trim().trim_end_matches('/');
-            let host = given.split_once("://").map(|(_, host)| host).or(given.starts_with('*').then_some(given));
-            let valid = host.is_some_and(|host| !host.is_empty() && !host.contains('/'));
-            (valid && HeaderValue::from_str(given).is_ok()).then(|| given.to_ascii_lowercase()).ok_or_else(bad)
-        };
-        Ok(Self { origins: origins.iter().map(origin).collect::<Result<_, _>>()? })
+        let parse = |given: &String| normalize(given).ok_or_else(|| BadOrigin(given.clone()));
+        Ok(Self { origins: origins.iter().map(parse).collect::<Result<_, _>>()? })
     }
 
     pub(super) fn allows(&self, origin: &HeaderValue) -> bool {
@@ -57,11 +51,31 @@ impl Cors {
     }
 }
 
+/// An origin pattern in lower case and without a trailing slash; `None` if it is invalid.
+fn normalize(given: &str) -> Option<String> {
+    let origin = given.trim().trim_end_matches('/');
+    let host = match origin.split_once("://") {
+        Some((_, host)) => host,
+        // A leading wildcard covers the scheme.
+        None if origin.starts_with('*') => origin,
+        None => return None,
+    };
+    let is_valid = !host.is_empty() && !host.contains('/') && HeaderValue::from_str(origin).is_ok();
+    is_valid.then(|| origin.to_ascii_lowercase())
+}
+
+/// Whether `origin` matches a pattern in which `*` stands for any text.
 fn matches(pattern: &str, origin: &str) -> bool {
     let Some((prefix, rest)) = pattern.split_once('*') else { return pattern == origin };
     let (middle, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));
-    let Some(inner) = origin.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(suffix)) else { return false };
-    middle.split('*').try_fold(inner, |rest, part| Some(rest.split_once(part)?.1)).is_some()
+    let Some(mut unmatched) = origin.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(suffix)) else {
+        return false;
+    };
+    for literal in middle.split('*') {
+        let Some((_, after)) = unmatched.split_once(literal) else { return false };
+        unmatched = after;
+    }
+    true
 }
 
 #[cfg(test)]

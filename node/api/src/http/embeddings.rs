@@ -76,7 +76,9 @@ async fn handle(app: &App, endpoint: Endpoint, request: Request) -> Result<Respo
     let target = find(app, endpoint, &batch.model).await?;
     batch.model.clone_from(&target.id);
     let width = app.service.model_details(&target.id).map(|details| details.hidden_size);
-    if let (Endpoint::OpenAi, Some(asked), Some(width)) = (endpoint, settings.dimensions, width)
+    if endpoint == Endpoint::OpenAi
+        && let Some(asked) = settings.dimensions
+        && let Some(width) = width
         && asked > width
     {
         return Err(outside("dimensions", asked, &format!("at most {width} for the model '{}'", target.name)));
@@ -85,6 +87,7 @@ async fn handle(app: &App, endpoint: Endpoint, request: Request) -> Result<Respo
     drop(turn);
 
     let embeddings = if batch.inputs.is_empty() {
+        // A request without inputs only loads or unloads the model.
         let change = if settings.unloads { app.service.unload(&target.id) } else { app.service.load(&target.id) };
         until_closing(app, change).await.map_err(|error| target.refusal(app, &error))?;
         Embeddings::default()
@@ -105,7 +108,8 @@ async fn find(app: &App, endpoint: Endpoint, asked: &str) -> Result<Target, ApiE
         return Err(ApiError::field("model", message).code("missing_required_parameter"));
     };
     let target = Target::find(app, Some(name), endpoint.field()).await?;
-    models::check_kind(app, &target, wanted).map(|()| target)
+    models::check_kind(app, &target, wanted)?;
+    Ok(target)
 }
 
 /// The memory of a batch's inputs and of their vectors.

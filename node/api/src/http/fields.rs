@@ -188,8 +188,13 @@ impl Fields {
 
 /// An integer, even if it is written as a float.
 pub(super) fn whole(value: &Value) -> Option<i64> {
-    let exact = |number: f64| (number.fract() == 0.0 && number.abs() < 2f64.powi(53)).then_some(number as i64);
-    value.as_i64().or_else(|| value.as_f64().and_then(exact))
+    if let Some(integer) = value.as_i64() {
+        return Some(integer);
+    }
+    let number = value.as_f64()?;
+    // From 2^53 on, an f64 cannot hold every integer.
+    let is_exact = number.fract() == 0.0 && number.abs() < 2f64.powi(53);
+    is_exact.then_some(number as i64)
 }
 
 /// A field of the wrong JSON type.

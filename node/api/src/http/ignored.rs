@@ -68,11 +68,13 @@ impl Ignored {
 
     /// Lists the fields of the object at `path` that are set and not among those that were `read`.
     pub fn unread(&self, object: Option<&Map<String, Value>>, path: &str, read: &[&str]) {
-        let set =
-            object.into_iter().flatten().filter(|(name, value)| !is_unset(value) && !read.contains(&name.as_str()));
-        let mut names: Vec<_> = set.map(|(name, _)| name).collect();
+        let Some(object) = object else { return };
+        let unread = object.iter().filter(|(name, value)| !is_unset(value) && !read.contains(&name.as_str()));
+        let mut names: Vec<_> = unread.map(|(name, _)| name).collect();
         names.sort_unstable();
-        names.into_iter().for_each(|name| self.no_effect(&format!("{path}.{}", shorten(name))));
+        for name in names {
+            self.no_effect(&format!("{path}.{}", shorten(name)));
+        }
     }
 
     pub fn take(&self) -> Vec<String> {
@@ -81,12 +83,23 @@ impl Ignored {
 
     fn add(&self, entry: String) {
         let mut entries = self.0.borrow_mut();
-        let mut pieces = entry.split('[');
-        let first = pieces.next().unwrap_or_default();
-        let key =
-            pieces.fold(first.to_owned(), |key, piece| key + piece.trim_start_matches(|c: char| c.is_ascii_digit()));
-        if entries.listed.len() <= ENTRIES_MAX && entries.without_indices.insert(key) {
+        // One entry beyond the limit is kept, so that `abridge` marks the list as incomplete.
+        if entries.listed.len() > ENTRIES_MAX {
+            return;
+        }
+        let is_new = entries.without_indices.insert(without_indices(&entry));
+        if is_new {
             entries.listed.push(entry);
         }
     }
+}
+
+/// Removes each `[` and the digits after it, so that `messages[0].id` and `messages[1].id` become equal.
+fn without_indices(entry: &str) -> String {
+    let mut pieces = entry.split('[');
+    let mut key = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        key.push_str(piece.trim_start_matches(|c: char| c.is_ascii_digit()));
+    }
+    key
 }

@@ -64,10 +64,11 @@ pub(super) type TakesImages<'a> = &'a dyn Fn(Option<&str>) -> bool;
 /// The images of one request. The default is for a model that reads only text.
 #[derive(Debug, Default)]
 pub(super) struct Images {
+    /// Whether the model takes images.
     pub are_taken: bool,
     pub files: ChatImages,
-    /// The request field of each file, and whether the request fails if it is damaged.
-    paths: Vec<(String, bool)>,
+    /// One for each of `files`.
+    origins: Vec<Origin>,
     /// The path of the last message that the model is to reply to, or that of `/api/generate`'s images.
     newest: String,
     /// Entries for `coel.ignored`.
@@ -76,13 +77,20 @@ pub(super) struct Images {
     refused_bytes: Option<u64>,
 }
 
+/// The place of an image in its request.
+#[derive(Debug, Clone)]
+struct Origin {
+    /// The request field.
+    path: String,
+    /// Whether the request fails if the image is damaged.
+    is_required: bool,
+}
+
 impl Images {
     /// No images yet, for the model that the request names.
     pub fn new(request: &Fields, takes_images: TakesImages<'_>) -> Self {
         let are_taken = takes_images(request.peek("model").as_str().filter(|name| !name.is_empty()));
-        let asks = |message: &Value| !matches!(message["role"].as_str(), Some("assistant" | "system" | "developer"));
-        let newest = |field| Some(format!("{field}[{}]", request.peek_items(field).iter().rposition(asks)?));
-        let newest = newest("messages").or_else(|| newest("input"));
+        let newest = newest_message(request, "messages").or_else(|| newest_message(request, "input"));
         Self { are_taken, newest: newest.unwrap_or_else(|| "images".into()), ..Self::default() }
     }
 
@@ -114,14 +122,14 @@ impl Images {
     /// # Errors
     /// 400 past [`RECEIVED_MAX`], or for an unreadable image in the user's newest message.
     pub fn read(&mut self, source: &str, path: &str, is_from_tool: bool) -> Result<String, ApiError> {
-        if self.paths.len() + self.omitted.len() == RECEIVED_MAX {
+        if self.origins.len() + self.omitted.len() == RECEIVED_MAX {
             let message = format!("a request may have at most {RECEIVED_MAX} images: leave out the oldest ones");
             return Err(ApiError::field(path, message).code("context_length_exceeded"));
         }
         let is_required = !is_from_tool && path.starts_with(&self.newest);
         match decode(source) {
             Ok(image) => {
-                self.paths.push((path.to_owned(), is_required));
+                self.origins.push(Origin { path: path.to_owned(), is_required });
                 Ok(self.files.add(image))
             }
             Err(reason) if !is_required || matches!(reason, Unreadable::Dropped) => {
@@ -134,18 +142,28 @@ impl Images {
 
     /// The error for a part of a type that the model does not take. `path` is that of its `type`.
     pub fn refusal(&self, kind: &str, path: &str) -> ApiError {
-        let reads = match (self.are_taken, kind.contains("image")) {
-            (true, _) => "only text and images: send parts of those types",
-            (false, true) => "text only: leave the image out, or use a model with the `vision` capability",
-            (false, false) => "text only: send parts of type text",
+        let reads = if self.are_taken {
+            "only text and images: send parts of those types"
+        } else if kind.contains("image") {
+            "text only: leave the image out, or use a model with the `vision` capability"
+        } else {
+            "text only: send parts of type text"
         };
         ApiError::unsupported(path, format!("`{path}` is \"{}\", but this model reads {reads}", shorten(kind)))
     }
 
     /// The size of the files.
     pub fn bytes(&self) -> usize {
-        (0..self.paths.len()).filter_map(|index| self.files.get(index)).map(|image| image.bytes().len()).sum()
+        (0..self.origins.len()).filter_map(|index| self.files.get(index)).map(|image| image.bytes().len()).sum()
     }
+}
+
+/// The path of the last message in the array `field` that the model is to reply to.
+fn newest_message(request: &Fields, field: &str) -> Option<String> {
+    let expects_reply =
+        |message: &Value| !matches!(message["role"].as_str(), Some("assistant" | "system" | "developer"));
+    let index = request.peek_items(field).iter().rposition(expects_reply)?;
+    Some(format!("{field}[{index}]"))
 }
 
 /// Whether a content part is an image in any dialect.
@@ -153,7 +171,7 @@ pub(super) fn is_image(part: &Value) -> bool {
     match part["type"].as_str() {
         Some("image" | "image_url" | "input_image") => true,
         Some("file" | "input_file") => {
-            first_string(part, &FILE_SOURCES).is_some_and(|it| it.starts_with("data:image/") || it == PLACEHOLDER)
+            first_string(part, &FILE_SOURCES).is_some_and(|data| data.starts_with("data:image/") || data == PLACEHOLDER)
         }
         _ => false,
     }

@@ -49,9 +49,12 @@ fn decode(body: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
     Ok(text::decode(&[mark, body].concat())?.into_owned().into())
 }
 
+/// Describes a syntax error, with the field that it is in and its likely cause.
 fn explain(json: &str, error: &serde_json::Error) -> ApiError {
     let line_start: usize = json.split_inclusive('\n').take(error.line().saturating_sub(1)).map(str::len).sum();
-    let (before, rest) = json.split_at(json.floor_char_boundary((line_start + error.column()).saturating_sub(1)));
+    // Lines and columns count from 1.
+    let error_offset = json.floor_char_boundary((line_start + error.column()).saturating_sub(1));
+    let (before, rest) = json.split_at(error_offset);
     let path = shorten(&path_at_end(before));
     let fault = error.to_string();
     let subject = if path.is_empty() { "the request body".to_owned() } else { format!("`{path}`") };
@@ -155,8 +158,11 @@ fn path_at_end(json: &str) -> String {
 
 /// Replaces each escaped lone surrogate with U+FFFD. JavaScript produces them when it cuts an emoji in half.
 fn replace_lone_surrogates(json: &[u8]) -> Vec<u8> {
+    /// The length of `\uXXXX`.
+    const ESCAPE_BYTES: usize = 6;
+    // The UTF-16 code unit of the escape at `at`, if there is one.
     let unit = |at: usize| {
-        let digits = json.get(at..at + 6)?.strip_prefix(b"\\u")?;
+        let digits = json.get(at..at + ESCAPE_BYTES)?.strip_prefix(b"\\u")?;
         let digits = std::str::from_utf8(digits).ok().filter(|digits| !digits.starts_with('+'))?;
         u16::from_str_radix(digits, 16).ok()
     };
@@ -164,10 +170,13 @@ fn replace_lone_surrogates(json: &[u8]) -> Vec<u8> {
     let mut at = 0;
     while at < json.len() {
         let length = match (json[at], unit(at)) {
-            (b'\\', Some(0xd800..=0xdbff)) if matches!(unit(at + 6), Some(0xdc00..=0xdfff)) => 12,
+            // A high surrogate followed by a low one is a valid pair.
+            (b'\\', Some(0xd800..=0xdbff)) if matches!(unit(at + ESCAPE_BYTES), Some(0xdc00..=0xdfff)) => {
+                2 * ESCAPE_BYTES
+            }
             (b'\\', Some(0xd800..=0xdfff)) => {
                 replaced.extend_from_slice(b"\\ufffd");
-                at += 6;
+                at += ESCAPE_BYTES;
                 continue;
             }
             // Copy a backslash together with the character that it escapes, which may be another backslash.

@@ -17,7 +17,7 @@ use crate::service::{ALIASES, AdapterInfo, AdapterUsage, ModelInfo, ModelKind, S
 /// An unknown model's name is quoted up to this length, in the reply and in the log.
 const MODEL_QUOTED_CHARS_MAX: usize = 256;
 
-/// The tag that Ollama's clients add to a name without one.
+/// The tag that Ollama's clients add to a name without selected.
 pub(super) const LATEST: &str = ":latest";
 /// The prefixes that Ollama's clients give to models on the Hugging Face Hub.
 const HUB_PREFIXES: [&str; 2] = ["hf.co/", "huggingface.co/"];
@@ -30,6 +30,7 @@ pub(super) struct Catalog {
     default: Option<String>,
     /// Maps each alias to the id of its model.
     pub aliases: BTreeMap<String, String>,
+    /// Likewise for ids that select a model and are not listed.
     other_ids: BTreeMap<String, String>,
     adapters: Vec<AdapterInfo>,
 }
@@ -39,7 +40,9 @@ impl Catalog {
         let mut models = app.service.models();
         let default = app.service.default_model();
         models.sort_by_cached_key(|model| {
-            (Some(&model.id) != default.as_ref(), !app.service.model_kind(&model.id).generates())
+            let is_default = Some(&model.id) == default.as_ref();
+            let generates = app.service.model_kind(&model.id).generates();
+            (!is_default, !generates)
         });
         Self {
             models,
@@ -74,12 +77,17 @@ impl Catalog {
     /// the default model.
     fn model(&self, asked: &str) -> Option<&ModelInfo> {
         let exact = self.models.iter().find(|model| model.id == asked || model.name == asked);
-        let similar_alias = || self.aliases.iter().find(|(alias, _)| alias.eq_ignore_ascii_case(asked));
-        exact
-            .or_else(|| self.with_id(self.aliases.get(asked).or(self.other_ids.get(asked))?))
-            .or_else(|| ModelInfo::find(&self.models, Some(asked)))
-            .or_else(|| self.with_id(similar_alias()?.1))
-            .or_else(|| self.default_model().filter(|_| ALIASES.contains(&asked)))
+        let by_alias = || {
+            let id = self.aliases.get(asked).or(self.other_ids.get(asked))?;
+            self.with_id(id)
+        };
+        let by_similar_name = || ModelInfo::find(&self.models, Some(asked));
+        let by_similar_alias = || {
+            let (_, id) = self.aliases.iter().find(|(alias, _)| alias.eq_ignore_ascii_case(asked))?;
+            self.with_id(id)
+        };
+        let as_default = || if ALIASES.contains(&asked) { self.default_model() } else { None };
+        exact.or_else(by_alias).or_else(by_similar_name).or_else(by_similar_alias).or_else(as_default)
     }
 
     /// Resolves a model name, or `[MODEL:]ADAPTER[@VERSION]`. Without `MODEL`, the default model's adapters are
@@ -96,25 +104,30 @@ impl Catalog {
         }
     }
 
+    /// Like [`Self::select`], and then tries the name with `:latest` removed or added.
+    fn select_any_tag(&self, asked: &str) -> Option<Selected<'_>> {
+        if let Some(selected) = self.select(asked) {
+            return Some(selected);
+        }
+        match asked.strip_suffix(LATEST) {
+            Some(untagged) => self.select(untagged),
+            None => self.model(&format!("{asked}{LATEST}")).map(|model| Selected { model, adapter: None }),
+        }
+    }
+
     /// Resolves the `model` of a request. `NAME` and `NAME:latest` are equivalent unless both exist, and so are
     /// `ORG/NAME` and `hf.co/ORG/NAME`.
     pub fn find(&self, asked: Option<&str>) -> Result<Selected<'_>, ServiceError> {
-        let base = |model| Selected { model, adapter: None };
-        let named = |asked: &str| {
-            self.select(asked).or_else(|| match asked.strip_suffix(LATEST) {
-                Some(untagged) => self.select(untagged),
-                None => self.model(&format!("{asked}{LATEST}")).map(base),
-            })
-        };
         let found = match asked {
-            None => self.default_model().map(base),
-            Some(asked) => {
-                named(asked).or_else(|| HUB_PREFIXES.iter().find_map(|host| named(asked.strip_prefix(host)?)))
-            }
+            None => self.default_model().map(|model| Selected { model, adapter: None }),
+            Some(asked) => self.select_any_tag(asked).or_else(|| {
+                let repository = HUB_PREFIXES.iter().find_map(|host| asked.strip_prefix(host))?;
+                self.select_any_tag(repository)
+            }),
         };
         found.ok_or_else(|| ServiceError::UnknownModel {
             asked: asked.unwrap_or("default").chars().take(MODEL_QUOTED_CHARS_MAX).collect(),
-            known: self.all().map(|one| one.public_id(&self.models)).collect(),
+            known: self.all().map(|selected| selected.public_id(&self.models)).collect(),
         })
     }
 
@@ -130,38 +143,39 @@ impl Catalog {
     }
 
     /// OpenAI's model object, with vLLM's `parent` for an adapter. Anthropic's clients get their fields as well.
-    fn describe(&self, app: &App, one: Selected<'_>, id: &str, headers: &HeaderMap) -> Value {
-        let created = one.adapter.map_or(app.started, |(_, version)| version.published_ms / 1000);
+    fn describe(&self, app: &App, selected: Selected<'_>, id: &str, headers: &HeaderMap) -> Value {
+        let created = selected.adapter.map_or(app.started, |(_, version)| version.published_ms / 1000);
         let mut model = json!({
             "id": id,
             "object": "model",
             "created": created,
             "owned_by": "coel",
-            "max_model_len": app.service.max_model_len(&one.model.id),
-            "coel": { "id": one.model.id, "name": one.model.name },
+            "max_model_len": app.service.max_model_len(&selected.model.id),
+            "coel": { "id": selected.model.id, "name": selected.model.name },
         });
-        let kind = app.service.model_kind(&one.model.id);
+        let kind = app.service.model_kind(&selected.model.id);
         model["coel"]["capabilities"] = kind.capabilities().into();
         if self.default.is_some() || !kind.generates() {
-            let aliases = self.aliases.iter().filter(|(_, id)| one.adapter.is_none() && **id == one.model.id);
+            let aliases = self.aliases.iter().filter(|(_, id)| selected.adapter.is_none() && **id == selected.model.id);
             model["coel"]["aliases"] = aliases.map(|(alias, _)| alias.as_str()).collect();
-            model["coel"]["default"] = (one.adapter.is_none() && self.default.as_ref() == Some(&one.model.id)).into();
-            model["coel"]["state"] = json!(app.service.model_state(&one.model.id));
+            model["coel"]["default"] =
+                (selected.adapter.is_none() && self.default.as_ref() == Some(&selected.model.id)).into();
+            model["coel"]["state"] = json!(app.service.model_state(&selected.model.id));
         }
-        if let Some(source_type) = app.service.source_type(&one.model.id) {
+        if let Some(source_type) = app.service.source_type(&selected.model.id) {
             model["coel"]["source_type"] = source_type.into();
         }
-        let rungs = app.service.rungs(&one.model.id);
+        let rungs = app.service.rungs(&selected.model.id);
         if !rungs.is_empty() {
             model["coel"]["rungs"] = json!(rungs);
         }
-        if let Some((name, version)) = one.adapter {
-            model["parent"] = Selected { adapter: None, ..one }.public_id(&self.models).into();
+        if let Some((name, version)) = selected.adapter {
+            model["parent"] = Selected { adapter: None, ..selected }.public_id(&self.models).into();
             model["coel"]["adapter"] = json!(AdapterUsage::new(name, &version));
         }
         if is_anthropic(headers) {
             model["type"] = "model".into();
-            model["display_name"] = one.public_id(&self.models).into();
+            model["display_name"] = selected.public_id(&self.models).into();
             model["created_at"] = rfc3339(created).into();
         }
         model
@@ -184,8 +198,8 @@ pub(super) fn check_kind(app: &App, target: &Target, wanted: ModelKind) -> Resul
     if serves(kind, wanted) {
         return Ok(());
     }
-    let (noun, _, route) = wording(kind);
-    let (_, work, _) = wording(wanted);
+    let Wording { noun, route, .. } = wording(kind);
+    let work = wording(wanted).work;
     let name = &target.name;
     let remedy = suggestion(app, wanted);
     let message = format!("'{name}' does not support {work}, because it is {noun} (for {route}): {remedy}");
@@ -195,27 +209,37 @@ pub(super) fn check_kind(app: &App, target: &Target, wanted: ModelKind) -> Resul
 /// Names the models of a kind, or says how to get one.
 pub(super) fn suggestion(app: &App, wanted: ModelKind) -> String {
     match Catalog::of(app).names_of_kind(app, wanted) {
-        names if names.is_empty() => format!("add {} with `coel model pull`", wording(wanted).0),
+        names if names.is_empty() => format!("add {} with `coel model pull`", wording(wanted).noun),
         names => format!("use {}", names.join(" or ")),
     }
 }
 
 fn serves(kind: ModelKind, wanted: ModelKind) -> bool {
-    kind == wanted || kind.generates() && wanted.generates()
+    kind == wanted || (kind.generates() && wanted.generates())
 }
 
-/// A kind's name, its work and its main route, for messages.
-fn wording(kind: ModelKind) -> (&'static str, &'static str, &'static str) {
+/// The words for a kind of model in messages.
+struct Wording {
+    noun: &'static str,
+    work: &'static str,
+    /// Its main route.
+    route: &'static str,
+}
+
+fn wording(kind: ModelKind) -> Wording {
     match kind {
-        ModelKind::Text | ModelKind::Vision => ("a language model", "chat or completions", "/v1/chat/completions"),
-        ModelKind::Embedding => ("an embedding model", "embeddings", "/v1/embeddings"),
-        ModelKind::Reranker => ("a reranker", "reranking", "/v1/rerank"),
+        ModelKind::Text | ModelKind::Vision => {
+            Wording { noun: "a language model", work: "chat or completions", route: "/v1/chat/completions" }
+        }
+        ModelKind::Embedding => Wording { noun: "an embedding model", work: "embeddings", route: "/v1/embeddings" },
+        ModelKind::Reranker => Wording { noun: "a reranker", work: "reranking", route: "/v1/rerank" },
     }
 }
 
 pub(super) async fn list(State(app): State<App>, headers: HeaderMap) -> Response {
     let catalog = Catalog::of(&app);
-    let describe = |one: Selected<'_>| catalog.describe(&app, one, &one.public_id(&catalog.models), &headers);
+    let describe =
+        |selected: Selected<'_>| catalog.describe(&app, selected, &selected.public_id(&catalog.models), &headers);
     let data: Vec<_> = catalog.all().map(describe).collect();
     let mut list = json!({ "object": "list", "data": data });
     if is_anthropic(&headers) {
@@ -244,17 +268,26 @@ fn is_anthropic(headers: &HeaderMap) -> bool {
 
 /// Unix seconds as a date and time in UTC, up to the end of the year 9999.
 pub(super) fn rfc3339(seconds: u64) -> String {
-    let seconds = seconds.min(253_402_300_799);
-    let mut day = seconds / 86_400;
+    const END_OF_YEAR_9999: u64 = 253_402_300_799;
+    const SECONDS_PER_DAY: u64 = 86_400;
+    let seconds = seconds.min(END_OF_YEAR_9999);
+    let mut day = seconds / SECONDS_PER_DAY;
     let mut year = 1970u64;
     let mut month = 1;
     loop {
         let is_leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-        let days = [31, 28 + u64::from(is_leap), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31][month - 1];
+        let february = if is_leap { 29 } else { 28 };
+        let days = [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31][month - 1];
         if day < days {
             break;
         }
-        (day, year, month) = (day - days, year + u64::from(month == 12), month % 12 + 1);
+        day -= days;
+        if month == 12 {
+            year += 1;
+            month = 1;
+        } else {
+            month += 1;
+        }
     }
     let hour = seconds / 3600 % 24;
     let minute = seconds / 60 % 60;

@@ -33,8 +33,10 @@ pub(super) fn is_made_locally(request: &Request) -> bool {
     // their client used.
     let has_foreign_name = || {
         let name = auth::host_name(headers);
-        let own = host_name();
-        !auth::is_addressed_locally(headers) && !name.ends_with(".localhost") && !name.eq_ignore_ascii_case(&own)
+        let machine_name = host_name();
+        !auth::is_addressed_locally(headers)
+            && !name.ends_with(".localhost")
+            && !name.eq_ignore_ascii_case(&machine_name)
     };
     let is_forwarded = PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
         || request.version() == Version::HTTP_10

@@ -98,12 +98,13 @@ async fn parse_markdown(State(app): State<App>, request: Request) -> Result<Resp
 async fn mesh(State(app): State<App>, Extension(audience): Extension<Audience>, RawQuery(query): RawQuery) -> Response {
     let model = query.iter().flat_map(|query| query.split('&')).find_map(|pair| pair.strip_prefix("model="));
     // Without the key, the response must not reveal which models exist.
-    let overviews = match model.filter(|_| audience == Audience::KeyHolders) {
-        Some(model) => app.service.overview_of(model),
-        None => app.service.overview(),
+    let overviews = match model {
+        Some(model) if audience == Audience::KeyHolders => app.service.overview_of(model),
+        _ => app.service.overview(),
     };
-    let seen = (overviews, Arc::<Overview>::default());
-    let news = stream::unfold(seen, move |(mut overviews, mut seen)| async move {
+    // The state is the subscription, and the overview that the client has seen.
+    let state = (overviews, Arc::<Overview>::default());
+    let news = stream::unfold(state, move |(mut overviews, mut seen)| async move {
         loop {
             let now = overviews.borrow_and_update().clone();
             let news = now.news(&seen, audience);

@@ -119,8 +119,9 @@ async fn guard(State(app): State<App>, mut request: Request, next: Next) -> Resp
             Ok(_) if ollama::is_probe(&request) => ollama::probe(),
             Ok(audience) => {
                 request.extensions_mut().insert(audience);
+                let is_local = super::origin::is_made_locally(&request);
                 // A panic would otherwise close the connection without a response, and look like a network error.
-                let handler = super::origin::scope(super::origin::is_made_locally(&request), next.run(request));
+                let handler = super::origin::scope(is_local, next.run(request));
                 let handled = AssertUnwindSafe(handler).catch_unwind().await;
                 handled
                     .unwrap_or_else(|_| refuse(ApiError::internal("the request hit a bug in coel; see the node's log")))
@@ -164,7 +165,8 @@ async fn ready(State(app): State<App>, Extension(audience): Extension<Audience>)
     let mut readiness = app.service.readiness();
     if audience == Audience::Anyone {
         // Hide these fields from clients without the key, because they name nodes and files.
-        (readiness.waiting_for, readiness.problem) = (None, None);
+        readiness.waiting_for = None;
+        readiness.problem = None;
     }
     if readiness.ready {
         return Json(readiness).into_response();

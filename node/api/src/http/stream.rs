@@ -181,16 +181,20 @@ pub(super) async fn streamed(
     })
 }
 
+/// A running stream.
 struct State<F> {
     /// `None` once the last chunk has been queued in `ready`.
     reply: Option<Box<dyn Reply>>,
     source: Source,
     keepalive: Duration,
+    /// Chunks that have not been sent yet.
     ready: VecDeque<Chunk>,
+    /// Maps a service error to an HTTP error.
     fault: F,
 }
 
 impl<F: Fn(&ServiceError) -> ApiError> State<F> {
+    /// The next chunk, which is a heartbeat if nothing else is ready within `keepalive`. `None` after the last one.
     async fn next(&mut self) -> Option<Chunk> {
         let silent_until = Instant::now() + self.keepalive;
         loop {
@@ -235,12 +239,19 @@ impl<F: Fn(&ServiceError) -> ApiError> State<F> {
         }
     }
 
+    /// Ends the stream with an error chunk.
     fn fail(&mut self, error: &ServiceError) {
-        self.ready.extend(self.reply.take().map(|reply| reply.fault(&(self.fault)(error))));
+        if let Some(reply) = self.reply.take() {
+            let error = (self.fault)(error);
+            self.ready.push_back(reply.fault(&error));
+        }
     }
 }
 
 fn event(chunk: Chunk) -> sse::Event {
     let event = sse::Event::default().data(chunk.data);
-    chunk.event.map_or(event.clone(), |name| event.event(name))
+    match chunk.event {
+        Some(name) => event.event(name),
+        None => event,
+    }
 }

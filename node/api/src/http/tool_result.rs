@@ -55,7 +55,9 @@ pub(super) fn text(content: Value, path: &str, ignored: &Ignored, images: &mut I
             continue;
         }
         let text = plain(part, &path)?;
-        if (text.is_none() || after_placeholder) && !joined.is_empty() && !joined.ends_with('\n') {
+        let needs_new_line = text.is_none() || after_placeholder;
+        let is_at_line_start = joined.is_empty() || joined.ends_with('\n');
+        if needs_new_line && !is_at_line_start {
             joined.push('\n');
         }
         after_placeholder = text.is_none();
@@ -105,18 +107,31 @@ pub(super) fn placeholder(part: &Value, path: &str, ignored: &Ignored) -> String
         ignored.omitted(path, &kind);
         return format!("[{kind} omitted{name}]");
     }
-    let source = if part["source"].is_object() { "source" } else { "type" };
-    ignored.unread(part.as_object(), path, &["type", source, "content", "resource", "title", "tool_name"]);
-    for (field, parts) in [("content", &part["content"]), ("source.content", &part["source"]["content"])] {
-        for (index, inner) in parts.as_array().into_iter().flatten().enumerate() {
+    list_unshown(part, path, ignored);
+    match text {
+        Some(text) => format!("[{kind}{name}]\n{text}"),
+        None => format!("[{kind}{name}]"),
+    }
+}
+
+/// Lists the fields and inner parts that the placeholder of a wrapped text or of a tool reference does not show.
+fn list_unshown(part: &Value, path: &str, ignored: &Ignored) {
+    let mut read = vec!["type", "content", "resource", "title", "tool_name"];
+    if part["source"].is_object() {
+        read.push("source");
+    }
+    ignored.unread(part.as_object(), path, &read);
+    for (field, content) in [("content", &part["content"]), ("source.content", &part["source"]["content"])] {
+        let Some(parts) = content.as_array() else { continue };
+        for (index, inner) in parts.iter().enumerate() {
             let path = format!("{path}.{field}[{index}]");
-            match inner["text"].is_string() {
-                true => ignored.unread(inner.as_object(), &path, &["type", "text"]),
-                false => ignored.omitted(&path, &shorten(inner["type"].as_str().unwrap_or("part"))),
+            if inner["text"].is_string() {
+                ignored.unread(inner.as_object(), &path, &["type", "text"]);
+            } else {
+                ignored.omitted(&path, &shorten(inner["type"].as_str().unwrap_or("part")));
             }
         }
     }
-    text.map_or_else(|| format!("[{kind}{name}]"), |text| format!("[{kind}{name}]\n{text}"))
 }
 
 /// Reduces an attachment to what its [`placeholder`] shows, so that its data is not kept.
@@ -133,17 +148,29 @@ fn name(part: &Value) -> Option<&str> {
 /// The text of a plain text document, a search result or an MCP text resource.
 fn wrapped_text(part: &Value) -> Option<String> {
     let source = &part["source"];
-    let data = (source["type"] == "text").then(|| &source["data"]);
-    let text = |content: &Value| match content {
+    if source["type"] == "text"
+        && let Some(text) = joined_text(&source["data"])
+    {
+        return Some(text);
+    }
+    if part["type"] == "search_result"
+        && let Some(text) = joined_text(&part["content"])
+    {
+        return Some(text);
+    }
+    joined_text(&source["content"]).or_else(|| part.pointer("/resource/text").and_then(joined_text))
+}
+
+/// A string, or the texts of an array of parts with line breaks between them.
+fn joined_text(content: &Value) -> Option<String> {
+    match content {
         Value::String(text) => Some(text.clone()),
         Value::Array(parts) => {
             let texts: Vec<_> = parts.iter().filter_map(|part| part["text"].as_str()).collect();
             (!texts.is_empty()).then(|| texts.join("\n"))
         }
         _ => None,
-    };
-    let results = (part["type"] == "search_result").then(|| &part["content"]);
-    [data, results, source.get("content"), part.pointer("/resource/text")].into_iter().flatten().find_map(text)
+    }
 }
 
 #[cfg(test)]

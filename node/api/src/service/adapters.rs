@@ -75,14 +75,23 @@ impl<'a> Selected<'a> {
         // A model's name may contain `:` and `@`, but an adapter's name contains neither, so split at the last `:`.
         let asked = asked?;
         let (base, reference) = match asked.rsplit_once(':') {
-            Some((base, reference)) => match ModelInfo::find(models, Some(base)) {
-                None if !ALIASES.contains(&base) => return None,
-                base => (base, reference),
-            },
+            Some((base_name, reference)) => {
+                // A name for the default model may find no model. The adapters of all models are then searched.
+                let base = ModelInfo::find(models, Some(base_name));
+                if base.is_none() && !ALIASES.contains(&base_name) {
+                    return None;
+                }
+                (base, reference)
+            }
             None => (None, asked),
         };
-        let (name, version) = reference.split_once('@').map_or((reference, None), |(name, at)| (name, Some(at)));
-        let is_meant = |one: &&AdapterInfo| one.name == name && base.is_none_or(|base| base.id == one.model);
+        let (name, version) = match reference.split_once('@') {
+            Some((name, version)) => (name, Some(version)),
+            None => (reference, None),
+        };
+        let is_meant =
+            |adapter: &&AdapterInfo| adapter.name == name && base.is_none_or(|base| base.id == adapter.model);
+        // An ambiguous name selects nothing.
         let [adapter] = adapters.iter().filter(is_meant).collect::<Vec<_>>()[..] else { return None };
         Self::of(models, adapter, version)
     }

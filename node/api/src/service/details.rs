@@ -74,21 +74,12 @@ impl ModelDetails {
     pub fn new(spec: &ModelSpec, text: &TextModel) -> Self {
         let config = spec.config();
         let name = spec.family().name();
-        let render = |is_on: bool| {
-            let mut chat = Conversation::from(vec![Message::user("Hi")]);
-            chat.variables.extend(["enable_thinking", "thinking"].map(|switch| (switch.to_owned(), is_on.into())));
-            chat.variables.insert("reasoning_effort".into(), if is_on { "high" } else { "low" }.into());
-            // Remove digits, because a template may insert the current time, which would make the two renderings
-            // differ.
-            text.render(&chat).ok().map(|prompt| prompt.replace(char::is_numeric, ""))
-        };
         // The lookup comes first, so that describing a model does not build its tables for encoding.
         let is_token = |marker: &&str| {
             token_named(text, marker).is_some()
                 && text.tokenizer.encode(marker, false).is_ok_and(|tokens| tokens.len() == 1)
         };
-        let on = render(true);
-        let off = render(false);
+        let reasons = supports_reasoning(text);
         Self {
             family: name.split_once("For").map_or(name, |(family, _)| family).to_lowercase(),
             is_gguf: spec.is_gguf(),
@@ -101,13 +92,28 @@ impl ModelDetails {
             experts_per_token: config.num_experts_per_tok,
             sampling: text.sampling,
             chats: text.chat.is_present(),
-            reasons: on != off || on.is_some_and(|prompt| prompt.trim_end().ends_with("<think>")),
+            reasons,
             infill: INFILL_MARKERS.into_iter().find(|markers| markers.iter().all(is_token)),
             ..Self::default()
         }
     }
 }
 
+/// Whether the chat template renders differently with reasoning on and off, or opens the reasoning itself.
+fn supports_reasoning(text: &TextModel) -> bool {
+    let render = |is_on: bool| {
+        let mut chat = Conversation::from(vec![Message::user("Hi")]);
+        chat.variables.extend(["enable_thinking", "thinking"].map(|switch| (switch.to_owned(), is_on.into())));
+        chat.variables.insert("reasoning_effort".into(), if is_on { "high" } else { "low" }.into());
+        // Remove digits, because a template may insert the current time, which would make the two renderings differ.
+        text.render(&chat).ok().map(|prompt| prompt.replace(char::is_numeric, ""))
+    };
+    let on = render(true);
+    let off = render(false);
+    on != off || on.is_some_and(|prompt| prompt.trim_end().ends_with("<think>"))
+}
+
+/// The number of weights: those of the trunk, of n-gram tables and of all routed experts.
 fn parameters(spec: &ModelSpec) -> u64 {
     let config = spec.config();
     let tables = (0..spec.layers().len()).flat_map(|layer| table_shards(spec, layer));

@@ -36,9 +36,18 @@ impl ModelKind {
 
 /// Everything that a model can do, in the terms of model listings.
 pub fn capabilities(kind: ModelKind, details: &ModelDetails) -> Vec<&'static str> {
+    let mut capabilities = kind.capabilities().to_vec();
     // Tools work with every chat template: coel describes them to a model whose template does not.
-    let all = [("tools", details.chats), ("insert", details.infill.is_some()), ("thinking", details.reasons)];
-    kind.capabilities().iter().copied().chain(all.into_iter().filter_map(|(name, has)| has.then_some(name))).collect()
+    if details.chats {
+        capabilities.push("tools");
+    }
+    if details.infill.is_some() {
+        capabilities.push("insert");
+    }
+    if details.reasons {
+        capabilities.push("thinking");
+    }
+    capabilities
 }
 
 /// One passage to embed or score.

@@ -227,15 +227,20 @@ impl ModelInfo {
     /// Finds a model by id or name, or case-insensitively by the last part of its name (`Qwen3-30B-A3B`). Without a
     /// name, or with a name for the default, it returns the only model.
     pub fn find<'a>(models: &'a [Self], asked: Option<&str>) -> Option<&'a Self> {
-        let only = |found: Vec<&'a Self>| if let [one] = found[..] { Some(one) } else { None };
-        let Some(asked) = asked else { return only(models.iter().collect()) };
-        let exact = models.iter().find(|model| model.id == asked || model.name == asked);
-        let similar = |model: &&Self| {
-            let last = model.name.rsplit('/').next().unwrap_or_default();
-            [model.name.as_str(), last].iter().any(|name| name.eq_ignore_ascii_case(asked))
+        let only_model = if let [model] = models { Some(model) } else { None };
+        let Some(asked) = asked else { return only_model };
+        if let Some(exact) = models.iter().find(|model| model.id == asked || model.name == asked) {
+            return Some(exact);
+        }
+        let is_similar = |model: &&Self| {
+            let last_part = model.name.rsplit('/').next().unwrap_or_default();
+            model.name.eq_ignore_ascii_case(asked) || last_part.eq_ignore_ascii_case(asked)
         };
-        let alias = || if ALIASES.contains(&asked) { only(models.iter().collect()) } else { None };
-        exact.or_else(|| only(models.iter().filter(similar).collect())).or_else(alias)
+        let similar: Vec<_> = models.iter().filter(is_similar).collect();
+        if let [model] = similar[..] {
+            return Some(model);
+        }
+        if ALIASES.contains(&asked) { only_model } else { None }
     }
 }
 

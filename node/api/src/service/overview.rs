@@ -4,7 +4,6 @@
 //! interpret the parts.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 
 use serde::Serialize;
 
@@ -20,29 +19,40 @@ pub enum Audience {
 /// Parts by name, each a JSON value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Overview {
-    parts: BTreeMap<String, (Audience, String)>,
+    parts: BTreeMap<String, Part>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Part {
+    /// The access level that it requires.
+    audience: Audience,
+    json: String,
 }
 
 impl Overview {
     /// Adds a part.
     pub fn put(&mut self, name: impl Into<String>, audience: Audience, value: &impl Serialize) {
-        let value = serde_json::to_string(value).expect("parts are plain data");
-        self.parts.insert(name.into(), (audience, value));
+        let json = serde_json::to_string(value).expect("parts are plain data");
+        self.parts.insert(name.into(), Part { audience, json });
     }
 
     /// The changes since `before` that `audience` may see: a JSON object of the changed parts, with null for removed
     /// ones. `None` if there are none.
     pub fn news(&self, before: &Self, audience: Audience) -> Option<String> {
-        let gone = before.parts.iter().filter(|(name, _)| !self.parts.contains_key(*name));
-        let gone = gone.map(|(name, (whose, _))| (name, *whose, "null"));
-        let changed = self.parts.iter().filter(|(name, part)| before.parts.get(*name) != Some(part));
-        let changed = changed.map(|(name, (whose, value))| (name, *whose, value.as_str()));
-        let mut news = String::new();
-        for (name, _, value) in changed.chain(gone).filter(|(_, whose, _)| *whose <= audience) {
-            let separator = if news.is_empty() { '{' } else { ',' };
-            write!(news, "{separator}\"{name}\":{value}").expect("writing to a string cannot fail");
+        let mut fields = Vec::new();
+        for (name, part) in &self.parts {
+            let is_changed = before.parts.get(name) != Some(part);
+            if is_changed && part.audience <= audience {
+                fields.push(format!("\"{name}\":{}", part.json));
+            }
         }
-        (!news.is_empty()).then(|| news + "}")
+        for (name, part) in &before.parts {
+            let is_removed = !self.parts.contains_key(name);
+            if is_removed && part.audience <= audience {
+                fields.push(format!("\"{name}\":null"));
+            }
+        }
+        (!fields.is_empty()).then(|| format!("{{{}}}", fields.join(",")))
     }
 }
 

@@ -28,7 +28,8 @@ pub fn take_prefill(request: &mut GenerateRequest) -> Result<Option<Message>, Se
 /// # Errors
 /// The last message is not one that can be continued.
 pub fn take_final_message(conversation: &mut Conversation) -> Result<Option<Message>, ServiceError> {
-    if conversation.variables.remove(CONTINUE_FINAL_MESSAGE).is_none_or(|value| value != true) {
+    let variable = conversation.variables.remove(CONTINUE_FINAL_MESSAGE);
+    if variable.is_none_or(|value| value != true) {
         return Ok(None);
     }
     match &conversation.messages[..] {

@@ -77,9 +77,13 @@ impl RouteUsage {
 
     /// Adds a completion of the same request that ended later.
     pub fn add(&mut self, mut later: Self) {
+        // `later` gets the busy nodes of both. All fields that are not summed below come from it.
         self.busy_nodes.retain(|node| !later.busy_nodes.contains(node));
         later.busy_nodes.append(&mut self.busy_nodes);
-        let sum = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).reduce(u64::saturating_add);
+        let sum = |a: Option<u64>, b: Option<u64>| match (a, b) {
+            (Some(a), Some(b)) => Some(a.saturating_add(b)),
+            _ => a.or(b),
+        };
         *self = Self {
             failovers: self.failovers.saturating_add(later.failovers),
             drafted_tokens: self.drafted_tokens.saturating_add(later.drafted_tokens),

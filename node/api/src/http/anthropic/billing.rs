@@ -7,11 +7,10 @@ const PREFIX: &str = "x-anthropic-billing-header:";
 
 /// A system prompt, or a block of one, without a billing line at its start.
 pub(in crate::http) fn without_billing_line(text: &str) -> &str {
-    let Some((_, line)) =
-        text.trim_start().split_at_checked(PREFIX.len()).filter(|(head, _)| head.eq_ignore_ascii_case(PREFIX))
-    else {
+    let Some((head, line)) = text.trim_start().split_at_checked(PREFIX.len()) else { return text };
+    if !head.eq_ignore_ascii_case(PREFIX) {
         return text;
-    };
+    }
     // Proxies join blocks without a line break, so strip only the `key=value;` fields and keep the rest of the line.
     let mut rest = line;
     loop {
@@ -22,7 +21,9 @@ pub(in crate::http) fn without_billing_line(text: &str) -> &str {
         }
         rest = field[end..].strip_prefix(';').unwrap_or(&field[end..]);
     }
-    if rest.len() == line.len() {
+    let has_no_fields = rest.len() == line.len();
+    if has_no_fields {
+        // Strip the whole line instead.
         rest = &line[line.find('\n').unwrap_or(line.len())..];
     }
     rest.trim_start()

@@ -12,7 +12,9 @@ use crate::http::images::{PLACEHOLDER, is_image_data};
 /// Writing fails with [`ErrorKind::WriteZero`] once the body is too large.
 pub(super) struct Buffer {
     pub bytes: Vec<u8>,
+    /// Maximum length of `bytes`.
     limit: usize,
+    /// Bytes received so far, including those of dropped images.
     written: usize,
     /// The search for images resumes here, outside any string.
     searched: usize,
@@ -31,21 +33,26 @@ impl Buffer {
     fn drop_images(&mut self) {
         /// Longer than any key of an image.
         const KEY_BYTES_MAX: usize = 16;
+        // The bytes before `read` have been examined, and moved towards the front by `freed`.
         let mut read = self.searched;
         let mut freed = 0;
         let placeholder = format!("{PLACEHOLDER}\"");
-        while let Some((start, end, is_key)) = next_string(&self.bytes, read) {
+        while let Some(JsonString { start, end, is_key }) = next_string(&self.bytes, read) {
             let text = &self.bytes[start..end - 1];
-            let is_image = !is_key && text.len() > PLACEHOLDER.len() && is_image_data(&self.key, text);
             if is_key {
                 text[..text.len().min(KEY_BYTES_MAX)].clone_into(&mut self.key);
-            } else if is_image && freed > 0 && freed + text.len() > self.limit / 3 {
-                break;
             }
-            self.bytes.copy_within(read..if is_image { start } else { end }, read - freed);
+            let is_image = !is_key && text.len() > PLACEHOLDER.len() && is_image_data(&self.key, text);
             if is_image {
+                let has_freed_enough = freed > 0 && freed + text.len() > self.limit / 3;
+                if has_freed_enough {
+                    break;
+                }
+                self.bytes.copy_within(read..start, read - freed);
                 self.bytes[start - freed..][..placeholder.len()].copy_from_slice(placeholder.as_bytes());
                 freed += end - start - placeholder.len();
+            } else {
+                self.bytes.copy_within(read..end, read - freed);
             }
             read = end;
         }
@@ -54,15 +61,25 @@ impl Buffer {
     }
 }
 
-/// The positions after both quotes of the first string from `from` on, and whether it is a key. `None` unless the
-/// string and the punctuation after it have arrived.
-fn next_string(json: &[u8], from: usize) -> Option<(usize, usize, bool)> {
+/// A string in a JSON text.
+struct JsonString {
+    /// The position after the opening quote.
+    start: usize,
+    /// The position after the closing quote.
+    end: usize,
+    is_key: bool,
+}
+
+/// The first string from `from` on. `None` unless the string and the punctuation after it have arrived.
+fn next_string(json: &[u8], from: usize) -> Option<JsonString> {
     let start = from + json[from..].iter().position(|byte| *byte == b'"')? + 1;
-    let mut end = start;
-    while *json.get(end)? != b'"' {
-        end += if json[end] == b'\\' { 2 } else { 1 };
+    let mut at = start;
+    while *json.get(at)? != b'"' {
+        at += if json[at] == b'\\' { 2 } else { 1 };
     }
-    Some((start, end + 1, *json[end + 1..].trim_ascii_start().first()? == b':'))
+    let end = at + 1;
+    let punctuation = *json[end..].trim_ascii_start().first()?;
+    Some(JsonString { start, end, is_key: punctuation == b':' })
 }
 
 impl Write for Buffer {

@@ -30,8 +30,11 @@ use super::{BODY_BYTES_MAX, SMALL_BYTES, too_large};
 use crate::http::error::ApiError;
 
 pub(in crate::http) const MEMORY_BYTES_MAX: usize = 512 << 20;
+/// The pool for bodies that are being received.
 pub(super) const ARRIVING_BYTES: usize = 32 << 20;
+/// The pool for parsed data that waits for a model's load, or that a reply keeps.
 pub(in crate::http) const HELD_BYTES: usize = 128 << 20;
+/// The memory for parsing one body: what the two pools and the reserve for one whole body leave.
 const PARSING_BYTES: usize = MEMORY_BYTES_MAX - ARRIVING_BYTES - BODY_BYTES_MAX - HELD_BYTES;
 /// Estimated memory of a parsed key or value apart from its text, including its container's spare capacity.
 const VALUE_BYTES: usize = 128;
@@ -52,9 +55,11 @@ pub(in crate::http) struct Size {
 /// The state of the scanner in [`Size::of`].
 #[derive(Clone, Copy, PartialEq)]
 enum Scan {
+    /// Outside any string.
     Structure,
     /// In a string that has only white space so far.
     StringStart,
+    /// In a string of ordinary text.
     Text,
     /// In a string that may itself be JSON.
     Embedded,
@@ -75,14 +80,18 @@ impl Size {
                     is_escaped = false;
                     // A `\u00XX` escape may encode JSON punctuation, so count it as a value.
                     if scan != Scan::Text && matches!(&json[at..], [b'u', b'0', b'0', b'0'..=b'7', ..]) {
-                        (scan, values) = (Scan::Embedded, values + 1);
+                        scan = Scan::Embedded;
+                        values += 1;
                     }
                 }
                 (Scan::Structure, b'"') if is_utf8 => scan = Scan::StringStart,
                 (_, b'"') => scan = Scan::Structure,
                 (_, b'\\') => is_escaped = scan != Scan::Structure,
                 (Scan::Text, _) | (Scan::StringStart, b' ') => {}
-                (Scan::StringStart, b'[' | b'{') => (scan, values) = (Scan::Embedded, values + 1),
+                (Scan::StringStart, b'[' | b'{') => {
+                    scan = Scan::Embedded;
+                    values += 1;
+                }
                 (Scan::StringStart, _) => scan = Scan::Text,
                 (_, b'[' | b'{' | b',' | b':') => values += 1,
                 _ => {}
@@ -137,12 +146,13 @@ pub(in crate::http) struct Turns {
     whole: Arc<Semaphore>,
     /// The number of uploads that are waiting for the ledger, `arriving` or `whole`.
     waiting: Arc<AtomicUsize>,
+    /// The lock that lets one large body at a time be parsed.
     parsing: Arc<Semaphore>,
     /// The pool for parsed data that is kept, with one permit per byte of [`HELD_BYTES`].
     held: Arc<Semaphore>,
     ledger: MemoryLedger,
-    /// A ledger without room that counts only the bodies being received or parsed. It grants a full node's slack, which
-    /// in `ledger` the data of long replies could use up.
+    /// A second ledger, with no free memory, that counts only the bodies being received or parsed. It admits a body
+    /// within [`MemoryLedger::SLACK_BYTES`] even if data that long replies hold has used up that slack in `ledger`.
     transit: MemoryLedger,
 }
 
@@ -187,10 +197,18 @@ pub(super) enum Arrival {
 
 impl Turns {
     pub fn new(ledger: MemoryLedger) -> Self {
-        let [arriving, whole, parsing, held] = [ARRIVING_BYTES, 1, 1, HELD_BYTES].map(Semaphore::new).map(Arc::new);
+        let semaphore = |permits: usize| Arc::new(Semaphore::new(permits));
         let transit = MemoryLedger::default();
         transit.set_room(0);
-        Self { arriving, whole, waiting: Arc::default(), parsing, held, ledger, transit }
+        Self {
+            arriving: semaphore(ARRIVING_BYTES),
+            whole: semaphore(1),
+            waiting: Arc::default(),
+            parsing: semaphore(1),
+            held: semaphore(HELD_BYTES),
+            ledger,
+            transit,
+        }
     }
 
     /// Waits until the node has the memory to receive and parse a body of `length` bytes.
@@ -203,6 +221,7 @@ impl Turns {
         self.reserve(bytes).await
     }
 
+    /// Waits until either ledger admits `bytes`, and charges them to both.
     async fn reserve(&self, bytes: u64) -> BodyCharge {
         tokio::select! {
             biased;
@@ -213,6 +232,7 @@ impl Turns {
         }
     }
 
+    /// Adds a charge of the same size in `transit` to a charge in the node's ledger.
     fn in_transit(&self, node: Charge) -> BodyCharge {
         BodyCharge { transit: Some(self.transit.charge(MemoryUse::Bodies, node.bytes())), node }
     }
@@ -314,6 +334,7 @@ pub(in crate::http) type Turn = Option<Parsed>;
 /// memory in the parsing thread's arena.
 #[derive(Debug)]
 pub(in crate::http) struct Parsed {
+    /// The parsing lock, or the reservation that [`Self::park`] has replaced it with.
     permit: Option<OwnedSemaphorePermit>,
     /// `None` only during the drop.
     charge: Option<BodyCharge>,
@@ -350,7 +371,8 @@ impl Parsed {
     pub fn park(&mut self) {
         let Some(held) = &self.parking else { return };
         if let Ok(permit) = held.clone().try_acquire_many_owned(self.size.parsed_bytes() as u32) {
-            (self.permit, self.parking) = (Some(permit), None);
+            self.permit = Some(permit);
+            self.parking = None;
             if let Some(charge) = &mut self.charge {
                 charge.transit = None;
             }

@@ -28,8 +28,46 @@ pub(super) fn write(
     Embeddings { vectors, tokens, truncated }: Embeddings,
     memory: Option<Held>,
 ) -> Response {
+    let (list, mut fields) = envelope(endpoint, model, took, tokens);
+    abridge(&mut settings.ignored);
+    if !settings.ignored.is_empty() {
+        fields["coel"]["ignored"] = std::mem::take(&mut settings.ignored).into();
+    }
+    if truncated > 0 {
+        fields["coel"]["truncated"] = truncated.into();
+    }
+
+    let mut vectors: Vec<_> = vectors.into_iter().enumerate().collect();
+    if endpoint == Endpoint::Rerank {
+        // A reranker's vector has only its logit. The best comes first.
+        vectors.sort_by(|(_, left), (_, right)| right[0].total_cmp(&left[0]));
+        vectors.truncate(settings.top_n.unwrap_or(usize::MAX));
+    }
+    let settings = Arc::new(settings);
+    // Cohere's clients read a ranking from `results`, and Continue reads it from `data`, so it is sent twice.
+    let second_list = if endpoint == Endpoint::Rerank {
+        Some(once(r#"],"data":["#.to_owned()).chain(items(endpoint, &settings, vectors.clone())))
+    } else {
+        None
+    };
+    let lists = items(endpoint, &settings, vectors).chain(second_list.into_iter().flatten());
+
+    // The list is the last field, so its items go before the final `]}`.
+    fields[list] = Value::Array(Vec::new());
+    let mut head = fields.to_string();
+    let tail = head.split_off(head.len() - "]}".len());
+    let pieces = once(head).chain(lists).chain([tail]).map(move |piece| {
+        // Moves the reservation into the stream, so that it lasts until the body is dropped.
+        let _reserved = &memory;
+        Ok::<_, Infallible>(piece)
+    });
+    ([(CONTENT_TYPE, "application/json")], Body::from_stream(futures::stream::iter(pieces))).into_response()
+}
+
+/// The name of the reply's list, and its other fields.
+fn envelope(endpoint: Endpoint, model: &str, took: Duration, tokens: usize) -> (&'static str, Value) {
     let usage = json!({ "prompt_tokens": tokens, "total_tokens": tokens });
-    let (list, mut fields) = match endpoint {
+    match endpoint {
         Endpoint::OpenAi => ("data", json!({ "object": "list", "model": model, "usage": usage })),
         Endpoint::Rerank => {
             let id = format!("rerank-{:032x}", rand::random::<u128>());
@@ -42,33 +80,7 @@ pub(super) fn write(
             ("embeddings", fields)
         }
         Endpoint::OllamaLegacy => ("embedding", json!({})),
-    };
-    abridge(&mut settings.ignored);
-    if !settings.ignored.is_empty() {
-        fields["coel"]["ignored"] = std::mem::take(&mut settings.ignored).into();
     }
-    if truncated > 0 {
-        fields["coel"]["truncated"] = truncated.into();
-    }
-    let mut vectors: Vec<_> = vectors.into_iter().enumerate().collect();
-    if endpoint == Endpoint::Rerank {
-        vectors.sort_by(|(_, left), (_, right)| right[0].total_cmp(&left[0]));
-        vectors.truncate(settings.top_n.unwrap_or(usize::MAX));
-    }
-    // Cohere's clients read a ranking from `results`, and Continue reads it from `data`.
-    let repeated = (endpoint == Endpoint::Rerank).then(|| vectors.clone());
-    let settings = Arc::new(settings);
-    let repeated = repeated.map(|ranking| once(r#"],"data":["#.to_owned()).chain(items(endpoint, &settings, ranking)));
-    let lists = items(endpoint, &settings, vectors).chain(repeated.into_iter().flatten());
-    // The list is the last field, so its items go before the final `]}`.
-    fields[list] = Value::Array(Vec::new());
-    let mut head = fields.to_string();
-    let tail = head.split_off(head.len() - "]}".len());
-    let pieces = once(head).chain(lists).chain([tail]).map(move |piece| {
-        let _reserved = &memory;
-        Ok::<_, Infallible>(piece)
-    });
-    ([(CONTENT_TYPE, "application/json")], Body::from_stream(futures::stream::iter(pieces))).into_response()
 }
 
 /// The items of a JSON list, with the commas between them.

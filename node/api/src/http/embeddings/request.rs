@@ -79,6 +79,7 @@ fn count(fields: &mut Fields, name: &str, min: i64) -> Result<Option<usize>, Api
     Ok(fields.integer(name, min, i64::MAX)?.filter(|count| *count > 0).map(|count| count as usize))
 }
 
+/// Reads one input, or an array of them. An array that begins with a number is one input of token ids.
 fn inputs(given: Option<Value>) -> Result<Vec<EmbedInput>, ApiError> {
     let one = |item: Value, path: &str| match item {
         Value::String(text) => Ok(EmbedInput::Text(text)),
@@ -100,8 +101,11 @@ fn ollama_inputs(endpoint: Endpoint, fields: &mut Fields) -> Result<Vec<EmbedInp
         _ => fields.take("input"),
     };
     // The routes are easy to confuse, and an empty result would hide the mistake.
-    if given.is_none() && fields.take("prompt").or_else(|| fields.take("input")).is_some() {
-        return Err(missing(endpoint.field(), "/api/embed takes `input`, and /api/embeddings takes `prompt`"));
+    if given.is_none() {
+        let other_routes_field = fields.take("prompt").or_else(|| fields.take("input"));
+        if other_routes_field.is_some() {
+            return Err(missing(endpoint.field(), "/api/embed takes `input`, and /api/embeddings takes `prompt`"));
+        }
     }
     inputs(given.filter(|given| given != ""))
 }

@@ -31,9 +31,11 @@ impl Images {
             self.find_refused(&*app.service, target).await;
         }
         if self.refused_bytes.is_some() {
+            // A count of 0 omits only the images that are known to be undecodable.
             self.omit(asked, 0);
         }
-        for index in 0..self.paths.len() {
+        // Verify the other optional images, and omit those that turn out to be damaged.
+        for index in 0..self.origins.len() {
             if let Some(image) = self.optional(index).filter(|image| image.verdict().is_none()).cloned() {
                 body::run_if_fits(&app.turns, turn, image.decode_bytes(), move || image.verify()).await;
             }
@@ -44,7 +46,7 @@ impl Images {
     /// Asks the service about the optional images, from the largest down to the first that it accepts.
     async fn find_refused(&mut self, service: &dyn Service, target: &Target) {
         let sizes: BTreeSet<u64> =
-            (0..self.paths.len()).filter_map(|index| self.optional(index)).map(Image::decode_bytes).collect();
+            (0..self.origins.len()).filter_map(|index| self.optional(index)).map(Image::decode_bytes).collect();
         for bytes in sizes.into_iter().rev() {
             if !service.refuses_image(&target.id, bytes).await {
                 break;
@@ -64,7 +66,8 @@ impl Images {
 
     /// The image at `index`, unless damage to it fails the request.
     fn optional(&self, index: usize) -> Option<&Image> {
-        self.files.get(index).filter(|_| !self.paths[index].1)
+        let image = self.files.get(index)?;
+        if self.origins[index].is_required { None } else { Some(image) }
     }
 
     /// Omits images until the prompt leaves space for the reply.
@@ -95,7 +98,10 @@ impl Images {
     /// counted, so that the service reports the error.
     pub async fn excess(&self, service: &dyn Service, target: &Target, asked: &Asked) -> usize {
         let counts = self.counts(asked);
-        let Some(context) = (counts.all > 1).then(|| service.max_model_len(&target.id)).flatten() else { return 0 };
+        if counts.all <= 1 {
+            return 0;
+        }
+        let Some(context) = service.max_model_len(&target.id) else { return 0 };
         let limit = prompt_tokens_max(context, asked.params.max_tokens);
         // A binary search that tries the whole prompt first, since most fit.
         let mut low = 0;
@@ -104,11 +110,15 @@ impl Images {
         while low < high {
             let mut prompt = asked.prompts[0].clone();
             let files = self.without_oldest(&mut prompt, tried).files;
-            match service.count_with_images(&target.id, &target.pinned_id, prompt, files).await {
-                // An image of the current turn matters more than space for a long reply.
-                Ok(tokens) if tokens <= limit || tokens < context && tried >= counts.earlier => high = tried,
-                Ok(_) => low = tried + 1,
-                Err(_) => return 0,
+            let counted = service.count_with_images(&target.id, &target.pinned_id, prompt, files).await;
+            let Ok(tokens) = counted else { return 0 };
+            // An image of the current turn matters more than space for a long reply.
+            let has_only_current_images = tried >= counts.earlier;
+            let fits = tokens <= limit || (has_only_current_images && tokens < context);
+            if fits {
+                high = tried;
+            } else {
+                low = tried + 1;
             }
             tried = low.midpoint(high);
         }
@@ -117,7 +127,9 @@ impl Images {
 
     /// Omits the oldest `count` images, and frees the files that the prompt no longer refers to.
     pub fn omit(&mut self, asked: &mut Asked, count: usize) {
-        if let Some(prompt) = asked.prompts.first_mut().filter(|_| !self.files.is_empty()) {
+        if !self.files.is_empty()
+            && let Some(prompt) = asked.prompts.first_mut()
+        {
             *self = self.without_oldest(prompt, count);
             asked.ignored.append(&mut self.omitted);
         }
@@ -135,12 +147,12 @@ impl Images {
         for text in texts {
             *text = self.files.replace(text, |index| {
                 let obstacle = self.obstacle(index);
-                if let Some(image) = self.files.get(index).filter(|_| obstacle.is_none() && kept.omitted.len() >= count)
-                {
-                    kept.paths.push(self.paths[index].clone());
+                let is_kept = obstacle.is_none() && kept.omitted.len() >= count;
+                if is_kept && let Some(image) = self.files.get(index) {
+                    kept.origins.push(self.origins[index].clone());
                     return kept.files.add(image.clone());
                 }
-                kept.omitted.push(omitted(&self.paths[index].0, obstacle.as_deref().unwrap_or("too many images")));
+                kept.omitted.push(omitted(&self.origins[index].path, obstacle.as_deref().unwrap_or("too many images")));
                 PLACEHOLDER.into()
             });
         }
@@ -148,11 +160,13 @@ impl Images {
     }
 
     fn counts(&self, asked: &Asked) -> Counts {
-        let Some(Prompt::Chat(chat)) = asked.prompts.first().filter(|_| !self.files.is_empty()) else {
-            return Counts { all: self.paths.len(), earlier: 0 };
+        let chat = match asked.prompts.first() {
+            Some(Prompt::Chat(chat)) if !self.files.is_empty() => chat,
+            _ => return Counts { all: self.origins.len(), earlier: 0 },
         };
         let mut counts = Counts { all: 0, earlier: 0 };
         for (index, message) in chat.messages.iter().enumerate() {
+            // `replace` only serves to visit the message's images.
             self.files.replace(&message.content, |_| {
                 counts.all += 1;
                 String::new()
@@ -178,7 +192,8 @@ impl Counts {
     /// Rounds up the number of images that must be omitted, by less than half of those that fit and only among the
     /// earlier ones. The step is a power of two, so that it rarely changes as the text grows.
     fn rounded(self, needed: usize) -> usize {
-        let step = 1 << ((self.all - needed) / 2).max(1).ilog2();
+        let half_of_kept = ((self.all - needed) / 2).max(1);
+        let step = 1 << half_of_kept.ilog2();
         needed.next_multiple_of(step).min(self.earlier).max(needed)
     }
 }

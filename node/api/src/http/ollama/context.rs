@@ -22,22 +22,30 @@ pub(in crate::http) fn pack(messages: &[Message]) -> Vec<u32> {
 /// # Errors
 /// 400 for anything that [`pack`] did not make, apart from an empty array.
 pub(super) fn unpack(context: &Value) -> Result<Vec<Message>, ApiError> {
-    let read = || {
-        let mut bytes = Vec::new();
-        for packed in context.as_array()? {
-            let [0, rest @ ..] = u32::try_from(whole(packed)?).ok()?.to_be_bytes() else { return None };
-            bytes.extend(rest);
-        }
-        let turns: Vec<(String, String)> =
-            if bytes.is_empty() { Vec::new() } else { serde_json::from_slice(&bytes).ok()? };
-        let message = |(role, content): (String, String)| {
-            matches!(role.as_str(), "system" | "user" | "assistant").then(|| Message::new(role, content))
-        };
-        turns.into_iter().map(message).collect()
-    };
-    read().ok_or_else(|| {
+    try_unpack(context).ok_or_else(|| {
         let message = "`context` is not one that coel returned: send the array of the previous reply unchanged, or \
                        leave it out to start a new conversation";
         ApiError::field("context", message)
     })
+}
+
+fn try_unpack(context: &Value) -> Option<Vec<Message>> {
+    let mut bytes = Vec::new();
+    for packed in context.as_array()? {
+        let packed = u32::try_from(whole(packed)?).ok()?;
+        let [0, payload @ ..] = packed.to_be_bytes() else { return None };
+        bytes.extend(payload);
+    }
+    if bytes.is_empty() {
+        return Some(Vec::new());
+    }
+    let turns: Vec<(String, String)> = serde_json::from_slice(&bytes).ok()?;
+    let mut messages = Vec::new();
+    for (role, content) in turns {
+        if !matches!(role.as_str(), "system" | "user" | "assistant") {
+            return None;
+        }
+        messages.push(Message::new(role, content));
+    }
+    Some(messages)
 }

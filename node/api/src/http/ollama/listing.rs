@@ -13,45 +13,67 @@ const NEVER: &str = "2262-01-01T00:00:00Z";
 /// Every model, the default first, then adapters and aliases.
 pub(super) fn tags(app: &App) -> Value {
     let catalog = Catalog::of(app);
-    let named = catalog.all().map(|one| (one.public_id(&catalog.models), one));
+    let named = catalog.all().map(|selected| (selected.public_id(&catalog.models), selected));
     let aliases = catalog.aliases.keys().filter_map(|alias| Some((alias.clone(), catalog.find(Some(alias)).ok()?)));
-    let entry = |(name, one): (String, Selected<'_>)| {
-        let details = details_of(app, one);
-        let mut entry = entry(&catalog, &name, one, &details);
-        entry["modified_at"] = modified_at(app, one).into();
+    let describe = |(name, selected): (String, Selected<'_>)| {
+        let details = details_of(app, selected);
+        let mut entry = common_fields(&catalog, &name, selected, &details);
+        entry["modified_at"] = modified_at(app, selected).into();
         entry["size"] = details.size_bytes.into();
-        entry["capabilities"] = capabilities(app, one, &details).into();
+        entry["capabilities"] = capabilities(app, selected, &details).into();
         entry
     };
-    json!({ "models": named.chain(aliases).map(entry).collect::<Vec<_>>() })
+    json!({ "models": named.chain(aliases).map(describe).collect::<Vec<_>>() })
 }
 
 /// The models that are in memory.
 pub(super) fn running(app: &App) -> Value {
     let catalog = Catalog::of(app);
-    let is_loaded = |one: &Selected<'_>| {
-        let state = app.service.model_state(&one.model.id);
-        one.adapter.is_none() && matches!(state, ModelState::Loaded | ModelState::Unloading)
+    let is_loaded = |selected: &Selected<'_>| {
+        let state = app.service.model_state(&selected.model.id);
+        selected.adapter.is_none() && matches!(state, ModelState::Loaded | ModelState::Unloading)
     };
-    let entry = |one: Selected<'_>| {
-        let details = details_of(app, one);
-        let mut entry = entry(&catalog, &one.public_id(&catalog.models), one, &details);
+    let describe = |selected: Selected<'_>| {
+        let details = details_of(app, selected);
+        let mut entry = common_fields(&catalog, &selected.public_id(&catalog.models), selected, &details);
         entry["size"] = details.memory_bytes.into();
         entry["size_vram"] = details.gpu_memory_bytes.into();
         entry["expires_at"] = NEVER.into();
         entry["context_length"] = details.context_tokens.into();
         entry
     };
-    json!({ "models": catalog.all().filter(is_loaded).map(entry).collect::<Vec<_>>() })
+    json!({ "models": catalog.all().filter(is_loaded).map(describe).collect::<Vec<_>>() })
 }
 
 /// One model. Its Modelfile repeats the template and the parameters, since some apps read them there.
-pub(super) fn show(app: &App, catalog: &Catalog, one: Selected<'_>) -> Value {
-    let details = details_of(app, one);
-    let ModelDetails { family, sampling, .. } = &details;
+pub(super) fn show(app: &App, catalog: &Catalog, selected: Selected<'_>) -> Value {
+    let details = details_of(app, selected);
+    let mut parameters = Vec::new();
+    let mut instructions = String::new();
+    for (name, value) in default_options(&details) {
+        parameters.push(format!("{name:<30} {value}"));
+        instructions += &format!("PARAMETER {name} {value}\n");
+    }
+    let name = tagged(catalog, &selected.public_id(&catalog.models), selected);
+    let template = template::outline(&details);
+    json!({
+        "license": "",
+        "modelfile": format!("FROM {name}\nTEMPLATE \"\"\"{template}\"\"\"\n{instructions}"),
+        "parameters": parameters.join("\n"),
+        "template": template,
+        "details": summary(catalog, selected, &details),
+        "model_info": model_info(selected, &details),
+        "capabilities": capabilities(app, selected, &details),
+        "modified_at": modified_at(app, selected),
+    })
+}
+
+/// The model's shape under GGUF's metadata keys. Figures that are 0 are left out.
+fn model_info(selected: Selected<'_>, details: &ModelDetails) -> Map<String, Value> {
+    let family = &details.family;
     let mut info = Map::from_iter([
         ("general.architecture".to_owned(), json!(family)),
-        ("general.basename".to_owned(), json!(one.model.name)),
+        ("general.basename".to_owned(), json!(selected.model.name)),
         ("general.parameter_count".to_owned(), json!(details.parameters)),
     ]);
     let shape = [
@@ -61,8 +83,17 @@ pub(super) fn show(app: &App, catalog: &Catalog, one: Selected<'_>) -> Value {
         ("expert_count", details.experts),
         ("expert_used_count", details.experts_per_token),
     ];
-    let shape = shape.into_iter().filter(|(_, figure)| *figure > 0);
-    info.extend(shape.map(|(name, figure)| (format!("{family}.{name}"), figure.into())));
+    for (name, figure) in shape {
+        if figure > 0 {
+            info.insert(format!("{family}.{name}"), figure.into());
+        }
+    }
+    info
+}
+
+/// The names and values of the options for which the model has a default.
+fn default_options(details: &ModelDetails) -> Vec<(&'static str, String)> {
+    let sampling = &details.sampling;
     let defaults = [
         ("num_ctx", (details.context_tokens > 0).then(|| details.context_tokens.to_string())),
         ("temperature", sampling.temperature.map(|value| value.to_string())),
@@ -71,48 +102,35 @@ pub(super) fn show(app: &App, catalog: &Catalog, one: Selected<'_>) -> Value {
         ("min_p", sampling.min_p.map(|value| value.to_string())),
         ("repeat_penalty", sampling.repetition_penalty.map(|value| value.to_string())),
     ];
-    let defaults = defaults.into_iter().filter_map(|(name, value)| Some((name, value?)));
-    let (parameters, instructions): (Vec<_>, String) =
-        defaults.map(|(name, value)| (format!("{name:<30} {value}"), format!("PARAMETER {name} {value}\n"))).unzip();
-    let name = tagged(catalog, &one.public_id(&catalog.models), one);
-    let template = template::outline(&details);
-    json!({
-        "license": "",
-        "modelfile": format!("FROM {name}\nTEMPLATE \"\"\"{template}\"\"\"\n{instructions}"),
-        "parameters": parameters.join("\n"),
-        "template": template,
-        "details": summary(catalog, one, &details),
-        "model_info": info,
-        "capabilities": capabilities(app, one, &details),
-        "modified_at": modified_at(app, one),
-    })
+    defaults.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }
 
 /// The model's details with the usable context length. Empty until the model's files have reached this node.
-fn details_of(app: &App, one: Selected<'_>) -> ModelDetails {
-    let details = app.service.model_details(&one.pinned_id());
-    let mut details = details.or_else(|| app.service.model_details(&one.model.id)).unwrap_or_default();
-    details.context_tokens = app.service.max_model_len(&one.model.id).unwrap_or(details.context_tokens);
+fn details_of(app: &App, selected: Selected<'_>) -> ModelDetails {
+    let details = app.service.model_details(&selected.pinned_id());
+    let mut details = details.or_else(|| app.service.model_details(&selected.model.id)).unwrap_or_default();
+    details.context_tokens = app.service.max_model_len(&selected.model.id).unwrap_or(details.context_tokens);
     details
 }
 
 /// The fields that `/api/tags` and `/api/ps` have in common.
-fn entry(catalog: &Catalog, name: &str, one: Selected<'_>, details: &ModelDetails) -> Value {
-    let name = tagged(catalog, name, one);
-    let digest = one.adapter.map_or_else(|| one.model.id.clone(), |(_, version)| version.manifest.to_string());
-    json!({ "name": name, "model": name, "digest": digest, "details": summary(catalog, one, details) })
+fn common_fields(catalog: &Catalog, name: &str, selected: Selected<'_>, details: &ModelDetails) -> Value {
+    let name = tagged(catalog, name, selected);
+    let digest =
+        selected.adapter.map_or_else(|| selected.model.id.clone(), |(_, version)| version.manifest.to_string());
+    json!({ "name": name, "model": name, "digest": digest, "details": summary(catalog, selected, details) })
 }
 
 /// Appends `:latest` to a name without a tag, because Ollama's names always have one. The name is left unchanged if the
 /// tagged name would resolve to a different model.
-fn tagged(catalog: &Catalog, name: &str, one: Selected<'_>) -> String {
+fn tagged(catalog: &Catalog, name: &str, selected: Selected<'_>) -> String {
     let tagged = format!("{name}{LATEST}");
-    if !name.contains(':') && catalog.find(Some(&tagged)) == Ok(one) { tagged } else { name.to_owned() }
+    if !name.contains(':') && catalog.find(Some(&tagged)) == Ok(selected) { tagged } else { name.to_owned() }
 }
 
-fn summary(catalog: &Catalog, one: Selected<'_>, details: &ModelDetails) -> Value {
-    let base = Selected { adapter: None, ..one };
-    let parent = one.adapter.map(|_| tagged(catalog, &base.public_id(&catalog.models), base));
+fn summary(catalog: &Catalog, selected: Selected<'_>, details: &ModelDetails) -> Value {
+    let base = Selected { adapter: None, ..selected };
+    let parent = selected.adapter.map(|_| tagged(catalog, &base.public_id(&catalog.models), base));
     json!({
         "parent_model": parent.unwrap_or_default(),
         "format": if details.is_gguf { "gguf" } else { "safetensors" },
@@ -125,12 +143,12 @@ fn summary(catalog: &Catalog, one: Selected<'_>, details: &ModelDetails) -> Valu
     })
 }
 
-fn capabilities(app: &App, one: Selected<'_>, details: &ModelDetails) -> Vec<&'static str> {
-    crate::service::encoders::capabilities(app.service.model_kind(&one.model.id), details)
+fn capabilities(app: &App, selected: Selected<'_>, details: &ModelDetails) -> Vec<&'static str> {
+    crate::service::encoders::capabilities(app.service.model_kind(&selected.model.id), details)
 }
 
-fn modified_at(app: &App, one: Selected<'_>) -> String {
-    rfc3339(one.adapter.map_or(app.started, |(_, version)| version.published_ms / 1000))
+fn modified_at(app: &App, selected: Selected<'_>) -> String {
+    rfc3339(selected.adapter.map_or(app.started, |(_, version)| version.published_ms / 1000))
 }
 
 fn parameter_size(parameters: u64) -> String {

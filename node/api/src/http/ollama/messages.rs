@@ -33,18 +33,20 @@ fn message(mut fields: Fields, follows_tool: bool, images: &mut Images) -> Resul
     };
     let path = fields.path("content");
     // As in the other APIs, a tool's unreadable images become placeholders, so that an agent's session can continue.
-    let is_from_tool = role == "tool" || role == "user" && follows_tool;
+    let is_from_tool = role == "tool" || (role == "user" && follows_tool);
     let read = if is_from_tool { tool_result::text } else { text };
     // The Python client leaves out empty content.
-    let content =
-        fields.take("content").map_or(Ok(String::new()), |content| read(content, &path, &fields.ignored, images))?;
+    let content = match fields.take("content") {
+        Some(content) => read(content, &path, &fields.ignored, images)?,
+        None => String::new(),
+    };
     let content = with_images(content, &mut fields, is_from_tool, images)?;
-    let given = |text: &String| !text.is_empty();
+    let is_set = |text: &String| !text.is_empty();
     Ok(Message {
-        name: fields.string("tool_name")?.filter(given).or(fields.string("name")?.filter(given)),
-        reasoning: fields.string("thinking")?.filter(given),
+        name: fields.string("tool_name")?.filter(is_set).or(fields.string("name")?.filter(is_set)),
+        reasoning: fields.string("thinking")?.filter(is_set),
         calls: calls(&mut fields)?,
-        call_id: fields.string("tool_call_id")?.filter(given),
+        call_id: fields.string("tool_call_id")?.filter(is_set),
         ..Message::new(role, content)
     })
 }
@@ -73,16 +75,20 @@ pub(super) fn with_images(
             return Err(ApiError::unsupported(path, message));
         }
     };
-    // Each search reads the whole text, so their number is bounded.
     let mut leading = String::new();
+    // Each search for a tag reads the whole text, so their number is bounded.
     let has_tags = sources.len() <= IMAGES_MAX && text.contains("[img");
     for (index, source) in sources.into_iter().enumerate() {
         let path = format!("{path}[{index}]");
         let source = source.as_str().ok_or_else(|| mistyped(&path, &source, "a Base64 string"))?;
         let image = images.read(source, &path, is_from_tool)?;
-        match [format!("[img-{index}]"), "[img]".into()].iter().find(|tag| has_tags && text.contains(*tag)) {
-            Some(tag) => text = text.replacen(tag, &image, 1),
-            None => leading.push_str(&image),
+        let numbered_tag = format!("[img-{index}]");
+        if has_tags && text.contains(&numbered_tag) {
+            text = text.replacen(&numbered_tag, &image, 1);
+        } else if has_tags && text.contains("[img]") {
+            text = text.replacen("[img]", &image, 1);
+        } else {
+            leading.push_str(&image);
         }
     }
     Ok(leading + &text)
@@ -94,6 +100,7 @@ pub(super) fn with_images(
 fn pair_results(messages: &mut [Message]) {
     /// Bounds the search for each result.
     const OPEN_MAX: usize = 256;
+    // The id and the tool name of each unanswered call of the latest assistant message.
     let mut open = VecDeque::new();
     let mut count = 0;
     for message in messages {
@@ -111,7 +118,8 @@ fn pair_results(messages: &mut [Message]) {
             };
             let at = open.iter().take(OPEN_MAX).position(is_answered);
             if let Some((id, name)) = at.and_then(|at| open.remove(at)) {
-                (message.call_id, message.name) = (Some(id), Some(name));
+                message.call_id = Some(id);
+                message.name = Some(name);
             }
         }
     }

@@ -70,20 +70,19 @@ pub(super) fn read(
         params.max_tokens = Some(limit as usize);
     }
     // A negative window means the whole context.
-    let window = usize::try_from(integer(options, "repeat_last_n")?.unwrap_or(REPEAT_LAST_N)).unwrap_or(usize::MAX);
+    let repeat_last_n = integer(options, "repeat_last_n")?.unwrap_or(REPEAT_LAST_N);
+    let window = usize::try_from(repeat_last_n).unwrap_or(usize::MAX);
     if window == 0 {
         // A window of 0 disables all penalties. The neutral value overrides the model's default, which lets the engine
         // return only the top logits.
         preferences.repetition_penalty = Some(1.0);
     } else {
-        (params.sampling.frequency_penalty, params.sampling.presence_penalty) = (frequency, presence);
+        params.sampling.frequency_penalty = frequency;
+        params.sampling.presence_penalty = presence;
     }
     let reasoning_budget = sampling::reasoning_budget(options, &sampling::BUDGETS);
-    Ok((
-        params,
-        preferences,
-        SubmitOptions { penalty_window: Some(window), reasoning_budget, ..SubmitOptions::default() },
-    ))
+    let submit_options = SubmitOptions { penalty_window: Some(window), reasoning_budget, ..SubmitOptions::default() };
+    Ok((params, preferences, submit_options))
 }
 
 fn number(options: &mut Fields, name: &str) -> Result<Option<f64>, ApiError> {

@@ -48,8 +48,11 @@ pub(super) async fn pull(app: &App, request: Request) -> Result<Response, ApiErr
         }
         return Ok(Json(with_remarks(success(), remarks)).into_response());
     }
-    let rest = download.map_or_else(|| stream::iter([success()]).boxed(), |download| download.lines().boxed());
-    let lines = stream::iter([with_remarks(json!({ "status": STARTING }), remarks)]).chain(rest);
+    let later_lines = match download {
+        Some(download) => download.lines().boxed(),
+        None => stream::iter([success()]).boxed(),
+    };
+    let lines = stream::iter([with_remarks(json!({ "status": STARTING }), remarks)]).chain(later_lines);
     let body = Body::from_stream(lines.map(|line| Ok::<_, Infallible>(format!("{line}\n"))));
     Ok(([UNBUFFERED, JSON_LINES], body).into_response())
 }
@@ -94,14 +97,16 @@ impl Download {
             None => Err(shutting_down()),
         };
         let model = pulled.map_err(|error| ApiError::from_service(&error, "model", || self.app.service.readiness()))?;
-        Catalog::of(&self.app).find(Some(&self.name)).map(drop).map_err(|_| {
+        if Catalog::of(&self.app).find(Some(&self.name)).is_err() {
             let message = format!("the model was pulled, but cannot be called '{}': use '{}'", self.name, model.name);
-            ApiError::refused(StatusCode::CONFLICT, message)
-        })
+            return Err(ApiError::refused(StatusCode::CONFLICT, message));
+        }
+        Ok(())
     }
 
     /// Progress, then success or an error. Unchanged progress is repeated as a keep-alive.
     fn lines(self) -> impl Stream<Item = Value> {
+        // Each step yields some lines, and keeps the download as its state until the pull has ended.
         let batches = stream::unfold(Some(self), async |download| {
             let mut download = download?;
             let silent_until = Instant::now() + download.app.keepalive;
@@ -111,10 +116,15 @@ impl Download {
                 match outcome {
                     Ok(Ok(())) => {
                         let complete = PullProgress { done_bytes: progress.total_bytes, ..progress };
-                        let last = (complete != download.reported).then(|| download.report(complete));
-                        return Some((last.into_iter().chain([success()]).collect(), None));
+                        let mut lines = Vec::new();
+                        if complete != download.reported {
+                            lines.push(download.report(complete));
+                        }
+                        lines.push(success());
+                        return Some((lines, None));
                     }
                     Ok(Err(error)) => return Some((vec![error.ollama()], None)),
+                    // The pull is still running.
                     Err(_) if progress == download.reported && Instant::now() < silent_until => {}
                     Err(_) => return Some((vec![download.report(progress)], Some(download))),
                 }
@@ -123,6 +133,7 @@ impl Download {
         batches.flat_map(stream::iter)
     }
 
+    /// The line for `progress`, which is recorded as reported.
     fn report(&mut self, progress: PullProgress) -> Value {
         let mut line = json!({ "status": if progress.step.is_empty() { STARTING } else { &progress.step } });
         if progress.total_bytes > 0 {

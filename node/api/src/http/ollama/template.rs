@@ -13,18 +13,26 @@ pub(super) fn outline(details: &ModelDetails) -> String {
 
 /// Whether a client has sent an outline back unchanged.
 pub(super) fn is_outline(template: &str) -> bool {
+    // Try all eight combinations of the three capabilities.
     (0..8).any(|bits| compose(bits & 1 > 0, bits & 2 > 0, bits & 4 > 0) == template)
 }
 
 fn compose(chats: bool, reasons: bool, infills: bool) -> String {
-    let parts = [
-        (true, NOTE),
-        (infills, "{{ if .Suffix }}{{ .Prompt }}{{ .Suffix }}{{ else }}"),
-        (!chats, "{{ .Prompt }}"),
-        (chats, "{{ .System }}\n{{ if .Tools }}{{ .Tools }}{{ end }}\n{{ range .Messages }}{{ .Role }}: "),
-        (chats && reasons, "{{ if $.Think }}<think>{{ .Thinking }}</think>{{ end }}"),
-        (chats, "{{ .Content }}{{ if .ToolCalls }}{{ .ToolCalls }}{{ end }}\n{{ end }}"),
-        (infills, "{{ end }}"),
-    ];
-    parts.into_iter().filter_map(|(applies, part)| applies.then_some(part)).collect()
+    let mut outline = NOTE.to_owned();
+    if infills {
+        outline += "{{ if .Suffix }}{{ .Prompt }}{{ .Suffix }}{{ else }}";
+    }
+    if chats {
+        outline += "{{ .System }}\n{{ if .Tools }}{{ .Tools }}{{ end }}\n{{ range .Messages }}{{ .Role }}: ";
+        if reasons {
+            outline += "{{ if $.Think }}<think>{{ .Thinking }}</think>{{ end }}";
+        }
+        outline += "{{ .Content }}{{ if .ToolCalls }}{{ .ToolCalls }}{{ end }}\n{{ end }}";
+    } else {
+        outline += "{{ .Prompt }}";
+    }
+    if infills {
+        outline += "{{ end }}";
+    }
+    outline
 }

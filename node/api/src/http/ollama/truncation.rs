@@ -25,7 +25,10 @@ pub(super) async fn truncate(
         service.load(&target.id).await?;
         kept = fitting(service, target, chat, images, max_tokens).await;
     }
-    Ok(kept.map_or(0, |kept| std::mem::replace(&mut chat.messages, kept).len() - chat.messages.len()))
+    let Some(kept) = kept else { return Ok(0) };
+    let dropped = chat.messages.len() - kept.len();
+    chat.messages = kept;
+    Ok(dropped)
 }
 
 /// The messages to keep, or `None` if the whole chat fits or its tokens cannot be counted.

@@ -61,6 +61,7 @@ pub(in crate::http) fn message(
     // Accept a blank `audio` object, which typed SDKs send for an unset field.
     fields.unsupported("audio", is_blank)?;
     let path = fields.path("content");
+    // An empty array counts as absent.
     let content = fields.take("content").filter(|content| content.as_array().is_none_or(|parts| !parts.is_empty()));
     let mut inline_reasoning = None;
     let content = match content {
@@ -68,7 +69,7 @@ pub(in crate::http) fn message(
             inline_reasoning = Some(take_reasoning(&mut parts, &path, &fields.ignored));
             text(parts.into(), &path, &fields.ignored, images)?
         }
-        Some(content) if role == "tool" || role == "user" && follows_tool => {
+        Some(content) if role == "tool" || (role == "user" && follows_tool) => {
             tool_result::text(content, &path, &fields.ignored, images)?
         }
         Some(content) => text(content, &path, &fields.ignored, images)?,
@@ -99,12 +100,15 @@ fn is_blank(value: &Value) -> bool {
 /// Extracts the reasoning from an assistant message's content parts, where clients that support several APIs put it.
 /// Each reasoning part is replaced with empty text, so that the other parts keep their indices.
 fn take_reasoning(parts: &mut [Value], path: &str, ignored: &Ignored) -> String {
+    const TEXT_FIELDS: [&str; 3] = ["thinking", "reasoning", "text"];
+    const READ_FIELDS: [&str; 4] = ["thinking", "reasoning", "text", "type"];
     let mut reasoning = String::new();
-    const NAMES: [&str; 4] = ["thinking", "reasoning", "text", "type"];
     for (index, part) in parts.iter_mut().enumerate() {
         if let Some("thinking" | "redacted_thinking" | "reasoning" | "reasoning_text") = part["type"].as_str() {
-            reasoning.extend(NAMES[..3].iter().find_map(|name| part[name].as_str()));
-            ignored.unread(part.as_object(), &format!("{path}[{index}]"), &NAMES);
+            if let Some(text) = TEXT_FIELDS.iter().find_map(|name| part[name].as_str()) {
+                reasoning.push_str(text);
+            }
+            ignored.unread(part.as_object(), &format!("{path}[{index}]"), &READ_FIELDS);
             *part = "".into();
         }
     }
@@ -155,7 +159,7 @@ pub(in crate::http) fn calls(fields: &mut Fields) -> Result<Vec<ToolCall>, ApiEr
                 let id = call.string("id")?.unwrap_or_default();
                 let path = call.path("function");
                 let function = call.take("function").ok_or_else(|| missing(&path, "name the function"))?;
-                called(id, Fields::nested(function, &path, &fields.ignored)?)
+                tool_call(id, Fields::nested(function, &path, &fields.ignored)?)
             };
             calls.into_iter().enumerate().map(call).collect::<Result<_, _>>()?
         }
@@ -163,12 +167,12 @@ pub(in crate::http) fn calls(fields: &mut Fields) -> Result<Vec<ToolCall>, ApiEr
     };
     let path = fields.path("function_call");
     if let Some(function) = fields.take("function_call").filter(|function| !is_blank(function)) {
-        calls.push(called(String::new(), Fields::nested(function, &path, &fields.ignored)?)?);
+        calls.push(tool_call(String::new(), Fields::nested(function, &path, &fields.ignored)?)?);
     }
     Ok(calls)
 }
 
-fn called(id: String, mut function: Fields) -> Result<ToolCall, ApiError> {
+fn tool_call(id: String, mut function: Fields) -> Result<ToolCall, ApiError> {
     let name = function.string("name")?.ok_or_else(|| missing(&function.path("name"), "name the function"))?;
     Ok(ToolCall { id, name, arguments: arguments(function.take("arguments")) })
 }

@@ -149,21 +149,26 @@ pub(super) fn read_chat(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -
     // Clients use both `max_tokens` and `max_completion_tokens`. If both are given, the smaller one applies.
     asked.params.max_tokens = limits.into_iter().flatten().min();
 
-    let logprobs = fields.boolean("logprobs")?.unwrap_or(false);
-    let top = fields.integer("top_logprobs", 0, CHAT_TOP_LOGPROBS_MAX)?;
-    asked.params.logprobs = match (logprobs, top) {
-        (false, Some(top)) if top > 0 => {
-            let message =
-                format!("`top_logprobs` is {top}, but `logprobs` is not true: set `logprobs` to true as well");
-            return Err(ApiError::field("top_logprobs", message));
-        }
-        (false, _) => None,
-        (true, top) => Some(top.unwrap_or(0) as usize),
-    };
+    asked.params.logprobs = chat_logprobs(&mut fields)?;
     fields.unsupported("modalities", |value| *value == serde_json::json!(["text"]))?;
     let budget = sampling::reasoning_budget(&mut fields, &sampling::BUDGETS);
     let memory_only = memory_only(&mut fields)?;
     Ok(Submission { images, include_progress, ..Submission::new(finish(asked, fields)?, budget, memory_only) })
+}
+
+/// Reads a chat's `logprobs` and `top_logprobs`: the number of alternatives to list for each token, or `None` for no
+/// log-probabilities.
+fn chat_logprobs(fields: &mut Fields) -> Result<Option<usize>, ApiError> {
+    let is_requested = fields.boolean("logprobs")?.unwrap_or(false);
+    let top = fields.integer("top_logprobs", 0, CHAT_TOP_LOGPROBS_MAX)?.unwrap_or(0);
+    if is_requested {
+        return Ok(Some(top as usize));
+    }
+    if top > 0 {
+        let message = format!("`top_logprobs` is {top}, but `logprobs` is not true: set `logprobs` to true as well");
+        return Err(ApiError::field("top_logprobs", message));
+    }
+    Ok(None)
 }
 
 /// Reads the body of `POST /v1/completions`.
@@ -184,10 +189,11 @@ pub(super) fn read_completion(body: &[u8], seed: u64) -> Result<Submission, ApiE
     if repeats_only {
         fields.consume(&["max_tokens"]);
     }
-    let says_limit = fields.contains("max_tokens");
+    let has_limit = fields.contains("max_tokens");
     let (mut asked, include_progress) = common(&mut fields, seed)?;
-    (asked.prompts, asked.echo) = (prompts, echo);
-    if !says_limit {
+    asked.prompts = prompts;
+    asked.echo = echo;
+    if !has_limit {
         asked.params.max_tokens = Some(if repeats_only { 0 } else { TEXT_MAX_TOKENS });
     }
     asked.params.logprobs = fields.integer("logprobs", 0, TEXT_LOGPROBS_MAX)?.map(|count| count as usize);

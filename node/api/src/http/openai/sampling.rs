@@ -67,12 +67,18 @@ pub(in crate::http) fn token_limit(fields: &mut Fields, name: &str) -> Result<Op
 
 /// The smallest reasoning budget under any of these `names`. A negative value means no budget.
 pub(in crate::http) fn reasoning_budget(fields: &mut Fields, names: &[&str]) -> Option<usize> {
-    let mut read = |name: &str| {
+    let mut budgets = Vec::new();
+    for name in names {
         let tokens = whole(&fields.peek(name));
+        // A value that is not an integer is listed as having no effect.
         fields.no_effect(name, |_| tokens.is_some());
-        usize::try_from(tokens?).ok()
-    };
-    names.iter().filter_map(|name| read(name)).min()
+        if let Some(tokens) = tokens
+            && let Ok(budget) = usize::try_from(tokens)
+        {
+            budgets.push(budget);
+        }
+    }
+    budgets.into_iter().min()
 }
 
 /// Accepts any number, including negative and fractional ones.

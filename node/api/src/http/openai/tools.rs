@@ -117,9 +117,9 @@ impl Tools {
         }
         let mut outer = fields.object("tool_choice")?.expect("it has a type");
         outer.consume(&["type"]);
-        let allowed = outer.object("allowed_tools")?;
-        let (choice, allowed) =
-            allowed_tools(allowed.ok_or_else(|| missing(&outer.path("allowed_tools"), "give `mode` and `tools`"))?)?;
+        let inner = outer.object("allowed_tools")?;
+        let inner = inner.ok_or_else(|| missing(&outer.path("allowed_tools"), "give `mode` and `tools`"))?;
+        let (choice, allowed) = allowed_tools(inner)?;
         let names: HashSet<_> =
             allowed.iter().filter_map(|tool| tool["function"]["name"].as_str().or(tool["name"].as_str())).collect();
         self.described.retain(|tool| tool["function"]["name"].as_str().is_some_and(|name| names.contains(name)));
@@ -173,12 +173,9 @@ pub(in crate::http) fn allowed_tools(mut fields: Fields) -> Result<(Choice, Vec<
 /// The `coel.ignored` entry for a `strict` tool at `path`, if the request's raw `tool_choice` does not force a call.
 /// The arguments are unconstrained in that case.
 pub(in crate::http) fn unenforced_strict(tool: &Value, path: &str, choice: &Value) -> Option<String> {
-    let is_free = choice.is_null()
-        || choice == "auto"
-        || choice["type"] == "auto"
-        || choice["type"] == "allowed_tools"
-            && choice["mode"] != "required"
-            && choice["allowed_tools"]["mode"] != "required";
+    let is_auto = choice.is_null() || choice == "auto" || choice["type"] == "auto";
+    let has_required_mode = choice["mode"] == "required" || choice["allowed_tools"]["mode"] == "required";
+    let is_free = is_auto || (choice["type"] == "allowed_tools" && !has_required_mode);
     let is_strict = tool["strict"] == true || tool["function"]["strict"] == true;
     (is_free && is_strict).then(|| format!("{path}.strict{NOT_ENFORCED}"))
 }
@@ -192,7 +189,10 @@ pub(in crate::http) async fn list_unenforced(form: Option<&Form>, tools: &[Value
     }
     let is_strict = |entry: &String| entry.strip_suffix(NOT_ENFORCED).is_some_and(|path| path.ends_with("].strict"));
     let has_strict_calls = matches!(form, Form::Json(_)) && ignored.iter().any(is_strict);
-    let calls = has_strict_calls.then(|| calls_form(&Vec::from_iter(tools), true)).flatten();
+    if !has_strict_calls {
+        return;
+    }
+    let calls = calls_form(&Vec::from_iter(tools), true);
     if let Some(calls) = calls
         && let Some(keywords) = unenforced(calls).await
     {
@@ -312,48 +312,70 @@ pub(in crate::http) fn form(fields: &mut Fields) -> Result<Option<Form>, ApiErro
     if let Some(value) = fields.take("response_format") {
         forms.extend(format(&value, "response_format", &fields.ignored)?);
     }
-    // The top-level names of older vLLM versions and of llama.cpp, followed by vLLM's newer `structured_outputs`.
-    let mut places = Vec::new();
-    for (name, of) in [
+    for Constraint { path, kind, value } in take_constraints(fields)? {
+        if let Some(form) = parse_constraint(&path, kind, value)? {
+            forms.push(within_limits(form, &path)?);
+        }
+    }
+    match forms.len() {
+        0 | 1 => Ok(forms.pop()),
+        _ => Err(ApiError::request("the request specifies several structured output formats: give only one")),
+    }
+}
+
+/// A field that constrains the output, other than `response_format`.
+struct Constraint {
+    path: String,
+    /// `json`, `regex`, `choice` or `grammar`.
+    kind: &'static str,
+    value: Value,
+}
+
+/// Takes the top-level fields of older vLLM versions and of llama.cpp, then those of vLLM's newer `structured_outputs`.
+fn take_constraints(fields: &mut Fields) -> Result<Vec<Constraint>, ApiError> {
+    const KIND_BY_NAME: [(&str, &str); 6] = [
         ("guided_json", "json"),
         ("guided_regex", "regex"),
         ("guided_choice", "choice"),
         ("guided_grammar", "grammar"),
         ("json_schema", "json"),
         ("grammar", "grammar"),
-    ] {
-        places.extend(fields.take(name).map(|value| (name.to_owned(), of, value)));
-    }
-    if let Some(mut outputs) = fields.object("structured_outputs")? {
-        for of in ["json", "regex", "choice", "grammar"] {
-            let path = outputs.path(of);
-            places.extend(outputs.take(of).map(|value| (path, of, value)));
+    ];
+    let mut constraints = Vec::new();
+    for (name, kind) in KIND_BY_NAME {
+        if let Some(value) = fields.take(name) {
+            constraints.push(Constraint { path: name.to_owned(), kind, value });
         }
     }
-    for (path, of, value) in places {
-        let form =
-            match (of, value) {
-                ("json", Value::String(text)) => {
-                    let schema = serde_json::from_str(&text);
-                    Form::Json(schema.map_err(|error| {
-                        ApiError::field(&path, format!("`{path}` is not a valid JSON schema: {error}"))
-                    })?)
-                }
-                ("json", schema) => Form::Json(schema),
-                ("regex", Value::String(regex)) => Form::Regex(regex),
-                ("grammar", Value::String(text)) if text.is_empty() => continue,
-                ("grammar", Value::String(grammar)) => Form::Lark(grammar),
-                ("choice", Value::Array(choices)) if choices.iter().all(Value::is_string) && !choices.is_empty() => {
-                    Form::choice(choices.iter().filter_map(Value::as_str))
-                }
-                (_, other) => return Err(mistyped(&path, &other, "a string, or an array of strings for a choice")),
+    if let Some(mut outputs) = fields.object("structured_outputs")? {
+        for kind in ["json", "regex", "choice", "grammar"] {
+            if let Some(value) = outputs.take(kind) {
+                constraints.push(Constraint { path: outputs.path(kind), kind, value });
+            }
+        }
+    }
+    Ok(constraints)
+}
+
+/// `None` for an empty grammar, which counts as absent.
+fn parse_constraint(path: &str, kind: &str, value: Value) -> Result<Option<Form>, ApiError> {
+    let form = match (kind, value) {
+        ("json", Value::String(text)) => {
+            let invalid = |error: serde_json::Error| {
+                ApiError::field(path, format!("`{path}` is not a valid JSON schema: {error}"))
             };
-        forms.push(within_limits(form, &path)?);
-    }
-    match forms.len() {
-        0 | 1 => Ok(forms.pop()),
-        _ => Err(ApiError::request("the request specifies several structured output formats: give only one")),
-    }
+            Form::Json(serde_json::from_str(&text).map_err(invalid)?)
+        }
+        ("json", schema) => Form::Json(schema),
+        ("regex", Value::String(regex)) => Form::Regex(regex),
+        ("grammar", Value::String(text)) if text.is_empty() => return Ok(None),
+        ("grammar", Value::String(grammar)) => Form::Lark(grammar),
+        ("choice", Value::Array(choices)) if choices.iter().all(Value::is_string) && !choices.is_empty() => {
+            Form::choice(choices.iter().filter_map(Value::as_str))
+        }
+        (_, other) => return Err(mistyped(path, &other, "a string, or an array of strings for a choice")),
+    };
+    Ok(Some(form))
 }
 
 #[cfg(test)]

@@ -58,6 +58,7 @@ pub(super) fn parse(text: &str) -> Vec<Node> {
     let mut current = Element::default();
     let mut parents = Vec::new();
     let mut table = Table::default();
+    // The number of open elements beyond `DEPTH_MAX`.
     let mut too_deep = 0_usize;
     for event in Parser::new_ext(text, options) {
         match event {
@@ -104,7 +105,8 @@ fn element(tag: Tag<'_>, table: &mut Table) -> Element {
             Element::new("table")
         }
         Tag::TableHead | Tag::TableRow => {
-            (table.is_in_head, table.column) = (tag == Tag::TableHead, 0);
+            table.is_in_head = tag == Tag::TableHead;
+            table.column = 0;
             Element::new("tr")
         }
         Tag::TableCell => {

@@ -57,11 +57,13 @@ impl Message {
 
     /// The first event of a stream, unless it has been sent.
     fn start(&mut self) -> Option<Chunk> {
-        if std::mem::replace(&mut self.has_started, true) {
+        if self.has_started {
             return None;
         }
+        self.has_started = true;
         let mut message = self.message(Vec::new());
-        (message["stop_reason"], message["stop_sequence"]) = (Value::Null, Value::Null);
+        message["stop_reason"] = Value::Null;
+        message["stop_sequence"] = Value::Null;
         Some(event("message_start", json!({ "message": message })))
     }
 
@@ -114,6 +116,18 @@ fn block(block: &Block) -> Value {
     }
 }
 
+/// Like [`block`], as text. A call's input stays exactly as the model wrote it, because parsing could round its numbers.
+fn block_text(content: &Block) -> String {
+    let mut value = block(content);
+    if let Block::Call(call) = content
+        && serde_json::from_str::<Value>(&call.arguments).is_ok_and(|input| input.is_object())
+    {
+        value["input"] = Value::Null;
+        return value.to_string().replacen(r#""input":null"#, &format!(r#""input":{}"#, call.arguments), 1);
+    }
+    value.to_string()
+}
+
 fn event(name: &'static str, mut data: Value) -> Chunk {
     data["type"] = name.into();
     Chunk::new(Some(name), &data)
@@ -158,18 +172,8 @@ impl Reply for Message {
     }
 
     fn whole_text(&mut self) -> String {
-        // Insert each call's input exactly as the model wrote it, because parsing it could round its numbers.
-        let written = |one: &Block| match (one, block(one)) {
-            (Block::Call(call), mut value)
-                if serde_json::from_str::<Value>(&call.arguments).is_ok_and(|input| input.is_object()) =>
-            {
-                value["input"] = Value::Null;
-                value.to_string().replacen(r#""input":null"#, &format!(r#""input":{}"#, call.arguments), 1)
-            }
-            (_, value) => value.to_string(),
-        };
-        let content = self.answer.blocks.iter().map(written).collect::<Vec<_>>().join(",");
-        // Quotes are escaped inside strings, so these patterns match only the fields.
+        let content = self.answer.blocks.iter().map(block_text).collect::<Vec<_>>().join(",");
+        // Quotes are escaped inside strings, so the pattern matches only the field.
         self.message(Vec::new()).to_string().replacen(r#""content":[]"#, &format!(r#""content":[{content}]"#), 1)
     }
 
@@ -184,13 +188,15 @@ impl Reply for Message {
         for added in std::mem::take(&mut self.answer.added) {
             let (begun, delta) = delta(&added);
             if added.begins {
-                events.extend(added.block.checked_sub(1).map(stop));
+                if added.block > 0 {
+                    events.push(stop(added.block - 1));
+                }
                 events.push(event("content_block_start", json!({ "index": added.block, "content_block": begun })));
             }
             events.push(event("content_block_delta", json!({ "index": added.block, "delta": delta })));
         }
-        if self.answer.finish.is_some() {
-            events.extend(self.answer.blocks.len().checked_sub(1).map(stop));
+        if self.answer.finish.is_some() && !self.answer.blocks.is_empty() {
+            events.push(stop(self.answer.blocks.len() - 1));
         }
         events
     }

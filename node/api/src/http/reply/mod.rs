@@ -165,12 +165,14 @@ struct Answer {
     /// `None` for raw text, which is not parsed.
     parser: Option<AnswerParser>,
     blocks: Vec<Block>,
+    /// The deltas that a stream has not sent yet.
     added: Vec<Added>,
     finish: Option<FinishReason>,
     /// Makes the ids of calls unique.
     entropy: u64,
-    /// Whether only one call is allowed, and whether a further one was dropped.
+    /// Whether only one call is allowed.
     once: bool,
+    /// Whether a further call was dropped for that reason, so that its arguments are dropped too.
     left_out: bool,
     reasoning: ReasoningCount,
 }
@@ -215,45 +217,55 @@ impl Answer {
 
     fn add(&mut self, parts: Vec<Part>) {
         for part in parts {
-            let what = match part {
-                Part::Call { .. } | Part::Begun(_) if self.once && self.calls().next().is_some() => {
-                    self.left_out = true;
-                    continue;
-                }
-                Part::Arguments(_) if self.left_out => continue,
-                Part::Thought(text) => Block::Thought(text),
-                Part::Text(text) => Block::Text(text),
-                Part::Call { name, arguments } => Block::Call(self.call(name, arguments.to_string())),
-                Part::Begun(name) => Block::Call(self.call(name, String::new())),
-                Part::Arguments(arguments) => match self.blocks.last() {
-                    Some(Block::Call(call)) => {
-                        Block::Call(Call { id: call.id.clone(), name: call.name.clone(), arguments })
-                    }
-                    _ => continue,
-                },
-            };
-            let begins = match (self.blocks.last_mut(), &what) {
-                (Some(Block::Text(text)), Block::Text(more)) | (Some(Block::Thought(text)), Block::Thought(more)) => {
-                    text.push_str(more);
-                    false
-                }
-                (Some(Block::Call(call)), Block::Call(more)) if call.id == more.id => {
-                    call.arguments.push_str(&more.arguments);
-                    false
-                }
-                _ => true,
-            };
-            if begins {
-                self.blocks.push(what.clone());
+            if let Some(delta) = self.delta_for(part) {
+                self.append(delta);
             }
-            self.added.push(Added { block: self.blocks.len() - 1, begins, what });
         }
+    }
+
+    /// The content that a parsed part adds; `None` if it is dropped.
+    fn delta_for(&mut self, part: Part) -> Option<Block> {
+        match part {
+            Part::Call { .. } | Part::Begun(_) if self.once && self.calls().next().is_some() => {
+                self.left_out = true;
+                None
+            }
+            Part::Arguments(_) if self.left_out => None,
+            Part::Thought(text) => Some(Block::Thought(text)),
+            Part::Text(text) => Some(Block::Text(text)),
+            Part::Call { name, arguments } => Some(Block::Call(self.call(name, arguments.to_string()))),
+            Part::Begun(name) => Some(Block::Call(self.call(name, String::new()))),
+            Part::Arguments(arguments) => {
+                let Some(Block::Call(call)) = self.blocks.last() else { return None };
+                Some(Block::Call(Call { id: call.id.clone(), name: call.name.clone(), arguments }))
+            }
+        }
+    }
+
+    /// Extends the last block if `delta` continues it, and otherwise begins a new block.
+    fn append(&mut self, delta: Block) {
+        let begins = match (self.blocks.last_mut(), &delta) {
+            (Some(Block::Text(text)), Block::Text(more)) | (Some(Block::Thought(text)), Block::Thought(more)) => {
+                text.push_str(more);
+                false
+            }
+            (Some(Block::Call(call)), Block::Call(more)) if call.id == more.id => {
+                call.arguments.push_str(&more.arguments);
+                false
+            }
+            _ => true,
+        };
+        if begins {
+            self.blocks.push(delta.clone());
+        }
+        self.added.push(Added { block: self.blocks.len() - 1, begins, what: delta });
     }
 
     /// Creates a call whose id has nine letters and digits, the only format that every model family's template accepts
     /// in a chat history.
     fn call(&self, name: String, arguments: String) -> Call {
         let count = self.calls().count() as u64;
+        // Seven hexadecimal digits that change with every hundredth call, then two decimal digits that count the calls.
         let stem = self.entropy.wrapping_add((count / 100) << 8) & 0x0fff_ffff;
         Call { id: format!("{stem:07x}{:02}", count % 100), name, arguments }
     }

@@ -38,7 +38,7 @@ pub struct Ollama {
     /// Entries that have not been sent yet.
     logprobs: Vec<ChatToken>,
     usage: Usage,
-    /// Goes under `coel` in the last chunk.
+    /// The `coel` field of the last chunk, or nothing.
     remarks: Map<String, Value>,
     clock: Clock,
     began: Duration,
@@ -117,6 +117,10 @@ impl Ollama {
         ignored: Vec<String>,
     ) -> Self {
         let began = clock();
+        let mut remarks = Map::new();
+        if !ignored.is_empty() {
+            remarks.insert("coel".into(), json!({ "ignored": ignored }));
+        }
         Self {
             shape,
             model: model.to_owned(),
@@ -124,10 +128,7 @@ impl Ollama {
             spell,
             logprobs: Vec::new(),
             usage: Usage::default(),
-            remarks: (!ignored.is_empty())
-                .then(|| ("coel".into(), json!({ "ignored": ignored })))
-                .into_iter()
-                .collect(),
+            remarks,
             clock,
             began,
             accepted: began,
@@ -145,16 +146,27 @@ impl Ollama {
     /// A chunk with text, reasoning and calls. It is the last one if `end` has any fields.
     fn line(&mut self, output: Output, end: Map<String, Value>) -> Line<'_> {
         let Output { content, thinking, tool_calls } = output;
-        let (message, response, thinking) = match self.shape {
-            OllamaShape::Chat => {
-                (Some(Content { role: "assistant", content, thinking, tool_calls }), None, String::new())
-            }
-            OllamaShape::Generate(_) => (None, Some(content), thinking),
-        };
         let now = (self.clock)();
         let created_at = rfc3339(now.as_secs()).replace('Z', &format!(".{:06}Z", now.subsec_micros()));
         let logprobs = std::mem::take(&mut self.logprobs);
-        Line { model: &self.model, created_at, message, response, thinking, logprobs, done: !end.is_empty(), end }
+        let mut line = Line {
+            model: &self.model,
+            created_at,
+            message: None,
+            response: None,
+            thinking: String::new(),
+            logprobs,
+            done: !end.is_empty(),
+            end,
+        };
+        match self.shape {
+            OllamaShape::Chat => line.message = Some(Content { role: "assistant", content, thinking, tool_calls }),
+            OllamaShape::Generate(_) => {
+                line.response = Some(content);
+                line.thinking = thinking;
+            }
+        }
+        line
     }
 
     /// The fields of the last chunk.
@@ -197,8 +209,9 @@ impl Reply for Ollama {
     fn push(&mut self, _: usize, emitted: &Emitted) {
         self.first_token.get_or_insert_with(&self.clock);
         self.answer.push(&emitted.text);
-        let logprobs = emitted.logprobs.as_ref();
-        self.logprobs.extend(logprobs.map(|logprobs| chat_token(emitted.token, logprobs, &*self.spell)));
+        if let Some(logprobs) = &emitted.logprobs {
+            self.logprobs.push(chat_token(emitted.token, logprobs, &*self.spell));
+        }
     }
 
     fn add_route(&mut self, route: RouteUsage) {

@@ -83,7 +83,9 @@ pub struct Completion {
     reply_options: ReplyOptions,
     accepted: Accepted,
     is_streamed: bool,
-    answers: Vec<(Answer, Tokens)>,
+    answers: Vec<Answer>,
+    /// One for each of `answers`.
+    tokens: Vec<Tokens>,
     answers_per_prompt: usize,
     usage: Usage,
     route: Option<RouteUsage>,
@@ -101,14 +103,16 @@ impl Completion {
         reply_options: ReplyOptions,
     ) -> Self {
         let Choices { prompts, answers_per_prompt } = choices;
-        let answer = |index: usize| (Answer::new(None, (entropy as u64).wrapping_add(index as u64)), Tokens::default());
+        let answer = |index: usize| Answer::new(None, (entropy as u64).wrapping_add(index as u64));
+        let count = prompts * answers_per_prompt;
         Self {
             head: Head::new(shape, model, entropy, created),
             spell,
             reply_options,
             accepted: Accepted::default(),
             is_streamed: false,
-            answers: (0..prompts * answers_per_prompt).map(answer).collect(),
+            answers: (0..count).map(answer).collect(),
+            tokens: (0..count).map(|_| Tokens::default()).collect(),
             answers_per_prompt,
             usage: Usage::default(),
             route: None,
@@ -116,7 +120,7 @@ impl Completion {
     }
 
     fn usage(&self) -> UsageField {
-        let reasoning = self.answers.iter().map(|(answer, _)| answer.reasoning_tokens()).sum();
+        let reasoning = self.answers.iter().map(Answer::reasoning_tokens).sum();
         let reasoning = (self.head.shape == Shape::Chat).then_some(reasoning);
         let mut counts = UsageCounts::new(self.usage.clone(), reasoning, self.route.clone());
         counts.coel.source_type.clone_from(&self.accepted.source_type);
@@ -141,11 +145,11 @@ impl Completion {
     fn chunk(
         &self,
         index: usize,
-        said: Content,
+        content: Content,
         logprobs: Option<Listed>,
         finish_reason: Option<&'static str>,
     ) -> Envelope {
-        let choice = Choice { index, said, logprobs, finish_reason };
+        let choice = Choice { index, said: content, logprobs, finish_reason };
         let usage = if self.reply_options.include_usage { UsageField::Null } else { UsageField::Absent };
         self.head.envelope(chunk_object(self.head.shape), vec![choice], usage)
     }
@@ -168,11 +172,37 @@ fn message(answer: &Answer) -> Message {
     }
 }
 
+/// Takes a completion's new output, as the contents of chunks.
+fn take_deltas(shape: Shape, answer: &mut Answer) -> Vec<Content> {
+    let call_delta = |call: ToolCall| Content::Delta(Delta { tool_calls: vec![call], ..Delta::default() });
+    let mut deltas = Vec::new();
+    for added in std::mem::take(&mut answer.added) {
+        match added.what {
+            Block::Text(text) if shape == Shape::Text => deltas.push(Content::Text(text)),
+            Block::Text(text) => deltas.push(Content::Delta(Delta { content: Some(text), ..Delta::default() })),
+            Block::Thought(text) => {
+                deltas.push(Content::Delta(Delta { reasoning_content: Some(text), ..Delta::default() }));
+            }
+            Block::Call(call) => {
+                let earlier = &answer.blocks[..added.block];
+                let call_index = earlier.iter().filter(|block| matches!(block, Block::Call(_))).count();
+                if added.begins {
+                    deltas.push(call_delta(ToolCall::begun(&call, call_index)));
+                }
+                if !call.arguments.is_empty() {
+                    deltas.push(call_delta(ToolCall::arguments(call.arguments, call_index)));
+                }
+            }
+        }
+    }
+    deltas
+}
+
 impl Reply for Completion {
     fn accept(&mut self, accepted: Accepted) {
         // Each completion gets a copy of the tools or the prompt. Copying is deferred until here, when they are known
         // to fit the context.
-        for (index, (answer, _)) in self.answers.iter_mut().enumerate() {
+        for (index, answer) in self.answers.iter_mut().enumerate() {
             match self.head.shape {
                 Shape::Chat => *answer = Answer::new(Some(self.reply_options.callable.clone()), answer.entropy),
                 Shape::Text => answer.push(accepted.prefixes.get(index).map_or("", String::as_str)),
@@ -186,14 +216,13 @@ impl Reply for Completion {
 
     fn prompt(&mut self, answer: usize, tokens: &[ScoredToken]) {
         for (token, logprobs) in tokens {
-            self.answers[answer].1.list(*token, logprobs.as_ref(), &*self.spell);
+            self.tokens[answer].list(*token, logprobs.as_ref(), &*self.spell);
         }
     }
 
     fn push(&mut self, answer: usize, emitted: &Emitted) {
-        let (answer, tokens) = &mut self.answers[answer];
-        answer.push(&emitted.text);
-        tokens.push(self.head.shape, emitted, &*self.spell);
+        self.answers[answer].push(&emitted.text);
+        self.tokens[answer].push(self.head.shape, emitted, &*self.spell);
     }
 
     fn add_route(&mut self, route: RouteUsage) {
@@ -203,11 +232,12 @@ impl Reply for Completion {
     fn finish(&mut self, answer: usize, reason: FinishReason, mut usage: Usage) -> bool {
         // A prompt counts once, however many completions it has.
         if !answer.is_multiple_of(self.answers_per_prompt) {
-            (usage.prompt_tokens, usage.cached_tokens) = (0, 0);
+            usage.prompt_tokens = 0;
+            usage.cached_tokens = 0;
         }
         self.usage.add(usage);
-        self.answers[answer].0.finish(reason);
-        self.answers.iter().all(|(answer, _)| answer.finish.is_some())
+        self.answers[answer].finish(reason);
+        self.answers.iter().all(|answer| answer.finish.is_some())
     }
 
     fn whole(&mut self) -> Value {
@@ -216,15 +246,15 @@ impl Reply for Completion {
             Shape::Chat => "chat.completion",
             Shape::Text => "text_completion",
         };
-        let choice = |(index, (answer, tokens)): (usize, &mut (Answer, Tokens))| {
-            let said = match shape {
+        let mut choices = Vec::new();
+        for (index, answer) in self.answers.iter().enumerate() {
+            let content = match shape {
                 Shape::Chat => Content::Message(message(answer)),
                 Shape::Text => Content::Text(answer.text()),
             };
-            let logprobs = tokens.take(shape, self.reply_options.logprobs);
-            Choice { index, said, logprobs, finish_reason: reason(answer) }
-        };
-        let choices = self.answers.iter_mut().enumerate().map(choice).collect();
+            let logprobs = self.tokens[index].take(shape, self.reply_options.logprobs);
+            choices.push(Choice { index, said: content, logprobs, finish_reason: reason(answer) });
+        }
         let usage = self.usage();
         let envelope = Envelope { coel: self.remarks(), ..self.head.envelope(object, choices, usage) };
         // The envelope has only strings and finite numbers.
@@ -243,6 +273,7 @@ impl Reply for Completion {
             }
         };
         let mut chunks: Vec<_> = (0..self.answers.len()).filter_map(begin).collect();
+        // The remarks go into the first chunk, which is added for them if necessary.
         let remarks = self.remarks();
         if remarks.is_some() && chunks.is_empty() {
             chunks.push(self.chunk(0, self.nothing(), None, None));
@@ -251,7 +282,7 @@ impl Reply for Completion {
             first.coel = remarks;
         }
         self.is_streamed = true;
-        for (answer, _) in &mut self.answers {
+        for answer in &mut self.answers {
             answer.added.clear();
             answer.stream();
         }
@@ -260,53 +291,34 @@ impl Reply for Completion {
 
     fn next(&mut self, index: usize) -> Vec<Chunk> {
         let shape = self.head.shape;
-        let (answer, tokens) = &mut self.answers[index];
-        let mut logprobs = tokens.take(shape, false);
+        // The log-probabilities go into the first chunk, or into an empty one if there is no new content.
+        let mut logprobs = self.tokens[index].take(shape, false);
         let mut chunks = Vec::new();
-        for added in std::mem::take(&mut answer.added) {
-            let said = match (shape, added.what) {
-                (Shape::Text, Block::Text(text)) => Content::Text(text),
-                (_, Block::Text(text)) => Content::Delta(Delta { content: Some(text), ..Delta::default() }),
-                (_, Block::Thought(text)) => {
-                    Content::Delta(Delta { reasoning_content: Some(text), ..Delta::default() })
-                }
-                (_, Block::Call(call)) => {
-                    let earlier = &answer.blocks[..added.block];
-                    let number = earlier.iter().filter(|block| matches!(block, Block::Call(_))).count();
-                    let said = |call| Content::Delta(Delta { tool_calls: vec![call], ..Delta::default() });
-                    if added.begins {
-                        chunks.push((said(ToolCall::begun(&call, number)), logprobs.take(), None));
-                    }
-                    if call.arguments.is_empty() {
-                        continue;
-                    }
-                    said(ToolCall::arguments(call.arguments, number))
-                }
-            };
-            chunks.push((said, logprobs.take(), None));
+        for content in take_deltas(shape, &mut self.answers[index]) {
+            chunks.push(self.chunk(index, content, logprobs.take(), None));
         }
         if logprobs.is_some() {
-            chunks.push((self.nothing(), logprobs, None));
+            chunks.push(self.chunk(index, self.nothing(), logprobs, None));
         }
-        if let reason @ Some(_) = reason(&self.answers[index].0) {
-            let said = match shape {
+        let finish_reason = reason(&self.answers[index]);
+        if finish_reason.is_some() {
+            let content = match shape {
                 Shape::Chat => Content::Delta(Delta::default()),
                 Shape::Text => Content::Text(String::new()),
             };
-            chunks.push((said, None, reason));
+            chunks.push(self.chunk(index, content, None, finish_reason));
         }
-        let chunk = |(said, logprobs, reason)| Chunk::new(None, &self.chunk(index, said, logprobs, reason));
-        chunks.into_iter().map(chunk).collect()
+        chunks.iter().map(|chunk| Chunk::new(None, chunk)).collect()
     }
 
     fn closing(&mut self) -> Vec<Chunk> {
-        let usage = self.usage();
-        let usage = self
-            .reply_options
-            .include_usage
-            .then(|| self.head.envelope(chunk_object(self.head.shape), Vec::new(), usage));
-        let done = Chunk { event: None, data: "[DONE]".into() };
-        usage.iter().map(|usage| Chunk::new(None, usage)).chain([done]).collect()
+        let mut chunks = Vec::new();
+        if self.reply_options.include_usage {
+            let envelope = self.head.envelope(chunk_object(self.head.shape), Vec::new(), self.usage());
+            chunks.push(Chunk::new(None, &envelope));
+        }
+        chunks.push(Chunk { event: None, data: "[DONE]".into() });
+        chunks
     }
 
     fn fault(&self, error: &ApiError) -> Chunk {
@@ -318,7 +330,7 @@ impl Reply for Completion {
     }
 
     fn heartbeat(&mut self) -> Chunk {
-        let prefill = self.accepted.prompt.progress().filter(|_| self.reply_options.include_progress);
+        let prefill = if self.reply_options.include_progress { self.accepted.prompt.progress() } else { None };
         let coel = prefill.is_some().then_some(Remarks { ignored: Vec::new(), prefill });
         Chunk::new(None, &Envelope { coel, ..self.chunk(0, self.nothing(), None, None) })
     }

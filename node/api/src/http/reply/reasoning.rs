@@ -38,15 +38,18 @@ impl ReasoningCount {
             if self.tail.starts_with(OPEN) {
                 self.phase = Phase::Reasoning;
             } else if !OPEN.starts_with(&self.tail) {
-                (self.phase, self.tokens) = (Phase::Ended, 0);
+                // The completion does not begin with reasoning.
+                self.phase = Phase::Ended;
+                self.tokens = 0;
             }
         }
         if self.phase == Phase::Reasoning {
             if self.tail.contains(CLOSE) {
                 self.phase = Phase::Ended;
             }
-            let kept = self.tail.rfind('<').filter(|at| CLOSE.starts_with(&self.tail[*at..]));
-            self.tail.drain(..kept.unwrap_or(self.tail.len()));
+            // Keep only an end that may still become the closing marker.
+            let marker_start = self.tail.rfind('<').filter(|at| CLOSE.starts_with(&self.tail[*at..]));
+            self.tail.drain(..marker_start.unwrap_or(self.tail.len()));
         }
     }
 

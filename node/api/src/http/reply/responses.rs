@@ -120,6 +120,7 @@ impl Response {
         (0..self.answer.blocks.len()).map(|index| self.ended(index, cut)).collect()
     }
 
+    /// An item that has ended, with the status that [`Self::output`] describes.
     fn ended(&self, index: usize, cut: bool) -> Value {
         let is_whole = |block: &Block| match block {
             Block::Call(call) => serde_json::from_str::<IgnoredAny>(&call.arguments).is_ok(),
@@ -140,10 +141,11 @@ impl Response {
 
     /// An item of the output. One that is in progress has no content yet.
     fn item(&self, index: usize, status: &str) -> Value {
-        let content = Some(&self.answer.blocks[index]).filter(|_| status != "in_progress");
-        let id = |kind: &str| format!("{kind}_{}_{index}", &self.id[5..]);
-        let parts = Vec::from_iter(content.map(part));
-        match &self.answer.blocks[index] {
+        let block = &self.answer.blocks[index];
+        let has_content = status != "in_progress";
+        let id = |kind: &str| format!("{kind}_{}_{index}", &self.id["resp_".len()..]);
+        let parts = if has_content { vec![part(block)] } else { Vec::new() };
+        match block {
             Block::Thought(_) => {
                 json!({ "type": "reasoning", "id": id("rs"), "summary": [], "status": status, "content": parts })
             }
@@ -151,7 +153,7 @@ impl Response {
                 json!({ "type": "message", "id": id("msg"), "role": "assistant", "status": status, "content": parts })
             }
             Block::Call(call) => {
-                let arguments = if content.is_some() { call.arguments.as_str() } else { "" };
+                let arguments = if has_content { call.arguments.as_str() } else { "" };
                 let mut item = if self.is_custom(call) {
                     json!({ "type": "custom_tool_call", "id": id("ctc"), "input": custom::input(arguments) })
                 } else {
@@ -176,14 +178,54 @@ impl Response {
         Chunk::new(Some(name), &data)
     }
 
+    /// The events that begin an item.
+    fn begin(&mut self, index: usize) -> Vec<Chunk> {
+        let item = self.item(index, "in_progress");
+        let id = item["id"].clone();
+        let mut events = vec![self.event("response.output_item.added", json!({ "output_index": index, "item": item }))];
+        let empty_part = match &self.answer.blocks[index] {
+            Block::Thought(_) => part(&Block::Thought(String::new())),
+            Block::Text(_) => part(&Block::Text(String::new())),
+            Block::Call(_) => return events,
+        };
+        let data = json!({ "item_id": id, "output_index": index, "content_index": 0, "part": empty_part });
+        events.push(self.event("response.content_part.added", data));
+        events
+    }
+
+    /// The event that adds `content` to an item. `None` for a call that has no new input.
+    fn delta(&mut self, index: usize, content: Block) -> Option<Chunk> {
+        let id = self.item(index, "in_progress")["id"].clone();
+        let is_call = matches!(content, Block::Call(_));
+        let (name, delta) = match (content, &self.answer.blocks[index]) {
+            (Block::Thought(text), _) => ("response.reasoning_text.delta", text),
+            (Block::Text(text), _) => ("response.output_text.delta", text),
+            // A custom tool's input is decoded from all of the call's arguments so far.
+            (_, Block::Call(call)) if self.is_custom(call) => (CUSTOM_DELTA, self.progress.next(&call.arguments)),
+            (Block::Call(call), _) => ("response.function_call_arguments.delta", call.arguments),
+        };
+        if is_call && delta.is_empty() {
+            return None;
+        }
+        let mut data = json!({ "item_id": id, "output_index": index, "delta": delta });
+        if !is_call {
+            data["content_index"] = 0.into();
+            data["logprobs"] = json!([]);
+        }
+        Some(self.event(name, data))
+    }
+
     /// The events that end an item.
     fn end(&mut self, index: usize) -> Vec<Chunk> {
         let item = self.ended(index, self.is_cut());
-        let at = |more: Value| {
+        // An event's data: the item's id and index, then `fields`.
+        let about_item = |fields: Value| {
             let mut data = json!({ "item_id": item["id"], "output_index": index });
-            data.as_object_mut()
-                .into_iter()
-                .for_each(|data| data.extend(more.as_object().cloned().unwrap_or_default()));
+            if let Value::Object(data) = &mut data
+                && let Value::Object(fields) = fields
+            {
+                data.extend(fields);
+            }
             data
         };
         let block = self.answer.blocks[index].clone();
@@ -192,13 +234,15 @@ impl Response {
                 let rest = std::mem::take(&mut self.progress).rest(&call.arguments);
                 let mut events = Vec::new();
                 if !rest.is_empty() {
-                    events.push(self.event(CUSTOM_DELTA, at(json!({ "delta": rest }))));
+                    events.push(self.event(CUSTOM_DELTA, about_item(json!({ "delta": rest }))));
                 }
-                events.push(self.event("response.custom_tool_call_input.done", at(json!({ "input": item["input"] }))));
+                events.push(
+                    self.event("response.custom_tool_call_input.done", about_item(json!({ "input": item["input"] }))),
+                );
                 events
             }
             Block::Call(call) => {
-                let done = at(json!({ "name": item["name"], "arguments": call.arguments }));
+                let done = about_item(json!({ "name": item["name"], "arguments": call.arguments }));
                 vec![self.event("response.function_call_arguments.done", done)]
             }
             Block::Text(text) | Block::Thought(text) => {
@@ -206,8 +250,8 @@ impl Response {
                     Block::Text(_) => "response.output_text.done",
                     _ => "response.reasoning_text.done",
                 };
-                let text = at(json!({ "content_index": 0, "text": text, "logprobs": [] }));
-                let part = at(json!({ "content_index": 0, "part": part(&block) }));
+                let text = about_item(json!({ "content_index": 0, "text": text, "logprobs": [] }));
+                let part = about_item(json!({ "content_index": 0, "part": part(&block) }));
                 vec![self.event(name, text), self.event("response.content_part.done", part)]
             }
         };
@@ -262,42 +306,19 @@ impl Reply for Response {
     fn next(&mut self, _: usize) -> Vec<Chunk> {
         let mut events = Vec::new();
         for added in std::mem::take(&mut self.answer.added) {
-            let index = added.block;
-            let item = self.item(index, "in_progress");
-            let id = item["id"].clone();
             if added.begins {
-                if let Some(last) = index.checked_sub(1) {
-                    events.extend(self.end(last));
+                if added.block > 0 {
+                    events.extend(self.end(added.block - 1));
                 }
-                events.push(self.event("response.output_item.added", json!({ "output_index": index, "item": item })));
-                let begun = match &added.what {
-                    Block::Thought(_) => Some(part(&Block::Thought(String::new()))),
-                    Block::Text(_) => Some(part(&Block::Text(String::new()))),
-                    Block::Call(_) => None,
-                };
-                if let Some(part) = begun {
-                    let part = json!({ "item_id": id, "output_index": index, "content_index": 0, "part": part });
-                    events.push(self.event("response.content_part.added", part));
-                }
+                events.extend(self.begin(added.block));
             }
-            let is_call = matches!(added.what, Block::Call(_));
-            let (name, delta) = match (added.what, &self.answer.blocks[index]) {
-                (Block::Thought(text), _) => ("response.reasoning_text.delta", text),
-                (Block::Text(text), _) => ("response.output_text.delta", text),
-                (_, Block::Call(call)) if self.is_custom(call) => (CUSTOM_DELTA, self.progress.next(&call.arguments)),
-                (Block::Call(call), _) => ("response.function_call_arguments.delta", call.arguments),
-            };
-            if is_call && delta.is_empty() {
-                continue;
+            if let Some(event) = self.delta(added.block, added.what) {
+                events.push(event);
             }
-            let mut data = json!({ "item_id": id, "output_index": index, "delta": delta });
-            if !is_call {
-                data["content_index"] = 0.into();
-                data["logprobs"] = json!([]);
-            }
-            events.push(self.event(name, data));
         }
-        if let (Some(_), Some(last)) = (self.answer.finish, self.answer.blocks.len().checked_sub(1)) {
+        if self.answer.finish.is_some()
+            && let Some(last) = self.answer.blocks.len().checked_sub(1)
+        {
             events.extend(self.end(last));
         }
         events

@@ -50,9 +50,11 @@ impl Names {
     pub fn new(tools: &[Value]) -> Self {
         let mut targets = Vec::new();
         for tool in tools {
-            match tool["tools"].as_array().filter(|_| tool["type"] == "namespace") {
-                Some(members) => targets.extend(members.iter().map(|member| Target::of(member, tool["name"].as_str()))),
-                None => targets.push(Target::of(tool, None)),
+            match tool["tools"].as_array() {
+                Some(members) if tool["type"] == "namespace" => {
+                    targets.extend(members.iter().map(|member| Target::of(member, tool["name"].as_str())));
+                }
+                _ => targets.push(Target::of(tool, None)),
             }
         }
         // Plain functions come first, so they always keep their names.
@@ -87,7 +89,9 @@ impl Names {
             }
         }
         for (alias, targets) in candidates {
-            if let ([target], false) = (&targets[..], self.targets.contains_key(&alias)) {
+            if let [target] = &targets[..]
+                && !self.targets.contains_key(&alias)
+            {
                 self.aliases.entry(self.names[*target].clone()).or_default().push(alias.clone());
                 self.targets.insert(alias, (*target).clone());
             }
@@ -111,8 +115,14 @@ impl Names {
 
     /// The name of the tool that a `tool_choice` means. Its namespace may be left out if the name is unambiguous.
     pub(super) fn chosen(&self, target: &Target) -> Option<&str> {
-        let by_alias = || self.target(&target.name).filter(|_| target.namespace.is_none());
-        self.names.get(target).or_else(|| self.names.get(by_alias()?)).map(String::as_str)
+        if let Some(name) = self.names.get(target) {
+            return Some(name.as_str());
+        }
+        if target.namespace.is_some() {
+            return None;
+        }
+        let by_alias = self.target(&target.name)?;
+        self.names.get(by_alias).map(String::as_str)
     }
 
     /// The names of a namespace's tools.

@@ -66,5 +66,6 @@ impl References {
 
 /// A reference may omit its `type`.
 fn is_reference(item: &Value) -> bool {
-    item["type"] == "item_reference" || item["type"].is_null() && item["role"].is_null() && item["id"].is_string()
+    let is_bare_id = item["type"].is_null() && item["role"].is_null() && item["id"].is_string();
+    item["type"] == "item_reference" || is_bare_id
 }

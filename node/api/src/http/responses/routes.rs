@@ -86,10 +86,11 @@ fn unread_parameters(uri: &Uri) -> Result<Vec<String>, ApiError> {
 }
 
 async fn delete(State(app): State<App>, uri: Uri) -> Result<Response, ApiError> {
-    match app.responses.delete(id(&uri)) {
-        true => Ok(Json(json!({ "id": id(&uri), "object": "response", "deleted": true })).into_response()),
-        false => Err(unknown(&uri)),
+    let was_stored = app.responses.delete(id(&uri));
+    if !was_stored {
+        return Err(unknown(&uri));
     }
+    Ok(Json(json!({ "id": id(&uri), "object": "response", "deleted": true })).into_response())
 }
 
 /// Ids are plain ASCII, so one that would need decoding is unknown.

@@ -93,6 +93,7 @@ struct Entries {
     bytes: usize,
     /// Follows `bytes`.
     charge: Option<Charge>,
+    /// The counter of the latest [`Use`].
     uses: u64,
 }
 
@@ -105,7 +106,9 @@ impl Entries {
         self.bytes += entry.overhead_bytes();
         for item in entry.items() {
             let references = self.references.entry(item.json.as_ptr().addr()).or_default();
-            self.bytes += if *references == 0 { item.json.len() } else { 0 };
+            if *references == 0 {
+                self.bytes += item.json.len();
+            }
             *references += 1;
         }
         self.by_key.insert(key.to_owned(), entry);
@@ -124,7 +127,9 @@ impl Entries {
         self.evict(now);
         let entry = self.by_key.get_mut(key)?;
         self.uses += 1;
-        let key = self.by_use.remove(&std::mem::replace(&mut entry.used, (now, self.uses)))?;
+        let previous_use = entry.used;
+        entry.used = (now, self.uses);
+        let key = self.by_use.remove(&previous_use)?;
         self.by_use.insert(entry.used, key);
         Some(entry)
     }
@@ -135,9 +140,11 @@ impl Entries {
         self.bytes -= entry.overhead_bytes();
         for item in entry.items() {
             let address = item.json.as_ptr().addr();
-            match self.references.remove(&address) {
-                Some(references @ 2..) => _ = self.references.insert(address, references - 1),
-                _ => self.bytes -= item.json.len(),
+            let references = self.references.remove(&address).unwrap_or(0);
+            if references > 1 {
+                self.references.insert(address, references - 1);
+            } else {
+                self.bytes -= item.json.len();
             }
         }
         self.update_charge();
@@ -150,8 +157,11 @@ impl Entries {
         let prefix = format!("{key}_");
         let keys = self.by_key.range(prefix.clone()..).map(|(key, _)| key.clone());
         let items: Vec<_> = keys.take_while(|key| key.starts_with(&prefix)).collect();
-        items.iter().for_each(|key| _ = self.remove(key));
-        self.remove(key) || !items.is_empty()
+        for item_key in &items {
+            self.remove(item_key);
+        }
+        let had_response = self.remove(key);
+        had_response || !items.is_empty()
     }
 
     /// Removes the entries that have expired or do not fit.
@@ -213,7 +223,9 @@ impl Store {
         let mut entries = self.entries();
         let now = Instant::now();
         entries.insert(key, response, conversation, now);
-        items.into_iter().for_each(|(key, item)| entries.insert(key, item, Vec::new(), now));
+        for (key, item) in items {
+            entries.insert(key, item, Vec::new(), now);
+        }
     }
 
     fn entries(&self) -> MutexGuard<'_, Entries> {

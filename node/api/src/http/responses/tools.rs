@@ -113,9 +113,11 @@ impl Offer {
         let listed = self.read(members, &path, Some(&name))?;
         // The namespace's description can be long, so append it to the first member only.
         let about = fields.string("description")?.filter(|text| !text.is_empty());
-        if let (Some(about), Some(Function { definition, .. })) = (about, self.functions.get_mut(first)) {
-            let own = definition["description"].as_str().unwrap_or_default();
-            definition["description"] = format!("{own}\n\nAbout all {name} tools: {about}").trim_start().into();
+        if let Some(about) = about
+            && let Some(Function { definition, .. }) = self.functions.get_mut(first)
+        {
+            let description = definition["description"].as_str().unwrap_or_default();
+            definition["description"] = format!("{description}\n\nAbout all {name} tools: {about}").trim_start().into();
         }
         Ok(listed)
     }
@@ -132,13 +134,17 @@ impl Offer {
             if allowed.as_ref().is_some_and(|allowed| !allowed.contains(name.as_str())) {
                 continue;
             }
-            let unenforced = |grammar: &Grammar| match &tools.choice {
+            let is_unenforced = |grammar: &Grammar| match &tools.choice {
                 Choice::None => false,
                 Choice::Auto => true,
                 Choice::Required => !grammar.in_schema,
                 Choice::Named(chosen) => *chosen == name && !grammar.in_schema,
             };
-            self.ignored.extend(grammar.filter(unenforced).map(|grammar| format!("{}{NOT_ENFORCED}", grammar.path)));
+            if let Some(grammar) = grammar
+                && is_unenforced(&grammar)
+            {
+                self.ignored.push(format!("{}{NOT_ENFORCED}", grammar.path));
+            }
             definition["name"] = name.as_str().into();
             let function = json!({ "type": "function", "function": definition });
             // A later definition of a tool replaces the earlier one.
@@ -196,6 +202,7 @@ fn custom(mut fields: Fields) -> Result<(Value, Option<Grammar>), ApiError> {
 /// A JSON Schema `pattern` that matches the whole string, as a custom tool's regular expression must.
 fn anchored(regex: &str) -> String {
     let regex = regex.strip_prefix('^').unwrap_or(regex);
+    // A final `$` is an anchor unless an odd number of backslashes escapes it.
     let is_anchor = |before: &&str| before.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 0;
     format!("^(?:{})$", regex.strip_suffix('$').filter(is_anchor).unwrap_or(regex))
 }

@@ -63,6 +63,7 @@ fn unescape(string: &str) -> (String, usize) {
         text.push_str(plain);
         rest = special;
         let length = match rest.as_bytes() {
+            // A high surrogate, D800 to DBFF, is decoded together with the escape after it.
             [b'\\', b'u', b'd' | b'D', b'8' | b'9' | b'a' | b'b' | b'A' | b'B', ..] => 12,
             [b'\\', b'u', ..] => 6,
             [b'\\', ..] => 2,
@@ -72,10 +73,18 @@ fn unescape(string: &str) -> (String, usize) {
         if rest.len() < length && !rest.contains('"') {
             break;
         }
-        let decoded = rest.get(..length).and_then(|escape| serde_json::from_str(&format!("\"{escape}\"")).ok());
-        let (piece, length): (String, _) = decoded.map_or(("\\".to_owned(), 1), |piece| (piece, length));
-        text.push_str(&piece);
-        rest = &rest[length..];
+        let decoded: Option<String> =
+            rest.get(..length).and_then(|escape| serde_json::from_str(&format!("\"{escape}\"")).ok());
+        match decoded {
+            Some(character) => {
+                text.push_str(&character);
+                rest = &rest[length..];
+            }
+            None => {
+                text.push('\\');
+                rest = &rest[1..];
+            }
+        }
     }
     (text, string.len() - rest.len())
 }
