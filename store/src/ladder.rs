@@ -147,6 +147,7 @@ impl Ranges {
     }
 }
 
+/// The approximate size of an encoded entry.
 fn encoded_bytes(entry: &BlobEntry) -> usize {
     80 + 32 * entry.chunks.len()
 }
@@ -173,7 +174,8 @@ impl Ladder {
     pub fn new(mut rungs: Vec<Rung>) -> Result<Self, LadderError> {
         rungs.sort_by_key(Rung::bytes);
         let ladder = Self { rungs };
-        ladder.check().map(|()| ladder)
+        ladder.check()?;
+        Ok(ladder)
     }
 
     pub(crate) fn check(&self) -> Result<(), LadderError> {
@@ -217,6 +219,11 @@ impl Ladder {
         self.iter().find_map(|(slot, own)| own.is_same_file(rung).then_some(slot))
     }
 
+    /// This ladder's rung for the same file as `rung`.
+    fn same_file(&self, rung: &Rung) -> Option<&Rung> {
+        self.rung(self.slot_of(rung)?)
+    }
+
     /// Whether both ladders have the same file in each slot.
     pub fn has_same_files(&self, other: &Self) -> bool {
         self.rungs.len() == other.rungs.len() && self.rungs.iter().zip(&other.rungs).all(|(a, b)| a.is_same_file(b))
@@ -241,6 +248,7 @@ impl Ladder {
     /// The manifest of all rungs, given the `registered` one, which the ladder must [fit](Self::fits). Parts that are
     /// not recorded yet are [pending](BlobEntry::is_pending). The result cannot be encoded.
     pub fn combine(&self, registered: &Manifest) -> Manifest {
+        // A pending part gets a placeholder id: a hash of the rung and the model, prefixed with the part's number.
         let ids: Vec<u8> = registered.blobs().flat_map(|blob| blob.id.0).collect();
         let mut combined = Manifest { format: COMBINED_FORMAT, ..registered.source() };
         for (slot, rung) in self.iter() {
@@ -284,19 +292,20 @@ impl Ladder {
 
     /// The same rungs, with the hashes that `known` has recorded for the same files.
     pub(crate) fn with_hashes_of(&self, known: Option<&Self>) -> Self {
-        let pages = |rung| Some(known?.rung(known?.slot_of(rung)?)?.pages.clone());
+        let pages = |rung| Some(known?.same_file(rung)?.pages.clone());
         let rungs = self.rungs.iter().map(|rung| Rung { pages: pages(rung).unwrap_or_default(), ..rung.clone() });
         Self { rungs: rungs.collect() }
     }
 
     /// The hashes that this ladder has and `known` lacks, for the files that are in both.
     pub fn hashes_beyond(&self, known: &Self) -> Vec<Ranges> {
-        let shared = self.rungs.iter().filter_map(|rung| Some((rung, known.rung(known.slot_of(rung)?)?)));
-        let batches = shared.flat_map(|(own, known)| {
-            let new = own.entries().filter(|(part, _)| known.recorded(**part).is_none());
-            Ranges::batches(own.key(), new.map(|(part, entry)| (*part, entry.clone())))
-        });
-        batches.collect()
+        let mut batches = Vec::new();
+        for rung in &self.rungs {
+            let Some(known_rung) = known.same_file(rung) else { continue };
+            let new = rung.entries().filter(|(part, _)| known_rung.recorded(**part).is_none());
+            batches.extend(Ranges::batches(rung.key(), new.map(|(part, entry)| (*part, entry.clone()))));
+        }
+        batches
     }
 
     /// Its approximate size in a snapshot.
@@ -353,7 +362,8 @@ impl Rungs {
     /// model has a ladder that leaves that slot empty.
     pub fn find(&self, name: &str) -> Option<Precision> {
         let named = self.iter().find_map(|(slot, rung)| rung.name.eq_ignore_ascii_case(name).then_some(slot));
-        named.or_else(|| name.parse().ok().filter(|slot| self.is_empty() || self.get(*slot).is_some()))
+        let has_slot = |slot: &Precision| self.is_empty() || self.get(*slot).is_some();
+        named.or_else(|| name.parse().ok().filter(has_slot))
     }
 
     /// The relation between the model's blobs and its precisions.

@@ -78,6 +78,7 @@ pub(super) type Results = Vec<(BlobId, Hashed)>;
 
 /// A reference's files with their minimum lengths, and its last result.
 pub(super) struct InPlace {
+    /// The hash of the reference's segments.
     place: BlobId,
     files: Vec<(PathBuf, u64)>,
     hashed: Option<Hashed>,
@@ -108,12 +109,18 @@ pub(super) fn key(id: &BlobId) -> Vec<u8> {
 /// The standing of a blob's own file or of its best reference. Reads no content.
 pub fn standing(blobs: &Blobs, id: &BlobId) -> Standing {
     let Ok(outline) = blobs.outline(id) else { return Standing::Lost };
-    match outline.reference.map(|newest| newest.standing(|| blobs.verified_ms(id))) {
-        Some(newest) if newest.counts() => newest,
-        Some(newest) => blobs.best_fallback(id).map_or(newest, |(other, _)| other.min(newest)),
-        None if blobs.has_whole_file(id, outline.bytes) => Standing::Intact,
-        None => blobs.best_fallback(id).map(|(other, _)| other).filter(|it| it.counts()).unwrap_or(Standing::Lost),
+    let fallback = || blobs.best_fallback(id).map(|(standing, _)| standing);
+    let Some(reference) = outline.reference else {
+        if blobs.has_whole_file(id, outline.bytes) {
+            return Standing::Intact;
+        }
+        return fallback().filter(|standing| standing.counts()).unwrap_or(Standing::Lost);
+    };
+    let newest = reference.standing(|| blobs.verified_ms(id));
+    if newest.counts() {
+        return newest;
     }
+    fallback().map_or(newest, |fallback| fallback.min(newest))
 }
 
 impl Blobs {
@@ -127,8 +134,12 @@ impl Blobs {
         let mut files: Vec<(PathBuf, u64)> = Vec::new();
         for segment in segments {
             let Segment::File { path, offset, bytes } = segment else { continue };
-            let before = files.pop_if(|(last, _)| *last == *path).map_or(0, |(_, end)| end);
-            files.push((path.clone(), offset.saturating_add(*bytes).max(before)));
+            let end = offset.saturating_add(*bytes);
+            match files.last_mut() {
+                // Consecutive segments of one file share an entry.
+                Some((last_path, last_end)) if *last_path == *path => *last_end = end.max(*last_end),
+                _ => files.push((path.clone(), end)),
+            }
         }
         let place = BlobId::of(&cbor::to_vec(&segments).unwrap_or_default());
         let hashed = self.results(id).into_iter().find_map(|(other, hashed)| (other == place).then_some(hashed));
@@ -151,7 +162,11 @@ impl Blobs {
         let outcome = hash();
         let is_final = matches!(outcome, Ok(()) | Err(BlobError::Corrupt { .. } | BlobError::OtherContent { .. }));
         let hashed = stamps.map(|stamps| Hashed { stamps, is_intact: outcome.is_ok() });
-        if let Some(hashed) = hashed.filter(|hashed| is_final && Some(hashed) != reference.hashed.as_ref()) {
+        let is_changed = hashed != reference.hashed;
+        if is_final
+            && is_changed
+            && let Some(hashed) = hashed
+        {
             let others = self.results(id).into_iter().filter(|(place, _)| *place != reference.place);
             let results = [(reference.place, hashed)].into_iter().chain(others.take(EARLIER_MAX)).collect();
             lock(&self.0.unsaved).insert(*id, results);
@@ -168,6 +183,7 @@ impl Blobs {
         if batch.keys().next().is_some() {
             self.write_index(batch)?;
         }
+        // A result that changed during the write is still unsaved.
         lock(&self.0.unsaved).retain(|id, results| saving.get(id) != Some(&*results));
         Ok(())
     }

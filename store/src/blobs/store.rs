@@ -161,36 +161,34 @@ impl Blobs {
     pub fn open_within(dir: impl AsRef<Path>, budget_bytes: Option<u64>) -> Result<Self, BlobError> {
         let dir = dir.as_ref();
         make_folder(dir)?;
-        let (index, is_anew) = open_index(dir)?;
+        let (index, was_damaged) = open_index(dir)?;
         let files = dir.join("blobs");
         let partial = dir.join("partial");
         make_folder(&files)?;
         make_folder(&partial)?;
         sweep(&partial)?;
-        let receiving = Mutex::default();
         let room = Room::of(dir, WEIGHTS_RESERVE_BYTES);
-        let (promised, pinned, marks, outlines, unsaved, read, deletions, changes, quota) = Default::default();
-        let mut blobs = Inner {
+        let mut inner = Inner {
             index,
             files,
             partial,
-            receiving,
-            promised,
-            pinned,
-            marks,
-            outlines,
-            unsaved,
-            read,
-            deletions,
-            changes,
-            quota,
+            receiving: Mutex::default(),
+            promised: Mutex::default(),
+            pinned: Mutex::default(),
+            marks: Mutex::default(),
+            outlines: Mutex::default(),
+            unsaved: Mutex::default(),
+            read: Mutex::default(),
+            deletions: AtomicU64::default(),
+            changes: tokio::sync::watch::Sender::default(),
+            quota: Quota::default(),
             room,
             preload: Preload::default(),
         };
-        let used_bytes = blobs.all_files()?.iter().map(|(_, bytes)| bytes).sum();
-        blobs.quota = Quota::new(Usage { used_bytes, budget_bytes });
-        let blobs = Self(Arc::new(blobs));
-        if is_anew {
+        let used_bytes = inner.all_files()?.iter().map(|(_, bytes)| bytes).sum();
+        inner.quota = Quota::new(Usage { used_bytes, budget_bytes });
+        let blobs = Self(Arc::new(inner));
+        if was_damaged {
             blobs.index_files()?;
         }
         blobs.sweep_begun()?;
@@ -354,7 +352,8 @@ impl Blobs {
                 written => written?,
             }
         }
-        Ok(self.delete(&self.path(id))? || held)
+        let had_file = self.delete(&self.path(id))?;
+        Ok(had_file || held)
     }
 
     pub(super) fn forget(batch: &mut WriteBatch, id: &BlobId) {
@@ -466,7 +465,8 @@ impl Blobs {
         buffer: &mut [u8],
     ) -> Result<(), BlobError> {
         let mut reader = segment::Reader::new(entry.id, segments);
-        reader.caches = !lock(&self.0.read).insert(entry.id);
+        let is_first_read = lock(&self.0.read).insert(entry.id);
+        reader.caches = !is_first_read;
         // A heap buffer is rarely page-aligned, and a wrong guess only costs time.
         reader.is_resident = buffer.as_ptr().addr().is_multiple_of(4096);
         for chunk in 0..entry.chunks.len() as u32 {

@@ -41,6 +41,7 @@ struct Contents {
     when_full: WhenFull,
     /// Writes that are waiting for free space.
     held: Vec<Held>,
+    /// Injected fault: writes to keys with this prefix are acknowledged but never synced.
     unsynced: Option<Vec<u8>>,
     /// Injected fault: writes to a full disk fail even under [`WhenFull::Wait`].
     never_waits: bool,
@@ -98,7 +99,8 @@ impl SimulatedDisk {
     pub fn cut_power(&self, kept: usize) {
         let mut contents = lock(&self.0.contents);
         let volatile = std::mem::take(&mut contents.volatile);
-        if kept == usize::MAX {
+        let is_process_kill = kept == usize::MAX;
+        if is_process_kill {
             volatile.iter().for_each(|batch| batch.apply(&mut contents.durable));
         }
         let kept = kept.min(contents.pending.len());
@@ -127,7 +129,8 @@ impl SimulatedDisk {
     /// Restores an image. No process may be using the disk.
     pub fn restore(&self, DiskImage(values): &DiskImage) {
         let mut contents = lock(&self.0.contents);
-        (contents.durable, contents.readable) = (values.clone(), values.clone());
+        contents.durable = values.clone();
+        contents.readable = values.clone();
         contents.pending.clear();
         contents.held.clear();
         contents.syncing = false;
@@ -173,6 +176,7 @@ impl Held {
 }
 
 impl Device {
+    /// Makes the pending batches durable after a random latency, and repeats if more have arrived by then.
     fn sync(self: Arc<Self>) {
         let width = (self.latency.end - self.latency.start).as_nanos() as u64;
         let latency = self.latency.start + Duration::from_nanos(self.simulation.random() % width.max(1));
@@ -219,21 +223,22 @@ impl Database for SimulatedDisk {
         }
         batch.apply(&mut contents.readable);
         let skips_sync = contents.unsynced.as_ref().is_some_and(|prefix| batch.is_below(prefix));
-        let idle = if skips_sync {
+        let starts_sync = if skips_sync {
             contents.volatile.push(batch);
             drop(contents);
             durable(Ok(()));
             false
         } else {
             contents.pending.push_back((batch, Some(durable)));
-            let idle = !std::mem::replace(&mut contents.syncing, true);
+            let was_syncing = contents.syncing;
+            contents.syncing = true;
             drop(contents);
-            idle
+            !was_syncing
         };
         if let Some(applied) = applied {
             applied(Ok(()));
         }
-        if idle {
+        if starts_sync {
             Arc::clone(&self.0).sync();
         }
     }

@@ -49,6 +49,7 @@ struct World {
     rng: StdRng,
     /// The process of the running task.
     process: Process,
+    /// The last number that was given to a task or a timer.
     numbers: u64,
     tasks: BTreeMap<u64, Task>,
     /// Ordered by deadline.
@@ -56,11 +57,13 @@ struct World {
     /// The clocks that differ from the default.
     clocks: BTreeMap<Process, Clock>,
     paused: BTreeSet<Process>,
-    /// Expired timers and runnable tasks of paused processes.
+    /// Expired timers of paused processes.
     overdue: Timers,
+    /// Runnable tasks of paused processes.
     waiting: BTreeSet<u64>,
 }
 
+/// Timers and their processes, by deadline and timer number.
 type Timers = BTreeMap<(Duration, u64), (Process, Arc<Timer>)>;
 
 impl World {
@@ -176,7 +179,8 @@ impl Simulation {
                 }
                 Some(task) => self.poll(task),
                 None => {
-                    assert!(self.fire(), "deadlock: no task is runnable and no timer is pending");
+                    let has_fired = self.fire();
+                    assert!(has_fired, "deadlock: no task is runnable and no timer is pending");
                     steps = 0;
                 }
             }
@@ -227,10 +231,10 @@ impl Simulation {
     /// Advances to the next timer and fires it. Returns `false` if there is none.
     fn fire(&self) -> bool {
         let mut world = lock(&self.0.world);
-        let Some((key, (process, timer))) = world.timers.pop_first() else { return false };
-        world.elapsed = world.elapsed.max(key.0);
+        let Some(((at, number), (process, timer))) = world.timers.pop_first() else { return false };
+        world.elapsed = world.elapsed.max(at);
         if world.paused.contains(&process) {
-            world.overdue.insert(key, (process, timer));
+            world.overdue.insert((at, number), (process, timer));
             return true;
         }
         drop(world);
@@ -286,9 +290,9 @@ impl Simulation {
     /// Drops all tasks of a process.
     pub fn kill(&self, process: Process) {
         let mut world = lock(&self.0.world);
-        let dead: Vec<u64> =
+        let numbers: Vec<u64> =
             world.tasks.iter().filter(|(_, task)| task.process == process).map(|(number, _)| *number).collect();
-        let dead: Vec<Task> = dead.into_iter().filter_map(|number| world.tasks.remove(&number)).collect();
+        let dead: Vec<Task> = numbers.into_iter().filter_map(|number| world.tasks.remove(&number)).collect();
         drop(world);
         // Drop outside the lock, because destructors may call the simulation.
         drop(dead);
@@ -319,7 +323,8 @@ impl Simulation {
             let Some(since) = clock.suspended_at.take() else { continue };
             let suspended_for = *elapsed - since;
             clock.suspended_for += suspended_for;
-            let late: Vec<_> = timers.extract_if(.., |_, (of, _)| *of == process).collect();
+            // The clock stood still, so the process's timers expire that much later.
+            let late: Vec<_> = timers.extract_if(.., |_, (owner, _)| *owner == process).collect();
             for ((at, number), (process, timer)) in late {
                 lock(&timer.0).at = at + suspended_for;
                 timers.insert((at + suspended_for, number), (process, timer));

@@ -99,19 +99,20 @@ impl MeshState {
 
     /// The model with this id, name or alias.
     pub fn find(&self, text: &str) -> Option<ModelId> {
-        let by_id = text
-            .parse()
-            .ok()
-            .and_then(|asked: ModelId| self.ids().find(|(id, _)| *id == asked))
-            .map(|(_, model)| model);
-        by_id.or_else(|| self.named(text)).or_else(|| self.aliases.get(text).copied())
+        if let Ok(asked) = text.parse::<ModelId>()
+            && let Some((_, model)) = self.ids().find(|(id, _)| *id == asked)
+        {
+            return Some(model);
+        }
+        self.named(text).or_else(|| self.aliases.get(text).copied())
     }
 
     /// The model that has replaced `old`, unless `old` has been registered again.
     pub fn successor(&self, old: ModelId) -> Option<ModelId> {
         let stays = |record: &ModelRecord| record.wish != Some(Wish::Remove);
         let (id, _) = self.models.iter().find(|(_, record)| record.details.replaces() == Some(old) && stays(record))?;
-        self.models.get(&old).is_none_or(|record| !stays(record)).then_some(*id)
+        let is_registered_again = self.models.get(&old).is_some_and(|record| stays(record));
+        if is_registered_again { None } else { Some(*id) }
     }
 
     /// The labels of the members.
@@ -141,7 +142,7 @@ impl MeshState {
         let is_implied = self.default == Some(model) && self.implied.is_none();
         let mut part = Self {
             default,
-            implied: default.filter(|_| !is_implied),
+            implied: if is_implied { None } else { default },
             loads: if is_implied { self.loads } else { 0 },
             revision: 0,
             removed: BTreeMap::new(),

@@ -19,6 +19,7 @@ use crate::network::link::Shape;
 
 /// Maximum rows of the links table. The JSON document has all links.
 const LINKS_SHOWN: usize = 12;
+const MBIT_PER_BYTE: f64 = 8e-6;
 
 /// The document of `--json`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -111,10 +112,13 @@ impl fmt::Display for Report {
 impl Report {
     pub fn new(scenario: &Scenario, measured: Measured) -> Self {
         let mut failures = failures(&scenario.expect, &measured.undisturbed, &measured.disturbed);
-        let rounds = measured.remote_rounds.zip(scenario.expect.remote_rounds);
-        failures.extend(rounds.filter(|(found, most)| found.over_fewest() > *most).map(|(found, most)| {
-            format!("remote rounds are {:.2} times the minimum, at most {most} times are expected", found.over_fewest())
-        }));
+        if let (Some(expected), Some(found)) = (scenario.expect.remote_rounds, measured.remote_rounds)
+            && found.over_fewest() > expected
+        {
+            let ratio = found.over_fewest();
+            failures
+                .push(format!("remote rounds are {ratio:.2} times the minimum, at most {expected} times are expected"));
+        }
         failures.extend(measured.agreement.iter().flat_map(Agreement::failures));
         Self {
             about: scenario.about.clone(),
@@ -184,8 +188,8 @@ fn ms(seconds: f64) -> String {
 }
 
 fn mbit_s(bytes_per_s: f64) -> String {
-    let rate = bytes_per_s * 8e-6;
-    let digits = usize::from(rate < 100.0);
+    let rate = bytes_per_s * MBIT_PER_BYTE;
+    let digits: usize = if rate < 100.0 { 1 } else { 0 };
     format!("{rate:.digits$} Mbit/s")
 }
 
@@ -195,9 +199,10 @@ fn links(scenario: &Scenario, measured: &Measured) -> Vec<LinkReport> {
     let links = pairs.filter(|(_, (from, to))| from != to).map(|(index, (from, to))| {
         let Shape { bytes_per_s, delay, jitter, loss, .. } = measured.shapes[index];
         let samples = &measured.record.samples;
-        let carried =
-            samples.last().zip(samples.first()).map(|(last, first)| last.traffic[index].since(first.traffic[index]));
-        let carried = carried.unwrap_or_default();
+        let carried = match (samples.first(), samples.last()) {
+            (Some(first), Some(last)) => last.traffic[index].since(first.traffic[index]),
+            _ => Default::default(),
+        };
         LinkReport {
             from: (*from).clone(),
             to: (*to).clone(),
@@ -229,7 +234,7 @@ pub fn links_plot(scenario: &Scenario, record: &Record) -> Plot {
     let names: Vec<_> = scenario.nodes.iter().map(|node| &node.name).collect();
     let series = (0..names.len() * names.len()).map(|link| Series {
         name: format!("{} → {}", names[link / names.len()], names[link % names.len()]),
-        points: rates(&record.samples, link).map(|(at, rate)| (at, rate * 8e-6)).collect(),
+        points: rates(&record.samples, link).map(|(at, rate)| (at, rate * MBIT_PER_BYTE)).collect(),
         is_line: true,
     });
     let mut series: Vec<_> = series.collect();
@@ -261,12 +266,12 @@ fn marks(record: &Record) -> Vec<(f64, String)> {
 
 impl Summary {
     fn of(outcomes: &[Outcome]) -> Self {
-        let whole = || outcomes.iter().filter(|outcome| outcome.error.is_none());
-        let first_token_s: Vec<_> = whole().filter_map(|outcome| outcome.first_token_s).collect();
-        let tokens_per_s: Vec<_> = whole().filter_map(|outcome| outcome.tokens_per_s).collect();
+        let completed = || outcomes.iter().filter(|outcome| outcome.error.is_none());
+        let first_token_s: Vec<_> = completed().filter_map(|outcome| outcome.first_token_s).collect();
+        let tokens_per_s: Vec<_> = completed().filter_map(|outcome| outcome.tokens_per_s).collect();
         Self {
             asked: outcomes.len(),
-            answered: whole().count(),
+            answered: completed().count(),
             first_token_s_median: quantile(&first_token_s, 0.5),
             first_token_s_p95: quantile(&first_token_s, 0.95),
             tokens_per_s_median: quantile(&tokens_per_s, 0.5),

@@ -48,11 +48,12 @@ impl Assigned {
             let replica = replicas.iter().find(|replica| replica.node == node)?;
             Some((expert.parse::<ExpertId>().ok()?, replica.precision))
         });
-        let experts = held.filter_map(|(expert, at)| self.manifest.experts.get(&expert)?.bytes(at));
-        let files = self.manifest.files.iter().map(|file| file.blob.bytes);
-        let trunk = status.nodes.iter().find(|status| status.node_id == node).and_then(|status| status.trunk);
-        let trunk = self.manifest.trunk_bytes(trunk.unwrap_or(Precision::Exact));
-        self.manifest_bytes + trunk + files.chain(experts).sum::<u64>()
+        let expert_bytes = held.filter_map(|(expert, precision)| self.manifest.experts.get(&expert)?.bytes(precision));
+        let file_bytes = self.manifest.files.iter().map(|file| file.blob.bytes);
+        let member = status.nodes.iter().find(|member| member.node_id == node);
+        let trunk_precision = member.and_then(|member| member.trunk).unwrap_or(Precision::Exact);
+        let trunk_bytes = self.manifest.trunk_bytes(trunk_precision);
+        self.manifest_bytes + trunk_bytes + file_bytes.chain(expert_bytes).sum::<u64>()
     }
 }
 
@@ -83,9 +84,15 @@ fn attached(data: &Path, source: &Manifest) -> Option<Manifest> {
     let entries = |folder: PathBuf| std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let (encoded, _) = source.encode().ok()?;
     entries(data.join("blobs")).flat_map(entries).find_map(|path| {
+        // Compare the first bytes, to avoid reading all of a blob that is no manifest.
         let mut start = [0; 16];
-        File::open(&path).ok()?.read_exact(&mut start).ok().filter(|()| encoded.starts_with(&start))?;
-        Manifest::decode(&std::fs::read(path).ok()?).ok().filter(|found| found != source && found.source() == *source)
+        File::open(&path).ok()?.read_exact(&mut start).ok()?;
+        if !encoded.starts_with(&start) {
+            return None;
+        }
+        let found = Manifest::decode(&std::fs::read(path).ok()?).ok()?;
+        let adds_slices = found != *source && found.source() == *source;
+        adds_slices.then_some(found)
     })
 }
 

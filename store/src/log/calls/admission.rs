@@ -57,12 +57,13 @@ pub(in crate::log) async fn admits(local: &LocalMember, peer: &Peer) -> bool {
 /// The members that could not reconnect if this node left, because they may not know any of the other members that are
 /// `up`.
 pub fn stranded_by_leaving(log: &Log, up: &BTreeSet<NodeId>) -> Vec<NodeId> {
-    let (local, state, own) = (&log.0, log.0.state.borrow().clone(), log.node_id());
+    let local = &log.0;
+    let state = local.state.borrow().clone();
+    let own = log.node_id();
     let staying = state.members.iter().filter(|(node, member)| **node != own && !member.leaving).map(|(node, _)| *node);
     // Ids are assigned in admission order, so a node that knows a member also knows all earlier ones.
-    let Some(witness) = staying.clone().find(|node| up.contains(node)).filter(|node| *node > own) else {
-        return Vec::new();
-    };
+    let earliest_up = staying.clone().find(|node| up.contains(node));
+    let Some(witness) = earliest_up.filter(|node| *node > own) else { return Vec::new() };
     let admitted_by = local.rollback.note_admission(local, witness);
     staying.filter(|node| *node < witness && local.rollback.of(local, *node).index < admitted_by).collect()
 }

@@ -21,20 +21,26 @@ pub(crate) trait View: Any + Send + Sync {
 }
 
 /// One model's part of the state. Its readers see `applied` advance, but are not woken if nothing else changed.
-struct ModelView(Option<ModelId>, watch::Sender<Arc<MeshState>>);
+struct ModelView {
+    model: Option<ModelId>,
+    sender: watch::Sender<Arc<MeshState>>,
+}
 
 impl View for ModelView {
     fn new(state: &MeshState, model: Option<ModelId>) -> Self {
-        Self(model, watch::Sender::new(Arc::new(state.only(model))))
+        Self { model, sender: watch::Sender::new(Arc::new(state.only(model))) }
     }
 
     fn publish(&self, state: &MeshState) {
-        let next = Arc::new(state.only(self.0));
-        self.1.send_if_modified(|known| !std::mem::replace(known, next).is_same(known));
+        let next = Arc::new(state.only(self.model));
+        self.sender.send_if_modified(|current| {
+            let previous = std::mem::replace(current, next);
+            !previous.is_same(current)
+        });
     }
 
     fn has_readers(&self) -> bool {
-        !self.1.is_closed()
+        !self.sender.is_closed()
     }
 }
 
@@ -55,7 +61,8 @@ pub(crate) struct Published {
 impl Published {
     pub fn new(first: MeshState) -> Self {
         let latest = Arc::new(first);
-        let [applied, state] = [(); 2].map(|()| watch::Sender::new(Arc::clone(&latest)));
+        let applied = watch::Sender::new(Arc::clone(&latest));
+        let state = watch::Sender::new(Arc::clone(&latest));
         Self { applied, state, views: Arc::new(Mutex::new(Views { latest, all: BTreeMap::new() })) }
     }
 
@@ -74,6 +81,7 @@ impl Published {
             all.retain(|(model, _), view| model.is_none_or(|id| next.models.contains_key(&id)) || is_used(view));
             all.clone()
         };
+        // Whole-mesh views have the key `None` and sort first, so reverse order publishes them last.
         views.values().rev().for_each(|view| view.publish(&next));
         self.state.send_replace(next);
     }
@@ -102,7 +110,10 @@ pub(crate) struct Subscription {
 impl Subscription {
     /// Subscribes to the state of `model`, or of the whole mesh, with the current value marked as unseen.
     pub fn part(&self, model: Option<ModelId>) -> watch::Receiver<Arc<MeshState>> {
-        let mut receiver = model.map_or_else(|| self.state.clone(), |_| self.view::<ModelView>(model).1.subscribe());
+        let mut receiver = match model {
+            Some(_) => self.view::<ModelView>(model).sender.subscribe(),
+            None => self.state.clone(),
+        };
         receiver.mark_changed();
         receiver
     }

@@ -40,9 +40,11 @@ impl TryFrom<Packed> for History {
 
     fn try_from(Packed { first, digests }: Packed) -> Result<Self, Self::Error> {
         let (digests, rest) = digests.as_chunks();
-        let is_sound = rest.is_empty() && digests.len() <= History::MAX && first <= u64::MAX - History::MAX as u64;
-        let entries = (first..).zip(digests).map(|(index, &digest)| Applied { index, digest });
-        is_sound.then(|| Self(entries.collect())).ok_or("invalid digest history")
+        let is_valid = rest.is_empty() && digests.len() <= History::MAX && first <= u64::MAX - History::MAX as u64;
+        if !is_valid {
+            return Err("invalid digest history");
+        }
+        Ok(Self((first..).zip(digests).map(|(index, &digest)| Applied { index, digest }).collect()))
     }
 }
 
@@ -65,7 +67,10 @@ impl History {
     /// Appends the entries that follow in `later`, up to a total length of `count`. Does nothing unless `later`
     /// contains this history's last entry.
     pub fn extend_from(&mut self, later: &Self, count: usize) {
-        let Some(last) = self.0.back().copied().filter(|_| self.0.len() < count) else { return };
+        if self.0.len() >= count {
+            return;
+        }
+        let Some(&last) = self.0.back() else { return };
         if let Ok(at) = later.0.binary_search_by_key(&last.index, |entry| entry.index)
             && later.0[at] == last
         {
@@ -76,10 +81,12 @@ impl History {
 
     /// Compares another node's last applied entry with this history.
     pub fn compare(&self, other: Applied) -> Comparison {
+        if other == Applied::default() {
+            return Comparison::Same;
+        }
         let first = self.0.front().map_or(0, |first| first.index);
         let own = other.index.checked_sub(first).and_then(|at| self.0.get(at as usize));
         match own {
-            _ if other == Applied::default() => Comparison::Same,
             Some(own) if *own == other => Comparison::Same,
             Some(_) => Comparison::Other,
             // The other node has only entries of format 1, which have no digest to compare.

@@ -7,7 +7,6 @@ use crate::state::command::Refusal;
 use crate::state::extensions::{Drain, Removed, ResidencyChange, Resident, UpdateRefusal, Wish};
 use crate::state::mesh::{MeshState, ModelRecord};
 use std::collections::BTreeSet;
-use std::mem::{replace, take};
 use std::sync::Arc;
 
 /// Maximum number of removals that wait for absent members; beyond that, the oldest keeps only its tombstone. Each
@@ -25,15 +24,22 @@ pub(super) fn staying(state: &mut MeshState, id: ModelId) -> Step<&mut Arc<Model
 
 pub(super) fn set_default(state: &mut MeshState, id: ModelId) -> Step<()> {
     staying(state, id)?;
-    state.revision += u64::from(state.default.replace(id) != Some(id));
+    if state.default != Some(id) {
+        state.default = Some(id);
+        state.revision += 1;
+    }
     Ok(())
 }
 
 pub(super) fn pin(state: &mut MeshState, id: ModelId, pinned: bool) -> Step<()> {
     let record = Arc::make_mut(staying(state, id)?);
-    record.wish.take_if(|wish| pinned && *wish == Wish::Unload);
-    let is_changed = replace(&mut record.pinned, pinned) != pinned;
-    state.revision += u64::from(is_changed);
+    if pinned && record.wish == Some(Wish::Unload) {
+        record.wish = None;
+    }
+    if record.pinned != pinned {
+        record.pinned = pinned;
+        state.revision += 1;
+    }
     Ok(())
 }
 
@@ -48,10 +54,14 @@ pub(super) fn wish(state: &mut MeshState, id: ModelId, wish: Wish) -> Step<()> {
         Err(_) if wish == Wish::Remove => return Ok(()),
         record => Arc::make_mut(record?),
     };
-    let is_unpinned = matches!(wish, Wish::Unload | Wish::Remove) && take(&mut record.pinned);
-    let pending = Some(wish).filter(|wish| !is_met(*wish, record.resident.as_ref()));
-    let before = replace(&mut record.wish, pending);
-    state.revision += u64::from(is_unpinned || before != pending);
+    let unpins = record.pinned && matches!(wish, Wish::Unload | Wish::Remove);
+    if unpins {
+        record.pinned = false;
+    }
+    let pending = if is_met(wish, record.resident.as_ref()) { None } else { Some(wish) };
+    let is_changed = unpins || record.wish != pending;
+    record.wish = pending;
+    state.revision += u64::from(is_changed);
     Ok(())
 }
 
@@ -102,26 +112,34 @@ pub(super) fn reside(state: &mut MeshState, change: &ResidencyChange) -> Step<()
                 Resident::new(state.loads, None)
             });
             resident.shares.clone_from(shares);
-            resident.shares.iter_mut().for_each(|shares| shares.retain(|node, _| state.members.contains_key(node)));
-            let started = || Drain { number: state.revision, drained: BTreeSet::new() };
-            resident.drain = change.draining.contains(id).then(|| resident.drain.take().unwrap_or_else(started));
+            if let Some(shares) = &mut resident.shares {
+                shares.retain(|node, _| state.members.contains_key(node));
+            }
+            if !change.draining.contains(id) {
+                resident.drain = None;
+            } else if resident.drain.is_none() {
+                resident.drain = Some(Drain { number: state.revision, drained: BTreeSet::new() });
+            }
             resident
         });
         let is_over = |wish| change.dismiss.contains(id) || is_met(wish, resident.as_ref());
         let wish = record.wish.filter(|wish| *wish == Wish::Remove || !is_over(*wish));
-        if (&record.resident, record.wish) == (&resident, wish) {
+        if record.resident == resident && record.wish == wish {
             continue;
         }
         let record = Arc::make_mut(record);
         if record.resident.is_some() != resident.is_some() {
             // The new epoch invalidates reports that are still in flight.
-            record.placement.iter_mut().for_each(|placement| placement.epoch = placement.epoch.next());
+            if let Some(placement) = &mut record.placement {
+                placement.epoch = placement.epoch.next();
+            }
             drop_reports(record, |_| true);
             if resident.is_none() {
                 record.unloaded_at = state.revision;
             }
         }
-        (record.resident, record.wish) = (resident, wish);
+        record.resident = resident;
+        record.wish = wish;
     }
     change.remove.iter().for_each(|id| remove(state, *id));
     Ok(())
@@ -130,10 +148,13 @@ pub(super) fn reside(state: &mut MeshState, change: &ResidencyChange) -> Step<()
 pub(super) fn remove(state: &mut MeshState, id: ModelId) {
     // An update has added the tombstone already, unless it began under an earlier release.
     let is_replaced = state.record(id).registration.name == super::replacement::placeholder(id);
-    state.add_tombstone(id, state.successor(id).filter(|_| is_replaced));
+    let successor = if is_replaced { state.successor(id) } else { None };
+    state.add_tombstone(id, successor);
     let Some(record) = state.models.remove(&id) else { return };
     if state.default == Some(id) {
-        let next = state.models.iter().filter(|(_, next)| next.details.embedder.is_none()).min_by_key(|&(_, next)| {
+        // Prefer a model that is not being removed, then a loaded one, then the first by name.
+        let chat_models = state.models.iter().filter(|(_, next)| next.details.embedder.is_none());
+        let next = chat_models.min_by_key(|&(_, next)| {
             (next.wish == Some(Wish::Remove), next.resident.is_none(), &next.registration.name)
         });
         state.default = next.map(|(id, _)| *id);
@@ -141,6 +162,7 @@ pub(super) fn remove(state: &mut MeshState, id: ModelId) {
         state.loads += u64::from(next.is_none());
     }
     state.aliases.retain(|_, model| *model != id);
+    let encoder_blobs = record.details.encoder().into_iter().flat_map(|encoder| encoder.blobs());
     let removed = Removed {
         number: state.revision,
         name: record.registration.name.clone(),
@@ -150,33 +172,34 @@ pub(super) fn remove(state: &mut MeshState, id: ModelId) {
         attached: record.details.attached,
         ladder: record.details.ladder.clone(),
         mtp: record.details.mtp.as_ref().map(|blob| blob.id),
-        encoder: record
-            .details
-            .encoder()
-            .into_iter()
-            .flat_map(|it| it.blobs())
-            .chain(record.details.frame.as_deref())
-            .map(|blob| blob.id)
-            .collect(),
+        encoder: encoder_blobs.chain(record.details.frame.as_deref()).map(|blob| blob.id).collect(),
     };
     state.removed.insert(id, removed);
     super::ladder::trim_removed(state);
     let oldest = state.removed.iter().min_by_key(|(_, removed)| removed.number).map(|(id, _)| *id);
-    if let Some(oldest) = oldest.filter(|_| state.removed.len() > REMOVED_MAX) {
+    if state.removed.len() > REMOVED_MAX
+        && let Some(oldest) = oldest
+    {
         state.removed.remove(&oldest);
     }
 }
 
 pub(super) fn drained(state: &mut MeshState, model: ModelId, node: NodeId, number: u64) {
-    let drain = state.models.get_mut(&model).and_then(|record| Arc::make_mut(record).resident.as_mut()?.drain.as_mut());
-    if let Some(drain) = drain.filter(|drain| drain.number == number && state.members.contains_key(&node)) {
+    let Some(record) = state.models.get_mut(&model) else { return };
+    let Some(resident) = &mut Arc::make_mut(record).resident else { return };
+    if let Some(drain) = &mut resident.drain
+        && drain.number == number
+        && state.members.contains_key(&node)
+    {
         drain.drained.insert(node);
     }
 }
 
 pub(super) fn freed(state: &mut MeshState, model: ModelId, node: NodeId, number: u64) {
-    let removed = state.removed.get_mut(&model);
-    if let Some(removed) = removed.filter(|removed| removed.number == number && state.members.contains_key(&node)) {
+    if let Some(removed) = state.removed.get_mut(&model)
+        && removed.number == number
+        && state.members.contains_key(&node)
+    {
         removed.freed.insert(node);
     }
 }
@@ -187,6 +210,7 @@ pub(super) fn freed(state: &mut MeshState, model: ModelId, node: NodeId, number:
 pub(super) fn close_removals(state: &mut MeshState) {
     let is_anyone_expected = state.former.iter().any(|former| !former.members.is_empty());
     state.removed.retain(|id, removed| {
-        !state.models.contains_key(id) && (is_anyone_expected || state.members.keys().any(|node| removed.awaits(*node)))
+        let is_awaited = is_anyone_expected || state.members.keys().any(|node| removed.awaits(*node));
+        is_awaited && !state.models.contains_key(id)
     });
 }

@@ -71,7 +71,8 @@ pub(super) struct Report {
 impl Report {
     pub fn new(models: Vec<String>, samples: Vec<Sample>) -> Self {
         let [desktop, laptop, old_laptop] = MACHINES.map(|(name, _)| name);
-        let pairs =
+        // (machine, baseline, whether the desktop is on)
+        let comparisons =
             [(desktop, ALONE, true), (laptop, desktop, true), (old_laptop, desktop, true), (laptop, ALONE, false)];
         let mut ratios = Vec::new();
         for model in &models {
@@ -79,25 +80,27 @@ impl Report {
                 let mut steady = samples.iter().filter(|one| !one.spans_event && one.model == *model);
                 steady.find(|one| one.hour == hour && one.machine == machine)?.tokens_per_s
             };
-            ratios.extend(pairs.into_iter().filter_map(|(machine, baseline, desktop_is_on)| {
-                let hours = HOURS.filter(|&hour| day::awake(hour).any(|on| on == DESKTOP) == desktop_is_on);
-                let each: Vec<_> =
+            for (machine, baseline, desktop_is_on) in comparisons {
+                let hours = HOURS.filter(|&hour| day::awake(hour).any(|awake| awake == DESKTOP) == desktop_is_on);
+                let hourly: Vec<_> =
                     hours.filter_map(|hour| Some(speed(hour, machine)? / speed(hour, baseline)?)).collect();
-                let median = quantile(&each, 0.5)?;
-                let lowest = quantile(&each, 0.0)?;
-                Some(Ratio {
+                let Some(median) = quantile(&hourly, 0.5) else { continue };
+                let Some(lowest) = quantile(&hourly, 0.0) else { continue };
+                ratios.push(Ratio {
                     model: model.clone(),
                     machine,
                     baseline,
                     desktop_is_on,
-                    hours: each.len(),
+                    hours: hourly.len(),
                     median,
                     lowest,
-                })
-            }));
+                });
+            }
         }
-        let failure =
-            |one: &Sample| Some(format!("{}:00, {} on {}: {}", one.hour, one.model, one.machine, one.error.as_ref()?));
+        let failure = |sample: &Sample| {
+            let error = sample.error.as_ref()?;
+            Some(format!("{}:00, {} on {}: {error}", sample.hour, sample.model, sample.machine))
+        };
         Self { models, ratios, failures: samples.iter().filter_map(failure).collect(), samples }
     }
 
@@ -109,10 +112,11 @@ impl Report {
             EVENTS.map(|(hour, machine, action)| (x(hour), format!("{} {}", MACHINES[machine].0, action.verb())));
         let panel = |model: &str, what: &str, value: fn(&Sample) -> Option<f64>| {
             let names = [ALONE].into_iter().chain(MACHINES.map(|(name, _)| name));
-            let series = names.zip(1..).map(|(name, place)| {
+            // Each series is shifted within its hour, so that the points do not overlap.
+            let series = names.zip(1..).map(|(name, position)| {
                 let own =
                     self.samples.iter().filter(|one| one.machine == name && one.model == model && !one.spans_event);
-                let points = own.map(|one| (x(one.hour) + 0.2 * f64::from(place), value(one).unwrap_or(0.0)));
+                let points = own.map(|one| (x(one.hour) + 0.2 * f64::from(position), value(one).unwrap_or(0.0)));
                 Series { name: name.into(), points: points.collect(), is_line: name == ALONE }
             });
             Plot {

@@ -54,10 +54,11 @@ impl LoadReport {
             let until_s = episode.until.as_secs_f64();
             let next = plan.episodes.iter().find(|next| next.from >= episode.until);
             let next_s = next.map_or(f64::INFINITY, |next| next.from.as_secs_f64());
-            let rss = trace.rss_bytes.get(&episode.node).into_iter().flatten();
-            let rss = rss.filter(|(at_s, _)| (from_s..until_s).contains(at_s));
-            let returned = trace.rss_targets.get(&index).and_then(|target| rss.clone().find(|(_, rss)| rss <= target));
-            let sent = |until_s| outcomes.iter().filter(move |outcome| (from_s..until_s).contains(&outcome.at_s));
+            let rss_samples = trace.rss_bytes.get(&episode.node).into_iter().flatten();
+            let rss = rss_samples.filter(|(at_s, _)| (from_s..until_s).contains(at_s));
+            let rss_target = trace.rss_targets.get(&index);
+            let returned = rss_target.and_then(|target| rss.clone().find(|(_, bytes)| bytes <= target));
+            let sent = |end_s| outcomes.iter().filter(move |outcome| (from_s..end_s).contains(&outcome.at_s));
             let speeds: Vec<_> = sent(until_s).filter_map(|outcome| outcome.tokens_per_s).collect();
             let peers = (0..scenario.nodes.len()).filter(|peer| *peer != episode.node);
             let noticed: Option<Vec<_>> = peers.map(|peer| noticed_s(trace, peer, episode)).collect();
@@ -89,10 +90,10 @@ impl LoadReport {
                 (returned, report.memory_returned_s, "memory was not returned"),
                 (plan.restored, report.restored_s, "precision and replicas were not restored"),
             ] {
-                if let Some(limit) = limit.filter(|limit| found.is_none_or(|found| found > limit.0.as_secs_f64())) {
+                let Some(limit) = limit.map(|limit| limit.0) else { continue };
+                if found.is_none_or(|seconds| seconds > limit.as_secs_f64()) {
                     let took = found.map(|seconds| format!("; it took {seconds:.1} s")).unwrap_or_default();
-                    failures
-                        .push(format!("{} load on {}: {what} within {:?}{took}", report.load, report.node, limit.0));
+                    failures.push(format!("{} load on {}: {what} within {limit:?}{took}", report.load, report.node));
                 }
             }
         }

@@ -31,7 +31,11 @@ impl Precisions {
             precisions.trunks.push((hop.range(), trunk.with_context(|| format!("{} has no trunk", hop.node))?));
             for (expert, replicas) in &status.placement {
                 let expert: ExpertId = expert.parse()?;
-                let served = replicas.iter().filter_map(|it| Some((it.node == status.node_id, it.serves?)));
+                // The maximum of these pairs is the stage's own replica if it has one.
+                let served = replicas.iter().filter_map(|replica| {
+                    let is_own = replica.node == status.node_id;
+                    Some((is_own, replica.serves?))
+                });
                 if hop.range().contains(&usize::from(expert.layer))
                     && let Some((_, precision)) = served.max()
                 {
@@ -54,7 +58,7 @@ impl Precisions {
 
     /// Whether the trunks of the first and the last stage differ in precision.
     pub fn ends_differ(&self) -> bool {
-        self.trunks.first().zip(self.trunks.last()).is_some_and(|(first, last)| first.1 != last.1)
+        self.trunks.first().zip(self.trunks.last()).is_some_and(|((_, first), (_, last))| first != last)
     }
 
     pub fn has_experts(&self) -> bool {
