@@ -32,7 +32,8 @@ pub struct Tracker(Blobs);
 
 impl Drop for Tracker {
     fn drop(&mut self) {
-        let mut marks = lock(&self.0.0.marks);
+        let Self(blobs) = self;
+        let mut marks = lock(&blobs.0.marks);
         marks.trackers -= 1;
         if marks.trackers == 0 {
             marks.used.clear();
@@ -70,13 +71,13 @@ impl Blobs {
     pub fn purge(&self, ids: &[BlobId]) -> Result<Vec<BlobId>, BlobError> {
         let mut busy = Vec::new();
         let mut gone = BTreeSet::new();
-        for some in ids.chunks(BATCH_BLOBS) {
+        for batch_ids in ids.chunks(BATCH_BLOBS) {
             let marks = lock(&self.0.marks);
             let mut promised = lock(&self.0.promised);
             let pinned = lock(&self.0.pinned);
             let receiving = lock(&self.0.receiving);
             let mut batch = WriteBatch::default();
-            for id in some {
+            for id in batch_ids {
                 if marks.used.contains(id) || pinned.contains_key(id) || receiving.contains(id) {
                     busy.push(*id);
                     continue;

@@ -74,7 +74,8 @@ impl Blobs {
 
     pub(super) fn best_fallback(&self, id: &BlobId) -> Option<(Standing, Vec<Segment>)> {
         let earlier = self.earlier_references(id).into_iter();
-        earlier.map(|segments| (self.in_place(id, &segments).standing(|| None), segments)).min_by_key(|(it, _)| *it)
+        let rated = earlier.map(|segments| (self.in_place(id, &segments).standing(|| None), segments));
+        rated.min_by_key(|(standing, _)| *standing)
     }
 
     /// Returns `record`, or a fallback reference that has a better standing.
@@ -111,11 +112,12 @@ impl Blobs {
             self.stamped(&entry.id, segments, || self.check_chunks(entry, segments.to_vec(), buffer))
         };
         let Err(fault) = check(&segments) else { return Ok(()) };
+        // `Keep::fault` depends only on the variant, so the reference needs no segments.
         let fault = if is_own { fault } else { Keep::Reference(Vec::new()).fault()(fault) };
         let earlier = if fault.is_source_changed() { self.earlier_references(&entry.id) } else { Vec::new() };
-        let mut intact =
+        let mut candidates =
             earlier.into_iter().filter(|segments| segment::check(&entry.id, entry.bytes, segments).is_ok());
-        let Some(segments) = intact.find(|segments| check(segments).is_ok()) else {
+        let Some(segments) = candidates.find(|segments| check(segments).is_ok()) else {
             return Err(fault);
         };
         let mut batch = WriteBatch::default();

@@ -205,9 +205,10 @@ impl ModelDetails {
         self.attached = self.attached.or(newer.attached);
         self.mtp = newer.mtp.clone().or(self.mtp.take());
         self.frame = newer.frame.clone().or(self.frame.take());
-        match &mut self.embedder {
-            Some(known) => newer.embedder.iter().for_each(|newer| known.clone_from(newer)),
-            None => self.tower = newer.tower.clone().or(self.tower.take()),
+        if self.embedder.is_none() {
+            self.tower = newer.tower.clone().or(self.tower.take());
+        } else if newer.embedder.is_some() {
+            self.embedder.clone_from(&newer.embedder);
         }
         if let Some(newer) = newer.provenance.as_deref() {
             let was_alias = self.provenance.as_ref().is_some_and(|known| known.was_alias);
@@ -215,7 +216,10 @@ impl ModelDetails {
                 Some(Provenance { replaces: self.replaces(), was_alias, takes_name_of: None, ..newer.clone() }.into());
         }
         match (&mut self.preparation, &newer.preparation) {
-            (Some(known), Some(newer)) => (known.importer, known.problem) = (newer.importer, None),
+            (Some(known), Some(newer)) => {
+                known.importer = newer.importer;
+                known.problem = None;
+            }
             (Some(known), None) if !newer.gate_energy.is_empty() => known.problem = None,
             (Some(_), None) => {}
             (known @ None, newer) => known.clone_from(newer),
@@ -237,11 +241,8 @@ impl Model {
     /// Whether the model has this expert. Always `true` if the experts were not counted, because the model's shape is
     /// then unknown.
     pub fn has(&self, expert: ExpertId) -> bool {
-        self.popularity.is_empty()
-            || self
-                .popularity
-                .get(usize::from(expert.layer))
-                .is_some_and(|layer| usize::from(expert.index) < layer.len())
+        let layer = self.popularity.get(usize::from(expert.layer));
+        self.popularity.is_empty() || layer.is_some_and(|layer| usize::from(expert.index) < layer.len())
     }
 
     /// Every expert that was counted at import, in order.

@@ -73,10 +73,9 @@ impl Transcript {
         let text = choice["delta"]["content"].as_str().or(choice["text"].as_str()).unwrap_or_default();
         self.text.push_str(text);
         let is_reasoning = choice["delta"]["reasoning_content"].as_str().is_some_and(|text| !text.is_empty());
-        let count = match self.tokens.len() {
-            0 => usize::from(!text.is_empty() || is_reasoning || choice["finish_reason"].is_string()),
-            now => now - before,
-        };
+        let is_output = !text.is_empty() || is_reasoning || choice["finish_reason"].is_string();
+        // Without `logprobs` there are no tokens, so a chunk with any output counts once.
+        let count = if self.tokens.is_empty() { usize::from(is_output) } else { self.tokens.len() - before };
         self.arrivals.extend(std::iter::repeat_n(at, count));
         count > 0
     }
@@ -114,7 +113,9 @@ impl Transcript {
     pub fn first_difference(&self, expected: &Self) -> Option<usize> {
         let same = self.tokens.iter().zip(&expected.tokens).take_while(|(got, wanted)| got == wanted).count();
         let is_whole = same == expected.tokens.len() && self.text == expected.text;
-        (same < self.tokens.len() || self.error.is_none() && !is_whole).then_some(same)
+        let has_other_token = same < self.tokens.len();
+        let differs = has_other_token || (self.error.is_none() && !is_whole);
+        differs.then_some(same)
     }
 }
 

@@ -54,8 +54,14 @@ pub(super) struct Figure {
 impl Figure {
     pub fn new(name: String, measured: f64, required: f64, aim: f64, is_lower_better: bool) -> Self {
         let holds = |target| if is_lower_better { measured <= target } else { measured >= target };
-        let meets = [(aim, "aim"), (required, "required")].into_iter().find(|(target, _)| holds(*target));
-        Self { name, measured, required, aim, meets: meets.map_or("neither", |(_, name)| name) }
+        let meets = if holds(aim) {
+            "aim"
+        } else if holds(required) {
+            "required"
+        } else {
+            "neither"
+        };
+        Self { name, measured, required, aim, meets }
     }
 
     pub fn table(figures: Vec<Self>) -> String {

@@ -24,9 +24,13 @@ pub(crate) struct Remote(CloudCheckpoint);
 
 /// The remote checkpoint that a model argument names, or `None` for a local path. An existing folder takes precedence.
 pub(crate) fn location(model: &Path) -> Result<Option<Location>> {
-    let Some(text) = model.to_str().filter(|_| !coel_node::cli::paths::is_local(model)) else { return Ok(None) };
+    let Some(text) = model.to_str() else { return Ok(None) };
+    if coel_node::cli::paths::is_local(model) {
+        return Ok(None);
+    }
     match Location::from_argument(text) {
-        Ok(location) => Ok(Some(location).filter(|location| location.folder().is_none())),
+        Ok(location) if location.folder().is_some() => Ok(None),
+        Ok(location) => Ok(Some(location)),
         Err(LocationError::Unknown(_)) if !text.contains("://") => Ok(None),
         Err(error) => Err(error.into()),
     }
@@ -71,10 +75,14 @@ impl Remote {
     /// Limit on the total downloads of `nodes` nodes: one copy, 5 % for spot checks, and each node's tokenizer and
     /// headers.
     pub(crate) fn download_limit(&self, nodes: usize) -> u64 {
-        let per_node = self.0.files().iter().map(|file| match file.name.ends_with(".safetensors") {
-            true => HEADER_BYTES,
-            false if self.0.headers().is_gguf() => GGUF_HEADER_BYTES.min(file.bytes),
-            false => file.bytes,
+        let per_node = self.0.files().iter().map(|file| {
+            if file.name.ends_with(".safetensors") {
+                HEADER_BYTES
+            } else if self.0.headers().is_gguf() {
+                GGUF_HEADER_BYTES.min(file.bytes)
+            } else {
+                file.bytes
+            }
         });
         // If the checkpoint stores a copy of its tied embeddings, the pull downloads it to compare the two.
         let compared = self.0.headers().copied_head().map_or(0, |[head, _]| head.bytes.len() as u64);

@@ -36,8 +36,15 @@ impl Route {
 
     /// Whether the route runs each of `layers` layers exactly once, in order.
     pub fn tiles(&self, layers: usize) -> bool {
-        let next = |end, hop: &Hop| (hop.layers[0] == end && hop.layers[1] > end).then_some(hop.layers[1]);
-        self.0.iter().try_fold(0, next) == Some(layers)
+        let mut reached = 0;
+        for hop in &self.0 {
+            let [start, end] = hop.layers;
+            if start != reached || end <= start {
+                return false;
+            }
+            reached = end;
+        }
+        reached == layers
     }
 
     /// Whether the route has a stage on this node.
@@ -85,6 +92,7 @@ impl Layout {
     pub fn survives(&self, node: &str) -> bool {
         let mut others: Vec<_> = self.stages.iter().filter(|stage| stage.node != node).collect();
         others.sort_by_key(|stage| stage.layers);
+        // The layers at which a chain of stages from layer 0 can end.
         let mut reached = vec![0];
         for stage in others {
             if reached.contains(&stage.layers[0]) {

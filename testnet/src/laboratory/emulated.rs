@@ -90,9 +90,10 @@ pub async fn notice_links(scenario: &Scenario, mesh: &mut Mesh) -> Result<()> {
     while begun.elapsed() < NOTICE_LIMIT {
         let statuses = statuses(mesh).await?;
         let knows = |(own, status): (&NodeTable, &Status)| {
-            let others = status.nodes.iter().filter(|other| other.name != own.name);
-            let mut known = others.map(|other| (other.rtt_ms.unwrap_or(0.0), 2.0 * delay_ms(&own.name, &other.name)));
-            known.all(|(found, shaped)| found > 0.9 * shaped)
+            status.nodes.iter().filter(|other| other.name != own.name).all(|other| {
+                let shaped_rtt_ms = 2.0 * delay_ms(&own.name, &other.name);
+                other.rtt_ms.unwrap_or(0.0) > 0.9 * shaped_rtt_ms
+            })
         };
         if scenario.nodes.iter().zip(&statuses).all(knows) {
             return Ok(());
@@ -125,7 +126,9 @@ pub async fn place(mesh: &mut Mesh, replicas: &Assignment) -> Result<()> {
     let hosts = replicas.iter().map(|(&expert, nodes)| (expert, nodes.keys().copied().collect()));
     mesh.nodes()[leader].ask::<()>(&Request::Place { replicas: hosts.collect() }, |_, _, _| ()).await?;
     let mut wanted = BTreeMap::<NodeId, usize>::new();
-    replicas.values().flat_map(BTreeMap::keys).for_each(|node| *wanted.entry(*node).or_default() += 1);
+    for node in replicas.values().flat_map(BTreeMap::keys) {
+        *wanted.entry(*node).or_default() += 1;
+    }
     let begun = Instant::now();
     while begun.elapsed() < PLACE_LIMIT {
         let holds = |status: &Status| {

@@ -68,9 +68,14 @@ pub(crate) fn any_split_failures(
 ) -> Vec<String> {
     // Stages are replicated only on nodes that are not on the route, so require just one replica.
     let replicas = if is_staged { 1 } else { expected.replicas };
-    let failures = [answered(report), covered(report, &Expected { replicas, ..*expected }), agreed(report)];
-    let rows = if is_staged { Vec::new() } else { rows(report, expected, sizes, rejected) };
-    failures.into_iter().flatten().chain(rows).collect()
+    let mut failures = Vec::new();
+    failures.extend(answered(report));
+    failures.extend(covered(report, &Expected { replicas, ..*expected }));
+    failures.extend(agreed(report));
+    if !is_staged {
+        failures.extend(rows(report, expected, sizes, rejected));
+    }
+    failures
 }
 
 fn common_failures(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -> Vec<String> {
@@ -114,9 +119,12 @@ pub(crate) fn keeper(report: &Report) -> Option<usize> {
 fn fetched(report: &Report, sizes: BlobSizes) -> impl Iterator<Item = String> {
     // If the first node placed the model before the others joined, they may have fetched slices before upgrading to
     // exact weights.
-    let extra = sizes.mtp_bytes + sizes.late_manifest_bytes + if report.epoch > 1 { sizes.slice_bytes } else { 0 };
-    let is_short = report.replicas_min < 2 || report.nodes.iter().any(|node| node.precisions.exact < node.experts);
-    let keeper = keeper(report).filter(|index| is_short || report.nodes[*index].memory_budget_bytes > sizes.copy_bytes);
+    let slice_bytes = if report.epoch > 1 { sizes.slice_bytes } else { 0 };
+    let extra = sizes.mtp_bytes + sizes.late_manifest_bytes + slice_bytes;
+    let is_any_quantized = report.nodes.iter().any(|node| node.precisions.exact < node.experts);
+    let lacks_exact_replicas = report.replicas_min < 2 || is_any_quantized;
+    let may_copy = |index: &usize| lacks_exact_replicas || report.nodes[*index].memory_budget_bytes > sizes.copy_bytes;
+    let keeper = keeper(report).filter(may_copy);
     report.nodes.iter().enumerate().filter_map(move |(index, node)| {
         let expected = if index == 0 { 0 } else { node.bytes_assigned };
         let most = match index {
@@ -125,26 +133,29 @@ fn fetched(report: &Report, sizes: BlobSizes) -> impl Iterator<Item = String> {
             _ if keeper == Some(index) => expected.max(sizes.kept_bytes) + extra,
             _ => expected + extra,
         };
-        let wrong = !(expected.saturating_sub(sizes.late_manifest_bytes)..=most).contains(&node.bytes_fetched);
-        let wrong = wrong || node.bytes_assigned == 0;
-        wrong.then(|| {
-            let NodeReport { name, bytes_fetched, bytes_assigned, .. } = node;
-            let [fetched, off, expected, assigned] =
-                [*bytes_fetched, bytes_fetched.abs_diff(expected), expected, *bytes_assigned].map(Size);
-            format!(
-                "{name} fetched {fetched} instead of {expected}, a difference of {off}; {assigned} is assigned to it"
-            )
-        })
+        let least = expected.saturating_sub(sizes.late_manifest_bytes);
+        if (least..=most).contains(&node.bytes_fetched) && node.bytes_assigned > 0 {
+            return None;
+        }
+        Some(format!(
+            "{} fetched {} instead of {}, a difference of {}; {} is assigned to it",
+            node.name,
+            Size(node.bytes_fetched),
+            Size(expected),
+            Size(node.bytes_fetched.abs_diff(expected)),
+            Size(node.bytes_assigned),
+        ))
     })
 }
 
 /// Checks that each node holds some experts and, unless it quantizes them, no more than its budget allows.
 fn shared(report: &Report, expected: &Expected, sizes: BlobSizes) -> impl Iterator<Item = String> {
-    let budget @ Budget { experts, .. } = Budget { expert_bytes: sizes.smallest_expert_bytes, ..expected.budget };
+    let budget = Budget { expert_bytes: sizes.smallest_expert_bytes, ..expected.budget };
     let fits = move |node: &NodeReport| budget.experts_in(node.memory_budget_bytes);
     let wrong = move |node: &&NodeReport| {
         let lossless = node.precisions.exact == node.experts;
-        node.experts == 0 && experts > 0 || lossless && node.experts > fits(node).min(experts)
+        let is_unused = node.experts == 0 && budget.experts > 0;
+        is_unused || (lossless && node.experts > fits(node).min(budget.experts))
     };
     report
         .nodes
@@ -166,12 +177,15 @@ fn rows(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -
     let pairs = tokens * expected.budget.pairs_per_token - spared;
     let mut failures = Vec::new();
     // A loaded MTP layer needs the last layer's output at every position, so prefill then skips no pairs.
-    if local + remote != pairs && (sizes.mtp_bytes == 0 || local + remote != pairs + spared) {
+    let computed = local + remote;
+    let is_expected = computed == pairs || (sizes.mtp_bytes > 0 && computed == pairs + spared);
+    if !is_expected {
         failures
             .push(format!("{tokens} tokens make {pairs} (row, expert) pairs, but {local} + {remote} were computed"));
     }
-    let alone = report.nodes.iter().any(|node| node.name == report.home && node.experts >= expected.budget.experts);
-    if remote == 0 && !alone {
+    let home_holds_all =
+        report.nodes.iter().any(|node| node.name == report.home && node.experts >= expected.budget.experts);
+    if remote == 0 && !home_holds_all {
         failures.push("no row was computed by a peer".into());
     }
     if remote + rejected != served {
@@ -188,17 +202,24 @@ fn agreed(report: &Report) -> Option<String> {
 
 /// Checks each node's ledger and resident memory against its budget. A GPU's driver may add `driver_bytes` to the latter.
 pub(crate) fn memory_failures(report: &Report, driver_bytes: u64) -> Vec<String> {
-    let failures = report.nodes.iter().flat_map(|node| {
+    let mut failures = Vec::new();
+    for node in &report.nodes {
         let NodeReport { name, memory_bytes, memory_budget_bytes, rss_bytes, rss_before_bytes, .. } = node;
         let budget = Size(*memory_budget_bytes);
-        let ledger = (memory_bytes > memory_budget_bytes || *memory_bytes == 0)
-            .then(|| format!("{name} accounts for {} with a budget of {budget}", Size(*memory_bytes)));
+        if memory_bytes > memory_budget_bytes || *memory_bytes == 0 {
+            failures.push(format!("{name} accounts for {} with a budget of {budget}", Size(*memory_bytes)));
+        }
         let grown = rss_bytes.saturating_sub(*rss_before_bytes);
-        let process = (grown > memory_budget_bytes + RSS_SLACK_BYTES + driver_bytes || *rss_bytes == 0)
-            .then(|| format!("{name} grew by {} (to {}) with a budget of {budget}", Size(grown), Size(*rss_bytes)));
-        [ledger, process].into_iter().flatten()
-    });
-    failures.collect()
+        let growth_max = memory_budget_bytes + RSS_SLACK_BYTES + driver_bytes;
+        if grown > growth_max || *rss_bytes == 0 {
+            failures.push(format!(
+                "{name} grew by {} (to {}) with a budget of {budget}",
+                Size(grown),
+                Size(*rss_bytes)
+            ));
+        }
+    }
+    failures
 }
 
 #[cfg(test)]

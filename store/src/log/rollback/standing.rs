@@ -200,14 +200,12 @@ impl RollbackQuery {
     /// therefore counts only after the grace period.
     fn has_quorum(&self, node: NodeId) -> bool {
         let is_majority = |voters: &BTreeSet<NodeId>| {
-            let of = |counts: fn(bool) -> bool| {
-                let answer = |other: &NodeId| *other == node || self.answered.get(other).copied().is_some_and(counts);
-                voters.iter().filter(|other| answer(other)).count()
-            };
-            let heard = of(|_| true);
-            let voting = of(|may_vote| may_vote);
-            heard >= majority(voters.len())
-                && (self.waited || heard == voters.len() || voting >= majority(voters.len()))
+            let needed = majority(voters.len());
+            let heard = voters.iter().filter(|voter| **voter == node || self.answered.contains_key(voter)).count();
+            let voting =
+                voters.iter().filter(|voter| **voter == node || self.answered.get(voter) == Some(&true)).count();
+            let is_conclusive = self.waited || heard == voters.len() || voting >= needed;
+            heard >= needed && is_conclusive
         };
         let voters = &self.electors.voters;
         self.asked && !voters.is_empty() && voters.iter().all(is_majority)

@@ -28,6 +28,7 @@ const COMPARE_PERIOD: Duration = Duration::from_secs(5);
 /// The leader's state between changes.
 #[derive(Default)]
 pub(in crate::log) struct Changes {
+    /// When offline times were last compared.
     compared: Option<Instant>,
 }
 
@@ -45,8 +46,9 @@ pub(in crate::log) async fn reconcile(local: &LocalMember, mut presence: Presenc
             break;
         }
         let group = Group::of(&local.raft.metrics().borrow());
+        let is_sole_voter = group.voters.iter().eq([&own]);
         let change = match group.next(&members, &presence) {
-            None if group.voters.iter().eq([&own]) => changes.pass_vote(local, &group, &presence).await,
+            None if is_sole_voter => changes.pass_vote(local, &group, &presence).await,
             change => change,
         };
         let Some(change) = change else { break };

@@ -50,7 +50,8 @@ pub fn voters(eligible: &BTreeSet<NodeId>, current: &BTreeSet<NodeId>, presence:
     ranked.sort_by_key(|node| (lost.contains(node), !current.contains(node), !up.contains(node), *node));
     let present = |size: usize| ranked[..size].iter().filter(|node| !lost.contains(node)).count();
     let sizes = (1..=voters_among(ranked.len())).step_by(2);
-    let size = sizes.max_by_key(|&size| present(size) as isize - majority(size) as isize);
+    let tolerated_failures = |size: usize| present(size) as isize - majority(size) as isize;
+    let size = sizes.max_by_key(|&size| tolerated_failures(size));
     ranked.truncate(size.unwrap_or(0));
     ranked.into_iter().collect()
 }
@@ -122,7 +123,8 @@ impl Group {
         if has_quorum && (self.joint || target != self.voters) {
             return Some(Change::SetVoters(target));
         }
-        let mut gone = &(&self.nodes - members) - &self.voters;
+        let former_members = &self.nodes - members;
+        let mut gone = &former_members - &self.voters;
         // In a joint configuration, openraft appends each change twice, which a leader cannot do once it is removed.
         gone.retain(|node| !self.joint || Some(*node) != self.leader);
         (!gone.is_empty()).then_some(Change::Remove(gone))
@@ -162,7 +164,8 @@ impl Turnout {
 
     /// Whether a quorum exists now that may be lost when the stopping members exit.
     pub fn is_at_stake(&self) -> bool {
-        self.is_quorum(&self.present) && !(self.is_committed && self.is_quorum(&self.staying))
+        let is_safe = self.is_committed && self.is_quorum(&self.staying);
+        self.is_quorum(&self.present) && !is_safe
     }
 
     pub fn handover(&self) -> Handover {
@@ -170,7 +173,8 @@ impl Turnout {
             return Handover::Skip;
         }
         let current = self.electorates.iter().flatten().copied().collect();
-        let target = voters(&(&self.staying & &self.ready), &current, &Presence::default());
+        let eligible = &self.staying & &self.ready;
+        let target = voters(&eligible, &current, &Presence::default());
         if target.is_empty() || !self.is_committed { Handover::Wait } else { Handover::To(target) }
     }
 }

@@ -48,7 +48,8 @@ pub(super) fn step(
         ModelChange::Context(tokens) => record.deployment.context_floor = tokens,
         ModelChange::Attach(attachment) => super::registration::attach(record, id, attachment)?,
         ModelChange::Routing(counts) => {
-            (record.routing, record.routing_checkpoint) = (Some(checked_counts(record, id, counts)?), None);
+            record.routing = Some(checked_counts(record, id, counts)?);
+            record.routing_checkpoint = None;
         }
         ModelChange::RoutingCheckpoint(counts) => record.routing_checkpoint = Some(checked_counts(record, id, counts)?),
         ModelChange::Moves(moves) => add_moves(&mut record.moves, move_totals, moves)?,
@@ -131,7 +132,9 @@ fn mark_ready(
 ) -> Result<(), Refusal> {
     let stale = Refusal::StaleEpoch { expected: epoch, actual: record.epoch() };
     let placement = record.placement.as_mut().filter(|placement| placement.epoch == epoch).ok_or(stale)?;
-    placement.trunk_ready.extend(trunk.then_some(node));
+    if trunk {
+        placement.trunk_ready.insert(node);
+    }
     for (expert, precision) in experts {
         mark(record, *expert, node, Some(*precision));
     }
@@ -150,7 +153,7 @@ fn mark(record: &mut ModelRecord, expert: ExpertId, node: NodeId, ready: Option<
 /// node whose log is behind may not know of the freeze.
 fn set_precisions(settings: &mut PrecisionSettings, bounds: Bounds, preference: Preference) {
     let is_unchanged = settings.bounds == bounds && settings.preference == preference;
-    let frozen = settings.frozen.take().filter(|_| is_unchanged);
+    let frozen = if is_unchanged { settings.frozen.take() } else { None };
     *settings = PrecisionSettings { bounds, preference, preferred: BTreeMap::new(), frozen };
 }
 
@@ -197,7 +200,7 @@ fn add_moves(kept: &mut VecDeque<Move>, move_totals: &mut BTreeMap<Cause, u64>, 
     at_most("recipients of a move", recipients, MEMBERS_MAX)?;
     // Detect a retried batch by its last move, since moves are evicted oldest first. If that move has been evicted too,
     // the batch is older than every move that is kept.
-    let oldest = kept.front().filter(|_| kept.len() == MOVES_KEPT);
+    let oldest = if kept.len() == MOVES_KEPT { kept.front() } else { None };
     let is_recorded = |last: &Move| kept.contains(last) || oldest.is_some_and(|oldest| last.epoch < oldest.epoch);
     if moves.last().is_some_and(is_recorded) {
         return Ok(());

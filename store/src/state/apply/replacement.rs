@@ -19,7 +19,8 @@ pub(super) fn hand_over(state: &mut MeshState, old_id: ModelId, id: ModelId, new
     let Some(old) = state.models.get(&old_id) else { return };
     new.wish = match old.wish {
         Some(Wish::Unload) => None,
-        wish => wish.or(old.resident.as_ref().map(|_| Wish::Load)),
+        None if old.resident.is_some() => Some(Wish::Load),
+        wish => wish,
     };
     new.pinned = old.pinned;
     new.deployment.adapters.clone_from(&old.deployment.adapters);
@@ -28,9 +29,8 @@ pub(super) fn hand_over(state: &mut MeshState, old_id: ModelId, id: ModelId, new
     let rungs = |details: &ModelDetails| Vec::from_iter(details.rungs().iter().map(|(_, rung)| rung.name.clone()));
     if rungs(&old.details) == rungs(&new.details) {
         new.precision.bounds = old.precision.bounds;
-        if same_shape(&old.registration.popularity, &new.registration.popularity)
-            && (old.details.attached.is_none() || new.details.attached.is_some())
-        {
+        let loses_slices = old.details.attached.is_some() && new.details.attached.is_none();
+        if same_shape(&old.registration.popularity, &new.registration.popularity) && !loses_slices {
             // Start planning from the old layout, so that nodes tend to be assigned blobs that they already have.
             new.precision.clone_from(&old.precision);
             new.routing.clone_from(&old.routing);
@@ -39,7 +39,9 @@ pub(super) fn hand_over(state: &mut MeshState, old_id: ModelId, id: ModelId, new
             drop_reports(new, |_| true);
         }
     }
-    state.default.iter_mut().filter(|it| **it == old_id).for_each(|it| *it = id);
+    if state.default == Some(old_id) {
+        state.default = Some(id);
+    }
 }
 
 /// Replaces `old_id` with the registered model `id`, which gets its name as an alias. Unlike other steps, this may write
@@ -52,7 +54,9 @@ pub(super) fn merge(state: &mut MeshState, old_id: ModelId, id: ModelId, next: &
     if old.pinned {
         pin(state, id, true)?;
     }
-    state.default.iter_mut().filter(|it| **it == old_id).for_each(|it| *it = id);
+    if state.default == Some(old_id) {
+        state.default = Some(id);
+    }
     let mirrors = state.staying_aliases(old_id, next);
     vacate(state, old_id, id, mirrors);
     alias(state, &old.registration.name, Some(id))
@@ -90,7 +94,7 @@ fn adopt_source(record: &mut ModelRecord, mirror: &Mirror, mirror_aliases: BTree
         is_checked: details.provenance.as_ref().is_some_and(|it| it.is_checked),
         source: mirror.source.clone(),
         // Other nodes cannot read a local path, so they keep the former location.
-        mirror: registration.source.clone().filter(|_| mirror.source.is_none()),
+        mirror: if mirror.source.is_none() { registration.source.clone() } else { None },
         mirror_aliases,
         was_alias: true,
         ..Provenance::default()
@@ -115,8 +119,13 @@ fn retire(state: &mut MeshState, old_id: ModelId, id: ModelId) {
     state.add_tombstone(old_id, Some(id));
     let Some(old) = state.models.get_mut(&old_id).map(Arc::make_mut) else { return };
     Arc::make_mut(&mut old.registration).name = placeholder(old_id);
-    (old.wish, old.pinned) = (Some(Wish::Remove), false);
-    state.aliases.values_mut().filter(|it| **it == old_id).for_each(|it| *it = id);
+    old.wish = Some(Wish::Remove);
+    old.pinned = false;
+    for model in state.aliases.values_mut() {
+        if *model == old_id {
+            *model = id;
+        }
+    }
     state.revision += 1;
     if state.is_embedder(old_id) {
         super::residency::remove(state, old_id);

@@ -46,13 +46,20 @@ pub(super) struct Observer<'a> {
     start: Instant,
     /// Bytes that each node has sent to peers. A node that has left keeps its last figure.
     peer_bytes: BTreeMap<usize, u64>,
+    /// Every `(part, rung)` above the lowest rung that some node has loaded so far.
     ever_used: BTreeSet<(usize, usize)>,
 }
 
 impl<'a> Observer<'a> {
     pub fn new(files: &'a Files, hub: &'a Hub) -> Self {
-        let (samples, peer_bytes, ever_used) = Default::default();
-        Self { files, hub, samples, start: Instant::now(), peer_bytes, ever_used }
+        Self {
+            files,
+            hub,
+            samples: Vec::new(),
+            start: Instant::now(),
+            peer_bytes: BTreeMap::new(),
+            ever_used: BTreeSet::new(),
+        }
     }
 
     pub fn now_s(&self) -> f64 {
@@ -98,7 +105,8 @@ impl<'a> Observer<'a> {
             let waits_for = waits_for(&status).or_else(|| sample.mix.is_none().then(|| "a route".into()));
             let state = Some((sample.mix.clone(), sample.cloud_bytes, sample.peer_bytes, waits_for.is_some()));
             if state != last {
-                (last, since) = (state, Instant::now());
+                last = state;
+                since = Instant::now();
             }
             match waits_for {
                 None if since.elapsed() > QUIET => return Ok(sample),
@@ -119,16 +127,17 @@ impl<'a> Observer<'a> {
             }
         }
         let parts: Vec<_> = files.parts.iter().map(|kind| self.holders(&status, kind)).collect();
-        let used = parts
-            .iter()
-            .enumerate()
-            .flat_map(|(part, (_, holders))| holders.values().map(move |at| (part, files.rung_at(*at))));
-        let used: BTreeSet<_> = used.filter(|(_, rung)| *rung > 0).collect();
+        let mut used = BTreeSet::new();
+        for (part, (_, holders)) in parts.iter().enumerate() {
+            let rungs = holders.values().map(|precision| files.rung_at(*precision));
+            used.extend(rungs.filter(|rung| *rung > 0).map(|rung| (part, rung)));
+        }
         self.ever_used.extend(&used);
         // A stage uses its own replica of a part if it has one, and otherwise the most precise replica.
         let served = parts.iter().map(|(layer, holders)| {
             let hop = status.extra.deployment.route.iter().find(|hop| hop.range().contains(layer))?;
-            Some(files.rung_at(*holders.get(&hop.node).or(holders.values().max())?))
+            let precision = holders.get(&hop.node).or(holders.values().max())?;
+            Some(files.rung_at(*precision))
         });
         let sample = Sample {
             at_s: self.now_s(),
@@ -146,38 +155,44 @@ impl<'a> Observer<'a> {
     fn holders(&self, status: &FullStatus, kind: &PartKind) -> (u16, BTreeMap<NodeId, Precision>) {
         let config = self.files.rungs[0].sizes.spec().config();
         let last = config.num_hidden_layers as u16 - 1;
-        let layers = match kind {
+        // The layer that the part counts for, and another layer whose stage loads it too.
+        let (layer, other_layer) = match kind {
             PartKind::Expert(id) => {
                 let replicas = status.placement.get(&expert_key(ids::to_store(*id))).into_iter().flatten();
                 return (id.layer, replicas.filter_map(|replica| Some((replica.node, replica.serves?))).collect());
             }
             // Tied embeddings are loaded by both the first and the last stage. They count as the output head, where
             // precision matters most.
-            PartKind::Trunk { name } if name == "embeddings" => [if config.tie_word_embeddings { last } else { 0 }, 0],
-            PartKind::Trunk { name } => [name.strip_prefix("layer.").and_then(|it| it.parse().ok()).unwrap_or(last); 2],
+            PartKind::Trunk { name } if name == "embeddings" => (if config.tie_word_embeddings { last } else { 0 }, 0),
+            PartKind::Trunk { name } => {
+                let layer = name.strip_prefix("layer.").and_then(|number| number.parse().ok()).unwrap_or(last);
+                (layer, layer)
+            }
         };
         let stages = &status.extra.deployment.stages;
         if stages.is_empty() {
-            return (layers[0], status.nodes.iter().filter_map(|node| Some((node.node_id, node.trunk?))).collect());
+            return (layer, status.nodes.iter().filter_map(|node| Some((node.node_id, node.trunk?))).collect());
         }
         let running = stages.iter().filter(|stage| stage.state == StageState::Running);
-        let holding = running.filter(|stage| layers.iter().any(|layer| stage.hop.range().contains(layer)));
-        (layers[0], holding.map(|stage| (stage.hop.node, stage.trunk)).collect())
+        let holding =
+            running.filter(|stage| stage.hop.range().contains(&layer) || stage.hop.range().contains(&other_layer));
+        (layer, holding.map(|stage| (stage.hop.node, stage.trunk)).collect())
     }
 }
 
 /// The first thing that the mesh has yet to finish.
 fn waits_for(status: &FullStatus) -> Option<String> {
     let deployment = &status.extra.deployment;
-    let replicas = status.placement.values().flatten().filter(|replica| !replica.ready).count();
-    let stages = deployment.stages.iter().filter(|it| it.state != StageState::Running || it.trunk != it.trunk_wanted);
+    let unready = status.placement.values().flatten().filter(|replica| !replica.ready).count();
+    let loading = deployment.stages.iter().filter(|it| it.state != StageState::Running || it.trunk != it.trunk_wanted);
     let rungs: BTreeSet<_> = status.placement.values().flatten().map(|replica| replica.precision).collect();
+    let lacks_calibration = rungs.len() > 1 && status.extra.own.wire.costs == WireCosts::assumed().to_map();
     let open = [
         (!status.readiness.ready, format!("readiness ({})", status.readiness)),
-        (rungs.len() > 1 && status.extra.own.wire.costs == WireCosts::assumed().to_map(), "the calibration".into()),
+        (lacks_calibration, "the calibration".into()),
         (deployment.pending.is_some(), "a pending layout".into()),
-        (stages.count() > 0, "the trunk of a stage".into()),
-        (replicas > 0, format!("{replicas} replica(s)")),
+        (loading.count() > 0, "the trunk of a stage".into()),
+        (unready > 0, format!("{unready} replica(s)")),
     ];
     open.into_iter().find_map(|(is_open, what)| is_open.then_some(what))
 }

@@ -117,7 +117,10 @@ impl Paging {
 
         let mut results = Results::default();
         for setup in setups {
-            let launcher = baseline.as_ref().filter(|_| setup == Setup::Baseline).unwrap_or(launcher);
+            let launcher = match &baseline {
+                Some(baseline) if setup == Setup::Baseline => baseline,
+                _ => launcher,
+            };
             let launcher = launcher.clone().with_node_defaults().with_split(self.split).with_speculation(false);
             note(format_args!("setup: {}", setup.name()));
             let measured = self.machines(setup, &model, &results).measure(launcher, &model, &mut progress).await;
@@ -155,7 +158,12 @@ impl Paging {
         ensure!(self.baseline.is_some() || !rows.contains(&PagingRow::Baseline), "--rows baseline needs --baseline");
         let needs_rate =
             self.slow_disk.is_none() && rows.iter().any(|row| matches!(row, PagingRow::Two | PagingRow::Uneven));
-        Ok(rows.into_iter().flat_map(PagingRow::setups).copied().chain(needs_rate.then_some(Setup::OneCore)).collect())
+        let mut setups: BTreeSet<Setup> = rows.into_iter().flat_map(PagingRow::setups).copied().collect();
+        if needs_rate {
+            // The default rate of the slow disks is derived from this setup's prefill time.
+            setups.insert(Setup::OneCore);
+        }
+        Ok(setups)
     }
 
     fn prompt_tokens(&self, setup: Setup) -> usize {

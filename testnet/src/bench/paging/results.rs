@@ -75,7 +75,10 @@ impl Results {
 
         let mut figures = Vec::new();
         let mut add = |name: &str, measured: Option<f64>, required: f64, aim: f64| {
-            figures.extend(measured.map(|measured| Figure::new(name.into(), measured, required, aim, aim < required)));
+            let is_lower_better = aim < required;
+            if let Some(measured) = measured {
+                figures.push(Figure::new(name.into(), measured, required, aim, is_lower_better));
+            }
         };
         add("bytes read for a prompt, over the absent experts'", passes, 1.3, 1.05);
         add("prefill, half the memory over all", over(prefill(Setup::Half), prefill(Setup::InMemory)), 0.8, 0.95);

@@ -22,10 +22,16 @@ const REPEATS_MAX: usize = 8;
 /// when the first request arrives.
 pub(super) async fn measure(mut machines: Machines, json: bool) -> Result<String> {
     let client = machines.prepare(Some(LINK)).await?;
-    let (mut alone, mut copying, mut copy_bytes_s) = <(Samples, Samples, Samples)>::default();
+    let mut alone = Samples::default();
+    let mut copying = Samples::default();
+    let mut copy_bytes_s = Samples::default();
     let mut routes = Vec::<String>::new();
     let mut repeats = 0;
-    for (copies, replicas, replies) in [(false, "1", 4), (true, "2", 5)].into_iter().cycle().take(9) {
+    // Five phases of four replies without a copy alternate with four phases of five replies during one.
+    for phase in 0..9 {
+        let copies = phase % 2 == 1;
+        let replicas = if copies { "2" } else { "1" };
+        let replies = if copies { 5 } else { 4 };
         machines.two.mesh.nodes()[0].run(&["model", "replicas", replicas]).await?;
         until_copy_is(copies, &mut machines).await?;
         let samples = if copies { &mut copying } else { &mut alone };
@@ -35,20 +41,26 @@ pub(super) async fn measure(mut machines: Machines, json: bool) -> Result<String
             let reply = client.complete(machines.request(SHORT_PROMPT_TOKENS, DECODE_TOKENS)).await?;
             let sent = sent_bytes(&client).await? - before;
             // A change of layout interrupts the copy, and has downloads of its own.
-            if (sent > 0.0) != copies {
+            let has_copied = sent > 0.0;
+            if has_copied != copies {
                 repeats += 1;
                 ensure!(repeats <= REPEATS_MAX, "weights keep moving without a copy, or the copy keeps stopping");
                 until_copy_is(copies, &mut machines).await?;
                 continue;
             }
-            copy_bytes_s.0.extend(copies.then_some(sent / reply.last_token_s()));
+            if copies {
+                copy_bytes_s.push(sent / reply.last_token_s());
+            }
             samples.push((DECODE_TOKENS - 1) as f64 / (reply.last_token_s() - reply.first_token_s()));
             routes.push(Route::of_usage(&reply.usage).to_string());
         }
     }
     routes.dedup();
-    let (usual, median) = alone.median().zip(copying.median()).context("no replies")?;
-    let [worst, worst_alone] = [&copying, &alone].map(|it| it.0.iter().copied().fold(f64::INFINITY, f64::min));
+    let usual = alone.median().context("no replies")?;
+    let median = copying.median().context("no replies")?;
+    let slowest = |speeds: &Samples| speeds.0.iter().copied().fold(f64::INFINITY, f64::min);
+    let worst = slowest(&copying);
+    let worst_alone = slowest(&alone);
     let figures = [("median", median, 0.95), ("worst", worst, 0.85)].map(|(name, speed, goal)| {
         Figure::new(format!("decode during a copy over decode without, {name}"), speed / usual, goal, goal, false)
     });

@@ -40,7 +40,12 @@ pub(super) enum SpeculationPart {
 
 impl SpeculationPart {
     pub fn name(self) -> &'static str {
-        ["one machine", "two at 0.5 ms", "two at 20 ms", "llama.cpp"][self as usize]
+        match self {
+            Self::One => "one machine",
+            Self::Lan => "two at 0.5 ms",
+            Self::Wan => "two at 20 ms",
+            Self::Llama => "llama.cpp",
+        }
     }
 
     pub fn link(self) -> Option<Link> {
@@ -69,7 +74,13 @@ pub(super) enum Workload {
 
 impl Workload {
     pub fn name(self) -> &'static str {
-        ["copy", "edit", "new code", "prose", "16 requests"][self as usize]
+        match self {
+            Self::Copy => "copy",
+            Self::Edit => "edit",
+            Self::Code => "new code",
+            Self::Prose => "prose",
+            Self::Batch => "16 requests",
+        }
     }
 }
 
@@ -132,11 +143,11 @@ impl Results {
         let over_off = self.all().filter_map(|(part, workload, Measured { on, off, .. })| {
             figure(&format!("{} over off", part.name()), workload, OVER_OFF[part as usize], speedup(on, off))
         });
-        let over_one =
-            self.all().filter(|(part, ..)| *part == SpeculationPart::Lan).filter_map(|(part, workload, two)| {
-                let one = self.parts.get(&SpeculationPart::One)?.get(&workload)?;
-                figure(&format!("{} over one machine", part.name()), workload, &OVER_ONE, speedup(&two.on, &one.on))
-            });
+        let on_lan = self.all().filter(|(part, ..)| *part == SpeculationPart::Lan);
+        let over_one = on_lan.filter_map(|(part, workload, two)| {
+            let one = self.parts.get(&SpeculationPart::One)?.get(&workload)?;
+            figure(&format!("{} over one machine", part.name()), workload, &OVER_ONE, speedup(&two.on, &one.on))
+        });
         over_off.chain(over_one).collect()
     }
 
@@ -151,7 +162,7 @@ impl fmt::Display for Results {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rows = self.all().map(|(part, workload, measured)| {
             let per_round = |tokens: u64| Some(tokens as f64 / measured.on.0.len() as f64);
-            let drafts = |tokens| cell(per_round(tokens).filter(|_| part != SpeculationPart::Llama), 0);
+            let drafts = |tokens| cell(if part == SpeculationPart::Llama { None } else { per_round(tokens) }, 0);
             vec![
                 format!("{}, {}", part.name(), workload.name()),
                 cell(measured.off.median(), 1),

@@ -13,7 +13,10 @@ use crate::laboratory::workload::Outcome;
 pub fn chart(scenario: &Scenario, trace: &Trace, outcomes: &[Outcome], events: &[Happened]) -> String {
     let name = |node: usize| &scenario.nodes[node].name;
     let observed = |name: String, node: usize, value: fn(&Member) -> Option<f64>| {
-        let points = trace.by(trace.witness).filter_map(|seen| Some((seen.at_s, value(seen.members.get(&node)?)?)));
+        let points = trace.by(trace.witness).filter_map(|seen| {
+            let member = seen.members.get(&node)?;
+            Some((seen.at_s, value(member)?))
+        });
         Series { name, points: points.collect(), is_line: true }
     };
     let load = trace.rss_bytes.keys().flat_map(|&node| {
@@ -48,9 +51,11 @@ pub fn chart(scenario: &Scenario, trace: &Trace, outcomes: &[Outcome], events: &
 
 /// The median speed of the requests sent in each second, and failed requests at zero.
 fn speeds(outcomes: &[Outcome]) -> Vec<Series> {
-    let mut seconds = BTreeMap::<u64, Vec<f64>>::new();
-    outcomes.iter().for_each(|outcome| seconds.entry(outcome.at_s as u64).or_default().extend(outcome.tokens_per_s));
-    let medians = seconds.iter().filter_map(|(&second, speeds)| Some((second as f64 + 0.5, quantile(speeds, 0.5)?)));
+    let mut by_second = BTreeMap::<u64, Vec<f64>>::new();
+    for outcome in outcomes {
+        by_second.entry(outcome.at_s as u64).or_default().extend(outcome.tokens_per_s);
+    }
+    let medians = by_second.iter().filter_map(|(&second, speeds)| Some((second as f64 + 0.5, quantile(speeds, 0.5)?)));
     let failed = outcomes.iter().filter(|outcome| outcome.error.is_some()).map(|outcome| (outcome.at_s, 0.0));
     let series = [("requests", medians.collect::<Vec<_>>()), ("failed", failed.collect())];
     let series = series.into_iter().filter(|(_, points)| !points.is_empty());

@@ -77,9 +77,10 @@ impl TryFrom<String> for Amount {
     type Error = ValueError;
 
     fn try_from(text: String) -> Result<Self, ValueError> {
-        let amount = match text.contains('%') {
-            true => Self::Share(Share::try_from(text.clone())?.0),
-            false => Self::Bytes(Size::parse_limit(&text).map_err(ValueError::LoadSize)?.0),
+        let amount = if text.contains('%') {
+            Self::Share(Share::try_from(text.clone())?.0)
+        } else {
+            Self::Bytes(Size::parse_limit(&text).map_err(ValueError::LoadSize)?.0)
         };
         match amount.bytes(u64::MAX) {
             0 => Err(ValueError::EmptyLoad { text }),
@@ -156,7 +157,8 @@ impl LoadPlan {
             }
         }
         if let Some(expect) = root.get_mut("expect") {
-            (self.memory_returned, self.restored) = (take(expect, "memory_returned")?, take(expect, "restored")?);
+            self.memory_returned = take(expect, "memory_returned")?;
+            self.restored = take(expect, "restored")?;
             self.routes.work = take(expect, "work")?.unwrap_or_default();
             self.routes.entry_only = take(expect, "entry_only")?.unwrap_or_default();
         }
@@ -178,6 +180,7 @@ impl LoadPlan {
         let node = scenario.index(name);
         let table = &scenario.nodes[node];
         ensure!(table.run.is_none(), "events: {name} has a custom command; outside load is for nodes that run coel");
+        // An episode has `until == Duration::MAX` until its `end_load` is added.
         let mut running =
             self.episodes.iter_mut().filter(|one| one.node == node && one.until == Duration::MAX).peekable();
         let load = match action {
@@ -250,9 +253,9 @@ fn take<T: DeserializeOwned>(table: &mut Spanned<DeValue>, key: &str) -> Result<
 }
 
 fn take_from<T: DeserializeOwned>(table: &mut DeTable, key: &str) -> Result<Option<T>, Error> {
-    let Some(entry) = table.remove_entry(key) else { return Ok(None) };
+    let Some((name, value)) = table.remove_entry(key) else { return Ok(None) };
     // Only a table's deserializer adds the value's position to a conversion error.
-    let alone = Spanned::new(entry.1.span(), DeTable::from_iter([entry]));
+    let alone = Spanned::new(value.span(), DeTable::from_iter([(name, value)]));
     Ok(BTreeMap::<String, T>::deserialize(Deserializer::from(alone))?.remove(key))
 }
 
