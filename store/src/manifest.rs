@@ -410,7 +410,8 @@ impl Manifest {
             } else {
                 blob.check()?
             }
-            if *lengths.entry(blob.id).or_insert(blob.bytes) != blob.bytes {
+            let first_length = *lengths.entry(blob.id).or_insert(blob.bytes);
+            if first_length != blob.bytes {
                 return Err(ManifestError::Unsound(format!("blob {} has two lengths", blob.id)));
             }
         }
@@ -449,7 +450,10 @@ impl Manifest {
     #[must_use]
     pub fn source(&self) -> Self {
         let mut source = self.clone();
-        source.slices_mut().for_each(|slices| (slices.base, slices.refine) = (None, None));
+        for slices in source.slices_mut() {
+            slices.base = None;
+            slices.refine = None;
+        }
         source
     }
 

@@ -62,7 +62,7 @@ fn part_key(key: &[u8], part: usize) -> Vec<u8> {
 }
 
 /// Adds `value` to `batch` under `key`, split into parts. Surplus parts of an earlier, longer value are ignored until
-/// the key is removed.
+/// the key is removed. The first part starts with the value's length, in four bytes.
 fn put(batch: &mut sled::Batch, key: &[u8], value: &[u8]) {
     let mut first = (value.len() as u32).to_be_bytes().to_vec();
     let head = value.len().min(PART_BYTES);
@@ -251,8 +251,8 @@ impl Writer {
     fn run(&mut self) {
         // A job for which the disk had no space in addition to the current group. It waits for space only after that
         // group is acknowledged.
-        let mut left = None;
-        while let Some(first) = left.take().or_else(|| self.jobs.recv().ok()) {
+        let mut deferred = None;
+        while let Some(first) = deferred.take().or_else(|| self.jobs.recv().ok()) {
             if let Err(full) = self.hold.wait(ROOM_PERIOD, || self.check_room(&first.batch, 0)) {
                 first.refuse(full.into());
                 continue;
@@ -268,7 +268,7 @@ impl Writer {
                 }
                 waiting.push(job.durable);
                 next = if waiting.len() < SHARED_SYNC_MAX { self.jobs.try_recv().ok() } else { None };
-                left = next.take_if(|next| self.check_room(&next.batch, bytes).is_err());
+                deferred = next.take_if(|next| self.check_room(&next.batch, bytes).is_err());
             }
             let result = self.sync();
             for durable in waiting {

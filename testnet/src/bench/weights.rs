@@ -316,7 +316,7 @@ impl<'a> Bench<'a> {
     /// Bytes fetched for an upgrade from Q4 to Q8, relative to a fresh Q8 fetch.
     async fn upgrade(&mut self) -> Result<Row> {
         self.progress.step("from 4 to 8 bits");
-        let mut came = Vec::new();
+        let mut bytes_per_expert = Vec::new();
         for begins_at in [Some(Precision::Q4), None] {
             self.restart(READER, &[], true).await?;
             // Exclude the experts assigned to the reader, since it already has some of their slices.
@@ -328,14 +328,16 @@ impl<'a> Bench<'a> {
                 self.fetch_at(READER, which(), precision, FetchFrom::Anyone).await?;
             }
             let fetched = self.fetch_at(READER, which(), Precision::Q8, FetchFrom::Anyone).await?;
-            came.push(fetched.bytes as f64 / experts.len() as f64);
+            bytes_per_expert.push(fetched.bytes as f64 / experts.len() as f64);
         }
+        let upgrade_bytes = bytes_per_expert[0];
+        let fresh_bytes = bytes_per_expert[1];
         self.progress.done("from 4 to 8 bits");
         Ok([
             "from 4 to 8 bits, bytes relative to a full 8-bit fetch".into(),
-            format!("{:.3}", came[0] / came[1]),
+            format!("{:.3}", upgrade_bytes / fresh_bytes),
             "0.50".into(),
-            format!("{:.2} and {:.2} MB per expert", came[0] / 1e6, came[1] / 1e6),
+            format!("{:.2} and {:.2} MB per expert", upgrade_bytes / 1e6, fresh_bytes / 1e6),
         ])
     }
 
@@ -348,12 +350,14 @@ impl<'a> Bench<'a> {
             let from = FetchFrom::Node(name.into());
             rates.push(self.fetch_at(READER, Selection::All, Precision::Q8, from).await?.rate());
         }
+        let on_demand = rates[0];
+        let stored = rates[1];
         self.progress.done("slices from exact weights");
         Ok([
             "slices quantized on demand, relative to stored slices".into(),
-            format!("{:.2}x", rates[0] / rates[1]),
+            format!("{:.2}x", on_demand / stored),
             "-".into(),
-            format!("{:.0} and {:.0} MB/s", rates[0] / 1e6, rates[1] / 1e6),
+            format!("{:.0} and {:.0} MB/s", on_demand / 1e6, stored / 1e6),
         ])
     }
 
@@ -379,16 +383,18 @@ impl<'a> Bench<'a> {
                 }
             }
         };
-        let (idle, busy, calls) = (percentile(&mut idle), percentile(&mut busy), busy.len());
+        let idle_s = p99(&mut idle);
+        let busy_s = p99(&mut busy);
+        let calls = busy.len();
         self.progress.done("expert calls while serving");
         Ok([
             "p99 of expert calls while serving, relative to idle".into(),
-            format!("{:.2}x", busy / idle),
+            format!("{:.2}x", busy_s / idle_s),
             "2.00x".into(),
             format!(
                 "{:.2} and {:.2} ms, {calls} calls, at {:.0} MB/s; the reader at idle priority",
-                busy * 1e3,
-                idle * 1e3,
+                busy_s * 1e3,
+                idle_s * 1e3,
                 fetched.rate() / 1e6
             ),
         ])
@@ -439,10 +445,10 @@ impl<'a> Bench<'a> {
         let fetched = self.fetch(READER).await;
         self.mesh.node(SECOND).resume();
         let fetched = fetched?;
-        let named = self.mesh.nodes()[READER].status().await?.warnings;
+        let warnings = self.mesh.nodes()[READER].status().await?.warnings;
         ensure!(
-            named.iter().any(|warning| warning.contains("third sent wrong weights")),
-            "the corrupt source was not reported: {named:?}"
+            warnings.iter().any(|warning| warning.contains("third sent wrong weights")),
+            "the corrupt source was not reported: {warnings:?}"
         );
         self.progress.done("one source stalled and one sent corrupt data");
         Ok([
@@ -550,7 +556,7 @@ impl Caller {
     /// Calls experts of the next layer. Returns the latency in seconds.
     async fn call(&mut self) -> Result<f64> {
         let next = self.experts.range(self.call.experts.layer + 1..).next().or_else(|| self.experts.first_key_value());
-        let layer = *next.context("the host has no experts")?.0;
+        let (&layer, _) = next.context("the host has no experts")?;
         self.call.experts.layer = layer;
         loop {
             tokio::time::sleep(CALL_PAUSE).await;
@@ -578,7 +584,7 @@ fn mean(values: &[f64]) -> f64 {
 }
 
 /// The 99th percentile.
-fn percentile(seconds: &mut [f64]) -> f64 {
+fn p99(seconds: &mut [f64]) -> f64 {
     seconds.sort_by(f64::total_cmp);
     seconds.get(seconds.len() * 99 / 100).copied().unwrap_or(f64::NAN)
 }

@@ -47,9 +47,10 @@ impl Reference {
         // Like a node at temperature 0, keep the model's own repetition penalty.
         let sampling = SamplingParams { temperature: 0.0, ..model.text.sampling.over(SamplingParams::default()) };
         let params = GenerateParams { max_tokens: Some(max_tokens), sampling, logprobs: Some(2), ..Default::default() };
-        let prompt_tokens = match is_chat {
-            true => model.text.chat_prompt(&vec![Message::user(prompt)].into())?,
-            false => model.text.tokenizer.encode_prompt(prompt, true, usize::MAX)?,
+        let prompt_tokens = if is_chat {
+            model.text.chat_prompt(&vec![Message::user(prompt)].into())?
+        } else {
+            model.text.tokenizer.encode_prompt(prompt, true, usize::MAX)?
         };
         let context = model.engine.kv_tokens().min(model.engine.config().max_position_embeddings);
         let sequence = Sequence::new(prompt_tokens, params, context, model.text.tokenizer.clone())?;
@@ -63,7 +64,7 @@ impl Reference {
 fn compare(steps: &[Emitted], reply: &str) -> Comparison {
     let is_tie = |step: &Emitted| {
         let top = step.logprobs.as_ref().map_or(&[][..], |logprobs| &logprobs.top);
-        matches!(top, [first, second, ..] if first.1 - second.1 < TIE_NATS)
+        matches!(top, [(_, first), (_, second), ..] if first - second < TIE_NATS)
     };
     let mut rest = reply;
     let mut tie = None;

@@ -23,6 +23,8 @@ use crate::system::process::Launcher;
 const INVITE_TTL_S: u64 = 3600;
 /// Limit on concurrent joins. With thirty at once, a member drops some connections.
 const JOINING_MAX: usize = 8;
+/// The longest `TMPDIR` that leaves room for the nodes' Unix socket paths.
+const TEMP_DIR_BYTES_MAX: usize = 40;
 
 /// The nodes of a testnet, running or not.
 #[derive(Debug)]
@@ -40,9 +42,11 @@ impl Mesh {
     /// # Errors
     /// An I/O error.
     pub fn new(launcher: Launcher) -> Result<Self> {
-        let short = path::clean(std::env::temp_dir()).ok().and_then(|folder| std::path::absolute(folder).ok());
-        let short = short.filter(|folder| folder.to_str().is_some()).unwrap_or_else(short_temp_dir);
-        let base = if short.as_os_str().len() <= 40 { short } else { short_temp_dir() };
+        let temp_dir = path::clean(std::env::temp_dir()).ok().and_then(|folder| std::path::absolute(folder).ok());
+        let base = match temp_dir {
+            Some(folder) if folder.to_str().is_some_and(|text| text.len() <= TEMP_DIR_BYTES_MAX) => folder,
+            _ => short_temp_dir(),
+        };
         let usable = std::fs::metadata(&base).map_err(fault::at(&base)).and_then(|_| target::check_folder(&base));
         let folder = usable.and_then(|()| tempfile::Builder::new().prefix("coel-").rand_bytes(6).tempdir_in(&base));
         let folder = folder.with_context(|| format!("cannot create a folder in {} (TMPDIR)", base.display()))?;
@@ -145,10 +149,13 @@ impl Mesh {
     /// Waits until the first node sees all others as up.
     pub(crate) async fn until_up(&self) -> Result<()> {
         let others = self.nodes.len() - 1;
-        while self.nodes[0].status().await?.nodes.iter().filter(|node| node.liveness == "up").count() < others {
+        loop {
+            let up = self.nodes[0].status().await?.nodes.iter().filter(|node| node.liveness == "up").count();
+            if up >= others {
+                return Ok(());
+            }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        Ok(())
     }
 
     /// An invite from the first node.

@@ -106,19 +106,21 @@ pub fn flip_bit(path: &Path, offset: u64) -> Result<()> {
 /// An I/O error.
 pub fn largest_file(folder: &Path) -> Result<Option<PathBuf>> {
     let mut folders = vec![folder.to_owned()];
-    let mut largest = (0, None);
+    let mut largest = None;
+    let mut largest_bytes = 0;
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder).with_context(|| format!("cannot read {}", folder.display()))? {
-            let (entry, metadata) =
-                entry.and_then(|entry| entry.metadata().map(|metadata| (entry.path(), metadata)))?;
+            let entry = entry?;
+            let metadata = entry.metadata()?;
             if metadata.is_dir() {
-                folders.push(entry);
-            } else if metadata.len() > largest.0 {
-                largest = (metadata.len(), Some(entry));
+                folders.push(entry.path());
+            } else if metadata.len() > largest_bytes {
+                largest_bytes = metadata.len();
+                largest = Some(entry.path());
             }
         }
     }
-    Ok(largest.1)
+    Ok(largest)
 }
 
 fn copy_sharded(checkpoint: &Checkpoint, to: &Path) -> Result<()> {

@@ -65,7 +65,10 @@ pub(super) async fn start_for_load(
         if load.shedding.contains(&index) || load.loaded().contains(&index) {
             node.sense_load();
         }
-        let mut env = Vec::from_iter(load.has_memory_load(index).then(|| machine::variable(node.folder())));
+        let mut env = Vec::new();
+        if load.has_memory_load(index) {
+            env.push(machine::variable(node.folder()));
+        }
         if let Some(size) = table.disk {
             disk::mount(&node.data(), &format!("size={}", size.0))?;
         }
@@ -96,9 +99,13 @@ pub(super) async fn start_for_load(
 }
 
 fn spec(table: &NodeTable, budget: Option<&Budget>, scenario: &Scenario) -> NodeSpec {
-    let addresses = |line: &String| {
-        let names = scenario.nodes.iter().map(|node| format!("{{{}}}", node.name)).enumerate();
-        names.fold(line.clone(), |line, (index, name)| line.replace(&name, &switch::address(index).to_string()))
+    // Replaces each `{name}` with that node's address.
+    let with_addresses = |line: &String| {
+        let mut line = line.clone();
+        for (index, node) in scenario.nodes.iter().enumerate() {
+            line = line.replace(&format!("{{{}}}", node.name), &switch::address(index).to_string());
+        }
+        line
     };
     let emulated = table.compute.map(|speed| format!("emulated:{:.0}:{:.0}", speed.gb_s * 1e3, speed.gflop_s * 1e3));
     let flag = |name: &'static str, value: Option<String>| {
@@ -114,7 +121,7 @@ fn spec(table: &NodeTable, budget: Option<&Budget>, scenario: &Scenario) -> Node
         kv_tokens: budget.map_or(0, |budget| budget.kv_tokens),
         flags: device.chain(flag("--quality", table.quality.clone())).collect(),
         cores: table.cores.clone(),
-        program: table.run.as_ref().map(addresses),
+        program: table.run.as_ref().map(with_addresses),
         ..NodeSpec::default()
     }
 }
@@ -157,11 +164,11 @@ async fn serve(mesh: &mut Mesh, scenario: &Scenario, progress: &mut Progress) ->
         let Endpoint { namespace, api } = endpoint(&mesh.nodes()[index], &scenario.nodes[index])?;
         loop {
             let url = format!("{api}/v1/models");
-            let served = async move || {
+            let probe = async move || {
                 Ok(reqwest::Client::builder().no_proxy().build()?.get(url).send().await?.status().is_success())
             };
-            let served: reqwest::Result<bool> = network::visit(namespace.clone(), served).await?;
-            if served.is_ok_and(|served| served) {
+            let served: reqwest::Result<bool> = network::visit(namespace.clone(), probe).await?;
+            if served.unwrap_or(false) {
                 break;
             }
             mesh.node(index).check_alive()?;

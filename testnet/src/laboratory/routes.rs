@@ -90,9 +90,9 @@ impl RoutePlan {
         for name in &self.entry_only {
             let (status, _) = view(&mesh.nodes()[scenario.index(name)]).await?;
             let bytes = status.own.ledger.map_or(0, |ledger| ledger.trunk_bytes);
-            failures.extend(
-                (bytes > 0).then(|| format!("{name} should be entry-only, but holds {} of trunk", Size(bytes))),
-            );
+            if bytes > 0 {
+                failures.push(format!("{name} should be entry-only, but holds {} of trunk", Size(bytes)));
+            }
         }
         Ok(failures)
     }
@@ -100,8 +100,11 @@ impl RoutePlan {
 
 /// Describes the current route of each responding node that gets requests. Empty with `--split experts`.
 pub async fn describe(scenario: &Scenario, mesh: &Mesh) -> Vec<String> {
+    if mesh.launcher().split() == Split::Experts {
+        return Vec::new();
+    }
     let mut routes = Vec::new();
-    for index in scenario.asked().into_iter().filter(|_| mesh.launcher().split() != Split::Experts) {
+    for index in scenario.asked() {
         if let Ok((status, layout)) = view(&mesh.nodes()[index]).await
             && layout.route != Route::default()
         {

@@ -75,7 +75,10 @@ impl Staging {
         if self.split == Split::Experts && self.is_staged() {
             failures.push("the model is split by layers despite --split experts".into());
         }
-        for node in self.nodes.iter().filter(|_| self.is_staged()) {
+        if !self.is_staged() {
+            return failures;
+        }
+        for node in &self.nodes {
             let NodeShare { name, trunk_bytes, trunk_bytes_max, .. } = node;
             if !node.stages.is_empty() && *trunk_bytes == 0 {
                 failures.push(format!("{name} has a stage, but has loaded no trunk"));
@@ -85,7 +88,8 @@ impl Staging {
                 let needed = Size(*trunk_bytes_max);
                 failures.push(format!("{name} has loaded {loaded} of the trunk, but its layers need at most {needed}"));
             }
-            if must_split && node.stages.iter().map(|stage| stage.range().len()).sum::<usize>() == self.layers {
+            let layers: usize = node.stages.iter().map(|stage| stage.range().len()).sum();
+            if must_split && layers == self.layers {
                 failures.push(format!("{name} holds the whole trunk"));
             }
             if must_split && self.experts > 0 && node.experts == self.experts {

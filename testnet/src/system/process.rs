@@ -95,7 +95,9 @@ impl Launcher {
             // budget that is too small for the scenario.
             (false, _) => vec![split, ("COEL_SHED", "false"), ("COEL_AUTO_PAGING", "false")],
         };
-        settings.extend((!self.speculates).then_some(("COEL_SPECULATE", "off")));
+        if !self.speculates {
+            settings.push(("COEL_SPECULATE", "off"));
+        }
         settings
     }
 

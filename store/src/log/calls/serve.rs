@@ -197,7 +197,8 @@ fn diverged_reply() -> RpcReply {
 /// Whether the leader's snapshot extends the entries that this node has applied. The snapshot's log id cannot show
 /// that, and installing it is irreversible, so this asks the leader.
 async fn extends_applied_log(local: &LocalMember, from: &Peer, chunk: &Chunk) -> bool {
-    let (applied, leader) = (local.state.borrow().applied, chunk.vote().leader_id.node_id);
+    let applied = local.state.borrow().applied;
+    let leader = chunk.vote().leader_id.node_id;
     if applied == Applied::default() || chunk.covers().is_none_or(|covered| covered.index <= applied.index) {
         return true;
     }

@@ -51,7 +51,9 @@ pub fn open_fresh(dir: &Path) -> Result<Disk, LogError> {
     }
     if path.exists() {
         let foreign = foreign_file(&path)?;
-        if let Some(name) = foreign.as_ref().filter(|_| !path.join("db").exists()) {
+        if let Some(name) = &foreign
+            && !path.join("db").exists()
+        {
             let error = format!("it holds other files ({name}), so another data folder is needed (--data)");
             return Err(OpenError::Io { path, error }.into());
         }
@@ -113,10 +115,10 @@ pub async fn open_member(dir: &Path) -> Result<(Disk, SledLog, Identity), LogErr
 
 /// Builds the error for a corrupt log in the data folder `dir`.
 fn damaged(dir: &Path, damage: OpenError) -> LogError {
-    let said = fs::read_to_string(marker(dir)).ok().filter(|said| said.len() < 100);
+    let marker_line = fs::read_to_string(marker(dir)).ok().filter(|line| line.len() < 100);
     let damaged = DamagedLog {
         damage,
-        member: said.map_or_else(|| "the same member".into(), |said| said.trim().to_owned()),
+        member: marker_line.map_or_else(|| "the same member".into(), |line| line.trim().to_owned()),
         log: log_dir(dir),
         kept: free_name(dir, "damaged-log"),
     };

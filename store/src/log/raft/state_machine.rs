@@ -75,7 +75,9 @@ impl StateMachine {
         let mut state = MeshState::default();
         let mut meta = SnapshotMeta::default();
         if let Some((record, bytes)) = load(&disk)? {
-            (state, *lock(&history)) = contents(&bytes, record.meta.last_log_id)?;
+            let (stored_state, stored_history) = contents(&bytes, record.meta.last_log_id)?;
+            state = stored_state;
+            *lock(&history) = stored_history;
             meta = record.meta;
         }
         let publish = Published::new(state);
@@ -131,7 +133,8 @@ pub(in crate::log) fn replace(
 /// The state after the snapshot in `disk`, and the last entry that it covers.
 pub(in crate::log) fn snapshot(disk: &Disk) -> Result<(MeshState, Option<LogId>), StoreError> {
     let Some((record, bytes)) = load(disk)? else { return Ok((MeshState::default(), None)) };
-    Ok((contents(&bytes, record.meta.last_log_id)?.0, record.meta.last_log_id))
+    let (state, _) = contents(&bytes, record.meta.last_log_id)?;
+    Ok((state, record.meta.last_log_id))
 }
 
 /// Encodes a snapshot: the format, the state and the recent digests.

@@ -50,7 +50,10 @@ impl PeerRecords {
         self.reached(node, progress.durable);
         self.reported.insert(node, progress.applied);
         self.share(history);
-        history.compare(progress.applied) == Comparison::Other && self.mark_diverged(node, progress.applied.index)
+        if history.compare(progress.applied) != Comparison::Other {
+            return false;
+        }
+        self.mark_diverged(node, progress.applied.index)
     }
 
     /// Raises a member's durable term and index.
@@ -61,7 +64,9 @@ impl PeerRecords {
 
     /// Records that `node` was a member at log index `index`, and returns the earliest such index.
     pub fn saw_member(&mut self, node: NodeId, index: u64) -> u64 {
-        *self.known.admitted_by.entry(node).and_modify(|known| *known = index.min(*known)).or_insert(index)
+        let earliest = self.known.admitted_by.entry(node).or_insert(index);
+        *earliest = index.min(*earliest);
+        *earliest
     }
 
     /// Updates the shared digests after this node has applied more entries.

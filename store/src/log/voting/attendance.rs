@@ -55,7 +55,8 @@ pub(in crate::log) async fn count(member: Weak<LocalMember>) {
     let Some(mut changes) = member.upgrade().map(|local| local.attendance.down.subscribe()) else { return };
     let mut unsaved = Duration::ZERO;
     loop {
-        let (down, since) = (changes.borrow_and_update().clone(), runtime::now());
+        let down = changes.borrow_and_update().clone();
+        let since = runtime::now();
         let has_changed = timeout_near(STEP, changes.changed()).await.is_ok();
         let Some(local) = member.upgrade().filter(|local| !local.has_ended()) else { return };
         let elapsed = STEP.min(runtime::now() - since);
@@ -64,7 +65,8 @@ pub(in crate::log) async fn count(member: Weak<LocalMember>) {
         if !down.is_empty() {
             unsaved += elapsed;
         }
-        if has_newcomer || unsaved >= SAVE_PERIOD || (has_changed && unsaved >= STEP) {
+        let unsaved_max = if has_changed { STEP } else { SAVE_PERIOD };
+        if has_newcomer || unsaved >= unsaved_max {
             unsaved = Duration::ZERO;
             save(&local).await;
         }

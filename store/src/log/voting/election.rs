@@ -135,14 +135,21 @@ impl Election {
 
     /// Whether the leader's heartbeat is overdue. Returns `true` once per silence.
     pub fn misses_leader(&mut self, now: Instant) -> bool {
-        now >= self.heard + self.times.missed_after && !std::mem::replace(&mut self.missed, true)
+        if now < self.heard + self.times.missed_after || self.missed {
+            return false;
+        }
+        self.missed = true;
+        true
     }
 
     /// Processes an event and returns the resulting effects.
     pub fn handle(&mut self, input: Input, group: &Electorate, now: Instant, rng: &mut impl Rng) -> Vec<Effect> {
         match input {
             Input::LeaderHeard => {
-                (self.heard, self.missed, self.suspected, self.granted) = (now, false, None, None);
+                self.heard = now;
+                self.missed = false;
+                self.suspected = None;
+                self.granted = None;
                 self.electing_until = None;
                 self.due = now + rng.random_range(self.times.wait.clone());
                 Vec::new()
@@ -168,10 +175,14 @@ impl Election {
             }
             Input::Tick => self.tick(group, now, rng),
             Input::Answer { round, from, granted, took } => {
-                if let Some(count) = self.unanswered.get_mut(&from).filter(|_| round == self.round) {
+                let is_current = round == self.round;
+                if is_current && let Some(count) = self.unanswered.get_mut(&from) {
                     *count = count.saturating_sub(1);
                 }
-                if let Some(nodes) = self.granted.as_mut().filter(|_| round == self.round && granted) {
+                if is_current
+                    && granted
+                    && let Some(nodes) = &mut self.granted
+                {
                     nodes.insert(from);
                     self.round_trip = took;
                 }
@@ -202,7 +213,8 @@ impl Election {
         // The others may not suspect the leader yet. Retry soon, in the same round, so that late replies count.
         let is_newly_suspected =
             self.suspected.is_some_and(|since| now.saturating_duration_since(since) < self.times.wait.end);
-        if !(is_newly_suspected && self.granted.is_some()) {
+        let continues_round = is_newly_suspected && self.granted.is_some();
+        if !continues_round {
             self.round += 1;
             self.unanswered.clear();
             self.granted = Some(BTreeSet::from([group.node]));

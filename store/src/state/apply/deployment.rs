@@ -94,14 +94,19 @@ pub(super) fn drop_reports(record: &mut ModelRecord, of: impl Fn(&NodeId) -> boo
 }
 
 pub(super) fn running(record: &mut ModelRecord, node: NodeId, reported: &BTreeMap<u8, RunningStage>) {
-    if let Some(placement) = record.placement.as_mut().filter(|_| reported.is_empty()) {
+    if reported.is_empty()
+        && let Some(placement) = &mut record.placement
+    {
         placement.trunk_ready.remove(&node);
     }
     let Deployment { stages, running, .. } = &mut record.deployment;
     running.retain(|slot, _| slot.node != node);
     for (device, assigned) in stages_of(stages, node) {
-        let report = reported.get(&device).filter(|report| report.stage.layers == assigned.layers);
-        running.extend(report.map(|report| (Slot::new(node, device), report.clone())));
+        if let Some(report) = reported.get(&device)
+            && report.stage.layers == assigned.layers
+        {
+            running.insert(Slot::new(node, device), report.clone());
+        }
     }
 }
 
@@ -115,11 +120,8 @@ pub(super) fn adapter(
     at_most("versions of an adapter", versions.len(), AdapterVersion::KEPT_MAX)?;
     let adapters = &mut record.deployment.adapters;
     let known = adapters.get(name).map_or(&[][..], Vec::as_slice);
-    at_most(
-        "adapters of the model",
-        adapters.len() + usize::from(known.is_empty() && !versions.is_empty()),
-        ADAPTERS_MAX,
-    )?;
+    let is_new = known.is_empty() && !versions.is_empty();
+    at_most("adapters of the model", adapters.len() + usize::from(is_new), ADAPTERS_MAX)?;
     if known != versions && known != expect {
         return Err(UpdateRefusal::AdapterChanged(name.to_owned()));
     }

@@ -56,7 +56,8 @@ pub(super) fn relocate(state: &mut MeshState, id: ModelId, mirror: &Mirror) {
 
 fn reload(state: &mut MeshState, id: ModelId) {
     state.revision += 1;
-    if let Some(resident) = state.models.get_mut(&id).and_then(|record| Arc::make_mut(record).resident.as_mut()) {
+    let Some(record) = state.models.get_mut(&id) else { return };
+    if let Some(resident) = &mut Arc::make_mut(record).resident {
         state.loads += 1;
         resident.load = state.loads;
     }
@@ -65,13 +66,16 @@ fn reload(state: &mut MeshState, id: ModelId) {
 /// Remaps the precisions in `record` so that each names the same file as before, or the lowest rung if that file is
 /// gone.
 fn renumber(record: &mut ModelRecord, old: Option<&Ladder>, new: &Ladder) {
+    // The new slot of each old slot's file.
     let moved = Precision::ALL.map(|slot| match old {
         Some(old) => old.rung(slot).and_then(|rung| new.slot_of(rung)),
         None => (slot == Precision::Exact).then(|| new.registered()),
     });
     drop_reports(record, |_| true);
     let ModelRecord { placement, deployment, precision, .. } = record;
-    placement.iter_mut().for_each(|placement| placement.epoch = placement.epoch.next());
+    if let Some(placement) = placement.as_mut() {
+        placement.epoch = placement.epoch.next();
+    }
     let hosts = placement.iter_mut().flat_map(|placement| placement.replicas.values_mut());
     let replicas = hosts.flat_map(|hosts| hosts.values_mut()).map(|replica| &mut replica.precision);
     let trunks = deployment.stages.values_mut().map(|stage| &mut stage.trunk);
@@ -80,7 +84,7 @@ fn renumber(record: &mut ModelRecord, old: Option<&Ladder>, new: &Ladder) {
         *slot = moved[*slot as usize].unwrap_or(Precision::Q4);
     }
     // An unbounded end of the range stays unbounded, so that it includes any new rung.
-    let end = |slot: Precision, open| moved[slot as usize].filter(|_| slot != open).unwrap_or(open);
+    let end = |slot: Precision, open: Precision| if slot == open { open } else { moved[slot as usize].unwrap_or(open) };
     let lowest = precision.bounds.lowest();
     let highest = precision.bounds.highest();
     precision.bounds = Bounds::new(end(lowest, Precision::Q4), end(highest, Precision::Exact)).unwrap_or_default();
@@ -113,7 +117,9 @@ pub(super) fn trim_removed(state: &mut MeshState) {
     removals.sort_by_key(|removed| Reverse(removed.number));
     for removed in removals {
         bytes += removed.ladder.as_deref().map_or(0, Ladder::encoded_bytes);
-        removed.ladder.take_if(|_| bytes > LADDERS_BYTES_MAX);
+        if bytes > LADDERS_BYTES_MAX {
+            removed.ladder = None;
+        }
     }
 }
 

@@ -73,7 +73,7 @@ impl Files {
 
     /// Counts a mix's parts by rung, for example `trunk 26 Q8_0; experts 700 Q2_K, 68 Q4_K_M`.
     pub fn describe(&self, mix: &[usize]) -> String {
-        let [trunk, experts] = [false, true].map(|is_expert| {
+        let counts_of = |is_expert: bool| {
             let chosen =
                 self.parts.iter().zip(mix).filter(|(kind, _)| matches!(kind, PartKind::Expert(_)) == is_expert);
             let counts = self.rungs.iter().enumerate().filter_map(|(index, rung)| {
@@ -81,8 +81,8 @@ impl Files {
                 (count > 0).then(|| format!("{count} {}", rung.tag))
             });
             counts.collect::<Vec<_>>().join(", ")
-        });
-        format!("trunk {trunk}; experts {experts}")
+        };
+        format!("trunk {}; experts {}", counts_of(false), counts_of(true))
     }
 }
 

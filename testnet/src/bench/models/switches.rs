@@ -94,7 +94,8 @@ impl Switches {
                     // Each load of the largest model follows an eviction, and so counts as two switches.
                     let count = 2 * (self.sample(fleet, &clients, &loads).await? - before) as u32;
                     if count > self.switches {
-                        (self.switches, switched_at) = (count, Instant::now());
+                        self.switches = count;
+                        switched_at = Instant::now();
                         progress.count("under load, switches", count.into(), switches.into());
                     }
                     self.seconds = begun.elapsed().as_secs_f64();
@@ -117,7 +118,8 @@ impl Switches {
             let budget = node.spec().memory_bytes;
             let ledger = metrics.get("coel_memory_bytes")? as u64;
             let rss = node.peak_rss_bytes().unwrap_or(0);
-            if ledger > budget || (rss > budget + PEAK_SLACK_BYTES && rss > self.peak_rss_bytes) {
+            let is_new_rss_overrun = rss > budget + PEAK_SLACK_BYTES && rss > self.peak_rss_bytes;
+            if ledger > budget || is_new_rss_overrun {
                 self.overruns += 1;
                 let [ledger, rss, budget] = [ledger, rss, budget].map(Size);
                 self.note(format!(
@@ -125,9 +127,10 @@ impl Switches {
                     node.name()
                 ));
             }
-            (self.budget_bytes, self.samples) = (budget, self.samples + 1);
-            (self.peak_ledger_bytes, self.peak_rss_bytes) =
-                (self.peak_ledger_bytes.max(ledger), self.peak_rss_bytes.max(rss));
+            self.budget_bytes = budget;
+            self.samples += 1;
+            self.peak_ledger_bytes = self.peak_ledger_bytes.max(ledger);
+            self.peak_rss_bytes = self.peak_rss_bytes.max(rss);
             first = first.or(Some(metrics.get(loads)?));
         }
         first.context("there is no node")
@@ -155,7 +158,9 @@ impl Switches {
     }
 
     fn note(&mut self, failure: String) {
-        self.failures.extend((self.failures.len() < FAILURES_SHOWN).then_some(failure));
+        if self.failures.len() < FAILURES_SHOWN {
+            self.failures.push(failure);
+        }
     }
 
     pub fn failures(&self) -> Vec<String> {
@@ -189,7 +194,8 @@ async fn ask(
     let mut rng = SmallRng::seed_from_u64(seed);
     while !*stopped.borrow() {
         let (Some(node), Some(request)) = (nodes.choose(&mut rng), requests.choose(&mut rng)) else { return };
-        if replies.send((request.clone(), node.start(request.clone()).finish().await)).await.is_err() {
+        let reply = node.start(request.clone()).finish().await;
+        if replies.send((request.clone(), reply)).await.is_err() {
             return;
         }
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..PAUSE_MS_MAX))).await;

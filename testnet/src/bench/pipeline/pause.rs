@@ -46,11 +46,17 @@ pub(super) async fn measure(
         entry.start(&Start::Again).await?;
         for _ in 0..rounds {
             let Kill { after_tokens, layers, replayed, pause } = kill_once(&mut machines, standby).await?;
-            if standby { &mut results.standby_pause_s } else { &mut results.pause_s }.push(pause.as_secs_f64());
-            results.standby_kill_tokens.0.extend(standby.then_some(after_tokens as f64));
-            results.standby_replayed.0.extend(standby.then_some(replayed));
+            if standby {
+                results.standby_pause_s.push(pause.as_secs_f64());
+                results.standby_kill_tokens.push(after_tokens as f64);
+                results.standby_replayed.push(replayed);
+            } else {
+                results.pause_s.push(pause.as_secs_f64());
+            }
             let share = layers as f64 / machines.shares.layers() as f64;
-            results.stage_prefill_s.0.extend(whole_prefill_s.map(|seconds| seconds * share));
+            if let Some(seconds) = whole_prefill_s {
+                results.stage_prefill_s.push(seconds * share);
+            }
         }
         progress.done(&format!("the pause with --standby {standby} is measured"));
     }
@@ -87,11 +93,16 @@ async fn kill_once(machines: &mut Machines, standby: bool) -> Result<Kill> {
     let busy = batches(mesh).await?;
     let victim = (1..busy.len()).max_by_key(|node| busy[*node] - idle[*node]).context("there is no remote stage")?;
     let layers = layouts[0].stages_of(mesh.nodes()[victim].name()).map(|stage| stage.range().len()).sum();
-    while reply.receives(after_tokens).await
-        && standby
-        && after_tokens + TOKENS_BEFORE + 2 * TOKENS_AFTER < max_tokens
-        && grown("coel_stage_positions_primed_total").await? as usize + STANDBY_LAG < prompt_tokens + after_tokens
-    {
+    while reply.receives(after_tokens).await && standby {
+        let can_delay = after_tokens + TOKENS_BEFORE + 2 * TOKENS_AFTER < max_tokens;
+        if !can_delay {
+            break;
+        }
+        let primed = grown("coel_stage_positions_primed_total").await? as usize;
+        let has_caught_up = primed + STANDBY_LAG >= prompt_tokens + after_tokens;
+        if has_caught_up {
+            break;
+        }
         after_tokens += TOKENS_BEFORE;
     }
     reply.receives(reply.received() + 1).await;
@@ -105,7 +116,8 @@ async fn kill_once(machines: &mut Machines, standby: bool) -> Result<Kill> {
             reply.finish().await?.complete()?;
             bail!("the reply ended before its stage was killed");
         }
-        pause = pause.max(std::mem::replace(&mut last, Instant::now()).elapsed());
+        let previous = std::mem::replace(&mut last, Instant::now());
+        pause = pause.max(previous.elapsed());
     }
     // The node updates its counters ten times a second.
     tokio::time::sleep(Duration::from_millis(200)).await;

@@ -81,23 +81,31 @@ impl Speculation {
         let results = self.measure(launcher, scratch, &mut progress).await;
         progress.clear();
         let results = results?;
-        Ok(print_report(&if self.json { results.to_json().to_string() } else { results.to_string() }, self.json)?)
+        let report = if self.json { results.to_json().to_string() } else { results.to_string() };
+        Ok(print_report(&report, self.json)?)
     }
 
     fn has(&self, part: SpeculationPart) -> bool {
-        self.parts.contains(&part) || self.parts.is_empty() && (part != SpeculationPart::Llama || self.llama.is_some())
+        if self.parts.is_empty() {
+            part != SpeculationPart::Llama || self.llama.is_some()
+        } else {
+            self.parts.contains(&part)
+        }
     }
 
     /// The setups to measure for a workload, as `(part, speculates)`. Setups that are compared with each other are
     /// adjacent.
     fn setups(&self, workload: Workload, round: u8) -> Vec<(SpeculationPart, bool)> {
-        let is_due = |part: &&SpeculationPart| {
-            self.has(**part) && (workload != Workload::Batch || **part <= SpeculationPart::Lan)
-        };
-        let parts = SpeculationPart::value_variants().iter().filter(is_due);
-        let mut setups: Vec<_> = parts
-            .flat_map(|&part| [(part, part != SpeculationPart::One), (part, part == SpeculationPart::One)])
-            .collect();
+        let mut setups = Vec::new();
+        for &part in SpeculationPart::value_variants() {
+            let runs_batches = matches!(part, SpeculationPart::One | SpeculationPart::Lan);
+            if !self.has(part) || (workload == Workload::Batch && !runs_batches) {
+                continue;
+            }
+            // One machine speculates last, next to the speculating LAN setup that it is compared with.
+            let speculates_first = part != SpeculationPart::One;
+            setups.extend([(part, speculates_first), (part, !speculates_first)]);
+        }
         if round % 2 == 1 {
             setups.reverse();
         }
@@ -115,7 +123,7 @@ impl Speculation {
         progress: &mut Progress,
     ) -> Result<Vec<Machines>> {
         let mut meshes = [None, None];
-        let mut previous_cut = None;
+        let mut previous_cut: Option<Vec<_>> = None;
         for speculates in [false, true].into_iter().cycle().take(STARTS_MAX) {
             let slot = &mut meshes[usize::from(speculates)];
             drop(slot.take());
@@ -123,9 +131,8 @@ impl Speculation {
             let machines = slot.insert(Machines::start(launcher, model, Some(keep), "low", KV_TOKENS, progress).await?);
             let reply = machines.two.client()?.complete(request(PROMPTS[Workload::Prose as usize], 2)).await?;
             let cut = Some(Vec::from_iter(Route::of_usage(&reply.usage).0.iter().map(Hop::range)));
-            if cut == previous_cut
-                || previous_cut.is_some() && !self.has(SpeculationPart::Lan) && !self.has(SpeculationPart::Wan)
-            {
+            let uses_two_machines = self.has(SpeculationPart::Lan) || self.has(SpeculationPart::Wan);
+            if previous_cut.is_some() && (cut == previous_cut || !uses_two_machines) {
                 return Ok(meshes.into_iter().flatten().collect());
             }
             previous_cut = cut;
@@ -158,9 +165,9 @@ impl Speculation {
                         part.name(),
                         if speculates { "on" } else { "off" }
                     );
-                    let client = match llama.as_ref().filter(|_| part == SpeculationPart::Llama) {
-                        Some(llama) => llama.client(speculates),
-                        None => meshes[usize::from(speculates)].prepare(part.link()).await?,
+                    let client = match &llama {
+                        Some(llama) if part == SpeculationPart::Llama => llama.client(speculates),
+                        _ => meshes[usize::from(speculates)].prepare(part.link()).await?,
                     };
                     let (tokens_s, replies) = self.sample(&client, workload).await?;
                     note(format_args!("round {}, {name}: {tokens_s:.1} tokens/s", round + 1));
@@ -181,13 +188,15 @@ impl Speculation {
         let (tokens_s, replies) = if let Some(prompt) = PROMPTS.get(workload as usize) {
             let reply = client.complete(request(prompt, self.max_tokens)).await?;
             ensure!(tokens(&reply) > 1, "the reply to {} is too short to be timed", workload.name());
-            ((tokens(&reply) - 1) as f64 / (reply.last_token_s() - reply.first_token_s()), vec![reply])
+            let decode_s = reply.last_token_s() - reply.first_token_s();
+            ((tokens(&reply) - 1) as f64 / decode_s, vec![reply])
         } else {
             // With the prompts in the prefix cache, nearly all of the time is decode.
             client.complete_all(PROMPTS.map(|prompt| request(prompt, 1)).into()).await?;
             let sampled = |seed: usize| {
                 let mut body = request(PROMPTS[seed % PROMPTS.len()], BATCH_TOKENS.min(self.max_tokens));
-                (body["temperature"], body["seed"]) = (json!(0.8), json!(seed));
+                body["temperature"] = json!(0.8);
+                body["seed"] = json!(seed);
                 body
             };
             let begun = Instant::now();

@@ -43,7 +43,7 @@ pub(super) fn load(nodes: &[StoredModel], precisions: &Precisions, kv_tokens: us
     for (index, (id, _)) in first.experts.iter().enumerate() {
         let name = format!("expert {id}");
         let precision = precisions.of_expert(*id).with_context(|| format!("no node serves {name}"))?;
-        let copies = nodes.iter().filter_map(|node| Some(&node.experts.get(index)?.1));
+        let copies = nodes.iter().filter_map(|node| node.experts.get(index).map(|(_, part)| part));
         block_on(engine.load_expert_tensors(ids::to_model(*id), mappings.any_copy(&name, copies, precision)?))?;
     }
     Ok(LocalModel { engine, text })
