@@ -94,7 +94,8 @@ fn sample_model_updates() -> Vec<Update> {
         ..ResidencyChange::default()
     };
     let place = Command::Place { expect: crate::Epoch(0), model: b, replicas: sample_layout().replicas };
-    let (mut low, high) = (Rung::new("Q2_K", vec![2]), Rung::new("Q8_0", vec![8]));
+    let mut low = Rung::new("Q2_K", vec![2]);
+    let high = Rung::new("Q8_0", vec![8]);
     low.is_registered = true;
     let ranges = Ranges { rung: high.key(), entries: [(0, crate::BlobEntry::of(&[1; 8]))].into() };
     let ladder = Ladder::new(vec![low, high]).expect("the sample is valid");

@@ -149,7 +149,11 @@ impl ModelDetails {
     pub(super) fn drop_replaced_slices(&mut self) {
         if self.ladder.is_some() {
             self.attached = None;
-            self.preparation.iter_mut().flat_map(|it| &mut it.runs).for_each(|(_, bytes)| *bytes = None);
+            if let Some(preparation) = &mut self.preparation {
+                for (_, bytes) in &mut preparation.runs {
+                    *bytes = None;
+                }
+            }
         }
     }
 

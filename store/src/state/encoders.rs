@@ -82,10 +82,10 @@ impl MeshState {
 
     /// Refuses an embedding model or a reranker.
     pub fn check_chat_model(&self, id: ModelId) -> Result<(), UpdateRefusal> {
-        match self.is_embedder(id) {
-            true => Err(UpdateRefusal::Embedder(self.record(id).registration.name.clone())),
-            false => Ok(()),
+        if self.is_embedder(id) {
+            return Err(UpdateRefusal::Embedder(self.record(id).registration.name.clone()));
         }
+        Ok(())
     }
 
     /// The models that generate text.
@@ -105,7 +105,9 @@ impl MeshState {
             let state = Arc::make_mut(&mut state);
             state.models.remove(id);
             state.aliases.retain(|_, model| model != id);
-            state.default.take_if(|model| model == id);
+            if state.default == Some(*id) {
+                state.default = None;
+            }
         }
         state
     }

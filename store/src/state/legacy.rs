@@ -36,18 +36,21 @@ impl MeshState {
         self.apply(Change::of_update(update, self.implied.or(self.default))?, is_scoped, origin)
     }
 
+    /// `is_scoped` is set for the updates that address a command, a freeze or moves to a named model.
     fn apply(&mut self, change: Change, is_scoped: bool, origin: Option<Origin>) -> Step {
         if let Some(heir) = self.heir_by_placement(change, is_scoped) {
             // Work on a copy, so that the default stays if the placement is refused.
             let mut next = self.clone();
             next.pass_on(heir);
-            return apply_change(&mut next, change, origin).inspect(|_| *self = next);
+            let outcome = apply_change(&mut next, change, origin)?;
+            *self = next;
+            return Ok(outcome);
         }
         let old_default = self.default;
         let is_multi_model = self.implied.is_some() || self.tells_models_apart(change, is_scoped);
         let outcome = apply_change(self, change, origin)?;
         if is_multi_model {
-            self.implied = self.implied.or(old_default).filter(|_| self.default.is_some());
+            self.implied = if self.default.is_some() { self.implied.or(old_default) } else { None };
         } else if let Some(heir) = self.heir_by_registration(change, old_default) {
             self.pass_on(heir);
         }
@@ -64,7 +67,8 @@ impl MeshState {
     /// placed.
     fn heir_by_registration(&self, change: Change, old_default: Option<ModelId>) -> Option<ModelId> {
         let Change::Register { id, .. } = change else { return None };
-        (Some(id) < old_default && !self.is_embedder(id) && self.default_record().placement.is_none()).then_some(id)
+        let has_lower_id = old_default.is_some_and(|old| id < old);
+        (has_lower_id && !self.is_embedder(id) && self.default_record().placement.is_none()).then_some(id)
     }
 
     /// Whether `change` starts the multi-model phase.
@@ -83,10 +87,15 @@ impl MeshState {
     fn pass_on(&mut self, heir: ModelId) {
         let old = self.default_record_mut();
         let precision = PrecisionSettings { frozen: None, ..take(&mut old.precision) };
-        let passed = (old.placement.take(), precision, take(&mut old.moves), old.resident.take());
+        let placement = old.placement.take();
+        let moves = take(&mut old.moves);
+        let resident = old.resident.take();
         self.default = Some(heir);
         let new = self.default_record_mut();
-        (new.placement, new.precision, new.moves, new.resident) = passed;
+        new.placement = placement;
+        new.precision = precision;
+        new.moves = moves;
+        new.resident = resident;
     }
 
     /// Whether reports on `id` are refused because it is not loaded. This rule applies only in the multi-model phase.

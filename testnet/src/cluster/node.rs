@@ -136,7 +136,8 @@ impl Node {
 
     /// Assigns it to the machine of another node.
     pub fn place_beside(&mut self, host: Option<Arc<Host>>) {
-        (self.host, self.is_second) = (host, true);
+        self.host = host;
+        self.is_second = true;
     }
 
     /// Its emulated machine, if any.
@@ -382,12 +383,12 @@ impl Node {
         if !self.is_running() {
             return true;
         }
-        let asked = self.ask::<serde_json::Value>(&Request::Stop, |_, _, _| ());
-        let asked = matches!(tokio::time::timeout(STATUS_TIMEOUT, asked).await, Ok(Ok(_)));
+        let request = self.ask::<serde_json::Value>(&Request::Stop, |_, _, _| ());
+        let is_accepted = matches!(tokio::time::timeout(STATUS_TIMEOUT, request).await, Ok(Ok(_)));
         let Some(process) = &mut self.process else {
             return true;
         };
-        if !asked {
+        if !is_accepted {
             process.send(Signal::Terminate);
         }
         let ended = process.wait(STOP_TIMEOUT).await.is_some();
@@ -417,8 +418,11 @@ pub(crate) fn clone_data(from: &Path, to: &Path) -> Result<()> {
         let is_blob = entry.file_name().len() == 2 * blake3::OUT_LEN;
         if kind.is_dir() {
             clone_data(&from, &to)?;
-        } else if kind.is_file() && !(is_blob && std::fs::hard_link(&from, &to).is_ok()) {
-            std::fs::copy(&from, &to).with_context(|| format!("cannot copy {}", from.display()))?;
+        } else if kind.is_file() {
+            let is_linked = is_blob && std::fs::hard_link(&from, &to).is_ok();
+            if !is_linked {
+                std::fs::copy(&from, &to).with_context(|| format!("cannot copy {}", from.display()))?;
+            }
         }
     }
     Ok(())

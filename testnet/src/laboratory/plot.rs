@@ -122,10 +122,11 @@ impl Plot {
             } else {
                 (HPos::Left, format!("▾ {what}"))
             };
-            let at = (chart.backend_coord(&(*x, 0.0)).0, 4 + LINE_HEIGHT as i32 * (index % LABEL_ROWS) as i32);
+            let (pixel_x, _) = chart.backend_coord(&(*x, 0.0));
+            let at = (pixel_x, 4 + LINE_HEIGHT as i32 * (index % LABEL_ROWS) as i32);
             labels.draw_text(&text, &FONT.into_font().color(&GRAY).pos(Pos::new(side, VPos::Top)), at)?;
         }
-        let mut legend_x = chart.backend_coord(&(0.0, 0.0)).0;
+        let (mut legend_x, _) = chart.backend_coord(&(0.0, 0.0));
         let mut names = Vec::<&str>::new();
         for series in &self.series {
             let known = names.iter().position(|name| *name == series.name);
@@ -139,7 +140,8 @@ impl Plot {
             if known.is_none() {
                 let style = FONT.into_font().color(&colour);
                 legend.draw_text(&series.name, &style, (legend_x, 4))?;
-                legend_x += (legend.estimate_text_size(&series.name, &style)?.0 + LINE_HEIGHT) as i32;
+                let (width, _) = legend.estimate_text_size(&series.name, &style)?;
+                legend_x += (width + LINE_HEIGHT) as i32;
                 names.push(&series.name);
             }
         }

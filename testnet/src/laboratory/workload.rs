@@ -104,9 +104,10 @@ pub struct Request {
 pub fn requests(workload: &Workload, asked: &[usize], rng: &mut impl Rng) -> Result<Vec<Request>> {
     let mut at = Duration::ZERO;
     let first = Domain::read_all(&workload.domains)?;
-    let then = Domain::read_all(&workload.shift_to)?;
+    let shifted = Domain::read_all(&workload.shift_to)?;
     let request = |index: usize| {
-        let domains = if is_second_half(index, workload.requests) && !then.is_empty() { &then } else { &first };
+        let is_shifted = is_second_half(index, workload.requests) && !shifted.is_empty();
+        let domains = if is_shifted { &shifted } else { &first };
         let node = asked[index % asked.len()];
         let domain = &domains[index % domains.len()];
         let request = Request { at, node, prompt: domain.draw(workload.prompt_words, rng) };
@@ -116,7 +117,8 @@ pub fn requests(workload: &Workload, asked: &[usize], rng: &mut impl Rng) -> Res
         }
         request
     };
-    Ok((0..if asked.is_empty() { 0 } else { workload.requests }).map(request).collect())
+    let count = if asked.is_empty() { 0 } else { workload.requests };
+    Ok((0..count).map(request).collect())
 }
 
 /// Whether request `index` is in the second half of the workload.

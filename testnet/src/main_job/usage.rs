@@ -50,7 +50,11 @@ impl Usage {
             nodes.push(NodeUsage {
                 hub_bytes: hub_bytes.with_context(|| format!("{name} does not report its downloads"))?,
                 // With offload, `--memory` is only the host's part of the budget.
-                budget_bytes: mesh.gpu().map_or(node.spec().memory_bytes, |_| reported.memory_budget_bytes),
+                budget_bytes: if mesh.gpu().is_some() {
+                    reported.memory_budget_bytes
+                } else {
+                    node.spec().memory_bytes
+                },
                 peak_rss_bytes: node
                     .pid()
                     .and_then(|pid| peaks.of(pid))
@@ -78,21 +82,25 @@ impl Usage {
 
     /// Every limit that was exceeded.
     pub(crate) fn failures(&self) -> Vec<String> {
-        let over = self.nodes.iter().filter(|node| node.peak_rss_bytes > self.peak_limit_bytes(node));
-        let over = over.map(|node| {
-            format!(
-                "{} peaked at {} and may use {} with a budget of {}",
-                node.name,
-                Size(node.peak_rss_bytes),
-                Size(self.peak_limit_bytes(node)),
-                Size(node.budget_bytes)
-            )
-        });
-        let repeated = self.pull.filter(|(_, limit)| self.hub_bytes() > *limit);
-        over.chain(
-            repeated.map(|(copy, _)| format!("{} was downloaded; one copy has {}", Size(self.hub_bytes()), Size(copy))),
-        )
-        .collect()
+        let mut failures = Vec::new();
+        for node in &self.nodes {
+            let limit_bytes = self.peak_limit_bytes(node);
+            if node.peak_rss_bytes > limit_bytes {
+                failures.push(format!(
+                    "{} peaked at {} and may use {} with a budget of {}",
+                    node.name,
+                    Size(node.peak_rss_bytes),
+                    Size(limit_bytes),
+                    Size(node.budget_bytes)
+                ));
+            }
+        }
+        if let Some((copy, limit)) = self.pull
+            && self.hub_bytes() > limit
+        {
+            failures.push(format!("{} was downloaded; one copy has {}", Size(self.hub_bytes()), Size(copy)));
+        }
+        failures
     }
 
     /// Adds the figures to the report's JSON document.

@@ -58,9 +58,9 @@ impl Survivor {
                 let _ = apply_entry(&mut state, &entry);
             }
         }
-        let (vote, last) = log.end()?;
-        let last = last.max(covered);
-        let last = last.map_or(LogEnd::default(), |last| LogEnd { term: last.leader_id.term, index: last.index });
+        let (vote, last_entry) = log.end()?;
+        let last_id = last_entry.max(covered);
+        let last = last_id.map_or(LogEnd::default(), |id| LogEnd { term: id.leader_id.term, index: id.index });
         let term = vote.map_or(0, |vote| vote.leader_id.term).max(last.term);
         Ok((!state.members.is_empty()).then_some(Self { identity, state, term, last }))
     }

@@ -108,7 +108,8 @@ mod append {
     /// Term, leader and index of an entry.
     type Place = (u64, NodeId, u64);
 
-    /// An array of the term, the leader, `prev_log_id`, and `leader_commit` if that differs from `prev_log_id`.
+    /// An array of the term, the leader, `prev_log_id`, and `leader_commit` if that differs from `prev_log_id`. The
+    /// last is wrapped in an array, so that a `leader_commit` of `None` can be told from an omitted one.
     #[derive(Serialize, Deserialize)]
     pub struct Heartbeat(
         u64,

@@ -88,11 +88,12 @@ impl RollbackDetector {
 
     /// Whether this node may acknowledge entries of a leader of this term.
     pub fn may_follow(&self, local: &LocalMember, term: u64) -> bool {
-        self.may_vote() || {
-            let mut query = lock(&self.query);
-            query.learn(local.electors());
-            query.may_follow(local.identity.node, term)
+        if self.may_vote() {
+            return true;
         }
+        let mut query = lock(&self.query);
+        query.learn(local.electors());
+        query.may_follow(local.identity.node, term)
     }
 
     /// Whether this log is invalid, so that the node must rejoin under a new id.
@@ -108,8 +109,8 @@ impl RollbackDetector {
             others.heard(node, progress, &history)
         };
         let found = *lock(&self.durable);
-        if let Some(diverged) =
-            sole_voter_standing(found, progress.applied, is_new_conflict).filter(|_| local.votes_alone())
+        if let Some(diverged) = sole_voter_standing(found, progress.applied, is_new_conflict)
+            && local.votes_alone()
         {
             self.invalidate(diverged);
         }
@@ -154,8 +155,8 @@ impl RollbackDetector {
     }
 
     /// Publishes the diverged members, and checks whether they are a majority.
-    fn compare(&self, local: &LocalMember, news: Option<(NodeId, u64)>) {
-        if let Some((node, index)) = news {
+    fn compare(&self, local: &LocalMember, new_conflict: Option<(NodeId, u64)>) {
+        if let Some((node, index)) = new_conflict {
             tracing::error!(%node, index, "the log of another member has diverged from this node's");
         }
         let state = Arc::clone(&local.state.borrow());
@@ -163,9 +164,9 @@ impl RollbackDetector {
         let mut others = lock(&self.others);
         others.retain(|node| state.members.contains_key(node));
         self.diverged.send_if_modified(|diverged| {
-            let news = diverged != others.diverged();
+            let is_changed = diverged != others.diverged();
             diverged.clone_from(others.diverged());
-            news
+            is_changed
         });
         if let Some(diverged) = others.standing(&voters) {
             self.invalidate(diverged);
@@ -204,11 +205,11 @@ impl RollbackDetector {
     fn invalidate(&self, standing: Standing) {
         self.standing.send_if_modified(|now| {
             // Keep the first cause.
-            let news = !now.is_lost();
-            if news {
+            let is_changed = !now.is_lost();
+            if is_changed {
                 *now = standing;
             }
-            news
+            is_changed
         });
     }
 
@@ -222,11 +223,11 @@ impl RollbackDetector {
             self.invalidate(standing);
         } else {
             self.standing.send_if_modified(|now| {
-                let news = !now.is_lost() && *now != standing && *now != Standing::Confirmed;
-                if news {
+                let is_changed = !now.is_lost() && *now != standing && *now != Standing::Confirmed;
+                if is_changed {
                     *now = standing;
                 }
-                news
+                is_changed
             });
         }
         *self.standing.borrow()
@@ -272,7 +273,9 @@ pub(in crate::log) async fn save_acknowledged(local: &LocalMember) {
 
 async fn save_records(local: &LocalMember, saved: &mut StoredRecords) {
     let state = Arc::clone(&local.state.borrow());
-    state.members.keys().for_each(|node| _ = local.rollback.note_admission(local, *node));
+    for &node in state.members.keys() {
+        local.rollback.note_admission(local, node);
+    }
     let known = {
         let mut others = lock(&local.rollback.others);
         let history = lock(&local.rollback.history);

@@ -120,14 +120,16 @@ pub(in crate::log) async fn credited(local: &LocalMember, last: Option<LogId>) -
         let disk = lock(&local.disk).clone();
         disk.and_then(|disk| SledLog::log_id_in(disk, last.index)) == Some(last)
     };
-    if last >= own || !last.is_some_and(is_here) {
+    let is_proper_prefix = last < own && last.is_some_and(is_here);
+    if !is_proper_prefix {
         return last;
     }
     let is_being_demoted = local.raft.with_raft_state(move |state| {
         let joint = state.membership_state.committed();
         let next = state.membership_state.effective();
-        let [voted, votes] = [joint, next].map(|group| group.voter_ids().any(|voter| voter == node));
-        voted && !votes && *joint.log_id() <= last
+        let was_voter = joint.voter_ids().any(|voter| voter == node);
+        let is_voter = next.voter_ids().any(|voter| voter == node);
+        was_voter && !is_voter && *joint.log_id() <= last
     });
     if is_being_demoted.await.unwrap_or(false) { own } else { last }
 }

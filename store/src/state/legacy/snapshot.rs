@@ -91,13 +91,15 @@ pub(crate) fn upgrade(state: StoredState, mut rest: StoredExtensions) -> MeshSta
     let (default, implied, mut loaded, unloaded_at, mut others) = match rest.table {
         Some(table) => (Some(table.default), Some(table.original), table.loaded, table.unloaded_at, table.others),
         None => {
-            let first = models.keys().find(|id| rest.details.get(id).is_none_or(|details| details.embedder.is_none()));
-            let default = placement.as_ref().map(|placed| placed.model).or(first.copied());
+            let first_chat_model =
+                models.keys().find(|id| rest.details.get(id).is_none_or(|details| details.embedder.is_none()));
+            let default = placement.as_ref().map(|placed| placed.model).or(first_chat_model.copied());
             let loaded = default.map(|id| (id, Resident::new(rest.loads, None))).into_iter().collect();
             (default, None, loaded, BTreeMap::new(), BTreeMap::new())
         }
     };
     let StoredExtensions { frozen, moves, .. } = rest;
+    // The top-level data goes to the default model, or to the template if that model is not registered.
     let mut own = Some(StoredModel { placement, precisions, preference, preferred, frozen, moves });
     let record = |(id, model): (ModelId, Model)| {
         let stored = if default == Some(id) { own.take() } else { others.remove(&id) };

@@ -102,7 +102,8 @@ impl Nodes {
                 note(format_args!("  at {} s: {now}", begun.elapsed().as_secs()));
                 reported = Instant::now();
                 if now != state {
-                    (state, changed) = (now, reported);
+                    state = now;
+                    changed = reported;
                 }
                 let is_moving = changed.elapsed() < steps::STEP_LIMIT && begun.elapsed() < STEP_LIMIT;
                 ensure!(is_moving, "the mesh does not serve: {state}");

@@ -125,8 +125,9 @@ impl Scores {
     /// Computes the scores from each sample's summed divergences.
     fn of(samples: &[[f64; 3]], tokens: usize) -> Self {
         let totals = [0, 1, 2].map(|index| samples.iter().map(|sample| sample[index]).sum::<f64>());
-        let gain = totals[0] - totals[1];
-        let gap = totals[0] - totals[2];
+        let [total_before, total_after, total_best] = totals;
+        let gain = total_before - total_after;
+        let gap = total_before - total_best;
         let gap_closed = (gap > 0.0).then(|| {
             // The delta method for a ratio of paired sums.
             let residuals = samples.iter().map(|[before, after, best]| before - after - gain / gap * (before - best));
@@ -155,8 +156,8 @@ pub(in crate::bench) fn divergence(exact: &[f32], other: &[f32]) -> f64 {
     };
     let exact_sum = log_sum(exact);
     let other_sum = log_sum(other);
-    let each = exact.iter().zip(other).map(|(p, q)| (f64::from(*p) - exact_sum, f64::from(*q) - other_sum));
-    each.map(|(p, q)| p.exp() * (p - q)).sum()
+    let log_probs = exact.iter().zip(other).map(|(p, q)| (f64::from(*p) - exact_sum, f64::from(*q) - other_sum));
+    log_probs.map(|(log_p, log_q)| log_p.exp() * (log_p - log_q)).sum()
 }
 
 #[cfg(test)]

@@ -123,7 +123,8 @@ impl Report {
         let median = |peaks: &[u64]| Samples(peaks.iter().map(|bytes| *bytes as f64).collect()).median();
         let mut medians = self.round_peaks_bytes.rchunks(third).filter_map(median);
         let late = medians.next()? as u64;
-        Some(late.saturating_sub(medians.next()? as u64))
+        let middle = medians.next()? as u64;
+        Some(late.saturating_sub(middle))
     }
 
     fn figures(&self) -> [Figure; 4] {
@@ -177,7 +178,8 @@ pub(super) async fn run(soak: &Soak, budget_bytes: u64, launcher: &Launcher, scr
     };
     run.measure(soak).await.with_context(|| format!("the soak failed\n{}", run.node.tail()))?;
     let report = run.report;
-    print_report(&if soak.json { serde_json::to_string(&report)? } else { report.text() }, soak.json)?;
+    let text = if soak.json { serde_json::to_string(&report)? } else { report.text() };
+    print_report(&text, soak.json)?;
     let missed = report.missed();
     ensure!(missed.is_empty(), "the soak failed with --seed {}: {}", soak.seed, missed.join("; "));
     Ok(())
@@ -205,7 +207,8 @@ impl Run<'_> {
         self.meter.follow(self.node);
         for (index, tokens) in VOCABULARIES.into_iter().enumerate() {
             self.import(&chat_name(tokens)).await?;
-            match index + 1 {
+            let registered = index + 1;
+            match registered {
                 1 => self.report.restart_alone_bytes = self.restart().await?,
                 RESTART_MODELS => {
                     // An import loads its model if it fits, and a restart loads it again.

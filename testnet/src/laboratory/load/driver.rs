@@ -39,6 +39,7 @@ pub struct LoadDriver {
     /// One for each episode.
     phases: Vec<Phase>,
     machines: BTreeMap<usize, Machine>,
+    /// Polled statuses, each with its arrival time and its node's index.
     statuses: mpsc::Receiver<(Instant, usize, FullStatus)>,
     _pollers: JoinSet<()>,
     /// Placement moves that are already in the trace, or that happened before the run.
@@ -168,9 +169,13 @@ impl LoadDriver {
         while let Ok((at, observer, status)) = self.statuses.try_recv() {
             let at_s = at.saturating_duration_since(begun).as_secs_f64();
             self.trace.observations.push(Observation::new(at_s, observer, &status, &self.names));
-            for new in status.extra.placement.moves.iter().filter(|one| self.known_moves.insert(key(one))) {
-                let at_s = now_s - now_ms.saturating_sub(new.at_ms) as f64 / 1e3;
-                self.trace.moves.push(Happened { at_s: at_s.max(0.0), what: new.text.clone() });
+            for moved in &status.extra.placement.moves {
+                let is_new = self.known_moves.insert(key(moved));
+                if !is_new {
+                    continue;
+                }
+                let moved_s = now_s - now_ms.saturating_sub(moved.at_ms) as f64 / 1e3;
+                self.trace.moves.push(Happened { at_s: moved_s.max(0.0), what: moved.text.clone() });
             }
         }
     }

@@ -81,7 +81,9 @@ impl Trace {
     /// The time from `from_s` until the mesh was back at its baseline and stayed there up to `until_s`.
     pub fn restored_s(&self, from_s: f64, until_s: f64) -> Option<f64> {
         let period = self.by(self.witness).filter(|seen| (from_s..until_s).contains(&seen.at_s));
-        period.rev().take_while(|seen| seen.holdings.covers(&self.baseline)).last().map(|seen| seen.at_s - from_s)
+        // Walk back from the end for as long as the mesh is at its baseline.
+        let earliest = period.rev().take_while(|seen| seen.holdings.covers(&self.baseline)).last()?;
+        Some(earliest.at_s - from_s)
     }
 }
 

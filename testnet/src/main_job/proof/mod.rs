@@ -163,7 +163,10 @@ impl Noise {
 
 impl Proof {
     pub fn failures(&self) -> Vec<String> {
-        self.outcome.as_ref().err().map(ToString::to_string).into_iter().collect()
+        match &self.outcome {
+            Ok(_) => Vec::new(),
+            Err(difference) => vec![difference.to_string()],
+        }
     }
 
     /// The report's `reference` field.

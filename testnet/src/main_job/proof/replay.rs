@@ -76,7 +76,11 @@ pub(super) fn replay(
             && !step.is(token, tokenizer)
         {
             // Raising the logit, instead of comparing log-probabilities, lets the repetition penalty count.
-            (0..).zip(&mut logits).filter(|(id, _)| step.is(*id, tokenizer)).for_each(|(_, logit)| *logit += nats);
+            for (id, logit) in (0..).zip(&mut logits) {
+                if step.is(id, tokenizer) {
+                    *logit += nats;
+                }
+            }
             token = pick(&logits)?.token;
             agreement.near_ties.push(position);
         }
@@ -102,7 +106,7 @@ enum Step<'a> {
 }
 
 impl Step<'_> {
-    /// The API spells tokens, and several ids can have one spelling.
+    /// Whether this step is the token `id`. The API returns a token's bytes, which several ids can share.
     fn is(&self, id: u32, tokenizer: &Tokenizer) -> bool {
         match self {
             Self::Token(token) => tokenizer.token_bytes(id) == token.bytes,
