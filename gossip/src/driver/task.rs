@@ -271,8 +271,8 @@ impl Driver {
     }
 
     fn set_members(&mut self, desired: &BTreeMap<PeerId, Vec<Multiaddr>>) {
-        let others = || desired.iter().filter(|(peer, _)| **peer != self.endpoint.me);
-        let given: BTreeMap<PeerId, Vec<Multiaddr>> = others().map(|(peer, at)| (*peer, at.clone())).collect();
+        let mut given = desired.clone();
+        given.remove(&self.endpoint.me);
         let members: BTreeSet<PeerId> = given.keys().copied().collect();
         let before = std::mem::replace(&mut self.members, members.clone());
         let limits = &mut self.swarm.behaviour_mut().limits;
@@ -312,7 +312,9 @@ impl Driver {
             // Idle streams would keep the connection open.
             self.pool.forget(&peer);
             self.unlink(peer);
-            if self.reflections.get(&peer).is_some_and(|streams| streams.iter().any(|stream| !stream.is_closed())) {
+            let inbound = self.reflections.get(&peer);
+            let has_open_stream = inbound.is_some_and(|streams| streams.iter().any(|stream| !stream.is_closed()));
+            if has_open_stream {
                 // The peer still has this node as a neighbour.
                 self.feed_state(state::Input::Linked(peer));
             }
@@ -368,7 +370,9 @@ impl Driver {
             })) => self.on_identified(peer_id, connection_id, &info),
             SwarmEvent::Behaviour(BehaviourEvent::Mdns(mdns::Event::Discovered(found))) => {
                 let mut by_peer: BTreeMap<PeerId, Vec<Multiaddr>> = BTreeMap::new();
-                found.into_iter().for_each(|(peer, address)| by_peer.entry(peer).or_default().push(address));
+                for (peer, address) in found {
+                    by_peer.entry(peer).or_default().push(address);
+                }
                 for (peer, addresses) in by_peer {
                     if self.book.announced(peer, &addresses) {
                         self.feed_detector(liveness::Input::AddressLearned(peer));
@@ -416,12 +420,16 @@ impl Driver {
         if is_broken && let Some(remote) = self.connections.remote(&peer, id) {
             // Probe the port directly, since a dial may hang on another address. Repeat, because an exiting process may
             // close its listener last.
-            [TICK, 2 * TICK, 4 * TICK].into_iter().for_each(|pause| self.check_port(peer, remote, pause));
+            for pause in [TICK, 2 * TICK, 4 * TICK] {
+                self.check_port(peer, remote, pause);
+            }
         }
         self.paths.closed(&peer, id);
         let was_tcp = self.connections.remote(&peer, id).is_some_and(is_tcp);
-        if !self.connections.remove(&peer, id) {
-            if is_broken && was_tcp && !self.connections.has_tcp(&peer) {
+        let was_last = self.connections.remove(&peer, id);
+        if !was_last {
+            let last_tcp_broke = is_broken && was_tcp && !self.connections.has_tcp(&peer);
+            if last_tcp_broke {
                 // Consume earlier frames first, so that the next tick does not take them as a sign of life.
                 self.take_heard(peer);
                 // TCP reports a dead process at once, but the remaining QUIC connection does not.

@@ -25,18 +25,25 @@ pub async fn original_at(identity: &Identity, addresses: &[Multiaddr]) -> Result
     let builder = builder.with_tcp(tcp::Config::default(), Tls::new, yamux::Config::default);
     let builder = builder.map_err(|error| transport(&error))?;
     let mut swarm = builder.with_behaviour(|_| dummy::Behaviour).map_err(|error| transport(&error))?.build();
-    let mut open = addresses.iter().filter(|address| swarm.dial((*address).clone()).is_ok()).count();
-    let ask = async {
-        while open > 0 {
+    let mut pending_dials = 0_usize;
+    for address in addresses {
+        if swarm.dial(address.clone()).is_ok() {
+            pending_dials += 1;
+        }
+    }
+    let find_original = async {
+        while pending_dials > 0 {
             match swarm.select_next_some().await {
                 SwarmEvent::OutgoingConnectionError { error: DialError::LocalPeerId { address }, .. } => {
                     return Some(address);
                 }
-                SwarmEvent::OutgoingConnectionError { .. } | SwarmEvent::ConnectionEstablished { .. } => open -= 1,
+                SwarmEvent::OutgoingConnectionError { .. } | SwarmEvent::ConnectionEstablished { .. } => {
+                    pending_dials -= 1
+                }
                 _ => {}
             }
         }
         None
     };
-    Ok(tokio::time::timeout(CONNECT_TIMEOUT, ask).await.unwrap_or(None))
+    Ok(tokio::time::timeout(CONNECT_TIMEOUT, find_original).await.unwrap_or(None))
 }

@@ -159,13 +159,13 @@ impl<B: Backend, K: Primitives<B>> Runner<B, K> {
         let Recorded { graph, frozen } = recorded;
         let Self { spec, primitives, threads, .. } = self;
         let x = graph.input(input.rows, spec.residual_width(), needs_input_gradient);
-        let none = LayerAdapter::default();
+        let no_updates = LayerAdapter::default();
         let ops = Recording {
             primitives,
             frozen,
             vectors: &lent.vectors,
             activation: spec.layers()[visit.layer].activation,
-            adapter: visit.adapter.get(&visit.layer).unwrap_or(&none),
+            adapter: visit.adapter.get(&visit.layer).unwrap_or(&no_updates),
             pieces: pieces(spec, visit.layer),
             graph: RefCell::new(&mut *graph),
         };
@@ -174,8 +174,8 @@ impl<B: Backend, K: Primitives<B>> Runner<B, K> {
         let tokens = input.lookups.beside(&x);
         let mut routing = Routing::default();
         let output = Layer::new(spec, visit.layer, &ops).apply(x, &mut sequences, tokens, |x, gates, chosen| {
-            let (routes, used) = Routes::new(gates.dims::<2>()[1], chosen);
-            routing = used;
+            let (routes, statistics) = Routes::new(gates.dims::<2>()[1], chosen);
+            routing = statistics;
             ops.experts(x, gates, routes)
         });
         let output = sequences.unused.into_iter().fold(output, tie);
@@ -194,11 +194,15 @@ impl<B: Backend, K: Primitives<B>> Runner<B, K> {
         let (mut recorded, input) = match entry.kept {
             Kept::Input(input) => (self.start(true), Some(input)),
             Kept::Activations(kept) => {
-                (*kept.downcast().map_err(|_| Error::Invalid("the tape was recorded on another device".into()))?, None)
+                let recorded = kept
+                    .downcast::<Recorded<B, K::Matrix>>()
+                    .map_err(|_| Error::Invalid("the tape was recorded on another device".into()))?;
+                (*recorded, None)
             }
         };
         let lent = self.lend(visit, &recorded.frozen)?;
         if let Some(input) = input {
+            // Only the input was saved, so recompute the activations.
             self.record(visit, &mut recorded, &lent, input, entry.needs_input_gradient);
         }
         let shape = [visit.layout.positions.len(), self.spec.residual_width()];
@@ -209,9 +213,9 @@ impl<B: Backend, K: Primitives<B>> Runner<B, K> {
                 let (da, dbt) = place.of(&values).split_at(place.sizes[0]);
                 let added =
                     gradients.get_mut(&visit.layer).and_then(|sums| place.piece.add_to(sums, [da, dbt], accumulate));
-                added.ok_or_else(|| {
-                    Error::Invalid("the adapter changed between the forward and the backward pass".into())
-                })?;
+                if added.is_none() {
+                    return Err(Error::Invalid("the adapter changed between the forward and the backward pass".into()));
+                }
             }
         }
         Ok(derivatives.input.map(|input| self.primitives.download(input)).unwrap_or_default())
@@ -236,9 +240,9 @@ impl<B: Backend, K: Primitives<B>> Passes for Runner<B, K> {
         for (layer, lookups) in layers.clone().zip(lookups) {
             // The embedding is frozen, so nothing before the model's first update needs a gradient.
             let needs_input_gradient = layers.start > 0 || !entries.is_empty();
-            let needed = needs_input_gradient || adapter.get(&layer).is_some_and(|updates| !updates.is_empty());
+            let needs_backward = needs_input_gradient || adapter.get(&layer).is_some_and(|updates| !updates.is_empty());
             let (is_taped, keeps_activations) = match keep {
-                Keep::Tape { activations } if needed => (true, layers.end - layer <= activations),
+                Keep::Tape { activations } if needs_backward => (true, layers.end - layer <= activations),
                 _ => (false, false),
             };
             stream = borrow(source, Part::Layer(layer), |tensors| {
@@ -254,7 +258,10 @@ impl<B: Backend, K: Primitives<B>> Passes for Runner<B, K> {
                     selection = next_selection;
                 }
                 if is_taped {
-                    let kept = saved_input.map_or_else(|| Kept::Activations(Box::new(recorded)), Kept::Input);
+                    let kept = match saved_input {
+                        Some(input) => Kept::Input(input),
+                        None => Kept::Activations(Box::new(recorded)),
+                    };
                     entries.push(Entry { needs_input_gradient, kept });
                 }
                 Ok(self.primitives.download(output))

@@ -20,12 +20,12 @@ impl Routes {
     pub(crate) fn new(count: usize, chosen: &Chosen) -> (Self, Routing) {
         let mut rows = vec![Vec::new(); count];
         let mut mass = vec![0.0; count];
-        for (row, chosen) in chosen.iter().enumerate() {
-            for &(expert, weight) in chosen {
+        for (row, experts) in chosen.iter().enumerate() {
+            for &(expert, weight) in experts {
                 // Hash routing may choose an expert twice for one row. Its weights then add up.
-                let rows = &mut rows[usize::from(expert)];
-                if rows.last() != Some(&row) {
-                    rows.push(row);
+                let expert_rows = &mut rows[usize::from(expert)];
+                if expert_rows.last() != Some(&row) {
+                    expert_rows.push(row);
                 }
                 mass[usize::from(expert)] += f64::from(weight);
             }
@@ -41,7 +41,9 @@ impl Routes {
 
     /// The flat indices of an expert's rows in a matrix `[n, experts]`.
     pub(crate) fn cells(&self, expert: u16) -> impl Iterator<Item = usize> {
-        self.0[usize::from(expert)].iter().map(move |row| row * self.0.len() + usize::from(expert))
+        let experts = self.0.len();
+        let column = usize::from(expert);
+        self.0[column].iter().map(move |row| row * experts + column)
     }
 }
 

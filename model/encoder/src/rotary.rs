@@ -4,7 +4,12 @@ use coel_kernels::angles::Angles;
 
 /// `base^(-i / count)` for each `i` below `count`.
 pub fn frequencies(base: f32, count: usize) -> Vec<f32> {
-    (0..count).map(|index| 1.0 / libm::pow(base.into(), (index as f32 / count as f32).into()) as f32).collect()
+    let frequency = |index: usize| {
+        let exponent = index as f32 / count as f32;
+        let power = libm::pow(f64::from(base), f64::from(exponent)) as f32;
+        1.0 / power
+    };
+    (0..count).map(frequency).collect()
 }
 
 /// A table with a row for every `axes` consecutive positions. Each position contributes one angle per frequency.

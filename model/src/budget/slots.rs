@@ -23,13 +23,18 @@ impl SlotCut {
             Self { sessions, freed_bytes: slot_bytes * freed_slots as u64 }
         };
         let enough = (SESSIONS_MIN..=usual.sessions()).map(cut).rfind(|cut| cut.freed_bytes >= missing_bytes);
-        Some(enough.unwrap_or_else(|| cut(SESSIONS_MIN))).filter(|cut| cut.freed_bytes > 0)
+        let chosen = enough.unwrap_or_else(|| cut(SESSIONS_MIN));
+        (chosen.freed_bytes > 0).then_some(chosen)
     }
 }
 
 /// The slots for a KV cache of `kv_tokens`, with at most `sessions_max` sessions.
 pub(crate) fn state_slots(kv_tokens: usize, sessions_max: Option<usize>) -> StateSlots {
-    StateSlots::for_tokens(sessions_max.map_or(kv_tokens, |sessions| kv_tokens.min(StateSlots::tokens_for(sessions))))
+    let tokens = match sessions_max {
+        Some(sessions) => kv_tokens.min(StateSlots::tokens_for(sessions)),
+        None => kv_tokens,
+    };
+    StateSlots::for_tokens(tokens)
 }
 
 #[cfg(test)]

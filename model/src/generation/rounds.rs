@@ -36,8 +36,8 @@ pub async fn generate_speculating<D: Driver, G: Guide<D::Error>>(
             }
             windows = speculation.send(&sequence, masks);
         }
-        let oldest = speculation.oldest();
-        let yielded = if oldest.is_some() {
+        let oldest_window = speculation.oldest();
+        let yielded = if oldest_window.is_some() {
             let verdict = driver.verify(speculation.tokens(), windows).await?;
             verdict.map(|verdict| speculation.receive(verdict).into_iter().map(Next::Chosen).collect())
         } else {
@@ -51,6 +51,7 @@ pub async fn generate_speculating<D: Driver, G: Guide<D::Error>>(
             continue;
         };
         for next in yielded {
+            // A token that is already chosen and unconstrained is cheap to accept, so it needs no other thread.
             let is_trivial = is_free && matches!(next, Next::Chosen(_));
             let sample = move || accept(&mut sequence, &mut guide, next).map(|emitted| (sequence, guide, emitted));
             let emitted;
@@ -61,7 +62,7 @@ pub async fn generate_speculating<D: Driver, G: Guide<D::Error>>(
                 break;
             }
         }
-        if let Some(window) = oldest {
+        if let Some(window) = oldest_window {
             let kept = &sequence.tokens()[window.start..sequence.tokens().len() - 1];
             driver.keep(window, kept, speculation.take_counts())?;
         }
@@ -86,9 +87,10 @@ async fn step<D: Driver, G: Guide<D::Error>>(
         Some(count) if is_free => Want::Top(count),
         _ => Want::Last,
     };
-    let mut mask = match is_free {
-        true => Mask::Ready(guide, None),
-        false => Mask::Pending(D::spawn(move || guide.allowed().map(|allowed| (guide, allowed)))),
+    let mut mask = if is_free {
+        Mask::Ready(guide, None)
+    } else {
+        Mask::Pending(D::spawn(move || guide.allowed().map(|allowed| (guide, allowed))))
     };
     let advanced = loop {
         if let Some(logits) = prefilled.take() {

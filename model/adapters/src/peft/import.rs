@@ -36,9 +36,12 @@ pub fn import(path: &Path, spec: &ModelSpec) -> Result<Adapter, AdapterError> {
 }
 
 fn read(dir: &Path, file: &Path, bytes: &[u8], config: &Config, spec: &ModelSpec) -> Result<Adapter, AdapterError> {
-    let damaged = |error| match bytes.starts_with(b"version https://git-lfs") {
-        true => unusable(file, "it is a Git LFS pointer, not the weights; run `git lfs pull`"),
-        false => unusable(file, format!("it is incomplete or not a safetensors file ({error})")),
+    let damaged = |error| {
+        if bytes.starts_with(b"version https://git-lfs") {
+            unusable(file, "it is a Git LFS pointer, not the weights; run `git lfs pull`")
+        } else {
+            unusable(file, format!("it is incomplete or not a safetensors file ({error})"))
+        }
     };
     let (_, header) = SafeTensors::read_metadata(bytes).map_err(damaged)?;
     let tensors = SafeTensors::deserialize(bytes).map_err(damaged)?;
@@ -61,39 +64,50 @@ fn read(dir: &Path, file: &Path, bytes: &[u8], config: &Config, spec: &ModelSpec
     };
     adapter.metadata.chat_format = templates::read(dir, configured)?;
 
-    let modules = modules(spec, &tensors)?;
+    add_modules(&mut adapter, &modules(spec, &tensors)?, config, spec)?;
+    adapter.check(spec)?;
+    adapter.prune();
+    Ok(adapter)
+}
+
+/// Adds the update of each module to `adapter`. An expert's separate gate and up are fused into one update.
+fn add_modules(
+    adapter: &mut Adapter,
+    modules: &[Module<'_>],
+    config: &Config,
+    spec: &ModelSpec,
+) -> Result<(), AdapterError> {
     // A square matrix does not show its orientation (Granite's gate_up_proj is square), but the other fused parameter
     // does.
     let mut fused = modules.iter().filter(|module| module.place == Place::Experts);
-    let shown = fused.find_map(|module| module.fused(config, spec).ok()?.is_oriented);
-    let is_oriented = shown.unwrap_or(config.is_oriented || names::alternates_experts(spec));
+    let from_shapes = fused.find_map(|module| module.fused(config, spec).ok()?.is_oriented);
+    let is_oriented = from_shapes.unwrap_or(config.is_oriented || names::alternates_experts(spec));
     let mut halves = BTreeMap::<(usize, u16), [Option<Lora>; 2]>::new();
-    for module in &modules {
+    for module in modules {
         let added = match module.place {
             Place::Matrix(target) => module
                 .lora(config, spec, target, 1)
-                .and_then(|lora| add(&mut adapter, module.layer, target, lora, &module.name)),
+                .and_then(|lora| add(adapter, module.layer, target, lora, &module.name)),
             Place::ExpertHalf { expert, half } => {
                 module.lora(config, spec, Target::ExpertGateUp(expert), 2).and_then(|lora| {
                     let pair = halves.entry((module.layer, expert)).or_default();
                     check_vacant(pair[half].replace(lora), &module.name)
                 })
             }
-            Place::Experts => module.add_experts(config, spec, is_oriented, &mut adapter),
+            Place::Experts => module.add_experts(config, spec, is_oriented, adapter),
         };
         added.map_err(|error| module.explain(error, config))?;
     }
     for ((layer, expert), halves) in halves {
         let name = format!("expert {expert} of layer {layer}");
-        add(&mut adapter, layer, Target::ExpertGateUp(expert), join(&halves)?, &name)?;
+        add(adapter, layer, Target::ExpertGateUp(expert), join(&halves)?, &name)?;
     }
-    adapter.check(spec)?;
-    adapter.prune();
-    Ok(adapter)
+    Ok(())
 }
 
 fn add(adapter: &mut Adapter, layer: usize, target: Target, lora: Lora, name: &str) -> Result<(), AdapterError> {
-    check_vacant(adapter.layers.entry(layer).or_default().insert(target, lora.trimmed()), name)
+    let previous = adapter.layers.entry(layer).or_default().insert(target, lora.trimmed());
+    check_vacant(previous, name)
 }
 
 fn check_vacant(previous: Option<Lora>, name: &str) -> Result<(), AdapterError> {
@@ -116,6 +130,7 @@ fn join(halves: &[Option<Lora>; 2]) -> Result<Lora, AdapterError> {
         rank += lora.rank();
         a.extend(lora.a());
         for row in lora.bt().chunks(width) {
+            // Zeros fill the columns of the other half: before this row for up, after it for gate.
             bt.resize(bt.len() + half * width, 0.0);
             bt.extend(row.iter().map(|value| value * factor));
             bt.resize(bt.len() + (1 - half) * width, 0.0);
@@ -175,7 +190,7 @@ struct FusedParameter {
 /// Pairs up the tensors, and refuses those that coel would have to ignore.
 fn modules<'a>(spec: &ModelSpec, tensors: &SafeTensors<'a>) -> Result<Vec<Module<'a>>, AdapterError> {
     let mut sorted = tensors.tensors();
-    sorted.sort_by(|a, b| a.0.cmp(&b.0));
+    sorted.sort_by(|(a, _), (b, _)| a.cmp(b));
     let mut pairs = BTreeMap::<String, [Option<Factor>; 2]>::new();
     for (name, tensor) in sorted {
         let Some((module, factor)) = names::factor(&name) else {
@@ -208,6 +223,7 @@ fn modules<'a>(spec: &ModelSpec, tensors: &SafeTensors<'a>) -> Result<Vec<Module
         }
         match names::place(spec, &name) {
             Ok((layer, place)) => modules.push(Module { name, layer, place, a, b }),
+            // An update that is zero has no effect, so it can be left out.
             Err(_) if is_zero(&b.values()) || is_zero(&a.values()) => {}
             Err(what) => {
                 return Err(AdapterError::Unsupported(format!(
@@ -223,13 +239,13 @@ fn modules<'a>(spec: &ModelSpec, tensors: &SafeTensors<'a>) -> Result<Vec<Module
 impl Module<'_> {
     /// Restates a mismatch with the base model that the adapter names, and with this module's name in the file.
     fn explain(&self, error: AdapterError, config: &Config) -> AdapterError {
-        let (AdapterError::Shape { target, .. } | AdapterError::NoSuchTarget { target, .. }, Some(base)) =
-            (&error, &config.base_model_name)
-        else {
+        let Some(base) = &config.base_model_name else { return error };
+        let (AdapterError::Shape { target, .. } | AdapterError::NoSuchTarget { target, .. }) = &error else {
             return error;
         };
-        let own = self.name.split_once(&format!("layers.{}.", self.layer)).map_or(self.name.as_str(), |(_, own)| own);
-        let message = error.to_string().replacen(&target.to_string(), own, 1);
+        let layer_prefix = format!("layers.{}.", self.layer);
+        let name_in_layer = self.name.split_once(&layer_prefix).map_or(self.name.as_str(), |(_, rest)| rest);
+        let message = error.to_string().replacen(&target.to_string(), name_in_layer, 1);
         AdapterError::WrongModel(format!("{message} (its base model is {base})"))
     }
 
@@ -253,8 +269,9 @@ impl Module<'_> {
     fn fused(&self, config: &Config, spec: &ModelSpec) -> Result<FusedParameter, AdapterError> {
         let found = [self.b.rows, self.a.columns];
         // An ungated expert's up has the shape of its transposed down, so the names decide between them.
-        let [up, down] = [GATE_UP, DOWN].map(|which| config.targets(&names::parameter(spec, &self.name, which)));
-        let is_up = self.name.ends_with(".base_layer") || (up && !down);
+        let targets_up = config.targets(&names::parameter(spec, &self.name, GATE_UP));
+        let targets_down = config.targets(&names::parameter(spec, &self.name, DOWN));
+        let is_up = self.name.ends_with(".base_layer") || (targets_up && !targets_down);
         let candidates = if is_up { [GATE_UP, DOWN] } else { [DOWN, GATE_UP] };
         for which in candidates {
             let [outputs, inputs] = self.expected(spec, Target::of_expert(0)[which])?;
@@ -263,6 +280,7 @@ impl Module<'_> {
                 return Ok(FusedParameter { which, is_oriented });
             }
         }
+        // Neither shape fits. Report the parameter that the module's name suggests.
         let is_gate_up = self.name.ends_with(".base_layer") || self.name.ends_with(".input_linear");
         let target = if is_gate_up { Target::ExpertGateUp(0) } else { Target::ExpertDown(0) };
         Err(AdapterError::Shape { layer: self.layer, target, found, expected: self.expected(spec, target)? })
@@ -277,7 +295,8 @@ impl Module<'_> {
         is_oriented: bool,
         adapter: &mut Adapter,
     ) -> Result<(), AdapterError> {
-        let FusedParameter { which, is_oriented: shown } = self.fused(config, spec)?;
+        let FusedParameter { which, is_oriented: from_shape } = self.fused(config, spec)?;
+        let is_oriented = from_shape.unwrap_or(is_oriented);
         let count = spec.layers()[self.layer].experts().map_or(1, |experts| experts.count);
         if !self.a.rows.is_multiple_of(count) {
             let why = format!("lora_A of {} has {} rows, which {count} experts cannot share", self.name, self.a.rows);
@@ -290,8 +309,9 @@ impl Module<'_> {
         for (expert, a) in all_a.chunks(rank * self.a.columns).enumerate() {
             let bt = all_bt.chunks(self.b.rows).skip(expert).step_by(count).collect::<Vec<_>>().concat();
             // The other orientation holds the factors of the transposed update.
-            let (a, mut bt) = if shown.unwrap_or(is_oriented) { (a.to_vec(), bt) } else { (bt, a.to_vec()) };
+            let (a, mut bt) = if is_oriented { (a.to_vec(), bt) } else { (bt, a.to_vec()) };
             if which == GATE_UP && names::alternates_experts(spec) {
+                // De-interleave the outputs of gate and up.
                 bt = bt.chunks(bt.len() / rank).flat_map(|row| transposed(row, 2)).collect();
             }
             let target = Target::of_expert(expert as u16)[which];

@@ -34,8 +34,8 @@ pub(super) enum Place {
 pub(super) fn factor(tensor: &str) -> Option<(String, usize)> {
     let parts: Vec<_> = tensor.split('.').filter(|part| !WRAPPERS.contains(part)).collect();
     let factors = ["lora_A", "lora_B", "lora_embedding_A", "lora_embedding_B"];
-    let (at, factor) =
-        parts.iter().enumerate().find_map(|(at, part)| Some((at, factors.iter().position(|f| f == part)?)))?;
+    let at = parts.iter().position(|part| factors.contains(part))?;
+    let factor = factors.iter().position(|name| *name == parts[at])?;
     let is_embedding = factor >= 2;
     // Checkpoints of training frameworks keep the adapter's name: `lora_A.default.weight`.
     if !is_embedding && !matches!(parts[at + 1..], ["weight"] | [_, "weight"]) {
@@ -43,8 +43,8 @@ pub(super) fn factor(tensor: &str) -> Option<(String, usize)> {
     }
     let start = parts.iter().take_while(|part| matches!(**part, "module" | "base_model" | "model")).count();
     let module = parts[start..at].join(".");
-    let is_outside = module == "lm_head" || module.starts_with("backbone.");
-    let module = if is_outside { module } else { format!("model.{module}") };
+    let is_outside_model = module == "lm_head" || module.starts_with("backbone.");
+    let module = if is_outside_model { module } else { format!("model.{module}") };
     Some((module, factor % 2))
 }
 
@@ -66,14 +66,15 @@ pub(super) fn place(spec: &ModelSpec, module: &str) -> Result<(usize, Place), &'
     };
     let name = rest.join(".");
     // GLM's checkpoints have no `forget_gate`, which transformers adds when it loads them.
-    if let Some((target, _)) =
-        trunk_modules(spec, layer).find(|(_, module)| *module == name || module.replace("forget_gate.", "") == name)
-    {
-        return Ok((layer, Place::Matrix(target)));
+    for (target, known) in trunk_modules(spec, layer) {
+        if known == name || known.replace("forget_gate.", "") == name {
+            return Ok((layer, Place::Matrix(target)));
+        }
     }
     // Fall back to the standard names. The caller reports a target that this layer turns out to lack.
     let named = |targets: &[Target], name: &str| {
-        targets.iter().find(|target| target.to_string() == name).map(|target| Place::Matrix(*target)).ok_or(UNKNOWN)
+        let found = targets.iter().find(|target| target.to_string() == name);
+        found.copied().map(Place::Matrix).ok_or(UNKNOWN)
     };
     let place = match *rest {
         ["self_attn", "kv_b_proj" | "o_a_proj"] => return Err("a matrix that coel applies head by head"),

@@ -21,15 +21,15 @@ impl Isa {
     pub(crate) fn available() -> Vec<Self> {
         #[cfg(target_arch = "x86_64")]
         if is_x86_feature_detected!("avx2") && is_x86_feature_detected!("fma") && is_x86_feature_detected!("f16c") {
-            let wide = is_x86_feature_detected!("avx512f")
+            let has_avx512 = is_x86_feature_detected!("avx512f")
                 && is_x86_feature_detected!("avx512bw")
                 && is_x86_feature_detected!("avx512dq")
                 && is_x86_feature_detected!("avx512vl");
-            return [Vectors::Portable, Vectors::Avx2]
-                .into_iter()
-                .chain(wide.then_some(Vectors::Avx512))
-                .map(Self)
-                .collect();
+            let mut available = vec![Self(Vectors::Portable), Self(Vectors::Avx2)];
+            if has_avx512 {
+                available.push(Self(Vectors::Avx512));
+            }
+            return available;
         }
         vec![Self(Vectors::Portable)]
     }

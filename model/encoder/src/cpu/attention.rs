@@ -42,12 +42,17 @@ struct Softmax {
 
 impl<'a> Attention<'a> {
     pub(crate) fn new(spec: &'a Spec, lengths: &[usize], keys: &'a [Strips], values: &'a [Strips]) -> Self {
-        let sequences = lengths.iter().filter(|length| **length > 0).scan(0, |end, length| {
-            *end += length;
-            Some(*end - length..*end)
-        });
-        let [keys, values] = [keys, values].map(|chunks| chunks.iter().flat_map(Strips::iter).collect());
-        Self { spec, sequences: sequences.collect(), keys, values }
+        let mut sequences = Vec::new();
+        let mut start = 0;
+        for &length in lengths {
+            if length > 0 {
+                sequences.push(start..start + length);
+            }
+            start += length;
+        }
+        let keys = keys.iter().flat_map(Strips::iter).collect();
+        let values = values.iter().flat_map(Strips::iter).collect();
+        Self { spec, sequences, keys, values }
     }
 
     /// Replaces the queries of the batch's rows `first_row..` with their results. Each step starts by calling `step`.
@@ -59,8 +64,8 @@ impl<'a> Attention<'a> {
         mut step: impl FnMut() -> Result<(), E>,
     ) -> Result<(), E> {
         let longest = self.sequences.iter().map(Range::len).max().unwrap_or(1);
-        let tasks = cpu.threads() * STEP_TERMS.div_ceil(2 * GROUP_ROWS * longest * self.spec.head_size);
-        for blocks in queries.blocks(GROUP, self.spec.head_size).chunks_mut(tasks) {
+        let blocks_per_step = cpu.threads() * STEP_TERMS.div_ceil(2 * GROUP_ROWS * longest * self.spec.head_size);
+        for blocks in queries.blocks(GROUP, self.spec.head_size).chunks_mut(blocks_per_step) {
             step()?;
             self.blocks(cpu, first_row, blocks);
         }
@@ -75,8 +80,9 @@ impl<'a> Attention<'a> {
             let column = kv_head * head_size;
             let start = first_row + first_strip * LANES;
             let end = first_row + (first_strip + strips.len()) * LANES;
-            let later = &self.sequences[self.sequences.partition_point(|rows| rows.end <= start)..];
-            for rows in later.iter().take_while(|rows| rows.start < end) {
+            let first_sequence = self.sequences.partition_point(|rows| rows.end <= start);
+            for rows in self.sequences[first_sequence..].iter().take_while(|rows| rows.start < end) {
+                // The strips of the block that hold rows of this sequence.
                 let own_start = rows.start.saturating_sub(start) / LANES;
                 let own_end = (rows.end.min(end) - start).div_ceil(LANES);
                 self.head(simd, rows, column, start + own_start * LANES, &mut strips[own_start..own_end], scratch);
@@ -103,10 +109,12 @@ impl<'a> Attention<'a> {
         let mut states = [Softmax { max: Line([f32::MIN; LANES]), total: Line::ZERO }; GROUP];
         let end = if self.spec.causal { sequence.end.min(first_row + count * LANES) } else { sequence.end };
         for start in (sequence.start..end).step_by(KEYS) {
+            // The lanes of the first strip that come before this block of keys.
             let skip = start % LANES;
             let len = KEYS.min(end - start);
             let [keys, values] = &[&self.keys, &self.values]
                 .map(|all| padded::<_, KEY_STRIPS>(all[start / LANES..].iter().map(|strip| &strip[column..][..size])));
+            // scores = queries * keys^T
             let out = &mut padded::<_, GROUP>(scores.chunks_mut((skip + len).next_multiple_of(4)))[..count];
             let x = &padded::<_, GROUP>(queries.iter().map(|strip| &**strip));
             let layout = Layout::OutputsInLanes;
@@ -115,12 +123,14 @@ impl<'a> Attention<'a> {
                 let scores = &mut out[strip][skip..skip + len];
                 let row = first_row + strip * LANES;
                 if self.spec.causal {
+                    // Mask each key in the lanes of the queries that precede it.
                     for key in start.max(row)..start + len {
                         scores[key - start].0[..LANES.min(key - row)].fill(f32::NEG_INFINITY);
                     }
                 }
                 weigh(simd, scores, scale, &mut states[strip], sums[strip]);
             }
+            // sums += weights * values
             let x = &padded::<_, GROUP>(out.iter().map(|weights| &weights[skip..skip + len]));
             let layout = Layout::TermsInLanes { skip };
             multiply(simd, &mut Product { factors: values, layout, x, out: sums, accumulate: true, ahead: &[] });

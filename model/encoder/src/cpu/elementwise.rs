@@ -27,18 +27,20 @@ pub(super) fn exp2(x: f32) -> f32 {
     #[allow(clippy::approx_constant)]
     const POWER: [f32; 6] = [1.3265462e-3, 9.671106e-3, 5.5507284e-2, 0.24022248, 0.693147, 1.0];
     let shifted = x + ROUND;
+    // 2^x = 2^round(x) * 2^fraction. The shift moves the rounded integer into the exponent field.
     let whole = f32::from_bits(if x < -64.0 { 0 } else { shifted.to_bits() << 23 });
     let fraction = if x < -64.0 { 0.0 } else { x - (shifted - ROUND) };
     whole * polynomial(POWER, fraction)
 }
 
+/// `max(x, 0) - |x| * Q(|x|)`, where `Q` is the upper tail of the standard normal distribution.
 #[inline(always)]
 fn gelu(x: f32) -> f32 {
     /// A weighted minimax fit of log2 of the normal distribution's upper tail on [0, 6].
     const TAIL: [f32; 8] =
         [6.440171e-6, -3.5906186e-5, -4.8055123e-4, 7.479587e-3, -5.275483e-2, -0.45913547, -1.1511118, -1.0];
-    let size = if x.abs() < 6.0 { x.abs() } else { 6.0 };
-    (-size).mul_add(exp2(polynomial(TAIL, size)), if x < 0.0 { 0.0 } else { x })
+    let magnitude = if x.abs() < 6.0 { x.abs() } else { 6.0 };
+    (-magnitude).mul_add(exp2(polynomial(TAIL, magnitude)), if x < 0.0 { 0.0 } else { x })
 }
 
 /// `x / (1 + 2^-z)`

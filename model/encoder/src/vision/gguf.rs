@@ -19,11 +19,17 @@ struct Keys<'a> {
 impl Keys<'_> {
     /// The full name of the first of `keys` that is set, or else of the first.
     fn name(&self, keys: &[&str]) -> String {
-        let full = |key: &&str| format!("{}.{key}", self.prefix);
-        keys.iter().map(full).find(|name| self.metadata.get(name).is_some()).unwrap_or_else(|| full(&keys[0]))
+        let full_name = |key: &str| format!("{}.{key}", self.prefix);
+        for key in keys {
+            let name = full_name(key);
+            if self.metadata.get(&name).is_some() {
+                return name;
+            }
+        }
+        full_name(keys[0])
     }
 
-    /// Ollama writes 0 for a size that its source lacks.
+    /// Treats 0 as missing, because Ollama writes 0 for a size that its source lacks.
     fn size(&self, keys: &[&str], default: Option<usize>) -> Result<usize, TowerConfigError> {
         let key = self.name(keys);
         let value = self.metadata.integer(&key).map_err(TowerConfigError::Metadata)?;
@@ -63,7 +69,8 @@ impl TowerConfig {
         let container = string(&tower.metadata, "general.architecture")?.unwrap_or("clip");
         let text = Keys { metadata: model, prefix: architecture.into() };
         let vision = Keys { metadata: &tower.metadata, prefix: format!("{container}.vision") };
-        let shape_of = |name: &str| tower.tensors.iter().find(|one| one.name == name).map(|one| one.shape.clone());
+        let shape_of =
+            |name: &str| tower.tensors.iter().find(|tensor| tensor.name == name).map(|tensor| tensor.shape.clone());
         let names = Names::new(&shape_of);
         let family = family(architecture, &vision, &names)?;
 
@@ -100,16 +107,17 @@ impl TowerConfig {
             config.taps.extend((0..flags.len()).filter(|layer| flags[*layer] != 0));
         }
 
+        // Check that the tower was made for this language model.
         let taps = config.taps.len();
-        let expected = text.size(&["n_deepstack_layers"], Some(if is_vl { taps } else { 0 }))?;
+        let expected_taps = text.size(&["n_deepstack_layers"], Some(if is_vl { taps } else { 0 }))?;
         let projected = vision.size(&["projection_dim"], Some(output))?;
         let placeholder = config.placeholder();
         let vocabulary = || model.strings("tokenizer.ggml.tokens").map_err(TowerConfigError::Metadata);
         let mismatch = if projected != output {
             Mismatch::Width { tower: projected, model: output }
-        } else if taps != expected {
-            Mismatch::Deepstack { tower: taps, model: expected }
-        } else if vocabulary()?.is_some_and(|all| all.iter().all(|one| one != placeholder)) {
+        } else if taps != expected_taps {
+            Mismatch::Deepstack { tower: taps, model: expected_taps }
+        } else if vocabulary()?.is_some_and(|tokens| tokens.iter().all(|token| token != placeholder)) {
             Mismatch::Placeholder(placeholder)
         } else {
             return config.validated().map(Some);

@@ -15,12 +15,14 @@ use super::{
 pub(super) fn library(nvrtc: &Nvrtc) -> Result<(), LibraryError> {
     let aliased = alias(NAMES.nvrtc, &nvrtc.path);
     // SAFETY: NVRTC's initializers have no preconditions, and the symbol is only compared.
-    let used = unsafe {
+    let loaded_symbol = unsafe {
         use cudarc::nvrtc::sys::{culib, is_culib_present};
-        is_culib_present().then(|| culib().get::<*mut c_void>(b"nvrtcVersion").ok().map(|symbol| *symbol)).flatten()
+        if is_culib_present() { culib().get::<*mut c_void>(b"nvrtcVersion").ok().map(|symbol| *symbol) } else { None }
     };
     // Even if creating the alias failed, the dynamic loader may have found the right file.
-    if used == Some(aliased.as_ref().unwrap_or(&nvrtc.library).address(c"nvrtcVersion")?) {
+    let chosen_library = aliased.as_ref().unwrap_or(&nvrtc.library);
+    let chosen_symbol = chosen_library.address(c"nvrtcVersion")?;
+    if loaded_symbol == Some(chosen_symbol) {
         return Ok(());
     }
     Err(aliased.err().unwrap_or(LibraryError::Shadowed { name: NAMES.nvrtc }))

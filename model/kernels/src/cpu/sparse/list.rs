@@ -37,6 +37,7 @@ impl<'a> List<'a> {
         let grouped = self.grouped();
         let recent = self.recent();
         let group = |at: usize| self.chosen.map_or(at, |chosen| chosen[at] as usize);
+        // With pooled rows, the recent positions come before the groups. Without, they come after them.
         let places = entries.map(|at| match self.pooled {
             Some(_) if at < recent => (self.session, self.end - recent + at),
             Some(pooled) => (pooled, group(at - recent)),
