@@ -51,8 +51,11 @@ impl RttFilter {
             return Self { rtt: next, unconfirmed: Some(sample) };
         };
         let usual = mean / OUTLIER..=mean * OUTLIER;
+        if usual.contains(&sample) {
+            return Self { rtt: next, unconfirmed: None };
+        }
         let smoothed = match unconfirmed {
-            _ if usual.contains(&sample) => return Self { rtt: next, unconfirmed: None },
+            // A second slow reply confirms the first.
             Some(last) if last.min(sample) > *usual.end() => next.smoothed,
             // All earlier replies were slow, as happens while a process starts.
             _ if sample < least / OUTLIER => sample,

@@ -67,16 +67,22 @@ impl Overlay {
         }
         let mut neighbours = BTreeSet::new();
         let mut walk = |side: &mut dyn Iterator<Item = &PeerId>| {
-            let mut is_next = true;
-            let mut doubted = false;
-            for peer in side {
-                let stance = stance(peer);
-                let is_tried = stance == Stance::Doubtful && !std::mem::replace(&mut doubted, true);
-                if std::mem::take(&mut is_next) || is_tried || stance == Stance::There {
-                    neighbours.insert(*peer);
-                }
-                if stance == Stance::There {
-                    break;
+            let mut has_doubtful = false;
+            for (index, peer) in side.enumerate() {
+                let is_adjacent = index == 0;
+                match stance(peer) {
+                    Stance::There => {
+                        neighbours.insert(*peer);
+                        break;
+                    }
+                    Stance::Doubtful if !has_doubtful => {
+                        has_doubtful = true;
+                        neighbours.insert(*peer);
+                    }
+                    Stance::Gone if is_adjacent => {
+                        neighbours.insert(*peer);
+                    }
+                    Stance::Doubtful | Stance::Gone => {}
                 }
             }
         };

@@ -67,6 +67,9 @@ const TRUNK: [(Target, Role, &str); 19] = [
     (Target::RoutedUp, Role::RoutedUp, "fc2_latent_proj"),
 ];
 
+/// The [code](Target::code) of expert 0's gate and up. Each expert has two consecutive codes.
+const FIRST_EXPERT_CODE: u32 = 256;
+
 /// The targets of a layer outside its routed experts, ascending, each with transformers' tensor. Empty if there is no
 /// such layer.
 pub fn trunk_targets(spec: &ModelSpec, layer: usize) -> Vec<(Target, TensorSpec)> {
@@ -115,15 +118,18 @@ impl Target {
     /// The number that stands for this target in blobs and seeds. Codes ascend in the order of `Ord`.
     pub(crate) fn code(self) -> u32 {
         match self {
-            Self::ExpertGateUp(index) => 256 + 2 * u32::from(index),
-            Self::ExpertDown(index) => 257 + 2 * u32::from(index),
+            Self::ExpertGateUp(index) => FIRST_EXPERT_CODE + 2 * u32::from(index),
+            Self::ExpertDown(index) => FIRST_EXPERT_CODE + 2 * u32::from(index) + 1,
             _ => TRUNK.partition_point(|(target, ..)| *target < self) as u32,
         }
     }
 
     pub(crate) fn of_code(code: u32) -> Option<Self> {
-        match code.checked_sub(256) {
-            Some(code) => Some(Self::of_expert(u16::try_from(code / 2).ok()?)[code as usize % 2]),
+        match code.checked_sub(FIRST_EXPERT_CODE) {
+            Some(offset) => {
+                let expert = u16::try_from(offset / 2).ok()?;
+                Some(Self::of_expert(expert)[offset as usize % 2])
+            }
             None => TRUNK.get(code as usize).map(|(target, ..)| *target),
         }
     }
@@ -134,7 +140,10 @@ impl std::fmt::Display for Target {
         match self {
             Self::ExpertGateUp(index) => write!(f, "gate_up_proj of expert {index}"),
             Self::ExpertDown(index) => write!(f, "down_proj of expert {index}"),
-            _ => f.write_str(TRUNK[self.code() as usize].2),
+            _ => {
+                let (_, _, name) = TRUNK[self.code() as usize];
+                f.write_str(name)
+            }
         }
     }
 }

@@ -36,6 +36,7 @@ pub struct Packed {
 pub fn pack<S: AsRef<[u32]>>(sequences: &[S]) -> Packed {
     let mut segments = Vec::new();
     let mut tokens = Vec::new();
+    // A prefix tree: maps a row (`None` at the start of a sequence) and the next token to that token's row.
     let mut known = HashMap::new();
     let place = |sequence: &S| {
         let mut rows = Vec::new();
@@ -49,7 +50,8 @@ pub fn pack<S: AsRef<[u32]>>(sequences: &[S]) -> Packed {
         }
         let added = tokens.len() - before;
         if added > 0 {
-            segments.push(Segment { after: rows[..rows.len() - added].last().copied(), rows: added });
+            let shared_prefix = &rows[..rows.len() - added];
+            segments.push(Segment { after: shared_prefix.last().copied(), rows: added });
         }
         rows
     };
@@ -80,11 +82,13 @@ impl Batch {
                 require(after < row, || {
                     format!("segment {index} starts at row {row}, so it cannot continue row {after}")
                 })?;
-                let (first, at) = starts[starts.partition_point(|(first, _)| *first <= after) - 1];
-                position = at + (after - first) + 1;
+                let parent_segment = starts.partition_point(|(first_row, _)| *first_row <= after) - 1;
+                let (first_row, first_position) = starts[parent_segment];
+                position = first_position + (after - first_row) + 1;
             }
             starts.push((row, position));
-            (row, longest) = (row + segment.rows, longest.max(position + segment.rows));
+            row += segment.rows;
+            longest = longest.max(position + segment.rows);
         }
         Ok(longest)
     }
@@ -99,8 +103,9 @@ pub(crate) struct Layout {
 
 impl Layout {
     pub(crate) fn new(batch: &Batch) -> Result<Self, Error> {
-        batch.longest()?;
-        let Self { mut forest, mut positions } = Self::default();
+        batch.longest()?; // validates the batch
+        let mut forest = Forest::default();
+        let mut positions: Vec<usize> = Vec::new();
         for segment in &batch.segments {
             let rows = positions.len()..positions.len() + segment.rows;
             for row in rows.clone() {

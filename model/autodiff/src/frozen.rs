@@ -55,8 +55,8 @@ pub(crate) fn expert_matrices<M>(
     for id in experts(spec, layer) {
         let [gate, up, down] = layer_weights::expert(spec, id, tensors)?;
         let activation = gate.activation();
-        let first = if activation.is_gated() { vec![gate, up] } else { vec![up.with_activation(activation)] };
-        matrices.insert(Site::GateUp(id.index), first.into_iter().map(&load).collect());
+        let gate_up = if activation.is_gated() { vec![gate, up] } else { vec![up.with_activation(activation)] };
+        matrices.insert(Site::GateUp(id.index), gate_up.into_iter().map(&load).collect());
         matrices.insert(Site::Down(id.index), vec![load(down)]);
     }
     Ok(matrices)

@@ -24,9 +24,12 @@ pub(crate) struct Cpu {
 impl Cpu {
     pub(crate) fn new(threads: usize) -> Self {
         let threads = pool_size(threads, cores());
-        let builder = ThreadPoolBuilder::new().num_threads(threads).thread_name(|index| format!("coel-burn-{index}"));
+        // The pool's threads take the caller's priority.
         let nice = priority::current();
-        let builder = builder.start_handler(move |_| priority::lower_to(nice));
+        let builder = ThreadPoolBuilder::new()
+            .num_threads(threads)
+            .thread_name(|index| format!("coel-burn-{index}"))
+            .start_handler(move |_| priority::lower_to(nice));
         Self { pool: (threads > 1).then(|| builder.build().expect("the system starts compute threads")) }
     }
 }

@@ -43,10 +43,12 @@ impl<B: Backend> SideCache<'_, B> {
     pub(crate) fn before(&self, platform: &dyn Platform<B>, span: &Span<'_>, end: usize, len: usize) -> Array<B> {
         let stored = self.read(platform, span, end.saturating_sub(len)..end);
         let width = self.pages.shape().head_dim;
-        match len.saturating_sub(end) {
-            0 => stored,
-            rows => Array::cat(vec![Array::new(vec![0.0; rows * width], [rows, width], platform.device()), stored], 0),
+        let missing = len.saturating_sub(end);
+        if missing == 0 {
+            return stored;
         }
+        let zeros = Array::new(vec![0.0; missing * width], [missing, width], platform.device());
+        Array::cat(vec![zeros, stored], 0)
     }
 
     /// [`Sequences::top_groups`](crate::layer::Sequences::top_groups) among the stored keys. It keeps only the best
@@ -68,15 +70,17 @@ impl<B: Backend> SideCache<'_, B> {
             let span = &block.span;
             let q = q.clone().slice(0, block.rows()).rows_of(head_dim);
             let weights = weights.clone().slice(0, block.rows()).reshape([span.rows, 1, heads]);
-            let mut best = vec![Vec::new(); span.rows];
+            // Each row's best groups so far, with their scores.
+            let mut best: Vec<Vec<(f32, usize)>> = vec![Vec::new(); span.rows];
             for groups in key_blocks(0..(span.past + span.rows) / ratio) {
                 let products = platform.matmul(q.clone(), self.read(platform, span, groups.clone()).swap(0, 1));
                 let positive = products.clamp(0.0, f32::MAX).reshape([span.rows, heads, groups.len()]);
                 let scores = platform.download(platform.matmul(weights.clone(), positive));
                 for ((best, scores), position) in best.iter_mut().zip(scores.chunks(groups.len())).zip(span.past..) {
+                    let visible_groups = groups.start..(position + 1) / ratio;
                     // Adding zero makes -0 tie with 0, and the stable sort gives a tie to the earlier group.
-                    best.extend(scores.iter().map(|score| score + 0.0).zip(groups.start..(position + 1) / ratio));
-                    best.sort_by(|a: &(f32, usize), b| b.0.total_cmp(&a.0));
+                    best.extend(scores.iter().map(|score| score + 0.0).zip(visible_groups));
+                    best.sort_by(|(a, _), (b, _)| b.total_cmp(a));
                     best.truncate(count);
                 }
             }

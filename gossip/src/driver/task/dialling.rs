@@ -102,14 +102,15 @@ impl Driver {
         peer: Option<PeerId>,
         reply: oneshot::Sender<Result<PeerId, DialError>>,
     ) {
-        let (named, open) = dials::by_peer(addresses, peer);
+        let (named, unnamed) = dials::by_peer(addresses, peer);
         if let Some(connected) = named.keys().find(|peer| self.connections.has(peer)) {
             let _ = reply.send(Ok(*connected)); // the caller may have gone
             return;
         }
         let request = self.dials.request(reply);
-        let open = open.into_iter().map(dials::to_address);
-        for options in open.chain(named.into_iter().map(|(peer, addresses)| dials::to_peer(peer, addresses))) {
+        let to_addresses = unnamed.into_iter().map(dials::to_address);
+        let to_peers = named.into_iter().map(|(peer, addresses)| dials::to_peer(peer, addresses));
+        for options in to_addresses.chain(to_peers) {
             let connection = options.connection_id();
             match self.swarm.dial(options) {
                 Ok(()) => self.dials.began(connection, DialPurpose::Requested(request)),

@@ -46,23 +46,27 @@ impl Driver {
         for writer in self.writers.values() {
             last.iter().for_each(|message| writer.send(message.clone()));
         }
-        let watchers = self.reflections.iter().filter(|(_, streams)| streams.iter().any(|stream| !stream.is_closed()));
-        let told: BTreeSet<PeerId> = self.writers.keys().chain(watchers.map(|(peer, _)| peer)).copied().collect();
-        let telling = join_all(told.iter().map(|&peer| neighbours::keep_sending(&self.endpoint, peer, &last)));
+        let mut recipients: BTreeSet<PeerId> = self.writers.keys().copied().collect();
+        for (peer, streams) in &self.reflections {
+            if streams.iter().any(|stream| !stream.is_closed()) {
+                recipients.insert(*peer);
+            }
+        }
+        let sending = join_all(recipients.iter().map(|&peer| neighbours::keep_sending(&self.endpoint, peer, &last)));
         let swarm = &mut self.swarm;
-        let closed = async {
-            while told.iter().any(|peer| swarm.is_connected(peer)) {
+        let all_disconnected = async {
+            while recipients.iter().any(|peer| swarm.is_connected(peer)) {
                 swarm.select_next_some().await;
             }
         };
-        let parting = async {
+        let finished = async {
             tokio::select! {
-                _ = telling => {}
-                () = closed => {}
+                _ = sending => {}
+                () = all_disconnected => {}
             }
         };
         // A peer that does not receive the goodbye in time sees a crash.
-        let _ = tokio::time::timeout(GOODBYE_TIMEOUT, parting).await;
+        let _ = tokio::time::timeout(GOODBYE_TIMEOUT, finished).await;
     }
 
     /// Closes every connection, so that peers notice at once. Listeners go first, because an inbound attempt during

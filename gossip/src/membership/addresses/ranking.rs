@@ -40,14 +40,19 @@ fn scope(address: &Multiaddr) -> Scope {
 pub fn rank_addresses(addresses: impl IntoIterator<Item = Multiaddr>) -> Vec<Multiaddr> {
     let is_dialable =
         |address: &Multiaddr| !is_of_one_link(address) && !ip(address).is_some_and(|ip| ip.is_unspecified());
+    // Numbers the distinct IPs of each scope and IP family in order of appearance. That number is the IP's turn.
     let mut turns: HashMap<(Scope, bool), HashMap<Option<IpAddr>, usize>> = HashMap::new();
     let mut ranked = Vec::new();
     for address in addresses.into_iter().filter(is_dialable) {
         let scope = scope(&address);
         let ip = ip(&address);
-        let group = turns.entry((scope, ip.is_some_and(|ip| ip.is_ipv6()))).or_default();
-        let next = group.len();
-        ranked.push(((scope.max(Scope::Private), *group.entry(ip).or_insert(next)), address));
+        let is_ipv6 = ip.is_some_and(|ip| ip.is_ipv6());
+        let group = turns.entry((scope, is_ipv6)).or_default();
+        let next_turn = group.len();
+        let turn = *group.entry(ip).or_insert(next_turn);
+        // Global addresses share the tier of private ones.
+        let tier = scope.max(Scope::Private);
+        ranked.push(((tier, turn), address));
     }
     ranked.sort_by_key(|(rank, _)| *rank);
     ranked.into_iter().map(|(_, address)| address).collect()
@@ -62,7 +67,9 @@ pub(crate) fn rank_circuits(circuits: impl IntoIterator<Item = Multiaddr>) -> Ve
     let mut ranked = Vec::new();
     for circuit in circuits {
         let relay = circuit.iter().find_map(|part| if let Protocol::P2p(relay) = part { Some(relay) } else { None });
-        ranked.push((*turns.entry(relay).and_modify(|turn| *turn += 1).or_insert(0usize), circuit));
+        let turn = turns.entry(relay).or_insert(0usize);
+        ranked.push((*turn, circuit));
+        *turn += 1;
     }
     ranked.sort_by_key(|(turn, _)| *turn);
     ranked.into_iter().map(|(_, circuit)| circuit).collect()

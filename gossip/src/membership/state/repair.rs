@@ -89,6 +89,7 @@ impl State {
     pub(super) fn compare(&mut self, with: PeerId, part: Part, now: Instant) {
         let entries = self.members.iter().filter(|peer| part.contains(peer)).count();
         let has_copies = self.records.get(&with).is_some_and(|record| record.sighting.is_some());
+        // Digests of all records (depth 0) and digests of one bucket have separate rate limits.
         let scope = usize::from(part.depth == 0);
         let is_early = now < self.compare_at[scope];
         // The digest reaches only one of the member's processes. The reflection reaches all of them.
@@ -107,8 +108,8 @@ impl State {
     pub(super) fn on_digest(&mut self, from: PeerId, part: Part, entries: &[(PeerId, Stamp)], now: Instant) {
         self.reflect(from);
         let theirs: BTreeMap<PeerId, Stamp> = entries.iter().copied().collect();
-        let known = |peer: &PeerId| theirs.get(peer).copied().unwrap_or_default();
-        let news = self.known(part).filter_map(|(peer, record)| record.newer_than(*peer, known(peer), now));
+        let their_stamp = |peer: &PeerId| theirs.get(peer).copied().unwrap_or_default();
+        let news = self.known(part).filter_map(|(peer, record)| record.newer_than(*peer, their_stamp(peer), now));
         let news = news.collect();
         self.send_delta(from, news);
         self.ask_for_missing(from, entries, now);

@@ -32,8 +32,8 @@ pub(super) struct Truncated {
 /// Keeps the `rank` largest singular values. The new A has orthonormal rows. Factors of at most that rank are returned
 /// unchanged.
 pub(super) fn truncate(factors: Factors, rank: usize) -> Truncated {
-    let (basis_a, in_a) = orthonormalize(&factors.a, factors.rank);
-    let (basis_b, in_b) = orthonormalize(&factors.bt, factors.rank);
+    let (basis_a, coordinates_a) = orthonormalize(&factors.a, factors.rank);
+    let (basis_b, coordinates_b) = orthonormalize(&factors.bt, factors.rank);
     let width = basis_a.len();
 
     // B A = basis_b^T core basis_a. Each row of the core is followed by a row of the identity, which records the
@@ -41,13 +41,14 @@ pub(super) fn truncate(factors: Factors, rank: usize) -> Truncated {
     let mut rows: Vec<_> = (0..basis_b.len())
         .map(|i| {
             let mut row = vec![0.0; width + basis_b.len()];
-            for (a, b) in in_a.iter().zip(&in_b) {
+            for (a, b) in coordinates_a.iter().zip(&coordinates_b) {
                 add_scaled(&mut row[..width], b.get(i).copied().unwrap_or(0.0), a);
             }
             row[width + i] = 1.0;
             row
         })
         .collect();
+    // The squared length of a row of the core. Once the rows are orthogonal, it is a squared singular value.
     let square = |row: &[f64]| dot(&row[..width], &row[..width]);
     let total: f64 = rows.iter().map(|row| square(row)).sum();
     if factors.rank <= rank {
@@ -57,8 +58,8 @@ pub(super) fn truncate(factors: Factors, rank: usize) -> Truncated {
     let noise = NOISE * NOISE * total;
     orthogonalize(&mut rows, width, noise);
     rows.sort_by(|a, b| square(b).total_cmp(&square(a)));
-    let mut kept =
-        Factors { rank: rows.iter().take(rank).filter(|row| square(row) > noise).count(), ..Factors::default() };
+    let kept_rank = rows.iter().take(rank).filter(|row| square(row) > noise).count();
+    let mut kept = Factors { rank: kept_rank, ..Factors::default() };
     for row in &rows[..kept.rank] {
         let singular = square(row).sqrt();
         kept.a.extend(combine(&row[..width], &basis_a).iter().map(|value| (value / singular) as f32));
@@ -71,7 +72,7 @@ pub(super) fn truncate(factors: Factors, rank: usize) -> Truncated {
 /// An orthonormal basis of the `count` rows of `matrix`, and each row's coordinates in it, without trailing zeros.
 fn orthonormalize(matrix: &[f32], count: usize) -> (Vec<Vec<f64>>, Vec<Vec<f64>>) {
     let mut basis = Vec::<Vec<f64>>::new();
-    let mut all = Vec::new();
+    let mut all_coordinates = Vec::new();
     for row in matrix.chunks(matrix.len() / count) {
         let mut row: Vec<_> = row.iter().map(|value| f64::from(*value)).collect();
         let length = dot(&row, &row).sqrt();
@@ -86,9 +87,9 @@ fn orthonormalize(matrix: &[f32], count: usize) -> (Vec<Vec<f64>>, Vec<Vec<f64>>
             coordinates.push(rest);
             basis.push(row.iter().map(|value| value / rest).collect());
         }
-        all.push(coordinates);
+        all_coordinates.push(coordinates);
     }
-    (basis, all)
+    (basis, all_coordinates)
 }
 
 /// Rotates pairs of rows until their first `width` values are orthogonal. Squared lengths up to `noise` count as zero.
@@ -98,7 +99,8 @@ fn orthogonalize(rows: &mut [Vec<f64>], width: usize, noise: f64) {
         for index in 1..rows.len() {
             let (earlier, [q, ..]) = rows.split_at_mut(index) else { unreachable!("the index is within the rows") };
             for p in earlier {
-                let (left, right) = (&p[..width], &q[..width]);
+                let left = &p[..width];
+                let right = &q[..width];
                 let pp = dot(left, left);
                 let qq = dot(right, right);
                 let pq = dot(left, right);
@@ -106,6 +108,7 @@ fn orthogonalize(rows: &mut [Vec<f64>], width: usize, noise: f64) {
                     continue;
                 }
                 is_done = false;
+                // The Jacobi rotation that makes this pair orthogonal.
                 let zeta = (qq - pp) / (2.0 * pq);
                 let tangent = zeta.signum() / (zeta.abs() + (1.0 + zeta * zeta).sqrt());
                 let cosine = 1.0 / (1.0 + tangent * tangent).sqrt();
@@ -120,6 +123,7 @@ fn orthogonalize(rows: &mut [Vec<f64>], width: usize, noise: f64) {
     }
 }
 
+/// The weighted sum of `vectors`.
 fn combine(weights: &[f64], vectors: &[Vec<f64>]) -> Vec<f64> {
     let mut sum = vec![0.0; vectors.first().map_or(0, Vec::len)];
     weights.iter().zip(vectors).for_each(|(weight, vector)| add_scaled(&mut sum, *weight, vector));

@@ -41,21 +41,23 @@ impl Gating {
 
     /// `out = factor * activation(gate, up)`.
     pub fn forward(self, gate: &[f32], up: &[f32], factor: f32, out: &mut [f32]) {
-        match self == Self::SILU {
-            true => swiglu(Isa::best(), gate, up, factor, out),
-            false => general(Isa::best(), self, gate, up, factor, out),
+        if self == Self::SILU {
+            swiglu(Isa::best(), gate, up, factor, out);
+        } else {
+            general(Isa::best(), self, gate, up, factor, out);
         }
     }
 
     /// Replaces the inputs with their gradients, given the output gradient `d`. Returns the gradient of `factor`.
     pub fn backward(self, gate: &mut [f32], up: &mut [f32], factor: f32, d: &mut [f32]) -> f32 {
-        match self == Self::SILU {
-            true => swiglu_backward(Isa::best(), gate, up, factor, d),
-            false => general_backward(Isa::best(), self, gate, up, factor, d),
+        if self == Self::SILU {
+            swiglu_backward(Isa::best(), gate, up, factor, d)
+        } else {
+            general_backward(Isa::best(), self, gate, up, factor, d)
         }
     }
 
-    /// The three factors of the result. Clamping propagates NaN.
+    /// The three factors of the result: `g`, the sigmoid or step, and `u + offset`. Clamping propagates NaN.
     #[inline(always)]
     fn factors(self, gate: f32, up: f32) -> [f32; 3] {
         let g = if gate > self.limit { self.limit } else { gate };
@@ -77,7 +79,9 @@ per_isa! {
 per_isa! {
     fn general_backward(isa: Isa, form: Gating, gate: &mut [f32], up: &mut [f32], factor: f32, d: &mut [f32]) -> f32 {
         for (d, (gate, up)) in d.iter_mut().zip(gate.iter_mut().zip(up)) {
-            let ([g, open, u], scaled) = (form.factors(*gate, *up), *d * factor);
+            let [g, open, u] = form.factors(*gate, *up);
+            let scaled = *d * factor;
+            // The derivative of `g * open` with respect to `g`.
             let slope = open + g * open * (1.0 - open) * (form.linear + 3.0 * form.cubic * g * g);
             *gate = if *gate > form.limit { 0.0 } else { scaled * u * slope };
             *up = if up.abs() > form.limit { 0.0 } else { scaled * g * open };

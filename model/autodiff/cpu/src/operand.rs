@@ -84,23 +84,31 @@ per_isa! {
         panel: &mut [Line],
         lines: usize,
     ) {
-        let (target, shape) = (Target { rows, cols, panel, lines }, operand.shape);
+        let target = Target { rows, cols, panel, lines };
+        let shape = operand.shape;
+        let transposed = operand.transposed;
         match operand.stored {
-            Stored::Floats(values, stride) => target.fill::<V>(&Rows::new(values, shape, stride), operand.transposed),
+            Stored::Floats(values, stride) => target.fill::<V>(&Rows::new(values, shape, stride), transposed),
             Stored::Weight(Weight::Exact(exact)) if exact.encoding().is_some() => {
-                target.fill::<V>(&Quantized(exact), operand.transposed);
+                target.fill::<V>(&Quantized(exact), transposed);
             }
             Stored::Weight(Weight::Exact(exact)) => {
-                let (bytes, transposed) = (exact.bytes(), operand.transposed);
+                let bytes = exact.bytes();
                 match exact.dtype() {
-                    DType::BF16 => target.fill::<V>(&Halves::<false>(Rows::new(bytes.as_chunks().0, shape, shape[1])), transposed),
-                    DType::F16 => target.fill::<V>(&Halves::<true>(Rows::new(bytes.as_chunks().0, shape, shape[1])), transposed),
+                    DType::BF16 => {
+                        let halves = Halves::<false>(Rows::new(bytes.as_chunks().0, shape, shape[1]));
+                        target.fill::<V>(&halves, transposed);
+                    }
+                    DType::F16 => {
+                        let halves = Halves::<true>(Rows::new(bytes.as_chunks().0, shape, shape[1]));
+                        target.fill::<V>(&halves, transposed);
+                    }
                     DType::F32 => target.fill::<V>(&Rows::new(bytes.as_chunks::<4>().0, shape, shape[1]), transposed),
                 }
             }
             Stored::Weight(Weight::Sliced(sliced)) => {
                 let cells = Cells { base: sliced.base(), refine: sliced.refine(), groups: sliced.groups() };
-                target.fill::<V>(&cells, !operand.transposed);
+                target.fill::<V>(&cells, !transposed);
             }
         }
     }
@@ -188,11 +196,14 @@ impl<'a, T: Copy + Default> Rows<'a, T> {
 /// This is a macro because a closure would not inherit the caller's target features.
 macro_rules! load_rows {
     ($rows:expr, $row:ident, $col:ident, |$line:ident| $load:expr) => {{
-        let (rows, padded) = ($rows, &mut None);
+        let rows = $rows;
+        let padded = &mut None;
         assert!($row < rows.shape[0] && $col < rows.shape[1]);
-        let (first, stride) = match $row + LANES <= rows.shape[0] && $col + LANES <= rows.shape[1] {
-            true => (rows.values[$row * rows.stride + $col..].as_ptr(), rows.stride),
-            false => (padded.insert(rows.padded($row, $col)).as_flattened().as_ptr(), LANES),
+        let is_inside = $row + LANES <= rows.shape[0] && $col + LANES <= rows.shape[1];
+        let (first, stride) = if is_inside {
+            (rows.values[$row * rows.stride + $col..].as_ptr(), rows.stride)
+        } else {
+            (padded.insert(rows.padded($row, $col)).as_flattened().as_ptr(), LANES)
         };
         // SAFETY: the machine has `V`. The square is inside the matrix, or is the padded copy.
         unsafe {

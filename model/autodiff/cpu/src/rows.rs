@@ -43,6 +43,7 @@ fn largest(values: &[f32]) -> f32 {
     peaks.iter().chain(rest).copied().fold(f32::NEG_INFINITY, larger)
 }
 
+/// `e^exponent`, or 0 if the exponent is below [`NEGLIGIBLE`].
 #[inline(always)]
 fn weight(exponent: f32) -> f32 {
     let value = exp(if exponent < NEGLIGIBLE { NEGLIGIBLE } else { exponent });
@@ -114,7 +115,8 @@ per_isa! {
                 *d *= weight;
             }
             let variance = sum(x, x, |x, _| x * x) / width as f32 + eps;
-            let (factor, along) = (variance.sqrt().recip(), sum(x, d, |x, d| x * d) / width as f32 / variance);
+            let factor = variance.sqrt().recip();
+            let along = sum(x, d, |x, d| x * d) / width as f32 / variance;
             for (d, x) in d.iter_mut().zip(x) {
                 *d = (*d - x * along) * factor;
             }
@@ -141,9 +143,13 @@ per_isa! {
     /// `factor`.
     pub fn swiglu_backward(isa: Isa, gate: &mut [f32], up: &mut [f32], factor: f32, d: &mut [f32]) -> f32 {
         for (d, (gate, up)) in d.iter_mut().zip(gate.iter_mut().zip(up)) {
-            let (open, scaled) = (sigmoid(*gate), *d * factor);
+            let open = sigmoid(*gate);
+            let scaled = *d * factor;
             let silu = *gate * open;
-            (*gate, *up, *d) = (scaled * *up * (open + silu * (1.0 - open)), scaled * silu, *d * silu * *up);
+            let up_value = *up;
+            *gate = scaled * up_value * (open + silu * (1.0 - open));
+            *up = scaled * silu;
+            *d = *d * silu * up_value;
         }
         sum(d, d, |d, _| d)
     }

@@ -47,6 +47,7 @@ pub(super) struct ExtraBuffers {
 impl Sizes {
     pub(super) fn of(spec: &ModelSpec, index: usize) -> Self {
         let layer = &spec.layers()[index];
+        // Query heads, KV heads, head size, and extra steps on queries and keys.
         let shape = match &layer.mixer {
             Mixer::Attention(it) => [
                 it.heads,
@@ -63,12 +64,13 @@ impl Sizes {
             Self { heads, head_dim, q: heads * head_dim, kv: kv_heads * head_dim, steps, ..Self::default() };
         sizes.hidden = spec.config().hidden_size as f64;
         sizes.keys = if layer.compressed().is_some_and(|it| it.pool.is_some()) { 2.0 } else { 1.0 };
-        sizes.weights =
-            if layer.compressed().is_some() || layer.attention().is_some_and(|it| it.sinks) { 2.0 } else { 1.0 };
+        let has_sinks = layer.compressed().is_some() || layer.attention().is_some_and(|it| it.sinks);
+        sizes.weights = if has_sinks { 2.0 } else { 1.0 };
         sizes.activation = if layer.activation == Activation::Silu { 1.0 } else { 2.0 };
         if let Some(experts) = layer.experts() {
-            [sizes.experts, sizes.top_k, sizes.expert] =
-                [experts.count, experts.router.top_k, experts.width].map(|size| size as f64);
+            sizes.experts = experts.count as f64;
+            sizes.top_k = experts.router.top_k as f64;
+            sizes.expert = experts.width as f64;
         }
         // Splitting transformers' matrices gives up to two more, and each has a copy of A.
         sizes.updates = 2.0 * sizes.hidden + sizes.experts * (2.0 * sizes.hidden + 3.0 * sizes.expert);
@@ -86,30 +88,32 @@ impl ExtraBuffers {
     pub(super) fn of(spec: &ModelSpec, index: usize, work: &Work) -> Self {
         let layer = &spec.layers()[index];
         let hidden = spec.config().hidden_size as f64;
-        let mut further = Self::default();
+        let mut extra = Self::default();
         let vectors = layer_tensors(spec, index).into_iter().filter(|(_, tensor)| tensor.shape.len() != 2);
-        further.kept = 3.0 * vectors.map(|(_, tensor)| tensor.shape.iter().product::<usize>() as f64).sum::<f64>();
+        extra.kept = 3.0 * vectors.map(|(_, tensor)| tensor.shape.iter().product::<usize>() as f64).sum::<f64>();
         // The inputs and results of Gemma's other norms.
-        let branches = layer.experts().is_some_and(|experts| experts.shared == Shared::Normed);
-        further.add(work.rows * hidden, f64::from(2 * u8::from(layer.norm.outputs) + 4 * u8::from(branches)), 0.0);
+        let has_normed_branches = layer.experts().is_some_and(|experts| experts.shared == Shared::Normed);
+        let output_buffers = if layer.norm.outputs { 2.0 } else { 0.0 };
+        let branch_buffers = if has_normed_branches { 4.0 } else { 0.0 };
+        extra.add(work.rows * hidden, output_buffers + branch_buffers, 0.0);
         // The router and the shared expert each norm the residual again, beside the latent input and output.
         if let Some(latent) = layer.experts().and_then(|experts| experts.latent_width) {
-            further.add(work.rows, 6.0 * hidden + 2.0 * latent as f64, 0.0);
+            extra.add(work.rows, 6.0 * hidden + 2.0 * latent as f64, 0.0);
         }
-        further.mixer(layer, work);
-        further.groups(layer, work);
+        extra.mixer(layer, work);
+        extra.groups(layer, work);
         if spec.indexer_for(layer).is_some() {
-            further.masks(work);
+            extra.masks(work);
             // The second copy is for the next layer.
-            further.add(work.selection(spec, index), if layer.latent().is_some() { 2.0 } else { 1.0 }, 0.0);
+            extra.add(work.selection(spec, index), if layer.latent().is_some() { 2.0 } else { 1.0 }, 0.0);
         }
-        further.streams(spec, work.rows, 2.0);
+        extra.streams(spec, work.rows, 2.0);
         if let Some(ngrams) = &layer.ngrams {
             // Keys, queries, values and the convolution's result, each before and after its norm or activation.
-            further.add(work.rows * ngrams.channels as f64, 8.0, 8.0);
-            further.add(work.rows, 4.0 * ngrams.conv_kernel as f64, 3.0 * ngrams.width() as f64);
+            extra.add(work.rows * ngrams.channels as f64, 8.0, 8.0);
+            extra.add(work.rows, 4.0 * ngrams.conv_kernel as f64, 3.0 * ngrams.width() as f64);
         }
-        further
+        extra
     }
 
     /// Adds `kept` saved and `passing` temporary buffers of `values` each. Blocks run in sequence, so temporaries do

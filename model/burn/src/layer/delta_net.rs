@@ -37,10 +37,13 @@ impl<B: Backend> Layer<'_, B> {
         };
 
         let [q, k, v] = self.convolved(spec, x, sequences);
-        let [q, k] = [q, k].map(|x| {
-            let x = x.rows_of(spec.key_dim);
-            (x.clone() / ((x.clone() * x).row_sums() + DeltaNet::L2_EPS).sqrt()).rows_of(spec.key_width())
-        });
+        let l2_normalize = |rows: Array<B>| {
+            let heads = rows.rows_of(spec.key_dim);
+            let lengths = ((heads.clone() * heads.clone()).row_sums() + DeltaNet::L2_EPS).sqrt();
+            (heads / lengths).rows_of(spec.key_width())
+        };
+        let q = l2_normalize(q);
+        let k = l2_normalize(k);
         let mixed = sequences.delta_rule(spec, [q / (spec.key_dim as f32).sqrt(), k, v, beta, decay]);
 
         let gate = self.linear(&self.project(x.clone(), Role::DeltaGateDown), Role::DeltaGate);
@@ -65,9 +68,10 @@ impl<B: Backend> Layer<'_, B> {
 
     /// Queries, keys and values after the convolution and its activation.
     fn convolved(&self, spec: &DeltaNet, x: &Array<B>, sequences: &mut dyn Sequences<B>) -> [Array<B>; 3] {
-        let projected = match self.has(Role::DeltaInput) {
-            true => self.linear(x, Role::DeltaInput),
-            false => Array::cat(self.ops.linears(x, &[Role::Query, Role::Key, Role::Value]), 1),
+        let projected = if self.has(Role::DeltaInput) {
+            self.linear(x, Role::DeltaInput)
+        } else {
+            Array::cat(self.ops.linears(x, &[Role::Query, Role::Key, Role::Value]), 1)
         };
         let taps = self.vector(Role::Convolution).rows_of(spec.conv_kernel).transposed();
         let mut qkv = sequences.convolve(projected, taps, 1, None);

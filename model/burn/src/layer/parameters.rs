@@ -24,7 +24,8 @@ impl Parameters {
         let source = LayerWeights::read(spec, layer, tensors)?;
         let layer = &spec.layers()[layer];
         let groups = layer.compressed().map(|compressed| compressed.output_groups);
-        Ok(Self::new(&source, layer.latent().map(|latent| latent.heads).or(groups)))
+        let heads = layer.latent().map(|latent| latent.heads).or(groups);
+        Ok(Self::new(&source, heads))
     }
 
     /// The final norm is `InputNorm`, and the output matrix is `Output`.
@@ -46,7 +47,9 @@ impl Parameters {
                     let head = |head: usize| stacked.row_range(head * rows..(head + 1) * rows).expect("whole heads");
                     parameters.matrices.insert(role, (0..heads).map(|index| head(index).into()).collect());
                 }
-                (_, Some(weight), _) => drop(parameters.matrices.insert(role, vec![weight])),
+                (_, Some(weight), _) => {
+                    parameters.matrices.insert(role, vec![weight]);
+                }
                 _ => parameters.vectors.extend(source.vector(role).map(|values| (role, values))),
             }
         }

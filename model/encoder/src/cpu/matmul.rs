@@ -54,7 +54,8 @@ pub(crate) fn matmul(
     });
     out.reshape(x.rows(), matrix.rows());
     let tasks = matrix.rows().div_ceil(OUTPUTS).next_multiple_of(cpu.threads());
-    let blocks = out.blocks(usize::MAX, matrix.rows().div_ceil(tasks).next_multiple_of(LANES));
+    let outputs_per_task = matrix.rows().div_ceil(tasks).next_multiple_of(LANES);
+    let blocks = out.blocks(usize::MAX, outputs_per_task);
     cpu.each(blocks, |mut block, panel| {
         match &quantized {
             Some(quantized) => integers(simd, matrix, quantized.view(), x.rows(), &mut block),
@@ -89,7 +90,7 @@ fn floats(simd: Simd, matrix: &Matrix, x: &Strips, block: &mut Block<'_>, panel:
     let strips = x.iter().collect::<Vec<_>>();
     let mut ahead = Vec::new();
     let groups = block.strips.len().div_ceil(GROUP);
-    let size = matrix.row_bytes() / matrix.cols();
+    let value_bytes = matrix.row_bytes() / matrix.cols();
     // Rows may be unaligned. A panel's partial first line was already read with the panel before it.
     let weights = matrix.rows_bytes(outputs.clone()).as_ptr().wrapping_add(size_of::<Line>() - 1);
     for start in (0..matrix.cols()).step_by(DEPTH) {
@@ -102,15 +103,16 @@ fn floats(simd: Simd, matrix: &Matrix, x: &Strips, block: &mut Block<'_>, panel:
         for (group, (x, out)) in x.chunks(GROUP).zip(block.strips.chunks_mut(GROUP)).enumerate() {
             // Prefetch a share of the next panel, and the next group's input.
             ahead.clear();
-            let mut add = |from: *const u8, bytes| {
+            let mut prefetch = |from: *const u8, bytes| {
                 (0..bytes / AHEAD_BYTES).for_each(|at| ahead.push(from.wrapping_add(at * AHEAD_BYTES)))
             };
             for row in group * outputs.len() / groups..(group + 1) * outputs.len() / groups {
-                add(weights.wrapping_add(((next_row + row) * matrix.cols() + next_start) * size), DEPTH * size);
+                let offset = ((next_row + row) * matrix.cols() + next_start) * value_bytes;
+                prefetch(weights.wrapping_add(offset), DEPTH * value_bytes);
             }
-            let (strip, column) = if group + 1 < groups { ((group + 1) * GROUP, start) } else { (0, next_start) };
-            for strip in strips[strip..].iter().take(GROUP) {
-                add(strip[column..].as_ptr().cast(), DEPTH * size_of::<Line>());
+            let (next_strip, column) = if group + 1 < groups { ((group + 1) * GROUP, start) } else { (0, next_start) };
+            for strip in strips[next_strip..].iter().take(GROUP) {
+                prefetch(strip[column..].as_ptr().cast(), DEPTH * size_of::<Line>());
             }
             let layout = Layout::TermsInLanes { skip: 0 };
             multiply(simd, &mut Product { factors, layout, x, out, accumulate: start > 0, ahead: &ahead });
@@ -121,7 +123,10 @@ fn floats(simd: Simd, matrix: &Matrix, x: &Strips, block: &mut Block<'_>, panel:
 per_isa! {
     /// Converts a rectangle of `matrix` to f32. `panel` gets [`STRIDE`] lines for every sixteen columns.
     fn widen(simd: Simd, matrix: &Matrix, rows: Range<usize>, columns: Range<usize>, panel: &mut [Line]) {
-        let (dtype, size, stored) = (matrix.dtype(), matrix.dtype().size(), matrix.bytes());
+        let dtype = matrix.dtype();
+        let size = dtype.size();
+        let stored = matrix.bytes();
+        // Whole lines of plain floats are converted with vector loads. All else goes through `widen_columns`.
         let whole = if matrix.encoding().is_none() { columns.len() / LANES } else { 0 };
         for (index, row) in rows.enumerate() {
             let bytes = &stored[row * matrix.row_bytes()..];

@@ -46,16 +46,19 @@ impl EmbedderConfig {
             _ => float("attention.layer_norm_epsilon")?,
         };
         let mut tokens_max = size("context_length")?;
-        let positions = if spec.rotary_blocks == 0 {
+        let has_rope = spec.rotary_blocks > 0;
+        let positions = if has_rope {
+            if string(&key("rope.scaling.type"))?.is_some_and(|scaling| scaling != "none") {
+                return Err(EmbedderConfigError::Rope { key: key("rope") });
+            }
+            if count("rope.dimension_count")?.is_some_and(|rotated| rotated != spec.head_size) {
+                return Err(EmbedderConfigError::Rope { key: key("rope") });
+            }
+            Positions::Rotary { base: float("rope.freq_base")? }
+        } else {
             // Converters remove the rows before XLM-RoBERTa's first position.
             tokens_max = tokens_max.min(table_rows(tensors, "position_embd")?);
             Positions::Learned { offset: 0 }
-        } else if string(&key("rope.scaling.type"))?.is_some_and(|scaling| scaling != "none")
-            || count("rope.dimension_count")?.is_some_and(|rotated| rotated != spec.head_size)
-        {
-            return Err(EmbedderConfigError::Rope { key: key("rope") });
-        } else {
-            Positions::Rotary { base: float("rope.freq_base")? }
         };
         let pooling = pooling(metadata, &key("pooling_type"), family, tensors)?;
         // Only Ollama's converter records this. llama.cpp, which defines the format, defaults to unit vectors.
@@ -79,7 +82,8 @@ impl EmbedderConfig {
 fn pooling(metadata: &Metadata, key: &str, family: Family, tensors: &Tensors) -> Result<Pooling, EmbedderConfigError> {
     let classifier_layers =
         ["cls.weight", "cls.output.weight"].into_iter().filter_map(|name| tensors.get(name)).count();
-    match (metadata.integer(key).map_err(EmbedderConfigError::metadata)?, classifier_layers) {
+    let pooling_type = metadata.integer(key).map_err(EmbedderConfigError::metadata)?;
+    match (pooling_type, classifier_layers) {
         (Some(POOLING_MEAN), 0) => Ok(Pooling::Mean),
         (Some(POOLING_CLS), 0) => Ok(Pooling::First),
         (Some(POOLING_LAST), 0) => Ok(Pooling::Last),

@@ -37,6 +37,7 @@ impl Layer<'_> {
         }
         let read = queue.read(parts)();
         let mut bytes = Vec::with_capacity(4 * words * self.buffers.len() * pages.len());
+        // Each run was read buffer by buffer, and is exported page by page.
         for (&(_, count), parts) in runs.iter().zip(read.chunks_exact(self.buffers.len())) {
             for page in 0..count {
                 for part in parts {
@@ -56,7 +57,9 @@ impl Layer<'_> {
             let (run, rest) = bytes.split_at(count * stride * part_bytes);
             bytes = rest;
             for (index, buffer) in self.buffers.iter().enumerate() {
-                let joined = run.chunks_exact(part_bytes).skip(index).step_by(stride).collect::<Vec<_>>().concat();
+                // This buffer's part of each page of the run.
+                let parts: Vec<_> = run.chunks_exact(part_bytes).skip(index).step_by(stride).collect();
+                let joined = parts.concat();
                 for (number, piece) in joined.chunks(4 * UPLOAD_WORDS_MAX).enumerate() {
                     if in_flight + piece.len() > IN_FLIGHT_BYTES_MAX {
                         queue.wait();

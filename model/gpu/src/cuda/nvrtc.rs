@@ -53,9 +53,12 @@ impl Nvrtc {
         // SAFETY: this is the documented signature, and the pointers are valid.
         let file = unsafe {
             let version: unsafe extern "C" fn(*mut c_int, *mut c_int) -> c_int = library.function(c"nvrtcVersion")?;
-            system::loaded_file(name, version as *const c_void).filter(|_| version(&mut major, &mut minor) == 0)
+            let file = system::loaded_file(name, version as *const c_void).ok_or(NvrtcError::NoVersion)?;
+            if version(&mut major, &mut minor) != 0 {
+                return Err(NvrtcError::NoVersion);
+            }
+            file
         };
-        let file = file.ok_or(NvrtcError::NoVersion)?;
         let path = coel_os::path::canonicalize(file).map_err(NvrtcError::Resolve)?;
         let version = Version(major as u32, minor as u32);
         // NVRTC opens its builtins library by name when it compiles. Older releases do not search their own folder, so
@@ -94,10 +97,11 @@ impl Nvrtc {
 
         let root = root.to_str().ok_or(NvrtcError::PathNotUtf8)?;
         let folders = [format!("{root}/include"), format!("{root}/include/cccl")];
-        let includes = folders.iter().filter(|folder| Path::new(folder).exists());
-        let options = [target.option()].into_iter().chain(includes.map(|folder| format!("--include-path={folder}")));
-        let options = options.map(CString::new).collect::<Result<Vec<_>, _>>().map_err(NvrtcError::NulInOption)?;
-        let options: Vec<Text> = options.iter().map(|option| option.as_ptr()).collect();
+        let mut options = vec![CString::new(target.option()).map_err(NvrtcError::NulInOption)?];
+        for folder in folders.iter().filter(|folder| Path::new(folder).exists()) {
+            options.push(CString::new(format!("--include-path={folder}")).map_err(NvrtcError::NulInOption)?);
+        }
+        let option_pointers: Vec<Text> = options.iter().map(|option| option.as_ptr()).collect();
         // SAFETY: these are the documented signatures, every string outlives the calls, and the log's buffer has the
         // size that NVRTC asks for.
         let (code, log) = unsafe {
@@ -111,7 +115,7 @@ impl Nvrtc {
                 0 => {}
                 code => return Err(NvrtcError::Status(code)),
             }
-            let code = compile(program, options.len() as c_int, options.as_ptr());
+            let code = compile(program, option_pointers.len() as c_int, option_pointers.as_ptr());
             let mut size = 0;
             let mut log = Vec::new();
             if log_size(program, &mut size) == 0 {

@@ -15,15 +15,17 @@ const SMALL_WORDS_MAX: usize = 1 << 14;
 /// The words of all `parts`, in order.
 pub(super) fn join<R: Runtime>(queue: &Queue<R>, parts: &[Words]) -> Words {
     let out = queue.empty(parts.iter().map(Words::len).sum());
-    let mut at = 0u32;
-    for parts in parts.chunks(PARTS) {
-        let counts = || (0..PARTS).map(|index| parts.get(index).map_or(0, Words::len) as u32);
-        let bound =
-            PartsLaunch::<R>::new(parts.iter().cycle().take(PARTS).map(Words::arg::<R>).collect(), counts().collect());
-        let count = cubes((counts().max().unwrap_or(0) as usize).div_ceil(memory::THREADS));
+    let mut offset = 0u32;
+    for chunk in parts.chunks(PARTS) {
+        // The kernel always binds `PARTS` buffers. A short chunk repeats its buffers, with a length of 0.
+        let buffers = chunk.iter().cycle().take(PARTS).map(Words::arg::<R>);
+        let lengths = || (0..PARTS).map(|index| chunk.get(index).map_or(0, Words::len) as u32);
+        let bound = PartsLaunch::<R>::new(buffers.collect(), lengths().collect());
+        let longest = lengths().max().unwrap_or(0) as usize;
+        let count = cubes(longest.div_ceil(memory::THREADS));
         // SAFETY: `out` has room for all parts, and buffers that only fill unused bindings are not read.
-        unsafe { launch!(memory::join::Join, queue, count, memory::THREADS, [bound, out.arg(), at]) };
-        at += counts().sum::<u32>();
+        unsafe { launch!(memory::join::Join, queue, count, memory::THREADS, [bound, out.arg(), offset]) };
+        offset += lengths().sum::<u32>();
     }
     out
 }
@@ -35,15 +37,16 @@ pub(super) fn read<R: Runtime>(queue: &Queue<R>, all: Vec<Words>) -> PendingRead
         return queue.read(all);
     }
     large.push(join(queue, &small));
-    let read = queue.read(large);
+    let pending = queue.read(large);
     let lengths = Vec::from_iter(all.iter().map(Words::len));
     Box::new(move || {
-        let mut large = read().into_iter();
-        let joined = large.next_back().expect("the joined buffer was read");
+        let mut downloaded = pending().into_iter();
+        let joined = downloaded.next_back().expect("the joined buffer was read");
+        // Restore the order of `all`, cutting the small buffers out of the joined one.
         let mut end = 0;
         let values = lengths.into_iter().map(|length| -> Values {
             if length > SMALL_WORDS_MAX {
-                return large.next().expect("every large buffer was read");
+                return downloaded.next().expect("every large buffer was read");
             }
             end += length;
             Box::new(joined[end - length..end].to_vec())

@@ -77,6 +77,7 @@ impl Search {
         while basis.len() < REFERENCES_MAX {
             // Find the largest gain by comparing bits, which is valid for non-negative floats. Skip rows that are
             // nearly linear combinations of the chosen ones, since they would get huge weights.
+            // The low byte of each gain is replaced by the row's distance, so that one maximum gives both.
             let mut most = 0;
             for (back, ((product, left), length)) in (1..256u32).zip(products.iter().zip(&left).zip(&lengths).skip(1)) {
                 let gain = if *left > 1e-3 * length { product * product / left } else { 0.0 };
@@ -85,9 +86,11 @@ impl Search {
             let gain = f32::from_bits(most & !0xff);
             let best = (most & 0xff) as usize;
             let error = left[0].max(gain) + noise;
-            if self.width as f32 / 2.0 * (error / (error - gain)).log2() <= REFERENCE_BITS {
+            let saved_bits = self.width as f32 / 2.0 * (error / (error - gain)).log2();
+            if saved_bits <= REFERENCE_BITS {
                 break;
             }
+            // Orthonormalize the best row against the basis, then project it out of all rows.
             let mut column: Vec<f32> = (0..left.len()).map(|back| self.product(back, best)).collect();
             for (_, earlier) in &basis {
                 column.iter_mut().zip(earlier).for_each(|(value, other)| *value -= other * earlier[best]);

@@ -154,9 +154,10 @@ unsafe fn add_products_body<V: Lanes, const R: usize, const C: usize>(
 ) {
     // SAFETY: the caller enables the instruction set of `V`.
     unsafe {
-        match R * C >= TILE {
-            true => tiles::<V, TILE>(lines, factors, strides, sums),
-            false => tiles::<V, { TILE / 2 }>(lines, factors, strides, sums),
+        if R * C >= TILE {
+            tiles::<V, TILE>(lines, factors, strides, sums);
+        } else {
+            tiles::<V, { TILE / 2 }>(lines, factors, strides, sums);
         }
     }
 }

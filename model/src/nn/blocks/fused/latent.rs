@@ -33,20 +33,20 @@ pub(super) struct Latent {
 
 impl Latent {
     pub(super) fn load(loader: &Loader<'_>, spec: &LatentAttention, ropes: &mut Ropes) -> Self {
-        let first = if spec.query_rank.is_some() { Role::QueryDown } else { Role::Query };
+        let query_input = if spec.query_rank.is_some() { Role::QueryDown } else { Role::Query };
         let query_up = |_| (loader.norm(Role::QueryNorm, spec.norm_eps), loader.projection(Role::Query, None));
         let rope = Rope::of(&spec.rotary, spec.rope_dim);
-        let selecting = spec.selection_from.map_or(loader.spec, |layer| &loader.model.layers()[layer]);
+        let selecting_layer = spec.selection_from.map_or(loader.spec, |layer| &loader.model.layers()[layer]);
         Self {
             spec: spec.clone(),
-            inputs: [first, Role::KeyValueDown].map(|role| loader.projection(role, None)),
+            inputs: [query_input, Role::KeyValueDown].map(|role| loader.projection(role, None)),
             query_up: spec.query_rank.map(query_up),
             latent_norm: loader.norm(Role::LatentNorm, spec.norm_eps),
             key_up: loader.matrix(Role::KeyUp),
             value_up: loader.matrix(Role::ValueUp),
             output: loader.projection(Role::Output, Role::OutputBias),
             indexer: spec.indexer.map(|indexer| Indexer::load(loader, indexer, &rope, Pairs::Leading)),
-            ratio: selecting.indexer().map(|indexer| indexer.keys.block),
+            ratio: selecting_layer.indexer().map(|indexer| indexer.keys.block),
             rope: ropes.index(rope),
         }
     }
