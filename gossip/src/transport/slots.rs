@@ -22,10 +22,10 @@ impl<T> Slots<T> {
 
     /// Takes a slot for a client at `remote`. Returns the evicted entry, if any.
     pub fn take(&mut self, remote: &Multiaddr, newcomer: T) -> Option<T> {
-        let lost = (self.taken.len() >= self.max).then(|| self.eviction_index()).flatten();
-        let lost = lost.and_then(|index| self.taken.remove(index));
+        let is_full = self.taken.len() >= self.max;
+        let evicted = if is_full { self.eviction_index().and_then(|index| self.taken.remove(index)) } else { None };
         self.taken.push_back((origin(remote), newcomer));
-        lost.map(|(_, holder)| holder)
+        evicted.map(|(_, holder)| holder)
     }
 
     pub fn retain(&mut self, mut keeps: impl FnMut(&T) -> bool) {

@@ -13,6 +13,9 @@ mod sizes;
 const LAYER_OVERHEAD: f64 = (96 << 10) as f64;
 const EXPERT_OVERHEAD: f64 = (4 << 10) as f64;
 
+/// The size of an f32.
+const VALUE_BYTES: f64 = 4.0;
+
 const POOLED_SEGMENTS_MAX: usize = 16;
 
 /// The most segments per batch for which the [`Memory`] bounds are valid.
@@ -52,43 +55,49 @@ impl Memory {
         let work =
             Work { rows: rows as f64, longest: longest as f64, rank: rank as f64, threads: device.threads() as f64 };
         let fused = matches!(device, Device::Cpu { .. });
-        let mut kept = 0.0f64;
-        let mut all = 0.0f64;
-        for layer in (0..spec.layers().len()).filter(|layer| !spec.layers()[..*layer].contains(&spec.layers()[*layer]))
-        {
+
+        // The maxima over all layers.
+        let mut kept_bytes = 0.0f64;
+        let mut peak_bytes = 0.0f64;
+        for (layer, layer_spec) in spec.layers().iter().enumerate() {
+            let repeats_earlier_layer = spec.layers()[..layer].contains(layer_spec);
+            if repeats_earlier_layer {
+                continue;
+            }
             let sizes = Sizes::of(spec, layer);
             let [activations, passing] = if fused { work.fused(&sizes) } else { work.generic(&sizes) };
-            let further = ExtraBuffers::of(spec, layer, &work);
-            let activations = activations + further.kept;
-            let passing = passing + further.passing + rearranged_weights(spec, layer) as f64;
+            let extra = ExtraBuffers::of(spec, layer, &work);
+            let activations = activations + extra.kept;
+            let passing = passing + extra.passing + rearranged_weights(spec, layer) as f64;
             let overhead = (LAYER_OVERHEAD + EXPERT_OVERHEAD * sizes.experts) * if fused { 1.0 } else { 16.0 };
-            kept = kept.max(4.0 * activations + overhead);
-            all = all.max(4.0 * (activations + passing) + 2.0 * overhead);
+            kept_bytes = kept_bytes.max(VALUE_BYTES * activations + overhead);
+            peak_bytes = peak_bytes.max(VALUE_BYTES * (activations + passing) + 2.0 * overhead);
         }
+
         let hidden = spec.config().hidden_size as f64;
         let vocab = spec.config().vocab_size as f64;
         // Widening slices on a device holds both nibbles, their sum and a reordered copy.
-        let scratch = if fused { work.threads * SCRATCH_BYTES as f64 } else { 4.0 * 5.0 * DEVICE_TILE as f64 };
+        let scratch = if fused { work.threads * SCRATCH_BYTES as f64 } else { VALUE_BYTES * 5.0 * DEVICE_TILE as f64 };
         let chunk = chunk_rows(spec, rows) as f64;
-        let copies = if fused { 2.0 } else { 5.0 };
-        let copies = copies + if spec.logit_softcap().is_some() { 4.0 } else { 0.0 };
+        let logit_copies = if fused { 2.0 } else { 5.0 };
+        let softcap_copies = if spec.logit_softcap().is_some() { 4.0 } else { 0.0 };
         let width = spec.residual_width() as f64;
         let mut streams = ExtraBuffers::default();
         streams.streams(spec, chunk, 1.0);
         let lookups = work.rows * (input_width(spec, 0..spec.layers().len()) as f64 - width);
-        let head = chunk * (copies * vocab + 12.0 * hidden)
+        let head_values = chunk * ((logit_copies + softcap_copies) * vocab + 12.0 * hidden)
             + work.rows * (width + 8.0)
             + work.threads * vocab
             + streams.kept
             + streams.passing
             + 2.0 * lookups;
-        let reusing = (0..spec.layers().len()).filter(|layer| !spec.can_cut_before(*layer));
-        let selection = reusing.map(|layer| work.selection(spec, layer)).fold(0.0, f64::max);
+        let reusing_selection = (0..spec.layers().len()).filter(|layer| !spec.can_cut_before(*layer));
+        let selection = reusing_selection.map(|layer| work.selection(spec, layer)).fold(0.0, f64::max);
         Self {
-            layer: (all + scratch + 4.0 * 2.0 * lookups) as u64,
-            input: (4.0 * (work.rows * width + selection) + 256.0) as u64,
-            activations: kept as u64,
-            head: (4.0 * head + scratch + LAYER_OVERHEAD) as u64,
+            layer: (peak_bytes + scratch + VALUE_BYTES * 2.0 * lookups) as u64,
+            input: (VALUE_BYTES * (work.rows * width + selection) + 256.0) as u64,
+            activations: kept_bytes as u64,
+            head: (VALUE_BYTES * head_values + scratch + LAYER_OVERHEAD) as u64,
         }
     }
 
@@ -132,12 +141,14 @@ impl Work {
         let kept = rows * (mixer + feed_forward + rank * (7.0 + 2.0 * top_k)) + rank * sizes.updates;
 
         // Results are summed in a fixed order, so in the worst case all of them are buffered.
-        let longest = sizes.keys * longest;
-        let per_thread = 2.0 * attention::QUERIES as f64 * longest + longest * (4.0 * head_dim + 4.0);
-        let mixer = rows * (3.0 * q + 2.0 * sizes.keys * (q + kv)) + threads.min(sizes.heads) * per_thread;
+        let keys = sizes.keys * longest;
+        let per_thread = 2.0 * attention::QUERIES as f64 * keys + keys * (4.0 * head_dim + 4.0);
+        let mixer_passing = rows * (3.0 * q + 2.0 * sizes.keys * (q + kv)) + threads.min(sizes.heads) * per_thread;
         let running = threads.min(top_k) * (hidden + 2.0 * expert + 2.0 * rank);
-        let feed_forward = rows * (top_k * (hidden + 1.0) + running + 4.0 * sizes.experts + 3.0 * block);
-        [kept, rows * (4.0 * hidden + 2.0 * rank + 16.0) + mixer.max(feed_forward) + rank * sizes.updates]
+        let feed_forward_passing = rows * (top_k * (hidden + 1.0) + running + 4.0 * sizes.experts + 3.0 * block);
+        let passing =
+            rows * (4.0 * hidden + 2.0 * rank + 16.0) + mixer_passing.max(feed_forward_passing) + rank * sizes.updates;
+        [kept, passing]
     }
 
     /// The same counts under [`primitives::Generic`], which saves most intermediate values and the attention weights.
@@ -157,10 +168,8 @@ impl Work {
             + hidden;
         let kept = rows * (mixer + feed_forward + rank * (7.0 + 2.0 * top_k)) + 2.0 * rank * sizes.updates;
         let widest = hidden.max(q).max(block).max(2.0 * expert);
-        [
-            kept,
-            rows * (12.0 * widest + 5.0 * sizes.keys * heads * queries + 4.0 * sizes.experts)
-                + 3.0 * rank * sizes.updates,
-        ]
+        let passing = rows * (12.0 * widest + 5.0 * sizes.keys * heads * queries + 4.0 * sizes.experts)
+            + 3.0 * rank * sizes.updates;
+        [kept, passing]
     }
 }

@@ -145,10 +145,11 @@ impl Spec {
         if !heads.is_multiple_of(kv_heads) {
             return Err(SpecError::UnevenHeads { heads, kv_heads });
         }
-        match blocks.saturating_mul(2) {
-            unit if unit == 0 || head_size.is_multiple_of(unit) => Ok(()),
-            unit => Err(SpecError::UnevenRotation { head_size, unit }),
+        let unit = blocks.saturating_mul(2);
+        if unit > 0 && !head_size.is_multiple_of(unit) {
+            return Err(SpecError::UnevenRotation { head_size, unit });
         }
+        Ok(())
     }
 
     pub(crate) fn score_scale(&self) -> f32 {

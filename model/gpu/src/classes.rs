@@ -30,7 +30,7 @@ impl SizeClasses {
         self.ranges.free() + self.idle.values().flatten().map(|slot| u64::from(slot.words)).sum::<u64>()
     }
 
-    /// Allocates for a caller that can do without.
+    /// Allocates for a caller that can handle failure. Merges idle slots only after [`MISSES_MAX`] failures.
     pub(crate) fn try_take(&mut self, words: u32) -> Option<Range> {
         self.find(words).or_else(|| {
             self.misses += 1;

@@ -37,7 +37,9 @@ pub fn scratch_bytes(buffers: &[u64]) -> u64 {
 pub fn pooled_bytes(pools: &Pools, buffers: &[u64], upload_bytes: u64) -> u64 {
     const PIECES_IN_FLIGHT: usize = 4;
     let small = buffers.iter().map(|bytes| (*bytes).min(4 * KEPT_WORDS_MAX as u64));
-    pools.bytes_for(&Vec::from_iter(small.chain([upload_bytes.min(PIECE_BYTES as u64); PIECES_IN_FLIGHT])))
+    let pieces = [upload_bytes.min(PIECE_BYTES as u64); PIECES_IN_FLIGHT];
+    let sizes: Vec<u64> = small.chain(pieces).collect();
+    pools.bytes_for(&sizes)
 }
 
 /// The memory that is added to a reservation of `bytes` for experts, so that each size class has idle slots.

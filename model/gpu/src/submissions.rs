@@ -51,9 +51,10 @@ impl Submissions {
         self.open.update(|open| Load { launches: open.launches + launches, work: open.work + work });
     }
 
-    /// Ends the open submission, if it has any launch. `is_dropped` is a planted fault.
+    /// Ends the open submission, if it has any launch. `is_dropped` injects a fault: the device does not count it.
     pub(crate) fn seal<R: Runtime>(&self, client: &ComputeClient<R>, is_dropped: bool) {
-        if self.open.take().launches == 0 {
+        let sealed = self.open.take();
+        if sealed.launches == 0 {
             return;
         }
         self.expected.update(|count| count.wrapping_add(1));

@@ -92,11 +92,16 @@ pub trait Decoder: Send {
     #[doc(hidden)]
     fn mix_layer(&self, layer: usize, residual: &DeviceRows, of: Mixing<'_>) -> Option<[DeviceRows; 2]> {
         let Mixing { cache, slot, spans, states, adapted, sides, images, .. } = of;
-        match (states, adapted) {
-            _ if !sides.is_empty() || images.iter().any(|images| !images.spans().is_empty()) => None,
-            ([], []) => Some(self.mix(layer, residual, cache, slot, spans)),
-            ([], _) => self.adapted_mix(layer, residual, cache, slot, spans, adapted),
-            _ => self.recurrent_mix(layer, residual, cache, slot, states),
+        let has_images = images.iter().any(|layout| !layout.spans().is_empty());
+        if !sides.is_empty() || has_images {
+            return None;
+        }
+        if !states.is_empty() {
+            self.recurrent_mix(layer, residual, cache, slot, states)
+        } else if !adapted.is_empty() {
+            self.adapted_mix(layer, residual, cache, slot, spans, adapted)
+        } else {
+            Some(self.mix(layer, residual, cache, slot, spans))
         }
     }
 

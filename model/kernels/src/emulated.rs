@@ -67,12 +67,14 @@ impl EmulatedKernels {
 
     /// Sleeps until the operation's simulated duration has passed.
     fn take(&mut self, begun: &OperationStart, bytes: usize, flop: usize) {
-        let takes = Duration::from_secs_f64((bytes as f64 / self.bytes_per_s).max(flop as f64 / self.flop_per_s));
+        let memory_s = bytes as f64 / self.bytes_per_s;
+        let compute_s = flop as f64 / self.flop_per_s;
+        let duration = Duration::from_secs_f64(memory_s.max(compute_s));
         let owed = (self.late + begun.computed).min(COMPENSATION_MAX);
-        let shorter = owed.min(takes);
-        let ends = begun.at + (takes - shorter);
+        let deducted = owed.min(duration);
+        let ends = begun.at + (duration - deducted);
         thread::sleep(ends.saturating_duration_since(Instant::now()));
-        self.late = owed - shorter + ends.elapsed();
+        self.late = owed - deducted + ends.elapsed();
         self.computed = thread_cpu_time();
     }
 }
@@ -137,12 +139,12 @@ impl Kernels for EmulatedKernels {
         let bytes = matrices.iter().map(|(matrix, _)| matrix.bytes()).sum();
         let flop = matrices.iter().map(|(matrix, _)| 2 * rows * matrix.rows() * matrix.cols()).sum();
         let hashes: Vec<_> = self.cpu.download(x.clone()).chunks_exact(width).map(hash).collect();
-        let output = |(place, (matrix, _)): (usize, &(&Weight, Option<&Vec<f32>>))| {
+        let mut outputs = Vec::with_capacity(matrices.len());
+        for (index, (matrix, _)) in matrices.iter().enumerate() {
             let mut output = Vec::with_capacity(rows * matrix.rows());
-            hashes.iter().for_each(|hash| fill(&mut output, hash ^ place as u64, matrix.rows()));
-            self.cpu.upload(output, matrix.rows())
-        };
-        let outputs = matrices.iter().enumerate().map(output).collect();
+            hashes.iter().for_each(|hash| fill(&mut output, hash ^ index as u64, matrix.rows()));
+            outputs.push(self.cpu.upload(output, matrix.rows()));
+        }
         self.take(&begun, bytes, flop);
         outputs
     }

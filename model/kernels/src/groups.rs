@@ -35,9 +35,10 @@ impl GroupPages {
 
     /// The cache to allocate, given the shape that it would have with a row per position.
     pub fn shape(self, shape: CacheShape) -> CacheShape {
-        match self.is_aligned() {
-            true => CacheShape { page_tokens: self.rows_per_page(), ..shape },
-            false => CacheShape { pages: shape.pages * self.rows_per_page(), page_tokens: 1, ..shape },
+        if self.is_aligned() {
+            CacheShape { page_tokens: self.rows_per_page(), ..shape }
+        } else {
+            CacheShape { pages: shape.pages * self.rows_per_page(), page_tokens: 1, ..shape }
         }
     }
 
@@ -48,8 +49,8 @@ impl GroupPages {
         }
         let Self { page_tokens, ratio } = self;
         let rows = self.rows_per_page() as u32;
-        let ends = (ratio - 1..pages.len() * page_tokens).step_by(ratio);
-        ends.map(|last| pages[last / page_tokens] * rows + (last % page_tokens / ratio) as u32).collect()
+        let last_positions = (ratio - 1..pages.len() * page_tokens).step_by(ratio);
+        last_positions.map(|last| pages[last / page_tokens] * rows + (last % page_tokens / ratio) as u32).collect()
     }
 }
 
@@ -74,7 +75,8 @@ pub struct Pooling<'a, V> {
 impl<V> Pooling<'_, V> {
     /// The width of the result for stored rows of `stored` values.
     pub fn dim(&self, stored: usize) -> usize {
-        stored / (1 + usize::from(self.bias.is_some())) / (1 + usize::from(self.overlap))
+        let values = if self.bias.is_some() { stored / 2 } else { stored };
+        if self.overlap { values / 2 } else { values }
     }
 }
 

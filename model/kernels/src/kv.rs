@@ -84,8 +84,8 @@ pub struct CacheShape {
     pub precision: KvPrecision,
 }
 
-/// Consecutive batch rows at positions `past..past + rows` of one session. Position `p` is stored in page `pages[p /
-/// page_tokens]`.
+/// Consecutive batch rows at positions `past..past + rows` of one session. Position `p` is stored in page
+/// `pages[p / page_tokens]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span<'a> {
     pub rows: usize,

@@ -15,6 +15,7 @@ pub fn exp(x: f32) -> f32 {
     let clamped = if x > HIGH { HIGH } else { x };
     let clamped = if clamped < LOW { LOW } else { clamped };
     let shifted = clamped * std::f32::consts::LOG2_E + ROUND;
+    // e^x = 2^n * e^r, with r = x - n * ln 2.
     let n = shifted - ROUND;
     let r = clamped - n * LN2_HIGH - n * LN2_LOW;
     // Cephes' minimax polynomial for e^r on [-ln2/2, ln2/2].

@@ -49,17 +49,19 @@ impl LossyCosts {
     pub fn to_map(&self) -> BTreeMap<String, f32> {
         let Self { differences, merging, pruning } = *self;
         let values = [differences, merging.saved, merging.nats, pruning.saved, pruning.nats];
-        let is_valid = values.iter().all(|value| value.is_finite());
-        NAMES.into_iter().map(String::from).zip(values).filter(|_| is_valid).collect()
+        if !values.iter().all(|value| value.is_finite()) {
+            return BTreeMap::new();
+        }
+        NAMES.into_iter().map(String::from).zip(values).collect()
     }
 
     /// The reverse of [`to_map`](Self::to_map); `None` for a model that an earlier release calibrated.
     pub fn from_map(map: &BTreeMap<String, f32>) -> Option<Self> {
-        let [differences, merged, merging, pruned, pruning] = NAMES.map(|name| map.get(name).copied());
+        let [differences, fuse_saved, fuse_nats, prune_saved, prune_nats] = NAMES.map(|name| map.get(name).copied());
         Some(Self {
             differences: differences?,
-            merging: Measured { saved: merged?, nats: merging? },
-            pruning: Measured { saved: pruned?, nats: pruning? },
+            merging: Measured { saved: fuse_saved?, nats: fuse_nats? },
+            pruning: Measured { saved: prune_saved?, nats: prune_nats? },
         })
     }
 
@@ -79,15 +81,14 @@ impl LossyCosts {
         if may_fuse && self.differences >= GAIN_MIN {
             chosen = chosen.with_fusion(1.0);
         }
-        let mut gains = |Measured { saved, nats }: Measured| {
-            let gains = nats <= spare && saved >= saved_by_rounding(rounding, precision, nats) + GAIN_MIN;
-            spare -= if gains { nats } else { 0.0 };
-            gains
+        let is_worthwhile = |Measured { saved, nats }: Measured, spare: f32| {
+            nats <= spare && saved >= saved_by_rounding(rounding, precision, nats) + GAIN_MIN
         };
-        if may_fuse && gains(self.merging) {
+        if may_fuse && is_worthwhile(self.merging, spare) {
+            spare -= self.merging.nats;
             chosen = chosen.with_fusion(SIMILARITY);
         }
-        if may_prune && gains(self.pruning) {
+        if may_prune && is_worthwhile(self.pruning, spare) {
             chosen = chosen.with_pruning(EFFECT);
         }
         chosen
@@ -101,17 +102,21 @@ fn saved_by_rounding(rounding: &WireCosts, precision: WirePrecision, more: f32) 
         (rounding.nats(WireMode::Fixed(precision)).max(f32::MIN_POSITIVE), precision.bytes(false) as f32)
     };
     let (nats, bytes) = point(precision);
-    let whole = DIVERGENCES.iter().filter(|(precision, _)| matches!(precision, WirePrecision::Bits(_)));
-    let curve: Vec<_> = whole.map(|(precision, _)| point(*precision)).collect();
-    let coarser = curve.iter().position(|(coarser, _)| *coarser > nats + more).unwrap_or(curve.len() - 1).max(1);
-    let (low, most) = curve[coarser - 1];
-    let (high, least) = curve[coarser];
-    if high <= low {
+    let integer_precisions = DIVERGENCES.iter().filter(|(precision, _)| matches!(precision, WirePrecision::Bits(_)));
+    let curve: Vec<_> = integer_precisions.map(|(precision, _)| point(*precision)).collect();
+    // Use the two points around the target, or the two at the nearer end of the curve.
+    let target_nats = nats + more;
+    let first_above = curve.iter().position(|(point_nats, _)| *point_nats > target_nats);
+    let coarser = first_above.unwrap_or(curve.len() - 1).max(1);
+    let (fine_nats, fine_bytes) = curve[coarser - 1];
+    let (coarse_nats, coarse_bytes) = curve[coarser];
+    if coarse_nats <= fine_nats {
         // Coarser rounding adds no divergence here, so no reduction can do better.
         return 1.0;
     }
-    let share = ((nats + more) / low).ln() / (high / low).ln();
-    1.0 - (most + share * (least - most)) / bytes
+    let share = (target_nats / fine_nats).ln() / (coarse_nats / fine_nats).ln();
+    let target_bytes = fine_bytes + share * (coarse_bytes - fine_bytes);
+    1.0 - target_bytes / bytes
 }
 
 #[cfg(test)]

@@ -99,11 +99,13 @@ impl State {
 
     /// Handles a member's record changing process. One change is a restart; a change back means two live processes.
     pub(super) fn on_process_change(&mut self, member: PeerId, before: Process, process: Process, now: Instant) {
-        let is_known = self.alternates(&member, now);
+        let was_reported = self.alternates(&member, now);
         let processes = self.processes.entry(member).or_insert(Processes { former: before, alternated: None });
-        if std::mem::replace(&mut processes.former, before) == process {
+        let changed_back = processes.former == process;
+        processes.former = before;
+        if changed_back {
             processes.alternated = Some(now);
-            if !is_known {
+            if !was_reported {
                 self.out.push(Output::Alternates(member));
             }
         } else {
@@ -114,12 +116,12 @@ impl State {
     /// Handles a member's advert of this node. If it is outdated, the current record is sent at once, because the
     /// member's own request might reach another process.
     pub(super) fn on_own_advert(&mut self, from: PeerId, advert: Advert, now: Instant) {
-        let lacks_present = advert.incarnation < self.own.incarnation;
+        let is_outdated = advert.incarnation < self.own.incarnation;
         let sighting = advert.sighting;
         let mut heard = Record::default();
         heard.merge(advert, now);
         self.on_own_stamp(heard.stamp(), sighting, now);
-        if lacks_present && self.linked.contains(&from) && !matches!(self.inquiry, DuplicateCheck::Duplicate) {
+        if is_outdated && self.linked.contains(&from) && !matches!(self.inquiry, DuplicateCheck::Duplicate) {
             self.send(from, Message::Delta(vec![self.own_advert(now)]));
         }
     }
@@ -131,8 +133,10 @@ impl State {
         if by == own && matches!(self.inquiry, DuplicateCheck::Asked { .. }) {
             self.inquiry = DuplicateCheck::Heard { since: now };
         }
-        let seen = sighting.filter(|sighting| sighting.of == own && by < own);
-        if seen.is_some_and(|sighting| sighting.is_of(&self.identity.keypair().public(), by)) {
+        let is_sighted_by_earlier = sighting.is_some_and(|sighting| {
+            sighting.of == own && by < own && sighting.is_of(&self.identity.keypair().public(), by)
+        });
+        if is_sighted_by_earlier {
             self.inquiry = DuplicateCheck::Duplicate;
             self.out.push(Output::Duplicate(by));
         } else if is_ahead(Stamp { liveness: Liveness::Up, ..heard }, self.own.stamp()) {

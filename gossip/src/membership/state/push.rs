@@ -28,8 +28,8 @@ enum Payload {
 impl State {
     /// Sends the updates to all linked neighbours and followers except `from`.
     pub(super) fn send_updates(&mut self, updates: &[Update], from: Option<PeerId>) {
-        let told = self.linked.iter().copied().filter(|to| self.watch.is_subscribed(to) && from != Some(*to));
-        for to in told.collect::<Vec<_>>() {
+        let recipients = self.linked.iter().copied().filter(|to| self.watch.is_subscribed(to) && from != Some(*to));
+        for to in recipients.collect::<Vec<_>>() {
             let mut loads = Vec::new();
             let mut adverts = Vec::new();
             for update in updates.iter().filter(|update| update.skip != Some(to)) {

@@ -17,6 +17,11 @@ const RUN: usize = 32;
 /// Smaller state gradients are flushed to zero. They would decay to subnormal numbers, which are many times slower.
 const NEGLIGIBLE: f32 = 1e-28;
 
+/// Indices into [`DeltaRule::inputs`].
+const QUERY: usize = 0;
+const KEY: usize = 1;
+const VALUE: usize = 2;
+
 /// The delta rule for a batch.
 pub struct DeltaRule<'a> {
     pub spec: &'a DeltaNet,
@@ -47,7 +52,7 @@ impl DeltaRule<'_> {
     /// The offset of a value head's part of a row in an input.
     fn start(&self, input: usize, row: usize, head: usize) -> usize {
         let index = match input {
-            0 | 1 => row * self.spec.key_heads + self.spec.key_head(head),
+            QUERY | KEY => row * self.spec.key_heads + self.spec.key_head(head),
             _ => row * self.spec.value_heads + head,
         };
         index * self.widths()[input]
@@ -70,8 +75,8 @@ impl DeltaRule<'_> {
     pub fn forward(&self, threads: &Threads) -> Vec<f32> {
         let dim = self.spec.value_dim;
         let isa = Isa::best();
-        let mut out = vec![0.0; self.inputs[2].len()];
-        let head = |head: usize| {
+        let mut out = vec![0.0; self.inputs[VALUE].len()];
+        let run_head = |head: usize| {
             let mut out = vec![0.0; self.forest.parents.len() * dim];
             let mut error = vec![0.0; dim];
             for segment in &self.forest.segments {
@@ -79,21 +84,22 @@ impl DeltaRule<'_> {
                 for row in sequence(self.forest, segment) {
                     advance(isa, self.token(row, head), &mut state, &mut error);
                     if segment.contains(&row) {
-                        read(isa, &state, self.token(row, head).inputs[0], &mut out[row * dim..][..dim]);
+                        read(isa, &state, self.token(row, head).inputs[QUERY], &mut out[row * dim..][..dim]);
                     }
                 }
             }
             out
         };
-        threads.in_order(0..self.spec.value_heads, head, |head, values| self.add_head(&mut out, 2, head, &values));
+        threads
+            .in_order(0..self.spec.value_heads, run_head, |head, values| self.add_head(&mut out, VALUE, head, &values));
         out
     }
 
     /// The gradients of the inputs from that of the result.
     pub fn backward(&self, threads: &Threads, d: &[f32]) -> [Vec<f32>; 5] {
         let mut gradients = self.inputs.map(|values| vec![0.0; values.len()]);
-        let head = |head| self.head_backward(d, head);
-        threads.in_order(0..self.spec.value_heads, head, |head, values| {
+        let run_head = |head| self.head_backward(d, head);
+        threads.in_order(0..self.spec.value_heads, run_head, |head, values| {
             (0..5).for_each(|input| self.add_head(&mut gradients[input], input, head, &values[input]));
         });
         gradients
@@ -110,6 +116,7 @@ impl DeltaRule<'_> {
         let mut errors = vec![0.0; RUN * dim];
         for segment in &self.forest.segments {
             let sequence = sequence(self.forest, segment);
+            // The state before each run.
             let mut checkpoints = vec![vec![0.0; size]];
             for (index, run) in sequence[..sequence.len() - 1].chunks_exact(RUN).enumerate() {
                 let mut state = checkpoints[index].clone();
@@ -117,15 +124,16 @@ impl DeltaRule<'_> {
                 checkpoints.push(state);
             }
             let mut d_state = vec![0.0; size];
-            for (run, first) in sequence.chunks(RUN).zip(checkpoints).rev() {
-                states[..size].copy_from_slice(&first);
+            for (run, checkpoint) in sequence.chunks(RUN).zip(checkpoints).rev() {
+                // Recompute the state after each token of the run, then backpropagate through the run.
+                states[..size].copy_from_slice(&checkpoint);
                 for (at, (row, error)) in run.iter().zip(errors.chunks_mut(dim)).enumerate() {
                     states.copy_within(at * size..(at + 1) * size, (at + 1) * size);
                     advance(isa, self.token(*row, head), &mut states[(at + 1) * size..][..size], error);
                 }
                 for (at, (&row, error)) in run.iter().zip(errors.chunks(dim)).enumerate().rev() {
                     // Prefix rows get their output gradient from the segment that owns them.
-                    let d = if segment.contains(&row) { &d[self.start(2, row, head)..][..dim] } else { &zeros };
+                    let d = if segment.contains(&row) { &d[self.start(VALUE, row, head)..][..dim] } else { &zeros };
                     let sums = gradients.each_mut().map(|sums| {
                         let width = sums.len() / rows;
                         &mut sums[row * width..][..width]
@@ -162,7 +170,8 @@ per_isa! {
     /// Updates `state [key_dim, value_dim]` with a token. Sets `error` to the token's value, minus the decayed state's
     /// prediction for its key if it `corrects`.
     fn advance(isa: Isa, token: Token<'_>, state: &mut [f32], error: &mut [f32]) {
-        let ([_, k, v, _, decays], beta) = (token.inputs, token.inputs[3][0]);
+        let [_, k, v, betas, decays] = token.inputs;
+        let beta = betas[0];
         let channels = k.iter().copied().zip(decays.iter().copied().cycle());
         error.copy_from_slice(v);
         if token.corrects {
@@ -199,8 +208,11 @@ per_isa! {
         d_state: &mut [f32],
         sums: [&mut [f32]; 5],
     ) {
-        let ([q, k, .., decays], beta, [dq, dk, dv, d_beta, d_decay]) = (token.inputs, token.inputs[3][0], sums);
-        let (dim, (before, after)) = (d.len(), states.split_at(d_state.len()));
+        let [q, k, _, betas, decays] = token.inputs;
+        let beta = betas[0];
+        let [dq, dk, dv, d_beta, d_decay] = sums;
+        let dim = d.len();
+        let (before, after) = states.split_at(d_state.len());
         // The gradient of `beta * error`.
         let mut d_update = vec![0.0; dim];
         for (i, (d_state, after)) in d_state.chunks_exact_mut(dim).zip(after.chunks_exact(dim)).enumerate() {
@@ -212,7 +224,8 @@ per_isa! {
         d_beta[0] += dot(&d_update, error);
         for (i, (d_state, before)) in d_state.chunks_exact_mut(dim).zip(before.chunks_exact(dim)).enumerate() {
             let channel = i.min(decays.len() - 1);
-            let (decay, mut d_key) = (decays[channel], dot(d_state, error));
+            let decay = decays[channel];
+            let mut d_key = dot(d_state, error);
             if token.corrects {
                 d_key -= decay * dot(before, &d_update);
                 add_scaled(d_state, -beta * k[i], &d_update);

@@ -24,6 +24,7 @@ impl<B: Backend> Layer<'_, B> {
         let pairs = angles.half();
         let heads = x.rows_of(head_dim);
         let kept = head_dim - 2 * pairs;
+        // `ops.rotate` pairs a head's two halves, so de-interleave the pairs first and interleave them after.
         let halves = heads.clone().slice(1, kept..head_dim).transpose_each(pairs, 2);
         let rotated = self.ops.rotate(halves.rows_of(width / head_dim * 2 * pairs), 2 * pairs, angles);
         let start = (kept > 0).then(|| heads.slice(1, 0..kept));

@@ -12,6 +12,11 @@ use coel_weights::{
 use super::{IN_LAYOUT, Operations};
 use crate::{array::Array, ops};
 
+/// The parts of the projection in Sinkhorn mixing: the logits for reading, for writing, and for mixing the streams.
+const READ_PART: usize = 0;
+const WRITE_PART: usize = 1;
+const CARRY_PART: usize = 2;
+
 /// The connection between one block, or the head, and a residual of `[n, streams * hidden_size]`.
 pub(super) struct Connection<'a, B: Backend> {
     pub(super) ops: &'a dyn Operations<B>,
@@ -23,7 +28,8 @@ pub(super) struct Connection<'a, B: Backend> {
 impl<B: Backend> Connection<'_, B> {
     /// The block's normed input, `[n, hidden_size]`.
     pub(super) fn read(&self, residual: Array<B>) -> Array<B> {
-        let shape @ [rows, count, hidden] = self.shape(&residual);
+        let shape = self.shape(&residual);
+        let [rows, count, hidden] = shape;
         match self.streams.mixing {
             Mixing::Gated { .. } => {
                 let normed = self.norm_each(residual, self.roles.norm);
@@ -33,7 +39,7 @@ impl<B: Backend> Connection<'_, B> {
                 (1..count).map(stream).fold(stream(0), |sum, term| sum + term) / count as f32
             }
             Mixing::Sinkhorn { eps, .. } => {
-                let pre = self.logits(&self.project(&residual), 0, 0..count).sigmoid() + eps;
+                let pre = self.logits(&self.project(&residual), READ_PART, 0..count).sigmoid() + eps;
                 let sum = self.ops.matmul(pre.reshape([rows, 1, count]), residual.reshape(shape));
                 self.ops.rms_norm(sum.rows_of(hidden), &self.vector(self.roles.norm), self.norm_eps)
             }
@@ -43,7 +49,8 @@ impl<B: Backend> Connection<'_, B> {
 
     /// Adds the block's `output` to the streams.
     pub(super) fn write(&self, residual: Array<B>, output: Array<B>) -> Array<B> {
-        let shape @ [rows, count, hidden] = self.shape(&residual);
+        let shape = self.shape(&residual);
+        let [rows, count, hidden] = shape;
         let (post, carried) = match self.streams.mixing {
             Mixing::Gated { .. } => {
                 let normed = self.norm_each(residual.clone(), self.roles.norm);
@@ -51,7 +58,7 @@ impl<B: Backend> Connection<'_, B> {
             }
             Mixing::Sinkhorn { iterations, eps } => {
                 let projected = self.project(&residual);
-                let logits = self.logits(&projected, 2, 2 * count..(2 + count) * count);
+                let logits = self.logits(&projected, CARRY_PART, 2 * count..(2 + count) * count);
                 let mut carry = self.ops.softmax(logits.rows_of(count)) + eps;
                 // Each step transposes, so columns and rows are normalized alternately. The result has a row for each
                 // output stream.
@@ -60,7 +67,7 @@ impl<B: Backend> Connection<'_, B> {
                     carry = carry.clone() / (carry.row_sums() + eps);
                 }
                 let carried = self.ops.matmul(carry.reshape([rows, count, count]), residual.reshape(shape));
-                (self.logits(&projected, 1, count..2 * count), carried)
+                (self.logits(&projected, WRITE_PART, count..2 * count), carried)
             }
             other => unreachable!("{other:?} needs a definition here"),
         };

@@ -41,6 +41,7 @@ pub(super) fn encode<T: Copy>(values: &[T], whole: impl Fn(T) -> f64, to: &mut B
     let mut block = [0u32; BLOCK];
     let mut packed = [0; 4 * BLOCK];
     for values in values.chunks(BLOCK) {
+        // Its upper 32 bits stay zero while every value fits an i32.
         let mut beyond = 0;
         for (number, value) in block.iter_mut().zip(values) {
             let signed = (whole(*value) + TO_LOW_BITS).to_bits().wrapping_sub(TO_LOW_BITS.to_bits());
@@ -53,13 +54,14 @@ pub(super) fn encode<T: Copy>(values: &[T], whole: impl Fn(T) -> f64, to: &mut B
             continue;
         }
         block[values.len()..].fill(0);
-        let mut any = 0;
+        let mut used_bits = 0;
         for number in &mut block {
             // Zigzag encoding keeps small numbers of either sign short.
             *number = *number << 1 ^ (*number as i32 >> 31) as u32;
-            any |= *number;
+            used_bits |= *number;
         }
-        let bits = (u32::BITS - any.leading_zeros()) as u8;
+        let bits = (u32::BITS - used_bits.leading_zeros()) as u8;
+        // The number of low bits, if the block is Rice-coded.
         let low = if (1..=RICE_BITS_MAX).contains(&bits) { Some(rice_parameter(&block)) } else { None };
         let mut quotients = [0; BLOCK];
         if let Some(low) = low {
@@ -68,7 +70,8 @@ pub(super) fn encode<T: Copy>(values: &[T], whole: impl Fn(T) -> f64, to: &mut B
             }
         }
         let bytes = packer.compress(&block, &mut packed, low.unwrap_or(bits));
-        to.extend_from_slice(&[low.map_or(bits, |low| RICE + low)]);
+        let tag = low.map_or(bits, |low| RICE + low);
+        to.extend_from_slice(&[tag]);
         to.extend_from_slice(&packed[..bytes]);
         if low.is_some() {
             encode_unary(&quotients, to);
@@ -147,8 +150,13 @@ pub(super) fn decode<T>(bytes: &mut &[u8], value: impl Fn(f64) -> T, values: &mu
             0..=32 => tag,
             RICE.. if tag - RICE <= RICE_BITS_MAX => tag - RICE,
             WIDE => {
-                for (wide, to) in bytes.split_off(..8 * values.len())?.as_chunks().0.iter().zip(values) {
-                    *to = value(Some(f64::from_le_bytes(*wide)).filter(|wide| is_sum(*wide))?);
+                let (words, _) = bytes.split_off(..8 * values.len())?.as_chunks::<8>();
+                for (word, to) in words.iter().zip(values) {
+                    let number = f64::from_le_bytes(*word);
+                    if !is_sum(number) {
+                        return None;
+                    }
+                    *to = value(number);
                 }
                 continue;
             }
@@ -159,6 +167,7 @@ pub(super) fn decode<T>(bytes: &mut &[u8], value: impl Fn(f64) -> T, values: &mu
             decode_unary(bytes, bits, &mut block)?;
         }
         for (to, number) in values.iter_mut().zip(&block) {
+            // Undo the zigzag encoding.
             *to = value(f64::from((number >> 1) as i32 ^ -((number & 1) as i32)));
         }
     }

@@ -25,8 +25,14 @@ pub(super) fn folder(key: impl Hash) -> Option<PathBuf> {
 /// CubeCL includes `mma.h` in the tensor-core kernel, although the kernel does not use it. That header needs
 /// `crt/mma.h`, which NVIDIA packages with nvcc instead of with the other headers.
 pub(super) fn complete_headers(root: &Path) -> PathBuf {
-    let repaired = || folder(root).filter(|folder| link_headers(root, folder).is_ok());
-    if root.join("include/crt/mma.h").exists() { root.to_owned() } else { repaired().unwrap_or(root.to_owned()) }
+    if root.join("include/crt/mma.h").exists() {
+        return root.to_owned();
+    }
+    let Some(repaired) = folder(root) else { return root.to_owned() };
+    match link_headers(root, &repaired) {
+        Ok(()) => repaired,
+        Err(_) => root.to_owned(),
+    }
 }
 
 /// Links the headers of `root` into `folder`, with an empty `mma.h`.

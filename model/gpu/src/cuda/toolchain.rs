@@ -6,7 +6,7 @@ use super::{
     bind, cache,
     library::LibraryError,
     nvrtc::{Nvrtc, NvrtcError},
-    rules::{Target, header_advice, names_missing_file},
+    rules::{Target, Version, header_advice, names_missing_file},
     search::{NAMES, Places},
 };
 
@@ -80,7 +80,8 @@ impl Toolchain {
         let mut for_target_only = None;
         let mut tried = Vec::new();
         let mut refusals = Vec::new();
-        let mut lacks_headers = None;
+        // The version of the first NVRTC that was refused for missing headers.
+        let mut lacks_headers: Option<Version> = None;
         for name in places.libraries(&NAMES) {
             let nvrtc = match Nvrtc::open(&name) {
                 Ok(nvrtc) if !tried.contains(&nvrtc.path) => nvrtc,
@@ -105,7 +106,9 @@ impl Toolchain {
                     return Ok(Self { nvrtc, headers });
                 }
                 Err(refusal) => {
-                    lacks_headers = lacks_headers.or(refusal.is_header_missing().then_some(nvrtc.version));
+                    if lacks_headers.is_none() && refusal.is_header_missing() {
+                        lacks_headers = Some(nvrtc.version);
+                    }
                     refusals.push(refusal);
                 }
             }
@@ -155,11 +158,12 @@ fn suits(nvrtc: &Nvrtc, target: Target) -> Result<(), Unsuited> {
 
 /// The first header folder with which `nvrtc` compiles the test kernel. If none works, the error is the first folder's.
 fn headers(places: &Places, nvrtc: &Nvrtc, target: Target) -> Result<PathBuf, Refusal> {
-    let mut failure = None;
+    let mut failure: Option<(PathBuf, NvrtcError)> = None;
     for root in places.headers(&nvrtc.path, nvrtc.version) {
         match nvrtc.try_compile(target, &root) {
             Ok(()) => return Ok(root),
-            Err(cause) => _ = failure.get_or_insert((root, cause)),
+            Err(cause) if failure.is_none() => failure = Some((root, cause)),
+            Err(_) => {}
         }
     }
     let nvrtc = name(nvrtc);

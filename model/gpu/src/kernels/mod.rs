@@ -210,9 +210,11 @@ impl<R: CubeRuntime> GpuKernels<R> {
 
     /// The argument and the output buffer for a norm kernel.
     fn norm(&self, dims: [usize; 2], weight: &GpuVector, eps: f32) -> (NormLaunch<R>, Words) {
-        assert!(weight.values.len().is_multiple_of(dims[1]));
+        let width = dims[1];
+        assert!(weight.values.len().is_multiple_of(width));
+        let weight_rows = weight.values.len() / width;
         let MatmulInput { words: out, int8_at } = self.operand(dims);
-        (NormLaunch::new(weight.words.arg(), (weight.values.len() / dims[1]) as u32, dims[1] as u32, eps, int8_at), out)
+        (NormLaunch::new(weight.words.arg(), weight_rows as u32, width as u32, eps, int8_at), out)
     }
 
     fn attend_to(&self, q: &Rows<R>, sources: &[Source<'_>], how: Attend<'_, GpuVector>) -> Rows<R> {
@@ -312,14 +314,16 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
     }
 
     fn download(&self, rows: Rows<R>) -> Vec<f32> {
-        self.queue.read(vec![floats(&rows)])()[0].to_vec()
+        let wait_for_values = self.queue.read(vec![floats(&rows)]);
+        wait_for_values()[0].to_vec()
     }
 
     fn select(&self, rows: &Rows<R>, ranges: &[(usize, usize)]) -> Rows<R> {
         let [n, width] = rows.dims();
         let selected: Vec<u32> =
             ranges.iter().flat_map(|(first, count)| *first as u32..(first + count) as u32).collect();
-        if selected.iter().copied().eq(0..n as u32) {
+        let selects_all = selected.iter().copied().eq(0..n as u32);
+        if selects_all {
             return rows.clone();
         }
         assert!(selected.iter().all(|row| (*row as usize) < n));

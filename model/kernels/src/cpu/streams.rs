@@ -11,6 +11,8 @@ pub(super) fn gates(row: &mut [f32], how: &StreamGates<'_, Vec<f32>>) {
     let StreamGates { streams, scale, bias, iterations, eps } = *how;
     assert!([streams, streams * (streams + 2)].contains(&row.len()) && [scale.len(), bias.len()] == [row.len(); 2]);
     row.iter_mut().zip(scale).zip(bias).for_each(|((z, scale), bias)| *z = *z * scale + bias);
+    // `pre` gates the reading of each stream, `post` the writing to it, and the matrix `comb` mixes the streams. A
+    // row may have only `pre`.
     let (pre, rest) = row.split_at_mut(streams);
     pre.iter_mut().for_each(|z| *z = math::sigmoid(*z) + eps);
     let Some((post, comb)) = rest.split_at_mut_checked(streams) else { return };
@@ -24,6 +26,7 @@ pub(super) fn gates(row: &mut [f32], how: &StreamGates<'_, Vec<f32>>) {
             places.for_each(|at| comb[at] /= sum);
         }
     };
+    // Sinkhorn iterations: normalize the columns of `comb`, then its rows and columns in turn.
     normalize(1, streams);
     for _ in 1..iterations {
         normalize(streams, 1);

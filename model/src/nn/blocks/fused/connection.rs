@@ -55,17 +55,20 @@ impl Connection {
         let Some(config::Streams { count, mixing, .. }) = loader.spec.streams else { return Some(Self::Single(norm)) };
         match mixing {
             Mixing::Gated { .. } => {
-                let [down, up] = [roles.down, roles.up].map(|role| loader.projection(role, None));
+                let down = loader.projection(roles.down, None);
+                let up = loader.projection(roles.up, None);
                 let write_gates = loader.optional_projection(roles.mix);
                 Some(Self::Gated(Box::new(Gated { count, norm, down, up, write_gates })))
             }
             Mixing::Sinkhorn { iterations, eps } => {
-                let scales = loader.values(roles.scale).into_iter().zip([count, count, count * count]);
+                // The logits have three parts, each with one scale. The kernel takes a scale for every logit.
+                let part_scales = loader.values(roles.scale).into_iter().zip([count, count, count * count]);
+                let logit_scales = part_scales.flat_map(|(scale, logits)| repeat_n(scale, logits));
                 Some(Self::Mixed(Box::new(Mixed {
                     count,
                     unit_norm: loader.unit_norm(loader.weight(roles.mix).cols()),
                     logits: loader.projection(roles.mix, None),
-                    scale: loader.kernels.vector(scales.flat_map(|(scale, logits)| repeat_n(scale, logits)).collect()),
+                    scale: loader.kernels.vector(logit_scales.collect()),
                     bias: loader.kernels.vector(loader.values(roles.bias)),
                     iterations,
                     eps,
@@ -114,7 +117,8 @@ impl Gated {
         let hidden = kernels.elementwise(projected.take(), Elementwise::ScaledSilu(1.0 / self.count as f32));
         let read_gates = self.up.apply(kernels, &hidden, &[]);
         let input = kernels.read_streams(&normed, &read_gates, Streams::Gated(self.count));
-        (input, self.write_gates.as_ref().map(|_| projected.take()))
+        let write_gates = self.write_gates.is_some().then(|| projected.take());
+        (input, write_gates)
     }
 }
 

@@ -68,14 +68,15 @@ impl Kind {
         match self {
             Self::Delta(inputs) => project(kernels, x, inputs, adapted).all(),
             Self::ChannelDelta { inputs, gate_up, decay_up, .. } => {
-                let [q, k, v, z, b, a] = project(kernels, x, inputs, adapted).all();
-                let z = gate_up.apply(kernels, &z, adapted);
-                let a = decay_up.apply(kernels, &a, adapted);
-                [kernels.join_columns([q, k, v]), z, b, a]
+                let [q, k, v, gate_down, beta, alpha_down] = project(kernels, x, inputs, adapted).all();
+                let gate = gate_up.apply(kernels, &gate_down, adapted);
+                let alpha = decay_up.apply(kernels, &alpha_down, adapted);
+                [kernels.join_columns([q, k, v]), gate, beta, alpha]
             }
             Self::Mamba { inputs, .. } => {
-                let [qkv, z, a] = project(kernels, x, inputs, adapted).all();
-                [qkv, z, a.clone(), a]
+                let [qkv, gate, alpha] = project(kernels, x, inputs, adapted).all();
+                // Mamba-2 has no projection for beta, so alpha takes its place too.
+                [qkv, gate, alpha.clone(), alpha]
             }
         }
     }
@@ -140,7 +141,8 @@ impl DeltaNet {
         inputs: Inputs,
     ) -> DeviceRows {
         let mut weights = recurrent::DeltaNet::new(self.vectors.each_ref(), self.eps, self.tiled);
-        (weights.sigmoid_gate, weights.rule) = (self.sigmoid_gate, self.kind.rule());
+        weights.sigmoid_gate = self.sigmoid_gate;
+        weights.rule = self.kind.rule();
         kernels.delta_net(cache, slot, spans, inputs, weights)
     }
 }
