@@ -64,16 +64,16 @@ pub async fn start_as(config: Config, agent: String) -> Result<Handle, StartErro
     let listening = swarm::listen(&mut swarm, &config).await?;
     let me = *swarm.local_peer_id();
     let streams = swarm.behaviour().streams.clone();
-    let (wanted, to_reach) = mpsc::channel(WANTED);
+    let (wanted, wanted_rx) = mpsc::channel(WANTED);
     let endpoint = Arc::new(Endpoint::new(me, streams, members, listening.addresses.clone(), wanted, UNAUTHORIZED));
     let pool = Arc::new(StreamPool::default());
     let incoming = stream::serve(&endpoint, GOSSIP, Access::Members).expect("a fresh swarm serves nothing yet");
-    let (events, from_neighbours) = mpsc::channel(EVENTS);
+    let (events, events_rx) = mpsc::channel(EVENTS);
     tokio::spawn(neighbours::listen(incoming, events.clone()));
-    let (desired, to_apply) = watch::channel(DesiredState::default());
-    let (commands, commanded) = mpsc::channel(COMMANDS);
+    let (desired, desired_rx) = watch::channel(DesiredState::default());
+    let (commands, commands_rx) = mpsc::channel(COMMANDS);
     let driver = Driver::new(config, swarm, endpoint.clone(), pool.clone(), events);
-    tokio::spawn(driver.run(listening, commanded, to_apply, from_neighbours, to_reach));
+    tokio::spawn(driver.run(listening, commands_rx, desired_rx, events_rx, wanted_rx));
     Ok(Handle { endpoint, pool, desired: Arc::new(desired), commands })
 }
 

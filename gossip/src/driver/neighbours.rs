@@ -128,7 +128,8 @@ async fn write(
                 if events.send(Event::Linked { peer, writer: id }).await.is_err() {
                     return;
                 }
-                if run_stream(&mut stream, &mut messages, &events).await {
+                let is_queue_closed = run_stream(&mut stream, &mut messages, &events).await;
+                if is_queue_closed {
                     return stream.close().await;
                 }
                 if events.send(Event::Unlinked { peer, writer: id }).await.is_err() {
@@ -137,20 +138,22 @@ async fn write(
             }
             Err(error) => {
                 // A peer that is still starting registers the protocol soon, so warn only after the full backoff.
-                let is_other = matches!(error, OpenError::Unsupported { .. }) && pause == REOPEN_MAX;
-                if is_other && !std::mem::replace(&mut has_warned, true) {
+                let is_other_version = matches!(error, OpenError::Unsupported { .. }) && pause == REOPEN_MAX;
+                if is_other_version && !has_warned {
+                    has_warned = true;
                     tracing::warn!(%peer, "a member runs another version of coel: update the older of the two");
                 }
                 tracing::debug!(%peer, %error, "no gossip stream yet");
-                let is_stranger = matches!(error, OpenError::Refused { .. });
-                if is_stranger && events.send(Event::Excluded { peer }).await.is_err() {
+                let is_excluded = matches!(error, OpenError::Refused { .. });
+                if is_excluded && events.send(Event::Excluded { peer }).await.is_err() {
                     return;
                 }
             }
         }
         // Messages queued during the backoff are dropped, as on overflow.
-        let dropped = async { while messages.recv().await.is_some() {} };
-        if timeout(pause, dropped).await.is_ok() {
+        let drain = async { while messages.recv().await.is_some() {} };
+        let is_queue_closed = timeout(pause, drain).await.is_ok();
+        if is_queue_closed {
             return;
         }
         pause = (pause * 2).min(REOPEN_MAX);

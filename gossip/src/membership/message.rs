@@ -38,6 +38,15 @@ pub const MESSAGE_BYTES_MAX: usize = 256 * 1024;
 const _: () = assert!(DELTA_BYTES_SOFT_MAX + FACTS_BYTES_MAX + 1024 < MESSAGE_BYTES_MAX);
 const _: () = assert!(DIGEST_ENTRIES_MAX * (DIGEST_ENTRY_BYTES + 40) + 5 < MESSAGE_BYTES_MAX);
 
+const KIND_DELTA: u8 = 1;
+const KIND_DIGEST: u8 = 2;
+const KIND_WANTED: u8 = 3;
+const KIND_BYE: u8 = 4;
+const KIND_PULSE: u8 = 5;
+const KIND_NEWS: u8 = 6;
+const KIND_ASK: u8 = 7;
+const KIND_ANSWER: u8 = 8;
+
 const HAS_STATUS: u8 = 1;
 const HAS_FACTS: u8 = 2;
 const HAS_SIGHTING: u8 = 4;
@@ -153,32 +162,32 @@ impl Message {
         let mut out = BytesMut::new();
         match self {
             Message::Delta(adverts) => {
-                out.put_u8(1);
+                out.put_u8(KIND_DELTA);
                 out.put_u16_le(count(adverts.len()));
                 adverts.iter().for_each(|advert| put_advert(&mut out, advert));
             }
             Message::Digest(part, entries) => {
-                out.put_slice(&[2, part.depth, part.index]);
+                out.put_slice(&[KIND_DIGEST, part.depth, part.index]);
                 put_entries(&mut out, entries);
             }
             Message::Wanted(entries) => {
-                out.put_u8(3);
+                out.put_u8(KIND_WANTED);
                 put_entries(&mut out, entries);
             }
             Message::Bye { incarnation } => {
-                out.put_u8(4);
+                out.put_u8(KIND_BYE);
                 put_incarnation(&mut out, *incarnation);
             }
             Message::Pulse { part, summary } => {
-                out.put_slice(&[5, part.depth, part.index]);
+                out.put_slice(&[KIND_PULSE, part.depth, part.index]);
                 out.put_u32_le(*summary);
             }
             Message::News(items) => {
-                out.put_u8(6);
+                out.put_u8(KIND_NEWS);
                 items.iter().for_each(|news| news.put(&mut out));
             }
-            Message::Ask => out.put_u8(7),
-            Message::Answer => out.put_u8(8),
+            Message::Ask => out.put_u8(KIND_ASK),
+            Message::Answer => out.put_u8(KIND_ANSWER),
         }
         debug_assert!(out.len() <= MESSAGE_BYTES_MAX);
         out.freeze()
@@ -187,7 +196,7 @@ impl Message {
     /// Facts in the result share the memory of `bytes`.
     pub fn decode(mut bytes: Bytes) -> Result<Message, DecodeError> {
         let message = match get(&mut bytes, 1, Buf::get_u8)? {
-            1 => {
+            KIND_DELTA => {
                 let count = get(&mut bytes, 2, Buf::get_u16_le)?;
                 // Not preallocated: an untrusted count must not reserve memory.
                 let mut adverts = Vec::new();
@@ -196,22 +205,22 @@ impl Message {
                 }
                 Message::Delta(adverts)
             }
-            2 => Message::Digest(get_part(&mut bytes)?, get_entries(&mut bytes)?),
-            3 => Message::Wanted(get_entries(&mut bytes)?),
-            4 => Message::Bye { incarnation: get_incarnation(&mut bytes)? },
-            5 => {
+            KIND_DIGEST => Message::Digest(get_part(&mut bytes)?, get_entries(&mut bytes)?),
+            KIND_WANTED => Message::Wanted(get_entries(&mut bytes)?),
+            KIND_BYE => Message::Bye { incarnation: get_incarnation(&mut bytes)? },
+            KIND_PULSE => {
                 let part = get_part(&mut bytes)?;
                 Message::Pulse { part, summary: get(&mut bytes, 4, Buf::get_u32_le)? }
             }
-            6 => {
+            KIND_NEWS => {
                 let mut items = Vec::new();
                 while bytes.has_remaining() {
                     items.push(get(&mut bytes, NEWS_BYTES, News::get)?.ok_or(DecodeError::Liveness)?);
                 }
                 Message::News(items)
             }
-            7 => Message::Ask,
-            8 => Message::Answer,
+            KIND_ASK => Message::Ask,
+            KIND_ANSWER => Message::Answer,
             kind => return Err(DecodeError::Kind(kind)),
         };
         if bytes.has_remaining() {
@@ -223,10 +232,15 @@ impl Message {
 
 /// Encoded size of `advert` within a delta.
 pub fn advert_bytes(advert: &Advert) -> usize {
-    let facts = advert.facts.as_ref().map_or(0, |facts| 16 + facts.value.len());
-    let status = if advert.status.is_some() { 14 } else { 0 };
-    let sighting = if advert.sighting.is_some() { 16 + SIGNATURE_BYTES } else { 0 };
-    1 + advert.origin.to_bytes().len() + 25 + status + facts + sighting
+    const PROCESS: usize = 8 + 8;
+    const INCARNATION: usize = 8 + PROCESS;
+    const FLAGS: usize = 1;
+    const VERSION_AND_AGE: usize = 8 + 4;
+    let peer = 1 + advert.origin.to_bytes().len();
+    let status = if advert.status.is_some() { VERSION_AND_AGE + 2 } else { 0 };
+    let facts = advert.facts.as_ref().map_or(0, |facts| VERSION_AND_AGE + 4 + facts.value.len());
+    let sighting = if advert.sighting.is_some() { PROCESS + SIGNATURE_BYTES } else { 0 };
+    peer + INCARNATION + FLAGS + status + facts + sighting
 }
 
 fn count(len: usize) -> u16 {

@@ -102,6 +102,7 @@ impl Publisher {
     fn set(&mut self, status: Status) {
         let previous = self.current.replace(status);
         if previous != Some(status) {
+            // Count the statuses that will never be sent: one that was waiting for the gap, and an insignificant one.
             let replaces_waiting = previous.is_some_and(|previous| self.is_significant(previous));
             self.counts.suppressed += u64::from(replaces_waiting) + u64::from(!self.is_significant(status));
         }

@@ -46,7 +46,8 @@ impl Link {
     /// Records a received frame and the time its body took to arrive.
     pub fn received(&self, payload_bytes: usize, took: Duration) {
         let mut heard = lock(&self.heard);
-        *heard = Some((heard.map_or(1, |(frames, _)| frames.saturating_add(1)), Instant::now()));
+        let frames = heard.map_or(1, |(earlier, _)| earlier.saturating_add(1));
+        *heard = Some((frames, Instant::now()));
         drop(heard);
         if payload_bytes >= TRANSFER_BYTES_MIN {
             let (throughput, measured) = &mut *lock(&self.inbound);
@@ -64,7 +65,7 @@ impl Link {
 
     /// When a large frame was last sent or received.
     pub fn last_transfer(&self) -> Option<Instant> {
-        let received = lock(&self.inbound).1;
+        let (_, received) = *lock(&self.inbound);
         received.max(*lock(&self.sent_large))
     }
 

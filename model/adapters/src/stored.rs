@@ -92,7 +92,9 @@ impl Manifest {
             return Err(invalid(format!("its manifest has {} bytes; the limit is {MANIFEST_BYTES_MAX}", bytes.len())));
         }
         let malformed = |error| invalid(format!("malformed manifest: {error}"));
-        check_version(serde_json::from_slice::<Versioned>(bytes).map_err(malformed)?.version)?;
+        // Check the version first, since another version may have other fields.
+        let Versioned { version } = serde_json::from_slice(bytes).map_err(malformed)?;
+        check_version(version)?;
         let manifest: Self = serde_json::from_slice(bytes).map_err(malformed)?;
         if !manifest.layers.is_sorted_by(|a, b| a.layer < b.layer) {
             return Err(invalid("its manifest lists layers twice or out of order"));

@@ -158,14 +158,16 @@ impl Arena {
         self.bounded = true;
         let mut classes = lock(&self.classes);
         classes.merge();
-        let mut short = (bytes.saturating_add(reservation_slack_bytes(bytes)) / 4).saturating_sub(classes.free());
-        let most = RESERVED_SLAB_BYTES_MAX.min(self.binding_bytes_max) / self.allocation_bytes_max() as u64
-            * self.allocation_bytes_max() as u64;
-        while short > 0 {
-            let words = short.min(most / 4).next_multiple_of(u64::from(ALIGNED)) as u32;
+        let wanted_words = bytes.saturating_add(reservation_slack_bytes(bytes)) / 4;
+        let mut missing_words = wanted_words.saturating_sub(classes.free());
+        // A full-size slab is a multiple of the largest allocation.
+        let allocation_bytes = self.allocation_bytes_max() as u64;
+        let slab_bytes_max = RESERVED_SLAB_BYTES_MAX.min(self.binding_bytes_max) / allocation_bytes * allocation_bytes;
+        while missing_words > 0 {
+            let words = missing_words.min(slab_bytes_max / 4).next_multiple_of(u64::from(ALIGNED)) as u32;
             self.slabs.push(queue.reserve(words as usize));
             classes.add_slab(words);
-            short = short.saturating_sub(u64::from(words));
+            missing_words = missing_words.saturating_sub(u64::from(words));
         }
     }
 
@@ -191,9 +193,10 @@ impl Arena {
         let held: u64 = self.slabs.iter().map(|slab| 4 * slab.len() as u64).sum();
         let most = self.allocation_bytes_max() as u64;
         let needed = 4 * u64::from(words);
-        let wanted = match self.bounded {
-            true => needed.next_multiple_of(SLAB_STEP).min(most),
-            false => needed.max(held / 2).next_multiple_of(SLAB_BYTES_MIN).min(most),
+        let wanted = if self.bounded {
+            needed.next_multiple_of(SLAB_STEP).min(most)
+        } else {
+            needed.max(held / 2).next_multiple_of(SLAB_BYTES_MIN).min(most)
         };
         (wanted / 4) as u32
     }

@@ -92,7 +92,8 @@ impl Routes {
         let first = row * (self.top_k + 1);
         let pairs = self.rows() * (self.top_k + 1);
         let routes = (first..first + self.top_k).map(move |pair| (words[pair].to_bits() as u16, words[pairs + pair]));
-        (routes, words[2 * pairs + row].to_bits() as i8)
+        let step_exponent = words[2 * pairs + row].to_bits() as i8;
+        (routes, step_exponent)
     }
 
     pub fn rows(&self) -> usize {
@@ -111,7 +112,9 @@ impl Shortlists {
     pub fn rows<'a>(&self, words: &'a [f32]) -> impl Iterator<Item = (Vec<u32>, Vec<f32>)> + use<'a> {
         words.chunks_exact(self.words.dims()[1]).map(|row| {
             let pairs = row.as_chunks().0.iter().map(|[token, logit]| (token.to_bits(), *logit));
-            pairs.collect::<BTreeMap<_, _>>().into_iter().unzip()
+            // The map sorts the tokens and drops repeated pairs.
+            let by_token: BTreeMap<u32, f32> = pairs.collect();
+            by_token.into_iter().unzip()
         })
     }
 }

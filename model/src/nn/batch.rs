@@ -179,7 +179,6 @@ impl Batch {
         layer: usize,
         stream: Stream,
     ) -> Self {
-        let (normed_values, on_device, unread, passed, routes, steps, top, shortlists) = Default::default();
         Self {
             chunks,
             windows,
@@ -192,15 +191,15 @@ impl Batch {
             stream,
             ngrams: BTreeMap::new(),
             selection: None,
-            normed_values,
+            normed_values: None,
             wants_final_rows: false,
-            on_device,
-            unread,
-            passed,
-            routes,
-            steps,
-            top,
-            shortlists,
+            on_device: None,
+            unread: Vec::new(),
+            passed: Vec::new(),
+            routes: Vec::new(),
+            steps: Vec::new(),
+            top: None,
+            shortlists: Vec::new(),
         }
     }
 

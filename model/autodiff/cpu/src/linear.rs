@@ -64,7 +64,8 @@ impl Linear<'_> {
     /// without an update.
     pub fn low_gradient(&self, threads: &Threads, dy: &[f32]) -> Vec<f32> {
         let Some(update) = self.update else { return Vec::new() };
-        scaled(product(threads, Operand::new(dy, self.outputs()), self.factors(update)[1].t()), update.scale)
+        let [_, bt] = self.factors(update);
+        scaled(product(threads, Operand::new(dy, self.outputs()), bt.t()), update.scale)
     }
 
     pub fn input_gradient(&self, threads: &Threads, dy: &[f32], d_low: &[f32]) -> Vec<f32> {
@@ -79,7 +80,8 @@ impl Linear<'_> {
             first += weight.rows();
         }
         if let Some(update) = self.update {
-            matmul(threads, Output::add(&mut dx, inputs), Operand::new(d_low, update.rank), self.factors(update)[0]);
+            let [a, _] = self.factors(update);
+            matmul(threads, Output::add(&mut dx, inputs), Operand::new(d_low, update.rank), a);
         }
         dx
     }

@@ -32,7 +32,8 @@ pub(super) enum Layout {
 
 per_isa! {
     pub(super) fn multiply(simd: Simd, product: &mut Product<'_, '_>) {
-        let (depth, outputs) = (product.x[0].len(), product.out[0].len());
+        let depth = product.x[0].len();
+        let outputs = product.out[0].len();
         let (lanes, lines) = match product.layout {
             Layout::OutputsInLanes => (outputs, depth),
             Layout::TermsInLanes { skip } => (skip + depth, outputs),
@@ -62,7 +63,8 @@ unsafe fn tiles<V: Lanes, const R: usize, const C: usize>(product: &mut Product<
     let mut x = [std::ptr::null(); C];
     let mut out = [std::ptr::null_mut(); C];
     for c in 0..C {
-        (x[c], out[c]) = (product.x[strip + c][..depth].as_ptr(), product.out[strip + c][..outputs].as_mut_ptr());
+        x[c] = product.x[strip + c][..depth].as_ptr();
+        out[c] = product.out[strip + c][..outputs].as_mut_ptr();
     }
     let mut first = 0;
     while first < outputs {
@@ -130,7 +132,8 @@ unsafe fn tile<V: Lanes, const R: usize, const C: usize>(
             for r in 0..R {
                 let sum = sums[r][c];
                 let to = out[c].add(first + r).cast::<f32>();
-                if accumulate { sum.add_product(V::load(to), V::splat(1.0)) } else { sum }.store(to);
+                let result = if accumulate { sum.add_product(V::load(to), V::splat(1.0)) } else { sum };
+                result.store(to);
             }
         }
     }

@@ -152,10 +152,12 @@ impl EmbedderConfig {
     pub fn check(&self, input: &Input) -> Result<(), InputError> {
         let count = input.tokens.len();
         let Self { tokens_max, vocab_size, .. } = *self;
-        match input.tokens.iter().find(|token| **token as usize >= vocab_size) {
-            Some(&token) => Err(InputError::UnknownToken { token, vocab_size }),
-            None if (1..=tokens_max).contains(&count) => Ok(()),
-            None => Err(InputError::Length { count, tokens_max }),
+        if let Some(&token) = input.tokens.iter().find(|token| **token as usize >= vocab_size) {
+            return Err(InputError::UnknownToken { token, vocab_size });
         }
+        if !(1..=tokens_max).contains(&count) {
+            return Err(InputError::Length { count, tokens_max });
+        }
+        Ok(())
     }
 }

@@ -32,7 +32,8 @@ pub(super) struct Staging {
 
 impl Staging {
     pub(super) fn holds(&self, bytes: u64) -> bool {
-        bytes <= 8 * u64::from(self.half_words)
+        let half_bytes = 4 * u64::from(self.half_words);
+        bytes <= 2 * half_bytes
     }
 
     fn is_idle(&self) -> bool {
@@ -52,8 +53,11 @@ impl Staging {
             return false;
         }
         let old: Vec<usize> = self.halves.iter().map(|half| half.slab).collect();
-        let slabs = memory.into_iter().enumerate().map(|(index, it)| arena.set_aside(old.get(index).copied(), it));
-        let halves = slabs.map(|slab| Half { slab, fence: None }).collect();
+        let mut halves = Vec::new();
+        for (index, buffer) in memory.into_iter().enumerate() {
+            let slab = arena.set_aside(old.get(index).copied(), buffer);
+            halves.push(Half { slab, fence: None });
+        }
         *self = Self { halves, half_words: words as u32, ..Self::default() };
         if !old.is_empty() {
             queue.release_memory();
@@ -76,7 +80,11 @@ impl Staging {
     pub(super) fn take(&mut self, words: u32) -> Option<Arc<SlabRange>> {
         let words = words.max(1).next_multiple_of(ALIGNED);
         let range = Range { slab: self.halves.first()?.slab, at: self.used_words, words };
-        self.used_words = Some(range.at + words).filter(|end| *end <= self.half_words)?;
+        let end = range.at + words;
+        if end > self.half_words {
+            return None;
+        }
+        self.used_words = end;
         let place = SlabRange::unmanaged(range);
         self.wave.push(Arc::downgrade(&place));
         Some(place)

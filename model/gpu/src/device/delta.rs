@@ -70,6 +70,7 @@ pub fn convolve(
         let read = rows[entry + 1usize];
         let write = rows[entry + 2usize];
         let is_last = write != NONE;
+        // An early row, which reads the old window, is left to the thread of the span's last row.
         if is_last || position + 1usize >= taps {
             let early_rows = select(is_last, min(position, taps - 1usize), 0usize);
             for turn in 0..early_rows + 1usize {
@@ -256,6 +257,7 @@ pub fn delta_rule(
     let key_head = select(tiled != 0u32, head % key_heads, head / (heads / key_heads));
     let key_width = key_heads * key_dim;
     let channels = 2usize * key_width + heads * value_dim;
+    // The offset, within a slot, of this thread's first value of the column.
     let within = window_values as usize + (head * key_dim + lane) * value_dim + column;
     let mut state = Array::<f32>::new(comptime!(key_dim / lanes));
     #[unroll]

@@ -214,6 +214,7 @@ pub fn route(
     if thread < top_k {
         let expert = best[thread];
         let mut total = 0.0f32;
+        // Experts are written in ascending order, so this one follows all chosen experts with a lower index.
         let mut place = first;
         for rank in 0..top_k {
             total += values[best[rank] as usize];
@@ -252,7 +253,7 @@ pub fn plan(
     let mut chosen = SharedMemory::<u32>::new(experts);
     // Per thread: this expert's pair count, and the space that earlier experts take, in pairs.
     let mut counts = SharedMemory::<u32>::new(PLAN_THREADS);
-    let mut rooms = SharedMemory::<u32>::new(PLAN_THREADS);
+    let mut earlier_sizes = SharedMemory::<u32>::new(PLAN_THREADS);
     let words = comptime!(UNIT_HEAD + unit_rows);
     let expert = CUBE_POS_X;
     let thread = UNIT_POS as usize;
@@ -263,12 +264,12 @@ pub fn plan(
     let mut mine = 0u32;
     let mut earlier = 0u32;
     for turn in 0..turns(pairs as usize) {
-        let of = routes[turn * PLAN_THREADS + thread];
-        mine += select(of == expert, 1u32, 0u32);
-        if of < expert {
+        let pair_expert = routes[turn * PLAN_THREADS + thread];
+        mine += select(pair_expert == expert, 1u32, 0u32);
+        if pair_expert < expert {
             earlier += 1u32;
             // A benign race: all writers store the same value.
-            chosen[of as usize] = comptime!(unit_rows as u32);
+            chosen[pair_expert as usize] = comptime!(unit_rows as u32);
         }
     }
     sync_cube();
@@ -276,18 +277,19 @@ pub fn plan(
         earlier += chosen[turn * PLAN_THREADS + thread];
     }
     counts[thread] = mine;
-    rooms[thread] = earlier;
+    earlier_sizes[thread] = earlier;
     sync_cube();
-    let mut room = 0usize;
+    let mut earlier_size = 0usize;
     let mut count = 0usize;
     let mut place = 0usize;
     for other in 0..PLAN_THREADS {
-        room += rooms[other] as usize;
+        earlier_size += earlier_sizes[other] as usize;
         count += counts[other] as usize;
         place += select(other < thread, counts[other], 0u32) as usize;
     }
-    let first = room / unit_rows;
-    let end = select(expert + 1u32 == CUBE_COUNT_X, units as usize, (room + count) / unit_rows + min(count, 1usize));
+    let first = earlier_size / unit_rows;
+    let end =
+        select(expert + 1u32 == CUBE_COUNT_X, units as usize, (earlier_size + count) / unit_rows + min(count, 1usize));
     for turn in 0..turns(end - first) {
         let unit = turn * PLAN_THREADS + thread;
         plan[(first + unit) * words] = expert;

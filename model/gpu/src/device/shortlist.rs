@@ -46,6 +46,7 @@ pub fn shortlist(logits: &Array<u32>, pairs: &mut Array<u32>, vocab: u32, count:
         keys[turn * THREADS + thread] = select(token < vocab as usize, key(logit), 0u32);
     }
     for rank in 0..count {
+        // Find the best remaining token in three steps: per thread, per column of the square, and for the cube.
         let mut best = UNIT_POS;
         for turn in 1..turns(BLOCK) {
             best = likelier(&keys, best, (turn * THREADS + thread) as u32);

@@ -171,7 +171,6 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let arena = RefCell::new(Arena::new(queue.client().properties().memory.max_page_size));
         let codebooks = queue.upload(&matrix::codebooks());
         queue.flush();
-        let (projections, layers, pairs, factors, angles) = Default::default();
         let mut kernels = Self {
             device,
             tag,
@@ -183,11 +182,11 @@ impl<R: CubeRuntime> GpuKernels<R> {
             arena,
             copier: RefCell::new(copier),
             codebooks,
-            projections,
-            layers,
-            pairs,
-            factors,
-            angles,
+            projections: HashMap::new(),
+            layers: HashMap::new(),
+            pairs: Default::default(),
+            factors: RefCell::default(),
+            angles: Default::default(),
         };
         kernels.choose_variant();
         kernels

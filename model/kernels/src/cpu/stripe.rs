@@ -11,8 +11,8 @@ pub(super) const STREAMS: usize = 4;
 /// Consecutive rows that a stripe takes from each band.
 pub(super) const DEPTH: usize = BLOCK_ROWS / STREAMS;
 
-/// [`BLOCK_ROWS`] rows of a matrix, [`DEPTH`] from each band. Lane `l` is row `l / STREAMS` of those from band `l %
-/// STREAMS`.
+/// [`BLOCK_ROWS`] rows of a matrix, [`DEPTH`] from each band. Lane `l` is row `l / STREAMS` of those from band
+/// `l % STREAMS`.
 #[derive(Clone, Copy)]
 pub(super) struct Stripe<'a> {
     matrix: &'a Matrix,
@@ -31,15 +31,16 @@ impl<'a> Stripe<'a> {
 
     /// The stripe that is read `count` stripes later. Past the end of this matrix, it continues in `next`.
     pub(super) fn later(self, count: usize, next: Option<&'a Matrix>) -> Option<Self> {
-        match (self.index + count).checked_sub(self.matrix.rows() / BLOCK_ROWS) {
-            None => Self::new(self.matrix, self.index + count),
-            Some(index) => Self::new(next?, index),
-        }
+        let index = self.index + count;
+        let stripes = self.matrix.rows() / BLOCK_ROWS;
+        if index < stripes { Self::new(self.matrix, index) } else { Self::new(next?, index - stripes) }
     }
 
     /// The row of the matrix in `lane`.
     pub(super) fn row(self, lane: usize) -> usize {
-        (lane % STREAMS * (self.matrix.rows() / BLOCK_ROWS) + self.index) * DEPTH + lane / STREAMS
+        let band = lane % STREAMS;
+        let stripes = self.matrix.rows() / BLOCK_ROWS;
+        (band * stripes + self.index) * DEPTH + lane / STREAMS
     }
 
     /// The start of each lane's row.
@@ -91,7 +92,8 @@ impl Rows {
             unsafe {
                 std::arch::asm!("/* {} */", inout(reg) self.first, options(pure, nomem, nostack, preserves_flags));
             }
-            (*four, self) = (self, self.skip(STREAMS));
+            *four = self;
+            self = self.skip(STREAMS);
         }
         fours
     }

@@ -67,7 +67,9 @@ impl Compressed {
         let q = kernels.rotate(q, PAIRS.rotation(dim, Some(&self.head_norm), angles));
 
         let mut how = Attend::new(1.0 / (dim as f32).sqrt());
-        (how.window, how.sinks, how.latent) = (Some(self.spec.window), self.sinks.as_ref(), Some(dim));
+        how.window = Some(self.spec.window);
+        how.sinks = self.sinks.as_ref();
+        how.latent = Some(dim);
         let mixed = if let Some(pool) = &self.pool {
             let pooled = pool.append(kernels, &mut projected, [Side::CompressorInputs, Side::Compressed], &mut of);
             let choose =
