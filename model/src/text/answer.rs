@@ -209,13 +209,17 @@ impl AnswerParser {
         }
         if self.state == State::Called {
             rest = after_call(&rest).unwrap_or_default().to_owned();
-            if CALLS[HERMES].1.starts_with(&rest) {
+            let (_, close) = CALLS[HERMES];
+            if close.starts_with(&rest) {
                 return Vec::new();
             }
         }
         let json = match self.state {
             // A call that lacks only its closing marker still counts.
-            State::Call(form) => rest.find(CALLS[form].0).map(|marker| &rest[marker + marker_length(form)..]),
+            State::Call(form) => {
+                let (open, _) = CALLS[form];
+                rest.find(open).map(|marker| &rest[marker + marker_length(form)..])
+            }
             State::Bare if !self.has_form || ARGUMENTS_KEYS.iter().any(|key| rest.contains(*key)) => {
                 Some(rest.as_str())
             }
@@ -228,7 +232,7 @@ impl AnswerParser {
             return calls;
         }
         // White space after the last call is dropped.
-        if rest.is_empty() || self.called && rest.trim().is_empty() {
+        if rest.is_empty() || (self.called && rest.trim().is_empty()) {
             return Vec::new();
         }
         vec![Part::Text(rest)]
@@ -251,7 +255,9 @@ impl AnswerParser {
             State::Call(form) => self.step_in_call(form, parts),
             State::Bare => {
                 let written = || self.held.chars().filter(|c| !c.is_whitespace());
-                if BARE.iter().any(|start| start.chars().zip(written()).all(|(expected, found)| expected == found)) {
+                let may_be_call =
+                    BARE.iter().any(|start| start.chars().zip(written()).all(|(expected, found)| expected == found));
+                if may_be_call {
                     return false;
                 }
                 self.state = State::Text;
@@ -291,22 +297,20 @@ impl AnswerParser {
             return false;
         }
         if self.state == State::Start {
-            if let Some(thoughts) = begun.strip_prefix(THOUGHT.0) {
+            let (open, _) = THOUGHT;
+            if let Some(thoughts) = begun.strip_prefix(open) {
                 self.held = thoughts.to_owned();
                 self.state = State::Opened;
                 return true;
             }
-            if THOUGHT.0.starts_with(begun) {
+            if open.starts_with(begun) {
                 return false;
             }
         } else {
             self.held = begun.to_owned();
         }
-        self.state = if !self.tools.is_empty() && self.held.trim_start().starts_with(['{', '[']) {
-            State::Bare
-        } else {
-            State::Text
-        };
+        let may_be_call = !self.tools.is_empty() && self.held.trim_start().starts_with(['{', '[']);
+        self.state = if may_be_call { State::Bare } else { State::Text };
         true
     }
 
@@ -314,10 +318,11 @@ impl AnswerParser {
     fn step_in_text(&mut self, parts: &mut Vec<Part>) -> bool {
         if self.called {
             let rest = self.held.trim_start();
-            if let Some(rest) = rest.strip_prefix(CALLS[HERMES].1) {
+            let (_, close) = CALLS[HERMES];
+            if let Some(rest) = rest.strip_prefix(close) {
                 // Skip a closing marker that has no opening marker.
                 self.held = rest.to_owned();
-            } else if CALLS[HERMES].1.starts_with(rest) {
+            } else if close.starts_with(rest) {
                 return false;
             }
         }
@@ -350,15 +355,19 @@ impl AnswerParser {
         let marker = self.held.find(open).unwrap_or_default();
         let start = marker + marker_length(form);
         let body = &self.held[start..];
-        let begun = beginning(body).filter(|(name, _)| self.early && form == HERMES && self.tool(name).is_some());
-        if let Some((name, arguments)) = begun {
+        let is_streamed = self.early && form == HERMES;
+        if let Some((name, arguments)) = beginning(body)
+            && is_streamed
+            && self.tool(name).is_some()
+        {
             parts.push(Part::Begun(name.to_owned()));
             self.held = arguments.to_owned();
             self.state = State::Arguments(Object::default());
             return true;
         }
-        // A list is self-delimiting.
-        let (calls, end) = if close.is_empty() || body.trim_start().starts_with('[') {
+        // A list needs no closing marker in any format.
+        let is_self_delimiting = close.is_empty() || body.trim_start().starts_with('[');
+        let (calls, end) = if is_self_delimiting {
             match self.calls(body) {
                 Some((calls, length)) => (Some(calls), start + length),
                 None if self.is_incomplete(body) => return false,
@@ -373,8 +382,10 @@ impl AnswerParser {
                 Ok(call) => (self.typed_call(call.name, call.arguments), self.held.len() - call.rest.len()),
                 Err(NoCall::Yet) => return false,
                 Err(NoCall::Never) => {
-                    let first = self.calls(body).map_or(0, |(_, length)| length);
-                    let Some(length) = body[first..].find(close).map(|at| first + at) else { return false };
+                    // The first call may contain the closing marker in a string, so the search starts after it.
+                    let first_end = self.calls(body).map_or(0, |(_, length)| length);
+                    let Some(gap) = body[first_end..].find(close) else { return false };
+                    let length = first_end + gap;
                     (self.all_calls(&body[..length]), start + length + close.len())
                 }
             }
@@ -400,15 +411,17 @@ impl AnswerParser {
     /// Parses a call in Qwen's tag format at the start of `text`, and returns its parts and length in bytes:
     /// `<function=NAME><parameter=NAME>VALUE</parameter></function>`.
     fn tagged(&self, text: &str) -> Result<(Vec<Part>, usize), NoCall> {
-        let (name, mut rest) = tag(text, FUNCTION.0)?;
+        let (open_function, close_function) = FUNCTION;
+        let (open_parameter, close_parameter) = PARAMETER;
+        let (name, mut rest) = tag(text, open_function)?;
         self.tool(name).ok_or(NoCall::Never)?;
         let mut written = Vec::new();
         loop {
-            if let Some(rest) = rest.trim_start().strip_prefix(FUNCTION.1) {
+            if let Some(rest) = rest.trim_start().strip_prefix(close_function) {
                 return Ok((self.typed_call(name, written).ok_or(NoCall::Never)?, text.len() - rest.len()));
             }
-            let (parameter, begun) = tag(rest, PARAMETER.0)?;
-            let (value, after) = closed_value(begun, PARAMETER.1, [PARAMETER.0, FUNCTION.1])?;
+            let (parameter, begun) = tag(rest, open_parameter)?;
+            let (value, after) = closed_value(begun, close_parameter, [open_parameter, close_function])?;
             let value = value.strip_prefix('\n').unwrap_or(value);
             written.push((parameter, value.strip_suffix('\n').unwrap_or(value)));
             rest = after;
@@ -422,22 +435,23 @@ impl AnswerParser {
         let mut arguments = Vec::<(&str, &str)>::new();
         for (name, value) in written {
             match arguments.iter_mut().find(|(earlier, _)| *earlier == name) {
-                Some(repeated) => repeated.1 = value,
+                Some((_, earlier_value)) => *earlier_value = value,
                 None => arguments.push((name, value)),
             }
         }
         let field = |(name, text)| format!("{}:{}", Value::from(name), tagged_value(text, &schema.argument(name)));
-        self.call(tool, format!("{{{}}}", arguments.into_iter().map(field).collect::<Vec<_>>().join(",")))
+        let fields: Vec<String> = arguments.into_iter().map(field).collect();
+        self.call(tool, format!("{{{}}}", fields.join(",")))
     }
 
     /// The parts of one call. `None` unless `arguments` is JSON.
     fn call(&self, name: &str, arguments: String) -> Option<Vec<Part>> {
         let value: Value = serde_json::from_str(&arguments).ok()?;
-        let changed = self.exact && value.is_object() && serde_json::to_string(&value).ok()? != arguments;
-        Some(match changed {
-            true => vec![Part::Begun(name.to_owned()), Part::Arguments(arguments)],
-            false => vec![Part::Call { name: name.to_owned(), arguments: value }],
-        })
+        let keeps_raw_json = self.exact && value.is_object() && serde_json::to_string(&value).ok()? != arguments;
+        if keeps_raw_json {
+            return Some(vec![Part::Begun(name.to_owned()), Part::Arguments(arguments)]);
+        }
+        Some(vec![Part::Call { name: name.to_owned(), arguments: value }])
     }
 
     /// Whether `text` is an incomplete prefix of a possible call.
@@ -455,7 +469,8 @@ impl AnswerParser {
 
     /// Parses all of `text` as calls.
     fn all_calls(&self, text: &str) -> Option<Vec<Part>> {
-        let (mut calls, mut rest) = self.calls(text).map(|(calls, length)| (calls, &text[length..]))?;
+        let (mut calls, length) = self.calls(text)?;
+        let mut rest = &text[length..];
         while !rest.trim().is_empty() {
             let (more, length) = self.calls(rest)?;
             calls.extend(more);
@@ -472,9 +487,10 @@ impl AnswerParser {
         }
         let (json, rest) = Object::default().read(text);
         let length = text.len() - rest?.len();
-        let calls: Vec<HashMap<String, &RawValue>> = match json.starts_with('[') {
-            true => serde_json::from_str(&json).ok()?,
-            false => vec![serde_json::from_str(&json).ok()?],
+        let calls: Vec<HashMap<String, &RawValue>> = if json.starts_with('[') {
+            serde_json::from_str(&json).ok()?
+        } else {
+            vec![serde_json::from_str(&json).ok()?]
         };
         let mut parts = Vec::new();
         for call in calls {

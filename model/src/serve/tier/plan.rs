@@ -44,6 +44,7 @@ fn cuts(forks: Forks, length: usize, page_tokens: usize) -> BTreeSet<usize> {
     likely.into_iter().chain(near_end).chain([length.saturating_sub(1)]).collect()
 }
 
+/// Lists the runs of pages and the resume points of `chain` that the store lacks, and the stored records that it uses.
 pub(super) fn plan(
     chain: &PageChain,
     urgency: Urgency,
@@ -57,18 +58,19 @@ pub(super) fn plan(
     let points = plan.choose_points(chain, pages.len(), urgency, catalog, pools);
     let cuts = cuts(chain.forks, pages.len(), catalog.page_tokens);
     let mut page = 0;
-    for alike in chain.keys[..pages.len()].chunk_by(u64::eq) {
-        let Some(tracks) = catalog.tracks(alike[0]) else { break };
-        let alike_end = page + alike.len();
+    for same_keys in chain.keys[..pages.len()].chunk_by(u64::eq) {
+        let Some(tracks) = catalog.tracks(same_keys[0]) else { break };
+        let key_end = page + same_keys.len();
         let mut last_stored = None;
-        while page < alike_end {
+        while page < key_end {
             // End the run at the next resume point, because the store links each point to a run that ends at its
             // position.
-            let limit = points.range(page + 1..).copied().fold(alike_end, usize::min);
+            let limit = points.range(page + 1..).copied().fold(key_end, usize::min);
             let end_max = limit.min(new_run_end(page, catalog.rows_bytes));
             let end = cuts.range(page + 1..).copied().fold(end_max, usize::min);
             let has_rows = rows.is_some_and(|rows| pages[page..end].iter().all(|page| rows.page(*page).is_some()));
             match catalog.span(&plan.prefixes[..=limit], page, &tracks) {
+                // A stored span is reused, unless it lacks the saved rows that are available now.
                 Some(span) if span.extra.is_some() || !has_rows => {
                     page = span.pages.end;
                     last_stored = Some(span);
@@ -82,7 +84,9 @@ pub(super) fn plan(
                 plan.writes.push_back(Write { kind: Kind::State, pages: page..page, tracks: tracks.clone() });
             }
         }
-        plan.used.extend(last_stored.iter().flat_map(|span| &span.layers).map(|it| (it.kind, it.end, it.track)));
+        if let Some(span) = &last_stored {
+            plan.used.extend(span.layers.iter().map(|source| (source.kind, source.end, source.track)));
+        }
     }
     let pages = pages.len();
     let entries = plan.writes.len();
@@ -118,16 +122,18 @@ impl Plan {
         // Chats may share only a part of a system prompt, or a prefix that no template marks.
         let system_end = forks.turns.system_end;
         let shared = if system_end == 0 { forks.cached } else { forks.cached.min(system_end) };
-        for fork in [forks.repeated(), usize::MAX, system_end, forks.turns.user_end, shared] {
+        let chat_end = usize::MAX;
+        for fork in [forks.repeated(), chat_end, system_end, forks.turns.user_end, shared] {
             let wanted = length.min(fork / page_tokens);
             let end = pools.resumable(&chain.numbers[..wanted]);
             if let Some(sources) = stored(wanted).or_else(|| stored(end)) {
-                self.used.extend(sources.iter().map(|it| (it.kind, it.end, it.track)));
+                self.used.extend(sources.iter().map(|source| (source.kind, source.end, source.track)));
                 continue;
             }
             if tracks(end).is_none() {
                 continue;
             }
+            // A point is deferred if it saves fewer than `gain_min` tokens over an earlier point or the chat's start.
             let gain_min = urgency.gain_min(catalog.bytes(&catalog.point_parts(end)));
             let mut too_near = (0..end).rev().take_while(|earlier| (end - earlier) * page_tokens < gain_min);
             if too_near.any(|earlier| earlier == 0 || points.contains(&earlier) || stored(earlier).is_some()) {

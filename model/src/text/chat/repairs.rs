@@ -24,6 +24,8 @@ const MARKER: &str = "probe_text_";
 const SEARCHED_MESSAGES_MAX: usize = 8192;
 /// Mistral's templates accept only call ids of this many letters and digits.
 const ID_LENGTH: usize = 9;
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x100_0000_01b3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Repair {
@@ -66,19 +68,24 @@ pub(crate) struct Repairs(BTreeSet<Repair>);
 impl Repairs {
     /// `render` returns the template's output, or `None` if it fails.
     pub(super) fn find(conversation: &Conversation, render: impl Fn(&Conversation) -> Option<String>) -> Self {
-        let (outline, texts) = outline(conversation);
+        let (outline, marker_count) = outline(conversation);
         let mut repairs = Self(LEAST_WANTED_FIRST.into());
         let mut repaired = repairs.apply(Cow::Borrowed(&outline));
         if *repaired == outline {
             return Self::default();
         }
-        let lost = |chat: &Conversation| render(chat).map_or(usize::MAX, |text| texts.saturating_sub(markers(&text)));
+        // The number of markers that a rendering drops. A failed rendering is worse than any other.
+        let lost = |chat: &Conversation| match render(chat) {
+            Some(text) => marker_count.saturating_sub(markers(&text)),
+            None => usize::MAX,
+        };
         let lost_unrepaired = lost(&outline);
         if lost_unrepaired == 0 {
             return Self::default();
         }
         let mut fewest_lost = lost(&repaired);
         let searched = if outline.messages.len() <= SEARCHED_MESSAGES_MAX { &LEAST_WANTED_FIRST[..] } else { &[] };
+        // Starting from all repairs, drop each one whose absence loses no further markers.
         for repair in searched {
             repairs.0.remove(repair);
             let trial = repairs.apply(Cow::Borrowed(&outline));
@@ -138,10 +145,10 @@ impl Repair {
             Self::MergeUsers => merge(messages, "user"),
             Self::MergeAssistants => merge(messages, "assistant"),
             Self::FoldReasoningBesideCalls => {
-                for message in
-                    messages.iter_mut().filter(|message| !message.calls.is_empty() && !message.content.is_empty())
-                {
-                    prepend(&mut message.content, message.reasoning.take().unwrap_or_default());
+                for message in messages {
+                    if !message.calls.is_empty() && !message.content.is_empty() {
+                        prepend(&mut message.content, message.reasoning.take().unwrap_or_default());
+                    }
                 }
             }
             Self::BeginWithUser => {
@@ -199,7 +206,9 @@ fn outline(conversation: &Conversation) -> (Conversation, usize) {
 
 /// Counts the distinct markers in a rendered outline.
 fn markers(text: &str) -> usize {
-    text.split(MARKER).skip(1).filter_map(|rest| Some(rest.split_once('_')?.0)).collect::<BTreeSet<_>>().len()
+    let after_markers = text.split(MARKER).skip(1);
+    let numbers = after_markers.filter_map(|rest| rest.split_once('_')).map(|(number, _)| number);
+    numbers.collect::<BTreeSet<_>>().len()
 }
 
 fn is_blank(text: &str) -> bool {
@@ -208,7 +217,7 @@ fn is_blank(text: &str) -> bool {
 
 /// Whether the message takes part in the alternation of roles. Tool calls and results do not.
 fn is_turn(message: &Message) -> bool {
-    message.role == "user" || message.role == "assistant" && message.calls.is_empty()
+    message.role == "user" || (message.role == "assistant" && message.calls.is_empty())
 }
 
 fn leading_systems(messages: &[Message]) -> usize {
@@ -264,8 +273,10 @@ fn fold_systems(messages: &mut Vec<Message>, start: usize) {
     for mut message in messages.split_off(start) {
         match message.role.as_str() {
             "system" => {
-                let user = messages.last_mut().filter(|last| last.role == "user");
-                append(user.map_or(&mut pending, |user| &mut user.content), &message.content);
+                match messages.last_mut() {
+                    Some(last) if last.role == "user" => append(&mut last.content, &message.content),
+                    _ => append(&mut pending, &message.content),
+                }
                 continue;
             }
             "user" => prepend(&mut message.content, take(&mut pending)),
@@ -310,6 +321,7 @@ fn split_calls(messages: &mut Vec<Message>) {
         results.sort_by_key(|result| result.call_id.as_ref().and_then(|id| positions.get(id)).unwrap_or(&usize::MAX));
         let mut results = results.into_iter();
         for call in calls {
+            // Only the first call keeps the message's text and reasoning.
             let turn = std::mem::replace(&mut message, Message::new("assistant", ""));
             messages.push(Message { calls: vec![call], ..turn });
             messages.extend(results.next());
@@ -324,6 +336,7 @@ fn identify_calls(messages: &mut [Message]) {
     let mut unanswered = Vec::new().into_iter();
     for message in messages {
         if message.role == "tool" {
+            // A result without an id answers the call at the same position.
             let next = unanswered.next();
             let id = message.call_id.as_deref().map(short_id).or(next).unwrap_or_else(|| short_id(""));
             message.name = message.name.take().or_else(|| names.get(&id).cloned());
@@ -343,8 +356,7 @@ fn short_id(id: &str) -> String {
     if id.len() == ID_LENGTH && id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
         return id.to_owned();
     }
-    let hash =
-        id.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
+    let hash = id.bytes().fold(FNV_OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME));
     format!("{:0ID_LENGTH$x}", hash & ((1 << (4 * ID_LENGTH)) - 1))
 }
 

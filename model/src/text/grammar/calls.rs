@@ -59,7 +59,8 @@ pub(super) fn grammar(
         if arguments["allOf"][0] == true {
             // The arguments must be an object even if the schema allows any value.
             arguments["type"] = "object".into();
-        } else if let Some(root) = arguments["allOf"][0].as_object_mut().filter(|root| root.contains_key("properties"))
+        } else if let Some(root) = arguments["allOf"][0].as_object_mut()
+            && root.contains_key("properties")
         {
             root.entry("type").or_insert("object".into());
         }
@@ -72,6 +73,7 @@ pub(super) fn grammar(
         }
     }
     let marker = |name| tokens.marker(name);
+    // The syntax before the first call, between two calls and after the last one.
     let (open, separator, close) = match style.format {
         CallFormat::Hermes => {
             (literal("<tool_call>\n"), Some(literal("\n</tool_call>\n<tool_call>\n")), literal("\n</tool_call>"))
@@ -99,7 +101,8 @@ pub(super) fn grammar(
         }
         CallFormat::Dsml(version) => {
             let calls = version.calls();
-            let [open, close] = [format!("<@{calls}>\n"), format!("</@{calls}>")].map(|tag| rules.dsml(&tag));
+            let open = rules.dsml(&format!("<@{calls}>\n"));
+            let close = rules.dsml(&format!("</@{calls}>"));
             (format!(r"/\n{{1,2}}/? {open}"), None, close)
         }
     };
@@ -118,6 +121,7 @@ pub(super) fn outline(schema: &Value) -> Value {
     json!({"type": "object", "properties": properties, "required": required})
 }
 
+/// Collects the rules of a grammar as Lark text. Each rule is named after its number.
 struct Rules<'a> {
     style: Style,
     tokens: &'a Tokens,
@@ -202,9 +206,12 @@ impl Rules<'_> {
 
     /// Adds JSON as an alternative where the `native` syntax cannot express all arguments.
     fn or_json(&mut self, native: Option<String>, schema: &Schema, wrap: impl Fn(&str) -> String) -> String {
-        let is_enough = matches!(schema.shape(schema.root()), Shape::Object { is_free: false, .. });
-        let json = (native.is_none() || !is_enough).then(|| wrap(&self.json(schema.whole)));
-        native.into_iter().chain(json).collect::<Vec<_>>().join(" | ")
+        let is_closed_object = matches!(schema.shape(schema.root()), Shape::Object { is_free: false, .. });
+        match native {
+            Some(native) if is_closed_object => native,
+            Some(native) => format!("{native} | {}", wrap(&self.json(schema.whole))),
+            None => wrap(&self.json(schema.whole)),
+        }
     }
 
     /// A call of Qwen3.5, GLM or MiniMax, if tags can express its schema.
@@ -222,20 +229,23 @@ impl Rules<'_> {
             if !self.may_be_native() || name.contains(['<', '>']) || name.trim() != name {
                 return None;
             }
-            let (open, close) = match format {
+            let (open_value, close_value) = match format {
                 CallFormat::Tagged => (format!("<parameter={name}>\n"), "\n</parameter>\n".to_owned()),
                 CallFormat::MiniMax if name.contains(['"', '\n']) => return None,
                 CallFormat::MiniMax => (format!("<parameter name=\"{name}\">"), "</parameter>\n".to_owned()),
-                _ => (
-                    [ARGUMENT_KEY.0, name, ARGUMENT_KEY.1, newline, ARGUMENT_VALUE.0].concat(),
-                    [ARGUMENT_VALUE.1, newline].concat(),
-                ),
+                _ => {
+                    let (key_start, key_end) = ARGUMENT_KEY;
+                    let (value_start, value_end) = ARGUMENT_VALUE;
+                    ([key_start, name, key_end, newline, value_start].concat(), [value_end, newline].concat())
+                }
             };
-            let value = match schema.allows_strings(value) {
-                true => self.text_in_tags(value, schema, &close, 0)?,
-                false => format!("{} {}", self.json(&schema.part(value)), literal(&close)),
+            let closed_value = if schema.allows_strings(value) {
+                self.text_in_tags(value, schema, &close_value, 0)?
+            } else {
+                format!("{} {}", self.json(&schema.part(value)), literal(&close_value))
             };
-            parts.push(format!("({} ({value})){}", literal(&open), if is_required { "" } else { "?" }));
+            let optional = if is_required { "" } else { "?" };
+            parts.push(format!("({} ({closed_value})){optional}", literal(&open_value)));
         }
         parts.push(literal(close));
         self.may_be_native().then(|| parts.join(" "))
@@ -255,9 +265,15 @@ impl Rules<'_> {
                 Some([text(&lengths.repetition())].into_iter().chain(null).collect())
             }
             Shape::Listed(values) => {
-                let written = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-                let each = values.into_iter().map(written);
-                each.map(|text| (!text.contains(close.trim())).then(|| literal(&(text + close)))).collect()
+                let mut literals = Vec::new();
+                for listed in values {
+                    let written = listed.as_str().map_or_else(|| listed.to_string(), str::to_owned);
+                    if written.contains(close.trim()) {
+                        return None;
+                    }
+                    literals.push(literal(&(written + close)));
+                }
+                Some(literals)
             }
             Shape::Union(all) if depth == 0 => all.iter().map(|one| self.text_in_tags(one, schema, close, 1)).collect(),
             _ => None,
@@ -317,8 +333,8 @@ impl Rules<'_> {
                 let mut later = String::new();
                 for Member { name, schema: value, is_required } in members.into_iter().rev() {
                     let member = format!("{} {}", literal(&format!("{name}:")), inner(self, value));
-                    let (skipped, optional) =
-                        if is_required { (String::new(), "") } else { (format!(" | {first}"), "?") };
+                    let skipped = if is_required { String::new() } else { format!(" | {first}") };
+                    let optional = if is_required { "" } else { "?" };
                     first = self.rule(&format!("{member} {later}{skipped}"));
                     later = self.rule(&format!("(\",\" {member}){optional} {later}"));
                 }

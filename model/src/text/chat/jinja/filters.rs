@@ -111,14 +111,17 @@ fn map(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, Error>
     let mapped: Result<Value, Error> = if let Some(filter) = args.first().and_then(Value::as_str) {
         let apply = |item| {
             let mapped = state.apply_filter(filter, &[&[item], &args[1..]].concat())?;
-            reserve(state, ITEM_BYTES + mapped.as_str().map_or(0, str::len)).map(|()| mapped)
+            let text_bytes = mapped.as_str().map_or(0, str::len);
+            reserve(state, ITEM_BYTES + text_bytes).map(|()| mapped)
         };
         items.try_iter()?.map(apply).collect()
     } else {
         let [attribute, default] = bind(args, ["attribute", "default"])?;
         let path = str(state, attribute.required()?)?;
         let step = |item: Value, key: &str| {
-            let found = item.get_item(&key.parse::<usize>().map_or_else(|_| key.into(), Value::from))?;
+            // A numeric part of the path is an index.
+            let key = key.parse::<usize>().map_or_else(|_| Value::from(key), Value::from);
+            let found = item.get_item(&key)?;
             Ok(match default.value() {
                 Some(default) if found.is_undefined() => default.clone(),
                 _ => found,
@@ -140,6 +143,7 @@ fn tojson(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, Err
         bind(args, ["ensure_ascii", "indent", "separators", "sort_keys"])?;
     let indent = indent.value().map(|indent| indentation(state, indent)).transpose()?;
     let separators: Vec<_> = match separators.value() {
+        // A third item is enough to reject anything longer than a pair.
         Some(pair) => pair.try_iter()?.take(3).collect(),
         None => vec![if indent.is_some() { "," } else { ", " }.into(), ": ".into()],
     };
@@ -173,7 +177,7 @@ fn string(state: &mut State, value: &Value, _: &[Value]) -> Result<Value, Error>
 
 fn default(_: &mut State, value: &Value, args: &[Value]) -> Result<Value, Error> {
     let [default, boolean] = bind(args, ["default_value", "boolean"])?;
-    let is_missing = value.is_undefined() || boolean.is_true() && !value.is_true();
+    let is_missing = value.is_undefined() || (boolean.is_true() && !value.is_true());
     Ok(if is_missing { default.0.unwrap_or_else(|| "".into()) } else { value.clone() })
 }
 
@@ -297,7 +301,9 @@ fn urlencode(state: &mut State, value: &Value, _: &[Value]) -> Result<Value, Err
         _ => return Ok(quote(value, false)?.into()),
     };
     let field = |pair: Value| {
-        Ok(format!("{}={}", quote(&pair.get_item_by_index(0)?, true)?, quote(&pair.get_item_by_index(1)?, true)?))
+        let key = quote(&pair.get_item_by_index(0)?, true)?;
+        let value = quote(&pair.get_item_by_index(1)?, true)?;
+        Ok(format!("{key}={value}"))
     };
     Ok(pairs.try_iter()?.map(field).collect::<Result<Vec<_>, Error>>()?.join("&").into())
 }
@@ -344,10 +350,12 @@ fn percent(state: &mut State, left: &Value, args: &[Value]) -> Result<Value, Err
         let left = i128::try_from(left.clone())?;
         let right = i128::try_from(right.clone())?;
         let rest = left.checked_rem(right).ok_or_else(|| invalid("modulo by zero"))?;
-        return Ok(if rest != 0 && (rest < 0) != (right < 0) { rest + right } else { rest }.into());
+        let has_wrong_sign = rest != 0 && (rest < 0) != (right < 0);
+        return Ok(Value::from(if has_wrong_sign { rest + right } else { rest }));
     }
     let left = f64::try_from(left.clone())?;
     let right = f64::try_from(right.clone())?;
     let rest = left % right;
-    Ok(if rest != 0.0 && (rest < 0.0) != (right < 0.0) { rest + right } else { rest }.into())
+    let has_wrong_sign = rest != 0.0 && (rest < 0.0) != (right < 0.0);
+    Ok(Value::from(if has_wrong_sign { rest + right } else { rest }))
 }

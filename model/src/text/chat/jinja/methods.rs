@@ -51,8 +51,11 @@ pub(super) fn string_method(state: &State, string: &str, method: &str, args: &[V
             let [chars] = bind(args, ["chars"])?;
             let chars = chars.text()?;
             let strips = |character| chars.map_or(is_space(character), |chars| chars.contains(character));
-            let string = if method == "rstrip" { string } else { string.trim_start_matches(strips) };
-            if method == "lstrip" { string } else { string.trim_end_matches(strips) }.into()
+            match method {
+                "lstrip" => string.trim_start_matches(strips).into(),
+                "rstrip" => string.trim_end_matches(strips).into(),
+                _ => string.trim_start_matches(strips).trim_end_matches(strips).into(),
+            }
         }
         "split" | "rsplit" => {
             let [separator, splits] = bind(args, ["sep", "maxsplit"])?;
@@ -92,7 +95,8 @@ pub(super) fn string_method(state: &State, string: &str, method: &str, args: &[V
             let [width, fill] = bind(args, ["width", "fillchar"])?;
             let width = width.size_or(0)?;
             reserve(state, width)?;
-            pad(string, method, width, fill.text()?.and_then(|fill| fill.chars().next()).unwrap_or(' ')).into()
+            let fill = fill.text()?.and_then(|fill| fill.chars().next()).unwrap_or(' ');
+            pad(string, method, width, fill).into()
         }
         "title" => title(string).into(),
         "istitle" => (string.contains(char::is_uppercase) && title(string) == string).into(),
@@ -135,10 +139,12 @@ fn split<'a>(string: &'a str, separator: Option<&str>, splits: usize, from_end: 
                 if rest.is_empty() {
                     break parts;
                 }
-                let cut = match from_end {
-                    _ if parts.len() == splits => None,
-                    true => rest.rsplit_once(is_space).map(|(rest, word)| (word, rest)),
-                    false => rest.split_once(is_space),
+                let cut = if parts.len() == splits {
+                    None
+                } else if from_end {
+                    rest.rsplit_once(is_space).map(|(rest, word)| (word, rest))
+                } else {
+                    rest.split_once(is_space)
                 };
                 let (word, remainder) = cut.unwrap_or((rest, ""));
                 parts.push(word);
@@ -177,7 +183,8 @@ fn search(string: &str, method: &str, args: &[Value]) -> Result<Value, Error> {
         let wanted = wanted.required()?;
         let affixes = if wanted.as_str().is_some() { vec![wanted.clone()] } else { wanted.try_iter()?.collect() };
         let has = |affix| if method == "startswith" { window.starts_with(affix) } else { window.ends_with(affix) };
-        return Ok(affixes.iter().map(text).collect::<Result<Vec<_>, _>>()?.into_iter().any(has).into());
+        let texts = affixes.iter().map(text).collect::<Result<Vec<_>, _>>()?;
+        return Ok(texts.into_iter().any(has).into());
     }
     let wanted = wanted.required_text()?;
     if method == "count" {
@@ -194,10 +201,13 @@ fn search(string: &str, method: &str, args: &[Value]) -> Result<Value, Error> {
 /// The byte offset of a character position, which counts from the end if it is negative.
 fn offset(string: &str, position: &Argument) -> Result<Option<usize>, Error> {
     let mut offsets = string.char_indices().map(|(offset, _)| offset);
-    Ok(position.integer()?.map(|position| match position.unsigned_abs() as usize {
-        back if position < 0 => offsets.nth_back(back - 1).unwrap_or(0),
-        forward => offsets.nth(forward).unwrap_or(string.len()),
-    }))
+    let Some(position) = position.integer()? else { return Ok(None) };
+    let distance = position.unsigned_abs() as usize;
+    if position < 0 {
+        Ok(Some(offsets.nth_back(distance - 1).unwrap_or(0)))
+    } else {
+        Ok(Some(offsets.nth(distance).unwrap_or(string.len())))
+    }
 }
 
 pub(super) fn pad(string: &str, method: &str, width: usize, fill: char) -> String {
@@ -221,9 +231,10 @@ fn title(string: &str) -> String {
     let mut titled = String::new();
     let mut in_word = false;
     for character in string.chars() {
-        match in_word {
-            true => titled.extend(character.to_lowercase()),
-            false => titled.extend(character.to_uppercase()),
+        if in_word {
+            titled.extend(character.to_lowercase());
+        } else {
+            titled.extend(character.to_uppercase());
         }
         in_word = character.is_lowercase() || character.is_uppercase();
     }

@@ -26,17 +26,16 @@ fn negate_within<'a>(document: &Document<'a>, schema: &'a Value, budget: &mut us
     let mut violations = Vec::new();
     for (keyword, value) in schema.as_object()? {
         let bound = |opposite: &str| {
-            value
-                .as_f64()
-                .filter(|bound| bound.abs() <= EXACT_MAX)
-                .map(|_| json!({ "type": "number", opposite: value }))
+            let is_exact = value.as_f64()?.abs() <= EXACT_MAX;
+            is_exact.then(|| json!({ "type": "number", opposite: value }))
         };
         let kind = if keyword.ends_with("Length") { "string" } else { "array" };
         violations.push(match keyword.as_str() {
             keyword if ANNOTATIONS.contains(&keyword) => continue,
             "type" => {
                 let has = |name: &str| value == name || items(value).iter().any(|listed| listed == name);
-                let others = TYPES.iter().filter(|name| !(has(name) || **name == "number" && has("integer")));
+                let overlaps = |name: &str| has(name) || (name == "number" && has("integer"));
+                let others = TYPES.into_iter().filter(|name| !overlaps(name));
                 // The negation would include the non-integer numbers, which no keyword describes.
                 if has("integer") && !has("number") && schema.as_object()?.len() == 1 {
                     return None;
@@ -86,11 +85,13 @@ fn other_values(listed: &[Value]) -> Option<Value> {
     others.extend(constants.map(|value| json!({ "const": value })));
 
     let words: Vec<_> = listed.iter().filter_map(Value::as_str).collect();
-    others.push(match words.is_empty() {
-        true => json!({ "type": "string" }),
-        false => json!({ "type": "string", "pattern": pattern::other_words(&words)? }),
-    });
+    if words.is_empty() {
+        others.push(json!({ "type": "string" }));
+    } else {
+        others.push(json!({ "type": "string", "pattern": pattern::other_words(&words)? }));
+    }
 
+    // The open intervals below, between and above the listed numbers.
     let mut numbers: Vec<_> = listed.iter().filter_map(Value::as_f64).collect();
     numbers.sort_by(f64::total_cmp);
     let mut gap = json!({ "type": "number" });
