@@ -95,10 +95,11 @@ pub(crate) struct CachePlan {
 
 /// The index of `item` in `items`, to which it is added if it is new.
 fn intern<T: PartialEq>(items: &mut Vec<T>, item: T) -> usize {
-    items.iter().position(|known| *known == item).unwrap_or_else(|| {
-        items.push(item);
-        items.len() - 1
-    })
+    if let Some(index) = items.iter().position(|known| *known == item) {
+        return index;
+    }
+    items.push(item);
+    items.len() - 1
 }
 
 impl CachePlan {
@@ -143,8 +144,10 @@ impl CachePlan {
     fn with_layers(mut self, layers: &[LayerSpec], precision: KvPrecision, has_windows: bool) -> Self {
         let pages = self.pages;
         let page_tokens = self.page_tokens;
-        let mut of_layers = Vec::new();
+        // Groups are interned with a layer count of 0, so that equal shapes compare equal. Layers are counted below.
+        let mut groups_by_layer = Vec::new();
         for layer in layers {
+            // The page table for a window, and the number of pages in its pool.
             let mut pool = |window: Option<Window>| match window {
                 Some(window) if has_windows => (Some(intern(&mut self.windows, window)), window.pool_pages(pages)),
                 _ => (None, pages),
@@ -171,7 +174,7 @@ impl CachePlan {
                     Group::Recurrent(StateShape::new(0, self.state_slots, delta))
                 }
                 Mixer::None => {
-                    of_layers.push(Vec::new());
+                    groups_by_layer.push(Vec::new());
                     continue;
                 }
                 mixer => unreachable!("no cache is defined for {mixer:?}"),
@@ -180,14 +183,15 @@ impl CachePlan {
                 let (table, pages) = pool(Window::of_side(side, page_tokens));
                 Group::Side(table, CacheShape { layers: 0, ..side.cache_shape(pages, page_tokens, precision) }, side)
             });
-            of_layers.push(sides.chain([main]).map(|group| intern(&mut self.groups, group)).collect::<Vec<_>>());
+            let groups: Vec<usize> = sides.chain([main]).map(|group| intern(&mut self.groups, group)).collect();
+            groups_by_layer.push(groups);
         }
         let mut join = |group: usize| {
             let layers = self.groups[group].layers();
             *layers += 1;
             (group, *layers - 1)
         };
-        self.slots = of_layers.into_iter().map(|groups| groups.into_iter().map(&mut join).collect()).collect();
+        self.slots = groups_by_layer.into_iter().map(|groups| groups.into_iter().map(&mut join).collect()).collect();
         self
     }
 
@@ -199,8 +203,10 @@ impl CachePlan {
         let mut keys = Vec::new();
         for (layer, slots) in self.slots.iter_mut().enumerate() {
             for (group, slot) in slots {
+                // Each pair of a run and a whole group becomes a group of its own.
                 let index = intern(&mut keys, (layer / run_layers, *group));
-                if index == self.groups.len() {
+                let is_new = index == self.groups.len();
+                if is_new {
                     let mut part = whole[*group];
                     *part.layers() = 0;
                     self.groups.push(part);

@@ -288,6 +288,7 @@ impl Admission {
         let waiting = self.sequences.iter().filter(|(_, sequence)| sequence.waits() && !sequence.in_batch);
         let mut waiting: Vec<_> = waiting.map(|(id, sequence)| (sequence.priority, *id)).collect();
         waiting.sort_unstable();
+        // The sessions ahead in the queue that did not get their pages.
         let mut earlier = Vec::new();
         for (_, id) in waiting {
             // Reinserted below. Nothing in between closes a session.
@@ -302,7 +303,8 @@ impl Admission {
                 self.sequences.insert(id, sequence);
                 continue;
             }
-            if !sequence.has_pages() && self.is_being_computed(&sequence) {
+            let waits_for_prefix = !sequence.has_pages() && self.is_being_computed(&sequence);
+            if waits_for_prefix {
                 self.sequences.insert(id, sequence);
                 continue;
             }
@@ -344,6 +346,7 @@ impl Admission {
         let sequence = &self.sequences[&session];
         let rows = match sequence.floor {
             Some(floor) if sequence.table.has_state() => {
+                // Rows from `floor` on are drafts, which go into a chunk of their own.
                 if sequence.stored >= floor {
                     return rows;
                 }
@@ -356,7 +359,8 @@ impl Admission {
         }
         let end = sequence.stored + rows;
         let length = sequence.tokens.len();
-        self.pages.chunk_end(&sequence.table, end, length, sequence.forks(self.pages.page_tokens())) - sequence.stored
+        let forks = sequence.forks(self.pages.page_tokens());
+        self.pages.chunk_end(&sequence.table, end, length, forks) - sequence.stored
     }
 
     /// Returns a session's next `rows` rows and marks it as in a batch.
@@ -444,11 +448,15 @@ impl Admission {
             // The window slides only at the next request, so that this batch's rows can be rolled back without
             // recomputing.
             sequence.request.take_if(|request| request.started);
-        } else if let Some(request) = sequence.request.as_mut().filter(|request| request.started)
-            && self.pages.slide(&mut sequence.table, settled)
+        } else if let Some(request) = &mut sequence.request
+            && request.started
         {
-            request.started = self.pages.grow(&mut sequence.table, 0).is_ok();
-            self.note_release();
+            let has_slid = self.pages.slide(&mut sequence.table, settled);
+            if has_slid {
+                // Without new window pages, the request waits again.
+                request.started = self.pages.grow(&mut sequence.table, 0).is_ok();
+                self.note_release();
+            }
         }
         self.left_batch(session);
     }
@@ -527,7 +535,12 @@ impl Admission {
             let others = other.cache_tokens(page_tokens);
             let pages = own[..reusable].chunks_exact(page_tokens).zip(others.chunks_exact(page_tokens));
             let common = pages.take_while(|(own, others)| own == others).count() * page_tokens;
-            common > other.stored && 2 * (common - other.stored) >= sequence.tokens.len() - other.stored
+            if common <= other.stored {
+                return false;
+            }
+            let saved = common - other.stored;
+            let remaining = sequence.tokens.len() - other.stored;
+            2 * saved >= remaining
         })
     }
 
@@ -545,6 +558,7 @@ impl Admission {
         }
         let length = sequence.tokens.len();
         let page_tokens = self.pages.page_tokens();
+        // A session that overtakes others reserves its full capacity.
         let needed =
             if earlier.is_empty() { length.max(sequence.expected) + HEADROOM_TOKENS } else { sequence.capacity };
         let request = sequence.request.as_ref()?;
@@ -556,13 +570,15 @@ impl Admission {
         let is_resumed = sequence.has_pages();
         let known = &sequence.arrangements;
         sequence.usable = self.keys.usable(sequence.upstream, arrangement);
-        let Found { tables: mut table, origin, arrangements, matched } = match is_resumed {
-            true => Found { tables: mem::take(&mut sequence.table), arrangements: known.clone(), ..Found::default() },
-            false => self.pages.find(&sequence.cache_tokens(page_tokens)[..reusable], known, &sequence.usable),
+        let Found { tables: mut table, origin, arrangements, matched } = if is_resumed {
+            Found { tables: mem::take(&mut sequence.table), arrangements: known.clone(), ..Found::default() }
+        } else {
+            self.pages.find(&sequence.cache_tokens(page_tokens)[..reusable], known, &sequence.usable)
         };
         // Keep the longer match that `resume` found for the whole prompt: a stage is admitted with only its first
         // chunk.
-        if (sequence.expected <= length && !is_resumed) || !sequence.matched.starts_with(&matched) {
+        let searched_whole_prompt = sequence.expected <= length && !is_resumed;
+        if searched_whole_prompt || !sequence.matched.starts_with(&matched) {
             sequence.matched = matched;
         }
         let found = table.pages().len();
@@ -572,9 +588,10 @@ impl Admission {
         self.pages.set_chunk_rows(&mut table, sequence.whole_rows());
         if let Err(shortage) = self.pages.admit(&mut table, pages_for(needed, page_tokens), &sequence.matched, forks) {
             sequence.shortage = Some(shortage);
-            match is_resumed {
-                true => sequence.table = table,
-                false => self.pages.cut(&mut table, 0),
+            if is_resumed {
+                sequence.table = table;
+            } else {
+                self.pages.cut(&mut table, 0);
             }
             return None;
         }
@@ -602,14 +619,16 @@ impl Admission {
         while let Err(shortage) = self.pages.grow(&mut sequence.table, needed) {
             let holders = || self.sequences.iter().filter(|(_, other)| other.has_pages());
             let others = || holders().map(|(id, other)| ((other.priority, *id), other));
-            let oldest = others().map(|(other, _)| other).min();
-            let is_oldest = oldest.is_none_or(|other| other > rank);
+            let oldest_other = others().map(|(other_rank, _)| other_rank).min();
+            let is_oldest = oldest_other.is_none_or(|other_rank| other_rank > rank);
             let may_grow =
                 |other: &Sequence| other.table.pages().len() < pages_for(other.capacity, self.pages.page_tokens());
-            let candidates = others().filter(|(other, _)| is_oldest || Some(*other) != oldest);
+            // The oldest session of all is never preempted.
+            let candidates = others().filter(|(other_rank, _)| is_oldest || Some(*other_rank) != oldest_other);
             // Sessions that can still grow are preempted first, and among equals the youngest.
-            let victim = candidates.map(|(other, sequence)| (may_grow(sequence), other, sequence.in_batch)).max();
-            let is_own_victim = !is_oldest && victim.is_none_or(|(grows, other, _)| (grows, other) < (true, rank));
+            let victim = candidates.map(|(other_rank, other)| (may_grow(other), other_rank, other.in_batch)).max();
+            // This session is growing, so it is chosen before any that cannot grow or is older.
+            let is_own_victim = !is_oldest && victim.is_none_or(|(grows, other_rank, _)| !grows || other_rank < rank);
             if is_own_victim {
                 // In a pipeline, other stages may need its rows, so it waits instead. Older sessions preempt it when
                 // they need its pages.

@@ -338,12 +338,12 @@ impl Executor {
         self.needs_floats.remove(&id);
         let on_disk = self.remove_from_disk(id);
         let on_cpu = self.cpu.as_mut().is_some_and(|cpu| cpu.remove(id));
-        let held = self.experts.remove(&id).is_some() || on_disk || on_cpu;
+        let on_device = self.experts.remove(&id).is_some();
         if let Some((cpu, kernels, experts)) = self.cpu() {
             cpu.fill(kernels, experts);
         }
         self.note_device();
-        held
+        on_device || on_disk || on_cpu
     }
 
     fn remove_from_disk(&mut self, id: ExpertId) -> bool {
@@ -375,7 +375,12 @@ impl Executor {
     /// Whether using an expert requires a claim on the disk cache. This is so even while the expert is cached. Under
     /// CPU offload, a copy on the GPU needs no claim.
     fn comes_from_disk(&self, id: ExpertId) -> bool {
-        self.is_on_disk(id) && !(self.cpu.is_some() && self.experts.contains_key(&id))
+        self.is_on_disk(id) && !self.has_gpu_copy(id)
+    }
+
+    /// Whether CPU offload has put a copy of an expert on the GPU.
+    fn has_gpu_copy(&self, id: ExpertId) -> bool {
+        self.cpu.is_some() && self.experts.contains_key(&id)
     }
 
     fn has_cpu_offload(&self) -> bool {
@@ -438,9 +443,8 @@ impl Executor {
     /// Reports experts as computed for `claim`, each with its fraction of the rows.
     fn computed(&mut self, claim: ClaimId, ids: &[(ExpertId, f64)]) {
         // A use on the GPU is no reason to keep the expert in host memory.
-        let has_cpu = self.cpu.is_some();
-        let share = |id: &ExpertId, share: f64| if has_cpu && self.experts.contains_key(id) { 0.0 } else { share };
-        let ids: Vec<_> = ids.iter().map(|(id, of)| (*id, share(id, *of))).collect();
+        let ids: Vec<_> =
+            ids.iter().map(|&(id, share)| (id, if self.has_gpu_copy(id) { 0.0 } else { share })).collect();
         if let Some((disk, mut sink)) = self.disk() {
             disk.computed(claim, &ids, &mut sink);
         }
@@ -543,7 +547,8 @@ impl Executor {
         if self.cpu.is_some() {
             for group in batch.adapters.groups(layer, batch.routes()) {
                 let id = ExpertId { layer, index: group.expert };
-                if wanted(id) && !self.experts.contains_key(&id) && self.host_weights(id).is_some() {
+                let runs_on_cpu = wanted(id) && !self.experts.contains_key(&id) && self.host_weights(id).is_some();
+                if runs_on_cpu {
                     weighted.extend(group.pairs.iter().map(|pair| Weighted { row: pair.row, weight: pair.weight }));
                     on_cpu.push((id, group.rows(), group.terms));
                 }
@@ -571,9 +576,11 @@ impl Executor {
         if batch.is_on_device() {
             return Ok(outputs);
         }
-        let rows = by_expert(batch.routes()).into_iter().map(|(index, pairs)| (ExpertId { layer, index }, pairs.len()));
-        let computed = rows.filter(|(id, _)| wanted(*id) && self.is_in_memory(*id));
-        self.record_throughput(computed, if shared { batch.routes().len() } else { 0 }, layer, since);
+        let row_counts =
+            by_expert(batch.routes()).into_iter().map(|(index, pairs)| (ExpertId { layer, index }, pairs.len()));
+        let computed = row_counts.filter(|(id, _)| wanted(*id) && self.is_in_memory(*id));
+        let shared_rows = if shared { batch.routes().len() } else { 0 };
+        self.record_throughput(computed, shared_rows, layer, since);
         Ok(outputs)
     }
 
@@ -593,15 +600,20 @@ impl Executor {
         since: Instant,
     ) {
         let mut work = self.state.accounts(|accounts| {
-            computed.fold(Work::default(), |work, (id, rows)| {
+            let mut work = Work::default();
+            for (id, rows) in computed {
                 let held = accounts.in_memory.get(&id).or_else(|| accounts.on_disk.get(&id));
-                held.map_or(work, |(precision, bytes)| work.with(1.0, *precision, *bytes as f64, rows))
-            })
+                if let Some((precision, bytes)) = held {
+                    work = work.with(1.0, *precision, *bytes as f64, rows);
+                }
+            }
+            work
         });
         let config = &self.state.config;
         let shared = self.trunk.as_ref().and_then(|(trunk, _)| trunk.shared_expert(layer));
         if shared_rows > 0
-            && let Some((width, (precision, bytes))) = config.shared_expert_intermediate_size.zip(shared)
+            && let Some(width) = config.shared_expert_intermediate_size
+            && let Some((precision, bytes)) = shared
         {
             let experts = width as f64 / config.moe_intermediate_size as f64;
             work = work.with(experts, precision, bytes as f64, shared_rows);

@@ -62,8 +62,8 @@ impl Executor {
             return Ok(());
         }
         let rows = self.compute(|executor| Ok(executor.context()?.rows(&batch.batch)))?;
-        let runs = batch.entries.iter().zip(batch.batch.chunks());
-        let runs = runs.map(|(entry, chunk)| Run {
+        let chunks = batch.entries.iter().zip(batch.batch.chunks());
+        let runs = chunks.map(|(entry, chunk)| Run {
             sequence: entry.session.0,
             position: chunk.past,
             rows: chunk.tokens.len(),
@@ -171,7 +171,8 @@ impl Executor {
         let Some(bytes_s) = rate::observed() else { return true };
         // A wait for peers alone counts as one read.
         let bytes = layer.from_disk.len().max(1) as u64 * self.loans.expert_bytes;
-        !self.attention_times.outlasts(batch.layer(), attended_positions(batch), bytes as f64 / bytes_s.max(1) as f64)
+        let read_seconds = bytes as f64 / bytes_s.max(1) as f64;
+        !self.attention_times.outlasts(batch.layer(), attended_positions(batch), read_seconds)
     }
 
     fn predict_trained(&mut self, batch: &mut InFlightBatch, pending: &PendingLayer) -> Result<(), EngineError> {
@@ -197,9 +198,12 @@ impl Executor {
         // If nothing is offloaded, training and measuring simulate a cache that holds the busiest quarter of the
         // experts.
         let mut simulated = None;
-        if measured && !pending.is_waiting() && self.disk.is_none() && !targets.is_empty() {
+        let is_all_resident = !pending.is_waiting() && self.disk.is_none();
+        if measured && is_all_resident && !targets.is_empty() {
             let is_busy = state.predictor.with(|network| network.busiest_quarter(layer)).unwrap_or_default();
-            missing.iter_mut().zip(is_busy).for_each(|(missing, is_busy)| *missing = !is_busy);
+            for (missing, is_busy) in missing.iter_mut().zip(is_busy) {
+                *missing = !is_busy;
+            }
             simulated = Some(self.run(&batch.batch, |id| !missing[usize::from(id.index)], true)?);
         }
         let known = simulated.as_ref().unwrap_or(&pending.outputs);
@@ -249,8 +253,8 @@ impl Executor {
         if let Some(claim) = batch.claim.or_else(|| self.claim()) {
             batch.claim = Some(claim);
             let config = &self.state.config;
-            let rows = (batch.batch.rows() * config.num_experts_per_tok).div_ceil(config.num_experts.max(1));
-            let delegated = self.left_to_peers(&batch.batch, experts, |_| rows);
+            let rows_per_expert = (batch.batch.rows() * config.num_experts_per_tok).div_ceil(config.num_experts.max(1));
+            let delegated = self.left_to_peers(&batch.batch, experts, |_| rows_per_expert);
             let own = Vec::from_iter(experts.iter().copied().filter(|id| !delegated.contains(id)));
             self.prefetch_from_disk(claim, &own);
         }
@@ -284,7 +288,7 @@ fn attended_positions(batch: &Batch) -> usize {
 fn confident(guess: &Guess) -> Vec<ExpertId> {
     let mut experts: Vec<(u16, f32)> = (0..).zip(guess.needs.iter().copied()).collect();
     experts.retain(|(_, need)| *need >= CONFIDENCE);
-    experts.sort_by(|a, b| b.1.total_cmp(&a.1));
+    experts.sort_by(|(_, a), (_, b)| b.total_cmp(a));
     ids(guess.target, experts.into_iter().map(|(expert, _)| expert))
 }
 

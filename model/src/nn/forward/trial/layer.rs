@@ -59,6 +59,12 @@ fn context(spec: &ModelSpec, layers: Range<usize>) -> usize {
     wanted.min(spec.config().max_position_embeddings).next_multiple_of(PAGE_TOKENS)
 }
 
+/// A chunk of `rows` random tokens that needs no logits.
+fn random_chunk(spec: &ModelSpec, rng: &mut ChaCha8Rng, rows: usize, past: usize, pages: Vec<u32>) -> SequenceChunk {
+    let tokens = (0..rows).map(|_| rng.random_range(0..spec.config().vocab_size as u32)).collect();
+    SequenceChunk { tokens, past, pages, wanted: 0 }
+}
+
 /// One batch on one device.
 struct Side<'a> {
     pass: ForwardContext<'a>,
@@ -92,8 +98,8 @@ impl Side<'_> {
         let Self { pass, batch } = self;
         let resident = Vec::from_iter(held.iter().zip(0..).map(|(expert, index)| expert.filter(|_| index % 3 != 2)));
         let launched = pass.launch(batch, &resident);
-        let is_left = |expert| launched.as_ref().is_none_or(|launched| !launched.has(expert));
-        let others = |expert: u16| held.get(usize::from(expert))?.filter(|_| is_left(expert));
+        let is_launched = |expert| launched.as_ref().is_some_and(|launched| launched.has(expert));
+        let others = |expert: u16| held.get(usize::from(expert))?.filter(|_| !is_launched(expert));
         let mut outputs = pass.run_experts(batch, others, false).outputs(pass.kernels);
         outputs.launched = launched;
         pass.finish_layer(batch, &outputs)
@@ -128,26 +134,32 @@ impl LayerTrial<'_> {
         let spec = &trunks[DEVICE].spec;
         let layers = trunks[CPU].range().start..layer + 1;
         let sizes = [CONTEXT_PAGES.end as usize, STATE_SLOTS];
-        let [mut on_device, mut on_cpu] =
-            [&*device, &*cpu].map(|it| KvCache::with_context(it, spec, layers.clone(), sizes, kv, rng.clone()));
+        // Clones of one generator give both caches the same random context.
+        let mut on_device = KvCache::with_context(&*device, spec, layers.clone(), sizes, kv, rng.clone());
+        let mut on_cpu = KvCache::with_context(&*cpu, spec, layers.clone(), sizes, kv, rng.clone());
         let mut past = context(spec, layers.clone()) - ROWS_BEFORE;
         let pages = Vec::from_iter(CONTEXT_PAGES.cycle().take(past / PAGE_TOKENS).chain(WRITTEN_PAGES));
         for (&(phase, rows), step) in phases(device).iter().zip(0..) {
-            let short = if step == 0 { SHORT_ROWS } else { 0 };
-            let long_slots = [1 + step % 2, 2 - step % 2];
-            let long = (rows - short, past, pages.clone(), long_slots);
-            let sequences = [(short, 0, vec![0], [0, 0]), long].into_iter().filter(|(rows, ..)| *rows > 0);
-            let sequences = sequences.map(|(rows, past, pages, slots)| {
-                let tokens = (0..rows).map(|_| rng.random_range(0..spec.config().vocab_size as u32)).collect();
-                (SequenceChunk { tokens, past, pages, wanted: 0 }, vec![slots.to_vec()])
-            });
-            let (chunks, windows): (Vec<_>, Vec<_>) = sequences.unzip();
+            let short_rows = if step == 0 { SHORT_ROWS } else { 0 };
+            let long_rows = rows - short_rows;
+            let mut chunks = Vec::new();
+            let mut windows = Vec::new();
+            if short_rows > 0 {
+                chunks.push(random_chunk(spec, rng, short_rows, 0, vec![0]));
+                windows.push(vec![vec![0, 0]]);
+            }
+            if long_rows > 0 {
+                let read_slot = 1 + step % 2;
+                let written_slot = 2 - step % 2;
+                chunks.push(random_chunk(spec, rng, long_rows, past, pages.clone()));
+                windows.push(vec![vec![read_slot, written_slot]]);
+            }
             let hidden = noise(rng, rows * spec.residual_width(), INPUT_MAX);
             let passes = [
                 ForwardContext { kernels: device, trunk: trunks[DEVICE], cache: &mut on_device, gate_bias: None },
                 ForwardContext { kernels: cpu, trunk: trunks[CPU], cache: &mut on_cpu, gate_bias: None },
             ];
-            let [first, second] = passes.map(|mut pass| {
+            let [device_side, cpu_side] = passes.map(|mut pass| {
                 let chunks = chunks.clone();
                 let windows = windows.clone();
                 let hidden = Some(hidden.clone());
@@ -156,7 +168,7 @@ impl LayerTrial<'_> {
                 let input = BatchInput { chunks, windows, history, hidden, adapters, images, gates };
                 Some(Side { batch: pass.enter_checked(input).ok()?, pass })
             });
-            let sides = [first?, second?];
+            let sides = [device_side?, cpu_side?];
             let before = Default::default();
             let mut trial = LayerTrial { sides, spec, layer, phase, rows, tolerance, before, rng, scores };
             trial.mixer(layers.clone(), &hidden)?;
@@ -164,7 +176,7 @@ impl LayerTrial<'_> {
             if layers.end == spec.layers().len() {
                 trial.head()?;
             }
-            past += rows - short;
+            past += long_rows;
         }
         if device.interpreter().is_some() {
             return Some(());
@@ -172,9 +184,9 @@ impl LayerTrial<'_> {
         // A few new rows hardly change the attention over a long context, or the choice of an indexer.
         let pages = WRITTEN_PAGES.end as usize;
         let case = scores.case(format!("layer {layer} cache"), tolerance);
-        for ((width, found), (_, expected)) in
-            on_device.stored_rows(device, pages).into_iter().zip(on_cpu.stored_rows(cpu, pages))
-        {
+        let device_rows = on_device.stored_rows(device, pages);
+        let cpu_rows = on_cpu.stored_rows(cpu, pages);
+        for ((width, found), (_, expected)) in device_rows.into_iter().zip(cpu_rows) {
             case.compare(expected.len() / width, &[found, expected], None)?;
         }
         indexer([device, cpu], spec, layer, kv, rng, scores)
@@ -206,7 +218,9 @@ impl LayerTrial<'_> {
         let [found, mut copy] = streams;
         cpu.upload(&residual, &mut copy.residual);
         cpu.upload(&input, &mut copy.input);
-        copy.gates.iter_mut().for_each(|rows| cpu.upload(&gates, rows));
+        if let Some(rows) = &mut copy.gates {
+            cpu.upload(&gates, rows);
+        }
         device.batch.stream = found;
         cpu.batch.stream = copy;
         self.before[CPU] = residual;
@@ -243,13 +257,13 @@ impl LayerTrial<'_> {
             let streams = self.sides.each_mut().map(|side| side.finish(&[]));
             self.compare("shared expert", self.tolerance, false, &streams)?;
         }
-        let weights = [(); 2].map(|()| self.stand_in());
+        let weights = [self.mock_expert(), self.mock_expert()];
         let streams = self.sides.each_mut().map(|side| {
             let loaded = weights.clone().map(|weights| side.pass.kernels.expert(weights));
             side.finish(&Vec::from_iter(loaded.iter().map(Some).cycle().take(experts.count)))
         });
-        let rounds = weights[0].up.precision() != Precision::Exact;
-        self.advance("expert sum", self.tolerance.max(tolerance(rounds)), false, streams)
+        let is_quantized = weights[0].up.precision() != Precision::Exact;
+        self.advance("expert sum", self.tolerance.max(tolerance(is_quantized)), false, streams)
     }
 
     fn router(&mut self, experts: &Experts) -> Option<()> {
@@ -271,21 +285,28 @@ impl LayerTrial<'_> {
         let top_k = experts.router.top_k;
         cpu.batch.routes.clone_from(&routes);
         let case = self.case("routes", tolerance(false)).choosing(experts.router.groups.is_some());
-        logits[DEVICE].chunks_exact(experts.count).enumerate().try_for_each(|(row, logits)| {
-            case.routes(selector, logits, fixed.as_ref().map(|all| &all[row * top_k..][..top_k]), &routes[row])
-        })
+        for (row, row_logits) in logits[DEVICE].chunks_exact(experts.count).enumerate() {
+            let fixed_experts = fixed.as_ref().map(|all| &all[row * top_k..][..top_k]);
+            case.routes(selector, row_logits, fixed_experts, &routes[row])?;
+        }
+        Some(())
     }
 
     /// A narrow random expert. The real ones are loaded after the trunk, if at all, and have a trial of their own.
-    fn stand_in(&mut self) -> Gated<Weight> {
+    fn mock_expert(&mut self) -> Gated<Weight> {
         let Side { pass, batch } = &mut self.sides[DEVICE];
         let width = batch.stream.input.dims()[1];
         // Tensor cores have their own work plan, and take only quantized weights.
         let is_sliced = has_tensor_cores(pass.kernels);
         let mut weight = |rows, cols| {
             let matrix = random_matrix(self.rng, rows, cols);
-            let sliced = (is_sliced && rows > 0).then(|| slice_matrix(&matrix, Precision::Q8)?.ok()).flatten();
-            sliced.map_or(matrix.into(), Weight::Sliced)
+            if is_sliced
+                && rows > 0
+                && let Some(Ok(sliced)) = slice_matrix(&matrix, Precision::Q8)
+            {
+                return Weight::Sliced(sliced);
+            }
+            matrix.into()
         };
         // A shared expert is launched with the routed ones, so they must have its form.
         let has = |role| layer_tensors(self.spec, self.layer).iter().any(|(listed, _)| *listed == role);
@@ -315,6 +336,7 @@ impl LayerTrial<'_> {
             sorted.into_iter().take(SHORTLIST)
         };
         let all = values[DEVICE].chunks_exact(self.spec.config().vocab_size);
+        // A shortlist must have the best logits of its row, and each of its logits must belong to its token.
         shortlists.rows(&words).zip(all).try_for_each(|((tokens, listed), all)| {
             let of_tokens = tokens.iter().filter_map(|token| all.get(*token as usize).copied());
             let found = best(&listed).chain(listed).collect();
