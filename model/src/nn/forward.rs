@@ -112,9 +112,11 @@ impl ForwardContext<'_> {
                 file: layout::EMBED.into(),
                 why: "not loaded; these layers take hidden rows".into(),
             };
-            if failure.get().is_none()
-                && let Err(why) = table.ok_or_else(absent).and_then(|table| table.widen_row(token as usize, row))
-            {
+            if failure.get().is_some() {
+                return;
+            }
+            let widened = table.ok_or_else(absent).and_then(|table| table.widen_row(token as usize, row));
+            if let Err(why) = widened {
                 let _ = failure.set(DecodeError::Embedding { token, why });
             }
         });
@@ -148,9 +150,9 @@ impl ForwardContext<'_> {
         with_shared: bool,
     ) -> PendingOutputs {
         let groups = batch.adapters.groups(batch.layer(), &batch.routes);
-        let held: Vec<_> = groups.iter().filter_map(|group| Some((held(group.expert)?, group))).collect();
+        let held_groups: Vec<_> = groups.iter().filter_map(|group| Some((held(group.expert)?, group))).collect();
         let mut calls: Vec<_> =
-            held.iter().map(|(expert, group)| (*expert, group.rows(), group.terms.as_deref())).collect();
+            held_groups.iter().map(|(expert, group)| (*expert, group.rows(), group.terms.as_deref())).collect();
         let adapted = batch.adapters.of_layer(batch.layer);
         let shared_expert = if with_shared { self.trunk.shared(batch.layer) } else { None };
         let shared = match shared_expert {
@@ -165,7 +167,7 @@ impl ForwardContext<'_> {
         let (work, terms): (Vec<_>, Vec<_>) =
             calls.iter().map(|(expert, rows, terms)| (DeviceWork { expert, rows }, *terms)).unzip();
         let weigh = |pair: &Pair| Weighted { row: pair.row, weight: pair.weight };
-        let pairs = held.iter().flat_map(|(_, group)| &group.pairs).map(weigh).collect();
+        let pairs = held_groups.iter().flat_map(|(_, group)| &group.pairs).map(weigh).collect();
         let values = (!work.is_empty()).then(|| gated(self.kernels, &batch.stream.input, &work, &terms));
         let sums = zeroed_sums(RowPool::of(self.kernels), batch.steps.clone(), self.trunk.spec.expert_row_width());
         PendingOutputs { values, pairs, shared, sums }
@@ -198,7 +200,9 @@ impl ForwardContext<'_> {
     /// Runs layers until one needs experts or all are done. Does not read back routes that were chosen on the device.
     pub(crate) fn compute_layers(&mut self, batch: &mut Batch) -> Step {
         let trunk = self.trunk;
-        (batch.routes, batch.on_device, batch.normed_values) = Default::default();
+        batch.routes = Vec::new();
+        batch.on_device = None;
+        batch.normed_values = None;
         while self.is_at_dense_layer(batch) {
             self.compute_dense_layer(batch);
         }
@@ -251,9 +255,9 @@ impl ForwardContext<'_> {
             return self.trunk.blocks.skip_mixer(self.kernels, *layer, stream, adapted);
         }
         let mixed = self.cache.with_layer(*layer, chunks, windows, |Paged { cache, slot, spans }, sides| {
-            let of =
+            let sequences =
                 Sequences { cache, slot, spans: &spans, angles, adapted, journals, sides, ngrams, images, selection };
-            self.trunk.blocks.mix(self.kernels, *layer, stream, of)
+            self.trunk.blocks.mix(self.kernels, *layer, stream, sequences)
         });
         if self.trunk.spec.can_cut_before(*layer + 1) {
             *selection = None;
@@ -345,12 +349,13 @@ impl ForwardContext<'_> {
     /// rows.
     fn outputs(&mut self, batch: &mut Batch) -> Vec<Vec<f32>> {
         let Trunk { config, spec, blocks, .. } = self.trunk;
+        // For each chunk, its first wanted row in the batch and the number of wanted rows.
+        let mut wanted: Vec<(usize, usize)> = Vec::with_capacity(batch.chunks.len());
         let mut end = 0;
-        let wanted = batch.chunks.iter().map(|chunk| {
+        for chunk in &batch.chunks {
             end += chunk.tokens.len();
-            (end - chunk.wanted, chunk.wanted)
-        });
-        let wanted: Vec<(usize, usize)> = wanted.collect();
+            wanted.push((end - chunk.wanted, chunk.wanted));
+        }
         let ranges: Vec<_> = wanted.iter().copied().filter(|(_, count)| *count > 0).collect();
         let has_head = self.trunk.has_head();
         let (source, width) = if has_head {
@@ -369,11 +374,11 @@ impl ForwardContext<'_> {
             cpu.rest();
         }
         let values = self.read_outputs(batch, rows);
-        let mut values = values.as_ref().map_or(&[][..], |values| values);
+        let mut unread = values.as_ref().map_or(&[][..], |values| values);
         let split = wanted.iter().map(|(_, count)| {
-            let (mine, rest) = values.split_at(count * width);
-            values = rest;
-            if has_head { mine.to_vec() } else { blocks.to_host(mine.to_vec()) }
+            let (chunk_values, rest) = unread.split_at(count * width);
+            unread = rest;
+            if has_head { chunk_values.to_vec() } else { blocks.to_host(chunk_values.to_vec()) }
         });
         split.collect()
     }
@@ -381,13 +386,13 @@ impl ForwardContext<'_> {
     pub(super) fn check(
         &self,
         BatchInput { chunks, windows, .. }: &BatchInput,
-        most: usize,
+        rows_max: usize,
     ) -> Result<(), DecodeError> {
         let rows = chunks.iter().map(|chunk| chunk.tokens.len()).sum();
         if rows == 0 {
             return Err(DecodeError::Empty);
         }
-        if rows > most {
+        if rows > rows_max {
             return Err(DecodeError::Rows { rows });
         }
         for (chunk, windows) in chunks.iter().zip(windows) {

@@ -198,7 +198,7 @@ impl Batches {
 
     /// A session's page table and images, if it stores its first `positions` positions.
     pub(super) fn sequence(&self, session: SessionId, positions: usize) -> Option<CachedSequence<'_>> {
-        let pages = self.admission.stored(session, positions)?.0;
+        let (pages, _) = self.admission.stored(session, positions)?;
         Some(CachedSequence { pages, images: self.admission.images(session) })
     }
 
@@ -230,6 +230,7 @@ impl Batches {
         self.serve_resumes();
         let _ = self.poll_replies(&mut Context::from_waker(Waker::noop()));
         self.submit_awaiting();
+        // Ordinary batches go first. A long chunk, which has tiles, is stepped only if no batch overtakes it.
         let mut ready = self.in_flight.iter().position(|batch| batch.tiles.is_none() && executor.can_step(batch));
         if ready.is_none() {
             ready = self.in_flight.iter().position(|batch| batch.tiles.is_some() && executor.can_step(batch));
@@ -271,7 +272,8 @@ impl Batches {
             Err(error) => {
                 let is_streamed = batch.stream.is_some();
                 executor.end(&mut batch);
-                if !is_streamed || !self.retry_shorter(&batch.entries[0], &error) {
+                let is_retried = is_streamed && self.retry_shorter(&batch.entries[0], &error);
+                if !is_retried {
                     self.fail(batch.entries, error);
                 }
             }
@@ -393,7 +395,9 @@ impl Batches {
     /// no longer fit.
     pub(super) fn replace_pool(&mut self, kv_tokens: usize) {
         self.admission.replace_pool(kv_tokens).into_iter().for_each(|id| self.stop(id));
-        self.saved_rows.iter_mut().for_each(SavedRows::clear);
+        if let Some(saved) = &mut self.saved_rows {
+            saved.clear();
+        }
         self.fit_requests();
     }
 
@@ -513,12 +517,15 @@ impl Batches {
             images.rows.push(self.image_rows(session));
             let Rows { tokens, past, pages, .. } = self.admission.take_rows(session, chunk.rows);
             if let Some(rows) = rows {
-                hidden.get_or_insert_default().extend_from_slice(&rows[(past - first) * width..][..chunk.rows * width]);
+                let chunk_rows = &rows[(past - first) * width..][..chunk.rows * width];
+                hidden.get_or_insert_default().extend_from_slice(chunk_rows);
             }
+            // The number of the chunk's rows at `position` or later.
             let rows_from = |position: usize| (past + chunk.rows).saturating_sub(position).min(chunk.rows);
             let wanted =
                 if self.saved_rows.is_some() { chunk.rows } else { rows_from(end - kind.sampled(end - first)) };
             if wanted > 0 {
+                // The batch keeps the longest shortlist, or all logits if any request needs them.
                 top = top.zip(kind.top()).map(|(others, count)| count.max(others));
             }
             entry.watch = rows_from(kind.first_watched(first, end)) > 0;
@@ -535,12 +542,11 @@ impl Batches {
         let windows = entries.iter().map(|entry| self.admission.window_pages(entry.session)).collect();
         let reach = history_tokens(&self.state.spec);
         let history = entries.iter().map(|entry| self.admission.history(entry.session, reach).to_vec()).collect();
-        let has_bad_input = self.state.checks_outputs() && !hidden.as_deref().is_none_or(is_finite);
+        let has_bad_input = self.state.checks_outputs() && hidden.as_deref().is_some_and(|rows| !is_finite(rows));
         let input = BatchInput { chunks, windows, history, hidden, adapters, images, gates };
         let skipped = self.requests[&scheduled[0].request].options.skipped;
-        if matches!(&input.chunks[..], [only] if only.past + only.tokens.len() <= skipped)
-            && executor.can_export_pages()
-        {
+        let is_skipped = matches!(&input.chunks[..], [only] if only.past + only.tokens.len() <= skipped);
+        if is_skipped && executor.can_export_pages() {
             return match executor.skip(input) {
                 Ok(batch) => {
                     let batch = InFlightBatch::new(batch, entries, since, arrangement);
@@ -567,7 +573,8 @@ impl Batches {
                 if let Some(stream) = &stream {
                     executor.end_stream(stream);
                 }
-                if stream.is_none() || !self.retry_shorter(&entries[0], &error) {
+                let is_retried = stream.is_some() && self.retry_shorter(&entries[0], &error);
+                if !is_retried {
                     self.fail(entries, error);
                 }
             }
@@ -578,9 +585,13 @@ impl Batches {
         let chunks = batch.chunks();
         let took = now.saturating_duration_since(batch.since);
         let arrangement = executor.state().arrangement_since(batch.arrangement);
-        self.tier.iter_mut().for_each(|tier| tier.note_batch(now));
+        if let Some(tier) = &mut self.tier {
+            tier.note_batch(now);
+        }
         self.long.device_limit.note_computed(chunks.iter().map(|chunk| chunk.rows).sum());
-        if let ([BatchEntry { drafts: 0, .. }], [chunk]) = (&batch.entries[..], batch.batch.chunks())
+        // Only a lone chunk without drafts, and with logits for at most one row, is a sample of the engine's speed.
+        if let [BatchEntry { drafts: 0, .. }] = &batch.entries[..]
+            && let [chunk] = batch.batch.chunks()
             && (chunk.wanted <= 1 || self.saved_rows.is_some())
         {
             self.state.pace(|pace| pace.note_batch(chunk.past, chunk.tokens.len(), took));
@@ -619,8 +630,10 @@ impl Batches {
             self.continue_or_reply(id);
         }
         // A request without window pages for its next rows is resubmitted once it has them.
-        for (chunk, _) in chunks.iter().zip(sessions).filter(|(_, session)| self.admission.waits(*session)) {
-            self.scheduler.cancel(chunk.request);
+        for (chunk, session) in chunks.iter().zip(sessions) {
+            if self.admission.waits(session) {
+                self.scheduler.cancel(chunk.request);
+            }
         }
     }
 
@@ -631,8 +644,10 @@ impl Batches {
                 self.submit(id);
             }
         } else if let Some(OpenRequest { session, past, end, reply, mut result, .. }) = self.requests.remove(&id) {
-            let result = self.saved(session, past..end).map(|saved| {
-                (result.ran.rows, result.ran.lineage) = saved;
+            // `None` reports that the session was evicted.
+            let result = self.saved(session, past..end).map(|(rows, lineage)| {
+                result.ran.rows = rows;
+                result.ran.lineage = lineage;
                 result
             });
             let _ = reply.send(Ok(result));
@@ -645,12 +660,14 @@ impl Batches {
         }
         let chunks: Vec<_> = entries.iter().map(|entry| entry.chunk).collect();
         entries.iter().for_each(|entry| self.admission.left_batch(entry.session));
-        match self.scheduler.failed(&chunks).and_then(|id| Some((id, self.requests.remove(&id)?))) {
-            Some((id, request)) => {
-                self.admission.cancel(request.session, id);
-                request.fail(error);
-            }
-            None => tracing::debug!(%error, requests = chunks.len(), "a batch failed; trying its requests one by one"),
+        let failed = self.scheduler.failed(&chunks);
+        if let Some(id) = failed
+            && let Some(request) = self.requests.remove(&id)
+        {
+            self.admission.cancel(request.session, id);
+            request.fail(error);
+        } else {
+            tracing::debug!(%error, requests = chunks.len(), "a batch failed; trying its requests one by one");
         }
     }
 }
@@ -662,9 +679,10 @@ impl OpenRequest {
         if let StepKind::Final { .. } = self.kind {
             let advanced = &mut self.result.ran.advanced;
             advanced.shortlist = shortlists.pop();
-            match advanced.logits.is_empty() {
-                true => advanced.logits = logits,
-                false => advanced.logits.append(&mut logits),
+            if advanced.logits.is_empty() {
+                advanced.logits = logits;
+            } else {
+                advanced.logits.append(&mut logits);
             }
             return;
         }
@@ -672,8 +690,8 @@ impl OpenRequest {
         let mut rest = logits.as_slice();
         while !rest.is_empty() {
             let shortlist = shortlists.next();
-            let row;
-            (row, rest) = rest.split_at(shortlist.as_ref().map_or(vocab, Vec::len));
+            let (row, later_rows) = rest.split_at(shortlist.as_ref().map_or(vocab, Vec::len));
+            rest = later_rows;
             self.result.sampled.push(Advanced { logits: row.to_vec(), shortlist, ..Advanced::default() });
         }
     }

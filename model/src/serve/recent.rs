@@ -39,8 +39,8 @@ impl Recent {
 
     /// The mean amount and seconds per call.
     pub fn mean(self, now: Instant) -> Option<(f64, f64)> {
-        (self.calls >= self.calls_min && !self.is_old(now))
-            .then(|| (self.amount / self.weight, self.seconds / self.weight))
+        let is_available = self.calls >= self.calls_min && !self.is_old(now);
+        is_available.then(|| (self.amount / self.weight, self.seconds / self.weight))
     }
 
     /// The mean amount per second.

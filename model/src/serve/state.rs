@@ -168,8 +168,9 @@ struct Locked {
 }
 
 impl Locked {
-    /// Counts a change if an expert that came and went since the last read may have computed other bits meanwhile. One
-    /// that only moved between this engine and an equal host has not. `sources` are the present ones.
+    /// Counts a change if an expert that changed more than once since the last read may have given different results in
+    /// between. A move between this engine and a host with identical results does not count. `sources` are the current
+    /// ones.
     fn count_reverted_changes(&mut self, sources: &Sources) {
         let revisited = std::mem::take(&mut self.accounts.revisited);
         let has_only_moved = |&(id, precision): &(ExpertId, Precision)| {
@@ -366,10 +367,12 @@ impl EngineState {
 
     /// The id of the arrangement of a batch that ends now. `None` if its rows cannot be cached.
     pub(crate) fn arrangement_since(&self, began: Arrangement) -> Option<u64> {
-        match self.arrangement() {
-            now if now.id == began.id => (now == began).then_some(now.id),
-            now => self.keys.between(began.id, now.id),
+        let now = self.arrangement();
+        if now.id != began.id {
+            return self.keys.between(began.id, now.id);
         }
+        // With equal ids, the change counters still differ if a change was reverted during the batch.
+        (now == began).then_some(now.id)
     }
 
     /// The token fusion and pruning settings for a new prompt. They apply only to remote expert calls, so they are off
@@ -404,10 +407,8 @@ impl EngineState {
     /// directions.
     pub(crate) fn whole_rows_max(&self) -> usize {
         let has_windows = || self.spec.layers().iter().any(|layer| layer.cache.window().is_some());
-        match self.options.rows_max {
-            rows if rows >= CHUNK_ROWS && has_windows() => rows.max(WHOLE_ROWS_MAX),
-            rows => rows,
-        }
+        let rows = self.options.rows_max;
+        if rows >= CHUNK_ROWS && has_windows() { rows.max(WHOLE_ROWS_MAX) } else { rows }
     }
 
     /// See [`Engine::take_times`](super::engine::Engine::take_times).

@@ -76,10 +76,13 @@ pub(super) fn start_with(
     let (ready, started) = sync_mpsc::channel();
     let compute = move || {
         // An emulated device simulates compute by sleeping and must wake on time, so it keeps its priority.
-        let yielding = (state.options.low_priority && !matches!(device, Device::Emulated { .. })).then(|| {
+        let yields = state.options.low_priority && !matches!(device, Device::Emulated { .. });
+        let yielding = if yields {
             lower_priority();
-            Yielding::new(device, &state)
-        });
+            Some(Yielding::new(device, &state))
+        } else {
+            None
+        };
         let _ended = EndedOnDrop(state.clone());
         // Polling keeps the core warm, since a core is slower for a while after it sleeps. Low-priority nodes never
         // poll.
@@ -191,6 +194,7 @@ fn run(
         }
         match received {
             Some(Some(received)) => job = Some(received),
+            // All senders have been dropped.
             Some(None) => break,
             None if until == idle_at => {
                 if let Some(cpu) = executor.kernels().cpu() {
@@ -310,7 +314,9 @@ impl Worker {
         self.batches.set_paused(!self.reconfigurations.is_empty() || !self.executor.has_trunk());
         let mut turn = self.batches.turn(&mut self.executor, clock);
         let reconfigures = !self.reconfigurations.is_empty() && !self.batches.has_batch_in_flight();
-        if self.batches.send_records(&mut self.executor, reconfigures || !self.flushes.is_empty(), clock()) {
+        let must_flush = reconfigures || !self.flushes.is_empty();
+        let is_flushed = self.batches.send_records(&mut self.executor, must_flush, clock());
+        if is_flushed {
             self.flushes.drain(..).for_each(|reply| answer(reply, Ok(())));
             if reconfigures && let Some((change, reply)) = self.reconfigurations.pop_front() {
                 self.reconfigure(change);
@@ -384,7 +390,8 @@ impl Worker {
             Job::Flush { reply } => self.flushes.push(reply),
             Job::SetMtp { tensors, reply } => answer(reply, executor.set_mtp(tensors.as_ref())),
             Job::Propose { session, held, token, count, reply } => {
-                let drafts = self.batches.sequence(session, held).map(|of| executor.propose(of, held, token, count));
+                let drafts =
+                    self.batches.sequence(session, held).map(|cached| executor.propose(cached, held, token, count));
                 answer(reply, Ok(drafts.unwrap_or_default()));
             }
             Job::Wake => {}
@@ -414,7 +421,8 @@ impl Worker {
             self.executor.kernels().works()
         }));
         let works = works.unwrap_or(false);
-        if works && was_computing && state.health.tolerates_failure(Instant::now()) {
+        let can_continue = works && was_computing && state.health.tolerates_failure(Instant::now());
+        if can_continue {
             tracing::error!(
                 panic = why,
                 "the compute thread panicked; requests in progress failed, and the thread continues"
@@ -425,10 +433,12 @@ impl Worker {
             state.health.set_lost();
         }
         let why = if let Some(DeviceFault::Failed(why)) = cause.downcast_ref() { why } else { &why };
-        let fault = match was_computing {
-            true if works => format!("its kernels have failed {FAILURES_MAX} times: {why}"),
-            true => format!("the device is lost: {why}"),
-            false => format!("a panic while weights were being loaded or moved: {why}"),
+        let fault = if !was_computing {
+            format!("a panic while weights were being loaded or moved: {why}")
+        } else if works {
+            format!("its kernels have failed {FAILURES_MAX} times: {why}")
+        } else {
+            format!("the device is lost: {why}")
         };
         tracing::error!("the compute thread is exiting: {fault}");
         state.set_fault(fault);

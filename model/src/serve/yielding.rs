@@ -43,7 +43,8 @@ impl Yielding {
             paused < PAUSE_MAX && !state.is_shut_down() && !state.is_foreground()
         });
         let is_foreground = state.is_foreground();
-        if std::mem::replace(&mut self.is_foreground, is_foreground) != is_foreground {
+        if is_foreground != self.is_foreground {
+            self.is_foreground = is_foreground;
             tracing::debug!("{}", if is_foreground { "foreground work began" } else { "foreground work ended" });
         }
         let threads_max = if is_foreground { usize::MAX } else { self.guest.threads_max() };
@@ -51,7 +52,8 @@ impl Yielding {
         // macOS and Windows yield by priority instead of by pausing. A new thread pool inherits the priority.
         let has_new_priority = priority::switch_to(if is_foreground { NICE_FAIR } else { NICE_LOW });
         let needs_new_pool = has_new_priority && self.resizes_up_to.is_some();
-        if std::mem::replace(&mut self.threads, threads) != threads || needs_new_pool {
+        if threads != self.threads || needs_new_pool {
+            self.threads = threads;
             tracing::debug!(threads, "adapting the compute threads to other programs' load");
             executor.replace_kernels(Box::new(CpuKernels::new(Isa::best(), threads)));
         }

@@ -56,6 +56,7 @@ impl KvCache {
     }
 }
 
+/// Decodes element `at` of a stored row. A Q8 row is an f32 scale followed by int8 levels.
 fn value(precision: KvPrecision, row: &[u8], at: usize) -> f32 {
     let float = |at: usize| f32::from_le_bytes(row.as_chunks().0[at]);
     match precision {

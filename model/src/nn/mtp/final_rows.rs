@@ -49,22 +49,28 @@ impl FinalRows {
 
     /// The row before `position`. All zeros at the start of a sequence, or if the row was not kept.
     pub(super) fn before(&self, pages: &[u32], position: usize) -> &[f32] {
-        match position.checked_sub(1).map(|last| self.slot(pages, last)) {
-            Some((page, offset)) if offset + 1 == self.page_tokens => self.page_end(page),
-            slot => self.recent.iter().rfind(|(kept, _)| Some(*kept) == slot).map_or(&self.zeros, |(_, row)| row),
+        let Some(last) = position.checked_sub(1) else { return &self.zeros };
+        let (page, offset) = self.slot(pages, last);
+        if offset + 1 == self.page_tokens {
+            return self.page_end(page);
+        }
+        match self.recent.iter().rfind(|(slot, _)| *slot == (page, offset)) {
+            Some((_, row)) => row,
+            None => &self.zeros,
         }
     }
 
     pub(super) fn keep(&mut self, chunk: &SequenceChunk, rows: &[f32]) {
         for (index, row) in rows.chunks_exact(self.width()).enumerate() {
-            let slot @ (page, offset) = self.slot(&chunk.pages, chunk.past + index);
+            let (page, offset) = self.slot(&chunk.pages, chunk.past + index);
+            let is_trailing = index + chunk.wanted.max(1) >= chunk.tokens.len();
             if offset + 1 == self.page_tokens {
                 self.set_page_end(page, row);
-            } else if index + chunk.wanted.max(1) >= chunk.tokens.len() {
+            } else if is_trailing {
                 if self.recent.len() == RECENT_MAX {
                     self.recent.pop_front();
                 }
-                self.recent.push_back((slot, row.to_vec()));
+                self.recent.push_back(((page, offset), row.to_vec()));
             }
         }
     }

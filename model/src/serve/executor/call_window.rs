@@ -36,11 +36,12 @@ impl Executor {
         let per_layer = self.window_experts() / 2;
         let config = &self.state.config;
         let next = config.sparse_layers().find(|layer| *layer > usize::from(call.layer));
-        let later = (0..config.num_experts as u16).filter_map(|index| Some(ExpertId { layer: next? as u16, index }));
-        let absent = later.filter(|id| self.comes_from_disk(*id) && !self.is_in_memory(*id));
+        let next_experts =
+            (0..config.num_experts as u16).filter_map(|index| Some(ExpertId { layer: next? as u16, index }));
+        let absent = next_experts.filter(|id| self.comes_from_disk(*id) && !self.is_in_memory(*id));
         let ahead = Vec::from_iter(absent.take(per_layer));
-        let passing = from_disk.iter().filter(|id| read_ahead.contains(*id) || !self.is_in_memory(**id));
-        let window = Vec::from_iter(passing.take(per_layer).chain(&ahead).copied());
+        let read_for_layer = from_disk.iter().filter(|id| read_ahead.contains(*id) || !self.is_in_memory(**id));
+        let window = Vec::from_iter(read_for_layer.take(per_layer).chain(&ahead).copied());
         self.prefetch_from_disk(claim, &window);
         self.call_window = Some(CallWindow { claim, layer: call.layer, ahead });
     }
