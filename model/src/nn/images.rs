@@ -28,11 +28,14 @@ impl BatchImages {
             let end = chunk.past + chunk.tokens.len();
             let parts = 1 + layout.style().deepstack;
             for span in layout.overlapping(chunk.past..end) {
-                if let Some(rows) = rows.get(&span.key).filter(|_| layer < parts) {
-                    found.extend((span.start.max(chunk.past)..span.end().min(end)).map(|position| {
+                if layer < parts
+                    && let Some(image_rows) = rows.get(&span.key)
+                {
+                    for position in span.start.max(chunk.past)..span.end().min(end) {
                         let token = span.first_row + position - span.start;
-                        (first + position - chunk.past, &rows[(token * parts + layer) * hidden..][..hidden])
-                    }));
+                        let row = &image_rows[(token * parts + layer) * hidden..][..hidden];
+                        found.push((first + position - chunk.past, row));
+                    }
                 }
             }
             first += chunk.tokens.len();

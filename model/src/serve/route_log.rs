@@ -35,7 +35,9 @@ impl RouteLog {
         let accepted = self.drafts.partition_point(|(position, _)| *position < verified);
         for (_, row) in self.drafts.drain(..accepted) {
             state.routed(|routed| {
-                (0..).zip(&row).for_each(|(layer, routes)| routed.add(layer, slice::from_ref(routes)))
+                for (layer, routes) in (0..).zip(&row) {
+                    routed.add(layer, slice::from_ref(routes));
+                }
             });
             self.decoded.push_back(row);
         }
@@ -50,9 +52,10 @@ impl RouteLog {
         let mut layers: Vec<_> = routes.into_iter().map(Vec::into_iter).collect();
         for position in end - rows..end {
             let row: Row = layers.iter_mut().map(|layer| layer.next().unwrap_or_default()).collect();
-            match position < verified {
-                true => self.decoded.push_back(row),
-                false => self.drafts.push_back((position, row)),
+            if position < verified {
+                self.decoded.push_back(row);
+            } else {
+                self.drafts.push_back((position, row));
             }
         }
     }

@@ -108,8 +108,8 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
     let mut buffers = vec![input(config.hidden_size); ROW_BUFFERS];
     buffers.extend([per_row(2 * ffn_width), input(ffn_width), per_row(ffn_outputs * config.hidden_size)]);
     let recurrent = spec.layers().iter().filter_map(|layer| layer.delta_net());
-    buffers
-        .extend(recurrent.map(|net| floats(JOURNAL_ROWS * (net.conv_width() + net.value_width() + net.decay_width()))));
+    let journal_widths = recurrent.map(|net| net.conv_width() + net.value_width() + net.decay_width());
+    buffers.extend(journal_widths.map(|width| floats(JOURNAL_ROWS * width)));
     let runs = config.max_position_embeddings.div_ceil(ATTENTION_RUN) as u64;
     let partial = |heads: usize, kv_heads: usize, values: usize| {
         // The kernel always takes enough rows to fill groups of eight queries, even if that exceeds `ATTENTION_MAX`.
@@ -121,9 +121,10 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
     if layer.pools().next().is_some() {
         buffers.push(per_row(pooling_values(layer)));
     }
-    let index_scores =
-        layer.indexer().map(|indexer| per_row(config.max_position_embeddings.div_ceil(indexer.keys.block)));
-    buffers.extend(index_scores.map(|bytes| bytes.min(ATTENTION_MAX)));
+    if let Some(indexer) = layer.indexer() {
+        let index_scores = per_row(config.max_position_embeddings.div_ceil(indexer.keys.block));
+        buffers.push(index_scores.min(ATTENTION_MAX));
+    }
     match &layer.mixer {
         Mixer::Attention(attention) => {
             buffers.push(partial(attention.heads, attention.kv_heads, attention.head_dim));

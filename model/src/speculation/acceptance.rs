@@ -4,10 +4,12 @@ use super::costs::{Costs, Median};
 
 /// Learning rate and range of the log-odds correction.
 const BIAS_RATE: f32 = 0.2;
-const BIAS_RANGE: (f32, f32) = (-8.0, 3.0);
+const BIAS_MIN: f32 = -8.0;
+const BIAS_MAX: f32 = 3.0;
 /// The hit rate is a running mean over drafts. These are its initial sample count, which weights the prior
 /// [`HIT_RATE_ASSUMED`], and the cap on that count.
-const HIT_RATE_DRAFTS: (f32, f32) = (3.0, 16.0);
+const HIT_RATE_DRAFTS_INITIAL: f32 = 3.0;
+const HIT_RATE_DRAFTS_MAX: f32 = 16.0;
 const HIT_RATE_ASSUMED: f32 = 0.7;
 /// The most drafts that a model is asked for at once.
 const DRAFTS_MAX: usize = 8;
@@ -35,7 +37,7 @@ impl Default for Acceptance {
         Self {
             bias: 0.0,
             hit_rate: HIT_RATE_ASSUMED,
-            drafts: HIT_RATE_DRAFTS.0,
+            drafts: HIT_RATE_DRAFTS_INITIAL,
             drafting: Median::default(),
             losses: 0,
             paused_until: 0,
@@ -53,8 +55,8 @@ impl Acceptance {
 
     pub fn note_draft(&mut self, stated: f32, is_right: bool) {
         let hit = f32::from(is_right);
-        self.bias = (self.bias + BIAS_RATE * (hit - self.chance(stated))).clamp(BIAS_RANGE.0, BIAS_RANGE.1);
-        self.drafts = (self.drafts + 1.0).min(HIT_RATE_DRAFTS.1);
+        self.bias = (self.bias + BIAS_RATE * (hit - self.chance(stated))).clamp(BIAS_MIN, BIAS_MAX);
+        self.drafts = (self.drafts + 1.0).min(HIT_RATE_DRAFTS_MAX);
         self.hit_rate += (hit - self.hit_rate) / self.drafts;
     }
 
@@ -70,17 +72,21 @@ impl Acceptance {
         }
         self.losses += 1;
         if self.losses.is_multiple_of(TRIAL_CALLS) {
-            self.paused_until = position + (PAUSE_TOKENS << (self.losses / TRIAL_CALLS - 1).min(16));
+            let doublings = (self.losses / TRIAL_CALLS - 1).min(16);
+            self.paused_until = position + (PAUSE_TOKENS << doublings);
         }
     }
 
     /// The number of drafts to request at `position`.
     pub fn wanted(&self, costs: Costs, position: usize) -> usize {
-        self.profitable_drafts(costs).max(usize::from(position >= self.paused_until))
+        let trial_drafts = usize::from(position >= self.paused_until);
+        self.profitable_drafts(costs).max(trial_drafts)
     }
 
     fn profitable_drafts(&self, costs: Costs) -> usize {
-        costs.serial().best_rows(&[self.hit_rate; DRAFTS_MAX], DRAFTS_MAX + 1, self.drafting.get().unwrap_or(0.0)) - 1
+        let draft_seconds = self.drafting.get().unwrap_or(0.0);
+        // One row of a step is not a draft.
+        costs.serial().best_rows(&[self.hit_rate; DRAFTS_MAX], DRAFTS_MAX + 1, draft_seconds) - 1
     }
 }
 

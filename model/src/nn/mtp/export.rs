@@ -15,7 +15,9 @@ impl Mtp {
         let page_tokens = self.pool.page_tokens;
         for index in chunk.past / page_tokens..(chunk.past + chunk.tokens.len()).div_ceil(page_tokens) {
             let is_written = &mut self.is_written[chunk.pages[index] as usize];
-            *is_written = is_stored && (*is_written || index * page_tokens >= chunk.past);
+            // A page that began before the chunk also needs its earlier rows.
+            let begins_in_chunk = index * page_tokens >= chunk.past;
+            *is_written = is_stored && (*is_written || begins_in_chunk);
         }
     }
 

@@ -51,7 +51,8 @@ impl CpuOffload {
             match step {
                 Move::Promote(id) => self.swaps.queued.push_back(Queued::Upload(id)),
                 Move::Demote(id) if self.experts[&id].origin == Origin::Memory => {
-                    let download = kernels.start_expert_download(&on_device[&id].0);
+                    let (expert, _) = &on_device[&id];
+                    let download = kernels.start_expert_download(expert);
                     self.swaps.queued.push_back(Queued::Download(id, download));
                 }
                 Move::Demote(id) => self.end_demotion(id, on_device),

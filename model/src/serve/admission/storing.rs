@@ -78,7 +78,8 @@ impl Admission {
 
     /// While set, no session is admitted. Admitted ones continue.
     pub(in crate::serve) fn hold_entries(&mut self, holds: bool) {
-        self.changed |= mem::replace(&mut self.holds_entries, holds) != holds;
+        self.changed |= holds != self.holds_entries;
+        self.holds_entries = holds;
     }
 
     /// An estimate of the pages that waiting requests will allocate, assuming no cache hits.
@@ -98,10 +99,11 @@ impl Admission {
     pub(in crate::serve) fn query(&self, session: SessionId) -> Option<Query<'_>> {
         let sequence = self.sequences.get(&session)?;
         let page_tokens = self.pages.page_tokens();
-        sequence
-            .request
-            .as_ref()
-            .filter(|request| request.started && request.has_entered && request.terms.is_stored)?;
+        let request = sequence.request.as_ref()?;
+        let may_restore = request.started && request.has_entered && request.terms.is_stored;
+        if !may_restore {
+            return None;
+        }
         let pages = sequence.stored / page_tokens..sequence.cacheable(sequence.reusable()) / page_tokens;
         Some(Query { tokens: sequence.cache_tokens(page_tokens), pages, keys: &sequence.usable })
     }
@@ -137,7 +139,9 @@ impl Admission {
 
     /// Caches the `restored` pages and requeues the session. `restored` is empty if the restore failed.
     pub(in crate::serve) fn end_restore(&mut self, session: SessionId, restored: Vec<(u64, Origin)>) {
-        if let Some(sequence) = self.sequences.get_mut(&session).filter(|_| !restored.is_empty()) {
+        if !restored.is_empty()
+            && let Some(sequence) = self.sequences.get_mut(&session)
+        {
             let start = sequence.arrangements.len();
             sequence.arrangements.extend(restored.iter().map(|(key, _)| *key));
             let tokens = cache_tokens(&sequence.tokens, &sequence.images, self.pages.page_tokens());
@@ -152,7 +156,8 @@ impl Admission {
         let Some(sequence) = self.sequences.get_mut(&session) else { return };
         sequence.release(&mut self.pages);
         if let Some(request) = sequence.request.as_mut().filter(|request| request.started) {
-            (request.started, request.starts) = (false, request.starts - 1);
+            request.started = false;
+            request.starts -= 1;
         }
         self.note_release();
     }

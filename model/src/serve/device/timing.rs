@@ -33,8 +33,9 @@ pub(super) fn measure(kernels: &mut dyn DynKernels, workload: &Workload) -> Toke
     let mut times = TokenTimes { decode_s: 0.0, prefill_s: 0.0 };
     for part in &workload.parts {
         let sample = Sample::new(kernels, workload.hidden, part);
-        times.decode_s += sample.token_s(kernels, part.phases[0]);
-        times.prefill_s += sample.token_s(kernels, part.phases[1]);
+        let [decode, prefill] = part.phases;
+        times.decode_s += sample.token_s(kernels, decode);
+        times.prefill_s += sample.token_s(kernels, prefill);
     }
     times
 }
@@ -56,7 +57,9 @@ impl Sample {
         let cols = if let TensorType::Packed(encoding) = kind { encoding.block_cols().max(GROUP) } else { GROUP };
         let hidden = hidden.next_multiple_of(cols);
         let weights = decode.weights.min((SAMPLE_BYTES / kind.bytes()) as usize);
-        let width = (width.min(weights / (3 * hidden * decode.blocks)) / cols).max(1) * cols;
+        // A block has three matrices. They are narrowed so that the blocks of one decode call fit in the sample.
+        let width_max = weights / (3 * hidden * decode.blocks);
+        let width = (width.min(width_max) / cols).max(1) * cols;
         let matrix = |rows, cols| weight(kind, rows, cols).expect("rows are whole blocks");
         let block = |_| {
             kernels.expert(Gated {
@@ -85,7 +88,9 @@ impl Sample {
         let mut pass = |calls: usize| {
             let since = Instant::now();
             let mut output = input.clone();
-            next.by_ref().take(calls).for_each(|work| output = kernels.experts(&input, work));
+            for work in next.by_ref().take(calls) {
+                output = kernels.experts(&input, work);
+            }
             black_box(kernels.download(kernels.select(&output, &[(0, 1)])));
             since.elapsed()
         };
@@ -94,7 +99,9 @@ impl Sample {
         let began = Instant::now();
         let mut calls = 1;
         let mut call_s = f64::INFINITY;
-        for _ in (0..).take_while(|passes| *passes < 2 || began.elapsed() < PHASE) {
+        let mut passes = 0;
+        while passes < 2 || began.elapsed() < PHASE {
+            passes += 1;
             let time = pass(calls);
             call_s = call_s.min(time.as_secs_f64() / calls as f64);
             if time < PASS {

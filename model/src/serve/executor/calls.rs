@@ -101,10 +101,9 @@ impl Executor {
             self.settle_swaps();
             return Ok(true);
         };
-        let id = |layer: u16, index: u16| ExpertId { layer, index };
         // This includes experts that were demoted from the GPU after the call arrived.
         let open = pending.call.experts.iter().zip(&pending.outputs).filter(|(_, output)| output.is_none());
-        let missing = open.map(|((index, _), _)| id(pending.call.layer, *index));
+        let missing = open.map(|((index, _), _)| ExpertId { layer: pending.call.layer, index: *index });
         let missing: Vec<_> = missing.filter(|id| self.comes_from_disk(*id)).collect();
         self.need(claim, &missing);
         let ready = self.ready(claim)?;
@@ -112,14 +111,19 @@ impl Executor {
         let PendingCall { call, outputs, .. } = pending;
         let RemoteCall { layer, rows, experts, .. } = &*call;
         let width = self.state.spec.expert_row_width();
-        let places = Vec::from_iter((0..experts.len()).filter(|&place| {
-            let id = id(*layer, experts[place].0);
-            outputs[place].is_none() && (ready.contains(&id) || !self.comes_from_disk(id))
-        }));
+        let mut places = Vec::new();
+        for (place, (index, _)) in experts.iter().enumerate() {
+            let id = ExpertId { layer: *layer, index: *index };
+            let can_run = outputs[place].is_none() && (ready.contains(&id) || !self.comes_from_disk(id));
+            if can_run {
+                places.push(place);
+            }
+        }
         if !places.is_empty() {
             let mut computed = self.run_experts(call, &places)?;
             for &place in places.iter().rev() {
-                let start = computed.len() - experts[place].1.len() * width;
+                let (_, expert_rows) = &experts[place];
+                let start = computed.len() - expert_rows.len() * width;
                 outputs[place] = Some(computed[start..].to_vec());
                 computed.truncate(start);
             }
@@ -156,8 +160,8 @@ impl Executor {
             // An expert that is named more than once counts with all its rows.
             *needs.entry(ExpertId { layer: *layer, index: *index }).or_default() += rows.len();
         }
-        let rows = rows.len() / self.state.spec.expert_row_width();
-        let on_cpu = self.promote(&needs.into_iter().collect::<Vec<_>>(), rows, phase_of_rows(rows));
+        let row_count = rows.len() / self.state.spec.expert_row_width();
+        let on_cpu = self.promote(&Vec::from_iter(needs), row_count, phase_of_rows(row_count));
         pending.on_cpu.extend(on_cpu.into_iter().filter_map(|id| self.precision(id)));
     }
 
@@ -174,19 +178,20 @@ impl Executor {
 
     fn run_experts_now(
         &mut self,
-        &RemoteCall { layer, rows: ref all_rows, format, ref terms, .. }: &RemoteCall,
+        call: &RemoteCall,
         places: &[usize],
         CallInput { rows, experts }: &CallInput<'_>,
     ) -> Result<Vec<f32>, EngineError> {
+        let layer = call.layer;
         let mut work = Vec::new();
         let mut on_cpu = Vec::new();
         let since = Instant::now();
         let mut device_terms = Vec::new();
         for (&place, (index, rows)) in places.iter().zip(experts) {
             let id = ExpertId { layer, index: *index };
-            let terms = terms.get(place).and_then(Option::as_deref);
+            let terms = call.terms.get(place).and_then(Option::as_deref);
             // The expert may have been replaced while the call waited.
-            if format == RowFormat::Quantized && self.needs_floats.get(&id) == Some(&true) {
+            if call.format == RowFormat::Quantized && self.needs_floats.get(&id) == Some(&true) {
                 return Err(EngineError::RowsWanted(id));
             }
             match self.experts.get(&id) {
@@ -207,7 +212,7 @@ impl Executor {
         if !on_cpu.is_empty() {
             self.flush();
         }
-        let phase = phase_of_rows(all_rows.len() / hidden);
+        let phase = phase_of_rows(call.rows.len() / hidden);
         let cpu_outputs = if on_cpu.is_empty() { None } else { self.compute_offloaded(rows.to_vec(), &on_cpu, phase) };
         let device_outputs = pending.map_or_else(Vec::new, |rows| self.kernels.download(rows));
         let computed = experts.iter().map(|(index, rows)| (ExpertId { layer, index: *index }, rows.len()));

@@ -28,7 +28,8 @@ impl Executor {
         tensors: &Tensors,
     ) -> Result<(), EngineError> {
         let is_new = self.self_check.as_ref().is_some_and(|check| !check.knows_expert(tensors));
-        if !is_new || self.cpu.as_ref().is_some_and(|cpu| cpu.capacity() < self.kernels.expert_bytes(weights)) {
+        let is_too_large = || self.cpu.as_ref().is_some_and(|cpu| cpu.capacity() < self.kernels.expert_bytes(weights));
+        if !is_new || is_too_large() {
             return Ok(());
         }
         self.check(&|check, kernels, state| {

@@ -47,7 +47,9 @@ impl Executor {
 
     /// Applies the swaps whose copies have finished. Must not run while a layer divides its experts among their sources.
     pub(super) fn settle_swaps(&mut self) {
-        if self.cpu().is_some_and(|(cpu, kernels, experts)| cpu.settle(kernels, experts)) {
+        let Some((cpu, kernels, experts)) = self.cpu() else { return };
+        let was_moving = cpu.settle(kernels, experts);
+        if was_moving {
             self.note_device();
         }
     }
@@ -99,9 +101,9 @@ impl Executor {
         }
 
         // Each pair has its own input row, so half of a tile's pairs fill the buffers.
-        let room = TILE_ROWS * state.config.num_experts_per_tok / 2;
-        let (groups, input) = tiles.take_for_host(room, |index| on_cpu.contains(&id(index)));
-        let rows = Vec::from_iter(0..room as u32);
+        let pairs_max = TILE_ROWS * state.config.num_experts_per_tok / 2;
+        let (groups, input) = tiles.take_for_host(pairs_max, |index| on_cpu.contains(&id(index)));
+        let rows = Vec::from_iter(0..pairs_max as u32);
         let mut calls = Vec::new();
         let mut first = 0;
         for group in &groups {

@@ -72,8 +72,10 @@ impl Restore {
         catalog: &Catalog,
         memory: &mut Memory<'_>,
     ) -> Option<Outcome> {
-        if record.and_then(|record| self.copy(&record, catalog, memory)).is_none() {
-            let pages_max = match &self.reads[self.imported].0 {
+        let copied = record.and_then(|record| self.copy(&record, catalog, memory));
+        if copied.is_none() {
+            let (part, _) = &self.reads[self.imported];
+            let pages_max = match part {
                 Part::Layer(pages) | Part::Extra(pages) => pages.start,
                 Part::Point => self.pages.end - 1,
             };
@@ -101,7 +103,10 @@ impl Restore {
             Part::Layer(pages) => {
                 let bytes = slice(&record.bytes, &source.pages, pages)?;
                 memory.executor.import_pages(layer, CachePool::Full, &full[pages.clone()], bytes).ok()?;
-                pages.clone().for_each(|page| self.restored[page - self.pages.start].1.add(&record.origin));
+                for page in pages.clone() {
+                    let (_, origin) = &mut self.restored[page - self.pages.start];
+                    origin.add(&record.origin);
+                }
             }
             Part::Extra(pages) => {
                 let bytes = slice(&record.bytes, &source.pages, pages)?;
@@ -125,6 +130,9 @@ impl Restore {
 
 /// Extracts the bytes of the `wanted` pages from a record that holds the `stored` pages.
 fn slice<'a>(record: &'a [u8], stored: &Range<usize>, wanted: &Range<usize>) -> Option<&'a [u8]> {
-    let page_bytes = record.len().is_multiple_of(stored.len()).then(|| record.len() / stored.len())?;
+    if !record.len().is_multiple_of(stored.len()) {
+        return None;
+    }
+    let page_bytes = record.len() / stored.len();
     record.get((wanted.start - stored.start) * page_bytes..(wanted.end - stored.start) * page_bytes)
 }

@@ -19,7 +19,12 @@ pub(super) struct Keyed<'a> {
 pub(super) fn read(text: &str, is_tool: impl Fn(&str) -> bool) -> Result<Keyed<'_>, NoCall> {
     let text = text.trim_start();
     let (name, mut rest) = text.split_at(text.find(['<', '\n']).ok_or(NoCall::Yet)?);
-    let name = Some(name.trim_end()).filter(|name| is_tool(name)).ok_or(NoCall::Never)?;
+    let name = name.trim_end();
+    if !is_tool(name) {
+        return Err(NoCall::Never);
+    }
+    let (open_key, close_key) = KEY;
+    let (open_value, close_value) = VALUE;
     let mut arguments = Vec::new();
     loop {
         match after_tag(rest, END) {
@@ -27,8 +32,8 @@ pub(super) fn read(text: &str, is_tool: impl Fn(&str) -> bool) -> Result<Keyed<'
             Err(NoCall::Yet) => return Err(NoCall::Yet),
             Err(NoCall::Never) => {}
         }
-        let (key, after_key) = after_tag(rest, KEY.0)?.split_once(KEY.1).ok_or(NoCall::Yet)?;
-        let (text, after_value) = closed_value(after_tag(after_key, VALUE.0)?, VALUE.1, [KEY.0, END])?;
+        let (key, after_key) = after_tag(rest, open_key)?.split_once(close_key).ok_or(NoCall::Yet)?;
+        let (text, after_value) = closed_value(after_tag(after_key, open_value)?, close_value, [open_key, END])?;
         arguments.push((key.trim(), text));
         rest = after_value;
     }

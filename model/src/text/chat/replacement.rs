@@ -63,12 +63,16 @@ pub fn read_template(path: &Path) -> Result<String, TemplateFileError> {
         source = inner;
     }
     let is_go = || [" .Prompt", "{.Prompt", " .Messages"].iter().any(|field| source.contains(field));
-    match source.len() {
-        _ if source.trim().is_empty() => Err(TemplateFileError::Empty { path }),
-        bytes if bytes > USER_BYTES_MAX => Err(TemplateFileError::TooLarge { path }),
-        _ if is_go() && Template::compile(&source).is_err() => Err(TemplateFileError::GoTemplate { path }),
-        _ => Ok(source),
+    if source.trim().is_empty() {
+        return Err(TemplateFileError::Empty { path });
     }
+    if source.len() > USER_BYTES_MAX {
+        return Err(TemplateFileError::TooLarge { path });
+    }
+    if is_go() && Template::compile(&source).is_err() {
+        return Err(TemplateFileError::GoTemplate { path });
+    }
+    Ok(source)
 }
 
 /// The Jinja source of the default template, and whether the user has set it.
