@@ -45,20 +45,22 @@ impl ForwardContext<'_> {
         let blocks = &self.trunk.blocks;
         let mut logits = vec![(batch.layer, blocks.scores(self.kernels, batch.layer, &batch.stream))];
         if !layers.is_empty() {
-            let known = self.finish_layer(batch, known);
+            let stream = self.finish_layer(batch, known);
             for &layer in layers {
                 let scores = match blocks.fused() {
-                    Some(fused) => fused.scores_ahead(self.kernels, layer, &known.residual),
+                    Some(fused) => fused.scores_ahead(self.kernels, layer, &stream.residual),
                     // An interpreter does not expose its norms, so later routers reuse the current layer's normed
                     // input.
-                    None => {
-                        blocks.scores(self.kernels, layer, &[known.residual.clone(), batch.stream.input.clone()].into())
-                    }
+                    None => blocks.scores(
+                        self.kernels,
+                        layer,
+                        &[stream.residual.clone(), batch.stream.input.clone()].into(),
+                    ),
                 };
                 logits.push((layer, scores));
             }
             if with_attention {
-                let ahead = self.run_to_next_router(batch, known);
+                let ahead = self.run_to_next_router(batch, stream);
                 logits.push((ahead.layer, blocks.scores(self.kernels, ahead.layer, &ahead.stream)));
             }
         }
@@ -93,8 +95,10 @@ impl ForwardContext<'_> {
     fn run_to_next_router(&mut self, batch: &Batch, stream: Stream) -> Batch {
         let chunks = batch.chunks.iter().map(|chunk| SequenceChunk { wanted: 0, ..chunk.clone() }).collect();
         let mut ahead = Batch::new(chunks, batch.windows.clone(), batch.angles.clone(), batch.layer + 1, stream);
-        (ahead.adapters, ahead.journals) = (batch.adapters.clone(), batch.journals.clone());
-        (ahead.ngrams, ahead.images) = (batch.ngrams.clone(), batch.images.clone());
+        ahead.adapters = batch.adapters.clone();
+        ahead.journals = batch.journals.clone();
+        ahead.ngrams = batch.ngrams.clone();
+        ahead.images = batch.images.clone();
         ahead.selection = batch.selection.clone();
         self.compute_layers(&mut ahead);
         ahead

@@ -105,7 +105,7 @@ impl Trunk {
     /// they are on disk.
     pub fn embed_from_disk(&mut self) -> Result<bool, ReadError> {
         let is_head = self.config.tie_word_embeddings && self.has_head();
-        if let (Some(Embedding::InMemory(weight)), false) = (&self.embed, is_head) {
+        if !is_head && let Some(Embedding::InMemory(weight)) = &self.embed {
             let bytes = weight.bytes() as u64;
             self.embed = Some(Embedding::on_disk(weight)?);
             self.bytes -= bytes;

@@ -56,7 +56,8 @@ impl Forecast {
             residents.sort_by_cached_key(|index| sort_key(&outlooks, *index));
         }
         self.outlooks[self.current] = outlooks;
-        self.cycle = self.outlooks.len() - self.outlooks[..self.current].iter().take_while(|of| of.is_empty()).count();
+        let first_layer = self.outlooks[..self.current].iter().take_while(|outlooks| outlooks.is_empty()).count();
+        self.cycle = self.outlooks.len() - first_layer;
     }
 
     /// Drops all outlooks.

@@ -86,10 +86,12 @@ impl Pace {
     /// Records a benchmark and resets the averages. The fastest benchmark wins, since noise can only slow one down.
     pub(crate) fn set_measured(&mut self, measured: ExpertSpeed) {
         let exact = Precision::Exact as usize;
-        let measured =
-            self.measured.filter(|before| before.bytes_s[exact] > measured.bytes_s[exact]).unwrap_or(measured);
+        let fastest = match self.measured {
+            Some(before) if before.bytes_s[exact] > measured.bytes_s[exact] => before,
+            _ => measured,
+        };
         let Self { reading, rows, .. } = Self::default();
-        *self = Self { measured: Some(measured), reading, rows, ..*self };
+        *self = Self { measured: Some(fastest), reading, rows, ..*self };
     }
 
     /// Records that `work` took `seconds`.
@@ -117,7 +119,8 @@ impl Pace {
     /// Records a batch of one session's `rows`, from position `past` on.
     pub(crate) fn note_batch(&mut self, past: usize, rows: usize, took: Duration) {
         if rows == 1 || rows > FEW_ROWS {
-            let times = &mut self.times[usize::from(rows > 1)];
+            let [decode, prefill] = &mut self.times;
+            let times = if rows == 1 { decode } else { prefill };
             times.batches += 1;
             times.rows += rows as u64;
             times.positions += (rows * (past + rows / 2)) as u64;

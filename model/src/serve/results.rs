@@ -48,8 +48,8 @@ pub struct Origin {
 impl Origin {
     pub fn add(&mut self, other: &Self) {
         self.precisions.extend(&other.precisions);
-        self.classes
-            .extend(other.classes.iter().filter(|class| !self.classes.contains(class)).cloned().collect::<Vec<_>>());
+        let new_classes: Vec<_> = other.classes.iter().filter(|class| !self.classes.contains(class)).cloned().collect();
+        self.classes.extend(new_classes);
     }
 }
 

@@ -32,11 +32,11 @@ impl SavedRows {
         for (position, row) in (position..).zip(rows.chunks_exact(self.width)) {
             let (page, values) = self.locate(table, position);
             let length = self.page_tokens * self.width;
-            let rows = self.slot(page);
-            if rows.is_empty() {
-                *rows = vec![0.0; length].into();
+            let stored = self.slot(page);
+            if stored.is_empty() {
+                *stored = vec![0.0; length].into();
             }
-            rows[values].copy_from_slice(row);
+            stored[values].copy_from_slice(row);
         }
     }
 
@@ -81,11 +81,13 @@ impl SavedRows {
     /// Stores [exported](Self::export) rows. `None` if their length is wrong.
     pub(super) fn import(&mut self, pages: &[u32], bytes: &[u8]) -> Option<()> {
         let page_bytes = self.page_tokens * self.width * size_of::<f32>();
-        (bytes.len() == pages.len() * page_bytes).then(|| {
-            for (page, bytes) in pages.iter().zip(bytes.chunks_exact(page_bytes)) {
-                *self.slot(*page) = bytes.as_chunks().0.iter().copied().map(f32::from_le_bytes).collect();
-            }
-        })
+        if bytes.len() != pages.len() * page_bytes {
+            return None;
+        }
+        for (page, bytes) in pages.iter().zip(bytes.chunks_exact(page_bytes)) {
+            *self.slot(*page) = bytes.as_chunks().0.iter().copied().map(f32::from_le_bytes).collect();
+        }
+        Some(())
     }
 
     fn slot(&mut self, page: u32) -> &mut Box<[f32]> {

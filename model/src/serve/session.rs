@@ -123,7 +123,11 @@ impl Session {
             // Fusion needs aligned chunks, but an image may end a chunk at any position.
             _ if self.options.image_source.is_some() => None,
             (0, None) => new_prompt(self.queue.state.reduction()),
-            (0, Some(earlier)) => earlier.0.and_then(|prompt| Some(up_to(prompt.end, new_prompt(prompt.reduction)?))),
+            // A continuation repeats the earlier session's reduction, and ends it no later.
+            (0, Some(PromptTreatment(Some(earlier)))) => {
+                new_prompt(earlier.reduction).map(|prompt| up_to(earlier.end, prompt))
+            }
+            (0, Some(PromptTreatment(None))) => None,
             (used, _) => self.options.prompt.map(|prompt| up_to(used, prompt)),
         };
         let session = self.id;
@@ -134,7 +138,8 @@ impl Session {
         let advance = Advance { session, capacity, terms, options, past, tokens: tokens.into(), rows: None, kind };
         let step = self.queue.ask(|reply| Job::Advance { advance, reply }).await?;
         let step = step.expect("an engine that takes tokens recomputes what was evicted");
-        (self.used, self.reduced) = (end, step.ran.reduced);
+        self.used = end;
+        self.reduced = step.ran.reduced;
         Ok(step)
     }
 }

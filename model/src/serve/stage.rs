@@ -262,7 +262,7 @@ impl StageSession {
         check_tokens(config, position, self.capacity, tokens)?;
         let count = tokens.len();
         let width = self.queue.state.spec.residual_width();
-        Err(EngineError::Call(match rows {
+        let why = match rows {
             None if layers.start == 0 => return Ok(()),
             None => format!("layers {layers:?} take hidden rows as well as tokens, but got only tokens"),
             Some(_) if layers.start == 0 => format!("layers {layers:?} take tokens, not hidden rows"),
@@ -273,7 +273,8 @@ impl StageSession {
                 Some(at) => format!("hidden row {} contains {}", at / width, rows[at]),
                 None => return Ok(()),
             },
-        }))
+        };
+        Err(EngineError::Call(why))
     }
 }
 

@@ -65,8 +65,12 @@ impl Blocks for Interpreted {
     fn mix(&self, _: &mut dyn DynKernels, layer: usize, stream: &Stream, of: Sequences<'_>) -> Stream {
         let states = if self.is_recurrent[layer] { of.state_spans() } else { Vec::new() };
         let mut mixing = Mixing::new(of.cache, of.slot, of.spans);
-        (mixing.states, mixing.adapted, mixing.sides, mixing.ngrams) = (&states, of.adapted, of.sides, of.ngrams);
-        (mixing.images, mixing.selection) = (of.images, Some(of.selection));
+        mixing.states = &states;
+        mixing.adapted = of.adapted;
+        mixing.sides = of.sides;
+        mixing.ngrams = of.ngrams;
+        mixing.images = of.images;
+        mixing.selection = Some(of.selection);
         self.decoder.mix_layer(layer, &stream.residual, mixing).expect(RUNS).into()
     }
 

@@ -163,7 +163,9 @@ impl Sequence {
     /// Frees all its pages.
     pub(super) fn release(&mut self, pages: &mut Pools) {
         pages.cut(&mut self.table, 0);
-        (self.stored, self.tail, self.only_cached) = (0, Tail::Empty, false);
+        self.stored = 0;
+        self.tail = Tail::Empty;
+        self.only_cached = false;
     }
 
     pub(super) fn has_pages(&self) -> bool {

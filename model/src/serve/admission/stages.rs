@@ -52,7 +52,9 @@ impl Admission {
         let Resume { session, capacity, terms, tokens, images } = resume;
         let page_tokens = self.pages.page_tokens();
         let mut sequence = self.sequences.remove(session).unwrap_or_default();
-        (sequence.capacity, sequence.priority, sequence.expected) = (*capacity, terms.priority, tokens.len() + 1);
+        sequence.capacity = *capacity;
+        sequence.priority = terms.priority;
+        sequence.expected = tokens.len() + 1;
         sequence.is_memory_only |= !terms.is_stored;
         sequence.images = images.clone();
         let common = sequence.tokens.iter().zip(tokens).take_while(|(old, new)| old == new).count();
@@ -69,8 +71,11 @@ impl Admission {
         if cached > 0 {
             mem::swap(&mut table, &mut sequence.table);
             sequence.arrangements = arrangements;
-            (sequence.stored, sequence.tail, sequence.only_cached) = (found * page_tokens, Tail::Empty, true);
+            sequence.stored = found * page_tokens;
+            sequence.tail = Tail::Empty;
+            sequence.only_cached = true;
         }
+        // `table` is now the one that the session does not keep.
         self.pages.cut(&mut table, 0);
         self.note_release();
         sequence.arrangements.truncate(sequence.stored / page_tokens);
@@ -104,7 +109,9 @@ impl Admission {
     /// Prepares a session for its turn in `admit`. Returns false if its request is evicted.
     pub(super) fn can_continue(&mut self, sequence: &mut Sequence) -> bool {
         if self.role == Role::Later {
-            let Some(request) = sequence.request.take_if(|request| sequence.stored < request.past) else { return true };
+            // A later stage has no input rows from which to recompute the positions that it lacks.
+            let evicted = sequence.request.take_if(|request| sequence.stored < request.past);
+            let Some(request) = evicted else { return true };
             self.evicted.push(request.id);
             self.note_release();
             return false;

@@ -108,7 +108,8 @@ pub(super) fn choose(machine: &impl Machine, executor: ExecutorKind) -> Selectio
         selection.skip(Device::Cuda(0), if has_hardware { Cause::Faulty } else { Cause::Absent }, reason);
         Vec::new()
     });
-    if selection.try_each(machine, executor, Device::Cuda, kinds) {
+    let has_cuda_device = selection.try_each(machine, executor, Device::Cuda, kinds);
+    if has_cuda_device {
         return selection;
     }
     let kinds = machine.vulkan().unwrap_or_else(|Unavailable { reason, has_hardware, .. }| {

@@ -28,6 +28,7 @@ const EXPERTS: usize = 4;
 #[derive(Clone, Copy)]
 pub(super) struct Case {
     name: &'static str,
+    /// The `model_type` and the architecture in its configuration.
     family: [&'static str; 2],
     /// Of the trunk and of the experts.
     precisions: [Precision; 2],
@@ -64,7 +65,8 @@ const MODELS: [Case; 7] = [
 pub(super) fn cases(executor: ExecutorKind) -> Vec<Case> {
     let types = Encoding::ALL.iter().filter(|encoding| encoding.has_integer_kernel());
     let experts = types.map(|encoding| Case { name: "block types", encoding: Some(*encoding), ..BASIC });
-    MODELS.into_iter().chain(experts).take(if executor == ExecutorKind::Burn { 2 } else { usize::MAX }).collect()
+    let count_max = if executor == ExecutorKind::Burn { 2 } else { usize::MAX };
+    MODELS.into_iter().chain(experts).take(count_max).collect()
 }
 
 impl Case {
@@ -126,7 +128,9 @@ impl Case {
             }),
             _ => json!({}),
         };
-        own.as_object().into_iter().flatten().for_each(|(key, value)| config[key] = value.clone());
+        for (key, value) in own.as_object().into_iter().flatten() {
+            config[key] = value.clone();
+        }
         ModelSpec::parse(&config.to_string()).expect("a valid configuration")
     }
 }

@@ -35,8 +35,9 @@ fn run(kernels: &mut dyn DynKernels, spec: &ModelSpec, token: TokenExperts) -> R
     // Block-quantized weights run on integer kernels like Q4 slices, so the exact (float) benchmark does not apply.
     if is_block_quantized(spec) {
         speed.bytes_s[Precision::Exact as usize] = speed.bytes_s[Precision::Q4 as usize];
-        speed.rows_s *= speedup[0];
-        speedup = [1.0, speedup[1] / speedup[0]];
+        let [q4_speedup, q8_speedup] = speedup;
+        speed.rows_s *= q4_speedup;
+        speedup = [1.0, q8_speedup / q4_speedup];
     }
     Run { speed, prefill_speedup: speedup, wait_share }
 }
@@ -88,7 +89,10 @@ impl Executor {
 
     fn measure_device(&mut self, token: TokenExperts) -> ExpertSpeed {
         let device = run(&mut *self.kernels, &self.state.spec, token);
-        self.state.pace(|pace| (pace.prefill_speedup, pace.wait_share) = (device.prefill_speedup, device.wait_share));
+        self.state.pace(|pace| {
+            pace.prefill_speedup = device.prefill_speedup;
+            pace.wait_share = device.wait_share;
+        });
         device.speed
     }
 

@@ -78,9 +78,10 @@ impl Pipeline {
 
     /// The time that a batch waits for the rest of its group.
     fn timeout(&self, has_prompts: bool) -> Duration {
-        match self.is_first && !has_prompts {
-            true => self.took * self.depth.min(WAITED_BATCHES_MAX) as u32,
-            false => (self.took / 4).clamp(BATCH_TIMEOUT_MIN, BATCH_TIMEOUT_MAX),
+        if self.is_first && !has_prompts {
+            self.took * self.depth.min(WAITED_BATCHES_MAX) as u32
+        } else {
+            (self.took / 4).clamp(BATCH_TIMEOUT_MIN, BATCH_TIMEOUT_MAX)
         }
     }
 
@@ -93,7 +94,8 @@ impl Pipeline {
         let group = sessions.div_ceil(self.depth);
         // The sessions of the latest `depth - 1` batches are expected to be on the other stages still.
         let is_any_due = self.away.values().any(|batch| self.batches - batch + 1 >= depth);
-        if (1..group).contains(&decoding.len()) && is_any_due {
+        let is_group_partial = (1..group).contains(&decoding.len());
+        if is_group_partial && is_any_due {
             let deadline = *self.waiting_since.get_or_insert(now) + self.timeout(!prompts.is_empty());
             if now < deadline {
                 return Decision::WaitUntil(deadline);
@@ -111,8 +113,9 @@ impl Pipeline {
         }
         let taken: usize = chunks.iter().map(|chunk| chunk.rows).sum();
         // Limit prefill, so that returning sessions do not wait behind a long batch.
-        let most = if sessions > 0 { limits.prompt_rows_beside } else { room };
-        chunks.extend(in_order(most.min(room.saturating_sub(taken.max(limits.decode_rows_kept))), &prompts));
+        let prompt_rows_max = if sessions > 0 { limits.prompt_rows_beside } else { room };
+        let free_rows = room.saturating_sub(taken.max(limits.decode_rows_kept));
+        chunks.extend(in_order(prompt_rows_max.min(free_rows), &prompts));
         Decision::Run(chunks)
     }
 }
@@ -125,7 +128,8 @@ fn in_order(mut room: usize, prompts: &[QueuedRequest]) -> Vec<ScheduledChunk> {
         if room == 0 || (request.rows > room && !chunks.is_empty()) {
             break;
         }
-        let rows = request.rows.div_ceil(request.rows.div_ceil(room));
+        let chunk_count = request.rows.div_ceil(room);
+        let rows = request.rows.div_ceil(chunk_count);
         chunks.push(ScheduledChunk { request: request.id, rows });
         room = if rows == request.rows { room - rows } else { 0 };
     }

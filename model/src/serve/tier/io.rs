@@ -205,7 +205,9 @@ impl Files {
                 return Reply::Read { restore, record: self.cache.read(kind, &end, &track).and_then(Record::parse) };
             }
             Command::End => {
-                (self.open, self.noted_key, self.is_refused) = (None, None, false);
+                self.open = None;
+                self.noted_key = None;
+                self.is_refused = false;
                 return Reply::Ended;
             }
             Command::Touch { records, used_ms } => {
@@ -222,7 +224,8 @@ impl Files {
         };
         let Err(refusal) = written else { return Reply::Done };
         tracing::debug!(%refusal, "an entry was not written to the disk cache");
-        if matches!(refusal, Refusal::Io(_) | Refusal::DailyCap) && !mem::replace(&mut self.has_warned, true) {
+        if matches!(refusal, Refusal::Io(_) | Refusal::DailyCap) && !self.has_warned {
+            self.has_warned = true;
             tracing::warn!(%refusal, "cannot write prompts to the disk cache");
         }
         self.is_refused = !is_optional;
@@ -234,9 +237,9 @@ impl Files {
         let trailer = Record::trailer(&new.origin);
         let records_left = new.tracks.len();
         let draft = self.cache.begin(new.entry, &new.tracks, (new.bytes + records_left * trailer.len()) as u64)?;
-        if self.noted_key.replace(new.key) != Some(new.key)
-            && let Some(note) = self.keys.save(new.key, &self.cache.note())
-        {
+        let is_new_key = self.noted_key != Some(new.key);
+        self.noted_key = Some(new.key);
+        if is_new_key && let Some(note) = self.keys.save(new.key, &self.cache.note()) {
             self.cache.set_note(&note);
         }
         self.open = Some(OpenEntry { draft, trailer, records_left });
