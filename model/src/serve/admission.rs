@@ -346,7 +346,7 @@ impl Admission {
         let sequence = &self.sequences[&session];
         let rows = match sequence.floor {
             Some(floor) if sequence.table.has_state() => {
-                // Rows from `floor` on are drafts, which go into a chunk of their own.
+                // Rows from `floor` on may be rolled back, so they go into a chunk of their own.
                 if sequence.stored >= floor {
                     return rows;
                 }
