@@ -95,7 +95,10 @@ fn most_used(counts: &[u64], percent: usize) -> Vec<bool> {
     let mut ranked: Vec<usize> = (0..counts.len()).collect();
     ranked.sort_by_key(|expert| std::cmp::Reverse(counts[*expert]));
     let mut near = vec![false; counts.len()];
-    ranked.iter().take((counts.len() * percent).div_ceil(100)).for_each(|&expert| near[expert] = true);
+    let near_count = (counts.len() * percent).div_ceil(100);
+    for &expert in ranked.iter().take(near_count) {
+        near[expert] = true;
+    }
     near
 }
 
@@ -126,6 +129,7 @@ fn fit_on<E: From<EngineError>>(
             let remote_rounds = effect.rounds();
             fitted = Fitted { strengths, kl_divergence, remote_rounds, ..fitted };
         }
+        // Scale the next round's target by how far the measured divergence is from the bound.
         aim *= (kl_max / effect.kl_divergence.max(f64::MIN_POSITIVE)).clamp(0.25, 2.0);
     }
     Ok(fitted)
@@ -148,7 +152,8 @@ fn measure_steps<E: From<EngineError>>(
     let tried: Vec<(usize, f32)> =
         (0..layers).filter(is_mixed).flat_map(|layer| STRENGTHS.map(|strength| (layer, strength))).collect();
     let unbiased = vec![0.0; layers];
-    let trials: Vec<_> = [unbiased].into_iter().chain(tried.iter().map(|&(layer, s)| alone(layer, s))).collect();
+    let mut trials = vec![unbiased];
+    trials.extend(tried.iter().map(|&(layer, strength)| alone(layer, strength)));
     let effects = measure(engine, tokens, read, near, &trials)?;
     let Some((before, effects)) = effects.split_first() else { unreachable!("each trial has an effect") };
     let steps = tried

@@ -214,7 +214,8 @@ impl LocalModel {
         let options = &LocalOptions { kv_tokens, trunk: held.trunk, experts: held.experts, ..options.clone() };
         folder.verify(options.trunk, options.experts)?;
         let text = TextModel::load(config, &folder.read_files()?.into_iter().collect())?;
-        let text_bytes = logit_rows.map_or(0, |rows| READING_BYTES + 4 * (rows * config.vocab_size) as u64);
+        let logit_bytes = |rows: usize| (rows * config.vocab_size) as u64 * size_of::<f32>() as u64;
+        let text_bytes = logit_rows.map_or(0, |rows| READING_BYTES + logit_bytes(rows));
         // An adapter's weights are already resident. Reserve memory for their BF16 copy, which is made on first use and
         // takes a third of `adapter.bytes()`.
         let adapter_bytes = adapter.as_ref().map_or(0, |adapter| adapter.bytes() / 3);
@@ -395,14 +396,19 @@ impl Loader<'_> {
         let HostFit { disk_cache, embedding_on_disk } = match host {
             Some(budget) => needs.fit_host(budget, device_experts)?,
             None if is_sliced_on_load(self.folder, self.options.experts) => unbounded,
+            // Without --memory, a default budget that is too small is raised to the minimum.
             None => needs
                 .fit_host(default_budget().saturating_sub(shared_bytes), device_experts)
                 .or_else(|short| needs.fit_host(short.least, device_experts))?,
         };
         engine.predictor().set_spare_bytes(host.map_or(u64::MAX, |budget| needs.host_spare(budget, device_experts)));
         load_trunk(&engine, self.trunk.clone(), embedding_on_disk)?;
-        let rest = self.trunk.iter().filter(|(name, _)| *name != layout::EMBED || embedding_on_disk);
-        rest.for_each(|(_, view)| view.release());
+        for (name, view) in self.trunk.iter() {
+            let is_read_from_memory = name == layout::EMBED && !embedding_on_disk;
+            if !is_read_from_memory {
+                view.release();
+            }
+        }
         match disk_cache {
             None => {
                 for id in layout::experts(self.folder.config()) {
@@ -425,12 +431,16 @@ impl Loader<'_> {
 
     /// Loads the checkpoint's MTP layer if it fits `spare_bytes`.
     fn load_mtp(&self, engine: &Engine, spare_bytes: u64) {
-        if self.loads_mtp
-            && let ModelFolder::Checkpoint(checkpoint) = self.folder
-            && let Some(tensors) = mtp_tensors(checkpoint)
-            && engine.mtp_cache_bytes().is_some_and(|cache| tensors.data_bytes() + cache <= spare_bytes)
-            && let Err(error) = block_on(engine.set_mtp(Some(tensors.clone())))
-        {
+        if !self.loads_mtp {
+            return;
+        }
+        let ModelFolder::Checkpoint(checkpoint) = self.folder else { return };
+        let Some(tensors) = mtp_tensors(checkpoint) else { return };
+        let fits = engine.mtp_cache_bytes().is_some_and(|cache| tensors.data_bytes() + cache <= spare_bytes);
+        if !fits {
+            return;
+        }
+        if let Err(error) = block_on(engine.set_mtp(Some(tensors.clone()))) {
             tracing::warn!(%error, "the multi-token prediction layer cannot be loaded");
         }
     }
@@ -451,9 +461,10 @@ fn default_budget() -> u64 {
 }
 
 fn load_trunk(engine: &Engine, trunk: Tensors, embedding_on_disk: bool) -> Result<(), EngineError> {
-    match embedding_on_disk {
-        true => block_on(engine.load_trunk_without_embedding(trunk)),
-        false => block_on(engine.load_trunk_tensors(trunk)),
+    if embedding_on_disk {
+        block_on(engine.load_trunk_without_embedding(trunk))
+    } else {
+        block_on(engine.load_trunk_tensors(trunk))
     }
 }
 
@@ -498,14 +509,17 @@ fn check_slicing(
     let whole = Needs { trunk, ..needs(folder, &Tensors::default(), process, options, executor, kv_tokens) };
     // Skip this check with --vram, since only the experts that do not fit on the GPU need host memory.
     if is_sliced_on_load(folder, options.experts) && options.vram.is_none() {
-        least =
-            least.max(whole.process + whole.trunk + whole.kv + whole.buffers + whole.experts + inventory.expert.exact);
+        let loaded = whole.process + whole.trunk + whole.kv + whole.buffers + whole.experts;
+        least = least.max(loaded + inventory.expert.exact);
     }
     if least <= budget {
         return Ok(());
     }
     // The amount must also run the model once it is sliced.
-    Err(LocalError::Slicing { budget, least: whole.fit(least).err().map_or(least, |short| short.least) })
+    if let Err(short) = whole.fit(least) {
+        least = short.least;
+    }
+    Err(LocalError::Slicing { budget, least })
 }
 
 /// The model's memory requirements with `trunk` loaded.

@@ -162,10 +162,13 @@ impl Part {
             Some(TensorRange { name, dtype, shape, file: 0, offset, bytes })
         };
         let tensors = metadata.offset_keys().into_iter().map(range).collect::<Option<Vec<_>>>();
-        let part = tensors.map(|tensors| Self { kind, tensors });
+        let not_exact = || malformed("it is not the header of a part's exact weights".into());
+        let part = Self { kind, tensors: tensors.ok_or_else(not_exact)? };
         // An exact blob's header must match the canonical one byte for byte.
-        part.filter(|part| part.header() == header)
-            .ok_or_else(|| malformed("it is not the header of a part's exact weights".into()))
+        if part.header() != header {
+            return Err(not_exact());
+        }
+        Ok(part)
     }
 
     /// Bytes of the tensors, without the header.

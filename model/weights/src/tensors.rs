@@ -118,6 +118,7 @@ impl Tensors {
         let mut tensors = Self::of_sources(vec![file()]);
         for (name, info) in metadata.tensors() {
             let Some(name) = rename(&name).filter(|name| !layout::is_buffer(name)) else { continue };
+            // In a slice, only integer tables and n-gram tables are packed.
             let packed = Packing::of_stored(&name, info.dtype, &info.shape)
                 .filter(|(packing, ..)| slice.is_none() || packing.is_integers() || is_on_disk(&name));
             let element = match info.dtype {
@@ -192,15 +193,15 @@ impl Tensors {
             let Some(coarse) = self.entries.get_mut(&name) else {
                 return Err(mismatch(format!("only the refine slice has tensor {name}")));
             };
-            let pair = (coarse.element, fine.element);
-            let cells = pair == (ElementType::Cells(Slice::Base), ElementType::Cells(Slice::Refine));
-            if !cells || coarse.refine.is_some() || coarse.shape[..2] != fine.shape[..2] {
+            let is_pair =
+                coarse.element == ElementType::Cells(Slice::Base) && fine.element == ElementType::Cells(Slice::Refine);
+            if !is_pair || coarse.refine.is_some() || coarse.shape[..2] != fine.shape[..2] {
                 return Err(mismatch(format!("tensor {name} has {:?} and {:?}", coarse.shape, fine.shape)));
             }
             coarse.refine = Some(fine.bytes);
         }
-        let bare = |view: &TensorView| view.element == ElementType::Cells(Slice::Base) && view.refine.is_none();
-        match self.entries.iter().find(|(_, view)| bare(view)) {
+        let lacks_refine = |view: &TensorView| view.element == ElementType::Cells(Slice::Base) && view.refine.is_none();
+        match self.entries.iter().find(|(_, view)| lacks_refine(view)) {
             Some((name, _)) => Err(mismatch(format!("it lacks tensor {name}"))),
             None => Ok(self),
         }
@@ -370,10 +371,10 @@ impl Tensors {
         if precision == Precision::Exact {
             return Ok(self);
         }
-        let is_due = |(name, view): &(&str, &TensorView)| {
+        let needs_slicing = |(name, view): &(&str, &TensorView)| {
             matches!(view.element, ElementType::Weight(_)) && is_sliced(name, &view.shape)
         };
-        let names: Vec<_> = self.iter().filter(is_due).map(|(name, _)| name.to_owned()).collect();
+        let names: Vec<_> = self.iter().filter(needs_slicing).map(|(name, _)| name.to_owned()).collect();
         for name in names {
             let view = &self.entries[&name];
             let matrix = self.matrix(&name, &view.shape)?;
@@ -413,7 +414,8 @@ impl Tensors {
     /// Keeps only the tensors named, and their scales.
     pub fn select<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> Self {
         let mut kept = Self { label: self.label, ..Self::of_sources(self.sources.clone()) };
-        for name in names.into_iter().flat_map(|name| [Some(name.to_owned()), self.scales_name(name)]).flatten() {
+        let with_scales = |name: &str| std::iter::once(name.to_owned()).chain(self.scales_name(name));
+        for name in names.into_iter().flat_map(with_scales) {
             let Some(view) = self.entries.get(&name) else { continue };
             if let Some(packing) = self.packing(&name) {
                 kept.packings.insert(name.clone(), packing);
@@ -453,9 +455,10 @@ impl Tensors {
                 why: "its base slice is missing".into(),
             });
         }
-        let sliced = match view.shape == slice.shape(rows, cols) {
-            true => Sliced::new(rows, cols, view.bytes.clone(), view.refine.clone()),
-            false => None,
+        let sliced = if view.shape == slice.shape(rows, cols) {
+            Sliced::new(rows, cols, view.bytes.clone(), view.refine.clone())
+        } else {
+            None
         };
         let expected = slice.shape(rows, cols).to_vec();
         let found = view.shape.clone();

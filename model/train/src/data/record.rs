@@ -65,22 +65,23 @@ pub(super) struct Reading {
 
 pub(super) fn parse(value: &Value, reading: Reading, left_out: &LeftOut) -> Result<Content, RecordError> {
     // Unpaired preference data, as LLaMA-Factory and TRL store it.
-    if value["kto_tag"] == false || value["label"] == false && !value["completion"].is_null() {
+    let is_rejected_completion = value["label"] == false && !value["completion"].is_null();
+    if value["kto_tag"] == false || is_rejected_completion {
         left_out.borrow_mut().insert("all fields, where `label` or `kto_tag` is false".into());
         return Ok(Content::Undesirable);
     }
     let record = Fields::new(value, left_out);
     let list = record.first(&["messages", "conversations", "conversation"], Some);
-    if let Some((key, list)) = list.or(value.is_array().then_some(("messages", value))) {
+    let bare_list = value.is_array().then_some(("messages", value));
+    if let Some((key, list)) = list.or(bare_list) {
         let chat = Chat::new(&record)?;
         let turns = chat.messages(list, key)?;
         return chat.finish(turns);
     }
     let further_pairs: &[_] = if record.peek("text").is_none() { &PAIRS_WITHOUT_TEXT } else { &[] };
     let mut pairs = PAIRS.iter().chain(further_pairs);
-    if let Some(&(prompt_key, answer_key)) =
-        pairs.find(|(prompt, answer)| record.peek(prompt).and(record.peek(answer)).is_some())
-    {
+    let present = pairs.find(|(prompt, answer)| record.peek(prompt).and(record.peek(answer)).is_some());
+    if let Some(&(prompt_key, answer_key)) = present {
         return pair(&record, prompt_key, answer_key, reading);
     }
     if let Some((key, value)) = record.first(&["text"], Some) {
@@ -124,15 +125,17 @@ fn pair(
     let asked = record.take(prompt_key);
     let answered = record.take(answer_key);
     let is_raw = (prompt_key, answer_key) == PAIRS[0];
-    let is_chat = is_messages(asked) || is_messages(answered) || reading.chat || !is_raw && reading.has_template;
+    let has_messages = is_messages(asked) || is_messages(answered);
+    let is_chat = has_messages || reading.chat || (!is_raw && reading.has_template);
     let prompt = || -> Result<String, RecordError> {
         let mut prompt = column(asked, prompt_key)?;
         // A raw prompt ends exactly where its completion begins.
-        for key in CONTEXT.into_iter().filter(|key| *key != prompt_key && (is_chat || !is_raw)) {
-            let Some((_, context)) = record.first(&[key], |value| (!is_messages(value)).then(|| passages(value)))
-            else {
-                continue;
-            };
+        if is_raw && !is_chat {
+            return Ok(prompt);
+        }
+        for key in CONTEXT.into_iter().filter(|key| *key != prompt_key) {
+            let found = record.first(&[key], |value| (!is_messages(value)).then(|| passages(value)));
+            let Some((_, context)) = found else { continue };
             // A `prompt` column often includes the context already.
             let is_included = prompt_key == "prompt" && prompt.contains(&context);
             if !context.is_empty() && !is_included {
@@ -151,14 +154,19 @@ fn pair(
         Some((key, earlier)) => chat.earlier(earlier, key),
         None => Vec::new(),
     };
-    match is_messages(asked) {
-        true => turns.extend(chat.messages(asked, prompt_key)?),
-        false => turns.push(Turn::untrained(Message::user(filled(prompt()?, prompt_key)?))),
+    if is_messages(asked) {
+        turns.extend(chat.messages(asked, prompt_key)?);
+    } else {
+        turns.push(Turn::untrained(Message::user(filled(prompt()?, prompt_key)?)));
     }
-    turns.iter_mut().for_each(|turn| turn.is_trained = false);
-    match is_messages(answered) {
-        true => turns.extend(chat.messages(answered, answer_key)?),
-        false => turns.push(Turn { message: Message::new("assistant", answer()?), is_trained: true }),
+    // Only the answer is trained, even if the prompt has assistant messages.
+    for turn in &mut turns {
+        turn.is_trained = false;
+    }
+    if is_messages(answered) {
+        turns.extend(chat.messages(answered, answer_key)?);
+    } else {
+        turns.push(Turn { message: Message::new("assistant", answer()?), is_trained: true });
     }
     chat.finish(turns)
 }
@@ -198,12 +206,12 @@ struct Chat<'a> {
 
 impl<'a> Chat<'a> {
     fn new(record: &'a Fields<'a>) -> Result<Self, RecordError> {
-        let tool = |tool: Value| {
+        let in_openai_form = |tool: Value| {
             if tool["function"].is_object() { tool } else { json!({ "type": "function", "function": tool }) }
         };
         let tools = match record.filled(&["tools", "functions"]).map(|(key, tools)| unpadded(record, key, tools)) {
             None => Vec::new(),
-            Some(Value::Array(tools)) => tools.iter().map(unquoted).map(tool).collect(),
+            Some(Value::Array(tools)) => tools.iter().map(unquoted).map(in_openai_form).collect(),
             Some(_) => return Err(RecordError::ToolsNotAList),
         };
         Ok(Self { record, tools })
@@ -213,10 +221,10 @@ impl<'a> Chat<'a> {
     fn finish(self, mut turns: Turns) -> Result<Content, RecordError> {
         let record = self.record;
         let has_system = |turns: &Turns| turns.first().is_some_and(|first| first.message.role == "system");
-        let start = usize::from(has_system(&turns));
+        let after_system = usize::from(has_system(&turns));
         let list = |value| Some(unquoted(value)).filter(Value::is_array);
         if let Some((key, history)) = record.first(&["history", "chat_history"], list) {
-            turns.splice(start..start, self.earlier(&history, key));
+            turns.splice(after_system..after_system, self.earlier(&history, key));
         }
         let prompt = |value| column(value, "system").ok().filter(|text| !text.is_empty());
         if !has_system(&turns)
@@ -262,9 +270,12 @@ impl<'a> Chat<'a> {
         let Value::Array(items) = unquoted(list) else {
             return Err(RecordError::MessagesNotAList { path: key.into() });
         };
-        let read =
-            |(index, item)| self.message(&self.record.nested(item, &format!("{key}[]")), &format!("{key}[{index}]"));
-        items.iter().enumerate().map(read).collect()
+        let mut turns = Vec::new();
+        for (index, item) in items.iter().enumerate() {
+            let fields = self.record.nested(item, &format!("{key}[]"));
+            turns.push(self.message(&fields, &format!("{key}[{index}]"))?);
+        }
+        Ok(turns)
     }
 
     fn message(&self, item: &Fields, path: &str) -> Result<Turn, RecordError> {
@@ -293,7 +304,9 @@ impl<'a> Chat<'a> {
             }
             Some((key, Value::Array(parts))) => {
                 let thoughts: String = parts.iter().filter_map(thought).collect();
-                message.reasoning = message.reasoning.or((!thoughts.is_empty()).then_some(thoughts));
+                if message.reasoning.is_none() && !thoughts.is_empty() {
+                    message.reasoning = Some(thoughts);
+                }
                 let others = parts.iter().filter(|part| thought(part).is_none()).cloned().collect();
                 message.content = text(&others, &format!("{path}.{key}"))?;
             }
@@ -302,14 +315,17 @@ impl<'a> Chat<'a> {
             None => return Err(RecordError::NoContent { path: path.into() }),
         }
         if let Some((key, given)) = calls {
-            let calls = unquoted(given);
-            for call in calls.as_array().map_or(std::slice::from_ref(&calls), Vec::as_slice) {
-                message.calls.push(self.call(&item.nested(call, &format!("{key}[]")), given.is_string(), path)?);
+            let was_quoted = given.is_string();
+            let one_or_many = unquoted(given);
+            for call in one_or_many.as_array().map_or(std::slice::from_ref(&one_or_many), Vec::as_slice) {
+                let fields = item.nested(call, &format!("{key}[]"));
+                message.calls.push(self.call(&fields, was_quoted, path)?);
             }
         }
         // Weights other than 0 and 1 are not applied, and are reported as left out.
         let flag = |value: &Value| {
-            value.as_bool().or(value.as_f64().filter(|weight| [0.0, 1.0].contains(weight)).map(|weight| weight > 0.0))
+            let binary_weight = value.as_f64().filter(|weight| [0.0, 1.0].contains(weight));
+            value.as_bool().or(binary_weight.map(|weight| weight > 0.0))
         };
         let is_enabled = item.first(&["weight", "train", "training", "loss"], flag).is_none_or(|(_, flag)| flag);
         let is_trained = is_enabled && role == "assistant";
@@ -349,17 +365,18 @@ impl<'a> Chat<'a> {
 /// The text of a content part, if that is reasoning.
 fn thought(part: &Value) -> Option<&str> {
     let is_thought = part["type"] == "thinking" || part["type"] == "reasoning" || part["thought"] == true;
-    ["thinking", "reasoning", "text"].into_iter().find_map(|key| part[key].as_str()).filter(|_| is_thought)
+    if !is_thought {
+        return None;
+    }
+    ["thinking", "reasoning", "text"].into_iter().find_map(|key| part[key].as_str())
 }
 
 /// Like [`text`], for a top-level field, where a list of strings is joined as lines.
 fn column(value: &Value, key: &str) -> Result<String, RecordError> {
-    match value.as_array().and_then(|items| items.iter().map(Value::as_str).collect::<Option<Vec<_>>>()) {
-        Some(lines) => {
-            Ok(lines.iter().map(|line| line.strip_suffix('\n').unwrap_or(line)).collect::<Vec<_>>().join("\n"))
-        }
-        None => text(value, key),
-    }
+    let strings = value.as_array().and_then(|items| items.iter().map(Value::as_str).collect::<Option<Vec<_>>>());
+    let Some(strings) = strings else { return text(value, key) };
+    let lines: Vec<_> = strings.iter().map(|line| line.strip_suffix('\n').unwrap_or(line)).collect();
+    Ok(lines.join("\n"))
 }
 
 /// Converts a string, a list of text parts, or a number or boolean (as spreadsheets export them) to text.

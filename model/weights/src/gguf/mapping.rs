@@ -65,7 +65,8 @@ pub(super) fn tensors(
 pub(super) fn mtp_tensors(mtp: &MtpSpec, architecture: &str, table: &Table) -> Result<Option<Tensors>, LoadError> {
     let mut mapper = Mapper::new(table);
     let outer = mtp.outer_tensors();
-    if !table.has(&outer[0].0) {
+    let (first_name, _) = &outer[0];
+    if !table.has(first_name) {
         return Ok(None);
     }
     for (name, tensor) in outer {
@@ -160,11 +161,8 @@ impl<'a> Mapper<'a> {
                         self.whole(&format!("blk.{layer}.{projection}.{index}.{kind}"), piece)?;
                     }
                 } else {
-                    self.cut(
-                        &format!("blk.{layer}.{projection}_exps.{kind}"),
-                        &[&[count], &shape[..]].concat(),
-                        pieces,
-                    )?;
+                    let stacked_shape = [&[count], &shape[..]].concat();
+                    self.cut(&format!("blk.{layer}.{projection}_exps.{kind}"), &stacked_shape, pieces)?;
                 }
             }
         }
@@ -178,7 +176,8 @@ impl<'a> Mapper<'a> {
     /// Adds `pieces`, if there are any, as consecutive rows of the GGUF tensor `name`.
     fn rows(&mut self, name: &str, pieces: Vec<TensorSpec>) -> Result<(), LoadError> {
         let Some(first) = pieces.first() else { return Ok(()) };
-        let shape = [&[pieces.iter().map(|piece| piece.shape[0]).sum()], &first.shape[1..]].concat();
+        let rows: usize = pieces.iter().map(|piece| piece.shape[0]).sum();
+        let shape = [&[rows], &first.shape[1..]].concat();
         self.cut(name, &shape, pieces)
     }
 
@@ -196,10 +195,13 @@ impl<'a> Mapper<'a> {
         if !is_same_shape(found, shape) {
             return Err(invalid(format!("has shape {found:?}, but the metadata implies {shape:?}")));
         }
-        let packing = match name.ends_with(TOKEN_EXPERTS) {
-            true if kind.is_i32() => Some(Packing::I32),
-            true => return Err(invalid(format!("has type {kind}, not I32"))),
-            false => kind.encoding().map(Packing::Blocks),
+        let packing = if name.ends_with(TOKEN_EXPERTS) {
+            if !kind.is_i32() {
+                return Err(invalid(format!("has type {kind}, not I32")));
+            }
+            Some(Packing::I32)
+        } else {
+            kind.encoding().map(Packing::Blocks)
         };
         let Some(dtype) = kind.dtype().or(packing.map(|_| DType::F32)) else {
             let known = Encoding::ALL.iter().filter(|encoding| encoding.ggml_type().is_some());

@@ -49,6 +49,7 @@ impl Encoding {
         };
         let centered = |levels: [u8; 32], zero: i8| levels.map(|level| level as i8 - zero);
         let mapped = |levels: [u8; 32], table: &[i8; 16]| levels.map(|level| table[usize::from(level & 15)]);
+        // Below, `j` is a column of the group and `h` is one of its two halves.
         let (levels, scales, minimums) = match self {
             Self::Q4_0 => (centered(nibbles(2), 8), [f16_at(0); 2], [0.0; 2]),
             Self::Q4_1 => (centered(nibbles(4), 0), [f16_at(0); 2], [-f16_at(2); 2]),
@@ -73,6 +74,7 @@ impl Encoding {
             }
             Self::Q2_K => {
                 let levels = run(16 + 32 * (g / 4)).map(|byte| byte >> (2 * (g % 4)) & 3);
+                // One byte for each half: the scale's code in the low nibble, and the minimum's in the high one.
                 let pair = [block[2 * g], block[2 * g + 1]];
                 let scale = f16_at(80);
                 let minimum = f16_at(82);
@@ -83,8 +85,10 @@ impl Encoding {
                 )
             }
             Self::Q3_K => {
-                let (high, low) = (run(0), run(32 + 32 * (g / 4)));
+                let high = run(0);
+                let low = run(32 + 32 * (g / 4));
                 let levels = from_fn(|j| low[j] >> (2 * (g % 4)) & 3 | (high[j] >> g & 1) << 2);
+                // The 6-bit scale `i` is stored as a nibble and two high bits.
                 let code =
                     |i: usize| block[96 + i % 8] >> (4 * (i / 8)) & 15 | (block[104 + i % 4] >> (2 * (i / 4)) & 3) << 4;
                 let scale = f16_at(108);
@@ -95,10 +99,13 @@ impl Encoding {
                 let levels = match self {
                     Self::Q4_K => run(16 + 32 * (g / 2)).map(nibble),
                     _ => {
-                        let (high, low) = (run(16), run(48 + 32 * (g / 2)));
+                        let high = run(16);
+                        let low = run(48 + 32 * (g / 2));
                         from_fn(|j| nibble(low[j]) | (high[j] >> g & 1) << 4)
                     }
                 };
+                // Twelve bytes hold a 6-bit scale and minimum for each group. The last four groups keep their two
+                // high bits in the top bits of the first four groups' bytes.
                 let codes = &block[4..16];
                 let (scale, minimum) = match g {
                     ..4 => (codes[g] & 63, codes[g + 4] & 63),
@@ -107,7 +114,8 @@ impl Encoding {
                 (centered(levels, 0), [f16_at(0) * f32::from(scale); 2], [f16_at(2) * f32::from(minimum); 2])
             }
             Self::Q6_K => {
-                let (low, high) = (run(64 * (g / 4) + 32 * (g % 2)), run(128 + 32 * (g / 4)));
+                let low = run(64 * (g / 4) + 32 * (g % 2));
+                let high = run(128 + 32 * (g / 4));
                 let levels = from_fn(|j| low[j] >> (4 * (g % 4 / 2)) & 15 | (high[j] >> (2 * (g % 4)) & 3) << 4);
                 let scale = f16_at(208);
                 (centered(levels, 32), from_fn(|h| scale * f32::from(block[192 + 2 * g + h] as i8)), [0.0; 2])
@@ -130,7 +138,8 @@ impl Encoding {
 fn look_up(encoding: Encoding, block: &[u8], g: usize) -> Levels {
     // `len` bits, starting `bit` bits after the start of byte `at`.
     let bits = |at: usize, bit: usize, len: usize| {
-        let (first, last) = (block[at + bit / 8], block[at + (bit + len - 1) / 8]);
+        let first = block[at + bit / 8];
+        let last = block[at + (bit + len - 1) / 8];
         usize::from(u16::from_le_bytes([first, last])) >> (bit % 8) & ((1 << len) - 1)
     };
     let byte = |at: usize| usize::from(block[at]);

@@ -2,8 +2,8 @@
 //!
 //! Invariants: at most [`Limits::connections`] are open; at that limit, a new connection evicts an idle one, so idle
 //! clients cannot lock others out; and no client can keep a stalled connection, or its generations, forever. An error
-//! on one connection, or in accepting one, affects no other connection. A connection that gets no slot, or loses it before
-//! its response has begun, is sent a whole 503.
+//! on one connection, or in accepting one, affects no other connection. A connection that gets no slot, or loses it
+//! before its response has begun, is sent a whole 503.
 //!
 //! The module knows HTTP framing, but not the routes.
 
@@ -132,6 +132,7 @@ pub(super) async fn serve(listeners: Vec<TcpListener>, app: Router, limits: Limi
     tasks.wait().await;
 }
 
+/// The body of the 503.
 const FULL: &str = concat!(
     r#"{"error":{"message":"this node has too many open connections; try again in a moment or ask another node","#,
     r#""type":"server_error","param":null,"code":"too_many_connections"}}"#
@@ -235,9 +236,9 @@ async fn serve_connection(
             if let Some(endpoints) = endpoints {
                 request.extensions_mut().insert(endpoints);
             }
-            let ended = Ended(answering);
+            let ended = Ended { answering };
             let response = app.oneshot(request).await;
-            ended.0.set(Answering::RESPONDING);
+            ended.answering.set(Answering::RESPONDING);
             response.map(|response| response.map(|body| Answer { body, _ended: ended }))
         }
     });
@@ -289,7 +290,8 @@ async fn disconnected(connection: &TcpStream, progress: &Answering) {
 /// Removes empty path segments: `//v1/models/` becomes `/v1/models`.
 fn normalized(uri: &Uri) -> Uri {
     let path = uri.path();
-    if !path.contains("//") && (path.len() == 1 || !path.ends_with('/')) {
+    let has_trailing_slash = path.len() > 1 && path.ends_with('/');
+    if !path.contains("//") && !has_trailing_slash {
         return uri.clone();
     }
     let segments = path.split('/').filter(|segment| !segment.is_empty());
@@ -339,11 +341,13 @@ impl Answering {
 }
 
 /// Marks the response as buffered when dropped.
-struct Ended(Answering);
+struct Ended {
+    answering: Answering,
+}
 
 impl Drop for Ended {
     fn drop(&mut self) {
-        self.0.set(Answering::BUFFERED);
+        self.answering.set(Answering::BUFFERED);
     }
 }
 
@@ -439,6 +443,7 @@ impl WriteTimeout {
         Self { io, timeout, until: None, answering }
     }
 
+    /// Passes on the result of a write, or fails once it has been pending for `timeout`.
     fn guard<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if written.is_ready() {
             self.until = None;

@@ -64,7 +64,7 @@ pub(super) fn read(source: &str) -> Result<Patterns, PatternError> {
         Err(error) => return Err(error),
     }
     let mut all = vec![main];
-    for (is_negative, body) in lookaheads {
+    for Lookahead { is_negative, body } in lookaheads {
         let anchored = format!("^(?:{body})");
         let enforced = if is_negative { complement(&anchored) } else { check(&anchored).is_ok().then_some(anchored) };
         match enforced {
@@ -81,10 +81,15 @@ fn check(pattern: &str) -> Result<(), PatternError> {
     built.map(drop).map_err(|error| PatternError::Rejected(cause(error.to_string())))
 }
 
+struct Lookahead {
+    is_negative: bool,
+    body: String,
+}
+
 struct Translator<'a> {
     rest: &'a str,
-    /// The lookaheads at the start of the pattern, and whether each is negative.
-    lookaheads: Vec<(bool, String)>,
+    /// The lookaheads at the start of the pattern.
+    lookaheads: Vec<Lookahead>,
     is_exact: bool,
 }
 
@@ -127,8 +132,11 @@ impl Translator<'_> {
         }
     }
 
+    /// Translates the group after a `(`. A leading lookahead is moved to `lookaheads`, other lookarounds are dropped,
+    /// and a named backreference matches any text.
     fn parenthesis(&mut self, out: &mut String, is_outermost: bool) -> Result<(), PatternError> {
-        let Some(kind) = ["?=", "?!", "?<=", "?<!", "?P="].into_iter().find(|kind| self.eat(kind)) else {
+        let eaten = ["?=", "?!", "?<=", "?<!", "?P="].into_iter().find(|kind| self.eat(kind));
+        let Some(kind) = eaten else {
             let open = if self.eat("?>") { "(?:" } else { "(" };
             out.extend([open, &self.group(false)?, ")"]);
             return Ok(());
@@ -139,8 +147,9 @@ impl Translator<'_> {
         let was_exact = self.is_exact;
         self.is_exact = true;
         let body = self.group(false)?;
-        if self.is_exact && is_lookahead && is_leading && self.lookaheads.len() < LOOKAHEADS_MAX {
-            self.lookaheads.push((kind == "?!", body));
+        let is_enforceable = self.is_exact && is_lookahead && is_leading;
+        if is_enforceable && self.lookaheads.len() < LOOKAHEADS_MAX {
+            self.lookaheads.push(Lookahead { is_negative: kind == "?!", body });
             *out = "^".into();
             self.is_exact = was_exact;
         } else {
@@ -160,6 +169,7 @@ impl Translator<'_> {
         let is_set = |text: &str| {
             text.strip_prefix('\\').is_some_and(|name| name.starts_with(['d', 'D', 'w', 'W', 's', 'S', 'p', 'P']))
         };
+        // Whether the previous item is a single character that a `-` could make the start of a range.
         let mut starts_range = false;
         loop {
             let is_set_now = is_set(self.rest);
@@ -219,10 +229,8 @@ impl Translator<'_> {
 
 fn literal(character: char) -> String {
     // Do not escape `<` and `>`: in Rust's syntax, `\<` and `\>` are word boundaries.
-    match character.is_ascii_punctuation() && !matches!(character, '<' | '>') {
-        true => format!("\\{character}"),
-        false => character.into(),
-    }
+    let needs_escape = character.is_ascii_punctuation() && !matches!(character, '<' | '>');
+    if needs_escape { format!("\\{character}") } else { character.into() }
 }
 
 /// A pattern for all strings except `words`.
@@ -230,6 +238,7 @@ pub(super) fn other_words(words: &[&str]) -> Option<String> {
     if words.iter().map(|word| word.len().pow(2)).sum::<usize>() > COMPLEMENT_BYTES_MAX {
         return None;
     }
+    // For each prefix of a word, the characters that follow it in some word.
     let mut continuations = BTreeMap::<&str, BTreeSet<char>>::new();
     for word in words {
         continuations.entry(word).or_default();
@@ -237,6 +246,7 @@ pub(super) fn other_words(words: &[&str]) -> Option<String> {
             continuations.entry(&word[..at]).or_default().insert(next);
         }
     }
+    // Matches the strings that diverge from all words right after `prefix`, and `prefix` itself unless it is a word.
     let leaving = |(prefix, next): (&str, BTreeSet<char>)| {
         let next: String = next.into_iter().map(literal).collect();
         let other = if next.is_empty() { r"[\s\S]".into() } else { format!("[^{next}]") };
@@ -254,6 +264,7 @@ pub(super) fn complement(pattern: &str) -> Option<String> {
         return None;
     }
     let mut automaton = automaton(pattern)?;
+    // A sample character of each non-ASCII class, and the pattern of that class.
     let beyond_ascii = [('\u{a0}', r"[\s&&[^\x00-\x7f]]"), ('é', r"[^\s\x00-\x7f]")];
     let mut states = vec![automaton.initial_state()];
     // Patterns by source and target state.
@@ -270,8 +281,10 @@ pub(super) fn complement(pattern: &str) -> Option<String> {
         };
         let ascii: Vec<_> = (0..128u8).map(|byte| (byte, target(byte.into()))).collect();
         let mut classes = BTreeMap::<usize, String>::new();
-        for run in ascii.chunk_by(|a, b| a.1 == b.1) {
-            *classes.entry(run[0].1).or_default() += &format!(r"\x{:02x}-\x{:02x}", run[0].0, run[run.len() - 1].0);
+        for run in ascii.chunk_by(|(_, to), (_, next_to)| to == next_to) {
+            let (first, to) = run[0];
+            let (last, _) = run[run.len() - 1];
+            *classes.entry(to).or_default() += &format!(r"\x{first:02x}-\x{last:02x}");
         }
         for (example, class) in beyond_ascii {
             *classes.entry(target(example)).or_default() += class;

@@ -128,7 +128,10 @@ impl<'a> Vocabulary<'a> {
         }
         // Mark BOS as a control token, unless it is an ordinary token. Some converters name one as the BOS of a model
         // that has none.
-        if let Some(id) = bos.filter(|id| tokens[*id].kind != Kind::Normal || tokens[*id].text.starts_with('<')) {
+        let is_ordinary = |token: &Token| token.kind == Kind::Normal && !token.text.starts_with('<');
+        if let Some(id) = bos
+            && !is_ordinary(&tokens[id])
+        {
             tokens[id].kind = Kind::Control;
         }
         if ends.iter().any(|id| tokens[*id].text == "<|return|>") {
