@@ -4,6 +4,9 @@
 
 use crate::text::answer::THOUGHT;
 
+const OPEN: &[u8] = THOUGHT.0.as_bytes();
+const CLOSE: &[u8] = THOUGHT.1.as_bytes();
+
 /// The position of a reply relative to its reasoning.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Reasoning {
@@ -18,21 +21,19 @@ pub(super) enum Reasoning {
 impl Reasoning {
     /// The state after a token with these bytes.
     pub fn after(&self, token: &[u8]) -> Self {
-        let open = THOUGHT.0.as_bytes();
-        let close = THOUGHT.1.as_bytes();
         match self {
             Self::Possible(begun) => {
                 let text = [begun, token].concat();
                 match text.trim_ascii_start() {
-                    text if text.starts_with(open) => Self::Open(Vec::new()).after(&text[open.len()..]),
-                    text if open.starts_with(text) => Self::Possible(text.to_vec()),
+                    text if text.starts_with(OPEN) => Self::Open(Vec::new()).after(&text[OPEN.len()..]),
+                    text if OPEN.starts_with(text) => Self::Possible(text.to_vec()),
                     _ => Self::Over,
                 }
             }
             Self::Open(_) if self.past_end(token).is_some() => Self::Over,
             Self::Open(last) => {
                 let text = [last, token].concat();
-                Self::Open(text[text.len().saturating_sub(close.len() - 1)..].to_vec())
+                Self::Open(text[text.len().saturating_sub(CLOSE.len() - 1)..].to_vec())
             }
             Self::Over => Self::Over,
         }
@@ -41,13 +42,13 @@ impl Reasoning {
     /// If `token` completes `</think>`, returns the token's bytes after the tag.
     pub fn past_end<'a>(&self, token: &'a [u8]) -> Option<&'a [u8]> {
         let Self::Open(last) = self else { return None };
-        let close = THOUGHT.1.as_bytes();
-        let start = [last, token].concat().windows(close.len()).position(|window| window == close)?;
-        Some(&token[start + close.len() - last.len()..])
+        let start = [last, token].concat().windows(CLOSE.len()).position(|window| window == CLOSE)?;
+        Some(&token[start + CLOSE.len() - last.len()..])
     }
 
     /// Whether a token completes a `<think>` at the start of the reply.
     pub fn is_opened_by(&self, token: &[u8]) -> bool {
-        matches!(self, Self::Possible(begun) if [begun, token].concat().trim_ascii_start().starts_with(THOUGHT.0.as_bytes()))
+        let Self::Possible(begun) = self else { return false };
+        [begun, token].concat().trim_ascii_start().starts_with(OPEN)
     }
 }

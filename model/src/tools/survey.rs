@@ -266,7 +266,9 @@ fn measure(
     let d = spec.expert_row_width();
     let surveyed = batches.len() - wires.len();
     let mut calls: Vec<ExpertCall> = batches.iter().map(|batch| context.call(batch)).collect();
-    calls[surveyed..].iter_mut().zip(&mut *wires).for_each(|(call, wire)| wire.send(call, spec));
+    for (call, wire) in calls[surveyed..].iter_mut().zip(&mut *wires) {
+        wire.send(call, spec);
+    }
     // Use the residual's mean energy per `d` values, since an output is spread over all of it.
     let per_stream = |row: &[f32]| energy(row) / (row.len() as f64 / d as f64);
     let energies = batches[..surveyed]
@@ -274,21 +276,22 @@ fn measure(
         .map(|batch| context.residual(batch).chunks_exact(spec.residual_width()).map(per_stream).collect());
     let energies: Vec<Vec<f64>> = energies.collect();
     let mut sums: Vec<_> = calls.iter().map(|call| ExpertSums::new(call.steps.clone(), d)).collect();
-    let mut places = BTreeMap::<u16, Vec<(usize, Pair)>>::new();
+    // For each expert, its rows in all batches, each with the index of its batch.
+    let mut routed_by_expert = BTreeMap::<u16, Vec<(usize, Pair)>>::new();
     for (batch, call) in calls.iter().enumerate() {
         for (expert, pairs) in by_expert(&call.routes) {
-            places.entry(expert).or_default().extend(pairs.into_iter().map(|pair| (batch, pair)));
+            routed_by_expert.entry(expert).or_default().extend(pairs.into_iter().map(|pair| (batch, pair)));
         }
     }
     let threads = compute_threads();
     let yields = !(source.is_foreground() && favors_foreground());
-    for (index, places) in places {
+    for (index, routed) in routed_by_expert {
         source.pause();
         give_way(threads, || yields);
         let id = ExpertId { layer, index };
-        let rows: Vec<f32> = places.iter().flat_map(|(batch, pair)| calls[*batch].row(pair.row)).copied().collect();
+        let rows: Vec<f32> = routed.iter().flat_map(|(batch, pair)| calls[*batch].row(pair.row)).copied().collect();
         // Rows of the text come before those of the trials, and only they are counted.
-        let counted = places.partition_point(|(batch, _)| *batch < surveyed);
+        let counted = routed.partition_point(|(batch, _)| *batch < surveyed);
         let missing = || LoadError::Missing { file: id.to_string(), tensor: "exact weights".into() };
         let tensors = source.expert(id, Precision::Exact)?.ok_or_else(missing)?;
         let is_quantized = tensors.is_packed();
@@ -296,14 +299,14 @@ fn measure(
             let noisy = is_quantized.then(|| noise::outputs(context.kernels, &weights, &rows[..counted * d]));
             (outputs_of(context.kernels, weights, &rows), noisy.flatten())
         })?;
-        for ((batch, pair), row) in places.iter().zip(exact.chunks_exact(d)) {
+        for ((batch, pair), row) in routed.iter().zip(exact.chunks_exact(d)) {
             sums[*batch].add(pair.row as usize, pair.weight, row);
         }
         if counted == 0 {
             continue;
         }
         let rows = &rows[..counted * d];
-        let targets = places[..counted].iter().map(|(batch, pair)| (pair.weight, energies[*batch][pair.row as usize]));
+        let targets = routed[..counted].iter().map(|(batch, pair)| (pair.weight, energies[*batch][pair.row as usize]));
         let targets: Vec<_> = targets.collect();
         survey.counts[usize::from(layer)][usize::from(index)] = counted as u64;
         gate_energy[usize::from(layer)][usize::from(index)] = targets.iter().map(|(weight, _)| weight * weight).sum();
@@ -312,9 +315,10 @@ fn measure(
             let Some(tensors) = source.expert(id, precision)? else { return Ok(None) };
             with_weights(spec, id, tensors, |weights| Some(error_of(outputs_of(context.kernels, weights, rows))))
         };
-        let errors = match is_quantized {
-            true => noisy.map(error_of).map(|q4| (q4, q4 / Q8_GAIN)),
-            false => sliced_error(Precision::Q4)?.zip(sliced_error(Precision::Q8)?),
+        let errors = if is_quantized {
+            noisy.map(error_of).map(|q4| (q4, q4 / Q8_GAIN))
+        } else {
+            sliced_error(Precision::Q4)?.zip(sliced_error(Precision::Q8)?)
         };
         if let Some((q4, q8)) = errors {
             // Overflowing weights give no valid measurement.

@@ -74,10 +74,7 @@ impl SynthSpec {
     /// `like` is one of [`NAMES`], or a checkpoint folder that also supplies the tokenizer. `layers` overrides the
     /// number of layers.
     pub fn new(like: &str, layers: Option<usize>, seed: u64) -> Result<Self, SynthError> {
-        let (mut json, files) = match NAMES.contains(&like) {
-            true => (qwen(), bundled_files()),
-            false => read_shape(like)?,
-        };
+        let (mut json, files) = if NAMES.contains(&like) { (qwen(), bundled_files()) } else { read_shape(like)? };
         // Random weights are never quantized.
         for place in ["", "/text_config"] {
             if let Some(Value::Object(keys)) = json.pointer_mut(place) {
@@ -110,7 +107,7 @@ impl SynthSpec {
         if out.join("config.json").exists() {
             return Err(SynthError::Occupied { dir: out.display().to_string() });
         }
-        let (parts, source) = self.plan();
+        let (parts, generator) = self.plan();
         let mut done = 0;
         let total = parts.iter().map(Part::data_bytes).sum();
         let shards = shards(parts);
@@ -122,6 +119,7 @@ impl SynthSpec {
         // rename to `config.json` removes the marker.
         let marker = out.join("config.json.partial");
         if !marker.exists() {
+            // Before writing anything, check that every file of the checkpoint may be replaced.
             let index = (shards.len() > 1).then(|| INDEX_FILE.to_owned());
             let weights = (0..shards.len()).map(shard_name).chain(index).map(|name| (name, Vec::new()));
             for (name, contents) in weights.chain(self.text_files()) {
@@ -141,7 +139,7 @@ impl SynthSpec {
                 for tensor in shard {
                     for offset in (0..tensor.bytes).step_by(PIECE_BYTES) {
                         let piece = &mut piece[..(tensor.bytes - offset).min(PIECE_BYTES as u64) as usize];
-                        source.read_at(tensor.file, offset, piece)?;
+                        generator.read_at(tensor.file, offset, piece)?;
                         file.write_all(piece)?;
                     }
                     done += tensor.bytes;

@@ -73,7 +73,9 @@ pub(crate) fn anchors(
     for index in plan::shuffled(passages.len(), seed, Purpose::Anchors, 0) {
         let turns = passages[index].strip_prefix("User: ").and_then(|rest| rest.split_once("\nAssistant: "));
         let chat = turns.and_then(|(user, reply)| {
-            encoder.chat(&Conversation::from(vec![Message::user(user), Message::new("assistant", reply)]), &[1]).ok()
+            let conversation = Conversation::from(vec![Message::user(user), Message::new("assistant", reply)]);
+            let reply_index = 1;
+            encoder.chat(&conversation, &[reply_index]).ok()
         });
         let examples: Vec<_> = match chat {
             Some(chat) => chat.into_iter().filter_map(|example| example.truncated(length_max)).collect(),

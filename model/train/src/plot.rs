@@ -9,6 +9,8 @@ use crate::Report;
 /// Longer runs are averaged down to this.
 const POINTS_MAX: usize = 640;
 const FONT: (&str, u32) = ("sans-serif", 16);
+const BLUE_LINE: RGBColor = RGBColor(31, 119, 180);
+const ORANGE_LINE: RGBColor = RGBColor(217, 95, 2);
 
 /// Training and validation loss over the steps so far.
 pub(crate) fn svg(report: &Report) -> String {
@@ -38,9 +40,8 @@ fn draw(report: &Report, backend: SVGBackend) -> Result<(), Box<dyn Error>> {
         .x_desc("step")
         .y_desc("loss (nats per token)")
         .draw()?;
-    for (name, points, color, radius) in
-        [("training", training, RGBColor(31, 119, 180), 0), ("validation", validation, RGBColor(217, 95, 2), 3)]
-    {
+    let series = [("training", training, BLUE_LINE, 0), ("validation", validation, ORANGE_LINE, 3)];
+    for (name, points, color, radius) in series {
         chart
             .draw_series(LineSeries::new(points, color.filled().stroke_width(2)).point_size(radius))?
             .label(name)

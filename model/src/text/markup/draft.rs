@@ -39,8 +39,10 @@ impl Draft {
         self.rest.push_str(&rest);
         let length = self.text.len();
         self.text.push_str(marker.unwrap_or(text));
-        let is_answered = self.text.split_once(THOUGHT.1).is_some_and(|(_, answer)| !answer.trim().is_empty());
-        let is_last = !is_answered && THOUGHT.1.starts_with(self.rest.trim());
+        // Only the tag that closes the reasoning, or the start of that tag, may follow the calls.
+        let (_, closing_tag) = THOUGHT;
+        let is_answered = self.text.split_once(closing_tag).is_some_and(|(_, answer)| !answer.trim().is_empty());
+        let is_last = !is_answered && closing_tag.starts_with(self.rest.trim());
         if !is_last {
             self.text.truncate(length);
         }

@@ -29,7 +29,9 @@ pub(super) struct GemmaArguments {
 impl GemmaArguments {
     /// Reads the quote token.
     pub fn quote(&mut self, json: &mut String) {
-        if self.string.take().is_none() {
+        if self.string.is_some() {
+            self.string = None;
+        } else {
             self.word.clear();
             self.separate(json);
             self.string = Some(Quoted::ByToken);
@@ -62,12 +64,14 @@ impl GemmaArguments {
                 }
                 ',' => {
                     self.end_word(json);
-                    (self.has_comma, self.expects_key) = (true, self.closers.last() == Some(&'}'));
+                    self.has_comma = true;
+                    self.expects_key = self.closers.last() == Some(&'}');
                 }
                 _ if self.closers.last() == Some(&character) => {
                     self.end_word(json);
                     json.extend(self.closers.pop());
-                    (self.has_comma, self.expects_key) = (false, false);
+                    self.has_comma = false;
+                    self.expects_key = false;
                     if self.closers.is_empty() {
                         return true;
                     }
@@ -80,12 +84,14 @@ impl GemmaArguments {
     }
 
     fn read_in_string(&mut self, character: char, quoted: Quoted, json: &mut String) {
-        let is_plain = character >= ' ' && (quoted != Quoted::ByToken || !['"', '\\'].contains(&character));
-        if is_plain {
-            json.push(character);
+        let is_control = character < ' ';
+        // A JSON string has its quotes and backslashes escaped already.
+        let needs_escape = is_control || (quoted == Quoted::ByToken && ['"', '\\'].contains(&character));
+        if needs_escape {
+            let in_quotes = Value::from(character.to_string()).to_string();
+            json.push_str(&in_quotes[1..in_quotes.len() - 1]);
         } else {
-            let escaped = Value::from(character.to_string()).to_string();
-            json.push_str(&escaped[1..escaped.len() - 1]);
+            json.push(character);
         }
         if let Quoted::AsJson { is_escaped } = quoted {
             let ends = character == '"' && !is_escaped;
@@ -93,8 +99,12 @@ impl GemmaArguments {
         }
     }
 
+    /// Writes the pending comma, if any.
     fn separate(&mut self, json: &mut String) {
-        json.extend(take(&mut self.has_comma).then_some(','));
+        if self.has_comma {
+            json.push(',');
+            self.has_comma = false;
+        }
     }
 
     fn end_word(&mut self, json: &mut String) {

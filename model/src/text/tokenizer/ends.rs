@@ -28,12 +28,15 @@ impl Tokenizer {
         let added = self.encoder.get_added_tokens_decoder();
         let find = |name: &str| {
             let id = self.encoder.token_to_id(name).filter(|id| (*id as usize) < self.vocab_size())?;
-            (added.get(&id)?.special || is_unambiguous(name)).then_some(id)
+            let added_token = added.get(&id)?;
+            (added_token.special || is_unambiguous(name)).then_some(id)
         };
         // In formats with these tokens, `<|end|>` ends only one message, not the whole reply.
         let has_messages = find(harmony::RETURN).or(find("<|flush|>")).is_some();
         let mut names = ALL.concat();
-        names.retain(|name| !has_messages || *name != harmony::END);
+        if has_messages {
+            names.retain(|name| *name != harmony::END);
+        }
         let ends = names.into_iter().filter_map(find).collect();
         self.conventional_ends = ends;
         self

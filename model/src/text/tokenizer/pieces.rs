@@ -9,6 +9,7 @@ impl Tokenizer {
     pub fn encode_in_pieces(&self, text: &str, add_special: bool) -> Result<Vec<u32>, TokenizerError> {
         let mut tokens = self.join_pieces(text, Cuts::PROMPT)?;
         if add_special {
+            // Encode a probe with and without special tokens, to find those that go before and after a text.
             let bare = self.encode("a", false)?;
             let wrapped = self.encode("a", true)?;
             let start = (0..wrapped.len()).find(|at| wrapped[*at..].starts_with(&bare)).unwrap_or_default();
@@ -29,12 +30,13 @@ impl Tokenizer {
                 text = rest;
                 continue;
             }
-            tokens.extend(splicer.next_tokens(encode, |token| self.token_bytes(token).len()).map_err(|error| {
-                match error {
-                    SpliceError::Encode(error) => error,
-                    SpliceError::NoCut => TokenizerError::Encode("the text cannot be cut into pieces".into()),
+            match splicer.next_tokens(encode, |token| self.token_bytes(token).len()) {
+                Ok(next) => tokens.extend(next),
+                Err(SpliceError::Encode(error)) => return Err(error),
+                Err(SpliceError::NoCut) => {
+                    return Err(TokenizerError::Encode("the text cannot be cut into pieces".into()));
                 }
-            })?);
+            }
         }
         Ok(tokens)
     }

@@ -40,6 +40,16 @@ pub(crate) enum SpliceError<E> {
     NoCut,
 }
 
+/// Where a piece ends and the next one begins.
+struct Cut {
+    /// The byte offset at which the next piece starts.
+    start: usize,
+    /// The number of leading tokens of the next piece to skip.
+    skipped: usize,
+    /// The number of tokens to take from this piece.
+    done: usize,
+}
+
 /// Buffers the text that has not been tokenized yet.
 #[derive(Debug)]
 pub(crate) struct Splicer {
@@ -85,22 +95,23 @@ impl Splicer {
         let piece = &self.text[..self.text.floor_char_boundary(piece_bytes)];
         let all = encode(piece)?;
         let tokens = all.get(self.skipped..).unwrap_or_default();
-        let mut lengths = tokens.iter().rev().scan(0, |sum, token| {
+        // Prefer an overlap made of the piece's last tokens, unless they are twice as long as needed.
+        let mut suffix_lengths = tokens.iter().rev().scan(0, |sum, token| {
             *sum += token_len(*token);
             Some(*sum)
         });
-        let whole_tokens = lengths.find(|sum| *sum >= overlap_bytes).filter(|sum| *sum < 2 * overlap_bytes);
-        let starts = (1..=piece.len().saturating_sub(whole_tokens.unwrap_or(overlap_bytes))).rev();
-        let mut cut = (!is_exact).then_some((piece.len(), 0, tokens.len()));
+        let aligned_bytes = suffix_lengths.find(|sum| *sum >= overlap_bytes).filter(|sum| *sum < 2 * overlap_bytes);
+        let starts = (1..=piece.len().saturating_sub(aligned_bytes.unwrap_or(overlap_bytes))).rev();
+        let mut cut = (!is_exact).then_some(Cut { start: piece.len(), skipped: 0, done: tokens.len() });
         for start in starts.filter(|at| piece.is_char_boundary(*at)).take(starts_max) {
             let overlap = encode(&piece[start..])?;
             let shared = tokens.iter().rev().zip(overlap.iter().rev()).take_while(|(one, other)| one == other).count();
             if 2 * shared >= overlap.len() {
-                cut = Some((start, overlap.len() - shared, tokens.len() - shared));
+                cut = Some(Cut { start, skipped: overlap.len() - shared, done: tokens.len() - shared });
                 break;
             }
         }
-        let (start, skipped, done) = cut.ok_or(SpliceError::NoCut)?;
+        let Cut { start, skipped, done } = cut.ok_or(SpliceError::NoCut)?;
         self.text.drain(..start);
         self.skipped = skipped;
         Ok(tokens[..done].to_vec())

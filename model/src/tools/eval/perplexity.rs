@@ -45,10 +45,10 @@ impl TextReport {
         let mean = |of: &dyn Fn(&TextReport) -> f64| {
             reports.iter().map(|report| report.predicted as f64 * of(report)).sum::<f64>() / predicted as f64
         };
-        let of = |each: fn(&Closeness) -> f64| mean(&|report| report.closeness.as_ref().map_or(0.0, each));
+        let mean_closeness = |each: fn(&Closeness) -> f64| mean(&|report| report.closeness.as_ref().map_or(0.0, each));
         let closeness = reports.iter().all(|report| report.closeness.is_some()).then(|| Closeness {
-            kl_divergence: of(|closeness| closeness.kl_divergence),
-            same_top: of(|closeness| closeness.same_top),
+            kl_divergence: mean_closeness(|closeness| closeness.kl_divergence),
+            same_top: mean_closeness(|closeness| closeness.same_top),
         });
         Some(TextReport {
             tokens: sum(|report| report.tokens),
@@ -107,24 +107,25 @@ fn measure(
     let open = |model: &LocalModel| model.engine.open_session(tokens.len());
     let mut session = open(model)?;
     let mut exact_session = exact.map(open).transpose()?;
-    let mut surprise = 0.0f64;
+    let mut negative_log_likelihood = 0.0f64;
     let mut predicted = 0usize;
     let mut closeness = exact_session.is_some().then(Closeness::default);
     let mut count = tokens.len();
     while tokens.len() > 1 {
-        for session in std::iter::once(&mut session).chain(&mut exact_session) {
-            session.truncate(0)?;
+        session.truncate(0)?;
+        if let Some(exact_session) = &mut exact_session {
+            exact_session.truncate(0)?;
         }
         let inputs = &tokens[..tokens.len() - 1];
         let mut targets = tokens[1..].iter();
-        for inputs in inputs.chunks(ROWS_AT_ONCE) {
-            let logits = block_on(session.advance(inputs, Want::All))?.logits;
-            let vocab = logits.len() / inputs.len();
+        for chunk in inputs.chunks(ROWS_AT_ONCE) {
+            let logits = block_on(session.advance(chunk, Want::All))?.logits;
+            let vocab = logits.len() / chunk.len();
             for (row, target) in logits.chunks_exact(vocab).zip(&mut targets) {
-                surprise -= log_probability(row, *target);
+                negative_log_likelihood -= log_probability(row, *target);
             }
             if let Some((exact_session, closeness)) = exact_session.as_mut().zip(closeness.as_mut()) {
-                let exact_logits = block_on(exact_session.advance(inputs, Want::All))?.logits;
+                let exact_logits = block_on(exact_session.advance(chunk, Want::All))?.logits;
                 for (exact_row, row) in exact_logits.chunks_exact(vocab).zip(logits.chunks_exact(vocab)) {
                     closeness.kl_divergence += divergence(exact_row, row);
                     closeness.same_top += f64::from(top(exact_row) == top(row));
@@ -139,7 +140,7 @@ fn measure(
         closeness.kl_divergence /= predicted as f64;
         closeness.same_top /= predicted as f64;
     }
-    let perplexity = (surprise / predicted as f64).exp();
+    let perplexity = (negative_log_likelihood / predicted as f64).exp();
     let passed = perplexity.is_finite() && closeness.is_none_or(|closeness| closeness.kl_divergence.is_finite());
     Ok(TextReport { tokens: count, predicted, window, perplexity, closeness, passed })
 }

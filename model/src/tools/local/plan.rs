@@ -60,14 +60,15 @@ impl MemoryPlan {
             }
         }
 
-        let suits = |tokens: &usize| {
+        let is_acceptable = |tokens: &usize| {
             let needs = with_overhead(*tokens);
             needs.fit_device(budget).is_ok_and(|left| {
                 let is_modest = *tokens <= KV_TOKENS_USUAL || needs.kv <= (needs.kv + left) / KV_SHARE_DIVISOR;
                 options.vram.is_some() || left >= needs.experts || is_modest
             })
         };
-        let default = || shorter_contexts(context).find(suits).or(shorter_contexts(context).last());
+        // The longest acceptable context, or else the shortest.
+        let default = || shorter_contexts(context).find(is_acceptable).or(shorter_contexts(context).last());
         let kv_tokens = options.kv_tokens.or_else(default).unwrap_or(context);
         let needs = with_overhead(kv_tokens);
         let device_experts = needs.fit_device(budget)?;

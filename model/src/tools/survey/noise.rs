@@ -26,8 +26,10 @@ pub(super) fn outputs(kernels: &mut dyn DynKernels, expert: &Gated<Weight>, rows
         let activation = expert.gate.activation();
         let gates = activation.is_gated().then(|| product(kernels, &expert.gate, x, rng));
         let ups = product(kernels, &expert.up, x, rng);
-        let hidden = gates.as_ref().unwrap_or(&ups).iter().zip(&ups).map(|(gate, up)| activate(activation, *gate, *up));
-        outputs.extend(product(kernels, &expert.down, &hidden.collect::<Option<Vec<_>>>()?, rng));
+        // An activation without a gate ignores its `gate` argument.
+        let pairs = gates.as_ref().unwrap_or(&ups).iter().zip(&ups);
+        let hidden = pairs.map(|(gate, up)| activate(activation, *gate, *up)).collect::<Option<Vec<_>>>()?;
+        outputs.extend(product(kernels, &expert.down, &hidden, rng));
     }
     Some(outputs)
 }
@@ -35,6 +37,7 @@ pub(super) fn outputs(kernels: &mut dyn DynKernels, expert: &Gated<Weight>, rows
 /// `W x` with its bias and noise.
 fn product(kernels: &mut dyn DynKernels, weight: &Weight, x: &[f32], rng: &mut ChaCha8Rng) -> Vec<f32> {
     let mut flip = |value: f32| f32::from_bits(value.to_bits() ^ (rng.random::<u32>() << 31));
+    // The rows of `x`, followed by as many rows of `z`, so that one matmul computes both.
     let mut inputs = x.to_vec();
     for block in x.chunks(weight.cols()).flat_map(|row| row.chunks(GROUP)) {
         let mean_square = block.iter().map(|value| value * value).sum::<f32>() / block.len() as f32;

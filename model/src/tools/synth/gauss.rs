@@ -44,7 +44,8 @@ impl Gauss {
         // Each hash word gives four elements, except at the ends.
         while !elements.is_empty() && (!at.is_multiple_of(4) || elements.len() < 4) {
             elements[0].copy_from_slice(pick(word(key, at / 4), at % 4));
-            (elements, at) = (&mut elements[1..], at + 1);
+            elements = &mut elements[1..];
+            at += 1;
         }
         let (fours, rest) = elements.as_chunks_mut::<4>();
         for four in fours {
@@ -90,7 +91,7 @@ fn mix(mut z: u64) -> u64 {
 /// quantile of p and g the density at x, this integrates x' = 1/g and g' = -x by Runge-Kutta, from the median outwards.
 fn upper_quantiles() -> Vec<f64> {
     let step = 1.0 / QUANTILES as f64;
-    // 1 / sqrt(2 pi)
+    // The pair (x, g). At the median, g is 1 / sqrt(2 pi).
     let mut state = (0.0, 0.398_942_280_401_432_7);
     let advance = |(x, g): (f64, f64), d: f64| {
         let slope = |x: f64, g: f64| (1.0 / g, -x);

@@ -1,6 +1,6 @@
 //! The data summary shown before training. Each function returns paragraphs: a heading and indented lines.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coel_model::text::tokenizer::Tokenizer;
 
@@ -9,18 +9,23 @@ use super::{Dataset, Example};
 /// The files that are used, and those that are not.
 pub(crate) fn files(training: &Dataset, validation: Option<&Dataset>) -> Vec<String> {
     let used = |(file, count): (&str, usize)| format!("{file} ({})", records(count));
-    let mut skipped: Vec<_> =
-        training.skipped.iter().chain(validation.iter().flat_map(|dataset| &dataset.skipped)).collect();
     // A file of a folder may also have been given directly, or for validation.
-    let mut listed: BTreeMap<_, _> = training.files().chain(validation.into_iter().flat_map(Dataset::files)).collect();
-    skipped.retain(|&(file, _)| listed.insert(file.as_str(), 0).is_none());
+    let used_files = training.files().chain(validation.into_iter().flat_map(Dataset::files));
+    let mut listed: BTreeSet<&str> = used_files.map(|(file, _)| file).collect();
+    let mut skipped = Vec::new();
+    for (file, why) in training.skipped.iter().chain(validation.iter().flat_map(|dataset| &dataset.skipped)) {
+        let is_new = listed.insert(file.as_str());
+        if is_new {
+            skipped.push(format!("{file} ({why})"));
+        }
+    }
     let paragraphs = [
         paragraph("Training data:", training.files().map(used)),
         match validation {
             Some(dataset) => paragraph("Validation data:", dataset.files().map(used)),
             None => Some("Validation data: held out from the training data.".into()),
         },
-        paragraph("Files left out:", skipped.iter().map(|(file, why)| format!("{file} ({why})"))),
+        paragraph("Files left out:", skipped.into_iter()),
     ];
     paragraphs.into_iter().flatten().collect()
 }
@@ -41,7 +46,9 @@ pub(super) fn marked(example: &Example, tokenizer: &Tokenizer) -> String {
     let mut bytes = Vec::new();
     let mut position = 0;
     for (end, mark) in example.trained.iter().flat_map(|range| [(range.start, "«"), (range.end, "»")]) {
-        example.tokens[position..end].iter().for_each(|token| bytes.extend_from_slice(tokenizer.token_bytes(*token)));
+        for token in &example.tokens[position..end] {
+            bytes.extend_from_slice(tokenizer.token_bytes(*token));
+        }
         bytes.extend_from_slice(mark.as_bytes());
         position = end;
     }

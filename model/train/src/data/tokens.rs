@@ -81,7 +81,9 @@ impl<'a> Encoder<'a> {
                 overlong += usize::from(examples.iter().any(|example| example.tokens.len() > self.length_max));
                 Ok(vec![self.limited(examples)?])
             });
-            left_out.into_inner().into_iter().for_each(|what| *self.left_out.entry(what).or_default() += 1);
+            for what in left_out.into_inner() {
+                *self.left_out.entry(what).or_default() += 1;
+            }
             match encoded {
                 Ok(encoded) => groups.extend(encoded.into_iter().filter(|group| !group.is_empty())),
                 Err(error) => {
@@ -101,7 +103,10 @@ impl<'a> Encoder<'a> {
             ));
         }
         for file in &dataset.named_splits {
-            self.notes.push(format!("{file} is named like a held-out split, but is used as {what} data. Give its folder instead to keep the splits apart."));
+            self.notes.push(format!(
+                "{file} is named like a held-out split, but is used as {what} data. Give its folder instead to keep \
+                 the splits apart."
+            ));
         }
         groups
     }
@@ -154,7 +159,11 @@ impl<'a> Encoder<'a> {
     /// shorter windows.
     fn document(&self, text: &str, records: usize) -> Result<Vec<Vec<Example>>, EncodeError> {
         let mut tokens = self.plain(text)?;
-        tokens.extend(self.end().filter(|end| tokens.last() != Some(end)));
+        if let Some(end) = self.end()
+            && tokens.last() != Some(&end)
+        {
+            tokens.push(end);
+        }
         let window = if records < WINDOWS_MIN {
             (tokens.len() * records / WINDOWS_MIN).clamp(WINDOW_TOKENS_MIN, WINDOW_TOKENS_MAX)
         } else {
@@ -169,10 +178,7 @@ impl<'a> Encoder<'a> {
         let start = tokens.len().max(1);
         tokens.extend(self.continuation(&tokenizer.plain(prompt), &tokenizer.plain(completion))?);
         tokens.extend(self.end());
-        match tokens.len() > start {
-            true => Ok(Example::after(start, tokens)),
-            false => Err(EncodeError::NoTargets),
-        }
+        if tokens.len() > start { Ok(Example::after(start, tokens)) } else { Err(EncodeError::NoTargets) }
     }
 
     /// One example for all `trained` turns, or several if the template renders earlier turns differently from how they
@@ -209,18 +215,21 @@ impl<'a> Encoder<'a> {
             }
         });
         try_without("the text beside tool calls", &|chat| {
-            chat.messages
-                .iter_mut()
-                .filter(|message| !message.calls.is_empty())
-                .for_each(|message| message.content.clear());
+            for message in &mut chat.messages {
+                if !message.calls.is_empty() {
+                    message.content.clear();
+                }
+            }
         });
         for (what, is_trained) in
             [("reasoning while thinking is off", true), ("the reasoning of untrained turns", false)]
         {
             try_without(what, &|chat| {
-                let turns =
-                    chat.messages.iter_mut().enumerate().filter(|(index, _)| trained.contains(index) == is_trained);
-                turns.for_each(|(_, message)| message.reasoning = None);
+                for (index, message) in chat.messages.iter_mut().enumerate() {
+                    if trained.contains(&index) == is_trained {
+                        message.reasoning = None;
+                    }
+                }
             });
         }
         for name in conversation.variables.keys() {
@@ -235,8 +244,8 @@ impl<'a> Encoder<'a> {
     fn with_reasoning(&self, prompt: &str, reply: String, message: &Message) -> String {
         let [opening, closing] = self.text.think_tags();
         let (inline, answer) = message.content.split_once(THINK_CLOSE).unwrap_or(("", &message.content));
-        let reasoning =
-            message.reasoning.as_deref().unwrap_or(inline.trim_start().trim_start_matches(THINK_OPEN)).trim();
+        let inline_reasoning = inline.trim_start().trim_start_matches(THINK_OPEN);
+        let reasoning = message.reasoning.as_deref().unwrap_or(inline_reasoning).trim();
         let shown = without_breaks(&reply);
         // Search only before the answer, since the answer or the template's closing text may contain a short reasoning
         // by chance.
@@ -278,8 +287,8 @@ impl<'a> Encoder<'a> {
             _ => (prompt.as_str(), String::new()),
         };
         if let Some(rest) = whole.strip_prefix(before) {
-            let mut reply =
-                self.continuation(&prompt, &self.with_reasoning(&prompt, format!("{thought}{rest}"), message))?;
+            let reply_text = self.with_reasoning(&prompt, format!("{thought}{rest}"), message);
+            let mut reply = self.continuation(&prompt, &reply_text)?;
             if let Some(end) = reply.iter().position(|token| tokenizer.is_eos(*token)) {
                 reply.truncate(end + 1);
                 return Ok((self.tokens(&prompt, false)?, reply));
@@ -295,7 +304,8 @@ impl<'a> Encoder<'a> {
             _ => message.content.as_str(),
         };
         let content = tokenizer.plain(content);
-        let mut reply = self.continuation(&prompt, &self.with_reasoning(&prompt, thought + &content, message))?;
+        let reply_text = self.with_reasoning(&prompt, thought + &content, message);
+        let mut reply = self.continuation(&prompt, &reply_text)?;
         let template_end = self.tokens(&whole, false)?.into_iter().rfind(|token| tokenizer.is_eos(*token));
         reply.extend(template_end.or(self.end()));
         Ok((self.tokens(&prompt, false)?, reply))

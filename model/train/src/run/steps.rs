@@ -82,11 +82,14 @@ impl Run {
         let layers = self.spec.layers();
         let start = |layer| self.job.from.as_ref().and_then(|from| from.layer(layer)).cloned().unwrap_or_default();
         let state = |weights: LayerAdapter| LayerState { weights, moments: None };
-        (0..layers.len()).try_for_each(|layer| pipeline.load(layer, state(start(layer))))?;
+        for layer in 0..layers.len() {
+            pipeline.load(layer, state(start(layer)))?;
+        }
         pipeline.fit(examples.longest())?;
 
         let mut routing = pipeline.no_routing();
-        if (1..100).contains(&settings.expert_share) && routing.iter().any(|layer| !layer.mass.is_empty()) {
+        let trains_some_experts = (1..100).contains(&settings.expert_share);
+        if trains_some_experts && routing.iter().any(|layer| !layer.mass.is_empty()) {
             tell(Event::Phase("Choosing experts"));
             let order = plan::shuffled(examples.training.len(), settings.seed, Purpose::Training, 0);
             let sample: Vec<_> = order.into_iter().map(|index| &examples.training[index]).collect();
@@ -146,7 +149,8 @@ impl Run {
         let mut saved = Instant::now();
         for step in first..=steps {
             let is_due = step % validation_period == 0 || step == steps;
-            if is_due && progress.report.validation_losses.last().is_none_or(|(last, _)| *last < step) {
+            let is_validated = progress.report.validation_losses.last().is_some_and(|(last, _)| *last >= step);
+            if is_due && !is_validated {
                 let loss = pipeline.mean_loss(&self.examples.validation, Pass::Evaluate)?;
                 progress.report.validation_losses.push((step, loss));
                 progress.report.validation_loss.after = loss;
@@ -189,8 +193,8 @@ impl Run {
         let started = Instant::now();
         let new =
             plan::batch(settings, examples.training.len(), step).into_iter().map(|index| &examples.training[index]);
-        let replay_count =
-            (settings.batch_size.min(examples.training.len()) * usize::from(settings.replay)).div_ceil(100);
+        let batch_size = settings.batch_size.min(examples.training.len());
+        let replay_count = (batch_size * usize::from(settings.replay)).div_ceil(100);
         let replayed = plan::cycle(examples.replay.len(), replay_count, step).map(|index| &examples.replay[index]);
         let batch: Vec<&Example> = new.chain(replayed).collect();
         let targets: usize = batch.iter().map(|example| example.target_count()).sum();
@@ -246,7 +250,7 @@ impl Run {
         self.progress = progress.clone();
         self.is_saved = true;
         let svg = plot::svg(&progress.report);
-        Ok(atomic_file::write_file(&self.dir, PLOT, |file| file.write_all(svg.as_bytes()))
-            .map_err(fault::at(&self.dir))?)
+        let written = atomic_file::write_file(&self.dir, PLOT, |file| file.write_all(svg.as_bytes()));
+        Ok(written.map_err(fault::at(&self.dir))?)
     }
 }

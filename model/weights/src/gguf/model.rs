@@ -118,10 +118,8 @@ pub fn check_gguf_architecture(prefix: &[u8]) -> Result<(), ArchitectureError> {
 }
 
 fn check_vocabulary(metadata: &Metadata, rows: usize) -> Result<(), ModelError> {
-    match metadata.get_strings("tokenizer.ggml.tokens")?.map_or(0, <[String]>::len) {
-        tokens if tokens > rows => Err(ModelError::Vocabulary { rows, tokens }),
-        _ => Ok(()),
-    }
+    let tokens = metadata.get_strings("tokenizer.ggml.tokens")?.map_or(0, <[String]>::len);
+    if tokens > rows { Err(ModelError::Vocabulary { rows, tokens }) } else { Ok(()) }
 }
 
 /// Checks that `file`, a whole GGUF file in memory, is a model that [`Checkpoint`](crate::checkpoint::Checkpoint)

@@ -59,7 +59,8 @@ impl Writer {
             metadata.insert("split.count", shards);
             metadata.insert("split.tensors.count", self.tensors.len() as i32);
             let path = dir.join(format!("{stem}-{:05}-of-{shards:05}.gguf", shard + 1));
-            fs::write(&path, file(&metadata, &self.tensors[start(shard)..start(shard + 1)])).map(|()| path)
+            let tensors = &self.tensors[start(shard)..start(shard + 1)];
+            fs::write(&path, file(&metadata, tensors)).map(|()| path)
         };
         (0..shards).map(write).collect()
     }
@@ -119,7 +120,11 @@ impl Out {
             Stored::Numbers(kind, bytes) => self.array(*kind, bytes.len() / kind.size().unwrap_or(1)).raw(bytes),
             Stored::String(text) => self.u32(Kind::String as u32).string(text),
             Stored::Strings(texts) => {
-                texts.iter().fold(self.array(Kind::String, texts.len()), |out, text| out.string(text))
+                self.array(Kind::String, texts.len());
+                for text in texts {
+                    self.string(text);
+                }
+                self
             }
             Stored::Nested => self.array(Kind::Array, 0),
         }

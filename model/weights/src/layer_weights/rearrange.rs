@@ -30,7 +30,8 @@ fn select_lanes(cells: &[u8], size: usize, groups: usize, rows: &[usize]) -> Vec
         for group in 0..groups {
             let cell = |row: usize| (row / BLOCK_ROWS * groups + group) * size;
             let nibbles = (0..NIBBLES).step_by(4 * BLOCK_ROWS).map(|start| (start, 4));
-            for (start, bytes) in nibbles.chain((size > NIBBLES).then_some((NIBBLES, 2))) {
+            let constants = (size > NIBBLES).then_some((NIBBLES, 2));
+            for (start, bytes) in nibbles.chain(constants) {
                 let at = |row: usize| cell(row) + start + row % BLOCK_ROWS * bytes;
                 selected[at(to)..][..bytes].copy_from_slice(&cells[at(from)..][..bytes]);
             }
@@ -71,7 +72,10 @@ fn transpose_fp8_runs(matrix: &Matrix, run: usize) -> Option<Matrix> {
         run.is_multiple_of(*height) && (0..rows).all(|row| scales.of_row(row) == scales.of_row(row - row % height))
     };
     let height = [128, 64, 32].into_iter().find(is_block)?;
-    let width = Some(scales.block()[1]).filter(|width| cols.is_multiple_of(*width))?;
+    let [_, width] = scales.block();
+    if !cols.is_multiple_of(width) {
+        return None;
+    }
     let mut bytes = vec![0; rows * cols];
     let mut values = Vec::new();
     for (first, to) in (0..rows).step_by(run).zip(bytes.chunks_mut(run * cols)) {
@@ -86,7 +90,8 @@ fn transpose_fp8_runs(matrix: &Matrix, run: usize) -> Option<Matrix> {
 /// Transposes `[rows, cols]` values of `SIZE` bytes, a band of rows at a time so that reads stay in the cache.
 fn transpose<const SIZE: usize>(from: &[u8], to: &mut [u8], rows: usize, cols: usize) {
     const BAND: usize = 32;
-    let (from, to) = (from.as_chunks::<SIZE>().0, to.as_chunks_mut::<SIZE>().0);
+    let (from, _) = from.as_chunks::<SIZE>();
+    let (to, _) = to.as_chunks_mut::<SIZE>();
     for first in (0..rows).step_by(BAND) {
         for col in 0..cols {
             for row in first..rows.min(first + BAND) {

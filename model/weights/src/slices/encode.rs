@@ -156,7 +156,8 @@ impl Encoder {
 ///
 /// `None` if its columns are not a multiple of [`GROUP`].
 pub fn slice_matrix(matrix: &Matrix, precision: Precision) -> Option<Result<Sliced, EncodeError>> {
-    let (rows, cols) = (matrix.rows(), matrix.cols());
+    let rows = matrix.rows();
+    let cols = matrix.cols();
     let cells = cells(rows, cols)?;
     let groups = cols / GROUP;
     let keeps_refine = precision != Precision::Q4;

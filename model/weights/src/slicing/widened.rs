@@ -77,6 +77,7 @@ impl ReadAt for Widened<'_> {
 
     fn check_unchanged(&self, file: usize) -> Result<(), SourceError> {
         let own = self.checkpoint.weight_files().len();
+        // A virtual file may come from any of the checkpoint's own files.
         let mut files = if file < own { file..file + 1 } else { 0..own };
         files.try_for_each(|file| self.files.check_unchanged(file))
     }

@@ -163,7 +163,7 @@ async fn collect(
     let mut length = 0;
     let mut pace = Pace { since: Instant::now(), length: 0 };
     let mut charge: Option<BodyCharge> = None;
-    let patience = 2 * stall;
+    let memory_timeout = 2 * stall;
     let overloaded = || ApiError::overloaded("other requests use the memory for request bodies; try again in a moment");
     let refusal = loop {
         let is_small = matches!(arrival, Arrival::Small);
@@ -181,7 +181,7 @@ async fn collect(
         let expected = announced.max(length).min(BODY_BYTES_MAX);
         match &mut charge {
             None if length > SMALL_BYTES => {
-                let Ok(admitted) = timeout(patience, turns.admit(expected)).await else { break overloaded() };
+                let Ok(admitted) = timeout(memory_timeout, turns.admit(expected)).await else { break overloaded() };
                 charge = Some(admitted);
                 buffer.bytes.reserve_exact(expected - buffer.bytes.len());
             }
@@ -189,13 +189,17 @@ async fn collect(
             Some(charge) if charge.bytes() < expected as u64 => charge.resize(expected.next_power_of_two() as u64),
             _ => {}
         }
-        let grown = timeout(patience, turns.grow(&mut arrival, length.min(BODY_BYTES_MAX))).await;
+        let grown = timeout(memory_timeout, turns.grow(&mut arrival, length.min(BODY_BYTES_MAX))).await;
         let Ok(has_waited) = grown else { break overloaded() };
         if has_waited || is_small {
             pace = Pace { since: Instant::now(), length };
         }
         // Images cannot be dropped from compressed bytes.
-        if (length > BODY_BYTES_MAX && encoding != ContentEncoding::Plain) || buffer.write_all(&frame).is_err() {
+        if length > BODY_BYTES_MAX && encoding != ContentEncoding::Plain {
+            break too_large();
+        }
+        let written = buffer.write_all(&frame);
+        if written.is_err() {
             break too_large();
         }
     };

@@ -540,7 +540,7 @@ mod tests {
             slot.taken.answering.begin();
         }
         assert!(open.enter(3).is_none(), "all are being answered");
-        drop(Ended(fourth.taken.answering.clone()));
+        drop(Ended { answering: fourth.taken.answering.clone() });
         assert!(open.enter(3).is_none(), "the end of its response is not written yet");
         fourth.taken.answering.flushed();
         assert!(open.enter(3).is_some() && fourth.taken.evicted.is_cancelled());

@@ -65,6 +65,7 @@ impl<'a> Rewriter<'a> {
     fn bounds(&mut self, node: &mut Node<'a>, closed: &str, open: &str, outward: f64) -> Result<(), GrammarError> {
         let inclusive = node.take(closed);
         let exclusive = node.take(open);
+        // For each bound: its keyword in the source, the keyword to write, and its value.
         let given = match exclusive {
             // Draft 4 and OpenAPI 3.0.
             Some(Value::Bool(is_open)) => {
@@ -82,7 +83,8 @@ impl<'a> Rewriter<'a> {
             } else {
                 // Converting a bound this large to f64 may have rounded it outward, so move it inward. Store it as an
                 // integer: a tool's schema is serialized as text, where only an integer stays exact.
-                node.set(closed, if outward > 0.0 { bound.next_down() } else { bound.next_up() } as i64);
+                let inward = if outward > 0.0 { bound.next_down() } else { bound.next_up() };
+                node.set(closed, inward as i64);
             }
         }
         Ok(())
@@ -97,20 +99,23 @@ fn is_exact(integer: &Value) -> bool {
 /// is less than 1 away.
 fn exclude_whole_bound(node: &mut Node, keyword: &str, opposites: [&str; 2]) {
     let number = |keyword: &str| node.own.get(keyword).and_then(Value::as_f64);
-    let (Some(bound), Some(other)) = (number(keyword), opposites.into_iter().find_map(number)) else { return };
-    if bound.fract() == 0.0 && (other - bound).abs() < 1.0 && (other > bound) == (keyword == "exclusiveMinimum") {
+    let Some(bound) = number(keyword) else { return };
+    let Some(other) = opposites.into_iter().find_map(number) else { return };
+    let is_lower_bound = keyword == "exclusiveMinimum";
+    let is_ordered = (other > bound) == is_lower_bound;
+    if bound.fract() == 0.0 && (other - bound).abs() < 1.0 && is_ordered {
         node.set(keyword, bound + (other - bound) / f64::from(1 << 30));
     }
 }
 
 /// The range of OpenAPI's integer formats.
 fn integer_format(format: &str) -> Option<(i64, i64)> {
-    let bits =
-        format.trim_start_matches('u').strip_prefix("int")?.parse().ok().filter(|bits| (8..=64).contains(bits))?;
-    let (lowest, end) = match format.starts_with('u') {
-        true => (0.0, 2f64.powi(bits)),
-        false => (-(2f64.powi(bits - 1)), 2f64.powi(bits - 1)),
-    };
+    let digits = format.trim_start_matches('u').strip_prefix("int")?;
+    let bits = digits.parse::<i32>().ok().filter(|bits| (8..=64).contains(bits))?;
+    let is_unsigned = format.starts_with('u');
+    // `end` is exclusive.
+    let end = 2f64.powi(if is_unsigned { bits } else { bits - 1 });
+    let lowest: f64 = if is_unsigned { 0.0 } else { -end };
     let most = BOUND_MAX.next_down();
     (end <= BOUND_MAX).then_some((lowest.max(-most) as i64, (end - 1.0).min(most) as i64))
 }

@@ -87,7 +87,8 @@ fn ngrams(source: &Source) -> Result<Value, SettingError> {
     }
     let size = keys.size("ple.ngram_size")?;
     let heads_per_ngram = keys.size("ple.heads_per_ngram")?;
-    let (rows, cols) = (table.side(NGRAM_TABLE, 1)?, table.side(NGRAM_TABLE, 0)?);
+    let rows = table.side(NGRAM_TABLE, 1)?;
+    let cols = table.side(NGRAM_TABLE, 0)?;
     let heads = (size - 1) * heads_per_ngram;
     Ok(json!({
         "ple_layer_ids": [keys.list("ple.layers", 1)?[0] + 1],

@@ -73,7 +73,7 @@ impl Chat {
         let has_results = blocks.iter().any(|block| block["type"] == "tool_result");
         // Allow attachments that come from a tool. Claude Code puts a file that a tool has read next to the tool's
         // result, and other agents put it in the following user message.
-        let may_attach = has_results || role == "user" && tool_result::precedes(&self.messages);
+        let may_attach = has_results || (role == "user" && tool_result::precedes(&self.messages));
         let mut turn = Message::new(role, "");
         let mut thoughts = String::new();
         let mut has_omitted = false;
@@ -84,9 +84,10 @@ impl Chat {
                 continue;
             }
             let kind = block["type"].as_str().unwrap_or_default();
-            let has_text = kind == "search_result"
-                || kind == "document" && matches!(block["source"]["type"].as_str(), Some("text" | "content"));
-            if has_text || may_attach && tool_result::is_attachment(kind) {
+            let is_text_document =
+                kind == "document" && matches!(block["source"]["type"].as_str(), Some("text" | "content"));
+            let has_text = kind == "search_result" || is_text_document;
+            if has_text || (may_attach && tool_result::is_attachment(kind)) {
                 let separator = if turn.content.is_empty() || turn.content.ends_with('\n') { "" } else { "\n" };
                 turn.content.extend([separator, &tool_result::placeholder(&block, &path, &self.ignored), "\n"]);
                 continue;
@@ -114,8 +115,8 @@ impl Chat {
                     let path = block.path("content");
                     let content = block.take("content").unwrap_or_else(|| "".into());
                     let content = tool_result::text(content, &path, &self.ignored, &mut self.images)?;
-                    self.messages
-                        .push(Message { call_id: block.string("tool_use_id")?, ..Message::new("tool", content) });
+                    let call_id = block.string("tool_use_id")?;
+                    self.messages.push(Message { call_id, ..Message::new("tool", content) });
                 }
                 other if tool_result::is_content(other) && !has_results => {
                     return Err(self.images.refusal(other, &block.path("type")));
@@ -130,7 +131,7 @@ impl Chat {
         turn.reasoning = (!thoughts.is_empty()).then_some(thoughts);
         let is_empty = turn.content.is_empty() && turn.calls.is_empty();
         // Tool results became messages of their own, and a system message may have had only omitted blocks.
-        let drops_if_empty = has_results || has_omitted && role == "system";
+        let drops_if_empty = has_results || (has_omitted && role == "system");
         if !(is_empty && drops_if_empty) {
             self.messages.push(turn);
         }
@@ -150,13 +151,14 @@ impl Chat {
     fn join_final_replies(&mut self) {
         let is_piece = |message: &&Message| message.role == "assistant" && message.calls.is_empty();
         let start = self.messages.len() - self.messages.iter().rev().take_while(is_piece).count();
-        let pieces = self.messages.split_off(start);
-        self.messages.extend(pieces.into_iter().reduce(|mut reply, piece| {
+        let mut pieces = self.messages.split_off(start).into_iter();
+        let Some(mut reply) = pieces.next() else { return };
+        for piece in pieces {
             reply.content.push_str(&piece.content);
             if let Some(reasoning) = piece.reasoning {
                 reply.reasoning.get_or_insert_default().push_str(&reasoning);
             }
-            reply
-        }));
+        }
+        self.messages.push(reply);
     }
 }
