@@ -142,7 +142,8 @@ impl ImagePrompt {
             for grid in grids {
                 let start = positions.next().ok_or_else(mismatch)?;
                 let len = grid.rows * grid.columns;
-                if positions.by_ref().take(len - 1).ne(start + 1..start + len) {
+                let is_contiguous = positions.by_ref().take(len - 1).eq(start + 1..start + len);
+                if !is_contiguous {
                     return Err(mismatch());
                 }
                 spans.push(ImageSpan { start, grid: [grid.rows, grid.columns], key, first_row });

@@ -112,7 +112,9 @@ impl Answer {
 impl SampleQuery {
     /// The number of top logits that decide the token. `None` if all are needed.
     fn top(&self) -> Option<usize> {
-        self.params.top().filter(|_| self.masks.iter().all(Option::is_none) && self.logprobs.is_none())
+        let top = self.params.top()?;
+        let needs_all = self.masks.iter().any(Option::is_some) || self.logprobs.is_some();
+        if needs_all { None } else { Some(top) }
     }
 
     fn is_window(&self) -> bool {
@@ -123,9 +125,11 @@ impl SampleQuery {
     fn answer(&self, tokens: &[u32], rows: &[Advanced]) -> Result<Answer, QueryError> {
         let count = rows.len();
         let wanted = self.masks.len();
-        let Some(first) = (tokens.len() + 1).checked_sub(count).filter(|_| count == wanted) else {
+        if count != wanted || count > tokens.len() + 1 {
             return malformed(format!("{count} rows of logits and {} tokens for a window of {wanted}", tokens.len()));
-        };
+        }
+        // The number of tokens that the first row's logits follow.
+        let first = tokens.len() + 1 - count;
         if !self.is_window() {
             return self.choose(tokens, &rows[0], self.masks[0].as_ref()).map(Answer::Token);
         }
@@ -220,8 +224,12 @@ impl Query {
     /// The position and the token from which to propose drafts, if the query asks for any. `sequence_len` is the length
     /// of the sequence including the window.
     pub fn proposal_point(&self, sequence_len: usize, verdict: &Verdict) -> Option<(usize, u32)> {
-        let last = verdict.choices.last().filter(|_| self.proposals() > 0)?;
-        Some((sequence_len.checked_sub(self.rows())? + verdict.choices.len(), last.token))
+        if self.proposals() == 0 {
+            return None;
+        }
+        let last = verdict.choices.last()?;
+        let window_start = sequence_len.checked_sub(self.rows())?;
+        Some((window_start + verdict.choices.len(), last.token))
     }
 
     /// The [`Verify`] request that yields the logits for [`answer_rows`](Self::answer_rows). The first `verified`
@@ -308,7 +316,10 @@ impl Query {
     fn validate(&self) -> Result<(), QueryError> {
         let top = match self {
             Self::Nothing => 0,
-            Self::Sample(sample) => sample.params.check(&Ranges::SUPPORTED).map(|()| sample.logprobs.unwrap_or(0))?,
+            Self::Sample(sample) => {
+                sample.params.check(&Ranges::SUPPORTED)?;
+                sample.logprobs.unwrap_or(0)
+            }
             Self::Score { targets, .. } if targets.is_empty() => return malformed("no targets to score"),
             Self::Score { top, .. } => *top,
         };
@@ -320,10 +331,11 @@ impl Query {
 }
 
 fn check_logprobs(logprobs: &Logprobs, top: usize, vocab: usize) -> Result<(), QueryError> {
-    match logprobs.top.len() {
-        count if count > top => malformed(format!("{count} alternatives, but {top} were requested")),
-        _ => check_tokens(logprobs.top.iter().map(|(token, _)| *token), vocab),
+    let count = logprobs.top.len();
+    if count > top {
+        return malformed(format!("{count} alternatives, but {top} were requested"));
     }
+    check_tokens(logprobs.top.iter().map(|(token, _)| *token), vocab)
 }
 
 fn check_tokens(tokens: impl IntoIterator<Item = u32>, vocab: usize) -> Result<(), QueryError> {

@@ -52,8 +52,11 @@ impl LocalModel {
         for (_, view) in trunk.iter() {
             id.update(&view.bytes.as_slice()[..view.bytes.len().min(SAMPLE_BYTES)]);
         }
-        let experts = layout::experts(spec.config()).map(|id| folder.expert(id, precision));
-        let tensors = Tensors::merge([Ok(trunk)].into_iter().chain(experts).collect::<Result<Vec<_>, _>>()?)?;
+        let mut parts = vec![trunk];
+        for expert in layout::experts(spec.config()) {
+            parts.push(folder.expert(expert, precision)?);
+        }
+        let tensors = Tensors::merge(parts)?;
         tensors.release();
         let text = lenient_text_model(spec.config(), &files.into_iter().collect())?;
         Ok(Self { spec, text, id: id.finalize().to_string(), tensors })
@@ -83,10 +86,10 @@ impl LocalModel {
         let spec = &self.spec;
         let layers = 0..self.spec.layers().len();
         let bytes = |part: Part| self.tensors.select(part.tensors(spec).iter().map(String::as_str)).data_bytes();
-        let packed =
-            layers.clone().map(|layer| lent_bytes(spec, bytes(Part::Layer(layer)))).fold(bytes(Part::Head), u64::max);
+        let layer_bytes = layers.clone().map(|layer| lent_bytes(spec, bytes(Part::Layer(layer))));
+        let largest_part = layer_bytes.fold(bytes(Part::Head), u64::max);
         let estimate = Memory::estimate(spec, device, ROWS_PREFERRED, 1, 1);
-        let fixed = resident_bytes + RESERVE_BYTES + packed + estimate.head + run.scratch_bytes();
+        let fixed = resident_bytes + RESERVE_BYTES + largest_part + estimate.head + run.scratch_bytes();
         let memory = memory.unwrap_or_else(|| system::memory_bytes() / 2);
         let enough = (fixed + VARIATION_BYTES).saturating_add(run.worker_bytes_max(device));
         let Some(left) = memory.checked_sub(fixed) else {

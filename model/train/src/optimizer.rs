@@ -58,8 +58,8 @@ impl Update {
         let step_size = (rate / correction(BETA1)) as f32;
         let root = correction(BETA2).sqrt() as f32;
         let kept = (1.0 - rate * self.weight_decay) as f32;
-        for ((weight, gradient), (first, second)) in weights.iter_mut().zip(gradient).zip(first.iter_mut().zip(second))
-        {
+        let moments = first.iter_mut().zip(second);
+        for ((weight, gradient), (first, second)) in weights.iter_mut().zip(gradient).zip(moments) {
             let gradient = std::mem::take(gradient) * self.gradient_scale;
             *first += (gradient - *first) * (1.0 - BETA1) as f32;
             *second += (gradient * gradient - *second) * (1.0 - BETA2) as f32;
@@ -82,7 +82,9 @@ pub(crate) fn squared_norm(gradient: &LayerAdapter) -> f64 {
 fn schedule(step: usize, steps: usize) -> f64 {
     let step = step as f64;
     let steps = steps as f64;
-    ((step + 1.0) / (steps * WARM_UP).ceil()).min((steps - step) / (steps * DECAY)).min(1.0)
+    let warm_up = (step + 1.0) / (steps * WARM_UP).ceil();
+    let decay = (steps - step) / (steps * DECAY);
+    warm_up.min(decay).min(1.0)
 }
 
 #[cfg(test)]

@@ -84,9 +84,10 @@ impl Settings {
             ("validation-share", self.validation_share.into(), 1, 50),
             ("max-length", self.max_length, 8, 1 << 20),
         ];
-        if let Some((flag, value, min, max)) = counts.iter().find(|(_, value, min, max)| !(min..=max).contains(&value))
-        {
-            return Err(format!("--{flag} must be between {min} and {max}, not {value}"));
+        for (flag, value, min, max) in counts {
+            if !(min..=max).contains(&value) {
+                return Err(format!("--{flag} must be between {min} and {max}, not {value}"));
+            }
         }
         for (flag, value, may_be_zero) in [
             ("alpha", self.alpha().into(), false),
@@ -97,7 +98,8 @@ impl Settings {
             ("kl-weight", self.kl_weight, true),
             ("lm-weight", self.lm_weight, true),
         ] {
-            if !(value.is_finite() && (value > 0.0 || may_be_zero && value == 0.0)) {
+            let is_in_range = if may_be_zero { value >= 0.0 } else { value > 0.0 };
+            if !value.is_finite() || !is_in_range {
                 let range = if may_be_zero { "0 or more" } else { "above 0" };
                 return Err(format!("--{flag} must be a finite number, {range}, not {value}"));
             }

@@ -25,8 +25,10 @@ impl TemporaryFile {
     /// Creates `name` in `dir`, under a temporary name.
     pub(crate) fn new(dir: &Path, name: &str) -> io::Result<Self> {
         let path = dir.join(format!("{name}.partial"));
-        if name.contains('/') {
-            path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        if name.contains('/')
+            && let Some(parent) = path.parent()
+        {
+            fs::create_dir_all(parent)?;
         }
         let file = File::create(&path)?;
         Ok(Self { path, file: Some(BufWriter::with_capacity(BUFFER_BYTES, file)), hasher: blake3::Hasher::new() })
@@ -47,7 +49,9 @@ impl TemporaryFile {
         durable::sync_ordered(self.writer().get_ref())?;
         durable::rename(&self.path, name)?;
         self.file = None;
-        name.parent().map_or(Ok(()), durable::sync_folder)?;
+        if let Some(parent) = name.parent() {
+            durable::sync_folder(parent)?;
+        }
         Ok(self.checksum())
     }
 }

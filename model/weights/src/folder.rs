@@ -31,9 +31,10 @@ impl ModelFolder {
     /// Opens `dir`: a folder of slices if it has a `slices.json`, otherwise a checkpoint or a GGUF file.
     pub fn open(dir: &Path) -> Result<Self, LoadError> {
         let dir = folder_of(dir);
-        match SlicedFolder::is_one(dir) {
-            true => SlicedFolder::open(dir).map(Self::Sliced),
-            false => Checkpoint::open(dir).map(Self::Checkpoint),
+        if SlicedFolder::is_one(dir) {
+            SlicedFolder::open(dir).map(Self::Sliced)
+        } else {
+            Checkpoint::open(dir).map(Self::Checkpoint)
         }
     }
 

@@ -83,8 +83,13 @@ impl StopFilter {
         let rest = self.held.split_off(length);
         let mut text = std::mem::replace(&mut self.held, rest);
         let count = self.hidden.partition_point(|name| name.start < length);
-        self.hidden.drain(..count).rev().for_each(|name| text.replace_range(name, ""));
-        self.hidden.iter_mut().for_each(|name| *name = name.start - length..name.end - length);
+        // In reverse, so that the earlier ranges stay valid.
+        for name in self.hidden.drain(..count).rev() {
+            text.replace_range(name, "");
+        }
+        for name in &mut self.hidden {
+            *name = name.start - length..name.end - length;
+        }
         text
     }
 

@@ -43,7 +43,7 @@ pub struct PromptReport {
 /// Totals of one setting.
 #[derive(Clone, Default)]
 struct Totals {
-    surprise: f64,
+    negative_log_likelihood: f64,
     closeness: Closeness,
     bytes: u64,
     rows: ReducedRows,
@@ -90,7 +90,7 @@ pub fn eval_prompts(
                 let mut targets = expected.chunks_exact(vocab).zip(rest);
                 let mut score = |logits: &[f32]| {
                     for (row, (expected, token)) in logits.chunks_exact(vocab).zip(&mut targets) {
-                        totals.surprise -= log_probability(row, *token);
+                        totals.negative_log_likelihood -= log_probability(row, *token);
                         totals.closeness.kl_divergence += divergence(expected, row);
                         totals.closeness.same_top += f64::from(top(expected) == top(row));
                     }
@@ -104,10 +104,11 @@ pub fn eval_prompts(
             count += tokens.len();
         }
     }
-    let report = |Totals { surprise, closeness, bytes, rows }| {
-        let [surprise, kl_divergence, same_top] =
-            [surprise, closeness.kl_divergence, closeness.same_top].map(|total| total / predicted as f64);
-        let perplexity = surprise.exp();
+    let report = |Totals { negative_log_likelihood, closeness, bytes, rows }| {
+        let mean = |total: f64| total / predicted as f64;
+        let perplexity = mean(negative_log_likelihood).exp();
+        let kl_divergence = mean(closeness.kl_divergence);
+        let same_top = mean(closeness.same_top);
         let closeness = Some(Closeness { kl_divergence, same_top });
         let passed = perplexity.is_finite() && kl_divergence.is_finite();
         let text = TextReport { tokens: count, predicted, window, perplexity, closeness, passed };

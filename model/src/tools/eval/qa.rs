@@ -59,23 +59,22 @@ pub fn eval_qa(model: &LocalModel, file: &Path) -> Result<QaReport, EvalError> {
     for number in 1u64.. {
         let invalid = |why: String| EvalError::Input { file: name(), why: format!("line {number}: {why}") };
         let mut line = Vec::new();
-        if (&mut reader).take(LINE_BYTES_MAX + 1).read_until(b'\n', &mut line).map_err(failed(file))? == 0 {
+        let bytes_read = (&mut reader).take(LINE_BYTES_MAX + 1).read_until(b'\n', &mut line).map_err(failed(file))?;
+        if bytes_read == 0 {
             break;
         }
-        let Some(line) = parse(&line).map_err(|error| invalid(error.to_string()))? else { continue };
-        text_file::check_prompt(model, &line.question).map_err(invalid)?;
-        let said = model
-            .chat(&line.question, params.clone(), |_| {})
-            .map_err(|error| match error {
-                LocalError::Text(_) | LocalError::Sequence(_) => invalid(error.to_string()),
-                error => error.into(),
-            })?
-            .text;
+        let Some(record) = parse(&line).map_err(|error| invalid(error.to_string()))? else { continue };
+        text_file::check_prompt(model, &record.question).map_err(invalid)?;
+        let reply = match model.chat(&record.question, params.clone(), |_| {}) {
+            Ok(completion) => completion.text,
+            Err(error @ (LocalError::Text(_) | LocalError::Sequence(_))) => return Err(invalid(error.to_string())),
+            Err(error) => return Err(error.into()),
+        };
         questions += 1;
-        right += usize::from(said.trim() == line.answer.trim());
-        if let Some(reference) = line.reference {
+        right += usize::from(reply.trim() == record.answer.trim());
+        if let Some(reference) = record.reference {
             references += 1;
-            equal += usize::from(said.trim() == reference.trim());
+            equal += usize::from(reply.trim() == reference.trim());
         }
     }
     if questions == 0 {

@@ -77,7 +77,8 @@ pub fn eval_reference(model: &LocalModel, file: &Path) -> Result<ReferenceReport
                 let sparse_index = sparse.partition_point(|sparse| *sparse < layer);
                 routes_equal += usize::from(reference.same_route(row, sparse_index, first + position, experts));
             })?;
-            for (position, found) in (row * reference.input_len + first..).zip(logits.chunks_exact(vocab)) {
+            let first_position = row * reference.input_len + first;
+            for (position, found) in (first_position..).zip(logits.chunks_exact(vocab)) {
                 errors.add(found, &reference.logits_at(position, vocab));
             }
             last_logits = logits[logits.len() - vocab..].to_vec();

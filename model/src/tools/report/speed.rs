@@ -109,7 +109,9 @@ pub fn copy_gb_s(kernels: &mut dyn DynKernels) -> f64 {
     let halves = kernels.upload(vec![1.0; FLOATS], FLOATS / 2);
     let Ok((_, copies_s)) = rate(1, 256, |copies| {
         let since = Instant::now();
-        (0..copies).for_each(|_| _ = kernels.select(&halves, &[(1, 1), (0, 1)]));
+        for _ in 0..copies {
+            _ = kernels.select(&halves, &[(1, 1), (0, 1)]);
+        }
         kernels.wait();
         Ok::<_, std::convert::Infallible>(copies as f64 / since.elapsed().as_secs_f64())
     });

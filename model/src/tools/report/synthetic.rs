@@ -73,9 +73,10 @@ fn tensors(specs: &[TensorSpec], rng: &mut ChaCha8Rng) -> Tensors {
     let entries: Vec<_> = specs
         .iter()
         .map(|TensorSpec { name, shape }| {
-            let (dtype, size, shape) = match is_sliced(name, shape) {
-                true => ("U8", 1, Slice::Base.shape(shape[0], shape[1]).to_vec()),
-                false => ("BF16", 2, shape.clone()),
+            let (dtype, size, shape) = if is_sliced(name, shape) {
+                ("U8", 1, Slice::Base.shape(shape[0], shape[1]).to_vec())
+            } else {
+                ("BF16", 2, shape.clone())
             };
             Entry { name, dtype, bytes: size * shape.iter().product::<usize>() as u64, shape }
         })

@@ -26,8 +26,12 @@ pub(super) struct Writer<'a> {
 impl Writer<'_> {
     pub fn push(&mut self, value: &impl Serialize) -> Result<(), Error> {
         let bytes = encode(value);
-        let parts = [&(bytes.len() as u64).to_le_bytes()[..], &<[u8; 32]>::from(blake3::hash(&bytes)), &bytes];
-        Ok(parts.iter().try_for_each(|part| self.file.write_all(part)).map_err(fault::at(self.path))?)
+        let length = (bytes.len() as u64).to_le_bytes();
+        let hash = <[u8; 32]>::from(blake3::hash(&bytes));
+        for part in [length.as_slice(), hash.as_slice(), bytes.as_slice()] {
+            self.file.write_all(part).map_err(fault::at(self.path))?;
+        }
+        Ok(())
     }
 }
 
@@ -38,6 +42,7 @@ pub(super) fn write(
     fill: impl FnOnce(&mut Writer<'_>) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let path = dir.join(name);
+    // `write_file` passes on only I/O errors, so the error of `fill` is kept here.
     let mut filled = Ok(());
     let written = atomic_file::write_file(dir, name, |file| {
         file.write_all(MAGIC)?;
@@ -58,10 +63,11 @@ impl Reader {
     pub fn open(path: PathBuf) -> Result<Self, Error> {
         let file = File::open(&path).map_err(|error| damaged(&path, fault::cause(&path, &error)))?;
         let mut reader = Self { file: BufReader::new(file), path };
-        match reader.take(MAGIC.len() as u64)? == MAGIC {
-            true => Ok(reader),
-            false => Err(damaged(&reader.path, "it is damaged, or was written by another version of coel")),
+        let magic = reader.take(MAGIC.len() as u64)?;
+        if magic != MAGIC {
+            return Err(damaged(&reader.path, "it is damaged, or was written by another version of coel"));
         }
+        Ok(reader)
     }
 
     /// Allocates no more than the file has.

@@ -44,7 +44,12 @@ impl History {
         for name in adapter.metadata.figures.keys().filter_map(|name| name.strip_prefix(FIGURE)) {
             // Metadata is untrusted, so the name must not be a path.
             let is_hash = name.trim_end_matches(CHAT).bytes().all(|byte| byte.is_ascii_hexdigit());
-            match folders.iter().map(|folder| folder.join(file_name(name))).find(|path| is_hash && path.is_file()) {
+            if !is_hash {
+                history.missing += 1;
+                continue;
+            }
+            let mut paths = folders.iter().map(|folder| folder.join(file_name(name)));
+            match paths.find(|path| path.is_file()) {
                 Some(path) => history.found.push((name.to_owned(), Dataset::read(&[path], &[]))),
                 None => history.missing += 1,
             }

@@ -146,15 +146,17 @@ impl ModelConfig {
     /// every family.
     pub fn parse(json: &str) -> Result<Self, ConfigError> {
         let spec = ModelSpec::parse(json)?;
-        match spec.family().is_architecture() {
-            true if spec.config().rms_norm_eps.is_nan() => Err(ConfigError::Unsupported {
+        if !spec.family().is_architecture() {
+            return Err(ConfigError::Architecture { found: spec.family().name().into() });
+        }
+        if spec.config().rms_norm_eps.is_nan() {
+            return Err(ConfigError::Unsupported {
                 field: "gguf",
                 value: "{...}".into(),
                 supported: "a ModelConfig cannot describe this file's row order; use ModelSpec::parse",
-            }),
-            true => Ok(Self::clone(spec.config())),
-            false => Err(ConfigError::Architecture { found: spec.family().name().into() }),
+            });
         }
+        Ok(Self::clone(spec.config()))
     }
 
     /// Width of all query heads together.

@@ -53,13 +53,14 @@ pub(super) struct Context {
 impl Context {
     /// The training context length, from the top level or else from `fields`.
     fn original(&self, name: &'static str, fields: &Fields) -> Result<Option<usize>, ConfigError> {
-        let outside = self.original_max_position_embeddings.filter(|tokens| *tokens > 0);
-        match (outside, given(fields, "original_max_position_embeddings")) {
-            (None, Some(value)) => match value.as_f64() {
-                Some(tokens) if tokens >= 1.0 => Ok(Some(tokens as usize)),
-                _ => Err(wrong(name, "original_max_position_embeddings", value)),
-            },
-            _ => Ok(outside),
+        let top_level = self.original_max_position_embeddings.filter(|tokens| *tokens > 0);
+        if top_level.is_some() {
+            return Ok(top_level);
+        }
+        let Some(value) = given(fields, "original_max_position_embeddings") else { return Ok(None) };
+        match value.as_f64() {
+            Some(tokens) if tokens >= 1.0 => Ok(Some(tokens as usize)),
+            _ => Err(wrong(name, "original_max_position_embeddings", value)),
         }
     }
 }
@@ -77,7 +78,10 @@ impl RotaryScaling {
             return Ok(Self::Proportional { share: share(name, fields)?.unwrap_or(1.0), factor });
         }
         let part = given(fields, "partial_rotary_factor").filter(|part| part.as_f64() != Some(1.0));
-        if let Some(part) = part.filter(|_| !matches!(context.keys, RotaryKeys::Partial(_))) {
+        let may_be_partial = matches!(context.keys, RotaryKeys::Partial(_));
+        if let Some(part) = part
+            && !may_be_partial
+        {
             return refuse(format!("partial_rotary_factor {part}"), "it rotates whole heads in this family");
         }
         match kind.map(|kind| kind.as_str().unwrap_or_default()) {
@@ -128,9 +132,9 @@ impl Yarn {
             None if given_original.is_none() => return Err(ConfigError::Missing("rope_scaling.factor")),
             None => context.max_position_embeddings as f64 / original.max(1) as f64,
         };
-        let attention_factor = match (number("attention_factor")?, some(name, fields, "mscale")?) {
+        let attention_factor = match (number("attention_factor")?, nonzero(name, fields, "mscale")?) {
             (Some(given), _) => given,
-            (None, Some(mscale)) => match some(name, fields, "mscale_all_dim")? {
+            (None, Some(mscale)) => match nonzero(name, fields, "mscale_all_dim")? {
                 Some(all) => magnitude(factor, mscale) / magnitude(factor, all),
                 None => magnitude(factor, 1.0),
             },
@@ -140,8 +144,8 @@ impl Yarn {
         Ok(Self {
             factor,
             attention_factor: attention_factor as f32,
-            beta_fast: some(name, fields, "beta_fast")?.unwrap_or(32.0),
-            beta_slow: some(name, fields, "beta_slow")?.unwrap_or(1.0),
+            beta_fast: nonzero(name, fields, "beta_fast")?.unwrap_or(32.0),
+            beta_slow: nonzero(name, fields, "beta_slow")?.unwrap_or(1.0),
             original_max_position_embeddings: original,
             truncate,
         })
@@ -184,7 +188,7 @@ pub(super) fn score_magnitude(
         RotaryScaling::Standard(RopeScaling::Yarn(yarn)) => yarn.factor,
         _ => positive(name, fields, "factor")?.unwrap_or(1.0),
     };
-    Ok(some(name, fields, "mscale_all_dim")?.map_or(1.0, |all| magnitude(factor, all)))
+    Ok(nonzero(name, fields, "mscale_all_dim")?.map_or(1.0, |all| magnitude(factor, all)))
 }
 
 /// YaRN's scale on queries and keys for a context extended by `factor`.
@@ -210,7 +214,7 @@ fn positive(name: &'static str, fields: &Fields, field: &str) -> Result<Option<f
 }
 
 /// Like [`positive`], but 0 means unset.
-fn some(name: &'static str, fields: &Fields, field: &str) -> Result<Option<f64>, ConfigError> {
+fn nonzero(name: &'static str, fields: &Fields, field: &str) -> Result<Option<f64>, ConfigError> {
     match given(fields, field).and_then(Value::as_f64) {
         Some(0.0) => Ok(None),
         _ => positive(name, fields, field),

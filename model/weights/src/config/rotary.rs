@@ -104,11 +104,14 @@ fn yarn_ramp(yarn: &Yarn, theta: f32, head_dim: usize) -> impl Fn(usize) -> f32 
         let context = yarn.original_max_position_embeddings as f64;
         dim * (context / (turns * TAU)).ln() / (2.0 * f64::from(theta).ln())
     };
-    let (mut low, mut high) = (pair(yarn.beta_fast), pair(yarn.beta_slow));
+    let mut low = pair(yarn.beta_fast);
+    let mut high = pair(yarn.beta_slow);
     if yarn.truncate {
-        (low, high) = (low.floor(), high.ceil());
+        low = low.floor();
+        high = high.ceil();
     }
-    (low, high) = (low.max(0.0), high.min(dim - 1.0));
+    low = low.max(0.0);
+    high = high.min(dim - 1.0);
     if low == high {
         high += 0.001;
     }

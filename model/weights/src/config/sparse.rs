@@ -77,10 +77,10 @@ impl Common<'_> {
         }
         if layers.iter().all(|layer| layer.experts().is_none()) {
             let why = "no layer of the model has experts";
-            return Err(match step > layers.len() {
-                true => invalid("decoder_sparse_step", step, why),
-                false => invalid("mlp_only_layers", format!("{mlp_only_layers:?}"), why),
-            });
+            if step > layers.len() {
+                return Err(invalid("decoder_sparse_step", step, why));
+            }
+            return Err(invalid("mlp_only_layers", format!("{mlp_only_layers:?}"), why));
         }
         let pattern = SparsePattern { mlp_only_layers, decoder_sparse_step: step };
         Ok(Description { pattern: Some(pattern), ..layers.into() })

@@ -6,7 +6,9 @@ use crate::config::ModelSpec;
 /// The tensors that turn the residual into the input of the output head. The final norm is the first.
 pub(crate) fn head_roles(spec: &ModelSpec) -> Vec<(Role, TensorSpec)> {
     let names = LayerNames { prefix: "model".into(), spelling: spec.family().spelling() };
-    layer::head(&names, spec.streams().filter(|_| !spec.storage().mean_head), spec.config().hidden_size)
+    // A head that averages the streams has no tensors for merging them.
+    let merged_streams = if spec.storage().mean_head { None } else { spec.streams() };
+    layer::head(&names, merged_streams, spec.config().hidden_size)
 }
 
 /// The tensors of `head_roles` and, unless it is tied to the embeddings, the output head.

@@ -28,5 +28,6 @@ pub(crate) fn table_parts(spec: &ModelSpec) -> impl Iterator<Item = (String, Ten
 
 /// The layer that reads the trunk part `name`, if that is a shard of a table.
 pub fn table_layer(name: &str) -> Option<usize> {
-    name.strip_prefix("table.")?.split_once('.')?.0.parse().ok()
+    let (layer, _shard) = name.strip_prefix("table.")?.split_once('.')?;
+    layer.parse().ok()
 }

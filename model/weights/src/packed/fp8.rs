@@ -68,8 +68,10 @@ pub(super) fn decode(bytes: &[u8], scale: f32, out: &mut [f32]) {
         let rest = u32::from(byte & 0x7F);
         // Selects instead of a table, so that the loop vectorizes. No step sees a subnormal f32, which would be slow.
         let magnitude = match rest {
+            // A subnormal is its mantissa times 2^-9.
             ..8 => (rest as i32 as f32 / 512.0).to_bits(),
             0x7F => f32::NAN.to_bits(),
+            // Change the exponent's bias from 7 to 127, and widen the mantissa from 3 to 23 bits.
             _ => (rest + (120 << 3)) << 20,
         };
         *out = f32::from_bits(sign | magnitude) * scale;

@@ -160,10 +160,10 @@ impl Encoding {
     /// Bytes of a row of `cols` elements; `None` if that is not a whole number of blocks, or overflows.
     #[inline]
     pub const fn row_bytes(self, cols: usize) -> Option<usize> {
-        match cols.is_multiple_of(self.block_cols()) {
-            true => (cols / self.block_cols()).checked_mul(self.block_bytes()),
-            false => None,
+        if !cols.is_multiple_of(self.block_cols()) {
+            return None;
         }
+        (cols / self.block_cols()).checked_mul(self.block_bytes())
     }
 
     /// Whether kernels multiply this encoding with int8 activations. FP8 is multiplied with f32 activations.

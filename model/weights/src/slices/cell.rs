@@ -14,5 +14,8 @@ pub const REFINE_CELL: usize = NIBBLES;
 /// Number of cells of a `[rows, cols]` matrix; `None` if `cols` is not a multiple of [`GROUP`] or the product
 /// overflows.
 pub fn cells(rows: usize, cols: usize) -> Option<usize> {
-    cols.is_multiple_of(GROUP).then(|| rows.div_ceil(BLOCK_ROWS).checked_mul(cols / GROUP))?
+    if !cols.is_multiple_of(GROUP) {
+        return None;
+    }
+    rows.div_ceil(BLOCK_ROWS).checked_mul(cols / GROUP)
 }

@@ -85,14 +85,15 @@ enum Run {
 /// # Errors
 /// [`SliceError::Columns`].
 pub fn pieces(part: &Part) -> Result<Vec<Piece>, SliceError> {
-    let headers =
-        [header(&entries(part, Slice::Base)?, Slice::Base), header(&entries(part, Slice::Refine)?, Slice::Refine)];
-    let [mut base, mut refine] = headers.map(|header| header.len() as u64);
-    let mut pieces = vec![Piece { base: 0..base, refine: 0..refine, of: Run::Headers }];
-    let mut add = |bytes: [usize; 2], of| {
-        let ends = [base + bytes[0] as u64, refine + bytes[1] as u64];
-        pieces.push(Piece { base: base..ends[0], refine: refine..ends[1], of });
-        [base, refine] = ends;
+    let mut base_end = header(&entries(part, Slice::Base)?, Slice::Base).len() as u64;
+    let mut refine_end = header(&entries(part, Slice::Refine)?, Slice::Refine).len() as u64;
+    let mut pieces = vec![Piece { base: 0..base_end, refine: 0..refine_end, of: Run::Headers }];
+    let mut add = |base_bytes: usize, refine_bytes: usize, of| {
+        let base = base_end..base_end + base_bytes as u64;
+        let refine = refine_end..refine_end + refine_bytes as u64;
+        base_end = base.end;
+        refine_end = refine.end;
+        pieces.push(Piece { base, refine, of });
     };
     let (sliced, rest): (Vec<_>, Vec<_>) =
         part.tensors.iter().enumerate().partition(|(_, tensor)| is_sliced(&tensor.name, &tensor.shape));
@@ -103,11 +104,11 @@ pub fn pieces(part: &Part) -> Result<Vec<Piece>, SliceError> {
         for first in (0..rows).step_by(blocks * BLOCK_ROWS) {
             let rows = first..rows.min(first + blocks * BLOCK_ROWS);
             let cells = rows.len().div_ceil(BLOCK_ROWS) * groups;
-            add([cells * BASE_CELL, cells * REFINE_CELL], Run::Rows { tensor: index, rows });
+            add(cells * BASE_CELL, cells * REFINE_CELL, Run::Rows { tensor: index, rows });
         }
     }
     for (tensor, range) in rest {
-        add([range.bytes as usize, 0], Run::Unsliced { tensor });
+        add(range.bytes as usize, 0, Run::Unsliced { tensor });
     }
     Ok(pieces)
 }

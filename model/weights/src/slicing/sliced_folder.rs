@@ -107,18 +107,18 @@ impl SlicedFolder {
         if experts > listed.parts.len() {
             return Err(wrong(format!("its {} parts are fewer than the model's experts", listed.parts.len())));
         }
-        let mut listed: BTreeMap<String, PartFiles> =
+        let mut unclaimed: BTreeMap<String, PartFiles> =
             listed.parts.into_iter().map(|part| (part.part.clone(), part)).collect();
         let mut parts = BTreeMap::new();
         for (kind, _) in part_kinds(&spec) {
             let name = kind.to_string();
-            let part = listed.remove(&name).ok_or_else(|| wrong(format!("it lacks the part {name}")))?;
+            let part = unclaimed.remove(&name).ok_or_else(|| wrong(format!("it lacks the part {name}")))?;
             for slice in [&part.base, &part.refine] {
                 check_file(dir, slice, &wrong)?;
             }
             parts.insert(kind, part);
         }
-        match listed.keys().next() {
+        match unclaimed.keys().next() {
             Some(name) => Err(wrong(format!("this model has no part {name}"))),
             None => Ok(Self { dir: dir.to_owned(), spec, parts }),
         }
@@ -213,7 +213,8 @@ impl SlicedFolder {
 /// Checks that a listed file is in the folder itself and has the length listed.
 fn check_file(dir: &Path, listed: &SliceFile, wrong: &dyn Fn(String) -> LoadError) -> Result<(), LoadError> {
     let mut components = Path::new(&listed.file).components();
-    if !matches!((components.next(), components.next()), (Some(Component::Normal(_)), None)) {
+    let is_plain_name = matches!((components.next(), components.next()), (Some(Component::Normal(_)), None));
+    if !is_plain_name {
         return Err(wrong(format!("{:?} leads out of the folder", listed.file)));
     }
     let path = dir.join(&listed.file);

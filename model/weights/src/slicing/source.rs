@@ -37,8 +37,9 @@ pub trait ReadAt {
 /// Files that are entirely in memory, such as mapped ones.
 impl ReadAt for [WeightBytes] {
     fn read_at(&self, file: usize, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        let from = usize::try_from(offset).ok();
-        let bytes = self.get(file).zip(from).and_then(|(bytes, from)| bytes.as_slice().get(from..)?.get(..into.len()));
+        let whole = self.get(file).ok_or(io::ErrorKind::UnexpectedEof)?.as_slice();
+        let rest = usize::try_from(offset).ok().and_then(|from| whole.get(from..));
+        let bytes = rest.and_then(|rest| rest.get(..into.len()));
         into.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }

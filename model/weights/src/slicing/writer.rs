@@ -122,7 +122,8 @@ pub fn slice_parts<S: ReadAt + ?Sized, K: SliceSink>(
     let mut done = 0;
     let total = parts.iter().map(Part::data_bytes).sum();
     let first = sink.first();
-    for index in first.into_iter().chain((0..parts.len()).filter(|index| Some(*index) != first)) {
+    let others = (0..parts.len()).filter(|index| Some(*index) != first);
+    for index in first.into_iter().chain(others) {
         progress(done, total)?;
         let made = make(parts, index, source, sink);
         made.map_err(|error| sink.fail(error))?;
@@ -170,9 +171,12 @@ fn make<S: ReadAt + ?Sized, K: SliceSink>(
 
 /// Checks the files that a part was read from.
 fn check_unchanged(part: &Part, source: &(impl ReadAt + ?Sized)) -> Result<(), SourceError> {
-    let mut checked = None;
-    for tensor in part.tensors.iter().filter(|tensor| checked.replace(tensor.file) != Some(tensor.file)) {
-        source.check_unchanged(tensor.file)?;
+    let mut last_checked = None;
+    for tensor in &part.tensors {
+        if last_checked != Some(tensor.file) {
+            source.check_unchanged(tensor.file)?;
+            last_checked = Some(tensor.file);
+        }
     }
     Ok(())
 }

@@ -74,20 +74,26 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
     let feed_forwards = deepseek_v3::listed_feed_forwards(common, SPARSE)?;
     let mut description = deepseek_v3::latent_layers(common, LATENT, feed_forwards)?;
     for (layer, is_linear) in description.layers.iter_mut().zip(linear) {
-        (layer.streams, layer.activation) = (Some(streams), activation);
+        layer.streams = Some(streams);
+        layer.activation = activation;
         match &mut layer.mixer {
             Mixer::Latent(latent) if !is_linear => latent.norm_eps = common.rms_norm_eps,
-            _ => (layer.mixer, layer.cache) = (Mixer::DeltaNet(net.clone()), CacheKind::Recurrent),
+            _ => {
+                layer.mixer = Mixer::DeltaNet(net.clone());
+                layer.cache = CacheKind::Recurrent;
+            }
         }
     }
     glm_moe_dsa::add_indexers(common, &mut description.layers, Some(block))?;
-    (description.storage.mean_head, description.storage.decay_rates) = (true, common.source.is_gguf());
+    description.storage.mean_head = true;
+    description.storage.decay_rates = common.source.is_gguf();
     Ok(description)
 }
 
 fn delta_net(keys: Keys) -> Result<DeltaNet, ConfigError> {
     let is_bounded = keys.linear_attn_config.as_ref().is_some_and(|nested| nested.safe_gate.unwrap_or(true));
     let nested = keys.linear_attn_config.unwrap_or_default();
+    // A missing key takes the default. An explicit null removes the bound, unless `safe_gate` requires one.
     let stated = nested.gate_lower_bound.or(keys.linear_lower_bound).unwrap_or(Some(LOWER_BOUND));
     let lower_bound = stated.or(is_bounded.then_some(LOWER_BOUND));
     if let Some(bound) = lower_bound.filter(|bound| *bound >= 0.0 || !bound.is_finite()) {

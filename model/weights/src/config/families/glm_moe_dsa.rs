@@ -60,12 +60,14 @@ pub(super) fn add_indexers(
     if types.len() < layers.len() {
         return Err(invalid(key, format!("{} entries", types.len()), "it must name every layer"));
     }
+    // The layer whose selection a shared layer would reuse.
     let mut source = None;
     for (index, (layer, kind)) in layers.iter_mut().zip(types).enumerate() {
         match (&mut layer.mixer, kind.as_str()) {
             (Mixer::Latent(_), "full" | "F") => source = Some(index),
             (Mixer::Latent(latent), "shared" | "S") if source.is_some() => {
-                (latent.indexer, latent.selection_from) = (None, source);
+                latent.indexer = None;
+                latent.selection_from = source;
             }
             (Mixer::Latent(_), _) => {
                 let why = "a layer must be full, or shared after a layer with indexed attention";

@@ -52,18 +52,21 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
     let attention = Attention { qkv_bias: bias, o_bias: bias, sinks: true, ..common.attention.clone() };
     // A softmax over the top-k logits equals a softmax over all logits followed by renormalization.
     let mut experts = common.experts(EXPERTS, common.intermediate_size()?, true)?;
-    (experts.biases, experts.router.bias) = (true, true);
+    experts.biases = true;
+    experts.router.bias = true;
     let activation = Activation::ClampedSwiglu {
         alpha: positive("swiglu_alpha", keys.swiglu_alpha.unwrap_or(1.702))?,
         limit: positive("swiglu_limit", keys.swiglu_limit.unwrap_or(7.0))?,
     };
     let caches = common.windows(keys.sliding_window.unwrap_or(Some(128)), |layer| layer.is_multiple_of(2))?;
     let mut layers = common.layers(attention, FeedForward::Sparse(experts), caches);
-    layers.iter_mut().for_each(|layer| layer.activation = activation);
-    let experts = match common.source {
+    for layer in &mut layers {
+        layer.activation = activation;
+    }
+    let form = match common.source {
         Source::Gguf { .. } => ExpertForm::Separate,
         Source::Mxfp4 => ExpertForm::Interleaved,
         Source::Plain | Source::Fp8 { .. } | Source::Int4 => ExpertForm::Transposed,
     };
-    Ok(Description { storage: Storage { experts, ..Storage::default() }, ..layers.into() })
+    Ok(Description { storage: Storage { experts: form, ..Storage::default() }, ..layers.into() })
 }

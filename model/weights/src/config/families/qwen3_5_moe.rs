@@ -75,9 +75,10 @@ pub(super) fn hybrid(common: &Common, feed_forward: FeedForward) -> Result<Descr
     let delta_net = delta_net(&keys, common.source.is_gguf())?;
     let interval = size("full_attention_interval", keys.full_attention_interval.unwrap_or(4))?;
     let layer = |is_linear| {
-        let (mixer, cache) = match is_linear {
-            true => (Mixer::DeltaNet(delta_net.clone()), CacheKind::Recurrent),
-            false => (Mixer::Attention(attention.clone()), CacheKind::Full),
+        let (mixer, cache) = if is_linear {
+            (Mixer::DeltaNet(delta_net.clone()), CacheKind::Recurrent)
+        } else {
+            (Mixer::Attention(attention.clone()), CacheKind::Full)
         };
         LayerSpec::new(common.rms_norm_eps, mixer, feed_forward.clone(), cache)
     };
@@ -104,6 +105,7 @@ fn delta_net(keys: &Keys, tiled_values: bool) -> Result<DeltaNet, ConfigError> {
         let why = "it must be a multiple of linear_num_key_heads";
         return Err(invalid("linear_num_value_heads", net.value_heads, why));
     }
+    // Only check that these sizes are not too large.
     let value_width = product("linear_value_head_dim", net.value_dim, net.value_heads)?;
     product("linear_key_head_dim", net.key_dim, value_width)?;
     product("linear_conv_kernel_dim", net.conv_kernel, net.conv_width())?;

@@ -51,8 +51,8 @@ pub(super) fn on_streams(
         keys.indexer_budget.get_or_insert(2048);
         keys.indexer_compress_ratio.get_or_insert(4);
     }
-    let gate = keys.output_gate_type.as_deref().filter(|name| *name != "silu");
-    refuse_if("output_gate_type", gate.filter(|name| *name != "sigmoid"), "it computes silu and sigmoid")?;
+    let non_silu_gate = keys.output_gate_type.as_deref().filter(|name| *name != "silu");
+    refuse_if("output_gate_type", non_silu_gate.filter(|name| *name != "sigmoid"), "it computes silu and sigmoid")?;
     let mixing = Mixing::Gated { rank: size("hc_lowrank", keys.hc_lowrank.unwrap_or(320))? };
     let streams = common.streams("hc_count", keys.hc_count.unwrap_or(4), mixing)?;
     let mut description = qwen3_5_moe::hybrid(common, feed_forward)?;
@@ -62,7 +62,7 @@ pub(super) fn on_streams(
             Mixer::Attention(attention) if keys.indexer_n_heads.is_some() => {
                 attention.indexer = Some(indexer(&keys, attention.rotary_dim)?);
             }
-            Mixer::DeltaNet(net) => net.sigmoid_gate = gate.is_some(),
+            Mixer::DeltaNet(net) => net.sigmoid_gate = non_silu_gate.is_some(),
             _ => {}
         }
     }

@@ -22,7 +22,9 @@ impl Source<'_> {
         }
         let factor = keys.nonzero("rope.scaling.factor")?.or(keys.nonzero("rope.scale_linear")?);
         let kind = keys.metadata.get_string(&keys.name("rope.scaling.type"))?.unwrap_or("linear");
-        let mut rope = match (kind, factor.filter(|factor| *factor != 1.0), self.table.rope_freqs(dims / 2)?) {
+        let scaling_factor = factor.filter(|factor| *factor != 1.0);
+        let divisors = self.table.rope_freqs(dims / 2)?;
+        let mut rope = match (kind, scaling_factor, divisors) {
             ("none", _, None) | ("linear" | "yarn", None, None) => json!({"rope_type": "default"}),
             ("none", _, Some(divisors)) | ("linear" | "yarn", None, Some(divisors)) => {
                 json!({"rope_type": "divisors", "divisors": divisors.into_iter().map(decimal).collect::<Vec<_>>()})
@@ -61,7 +63,8 @@ impl Source<'_> {
         // model.
         if let Some(tenth) = keys.nonzero("rope.scaling.yarn_log_multiplier")? {
             let mscale = json!(decimal((tenth * 10.0) as f32));
-            (yarn["mscale"], yarn["mscale_all_dim"]) = (mscale.clone(), mscale);
+            yarn["mscale"] = mscale.clone();
+            yarn["mscale_all_dim"] = mscale;
         }
         Ok(yarn)
     }

@@ -40,7 +40,8 @@ pub(super) fn encode(
 fn constants(weights: &[f32; GROUP]) -> Result<Constants, EncodeErrorKind> {
     // Adding 0.0 turns -0.0 into 0.0 and leaves every other number alone.
     let first = weights[0] + 0.0;
-    let (mut min, mut max) = (first, first);
+    let mut min = first;
+    let mut max = first;
     for w in weights {
         let w = w + 0.0;
         min = if w < min { w } else { min };
@@ -56,6 +57,7 @@ fn constants(weights: &[f32; GROUP]) -> Result<Constants, EncodeErrorKind> {
     }
     let range = max - min;
     let per_range = if range > 0.0 { PLACES / range } else { 0.0 };
+    // Each weight as a 16-bit fixed-point position between the minimum and the maximum.
     let places = weights.map(|w| ((w - min) * per_range).round_ties_even() as u16);
     let mut lowest = f32::INFINITY;
     let mut best = Constants::default();
@@ -67,12 +69,13 @@ fn constants(weights: &[f32; GROUP]) -> Result<Constants, EncodeErrorKind> {
         let low = min / s;
         let wide = range / s;
         let middle = (((255.0 - wide) * 0.5 - low - LOWEST_ZERO) / ZERO_STEP).round_ties_even();
-        for aside in -ZERO_SEARCH_RADIUS..=ZERO_SEARCH_RADIUS {
-            let zero = (middle + aside as f32).clamp(0.0, ZERO_MOST as f32) as i32;
+        for zero_offset in -ZERO_SEARCH_RADIUS..=ZERO_SEARCH_RADIUS {
+            let zero = (middle + zero_offset as f32).clamp(0.0, ZERO_MOST as f32) as i32;
             let constants = Constants::new(scale, zero);
             let cost = cost(&places, low, wide, constants);
             if cost < lowest {
-                (lowest, best) = (cost, constants);
+                lowest = cost;
+                best = constants;
             }
         }
     }
@@ -81,6 +84,7 @@ fn constants(weights: &[f32; GROUP]) -> Result<Constants, EncodeErrorKind> {
 
 /// The weighted 4-bit and 8-bit error. `low` and `wide` are the group's minimum and range in levels.
 fn cost(places: &[u16; GROUP], low: f32, wide: f32, constants: Constants) -> f32 {
+    // Positions are in 256ths of a level. The 256 levels cover -128 to 65408 (255.5 levels) without clipping.
     let at = (low + constants.zero()) * 256.0;
     let span = wide * 256.0;
     let below = (-128.0 - at).max(0.0);

@@ -90,13 +90,13 @@ impl Groups {
             let (s, _) = constants::Avx2::read(upper, true);
             let low = _mm256_div_ps(self.min, s);
             let wide = _mm256_div_ps(self.range, s);
-            let aside = _mm256_mul_ps(_mm256_sub_ps(splat(255.0), wide), splat(0.5));
-            let middle = _mm256_sub_ps(_mm256_sub_ps(aside, low), splat(LOWEST_ZERO));
+            let margin = _mm256_mul_ps(_mm256_sub_ps(splat(255.0), wide), splat(0.5));
+            let middle = _mm256_sub_ps(_mm256_sub_ps(margin, low), splat(LOWEST_ZERO));
             let middle = _mm256_div_ps(middle, splat(ZERO_STEP));
             let middle = _mm256_round_ps::<{ _MM_FROUND_TO_NEAREST_INT | _MM_FROUND_NO_EXC }>(middle);
             let squared = _mm256_mul_ps(s, s);
-            for aside in -ZERO_SEARCH_RADIUS..=ZERO_SEARCH_RADIUS {
-                let zero = _mm256_add_ps(middle, splat(aside as f32));
+            for zero_offset in -ZERO_SEARCH_RADIUS..=ZERO_SEARCH_RADIUS {
+                let zero = _mm256_add_ps(middle, splat(zero_offset as f32));
                 let zero = _mm256_min_ps(_mm256_max_ps(zero, _mm256_setzero_ps()), splat(ZERO_MOST as f32));
                 let found = _mm256_or_si256(upper, _mm256_cvtps_epi32(zero));
                 let cost = _mm256_mul_ps(self.cost(low, wide, zero), squared);
@@ -135,16 +135,16 @@ impl Groups {
     #[target_feature(enable = "avx2")]
     #[inline]
     fn both(&self, span: __m256i, at: __m256i) -> __m256i {
-        let low = _mm256_set1_epi16(4095);
-        let middle = _mm256_set1_epi16(2048);
-        let lowest = _mm256_set1_epi16(255);
-        let center = _mm256_set1_epi16(128);
+        let coarse_mask = _mm256_set1_epi16(4095);
+        let coarse_middle = _mm256_set1_epi16(2048);
+        let fine_mask = _mm256_set1_epi16(255);
+        let fine_middle = _mm256_set1_epi16(128);
         let mut four = _mm256_setzero_si256();
         let mut eight = _mm256_setzero_si256();
         for places in self.places {
             let at = _mm256_add_epi16(_mm256_mulhi_epu16(places, span), at);
-            let coarse = _mm256_sub_epi16(_mm256_and_si256(at, low), middle);
-            let fine = _mm256_sub_epi16(_mm256_and_si256(at, lowest), center);
+            let coarse = _mm256_sub_epi16(_mm256_and_si256(at, coarse_mask), coarse_middle);
+            let fine = _mm256_sub_epi16(_mm256_and_si256(at, fine_mask), fine_middle);
             four = _mm256_add_epi32(four, _mm256_madd_epi16(coarse, coarse));
             eight = _mm256_add_epi32(eight, _mm256_madd_epi16(fine, fine));
         }
@@ -160,6 +160,7 @@ fn twice(values: __m256i) -> __m256i {
     _mm256_or_si256(low, _mm256_slli_epi32::<16>(values))
 }
 
+/// The clipping error of an extreme weight that is `beyond` the outermost level's rounding interval.
 #[target_feature(enable = "avx2")]
 #[inline]
 fn outside(beyond: __m256) -> __m256 {
