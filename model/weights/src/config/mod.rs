@@ -149,6 +149,7 @@ impl ModelConfig {
         if !spec.family().is_architecture() {
             return Err(ConfigError::Architecture { found: spec.family().name().into() });
         }
+        // NaN marks a view that omits part of its model.
         if spec.config().rms_norm_eps.is_nan() {
             return Err(ConfigError::Unsupported {
                 field: "gguf",
