@@ -167,9 +167,10 @@ impl Proposal {
                 let deployed = Layout::new(stages, replicas.unwrap_or_default());
                 let (mut staged, pipeline) = pipeline::describe(&input, plan, &deployed, name);
                 if deployed.stages.is_empty() {
-                    for today in plan_whole(&input.complete)?.homes {
-                        let same = staged.homes.iter_mut().filter(|home| home.node == today.node);
-                        same.for_each(|home| home.now = today.now);
+                    for unstaged in plan_whole(&input.complete)?.homes {
+                        for home in staged.homes.iter_mut().filter(|home| home.node == unstaged.node) {
+                            home.now = unstaged.now;
+                        }
                     }
                 }
                 (staged, pipeline)
@@ -226,7 +227,8 @@ impl Proposal {
         let speeds = homes.keys().map(|&node| (node, facts.home_speed(model, node, &facts.reports)));
         let measured = speeds.filter(|(_, speed)| speed.device.is_measured);
         let prefill = Prefill { sizes: &model.sizes, depth: facts.depth(), nodes: measured.collect() };
-        let [now, planned] = [&input.placed(), &proposal.replicas].map(|replicas| prefill.tokens_s(&input, replicas));
+        let now = prefill.tokens_s(&input, &input.placed());
+        let planned = prefill.tokens_s(&input, &proposal.replicas);
         for home in &mut proposal.homes {
             home.now.prompt_tokens_s = now.get(&home.node).copied();
             home.planned.prompt_tokens_s = planned.get(&home.node).copied();
@@ -264,12 +266,13 @@ impl Proposal {
             }
         };
         let now = input.placed();
-        let [today, then] = [&now, &planned.replicas].map(|replicas| input.predict(replicas));
+        let predicted_now = input.predict(&now);
+        let predicted_planned = input.predict(&planned.replicas);
         let expert_bytes = experts.values().map(|bytes| bytes.nearest(Precision::Exact)).max().unwrap_or(0) as f64;
         let ids: Vec<NodeId> = homes.keys().copied().collect();
-        let distinct_name = |node| match ids.iter().any(|&other| other != node && name(other) == name(node)) {
-            true => format!("{}#{node}", name(node)),
-            false => name(node),
+        let distinct_name = |node| {
+            let is_ambiguous = ids.iter().any(|&other| other != node && name(other) == name(node));
+            if is_ambiguous { format!("{}#{node}", name(node)) } else { name(node) }
         };
         let home = |node: NodeId| {
             let traffic = evidence.traffic_of(node);
@@ -282,20 +285,20 @@ impl Proposal {
                     prompt_tokens_s: None,
                 }
             };
-            let Prediction { token_s, waits_s, .. } = &then[&node];
-            let longest = waits_s.iter().max_by(|a, b| a.1.total_cmp(b.1));
+            let Prediction { token_s, waits_s, .. } = &predicted_planned[&node];
+            let longest = waits_s.iter().max_by(|(_, a), (_, b)| a.total_cmp(b));
             let room_bytes =
                 candidates.iter().find(|candidate| candidate.node == node).map_or(0, |c| c.expert_bytes_max);
             HomeProposal {
                 node,
                 name: name(node),
                 judged_by: judged_by(node),
-                now: share(&now, &today),
-                planned: share(&planned.replicas, &then),
+                now: share(&now, &predicted_now),
+                planned: share(&planned.replicas, &predicted_planned),
                 fetch_bytes: fetch_bytes(experts, node, &now, &planned.replicas),
                 free_bytes: room_bytes.saturating_sub(planned.bytes_on(experts, node)),
                 answer_s: evidence.speeds.answer_s(node, &ids, expert_bytes),
-                is_asked: then.values().any(|prediction| prediction.waits_s.contains_key(&node)),
+                is_asked: predicted_planned.values().any(|prediction| prediction.waits_s.contains_key(&node)),
                 waits_for: longest
                     .filter(|_| token_s.is_finite())
                     .map(|(&host, wait_s)| (distinct_name(host), wait_s / token_s)),

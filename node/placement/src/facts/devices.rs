@@ -82,7 +82,7 @@ pub(crate) fn sole_device(
 ) -> Device {
     let offer = Offer { trunk, ..sizes.offer(limits, Precision::Exact) };
     let memory_bytes = offer.memory_bytes;
-    let fixed_bytes_max = limits.fixed_budget().1;
+    let (_, fixed_bytes_max) = limits.fixed_budget();
     let devices = vec![DeviceOffer { memory_bytes, fixed_bytes_max, ..DeviceOffer::default() }];
     let stage_offer = StageOffer { devices, trunk: sizes.trunk_bounds(limits), space_bytes, ..StageOffer::default() };
     devices_of(sizes, node, &offer, &stage_offer, has_all, precisions).remove(0)
@@ -113,8 +113,9 @@ impl PlanFacts {
     #[doc(hidden)]
     pub fn lack_of_space(&self) -> Option<String> {
         let (_, model) = self.served()?;
-        if self.state.placement_of(model.id).is_some() || self.stage_offers.values().all(|it| it.space_bytes.is_none())
-        {
+        let is_placed = self.state.placement_of(model.id).is_some();
+        let has_space_limit = self.stage_offers.values().any(|offer| offer.space_bytes.is_some());
+        if is_placed || !has_space_limit {
             return None;
         }
         let resources = self.resources(model, &self.down(), self.state.precision().bounds)?;
@@ -126,7 +127,7 @@ impl PlanFacts {
     pub fn small_disks(&self) -> Option<String> {
         let (registered, model) = self.served()?;
         let labels = self.state.labels();
-        let each = self.up().into_iter().filter_map(|node| {
+        let limits = self.up().into_iter().filter_map(|node| {
             let offer = self.stage_offers.get(&node)?;
             let space = offer.space_bytes?;
             let memory = offer.devices.iter().map(|device| device.memory_bytes);
@@ -135,9 +136,9 @@ impl PlanFacts {
             (space < budget).then(|| format!("{} on {}", Rounded::Down(space), labels.of(node)))
         });
         let name = &registered.name;
-        let each = each.reduce(|all, next| format!("{all}, {next}"))?;
+        let limits = limits.reduce(|all, next| format!("{all}, {next}"))?;
         Some(format!(
-            "free disk space limits model '{name}' to {each}; free some space, or use --data on a larger disk"
+            "free disk space limits model '{name}' to {limits}; free some space, or use --data on a larger disk"
         ))
     }
 
@@ -160,9 +161,12 @@ impl PlanFacts {
             deployment.stages_of(node).next().is_some()
                 || self.state.placement_of(model.id).is_some_and(|placed| placed.of(node).next().is_some())
         };
-        let out = &(gone | &self.without_share()) | &self.bystanders();
+        let excluded = &(gone | &self.without_share()) | &self.bystanders();
         let mut devices = Vec::new();
-        for (&node, _) in self.state.members.iter().filter(|(node, member)| !member.leaving && !out.contains(node)) {
+        for (&node, member) in &self.state.members {
+            if member.leaving || excluded.contains(&node) {
+                continue;
+            }
             match (self.members.get(&node), self.stage_offers.get(&node)) {
                 (Some(MemberFacts { offer: Some(offer), .. }), _) if offer.store_only => {}
                 (Some(MemberFacts { offer: Some(offer), .. }), Some(stage_offer)) => {
@@ -200,8 +204,8 @@ impl PlanFacts {
         };
         let mut speeds = speeds_with(reports);
         let at_start = speeds_with(&BTreeMap::new());
-        let times = self.stage_times();
-        let times = Vec::from_iter(resources.devices.iter().map(|device| times.get(&device.slot)));
+        let times_by_slot = self.stage_times();
+        let times = Vec::from_iter(resources.devices.iter().map(|device| times_by_slot.get(&device.slot)));
         let deployment = self.state.deployment(model.id);
         let gpu_room = |index: usize, timed: &StageTimes| {
             let device = &resources.devices[index];
@@ -216,8 +220,9 @@ impl PlanFacts {
         let is_helper = |node: &NodeId| {
             deployment.stages_of(*node).next().is_none() && placed.is_some_and(|it| it.of(*node).next().is_some())
         };
-        let whole = placed.filter(|_| !deployment.is_staged());
-        let is_complete = |node: &NodeId| whole.is_some_and(|it| it.of(*node).count() == model.sizes.experts().len());
+        let unstaged = placed.filter(|_| !deployment.is_staged());
+        let is_complete =
+            |node: &NodeId| unstaged.is_some_and(|it| it.of(*node).count() == model.sizes.experts().len());
         StageInput {
             disturbed: self.disturbed_devices(),
             trunk_max: resources.trunk_max.clone(),
@@ -265,15 +270,27 @@ impl PlanFacts {
         let has_all = |node: &NodeId| self.offer(*node).is_some_and(|offer| offer.has_all_of(model.id));
         let (sources, others): (Vec<_>, Vec<_>) = nodes.iter().copied().partition(has_all);
         let spec = model.sizes.spec();
-        let mut layers = 0..model.sizes.spec().layers().len();
-        let has = |node: NodeId, layer: usize| {
-            let offer = self.offer(node).filter(|offer| offer.holds.is_some() && !sources.is_empty());
+        if sources.is_empty() {
+            return BTreeMap::new();
+        }
+        let mut layers = 0..spec.layers().len();
+        let has_trunk = |node: NodeId, layer: usize| {
+            let offer = self.offer(node).filter(|offer| offer.holds.is_some());
             offer.is_some() && best_trunk(model.id, &model.manifest, spec, &(layer..layer + 1), &[offer]).is_some()
         };
-        let first = |&node: &NodeId| Some((node, layers.clone().find(|layer| has(node, *layer))?));
-        let mut starts: BTreeMap<_, _> = others.iter().filter_map(first).collect();
-        let rest = layers.find(|layer| !starts.is_empty() && !starts.keys().any(|node| has(*node, *layer)));
-        starts.extend(sources.iter().filter_map(|node| Some((*node, rest?))));
+        let mut starts = BTreeMap::new();
+        for node in others {
+            if let Some(first) = layers.clone().find(|layer| has_trunk(node, *layer)) {
+                starts.insert(node, first);
+            }
+        }
+        if starts.is_empty() {
+            return starts;
+        }
+        // The sources start at the first layer that no other node has fetched.
+        if let Some(unfetched) = layers.find(|layer| !starts.keys().any(|node| has_trunk(*node, *layer))) {
+            starts.extend(sources.iter().map(|node| (*node, unfetched)));
+        }
         starts
     }
 
@@ -327,20 +344,19 @@ impl PlanFacts {
 
     /// Whether a placement exists that covers every expert on live nodes and fits alongside the whole trunks.
     pub(crate) fn is_whole_sound(&self, model: &ModelFacts) -> bool {
-        self.state.placement_of(model.id).is_some_and(|placed| {
-            let fits = |(&node, offer): (&NodeId, &Offer)| {
-                let room = self.candidate(model, node, offer, Bounds::AUTO);
-                let held = placed.of(node).map(|(expert, replica)| model.sizes.expert_bytes(expert, replica.precision));
-                held.sum::<u64>() <= room.expert_bytes_max.max(room.page_bytes_max)
-            };
-            let without_share = self.without_share();
-            let members = self.members.iter().filter(|(node, _)| !without_share.contains(node));
-            let mut offers = members.filter_map(|(node, member)| Some((node, member.offer.as_deref()?)));
-            let down = &self.down() | &without_share;
-            placed.replicas.values().all(|hosts| hosts.keys().any(|node| !down.contains(node)))
-                && offers.clone().any(|(node, offer)| offer.trunk.is_some() && !down.contains(node))
-                && offers.all(fits)
-        })
+        let Some(placed) = self.state.placement_of(model.id) else { return false };
+        let fits = |(&node, offer): (&NodeId, &Offer)| {
+            let candidate = self.candidate(model, node, offer, Bounds::AUTO);
+            let held = placed.of(node).map(|(expert, replica)| model.sizes.expert_bytes(expert, replica.precision));
+            held.sum::<u64>() <= candidate.expert_bytes_max.max(candidate.page_bytes_max)
+        };
+        let without_share = self.without_share();
+        let members = self.members.iter().filter(|(node, _)| !without_share.contains(node));
+        let mut offers = members.filter_map(|(node, member)| Some((node, member.offer.as_deref()?)));
+        let down = &self.down() | &without_share;
+        let covers_experts = placed.replicas.values().all(|hosts| hosts.keys().any(|node| !down.contains(node)));
+        let has_live_trunk = offers.clone().any(|(node, offer)| offer.trunk.is_some() && !down.contains(node));
+        covers_experts && has_live_trunk && offers.all(fits)
     }
 
     /// The deployed and the pending stages.

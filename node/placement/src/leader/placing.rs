@@ -97,8 +97,8 @@ impl Leader {
                 }
             },
         };
-        let of = |expert| wanted.replicas.get(expert).cloned().unwrap_or_default();
-        let replicas: Assignment = experts.keys().map(|expert| (*expert, of(expert))).collect();
+        let hosts_of = |expert| wanted.replicas.get(expert).cloned().unwrap_or_default();
+        let replicas: Assignment = experts.keys().map(|expert| (*expert, hosts_of(expert))).collect();
         let is_placed = was_accepted(&replicas);
         // If only paging changes, propose the same replicas once more to record the cause.
         if is_placed && moves.iter().all(|record| record.paged_bytes == 0) {
@@ -192,9 +192,9 @@ impl Leader {
         let PlanInputs { goal, loads, placement: placed, reports, .. } = inputs;
         let is_reached = |plan: &Plan| placed.as_ref().is_some_and(|placed| is_assigned(placed, &plan.replicas));
         // Traffic may change during a rollout. Finish the plan before reacting to it.
-        let holds =
+        let is_current =
             |target: &&Target| target.goal == *goal && (target.reports == *reports || !is_reached(&target.plan));
-        let unchanged = previous.as_ref().filter(holds);
+        let unchanged = previous.as_ref().filter(is_current);
         if unchanged.is_some_and(|target| target.loads == *loads) {
             return previous.map(Ok);
         }
@@ -220,14 +220,15 @@ impl Leader {
             target.goal.model == goal.model && target.follows_load && !is_back
         });
         let was_displaced = displaced.is_some();
-        let is_lowered = previous.as_ref().is_some_and(|target| settings.replicas < target.goal.settings.replicas);
+        let has_fewer_replicas =
+            previous.as_ref().is_some_and(|target| settings.replicas < target.goal.settings.replicas);
         let full = match unchanged {
             Some(target) => Ok(target.full.clone()),
             None => {
                 let start = self.restart.replicas().unwrap_or(input.current);
                 let mut current = displaced.map_or_else(|| start.clone(), |target| held_as(&target.full));
                 // The planner tolerates surplus replicas, so remove them first if the replica count was lowered.
-                if is_lowered
+                if has_fewer_replicas
                     && let Ok(fewer) = plan_replicated(experts, candidates, &current, input.loss, settings.replicas)
                 {
                     current = held_as(&fewer);
@@ -275,8 +276,8 @@ fn is_outgrown(facts: &PlanFacts, model: &ModelFacts, candidates: &[Candidate]) 
     let placed = as_plan(facts.state.placement_of(model.id));
     let pages = |node: &Candidate| placed.bytes_on(model.sizes.experts(), node.node) > node.expert_bytes_max;
     let down = facts.down();
-    candidates.iter().all(|candidate| !down.contains(&candidate.node))
-        && (!facts.is_whole_sound(model) || candidates.iter().any(pages))
+    let are_all_up = candidates.iter().all(|candidate| !down.contains(&candidate.node));
+    are_all_up && (!facts.is_whole_sound(model) || candidates.iter().any(pages))
 }
 
 /// The placed replicas at their target precisions.

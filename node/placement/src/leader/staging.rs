@@ -253,10 +253,9 @@ impl Staging {
             }
             let mut decision = input.decide_under(&goal.pressure);
             let reshuffle_gain = self.reshuffle_gain(model, &deployment.stages, hysteresis);
-            if reshuffle_gain > input.gain_min
-                && decision.as_ref().is_ok_and(|decision| is_reshuffle(&deployment.stages, decision))
-                && self.target.as_ref().is_some_and(|target| target.goal.has_constraints_of(&goal))
-            {
+            let only_reshuffles = decision.as_ref().is_ok_and(|decision| is_reshuffle(&deployment.stages, decision));
+            let has_same_constraints = self.target.as_ref().is_some_and(|target| target.goal.has_constraints_of(&goal));
+            if reshuffle_gain > input.gain_min && only_reshuffles && has_same_constraints {
                 input.gain_min = reshuffle_gain;
                 decision = input.decide_under(&goal.pressure);
             }
@@ -270,12 +269,11 @@ impl Staging {
             }
             self.is_displaced = goal.pressure != Pressure::default() && (self.is_displaced || moves_layers);
             let has_homes = input.devices.iter().any(|device| device.whole_trunk.is_some());
-            let can_wait = match deployment.is_staged() {
-                true => input.serves(&Layout::new(
-                    deployment.stages.clone(),
-                    as_plan(facts.state.placement_of(model.id)).replicas,
-                )),
-                false => facts.is_whole_sound(model),
+            let can_wait = if deployment.is_staged() {
+                let placed = as_plan(facts.state.placement_of(model.id));
+                input.serves(&Layout::new(deployment.stages.clone(), placed.replicas))
+            } else {
+                facts.is_whole_sound(model)
             };
             let aim = match decision.map(|decision| decision.mode) {
                 Ok(Mode::Staged(plan)) => Aim::Layout { plan, can_wait },
@@ -300,15 +298,13 @@ impl Staging {
 
     /// Classifies the step from the present target to `goal`. `has_changed` means that more than measurements differ.
     fn trigger(&self, goal: &LayoutGoal, has_changed: bool, state: &MeshState) -> Trigger {
-        // Memory pressure moves layers only if they no longer fit under it, and they move back when it ends.
-        let is_by_load = self.target.as_ref().is_some_and(|target| {
-            let unloaded = LayoutGoal { pressure: goal.pressure.clone(), ..target.goal.clone() };
-            has_changed && unloaded.change_to(goal, state).is_none()
-        });
+        let Some(target) = &self.target else { return Trigger { is_by_speed: false, is_urgent: has_changed } };
+        let under_new_load = LayoutGoal { pressure: goal.pressure.clone(), ..target.goal.clone() };
+        let is_by_load = has_changed && under_new_load.change_to(goal, state).is_none();
         // CPU load counts as a measurement.
-        let is_by_speed = self.target.as_ref().is_some_and(|target| {
-            !has_changed || (is_by_load && target.goal.pressure.memory_bytes == goal.pressure.memory_bytes)
-        });
+        let is_by_cpu_load = is_by_load && target.goal.pressure.memory_bytes == goal.pressure.memory_bytes;
+        let is_by_speed = !has_changed || is_by_cpu_load;
+        // Memory pressure moves layers only if they no longer fit under it, and they move back when it ends.
         let is_urgent = has_changed && !is_by_speed && (!is_by_load || self.is_displaced);
         Trigger { is_by_speed, is_urgent }
     }
@@ -355,7 +351,8 @@ impl Staging {
             Err(why) => why.to_string(),
         };
         let devices = input.devices.iter().zip(&input.speeds).map(|(device, speed)| {
-            let [byte_ps, mac_ps] = [speed.byte_s, speed.mac_s].map(|costs| costs.map(|seconds| seconds * 1e12));
+            let byte_ps = speed.byte_s.map(|seconds| seconds * 1e12);
+            let mac_ps = speed.mac_s.map(|seconds| seconds * 1e12);
             let host = speed.host.map(|host| format!(" {host:.1?}")).unwrap_or_default();
             let times = self.times.value.get(&device.slot).map(|it| (&it.engine.layers, it.engine.phases));
             format!("; {}: byte_ps={byte_ps:.2?} mac_ps={mac_ps:.2?} times={times:?}{host}", name(&device.slot))
@@ -497,21 +494,24 @@ impl LayoutGoal {
         let absent = before.difference(&after).map(|&node| (node, why_absent(node, state)));
         let members = absent.chain(after.difference(&before).map(|&node| (node, Cause::Joined))).collect();
         let load = after.iter().filter_map(|&node| {
-            let [was, is] = [self, new].map(|goal| goal.pressure.memory_bytes.get(&node).copied().unwrap_or(u64::MAX));
-            let [was_busy, is_busy] = [self, new].map(|goal| goal.pressure.busy.contains(&node));
-            if is < was {
+            let allowed_bytes = |goal: &Self| goal.pressure.memory_bytes.get(&node).copied().unwrap_or(u64::MAX);
+            let old_bytes = allowed_bytes(self);
+            let new_bytes = allowed_bytes(new);
+            let was_busy = self.pressure.busy.contains(&node);
+            let is_busy = new.pressure.busy.contains(&node);
+            if new_bytes < old_bytes {
                 Some((node, Cause::MemoryPressure))
             } else if is_busy && !was_busy {
                 Some((node, Cause::Busy))
             } else {
-                (is > was || is_busy != was_busy).then_some((node, Cause::LoadEnded))
+                (new_bytes > old_bytes || is_busy != was_busy).then_some((node, Cause::LoadEnded))
             }
         });
         let resized = new.resources.devices.iter().filter(|device| !self.resources.devices.contains(device));
         let nodes = |causes: BTreeMap<NodeId, Cause>| (!causes.is_empty()).then_some(Reason::Nodes(causes));
-        let is_set = self.settings != new.settings || self.split != new.split;
+        let has_new_settings = self.settings != new.settings || self.split != new.split;
         nodes(members)
-            .or_else(|| is_set.then_some(Reason::Mesh(Cause::Setting)))
+            .or_else(|| has_new_settings.then_some(Reason::Mesh(Cause::Setting)))
             .or_else(|| nodes(load.collect()))
             .or_else(|| nodes(resized.map(|device| (device.slot.node, Cause::Budget)).collect()))
             .or_else(|| (self.resources != new.resources).then_some(Reason::Mesh(Cause::Budget)))

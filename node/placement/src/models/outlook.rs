@@ -17,10 +17,13 @@ use crate::stages::{Device, StageInput};
 pub fn obstacle(facts: &ResidencyFacts, model: ModelId) -> Option<String> {
     let has_origin = facts.state.registration(model)?.source.is_some();
     let is_alone = facts.live().all(|(node, _)| node == facts.node) && !facts.down().is_empty();
-    if !facts.can_obtain(model) || (is_alone && !has_origin && !facts.sizes.contains_key(&model)) {
-        let remedy = match facts.down() {
-            down if down.is_empty() => "import it again".to_owned(),
-            down => format!("start {}, or import it again", facts.state.labels().list(down)),
+    let has_no_known_source = !has_origin && !facts.sizes.contains_key(&model);
+    if !facts.can_obtain(model) || (is_alone && has_no_known_source) {
+        let down = facts.down();
+        let remedy = if down.is_empty() {
+            "import it again".to_owned()
+        } else {
+            format!("start {}, or import it again", facts.state.labels().list(down))
         };
         return Some(format!("some weights of model '{}' are on no node that is up; {remedy}", facts.name(model)));
     }
@@ -35,9 +38,9 @@ pub fn is_starved(facts: &ResidencyFacts, model: ModelId) -> bool {
     let residency = facts.state.residency();
     let Some(tenant) = facts.tenant(model, &rooms, None, &BTreeSet::new()) else { return false };
     let given = |node: NodeId| residency.values().filter_map(|it| it.share(node)).fold(0, u64::saturating_add);
-    tenant.shares.as_ref().is_some_and(|shares| {
-        shares.keys().any(|node| given(*node) > rooms[node].memory_bytes) || !tenant.is_served(shares, &rooms)
-    })
+    let Some(shares) = &tenant.shares else { return false };
+    let is_overcommitted = shares.keys().any(|node| given(*node) > rooms[node].memory_bytes);
+    is_overcommitted || !tenant.is_served(shares, &rooms)
 }
 
 /// The KV pool of the largest route, in tokens, if `model` were loaded alone in its last layout. `grows(node, tokens)`
@@ -62,15 +65,19 @@ pub fn expected_kv_tokens(
     let pagers = facts.pagers_of(model);
     let has_disk = facts.live().any(|(_, node)| node.budget.is_some_and(|budget| budget.disk_bytes.is_some()));
     let lacks_memory = has_disk && facts.lacks_memory_for(model) == Some(true);
-    let pool = |node: NodeId, stage: Option<&Stage>| {
+    let pool_tokens = |node: NodeId, stage: Option<&Stage>| {
         if !rooms.contains_key(&node) {
             return None;
         }
-        let all = facts.nodes.get(&node)?.budget?.limits(u64::MAX);
-        let limits = Limits { memory_bytes: all.fixed_budget().1, offload_bytes: None, ..all };
-        let must_page = pagers.contains(&node) || (lacks_memory && facts.nodes[&node].budget?.disk_bytes.is_some());
-        let paging = must_page.then(|| paging_kv_tokens(sizes, &all, deployment.context_floor as usize));
-        let sizes = sizes.of_range(stage.map_or(0..layer_count, |it| it.layers.start.into()..it.layers.end.into()));
+        let budget = facts.nodes.get(&node)?.budget?;
+        let node_limits = budget.limits(u64::MAX);
+        let (_, fixed_bytes_max) = node_limits.fixed_budget();
+        let limits = Limits { memory_bytes: fixed_bytes_max, offload_bytes: None, ..node_limits };
+        let must_page = pagers.contains(&node) || (lacks_memory && budget.disk_bytes.is_some());
+        let paging = must_page.then(|| paging_kv_tokens(sizes, &node_limits, deployment.context_floor as usize));
+        let layers =
+            stage.map_or(0..layer_count, |stage| usize::from(stage.layers.start)..usize::from(stage.layers.end));
+        let sizes = sizes.of_range(layers);
         sizes.check_memory("", &limits).ok()?;
         if !grows(node, limits.kv_tokens) {
             return Some(sizes.kv_tokens(limits.kv_tokens));
@@ -78,12 +85,17 @@ pub fn expected_kv_tokens(
         if let Some(tokens) = paging {
             return Some(sizes.kv_tokens(tokens.max(stage.map_or(0, |it| it.reserved_tokens as usize))));
         }
-        let reserved = stage.map_or_else(|| reserved_alone(node, &all), |it| it.reserved_tokens as usize);
-        let placed = placement.map(|placed| placed.of(node).map(|(it, at)| sizes.expert_bytes(it, at.precision)).sum());
-        let experts = placed.unwrap_or_else(|| sizes.experts_bytes(limits.experts.highest()));
+        let reserved = stage.map_or_else(|| reserved_alone(node, &node_limits), |it| it.reserved_tokens as usize);
+        let expert_bytes = match placement {
+            Some(placed) => {
+                placed.of(node).map(|(expert, replica)| sizes.expert_bytes(expert, replica.precision)).sum()
+            }
+            None => sizes.experts_bytes(limits.experts.highest()),
+        };
         let nodes = if facts.state.settings.split == Split::Experts { rooms.len() } else { 1 };
         let whole_trunk = || sizes.trunk_precision(&Limits { kv_tokens: reserved, ..limits }, None, nodes);
-        Some(sizes.grown_kv_tokens(&limits, stage.map_or_else(whole_trunk, |it| it.trunk), experts).max(reserved))
+        let trunk = stage.map_or_else(whole_trunk, |it| it.trunk);
+        Some(sizes.grown_kv_tokens(&limits, trunk, expert_bytes).max(reserved))
     };
     let mut stages: Vec<_> =
         deployment.stages.iter().filter(|(_, it)| usize::from(it.layers.end) <= layer_count).collect();
@@ -92,8 +104,10 @@ pub fn expected_kv_tokens(
     let mut largest = vec![None; layer_count + 1];
     largest[0] = Some(usize::MAX);
     for (slot, stage) in stages {
-        let [start, end] = [stage.layers.start, stage.layers.end].map(usize::from);
-        largest[end] = largest[end].max(largest[start].min(pool(slot.node, Some(stage))));
+        let start = usize::from(stage.layers.start);
+        let end = usize::from(stage.layers.end);
+        let through_stage = largest[start].min(pool_tokens(slot.node, Some(stage)));
+        largest[end] = largest[end].max(through_stage);
     }
-    largest[layer_count].or_else(|| rooms.keys().filter_map(|node| pool(*node, None)).max())
+    largest[layer_count].or_else(|| rooms.keys().filter_map(|node| pool_tokens(*node, None)).max())
 }

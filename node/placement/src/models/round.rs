@@ -127,8 +127,12 @@ impl<'a> Round<'a> {
         if self.change == unchanged {
             if self.missing.is_unsure {
                 self.again_in = self.again_in.and(Some(BUSY_GAP));
-            } else if !self.load(&wanted) && !self.relieve() && !self.add(&added) && !self.reload_displaced() {
-                self.rebalance();
+            } else {
+                // The first of these steps that applies ends the round.
+                let has_acted = self.load(&wanted) || self.relieve() || self.add(&added) || self.reload_displaced();
+                if !has_acted {
+                    self.rebalance();
+                }
             }
         }
         if candidates.is_empty() && self.have_timers_ended() {
@@ -184,9 +188,10 @@ impl<'a> Round<'a> {
             self.facts.state.models.keys().filter(|id| !self.residency.contains_key(id) && !removed.contains(id));
         // A new version of a model waits until the old version is removed. Loading both would change the old version's
         // share and make it reload weights from a file that may have been overwritten.
-        let unloaded = unloaded
-            .filter(|id| !self.facts.state.record(**id).details.replaces().is_some_and(|old| removed.contains(&old)));
-        let mut wanted: Vec<_> = unloaded.filter_map(|&id| Some((Reverse(waited(id)?), id))).collect();
+        let awaits_removal =
+            |id: ModelId| self.facts.state.record(id).details.replaces().is_some_and(|old| removed.contains(&old));
+        let loadable = unloaded.filter(|id| !awaits_removal(**id));
+        let mut wanted: Vec<_> = loadable.filter_map(|&id| Some((Reverse(waited(id)?), id))).collect();
         wanted.sort_unstable();
         wanted.into_iter().map(|(_, id)| id).collect()
     }
@@ -276,7 +281,8 @@ impl<'a> Round<'a> {
         let settled = self.inputs(&loaded);
         if self.planner.settled.as_ref() != Some(&settled) {
             let before = self.change.clone();
-            if self.improve(&loaded) || self.change != before {
+            let is_evicting = self.improve(&loaded);
+            if is_evicting || self.change != before {
                 return;
             }
         }
@@ -291,27 +297,25 @@ impl<'a> Round<'a> {
         let given = |node| {
             present.values().filter_map(|shares| shares.get(node)).fold(0, |sum: u64, bytes| sum.saturating_add(*bytes))
         };
-        let is_invalid = self.rooms.iter().any(|(node, room)| given(node) > room.memory_bytes)
-            || present
-                .iter()
-                .any(|(id, shares)| !self.stranded.contains(id) && !self.tenants[id].is_served(shares, &self.rooms));
+        let is_overcommitted = self.rooms.iter().any(|(node, room)| given(node) > room.memory_bytes);
+        let is_starved = |(id, shares): (&ModelId, &Shares)| {
+            !self.stranded.contains(id) && !self.tenants[id].is_served(shares, &self.rooms)
+        };
+        let is_invalid = is_overcommitted || present.iter().any(is_starved);
         let division = self.divide(loaded);
         // A model that has to be paged gets the memory of the others.
         let must_page = division.is_none() && loaded.iter().any(|id| self.tenants[id].needs.has_pagers());
         let is_broken = is_invalid || must_page;
-        // A restarting node returns before others could fetch its weights, so it is replaced only if every model then
-        // gets its best precision.
-        let (victims, is_due) = match self.missing.is_expected {
-            true => {
-                let is_best = |(id, shares): (&ModelId, &Shares)| {
-                    self.stranded.contains(id) || self.level(*id, shares) == Some(BEST)
-                };
-                (Vec::new(), is_broken && division.is_some_and(|division| division.iter().all(is_best)))
-            }
-            false => (
-                self.victims(None).filter(|_| is_broken || division.is_some()).unwrap_or_default(),
-                division.is_some_and(|division| is_broken || self.is_better(&present, &division)),
-            ),
+        let may_evict = !self.missing.is_expected && (is_broken || division.is_some());
+        let victims = if may_evict { self.victims(None).unwrap_or_default() } else { Vec::new() };
+        let is_best =
+            |(id, shares): (&ModelId, &Shares)| self.stranded.contains(id) || self.level(*id, shares) == Some(BEST);
+        let is_due = match division {
+            None => false,
+            // A restarting node returns before others could fetch its weights, so it is replaced only if every model
+            // then gets its best precision.
+            Some(division) if self.missing.is_expected => is_broken && division.iter().all(is_best),
+            Some(division) => is_broken || self.is_better(&present, &division),
         };
         if victims.is_empty() {
             self.drain(&[], "");
@@ -322,10 +326,8 @@ impl<'a> Round<'a> {
         } else if self.are_drained(&victims) {
             self.switch(&victims, None);
         } else {
-            self.drain(
-                &victims,
-                if is_broken { "because the models no longer fit together" } else { "because it is idle" },
-            );
+            let why = if is_broken { "because the models no longer fit together" } else { "because it is idle" };
+            self.drain(&victims, why);
         }
         !victims.is_empty()
     }
@@ -335,18 +337,21 @@ impl<'a> Round<'a> {
     fn is_better(&self, present: &BTreeMap<ModelId, Shares>, next: &BTreeMap<ModelId, Shares>) -> bool {
         let quality = |(id, shares): (&ModelId, &Shares)| self.tenants[id].quality(shares, &self.rooms);
         let pairs: Vec<(Quality, Quality)> = present.iter().map(quality).zip(next.iter().map(quality)).collect();
+        let rank = |quality: &Quality| quality.level.map_or(0, |level| level as u64 + 1);
         let mut gained = 0;
         let mut lost = 0;
         for (id, (before, after)) in present.keys().zip(&pairs) {
-            let [before, after] = [before, after].map(|quality| quality.level.map_or(0, |level| level as u64 + 1));
-            gained += self.tenants[id].weight * after.saturating_sub(before);
-            lost += self.tenants[id].weight * before.saturating_sub(after);
+            gained += self.tenants[id].weight * rank(after).saturating_sub(rank(before));
+            lost += self.tenants[id].weight * rank(before).saturating_sub(rank(after));
         }
         if gained + lost > 0 {
             return lost == 0 || (self.may_trade && gained >= TRADE_GAIN * lost);
         }
-        let [present_bytes, next_bytes] = [present, next]
-            .map(|all| all.values().flat_map(Shares::values).map(|bytes| u128::from(*bytes)).sum::<u128>());
+        let total_bytes = |all: &BTreeMap<ModelId, Shares>| {
+            all.values().flat_map(Shares::values).map(|bytes| u128::from(*bytes)).sum::<u128>()
+        };
+        let present_bytes = total_bytes(present);
+        let next_bytes = total_bytes(next);
         let none_is_worse = pairs.iter().all(|(before, after)| after >= before);
         let some_are_better = pairs.iter().any(|(before, after)| after > before);
         let uses_more_memory = next_bytes > present_bytes + present_bytes / 16;
@@ -386,11 +391,11 @@ impl<'a> Round<'a> {
     /// are found, and a request that passed `can_load` must not wait forever. On success, the rest of the round ignores
     /// demand too.
     fn victims_without_demand(&mut self, newcomer: ModelId) -> Option<Vec<ModelId>> {
-        let plain = |(&id, tenant): (&ModelId, &Tenant<'_>)| {
+        let without_demand = |(&id, tenant): (&ModelId, &Tenant<'_>)| {
             let plain = self.facts.tenant(id, &self.rooms, None, &BTreeSet::new())?;
             Some((id, Tenant { is_pinned: tenant.is_pinned, ..plain }))
         };
-        let plain = self.tenants.iter().filter_map(plain).collect();
+        let plain = self.tenants.iter().filter_map(without_demand).collect();
         let with_demand = std::mem::replace(&mut self.tenants, plain);
         let victims = self.victims(Some(newcomer));
         if victims.is_none() {
@@ -455,9 +460,12 @@ impl<'a> Round<'a> {
     fn kept_shares(&self, model: ModelId) -> Shares {
         let mut shares = self.logged_shares(model);
         let down = self.facts.down();
-        shares.retain(|node, _| match down.contains(node) {
-            true => self.stranded.contains(&model),
-            false => self.facts.state.members.get(node).is_some_and(|member| member.leaving),
+        shares.retain(|node, _| {
+            if down.contains(node) {
+                self.stranded.contains(&model)
+            } else {
+                self.facts.state.members.get(node).is_some_and(|member| member.leaving)
+            }
         });
         shares
     }

@@ -64,7 +64,8 @@ impl MachineSettings {
     pub(crate) fn without_scratch(&self, machines: &[Machine]) -> Vec<Machine> {
         let mut machines = machines.to_vec();
         for (Machine { limits, .. }, &scratch_bytes) in machines.iter_mut().zip(&self.scratch_bytes) {
-            let scratch_bytes = scratch_bytes.min(limits.fixed_budget().1);
+            let (_, fixed_bytes_max) = limits.fixed_budget();
+            let scratch_bytes = scratch_bytes.min(fixed_bytes_max);
             limits.memory_bytes = limits.memory_bytes.saturating_sub(scratch_bytes);
             limits.vram_bytes = limits.vram_bytes.map(|bytes| bytes.saturating_sub(scratch_bytes));
         }
@@ -148,7 +149,8 @@ pub(crate) fn plan_with_paging(
 ) -> Planned {
     let mut machines = machines.to_vec();
     for (index, Machine { limits, .. }) in machines.iter_mut().enumerate() {
-        if missing_bytes.is_some() && (limits.disk_bytes.is_some() || settings.auto_paging.get(index) == Some(&true)) {
+        let may_page = limits.disk_bytes.is_some() || settings.auto_paging.get(index) == Some(&true);
+        if missing_bytes.is_some() && may_page {
             limits.disk_bytes.get_or_insert(AUTO_DISK_BYTES);
             if settings.grows_kv.get(index) == Some(&true) {
                 limits.kv_tokens = paging_kv_tokens(sizes, limits, settings.context_floor);
@@ -178,10 +180,10 @@ fn plan_joins(
     let loss = expected_loss(sizes, trace).with_disks(settings.disk_rates());
     let space = |node: NodeId| settings.space_bytes.get(node.0 as usize - 1).copied().flatten();
     let devices = nodes.iter().enumerate().map(|(index, (&node, machine))| {
-        let trunk = Some(sizes.trunk_bounds(&machine.limits).lowest());
-        let trunk = trunk.filter(|trunk| machine.check(model, sizes, *trunk).is_ok());
-        let has_space = |at| space(node).is_none_or(|it| sizes.check_space(it, &machine.limits, at, split).is_ok());
-        let trunk = trunk.filter(|trunk| has_space(*trunk));
+        let lowest = sizes.trunk_bounds(&machine.limits).lowest();
+        let has_space = |bytes| sizes.check_space(bytes, &machine.limits, lowest, split).is_ok();
+        let holds_trunk = machine.check(model, sizes, lowest).is_ok() && space(node).is_none_or(has_space);
+        let trunk = holds_trunk.then_some(lowest);
         let device = sole_device(sizes, node, &machine.limits, trunk, false, space(node), Bounds::AUTO);
         Device { grows_kv: settings.grows_kv.get(index) == Some(&true), ..device }
     });
@@ -256,6 +258,7 @@ fn numbered(machines: &[Machine]) -> BTreeMap<NodeId, Machine> {
     (1..).map(NodeId).zip(machines.iter().cloned()).collect()
 }
 
+/// The proposal in which every machine runs all layers.
 fn whole(
     model: &str,
     sizes: &ModelSizes,
@@ -273,7 +276,8 @@ fn whole(
         let mut evidence = input.evidence.clone();
         for ((&node, machine), trunk) in nodes.iter().zip(trunks(sizes, input.loss, nodes, copies)) {
             let offer = sizes.offer(&machine.limits, trunk);
-            let home = HomeSpeed::new(sizes, &offer, settings.speed(node, machine), machine.limits.fixed_budget().1);
+            let (_, fixed_bytes_max) = machine.limits.fixed_budget();
+            let home = HomeSpeed::new(sizes, &offer, settings.speed(node, machine), fixed_bytes_max);
             home.set_bandwidth(node, &mut evidence.speeds);
             evidence.load.trunk_bytes.insert(node, home.trunk_bytes(sizes, depth, evidence.speeds.bytes_s(node)));
         }

@@ -89,7 +89,8 @@ pub(super) fn describe(
     name: impl Fn(NodeId) -> String,
 ) -> (Proposal, PipelinePlan) {
     let planned = plan.layout();
-    let [today, then] = [deployed, &planned].map(|layout| input.forecast(layout));
+    let deployed_forecasts = input.forecast(deployed);
+    let planned_forecasts = input.forecast(&planned);
     let mut slots: Vec<Slot> = plan.stages.keys().copied().collect();
     slots.sort_by_key(|slot| plan.stages[slot].layers.start);
     let stage = |slot: &Slot| {
@@ -116,7 +117,7 @@ pub(super) fn describe(
         tokens_s: 1.0 / forecast.timing.token_s(),
         prompt_tokens_s: prompt_tokens_s(forecast),
     };
-    let routes: Vec<RoutePlan> = then.iter().map(route).collect();
+    let routes: Vec<RoutePlan> = planned_forecasts.iter().map(route).collect();
     let home = |&node: &NodeId| {
         let share = |layout: &Layout, forecasts: &BTreeMap<NodeId, Forecast>| Share {
             experts: layout.replicas.values().filter(|hosts| hosts.contains_key(&node)).count(),
@@ -132,8 +133,8 @@ pub(super) fn describe(
             node,
             name: name(node),
             judged_by: JudgedBy::Chance,
-            now: share(deployed, &today),
-            planned: share(&planned, &then),
+            now: share(deployed, &deployed_forecasts),
+            planned: share(&planned, &planned_forecasts),
             fetch_bytes: trunk_bytes + fetch_bytes(input.experts, node, &deployed.replicas, &planned.replicas),
             free_bytes: memory_bytes.saturating_sub(used_bytes + held_bytes),
             answer_s: 0.0,
@@ -141,7 +142,7 @@ pub(super) fn describe(
             waits_for: None,
         }
     };
-    let homes = then.keys().map(home).collect();
+    let homes = planned_forecasts.keys().map(home).collect();
     let exact = planned.replicas.values().filter(|hosts| hosts.values().any(|held| *held == Precision::Exact)).count();
     let outlook = Outlook {
         tokens_s: routes.iter().map(|route| route.tokens_s).sum::<f64>() / routes.len().max(1) as f64,
@@ -164,14 +165,16 @@ fn trunk_bytes(input: &StageInput<'_>, node: NodeId, deployed: &Layout, planned:
     for device in input.devices.iter().filter(|device| device.slot.node == node) {
         let Some(stage) = planned.stages.get(&device.slot) else { continue };
         let sizes = input.sizes.of_range(stage.layers.start.into()..stage.layers.end.into());
-        let has = |layer: &u16| match deployed.stages.is_empty() {
-            true => !deployed.replicas.is_empty() && device.whole_trunk >= Some(stage.trunk),
-            false => deployed
+        let is_stored = |layer: &u16| {
+            if deployed.stages.is_empty() {
+                return !deployed.replicas.is_empty() && device.whole_trunk >= Some(stage.trunk);
+            }
+            deployed
                 .stages
                 .iter()
-                .any(|(slot, old)| slot.node == node && old.layers.contains(layer) && old.trunk >= stage.trunk),
+                .any(|(slot, old)| slot.node == node && old.layers.contains(layer) && old.trunk >= stage.trunk)
         };
-        let new = stage.layers.clone().filter(|layer| !has(layer)).map(usize::from);
+        let new = stage.layers.clone().filter(|layer| !is_stored(layer)).map(usize::from);
         let with_table = new.clone().filter(|layer| sizes.spec().layers()[*layer].ngrams.is_some());
         fetched += with_table.map(|layer| sizes.of_range(layer..layer + 1).table_bytes(stage.trunk)).sum::<u64>();
         fetched += sizes.trunk_bytes(stage.trunk) * new.count() as u64 / stage.layers.len() as u64;

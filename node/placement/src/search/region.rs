@@ -27,8 +27,8 @@ const EXCLUDED_HYSTERESIS: f64 = 0.75;
 pub(crate) fn limits(answers_s: &[f64]) -> impl Iterator<Item = f64> {
     let mut sorted = answers_s.to_vec();
     sorted.sort_by(f64::total_cmp);
-    let gaps = sorted.windows(2).map(|pair| (pair[1] / pair[0], pair[0]));
-    let mut gaps: Vec<_> = gaps.filter(|(later, _)| *later >= SLOW_RATIO_MIN).collect();
+    let ratios = sorted.windows(2).map(|pair| (pair[1] / pair[0], pair[0]));
+    let mut gaps: Vec<_> = ratios.filter(|(ratio, _)| *ratio >= SLOW_RATIO_MIN).collect();
     gaps.sort_by(|(a, _), (b, _)| b.total_cmp(a));
     gaps.into_iter().take(REGIONS_MAX).map(|(_, limit)| limit)
 }
@@ -60,10 +60,8 @@ impl PlannerInput<'_> {
         let regions = limits(&answers_s).filter_map(|limit| {
             let slow = nodes.iter().zip(&answers_s).filter(|(_, seconds)| **seconds > limit).map(|(&node, _)| node);
             let slow: BTreeSet<NodeId> = slow.collect();
-            let room = |candidate: &Candidate| match slow.contains(&candidate.node) {
-                true => 0,
-                false => candidate.expert_bytes_max,
-            };
+            let room =
+                |candidate: &Candidate| if slow.contains(&candidate.node) { 0 } else { candidate.expert_bytes_max };
             let fast: Vec<Candidate> = candidates
                 .iter()
                 .map(|candidate| Candidate {
@@ -100,10 +98,14 @@ impl PlannerInput<'_> {
 
     /// Whether the current placement already excludes these nodes: others hold all their experts at least as precisely.
     fn are_excluded(&self, nodes: &BTreeSet<NodeId>) -> bool {
-        let best = |held: &BTreeMap<_, coel_store::Replica>, inside: bool| {
-            held.iter().filter(|(node, _)| nodes.contains(node) == inside).map(|(_, replica)| replica.precision).max()
-        };
-        !self.current.is_empty() && self.current.values().all(|held| best(held, true) <= best(held, false))
+        if self.current.is_empty() {
+            return false;
+        }
+        self.current.values().all(|held| {
+            let inside = held.iter().filter(|(node, _)| nodes.contains(node));
+            let outside = held.iter().filter(|(node, _)| !nodes.contains(node));
+            inside.map(|(_, replica)| replica.precision).max() <= outside.map(|(_, replica)| replica.precision).max()
+        })
     }
 
     /// Adds the plan's missing replicas on the `spare` nodes: first the experts that they already hold, then the most
@@ -131,6 +133,7 @@ impl PlannerInput<'_> {
         plan
     }
 
+    /// The mean size of the plan's replicas.
     fn bytes_of_one(&self, plan: &Plan) -> f64 {
         let held = plan.replicas.iter().flat_map(|(expert, nodes)| nodes.values().map(move |held| (expert, *held)));
         let bytes: Vec<u64> = held.filter_map(|(expert, held)| self.experts.get(expert)?.bytes(held)).collect();

@@ -101,9 +101,9 @@ impl Planner<'_> {
     fn on_one_device(&self, layers: Range<usize>, chain: &[Fitted], taken: &[Fitted]) -> Option<Fitted> {
         let fitting = self.devices().filter_map(|device| self.copy(device, layers.clone(), chain, taken));
         let useful = fitting.filter(|replica| self.is_useful(chain, std::slice::from_ref(replica), 1.0));
-        let timed =
-            useful.map(|replica| (self.chain_timing(&via(chain, std::slice::from_ref(&replica))).request_s(), replica));
-        timed.min_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, replica)| replica)
+        let request_s = |replica: &Fitted| self.chain_timing(&via(chain, std::slice::from_ref(replica))).request_s();
+        let timed = useful.map(|replica| (request_s(&replica), replica));
+        timed.min_by(|(a, _), (b, _)| a.total_cmp(b)).map(|(_, replica)| replica)
     }
 
     /// A replica of `stage` on several smaller devices.
@@ -119,7 +119,8 @@ impl Planner<'_> {
             start = piece.layers.end;
             all.push(piece);
         }
-        Some(all.split_off(taken.len())).filter(|pieces| self.is_useful(chain, pieces, 1.0))
+        let pieces = all.split_off(taken.len());
+        self.is_useful(chain, &pieces, 1.0).then_some(pieces)
     }
 
     /// A replica of `layers` on a free device, at exactly the precisions of `chain`; `None` if that is not possible.
@@ -127,8 +128,8 @@ impl Planner<'_> {
         let collides = |other: &Fitted| {
             other.device == device || (self.node(other.device) == self.node(device) && overlap(&other.layers, &layers))
         };
-        if taken.iter().any(collides) || (self.input.split == Split::Layers && chain.len() > 1 && layers == self.all())
-        {
+        let undoes_split = self.input.split == Split::Layers && chain.len() > 1 && layers == self.all();
+        if taken.iter().any(collides) || undoes_split {
             return None;
         }
         let originals = || chain.iter().filter(|stage| overlap(&stage.layers, &layers));
@@ -146,7 +147,8 @@ impl Planner<'_> {
             // With mixed precision, the original may hold experts at any precision that it accepts, so the replica must
             // accept the whole range.
             let is_mixed = mix(original.fill).bytes != mix(FILL_MAX).bytes;
-            let mut used = mix(FILL_MAX).precisions().chain(mix(if is_mixed { 0.0 } else { FILL_MAX }).precisions());
+            let lowest_fill = if is_mixed { 0.0 } else { FILL_MAX };
+            let mut used = mix(FILL_MAX).precisions().chain(mix(lowest_fill).precisions());
             let is_accepted = used.all(|precision| self.accepts[device].is_some_and(|accepts| accepts.has(precision)));
             if !is_accepted || original.trunk != trunk || (is_mixed && shared != original.layers) {
                 return None;
@@ -179,18 +181,22 @@ impl Planner<'_> {
     /// if some experts fit nowhere. If `is_deployed`, only the current helpers are used.
     pub fn spill(&self, chain: &[Fitted], level: Level, is_deployed: bool) -> Option<Spill> {
         let staged: BTreeSet<_> = chain.iter().map(|stage| self.node(stage.device)).collect();
-        let helpers = self.entries.iter().map(|(device, _)| *device);
-        let helpers = helpers.filter(|&device| !staged.contains(&self.node(device)) && self.admits(device, level));
-        let helpers = helpers.filter(|&device| !is_deployed || self.input.helpers.contains(&self.node(device)));
+        let may_help = |device: usize| {
+            let node = self.node(device);
+            !staged.contains(&node)
+                && self.admits(device, level)
+                && (!is_deployed || self.input.helpers.contains(&node))
+        };
+        let eligible = self.entries.iter().map(|(device, _)| *device).filter(|&device| may_help(device));
         let free = |device| {
             self.helper_bytes(device).saturating_sub(self.reserve_bytes(&self.mix(device, &self.all(), level.fill)))
         };
-        let mut helpers: Vec<(usize, u64)> = helpers.map(|device| (device, free(device))).collect();
+        let mut helpers: Vec<(usize, u64)> = eligible.map(|device| (device, free(device))).collect();
         let target = Precision::ALL[level.fill as usize];
         let mut spill = Spill::default();
         for stage @ Fitted { device, layers, trunk, excess, .. } in chain {
             let token_s = |helper: usize| self.work(stage, &[(helper, *excess)]).token_s;
-            helpers.sort_by(|a, b| token_s(a.0).total_cmp(&token_s(b.0)).then(a.0.cmp(&b.0)));
+            helpers.sort_by(|(a, _), (b, _)| token_s(*a).total_cmp(&token_s(*b)).then(a.cmp(b)));
             // A stage that pages has no use for a peer that is slower than its disk.
             let paged_s = if level.overflow == Overflow::Disk { self.work(stage, &[]).token_s } else { f64::MAX };
             let useful = helpers.partition_point(|(helper, _)| token_s(*helper) < paged_s);
@@ -204,12 +210,12 @@ impl Planner<'_> {
                     break;
                 }
                 let bytes = |device: usize| Some(sizes.nearest(nearest(*sizes, self.accepts[device], target)?));
-                let mut roomy = helpers[..useful]
+                let mut with_room = helpers[..useful]
                     .iter_mut()
                     .filter_map(|(helper, free)| Some((*helper, free.checked_sub(bytes(*helper)?)?, free)));
-                let Some((helper, rest, free)) = roomy.next() else { break };
+                let Some((helper, free_after, free)) = with_room.next() else { break };
                 left -= bytes(*device)?;
-                *free = rest;
+                *free = free_after;
                 *shares.entry(helper).or_default() += bytes(*device)? as f64 / mix.total_bytes();
                 spill.hosts.insert(expert, helper);
             }
