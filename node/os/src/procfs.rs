@@ -23,7 +23,9 @@ pub(crate) fn bytes_field(text: &str, key: &str) -> Option<u64> {
 /// User and system time from `/proc/PID/stat`, which counts hundredths of a second. The process name before them may
 /// contain spaces and parentheses.
 pub(crate) fn cpu_time(stat: &str) -> Option<Duration> {
-    let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
+    let (_, after_name) = stat.rsplit_once(')')?;
+    // `utime` and `stime` are fields 14 and 15, and the name is field 2.
+    let times = after_name.split_whitespace().skip(11).take(2);
     times.map(|ticks| ticks.parse::<u64>().ok().map(|ticks| Duration::from_millis(10 * ticks))).sum()
 }
 

@@ -179,8 +179,13 @@ impl Leader {
             // Last, because reconciling voters is slow and would let the plan's facts go stale.
             decisions.effects.extend(membership);
         } else {
-            (self.settled, self.target, self.reports) = (None, None, Arc::default());
-            (self.staging, self.restart, self.stall, self.idle) = Default::default();
+            self.settled = None;
+            self.target = None;
+            self.reports = Arc::default();
+            self.staging = Staging::default();
+            self.restart = Restart::default();
+            self.stall = Stall::default();
+            self.idle = None;
         }
         if report != self.report {
             self.report = report.clone();
@@ -288,8 +293,10 @@ impl Leader {
         let incompatible = &facts.incompatible;
         self.up_since.update(&facts.up(), now);
         self.down_since.update(&(&facts.down() - incompatible), now);
-        let awaited = facts.state.members.iter().filter(|(_, member)| member.awaited).map(|(&node, _)| node).collect();
-        self.awaited_since.update(&(&(&awaited - &facts.up()) - incompatible), now);
+        let awaited: BTreeSet<NodeId> =
+            facts.state.members.iter().filter(|(_, member)| member.awaited).map(|(&node, _)| node).collect();
+        let not_seen = &awaited - &facts.up();
+        self.awaited_since.update(&(&not_seen - incompatible), now);
         if !facts.leads() {
             return Vec::new();
         }
@@ -352,16 +359,17 @@ fn considered(facts: &PlanFacts, unavailable: &Unavailable) -> Option<Update> {
     }
     // There are no candidates while an offer is missing.
     facts.candidates(model, &unavailable.all(), facts.state.precision().bounds)?;
-    let out = &unavailable.gone | &facts.without_share();
+    let excluded = &unavailable.gone | &facts.without_share();
     let down = facts.down();
-    let offered = |node: &NodeId| match down.contains(node) {
-        true => deployment.considered.get(node).copied(),
-        false => facts
-            .offer(*node)
-            .filter(|offer| offer.trunk.is_some() || facts.stage_offers.contains_key(node))
-            .map(|offer| offer.memory_bytes),
+    let offered = |node: &NodeId| {
+        if down.contains(node) {
+            return deployment.considered.get(node).copied();
+        }
+        let offer = facts.offer(*node)?;
+        let can_run_layers = offer.trunk.is_some() || facts.stage_offers.contains_key(node);
+        can_run_layers.then_some(offer.memory_bytes)
     };
-    let members = facts.state.members.keys().filter(|node| !out.contains(node));
+    let members = facts.state.members.keys().filter(|node| !excluded.contains(node));
     let offers: BTreeMap<_, _> = members.filter_map(|node| Some((*node, offered(node)?))).collect();
     (offers != deployment.considered).then_some(Update::Considered { model: model.id, offers })
 }

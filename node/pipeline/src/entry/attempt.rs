@@ -122,8 +122,11 @@ impl Attempt {
     pub fn position(&self) -> Option<usize> {
         let sent = self.held_by_all();
         let done = self.in_flight.front().map_or(sent, |chunk| chunk.start);
+        if self.held.is_empty() {
+            return None;
+        }
         let total: usize = self.progress.iter().map(|position| done.max(sent.min(*position))).sum();
-        (!self.held.is_empty()).then(|| total / self.hops.len())
+        Some(total / self.hops.len())
     }
 
     /// Prepares for a goal whose tokens differ from `position` on.
@@ -246,7 +249,10 @@ impl Attempt {
     /// predecessor.
     pub fn link_broken(&self, node: NodeId) -> Result<(), Break> {
         let hop = [0, self.hops.len() - 1].into_iter().find(|&hop| self.hops[hop].slot.node == node);
-        hop.map_or(Ok(()), |hop| Err(Break::Link(hop)))
+        match hop {
+            Some(hop) => Err(Break::Link(hop)),
+            None => Ok(()),
+        }
     }
 
     pub fn tick(&mut self, silence: Duration, cx: &mut Context<'_>) -> Result<(), Break> {
@@ -270,7 +276,9 @@ impl Attempt {
     }
 
     pub fn close(self, cx: &mut Context<'_>) {
-        self.hops.iter().for_each(|hop| cx.send(hop.slot, self.request, self.number, Body::Close));
+        for hop in &self.hops {
+            cx.send(hop.slot, self.request, self.number, Body::Close);
+        }
     }
 }
 

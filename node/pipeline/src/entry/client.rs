@@ -247,8 +247,9 @@ impl Client {
         let Advance { position, tokens, query, rows_wanted, verified } = advance;
         let rows_wanted = rows_wanted.max(1);
         let end = position.saturating_add(tokens.len());
-        if !self.pending.is_empty() && (verified.is_none() || position != self.tokens.len()) {
-            // Their replies must not be mistaken for this one's.
+        let extends_pending = verified.is_some() && position == self.tokens.len();
+        if !self.pending.is_empty() && !extends_pending {
+            // Replies to the superseded advances must not be mistaken for this one's.
             self.pending.clear();
             if let Some(attempt) = &mut self.attempt {
                 let is_cancelled = attempt.cancel(position, cx);
@@ -407,8 +408,8 @@ impl Client {
     /// Fails the request if routes exist but none accepts it. If there is no route at all, waits for one.
     fn lack_route(&mut self, cx: &mut Context<'_>) {
         let fitting = Needs { tokens: Some(&self.tokens), ..Needs::default() };
-        let Some(chain) = cx.router.choose(&fitting, cx.now).or_else(|| cx.router.choose(&Needs::default(), cx.now))
-        else {
+        let chain = cx.router.choose(&fitting, cx.now).or_else(|| cx.router.choose(&Needs::default(), cx.now));
+        let Some(chain) = chain else {
             if self.pause.as_ref().is_none_or(|pause| pause.wait == Wait::Memory) {
                 let cause = cx.router.topology.no_route().to_string();
                 cx.effects.push(EntryEffect::Interrupted { request: self.id, cause: cause.clone() });
@@ -432,7 +433,9 @@ impl Client {
             self.is_failing_over = true;
             self.standby.stop(cx);
         }
-        left.into_iter().for_each(|slot| cx.send(slot, self.id, self.attempts, Body::Close));
+        for slot in left {
+            cx.send(slot, self.id, self.attempts, Body::Close);
+        }
         cx.router.occupy(self.id, &stages, self.tokens.len());
         self.stages = stages;
     }
@@ -587,9 +590,9 @@ impl Client {
         // Beyond `computed`, or before the attempt has opened, a stage may still hold rejected drafts.
         if self.has_drafts() && self.attempt.as_ref().is_some_and(Attempt::is_opened) {
             let rows = rows.min(self.computed) as u32;
-            self.stages
-                .iter()
-                .for_each(|stage| cx.send(stage.hop.slot, self.id, self.attempts, Body::Confirm { rows }));
+            for stage in &self.stages {
+                cx.send(stage.hop.slot, self.id, self.attempts, Body::Confirm { rows });
+            }
         }
     }
 

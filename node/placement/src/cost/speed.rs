@@ -267,8 +267,14 @@ fn keep(
 
 /// Copies the link measurements of `like` to `node`. The link between those two nodes gets the best of these values.
 fn add_like(links: &mut BTreeMap<(NodeId, NodeId), f64>, node: NodeId, like: NodeId, better: fn(f64, f64) -> f64) {
-    let of_like = links.iter().filter(|((a, b), _)| *a == like || *b == like);
-    let of_like: Vec<_> = of_like.map(|(&(a, b), &found)| (if a == like { b } else { a }, found)).collect();
+    let mut of_like = Vec::new();
+    for (&(a, b), &found) in links.iter() {
+        if a == like {
+            of_like.push((b, found));
+        } else if b == like {
+            of_like.push((a, found));
+        }
+    }
     if let Some(best) = of_like.iter().map(|(_, found)| *found).reduce(better) {
         links.insert((like.min(node), like.max(node)), best);
     }
@@ -277,7 +283,8 @@ fn add_like(links: &mut BTreeMap<(NodeId, NodeId), f64>, node: NodeId, like: Nod
 
 /// Applies [`level`] to Q4 and Q8 separately.
 fn level_each(figures: &BTreeMap<NodeId, [f64; 2]>) -> BTreeMap<NodeId, [f64; 2]> {
-    let [q4, q8] = [0, 1].map(|at| level(figures.iter().map(|(&node, figures)| (node, figures[at])).collect()));
+    let q4 = level(figures.iter().map(|(&node, &[q4, _])| (node, q4)).collect());
+    let q8 = level(figures.iter().map(|(&node, &[_, q8])| (node, q8)).collect());
     q4.into_iter().zip(q8.into_values()).map(|((node, q4), q8)| (node, [q4, q8])).collect()
 }
 

@@ -90,13 +90,12 @@ fn defer_growth(
             }
             used = used.saturating_sub(growth.bytes);
             let replicas = plan.replicas.entry(growth.expert).or_default();
-            match growth.now {
-                Some(now) => replicas.insert(node, now),
-                None => {
-                    waiting.entry(node).or_default().push(growth);
-                    replicas.remove(&node)
-                }
-            };
+            if let Some(now) = growth.now {
+                replicas.insert(node, now);
+            } else {
+                waiting.entry(node).or_default().push(growth);
+                replicas.remove(&node);
+            }
         }
     }
     waiting
@@ -117,8 +116,8 @@ fn displace_spares(
         placed.replicas.get(expert).and_then(|held| held.get(node)).is_some_and(|replica| replica.ready.is_some())
     };
     let is_spare = |expert: &ExpertId, nodes: &BTreeMap<NodeId, Precision>| {
-        let others = nodes.keys().filter(|other| **other != node && is_ready(expert, other));
-        is_ready(expert, &node) && others.count() > 0 && aim.replicas.get(expert) == Some(nodes)
+        let is_served_elsewhere = nodes.keys().any(|other| *other != node && is_ready(expert, other));
+        is_ready(expert, &node) && is_served_elsewhere && aim.replicas.get(expert) == Some(nodes)
     };
     let spares = plan.replicas.iter().filter(|(expert, nodes)| nodes.contains_key(&node) && is_spare(expert, nodes));
     let mut spares = spares.map(|(expert, _)| *expert).collect::<Vec<_>>().into_iter();

@@ -70,7 +70,8 @@ impl Choices {
 
 /// Whether the trunk, the buffers and a KV cache of `kv_tokens` fit the device's budget.
 pub fn trunk_fits(sizes: &ModelSizes, limits: &Limits, kv_tokens: usize, trunk: Precision) -> bool {
-    sizes.fixed_bytes_with(kv_tokens, limits.kv, trunk) <= limits.fixed_budget().1
+    let (_, fixed_bytes_max) = limits.fixed_budget();
+    sizes.fixed_bytes_with(kv_tokens, limits.kv, trunk) <= fixed_bytes_max
 }
 
 /// The trunk precision of each of `nodes`.
@@ -96,9 +97,8 @@ fn choose_indices(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) ->
             }
             let mut raised = chosen.clone();
             raised[index] = next;
-            let (Some(before), Some(after)) = (upgrades.spare(nodes, &chosen), upgrades.spare(nodes, &raised)) else {
-                continue;
-            };
+            let Some(before) = upgrades.spare(nodes, &chosen) else { continue };
+            let Some(after) = upgrades.spare(nodes, &raised) else { continue };
             let saved = trunk_loss[node.trunks[chosen[index]].precision as usize] - trunk_loss[to as usize];
             if saved >= upgrades.displaced(after, before.saturating_sub(after)) {
                 chosen = raised;
@@ -134,11 +134,11 @@ fn fit_to_disks(
 
 /// Whether every expert fits once at exact precision alongside the `chosen` trunks.
 fn holds_exactly(sizes: &ModelSizes, nodes: &[Choices], chosen: &[usize]) -> bool {
-    let each = sizes.largest_expert_bytes(Precision::Exact).max(1);
+    let expert_bytes = sizes.largest_expert_bytes(Precision::Exact).max(1);
     let exact =
         nodes.iter().zip(chosen).filter(|(node, _)| node.accepts.is_some_and(|accepts| accepts.has(Precision::Exact)));
-    exact.map(|(node, index)| node.trunks[*index].room_bytes / each * each).fold(0, u64::saturating_add)
-        >= sizes.experts_bytes(Precision::Exact)
+    let whole_experts = exact.map(|(node, index)| node.trunks[*index].room_bytes / expert_bytes * expert_bytes);
+    whole_experts.fold(0, u64::saturating_add) >= sizes.experts_bytes(Precision::Exact)
 }
 
 /// Models how the planner spends memory beyond one replica of each expert at the lowest precision.
@@ -185,10 +185,12 @@ impl ExpertUpgrades {
     fn displaced(&self, spare: u64, bytes: u64) -> f64 {
         let start = spare.saturating_sub(self.replica_bytes);
         let end = start.saturating_add(bytes);
-        let mut at = 0;
-        let each = self.steps.iter().map(|(step, density)| {
-            at += step;
-            at.min(end).saturating_sub((at - step).max(start)) as f64 * density
+        let mut step_end: u64 = 0;
+        let each = self.steps.iter().map(|(step_bytes, saved_per_byte)| {
+            let step_start = step_end;
+            step_end += step_bytes;
+            let overlap_bytes = end.min(step_end).saturating_sub(start.max(step_start));
+            overlap_bytes as f64 * saved_per_byte
         });
         each.sum()
     }
@@ -239,10 +241,10 @@ impl PlanFacts {
         let mut members = self.members_with_trunks(&(gone | &trunkless));
         let nodes = choices(&members);
         let pages = members.iter().any(|node| self.offer(*node).is_some_and(|offer| offer.disk_bytes.is_some()));
-        if !gone.is_empty()
-            && !pages
-            && ExpertUpgrades::new(sizes, &loss, &nodes).spare(&nodes, &vec![0; nodes.len()]).is_none()
-        {
+        let lowest = vec![0; nodes.len()];
+        let needs_gone =
+            !gone.is_empty() && !pages && ExpertUpgrades::new(sizes, &loss, &nodes).spare(&nodes, &lowest).is_none();
+        if needs_gone {
             members = self.members_with_trunks(&trunkless);
         }
         let own = members.iter().position(|node| *node == self.node)?;
@@ -268,8 +270,8 @@ impl PlanFacts {
     pub(crate) fn with_trunks_down_to(&self, floor: Precision) -> Self {
         let mut facts = self.clone();
         let exists = |trunk: &Precision| self.model.as_ref().is_some_and(|model| model.sizes.has_trunk_at(*trunk));
-        for (node, offer) in facts.members.iter_mut().filter_map(|(node, member)| Some((node, member.offer.as_mut()?)))
-        {
+        for (node, member) in &mut facts.members {
+            let Some(offer) = member.offer.as_mut() else { continue };
             let smallest = self.trunk_accepts.get(node).map(|accepts| accepts.lowest().max(floor)).filter(exists);
             Arc::make_mut(offer).kv_tokens = self.kv_tokens_min(*node, offer);
             Arc::make_mut(offer).trunk = offer.trunk.map(|now| smallest.map_or(now, |smallest| smallest.min(now)));

@@ -22,8 +22,11 @@ impl Reason {
     pub fn given(mut self, facts: &PlanFacts) -> Self {
         if let Self::Nodes(nodes) = &mut self {
             let too_small = &facts.trunkless() & &facts.up();
-            let wrong = nodes.iter_mut().filter(|(node, cause)| **cause == Cause::Down && too_small.contains(node));
-            wrong.for_each(|(_, cause)| *cause = Cause::Budget);
+            for (node, cause) in nodes {
+                if *cause == Cause::Down && too_small.contains(node) {
+                    *cause = Cause::Budget;
+                }
+            }
         }
         self
     }
@@ -37,8 +40,9 @@ impl Reason {
             // The node whose record gets all changes of this expert, if the cause names nodes.
             let subject = match self {
                 Self::Nodes(nodes) => {
-                    let involved = nodes.keys().find(|node| old.get(node) != new.get(node));
-                    involved.or(nodes.keys().find(|node| old.contains_key(node))).or(nodes.keys().next()).copied()
+                    let changed = nodes.keys().find(|node| old.get(node) != new.get(node));
+                    let holder = nodes.keys().find(|node| old.contains_key(node));
+                    changed.or(holder).or(nodes.keys().next()).copied()
                 }
                 Self::Mesh(_) => None,
             };
@@ -47,6 +51,7 @@ impl Reason {
                 change(moves.entry(node).or_insert_with(|| Move::new(node, self.cause(node))));
             };
             let mut losers: Vec<_> = old.keys().copied().filter(|node| !new.contains_key(node)).collect();
+            // The subject goes last, so that it is the first to be paired with a gainer.
             losers.sort_by_key(|node| Some(*node) == subject);
             // A busy or absent node keeps its replica while a peer takes over its calls.
             let mut relieved = subject.filter(|node| {
@@ -55,7 +60,8 @@ impl Reason {
                     && matches!(self.cause(*node), Cause::Busy | Cause::Down)
             });
             for &gainer in new.keys().filter(|node| !old.contains_key(node)) {
-                match relieved.take().or_else(|| losers.pop()).filter(|from| subject.is_none_or(|node| node == *from)) {
+                let giver = relieved.take().or_else(|| losers.pop());
+                match giver.filter(|from| subject.is_none_or(|node| node == *from)) {
                     Some(from) => note(from, &|record| *record.handed.entry(gainer).or_default() += 1),
                     None => note(gainer, &|record| record.added += 1),
                 }
@@ -74,7 +80,8 @@ impl Reason {
             }
         }
         for (&node, &bytes) in &after.paged_bytes {
-            if before.paged_bytes.get(&node).is_none_or(|was| *was < bytes) && self.concerns(node) {
+            let pages_more = before.paged_bytes.get(&node).is_none_or(|was| *was < bytes);
+            if pages_more && self.concerns(node) {
                 moves.entry(node).or_insert_with(|| Move::new(node, self.cause(node))).paged_bytes = bytes;
             }
         }

@@ -88,7 +88,8 @@ impl Rollout {
         let deployment = facts.state.deployment(model.id);
         let withdrawal = deployment.pending.as_ref().map(|_| Update::Prepare { model: model.id, layout: None });
         self.failed.take_if(|FailedDownload { stages, at, .. }| {
-            now >= *at + RETRY_AFTER || !matches!(aim, Aim::Layout { plan, .. } if plan.stages == *stages)
+            let is_still_wanted = matches!(aim, Aim::Layout { plan, .. } if plan.stages == *stages);
+            now >= *at + RETRY_AFTER || !is_still_wanted
         });
         let (plan, can_wait) = match aim {
             Aim::Layout { plan, can_wait } => (plan, *can_wait),
@@ -190,19 +191,20 @@ impl Rollout {
         let Some(pending) = deployment.pending.as_ref().filter(|pending| pending.layout == layout) else {
             return Some(Action { update: prepare(Some(layout)), ..Action::default() }.into());
         };
-        let takers =
-            layout.stages.keys().map(|slot| slot.node).chain(plan.candidates.iter().map(|candidate| candidate.node));
+        let mut needed: BTreeSet<NodeId> = layout.stages.keys().map(|slot| slot.node).collect();
+        needed.extend(plan.candidates.iter().map(|candidate| candidate.node));
         // Count a down node as missing: until the plan drops it, within seconds, a layout that needs it must not
         // replace one that serves.
-        let missing = &takers.collect::<BTreeSet<_>>() - &(&pending.fetched - &facts.down());
+        let ready = &pending.fetched - &facts.down();
+        let missing = &needed - &ready;
         if missing.is_empty() {
             return None;
         }
         self.waiting.take_if(|(revision, _)| *revision != pending.revision);
         let (_, since) = *self.waiting.get_or_insert((pending.revision, now));
         let bytes = missing.iter().map(|&node| plan.experts.bytes_on(model.sizes.experts(), node)).max().unwrap_or(0);
-        let wait = FETCH_WAIT
-            + Duration::from_secs((bytes + model.sizes.stored_trunk_bytes(Precision::Exact)) / FETCH_BYTES_S_MIN);
+        let download_bytes = bytes + model.sizes.stored_trunk_bytes(Precision::Exact);
+        let wait = FETCH_WAIT + Duration::from_secs(download_bytes / FETCH_BYTES_S_MIN);
         if now < since + wait {
             return Some(Action::default().into());
         }

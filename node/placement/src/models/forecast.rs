@@ -20,14 +20,15 @@ impl ResidencyFacts {
         for (node, host) in self.hosts(None, &self.rooms()) {
             let limits = host.budget.limits(u64::MAX);
             let grows_kv = host.budget.grows_kv;
-            let trunk = sizes.check_memory("", &limits).is_ok().then(|| sizes.trunk_bounds(&limits).lowest());
             let space = host.space_bytes.filter(|_| node != self.node);
             let split = self.state.settings.split;
-            let trunk = trunk.filter(|at| space.is_none_or(|it| sizes.check_space(it, &limits, *at, split).is_ok()));
-            let space = space.map(|bytes| bytes / host.budget.device_count() as u64);
+            let lowest = sizes.trunk_bounds(&limits).lowest();
+            let has_space = |bytes| sizes.check_space(bytes, &limits, lowest, split).is_ok();
+            let holds_trunk = sizes.check_memory("", &limits).is_ok() && space.is_none_or(has_space);
+            let device_space = space.map(|bytes| bytes / host.budget.device_count() as u64);
             for index in 0..host.budget.device_count() as u8 {
-                let trunk = trunk.filter(|_| index == 0);
-                let device = sole_device(sizes, node, &limits, trunk, node == self.node, space, settings.bounds);
+                let trunk = (holds_trunk && index == 0).then_some(lowest);
+                let device = sole_device(sizes, node, &limits, trunk, node == self.node, device_space, settings.bounds);
                 devices.push(Device { slot: Slot::new(node, index), grows_kv, ..device });
             }
         }
@@ -50,14 +51,16 @@ impl ResidencyFacts {
                 let copies = if copies.contains(&self.node) { [self.node].into() } else { copies };
                 copies.into_iter().map(|node| (node, 0..sizes.spec().layers().len())).collect()
             }
-            // The guard rejects plans in which a stage leaves experts to a node without layers.
-            Some(Mode::Staged(plan))
-                if plan.candidates.iter().all(|it| plan.stages.keys().any(|slot| slot.node == it.node)) =>
-            {
+            Some(Mode::Staged(plan)) => {
+                // Reject plans in which a stage leaves experts to a node without layers.
+                let has_stage = |node: NodeId| plan.stages.keys().any(|slot| slot.node == node);
+                if !plan.candidates.iter().all(|candidate| has_stage(candidate.node)) {
+                    return Vec::new();
+                }
                 let stages = plan.stages.into_iter();
                 stages.map(|(slot, stage)| (slot.node, stage.layers.start.into()..stage.layers.end.into())).collect()
             }
-            _ => Vec::new(),
+            None => Vec::new(),
         }
     }
 }

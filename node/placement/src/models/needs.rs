@@ -94,8 +94,10 @@ pub(super) struct Host {
 impl Host {
     /// The model's disk quota: the free space in `room` plus the space that the model already uses.
     fn disk_bytes(&self, room: Room) -> Option<u64> {
-        let bytes = room.disk_bytes?.saturating_add(self.disk_kept_bytes).saturating_add(self.disk_used_bytes);
-        Some(if bytes > self.budget.disk_bytes? { room.disk_bytes.max(self.budget.disk_bytes)? } else { bytes })
+        let room_bytes = room.disk_bytes?;
+        let bytes = room_bytes.saturating_add(self.disk_kept_bytes).saturating_add(self.disk_used_bytes);
+        let quota_bytes = self.budget.disk_bytes?;
+        Some(if bytes > quota_bytes { room_bytes.max(quota_bytes) } else { bytes })
     }
 }
 
@@ -399,9 +401,13 @@ impl<'a> Needs<'a> {
             || self.layers.count() < 2
             || nodes.iter().filter(|device| self.can_take_part(device)).count() < 2;
         let may_pool = self.split == Split::Experts || (self.split == Split::Auto && [FLOOR, BEST].contains(&level));
-        (may_be_whole && nodes.iter().any(|device| self.fits(device, &self.all(), level)))
-            || (self.split != Split::Experts && self.holds_stages(nodes, level))
-            || (may_pool && self.holds_experts(nodes, level))
+        if may_be_whole && nodes.iter().any(|device| self.fits(device, &self.all(), level)) {
+            return true;
+        }
+        if self.split != Split::Experts && self.holds_stages(nodes, level) {
+            return true;
+        }
+        may_pool && self.holds_experts(nodes, level)
     }
 
     /// The limits that each device of `node` would offer under `room`; `None` if the model could not start there.
@@ -412,7 +418,8 @@ impl<'a> Needs<'a> {
         let sized = self.nodes.get(&node)?;
         let Host { budget, scratch_bytes, is_complete, .. } = sized.host;
         let limits: Limits = budget.limits(room.memory_bytes);
-        let fixed_bytes_max = limits.fixed_budget().1.checked_sub(scratch_bytes)?;
+        let (_, fixed_budget) = limits.fixed_budget();
+        let fixed_bytes_max = fixed_budget.checked_sub(scratch_bytes)?;
         let offloaded = match limits.offload_bytes {
             Some(bytes) if bytes >= self.offload_bytes_min => bytes - self.offload_fixed_bytes,
             Some(_) if limits.disk_bytes.is_some() => return None,
@@ -424,7 +431,8 @@ impl<'a> Needs<'a> {
         };
         let space = self.space_bytes(node, room).map(|bytes| bytes.saturating_add(self.largest_bytes));
         let quota = sized.host.disk_bytes(room).filter(|_| !is_complete);
-        let disk_bytes = quota.into_iter().chain(space).min().map_or(u64::MAX, weights) / budget.device_count() as u64;
+        let disk_limit = quota.into_iter().chain(space).min();
+        let disk_bytes = disk_limit.map_or(u64::MAX, weights) / budget.device_count() as u64;
         Some(DeviceShare { sized, memory_bytes: fixed_bytes_max + offloaded, fixed_bytes_max, disk_bytes })
     }
 

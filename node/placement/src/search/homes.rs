@@ -71,7 +71,7 @@ pub(crate) fn spread(
                 count(&mut hosted, &kept[home], |hosted| *hosted -= 1);
             }
             for (at, layer) in layers[home].iter_mut().enumerate() {
-                let missing = held[at].iter().zip(&hosted[at]).zip(&copies[at]).map(|((&held, &hosted), &copies)| {
+                let prices = held[at].iter().zip(&hosted[at]).zip(&copies[at]).map(|((&held, &hosted), &copies)| {
                     if exclusive && (hosted > 0 || !is_host) {
                         return -price;
                     }
@@ -83,7 +83,7 @@ pub(crate) fn spread(
                     };
                     price * missing as f64
                 });
-                layer.reorder(&bytes[at], missing.collect());
+                layer.reorder(&bytes[at], prices.collect());
             }
             kept[home] = choose(layers[home].iter().map(|layer| &layer.order), homes[home].room_bytes);
             count(&mut held, &kept[home], |held| *held += 1);
@@ -91,9 +91,11 @@ pub(crate) fn spread(
                 count(&mut hosted, &kept[home], |hosted| *hosted += 1);
             }
         }
-        let mut each = held.iter().flatten().zip(hosted.iter().flatten()).zip(copies.iter().flatten());
-        let is_enough =
-            each.all(|((held, hosted), wanted)| held >= wanted && *hosted > 0 && (*held == 1 || !exclusive));
+        let mut counts = held.iter().flatten().zip(hosted.iter().flatten()).zip(copies.iter().flatten());
+        let is_enough = counts.all(|((held, hosted), wanted)| {
+            let is_forbidden_duplicate = exclusive && *held > 1;
+            held >= wanted && *hosted > 0 && !is_forbidden_duplicate
+        });
         if is_enough {
             // Coverage is reached, so continue only while the cost falls.
             if best.as_ref().is_some_and(|(_, best)| *best == kept) {
@@ -110,18 +112,22 @@ pub(crate) fn spread(
     best.map(|(_, kept)| kept)
 }
 
+/// Applies `change` to the replica count of each expert that is `kept`.
 fn count(held: &mut [Vec<usize>], kept: &[Vec<bool>], change: impl Fn(&mut usize)) {
-    let each = held.iter_mut().flatten().zip(kept.iter().flatten());
-    each.filter(|(_, kept)| **kept).for_each(|(held, _)| change(held));
+    for (replicas, is_kept) in held.iter_mut().flatten().zip(kept.iter().flatten()) {
+        if *is_kept {
+            change(replicas);
+        }
+    }
 }
 
 /// One layer at one home, with its cached eviction order.
 struct Layer<'a> {
     used: LayerUse<'a>,
     /// The extra cost of dropping each expert that the home already holds, or that is pinned to it.
-    stays: Vec<f64>,
+    drop_costs: Vec<f64>,
     /// The coverage prices from which `order` was computed.
-    missing: Vec<f64>,
+    prices: Vec<f64>,
     order: LayerOrder,
 }
 
@@ -130,23 +136,28 @@ impl<'a> Layer<'a> {
         let each = home.routes.iter().zip(bytes).zip(&home.has);
         let layer = |((routes, bytes), has): ((&'a Vec<u16>, &Vec<u64>), &Vec<bool>)| {
             let used = LayerUse::new(routes, &home.layer_s, bytes.len());
-            let stays = KEEP_BONUS * slowest / bytes.len() as f64;
-            let stays = has.iter().map(|has| if *has { stays } else { 0.0 }).collect();
-            Self { used, stays, missing: Vec::new(), order: LayerOrder::default() }
+            let bonus = KEEP_BONUS * slowest / bytes.len() as f64;
+            let drop_costs = has.iter().map(|has| if *has { bonus } else { 0.0 }).collect();
+            Self { used, drop_costs, prices: Vec::new(), order: LayerOrder::default() }
         };
         let mut layers: Vec<Self> = each.map(layer).collect();
-        let stays = layers.iter_mut().flat_map(|layer| &mut layer.stays);
-        let pinned = stays.zip(home.pinned.into_iter().flatten().flatten()).filter(|(_, pinned)| **pinned);
-        pinned.for_each(|(stays, _)| *stays = PINNED_COST * slowest);
+        if let Some(pinned) = home.pinned {
+            let drop_costs = layers.iter_mut().flat_map(|layer| &mut layer.drop_costs);
+            for (cost, is_pinned) in drop_costs.zip(pinned.iter().flatten()) {
+                if *is_pinned {
+                    *cost = PINNED_COST * slowest;
+                }
+            }
+        }
         layers
     }
 
     /// Recomputes the order if the coverage prices have changed.
-    fn reorder(&mut self, bytes: &[u64], missing: Vec<f64>) {
-        if missing != self.missing {
-            let harm = missing.iter().zip(&self.stays).map(|(missing, stays)| missing + stays).collect();
+    fn reorder(&mut self, bytes: &[u64], prices: Vec<f64>) {
+        if prices != self.prices {
+            let harm = prices.iter().zip(&self.drop_costs).map(|(price, cost)| price + cost).collect();
             self.order = LayerOrder::new(&self.used, bytes, harm);
-            self.missing = missing;
+            self.prices = prices;
         }
     }
 }

@@ -95,7 +95,8 @@ struct ExpertSums {
 
 impl ExpertSums {
     fn new(experts: &ExpertSizes, layers: usize, accepts: Option<Bounds>) -> Self {
-        let mut each = vec![[[(0, 0); 3]; 3]; layers];
+        // The bytes and the number of experts, `[layer][fill][precision]`.
+        let mut totals = vec![[[(0, 0); 3]; 3]; layers];
         let mut refused = vec![0; layers];
         for (expert, sizes) in experts.iter().filter(|(expert, _)| usize::from(expert.layer) < layers) {
             for target in Precision::ALL {
@@ -103,13 +104,13 @@ impl ExpertSums {
                     refused[usize::from(expert.layer)] += 1;
                     break;
                 };
-                let (bytes, count) = &mut each[usize::from(expert.layer)][target as usize][precision as usize];
+                let (bytes, count) = &mut totals[usize::from(expert.layer)][target as usize][precision as usize];
                 *bytes += sizes.nearest(precision);
                 *count += 1;
             }
         }
         let sums = |of: fn((u64, u64)) -> u64| {
-            [0, 1, 2].map(|fill| [0, 1, 2].map(|at| LayerSums::new(each.iter().map(|layer| of(layer[fill][at])))))
+            [0, 1, 2].map(|fill| [0, 1, 2].map(|at| LayerSums::new(totals.iter().map(|layer| of(layer[fill][at])))))
         };
         Self { bytes: sums(|(bytes, _)| bytes), count: sums(|(_, count)| count), refused: LayerSums::new(refused) }
     }
@@ -179,6 +180,7 @@ impl<'a> Planner<'a> {
         let attention = |context| {
             LayerSums::new(sizes.spec().layers().iter().map(|layer| attention_macs(sizes.spec(), layer, context)))
         };
+        // In reverse, so that the entry of a node's first device overwrites those of its others.
         let first: BTreeMap<NodeId, usize> =
             devices.iter().enumerate().rev().map(|(index, device)| (device.slot.node, index)).collect();
         let shares = entry_shares(input, &first.keys().copied().collect::<Vec<_>>());
@@ -203,8 +205,7 @@ impl<'a> Planner<'a> {
         let least_loss = |device| {
             let layers = planner.all();
             let trunk = planner.trunk(device, &planner.all(), Precision::Exact);
-            let is_able = planner.can_hold(device, &layers);
-            if is_able {
+            if planner.can_hold(device, &layers) {
                 planner.loss(&Fitted { device, layers, trunk, fill: FILL_MAX, excess: 0.0 })
             } else {
                 f64::MAX
@@ -309,9 +310,9 @@ impl<'a> Planner<'a> {
         let share = fill.fract();
         let between = |sums: &[[LayerSums; 3]; 3]| {
             [0, 1, 2].map(|at| {
-                let low = sums[low][at].of(layers) as f64;
-                let high = sums[high][at].of(layers) as f64;
-                low + share * (high - low)
+                let at_low = sums[low][at].of(layers) as f64;
+                let at_high = sums[high][at].of(layers) as f64;
+                at_low + share * (at_high - at_low)
             })
         };
         Mix { bytes: between(&sums.bytes), count: between(&sums.count) }

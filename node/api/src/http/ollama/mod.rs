@@ -78,10 +78,11 @@ pub(super) fn is_probe(request: &Request) -> bool {
     let header =
         |name: HeaderName| request.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let accepts = |kind| header(ACCEPT).contains(kind);
-    request.uri().path() == "/"
-        && [Method::GET, Method::HEAD].contains(request.method())
-        && !accepts("text/html")
-        && (accepts("application/json") || accepts("text/plain") || header(USER_AGENT).starts_with("ollama"))
+    let reads_root = request.uri().path() == "/" && [Method::GET, Method::HEAD].contains(request.method());
+    if !reads_root || accepts("text/html") {
+        return false;
+    }
+    accepts("application/json") || accepts("text/plain") || header(USER_AGENT).starts_with("ollama")
 }
 
 /// The response that such apps expect.
@@ -153,8 +154,8 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
     let mut history = None;
     if let Some(Prompt::Chat(chat)) = asked.prompts.first_mut() {
         if truncates {
-            let dropped = truncation::truncate(&*app.service, &target, chat, &images.files, asked.params.max_tokens);
-            let dropped = until_closing(app, dropped).await.map_err(|error| target.refusal(app, &error))?;
+            let truncating = truncation::truncate(&*app.service, &target, chat, &images.files, asked.params.max_tokens);
+            let dropped = until_closing(app, truncating).await.map_err(|error| target.refusal(app, &error))?;
             if dropped > 0 {
                 asked.ignored.push(format!("the oldest {dropped} messages (they do not fit the context)"));
             }

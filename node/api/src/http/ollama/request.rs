@@ -41,7 +41,8 @@ pub(super) fn chat(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Res
     let mut variables = think(&mut fields)?;
     let mut read = common(fields, seed, images)?;
     read.asked.ignored.append(&mut tools.ignored);
-    if matches!(&messages[..], [_, .., last] if last.role == "assistant" && last.calls.is_empty()) {
+    let continues_reply = matches!(&messages[..], [_, .., last] if last.role == "assistant" && last.calls.is_empty());
+    if continues_reply {
         variables.insert(CONTINUE_FINAL_MESSAGE.into(), true.into());
     }
     if !messages.is_empty() {
@@ -88,8 +89,11 @@ pub(super) fn generate(body: &[u8], seed: u64, takes_images: TakesImages<'_>) ->
             ("the reasoning budget", read.options.reasoning_budget.is_some()),
             ("suffix", is_raw && suffix.is_some()),
         ];
-        let given = given.into_iter().filter(|(_, is_given)| *is_given);
-        read.asked.ignored.extend(given.map(|(name, _)| format!("{name}{NO_EFFECT}")));
+        for (name, is_given) in given {
+            if is_given {
+                read.asked.ignored.push(format!("{name}{NO_EFFECT}"));
+            }
+        }
         Prompt::Text(prompt)
     } else {
         if let Some(system) = system {
@@ -123,13 +127,13 @@ pub(super) fn remarks(mut fields: Fields) -> Option<Value> {
 
 /// Reads the fields of both endpoints, and lists the rest as ignored.
 fn common(mut fields: Fields, seed: u64, images: Images) -> Result<Read, ApiError> {
-    let given = fields.take("options").unwrap_or_else(|| json!({}));
-    let mut given = Fields::nested(given, "options", &fields.ignored)?;
-    let (mut params, preferences, mut options) = options::read(&mut given, seed)?;
+    let options_value = fields.take("options").unwrap_or_else(|| json!({}));
+    let mut option_fields = Fields::nested(options_value, "options", &fields.ignored)?;
+    let (mut params, preferences, mut options) = options::read(&mut option_fields, seed)?;
     let budgets = [options.reasoning_budget, sampling::reasoning_budget(&mut fields, &sampling::BUDGETS)];
     options.reasoning_budget = budgets.into_iter().flatten().min();
     // Ollama's clients pass unknown fields only in `options`.
-    options.memory_only = memory_only(&mut fields)? | memory_only(&mut given)?;
+    options.memory_only = memory_only(&mut fields)? | memory_only(&mut option_fields)?;
     let top = fields.integer("top_logprobs", 0, CHAT_TOP_LOGPROBS_MAX)?.unwrap_or(0) as usize;
     params.logprobs = fields.boolean("logprobs")?.unwrap_or(false).then_some(top);
     if top > 0 && params.logprobs.is_none() {
@@ -151,7 +155,7 @@ fn common(mut fields: Fields, seed: u64, images: Images) -> Result<Read, ApiErro
         stream: fields.boolean("stream")?.unwrap_or(true),
         include_usage: true,
         repeated: Map::new(),
-        ignored: [fields.unknown(), given.unknown(), ignored.take()].concat(),
+        ignored: [fields.unknown(), option_fields.unknown(), ignored.take()].concat(),
     };
     Ok(Read { asked, images, options, suffix: None, unloads, truncates })
 }

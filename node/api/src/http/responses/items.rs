@@ -73,7 +73,7 @@ impl History {
             "message" => {
                 let follows_tool = !self.omitted_calls.is_empty() || tool_result::precedes(&self.messages);
                 // A stored image may have lost its data, which the client cannot repair.
-                let may_omit = follows_tool || stored.is_some() && self.images.are_taken;
+                let may_omit = follows_tool || (stored.is_some() && self.images.are_taken);
                 let message = messages::message(fields, may_omit, &mut self.images)?;
                 self.push(message);
             }
@@ -173,9 +173,9 @@ fn text(fields: &mut Fields, name: &str, images: &mut Images) -> Result<String, 
 /// The text of a reasoning item's parts.
 fn joined(fields: &mut Fields, name: &str) -> String {
     let path = fields.path(name);
-    let parts = fields.peek(name);
+    let value = fields.peek(name);
     fields.no_effect(name, Value::is_array);
-    let parts = parts.as_array().into_iter().flatten();
+    let parts = value.as_array().into_iter().flatten();
     for (index, part) in parts.clone().enumerate() {
         fields.ignored.unread(part.as_object(), &format!("{path}[{index}]"), &["type", "text"]);
     }
