@@ -23,8 +23,10 @@ fn in_sysfs(cards: &Path, vendor: u32, device: u32) -> Option<u64> {
     std::fs::read_dir(cards).ok()?.flatten().find_map(|card| {
         let read = |name: &str| procfs::read(card.path().join("device").join(name));
         let id = |name| u32::from_str_radix(read(name)?.trim().strip_prefix("0x")?, 16).ok();
-        let is_own = (id("vendor")?, id("device")?) == (vendor, device);
-        read("mem_info_vram_total").filter(|_| is_own)?.trim().parse().ok()
+        if id("vendor")? != vendor || id("device")? != device {
+            return None;
+        }
+        read("mem_info_vram_total")?.trim().parse().ok()
     })
 }
 

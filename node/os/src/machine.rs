@@ -36,7 +36,12 @@ pub fn processors() -> usize {
 
 pub fn host_name() -> Option<String> {
     let name = System::host_name()?;
-    Some(name.strip_suffix(".local").filter(|_| cfg!(target_os = "macos")).unwrap_or(&name).to_owned())
+    if cfg!(target_os = "macos")
+        && let Some(short) = name.strip_suffix(".local")
+    {
+        return Some(short.to_owned());
+    }
+    Some(name)
 }
 
 /// An id shared by processes that share a loopback interface. On Windows, it also collides for machines with the same

@@ -24,7 +24,7 @@ pub fn from_bytes(bytes: &[u8]) -> PathBuf {
 
 /// Whether the path is under `/dev`, or `\\.\` on Windows.
 pub fn is_device(path: &Path) -> bool {
-    path.starts_with("/dev") || HAS_DRIVES && path.as_os_str().as_encoded_bytes().starts_with(br"\\.\")
+    path.starts_with("/dev") || (HAS_DRIVES && path.as_os_str().as_encoded_bytes().starts_with(br"\\.\"))
 }
 
 /// Whether `path` names standard input or output. On Windows, only `file::open` and `file::create` accept these paths.

@@ -49,7 +49,9 @@ pub fn rename_over(from: &Path, to: &Path) -> io::Result<()> {
 
 fn move_aside(path: &Path) -> io::Result<()> {
     let aside = path.with_file_name(format!("{PREFIX}{:016x}", rand::random::<u64>()));
-    rename(path, &aside).map(|()| pending().entry(path.into()).or_default().push(aside))
+    rename(path, &aside)?;
+    pending().entry(path.into()).or_default().push(aside);
+    Ok(())
 }
 
 /// Tries again to delete the files that were at `path`.
@@ -57,7 +59,9 @@ pub(crate) fn finish(path: &Path) {
     let mut pending = pending();
     let Some(mut files) = pending.remove(path) else { return };
     files.retain(|file| fs::remove_file(file).is_err_and(|error| is_in_use(&error)));
-    pending.extend((!files.is_empty()).then(|| (path.into(), files)));
+    if !files.is_empty() {
+        pending.insert(path.into(), files);
+    }
 }
 
 /// Returns whether this entry of a folder is a removed file, and if so tries to delete it.

@@ -58,7 +58,8 @@ pub fn accepts(mut bytes: &[u8]) -> bool {
 
 /// Messages of every kind, in two lists: those for a stage and those for an entry.
 pub(crate) fn messages() -> [Vec<Message>; 2] {
-    let [compute, slowest] = [70, 40].map(Duration::from_micros);
+    let compute = Duration::from_micros(70);
+    let slowest = Duration::from_micros(40);
     let profile = Profile { compute, slowest, load: 2, refuses_drafts: false, proposes: true };
     let tally =
         Tally { pairs_local: 3, pairs_remote: 4, classes: vec!["cpu-avx2/q4".into()], profile, ..Tally::default() };

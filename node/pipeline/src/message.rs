@@ -280,7 +280,8 @@ impl Tally {
     pub(crate) fn add(&mut self, other: Self) {
         self.pairs_local = self.pairs_local.saturating_add(other.pairs_local);
         self.pairs_remote = self.pairs_remote.saturating_add(other.pairs_remote);
-        (self.profile, self.reuse) = (other.profile, self.reuse.and(other.reuse));
+        self.profile = other.profile;
+        self.reuse = self.reuse.and(other.reuse);
         for class in other.classes {
             if self.classes.len() < CLASSES_MAX && !self.classes.contains(&class) {
                 self.classes.push(class);

@@ -36,7 +36,7 @@ impl Tokens {
 
     /// The hash of the first `len` tokens, if there are that many.
     pub fn digest(&self, len: usize) -> Option<u64> {
-        len.checked_sub(1).map_or(Some(0), |last| self.digests.get(last).copied())
+        if len == 0 { Some(0) } else { self.digests.get(len - 1).copied() }
     }
 
     /// Replaces everything from `position` on.

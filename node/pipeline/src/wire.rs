@@ -139,10 +139,15 @@ impl Writer<'_> {
 
     fn images(&mut self, images: &Images) {
         self.put([images.bidirectional, images.mrope.is_some()].map(u8::from));
-        let sizes = images.mrope.into_iter().flatten().chain([images.deepstack, images.spans.len()]);
-        sizes.for_each(|size| self.u32(size as u32));
+        for size in images.mrope.into_iter().flatten() {
+            self.u32(size as u32);
+        }
+        self.u32(images.deepstack as u32);
+        self.u32(images.spans.len() as u32);
         for &Span { start, grid: [height, width], key, first_row } in &images.spans {
-            [start, height, width, first_row].into_iter().for_each(|size| self.u32(size as u32));
+            for size in [start, height, width, first_row] {
+                self.u32(size as u32);
+            }
             self.put(key);
         }
     }
@@ -309,7 +314,8 @@ impl<'a> Reader<'a> {
         max: usize,
         decode: impl Fn([u8; N]) -> T,
     ) -> Result<Vec<T>, WireError> {
-        Ok(self.slice(what, max, N)?.as_chunks().0.iter().map(|&item| decode(item)).collect())
+        let (items, _) = self.slice(what, max, N)?.as_chunks::<N>();
+        Ok(items.iter().map(|&item| decode(item)).collect())
     }
 
     fn opaque(&mut self) -> Result<Vec<u8>, WireError> {
@@ -326,14 +332,18 @@ impl<'a> Reader<'a> {
         let pairs_local = self.u64()?;
         let pairs_remote = self.u64()?;
         let classes = (0..self.len("classes", CLASSES_MAX)?).map(|_| self.text()).collect::<Result<_, _>>()?;
-        let [compute, slowest] = [self.u32()?, self.u32()?].map(|us| Duration::from_micros(us.into()));
+        let compute = Duration::from_micros(self.u32()?.into());
+        let slowest = Duration::from_micros(self.u32()?.into());
         let profile =
             Profile { compute, slowest, load: self.u32()?, refuses_drafts: self.flag()?, proposes: self.flag()? };
         Ok(Tally { pairs_local, pairs_remote, classes, profile, ..Tally::default() })
     }
 
     fn hop(&mut self) -> Result<Hop, WireError> {
-        Ok(Hop::new(Slot::new(NodeId(self.u64()?), self.u8()?), self.u16()?..self.u16()?))
+        let node = NodeId(self.u64()?);
+        let device = self.u8()?;
+        let layers = self.u16()?..self.u16()?;
+        Ok(Hop::new(Slot::new(node, device), layers))
     }
 
     fn size(&mut self) -> Result<usize, WireError> {

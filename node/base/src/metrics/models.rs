@@ -87,9 +87,15 @@ impl ModelMetrics {
         let current: BTreeSet<_> = models.iter().map(|model| model.name.clone()).collect();
         for model in names.difference(&current) {
             let label = ByModel { model: model.clone() };
-            gauges.iter().for_each(|family| _ = family.remove(&label));
-            counters.iter().for_each(|family| _ = family.remove(&label));
-            STATES.into_iter().for_each(|state| _ = self.state.remove(&ByState { model: model.clone(), state }));
+            for family in gauges {
+                family.remove(&label);
+            }
+            for family in counters {
+                family.remove(&label);
+            }
+            for state in STATES {
+                self.state.remove(&ByState { model: model.clone(), state });
+            }
         }
         *names = current;
         for model in models {

@@ -73,7 +73,9 @@ pub fn spawn_leader(mut command: Command) -> io::Result<Child> {
     static FORKS: LazyLock<mpsc::Sender<Fork>> = LazyLock::new(|| {
         let (sender, forks) = mpsc::channel::<Fork>();
         std::thread::spawn(move || {
-            forks.into_iter().for_each(|(mut command, child)| drop(child.send(command.spawn())))
+            for (mut command, reply_to) in forks {
+                let _ = reply_to.send(command.spawn());
+            }
         });
         sender
     });
@@ -94,8 +96,8 @@ pub fn spawn_leader(mut command: Command) -> io::Result<Child> {
         });
     }
     let gone = || io::Error::other("the process spawner thread has exited");
-    let (child, reply) = mpsc::channel();
-    FORKS.send((command, child)).map_err(|_| gone())?;
+    let (reply_to, reply) = mpsc::channel();
+    FORKS.send((command, reply_to)).map_err(|_| gone())?;
     reply.recv().map_err(|_| gone())?
 }
 

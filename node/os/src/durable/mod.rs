@@ -60,13 +60,14 @@ pub fn sync_folder(path: &Path) -> io::Result<()> {
 
 /// Like [`sync_folder`], for several folders of one file system.
 pub fn sync_folders(folders: &[PathBuf]) -> io::Result<()> {
-    match folders.split_last() {
-        Some((last, others)) if !sync_together(last, folders.len()) => {
-            others.iter().try_for_each(|folder| sync_folder_with(folder, sync_ordered))?;
-            sync_folder(last)
-        }
-        _ => Ok(()),
+    let Some((last, others)) = folders.split_last() else { return Ok(()) };
+    if sync_together(last, folders.len()) {
+        return Ok(());
     }
+    for folder in others {
+        sync_folder_with(folder, sync_ordered)?;
+    }
+    sync_folder(last)
 }
 
 fn sync_folder_with(path: &Path, sync: fn(&File) -> io::Result<()>) -> io::Result<()> {

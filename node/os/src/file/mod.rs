@@ -75,9 +75,10 @@ impl Scratch {
     pub fn new(folder: &Path) -> io::Result<Self> {
         let path = temporary_name(folder);
         // macOS's /dev/fd would share the position among readers.
-        let file = match cfg!(target_os = "macos") {
-            true => crate::access::open_private(&path, crate::access::Open::New)?,
-            false => system::temporary(&path)?,
+        let file = if cfg!(target_os = "macos") {
+            crate::access::open_private(&path, crate::access::Open::New)?
+        } else {
+            system::temporary(&path)?
         };
         #[cfg(target_os = "linux")]
         let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file)).into();

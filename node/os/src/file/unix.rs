@@ -41,10 +41,11 @@ pub fn space(folder: &Path) -> io::Result<Space> {
     // macOS's statvfs counts blocks in 32 bits, so use statfs.
     #[cfg(target_os = "macos")]
     let (unit, found) = rustix::fs::statfs(folder).map(|found| (u64::from(found.f_bsize), found))?;
-    let [total_bytes, used_bytes, available_bytes] =
-        [found.f_blocks, found.f_blocks.saturating_sub(found.f_bfree), found.f_bavail]
-            .map(|blocks| blocks.saturating_mul(unit));
-    Ok(Space { total_bytes, used_bytes, available_bytes })
+    Ok(Space {
+        total_bytes: found.f_blocks.saturating_mul(unit),
+        used_bytes: found.f_blocks.saturating_sub(found.f_bfree).saturating_mul(unit),
+        available_bytes: found.f_bavail.saturating_mul(unit),
+    })
 }
 
 pub fn is_link_loop(error: &io::Error) -> bool {
@@ -65,5 +66,7 @@ pub(super) fn stat(path: &Path) -> io::Result<Stat> {
 }
 
 pub(super) fn temporary(path: &Path) -> io::Result<File> {
-    open_private(path, Open::New).and_then(|file| fs::remove_file(path).map(|()| file))
+    let file = open_private(path, Open::New)?;
+    fs::remove_file(path)?;
+    Ok(file)
 }

@@ -23,7 +23,8 @@ pub(super) fn memory(read: impl Fn(&str) -> Option<String>, machine_bytes: u64) 
 /// file.
 pub(super) fn stalled(pressure: &str) -> Option<Duration> {
     let full = pressure.lines().find(|line| line.starts_with("full "))?;
-    number(full.split_once("total=")?.1).map(Duration::from_micros)
+    let (_, total_us) = full.split_once("total=")?;
+    number(total_us).map(Duration::from_micros)
 }
 
 /// The group's CPU quota in cores, if it has one.

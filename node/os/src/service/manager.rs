@@ -66,16 +66,16 @@ pub(super) fn no_home() -> io::Error {
 
 /// Runs a command, and returns whether it succeeded and what it printed.
 pub(super) fn ask(command: &mut Command) -> io::Result<(bool, String)> {
-    let done = without_console(command).output();
-    let done = done.map_err(|error| io::Error::other(format!("{}: {error}", command.get_program().display())))?;
-    let said = if done.stdout.is_empty() { done.stderr } else { done.stdout };
-    Ok((done.status.success(), String::from_utf8_lossy(&said).trim().to_owned()))
+    let result = without_console(command).output();
+    let output = result.map_err(|error| io::Error::other(format!("{}: {error}", command.get_program().display())))?;
+    let printed = if output.stdout.is_empty() { output.stderr } else { output.stdout };
+    Ok((output.status.success(), String::from_utf8_lossy(&printed).trim().to_owned()))
 }
 
 /// Runs a command that has to succeed, and returns what it printed.
 pub(super) fn run(command: &mut Command) -> io::Result<String> {
-    let (succeeded, said) = ask(command)?;
+    let (succeeded, printed) = ask(command)?;
     let words: Vec<_> =
         [command.get_program()].into_iter().chain(command.get_args()).map(|word| word.to_string_lossy()).collect();
-    if succeeded { Ok(said) } else { Err(io::Error::other(format!("{}: {said}", words.join(" ")))) }
+    if succeeded { Ok(printed) } else { Err(io::Error::other(format!("{}: {printed}", words.join(" ")))) }
 }

@@ -65,5 +65,12 @@ pub(super) fn shell_name(line: &str) -> Option<&str> {
 
 /// `text` with a backslash before each of `special`.
 pub(super) fn backslashed(text: &str, special: &str) -> String {
-    text.chars().flat_map(|c| special.contains(c).then_some('\\').into_iter().chain([c])).collect()
+    let mut escaped = String::new();
+    for character in text.chars() {
+        if special.contains(character) {
+            escaped.push('\\');
+        }
+        escaped.push(character);
+    }
+    escaped
 }

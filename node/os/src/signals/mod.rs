@@ -50,9 +50,12 @@ impl StopSignals {
     /// Waits for the next signal. Cancel safe.
     pub async fn next(&mut self) -> Stop {
         std::future::poll_fn(|context| {
-            let stop =
-                self.0.iter_mut().find_map(|(stop, receiver)| receiver.poll_recv(context).is_ready().then_some(*stop));
-            stop.map_or(Poll::Pending, Poll::Ready)
+            for (stop, receiver) in &mut self.0 {
+                if receiver.poll_recv(context).is_ready() {
+                    return Poll::Ready(*stop);
+                }
+            }
+            Poll::Pending
         })
         .await
     }

@@ -25,7 +25,10 @@ fn is_ignored(stop: Stop) -> bool {
 }
 
 pub fn listen(stop: Stop) -> io::Result<Option<Receiver>> {
-    (stop != Stop::Hangup || !is_ignored(stop)).then(|| signal(SignalKind::from_raw(number(stop)))).transpose()
+    if stop == Stop::Hangup && is_ignored(stop) {
+        return Ok(None);
+    }
+    signal(SignalKind::from_raw(number(stop))).map(Some)
 }
 
 pub fn end_process(stop: Stop) -> ! {

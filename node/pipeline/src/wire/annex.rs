@@ -53,8 +53,15 @@ pub fn read_annex(message: &mut Message, header: &mut &[u8]) -> Result<(), WireE
     let reuse = Reuse { disk_tokens: input.u32()?, earlier_tokens: input.u32()?, miss: input.u8()? };
     let provenance = input.slice("bytes of provenance", PROVENANCE_BYTES_MAX, 1)?.to_vec();
     match &mut message.body {
-        Body::Open(open) => (open.may_store, open.tally.reuse, open.provenance) = (may_store, reuse, provenance),
-        Body::Forward(chunk) => (chunk.tally.reuse, chunk.provenance) = (reuse, provenance),
+        Body::Open(open) => {
+            open.may_store = may_store;
+            open.tally.reuse = reuse;
+            open.provenance = provenance;
+        }
+        Body::Forward(chunk) => {
+            chunk.tally.reuse = reuse;
+            chunk.provenance = provenance;
+        }
         Body::Opened { tally, .. } | Body::Done(Done { tally, .. }) => tally.reuse = reuse,
         _ => {}
     }

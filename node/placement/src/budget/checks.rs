@@ -44,14 +44,16 @@ impl ModelSizes {
     /// The message for a limit that this model does not fit. For a dense model it adds that other nodes cannot help
     /// unless it is split by layers.
     pub fn explain(&self, error: &TooSmall) -> String {
-        let error = self.describe(error);
-        match self.is_dense() {
-            true => format!(
-                "{error}. The model is dense: the trunk is the whole model, and is not split between nodes under \
+        let message = self.describe(error);
+        if self.is_dense() {
+            format!(
+                "{message}. The model is dense: the trunk is the whole model, and is not split between nodes under \
                  --split experts"
-            ),
-            false if self.exact_only.trunk => error + &self.quantized_remedy(),
-            false => error,
+            )
+        } else if self.exact_only.trunk {
+            message + &self.quantized_remedy()
+        } else {
+            message
         }
     }
 

@@ -20,7 +20,8 @@ const ROUNDED_TO: usize = 256;
 pub fn paging_kv_tokens(sizes: &ModelSizes, limits: &Limits, floor: usize) -> usize {
     let fixed_bytes = sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, sizes.trunk_bounds(limits).lowest());
     let taken_bytes = fixed_bytes + sizes.paging_bytes_min(limits.experts.lowest());
-    let spare_bytes = limits.fixed_budget().1.saturating_sub(taken_bytes);
+    let (_, budget_bytes) = limits.fixed_budget();
+    let spare_bytes = budget_bytes.saturating_sub(taken_bytes);
     kv_tokens_beside_cache(sizes, spare_bytes, limits.kv_tokens, limits.kv, floor)
 }
 
@@ -75,13 +76,15 @@ impl ModelSizes {
             return Some("For more, raise or remove `--kv-tokens`.".into());
         }
         let has_precisions = self.has_trunk_at(coel_store::Precision::Q4);
-        let remedies = [
-            (has_precisions && floor < goal)
-                .then(|| format!("give up some precision with `coel model context {goal}`")),
-            (kv != KvPrecision::Q8).then(|| "use `--kv q8`".into()),
-            Some("raise `--memory`".into()),
-        ];
-        let remedies = Vec::from_iter(remedies.into_iter().flatten()).join(", ");
+        let mut remedies = Vec::new();
+        if has_precisions && floor < goal {
+            remedies.push(format!("give up some precision with `coel model context {goal}`"));
+        }
+        if kv != KvPrecision::Q8 {
+            remedies.push("use `--kv q8`".to_owned());
+        }
+        remedies.push("raise `--memory`".to_owned());
+        let remedies = remedies.join(", ");
         let more = Size(self.kv_bytes(goal, kv).saturating_sub(self.kv_bytes(tokens, kv)));
         Some(format!("{goal} tokens take {more} more: {remedies} or add a node."))
     }

@@ -23,8 +23,8 @@ fn level_sorted<K>(figures: &mut [(K, f64)]) {
     let Some(&(_, median)) = figures.get(figures.len() / 2) else { return };
     let below = figures.partition_point(|(_, figure)| *figure < median && !within_noise(*figure, median));
     let (low, rest) = figures.split_at_mut(below);
-    let alike = rest.partition_point(|(_, figure)| within_noise(*figure, median));
-    let (alike, high) = rest.split_at_mut(alike);
+    let alike_count = rest.partition_point(|(_, figure)| within_noise(*figure, median));
+    let (alike, high) = rest.split_at_mut(alike_count);
     alike.iter_mut().for_each(|(_, figure)| *figure = median);
     level_sorted(low);
     level_sorted(high);

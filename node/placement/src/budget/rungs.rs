@@ -40,11 +40,13 @@ impl ModelSizes {
     /// rung. An upgrade adds only the size difference to the assigned bytes, but adds the whole higher blob to the
     /// disk.
     pub(crate) fn assignable_bytes(&self, disk_bytes: u64, fallback_bytes: u64) -> u64 {
-        let Some(spare) = disk_bytes.checked_sub(fallback_bytes).filter(|_| self.is_ladder()) else {
+        if !self.is_ladder() || disk_bytes < fallback_bytes {
             return disk_bytes;
-        };
-        let [lowest, next] =
-            [Precision::Q4, Precision::Q8].map(|at| (self.stored_trunk_bytes(at) + self.experts_bytes(at)) as f64);
-        spare.max(fallback_bytes.saturating_add((spare as f64 * (1.0 - lowest / next)) as u64))
+        }
+        let spare = disk_bytes - fallback_bytes;
+        let rung_bytes = |at: Precision| (self.stored_trunk_bytes(at) + self.experts_bytes(at)) as f64;
+        // The part of a blob of the next rung that counts as newly assigned.
+        let assigned_share = 1.0 - rung_bytes(Precision::Q4) / rung_bytes(Precision::Q8);
+        spare.max(fallback_bytes.saturating_add((spare as f64 * assigned_share) as u64))
     }
 }

@@ -38,8 +38,10 @@ impl Evidence {
     /// appended, because a sample alone generalizes poorly to other texts.
     pub(crate) fn routes_of(&self, home: NodeId) -> Vec<Vec<u16>> {
         let Some(seen) = self.traffic.get(&home) else { return self.assumed.routes().cloned().collect() };
-        let assumed = SYNTHETIC_TOKENS * self.assumed.experts_per_token();
-        let each = seen.routes().zip(self.assumed.routes());
-        each.map(|(seen, others)| seen.iter().chain(others.iter().take(assumed)).copied().collect()).collect()
+        let synthetic_len = SYNTHETIC_TOKENS * self.assumed.experts_per_token();
+        let layers = seen.routes().zip(self.assumed.routes());
+        layers
+            .map(|(sampled, synthetic)| sampled.iter().chain(synthetic.iter().take(synthetic_len)).copied().collect())
+            .collect()
     }
 }

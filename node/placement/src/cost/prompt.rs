@@ -50,7 +50,8 @@ impl Mesh<'_> {
             let took_s = |host: usize| self.host_s(home, host, rows, pairs[host] + uses[expert]);
             let hosts = (0..pairs.len()).filter(|&host| self.kept[host][layer][expert]);
             let soonest = hosts.min_by(|&a, &b| took_s(a).total_cmp(&took_s(b)))?;
-            pairs[if self.kept[home][layer][expert] { home } else { soonest }] += uses[expert];
+            let host = if self.kept[home][layer][expert] { home } else { soonest };
+            pairs[host] += uses[expert];
         }
         let hosts = pairs.iter().enumerate().map(|(host, &pairs)| self.host_s(home, host, rows, pairs));
         Some(hosts.fold(0.0, f64::max) / rows)
@@ -64,9 +65,9 @@ impl Mesh<'_> {
         if pairs == 0.0 {
             return 0.0;
         }
-        let home = self.nodes[home];
-        let there = self.nodes[host];
-        let link_s = self.speeds.round_trip_s(home, there) + rows.min(pairs) * self.speeds.row_s(home, there);
+        let home_id = self.nodes[home];
+        let host_id = self.nodes[host];
+        let link_s = self.speeds.round_trip_s(home_id, host_id) + rows.min(pairs) * self.speeds.row_s(home_id, host_id);
         link_s + pairs * self.expert_s[host]
     }
 }

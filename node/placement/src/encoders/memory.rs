@@ -99,10 +99,12 @@ impl Accounts {
         let grown = self.total(|it| it.grown);
         let displaces = grown > 0 && self.held_bytes + self.tokenizer_bytes > self.budget_bytes.saturating_sub(grown);
         // A tower loads much faster than it encodes, so experts return for the reply instead of staying paged.
-        match (is_pressed || (displaces && is_tower), displaces || is_orphan) {
-            (true, _) => Self::IDLE_MIN,
-            (_, true) => Duration::from_secs(30),
-            _ => Self::IDLE_MAX,
+        if is_pressed || (displaces && is_tower) {
+            Self::IDLE_MIN
+        } else if displaces || is_orphan {
+            Duration::from_secs(30)
+        } else {
+            Self::IDLE_MAX
         }
     }
 

@@ -20,9 +20,11 @@ pub(crate) fn restrict(
     frozen: Option<&BTreeMap<ExpertId, Precision>>,
     bounds: Bounds,
 ) -> ExpertSizes {
-    for (expert, &frozen) in frozen.into_iter().flatten().filter(|(_, precision)| bounds.has(**precision)) {
-        if let Some(sizes) = experts.get_mut(expert).filter(|sizes| sizes.bytes(frozen).is_some()) {
-            *sizes = sizes.only(|precision| precision == frozen);
+    let Some(frozen) = frozen else { return experts };
+    for (expert, &precision) in frozen {
+        let Some(sizes) = experts.get_mut(expert) else { continue };
+        if bounds.has(precision) && sizes.bytes(precision).is_some() {
+            *sizes = sizes.only(|other| other == precision);
         }
     }
     experts

@@ -23,8 +23,8 @@ impl Flips {
     /// Records the current placement. Replicas lost by nodes that are `down` do not count, since the planner had no
     /// choice.
     pub fn note(&mut self, placement: &Placement, down: &BTreeSet<NodeId>, now: Instant) {
-        let this = (placement.model, placement.epoch);
-        if self.last == Some(this) {
+        let version = (placement.model, placement.epoch);
+        if self.last == Some(version) {
             return;
         }
         if self.last.is_some_and(|(model, _)| model != placement.model) {
@@ -41,7 +41,8 @@ impl Flips {
         }
         let given_up = self.placed.difference(&placed).filter(|(_, node)| !down.contains(node));
         self.given_up.extend(given_up.map(|replica| (*replica, now)));
-        (self.last, self.placed) = (Some(this), placed);
+        self.last = Some(version);
+        self.placed = placed;
     }
 
     /// The number of flips in the last hour.

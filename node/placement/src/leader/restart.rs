@@ -24,7 +24,8 @@ pub(super) struct Restart {
 impl Restart {
     pub fn observe(&mut self, facts: &PlanFacts, gone: &BTreeSet<NodeId>, now: Instant) {
         self.nodes.retain(|node| facts.state.members.contains_key(node));
-        self.back_at = (!self.nodes.is_subset(gone)).then(|| self.back_at.unwrap_or(now));
+        let are_all_gone = self.nodes.is_subset(gone);
+        self.back_at = if are_all_gone { None } else { Some(self.back_at.unwrap_or(now)) };
         if self.back_at.is_some_and(|at| now >= at + REPLACE_AFTER) {
             *self = Self::default();
         }
@@ -39,11 +40,11 @@ impl Restart {
 
     /// The saved stages, which plans should prefer. `None` unless a node has just returned.
     pub fn stages(&self) -> Option<&Stages> {
-        self.back_at.and(Some(&self.stages)).filter(|stages| !stages.is_empty())
+        (self.back_at.is_some() && !self.stages.is_empty()).then_some(&self.stages)
     }
 
     /// The saved replicas, which plans should start from. `None` unless a node has just returned.
     pub fn replicas(&self) -> Option<&Current> {
-        self.back_at.and(Some(&self.replicas))
+        self.back_at.is_some().then_some(&self.replicas)
     }
 }

@@ -44,7 +44,10 @@ impl SteadyDisks {
     fn observe(&mut self, advertised: BTreeMap<NodeId, u64>, now: Instant) {
         self.adopted.retain(|node, _| advertised.contains_key(node));
         let mut differing = advertised;
-        differing.retain(|&node, bytes_s| *self.adopted.entry(node).or_insert(*bytes_s) != *bytes_s);
+        differing.retain(|&node, bytes_s| {
+            let adopted = *self.adopted.entry(node).or_insert(*bytes_s);
+            adopted != *bytes_s
+        });
         if differing != self.pending {
             self.pending = differing;
             self.changed_at = Some(now);
