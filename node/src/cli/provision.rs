@@ -89,10 +89,12 @@ impl WantedModel {
                 let repository = served.name.split(':').next().unwrap_or_default();
                 // Different tags may refer to the same file, and an omitted tag may refer to any file.
                 let is_same = location.to_string().trim_start_matches("hf://").eq_ignore_ascii_case(&served.name);
-                match (location.name().eq_ignore_ascii_case(repository), is_same) {
-                    (false, _) => Match::Different,
-                    (true, true) => Match::Same,
-                    (true, false) => Match::Unknown,
+                if !location.name().eq_ignore_ascii_case(repository) {
+                    Match::Different
+                } else if is_same {
+                    Match::Same
+                } else {
+                    Match::Unknown
                 }
             }
             Self::Remote(_) | Self::Folder(_) => Match::Unknown,
@@ -115,9 +117,10 @@ impl fmt::Display for WantedModel {
 /// Unless `gives_up` is set, there is no timeout, because nodes that join later may add the missing memory.
 pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<ModelInfo, Failure> {
     let status = interruptible(settled_status(data, wanted)).await?;
-    let model = match status.models.is_empty() {
-        true => register(data, wanted, gives_up).await?,
-        false => find_or_add(data, wanted, &status, gives_up).await?,
+    let model = if status.models.is_empty() {
+        register(data, wanted, gives_up).await?
+    } else {
+        find_or_add(data, wanted, &status, gives_up).await?
     };
     interruptible(until_served(data, model, gives_up)).await
 }
@@ -170,7 +173,9 @@ async fn find_or_add(
     // A node of an older release has one model, and would accept any name for it.
     let is_older = status.extra.selected_model.is_none();
     let until_leader = || interruptible(wait_until_ready(data.into(), gives_up, takes_imports));
-    let dir = match (wanted, aliased.or_else(|| matching(Match::Same).next())) {
+    let registered = aliased.or_else(|| matching(Match::Same).next());
+    // Only local files get past this match. The mesh may have them under another name.
+    let dir = match (wanted, registered) {
         (WantedModel::Name(name), _) if !is_older => match named(data, name).await {
             Err(_) if paths::in_ollama(name.as_ref())?.is_some() => ollama_file(name)?,
             found => return found,
@@ -399,10 +404,12 @@ fn timeout(status: &FullStatus) -> Duration {
     // that.
     let has_offered = status.device.is_some() || status.extra.deployment.entry_only.contains(&status.node_id);
     let has_problem = status.readiness.problem.is_some() || (status.planner.is_some() && has_offered);
-    match (stores_only, has_problem) {
-        (true, _) => Duration::ZERO,
-        (false, true) => PROBLEM_TIMEOUT,
-        (false, false) => STALL_TIMEOUT,
+    if stores_only {
+        Duration::ZERO
+    } else if has_problem {
+        PROBLEM_TIMEOUT
+    } else {
+        STALL_TIMEOUT
     }
 }
 

@@ -227,9 +227,9 @@ impl Flags {
             limits: Limits {
                 // With only --vram, everything that the engine holds is on the GPU.
                 memory_bytes: match (args.memory, args.vram) {
-                    (Some(memory), Some(vram)) => memory.0.saturating_add(vram.0),
-                    (Some(memory), None) => memory.0,
-                    (None, Some(vram)) => default_memory().min(vram.0),
+                    (Some(Size(memory)), Some(Size(vram))) => memory.saturating_add(vram),
+                    (Some(Size(memory)), None) => memory,
+                    (None, Some(Size(vram))) => default_memory().min(vram),
                     (None, None) => default_memory(),
                 },
                 vram_bytes: args.vram.map(|size| size.0),
@@ -317,8 +317,10 @@ impl NodeConfig {
 
     /// `--memory` or its default, without any `--vram`.
     pub(crate) fn host_memory_bytes(&self) -> u64 {
+        if self.store_only {
+            return 0;
+        }
         match self.limits.vram_bytes {
-            _ if self.store_only => 0,
             Some(_) => self.limits.offload_bytes.unwrap_or_else(default_memory),
             None => self.limits.memory_bytes,
         }

@@ -84,9 +84,10 @@ impl FromArgMatches for StartArgs {
 fn reset_key(name: &str) -> anyhow::Result<String> {
     let key = name.trim_start_matches('-').replace('-', "_");
     let keys = keys();
-    match key == ALL || keys.contains(&key) {
-        true => Ok(key),
-        false => Err(anyhow!("expected {ALL} or one of {}", keys.join(", ").replace('_', "-"))),
+    if key == ALL || keys.contains(&key) {
+        Ok(key)
+    } else {
+        Err(anyhow!("expected {ALL} or one of {}", keys.join(", ").replace('_', "-")))
     }
 }
 
@@ -97,7 +98,7 @@ impl StartArgs {
         let data = data_folder(data)?;
         let path = data.join(FILE_NAME);
         let File { args: file, keys: file_keys, document } = File::read(&path)?;
-        let key_is_forgotten = args.api_key.is_some() && file.api_key.is_none();
+        let api_key_is_forgotten = args.api_key.is_some() && file.api_key.is_none();
         let explicit = Flags {
             // Merge the switches here, because `over` cannot distinguish an explicit `false` from an unset flag.
             store_only: if given.has("store_only") { args.store_only } else { file.store_only },
@@ -133,8 +134,6 @@ impl StartArgs {
                 data.join(FILE_NAME).display()
             ));
         }
-        // These settings widen access to the API. Do not remember them if the key that guards it is not remembered.
-        let is_guarded = |key: &str| key_is_forgotten && matches!(key, "cors" | "api_name" | "api_pull");
         let kl_budget = wire_setting(&given, &document, &restored).and_then(WireSetting::budget);
         // Show the limit in both megabytes and megabits, because users write `mb/s` for either.
         if let Some(Rate(bytes)) = args.upload_limit {
@@ -149,6 +148,8 @@ impl StartArgs {
             let message = document.at_key(key, &invalid.to_string()).to_string();
             ConfigError::File { path: path.clone(), message }
         };
+        // These settings widen access to the API. Do not remember them if the key that guards it is not remembered.
+        let is_guarded = |key: &str| api_key_is_forgotten && matches!(key, "cors" | "api_name" | "api_pull");
         Ok(Startup {
             api_is_default: args.api.is_none(),
             listen_is_default: args.listen.is_empty(),
@@ -167,7 +168,8 @@ impl StartArgs {
 fn wire_setting(given: &Settings, file: &Document, restored: &Settings) -> Option<WireSetting> {
     let in_file = || {
         let table: toml::Table = file.read().ok()?;
-        unquote(table.get("quality").or(table.get("wire"))?.as_str()?).to_ascii_lowercase().parse().ok()
+        let value = table.get("quality").or(table.get("wire"))?;
+        unquote(value.as_str()?).to_ascii_lowercase().parse().ok()
     };
     given.value("quality").or_else(in_file).or_else(|| restored.value("quality"))
 }

@@ -1,5 +1,6 @@
 //! Handles `coel plan` on the node.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -59,10 +60,14 @@ fn if_loaded_alone(
         facts.model.as_ref().context("this node does not have the model's manifest yet; try again in a moment")?;
     let name = facts.state.registration(model.id).map_or("the model", |model| model.name.as_str());
     let demand = |node: &NodeId| inputs.nodes[node].demand.get(&model.id).copied().unwrap_or_default();
-    let up = inputs.nodes.iter().filter(|(_, node)| node.liveness != Liveness::Down);
-    let machines = up.filter_map(|(&node, known)| {
-        let member = facts.state.members.get(&node).filter(|member| !member.leaving)?;
-        let budget = known.budget.filter(|budget| budget.memory_bytes > 0)?;
+    let mut ids = Vec::new();
+    let mut machines = Vec::new();
+    for (&node, known) in &inputs.nodes {
+        let Some(member) = facts.state.members.get(&node) else { continue };
+        let Some(budget) = known.budget else { continue };
+        if known.liveness == Liveness::Down || member.leaving || budget.memory_bytes == 0 {
+            continue;
+        }
         let speed = facts.members.get(&node).and_then(|member| member.offer.as_ref()?.speed);
         let mut limits = budget.limits(budget.memory_bytes);
         let bounds = facts.state.precision().bounds;
@@ -72,17 +77,20 @@ fn if_loaded_alone(
         let host_bytes_s = demand(&node).offload_bytes_s.map(|[_, host]| host.get());
         let bytes_s = host_bytes_s.or(speed.map(|speed| speed.bytes_s)).map(|bytes_s| bytes_s as f64);
         let ping_us = round_trips_us.get(&node).copied();
-        Some((node, Machine { name: member.name.clone(), limits, bytes_s, ping_us, link_bytes_s: None }))
-    });
-    let (ids, machines): (Vec<_>, Vec<_>) = machines.unzip();
+        ids.push(node);
+        machines.push(Machine { name: member.name.clone(), limits, bytes_s, ping_us, link_bytes_s: None });
+    }
     if machines.is_empty() {
         bail!("no node that is up offers memory");
     }
     let answers = answers.unwrap_or(1.0);
     let split = split.unwrap_or(view.mesh().settings.split);
     let grows_kv = ids.iter().map(|node| inputs.nodes[node].budget.is_some_and(|budget| budget.grows_kv)).collect();
-    let demands = ids.iter().map(|node| inputs.nodes[node].demand.get(&model.id));
-    let space_bytes = demands.map(|it| Some(it?.space_bytes?.saturating_add(it?.space_taken_bytes))).collect();
+    let total_space_bytes = |node: &NodeId| {
+        let demand = inputs.nodes[node].demand.get(&model.id)?;
+        Some(demand.space_bytes?.saturating_add(demand.space_taken_bytes))
+    };
+    let space_bytes = ids.iter().map(total_space_bytes).collect();
     let disk_bytes_s = ids.iter().map(|node| inputs.nodes[node].budget?.disk_bytes_s).collect();
     let auto_paging = ids.iter().map(|node| inputs.nodes[node].budget.is_some_and(|it| it.auto_paging)).collect();
     let settings = MachineSettings {
@@ -104,7 +112,8 @@ fn if_loaded_alone(
 
 /// Replaces the plan's machine numbers, which count from 1, with the nodes' `ids` in the same order.
 fn restore_node_ids(proposal: &mut Proposal, pipeline: &mut PipelinePlan, ids: &[NodeId]) {
-    let id = |number: NodeId| (1..).map(NodeId).zip(ids).find(|(own, _)| *own == number).map_or(number, |(_, id)| *id);
+    let id_by_number: BTreeMap<NodeId, NodeId> = (1..).map(NodeId).zip(ids.iter().copied()).collect();
+    let id = |number: NodeId| id_by_number.get(&number).copied().unwrap_or(number);
     proposal.homes.iter_mut().for_each(|home| home.node = id(home.node));
     for hosts in proposal.replicas.values_mut() {
         *hosts = hosts.iter().map(|(node, precision)| (id(*node), *precision)).collect();

@@ -58,9 +58,9 @@ impl Doctor {
         if self.client.output.json {
             print::json(&findings)?;
         } else {
-            findings
-                .iter()
-                .try_for_each(|finding| writeln!(std::io::stdout(), "{}", single_line(&finding.to_string())))?;
+            for finding in &findings {
+                writeln!(std::io::stdout(), "{}", single_line(&finding.to_string()))?;
+            }
         }
         match findings.iter().filter(|finding| finding.remedy.is_some()).count() {
             0 => Ok(()),
@@ -108,11 +108,15 @@ fn devices(config: &NodeConfig, status: Option<&FullStatus>) -> Vec<Finding> {
     let running = status.and_then(|status| status.device.clone());
     let runs_on = |api| running.as_ref().is_some_and(|class| class.trim_start_matches("burn-").starts_with(api));
     // The node's own findings come first: a GPU that it has given up may pass a new probe, or hang in it.
-    if let Some(fallbacks) = status.map(|status| &status.extra.own.gpu_fallbacks).filter(|all| !all.is_empty()) {
+    if let Some(status) = status
+        && !status.extra.own.gpu_fallbacks.is_empty()
+    {
+        let fallbacks = &status.extra.own.gpu_fallbacks;
         let device = running.map(|class| checks::device(Ok(class)));
         return device.into_iter().chain(fallbacks.iter().map(checks::fallback)).collect();
     }
-    if let listed @ [_, _, ..] = config.devices() {
+    let listed = config.devices();
+    if listed.len() > 1 {
         // A running node has already checked every listed GPU.
         let check = |device| if running.is_some() { Ok(()) } else { select(device, config.executor()).map(drop) };
         let mut findings: Vec<_> = listed.iter().map(|&device| checks::listed_gpu(device, check(device))).collect();
@@ -133,22 +137,29 @@ fn devices(config: &NodeConfig, status: Option<&FullStatus>) -> Vec<Finding> {
     };
     let is_idle = selection.device != Device::Cpu && runs_on("cpu");
     let chosen = running.clone().unwrap_or_else(|| selection.device.to_string());
-    let skipped = selection
-        .skipped
-        .iter()
-        .filter(|(device, _)| matches!(device, Device::Cuda(_)) || !(runs_on("vulkan") || runs_on("metal")));
-    let skipped = skipped.map(|(device, reason)| checks::skipped(*device, reason, selection.is_faulty(*device)));
-    let idle = is_idle.then(|| checks::idle_gpu(selection.device));
-    let recorded = running.is_none().then(|| verdicts(selection.device)).into_iter().flatten();
-    [checks::device(Ok(chosen))].into_iter().chain(skipped).chain(idle).chain(recorded).collect()
+    let runs_on_other_gpu = runs_on("vulkan") || runs_on("metal");
+    let mut findings = vec![checks::device(Ok(chosen))];
+    for (device, reason) in &selection.skipped {
+        if matches!(device, Device::Cuda(_)) || !runs_on_other_gpu {
+            findings.push(checks::skipped(*device, reason, selection.is_faulty(*device)));
+        }
+    }
+    if is_idle {
+        findings.push(checks::idle_gpu(selection.device));
+    }
+    if running.is_none() {
+        findings.extend(verdicts(selection.device));
+    }
+    findings
 }
 
 /// The faults that earlier checks of `device` on models have found.
 fn verdicts(device: Device) -> impl Iterator<Item = Finding> {
     recorded_verdicts(device).into_iter().map(move |verdict| {
-        let found = match verdict.is_usable {
-            true => format!("{} runs on {device} {}", verdict.model, verdict.text),
-            false => format!("cannot run {}: {}", verdict.model, verdict.text),
+        let found = if verdict.is_usable {
+            format!("{} runs on {device} {}", verdict.model, verdict.text)
+        } else {
+            format!("cannot run {}: {}", verdict.model, verdict.text)
         };
         checks::gpu_fault(&device.to_string(), found, verdict.is_usable)
     })
@@ -177,11 +188,10 @@ async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
         deployment,
         slow: Default::default(),
     };
-    if has_all_memory
-        && idle.is_placed
-        && !idle.is_dense
-        && peers.iter().any(|peer| peer.liveness == "up" && peer.experts == 0)
-    {
+    let has_placed_experts = idle.is_placed && !idle.is_dense;
+    let has_idle_peer = peers.iter().any(|peer| peer.liveness == "up" && peer.experts == 0);
+    // The plan shows whether a peer has no experts because it is too slow.
+    if has_all_memory && has_placed_experts && has_idle_peer {
         let plan = Request::Plan { trace: None, answers: None };
         if let Ok(proposal) = ask::<Proposal>(&config.data, &plan, |_, _, _| ()).await {
             let others_s = proposal.others_answer_s();
@@ -194,9 +204,10 @@ async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
     let blocked = probed.clone().find_map(|(peer, replies)| checks::local_network(peer, replies));
     let blocked = blocked.filter(|_| coel_os::local_network::is_restricted());
     let peer_findings = probed.map(|(peer, replies)| checks::peer(peer, replies, &idle)).chain(blocked);
-    let single = status.extra.single_copies.iter().filter(|single| !single.stalled);
+    let single_copies = status.extra.single_copies.iter().filter(|single| !single.stalled);
+    let single_copy_warnings = single_copies.map(|single| checks::warning(&single.message));
     let only_embeds = !models.is_empty() && models.iter().all(|model| !model.kind.generates());
-    let model_findings = models.iter().map(checks::model).chain(single.map(|single| checks::warning(&single.message)));
+    let model_findings = models.iter().map(checks::model).chain(single_copy_warnings);
     let notes = status.extra.notes.iter().chain(&status.extra.paging).map(|note| checks::note(note));
     checks::mesh(status, only_embeds)
         .into_iter()

@@ -17,6 +17,8 @@ use crate::placement::{Alternative, Change, JudgedBy, Machine, PipelinePlan, Pro
 const PREFILL_COLUMN: usize = 6;
 /// The column "experts" in the plan of a model that is split by layers.
 const EXPERTS_COLUMN: usize = 3;
+/// The smallest share that does not print as 0 %.
+const SHARE_SHOWN_MIN: f64 = 0.005;
 
 /// Replaces the names in a mesh's plan with the labels of its members.
 pub(crate) fn relabel_plan(proposal: &mut Proposal, pipeline: &mut PipelinePlan, labels: &NodeLabels) {
@@ -63,21 +65,20 @@ pub fn proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
         header.insert(PREFILL_COLUMN, "prefill tokens/s");
     }
     let is_first_plan = proposal.homes.iter().all(|home| home.now.experts == 0);
-    let change = |now: String, planned: String| match now == planned || is_first_plan {
-        true => planned,
-        false => format!("{now} → {planned}"),
+    let change = |now: String, planned: String| {
+        if now == planned || is_first_plan { planned } else { format!("{now} → {planned}") }
     };
     let rows = proposal.homes.iter().map(|home| {
-        let each = |of: &dyn Fn(&Share) -> String| change(of(&home.now), of(&home.planned));
-        let waits_for = home.waits_for.as_ref().filter(|(_, share)| *share >= 0.005);
+        let cell = |text_of: &dyn Fn(&Share) -> String| change(text_of(&home.now), text_of(&home.planned));
+        let waits_for = home.waits_for.as_ref().filter(|(_, share)| *share >= SHARE_SHOWN_MIN);
         let tokens_s = |tokens_s: Option<f64>| tokens_s.map_or("none".into(), |tokens_s| format!("{tokens_s:.1}"));
         let mut row = vec![
             home.name.clone(),
-            each(&|share| share.experts.to_string()),
+            cell(&|share| share.experts.to_string()),
             Size(home.fetch_bytes).to_string(),
             Size(home.free_bytes).to_string(),
-            each(&|share| format!("{:.1}", share.remote_rounds)),
-            each(&|share| tokens_s(share.tokens_s)),
+            cell(&|share| format!("{:.1}", share.remote_rounds)),
+            cell(&|share| tokens_s(share.tokens_s)),
             waits_for.map_or("-".into(), |(host, share)| format!("{host}, {:.0} %", share * 100.0)),
             match home.judged_by {
                 JudgedBy::OwnTokens => "its own tokens",
@@ -88,7 +89,7 @@ pub fn proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
             .into(),
         ];
         if knows_prompts {
-            row.insert(PREFILL_COLUMN, each(&|share| tokens_s(share.prompt_tokens_s)));
+            row.insert(PREFILL_COLUMN, cell(&|share| tokens_s(share.prompt_tokens_s)));
         }
         row
     });
@@ -139,14 +140,14 @@ pub(crate) fn staged_proposal(proposal: &Proposal, pipeline: &PipelinePlan, rung
         if has_several { format!("{}/{}", stage.name, stage.device) } else { stage.name.clone() }
     };
     let holdings = proposal.homes.iter().map(|home| {
-        let own = |of: &dyn Fn(&StagePlan) -> String| {
-            let each: Vec<_> = pipeline.stages.iter().filter(|stage| stage.node == home.node).map(of).collect();
+        let per_stage = |text_of: &dyn Fn(&StagePlan) -> String| {
+            let each: Vec<_> = pipeline.stages.iter().filter(|stage| stage.node == home.node).map(text_of).collect();
             if each.is_empty() { "-".to_owned() } else { each.join(", ") }
         };
         vec![
             home.name.clone(),
-            own(&layers),
-            own(&|stage| rungs.name(stage.trunk).to_owned()),
+            per_stage(&layers),
+            per_stage(&|stage| rungs.name(stage.trunk).to_owned()),
             home.planned.experts.to_string(),
             Size(home.fetch_bytes).to_string(),
             Size(home.free_bytes).to_string(),
@@ -215,18 +216,24 @@ fn describe_alternative(alternative: &Alternative, proposal: &Proposal, rungs: &
     };
     let now = proposal.outlook;
     let then = alternative.outlook;
-    let mut brings = Vec::new();
+    let mut effects = Vec::new();
     if (then.tokens_s - now.tokens_s).abs() > now.tokens_s * 0.01 {
         let now = if now.tokens_s > 0.0 { format!("{:.1}", now.tokens_s) } else { "none".into() };
-        brings.push(format!("{:.1} tokens/s on average instead of {now}", then.tokens_s));
+        effects.push(format!("{:.1} tokens/s on average instead of {now}", then.tokens_s));
     }
-    if (then.exact - now.exact).abs() >= 0.005 {
+    if (then.exact - now.exact).abs() >= SHARE_SHOWN_MIN {
         let best = if rungs.is_empty() { "exact".into() } else { format!("at {}", rungs.name(Precision::Exact)) };
-        brings.push(format!("{:.0} % of the experts {best} instead of {:.0} %", then.exact * 100.0, now.exact * 100.0));
+        effects.push(format!(
+            "{:.0} % of the experts {best} instead of {:.0} %",
+            then.exact * 100.0,
+            now.exact * 100.0
+        ));
     }
-    match brings.is_empty() {
-        true if proposal.problem.is_some() => format!("{what} would not be enough."),
-        true => format!("{what} would not help."),
-        false => format!("{what} would give {}.", brings.join(", and ")),
+    if !effects.is_empty() {
+        format!("{what} would give {}.", effects.join(", and "))
+    } else if proposal.problem.is_some() {
+        format!("{what} would not be enough.")
+    } else {
+        format!("{what} would not help.")
     }
 }

@@ -25,9 +25,10 @@ pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
     let status = &status.labelled();
     let mut out = Vec::new();
     let all = status.model_list();
-    let model = all.iter().find(|model| status.selected_model().is_some_and(|selected| selected.id == model.id));
+    let selected = all.iter().find(|model| status.selected_model().is_some_and(|selected| selected.id == model.id));
     // A mesh with only embedding models or rerankers has no default model.
-    let model = model.or(all.first().filter(|first| !first.kind.generates() && status.any_import().is_none()));
+    let first_encoder = all.first().filter(|first| !first.kind.generates() && status.any_import().is_none());
+    let model = selected.or(first_encoder);
     wrapped(&mut out, |out| {
         served(out, status, model)?;
         writeln!(out, "next      {}", line(&next_step(status, model)))?;
@@ -41,7 +42,8 @@ pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
         }
         settings(out, status)
     })?;
-    if all.len() > usize::from(model.is_some()) {
+    let has_other_models = all.len() > usize::from(model.is_some());
+    if has_other_models {
         models::brief(&mut out, &all, status)?;
     }
     nodes::list(&mut out, status)?;
@@ -67,14 +69,18 @@ fn served(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary
     let api = local_api(status);
     let others = if api == status.api { "" } else { ", and this machine's other addresses" };
     writeln!(out, "API       {}/v1{others}", line(&api))?;
-    match model.filter(|model| model.kind == ModelKind::Vision).map(|model| model.encoder_nodes.join(", ")) {
-        Some(nodes) if nodes.is_empty() => writeln!(out, "images    the vision tower loads on first use")?,
-        Some(nodes) => writeln!(out, "images    the vision tower is loaded on {}", line(&nodes))?,
-        None => {}
+    let Some(model) = model else { return Ok(()) };
+    if model.kind == ModelKind::Vision {
+        let nodes = model.encoder_nodes.join(", ");
+        if nodes.is_empty() {
+            writeln!(out, "images    the vision tower loads on first use")?;
+        } else {
+            writeln!(out, "images    the vision tower is loaded on {}", line(&nodes))?;
+        }
     }
-    let context = model.and_then(|model| status.extra.context_tokens.get(&model.id));
+    let Some(tokens) = status.extra.context_tokens.get(&model.id) else { return Ok(()) };
     let advice = status.extra.deployment.context_advice.as_ref().map_or(String::new(), |advice| format!(". {advice}"));
-    context.map_or(Ok(()), |tokens| writeln!(out, "context   {tokens} tokens{}", line(&advice)))
+    writeln!(out, "context   {tokens} tokens{}", line(&advice))
 }
 
 /// Describes a model, as in `NAME (WEIGHT TYPE), ready`. The type is left out if the name contains it.
@@ -95,18 +101,18 @@ fn local_api(status: &FullStatus) -> String {
 }
 
 fn next_step(status: &FullStatus, model: Option<&ModelSummary>) -> String {
+    if status.nodes.iter().any(|node| node.node_id == status.node_id && node.store_only) {
+        return "send requests to another node".into();
+    }
     let is_ready = status.readiness.ready;
-    let with = |liveness| {
+    let names_with = |liveness| {
         let nodes = status.nodes.iter().filter(|node| node.liveness == liveness);
         nodes.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ")
     };
-    let down = with("down");
-    let incompatible = with("incompatible");
+    let down = names_with("down");
+    let incompatible = names_with("incompatible");
     let is_blocked = !is_ready && (model.is_some() || status.leader.is_none());
     match model {
-        _ if status.nodes.iter().any(|node| node.node_id == status.node_id && node.store_only) => {
-            "send requests to another node".into()
-        }
         Some(model) if !model.kind.generates() => {
             let route = if model.kind == ModelKind::Reranker { "rerank" } else { "embeddings" };
             format!("send requests to {}/v1/{route}", local_api(status))
@@ -157,7 +163,8 @@ fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSumm
         ("import", importing.as_ref()),
     ];
     let mut shown = Vec::<&str>::new();
-    for (label, text) in causes.into_iter().chain(status.warnings.iter().map(|text| ("warning", Some(text)))) {
+    let warnings = status.warnings.iter().map(|text| ("warning", Some(text)));
+    for (label, text) in causes.into_iter().chain(warnings) {
         let Some(text) = text else { continue };
         let cause = text.split_once(": ").map_or(text.as_str(), |(_, cause)| cause);
         if !shown.iter().any(|other| other.contains(cause)) {
@@ -226,7 +233,8 @@ fn settings(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
         let experts = line(&experts.text(&placement.rungs));
         writeln!(out, "ladder    experts at {bits_per_weight:.2} bits per weight: {experts}")?;
     }
-    if placement.precision_frozen || (status.precisions, status.preference) != (Bounds::AUTO, Preference::Exact) {
+    let is_default_precision = status.precisions == Bounds::AUTO && status.preference == Preference::Exact;
+    if placement.precision_frozen || !is_default_precision {
         let set = super::precisions(status.precisions, status.preference, &placement.rungs);
         writeln!(out, "precision {set}{}", if placement.precision_frozen { ", frozen" } else { "" })?;
     }
@@ -276,9 +284,10 @@ fn memory(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
     let Some(ledger) = &status.own.ledger else { return Ok(()) };
     let own = &status.extra.own;
     let experts = ledger.expert_bytes + ledger.disk_cache_bytes_reserved + ledger.disk_cache_bytes_promoted;
-    let weights = match has_experts(status) {
-        true => format!("trunk {}, experts {}", Size(ledger.trunk_bytes), Size(experts)),
-        false => format!("weights {}", Size(ledger.trunk_bytes + experts)),
+    let weights = if has_experts(status) {
+        format!("trunk {}, experts {}", Size(ledger.trunk_bytes), Size(experts))
+    } else {
+        format!("weights {}", Size(ledger.trunk_bytes + experts))
     };
     let tokens = own.kv_tokens.filter(|_| status.models.len() <= 1).map(|tokens| format!(" ({tokens} tokens)"));
     writeln!(

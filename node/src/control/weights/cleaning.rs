@@ -41,35 +41,36 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
     let mut excess = judged.iter().map(|it| it.file.bytes).sum::<u64>().saturating_sub(keep_bytes);
     judged.retain(|it| it.verdict != Verdict::Needed && !it.is_fallback);
     judged.iter_mut().for_each(|it| it.keep_replicas(worth(it.file), census.facts.replicas));
-    let mut names = BTreeMap::new();
+    let mut parts_by_blob = BTreeMap::new();
     for (stock, _) in &stocks.models {
         for part in ModelPart::all(&stock.manifest) {
             for (slice, blob) in &part.blobs {
-                names.entry(blob.id).or_insert_with(|| (stock, part.name.clone(), *slice));
+                parts_by_blob.entry(blob.id).or_insert_with(|| (stock, part.name.clone(), *slice));
             }
         }
     }
-    let step = |did, file: WeightFile| match names.get(&file.id) {
+    let step = |did, file: WeightFile| match parts_by_blob.get(&file.id) {
         Some((stock, part, slice)) => stocks.labelled(stock, Step::of(did, stock, part, *slice, file.bytes)),
         None => Step { did, part: file.id.to_string(), slice: None, bytes: file.bytes, note: None },
     };
-    let (mut open, mut kept): (Vec<_>, Vec<_>) = judged.into_iter().partition(|it| it.verdict.may_go());
-    while excess > 0 && !open.is_empty() {
-        let mut going = enough(&open, excess.min(BATCH_BYTES));
-        let asked = Instant::now();
-        open.drain(..going.len());
-        let checks = if dry_run { None } else { Some(confirm(stock, &mut going).await) };
-        for mut one in going {
+    let (mut candidates, mut kept): (Vec<_>, Vec<_>) = judged.into_iter().partition(|it| it.verdict.may_go());
+    while excess > 0 && !candidates.is_empty() {
+        let mut batch = enough(&candidates, excess.min(BATCH_BYTES));
+        let checked_at = Instant::now();
+        candidates.drain(..batch.len());
+        let checks = if dry_run { None } else { Some(confirm(stock, &mut batch).await) };
+        for mut one in batch {
             // Ignore peers that have begun to leave since they were checked, because they rely on this node's copy.
             one.copies.retain(|(node, _)| stock.running.as_ref().is_some_and(|it| it.view.is_staying(*node)));
             one.verdict = checks.as_ref().map_or(one.verdict, |checks| checks.verdict(&one));
             let file = one.file;
-            let done = if !one.verdict.may_go() {
+            if !one.verdict.may_go() {
                 kept.push(one);
                 continue;
-            } else if dry_run {
+            }
+            let done = if dry_run {
                 step(Did::WouldDrop, file)
-            } else if asked.elapsed() > Blobs::PROMISE / 2 {
+            } else if checked_at.elapsed() > Blobs::PROMISE / 2 {
                 let why =
                     "the check that another node has a good copy is out of date; run the same command again to resume";
                 step(Did::Kept, file).because(why)
@@ -102,7 +103,8 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
     }
     offer_inventories(stocks).await;
     let used = stock.blobs.usage().used_bytes;
-    let over_target = (keep_bytes > 0 && used > keep_bytes && !dry_run).then(|| {
+    let is_over_target = keep_bytes > 0 && used > keep_bytes && !dry_run;
+    let over_target = is_over_target.then(|| {
         format!(
             "{} of weights remain, more than the target of {}: the node needs them, or too few other nodes have them",
             Size(used),
@@ -170,6 +172,7 @@ async fn confirm(stock: &Stock, going: &mut [Judged]) -> Checks {
     checks
 }
 
+/// Judges every stored file. Also returns notices for the user about files that are kept.
 fn judge_files(stocks: &Stocks) -> Result<(Vec<Judged>, Vec<String>), BlobError> {
     let files = stored_files(&stocks.any().blobs)?;
     let mut ledger = stocks.ledger();

@@ -100,20 +100,20 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
         sources.push((&tower.stock, part));
         files.insert(0, tower.config.processor_file());
     }
-    let written: Vec<_> = sources.iter().map(|(_, part)| part.exact().id).collect();
+    let checkpoint_blobs: Vec<_> = sources.iter().map(|(_, part)| part.exact().id).collect();
     let checkpoint_bytes: u64 = stock.manifest.source().total_bytes();
     let mut originals: Option<Originals> = None;
     let mut originals_notice = None;
     if spec.is_gguf() {
-        let obtained = Box::pin(Originals::obtain(stock, &written)).await;
+        let obtained = Box::pin(Originals::obtain(stock, &checkpoint_blobs)).await;
         match obtained.and_then(|found| found.check_room(dir, checkpoint_bytes).map(|()| found)) {
             Ok(found) => originals = Some(found),
             Err(why) => originals_notice = Some(format!("the export lacks the original GGUF files: {why}")),
         }
     }
-    let further_parts = originals.as_ref().map(|it| ModelPart::all(&it.stock.manifest)).unwrap_or_default();
+    let original_parts = originals.as_ref().map(|it| ModelPart::all(&it.stock.manifest)).unwrap_or_default();
     if let Some(originals) = &originals {
-        sources.extend(further_parts.iter().map(|part| (&originals.stock, part)));
+        sources.extend(original_parts.iter().map(|part| (&originals.stock, part)));
         if originals.has_tower() {
             tower_notice = None;
         }
@@ -129,11 +129,12 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
         let mut assembly = export_assembly(&spec, &parts, tower.is_some(), shard_bytes);
         let mut blob_headers: Vec<_> = parts.iter().map(Part::header).collect();
         if let Some(originals) = &originals {
-            originals.extend(&mut assembly, &written);
+            originals.extend(&mut assembly, &checkpoint_blobs);
             blob_headers.extend_from_slice(&originals.headers);
         }
         let opened = run_blocking(move || Target::open(&folder, blob_headers, assembly, &files)).await?;
-        if write_weights(&sources, &opened, talk).await? {
+        let is_complete = write_weights(&sources, &opened, talk).await?;
+        if is_complete {
             break opened;
         }
     };
@@ -159,7 +160,8 @@ async fn export_embedder(stock: &Stock, dir: &Path, talk: &Talk) -> anyhow::Resu
     let target = run_blocking(move || Target::open(&folder, headers, assembly, &[])).await?;
     let parts = ModelPart::all(&originals.stock.manifest);
     let sources: Vec<_> = parts.iter().map(|part| (&originals.stock, part)).collect();
-    if !write_weights(&sources, &target, talk).await? {
+    let is_complete = write_weights(&sources, &target, talk).await?;
+    if !is_complete {
         bail!("the weights changed while they were read; export again");
     }
     run_blocking(move || target.finish(&[])).await?;
@@ -215,8 +217,7 @@ async fn metadata_files(stock: &Stock) -> anyhow::Result<Vec<(String, Vec<u8>)>>
         let bytes = match &stock.running {
             Some(running) => {
                 let sources = running.view.blob_sources(&stock.state, stock.model, None);
-                let read = running.fetcher.obtain(&file.name, &file.blob, &sources).await;
-                read?
+                running.fetcher.obtain(&file.name, &file.blob, &sources).await?
             }
             None => {
                 let blobs = stock.blobs.clone();
@@ -366,8 +367,12 @@ async fn write_weights(
     for (index, &(stock, part)) in weights.iter().enumerate() {
         talk.progress("writing", done, total);
         let entry = part.exact();
-        let has = |target: Arc<Target>, entry: BlobEntry| run_blocking(move || target.has(index, &entry));
-        if !has(target.clone(), entry.clone()).await? {
+        let is_written = {
+            let target = target.clone();
+            let entry = entry.clone();
+            run_blocking(move || target.has(index, &entry)).await?
+        };
+        if !is_written {
             let borrowed = match &stock.running {
                 Some(running) => running.parts.borrow(&entry.id).await,
                 None => None,
@@ -394,7 +399,8 @@ async fn write_weights(
                 Written::Mispredicted => return Ok(false),
                 Written::Damaged => bail!("{} is damaged again; check this node's disk", part.name),
             }
-            if let Some(_alone) = borrowed {
+            // Delete weights that were fetched only for the export.
+            if let Some(_guard) = borrowed {
                 let blobs = stock.blobs.clone();
                 let id = entry.id;
                 let _ = run_blocking(move || blobs.discard(&id)).await;
@@ -472,9 +478,9 @@ impl Target {
             partial.parent().map_or(Ok(()), fs::create_dir_all).map_err(fault(&partial))?;
             let opened = File::options().read(true).write(true).create(true).truncate(false).open(&partial);
             let opened = opened.map_err(fault(&partial))?;
-            let there = opened.metadata().map_err(fault(&partial))?;
-            is_fresh &= there.len() == 0;
-            missing += file.bytes.saturating_sub(Stamp::of(&partial).map_err(fault(&partial))?.allocated_bytes);
+            is_fresh &= opened.metadata().map_err(fault(&partial))?.len() == 0;
+            let allocated_bytes = Stamp::of(&partial).map_err(fault(&partial))?.allocated_bytes;
+            missing += file.bytes.saturating_sub(allocated_bytes);
             files.push(OutputFile { file: opened, state: State::Partial });
         }
         let free = free_disk_bytes(dir).unwrap_or(u64::MAX);

@@ -75,19 +75,21 @@ pub(super) async fn fetch(
     let all: BTreeMap<_, _> =
         ModelPart::all(&stock.manifest).into_iter().map(|part| (part.name.clone(), part)).collect();
     let chosen = &Vec::from_iter(chosen.iter().map(|(part, precision)| (all[&part.name].clone(), *precision)));
+    let blobs = chosen.iter().flat_map(|(part, precision)| part.at(*precision));
+    let wanted = blobs.map(|(_, blob)| (blob.id, blob.bytes)).collect();
     let meter = Meter {
         running,
         from: &from,
         talk,
         what: progress_label(stock, shares, chosen, &from),
-        wanted: chosen.iter().flat_map(|(part, precision)| part.at(*precision)).map(|(_, b)| (b.id, b.bytes)).collect(),
+        wanted,
         settled: Mutex::default(),
     };
-    let mut each = Vec::new();
+    let mut fetches = Vec::new();
     for (part, precision) in chosen {
-        each.push(fetch_part(stock, running, part, *precision, first_read.contains(&part.name), &meter));
+        fetches.push(fetch_part(stock, running, part, *precision, first_read.contains(&part.name), &meter));
     }
-    let mut parts = stream::iter(each).buffer_unordered(FETCHES_MAX);
+    let mut parts = stream::iter(fetches).buffer_unordered(FETCHES_MAX);
     let mut faults = Vec::new();
     let mut tick = interval(TICK);
     loop {
@@ -248,9 +250,9 @@ async fn needed_bytes(stock: &Stock, chosen: &[(ModelPart<'_>, Precision)]) -> R
     let blobs = stock.blobs.clone();
     run_blocking(move || {
         let missing: BTreeMap<_, _> = wanted.into_iter().filter(|(id, _)| !blobs.has(id)).collect();
-        let begun = blobs.files()?;
-        let begun: u64 = begun.iter().filter(|(id, _)| missing.contains_key(id)).map(|(_, n)| n).sum();
-        Ok(missing.values().sum::<u64>().saturating_sub(begun))
+        let files = blobs.files()?;
+        let partial_bytes: u64 = files.iter().filter(|(id, _)| missing.contains_key(id)).map(|(_, bytes)| bytes).sum();
+        Ok(missing.values().sum::<u64>().saturating_sub(partial_bytes))
     })
     .await
 }
@@ -304,10 +306,10 @@ impl Meter<'_> {
     fn show(&self) {
         let settled = self.settled.lock().unwrap_or_else(PoisonError::into_inner);
         let watch = self.running.fetcher.watch();
-        let done = self.wanted.iter().map(|(id, bytes)| match settled.contains(id) {
-            true => *bytes,
-            false => watch.arrived(id).unwrap_or(0).min(*bytes),
-        });
+        let done = self
+            .wanted
+            .iter()
+            .map(|(id, bytes)| if settled.contains(id) { *bytes } else { watch.arrived(id).unwrap_or(0).min(*bytes) });
         let what = if self.from.are_silent() { "waiting for nodes that are not responding" } else { &self.what };
         self.talk.progress(what, done.sum(), self.wanted.values().sum());
     }
@@ -335,9 +337,10 @@ async fn fetch_part(
             bail!(why);
         }
         // A damaged blob is discarded, and then counts as missing.
-        let held = match running.parts.has(entry).await {
-            true => running.fetcher.held(&what, entry, Blobs::verify).await,
-            false => Ok(None),
+        let held = if running.parts.has(entry).await {
+            running.fetcher.held(&what, entry, Blobs::verify).await
+        } else {
+            Ok(None)
         };
         match held {
             Ok(Some(())) => meter.did(step(if is_first_read { Did::Fetched } else { Did::Verified }), entry.id).await,
@@ -351,8 +354,11 @@ async fn fetch_part(
     if missing.is_empty() {
         return Ok(());
     }
-    let is_sliced_here =
-        missing.iter().all(|(slice, _)| *slice != part.origin(*slice).0) && running.parts.has(part.exact()).await;
+    let is_derived = |slice: Slice| {
+        let (origin_slice, _) = part.origin(slice);
+        slice != origin_slice
+    };
+    let is_sliced_here = missing.iter().all(|(slice, _)| is_derived(*slice)) && running.parts.has(part.exact()).await;
     let brought = running.bring(stock, part, &missing, meter.from).await;
     for (slice, entry) in missing {
         let step = |did| Step::of(did, stock, &part.name, slice, entry.bytes);

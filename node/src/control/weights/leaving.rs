@@ -63,17 +63,17 @@ async fn hand_over_stock(node: &CommandHandles, stock: &Stock, checks: &mut Chec
     let all = ids.clone();
     let parts = ModelPart::all(&stock.manifest);
     let name = stock.model_name();
-    let here: BTreeSet<_> = run_blocking(move || all.into_iter().filter(|id| blobs.has(id)).collect()).await;
+    let stored: BTreeSet<_> = run_blocking(move || all.into_iter().filter(|id| blobs.has(id)).collect()).await;
     let is_leaving = stock.state.members.get(&node.view.node()).is_some_and(|member| member.leaving);
-    let mut optional = &here & &stock.disposable(&DiskShare::files(&stock.manifest));
-    let here = &here - &optional;
-    let files = stock.manifest.blobs().filter(|blob| here.contains(&blob.id));
+    let mut optional = &stored & &stock.disposable(&DiskShare::files(&stock.manifest));
+    let required = &stored - &optional;
+    let files = stock.manifest.blobs().filter(|blob| required.contains(&blob.id));
     let files = Vec::from_iter(files.map(|blob| WeightFile { id: blob.id, bytes: blob.bytes, is_whole: true }));
     let tenant = Tenant { manifest: &stock.manifest, ladder: None, needed: DiskShare::default(), used_at: 0 };
     info!(model = name, blobs = files.len(), "asking the other nodes to check their copies");
     let mut attempts = 0;
     let mut fault = None;
-    let last = loop {
+    let stranded = loop {
         let ledger =
             Ledger { tenants: vec![tenant.clone()], claims: disk.held_by_peers(&ids).await, ..Ledger::default() };
         checks.forget_failures();
@@ -89,9 +89,9 @@ async fn hand_over_stock(node: &CommandHandles, stock: &Stock, checks: &mut Chec
         let mut peers: Vec<_> = held.keys().copied().collect();
         peers.sort_by_key(|peer| std::cmp::Reverse(held[peer].len()));
         let elsewhere = checks.unrefuted(held);
-        let last = last_copies(&parts, &here, &elsewhere);
+        let only_here = last_copies(&parts, &required, &elsewhere);
         // Hand over disposable ranges last, once the peers have taken over, so that they use only leftover space.
-        if last.is_empty() && is_leaving && !optional.is_empty() {
+        if only_here.is_empty() && is_leaving && !optional.is_empty() {
             let ranges = last_copies(&parts, &std::mem::take(&mut optional), &elsewhere);
             if let Err(why) = spread(stock, &peers, &ranges).await {
                 info!(
@@ -102,23 +102,25 @@ async fn hand_over_stock(node: &CommandHandles, stock: &Stock, checks: &mut Chec
             }
             continue;
         }
-        if last.is_empty() || fault.is_some() || attempts == ATTEMPTS {
-            break last;
+        if only_here.is_empty() || fault.is_some() || attempts == ATTEMPTS {
+            break only_here;
         }
         attempts += 1;
-        info!(model = name, parts = last.len(), "handing over weights that no other node has");
-        fault = spread(stock, &peers, &last).await.err();
+        info!(model = name, parts = only_here.len(), "handing over weights that no other node has");
+        fault = spread(stock, &peers, &only_here).await.err();
     };
-    let Some(best) = last.iter().map(|(_, precision)| precision).max() else { return Ok(()) };
+    let Some(best) = stranded.iter().map(|(_, precision)| precision).max() else { return Ok(()) };
     let rungs = stock.rung_names();
     let best = rungs.name(*best);
     let why = fault.unwrap_or_else(|| anyhow!("the other nodes did not keep their copies"));
-    let bytes = last.iter().flat_map(|(index, at)| parts[*index as usize].at(*at)).map(|(_, blob)| blob.bytes).sum();
+    let stranded_blobs = stranded.iter().flat_map(|(index, precision)| parts[*index as usize].at(*precision));
+    let bytes = stranded_blobs.map(|(_, blob)| blob.bytes).sum();
+    let part_count = stranded.chunk_by(|(index, _), (next_index, _)| index == next_index).count();
     Err(anyhow!(
         "only this node has some weights of model '{name}' ({} of its {} parts, {}, up to {best} precision), and they cannot be \
          copied to another one ({why}). Free some disk there, remove the model with `coel model rm`, or give those weights up \
          by running `coel kick` for this node on another one",
-        last.chunk_by(|a, b| a.0 == b.0).count(),
+        part_count,
         parts.len(),
         Size(bytes)
     ))
@@ -133,11 +135,11 @@ async fn confirm(disk: &Disk, checks: &mut Checks, judged: &[Judged], talk: &Tal
     let mut done = 0u64;
     let total = judged.iter().map(|it| it.file.bytes).sum::<u64>();
     talk.progress(what, done, total);
-    for some in judged.chunks(FILES_PER_REPORT) {
+    for batch in judged.chunks(FILES_PER_REPORT) {
         // Do not ask the peers to promise to keep their copies: they may need the space to take over this node's
         // layers.
-        disk.confirm(checks, some, |_| false).await;
-        done += some.iter().map(|it| it.file.bytes).sum::<u64>();
+        disk.confirm(checks, batch, |_| false).await;
+        done += batch.iter().map(|it| it.file.bytes).sum::<u64>();
         talk.progress(what, done, total);
     }
 }
@@ -158,12 +160,12 @@ fn check_hashed(stock: &Stock) -> anyhow::Result<()> {
 
 /// Pushes the parts to peers, halving each batch until a peer has space for it.
 async fn spread(stock: &Stock, peers: &[NodeId], parts: &[(u32, Precision)]) -> anyhow::Result<()> {
-    let mut open: Vec<_> = parts.chunks(PARTS_MAX).collect();
-    while let Some(some) = open.pop() {
-        match give(stock, peers, some).await {
+    let mut batches: Vec<_> = parts.chunks(PARTS_MAX).collect();
+    while let Some(batch) = batches.pop() {
+        match give(stock, peers, batch).await {
             Ok(()) => {}
-            Err(why) if some.len() == 1 => return Err(why),
-            Err(_) => open.extend(some.chunks(some.len().div_ceil(2))),
+            Err(why) if batch.len() == 1 => return Err(why),
+            Err(_) => batches.extend(batch.chunks(batch.len().div_ceil(2))),
         }
     }
     Ok(())

@@ -46,14 +46,18 @@ pub(super) struct Hosted {
     pub loan: Loan,
 }
 
+/// The time since the encoder was last used, or zero while a job holds it.
 fn idle_time(hosted: &Arc<Hosted>) -> Duration {
     if Arc::strong_count(hosted) > 1 { Duration::ZERO } else { lock(&hosted.used_at).elapsed() }
 }
 
 /// The most memory that stays set aside for an unloaded encoder, so that one huge input does not keep a KV pool small.
 fn idle_aside_max(encoder: &Registered) -> u64 {
-    let photo = || encoder.memory_bytes(&Job::Load { decode_bytes: PHOTO_DECODE_BYTES }).ok();
-    encoder.expected_bytes().or_else(|| photo().map(|bytes| bytes.saturating_add(bytes / 4))).unwrap_or(0)
+    if let Some(bytes) = encoder.expected_bytes() {
+        return bytes;
+    }
+    let photo_bytes = encoder.memory_bytes(&Job::Load { decode_bytes: PHOTO_DECODE_BYTES }).unwrap_or(0);
+    photo_bytes.saturating_add(photo_bytes / 4)
 }
 
 fn unavailable(why: impl ToString) -> Fault {
@@ -97,6 +101,7 @@ impl Encoders {
         let mut accounts = self.0.loans.changes();
         for _ in 0..STARTS_MAX {
             let encoder = find().ok_or_else(|| unavailable("it does not know this version of the model"))?;
+            // Start once the encoders fit in the unused memory, and start over if they stop fitting.
             let _ = accounts.wait_for(|it| it.held_bytes <= it.unused_bytes()).await;
             let recalled = async { accounts.wait_for(|it| it.held_bytes > it.unused_bytes()).await.is_ok() };
             tokio::select! {
@@ -149,6 +154,8 @@ impl Encoders {
         hosted.filter(|it| it.version == encoder.version && it.loan.bytes() >= bytes)
     }
 
+    /// Returns the encoder with a loan of at least `bytes`, loading it if necessary.
+    ///
     /// A load outlives a cancelled job. Otherwise a node would never join batches that are shorter than its download.
     async fn acquire(&self, encoder: Registered, bytes: u64, displaces: bool) -> Result<Arc<Hosted>, Fault> {
         if let Some(hosted) = self.loaded(&encoder, bytes) {
@@ -197,7 +204,8 @@ impl Encoders {
         let _turn = if skips_queue { None } else { Some(node.borrowing.lock().await) };
         let left = self.check_room(model, bytes, displaces)?;
         // A tower gets a margin, so that each larger photo does not resize the KV pool again.
-        let peak = bytes + if encoder.kind() == ModelKind::Vision { left.min(bytes / 4) } else { 0 };
+        let margin = if encoder.kind() == ModelKind::Vision { left.min(bytes / 4) } else { 0 };
+        let peak = bytes + margin;
         let shrinks_kv = now.held_bytes + peak > now.room(false) && now.models.values().any(|it| it.grown > it.planned);
         self.record(model).change(|it| {
             if bytes > it.aside_bytes {
@@ -235,12 +243,15 @@ impl Encoders {
     fn evict_others(&self, model: ModelId, bytes_max: u64) {
         self.0.hosted.send_modify(|all| {
             let others = all.iter().filter(|(id, _)| **id != model);
-            let mut others: Vec<_> = others.map(|(id, it)| (idle_time(it), *id, it.loan.bytes())).collect();
-            others.sort_unstable();
-            while others.iter().map(|(.., bytes)| bytes).sum::<u64>() > bytes_max
-                && let Some((_, idlest, _)) = others.pop()
-            {
-                all.remove(&idlest);
+            let mut idlest_last: Vec<_> = others.map(|(id, it)| (idle_time(it), *id, it.loan.bytes())).collect();
+            idlest_last.sort_unstable();
+            let mut held_bytes: u64 = idlest_last.iter().map(|(_, _, bytes)| bytes).sum();
+            for (_, id, bytes) in idlest_last.into_iter().rev() {
+                if held_bytes <= bytes_max {
+                    break;
+                }
+                all.remove(&id);
+                held_bytes -= bytes;
             }
         });
     }
@@ -291,24 +302,28 @@ impl Encoders {
         node.hosted.send_if_modified(|all| all.extract_if(.., |id, hosted| !stays(id, hosted)).count() > 0);
 
         let needs = known.values().filter_map(|it| Some((it.model, it.expected_bytes()?)));
-        let unused = set_aside(accounts.budget_bytes, needs.collect());
+        let expected_aside = set_aside(accounts.budget_bytes, needs.collect());
         let mut aside_bytes = 0u64;
         lock(&node.records).retain(|id, _| known.contains_key(id));
         for (&id, encoder) in &known {
             let record = self.record(id);
             let is_loading = record.loading.try_lock().is_err();
             let is_loaded = self.memory_bytes(id) > 0;
-            let used = record.change(|it| {
+            let recorded_aside = record.change(|it| {
                 if !is_loading && !is_loaded {
-                    let returns = it.displaced_at.take_if(|at| at.elapsed() >= Accounts::IDLE_MAX).is_some();
-                    it.aside_bytes =
-                        if returns || is_orphan(id) { 0 } else { it.aside_bytes.min(idle_aside_max(encoder)) };
+                    let expired = it.displaced_at.take_if(|at| at.elapsed() >= Accounts::IDLE_MAX);
+                    it.aside_bytes = if expired.is_some() || is_orphan(id) {
+                        0
+                    } else {
+                        it.aside_bytes.min(idle_aside_max(encoder))
+                    };
                 }
                 it.free_tokenizer(idle_max(id));
                 it.aside_bytes
             });
-            aside_bytes = aside_bytes.saturating_add(used.max(unused.get(&id).copied().unwrap_or(0)));
-            let advert = EncoderAdvert { threads: compute_threads(), is_loaded, aside_bytes: used };
+            let expected = expected_aside.get(&id).copied().unwrap_or(0);
+            aside_bytes = aside_bytes.saturating_add(recorded_aside.max(expected));
+            let advert = EncoderAdvert { threads: compute_threads(), is_loaded, aside_bytes: recorded_aside };
             node.view.offer().for_model(id).set_encoder(advert);
         }
         self.evict_excess_tokenizers();

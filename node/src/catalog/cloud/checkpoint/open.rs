@@ -53,6 +53,7 @@ impl LocalCopy<'_> {
     async fn copy_metadata(&self, wanted: fn(&str) -> bool) -> Result<Vec<String>, CloudError> {
         let mut names: Vec<&str> = self.bytes.keys().copied().filter(|name| wanted(name)).collect();
         // Fetch the configuration first, so that an unsupported model is refused before other downloads.
+        // `config.json` is the last of the `KIND_FILES`, because its check reads the others.
         names.sort_by_key(|name| (!KIND_FILES.contains(name), *name == CONFIG));
         for name in names {
             let content = self.repository.read_whole(name, FILE_BYTES_MAX).await?;
@@ -61,8 +62,8 @@ impl LocalCopy<'_> {
             tokio::fs::write(&path, content).await.map_err(io_error(&path))?;
             if name == CONFIG {
                 let folder = self.folder.to_owned();
-                let spec = run_blocking(move || (!is_embedder(&folder)).then(|| read_spec(&folder))).await;
-                spec.transpose().map_err(|error| self.malformed(&error))?;
+                let check = move || if is_embedder(&folder) { Ok(()) } else { read_spec(&folder).map(drop) };
+                run_blocking(check).await.map_err(|error| self.malformed(&error))?;
             }
         }
         weight_files(self.folder, |name| self.bytes.contains_key(name)).map_err(|error| self.malformed(&error))
@@ -127,8 +128,8 @@ impl CloudCheckpoint {
         how: HeaderRead,
         projector: Option<Projector>,
     ) -> Result<Self, CloudError> {
-        let (projector, model) = projector.map(|it| (it.file, it.model)).unzip();
-        let (gguf, listed) = match projector {
+        let (projector_file, model) = projector.map(|it| (it.file, it.model)).unzip();
+        let (gguf, listed) = match projector_file {
             Some(file) => (Some(vec![file.name.clone()]), vec![file]),
             None => (repository.gguf_files().await?, repository.files().await?.to_vec()),
         };
@@ -164,6 +165,7 @@ impl CloudCheckpoint {
         let mut exact_only = checkpoint.as_ref().map(|it| ExactOnly::of(it.spec(), &parts)).unwrap_or_default();
         exact_only.trunk |= checkpoint.is_none();
 
+        // A file of unknown state gets a random one, which matches no other.
         let state = |name: &String| repository.state(name).unwrap_or_else(|| rand::random::<u128>().to_string());
         let states = weight_files.iter().map(state).collect();
         let mut cached = Vec::new();
