@@ -129,7 +129,9 @@ impl AdapterCommand {
                 let scope = client.scope();
                 peft::check_destination(&dir, force)?;
                 let weights = adapters::download(scope, &adapter).await?;
-                peft::export(&weights, &adapters::model_spec(scope.of_adapter(&adapter).0).await?, &dir, force)?;
+                let (model_scope, _) = scope.of_adapter(&adapter);
+                let spec = adapters::model_spec(model_scope).await?;
+                peft::export(&weights, &spec, &dir, force)?;
                 if client.output.json {
                     let dir = dir.to_string_lossy();
                     return print::json(&json!({ "adapter": adapter, "dir": dir, "parameters": weights.parameters() }));
@@ -146,8 +148,10 @@ impl AdapterCommand {
                 if current.is_none() {
                     super::adapter_files::delete_examples(client.scope(), &adapter).await?;
                 }
+                if client.output.json {
+                    return print::json(&json!({ "removed": adapter, "current": current }));
+                }
                 match current {
-                    _ if client.output.json => return print::json(&json!({ "removed": adapter, "current": current })),
                     Some(Published { version, .. }) => {
                         note(format_args!("Removed {adapter}. Version {version} is current."))
                     }
@@ -213,6 +217,7 @@ impl Merge {
         }
         let model = self.model.as_deref().map(Path::to_string_lossy);
         let scope = Scope { data, model: model.as_deref() };
+        // Without --name, --model is a checkpoint if it is a local path or the mesh has no such model.
         let checkpoint = match &self.model {
             Some(model) if self.name.is_none() && (paths::is_local(model) || !has_model(scope).await) => Some(model),
             _ => None,
@@ -228,7 +233,8 @@ impl Merge {
         }
         let weights = self.weights.iter().copied().chain(std::iter::repeat(1.0));
         let mut options = MergeOptions::default();
-        (options.rank, options.sum) = (self.rank.map(|rank| rank as usize), self.sum);
+        options.rank = self.rank.map(|rank| rank as usize);
+        options.sum = self.sum;
         let merged = merge(&inputs.iter().zip(weights).collect::<Vec<_>>(), &options)?;
         if inputs.iter().any(|input| input.metadata.chat_format != merged.adapter.metadata.chat_format) {
             note(

@@ -138,11 +138,11 @@ struct AdapterFigures {
 impl AdapterFigures {
     /// `rounds` holds each round's rates with and without the adapter. `None` if the model has no adapter.
     fn of(model: &LocalModel, rounds: &[[f64; 2]]) -> Option<Self> {
-        let of = |figure: fn(&[f64; 2]) -> f64| median(&rounds.iter().map(figure).collect::<Vec<_>>());
+        let median_of = |figure: fn(&[f64; 2]) -> f64| median(&rounds.iter().map(figure).collect::<Vec<_>>());
         Some(Self {
-            decode_tok_s: of(|[adapted, _]| *adapted)?,
-            base_decode_tok_s: of(|[_, base]| *base)?,
-            decode_ratio: of(|[adapted, base]| adapted / base)?,
+            decode_tok_s: median_of(|[adapted, _]| *adapted)?,
+            base_decode_tok_s: median_of(|[_, base]| *base)?,
+            decode_ratio: median_of(|[adapted, base]| adapted / base)?,
             bytes: model.engine.session_options().adapter.as_ref()?.bytes(),
         })
     }
@@ -227,12 +227,15 @@ impl DiskOffloadFigures {
         self.tokens += tokens;
         let sums = &self.sums;
         let tokens = self.tokens.max(1) as f64;
-        (self.on_disk, self.in_memory, self.disk_cache_bytes) = (round.on_disk, round.in_memory, round.budget_bytes);
+        self.on_disk = round.on_disk;
+        self.in_memory = round.in_memory;
+        self.disk_cache_bytes = round.budget_bytes;
         self.hit_rate = sums.hit_rate();
         self.stall_ms_per_token = sums.stall.as_secs_f64() * 1e3 / tokens;
         self.read_bytes_per_token = sums.bytes_read as f64 / tokens;
         self.prefetch_used = sums.prefetch_used as f64 / sums.prefetched.max(1) as f64;
-        [_, self.recall] = sums.mean_recall();
+        let [_, late_recall] = sums.mean_recall();
+        self.recall = late_recall;
         self.recall_layers = sums.recall.clone();
     }
 }
@@ -448,7 +451,7 @@ impl BenchArgs {
         let bytes_per_token = bench.bytes_per_token();
         let context = self.context + self.r#gen / 2;
         let kv_read_bytes_per_token = model.engine.footprint().kv_bytes_read(self.local.kv(), context);
-        let memory = (bytes_per_token + kv_read_bytes_per_token) as f64 * coel.decode_tok_s / 1e9;
+        let memory_gb_s = (bytes_per_token + kv_read_bytes_per_token) as f64 * coel.decode_tok_s / 1e9;
         let without =
             "not measured: give --llama-bench and --gguf (and --llama-batched-bench) to measure it beside coel";
         Report {
@@ -465,9 +468,9 @@ impl BenchArgs {
             turn_ms,
             bytes_per_token,
             kv_read_bytes_per_token,
-            memory_gb_s: memory,
+            memory_gb_s,
             read_gb_s,
-            memory_share: memory / read_gb_s,
+            memory_share: memory_gb_s / read_gb_s,
             resident_bytes: crate::base::system::resident_bytes(),
             peak_rss_bytes: peak_rss_bytes(),
             packed_bytes: ledger.trunk_bytes
@@ -524,8 +527,8 @@ fn output(mut command: Command, program: &Path) -> Result<String, Failure> {
     let failed = |why: &dyn std::fmt::Display| Failure { message: format!("{}: {why}", program.display()), code: 1 };
     let output = command.output().map_err(|error| failed(&fault::cause(program, &error)))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        return Err(failed(&format!("{}; stderr: {}", output.status, said.lines().last().unwrap_or_default())));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(failed(&format!("{}; stderr: {}", output.status, stderr.lines().last().unwrap_or_default())));
     }
     String::from_utf8(output.stdout).map_err(|error| failed(&error))
 }

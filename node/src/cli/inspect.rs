@@ -98,13 +98,11 @@ impl Inspect {
             inventory,
             budget,
         };
-        match self.output.json {
-            true => print::json(&inspection),
-            false => inspection.print(),
-        }
+        if self.output.json { print::json(&inspection) } else { inspection.print() }
     }
 }
 
+/// The total size of the n-gram tables, or `None` if the model has none.
 fn table_bytes(folder: &ModelFolder) -> Option<u64> {
     let sizes: Vec<_> = match folder {
         ModelFolder::Checkpoint(checkpoint) => {
@@ -112,7 +110,8 @@ fn table_bytes(folder: &ModelFolder) -> Option<u64> {
         }
         ModelFolder::Sliced(sliced) => sliced.parts().map(|(kind, bytes)| (kind.to_string(), bytes.base)).collect(),
     };
-    sizes.into_iter().filter_map(|(name, bytes)| table_layer(&name).map(|_| bytes)).reduce(u64::saturating_add)
+    let tables = sizes.into_iter().filter(|(name, _)| table_layer(name).is_some());
+    tables.map(|(_, bytes)| bytes).reduce(u64::saturating_add)
 }
 
 impl Inspection {

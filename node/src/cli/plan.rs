@@ -132,9 +132,10 @@ fn count<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
 
 fn ping_ms<'de, D: Deserializer<'de>>(from: D) -> Result<Option<f64>, D::Error> {
     spelling::optional(from, |text| {
-        let with_unit =
-            |error| spelling::parse_duration(text, None).map(|time| time.as_secs_f64() * 1e3).or(Err(error));
-        match spelling::parse_decimal(text, "ms").or_else(with_unit)? {
+        let as_decimal = spelling::parse_decimal(text, "ms");
+        let as_duration = || spelling::parse_duration(text, None).map(|time| time.as_secs_f64() * 1e3);
+        // If neither spelling parses, report the error of the first.
+        match as_decimal.or_else(|error| as_duration().or(Err(error)))? {
             ping_ms @ 0.0..=60e3 => Ok(ping_ms),
             _ => Err(anyhow!("expected a round-trip time from 0 to 60000 milliseconds")),
         }
@@ -198,9 +199,9 @@ impl PlanArgs {
         let rungs = &RungNames::of(sizes.rungs());
         let answers = self.answers.map_or(1.0, f64::from);
         let split = self.split.unwrap_or_default();
-        let cards = machines.iter().map(|machine| machine.limits.vram_bytes);
+        let overhead_bytes = |vram_bytes| cuda_overhead_bytes(sizes.spec(), vram_bytes);
         let scratch_bytes =
-            cards.map(|card| card.map_or(0, |bytes| cuda_overhead_bytes(sizes.spec(), bytes))).collect();
+            machines.iter().map(|machine| machine.limits.vram_bytes.map_or(0, overhead_bytes)).collect();
         let settings = MachineSettings { split, scratch_bytes, ..settings };
         let planned = plan_machines(model, &sizes, &machines, trace.as_ref(), answers, &settings);
         let (proposal, pipeline) = planned.map_err(Failure::new)?;
@@ -250,9 +251,10 @@ fn show_trunks(
 }
 
 fn show(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Result<(), Failure> {
-    match pipeline.stages.is_empty() {
-        true => print::proposal(proposal, rungs)?,
-        false => print::staged_proposal(proposal, pipeline, rungs)?,
+    if pipeline.stages.is_empty() {
+        print::proposal(proposal, rungs)?;
+    } else {
+        print::staged_proposal(proposal, pipeline, rungs)?;
     }
     let context = pipeline.context_tokens.map(|tokens| match &pipeline.context_advice {
         Some(advice) => format!("A context of {tokens} tokens is reserved. {advice}"),
@@ -312,9 +314,10 @@ impl NodeTable {
         let fault = |what: &str| Err(anyhow!("node {}: {what}", self.name));
         let host_bytes = self.memory.map(|Size(bytes)| bytes);
         let vram_bytes = self.vram.map(|Size(bytes)| bytes);
-        let Some(memory_bytes) = host_bytes.into_iter().chain(vram_bytes).reduce(u64::saturating_add) else {
+        if host_bytes.is_none() && vram_bytes.is_none() {
             return fault("memory is missing, e.g. memory = '24GB'");
-        };
+        }
+        let memory_bytes = host_bytes.unwrap_or(0).saturating_add(vram_bytes.unwrap_or(0));
         if vram_bytes == Some(0) {
             return fault("vram = 0: leave it out for a machine without a GPU");
         }

@@ -169,7 +169,7 @@ fn print_recall(report: &RecallReport) -> Result<(), Failure> {
     let RecallReport { tokens, top_k, top_k_wide, experts, .. } = report;
     let rows = report.horizons.iter().map(|one| {
         let ahead = format!("{}{}", one.layers_ahead, if one.with_attention { ", with attention" } else { "" });
-        [ahead].into_iter().chain([one.prior, one.recall, one.recall_wide].map(|share| format!("{share:.3}"))).collect()
+        vec![ahead, format!("{:.3}", one.prior), format!("{:.3}", one.recall), format!("{:.3}", one.recall_wide)]
     });
     let header = [format!("untrained, {top_k} guesses"), format!("{top_k} guesses"), format!("{top_k_wide} guesses")];
     let table = print::table(&["layers ahead", &header[0], &header[1], &header[2]], 1, rows);
@@ -197,7 +197,8 @@ impl Bench {
         let mut progress = Progress::new();
         for (round, passage) in passages(&model, text, rounds, tokens)?.iter().enumerate() {
             // Alternate which predictor runs first.
-            for is_trained in [round % 2 == 1, round % 2 == 0] {
+            let trained_first = round % 2 == 1;
+            for is_trained in [trained_first, !trained_first] {
                 if is_trained {
                     engine.predictor().reset();
                     file = self.texts.select_trained(&model)?;

@@ -79,13 +79,18 @@ pub fn init(format: LogFormat, default_filter: &str) {
 
 /// Prepends directives to `filter`, so that log targets of earlier releases still match code that has moved.
 fn with_moved_targets(filter: &str) -> String {
-    let aliases = MOVED.iter().flat_map(|(old, new)| {
-        let rests = filter.split(',').filter_map(move |directive| directive.trim().strip_prefix(old));
-        // An alias for a whole crate does not cover its modules: `coel_node::x` must not enable `coel_api::x`.
-        let rests = rests.filter(|rest| old.contains("::") || !rest.starts_with("::"));
-        rests.map(move |rest| format!("{new}{rest},"))
-    });
-    aliases.collect::<String>() + filter
+    let mut directives = Vec::new();
+    for (old, new) in MOVED {
+        for directive in filter.split(',') {
+            let Some(rest) = directive.trim().strip_prefix(old) else { continue };
+            // An alias for a whole crate does not cover its modules: `coel_node::x` must not enable `coel_api::x`.
+            if old.contains("::") || !rest.starts_with("::") {
+                directives.push(format!("{new}{rest}"));
+            }
+        }
+    }
+    directives.push(filter.to_owned());
+    directives.join(",")
 }
 
 #[cfg(test)]

@@ -82,9 +82,10 @@ impl Train {
         }
         run.notes().iter().for_each(note);
         let resumed_at = run.report().losses.len();
-        match run.is_finished() {
-            true => note("This run is already complete; add --restart to train again."),
-            false => self.train(&mut run, &target)?,
+        if run.is_finished() {
+            note("This run is already complete; add --restart to train again.");
+        } else {
+            self.train(&mut run, &target)?;
         }
         self.deliver(run, &target, &work_dir, resumed_at)
     }
@@ -103,14 +104,15 @@ impl Train {
         let is_stdin = |path: &Path| path == Path::new("-") && !path.exists();
         let files = self.files.iter().map(|path| if is_stdin(path) { "/dev/stdin".into() } else { path.clone() });
         let files: Vec<_> = files.collect();
-        let real = |path: &PathBuf| canonicalize(path).ok().filter(|path| path.is_file());
-        let is_training_data = |text: PathBuf| files.iter().filter_map(real).any(|file| file == text);
-        if self.general_text.as_ref().and_then(real).is_some_and(is_training_data) {
+        let real_file = |path: &PathBuf| canonicalize(path).ok().filter(|path| path.is_file());
+        let is_training_data = |text: PathBuf| files.iter().filter_map(real_file).any(|file| file == text);
+        if self.general_text.as_ref().and_then(real_file).is_some_and(is_training_data) {
             return Err(Failure::usage("--general-text must not be part of the training data"));
         }
         let others =
             [&self.validation, &self.general_text, &self.kl_text, &self.chat_template, &self.out, &self.work_dir];
-        job.data = Dataset::read(&files, &others.into_iter().flatten().cloned().collect::<Vec<_>>());
+        let others: Vec<_> = others.into_iter().flatten().cloned().collect();
+        job.data = Dataset::read(&files, &others);
         job.validation = self.validation.as_ref().map(|path| Dataset::read(std::slice::from_ref(path), &[]));
         job.checkpoint_every = self.checkpoint_every.map(usize::from);
         job.restart = self.restart;
@@ -306,14 +308,14 @@ fn stop_on_signal() -> Result<Arc<AtomicBool>, Failure> {
     let stop = Arc::new(AtomicBool::new(false));
     let flag = stop.clone();
     let watch = async move {
-        let mut next = async || {
+        let mut next_signal_at = async || {
             signals.next().await;
             Instant::now()
         };
-        let first = next().await;
+        let first = next_signal_at().await;
         flag.store(true, Ordering::Relaxed);
         note("Stopping after this pass; press Ctrl-C again to stop at once.");
-        while next().await < first + SIGNAL_ECHO {}
+        while next_signal_at().await < first + SIGNAL_ECHO {}
         note("coel: interrupted. Run the same command again to resume from the last checkpoint");
         std::process::exit(1);
     };

@@ -276,16 +276,16 @@ async fn run_offline(Scope { data, model }: Scope<'_>, task: Task, screen: &mut 
             (Some(lock), None)
         }
     };
-    let (talk, mut heard) = Talk::new();
+    let (talk, mut replies) = Talk::new();
     let work = run_stopped(shadow.as_ref().map_or(data, ShadowFolder::path), data, model, task, &talk);
     tokio::pin!(work);
     let done = loop {
         tokio::select! {
             done = &mut work => break done,
-            Some(reply) = heard.recv() => screen.show(&reply),
+            Some(reply) = replies.recv() => screen.show(&reply),
         }
     };
-    while let Ok(reply) = heard.try_recv() {
+    while let Ok(reply) = replies.try_recv() {
         screen.show(&reply);
     }
     done.map_err(Failure::new)
@@ -309,10 +309,12 @@ enum Style {
 
 impl Screen {
     fn new(json: bool) -> Self {
-        let style = match (json, std::io::stderr().is_terminal()) {
-            (true, _) => Style::Json { last: None },
-            (false, true) => Style::Terminal(ProgressBar::hidden()),
-            (false, false) => Style::Lines { last: Instant::now(), done: 0 },
+        let style = if json {
+            Style::Json { last: None }
+        } else if std::io::stderr().is_terminal() {
+            Style::Terminal(ProgressBar::hidden())
+        } else {
+            Style::Lines { last: Instant::now(), done: 0 }
         };
         Self { style, lists_drops: false }
     }
@@ -365,22 +367,19 @@ impl Screen {
     /// Prints the final report.
     fn end(&mut self, report: &Report) -> Result<(), Failure> {
         match &self.style {
-            Style::Json { .. } => event("done", json!(report))?,
-            Style::Terminal(_) | Style::Lines { .. } => {
-                if let Style::Terminal(bar) = &self.style {
-                    bar.finish_and_clear();
-                }
-                if report.did.is_empty() && report.fault.is_none() {
-                    writeln!(std::io::stdout(), "nothing to do")?;
-                }
-                for (did, tally) in &report.did {
-                    let slices = if tally.blobs == 1 { "slice" } else { "slices" };
-                    writeln!(std::io::stdout(), "{} {slices} {}, {}", tally.blobs, did.words(), Size(tally.bytes))?;
-                }
-                if let Some(outcome) = &report.outcome {
-                    writeln!(super::console::stdout(), "{outcome}")?;
-                }
-            }
+            Style::Json { .. } => return Ok(event("done", json!(report))?),
+            Style::Terminal(bar) => bar.finish_and_clear(),
+            Style::Lines { .. } => {}
+        }
+        if report.did.is_empty() && report.fault.is_none() {
+            writeln!(std::io::stdout(), "nothing to do")?;
+        }
+        for (did, tally) in &report.did {
+            let slices = if tally.blobs == 1 { "slice" } else { "slices" };
+            writeln!(std::io::stdout(), "{} {slices} {}, {}", tally.blobs, did.words(), Size(tally.bytes))?;
+        }
+        if let Some(outcome) = &report.outcome {
+            writeln!(super::console::stdout(), "{outcome}")?;
         }
         Ok(())
     }
@@ -436,9 +435,10 @@ fn progress(what: &str, done: u64, total: u64, grown: u64, since: Duration) -> S
 
 /// Prints the table of `coel weights ls`: one row per slice if `each`, otherwise grouped.
 fn list(listing: &Listing, each: bool, verbose: bool) -> Result<(), Failure> {
-    let groups = match each {
-        true => listing.slices.iter().map(|row| Group { what: row.part.clone(), row: row.clone() }).collect(),
-        false => listing.groups(),
+    let groups = if each {
+        listing.slices.iter().map(|row| Group { what: row.part.clone(), row: row.clone() }).collect()
+    } else {
+        listing.groups()
     };
     // The columns "verified here" and "source".
     let hidden = if verbose { 0..0 } else { 4..6 };

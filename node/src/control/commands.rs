@@ -47,6 +47,8 @@ use crate::training::Training;
 
 /// Interval for retrying a member's removal, and for polling until it has taken effect.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The longest text that is treated as an invite's id, which errors may quote. Longer text may contain a token.
+const INVITE_ID_BYTES_MAX: usize = 16;
 
 /// A name that identifies no single member, or one that cannot be forgotten.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -117,8 +119,10 @@ impl CommandHandles {
 
     /// The handles for each registered model.
     pub(super) fn of_each_model(&self, deployments: Option<&Deployments>) -> Vec<Self> {
-        let each = |deployments: &Deployments| deployments.all().iter().map(|one| self.scoped(one)).collect();
-        deployments.map_or_else(|| vec![self.clone()], each)
+        match deployments {
+            Some(deployments) => deployments.all().iter().map(|one| self.scoped(one)).collect(),
+            None => vec![self.clone()],
+        }
     }
 }
 
@@ -292,9 +296,9 @@ async fn run_weights_task(
     let (talk, said) = weights::Talk::new();
     let asked = conversation.model.clone();
     let work = async {
-        match (deployments, asked) {
-            (None, _) => weights::run_one(&weights::stock::Stock::of(node).await?, task, &talk).await,
-            (Some(deployments), asked) => weights::run_named(node, deployments, asked.as_deref(), task, &talk).await,
+        match deployments {
+            None => weights::run_one(&weights::stock::Stock::of(node).await?, task, &talk).await,
+            Some(deployments) => weights::run_named(node, deployments, asked.as_deref(), task, &talk).await,
         }
     };
     forward_replies(conversation, said, node.importer.cloud.waits(), work).await
@@ -381,13 +385,13 @@ async fn forget(view: &MeshView, name: &str) -> anyhow::Result<()> {
         .map_err(|error| anyhow!(error.describe(view)))
 }
 
-/// Repeats `proposal` for up to `patience` while it is refused with `transient`.
+/// Repeats `proposal` for up to `timeout` while it is refused with `transient`.
 async fn retry_refused<F: Future<Output = Result<Outcome, ProposalError>>>(
-    patience: Duration,
+    timeout: Duration,
     transient: &Refusal,
     mut proposal: impl FnMut() -> F,
 ) -> Result<(), ProposalError> {
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     loop {
         match proposal().await {
             Err(ProposalError::Refused { refusal }) if refusal == *transient && Instant::now() < deadline => {}
@@ -423,10 +427,13 @@ async fn kick(view: &MeshView, name: &str) -> anyhow::Result<()> {
 
 /// The members that match `name`. An id takes precedence over a name.
 fn members_named(state: &MeshState, name: &str) -> BTreeSet<NodeId> {
-    let by_id = name.parse().ok().map(NodeId).filter(|node| state.members.contains_key(node));
+    if let Ok(node) = name.parse().map(NodeId)
+        && state.members.contains_key(&node)
+    {
+        return BTreeSet::from([node]);
+    }
     let named = state.members.iter().filter(|(node, member)| NodeLabels::matches(name, **node, &member.name));
-    let named = named.map(|(&node, _)| node);
-    by_id.map_or_else(|| named.collect(), |node| BTreeSet::from([node]))
+    named.map(|(&node, _)| node).collect()
 }
 
 /// The member with this id or name.
@@ -451,6 +458,7 @@ fn list_ids(nodes: &BTreeSet<NodeId>) -> String {
 
 /// The member that `name` identifies, if it may be forgotten.
 fn to_forget(state: &MeshState, own: NodeId, down: &BTreeSet<NodeId>, name: &str) -> Result<NodeId, MemberError> {
+    // The name may be that of a member of a former mesh.
     if members_named(state, name).is_empty() {
         let former = state.former.iter().flat_map(|former| &former.members);
         let former = former.map(|(&node, member)| (node, member.name.as_str()));
@@ -493,14 +501,13 @@ fn invite_id(token: &TokenHash) -> String {
 fn invite_named(state: &MeshState, text: &str) -> Result<TokenHash, InviteError> {
     let id = crate::config::spelling::unquote(text).to_ascii_lowercase();
     // An invite is secret even if it is damaged or for another mesh, so errors quote only its id.
-    let (found, id) = match text.parse::<InviteLine>() {
-        Err(_) if id.len() <= 16 => (state.invites.keys().find(|token| invite_id(token) == id).copied(), id),
-        line => {
-            let token = token_hash(&line?.token);
-            (state.invites.contains_key(&token).then_some(token), invite_id(&token))
-        }
-    };
-    found.ok_or(InviteError::Unknown { id })
+    let line = text.parse::<InviteLine>();
+    if line.is_err() && id.len() <= INVITE_ID_BYTES_MAX {
+        let found = state.invites.keys().find(|token| invite_id(token) == id).copied();
+        return found.ok_or(InviteError::Unknown { id });
+    }
+    let token = token_hash(&line?.token);
+    if state.invites.contains_key(&token) { Ok(token) } else { Err(InviteError::Unknown { id: invite_id(&token) }) }
 }
 
 async fn revoke(view: &MeshView, text: &str) -> anyhow::Result<()> {

@@ -50,8 +50,10 @@ pub(super) async fn handle(
         view.until_applied_everywhere().await;
         meta = registry.obtain(id, model, &sources).await?;
     }
-    let (template, custom) =
-        template_source(&meta.text.chat).map_or((None, false), |(text, custom)| (Some(text.into()), custom));
+    let (template, custom) = match template_source(&meta.text.chat) {
+        Some((text, custom)) => (Some(text.into()), custom),
+        None => (None, false),
+    };
     let problem = run_blocking(move || meta.text.chat.trial_render().err().map(|error| error.to_string())).await;
     Ok(ModelTemplate { model: model.name.clone(), template, custom, problem })
 }

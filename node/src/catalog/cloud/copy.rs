@@ -38,7 +38,8 @@ pub(super) async fn download(
     let _lock = lock.await.map_err(io_error(&dir))?;
     let state = serde_json::json!(checkpoint.states()).to_string();
     let note = dir.join(STATE);
-    if fs::read_to_string(&note).ok().as_ref() != Some(&state) {
+    let is_same_version = fs::read_to_string(&note).is_ok_and(|recorded| recorded == state);
+    if !is_same_version {
         let remove = |entry: std::io::Result<fs::DirEntry>| coel_os::removal::remove_file(&entry?.path());
         fs::read_dir(&dir).and_then(|mut entries| entries.try_for_each(remove)).map_err(io_error(&dir))?;
         fs::write(&note, state).map_err(io_error(&note))?;

@@ -38,6 +38,7 @@ pub(crate) enum Victim {
     Others,
 }
 
+/// The steps of an eviction, first to last.
 pub(crate) const ORDER: [(Victim, Reach); 8] = [
     (Victim::Served, Reach::Surplus),
     (Victim::Own, Reach::Surplus),
@@ -65,7 +66,8 @@ impl Shortage {
             Reach::Surplus => victim != Victim::Own || self.is_ladder || self.fits_budget,
             // Do not delete a copy of the lowest rung just to make room for a higher rung.
             _ if self.is_ladder && self.fits_budget && self.only_raises => false,
-            _ => reach != Reach::All || !self.spares_last_copies,
+            Reach::Replicas | Reach::Protected => true,
+            Reach::All => !self.spares_last_copies,
         }
     }
 }

@@ -122,19 +122,23 @@ impl Eval {
         }
         // References come from the exact model. At lower precision the results only measure the distance, with no pass
         // or fail.
-        let lossy = [self.local.precision, self.local.trunk()] != [Precision::Exact; 2] || kv != KvPrecision::F32;
+        let is_exact = self.local.precision == Precision::Exact
+            && self.local.trunk() == Precision::Exact
+            && kv == KvPrecision::F32;
         if let Some(file) = &self.measure.reference {
             let report = eval_reference(&model, file)?;
-            let passed = (!lossy).then_some(report.passed);
+            let passed = is_exact.then_some(report.passed);
             return self.verdict(&model, &report, passed, "the model differs from the reference");
         }
         if let Some(file) = &self.measure.qa {
             let report = eval_qa(&model, file)?;
-            let passed = (!lossy).then_some(report.passed);
+            let passed = is_exact.then_some(report.passed);
             return self.verdict(&model, &report, passed, "too few answers equal the reference");
         }
-        let exact = self.against.as_ref().map(|dir| LocalModel::open(dir, self.local.device()?).map_err(Failure::from));
-        let exact = exact.transpose()?;
+        let exact = match &self.against {
+            Some(dir) => Some(LocalModel::open(dir, self.local.device()?)?),
+            None => None,
+        };
         let context = model.engine.config().max_position_embeddings;
         if self.window > context {
             return Err(Failure::usage(format!("--window {}: the model's context has {context} tokens", self.window)));

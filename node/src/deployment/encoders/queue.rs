@@ -1,6 +1,7 @@
 //! A queue that takes the shortest and the oldest waiting job in turn.
 //!
-//! A search therefore passes any number of passages, and a stream of searches cannot starve a passage.
+//! A short search query therefore overtakes any number of long passages, and a stream of queries cannot starve a
+//! passage.
 
 use std::sync::{Arc, Mutex};
 
@@ -44,13 +45,15 @@ impl State {
     /// Ends a turn, and returns the job that gets it.
     fn release(&mut self) -> Option<oneshot::Sender<Turn>> {
         self.waiting.retain(|(_, sender)| !sender.is_closed());
-        let Some(shortest) = (0..self.waiting.len()).min_by_key(|&index| self.waiting[index].0) else {
+        let Some((shortest, _)) = self.waiting.iter().enumerate().min_by_key(|(_, (cost, _))| *cost) else {
             self.free_turns += 1;
             return None;
         };
         let index = if self.takes_oldest { 0 } else { shortest };
+        // If the oldest job is passed over, it goes next.
         self.takes_oldest = index > 0;
-        Some(self.waiting.remove(index).1)
+        let (_, sender) = self.waiting.remove(index);
+        Some(sender)
     }
 }
 

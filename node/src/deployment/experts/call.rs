@@ -336,7 +336,8 @@ impl LayerCall {
             }
             CallInput::Cancelled => self.finish(Err(CallError::Cancelled), &mut turn),
         }
-        if self.started && !self.finished && self.attempts.is_empty() && self.stranded.is_empty() {
+        let has_pending_pairs = !self.attempts.is_empty() || !self.stranded.is_empty();
+        if self.started && !self.finished && !has_pending_pairs {
             let sums = std::mem::take(&mut self.sums);
             let shares = std::mem::take(&mut self.shares);
             self.finish(Ok(ExpertOutputs { sums, shares }), &mut turn);
@@ -350,7 +351,8 @@ impl LayerCall {
         match self.assign(&pairs, turn) {
             Ok(assignments) => assignments.into_iter().for_each(|assignment| self.launch(assignment, turn)),
             Err(missing) => {
-                if self.chance.is_none() && !self.schedule_retry(turn) {
+                let will_retry = self.chance.is_some() || self.schedule_retry(turn);
+                if !will_retry {
                     let error = self.missing_error(missing);
                     return self.finish(Err(error), turn);
                 }
@@ -358,8 +360,8 @@ impl LayerCall {
                 let is_missing = |pair: &Pair| missing.experts.contains_key(&ExpertId { layer, index: pair.expert });
                 let (lost, rest): (Vec<_>, Vec<_>) = pairs.into_iter().partition(is_missing);
                 self.stranded.extend(lost);
-                let rest = self.assign(&rest, turn).unwrap_or_default();
-                rest.into_iter().for_each(|assignment| self.launch(assignment, turn));
+                let assignments = self.assign(&rest, turn).unwrap_or_default();
+                assignments.into_iter().for_each(|assignment| self.launch(assignment, turn));
             }
         }
     }
@@ -368,8 +370,8 @@ impl LayerCall {
     fn missing_error(&mut self, missing: MissingExperts) -> CallError {
         let failures = std::mem::take(&mut self.failures);
         let fails_permanently = |node| failures.iter().any(|(failed, why)| *failed == node && !why.is_passing());
-        let is_expected = |expert: &ExpertId| self.replicas.placed(expert.index).any(|node| !fails_permanently(node));
-        if missing.experts.keys().all(is_expected) {
+        let may_recover = |expert: &ExpertId| self.replicas.placed(expert.index).any(|node| !fails_permanently(node));
+        if missing.experts.keys().all(may_recover) {
             CallError::Unavailable { missing, failures }
         } else {
             CallError::Missing { missing, failures }
@@ -531,9 +533,9 @@ impl LayerCall {
                 let round_trip = self.replicas.round_trip(host);
                 let at_host = Duration::from_micros(took_us.into());
                 turn.hosts.times(host).note(pairs, bytes, took, at_host);
-                let known = at_host.saturating_add(round_trip.unwrap_or_default());
+                let host_and_latency = at_host.saturating_add(round_trip.unwrap_or_default());
                 turn.hosts.answered(host, Answered { rows: pairs, rows_ahead, took, round_trip });
-                turn.hosts.travelled(host, rows, bytes, took.saturating_sub(known), turn.now);
+                turn.hosts.travelled(host, rows, bytes, took.saturating_sub(host_and_latency), turn.now);
                 let class = turn.hosts.intern_class(host, &class);
                 self.accept(&assignment, &sums.unwrap_or_default(), Some(class.as_ref().into()));
             }
@@ -566,7 +568,7 @@ impl LayerCall {
         turn: &mut Turn<'_, impl Rng>,
     ) {
         match sums {
-            Ok(sums) if (sums.added(), sums.rows()) == (assignment.pairs.len(), assignment.rows().len()) => {
+            Ok(sums) if sums.added() == assignment.pairs.len() && sums.rows() == assignment.rows().len() => {
                 self.accept(&assignment, &sums, None);
             }
             Ok(sums) => {

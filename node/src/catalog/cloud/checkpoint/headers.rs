@@ -29,6 +29,7 @@ pub(crate) enum HeaderRead {
 /// Reads the header of a safetensors file of `bytes` bytes.
 pub(super) async fn read_header(repository: &Repository, name: &str, bytes: u64) -> Result<Vec<u8>, CloudError> {
     let mut header = repository.read(name, 0..bytes.min(HEADER_BYTES)).await?.to_vec();
+    // The file starts with the length of the rest of its header, in 8 bytes.
     let claimed = header.first_chunk().map_or(0, |length| u64::from_le_bytes(*length)).min(HEADER_BYTES_MAX as u64);
     let end = (8 + claimed).min(bytes);
     if end > header.len() as u64 {
@@ -49,15 +50,17 @@ pub(super) async fn read_gguf_header(
 ) -> Result<Vec<(u64, Vec<u8>)>, CloudError> {
     let mut prefix = Vec::new();
     let mut end = 0;
-    let mut exact_reads = 0..if how == HeaderRead::Exact { EXACT_READS_MAX } else { 0 };
+    let mut exact_reads_left = if how == HeaderRead::Exact { EXACT_READS_MAX } else { 0 };
     let small_ranges = loop {
+        // The prefix moves to the blocking thread and back.
         let parsed;
         (parsed, prefix) =
             run_blocking(move || (Header::parse(&prefix, bytes).map(|header| header.small_ranges()), prefix)).await;
         match parsed {
             Ok(ranges) => break ranges,
             Err(HeaderError::Incomplete { needed }) if end < bytes => {
-                let ahead = if exact_reads.next().is_some() { 0 } else { HEADER_BYTES.max(end + end / 2) };
+                let ahead = if exact_reads_left > 0 { 0 } else { HEADER_BYTES.max(end + end / 2) };
+                exact_reads_left = exact_reads_left.saturating_sub(1);
                 end = needed.max(ahead).min(bytes);
                 let more = repository.read(name, prefix.len() as u64..end).await?;
                 prefix.extend_from_slice(&more);
