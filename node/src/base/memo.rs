@@ -36,7 +36,8 @@ impl<K: PartialEq, V> Memo<K, V> {
             return value.clone();
         }
         let value = Arc::new(compute(&key));
-        latest.insert((key, value)).1.clone()
+        *latest = Some((key, value.clone()));
+        value
     }
 }
 

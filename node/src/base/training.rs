@@ -67,8 +67,15 @@ impl TrainingLoad {
     /// Tells the stages to free their memory. Returns whether any stage was newly evicted.
     pub fn evict(&self) -> bool {
         let state = self.state();
-        let running = state.shares.iter().filter(|share| share.process.is_none() && !share.evicted.is_cancelled());
-        running.map(|share| share.evicted.cancel()).count() > 0
+        let mut has_evicted = false;
+        for share in &state.shares {
+            let is_running_stage = share.process.is_none() && !share.evicted.is_cancelled();
+            if is_running_stage {
+                share.evicted.cancel();
+                has_evicted = true;
+            }
+        }
+        has_evicted
     }
 }
 

@@ -18,10 +18,12 @@ const SPARE_BYTES: u64 = 32 << 20;
 
 /// Whether the model is uncalibrated, and its placement trades precision between experts.
 pub(crate) fn is_needed_by_plan(record: &ModelRecord) -> bool {
+    if !record.details.awaits_calibration() {
+        return false;
+    }
     let replicas = record.placement.iter().flat_map(|placed| placed.replicas.values().flatten());
     let mut precisions = replicas.map(|(_, replica)| replica.precision);
     match &record.details.ladder {
-        _ if !record.details.awaits_calibration() => false,
         Some(_) if record.precision.frozen.is_some() => false,
         Some(_) => precisions.next().is_some_and(|first| precisions.any(|other| other != first)),
         // Uniform slices count too: a calibration reads the exact weights, which may be deleted once they are unused.

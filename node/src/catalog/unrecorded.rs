@@ -38,7 +38,7 @@ fn mark_scanned(data: &Path) {
     }
 }
 
-/// Spares a folder without blobs the scan, which could otherwise meet its first import. Blocks.
+/// Marks a folder without blobs as scanned. Otherwise the scan could run during its first import. Blocks.
 pub(crate) fn skip_if_empty(data: &Path, blobs: &Blobs) {
     if !is_scanned(data) && blobs.list().is_ok_and(|all| all.is_empty()) {
         mark_scanned(data);
@@ -68,7 +68,7 @@ pub(crate) fn record(data: &Path, blobs: &Blobs, log: &MeshState) -> Vec<OnDisk>
     failed
 }
 
-/// The models that nothing but a manifest tells of, and that have weights of their own on this disk.
+/// The models that are known only from their manifests, and that have weights of their own on this disk.
 fn find(data: &Path, blobs: &Blobs, log: &MeshState) -> Vec<OnDisk> {
     let waiting = unregistered::ids(data);
     let is_known = |id: ModelId| {

@@ -50,13 +50,15 @@ async fn save(scope: Scope<'_>, reference: &str, dir: &Path) -> anyhow::Result<(
 
 /// Deletes this machine's copy of the examples of an adapter whose last version was removed.
 pub(super) async fn delete_examples(scope: Scope<'_>, reference: &str) -> Result<(), Failure> {
-    let name = scope.of_adapter(reference).1.split('@').next().unwrap_or_default();
+    let (_, name_and_version) = scope.of_adapter(reference);
+    let name = name_and_version.split('@').next().unwrap_or_default();
     let dir = work_dir(scope.data, name);
     if check_name(name).is_err() || !dir.exists() {
         return Ok(());
     }
     let others = adapters::list(scope.data.into(), None).await;
-    if !others.is_ok_and(|others| others.iter().all(|other| other.name != name)) {
+    let is_unused = others.is_ok_and(|others| others.iter().all(|other| other.name != name));
+    if !is_unused {
         note(format_args!("The examples in {} stay, since another model's adapter may use them.", dir.display()));
         return Ok(());
     }

@@ -90,8 +90,10 @@ fn list(out: &mut impl Write, nodes: &[NodeCache]) -> io::Result<()> {
     }
     for node in nodes {
         let name = single_line(&node.name);
-        let [used, budget, written, cap] =
-            [node.bytes, node.budget_bytes, node.written_today_bytes, node.daily_cap_bytes].map(Size);
+        let used = Size(node.bytes);
+        let budget = Size(node.budget_bytes);
+        let written = Size(node.written_today_bytes);
+        let cap = Size(node.daily_cap_bytes);
         match node.budget_bytes {
             0 => writeln!(out, "{name}: turned off (--cache-disk 0)")?,
             _ => writeln!(out, "{name}: {used} of {budget} used; {written} of {cap} written today")?,

@@ -89,13 +89,13 @@ pub async fn status(client: ScopedArgs, watch: bool, verbose: bool) -> Result<()
     loop {
         period.tick().await;
         let mut status = client.scope().status().await?;
-        match (client.output.json, watch) {
-            (true, _) => {
-                status.extra.context_tokens.clear();
-                print::json(&status)?;
-            }
-            (false, false) => write!(std::io::stdout(), "{}", print::status(status, verbose)?)?,
-            (false, true) => print::redraw(&print::status(status, verbose)?)?,
+        if client.output.json {
+            status.extra.context_tokens.clear();
+            print::json(&status)?;
+        } else if watch {
+            print::redraw(&print::status(status, verbose)?)?;
+        } else {
+            write!(std::io::stdout(), "{}", print::status(status, verbose)?)?;
         }
         if !watch {
             return Ok(());
@@ -129,10 +129,9 @@ pub async fn pull(Pull { location, client, name, wait, page }: Pull) -> Result<(
         PullSource::Ollama(model) => return import(&model, &[], client, name, wait).await,
     };
     let request = Request::Pull { location: paths::location_for_node(location)?, name };
-    print_model(
-        &add_with(&request, &[], &client.data.dir, AddOptions { until: until(wait), may_page: page }).await?,
-        &client,
-    )
+    let options = AddOptions { until: until(wait), may_page: page };
+    let model = add_with(&request, &[], &client.data.dir, options).await?;
+    print_model(&model, &client)
 }
 
 /// Makes the node on `data` pull a model with this process's cloud variables, and shows progress. Prints nothing on

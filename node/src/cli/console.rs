@@ -44,14 +44,16 @@ pub fn cell(text: &str) -> String {
 /// Prints clap's help, version or error, and returns the exit code for it.
 pub fn print_usage(error: clap::Error) -> ExitCode {
     let code = if error.use_stderr() { ExitCode::from(2) } else { ExitCode::SUCCESS };
-    let _ = match has_unsafe_value(&error) {
-        true => io::stderr().write_all(escaped_usage(error).as_bytes()),
+    let _ = if has_unsafe_value(&error) {
+        io::stderr().write_all(escaped_usage(error).as_bytes())
+    } else {
         // clap chooses the output stream and whether to use colors.
-        false => error.print(),
+        error.print()
     };
     code
 }
 
+/// Whether the error quotes text that has to be escaped or abridged.
 fn has_unsafe_value(error: &clap::Error) -> bool {
     error.context().any(|(_, value)| matches!(value, ContextValue::String(value) if cell(value) != *value))
         || error.source().map(ToString::to_string).is_some_and(|cause| message(&cause) != cause)
@@ -124,8 +126,11 @@ impl BackgroundWriter {
 
     fn write(&self, bytes: &[u8]) {
         let (written, acknowledged) = sync_channel(1);
-        let waits = self.queue.try_send((bytes.to_vec(), written)).is_ok() && !self.stalled.load(Ordering::Relaxed);
-        if waits && acknowledged.recv_timeout(self.timeout).is_err() {
+        let is_queued = self.queue.try_send((bytes.to_vec(), written)).is_ok();
+        if !is_queued || self.stalled.load(Ordering::Relaxed) {
+            return;
+        }
+        if acknowledged.recv_timeout(self.timeout).is_err() {
             self.stalled.store(true, Ordering::Relaxed);
         }
     }

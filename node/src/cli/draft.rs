@@ -87,7 +87,8 @@ pub(super) async fn load(config: NodeConfig) -> Result<NodeConfig, Failure> {
     let opened = interruptible(run_blocking(move || read(&source, setup))).await;
     let draft =
         opened.map_err(|failure| Failure { message: format!("{}\n{HOW_TO_RESET}", failure.message), ..failure })?;
-    let place = match (draft.devices().0, config.device) {
+    let (draft_device, _) = draft.devices();
+    let place = match (draft_device, config.device) {
         (Some(Device::Cpu), _) => Place::Cpu,
         (_, Device::Auto) => Place::GpuThenCpu,
         _ => Place::Gpu,

@@ -42,7 +42,7 @@ pub async fn recover(data: &Path, yes: bool) -> Result<(), Failure> {
 fn description(state: &MeshState, node: NodeId, last: LogEnd) -> String {
     let others = state.members.iter().filter(|(other, _)| **other != node);
     let others: Vec<_> = others.map(|(id, member)| format!("{} (node {id})", member.name)).collect();
-    let models: Vec<_> = state.registrations().map(|(_, model)| model.name.as_str()).collect();
+    let models: Vec<_> = state.registrations().map(|(_, model)| model.name.clone()).collect();
     let list = |names: &[String]| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
     format!(
         "Mesh {} continues as a new mesh, with this node (node {node}) as its only member.\n\
@@ -52,7 +52,7 @@ fn description(state: &MeshState, node: NodeId, last: LogEnd) -> String {
          term, then the highest entry. Changes that this node has not received are lost.\n\
          Do this only if the mesh's voters are permanently lost: if they come back, there will be two separate meshes.",
         state.mesh,
-        list(&models.iter().map(ToString::to_string).collect::<Vec<_>>()),
+        list(&models),
         list(&others),
         last.term,
         last.index,

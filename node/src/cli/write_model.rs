@@ -58,9 +58,10 @@ impl Synth {
         let spec = SynthSpec::new(&like.to_string_lossy(), self.layers.map(usize::from), self.seed)?;
         let mut progress = Progress::new();
         let show = |done, total| progress.set("making weights, bytes", done, total);
-        match self.slices {
-            true => spec.write_sliced(&self.out, show)?,
-            false => spec.write(&self.out, show)?,
+        if self.slices {
+            spec.write_sliced(&self.out, show)?;
+        } else {
+            spec.write(&self.out, show)?;
         }
         Ok(())
     }

@@ -73,6 +73,7 @@ pub(crate) fn check_vram(vram_bytes: Option<u64>) -> Result<(), NoGpuBackends> {
 /// Reads the `device` key of `coel.toml`, which is a string or a list of strings. Returns it in the syntax of
 /// `--device`.
 pub(crate) fn text_or_list<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    // Refuse a bare number.
     let name = |name: &str| match name.parse::<f64>() {
         Ok(_) => Err(r#"expected a device such as "cuda:0", or a list such as ["cuda:0", "cuda:1"]"#),
         Err(_) => Ok(name.to_ascii_lowercase()),

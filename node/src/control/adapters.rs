@@ -81,7 +81,9 @@ pub(super) async fn handle(
     node: &CommandHandles,
     request: AdapterRequest,
 ) -> anyhow::Result<Value> {
-    request.name().map_or(Ok(()), |name| check_model(&node.view, name))?;
+    if let Some(name) = request.name() {
+        check_model(&node.view, name)?;
+    }
     until_readable(node).await;
     let registry = node.status.loaded.adapters().registry()?;
     Ok(match request {
@@ -188,7 +190,7 @@ async fn send(
     registry: &Registry,
     reference: &str,
 ) -> anyhow::Result<()> {
-    let id = registry.find(reference)?.1.manifest;
+    let id = registry.find(reference).map(|(_, version)| version.manifest)?;
     let _pinned = node.importer.blobs.pin(vec![id]);
     let manifest = registry.manifest(id).await?;
     write_blob(conversation, &manifest.encode()).await?;

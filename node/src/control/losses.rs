@@ -30,7 +30,7 @@ pub(super) async fn describe(node: &Importer, before: &DiskFacts, gone: NodeId) 
     let live = disk.on_live_members(asked).await;
     let mut sentences = Vec::new();
     for model in &before.models {
-        let name = owner(&state, model.id).1;
+        let (_, name) = owner(&state, model.id);
         sentences.extend(Loss::of(before, model, gone, &live).describe(&name));
     }
     let lost = unadvertised.into_iter().filter(|(_, ids)| !ids.is_subset(&live));

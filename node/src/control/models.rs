@@ -131,7 +131,8 @@ pub(super) async fn handle(
 ) -> anyhow::Result<Value> {
     let view = deployments.view();
     let asked = conversation.model.clone();
-    if !view.is_member(&view.mesh()) && !matches!(request, ModelRequest::Identify { .. } | ModelRequest::Pull { .. }) {
+    let needs_log = !matches!(request, ModelRequest::Identify { .. } | ModelRequest::Pull { .. });
+    if !view.is_member(&view.mesh()) && needs_log {
         bail!(NoLogYet);
     }
     view.gossip().confirmed().await?;
@@ -179,6 +180,7 @@ pub(super) async fn handle(
                 let Err(why) = load(conversation, deployments, id, &deployment, pin).await else {
                     break json!(deployment.summary());
                 };
+                // If an update has replaced the model meanwhile, load the new version.
                 let next = deployments.successor(id).and_then(|next| Some((next, deployments.get(next)?)));
                 let Some(next) = next else {
                     return Err(deployments.why_gone(id).map_or(why, |gone| anyhow!(gone)));
@@ -285,12 +287,13 @@ async fn load(
     }
     let loaded = with_progress(conversation, deployment, deployments.load(model)).await?;
     let Err(why) = loaded else { return Ok(()) };
-    match change {
-        Some(true) if commit(view, Update::Pin { model, pinned: false }).await.is_err() => {
-            Err(anyhow!("{why}. It stays pinned until `coel model unload`"))
+    if change == Some(true) {
+        let unpinned = commit(view, Update::Pin { model, pinned: false }).await;
+        if unpinned.is_err() {
+            bail!("{why}. It stays pinned until `coel model unload`");
         }
-        _ => Err(why.into()),
     }
+    Err(why.into())
 }
 
 /// Commits the update and waits until it is applied, so that the user's next command sees it.

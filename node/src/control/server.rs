@@ -34,6 +34,32 @@ pub struct Conversation {
     pub(super) rungs: Vec<PathBuf>,
 }
 
+/// The fields of a request line that are not part of its request.
+#[derive(Deserialize)]
+struct Named {
+    model: Option<String>,
+    #[serde(default)]
+    serve_first: bool,
+    #[serde(default)]
+    exact_first: bool,
+    #[serde(default)]
+    may_page: bool,
+    #[serde(default)]
+    rungs: Vec<PathBuf>,
+}
+
+/// The `environment` field of a request line. It is parsed on its own, so that a malformed value is ignored.
+#[derive(Deserialize)]
+struct EnvironmentField {
+    environment: Environment,
+}
+
+/// Like [`EnvironmentField`], for `split`.
+#[derive(Deserialize)]
+struct SplitField {
+    split: Split,
+}
+
 impl Conversation {
     /// Reads the request; `None` if it is malformed or the connection fails.
     pub async fn request(&mut self) -> Option<Request> {
@@ -44,38 +70,19 @@ impl Conversation {
     pub(super) async fn read<T>(&mut self, parse: fn(&str) -> serde_json::Result<T>) -> Option<T> {
         let mut line = String::new();
         let read = BufReader::new((&mut self.stream).take(REQUEST_BYTES_MAX)).read_line(&mut line).await;
-        #[derive(Deserialize)]
-        struct Named {
-            model: Option<String>,
-            #[serde(default)]
-            serve_first: bool,
-            #[serde(default)]
-            exact_first: bool,
-            #[serde(default)]
-            may_page: bool,
-            #[serde(default)]
-            rungs: Vec<PathBuf>,
-        }
         // Reject a malformed `model` field. Ignoring it would apply the request to the default model.
         match (read, parse(&line).and_then(|request| Ok((request, serde_json::from_str(&line)?)))) {
             (Ok(_), Ok((request, Named { model, serve_first, exact_first, may_page, rungs }))) => {
                 self.may_page = may_page;
-                (self.model, self.rungs) = (model, rungs);
+                self.model = model;
+                self.rungs = rungs;
                 self.until = match (exact_first, serve_first) {
                     (true, _) => Until::Exact,
                     (false, true) => Until::Servable,
                     (false, false) => Until::Complete,
                 };
-                #[derive(Deserialize)]
-                struct Variables {
-                    environment: Environment,
-                }
-                self.environment = serde_json::from_str(&line).ok().map(|Variables { environment }| environment);
-                #[derive(Deserialize)]
-                struct Wanted {
-                    split: Split,
-                }
-                self.split = serde_json::from_str(&line).ok().map(|Wanted { split }| split);
+                self.environment = serde_json::from_str(&line).ok().map(|EnvironmentField { environment }| environment);
+                self.split = serde_json::from_str(&line).ok().map(|SplitField { split }| split);
                 Some(request)
             }
             (_, Err(error)) => {
@@ -141,7 +148,8 @@ impl Listener {
                     };
                 }
                 Err(error) => {
-                    if !std::mem::replace(&mut self.has_warned, true) {
+                    if !self.has_warned {
+                        self.has_warned = true;
                         tracing::warn!(%error, "the control socket cannot accept a connection; retrying");
                     }
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;

@@ -31,7 +31,10 @@ pub async fn headers(location: &Location) -> Result<CloudCheckpoint, CloudError>
         .await
     };
     let opened = showing(cloud.waits(), open).await?;
-    opened.chat_refusal().map_or(Ok(opened), Err)
+    match opened.chat_refusal() {
+        Some(refusal) => Err(refusal),
+        None => Ok(opened),
+    }
 }
 
 /// Returns the snapshot folder of a Hub repository in the Hugging Face cache. Missing files are downloaded first, after

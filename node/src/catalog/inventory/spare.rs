@@ -36,13 +36,17 @@ impl Verdict {
 /// The files to delete so that at most `keep_bytes` remain, or all deletable ones if that is not enough.
 pub fn spare(judged: &[(WeightFile, Verdict)], keep_bytes: u64) -> Vec<WeightFile> {
     let mut left: u64 = judged.iter().map(|(file, _)| file.bytes).sum();
-    let may_go = judged.iter().filter(|(_, verdict)| verdict.may_go()).map(|(file, _)| *file);
-    let goes = may_go.take_while(|file| {
-        let too_much = left > keep_bytes;
-        left = left.saturating_sub(file.bytes);
-        too_much
-    });
-    goes.collect()
+    let mut to_delete = Vec::new();
+    for (file, verdict) in judged {
+        if left <= keep_bytes {
+            break;
+        }
+        if verdict.may_go() {
+            left = left.saturating_sub(file.bytes);
+            to_delete.push(*file);
+        }
+    }
+    to_delete
 }
 
 #[cfg(test)]

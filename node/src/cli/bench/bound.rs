@@ -50,8 +50,9 @@ impl Bound {
         let mut median = |context: usize, tokens: usize, step: usize| -> Result<Option<Phase>, Failure> {
             let mut rounds: Vec<Phase> = Vec::new();
             for _ in 0..args.rounds.div_ceil(2) {
-                rounds
-                    .extend(bench.profile(context, tokens, step, threads)?.map(|profile| Phase::new(tokens, profile)));
+                if let Some(profile) = bench.profile(context, tokens, step, threads)? {
+                    rounds.push(Phase::new(tokens, profile));
+                }
             }
             rounds.sort_by(|a, b| a.speedup.total_cmp(&b.speedup));
             let middle = rounds.len() / 2;

@@ -99,13 +99,13 @@ impl Failover {
                         error
                     }
                 };
-                let said = format!("{}: {error}", node.name);
+                let report = format!("{}: {error}", node.name);
                 match &error {
                     ReplyError::Connection(_) => _ = lost_at.get_or_insert_with(Instant::now),
-                    ReplyError::Unavailable(_) => not_ready = Some(said),
+                    ReplyError::Unavailable(_) => not_ready = Some(report),
                     // A fallback node may refuse because it has a different API key or an older release, so try the
                     // next one.
-                    ReplyError::Refused(_) if *node != self.current => refused = Some(said),
+                    ReplyError::Refused(_) if *node != self.current => refused = Some(report),
                     _ => return Err(error),
                 }
                 cause.get_or_insert(error);
@@ -163,7 +163,10 @@ impl PartialReply {
             messages.push(json!({ "role": "assistant", "content": self.content, "reasoning_content": self.reasoning }));
             body[CONTINUE_FINAL_MESSAGE] = true.into();
             if let Some(limit) = base["max_tokens"].as_u64() {
-                body["max_tokens"] = limit.checked_sub(self.deltas).filter(|left| *left > 0)?.into();
+                if self.deltas >= limit {
+                    return None;
+                }
+                body["max_tokens"] = (limit - self.deltas).into();
             }
         }
         body["messages"] = messages.into();

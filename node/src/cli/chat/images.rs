@@ -22,7 +22,8 @@ pub fn read(path: &Path) -> anyhow::Result<Value> {
     }
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| anyhow!(fault::explain(path, &error)))? > FILE_BYTES_MAX {
+    let length = read.map_err(|error| anyhow!(fault::explain(path, &error)))?;
+    if length > FILE_BYTES_MAX {
         bail!("{name} is larger than {} MiB; scale it down or save it as JPEG", FILE_BYTES_MAX >> 20);
     }
     let image = Image::new(bytes).map_err(|error| anyhow!("{name}: {error}"))?;

@@ -22,9 +22,14 @@ impl PrefillLine {
     pub fn show(&mut self, PrefillProgress { done, total, seconds_left, .. }: PrefillProgress) {
         let left = seconds_left.map(|seconds| format!(", {}", time_left(Duration::from_secs(seconds))));
         let text = format!("Prefilling: {done} of {total} tokens{}", left.unwrap_or_default());
+        let is_line_due = match self.shown_at {
+            Some(at) => at.elapsed() >= LINE_PERIOD,
+            // The first line waits for an estimate of the time left.
+            None => seconds_left.is_some(),
+        };
         if io::stderr().is_terminal() {
             let _ = write!(io::stderr(), "{ERASE_LINE}{text}");
-        } else if self.shown_at.map_or(seconds_left.is_some(), |at| at.elapsed() >= LINE_PERIOD) {
+        } else if is_line_due {
             note(text);
         } else {
             return;

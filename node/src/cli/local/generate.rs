@@ -87,9 +87,10 @@ impl Generate {
         let prompt = stdin::before_prompt(self.prompt, self.stdin)?;
         let format = template::read(self.chat_template.as_deref())?;
         self.local.fetch()?;
-        let (mut model, speculation) = match self.speculate.unwrap_or(true) {
-            true => self.local.open_speculating(self.draft.as_deref())?,
-            false => (self.local.open_with(None, false)?, Speculation::off()),
+        let (mut model, speculation) = if self.speculate.unwrap_or(true) {
+            self.local.open_speculating(self.draft.as_deref())?
+        } else {
+            (self.local.open_with(None, false)?, Speculation::off())
         };
         if let Some(format) = &format {
             model.text = with_chat_format(&model.text, format)

@@ -88,6 +88,7 @@ pub fn run(local: &LocalArgs, compared: &Comparison<'_>, output: Output) -> Resu
     let random = (0..compared.seeds).map(|seed| Policy::Random { seed: u64::from(seed) });
     let rules: Vec<Policy> =
         [Policy::Uniform, Policy::Popularity, Policy::ExpectedLoss].into_iter().chain(random).collect();
+    // Three evaluations precede those of the rules: exact, which is already done, then Q4 and Q8.
     let mut step = |done: usize| progress.set("evaluating policies", done as u64 + 1, rules.len() as u64 + 3);
     step(0);
     let q4 = bench.hold_all(Precision::Q4, "q4")?;
@@ -252,6 +253,7 @@ fn measure(folder: &ModelFolder, threads: usize, progress: &mut Progress) -> Res
     Ok(Measured { popularity: Popularity::new(counts), sensitivity })
 }
 
+/// Supplies a calibration with the experts of a model folder, and shows its progress.
 struct Folder<'a> {
     folder: &'a ModelFolder,
     progress: &'a mut Progress,

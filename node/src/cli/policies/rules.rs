@@ -41,23 +41,23 @@ impl Policy {
 
     /// The loss that this policy expects for each of `experts`.
     pub fn expected_loss(self, experts: &ExpertSizes, measured: &Measured) -> ExpectedLoss {
-        // Synthetic popularity that ranks the nth expert by `turn(n)`, a low-discrepancy or random sequence.
-        let turns = |turn: &mut dyn FnMut(u32) -> u32| {
+        // Synthetic popularity that ranks the nth expert by `score(n)`, a low-discrepancy or random sequence.
+        let ranked_by = |score: &mut dyn FnMut(u32) -> u32| {
             let layers = experts.keys().map(|expert| usize::from(expert.layer) + 1).max().unwrap_or(0);
             let mut counts = vec![Vec::new(); layers];
             for (n, expert) in (0..).zip(experts.keys()) {
                 let layer: &mut Vec<u32> = &mut counts[usize::from(expert.layer)];
                 layer.resize(layer.len().max(usize::from(expert.index) + 1), 0);
-                layer[usize::from(expert.index)] = turn(n) >> 8;
+                layer[usize::from(expert.index)] = score(n) >> 8;
             }
             ExpectedLoss::new(Popularity::new(counts), Vec::new())
         };
         match self {
             // Multiples of the golden ratio are evenly spread for any count.
-            Self::Uniform => turns(&mut |n| n.wrapping_mul(2_654_435_769)),
+            Self::Uniform => ranked_by(&mut |n| n.wrapping_mul(2_654_435_769)),
             Self::Random { seed } => {
                 let mut random = SmallRng::seed_from_u64(seed);
-                turns(&mut |_| random.random())
+                ranked_by(&mut |_| random.random())
             }
             Self::Popularity => ExpectedLoss::new(measured.popularity.clone(), Vec::new()),
             Self::ExpectedLoss => ExpectedLoss::new(measured.popularity.clone(), measured.sensitivity.clone()),

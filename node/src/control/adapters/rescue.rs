@@ -131,7 +131,8 @@ pub(crate) fn read(dir: &Path) -> Result<Option<Adapter>, AdapterError> {
         let path = dir.join(name);
         fs::read(&path).map_err(|error| AdapterError::Path { path, why: error.to_string() })
     };
-    Manifest::decode(&file(MANIFEST_FILE)?)?.load(.., |entry| file(&layer_file(entry.layer))).map(Some)
+    let manifest = Manifest::decode(&file(MANIFEST_FILE)?)?;
+    manifest.load(.., |entry| file(&layer_file(entry.layer))).map(Some)
 }
 
 #[cfg(test)]

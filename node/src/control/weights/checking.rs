@@ -34,10 +34,10 @@ enum BlobRole<'a> {
 /// The index cannot be read.
 pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> anyhow::Result<Report> {
     let stock = stocks.any();
-    let looking = stocks.clone();
+    let owned = stocks.clone();
     let (held, others, disposable, adapters) = run_blocking(move || {
-        let adapters = looking.models.iter().map(|(stock, shares)| shares.adapters(stock).names);
-        (looking.any().blobs.list(), looking.others(), looking.disposable(), adapters.collect::<Vec<_>>())
+        let adapters = owned.models.iter().map(|(stock, shares)| shares.adapters(stock).names);
+        (owned.any().blobs.list(), owned.others(), owned.disposable(), adapters.collect::<Vec<_>>())
     })
     .await;
     let parts: Vec<_> = stocks.models.iter().map(|(stock, _)| ModelPart::all(&stock.manifest)).collect();
@@ -77,8 +77,11 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> anyhow
             None => talk.did(step(Did::Verified)).await,
             Some(fault) => {
                 talk.did(step(Did::Damaged).because(&fault)).await;
-                if !has_cleared_prompts && let Some((_, BlobRole::Part(part, _, entry))) = known {
-                    has_cleared_prompts = !matches!(part.name, PartName::File(_)) && clear_prompts(stock, entry).await;
+                if !has_cleared_prompts
+                    && let Some((_, BlobRole::Part(part, _, entry))) = known
+                    && !matches!(part.name, PartName::File(_))
+                {
+                    has_cleared_prompts = clear_prompts(stock, entry).await;
                 }
                 if !repair {
                     if let Some(running) = &stock.running {
@@ -122,6 +125,7 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> anyhow
     Ok(Report { fault, ..report })
 }
 
+/// The [`count`] of `blobs`, followed by "is" or "are".
 fn are(blobs: u64) -> String {
     format!("{} {}", count(blobs), if blobs == 1 { "is" } else { "are" })
 }

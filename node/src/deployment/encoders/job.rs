@@ -75,10 +75,11 @@ pub(super) enum Config {
 
 impl Config {
     fn parse(json: &str, is_embedder: bool) -> Result<Self, EncoderError> {
-        Ok(match is_embedder {
-            true => Self::Embedder(EmbedderConfig::from_json(json.as_bytes())?.into()),
-            false => Self::Tower(TowerConfig::from_json(json)?.into()),
-        })
+        if is_embedder {
+            Ok(Self::Embedder(EmbedderConfig::from_json(json.as_bytes())?.into()))
+        } else {
+            Ok(Self::Tower(TowerConfig::from_json(json)?.into()))
+        }
     }
 }
 
@@ -145,12 +146,12 @@ impl Registered {
         let scratch = match (&self.config, job) {
             (Config::Embedder(config), Job::Load { .. }) => working_bytes(config, 0),
             (Config::Embedder(config), Job::Embed { lane, inputs }) if *lane != Lane::Image => {
-                inputs
-                    .iter()
-                    .try_for_each(|input| config.check(input))
-                    .map_err(|error| Fault::Invalid(error.to_string()))?;
+                for input in inputs {
+                    config.check(input).map_err(|error| Fault::Invalid(error.to_string()))?;
+                }
                 let tokens: usize = inputs.iter().map(|input| input.tokens.len()).sum();
-                if tokens > lane.chunk_tokens() && (*lane, inputs.len()) != (Lane::Bulk, 1) {
+                let is_single_bulk_input = *lane == Lane::Bulk && inputs.len() == 1;
+                if tokens > lane.chunk_tokens() && !is_single_bulk_input {
                     return Err(Fault::Invalid(format!("a chunk of {tokens} tokens is too long")));
                 }
                 working_bytes(config, tokens)

@@ -24,11 +24,11 @@ static POOL: Mutex<VecDeque<BytesMut>> = Mutex::new(VecDeque::new());
 
 /// Builds a frame from `header` and the payload that `write` appends. `payload_bytes` is a capacity hint.
 pub(super) fn frame(header: &impl Serialize, payload_bytes: usize, write: impl FnOnce(&mut BytesMut)) -> Frame {
-    let spare = || POOL.lock().unwrap_or_else(PoisonError::into_inner);
+    let lock_pool = || POOL.lock().unwrap_or_else(PoisonError::into_inner);
     let bytes = HEADER_BYTES + payload_bytes;
     let free = {
-        let mut spare = spare();
-        spare.iter_mut().position(|buffer| buffer.try_reclaim(bytes)).and_then(|index| spare.remove(index))
+        let mut pool = lock_pool();
+        pool.iter_mut().position(|buffer| buffer.try_reclaim(bytes)).and_then(|index| pool.remove(index))
     };
     let mut buffer = free.unwrap_or_else(|| BytesMut::with_capacity(bytes.next_power_of_two()));
     cbor::to_writer((&mut buffer).writer(), header).expect("headers are plain data");
@@ -37,9 +37,9 @@ pub(super) fn frame(header: &impl Serialize, payload_bytes: usize, write: impl F
     let is_kept = buffer.capacity() <= POOLED_BYTES_MAX;
     let mut payload = buffer.split().freeze();
     if is_kept {
-        let mut spare = spare();
-        spare.truncate(POOL_BUFFERS_MAX - 1);
-        spare.push_front(buffer);
+        let mut pool = lock_pool();
+        pool.truncate(POOL_BUFFERS_MAX - 1);
+        pool.push_front(buffer);
     }
     Frame { header: payload.split_to(header_bytes), payload }
 }
