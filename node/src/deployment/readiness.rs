@@ -44,10 +44,14 @@ impl ReadinessView {
         if !self.view.is_member(&state) || self.is_store_only() {
             return self.of_loaded();
         }
-        let leaderless = || self.lacks_planner().then(|| self.why_leaderless());
-        let unknown = || self.view.model_meta(model).is_none().then(|| "fetching the model's files".to_owned());
         let problem = self.view.why_not_loadable(model);
-        let waiting_for = leaderless().or_else(unknown).or_else(|| problem.clone());
+        let waiting_for = if self.lacks_planner() {
+            Some(self.why_leaderless())
+        } else if self.view.model_meta(model).is_none() {
+            Some("fetching the model's files".to_owned())
+        } else {
+            problem.clone()
+        };
         Readiness {
             ready: waiting_for.is_none(),
             waiting_for,
@@ -70,7 +74,8 @@ impl ReadinessView {
             self.waiting_for(&state, &progress, &layers, &covered).map(|why| self.view.with_progress(why));
         let is_dense = || model.and_then(|id| self.view.model_meta(id)).is_some_and(|meta| meta.sizes.is_dense());
         let coverage = match experts {
-            0 => f64::from(matches!(layers, Layers::Running) && is_dense()),
+            0 if matches!(layers, Layers::Running) && is_dense() => 1.0,
+            0 => 0.0,
             _ => (experts - covered.absent) as f64 / experts as f64,
         };
         Readiness {
@@ -91,11 +96,15 @@ impl ReadinessView {
     /// Whether some node is still waiting for its memory share, because requests of other models use that memory.
     pub(super) fn waits_for_memory(&self) -> bool {
         let state = self.view.unscoped().mesh();
-        let mut loaded = state.residency();
-        let Some((model, own)) = self.view.model().and_then(|model| loaded.remove_entry(&model)) else { return false };
+        let mut others = state.residency();
+        let Some(model) = self.view.model() else { return false };
+        let Some(resident) = others.remove(&model) else { return false };
         let is_busy = |other: &ModelId| self.view.members_of(*other).values().any(|it| it.requests_running > 0);
-        loaded.keys().any(is_busy)
-            && self.view.members_of(model).iter().any(|(node, it)| own.share(*node) > Some(0) && it.bytes_assigned == 0)
+        if !others.keys().any(is_busy) {
+            return false;
+        }
+        let has_share = |node| resident.share(node).is_some_and(|bytes| bytes > 0);
+        self.view.members_of(model).iter().any(|(node, member)| has_share(*node) && member.bytes_assigned == 0)
     }
 
     /// Whether there is no leader, and this node cannot load the model without one.
@@ -105,13 +114,11 @@ impl ReadinessView {
     }
 
     fn why_leaderless(&self) -> String {
-        self.view.exclusion().unwrap_or_else(|| {
-            let missing = self
-                .view
-                .upgrade_blocks_quorum()
-                .or_else(|| self.view.quorum().why_missing(&self.view.mesh().labels()));
-            missing.unwrap_or_else(|| "the nodes are electing a leader".into())
-        })
+        let view = &self.view;
+        view.exclusion()
+            .or_else(|| view.upgrade_blocks_quorum())
+            .or_else(|| view.quorum().why_missing(&view.mesh().labels()))
+            .unwrap_or_else(|| "the nodes are electing a leader".into())
     }
 
     fn is_store_only(&self) -> bool {
@@ -130,8 +137,10 @@ impl ReadinessView {
             let has_peer = stages::route(&self.view, &self.loaded, model).is_ok();
             return if has_peer { Layers::Running } else { Layers::Loading };
         }
-        stages::route(&self.view, &self.loaded, model)
-            .map_or_else(|gaps| Layers::Missing(gaps.to_string()), |_| Layers::Running)
+        match stages::route(&self.view, &self.loaded, model) {
+            Ok(_) => Layers::Running,
+            Err(gaps) => Layers::Missing(gaps.to_string()),
+        }
     }
 
     /// A description of what keeps this node from serving.
@@ -205,9 +214,10 @@ impl ReadinessView {
     fn why_no_model(&self, state: &MeshState) -> String {
         // A node that helps with an import may be queried before it has received the import's progress by gossip.
         let helping = || self.imports.progress().map(|importing| format!("importing {importing}"));
-        let cause = match state.models.is_empty() {
-            true => "no model is registered",
-            false => "no chat model is registered, so only embeddings are served",
+        let cause = if state.models.is_empty() {
+            "no model is registered"
+        } else {
+            "no chat model is registered, so only embeddings are served"
         };
         let none = || format!("{cause}; import one with `coel model import DIR`");
         self.view.import_progress(None).or_else(helping).unwrap_or_else(none)

@@ -95,6 +95,7 @@ async fn gather(view: &MeshView, loaded: &Loaded) {
             known_down = Some(down);
         }
         let was_awaiting = !awaited.is_empty();
+        // Drop arrived experts from the end. The list is empty exactly when all of them have arrived.
         while awaited.pop_if(|expert| loaded.held().contains_key(expert)).is_some() {}
         let have_arrived = was_awaiting && awaited.is_empty();
         let limit = if is_moving { longest } else { GATHER };

@@ -73,8 +73,10 @@ impl HostingHandles {
             let shortage =
                 Shortage { is_ladder, fits_budget, only_raises: self.only_raises(model), spares_last_copies };
             let may_go = |blob: &Judged| reach.covers(blob, census.is_replica(&blob.file.id));
+            if !shortage.allows(victim, reach) {
+                continue;
+            }
             match victim {
-                _ if !shortage.allows(victim, reach) => {}
                 Victim::Served if reach == Reach::Surplus => self.discard_own(meta, bytes, true, census.clone()).await,
                 Victim::Served => self.discard_own(meta, bytes, reach != Reach::All, Arc::default()).await,
                 Victim::Own => self.evict_own(meta, bytes, may_go).await,
@@ -127,9 +129,10 @@ impl HostingHandles {
     async fn discard_own(&self, meta: &ModelMeta, bytes: u64, spares_last_copies: bool, census: Arc<Census>) {
         let _tracker = self.blobs.track();
         let mut checks = Checks::default();
-        let mut is_level = false;
+        let mut is_log_current = false;
         let is_over = |budget: &u64| self.blobs.usage().used_bytes + bytes > *budget;
-        while let Some((budget, meta)) = self.blobs.usage().budget_bytes.filter(is_over).zip(self.registry.get(meta.id))
+        while let Some(budget) = self.blobs.usage().budget_bytes.filter(is_over)
+            && let Some(meta) = self.registry.get(meta.id)
         {
             // Choosing blobs scans all of them, so a large model frees space for many experts at once.
             let frees_ahead = spares_last_copies && meta.manifest.experts.len() > FEW_EXPERTS;
@@ -139,12 +142,14 @@ impl HostingHandles {
             let known = checks.clone();
             let census = census.clone();
             // The layout may change while peers check their copies, so judge the files again before deleting any.
+            // The result is `None` once they are deleted, or else the candidates that must be checked first.
             let unchecked = run_blocking(move || {
                 let mut judged = node.judge_own(&meta, spares_last_copies, &known)?;
                 judged.retain(|it| !census.is_replica(&it.file.id));
-                let going = enough(&judged, (node.blobs.usage().used_bytes + bytes).saturating_sub(budget));
+                let excess_bytes = (node.blobs.usage().used_bytes + bytes).saturating_sub(budget);
+                let going = enough(&judged, excess_bytes);
                 // With a stale log, the blobs of a new model look like leftovers.
-                let needs_log = !is_level && going.iter().any(|it| it.verdict == Verdict::Useless);
+                let needs_log = !is_log_current && going.iter().any(|it| it.verdict == Verdict::Useless);
                 if needs_log || !known.open(&going).is_empty() {
                     return Ok(Some(going));
                 }
@@ -157,7 +162,7 @@ impl HostingHandles {
             match unchecked.await {
                 Ok(Some(going)) if checks.open(&going).is_empty() => {
                     self.view.until_level_with_peers().await;
-                    is_level = true;
+                    is_log_current = true;
                 }
                 // Request a promise to keep a copy only from peers that have the whole model. Other peers keep a blob
                 // while they serve it, and must be free to delete it when the part is reassigned.
@@ -171,9 +176,9 @@ impl HostingHandles {
     /// Deletes the files of `going` that `checks` allows and nothing uses. Returns their number.
     fn discard_confirmed(&self, going: &[Judged], checks: &Checks) -> Result<usize, BlobError> {
         let mut discarded = 0;
-        for one in going {
-            let id = &one.file.id;
-            if !checks.allows(one) || self.blobs.is_marked(id) || one.is_outdated(self.blobs.has(id)) {
+        for candidate in going {
+            let id = &candidate.file.id;
+            if !checks.allows(candidate) || self.blobs.is_marked(id) || candidate.is_outdated(self.blobs.has(id)) {
                 continue;
             }
             match self.blobs.discard(id) {

@@ -148,7 +148,9 @@ impl HostingHandles {
         for part in self.parts_of(meta, layout)? {
             let mut bytes = 0;
             for (_, blob) in part.blobs()? {
-                bytes += if self.parts.has(blob).await { 0 } else { blob.bytes };
+                if !self.parts.has(blob).await {
+                    bytes += blob.bytes;
+                }
             }
             if bytes > 0 {
                 missing.push((part, bytes));
@@ -161,8 +163,8 @@ impl HostingHandles {
         let progress = self.loaded.progress();
         let reserved = progress.bytes_assigned.saturating_sub(progress.bytes_held)
             + meta.sizes.largest_expert_bytes(Precision::Exact);
-        let all: u64 = missing.iter().map(|(_, bytes)| bytes).sum();
-        self.make_disk_room(meta, all + reserved).await;
+        let missing_bytes: u64 = missing.iter().map(|(_, bytes)| bytes).sum();
+        self.make_disk_room(meta, missing_bytes + reserved).await;
         let room = if is_limited { Some(self.blobs.space_bytes(0)) } else { self.blobs.usage().room_bytes() };
         let room = room.map_or(u64::MAX, |room| room.saturating_sub(reserved));
         // Fail if the trunk does not fit and no peer has the whole model. Switching could deadlock: the trunk would
@@ -175,7 +177,7 @@ impl HostingHandles {
             return Err(HostingError::load("the next trunk", why));
         }
         let (parts, bytes) = within(missing, room);
-        debug!(size = %Size(bytes), of = %Size(all), "fetching the weights of the next layout");
+        debug!(size = %Size(bytes), of = %Size(missing_bytes), "fetching the weights of the next layout");
         let state = self.view.mesh();
         let fetches: Vec<_> = parts.iter().map(|part| self.hold_at(part, &state, meta, Priority::Finer)).collect();
         let fetched: Vec<_> = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect().await;
@@ -183,7 +185,7 @@ impl HostingHandles {
         if let Some(error) = fetched.into_iter().filter_map(Result::err).min_by_key(ToString::to_string) {
             return Err(error);
         }
-        info!(size = %Size(bytes), postponed = %Size(all - bytes), "fetched the weights of the next layout");
+        info!(size = %Size(bytes), postponed = %Size(missing_bytes - bytes), "fetched the weights of the next layout");
         Ok(())
     }
 }

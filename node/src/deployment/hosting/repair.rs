@@ -59,16 +59,16 @@ pub async fn follow(node: RepairHandles, mut damaged: mpsc::Receiver<BlobId>) {
     while !due.is_empty() && !knows_any() && !damaged.is_closed() {
         sleep(RETRY).await;
     }
-    let mut again = interval(PAUSE);
+    let mut retry_timer = interval(PAUSE);
     loop {
         let blob = match due.pop() {
             Some(blob) => blob,
             None => tokio::select! {
-                told = damaged.recv() => match told {
+                reported = damaged.recv() => match reported {
                     Some(blob) => blob,
                     None => return,
                 },
-                _ = again.tick() => {
+                _ = retry_timer.tick() => {
                     let retries = checks.iter().filter(|(_, check)| check.needs_retry && !check.is_recent());
                     due.extend(retries.map(|(blob, _)| *blob));
                     continue;

@@ -37,8 +37,22 @@ struct Inner {
     lifecycle: Lifecycle,
     /// Subscribers are notified when [`State::watched`] changes.
     state: watch::Sender<State>,
-    /// Why the model cannot be loaded, and when that was found.
-    verdict: Mutex<Option<(Instant, Option<String>)>>,
+    verdict: Mutex<Option<Verdict>>,
+}
+
+/// The planner's cached verdict on whether the model can be loaded.
+struct Verdict {
+    at: Instant,
+    /// Why the model cannot be loaded. `None` if it can.
+    refusal: Option<String>,
+}
+
+impl Verdict {
+    fn is_fresh(&self) -> bool {
+        // A refusal expires sooner, because another model may just have been unpinned.
+        let age_max = if self.refusal.is_some() { POLL } else { VERDICT_AGE_MAX };
+        self.at.elapsed() <= age_max
+    }
 }
 
 #[derive(Default)]
@@ -115,7 +129,8 @@ impl Admitter {
     /// `readiness` is scoped to `model`.
     pub fn new(model: Option<ModelId>, readiness: ReadinessView, lifecycle: Lifecycle) -> Self {
         let whole_mesh = readiness.view.unscoped();
-        let (state, verdict) = Default::default();
+        let state = watch::Sender::default();
+        let verdict = Mutex::default();
         Self(Arc::new(Inner { model, readiness, whole_mesh, lifecycle, state, verdict }))
     }
 
@@ -135,7 +150,8 @@ impl Admitter {
             result = Some(change(state));
             let activity = state.admission.activity();
             let is_ready = state.is_ready();
-            if (activity != activity_before || is_ready != was_ready) && !state.is_retired {
+            let has_changed = activity != activity_before || is_ready != was_ready;
+            if has_changed && !state.is_retired {
                 let (waiting, running) = activity;
                 self.view().offer().set_activity(waiting, running, is_ready && !self.is_store_only());
             }
@@ -149,7 +165,8 @@ impl Admitter {
         let agreed = self.view().mesh();
         let resident = agreed.resident(model).filter(|_| !state.is_retired);
         state.admission.follow(Residence::of(resident.as_ref(), self.view().node()));
-        if state.admission.hosted().max(state.admission.residence().load()) >= Some(LOCAL_NUMBERS) {
+        let highest_load = state.admission.hosted().max(state.admission.residence().load());
+        if highest_load.is_some_and(|load| load >= LOCAL_NUMBERS) {
             adopt_load(&mut state.admission);
         }
         state.is_removing =
@@ -222,8 +239,8 @@ impl Admitter {
             return Err(ServiceError::Invalid { param: Some("model"), message });
         }
         let unknown = self.unknown(model);
-        let ticket = self.with(|state| (!state.is_removing).then(|| state.admission.arrive()));
-        let ticket = ticket.ok_or_else(|| unknown.clone())?;
+        let arrived = self.with(|state| if state.is_removing { None } else { Some(state.admission.arrive()) });
+        let Some(ticket) = arrived else { return Err(unknown) };
         let hold = Hold { admitter: self.clone(), ticket: Some(ticket) };
         let mut changes = self.changes();
         let mut timers = WaitTimers::default();
@@ -312,11 +329,12 @@ impl Admitter {
         let labels = view.mesh().labels();
         let problem_of =
             |(&node, it): (&NodeId, &ModelMember)| Some(format!("{}: {}", labels.of(node), it.problem.as_ref()?));
-        let of_peer = members.iter().find_map(problem_of);
+        let peer_problem = members.iter().find_map(problem_of);
         // The load is blocked if every member with unfinished work reports a problem. That does not apply while a
         // member is down, because the leader can still replan without it.
         let incomplete = members.iter().filter(|(_, it)| it.bytes_held < it.bytes_assigned && !is_member_down);
-        let failing = incomplete.map(problem_of).collect::<Option<Vec<_>>>().and_then(|mut all| all.pop());
+        let problems_if_all_fail: Option<Vec<String>> = incomplete.map(problem_of).collect();
+        let failing = problems_if_all_fail.and_then(|mut problems| problems.pop());
         // Without a quorum, only this node's own loading can still make progress.
         let is_starting = self.0.readiness.loaded.model().is_none() && view.offer().trunk().is_some();
         let is_loading =
@@ -325,36 +343,32 @@ impl Admitter {
         // Ignore the leader's problem while a node waits for memory: the leader then plans without that node, and may
         // find the others too small.
         let waits_for_memory = self.0.readiness.waits_for_memory();
-        let of_leader = || self.0.readiness.leader_report().problem.filter(|_| !waits_for_memory);
-        let problem = readiness.problem.clone().or(of_peer).or_else(of_leader);
+        let leader_problem = || self.0.readiness.leader_report().problem.filter(|_| !waits_for_memory);
+        let problem = readiness.problem.clone().or(peer_problem).or_else(leader_problem);
         // A load that keeps failing restarts repeatedly, which must not count as progress.
         let advance = match self.0.model {
             Some(model) if problem.is_none() => WorkStatus::advance(&view.work(), &model.to_string()),
             _ => 0,
         };
+        let bytes_held = members.values().map(|member| member.bytes_held).fold(readiness.bytes_held, u64::wrapping_add);
         Observed {
             is_behind_requests: problem.is_none() && waits_for_memory,
             blocked: is_stuck.then(|| readiness.to_string()).or(failing),
             is_troubled: problem.is_some() || no_quorum.is_some() || is_member_down,
             status: problem.unwrap_or_else(|| readiness.to_string()),
-            progress: members
-                .values()
-                .fold(readiness.bytes_held.wrapping_add(advance), |sum, it| sum.wrapping_add(it.bytes_held)),
+            progress: bytes_held.wrapping_add(advance),
             ..Observed::default()
         }
     }
 
     async fn why_not_loadable(&self, model: ModelId) -> Option<String> {
         let mut verdict = self.0.verdict.lock().await;
-        let is_fresh = verdict.as_ref().is_some_and(|(at, refusal)| {
-            // A refusal expires sooner, because another model may just have been unpinned.
-            let age_max = if refusal.is_some() { POLL } else { VERDICT_AGE_MAX };
-            at.elapsed() <= age_max
-        });
-        if !is_fresh {
+        if !verdict.as_ref().is_some_and(Verdict::is_fresh) {
             let view = self.view().clone();
-            *verdict = Some((Instant::now(), run_blocking(move || view.why_not_loadable(model)).await));
+            let at = Instant::now();
+            let refusal = run_blocking(move || view.why_not_loadable(model)).await;
+            *verdict = Some(Verdict { at, refusal });
         }
-        verdict.as_ref().and_then(|(_, refusal)| refusal.clone())
+        verdict.as_ref().and_then(|verdict| verdict.refusal.clone())
     }
 }

@@ -198,27 +198,30 @@ impl Deployment {
         let placement = agreed.placement_of(id);
         let hosts = self.encoders.hosts(id);
         let embedder = agreed.record(id).details.embedder.as_ref();
-        let holds = |node: &&NodeId| {
-            hosts.contains(node)
-                || agreed.deployment(id).running.keys().any(|slot| slot.node == **node)
-                || placement.is_some_and(|placement| {
-                    placement.trunk_ready.contains(node) || placement.of(**node).any(|(_, it)| it.ready.is_some())
-                })
+        let is_in_placement = |node: NodeId| {
+            placement.is_some_and(|placement| {
+                placement.trunk_ready.contains(&node) || placement.of(node).any(|(_, replica)| replica.ready.is_some())
+            })
         };
-        let of_peer =
+        let runs_stage = |node: NodeId| agreed.deployment(id).running.keys().any(|slot| slot.node == node);
+        let holds_parts = |node: NodeId| hosts.contains(&node) || runs_stage(node) || is_in_placement(node);
+        let peer_problem =
             || peers.iter().find_map(|(&node, it)| Some(format!("{}: {}", labels.of(node), it.problem.as_ref()?)));
-        let (local, unregistered) = view.fork(|fork| (fork.is_local(id), fork.unregistered(id).is_some()));
-        let unregistered = unregistered && !view.agreed().models.contains_key(&id);
+        let (local, is_unregistered_in_fork) = view.fork(|fork| (fork.is_local(id), fork.unregistered(id).is_some()));
+        let unregistered = is_unregistered_in_fork && !view.agreed().models.contains_key(&id);
         let no_quorum = || view.quorum_lost().filter(|_| !view.fork(|fork| fork.can_load(id)));
         let problem = match state {
             _ if embedder.is_some() => view.why_encoder_is_lost(id),
             ModelState::Unloaded => view.why_not_loadable(id).or_else(|| view.why_encoder_is_lost(id)),
-            ModelState::Loading => view.why_not_loadable(id).or(progress.problem).or_else(of_peer).or_else(no_quorum),
-            _ => progress.problem.or_else(of_peer).or_else(|| view.why_encoder_is_lost(id)),
+            ModelState::Loading => {
+                view.why_not_loadable(id).or(progress.problem).or_else(peer_problem).or_else(no_quorum)
+            }
+            _ => progress.problem.or_else(peer_problem).or_else(|| view.why_encoder_is_lost(id)),
         };
         let problem = problem.or_else(|| self.loaded.adapters().why_lost().filter(|_| state != ModelState::Loading));
         let is_quantized = |name: &String| !["F32", "F16", "BF16"].contains(&name.as_str());
         let quantized = embedder.map(|it| it.weight_type.clone()).filter(is_quantized);
+        let holders = agreed.members.keys().copied().filter(|&node| holds_parts(node) && (!local || node == own));
         ModelSummary {
             id: id.to_string(),
             name: self.name(),
@@ -229,7 +232,7 @@ impl Deployment {
             local,
             unregistered,
             state,
-            waiting_for: (state == ModelState::Loading).then(|| self.readiness.of_loaded().waiting_for).flatten(),
+            waiting_for: if state == ModelState::Loading { self.readiness.of_loaded().waiting_for } else { None },
             problem,
             source_type: meta.as_ref().and_then(|meta| source_type(&meta.sizes)).or(quantized),
             rungs: meta.as_ref().map(|meta| RungNames::of(meta.sizes.rungs())).unwrap_or_default(),
@@ -237,13 +240,7 @@ impl Deployment {
             memory_bytes: self.loaded.ledger_bytes() + self.encoders.memory_bytes(id),
             share_bytes: resident.as_ref().and_then(|resident| resident.share(own)),
             shares: shares.collect(),
-            nodes: agreed
-                .members
-                .keys()
-                .filter(holds)
-                .filter(|node| !local || **node == own)
-                .map(|&node| labels.of(node))
-                .collect(),
+            nodes: holders.map(|node| labels.of(node)).collect(),
             encoder_nodes: hosts.iter().map(|node| labels.of(*node)).collect(),
             bytes_assigned: peers
                 .values()

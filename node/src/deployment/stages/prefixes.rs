@@ -159,9 +159,8 @@ impl Stages {
 
     /// Records that the engine of `device` has extended a session from `position` to the end of `prompt`.
     pub fn note_pages(&self, device: u8, prompt: Prompt<'_>, position: usize) {
-        if prompt.tokens.len() / PAGE_TOKENS > position / PAGE_TOKENS
-            && let Some(model) = self.0.node.loaded.stage(device)
-        {
+        let has_filled_page = prompt.tokens.len() / PAGE_TOKENS > position / PAGE_TOKENS;
+        if has_filled_page && let Some(model) = self.0.node.loaded.stage(device) {
             let tags = adapted(&self.tags(prompt), prompt.adapter);
             let pages = model.engine.activity().pages;
             lock(&self.0.prefixes.recent).entry(device).or_default().note(tags, pages);
@@ -207,8 +206,12 @@ impl Stages {
     /// A member that gossip does not suspect.
     fn live_peer(&self, node: NodeId) -> Option<(PeerId, PeerView)> {
         let view = &self.0.node.view;
-        let id = ids::peer_id(&view.mesh().members.get(&node).filter(|_| node != view.node())?.peer)?;
-        Some((id, view.peers().get(&id).filter(|peer| peer.liveness == Liveness::Up)?.clone()))
+        if node == view.node() {
+            return None;
+        }
+        let id = ids::peer_id(&view.mesh().members.get(&node)?.peer)?;
+        let peer = view.peers().get(&id).filter(|peer| peer.liveness == Liveness::Up)?.clone();
+        Some((id, peer))
     }
 
     /// The round trip to `peer`, once the link's measurements can be trusted.
@@ -257,12 +260,15 @@ impl Stages {
     }
 
     /// Looks the prompt up on this node only. Returns `None` if the prompt is short or the node has no peers.
-    fn locate_here(&self, prompt @ Prompt { tokens, adapter, .. }: Prompt<'_>) -> Option<Located> {
+    fn locate_here(&self, prompt: Prompt<'_>) -> Option<Located> {
         let StageHandles { view, loaded, .. } = &self.0.node;
-        (tokens.len() >= GAIN_TOKENS_MIN && view.mesh().members.len() > 1).then(|| Located {
+        if prompt.tokens.len() < GAIN_TOKENS_MIN || view.mesh().members.len() <= 1 {
+            return None;
+        }
+        Some(Located {
             topology: topology::of_served_model(view, loaded),
-            tokens: tokens.len(),
-            nodes: [(view.node(), self.holdings(&self.tags(prompt), adapter))].into(),
+            tokens: prompt.tokens.len(),
+            nodes: [(view.node(), self.holdings(&self.tags(prompt), prompt.adapter))].into(),
         })
     }
 
@@ -319,7 +325,8 @@ impl Stages {
         let began = Instant::now();
         let deadline = saves + TRANSFER_SLACK;
         let copy = async {
-            let _alone = self.0.prefixes.transferring.lock().await;
+            let _transferring = self.0.prefixes.transferring.lock().await;
+            // Plan again, because another request may have copied the prefix while this one waited for the lock.
             located.nodes.insert(slot.node, self.holdings(&self.tags(prompt), prompt.adapter));
             located.discount_memory(slot.node);
             let mut sources = BTreeSet::new();

@@ -228,7 +228,8 @@ impl Work {
         let node = &self.stages.0.node;
         let bytes_s = node.view.offer().disk_bytes_s().map_or(DISK_BYTES_S, |bytes_s| bytes_s.max(1) as f64);
         let row_us = profile::of(&node.view, &node.loaded, self.device, model).prefill_us.max(1);
-        ((1e6 * bytes as f64 / bytes_s / f64::from(row_us)) as usize).max(1)
+        let read_us = 1e6 * bytes as f64 / bytes_s;
+        ((read_us / f64::from(row_us)) as usize).max(1)
     }
 
     async fn resume(&mut self, model: &LoadedModel, job: Resume) -> Result<Outcome, Fault> {
@@ -331,14 +332,18 @@ impl Work {
         let tokens = &job.tokens[compute.clone()];
         query.check(tokens.len(), model.meta.config.vocab_size).map_err(internal)?;
         let want = query.want();
+        let is_window = has_drafts || (matches!(query, Query::Sample(_)) && query.rows() > 1);
         let (ran, sampled, time_ahead) = match ahead {
             Some((step, ran, took)) if step.want == want => (ran.map_err(fault)?, None, took),
-            _ if has_drafts || (matches!(query, Query::Sample(_)) && query.rows() > 1) => {
+            _ if is_window => {
                 let window = session.verify(compute.start, tokens, rows, upstream, query.verify(verified));
                 let Verified { ran, sampled, .. } = window.await.map_err(fault)?;
                 (ran, Some(sampled), Duration::ZERO)
             }
-            _ => (session.run(compute.start, tokens, rows, upstream, want).await.map_err(fault)?, None, Duration::ZERO),
+            _ => {
+                let ran = session.run(compute.start, tokens, rows, upstream, want).await.map_err(fault)?;
+                (ran, None, Duration::ZERO)
+            }
         };
         computed.inc_by(tokens.len() as u64);
         let prompt = Prompt { tokens: &job.tokens[..compute.end], images: &self.images, adapter: self.adapter };
@@ -386,7 +391,8 @@ async fn answer(
     // Top-k needs only one scan of the vocabulary.
     let is_trivial = matches!(query.want(), Want::Top(_)) || logits <= TRIVIAL_LOGITS_MAX;
     let sample = move || query.answer_rows(&tokens, &sampled).map(|answer| (query, answer));
-    let (query, mut answer) = if is_trivial { sample() } else { run_blocking(sample).await }.map_err(internal)?;
+    let answered = if is_trivial { sample() } else { run_blocking(sample).await };
+    let (query, mut answer) = answered.map_err(internal)?;
     if let Answer::Window(verdict) = &mut answer
         && let Some((held, token)) = query.proposal_point(len, verdict)
     {

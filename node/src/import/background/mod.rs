@@ -82,12 +82,18 @@ enum JobError {
     Attach(ChangeError),
 }
 
+/// A job's latest failure.
+struct Failure {
+    at: Instant,
+    /// The delay until the next attempt.
+    backoff: Duration,
+}
+
 /// The background work of one node.
 pub(crate) struct Background {
     importer: Importer,
     borrow: Arc<Borrow>,
-    /// For each failed job: the time of the failure, and the backoff until its next attempt.
-    failures: BTreeMap<Job, (Instant, Duration)>,
+    failures: BTreeMap<Job, Failure>,
     pace: watch::Sender<Throttle>,
     /// `None` unless the user has set the budget. A default one leaves enough of the machine's memory free.
     check_loan: Option<Arc<CheckLoan>>,
@@ -130,11 +136,12 @@ impl Background {
         let state = self.importer.view.mesh();
         let each = state.models.iter().filter_map(|(&model, record)| {
             let preparation = record.details.preparation.as_deref().filter(|_| view.model_meta(model).is_some())?;
-            let kind = match (preparation.has_slices() && view.lacks_slices(model), preparation.is_urgent) {
-                (true, true) => Kind::UrgentSlices,
-                (true, false) => Kind::Slices,
-                (false, _) if view.needs_calibration(model) => Kind::Calibration,
-                (false, _) => return None,
+            let kind = if preparation.has_slices() && view.lacks_slices(model) {
+                if preparation.is_urgent { Kind::UrgentSlices } else { Kind::Slices }
+            } else if view.needs_calibration(model) {
+                Kind::Calibration
+            } else {
+                return None;
             };
             Some((Job { kind, model }, preparation.clone()))
         });
@@ -155,8 +162,10 @@ impl Background {
             let is_own = worker(preparation.importer, &live.collect()) == Some(view.node())
                 || (job.kind == Kind::UrgentSlices && view.is_local());
             // Importing the model again clears its recorded problem, which resets the backoff.
-            let pause = |pause: Duration| if preparation.problem.is_some() { pause } else { RETRY_MIN };
-            let is_paused = self.failures.get(job).is_some_and(|(at, full)| at.elapsed() < pause(*full));
+            let is_paused = self.failures.get(job).is_some_and(|failure| {
+                let backoff = if preparation.problem.is_some() { failure.backoff } else { RETRY_MIN };
+                failure.at.elapsed() < backoff
+            });
             let lacks_memory = job.kind == Kind::Calibration && offer.allowance().borrow().critical;
             is_own && !is_paused && !lacks_memory && !stopping.is_cancelled()
         };
@@ -245,9 +254,9 @@ impl Background {
     /// Schedules the next attempt, and tells the mesh why the job has failed.
     async fn fail(&mut self, job: Job, why: JobError) {
         let Job { kind, model } = job;
-        let most = if kind == Kind::UrgentSlices { RETRY_MAX_URGENT } else { RETRY_MAX };
-        let pause = self.failures.get(&job).map_or(RETRY_MIN, |(_, pause)| most.min(2 * *pause));
-        self.failures.insert(job, (Instant::now(), pause));
+        let backoff_max = if kind == Kind::UrgentSlices { RETRY_MAX_URGENT } else { RETRY_MAX };
+        let backoff = self.failures.get(&job).map_or(RETRY_MIN, |last| backoff_max.min(2 * last.backoff));
+        self.failures.insert(job, Failure { at: Instant::now(), backoff });
         let Some(preparation) = self.open().remove(&job) else { return };
         if self.importer.stopping.is_cancelled() {
             return;
@@ -278,9 +287,9 @@ fn load_progress(importer: &Importer) -> Option<u64> {
         // A serving ladder's upgrades do not count as loading. Some wait for the background work, and an early
         // calibration saves downloads.
         let is_raising = is_ready && record.details.ladder.is_some();
-        let is_loading = (!is_raising && members.iter().any(|member| member.bytes_held < member.bytes_assigned))
-            || ((record.resident.is_some() || record.wish.is_some()) && !is_ready);
-        if is_loading {
+        let is_fetching = !is_raising && members.iter().any(|member| member.bytes_held < member.bytes_assigned);
+        let is_wanted = record.resident.is_some() || record.wish.is_some();
+        if is_fetching || (is_wanted && !is_ready) {
             loads = Some(members.iter().map(|member| member.bytes_held).fold(loads.unwrap_or(0), u64::wrapping_add));
         }
     }
@@ -359,7 +368,10 @@ impl JobThread {
         let progress = &mut |what: &str, done: u64, total: u64| {
             reached.send_replace((done, total));
             show(what);
-            self.advanced.send_if_modified(|()| total > 0 && *done_at_start.get_or_insert(done) < done);
+            if total > 0 {
+                let start = *done_at_start.get_or_insert(done);
+                self.advanced.send_if_modified(|()| done > start);
+            }
         };
         let runtime = self.runtime.clone();
         let borrow = Some(&*self.borrow);
@@ -388,7 +400,10 @@ impl JobThread {
         let lost = missing.iter().find(|(_, exact)| !held.values().any(|blobs| blobs.contains(&exact.id)));
         // If no peer has a part, try to fetch it anyway: the cloud may have it, and otherwise the fetch provides the
         // error message.
-        lost.map_or(Ok(()), |(part, exact)| workspace.obtain(part, exact).map(drop))
+        match lost {
+            Some((part, exact)) => workspace.obtain(part, exact).map(drop),
+            None => Ok(()),
+        }
     }
 
     fn slice(&self, workspace: &mut dyn Workspace) -> Result<Attachment, JobError> {

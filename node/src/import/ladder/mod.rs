@@ -53,12 +53,12 @@ pub(super) async fn import(
         importer.cloud.forget(&location);
     }
     let files = compare(opened, turn).await?;
-    let called = name.clone().unwrap_or_else(|| {
+    let shown_name = name.clone().unwrap_or_else(|| {
         let lowest = files[0].checkpoint.location().folder().and_then(default_name).unwrap_or_default();
         let has_tag = lowest.to_ascii_uppercase().ends_with(&files[0].rung.name);
         if has_tag { format!("{lowest}..{}", files[files.len() - 1].rung.name) } else { lowest }
     });
-    let mut context = ImportContext::new(importer, name, called).await;
+    let mut context = ImportContext::new(importer, name, shown_name).await;
     let mut anchor = None;
     for path in files.iter().filter_map(|file| file.checkpoint.location().folder()) {
         context.locate_path(importer, path);
@@ -116,8 +116,9 @@ async fn add(
     let rungs = Vec::from_iter(ladder.iter().map(|(_, it)| format!("{} ({})", it.name, Rounded::Up(it.bytes()))));
     turn.note(&format!("the chosen rungs are {}", rungs.join(", ")));
     for file in files.iter().filter(|file| !file.rung.is_registered) {
-        let path = file.checkpoint.location().folder();
-        context.local_rungs.extend(path.map(|path| (file.rung.clone(), path.to_owned())));
+        if let Some(path) = file.checkpoint.location().folder() {
+            context.local_rungs.push((file.rung.clone(), path.to_owned()));
+        }
         for model in &context.known {
             if may_be_file_of(importer, &file.checkpoint, model).await? {
                 context.origin.unchanged.insert(model.meta.id);
@@ -150,7 +151,10 @@ async fn add(
     let outdated = Box::pin(outdated_rungs(importer, id, &files, location)).await?;
     // Of the further rungs, only the lowest is downloaded whole.
     let lowest = before.record(id).details.ladder.as_ref().and_then(|ladder| ladder.rung(Precision::Q4));
-    if let Some(rung) = lowest.filter(|it| location.is_on_hub() && !it.is_registered && it.pending().next().is_none())
+    if let Some(rung) = lowest
+        && location.is_on_hub()
+        && !rung.is_registered
+        && rung.pending().next().is_none()
         && !outdated.iter().any(|newer| newer.name == rung.name)
         && let Some((blobs, _helpers)) = Box::pin(recheck_rung(importer, id, rung, turn)).await?
     {
@@ -188,7 +192,9 @@ async fn outdated_rungs(
 fn relocated(ladder: &Ladder, newer: &[Rung], source: Option<&String>) -> Result<Ladder, LadderError> {
     let current = ladder.iter().map(|(_, rung)| newer.iter().find(|it| it.name == rung.name).unwrap_or(rung).clone());
     let mut rungs = Vec::from_iter(current);
-    rungs.iter_mut().filter(|rung| rung.is_registered).for_each(|rung| rung.location = source.cloned());
+    for rung in rungs.iter_mut().filter(|rung| rung.is_registered) {
+        rung.location = source.cloned();
+    }
     Ladder::new(rungs).map_err(LadderError::Invalid)
 }
 
@@ -292,7 +298,8 @@ async fn extend(
     let mut note = run_blocking(move || Note::read(&data, model)).await;
     note.rungs = ladder.without_hashes().iter().map(|(_, rung)| rung.clone()).collect();
 
-    let mut whole = Vec::new();
+    // The rungs whose whole file is hashed: each with its blobs and, if it was pulled, the pull's helpers.
+    let mut hashed = Vec::new();
     for file in &files {
         // A rung keeps the source that it was added with.
         let source = |rung: &Rung| rung.location.as_ref().and_then(|it| it.parse::<Location>().ok());
@@ -306,19 +313,20 @@ async fn extend(
             // that from the log.
             let is_known = before.record(model).details.ladder.as_ref().is_some_and(|it| it.slot_of(rung).is_some());
             if is_lowest || is_known || until == Until::Complete {
-                whole.push((rung, hashing::hash(importer, model, rung, local, turn.progress()).await?, None));
+                let blobs = hashing::hash(importer, model, rung, local, turn.progress()).await?;
+                hashed.push((rung, blobs, None));
             }
         } else if is_lowest && rung.pending().next().is_some() {
             let (blobs, helpers) = pull_rung(importer, &file.checkpoint, model, &rung.name, turn).await?;
-            whole.push((rung, blobs, Some(helpers)));
+            hashed.push((rung, blobs, Some(helpers)));
         } else if !is_lowest {
             let why = "only parts of its file are downloaded, and a published SHA-256 covers the whole";
             turn.note(&format!("rung {} is unchecked: {why}", rung.name));
         }
     }
     // `Attachment::Ladder` replaces the whole rung list, so check that no other node has changed it.
-    let now = importer.view.mesh().record(model).details.rungs();
-    if now != record.details.rungs() {
+    let current_rungs = importer.view.mesh().record(model).details.rungs();
+    if current_rungs != record.details.rungs() {
         return Err(LadderError::ChangedMeanwhile.into());
     }
     let data = importer.data.clone();
@@ -330,7 +338,7 @@ async fn extend(
         let advice = if record.precision.bounds == Bounds::AUTO { "" } else { "; check `coel model precision`" };
         turn.note(&format!("rung {} is now read from the current commit{advice}", rung.name));
     }
-    for (rung, blobs, _helpers) in whole {
+    for (rung, blobs, _helpers) in hashed {
         hashing::record(importer, model, rung, blobs).await?;
         importer.view.until_applied_everywhere().await;
     }

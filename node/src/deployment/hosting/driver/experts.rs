@@ -99,7 +99,7 @@ impl Driver {
         let reservations = node.loaded.reservations();
         let size = |precision| meta.sizes.expert_bytes(expert, precision);
         let largest = Precision::ALL.into_iter().map(size).max().unwrap_or(0);
-        let _tight = if node.disk_is_tight(largest) { Some(self.disk.lock().await) } else { None };
+        let _disk_turn = if node.disk_is_tight(largest) { Some(self.disk.lock().await) } else { None };
         // Download before taking a load permit, because a download needs no memory.
         self.interruptible(node.hold(&wanted, state, meta)).await??;
         let _slot = self.interruptible(self.loads.acquire()).await?;
@@ -116,17 +116,20 @@ impl Driver {
         let before = node.loaded.held().get(&expert).copied();
         let bytes = size(precision);
         let has_disk_cache = engine.offload_stats().budget_bytes > 0;
-        let most = budget.ledger_bytes_max;
+        let ledger_bytes_max = budget.ledger_bytes_max;
         let total = || engine.memory().total() + bytes;
         let exchanging = if before.is_some() || has_disk_cache { Some(self.exchange.lock().await) } else { None };
         let is_spare = || steps::stays_elsewhere(&node.view.mesh(), expert, node.view.node(), &node.view.down());
         let resident_bytes = || {
             let held = node.loaded.held().get(&expert).copied();
-            held.filter(|_| !node.loaded.paged().contains(&expert)).map_or(0, size)
+            match held {
+                Some(precision) if !node.loaded.paged().contains(&expert) => size(precision),
+                _ => 0,
+            }
         };
         let shrinks = bytes <= resident_bytes();
         let fits = || shrinks || budget.admits(&engine.memory(), bytes, resident_bytes());
-        let no_room = || HostingError::Room { what: wanted.what.clone(), total: total(), budget: most };
+        let no_room = || HostingError::Room { what: wanted.what.clone(), total: total(), budget: ledger_bytes_max };
         if exchanging.is_some() && !fits() {
             return Err(no_room().into());
         }
@@ -135,12 +138,12 @@ impl Driver {
             let why = || format!("the cache of experts on disk did not shrink to {} in time", Size(rest));
             let shrunk = timeout(SHRINK_DEADLINE, set_cache(model, rest)).await;
             shrunk.map_err(|_| HostingError::load("an expert that was on disk", why()))??;
-        } else if before.is_some() && total() > most && is_spare() {
+        } else if before.is_some() && total() > ledger_bytes_max && is_spare() {
             // Both copies together would exceed the budget, so drop the old one first. Another replica serves
             // meanwhile. A sole replica is never dropped first, so it may briefly exceed the budget.
             self.drop_experts(model, &[expert]).await?;
         }
-        let reserved = match reservations.take(bytes, |others| total() + others <= most).await {
+        let reserved = match reservations.take(bytes, |others| total() + others <= ledger_bytes_max).await {
             Some(reserved) => reserved,
             // Check `fits` again, because other experts may have been loaded during the wait.
             None if exchanging.is_some() && fits() => reservations.take_anyway(bytes),
@@ -186,10 +189,11 @@ impl Driver {
         let blobs = self.node.blobs.clone();
         let manifest = model.meta.manifest.clone();
         let is_gone = move |expert: &ExpertId| {
-            let slices = manifest.experts.get(expert).zip(held.get(expert));
-            let mut needed =
-                slices.and_then(|(slices, at)| Nesting::of(&manifest).blobs(slices, *at)).into_iter().flatten();
-            needed.any(|(_, blob)| !blobs.has(&blob.id))
+            let (Some(slices), Some(precision)) = (manifest.experts.get(expert), held.get(expert)) else {
+                return false;
+            };
+            let needed = Nesting::of(&manifest).blobs(slices, *precision);
+            needed.into_iter().flatten().any(|(_, blob)| !blobs.has(&blob.id))
         };
         let gone: Vec<_> = run_blocking(move || paged.iter().copied().filter(is_gone).collect()).await;
         self.drop_experts(model, &gone).await

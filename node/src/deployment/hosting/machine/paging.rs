@@ -99,28 +99,30 @@ impl DeviceView<'_> {
         let EngineState { sizes, trunk, held, paged, .. } = self.engine;
         let facts = &self.machine.around.facts;
         let limit = self.machine.limit();
-        let in_budget = self.room_if_over_budget();
-        let room = sizes.expert_room(&self.beside_encoders(), *trunk).min(in_budget.unwrap_or(u64::MAX));
-        if (!self.is_limited() && in_budget.is_none()) || self.peak_expert_bytes() <= room {
+        let budget_room = self.room_if_over_budget();
+        let is_over_budget = budget_room.is_some();
+        let room = sizes.expert_room(&self.beside_encoders(), *trunk).min(budget_room.unwrap_or(u64::MAX));
+        if (!self.is_limited() && !is_over_budget) || self.peak_expert_bytes() <= room {
             return Some(BTreeSet::new());
         }
-        if limit.in_grace && in_budget.is_none() && paged.is_empty() {
+        if limit.in_grace && !is_over_budget && paged.is_empty() {
             return None;
         }
         let down = facts.down();
         let popularity = self.popularity();
-        let each = self.assigned.iter().map(|(&expert, &precision)| {
+        let candidates = self.assigned.iter().map(|(&expert, &precision)| {
             let mut holders =
                 facts.state.placement().into_iter().filter_map(|placed| placed.replicas.get(&expert)).flatten();
+            let peak_precision = held.get(&expert).map_or(precision, |loaded| precision.max(*loaded));
             Assigned {
                 expert,
-                bytes: sizes.expert_bytes(expert, held.get(&expert).map_or(precision, |now| precision.max(*now))),
+                bytes: sizes.expert_bytes(expert, peak_precision),
                 is_resident: held.contains_key(&expert) && !paged.contains(&expert),
                 is_sole: holders.all(|(node, _)| *node == facts.node || down.contains(node)),
                 popularity: popularity.of(expert),
             }
         });
-        Some(to_page(each.collect(), room, self.least_cache()))
+        Some(to_page(candidates.collect(), room, self.least_cache()))
     }
 
     /// Moves the next batch of excess experts to disk at their current precision. Stops if the previous batch freed
@@ -226,8 +228,9 @@ impl DeviceView<'_> {
         let pages_all = self.pages_all();
         let is_paged = |expert: &ExpertId| excess.as_ref().is_some_and(|excess| pages_all || excess.contains(expert));
         let first = self.machine.is_ladder().then(|| self.first_rungs());
-        let [smaller, larger] =
-            steps::to_load(first.as_ref().unwrap_or(self.assigned), held, |it| paged.contains(it) == is_paged(it));
+        let targets = first.as_ref().unwrap_or(self.assigned);
+        let stays_in_place = |expert: &ExpertId| paged.contains(expert) == is_paged(expert);
+        let [smaller, larger] = steps::to_load(targets, held, stays_in_place);
         self.loads([smaller, if excess.is_some() { larger } else { Vec::new() }], is_paged)
     }
 

@@ -82,14 +82,13 @@ impl Machine {
             survey.is_offered = false;
             self.offer(&model);
         }
+        let is_current = |survey: &Survey| {
+            survey.allotment == self.allotment
+                && survey.space_bytes == self.around.space_bytes
+                && self.is_context_current(survey)
+        };
         match &self.survey {
-            Some(survey)
-                if survey.allotment == self.allotment
-                    && survey.space_bytes == self.around.space_bytes
-                    && self.is_context_current(survey) =>
-            {
-                self.do_first([Step::Shrink])
-            }
+            Some(survey) if is_current(survey) => self.do_first([Step::Shrink]),
             Some(_) if all_serve && self.allotment.share != Some(0) => self.actions.push_back(self.probe()),
             _ => self.retire(engines),
         }
@@ -145,27 +144,28 @@ impl Machine {
             return Some((self.fixed_engine_budget(engine, survey, trunk)?, trunk));
         }
         let Limits { kv_tokens, kv, memory_bytes, .. } = next.net();
-        let paged = engine.held.values().max().map_or(0, |highest| sizes.paging_bytes_min(*highest));
-        let least = paged.min(engine.bytes_of(&engine.held));
+        let cache_bytes_min = engine.held.values().max().map_or(0, |highest| sizes.paging_bytes_min(*highest));
+        let expert_bytes_min = cache_bytes_min.min(engine.bytes_of(&engine.held));
         // Keep the current trunk if it still fits. Otherwise a lower precision is made from its files.
-        let fits = |trunk: &Precision| sizes.fixed_bytes_with(kv_tokens, kv, *trunk) + least <= memory_bytes;
+        let fits = |trunk: &Precision| sizes.fixed_bytes_with(kv_tokens, kv, *trunk) + expert_bytes_min <= memory_bytes;
         // A longer reserved context assumes the `best` trunk, so do not keep a larger one.
         let kept = if survey.kv_tokens > kv_tokens && survey.allotment == self.survey.as_ref()?.allotment {
             best.min(trunk)
         } else {
             trunk
         };
-        Some((next, [kept, best].into_iter().find(fits)?))
+        let fitting = [kept, best].into_iter().find(fits)?;
+        Some((next, fitting))
     }
 
     /// The budget with which a GPU or burn engine can continue, or `None` if it must restart. Such an engine cannot
     /// free memory.
     fn fixed_engine_budget(&self, engine: &EngineState, survey: &Survey, trunk: Precision) -> Option<Budget> {
         let EngineState { index, sizes, kv_tokens: pool, .. } = engine;
-        let now = self.budget(*index);
+        let current = self.budget(*index);
         let next = survey.budgets[usize::from(*index)];
         let mut bytes = engine.peak_bytes;
-        let fixed = sizes.fixed_bytes_with(*pool, now.granted.kv, trunk);
+        let fixed = sizes.fixed_bytes_with(*pool, current.granted.kv, trunk);
         let old = self.survey.as_ref()?;
         let mut reserved = self.planned_kv_tokens(self.around.facts.model.as_ref()?, *index, &engine.role);
         if engine.role == Role::Whole && (self.grows_kv() || old.context_floor != survey.context_floor) {
@@ -181,16 +181,16 @@ impl Machine {
         if *pool > reserved {
             // The leader does not count the part of a pool beyond its reservation, so the pool must leave memory
             // for all experts that may be assigned.
-            bytes = bytes.max(fixed + sizes.experts_bytes(now.granted.experts.highest()));
+            bytes = bytes.max(fixed + sizes.experts_bytes(current.granted.experts.highest()));
         }
         let mut host_bytes = None;
         let experts = sizes.experts_bytes(Precision::Exact);
-        if now.granted.offload_bytes.is_some() {
+        if current.granted.offload_bytes.is_some() {
             bytes = fixed + engine.gpu_expert_bytes;
             // If the GPU holds every expert, repartitioning its memory would gain nothing.
             host_bytes = (engine.gpu_expert_bytes >= experts).then(|| sizes.offload_fixed_bytes(trunk) + experts);
         }
-        now.moved_into(next, bytes, host_bytes)
+        current.moved_into(next, bytes, host_bytes)
     }
 
     /// Frees memory down to the budgets, without a download.
@@ -207,8 +207,8 @@ impl Machine {
 
     pub(super) fn check_shrunk(&mut self, engines: &[EngineState]) {
         if self.exceeds_allotment(engines) {
-            self.actions
-                .push_back(Action::EvictAdapters(self.allotment.bytes.saturating_sub(self.engine_bytes(engines))));
+            let adapter_bytes_max = self.allotment.bytes.saturating_sub(self.engine_bytes(engines));
+            self.actions.push_back(Action::EvictAdapters(adapter_bytes_max));
         }
     }
 

@@ -87,7 +87,8 @@ impl Machine {
 
     /// The disk budget, unless the disk holds the whole model already.
     fn disk_bytes(&self, model: &ModelFacts) -> Option<u64> {
-        self.own_offer().filter(|offer| !offer.has_all_of(model.id) && !self.pages_automatically())?.disk_bytes
+        let offer = self.own_offer()?;
+        if offer.has_all_of(model.id) || self.pages_automatically() { None } else { offer.disk_bytes }
     }
 
     /// Whether this node offers to page the model although it has no `--disk`.
@@ -155,12 +156,17 @@ impl Machine {
 
     /// The memory of a GPU, counting this model's own allocations as free.
     fn usable(&self, index: u8, mut gpu: GpuMemory, engines: &[EngineState]) -> GpuMemory {
-        let taken = engines.iter().find(|engine| engine.index == index).map_or(0, |engine| match self.budget(index) {
-            Budget { granted: Limits { vram_bytes: Some(vram), offload_bytes: Some(_), .. }, .. } => vram,
-            budget => engine.peak_bytes + budget.scratch_bytes,
-        });
-        gpu.free = gpu.free.saturating_add(taken);
-        if let Some(&most) = self.gpu_bytes_max.get(&index).filter(|most| **most < gpu.free) {
+        let own_bytes = match engines.iter().find(|engine| engine.index == index) {
+            None => 0,
+            Some(engine) => match self.budget(index) {
+                Budget { granted: Limits { vram_bytes: Some(vram), offload_bytes: Some(_), .. }, .. } => vram,
+                budget => engine.peak_bytes + budget.scratch_bytes,
+            },
+        };
+        gpu.free = gpu.free.saturating_add(own_bytes);
+        if let Some(&most) = self.gpu_bytes_max.get(&index)
+            && most < gpu.free
+        {
             // `most` already excludes the headroom. Set the total to 0, so that it is not subtracted again.
             gpu.free = most;
             gpu.total = 0;
@@ -179,7 +185,7 @@ impl Machine {
         let mut budgets = Vec::<Budget>::new();
         let mut whole = Err(TrunkShortage::NoBudget);
         let context_floor = self.around.facts.context_floor();
-        let mut reserved = 0;
+        let mut whole_kv_tokens = 0;
         // The memory of running engines is only estimated, so their budgets must not grow beyond the first measurement.
         let is_bounded = allotment.share.is_some() || !engines.is_empty();
         for ((index, &(device, gpu)), &(asked, limits)) in (0..).zip(devices).zip(&self.setup.devices) {
@@ -202,14 +208,14 @@ impl Machine {
                 if self.grows_kv() && self.must_page() {
                     budget.granted.kv_tokens = paging_kv_tokens(sizes, &budget.net(), context_floor);
                 }
-                reserved = self.whole_kv_tokens(&budget);
+                whole_kv_tokens = self.whole_kv_tokens(&budget);
                 let shortage = gpu.and_then(|gpu| request.shortage(sizes, &budget, gpu));
                 whole = match shortage.map(|missing| DeviceError::Missing { device, missing }) {
                     Some(error) if request.gives_up_gpu(sizes, self.split()) => {
                         return Err((Fault::Device, error.to_string()));
                     }
                     Some(error) => Err(TrunkShortage::Device(error)),
-                    None => self.whole_trunk(model, &budget, reserved, engines),
+                    None => self.whole_trunk(model, &budget, whole_kv_tokens, engines),
                 };
             }
             if whole.is_err() {
@@ -227,7 +233,7 @@ impl Machine {
             whole = whole.map_err(|cause| TrunkShortage::Shared { share_bytes, cause: Box::new(cause) });
         }
         let devices = devices.iter().map(|(device, _)| *device).collect();
-        let kv_tokens = if whole.is_ok() { reserved } else { budgets[0].granted.kv_tokens };
+        let kv_tokens = if whole.is_ok() { whole_kv_tokens } else { budgets[0].granted.kv_tokens };
         let speeds = BTreeMap::new();
         Ok(Survey {
             allotment,
@@ -277,17 +283,21 @@ impl Machine {
         })?;
         // Prefer the previous load's trunk precision, because the retained placement was planned for it. Choose again
         // if other models may have taken the trunk's disk space since then.
+        let has_disk_space = disk_bytes.is_none() || disk_bytes == limits.disk_bytes || self.offered.is_some();
         let last = self.last_trunk.as_ref().filter(|(shares, trunk)| {
             *shares == self.allotment.shares
                 && kv_tokens == limits.kv_tokens
                 && sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, *trunk) <= fixed_bytes_max
-                && (disk_bytes.is_none() || disk_bytes == limits.disk_bytes || self.offered.is_some())
+                && has_disk_space
         });
         let limits = Limits { disk_bytes: disk_bytes.or(limits.disk_bytes), kv_tokens, ..limits };
-        let trunk = last.map(|(_, trunk)| *trunk).or_else(|| facts.own_trunk(&limits, self.split(), self.gone()));
-        let trunk = trunk.unwrap_or_else(|| sizes.trunk_precision(&limits, disk_bytes, self.hosts().count()));
-        let trunk = trunk.min(self.obtainable_trunk(&Role::Whole, self.gone()).unwrap_or(trunk));
-        let trunk = trunk.min(self.storable_trunk(model, &limits, 0));
+        let preferred = last
+            .map(|(_, trunk)| *trunk)
+            .or_else(|| facts.own_trunk(&limits, self.split(), self.gone()))
+            .unwrap_or_else(|| sizes.trunk_precision(&limits, disk_bytes, self.hosts().count()));
+        let obtainable = self.obtainable_trunk(&Role::Whole, self.gone()).unwrap_or(preferred);
+        let storable = self.storable_trunk(model, &limits, 0);
+        let trunk = preferred.min(obtainable).min(storable);
         if let Some(bytes) = disk_bytes {
             sizes.check_disk(self.name(), bytes, trunk).map_err(|short| TrunkShortage::Disk { why: explain(short) })?;
         }
@@ -332,7 +342,8 @@ impl Machine {
             is_offered: true,
         };
         let offer = self.offering(model, &survey);
-        if !matches!(&offer, Action::Offer(offer) if self.offered.as_ref() == Some(offer)) {
+        let is_published = matches!(&offer, Action::Offer(offering) if self.offered.as_ref() == Some(offering));
+        if !is_published {
             self.actions.extend([Action::SetBudgets(vec![nothing.into()]), offer]);
         }
     }
@@ -378,8 +389,11 @@ fn log(device: Device, gpu: Option<GpuMemory>, asked: &Limits, budget: &Budget, 
     let scratch = Size(budget.scratch_bytes);
     let offload = Size(offload_bytes.unwrap_or(0));
     info!(%device, vram = %Size(vram), %scratch, %offload, "GPU budget");
-    if let Some(asked) = asked.vram_bytes.filter(|bytes| is_whole && gpu.is_some_and(|gpu| *bytes > gpu.free)) {
-        warn!("--vram {} is more than the GPU has free; using {}", Size(asked), Size(vram));
+    if is_whole
+        && let Some(asked_bytes) = asked.vram_bytes
+        && gpu.is_some_and(|gpu| asked_bytes > gpu.free)
+    {
+        warn!("--vram {} is more than the GPU has free; using {}", Size(asked_bytes), Size(vram));
     }
     if kv_tokens < asked.kv_tokens {
         warn!("the KV cache is shortened from {} to {kv_tokens} tokens to fit the memory of {device}", asked.kv_tokens);
