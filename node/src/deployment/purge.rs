@@ -103,7 +103,7 @@ impl PurgeHandles {
         loop {
             let seen = self.log();
             let mut removals = due(&seen);
-            let before = numbers(&removals);
+            let numbers_before = numbers(&removals);
             let was_member = seen.members.contains_key(&node);
             if was_member {
                 removals.extend(self.missed_removals(seen.clone()).await);
@@ -120,12 +120,12 @@ impl PurgeHandles {
                     debug!(model = removed.name, why, "cannot free the disk of a removed model yet");
                 }
             }
-            let is_news = |log: &Arc<MeshState>| {
-                numbers(&due(log)) != before
+            let has_new_work = |log: &Arc<MeshState>| {
+                numbers(&due(log)) != numbers_before
                     || log.tombstones != seen.tombstones
                     || log.members.contains_key(&node) != was_member
             };
-            let changed = async { log.wait_for(is_news).await.is_ok() };
+            let changed = async { log.wait_for(has_new_work).await.is_ok() };
             pause = tokio::select! {
                 is_running = changed => if is_running { RETRY_MIN } else { return },
                 () = sleep(pause), if !is_done => RETRY_MAX.min(2 * pause),
@@ -185,9 +185,12 @@ impl PurgeHandles {
 
     /// The removed model's manifest, without its ladder.
     fn manifest(&self, model: ModelId, removed: &Removed) -> Option<Arc<Manifest>> {
-        let file = self.registry.registered(model).filter(|_| removed.ladder.is_some());
-        file.map(|file| file.manifest.clone())
-            .or_else(|| manifest_of(model, removed.attached, &self.blobs, Some(&self.registry)))
+        if removed.ladder.is_some()
+            && let Some(file) = self.registry.registered(model)
+        {
+            return Some(file.manifest.clone());
+        }
+        manifest_of(model, removed.attached, &self.blobs, Some(&self.registry))
     }
 
     /// The model's blobs that its manifest does not list: the ranges of other rungs, or slices that were never
@@ -234,10 +237,12 @@ impl PurgeHandles {
         })?;
         for unused in steps {
             let mut busy = 0;
-            for some in unused.chunks(BLOBS_PER_CHECK) {
+            for batch in unused.chunks(BLOBS_PER_CHECK) {
                 check_current()?;
-                let kept = self.blobs.purge(some)?;
-                some.iter().filter(|id| !kept.contains(id)).for_each(|id| self.fetcher.forget(id));
+                let kept = self.blobs.purge(batch)?;
+                for id in batch.iter().filter(|id| !kept.contains(id)) {
+                    self.fetcher.forget(id);
+                }
                 busy += kept.len();
             }
             if busy > 0 {

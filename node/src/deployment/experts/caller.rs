@@ -104,12 +104,13 @@ impl Caller {
             let replicas = mesh.replicas();
             let mut hosts = lock(&self.hosts);
             mesh.compute().iter().for_each(|&(node, compute)| hosts.gossiped(node, compute));
-            let cost = |node| match node == replicas.home {
-                true => Duration::ZERO,
-                false => hosts.cost(node, replicas.round_trip(node)),
+            let cost =
+                |node| if node == replicas.home { Duration::ZERO } else { hosts.cost(node, replicas.round_trip(node)) };
+            let lowest_cost = |expert| {
+                let live_holders = replicas.of(expert).map(|(node, _)| node).filter(|node| replicas.is_live(*node));
+                live_holders.map(cost).min().map(|lowest| lowest.as_secs_f32())
             };
-            let live = |expert| replicas.of(expert).map(|(node, _)| node).filter(|node| replicas.is_live(*node));
-            experts.map(|expert| Some(live(expert).map(cost).min()?.as_secs_f32())).collect::<Option<Vec<_>>>()
+            experts.map(lowest_cost).collect::<Option<Vec<_>>>()
         };
         (0..).zip(spec.layers()).map(layer_costs).collect()
     }
@@ -143,6 +144,7 @@ impl Caller {
         let is_exact = view.resolve_wire(self.handles.wire).coarsest() == WirePrecision::Exact
             && view.resolve_lossy(self.handles.wire) == [Reduction::OFF; 2];
         let is_own = |name: &String| own_kernels.values().all(|own| own == name);
+        let has_own_kernels = |advert: &ModelAdvert| !advert.kernels.is_empty() && advert.kernels.values().all(is_own);
         let mut paging = Paging { layer_experts: meta.config.num_experts, ..Paging::default() };
         for (&node, advert) in adverts {
             if advert.stage_loads.iter().any(|load| load.pages) {
@@ -151,11 +153,7 @@ impl Caller {
                 let bytes_s = measured.map_or(DISK_BYTES_S, |bytes_s| bytes_s.max(1) as f64);
                 let bytes = meta.sizes.expert_bytes(expert, replica.precision);
                 paging.reads.insert(node, Duration::from_secs_f64(bytes as f64 / bytes_s));
-            } else if is_exact
-                && node != view.node()
-                && !advert.kernels.is_empty()
-                && advert.kernels.values().all(is_own)
-            {
+            } else if is_exact && node != view.node() && has_own_kernels(advert) {
                 paging.substitutes.insert(node);
             }
         }

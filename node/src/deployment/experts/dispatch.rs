@@ -77,10 +77,15 @@ impl LayerReplicas {
             let expert = ExpertId { layer, index };
             let placed =
                 || state.placement().into_iter().filter_map(|placement| placement.replicas.get(&expert)).flatten();
-            let others = placed().filter(|(node, _)| **node != home);
-            let others = others.filter_map(|(&node, replica)| Some((node, replica.ready?)));
-            let ready: BTreeMap<_, _> = others.chain(held.get(&expert).map(|&precision| (home, precision))).collect();
-            loading.insert(index, placed().map(|(&node, _)| node).filter(|node| !ready.contains_key(node)).collect());
+            let mut ready: BTreeMap<_, _> = placed()
+                .filter(|(node, _)| **node != home)
+                .filter_map(|(&node, replica)| Some((node, replica.ready?)))
+                .collect();
+            if let Some(&precision) = held.get(&expert) {
+                ready.insert(home, precision);
+            }
+            let not_ready = placed().map(|(&node, _)| node).filter(|node| !ready.contains_key(node));
+            loading.insert(index, not_ready.collect());
             holders.insert(index, ready);
         }
         Self { home, layer, holders, loading, live }
@@ -182,10 +187,10 @@ impl MissingExperts {
                 format!("{expert} (placed on {})", nodes.join(" and "))
             }
         });
-        let named: Vec<_> = each.take(NAMED_MAX).collect();
-        let more = experts.len().saturating_sub(named.len());
-        let more = if more == 0 { String::new() } else { format!(" and {more} more") };
-        let named = named.join(", ");
+        let descriptions: Vec<_> = each.take(NAMED_MAX).collect();
+        let unnamed = experts.len().saturating_sub(descriptions.len());
+        let more = if unnamed == 0 { String::new() } else { format!(" and {unnamed} more") };
+        let named = descriptions.join(", ");
         format!(
             "no live replica of expert {named}{more}; start a node that holds what is missing, or add one with free memory"
         )

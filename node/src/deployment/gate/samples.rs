@@ -41,10 +41,11 @@ impl Samples {
     /// The samples, if a fit is due. `fitted` are the costs of the last fit that succeeded.
     pub fn take_if_due(&mut self, fitted: Option<&ExpertCosts>, costs: &ExpertCosts) -> Option<Vec<Vec<u32>>> {
         let is_stale = self.new_tokens >= TOKENS_MIN || fitted.is_none_or(|fitted| has_changed(fitted, costs));
-        (is_stale && self.tokens() >= TOKENS_MIN).then(|| {
-            self.new_tokens = 0;
-            self.recent.iter().cloned().collect()
-        })
+        if !is_stale || self.tokens() < TOKENS_MIN {
+            return None;
+        }
+        self.new_tokens = 0;
+        Some(self.recent.iter().cloned().collect())
     }
 }
 

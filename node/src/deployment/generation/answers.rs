@@ -23,11 +23,14 @@ pub struct Answering(AnswerGate);
 impl AnswerGate {
     /// Admits a request. `None` while the gate is closed.
     pub fn begin(&self) -> Option<Answering> {
-        let open = self.0.send_if_modified(|gate| {
-            gate.answers += usize::from(!gate.closed);
-            !gate.closed
+        let is_admitted = self.0.send_if_modified(|gate| {
+            if gate.closed {
+                return false;
+            }
+            gate.answers += 1;
+            true
         });
-        open.then(|| Answering(self.clone()))
+        is_admitted.then(|| Answering(self.clone()))
     }
 
     /// Stops admitting requests.
@@ -49,7 +52,8 @@ impl AnswerGate {
 
 impl Drop for Answering {
     fn drop(&mut self) {
-        self.0.0.send_modify(|gate| gate.answers -= 1);
+        let AnswerGate(sender) = &self.0;
+        sender.send_modify(|gate| gate.answers -= 1);
     }
 }
 

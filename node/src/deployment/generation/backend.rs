@@ -109,7 +109,10 @@ impl Completion {
             _ => None,
         };
 
-        let ahead = located.as_ref().filter(|_| stays_home).map(|it| it.ahead_of(own)).unwrap_or_default();
+        let ahead = match &located {
+            Some(located) if stays_home => located.ahead_of(own),
+            _ => Vec::new(),
+        };
         // Start a reply on the stages that have cached more of its prompt. Predicted decode times are a poor guide
         // here, because with remote experts they change with every ping. The reply can still move later if those stages
         // stay much slower.
@@ -129,7 +132,7 @@ impl Completion {
             if let Some(session) = self.open_session(&model, tokens_max, options)? {
                 let layers = 0..self.meta.config.num_hidden_layers as u16;
                 self.hops = vec![(Slot::new(own, device), layers)];
-                if let Some((client, watch)) = client.as_ref().zip(self.prefill.local_watch()) {
+                if let (Some(client), Some(watch)) = (&client, self.prefill.local_watch()) {
                     client.follow_session(watch);
                 }
                 return Ok(Backend::Local(Box::new(Local { model, session, client, computed: Vec::new() })));
@@ -240,8 +243,8 @@ impl Completion {
     ) -> Result<Option<StageReply>, ServiceError> {
         let outdone = staged.client.outdone.clone();
         let mut reload = ReloadWatch::new(&self.node.view, self.meta.id);
-        let received = reload.during(outdone.run_until_cancelled(staged.client.receive()));
-        let received = self.node.admitter.unless_gone(received).await?;
+        let receiving = reload.during(outdone.run_until_cancelled(staged.client.receive()));
+        let received = self.node.admitter.unless_gone(receiving).await?;
         let reply = match received {
             None => {
                 self.moves += 1;
@@ -379,15 +382,16 @@ impl Completion {
     async fn wait_for_experts(&mut self, layer: u16, experts: Vec<u16>, why: String) -> Result<(), ServiceError> {
         info!(why, "waiting for experts");
         let _waiting = Counted::new(&self.node.metrics.answers_waiting);
-        let waited = wait(&mut self.waits, &self.node.view, &self.node.loaded, layer, experts);
+        let waiting = wait(&mut self.waits, &self.node.view, &self.node.loaded, layer, experts);
         let mut reload = ReloadWatch::new(&self.node.view, self.meta.id);
-        let waited = self.node.admitter.unless_gone(reload.during(waited)).await?;
+        let outcome = self.node.admitter.unless_gone(reload.during(waiting)).await?;
         if reload.check() {
             self.waits = ExpertWait::default();
             return Ok(());
         }
-        waited
-            .map_err(|waited| ServiceError::MissingExperts(format!("timed out after {} s: {why}", waited.as_secs())))?;
+        if let Err(waited) = outcome {
+            return Err(ServiceError::MissingExperts(format!("timed out after {} s: {why}", waited.as_secs())));
+        }
         info!("the experts are available again");
         Ok(())
     }

@@ -18,7 +18,8 @@ pub(super) struct Permits {
 
 impl Permits {
     pub fn new() -> Self {
-        let [plain, scoring] = [RUNNING_MAX + WAITING_MAX, WAITING_MAX].map(|count| Arc::new(Semaphore::new(count)));
+        let plain = Arc::new(Semaphore::new(RUNNING_MAX + WAITING_MAX));
+        let scoring = Arc::new(Semaphore::new(WAITING_MAX));
         Self { plain, scoring }
     }
 

@@ -189,7 +189,12 @@ impl Request {
     /// stage.
     pub fn gives_up_gpu(&self, sizes: &ModelSizes, split: Split) -> bool {
         let fits_cpu = || sizes.check_memory("", &self.budget(sizes, None).net()).is_ok();
-        self.may_use_cpu() && (split == Split::Experts || (split != Split::Layers && fits_cpu()))
+        let prefers_cpu = || match split {
+            Split::Experts => true,
+            Split::Layers => false,
+            _ => fits_cpu(),
+        };
+        self.may_use_cpu() && prefers_cpu()
     }
 
     /// Whether the CPU may replace a GPU that is too small or too slow for the model.

@@ -50,7 +50,9 @@ impl Hosts<'_> {
             }
             let peers = nodes.iter().filter(|(node, _)| **node != self.own && !self.down.contains(node));
             let mut ready = peers.filter_map(|(node, replica)| Some((replica.ready?, *node)));
-            remote.extend(ready.clone().max().map(|(precision, node)| (expert, (Some(node), precision))));
+            if let Some((precision, node)) = ready.clone().max() {
+                remote.push((expert, (Some(node), precision)));
+            }
             if ready.all(|(_, node)| self.unheard.contains(&node)) {
                 all.absent += 1;
                 if nodes.keys().all(|node| self.down.contains(node)) {
@@ -67,7 +69,8 @@ impl Hosts<'_> {
                 continue;
             };
             let (count, bytes) = layer.hosted.entry((host, precision)).or_default();
-            (*count, *bytes) = (*count + 1, *bytes + sizes.nearest(precision));
+            *count += 1;
+            *bytes += sizes.nearest(precision);
             if host.is_none() && self.paged.contains(&expert) {
                 layer.paged_bytes += sizes.nearest(precision);
             }

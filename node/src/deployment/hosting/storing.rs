@@ -20,6 +20,14 @@ use crate::config::Size;
 use coel_transfer::fetch::FetchError;
 use coel_transfer::sources::{Likelihood, Priority};
 
+/// A part that this node lacks.
+struct Missing<'a> {
+    part: WantedPart<'a>,
+    blob: &'a BlobEntry,
+    /// The number of other members that have it.
+    holders: usize,
+}
+
 impl HostingHandles {
     /// Runs one pass that fetches the missing parts that fit.
     pub(super) async fn store(&self) -> Result<(), HostingError> {
@@ -31,24 +39,25 @@ impl HostingHandles {
         let trunk = meta.manifest.trunk.iter().map(|part| Ok(WantedPart::trunk(part, stored).in_model(&meta.manifest)));
         let experts = meta.manifest.experts.keys().map(|&expert| WantedPart::expert(&meta, expert, stored));
         let mut missing = Vec::new();
-        let mut all = 0;
-        let mut here = 0;
+        let mut total_bytes = 0;
+        let mut held_bytes = 0;
         for part in trunk.chain(experts) {
             let part = part?;
             let Some((_, blob)) = part.blobs()?.pop() else { continue };
-            all += blob.bytes;
+            total_bytes += blob.bytes;
             if self.parts.has(blob).await {
-                here += blob.bytes;
+                held_bytes += blob.bytes;
             } else {
-                missing.push((self.others_with(state, &meta, &part), part, blob));
+                let holders = self.others_with(state, &meta, &part);
+                missing.push(Missing { part, blob, holders });
             }
         }
-        self.loaded.set_bytes(all, here);
-        missing.sort_by_key(|(others, _, blob)| (*others, Reverse(blob.bytes)));
+        self.loaded.set_bytes(total_bytes, held_bytes);
+        missing.sort_by_key(|it| (it.holders, Reverse(it.blob.bytes)));
         let is_bounded = self.blobs.usage().budget_bytes.is_some() && !missing.is_empty();
         let _turn = if is_bounded { Some(self.parts.storing_turn().await) } else { None };
         let mut room = self.blobs.usage().room_bytes().unwrap_or(u64::MAX);
-        missing.retain(|(_, _, blob)| {
+        missing.retain(|Missing { blob, .. }| {
             let fits = blob.bytes <= room;
             if fits {
                 room -= blob.bytes;
@@ -58,17 +67,17 @@ impl HostingHandles {
         if missing.is_empty() {
             return Ok(());
         }
-        let bytes: u64 = missing.iter().map(|(_, _, blob)| blob.bytes).sum();
+        let bytes: u64 = missing.iter().map(|it| it.blob.bytes).sum();
         debug!(parts = missing.len(), bytes = %Size(bytes), "storing weights for the other nodes");
-        let coming: Vec<_> = missing.iter().map(|(_, _, blob)| blob.id).collect();
-        let fetches: Vec<_> = missing.into_iter().map(|(_, part, blob)| self.copy(state, &meta, part, blob)).collect();
+        let coming: Vec<_> = missing.iter().map(|it| it.blob.id).collect();
+        let fetches: Vec<_> = missing.into_iter().map(|it| self.copy(state, &meta, it.part, it.blob)).collect();
         let count = async {
             let task = self.imports.background(meta.id);
             loop {
                 sleep(COUNT_PERIOD).await;
                 let arrived: u64 = coming.iter().map(|blob| self.arrived(blob)).sum();
                 task.set(TRANSFERRING, arrived, bytes);
-                self.loaded.set_bytes(all, here + arrived);
+                self.loaded.set_bytes(total_bytes, held_bytes + arrived);
             }
         };
         // A part without a source must not block the others.
@@ -95,9 +104,12 @@ impl HostingHandles {
         part: WantedPart<'_>,
         blob: &BlobEntry,
     ) -> Result<(), HostingError> {
-        let sources = |slice| match meta.sizes.is_ladder() {
-            true => self.view.part_sources(state, meta, &part.kind, slice),
-            false => self.view.blob_sources(state, meta.id, part.expert.map(|expert| (expert, slice))),
+        let sources = |slice| {
+            if meta.sizes.is_ladder() {
+                self.view.part_sources(state, meta, &part.kind, slice)
+            } else {
+                self.view.blob_sources(state, meta.id, part.expert.map(|expert| (expert, slice)))
+            }
         };
         match self.parts.bring(&part, &[(slice_of(part.precision), blob)], &sources, Priority::Finer).await {
             Err(error @ (FetchError::NoSource { .. } | FetchError::Lost { .. })) if !meta.sizes.is_ladder() => {

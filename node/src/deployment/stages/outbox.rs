@@ -40,7 +40,9 @@ impl Outbox {
     pub fn take(&mut self) -> Vec<Message> {
         let is_large = |message: &Message| message.bytes() > SMALL_BYTES_MAX;
         let mut taken = Vec::new();
-        if !(self.is_oldest_due && self.queue.front().is_some_and(is_large)) {
+        let is_large_due = self.is_oldest_due && self.queue.front().is_some_and(is_large);
+        if !is_large_due {
+            // Rotate the queue once. If a message stays queued, so must the later messages of its request.
             let mut blocked = Vec::new();
             let mut bytes = 0;
             for _ in 0..self.queue.len() {

@@ -75,7 +75,8 @@ impl Experts {
     fn loss(&self) -> u16 {
         let below = |precision: Precision| 100 * (Precision::Exact as usize - precision as usize);
         let total: usize = self.hosted.iter().map(|((_, precision), (count, _))| count * below(*precision)).sum();
-        total.div_ceil(self.hosted.values().map(|(count, _)| count).sum::<usize>().max(1)) as u16
+        let experts: usize = self.hosted.values().map(|(count, _)| count).sum();
+        total.div_ceil(experts.max(1)) as u16
     }
 }
 
@@ -119,7 +120,9 @@ fn experts_on_gpu(view: &MeshView, device: u8, model: &LoadedModel, experts: &Ex
     let sizes = model.meta.sizes.of_range(model.engine.layers());
     let fixed_bytes = sizes.fixed_bytes_with(model.engine.kv_tokens(), view.offer().limits().kv, model.trunk);
     let own = experts.hosted.iter().filter(|((host, _), _)| host.is_none());
-    Some(gpu_share(gpu.fixed_bytes_max.saturating_sub(fixed_bytes), own.map(|(_, (_, bytes))| *bytes as f64).sum()))
+    let own_bytes: f64 = own.map(|(_, (_, bytes))| *bytes as f64).sum();
+    let gpu_room_bytes = gpu.fixed_bytes_max.saturating_sub(fixed_bytes);
+    Some(gpu_share(gpu_room_bytes, own_bytes))
 }
 
 /// The profile of the stage on `device`, without its request load.
@@ -140,6 +143,9 @@ pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedMod
         let offer = advert_of(node).and_then(|advert| advert.stage_offer).unwrap_or_default();
         rates(offer.devices.first(), None, precision, sizes)
     };
+
+    // `step_s` is the time of a decode step, and `row_s` that of one prefill row. Both start with the stage's share of
+    // the trunk, and then account for its experts, disk reads and remote calls.
     let share = model.engine.layers().len() as f64 / config.num_hidden_layers.max(1) as f64;
     let Rates { byte_s, block_s } = rates(measured.as_ref(), Some(1.0), model.trunk, sizes);
     let blocks = sizes.trunk_experts() + sizes.shared_experts() * config.sparse_layers().count() as f64;

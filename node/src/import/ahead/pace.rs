@@ -19,9 +19,12 @@ pub(super) struct Pace {
 impl Pace {
     /// Whether the peers have kept up so far, given the bytes that wait for them and the total that they have taken.
     pub fn keeps_up(&mut self, waiting_bytes: u64, sent_bytes: u64, now: Instant) -> bool {
+        // Each byte that the peers take extends the deadline by the time that it would take at `RATE_MIN`.
         let earned = Duration::from_secs_f64(sent_bytes.saturating_sub(self.sent_bytes) as f64 / RATE_MIN);
-        let deadline = self.deadline.map_or(now + LAG_MAX, |deadline| (deadline + earned).min(now + LAG_MAX));
-        (self.deadline, self.sent_bytes) = ((waiting_bytes > 0).then_some(deadline), sent_bytes);
+        let latest = now + LAG_MAX;
+        let deadline = self.deadline.map_or(latest, |deadline| (deadline + earned).min(latest));
+        self.deadline = (waiting_bytes > 0).then_some(deadline);
+        self.sent_bytes = sent_bytes;
         self.has_given_up |= self.deadline.is_some_and(|deadline| deadline < now);
         !self.has_given_up
     }

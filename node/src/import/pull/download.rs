@@ -87,15 +87,15 @@ pub(in crate::import) async fn download_part(
     let done = AtomicU64::new(0);
     let total = part.header().len() as u64 + part.data_bytes();
     puller.makes_slices = false;
-    if checkpoint.cached_files(part).is_none()
-        && !matches!(importer.blobs.noted(&checkpoint.part_key(part)), Ok(Some(_)))
-    {
+    let is_here = checkpoint.cached_files(part).is_some()
+        || matches!(importer.blobs.noted(&checkpoint.part_key(part)), Ok(Some(_)));
+    if !is_here {
         check_room(&importer.blobs, &importer.data, total + reserved_bytes + promised_bytes(importer, None))
             .map_err(|_| DownloadError::NoSpaceForPart { bytes: total })?;
     }
     let what = format!("pulling {what}, bytes");
-    let came = |bytes: u64| turn.set(&what, done.fetch_add(bytes, Relaxed) + bytes, total);
-    Ok(puller.pull_parts(checkpoint, &[part], &came).await?.remove(0))
+    let received = |bytes: u64| turn.set(&what, done.fetch_add(bytes, Relaxed) + bytes, total);
+    Ok(puller.pull_parts(checkpoint, &[part], &received).await?.remove(0))
 }
 
 impl Download {
@@ -180,12 +180,16 @@ impl Download {
         let share = needed_bytes / lanes.count() as u64;
         let mut extras = Vec::new();
         let mut tower = Err(DownloadError::NoTower.into());
-        if let Some(found) = decoder.and(checkpoint.encoder()) {
+        if decoder.is_some()
+            && let Some(found) = checkpoint.encoder()
+        {
             let pulled = match self.guesses.blob(&found.part) {
                 Some(blob) => Ok(Slices::exact_only(blob.clone())),
                 None => download_part(importer, puller.clone(), checkpoint, &found.part, TOWER, share, turn).await,
             };
-            extras.extend(pulled.iter().map(|slices| (found.part.clone(), slices.clone())));
+            if let Ok(slices) = &pulled {
+                extras.push((found.part.clone(), slices.clone()));
+            }
             tower = pulled.map(|slices| slices.exact);
         }
         let mut mtp = None;
@@ -198,8 +202,10 @@ impl Download {
                         Some(blob) => Ok(Slices::exact_only(blob.clone())),
                         None => download_part(importer, puller, checkpoint, &part, mtp::LAYER, share, turn).await,
                     };
-                    mtp = pulled.as_ref().ok().map(|slices| slices.exact.clone());
-                    extras.extend(pulled.map(|slices| (part, slices)));
+                    if let Ok(slices) = pulled {
+                        mtp = Some(slices.exact.clone());
+                        extras.push((part, slices));
+                    }
                 }
                 let (blobs, damaged) = lanes.pull(files, &extras, &self.what, turn).await?;
                 (blobs, damaged, Ahead::default())

@@ -99,13 +99,12 @@ impl Node {
 }
 
 enum Event {
-    Came(u64),
+    /// This many bytes have been downloaded.
+    Received(u64),
+    /// This many bytes have been hashed by the SHA-256 check.
     Hashed(u64),
     /// A member is delaying a retry to the cloud.
-    Waits {
-        node: usize,
-        message: String,
-    },
+    Waits { node: usize, message: String },
 }
 
 impl Lanes {
@@ -149,8 +148,8 @@ impl Lanes {
         for (peer, name) in importer.view.members_there() {
             lanes.invite(peer, name, Duration::ZERO);
         }
-        let begin = Instant::now() + START_DELAY_MAX;
-        while let Ok(Some((name, offer))) = timeout_at(begin, lanes.greetings.next()).await {
+        let start_deadline = Instant::now() + START_DELAY_MAX;
+        while let Ok(Some((name, offer))) = timeout_at(start_deadline, lanes.greetings.next()).await {
             lanes.greeted(name, offer);
         }
         Ok(lanes)
@@ -205,9 +204,11 @@ impl Lanes {
             let is_held =
                 held.binary_search(&(index as u32)).is_ok() && !self.puller.is_damaged(&self.checkpoint.parts()[index]);
             // Do not reuse an entry whose chunk hashes are in an earlier manifest format, which `check` rejects.
-            match self.known.get(index).and_then(Option::as_ref).filter(|blob| is_held && blob.check().is_ok()) {
-                Some(blob) => self.arrive(self.nodes.len() - 1, index, Slices::exact_only(blob.clone())),
-                None => self.open.push(index),
+            match self.known.get(index) {
+                Some(Some(blob)) if is_held && blob.check().is_ok() => {
+                    self.arrive(self.nodes.len() - 1, index, Slices::exact_only(blob.clone()))
+                }
+                _ => self.open.push(index),
             }
         }
     }
@@ -288,17 +289,18 @@ impl Lanes {
         if !members.iter().any(Node::is_active) {
             return u64::MAX;
         }
-        let mut trunk = 0;
-        let mut expert = 0;
+        let mut trunk_bytes = 0;
+        let mut largest_expert_bytes = 0;
         for ((part, &bytes), pulled) in self.checkpoint.parts().iter().zip(sizes).zip(self.arrived.borrow().iter()) {
             match (part.expert(), pulled) {
-                (Some(_), _) => expert = bytes.max(expert),
+                (Some(_), _) => largest_expert_bytes = bytes.max(largest_expert_bytes),
                 (None, Some(Pulled { node: THIS_NODE, .. })) => {}
-                (None, _) => trunk += bytes,
+                (None, _) => trunk_bytes += bytes,
             }
         }
         // A part takes 1.5 times its size with its slices.
-        (room.saturating_sub(trunk + expert) / 3 * 2).saturating_sub(self.nodes[THIS_NODE].running_bytes)
+        let exact_room = room.saturating_sub(trunk_bytes + largest_expert_bytes) / 3 * 2;
+        exact_room.saturating_sub(self.nodes[THIS_NODE].running_bytes)
     }
 
     /// Gives a node its next batch. Parts that the node had before come first, then parts that no node has.
@@ -347,7 +349,9 @@ impl Lanes {
             Ok((lane, pulled)) => {
                 node.idle.push(lane);
                 node.has_outage = false;
-                batch.into_iter().zip(pulled).for_each(|(index, slices)| self.arrive(number, index, slices));
+                for (index, slices) in batch.into_iter().zip(pulled) {
+                    self.arrive(number, index, slices);
+                }
             }
             Err(why) => {
                 node.failures += 1;
@@ -384,8 +388,9 @@ impl Lanes {
         let hashed = &|bytes: u64| _ = work.events.send(Event::Hashed(bytes));
         let blobs = self.puller.blobs.clone();
         let is_shared = self.count() > 1;
-        let reused = (0..self.known.len()).filter(|index| self.known[*index].is_some());
-        let reused = Vec::from_iter(reused.chain(sizes.len()..parts.len()));
+        let known_indices = (0..self.known.len()).filter(|index| self.known[*index].is_some());
+        let extra_indices = sizes.len()..parts.len();
+        let reused = Vec::from_iter(known_indices.chain(extra_indices));
         let check = Check { checkpoint, files, blobs, parts: &parts, reused: &reused, arrived, is_shared, hashed };
         let mut checking = check.damaged().boxed();
         let mut damaged = None;
@@ -414,7 +419,7 @@ impl Lanes {
             loop {
                 tokio::select! {
                     Some(event) = reports.recv() => match event {
-                        Event::Came(bytes) => done = total.min(done + bytes),
+                        Event::Received(bytes) => done = total.min(done + bytes),
                         Event::Hashed(bytes) => checked = checked_bytes(files).min(checked + bytes),
                         Event::Waits { node, message } => self.show_wait(node, &message, turn),
                     },
@@ -432,7 +437,9 @@ impl Lanes {
                         }
                     },
                 }
-                let step = (began.elapsed().as_millis() / REPORT_PERIOD_MS, done * REPORT_STEPS / total.max(1));
+                let time_step = began.elapsed().as_millis() / REPORT_PERIOD_MS;
+                let progress_step = done * REPORT_STEPS / total.max(1);
+                let step = (time_step, progress_step);
                 if shown == Some(step) {
                     continue;
                 }
@@ -488,13 +495,13 @@ struct Work<'a> {
 impl Work<'_> {
     async fn pull(&self, node: usize, lane: Lane, batch: &[usize]) -> Result<(Lane, Vec<Slices>), ImportError> {
         let parts = Vec::from_iter(batch.iter().map(|index| &self.checkpoint.parts()[*index]));
-        let came = &|bytes: u64| _ = self.events.send(Event::Came(bytes));
+        let received = &|bytes: u64| _ = self.events.send(Event::Received(bytes));
         let Some(mut stream) = lane else {
-            return Ok((None, self.puller.pull_parts(self.checkpoint, &parts, came).await?));
+            return Ok((None, self.puller.pull_parts(self.checkpoint, &parts, received).await?));
         };
         let waits = &|message: &str| _ = self.events.send(Event::Waits { node, message: message.to_owned() });
         let job = Job::Parts { indices: batch.to_vec(), damaged: self.puller.damaged.clone() };
-        let pulled = ask_for(&mut stream, job, &parts, came, waits).await?;
+        let pulled = ask_for(&mut stream, job, &parts, received, waits).await?;
         // Without a published hash, only samples can reveal a member with a faulty link or memory.
         for (part, Slices { exact, .. }) in parts.iter().zip(&pulled) {
             let is_unchecked = part.tensors.iter().any(|tensor| self.files[tensor.file].sha256.is_none());

@@ -55,8 +55,9 @@ impl Registry {
         if let Some(adapter) = self.adapters.get(id, layers.clone()) {
             return Ok(adapter);
         }
-        let mut engines = self.node.loaded.stages().into_iter().map(|(_, model)| model.engine.layers());
-        let layers = engines.find(|own| own.start <= layers.start && layers.end <= own.end).unwrap_or(layers);
+        // Load all layers of the engine that runs the requested ones, if there is one.
+        let mut engine_layers = self.node.loaded.stages().into_iter().map(|(_, model)| model.engine.layers());
+        let layers = engine_layers.find(|own| own.start <= layers.start && layers.end <= own.end).unwrap_or(layers);
         let manifest = self.manifest(id).await?;
         manifest.base.check(self.meta.sizes.spec())?;
         let sizes = manifest.layers.iter().filter(|entry| layers.contains(&entry.layer)).map(|entry| entry.bytes);
@@ -86,8 +87,9 @@ impl Registry {
         run_blocking(move || {
             let spec = meta.sizes.spec();
             let mut adapter = Adapter::new(spec);
-            let decoded = stored.map(|(entry, blob)| entry.decode(&blob)).transpose()?;
-            adapter.layers.extend(decoded.map(|decoded| (layer, decoded)));
+            if let Some((entry, blob)) = stored {
+                adapter.layers.insert(layer, entry.decode(&blob)?);
+            }
             Ok(LoadedAdapter::new(spec, &adapter, id.0)?.only(layer..layer + 1))
         })
         .await

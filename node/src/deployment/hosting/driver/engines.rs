@@ -155,8 +155,8 @@ impl Driver {
             ..EngineOptions::default()
         };
         let mut started = self.started.clone().lock_owned().await;
-        let start = move || Engine::start_with(device, spec, options, setup).inspect(|it| started.push(it.clone()));
-        let engine = run_blocking(start).await.map_err(failed)?;
+        let launch = move || Engine::start_with(device, spec, options, setup).inspect(|it| started.push(it.clone()));
+        let engine = run_blocking(launch).await.map_err(failed)?;
         self.supervise(&engine, meta.id);
         set_foreground(&engine, node.view.waiters().foreground(Need::Model(meta.id)));
         node.offer.set_kernels(index, coel_model::internal::kernels_name(engine.class()));
@@ -279,7 +279,11 @@ impl Driver {
             loaded.set_model(model.clone());
             return self.read_trunk(&model).await.inspect_err(|_| loaded.set_model(before));
         }
-        self.waiting.send_modify(|all| all.iter_mut().filter(|it| it.device == index).for_each(|it| it.trunk = trunk));
+        self.waiting.send_modify(|waiting| {
+            for hosted in waiting.iter_mut().filter(|hosted| hosted.device == index) {
+                hosted.trunk = trunk;
+            }
+        });
         if model.role != Role::NoLayers {
             self.counting(self.read_trunk(&model)).await?;
         }

@@ -204,8 +204,9 @@ impl Machine {
 
     /// Decides how to continue after `action` has failed.
     pub(super) fn failed(&mut self, action: &Action, fault: Fault, why: String, engines: &[EngineState]) {
-        let rest = std::mem::take(&mut self.actions);
-        if self.is_shrinking() || matches!(action, Action::Probe(_) if self.survey.is_some()) {
+        let remaining_actions = std::mem::take(&mut self.actions);
+        let is_resurveying = matches!(action, Action::Probe(_)) && self.survey.is_some();
+        if self.is_shrinking() || is_resurveying {
             info!(error = why, "cannot change the share in place; restarting the engines");
             return self.continue_with([Step::Retire]);
         }
@@ -218,7 +219,7 @@ impl Machine {
                 warn!(error = why, "cannot load a higher rung yet; serving from the lower one");
                 self.stall.get_or_insert(why);
                 if matches!(action, Action::Load(..)) {
-                    self.actions = rest;
+                    self.actions = remaining_actions;
                 }
             }
             (Action::FetchTrunk(_, precision), ..) => {
@@ -228,7 +229,7 @@ impl Machine {
             (Action::Load(..) | Action::RestoreFiles(_), ..) if fault != Fault::Device => {
                 match engine {
                     Some(engine) if fault == Fault::DeviceFull => self.lower_budget(engine),
-                    _ => self.actions = rest,
+                    _ => self.actions = remaining_actions,
                 }
                 self.fault.get_or_insert((fault, why));
             }
@@ -237,7 +238,9 @@ impl Machine {
                     return self.fail(Fault::Lasting, why);
                 }
                 warn!(error = why, "reverting to the previous trunk");
-                self.actions.extend(self.offer_trunk(engine.trunk).filter(|_| engine.role == Role::Whole));
+                if engine.role == Role::Whole {
+                    self.actions.extend(self.offer_trunk(engine.trunk));
+                }
                 self.actions.push_back(Action::LoadTrunk(*index, engine.trunk));
             }
             (Action::LoadTrunk(index, trunk), Some(engine), Fault::DeviceFull) => {
