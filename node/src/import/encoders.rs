@@ -156,12 +156,11 @@ pub(super) async fn register_embedder(
     let movable = context.movable_alias.clone();
     Box::pin(names::commit_registration(importer, id, model, details, movable, turn)).await?;
     info!(%id, name, "registered");
-    let (kind, route, advice) = match config.is_reranker() {
-        true => ("a reranker".into(), "rerank", ""),
-        false => {
-            let kind = format!("an embedding model of {} dimensions", config.dimensions());
-            (kind, "embeddings", "; vectors that were stored before may no longer match")
-        }
+    let (kind, route, advice) = if config.is_reranker() {
+        ("a reranker".into(), "rerank", "")
+    } else {
+        let kind = format!("an embedding model of {} dimensions", config.dimensions());
+        (kind, "embeddings", "; vectors that were stored before may no longer match")
     };
     turn.note(&format!("{name} is {kind}, for inputs of up to {} tokens at /v1/{route}", config.tokens_max));
     if let Some(old) = old {

@@ -30,15 +30,15 @@ pub(super) fn read_files(checkpoint: &Checkpoint) -> Result<Files, ImportError> 
             if let Ok(Cow::Owned(decoded)) = text::decode(&bytes) {
                 bytes = decoded.into_bytes();
             }
-            let Some(rest) = room.checked_sub(name.len() + bytes.len()).filter(|_| str::from_utf8(&bytes).is_ok())
-            else {
+            let size = name.len() + bytes.len();
+            if size > room || str::from_utf8(&bytes).is_err() {
                 warn!(
                     file = name,
                     "ignored: extra tokenizer files must be UTF-8 or UTF-16, and at most 1 MiB together"
                 );
                 continue;
-            };
-            room = rest;
+            }
+            room -= size;
         }
         files.insert(name, bytes);
     }

@@ -22,13 +22,16 @@ const PRECISIONS: [&str; 7] = ["exact", "q4", "q8", "q4+q8", "q4+exact", "q8+exa
 /// The wire number of a common class.
 pub fn number(class: &str) -> Option<usize> {
     let (device, precisions) = class.split_once('/')?;
-    let device = DEVICES.iter().position(|known| *known == device)?;
-    Some(device * PRECISIONS.len() + PRECISIONS.iter().position(|known| *known == precisions)?)
+    let device_index = DEVICES.iter().position(|known| *known == device)?;
+    let precisions_index = PRECISIONS.iter().position(|known| *known == precisions)?;
+    Some(device_index * PRECISIONS.len() + precisions_index)
 }
 
 /// The class that has this [`number`].
 pub fn numbered(number: usize) -> Option<String> {
-    Some([*DEVICES.get(number / PRECISIONS.len())?, PRECISIONS[number % PRECISIONS.len()]].join("/"))
+    let device = DEVICES.get(number / PRECISIONS.len())?;
+    let precisions = PRECISIONS[number % PRECISIONS.len()];
+    Some(format!("{device}/{precisions}"))
 }
 
 /// Whether `text` is printable ASCII of at most `bytes_max` bytes.

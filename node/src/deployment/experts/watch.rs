@@ -49,17 +49,18 @@ impl ReplicaWatch {
 
     /// A snapshot of the experts' replicas.
     pub fn replicas(&mut self) -> LayerReplicas {
-        self.look().1
+        let (_, replicas) = self.snapshot();
+        replicas
     }
 
     /// Like [`Self::replicas`], but also records the arrangement, because a call's outputs depend on it.
     pub fn replicas_to_ask(&mut self, arrangement: &KnownArrangement) -> LayerReplicas {
-        let (state, replicas) = self.look();
+        let (state, replicas) = self.snapshot();
         arrangement.observe(&state, replicas.live.keys().copied().collect());
         replicas
     }
 
-    fn look(&mut self) -> (Arc<MeshState>, LayerReplicas) {
+    fn snapshot(&mut self) -> (Arc<MeshState>, LayerReplicas) {
         let held = self.held.borrow_and_update().clone();
         let state = self.state.borrow_and_update().clone();
         let peers = self.peers.borrow_and_update().clone();

@@ -44,10 +44,12 @@ impl Way {
 
     /// The estimates, once there are enough samples.
     pub fn report(self, now: Instant) -> Option<WayReport> {
-        let (small, least_s) = self.of_one_row.mean(now)?;
-        let larger = self.of_many.mean(now).filter(|(bytes, seconds)| *bytes > small && *seconds > least_s);
-        let bytes_s = larger.map(|(bytes, seconds)| (bytes - small) / (seconds - least_s));
-        let call_s = least_s - bytes_s.map_or(0.0, |bytes_s| small / bytes_s);
+        // Fit a line through the means of small and large calls. Its slope gives the bandwidth, and its intercept the
+        // overhead of a call.
+        let (small_bytes, small_s) = self.of_one_row.mean(now)?;
+        let large = self.of_many.mean(now).filter(|(bytes, seconds)| *bytes > small_bytes && *seconds > small_s);
+        let bytes_s = large.map(|(large_bytes, large_s)| (large_bytes - small_bytes) / (large_s - small_s));
+        let call_s = small_s - bytes_s.map_or(0.0, |bytes_s| small_bytes / bytes_s);
         Some(WayReport { call_us: (call_s.max(0.0) * 1e6) as u32, bytes_s: bytes_s.map(|bytes_s| bytes_s as u64) })
     }
 }

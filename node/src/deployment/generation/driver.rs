@@ -115,7 +115,8 @@ impl Driver for NodeDriver<'_> {
         if !self.completion.has_emitted && self.completion.thinking {
             emitted.text.insert_str(0, REASONING_OPEN);
         }
-        (self.completion.has_emitted, self.completion.resubmit) = (true, None);
+        self.completion.has_emitted = true;
+        self.completion.resubmit = None;
         self.completion.node.metrics.tokens.inc();
         self.completion.events.send(Event::Token(emitted)).await.map_err(|_| End::Cancelled)
     }

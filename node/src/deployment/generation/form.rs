@@ -72,7 +72,8 @@ impl Guide {
         thinking: bool,
     ) -> Result<Self, ServiceError> {
         let Some(form) = form else { return Ok(Self::default()) };
-        let turn = turns.turn(form.length() + calls.as_ref().map_or(0, Form::length) <= SHORT_BYTES).await?;
+        let is_short = form.length() + calls.as_ref().map_or(0, Form::length) <= SHORT_BYTES;
+        let turn = turns.turn(is_short).await?;
         let param = match form {
             Form::Json(_) => "response_format",
             Form::Regex(_) => "guided_regex",

@@ -29,7 +29,8 @@ impl Pairs {
             Some(by_row) => self.remote - by_row.iter().skip(kept).sum::<u64>(),
             None => share(self.remote),
         };
-        (share(self.local.saturating_add(self.remote)).saturating_sub(remote), remote)
+        let total = share(self.local.saturating_add(self.remote));
+        (total.saturating_sub(remote), remote)
     }
 }
 
@@ -99,11 +100,16 @@ impl Completion {
     pub(super) fn keep(&self, backend: &mut Backend, position: usize, tokens: &[u32]) -> Result<(), ServiceError> {
         let end = position + tokens.len();
         match backend {
-            Backend::Staged(staged) => (staged.position, staged.is_unconfirmed) = (end, true),
+            Backend::Staged(staged) => {
+                staged.position = end;
+                staged.is_unconfirmed = true;
+            }
             Backend::Local(local) => {
                 local.session.confirm(end);
                 local.session.truncate(end).map_err(|error| internal(&error))?;
-                local.client.iter().for_each(|client| client.note_computed(position, tokens));
+                if let Some(client) = &local.client {
+                    client.note_computed(position, tokens);
+                }
                 self.node.traffic.note_routes(&local.session.take_decoded_routes());
             }
         }

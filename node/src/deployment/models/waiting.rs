@@ -49,27 +49,25 @@ impl WaitTimers {
     pub fn check(&mut self, observed: Observed, now: Instant) -> Result<(), ServiceError> {
         let Observed { status, progress, is_behind_requests, is_troubled, blocked, unloadable, is_refusal_final } =
             observed;
-        let refusal = match unloadable {
-            Some(message) if is_refusal_final => Some(ServiceError::Invalid { param: Some("model"), message }),
-            why => why
-                .into_iter()
-                .chain(blocked)
-                .reduce(|why, more| format!("{why}. Also: {more}"))
-                .map(ServiceError::NotReady),
+        let refusal = match (unloadable, blocked) {
+            (Some(message), _) if is_refusal_final => Some(ServiceError::Invalid { param: Some("model"), message }),
+            (Some(why), Some(more)) => Some(ServiceError::NotReady(format!("{why}. Also: {more}"))),
+            (Some(why), None) | (None, Some(why)) => Some(ServiceError::NotReady(why)),
+            (None, None) => None,
         };
         self.refused_since = refusal.is_some().then(|| self.refused_since.unwrap_or(now));
         if let Some((refusal, since)) = refusal.zip(self.refused_since) {
             return if now - since >= REFUSAL_GRACE { Err(refusal) } else { Ok(()) };
         }
-        let advanced = match self.progress {
+        let advanced_at = match self.progress {
             Some((before, at)) if before == progress && !is_behind_requests => at,
             _ => now,
         };
-        self.progress = Some((progress, advanced));
+        self.progress = Some((progress, advanced_at));
         self.troubled_since = is_troubled.then(|| self.troubled_since.unwrap_or(now));
         let is_over = match self.troubled_since {
-            Some(since) => now - since.max(advanced) >= TROUBLED_MAX,
-            None => now - advanced >= STALLED_MAX,
+            Some(since) => now - since.max(advanced_at) >= TROUBLED_MAX,
+            None => now - advanced_at >= STALLED_MAX,
         };
         if is_over { Err(ServiceError::NotReady(status)) } else { Ok(()) }
     }

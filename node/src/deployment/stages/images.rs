@@ -120,11 +120,14 @@ impl ImageSource for FromEntry {
 
 impl FromEntry {
     async fn pull(&self, key: [u8; 32]) -> Result<ImageRows, PullError> {
-        let mut retries = 0..RETRIES_MAX;
+        let mut retries_left = RETRIES_MAX;
         loop {
             match self.pull_once(key).await {
                 Ok(answer) => return answer,
-                Err(_) if retries.next().is_some() => sleep(RETRY_AFTER).await,
+                Err(_) if retries_left > 0 => {
+                    retries_left -= 1;
+                    sleep(RETRY_AFTER).await;
+                }
                 Err(error) => return Err(PullError::Link(Box::new(error))),
             }
         }
@@ -163,10 +166,11 @@ pub(crate) async fn serve(mut incoming: Incoming, find: impl Fn(ModelId) -> Opti
 }
 
 async fn answer(mut stream: FrameStream, find: impl Fn(ModelId) -> Option<Stages>) -> Option<()> {
-    let question = timeout(HEADER_TIMEOUT, stream.recv()).await.ok()?.ok()??;
+    let Ok(Ok(Some(question))) = timeout(HEADER_TIMEOUT, stream.recv()).await else { return None };
     let (&may_encode, key) = question.payload.split_first()?;
     let (reply, rows) = oneshot::channel();
-    find(model_of(&question)?)?.images().ask(key.try_into().ok()?, may_encode == 1, reply);
+    let model = model_of(&question)?;
+    find(model)?.images().ask(key.try_into().ok()?, may_encode == 1, reply);
     // The stage writes nothing more, so `recv` returns when it has dropped the stream.
     let rows = tokio::select! {
         rows = rows => rows.ok()?,

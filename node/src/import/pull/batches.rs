@@ -27,7 +27,9 @@ pub(super) fn may_start(batches: usize, bytes: u64) -> bool {
 /// The size of a batch. An interruption loses the data in flight, so that is capped at an eighth of the model. Batches
 /// shrink near the end, so that a slow node does not hold up the others.
 pub(super) fn batch_bytes(total_bytes: u64, open_bytes: u64, nodes: usize) -> u64 {
-    (open_bytes.clamp(total_bytes / 32, total_bytes / 8) / nodes.max(1) as u64).min(WINDOW_BYTES) / LANES as u64
+    let in_flight_bytes = open_bytes.clamp(total_bytes / 32, total_bytes / 8);
+    let node_bytes = (in_flight_bytes / nodes.max(1) as u64).min(WINDOW_BYTES);
+    node_bytes / LANES as u64
 }
 
 /// Scales a batch's size by the number of batches already `running`, so that batches which start together end at

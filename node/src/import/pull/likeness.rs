@@ -26,8 +26,10 @@ pub(super) async fn is_like(checkpoint: &CloudCheckpoint, manifest: &Manifest) -
     }
     let is_local = checkpoint.location().folder().is_some();
     let exact = |part: &Part| Some(&slices_in(manifest, &part.kind)?.exact);
-    for part in parts.iter().step_by(parts.len().div_ceil(if is_local { COMPARED_LOCALLY } else { COMPARED })) {
-        if !has_chunk_of(checkpoint, part, exact(part).ok_or(DownloadError::InconsistentManifest)?).await? {
+    let compared_max = if is_local { COMPARED_LOCALLY } else { COMPARED };
+    for part in parts.iter().step_by(parts.len().div_ceil(compared_max)) {
+        let blob = exact(part).ok_or(DownloadError::InconsistentManifest)?;
+        if !has_chunk_of(checkpoint, part, blob).await? {
             return Ok(false);
         }
     }
@@ -36,17 +38,25 @@ pub(super) async fn is_like(checkpoint: &CloudCheckpoint, manifest: &Manifest) -
     let trunk: Vec<_> = parts.iter().filter(is_adaptable).collect();
     let is_sampled = |index: &usize| is_local || [trunk.len() / 2, trunk.len() - 1].contains(index);
     for part in (0..trunk.len()).filter(is_sampled).map(|index| trunk[index]) {
-        let starts = part.tensors.iter().scan(part.header().len() as u64, |next, tensor| {
-            *next += tensor.bytes;
-            Some(((*next - tensor.bytes) / CHUNK_BYTES as u64) as u32)
-        });
-        for chunk in starts.collect::<BTreeSet<_>>() {
-            if !has_chunk(checkpoint, part, exact(part).ok_or(DownloadError::InconsistentManifest)?, chunk).await? {
+        for chunk in first_chunks(part) {
+            let blob = exact(part).ok_or(DownloadError::InconsistentManifest)?;
+            if !has_chunk(checkpoint, part, blob, chunk).await? {
                 return Ok(false);
             }
         }
     }
     Ok(true)
+}
+
+/// The chunks of the part's blob in which a tensor starts.
+fn first_chunks(part: &Part) -> BTreeSet<u32> {
+    let mut chunks = BTreeSet::new();
+    let mut offset = part.header().len() as u64;
+    for tensor in &part.tensors {
+        chunks.insert((offset / CHUNK_BYTES as u64) as u32);
+        offset += tensor.bytes;
+    }
+    chunks
 }
 
 /// Whether every chunk of the checkpoint matches `manifest`. This reads all weights, so it is for local folders.

@@ -50,14 +50,14 @@ pub(super) async fn greet(
 ) -> Result<Offer, MemberError> {
     let mut stream = starting::open(&gossip, peer, PROTOCOL).await.map_err(Box::new)?;
     send(&mut stream, encode_greeting(location.clone(), makes_slices, true)).await?;
-    let frame = hear(&mut stream, GREETING_DEADLINE).await?;
+    let frame = receive(&mut stream, GREETING_DEADLINE).await?;
     let (kept, space_bytes) = match parse(&frame)? {
         Answer::Kept(kept) => (kept, space_in(&frame).ok_or(MemberError::Unexpected)?),
         Answer::Refused(why) => return Err(MemberError::Refused { why }),
         _ => return Err(MemberError::Unexpected),
     };
     send(&mut stream, encode(&Job::Held(known))).await?;
-    let Answer::Kept(held) = parse(&hear(&mut stream, GREETING_DEADLINE).await?)? else {
+    let Answer::Kept(held) = parse(&receive(&mut stream, GREETING_DEADLINE).await?)? else {
         return Err(MemberError::Unexpected);
     };
     let mut lanes = Vec::new();
@@ -74,7 +74,7 @@ impl Member {
     pub async fn hash(&self, hash: Sha256, ranges: Vec<(BlobEntry, Range<u64>)>) -> Result<Sha256, MemberError> {
         let mut stream = self.0.lock().await;
         send(&mut stream, encode(&Job::Hash { state: hash.state(), ranges })).await?;
-        match parse(&hear(&mut stream, HELPER_DEADLINE).await?)? {
+        match parse(&receive(&mut stream, HELPER_DEADLINE).await?)? {
             HashReply::State(state) => Ok(Sha256::resume(&state)?),
             HashReply::Refused(why) => Err(MemberError::Refused { why }),
         }
@@ -92,11 +92,11 @@ pub(super) async fn ask_for(
     send(stream, encode(&job)).await?;
     let sizes = Vec::from_iter(parts.iter().map(|part| part.header().len() as u64 + part.data_bytes()));
     let mut pulled = Vec::new();
-    let mut untold = sizes.iter().sum::<u64>();
+    let mut unreported_bytes = sizes.iter().sum::<u64>();
     let began = Instant::now();
-    let limit = BATCH_DEADLINE + Duration::from_secs(untold / PULL_BYTES_S_MIN);
+    let limit = BATCH_DEADLINE + Duration::from_secs(unreported_bytes / PULL_BYTES_S_MIN);
     while let Some((part, &bytes)) = parts.get(pulled.len()).zip(sizes.get(pulled.len())) {
-        let frame = hear(stream, HELPER_DEADLINE).await?;
+        let frame = receive(stream, HELPER_DEADLINE).await?;
         if let Some(message) = wait_in(&frame) {
             waits(message);
         }
@@ -105,8 +105,8 @@ pub(super) async fn ask_for(
                 return Err(MemberError::Late { part: part.kind.clone(), limit });
             }
             Answer::Came(more) => {
-                came(more.min(untold));
-                untold = untold.saturating_sub(more);
+                came(more.min(unreported_bytes));
+                unreported_bytes = unreported_bytes.saturating_sub(more);
             }
             Answer::Pulled(slices) if slices.exact.bytes == bytes && has_lengths_of(part, &slices) => {
                 pulled.push(slices)
@@ -119,7 +119,7 @@ pub(super) async fn ask_for(
             Answer::Kept(_) => return Err(MemberError::Unexpected),
         }
     }
-    came(untold);
+    came(unreported_bytes);
     Ok(pulled)
 }
 
@@ -128,7 +128,7 @@ pub(super) async fn send(stream: &mut FrameStream, frame: Frame) -> Result<(), M
     Ok(sent.map_err(Box::new)?)
 }
 
-async fn hear(stream: &mut FrameStream, deadline: Duration) -> Result<Frame, MemberError> {
+async fn receive(stream: &mut FrameStream, deadline: Duration) -> Result<Frame, MemberError> {
     let frame = timeout(deadline, stream.recv()).await.map_err(|_| MemberError::TimedOut)?;
     frame.map_err(Box::new)?.ok_or(MemberError::Closed)
 }

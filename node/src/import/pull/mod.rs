@@ -90,11 +90,15 @@ pub(crate) async fn pull_until(
     context.locate(importer, location, &checkpoint);
     context.resolve_aliases(importer, location, &checkpoint);
     let movable = context.movable_alias.clone();
-    let model = match location.is_ladder() {
-        true if checkpoint.decoder().is_none() => return Err(ImportError::at(location, ImportError::EmbedderLadder)),
-        false if checkpoint.decoder().is_none() => Box::pin(pull_embedder(importer, checkpoint, context, turn)).await?,
-        true => Box::pin(ladder::pull(importer, location, checkpoint, context, until, turn)).await?,
-        false => pull_checkpoint(importer, location, checkpoint, context, until, turn).await?,
+    let model = if checkpoint.decoder().is_none() {
+        if location.is_ladder() {
+            return Err(ImportError::at(location, ImportError::EmbedderLadder));
+        }
+        Box::pin(pull_embedder(importer, checkpoint, context, turn)).await?
+    } else if location.is_ladder() {
+        Box::pin(ladder::pull(importer, location, checkpoint, context, until, turn)).await?
+    } else {
+        pull_checkpoint(importer, location, checkpoint, context, until, turn).await?
     };
     debug!(after = ?began.elapsed(), "the model is registered");
     if let Some(name) = &name {
@@ -110,7 +114,8 @@ pub(crate) async fn pull_until(
 
 /// The location to record. `None` for a local path, because other machines cannot read it.
 fn source_of(checkpoint: &CloudCheckpoint) -> Option<String> {
-    Some(checkpoint.location()).filter(|location| location.folder().is_none()).map(ToString::to_string)
+    let location = checkpoint.location();
+    location.folder().is_none().then(|| location.to_string())
 }
 
 /// The exact blob of each part of `checkpoint`. Empty if `manifest` has other parts.

@@ -205,6 +205,7 @@ impl Driver {
                 let occupancy = (!machine.is_settled()).then(|| machine.occupancy(&states));
                 (action, occupancy, machine, states)
             };
+            // The decision may run on another thread, so it takes the machine and the engine states and returns them.
             let (action, occupancy): (Action, _);
             (action, occupancy, machine, engines) = scale::run(experts_to_visit, decide).await;
             self.node.claim_preloaded(&action, |index| self.engine(index)).await;
@@ -220,13 +221,14 @@ impl Driver {
             }
             self.interrupt.send_replace(false);
             let is_resting = matches!(action, Action::Wait(time) if time > super::RETRY);
-            let is_pressed = || *offer.allowance().borrow() != Allowance::default();
+            let is_under_pressure = || *offer.allowance().borrow() != Allowance::default();
             let has_work =
-                || !is_resting || is_pressed() || loaded.stopped().is_some() || loaded.has_unreadable_trunk();
+                || !is_resting || is_under_pressure() || loaded.stopped().is_some() || loaded.has_unreadable_trunk();
             let mut running =
                 Box::pin(self.carry_out(action).instrument(info_span!("epoch", epoch = %view.mesh().epoch())));
             let ended = loop {
-                let lent = async { accounts.wait_for(|it| it.reserve(self.lease.id) != reserve).await.is_ok() };
+                let reserve_changed =
+                    async { accounts.wait_for(|it| it.reserve(self.lease.id) != reserve).await.is_ok() };
                 tokio::select! {
                     biased;
                     ended = &mut running => break ended,
@@ -234,7 +236,7 @@ impl Driver {
                     Ok(()) = allowance.changed() => {}
                     Ok(()) = adapters.changed() => {}
                     Ok(()) = leases.changed() => {}
-                    true = lent => {}
+                    true = reserve_changed => {}
                     () = pace.sleep(OBSERVE_PERIOD, has_work) => {}
                 }
                 let around = self.surroundings(log_changes);

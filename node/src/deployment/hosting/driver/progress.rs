@@ -47,10 +47,12 @@ impl Driver {
             let began = Instant::now();
             let count = self.count();
             pause = (began.elapsed() * PAUSE_PER_COUNT).clamp(COUNT_PERIOD, 4 * COUNT_PERIOD);
-            let is_transferring =
-                std::mem::replace(&mut arrived, count.arrived) < count.arrived || count.has_partial_blob;
+            let is_transferring = count.arrived > arrived || count.has_partial_blob;
+            arrived = count.arrived;
             let (what, done) = if is_transferring { (TRANSFERRING, count.here) } else { (LOADING, count.loaded) };
-            if let Some(task) = task.as_ref().filter(|_| !is_ladder || count.loaded < count.all) {
+            if let Some(task) = &task
+                && (!is_ladder || count.loaded < count.all)
+            {
                 task.set(what, done, count.all);
             }
             // An earlier failure is cleared once weights arrive again.
@@ -68,9 +70,9 @@ impl Driver {
 
     /// Records how many of the assigned bytes are loaded, on disk or received.
     pub(super) fn count(&self) -> Count {
-        let (node, held, Ok(meta)) = (&self.node, self.node.loaded.held(), self.meta()) else {
-            return Count::default();
-        };
+        let node = &self.node;
+        let held = node.loaded.held();
+        let Ok(meta) = self.meta() else { return Count::default() };
         // Count the manifest and the model's files as present, since `meta` was built from them.
         let files = meta.manifest_bytes + meta.manifest.files.iter().map(|file| file.blob.bytes).sum::<u64>();
         let loaded = files + self.trunk_bytes_read.load(Ordering::Relaxed);
@@ -91,17 +93,13 @@ impl Driver {
             }
         }
         let mut unsliced = 0;
-        for (expert, precision) in &steps::assigned_to(&node.view.mesh(), meta.id, node.view.node()).unwrap_or_default()
-        {
+        let assigned = steps::assigned_to(&node.view.mesh(), meta.id, node.view.node()).unwrap_or_default();
+        for (expert, precision) in &assigned {
             // A ladder counts as loaded once it serves at any rung. Upgrading it is background work.
             let precision = if meta.sizes.is_ladder() { held.get(expert).unwrap_or(&Precision::Q4) } else { precision };
             let is_held = held.get(expert) == Some(precision);
-            match meta
-                .manifest
-                .experts
-                .get(expert)
-                .and_then(|slices| meta.sizes.rungs().nesting().blobs(slices, *precision))
-            {
+            let slices = meta.manifest.experts.get(expert);
+            match slices.and_then(|slices| meta.sizes.rungs().nesting().blobs(slices, *precision)) {
                 Some(blobs) => blobs.into_iter().for_each(|(_, blob)| add(blob, is_held, is_held)),
                 None => unsliced += meta.sizes.expert_bytes(*expert, *precision),
             }

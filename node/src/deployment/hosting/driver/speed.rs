@@ -65,9 +65,9 @@ impl Driver {
     fn next_benchmark(&self) -> Option<Hosted> {
         let known = self.node.loaded.remembered().speeds;
         self.node.loaded.hosted().into_iter().find(|Hosted { device, engine, .. }| {
-            (engine.speed().is_none() && engine.activity().batches > BATCHES_UNMEASURED_MAX)
-                || (known.get(device).is_some_and(Benchmark::needs_repeat)
-                    && benchmark::fits(resident_bytes(), self.node.limits.memory_bytes))
+            let is_unmeasured = engine.speed().is_none() && engine.activity().batches > BATCHES_UNMEASURED_MAX;
+            let needs_repeat = known.get(device).is_some_and(Benchmark::needs_repeat);
+            is_unmeasured || (needs_repeat && benchmark::fits(resident_bytes(), self.node.limits.memory_bytes))
         })
     }
 

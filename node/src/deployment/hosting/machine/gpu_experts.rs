@@ -30,8 +30,9 @@ impl GpuExperts {
             return None;
         }
         let fixed_bytes = sizes.fixed_bytes_with(kv_tokens, limits.kv, trunk);
+        let (_, gpu_bytes) = limits.fixed_budget();
         // Even with slab fragmentation, experts take less than twice their size.
-        let bytes = limits.fixed_budget().1.saturating_sub(fixed_bytes).min(2 * sizes.experts_bytes(Precision::Exact));
+        let bytes = gpu_bytes.saturating_sub(fixed_bytes).min(2 * sizes.experts_bytes(Precision::Exact));
         // `sizes` may list experts of other layers, which are not worth any slots.
         let layers = role.layers(sizes.spec());
         let own_bytes = sizes.of_range(layers.clone()).experts_bytes(limits.experts.highest());

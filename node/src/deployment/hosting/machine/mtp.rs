@@ -24,12 +24,11 @@ impl DeviceView<'_> {
     }
 
     pub fn load_mtp(&self, downloads: bool) -> Option<Action> {
-        let (machine, Mtp::Needs(bytes)) = (self.machine, self.engine.mtp) else { return None };
-        let is_due = self.is_placed && machine.fault.is_none() && !machine.is_shedding();
-        (is_due && self.has_spare(bytes + self.calibration_bytes())).then_some(Action::LoadMtp {
-            index: self.index,
-            bytes,
-            downloads,
-        })
+        let Mtp::Needs(bytes) = self.engine.mtp else { return None };
+        let is_due = self.is_placed && self.machine.fault.is_none() && !self.machine.is_shedding();
+        if !is_due || !self.has_spare(bytes + self.calibration_bytes()) {
+            return None;
+        }
+        Some(Action::LoadMtp { index: self.index, bytes, downloads })
     }
 }

@@ -11,14 +11,30 @@ pub(super) struct Settled {
     is_shedding: bool,
 }
 
-type EngineSummary = ([u64; 3], [usize; 5]);
+/// The counters of an engine that can affect a pass.
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct EngineSummary {
+    ledger_bytes: u64,
+    cache_bytes: u64,
+    batches: u64,
+    held_experts: usize,
+    paged_experts: usize,
+    kv_tokens: usize,
+    pages_used: usize,
+    pages_cached: usize,
+}
 
 fn summary(engine: &EngineState) -> EngineSummary {
-    let EngineState { ledger, pool, held, paged, cache_bytes, kv_tokens, .. } = engine;
-    (
-        [ledger.total(), *cache_bytes, pool.batches],
-        [held.len(), paged.len(), *kv_tokens, pool.pages_used, pool.pages_cached],
-    )
+    EngineSummary {
+        ledger_bytes: engine.ledger.total(),
+        cache_bytes: engine.cache_bytes,
+        batches: engine.pool.batches,
+        held_experts: engine.held.len(),
+        paged_experts: engine.paged.len(),
+        kv_tokens: engine.kv_tokens,
+        pages_used: engine.pool.pages_used,
+        pages_cached: engine.pool.pages_cached,
+    }
 }
 
 impl Settled {
@@ -28,7 +44,8 @@ impl Settled {
 
     pub fn holds(&self, around: &Surroundings, engines: &[EngineState], is_shedding: bool) -> bool {
         let counts = |it: &Surroundings| [it.disk_changes, it.leased_bytes, it.unleased_bytes, it.adapter_bytes_loaded];
-        (counts(&self.around), self.is_shedding) == (counts(around), is_shedding)
+        counts(&self.around) == counts(around)
+            && self.is_shedding == is_shedding
             && self.around.facts.has_same_offers(&around.facts)
             && self.engines.iter().copied().eq(engines.iter().map(summary))
     }
