@@ -84,22 +84,24 @@ impl Hashed {
             announced.fill(None);
         }
         let mut known = context.known.iter().map(|model| &model.meta);
-        let same = known.find(|meta| meta.manifest.source().same_content(&source));
+        let same_model = known.find(|meta| meta.manifest.source().same_content(&source));
         for meta in context.known.iter().map(|model| &model.meta) {
             // Entries from a manifest of an older format are not valid in a new one, so adopt them only for the same
             // model.
-            if meta.manifest.format == FORMAT || same.is_some_and(|same| same.id == meta.id) {
+            if meta.manifest.format == FORMAT || same_model.is_some_and(|same| same.id == meta.id) {
                 adopt_slices(blobs, &mut manifest, &announced, &meta.manifest);
             }
         }
         let missing_bytes = slices::resume(blobs, &mut manifest, &announced);
         // A model of an earlier release whose manifest is lost can be recognized only by its slices, so those cannot be
         // deferred.
-        let is_new = context.lost.is_empty() && same.is_none_or(|same| state.record(same.id).details.awaits_slices());
+        let is_new =
+            context.lost.is_empty() && same_model.is_none_or(|same| state.record(same.id).details.awaits_slices());
         let is_local = || source.slices().all(|slices| blobs.has(&slices.exact.id));
         // When replacing a sliced version, slice now: peers keep only the old slices that the new manifest lists.
-        let old = context.predecessor().filter(|_| same.is_none());
-        let replaces_slices = old.is_some_and(|old| old.meta.manifest.slices().any(|slices| slices.base.is_some()));
+        let predecessor = context.predecessor().filter(|_| same_model.is_none());
+        let replaces_slices =
+            predecessor.is_some_and(|old| old.meta.manifest.slices().any(|slices| slices.base.is_some()));
         let slices_later = until != Until::Complete
             && !replaces_slices
             && is_new
@@ -125,20 +127,22 @@ impl Hashed {
         }
         // A model imported by an earlier release keeps its manifest, because the model's id is the hash of that
         // manifest.
-        if let Some(earlier) = same.filter(|same| same.id != source_id) {
+        if let Some(earlier) = same_model.filter(|same| same.id != source_id) {
             manifest.clone_from(&earlier.manifest);
         }
         files::hashed(&files).try_for_each(|(_, bytes)| put(blobs, bytes))?;
         let stored = put_manifest(blobs, &manifest)?;
+        // The model's id is the hash of its `own` manifest. If that is not `stored`, then `stored` is attached to it.
         let is_own = stored.id == source_id || state.models.contains_key(&stored.id) || manifest.format != FORMAT;
         let own = if is_own { stored } else { put_manifest(blobs, &source)? };
         let built = ModelMeta::build(own.id, manifest, stored.bytes, &files, Some(text));
         let meta = built.map_err(ImportError::Metadata)?;
 
-        let old = old.filter(|_| !state.models.contains_key(&own.id));
+        let replaced = predecessor.filter(|_| !state.models.contains_key(&own.id));
         // The calibration is still valid for identical weights, and reusing it keeps the plan unchanged.
         let weights = |meta: &ModelMeta| Vec::from_iter(meta.manifest.slices().map(|slices| slices.exact.id));
-        let inherited = old.filter(|old| weights(&old.meta) == weights(&meta)).map(|old| state.record(old.meta.id));
+        let inherited =
+            replaced.filter(|old| weights(&old.meta) == weights(&meta)).map(|old| state.record(old.meta.id));
         let is_calibrated = !inherited.unwrap_or(state.record(own.id)).details.gate_energy.is_empty();
         // Under a disk budget, slices may evict the exact weights on other nodes before a deferred calibration reads
         // them.
@@ -166,11 +170,11 @@ impl Hashed {
         details.ladder = ladder;
         details.provenance = context.provenance_of(importer, own.id);
         details.tower = tower.to_log(&state.record(own.id).details);
-        let registered = state.registration(own.id).map(|model| &model.name).or(old.map(|old| &old.name));
-        let name = context.asked.as_ref().or(registered).unwrap_or(&context.called).clone();
+        let existing_name = state.registration(own.id).map(|model| &model.name).or(replaced.map(|old| &old.name));
+        let name = context.asked.as_ref().or(existing_name).unwrap_or(&context.called).clone();
         let model = Model { name, manifest_bytes: own.bytes, ..measured };
         let meta = meta.sized_for(&model, &details);
-        if old.is_some() {
+        if replaced.is_some() {
             context.check_replacement(importer, &meta.sizes)?;
         }
         Ok(Assembled { meta, context: context.clone(), model, details })
@@ -261,7 +265,8 @@ pub(super) async fn amend(
         let is_listed = |name: &str, bytes: &[u8]| manifest.file(name).is_some_and(|blob| blob.id == BlobId::of(bytes));
         let listed = files.into_iter().filter(|(name, bytes)| is_listed(name, bytes)).map(|(_, bytes)| bytes);
         let (encoded, _) = manifest.encode()?;
-        listed.chain([encoded]).filter(|bytes| !blobs.has(&BlobId::of(bytes))).try_for_each(|bytes| put(&blobs, &bytes))
+        let mut lost = listed.chain([encoded]).filter(|bytes| !blobs.has(&BlobId::of(bytes)));
+        lost.try_for_each(|bytes| put(&blobs, &bytes))
     })
     .await?;
     // Registering a model that was removed meanwhile would bring it back.
@@ -310,9 +315,10 @@ pub(super) fn adopt_slices(blobs: &Blobs, manifest: &mut Manifest, announced: &[
 /// Disk space reserved for the pending slices of this node's earlier imports.
 pub(super) fn promised_bytes(importer: &Importer, except: Option<ModelId>) -> u64 {
     let state = importer.view.mesh();
-    let open = state.models.iter().filter(|(id, record)| Some(**id) != except && record.details.awaits_slices());
-    let open = open.filter_map(|(_, record)| record.details.preparation.as_deref());
-    open.filter(|it| it.importer == importer.view.node()).flat_map(|it| it.slice_bytes().flatten().flatten()).sum()
+    let unsliced = state.models.iter().filter(|(id, record)| Some(**id) != except && record.details.awaits_slices());
+    let preparations = unsliced.filter_map(|(_, record)| record.details.preparation.as_deref());
+    let own = preparations.filter(|preparation| preparation.importer == importer.view.node());
+    own.flat_map(|preparation| preparation.slice_bytes().flatten().flatten()).sum()
 }
 
 /// Evicts spare weights of models other than `own`, if that makes `bytes` of slices fit. Blocks.

@@ -77,7 +77,8 @@ pub(crate) async fn brought(importer: &Importer) -> Vec<String> {
             *fate == Fate::Kept && manifest.is_some_and(|manifest| has_weights(&manifest, &node.blobs))
         });
         let aliases = records::brought_names(&node.data, &node.view.unscoped().mesh());
-        models.into_iter().map(|(_, record, _)| record.name).chain(aliases.into_iter().map(|(_, name)| name)).collect()
+        let model_names = models.into_iter().map(|(_, record, _)| record.name);
+        model_names.chain(aliases.into_iter().map(|(_, name)| name)).collect()
     })
     .await
 }
@@ -159,7 +160,8 @@ async fn restorable(importer: &Importer, log: &MeshState) -> Vec<Found> {
     found.retain(|model| {
         let is_purged = purged.contains(&model.id);
         let is_registered = log.ids().any(|(id, _)| id == model.id || model.attached.is_some_and(|it| it.id == id));
-        !is_registered && !is_purged && (is_first || model.experts + model.trunk > 0)
+        let has_parts = model.experts + model.trunk > 0;
+        !is_registered && !is_purged && (is_first || has_parts)
     });
     found
 }
@@ -184,7 +186,8 @@ async fn restore_next(
     };
     tried.insert(id);
     let record = records::read(&importer.data, id);
-    let name = name.unwrap_or_else(|| free_name(&log, id, record.as_ref().map_or(NAME, |record| record.name.as_str())));
+    let recorded_name = record.as_ref().map_or(NAME, |record| record.name.as_str());
+    let name = name.unwrap_or_else(|| free_name(&log, id, recorded_name));
     let allowed = log.check_registration(id, &name);
     allowed.map_err(|refusal| RestoreError::Name(ChangeError::Refused(refusal)))?;
     let _tracker = importer.blobs.track();
@@ -205,7 +208,9 @@ async fn restore_next(
         if record.source.is_some() {
             model.source.clone_from(&record.source);
             details.provenance.clone_from(&record.provenance);
-            details.provenance.iter_mut().for_each(|provenance| provenance.replaces = None);
+            if let Some(provenance) = &mut details.provenance {
+                provenance.replaces = None;
+            }
         }
     }
     details.files = files.map_err(RestoreError::ExtraFiles)?;
@@ -283,11 +288,11 @@ async fn prepare_chat_model(
         details.preparation = Some(Preparation::new(importer.view.node(), &announced).into());
         importer.registry.obtain_with(id, model, details, &[]).await.map_err(Box::new)?;
     }
-    let asker = importer.clone();
-    let called = model.name.clone();
+    let node = importer.clone();
+    let name = model.name.clone();
     // Restore the model even if it does not fit: nothing has to be downloaded, and registering it protects its weights
     // from deletion.
-    if let Err(why) = run_blocking(move || check_fit(&asker, &called, &meta.sizes, true)).await {
+    if let Err(why) = run_blocking(move || check_fit(&node, &name, &meta.sizes, true)).await {
         warn!("{why}");
         notes.push(format!("{NOTE}{why}"));
     }
@@ -297,9 +302,8 @@ async fn prepare_chat_model(
 /// The lengths of the missing slices, if the log was lost before the model was sliced and all its exact weights are on
 /// this disk.
 fn missing_slices(blobs: &Blobs, meta: &ModelMeta) -> Option<Vec<SliceBytes>> {
-    if meta.manifest.format != coel_store::manifest::FORMAT
-        || meta.manifest.slices().any(|slices| slices.base.is_some())
-    {
+    let is_sliced = meta.manifest.slices().any(|slices| slices.base.is_some());
+    if meta.manifest.format != coel_store::manifest::FORMAT || is_sliced {
         return None;
     }
     let each = kinds(&meta.manifest).into_iter().zip(meta.manifest.slices());

@@ -24,8 +24,14 @@ pub(super) fn kept_or(
 ) -> Result<Registration, WorkError> {
     let Some(file) = FOLDER.get().map(|folder| folder.join(model.to_string())) else { return measure() };
     // If another process is still writing the file, it fails to decode, and the model is measured again.
-    match fs::read(&file).ok().and_then(|bytes| cbor::from_slice::<Registration>(&bytes, bytes.len()).ok()) {
-        Some(kept) => Ok(kept),
-        None => measure().inspect(|measured| _ = cbor::to_vec(measured).map(|bytes| fs::write(file, bytes))),
+    if let Ok(bytes) = fs::read(&file)
+        && let Ok(cached) = cbor::from_slice::<Registration>(&bytes, bytes.len())
+    {
+        return Ok(cached);
     }
+    let measured = measure()?;
+    if let Ok(bytes) = cbor::to_vec(&measured) {
+        let _ = fs::write(file, bytes);
+    }
+    Ok(measured)
 }

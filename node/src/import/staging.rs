@@ -79,12 +79,12 @@ pub(super) struct IncomingVersion {
 
 impl IncomingVersion {
     async fn open(node: Importer, greeting: Frame) -> Result<(Self, Stager), StagingError> {
-        let (old, slot) = greeting.header.split_first_chunk().ok_or(StagingError::NoModel)?;
-        let old = ModelId(*old);
-        let slot = Precision::ALL.into_iter().find(|it| *slot == [*it as u8]);
+        let (id_bytes, slot_bytes) = greeting.header.split_first_chunk().ok_or(StagingError::NoModel)?;
+        let old = ModelId(*id_bytes);
+        let slot = Precision::ALL.into_iter().find(|precision| *slot_bytes == [*precision as u8]);
         // Load the old manifest from disk, since a node that has just started may not have read it yet. A node without
         // that manifest has none of the old weights.
-        let before = match node.view.mesh().registration(old) {
+        let old_meta = match node.view.mesh().registration(old) {
             Some(registered) => node.registry.obtain(old, registered, &[]).await.ok(),
             None => None,
         };
@@ -102,7 +102,8 @@ impl IncomingVersion {
             let has = |blob: &BlobEntry| blobs.has(&blob.id) && fetcher.has(blob);
             // The log has an encoder's manifest, so that is not copied.
             let is_encoder = new.architecture == EncoderEntry::PART;
-            let old_manifest = if is_encoder { encoder.as_ref() } else { before.as_ref().map(|it| &*it.manifest) };
+            let old_manifest =
+                if is_encoder { encoder.as_ref() } else { old_meta.as_ref().map(|meta| &*meta.manifest) };
             let old_manifest = old_manifest.unwrap_or(&new);
             let old_rung = slot.map(|slot| {
                 let rung_blobs = old_manifest.slices().filter_map(|slices| slices.at(slot)?.pop());
@@ -195,7 +196,7 @@ async fn greet(importer: &Importer, node: NodeId, greeting: &Frame) -> Result<(O
     loop {
         let peer = view.mesh().members.get(&node).and_then(|member| ids::peer_id(&member.peer));
         let Some(peer) = peer.filter(|_| !view.down().contains(&node)) else { return absent("it is down") };
-        let is_last = began.elapsed() > GREETING_RETRY;
+        let is_last_attempt = began.elapsed() > GREETING_RETRY;
         let cause = match starting::open(view.gossip(), peer, PROTOCOL).await {
             Ok(mut stream) => match exchange(&mut stream, greeting).await {
                 Ok(stager) => return Ok((Some(Link::Member(stream.into())), stager)),
@@ -204,7 +205,7 @@ async fn greet(importer: &Importer, node: NodeId, greeting: &Frame) -> Result<(O
             Err(OpenError::Unsupported { .. }) => return absent("it runs an earlier release"),
             Err(error) => LinkError::Open(Box::new(error)),
         };
-        if is_last && !view.down().contains(&node) {
+        if is_last_attempt && !view.down().contains(&node) {
             return Err(StagingError::Unanswered { node: view.mesh().labels().of(node), cause });
         }
         sleep(POLL).await;
@@ -266,8 +267,8 @@ pub(super) async fn stage(
     let greeting = Frame::new(bytes::Bytes::from(header), new.encode()?.0);
     let mut links = BTreeMap::<NodeId, Option<Link>>::new();
     let mut members = BTreeMap::<NodeId, Stager>::new();
-    let mut total = 0;
-    let mut _earlier = Vec::new();
+    let mut total_bytes = 0;
+    let mut _earlier_links = Vec::new();
     let mut told = BTreeSet::new();
     loop {
         let state = importer.view.mesh();
@@ -301,18 +302,25 @@ pub(super) async fn stage(
                 return Err(StagingError::TooFewCopies { why: explain(&node).unwrap_or_default() }.into());
             }
             // A member's share may have grown during the copy, so repeat until a round finds nothing missing.
-            StagingStep::Register if total > 0 => {
+            StagingStep::Register if total_bytes > 0 => {
                 // The earlier links keep the blobs pinned meanwhile.
-                _earlier = Vec::from_iter(links.extract_if(.., |node, _| members[node].fault.is_none()));
-                total = 0;
+                _earlier_links = Vec::from_iter(links.extract_if(.., |node, _| members[node].fault.is_none()));
+                total_bytes = 0;
                 continue;
             }
             StagingStep::Register => return Ok(links.into_values().flatten().collect()),
         }
-        let missing =
-            members.values().filter(|it| it.fault.is_none()).map(|it| it.missing_bytes).fold(0, u64::saturating_add);
-        total = missing.max(total);
-        turn.set("copying the new version to the nodes that have the old one, bytes", total - missing, total);
+        let missing_bytes = members
+            .values()
+            .filter(|stager| stager.fault.is_none())
+            .map(|stager| stager.missing_bytes)
+            .fold(0, u64::saturating_add);
+        total_bytes = missing_bytes.max(total_bytes);
+        turn.set(
+            "copying the new version to the nodes that have the old one, bytes",
+            total_bytes - missing_bytes,
+            total_bytes,
+        );
         let mut polls = Vec::new();
         for ((node, link), stager) in links.iter_mut().zip(members.values_mut()) {
             polls.push(poll(importer, *node, &greeting, link, stager));

@@ -56,7 +56,9 @@ impl Q8Gain {
         let replicas = &state.placement()?.replicas;
         let is_default =
             (settings.bounds, settings.preference) == (Bounds::AUTO, Preference::Exact) && settings.frozen.is_none();
-        if !is_default || replicas.values().flat_map(|hosts| hosts.values()).any(|it| it.precision != Exact) {
+        let are_experts_exact =
+            || replicas.values().flat_map(|hosts| hosts.values()).all(|replica| replica.precision == Exact);
+        if !is_default || !are_experts_exact() {
             return None;
         }
         let round_trip_s = |node: &NodeId| round_trips_us.get(node).map_or(0.0, |us| *us as f64 / 1e6);
@@ -78,12 +80,12 @@ impl Q8Gain {
                 [bytes(Exact) as f64 / exact_bytes_s, bytes(Q8) as f64 / bytes_s]
             };
             // One remote call for each layer that has experts on other nodes.
-            let calls: BTreeMap<_, _> = replicas
+            let remote_calls: BTreeMap<_, _> = replicas
                 .iter()
                 .filter(|(expert, hosts)| hop.range().contains(&expert.layer) && !hosts.contains_key(&hop.node))
                 .filter_map(|(expert, hosts)| Some((expert.layer, hosts.keys().next()?)))
                 .collect();
-            let network_s: f64 = calls.into_values().chain([&hop.node]).map(round_trip_s).sum();
+            let network_s: f64 = remote_calls.into_values().chain([&hop.node]).map(round_trip_s).sum();
             let kv_bytes = |tokens| sizes.kv_bytes(tokens, offer.kv.unwrap_or(KvPrecision::F32));
             Some(Cost {
                 trunk_s: seconds(&|at| sizes.trunk_bytes_read(at)),
@@ -94,7 +96,9 @@ impl Q8Gain {
                     + kv_bytes(2 * CONTEXT_TOKENS).saturating_sub(kv_bytes(CONTEXT_TOKENS)) as f64 / exact_bytes_s,
             })
         };
-        Self::from_costs(&status.route.iter().map(cost).collect::<Option<Vec<_>>>()?, state.members.len() > 1)
+        let costs = status.route.iter().map(cost).collect::<Option<Vec<_>>>()?;
+        let has_peers = state.members.len() > 1;
+        Self::from_costs(&costs, has_peers)
     }
 
     fn from_costs(stages: &[Cost], has_peers: bool) -> Option<Self> {

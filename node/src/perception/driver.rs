@@ -55,10 +55,10 @@ impl Source {
         match self {
             Self::Measured(sensor, estimator, memories) => {
                 let commands_bytes = sensor.count_as_own(training.processes());
-                let asked: Vec<_> = gpus.iter().filter(|_| asks_gpus).map(|(device, _)| *device).collect();
-                let (readings, answers) = sensor.read(&asked);
+                let queried: Vec<_> = gpus.iter().filter(|_| asks_gpus).map(|(device, _)| *device).collect();
+                let (readings, gpu_memories) = sensor.read(&queried);
                 if asks_gpus {
-                    *memories = answers;
+                    *memories = gpu_memories;
                 }
                 training.set_spare_bytes(spare_bytes(&readings, usage.host_bytes));
                 // Training is evicted under pressure, so its memory counts as available to serving.
@@ -92,8 +92,8 @@ pub(crate) async fn run(handles: PerceptionHandles) {
     let cpu_threads = compute_threads();
     let mut is_idle = false;
     // The bytes in use on each GPU when the GPUs were last queried.
-    let mut asked = Vec::new();
-    let mut asked_at = Instant::now();
+    let mut gpu_bytes_at_query = Vec::new();
+    let mut queried_at = Instant::now();
     loop {
         let models = deployments.all();
         let NodeUsage { mut usage, gpus, budgets } = node_usage(deployments.broker().limits(), &models, cpu_threads);
@@ -103,14 +103,16 @@ pub(crate) async fn run(handles: PerceptionHandles) {
         let budget_bytes = usage.host_budget_bytes.saturating_add(usage.gpu_budget_bytes);
         let on_gpus: Vec<_> = gpus.iter().map(|(device, usage)| (*device, usage.gpu_bytes)).collect();
         let headroom;
-        if is_idle && on_gpus == asked && (gpus.is_empty() || asked_at.elapsed() < IDLE_GPU_PERIOD) {
+        let can_reuse_gpu_readings =
+            is_idle && on_gpus == gpu_bytes_at_query && (gpus.is_empty() || queried_at.elapsed() < IDLE_GPU_PERIOD);
+        if can_reuse_gpu_readings {
             // This reads only the kernel's counters, so it can run inline.
             headroom = source.sample(usage, &gpus, &training, false);
         } else {
             let load = training.clone();
             (headroom, source) = run_blocking(move || (source.sample(usage, &gpus, &load, true), source)).await;
-            asked = on_gpus;
-            asked_at = Instant::now();
+            gpu_bytes_at_query = on_gpus;
+            queried_at = Instant::now();
         }
         let Headroom { status, critical } = headroom;
         if critical && training.evict() {
@@ -171,7 +173,8 @@ fn node_usage(whole: Limits, models: &[Deployment], cpu_threads: usize) -> NodeU
     // Unless a single model has the whole budget, use at least the node's total. The governor's limit is a fraction of
     // this budget, so it must not change whenever a model is loaded.
     let has_share = |model: &Deployment| model.offer.basis().is_some_and(|basis| basis.share_bytes.is_some());
-    if budgets.iter().flatten().count() != 1 || models.iter().any(has_share) {
+    let one_model_has_whole_budget = budgets.iter().flatten().count() == 1 && !models.iter().any(has_share);
+    if !one_model_has_whole_budget {
         let (whole, _) = device_usage(&whole, None, cpu_threads);
         all.host_budget_bytes = all.host_budget_bytes.max(whole.host_budget_bytes);
         all.gpu_budget_bytes = all.gpu_budget_bytes.max(whole.gpu_budget_bytes);
@@ -198,10 +201,8 @@ fn sum(one: Usage, other: Usage, cpu_threads: usize) -> Usage {
 fn device_usage(limits: &Limits, engine: Option<&Engine>, cpu_threads: usize) -> (Usage, Option<Device>) {
     let on_gpu = engine.filter(|engine| matches!(engine.device(), Device::Cuda(_) | Device::Vulkan(_)));
     if on_gpu.is_none() && limits.vram_bytes.is_none() {
-        return (
-            Usage::new(limits.memory_bytes, engine.map_or(0, |engine| engine.memory().total()), cpu_threads),
-            None,
-        );
+        let host_bytes = engine.map_or(0, |engine| engine.memory().total());
+        return (Usage::new(limits.memory_bytes, host_bytes, cpu_threads), None);
     }
     let ledger = on_gpu.map(|engine| engine.memory());
     // With CPU offload, GPU memory for experts is allocated up front, so count the unfilled part as used too.

@@ -171,8 +171,10 @@ impl ModelTraining<'_> {
                 let blobs = self.node.blobs.clone();
                 let id = entry.id;
                 let read = run_blocking(move || blobs.read_chunk(&id, chunk)).await;
-                let read = read.ok().filter(|bytes| entry.chunk_matches(chunk, bytes));
-                link.send_message(read.ok_or_else(|| Fault::Lost(format!("{} changed on disk", part.what)))?).await?;
+                let Some(verified) = read.ok().filter(|bytes| entry.chunk_matches(chunk, bytes)) else {
+                    return Err(Fault::Lost(format!("{} changed on disk", part.what)));
+                };
+                link.send_message(verified).await?;
             }
         }
         Ok(())
@@ -244,11 +246,12 @@ impl ModelTraining<'_> {
             ModelState::Removing => Err(Fault::Failed("the model is being removed".into())),
             ModelState::Loaded => Ok(()),
             _ if !view.mesh().models.contains_key(&model) => Err(Fault::Failed("the model has been removed".into())),
-            _ => Err(match run_blocking(move || view.why_not_loadable(model)).await {
-                Some(why) if self.node.view.down().is_empty() => Fault::Failed(why),
+            _ => match run_blocking(move || view.why_not_loadable(model)).await {
+                Some(why) if self.node.view.down().is_empty() => Err(Fault::Failed(why)),
                 // Retryable, so that a run survives the restart of a node.
-                why => Fault::Lost(why.unwrap_or_else(|| self.deployment.readiness.of_loaded().to_string())),
-            }),
+                Some(why) => Err(Fault::Lost(why)),
+                None => Err(Fault::Lost(self.deployment.readiness.of_loaded().to_string())),
+            },
         }
     }
 
@@ -281,11 +284,8 @@ impl ModelTraining<'_> {
                 let each = refusals.iter().map(|(node, why)| format!("node {}: {why}", labels.of(*node)));
                 let why = each.collect::<Vec<_>>().join("; ");
                 let may_return = |node, _| !matches!(refusals.get(&node), Some(Fault::Failed(_)));
-                return Err(if self.route(&deployed, may_return).is_ok() {
-                    Fault::Lost(why)
-                } else {
-                    Fault::Failed(why)
-                });
+                let is_retryable = self.route(&deployed, may_return).is_ok();
+                return Err(if is_retryable { Fault::Lost(why) } else { Fault::Failed(why) });
             }
         };
         // The job's precision, or else the one at which the node at this end of the route serves `layer`.
@@ -309,7 +309,9 @@ impl ModelTraining<'_> {
     fn route(&self, deployed: &Topology, takes: impl Fn(NodeId, bool) -> bool) -> Result<Ranges, NoRoute> {
         let mut topology = deployed.clone();
         let now = Instant::now();
-        topology.stages.iter_mut().for_each(|stage| stage.is_usable = takes(stage.hop.slot.node, stage.is_usable));
+        for stage in &mut topology.stages {
+            stage.is_usable = takes(stage.hop.slot.node, stage.is_usable);
+        }
         let mut entry = Entry::new(self.node.view.node(), Settings::default());
         entry.update(topology, now);
         let route = entry.route(now)?;

@@ -125,8 +125,8 @@ impl ModelTraining<'_> {
         self.check_allowed()?;
         let meta = self.meta()?;
         let layers = usize::from(open.layers.start)..usize::from(open.layers.end);
-        let unhashed = self.parts_by_layer(&meta, &open.job)?;
-        let unhashed: Vec<_> = unhashed.get(layers.clone()).unwrap_or_default().iter().flatten().collect();
+        let unhashed_by_layer = self.parts_by_layer(&meta, &open.job)?;
+        let unhashed: Vec<_> = unhashed_by_layer.get(layers.clone()).unwrap_or_default().iter().flatten().collect();
         // List the parts again, from the metadata that has their hashes.
         let meta = self.with_hashes(link, &unhashed).await?;
         let all_layers = self.parts_by_layer(&meta, &open.job)?;
@@ -134,8 +134,8 @@ impl ModelTraining<'_> {
         let own_layers = own_layers.ok_or_else(|| Fault::invalid("the model has no such layers"))?;
         let gate = CloseOnDrop(self.all.runs.admit(open.job.run, open.stages_here, client)?);
 
-        let stored = own_layers.iter().map(|parts| parts.iter().map(StoredPart::of).collect());
-        let stored: Vec<Vec<StoredPart>> = stored.collect::<Result<_, _>>()?;
+        let per_layer = own_layers.iter().map(|parts| parts.iter().map(StoredPart::of).collect());
+        let stored: Vec<Vec<StoredPart>> = per_layer.collect::<Result<_, _>>()?;
         let largest_layer_bytes =
             stored.iter().map(|parts| parts.iter().map(StoredPart::bytes).sum()).max().unwrap_or(0);
         let layer_bytes = lent_bytes(meta.sizes.spec(), largest_layer_bytes);
@@ -171,20 +171,20 @@ impl ModelTraining<'_> {
         );
         info!(client, ?layers, description, "training began");
         let bytes_max = usize::try_from(worker_bytes).map_or(MESSAGE_BYTES_MAX, |bytes| bytes.min(MESSAGE_BYTES_MAX));
-        let answer = async {
+        let serve = async {
             link.during(outcome(started), || Packet::Alive).await?;
             link.send_message(wire::encode(&Ready { description, limit: grant.to_string() })).await?;
             loop {
                 let request = link.recv_message(bytes_max).await?;
-                let (reply, replied) = oneshot::channel();
-                // If the thread has ended, `reply` is dropped, which reports the failure.
-                let _ = calls.send((request, reply));
+                let (reply_sender, replied) = oneshot::channel();
+                // If the thread has ended, `reply_sender` is dropped, which reports the failure.
+                let _ = calls.send((request, reply_sender));
                 let reply = link.during(outcome(replied), || Packet::Alive).await?;
                 link.send_message(reply).await?;
             }
         };
         let ended: Result<Infallible, Fault> = tokio::select! {
-            ended = answer => ended,
+            ended = serve => ended,
             () = evicted.cancelled() => Err(Fault::Lost("the machine ran out of memory, and serving has priority".into())),
             ended = self.follow_serving(&gate.0) => ended,
         };
@@ -232,6 +232,7 @@ impl ModelTraining<'_> {
         let (start, started) = oneshot::channel();
         let nice = self.nice();
         let run = move || {
+            // Declared before the worker, so that it is dropped after it.
             let lease = lease;
             coel_os::priority::lower_to(nice);
             let mut worker = match Worker::new(meta.sizes.spec(), layers, source, device, memory_bytes) {

@@ -145,12 +145,12 @@ fn resume(path: &Path) -> std::io::Result<(File, File, BlobHasher)> {
     let mut file = open(path)?;
     let mut chunks = open(&chunks_path(path))?;
     let mut hasher = BlobHasher::default();
-    let whole = file.metadata()?.len() / CHUNK_BYTES as u64;
-    let mut chunk = vec![0; if whole > 0 { CHUNK_BYTES } else { 0 }];
-    let mut noted = [0; HASH_BYTES];
-    for index in 0..whole as u32 {
+    let complete_chunks = file.metadata()?.len() / CHUNK_BYTES as u64;
+    let mut chunk = vec![0; if complete_chunks > 0 { CHUNK_BYTES } else { 0 }];
+    let mut recorded_hash = [0; HASH_BYTES];
+    for index in 0..complete_chunks as u32 {
         file.read_exact(&mut chunk)?;
-        if chunks.read_exact(&mut noted).is_err() || tree::value(index, &chunk) != noted {
+        if chunks.read_exact(&mut recorded_hash).is_err() || tree::value(index, &chunk) != recorded_hash {
             break;
         }
         hasher.update(&chunk);
@@ -199,7 +199,8 @@ fn note_key(key: &PartKey) -> Vec<u8> {
 
 /// The blobs of a previously imported part. Does not check that their files still exist.
 pub fn import_note(blobs: &Blobs, key: &PartKey) -> Result<Option<Slices>, BlobError> {
-    Ok(blobs.0.index.get(&note_key(key))?.map(|bytes| cbor::from_slice(&bytes, NOTE_BYTES_MAX)).transpose()?)
+    let Some(bytes) = blobs.0.index.get(&note_key(key))? else { return Ok(None) };
+    Ok(Some(cbor::from_slice(&bytes, NOTE_BYTES_MAX)?))
 }
 
 /// Like [`Blobs::keep_draft`] for several drafts, with a single index write.
@@ -317,7 +318,8 @@ impl Blobs {
             match part.slices {
                 NewSlices::None => {}
                 NewSlices::Made(mut drafts) => {
-                    let [base, refine] = [drafts[0].finish(sync)?, drafts[1].finish(sync)?];
+                    let base = drafts[0].finish(sync)?;
+                    let refine = drafts[1].finish(sync)?;
                     self.mark_used([base.id, refine.id]);
                     for (draft, entry) in drafts.iter().zip([&base, &refine]) {
                         self.name(draft, entry, &mut batch, &mut renames)?;

@@ -46,11 +46,14 @@ impl Blobs {
 
     /// Writes to the index and notifies watchers. Every change to a blob's record must go through here.
     pub(super) fn write_index(&self, batch: WriteBatch) -> Result<(), DiskError> {
+        // The key of a blob's record is `B` followed by the blob's id.
         let changed: Vec<_> =
             batch.keys().filter_map(|key| key.strip_prefix(b"B")?.try_into().ok()).map(BlobId).collect();
         let written = self.0.index.write_blocking(batch);
         let mut outlines = lock(&self.0.outlines);
-        changed.iter().for_each(|id| _ = outlines.remove(id));
+        for id in &changed {
+            outlines.remove(id);
+        }
         self.0.changes.send_if_modified(|()| written.is_ok() && !changed.is_empty());
         written
     }

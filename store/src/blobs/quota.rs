@@ -41,13 +41,14 @@ impl Quota {
     /// Reserves or releases the difference before a file is resized from `from` to `to` bytes.
     pub fn resize(&self, from: u64, to: u64) -> Result<(), BlobError> {
         let mut usage = lock(&self.0);
-        let used_bytes = usage.used_bytes.saturating_sub(from).saturating_add(to);
-        if let Some(budget_bytes) = usage.budget_bytes.filter(|&budget| to > from && used_bytes > budget) {
-            let wanted_bytes = to - from;
-            let used_bytes = usage.used_bytes;
-            return Err(BlobError::OverBudget { wanted_bytes, used_bytes, budget_bytes });
+        let used_bytes_after = usage.used_bytes.saturating_sub(from).saturating_add(to);
+        if let Some(budget_bytes) = usage.budget_bytes
+            && to > from
+            && used_bytes_after > budget_bytes
+        {
+            return Err(BlobError::OverBudget { wanted_bytes: to - from, used_bytes: usage.used_bytes, budget_bytes });
         }
-        usage.used_bytes = used_bytes;
+        usage.used_bytes = used_bytes_after;
         Ok(())
     }
 

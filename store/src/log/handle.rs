@@ -90,9 +90,9 @@ impl Log {
         timing: Timing,
     ) -> Result<Self, LogError> {
         let identity = Identity { node: NodeId(1), mesh: MeshId(runtime::rng().random()) };
-        let log = SledLog::open(disk.clone()).await?;
-        log.begin(identity, &BTreeMap::new()).await?;
-        let log = Self::start(disk, log, identity, true, transport, timing).await?;
+        let store = SledLog::open(disk.clone()).await?;
+        store.begin(identity, &BTreeMap::new()).await?;
+        let log = Self::start(disk, store, identity, true, transport, timing).await?;
         let alone = BTreeMap::from([(identity.node, RaftNode { peer: me.peer.clone() })]);
         log.0.raft.initialize(alone).await.map_err(|error| LogError::Fatal(error.to_string()))?;
         let command = Command::CreateMesh { mesh: identity.mesh, member: me };
@@ -424,7 +424,8 @@ impl Log {
     pub fn propose(&self, command: Command, deadline: Duration) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
         async move {
             let operation = self.operation_for(command);
-            let outcome = propose::propose(&self.0, operation, deadline).await?.or_else(UpdateRefusal::into_outcome);
+            let decision = propose::propose(&self.0, operation, deadline).await?;
+            let outcome = decision.or_else(UpdateRefusal::into_outcome);
             outcome.map_err(|refusal| ProposeError::Fatal(format!("a command was refused as an update: {refusal}")))
         }
         .boxed()

@@ -64,9 +64,8 @@ pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: 
             let leads = !is_lost && view.leader() == Some(own);
             let peers = view.gossip().peers().borrow().clone();
             let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
-            if peer.is_some_and(|peer| is_skipped(peer, round, leads, Instant::now()))
-                || accepts_this_node(&view, node, member).await
-            {
+            let skips = peer.is_some_and(|peer| is_skipped(peer, round, leads, Instant::now()));
+            if skips || accepts_this_node(&view, node, member).await {
                 continue;
             }
             let membership = ask_membership(&view, member).await;
@@ -82,7 +81,9 @@ pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: 
         if found.is_none() && is_unknown && orphan::check(&view, data).await {
             continue;
         }
-        if let Some((node, why)) = found.as_ref().filter(|(node, _)| reported_by != Some(*node)) {
+        if let Some((node, why)) = &found
+            && reported_by != Some(*node)
+        {
             warn!(%node, why, "a member refuses to admit this node");
         }
         reported_by = found.as_ref().map(|(node, _)| *node);

@@ -16,7 +16,11 @@ impl MeshView {
         let state = self.mesh();
         let busy = self.each_member(|node, peer| {
             let is_busy = peer?.status?.compute <= BUSY_HEADROOM_MAX;
-            (is_busy && !Waiters::is_neighbor(&state.members.get(&node)?.peer)).then_some(())
+            if !is_busy {
+                return None;
+            }
+            let is_on_this_machine = Waiters::is_neighbor(&state.members.get(&node)?.peer);
+            (!is_on_this_machine).then_some(())
         });
         if busy.is_empty() {
             return Vec::new();

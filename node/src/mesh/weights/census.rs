@@ -66,16 +66,22 @@ struct Remembered {
 impl Remembered {
     /// Records whether the member is up, and returns whether its disk counts.
     fn observe(&mut self, is_up: bool, now_ms: u64) -> bool {
-        self.absent_since_ms = (!is_up).then(|| self.absent_since_ms.unwrap_or(now_ms));
-        self.absent_since_ms.is_none_or(|since| now_ms.saturating_sub(since) < ABSENCE_MAX_MS)
+        if is_up {
+            self.absent_since_ms = None;
+            return true;
+        }
+        let since_ms = *self.absent_since_ms.get_or_insert(now_ms);
+        now_ms.saturating_sub(since_ms) < ABSENCE_MAX_MS
     }
 }
 
 /// The blobs of `model` that a member advertises. `None` until it has taken its inventory.
 fn contents(model: ModelId, advert: &ModelAdvert) -> Option<Contents> {
+    if advert.offer.has_all_of(model) {
+        return Some(Contents::Everything);
+    }
     let lost = advert.disk.as_ref().and_then(|disk| disk.lost.clone());
     match advert.offer.holds.as_ref().filter(|holds| holds.model() == model) {
-        _ if advert.offer.has_all_of(model) => Some(Contents::Everything),
         Some(holds) => Some(Contents::Listed { holds: holds.clone(), lost }),
         None => advert.disk.as_ref().map(|_| Contents::Unlisted),
     }
@@ -130,8 +136,12 @@ impl MeshView {
         let adverts: Vec<_> = state.models.keys().map(|&id| (id, self.adverts(Some(id)))).collect();
         remembered.retain(|node, _| state.members.contains_key(node));
         let ladders = state.models.iter().filter_map(|(id, record)| Some((*id, record.details.ladder.as_ref()?)));
-        let lowest: BTreeMap<_, _> =
-            ladders.filter_map(|(id, it)| Some((id, it.iter().next()?.1.name.clone()))).collect();
+        let lowest: BTreeMap<_, _> = ladders
+            .filter_map(|(id, ladder)| {
+                let (_, lowest_rung) = ladder.iter().next()?;
+                Some((id, lowest_rung.name.clone()))
+            })
+            .collect();
         let mut disks = BTreeMap::new();
         for (&node, _) in state.members.iter().filter(|(_, member)| !member.leaving) {
             let known = remembered.entry(node).or_default();
@@ -180,8 +190,9 @@ impl MeshView {
 
 /// Reads the saved disk contents. A missing or damaged file costs at most an unnecessary copy.
 fn read(path: &Path, mesh: MeshId) -> Option<BTreeMap<NodeId, Remembered>> {
-    let (of, members): (MeshId, _) = cbor::from_slice(&std::fs::read(path).ok()?, FILE_BYTES_MAX).ok()?;
-    (of == mesh).then_some(members)
+    let bytes = std::fs::read(path).ok()?;
+    let (saved_mesh, members): (MeshId, _) = cbor::from_slice(&bytes, FILE_BYTES_MAX).ok()?;
+    (saved_mesh == mesh).then_some(members)
 }
 
 /// Keeps the census and its file in the data folder up to date, until the node stops.

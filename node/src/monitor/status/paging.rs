@@ -22,6 +22,7 @@ impl StagedNode<'_> {
         let stages =
             deployment.stages_of(self.id).map(|stage| (stage.hop.device, stage.hop.range(), stage.trunk_wanted));
         let mut stages: Vec<_> = stages.collect();
+        // The first device counts even if it has no stage.
         if stages.iter().all(|(device, ..)| *device != 0) {
             stages.push((0, 0..0, Precision::Exact));
         }
@@ -29,10 +30,13 @@ impl StagedNode<'_> {
         let mut fixed_bytes = 0u64;
         for (device, layers, trunk) in stages {
             let layers = usize::from(layers.start)..usize::from(layers.end);
-            let sizes = (layers.end <= sizes.spec().layers().len()).then(|| sizes.of_range(layers))?;
+            if layers.end > sizes.spec().layers().len() {
+                return None;
+            }
+            let stage_sizes = sizes.of_range(layers);
             let kv = self.offer.kv.unwrap_or(KvPrecision::F32);
             let tokens = self.devices.kv_tokens_min.map_or(self.offer.kv_tokens, u64::from);
-            fixed_bytes = fixed_bytes.saturating_add(sizes.fixed_bytes_with(tokens as usize, kv, trunk));
+            fixed_bytes = fixed_bytes.saturating_add(stage_sizes.fixed_bytes_with(tokens as usize, kv, trunk));
             memory_bytes = memory_bytes.saturating_add(self.devices.devices.get(usize::from(device))?.memory_bytes);
         }
         let free_bytes = memory_bytes.min(self.allowed_bytes.unwrap_or(u64::MAX)).saturating_sub(fixed_bytes);

@@ -134,9 +134,12 @@ impl StatusView {
         let leader_report = self.readiness.leader_report();
         let held = self.loaded.held();
         let live = placement.map(|placement| self.view.live_replicas(placement, &held)).unwrap_or_default();
-        let dense_replicas = |placement: &Placement| match deployment.stages.is_empty() {
-            true => placement.trunk_ready.difference(&self.view.down()).count(),
-            false => deployment.replicas_min(),
+        let dense_replicas = |placement: &Placement| {
+            if deployment.stages.is_empty() {
+                placement.trunk_ready.difference(&self.view.down()).count()
+            } else {
+                deployment.replicas_min()
+            }
         };
         let info = |id: &coel_store::ModelId| {
             state.registration(*id).map(|model| ModelInfo { id: id.to_string(), name: model.name.clone() })
@@ -191,7 +194,7 @@ impl StatusView {
     /// Current problems and risks, each with its remedy.
     pub(crate) fn warnings_at(&self, state: &MeshState) -> Vec<String> {
         let log = self.view.log();
-        let standing = Some(explain(*log.standing().borrow(), self.view.votes_alone())).filter(|said| !said.is_empty());
+        let standing = Some(explain(*log.standing().borrow(), self.view.votes_alone())).filter(|text| !text.is_empty());
         let fault = log.fault().map(|why| {
             format!("the placement log has failed: {why}. This node keeps serving the last placement; restart it")
         });
@@ -233,7 +236,7 @@ impl StatusView {
         let meta = placement.and_then(|placement| self.registry.get(placement.model));
         let other_releases = self.view.other_releases();
         let facts = self.view.plan_facts();
-        let each = state.members.iter().map(|(&node_id, member)| {
+        let statuses = state.members.iter().map(|(&node_id, member)| {
             let peer = ids::peer_id(&member.peer).and_then(|id| peers.get(&id));
             let allowed_bytes = facts.allowances.get(&node_id).and_then(|allowance| allowance.memory_bytes);
             let mut status = self.member(node_id, member, peer, allowed_bytes, placement, meta.as_deref());
@@ -242,9 +245,12 @@ impl StatusView {
             status.memory_budget_bytes = offer.as_ref().map(|offer| budget_bytes(offer, devices, |_| true));
             // For a ladder, report this node's loaded rung. Its offer names the target rung, which may not be loaded
             // yet.
-            let own =
-                self.loaded.whole().filter(|own| node_id == self.view.node() && !own.meta.sizes.rungs().is_empty());
-            status.trunk = own.map(|own| own.trunk).or(status.trunk);
+            if let Some(own) = self.loaded.whole()
+                && node_id == self.view.node()
+                && !own.meta.sizes.rungs().is_empty()
+            {
+                status.trunk = Some(own.trunk);
+            }
             if !deployment.stages.is_empty() {
                 status.trunk = deployment.stages_of(node_id).map(|stage| stage.trunk).min();
                 status.paged_bytes = match (placement, meta.as_deref(), &offer, devices) {
@@ -261,7 +267,7 @@ impl StatusView {
             }
             NodeStatus { voter: voters.contains(&node_id), ..status }
         });
-        each.collect()
+        statuses.collect()
     }
 
     fn member(
@@ -307,12 +313,15 @@ impl StatusView {
             store_only: offer.as_ref().is_some_and(|offer| offer.store_only),
             disk_budget_bytes: offer.as_ref().and_then(|offer| offer.disk_bytes).filter(|it| *it != AUTO_DISK_BYTES),
             paged_bytes: meta.zip(offer.as_ref()).and_then(|(meta, offer)| {
-                let bytes = placed().map(|(expert, replica)| meta.sizes.expert_bytes(expert, replica.precision));
+                let expert_bytes = placed().map(|(expert, replica)| meta.sizes.expert_bytes(expert, replica.precision));
                 let memory_bytes = offer.memory_bytes.min(allowed_bytes.unwrap_or(u64::MAX));
-                let least = allowed_bytes.map(|_| self.view.plan_facts().kv_tokens_min(node_id, offer));
-                let allowed =
-                    Offer { memory_bytes, kv_tokens: least.unwrap_or(offer.kv_tokens), ..Offer::clone(offer) };
-                Some(bytes.sum::<u64>().saturating_sub(meta.sizes.offered_memory(&allowed)?))
+                let kv_tokens = if allowed_bytes.is_some() {
+                    self.view.plan_facts().kv_tokens_min(node_id, offer)
+                } else {
+                    offer.kv_tokens
+                };
+                let allowed = Offer { memory_bytes, kv_tokens, ..Offer::clone(offer) };
+                Some(expert_bytes.sum::<u64>().saturating_sub(meta.sizes.offered_memory(&allowed)?))
             }),
             experts: placed().count(),
             experts_ready: placed().filter(|(_, replica)| replica.is_settled()).count(),

@@ -54,14 +54,14 @@ impl SingleCopy {
                 )
             };
             let down: Vec<_> = facts.disks.iter().filter(|(_, disk)| !disk.is_up).map(|(node, _)| *node).collect();
-            let absent: Vec<_> = down.iter().copied().filter(|node| plan.sole_holders.contains(node)).collect();
+            let down_holders: Vec<_> = down.iter().copied().filter(|node| plan.sole_holders.contains(node)).collect();
             let awaits_inventory = |disk: &MemberDisk| disk.is_up && !disk.models.contains_key(&model.id);
-            let (stalled, next) = if state.members.len() == 1 {
+            let (stalled, remedy) = if state.members.len() == 1 {
                 (false, "The mesh has no other node".to_owned())
             } else if facts.replicas == 1 {
                 (false, "`coel model replicas 2` keeps a second copy".to_owned())
-            } else if !absent.is_empty() {
-                (true, format!("Start {} so that it can be copied", labels.list(absent)))
+            } else if !down_holders.is_empty() {
+                (true, format!("Start {} so that it can be copied", labels.list(down_holders)))
             } else if !copying_to.is_empty() {
                 (false, format!("A copy to {} is pending", copying_to.join(", ")))
             } else if facts.disks.values().any(awaits_inventory) {
@@ -75,7 +75,7 @@ impl SingleCopy {
             let rungs = view.model_meta(model.id).map(|meta| meta.sizes.rungs().clone()).unwrap_or_default();
             let lower =
                 plan.survives_at.map(|at| format!(", apart from a copy at {}", rungs.name(at))).unwrap_or_default();
-            let message = format!("{what} exists only once, on {}{lower}. {next}", held_by.join(" or "));
+            let message = format!("{what} exists only once, on {}{lower}. {remedy}", held_by.join(" or "));
             all.push(Self { id: id.to_string(), name, parts, bytes, held_by, copying_to, stalled, message });
         }
         all

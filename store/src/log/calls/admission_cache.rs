@@ -21,7 +21,9 @@ impl AdmissionCache {
     /// The cached result for a peer, unless it has expired.
     pub fn verdict(&self, peer: &Peer, now: Instant) -> Option<bool> {
         let verdicts = lock(&self.0);
-        verdicts.get(peer).filter(|(given, _)| now.duration_since(*given) < VERDICT_TTL).map(|(_, verdict)| *verdict)
+        let &(cached_at, verdict) = verdicts.get(peer)?;
+        let is_fresh = now.duration_since(cached_at) < VERDICT_TTL;
+        is_fresh.then_some(verdict)
     }
 
     pub fn remember(&self, peer: &Peer, now: Instant, verdict: bool) {

@@ -27,8 +27,10 @@ impl Backoff {
             return true;
         };
         // Poll more often while a member is down, because requests may be waiting for it to be replaced.
-        let fraction = if facts.down().is_empty() { 4 } else { 16 };
-        let is_due = now - *last >= PAUSE_MAX.min((*last - *first) / fraction);
+        let divisor = if facts.down().is_empty() { 4 } else { 16 };
+        let unchanged_for = *last - *first;
+        let pause = PAUSE_MAX.min(unchanged_for / divisor);
+        let is_due = now - *last >= pause;
         if is_due {
             *last = now;
         }
