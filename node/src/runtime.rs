@@ -190,13 +190,14 @@ pub(crate) async fn run_until(
     let (cache, _yielding) = run_blocking(move || prompt_cache::open(folder, cache_bytes)).await;
     drop_ballast(&data);
     let request = Request::of(&config);
-    let devices = config.devices().to_vec();
-    let devices = match config.store_only {
-        true => Devices { limits: vec![config.limits], ..Devices::default() },
-        false => tokio::select! {
-            devices = run_blocking(move || select_devices(request, &devices)) => devices?,
+    let wanted_devices = config.devices().to_vec();
+    let devices = if config.store_only {
+        Devices { limits: vec![config.limits], ..Devices::default() }
+    } else {
+        tokio::select! {
+            devices = run_blocking(move || select_devices(request, &wanted_devices)) => devices?,
             () = signals.received() => return Ok(()),
-        },
+        }
     };
     let mut broker = Broker::with(devices);
     let limits = broker.limits();
@@ -220,22 +221,30 @@ pub(crate) async fn run_until(
         }
     }
     let mut started = Some(started);
-    let mut tell = |file: &NodeFile| {
+    let mut report_first_start = |file: &NodeFile| {
         if let Some(started) = started.take() {
             started(file, &limits);
         }
     };
     let mut origin = origin;
-    let mut kept = None;
+    let mut kept_blobs = None;
     loop {
-        let stores = Stores { blobs: kept, cache: cache.clone() };
-        let ended =
-            run_once(config.clone(), broker.clone(), identity.clone(), origin, stores, &mut tell, &mut signals).await?;
+        let stores = Stores { blobs: kept_blobs, cache: cache.clone() };
+        let ended = run_once(
+            config.clone(),
+            broker.clone(),
+            identity.clone(),
+            origin,
+            stores,
+            &mut report_first_start,
+            &mut signals,
+        )
+        .await?;
         let Ended::Restart { api, blobs } = ended else { break };
         // Restart on the same port, so that clients can reconnect.
         config.api = api;
         origin = Origin::Existing;
-        kept = Some(blobs);
+        kept_blobs = Some(blobs);
         broker = Broker::with(broker.devices());
     }
     Ok(())
@@ -546,8 +555,13 @@ fn bind_control(data: &Path) -> Result<(PathBuf, Listener), RunError> {
         Err(error) => Err(io("the control socket")(fault::at(&path)(error))),
     };
     let fits = |path: &PathBuf| path.is_absolute() && path.to_str().is_some_and(|text| text.len() <= PATH_BYTES_MAX);
-    let mut preferred = [beside, std::env::temp_dir().join(&name)].into_iter().filter(fits);
-    preferred.find_map(|path| bind(path).ok()).map_or_else(|| bind(short_temp_dir().join(&name)), Ok)
+    let preferred = [beside, std::env::temp_dir().join(&name)];
+    for path in preferred.into_iter().filter(fits) {
+        if let Ok(bound) = bind(path) {
+            return Ok(bound);
+        }
+    }
+    bind(short_temp_dir().join(&name))
 }
 
 fn data_fault(path: &Path) -> impl Fn(std::io::Error) -> RunError + '_ {

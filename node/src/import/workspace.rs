@@ -116,17 +116,18 @@ impl Workspace for OnNode<'_> {
             _ => Slice::Exact,
         };
         let expert = if let PartKind::Expert(id) = part { Some((ids::to_store(*id), slice)) } else { None };
-        let (sources, priority) = match self.is_urgent {
-            true => (view.blob_sources(&view.mesh(), self.model, expert), Priority::Placed),
-            false => (view.blob_peers(&view.mesh(), self.model, expert), Priority::Finer),
+        let (sources, priority) = if self.is_urgent {
+            (view.blob_sources(&view.mesh(), self.model, expert), Priority::Placed)
+        } else {
+            (view.blob_peers(&view.mesh(), self.model, expert), Priority::Finer)
         };
         let fetch = async {
-            let loan = |guard| Loan { blobs: blobs.clone(), id: exact.id, _guard: guard };
+            let new_loan = |guard| Loan { blobs: blobs.clone(), id: exact.id, _guard: guard };
             let loan = match self.borrow {
                 // The trunk is kept, because calibration reads it throughout.
                 _ if expert.is_none() => None,
-                Some(borrow) => borrow(exact.id).await.map(|guard| loan(Some(guard))),
-                None => (!view.mesh().models.contains_key(&self.model)).then(|| loan(None)),
+                Some(borrow) => borrow(exact.id).await.map(|guard| new_loan(Some(guard))),
+                None => (!view.mesh().models.contains_key(&self.model)).then(|| new_loan(None)),
             };
             let fetched = fetcher.replace(&part.to_string(), exact, &sources, priority).await;
             fetched.map(|()| loan).map_err(|error| WorkError::Fetch(Box::new(error)))

@@ -41,7 +41,9 @@ impl Sensor {
         let machine = sample.machine.map(convert);
         let mut memory = Vec::from_iter(machine);
         memory.extend(sample.groups.into_iter().map(convert));
-        memory.extend(EXTRA_LIMIT.get().and_then(|reading| reading()).map(|(limit, used)| Memory::new(limit, used)));
+        if let Some((limit, used)) = EXTRA_LIMIT.get().and_then(|reading| reading()) {
+            memory.push(Memory::new(limit, used));
+        }
         let readings = Readings {
             memory,
             anonymous_bytes: sample.anonymous_bytes,
@@ -53,13 +55,16 @@ impl Sensor {
 
     /// `machine` is the system memory, which an integrated GPU allocates from.
     fn gpu_memory(&mut self, device: Device, machine: Option<Memory>) -> Option<Memory> {
-        let memory = device::memory(device);
-        if memory.is_none() && !std::mem::replace(&mut self.is_gpu_silent, true) {
-            info!(%device, "the driver does not report free GPU memory; assuming that the whole budget is usable");
+        let Some(memory) = device::memory(device) else {
+            if !self.is_gpu_silent {
+                self.is_gpu_silent = true;
+                info!(%device, "the driver does not report free GPU memory; assuming that the whole budget is usable");
+            }
+            return None;
+        };
+        if memory.shares_host_memory {
+            return machine;
         }
-        match memory? {
-            memory if memory.shares_host_memory => machine,
-            memory => Some(Memory::new(memory.total, memory.total.saturating_sub(memory.free))),
-        }
+        Some(Memory::new(memory.total, memory.total.saturating_sub(memory.free)))
     }
 }

@@ -65,7 +65,9 @@ impl ApiPuller {
 /// Applies an import's progress report, whose `what` has the form `phase, unit`.
 fn advance(progress: &mut PullProgress, what: &str, done: u64, total: u64) {
     if let Some(step) = what.strip_suffix(", bytes") {
-        (progress.step, progress.done_bytes, progress.total_bytes) = (step.into(), done, total);
+        progress.step = step.into();
+        progress.done_bytes = done;
+        progress.total_bytes = total;
     } else if Wait::is_message(what) {
         progress.step = what.into();
     } else if progress.done_bytes == progress.total_bytes {

@@ -230,7 +230,8 @@ async fn open_existing(
         return Ok(log);
     }
     let votes = log.voters().borrow().contains(&node);
-    if !admitted && state.next_node_id > node.0 && !votes {
+    let is_former_member = !admitted && state.next_node_id > node.0;
+    if is_former_member && !votes {
         // The node left the mesh, but stopped before it had deleted its log.
         log.shutdown().await;
         forget_mesh(data)?;

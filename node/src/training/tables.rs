@@ -48,8 +48,9 @@ impl ModelTraining<'_> {
     pub(super) async fn serve_tables(&self, link: &mut Link, job: Job) -> Result<(), Fault> {
         let meta = self.meta()?;
         let progress = DiskProgress::default();
-        let parts = self.table_parts(&meta, &job)?;
-        let meta = self.with_hashes(link, &Vec::from_iter(&parts)).await?;
+        let unhashed = self.table_parts(&meta, &job)?;
+        let meta = self.with_hashes(link, &Vec::from_iter(&unhashed)).await?;
+        // List the parts again, from the metadata that has their hashes.
         let parts = self.table_parts(&meta, &job)?;
         let fetch = async { Ok(self.node.keep_on_disk(&meta, &Vec::from_iter(&parts), &progress).await?) };
         let _pinned = with_progress(link, &progress, fetch).await?;
@@ -62,7 +63,7 @@ impl ModelTraining<'_> {
             let blobs = self.node.blobs.clone();
             let stored = stored.clone();
             let spec = meta.sizes.spec().clone();
-            let width = spec.layers().get(layer).map_or(0, |_| input_width(&spec, layer..layer + 1));
+            let width = if layer < spec.layers().len() { input_width(&spec, layer..layer + 1) } else { 0 };
             if tokens.len().saturating_mul(width) > MESSAGE_BYTES_MAX / size_of::<f32>() {
                 return Err(Fault::Failed(format!(
                     "a batch of {} tokens does not fit a training message",

@@ -57,8 +57,16 @@ pub(super) struct Order {
 
 /// The result of a disk operation.
 enum DiskResult {
-    Opened { blob: BlobId, partial: Result<Partial, BlobError> },
-    Wrote { blob: BlobId, partial: Partial, chunks: Vec<(u32, u64, Result<(), BlobError>)> },
+    Opened {
+        blob: BlobId,
+        partial: Result<Partial, BlobError>,
+    },
+    /// `chunks` has each chunk's index, its size in bytes, and the result of writing it.
+    Wrote {
+        blob: BlobId,
+        partial: Partial,
+        chunks: Vec<(u32, u64, Result<(), BlobError>)>,
+    },
     Finished(Vec<(BlobId, Result<(), Arc<BlobError>>)>),
 }
 
@@ -206,12 +214,8 @@ impl Downloads {
             if job.scheduled {
                 // The schedule already tracks the missing chunks.
                 let sources = job.sources.clone();
-                let priority = job.priority;
-                self.schedule.want(
-                    Instant::now(),
-                    blob,
-                    Want { bytes: entry.bytes, missing: Vec::new(), sources, priority },
-                );
+                let want = Want { bytes: entry.bytes, missing: Vec::new(), sources, priority: job.priority };
+                self.schedule.want(Instant::now(), blob, want);
             }
             return;
         }
@@ -266,12 +270,16 @@ impl Downloads {
     fn spawn_disk_work(&self, group: Vec<DiskWork>) {
         if !group.is_empty() {
             let results = self.disk.sender.clone();
-            tokio::task::spawn_blocking(move || _ = results.send(group.into_iter().map(|work| work()).collect()));
+            tokio::task::spawn_blocking(move || {
+                let done = group.into_iter().map(|work| work()).collect();
+                let _ = results.send(done);
+            });
         }
     }
 
     fn handle_link_event(&mut self, LinkEvent { source, link, at, answer }: LinkEvent) {
-        if self.links.get(&source).is_none_or(|current| current.number != link) {
+        let is_from_current_link = self.links.get(&source).is_some_and(|current| current.number == link);
+        if !is_from_current_link {
             return;
         }
         match answer {

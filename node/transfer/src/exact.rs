@@ -106,7 +106,8 @@ fn mapped(segment: Segment) -> Result<WeightBytes, MapError> {
         Segment::File { path, offset, bytes } => {
             let file =
                 WeightBytes::map_sparsely(&path).map_err(|error| MapError::File { path: path.clone(), error })?;
-            let (from, to) = (offset as usize, offset.saturating_add(bytes) as usize);
+            let from = offset as usize;
+            let to = offset.saturating_add(bytes) as usize;
             file.slice(from..to).ok_or(MapError::Truncated { path })
         }
     }

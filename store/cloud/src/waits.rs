@@ -107,7 +107,9 @@ impl Reporter {
     pub(crate) fn report(&self, wait: Wait, now: Instant) {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let end = now + wait.pause;
-        if current.as_ref().is_some_and(|(_, reported)| now < *reported && end < *reported + SAME_WAIT) {
+        let is_covered =
+            current.as_ref().is_some_and(|(_, reported_end)| now < *reported_end && end < *reported_end + SAME_WAIT);
+        if is_covered {
             return;
         }
         *current = Some((wait.clone(), end));

@@ -50,8 +50,9 @@ impl Blobs {
             if got == *id { Ok(()) } else { Err(BlobError::OtherContent { id: *id, got }) }
         });
         let is_whole = match hashed {
+            Ok(()) => true,
             Err(BlobError::OtherContent { .. }) => false,
-            hashed => hashed.map(|()| true)?,
+            Err(error) => return Err(error),
         };
         match self.note_checked(&[(*id, is_whole)]) {
             // The result is valid even if the disk is too full to record it.

@@ -41,6 +41,7 @@ fn damaged_file(folder: &Path) -> PathBuf {
 /// Whether the CRC in the last four bytes matches the file without its last `tail` bytes.
 fn is_whole(path: &Path, tail: usize) -> bool {
     let bytes = fs::read(path).unwrap_or_default();
-    let (Some(content), Some(checksum)) = (bytes.len().checked_sub(tail), bytes.last_chunk()) else { return false };
-    crc32fast::hash(&bytes[..content]) == u32::from_le_bytes(*checksum)
+    let Some(content_len) = bytes.len().checked_sub(tail) else { return false };
+    let Some(checksum) = bytes.last_chunk() else { return false };
+    crc32fast::hash(&bytes[..content_len]) == u32::from_le_bytes(*checksum)
 }

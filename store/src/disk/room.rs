@@ -9,7 +9,7 @@ use crate::size::Rounded;
 use coel_os::sync::lock;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -118,7 +118,12 @@ impl Room {
         let written = std::fs::write(&file, vec![1; PROBE_BYTES]);
         // If this fails, the next probe overwrites the file.
         let _ = std::fs::remove_file(&file);
-        written.err().and_then(|error| FullDisk::of(&self.folder, &error)).map_or(Ok(()), Err)
+        if let Err(error) = written
+            && let Some(full) = FullDisk::of(&self.folder, &error)
+        {
+            return Err(full);
+        }
+        Ok(())
     }
 }
 
@@ -163,7 +168,8 @@ impl Hold {
                 Ok(()) => break Ok(()),
                 Err(full) if *when_full == WhenFull::Refuse => break Err(full),
                 Err(full) => {
-                    if !std::mem::replace(&mut is_logged, true) {
+                    if !is_logged {
+                        is_logged = true;
                         tracing::error!(
                             "{full}. The database accepts no writes until space is freed; its data is safe"
                         );
@@ -172,7 +178,7 @@ impl Hold {
                 }
             }
             let waiting = self.changed.wait_timeout(when_full, period);
-            when_full = waiting.map_or_else(|poisoned| poisoned.into_inner().0, |(guard, _)| guard);
+            (when_full, _) = waiting.unwrap_or_else(PoisonError::into_inner);
         };
         if is_logged {
             self.full.send_replace(None);

@@ -19,11 +19,11 @@ const FILLABLE_BYTES_MAX: u64 = 1 << 30;
 
 /// The size and free space of the file system that holds `folder`. [Caches](super::reclaim) count as free.
 pub(crate) fn space(folder: &Path) -> io::Result<Space> {
-    static IMPOSED: LazyLock<Option<Space>> = LazyLock::new(|| match cfg!(test) {
-        true => parse(TEST_DISK_READING),
-        false => parse(&std::env::var(TEST_DISK_VARIABLE).ok()?),
+    static IMPOSED: LazyLock<Option<Space>> = LazyLock::new(|| {
+        if cfg!(test) { parse(TEST_DISK_READING) } else { parse(&std::env::var(TEST_DISK_VARIABLE).ok()?) }
     });
-    Ok(reading(super::reclaim::without_caches(folder, coel_os::file::space(folder)?), *IMPOSED))
+    let measured = super::reclaim::without_caches(folder, coel_os::file::space(folder)?);
+    Ok(reading(measured, *IMPOSED))
 }
 
 fn parse(text: &str) -> Option<Space> {
@@ -34,7 +34,8 @@ fn parse(text: &str) -> Option<Space> {
 }
 
 fn reading(measured: Space, imposed: Option<Space>) -> Space {
-    imposed.filter(|_| !(1..=FILLABLE_BYTES_MAX).contains(&measured.total_bytes)).unwrap_or(measured)
+    let is_fillable = (1..=FILLABLE_BYTES_MAX).contains(&measured.total_bytes);
+    if is_fillable { measured } else { imposed.unwrap_or(measured) }
 }
 
 #[cfg(test)]

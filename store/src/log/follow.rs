@@ -84,8 +84,11 @@ pub(super) fn follow(sources: Sources) -> Followed {
             }
             let is_stuck = full.borrow_and_update().is_some()
                 || (standing.borrow_and_update().is_lost() && votes_alone(seen.id, slice::from_ref(&voters.borrow())));
-            let now = known_leader(&seen, timing, &links).filter(|leader| !is_stuck || *leader != seen.id);
-            leader.send_if_modified(|known| set_if_different(known, now));
+            let reported_leader = match known_leader(&seen, timing, &links) {
+                Some(node) if is_stuck && node == seen.id => None,
+                known => known,
+            };
+            leader.send_if_modified(|known| set_if_different(known, reported_leader));
             let changed = tokio::select! {
                 biased;
                 changed = metrics.changed() => changed,

@@ -109,7 +109,9 @@ impl LogReader {
     }
 
     fn skip(&mut self, last: u64) -> LogItem {
-        LogItem::Compacted(std::mem::replace(&mut self.next, last + 1)..=last)
+        let first = self.next;
+        self.next = last + 1;
+        LogItem::Compacted(first..=last)
     }
 
     fn replay(&mut self, entry: &Entry) -> Replay {

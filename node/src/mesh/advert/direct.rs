@@ -43,11 +43,11 @@ pub(crate) async fn run(incoming: Incoming, view: MeshView) {
 }
 
 async fn send(view: &MeshView) {
-    let mut said = view.offer().said().subscribe();
+    let mut own_adverts = view.offer().said().subscribe();
     let mut before = Arc::<ModelAdverts>::default();
     let mut sends = JoinSet::new();
-    while said.changed().await.is_ok() {
-        let adverts = said.borrow_and_update().clone();
+    while own_adverts.changed().await.is_ok() {
+        let adverts = own_adverts.borrow_and_update().clone();
         let changes_offers = adverts.offers_other_than(&before);
         before = adverts.clone();
         while sends.try_join_next().is_some() {}

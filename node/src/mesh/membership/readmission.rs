@@ -87,10 +87,12 @@ pub async fn hear_others(view: MeshView) {
     let mut state = view.watch_mesh();
     let mut heard: BTreeMap<_, (u64, u64)> = BTreeMap::new();
     loop {
-        let (now, applied) = (peers.borrow_and_update().clone(), state.borrow_and_update().applied.index);
-        for (peer, member) in &*now {
+        let current_peers = peers.borrow_and_update().clone();
+        let applied = state.borrow_and_update().applied.index;
+        for (peer, member) in &*current_peers {
             let version = (member.started_ms, member.facts_version);
-            if heard.insert(*peer, version) != Some(version)
+            let is_new_version = heard.insert(*peer, version) != Some(version);
+            if is_new_version
                 && let Some((mesh, node, progress)) = log_of(member)
                 && mesh == view.log().mesh_id()
                 // Accept only a member's report about its own log.
@@ -104,7 +106,7 @@ pub async fn hear_others(view: MeshView) {
                 }
             }
         }
-        heard.retain(|peer, _| now.contains_key(peer));
+        heard.retain(|peer, _| current_peers.contains_key(peer));
         let changed = tokio::select! {
             changed = peers.changed() => changed,
             changed = state.changed() => changed,

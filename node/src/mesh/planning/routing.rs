@@ -88,8 +88,9 @@ async fn send(own: &OwnMeasurements) {
         if delivered.as_ref() == Some(&latest) {
             continue;
         }
-        let is_outdated = !base(view).is_some_and(|base| latest.2.belongs_to(&base));
-        if is_outdated || deliver(view, leader, &latest.2).await.is_some() {
+        let (_, _, window) = &latest;
+        let is_outdated = !base(view).is_some_and(|base| window.belongs_to(&base));
+        if is_outdated || deliver(view, leader, window).await.is_some() {
             delivered = Some(latest);
         }
     }
@@ -106,7 +107,7 @@ async fn deliver(view: &MeshView, leader: NodeId, window: &RoutingWindow) -> Opt
 async fn commit(own: &OwnMeasurements) {
     let view = &own.view;
     let mut tracker = RoutingTracker::default();
-    let mut judged = None;
+    let mut last_inputs = None;
     let mut due = None::<Instant>;
     loop {
         sleep(PERIOD).await;
@@ -122,10 +123,10 @@ async fn commit(own: &OwnMeasurements) {
         let facts = view.plan_facts();
         let now = Instant::now();
         let inputs = (state.applied, facts.model.is_some(), windows.clone());
-        if judged.as_ref() == Some(&inputs) && due.is_none_or(|due| now < due) {
+        if last_inputs.as_ref() == Some(&inputs) && due.is_none_or(|due| now < due) {
             continue;
         }
-        judged = Some(inputs);
+        last_inputs = Some(inputs);
         let update;
         (tracker, update) = run_blocking(move || {
             let windows: Vec<_> = windows.iter().map(Arc::as_ref).collect();
@@ -135,7 +136,7 @@ async fn commit(own: &OwnMeasurements) {
         .await;
         due = is_routing_timed(&mut tracker, now).then_some(now + RECHECK);
         let Some(update) = update else { continue };
-        judged = None;
+        last_inputs = None;
         let name = update.name();
         match view.update(update).await {
             Ok(()) => info!(update = name, "committed live routing counts"),

@@ -28,8 +28,8 @@ impl Pace {
         let mut seen = Vec::new();
         let gossip: Probe = Box::new(move || {
             let peers = peers.borrow().clone();
-            let said = peers.values().map(|it| (it.liveness, it.started_ms, it.facts_version, it.status_version));
-            let before = std::mem::replace(&mut seen, said.collect());
+            let versions = peers.values().map(|it| (it.liveness, it.started_ms, it.facts_version, it.status_version));
+            let before = std::mem::replace(&mut seen, versions.collect());
             before != seen || peers.values().any(|it| it.liveness != Liveness::Up)
         });
         let probes = vec![
@@ -50,7 +50,11 @@ impl Pace {
     pub async fn sleep(&mut self, period: Duration, has_work: impl Fn() -> bool) {
         loop {
             beat::sleep(period).await;
-            let has_news = self.probes.iter_mut().fold(has_work(), |any, probe| any | probe());
+            let mut has_news = has_work();
+            // Call every probe, so that each marks its value as seen.
+            for probe in &mut self.probes {
+                has_news |= probe();
+            }
             if self.quiet.is_due(has_news, Instant::now()) {
                 return;
             }
@@ -74,7 +78,8 @@ impl Quiet {
         if has_news {
             *self = Self::new(now);
         }
-        let is_due = now - self.polled >= PAUSE_MAX.min((self.polled - self.since) / 8);
+        let pause = PAUSE_MAX.min((self.polled - self.since) / 8);
+        let is_due = now - self.polled >= pause;
         if is_due {
             self.polled = now;
         }

@@ -44,7 +44,7 @@ fn compare(old: Option<&Placement>, new: &Assignment) -> BTreeMap<(Change, NodeI
     let mut changed = BTreeMap::<_, Vec<_>>::new();
     for (expert, hosts) in new {
         let old_hosts = old.and_then(|old| old.replicas.get(expert));
-        let gains_a_replica = old_hosts.is_some_and(|old| (1..hosts.len()).contains(&old.len()));
+        let gains_a_replica = old_hosts.is_some_and(|old| !old.is_empty() && old.len() < hosts.len());
         for (node, &precision) in hosts {
             let change = match old_hosts.and_then(|hosts| hosts.get(node)) {
                 None if gains_a_replica => Change::Replicate(precision),

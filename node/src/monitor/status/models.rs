@@ -39,7 +39,8 @@ impl StatusView {
         let base = &mut status.base;
         let extra = &mut status.extra;
         let agreed = deployments.view().agreed();
-        (base.applied, base.state_hash) = (agreed.applied.index, state_hash(&agreed));
+        base.applied = agreed.applied.index;
+        base.state_hash = state_hash(&agreed);
         base.models = state.models.keys().filter_map(info).collect();
         base.warnings.extend(selected.draft_mismatch().map(|mismatch| mismatch.to_string()));
         extra.own.gpu_fallbacks = super::GpuFallback::all(deployments);
@@ -58,11 +59,9 @@ impl StatusView {
         let offering_all = selected.view.offering_all();
         base.own.memory_bytes = deployments.ledger_bytes();
         base.own.ledger = sum_ledgers(all.iter().filter_map(|one| {
-            total_ledger(&one.loaded).or(one
-                .loaded
-                .share_bytes()
-                .filter(|bytes| *bytes == 0)
-                .map(|_| Ledger::default()))
+            let ledger = total_ledger(&one.loaded);
+            let has_empty_share = one.loaded.share_bytes() == Some(0);
+            ledger.or(has_empty_share.then(Ledger::default))
         }));
         extra.context_tokens.extend(all.iter().filter_map(|one| {
             let id = one.model?.to_string();

@@ -69,8 +69,9 @@ pub(super) fn warnings(
     }
     let behind: Vec<_> = state.former.iter().flat_map(|former| &former.members).collect();
     if !behind.is_empty() {
-        let members = state.members.iter().map(|(&node, member)| (node, member.name.as_str()));
-        let labels = NodeLabels::new(behind.iter().map(|&(&node, member)| (node, member.name.as_str())).chain(members));
+        let former = behind.iter().map(|&(&node, member)| (node, member.name.as_str()));
+        let current = state.members.iter().map(|(&node, member)| (node, member.name.as_str()));
+        let labels = NodeLabels::new(former.chain(current));
         warnings.push(format!(
             "this mesh was recovered without {}: run `coel join INVITE` on each of them, with its existing data folder",
             labels.list(behind.iter().map(|&(&node, _)| node))
@@ -82,7 +83,8 @@ pub(super) fn warnings(
 /// The note that only one of two members votes. It is not a warning, because that is true of every healthy mesh of two.
 pub(super) fn vote_note(state: &MeshState, quorum: &Quorum) -> Option<String> {
     let labels = state.labels();
-    (quorum.voters.len() == 1 && state.members.len() == 2 && quorum.why_missing(&labels).is_none()).then(|| {
+    let one_of_two_votes = quorum.voters.len() == 1 && state.members.len() == 2;
+    (one_of_two_votes && quorum.why_missing(&labels).is_none()).then(|| {
         format!(
             "only {} votes: if it fails permanently, the latest changes to the mesh may be lost, and the other node \
              needs `coel recover` to continue. A mesh of three nodes survives the loss of any one",
@@ -106,14 +108,14 @@ pub(super) fn wrong_weights(source: &Distrusted) -> String {
     let name = &source.name;
     let what = &source.what;
     let seconds = source.at.elapsed().as_secs();
-    let then = if source.is_cloud {
+    let advice = if source.is_cloud {
         "the source has changed since the model was imported, or it was damaged in transit. Peers are asked first; \
          if this persists, fetch from another location (`coel weights fetch --cloud URL`)"
     } else {
         "that node's copy is damaged. The node was notified and repairs the copy; until then other sources are used. \
          If this persists, check its disk"
     };
-    format!("{name} sent wrong weights ({what}) {seconds} s ago: {then}")
+    format!("{name} sent wrong weights ({what}) {seconds} s ago: {advice}")
 }
 
 /// The warning that the disk is too full for the log or for more weights.

@@ -25,7 +25,8 @@ impl Shown {
         if fork.is_some() {
             hidden.get_or_insert_with(|| MeshState::clone(&self.published.get()));
         }
-        if let Some(next) = fork.or_else(|| hidden.take()).filter(|next| *next != *self.published.get()) {
+        let Some(next) = fork.or_else(|| hidden.take()) else { return };
+        if next != *self.published.get() {
             self.published.set(next);
         }
     }

@@ -62,7 +62,8 @@ pub(in crate::log) async fn release(local: &LocalMember) -> bool {
     if *local.leader.borrow() != Some(local.identity.node) {
         return false;
     }
-    match assess(local).await.0 {
+    let (handover, _) = assess(local).await;
+    match handover {
         Handover::Skip => true,
         Handover::Wait => false,
         Handover::To(voters) => matches!(changes::apply(local, Change::SetVoters(voters)).await, Ok(true)),
@@ -95,18 +96,18 @@ async fn ask(local: &LocalMember, nodes: &BTreeSet<NodeId>) -> Roll {
 fn turnout(local: &LocalMember, roll: &Roll) -> Turnout {
     let metrics = local.raft.metrics().borrow().clone();
     let state = Arc::clone(&local.state.borrow());
-    let those = |holds: fn(&RollReply) -> bool| -> BTreeSet<NodeId> {
+    let nodes_where = |holds: fn(&RollReply) -> bool| -> BTreeSet<NodeId> {
         roll.iter().filter(|(_, reply)| holds(reply)).map(|(node, _)| *node).collect()
     };
-    let mut ready = &those(|reply| reply.may_vote) & &Group::of(&metrics).caught_up;
+    let mut ready = &nodes_where(|reply| reply.may_vote) & &Group::of(&metrics).caught_up;
     // Exclude members that have not authored an entry yet (`awaited`): they may rejoin under the same id with an empty
     // log.
     ready.retain(|node| state.members.get(node).is_some_and(|member| !member.awaited));
     Turnout {
         electorates: metrics.membership_config.membership().get_joint_config().clone(),
         is_committed: *metrics.membership_config.log_id() <= metrics.last_applied,
-        present: those(|reply| reply.is_sound),
-        staying: &those(RollReply::stays) & &lasting_members(local),
+        present: nodes_where(|reply| reply.is_sound),
+        staying: &nodes_where(RollReply::stays) & &lasting_members(local),
         ready,
     }
 }
