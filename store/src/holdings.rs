@@ -27,7 +27,8 @@ pub struct Holdings {
 impl Holdings {
     /// Builds the bitmap from `has`. Returns `None` if it would be too large to gossip.
     pub fn of(model: ModelId, manifest: &Manifest, has: impl Fn(&BlobId) -> bool) -> Option<Self> {
-        (SLICES.len() * manifest.experts.len() <= 8 * BITS_BYTES_MAX).then(|| Self {
+        let fits = SLICES.len() * manifest.experts.len() <= 8 * BITS_BYTES_MAX;
+        fits.then(|| Self {
             model,
             bits: bits_of(manifest.experts.values(), &has),
             trunk: bits_of(manifest.trunk.iter().map(|part| &part.slices), &has),
@@ -54,7 +55,8 @@ fn bits_of<'a>(parts: impl ExactSizeIterator<Item = &'a Slices>, has: impl Fn(&B
     let mut bits = vec![0u8; (SLICES.len() * parts.len()).div_ceil(8)];
     let blobs = parts.flat_map(|slices| [Some(&slices.exact), slices.base.as_ref(), slices.refine.as_ref()]);
     for (at, blob) in blobs.enumerate() {
-        bits[at / 8] |= u8::from(blob.is_some_and(|blob| has(&blob.id))) << (at % 8);
+        let is_held = blob.is_some_and(|blob| has(&blob.id));
+        bits[at / 8] |= u8::from(is_held) << (at % 8);
     }
     bits
 }

@@ -28,7 +28,8 @@ impl Gate {
     }
 
     pub fn set_serving(&self, is_serving: bool) {
-        if std::mem::replace(&mut self.state().is_serving, is_serving) && !is_serving {
+        let was_serving = std::mem::replace(&mut self.state().is_serving, is_serving);
+        if was_serving && !is_serving {
             self.changed.notify_all();
         }
     }
@@ -60,7 +61,8 @@ impl Gate {
         let pause_max = Pace::pause_after(std::mem::take(&mut self.state().worked));
         let waited =
             self.changed.wait_timeout_while(self.state(), pause_max, |state| state.is_serving && !state.is_closed);
-        !waited.unwrap_or_else(PoisonError::into_inner).0.is_closed
+        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        !state.is_closed
     }
 }
 

@@ -12,6 +12,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::wire::{Assembler, Fault, HEARTBEAT, Packet, SILENCE};
 use crate::base::metrics::Metrics;
 
+/// Size of the length prefix of a packet on a command link.
+const PREFIX_BYTES: usize = 4;
+
 pub(crate) enum Link {
     Peer {
         stream: Box<FrameStream>,
@@ -80,12 +83,15 @@ impl Link {
                 Packet::from_frame(frame)
             }
             Self::Command { stream, received, .. } => loop {
-                let length = received.first_chunk().map(|prefix| Packet::length(*prefix)).transpose()?.unwrap_or(0);
-                if length > 0 && received.len() >= 4 + length {
-                    received.advance(4);
+                let length = match received.first_chunk() {
+                    Some(prefix) => Packet::length(*prefix)?,
+                    None => 0,
+                };
+                if length > 0 && received.len() >= PREFIX_BYTES + length {
+                    received.advance(PREFIX_BYTES);
                     return Packet::from_body(received.split_to(length).freeze());
                 }
-                received.reserve(4 + length - received.len());
+                received.reserve(PREFIX_BYTES + length - received.len());
                 if stream.read_buf(received).await.map_err(lost)? == 0 {
                     return Err(lost("the command ended"));
                 }

@@ -160,7 +160,8 @@ impl Link {
         // Start on one stream: a slow source then finishes the first chunk sooner.
         let lane = if self.asked < SINGLE_STREAM_REQUESTS { 0 } else { self.asked % self.lanes.len() };
         self.asked += 1;
-        let _ = self.lanes[lane].0.send((ask, entry.clone()));
+        let (requests, _) = &self.lanes[lane];
+        let _ = requests.send((ask, entry.clone()));
     }
 }
 
@@ -200,7 +201,8 @@ async fn run_stream(
     let mut next = Some(first);
     loop {
         let is_paced = pacer.is_on();
-        match next.take_if(|_| !is_paced || awaited.is_empty()) {
+        let may_send = !is_paced || awaited.is_empty();
+        match next.take_if(|_| may_send) {
             Some((Ask::Chunk { chunk, .. }, entry)) if is_paced => {
                 let _turn = turn.lock().await;
                 report.send(fetch_in_pieces(&mut stream, &entry, chunk, pacer).await?);
@@ -234,7 +236,7 @@ async fn fetch_in_pieces(
     let length = entry.chunk_bytes(chunk).unwrap_or(0);
     let mut received = Vec::<u8>::with_capacity(length);
     let mut piece_bytes = PIECE_BYTES;
-    let mut least = Duration::MAX;
+    let mut lowest_latency = Duration::MAX;
     loop {
         let end = if pacer.is_on() { length.min(received.len() + piece_bytes) } else { length };
         let began = Instant::now();
@@ -243,8 +245,9 @@ async fn fetch_in_pieces(
         let Answer::Chunk { bytes, .. } = &answer else { return Ok(answer) };
         received.extend_from_slice(bytes);
         let took = began.elapsed();
-        let (rest, next_bytes) = after_piece(bytes.len(), took, least);
-        (piece_bytes, least) = (next_bytes, least.min(took));
+        let (rest, next_bytes) = after_piece(bytes.len(), took, lowest_latency);
+        piece_bytes = next_bytes;
+        lowest_latency = lowest_latency.min(took);
         pacer.rest(rest).await;
         // An earlier release replies with the whole chunk. Any other unexpected length fails verification later.
         if end == length || received.len() != end {

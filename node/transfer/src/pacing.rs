@@ -16,7 +16,8 @@ pub(super) const PIECE_BYTES: usize = 32 << 10;
 const EXCESS_MAX: Duration = Duration::from_millis(2);
 /// Multipliers for a piece's latency and for its excess over the lowest latency. The rest after the piece is the larger
 /// product, capped by `REST_MAX`. The excess approximates the time for which a large piece occupies the link.
-const REST_FACTORS: (u32, u32) = (13, 39);
+const REST_PER_LATENCY: u32 = 13;
+const REST_PER_EXCESS: u32 = 39;
 /// The longest rest per `PIECE_BYTES`, so that a distant source completes a chunk before the schedule gives up on it.
 const REST_MAX: Duration = Duration::from_millis(200);
 
@@ -52,8 +53,10 @@ impl Pacer {
 /// `least` is the lowest latency so far.
 pub(super) fn after_piece(bytes: usize, took: Duration, least: Duration) -> (Duration, usize) {
     let excess = took.saturating_sub(least);
-    let rest = (took * REST_FACTORS.0).max(excess * REST_FACTORS.1).min(REST_MAX * bytes.div_ceil(PIECE_BYTES) as u32);
-    (rest, PIECE_BYTES.max(if excess < EXCESS_MAX { 2 * bytes } else { bytes / 2 }))
+    let rest = (took * REST_PER_LATENCY).max(excess * REST_PER_EXCESS);
+    let rest_max = REST_MAX * bytes.div_ceil(PIECE_BYTES) as u32;
+    let next_bytes = if excess < EXCESS_MAX { 2 * bytes } else { bytes / 2 };
+    (rest.min(rest_max), PIECE_BYTES.max(next_bytes))
 }
 
 #[cfg(test)]

@@ -101,8 +101,10 @@ pub(super) fn ask_piece(blob: BlobId, chunk: u32, range: Range<usize>) -> Frame 
 
 /// The range that a request asks for, clamped to a chunk of `bytes`.
 pub(super) fn piece_asked(frame: &Frame, bytes: usize) -> Range<usize> {
-    let &[start, end] = frame.payload.as_chunks::<4>().0 else { return 0..bytes };
-    let [start, end] = [start, end].map(|at| bytes.min(u32::from_le_bytes(at) as usize));
+    let (words, _) = frame.payload.as_chunks::<4>();
+    let &[start_word, end_word] = words else { return 0..bytes };
+    let start = bytes.min(u32::from_le_bytes(start_word) as usize);
+    let end = bytes.min(u32::from_le_bytes(end_word) as usize);
     start.min(end)..end
 }
 

@@ -15,7 +15,8 @@ pub(crate) fn decode(bytes: &[u8]) -> String {
 /// `value` without the white space and quotes that an environment file leaves around it.
 pub(crate) fn unquote(value: &str) -> &str {
     let value = value.trim();
-    ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote)).unwrap_or(value).trim()
+    let unquoted = ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
+    unquoted.unwrap_or(value).trim()
 }
 
 #[cfg(test)]

@@ -88,6 +88,7 @@ pub(super) struct Record {
 /// Refuses segments that do not add up to `bytes`, or whose files are too short or gone.
 pub(super) fn check(id: &BlobId, bytes: u64, segments: &[Segment]) -> Result<(), BlobError> {
     let mut total = 0u64;
+    // The previous segment's file and its length, which is `None` if the file is missing.
     let mut last = None::<(&std::ffi::OsStr, Option<u64>)>;
     for segment in segments {
         total = total.saturating_add(segment.bytes());
@@ -115,6 +116,14 @@ pub(super) fn check(id: &BlobId, bytes: u64, segments: &[Segment]) -> Result<(),
     Ok(())
 }
 
+/// The part of a byte range that one segment holds.
+struct Piece {
+    segment_index: usize,
+    offset_in_segment: u64,
+    offset_in_range: usize,
+    len: usize,
+}
+
 /// Reads a blob piece by piece, keeping the last file open.
 pub(super) struct Reader {
     id: BlobId,
@@ -122,7 +131,7 @@ pub(super) struct Reader {
     open: Option<(PathBuf, File)>,
     /// Whether reads should populate the page cache.
     pub caches: bool,
-    /// Whether the buffers are part of resident weights, which lie in huge pages.
+    /// Whether the buffers are part of resident weights, which are stored in huge pages.
     pub is_resident: bool,
 }
 
@@ -131,16 +140,21 @@ impl Reader {
         Self { id, segments, open: None, caches: true, is_resident: false }
     }
 
-    /// Splits `[start, start + len)` into tuples of segment index, offset in the segment, offset in the range, and
-    /// length.
-    fn pieces(&self, start: u64, len: usize) -> Vec<(usize, u64, usize, usize)> {
+    /// Splits `[start, start + len)` at the boundaries of the segments.
+    fn pieces(&self, start: u64, len: usize) -> Vec<Piece> {
         let end = start + len as u64;
         let mut pieces = Vec::new();
         let mut at = 0u64;
         for (index, segment) in self.segments.iter().enumerate() {
-            let (from, to) = (at.max(start), (at + segment.bytes()).min(end));
+            let from = at.max(start);
+            let to = (at + segment.bytes()).min(end);
             if from < to {
-                pieces.push((index, from - at, (from - start) as usize, (to - from) as usize));
+                pieces.push(Piece {
+                    segment_index: index,
+                    offset_in_segment: from - at,
+                    offset_in_range: (from - start) as usize,
+                    len: (to - from) as usize,
+                });
             }
             at += segment.bytes();
         }
@@ -150,18 +164,21 @@ impl Reader {
     /// Fills `buffer` with the blob's bytes from `start` on.
     pub fn read_at(&mut self, start: u64, buffer: &mut [u8]) -> Result<(), BlobError> {
         let pieces = self.pieces(start, buffer.len());
-        let covered: usize = pieces.iter().map(|piece| piece.3).sum();
+        let covered: usize = pieces.iter().map(|piece| piece.len).sum();
         if covered != buffer.len() {
             let why = format!("its segments end before byte {}", start + buffer.len() as u64);
             return Err(BlobError::Reference { id: self.id, why });
         }
-        for (index, skip, at, len) in pieces {
-            let target = &mut buffer[at..at + len];
-            match &self.segments[index] {
-                Segment::Inline(bytes) => target.copy_from_slice(&bytes[skip as usize..skip as usize + len]),
+        for Piece { segment_index, offset_in_segment, offset_in_range, len } in pieces {
+            let target = &mut buffer[offset_in_range..offset_in_range + len];
+            match &self.segments[segment_index] {
+                Segment::Inline(bytes) => {
+                    let from = offset_in_segment as usize;
+                    target.copy_from_slice(&bytes[from..from + len]);
+                }
                 Segment::File { path, offset, .. } => {
                     let path = path.clone();
-                    let offset = offset + skip;
+                    let offset = offset + offset_in_segment;
                     self.read_file(path, offset, target)?;
                 }
             }
@@ -202,7 +219,7 @@ impl Reader {
     /// Names the files that hold a range, for error messages.
     pub fn place(&self, start: u64, len: usize) -> String {
         let pieces = self.pieces(start, len);
-        let name = |(index, ..): &(usize, u64, usize, usize)| match &self.segments[*index] {
+        let name = |piece: &Piece| match &self.segments[piece.segment_index] {
             Segment::Inline(_) => "the index".to_string(),
             Segment::File { path, .. } => path.display().to_string(),
         };

@@ -38,7 +38,8 @@ impl Mark {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => 0,
             Err(error) => return Err(error),
         };
-        Ok((Self(file), if bytes == encode(number) { number } else { 0 }))
+        let is_intact = bytes == encode(number);
+        Ok((Self(file), if is_intact { number } else { 0 }))
     }
 
     /// Records that every write up to `number` is durable.

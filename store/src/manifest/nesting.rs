@@ -27,7 +27,9 @@ impl Nesting {
 
     /// Whether `precision` includes this slice.
     pub fn needs(self, slice: Slice, precision: Precision) -> bool {
-        slice.is_part_of(precision) && (self, slice, precision) != (Self::Separate, Slice::Base, Precision::Q8)
+        // A ladder's middle rung is self-contained, so it does not need the base blob.
+        let is_replaced_by_refine = self == Self::Separate && slice == Slice::Base && precision == Precision::Q8;
+        slice.is_part_of(precision) && !is_replaced_by_refine
     }
 
     /// The blobs that make up `precision`, a base before its refine slice; `None` if the part has no such precision.

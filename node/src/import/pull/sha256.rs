@@ -28,9 +28,10 @@ pub(super) enum Sha256 {
 
 impl Sha256 {
     pub fn new(is_shared: bool) -> Self {
-        match is_shared {
-            true => Self::Shared(sha2::Sha256::new()),
-            false => Self::Local(ring::digest::Context::new(&ring::digest::SHA256)),
+        if is_shared {
+            Self::Shared(sha2::Sha256::new())
+        } else {
+            Self::Local(ring::digest::Context::new(&ring::digest::SHA256))
         }
     }
 
@@ -72,7 +73,9 @@ impl Sha256 {
         // Hashing is the only serial step of a pull, so a second thread reads ahead into a pool of reused buffers.
         let (emptied, empty) = channel::<Vec<u8>>();
         let (filled, full) = channel::<Vec<u8>>();
-        (0..BUFFERS).for_each(|_| _ = emptied.send(Vec::new()));
+        for _ in 0..BUFFERS {
+            let _ = emptied.send(Vec::new());
+        }
         let reading = run_blocking(move || {
             for (entry, range) in ranges {
                 let mut reader = blobs.reader(&entry)?;

@@ -80,7 +80,9 @@ const FURTHER: &[u8] = b"+";
 
 /// Encodes [`Ask::Kept`], which begins a stream.
 pub(crate) fn encode_greeting(location: String, makes_slices: bool, is_first: bool) -> Frame {
-    let header = [if makes_slices { &[] } else { EXACT_ONLY }, if is_first { &[] } else { FURTHER }].concat().into();
+    let prefix: &[u8] = if makes_slices { &[] } else { EXACT_ONLY };
+    let suffix: &[u8] = if is_first { &[] } else { FURTHER };
+    let header = [prefix, suffix].concat().into();
     Frame { header, ..encode(&Ask::Kept { version: VERSION, location }) }
 }
 

@@ -48,10 +48,14 @@ pub(super) async fn until_due(work: &Work, mut changes: watch::Receiver<Tasks>, 
 }
 
 fn gap(said: &[Step], now: &[Step]) -> Duration {
-    let goes_on = |(said, now): (&Step, &Step)| {
+    let is_same_background_step = |(said, now): (&Step, &Step)| {
         matches!(now.purpose, Purpose::Background(_)) && !now.is_prefill() && said.what == now.what
     };
-    if said.len() == now.len() && said.iter().zip(now).all(goes_on) { BACKGROUND_GAP } else { PROGRESS_GAP }
+    if said.len() == now.len() && said.iter().zip(now).all(is_same_background_step) {
+        BACKGROUND_GAP
+    } else {
+        PROGRESS_GAP
+    }
 }
 
 #[cfg(test)]

@@ -39,7 +39,9 @@ impl Quorum {
     /// If no majority is possible until a voter returns, the explanation and remedy. An election cannot help then, so
     /// callers should not wait.
     pub(crate) fn why_lost(&self, labels: &NodeLabels) -> Option<String> {
-        self.shortage(&(&(&self.voters - &self.down) - &self.disqualified), labels)
+        let not_down = &self.voters - &self.down;
+        let eligible = &not_down - &self.disqualified;
+        self.shortage(&eligible, labels)
     }
 
     /// Names the voters that are not among `reached`, if there is no majority without them.

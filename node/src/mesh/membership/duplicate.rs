@@ -43,7 +43,8 @@ pub(crate) fn wait_longer_if_copied(data: &Path, gossip: &Handle) {
 
 /// Records that this folder is the original.
 fn record_fingerprint(data: &Path) {
-    if let Some(Err(error)) = fingerprint(data).map(|text| replace_file(&fingerprint_path(data), text.as_bytes())) {
+    let Some(text) = fingerprint(data) else { return };
+    if let Err(error) = replace_file(&fingerprint_path(data), text.as_bytes()) {
         warn!(%error, "cannot record the data folder's fingerprint; copies of the folder will not be detected");
     }
 }
@@ -79,10 +80,11 @@ async fn note_addresses(data: &Path, gossip: &Handle) {
 pub async fn find(data: &Path, identity: &Identity) -> Result<Option<Multiaddr>, StartError> {
     let noted: Option<Vec<String>> =
         std::fs::read(path(data)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-    match parse_addresses(&noted.unwrap_or_default()) {
-        addresses if addresses.is_empty() => Ok(None),
-        addresses => original_at(identity, &addresses).await,
+    let addresses = parse_addresses(&noted.unwrap_or_default());
+    if addresses.is_empty() {
+        return Ok(None);
     }
+    original_at(identity, &addresses).await
 }
 
 /// A machine-wide lock on an identity, released on drop.

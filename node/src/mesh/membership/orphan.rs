@@ -34,7 +34,10 @@ pub(super) async fn check(view: &MeshView, data: Option<&Path>) -> bool {
     if !is_orphan(&replies, has_diverged) {
         return false;
     }
-    if let Some(Err(error)) = data.filter(|data| !is_marked(data)).map(mark) {
+    if let Some(data) = data
+        && !is_marked(data)
+        && let Err(error) = mark(data)
+    {
         warn!(%error, "cannot mark the log as unusable in this mesh");
     }
     if view.exclusion().as_deref() != Some(EXPLANATION) {

@@ -71,15 +71,13 @@ async fn plan(view: &MeshView) {
         // If the planner asks for the same wait twice in a row, it is polling, not waiting for a deadline. The polling
         // interval then grows to an eighth of the time since the last change. A timer that started at that change may
         // thus fire late by up to an eighth of its duration.
-        let is_poll = std::mem::replace(&mut last_wait, again_in) == again_in;
+        let is_poll = last_wait == again_in;
+        last_wait = again_in;
         let wait = again_in.unwrap_or_default();
-        let stretched = POLL_MAX.min(changed_at.elapsed() / 8);
+        let backoff = POLL_MAX.min(changed_at.elapsed() / 8);
+        let poll_interval = wait.max(backoff);
         let due = async {
-            if is_poll && wait.max(stretched) > beat::PERIOD {
-                beat::sleep(wait.max(stretched)).await
-            } else {
-                sleep(wait).await
-            }
+            if is_poll && poll_interval > beat::PERIOD { beat::sleep(poll_interval).await } else { sleep(wait).await }
         };
         tokio::select! {
             is_running = inputs.changed(view) => if is_running { changed_at = Instant::now() } else { return },

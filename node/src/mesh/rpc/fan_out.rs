@@ -33,8 +33,8 @@ pub async fn ask(
     let state = view.mesh();
     let down = view.down();
     let others = state.members.iter().filter(|(node, _)| **node != view.node() && !down.contains(node));
-    let asked = others.filter_map(|(&node, member)| Some((node, ids::peer_id(&member.peer)?)));
-    let asked = asked.map(|(node, peer)| {
+    let peers = others.filter_map(|(&node, member)| Some((node, ids::peer_id(&member.peer)?)));
+    let requests = peers.map(|(node, peer)| {
         let question = Frame { header: model_header(view.model()), payload: question(node) };
         async move {
             let request = starting::request(view.gossip(), peer, protocol, question, deadline);
@@ -42,7 +42,7 @@ pub async fn ask(
             Some((node, reply.payload))
         }
     });
-    join_all(asked).await.into_iter().flatten().collect()
+    join_all(requests).await.into_iter().flatten().collect()
 }
 
 /// Serves requests until the swarm stops.

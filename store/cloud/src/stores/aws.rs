@@ -103,7 +103,8 @@ fn section(text: &str, headers: &[&str]) -> Option<Section> {
         let line = line.trim();
         if let Some((header, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             let header = header.replace('"', "").split_whitespace().collect::<Vec<_>>().join(" ");
-            (is_inside, key_indent) = (headers.contains(&header.as_str()), usize::MAX);
+            is_inside = headers.contains(&header.as_str());
+            key_indent = usize::MAX;
             if is_inside {
                 found.get_or_insert_default();
             }

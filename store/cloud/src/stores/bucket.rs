@@ -28,9 +28,10 @@ pub(super) async fn open(
     let once = RetryConfig { max_retries: 0, retry_timeout: Duration::ZERO, ..RetryConfig::default() };
     let connector =
         Connector::new(http, environment.first_of(&["GCE_METADATA_HOST", "GCE_METADATA_ROOT", "GCE_METADATA_IP"]));
-    let lookup = |skip: &[&str]| Lookup {
-        connector: connector.clone(),
-        timeout: (!skip.iter().any(|name| environment.is_true(name))).then_some(METADATA_TIMEOUT.min(connect)),
+    let lookup = |skip_variables: &[&str]| {
+        let is_skipped = skip_variables.iter().any(|name| environment.is_true(name));
+        let timeout = if is_skipped { None } else { Some(METADATA_TIMEOUT.min(connect)) };
+        Lookup { connector: connector.clone(), timeout }
     };
     match scheme {
         Scheme::S3 => {

@@ -30,9 +30,10 @@ pub(in crate::log) async fn roll_call(
     }
     let probe = |&node: &NodeId| {
         let peer = local.peer_of(node)?;
-        Some(
-            async move { (node, call(&*local.transport, local.identity.mesh, node, peer, RpcRequest::RollCall).await) },
-        )
+        Some(async move {
+            let reply = call(&*local.transport, local.identity.mesh, node, peer, RpcRequest::RollCall).await;
+            (node, reply)
+        })
     };
     let mut replies: FuturesUnordered<_> = pending.iter().filter_map(probe).collect();
     // On a slow link, heartbeats can be a little over two periods apart.
@@ -45,9 +46,12 @@ pub(in crate::log) async fn roll_call(
             Ok(Some((node, reply))) => {
                 pending.remove(&node);
                 if let Ok(reply) = reply {
-                    // Any other reply, such as a refusal, shows only that the node is running.
-                    answered
-                        .insert(node, if let RpcReply::Present(reply) = reply { reply } else { RollReply::default() });
+                    let roll_reply = match reply {
+                        RpcReply::Present(present) => present,
+                        // Any other reply, such as a refusal, shows only that the node is running.
+                        _ => RollReply::default(),
+                    };
+                    answered.insert(node, roll_reply);
                     // Extend the wait: the other members may have the same latency, and may also need to open a stream.
                     until = until.max(started + 2 * (runtime::now() - started));
                 }

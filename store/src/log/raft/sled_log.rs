@@ -235,7 +235,9 @@ impl SledLog {
 
     /// The log id of an entry in an open database, if it is there.
     pub fn log_id_in(disk: Disk, index: u64) -> Option<LogId> {
-        Some(Self { disk, durable: Arc::default() }.entry(index).ok()?.0.log_id)
+        let log = Self { disk, durable: Arc::default() };
+        let (entry, _) = log.entry(index).ok()?;
+        Some(entry.log_id)
     }
 
     /// The first entry within `indices` in an open database. Entries that are purged meanwhile are skipped.
@@ -272,6 +274,7 @@ impl SledLog {
         Ok(bytes.map(|bytes| cbor::from_slice(&bytes, META_BYTES_MAX)).transpose()?)
     }
 
+    /// An entry, and its encoded size in bytes.
     fn entry(&self, index: u64) -> Result<(Entry, usize), StoreError> {
         let bytes = self.disk.get(&entry_key(index))?.ok_or(StoreError::Hole(index))?;
         Ok((cbor::from_slice(&bytes, bytes.len())?, bytes.len()))
@@ -301,7 +304,8 @@ impl SledLog {
         let Some(index) = index_of(&key?) else {
             return Ok(None);
         };
-        Ok(Some(self.entry(index)?.0.log_id))
+        let (entry, _) = self.entry(index)?;
+        Ok(Some(entry.log_id))
     }
 
     fn log_state(&self) -> Result<LogState<TypeConfig>, StoreError> {
@@ -386,14 +390,14 @@ impl RaftLogStorage<TypeConfig> for SledLog {
             batch.put(&entry_key(entry.log_id.index), &bytes);
         }
         let durable = Arc::clone(&self.durable);
-        let durable = Box::new(move |result: Result<(), DiskError>| {
+        let on_synced = Box::new(move |result: Result<(), DiskError>| {
             if result.is_ok() {
                 let mut durable = lock(&durable);
                 durable.index = durable.index.max(last);
             }
             callback.log_io_completed(result.map_err(std::io::Error::other));
         });
-        self.disk.write_then(batch, durable).await.map_err(|error| StoreError::from(error).writing())
+        self.disk.write_then(batch, on_synced).await.map_err(|error| StoreError::from(error).writing())
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {

@@ -108,9 +108,10 @@ fn decode_body(body: &[u8]) -> Result<(Payload, Option<NodeId>), CborError> {
     let (payload, author) = cbor::from_slice(body, body.len())?;
     let Payload::Normal(Command::RegisterModel { id, model }) = payload else { return Ok((payload, author)) };
     let details = inline_details::of_entry(body)?;
-    let payload = match details.is_empty() {
-        true => Payload::Normal(Command::RegisterModel { id, model }),
-        false => Payload::Update(Update::LegacyRegisterModel { id, model, details }),
+    let payload = if details.is_empty() {
+        Payload::Normal(Command::RegisterModel { id, model })
+    } else {
+        Payload::Update(Update::LegacyRegisterModel { id, model, details })
     };
     Ok((payload, author))
 }

@@ -19,6 +19,7 @@ pub(super) fn step(state: &mut MeshState, command: &Command, origin: Option<Orig
                 Some(node) if state.members[&node].awaited && state.invites.contains_key(token) => {
                     Ok(Outcome::Joined { node })
                 }
+                // A new node, or a member that has lost its log and gives up the id `lost`.
                 lost => {
                     if lost.is_none() && origin.is_some() {
                         at_most("members of the mesh", state.members.len() + 1, MEMBERS_MAX)?;
