@@ -161,6 +161,7 @@ fn compare(traces: &Traces) -> Result<Held> {
 struct Traces {
     layers: usize,
     experts: usize,
+    /// Experts per token in each layer.
     chosen: usize,
     tokens: BTreeMap<String, Vec<Token>>,
 }
@@ -229,30 +230,29 @@ impl Traces {
             let mut pairs = vec![vec![0.0f64; self.experts]; self.experts];
             for token in tokens {
                 let chosen = &token[layer * self.chosen..][..self.chosen];
-                chosen.iter().for_each(|&a| chosen.iter().for_each(|&b| pairs[usize::from(a)][usize::from(b)] += 1.0));
+                for &a in chosen {
+                    for &b in chosen {
+                        pairs[usize::from(a)][usize::from(b)] += 1.0;
+                    }
+                }
             }
             let uses = |expert: usize| pairs[expert][expert];
             for token in &mut drawn {
                 let mut chosen: Vec<u16> = Vec::new();
                 while chosen.len() < self.chosen {
-                    let with = |expert: usize, other: u16| {
+                    let probability_given = |expert: usize, other: u16| {
                         (pairs[expert][usize::from(other)] + 0.01) / (uses(usize::from(other)) + 1.0)
                     };
                     // Naive Bayes: the expert's prior, times its lift given each chosen expert.
-                    let weight = |expert: usize| match chosen.contains(&(expert as u16)) {
-                        true => 0.0,
-                        false => {
-                            let usual = (uses(expert) + 0.01) / tokens.len() as f64;
-                            usual * chosen.iter().map(|&other| with(expert, other) / usual).product::<f64>()
+                    let weight = |expert: usize| {
+                        if chosen.contains(&(expert as u16)) {
+                            return 0.0;
                         }
+                        let prior = (uses(expert) + 0.01) / tokens.len() as f64;
+                        prior * chosen.iter().map(|&other| probability_given(expert, other) / prior).product::<f64>()
                     };
                     let weights: Vec<f64> = (0..self.experts).map(weight).collect();
-                    let mut left = random.random::<f64>() * weights.iter().sum::<f64>();
-                    let found = weights.iter().position(|weight| {
-                        left -= weight;
-                        left < 0.0
-                    });
-                    chosen.push(found.unwrap_or(self.experts - 1) as u16);
+                    chosen.push(draw_weighted(&weights, &mut random) as u16);
                 }
                 token.extend(chosen);
             }
@@ -277,6 +277,7 @@ impl Traces {
     /// The fraction of expert-to-expert transitions between adjacent layers for which one node holds both experts. The
     /// CoEL paper's sub-model placement maximizes this fraction.
     fn transitions_within(&self, held: &Held, tokens: &[Vec<Token>]) -> f64 {
+        // A bitmask of the nodes that hold an expert.
         let holders = |layer: usize, expert: u16| {
             held.iter().fold(0u32, |mask, held| mask << 1 | u32::from(held.contains(&(layer, expert))))
         };
@@ -347,13 +348,16 @@ impl Traces {
         for layer in 0..self.layers {
             let mut load = vec![0.0; self.experts];
             for token in tokens.iter().flatten() {
-                token[layer * self.chosen..][..self.chosen].iter().for_each(|&expert| load[usize::from(expert)] += 1.0);
+                for &expert in &token[layer * self.chosen..][..self.chosen] {
+                    load[usize::from(expert)] += 1.0;
+                }
             }
-            let takes = capacity.map(|capacity| capacity * (layer + 1) / self.layers - capacity * layer / self.layers);
-            let replicas = eplb::replicate(&load, takes.iter().sum(), capacity.len());
+            // Each home's capacity is spread evenly over the layers.
+            let slots = capacity.map(|capacity| capacity * (layer + 1) / self.layers - capacity * layer / self.layers);
+            let replicas = eplb::replicate(&load, slots.iter().sum(), capacity.len());
             let count = |expert: usize| replicas.iter().filter(|other| **other == expert).count() as f64;
             let shares: Vec<f64> = replicas.iter().map(|&expert| load[expert] / count(expert)).collect();
-            let packs = eplb::pack(&shares, &takes, |pack, replica| {
+            let packs = eplb::pack(&shares, &slots, |pack, replica| {
                 pack.iter().all(|&other| replicas[other] != replicas[replica])
             });
             for (held, pack) in held.iter_mut().zip(packs) {
@@ -365,7 +369,8 @@ impl Traces {
 
     /// The planner's placement, from each home's tokens or else from overall popularity.
     fn planned(&self, tokens: Option<&[Vec<Token>]>) -> Held {
-        let traffic = tokens.into_iter().flatten().zip(NODES).map(|(tokens, node)| (node, self.traffic(tokens)));
+        let by_home = tokens.unwrap_or_default();
+        let traffic = by_home.iter().zip(NODES).map(|(tokens, node)| (node, self.traffic(tokens)));
         held(&self.plan(traffic.collect(), &Current::new()))
     }
 
@@ -494,16 +499,17 @@ impl Traces {
         };
         note(&mut recent, seen, 0, seen[0].len());
         let mut placed = Current::new();
-        let mut follow = |recent: &[RecentTraffic; 3]| {
+        // Replans, and returns the new remote rounds as a multiple of the best.
+        let mut replan = |recent: &[RecentTraffic; 3]| {
             let traffic = NODES.iter().zip(recent).filter_map(|(&node, recent)| Some((node, recent.traffic()?)));
             let plan = self.plan(traffic.collect(), &placed);
             placed = current(&plan);
             self.remote_rounds(&held(&plan), &judged) / best
         };
-        let mut found = vec![format!("{:.2} times initially", follow(&recent))];
+        let mut found = vec![format!("{:.2} times initially", replan(&recent))];
         for minute in 0..MINUTES {
             note(&mut recent, &new, minute * 60 * TOKENS_S, 60 * TOKENS_S);
-            found.push(format!("{:.2} after {} min", follow(&recent), minute + 1));
+            found.push(format!("{:.2} after {} min", replan(&recent), minute + 1));
         }
         format!(
             "Remote rounds relative to the minimum, after two homes that decode {TOKENS_S} tokens/s swap workloads: {}.",
@@ -537,6 +543,18 @@ impl Traces {
         };
         Traffic::seen(self.chosen, (0..self.layers).map(|index| (index as u16, layer(index))).collect())
     }
+}
+
+/// Draws an index with a probability proportional to its weight.
+fn draw_weighted(weights: &[f64], random: &mut StdRng) -> usize {
+    let mut left = random.random::<f64>() * weights.iter().sum::<f64>();
+    for (index, weight) in weights.iter().enumerate() {
+        left -= weight;
+        if left < 0.0 {
+            return index;
+        }
+    }
+    weights.len() - 1
 }
 
 /// Each home's experts in a plan.

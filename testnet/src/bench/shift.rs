@@ -83,7 +83,10 @@ impl Shift {
     /// Unreadable inputs, a failed request, or a mesh that does not settle.
     pub(crate) async fn measure(&self, mesh: &mut Mesh) -> Result<()> {
         let mut progress = Progress::new();
-        let file = self.text.clone().map_or_else(|| bundled::model().map(|dir| dir.join("golden/code.txt")), Ok)?;
+        let file = match &self.text {
+            Some(file) => file.clone(),
+            None => bundled::model()?.join("golden/code.txt"),
+        };
         let text = input::text::read(&file)?;
         let checkpoint = checkpoint(&self.model.clone().map_or_else(bundled::model, Ok)?).await?;
         progress.step("sizing the nodes");
@@ -134,8 +137,9 @@ impl Shift {
         writeln!(out, "{:<30} {:>8} {:>12} {:>6} {:>9}", "placement", "replicas", "size", "bits", "KL")?;
         let names = ["calibrated at import", "after the shift", "calibrated on the new domain"];
         for ((name, replicas), kl) in names.iter().zip(&placements).zip(scores.kl) {
-            let held = replicas.iter().flat_map(|(&expert, nodes)| nodes.values().map(move |&at| (expert, at)));
-            let bytes: u64 = held.clone().map(|(expert, at)| sizes.expert_bytes(expert, at)).sum();
+            let held =
+                replicas.iter().flat_map(|(&expert, nodes)| nodes.values().map(move |&precision| (expert, precision)));
+            let bytes: u64 = held.clone().map(|(expert, precision)| sizes.expert_bytes(expert, precision)).sum();
             let q4_bytes: u64 = held.clone().map(|(expert, _)| sizes.expert_bytes(expert, Precision::Q4)).sum();
             let bits = Q4_BITS * bytes as f64 / q4_bytes as f64;
             writeln!(out, "{name:<30} {:>8} {:>12} {bits:>6.2} {kl:>9.3e}", held.count(), Size(bytes).to_string())?;

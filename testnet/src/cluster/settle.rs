@@ -37,10 +37,10 @@ pub enum Verdict {
 
 /// Evaluates one status from each node.
 pub fn judge(statuses: &[Status], wanted: Wanted) -> Verdict {
-    if let Some((name, problem)) =
-        statuses.iter().find_map(|status| Some((&status.name, status.readiness.problem.as_ref()?)))
-    {
-        return Verdict::Fault(format!("{name}: {problem}"));
+    for status in statuses {
+        if let Some(problem) = &status.readiness.problem {
+            return Verdict::Fault(format!("{}: {problem}", status.name));
+        }
     }
     if statuses.len() < wanted.nodes {
         return Verdict::Waiting(format!("{} of {} nodes respond", statuses.len(), wanted.nodes));
@@ -57,9 +57,9 @@ pub fn judge(statuses: &[Status], wanted: Wanted) -> Verdict {
         return Verdict::Waiting(progress(statuses, ready));
     }
     let first = &statuses[0];
-    if wanted.experts == 0
-        && statuses.iter().any(|status| status.coverage < 1.0 || status.replicas_min < wanted.replicas)
-    {
+    let is_dense = wanted.experts == 0;
+    let lacks_copies = |status: &Status| status.coverage < 1.0 || status.replicas_min < wanted.replicas;
+    if is_dense && statuses.iter().any(lacks_copies) {
         return Verdict::Waiting(format!(
             "{} of {} copies of the model are ready",
             first.replicas_min, wanted.replicas

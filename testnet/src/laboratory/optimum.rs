@@ -146,6 +146,7 @@ fn print_summary(scope: &str, mut ratios: Vec<f64>) -> Result<()> {
     Ok(())
 }
 
+/// The size of an expert: three matrices at two bytes per weight.
 fn expert_bytes() -> f64 {
     (3 * HIDDEN * EXPERT_WIDTH * 2) as f64
 }
@@ -291,18 +292,21 @@ fn plans(experts: u16, nodes: &[NodeId], capacities: &[usize], least: usize) -> 
     let holders: Vec<u32> = (1..1 << nodes.len()).collect();
     let layers = ascending(&holders, experts.into());
     let fits = |plan: &Vec<Vec<u32>>| {
-        let used = |node: usize| plan.iter().flatten().filter(|held| **held >> node & 1 == 1).count();
-        let used: Vec<_> = (0..nodes.len()).map(used).collect();
-        used.iter().zip(capacities).all(|(used, capacity)| used <= capacity) && used.iter().sum::<usize>() >= least
+        let experts_on = |node: usize| plan.iter().flatten().filter(|mask| **mask >> node & 1 == 1).count();
+        let used: Vec<_> = (0..nodes.len()).map(experts_on).collect();
+        let is_within_capacity = used.iter().zip(capacities).all(|(used, capacity)| used <= capacity);
+        is_within_capacity && used.iter().sum::<usize>() >= least
     };
     let assign = |plan: Vec<Vec<u32>>| {
-        let layers =
-            (0..).zip(plan).flat_map(|(layer, held)| (0..).zip(held).map(move |(index, held)| (layer, index, held)));
-        let each = layers.map(|(layer, index, held)| {
-            let hosts = nodes.iter().enumerate().filter(|(node, _)| held >> node & 1 == 1);
-            (ExpertId::new(layer, index), hosts.map(|(_, &node)| (node, Precision::Exact)).collect())
-        });
-        each.collect()
+        let mut assignment = Assignment::new();
+        for (layer, masks) in (0..).zip(plan) {
+            for (index, mask) in (0..).zip(masks) {
+                let hosts = nodes.iter().enumerate().filter(|(node, _)| mask >> node & 1 == 1);
+                let replicas = hosts.map(|(_, &node)| (node, Precision::Exact)).collect();
+                assignment.insert(ExpertId::new(layer, index), replicas);
+            }
+        }
+        assignment
     };
     ascending(&layers, LAYERS.into()).into_iter().filter(fits).map(assign).collect()
 }

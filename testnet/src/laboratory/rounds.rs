@@ -77,13 +77,13 @@ pub async fn judge(
     wanted: f64,
 ) -> Result<RemoteRounds> {
     let model = scenario.model.clone().unwrap_or_else(crate::bundled_model);
-    let exchanges = requests.iter().zip(answers).enumerate();
-    let second_half = exchanges.filter(|(index, _)| is_second_half(*index, requests.len()));
-    let texts = second_half.map(|(_, (request, answer))| {
-        let (Prompt::Question(prompt) | Prompt::Text(prompt)) = &request.prompt;
-        Exchange { home: request.node, prompt: prompt.clone(), answer: answer.text.clone() }
-    });
-    let texts = texts.collect();
+    let mut texts = Vec::new();
+    for (index, (request, answer)) in requests.iter().zip(answers).enumerate() {
+        if is_second_half(index, requests.len()) {
+            let (Prompt::Question(prompt) | Prompt::Text(prompt)) = &request.prompt;
+            texts.push(Exchange { home: request.node, prompt: prompt.clone(), answer: answer.text.clone() });
+        }
+    }
     let folder = model.clone();
     // A local engine blocks the calling thread.
     let routes = tokio::task::spawn_blocking(move || routes(&folder, texts)).await??;
@@ -102,13 +102,15 @@ pub async fn judge(
             page_bytes_max: 0,
             accepts: Bounds::AUTO,
         });
-        traffic.extend(routes.get(&index).map(|trace| (id, trace)));
+        if let Some(trace) = routes.get(&index) {
+            traffic.insert(id, trace);
+        }
     }
     let sampled = traffic.iter().map(|(&node, trace)| (node, Traffic::of_trace(trace))).collect();
     let experts = traffic.values().flat_map(|trace| trace.experts.iter().copied()).collect();
-    let popularity =
-        traffic.values().next().map(|first| Popularity::of_trace(&RouteTrace { experts, ..(*first).clone() }));
-    let popularity = popularity.context("no requests were sent")?;
+    // Popularity is counted over the traces of all homes, joined into one.
+    let first_trace = traffic.values().next().copied().context("no requests were sent")?;
+    let popularity = Popularity::of_trace(&RouteTrace { experts, ..first_trace.clone() });
     let evidence = Evidence {
         assumed: Traffic::assumed(&popularity, sizes.experts().keys().copied(), sizes.experts_per_token()),
         traffic: sampled,

@@ -234,9 +234,13 @@ fn tokens<'de, D: Deserializer<'de>>(deserializer: D) -> Result<usize, D::Error>
 
 /// A list of core numbers, or of ranges in `taskset`'s syntax.
 fn cores<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<usize>, D::Error> {
-    let ranges = spelling::list(deserializer, |text| match spelling::ranges(text)? {
-        ranges if ranges.iter().all(|range| *range.end() < CORES_MAX) => Ok(ranges),
-        _ => Err(format!("cores are numbered from 0 to at most {}", CORES_MAX - 1)),
+    let ranges = spelling::list(deserializer, |text| {
+        let ranges = spelling::ranges(text)?;
+        if ranges.iter().all(|range| *range.end() < CORES_MAX) {
+            Ok(ranges)
+        } else {
+            Err(format!("cores are numbered from 0 to at most {}", CORES_MAX - 1))
+        }
     })?;
     Ok(ranges.into_iter().flatten().flatten().map(|core| core as usize).collect())
 }
@@ -248,10 +252,13 @@ fn resolve(folder: &Path, written: &str) -> Result<PathBuf> {
         [('\\', "/"), ('\t', "/t"), ('\n', "/n"), ('\r', "/r"), ('\x08', "/b"), ('\x0c', "/f"), ('\x1b', "/e")];
     let with_slashes =
         escapes.into_iter().fold(written.to_owned(), |path, (escape, meant)| path.replace(escape, meant));
-    match [written, &with_slashes].map(|path| folder.join(path)).into_iter().find(|path| path.exists()) {
-        Some(path) => Ok(path),
-        None => Ok(folder.join(path::clean(&with_slashes).with_context(|| format!("'{written}'"))?)),
+    for spelled in [written, with_slashes.as_str()] {
+        let candidate = folder.join(spelled);
+        if candidate.exists() {
+            return Ok(candidate);
+        }
     }
+    Ok(folder.join(path::clean(&with_slashes).with_context(|| format!("'{written}'"))?))
 }
 
 impl TryFrom<Table> for Event {
@@ -289,9 +296,12 @@ pub(super) fn timed_action<A: DeserializeOwned>(mut table: Table) -> Result<(Tim
     }
     let key = table.keys().next().cloned().unwrap_or_default();
     // serde reports an unknown variant only in its message.
-    let action = A::deserialize(table).map_err(|error| match error.message().starts_with("unknown variant") {
-        true => EventError::UnknownAction { error },
-        false => EventError::Action { key, error },
+    let action = A::deserialize(table).map_err(|error| {
+        if error.message().starts_with("unknown variant") {
+            EventError::UnknownAction { error }
+        } else {
+            EventError::Action { key, error }
+        }
     })?;
     Ok((at, action))
 }
@@ -313,9 +323,10 @@ pub(super) fn text_of(path: &Path) -> Result<String> {
 impl LinkTable {
     /// Whether this table applies to the link from one node to another.
     pub fn covers(&self, from: &str, to: &str) -> bool {
-        let is = |wanted: &Option<String>, name: &str| wanted.as_ref().is_none_or(|wanted| wanted == name);
-        let among = |names: &[String; 2]| names.iter().any(|name| name == from) && names.iter().any(|name| name == to);
-        is(&self.from, from) && is(&self.to, to) && self.between.as_ref().is_none_or(among)
+        let allows = |wanted: &Option<String>, name: &str| wanted.as_ref().is_none_or(|wanted| wanted == name);
+        let has_both_ends =
+            |names: &[String; 2]| names.iter().any(|name| name == from) && names.iter().any(|name| name == to);
+        allows(&self.from, from) && allows(&self.to, to) && self.between.as_ref().is_none_or(has_both_ends)
     }
 
     /// `shape` with this table's settings applied.
@@ -532,11 +543,11 @@ impl Scenario {
             self.expect.remote_rounds.is_none() || all_compute_with_coel,
             "expect: remote_rounds needs nodes that run coel and compute; leave it out"
         );
-        let asked = self.asked();
-        if let Some(mute) =
-            asked.iter().map(|index| &self.nodes[*index]).find(|node| node.run.is_some() && node.api.is_none())
-        {
-            bail!("workload: {} is asked, but has no api; give it one, or name others with ask", mute.name);
+        for index in self.asked() {
+            let node = &self.nodes[index];
+            if node.run.is_some() && node.api.is_none() {
+                bail!("workload: {} is asked, but has no api; give it one, or name others with ask", node.name);
+            }
         }
         Ok(())
     }
@@ -544,10 +555,12 @@ impl Scenario {
     /// The nodes that get requests, in order.
     pub fn asked(&self) -> Vec<usize> {
         let Workload { ask, requests, .. } = &self.workload;
-        match (requests, ask.is_empty()) {
-            (0, _) => Vec::new(),
-            (_, true) => (0..self.nodes.len()).collect(),
-            (_, false) => ask.iter().map(|name| self.index(name)).collect(),
+        if *requests == 0 {
+            Vec::new()
+        } else if ask.is_empty() {
+            (0..self.nodes.len()).collect()
+        } else {
+            ask.iter().map(|name| self.index(name)).collect()
         }
     }
 }

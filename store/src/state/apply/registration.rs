@@ -48,15 +48,20 @@ pub(super) fn register(
         }
     }
     let provenance = details.provenance.as_deref();
-    let mirrors = replaced.zip(provenance).map(|(old, next)| state.staying_aliases(old, next)).unwrap_or_default();
+    let mirrors = replaced
+        .zip(provenance)
+        .map(|(old, new_provenance)| state.staying_aliases(old, new_provenance))
+        .unwrap_or_default();
+    // The old model stays if some of its aliases do.
     let retired = if mirrors.is_empty() { replaced } else { None };
     if origin.is_some() {
-        at_most("models of the mesh", state.models.len() + usize::from(retired.is_none()), MODELS_MAX)?;
+        let models_after = state.models.len() + usize::from(retired.is_none());
+        at_most("models of the mesh", models_after, MODELS_MAX)?;
     }
-    let aliased = state.aliases.get(&model.name).copied();
-    let takes_alias = aliased.is_some() && aliased == provenance.and_then(|it| it.takes_name_of);
-    let alias_holder = if takes_alias { None } else { aliased };
-    if let Some(other) = state.named(&model.name).or(alias_holder)
+    let alias_holder = state.aliases.get(&model.name).copied();
+    let takes_alias = alias_holder.is_some() && alias_holder == provenance.and_then(|it| it.takes_name_of);
+    let conflicting_holder = if takes_alias { None } else { alias_holder };
+    if let Some(other) = state.named(&model.name).or(conflicting_holder)
         && replaced.is_none()
     {
         return Err(Refusal::NameTaken { name: model.name.clone(), id: other }.into());
@@ -283,7 +288,8 @@ pub(super) fn alias(state: &mut MeshState, name: &str, model: Option<ModelId>) -
     if state.named(name).is_some() {
         return invalid("it is the name of a model");
     }
-    at_most("aliases", state.aliases.len() + usize::from(!state.aliases.contains_key(name)), ALIASES_MAX)?;
+    let is_new = !state.aliases.contains_key(name);
+    at_most("aliases", state.aliases.len() + usize::from(is_new), ALIASES_MAX)?;
     if state.aliases.get(name) != Some(&model) {
         remove_alias(state, name);
         state.aliases.insert(name.into(), model);

@@ -87,13 +87,14 @@ impl Results {
         let at_most = |name, value: Option<f64>, required, aim| Some(Figure::new(name, value?, required, aim, true));
         let at_least = |name, value: Option<f64>, required, aim| Some(Figure::new(name, value?, required, aim, false));
         let mut figures = Vec::new();
-        figures.extend(linked().map(|(link, setup)| {
-            let extra_ms = setup.extra_ms.median();
-            at_most(format!("ms per token beyond one machine and a round trip, {link}"), extra_ms, 4.0, 1.0)
-        }));
-        figures.extend(linked().map(|(link, setup)| {
-            at_least(format!("decode over llama.cpp RPC, {link}"), setup.decode.over(&setup.llama_decode), 1.1, 1.4)
-        }));
+        for (link, setup) in linked() {
+            let name = format!("ms per token beyond one machine and a round trip, {link}");
+            figures.push(at_most(name, setup.extra_ms.median(), 4.0, 1.0));
+        }
+        for (link, setup) in linked() {
+            let name = format!("decode over llama.cpp RPC, {link}");
+            figures.push(at_least(name, setup.decode.over(&setup.llama_decode), 1.1, 1.4));
+        }
         let name = format!("prefill of {} tokens, two machines over one", self.long_prompt_tokens);
         figures.push(at_least(name, gigabit.long_prefill.over(&one.long_prefill), 1.5, 1.85));
         let name = format!("total decode of {BATCH_REQUESTS} requests, two machines over one");
@@ -118,7 +119,8 @@ impl fmt::Display for Results {
         let [one, gigabit, ..] = &self.setups;
         let speed = |samples: &Samples| cell(samples.median(), 1);
         let rows = self.setups.iter().map(|setup| {
-            let [decode, prefill] = [&setup.decode_rtt_ms, &setup.prefill_rtt_ms].map(|rtt| cell(rtt.median(), 2));
+            let decode_rtt = cell(setup.decode_rtt_ms.median(), 2);
+            let prefill_rtt = cell(setup.prefill_rtt_ms.median(), 2);
             vec![
                 setup.link.map_or("one machine".into(), |link| format!("two, {link}")),
                 speed(&setup.decode),
@@ -126,7 +128,7 @@ impl fmt::Display for Results {
                 cell(setup.decode.over(&setup.llama_decode), 2),
                 speed(&setup.prefill),
                 speed(&setup.llama_prefill),
-                format!("{decode} / {prefill}"),
+                format!("{decode_rtt} / {prefill_rtt}"),
             ]
         });
         let header = ["tokens/s", "coel decode", "llama.cpp", "ratio", "coel prefill", "llama.cpp", "round trip, ms"];
