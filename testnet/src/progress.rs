@@ -67,7 +67,11 @@ impl Progress {
     pub(crate) fn count(&mut self, what: &str, done: u64, total: u64) {
         if Wait::is_message(what) {
             let show = || note(wrapped(&format!("{INDENT}{}", single_line(what))));
-            return self.spinner.as_ref().map_or_else(show, |spinner| spinner.suspend(show));
+            match &self.spinner {
+                Some(spinner) => spinner.suspend(show),
+                None => show(),
+            }
+            return;
         }
         self.detail(&match what.rsplit_once(", ") {
             Some((activity, "bytes")) => format!("{activity}, {} of {}", Size(done), Size(total)),
@@ -94,11 +98,13 @@ impl Progress {
 /// The longest prefix of `line` that fits `columns`. East Asian scripts and emoji take two columns.
 fn fitting(line: &str, columns: usize) -> &str {
     let mut width = 0;
-    let end = line.find(|char: char| {
-        width += if char >= '\u{2e80}' { 2 } else { 1 };
-        width > columns
-    });
-    &line[..end.unwrap_or(line.len())]
+    for (offset, character) in line.char_indices() {
+        width += if character >= '\u{2e80}' { 2 } else { 1 };
+        if width > columns {
+            return &line[..offset];
+        }
+    }
+    line
 }
 
 /// `text` as one line that fits after [`INDENT`], without its last clauses if necessary.
@@ -118,7 +124,8 @@ pub(crate) fn wrapped(text: &str) -> String {
         let mut indent = "";
         loop {
             let head = fitting(rest, COLUMNS - indent.len());
-            let space = head.rfind(' ').filter(|space| head.len() < rest.len() && *space > INDENT.len());
+            let overflows = head.len() < rest.len();
+            let space = head.rfind(' ').filter(|space| overflows && *space > INDENT.len());
             let (line, tail) = rest.split_at(space.unwrap_or(head.len()));
             lines.push(format!("{indent}{line}"));
             rest = tail.trim_start();

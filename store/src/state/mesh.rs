@@ -119,7 +119,8 @@ impl ModelRecord {
 
 impl MeshState {
     pub(super) fn default_record_mut(&mut self) -> &mut ModelRecord {
-        Arc::make_mut(self.default.and_then(|id| self.models.get_mut(&id)).unwrap_or(&mut self.template))
+        let default = self.default.and_then(|id| self.models.get_mut(&id));
+        Arc::make_mut(default.unwrap_or(&mut self.template))
     }
 
     fn records_mut(&mut self) -> impl Iterator<Item = &mut ModelRecord> {
@@ -130,11 +131,17 @@ impl MeshState {
     pub(super) fn retain_nodes(&mut self, stays: impl Fn(&NodeId) -> bool + Copy) {
         self.removed.values_mut().for_each(|removed| removed.freed.retain(stays));
         for record in self.records_mut() {
-            record.placement.iter_mut().for_each(|placement| placement.retain_nodes(stays));
+            if let Some(placement) = &mut record.placement {
+                placement.retain_nodes(stays);
+            }
             record.deployment.retain(stays);
             if let Some(Resident { shares, drain, .. }) = &mut record.resident {
-                shares.iter_mut().for_each(|shares| shares.retain(|node, _| stays(node)));
-                drain.iter_mut().for_each(|drain| drain.drained.retain(stays));
+                if let Some(shares) = shares {
+                    shares.retain(|node, _| stays(node));
+                }
+                if let Some(drain) = drain {
+                    drain.drained.retain(stays);
+                }
             }
         }
     }

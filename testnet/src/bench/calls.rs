@@ -42,7 +42,9 @@ pub async fn measure(folder: &Path) -> Result<()> {
     for (wire, held) in exact.into_iter().chain([("exact", Precision::Q8)]) {
         let host = swarm(folder, &format!("host-{wire}-{held}")).await?;
         let members = [&home, &host].map(|swarm| (swarm.local_peer_id(), swarm.listen_addresses()));
-        [&home, &host].iter().for_each(|swarm| swarm.set_members(members.clone().into()));
+        for swarm in [&home, &host] {
+            swarm.set_members(members.clone().into());
+        }
         answer(&host)?;
         // Call from a spawned task, as a node does.
         let (mut took, frames) = tokio::spawn(ask(home.clone(), host.local_peer_id(), wire.parse()?, held)).await??;

@@ -40,7 +40,9 @@ const LINK_BYTES_S: f64 = 117e6;
 /// # Errors
 /// If the folder has no checkpoint, the plot cannot be written, or nodes do not respond.
 pub async fn measure(model: &Path, svg: Option<&Path>, runs: bool) -> Result<()> {
-    svg.map_or(Ok(()), |svg| target::check_file(svg, &[model]))?;
+    if let Some(svg) = svg {
+        target::check_file(svg, &[model])?;
+    }
     let folder = ModelFolder::open(model)?;
     let sizes = ModelSizes::of_folder(&folder);
     ensure!(!sizes.is_dense(), "this benchmark splits experts between machines, and the model has none");

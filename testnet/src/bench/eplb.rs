@@ -12,11 +12,8 @@ pub fn replicate(load: &[f64], slots: usize, most: usize) -> Vec<usize> {
         let per_replica = |expert: usize| load[expert] / replicas[expert] as f64;
         let open = (0..load.len()).filter(|&expert| replicas[expert] < most);
         // Ties go to the lowest index.
-        let Some(next) =
-            open.reduce(|best, expert| if per_replica(expert) > per_replica(best) { expert } else { best })
-        else {
-            break;
-        };
+        let busiest = open.reduce(|best, expert| if per_replica(expert) > per_replica(best) { expert } else { best });
+        let Some(next) = busiest else { break };
         replicas[next] += 1;
         experts.push(next);
     }

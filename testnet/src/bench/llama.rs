@@ -80,8 +80,8 @@ pub(super) async fn start(command: Command, log: &Path, ready: impl Future<Outpu
 pub(super) async fn until_serving(command: Command, log: &Path, client: &Client) -> Result<Process> {
     let replies = async {
         // The grammar makes the reply valid text on random weights too.
-        while client.complete(json!({"prompt": "Hello", "max_tokens": 4, "grammar": "root ::= [a-z]+"})).await.is_err()
-        {
+        let request = json!({"prompt": "Hello", "max_tokens": 4, "grammar": "root ::= [a-z]+"});
+        while client.complete(request.clone()).await.is_err() {
             tokio::time::sleep(POLL).await;
         }
         Ok(())

@@ -161,6 +161,7 @@ impl Soak {
         }
         let goal = if is_staged { Goal::REPLICATED } else { Goal::SERVING };
         let layouts = stages::assemble(&mut rig.mesh, &bundled::model()?, goal, progress).await?;
+        // Another node on the first node's route.
         let partner =
             layouts[0].route.0.iter().filter_map(|hop| rig.mesh.index_of(&hop.node).ok()).find(|node| *node != 0);
         rig.connect(Link::GIGABIT);
@@ -214,8 +215,8 @@ impl Soak {
             if begun >= workload.ends {
                 break;
             }
-            let nodes: Vec<_> = (0..NODES).filter(|node| fault != Fault::Kill || !spared.contains(node)).collect();
-            let node = *nodes.choose(rng).context("no node is left to kill")?;
+            let eligible: Vec<_> = (0..NODES).filter(|node| fault != Fault::Kill || !spared.contains(node)).collect();
+            let node = *eligible.choose(rng).context("no node is left to kill")?;
             let lasts = period.mul_f64(FAULT_SHARE * rng.random::<f64>());
             workload.before_fault.notify_waiters();
             tokio::time::sleep(Duration::from_millis(rng.random_range(10..100))).await;
@@ -288,14 +289,20 @@ impl Workload {
             tally.failed_over += usize::from(reply.failovers() > 0);
             let mistake = case.mistake(&reply);
             tally.wrong_replies += usize::from(mistake.is_some());
-            let (count, error) = match &reply.error {
-                None => (&mut tally.replies, None),
-                Some(error) if reply.timed_out => (&mut tally.hangs, Some(error.to_string())),
-                Some(_) if is_disturbed => (&mut tally.interrupted, None),
-                Some(error) => (&mut tally.errors, Some(error.to_string())),
-            };
-            *count += 1;
-            for failure in mistake.into_iter().chain(error) {
+            let mut unexpected_error = None;
+            match &reply.error {
+                None => tally.replies += 1,
+                Some(error) if reply.timed_out => {
+                    tally.hangs += 1;
+                    unexpected_error = Some(error.to_string());
+                }
+                Some(_) if is_disturbed => tally.interrupted += 1,
+                Some(error) => {
+                    tally.errors += 1;
+                    unexpected_error = Some(error.to_string());
+                }
+            }
+            for failure in mistake.into_iter().chain(unexpected_error) {
                 let failure = format!("a request to node-{}: {failure}", node + 1);
                 note(&failure);
                 tally.failures.push(failure);

@@ -391,57 +391,58 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     if cfg!(debug_assertions) && matches!(args.command, Some(Command::Bench(_) | Command::Run(_))) {
         note(format_args!("note: this build is only partly optimized; measure speed with `cargo run --release`"));
     }
-    let without_speculation = mesh.launcher().clone().with_speculation(false);
     match &args.command {
-        Some(Command::Run(run)) if run.is_household() => return household::run(run, mesh.launcher()).await,
-        Some(Command::Run(run)) => return run.run(mesh).await,
-        Some(Command::Tour { .. }) => return crate::tour::run(mesh).await,
-        Some(Command::Model) => return Ok(writeln!(std::io::stdout(), "{}", bundled::model()?.display())?),
-        Some(Command::Bench(Bench::Pipeline(pipeline))) => return pipeline.run(&without_speculation).await,
-        Some(Command::Bench(Bench::Speculation(bench))) => return bench.run(mesh.launcher(), mesh.folder()).await,
-        Some(Command::Bench(Bench::FullSize(bench))) => return bench.run(mesh.launcher(), mesh.folder()).await,
-        Some(Command::Bench(Bench::Agent(agent))) => return agent.run(&without_speculation, mesh.folder()).await,
-        Some(Command::Bench(Bench::Paging(paging))) => return paging.run(mesh.launcher(), mesh.folder()).await,
-        Some(Command::Bench(Bench::Paper(paper))) => return paper.run(&without_speculation, mesh.folder()).await,
-        Some(Command::Bench(Bench::Kills(kills))) => return kills.run(mesh.launcher()).await,
-        Some(Command::Bench(Bench::Soak(soak))) => return soak.run(mesh.launcher(), mesh.folder()).await,
-        Some(Command::Bench(Bench::Models(models))) => return models.run(mesh.launcher(), mesh.folder()).await,
-        Some(Command::Bench(Bench::Weights { layers, .. })) => return weights::measure(mesh, *layers).await,
-        Some(Command::Bench(Bench::Shift(shift))) => return shift.measure(mesh).await,
-        Some(Command::Bench(Bench::Ladder(ladder))) => return ladder.run(mesh.launcher()).await,
-        Some(Command::Bench(Bench::Calls)) => return calls::measure(mesh.folder()).await,
-        Some(Command::Bench(Bench::Links)) => return links::measure(mesh.folder()).await,
-        Some(Command::Bench(Bench::Predictions { meshes, first, at_once })) => {
-            return predictions::measure(*first..first.saturating_add(*meshes), *at_once).await;
+        Some(Command::Run(run)) if run.is_household() => household::run(run, mesh.launcher()).await,
+        Some(Command::Run(run)) => run.run(mesh).await,
+        Some(Command::Tour { .. }) => crate::tour::run(mesh).await,
+        Some(Command::Model) => Ok(writeln!(std::io::stdout(), "{}", bundled::model()?.display())?),
+        Some(Command::Bench(bench)) => run_bench(bench, mesh).await,
+        None => {
+            let mut progress = Progress::new();
+            main_job(args, mesh, &mut progress).await.inspect_err(|_| progress.clear())
         }
-        Some(Command::Bench(Bench::Optimum { meshes, first })) => {
-            return optimum::measure(*first..first.saturating_add(*meshes)).await;
+    }
+}
+
+async fn run_bench(bench: &Bench, mesh: &mut Mesh) -> Result<()> {
+    let without_speculation = mesh.launcher().clone().with_speculation(false);
+    match bench {
+        Bench::Pipeline(pipeline) => pipeline.run(&without_speculation).await,
+        Bench::Speculation(speculation) => speculation.run(mesh.launcher(), mesh.folder()).await,
+        Bench::FullSize(full_size) => full_size.run(mesh.launcher(), mesh.folder()).await,
+        Bench::Agent(agent) => agent.run(&without_speculation, mesh.folder()).await,
+        Bench::Paging(paging) => paging.run(mesh.launcher(), mesh.folder()).await,
+        Bench::Paper(paper) => paper.run(&without_speculation, mesh.folder()).await,
+        Bench::Kills(kills) => kills.run(mesh.launcher()).await,
+        Bench::Soak(soak) => soak.run(mesh.launcher(), mesh.folder()).await,
+        Bench::Models(models) => models.run(mesh.launcher(), mesh.folder()).await,
+        Bench::Weights { layers, .. } => weights::measure(mesh, *layers).await,
+        Bench::Shift(shift) => shift.measure(mesh).await,
+        Bench::Ladder(ladder) => ladder.run(mesh.launcher()).await,
+        Bench::Calls => calls::measure(mesh.folder()).await,
+        Bench::Links => links::measure(mesh.folder()).await,
+        Bench::Predictions { meshes, first, at_once } => {
+            predictions::measure(*first..first.saturating_add(*meshes), *at_once).await
         }
-        Some(Command::Bench(Bench::Crossover { model, svg, run })) => {
+        Bench::Optimum { meshes, first } => optimum::measure(*first..first.saturating_add(*meshes)).await,
+        Bench::Crossover { model, svg, run } => {
             let model = &model.clone().map_or_else(bundled::model, Ok)?;
             let remote = match remote::location(model)? {
                 Some(location) => Some(Remote::open(&location).await?),
                 None => None,
             };
             let model = remote.as_ref().map_or(model.as_path(), Remote::headers);
-            return crossover::measure(model, svg.as_deref(), *run).await;
+            crossover::measure(model, svg.as_deref(), *run).await
         }
-        Some(Command::Bench(Bench::Pull { file: Some(file), .. })) => return pull::against_curl(mesh, file).await,
-        Some(Command::Bench(Bench::Pull { layers, .. })) => return pull::measure(mesh, *layers).await,
-        Some(Command::Bench(Bench::Placement { traces: Some(folder) })) => {
-            return placement::measure_traces(folder);
-        }
-        Some(Command::Bench(Bench::Placement { traces: None })) => {
+        Bench::Pull { file: Some(file), .. } => pull::against_curl(mesh, file).await,
+        Bench::Pull { layers, .. } => pull::measure(mesh, *layers).await,
+        Bench::Placement { traces: Some(folder) } => placement::measure_traces(folder),
+        Bench::Placement { traces: None } => {
             // An in-process engine blocks the calling thread.
-            return tokio::task::spawn_blocking(|| placement::measure(&crate::bundled_model())).await?;
+            tokio::task::spawn_blocking(|| placement::measure(&crate::bundled_model())).await?
         }
-        Some(Command::Bench(Bench::Memory { layers, .. })) => {
-            return memory::measure_with(mesh.launcher(), mesh.folder(), layers).await;
-        }
-        None => {}
+        Bench::Memory { layers, .. } => memory::measure_with(mesh.launcher(), mesh.folder(), layers).await,
     }
-    let mut progress = Progress::new();
-    main_job(args, mesh, &mut progress).await.inspect_err(|_| progress.clear())
 }
 
 async fn main_job(args: &Args, mesh: &mut Mesh, progress: &mut Progress) -> Result<()> {

@@ -70,43 +70,55 @@ impl Goal {
     /// The first unmet condition in any node's view.
     fn missing(&self, views: &[(Status, Layout)]) -> Option<String> {
         views.iter().find_map(|(status, layout)| {
-            let (first_status, first_layout) = &views[0];
-            let is_up = |name: &String| {
-                status.nodes.iter().any(|node| node.name == *name && ["self", "up"].contains(&node.liveness.as_str()))
-            };
-            let has_stage = layout.stages_of(&status.name).next().is_some();
-            let has_trunk = status.own.ledger.is_some_and(|ledger| ledger.trunk_bytes > 0);
-            let assigned = status.placement.values().flatten().filter(|replica| replica.node == status.node_id);
-            let is_replicated = layout.stages.iter().all(|stage| layout.survives(&stage.node));
-            let experts = status.placement.values().flatten().map(|replica| replica.precision);
-            let mut precisions = experts.chain(status.nodes.iter().filter_map(|node| node.trunk));
-            let missing = if let Some((other, _)) = views.iter().find(|(other, _)| !is_up(&other.name)) {
-                format!("{} is not up", other.name)
-            } else if !status.readiness.ready {
-                status.readiness.to_string()
-            } else if layout.is_changing || has_stage && !has_trunk {
-                "stages are loading".into()
-            } else if assigned.count() > status.own.experts
-                || status.placement.values().flatten().any(|replica| !replica.ready)
-            {
-                format!("experts are loading, {} are loaded here", status.own.experts)
-            } else if layout.stages.len() < self.stages {
-                format!("there are {} stages instead of {}", layout.stages.len(), self.stages)
-            } else if self.is_replicated && !is_replicated {
-                format!("not every stage has a replica: {:?}", layout.stages)
-            } else if self.is_exact && precisions.any(|precision| precision != Precision::Exact) {
-                "weights are quantized, although the budgets hold them exactly".into()
-            } else if layout.stages.is_empty() && status.replicas_min < self.replicas {
-                format!("there are {} replicas instead of {}", status.replicas_min, self.replicas)
-            } else if status.nodes.iter().filter(|node| node.voter).count() < self.voters {
-                format!("there are fewer than {} voters", self.voters)
-            } else if (status.epoch, &layout.stages) != (first_status.epoch, &first_layout.stages) {
-                "the log is replicating".into()
-            } else {
-                return None;
-            };
+            let missing = self.missing_in_view(status, layout, views)?;
             Some(format!("{}: {missing}", status.name))
         })
+    }
+
+    /// The first unmet condition in one node's view, which is among `views`.
+    fn missing_in_view(&self, status: &Status, layout: &Layout, views: &[(Status, Layout)]) -> Option<String> {
+        let is_up = |name: &String| {
+            status.nodes.iter().any(|node| node.name == *name && ["self", "up"].contains(&node.liveness.as_str()))
+        };
+        if let Some((other, _)) = views.iter().find(|(other, _)| !is_up(&other.name)) {
+            return Some(format!("{} is not up", other.name));
+        }
+        if !status.readiness.ready {
+            return Some(status.readiness.to_string());
+        }
+        let has_stage = layout.stages_of(&status.name).next().is_some();
+        let has_trunk = status.own.ledger.is_some_and(|ledger| ledger.trunk_bytes > 0);
+        if layout.is_changing || (has_stage && !has_trunk) {
+            return Some("stages are loading".into());
+        }
+        let replicas = || status.placement.values().flatten();
+        let assigned = replicas().filter(|replica| replica.node == status.node_id).count();
+        if assigned > status.own.experts || replicas().any(|replica| !replica.ready) {
+            return Some(format!("experts are loading, {} are loaded here", status.own.experts));
+        }
+        if layout.stages.len() < self.stages {
+            return Some(format!("there are {} stages instead of {}", layout.stages.len(), self.stages));
+        }
+        let is_replicated = layout.stages.iter().all(|stage| layout.survives(&stage.node));
+        if self.is_replicated && !is_replicated {
+            return Some(format!("not every stage has a replica: {:?}", layout.stages));
+        }
+        let trunk_precisions = status.nodes.iter().filter_map(|node| node.trunk);
+        let mut precisions = replicas().map(|replica| replica.precision).chain(trunk_precisions);
+        if self.is_exact && precisions.any(|precision| precision != Precision::Exact) {
+            return Some("weights are quantized, although the budgets hold them exactly".into());
+        }
+        if layout.stages.is_empty() && status.replicas_min < self.replicas {
+            return Some(format!("there are {} replicas instead of {}", status.replicas_min, self.replicas));
+        }
+        if status.nodes.iter().filter(|node| node.voter).count() < self.voters {
+            return Some(format!("there are fewer than {} voters", self.voters));
+        }
+        let (first_status, first_layout) = &views[0];
+        if status.epoch != first_status.epoch || layout.stages != first_layout.stages {
+            return Some("the log is replicating".into());
+        }
+        None
     }
 }
 
@@ -156,9 +168,9 @@ pub(crate) async fn wait_for_new(mesh: &mut Mesh, goal: Goal) -> Result<Vec<Layo
 
 async fn wait(mesh: &mut Mesh, goal: Goal, may_restart: bool) -> Result<Vec<Layout>> {
     let mut last_state = None;
-    let mut changed = Instant::now();
-    let mut healthy = Instant::now();
-    let mut remeasured = Instant::now();
+    let mut changed_at = Instant::now();
+    let mut healthy_at = Instant::now();
+    let mut remeasured_at = Instant::now();
     loop {
         let mut views = Vec::new();
         for index in 0..mesh.nodes().len() {
@@ -170,13 +182,13 @@ async fn wait(mesh: &mut Mesh, goal: Goal, may_restart: bool) -> Result<Vec<Layo
         let state = Some((missing.clone(), first_status.epoch, first_layout.stages.clone()));
         if state != last_state {
             last_state = state;
-            changed = Instant::now();
+            changed_at = Instant::now();
         }
         let Some(missing) = missing else {
-            if changed.elapsed() >= goal.stable_for {
+            if changed_at.elapsed() >= goal.stable_for {
                 return Ok(views.into_iter().map(|(_, layout)| layout).collect());
             }
-            healthy = Instant::now();
+            healthy_at = Instant::now();
             tokio::time::sleep(POLL).await;
             continue;
         };
@@ -185,15 +197,16 @@ async fn wait(mesh: &mut Mesh, goal: Goal, may_restart: bool) -> Result<Vec<Layo
             Some(format!("{}: {problem}", status.name))
         });
         match problem {
-            Some(problem) if healthy.elapsed() > PROBLEM_TIMEOUT => bail!("the mesh cannot serve: {problem}"),
+            Some(problem) if healthy_at.elapsed() > PROBLEM_TIMEOUT => bail!("the mesh cannot serve: {problem}"),
             Some(_) => {}
-            None => healthy = Instant::now(),
+            None => healthy_at = Instant::now(),
         }
-        if may_restart && !first_layout.is_changing && changed.max(remeasured).elapsed() > REMEASURE_AFTER {
+        let is_stalled = !first_layout.is_changing && changed_at.max(remeasured_at).elapsed() > REMEASURE_AFTER;
+        if may_restart && is_stalled {
             restart_idle_nodes(mesh, first_layout).await?;
-            remeasured = Instant::now();
+            remeasured_at = Instant::now();
         }
-        if changed.elapsed() > STEP_LIMIT {
+        if changed_at.elapsed() > STEP_LIMIT {
             bail!("no progress for {} s: {missing}\n{}", STEP_LIMIT.as_secs(), mesh.last_words().await);
         }
         tokio::time::sleep(POLL).await;

@@ -56,7 +56,9 @@ impl Run {
         );
         mesh.set_split(split);
         let computes_nothing = scenario.nodes.iter().find(|node| node.compute.is_some() || node.run.is_some());
-        if let Some(node) = computes_nothing.filter(|_| self.executor.executor != ExecutorKind::Tuned) {
+        if self.executor.executor != ExecutorKind::Tuned
+            && let Some(node) = computes_nothing
+        {
             bail!("--executor does not apply to this scenario: {} is emulated, or runs another program", node.name);
         }
         if let Some(folder) = &self.plots {
@@ -72,7 +74,9 @@ impl Run {
             writeln!(out, "{document}")?;
         } else {
             writeln!(out, "{report}")?;
-            load.iter().try_for_each(|load| writeln!(out, "{load}"))?;
+            if let Some(load) = &load {
+                writeln!(out, "{load}")?;
+            }
         }
         ensure!(report.failures.is_empty(), "not as the scenario expects: {}", report.failures.join("; "));
         Ok(())

@@ -26,11 +26,11 @@ fn speeds(scenario: &Scenario) -> Vec<String> {
         .map(|(name, speed)| format!("{name} emulates {} GB/s and {} GFLOP/s.", speed.gb_s, speed.gflop_s))
         .collect();
     let cores: BTreeSet<_> = nodes().flat_map(|node| &node.cores).collect();
+    let all_are_pinned = nodes().all(|node| !node.cores.is_empty());
+    let cores_are_disjoint = nodes().map(|node| node.cores.len()).sum::<usize>() == cores.len();
     if !speeds.is_empty() {
         speeds.push("Nothing is computed: replies are meaningless, and expert popularity is random.".into());
-    } else if nodes().all(|node| !node.cores.is_empty())
-        && nodes().map(|node| node.cores.len()).sum::<usize>() == cores.len()
-    {
+    } else if all_are_pinned && cores_are_disjoint {
         speeds.push("Each node computes on cores of its own.".into());
     } else {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);

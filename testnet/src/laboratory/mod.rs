@@ -82,7 +82,9 @@ async fn experiment(
     scenario.links.iter().for_each(|table| stage.reshape(table));
     let round_trips = machines::round_trips(stage.mesh.nodes()).await?;
     let shapes = stage.shapes();
+    // Discard the lateness recorded so far, so that only the disturbed run counts.
     links.lock().take_lateness();
+    // Each load episode has a start and an end.
     let events = scenario.events.len() + 2 * plan.episodes.len();
     progress.step(format!("the same requests over the scenario's links, with {events} events"));
     if !plan.episodes.is_empty() {
@@ -165,7 +167,9 @@ async fn answer(stage: &mut Stage<'_>, requests: &[Request], events: &[Event]) -
         loop {
             let offset = begun.elapsed();
             let pass = workload::ask(requests.clone(), endpoints.clone(), MODEL.into(), workload.clone()).await?;
-            outcomes.extend(pass.into_iter().map(|one| Outcome { at_s: offset.as_secs_f64() + one.at_s, ..one }));
+            for outcome in pass {
+                outcomes.push(Outcome { at_s: offset.as_secs_f64() + outcome.at_s, ..outcome });
+            }
             // A closed channel means that the run has failed.
             if !repeats || *is_over.borrow() || is_over.has_changed().is_err() {
                 return anyhow::Ok(outcomes);

@@ -116,10 +116,12 @@ impl<'a> Stage<'a> {
             if let Some(load) = &mut self.load {
                 record.events.extend(load.step(self.mesh, begun)?);
             }
-            if events.peek().is_none() && self.load.as_ref().is_none_or(|load| load.is_finished(elapsed)) {
+            let has_ended = events.peek().is_none() && self.load.as_ref().is_none_or(|load| load.is_finished(elapsed));
+            if has_ended {
                 is_over.send_replace(true);
             }
-            if record.samples.last().is_none_or(|last| elapsed >= last.at + SAMPLE) {
+            let is_sample_due = record.samples.last().is_none_or(|last| elapsed >= last.at + SAMPLE);
+            if is_sample_due {
                 record.samples.push(Sample { at: elapsed, traffic: self.links.lock().traffic() });
             }
             let poll_period = if self.load.is_some() { LoadDriver::STEP } else { SAMPLE };
@@ -311,9 +313,9 @@ fn pace(share: f64, elapsed: Duration) -> (bool, Duration) {
     if share <= 0.0 || share >= 1.0 {
         return (share > 0.0, Duration::MAX);
     }
-    let into = Duration::from_nanos((elapsed.as_nanos() % SLICE.as_nanos()) as u64);
-    let stops = SLICE.mul_f64(share);
-    if into < stops { (true, stops - into) } else { (false, SLICE - into) }
+    let into_slice = Duration::from_nanos((elapsed.as_nanos() % SLICE.as_nanos()) as u64);
+    let run_time = SLICE.mul_f64(share);
+    if into_slice < run_time { (true, run_time - into_slice) } else { (false, SLICE - into_slice) }
 }
 
 #[cfg(test)]

@@ -84,10 +84,7 @@ impl Job {
             name: format!("node-{number}"),
             memory_bytes: budget.bytes(self.percent),
             kv_tokens: budget.kv_tokens,
-            flags: [("--precision", &bounds), ("--trunk", &bounds), ("--quality", &quality)]
-                .into_iter()
-                .flat_map(|(flag, value)| [flag.into(), value.into()])
-                .collect(),
+            flags: ["--precision", &bounds, "--trunk", &bounds, "--quality", &quality].map(Into::into).into(),
             ..NodeSpec::default()
         }
     }
@@ -181,7 +178,8 @@ impl Job {
             mesh.admit((2..=self.nodes).map(spec).collect()).await?;
             progress.done(&format!("{} nodes are up", self.nodes));
         }
-        self.register(source, !self.uses_calibration(budget, quality), mesh, progress).await?;
+        let serve_first = !self.uses_calibration(budget, quality);
+        self.register(source, serve_first, mesh, progress).await?;
         let _waiter = await_model(&mesh.nodes()[0].data(), &self.model_name).await;
         if split != Split::Experts {
             progress.step("placing the model and fetching it");

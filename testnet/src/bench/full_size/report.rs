@@ -16,17 +16,23 @@ struct Series {
     samples: Samples,
 }
 
+/// Overrides the series that one of coel's figures is compared with.
+struct Baseline {
+    coel_figure: String,
+    engine: &'static str,
+    figure: String,
+}
+
 pub(super) struct Report {
     title: String,
     /// In the order of their first samples.
     series: Vec<Series>,
-    /// Baseline overrides, as `(coel's figure, baseline engine, baseline figure)`.
-    ratios: Vec<(String, &'static str, String)>,
+    baselines: Vec<Baseline>,
 }
 
 impl Report {
     pub fn new(title: String) -> Self {
-        Self { title, series: Vec::new(), ratios: Vec::new() }
+        Self { title, series: Vec::new(), baselines: Vec::new() }
     }
 
     /// Adds a sample, and prints it on stderr, so that an interrupted run is not lost.
@@ -41,18 +47,19 @@ impl Report {
     /// Makes the figure `other` of `engine` the baseline for coel's `figure`. The default baseline is the same figure
     /// of another engine.
     pub fn compare(&mut self, figure: &str, engine: &'static str, other: &str) {
-        self.ratios.push((figure.into(), engine, other.into()));
+        self.baselines.push(Baseline { coel_figure: figure.into(), engine, figure: other.into() });
     }
 
     pub fn is_empty(&self) -> bool {
         self.rows().next().is_none()
     }
 
+    /// Each of coel's series, with its baseline.
     fn rows(&self) -> impl Iterator<Item = (&Series, Option<&Series>)> {
         self.series.iter().filter(|own| own.engine == COEL).map(|own| {
-            let ratio = self.ratios.iter().find(|(figure, ..)| *figure == own.figure);
-            let other = self.series.iter().find(|other| match ratio {
-                Some((_, engine, figure)) => other.engine == *engine && other.figure == *figure,
+            let baseline = self.baselines.iter().find(|baseline| baseline.coel_figure == own.figure);
+            let other = self.series.iter().find(|other| match baseline {
+                Some(baseline) => other.engine == baseline.engine && other.figure == baseline.figure,
                 None => other.engine != COEL && other.figure == own.figure,
             });
             (own, other)

@@ -35,14 +35,23 @@ pub(super) fn judge_rungs(bits: [f64; 4], overhead: f64) -> Result<()> {
 /// The bytes of weights in `requests` that some node had downloaded before. `requests` must start after the pull, so
 /// the whole lowest rung counts as already downloaded.
 pub(super) fn repeated_bytes(files: &Files, requests: &[Request]) -> u64 {
-    let each = files.rungs.iter().enumerate().map(|(index, rung)| {
+    let mut repeated = 0;
+    for (index, rung) in files.rungs.iter().enumerate() {
         let name = rung.path.file_name().unwrap_or_default().to_string_lossy();
-        let weights = rung.file_bytes.saturating_sub(files.bytes(&files.only(index)))..rung.file_bytes;
-        let reads = requests.iter().filter(|it| is_download(it, &name));
-        let ranges = reads.map(|read| asked(read.headers.get("range").map_or("", String::as_str), &weights));
-        overlap(ranges.chain((index == 0).then(|| weights.clone())).collect())
-    });
-    each.sum()
+        // The weights are at the end of the file.
+        let weights_start = rung.file_bytes.saturating_sub(files.bytes(&files.only(index)));
+        let weights = weights_start..rung.file_bytes;
+        let mut ranges = Vec::new();
+        for request in requests.iter().filter(|request| is_download(request, &name)) {
+            let header = request.headers.get("range").map_or("", String::as_str);
+            ranges.push(asked(header, &weights));
+        }
+        if index == 0 {
+            ranges.push(weights);
+        }
+        repeated += overlap(ranges);
+    }
+    repeated
 }
 
 fn is_download(request: &Request, file: &str) -> bool {

@@ -163,9 +163,10 @@ pub(super) async fn run(
     writeln!(out, "failed requests: {} of {}", traffic.failures.len(), traffic.sent)?;
     let plot = chart(&observer, states.iter().map(|(_, sample)| sample.at_s).zip(kl).collect(), &marks);
     let bits = [first_served, &two_nodes, &three_nodes, &two_nodes_again].map(|sample| served_bits(files, sample));
+    let overhead_before = CloudRatios::of(files, &two_nodes).over_in_use;
     // After the rungs have changed, compare with the ranges ever used, since earlier downloads are no longer in use.
-    let overhead =
-        CloudRatios::of(files, &two_nodes).over_in_use.max(CloudRatios::of(files, &two_nodes_again).over_ever_used);
+    let overhead_after = CloudRatios::of(files, &two_nodes_again).over_ever_used;
+    let overhead = overhead_before.max(overhead_after);
     Ok((plot, judge(&traffic.failures, repeated, limited).and(judge_rungs(bits, overhead))))
 }
 
@@ -195,7 +196,8 @@ fn print(files: &Files, states: &[(&str, &Sample)], kl: &[f64]) -> Result<()> {
     for ((name, sample), kl) in states.iter().zip(kl) {
         let at_s = sample.at_s;
         let bits = served_bits(files, sample);
-        let [peers, cloud] = [sample.peer_bytes, sample.cloud_bytes].map(|bytes| bytes as f64 / 1e6);
+        let peers = sample.peer_bytes as f64 / 1e6;
+        let cloud = sample.cloud_bytes as f64 / 1e6;
         let CloudRatios { over_in_use, over_ever_used } = CloudRatios::of(files, sample);
         writeln!(
             out,

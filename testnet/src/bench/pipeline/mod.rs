@@ -114,7 +114,9 @@ impl Pipeline {
         let is_pause = |row: &Row| matches!(row, Row::Pause | Row::Standby);
         let has_pause = self.rows.iter().any(is_pause) && self.split == Split::Layers;
         ensure!(has_pause || !self.rows.iter().all(is_pause), "--rows pause needs --split layers");
-        self.keep.as_deref().map_or(Ok(()), target::check_folder)?;
+        if let Some(folder) = self.keep.as_deref() {
+            target::check_folder(folder)?;
+        }
         let programs = self.llama.as_deref().zip(self.gguf.as_deref());
         let mut llama = programs.map(|(dir, gguf)| Llama::find(dir, gguf)).transpose()?;
         let model = remote::folder(self.model.as_deref(), progress).await?;
@@ -173,11 +175,14 @@ impl Pipeline {
         results: &mut Results,
     ) -> Result<()> {
         // llama.cpp's prefill would take half of the run's time, so it is measured only in the first round.
-        let rows = [(Row::Prefill, round == 0), (Row::Decode, true)];
-        let rows = rows.into_iter().filter(|(row, is_due)| *is_due && self.has(*row));
-        let tests =
-            rows.flat_map(|(row, _)| order.iter().map(move |&setup| Test { setup, is_prefill: row == Row::Prefill }));
-        for (test, tokens_s) in llama.measure(machines, tests.collect()).await? {
+        let mut tests = Vec::new();
+        if round == 0 && self.has(Row::Prefill) {
+            tests.extend(order.iter().map(|&setup| Test { setup, is_prefill: true }));
+        }
+        if self.has(Row::Decode) {
+            tests.extend(order.iter().map(|&setup| Test { setup, is_prefill: false }));
+        }
+        for (test, tokens_s) in llama.measure(machines, tests).await? {
             let setup = &mut results.setups[test.setup];
             let samples = if test.is_prefill { &mut setup.llama_prefill } else { &mut setup.llama_decode };
             samples.push(tokens_s);
