@@ -167,6 +167,7 @@ impl EventParser {
         if let Some(reason) = choice["finish_reason"].as_str() {
             self.answer.finish_reason = Some(reason.to_owned());
         }
+        // Chat completions list their tokens in `content`, and text completions in `tokens`.
         let logged = choice["logprobs"]["content"].as_array().into_iter().flatten();
         self.answer.tokens.extend(logged.filter_map(|token| token["token"].as_str().map(str::to_owned)));
         let logged = choice["logprobs"]["tokens"].as_array().into_iter().flatten();
@@ -184,8 +185,8 @@ impl EventParser {
     }
 
     fn end(mut self) -> Answer {
-        if let (Some(first), Some(last), Some(tokens)) =
-            (self.first, self.last, self.answer.usage["completion_tokens"].as_u64())
+        let tokens = self.answer.usage["completion_tokens"].as_u64().unwrap_or(0);
+        if let (Some(first), Some(last)) = (self.first, self.last)
             && tokens > 1
             && last > first
         {

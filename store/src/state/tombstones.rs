@@ -33,7 +33,10 @@ pub struct Tombstone {
 impl MeshState {
     /// Records that the registered model `id` is going, unless that is known. Its earlier versions get the same reason.
     pub(super) fn add_tombstone(&mut self, id: ModelId, successor: Option<ModelId>) {
-        let Some(record) = self.models.get(&id).filter(|_| !self.tombstones.contains_key(&id)) else { return };
+        if self.tombstones.contains_key(&id) {
+            return;
+        }
+        let Some(record) = self.models.get(&id) else { return };
         let tombstone = Tombstone {
             number: self.revision,
             name: record.registration.name.clone(),
@@ -48,7 +51,9 @@ impl MeshState {
         }
         all.insert(id, tombstone);
         let oldest = all.iter().min_by_key(|(_, tombstone)| tombstone.number).map(|(id, _)| *id);
-        if let Some(oldest) = oldest.filter(|_| all.len() > TOMBSTONES_MAX) {
+        if all.len() > TOMBSTONES_MAX
+            && let Some(oldest) = oldest
+        {
             all.remove(&oldest);
         }
     }
@@ -58,7 +63,10 @@ impl MeshState {
         if let Some(removed) = self.removed.get(&id) {
             return Some(removed.clone());
         }
-        let tombstone = self.tombstones.get(&id).filter(|_| !self.models.contains_key(&id))?;
+        if self.models.contains_key(&id) {
+            return None;
+        }
+        let tombstone = self.tombstones.get(&id)?;
         Some(Removed {
             number: tombstone.number,
             name: tombstone.name.clone(),

@@ -157,9 +157,10 @@ impl Arena {
         while self.tally.kills < kills && self.tally.hangs + self.tally.leaks == 0 {
             let prompt_tokens = self.rng.random_range(PROMPT_TOKENS);
             let case = oracle.lock().await.case(prompt_tokens, OUTPUT_TOKENS, &mut self.rng).await?;
-            misses = if self.kill_during(&case).await? { 0 } else { misses + 1 };
+            let is_hit = self.kill_during(&case).await?;
+            misses = if is_hit { 0 } else { misses + 1 };
             ensure!(misses < MISSES_MAX, "{misses} kills in a row did not interrupt their request");
-            if misses == 0 && self.tally.kills.is_multiple_of(10) {
+            if is_hit && self.tally.kills.is_multiple_of(10) {
                 let mesh = if self.tally.replicated { "with" } else { "without" };
                 note(format_args!("{} of {kills} kills {mesh} a replica", self.tally.kills));
             }
@@ -174,7 +175,8 @@ impl Arena {
         let layouts = stages::wait_for(&mut self.mesh, self.goal).await?;
         let entry = self.rng.random_range(0..layouts.len());
         let hops = layouts[entry].route.0.iter().map(|hop| self.mesh.index_of(&hop.node));
-        let others: Vec<_> = hops.filter(|node| !matches!(node, Ok(node) if *node == entry)).collect::<Result<_>>()?;
+        let mut others = hops.collect::<Result<Vec<_>>>()?;
+        others.retain(|node| *node != entry);
         let stage = *others.choose(&mut self.rng).context("the route has no remote stage")?;
         // The entry node is not killed until a stage has been, so that even a short run tests failover.
         let has_hit_stage = self.tally.kills > self.tally.of_entry;
@@ -198,7 +200,8 @@ impl Arena {
         }
         let received = reply.received();
         let killed = Instant::now();
-        let [entry_name, victim_name] = [entry, victim].map(|node| self.mesh.nodes()[node].name());
+        let entry_name = self.mesh.nodes()[entry].name();
+        let victim_name = self.mesh.nodes()[victim].name();
         let what = format!("{victim_name} killed after {received} tokens of a request to {entry_name}");
         if reply.has_ended() {
             self.judge(case, &reply.finish().await?, &format!("a request to {entry_name}, before any kill"), false);
@@ -244,6 +247,7 @@ impl Arena {
         Ok(is_hit)
     }
 
+    /// Records a wrong reply, a hang or an error. With `may_break_off`, errors other than timeouts are allowed.
     fn judge(&mut self, case: &Case, reply: &Transcript, what: &str, may_break_off: bool) {
         let tally = &mut self.tally;
         if let Some(mistake) = case.mistake(reply) {

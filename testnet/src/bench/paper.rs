@@ -105,7 +105,8 @@ impl Paper {
     async fn measure(&self, launcher: &Launcher, scratch: &Path, progress: &mut Progress) -> Result<[Experiment; 2]> {
         let tokens: Vec<_> = LENGTHS.into_iter().filter(|length| *length <= usize::from(self.longest)).collect();
         let shape = [("max_position_embeddings", json!(KV_TOKENS))];
-        let emulated = Subject { dir: synthetic::checkpoint(scratch, LAYERS, &shape).await?.0, is_emulated: true };
+        let (dir, _) = synthetic::checkpoint(scratch, LAYERS, &shape).await?;
+        let emulated = Subject { dir, is_emulated: true };
         let real = match &self.model {
             Some(model) => Some(Subject { dir: remote::folder(Some(model), progress).await?, is_emulated: false }),
             None => None,

@@ -35,7 +35,8 @@ pub(crate) async fn register(mesh: &Mesh, request: &Request, serve_first: bool, 
     let mut last = (0, 0);
     let mut report = |what: &str, done, total| {
         progress.count(what, done, total);
-        if std::mem::replace(&mut last, (done, total)) != (done, total) {
+        if last != (done, total) {
+            last = (done, total);
             moved.notify_one();
         }
     };
@@ -57,7 +58,8 @@ pub(crate) async fn register(mesh: &Mesh, request: &Request, serve_first: bool, 
 /// A node exits, a fault persists, or there is no progress for [`STEP_LIMIT`].
 pub async fn settle(mesh: &mut Mesh, wanted: Wanted, progress: &mut Progress) -> Result<Vec<Status>> {
     let mut patience = Patience::new(wanted);
-    let mut last = (String::new(), Instant::now());
+    let mut last_message = String::new();
+    let mut changed_at = Instant::now();
     loop {
         for index in 0..mesh.nodes().len() {
             mesh.node(index).check_alive()?;
@@ -71,14 +73,15 @@ pub async fn settle(mesh: &mut Mesh, wanted: Wanted, progress: &mut Progress) ->
             Decision::GiveUp(fault) => bail!("the mesh cannot serve: {fault}"),
             Decision::Wait(how_far) => {
                 progress.detail(&how_far);
-                if last.0 != how_far {
-                    last = (how_far, Instant::now());
+                if last_message != how_far {
+                    last_message = how_far;
+                    changed_at = Instant::now();
                 }
             }
         }
-        if last.1.elapsed() > STEP_LIMIT {
-            let words = mesh.last_words().await;
-            bail!("no progress for {} s: {}\n{words}", STEP_LIMIT.as_secs(), last.0);
+        if changed_at.elapsed() > STEP_LIMIT {
+            let diagnostics = mesh.last_words().await;
+            bail!("no progress for {} s: {last_message}\n{diagnostics}", STEP_LIMIT.as_secs());
         }
         tokio::time::sleep(pause).await;
     }

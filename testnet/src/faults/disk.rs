@@ -21,8 +21,8 @@ pub fn mount(folder: &Path, options: &str) -> Result<()> {
     fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
     let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(folder).output();
     let mounted = mounted.context("cannot run mount")?;
-    let said = String::from_utf8_lossy(&mounted.stderr);
-    ensure!(mounted.status.success(), "cannot mount a tmpfs on {}: {}", folder.display(), said.trim());
+    let stderr = String::from_utf8_lossy(&mounted.stderr);
+    ensure!(mounted.status.success(), "cannot mount a tmpfs on {}: {}", folder.display(), stderr.trim());
     Ok(())
 }
 
@@ -33,6 +33,7 @@ pub fn mount(folder: &Path, options: &str) -> Result<()> {
 pub fn fill(folder: &Path) -> Result<()> {
     let path = folder.join(FILLER);
     let mut file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
+    // Large writes fill most of the disk, and page-sized ones fill the rest.
     for bytes in [1 << 20, 4096] {
         loop {
             match file.write_all(&vec![1; bytes]) {

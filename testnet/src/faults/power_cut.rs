@@ -33,8 +33,8 @@ pub fn compile(folder: &Path) -> Result<PathBuf> {
     compiler.args(["-shared", "-fPIC", "-O2", "-Wall", "-Werror", "-o"]).arg(&library).arg(&source).arg("-ldl");
     let compiled = compiler.output().map_err(|error| Error::new(error.kind(), format!("cannot run cc: {error}")))?;
     if !compiled.status.success() {
-        let said = String::from_utf8_lossy(&compiled.stderr);
-        return Err(Error::other(format!("cc failed to compile {}: {said}", source.display())));
+        let stderr = String::from_utf8_lossy(&compiled.stderr);
+        return Err(Error::other(format!("cc failed to compile {}: {stderr}", source.display())));
     }
     Ok(library)
 }
@@ -103,21 +103,24 @@ impl Content {
 
     /// Reads the durable state from a shadow folder.
     fn read(shadow: &Path) -> Result<Self> {
-        let all = |kind: &str| -> Result<BTreeMap<Key, Vec<u8>>> {
-            let entries = fs::read_dir(shadow.join(kind))?;
-            let read = entries.map(|entry| {
+        let read_all = |kind: &str| -> Result<BTreeMap<Key, Vec<u8>>> {
+            let mut contents = BTreeMap::new();
+            for entry in fs::read_dir(shadow.join(kind))? {
                 let entry = entry?;
-                Ok((entry.file_name().to_string_lossy().into_owned(), fs::read(entry.path())?))
-            });
-            read.collect()
+                contents.insert(entry.file_name().to_string_lossy().into_owned(), fs::read(entry.path())?);
+            }
+            Ok(contents)
         };
-        let entries = |(key, text): (Key, Vec<u8>)| {
-            let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
-            let entries = lines.map(Entry::parse).collect::<Option<_>>();
-            let damaged = || Error::new(ErrorKind::InvalidData, format!("corrupt shadow listing of folder {key}"));
-            Ok((key.clone(), entries.ok_or_else(damaged)?))
-        };
-        Ok(Self { files: all("files")?, folders: all("names")?.into_iter().map(entries).collect::<Result<_>>()? })
+        let files = read_all("files")?;
+        let mut folders = BTreeMap::new();
+        for (key, listing) in read_all("names")? {
+            let lines = listing.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+            let Some(entries) = lines.map(Entry::parse).collect::<Option<Vec<_>>>() else {
+                return Err(Error::new(ErrorKind::InvalidData, format!("corrupt shadow listing of folder {key}")));
+            };
+            folders.insert(key, entries);
+        }
+        Ok(Self { files, folders })
     }
 
     /// The inverse of [`Self::read`]. `shadow` must be empty.

@@ -127,11 +127,8 @@ async fn compare(
         Scenario { links: vec![table], ..scenario.clone() }
     };
     let mut round = 0;
-    let everywhere: Assignment = sizes
-        .experts()
-        .keys()
-        .map(|&expert| (expert, [1, 2].map(|node| (NodeId(node), Precision::Exact)).into()))
-        .collect();
+    let on_both = [(NodeId(1), Precision::Exact), (NodeId(2), Precision::Exact)];
+    let everywhere: Assignment = sizes.experts().keys().map(|&expert| (expert, on_both.into())).collect();
     progress.step("one machine that holds everything");
     place(mesh, &everywhere).await?;
     let alone_s = token_s(scenario, mesh, 32, round).await?;

@@ -89,6 +89,7 @@ impl Writes {
             for data in folders.into_iter().cycle().take(WRITES_MAX) {
                 pace.tick().await;
                 asked.spawn(write(data, counted.clone()));
+                // Reap the writes that have finished.
                 while asked.try_join_next().is_some() {}
             }
             asked.join_all().await;
@@ -149,7 +150,9 @@ async fn agree(mesh: &mut Mesh, nodes: usize) -> Option<String> {
             Err(error) => Some(format!("{error:#}")),
         };
         rounds = if differs.is_none() { rounds + 1 } else { 0 };
-        if let Some(differs) = differs.filter(|_| begun.elapsed() > CONVERGENCE_TIMEOUT) {
+        if let Some(differs) = differs
+            && begun.elapsed() > CONVERGENCE_TIMEOUT
+        {
             return Some(format!("the nodes have no common log after {} s: {differs}", CONVERGENCE_TIMEOUT.as_secs()));
         }
         tokio::time::sleep(POLL).await;
@@ -160,8 +163,8 @@ async fn agree(mesh: &mut Mesh, nodes: usize) -> Option<String> {
 /// Describes the first difference between these nodes' states, or a node without a leader.
 fn disagreement(statuses: &[Status]) -> Option<String> {
     let first = statuses.first()?;
-    if let Some(lost) = statuses.iter().find(|status| status.leader.is_none()) {
-        return Some(format!("{} knows no leader", lost.name));
+    if let Some(leaderless) = statuses.iter().find(|status| status.leader.is_none()) {
+        return Some(format!("{} knows no leader", leaderless.name));
     }
     let state = |status: &Status| (status.mesh.clone(), status.applied, status.state_hash.clone());
     let other = statuses.iter().find(|status| state(status) != state(first))?;

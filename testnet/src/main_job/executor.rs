@@ -43,7 +43,10 @@ impl Execution {
             is_batch_invariant(class) == is_tuned && is_cpu == (*device == Device::Cpu)
         };
         let mut failures = Vec::new();
-        for (name, class) in self.classes.iter().filter(|(_, class)| !class.as_deref().is_some_and(is_right)) {
+        for (name, class) in &self.classes {
+            if class.as_deref().is_some_and(is_right) {
+                continue;
+            }
             let class = class.as_deref().unwrap_or("nothing");
             failures.push(format!("{name} computes with {class}, not with the {executor} executor on {device}"));
         }

@@ -56,8 +56,12 @@ impl Peaks {
             for (round, peaks) in std::iter::from_fn(|| shared.upgrade()).enumerate() {
                 let found = if round.is_multiple_of(DISCOVER_EVERY) { pids(&folder) } else { Vec::new() };
                 let mut peaks = peaks.lock().unwrap_or_else(PoisonError::into_inner);
-                found.into_iter().for_each(|pid| _ = peaks.entry(pid).or_default());
-                peaks.retain(|pid, peak| peak.sample(*pid, round.is_multiple_of(MAPPINGS_EVERY)).is_some());
+                for pid in found {
+                    peaks.entry(pid).or_default();
+                }
+                let reads_mappings = round.is_multiple_of(MAPPINGS_EVERY);
+                // Sample each process, and forget those that have ended.
+                peaks.retain(|pid, peak| peak.sample(*pid, reads_mappings).is_some());
                 drop(peaks);
                 std::thread::sleep(PERIOD);
             }

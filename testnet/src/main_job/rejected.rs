@@ -29,10 +29,8 @@ pub(crate) async fn save(mesh: &Mesh, report: &Report) -> Result<()> {
         rejected += metrics.get("coel_rows_rejected_total").unwrap_or(0.0) as u64;
         failed_calls += metrics.get("coel_expert_calls_failed_total")? as u64;
     }
-    let (remote, served) = report
-        .nodes
-        .iter()
-        .fold((0, 0), |(remote, served), node| (remote + node.rows_remote, served + node.rows_served));
+    let remote: u64 = report.nodes.iter().map(|node| node.rows_remote).sum();
+    let served: u64 = report.nodes.iter().map(|node| node.rows_served).sum();
     let rows = explained(remote, served, rejected, failed_calls);
     let path = path(report).context("the report has no nodes")?;
     fs::write(&path, rows.to_string()).with_context(|| format!("writing {}", path.display()))

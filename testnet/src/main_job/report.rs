@@ -131,12 +131,14 @@ impl Report {
         let mut table = Table::new();
         table.load_style(presets::UTF8_FULL_CONDENSED).set_header(HEADER);
         for node in &self.nodes {
-            let marks = [(&self.home, "asked"), (self.leader.as_ref().unwrap_or(&String::new()), "leader")]
-                .into_iter()
-                .filter(|(name, _)| **name == node.name)
-                .map(|(_, mark)| mark)
-                .collect::<Vec<_>>()
-                .join(", ");
+            let mut roles = Vec::new();
+            if self.home == node.name {
+                roles.push("asked");
+            }
+            if self.leader.as_deref().unwrap_or_default() == node.name {
+                roles.push("leader");
+            }
+            let marks = roles.join(", ");
             let name = if marks.is_empty() { node.name.clone() } else { format!("{} ({marks})", node.name) };
             table.add_row([
                 name,
@@ -152,7 +154,8 @@ impl Report {
         }
         for (column, title) in table.column_iter_mut().zip(HEADER).skip(1) {
             column.set_cell_alignment(CellAlignment::Right);
-            if self.is_dense() && (matches!(title, "experts" | "precision") || title.ends_with("rows")) {
+            let is_about_experts = matches!(title, "experts" | "precision") || title.ends_with("rows");
+            if self.is_dense() && is_about_experts {
                 column.set_constraint(ColumnConstraint::Hidden);
             }
         }

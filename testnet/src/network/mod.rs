@@ -92,6 +92,7 @@ impl Host {
         let keeper = Process::start(keeper, &folder.join("network.log")).context("cannot run unshare")?;
         let host = Self { keeper, address, router: None };
         let ours = std::fs::read_link("/proc/self/ns/net")?;
+        // The keeper shares our namespace until it has called `unshare`.
         let begun = async {
             while std::fs::read_link(host.namespace()).ok().is_none_or(|namespace| namespace == ours) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -106,9 +107,9 @@ impl Host {
         let host = Self::begin(switch::address(machine), folder).await?;
         let name = format!("coel{machine}");
         let device = relay::device(&name).context("cannot create a network device with /dev/net/tun")?;
-        let mut give = Command::new("ip");
-        give.args(["link", "set", &name, "netns", &host.keeper.pid().to_string(), "name", "eth0"]);
-        finish(give)?;
+        let mut move_device = Command::new("ip");
+        move_device.args(["link", "set", &name, "netns", &host.keeper.pid().to_string(), "name", "eth0"]);
+        finish(move_device)?;
         let address = format!("{}/23", host.address);
         for inside in [
             &["addr", "add", &address, "dev", "eth0"][..],

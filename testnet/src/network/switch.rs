@@ -76,8 +76,9 @@ impl Switch {
     /// Partitions `machines` from the others, and heals any earlier partition. Packets that cross it are silently lost.
     pub fn cut_off(&mut self, machines: &[usize]) {
         for (index, direction) in self.directions.iter_mut().enumerate() {
-            let [from, to] = [index / self.machines, index % self.machines].map(|machine| machines.contains(&machine));
-            direction.is_cut = from != to;
+            let from = index / self.machines;
+            let to = index % self.machines;
+            direction.is_cut = machines.contains(&from) != machines.contains(&to);
         }
     }
 
@@ -85,7 +86,8 @@ impl Switch {
     pub fn send(&mut self, from: usize, packet: &[u8], now: Instant) -> Option<(usize, Instant)> {
         let to = receiver(packet).filter(|&to| to < self.machines)?;
         let Direction { link, is_cut, traffic } = &mut self.directions[from * self.machines + to];
-        match if *is_cut { Fate::Lost } else { link.send(packet.len(), now, &mut self.rng) } {
+        let fate = if *is_cut { Fate::Lost } else { link.send(packet.len(), now, &mut self.rng) };
+        match fate {
             Fate::Arrives(due) => {
                 traffic.packets += 1;
                 traffic.bytes += packet.len() as u64;
@@ -121,6 +123,7 @@ pub fn second_address(first: Ipv4Addr) -> Ipv4Addr {
 /// The index of the destination machine, if there is one.
 fn receiver(packet: &[u8]) -> Option<usize> {
     let is_ipv4 = packet.first().is_some_and(|first| first >> 4 == 4);
+    // These bytes of an IPv4 header are the destination address.
     match packet.get(16..20)? {
         [10, 46, 0 | 1, number] if is_ipv4 => usize::from(*number).checked_sub(1),
         _ => None,

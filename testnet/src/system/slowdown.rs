@@ -13,6 +13,7 @@ const COMPUTE_THREAD: &str = "coel-cpu";
 const PERIOD: Duration = Duration::from_micros(500);
 const PERIODS_PER_SCAN: usize = 20;
 
+/// The slowdown factor.
 static TIMES: AtomicU32 = AtomicU32::new(1);
 
 thread_local! {
@@ -39,6 +40,7 @@ fn interrupt_busy_threads() {
     // Without a raised priority, this thread might not run during a whole benchmark pass, which would then measure full
     // speed.
     super::priority::prioritize_thread();
+    // Each compute thread's CPU time when it was last interrupted.
     let mut threads = BTreeMap::<libc::pid_t, Duration>::new();
     loop {
         threads = compute_threads().map(|id| (id, threads.get(&id).copied().unwrap_or_default())).collect();
@@ -60,7 +62,10 @@ fn interrupt_busy_threads() {
 fn compute_threads() -> impl Iterator<Item = libc::pid_t> {
     std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(|task| {
         let name = std::fs::read_to_string(task.path().join("comm")).ok()?;
-        task.file_name().to_str()?.parse().ok().filter(|_| name.trim_end() == COMPUTE_THREAD)
+        if name.trim_end() != COMPUTE_THREAD {
+            return None;
+        }
+        task.file_name().to_str()?.parse().ok()
     })
 }
 

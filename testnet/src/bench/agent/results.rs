@@ -22,13 +22,14 @@ pub(super) struct Cost {
 
 impl Cost {
     fn total(costs: &[Self]) -> Self {
-        costs.iter().fold(Self { phase: "total", ..Self::default() }, |sum, cost| Self {
-            phase: sum.phase,
-            prompt_tokens: sum.prompt_tokens + cost.prompt_tokens,
-            new_tokens: sum.new_tokens + cost.new_tokens,
-            computed_tokens: sum.computed_tokens + cost.computed_tokens,
-            waiting_s: sum.waiting_s + cost.waiting_s,
-        })
+        let mut total = Self { phase: "total", ..Self::default() };
+        for cost in costs {
+            total.prompt_tokens += cost.prompt_tokens;
+            total.new_tokens += cost.new_tokens;
+            total.computed_tokens += cost.computed_tokens;
+            total.waiting_s += cost.waiting_s;
+        }
+        total
     }
 
     fn recomputed(&self, part: &str) -> Figure {
@@ -57,6 +58,7 @@ pub(super) struct Results {
 }
 
 impl Results {
+    /// The samples of prefill and of decode, with and without the disk cache.
     fn speeds(&self) -> [(&'static str, [&Samples; 2]); 2] {
         let with = &self.with_disk;
         let without = &self.without_disk;
@@ -103,9 +105,13 @@ impl fmt::Display for Results {
         let parts = [("day, coel", &self.day), ("day, llama-server", &self.llama_day), ("resume", &self.resume)];
         for (name, costs) in parts.into_iter().filter(|(_, costs)| !costs.is_empty()) {
             let rows = costs.iter().copied().chain([Cost::total(costs)]).map(|cost| {
-                let [sent, new, computed] =
-                    [cost.prompt_tokens, cost.new_tokens, cost.computed_tokens].map(|tokens| tokens.to_string());
-                vec![cost.phase.into(), sent, new, computed, format!("{:.2}", cost.waiting_s)]
+                vec![
+                    cost.phase.into(),
+                    cost.prompt_tokens.to_string(),
+                    cost.new_tokens.to_string(),
+                    cost.computed_tokens.to_string(),
+                    format!("{:.2}", cost.waiting_s),
+                ]
             });
             writeln!(f, "{}", table([name, "prompt tokens", "least possible", "computed", "waiting, s"], rows))?;
         }

@@ -38,7 +38,8 @@ impl<'a> Shape<'a> {
         let temporary = std::env::temp_dir();
         let missing = if self.path.exists() { 0 } else { self.bytes };
         let is_one_disk = Stamp::of(self.folder)?.device == Stamp::of(&temporary)?.device;
-        machine::check_disk(&temporary, node_bytes + if is_one_disk { missing } else { 0 })?;
+        let temporary_bytes = if is_one_disk { node_bytes + missing } else { node_bytes };
+        machine::check_disk(&temporary, temporary_bytes)?;
         if missing > 0 {
             machine::check_disk(self.folder, missing)?;
             note(format_args!("writing {} ({}) ...", self.path.display(), Size(missing)));

@@ -63,9 +63,11 @@ impl Fleet {
         let mut named = Vec::new();
         for model in given {
             let dir = std::path::absolute(remote::folder(Some(model), progress).await?)?;
-            let name = remote::location(model)?.map(|location| location.model_name());
-            named.push((name.or_else(|| coel_node::import::default_name(&dir)).unwrap_or_else(|| "model".into()), dir));
+            let remote_name = remote::location(model)?.map(|location| location.model_name());
+            let name = remote_name.or_else(|| coel_node::import::default_name(&dir)).unwrap_or_else(|| "model".into());
+            named.push((name, dir));
         }
+        // Fill up to three models with the bundled one and its variants.
         for number in 1..=3usize.saturating_sub(given.len()) {
             named.push(match number {
                 1 => ("coel-tiny".into(), bundled::model()?),
@@ -104,12 +106,12 @@ impl Fleet {
         self.models.iter().map(|model| model.name.clone()).collect()
     }
 
-    /// A per-node budget that fits all models at once.
+    /// A per-node budget that fits all models at once, with 10 % to spare.
     pub fn roomy_bytes(&self) -> u64 {
         self.models.iter().map(|model| model.shares.whole() / 10 * 11).sum()
     }
 
-    /// A per-node budget so small that the largest model needs all nodes.
+    /// A per-node budget so small that the largest model needs all nodes: its largest stage, plus 2 %.
     pub fn tight_bytes(&self) -> u64 {
         self.models.iter().map(|model| model.shares.stage(NODES) / 50 * 51).max().unwrap_or(0)
     }
@@ -206,9 +208,11 @@ impl Fleet {
                 self.mesh.node(node).check_alive()?;
                 let metrics = Client::of(&self.mesh.nodes()[node])?.metrics().await?;
                 now.push([metrics.get("coel_memory_bytes")?, metrics.get("coel_weights_received_bytes_total")?]);
-                for (model, state) in self.models.iter().flat_map(|model| [(model, "loading"), (model, "unloading")]) {
-                    is_busy |=
-                        metrics.get(&format!("coel_model_state{{model=\"{}\",state=\"{state}\"}}", model.name))? > 0.0;
+                for model in &self.models {
+                    for state in ["loading", "unloading"] {
+                        let metric = format!("coel_model_state{{model=\"{}\",state=\"{state}\"}}", model.name);
+                        is_busy |= metrics.get(&metric)? > 0.0;
+                    }
                 }
             }
             quiet = if is_busy || now != last { 0 } else { quiet + 1 };

@@ -38,20 +38,22 @@ impl Decode {
         progress.step("decode beside idle models");
         for round in 0..rounds {
             progress.count("measuring, rounds", round.into(), rounds.into());
-            let mut speeds = [Samples::default(), Samples::default()];
+            let mut beside_idle = Samples::default();
+            let mut alone = Samples::default();
             for is_alone in [round % 2 == 0, round % 2 == 1] {
                 fleet.each(if is_alone { "unload" } else { "load" }, 1..fleet.models.len()).await?;
                 fleet.rest().await?;
+                // Warm up.
                 client.complete(fleet.models[0].request(PROMPT_TOKENS, 4)).await?;
                 for _ in 0..DECODE_SAMPLES {
                     let mut request = fleet.models[0].request(PROMPT_TOKENS, DECODE_TOKENS);
                     request["logprobs"] = 0.into();
                     let reply = client.complete(request).await?;
                     let seconds = reply.last_token_s() - reply.first_token_s();
-                    speeds[usize::from(is_alone)].push((DECODE_TOKENS - 1) as f64 / seconds);
+                    let speeds = if is_alone { &mut alone } else { &mut beside_idle };
+                    speeds.push((DECODE_TOKENS - 1) as f64 / seconds);
                 }
             }
-            let [beside_idle, alone] = speeds;
             decode.ratio.0.extend(beside_idle.over(&alone));
             decode.beside_idle_tokens_s.0.extend(beside_idle.0);
             decode.alone_tokens_s.0.extend(alone.0);

@@ -72,11 +72,12 @@ impl Llama {
     async fn run(&self, machines: &Machines, tests: &[Test], flags: &[String]) -> Result<Vec<(Test, f64)>> {
         let mut command = self.programs.bench_command(&self.gguf, 1, "json");
         command.args(flags).arg("--progress");
-        // `llama-bench` runs all prefill tests before the decode tests.
+        // `llama-bench` runs all prefill tests before the decode tests. `None` stands for a warm-up.
         let mut order = Vec::new();
         for (flag, is_prefill, tokens) in [("-p", true, PROMPT_TOKENS), ("-n", false, OUTPUT_TOKENS)] {
             let tests: Vec<_> = tests.iter().filter(|test| test.is_prefill == is_prefill).collect();
-            command.args([flag, &format!("{WARM_UP_TOKENS}{}", format!(",{tokens}").repeat(tests.len()))]);
+            let test_lengths = format!(",{tokens}").repeat(tests.len());
+            command.args([flag, &format!("{WARM_UP_TOKENS}{test_lengths}")]);
             order.push(None);
             order.extend(tests.into_iter().copied().map(Some));
         }
@@ -109,7 +110,11 @@ impl Llama {
             rows.len(),
             order.len()
         );
-        let measured = order.into_iter().zip(rows).filter_map(|(test, row)| Some((test?, rate(&row))));
-        measured.map(|(test, tokens_s)| Ok((test, tokens_s.context("llama-bench reported no avg_ts")?))).collect()
+        let mut measured = Vec::new();
+        for (test, row) in order.into_iter().zip(rows) {
+            let Some(test) = test else { continue };
+            measured.push((test, rate(&row).context("llama-bench reported no avg_ts")?));
+        }
+        Ok(measured)
     }
 }
