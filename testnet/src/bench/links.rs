@@ -89,6 +89,7 @@ async fn throughput(links: &Links, hosts: &[Host]) -> Result<(f64, f64)> {
     };
     let received = tokio::spawn(network::visit(hosts[1].namespace(), receive));
     listens.await.context("no receiver is listening")?;
+    // Index 1 is the link from machine 0 to machine 1.
     let before = links.lock().traffic()[1];
     let send = async || -> std::io::Result<f64> {
         let mut stream = TcpStream::connect((switch::address(1), PORT)).await?;

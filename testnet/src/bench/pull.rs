@@ -112,6 +112,7 @@ pub(crate) async fn against_curl(mesh: &Mesh, file: &Path) -> Result<()> {
     let data = mesh.create(spec).await?.data();
     let request = Request::Pull { location: REPOSITORY.parse()?, name: None };
     let since = Instant::now();
+    // The times of the first report of an unfinished count, and of the first report of a finished one.
     let mut weights_begun_s = f64::MAX;
     let mut weights_ended_s = f64::MAX;
     add_model(&data, &request, true, &mut |_, done, total| {

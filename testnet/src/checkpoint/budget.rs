@@ -73,7 +73,9 @@ impl Budget {
     pub(crate) fn disk_bytes(&self, nodes: usize, percent: u64, copies_checkpoint: bool) -> u64 {
         let whole = self.bytes(100);
         let held = self.bytes(percent.min(100));
-        whole * 9 / 16 + u64::from(copies_checkpoint) * whole + (nodes as u64 - 1) * held
+        let slice_bytes = whole * 9 / 16;
+        let copy_bytes = if copies_checkpoint { whole } else { 0 };
+        slice_bytes + copy_bytes + (nodes as u64 - 1) * held
     }
 
     /// The number of whole experts that fit into `bytes`.
@@ -87,8 +89,8 @@ impl Budget {
         if self.experts == 0 {
             return memories.into_iter().filter(|bytes| *bytes >= self.fixed_bytes).count().min(2);
         }
-        let places: usize = memories.into_iter().map(|bytes| self.experts_in(bytes).min(self.experts)).sum();
-        (places / self.experts.max(1)).min(2)
+        let slots: usize = memories.into_iter().map(|bytes| self.experts_in(bytes).min(self.experts)).sum();
+        (slots / self.experts.max(1)).min(2)
     }
 
     /// Like [`replicas_within`](Self::replicas_within), for `nodes` nodes that each hold `percent` of the expert bytes.

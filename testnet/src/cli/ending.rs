@@ -72,9 +72,11 @@ impl Interrupt {
         tokio::spawn(async move {
             let stop = signals.next().await;
             let (seen, response) = oneshot::channel();
-            if sender.send((stop, seen)).await.is_ok()
-                && tokio::time::timeout(RESPONSE_TIMEOUT, response).await.is_err()
-            {
+            if sender.send((stop, seen)).await.is_err() {
+                return;
+            }
+            // The main task acknowledges the signal by dropping `seen`.
+            if tokio::time::timeout(RESPONSE_TIMEOUT, response).await.is_err() {
                 ending.clean_up();
                 std::process::exit(status(ending.outcome(stop)).into());
             }

@@ -23,6 +23,7 @@ pub fn unexplained(
     undisturbed: &[Outcome],
     disturbed: &[Outcome],
 ) -> Result<Option<String>> {
+    // The disturbed run may repeat the requests.
     let pairs = requests.iter().zip(undisturbed).cycle().zip(disturbed);
     let mut differing = pairs.filter(|((_, before), after)| before.differs_from(after)).peekable();
     if differing.peek().is_none() {

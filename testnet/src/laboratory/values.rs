@@ -60,9 +60,10 @@ impl TryFrom<String> for Share {
     type Error = ValueError;
 
     fn try_from(text: String) -> Result<Self, ValueError> {
-        let percent = spelling::decimal(&text, "%").ok().filter(|_| text.contains('%'));
-        let percent = percent.filter(|percent| (0.0..=100.0).contains(percent));
-        percent.map(|percent| Self(percent / 100.0)).ok_or(ValueError::Share { text })
+        match spelling::decimal(&text, "%") {
+            Ok(percent) if text.contains('%') && (0.0..=100.0).contains(&percent) => Ok(Self(percent / 100.0)),
+            _ => Err(ValueError::Share { text }),
+        }
     }
 }
 

@@ -68,8 +68,9 @@ impl Commands {
         let folder = program.parent().unwrap_or(program);
         let name = format!("coel{}", std::env::consts::EXE_SUFFIX);
         let sibling = folder.join(&name);
+        let is_in_cargo_target = folder.join(".cargo-lock").exists();
         // `coel` may not be built yet, or be left from an older build.
-        if folder.join(".cargo-lock").exists() && (is_run_by_cargo || !sibling.exists()) {
+        if is_in_cargo_target && (is_run_by_cargo || !sibling.exists()) {
             return Self { testnet: cargo_run(folder, "coel-testnet"), coel: cargo_run(folder, "coel-node"), hint: "" };
         }
         let testnet = shell_word(&program.to_string_lossy());

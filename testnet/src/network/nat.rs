@@ -12,7 +12,8 @@ use anyhow::Result;
 use super::{CLOSED_PORT, Host, shell};
 
 /// Private addresses of the machine and its gateway.
-const HOME: (Ipv4Addr, Ipv4Addr) = (Ipv4Addr::new(192, 168, 7, 2), Ipv4Addr::new(192, 168, 7, 1));
+const MACHINE: Ipv4Addr = Ipv4Addr::new(192, 168, 7, 2);
+const GATEWAY: Ipv4Addr = Ipv4Addr::new(192, 168, 7, 1);
 
 /// A NAT's port mapping policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,16 +34,15 @@ pub fn is_there() -> bool {
 /// # Errors
 /// `iptables` is missing.
 pub async fn behind(router: Host, ports: Ports, folder: &Path) -> Result<Host> {
-    let mut machine = Host::begin(HOME.0, folder).await?;
+    let mut machine = Host::begin(MACHINE, folder).await?;
     let inside = machine.keeper.pid();
     let outside = router.address();
-    let (own, gateway) = HOME;
     let random = if ports == Ports::Random { "--random-fully" } else { "" };
     shell(
         &router,
         &format!(
             "ip link add lan type veth peer name eth0 netns {inside}
-            ip addr add {gateway}/24 dev lan
+            ip addr add {GATEWAY}/24 dev lan
             ip link set lan up
             echo 1 > /proc/sys/net/ipv4/ip_forward
             iptables -t nat -A POSTROUTING -o eth0 -j MASQUERADE {random}
@@ -55,9 +55,9 @@ pub async fn behind(router: Host, ports: Ports, folder: &Path) -> Result<Host> {
         &machine,
         &format!(
             "ip link set lo up
-            ip addr add {own}/24 dev eth0
+            ip addr add {MACHINE}/24 dev eth0
             ip link set eth0 up
-            ip route add default via {gateway}"
+            ip route add default via {GATEWAY}"
         ),
     )?;
     machine.router = Some(Box::new(router));

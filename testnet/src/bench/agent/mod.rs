@@ -86,9 +86,10 @@ impl Agent {
         let llama = self.llama.as_deref().map(|dir| HttpServer::find(dir, &model)).transpose()?;
         let mut script = Script::new(TextModel::open(&Checkpoint::open(&model)?)?, shares.kv_tokens)?;
         let day = if has(AgentPart::Day) { script.day(self.seed).context("--parts day")? } else { Vec::new() };
-        let chat = match has(AgentPart::Resume) {
-            true => script.long_chat(self.chat_tokens.into()).context("--parts resume")?,
-            false => Vec::new(),
+        let chat = if has(AgentPart::Resume) {
+            script.long_chat(self.chat_tokens.into()).context("--parts resume")?
+        } else {
+            Vec::new()
         };
 
         let mut stages = Stages::start(launcher, &model, &shares, progress).await?;
@@ -138,9 +139,9 @@ async fn send(server: &str, client: &Client, phase: Phase, turns: &[Turn]) -> Re
     let mut cost = Cost { phase: phase.name(), ..Cost::default() };
     for turn in turns {
         let reply = client.complete(turn.body.clone()).await.with_context(|| format!("{server}, {}", cost.phase))?;
-        let counts = [&reply.usage["prompt_tokens"], &reply.usage["prompt_tokens_details"]["cached_tokens"]];
-        let (tokens, cached) = Option::zip(counts[0].as_u64(), counts[1].as_u64())
-            .with_context(|| format!("{server} does not report cached tokens: {}", reply.usage))?;
+        let no_counts = || format!("{server} does not report cached tokens: {}", reply.usage);
+        let tokens = reply.usage["prompt_tokens"].as_u64().with_context(no_counts)?;
+        let cached = reply.usage["prompt_tokens_details"]["cached_tokens"].as_u64().with_context(no_counts)?;
         cost.prompt_tokens += tokens;
         cost.new_tokens += turn.new_tokens as u64;
         cost.computed_tokens += tokens.saturating_sub(cached);

@@ -92,7 +92,8 @@ impl Stages {
     /// Restarts the nodes with the default disk cache, or without one.
     pub async fn set_disk_cache(&mut self, is_on: bool) -> Result<()> {
         for index in 0..NODES {
-            self.mesh.node(index).set_env(Vec::from_iter((!is_on).then(|| ("COEL_CACHE_DISK".into(), "0".into()))));
+            let env = if is_on { Vec::new() } else { vec![("COEL_CACHE_DISK".into(), "0".into())] };
+            self.mesh.node(index).set_env(env);
         }
         self.restart().await
     }

@@ -106,23 +106,22 @@ impl FullSizePart {
 impl FullSize {
     pub async fn run(&self, launcher: &Launcher, folder: &Path) -> Result<()> {
         self.prepare()?;
+        let baseline = match &self.baseline {
+            Some(coel) => Some(launcher_of(coel, folder).context("--baseline")?),
+            None => None,
+        };
         let rounds = Rounds {
             count: self.rounds,
             prompt_tokens: self.prompt.iter().copied().map(usize::from).collect(),
             coel: launcher.clone(),
-            baseline: self
-                .baseline
-                .as_deref()
-                .map(|coel| launcher_of(coel, folder))
-                .transpose()
-                .context("--baseline")?,
+            baseline,
             llama: self.llama.as_deref().map(Programs::find).transpose()?,
         };
         let mut tables = Vec::new();
         let mut failed = Vec::new();
         // The `mesh` part also measures `idle`, on the same nodes.
-        let is_due =
-            |part: &FullSizePart| self.has(*part) && !(*part == FullSizePart::Idle && self.has(FullSizePart::Mesh));
+        let is_covered_by_mesh = |part: FullSizePart| part == FullSizePart::Idle && self.has(FullSizePart::Mesh);
+        let is_due = |part: &FullSizePart| self.has(*part) && !is_covered_by_mesh(*part);
         for part in FullSizePart::value_variants().iter().copied().filter(is_due) {
             let mut reports = Vec::new();
             if let Err(error) = self.measure(part, &rounds, &mut reports).await {
@@ -229,6 +228,7 @@ impl FullSize {
     }
 }
 
+/// Prints `title`, and appends an empty report with that title.
 fn begin(reports: &mut Vec<Report>, title: String) -> &mut Report {
     note(&title);
     reports.push(Report::new(title));

@@ -39,15 +39,16 @@ pub(super) struct Rounds {
 
 /// The schedule as `(round, engine)`. Each round runs coel (`None`) and the other engine, if there is one.
 fn turns<T: Copy>(count: u8, other: Option<T>) -> Vec<(u8, Option<T>)> {
-    let round = |round: u8| {
-        let mut engines: Vec<_> = other.map(Some).into_iter().chain([None]).collect();
+    let mut schedule = Vec::new();
+    for round in 1..=count {
+        let mut engines = if other.is_some() { vec![other, None] } else { vec![None] };
         // coel runs last in the final round, so that its mesh can be reused for the idle measurement.
         if (count - round) % 2 == 1 {
             engines.reverse();
         }
-        engines.into_iter().map(move |engine| (round, engine))
-    };
-    (1..=count).flat_map(round).collect()
+        schedule.extend(engines.into_iter().map(|engine| (round, engine)));
+    }
+    schedule
 }
 
 /// Records the ratio of `top_p` to greedy decode speed for each pair of requests. The order within a pair alternates.
@@ -59,7 +60,8 @@ async fn compare_top_p(nodes: &mut Nodes, report: &mut Report) -> Result<()> {
         for side in [pair % 2, 1 - pair % 2] {
             tokens_s[side] = nodes.decode(&prompt, TOP_P_STEPS, samplings[side].clone()).await?;
         }
-        report.add(COEL, TOP_P, tokens_s[0] / tokens_s[1]);
+        let [top_p, greedy] = tokens_s;
+        report.add(COEL, TOP_P, top_p / greedy);
     }
     Ok(())
 }
@@ -174,7 +176,9 @@ impl Rounds {
         nodes.import().await?;
         let prompt = nodes.prompt(context);
         for (_, other) in turns(self.count, self.llama.as_ref()) {
-            if let Some(llama) = other.and(llama.as_mut()) {
+            if other.is_some()
+                && let Some(llama) = &mut llama
+            {
                 nodes.mesh.node(0).suspend();
                 let tokens_s = llama.next_test().await?;
                 llama.suspend();
@@ -192,8 +196,11 @@ impl Rounds {
     /// order.
     pub async fn experts(&self, models: &[(usize, Setup)], report: &mut Report) -> Result<()> {
         let cost = |experts: usize| format!("CPU per expert at {experts}, ms");
-        report.compare(&cost(models[2].0), COEL, &cost(models[0].0));
+        let (most_experts, _) = &models[2];
+        let (fewest_experts, _) = &models[0];
+        report.compare(&cost(*most_experts), COEL, &cost(*fewest_experts));
         for (round, baseline) in turns(self.count, self.baseline.as_ref()) {
+            // The baseline runs only the middle model.
             let (engine, models) = if baseline.is_some() { ("baseline", &models[1..2]) } else { (COEL, models) };
             for (experts, setup) in models {
                 let setup = self.begin(setup, round, engine).below(engine);

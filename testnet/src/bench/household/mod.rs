@@ -78,7 +78,9 @@ pub(crate) async fn run(args: &Run, launcher: &Launcher) -> Result<()> {
         args.split.is_none() && launcher.executor() == ExecutorKind::default(),
         "the household runs on default settings, so it takes neither --split nor --executor"
     );
-    args.plots.iter().try_for_each(|folder| target::create_folder(folder))?;
+    if let Some(folder) = &args.plots {
+        target::create_folder(folder)?;
+    }
     let mut progress = Progress::new();
     let report = async { Household::start(args, launcher, &mut progress).await?.spend_day(&mut progress).await }.await;
     progress.clear();
@@ -157,7 +159,8 @@ impl Household {
             let mut line = format!("{hour}:00");
             progress.step(line.as_str());
             if let Some((_, machine, action)) = EVENTS.into_iter().find(|(at, ..)| *at == hour) {
-                line = format!("{line} {} {}", MACHINES[machine].0, action.verb());
+                let (name, _) = MACHINES[machine];
+                line = format!("{line} {name} {}", action.verb());
                 self.act_during_a_reply(hour, machine, action).await.context(line.clone())?;
             }
             self.ask_every_machine(hour).await?;
@@ -172,7 +175,8 @@ impl Household {
         let mut reply = Client::of(&self.home.mesh.nodes()[witness])?.start(self.models[0].request());
         reply.receives(1).await;
         self.act(machine, action).await?;
-        let sample = Sample::new(hour, MACHINES[witness].0, &self.models[0].name, &reply.finish().await?);
+        let (witness_name, _) = MACHINES[witness];
+        let sample = Sample::new(hour, witness_name, &self.models[0].name, &reply.finish().await?);
         self.samples.push(Sample { spans_event: true, ..sample });
         Ok(())
     }
@@ -204,7 +208,8 @@ impl Household {
     async fn ask_every_machine(&mut self, hour: u8) -> Result<()> {
         let mut clients = vec![(ALONE, self.alone.client()?)];
         for machine in day::awake(hour) {
-            clients.push((MACHINES[machine].0, Client::of(&self.home.mesh.nodes()[machine])?));
+            let (name, _) = MACHINES[machine];
+            clients.push((name, Client::of(&self.home.mesh.nodes()[machine])?));
         }
         if hour % 2 == 1 {
             clients.reverse();
@@ -215,8 +220,8 @@ impl Household {
                 // so that its uploads do not slow the baseline.
                 let desktop = self.home.mesh.node(DESKTOP);
                 let desktop_pid = desktop.pid();
-                let moved =
-                    if desktop_pid.is_some() && *name == ALONE && desktop.is_running() { desktop_pid } else { None };
+                let must_move = desktop_pid.is_some() && *name == ALONE && desktop.is_running();
+                let moved = if must_move { desktop_pid } else { None };
                 if let Some(pid) = moved {
                     pin(pid, self.laptop_core)?;
                 }

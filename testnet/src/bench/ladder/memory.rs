@@ -33,9 +33,10 @@ pub(super) async fn run(
     // (1, 1), (1, 2) and so on.
     let pairs: Vec<_> = (1..2 * (singles - 1)).map(|step| (step / 2, step.div_ceil(2))).collect();
     for &(lower, upper) in &pairs {
-        let name = match lower == upper {
-            true => format!("ladder at the bytes of {}", names[lower]),
-            false => format!("ladder halfway from {} to {}", names[lower], names[upper]),
+        let name = if lower == upper {
+            format!("ladder at the bytes of {}", names[lower])
+        } else {
+            format!("ladder halfway from {} to {}", names[lower], names[upper])
         };
         progress.step(format!("serving the {name}"));
         let memory_bytes =
@@ -55,8 +56,11 @@ pub(super) async fn run(
     }
 
     progress.step("scoring held-out text");
-    let texts = TEXTS.iter().map(|name| Ok(reference.text(name, TOKENS_PER_TEXT)?.1));
-    let tokens = texts.collect::<Result<Vec<_>>>()?.concat();
+    let mut tokens = Vec::new();
+    for name in TEXTS {
+        let (_, held_out) = reference.text(name, TOKENS_PER_TEXT)?;
+        tokens.extend(held_out);
+    }
     let kl = tokio::task::block_in_place(|| reference.score(&mixes, &tokens))?;
     progress.done(&format!("scored {} tokens", tokens.len()));
 

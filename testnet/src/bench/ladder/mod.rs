@@ -65,7 +65,9 @@ impl Ladder {
             None => files.rungs[files.rungs.len() - 1].path.clone(),
         };
         let reference = tokio::task::block_in_place(|| Reference::open(&reference, &files))?;
-        self.plots.as_deref().map(target::create_folder).transpose()?;
+        if let Some(folder) = self.plots.as_deref() {
+            target::create_folder(folder)?;
+        }
         for part in &self.parts {
             let mut mesh = Mesh::new(launcher.clone().with_node_defaults())?;
             if self.keep {

@@ -69,7 +69,9 @@ struct Results {
 
 impl Models {
     pub async fn run(&self, launcher: &Launcher, folder: &Path) -> Result<()> {
-        self.keep.as_deref().map_or(Ok(()), target::check_folder)?;
+        if let Some(keep) = self.keep.as_deref() {
+            target::check_folder(keep)?;
+        }
         let mut progress = Progress::new();
         let launcher = launcher.clone().with_split(Split::Auto);
         let parent = self.keep.as_deref().unwrap_or(folder);
@@ -133,6 +135,9 @@ impl Results {
         }
         let mut text = format!("{} at {} on three nodes\n", self.models.join(", "), self.precision);
         let _ = write!(text, "{}", table(["figure", "measured", "result", "target"], rows));
-        text + &self.switches.as_ref().map(|switches| format!("\n{}", switches.summary())).unwrap_or_default()
+        if let Some(switches) = &self.switches {
+            let _ = write!(text, "\n{}", switches.summary());
+        }
+        text
     }
 }

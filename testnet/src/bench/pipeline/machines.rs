@@ -117,7 +117,8 @@ impl Machines {
             self.two.connect(link);
             stages::wait_for(&mut self.two.mesh, self.goal.at_once()).await?;
         }
-        let client = if link.is_some() { &self.two } else { &self.one }.client()?;
+        let rig = if link.is_some() { &self.two } else { &self.one };
+        let client = rig.client()?;
         client.complete(self.request(SHORT_PROMPT_TOKENS, 4)).await?;
         Ok(client)
     }

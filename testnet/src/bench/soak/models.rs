@@ -75,7 +75,9 @@ fn merges(mut known: HashSet<String>, tokens: usize) -> Vec<[String; 2]> {
     let mut words: Vec<String> = ('a'..='z').map(String::from).collect();
     let mut merges = Vec::new();
     while known.len() < tokens {
-        let pair = [words.len(), words.len().min(SUFFIXES)].map(|end| words[rng.random_range(0..end)].clone());
+        let prefix = words[rng.random_range(0..words.len())].clone();
+        let suffix = words[rng.random_range(0..words.len().min(SUFFIXES))].clone();
+        let pair = [prefix, suffix];
         let word = pair.concat();
         if word.len() <= WORD_BYTES_MAX && known.insert(word.clone()) {
             words.push(word);
@@ -118,7 +120,8 @@ fn weights(file: &[u8], tokens: usize) -> Result<Vec<u8>> {
         let [start, end]: [usize; 2] = serde_json::from_value(tensor["data_offsets"].take())?;
         let offset = data.len();
         if name.contains("embed_tokens") || name.contains("word_embeddings") {
-            let rows: usize = serde_json::from_value(std::mem::replace(&mut tensor["shape"][0], tokens.into()))?;
+            let old_rows = std::mem::replace(&mut tensor["shape"][0], tokens.into());
+            let rows: usize = serde_json::from_value(old_rows)?;
             for row in old[start..end].chunks((end - start) / rows).cycle().take(tokens) {
                 data.extend_from_slice(row);
             }

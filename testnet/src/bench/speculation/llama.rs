@@ -32,6 +32,7 @@ impl Servers {
     }
 
     pub fn client(&self, speculates: bool) -> Client {
-        self.0[usize::from(speculates)].0.clone()
+        let (client, _) = &self.0[usize::from(speculates)];
+        client.clone()
     }
 }
