@@ -398,9 +398,7 @@ impl DiskCache {
             let evicted = self.cache.shrink();
             self.note_evicted(&evicted);
         }
-        let current_ids = self.loads.values().filter_map(|load| self.current_loads.get(&load.id));
-        let current = current_ids.map(|load_id| &self.loads[load_id]);
-        let mut urgent = current.filter(|load| load.urgent && !load.abandoned).count();
+        let mut urgent = self.loads.values().filter(|load| load.urgent && !load.abandoned).count();
         let mut prefetches = self.loads.len() - urgent;
         // A decode step does not wait for a prompt's whole layer.
         let mut claims = Vec::from_iter(self.claims.values());

@@ -292,6 +292,16 @@ fn an_expert_that_is_removed_or_replaced_leaves_no_claim_waiting() {
     assert!(!world.cache.add(id(2), 41), "the expert is larger than the cache");
 }
 
+#[test]
+fn the_outdated_load_of_a_replaced_expert_does_not_count_as_urgent() {
+    let mut world = World::new(200, (0..20).map(|index| (index, 10)));
+    world.need(1, &[0]);
+    world.add(id(0), 10);
+    world.need(2, &Vec::from_iter(1..20));
+    assert_eq!(world.outdated.len(), 1);
+    assert_eq!(world.loads.len(), URGENT_MIN + 1);
+}
+
 #[derive(Clone, Debug)]
 enum Move {
     Need(u64, Vec<u16>),
