@@ -17,7 +17,7 @@ use crate::service::{ALIASES, AdapterInfo, AdapterUsage, ModelInfo, ModelKind, S
 /// An unknown model's name is quoted up to this length, in the reply and in the log.
 const MODEL_QUOTED_CHARS_MAX: usize = 256;
 
-/// The tag that Ollama's clients add to a name without selected.
+/// The tag that Ollama's clients add to a name without one.
 pub(super) const LATEST: &str = ":latest";
 /// The prefixes that Ollama's clients give to models on the Hugging Face Hub.
 const HUB_PREFIXES: [&str; 2] = ["hf.co/", "huggingface.co/"];

@@ -6,7 +6,7 @@
 //! Invariant: an excluded node holds only spare replicas, at the precision of the primary, in case a host fails.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use coel_store::{NodeId, Preference};
 
