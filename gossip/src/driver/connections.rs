@@ -46,7 +46,7 @@ struct Connection {
 }
 
 impl Connection {
-    fn is_probed(&self, now: Instant) -> bool {
+    fn has_pending_probe(&self, now: Instant) -> bool {
         self.probed.is_some_and(|at| now.saturating_duration_since(at) < PROBE_TIMEOUT)
     }
 }
@@ -113,7 +113,9 @@ impl Connections {
     pub fn start_probes(&mut self, peer: &PeerId, now: Instant) -> Vec<ConnectionId> {
         let mut to_probe = Vec::new();
         for connection in self.0.get_mut(peer).into_iter().flatten() {
-            if !connection.is_probed(now) && now.saturating_duration_since(connection.last_answer) >= PROBE_COOLDOWN {
+            if !connection.has_pending_probe(now)
+                && now.saturating_duration_since(connection.last_answer) >= PROBE_COOLDOWN
+            {
                 connection.probed = Some(now);
                 to_probe.push(connection.id);
             }
@@ -129,7 +131,7 @@ impl Connections {
                 connection.probed = None;
                 connection.other_answered = None;
                 connection.moved = false;
-            } else if connection.is_probed(now) {
+            } else if connection.has_pending_probe(now) {
                 connection.other_answered.get_or_insert(now);
             }
         }

@@ -29,9 +29,9 @@ use crate::transport::stream::{self, FrameStream, Incoming};
 pub(crate) const GOSSIP: Protocol = Protocol::new("/coel/gossip/3", MESSAGE_BYTES_MAX as u32 + 2).in_background();
 
 /// Outbound queue length per neighbour: enough for the initial sync and a burst of updates.
-const QUEUE: usize = 32;
+const QUEUE_LENGTH: usize = 32;
 /// Queue length for reflections. Overflow is dropped, and a later heartbeat reveals the loss.
-const REFLECTIONS: usize = QUEUE;
+const REFLECTION_QUEUE_LENGTH: usize = QUEUE_LENGTH;
 /// Initial backoff for opening the stream. A new member needs a moment to learn that this node is a member.
 const REOPEN_FIRST: Duration = Duration::from_millis(200);
 const REOPEN_MAX: Duration = Duration::from_secs(2);
@@ -94,7 +94,7 @@ pub(crate) struct NeighbourWriter {
 
 impl NeighbourWriter {
     pub fn spawn(id: u64, peer: PeerId, endpoint: Arc<Endpoint>, events: mpsc::Sender<Event>) -> NeighbourWriter {
-        let (queue, messages) = mpsc::channel(QUEUE);
+        let (queue, messages) = mpsc::channel(QUEUE_LENGTH);
         let task = tokio::spawn(write(id, peer, endpoint, messages, events));
         NeighbourWriter { id, queue, task }
     }
@@ -112,6 +112,7 @@ impl Drop for NeighbourWriter {
     }
 }
 
+/// Keeps a stream to `peer` open and sends `messages` on it, until the queue or the event channel closes.
 async fn write(
     id: u64,
     peer: PeerId,
@@ -166,6 +167,7 @@ async fn run_stream(
     messages: &mut mpsc::Receiver<Message>,
     events: &mpsc::Sender<Event>,
 ) -> bool {
+    // When the oldest unanswered `Ask` was sent.
     let mut asked: Option<Instant> = None;
     loop {
         let is_open = tokio::select! {
@@ -217,7 +219,7 @@ pub(crate) async fn listen(mut incoming: Incoming, events: mpsc::Sender<Event>) 
 }
 
 async fn read(peer: PeerId, mut stream: FrameStream, events: mpsc::Sender<Event>) {
-    let (reflections, mut reflected) = mpsc::channel(REFLECTIONS);
+    let (reflections, mut reflected) = mpsc::channel(REFLECTION_QUEUE_LENGTH);
     if events.send(Event::Opened { peer, reflections }).await.is_err() {
         return;
     }

@@ -36,10 +36,10 @@ const CIRCUITS_MAX: usize = 8;
 const FIREWALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before dialling back a member that has connected to this node.
 const DIAL_BACK_DELAY: Duration = Duration::from_secs(1);
-/// Head start of a direct dial over a relayed one, for the lower and the higher peer id. If both nodes are behind NATs,
-/// the lower id dials first.
-const HEAD_STARTS: [Duration; 2] = [Duration::from_millis(300), Duration::from_millis(1500)];
-/// Backoff for reservations. The next two are for dial-backs and relayed dials.
+/// Head start of a direct dial over a relayed one, if this node has the lower peer id.
+const LOWER_ID_HEAD_START: Duration = Duration::from_millis(300);
+/// Longer, so that the lower id dials first if both nodes are behind NATs.
+const HIGHER_ID_HEAD_START: Duration = Duration::from_millis(1500);
 const RESERVE_BACKOFF: Delays = Delays { first: Duration::from_millis(500), longest: Duration::from_secs(30) };
 const DIAL_BACK_BACKOFF: Delays = Delays { first: Duration::from_secs(2), longest: Duration::from_secs(60) };
 const RELAYED_DIAL_BACKOFF: Delays = Delays { first: Duration::from_secs(2), longest: Duration::from_secs(30) };
@@ -120,20 +120,20 @@ struct Delays {
 #[derive(Debug, Clone, Copy)]
 struct Backoff {
     next: Instant,
-    made: u32,
+    attempts: u32,
 }
 
 impl Backoff {
     fn after(wait: Duration, now: Instant) -> Backoff {
-        Backoff { next: now + wait, made: 0 }
+        Backoff { next: now + wait, attempts: 0 }
     }
 
     /// Returns whether an attempt is due, and if so counts it and schedules the next.
     fn take(&mut self, delays: Delays, now: Instant) -> bool {
         let is_due = self.next <= now;
         if is_due {
-            self.next = now + delays.first.saturating_mul(1 << self.made.min(16)).min(delays.longest);
-            self.made += 1;
+            self.next = now + delays.first.saturating_mul(1 << self.attempts.min(16)).min(delays.longest);
+            self.attempts += 1;
         }
         is_due
     }
@@ -158,11 +158,11 @@ pub(super) struct Paths {
     reservations: BTreeMap<PeerId, ListenerId>,
     /// Backoffs for reservations, NAT mapping discovery, relayed dials and dial-backs.
     reserve_backoff: BTreeMap<PeerId, Backoff>,
-    mapping: BTreeMap<PeerId, Backoff>,
+    mapping_backoff: BTreeMap<PeerId, Backoff>,
     relayed_dial_backoff: BTreeMap<PeerId, Backoff>,
     dial_back_backoff: BTreeMap<PeerId, Backoff>,
     /// Members that this node has reached with a plain direct dial at some point.
-    open: BTreeSet<PeerId>,
+    directly_reachable: BTreeSet<PeerId>,
 }
 
 impl Paths {
@@ -178,10 +178,10 @@ impl Paths {
             circuits: BTreeMap::new(),
             reservations: BTreeMap::new(),
             reserve_backoff: BTreeMap::new(),
-            mapping: BTreeMap::new(),
+            mapping_backoff: BTreeMap::new(),
             relayed_dial_backoff: BTreeMap::new(),
             dial_back_backoff: BTreeMap::new(),
-            open: BTreeSet::new(),
+            directly_reachable: BTreeSet::new(),
         }
     }
 
@@ -202,10 +202,10 @@ impl Paths {
     /// Replaces the members and their registered addresses.
     pub fn set_members(&mut self, members: &BTreeMap<PeerId, Vec<Multiaddr>>) {
         self.circuits = members.iter().map(|(peer, addresses)| (*peer, self.usable(*peer, addresses))).collect();
-        for attempts in [&mut self.reserve_backoff, &mut self.mapping, &mut self.relayed_dial_backoff] {
-            attempts.retain(|peer, _| members.contains_key(peer));
+        for backoffs in [&mut self.reserve_backoff, &mut self.mapping_backoff, &mut self.relayed_dial_backoff] {
+            backoffs.retain(|peer, _| members.contains_key(peer));
         }
-        self.open.retain(|peer| members.contains_key(peer));
+        self.directly_reachable.retain(|peer| members.contains_key(peer));
     }
 
     /// The member's usable relayed addresses, best first.
@@ -224,13 +224,13 @@ impl Paths {
     /// Whether the member is only known to be reachable through relays. A refusal at its address then comes from
     /// another device.
     pub fn is_relay_only(&self, peer: &PeerId) -> bool {
-        self.has_circuit(peer) && !self.open.contains(peer)
+        self.has_circuit(peer) && !self.directly_reachable.contains(peer)
     }
 
     pub fn established(&mut self, peer: PeerId, id: ConnectionId, end: &ConnectedPoint, now: Instant) {
         let connection = Connection { id, end: end.clone(), since: now, answered: None, seen: None };
         if connection.is_plain_dial() {
-            self.open.insert(peer);
+            self.directly_reachable.insert(peer);
             self.dialled_back.insert(peer);
             self.dial_back_backoff.insert(peer, Backoff::after(DIAL_BACK_BACKOFF.first, now));
         }
@@ -241,8 +241,8 @@ impl Paths {
         if end.is_relayed() {
             // A hole punch is in progress. If it fails, the lower id retries first.
             let pause = UPGRADE_BACKOFF.first * if self.me < peer { 1 } else { 4 };
-            let attempts = self.relayed_dial_backoff.entry(peer).or_insert(Backoff::after(pause, now));
-            attempts.next = attempts.next.max(now + pause);
+            let backoff = self.relayed_dial_backoff.entry(peer).or_insert(Backoff::after(pause, now));
+            backoff.next = backoff.next.max(now + pause);
         }
     }
 
@@ -360,9 +360,10 @@ impl Paths {
             }
         }
         let has_relayed_path = members.iter().any(|peer| self.path(peer) != Path::Direct);
-        // For each reservation, whether its relay is global.
-        let mut taken: Vec<bool> = self.reservations.keys().map(|relay| self.is_global(relay)).collect();
+        let mut all_reservations = self.reservations.len();
+        let mut global_reservations = self.reservations.keys().filter(|relay| self.is_global(relay)).count();
         let mut relays: Vec<&PeerId> = members.iter().filter(|peer| self.connections.contains_key(peer)).collect();
+        // Global relays first.
         relays.sort_by_key(|relay| !self.is_global(relay));
         for relay in relays {
             let Some(listen) = self.reservation_address(relay, now) else {
@@ -370,20 +371,21 @@ impl Paths {
             };
             if self.reservations.contains_key(relay) {
                 let has_mapping = self.connections[relay].iter().any(Connection::is_mapped);
-                let mapping = self.mapping.entry(*relay).or_insert(Backoff::after(Duration::ZERO, now));
+                let backoff = self.mapping_backoff.entry(*relay).or_insert(Backoff::after(Duration::ZERO, now));
                 // NAT mappings expire, so refresh this one before the next hole punch.
-                let needs_mapping = !has_mapping && (mapping.made == 0 || has_relayed_path);
-                if needs_mapping && mapping.take(UPGRADE_BACKOFF, now) {
+                let needs_mapping = !has_mapping && (backoff.attempts == 0 || has_relayed_path);
+                if needs_mapping && backoff.take(UPGRADE_BACKOFF, now) {
                     steps.push(Step::DiscoverMapping(*relay));
                 }
                 continue;
             }
             let is_global = self.is_global(relay);
             // Only global reservations count against a global relay. All count against a private one.
-            let counted = if is_global { taken.iter().filter(|global| **global).count() } else { taken.len() };
+            let counted = if is_global { global_reservations } else { all_reservations };
             let reserve_backoff = self.reserve_backoff.entry(*relay).or_insert(Backoff::after(Duration::ZERO, now));
             if counted < RELAYS && reserve_backoff.take(RESERVE_BACKOFF, now) {
-                taken.push(is_global);
+                all_reservations += 1;
+                global_reservations += usize::from(is_global);
                 steps.push(Step::Reserve { relay: *relay, listen });
             }
         }
@@ -429,7 +431,7 @@ impl Paths {
             self.dial_back_backoff.entry(peer).or_insert(Backoff::after(DIAL_BACK_DELAY, direct.since));
         let is_one_way = connections.iter().all(|connection| connection.end.is_listener());
         let is_wanted = is_neighbour || !self.dialled_back.contains(&peer);
-        let attempt = dial_back_backoff.made;
+        let attempt = dial_back_backoff.attempts;
         if !is_one_way || !is_wanted {
             return None;
         }
@@ -444,10 +446,10 @@ impl Paths {
             return None;
         }
         let circuits = self.circuits.get(&peer).filter(|circuits| !circuits.is_empty())?;
-        let head_start = HEAD_STARTS[usize::from(peer < self.me)];
-        let attempts = self.relayed_dial_backoff.entry(peer).or_insert(Backoff::after(head_start, now));
+        let head_start = if peer < self.me { HIGHER_ID_HEAD_START } else { LOWER_ID_HEAD_START };
+        let backoff = self.relayed_dial_backoff.entry(peer).or_insert(Backoff::after(head_start, now));
         let delays = if connections.is_empty() { RELAYED_DIAL_BACKOFF } else { UPGRADE_BACKOFF };
-        attempts.take(delays, now).then(|| Step::DialRelayed { peer, through: self.preferred_circuits(circuits) })
+        backoff.take(delays, now).then(|| Step::DialRelayed { peer, through: self.preferred_circuits(circuits) })
     }
 
     /// One circuit per directly connected relay, or all circuits if there is no such relay.
@@ -625,10 +627,10 @@ mod tests {
         assert!(paths.is_relay_only(&peer) && !paths.is_relay_only(&relay));
         assert_eq!(steps(&mut paths, [peer], now), [], "a direct connection has a head start");
         let call = Step::DialRelayed { peer, through: vec![through.clone()] };
-        assert_eq!(steps(&mut paths, [peer], now + HEAD_STARTS[1]), [call]);
-        assert_eq!(steps(&mut paths, [peer], now + HEAD_STARTS[1]), [], "one at a time");
+        assert_eq!(steps(&mut paths, [peer], now + HIGHER_ID_HEAD_START), [call]);
+        assert_eq!(steps(&mut paths, [peer], now + HIGHER_ID_HEAD_START), [], "one at a time");
 
-        let begun = now + HEAD_STARTS[1];
+        let begun = now + HIGHER_ID_HEAD_START;
         paths.established(peer, id(7), &dialled(&through.to_string(), PortUse::New), begun);
         assert_eq!(paths.path(&peer), Path::Relayed(Some(relay)));
         assert_eq!(steps(&mut paths, [peer], begun + 2000 * MS), [], "a hole punch is in progress");

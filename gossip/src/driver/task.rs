@@ -91,6 +91,7 @@ pub(crate) struct Driver {
     strangers: Slots<(PeerId, ConnectionId)>,
     /// One per connected neighbour.
     writers: HashMap<PeerId, NeighbourWriter>,
+    /// The id of the latest writer. Ids tell its events from those of a writer that it replaced.
     writers_made: u64,
     /// Senders that write back on a member's inbound streams, one for each of its processes.
     reflections: HashMap<PeerId, Vec<mpsc::Sender<Message>>>,
@@ -103,10 +104,13 @@ pub(crate) struct Driver {
     pending_disconnects: HashMap<PeerId, Instant>,
     /// Each member's RTT estimate, with the time of the last sample.
     rtt: HashMap<PeerId, (RttFilter, Instant)>,
+    /// Time of each member's last sign of life.
     heard: HashMap<PeerId, Instant>,
     /// Time of the last RTT request to each busy member.
     asked: HashMap<PeerId, Instant>,
+    /// Configured addresses that name no peer id.
     seeds: Vec<Multiaddr>,
+    /// Earliest time to dial the seeds again.
     seeds_at: Instant,
     /// Next time to probe peers that have several connections.
     probes_at: Instant,
@@ -116,6 +120,7 @@ pub(crate) struct Driver {
     /// The view is out of date. It is published at the next tick, or at once if `urgent`.
     dirty: bool,
     urgent: bool,
+    /// Time of the last tick.
     ticked: Instant,
     /// Until this time, ticks occur every [`TICK`].
     unsettled_until: Instant,
@@ -201,7 +206,8 @@ impl Driver {
         let mut beats = beat::subscribe();
         listening.early.into_iter().for_each(|event| self.on_swarm(event));
         let done = loop {
-            let due = if *beats.borrow() { self.due_before_beat() } else { Some(self.ticked + TICK) };
+            // `None` means that the next tick can wait for the beat.
+            let tick_at = if *beats.borrow() { self.due_before_beat() } else { Some(self.ticked + TICK) };
             tokio::select! {
                 command = commands.recv() => match command {
                     Some(Command::Dial { addresses, peer, reply }) => self.dial_requested(&addresses, peer, reply),
@@ -216,11 +222,11 @@ impl Driver {
                 event = self.swarm.select_next_some() => self.on_swarm(event),
                 Some(event) = neighbours.recv() => self.on_neighbour(event),
                 Some(peer) = wanted.recv() => self.reach(peer),
-                () = tokio::time::sleep_until(due.unwrap_or(self.ticked).into()), if due.is_some() => {
+                () = tokio::time::sleep_until(tick_at.unwrap_or(self.ticked).into()), if tick_at.is_some() => {
                     beats.mark_unchanged();
                     self.on_tick(false);
                 }
-                Ok(()) = beats.changed(), if due.is_none() => {
+                Ok(()) = beats.changed(), if tick_at.is_none() => {
                     self.state.advance_pulse(beat::PERIOD, Instant::now());
                     self.detector.advance_dials(beat::PERIOD, Instant::now());
                     self.on_tick(true);
@@ -289,12 +295,12 @@ impl Driver {
         }
         self.strangers.retain(|(peer, _)| !members.contains(peer));
         lock(&self.endpoint.identified).set_members(&members);
-        let moved = self.book.set_members(&given);
+        let with_new_address = self.book.set_members(&given);
         self.pending_disconnects.retain(|peer, _| !members.contains(peer));
         self.paths.set_members(&given);
         self.feed_state(state::Input::SetMembers(members));
         // New members are being dialled already.
-        for peer in moved.into_iter().filter(|peer| before.contains(peer)) {
+        for peer in with_new_address.into_iter().filter(|peer| before.contains(peer)) {
             self.feed_detector(liveness::Input::AddressLearned(peer));
         }
         self.urgent = true;
@@ -520,6 +526,7 @@ impl Driver {
         let _ = self.swarm.disconnect_peer_id(peer);
     }
 
+    /// Stops gossiping with `peer`. Unlike [`Self::cut_link`], this leaves its other streams open.
     fn unlink(&mut self, peer: PeerId) {
         self.writers.remove(&peer);
         self.feed_state(state::Input::Unlinked(peer));

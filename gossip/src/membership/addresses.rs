@@ -31,13 +31,14 @@ pub(crate) struct AddressBook {
     members: BTreeMap<PeerId, Entry>,
     strangers: BTreeMap<PeerId, Entry>,
     /// Non-members, oldest first.
-    order: VecDeque<PeerId>,
+    stranger_order: VecDeque<PeerId>,
     /// Local IP addresses that this node listens on.
     own: BTreeSet<IpAddr>,
 }
 
 #[derive(Debug, Default)]
 struct Entry {
+    /// The registered addresses.
     given: Vec<Multiaddr>,
     /// Most recently confirmed first.
     learned: VecDeque<Multiaddr>,
@@ -46,7 +47,7 @@ struct Entry {
     /// The listen addresses that the peer reported last.
     listens: Vec<Multiaddr>,
     /// The last TCP address that a dial succeeded at.
-    reached: Option<SocketAddr>,
+    proven_tcp: Option<SocketAddr>,
 }
 
 impl Entry {
@@ -130,7 +131,7 @@ impl AddressBook {
         let mut changed = Vec::new();
         for (peer, addresses) in members {
             let take_stranger = || {
-                self.order.retain(|known| known != peer);
+                self.stranger_order.retain(|known| known != peer);
                 self.strangers.remove(peer)
             };
             let mut entry = before.remove(peer).or_else(take_stranger).unwrap_or_default();
@@ -149,7 +150,7 @@ impl AddressBook {
         let Some(address) = stripped(peer, address) else { return false };
         let entry = self.entry(peer);
         if let (Some(ip), Some(Protocol::Tcp(port))) = (ip(&address), address.iter().last()) {
-            entry.reached = Some(SocketAddr::new(ip, port));
+            entry.proven_tcp = Some(SocketAddr::new(ip, port));
         }
         entry.proven = Some(address.clone());
         entry.learn(address)
@@ -174,7 +175,7 @@ impl AddressBook {
         let mut gone = std::mem::replace(&mut entry.listens, kept);
         gone.retain(|address| !direct.contains(address));
         entry.learned.retain(|address| !gone.contains(address));
-        entry.reached.take_if(|port| gone.contains(&Multiaddr::from(port.ip()).with(Protocol::Tcp(port.port()))));
+        entry.proven_tcp.take_if(|port| gone.contains(&Multiaddr::from(port.ip()).with(Protocol::Tcp(port.port()))));
         gone
     }
 
@@ -194,10 +195,14 @@ impl AddressBook {
         is_same_machine: bool,
         remote: Option<IpAddr>,
     ) -> bool {
+        // A local IP address leads to the peer only if it runs on this machine.
         let leads_there = |address: &Multiaddr| is_same_machine || !ip(address).is_some_and(|ip| self.is_local(ip));
         let mut best =
             rank_addresses(addresses.iter().filter_map(|address| stripped(peer, address)).filter(leads_there));
-        best.sort_by_key(|address| remote.is_none() || ip(address) != remote);
+        if remote.is_some() {
+            // The sort is stable, so this only moves the addresses at `remote` to the front.
+            best.sort_by_key(|address| ip(address) != remote);
+        }
         // Bounded before anything is stored: a peer can claim any number of addresses.
         best.truncate(LEARNED_MAX);
         let mut any_unknown = false;
@@ -225,7 +230,7 @@ impl AddressBook {
     /// The member's TCP address at the IP of `remote`, if a dial has succeeded there. A refusal at any other port may
     /// come from a firewall.
     pub fn open_port(&self, peer: &PeerId, remote: &Multiaddr) -> Option<SocketAddr> {
-        self.members.get(peer)?.reached.filter(|port| Some(port.ip()) == ip(remote))
+        self.members.get(peer)?.proven_tcp.filter(|port| Some(port.ip()) == ip(remote))
     }
 
     /// The addresses to dial at the given attempt since the last connection.
@@ -249,12 +254,12 @@ impl AddressBook {
             return self.members.get_mut(&peer).expect("the key was just checked");
         }
         if !self.strangers.contains_key(&peer) {
-            if self.order.len() >= STRANGERS_MAX
-                && let Some(oldest) = self.order.pop_front()
+            if self.stranger_order.len() >= STRANGERS_MAX
+                && let Some(oldest) = self.stranger_order.pop_front()
             {
                 self.strangers.remove(&oldest);
             }
-            self.order.push_back(peer);
+            self.stranger_order.push_back(peer);
         }
         self.strangers.entry(peer).or_default()
     }
@@ -356,7 +361,7 @@ mod tests {
         }
         assert_eq!(book.of(&peer), std::slice::from_ref(address));
         assert_eq!(book.strangers.len(), STRANGERS_MAX);
-        assert_eq!(book.order.len(), STRANGERS_MAX);
+        assert_eq!(book.stranger_order.len(), STRANGERS_MAX);
     }
 
     #[test]

@@ -198,9 +198,11 @@ impl Detector {
     /// The earliest time at which an [`Input::Tick`] has an effect.
     pub(crate) fn due(&self) -> Option<Instant> {
         let Thresholds { ask_after, down_after, .. } = self.thresholds;
-        let living = self.watched.values().filter(|watched| watched.liveness != Liveness::Down);
-        let verdicts = living.flat_map(|it| [Some(it.heard + ask_after), it.excluded.map(|since| since + down_after)]);
-        verdicts.chain(self.watched.values().map(|watched| watched.dial_at)).flatten().min()
+        let living = || self.watched.values().filter(|watched| watched.liveness != Liveness::Down);
+        let probes = living().map(|watched| watched.heard + ask_after);
+        let exclusions = living().filter_map(|watched| watched.excluded).map(|since| since + down_after);
+        let redials = self.watched.values().filter_map(|watched| watched.dial_at);
+        probes.chain(exclusions).chain(redials).min()
     }
 
     /// Makes the redials of down members due now, if they are scheduled at most `within` from now.
@@ -260,6 +262,7 @@ impl Detector {
         if let Some(left) = watched.left
             && now < left + SHUTDOWN_WINDOW
         {
+            // This may still be the process that said goodbye, so check again after the window.
             watched.dial_at = Some(left + SHUTDOWN_WINDOW);
             return;
         }
@@ -365,10 +368,11 @@ impl Detector {
     }
 
     fn tick(&mut self, now: Instant) {
-        let since = now.saturating_duration_since(self.ticked);
+        let tick_gap = now.saturating_duration_since(self.ticked);
         self.ticked = now;
-        if since > self.thresholds.unwatched_after {
-            self.watched.values_mut().for_each(|watched| watched.heard += since);
+        if tick_gap > self.thresholds.unwatched_after {
+            // This process was paused, so the gap does not count as silence.
+            self.watched.values_mut().for_each(|watched| watched.heard += tick_gap);
         }
         for peer in self.watched.keys().copied().collect::<Vec<_>>() {
             let watched = &self.watched[&peer];
@@ -440,8 +444,8 @@ impl Detector {
 
     /// Capped exponential backoff with ±25 % jitter, so that nodes that lost the same peer do not redial in lockstep.
     fn backoff(&self, peer: PeerId, rng: &mut impl Rng) -> Duration {
-        let attempt = self.watched[&peer].attempt.saturating_sub(1).min(16);
-        let pause = self.thresholds.redial_first.saturating_mul(1 << attempt);
+        let doublings = self.watched[&peer].attempt.saturating_sub(1).min(16);
+        let pause = self.thresholds.redial_first.saturating_mul(1 << doublings);
         pause.mul_f64(rng.random_range(0.75..1.25)).min(self.thresholds.redial_max)
     }
 }

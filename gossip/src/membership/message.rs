@@ -11,7 +11,7 @@
 //! wanted  := count u16, entry*                 peer   := length u8, multihash bytes
 //! bye     := incarnation                       incarnation := rank u64, process
 //! pulse   := part, summary u32                 process := start u64, nonce u64
-//! news    := item*, as `news` has it           part   := depth u8, index u8
+//! news    := item*, see module `news`          part   := depth u8, index u8
 //! ```
 //!
 //! Flag bits: 0 has a status, 1 has facts, 2 has a sighting, 3 and 4 the liveness. Ages are in milliseconds.
@@ -51,6 +51,7 @@ const HAS_STATUS: u8 = 1;
 const HAS_FACTS: u8 = 2;
 const HAS_SIGHTING: u8 = 4;
 const LIVENESS_SHIFT: u8 = 3;
+const LIVENESS_BITS: u8 = 2;
 
 /// A value and its version within one incarnation. Versions start at 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -300,10 +301,10 @@ fn put_entries(out: &mut BytesMut, entries: &[(PeerId, Stamp)]) {
 
 /// Reads `size` bytes with `read`, or fails with the number missing.
 fn get<T>(bytes: &mut Bytes, size: usize, read: impl FnOnce(&mut Bytes) -> T) -> Result<T, DecodeError> {
-    match size.checked_sub(bytes.remaining()) {
-        None | Some(0) => Ok(read(bytes)),
-        Some(missing) => Err(DecodeError::Short { missing }),
+    if bytes.remaining() < size {
+        return Err(DecodeError::Short { missing: size - bytes.remaining() });
     }
+    Ok(read(bytes))
 }
 
 fn get_peer(bytes: &mut Bytes) -> Result<PeerId, DecodeError> {
@@ -342,7 +343,8 @@ fn get_advert(bytes: &mut Bytes) -> Result<Advert, DecodeError> {
     let origin = get_peer(bytes)?;
     let incarnation = get_incarnation(bytes)?;
     let flags = get(bytes, 1, Buf::get_u8)?;
-    if flags >> (LIVENESS_SHIFT + 2) != 0 {
+    let unknown_flags = flags >> (LIVENESS_SHIFT + LIVENESS_BITS);
+    if unknown_flags != 0 {
         return Err(DecodeError::Flags(flags));
     }
     let liveness = get_liveness(flags >> LIVENESS_SHIFT)?;

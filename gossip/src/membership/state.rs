@@ -95,9 +95,9 @@ pub struct State {
     identity: Identity,
     me: PeerId,
     own: Record,
-    inquiry: DuplicateCheck,
+    duplicate_check: DuplicateCheck,
     /// The data folder of this process is probably a copy.
-    is_suspect: bool,
+    is_suspected_copy: bool,
     /// When this process last outranked a record of its node.
     outranked: Option<Instant>,
     /// A record to outrank once the rate limit allows.
@@ -121,8 +121,10 @@ pub struct State {
     pulse_at: Instant,
     /// Heartbeat counter, used to cycle through the buckets.
     pulses: u8,
-    /// Earliest times for the next digest of one bucket, and of all members.
-    compare_at: [Instant; 2],
+    /// Earliest time for the next digest of one bucket.
+    bucket_digest_at: Instant,
+    /// Earliest time for the next digest of all members.
+    full_digest_at: Instant,
     out: Vec<Output>,
 }
 
@@ -139,8 +141,8 @@ impl State {
             me: identity.peer_id(),
             identity,
             own: Record { incarnation: Incarnation::first(process), ..Record::default() },
-            inquiry: DuplicateCheck::NotStarted,
-            is_suspect: false,
+            duplicate_check: DuplicateCheck::NotStarted,
+            is_suspected_copy: false,
             outranked: None,
             to_outrank: None,
             publisher: Publisher::new(policy),
@@ -157,7 +159,8 @@ impl State {
             processes: BTreeMap::new(),
             pulse_at: now + policy.pulse,
             pulses: 0,
-            compare_at: [now; 2],
+            bucket_digest_at: now,
+            full_digest_at: now,
             out: Vec::new(),
         }
     }
@@ -177,13 +180,14 @@ impl State {
 
     /// The final advert, including facts held back by the rate limit, followed by the goodbye.
     pub(crate) fn last_messages(&mut self, now: Instant) -> [Message; 2] {
+        // Lift the rate limit.
         self.facts_sent = None;
         self.publish_facts(now);
         [Message::Delta(vec![self.own_advert(now)]), self.farewell()]
     }
 
     pub fn handle(&mut self, input: Input, now: Instant, rng: &mut impl Rng) -> Vec<Output> {
-        if matches!(self.inquiry, DuplicateCheck::Duplicate) {
+        if matches!(self.duplicate_check, DuplicateCheck::Duplicate) {
             return Vec::new();
         }
         match input {
@@ -220,7 +224,7 @@ impl State {
         let is_waiting = self.next_facts.is_some()
             || self.publisher.is_waiting(now)
             || self.to_outrank.is_some_and(|remembered| remembered > self.own.incarnation)
-            || !matches!(self.inquiry, DuplicateCheck::Confirmed);
+            || !matches!(self.duplicate_check, DuplicateCheck::Confirmed);
         if is_waiting { now } else { self.watch.due(now).map_or(self.pulse_at, |at| at.min(self.pulse_at)) }
     }
 
@@ -247,9 +251,11 @@ impl State {
     fn set_facts(&mut self, facts: Bytes, now: Instant) {
         let is_published = self.own.facts.as_ref().is_some_and(|own| own.value == facts);
         let is_pending = self.next_facts.as_ref().is_some_and(|(next, _)| *next == facts);
-        if is_published || !is_pending {
+        if is_published {
             // Going back to the published facts cancels the pending ones.
-            self.next_facts = (!is_published).then_some((facts, now));
+            self.next_facts = None;
+        } else if !is_pending {
+            self.next_facts = Some((facts, now));
             self.publish_facts(now);
         }
     }
@@ -257,8 +263,11 @@ impl State {
     /// Publishes pending facts, subject to a rate limit because they are large. Facts replaced in the meantime are
     /// never sent.
     fn publish_facts(&mut self, now: Instant) {
-        let crowd = if self.overlay.is_full() || self.has_urgent_facts { 0 } else { self.members.len() as u32 };
-        let gap = self.policy.gap.max(FACTS_GAP_PER_MEMBER * crowd);
+        let gap = if self.overlay.is_full() || self.has_urgent_facts {
+            self.policy.gap
+        } else {
+            self.policy.gap.max(FACTS_GAP_PER_MEMBER * self.members.len() as u32)
+        };
         if self.facts_sent.is_some_and(|at| now.saturating_duration_since(at) < gap) {
             return;
         }
@@ -270,13 +279,13 @@ impl State {
 
     fn set_members(&mut self, mut members: BTreeSet<PeerId>, now: Instant) {
         members.remove(&self.me);
-        match self.inquiry {
+        match self.duplicate_check {
             // A suspected copy is not confirmed yet: it may learn of other members only after replaying its log.
-            DuplicateCheck::NotStarted if members.is_empty() && !self.is_suspect => {
-                self.inquiry = DuplicateCheck::Confirmed;
+            DuplicateCheck::NotStarted if members.is_empty() && !self.is_suspected_copy => {
+                self.duplicate_check = DuplicateCheck::Confirmed;
                 self.out.push(Output::Confirmed);
             }
-            DuplicateCheck::NotStarted => self.inquiry = DuplicateCheck::Asked { since: now },
+            DuplicateCheck::NotStarted => self.duplicate_check = DuplicateCheck::Asked { since: now },
             _ => {}
         }
         self.records.retain(|peer, _| members.contains(peer));
@@ -350,9 +359,10 @@ impl State {
     /// Merges a compact update like an advert. Updates for an unknown member or process are ignored, and anti-entropy
     /// repairs them.
     fn merge_news(&mut self, news: News, from: PeerId, now: Instant) -> Option<Update> {
-        let named = self.tags.get(&news.member).into_iter().flatten();
-        let mut named = named.filter_map(|peer| Some((*peer, self.any_record(peer)?)));
-        let (origin, record) = named.find(|(_, record)| record.incarnation.mark() as u16 == news.process)?;
+        // Several members may share a tag, so the incarnation's mark decides between them.
+        let tagged = self.tags.get(&news.member).into_iter().flatten();
+        let mut candidates = tagged.filter_map(|peer| Some((*peer, self.any_record(peer)?)));
+        let (origin, record) = candidates.find(|(_, record)| record.incarnation.mark() as u16 == news.process)?;
         let version = news.version_after(record.stamp().status);
         if version == 0 {
             return None; // not a valid status version

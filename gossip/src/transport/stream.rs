@@ -170,6 +170,7 @@ async fn open_with_retries(endpoint: &Endpoint, peer: PeerId, protocol: Protocol
             if let Some(stream) = open_once(endpoint, &link, peer, protocol).await? {
                 return Ok(stream);
             }
+            // Jittered backoff that grows with each attempt.
             let pause_ms = rand::rng().random_range(5..30) * u64::from(attempt);
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         }
@@ -270,7 +271,7 @@ async fn accept(
             let _ = endpoint.unauthorized.send(peer);
             continue;
         }
-        let Ok(backlog) = accepted.clone().try_reserve_owned() else {
+        let Ok(backlog_slot) = accepted.clone().try_reserve_owned() else {
             // Logged once, so that a flood of streams cannot fill the disk.
             if !has_warned {
                 has_warned = true;
@@ -292,12 +293,12 @@ async fn accept(
                 }
                 return;
             };
-            let greeting = async {
+            let write_accept_byte = async {
                 stream.write_all(&[ACCEPTED]).await?;
                 stream.flush().await
             };
-            if let Ok(Ok(())) = tokio::time::timeout(ACCEPT_TIMEOUT, greeting).await {
-                backlog.send((peer, FrameStream::new(stream, link, peer, protocol, Some(permit))));
+            if let Ok(Ok(())) = tokio::time::timeout(ACCEPT_TIMEOUT, write_accept_byte).await {
+                backlog_slot.send((peer, FrameStream::new(stream, link, peer, protocol, Some(permit))));
             }
         });
     }

@@ -63,7 +63,8 @@ impl Substreams {
         let permit = permits.acquire_owned().await.expect("the semaphore is never closed");
         let (reply, negotiated) = oneshot::channel();
         opens.send(Open { protocol: StreamProtocol::new(protocol), reply, _permit: permit }).map_err(|_| closed())?;
-        // A request that races with the handler closing is dropped only with the last sender.
+        // A request that races with the handler closing stays queued until the last sender is dropped. Holding this
+        // sender could therefore make the wait below hang.
         drop(opens);
         negotiated.await.map_err(|_| closed())?.map_err(|error| match error {
             StreamUpgradeError::NegotiationFailed => OpenError::Unsupported { peer, protocol },

@@ -196,11 +196,12 @@ impl Listening {
             TransportError::MultiaddrNotSupported(_) => StartError::Unsupported { address: address.clone() },
             TransportError::Other(cause) => listen_error(address, cause),
         })?;
-        let first = async {
+        let first_address = async {
             loop {
                 match swarm.select_next_some().await {
                     SwarmEvent::NewListenAddr { listener_id, address } => {
                         self.addresses.push(address);
+                        // An earlier wildcard listener may still be reporting its addresses.
                         if listener_id == listener {
                             return Ok(());
                         }
@@ -213,7 +214,7 @@ impl Listening {
             }
         };
         let timeout = StartError::NoAddress { address: address.clone(), after: LISTEN_TIMEOUT };
-        let found = tokio::time::timeout(LISTEN_TIMEOUT, first).await.unwrap_or(Err(timeout));
+        let found = tokio::time::timeout(LISTEN_TIMEOUT, first_address).await.unwrap_or(Err(timeout));
         if found.is_ok() {
             self.listeners.push(listener);
         } else {
@@ -274,11 +275,14 @@ pub(crate) fn nobody_listens(error: &DialError) -> bool {
         DialError::WrongPeerId { .. } | DialError::LocalPeerId { .. } => return true,
         _ => return false,
     };
-    let kinds = attempts.iter().map(|(address, error)| match error {
-        TransportError::Other(cause) => (address.iter().next(), io_kind(cause)),
-        TransportError::MultiaddrNotSupported(_) => (address.iter().next(), None),
+    let failures = attempts.iter().map(|(address, error)| {
+        let host = address.iter().next();
+        match error {
+            TransportError::Other(cause) => (host, io_kind(cause)),
+            TransportError::MultiaddrNotSupported(_) => (host, None),
+        }
     });
-    let routable: Vec<_> = kinds.filter(|(_, kind)| !kind.is_some_and(is_unroutable)).collect();
+    let routable: Vec<_> = failures.filter(|(_, kind)| !kind.is_some_and(is_unroutable)).collect();
     let refuses = |host| routable.contains(&(host, Some(io::ErrorKind::ConnectionRefused)));
     !routable.is_empty() && routable.iter().all(|(host, _)| refuses(host.clone()))
 }

@@ -117,7 +117,7 @@ impl Verifier {
         vec![SignatureScheme::ECDSA_NISTP256_SHA256]
     }
 
-    fn is_too_old() -> Error {
+    fn tls12_error() -> Error {
         Error::General("peers speak TLS 1.3".into())
     }
 }
@@ -140,7 +140,7 @@ impl ServerCertVerifier for Verifier {
         _certificate: &CertificateDer<'_>,
         _signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(Verifier::is_too_old())
+        Err(Verifier::tls12_error())
     }
 
     fn verify_tls13_signature(
@@ -177,7 +177,7 @@ impl ClientCertVerifier for Verifier {
         _certificate: &CertificateDer<'_>,
         _signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(Verifier::is_too_old())
+        Err(Verifier::tls12_error())
     }
 
     fn verify_tls13_signature(
@@ -212,7 +212,7 @@ fn no_name() -> ServerName<'static> {
 type Encrypted<C> = Coalesced<TlsStream<BufReader<C>>>;
 const READ_BYTES: usize = 64 << 10;
 
-fn joined<C: AsyncRead + AsyncWrite + Unpin>(mut stream: TlsStream<BufReader<C>>) -> Encrypted<C> {
+fn coalesced<C: AsyncRead + AsyncWrite + Unpin>(mut stream: TlsStream<BufReader<C>>) -> Encrypted<C> {
     match &mut stream {
         TlsStream::Client(stream) => stream.get_mut().1.set_buffer_limit(Some(JOINED_BYTES)),
         TlsStream::Server(stream) => stream.get_mut().1.set_buffer_limit(Some(JOINED_BYTES)),
@@ -238,7 +238,7 @@ impl<C: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrad
         async move {
             let socket = BufReader::with_capacity(READ_BYTES, socket);
             let stream = TlsAcceptor::from(self.server).accept(socket).await?;
-            Ok((peer_of(stream.get_ref().1)?, joined(stream.into())))
+            Ok((peer_of(stream.get_ref().1)?, coalesced(stream.into())))
         }
         .boxed()
     }
@@ -253,7 +253,7 @@ impl<C: AsyncRead + AsyncWrite + Send + Unpin + 'static> OutboundConnectionUpgra
         async move {
             let socket = BufReader::with_capacity(READ_BYTES, socket);
             let stream = TlsConnector::from(self.client).connect(no_name(), socket).await?;
-            Ok((peer_of(stream.get_ref().1)?, joined(stream.into())))
+            Ok((peer_of(stream.get_ref().1)?, coalesced(stream.into())))
         }
         .boxed()
     }

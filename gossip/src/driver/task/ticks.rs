@@ -31,11 +31,14 @@ const OTHER_RELEASE_REDIAL: Duration = Duration::from_secs(60);
 impl Driver {
     /// The time of the next tick, if it cannot wait for the beat.
     pub(super) fn due_before_beat(&self) -> Option<Instant> {
-        let due = if self.ticked < self.unsettled_until { self.ticked } else { self.state.due(Instant::now()) };
-        let due = self.detector.due().map_or(due, |verdict| verdict.min(due));
-        (due < self.ticked + beat::PERIOD).then(|| due.max(self.ticked + TICK))
+        let is_unsettled = self.ticked < self.unsettled_until;
+        let state_due = if is_unsettled { self.ticked } else { self.state.due(Instant::now()) };
+        let due = self.detector.due().map_or(state_due, |detector_due| detector_due.min(state_due));
+        let earliest_tick = self.ticked + TICK;
+        (due < self.ticked + beat::PERIOD).then(|| due.max(earliest_tick))
     }
 
+    /// Makes ticks occur every [`TICK`] for a while.
     pub(super) fn unsettle(&mut self) {
         self.unsettled_until = Instant::now() + UNSETTLED_FOR;
     }
@@ -48,6 +51,7 @@ impl Driver {
             self.urgent = true;
             self.news_at = now + TICK;
         } else {
+            // Keep the next tick from waiting for the beat.
             self.unsettled_until = self.unsettled_until.max(now);
         }
     }
@@ -84,7 +88,7 @@ impl Driver {
     /// doubtful.
     fn observe_link(&mut self, peer: PeerId, ticks: u32, now: Instant, is_beat: bool) {
         let Some(link) = self.endpoint.link(&peer) else { return };
-        let frames = self.take_heard(peer) / ticks;
+        let frames_per_tick = self.take_heard(peer) / ticks;
         if link.take_used() {
             self.feed_state(state::Input::Used(peer));
         }
@@ -94,7 +98,7 @@ impl Driver {
             let is_inflated = || estimate.rtt.smoothed > 2 * estimate.rtt.least + RTT_INFLATION_MIN;
             estimate.is_unconfirmed() || (had_transfer && is_inflated())
         });
-        if frames >= BUSY_FRAMES || is_doubtful {
+        if frames_per_tick >= BUSY_FRAMES || is_doubtful {
             self.measure(peer, now, is_beat);
         }
     }

@@ -54,6 +54,7 @@ const DUPLICATE_FLAG_TTL: Duration = Duration::from_secs(60);
 pub(super) enum DuplicateCheck {
     /// The members have not been set yet.
     NotStarted,
+    /// Waiting for a member to echo this process's record.
     Asked {
         since: Instant,
     },
@@ -83,7 +84,7 @@ impl State {
 
     /// Makes this process wait longer for an earlier one. Call it before the members are set.
     pub(crate) fn suspect_copy(&mut self) {
-        self.is_suspect = true;
+        self.is_suspected_copy = true;
     }
 
     /// Sends a member's incarnation and sighting back to each of its processes.
@@ -121,25 +122,29 @@ impl State {
         let mut heard = Record::default();
         heard.merge(advert, now);
         self.on_own_stamp(heard.stamp(), sighting, now);
-        if is_outdated && self.linked.contains(&from) && !matches!(self.inquiry, DuplicateCheck::Duplicate) {
+        if is_outdated && self.linked.contains(&from) && !matches!(self.duplicate_check, DuplicateCheck::Duplicate) {
             self.send(from, Message::Delta(vec![self.own_advert(now)]));
         }
     }
 
     /// Handles another node's stamp of this node's record.
     pub(super) fn on_own_stamp(&mut self, heard: Stamp, sighting: Option<Sighting>, now: Instant) {
-        let by = heard.incarnation.process;
+        let heard_process = heard.incarnation.process;
         let own = self.own.incarnation.process;
-        if by == own && matches!(self.inquiry, DuplicateCheck::Asked { .. }) {
-            self.inquiry = DuplicateCheck::Heard { since: now };
+        if heard_process == own && matches!(self.duplicate_check, DuplicateCheck::Asked { .. }) {
+            self.duplicate_check = DuplicateCheck::Heard { since: now };
         }
         let is_sighted_by_earlier = sighting.is_some_and(|sighting| {
-            sighting.of == own && by < own && sighting.is_of(&self.identity.keypair().public(), by)
+            sighting.of == own
+                && heard_process < own
+                && sighting.is_of(&self.identity.keypair().public(), heard_process)
         });
+        // A suspicion is refuted, not outranked, so liveness is left out of this comparison.
+        let is_newer_than_own = is_ahead(Stamp { liveness: Liveness::Up, ..heard }, self.own.stamp());
         if is_sighted_by_earlier {
-            self.inquiry = DuplicateCheck::Duplicate;
-            self.out.push(Output::Duplicate(by));
-        } else if is_ahead(Stamp { liveness: Liveness::Up, ..heard }, self.own.stamp()) {
+            self.duplicate_check = DuplicateCheck::Duplicate;
+            self.out.push(Output::Duplicate(heard_process));
+        } else if is_newer_than_own {
             // The record is from another process or forged. Either way, later versions would be ignored.
             self.outrank(heard.incarnation, now);
         } else if heard.liveness > Liveness::Up {
@@ -172,16 +177,17 @@ impl State {
         self.push(self.own_advert(now));
     }
 
+    /// Confirms this process once the duplicate check has timed out without a sighting.
     pub(super) fn confirm(&mut self, now: Instant) {
-        let wait = |usual| if self.is_suspect { SUSPECTED_COPY_TIMEOUT } else { usual };
+        let wait = |usual| if self.is_suspected_copy { SUSPECTED_COPY_TIMEOUT } else { usual };
         let is_due = |since: Instant, usual| now.saturating_duration_since(since) >= wait(usual);
-        let confirmed = match self.inquiry {
+        let confirmed = match self.duplicate_check {
             DuplicateCheck::Asked { since } => is_due(since, ECHO_TIMEOUT),
             DuplicateCheck::Heard { since } => is_due(since, SIGHTING_TIMEOUT),
             DuplicateCheck::NotStarted | DuplicateCheck::Confirmed | DuplicateCheck::Duplicate => false,
         };
         if confirmed {
-            self.inquiry = DuplicateCheck::Confirmed;
+            self.duplicate_check = DuplicateCheck::Confirmed;
             self.out.push(Output::Confirmed);
         }
     }

@@ -61,8 +61,11 @@ impl State {
         let parts = (self.members.len() + 1) / PART_MEMBERS;
         let depth = (parts.max(1).ilog2() as u8).min(Part::DEPTH_MAX);
         let beside: Vec<PeerId> = self.linked.intersection(&self.watch.beside).copied().collect();
-        // Advance by an odd number per round. The bucket count is a power of two, so every link then sees every bucket.
-        self.pulses = self.pulses.wrapping_add(u8::from(beside.len().is_multiple_of(2)));
+        // The loop advances the counter once per link, and this makes the total per round odd. The bucket count is a
+        // power of two, so every link then sees every bucket.
+        if beside.len().is_multiple_of(2) {
+            self.pulses = self.pulses.wrapping_add(1);
+        }
         for to in beside {
             self.pulses = self.pulses.wrapping_add(1);
             let index = (u32::from(self.pulses) & ((1 << depth) - 1)) as u8;
@@ -90,8 +93,9 @@ impl State {
         let entries = self.members.iter().filter(|peer| part.contains(peer)).count();
         let has_copies = self.records.get(&with).is_some_and(|record| record.sighting.is_some());
         // Digests of all records (depth 0) and digests of one bucket have separate rate limits.
-        let scope = usize::from(part.depth == 0);
-        let is_early = now < self.compare_at[scope];
+        let is_full_digest = part.depth == 0;
+        let allowed_at = if is_full_digest { self.full_digest_at } else { self.bucket_digest_at };
+        let is_early = now < allowed_at;
         // The digest reaches only one of the member's processes. The reflection reaches all of them.
         if has_copies || !is_early {
             self.reflect(with);
@@ -99,7 +103,12 @@ impl State {
         if is_early {
             return;
         }
-        self.compare_at[scope] = now + compare_period(entries);
+        let next_at = now + compare_period(entries);
+        if is_full_digest {
+            self.full_digest_at = next_at;
+        } else {
+            self.bucket_digest_at = next_at;
+        }
         let digest = self.digest(part);
         self.send(with, Message::Digest(part, digest));
     }

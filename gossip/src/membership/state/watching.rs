@@ -104,6 +104,7 @@ impl State {
         if self.overlay.is_full() {
             return seen.unwrap_or(Liveness::Suspect);
         }
+        // A record with the default stamp says nothing about the member yet.
         let record = self.records.get(peer).filter(|record| record.stamp() != Stamp::default());
         let gossiped = record.map_or(Liveness::Suspect, |record| record.liveness);
         match seen {
@@ -118,7 +119,7 @@ impl State {
         if !self.overlay.is_full() && self.members.contains(&peer) {
             self.watch.contacts.insert(peer, now);
             if !self.watch.watched.contains(&peer) {
-                self.watch();
+                self.update_watched();
             }
         }
     }
@@ -153,9 +154,10 @@ impl State {
         let beside = self.overlay.neighbours(stance);
         let new: Vec<PeerId> = beside.difference(&self.watch.beside).copied().collect();
         self.watch.beside = beside;
+        // Choose again when the next unreachable member stops being skipped.
         self.watch.choose_at =
             self.watch.missed.values().map(|missed| missed.at + UNREACHABLE_TTL).filter(|at| *at > now).min();
-        self.watch();
+        self.update_watched();
         for peer in new {
             self.watch.followers.remove(&peer);
             if self.linked.contains(&peer) {
@@ -165,7 +167,7 @@ impl State {
     }
 
     /// Emits the set of monitored members if it has changed.
-    fn watch(&mut self) {
+    fn update_watched(&mut self) {
         let watch = &mut self.watch;
         let watched: BTreeSet<PeerId> = watch.contacts.keys().chain(&watch.beside).copied().collect();
         if watched != watch.watched {
@@ -178,6 +180,7 @@ impl State {
     /// Records a local verdict, and gossips it if this node is one of the member's overlay monitors.
     pub(super) fn notice(&mut self, peer: PeerId, liveness: Liveness, now: Instant) {
         let watch = &mut self.watch;
+        // The detector starts every newly monitored member as suspect, which is not an observation.
         let is_initial = liveness == Liveness::Suspect && !watch.seen.contains_key(&peer);
         if !watch.watched.contains(&peer) || is_initial {
             return;
@@ -217,7 +220,7 @@ impl State {
         let contacts = self.watch.contacts.len();
         self.watch.contacts.retain(|_, at| is_fresh(at, CONTACT_TTL));
         if self.watch.contacts.len() < contacts {
-            self.watch();
+            self.update_watched();
         }
         if self.watch.choose_at.take_if(|at| *at <= now).is_some() {
             self.choose_neighbours(now);
