@@ -46,15 +46,16 @@ pub fn merge(inputs: &[(&Adapter, f32)], options: &MergeOptions) -> Result<Merge
         .flat_map(|(input, _)| &input.layers)
         .flat_map(|(layer, updates)| updates.pairs().map(|(target, _)| (*layer, target)))
         .collect();
+    // Squared Frobenius norms, summed over the updates: of what truncation discards, and of the whole.
     let mut removed: f64 = 0.0;
     let mut total: f64 = 0.0;
-    let mut scale = None;
+    let mut common_scale = None;
     for (layer, target) in places {
         let terms = nonzero_terms(inputs, options, layer, target);
         let Some(&(first, _)) = terms.first() else { continue };
         let expected = first.shape();
         // Every merged update gets the scale of the very first term.
-        let scale = *scale.get_or_insert(first.scale());
+        let scale = *common_scale.get_or_insert(first.scale());
         if let Some((other, _)) = terms.iter().find(|(lora, _)| lora.shape() != expected) {
             return Err(AdapterError::Shape { layer, target, found: other.shape(), expected });
         }
@@ -81,7 +82,7 @@ pub fn merge(inputs: &[(&Adapter, f32)], options: &MergeOptions) -> Result<Merge
     }
     let error = if total > 0.0 { (removed / total).sqrt() } else { 0.0 };
     adapter.metadata.rank = adapter.rank();
-    adapter.metadata.alpha = scale.unwrap_or(1.0) * adapter.rank() as f32;
+    adapter.metadata.alpha = common_scale.unwrap_or(1.0) * adapter.rank() as f32;
     adapter.metadata.figures.insert("merge_error".into(), error);
     Ok(Merged { adapter, error })
 }
@@ -140,8 +141,10 @@ fn coefficients(inputs: &[(&Adapter, f32)], options: &MergeOptions, layer: usize
         let count = *counts.get(usize::from(target.expert()?))?;
         (all > 0.0).then_some(count as f64 / all)
     };
+    // `None` unless the target is an expert and every input has counts for it.
     let by_tokens: Option<Vec<_>> =
         inputs.iter().map(|(input, weight)| Some(share(input)? * f64::from(*weight))).collect();
+    // If no input with a weight used the expert, the plain weights apply.
     let weights = by_tokens.filter(|weights| weights.iter().any(|weight| *weight > 0.0)).unwrap_or(weights);
     let total: f64 = weights.iter().sum();
     weights.iter().map(|weight| weight / total).collect()

@@ -155,10 +155,12 @@ impl<B: Backend> Graph<B> {
         if !tracked {
             return input;
         }
-        let input = self.track(input);
-        self.input.insert(input).clone()
+        let leaf = self.track(input);
+        self.input = Some(leaf.clone());
+        leaf
     }
 
+    /// Makes `leaf` require a gradient. The first such leaf also gets the anchor.
     fn track(&mut self, leaf: Var<B>) -> Var<B> {
         let leaf = Array(leaf.0.require_grad());
         self.anchor.get_or_insert_with(|| unary(&leaf, Array::new(vec![0.0], [1], &self.device), |gradient| gradient));
@@ -236,6 +238,7 @@ impl<B: Backend> Drop for Graph<B> {
         self.leaves = Vec::new();
         match self.anchor.take() {
             Some(anchor) => drop(anchor.0.backward()),
+            // Without a leaf there are only constants, which a pass on any graph frees.
             None => drop(constant(Array::<Flex>::new(vec![0.0], [1], &FlexDevice)).0.require_grad().backward()),
         }
     }

@@ -171,9 +171,9 @@ impl<B: Backend, K: Primitives<B>> Runner<B, K> {
         };
         let mut sequences =
             Whole { primitives, threads, layout: visit.layout, unused: Vec::new(), selection: input.selection };
-        let tokens = input.lookups.beside(&x);
+        let from_tokens = input.lookups.beside(&x);
         let mut routing = Routing::default();
-        let output = Layer::new(spec, visit.layer, &ops).apply(x, &mut sequences, tokens, |x, gates, chosen| {
+        let output = Layer::new(spec, visit.layer, &ops).apply(x, &mut sequences, from_tokens, |x, gates, chosen| {
             let (routes, statistics) = Routes::new(gates.dims::<2>()[1], chosen);
             routing = statistics;
             ops.experts(x, gates, routes)
@@ -239,12 +239,13 @@ impl<B: Backend, K: Primitives<B>> Passes for Runner<B, K> {
         let mut selection = Vec::new();
         for (layer, lookups) in layers.clone().zip(lookups) {
             // The embedding is frozen, so nothing before the model's first update needs a gradient.
+            // A range that starts later cannot tell whether an earlier layer has one.
             let needs_input_gradient = layers.start > 0 || !entries.is_empty();
             let needs_backward = needs_input_gradient || adapter.get(&layer).is_some_and(|updates| !updates.is_empty());
-            let (is_taped, keeps_activations) = match keep {
-                Keep::Tape { activations } if needs_backward => (true, layers.end - layer <= activations),
-                _ => (false, false),
-            };
+            let is_taped = needs_backward && keep != Keep::Nothing;
+            let layers_left = layers.end - layer;
+            let keeps_activations =
+                is_taped && matches!(keep, Keep::Tape { activations } if layers_left <= activations);
             stream = borrow(source, Part::Layer(layer), |tensors| {
                 let visit = Visit { layer, tensors, layout: &layout, adapter };
                 let mut recorded = self.start(keeps_activations);
@@ -254,6 +255,7 @@ impl<B: Backend, K: Primitives<B>> Passes for Runner<B, K> {
                 let (output, layer_routing, next_selection) =
                     self.record(&visit, &mut recorded, &lent, input, keeps_activations && needs_input_gradient);
                 routing.push(layer_routing);
+                // A layer that cannot be cut from this one reuses its selection.
                 if !self.spec.can_cut_before(layer + 1) {
                     selection = next_selection;
                 }
@@ -283,6 +285,7 @@ impl<B: Backend, K: Primitives<B>> Passes for Runner<B, K> {
         gradients: &mut Adapter,
     ) -> Result<Vec<f32>, Error> {
         let Tape { layers, layout, entries } = tape;
+        // The entries cover only the last layers of the range, so the pass may stop before its start.
         for (layer, entry) in layers.clone().rev().zip(entries.into_iter().rev()) {
             gradient = borrow(source, Part::Layer(layer), |tensors| {
                 self.differentiate(&Visit { layer, tensors, layout: &layout, adapter }, entry, gradient, gradients)

@@ -58,6 +58,7 @@ pub(crate) struct Selection<'a, B: Backend> {
 }
 
 impl<B: Backend> Selection<'_, B> {
+    /// Whether all positions of `group` are at or before `position`.
     fn is_complete(&self, group: usize, position: usize) -> bool {
         group < (position + 1) / self.ratio
     }
@@ -126,11 +127,13 @@ impl<'a, B: Backend> Attention<'a, B> {
         // Consecutive query heads share a key head.
         let q =
             q.rows_of(head_dim).regroup(span.rows, heads).reshape([kv_heads, heads / kv_heads * span.rows, head_dim]);
-        let of_positions = key_blocks(self.visible(span.past).start..span.past + span.rows).map(|keys| {
+        let seen_by_any = self.visible(span.past).start..span.past + span.rows;
+        let partials = key_blocks(seen_by_any).map(|keys| {
             let mask = self.position_mask(block, &keys);
             self.partial(q.clone(), self.cache.read(self.platform, self.slot, span, keys), mask)
         });
-        let mut sum = of_positions.reduce(Partial::merge).expect("a block has a position");
+        let mut sum = partials.reduce(Partial::merge).expect("a block has a position");
+        // Pooled rows are extra keys, one for each group.
         if let Some(selection @ Selection { pooled: Some((cache, slot, spans)), .. }) = &self.selection {
             let sees = |row, position, group| selection.is_complete(group, position) && selection.is_chosen(group, row);
             for groups in key_blocks(0..(span.past + span.rows) / selection.ratio) {
@@ -150,17 +153,18 @@ impl<'a, B: Backend> Attention<'a, B> {
     /// `q` is `[kv_heads, queries of all heads in the group, head_dim]`.
     fn partial(&self, q: Array<B>, stored: [Array<B>; 2], mask: Option<Array<B>>) -> Partial<B> {
         let [kv_heads, queries, _] = q.dims();
-        let [keys, _, _] = stored[0].dims();
+        let [key_count, _, _] = stored[0].dims();
         let [k, v] = stored.map(|x| x.swap(0, 1));
         let mut scores = self.platform.matmul(q, k.swap(1, 2));
         if let Some(mask) = mask {
+            // One row for each head, so that the mask broadcasts over the heads.
             scores = scores.rows_of(mask.dims::<2>()[1]) + mask;
         }
-        let scores = scores.rows_of(keys);
+        let scores = scores.rows_of(key_count);
         let peak = scores.clone().row_maxima();
         let weights = (scores - peak.clone()).exp();
         let total = weights.clone().row_sums();
-        let weights = weights.reshape([kv_heads, queries, keys]);
+        let weights = weights.reshape([kv_heads, queries, key_count]);
         let v = v.slice(2, 0..self.value_dim);
         Partial { peak, total, weighted: self.platform.matmul(weights, v).rows_of(self.value_dim) }
     }
@@ -171,7 +175,8 @@ impl<'a, B: Backend> Attention<'a, B> {
         if let Some(selection @ Selection { pooled: None, .. }) = &self.selection {
             return Some(self.mask(block, keys, |row, position, key| {
                 let group = key / selection.ratio;
-                in_window(position, key) && (!selection.is_complete(group, position) || selection.is_chosen(group, row))
+                let is_left_out = || selection.is_complete(group, position) && !selection.is_chosen(group, row);
+                in_window(position, key) && !is_left_out()
             }));
         }
         let mut positions = block.span.past..block.span.past + block.span.rows;

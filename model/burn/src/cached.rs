@@ -108,6 +108,7 @@ impl<B: Backend> Sequences<B> for Cached<'_, B> {
     fn convolve(&mut self, x: Array<B>, taps: Array<B>, dilation: usize, side: Option<Side>) -> Array<B> {
         let [kernel, _] = taps.dims();
         let history = (kernel - 1) * dilation;
+        // The argument has `history` earlier rows before those that get an output.
         let convolve = |x: Array<B>| {
             let rows = x.dims::<2>()[0] - history;
             let tap = |tap: usize| {
@@ -117,6 +118,7 @@ impl<B: Backend> Sequences<B> for Cached<'_, B> {
         };
         let platform = self.platform;
         let mut outputs = Vec::new();
+        // The earlier rows come from the side cache if there is one, and otherwise from the recurrent state.
         if let Some(mut side) = side.map(|side| self.take(side)) {
             side.store(platform, x);
             for span in &side.spans {
@@ -172,22 +174,24 @@ impl<B: Backend> Sequences<B> for Cached<'_, B> {
         // Each input gets a row for each token and value head.
         let key_rows = (0..rows * heads).map(|row| row / heads * spec.key_heads + spec.key_head(row % heads));
         let [q, k] = [q, k].map(|x| x.rows_of(key_dim).rows(key_rows.clone()));
-        let decays = spec.decay_width() / heads;
+        let decays_per_head = spec.decay_width() / heads;
         let v = v.rows_of(value_dim);
         let beta = beta.rows_of(1);
-        let decay = decay.rows_of(decays);
+        let decay = decay.rows_of(decays_per_head);
 
-        let first = spec.window_values();
+        // In a state, the matrices follow the convolution's window.
+        let matrices_at = spec.window_values();
         let mut outputs = Vec::with_capacity(rows);
         for span in self.states {
-            let state = pool.read(platform, self.slot, span.read, first..first + spec.matrix_values());
+            let state = pool.read(platform, self.slot, span.read, matrices_at..matrices_at + spec.matrix_values());
             let mut state = state.reshape([heads, key_dim, value_dim]);
-            for row in outputs.len()..outputs.len() + span.rows {
+            let first_row = outputs.len();
+            for row in first_row..first_row + span.rows {
                 let of_row = |x: &Array<B>| {
                     let width = x.dims::<2>()[1];
                     x.clone().slice(0, row * heads..(row + 1) * heads).reshape([heads, 1, width])
                 };
-                state = state * of_row(&decay).reshape([heads, decays, 1]);
+                state = state * of_row(&decay).reshape([heads, decays_per_head, 1]);
                 let error = match spec.recurrence {
                     Recurrence::Mamba2 => of_row(&v),
                     _ => of_row(&v) - platform.matmul(of_row(&k), state.clone()),
@@ -195,7 +199,7 @@ impl<B: Backend> Sequences<B> for Cached<'_, B> {
                 state = state + of_row(&k).reshape([heads, key_dim, 1]) * (error * of_row(&beta));
                 outputs.push(platform.matmul(of_row(&q), state.clone()).rows_of(heads * value_dim));
             }
-            pool.write(platform, self.slot, span.write, first, state);
+            pool.write(platform, self.slot, span.write, matrices_at, state);
         }
         Array::cat(outputs, 0)
     }

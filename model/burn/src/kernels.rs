@@ -158,16 +158,17 @@ impl<B: Backend> Kernels for BurnKernels<B> {
     ) -> Rows<Self> {
         let platform = &*self.platform;
         let x = Array::from(x);
-        let work: Vec<_> = work.iter().enumerate().filter(|(_, work)| !work.rows.is_empty()).collect();
-        let expert = |task: usize| {
-            let (index, ExpertWork { expert, rows }) = work[task];
+        let nonempty: Vec<_> = work.iter().enumerate().filter(|(_, work)| !work.rows.is_empty()).collect();
+        let run_expert = |task: usize| {
+            let (index, ExpertWork { expert, rows }) = nonempty[task];
             let expert_pairs = pairs.get(index).copied().flatten();
+            // One low-rank term for each of the expert's matrices that the adapter updates.
             let by_matrix = expert_pairs.into_iter().flat_map(GatedPairs::each).enumerate();
             let terms = by_matrix.filter_map(|(matrix, pair)| Some(Term::new(matrix, pair.as_ref()?, 0..rows.len())));
             let x = x.clone().rows(rows.iter().map(|&row| row as usize));
             ops::adapted_gated(platform, x, expert, &terms.collect::<Vec<_>>())
         };
-        Array::cat(platform.map(work.len(), &expert), 0).into()
+        Array::cat(platform.map(nonempty.len(), &run_expert), 0).into()
     }
 }
 
@@ -245,7 +246,8 @@ impl<B: Backend> decoder::Decoder for Erased<B> {
             cached.sides.push((side, SideCache { pages: self.typed_cache(cache).pages_mut(), slot, spans }));
         }
         let ngrams = ngrams.map(|rows| self.typed(rows).into());
-        // Layers that cannot be cut apart pass a selection from one to the next.
+        // Layers that cannot be cut apart pass a selection from one to the next, through `selection`. Without it,
+        // such a layer cannot run, and the result is `None`.
         if !self.decoder.spec().can_cut_before(layer) {
             let previous = selection.as_deref()?.as_ref()?;
             cached.load_selection(self.typed(previous).into());

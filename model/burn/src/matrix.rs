@@ -243,7 +243,8 @@ impl<B: Backend> Tile<B> {
         };
         let blocks = rows.div_ceil(BLOCK_ROWS);
         let groups = cols / GROUP;
-        // Cells hold a run of `width` values for each row of a block. This puts each row's runs together.
+        // Storage interleaves the rows of a block: each row has `runs` runs of `width` values, and the rows take turns.
+        // This puts each row's runs together, and returns one result row for each group of columns.
         let by_row = |values: Array<B>, runs: usize, width: usize| {
             values.reshape([blocks, runs, BLOCK_ROWS, width]).swap(1, 2).rows_of(runs / groups * width)
         };
@@ -262,10 +263,12 @@ impl<B: Backend> Tile<B> {
             by_row(Array::new(table, [entries, 1], platform.device()).select(codes), groups, 1)
         };
         // Each constant has a 7-bit code for the zero point below a 9-bit code for the scale.
-        let [zeros, scales] = split_bits::<B>(constants, 7);
-        let zeros = look_up((0..1 << 7).map(|code| Constants::new(0, code).zero()).collect(), zeros);
-        let scales = look_up((0..1 << 9).map(|code| Constants::new(code, 0).scale()).collect(), scales);
-        ((by_row(levels, cols / 8, 8) - zeros) * scales).rows_of(cols).slice(0, 0..rows)
+        let [zero_codes, scale_codes] = split_bits::<B>(constants, 7);
+        let zeros = look_up((0..1 << 7).map(|code| Constants::new(0, code).zero()).collect(), zero_codes);
+        let scales = look_up((0..1 << 9).map(|code| Constants::new(code, 0).scale()).collect(), scale_codes);
+        let weights = (by_row(levels, cols / 8, 8) - zeros) * scales;
+        // Drop the rows that pad the last block.
+        weights.rows_of(cols).slice(0, 0..rows)
     }
 }
 

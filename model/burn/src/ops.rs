@@ -17,6 +17,11 @@ use crate::{array::Array, matrix::Matrix, platform::Platform};
 /// Added to a logit to mask it in a softmax. It is finite so that a whole block of keys can be masked without NaNs.
 pub(crate) const HIDDEN: f32 = -1e38;
 
+/// The order of a block's matrices in [`Gated::each`].
+const GATE: usize = 0;
+const UP: usize = 1;
+const DOWN: usize = 2;
+
 /// `W x + b` for each row `x`.
 pub fn linear<B: Backend>(
     platform: &dyn Platform<B>,
@@ -37,15 +42,16 @@ fn gated<B: Backend>(platform: &dyn Platform<B>, x: Array<B>, block: &Gated<Matr
         Some(bias) => matrix.times(platform, x) + bias.transposed(),
         None => matrix.times(platform, x),
     };
+    // Activations stay in columns between the projections, which is the layout that `times` takes.
     let x = x.transposed();
     project(&block.down, &hidden(block, &|index| project(block.each()[index], &x))).transposed()
 }
 
-/// The input of a block's down projection. `project` computes the gate (0) or up (1).
+/// The input of a block's down projection. `project` computes the projection [`GATE`] or [`UP`].
 fn hidden<B: Backend>(block: &Gated<Matrix<B>>, project: &dyn Fn(usize) -> Array<B>) -> Array<B> {
     let activation = block.gate.activation();
-    let up = project(1);
-    activate(activation, if activation.is_gated() { project(0) } else { up.clone() }, up)
+    let up = project(UP);
+    activate(activation, if activation.is_gated() { project(GATE) } else { up.clone() }, up)
 }
 
 /// The input of a block's down projection. An ungated block passes `up` as its `gate`.
@@ -100,7 +106,7 @@ pub(crate) fn adapted_gated<B: Backend>(
         let matrix = block.each()[index];
         add_terms(platform, linear(platform, x, matrix, matrix.bias(platform).as_ref()), x, terms, index)
     };
-    project(2, &hidden(block, &|index| project(index, &x)))
+    project(DOWN, &hidden(block, &|index| project(index, &x)))
 }
 
 /// `ln(1 + exp(x))`, without overflow.
@@ -175,17 +181,17 @@ pub(crate) fn angles_at(
 /// [`rotate`] for the first `2 * angles.half()` values of each head.
 pub fn rotate_heads<B: Backend>(x: Array<B>, head_dim: usize, angles: &Angles) -> Array<B> {
     let [rows, width] = x.dims();
-    let turned = 2 * angles.half();
-    if turned == 0 {
+    let rotary_dim = 2 * angles.half();
+    if rotary_dim == 0 {
         return x;
     }
     let [cos, sin] = [angles.cos(), angles.sin()].map(|t| Array::new(t.to_vec(), [rows, angles.half()], &x.device()));
-    if turned == head_dim {
+    if rotary_dim == head_dim {
         return rotate(x, &cos, &sin);
     }
     let heads = x.rows_of(head_dim);
-    let start = heads.clone().slice(1, 0..turned).rows_of(width / head_dim * turned);
-    let parts = vec![rotate(start, &cos, &sin).rows_of(turned), heads.slice(1, turned..head_dim)];
+    let rotary_parts = heads.clone().slice(1, 0..rotary_dim).rows_of(width / head_dim * rotary_dim);
+    let parts = vec![rotate(rotary_parts, &cos, &sin).rows_of(rotary_dim), heads.slice(1, rotary_dim..head_dim)];
     Array::cat(parts, 1).reshape([rows, width])
 }
 
@@ -195,6 +201,7 @@ pub fn rotate<B: Backend>(x: Array<B>, cos: &Array<B>, sin: &Array<B>) -> Array<
     let [rows, width] = x.dims();
     let [_, half] = cos.dims();
     let heads = width / (2 * half);
+    // Repeat each row's angles for each of its heads.
     let [cos, sin] = [cos, sin].map(|table| table.clone().rows((0..rows * heads).map(|head| head / heads)));
     let x = x.rows_of(2 * half);
     let a = x.clone().slice(1, 0..half);

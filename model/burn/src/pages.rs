@@ -21,8 +21,7 @@ use crate::{
 /// Keys and values of all sessions. It takes at most [`KvPrecision::row_bytes`] for each head of a position.
 pub(crate) struct Pages<B: Backend> {
     shape: CacheShape,
-    /// Tables per layer.
-    tables: usize,
+    tables_per_layer: usize,
     /// Keys and values by layer. A layer is taken out while it is written, so that burn sees the only reference.
     layers: Vec<Option<Vec<Table<B>>>>,
     _lease: Lease,
@@ -31,10 +30,10 @@ pub(crate) struct Pages<B: Backend> {
 /// `[positions, kv_heads * head_dim]`
 enum Table<B: Backend> {
     Floats(FloatTensor<B>),
-    /// A value is its i8 level times its head's scale. `steps` has the scales, `[positions, kv_heads]`.
+    /// A value is its i8 level times its head's scale. `scales` is `[positions, kv_heads]`.
     Quantized {
         levels: IntTensor<B>,
-        steps: FloatTensor<B>,
+        scales: FloatTensor<B>,
     },
 }
 
@@ -56,7 +55,7 @@ impl<B: Backend> Pages<B> {
         let bytes = tables * shape.layers * positions * shape.kv_heads * shape.precision.row_bytes(shape.head_dim);
         let layer = |_| Some((0..tables).map(|_| Table::empty(platform, positions, shape)).collect());
         let (layers, lease) = platform.keep(bytes as u64, || (0..shape.layers).map(layer).collect());
-        Self { shape, tables, layers, _lease: lease }
+        Self { shape, tables_per_layer: tables, layers, _lease: lease }
     }
 
     pub(crate) fn shape(&self) -> CacheShape {
@@ -77,7 +76,7 @@ impl<B: Backend> Pages<B> {
     /// The most bytes that a page of one layer takes.
     pub(crate) fn page_bytes(&self) -> usize {
         let CacheShape { kv_heads, page_tokens, head_dim, precision, .. } = self.shape;
-        self.tables * kv_heads * page_tokens * precision.row_bytes(head_dim)
+        self.tables_per_layer * kv_heads * page_tokens * precision.row_bytes(head_dim)
     }
 
     /// Appends the stored bytes of a page to `bytes`.
@@ -103,6 +102,7 @@ impl<B: Backend> Pages<B> {
         let write = |(mut table, rows): (Table<B>, Array<B>)| {
             let source = Table::encode(rows, self.shape);
             let mut done = 0;
+            // One write for each run of consecutive table rows.
             for run in targets.chunk_by(|a, b| a + 1 == *b) {
                 table = table.write(platform, run[0], &source, done..done + run.len());
                 done += run.len();
@@ -122,8 +122,8 @@ impl<B: Backend> Pages<B> {
         positions: Range<usize>,
     ) -> [Array<B>; 2] {
         let shape = [positions.len(), self.shape.kv_heads, self.shape.head_dim];
-        let rows =
-            indices::<B>(positions.map(|position| self.row(span, position)), shape[1] * shape[2], platform.device());
+        let row_width = self.shape.kv_heads * self.shape.head_dim;
+        let rows = indices::<B>(positions.map(|position| self.row(span, position)), row_width, platform.device());
         let tables = self.layers[layer].as_ref().expect(INTERRUPTED);
         let decode = |table: &Table<B>| table.decode(platform, rows.clone(), self.shape.head_dim).reshape(shape);
         let keys = decode(&tables[0]);
@@ -145,8 +145,8 @@ impl<B: Backend> Table<B> {
                 } else {
                     B::int_empty([positions * width].into(), device, IntDType::I8)
                 };
-                let steps = floats(shape.kv_heads, FloatDType::F32);
-                Self::Quantized { levels: B::int_reshape(levels, [positions, width].into()), steps }
+                let scales = floats(shape.kv_heads, FloatDType::F32);
+                Self::Quantized { levels: B::int_reshape(levels, [positions, width].into()), scales }
             }
         }
     }
@@ -164,12 +164,12 @@ impl<B: Backend> Table<B> {
             KvPrecision::Q8 => {
                 let heads = rows.rows_of(shape.head_dim);
                 // The lower bound keeps a head of zeros from dividing by zero.
-                let steps = heads.clone().abs().row_maxima().clamp(1e-30, f32::MAX) / 127.0;
-                let steps = steps + (heads.clone() * 0.0).row_sums();
-                let levels = (heads / steps.clone()).round().rows_of(shape.kv_heads * shape.head_dim);
+                let scales = heads.clone().abs().row_maxima().clamp(1e-30, f32::MAX) / 127.0;
+                let scales = scales + (heads.clone() * 0.0).row_sums();
+                let levels = (heads / scales.clone()).round().rows_of(shape.kv_heads * shape.head_dim);
                 Self::Quantized {
                     levels: B::float_into_int(levels.0, IntDType::I8),
-                    steps: steps.rows_of(shape.kv_heads).0,
+                    scales: scales.rows_of(shape.kv_heads).0,
                 }
             }
         }
@@ -178,9 +178,9 @@ impl<B: Backend> Table<B> {
     fn decode(&self, platform: &dyn Platform<B>, rows: IntTensor<B>, head_dim: usize) -> Array<B> {
         match self {
             Self::Floats(values) => platform.widen(B::float_select(values.clone(), 0, rows)),
-            Self::Quantized { levels, steps } => {
+            Self::Quantized { levels, scales } => {
                 let levels = B::int_into_float(B::int_select(levels.clone(), 0, rows.clone()), FloatDType::F32);
-                Array(levels).rows_of(head_dim) * Array(steps.clone()).select(rows).rows_of(1)
+                Array(levels).rows_of(head_dim) * Array(scales.clone()).select(rows).rows_of(1)
             }
         }
     }
@@ -188,10 +188,10 @@ impl<B: Backend> Table<B> {
     fn export(&self, platform: &dyn Platform<B>, rows: Range<usize>, bytes: &mut Vec<u8>) {
         match self {
             Self::Floats(values) => export_floats::<B>(platform, values, rows, bytes),
-            Self::Quantized { levels, steps } => {
+            Self::Quantized { levels, scales } => {
                 let part = B::int_slice(levels.clone(), &along(&levels.shape(), 0, rows.clone()));
                 bytes.extend_from_slice(platform.read(Box::pin(B::int_into_data(part))).as_bytes());
-                export_floats::<B>(platform, steps, rows, bytes);
+                export_floats::<B>(platform, scales, rows, bytes);
             }
         }
     }
@@ -200,11 +200,11 @@ impl<B: Backend> Table<B> {
     fn import(self, platform: &dyn Platform<B>, rows: Range<usize>, bytes: &mut &[u8]) -> Self {
         match self {
             Self::Floats(values) => Self::Floats(import_floats::<B>(platform, values, rows, bytes)),
-            Self::Quantized { levels, steps } => {
+            Self::Quantized { levels, scales } => {
                 let shape: [usize; 2] = [rows.len(), levels.shape()[1]];
                 let flat = B::int_from_data(take_values(bytes, shape[0] * shape[1], DType::I8), platform.device());
                 let levels = platform.write_ints(levels, rows.start, B::int_reshape(flat, shape.into()));
-                Self::Quantized { levels, steps: import_floats::<B>(platform, steps, rows, bytes) }
+                Self::Quantized { levels, scales: import_floats::<B>(platform, scales, rows, bytes) }
             }
         }
     }
@@ -216,11 +216,11 @@ impl<B: Backend> Table<B> {
         };
         match (self, source) {
             (Self::Floats(table), Self::Floats(source)) => Self::Floats(floats(table, source)),
-            (Self::Quantized { levels, steps }, Self::Quantized { levels: new_levels, steps: new_steps }) => {
+            (Self::Quantized { levels, scales }, Self::Quantized { levels: new_levels, scales: new_scales }) => {
                 let new_levels = B::int_slice(new_levels.clone(), &along(&new_levels.shape(), 0, rows.clone()));
                 Self::Quantized {
                     levels: platform.write_ints(levels, first, new_levels),
-                    steps: floats(steps, new_steps),
+                    scales: floats(scales, new_scales),
                 }
             }
             _ => unreachable!("a cache has one precision"),

@@ -42,6 +42,7 @@ pub(super) fn truncate(factors: Factors, rank: usize) -> Truncated {
         .map(|i| {
             let mut row = vec![0.0; width + basis_b.len()];
             for (a, b) in coordinates_a.iter().zip(&coordinates_b) {
+                // Coordinates omit their trailing zeros.
                 add_scaled(&mut row[..width], b.get(i).copied().unwrap_or(0.0), a);
             }
             row[width + i] = 1.0;
@@ -49,23 +50,23 @@ pub(super) fn truncate(factors: Factors, rank: usize) -> Truncated {
         })
         .collect();
     // The squared length of a row of the core. Once the rows are orthogonal, it is a squared singular value.
-    let square = |row: &[f64]| dot(&row[..width], &row[..width]);
-    let total: f64 = rows.iter().map(|row| square(row)).sum();
+    let squared_length = |row: &[f64]| dot(&row[..width], &row[..width]);
+    let total: f64 = rows.iter().map(|row| squared_length(row)).sum();
     if factors.rank <= rank {
         return Truncated { factors, removed: 0.0, total };
     }
 
     let noise = NOISE * NOISE * total;
     orthogonalize(&mut rows, width, noise);
-    rows.sort_by(|a, b| square(b).total_cmp(&square(a)));
-    let kept_rank = rows.iter().take(rank).filter(|row| square(row) > noise).count();
+    rows.sort_by(|a, b| squared_length(b).total_cmp(&squared_length(a)));
+    let kept_rank = rows.iter().take(rank).filter(|row| squared_length(row) > noise).count();
     let mut kept = Factors { rank: kept_rank, ..Factors::default() };
     for row in &rows[..kept.rank] {
-        let singular = square(row).sqrt();
+        let singular = squared_length(row).sqrt();
         kept.a.extend(combine(&row[..width], &basis_a).iter().map(|value| (value / singular) as f32));
         kept.bt.extend(combine(&row[width..], &basis_b).iter().map(|value| (value * singular) as f32));
     }
-    let removed = rows[kept.rank..].iter().fold(0.0, |sum, row| sum + square(row));
+    let removed = rows[kept.rank..].iter().fold(0.0, |sum, row| sum + squared_length(row));
     Truncated { factors: kept, removed, total }
 }
 
@@ -82,10 +83,10 @@ fn orthonormalize(matrix: &[f32], count: usize) -> (Vec<Vec<f64>>, Vec<Vec<f64>>
             add_scaled(&mut row, -along, vector);
             coordinates.push(along);
         }
-        let rest = dot(&row, &row).sqrt();
-        if rest > NOISE * length {
-            coordinates.push(rest);
-            basis.push(row.iter().map(|value| value / rest).collect());
+        let remainder = dot(&row, &row).sqrt();
+        if remainder > NOISE * length {
+            coordinates.push(remainder);
+            basis.push(row.iter().map(|value| value / remainder).collect());
         }
         all_coordinates.push(coordinates);
     }

@@ -29,6 +29,7 @@ pub fn export(adapter: &Adapter, spec: &ModelSpec, dir: &Path, overwrite: bool) 
 
     let config = format!("{:#}\n", config(adapter, spec, &modules, rank, scale));
     let mut origin = Origin { base: adapter.base.clone(), metadata: adapter.metadata.storable() };
+    // The templates go into files of their own instead of the header.
     let sources = origin.metadata.chat_format.as_mut().map(|format| std::mem::take(&mut format.templates));
     let chat = templates::files(sources.unwrap_or_default())?;
     folder::write(dir, overwrite, config.as_bytes(), &chat, |file| write_weights(file, &modules, scale, &origin))
@@ -41,7 +42,7 @@ struct Module<'a> {
     target: String,
     is_parameter: bool,
     /// Whether the outputs of gate and up are interleaved.
-    alternates: bool,
+    is_interleaved: bool,
     /// The names of A and B.
     tensors: [String; 2],
     /// `[outputs, inputs]`.
@@ -59,10 +60,11 @@ fn modules<'a>(adapter: &'a Adapter, spec: &ModelSpec) -> Vec<Module<'a>> {
             if let Some(highest) = loras.iter().flatten().max_by_key(|lora| lora.rank()) {
                 let shape = highest.shape();
                 let rank = highest.rank();
+                // A linear module is its own target, whereas a parameter's name differs from that of its module.
                 let is_parameter = module != target;
                 let tensors = names::tensors(&names::in_model(spec, layer, &module));
-                let alternates = target.ends_with(names::fused(spec)[0]) && names::alternates_experts(spec);
-                modules.push(Module { layer, target, is_parameter, alternates, tensors, shape, rank, loras });
+                let is_interleaved = target.ends_with(names::fused(spec)[0]) && names::alternates_experts(spec);
+                modules.push(Module { layer, target, is_parameter, is_interleaved, tensors, shape, rank, loras });
             }
         };
         for (target, module) in names::trunk_modules(spec, layer) {
@@ -89,15 +91,17 @@ fn commonest<T: Ord>(values: impl Iterator<Item = T>) -> Option<T> {
 }
 
 fn config(adapter: &Adapter, spec: &ModelSpec, modules: &[Module], rank: usize, scale: f32) -> Value {
-    // An integer if that gives the same scale.
+    // The `lora_alpha` that gives `scale` at a rank. It is written as an integer if that gives the same scale.
     let alpha = |rank: usize| {
         let exact = f64::from(scale) * rank as f64;
         let whole = exact.round() as i64;
         if (whole as f64 / rank as f64) as f32 == scale { json!(whole) } else { json!(exact) }
     };
-    let others = || modules.iter().filter(|module| module.rank != rank);
+    let with_other_rank = || modules.iter().filter(|module| module.rank != rank);
     let pattern = |value: &dyn Fn(usize) -> Value| -> Map<_, _> {
-        others().map(|module| (names::in_model(spec, module.layer, &module.target), value(module.rank))).collect()
+        with_other_rank()
+            .map(|module| (names::in_model(spec, module.layer, &module.target), value(module.rank)))
+            .collect()
     };
     let target_modules = targets(spec, modules, false);
     let target_parameters = targets(spec, modules, true);
@@ -163,7 +167,7 @@ impl Module<'_> {
                 to.iter_mut().zip(from).for_each(|(to, from)| *to = from * factor);
             }
         }
-        if self.alternates {
+        if self.is_interleaved {
             bt = bt.chunks(outputs).flat_map(|row| transposed(row, outputs / 2)).collect();
         }
         [a, transposed(&bt, outputs)]

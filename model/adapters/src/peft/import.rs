@@ -77,11 +77,11 @@ fn add_modules(
     config: &Config,
     spec: &ModelSpec,
 ) -> Result<(), AdapterError> {
-    // A square matrix does not show its orientation (Granite's gate_up_proj is square), but the other fused parameter
-    // does.
+    // In a fused parameter of experts, either A or B may be the input-side factor. A square matrix does not show which
+    // (Granite's gate_up_proj is square), but the other fused parameter does.
     let mut fused = modules.iter().filter(|module| module.place == Place::Experts);
-    let from_shapes = fused.find_map(|module| module.fused(config, spec).ok()?.is_oriented);
-    let is_oriented = from_shapes.unwrap_or(config.is_oriented || names::alternates_experts(spec));
+    let from_shapes = fused.find_map(|module| module.fused(config, spec).ok()?.a_is_input_side);
+    let a_is_input_side = from_shapes.unwrap_or(config.is_oriented || names::alternates_experts(spec));
     let mut halves = BTreeMap::<(usize, u16), [Option<Lora>; 2]>::new();
     for module in modules {
         let added = match module.place {
@@ -94,7 +94,7 @@ fn add_modules(
                     check_vacant(pair[half].replace(lora), &module.name)
                 })
             }
-            Place::Experts => module.add_experts(config, spec, is_oriented, adapter),
+            Place::Experts => module.add_experts(config, spec, a_is_input_side, adapter),
         };
         added.map_err(|error| module.explain(error, config))?;
     }
@@ -120,6 +120,7 @@ fn check_vacant(previous: Option<Lora>, name: &str) -> Result<(), AdapterError> 
 /// Fuses the updates of an expert's gate and up: A is stacked, and B is block-diagonal.
 fn join(halves: &[Option<Lora>; 2]) -> Result<Lora, AdapterError> {
     let present = || halves.iter().enumerate().filter_map(|(half, lora)| Some((half, lora.as_ref()?)));
+    // The fused update takes the first nonzero scale. Each half's B is rescaled to make up for the difference.
     let scale = present().map(|(_, lora)| lora.scale()).find(|scale| *scale != 0.0).unwrap_or(1.0);
     let mut rank = 0;
     let mut a = Vec::new();
@@ -184,7 +185,7 @@ struct FusedParameter {
     /// [`GATE_UP`] or [`DOWN`].
     which: usize,
     /// Whether A is the input-side factor. `None` for a square matrix, whose shape does not show it.
-    is_oriented: Option<bool>,
+    a_is_input_side: Option<bool>,
 }
 
 /// Pairs up the tensors, and refuses those that coel would have to ignore.
@@ -249,13 +250,13 @@ impl Module<'_> {
         AdapterError::WrongModel(format!("{message} (its base model is {base})"))
     }
 
-    fn expected(&self, spec: &ModelSpec, target: Target) -> Result<[usize; 2], AdapterError> {
+    fn target_shape(&self, spec: &ModelSpec, target: Target) -> Result<[usize; 2], AdapterError> {
         target.shape(spec, self.layer).ok_or(AdapterError::NoSuchTarget { layer: self.layer, target })
     }
 
     /// The update of a linear module that computes `1 / parts` of the outputs of `target`.
     fn lora(&self, config: &Config, spec: &ModelSpec, target: Target, parts: usize) -> Result<Lora, AdapterError> {
-        let [outputs, inputs] = self.expected(spec, target)?;
+        let [outputs, inputs] = self.target_shape(spec, target)?;
         let found = [self.b.rows, self.a.columns];
         let expected = [outputs / parts, inputs];
         if found != expected {
@@ -271,19 +272,20 @@ impl Module<'_> {
         // An ungated expert's up has the shape of its transposed down, so the names decide between them.
         let targets_up = config.targets(&names::parameter(spec, &self.name, GATE_UP));
         let targets_down = config.targets(&names::parameter(spec, &self.name, DOWN));
+        // If both parameters are adapted, the module of gate and up is the one that ends in `.base_layer`.
         let is_up = self.name.ends_with(".base_layer") || (targets_up && !targets_down);
         let candidates = if is_up { [GATE_UP, DOWN] } else { [DOWN, GATE_UP] };
         for which in candidates {
-            let [outputs, inputs] = self.expected(spec, Target::of_expert(0)[which])?;
+            let [outputs, inputs] = self.target_shape(spec, Target::of_expert(0)[which])?;
             if found == [outputs, inputs] || found == [inputs, outputs] {
-                let is_oriented = (inputs != outputs).then_some(found == [outputs, inputs]);
-                return Ok(FusedParameter { which, is_oriented });
+                let a_is_input_side = (inputs != outputs).then_some(found == [outputs, inputs]);
+                return Ok(FusedParameter { which, a_is_input_side });
             }
         }
         // Neither shape fits. Report the parameter that the module's name suggests.
         let is_gate_up = self.name.ends_with(".base_layer") || self.name.ends_with(".input_linear");
         let target = if is_gate_up { Target::ExpertGateUp(0) } else { Target::ExpertDown(0) };
-        Err(AdapterError::Shape { layer: self.layer, target, found, expected: self.expected(spec, target)? })
+        Err(AdapterError::Shape { layer: self.layer, target, found, expected: self.target_shape(spec, target)? })
     }
 
     /// Splits a fused update by expert. Of `count` experts, expert `e` has the rows `e * rank..(e + 1) * rank` of A,
@@ -292,11 +294,12 @@ impl Module<'_> {
         &self,
         config: &Config,
         spec: &ModelSpec,
-        is_oriented: bool,
+        a_is_input_side: bool,
         adapter: &mut Adapter,
     ) -> Result<(), AdapterError> {
-        let FusedParameter { which, is_oriented: from_shape } = self.fused(config, spec)?;
-        let is_oriented = from_shape.unwrap_or(is_oriented);
+        let FusedParameter { which, a_is_input_side: from_shape } = self.fused(config, spec)?;
+        // The caller's orientation applies only to a square matrix.
+        let a_is_input_side = from_shape.unwrap_or(a_is_input_side);
         let count = spec.layers()[self.layer].experts().map_or(1, |experts| experts.count);
         if !self.a.rows.is_multiple_of(count) {
             let why = format!("lora_A of {} has {} rows, which {count} experts cannot share", self.name, self.a.rows);
@@ -309,7 +312,7 @@ impl Module<'_> {
         for (expert, a) in all_a.chunks(rank * self.a.columns).enumerate() {
             let bt = all_bt.chunks(self.b.rows).skip(expert).step_by(count).collect::<Vec<_>>().concat();
             // The other orientation holds the factors of the transposed update.
-            let (a, mut bt) = if is_oriented { (a.to_vec(), bt) } else { (bt, a.to_vec()) };
+            let (a, mut bt) = if a_is_input_side { (a.to_vec(), bt) } else { (bt, a.to_vec()) };
             if which == GATE_UP && names::alternates_experts(spec) {
                 // De-interleave the outputs of gate and up.
                 bt = bt.chunks(bt.len() / rank).flat_map(|row| transposed(row, 2)).collect();

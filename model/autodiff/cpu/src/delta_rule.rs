@@ -41,6 +41,7 @@ struct Token<'a> {
 impl DeltaRule<'_> {
     /// The number of per-head states that a thread holds, for sequences of up to `longest` tokens.
     pub fn states(longest: f64) -> f64 {
+        // The checkpoints, the recomputed states of one run, and a few working states.
         longest / RUN as f64 + RUN as f64 + 4.0
     }
 
@@ -109,27 +110,27 @@ impl DeltaRule<'_> {
         let dim = self.spec.value_dim;
         let rows = self.forest.parents.len();
         let isa = Isa::best();
-        let size = self.spec.key_dim * dim;
+        let state_len = self.spec.key_dim * dim;
         let zeros = vec![0.0; dim];
         let mut gradients = self.widths().map(|width| vec![0.0; rows * width]);
-        let mut states = vec![0.0; (RUN + 1) * size];
+        let mut states = vec![0.0; (RUN + 1) * state_len];
         let mut errors = vec![0.0; RUN * dim];
         for segment in &self.forest.segments {
             let sequence = sequence(self.forest, segment);
-            // The state before each run.
-            let mut checkpoints = vec![vec![0.0; size]];
+            // The state before each run. The last token is left out, since no run starts after it.
+            let mut checkpoints = vec![vec![0.0; state_len]];
             for (index, run) in sequence[..sequence.len() - 1].chunks_exact(RUN).enumerate() {
                 let mut state = checkpoints[index].clone();
                 run.iter().for_each(|row| advance(isa, self.token(*row, head), &mut state, &mut errors[..dim]));
                 checkpoints.push(state);
             }
-            let mut d_state = vec![0.0; size];
+            let mut d_state = vec![0.0; state_len];
             for (run, checkpoint) in sequence.chunks(RUN).zip(checkpoints).rev() {
                 // Recompute the state after each token of the run, then backpropagate through the run.
-                states[..size].copy_from_slice(&checkpoint);
+                states[..state_len].copy_from_slice(&checkpoint);
                 for (at, (row, error)) in run.iter().zip(errors.chunks_mut(dim)).enumerate() {
-                    states.copy_within(at * size..(at + 1) * size, (at + 1) * size);
-                    advance(isa, self.token(*row, head), &mut states[(at + 1) * size..][..size], error);
+                    states.copy_within(at * state_len..(at + 1) * state_len, (at + 1) * state_len);
+                    advance(isa, self.token(*row, head), &mut states[(at + 1) * state_len..][..state_len], error);
                 }
                 for (at, (&row, error)) in run.iter().zip(errors.chunks(dim)).enumerate().rev() {
                     // Prefix rows get their output gradient from the segment that owns them.
@@ -141,7 +142,7 @@ impl DeltaRule<'_> {
                     advance_backward(
                         isa,
                         self.token(row, head),
-                        &states[at * size..][..2 * size],
+                        &states[at * state_len..][..2 * state_len],
                         error,
                         d,
                         &mut d_state,
@@ -223,6 +224,7 @@ per_isa! {
         add_scaled(dv, beta, &d_update);
         d_beta[0] += dot(&d_update, error);
         for (i, (d_state, before)) in d_state.chunks_exact_mut(dim).zip(before.chunks_exact(dim)).enumerate() {
+            // A single decay is shared by all key channels.
             let channel = i.min(decays.len() - 1);
             let decay = decays[channel];
             let mut d_key = dot(d_state, error);

@@ -40,7 +40,9 @@ pub struct Mixture<'a> {
 #[derive(Default)]
 pub struct Kept {
     gate_up: Vec<f32>,
-    lows: [Vec<f32>; 2],
+    /// The low-rank intermediates of the two updates.
+    gate_up_low: Vec<f32>,
+    down_low: Vec<f32>,
 }
 
 pub struct Gradients {
@@ -56,14 +58,14 @@ impl Mixture<'_> {
     }
 
     /// The index in `gates` of a row's weight for `expert`.
-    fn gate(&self, expert: &Expert<'_>, row: usize) -> usize {
+    fn weight_index(&self, expert: &Expert<'_>, row: usize) -> usize {
         let row_count = self.x.len() / self.hidden();
         row * (self.gates.len() / row_count) + expert.index
     }
 
     /// Runs `task` for each expert and its item, busiest expert first, and scatter-adds the returned rows. `keep`
     /// receives the task's second result.
-    fn sum<T: Send, R: Send>(
+    fn sum_experts<T: Send, R: Send>(
         &self,
         threads: &Threads,
         items: impl Iterator<Item = T>,
@@ -90,12 +92,13 @@ impl Mixture<'_> {
     /// The input of the down projection, with the gate weights applied.
     fn activate(&self, expert: &Expert<'_>, gate_up: &[f32]) -> Vec<f32> {
         let width = expert.down.inputs();
-        let both = expert.gate_up.outputs();
+        let gate_up_width = expert.gate_up.outputs();
         let mut out = vec![0.0; expert.rows.len() * width];
-        for ((row, gate_up), out) in expert.rows.iter().zip(gate_up.chunks(both)).zip(out.chunks_mut(width)) {
+        for ((row, gate_up), out) in expert.rows.iter().zip(gate_up.chunks(gate_up_width)).zip(out.chunks_mut(width)) {
             let gate = &gate_up[..width];
-            let up = &gate_up[both - width..];
-            expert.gating().forward(gate, up, self.gates[self.gate(expert, *row)], out);
+            // Without a gate, both slices are the whole row.
+            let up = &gate_up[gate_up_width - width..];
+            expert.gating().forward(gate, up, self.gates[self.weight_index(expert, *row)], out);
         }
         out
     }
@@ -108,13 +111,13 @@ impl Mixture<'_> {
                 expert.gate_up.forward(threads, &gather(self.x, self.hidden(), expert.rows));
             add_biases(&expert.gate_up, &mut gate_up, |_| 1.0);
             let (mut y, down_low) = expert.down.forward(threads, &self.activate(expert, &gate_up));
-            add_biases(&expert.down, &mut y, |row| self.gates[self.gate(expert, expert.rows[row])]);
+            add_biases(&expert.down, &mut y, |row| self.gates[self.weight_index(expert, expert.rows[row])]);
             if keep {
-                *kept = Kept { gate_up, lows: [gate_up_low, down_low] };
+                *kept = Kept { gate_up, gate_up_low, down_low };
             }
             (y, ())
         };
-        (self.sum(threads, kept.iter_mut(), task, |_, ()| ()), kept)
+        (self.sum_experts(threads, kept.iter_mut(), task, |_, ()| ()), kept)
     }
 
     pub fn backward(&self, threads: &Threads, kept: Vec<Kept>, dy: &[f32]) -> Gradients {
@@ -126,9 +129,9 @@ impl Mixture<'_> {
         let task = |threads: &Threads, expert: &Expert<'_>, (kept, place): (Kept, &mut [f32])| {
             self.expert_backward(threads, expert, kept, dy, place)
         };
-        let x = self.sum(threads, kept.into_iter().zip(places), task, |index, d_gates| {
+        let x = self.sum_experts(threads, kept.into_iter().zip(places), task, |index, d_gates| {
             let expert = &self.experts[index];
-            expert.rows.iter().zip(d_gates).for_each(|(row, d)| gates[self.gate(expert, *row)] = d);
+            expert.rows.iter().zip(d_gates).for_each(|(row, d)| gates[self.weight_index(expert, *row)] = d);
         });
         Gradients { x, gates, updates }
     }
@@ -144,16 +147,17 @@ impl Mixture<'_> {
         updates: &mut [f32],
     ) -> (Vec<f32>, Vec<f32>) {
         let Expert { rows, gate_up, down, .. } = expert;
-        let Kept { gate_up: mut values, lows } = kept;
+        let Kept { gate_up: mut values, gate_up_low, down_low } = kept;
         let (d_gate_up_update, d_down_update) = updates.split_at_mut(gate_up.parameters());
 
         let dy = gather(dy, self.hidden(), rows);
         let d_low = down.low_gradient(threads, &dy);
         if down.update.is_some() {
-            down.update_gradient(threads, [&self.activate(expert, &values), &d_low], [&lows[1], &dy], d_down_update);
+            down.update_gradient(threads, [&self.activate(expert, &values), &d_low], [&down_low, &dy], d_down_update);
         }
         let width = down.inputs();
         let mut d_active = down.input_gradient(threads, &dy, &d_low);
+        // A gate weight also scales the down projection's bias, which gives the first term of its gradient.
         let through_bias = |dy| down.weights[0].bias().map_or(0.0, |bias| sum(dy, bias, |dy, bias| dy * bias));
         let mut d_gates: Vec<_> = dy.chunks(self.hidden()).map(through_bias).collect();
         drop(dy);
@@ -162,7 +166,7 @@ impl Mixture<'_> {
         let each = rows.iter().zip(values.chunks_mut(gate_up.outputs())).zip(d_active.chunks_mut(width));
         for (((row, values), d), d_gate) in each.zip(&mut d_gates) {
             let mut backward = |gate: &mut [f32], up: &mut [f32]| {
-                *d_gate += expert.gating().backward(gate, up, self.gates[self.gate(expert, *row)], d);
+                *d_gate += expert.gating().backward(gate, up, self.gates[self.weight_index(expert, *row)], d);
             };
             match values.split_at_mut(width) {
                 // An ungated expert uses up as its gate, so up gets both gradients.
@@ -180,7 +184,7 @@ impl Mixture<'_> {
             gate_up.update_gradient(
                 threads,
                 [&gather(self.x, self.hidden(), rows), &d_low],
-                [&lows[0], &values],
+                [&gate_up_low, &values],
                 d_gate_up_update,
             );
         }

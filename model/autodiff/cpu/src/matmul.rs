@@ -83,14 +83,17 @@ fn matmul_on(isa: Isa, threads: &Threads, output: Output<'_>, left: Operand<'_>,
     }
     let Output { values, stride, add } = output;
     assert!(k == depth && k > 0 && n <= stride && (m - 1) * stride + n <= values.len(), "the shapes fit");
-    let wanted = if m * k * n < PARALLEL_TERMS { 1 } else { threads.count() };
+    let thread_count = if m * k * n < PARALLEL_TERMS { 1 } else { threads.count() };
+    // Split the rows evenly into the fewest strips of at most `ROWS`.
     let height = m.div_ceil(m.div_ceil(ROWS)).next_multiple_of(LANES);
     let strips = m.div_ceil(height);
-    // Split the columns into the fewest parts that balance the load over the threads.
-    let parts = (1..wanted).find(|parts| (strips * parts).is_multiple_of(wanted) || strips * parts >= 4 * wanted);
-    let width = n.div_ceil(parts.unwrap_or(wanted)).next_multiple_of(WIDTH);
+    // Split the columns into the fewest parts that balance the load: every thread gets the same number of tasks, or at
+    // least four.
+    let parts = (1..thread_count)
+        .find(|parts| (strips * parts).is_multiple_of(thread_count) || strips * parts >= 4 * thread_count);
+    let width = n.div_ceil(parts.unwrap_or(thread_count)).next_multiple_of(WIDTH);
     let product = &Product { isa, left, right, output: values.as_mut_ptr(), stride, add };
-    let threads = if wanted == 1 { Threads::SERIAL } else { threads };
+    let threads = if thread_count == 1 { Threads::SERIAL } else { threads };
     threads.each(0..strips * n.div_ceil(width), |task| {
         let row = task % strips * height;
         let col = task / strips * width;
@@ -108,20 +111,22 @@ impl Product<'_> {
         let (panel, packed) = scratch.split_at_mut(DEPTH * LINES);
         let [k, n] = self.right.shape();
         let by_column = self.right.is_transposed();
-        let block = rows.len().next_multiple_of(LANES) * DEPTH / LANES;
+        let lines_per_block = rows.len().next_multiple_of(LANES) * DEPTH / LANES;
         for span in pieces(0..k, if by_column { SPAN } else { DEPTH }) {
-            for (depth, packed) in pieces(span.clone(), DEPTH).zip(packed.chunks_mut(block)) {
+            for (depth, packed) in pieces(span.clone(), DEPTH).zip(packed.chunks_mut(lines_per_block)) {
                 pack(self.isa, &self.left, rows.clone(), depth, packed, DEPTH / LANES);
             }
             let mut ahead = Ahead::default();
+            // Prefetch the next span's stored rows, whole, if this part uses at least half of each.
             if !by_column && 2 * cols.len() >= n {
                 ahead = Ahead::new(self.right.ahead(span.end..span.end + DEPTH), cols.len().div_ceil(WIDTH));
             }
             for cols in pieces(cols.clone(), WIDTH) {
+                // A transposed operand stores its columns as rows. Prefetch the next columns, if they are short.
                 if by_column && span.start == 0 && k <= 2 * SPAN {
                     ahead = Ahead::new(self.right.ahead(cols.end..cols.end + WIDTH), span.len().div_ceil(DEPTH));
                 }
-                for (depth, left) in pieces(span.clone(), DEPTH).zip(packed.chunks(block)) {
+                for (depth, left) in pieces(span.clone(), DEPTH).zip(packed.chunks(lines_per_block)) {
                     pack(self.isa, &self.right, depth.clone(), cols.clone(), panel, LINES);
                     let step = Step {
                         left,

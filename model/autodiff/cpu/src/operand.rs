@@ -108,6 +108,7 @@ per_isa! {
             }
             Stored::Weight(Weight::Sliced(sliced)) => {
                 let cells = Cells { base: sliced.base(), refine: sliced.refine(), groups: sliced.groups() };
+                // `Cells` yields the transpose of the stored matrix.
                 target.fill::<V>(&cells, !transposed);
             }
         }
@@ -124,24 +125,24 @@ struct Target<'a> {
 impl Target<'_> {
     #[inline(always)]
     fn fill<V: MatmulLanes>(self, source: &impl Squares, transposed: bool) {
-        let down = self.rows.len().div_ceil(LANES);
-        let across = self.cols.len().div_ceil(LANES);
-        assert!(across <= self.lines && down * LANES * self.lines <= self.panel.len());
+        let squares_down = self.rows.len().div_ceil(LANES);
+        let squares_across = self.cols.len().div_ceil(LANES);
+        assert!(squares_across <= self.lines && squares_down * LANES * self.lines <= self.panel.len());
         let panel = self.panel.as_mut_ptr();
         let lines = self.lines;
         // SAFETY: `per_isa` chose a `V` that this CPU supports, and the assertion keeps all lines inside the panel.
         unsafe {
             // Both loop orders read the source row by row.
             if transposed {
-                for j in 0..across {
-                    for i in 0..down {
+                for j in 0..squares_across {
+                    for i in 0..squares_down {
                         let square = source.load::<V>(self.cols.start + j * LANES, self.rows.start + i * LANES);
                         store(V::transpose(square), panel.add(i * LANES * lines + j), lines);
                     }
                 }
             } else {
-                for i in 0..down {
-                    for j in 0..across {
+                for i in 0..squares_down {
+                    for j in 0..squares_across {
                         let square = source.load::<V>(self.rows.start + i * LANES, self.cols.start + j * LANES);
                         store(square, panel.add(i * LANES * lines + j), lines);
                     }
@@ -239,12 +240,13 @@ impl Quantized<'_> {
     fn decode(&self, row: usize, col: usize) -> [[f32; LANES]; LANES] {
         let matrix = self.0;
         let mut square = [[0.0; LANES]; LANES];
-        let blocks = matrix.encoding().filter(|encoding| encoding.block_cols() > 1);
+        let block_encoding = matrix.encoding().filter(|encoding| encoding.block_cols() > 1);
         let cols = LANES.min(matrix.cols() - col);
         for (row, line) in (row..matrix.rows()).zip(&mut square) {
-            match blocks {
+            match block_encoding {
                 Some(encoding) => {
                     let group = encoding.levels(matrix.rows_bytes(row..row + 1), col / GROUP);
+                    // A square is half as wide as a group.
                     let half = col / LANES % 2;
                     let levels = &group.levels[half * LANES..][..LANES];
                     let scale = group.scales[half];
@@ -297,13 +299,15 @@ impl Squares for Cells<'_> {
         };
         let high: &[Words] = high.as_chunks().0;
         let low: &[Words] = low.as_chunks().0;
-        let first = col / LANES % 2 * 2;
+        // A cell has four `Words` of eight columns each, and a square covers the first two or the last two.
+        let first_word = col / LANES % 2 * 2;
         // SAFETY: the machine has `V`.
         unsafe {
             let [scales, offsets] = V::load_constants(&constants.as_chunks().0[0], self.refine.is_some());
             let mut square = [offsets; LANES];
             for column in 0..LANES {
-                let word = first + column / 8;
+                let word = first_word + column / 8;
+                // Of a word's eight columns, the first four are its bytes' low nibbles, and the rest the high ones.
                 let shift = 8 * (column % 4) + column % 8 / 4 * 4;
                 square[column] = offsets.multiply_add(scales, V::load_levels(&high[word], &low[word], shift as u32));
             }

@@ -100,10 +100,10 @@ impl ExtraBuffers {
         if let Some(latent) = layer.experts().and_then(|experts| experts.latent_width) {
             extra.add(work.rows, 6.0 * hidden + 2.0 * latent as f64, 0.0);
         }
-        extra.mixer(layer, work);
-        extra.groups(layer, work);
+        extra.add_mixer(layer, work);
+        extra.add_groups(layer, work);
         if spec.indexer_for(layer).is_some() {
-            extra.masks(work);
+            extra.add_masks(work);
             // The second copy is for the next layer.
             extra.add(work.selection(spec, index), if layer.latent().is_some() { 2.0 } else { 1.0 }, 0.0);
         }
@@ -116,15 +116,14 @@ impl ExtraBuffers {
         extra
     }
 
-    /// Adds `kept` saved and `passing` temporary buffers of `values` each. Blocks run in sequence, so temporaries do
-    /// not add up.
-    fn add(&mut self, values: f64, kept: f64, passing: f64) {
-        self.kept += values * kept;
-        self.passing = self.passing.max(values * passing);
+    /// Adds saved and temporary copies of a buffer of `values`. Blocks run in sequence, so temporaries do not add up.
+    fn add(&mut self, values: f64, kept_copies: f64, passing_copies: f64) {
+        self.kept += values * kept_copies;
+        self.passing = self.passing.max(values * passing_copies);
     }
 
-    fn mixer(&mut self, layer: &LayerSpec, &Work { rows, longest, threads, .. }: &Work) {
-        let kept = match &layer.mixer {
+    fn add_mixer(&mut self, layer: &LayerSpec, &Work { rows, longest, threads, .. }: &Work) {
+        let kept_per_row = match &layer.mixer {
             Mixer::Attention(it) => {
                 3 * it.q_width() * usize::from(it.output_gate) + 2 * it.kv_width() * usize::from(it.value_norm)
             }
@@ -132,8 +131,8 @@ impl ExtraBuffers {
             Mixer::Compressed(it) => 2 * it.query_rank + it.output_width() + 3 * it.rope_dim,
             Mixer::DeltaNet(it) => {
                 // Heads are summed in a fixed order, so the gradients of all of them may be buffered.
-                let heads = it.value_heads * (2 * it.key_dim + it.value_dim) + 2 * it.decay_width();
-                let gradients = rows * (5 * it.conv_width() + heads) as f64;
+                let head_gradients = it.value_heads * (2 * it.key_dim + it.value_dim) + 2 * it.decay_width();
+                let gradients = rows * (5 * it.conv_width() + head_gradients) as f64;
                 let states = DeltaRule::states(longest) * ((it.key_dim + 1) * it.value_dim) as f64 + 4.0 * longest;
                 self.add(gradients + threads.min(it.value_heads as f64) * states, 0.0, 1.0);
                 // The steps from the convolution to the delta rule, and those of the gated norm.
@@ -143,22 +142,22 @@ impl ExtraBuffers {
             }
             _ => 0,
         };
-        self.add(rows, kept as f64, 0.0);
+        self.add(rows, kept_per_row as f64, 0.0);
     }
 
     /// Masks have a byte for each query and key, and an index for each key.
-    fn masks(&mut self, &Work { rows, longest, .. }: &Work) {
+    fn add_masks(&mut self, &Work { rows, longest, .. }: &Work) {
         self.add(2.0 * longest, 0.0, rows / 4.0 + 4.0 * (rows / QUERIES as f64 + POOLED_SEGMENTS_MAX as f64));
     }
 
-    fn groups(&mut self, layer: &LayerSpec, work @ &Work { rows, longest, .. }: &Work) {
+    fn add_groups(&mut self, layer: &LayerSpec, work @ &Work { rows, longest, .. }: &Work) {
         let segments = POOLED_SEGMENTS_MAX as f64;
         for pool in layer.pools() {
             // A segment's first group repeats rows of its prefix.
             let gathered = (rows / pool.block as f64 + segments).min(rows) * pool.span() as f64;
             self.add(gathered, 2.0 * pool.width as f64 + 4.0, 4.0 * pool.input_width() as f64);
             self.add(rows * pool.width as f64, if pool.token_norm { 5.0 } else { 2.0 }, 0.0);
-            self.masks(work);
+            self.add_masks(work);
         }
         if let Some(indexer) = layer.indexer() {
             let groups = longest / indexer.keys.block as f64;

@@ -74,8 +74,13 @@ fn linear<'a>(matrices: &'a Matrices<Weight>, site: Site, place: &Option<Place>,
 
 /// Explicit masks are built only for attention over groups.
 fn heads(masking: &Masking) -> Heads<'_> {
-    let masks = masking.groups.iter().flat_map(|_| masking.layout.runs(QUERIES)).map(|rows| masking.mask(rows));
-    Heads { shape: masking.shape, forest: &masking.layout.forest, sinks: &masking.sinks, masks: masks.collect() }
+    let mut masks = Vec::new();
+    if masking.groups.is_some() {
+        for rows in masking.layout.runs(QUERIES) {
+            masks.push(masking.mask(rows));
+        }
+    }
+    Heads { shape: masking.shape, forest: &masking.layout.forest, sinks: &masking.sinks, masks }
 }
 
 /// The inputs of a layer's experts, kept between the passes.
@@ -124,6 +129,7 @@ impl Primitives<Flex> for Fused {
         let rotate = move |x, direction| {
             Floats::new(x).edit(|x| rotate_heads(Isa::best(), x, width, head_dim, &angles, direction))
         };
+        // The gradient of a rotation is the opposite rotation.
         unary(&x, rotate(value(&x), 1.0), move |d| rotate(d, -1.0))
     }
 
@@ -202,7 +208,8 @@ impl Primitives<Flex> for Fused {
         let frozen = frozen.clone();
         let inputs = [x, &gates, &leaf];
         let routed = Routed { x: Floats::of(x), gates: Floats::of(&gates), updates: Floats::of(&leaf), places, routes };
-        let (y, kept) = routed.mixture(&frozen.get()).forward(&threads, inputs.into_iter().any(is_tracked));
+        let needs_backward = inputs.into_iter().any(is_tracked);
+        let (y, kept) = routed.mixture(&frozen.get()).forward(&threads, needs_backward);
         operation(inputs, routed.x.like(y), move |dy, [.., for_updates]| {
             let gradients = routed.mixture(&frozen.get()).backward(&threads, kept, &Floats::new(dy));
             let updates = for_updates.then(|| routed.updates.like(gradients.updates));

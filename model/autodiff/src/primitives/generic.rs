@@ -23,7 +23,7 @@ use crate::{
 /// Queries in a block of attention.
 pub(crate) const QUERIES: usize = 256;
 /// Added to masked attention scores.
-const HIDDEN: f32 = -1e38;
+const MASKED: f32 = -1e38;
 
 pub(crate) struct Generic<B: Backend>(pub(crate) Arc<dyn Platform<B>>);
 
@@ -95,7 +95,7 @@ impl<B: Backend> Generic<B> {
     }
 
     /// Multiplies by one packed matrix of `site`, which is widened a tile at a time in both directions.
-    fn frozen(&self, x: &Var<B>, frozen: &Frozen<Uploaded<B>>, site: Site, index: usize) -> Var<B> {
+    fn frozen_matmul(&self, x: &Var<B>, frozen: &Frozen<Uploaded<B>>, site: Site, index: usize) -> Var<B> {
         let product = self.product();
         let matrices = frozen.get();
         let matrix = &matrices[&site][index];
@@ -111,6 +111,7 @@ impl<B: Backend> Generic<B> {
     fn attend_block(&self, [q, k, v]: &[Var<B>; 3], masking: &Masking, rows: Range<usize>) -> Var<B> {
         let Attention { heads, kv_heads, head_dim, scale, .. } = masking.shape;
         let Mask { rows, keys, visible } = masking.mask(rows);
+        // Gathers `rows` of `x` head by head, and batches them by key head.
         let by_head = |x: &Var<B>, rows: &[usize], heads: usize| {
             let order = (0..heads).flat_map(|head| rows.iter().map(move |row| Some(row * heads + head)));
             // Consecutive query heads share a key head.
@@ -118,7 +119,7 @@ impl<B: Backend> Generic<B> {
         };
         let q = by_head(q, &Vec::from_iter(rows.clone()), heads) * scale;
         let [k, v] = [k, v].map(|x| by_head(x, &keys, kv_heads));
-        let mask = visible.iter().map(|visible| if *visible { 0.0 } else { HIDDEN }).collect();
+        let mask = visible.iter().map(|visible| if *visible { 0.0 } else { MASKED }).collect();
         let scores =
             matmul::<B, 3>(&self.0, q, k.swap(1, 2)).rows_of(visible.len()) + self.constant(mask, [1, visible.len()]);
         let mut scores = scores.rows_of(keys.len());
@@ -126,9 +127,11 @@ impl<B: Backend> Generic<B> {
             let sinks = (0..heads * rows.len()).map(|row| masking.sinks[row / rows.len()]).collect();
             scores = Array::cat(vec![scores, self.constant(sinks, [heads * rows.len(), 1])], 1);
         }
+        // The slice drops the column of the sinks, which take part only in the softmax.
         let weights =
             softmax(scores).slice(1, 0..keys.len()).reshape([kv_heads, heads / kv_heads * rows.len(), keys.len()]);
-        regroup(matmul::<B, 3>(&self.0, weights, v).rows_of(head_dim), heads, rows.len()).rows_of(heads * head_dim)
+        let output_by_head = matmul::<B, 3>(&self.0, weights, v).rows_of(head_dim);
+        regroup(output_by_head, heads, rows.len()).rows_of(heads * head_dim)
     }
 }
 
@@ -166,7 +169,7 @@ impl<B: Backend> Primitives<B> for Generic<B> {
     }
 
     fn linear(&self, x: &Var<B>, frozen: &Frozen<Uploaded<B>>, site: Site, updates: &Lookup<'_, B>) -> Var<B> {
-        let parts = (0..frozen.get()[&site].len()).map(|index| self.frozen(x, frozen, site, index));
+        let parts = (0..frozen.get()[&site].len()).map(|index| self.frozen_matmul(x, frozen, site, index));
         let y = Array::cat(parts.collect(), 1);
         let Updates { values, places } = updates(&[site]);
         let Some(place) = &places[0] else { return y };
@@ -193,16 +196,17 @@ impl<B: Backend> Primitives<B> for Generic<B> {
         updates: &Lookup<'_, B>,
     ) -> Var<B> {
         let [count, _] = x.dims();
+        // One row for each gate weight, so that `take` can pick single weights.
         let gates = gates.rows_of(1);
         let expert = |(index, rows): (u16, &[usize])| {
             let rows = rows.iter().copied().map(Some);
-            let both = self.linear(&take(x, rows.clone()), frozen, Site::GateUp(index), updates);
-            let [_, width] = both.dims();
+            let gate_up = self.linear(&take(x, rows.clone()), frozen, Site::GateUp(index), updates);
+            let [_, width] = gate_up.dims();
             let activation = frozen.get()[&Site::GateUp(index)][0].activation;
             // Without a gate, both slices are the whole output.
             let hidden_width = if activation.is_gated() { width / 2 } else { width };
-            let gate = both.clone().slice(1, 0..hidden_width);
-            let up = both.slice(1, width - hidden_width..width);
+            let gate = gate_up.clone().slice(1, 0..hidden_width);
+            let up = gate_up.slice(1, width - hidden_width..width);
             let hidden = activate(activation, gate, up);
             let output = self.linear(&hidden, frozen, Site::Down(index), updates);
             let weighted = output * take(&gates, routes.cells(index).map(Some));

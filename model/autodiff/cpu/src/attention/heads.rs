@@ -42,7 +42,8 @@ struct Block<'a> {
 }
 
 impl Heads<'_> {
-    /// Ranges of queries, each with its key rows and its explicit mask, if any.
+    /// Ranges of queries, each with its key rows and its explicit mask, if any. They come from the masks if there are
+    /// any, and otherwise from the segments.
     fn runs(&self) -> impl Iterator<Item = (&Range<usize>, Vec<usize>, Option<&[bool]>)> {
         let segments = self.forest.segments.iter().filter(|_| self.masks.is_empty());
         let masked = self.masks.iter().map(|mask| (&mask.rows, mask.keys.clone(), Some(&mask.visible[..])));
@@ -134,14 +135,16 @@ impl Heads<'_> {
             }
             out
         });
+        // Without an explicit mask, the segment is the end of its sequence.
         let position = |row: usize| sequence.len() - (segment.end - row);
-        let visible = |row: usize| match mask {
+        let visible_keys = |row: usize| match mask {
+            // The mask is applied to the scores instead.
             Some(_) => 0..sequence.len(),
             None => self.shape.window.map_or(0, |window| (position(row) + 1).saturating_sub(window))..position(row) + 1,
         };
         for first in segment.clone().step_by(QUERIES) {
             let rows = first..segment.end.min(first + QUERIES);
-            let seen = visible(first).start..visible(rows.end - 1).end;
+            let seen = visible_keys(first).start..visible_keys(rows.end - 1).end;
             let [k, v] = [&k, &v].map(|values| Operand::new(&values[seen.start * dim..seen.end * dim], dim));
             let q = self.queries(q, head, &rows);
             let mut weights = product(Threads::SERIAL, q, k.t());
@@ -150,7 +153,7 @@ impl Heads<'_> {
                     *score = if *visible { *score } else { f32::NEG_INFINITY };
                 }
             }
-            for (visible, weights) in rows.clone().map(visible).zip(weights.chunks_mut(seen.len())) {
+            for (visible, weights) in rows.clone().map(visible_keys).zip(weights.chunks_mut(seen.len())) {
                 let start = visible.start - seen.start;
                 let end = visible.end - seen.start;
                 let log_total = softmax(Isa::best(), &mut weights[start..end], self.shape.scale);
