@@ -28,13 +28,13 @@ use crate::transport::stream::{self, Access, FrameStream, Incoming};
 use crate::transport::swarm;
 
 /// Capacity of the driver's command queue.
-const COMMANDS: usize = 64;
+const COMMANDS_CAPACITY: usize = 64;
 /// Capacity of the driver's queue of gossip messages.
-const EVENTS: usize = 256;
+const EVENTS_CAPACITY: usize = 256;
 /// Capacity of the queue of unauthorized attempts. Overflow is dropped; a real member retries.
-const UNAUTHORIZED: usize = 16;
+const UNAUTHORIZED_CAPACITY: usize = 16;
 /// Capacity of the queue of members that callers are waiting to reach.
-const WANTED: usize = 64;
+const WANTED_CAPACITY: usize = 64;
 
 /// A handle to a running node. Clones are cheap and refer to the same node.
 #[derive(Clone)]
@@ -64,14 +64,15 @@ pub async fn start_as(config: Config, agent: String) -> Result<Handle, StartErro
     let listening = swarm::listen(&mut swarm, &config).await?;
     let me = *swarm.local_peer_id();
     let streams = swarm.behaviour().streams.clone();
-    let (wanted, wanted_rx) = mpsc::channel(WANTED);
-    let endpoint = Arc::new(Endpoint::new(me, streams, members, listening.addresses.clone(), wanted, UNAUTHORIZED));
+    let (wanted, wanted_rx) = mpsc::channel(WANTED_CAPACITY);
+    let endpoint =
+        Arc::new(Endpoint::new(me, streams, members, listening.addresses.clone(), wanted, UNAUTHORIZED_CAPACITY));
     let pool = Arc::new(StreamPool::default());
     let incoming = stream::serve(&endpoint, GOSSIP, Access::Members).expect("a fresh swarm serves nothing yet");
-    let (events, events_rx) = mpsc::channel(EVENTS);
+    let (events, events_rx) = mpsc::channel(EVENTS_CAPACITY);
     tokio::spawn(neighbours::listen(incoming, events.clone()));
     let (desired, desired_rx) = watch::channel(DesiredState::default());
-    let (commands, commands_rx) = mpsc::channel(COMMANDS);
+    let (commands, commands_rx) = mpsc::channel(COMMANDS_CAPACITY);
     let driver = Driver::new(config, swarm, endpoint.clone(), pool.clone(), events);
     tokio::spawn(driver.run(listening, commands_rx, desired_rx, events_rx, wanted_rx));
     Ok(Handle { endpoint, pool, desired: Arc::new(desired), commands })

@@ -64,15 +64,15 @@ pub(super) fn by_peer(
     peer: Option<PeerId>,
 ) -> (BTreeMap<PeerId, Vec<Multiaddr>>, Vec<Multiaddr>) {
     let mut named = BTreeMap::<_, Vec<_>>::new();
-    let mut open = Vec::new();
+    let mut unnamed = Vec::new();
     for address in addresses {
-        let (bare, by_address) = split_peer(address);
-        match peer.or(by_address) {
+        let (bare, peer_in_address) = split_peer(address);
+        match peer.or(peer_in_address) {
             Some(peer) => named.entry(peer).or_default().push(bare),
-            None => open.push(bare),
+            None => unnamed.push(bare),
         }
     }
-    (named, open)
+    (named, unnamed)
 }
 
 impl Dials {
@@ -93,7 +93,7 @@ impl Dials {
         number
     }
 
-    /// Records an attempt that could not be started.
+    /// Records an attempt that could not be started. No host refused it, so the request does not count as refused.
     pub fn refuse(&mut self, number: u64, cause: String) {
         if let Some(dial) = self.requested.get_mut(&number) {
             dial.causes.push(cause);

@@ -48,14 +48,14 @@ pub enum Change {
 }
 
 impl<T: Clone> Said<T> {
-    fn told(&self, now: Instant) -> Versioned<T> {
+    fn to_wire(&self, now: Instant) -> Versioned<T> {
         let age = now.saturating_duration_since(self.at).as_millis();
         Versioned { version: self.version, age_ms: u32::try_from(age).unwrap_or(u32::MAX), value: self.value.clone() }
     }
 
-    fn heard(told: Versioned<T>, now: Instant) -> Said<T> {
-        let at = now.checked_sub(Duration::from_millis(told.age_ms.into())).unwrap_or(now);
-        Said { version: told.version, at, value: told.value }
+    fn from_wire(wire: Versioned<T>, now: Instant) -> Said<T> {
+        let at = now.checked_sub(Duration::from_millis(wire.age_ms.into())).unwrap_or(now);
+        Said { version: wire.version, at, value: wire.value }
     }
 }
 
@@ -76,27 +76,32 @@ impl Record {
             incarnation: self.incarnation,
             sighting: self.sighting,
             liveness: self.liveness,
-            status: self.status.as_ref().map(|status| status.told(now)),
-            facts: self.facts.as_ref().map(|facts| facts.told(now)),
+            status: self.status.as_ref().map(|status| status.to_wire(now)),
+            facts: self.facts.as_ref().map(|facts| facts.to_wire(now)),
         }
     }
 
     /// The part of this record that is newer than `known`.
     pub fn newer_than(&self, origin: PeerId, known: Stamp, now: Instant) -> Option<Advert> {
         let own = self.stamp();
-        let restarted = self.incarnation > known.incarnation;
-        let known = if restarted { Stamp::default() } else { known };
-        let has_load = own.load() > known.load();
-        let has_facts = own.facts > known.facts;
-        if self.incarnation < known.incarnation || !(restarted || has_load || has_facts) {
+        if self.incarnation < known.incarnation {
+            return None;
+        }
+        let is_new_incarnation = self.incarnation > known.incarnation;
+        // Versions of an older incarnation do not count, so everything is newer.
+        let known = if is_new_incarnation { Stamp::default() } else { known };
+        let has_newer_load = own.load() > known.load();
+        let has_newer_facts = own.facts > known.facts;
+        if !(is_new_incarnation || has_newer_load || has_newer_facts) {
             return None;
         }
         let all = self.advert(origin, now);
-        let liveness = if has_load { all.liveness } else { Liveness::Up };
+        // `Up` is the lowest liveness, so the receiver ignores it in an advert without a status.
+        let liveness = if has_newer_load { all.liveness } else { Liveness::Up };
         Some(Advert {
             liveness,
-            status: all.status.filter(|_| has_load),
-            facts: all.facts.filter(|_| has_facts),
+            status: all.status.filter(|_| has_newer_load),
+            facts: all.facts.filter(|_| has_newer_facts),
             ..all
         })
     }
@@ -115,12 +120,12 @@ impl Record {
         if (version, advert.liveness) > self.stamp().load() {
             self.liveness = advert.liveness;
             if let Some(status) = advert.status.filter(|status| status.version > self.stamp().status) {
-                self.status = Some(Said::heard(status, now));
+                self.status = Some(Said::from_wire(status, now));
             }
             change = change.max(Change::Load);
         }
         if let Some(facts) = advert.facts.filter(|facts| facts.version > self.stamp().facts) {
-            self.facts = Some(Said::heard(facts, now));
+            self.facts = Some(Said::from_wire(facts, now));
             change = Change::More;
         }
         change

@@ -41,6 +41,7 @@ impl Candidates {
     fn select(&self) -> Vec<Multiaddr> {
         let mut distinct = HashSet::new();
         let all: Vec<_> = self.external.iter().chain(&self.listening).filter(|at| distinct.insert(*at)).collect();
+        // The addresses that pass through exactly `count` relays.
         let with_relays = |count| all.iter().copied().filter(move |address| relays(address) == count).cloned();
 
         let mut direct = rank_addresses(with_relays(0));
@@ -48,6 +49,7 @@ impl Candidates {
             let is_external = self.external.contains(address);
             let is_announced = is_external && !self.listening.contains(address);
             let is_observed = ip(address).is_some_and(|ip| self.observed.contains(&ip));
+            // `false` sorts first: announced addresses, then observed ones, then those that a peer has reached.
             (!is_announced, !is_observed, !is_external)
         });
         direct.truncate(LEARNED_MAX);

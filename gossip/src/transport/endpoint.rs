@@ -19,7 +19,7 @@ use crate::membership::identified::IdentifiedPeers;
 use crate::membership::view::Peers;
 
 /// Time after which a pending request triggers a probe of its peer's connections.
-const SLOW: Duration = Duration::from_secs(1);
+const SLOW_REQUEST: Duration = Duration::from_secs(1);
 
 /// Result of the check for other processes with this identity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,12 +34,13 @@ pub(crate) enum DuplicateStatus {
 }
 
 /// Reports the peer to the driver if an exchange is cancelled.
-struct Pending<'a> {
+struct ReportOnCancel<'a> {
     wanted: &'a mpsc::Sender<PeerId>,
+    /// `None` once the exchange has finished.
     peer: Option<PeerId>,
 }
 
-impl Drop for Pending<'_> {
+impl Drop for ReportOnCancel<'_> {
     fn drop(&mut self) {
         if let Some(peer) = self.peer {
             // If the queue is full, a later exchange reports it.
@@ -134,15 +135,15 @@ impl Endpoint {
     /// Runs `exchange`, and has the driver probe the peer's connections if it is slow or cancelled.
     pub async fn watching<T>(&self, peer: PeerId, exchange: impl Future<Output = T>) -> T {
         let mut exchange = std::pin::pin!(exchange);
-        let mut pending = Pending { wanted: &self.wanted, peer: Some(peer) };
+        let mut on_cancel = ReportOnCancel { wanted: &self.wanted, peer: Some(peer) };
         loop {
             tokio::select! {
                 biased;
                 done = &mut exchange => {
-                    pending.peer.take();
+                    on_cancel.peer.take();
                     return done;
                 }
-                () = tokio::time::sleep(SLOW) => {
+                () = tokio::time::sleep(SLOW_REQUEST) => {
                     // If the queue is full, the next iteration retries.
                     let _ = self.wanted.try_send(peer);
                 }

@@ -93,9 +93,11 @@ pub(crate) struct Received {
 pub(crate) struct Framed<S> {
     io: S,
     max: u32,
+    /// The length prefix of the frame being received, and how many of its bytes have arrived.
     length: [u8; 4],
     length_read: usize,
     body: Option<Body>,
+    /// Set during a write. It stays set if the write is cancelled or fails, which leaves the stream torn.
     sending: bool,
     /// Reusable buffers for each direction.
     sent: BytesMut,
@@ -154,7 +156,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
         head.put_u32_le(length);
         head.put_u16_le(header_length);
         head.put_slice(&frame.header);
-        let (joined, rest) = frame.payload.split_at(JOINED_BYTES.saturating_sub(head.len()).min(frame.payload.len()));
+        let room_in_head = JOINED_BYTES.saturating_sub(head.len());
+        let (joined, rest) = frame.payload.split_at(room_in_head.min(frame.payload.len()));
         head.put_slice(joined);
         self.sending = true;
         self.io.write_all(head).await?;
@@ -184,13 +187,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
         self.length_read = 0;
         let mut rest = buffer.split().freeze();
         if length <= REUSED_BYTES {
+            // `buffer` is empty now, but can reclaim the allocation once the frame is dropped.
             self.received = buffer;
         }
-        let header = usize::from(rest.get_u16_le());
-        if header > rest.len() {
-            return Err(FrameError::Malformed { header, frame: length });
+        let header_length = usize::from(rest.get_u16_le());
+        if header_length > rest.len() {
+            return Err(FrameError::Malformed { header: header_length, frame: length });
         }
-        let header = rest.split_to(header);
+        let header = rest.split_to(header_length);
         Ok(Some(Received { frame: Frame { header, payload: rest }, took: since.elapsed() }))
     }
 

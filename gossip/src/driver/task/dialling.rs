@@ -129,6 +129,7 @@ impl Driver {
                 {
                     // A dial ends at the first address that answers, so one wrong address would mask the right ones.
                     self.book.forget(&peer, address);
+                    // It counts as a refusal only if no other address is left to try.
                     refused = self.book.of(&peer).is_empty() && !self.paths.is_relay_only(&peer);
                 }
                 self.feed_detector(liveness::Input::DialFailed { peer, refused });
@@ -141,8 +142,8 @@ impl Driver {
 
     /// Dials the bootstrap addresses that have no peer id, while any neighbour is disconnected.
     pub(super) fn dial_seeds(&mut self, now: Instant) {
-        let missing = self.neighbours.iter().any(|peer| !self.connections.has(peer));
-        if now < self.seeds_at || !missing {
+        let is_neighbour_missing = self.neighbours.iter().any(|peer| !self.connections.has(peer));
+        if now < self.seeds_at || !is_neighbour_missing {
             return;
         }
         self.seeds_at = now + SEED_PERIOD;

@@ -97,6 +97,7 @@ impl Driver {
                 },
                 Step::DiscoverMapping(relay) => {
                     let mut addresses = self.book.of(&relay);
+                    // A TCP connection does not reliably show the listen port's mapping.
                     addresses.retain(|address| !is_tcp(address));
                     self.dial_path(relay, addresses, dials::from_own_port);
                 }
@@ -122,8 +123,13 @@ impl Driver {
         }
     }
 
-    fn dial_path(&mut self, peer: PeerId, addresses: Vec<Multiaddr>, how: fn(PeerId, Vec<Multiaddr>) -> DialOpts) {
-        let options = how(peer, addresses);
+    fn dial_path(
+        &mut self,
+        peer: PeerId,
+        addresses: Vec<Multiaddr>,
+        dial_options: fn(PeerId, Vec<Multiaddr>) -> DialOpts,
+    ) {
+        let options = dial_options(peer, addresses);
         let connection = options.connection_id();
         match self.swarm.dial(options) {
             Ok(()) => self.dials.began(connection, DialPurpose::Path(peer)),
