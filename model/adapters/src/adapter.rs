@@ -31,9 +31,9 @@ impl BaseModel {
             let mut trunk = BTreeMap::from_iter(trunk_targets(spec, layer));
             // These seven targets and the two of an expert are hashed as zeros if the layer lacks them. The others are
             // hashed only if present, so that adding a kind of target does not change the hash of existing models.
-            let first = Target::ATTENTION.into_iter().chain(Target::BLOCK);
+            let always_hashed = Target::ATTENTION.into_iter().chain(Target::BLOCK);
             let mut sizes: Vec<_> =
-                first.flat_map(|target| trunk.remove(&target).map_or(vec![0; 2], |it| it.shape)).collect();
+                always_hashed.flat_map(|target| trunk.remove(&target).map_or(vec![0; 2], |it| it.shape)).collect();
             sizes.extend(Target::of_expert(0).into_iter().flat_map(|it| it.shape(spec, layer).unwrap_or_default()));
             for size in sizes.into_iter().chain(trunk.into_values().flat_map(|tensor| tensor.shape)) {
                 hasher.update(&(size as u64).to_le_bytes());
@@ -62,6 +62,7 @@ impl BaseModel {
         if self.matches(&model) {
             return Ok(());
         }
+        // The description leaves out the hash of the shapes, so it may be the same for both.
         let why = if self.to_string() == model.to_string() {
             format!("both are {model}, but their attention or feed-forward widths differ")
         } else {

@@ -78,6 +78,7 @@ impl LayerAdapter {
     }
 
     pub fn get_mut(&mut self, target: Target) -> Option<&mut Lora> {
+        // Check first, because `slot` creates an entry for a missing target.
         self.get(target)?;
         self.slot(target).as_mut()
     }
@@ -173,6 +174,7 @@ impl FromIterator<(Target, Lora)> for LayerAdapter {
     }
 }
 
+/// Pairs each slot with its target, in the order of [`LayerAdapter::pairs`]. `trunk` has the named fields' slots.
 fn labelled<'a, T>(
     trunk: [T; 7],
     others: impl IntoIterator<Item = (&'a Target, T)>,

@@ -90,6 +90,7 @@ impl Lora {
         let components = || self.a.chunks(self.inputs()).zip(self.bt.chunks(self.outputs()));
         let (a, bt): (Vec<_>, Vec<_>) = components().filter(|(a, b)| !is_zero(a) && !is_zero(b)).unzip();
         match a.len() {
+            // Trimming could drop non-finite values, which a later check must still find.
             rank if rank == self.rank || !self.is_finite() => self,
             0 => Self { rank: 1, scale: self.scale, a: vec![0.0; self.inputs()], bt: vec![0.0; self.outputs()] },
             rank => Self { rank, scale: self.scale, a: a.concat(), bt: bt.concat() },

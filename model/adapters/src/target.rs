@@ -107,8 +107,8 @@ impl Target {
         let experts = spec.layers().get(layer)?.experts().filter(|experts| usize::from(index) < experts.count)?;
         let hidden = spec.expert_row_width();
         let width = experts.width;
-        let parts = 1 + usize::from(spec.has_gates());
-        Some(if self == Self::ExpertDown(index) { [hidden, width] } else { [parts * width, hidden] })
+        let gate_up_outputs = if spec.has_gates() { 2 * width } else { width };
+        Some(if self == Self::ExpertDown(index) { [hidden, width] } else { [gate_up_outputs, hidden] })
     }
 
     pub(crate) fn of_role(role: Role) -> Option<Self> {
@@ -120,6 +120,7 @@ impl Target {
         match self {
             Self::ExpertGateUp(index) => FIRST_EXPERT_CODE + 2 * u32::from(index),
             Self::ExpertDown(index) => FIRST_EXPERT_CODE + 2 * u32::from(index) + 1,
+            // The target's index in `TRUNK`, which is sorted.
             _ => TRUNK.partition_point(|(target, ..)| *target < self) as u32,
         }
     }

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Logits in a chunk. Each chunk reads the whole head, so small chunks are bound by memory bandwidth.
-const LOGITS: usize = (32 << 20) / size_of::<f32>();
+const CHUNK_LOGITS: usize = (32 << 20) / size_of::<f32>();
 
 /// A row's training label.
 #[derive(Clone, Copy, Debug)]
@@ -52,7 +52,7 @@ pub struct Loss {
 
 /// Targets in a chunk, for a batch of `rows` rows.
 pub(crate) fn chunk_rows(spec: &ModelSpec, rows: usize) -> usize {
-    (LOGITS / spec.config().vocab_size).min(rows).max(1)
+    (CHUNK_LOGITS / spec.config().vocab_size).min(rows).max(1)
 }
 
 /// The final norm and the output head.
@@ -94,9 +94,10 @@ impl<'a, B: Backend, K: Primitives<B>> Head<'a, B, K> {
         let width = self.spec.residual_width();
         let mut result =
             Loss { losses: vec![0.0; targets.len()], gradient: vec![0.0; if gradient { hidden.len() } else { 0 }] };
-        let chunks = targets.len().div_ceil(chunk_rows(self.spec, hidden.len() / width));
-        let size = targets.len().div_ceil(chunks.max(1)).max(1);
-        for (targets, losses) in targets.chunks(size).zip(result.losses.chunks_mut(size)) {
+        // Split the targets evenly into the fewest chunks.
+        let chunk_count = targets.len().div_ceil(chunk_rows(self.spec, hidden.len() / width));
+        let chunk_len = targets.len().div_ceil(chunk_count.max(1)).max(1);
+        for (targets, losses) in targets.chunks(chunk_len).zip(result.losses.chunks_mut(chunk_len)) {
             let rows: Vec<_> = targets.iter().map(|target| &hidden[target.row * width..][..width]).collect();
             let (mut logits, graph) = self.logits(&rows, gradient);
             self.score(threads, targets, &mut logits, losses);
@@ -120,6 +121,7 @@ impl<'a, B: Backend, K: Primitives<B>> Head<'a, B, K> {
         let rows =
             targets.iter().filter_map(|target| if let Label::Hidden(row) = target.label { Some(row) } else { None });
         let rows: Vec<_> = rows.collect();
+        // The other model's logits, for the targets with a hidden label, in order.
         let mut references = if rows.is_empty() { Vec::new() } else { self.logits(&rows, false).0 };
         let mut references = references.chunks_mut(vocab);
         let targets = targets.iter().map(|target| match target.label {

@@ -16,6 +16,7 @@ const EXPERT_OVERHEAD: f64 = (4 << 10) as f64;
 /// The size of an f32.
 const VALUE_BYTES: f64 = 4.0;
 
+/// The most segments per batch that the bounds allow for, if the model pools groups of tokens.
 const POOLED_SEGMENTS_MAX: usize = 16;
 
 /// The most segments per batch for which the [`Memory`] bounds are valid.
@@ -54,7 +55,7 @@ impl Memory {
         // Sums are in f64, which cannot overflow and saturates when it is converted.
         let work =
             Work { rows: rows as f64, longest: longest as f64, rank: rank as f64, threads: device.threads() as f64 };
-        let fused = matches!(device, Device::Cpu { .. });
+        let is_fused = matches!(device, Device::Cpu { .. });
 
         // The maxima over all layers.
         let mut kept_bytes = 0.0f64;
@@ -65,11 +66,11 @@ impl Memory {
                 continue;
             }
             let sizes = Sizes::of(spec, layer);
-            let [activations, passing] = if fused { work.fused(&sizes) } else { work.generic(&sizes) };
+            let [activations, passing] = if is_fused { work.fused(&sizes) } else { work.generic(&sizes) };
             let extra = ExtraBuffers::of(spec, layer, &work);
             let activations = activations + extra.kept;
             let passing = passing + extra.passing + rearranged_weights(spec, layer) as f64;
-            let overhead = (LAYER_OVERHEAD + EXPERT_OVERHEAD * sizes.experts) * if fused { 1.0 } else { 16.0 };
+            let overhead = (LAYER_OVERHEAD + EXPERT_OVERHEAD * sizes.experts) * if is_fused { 1.0 } else { 16.0 };
             kept_bytes = kept_bytes.max(VALUE_BYTES * activations + overhead);
             peak_bytes = peak_bytes.max(VALUE_BYTES * (activations + passing) + 2.0 * overhead);
         }
@@ -77,24 +78,26 @@ impl Memory {
         let hidden = spec.config().hidden_size as f64;
         let vocab = spec.config().vocab_size as f64;
         // Widening slices on a device holds both nibbles, their sum and a reordered copy.
-        let scratch = if fused { work.threads * SCRATCH_BYTES as f64 } else { VALUE_BYTES * 5.0 * DEVICE_TILE as f64 };
+        let scratch =
+            if is_fused { work.threads * SCRATCH_BYTES as f64 } else { VALUE_BYTES * 5.0 * DEVICE_TILE as f64 };
         let chunk = chunk_rows(spec, rows) as f64;
-        let logit_copies = if fused { 2.0 } else { 5.0 };
+        let logit_copies = if is_fused { 2.0 } else { 5.0 };
         let softcap_copies = if spec.logit_softcap().is_some() { 4.0 } else { 0.0 };
         let width = spec.residual_width() as f64;
         let mut streams = ExtraBuffers::default();
         streams.streams(spec, chunk, 1.0);
-        let lookups = work.rows * (input_width(spec, 0..spec.layers().len()) as f64 - width);
+        // The values that the input holds beside the residual stream.
+        let lookup_values = work.rows * (input_width(spec, 0..spec.layers().len()) as f64 - width);
         let head_values = chunk * ((logit_copies + softcap_copies) * vocab + 12.0 * hidden)
             + work.rows * (width + 8.0)
             + work.threads * vocab
             + streams.kept
             + streams.passing
-            + 2.0 * lookups;
+            + 2.0 * lookup_values;
         let reusing_selection = (0..spec.layers().len()).filter(|layer| !spec.can_cut_before(*layer));
         let selection = reusing_selection.map(|layer| work.selection(spec, layer)).fold(0.0, f64::max);
         Self {
-            layer: (peak_bytes + scratch + VALUE_BYTES * 2.0 * lookups) as u64,
+            layer: (peak_bytes + scratch + VALUE_BYTES * 2.0 * lookup_values) as u64,
             input: (VALUE_BYTES * (work.rows * width + selection) + 256.0) as u64,
             activations: kept_bytes as u64,
             head: (VALUE_BYTES * head_values + scratch + LAYER_OVERHEAD) as u64,
@@ -144,8 +147,9 @@ impl Work {
         let keys = sizes.keys * longest;
         let per_thread = 2.0 * attention::QUERIES as f64 * keys + keys * (4.0 * head_dim + 4.0);
         let mixer_passing = rows * (3.0 * q + 2.0 * sizes.keys * (q + kv)) + threads.min(sizes.heads) * per_thread;
-        let running = threads.min(top_k) * (hidden + 2.0 * expert + 2.0 * rank);
-        let feed_forward_passing = rows * (top_k * (hidden + 1.0) + running + 4.0 * sizes.experts + 3.0 * block);
+        let running_experts = threads.min(top_k) * (hidden + 2.0 * expert + 2.0 * rank);
+        let feed_forward_passing =
+            rows * (top_k * (hidden + 1.0) + running_experts + 4.0 * sizes.experts + 3.0 * block);
         let passing =
             rows * (4.0 * hidden + 2.0 * rank + 16.0) + mixer_passing.max(feed_forward_passing) + rank * sizes.updates;
         [kept, passing]

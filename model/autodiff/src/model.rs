@@ -143,6 +143,7 @@ impl Model {
     ) -> Result<Vec<f32>, Error> {
         self.check_layers(&tape.layers, adapter)?;
         self.check_rows("gradient", &output_gradient, tape.layout.positions.len())?;
+        // Give every update a sum of its own shape to accumulate into.
         for (layer, updates) in adapter.range(tape.layers.clone()) {
             let sums = gradients.entry(*layer).or_default();
             for (target, lora) in updates.pairs() {

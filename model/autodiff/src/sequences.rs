@@ -70,6 +70,7 @@ impl<B: Backend, K: Primitives<B>> Sequences<Autodiff<B>> for Whole<'_, B, K> {
         let shape = Attention { heads, kv_heads, head_dim, window, scale };
         let sinks = sinks.map(|sinks| self.primitives.download(value(&sinks))).unwrap_or_default();
         let masking = Masking { shape, layout: self.layout.clone(), sinks, groups };
+        // Without separate values, the keys serve as values, and the result is cut to `value_dim`.
         let mixed = self.primitives.attend([q, k.clone(), v.unwrap_or(k)], masking);
         if value_dim == head_dim {
             mixed
@@ -113,6 +114,7 @@ impl<B: Backend, K: Primitives<B>> Sequences<Autodiff<B>> for Whole<'_, B, K> {
             self.unused.push(x);
             return None;
         }
+        // The `len` rows up to each group's end, with zeros before the start of the sequence.
         let newest_first = |end: &usize| self.layout.forest.path(*end).map(Some).chain(iter::repeat(None)).take(len);
         let mut rows: Vec<_> = ends.iter().flat_map(newest_first).collect();
         rows.chunks_mut(len).for_each(<[_]>::reverse);
@@ -139,17 +141,20 @@ impl<B: Backend, K: Primitives<B>> Sequences<Autodiff<B>> for Whole<'_, B, K> {
         let Some(keys) = keys else { return chosen };
         let [_, dim] = keys.dims();
         for rows in self.layout.runs(QUERIES).filter(|rows| seen(rows.end - 1) > count) {
-            let entries: Vec<_> = forest.path(rows.end - 1).filter_map(|row| ends.binary_search(&row).ok()).collect();
-            let keys = value(&keys).rows(entries.iter().rev().copied());
+            // The rows of `keys` for the groups in this run's sequence, newest first.
+            let key_rows: Vec<_> = forest.path(rows.end - 1).filter_map(|row| ends.binary_search(&row).ok()).collect();
+            let keys = value(&keys).rows(key_rows.iter().rev().copied());
             let of_rows = |x: &Var<B>| value(x).slice(0, rows.clone());
-            // `[entries, rows * heads]`
+            // `[groups, rows * heads]`
             let scores = self.primitives.platform().matmul(keys, of_rows(&q).rows_of(dim).swap(0, 1));
             let [_, width] = scores.dims();
             let mut scores = scores.clamp(0.0, f32::MAX);
             if let Some(weights) = &weights {
                 scores = scores * of_rows(weights).rows_of(width);
             }
-            let scores = self.primitives.download(scores.rows_of(width / rows.len()).row_sums());
+            // Summing over the heads leaves `[groups, rows]`.
+            let heads = width / rows.len();
+            let scores = self.primitives.download(scores.rows_of(heads).row_sums());
             for row in rows.clone() {
                 // Adding zero turns -0 into 0, and the stable sort gives ties to the earlier group.
                 let score = |group: &usize| scores[group * rows.len() + row - rows.start] + 0.0;

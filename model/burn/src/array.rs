@@ -28,7 +28,8 @@ pub(crate) fn indices<B: Backend>(
 ) -> IntTensor<B> {
     let mut values: Vec<i32> = rows.into_iter().map(|row| row.try_into().expect("an index of 31 bits")).collect();
     let count = values.len();
-    values.resize(count + width.saturating_sub(count).next_multiple_of(512 / size_of::<i32>()), 0);
+    let padding = width.saturating_sub(count).next_multiple_of(512 / size_of::<i32>());
+    values.resize(count + padding, 0);
     let shape = Shape::from([values.len()]);
     let slices = along(&shape, 0, 0..count);
     B::int_slice(B::int_from_data(TensorData::new(values, shape), device), &slices)
@@ -91,6 +92,7 @@ impl<B: Backend> Array<B> {
         if rows == 1 || cols == 1 {
             self.reshape([cols, rows])
         } else {
+            // A swap is only a view. Flattening it copies the values into their new order.
             self.swap(0, 1).reshape([rows * cols]).reshape([cols, rows])
         }
     }

@@ -97,6 +97,7 @@ impl<B: Backend> Sequences<B> for Cached<'_, B> {
         });
         let plain = Attention::new(self.platform, self.cache.pages(), self.slot, scale);
         let mut attention = Attention { window, sinks, value_dim, selection, ..plain };
+        // Bidirectional images under a sliding window take several calls, each with its own window.
         let Some(parts) = causal_parts(self.spans, self.images, window) else { return attention.apply(q, self.spans) };
         let outputs = parts.into_iter().map(|part| {
             attention.window = Some(part.window);

@@ -106,6 +106,7 @@ impl<B: Backend> Decoder<B> {
         slot: usize,
         spans: &[StateSpan],
     ) -> Option<[Tensor<B, 2>; 2]> {
+        // Only a recurrent layer has a delta net.
         self.spec.layers()[layer].delta_net()?;
         let mut cached = Cached { states: spans, ..self.cached(cache, slot, &[]) };
         Some(self.mix_cached(layer, residual, &mut cached, None, &[]))

@@ -18,6 +18,9 @@ const LOGIT_VALUES: usize = (32 << 20) / size_of::<f32>();
 /// Values in the packing panel that the CPU matmul keeps for each thread, which is as large as a core's L2 cache.
 const PANEL: usize = 1 << 19;
 
+/// The size of an f32.
+const VALUE_BYTES: u64 = 4;
+
 /// Sizes of f32 buffers that are alive together, as `(count, values of each)`.
 type Buffers = Vec<(usize, usize)>;
 
@@ -33,11 +36,11 @@ pub fn scratch_bytes(spec: &ModelSpec, rows: usize, context: usize) -> u64 {
 pub fn scratch_buffers(spec: &ModelSpec, rows: usize, context: usize) -> Vec<u64> {
     // Widening slices holds both nibbles, their sum and a reordered copy.
     let buffers = [activations(spec, rows, context, 1), vec![(5, largest_tile(spec, DEVICE_TILE))]].concat();
-    buffers.into_iter().flat_map(|(count, values)| vec![4 * values as u64; count]).collect()
+    buffers.into_iter().flat_map(|(count, values)| vec![VALUE_BYTES * values as u64; count]).collect()
 }
 
 fn bytes(buffers: &Buffers) -> u64 {
-    buffers.iter().map(|&(count, values)| 4 * count as u64 * values as u64).sum()
+    buffers.iter().map(|&(count, values)| VALUE_BYTES * count as u64 * values as u64).sum()
 }
 
 /// The residual stream plus the buffers of the largest step, since steps run one at a time.
@@ -52,7 +55,8 @@ fn activations(spec: &ModelSpec, rows: usize, context: usize, threads: usize) ->
             feed_forward(layer, rows, hidden),
         ]
     });
-    let logits = vec![(2, (rows * vocab).min(LOGIT_VALUES.max(LOGIT_ROWS * vocab)))];
+    let logit_values_max = LOGIT_VALUES.max(LOGIT_ROWS * vocab);
+    let logits = vec![(2, (rows * vocab).min(logit_values_max))];
     let residual = vec![(8, rows * spec.residual_width())];
     let largest_step = steps.chain([logits]).max_by_key(bytes).unwrap_or_default();
     [residual, largest_step].concat()
@@ -112,15 +116,15 @@ fn mixer(layer: &LayerSpec, rows: usize, context: usize, threads: usize) -> Buff
     let [heads, q_width, kv_width] = shape;
     let queries = rows.min(QUERIES);
     let keys = context.min(KEYS);
-    let blocks = threads.min(rows);
+    let parallel_blocks = threads.min(rows);
     vec![
         // Projections, and the copies that rotating and storing them makes.
         (if layer.is_plain() { 5 } else { 7 }, rows * q_width),
         (6, rows * kv_width),
         // For each block: keys and values as stored and as f32, scores with their mask, and partial results.
-        (4 * blocks, keys * kv_width),
-        (3 * blocks, heads * queries * keys),
-        (6 * blocks, queries * q_width),
+        (4 * parallel_blocks, keys * kv_width),
+        (3 * parallel_blocks, heads * queries * keys),
+        (6 * parallel_blocks, queries * q_width),
     ]
 }
 
@@ -151,10 +155,11 @@ fn largest_tile(spec: &ModelSpec, weights: usize) -> usize {
     });
     let shapes = widths.flatten().flat_map(|width| [(width, hidden), (hidden, width)]).chain([(vocab, hidden)]);
     // With several residual streams, many matrices have no dimension equal to `hidden`.
-    let layers = if spec.streams().is_some() { 0..spec.layers().len() } else { 0..0 };
-    let others = layers.flat_map(|layer| layer_tensors(spec, layer)).filter_map(|(_, tensor)| match tensor.shape[..] {
-        [rows, cols] => Some((rows, cols)),
-        _ => None,
-    });
+    let layers_to_scan = if spec.streams().is_some() { 0..spec.layers().len() } else { 0..0 };
+    let others =
+        layers_to_scan.flat_map(|layer| layer_tensors(spec, layer)).filter_map(|(_, tensor)| match tensor.shape[..] {
+            [rows, cols] => Some((rows, cols)),
+            _ => None,
+        });
     shapes.chain(others).map(|(rows, cols)| tile_rows(weights, cols).min(rows) * cols).max().unwrap_or(0)
 }

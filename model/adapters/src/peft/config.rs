@@ -55,7 +55,7 @@ pub(super) struct Config {
     is_rank_stabilized: bool,
     ranks: Patterns,
     alphas: Patterns,
-    parameters: Value,
+    target_parameters: Value,
 }
 
 impl Config {
@@ -76,13 +76,14 @@ impl Config {
             is_rank_stabilized: keys.use_rslora.unwrap_or(false),
             ranks: patterns("rank_pattern", keys.rank_pattern)?,
             alphas: patterns("alpha_pattern", keys.alpha_pattern)?,
-            parameters: keys.target_parameters,
+            target_parameters: keys.target_parameters,
         })
     }
 
     /// Whether `target_parameters` selects the parameter `name`.
     pub fn targets(&self, name: &str) -> bool {
-        self.parameters.as_array().into_iter().flatten().filter_map(Value::as_str).any(|end| name.ends_with(end))
+        let mut suffixes = self.target_parameters.as_array().into_iter().flatten().filter_map(Value::as_str);
+        suffixes.any(|suffix| name.ends_with(suffix))
     }
 
     /// The scale of the module or parameter `name`, whose tensors have rank `rank`.

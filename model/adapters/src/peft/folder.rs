@@ -52,7 +52,7 @@ pub fn locate(path: &Path) -> Result<PathBuf, AdapterError> {
     let entries = fs::read_dir(&dir).map_err(at(&dir))?.flatten();
     let mut names: Vec<_> = entries.filter(|entry| has_adapter(&entry.path())).map(|entry| entry.file_name()).collect();
     names.sort();
-    let step = |name: &std::ffi::OsStr| name.to_str()?.strip_prefix("checkpoint-")?.parse::<u64>().ok();
+    let checkpoint_step = |name: &std::ffi::OsStr| name.to_str()?.strip_prefix("checkpoint-")?.parse::<u64>().ok();
     match &names[..] {
         [] if dir.join("config.json").exists() => {
             Err(unusable(path, format!("this is a model, not an adapter: it has no {CONFIG_FILE}")))
@@ -62,8 +62,8 @@ pub fn locate(path: &Path) -> Result<PathBuf, AdapterError> {
             Err(unusable(path, format!("it has no {CONFIG_FILE}; name the folder of a PEFT adapter")))
         }
         [only] => Ok(dir.join(only)),
-        _ if names.iter().all(|name| step(name).is_some()) => {
-            Ok(dir.join(names.iter().max_by_key(|name| step(name)).expect("there are several")))
+        _ if names.iter().all(|name| checkpoint_step(name).is_some()) => {
+            Ok(dir.join(names.iter().max_by_key(|name| checkpoint_step(name)).expect("there are several")))
         }
         _ => {
             let names: Vec<_> = names.iter().take(8).map(|name| name.to_string_lossy()).collect();
@@ -74,14 +74,14 @@ pub fn locate(path: &Path) -> Result<PathBuf, AdapterError> {
 
 /// The weights to read from `dir`: `path` itself if it names a safetensors file.
 pub(super) fn weights(path: &Path, dir: &Path) -> Result<PathBuf, AdapterError> {
-    let is_named = path.is_file() && path.extension().is_some_and(|extension| extension == "safetensors");
-    let file = if is_named { path.to_owned() } else { dir.join(WEIGHTS_FILE) };
+    let names_weights_file = path.is_file() && path.extension().is_some_and(|extension| extension == "safetensors");
+    let file = if names_weights_file { path.to_owned() } else { dir.join(WEIGHTS_FILE) };
     if !file.exists() && dir.join(PICKLE_FILE).exists() {
         let why = "coel does not read pickle files; load the adapter in PEFT and save it again with \
                    save_pretrained(DIR, safe_serialization=True)";
         return Err(unusable(&dir.join(PICKLE_FILE), why));
     }
-    foreign::check(if is_named { path } else { dir })?;
+    foreign::check(if names_weights_file { path } else { dir })?;
     Ok(file)
 }
 
@@ -134,7 +134,8 @@ pub(super) fn write(
     let replace = || {
         write_file(dir, &new_weights, weights)?;
         write_file(dir, &new_config, |file| file.write_all(config))?;
-        // Unless only the weights change, the folder has no configuration until all other files are in place.
+        // Remove the old configuration first, so that no reader pairs it with new files. It can stay if only the
+        // weights change.
         let touches_templates = !stale.is_empty() || !chat.is_empty();
         if fs::read(dir.join(CONFIG_FILE)).is_ok_and(|old| old != config || touches_templates) {
             fs::remove_file(dir.join(CONFIG_FILE))?;

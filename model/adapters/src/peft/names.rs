@@ -35,17 +35,18 @@ pub(super) fn factor(tensor: &str) -> Option<(String, usize)> {
     let parts: Vec<_> = tensor.split('.').filter(|part| !WRAPPERS.contains(part)).collect();
     let factors = ["lora_A", "lora_B", "lora_embedding_A", "lora_embedding_B"];
     let at = parts.iter().position(|part| factors.contains(part))?;
-    let factor = factors.iter().position(|name| *name == parts[at])?;
-    let is_embedding = factor >= 2;
+    let is_embedding = parts[at].starts_with("lora_embedding_");
+    let is_b = parts[at].ends_with("_B");
     // Checkpoints of training frameworks keep the adapter's name: `lora_A.default.weight`.
     if !is_embedding && !matches!(parts[at + 1..], ["weight"] | [_, "weight"]) {
         return None;
     }
+    // Drop the leading wrappers, however many, and put one `model.` back where it belongs.
     let start = parts.iter().take_while(|part| matches!(**part, "module" | "base_model" | "model")).count();
     let module = parts[start..at].join(".");
     let is_outside_model = module == "lm_head" || module.starts_with("backbone.");
     let module = if is_outside_model { module } else { format!("model.{module}") };
-    Some((module, factor % 2))
+    Some((module, usize::from(is_b)))
 }
 
 /// The layer and place of a module. The error says what the module is instead.

@@ -80,6 +80,7 @@ impl MatmulLanes for Avx2 {
         // SAFETY: `Avx2` is `repr(C)` with two such fields.
         let rows = unsafe { std::mem::transmute::<[Self; LANES], [[__m256; 2]; LANES]>(rows) };
         let mut out = rows;
+        // Each 8x8 quadrant is transposed and moved to the mirrored position.
         for (down, across) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
             // SAFETY: the machine has AVX2.
             unsafe {
@@ -87,6 +88,7 @@ impl MatmulLanes for Avx2 {
                 for (i, v) in squares.as_flattened_mut().iter_mut().enumerate() {
                     *v = rows[8 * down + i][across];
                 }
+                // Two rounds of interleaving transpose a 4x4 block, so each square is visited twice.
                 for i in [0, 0, 1, 1] {
                     let [a, b, c, d] = squares[i];
                     squares[i] = [
@@ -170,7 +172,7 @@ impl MatmulLanes for Avx512 {
     unsafe fn load_levels(high: &Words, low: &Words, shift: u32) -> Self {
         // SAFETY: the machine has AVX-512, and the arrays have 64 bytes.
         unsafe {
-            // A rotation brings the high nibble to bits 4 to 7 in one step.
+            // Rotating right by `shift + 28` equals `shift - 4`, which brings the high nibble to bits 4 to 7.
             let high =
                 _mm512_rorv_epi32(_mm512_loadu_si512(high.as_ptr().cast()), _mm512_set1_epi32(shift as i32 + 28));
             let low = _mm512_srlv_epi32(_mm512_loadu_si512(low.as_ptr().cast()), _mm512_set1_epi32(shift as i32));

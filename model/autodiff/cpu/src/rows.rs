@@ -116,9 +116,9 @@ per_isa! {
             }
             let variance = sum(x, x, |x, _| x * x) / width as f32 + eps;
             let factor = variance.sqrt().recip();
-            let along = sum(x, d, |x, d| x * d) / width as f32 / variance;
+            let projection_on_x = sum(x, d, |x, d| x * d) / width as f32 / variance;
             for (d, x) in d.iter_mut().zip(x) {
-                *d = (*d - x * along) * factor;
+                *d = (*d - x * projection_on_x) * factor;
             }
         }
     }
@@ -140,14 +140,14 @@ per_isa! {
 
 per_isa! {
     /// Replaces the inputs of [`swiglu`] with their gradients, given the output gradient `d`. Returns the gradient of
-    /// `factor`.
+    /// `factor`. Overwrites `d` with the terms of that gradient.
     pub fn swiglu_backward(isa: Isa, gate: &mut [f32], up: &mut [f32], factor: f32, d: &mut [f32]) -> f32 {
         for (d, (gate, up)) in d.iter_mut().zip(gate.iter_mut().zip(up)) {
-            let open = sigmoid(*gate);
+            let gate_sigmoid = sigmoid(*gate);
             let scaled = *d * factor;
-            let silu = *gate * open;
+            let silu = *gate * gate_sigmoid;
             let up_value = *up;
-            *gate = scaled * up_value * (open + silu * (1.0 - open));
+            *gate = scaled * up_value * (gate_sigmoid + silu * (1.0 - gate_sigmoid));
             *up = scaled * silu;
             *d = *d * silu * up_value;
         }
@@ -167,6 +167,7 @@ pub fn cross_entropy(logits: &mut [f32], scale: f32, token: usize, weight: f32) 
 /// Like [`cross_entropy`], for `KL(softmax(scale * reference) || softmax(scale * logits))`. Overwrites `reference`.
 pub fn divergence(logits: &mut [f32], scale: f32, reference: &mut [f32], weight: f32) -> f32 {
     let gaps: Vec<f32> = reference.iter().zip(&*logits).map(|(reference, logit)| (reference - logit) * scale).collect();
+    // Each softmax works in place and returns its log denominator, so `gap + offset` is the log of a probability ratio.
     let offset = (softmax(Isa::best(), logits, scale) - softmax(Isa::best(), reference, scale)) as f32;
     logits.iter_mut().zip(&*reference).for_each(|(p, q)| *p = (*p - q) * weight * scale);
     sum(reference, &gaps, |q, gap| q * (gap + offset))

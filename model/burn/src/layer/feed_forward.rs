@@ -24,7 +24,8 @@ impl<B: Backend> Layer<'_, B> {
         self.linear(&x, Role::Router)
     }
 
-    /// The block's normed input, which `normed` is unless the routed experts have their own norm or a latent space.
+    /// The normed input of the router and the dense block. It equals `normed`, the routed experts' input, unless those
+    /// have their own norm or a latent space.
     fn trunk_input(&self, residual: Array<B>, normed: Array<B>) -> Array<B> {
         let differs = self.has(Role::RoutedNorm) || self.has(Role::RoutedDown);
         if differs { self.input(residual, StreamRoles::FEED_FORWARD) } else { normed }
@@ -54,7 +55,9 @@ impl<B: Backend> Layer<'_, B> {
         let experts = self.experts();
         let router = &self.experts().router;
         assert_eq!(router.hashed, hashed.is_some(), "hash routing takes its experts from the tokens");
-        let [bias, scales] = [Role::SelectionBias, Role::ExpertScales].map(|role| self.ops.values(role));
+        // The bias affects which experts are chosen, but not their weights.
+        let bias = self.ops.values(Role::SelectionBias);
+        let scales = self.ops.values(Role::ExpertScales);
         let choose = |(row, scores): (usize, &[f32])| {
             let biased = |expert: usize| scores[expert] + bias.map_or(0.0, |bias| bias[expert]);
             let chosen = match (hashed, router.groups) {
@@ -65,9 +68,9 @@ impl<B: Backend> Layer<'_, B> {
                 (None, None) => best((0..experts.count).collect(), router.top_k, biased),
             };
             let sum = chosen.iter().map(|expert| scores[*expert]).sum::<f32>() + 1e-20;
-            let total = if router.normalize { sum } else { 1.0 };
+            let divisor = if router.normalize { sum } else { 1.0 };
             let weight =
-                |expert: usize| scores[expert] / total * router.scale * scales.map_or(1.0, |scales| scales[expert]);
+                |expert: usize| scores[expert] / divisor * router.scale * scales.map_or(1.0, |scales| scales[expert]);
             chosen.into_iter().map(|expert| (expert as u16, weight(expert))).collect()
         };
         self.ops.download(scores).chunks(experts.count).enumerate().map(choose).collect()

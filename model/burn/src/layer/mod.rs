@@ -83,10 +83,11 @@ impl<'a, B: Backend> Layer<'a, B> {
         self.after_mixer(residual)
     }
 
-    /// The results of [`mix`](Self::mix), given the first of them.
+    /// The results of [`mix`](Self::mix), given the residual stream after the mixer.
     pub(crate) fn after_mixer(&self, residual: Array<B>) -> [Array<B>; 2] {
         let norm = if self.has(Role::RoutedNorm) { Role::RoutedNorm } else { Role::FeedForwardNorm };
         let x = self.input(residual.clone(), StreamRoles { norm, ..StreamRoles::FEED_FORWARD });
+        // Some routed experts work in a latent space, which `RoutedDown` projects into.
         [residual, self.project(x, Role::RoutedDown)]
     }
 
