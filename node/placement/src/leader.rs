@@ -108,7 +108,8 @@ pub struct Leader {
     up_since: Since,
     down_since: Since,
     mute_since: Since,
-    awaited_since: Since,
+    /// Members that were admitted but have not appeared. Unrelated to [`LeaderReport::awaited`].
+    unseen_since: Since,
     /// The last inputs that yielded no proposal.
     settled: Option<PlanInputs>,
     target: Option<Target>,
@@ -142,6 +143,7 @@ struct Idle {
 }
 
 impl Idle {
+    /// Whether `facts` have the same log state, offers and reporting homes. The reports' contents are not compared.
     fn is_for(&self, facts: &PlanFacts) -> bool {
         Arc::ptr_eq(&self.facts.state, &facts.state)
             && self.facts.has_same_offers(facts)
@@ -293,25 +295,26 @@ impl Leader {
         let incompatible = &facts.incompatible;
         self.up_since.update(&facts.up(), now);
         self.down_since.update(&(&facts.down() - incompatible), now);
-        let awaited: BTreeSet<NodeId> =
+        let unconfirmed: BTreeSet<NodeId> =
             facts.state.members.iter().filter(|(_, member)| member.awaited).map(|(&node, _)| node).collect();
-        let not_seen = &awaited - &facts.up();
-        self.awaited_since.update(&(&not_seen - incompatible), now);
+        let not_seen = &unconfirmed - &facts.up();
+        self.unseen_since.update(&(&not_seen - incompatible), now);
         if !facts.leads() {
             return Vec::new();
         }
         let voters = Effect::ReconcileVoters(Presence {
             up: facts.up(),
             // A member that has not confirmed its join may be admitted again under the same id, so it gets no vote yet.
-            steady: &self.up_since.longer_than(STEADY_AFTER, now) - &awaited,
+            steady: &self.up_since.longer_than(STEADY_AFTER, now) - &unconfirmed,
             lost: self.down_since.longer_than(DEMOTE_AFTER, now),
         });
-        self.awaited_since.longer_than(JOIN_TIMEOUT, now).into_iter().map(Effect::Forget).chain([voters]).collect()
+        self.unseen_since.longer_than(JOIN_TIMEOUT, now).into_iter().map(Effect::Forget).chain([voters]).collect()
     }
 
     fn note_slowed(&mut self, facts: &PlanFacts, now: Instant) {
         let loaded = facts.compute.iter().filter(|(_, left)| **left < SLOWED_BELOW).map(|(node, _)| node);
         let busy = facts.allowances.iter().filter(|(_, allowance)| allowance.busy).map(|(node, _)| node);
+        // These nodes page only because of outside load: the full-budget plan keeps their experts in memory.
         let paging = self.target.iter().flat_map(|target| {
             target.plan.paged_bytes.keys().filter(|node| !target.full.paged_bytes.contains_key(node))
         });

@@ -135,9 +135,10 @@ impl Proposal {
         let (_, model) = facts.served().ok_or(ProposalError::NoModel)?;
         let split = split.unwrap_or(facts.state.settings.split);
         let plan_whole = |copies: &BTreeSet<NodeId>| Self::without_stages(facts, trace, answers, copies);
-        let pooled = BTreeSet::new();
+        // Without complete copies, the nodes pool their experts.
+        let no_copies = BTreeSet::new();
         if !facts.has_stages() {
-            return Ok((plan_whole(&pooled)?, PipelinePlan::whole(split)));
+            return Ok((plan_whole(&no_copies)?, PipelinePlan::whole(split)));
         }
         // Reject the trace of another model, even if the plan will have stages and not use it.
         if let Some(trace) = trace {
@@ -152,9 +153,10 @@ impl Proposal {
         let decision = match input.decide_under(&facts.pressure(&resources.devices)) {
             Ok(decision) => decision,
             Err(no_chain) => {
-                let whole = plan_whole(&pooled)?;
-                let problem = if whole.homes.is_empty() { None } else { whole.problem };
-                let problem = problem.or_else(|| Some(facts.explain(model, no_chain.to_string())));
+                let whole = plan_whole(&no_copies)?;
+                // The expert planner's shortfall is meaningful only if there is a home.
+                let shortfall = if whole.homes.is_empty() { None } else { whole.problem };
+                let problem = shortfall.or_else(|| Some(facts.explain(model, no_chain.to_string())));
                 return Ok((Self { problem, ..whole }, PipelinePlan::whole(split)));
             }
         };
@@ -166,6 +168,7 @@ impl Proposal {
                 let replicas = facts.state.placement_of(model.id).map(|placed| assignment(&placed.replicas));
                 let deployed = Layout::new(stages, replicas.unwrap_or_default());
                 let (mut staged, pipeline) = pipeline::describe(&input, plan, &deployed, name);
+                // The mesh has no stages yet, so its present speeds come from the prediction without stages.
                 if deployed.stages.is_empty() {
                     for unstaged in plan_whole(&input.complete)?.homes {
                         for home in staged.homes.iter_mut().filter(|home| home.node == unstaged.node) {

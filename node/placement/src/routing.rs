@@ -100,11 +100,11 @@ impl RoutingBase {
                 let total = sum(shares);
                 // A window fills as `1 - exp(-horizons)`, so inverting that gives its traffic.
                 let filled = (total / ONE).min(1.0);
-                let weight = (-(1.0 - filled).ln()).min(WINDOW_HORIZONS_MAX);
+                let window_horizons = (-(1.0 - filled).ln()).min(WINDOW_HORIZONS_MAX);
                 for (live, share) in live.iter_mut().zip(shares) {
-                    *live += weight * f64::from(*share) / total.max(1.0);
+                    *live += window_horizons * f64::from(*share) / total.max(1.0);
                 }
-                horizons += weight;
+                horizons += window_horizons;
             }
             tokens = tokens.max(horizons * HORIZON_TOKENS);
             let kept = (-horizons).exp();
@@ -138,7 +138,9 @@ impl RoutingWindow {
             let even = 1.0 / rows.len() as f64;
             for ((share, rows), base) in shares.iter_mut().zip(rows).zip(&base.shares[layer]) {
                 let before = f64::from(*share) / ONE;
-                let limit = (OUTLIER_FACTOR * (before + (1.0 - filled) * base)).max(even);
+                // The base stands in for the part of the window that traffic has not filled yet.
+                let current_share = before + (1.0 - filled) * base;
+                let limit = (OUTLIER_FACTOR * current_share).max(even);
                 *share = fixed_point(kept * before + (1.0 - kept) * (rows / total).min(limit));
             }
         }

@@ -166,23 +166,24 @@ impl Rate {
         let (number, written, unit) = split(text, RATE_HINT)?;
         let is_ethernet = ["gbe", "gige"].iter().any(|name| unit.eq_ignore_ascii_case(name));
         let (amount, per) = if is_ethernet { ("Gbit", "") } else { per_second(&unit).unwrap_or((&unit, "")) };
-        let Unit { factor, prefix, base, is_bits } =
+        let Unit { factor, prefix, base, is_bits: says_bits } =
             Unit::parse(amount).ok_or(Misspelling::Unrecognized { hint: RATE_HINT })?;
+        // The prefix for the spellings that an error message suggests.
         let shown = if prefix.is_empty() && base.is_empty() { "M" } else { prefix };
-        let either = |why: &'static str| Err(Misspelling::AmbiguousRate { why, written, prefix: shown.to_owned() });
-        let is_bits = match (per, base) {
-            _ if is_bits => true,
-            ("", "") if prefix.is_empty() => return either("it has no unit"),
-            ("", "") => return either("it may count bytes or bits"),
-            ("", _) => return either("it is a size"),
+        let ambiguous = |why: &'static str| Err(Misspelling::AmbiguousRate { why, written, prefix: shown.to_owned() });
+        let counts_bits = match (per, base) {
+            _ if says_bits => true,
+            ("", "") if prefix.is_empty() => return ambiguous("it has no unit"),
+            ("", "") => return ambiguous("it may count bytes or bits"),
+            ("", _) => return ambiguous("it is a size"),
             ("ps", "b") => true,
-            ("ps", "") => return either("it may count bytes or bits"),
-            ("ps", "B") if unit.ends_with("PS") => return either("it may count bytes or bits"),
+            ("ps", "") => return ambiguous("it may count bytes or bits"),
+            ("ps", "B") if unit.ends_with("PS") => return ambiguous("it may count bytes or bits"),
             // `Mb/s` is bits. In all-lowercase `mb/s` the case carries no information, so it is read as megabytes.
             (_, "b") if prefix.starts_with(|c: char| c.is_ascii_uppercase()) => true,
             _ => false,
         };
-        let units_per_byte = if is_bits { 8 } else { 1 };
+        let units_per_byte = if counts_bits { 8 } else { 1 };
         match number.times(factor)? / units_per_byte {
             0 => Err(Misspelling::ZeroRate),
             bytes => Ok(bytes),

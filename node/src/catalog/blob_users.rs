@@ -165,17 +165,18 @@ pub(crate) struct OnDisk {
 /// Finds all models in the blob store, registered or not. Reads the first chunk of every blob small enough to be a
 /// manifest.
 pub(crate) fn models_on_disk(blobs: &Blobs) -> Vec<OnDisk> {
-    let could_be = |(id, bytes): &(BlobId, u64)| {
+    let could_be_manifest = |(id, bytes): &(BlobId, u64)| {
         *bytes <= MANIFEST_BYTES_MAX as u64
             && blobs.read_chunk(id, 0).is_ok_and(|first| first.starts_with(MANIFEST_PREFIX))
     };
-    let found: BTreeMap<_, _> = blobs.list().unwrap_or_default().into_iter().filter(could_be).collect();
+    let found: BTreeMap<_, _> = blobs.list().unwrap_or_default().into_iter().filter(could_be_manifest).collect();
     let mut models = BTreeMap::new();
     for (hash, bytes) in found.iter().map(|(blob, bytes)| (ModelId(blob.0), *bytes)) {
         let Some(manifest) = manifest_of(hash, None, blobs, None) else { continue };
         // Models of earlier releases have no source manifest.
         let source = manifest.source().encode().ok().map(|(_, id)| id);
         let id = source.filter(|id| found.contains_key(&BlobId(id.0))).unwrap_or(hash);
+        // A manifest that is not the model's source manifest is an attached one, and takes precedence.
         let attached = (id != hash).then_some(AttachedManifest::new(hash, bytes));
         if attached.is_some() || !models.contains_key(&id) {
             models.insert(id, OnDisk { id, attached, manifest });

@@ -36,7 +36,9 @@ pub fn next_safe_step(
     let is_at_rest = held.all(|(_, replica)| replica.is_settled());
     // Displace only under uniform precision. With mixed precision, dropping replicas would change the next plan.
     let may_displace = is_at_rest && aim.uniform_precision().is_some();
-    if may_displace && plan.replicas != aim.replicas && is_assigned(placed, &plan.replicas) {
+    // The step falls short of the aim, and yet changes nothing.
+    let is_deadlocked = || plan.replicas != aim.replicas && is_assigned(placed, &plan.replicas);
+    if may_displace && is_deadlocked() {
         for (node, waiting) in waiting {
             displace_spares(&mut plan, &aim, placed, experts, node, &waiting);
         }
@@ -121,6 +123,7 @@ fn displace_spares(
     };
     let spares = plan.replicas.iter().filter(|(expert, nodes)| nodes.contains_key(&node) && is_spare(expert, nodes));
     let mut spares = spares.map(|(expert, _)| *expert).collect::<Vec<_>>().into_iter();
+    // `waiting` is in the order of deferral, so the most urgent replicas are last.
     for growth in waiting.iter().rev().take(waiting.len().div_ceil(DISPLACE_ONE_IN)) {
         let fits = |spare: &ExpertId| bytes(spare, plan.replicas[spare][&node]) >= Some(growth.bytes);
         let Some(spare) = spares.find(fits) else { return };
@@ -160,7 +163,7 @@ impl Budget {
     }
 }
 
-/// A new replica or an upgrade that the plan adds to a node.
+/// A new replica or an upgrade that the plan adds to a node. The derived order is the order of deferral.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Growth {
     kind: GrowthKind,

@@ -15,6 +15,7 @@ pub(crate) struct Table<'a> {
     experts: &'a ExpertSizes,
     candidates: BTreeMap<NodeId, Candidate>,
     current: &'a Current,
+    /// Each node's free bytes.
     room: BTreeMap<NodeId, u64>,
     least_bytes: u64,
     replicas: BTreeMap<ExpertId, BTreeMap<NodeId, Precision>>,
@@ -143,6 +144,7 @@ impl<'a> Table<'a> {
         self.replicas.entry(expert).or_default().insert(node, precision);
     }
 
+    /// [`Self::put`] at the node's lowest precision.
     pub fn put_floor(&mut self, expert: ExpertId, node: NodeId) {
         let precision = self.floor(expert, node).expect("the node accepts the expert");
         self.put(expert, node, precision);
@@ -162,6 +164,7 @@ impl<'a> Table<'a> {
         self.all().all(|(expert, node, precision)| self.choices(expert, node).last() == Some(precision))
     }
 
+    /// Removes a replica if it exists, and frees its memory.
     pub fn take(&mut self, expert: ExpertId, node: NodeId) {
         if let Some(precision) = self.replicas.get_mut(&expert).and_then(|nodes| nodes.remove(&node)) {
             *self.room.get_mut(&node).expect("the node is a candidate") += self.bytes(expert, precision);

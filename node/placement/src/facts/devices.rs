@@ -47,17 +47,18 @@ pub(crate) fn devices_of(
     // Space that no stage could fill counts as unlimited, so that its changes do not trigger replanning.
     let is_limit =
         |bytes: &u64| pages || u128::from(bytes.saturating_sub(sizes.disk_fixed_bytes(Precision::Exact))) < memory;
-    let disk = sizes.offered_disk(&Offer { disk_bytes, ..Offer::default() }, false).filter(is_limit);
+    let node_disk_bytes = sizes.offered_disk(&Offer { disk_bytes, ..Offer::default() }, false).filter(is_limit);
     let each = (0..).zip(devices).map(|(index, device)| Device {
         slot: Slot::new(node, index),
         memory_bytes: device.memory_bytes,
         fixed_bytes_max: device.fixed_bytes_max,
-        disk_bytes: disk.map(|bytes| {
+        disk_bytes: node_disk_bytes.map(|bytes| {
             let weights = u128::from(bytes.saturating_sub(sizes.files_bytes()));
             // Without paging, the other devices store no more than fits their memory, so this device may use the rest
             // of the disk for an n-gram table.
             let rest = if pages { 0 } else { weights.saturating_sub(memory - u128::from(device.memory_bytes)) };
-            rest.max(weights * u128::from(device.memory_bytes) / memory.max(1)) as u64
+            let proportional = weights * u128::from(device.memory_bytes) / memory.max(1);
+            rest.max(proportional) as u64
         }),
         pages,
         kv_tokens: stage_offer.kv_tokens_min.map_or(offer.kv_tokens, u64::from) as usize,
@@ -173,6 +174,7 @@ impl PlanFacts {
                     let has_all = offer.has_all_of(model.id);
                     devices.extend(devices_of(&model.sizes, node, offer, stage_offer, has_all, precisions));
                 }
+                // An offer is missing. Wait for it if the member is up or the layout relies on it.
                 (Some(MemberFacts { liveness: Liveness::Up, .. }), _) => return None,
                 _ if has_part(node) => return None,
                 _ => {}
@@ -324,10 +326,11 @@ impl PlanFacts {
         let is_first = device == 0;
         let reported = if is_first { reports.get(&node).and_then(|report| report.speed) } else { None };
         let at_start = if is_first { self.offer(node).and_then(|offer| offer.speed) } else { None };
-        let known = [reported, offered.and_then(|device| device.speed), at_start];
+        let by_precedence = [reported, offered.and_then(|device| device.speed), at_start];
         let measured = |speed| {
             DeviceSpeed::measured(speed, offered.and_then(|device| device.prefill_percent), model.sizes.block_weights())
         };
+        // Memory beyond `fixed_bytes_max` is the host memory to which a GPU offloads experts.
         if let Some(gpu) = offered.filter(|device| device.fixed_bytes_max < device.memory_bytes) {
             if let Some(both) = gpu.offload.filter(|both| both.gpu.is_plausible() && both.host.is_plausible()) {
                 let host =
@@ -339,7 +342,11 @@ impl PlanFacts {
                 return measured(alone).offloading_to(DeviceSpeed::assumed(None));
             }
         }
-        known.into_iter().flatten().find(|speed| speed.is_plausible()).map_or(DeviceSpeed::assumed(None), measured)
+        by_precedence
+            .into_iter()
+            .flatten()
+            .find(|speed| speed.is_plausible())
+            .map_or(DeviceSpeed::assumed(None), measured)
     }
 
     /// Whether a placement exists that covers every expert on live nodes and fits alongside the whole trunks.
@@ -353,9 +360,9 @@ impl PlanFacts {
         let without_share = self.without_share();
         let members = self.members.iter().filter(|(node, _)| !without_share.contains(node));
         let mut offers = members.filter_map(|(node, member)| Some((node, member.offer.as_deref()?)));
-        let down = &self.down() | &without_share;
-        let covers_experts = placed.replicas.values().all(|hosts| hosts.keys().any(|node| !down.contains(node)));
-        let has_live_trunk = offers.clone().any(|(node, offer)| offer.trunk.is_some() && !down.contains(node));
+        let unusable = &self.down() | &without_share;
+        let covers_experts = placed.replicas.values().all(|hosts| hosts.keys().any(|node| !unusable.contains(node)));
+        let has_live_trunk = offers.clone().any(|(node, offer)| offer.trunk.is_some() && !unusable.contains(node));
         covers_experts && has_live_trunk && offers.all(fits)
     }
 
@@ -403,14 +410,14 @@ fn trunk_max(
         !deployment.is_staged()
             && facts.state.placement_of(model.id).is_some_and(|placed| placed.trunk_ready.contains(node))
     };
-    let whole = present().filter(is_whole).filter_map(|node| facts.offer(*node)?.trunk).max();
+    let unstaged_trunk = present().filter(is_whole).filter_map(|node| facts.offer(*node)?.trunk).max();
     let best = |layer: u16| {
         let running = deployment.running.iter().filter(|(_, running)| running.stage.layers.contains(&layer));
         let loaded =
             running.filter(|(slot, _)| !gone.contains(&slot.node)).map(|(_, running)| running.stage.trunk).max();
         let assigned = deployment.stages.values().filter(|stage| stage.layers.contains(&layer));
         let stored = best_trunk(model.id, &model.manifest, spec, &(layer.into()..usize::from(layer) + 1), &listed);
-        loaded.max(stored).or_else(|| assigned.map(|stage| stage.trunk).min()).or(whole)
+        loaded.max(stored).or_else(|| assigned.map(|stage| stage.trunk).min()).or(unstaged_trunk)
     };
     (0..layers as u16).map(|layer| best(layer).unwrap_or(Precision::Exact)).collect()
 }

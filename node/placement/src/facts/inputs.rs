@@ -203,7 +203,7 @@ impl PlanFacts {
         if staying.iter().any(|(_, facts)| is_complete(facts)) {
             return model.sizes.experts().clone();
         }
-        let from = |members: &[(&NodeId, &MemberFacts)]| {
+        let obtainable_from = |members: &[(&NodeId, &MemberFacts)]| {
             let holders: Vec<_> = members.iter().map(|(_, facts)| facts.offer.as_ref()?.holds.as_ref()).collect();
             let nodes: BTreeSet<_> = members.iter().map(|(node, _)| **node).collect();
             let serves = |expert| {
@@ -214,13 +214,14 @@ impl PlanFacts {
         };
         // `obtainable` returns every precision for an expert that no staying member has. Use the leaving members' lists
         // for those.
-        let mut experts = from(&staying);
-        let from_all = from(&all);
+        let mut experts = obtainable_from(&staying);
+        let from_all = obtainable_from(&all);
         for (expert, bytes) in &mut experts {
             let every_precision =
                 SizeByPrecision::in_manifest(&model.manifest.experts[expert], Nesting::of(&model.manifest));
             if *bytes == every_precision {
-                // `model.sizes` also includes slices that are not attached yet.
+                // If the leaving members do not restrict it either, take `model.sizes`, which also includes slices
+                // that are not attached yet.
                 *bytes = if from_all[expert] == *bytes { model.sizes.experts()[expert] } else { from_all[expert] };
             }
         }
@@ -246,10 +247,14 @@ impl PlanFacts {
     pub fn can_hold(&self, precisions: Bounds) -> Result<(), Unplaceable> {
         let placed = self.with_trunks_down_to(precisions.lowest()).could_place(&self.down(), precisions);
         let rungs = self.state.default_record().details.rungs();
-        let named = match [precisions.lowest(), precisions.highest()].map(|slot| rungs.name(slot)) {
-            _ if rungs.is_empty() => precisions.to_string(),
-            [lowest, highest] if lowest == highest => lowest.to_owned(),
-            both => both.join(".."),
+        let lowest = rungs.name(precisions.lowest());
+        let highest = rungs.name(precisions.highest());
+        let named = if rungs.is_empty() {
+            precisions.to_string()
+        } else if lowest == highest {
+            lowest.to_owned()
+        } else {
+            format!("{lowest}..{highest}")
         };
         placed.map_err(|why| why.prefixed(&format!("at {named}")))
     }
@@ -270,6 +275,7 @@ impl PlanFacts {
                 Err(why) if candidates.is_empty() => {
                     return Err(Unplaceable::Short(self.explain(model, why.to_string())));
                 }
+                // Without a chain of stages, the expert planner has the last word.
                 _ => {}
             }
         } else if self.has_stages() && candidates.is_empty() {

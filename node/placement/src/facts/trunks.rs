@@ -46,9 +46,10 @@ impl Choices {
         nodes: usize,
         wanted: Bounds,
     ) -> Self {
-        let share = sizes.experts_bytes(Precision::Q4) / nodes.max(1) as u64;
+        let expert_share_bytes = sizes.experts_bytes(Precision::Q4) / nodes.max(1) as u64;
         let fits = |trunk: &Precision| {
-            let on_disk = sizes.disk_fixed_bytes(*trunk) + sizes.largest_expert_bytes(Precision::Exact) + share;
+            let on_disk =
+                sizes.disk_fixed_bytes(*trunk) + sizes.largest_expert_bytes(Precision::Exact) + expert_share_bytes;
             trunk_fits(sizes, limits, limits.kv_tokens, *trunk)
                 && disk_bytes.is_none_or(|disk_bytes| on_disk <= disk_bytes)
         };
@@ -80,6 +81,7 @@ pub(crate) fn choose(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices])
     nodes.iter().zip(chosen).map(|(node, index)| node.trunks[index].precision).collect()
 }
 
+/// The chosen trunk of each node, as an index into its `trunks`. Index 0 is the lowest precision.
 fn choose_indices(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) -> Vec<usize> {
     let highest: Vec<usize> = nodes.iter().map(|node| node.trunks.len() - 1).collect();
     if holds_exactly(sizes, nodes, &highest) {
@@ -97,10 +99,11 @@ fn choose_indices(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) ->
             }
             let mut raised = chosen.clone();
             raised[index] = next;
-            let Some(before) = upgrades.spare(nodes, &chosen) else { continue };
-            let Some(after) = upgrades.spare(nodes, &raised) else { continue };
+            let Some(spare_before) = upgrades.spare(nodes, &chosen) else { continue };
+            let Some(spare_after) = upgrades.spare(nodes, &raised) else { continue };
             let saved = trunk_loss[node.trunks[chosen[index]].precision as usize] - trunk_loss[to as usize];
-            if saved >= upgrades.displaced(after, before.saturating_sub(after)) {
+            let forgone = upgrades.displaced(spare_after, spare_before.saturating_sub(spare_after));
+            if saved >= forgone {
                 chosen = raised;
             }
         }
@@ -143,6 +146,7 @@ fn holds_exactly(sizes: &ModelSizes, nodes: &[Choices], chosen: &[usize]) -> boo
 
 /// Models how the planner spends memory beyond one replica of each expert at the lowest precision.
 struct ExpertUpgrades {
+    /// Bytes of all experts, and of the largest one, at the lowest precision that any node accepts.
     floor_bytes: u64,
     largest_bytes: u64,
     exchange_bytes: u64,

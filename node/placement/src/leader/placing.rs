@@ -75,9 +75,10 @@ impl Leader {
         }
         report.awaited.clone_from(&inputs.awaited);
         let PlanInputs { goal: Goal { experts, candidates, .. }, placement: placed, .. } = &inputs;
-        let was_accepted = |step: &Assignment| placed.as_ref().is_some_and(|placed| is_assigned(placed, step));
+        let matches_placement = |step: &Assignment| placed.as_ref().is_some_and(|placed| is_assigned(placed, step));
+        // If the log has accepted the last proposed step, it also has that step's move records.
         if let Some(target) = &mut self.target
-            && self.proposed.as_ref().is_some_and(was_accepted)
+            && self.proposed.as_ref().is_some_and(matches_placement)
         {
             target.unrecorded = None;
         }
@@ -99,7 +100,7 @@ impl Leader {
         };
         let hosts_of = |expert| wanted.replicas.get(expert).cloned().unwrap_or_default();
         let replicas: Assignment = experts.keys().map(|expert| (*expert, hosts_of(expert))).collect();
-        let is_placed = was_accepted(&replicas);
+        let is_placed = matches_placement(&replicas);
         // If only paging changes, propose the same replicas once more to record the cause.
         if is_placed && moves.iter().all(|record| record.paged_bytes == 0) {
             self.settled = Some(inputs);
@@ -180,7 +181,8 @@ impl Leader {
         Some(planned)
     }
 
-    /// The target for these inputs, reusing the previous one if they have not changed.
+    /// The target for these inputs, reusing the previous one if they have not changed. `None` if the model is not
+    /// registered, and an error if it does not fit.
     fn retarget(
         &mut self,
         previous: Option<Target>,
@@ -194,6 +196,7 @@ impl Leader {
         // Traffic may change during a rollout. Finish the plan before reacting to it.
         let is_current =
             |target: &&Target| target.goal == *goal && (target.reports == *reports || !is_reached(&target.plan));
+        // The previous target, if its full-budget plan still holds. Only the outside load may differ.
         let unchanged = previous.as_ref().filter(is_current);
         if unchanged.is_some_and(|target| target.loads == *loads) {
             return previous.map(Ok);
@@ -258,6 +261,7 @@ impl Leader {
         }
         let reports = unchanged.map_or(reports, |target| &target.reports).clone();
         let follows_load = plan != full || (was_displaced && unchanged.is_some());
+        // The move records start from the last plan that the log has recorded.
         let unrecorded = match previous.filter(|target| target.goal.model == goal.model) {
             Some(target) if target.plan == plan => target.unrecorded,
             Some(Target { unrecorded: Some(change), .. }) => Some(TargetChange { reason, from: change.from }),

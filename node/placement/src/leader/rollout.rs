@@ -180,8 +180,9 @@ impl Rollout {
         let prepare = |layout| Some(Update::Prepare { model: model.id, layout });
         if let Some(FailedDownload { why, .. }) = &self.failed {
             let update = if deployment.pending.is_some() { prepare(None) } else { None };
-            let is_whole = update.is_none() && !deployment.is_staged();
-            return Some(if is_whole {
+            // Until the retry, withdraw the layout. After that, a mesh without stages goes back to the expert planner.
+            let stays_unstaged = update.is_none() && !deployment.is_staged();
+            return Some(if stays_unstaged {
                 RolloutStep::Experts
             } else {
                 Action { update, problem: Some(why.clone()), ..Action::default() }.into()
@@ -202,8 +203,9 @@ impl Rollout {
         }
         self.waiting.take_if(|(revision, _)| *revision != pending.revision);
         let (_, since) = *self.waiting.get_or_insert((pending.revision, now));
-        let bytes = missing.iter().map(|&node| plan.experts.bytes_on(model.sizes.experts(), node)).max().unwrap_or(0);
-        let download_bytes = bytes + model.sizes.stored_trunk_bytes(Precision::Exact);
+        let expert_bytes =
+            missing.iter().map(|&node| plan.experts.bytes_on(model.sizes.experts(), node)).max().unwrap_or(0);
+        let download_bytes = expert_bytes + model.sizes.stored_trunk_bytes(Precision::Exact);
         let wait = FETCH_WAIT + Duration::from_secs(download_bytes / FETCH_BYTES_S_MIN);
         if now < since + wait {
             return Some(Action::default().into());
@@ -245,7 +247,7 @@ impl Rollout {
         reason: &Reason,
     ) -> Action {
         let is_placed = is_assigned(placed, &next.replicas);
-        let (is_recorded, paged_bytes) = match &self.recorded {
+        let (is_recorded, paged_before) = match &self.recorded {
             // A first step that the log has not accepted is proposed again with its records.
             Some(recorded) => {
                 let is_accepted = is_placed || recorded.first_step != next.replicas;
@@ -253,7 +255,7 @@ impl Rollout {
             }
             None => (false, if is_placed { plan.experts.paged_bytes.clone() } else { BTreeMap::new() }),
         };
-        let before = Plan { paged_bytes, ..as_plan(Some(placed)) };
+        let before = Plan { paged_bytes: paged_before, ..as_plan(Some(placed)) };
         let moves = if is_recorded { Vec::new() } else { reason.moves(&before, &plan.experts) };
         if !is_recorded {
             self.recorded = Some(Recorded { plan: plan.experts.clone(), first_step: next.replicas.clone() });
@@ -279,7 +281,8 @@ fn interrupts(facts: &PlanFacts, deployment: &Deployment, placed: &Placement, st
             || placed.of(node).any(|(_, replica)| replica.ready.is_some())
     };
     let restarts = |node| {
-        deployment.stages.is_empty() != stages.is_empty() || ranges(&deployment.stages, node) != ranges(stages, node)
+        let changes_mode = deployment.stages.is_empty() != stages.is_empty();
+        changes_mode || ranges(&deployment.stages, node) != ranges(stages, node)
     };
     let down = facts.down();
     facts.state.members.keys().any(|&node| !down.contains(&node) && restarts(node) && serves(node))

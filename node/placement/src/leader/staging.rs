@@ -85,7 +85,7 @@ pub(super) enum Aim {
 /// The present conditions for measurements alone to move layers.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Hysteresis {
-    /// The required speedup.
+    /// The required speedup. It is infinite while layers are held after a move.
     gain_min: f64,
     /// The time of the latest timings, once all stages have had time to advertise theirs.
     timed_at: Option<Instant>,
@@ -189,7 +189,8 @@ impl Staging {
             return self.rollout.step(facts, model, &Aim::Experts, &Reason::Mesh(Cause::Setting), now);
         }
         if self.deployed.as_ref().is_none_or(|(stages, _)| *stages != deployment.stages) {
-            self.may_have_restarted = self.deployed.is_none();
+            let predates_leader = self.deployed.is_none();
+            self.may_have_restarted = predates_leader;
             self.deployed = Some((deployment.stages.clone(), now));
         }
         self.may_have_restarted |= facts.down().into_iter().any(|node| deployment.stages_of(node).next().is_some());
@@ -228,12 +229,12 @@ impl Staging {
             None => self.was_forbidden.then_some(Reason::Mesh(Cause::Setting)),
         };
         // Measurements change constantly, so a rollout finishes before they are considered again.
-        let holds = |target: &LayoutTarget| {
+        let is_current = |target: &LayoutTarget| {
             let pending = deployment.pending.as_ref().map(|pending| &pending.layout.stages);
             let is_under_way = matches!(&target.aim, Aim::Layout { plan, .. } if pending == Some(&plan.stages));
             target.goal == goal && (target.seen == seen || is_under_way)
         };
-        if !self.target.as_ref().is_some_and(holds) {
+        if !self.target.as_ref().is_some_and(is_current) {
             // Wait: within seconds, a node that has just gone down either returns or counts as absent.
             if !goal.nodes().is_disjoint(&facts.down()) {
                 return RolloutStep::Wait;
@@ -243,7 +244,8 @@ impl Staging {
             let Trigger { is_by_speed, is_urgent } = self.trigger(&goal, change.is_some(), &facts.state);
             input.gain_min = if is_urgent { GAIN_MIN } else { hysteresis.gain_min };
             let is_calm = hysteresis.gain_min.is_finite() && goal.pressure.busy.is_empty();
-            if is_calm && hysteresis.timed_at.is_some() && self.recuts < RECUTS_MAX {
+            let may_recut = is_calm && hysteresis.timed_at.is_some() && self.recuts < RECUTS_MAX;
+            if may_recut {
                 input.timed = self.times.value.keys().copied().collect();
             }
             // A new leader cannot tell whether budgets have changed, so it may still move layers for precision.
@@ -255,6 +257,7 @@ impl Staging {
             let reshuffle_gain = self.reshuffle_gain(model, &deployment.stages, hysteresis);
             let only_reshuffles = decision.as_ref().is_ok_and(|decision| is_reshuffle(&deployment.stages, decision));
             let has_same_constraints = self.target.as_ref().is_some_and(|target| target.goal.has_constraints_of(&goal));
+            // A mere reshuffle may need a higher gain than the one just applied. If so, decide again with that gain.
             if reshuffle_gain > input.gain_min && only_reshuffles && has_same_constraints {
                 input.gain_min = reshuffle_gain;
                 decision = input.decide_under(&goal.pressure);
@@ -265,7 +268,8 @@ impl Staging {
                 self.moved.push(now);
             }
             if moves_layers {
-                self.recuts = if change.is_some() { 0 } else { self.recuts + usize::from(!input.timed.is_empty()) };
+                let is_recut = !input.timed.is_empty();
+                self.recuts = if change.is_some() { 0 } else { self.recuts + usize::from(is_recut) };
             }
             self.is_displaced = goal.pressure != Pressure::default() && (self.is_displaced || moves_layers);
             let has_homes = input.devices.iter().any(|device| device.whole_trunk.is_some());
@@ -300,6 +304,7 @@ impl Staging {
     fn trigger(&self, goal: &LayoutGoal, has_changed: bool, state: &MeshState) -> Trigger {
         let Some(target) = &self.target else { return Trigger { is_by_speed: false, is_urgent: has_changed } };
         let under_new_load = LayoutGoal { pressure: goal.pressure.clone(), ..target.goal.clone() };
+        // The load is the only cause if the old goal under the new load does not differ from the new goal.
         let is_by_load = has_changed && under_new_load.change_to(goal, state).is_none();
         // CPU load counts as a measurement.
         let is_by_cpu_load = is_by_load && target.goal.pressure.memory_bytes == goal.pressure.memory_bytes;
@@ -384,7 +389,8 @@ impl Staging {
         let timed_at = self.times.changed_at.filter(|at| now >= *at + TIMES_WAIT);
         let depth = facts.depth();
         self.depth.set(depth, now);
-        let is_steady = timed_at == self.times.changed_at
+        let are_times_complete = timed_at == self.times.changed_at;
+        let is_steady = are_times_complete
             && self.depth.changed_at.is_none_or(|since| now >= since + STEADY_FOR)
             && self.speeds.values().all(|(_, since)| now >= *since + STEADY_FOR);
         self.moved.retain(|at| now < *at + HOUR);

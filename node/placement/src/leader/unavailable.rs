@@ -69,6 +69,7 @@ pub fn unavailable(facts: &PlanFacts, down_since: &Since, now: Instant) -> Unava
     };
     let mut unavailable = down_since.unavailable_if(holds, now);
     let stopped = &(&facts.stopped & &down) - &facts.incompatible;
+    // Members that have announced their shutdown are given up at once, if replacing them needs no download.
     if !stopped.is_subset(&unavailable.gone) && can_replace_from_disk(facts) {
         unavailable.waited_for.retain(|node| !stopped.contains(node));
         unavailable.gone.extend(stopped);
@@ -95,6 +96,7 @@ fn can_replace_from_disk(facts: &PlanFacts) -> bool {
     let disks = Disks { model: model.id, manifest: &model.manifest, has_origin: registered.source.is_some(), offers };
     let hosts = live.filter(|(node, member)| !member.leaving && !without_share.contains(node));
     let hosts = hosts.map(|(node, _)| shrunk.offer(*node)).filter(|offer| offer.is_none_or(|offer| !offer.store_only));
+    // The fraction of the model that a host's memory holds. A host that pages needs no memory for experts.
     let fraction_held = |offer: &Offer| {
         let lowest =
             sizes.expert_bounds(offer.accepts, facts.state.precision().bounds).unwrap_or(offer.accepts).lowest();
@@ -146,6 +148,7 @@ impl ExpertCapacity {
         let size = |expert: ExpertId, precision| {
             experts.get(&expert).and_then(|choices| choices.bytes(precision)).unwrap_or(0)
         };
+        // A replica whose precision is changing counts at the higher of the two.
         let given = placed.of(candidate.node).map(|(expert, replica)| {
             size(expert, replica.ready.map_or(replica.precision, |ready| ready.max(replica.precision)))
         });

@@ -76,13 +76,13 @@ fn raise(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<(Vec<Level>, Packing)
     let mut open: Vec<usize> = (0..tenants.len()).collect();
     loop {
         open.retain(|&index| levels[index] < BEST);
-        let price = |&index: &usize| {
+        let bytes_per_demand = |&index: &usize| {
             let bytes_at = |level| tenants[index].needs.memory_bytes(level).unwrap_or(0);
             let now = bytes_at(levels[index]);
             let next = bytes_at(levels[index] + 1);
             next.saturating_sub(now) / tenants[index].weight
         };
-        let Some(cheapest) = open.iter().copied().min_by_key(price) else { return Some((levels, packing)) };
+        let Some(cheapest) = open.iter().copied().min_by_key(bytes_per_demand) else { return Some((levels, packing)) };
         let mut higher = levels.clone();
         higher[cheapest] += 1;
         match at(higher) {
@@ -120,6 +120,7 @@ struct Division<'a> {
     tenants: &'a [&'a Tenant<'a>],
     levels: Vec<Level>,
     rooms: &'a Rooms,
+    /// The tenants' indices, the highest demand first.
     by_weight: Vec<usize>,
     packing: Packing,
 }
@@ -145,6 +146,7 @@ impl Division<'_> {
                 let wanted = if tenant.shares.is_none() && tenant.is_staged { placed } else { tenant.used(node) };
                 let share = self.share(index, node);
                 let free = self.free(node).memory_bytes;
+                // An existing share grows as far as it can. A new one is granted only in full.
                 if share > 0 || wanted <= free {
                     self.grant(index, node, wanted.saturating_sub(share).min(free));
                 }
@@ -183,6 +185,7 @@ impl Division<'_> {
     fn distribute_remainder(&mut self) {
         let tenants = self.tenants;
         let all = self.by_weight.clone();
+        // A model spans several nodes if none of them has a complete copy.
         let spans = |index: &usize| tenants[*index].quality(&self.packing.shares[*index], self.rooms).copies == 0;
         let spanning: Vec<usize> =
             all.iter().copied().filter(spans).filter(|&index| tenants[index].copies > 1).collect();
@@ -200,12 +203,12 @@ impl Division<'_> {
 
     /// Divides the free memory of `node` among tenants in proportion to their weights, up to `most` bytes each.
     fn split(&mut self, node: NodeId, weights: &[(usize, u128)], most: impl Fn(usize) -> u64) {
-        let mut rest: f64 = weights.iter().map(|(_, weight)| *weight as f64).sum();
+        let mut weight_left: f64 = weights.iter().map(|(_, weight)| *weight as f64).sum();
         for &(index, weight) in weights.iter().filter(|(_, weight)| *weight > 0) {
             let free = self.free(node).memory_bytes;
-            let part = (free as f64 * (weight as f64 / rest)) as u64;
+            let part = (free as f64 * (weight as f64 / weight_left)) as u64;
             self.grant(index, node, part.min(free).min(most(index)));
-            rest -= weight as f64;
+            weight_left -= weight as f64;
         }
     }
 

@@ -190,6 +190,7 @@ impl ResidencyFacts {
     pub(super) fn needs(&self, model: ModelId, rooms: &Rooms, precisions: Option<Bounds>) -> Option<Needs<'_>> {
         let sizes = self.sizes.get(&model)?;
         let settings = &self.state.record(model).precision;
+        // Explicit `precisions` replace both the model's bounds and its frozen precisions.
         let frozen = settings.frozen.as_ref().filter(|_| precisions.is_none());
         let precisions = precisions.unwrap_or(settings.bounds);
         let experts = frozen::restrict(sizes.experts().clone(), frozen, precisions);
@@ -252,11 +253,13 @@ fn placed(
         });
         let bytes = match stages.max() {
             Some(bytes) => bytes,
+            // A dense model without stages has no replicas to go by, so count a copy at the best level that fits.
             None if sizes.is_dense() && !deployment.is_staged() => {
                 (FLOOR..=BEST).rev().find_map(|level| needs.share_alone(node, room, level))?
             }
             None if held.is_empty() => return None,
             None => {
+                // In a staged mesh the node is a helper, which holds experts but no trunk.
                 let layers = if deployment.is_staged() { 0..0 } else { needs.all() };
                 needs.share_for(node, &layers, needs.trunk(node, level), all_bytes, level)
             }

@@ -76,7 +76,7 @@ impl Prospects {
             if host == Some(facts.node) {
                 all.guests.extend(unable.into_iter().map(|guest| (id, guest)));
             }
-            let own = all.demand(facts, id);
+            let with_guests = all.demand(facts, id);
             let prospect = Prospect {
                 is_servable,
                 has_host: !is_servable && host.is_some(),
@@ -85,8 +85,8 @@ impl Prospects {
                 is_wanted: record.resident.is_some() || matches!(record.wish, Some(Wish::Load | Wish::Added)),
                 is_loading: facts.live().any(|(node, _)| is_loading(id, node)),
                 needs_peers: needs_peers(facts, agreed, id),
-                waited: (own.waiting > 0).then(|| Duration::from_millis(own.waited_ms)),
-                is_running: own.running > 0,
+                waited: (with_guests.waiting > 0).then(|| Duration::from_millis(with_guests.waited_ms)),
+                is_running: with_guests.running > 0,
             };
             all.models.insert(id, prospect);
         }
@@ -156,7 +156,9 @@ impl Prospects {
             return !needs_peers || servable.any(|it| it.waited.is_some() || it.is_running);
         }
         let is_stuck = |it: &Prospect| match (it.cover, it.waited) {
+            // A request waits for a model that the live nodes do not serve.
             (Cover::Missing, Some(_)) => true,
+            // No request waits, so give the quorum time to return.
             (Cover::Missing, None) => lost_for >= COVER_AFTER && (it.is_running || (it.is_wanted && !is_sharing)),
             // The log's reports may be outdated, for example after a restart with a smaller budget.
             (_, waited) => waited >= Some(COVER_AFTER) && !it.is_loading,
@@ -234,11 +236,11 @@ fn serves(facts: &ResidencyFacts, agreed: &MeshState, id: ModelId, out: impl Fn(
 fn cover(facts: &ResidencyFacts, agreed: &MeshState, id: ModelId, is_loading: impl Fn(NodeId) -> bool) -> Cover {
     // A live peer may have dropped its part in its own fork.
     let load = agreed.resident(id).map(|resident| resident.load);
-    let hosts =
+    let runs_its_part =
         |peer: NodeId| facts.demand(id).any(|(node, it)| node == peer && (it.ready == load || is_loading(node)));
     if serves(facts, agreed, id, |node| *node != facts.node) {
         Cover::Own
-    } else if serves(facts, agreed, id, |node| *node != facts.node && !hosts(*node)) {
+    } else if serves(facts, agreed, id, |node| *node != facts.node && !runs_its_part(*node)) {
         Cover::Peers
     } else {
         Cover::Missing

@@ -92,7 +92,8 @@ pub(super) struct Host {
 }
 
 impl Host {
-    /// The model's disk quota: the free space in `room` plus the space that the model already uses.
+    /// The model's disk quota: the free space in `room` plus the space that the model already uses. That addition
+    /// stops at the node's own quota.
     fn disk_bytes(&self, room: Room) -> Option<u64> {
         let room_bytes = room.disk_bytes?;
         let bytes = room_bytes.saturating_add(self.disk_kept_bytes).saturating_add(self.disk_used_bytes);
@@ -400,6 +401,7 @@ impl<'a> Needs<'a> {
         let may_be_whole = self.split != Split::Layers
             || self.layers.count() < 2
             || nodes.iter().filter(|device| self.can_take_part(device)).count() < 2;
+        // Pooling means that each node holds the whole trunk and a part of the experts.
         let may_pool = self.split == Split::Experts || (self.split == Split::Auto && [FLOOR, BEST].contains(&level));
         if may_be_whole && nodes.iter().any(|device| self.fits(device, &self.all(), level)) {
             return true;
@@ -422,17 +424,18 @@ impl<'a> Needs<'a> {
         let fixed_bytes_max = fixed_budget.checked_sub(scratch_bytes)?;
         let offloaded = match limits.offload_bytes {
             Some(bytes) if bytes >= self.offload_bytes_min => bytes - self.offload_fixed_bytes,
+            // Offload memory below the useful minimum rules out a node with a disk quota. Other nodes do without it.
             Some(_) if limits.disk_bytes.is_some() => return None,
             _ => 0,
         };
-        let weights = |bytes: u64| {
+        let room_for_weights = |bytes: u64| {
             let left = bytes.saturating_sub(self.sizes.files_bytes() + self.largest_bytes);
             self.sizes.assignable_bytes(left, self.fallback_bytes)
         };
         let space = self.space_bytes(node, room).map(|bytes| bytes.saturating_add(self.largest_bytes));
         let quota = sized.host.disk_bytes(room).filter(|_| !is_complete);
         let disk_limit = quota.into_iter().chain(space).min();
-        let disk_bytes = disk_limit.map_or(u64::MAX, weights) / budget.device_count() as u64;
+        let disk_bytes = disk_limit.map_or(u64::MAX, room_for_weights) / budget.device_count() as u64;
         Some(DeviceShare { sized, memory_bytes: fixed_bytes_max + offloaded, fixed_bytes_max, disk_bytes })
     }
 
@@ -489,8 +492,9 @@ impl<'a> Needs<'a> {
         let count = self.layers.count();
         let mut ranked: Vec<(usize, DeviceShare<'d>)> = Vec::new();
         for device in nodes {
-            let from = |start: usize| self.reach(device, start, count, level) - start;
-            let capacity = from(0).max(from(1.min(count))).max(from(count / 2));
+            let layers_from = |start: usize| self.reach(device, start, count, level) - start;
+            // Layers differ in size, so sample three starts: the first layer, the one after it, and the middle one.
+            let capacity = layers_from(0).max(layers_from(1.min(count))).max(layers_from(count / 2));
             ranked.extend(std::iter::repeat_n((capacity, *device), device.sized.host.budget.device_count()));
         }
         ranked.sort_by_key(|(capacity, device)| Reverse((*capacity, device.memory_bytes)));
@@ -528,13 +532,14 @@ impl<'a> Needs<'a> {
 
     /// Whether nodes that each hold the whole trunk have room for every expert between them.
     fn holds_experts(&self, nodes: &[DeviceShare<'_>], level: Level) -> bool {
-        let held = |device: &DeviceShare<'_>| {
+        let experts_held = |device: &DeviceShare<'_>| {
+            // An empty range has no experts, so this is the exchange headroom alone.
             let reserve = self.expert_bytes(device.sized, &(0..0), level)?;
             let room = self.expert_room(device, &self.all(), level)?.checked_sub(reserve)?;
             room.checked_div(device.sized.largest_bytes[LEVELS[level].experts as usize])
         };
         !self.experts.is_empty()
-            && nodes.iter().filter_map(held).fold(0, u64::saturating_add) >= self.experts.len() as u64
+            && nodes.iter().filter_map(experts_held).fold(0, u64::saturating_add) >= self.experts.len() as u64
     }
 }
 

@@ -86,13 +86,15 @@ impl Packing {
         }
         let Some(free) = self.free.get_mut(&node) else { return };
         let share = self.shares[index].entry(node).or_default();
+        // The disk that is set aside grows with the share, until it covers all the blobs.
         let blobs = needs.disk_bytes(node, level);
-        let more = (*share + bytes).min(blobs) - (*share).min(blobs);
+        let more_disk_bytes = (*share + bytes).min(blobs) - (*share).min(blobs);
         *share += bytes;
         free.memory_bytes -= bytes;
-        free.disk_bytes = free.disk_bytes.map(|disk| disk.saturating_sub(more));
+        free.disk_bytes = free.disk_bytes.map(|disk| disk.saturating_sub(more_disk_bytes));
     }
 
+    /// The number of tenants that span several nodes.
     fn spanning(&self) -> usize {
         self.shares.iter().filter(|shares| shares.len() > 1).count()
     }
@@ -129,6 +131,7 @@ pub(super) fn pack(tenants: &[&Tenant<'_>], levels: &[Level], rooms: &Rooms) -> 
     best
 }
 
+/// Packs the tenants whose indices are in `sequence`, in that order. `is_tight` selects [`Order::BestFit`].
 fn pack_in(
     tenants: &[&Tenant<'_>],
     levels: &[Level],
@@ -145,6 +148,7 @@ fn pack_in(
     for &index in sequence {
         let tenant = tenants[index];
         let level = levels[index];
+        // Each node that holds the tenant alone, with the share that this takes and the node's free memory.
         let fitting = packing
             .free
             .iter()

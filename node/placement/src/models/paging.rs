@@ -32,7 +32,13 @@ pub struct PagingForecast {
 
 impl fmt::Display for PagingForecast {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let decimals = if self.tokens_s < 1.0 { 2 } else { usize::from(self.tokens_s < 10.0) };
+        let decimals: usize = if self.tokens_s < 1.0 {
+            2
+        } else if self.tokens_s < 10.0 {
+            1
+        } else {
+            0
+        };
         let missing = Rounded::Up(self.missing_bytes);
         write!(f, "expect about {:.decimals$} tokens/s; {missing} more memory would end the paging", self.tokens_s)
     }
@@ -98,7 +104,8 @@ impl ResidencyFacts {
             return BTreeSet::new();
         }
         let Some(needs) = self.needs(model, &rooms, None) else { return BTreeSet::new() };
-        // If the absent members had no part, the others already have all that they page.
+        // A node that already pages needs no download if the model is served without the absent members.
+        // `is_served_without` excludes every down member, so it is enough to pass the first.
         let keeps_paging = |node: NodeId| {
             self.nodes[&node].offers.get(&model).is_some_and(|offer| offer.disk_bytes == Some(AUTO_DISK_BYTES))
                 && self.down().first().is_some_and(|absent| self.is_served_without(model, *absent))

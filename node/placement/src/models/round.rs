@@ -29,6 +29,7 @@ const COPY_AFTER: Duration = Duration::from_secs(10);
 /// gain is `TRADE_GAIN` times the loss.
 const TRADE_AFTER: Duration = Duration::from_secs(60);
 const TRADE_GAIN: u64 = 2;
+/// The cap on a model's weight, which is its request count rounded up to a power of two.
 const WEIGHT_MAX: u64 = 64;
 /// The interval at which time-based rules are evaluated.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -122,10 +123,12 @@ impl<'a> Round<'a> {
         }
         let may_change = !self.tenants.is_empty()
             || self.residency.values().any(|resident| resident.shares.is_some() || resident.drain.is_some());
-        self.again_in = (is_contested || (may_change && self.missing.is_expected)).then_some(PERIOD);
+        let awaits_member = may_change && self.missing.is_expected;
+        self.again_in = (is_contested || awaits_member).then_some(PERIOD);
         self.follow_operators();
         if self.change == unchanged {
             if self.missing.is_unsure {
+                // A member's absence may be a false alarm. Decide nothing yet, and shorten the timer if there is one.
                 self.again_in = self.again_in.and(Some(BUSY_GAP));
             } else {
                 // The first of these steps that applies ends the round.
@@ -199,7 +202,8 @@ impl<'a> Round<'a> {
     /// Frees memory for the first model in `wanted` that can be loaded. A later model is loaded ahead of it only if
     /// that needs no eviction. Returns whether any can be loaded.
     fn load(&mut self, wanted: &[ModelId]) -> bool {
-        let mut next = None;
+        // The first model that has to wait for evictions, with its victims.
+        let mut blocked = None;
         for &id in wanted {
             if !self.knows(self.residency.keys().chain([&id])) {
                 continue;
@@ -208,11 +212,12 @@ impl<'a> Round<'a> {
             let victims =
                 if is_stranded { None } else { self.victims(Some(id)).or_else(|| self.victims_without_demand(id)) };
             match victims {
-                Some(victims) if victims.is_empty() || (next.is_none() && self.are_drained(&victims)) => {
+                Some(victims) if victims.is_empty() || (blocked.is_none() && self.are_drained(&victims)) => {
                     self.switch(&victims, Some(id));
                     return true;
                 }
-                Some(victims) => next = next.or(Some((id, victims))),
+                Some(victims) => blocked = blocked.or(Some((id, victims))),
+                // A returning member may make it fit. Without a wish, there is nothing to dismiss.
                 None if self.missing.is_expected || self.facts.state.record(id).wish.is_none() => {}
                 None => {
                     self.change.dismiss.insert(id);
@@ -221,7 +226,7 @@ impl<'a> Round<'a> {
                 }
             }
         }
-        let Some((id, victims)) = next else { return false };
+        let Some((id, victims)) = blocked else { return false };
         self.drain(&victims, &format!("to make room for {}", self.facts.name(id)));
         true
     }
@@ -230,7 +235,7 @@ impl<'a> Round<'a> {
     /// request. Returns whether it did either.
     fn add(&mut self, added: &[ModelId]) -> bool {
         let Some(&id) = added.iter().find(|id| self.may_add(**id)) else { return false };
-        let keeps_all = |(other, shares): (&ModelId, &Shares)| {
+        let loses_nothing = |(other, shares): (&ModelId, &Shares)| {
             let tenant = &self.tenants[other];
             let keeps = |(&node, &before): (&NodeId, &u64)| {
                 let useful = before.min(tenant.used(node) + tenant.needs.kv_growth_bytes(node));
@@ -240,7 +245,7 @@ impl<'a> Round<'a> {
                 before.iter().all(keeps) && self.level(*other, shares) >= self.level(*other, before)
             })
         };
-        if self.divide(&self.with(&[], Some(id))).is_some_and(|division| division.iter().all(keeps_all)) {
+        if self.divide(&self.with(&[], Some(id))).is_some_and(|division| division.iter().all(loses_nothing)) {
             self.switch(&[], Some(id));
         } else {
             self.change.dismiss.insert(id);
@@ -268,7 +273,7 @@ impl<'a> Round<'a> {
     fn rebalance(&mut self) {
         let loaded = self.with(&[], None);
         if loaded.len() < 2 || !self.knows(&loaded) {
-            self.drain(&[], "");
+            self.cancel_drains();
             if loaded.len() == 1 {
                 let before = self.change.loaded.clone();
                 self.switch(&[], None);
@@ -310,7 +315,7 @@ impl<'a> Round<'a> {
         let victims = if may_evict { self.victims(None).unwrap_or_default() } else { Vec::new() };
         let is_best =
             |(id, shares): (&ModelId, &Shares)| self.stranded.contains(id) || self.level(*id, shares) == Some(BEST);
-        let is_due = match division {
+        let should_redivide = match division {
             None => false,
             // A restarting node returns before others could fetch its weights, so it is replaced only if every model
             // then gets its best precision.
@@ -318,8 +323,8 @@ impl<'a> Round<'a> {
             Some(division) => is_broken || self.is_better(&present, &division),
         };
         if victims.is_empty() {
-            self.drain(&[], "");
-            if is_due {
+            self.cancel_drains();
+            if should_redivide {
                 self.say("changed the shares".to_owned());
                 self.switch(&[], None);
             }
@@ -364,6 +369,7 @@ impl<'a> Round<'a> {
         let going = self.with_wish(&[Wish::Unload, Wish::Remove]);
         let mut candidates = self.with(&[], None);
         candidates.retain(|id| !self.tenants[id].is_pinned);
+        // Models that are already on their way out come first, then the longest idle, then the earliest loaded.
         candidates.sort_by_key(|id| {
             let idle = Some(self.idle(*id)).filter(|idle| *idle >= BUSY_GAP);
             (!going.contains(id), self.residency[id].drain.is_none(), Reverse(idle), self.residency[id].load)
@@ -430,6 +436,11 @@ impl<'a> Round<'a> {
         }
     }
 
+    /// Cancels every drain that no operator has requested.
+    fn cancel_drains(&mut self) {
+        self.drain(&[], "");
+    }
+
     /// Unloads `victims`, loads `newcomer`, and divides the memory among the resulting models.
     fn switch(&mut self, victims: &[ModelId], newcomer: Option<ModelId>) {
         for id in victims {
@@ -438,12 +449,15 @@ impl<'a> Round<'a> {
             self.say(format!("unloaded {}", self.facts.name(*id)));
         }
         let models = self.with(victims, newcomer);
+        let only_unloads = newcomer.is_none() && !victims.is_empty();
+        let postpones_division = only_unloads && self.missing.is_expected;
         if let [only] = models[..] {
+            // A sole model that gets every budget in full is logged without shares.
             let whole = self.facts.budgets();
             let shares = self.without_pressed_nodes([(only, whole.clone())].into()).remove(&only);
             self.change.loaded.insert(only, shares.filter(|shares| *shares != whole));
         } else if let Some(division) = self.divide(&models)
-            && (newcomer.is_some() || victims.is_empty() || !self.missing.is_expected)
+            && !postpones_division
         {
             for (id, mut shares) in division {
                 shares.extend(self.kept_shares(id));
@@ -527,6 +541,7 @@ impl<'a> Round<'a> {
         records.filter(|(_, it)| it.wish.is_some_and(|wish| wishes.contains(&wish))).map(|(id, _)| *id).collect()
     }
 
+    /// Whether the sizes of all `models` are known.
     fn knows<'b>(&self, models: impl IntoIterator<Item = &'b ModelId>) -> bool {
         models.into_iter().all(|id| self.tenants.contains_key(id))
     }
@@ -578,6 +593,7 @@ impl<'a> Round<'a> {
         models.iter().all(|id| self.is_drained(*id))
     }
 
+    /// Adds to the reason that is logged with the update.
     fn say(&mut self, reason: String) {
         self.reasons.push(reason);
     }

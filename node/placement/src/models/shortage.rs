@@ -153,8 +153,9 @@ impl ResidencyFacts {
         let others = &others[..pinned.len()]; // All of them, or none.
         let free = pack(others, &vec![FLOOR; others.len()], rooms).map(|packing| packing.free).unwrap_or_default();
         let free = with_space(&free, if pinned.is_empty() { Space::Alone } else { Space::BesideLoaded });
-        let (on_disk, small_disks) = short_of_space(&tenant.needs, &free).unzip();
-        let on_disk = on_disk.or_else(|| short_of_disk(&tenant.needs, &free));
+        // Blame the first that applies: free space on the file systems, then disk quotas, then memory.
+        let (on_file_systems, small_disks) = short_of_space(&tenant.needs, &free).unzip();
+        let on_disk = on_file_systems.or_else(|| short_of_disk(&tenant.needs, &free));
         let (needed_bytes, available_bytes) = on_disk.unwrap_or_else(|| short_of_memory(&tenant.needs, &free));
         let labels = self.state.labels();
         let sizes = tenant.needs.sizes();
@@ -179,9 +180,11 @@ impl ResidencyFacts {
 fn short_of_space(needs: &Needs<'_>, free: &Rooms) -> Option<((u64, u64), Vec<NodeId>)> {
     let needed = needs.sizes().disk_fixed_bytes(Precision::Q4) + needs.sizes().experts_bytes(Precision::Q4);
     let needed = free.keys().map(|node| needs.disk_bytes(*node, FLOOR)).fold(needed, u64::max);
-    let space = |node: &NodeId| needs.space_bytes(*node, free[node]).filter(|bytes| *bytes < needed);
-    let short: Vec<_> = free.keys().copied().filter(|node| space(node).is_some()).collect();
-    let usable = free.iter().map(|(node, room)| space(node).unwrap_or(room.memory_bytes)).fold(0, u64::saturating_add);
+    let space_if_short = |node: &NodeId| needs.space_bytes(*node, free[node]).filter(|bytes| *bytes < needed);
+    let short: Vec<_> = free.keys().copied().filter(|node| space_if_short(node).is_some()).collect();
+    // A node with enough space counts with its memory instead.
+    let usable =
+        free.iter().map(|(node, room)| space_if_short(node).unwrap_or(room.memory_bytes)).fold(0, u64::saturating_add);
     if short.is_empty() || needs.is_servable(free) {
         return None;
     }

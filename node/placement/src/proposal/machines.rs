@@ -197,7 +197,8 @@ fn plan_joins(
         gain_min: 1.0,
         ..StageInput::new(sizes, sizes.experts(), &loss, devices.collect())
     };
-    for &next in nodes.keys().skip(machines.len().saturating_sub(JOINS_MAX)) {
+    let joined_at_once = machines.len().saturating_sub(JOINS_MAX);
+    for &next in nodes.keys().skip(joined_at_once) {
         assume_deployed_before(&mut input, next);
     }
     let without_stages = |copies: &BTreeSet<NodeId>| {
@@ -207,9 +208,9 @@ fn plan_joins(
         }
         // Treat disk space below the budget as a quota. Ignore larger values, since a quota would enable paging.
         homes.retain(|&node, Machine { limits, .. }| {
-            let small = space(node).filter(|bytes| *bytes < limits.disk_bytes.unwrap_or(limits.memory_bytes));
-            limits.disk_bytes = small.or(limits.disk_bytes);
-            small.is_none_or(|bytes| sizes.check_disk(model, bytes, sizes.trunk_bounds(limits).lowest()).is_ok())
+            let tight_space = space(node).filter(|bytes| *bytes < limits.disk_bytes.unwrap_or(limits.memory_bytes));
+            limits.disk_bytes = tight_space.or(limits.disk_bytes);
+            tight_space.is_none_or(|bytes| sizes.check_disk(model, bytes, sizes.trunk_bounds(limits).lowest()).is_ok())
         });
         homes.retain(|node, _| split == Split::Experts || input.devices[node.0 as usize - 1].whole_trunk.is_some());
         let trunks = trunks(sizes, &loss, &homes, copies);
@@ -218,6 +219,7 @@ fn plan_joins(
     };
     let decision = match input.decide() {
         Ok(decision) => decision,
+        // If some machine holds the trunk, the expert planner reports the shortfall.
         Err(_) if input.devices.iter().any(|it| it.whole_trunk.is_some()) => return without_stages(&BTreeSet::new()),
         Err(cause) => return Err(ProposalError::DoesNotFit(DoesNotFit { cause, remedy: sizes.quantized_remedy() })),
     };
@@ -254,6 +256,7 @@ fn expected_loss(sizes: &ModelSizes, trace: Option<&RouteTrace>) -> ExpectedLoss
     ExpectedLoss::new(popularity, Vec::new()).with_rungs(sizes.rungs())
 }
 
+/// Gives the machines ids from 1, so a machine's index in a list of [`MachineSettings`] is its id minus 1.
 fn numbered(machines: &[Machine]) -> BTreeMap<NodeId, Machine> {
     (1..).map(NodeId).zip(machines.iter().cloned()).collect()
 }

@@ -125,7 +125,7 @@ pub(super) fn describe(
             tokens_s: forecasts.get(&node).map(|forecast| 1.0 / forecast.timing.token_s()),
             prompt_tokens_s: forecasts.get(&node).and_then(prompt_tokens_s),
         };
-        let (trunk_bytes, used_bytes) = trunk_bytes(input, node, deployed, &planned);
+        let TrunkBytes { to_fetch, fixed } = trunk_bytes(input, node, deployed, &planned);
         let held_bytes = plan.experts.bytes_on(input.experts, node);
         let own = input.devices.iter().filter(|device| device.slot.node == node);
         let memory_bytes = own.map(|device| device.memory_bytes).fold(0, u64::saturating_add);
@@ -135,8 +135,8 @@ pub(super) fn describe(
             judged_by: JudgedBy::Chance,
             now: share(deployed, &deployed_forecasts),
             planned: share(&planned, &planned_forecasts),
-            fetch_bytes: trunk_bytes + fetch_bytes(input.experts, node, &deployed.replicas, &planned.replicas),
-            free_bytes: memory_bytes.saturating_sub(used_bytes + held_bytes),
+            fetch_bytes: to_fetch + fetch_bytes(input.experts, node, &deployed.replicas, &planned.replicas),
+            free_bytes: memory_bytes.saturating_sub(fixed + held_bytes),
             answer_s: 0.0,
             is_asked: held_bytes > 0,
             waits_for: None,
@@ -158,15 +158,24 @@ pub(super) fn describe(
     )
 }
 
-/// The bytes of trunk that a node must download for `planned`, and the bytes that its stages take besides experts.
-fn trunk_bytes(input: &StageInput<'_>, node: NodeId, deployed: &Layout, planned: &Layout) -> (u64, u64) {
-    let mut fetched = 0;
+/// The sizes of one node's stages, without their experts.
+struct TrunkBytes {
+    /// The trunk and the n-gram tables that the node must download.
+    to_fetch: u64,
+    /// The memory for trunk, KV cache and buffers.
+    fixed: u64,
+}
+
+/// The sizes of the `planned` stages of `node`, which already has its `deployed` ones.
+fn trunk_bytes(input: &StageInput<'_>, node: NodeId, deployed: &Layout, planned: &Layout) -> TrunkBytes {
+    let mut to_fetch = 0;
     let mut fixed = 0;
     for device in input.devices.iter().filter(|device| device.slot.node == node) {
         let Some(stage) = planned.stages.get(&device.slot) else { continue };
         let sizes = input.sizes.of_range(stage.layers.start.into()..stage.layers.end.into());
         let is_stored = |layer: &u16| {
             if deployed.stages.is_empty() {
+                // Without stages, a node has the whole trunk once the model is placed.
                 return !deployed.replicas.is_empty() && device.whole_trunk >= Some(stage.trunk);
             }
             deployed
@@ -174,13 +183,13 @@ fn trunk_bytes(input: &StageInput<'_>, node: NodeId, deployed: &Layout, planned:
                 .iter()
                 .any(|(slot, old)| slot.node == node && old.layers.contains(layer) && old.trunk >= stage.trunk)
         };
-        let new = stage.layers.clone().filter(|layer| !is_stored(layer)).map(usize::from);
-        let with_table = new.clone().filter(|layer| sizes.spec().layers()[*layer].ngrams.is_some());
-        fetched += with_table.map(|layer| sizes.of_range(layer..layer + 1).table_bytes(stage.trunk)).sum::<u64>();
-        fetched += sizes.trunk_bytes(stage.trunk) * new.count() as u64 / stage.layers.len() as u64;
+        let new_layers = stage.layers.clone().filter(|layer| !is_stored(layer)).map(usize::from);
+        let with_table = new_layers.clone().filter(|layer| sizes.spec().layers()[*layer].ngrams.is_some());
+        to_fetch += with_table.map(|layer| sizes.of_range(layer..layer + 1).table_bytes(stage.trunk)).sum::<u64>();
+        to_fetch += sizes.trunk_bytes(stage.trunk) * new_layers.count() as u64 / stage.layers.len() as u64;
         fixed += sizes.fixed_bytes_with(device.kv_tokens.max(stage.reserved_tokens as usize), device.kv, stage.trunk);
     }
-    (fetched, fixed)
+    TrunkBytes { to_fetch, fixed }
 }
 
 /// Predicts the effect of more memory on the smallest node, another node like the median one, and Q4 experts. These are

@@ -199,13 +199,15 @@ impl<'a> SearchSpace<'a> {
         };
         let has = current.iter().flat_map(|(&expert, nodes)| nodes.keys().map(move |&node| (expert, node)));
         space.has = space.kept(has);
-        let mut one = Held { experts: 1.0, ..Held::default() };
-        one.bytes[precision as usize] = space.mean_bytes();
-        let held = space.nodes.iter().map(|&node| (node, one)).collect();
+        // The speeds are those for one expert of the mean size at this precision.
+        let mut mean_expert = Held { experts: 1.0, ..Held::default() };
+        mean_expert.bytes[precision as usize] = space.mean_bytes();
+        let held = space.nodes.iter().map(|&node| (node, mean_expert)).collect();
         space.speeds = evidence.speeds.of_held(&held);
         space
     }
 
+    /// These replicas as flags, `[nodes][layers][experts]`. Unknown nodes and experts are skipped.
     fn kept(&self, replicas: impl Iterator<Item = (ExpertId, NodeId)>) -> Kept {
         let nothing: Vec<_> = self.experts.iter().map(|layer| vec![false; layer.len()]).collect();
         let mut kept = vec![nothing; self.nodes.len()];
@@ -267,12 +269,13 @@ impl<'a> SearchSpace<'a> {
             let losses_s: Vec<f64> = stay_s.iter().zip(&moved_s).map(|(stay, moved)| (moved - stay).max(0.0)).collect();
             let lost_s = self.total_s(&losses_s);
             let gained_s = stay_total_s - total_s + lost_s;
-            let is_trade = is_stay_complete && lost_s > LOSS_MAX * gained_s;
+            let shifts_cost_between_homes = is_stay_complete && lost_s > LOSS_MAX * gained_s;
             let is_noise = || {
                 let is_sure = self.is_faster_without_noise(&moved, stay);
-                is_stay_complete && total_s * SPEED_GAIN > stay_total_s && !is_sure
+                let is_small_gain = total_s * SPEED_GAIN > stay_total_s;
+                is_stay_complete && is_small_gain && !is_sure
             };
-            (is_faster && is_repaid && !is_trade && !is_noise()).then_some((total_s, moved))
+            (is_faster && is_repaid && !shifts_cost_between_homes && !is_noise()).then_some((total_s, moved))
         });
         let mut worthwhile: Vec<_> = worthwhile.collect();
         worthwhile.sort_by(|(a, _), (b, _)| a.total_cmp(b));
@@ -296,11 +299,12 @@ impl<'a> SearchSpace<'a> {
         let layer_of: BTreeMap<_, _> =
             layers.flat_map(|(layer, experts)| experts.iter().map(move |expert| (*expert, layer))).collect();
         let ranked = self.evidence.popularity.ranked(layer_of.keys().copied());
-        for (level, &expert) in (2..=self.replicas).flat_map(|level| ranked.iter().map(move |expert| (level, expert))) {
+        let passes = (2..=self.replicas).flat_map(|wanted| ranked.iter().map(move |expert| (wanted, expert)));
+        for (wanted, &expert) in passes {
             let layer = layer_of[&expert];
             let index = usize::from(expert.index);
             let bytes = self.bytes[layer][index];
-            if kept.iter().filter(|home| home[layer][index]).count() >= level {
+            if kept.iter().filter(|home| home[layer][index]).count() >= wanted {
                 continue;
             }
             let roomy = (0..kept.len()).filter(|&home| !kept[home][layer][index] && free[home] >= bytes);
@@ -340,10 +344,11 @@ impl<'a> SearchSpace<'a> {
             .filter(|(expert, _)| hot.contains(expert))
             .map(|(_, bytes)| bytes)
             .sum();
-        let whole = (room / total.max(1)).max(1);
-        let hot_fit = room >= whole * total + hot_bytes;
-        let copies =
-            |expert: &ExpertId| (whole as usize + usize::from(hot_fit && hot.contains(expert))).min(self.replicas);
+        let complete_copies = (room / total.max(1)).max(1);
+        let hot_fit = room >= complete_copies * total + hot_bytes;
+        let copies = |expert: &ExpertId| {
+            (complete_copies as usize + usize::from(hot_fit && hot.contains(expert))).min(self.replicas)
+        };
         self.experts.iter().map(|layer| layer.iter().map(copies).collect()).collect()
     }
 

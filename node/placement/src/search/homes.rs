@@ -54,10 +54,10 @@ pub(crate) fn spread(
 ) -> Option<Kept> {
     let mut turns: Vec<usize> = (0..homes.len()).collect();
     turns.sort_by_key(|&home| (Reverse(homes[home].room_bytes), home));
-    let slowest = homes.iter().flat_map(|home| home.layer_s.iter().copied()).fold(0.0, f64::max);
-    let mut layers: Vec<Vec<Layer<'_>>> = homes.iter().map(|home| Layer::all(home, bytes, slowest)).collect();
+    let remote_layer_s = homes.iter().flat_map(|home| home.layer_s.iter().copied()).fold(0.0, f64::max);
+    let mut layers: Vec<Vec<Layer<'_>>> = homes.iter().map(|home| Layer::all(home, bytes, remote_layer_s)).collect();
     let mut best: Option<(f64, Kept)> = None;
-    let mut price = PRICE_INITIAL * slowest;
+    let mut price = PRICE_INITIAL * remote_layer_s;
     let nothing = bytes.iter().map(|layer| vec![false; layer.len()]).collect::<Vec<_>>();
     let mut kept: Kept = vec![nothing; homes.len()];
     // The number of replicas of each expert: on all homes, and on hosts.
@@ -66,13 +66,16 @@ pub(crate) fn spread(
     for _ in 0..PRICE_ROUNDS {
         for &home in &turns {
             let is_host = homes[home].is_host;
+            // Take this home's replicas out of the counts while it chooses again.
             count(&mut held, &kept[home], |held| *held -= 1);
             if is_host {
                 count(&mut hosted, &kept[home], |hosted| *hosted -= 1);
             }
             for (at, layer) in layers[home].iter_mut().enumerate() {
                 let prices = held[at].iter().zip(&hosted[at]).zip(&copies[at]).map(|((&held, &hosted), &copies)| {
-                    if exclusive && (hosted > 0 || !is_host) {
+                    // The only replica belongs on one host. A negative price rewards dropping any other.
+                    let is_surplus = exclusive && (hosted > 0 || !is_host);
+                    if is_surplus {
                         return -price;
                     }
                     // At least one replica must be on a host.
@@ -132,11 +135,11 @@ struct Layer<'a> {
 }
 
 impl<'a> Layer<'a> {
-    fn all(home: &Home<'a>, bytes: &[Vec<u64>], slowest: f64) -> Vec<Self> {
+    fn all(home: &Home<'a>, bytes: &[Vec<u64>], remote_layer_s: f64) -> Vec<Self> {
         let each = home.routes.iter().zip(bytes).zip(&home.has);
         let layer = |((routes, bytes), has): ((&'a Vec<u16>, &Vec<u64>), &Vec<bool>)| {
             let used = LayerUse::new(routes, &home.layer_s, bytes.len());
-            let bonus = KEEP_BONUS * slowest / bytes.len() as f64;
+            let bonus = KEEP_BONUS * remote_layer_s / bytes.len() as f64;
             let drop_costs = has.iter().map(|has| if *has { bonus } else { 0.0 }).collect();
             Self { used, drop_costs, prices: Vec::new(), order: LayerOrder::default() }
         };
@@ -145,7 +148,7 @@ impl<'a> Layer<'a> {
             let drop_costs = layers.iter_mut().flat_map(|layer| &mut layer.drop_costs);
             for (cost, is_pinned) in drop_costs.zip(pinned.iter().flatten()) {
                 if *is_pinned {
-                    *cost = PINNED_COST * slowest;
+                    *cost = PINNED_COST * remote_layer_s;
                 }
             }
         }

@@ -13,11 +13,12 @@ pub(crate) struct LayerUse<'a> {
     routes: &'a [u16],
     /// Experts per token (top-k).
     chosen: usize,
-    /// The marginal cost in seconds of one more remote expert, indexed by a token's remote experts so far, `[chosen +
-    /// 1]`.
+    /// The marginal cost in seconds of one more remote expert, indexed by a token's remote experts so far.
+    /// `[chosen + 1]`.
     steps: Vec<f64>,
     /// The layer's time with all experts remote, divided by the number of tokens.
-    most_s: f64,
+    all_remote_s: f64,
+    /// The tokens that need each expert.
     tokens_of: Vec<Vec<u32>>,
 }
 
@@ -26,15 +27,15 @@ impl<'a> LayerUse<'a> {
     pub fn new(routes: &'a [u16], layer_s: &[f64], experts: usize) -> Self {
         let chosen = layer_s.len() - 1;
         let tokens = (routes.len() / chosen).max(1) as f64;
-        let at = |elsewhere: usize| layer_s[elsewhere.min(chosen)] / tokens;
+        let at = |remote: usize| layer_s[remote.min(chosen)] / tokens;
         let mut tokens_of = vec![Vec::new(); experts];
         for (token, route) in (0u32..).zip(routes.chunks_exact(chosen)) {
             for &expert in route {
                 tokens_of[usize::from(expert)].push(token);
             }
         }
-        let steps = (0..=chosen).map(|elsewhere| at(elsewhere + 1) - at(elsewhere)).collect();
-        Self { routes, chosen, steps, most_s: at(chosen), tokens_of }
+        let steps = (0..=chosen).map(|remote| at(remote + 1) - at(remote)).collect();
+        Self { routes, chosen, steps, all_remote_s: at(chosen), tokens_of }
     }
 }
 
@@ -61,11 +62,12 @@ impl LayerOrder {
         }
         // Rank by cost per byte. Among experts that cost nothing to drop, the rarest goes first.
         let per_byte: Vec<f64> = bytes.iter().map(|bytes| 1.0 / (*bytes).max(1) as f64).collect();
-        let rare = |expert: usize| 1e-9 * used.most_s * tokens_of[expert].len() as f64;
-        let mut worth =
-            ExpertValues::new((0..experts).map(|expert| (harm[expert] + rare(expert)) * per_byte[expert]).collect());
+        let tie_breaker = |expert: usize| 1e-9 * used.all_remote_s * tokens_of[expert].len() as f64;
+        let mut worth = ExpertValues::new(
+            (0..experts).map(|expert| (harm[expert] + tie_breaker(expert)) * per_byte[expert]).collect(),
+        );
         // The number of each token's experts that have been dropped.
-        let mut elsewhere = vec![0u8; routes.len() / chosen];
+        let mut remote = vec![0u8; routes.len() / chosen];
         let mut order = Vec::with_capacity(experts);
         let mut loss = vec![0.0];
         let mut kept_bytes = vec![bytes.iter().sum::<u64>()];
@@ -76,10 +78,10 @@ impl LayerOrder {
             order.push(expert as u16);
             for &token in &tokens_of[expert] {
                 let token = token as usize;
-                let before = usize::from(elsewhere[token]);
+                let before = usize::from(remote[token]);
                 let change = steps[(before + 1).min(chosen)] - steps[before.min(chosen)];
-                elsewhere[token] = elsewhere[token].saturating_add(1);
-                if change.abs() > ROUNDING * used.most_s {
+                remote[token] = remote[token].saturating_add(1);
+                if change.abs() > ROUNDING * used.all_remote_s {
                     for &other in &routes[token * chosen..][..chosen] {
                         let other = usize::from(other);
                         harm[other] += change;
@@ -88,6 +90,7 @@ impl LayerOrder {
                 }
             }
         }
+        // Index both by the number of experts kept, instead of dropped.
         loss.reverse();
         kept_bytes.reverse();
         let hull_points = hull_points(&loss, &kept_bytes);

@@ -108,17 +108,19 @@ impl PlannerInput<'_> {
             }
             plan.paged_bytes.extend(own.paged_bytes);
         }
-        (others.len() < candidates.len()).then(|| self.with_spares(plan, others.into_iter()))
+        let has_copy = others.len() < candidates.len();
+        has_copy.then(|| self.with_spares(plan, others.into_iter()))
     }
 
     /// `plan`, or a clearly faster one at a lower precision. The current precision gets a bonus, so that small changes
     /// do not replace every expert.
     fn faster(&self, plan: Plan) -> Plan {
         let replicas = self.current.values().flat_map(BTreeMap::values);
-        let placed = replicas.map(|replica| replica.precision).max();
+        let current_precision = replicas.map(|replica| replica.precision).max();
         let tokens_s = |plan: &Plan| {
-            let most = plan.replicas.values().flat_map(BTreeMap::values).copied().max();
-            self.outlook_of(plan).tokens_s * if most == placed { LOWER_PRECISION_GAIN } else { 1.0 }
+            let precision = plan.replicas.values().flat_map(BTreeMap::values).copied().max();
+            let bonus = if precision == current_precision { LOWER_PRECISION_GAIN } else { 1.0 };
+            self.outlook_of(plan).tokens_s * bonus
         };
         let fewer_bits = self.with_lower_precisions().filter_map(|(_, candidates)| self.plan_for(&candidates).ok());
         let mut best_tokens_s = tokens_s(&plan);

@@ -79,6 +79,13 @@ impl Loads {
     }
 }
 
+/// The peers that may receive a copy. Those that are short of memory never do.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Peers {
+    Idle,
+    IdleOrBusy,
+}
+
 struct Shedding<'a> {
     loads: &'a Loads,
     input: &'a PlannerInput<'a>,
@@ -135,6 +142,7 @@ impl<'a> Shedding<'a> {
         self.used(node) > self.room(node)
     }
 
+    /// Whether the committed placement, as opposed to the plan being built, has the expert on `node`.
     fn is_placed(&self, expert: ExpertId, node: NodeId) -> bool {
         self.input.current.get(&expert).is_some_and(|nodes| nodes.contains_key(&node))
     }
@@ -160,7 +168,8 @@ impl<'a> Shedding<'a> {
         nodes.iter().any(|(&other, held)| other != node && held >= own && counts(other))
     }
 
-    fn is_unloaded(&self, node: NodeId) -> bool {
+    /// Whether `node` is neither short of memory nor busy.
+    fn is_unburdened(&self, node: NodeId) -> bool {
         !self.short.contains(&node) && !self.loads.busy.contains(&node)
     }
 
@@ -188,7 +197,7 @@ impl<'a> Shedding<'a> {
         for is_strict in [true, false] {
             for node in self.short.clone() {
                 for expert in self.shedding_order(node) {
-                    let counts = |other: NodeId| !is_strict || self.is_unloaded(other);
+                    let counts = |other: NodeId| !is_strict || self.is_unburdened(other);
                     if self.is_over(node) && self.is_spare(expert, node, counts) {
                         self.take(expert, node);
                     }
@@ -204,7 +213,8 @@ impl<'a> Shedding<'a> {
                     continue;
                 }
                 // An earlier handover may have left a copy elsewhere.
-                let is_held_elsewhere = self.is_spare(expert, node, |_| true) || self.copy(expert, node, true);
+                let is_held_elsewhere =
+                    self.is_spare(expert, node, |_| true) || self.copy(expert, node, Peers::IdleOrBusy);
                 if is_held_elsewhere {
                     self.take(expert, node);
                 }
@@ -221,6 +231,7 @@ impl<'a> Shedding<'a> {
         if stuck.is_empty() {
             return None;
         }
+        // The bytes by which each stuck node may exceed its limit. They grow with each failed attempt.
         let mut extra = 0;
         for _ in 0..RELAXATIONS_MAX {
             let room = |full: &Candidate| {
@@ -257,7 +268,7 @@ impl<'a> Shedding<'a> {
                 if is_covered {
                     continue;
                 }
-                let is_copied = self.copy(expert, node, false);
+                let is_copied = self.copy(expert, node, Peers::Idle);
                 if is_copied && self.replicas[&expert].len() > self.input.replicas {
                     self.take(expert, node);
                 }
@@ -266,10 +277,11 @@ impl<'a> Shedding<'a> {
     }
 
     /// Gives a peer the expert at the precision that `from` has; `false` if no peer can take it.
-    fn copy(&mut self, expert: ExpertId, from: NodeId, busy_peers_too: bool) -> bool {
+    fn copy(&mut self, expert: ExpertId, from: NodeId, eligible: Peers) -> bool {
+        let busy_peers_too = eligible == Peers::IdleOrBusy;
         let Some(&precision) = self.replicas[&expert].get(&from) else { return false };
         let is_eligible = |c: &&Candidate| {
-            let is_wanted = self.is_unloaded(c.node) || (busy_peers_too && !self.short.contains(&c.node));
+            let is_wanted = self.is_unburdened(c.node) || (busy_peers_too && !self.short.contains(&c.node));
             c.node != from && is_wanted && c.accepts.has(precision)
         };
         let needed = |node: NodeId| {
@@ -281,7 +293,7 @@ impl<'a> Shedding<'a> {
         peers.sort_by_cached_key(|&(node, needed)| {
             let free = self.room(node).saturating_sub(self.used(node));
             let in_layer = self.in_layer.get(&(node, expert.layer)).copied().unwrap_or(0);
-            Reverse((self.is_placed(expert, node), self.is_unloaded(node), free >= needed, in_layer, free))
+            Reverse((self.is_placed(expert, node), self.is_unburdened(node), free >= needed, in_layer, free))
         });
         for (node, needed) in peers {
             if self.make_room(node, needed, expert) {
@@ -301,7 +313,7 @@ impl<'a> Shedding<'a> {
         while missing > 0
             && let Some(expert) = evictable.pop()
         {
-            if expert != keep && self.is_spare(expert, node, |other| self.is_unloaded(other)) {
+            if expert != keep && self.is_spare(expert, node, |other| self.is_unburdened(other)) {
                 missing = missing.saturating_sub(self.bytes(expert, self.replicas[&expert][&node]));
                 going.push(expert);
             }

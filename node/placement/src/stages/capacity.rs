@@ -156,6 +156,7 @@ pub(super) struct Planner<'a> {
     experts: Vec<ExpertSums>,
     /// The index of each device in `experts`.
     experts_of: Vec<usize>,
+    /// The least memory for experts that paging needs, by precision.
     paging_bytes_min: [u64; 3],
     /// The loss that each device would reach with unlimited memory.
     least_loss: Vec<f64>,
@@ -169,13 +170,13 @@ impl<'a> Planner<'a> {
         let layers = LayerSizes::new(sizes);
         let accepts: Vec<_> = devices.iter().map(|device| device.accepts).collect();
         let mut distinct = Vec::new();
-        let index_of = |bounds: &Option<Bounds>| {
+        let index_or_insert = |bounds: &Option<Bounds>| {
             distinct.iter().position(|known| known == bounds).unwrap_or_else(|| {
                 distinct.push(*bounds);
                 distinct.len() - 1
             })
         };
-        let experts_of = accepts.iter().map(index_of).collect();
+        let experts_of = accepts.iter().map(index_or_insert).collect();
         let trunks = |device: &Device| sizes.trunks_within(device.trunk).collect();
         let attention = |context| {
             LayerSums::new(sizes.spec().layers().iter().map(|layer| attention_macs(sizes.spec(), layer, context)))
@@ -333,13 +334,14 @@ impl<'a> Planner<'a> {
         let mix = self.mix(device, &layers, level.fill);
         let needed = mix.total_bytes();
         let usable = room.memory_bytes.saturating_sub(self.reserve_bytes(&mix)) as f64;
-        let fits = needed <= usable
+        let fits_memory = needed <= usable;
+        let fits = fits_memory
             || match level.overflow {
                 Overflow::Nowhere => false,
                 Overflow::Peers => true,
                 Overflow::Disk => self.can_page(device, room) && needed <= room.disk_bytes as f64,
             };
-        let excess = if needed <= usable { 0.0 } else { 1.0 - usable / needed };
+        let excess = if fits_memory { 0.0 } else { 1.0 - usable / needed };
         fits.then_some(Fitted { device, layers, trunk, fill: level.fill, excess })
     }
 
@@ -368,14 +370,16 @@ impl<'a> Planner<'a> {
         each.iter().sum::<f64>() / self.input.experts.len().max(1) as f64
     }
 
+    /// The expected loss of the trunk of `layers`. It scales with the bytes that a token reads from that trunk,
+    /// relative to those that it reads from experts, or from the whole trunk in a model without experts.
     pub fn trunk_loss(&self, layers: &Range<usize>, trunk: Precision) -> f64 {
         let read = |layers: &Range<usize>| self.layers.read_bytes(layers, Precision::Exact) as f64;
         let sizes = self.input.sizes;
-        let active = match sizes.pairs_per_token() * sizes.block_weights() {
+        let reference_bytes = match sizes.pairs_per_token() * sizes.block_weights() {
             0 => read(&self.all()).max(1.0),
             weights => weights as f64 * sizes.weight_bytes(),
         };
-        TRUNK_SENSITIVITY * self.levels.errors.trunk[trunk as usize] * read(layers) / active
+        TRUNK_SENSITIVITY * self.levels.errors.trunk[trunk as usize] * read(layers) / reference_bytes
     }
 }
 

@@ -55,14 +55,15 @@ impl<'a> Search<'a> {
             let held = |count: usize| ranking[..count].iter().map(|&device| self.capacity[device]).sum::<usize>();
             let longest = ranking.len().min(layers);
             let mut counts: Vec<_> = (stages_min..=longest).filter(|&count| held(count) >= layers).collect();
-            let before = chains.len();
+            let from_earlier_rankings = chains.len();
             // Longer prefixes mainly add speed, so skip them, except the longest, which decides whether anything fits.
             if counts.len() > PREFIXES_TRIED {
-                counts.drain(PREFIXES_TRIED - 1..counts.len() - 1);
+                let longest_index = counts.len() - 1;
+                counts.drain(PREFIXES_TRIED - 1..longest_index);
             }
             for count in counts {
                 let set: BTreeSet<usize> = ranking[..count].iter().copied().collect();
-                if chains.len() - before >= PREFIXES_KEPT {
+                if chains.len() - from_earlier_rankings >= PREFIXES_KEPT {
                     break;
                 }
                 let is_last_resort = count > stages_min + PREFIXES_TRIED && count == longest;
@@ -74,7 +75,8 @@ impl<'a> Search<'a> {
                 }
             }
         }
-        // A device that ranks well may still add more delay than it saves.
+        // A device that ranks well may still add more delay than it saves. Drop the device with the fewest layers from
+        // the fastest chain for as long as that helps.
         if let Some(mut best) = self.fastest(chains.iter().cloned()) {
             while best.len() > stages_min {
                 let smallest = best.iter().min_by_key(|stage| stage.layers.len()).map(|stage| stage.device);
@@ -217,7 +219,8 @@ impl<'a> Search<'a> {
     fn cut(&self, order: &[usize]) -> Option<Vec<Fitted>> {
         let planner = self.planner;
         let layers = self.planner.layers.count();
-        // For each layer boundary, the best timing on the devices so far, and the start of its last stage.
+        // `rows[n][end]` is the best timing of the layers before `end` on the first `n` devices, and the start of its
+        // last stage.
         let mut rows: Vec<Vec<Option<(Timing, usize)>>> = vec![vec![None; layers + 1]];
         rows[0][0] = Some((Timing::default(), 0));
         // The most layers that the devices after the current one can hold.
@@ -229,7 +232,9 @@ impl<'a> Search<'a> {
                 let Some((before, _)) = *before else { continue };
                 let before =
                     if position == 0 { before } else { planner.forwarded(before, order[position - 1], device) };
-                let ends = (start + 1).max(layers.saturating_sub(later))..=self.reach[device][start];
+                // Take at least one layer, and leave no more than the later devices can hold.
+                let end_min = (start + 1).max(layers.saturating_sub(later));
+                let ends = end_min..=self.reach[device][start];
                 let ends = ends.filter(|end| planner.layers.is_boundary(*end));
                 for stage in ends.filter_map(|end| planner.fit(device, start..end, self.level)) {
                     let timing = before.with(planner.work(&stage, &[]));
@@ -241,6 +246,7 @@ impl<'a> Search<'a> {
             }
             rows.push(row);
         }
+        // Trace the best cut back from the last layer.
         let mut chain = Vec::new();
         let mut end = layers;
         for (&device, row) in order.iter().zip(&rows[1..]).rev() {

@@ -111,6 +111,7 @@ impl StageInput<'_> {
     /// The error to give if the model would fit with more free disk space.
     fn lack_of_space(&self) -> Option<NoChain> {
         let mut ample = self.clone();
+        // Lift the disk limits. A device that pages keeps its limit, which may be a quota.
         let mut was_limited = false;
         for device in ample.devices.iter_mut().filter(|device| !device.pages) {
             was_limited |= device.disk_bytes.take().is_some();
@@ -159,6 +160,7 @@ impl Merit {
 }
 
 impl Planner<'_> {
+    /// The best layout at the input's speeds. `None` under `--split experts`, or if no contender fits.
     pub fn choose_as_measured(&self) -> Option<Contender> {
         let input = self.input;
         if input.split == Split::Experts {
@@ -285,16 +287,16 @@ impl Planner<'_> {
     /// Whether `new` gains enough context or precision to justify a move and slower decode.
     fn gains_quality(&self, old: &Contender, new: &Merit) -> bool {
         let floor = self.input.context_floor;
-        let is_free = !self.has_hysteresis();
-        let context = if is_free { old.merit.context } else { old.offered_tokens };
+        let any_gain_counts = !self.has_hysteresis();
+        let context = if any_gain_counts { old.merit.context } else { old.offered_tokens };
         let old = &old.merit;
         let is_needed = context < floor || new.context >= self.input.sizes.context_wanted(floor);
         let is_much_longer = new.context as f64 >= CONTEXT_HYSTERESIS * context as f64;
-        let is_worth_bits =
+        let is_worth_slowdown =
             new.loss * LOSS_HYSTERESIS < old.loss && new.request_s < PRECISION_SLOWDOWN_MAX * old.request_s;
         let is_more_precise = !self.prefers_speed() && new.is_more_precise_than(old);
-        let gains_context = new.context > context && (is_free || is_needed || is_much_longer);
-        gains_context || (is_more_precise && (is_free || self.is_best(new.loss) || is_worth_bits))
+        let gains_context = new.context > context && (any_gain_counts || is_needed || is_much_longer);
+        gains_context || (is_more_precise && (any_gain_counts || self.is_best(new.loss) || is_worth_slowdown))
     }
 
     /// Whether no entry node decodes noticeably more slowly. If any node has its own traffic, only such nodes count.
@@ -312,16 +314,18 @@ impl Planner<'_> {
         // accumulate.
         let is_refinement = self.input.split == Split::Auto && self.input.gain_min > GAIN_MIN && is_new;
         let new = &new.merit;
-        let lost = if is_refinement { EPSILON } else { SLOWDOWN_MAX };
-        entries.iter().all(|node| new.tokens_s[node] >= (1.0 - lost) * old.tokens_s[node])
+        let tolerated_loss = if is_refinement { EPSILON } else { SLOWDOWN_MAX };
+        entries.iter().all(|node| new.tokens_s[node] >= (1.0 - tolerated_loss) * old.tokens_s[node])
     }
 
     /// Drops the multi-node layouts whose decode speedup over the best single-node one is too small, and the new ones
     /// that are noticeably slower than the fastest layout. Faster prefill or more replicas do not justify either.
     fn keep_independent_or_fast(&self, all: &mut Vec<Contender>) {
-        let is_settled = self.entries.len() > 1 && all.iter().any(|one| one.is_incumbent && self.is_on_one_node(one));
+        // Once an incumbent serves from one node of several, a new single-node layout must earn its place by speed too.
+        let has_alone_incumbent =
+            self.entries.len() > 1 && all.iter().any(|one| one.is_incumbent && self.is_on_one_node(one));
         let is_alone = |one: &Contender| {
-            self.is_on_one_node(one) && (!is_settled || one.is_incumbent || self.replaces_a_copy(all, one))
+            self.is_on_one_node(one) && (!has_alone_incumbent || one.is_incumbent || self.replaces_a_copy(all, one))
         };
         let alone_s = all.iter().filter(|one| is_alone(one)).map(|one| one.merit.token_s).fold(f64::MAX, f64::min);
         let fastest_s = all.iter().map(|one| one.merit.token_s).fold(f64::MAX, f64::min);

@@ -120,7 +120,8 @@ impl Planner<'_> {
     fn climb(&self, grades: &[Grade], search: &dyn Fn(&Self, Level) -> Vec<Contender>) -> Vec<Contender> {
         let Some(lossless) = grades.iter().position(|grade| grade.level == Level::BEST) else { return Vec::new() };
         let longest = self.reserving(grades[grades.len() - 1].tokens);
-        // Each of these limits excludes the devices whose context is no longer. The longest would exclude them all.
+        // For each of these contexts, one search excludes the devices that have at most that many tokens. The longest
+        // context is left out, since it would exclude every device.
         let mut short_contexts: BTreeSet<usize> = self.devices().map(|device| longest.context(device)).collect();
         short_contexts.pop_last();
         let strict = Level { is_strict: true, ..Level::BEST };
@@ -129,14 +130,14 @@ impl Planner<'_> {
         let mut all = Vec::new();
         for tokens_min in [0].into_iter().chain(short_contexts.into_iter().map(|tokens| tokens + 1)) {
             for &is_strict in strictness {
-                let at = |index: usize, overflow, fill_max: f64| {
+                let at_grade = |index: usize, overflow, fill_max: f64| {
                     let Grade { level: Level { trunk, fill, .. }, tokens } = grades[index];
                     let level = Level { trunk, fill: fill.min(fill_max), overflow, is_strict, tokens_min };
                     search(&self.reserving(tokens), level)
                 };
                 let top_under = |fill_max: f64| {
                     let fitting = |index| {
-                        let found = at(index, Overflow::Nowhere, fill_max);
+                        let found = at_grade(index, Overflow::Nowhere, fill_max);
                         (!found.is_empty()).then_some(found)
                     };
                     highest(0..grades.len(), fitting)
@@ -146,15 +147,16 @@ impl Planner<'_> {
                 let top = tops.first().copied();
                 all.extend(found.into_iter().flatten());
                 if top.is_none() {
-                    all.extend([Overflow::Peers, Overflow::Disk].into_iter().flat_map(|to| at(0, to, FILL_MAX)));
+                    // Nothing fits in memory. Let the lowest grade overflow, and try paging with longer contexts.
+                    all.extend([Overflow::Peers, Overflow::Disk].into_iter().flat_map(|to| at_grade(0, to, FILL_MAX)));
                     let level = Level { overflow: Overflow::Disk, is_strict, tokens_min, ..grades[0].level };
                     let mut longer =
                         self.paging_contexts().into_iter().rev().map(|tokens| search(&self.reserving(tokens), level));
                     all.extend(longer.find(|found| !found.is_empty()).unwrap_or_default());
                 }
-                let is_strictest = is_strict == is_mixed;
+                let is_strictest = strictness.last() == Some(&is_strict);
                 if top.unwrap_or(0) < lossless && is_strictest {
-                    all.extend(at(lossless, Overflow::Peers, FILL_MAX));
+                    all.extend(at_grade(lossless, Overflow::Peers, FILL_MAX));
                 }
             }
         }
@@ -287,10 +289,10 @@ impl Planner<'_> {
                 + self.mix(stage.device, layers, stage.fill).total_bytes();
             let device = &input.devices[stage.device];
             let pages_alone = device.pages && *layers == self.all();
-            let bytes = if pages_alone { bytes } else { bytes.min(device.memory_bytes as f64) };
+            let stored_bytes = if pages_alone { bytes } else { bytes.min(device.memory_bytes as f64) };
             let tables: u64 =
                 new_layers.clone().map(|layer| self.layers.table_bytes(&(layer..layer + 1), stage.trunk)).sum();
-            let missing_bytes = bytes * new_layers.count() as f64 / layers.len() as f64 + tables as f64;
+            let missing_bytes = stored_bytes * new_layers.count() as f64 / layers.len() as f64 + tables as f64;
             missing_bytes / input.links.fetch_bytes_s(node, &nodes)
         });
         1.0 + PAYBACK_FACTOR * seconds.fold(0.0, f64::max) / HORIZON_S

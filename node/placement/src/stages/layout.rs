@@ -65,6 +65,7 @@ impl Planner<'_> {
         (low + fill.fract() * (high - low)) as u64
     }
 
+    /// The stages of `chain`, with a host and a precision for every expert. `None` if the experts do not fit.
     pub fn realize(&self, chain: &Chain) -> Option<StagedPlan> {
         let Chain { stages, len: chain_len, spill } = chain;
         // Each stage and each helper: its device, its room and the experts that it hosts.
@@ -137,11 +138,12 @@ impl StageInput<'_> {
         let mut planner = Planner::new(self);
         let observed = planner.devices().filter_map(|device| planner.observe(device, layout));
         let (stages, peers): (Vec<_>, Vec<_>) = observed.unzip();
-        let chunk_rows = stages.iter().zip(&peers).find_map(|(stage, peers): (&Fitted, &Vec<(usize, f64)>)| {
+        // The chunk size of the first stage that pages; `None` if none does.
+        let paging_chunk_rows = stages.iter().zip(&peers).find_map(|(stage, peers): (&Fitted, &Vec<(usize, f64)>)| {
             let pages = self.devices[stage.device].pages && stage.excess > remote_share(peers) + EPSILON;
             pages.then(|| paged_chunk_rows(self.sizes, stage.layers.len()))
         });
-        if chunk_rows.is_some() {
+        if paging_chunk_rows.is_some() {
             let spec = self.sizes.spec();
             let context = self.depth.prefill_context(PAGED_CHUNK_ROWS_MAX);
             let macs = spec.layers().iter().map(|layer| attention_macs(spec, layer, context));
@@ -158,7 +160,7 @@ impl StageInput<'_> {
             let forecast = Forecast {
                 route: route.iter().map(|&index| self.devices[stages[index].device].slot).collect(),
                 timing,
-                prompt_tokens_s: match chunk_rows {
+                prompt_tokens_s: match paging_chunk_rows {
                     Some(rows) => PAGED_CHUNK_ROWS_MAX as f64 / timing.prompt_s(PAGED_CHUNK_ROWS_MAX, rows),
                     None => PROMPT_TOKENS as f64 / timing.prefill_s(),
                 },
@@ -178,6 +180,7 @@ impl StageInput<'_> {
         };
         let observed = planner.devices().filter_map(|device| planner.observe(device, layout)).filter(fits);
         let stages: Vec<Fitted> = observed.map(|(stage, _)| stage).collect();
+        // Only the existence of a route matters, so the costs and the entry device are arbitrary.
         !stages.is_empty() && planner.route(&stages, &vec![Work::default(); stages.len()], 0).is_some()
     }
 
@@ -195,6 +198,7 @@ impl StageInput<'_> {
             .filter_map(|(expert, hosts)| Some(self.experts.get(expert)?.nearest(*hosts.values().max()?)))
             .sum();
         let fills = planner.levels().map(|level| level.fill);
+        // The lowest fill that has as many bytes of experts as the layout.
         let fill = fills.filter(|fill| planner.levels.expert_bytes(*fill) >= expert_bytes).fold(FILL_MAX, f64::min);
         !planner.fresh(Level::new(trunk, fill), 1).is_empty()
     }
@@ -256,8 +260,9 @@ impl Planner<'_> {
         let mut hosted = BTreeMap::<usize, f64>::new();
         for (expert, sizes) in self.experts_in(&layers) {
             let hosts = layout.replicas.get(expert)?;
-            let present = [device].into_iter().chain(self.entries.iter().map(|(peer, _)| *peer));
-            let (host, precision) = present.filter_map(|host| Some((host, *hosts.get(&self.node(host))?))).next()?;
+            // The device's own replica takes precedence over those of its peers.
+            let own_first = [device].into_iter().chain(self.entries.iter().map(|(peer, _)| *peer));
+            let (host, precision) = own_first.filter_map(|host| Some((host, *hosts.get(&self.node(host))?))).next()?;
             total += sizes.nearest(precision) as f64;
             *hosted.entry(host).or_default() += sizes.nearest(precision) as f64;
         }

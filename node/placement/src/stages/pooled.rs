@@ -42,6 +42,7 @@ impl Planner<'_> {
             return chosen;
         }
         let Some(pooled) = self.pooled() else { return chosen };
+        // The hysteresis favors whichever of the two is the incumbent.
         let gain_min = match (chosen.is_incumbent, pooled.is_incumbent) {
             (true, false) => input.gain_min,
             (false, true) => 1.0 / input.gain_min,
@@ -70,6 +71,7 @@ impl Planner<'_> {
         let groups = BTreeSet::from([&all, &lan, &deployed]);
         let each = groups.into_iter().filter_map(|nodes| {
             let split = self.pooled_among(nodes, *nodes == deployed)?;
+            // An empty set of copies means that all nodes pool their experts.
             Some(if *nodes == all { Contender { design: Design::Copies(BTreeSet::new()), ..split } } else { split })
         });
         let cost_s = |one: &Contender| if one.is_deployed { one.cost_s / input.gain_min } else { one.cost_s };
@@ -153,6 +155,7 @@ impl Planner<'_> {
             deviation_s += self.active_share() * read_s * (paged / top_k).sqrt() / hosts.len() as f64;
         }
         let experts_s = (slowest.token_s + SPREAD * (hosts.len() as f64).ln() * deviation_s).min(serial_s);
+        // Start from the home running everything itself, and replace the cost of its experts with the pooled cost.
         let whole = self.work(&home.stage, &[]);
         let own = self.expert_work(home.stage.device, &home.stage, 1.0);
         Work { token_s: whole.token_s - own.token_s + experts_s, row_s: whole.row_s - own.row_s + slowest.row_s }

@@ -47,7 +47,7 @@ impl Planner<'_> {
         for (device, budget) in self.input.devices.iter().enumerate() {
             let Some(stage) = kept.get(&budget.slot) else { continue };
             let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
-            if layers.end <= self.layers.count() && layers.clone().all(|layer| count(all, layer) < copies) {
+            if layers.end <= self.layers.count() && layers.clone().all(|layer| copies_of(all, layer) < copies) {
                 // A piece of a multi-device replica was already evaluated together with the other pieces.
                 // Evaluating it alone would charge it for a detour that no route takes.
                 let is_piece = chain.iter().all(|stage| stage.layers.start != layers.start)
@@ -65,7 +65,7 @@ impl Planner<'_> {
     /// consecutive stages as one device can hold, or else one stage on several devices.
     fn add_replicas(&self, chain: &[Fitted], copies: usize, all: &mut Vec<Fitted>) {
         for (index, stage) in chain.iter().enumerate() {
-            let lacks = |stage: &&Fitted| stage.layers.clone().all(|layer| count(all, layer) < copies);
+            let lacks = |stage: &&Fitted| stage.layers.clone().all(|layer| copies_of(all, layer) < copies);
             let ends: Vec<usize> = chain[index..].iter().take_while(lacks).map(|stage| stage.layers.end).collect();
             let whole = ends.iter().rev().find_map(|&end| self.on_one_device(stage.layers.start..end, chain, all));
             if let Some(replica) = whole {
@@ -94,7 +94,7 @@ impl Planner<'_> {
     /// The fraction of the wanted replicas that the layers lack.
     pub fn unreplicated(&self, stages: &[Fitted]) -> f64 {
         let spare = self.input.replicas.saturating_sub(1);
-        let missing = self.all().map(|layer| self.input.replicas.saturating_sub(count(stages, layer)));
+        let missing = self.all().map(|layer| self.input.replicas.saturating_sub(copies_of(stages, layer)));
         missing.sum::<usize>() as f64 / (spare * self.layers.count()).max(1) as f64
     }
 
@@ -191,6 +191,7 @@ impl Planner<'_> {
         let free = |device| {
             self.helper_bytes(device).saturating_sub(self.reserve_bytes(&self.mix(device, &self.all(), level.fill)))
         };
+        // Each helper's device and its free bytes.
         let mut helpers: Vec<(usize, u64)> = eligible.map(|device| (device, free(device))).collect();
         let target = Precision::ALL[level.fill as usize];
         let mut spill = Spill::default();
@@ -199,28 +200,29 @@ impl Planner<'_> {
             helpers.sort_by(|(a, _), (b, _)| token_s(*a).total_cmp(&token_s(*b)).then(a.cmp(b)));
             // A stage that pages has no use for a peer that is slower than its disk.
             let paged_s = if level.overflow == Overflow::Disk { self.work(stage, &[]).token_s } else { f64::MAX };
-            let useful = helpers.partition_point(|(helper, _)| token_s(*helper) < paged_s);
+            let useful_count = helpers.partition_point(|(helper, _)| token_s(*helper) < paged_s);
             let mix = self.mix(*device, layers, level.fill);
             let room = self.room(*device, layers, *trunk)?;
             let usable = room.memory_bytes.saturating_sub(self.reserve_bytes(&mix));
-            let mut left = mix.total_bytes() as u64;
+            let mut on_stage_bytes = mix.total_bytes() as u64;
             let mut shares = BTreeMap::<usize, f64>::new();
             for (&expert, sizes) in self.experts_in(layers).rev() {
-                if left <= usable {
+                if on_stage_bytes <= usable {
                     break;
                 }
                 let bytes = |device: usize| Some(sizes.nearest(nearest(*sizes, self.accepts[device], target)?));
-                let mut with_room = helpers[..useful]
+                let mut with_room = helpers[..useful_count]
                     .iter_mut()
                     .filter_map(|(helper, free)| Some((*helper, free.checked_sub(bytes(*helper)?)?, free)));
                 let Some((helper, free_after, free)) = with_room.next() else { break };
-                left -= bytes(*device)?;
+                on_stage_bytes -= bytes(*device)?;
                 *free = free_after;
                 *shares.entry(helper).or_default() += bytes(*device)? as f64 / mix.total_bytes();
                 spill.hosts.insert(expert, helper);
             }
-            spill.pages |= left > usable;
-            if left > usable && level.overflow != Overflow::Disk {
+            let must_page = on_stage_bytes > usable;
+            spill.pages |= must_page;
+            if must_page && level.overflow != Overflow::Disk {
                 return None;
             }
             spill.shares.push(shares.into_iter().collect());
@@ -233,7 +235,8 @@ fn overlap(a: &Range<usize>, b: &Range<usize>) -> bool {
     a.start < b.end && b.start < a.end
 }
 
-fn count(stages: &[Fitted], layer: usize) -> usize {
+/// The number of `stages` that run `layer`.
+fn copies_of(stages: &[Fitted], layer: usize) -> usize {
     stages.iter().filter(|stage| stage.layers.contains(&layer)).count()
 }
 

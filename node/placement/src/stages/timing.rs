@@ -58,6 +58,7 @@ pub(super) struct Work {
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Timing {
     sum: Work,
+    /// The cost of the slowest stage or link, taken separately for tokens and for rows.
     max: Work,
     latency_s: f64,
 }
@@ -122,10 +123,14 @@ struct BestPath {
 impl Planner<'_> {
     /// Seconds that a small message takes from one device to another.
     pub fn hop_s(&self, from: usize, to: usize) -> f64 {
-        match (self.node(from), self.node(to)) {
-            _ if from == to => 0.0,
-            (from, to) if from == to => LOCAL_HOP_S,
-            (from, to) => self.input.links.round_trip_s(from, to) / 2.0,
+        let from_node = self.node(from);
+        let to_node = self.node(to);
+        if from == to {
+            0.0
+        } else if from_node == to_node {
+            LOCAL_HOP_S
+        } else {
+            self.input.links.round_trip_s(from_node, to_node) / 2.0
         }
     }
 
@@ -193,14 +198,15 @@ impl Planner<'_> {
             work.row_s = work.row_s.max(paged_row_s(paged_s, paged_chunk_rows(sizes, layers.len())));
             let row_bytes = sizes.row_bytes(mix.precisions().last().unwrap_or(Precision::Exact));
             // Peers hold whole layers, so their fraction of the experts is the fraction of layers that pay for a call.
-            let sparse = sizes.spec().layers()[layers.clone()].iter().filter(|layer| layer.experts().is_some()).count();
+            let layers_with_experts =
+                sizes.spec().layers()[layers.clone()].iter().filter(|layer| layer.experts().is_some()).count();
             for &(peer, share) in peers {
-                let there = self.expert_work(peer, stage, share);
-                let calls = share * sparse as f64;
+                let on_peer = self.expert_work(peer, stage, share);
+                let calls = share * layers_with_experts as f64;
                 let round_trip_s = 2.0 * self.hop_s(*device, peer);
                 let row_s = self.transfer_s(*device, peer, row_bytes);
-                work.token_s += share * there.token_s + calls * (round_trip_s + row_s);
-                work.row_s += share * there.row_s + calls * (round_trip_s / CHUNK_ROWS as f64 + row_s);
+                work.token_s += share * on_peer.token_s + calls * (round_trip_s + row_s);
+                work.row_s += share * on_peer.row_s + calls * (round_trip_s / CHUNK_ROWS as f64 + row_s);
             }
         }
         work

@@ -63,6 +63,7 @@ impl Planner<'_> {
         if !holds_a_copy {
             return None;
         }
+        // This home's part of one copy, which must still fit beside the larger KV pool.
         let needed = own_copies(self)? / copies;
         let most = input.sizes.context_in(budget.memory_bytes, budget.kv, input.context_floor);
         let mut planner = self.clone();
@@ -87,6 +88,7 @@ impl Planner<'_> {
         let homes = || self.homes(Precision::Exact);
         let candidates: Vec<Candidate> = homes().filter_map(|(home, room)| self.candidate(home, room, true)).collect();
         let is_planned = || plan_replicated(self.input.experts, &candidates, &Current::new(), self.input.loss, 1);
+        // Planning is slow, so first accept the clear cases: room for two copies, or a home that can page alone.
         homes().next().is_some()
             && (self.pooled_copies(homes()) >= 2.0 || self.can_page_alone() || is_planned().is_ok())
     }
@@ -114,6 +116,7 @@ impl Planner<'_> {
         capped.filter_map(|copies| planner.whole(copies)).collect()
     }
 
+    /// Evaluates `copies` as one layout. Only the most precise ones serve requests, unless the mesh prefers speed.
     fn whole(&self, copies: Vec<Fitted>) -> Option<Contender> {
         let input = self.input;
         let best = copies.iter().min_by(|a, b| self.loss(a).total_cmp(&self.loss(b)))?;

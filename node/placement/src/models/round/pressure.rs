@@ -96,6 +96,7 @@ impl Round<'_> {
         let exceeds_its_part = |id: &ModelId| {
             let sheds = !self.tenants[id].is_staged && self.is_spare(*id, node);
             let least = if sheds { self.trunk_bytes(*id, node) } else { self.held_bytes(*id, node) };
+            // `least > allowed * share / all`, without the division.
             u128::from(least).saturating_mul(all) > u128::from(allowed) * share(id)
         };
         models.iter().map(|id| self.held_bytes(*id, node)).fold(0, u64::saturating_add) > allowed
@@ -128,15 +129,17 @@ impl Round<'_> {
     fn can_do_without(&self, model: ModelId, shares: &Shares, node: NodeId) -> bool {
         let mut others = shares.clone();
         others.remove(&node);
-        self.level(model, &others) >= self.level(model, shares).max(Some(FLOOR))
+        // The others must hold the model in memory, even if `shares` do not.
+        let level_needed = self.level(model, shares).unwrap_or(FLOOR);
+        self.level(model, &others).is_some_and(|level| level >= level_needed)
     }
 
     fn may_unload(&self, model: ModelId, node: NodeId) -> bool {
-        let after = if self.facts.nodes[&node].allowance.critical { CRITICAL_IDLE } else { ACTIVE_FOR };
+        let idle_min = if self.facts.nodes[&node].allowance.critical { CRITICAL_IDLE } else { ACTIVE_FOR };
         let ready_at = self.planner.stays.get(&model).and_then(|stay| stay.ready_at);
         !self.tenants[&model].is_pinned
-            && self.idle(model) >= after
-            && ready_at.is_some_and(|at| self.now >= at + after)
+            && self.idle(model) >= idle_min
+            && ready_at.is_some_and(|at| self.now >= at + idle_min)
     }
 
     /// Whether the allowance of `node` covers everything that the models may load within their shares of it.
