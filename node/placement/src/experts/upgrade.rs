@@ -26,6 +26,7 @@ struct UpgradeStep {
 
 impl Ord for UpgradeStep {
     fn cmp(&self, other: &Self) -> Ordering {
+        // Reversed, so that among equal densities the lowest expert, node and precision is the greatest step.
         let by_place = || (other.expert, other.node, other.to).cmp(&(self.expert, self.node, self.to));
         self.density.total_cmp(&other.density).then_with(by_place)
     }
@@ -54,12 +55,13 @@ fn step(
     from: Precision,
     below: Option<Precision>,
 ) -> Option<UpgradeStep> {
-    let share = table.count(expert).max(1) as f64;
+    // One replica saves only its share of the expert's loss.
+    let replicas = table.count(expert).max(1) as f64;
     let choices = table.choices(expert, node);
     let higher = choices.filter(|&to| to > from && below.is_none_or(|below| to < below));
     let steps = higher.map(|to| {
         let bytes = table.bytes(expert, to) - table.bytes(expert, from);
-        let saved = loss.gain(expert, from, to) / share;
+        let saved = loss.gain(expert, from, to) / replicas;
         UpgradeStep { density: saved / bytes as f64, expert, node, to }
     });
     steps.filter(|step| step.density > 0.0).max()

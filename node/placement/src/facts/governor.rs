@@ -27,6 +27,7 @@ const MEMORY_FULL: u8 = u8::MAX - MEMORY_STEP + 1;
 /// A node is busy once its compute byte has been below [`BUSY_BELOW`] for this long.
 const BUSY_AFTER: Duration = Duration::from_secs(15);
 const BUSY_BELOW: u8 = 102;
+/// A busy node is released once its compute byte has stayed above this.
 const IDLE_ABOVE: u8 = 153;
 /// The fraction of compute samples that must be past the threshold to change `busy`. Busy programs pause occasionally,
 /// and idle machines have spikes.
@@ -143,6 +144,7 @@ impl Governor {
             self.memory_release.load_began(now);
             return;
         }
+        // There is no new pressure. Raise or lift the limit if even the lowest recent reading allows that.
         let recent = self.window(self.memory_release.wait, now);
         let Some(least) = recent.and_then(|samples| samples.map(|sample| sample.memory).min()) else { return };
         // If memory has ever run out, do not round up to the whole budget: the last sixteenth would exhaust it again.

@@ -61,6 +61,7 @@ impl Reason {
             });
             for &gainer in new.keys().filter(|node| !old.contains_key(node)) {
                 let giver = relieved.take().or_else(|| losers.pop());
+                // With a subject, only its own replicas count as handed over. Any other gain counts as added.
                 match giver.filter(|from| subject.is_none_or(|node| node == *from)) {
                     Some(from) => note(from, &|record| *record.handed.entry(gainer).or_default() += 1),
                     None => note(gainer, &|record| record.added += 1),
@@ -71,7 +72,8 @@ impl Reason {
             }
             for (&node, precision) in new {
                 // A moved replica is compared with the expert's best previous precision.
-                let was = old.get(&node).or_else(|| old.values().max().filter(|_| !is_kept(old, new)));
+                let best_before_move = || if is_kept(old, new) { None } else { old.values().max() };
+                let was = old.get(&node).or_else(best_before_move);
                 match was.map(|was| precision.cmp(was)) {
                     Some(std::cmp::Ordering::Less) => note(node, &|record| record.lowered += 1),
                     Some(std::cmp::Ordering::Greater) => note(node, &|record| record.raised += 1),

@@ -106,18 +106,18 @@ impl ModelPlanner {
         let down = facts.down();
         let missing = &down | &facts.mute();
         self.missing_since.update(&missing, now);
-        let sure = self.missing_since.longer_than(COVER_AFTER, now);
+        let surely_missing = self.missing_since.longer_than(COVER_AFTER, now);
         let mut gone = self.missing_since.longer_than(REPLACE_AFTER, now);
         let has_stopped = |node: &NodeId| facts.nodes.get(node).is_some_and(|facts| facts.stopped);
         let stopped: BTreeSet<_> = down.difference(&gone).copied().filter(has_stopped).collect();
-        let surely_down = sure.intersection(&down);
+        let surely_down = surely_missing.intersection(&down);
         let excused = surely_down.chain(&gone).chain(&stopped).copied().collect();
         // An unobtainable model is not placed, so it causes no download either.
-        let is_free = |&id: &ModelId| facts.needs_no_download(id) || !facts.can_obtain(id);
-        if !stopped.is_empty() && residency.keys().all(is_free) {
+        let causes_no_download = |&id: &ModelId| facts.needs_no_download(id) || !facts.can_obtain(id);
+        if !stopped.is_empty() && residency.keys().all(causes_no_download) {
             gone.extend(stopped);
         }
-        let confirmed = &sure | &gone;
+        let confirmed = &surely_missing | &gone;
         Missing { is_unsure: confirmed != missing, is_expected: gone != missing, excused }
     }
 
@@ -128,7 +128,9 @@ impl ModelPlanner {
         for (id, hosts) in self.former.iter().filter(|(id, _)| facts.state.record(**id).wish.is_none()) {
             let pressed_at = hosts.iter().any(|node| allowed.contains_key(node)).then_some(now);
             let at = match residency.get(id) {
+                // A loaded model becomes displaced if it drains while a host is under pressure.
                 Some(resident) => resident.drain.as_ref().and(pressed_at),
+                // An unloaded one stays displaced, and continued pressure renews its time.
                 None => before.get(id).map(|at| pressed_at.unwrap_or(*at)),
             };
             if let Some(at) = at

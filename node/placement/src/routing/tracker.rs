@@ -75,15 +75,17 @@ impl RoutingTracker {
         let model = inputs.placement.model;
         let (counts, tokens) = RoutingBase::of(model, inputs.record).blend(windows);
         self.unsaved_since = (tokens > 0.0).then(|| self.unsaved_since.unwrap_or(now));
-        let is_new = tokens > 0.0 || inputs.record.routing_checkpoint.is_some();
-        let judged = Some((hash(&counts), inputs.placement.epoch));
-        if is_new && inputs.record.precision.frozen.is_none() && self.may_replan(now) && self.rejected != judged {
+        // A checkpoint holds counts that the planner has not seen either.
+        let has_new_counts = tokens > 0.0 || inputs.record.routing_checkpoint.is_some();
+        let blend_and_epoch = Some((hash(&counts), inputs.placement.epoch));
+        let is_frozen = inputs.record.precision.frozen.is_some();
+        if has_new_counts && !is_frozen && self.may_replan(now) && self.rejected != blend_and_epoch {
             if inputs.is_worth_replanning(&counts) {
                 self.replans.push(now);
                 self.unsaved_since = None;
                 return Some(Update::Routing { model, counts });
             }
-            self.rejected = judged;
+            self.rejected = blend_and_epoch;
         }
         if now < self.unsaved_since? + CHECKPOINT_AFTER {
             return None;
@@ -92,6 +94,7 @@ impl RoutingTracker {
         Some(Update::RoutingCheckpoint { model, counts })
     }
 
+    /// Whether the passage of time alone may lead to a proposal.
     pub(crate) fn is_timed(&mut self, now: Instant) -> bool {
         self.unsaved_since.is_some() || !self.may_replan(now)
     }

@@ -48,7 +48,8 @@ impl PlannerInput<'_> {
     pub(crate) fn without_slow(&self, all: Plan, candidates: &[Candidate]) -> Plan {
         let hosts: Vec<&Candidate> = candidates.iter().filter(|candidate| candidate.expert_bytes_max > 0).collect();
         let highest = hosts.iter().map(|host| host.accepts.highest()).max();
-        if !all.paged_bytes.is_empty() || all.uniform_precision().is_some_and(|precision| Some(precision) == highest) {
+        let is_at_highest = || all.uniform_precision().is_some_and(|precision| Some(precision) == highest);
+        if !all.paged_bytes.is_empty() || is_at_highest() {
             return all;
         }
         let nodes: Vec<NodeId> = hosts.iter().map(|host| host.node).collect();
@@ -102,9 +103,10 @@ impl PlannerInput<'_> {
             return false;
         }
         self.current.values().all(|held| {
-            let inside = held.iter().filter(|(node, _)| nodes.contains(node));
-            let outside = held.iter().filter(|(node, _)| !nodes.contains(node));
-            inside.map(|(_, replica)| replica.precision).max() <= outside.map(|(_, replica)| replica.precision).max()
+            let on_these = held.iter().filter(|(node, _)| nodes.contains(node));
+            let on_others = held.iter().filter(|(node, _)| !nodes.contains(node));
+            on_these.map(|(_, replica)| replica.precision).max()
+                <= on_others.map(|(_, replica)| replica.precision).max()
         })
     }
 
@@ -117,9 +119,10 @@ impl PlannerInput<'_> {
         let has = |expert, node| self.current.get(&expert).is_some_and(|held| held.contains_key(&node));
         let mut ranked = self.loss.popularity().ranked(self.experts.keys().copied());
         ranked.sort_by_cached_key(|&expert| !room.iter().any(|(host, _)| has(expert, host.node)));
-        let levels = 2..=self.replicas.min(self.candidates.len());
-        for (level, expert) in levels.flat_map(|level| ranked.iter().map(move |&expert| (level, expert))) {
-            let Some(held) = plan.replicas.get_mut(&expert).filter(|held| held.len() == level - 1) else { continue };
+        // Second replicas come before third ones: each pass brings experts up to `wanted` replicas.
+        let passes = 2..=self.replicas.min(self.candidates.len());
+        for (wanted, expert) in passes.flat_map(|wanted| ranked.iter().map(move |&expert| (wanted, expert))) {
+            let Some(held) = plan.replicas.get_mut(&expert).filter(|held| held.len() == wanted - 1) else { continue };
             let Some(&precision) = held.values().max() else { continue };
             let Some(bytes) = self.experts[&expert].bytes(precision) else { continue };
             let fits = room.iter_mut().filter(|(host, free)| host.accepts.has(precision) && *free >= bytes);

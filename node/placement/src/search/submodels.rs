@@ -63,6 +63,7 @@ fn deal(parts: &[SubmodelHost<'_>], bytes: &[Vec<u64>]) -> Option<Vec<Vec<usize>
     let total: u64 = bytes.iter().flatten().sum();
     let rooms: Vec<u64> = parts.iter().map(|part| part.room_bytes.min(total)).collect();
     let mut used = vec![0; parts.len()];
+    // Each expert goes to the part that is then the least full.
     let mut owner = |&bytes: &u64| {
         let fill = |part: usize| (used[part] + bytes) as f64 / rooms[part] as f64;
         let fitting = (0..parts.len()).filter(|&part| rooms[part] > 0 && used[part] + bytes <= rooms[part]);
@@ -123,6 +124,7 @@ impl Partitioner<'_> {
     /// `[experts][parts]`.
     fn affinity(&self, layer: usize, neighbors: [Option<usize>; 2]) -> Vec<Vec<f64>> {
         let mut affinity = vec![vec![0.0; self.parts]; self.owners[layer].len()];
+        // The weight of one token's links to each part.
         let mut links = vec![0.0; self.parts];
         for Sample { home, weight, chosen, routes } in &self.samples {
             let tokens = routes[layer].chunks_exact(*chosen);

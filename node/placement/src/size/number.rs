@@ -108,7 +108,8 @@ fn exponent(rest: &str) -> Result<(i32, &str), BadNumber> {
     let Some(signed) = rest.strip_prefix(['e', 'E']) else { return Ok((0, rest)) };
     let digits = signed.strip_prefix(['+', '-']).unwrap_or(signed);
     let unit = digits.trim_start_matches(|c: char| c.is_ascii_digit());
-    if unit.len() == digits.len() {
+    let has_no_digits = unit.len() == digits.len();
+    if has_no_digits {
         return Ok((0, rest));
     }
     let exponent: i16 = signed[..signed.len() - unit.len()].parse().map_err(|_| BadNumber::TooLarge)?;
@@ -121,14 +122,15 @@ fn separate<'a>(number: &'a str, unit: &str) -> Result<(String, &'a str), BadNum
     let point = number.rfind(['.', ',']).filter(|&at| !number[..at].contains(&number[at..=at]));
     let (whole, fraction) = point.map_or((number, ""), |at| (&number[..at], &number[at + 1..]));
     let groups: Vec<&str> = whole.split(|c: char| !c.is_ascii_digit()).collect();
-    let can_lead = (1..=3).contains(&groups[0].len()) && !groups[0].starts_with('0');
-    let is_grouped = groups.len() == 1 || (can_lead && groups[1..].iter().all(|group| group.len() == 3));
+    // In a number with thousands separators, the first group has one to three digits, and no leading zero.
+    let is_leading_group = (1..=3).contains(&groups[0].len()) && !groups[0].starts_with('0');
+    let is_grouped = groups.len() == 1 || (is_leading_group && groups[1..].iter().all(|group| group.len() == 3));
     let is_empty = whole.is_empty() && fraction.is_empty();
     if !is_grouped || !fraction.bytes().all(|byte| byte.is_ascii_digit()) || is_empty {
         return Err(BadNumber::Malformed);
     }
     let is_comma = point.is_some_and(|at| &number[at..=at] == ",");
-    let may_separate_thousands = is_comma && groups.len() == 1 && can_lead && fraction.len() == 3;
+    let may_separate_thousands = is_comma && groups.len() == 1 && is_leading_group && fraction.len() == 3;
     if !may_separate_thousands {
         return Ok((groups.concat(), fraction));
     }

@@ -57,18 +57,18 @@ impl Traffic {
         let mut random = StdRng::seed_from_u64(0);
         let mut choose = |experts: &[ExpertId]| -> Vec<u16> {
             // Weighted sampling without replacement: take the smallest exponential variates, with the weights as rates.
-            let time = |expert: &ExpertId| {
+            let variate = |expert: &ExpertId| {
                 // Add-one smoothing, because an expert with a count of zero may still be selected for other texts.
                 let rate = f64::from(popularity.of(*expert)) + 1.0;
                 (-random.random::<f64>().ln() / rate, expert.index)
             };
-            let mut times: Vec<_> = experts.iter().map(time).collect();
-            if experts_per_token < times.len() {
-                times.select_nth_unstable_by(experts_per_token, |(a, _), (b, _)| a.total_cmp(b));
-                times.truncate(experts_per_token);
+            let mut variates: Vec<_> = experts.iter().map(variate).collect();
+            if experts_per_token < variates.len() {
+                variates.select_nth_unstable_by(experts_per_token, |(a, _), (b, _)| a.total_cmp(b));
+                variates.truncate(experts_per_token);
             }
-            times.sort_by(|(a, _), (b, _)| a.total_cmp(b));
-            times.into_iter().map(|(_, expert)| expert).collect()
+            variates.sort_by(|(a, _), (b, _)| a.total_cmp(b));
+            variates.into_iter().map(|(_, expert)| expert).collect()
         };
         let routes =
             layers.into_iter().map(|(layer, experts)| (layer, (0..TOKENS).flat_map(|_| choose(&experts)).collect()));
@@ -147,8 +147,9 @@ impl RecentTraffic {
         } else {
             return false;
         };
+        let is_new_slot = slot == self.tokens;
         for (routes, experts) in self.traffic.routes.values_mut().zip(token.values()) {
-            if slot == self.tokens {
+            if is_new_slot {
                 routes.extend(experts);
             } else {
                 routes[slot * chosen..][..chosen].copy_from_slice(experts);
