@@ -111,14 +111,14 @@ impl RowFormat {
 
     /// The row width implied by `bytes`, or `None` if they cannot hold `rows` rows.
     pub fn width(self, bytes: &[u8], rows: usize) -> Option<usize> {
-        let Some((unit, values)) = self.unit() else {
+        let Some((unit_bytes, unit_values)) = self.unit() else {
             // Variable-length rows start with their width.
             let width = usize::from(u16::from_le_bytes(*bytes.first_chunk()?));
             return (width > 0).then_some(width);
         };
-        let row = bytes.len().checked_div(rows)?;
-        let is_whole = row > 0 && row * rows == bytes.len() && row.is_multiple_of(unit);
-        is_whole.then_some(row / unit * values)
+        let row_bytes = bytes.len().checked_div(rows)?;
+        let is_whole = row_bytes > 0 && row_bytes * rows == bytes.len() && row_bytes.is_multiple_of(unit_bytes);
+        is_whole.then_some(row_bytes / unit_bytes * unit_values)
     }
 
     /// Decodes `[rows, width]`, with `width` from [`width`](Self::width). `None` if the bytes are malformed.
@@ -131,9 +131,11 @@ impl RowFormat {
                 Self::Bf16 => decode_each(bytes, from_bf16, &mut values),
                 Self::Quantized => decode_each(bytes, dequantize, values.as_chunks_mut().0),
                 Self::Rounded => {
+                    // Skip the width.
                     let mut bytes = bytes.get(2..)?;
                     for row in values.chunks_exact_mut(width) {
-                        let step = 2f64.powi((*bytes.split_off_first()? as i8).into());
+                        let exponent = *bytes.split_off_first()? as i8;
+                        let step = 2f64.powi(exponent.into());
                         blocks::decode(&mut bytes, |multiple| (multiple * step) as f32, row)?;
                     }
                     bytes.is_empty().then_some(())
@@ -260,6 +262,7 @@ fn is_sum(sum: f64) -> bool {
 /// The largest magnitude. It is not finite if any value is infinite or NaN.
 #[inline(always)]
 fn max_magnitude(values: &[f32]) -> f32 {
+    // Magnitudes have the same order as their bit patterns, in which infinity and NaN are the largest.
     f32::from_bits(values.iter().fold(0, |most, value| most.max(value.abs().to_bits() as i32)) as u32)
 }
 
@@ -267,14 +270,16 @@ fn max_magnitude(values: &[f32]) -> f32 {
 #[doc(hidden)]
 #[inline(always)]
 pub fn common_exponent(row: &[f32]) -> i8 {
-    // Subtracting one makes zeros wrap to the maximum, so they are ignored.
+    // The bits of the smallest divisor so far, minus one. The subtraction makes a zero wrap to the maximum, so zeros
+    // are ignored.
     let mut least = u32::MAX;
     for value in row {
         let bits = value.abs().to_bits();
         // Clearing the lowest set bit of the significand lowers the value by the largest power of two that divides
         // it. With an empty mantissa, that is the whole value.
         let without_lowest_bit = if bits << 9 == 0 { 0 } else { bits & (bits - 1) };
-        least = least.min((value.abs() - f32::from_bits(without_lowest_bit)).to_bits().wrapping_sub(1));
+        let divisor = value.abs() - f32::from_bits(without_lowest_bit);
+        least = least.min(divisor.to_bits().wrapping_sub(1));
     }
     // Rows are never rounded to subnormal steps.
     ((least.wrapping_add(1) >> 23) as i32 - 127) as i8

@@ -39,17 +39,17 @@ struct Rows {
 impl Rows {
     /// The kinds of rows that `layer` caches, with the count of each.
     fn of_layer(spec: &ModelSpec, layer: &LayerSpec) -> impl Iterator<Item = (Self, u64)> {
-        let chosen =
+        let selected_max =
             spec.indexer_for(layer).map_or(usize::MAX, |indexer| indexer.top_k.saturating_mul(indexer.keys.block));
         let (width, count) = match &layer.mixer {
             Mixer::Attention(attention) => (attention.head_dim, 2 * attention.kv_heads as u64),
             _ => (layer.cached_per_token(), 1),
         };
-        let read_max = layer.cache.window().unwrap_or(chosen);
+        let read_max = layer.cache.window().unwrap_or(selected_max);
         let main = Self { width, window: Window::of_layer(layer, PAGE_TOKENS), side: None, read_max };
         let sides = SideShape::of_layer(layer).into_iter().map(move |shape| {
             let read_max = match shape.side {
-                Side::Compressed => chosen,
+                Side::Compressed => selected_max,
                 Side::IndexKeys => usize::MAX,
                 // Amortized: each input is read once, when its block is complete.
                 Side::CompressorInputs | Side::IndexInputs => 1,
@@ -117,50 +117,54 @@ impl Footprint {
         let elements = |shape: &[usize]| shape.iter().map(|side| *side as u64).product::<u64>();
         let saves_rows = !range.is_empty() && range.end < spec.layers().len();
         let tensors = if range.is_empty() { Vec::new() } else { layout::range_tensors(spec, range) };
-        let trunk: u64 = tensors.iter().map(|tensor| elements(&tensor.shape)).sum();
+        let trunk_elements: u64 = tensors.iter().map(|tensor| elements(&tensor.shape)).sum();
         let mut cached = BTreeMap::new();
         for (rows, count) in layers.iter().flat_map(|layer| Rows::of_layer(spec, layer)) {
             *cached.entry(rows).or_default() += count;
         }
         // All layers use the same buffers, so each is sized for the layer that needs the most.
-        let most = |of: &dyn Fn(&LayerSpec) -> Option<usize>| layers.iter().filter_map(of).max().unwrap_or(0) as u64;
+        let max_over_layers =
+            |of: &dyn Fn(&LayerSpec) -> Option<usize>| layers.iter().filter_map(of).max().unwrap_or(0) as u64;
         let d = config.hidden_size as u64;
         let residual = spec.residual_width() as u64;
-        let streams = most(&|layer| Some(stream_buffers(layer))) * residual;
+        let streams = max_over_layers(&|layer| Some(stream_buffers(layer))) * residual;
         let ngrams: usize = layers.iter().filter_map(|layer| Some(layer.ngrams.as_ref()?.width())).sum();
         // A selection that later layers reuse is held between layers.
-        let selection = most(&|layer| {
+        let selection = max_over_layers(&|layer| {
             let indexer = spec.indexer_for(layer)?;
-            layer.indexer().is_none().then_some(indexer.top_k)
+            let reuses_selection = layer.indexer().is_none();
+            reuses_selection.then_some(indexer.top_k)
         });
-        let carried = ngrams as u64 + selection;
-        let queries = most(&|layer| Some(mixer_width(layer)));
-        let attention = 2 * d + most(&|layer| Some(mixer_values(layer) + pooling_values(layer)));
+        let held_between_layers = ngrams as u64 + selection;
+        let mixer_input_width = max_over_layers(&|layer| Some(mixer_width(layer)));
+        let mixer_buffers = 2 * d + max_over_layers(&|layer| Some(mixer_values(layer) + pooling_values(layer)));
         // An engine serves expert calls of any layer, not only of its own.
         let routed = || spec.layers().iter().filter_map(LayerSpec::experts);
         let top_k = routed().map(|experts| experts.router.top_k).max().unwrap_or(0) as u64;
         let expert_width = routed().map(|experts| experts.width).max().unwrap_or(0) as u64;
-        let widest = expert_width.max(most(&|layer| layer.experts()?.shared_width)).max(most(&dense_width));
+        let hidden_width_max = expert_width
+            .max(max_over_layers(&|layer| layer.experts()?.shared_width))
+            .max(max_over_layers(&dense_width));
         // Per row: its experts' outputs, plus either the local and remote f64 sums or the rows in flight.
         let outputs = (4 + top_k + top_k.max(4)) * d;
-        let feed_forward = outputs + 3 * widest + most(&|layer| Some(layer.experts()?.count));
+        let feed_forward = outputs + 3 * hidden_width_max + max_over_layers(&|layer| Some(layer.experts()?.count));
         let recurrent = layers.iter().filter_map(LayerSpec::delta_net);
         let journal_row: usize =
             recurrent.map(|net| net.conv_width() + net.value_width() + net.value_heads + net.decay_width()).sum();
-        let mut own = layers.iter().filter_map(LayerSpec::experts);
-        let is_sparse = own.any(|experts| CHUNK_ROWS * experts.router.top_k <= EXPERT_ROWS_FEW * experts.count);
+        let mut own_experts = layers.iter().filter_map(LayerSpec::experts);
+        let is_sparse = own_experts.any(|experts| CHUNK_ROWS * experts.router.top_k <= EXPERT_ROWS_FEW * experts.count);
         let element_bytes = config.dtype.size() as u64;
         Self {
-            trunk_bytes: trunk * element_bytes,
+            trunk_bytes: trunk_elements * element_bytes,
             expert_bytes: spec.expert_weights() * element_bytes,
             cached,
             slot_bytes: layers.iter().map(|layer| 4 * layer.state_per_sequence() as u64).sum(),
             saved_row_bytes: if saves_rows { 4 * residual } else { 0 },
-            row_values: 2 * d + streams + carried + attention.max(feed_forward),
+            row_values: 2 * d + streams + held_between_layers + mixer_buffers.max(feed_forward),
             // The residual stream, the experts' input and f64 sums, and an allowance for routes and rotary angles.
-            waiting_values: residual + 3 * d + carried + d / 4,
+            waiting_values: residual + 3 * d + held_between_layers + d / 4,
             is_sparse,
-            fixed_values: 8 * residual.max(widest).max(queries)
+            fixed_values: 8 * residual.max(hidden_width_max).max(mixer_input_width)
                 + (JOURNAL_ROWS * journal_row) as u64
                 + 2 * config.vocab_size as u64
                 + config.max_position_embeddings as u64,
@@ -171,6 +175,7 @@ impl Footprint {
     /// takes less per token with sliding windows, and more with recurrent or pooling layers: see
     /// [`kv_bytes`](Self::kv_bytes).
     pub fn kv_bytes_per_token(&self, precision: KvPrecision) -> u64 {
+        // Count `COSTLY_SHARE` tokens, of which the pool of a costly window holds only one, and take the mean.
         let share = |rows: Rows| if rows.window.is_some_and(Window::is_costly) { 1 } else { COSTLY_SHARE };
         self.kv_sum(precision, share).div_ceil(COSTLY_SHARE as u64) + self.saved_row_bytes
     }
@@ -241,8 +246,10 @@ impl Footprint {
     /// whole pages. 0 if the model does not gain from long chunks.
     #[doc(hidden)]
     pub fn long_chunk_rows(&self) -> usize {
+        // Only one tile is computed at a time, so the rest of a full batch's buffers can hold waiting rows.
         let spare = self.row_values * (CHUNK_ROWS - TILE_ROWS) as u64;
-        if self.is_sparse { (spare / self.waiting_values.max(1)) as usize / PAGE_TOKENS * PAGE_TOKENS } else { 0 }
+        let waiting_rows = (spare / self.waiting_values.max(1)) as usize;
+        if self.is_sparse { waiting_rows / PAGE_TOKENS * PAGE_TOKENS } else { 0 }
     }
 }
 

@@ -196,7 +196,9 @@ impl Selector {
     /// Replaces a row's logits with values whose top k are the experts that the router chooses, for use by routing
     /// predictors. A plain softmax router's logits already have that property.
     pub fn preferences(&self, logits: &mut [f32]) {
-        if self.scoring != Scoring::Softmax || self.selection_bias.is_some() || self.groups.is_some() {
+        let is_plain_softmax =
+            self.scoring == Scoring::Softmax && self.selection_bias.is_none() && self.groups.is_none();
+        if !is_plain_softmax {
             self.score(logits);
             logits.iter_mut().zip(self.selection_bias.iter().flatten()).for_each(|(score, bias)| *score += bias);
             self.demote_other_groups(logits);
@@ -211,6 +213,7 @@ impl Selector {
         }
     }
 
+    /// The ranks by which experts are selected: their scores plus the selection bias.
     fn biased(&self, scores: &[f32]) -> Vec<f32> {
         match &self.selection_bias {
             Some(bias) => scores.iter().zip(bias).map(|(score, bias)| score + bias).collect(),
@@ -218,7 +221,8 @@ impl Selector {
         }
     }
 
-    /// For each expert, whether its group is kept. `None` without groups.
+    /// For each expert, whether its group is kept. Groups are ranked by the sum of their two highest `ranks`. `None`
+    /// without groups.
     fn kept(&self, ranks: &[f32]) -> Option<Vec<bool>> {
         let (group_count, kept_count) = self.groups?;
         let size = ranks.len() / group_count;
@@ -233,6 +237,7 @@ impl Selector {
     fn demote_other_groups(&self, ranks: &mut [f32]) {
         let Some(kept) = self.kept(ranks) else { return };
         let order = best(ranks, (0..ranks.len()).filter(|expert| kept[*expert]), self.top_k + 1);
+        // The limit is just below the best kept expert that misses the top k, or below the last one if none misses it.
         let limit = order.last().map_or(f32::INFINITY, |last| ranks[*last].next_down());
         for (rank, is_kept) in ranks.iter_mut().zip(kept) {
             if !is_kept {
@@ -241,6 +246,7 @@ impl Selector {
         }
     }
 
+    /// The routes to the `chosen` experts, ascending. For normalization, their scores are summed in the order given.
     fn weighted(&self, mut chosen: Vec<usize>, scores: &[f32]) -> Vec<Route> {
         let sum: f32 = chosen.iter().map(|expert| scores[*expert]).sum();
         // Without a softmax, scores can all be zero.

@@ -37,9 +37,9 @@ pub(crate) struct Arena {
     slabs: Vec<Words>,
     classes: Arc<Mutex<SizeClasses>>,
     /// Bytes uploaded since the arena last waited for the device.
-    ahead: usize,
+    in_flight_bytes: usize,
     /// Whether [`Self::reserve`] has been called. The arena then grows only as much as needed.
-    bounded: bool,
+    has_reservation: bool,
 }
 
 /// An allocation in a slab, freed on drop.
@@ -75,7 +75,13 @@ impl Drop for SlabRange {
 
 impl Arena {
     pub(crate) fn new(binding_bytes_max: u64) -> Self {
-        Self { binding_bytes_max, slabs: Vec::new(), classes: Arc::default(), ahead: 0, bounded: false }
+        Self {
+            binding_bytes_max,
+            slabs: Vec::new(),
+            classes: Arc::default(),
+            in_flight_bytes: 0,
+            has_reservation: false,
+        }
     }
 
     /// The largest single allocation, in bytes.
@@ -102,9 +108,9 @@ impl Arena {
         for piece in pieces.iter().flat_map(|piece| piece.chunks(PIECE_BYTES)) {
             queue.write(self.slab(place.slab()), at, piece);
             at += piece.len() / 4;
-            self.ahead += piece.len();
-            if self.ahead >= IN_FLIGHT_BYTES_MAX {
-                self.ahead = 0;
+            self.in_flight_bytes += piece.len();
+            if self.in_flight_bytes >= IN_FLIGHT_BYTES_MAX {
+                self.in_flight_bytes = 0;
                 queue.wait();
             }
         }
@@ -124,7 +130,7 @@ impl Arena {
 
     /// Allocates a slot if there is one. After a reservation, this never adds a slab.
     pub(crate) fn try_place<R: Runtime>(&mut self, queue: &Queue<R>, words: u32) -> Option<Arc<SlabRange>> {
-        if !self.bounded {
+        if !self.has_reservation {
             return self.place(queue, words);
         }
         let range = lock(&self.classes).try_take(words)?;
@@ -138,24 +144,25 @@ impl Arena {
             return slab;
         }
         self.slabs.push(memory);
+        // Registering it as empty gives the slab an index, but nothing is allocated from it.
         lock(&self.classes).add_slab(0)
     }
 
     /// The slab memory charged for a matrix of `bytes`. It includes the matrix's share of the space left over at the
     /// end of a slab that is filled with matrices of this size.
     pub(crate) fn share(&self, bytes: u64) -> u64 {
-        let slab = self.allocation_bytes_max() as u64;
-        match slab / bytes.max(1) {
-            0 => bytes.next_multiple_of(slab),
+        let slab_bytes = self.allocation_bytes_max() as u64;
+        match slab_bytes / bytes.max(1) {
+            0 => bytes.next_multiple_of(slab_bytes),
             // With 64 or more matrices per slab, the leftover space is negligible.
-            each @ 1..64 => slab / each,
+            matrices_per_slab @ 1..64 => slab_bytes / matrices_per_slab,
             _ => bytes,
         }
     }
 
     /// Allocates slabs until `bytes` and some slack are free.
     pub(crate) fn reserve<R: Runtime>(&mut self, queue: &Queue<R>, bytes: u64) {
-        self.bounded = true;
+        self.has_reservation = true;
         let mut classes = lock(&self.classes);
         classes.merge();
         let wanted_words = bytes.saturating_add(reservation_slack_bytes(bytes)) / 4;
@@ -193,7 +200,7 @@ impl Arena {
         let held: u64 = self.slabs.iter().map(|slab| 4 * slab.len() as u64).sum();
         let most = self.allocation_bytes_max() as u64;
         let needed = 4 * u64::from(words);
-        let wanted = if self.bounded {
+        let wanted = if self.has_reservation {
             needed.next_multiple_of(SLAB_STEP).min(most)
         } else {
             needed.max(held / 2).next_multiple_of(SLAB_BYTES_MIN).min(most)

@@ -38,6 +38,7 @@ mod link;
 mod staging;
 
 type Job = Box<dyn FnOnce(&mut Link) -> Result<(), CopyFailed> + Send>;
+/// Finds the device address of a buffer.
 type Locate<R> = fn(&ComputeClient<R>, Handle) -> Option<Target>;
 
 /// An upload whose end has not been observed.
@@ -90,6 +91,7 @@ fn for_each_part(
     GpuMatrix::in_store(&mut Store { bytes_max, put: &mut put }, weight).map(drop).ok_or(CopyFailed)
 }
 
+/// Uploads `weight` into `places` through the queue instead of the copy thread.
 fn upload_through<R: Runtime>(queue: &Queue<R>, arena: &Arena, weight: &Weight, places: &[Arc<SlabRange>]) {
     let written = for_each_part(weight, arena.allocation_bytes_max(), places, |index, pieces| {
         arena.fill(queue, &places[index], pieces);
@@ -138,11 +140,14 @@ impl<R: Runtime> Copier<R> {
         weight: &Weight,
         to: Destination,
     ) -> Option<GpuMatrix> {
-        self.settle(queue, arena, 0);
+        self.settle_ended(queue, arena);
         let is_running = self.start();
         let is_staged = to == Destination::Staging;
-        if is_staged && let Some(fence) = self.staging.turn(|| is_running.then(|| queue.fence())) {
-            self.send_fence(fence);
+        if is_staged {
+            let fence_if_running = || is_running.then(|| queue.fence());
+            if let Some(fence) = self.staging.turn(fence_if_running) {
+                self.send_fence(fence);
+            }
         }
         let bytes_max = arena.allocation_bytes_max();
         let mut put = |pieces: &[&[u8]]| {
@@ -162,9 +167,9 @@ impl<R: Runtime> Copier<R> {
         let slots = places.iter().map(Arc::downgrade).collect();
         self.uploads.push_back(Upload { id: matrix.id, to, weight: weight.clone(), places: slots, done });
         let weight = weight.clone();
-        let planted = queue.site.upload_fault();
+        let planted_fault = queue.site.upload_fault();
         self.send(Box::new(move |link| {
-            for_each_part(&weight, bytes_max, &places, |index, pieces| match planted {
+            for_each_part(&weight, bytes_max, &places, |index, pieces| match planted_fault {
                 None => link.write(&targets[index], pieces),
                 Some(Kind::Wrong) => link.write(&targets[index], &[&vec![0; 4 * word_count(pieces) as usize][..]]),
                 Some(_) => Err(CopyFailed),
@@ -178,7 +183,7 @@ impl<R: Runtime> Copier<R> {
     }
 
     pub(crate) fn is_uploaded(&mut self, queue: &Queue<R>, arena: &Arena, id: Id) -> bool {
-        self.settle(queue, arena, 0);
+        self.settle_ended(queue, arena);
         self.uploads.iter().all(|upload| upload.id != id)
     }
 
@@ -206,18 +211,18 @@ impl<R: Runtime> Copier<R> {
         let words: Vec<_> = matrix.parts.iter().map(|part| arena.words(&part.place)).collect();
         let sizes: Vec<usize> = words.iter().map(|words| 4 * words.len()).collect();
         // wgpu has a single queue, and only its reads notice a dropped submission.
-        let queued = self.is_wgpu().then(|| queue.start_read(words));
+        let wgpu_read = self.is_wgpu().then(|| queue.start_read(words));
         self.follow_launches(queue);
         let matrix = matrix.share();
         let (finished, done) = channel();
         self.send(Box::new(move |link| {
             let parts: Vec<Vec<u8>> = match link {
                 Link::Cuda(ring) => {
-                    let each = targets.iter().zip(sizes).map(|(from, bytes)| ring.read(from.address, bytes));
-                    each.collect::<Result<_, _>>()?
+                    let reads = targets.iter().zip(sizes).map(|(from, bytes)| ring.read(from.address, bytes));
+                    reads.collect::<Result<_, _>>()?
                 }
                 Link::Wgpu(_) => {
-                    let finish_read = queued.ok_or(CopyFailed)?;
+                    let finish_read = wgpu_read.ok_or(CopyFailed)?;
                     finish_read().iter().map(|bytes| bytes.to_vec()).collect()
                 }
             };
@@ -295,6 +300,11 @@ impl<R: Runtime> Copier<R> {
         Some(target)
     }
 
+    /// [`Self::settle`] without waiting for any upload.
+    fn settle_ended(&mut self, queue: &Queue<R>, arena: &Arena) {
+        self.settle(queue, arena, 0);
+    }
+
     /// Forgets the uploads that have ended, after waiting for the first `awaited`, and repeats those that failed.
     fn settle(&mut self, queue: &Queue<R>, arena: &Arena, mut awaited: usize) {
         while let Some(upload) = self.uploads.front() {
@@ -305,7 +315,9 @@ impl<R: Runtime> Copier<R> {
                 Err(TryRecvError::Empty) => return,
                 Err(TryRecvError::Disconnected) => {
                     self.stop();
-                    if let Some(places) = upload.places.iter().map(Weak::upgrade).collect::<Option<Vec<_>>>() {
+                    // If the slots are gone, the matrix was dropped and needs no second upload.
+                    let live_places: Option<Vec<_>> = upload.places.iter().map(Weak::upgrade).collect();
+                    if let Some(places) = live_places {
                         upload_through(queue, arena, &upload.weight, &places);
                     }
                 }

@@ -41,8 +41,8 @@ pub(crate) struct PagedCache {
     /// Keys and values. In a latent cache both are the same buffer.
     layers: Vec<[Words; 2]>,
     is_latent: bool,
-    /// The latest batch's [`table`] and [`tiles`], shared by all layers. One entry is for all of the batch's rows, and
-    /// the other for the rows that complete a group.
+    /// The latest batch's [`table`] and [`tiles`], shared by all layers. The memo has two entries: one whose table
+    /// lists all of the batch's rows, and one whose table lists only the rows that complete a group.
     spans: RefCell<Uploaded<2>>,
 }
 
@@ -58,11 +58,12 @@ fn rows(spans: &[Span<'_>]) -> usize {
 fn table(spans: &[Span<'_>], ratio: usize) -> Vec<u32> {
     // These spans count groups instead of positions.
     let group_spans = spans.iter().map(|span| completed(span, ratio));
-    let rows: usize = group_spans.clone().map(|span| span.rows).sum();
-    let mut table = Vec::with_capacity(2 * rows);
+    let groups: usize = group_spans.clone().map(|span| span.rows).sum();
+    let page_lists_at = 2 * groups;
+    let mut table = Vec::with_capacity(page_lists_at);
     let mut pages = Vec::new();
     for span in group_spans {
-        let pages_offset = (2 * rows + pages.len()) as u32;
+        let pages_offset = (page_lists_at + pages.len()) as u32;
         for group in span.past..span.past + span.rows {
             let visible_positions = ((group + 1) * ratio) as u32;
             table.extend([visible_positions, pages_offset]);

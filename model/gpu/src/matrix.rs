@@ -107,6 +107,7 @@ impl Blocks {
             return None;
         }
         // A row range of a larger matrix may start in the middle of a scale block. Scales are then stored per row.
+        // The range starts at a block if its first `block_rows` rows all share the same scales.
         let starts_at_block = std::ptr::eq(scales.of_row(0), scales.of_row(block_rows - 1));
         let rows_per_scale = if starts_at_block { block_rows } else { 1 };
         let scale_count = rows.div_ceil(rows_per_scale) * cols.div_ceil(block_cols);
@@ -118,14 +119,14 @@ impl Blocks {
 pub(crate) fn codebooks() -> Vec<u32> {
     let mut words = vec![0; codebook::IQ3_S + 1];
     // An entry for each byte of two nibbles: the low nibble's level in byte 0, and the high nibble's in byte 2.
-    let pairs =
+    let nibble_pairs =
         |levels: [i8; 16]| Vec::from_iter((0..256).flat_map(|byte| [levels[byte % 16], 0, levels[byte / 16], 0]));
     // IQ1 levels in eighths, with the offset of -1/8 already applied.
-    let eighths = Vec::from_iter(codebooks::IQ1.as_flattened().iter().map(|level| 8 * level - 1));
+    let iq1_eighths = Vec::from_iter(codebooks::IQ1.as_flattened().iter().map(|level| 8 * level - 1));
     for (encoding, levels) in [
-        (blocks::IQ4_NL, &pairs(IQ4_LEVELS)[..]),
-        (blocks::MXFP4, &pairs(FP4_LEVELS)[..]),
-        (codebook::IQ1_S, &eighths[..]),
+        (blocks::IQ4_NL, &nibble_pairs(IQ4_LEVELS)[..]),
+        (blocks::MXFP4, &nibble_pairs(FP4_LEVELS)[..]),
+        (codebook::IQ1_S, &iq1_eighths[..]),
         (codebook::IQ2_XXS, codebooks::IQ2_XXS.as_flattened()),
         (codebook::IQ2_XS, codebooks::IQ2_XS.as_flattened()),
         (codebook::IQ2_S, codebooks::IQ2_S.as_flattened()),
@@ -267,8 +268,9 @@ impl GpuMatrix {
         if let Source::Widened(original) = &self.source {
             return Weight::Exact(Matrix::clone(original));
         }
-        let mut scales = self.scales_and_bias(stored);
-        let bias = scales.split_off(self.blocks().scales);
+        let mut floats = self.scales_and_bias(stored);
+        let bias = floats.split_off(self.blocks().scales);
+        let scales = floats;
         let weight = match self.form {
             Form::Packed | Form::Exact(exact::FP8) => self.rebuild_packed(stored, scales),
             Form::Sliced { refined } => self.rebuild_sliced(stored, refined),
@@ -359,7 +361,7 @@ impl MatrixPart {
         refine: &[u8],
         floats: &[f32],
     ) -> Option<Self> {
-        // Pad `bytes` to whole words, and copy only the last of them.
+        // `bytes` must be padded to whole words. Only its incomplete last word is copied for that.
         let (words, tail) = bytes.split_at(bytes.len() / 4 * 4);
         let mut last_word = tail.to_vec();
         last_word.resize(tail.len().next_multiple_of(4), 0);
@@ -377,8 +379,8 @@ fn part_bytes_max(store: &Store<'_>, floats: &[f32]) -> usize {
 fn put_sliced(store: &mut Store<'_>, sliced: &Sliced, bias: &[f32]) -> Option<(Form, Vec<MatrixPart>)> {
     let groups = sliced.groups();
     let refined = sliced.refine().is_some();
-    let cell = BASE_CELL + if refined { REFINE_CELL } else { 0 };
-    let parts = cut(sliced.rows(), BLOCK_ROWS, groups * cell, part_bytes_max(store, bias));
+    let cell_bytes = BASE_CELL + if refined { REFINE_CELL } else { 0 };
+    let parts = cut(sliced.rows(), BLOCK_ROWS, groups * cell_bytes, part_bytes_max(store, bias));
     let parts = parts.into_iter().map(|(first, rows)| {
         let cells = first / BLOCK_ROWS * groups..(first + rows).div_ceil(BLOCK_ROWS) * groups;
         let base = &sliced.base()[cells.start * BASE_CELL..cells.end * BASE_CELL];
@@ -394,16 +396,16 @@ fn put_floats(store: &mut Store<'_>, matrix: &Matrix, bias: &[f32]) -> Option<(F
         DType::F16 => exact::F16,
         DType::F32 => exact::F32,
     };
-    let padded = padded(matrix.cols(), matrix.dtype());
-    let parts = cut(matrix.rows(), BLOCK_ROWS, BLOCK_ROWS * padded, part_bytes_max(store, bias));
+    let padded_bytes = padded(matrix.cols(), matrix.dtype());
+    let parts = cut(matrix.rows(), BLOCK_ROWS, BLOCK_ROWS * padded_bytes, part_bytes_max(store, bias));
     let parts = parts.into_iter().map(|(first, rows)| {
         let mut bytes = Cow::from(matrix.rows_bytes(first..first + rows));
-        if padded != matrix.row_bytes() {
-            let mut wide = vec![0; rows * padded];
-            for (to, from) in wide.chunks_exact_mut(padded).zip(bytes.chunks_exact(matrix.row_bytes())) {
+        if padded_bytes != matrix.row_bytes() {
+            let mut padded_rows = vec![0; rows * padded_bytes];
+            for (to, from) in padded_rows.chunks_exact_mut(padded_bytes).zip(bytes.chunks_exact(matrix.row_bytes())) {
                 to[..from.len()].copy_from_slice(from);
             }
-            bytes = wide.into();
+            bytes = padded_rows.into();
         }
         MatrixPart::put(store, first, rows, &bytes, &[], bias)
     });

@@ -33,6 +33,7 @@ use crate::{
 /// Limits of the cache of recurring uploads: words per entry, and entries.
 const RECURRING_WORDS_MAX: usize = 1024;
 const RECURRING_MAX: usize = 512;
+/// The reason that a fault gives when submitted work never ran.
 const DROPPED: &str = "its driver dropped submitted work";
 
 /// A buffer with the floats of a matmul's input, which their int8 form may follow.
@@ -145,7 +146,8 @@ impl<R: Runtime> Queue<R> {
         self.submissions.as_mut().expect("submissions are watched").work_max = work;
     }
 
-    /// Must precede every call that makes CubeCL submit: an upload, a flush, a read or a sync.
+    /// Closes the open submission. This must precede every call that makes CubeCL submit: an upload, a flush, a read
+    /// or a sync.
     fn seal(&self) {
         let is_dropped = self.site.has_dropped.take();
         match &self.submissions {
@@ -191,6 +193,7 @@ impl<R: Runtime> Queue<R> {
         }
     }
 
+    /// Allocates in the scratch buffer. If nothing fits, its unused slabs are released before a new one is added.
     fn in_scratch(&self, bytes: u64) -> Words {
         let mut scratch = self.scratch.borrow_mut();
         if let Some(handle) = scratch.take(bytes) {
@@ -310,20 +313,21 @@ impl<R: Runtime> Queue<R> {
         // On Vulkan, a read does not report failures of earlier launches, but a flush does.
         self.flush();
         // On wgpu, the submission counter is read as one more buffer.
-        let (counter, expected) = self.submissions.as_ref().map(Submissions::counter).unzip();
+        let (counter, expected_count) = self.submissions.as_ref().map(Submissions::counter).unzip();
         let handles: Vec<Handle> = words.iter().map(|words| resolve(&words.0)).chain(counter).collect();
         let client = self.client.clone();
         // CubeCL's future borrows its client, so an async block owns both. Its first poll only queues the read.
         let mut read = Box::pin(async move {
-            let read = client.read_async(handles);
+            let download = client.read_async(handles);
             pending_once().await;
-            read.await
+            download.await
         });
+        // Poll once, so that the read is queued now, ahead of any later launch.
         checked(|| Ok::<_, String>(read.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready()));
         let lost = self.lost.clone();
         Box::new(move || {
             let mut buffers = checked(|| block_on(read, &lost));
-            let is_complete = match expected {
+            let is_complete = match expected_count {
                 Some(count) => buffers.pop().is_some_and(|counter| counter[..] == count.to_le_bytes()),
                 None => true,
             };

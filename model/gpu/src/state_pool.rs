@@ -26,7 +26,8 @@ fn slot_values(shape: DeltaShape) -> usize {
     shape.window_values() + shape.matrix_values()
 }
 
-/// The entries of rows and of spans, as [`delta`] reads them.
+/// The two tables that [`delta`] reads. The first has, for each row, its position in its span and the offsets of the
+/// slots to read and to write. The second has the first and the last row of each span.
 fn tables(spans: &[StateSpan], shape: StateShape) -> [Vec<u32>; 2] {
     let slot_offset = |slot: u32| {
         assert!((slot as usize) < shape.slots, "slot {slot} is outside a pool of {}", shape.slots);
@@ -146,11 +147,12 @@ impl StatePool {
         let channels = shape.channels();
         assert_eq!([qkv.len(), b.len()], [n * channels, n * value_heads]);
         assert_eq!([weights.convolution.values.len(), weights.decay.values.len()], [taps * channels, value_heads]);
-        let decays = value_heads * if matches!(weights.rule, Rule::ChannelDelta { .. }) { key_dim } else { 1 };
+        let decays_per_head = if matches!(weights.rule, Rule::ChannelDelta { .. }) { key_dim } else { 1 };
+        let decays = value_heads * decays_per_head;
         assert_eq!([a.len(), weights.step_bias.values.len()], [n * decays, decays]);
         let RuleInputs { rule, decay_factors, b, bias } = RuleInputs::new(queue, shape, &a, &b, weights);
-        let tables = self.tables.get(tables(spans, self.shape), |[rows, bounds]| queue.upload_all([rows, bounds]));
-        let [rows, bounds] = &*tables;
+        let uploaded = self.tables.get(tables(spans, self.shape), |[rows, bounds]| queue.upload_all([rows, bounds]));
+        let [rows, bounds] = &*uploaded;
         let pool = &self.layers[layer];
         let convolved = queue.empty(qkv.len());
         let outputs = queue.empty(n * value_heads * value_dim);

@@ -23,6 +23,7 @@ use super::{
 pub const RUN: usize = 256;
 /// Queries per cube, and the most rows in a tile.
 pub const QUERIES: usize = 8;
+/// Partial sums per dot product, and per sum of exponentials.
 const LANES: usize = 16;
 /// Threads per query, and positions in shared memory at a time.
 const SHARE: usize = RUN / QUERIES;
@@ -99,14 +100,20 @@ fn first_run(pages: &Pages, row: usize, view: &View) -> usize {
 /// after a failed launch.
 #[cube]
 fn listed_position(pages: &Pages, row: usize, entry: u32, view: &View, chosen: &Array<u32>) -> usize {
-    let groups = pages.spans[2usize * row] / view.ratio;
+    let complete_groups = pages.spans[2usize * row] / view.ratio;
     let slot = entry / view.group_rows;
-    let listed = f32::reinterpret(chosen[row * view.groups_max as usize + min(slot, view.groups_max - 1u32) as usize]);
-    let group =
-        select(slot < min(groups, view.groups_max), min(u32::cast_from(max(listed, 0.0f32)), groups - 1u32), groups);
+    let chosen_group =
+        f32::reinterpret(chosen[row * view.groups_max as usize + min(slot, view.groups_max - 1u32) as usize]);
+    // A slot past the chosen groups belongs to the incomplete group, which follows the complete ones.
+    let group = select(
+        slot < min(complete_groups, view.groups_max),
+        min(u32::cast_from(max(chosen_group, 0.0f32)), complete_groups - 1u32),
+        complete_groups,
+    );
     (group * view.group_rows + entry % view.group_rows) as usize
 }
 
+/// The first row of `tile`. If `listed`, each row is its own tile.
 #[cube]
 fn first_row(tiles: &Array<u32>, tile: usize, #[comptime] listed: bool) -> usize {
     if comptime!(listed) { tile } else { tiles[tile] as usize }
@@ -276,22 +283,23 @@ pub fn run(
     #[comptime] value_dim: usize,
 ) {
     let piece = comptime!(dim.min(PIECE));
-    // The offset of a key's last piece.
-    let last = comptime!((dim - 1) / piece * piece);
-    let outputs = comptime!(piece.div_ceil(SHARE));
+    let last_piece_at = comptime!((dim - 1) / piece * piece);
+    let thread_outputs = comptime!(piece.div_ceil(SHARE));
     let heads = heads as usize;
-    let group = heads / pages.kv_heads as usize;
-    let eights = (CUBE_COUNT_Y / pages.kv_heads) as usize;
-    let kv_head = CUBE_POS_Y as usize / eights;
+    let heads_per_kv = heads / pages.kv_heads as usize;
+    let cubes_per_kv = (CUBE_COUNT_Y / pages.kv_heads) as usize;
+    let kv_head = CUBE_POS_Y as usize / cubes_per_kv;
     let tile = (first_tile + CUBE_POS_Z) as usize;
     // This KV head's queries are numbered row by row.
-    let end_query = first_row(tiles, tile + 1usize, listed) * group;
-    let first_query = min(first_row(tiles, tile, listed) * group + CUBE_POS_Y as usize % eights * QUERIES, end_query);
+    let end_query = first_row(tiles, tile + 1usize, listed) * heads_per_kv;
+    let first_query =
+        min(first_row(tiles, tile, listed) * heads_per_kv + CUBE_POS_Y as usize % cubes_per_kv * QUERIES, end_query);
     let count = min(end_query - first_query, QUERIES);
     let last_query = first_query + count - 1usize;
-    let origin = (first_run(pages, min(first_query, last_query) / group, view) + CUBE_POS_X as usize) * RUN;
-    let (start, _first_end) = visible(pages, min(first_query, last_query) / group, origin, view);
-    let (_last_start, end) = visible(pages, last_query / group, origin, view);
+    // This cube's run starts at entry `origin`. Its queries together see `start..end` of the run.
+    let origin = (first_run(pages, min(first_query, last_query) / heads_per_kv, view) + CUBE_POS_X as usize) * RUN;
+    let (start, _first_end) = visible(pages, min(first_query, last_query) / heads_per_kv, origin, view);
+    let (_last_start, end) = visible(pages, last_query / heads_per_kv, origin, view);
     if count > 0usize && start < end {
         let mut queries = SharedMemory::<f32>::new_aligned(comptime!(QUERIES * piece), 16usize);
         // Keys, partial sums and values take turns here.
@@ -302,14 +310,16 @@ pub fn run(
         let thread = UNIT_POS as usize;
         let query = thread / SHARE;
         let lane = thread % SHARE;
-        let number = min(first_query + query, last_query);
-        let head = number / group * heads + kv_head * group + number % group;
-        let (from, until) = visible(pages, number / group, origin, view);
+        let query_index = min(first_query + query, last_query);
+        let head = query_index / heads_per_kv * heads + kv_head * heads_per_kv + query_index % heads_per_kv;
+        // This thread's query sees `from..until` of the run. The range is empty for a thread without a query.
+        let (from, until) = visible(pages, query_index / heads_per_kv, origin, view);
         let until = select(query < count, until, from);
         let part =
             (head - first_row(tiles, first_tile as usize, listed) * heads) * runs as usize + view.first_part as usize;
         // A query that sees nothing of this run writes no partial result.
-        let part = (part + origin / RUN - first_run(pages, number / group, view)) * comptime!(value_dim + 2);
+        let part =
+            (part + origin / RUN - first_run(pages, query_index / heads_per_kv, view)) * comptime!(value_dim + 2);
         if comptime!(dim == piece) {
             load_query(q, head, 0usize, &mut queries, piece, dim);
         }
@@ -319,17 +329,18 @@ pub fn run(
             } else {
                 origin + thread
             };
-            places[thread] = place(pages, last_query / group, position, kv_head) as u32;
+            places[thread] = place(pages, last_query / heads_per_kv, position, kv_head) as u32;
         }
         sync_cube();
 
-        let (tile_query, tile_key) = corner();
-        let mut most = f32::new(-3.0e38);
+        // Score the keys, `SHARE` positions at a time.
+        let (corner_query, corner_key) = corner();
+        let mut max_score = f32::new(-3.0e38);
         let mut first = start;
         while first < end {
             let positions = min(end - first, SHARE);
-            // A tile may reach beyond the last query or key. Those sums are never read.
-            let has_tile = tile_query < count && tile_key < positions;
+            // A thread's register tile may reach beyond the last query or key. Those sums are never read.
+            let has_scores = corner_query < count && corner_key < positions;
             let mut sums = Array::<f32>::new(SIDE * SIDE);
             #[unroll]
             for index in 0..SIDE * SIDE {
@@ -340,42 +351,43 @@ pub fn run(
                     load_query(q, head, index * piece, &mut queries, piece, dim);
                     widen(keys, &places, first, positions, index * piece, &mut held, language, kind, piece, dim);
                     sync_cube();
-                    if has_tile {
+                    if has_scores {
                         add_products(&queries, &held, &mut sums, piece, piece);
                     }
                     sync_cube();
                 }
-                load_query(q, head, last, &mut queries, piece, dim);
+                load_query(q, head, last_piece_at, &mut queries, piece, dim);
             }
-            widen(keys, &places, first, positions, last, &mut held, language, kind, piece, dim);
+            widen(keys, &places, first, positions, last_piece_at, &mut held, language, kind, piece, dim);
             sync_cube();
-            if has_tile {
-                add_products(&queries, &held, &mut sums, piece, comptime!(dim - last));
+            if has_scores {
+                add_products(&queries, &held, &mut sums, piece, comptime!(dim - last_piece_at));
             }
             sync_cube();
-            if has_tile {
+            if has_scores {
                 share_sums(&sums, &mut held);
             }
             sync_cube();
             if first + lane >= from && first + lane < until {
                 let score = total(&held) * scale;
                 weights[query * RUN + first + lane] = score;
-                most = max(most, score);
+                max_score = max(max_score, score);
             }
             sync_cube();
             first += SHARE;
         }
-        lanes[thread] = most;
+        // Find each query's highest score, then replace the scores by their exponentials and sum those.
+        lanes[thread] = max_score;
         sync_cube();
         for other in 0..SHARE {
-            most = max(most, lanes[query * SHARE + other]);
+            max_score = max(max_score, lanes[query * SHARE + other]);
         }
         sync_cube();
         if lane < LANES {
             let mut sum = 0.0f32;
             for turn in 0..(until - from + (LANES - 1) - lane) / LANES {
                 let at = query * RUN + from + turn * LANES + lane;
-                let weight = exp(weights[at] - most);
+                let weight = exp(weights[at] - max_score);
                 weights[at] = weight;
                 sum += weight;
             }
@@ -383,16 +395,16 @@ pub fn run(
         }
         sync_cube();
         if lane == 0usize && from < until {
-            parts[part + value_dim] = most;
+            parts[part + value_dim] = max_score;
             parts[part + value_dim + 1usize] = tree(&lanes, thread);
         }
 
         // From here on, a thread keeps every 32nd output of its query in registers, and reads each weight once for all.
         for index in 0..comptime!(value_dim.div_ceil(piece)) {
             let offset = index * piece;
-            let mut sums = Array::<f32>::new(outputs);
+            let mut sums = Array::<f32>::new(thread_outputs);
             #[unroll]
-            for output in 0..outputs {
+            for output in 0..thread_outputs {
                 sums[output] = 0.0f32;
             }
             let mut first = start;
@@ -403,7 +415,7 @@ pub fn run(
                     let weight = weights[query * RUN + position];
                     let row = (position - first) * comptime!(piece + 1);
                     #[unroll]
-                    for output in 0..outputs {
+                    for output in 0..thread_outputs {
                         let column = min(output * SHARE + lane, comptime!(piece - 1));
                         sums[output] = fma(weight, held[row + column], sums[output]);
                     }
@@ -412,7 +424,7 @@ pub fn run(
                 first += SHARE;
             }
             #[unroll]
-            for output in 0..outputs {
+            for output in 0..thread_outputs {
                 let column = offset + output * SHARE + lane;
                 if from < until && column < value_dim {
                     parts[part + column] = sums[output];
@@ -447,32 +459,32 @@ pub fn combine(
     #[comptime] dim: usize,
 ) {
     let width = heads as usize * dim;
-    let words = comptime!(dim + 2);
+    let part_words = comptime!(dim + 2);
     let thread = CUBE_POS * quantize::THREADS + UNIT_POS as usize;
     let value = min(thread, (end - first) as usize * width - 1usize);
     let seen = spans[2usize * (first as usize + value / width)];
-    let at = value / dim * runs as usize * words;
-    let mut most = parts[at + dim];
+    let head_at = value / dim * runs as usize * part_words;
+    let mut max_score = parts[head_at + dim];
     #[unroll]
     for index in 0..views.len() {
         let (from, until) = parts_of(views.index(index), seen);
         for run in from..until {
-            most = max(most, parts[at + run * words + dim]);
+            max_score = max(max_score, parts[head_at + run * part_words + dim]);
         }
     }
     let mut sum = 0.0f32;
     if comptime!(has_sinks) {
         let sink = sinks[value % width / dim];
-        most = max(most, sink);
-        sum = exp(sink - most);
+        max_score = max(max_score, sink);
+        sum = exp(sink - max_score);
     }
     let mut mixed = 0.0f32;
     #[unroll]
     for index in 0..views.len() {
         let (from, until) = parts_of(views.index(index), seen);
         for run in from..until {
-            let part = at + run * words;
-            let weight = exp(parts[part + dim] - most);
+            let part = head_at + run * part_words;
+            let weight = exp(parts[part + dim] - max_score);
             sum = fma(parts[part + dim + 1usize], weight, sum);
             mixed = fma(weight, parts[part + value % dim], mixed);
         }

@@ -83,6 +83,7 @@ pub struct GpuKernels<R: CubeRuntime> {
     class: String,
     instructions: Instructions,
     tensor_cores: TensorCores,
+    /// See [`Routing::offered_variant`].
     offered: Variant,
     arena: RefCell<Arena>,
     copier: RefCell<Copier<R>>,
@@ -92,7 +93,8 @@ pub struct GpuKernels<R: CubeRuntime> {
     projections: HashMap<(usize, u32, usize), TableMemo<Table<Words>>>,
     /// Tables of the experts on the device, by layer.
     layers: HashMap<usize, TableMemo<ExpertTables>>,
-    /// The (row, expert) pairs of the latest routed batch.
+    /// The (row, expert) pairs of the latest routed batch, keyed by its row count, its top k, and the hidden widths of
+    /// the routed and shared experts.
     pairs: Memo<[usize; 4], Pairs>,
     factors: RefCell<Factors>,
     /// Cosines and sines of the latest batch. DeepSeek-V4 needs four sets: two RoPE bases and two group sizes.
@@ -202,9 +204,12 @@ impl<R: CubeRuntime> GpuKernels<R> {
     /// Allocates a matmul input. It has no int8 form if the width is not a multiple of [`GROUP`], because such rows
     /// cannot be quantized.
     fn operand(&self, [n, width]: [usize; 2]) -> MatmulInput {
-        let quantized = if width.is_multiple_of(GROUP) { n * width } else { 0 };
-        let words = self.queue.empty(n * width + quantized / GROUP * GROUP_WORDS);
-        MatmulInput { words, int8_at: quantized as u32 }
+        let values = n * width;
+        if !width.is_multiple_of(GROUP) {
+            return MatmulInput { words: self.queue.empty(values), int8_at: 0 };
+        }
+        let int8_words = values / GROUP * GROUP_WORDS;
+        MatmulInput { words: self.queue.empty(values + int8_words), int8_at: values as u32 }
     }
 
     /// The argument and the output buffer for a norm kernel.
@@ -225,7 +230,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
         self.rows(out.words, dims)
     }
 
-    /// Launches one of the functions of [`elementwise::apply`], writing to `out`.
+    /// Launches one of the functions of [`elementwise::apply`], writing to `out`. For a function without a gate,
+    /// callers pass `x` as a placeholder.
     fn apply(&self, x: &Rows<R>, gate: &Rows<R>, function: u32, constant: f32, out: MatmulInput) -> Rows<R> {
         assert_eq!(x.dims(), gate.dims());
         let values = floats(x).len();
@@ -515,6 +521,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
             Elementwise::ScaledSilu(factor) => {
                 return self.apply(&x, &x, elementwise::SCALED_SILU, factor, self.operand(x.dims()));
             }
+            // Any other function has no kernel, and runs on the host.
             _ => {
                 let width = x.dims()[1];
                 let mut values = Kernels::download(self, x);
@@ -621,8 +628,13 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         assert!(chosen.is_none_or(|chosen| chosen.dims()[0] == q.dims()[0]));
         let main = Source::new(cache.pages(), layer, spans, how.window);
         let chosen = chosen.map(floats);
-        match pooled.map(|(cache, layer, spans)| Source::new(cache.pages(), layer, spans, None)) {
-            Some(pooled) => self.attend_to(&q, &[main, pooled.grouped(ratio, 1, chosen)], how),
+        match pooled {
+            // The groups come from a second cache, which has one row per group.
+            Some((pooled_cache, pooled_layer, pooled_spans)) => {
+                let groups = Source::new(pooled_cache.pages(), pooled_layer, pooled_spans, None);
+                self.attend_to(&q, &[main, groups.grouped(ratio, 1, chosen)], how)
+            }
+            // The groups come from the main cache, where each has `ratio` rows.
             None => self.attend_to(&q, &[main.grouped(ratio, ratio, chosen)], how),
         }
     }

@@ -61,10 +61,18 @@ pub(super) type ExpertTables = [Table<Words>; 2];
 #[derive(Clone)]
 pub(super) struct Pairs {
     pub(super) words: Words,
+    /// The number of hidden values of all pairs together.
     pub(super) hidden: usize,
 }
 
-/// The assignment of rows to experts, on the device.
+impl Pairs {
+    /// The number of pairs. Each takes two words.
+    fn pair_count(&self) -> usize {
+        self.words.len() / 2
+    }
+}
+
+/// The assignment of rows to experts, on the device. A *unit* is up to `unit_rows` pairs of one expert.
 pub(super) struct RowAssignment {
     pub(super) words: Words,
     pub(super) units: usize,
@@ -131,7 +139,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
             entries.push(Entry { matrix, bias, offset, heads });
             offset += matrix.rows.next_multiple_of(self.queue.alignment());
         }
-        let out = self.queue.empty(rows * offset);
+        let out_width = offset;
+        let out = self.queue.empty(rows * out_width);
         let outputs = entries.iter().map(|entry| out.part(rows * entry.offset, rows * entry.matrix.rows)).collect();
         let place = &matrices[0].0.parts[0].place;
         let slabs_max = self.slabs_max();
@@ -141,7 +150,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
             let words = self.queue.upload(&table.words);
             table.at(words)
         });
-        self.multiply(&table, Stage::Linear { rows }, &self.input(x, &table), &out, rows * offset * width / heads);
+        let multiply_adds = rows * out_width * width / heads;
+        self.multiply(&table, Stage::Linear { rows }, &self.input(x, &table), &out, multiply_adds);
         outputs
     }
 
@@ -159,18 +169,18 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let [gate_up, down] = expert_tables(&experts, d, self.slabs_max());
         let counts = work.iter().map(|work| work.rows.len());
         let unit_rows = self.unit_rows(counts.clone().max().unwrap_or(0), &gate_up);
-        let plan = tables::plan(counts, unit_rows);
+        let host_plan = tables::plan(counts, unit_rows);
         let pairs = work.iter().flat_map(|work| work.rows.iter().map(|row| (*row, work.expert.up.rows)));
-        let (pairs, hidden) = tables::pairs(pairs);
-        let units = plan.len() / tables::unit_words(unit_rows);
-        let [gate_up_words, down_words, words, pairs] =
-            self.queue.upload_recurring([&gate_up.words, &down.words, &plan, &pairs]);
-        let plan = RowAssignment { words, units, unit_rows, pairs: Pairs { words: pairs, hidden } };
+        let (host_pairs, hidden) = tables::pairs(pairs);
+        let units = host_plan.len() / tables::unit_words(unit_rows);
+        let [gate_up_words, down_words, plan_words, pair_words] =
+            self.queue.upload_recurring([&gate_up.words, &down.words, &host_plan, &host_pairs]);
+        let plan = RowAssignment { words: plan_words, units, unit_rows, pairs: Pairs { words: pair_words, hidden } };
         let mut terms = Vec::new();
         let mut first = 0;
-        for (item, pairs) in work.iter().zip(adapted) {
+        for (item, lora_pairs) in work.iter().zip(adapted) {
             let count = item.rows.len();
-            if let Some(pairs) = *pairs {
+            if let Some(pairs) = *lora_pairs {
                 terms.push(ExpertTerms { expert: item.expert, pairs, at: Strided { first, step: 1, count } });
             }
             first += count;
@@ -197,6 +207,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let values = plan.pairs.hidden;
         let gates_ups = self.queue.empty(2 * values);
         let hidden = self.operand([1, values]);
+        // `matrix` is 0 for the gate, 1 for up and 2 for down.
         let add_terms = |matrix: usize, stage, x: &MatmulInput, out: &Words, offset| {
             for ExpertTerms { expert, pairs, at } in terms {
                 if let Some(pair) = pairs.each()[matrix] {
@@ -215,7 +226,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             self.activate(*activation, &gates_ups, &hidden.words, first..first + count);
             first += count;
         }
-        let outputs = self.queue.empty(plan.pairs.words.len() / 2 * x.dims()[1]);
+        let outputs = self.queue.empty(plan.pairs.pair_count() * x.dims()[1]);
         self.multiply(down, Stage::Down(plan), &hidden, &outputs, values * x.dims()[1]);
         add_terms(2, DOWN, &hidden, &outputs, 0);
         outputs
@@ -250,7 +261,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
     fn input(&self, x: &Rows<R>, table: &Table<Words>) -> MatmulInput {
         let buffer = words(x);
         let values = x.dims().iter().product::<usize>();
-        if buffer.len() > values || !table.reads_int8() {
+        let has_int8 = buffer.len() > values;
+        if has_int8 || !table.reads_int8() {
             return MatmulInput { words: buffer, int8_at: values as u32 };
         }
         self.quantized(&buffer, x.dims())
@@ -277,10 +289,11 @@ impl<R: CubeRuntime> GpuKernels<R> {
     /// Launches a matmul of `work` multiply-adds. One that exceeds a submission is split between units.
     fn multiply(&self, table: &Table<Words>, stage: Stage<'_>, x: &MatmulInput, out: &Words, work: usize) {
         self.copier.borrow_mut().finish_staged(&self.queue, &self.arena.borrow());
+        // An expert's units may be partly empty, so a launch covers more `rows` than the `used_rows` that cost work.
         let (rows, used_rows, unit_rows) = match stage {
             Stage::Linear { rows } => (rows, rows, self.unit_rows(rows, table)),
             Stage::GateUp(plan) | Stage::Down(plan) => {
-                (plan.units * plan.unit_rows, plan.pairs.words.len() / 2, plan.unit_rows)
+                (plan.units * plan.unit_rows, plan.pairs.pair_count(), plan.unit_rows)
             }
         };
         let Some(work_max) = self.queue.work_max().filter(|work_max| work > *work_max) else {
@@ -314,9 +327,10 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let emulated = self.tensor_cores == TensorCores::Emulated;
         for (Launch { form, slabs, outputs }, launch) in table.launches.iter().zip(0..) {
             let slab_count = if slabs.len() <= SLABS_FEW { SLABS_FEW } else { SLABS_MANY };
-            let bound = self.slabs_max().min(slab_count);
+            let bindings = self.slabs_max().min(slab_count);
             let product = ProductLaunch::new(
-                slabs.iter().cycle().take(bound).map(|slab| arena.slab(*slab).arg()).collect(),
+                // Slabs are repeated to fill the spare bindings.
+                slabs.iter().cycle().take(bindings).map(|slab| arena.slab(*slab).arg()).collect(),
                 table.words.arg(),
                 // Projections read neither the plan nor the pairs, so the table is bound as a placeholder.
                 plan.map_or(&table.words, |plan| &plan.words).arg(),

@@ -93,18 +93,18 @@ impl<R: CubeRuntime> GpuKernels<R> {
         self.tag.check(&([residual, Some(&routes.words)], norm));
         let n = routes.rows();
         let d = values.len() / (n * (routes.top_k + 1));
-        let weight = norm.map(DeviceVector::get::<Self>);
+        let norm_weight = norm.map(DeviceVector::get::<Self>);
         assert!(residual.is_none_or(|residual| residual.dims() == [n, d]));
         let residual = residual.map(|residual| words(residual.as_tensor::<Self>()));
-        assert!(weight.is_none_or(|weight| weight.values.len() == d));
+        assert!(norm_weight.is_none_or(|norm_weight| norm_weight.values.len() == d));
         assert!(others.is_none_or(|others| others.len() == n * d));
         let uploaded =
             others.map(|others| self.queue.upload(&others.iter().copied().map(split_fixed_point).collect::<Vec<_>>()));
         assert!(uploaded.is_none() || sums.is_none(), "partial sums are either on the host or on the device");
         let partial_sums = uploaded.or_else(|| sums.clone());
         let sum = self.queue.empty(n * d);
-        let (norm_argument, out) = match weight {
-            Some(weight) => self.norm([n, d], weight, eps),
+        let (norm_argument, out) = match norm_weight {
+            Some(norm_weight) => self.norm([n, d], norm_weight, eps),
             // Without a norm, the kernel reads only the width, so the other arguments are placeholders.
             None => (norm::NormLaunch::new(table.arg(), 1, d as u32, eps, 0), self.queue.empty(1)),
         };
@@ -129,10 +129,10 @@ impl<R: CubeRuntime> GpuKernels<R> {
                     u32::from(partial_sums.is_some()),
                     u32::from(residual.is_some())
                 ],
-                [routes.top_k, weight.is_some()]
+                [routes.top_k, norm_weight.is_some()]
             );
         }
-        let normed = if weight.is_some() { out } else { sum.clone() };
+        let normed = if norm_weight.is_some() { out } else { sum.clone() };
         [self.handle(sum, [n, d]), self.handle(normed, [n, d])]
     }
 
@@ -149,26 +149,26 @@ impl<R: CubeRuntime> GpuKernels<R> {
         })
     }
 
-    /// Sorts the pairs of `routes` by expert, into units of up to `unit_rows` pairs. `experts` is the number of experts.
-    fn plan(&self, routes: &Routes, experts: usize, unit_rows: usize, pairs: Pairs) -> RowAssignment {
-        let count = routes.rows() * (routes.top_k + 1);
+    /// Sorts the pairs of `routes` by expert, into units of up to `unit_rows` pairs.
+    fn plan(&self, routes: &Routes, expert_count: usize, unit_rows: usize, pairs: Pairs) -> RowAssignment {
+        let pair_count = routes.rows() * (routes.top_k + 1);
         let chosen = words(routes.words.as_tensor::<Self>());
         if unit_rows == 1 {
             // Routes start with the expert of each pair, which is already a plan with one pair per unit.
-            return RowAssignment { words: chosen, units: count, unit_rows, pairs };
+            return RowAssignment { words: chosen, units: pair_count, unit_rows, pairs };
         }
         // An upper bound: the full units, plus a partial one for each expert that has a pair.
-        let units = experts.min(count) + count / unit_rows;
+        let units = expert_count.min(pair_count) + pair_count / unit_rows;
         let plan = self.queue.empty(units * tables::unit_words(unit_rows));
-        // SAFETY: expert ids in the routes are below `experts`, and their pairs fill at most `units` units.
+        // SAFETY: expert ids in the routes are below `expert_count`, and their pairs fill at most `units` units.
         unsafe {
             launch!(
                 route::plan::Plan,
                 self.queue,
-                CubeCount::new_1d(experts as u32),
+                CubeCount::new_1d(expert_count as u32),
                 route::PLAN_THREADS,
-                [chosen.arg(), plan.arg(), count as u32, units as u32],
-                [unit_rows, experts]
+                [chosen.arg(), plan.arg(), pair_count as u32, units as u32],
+                [unit_rows, expert_count]
             );
         }
         RowAssignment { words: plan, units, unit_rows, pairs }
@@ -215,7 +215,7 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
             self.queue.upload(&Vec::from_iter(chosen.iter().copied().map(u32::from)))
         });
         let selection = given.as_ref().or(selection_bias.map(|bias| &bias.words));
-        let has_selection_bias = given.is_none() && selection.is_some();
+        let has_selection_bias = given.is_none() && selection_bias.is_some();
         let kind = match (sigmoid, scoring.sqrt_softplus) {
             (true, _) => route::SIGMOID,
             (false, true) => route::SQRT_SOFTPLUS,
@@ -286,6 +286,7 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         let slabs_max = self.slabs_max();
         assert_eq!(n, routes.rows());
         let experts: Vec<_> = experts.iter().map(|expert| expert.map(DeviceExpert::get::<Self>)).collect();
+        // The id of its gate matrix identifies an expert.
         let ids = experts.iter().map(|expert| expert.map(|expert| expert.gate.id)).collect();
         let tables = self.layers.entry(layer).or_default().get(ids, |_| {
             let [gate_up, down] = expert_tables(&experts, d, slabs_max);
@@ -304,10 +305,11 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         for (rows, adapter) in adapted {
             assert!(rows.end <= n);
             if let Some(expert) = shared_expert
-                && let Some(pairs) = adapter.block.as_ref()
+                && let Some(lora_pairs) = adapter.block.as_ref()
             {
-                let at = Strided { first: rows.start * (top_k + 1) + top_k, step: top_k + 1, count: rows.len() };
-                terms.push(ExpertTerms { expert, pairs, at });
+                let pairs_per_row = top_k + 1;
+                let at = Strided { first: rows.start * pairs_per_row + top_k, step: pairs_per_row, count: rows.len() };
+                terms.push(ExpertTerms { expert, pairs: lora_pairs, at });
             }
         }
         let values = self.feed_forward(x.as_tensor::<Self>(), &tables, &plan, &activations, &terms);

@@ -69,32 +69,36 @@ impl NarrowOffsets {
 
 #[inline(always)]
 fn summarize(isa: Isa, values: &Values) -> (Halves, NarrowOffsets) {
-    // `a` and `b` are the narrow sums of the first half of the group, and `c` and `d` those of the second.
-    let [[a, b, early_magnitudes @ ..], [c, d, late_magnitudes @ ..]] = match isa.level() {
-        // SAFETY: an `Isa` proves CPU support.
-        #[cfg(target_arch = "x86_64")]
-        Level::Avx2 | Level::AvxVnni | Level::Avx512 => unsafe { narrow_sums_avx2(values) },
-        _ => narrow_sums(values),
-    };
+    // "Early" and "late" are the two halves of the group. Each has a low and a high narrow sum.
+    let [[early_low, early_high, early_magnitudes @ ..], [late_low, late_high, late_magnitudes @ ..]] =
+        match isa.level() {
+            // SAFETY: an `Isa` proves CPU support.
+            #[cfg(target_arch = "x86_64")]
+            Level::Avx2 | Level::AvxVnni | Level::Avx512 => unsafe { narrow_sums_avx2(values) },
+            _ => narrow_sums(values),
+        };
     let largest = early_magnitudes[0].max(early_magnitudes[1]).max(late_magnitudes[0].max(late_magnitudes[1]));
     let can_overflow = largest > i16::MAX / i16::from(NarrowOffsets::LEVEL_MAX);
     let flag = if can_overflow { NarrowOffsets::CAN_OVERFLOW } else { 0 };
     let pair = |low: i16, high: i16| Pair::from(low as u16) | Pair::from(high as u16) << 16;
-    let six_bits = [pair(-32 * a, -32 * b), pair(-32 * c, -32 * d)];
+    let six_bits = [pair(-32 * early_low, -32 * early_high), pair(-32 * late_low, -32 * late_high)];
     // Twice the bias needs twice the offset. The mask keeps the low i16 from shifting into the high one.
     let [first, second] = six_bits.map(|pair| (pair & 0x7FFF_7FFF) << 1);
-    let halves = Halves { offsets: [-32 * i32::from(a + b), -32 * i32::from(c + d)], sums: pair(a + b, c + d) };
+    let halves = Halves {
+        offsets: [-32 * i32::from(early_low + early_high), -32 * i32::from(late_low + late_high)],
+        sums: pair(early_low + early_high, late_low + late_high),
+    };
     (halves, NarrowOffsets { six_bits, seven_bits: [first | flag, second] })
 }
 
 /// For each half of a group: the two narrow sums of its values, then the two narrow sums of their magnitudes.
 fn narrow_sums(values: &Values) -> [[i16; 4]; 2] {
     [0, 16].map(|first| {
-        // Value `at` of each of the half's four runs of four columns.
+        // Viewing the half's sixteen values as a 4 x 4 matrix, this is column `at`.
         let column = |at: usize| [0, 4, 8, 12].map(|quad| i16::from(values.0[first + quad + at]));
-        let [a, b, c, d]: [i16; 4] = std::array::from_fn(|at| column(at).iter().sum());
-        let [e, f, g, h]: [i16; 4] = std::array::from_fn(|at| column(at).map(i16::abs).iter().sum());
-        [a + b, c + d, e + f, g + h]
+        let sums: [i16; 4] = std::array::from_fn(|at| column(at).iter().sum());
+        let magnitudes: [i16; 4] = std::array::from_fn(|at| column(at).map(i16::abs).iter().sum());
+        [sums[0] + sums[1], sums[2] + sums[3], magnitudes[0] + magnitudes[1], magnitudes[2] + magnitudes[3]]
     })
 }
 
