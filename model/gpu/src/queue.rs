@@ -193,7 +193,7 @@ impl<R: Runtime> Queue<R> {
         }
     }
 
-    /// Allocates in the scratch buffer. If nothing fits, its unused slabs are released before a new one is added.
+    /// Allocates in the scratch buffer. If nothing fits, unused overflow slabs are released before one is added.
     fn in_scratch(&self, bytes: u64) -> Words {
         let mut scratch = self.scratch.borrow_mut();
         if let Some(handle) = scratch.take(bytes) {

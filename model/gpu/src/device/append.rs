@@ -38,25 +38,25 @@ pub fn packed(values: &SharedMemory<f32>, word: usize, #[comptime] kind: u32, #[
             }
         }
     } else {
-        let mut largest = 0u32;
+        let mut largest_bits = 0u32;
         for index in 0..dim {
-            largest = max(largest, magnitude(values[index]));
+            largest_bits = max(largest_bits, magnitude(values[index]));
         }
-        let finite = largest < INFINITE;
-        let most = f32::reinterpret(largest);
-        let some = finite && most >= 1e-30f32;
-        let divisor = select(some, most, 1.0f32);
+        let finite = largest_bits < INFINITE;
+        let largest_magnitude = f32::reinterpret(largest_bits);
+        let has_scale = finite && largest_magnitude >= 1e-30f32;
+        let divisor = select(has_scale, largest_magnitude, 1.0f32);
         if word == 0usize {
-            let step = select(some, divisor / 127.0f32, 0.0f32);
+            let step = select(has_scale, divisor / 127.0f32, 0.0f32);
             bits = select(finite, u32::reinterpret(step), NAN);
         } else {
-            let scale = select(some, 127.0f32 / divisor, 0.0f32);
+            let scale = select(has_scale, 127.0f32 / divisor, 0.0f32);
             for part in 0..4usize {
                 let index = 4usize * (word - 1usize) + part;
                 if index < dim {
-                    let whole = i32::cast_from(f32::round(values[index] * scale));
-                    let whole = max(min(whole, 127i32), -127i32);
-                    bits |= (u32::cast_from(whole + 256i32) & 0xFFu32) << (8u32 * part as u32);
+                    let level = i32::cast_from(f32::round(values[index] * scale));
+                    let level = max(min(level, 127i32), -127i32);
+                    bits |= (u32::cast_from(level + 256i32) & 0xFFu32) << (8u32 * part as u32);
                 }
             }
         }
@@ -185,11 +185,12 @@ pub fn append_latent(
 ) {
     let row = CUBE_POS_Y as usize;
     let heads = CUBE_COUNT_X as usize - 1usize;
-    let rope = 2usize * half as usize;
+    let rotary_dim = 2usize * half as usize;
     let head = row * heads + CUBE_POS_X as usize;
-    let rank = dim - rope;
+    let rank = dim - rotary_dim;
     let mut held = SharedMemory::<f32>::new(dim);
     if CUBE_POS_X as usize == heads {
+        // This is the extra cube.
         let scale = inverse_rms(compressed, row * dim, rank, eps);
         for step in 0..turns(dim) {
             let index = step * THREADS + UNIT_POS as usize;
@@ -211,7 +212,7 @@ pub fn append_latent(
             if index < rank {
                 held[index] = absorbed[head * rank + index];
             } else {
-                held[index] = rotary[head * rope + index - rank];
+                held[index] = rotary[head * rotary_dim + index - rank];
             }
         }
         turn(&mut held, rank, half as usize, cos, sin);
@@ -257,14 +258,14 @@ pub fn rotate_heads(
         }
         if index >= first && index < first + 2usize * half {
             let within = index - first;
-            let leads = within / apart % 2usize == 0usize;
-            let other = select(leads, index + apart, index - apart);
-            let mut partner = x[from + other];
+            let is_first_of_pair = within / apart % 2usize == 0usize;
+            let partner_index = select(is_first_of_pair, index + apart, index - apart);
+            let mut partner = x[from + partner_index];
             if comptime!(normed) {
-                partner = norm[other] * (partner * scale);
+                partner = norm[partner_index] * (partner * scale);
             }
             let angle = CUBE_POS_Y as usize * half + within / (2usize * apart) + within % apart;
-            value = value * cos[angle] + partner * (sin[angle] * select(leads, -direction, direction));
+            value = value * cos[angle] + partner * (sin[angle] * select(is_first_of_pair, -direction, direction));
         }
         out[from + index] = value;
     }

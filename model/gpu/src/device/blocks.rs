@@ -54,10 +54,11 @@ pub struct Layout {
     pub span_bytes: usize,
     pub terms: usize,
     encoding: usize,
-    /// The byte offset of the output's matrix row from [`AT`], the byte offset of the block in the span, and the
-    /// group's index in the block.
+    /// The byte offset of the output's matrix row from [`AT`].
     row: usize,
+    /// The byte offset of the block in the span.
     block: usize,
+    /// The group's index in the block.
     group: usize,
     /// Byte offsets in the block: of the first half's low bits, of the second half's low bits, and of the high bits.
     low: usize,
@@ -78,11 +79,11 @@ pub struct Layout {
 pub fn layout(product: &Product, tile: &Tile, output: usize) -> Layout {
     let encoding = field(product, tile, ENCODING);
     let block_bytes = field(product, tile, BLOCK_BYTES);
-    let groups = field(product, tile, BLOCK_GROUPS);
+    let block_groups = field(product, tile, BLOCK_GROUPS);
     let lane = UNIT_POS as usize % SPAN;
-    let block = lane / groups * block_bytes;
-    let group = lane % groups;
-    let span_bytes = SPAN / groups * block_bytes;
+    let block = lane / block_groups * block_bytes;
+    let group = lane % block_groups;
+    let span_bytes = SPAN / block_groups * block_bytes;
     let row_bytes = field(product, tile, COLUMNS) / GROUP * span_bytes / SPAN;
     let row = (field(product, tile, SKIPPED) + min(output, field(product, tile, OUTPUTS) - 1usize)) * row_bytes;
     let g = group as u32;
@@ -125,9 +126,9 @@ pub fn layout(product: &Product, tile: &Tile, output: usize) -> Layout {
     } else if encoding == IQ4_XS {
         low = 8usize + 16usize * group;
     }
-    let nibbles = encoding <= MXFP4 || encoding == IQ4_XS;
-    let second = select(nibbles, low, low + 16usize);
-    let second_shift = select(nibbles, 4u32, low_shift);
+    let halves_share_bytes = encoding <= MXFP4 || encoding == IQ4_XS;
+    let second = select(halves_share_bytes, low, low + 16usize);
+    let second_shift = select(halves_share_bytes, 4u32, low_shift);
     Layout {
         span_bytes,
         terms,
@@ -148,8 +149,8 @@ pub fn layout(product: &Product, tile: &Tile, output: usize) -> Layout {
     }
 }
 
-/// Copies `count` groups to shared memory, starting at the span that holds group `first`. Each output has `held` words
-/// of shared memory. Returns the byte offset of the copy.
+/// Copies `count` groups to shared memory, starting at the span that holds group `first`. Each output has `output_words`
+/// words of shared memory. Returns the byte offset of the copy.
 #[cube]
 pub fn fetch_groups(
     product: &Product,
@@ -158,10 +159,10 @@ pub fn fetch_groups(
     first: usize,
     count: usize,
     words: &mut SharedMemory<u32>,
-    #[comptime] held: usize,
+    #[comptime] output_words: usize,
 ) -> usize {
     let start = layout.row + first / SPAN * layout.span_bytes;
-    let to = UNIT_POS as usize / SPAN * held;
+    let to = UNIT_POS as usize / SPAN * output_words;
     let quads = (start % 16usize + count * layout.span_bytes / SPAN + 15usize) / 16usize;
     fetch(product, tile, field(product, tile, AT) + start / 16usize, quads, words, to, SPAN);
     4usize * to + start % 16usize
@@ -231,10 +232,11 @@ fn read_levels(
 #[cube]
 fn read_constants(words: &SharedMemory<u32>, block: usize, group: usize, encoding: usize, constants: &mut Array<f32>) {
     let g = group as u32;
+    // `header` is the word that starts with the block's f16 scale. Its minimum follows, in the types that have one.
     let at = select(encoding == Q3_K, 108usize, select(encoding == Q6_K, 208usize, 0usize));
-    let halves = word(words, block + select(encoding == Q2_K, 80usize, at));
-    let scale = half_to_f32(halves & 0xFFFFu32);
-    let minimum = half_to_f32(halves >> 16u32);
+    let header = word(words, block + select(encoding == Q2_K, 80usize, at));
+    let scale = half_to_f32(header & 0xFFFFu32);
+    let minimum = half_to_f32(header >> 16u32);
     #[unroll]
     for half in 0..2usize {
         constants[half] = scale;
@@ -247,12 +249,12 @@ fn read_constants(words: &SharedMemory<u32>, block: usize, group: usize, encodin
         let first = byte(words, at);
         let second = byte(words, at + 4usize);
         let third = byte(words, at + 8usize);
-        let factor = select(g < 4u32, first & 63u32, (third & 15u32) | ((first >> 6u32) << 4u32));
-        let depth = select(g < 4u32, second & 63u32, (third >> 4u32) | ((second >> 6u32) << 4u32));
+        let scale_code = select(g < 4u32, first & 63u32, (third & 15u32) | ((first >> 6u32) << 4u32));
+        let minimum_code = select(g < 4u32, second & 63u32, (third >> 4u32) | ((second >> 6u32) << 4u32));
         #[unroll]
         for half in 0..2usize {
-            constants[half] = scale * f32::cast_from(factor);
-            constants[half + 2usize] = -minimum * f32::cast_from(depth);
+            constants[half] = scale * f32::cast_from(scale_code);
+            constants[half + 2usize] = -minimum * f32::cast_from(minimum_code);
         }
     } else if encoding == Q6_K {
         #[unroll]
@@ -276,12 +278,12 @@ fn read_constants(words: &SharedMemory<u32>, block: usize, group: usize, encodin
         }
     } else if encoding == IQ4_XS {
         let low = (word(words, block + 4usize) >> (4u32 * g)) & 15u32;
-        let high = (halves >> (16u32 + 2u32 * g)) & 3u32;
+        let high = (header >> (16u32 + 2u32 * g)) & 3u32;
         constants[0usize] = scale * (f32::cast_from(low | (high << 4u32)) - 32.0f32);
         constants[1usize] = constants[0usize];
     } else if encoding == MXFP4 {
         // Half of the E8M0 scale, because the levels are doubled.
-        let code = halves & 0xFFu32;
+        let code = header & 0xFFu32;
         let bits = select(code < 2u32, (code + 1u32) << 21u32, (code - 1u32) << 23u32);
         constants[0usize] = f32::reinterpret(bits);
         constants[1usize] = constants[0usize];
@@ -307,12 +309,13 @@ pub fn decode(
         read_levels(words, codebooks, layout, block, &mut levels);
         read_constants(words, block, layout.group, layout.encoding, &mut constants);
     }
-    // Both differences are exact, because each is an f16 times an integer of at most nine bits, or has NVFP4's 18.
-    let scales = constants[0usize] - constants[1usize];
-    let offsets = constants[2usize] - constants[OFFSET];
+    // Turn the halves' constants into those of the terms. Both differences are exact: each is an f16 times an integer
+    // of at most nine bits or, for NVFP4, has 18 bits.
+    let scale_difference = constants[0usize] - constants[1usize];
+    let offset_difference = constants[2usize] - constants[OFFSET];
     constants[0usize] = constants[1usize];
-    constants[1usize] = scales;
-    constants[2usize] = offsets;
+    constants[1usize] = scale_difference;
+    constants[2usize] = offset_difference;
     (levels, constants)
 }
 

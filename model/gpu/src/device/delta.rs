@@ -47,7 +47,8 @@ pub struct Rates {
 }
 
 /// Computes the SiLU of the convolution for row `CUBE_POS_Y`, with one thread per channel. The last row of a span also
-/// writes the new window. That may replace the old one, so its thread first computes the early rows, which read it.
+/// writes the new window, possibly over the old one. The *early* rows of the span still need the old window, so the
+/// last row's thread computes them first.
 #[cube(launch_unchecked)]
 pub fn convolve(
     x: &Array<f32>,
@@ -74,16 +75,16 @@ pub fn convolve(
         if is_last || position + 1usize >= taps {
             let early_rows = select(is_last, min(position, taps - 1usize), 0usize);
             for turn in 0..early_rows + 1usize {
-                let within = select(turn < early_rows, turn, position);
-                let at = row - position + within;
+                let turn_position = select(turn < early_rows, turn, position);
+                let turn_row = row - position + turn_position;
                 let mut sum = 0.0f32;
                 for tap in 0..taps {
-                    let back = taps - 1usize - tap;
+                    let rows_back = taps - 1usize - tap;
                     let mut value = 0.0f32;
-                    if back <= within {
-                        value = x[(at - back) * channels + channel];
+                    if rows_back <= turn_position {
+                        value = x[(turn_row - rows_back) * channels + channel];
                     } else if read != NONE {
-                        value = pool[read as usize + (within + tap) * channels + channel];
+                        value = pool[read as usize + (turn_position + tap) * channels + channel];
                     }
                     sum = fma(weights[tap * channels + channel], value, sum);
                     if is_last && turn == early_rows && tap > 0usize {
@@ -93,7 +94,7 @@ pub fn convolve(
                 if comptime!(biased) {
                     sum += bias[channel];
                 }
-                out[at * channels + channel] = silu(sum);
+                out[turn_row * channels + channel] = silu(sum);
             }
         }
     }
@@ -165,9 +166,9 @@ fn delta_step(
     #[comptime] shuffles: bool,
 ) -> f32 {
     let lanes = comptime!(column_lanes(key_dim));
-    let mut kept = 1.0f32;
+    let mut decay_factor = 1.0f32;
     if comptime!(rule == DELTA) {
-        kept = exp(rates.decay[token.head] * softplus(rates.a[token.at] + rates.step_bias[token.head]));
+        decay_factor = exp(rates.decay[token.head] * softplus(rates.a[token.at] + rates.step_bias[token.head]));
     }
     let mut recalled = 0.0f32;
     let mut key_squares = 0.0f32;
@@ -175,9 +176,9 @@ fn delta_step(
     for index in 0..comptime!(key_dim / lanes) {
         let k = x[token.key + index * lanes];
         if comptime!(rule == CHANNEL_DELTA) {
-            kept = rates.a[token.at * key_dim + UNIT_POS as usize % lanes + index * lanes];
+            decay_factor = rates.a[token.at * key_dim + UNIT_POS as usize % lanes + index * lanes];
         }
-        state[index] *= kept;
+        state[index] *= decay_factor;
         recalled = fma(k, state[index], recalled);
         key_squares = fma(k, k, key_squares);
     }
@@ -209,12 +210,12 @@ fn state_space_step(
 ) -> f32 {
     let lanes = comptime!(column_lanes(key_dim));
     let step = softplus(rates.a[token.at] + rates.step_bias[token.head]);
-    let kept = exp(rates.decay[token.head] * step);
+    let decay_factor = exp(rates.decay[token.head] * step);
     let input = step * token.value;
     let mut output = 0.0f32;
     #[unroll]
     for index in 0..comptime!(key_dim / lanes) {
-        state[index] = fma(x[token.key + index * lanes], input, state[index] * kept);
+        state[index] = fma(x[token.key + index * lanes], input, state[index] * decay_factor);
         output = fma(x[token.query + index * lanes], state[index], output);
     }
     fma(rates.b[token.head], token.value, column_sum(output, lanes, shuffles))
@@ -254,6 +255,7 @@ pub fn delta_rule(
     let (first, last) = (spans[span] as usize, spans[span + 1usize] as usize);
     let read = rows[last * ROW_WORDS + 1usize];
     let write = rows[last * ROW_WORDS + 2usize];
+    // If `tiled`, value heads cycle through the key heads. Otherwise adjacent value heads share one.
     let key_head = select(tiled != 0u32, head % key_heads, head / (heads / key_heads));
     let key_width = key_heads * key_dim;
     let channels = 2usize * key_width + heads * value_dim;
@@ -306,14 +308,14 @@ pub fn gated_norm(
 ) {
     let at = CUBE_POS * quantize::THREADS + UNIT_POS as usize;
     let end = values as usize;
-    let value = min(at, end - 1usize);
-    let within = value % dim as usize;
+    let clamped_at = min(at, end - 1usize);
+    let column = clamped_at % dim as usize;
     let mut squares = 0.0f32;
     for index in 0..dim as usize {
-        let other = x[value - within + index];
+        let other = x[clamped_at - column + index];
         squares = fma(other, other, squares);
     }
     let scale = 1.0f32 / f32::sqrt(squares / f32::cast_from(dim) + eps);
-    let gate = if comptime!(sigmoid_gate) { sigmoid(z[value]) } else { silu(z[value]) };
-    emit(weight[within] * (x[value] * scale) * gate, at, end, out, int8_at);
+    let gate = if comptime!(sigmoid_gate) { sigmoid(z[clamped_at]) } else { silu(z[clamped_at]) };
+    emit(weight[column] * (x[clamped_at] * scale) * gate, at, end, out, int8_at);
 }

@@ -20,11 +20,13 @@ use super::{
 };
 
 const WARP: usize = 32;
-/// Output blocks and threads per cube: first for sliced matrices, then for ggml's block types. Both take `ROWS` rows.
+/// Output blocks and threads per cube, for sliced matrices.
 pub const BLOCKS: usize = 4;
 pub const THREADS: usize = BLOCKS * WARP;
+/// The same for ggml's block types.
 pub const PACKED_BLOCKS: usize = WARP / BLOCK;
 pub const PACKED_THREADS: usize = SPAN * WARP;
+/// Rows per cube, in both kernels.
 pub const ROWS: usize = 32;
 /// Groups in shared memory at a time, and the row stride there. Padding here and below avoids bank conflicts.
 const ROUND: usize = SPAN;
@@ -63,6 +65,7 @@ fn levels(cells: &Cells, cell: usize, term: usize, output: usize, t: usize, #[co
     if comptime!(kind == Kind::Decoded) {
         #[unroll]
         for half in 0..2usize {
+            // Term 2 has ones for levels. Terms 1 and 2 cover only the first 16 columns, which is where `t < 2`.
             let four = select(term == 2usize, ONES, cells.base[cell + output * DECODED + t + comptime!(4 * half)]);
             both[half] = select(term == 0usize || t < 2usize, four, 0u32);
         }
@@ -165,16 +168,17 @@ fn add_cell(
             scales[half] = f32::reinterpret(cells.base[at + term]);
             offsets[half] = f32::reinterpret(select(term == 0usize, cells.base[at + OFFSET], 0u32));
         } else {
-            let two = cells.base[cell * (4 * BASE) + 4 * REFINE + output / 2usize];
-            let (scale, offset) = constants(two >> (16u32 * (g as u32 % 2u32)), comptime!(kind == Kind::Refined));
+            let two_constants = cells.base[cell * (4 * BASE) + 4 * REFINE + output / 2usize];
+            let (scale, offset) =
+                constants(two_constants >> (16u32 * (g as u32 % 2u32)), comptime!(kind == Kind::Refined));
             scales[half] = scale;
             offsets[half] = offset;
         }
     }
     #[unroll]
-    for eight in 0..ROWS / 8 {
-        if 8usize * eight < tile.rows {
-            let at = 8usize * eight * ROW_WORDS + group * GROUP_WORDS;
+    for row_block in 0..ROWS / 8 {
+        if 8usize * row_block < tile.rows {
+            let at = 8usize * row_block * ROW_WORDS + group * GROUP_WORDS;
             let dots = if comptime!(emulated) {
                 emulation(cells, cell, term, x, at, kind)
             } else if comptime!(kind == Kind::Decoded) {
@@ -186,10 +190,11 @@ fn add_cell(
             for index in 0..4usize {
                 let row = at + (2usize * t + index % 2usize) * ROW_WORDS;
                 let step = f32::reinterpret(x[row + STEP]);
-                let inputs = f32::reinterpret(x[row + SUM]);
+                let input_sum = f32::reinterpret(x[row + SUM]);
+                // Subtract the value of `FLOAT`, at which the sum started.
                 let dot = f32::reinterpret(dots[index]) - 12_582_912.0f32;
-                let to = comptime!(block * ROWS / 2 + 4 * eight + index);
-                sums[to] = accumulate(sums[to], dot, scales[index / 2usize], offsets[index / 2usize], step, inputs);
+                let to = comptime!(block * ROWS / 2 + 4 * row_block + index);
+                sums[to] = accumulate(sums[to], dot, scales[index / 2usize], offsets[index / 2usize], step, input_sum);
             }
         }
     }
@@ -235,7 +240,7 @@ pub fn mma(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool, #
         let t = thread % 4usize;
         let block = CUBE_POS_X as usize * BLOCKS + warp;
         // A warp beyond the matrix computes its last block again, and stores nothing.
-        let read = min(block, (field(product, &tile, OUTPUTS) - 1usize) / BLOCK);
+        let read_block = min(block, (field(product, &tile, OUTPUTS) - 1usize) / BLOCK);
         let source = int8_input(product, &tile, min(thread / 4usize, tile.rows - 1usize));
 
         let mut sums = Array::<f32>::new(ROWS / 2);
@@ -246,7 +251,7 @@ pub fn mma(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool, #
         let mut first = 0usize;
         while first < groups {
             let count = min(groups - first, ROUND);
-            let (from, to) = (read * groups + first, warp * (4 * ROUND));
+            let (from, to) = (read_block * groups + first, warp * (4 * ROUND));
             let base_at = field(product, &tile, AT) + from * BASE;
             fetch(product, &tile, base_at, count * BASE, &mut cells.base, to * BASE, WARP);
             if comptime!(refined) {
@@ -331,18 +336,18 @@ pub fn packed_mma(product: &Product, codebooks: &Array<u32>, out: &mut Array<f32
         let output = CUBE_POS_X as usize * WARP + thread % WARP;
         let bias = bias(product, &tile, output);
         #[unroll]
-        for eight in 0..ROWS / 8 {
-            if 8usize * eight < tile.rows {
+        for row_block in 0..ROWS / 8 {
+            if 8usize * row_block < tile.rows {
                 let to = (8usize * warp + 2usize * t) * SUM_WORDS + g;
                 sync_cube();
                 #[unroll]
                 for index in 0..8usize {
-                    let sum = sums[comptime!(index / 4 * ROWS / 2 + 4 * eight + index % 4)];
+                    let sum = sums[comptime!(index / 4 * ROWS / 2 + 4 * row_block + index % 4)];
                     x[to + comptime!(index % 2 * SUM_WORDS + index / 2 * 8)] = u32::reinterpret(sum);
                 }
                 sync_cube();
                 let sum = total(&x, warp * SUM_WORDS + thread % WARP, 8 * SUM_WORDS);
-                store(product, &tile, 8usize * eight + warp, output, sum, bias, out);
+                store(product, &tile, 8usize * row_block + warp, output, sum, bias, out);
             }
         }
     }

@@ -111,17 +111,18 @@ pub fn locate(product: &Product, #[comptime] rows: usize, #[comptime] outputs: u
     } else if comptime!(rows == 1) {
         expert = product.plan[index] as usize;
     } else {
-        let unit = first / product.unit_rows as usize * (product.unit_rows as usize + UNIT_HEAD);
+        // A unit may hold several tiles. `skipped` counts its pairs that belong to earlier ones.
+        let unit_at = first / product.unit_rows as usize * (product.unit_rows as usize + UNIT_HEAD);
         let skipped = first % product.unit_rows as usize;
-        expert = product.plan[unit] as usize;
-        count = max(product.plan[unit + 1usize] as usize, skipped) - skipped;
-        first = unit + UNIT_HEAD + skipped;
+        expert = product.plan[unit_at] as usize;
+        count = max(product.plan[unit_at + 1usize] as usize, skipped) - skipped;
+        first = unit_at + UNIT_HEAD + skipped;
         listed = true;
     }
     let entry = entries(&product.table, expert, CUBE_COUNT_Z as usize * ENTRY) + CUBE_POS_Z as usize * ENTRY;
-    let inside = CUBE_POS_X as usize * outputs < product.table[entry + OUTPUTS] as usize;
-    let wanted = inside && product.table[entry + LAUNCH] == product.launch;
-    Tile { entry, rows: select(wanted, min(count, rows), 0usize), first, listed }
+    let has_outputs = CUBE_POS_X as usize * outputs < product.table[entry + OUTPUTS] as usize;
+    let has_work = has_outputs && product.table[entry + LAUNCH] == product.launch;
+    Tile { entry, rows: select(has_work, min(count, rows), 0usize), first, listed }
 }
 
 /// A word of the tile's entry.
@@ -157,6 +158,7 @@ pub fn input(product: &Product, tile: &Tile, row: usize) -> usize {
 #[cube]
 pub fn slab_word(product: &Product, tile: &Tile, at: usize) -> u32 {
     let slab = field(product, tile, SLAB);
+    // A `Sequence` takes only compile-time indices, so the unrolled loop tests each binding.
     let mut found = 0u32;
     #[unroll]
     for index in 0..product.slabs.len() {
@@ -176,13 +178,13 @@ pub fn slab_word(product: &Product, tile: &Tile, at: usize) -> u32 {
 #[cube]
 pub fn bias(product: &Product, tile: &Tile, output: usize) -> f32 {
     let output = field(product, tile, FIRST) + min(output, field(product, tile, OUTPUTS) - 1usize);
-    let listed = product.table[tile.entry + BIAS];
-    let own = product.table[tile.entry + OWN_BIAS];
+    let table_bias_at = product.table[tile.entry + BIAS];
+    let slab_bias_at = product.table[tile.entry + OWN_BIAS];
     let mut bits = 0x8000_0000u32;
-    if listed != NONE {
-        bits = product.table[listed as usize + output];
-    } else if own != NONE {
-        bits = slab_word(product, tile, own as usize + output);
+    if table_bias_at != NONE {
+        bits = product.table[table_bias_at as usize + output];
+    } else if slab_bias_at != NONE {
+        bits = slab_word(product, tile, slab_bias_at as usize + output);
     }
     f32::reinterpret(bits)
 }

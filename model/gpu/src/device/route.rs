@@ -36,14 +36,14 @@ fn mean_exponent(rows: &Array<f32>, width: usize) -> i32 {
     // Two levels of 16-to-1 reduction.
     #[unroll]
     for level in 0..2usize {
-        let left = comptime!(if level == 0 { 16usize } else { 1usize });
+        let remaining_sums = comptime!(if level == 0 { 16usize } else { 1usize });
         sums[thread] = sum;
         counts[thread] = count;
         sync_cube();
-        if thread < left {
+        if thread < remaining_sums {
             for other in 1..16usize {
-                sum += sums[other * left + thread];
-                count += counts[other * left + thread];
+                sum += sums[other * remaining_sums + thread];
+                count += counts[other * remaining_sums + thread];
             }
         }
         sync_cube();
@@ -136,43 +136,45 @@ pub fn route(
     #[comptime] squared: bool,
     #[comptime] groups: usize,
 ) {
-    let mut values = SharedMemory::<f32>::new(experts);
+    // First the logits, later their scores.
+    let mut scores = SharedMemory::<f32>::new(experts);
     // First the softmax exponentials, later the selection scores.
     let mut powers = SharedMemory::<f32>::new(experts);
     let mut keys = SharedMemory::<u32>::new(experts);
     let mut best = SharedMemory::<u32>::new(top_k);
     let row = CUBE_POS_X as usize;
     let thread = UNIT_POS as usize;
-    let first = row * comptime!(top_k + 1);
+    let first_pair = row * comptime!(top_k + 1);
     let pairs = CUBE_COUNT_X as usize * comptime!(top_k + 1);
     for turn in 0..turns(experts) {
-        values[turn * THREADS + thread] = logits[row * experts + turn * THREADS + thread];
+        scores[turn * THREADS + thread] = logits[row * experts + turn * THREADS + thread];
     }
-    let mut step = 0i32;
+    let mut residual_exponent = 0i32;
     if comptime!(squared) {
-        step +=
+        residual_exponent +=
             i32::cast_from(magnitude(mean_square(residual, row * width as usize, width as usize)) >> 23u32) - 127i32;
     } else {
-        step += mean_exponent(residual, width as usize);
+        residual_exponent += mean_exponent(residual, width as usize);
     }
+    // Thread 0 writes the shared expert's id and weight, and the exponent of the row's step.
     if thread == 0usize {
-        routes[first + top_k] = comptime!(experts as u32);
-        routes[pairs + first + top_k] = u32::reinterpret(select(ungated == 0u32, sigmoid(gate[row]), 1.0f32));
-        routes[2usize * pairs + row] = u32::reinterpret(max(min(step - finer, 120i32), step_min));
+        routes[first_pair + top_k] = comptime!(experts as u32);
+        routes[pairs + first_pair + top_k] = u32::reinterpret(select(ungated == 0u32, sigmoid(gate[row]), 1.0f32));
+        routes[2usize * pairs + row] = u32::reinterpret(max(min(residual_exponent - finer, 120i32), step_min));
     }
     if comptime!(scoring != SOFTMAX) {
         for turn in 0..turns(experts) {
-            let logit = values[turn * THREADS + thread];
-            values[turn * THREADS + thread] =
+            let logit = scores[turn * THREADS + thread];
+            scores[turn * THREADS + thread] =
                 if comptime!(scoring == SIGMOID) { sigmoid(logit) } else { f32::sqrt(softplus(logit)) };
         }
     } else {
         for turn in 0..turns(experts) {
-            let mut most = values[0usize];
+            let mut max_logit = scores[0usize];
             for other in 0..experts {
-                most = max(most, values[other]);
+                max_logit = max(max_logit, scores[other]);
             }
-            powers[turn * THREADS + thread] = exp(values[turn * THREADS + thread] - most);
+            powers[turn * THREADS + thread] = exp(scores[turn * THREADS + thread] - max_logit);
         }
         sync_cube();
         for turn in 0..turns(experts) {
@@ -180,13 +182,13 @@ pub fn route(
             for other in 0..experts {
                 sum += powers[other];
             }
-            values[turn * THREADS + thread] = powers[turn * THREADS + thread] / sum;
+            scores[turn * THREADS + thread] = powers[turn * THREADS + thread] / sum;
         }
         sync_cube();
     }
     for turn in 0..turns(experts) {
         let expert = turn * THREADS + thread;
-        let mut choice = values[expert];
+        let mut choice = scores[expert];
         if comptime!(biased) {
             choice += f32::reinterpret(selection[expert]);
         }
@@ -215,12 +217,12 @@ pub fn route(
         let expert = best[thread];
         let mut total = 0.0f32;
         // Experts are written in ascending order, so this one follows all chosen experts with a lower index.
-        let mut place = first;
+        let mut place = first_pair;
         for rank in 0..top_k {
-            total += values[best[rank] as usize];
+            total += scores[best[rank] as usize];
             place += select(best[rank] < expert, 1usize, 0usize);
         }
-        let mut weight = values[expert as usize];
+        let mut weight = scores[expert as usize];
         if comptime!(scoring != SOFTMAX) {
             total += 1e-20f32;
         }
@@ -250,33 +252,34 @@ pub fn plan(
     #[comptime] unit_rows: usize,
     #[comptime] experts: usize,
 ) {
-    let mut chosen = SharedMemory::<u32>::new(experts);
+    // For each earlier expert that has a pair, an allowance of one unit. Zero for all others.
+    let mut padding = SharedMemory::<u32>::new(experts);
     // Per thread: this expert's pair count, and the space that earlier experts take, in pairs.
     let mut counts = SharedMemory::<u32>::new(PLAN_THREADS);
     let mut earlier_sizes = SharedMemory::<u32>::new(PLAN_THREADS);
-    let words = comptime!(UNIT_HEAD + unit_rows);
+    let unit_words = comptime!(UNIT_HEAD + unit_rows);
     let expert = CUBE_POS_X;
     let thread = UNIT_POS as usize;
     for turn in 0..turns(experts) {
-        chosen[turn * PLAN_THREADS + thread] = 0u32;
+        padding[turn * PLAN_THREADS + thread] = 0u32;
     }
     sync_cube();
-    let mut mine = 0u32;
+    let mut own_pairs = 0u32;
     let mut earlier = 0u32;
     for turn in 0..turns(pairs as usize) {
         let pair_expert = routes[turn * PLAN_THREADS + thread];
-        mine += select(pair_expert == expert, 1u32, 0u32);
+        own_pairs += select(pair_expert == expert, 1u32, 0u32);
         if pair_expert < expert {
             earlier += 1u32;
             // A benign race: all writers store the same value.
-            chosen[pair_expert as usize] = comptime!(unit_rows as u32);
+            padding[pair_expert as usize] = comptime!(unit_rows as u32);
         }
     }
     sync_cube();
     for turn in 0..turns(experts) {
-        earlier += chosen[turn * PLAN_THREADS + thread];
+        earlier += padding[turn * PLAN_THREADS + thread];
     }
-    counts[thread] = mine;
+    counts[thread] = own_pairs;
     earlier_sizes[thread] = earlier;
     sync_cube();
     let mut earlier_size = 0usize;
@@ -288,17 +291,18 @@ pub fn plan(
         place += select(other < thread, counts[other], 0u32) as usize;
     }
     let first = earlier_size / unit_rows;
+    // This expert's units end where the next one's start. The last expert also takes all remaining units.
     let end =
         select(expert + 1u32 == CUBE_COUNT_X, units as usize, (earlier_size + count) / unit_rows + min(count, 1usize));
     for turn in 0..turns(end - first) {
         let unit = turn * PLAN_THREADS + thread;
-        plan[(first + unit) * words] = expert;
-        plan[(first + unit) * words + 1usize] = min(count - min(count, unit * unit_rows), unit_rows) as u32;
+        plan[(first + unit) * unit_words] = expert;
+        plan[(first + unit) * unit_words + 1usize] = min(count - min(count, unit * unit_rows), unit_rows) as u32;
     }
     for turn in 0..turns(pairs as usize) {
         let pair = turn * PLAN_THREADS + thread;
         if routes[pair] == expert {
-            plan[(first + place / unit_rows) * words + UNIT_HEAD + place % unit_rows] = pair as u32;
+            plan[(first + place / unit_rows) * unit_words + UNIT_HEAD + place % unit_rows] = pair as u32;
             place += 1usize;
         }
     }
