@@ -116,6 +116,7 @@ impl Inventory {
         };
         for (kind, bytes) in lengths.into_iter().filter(|(kind, _)| range_needs(folder.spec(), &layers, kind)) {
             match kind {
+                // N-gram tables do not count towards the trunk.
                 PartKind::Trunk { name } if table_layer(&name).is_some() => {}
                 PartKind::Trunk { .. } => inventory.trunk.add(bytes),
                 PartKind::Expert(_) => {
@@ -156,8 +157,10 @@ impl Inventory {
 /// needs the embedding table.
 pub fn range_needs(spec: &ModelSpec, layers: &Range<usize>, part: &PartKind) -> bool {
     let is_last = layers.end == spec.layers().len();
+    if layers.is_empty() {
+        return false;
+    }
     match part {
-        _ if layers.is_empty() => false,
         PartKind::Expert(expert) => layers.contains(&usize::from(expert.layer)),
         PartKind::Trunk { name } => {
             let named_layer = name.strip_prefix("layer.").and_then(|layer| layer.parse().ok());
@@ -174,13 +177,13 @@ pub fn range_needs(spec: &ModelSpec, layers: &Range<usize>, part: &PartKind) -> 
 /// format, and never a Q8 size.
 fn of_parts(spec: &ModelSpec, parts: &[Part]) -> Vec<(PartKind, FormBytes)> {
     let exact_only = ExactOnly::of(spec, parts);
-    let has_q4 = SourceType::of(spec).is_some_and(|source| source.exceeds(Precision::Q4));
+    let q4_is_smaller = SourceType::of(spec).is_some_and(|source| source.exceeds(Precision::Q4));
     let of_part = |(part, widened): (&Part, Part)| {
         let sliced = part_bytes(&widened).ok();
-        let is_plain = !exact_only.includes(part);
+        let is_unquantized = !exact_only.includes(part);
         let bytes = FormBytes {
-            base: sliced.filter(|_| is_plain || has_q4).map(|bytes| bytes.base),
-            refine: sliced.filter(|_| is_plain).map(|bytes| bytes.refine),
+            base: sliced.filter(|_| is_unquantized || q4_is_smaller).map(|bytes| bytes.base),
+            refine: sliced.filter(|_| is_unquantized).map(|bytes| bytes.refine),
             exact: part.data_bytes(),
         };
         (widened.kind, bytes)

@@ -58,11 +58,12 @@ pub const DIVERGENCES: [(WirePrecision, f64); 7] = [
 /// The budget of plain `auto`, in nats.
 pub const AUTO_BUDGET: f64 = 1e-3;
 
-/// At `Bits(n)`, the output step is `n - SUM_BITS` bits below the residual's magnitude.
-const SUM_BITS: i32 = 1;
-/// At `Bits(n)`, a row's step is `n - ROW_BITS` bits below its own magnitude, before adjusting for gate weights. Sums
-/// then take one bit more than rows, which minimizes their combined cost.
-const ROW_BITS: i32 = 3;
+/// At `Bits(n)`, the output step is `n - SUM_STEP_OFFSET` bits below the residual's magnitude.
+const SUM_STEP_OFFSET: i32 = 1;
+/// At `Bits(n)`, a row's step is `n - ROW_STEP_OFFSET` bits below its own magnitude, before adjusting for gate
+/// weights. With these two offsets, an encoded sum takes one bit more per value than an encoded row, which minimizes
+/// their combined cost.
+const ROW_STEP_OFFSET: i32 = 3;
 
 impl WirePrecision {
     /// KL divergence below 1e-4 nats on the bundled model.
@@ -98,9 +99,10 @@ impl WirePrecision {
     /// Rounds a row and coarsens its output step. `routes` are all of the row's remote routes, across all hosts.
     pub fn round(self, row: &mut [f32], routes: &[Route], step: &mut SumStep) {
         let Self::Bits(bits) = self else { return };
-        *step = step.coarser(FINER_BITS - i32::from(bits) + SUM_BITS);
-        let row_step =
-            SumStep::below(row).coarser(FINER_BITS - i32::from(bits) + ROW_BITS - weight_exponent(routes)).value();
+        // An exact step is `FINER_BITS` below the magnitude. Dropping this many bits leaves it `bits` below.
+        let dropped_bits = FINER_BITS - i32::from(bits);
+        *step = step.coarser(dropped_bits + SUM_STEP_OFFSET);
+        let row_step = SumStep::below(row).coarser(dropped_bits + ROW_STEP_OFFSET - weight_exponent(routes)).value();
         vectorized(
             #[inline(always)]
             move || {

@@ -20,6 +20,8 @@ pub const FINER_BITS: i32 = 22;
 pub const NORMED_MARGIN_BITS: i32 = 6;
 /// The f32 exponent bias.
 const BIAS: i32 = 127;
+/// The largest magnitude of a step's exponent. It keeps the step and its inverse within f32's range.
+const EXPONENT_MAX: i32 = 120;
 
 /// The fixed-point unit of a row's outputs: a power of two.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,8 +42,7 @@ impl SumStep {
         }
         // An all-zero row is treated as having magnitude one.
         let mean = sum.checked_div(count).map_or(BIAS, |mean| mean as i32);
-        // Keeps the step and its inverse within f32's range.
-        Self((mean - BIAS - FINER_BITS).clamp(-120, 120) as i8)
+        Self((mean - BIAS - FINER_BITS).clamp(-EXPONENT_MAX, EXPONENT_MAX) as i8)
     }
 
     /// The step for a sum that is RMS-normalized with `eps` before it is added to the residual. The residual's
@@ -52,12 +53,13 @@ impl SumStep {
     /// finer step.
     pub fn below_normed(input: &[f32], eps: f32) -> Self {
         let mean_square = input.iter().map(|value| value * value).sum::<f32>() / input.len() as f32;
-        Self::below(&[(mean_square / (1 << NORMED_MARGIN_BITS) as f32).max(eps.sqrt())])
+        let magnitude = (mean_square / (1 << NORMED_MARGIN_BITS) as f32).max(eps.sqrt());
+        Self::below(&[magnitude])
     }
 
     /// Multiplies the step by `2^bits`.
     pub(crate) fn coarser(self, bits: i32) -> Self {
-        Self((i32::from(self.0) + bits).clamp(-120, 120) as i8)
+        Self((i32::from(self.0) + bits).clamp(-EXPONENT_MAX, EXPONENT_MAX) as i8)
     }
 
     /// The binary exponent, as sent on the wire.
@@ -67,7 +69,7 @@ impl SumStep {
 
     /// `None` if the exponent is out of range.
     pub fn from_exponent(exponent: i8) -> Option<Self> {
-        (-120..=120).contains(&exponent).then_some(Self(exponent))
+        (-EXPONENT_MAX..=EXPONENT_MAX).contains(&i32::from(exponent)).then_some(Self(exponent))
     }
 
     pub(crate) fn value(self) -> f32 {
@@ -172,6 +174,7 @@ impl ExpertSums {
             }
         }
         assert!(by_row.next().is_none(), "every term belongs to a row");
+        // The mean number of values that are added to a row.
         let cost = terms.first().map_or(0, |term| term.output.len() * terms.len() / rows.len());
         let isa = Isa::best();
         pool.each(&mut rows, cost, |_, (sums, scale, terms)| {

@@ -79,15 +79,15 @@ impl Encoder {
     /// If the shapes in `batch` disagree with each other or with the spec.
     pub fn forward(&self, cpu: &mut Cpu, batch: Batch<'_>, proceed: Proceed<'_>) -> Result<Encoded, Cancelled> {
         let spec = &self.spec;
-        let count = batch.lengths.iter().sum::<usize>();
-        let half = self.spec.head_size / 2;
-        assert!(batch.rows.len() == count * spec.width && batch.taps.iter().all(|tap| *tap < spec.layers));
-        assert_eq!(batch.angles.map(|angles| angles.cos().len()), (spec.rotary_blocks > 0).then_some(count * half));
-        let mut step = || if proceed() { Ok(()) } else { Err(Cancelled) };
+        let row_count = batch.lengths.iter().sum::<usize>();
+        let half = spec.head_size / 2;
+        assert!(batch.rows.len() == row_count * spec.width && batch.taps.iter().all(|tap| *tap < spec.layers));
+        assert_eq!(batch.angles.map(|angles| angles.cos().len()), (spec.rotary_blocks > 0).then_some(row_count * half));
+        let mut check_proceed = || if proceed() { Ok(()) } else { Err(Cancelled) };
 
         // Spread the rows evenly over as few chunks as possible.
-        let chunk_count = count.max(1).div_ceil(CHUNK_ROWS);
-        let chunk_rows = count.max(1).div_ceil(chunk_count).next_multiple_of(GROUP_ROWS);
+        let chunk_count = row_count.max(1).div_ceil(CHUNK_ROWS);
+        let chunk_rows = row_count.max(1).div_ceil(chunk_count).next_multiple_of(GROUP_ROWS);
         let split = |rows: &[f32], width: usize| -> Vec<_> {
             rows.chunks(chunk_rows * width).map(|rows| Strips::from_rows(rows, width)).collect()
         };
@@ -97,24 +97,24 @@ impl Encoder {
             rows
         };
         let mut x = split(batch.rows, spec.width);
-        let tables = batch.angles.map(|angles| [angles.cos(), angles.sin()].map(|table| split(table, half)));
+        let angle_tables = batch.angles.map(|angles| [angles.cos(), angles.sin()].map(|table| split(table, half)));
         let [mut q, mut k, mut v] = [(); 3].map(|()| vec![Strips::default(); x.len()]);
         let mut buffers = Buffers::default();
         let mut taps = vec![Vec::new(); batch.taps.len()];
 
         for (index, layer) in self.layers.iter().enumerate() {
             for (chunk, x) in x.iter().enumerate() {
-                step()?;
+                check_proceed()?;
                 let input = block_input(cpu, &layer.attention_norms, x, &mut buffers.block);
-                let angles = tables.as_ref().map(|[cos, sin]| [&cos[chunk], &sin[chunk]]);
+                let angles = angle_tables.as_ref().map(|[cos, sin]| [&cos[chunk], &sin[chunk]]);
                 self.project(cpu, layer, input, angles, [&mut q[chunk], &mut k[chunk], &mut v[chunk]]);
             }
             let attention = Attention::new(spec, batch.lengths, &k, &v);
             for (chunk, (x, q)) in x.iter_mut().zip(&mut q).enumerate() {
-                attention.attend(cpu, chunk * chunk_rows, q, &mut step)?;
+                attention.attend(cpu, chunk * chunk_rows, q, &mut check_proceed)?;
                 layer.output.project(cpu, q, &mut buffers.block, &|_, _, _| ());
                 add_block_output(cpu, &layer.attention_norms, x, &mut buffers.block);
-                step()?;
+                check_proceed()?;
                 self.mlp(cpu, layer, x, &mut buffers);
             }
             for (rows, tap) in taps.iter_mut().zip(batch.taps) {
@@ -129,6 +129,7 @@ impl Encoder {
     /// Computes a chunk's queries, keys and values.
     fn project(&self, cpu: &mut Cpu, layer: &Layer, x: &Strips, angles: Option<[&Strips; 2]>, qkv: [&mut Strips; 3]) {
         let simd = cpu.simd;
+        // Queries and keys are rotated, but values are not.
         for (index, (out, angles)) in qkv.into_iter().zip([angles, angles, None]).enumerate() {
             layer.qkv[index].project(cpu, x, out, &|_, _, _| ());
             cpu.each(out.iter_mut().enumerate(), |(at, strip), _| {
@@ -148,7 +149,9 @@ impl Encoder {
         if self.spec.gated {
             layer.up.project(cpu, input, up, &|_, _, _| ());
         }
-        layer.gate.as_ref().unwrap_or(&layer.up).project(cpu, input, hidden, &|strip, column, lines| {
+        // The activation applies to the gate, which is then multiplied by `up`. Without a gate, it applies to up.
+        let activated = layer.gate.as_ref().unwrap_or(&layer.up);
+        activated.project(cpu, input, hidden, &|strip, column, lines| {
             activate(simd, self.spec.activation, lines, self.spec.gated.then(|| &up.strip(strip)[column..]));
         });
         layer.down.project(cpu, hidden, block, &|_, _, _| ());

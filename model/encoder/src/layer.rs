@@ -48,6 +48,7 @@ impl Linear {
                 None => Matrix::new(stored.memory().clone(), stored.dtype(), outputs, inputs),
             }
         });
+        // A weight of rank two is read as it is. So is one that could not be reshaped, which yields the error.
         let matrix = match reshaped {
             Some(matrix) => matrix,
             None => tensors.matrix(&name, &[outputs, inputs])?,
@@ -120,7 +121,7 @@ impl Norm {
     }
 }
 
-/// The norms around a block `f`: `sum(x + output(f(input(x))))`.
+/// The norms around a block `f`. With each field as a function, the result is `sum(x + output(f(input(x))))`.
 pub(crate) struct BlockNorms {
     pub(crate) input: Option<Norm>,
     pub(crate) output: Option<Norm>,

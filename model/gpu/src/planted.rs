@@ -57,6 +57,7 @@ fn parse(text: &str) -> Option<Fault> {
     Some(Fault { device, kind, kernel: parts.next()?.into(), file: parts.next().map(PathBuf::from) })
 }
 
+/// Like [`parse`], but logs the outcome.
 fn read(text: &str) -> Option<Fault> {
     let fault = parse(text);
     match fault {

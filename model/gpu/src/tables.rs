@@ -40,6 +40,7 @@ impl Entry<'_> {
     /// Splits the rows at part and head boundaries, and yields each range with its part and head.
     fn pieces(&self) -> impl Iterator<Item = (&MatrixPart, usize, Range<usize>)> {
         let Self { matrix, heads, .. } = *self;
+        // A sliced matrix cannot be split into heads, because its entries cannot skip rows.
         assert!(matrix.rows.is_multiple_of(heads) && (heads == 1 || !matches!(matrix.form, Form::Sliced { .. })));
         let head_rows = matrix.rows / heads;
         matrix.parts.iter().flat_map(move |part| {
@@ -141,7 +142,7 @@ impl Table<Vec<u32>> {
 
 /// Assigns a matrix to a launch. Returns the launch index, and the slab's index among that launch's bindings.
 fn bind(launches: &mut Vec<Launch>, form: Form, slab: usize, slabs_max: usize) -> (usize, usize) {
-    // Only the last launch of a form can have free bindings.
+    // Only the last launch of a form can have free bindings, so a slab that an earlier launch binds is found first.
     for (index, launch) in launches.iter_mut().enumerate().filter(|(_, launch)| launch.form == form) {
         if !launch.slabs.contains(&slab) && launch.slabs.len() < slabs_max {
             launch.slabs.push(slab);

@@ -113,6 +113,7 @@ pub fn describe(number: usize) -> Result<GpuInfo, String> {
 /// A device's current memory. All of it counts as free if the driver reports no budget.
 pub fn memory(number: usize) -> Option<DeviceMemory> {
     let name = &listed().get(number)?.name;
+    // The budget is looked up by name, so identical devices are told apart by their order.
     let same_name_index = listed()[..number].iter().filter(|other| other.name == *name).count();
     budget::memory(name, same_name_index)
 }
@@ -120,7 +121,8 @@ pub fn memory(number: usize) -> Option<DeviceMemory> {
 /// The default device: the first discrete GPU, else the first integrated one, and never any other kind.
 fn best(kinds: impl Iterator<Item = GpuKind>) -> Option<usize> {
     // `GpuKind` is ordered from best to worst.
-    kinds.zip(0..).filter(|(kind, _)| *kind <= GpuKind::Integrated).min().map(|(_, number)| number)
+    let real_gpus = kinds.zip(0..).filter(|(kind, _)| *kind <= GpuKind::Integrated);
+    real_gpus.min().map(|(_, number)| number)
 }
 
 /// Whether this machine may have a GPU at all. Without one, querying the drivers would needlessly load a software

@@ -110,6 +110,7 @@ impl Image {
                 && let Some(jpeg) = Jpeg::new(&self.bytes).filter(Jpeg::is_misread)
             {
                 let decode = |file| Self::new(file).ok()?.decode().ok();
+                // Applying the orientation again gives the size before rotation.
                 let stored_size = self.size.oriented(self.orientation);
                 let samples = jpeg.decode_scans(stored_size, decode);
                 let samples = samples.ok_or_else(|| damaged("a scan of the JPEG file is malformed"))?;
@@ -188,7 +189,7 @@ fn open(file: &[u8], format: ImageFormat) -> Result<Box<dyn ImageDecoder + '_>, 
     };
     let (width, height) = decoder.dimensions();
     check_size(width, height)?;
-    // A GIF's frame may claim to be larger than the image.
+    // Limit allocations to one frame of the image's size, because a GIF's frame may claim to be larger.
     let frame_bytes = decoder.total_bytes();
     decoder.set_limits(limits(frame_bytes)).map_err(damaged)?;
     Ok(decoder)

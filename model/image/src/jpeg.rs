@@ -93,7 +93,8 @@ impl<'a> Jpeg<'a> {
     /// The bytes per pixel that decoding takes beside its result. `None` if the file cannot be decoded.
     pub fn buffer_bytes(&self) -> Option<u64> {
         if !self.is_misread() {
-            return Some(if self.is_progressive || self.is_split { 2 * self.components.len() as u64 } else { 0 });
+            let has_several_scans = self.is_progressive || self.is_split;
+            return Some(if has_several_scans { 2 * self.components.len() as u64 } else { 0 });
         }
         let scans = markers(self.file).filter(|(marker, _)| *marker == START_OF_SCAN).count();
         // Of the misread files, `decode_scans` handles those with three components in a scan each.
@@ -111,6 +112,7 @@ impl<'a> Jpeg<'a> {
             let full = Size { width: stored.width * across, height: stored.height * down };
             let plane = decode(self.greyscale(id, table, stored)?)?;
             let plane = plane.resized(full, Filter::Bilinear);
+            // The plane is grey RGB, so one of every three bytes is enough.
             let values = plane.lines([0, 0], Size { width, height }).flat_map(|line| line.iter().step_by(3));
             pixels.iter_mut().zip(values).for_each(|(pixel, value)| pixel[channel] = *value);
         }

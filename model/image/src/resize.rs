@@ -34,8 +34,10 @@ impl Filter {
     /// The weight at the distance `x`.
     fn weight(self, x: f64) -> f64 {
         let sinc = |x: f64| if x == 0.0 { 1.0 } else { libm::sin(x * PI) / (x * PI) };
+        if x >= self.radius() {
+            return 0.0;
+        }
         match self {
-            _ if x >= self.radius() => 0.0,
             Self::Bilinear => 1.0 - x,
             Self::Bicubic if x < 1.0 => (1.5 * x - 2.5) * x * x + 1.0,
             Self::Bicubic => ((-0.5 * x + 2.5) * x - 4.0) * x + 2.0,

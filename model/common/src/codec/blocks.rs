@@ -42,13 +42,13 @@ pub(super) fn encode<T: Copy>(values: &[T], whole: impl Fn(T) -> f64, to: &mut B
     let mut packed = [0; 4 * BLOCK];
     for values in values.chunks(BLOCK) {
         // Its upper 32 bits stay zero while every value fits an i32.
-        let mut beyond = 0;
+        let mut range_check = 0;
         for (number, value) in block.iter_mut().zip(values) {
             let signed = (whole(*value) + TO_LOW_BITS).to_bits().wrapping_sub(TO_LOW_BITS.to_bits());
-            beyond |= signed.wrapping_add(1 << 31);
+            range_check |= signed.wrapping_add(1 << 31);
             *number = signed as u32;
         }
-        if beyond >> 32 != 0 {
+        if range_check >> 32 != 0 {
             to.put_u8(WIDE);
             values.iter().for_each(|value| to.put_f64_le(whole(*value)));
             continue;
@@ -62,18 +62,18 @@ pub(super) fn encode<T: Copy>(values: &[T], whole: impl Fn(T) -> f64, to: &mut B
         }
         let bits = (u32::BITS - used_bits.leading_zeros()) as u8;
         // The number of low bits, if the block is Rice-coded.
-        let low = if (1..=RICE_BITS_MAX).contains(&bits) { Some(rice_parameter(&block)) } else { None };
+        let rice_bits = if (1..=RICE_BITS_MAX).contains(&bits) { Some(rice_parameter(&block)) } else { None };
         let mut quotients = [0; BLOCK];
-        if let Some(low) = low {
+        if let Some(rice_bits) = rice_bits {
             for (quotient, number) in quotients.iter_mut().zip(&mut block) {
-                (*quotient, *number) = ((*number >> low) as u8, *number & ((1 << low) - 1));
+                (*quotient, *number) = ((*number >> rice_bits) as u8, *number & ((1 << rice_bits) - 1));
             }
         }
-        let bytes = packer.compress(&block, &mut packed, low.unwrap_or(bits));
-        let tag = low.map_or(bits, |low| RICE + low);
+        let bytes = packer.compress(&block, &mut packed, rice_bits.unwrap_or(bits));
+        let tag = rice_bits.map_or(bits, |rice_bits| RICE + rice_bits);
         to.extend_from_slice(&[tag]);
         to.extend_from_slice(&packed[..bytes]);
-        if low.is_some() {
+        if rice_bits.is_some() {
             encode_unary(&quotients, to);
         }
     }
@@ -83,6 +83,7 @@ pub(super) fn encode<T: Copy>(values: &[T], whole: impl Fn(T) -> f64, to: &mut B
 /// would save less than one bit per number, so the quotients sum to less than 256.
 #[inline(always)]
 fn rice_parameter(block: &[u32; BLOCK]) -> u8 {
+    // Start from an estimate based on the mean. Add a low bit while that saves at least one bit per number.
     let mut low = (sum_of(block, |number| number) / BLOCK as u32 / 2).max(1).ilog2();
     while sum_of(block, |number| ((number >> low) + 1) >> 1) >= BLOCK as u32 {
         low += 1;
@@ -131,6 +132,7 @@ fn decode_unary(bytes: &mut &[u8], low: u8, block: &mut [u32; BLOCK]) -> Option<
         found += byte.count_ones() as usize;
         read += 1;
     }
+    // A quotient is the number of zeros between two set bits.
     for (index, number) in block.iter_mut().enumerate() {
         *number |= u32::from(positions[index + 1].wrapping_sub(positions[index]).wrapping_sub(1)) << low;
     }

@@ -64,7 +64,9 @@ impl<'a> Attention<'a> {
         mut step: impl FnMut() -> Result<(), E>,
     ) -> Result<(), E> {
         let longest = self.sequences.iter().map(Range::len).max().unwrap_or(1);
-        let blocks_per_step = cpu.threads() * STEP_TERMS.div_ceil(2 * GROUP_ROWS * longest * self.spec.head_size);
+        // The most multiply-adds of one block of queries: its scores, and its weighted values.
+        let block_terms = 2 * GROUP_ROWS * longest * self.spec.head_size;
+        let blocks_per_step = cpu.threads() * STEP_TERMS.div_ceil(block_terms);
         for blocks in queries.blocks(GROUP, self.spec.head_size).chunks_mut(blocks_per_step) {
             step()?;
             self.blocks(cpu, first_row, blocks);
@@ -100,32 +102,33 @@ impl<'a> Attention<'a> {
         queries: &mut [&mut [Line]],
         scratch: &mut [Line],
     ) {
-        let size = self.spec.head_size;
-        let count = queries.len();
+        let head_size = self.spec.head_size;
+        let strip_count = queries.len();
         let scale = self.spec.score_scale() * LOG2_E;
-        let (sums, scores) = scratch.split_at_mut(count * size);
+        let (sums, scores) = scratch.split_at_mut(strip_count * head_size);
         sums.fill(Line::ZERO);
-        let sums = &mut padded::<_, GROUP>(sums.chunks_mut(size))[..count];
+        let sums = &mut padded::<_, GROUP>(sums.chunks_mut(head_size))[..strip_count];
         let mut states = [Softmax { max: Line([f32::MIN; LANES]), total: Line::ZERO }; GROUP];
-        let end = if self.spec.causal { sequence.end.min(first_row + count * LANES) } else { sequence.end };
-        for start in (sequence.start..end).step_by(KEYS) {
+        let keys_end = if self.spec.causal { sequence.end.min(first_row + strip_count * LANES) } else { sequence.end };
+        for first_key in (sequence.start..keys_end).step_by(KEYS) {
             // The lanes of the first strip that come before this block of keys.
-            let skip = start % LANES;
-            let len = KEYS.min(end - start);
-            let [keys, values] = &[&self.keys, &self.values]
-                .map(|all| padded::<_, KEY_STRIPS>(all[start / LANES..].iter().map(|strip| &strip[column..][..size])));
+            let skip = first_key % LANES;
+            let len = KEYS.min(keys_end - first_key);
+            let [keys, values] = &[&self.keys, &self.values].map(|all| {
+                padded::<_, KEY_STRIPS>(all[first_key / LANES..].iter().map(|strip| &strip[column..][..head_size]))
+            });
             // scores = queries * keys^T
-            let out = &mut padded::<_, GROUP>(scores.chunks_mut((skip + len).next_multiple_of(4)))[..count];
+            let out = &mut padded::<_, GROUP>(scores.chunks_mut((skip + len).next_multiple_of(4)))[..strip_count];
             let x = &padded::<_, GROUP>(queries.iter().map(|strip| &**strip));
             let layout = Layout::OutputsInLanes;
             multiply(simd, &mut Product { factors: keys, layout, x, out, accumulate: false, ahead: &[] });
-            for strip in 0..count {
+            for strip in 0..strip_count {
                 let scores = &mut out[strip][skip..skip + len];
                 let row = first_row + strip * LANES;
                 if self.spec.causal {
                     // Mask each key in the lanes of the queries that precede it.
-                    for key in start.max(row)..start + len {
-                        scores[key - start].0[..LANES.min(key - row)].fill(f32::NEG_INFINITY);
+                    for key in first_key.max(row)..first_key + len {
+                        scores[key - first_key].0[..LANES.min(key - row)].fill(f32::NEG_INFINITY);
                     }
                 }
                 weigh(simd, scores, scale, &mut states[strip], sums[strip]);
@@ -135,7 +138,7 @@ impl<'a> Attention<'a> {
             let layout = Layout::TermsInLanes { skip };
             multiply(simd, &mut Product { factors: values, layout, x, out: sums, accumulate: true, ahead: &[] });
         }
-        for strip in 0..count {
+        for strip in 0..strip_count {
             let is_own = array::from_fn(|lane| sequence.contains(&(first_row + strip * LANES + lane)));
             divide(simd, sums[strip], &states[strip].total, is_own, queries[strip]);
         }

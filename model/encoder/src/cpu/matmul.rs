@@ -91,14 +91,15 @@ fn floats(simd: Simd, matrix: &Matrix, x: &Strips, block: &mut Block<'_>, panel:
     let mut ahead = Vec::new();
     let groups = block.strips.len().div_ceil(GROUP);
     let value_bytes = matrix.row_bytes() / matrix.cols();
-    // Rows may be unaligned. A panel's partial first line was already read with the panel before it.
+    // The base of prefetch addresses. It is moved ahead by almost a line, because rows may be unaligned, and a panel's
+    // partial first line was already read with the panel before it.
     let weights = matrix.rows_bytes(outputs.clone()).as_ptr().wrapping_add(size_of::<Line>() - 1);
     for start in (0..matrix.cols()).step_by(DEPTH) {
         let terms = start..matrix.cols().min(start + DEPTH);
         widen(simd, matrix, outputs.clone(), terms.clone(), panel);
         let factors: &[_; DEPTH / LANES] = &array::from_fn(|part| &panel[part * STRIDE..][..OUTPUTS]);
         let x: Vec<_> = strips.iter().map(|strip| &strip[terms.clone()]).collect();
-        // After its last panel, a thread usually continues with the next block.
+        // Where the next panel starts. After this block's last panel, a thread usually continues with the next block.
         let (next_row, next_start) = if terms.end < matrix.cols() { (0, terms.end) } else { (outputs.len(), 0) };
         for (group, (x, out)) in x.chunks(GROUP).zip(block.strips.chunks_mut(GROUP)).enumerate() {
             // Prefetch a share of the next panel, and the next group's input.
@@ -127,10 +128,10 @@ per_isa! {
         let size = dtype.size();
         let stored = matrix.bytes();
         // Whole lines of plain floats are converted with vector loads. All else goes through `widen_columns`.
-        let whole = if matrix.encoding().is_none() { columns.len() / LANES } else { 0 };
+        let whole_lines = if matrix.encoding().is_none() { columns.len() / LANES } else { 0 };
         for (index, row) in rows.enumerate() {
             let bytes = &stored[row * matrix.row_bytes()..];
-            for part in 0..whole {
+            for part in 0..whole_lines {
                 let from = bytes[(columns.start + part * LANES) * size..][..LANES * size].as_ptr();
                 let to = panel[part * STRIDE + index].0.as_mut_ptr();
                 // SAFETY: `per_isa` chose a `V` that this CPU supports, and both pointers have sixteen elements.
@@ -142,7 +143,7 @@ per_isa! {
                     }
                 }
             }
-            for part in whole..columns.len().div_ceil(LANES) {
+            for part in whole_lines..columns.len().div_ceil(LANES) {
                 let start = columns.start + part * LANES;
                 let len = LANES.min(columns.end - start);
                 matrix.widen_columns(row, start..start + len, &mut panel[part * STRIDE + index].0[..len]);

@@ -31,6 +31,7 @@ pub(super) enum Layout {
 }
 
 per_isa! {
+    /// Computes `product`. `per_isa` supplies the vector type `V`, and a register tile of `R` outputs by `C` strips.
     pub(super) fn multiply(simd: Simd, product: &mut Product<'_, '_>) {
         let depth = product.x[0].len();
         let outputs = product.out[0].len();
@@ -68,6 +69,7 @@ unsafe fn tiles<V: Lanes, const R: usize, const C: usize>(product: &mut Product<
     }
     let mut first = 0;
     while first < outputs {
+        // The most outputs that the next tile may take. Outputs in lanes cannot cross a line of factors.
         let left = match product.layout {
             Layout::OutputsInLanes => (outputs - first).min(LANES - first % LANES),
             Layout::TermsInLanes { .. } => outputs - first,

@@ -144,6 +144,7 @@ fn output(files: &Files, config: &Settings, family: Family) -> Result<(Pooling, 
             _ => return Err(EmbedderConfigError::Module { kind: kind.clone(), path: path.clone() }),
         }
     }
+    // The loop accepts only the order transformer, pooling, normalization, so the count says which are present.
     let has_pooling = modules.len() > 1;
     let normalizes = modules.len() > 2;
     if has_pooling && files.contains_key(POOLING) {
@@ -154,7 +155,8 @@ fn output(files: &Files, config: &Settings, family: Family) -> Result<(Pooling, 
     if has_pooling || !is_classifier {
         return Err(EmbedderConfigError::NoPoolingFiles);
     }
-    match (family, config.values["id2label"].as_object().map_or(1, Map::len)) {
+    let label_count = config.values["id2label"].as_object().map_or(1, Map::len);
+    match (family, label_count) {
         (Family::Bert | Family::XlmRoberta, 1) => Ok((Pooling::Classifier, false)),
         (_, 1) => Err(EmbedderConfigError::RerankerFamily),
         (_, labels) => Err(EmbedderConfigError::Labels(labels)),
@@ -162,6 +164,7 @@ fn output(files: &Files, config: &Settings, family: Family) -> Result<(Pooling, 
 }
 
 fn pooling(settings: &Settings) -> Result<Pooling, EmbedderConfigError> {
+    // The modes are either listed in `pooling_mode`, or set as flags such as `pooling_mode_mean_tokens`.
     let flags = settings.values.as_object().into_iter().flatten().filter(|(_, is_set)| **is_set == true);
     let modes: Vec<_> = match &settings.values["pooling_mode"] {
         Value::String(mode) => vec![mode.as_str()],

@@ -133,14 +133,15 @@ impl EmbedderConfig {
 
     /// The number of weights in the token embeddings and the layers, without biases.
     pub fn parameters(&self) -> u64 {
-        let layer: usize = self.spec.modules(false).iter().map(|(_, shape)| shape.iter().product::<usize>()).sum();
-        (self.vocab_size * self.spec.width + self.spec.layers * layer) as u64
+        let layer_weights: usize =
+            self.spec.modules(false).iter().map(|(_, shape)| shape.iter().product::<usize>()).sum();
+        (self.vocab_size * self.spec.width + self.spec.layers * layer_weights) as u64
     }
 
     /// An upper bound on the memory of a loaded model beside its blob: the biases and norms, as f32.
     pub fn vector_bytes(&self) -> u64 {
-        let layer: usize = self.spec.modules(false).iter().map(|(_, shape)| 2 * shape[0]).sum();
-        ((self.spec.layers + 1) * layer * size_of::<f32>()) as u64
+        let layer_floats: usize = self.spec.modules(false).iter().map(|(_, shape)| 2 * shape[0]).sum();
+        ((self.spec.layers + 1) * layer_floats * size_of::<f32>()) as u64
     }
 
     /// The working memory of one batch with `tokens` tokens in all.

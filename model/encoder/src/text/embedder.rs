@@ -28,6 +28,7 @@ pub struct Embedder {
     /// The table, and the row of the first position.
     positions: Option<(Matrix, usize)>,
     types: Option<Matrix>,
+    /// Normalizes the embeddings of a post-norm model, and the last hidden states of any other.
     norm: Norm,
     encoder: Encoder,
     classifier: Option<[Linear; 2]>,
@@ -42,6 +43,7 @@ impl Embedder {
         let failed = EmbedderConfigError::Load;
         let table = |module: &str, rows_min: usize| {
             let name = format!("{module}.weight");
+            // A table may have extra rows. One with too few fails the shape check below.
             let rows = table_rows(tensors, module)?.max(rows_min);
             let is_flat = rows == 1 && tensors.get(&name).is_some_and(|view| view.shape.len() == 1);
             let shape: &[usize] = if is_flat { &[spec.width] } else { &[rows, spec.width] };

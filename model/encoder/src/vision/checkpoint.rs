@@ -31,6 +31,7 @@ impl TowerConfig {
             Some(other) => return Err(TowerConfigError::ModelType(other.into())),
             None => return Ok(None),
         };
+        // The processor's settings are nested in the second file, or else make up the whole first file.
         let separate = parse(PROCESSOR_FILES[0])?;
         let processor = match parse(PROCESSOR_FILES[1])?.values["image_processor"].take() {
             Value::Null => separate,
@@ -43,6 +44,7 @@ impl TowerConfig {
             }
         }
         config.rope_theta = vision.or(&["rope_parameters/rope_theta", "rope_theta"], config.rope_theta)?;
+        // These are Pillow's codes for its resampling filters.
         config.filter = match processor.or::<Option<usize>>(&["resample"], None)? {
             None => config.filter,
             Some(1) => Filter::Lanczos,

@@ -110,10 +110,12 @@ impl TowerConfig {
                 within("merge size", self.merge, self.positions)?;
             }
         }
-        let has_axes = self.spec.rotary_blocks == 0 || self.spec.head_size.is_multiple_of(4);
-        require(has_axes, TowerConfigError::HeadSize)?;
-        let has_taps = self.taps.is_sorted_by(|a, b| a < b) && self.taps.iter().all(|tap| *tap < self.spec.layers);
-        require(has_taps, TowerConfigError::DeepstackLayers)?;
+        // RoPE rotates pairs of values, for each of the two axes.
+        let head_splits_into_axes = self.spec.rotary_blocks == 0 || self.spec.head_size.is_multiple_of(4);
+        require(head_splits_into_axes, TowerConfigError::HeadSize)?;
+        let are_taps_valid =
+            self.taps.is_sorted_by(|a, b| a < b) && self.taps.iter().all(|tap| *tap < self.spec.layers);
+        require(are_taps_valid, TowerConfigError::DeepstackLayers)?;
         let are_positive = self.std.iter().chain([&self.rope_theta]).all(|value| value.is_normal() && *value > 0.0);
         require(are_positive, TowerConfigError::NotPositive)?;
         require(self.mean.iter().all(|mean| mean.is_finite()), TowerConfigError::MeanNotFinite)?;

@@ -56,7 +56,7 @@ impl Layout {
 
 /// The views of an image that the tower encodes: its tiles, if it has several, and then the whole of it.
 pub(super) struct Views {
-    /// The image is resized to each in turn, and then cut into `tiles`.
+    /// The image is resized to each of these sizes in turn, and then cut into `tiles`.
     sizes: [Size; 2],
     tiles: Grid,
     /// The tokens of one view.
@@ -97,12 +97,13 @@ impl TowerConfig {
 
     /// The most tokens of one view under a cap.
     pub(super) fn view_tokens_max(&self, tokens_max: usize) -> usize {
-        let own = match self.family {
+        let family_max = match self.family {
             Family::Qwen { pixels_max, .. } => pixels_max / (self.patch * self.merge).pow(2),
             Family::Idefics { .. } => return (self.positions / self.merge).pow(2),
             Family::Gemma { tokens, .. } => tokens,
         };
-        own.min(tokens_max).clamp(1, if self.is_bidirectional { BIDIRECTIONAL_TOKENS_MAX } else { TOKENS_MAX })
+        let hard_max = if self.is_bidirectional { BIDIRECTIONAL_TOKENS_MAX } else { TOKENS_MAX };
+        family_max.min(tokens_max).clamp(1, hard_max)
     }
 
     /// The layout with at most `tokens_max` tokens, or else the smallest one.
@@ -128,10 +129,10 @@ impl TowerConfig {
     }
 
     pub(super) fn views(&self, size: Size, tokens_max: usize) -> Views {
-        let unit = self.patch * self.merge;
+        let token_side = self.patch * self.merge;
         let cap = self.view_tokens_max(tokens_max);
         let area = size.pixels() as f64;
-        let cell = unit as f64;
+        let token_side_f64 = token_side as f64;
         // The short side of a very thin image grows to one token, so the long side needs its own bound.
         let grid = |side_max: usize, tokens: &dyn Fn(f64) -> f64| {
             let [rows, columns] =
@@ -140,21 +141,24 @@ impl TowerConfig {
         };
         let tokens = match self.family {
             Family::Qwen { pixels_min, pixels_max, .. } => {
-                let nearest = |side: f64| (side / cell).round_ties_even();
-                let grown = |side: f64| (side * (pixels_min as f64 / area).sqrt() / cell).ceil();
+                let nearest = |side: f64| (side / token_side_f64).round_ties_even();
+                let grown = |side: f64| (side * (pixels_min as f64 / area).sqrt() / token_side_f64).ceil();
                 let is_small =
-                    nearest(size.height as f64) * nearest(size.width as f64) * cell * cell < pixels_min as f64;
+                    nearest(size.height as f64) * nearest(size.width as f64) * token_side_f64 * token_side_f64
+                        < pixels_min as f64;
                 let wanted = if is_small { grid(TOKENS_MAX, &grown) } else { grid(TOKENS_MAX, &nearest) };
-                let pixels = if cap == pixels_max / unit.pow(2) { pixels_max } else { cap * unit.pow(2) };
+                // Under the processor's own cap, use its exact pixel limit, so that sizes round as they do there.
+                let is_processor_cap = cap == pixels_max / token_side.pow(2);
+                let pixels = if is_processor_cap { pixels_max } else { cap * token_side.pow(2) };
                 if wanted.count() <= cap {
                     wanted
                 } else {
-                    grid(cap, &|side| side / (area / pixels as f64).sqrt() / cell)
+                    grid(cap, &|side| side / (area / pixels as f64).sqrt() / token_side_f64)
                 }
             }
             Family::Gemma { .. } => {
-                let scale = ((cap * unit.pow(2)) as f64 / area).sqrt();
-                grid(cap.min(self.positions / self.merge), &|side| scale * side / cell)
+                let scale = ((cap * token_side.pow(2)) as f64 / area).sqrt();
+                grid(cap.min(self.positions / self.merge), &|side| scale * side / token_side_f64)
             }
             Family::Idefics { mut edge, tile, is_split } => loop {
                 let (scaled, tiles) = tiling(size, edge, tile);
@@ -169,7 +173,7 @@ impl TowerConfig {
                 edge = (edge - 1) / tile * tile;
             },
         };
-        Views { sizes: [tokens.size(unit); 2], tiles: Grid::ONE, tokens }
+        Views { sizes: [tokens.size(token_side); 2], tiles: Grid::ONE, tokens }
     }
 
     /// The pixels of each view.
@@ -180,6 +184,7 @@ impl TowerConfig {
             size,
             rgb: whole.lines([row, column], size).collect::<Vec<_>>().concat(),
         };
+        // The last view is the whole image. An image of a single tile has no other.
         let mut cut: Vec<_> = views.tiles.cells().take(views.count() - 1).map(tile).collect();
         cut.push(whole.resized(size, self.filter));
         cut
@@ -197,7 +202,7 @@ fn tiling(size: Size, edge: usize, tile: usize) -> (Size, Grid) {
             Size { width: short(long as f64 * ratio), height: long }
         }
     };
-    let first = scaled(size, edge, 2);
-    let second = scaled(first, edge.next_multiple_of(tile), 1);
-    (first, Grid { rows: second.height.div_ceil(tile), columns: second.width.div_ceil(tile) })
+    let at_edge = scaled(size, edge, 2);
+    let at_whole_tiles = scaled(at_edge, edge.next_multiple_of(tile), 1);
+    (at_edge, Grid { rows: at_whole_tiles.height.div_ceil(tile), columns: at_whole_tiles.width.div_ceil(tile) })
 }

@@ -46,10 +46,12 @@ impl<'a> Names<'a> {
     pub fn new(shape_of: &'a dyn Fn(&str) -> Option<Vec<usize>>) -> Self {
         let up = shape_of("v.blk.0.ffn_up.weight");
         let norm = shape_of("v.blk.0.ln1.weight");
+        // The real up matrix has the norm's width as its input size.
         let is_swapped = up.zip(norm).is_some_and(|(up, norm)| up.last() != norm.last());
         let mut names = Self { shape_of, layers: String::new(), is_swapped };
         let prefixes =
             ROOTS.iter().flat_map(|root| ["blk", "blocks", "encoder.layers"].map(|list| format!("{root}{list}")));
+        // Try each prefix until layer 0 is found. If none fits, fall back to the names of llama.cpp.
         for layers in prefixes {
             names.layers = layers;
             if names.has(&(names.layer(0, Role::Output) + ".weight")) {
@@ -72,7 +74,8 @@ impl<'a> Names<'a> {
         Ok(self.shape(name)?.into_iter().fold(1, usize::saturating_mul))
     }
 
-    /// The first prefixed alias that names a tensor with `suffix`, or else the first, for an error message.
+    /// The first prefixed alias that names a tensor with `suffix`. If none does, returns the first candidate, so that
+    /// an error can name it.
     fn find(&self, prefixes: &[&str], aliases: &[&str], suffix: &str) -> String {
         let mut names = prefixes.iter().flat_map(|prefix| aliases.iter().map(move |alias| format!("{prefix}{alias}")));
         names.find(|name| self.has(&format!("{name}{suffix}"))).unwrap_or_else(|| [prefixes[0], aliases[0]].concat())
@@ -167,7 +170,8 @@ impl TowerConfig {
         let side = self.patch;
         let frames_per_tensor = frames.div_ceil(weights.len());
         for name in &weights {
-            // Sources group the dimensions differently.
+            // Sources group the dimensions differently, so only the number of values must match. If it does not,
+            // `check_tensor` reports the shape.
             if names.values(name)? != width * self.patch_values() * frames_per_tensor {
                 check_tensor(name, &[width, 3, frames_per_tensor, side, side])?;
             }

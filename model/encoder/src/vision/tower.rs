@@ -54,18 +54,23 @@ impl TowerConfig {
     /// Peak memory of encoding any image under this cap, with the result. The tensors and
     /// [`Image::decode_bytes`] come on top.
     pub fn scratch_bytes(&self, tokens_max: usize) -> u64 {
-        let view = self.view_tokens_max(tokens_max);
+        let view_tokens = self.view_tokens_max(tokens_max);
         let (tokens, unsplit_pixels) = match self.family {
-            Family::Idefics { edge, is_split: false, .. } => (view, edge * edge),
-            Family::Idefics { edge, tile, .. } => (tokens_max.clamp(view, view * (edge.div_ceil(tile).pow(2) + 1)), 0),
-            _ => (view, 0),
+            Family::Idefics { edge, is_split: false, .. } => (view_tokens, edge * edge),
+            Family::Idefics { edge, tile, .. } => {
+                // A square of tiles, and the whole image.
+                let views_max = edge.div_ceil(tile).pow(2) + 1;
+                (tokens_max.clamp(view_tokens, view_tokens * views_max), 0)
+            }
+            _ => (view_tokens, 0),
         };
-        let patches = view * self.merge.pow(2);
+        let patches = view_tokens * self.merge.pow(2);
         let width = self.spec.width;
         let pixels = tokens * (self.patch * self.merge).pow(2) + unsplit_pixels;
-        let step = STEP_ROWS.min(view) * (4 * self.merged_width() + 2 * self.output);
-        let stem = 3 * (width + STEP_ROWS) * self.patch_values();
-        let floats = tokens * self.row_width() + patches * (self.taps.len() * width + 4) + step + stem;
+        let merger_floats = STEP_ROWS.min(view_tokens) * (4 * self.merged_width() + 2 * self.output);
+        let embedding_floats = 3 * (width + STEP_ROWS) * self.patch_values();
+        let floats =
+            tokens * self.row_width() + patches * (self.taps.len() * width + 4) + merger_floats + embedding_floats;
         self.spec.scratch_bytes(patches) + (4 * floats + 3 * 3 * pixels) as u64
     }
 }
@@ -83,10 +88,11 @@ impl Tower {
         let merged = config.merged_width();
         let merger = |output: usize| -> Result<Merger, LoadError> {
             let [norm, hidden, projection] = names.merger(output, &config.taps);
-            let normed = if output == 0 { spec.width } else { merged };
+            // The embedding's merger normalizes each patch, and a deepstack merger all patches of a token together.
+            let norm_width = if output == 0 { spec.width } else { merged };
             let (norm, inputs) = match config.family {
                 Family::Gemma { .. } => (Norm::unweighted(spec.norm, spec.width, spec.eps), spec.width),
-                _ => (Norm::load(tensors, &norm, spec.norm, normed, spec.eps)?, merged),
+                _ => (Norm::load(tensors, &norm, spec.norm, norm_width, spec.eps)?, merged),
             };
             let is_qwen = matches!(config.family, Family::Qwen { .. });
             let hidden = is_qwen.then(|| Linear::load(tensors, &hidden, merged, merged)).transpose()?;
@@ -114,9 +120,9 @@ impl Tower {
     ) -> Result<Vec<f32>, TowerError> {
         let views = self.config.views(image.size(), tokens_max);
         let pixels = self.config.cut(image.decode()?, &views);
-        let each = views.tokens.count() * self.config.row_width();
-        let mut rows = vec![0.0; views.count() * each];
-        for (view, out) in pixels.iter().zip(rows.chunks_exact_mut(each)) {
+        let view_floats = views.tokens.count() * self.config.row_width();
+        let mut rows = vec![0.0; views.count() * view_floats];
+        for (view, out) in pixels.iter().zip(rows.chunks_exact_mut(view_floats)) {
             self.encode_view(view, views.tokens, out, cpu, proceed)?;
         }
         Ok(rows)
@@ -131,16 +137,16 @@ impl Tower {
         proceed: Proceed<'_>,
     ) -> Result<(), Cancelled> {
         let TowerConfig { spec, merge, output, rope_theta, ref taps, .. } = self.config;
-        let square = Grid { rows: merge, columns: merge };
+        let token_patches = Grid { rows: merge, columns: merge };
         let patches_of =
-            |[row, column]: [usize; 2]| square.cells().map(move |[y, x]| [row * merge + y, column * merge + x]);
+            |[row, column]: [usize; 2]| token_patches.cells().map(move |[y, x]| [row * merge + y, column * merge + x]);
         let patches: Vec<_> = tokens.cells().flat_map(patches_of).collect();
         let mut rows = Vec::with_capacity(patches.len() * spec.width);
-        for step in patches.chunks(STEP_ROWS) {
+        for chunk in patches.chunks(STEP_ROWS) {
             if !proceed() {
                 return Err(Cancelled);
             }
-            rows.extend(self.embed(view, step, cpu));
+            rows.extend(self.embed(view, chunk, cpu));
         }
 
         let is_gemma = matches!(self.config.family, Family::Gemma { .. });
@@ -154,11 +160,11 @@ impl Tower {
         for (index, (merger, rows)) in self.mergers.iter().zip(outputs).enumerate() {
             // A token's row in `out` holds the result of each merger in turn.
             let mut targets = out.chunks_exact_mut(output).skip(index).step_by(self.mergers.len());
-            for step in rows.chunks(STEP_ROWS * self.config.merged_width()) {
+            for chunk in rows.chunks(STEP_ROWS * self.config.merged_width()) {
                 if !proceed() {
                     return Err(Cancelled);
                 }
-                let mut x = if is_gemma { self.pool(step) } else { step.to_vec() };
+                let mut x = if is_gemma { self.pool(chunk) } else { chunk.to_vec() };
                 merger.norm.apply(&mut x);
                 if let Some(hidden) = &merger.hidden {
                     x = hidden.apply(cpu, &x);
@@ -235,7 +241,7 @@ fn patch_embedding(config: &TowerConfig, tensors: &Tensors, names: &Names<'_>) -
         let (_, stored) = tensors.floats(&name)?;
         let frames = stored.len() / weights.len();
         let has_channels_last = module.ends_with(GEMMA_PATCHES);
-        // The other sources have `[width, 3, frames, area]`.
+        // Unless its channels are last already, the source is `[width, 3, frames, area]`.
         for (at, value) in stored.iter().enumerate() {
             let index = if has_channels_last {
                 at / frames

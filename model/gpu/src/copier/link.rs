@@ -97,6 +97,7 @@ impl Ring {
         let stream = self.stream;
         for (piece, to) in bytes.chunks(HALF_BYTES).zip((address..).step_by(HALF_BYTES)) {
             self.idle_half()[..piece.len()].copy_from_slice(piece);
+            // Wait for the copy from the other half, which becomes the idle one below.
             self.wait()?;
             // SAFETY: the job owns the destination, and this half is not written again before the next wait.
             unsafe { result::memcpy_htod_async(to, &self.idle_half()[..piece.len()], stream) }?;

@@ -60,8 +60,8 @@ impl Places {
     pub(super) fn of_this_machine() -> Self {
         let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         // A wheel installs coel in the `bin` or `Scripts` folder of a Python environment, which may not be activated.
-        let own = env::current_exe().ok().and_then(|program| Some(program.parent()?.parent()?.to_owned()));
-        let environments = [variable("VIRTUAL_ENV"), variable("CONDA_PREFIX"), own].into_iter().flatten();
+        let own_environment = env::current_exe().ok().and_then(|program| Some(program.parent()?.parent()?.to_owned()));
+        let environments = [variable("VIRTUAL_ENV"), variable("CONDA_PREFIX"), own_environment].into_iter().flatten();
         let roots = if cfg!(windows) {
             let folders = [("APPDATA", "Python"), ("LOCALAPPDATA", "Programs/Python"), ("ProgramFiles", "")];
             let folders = folders.into_iter().filter_map(|(name, below)| Some(variable(name)?.join(below)));
@@ -96,6 +96,7 @@ impl Places {
     /// The folders that contain [`HEADER`], for NVRTC `version` at the path `library`. Headers of the same version come
     /// first, then those of the same major version.
     pub(super) fn headers(&self, library: &Path, version: Version) -> Vec<PathBuf> {
+        // `root` contains the library's folder.
         let root = library.ancestors().nth(2);
         let above = library.ancestors().nth(3);
         // Header locations relative to the library in a toolkit, in CUDA 11 and 12 wheels, and in /usr/lib/TRIPLE.
@@ -156,7 +157,8 @@ fn newest_first(folder: &Path, prefix: &str) -> Vec<PathBuf> {
             let name = entry.file_name();
             let parts = name.to_str()?.strip_prefix(prefix)?.split(['.', '_']);
             let numbers: Vec<u32> = parts.filter_map(|part| part.parse().ok()).collect();
-            Some((!numbers.is_empty(), Reverse(numbers), entry.path()))
+            let is_versioned = !numbers.is_empty();
+            Some((is_versioned, Reverse(numbers), entry.path()))
         })
         .collect();
     found.sort();

@@ -77,11 +77,12 @@ impl Toolchain {
     /// candidate that also suits `all_cards` is preferred. The error says why each candidate was rejected, and what to
     /// install.
     pub(super) fn choose(places: &Places, target: Target, all_cards: &[Target]) -> Result<Self, ToolchainError> {
+        // The fallback: the first toolchain that works for `target`, but not for all cards.
         let mut for_target_only = None;
         let mut tried = Vec::new();
         let mut refusals = Vec::new();
         // The version of the first NVRTC that was refused for missing headers.
-        let mut lacks_headers: Option<Version> = None;
+        let mut version_without_headers: Option<Version> = None;
         for name in places.libraries(&NAMES) {
             let nvrtc = match Nvrtc::open(&name) {
                 Ok(nvrtc) if !tried.contains(&nvrtc.path) => nvrtc,
@@ -106,8 +107,8 @@ impl Toolchain {
                     return Ok(Self { nvrtc, headers });
                 }
                 Err(refusal) => {
-                    if lacks_headers.is_none() && refusal.is_header_missing() {
-                        lacks_headers = Some(nvrtc.version);
+                    if version_without_headers.is_none() && refusal.is_header_missing() {
+                        version_without_headers = Some(nvrtc.version);
                     }
                     refusals.push(refusal);
                 }
@@ -116,7 +117,7 @@ impl Toolchain {
         if let Some(toolchain) = for_target_only {
             return Ok(toolchain);
         }
-        let advice = lacks_headers.map_or_else(|| target.advice(), header_advice);
+        let advice = version_without_headers.map_or_else(|| target.advice(), header_advice);
         if refusals.is_empty() {
             return Err(ToolchainError::NotInstalled { advice });
         }

@@ -149,8 +149,8 @@ pub fn layout(product: &Product, tile: &Tile, output: usize) -> Layout {
     }
 }
 
-/// Copies `count` groups to shared memory, starting at the span that holds group `first`. Each output has `output_words`
-/// words of shared memory. Returns the byte offset of the copy.
+/// Copies `count` groups to shared memory, starting at the span that holds group `first`. Each output has
+/// `output_words` words of shared memory. Returns the byte offset of the copy.
 #[cube]
 pub fn fetch_groups(
     product: &Product,

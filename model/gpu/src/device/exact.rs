@@ -34,10 +34,11 @@ pub const FP8: u32 = 3;
 /// The value of an E4M3 `code`.
 #[cube]
 fn fp8_value(code: u32) -> f32 {
-    let rest = code & 0x7Fu32;
-    let small = u32::reinterpret(f32::cast_from(rest) * 0.001_953_125f32);
-    let finite = select(rest < 8u32, small, (rest + 960u32) << 20u32);
-    f32::reinterpret(select(rest == 0x7Fu32, NAN, finite) | ((code & 0x80u32) << 24u32))
+    let unsigned = code & 0x7Fu32;
+    let subnormal = u32::reinterpret(f32::cast_from(unsigned) * 0.001_953_125f32);
+    // Adding 960, which is 120 << 3, changes the exponent's bias from 7 to 127.
+    let finite = select(unsigned < 8u32, subnormal, (unsigned + 960u32) << 20u32);
+    f32::reinterpret(select(unsigned == 0x7Fu32, NAN, finite) | ((code & 0x80u32) << 24u32))
 }
 
 /// The scale of a column of one of the tile's outputs, in an FP8 matrix.
@@ -82,25 +83,25 @@ pub fn exact(product: &Product, out: &mut Array<f32>, #[comptime] kind: u32, #[c
     let codes = comptime!(if kind == FP8 { CODES } else { 0 });
     let scales = comptime!(if kind == FP8 { SCALES } else { 0 });
     // Per output and round: the columns, and the words of shared memory.
-    let round = comptime!(per_quad.min(8) * if rows == 1 { 64 } else { 32 });
-    let held = comptime!(scales + 4 * round / per_quad + SHARE);
+    let round_columns = comptime!(per_quad.min(8) * if rows == 1 { 64 } else { 32 });
+    let output_words = comptime!(scales + 4 * round_columns / per_quad + SHARE);
     let tile = locate(product, rows, BLOCK);
     if tile.rows > 0usize {
-        let mut words = SharedMemory::<u32>::new_aligned(comptime!(codes + BLOCK * held), 16usize);
-        let mut x = SharedMemory::<f32>::new(comptime!(rows * round));
+        let mut words = SharedMemory::<u32>::new_aligned(comptime!(codes + BLOCK * output_words), 16usize);
+        let mut x = SharedMemory::<f32>::new(comptime!(rows * round_columns));
         let mut lanes = SharedMemory::<f32>::new(comptime!(rows * BLOCK * STRIDE));
         let columns = field(product, &tile, COLUMNS);
         let padded = (columns + (LANES - 1)) / LANES * LANES;
         let thread = UNIT_POS as usize;
-        let lane = thread / SHARE;
+        let block_output = thread / SHARE;
         let share = thread % SHARE;
-        let output = min(CUBE_POS_X as usize * BLOCK + lane, field(product, &tile, OUTPUTS) - 1usize);
+        let output = min(CUBE_POS_X as usize * BLOCK + block_output, field(product, &tile, OUTPUTS) - 1usize);
         let from = field(product, &tile, AT) + (field(product, &tile, SKIPPED) + output) * (padded / per_quad);
         // Threads are regrouped by row to copy the inputs.
         let copiers = comptime!(THREADS / rows);
-        let copied = thread / copiers;
-        let source = input(product, &tile, min(copied, tile.rows - 1usize));
-        let weights = lane * held + comptime!(codes + scales);
+        let copied_row = thread / copiers;
+        let source = input(product, &tile, min(copied_row, tile.rows - 1usize));
+        let weights_at = block_output * output_words + comptime!(codes + scales);
         #[unroll]
         for step in 0..comptime!(codes / THREADS) {
             let code = step * THREADS + thread;
@@ -114,39 +115,40 @@ pub fn exact(product: &Product, out: &mut Array<f32>, #[comptime] kind: u32, #[c
         }
         let mut first = 0usize;
         while first < padded {
-            let count = min(padded - first, round);
-            fetch(product, &tile, from + first / per_quad, count / per_quad, &mut words, weights, SHARE);
+            let count = min(padded - first, round_columns);
+            fetch(product, &tile, from + first / per_quad, count / per_quad, &mut words, weights_at, SHARE);
             if comptime!(kind == FP8) {
                 for step in 0..(count / GROUP + (SHARE - 1) - share) / SHARE {
                     let group = step * SHARE + share;
-                    words[weights - SCALES + group] = fp8_scale(product, &tile, output, first + group * GROUP);
+                    words[weights_at - SCALES + group] = fp8_scale(product, &tile, output, first + group * GROUP);
                 }
             }
             for step in 0..(count + copiers - 1usize) / copiers {
                 let column = step * copiers + thread % copiers;
                 let value = product.x[source + min(first + column, columns - 1usize)];
-                x[copied * round + column] = f32::reinterpret(select(first + column < columns, value, 0u32));
+                x[copied_row * round_columns + column] =
+                    f32::reinterpret(select(first + column < columns, value, 0u32));
             }
             sync_cube();
             for step in 0..count / LANES {
                 let column = step * LANES + 2usize * share;
-                let even = weight(&words, weights, column, 0u32, kind);
-                let odd = weight(&words, weights, column, 1u32, kind);
+                let even = weight(&words, weights_at, column, 0u32, kind);
+                let odd = weight(&words, weights_at, column, 1u32, kind);
                 #[unroll]
                 for row in 0..rows {
                     if row < tile.rows {
-                        let at = row * round + column;
+                        let at = row * round_columns + column;
                         sums[2usize * row] = fma(x[at], even, sums[2usize * row]);
                         sums[2usize * row + 1usize] = fma(x[at + 1usize], odd, sums[2usize * row + 1usize]);
                     }
                 }
             }
             sync_cube();
-            first += round;
+            first += round_columns;
         }
         #[unroll]
         for row in 0..rows {
-            let at = (row * BLOCK + lane) * STRIDE + 2usize * share;
+            let at = (row * BLOCK + block_output) * STRIDE + 2usize * share;
             lanes[at] = sums[2usize * row];
             lanes[at + 1usize] = sums[2usize * row + 1usize];
         }

@@ -18,7 +18,7 @@ pub const HEADS_MAX: usize = 32;
 /// The number of values of a four-bit radix digit.
 const DIGITS: usize = 16;
 /// Stride of the digits' counts in shared memory, padded to avoid bank conflicts.
-const COUNTS: usize = THREADS + 1;
+const COUNT_STRIDE: usize = THREADS + 1;
 
 /// The layer norm of each row of `x`. Rows are single keys, so every thread sums its whole row.
 #[cube(launch_unchecked)]
@@ -41,7 +41,7 @@ pub fn layer_norm(x: &Array<f32>, weight: &Array<f32>, bias: &Array<f32>, out: &
     }
 }
 
-/// Scores each visible group with one thread. It reads the group's key once for every `together` heads, a divisor of
+/// Scores each visible group with one thread. It reads the group's key once for every `pass_heads` heads, a divisor of
 /// `heads`. The loop over a head's values is not unrolled, because wide heads would take seconds to compile and more
 /// registers than a thread has.
 #[cube(launch_unchecked)]
@@ -58,29 +58,29 @@ pub fn score_groups(
     dim: u32,
     #[comptime] weighted: bool,
     #[comptime] kind: u32,
-    #[comptime] together: usize,
+    #[comptime] pass_heads: usize,
 ) {
     let row = (first_row + CUBE_POS_Y) as usize;
     let group = CUBE_POS_X as usize * THREADS + UNIT_POS as usize;
     if group < (pages.spans[2usize * row] / ratio) as usize {
         let at = place(pages, row, group, 0usize);
         let mut score = 0.0f32;
-        for pass in 0..heads as usize / together {
-            let first = row * heads as usize + pass * together;
-            let mut dots = Array::<f32>::new(together);
+        for pass in 0..heads as usize / pass_heads {
+            let first = row * heads as usize + pass * pass_heads;
+            let mut dots = Array::<f32>::new(pass_heads);
             #[unroll]
-            for head in 0..together {
+            for head in 0..pass_heads {
                 dots[head] = 0.0f32;
             }
             for index in 0..dim as usize {
                 let value = stored(cache, at, index, kind);
                 #[unroll]
-                for head in 0..together {
+                for head in 0..pass_heads {
                     dots[head] = fma(q[(first + head) * dim as usize + index], value, dots[head]);
                 }
             }
             #[unroll]
-            for head in 0..together {
+            for head in 0..pass_heads {
                 let mut dot = max(dots[head], 0.0f32);
                 if comptime!(weighted) {
                     dot *= weights[first + head];
@@ -106,7 +106,7 @@ pub fn top_groups(
     ratio: u32,
     count: u32,
 ) {
-    let mut counts = SharedMemory::<u32>::new(DIGITS * COUNTS);
+    let mut counts = SharedMemory::<u32>::new(DIGITS * COUNT_STRIDE);
     let mut totals = SharedMemory::<u32>::new(DIGITS);
     let row = (first_row + CUBE_POS_Y) as usize;
     let thread = UNIT_POS as usize;
@@ -118,19 +118,19 @@ pub fn top_groups(
     let mut wanted = min(groups as u32, count);
     for pass in 0..8u32 {
         for digit in 0..DIGITS {
-            counts[digit * COUNTS + thread] = 0u32;
+            counts[digit * COUNT_STRIDE + thread] = 0u32;
         }
         for turn in 0..turns(groups) {
             let leading = scores[from + turn * THREADS + thread] >> (28u32 - 4u32 * pass);
             if leading >> 4u32 == lowest {
-                counts[(leading & 15u32) as usize * COUNTS + thread] += 1u32;
+                counts[(leading & 15u32) as usize * COUNT_STRIDE + thread] += 1u32;
             }
         }
         sync_cube();
         if thread < DIGITS {
             let mut total = 0u32;
             for other in 0..min(groups, THREADS) {
-                total += counts[thread * COUNTS + other];
+                total += counts[thread * COUNT_STRIDE + other];
             }
             totals[thread] = total;
         }
@@ -144,24 +144,26 @@ pub fn top_groups(
     }
 
     // Each thread now takes consecutive groups. A prefix sum of the threads' counts gives their output positions.
-    let share = (groups + (THREADS - 1)) / THREADS;
-    let first = min(thread * share, groups);
-    let end = min((thread + 1usize) * share, groups);
+    let thread_groups = (groups + (THREADS - 1)) / THREADS;
+    let first = min(thread * thread_groups, groups);
+    let end = min((thread + 1usize) * thread_groups, groups);
+    // The first two rows of `counts` now count each thread's scores above `lowest`, and equal to it.
     counts[thread] = 0u32;
-    counts[thread + COUNTS] = 0u32;
+    counts[thread + COUNT_STRIDE] = 0u32;
     for group in first..end {
         counts[thread] += select(scores[from + group] > lowest, 1u32, 0u32);
-        counts[thread + COUNTS] += select(scores[from + group] == lowest, 1u32, 0u32);
+        counts[thread + COUNT_STRIDE] += select(scores[from + group] == lowest, 1u32, 0u32);
     }
     sync_cube();
     let mut above = 0u32;
     let mut equal = 0u32;
     for other in 0..min(thread, groups) {
         above += counts[other];
-        equal += counts[other + COUNTS];
+        equal += counts[other + COUNT_STRIDE];
     }
     for group in first..end {
         let score = scores[from + group];
+        // Of the scores that equal `lowest`, only the first `wanted` are chosen.
         if score > lowest || (score == lowest && equal < wanted) {
             chosen[to + (above + min(equal, wanted)) as usize] = f32::cast_from(group as u32);
         }

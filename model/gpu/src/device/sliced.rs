@@ -70,6 +70,7 @@ fn dot(nibbles: &Array<Quad>, pairs: &Array<u32>, #[comptime] output: usize) -> 
     let mut whole = 0i32;
     #[unroll]
     for half in 0..2usize {
+        // Starting at half of 2^16 rounds the high half to nearest.
         let mut sum = 0x8000u32;
         #[unroll]
         for index in 0..8usize {
@@ -85,16 +86,16 @@ fn dot(nibbles: &Array<Quad>, pairs: &Array<u32>, #[comptime] output: usize) -> 
 /// The matmul kernel, with tiles of `rows` rows.
 #[cube(launch_unchecked)]
 pub fn sliced(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool, #[comptime] rows: usize) {
-    let round = comptime!(threads(rows) / 4);
+    let round_groups = comptime!(threads(rows) / 4);
     // Stride of a thread's four outputs in shared memory, padded to avoid bank conflicts.
-    let apart = comptime!(threads(rows) + 4);
+    let output_stride = comptime!(threads(rows) + 4);
     let tile = locate(product, rows, BLOCK);
     if tile.rows > 0usize {
-        let mut scales = SharedMemory::<f32>::new(comptime!(4 * apart));
-        let mut offsets = SharedMemory::<f32>::new(comptime!(4 * apart));
-        let mut dots = SharedMemory::<f32>::new(comptime!(rows * 4 * apart));
-        let mut steps = SharedMemory::<f32>::new(comptime!(rows * round));
-        let mut sums = SharedMemory::<f32>::new(comptime!(rows * round));
+        let mut scales = SharedMemory::<f32>::new(comptime!(4 * output_stride));
+        let mut offsets = SharedMemory::<f32>::new(comptime!(4 * output_stride));
+        let mut dots = SharedMemory::<f32>::new(comptime!(rows * 4 * output_stride));
+        let mut steps = SharedMemory::<f32>::new(comptime!(rows * round_groups));
+        let mut input_sums = SharedMemory::<f32>::new(comptime!(rows * round_groups));
         let groups = field(product, &tile, COLUMNS) / GROUP;
         let slab = field(product, &tile, SLAB);
         let thread = UNIT_POS as usize;
@@ -107,6 +108,7 @@ pub fn sliced(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool
                 let cell = CUBE_POS_X as usize * groups + group;
                 let base_at = field(product, &tile, AT) + cell * BASE;
                 let refine_at = field(product, &tile, REFINE_AT) + cell * REFINE;
+                // Four quads of nibbles, then one with the constants of eight outputs.
                 let mut base = Array::<Quad>::new(5usize);
                 let mut refine = Array::<Quad>::new(4usize);
                 #[unroll]
@@ -127,8 +129,8 @@ pub fn sliced(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool
                     let at = int8_input(product, &tile, row) + group * GROUP_WORDS;
                     let pairs = multiplicands(&product.x, at);
                     if quarter == 0usize {
-                        steps[row * round + thread / 4usize] = f32::reinterpret(product.x[at + STEP]);
-                        sums[row * round + thread / 4usize] = f32::reinterpret(product.x[at + SUM]);
+                        steps[row * round_groups + thread / 4usize] = f32::reinterpret(product.x[at + STEP]);
+                        input_sums[row * round_groups + thread / 4usize] = f32::reinterpret(product.x[at + SUM]);
                     }
                     #[unroll]
                     for output in 0..4usize {
@@ -136,32 +138,32 @@ pub fn sliced(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool
                         if comptime!(refined) {
                             whole += dot(&refine, &pairs, output);
                         }
-                        dots[(4usize * row + output) * apart + thread] = f32::cast_from(whole);
+                        dots[(4usize * row + output) * output_stride + thread] = f32::cast_from(whole);
                     }
                 }
-                let eight = base[4usize];
+                let eight_constants = base[4usize];
                 #[unroll]
                 for output in 0..4usize {
-                    let even = eight[comptime!(output / 2)];
-                    let odd = eight[comptime!(2 + output / 2)];
-                    let two = select(quarter % 2usize == 0usize, even, odd);
-                    let (scale, offset) = constants(two >> comptime!(16 * (output % 2) as u32), refined);
-                    scales[output * apart + thread] = scale;
-                    offsets[output * apart + thread] = offset;
+                    let even = eight_constants[comptime!(output / 2)];
+                    let odd = eight_constants[comptime!(2 + output / 2)];
+                    let two_constants = select(quarter % 2usize == 0usize, even, odd);
+                    let (scale, offset) = constants(two_constants >> comptime!(16 * (output % 2) as u32), refined);
+                    scales[output * output_stride + thread] = scale;
+                    offsets[output * output_stride + thread] = offset;
                 }
             }
             sync_cube();
             let row = thread / BLOCK;
             if row < tile.rows {
-                for index in 0..min(groups - first, round) {
-                    let at = quarter * apart + 4usize * index + thread % BLOCK / 4usize;
-                    let dot = dots[4usize * row * apart + at];
-                    let input = row * round + index;
-                    sum = accumulate(sum, dot, scales[at], offsets[at], steps[input], sums[input]);
+                for index in 0..min(groups - first, round_groups) {
+                    let at = quarter * output_stride + 4usize * index + thread % BLOCK / 4usize;
+                    let dot = dots[4usize * row * output_stride + at];
+                    let input = row * round_groups + index;
+                    sum = accumulate(sum, dot, scales[at], offsets[at], steps[input], input_sums[input]);
                 }
             }
             sync_cube();
-            first += round;
+            first += round_groups;
         }
         if thread < tile.rows * BLOCK {
             let output = CUBE_POS_X as usize * BLOCK + thread % BLOCK;

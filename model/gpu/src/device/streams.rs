@@ -47,9 +47,10 @@ pub fn stream_gates(
 ) {
     let row = CUBE_POS * THREADS + UNIT_POS as usize;
     let width = width as usize;
-    let mixing = comptime!(2 * streams);
+    // A row has the `pre` gates, the `post` gates, and then the mixing matrix.
+    let matrix_at = comptime!(2 * streams);
     if row < rows as usize {
-        for index in 0..min(width, mixing) {
+        for index in 0..min(width, matrix_at) {
             let gate = sigmoid(logits[row * width + index] * scale[index] + bias[index]);
             gates[row * width + index] = select(index < streams, gate + eps, 2.0f32 * gate);
         }
@@ -58,19 +59,20 @@ pub fn stream_gates(
             let mut matrix = Array::<f32>::new(comptime!(streams * streams));
             #[unroll]
             for from in 0..streams {
-                let mut most = f32::new(-3.0e38);
+                let mut max_logit = f32::new(-3.0e38);
                 #[unroll]
                 for to in 0..streams {
-                    let index = from * streams + to + mixing;
+                    let index = from * streams + to + matrix_at;
                     let logit = logits[row * width + index] * scale[index] + bias[index];
                     matrix[from * streams + to] = logit;
-                    most = max(most, logit);
+                    max_logit = max(max_logit, logit);
                 }
                 #[unroll]
                 for to in 0..streams {
-                    matrix[from * streams + to] = exp(matrix[from * streams + to] - most);
+                    matrix[from * streams + to] = exp(matrix[from * streams + to] - max_logit);
                 }
             }
+            // Finish the softmax of each row. Sinkhorn iterations then normalize columns and rows in turn.
             balance(&mut matrix, 0.0f32, true, streams);
             #[unroll]
             for index in 0..comptime!(streams * streams) {
@@ -83,7 +85,7 @@ pub fn stream_gates(
             }
             #[unroll]
             for index in 0..comptime!(streams * streams) {
-                gates[row * width + mixing + index] = matrix[index];
+                gates[row * width + matrix_at + index] = matrix[index];
             }
         }
     }
@@ -138,6 +140,7 @@ pub fn write_streams(
         let column = at % width;
         let output = y[row * width + column];
         if comptime!(mixed) {
+            // The index of this stream's `post` gate. Its column of the mixing matrix follows, `streams` gates apart.
             let post = row * comptime!(streams * (streams + 2)) + streams + at / width % streams;
             let mut sum = gates[post] * output;
             for from in 0..streams {

@@ -114,16 +114,18 @@ pub(crate) fn attend<R: Runtime>(
     let call = Call { sources, tables: &tables, runs: &runs, all_runs, tiles: &tiles, parts: &parts, value_dim };
 
     // Each chunk is as many whole tiles as `parts` has room for.
-    let mut first = 0;
-    while first + 1 < tiles.len() {
-        let end = tiles.partition_point(|row| *row <= tiles[first] + chunk_rows_max as u32) - 1;
-        let rows = (tiles[end] - tiles[first]) as usize;
+    let mut first_tile = 0;
+    let tile_count = tiles.len() - 1;
+    while first_tile < tile_count {
+        let row_limit = tiles[first_tile] + chunk_rows_max as u32;
+        let end_tile = tiles.partition_point(|row| *row <= row_limit) - 1;
+        let rows = (tiles[end_tile] - tiles[first_tile]) as usize;
         queue.add_work(rows * heads * all_runs * attention::RUN * (head_dim + value_dim));
         for index in 0..sources.len() {
-            call.launch_runs(queue, index, first..end, q, scale, language);
+            call.launch_runs(queue, index, first_tile..end_tile, q, scale, language);
         }
-        call.combine(queue, first..end, sinks, out);
-        first = end;
+        call.combine(queue, first_tile..end_tile, sinks, out);
+        first_tile = end_tile;
     }
 }
 

@@ -14,7 +14,7 @@ use crate::{
     queue::{Queue, Words},
 };
 
-/// Values of a row that one cube stores. A Q8 row has a single scale, so one cube stores all of it.
+/// Values of a row that one cube stores, except in Q8: such a row has a single scale, so one cube stores all of it.
 const PIECE: usize = 256;
 
 /// An indexer's queries.
