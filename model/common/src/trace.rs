@@ -73,9 +73,9 @@ impl RouteTrace {
     /// How often each expert was chosen, `[layers, num_experts]`.
     pub fn counts(&self) -> Vec<Vec<u32>> {
         let mut counts = vec![vec![0; self.num_experts]; self.layers.len()];
-        for (slot, chosen) in self.experts.chunks_exact(self.num_experts_per_tok.max(1)).enumerate() {
-            let layer = &mut counts[slot % self.layers.len()];
-            chosen.iter().for_each(|&expert| layer[usize::from(expert)] += 1);
+        for (token_layer, chosen) in self.experts.chunks_exact(self.num_experts_per_tok.max(1)).enumerate() {
+            let layer_counts = &mut counts[token_layer % self.layers.len()];
+            chosen.iter().for_each(|&expert| layer_counts[usize::from(expert)] += 1);
         }
         counts
     }
@@ -134,10 +134,10 @@ impl RouteTrace {
         };
         let experts = tensor("experts", Dtype::U16)?;
         let weights = tensor("weights", Dtype::F32)?;
-        let &[_, layers_there, num_experts_per_tok] = experts.shape() else {
+        let &[_, tensor_layers, num_experts_per_tok] = experts.shape() else {
             return Err("the experts tensor is not three-dimensional".into());
         };
-        if weights.shape() != experts.shape() || layers_there != layers.len() || num_experts_per_tok == 0 {
+        if weights.shape() != experts.shape() || tensor_layers != layers.len() || num_experts_per_tok == 0 {
             return Err("its tensor shapes are inconsistent".into());
         }
         let trace = Self {

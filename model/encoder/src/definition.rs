@@ -63,8 +63,12 @@ impl Layer<'_> {
                 Tensor::cat([Role::Query, Role::Key, Role::Value].map(|role| self.linear(role, x.clone())).into(), 1)
             }
         };
-        let mask = |at: usize| if spec.causal && at % tokens > at / tokens { -1e30 } else { 0.0 };
-        let mask = rows(&(0..tokens * tokens).map(mask).collect::<Vec<_>>(), tokens);
+        let mask_value = |at: usize| {
+            let query = at / tokens;
+            let key = at % tokens;
+            if spec.causal && key > query { -1e30 } else { 0.0 }
+        };
+        let mask = rows(&(0..tokens * tokens).map(mask_value).collect::<Vec<_>>(), tokens);
         let heads = (0..spec.heads).map(|head| {
             // `qkv` has the query heads, then the key heads, then the value heads.
             let key = spec.heads + head * spec.kv_heads / spec.heads;

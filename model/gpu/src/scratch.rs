@@ -111,13 +111,13 @@ impl Scratch {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let is_overflow = bytes > self.missing_bytes();
         let wanted = if is_overflow { bytes.next_multiple_of(OVERFLOW_STEP) } else { self.missing_bytes() };
-        let bytes = wanted.min(self.slab_bytes_max).next_multiple_of(SCRATCH_ALIGNMENT);
-        let memory = allocate(bytes);
+        let slab_bytes = wanted.min(self.slab_bytes_max).next_multiple_of(SCRATCH_ALIGNMENT);
+        let memory = allocate(slab_bytes);
         let address = NEXT.fetch_add(SLAB_BYTES_MAX, Ordering::Relaxed);
         lock(&SLABS).insert(address, memory);
         let mut ranges = Ranges::default();
-        ranges.add_slab((bytes / 4) as u32);
-        self.slabs.push(Slab { address, bytes, is_overflow, ranges, lent: Vec::new() });
+        ranges.add_slab((slab_bytes / 4) as u32);
+        self.slabs.push(Slab { address, bytes: slab_bytes, is_overflow, ranges, lent: Vec::new() });
     }
 
     /// Drops the unused overflow slabs, and returns whether there were any.

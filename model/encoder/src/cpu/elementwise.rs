@@ -46,6 +46,7 @@ fn gelu(x: f32) -> f32 {
 /// `x / (1 + 2^-z)`
 #[inline(always)]
 fn logistic(x: f32, z: f32) -> f32 {
+    // `exp2` takes no positive argument, so for a negative `z` the fraction is expanded by 2^z.
     let small = exp2(-z.abs());
     x * if z < 0.0 { small } else { 1.0 } / (1.0 + small)
 }

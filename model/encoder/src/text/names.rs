@@ -21,7 +21,8 @@ const OPTIONAL: [&str; 7] = [
     "output.weight",
 ];
 
-/// A layer's modules in GGUF, BERT, nomic-embed-text and Qwen3.
+/// The names of a layer's modules, with one column each for GGUF, BERT, nomic-embed-text and Qwen3. An empty name means
+/// that there is no such module.
 const LAYER: [(Role, [&str; 4]); 12] = [
     (Role::Qkv, ["attn_qkv", "", "attn.Wqkv", ""]),
     (Role::Query, ["attn_q", "attention.self.query", "attn.Wqkv", "self_attn.q_proj"]),
@@ -111,7 +112,8 @@ impl EmbedderConfig {
         for layer in 0..self.spec.layers {
             let is_fused = tensors.get(&format!("{}.weight", self.layer_name(layer, Role::Qkv))).is_some();
             for (role, shape) in self.spec.modules(is_fused) {
-                add(self.layer_name(layer, role), if shape.len() == 1 { norm_bias } else { linear_bias });
+                let is_norm = shape.len() == 1;
+                add(self.layer_name(layer, role), if is_norm { norm_bias } else { linear_bias });
             }
         }
         names

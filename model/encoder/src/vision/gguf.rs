@@ -17,7 +17,7 @@ struct Keys<'a> {
 }
 
 impl Keys<'_> {
-    /// The full name of the first of `keys` that is set, or else of the first.
+    /// The full name of the first of `keys` that is set. If none is, the full name of `keys[0]`.
     fn name(&self, keys: &[&str]) -> String {
         let full_name = |key: &str| format!("{}.{key}", self.prefix);
         for key in keys {
@@ -89,6 +89,7 @@ impl TowerConfig {
         if let Family::Gemma { .. } = config.family {
             // No key records the mask. Only the models with per-layer embeddings, which coel refuses, are causal.
             config.is_bidirectional = true;
+            // There is a table for each of the two axes.
             config.positions = positions / 2;
             config.spec.head_size = rows(names.layer(0, Role::Query) + ".weight")? / heads;
             config.spec.kv_heads = rows(names.layer(0, Role::Key) + ".weight")? / config.spec.head_size.max(1);
@@ -102,6 +103,7 @@ impl TowerConfig {
             let sections = text.list(&["rope.dimension_sections", "rope.mrope_section", "mrope_sections"])?;
             let default_sections = if is_vl { [24, 20, 20] } else { [11, 11, 10] };
             config.mrope = Some(sections.first_chunk().copied().unwrap_or(default_sections));
+            // A file lists the deepstack layers either as one flag per layer or by index.
             let flags = vision.list(&["is_deepstack_layers"])?;
             config.taps = vision.list(&["deepstack_visual_indexes"])?;
             config.taps.extend((0..flags.len()).filter(|layer| flags[*layer] != 0));

@@ -124,6 +124,7 @@ impl Card {
     /// Binds the device's primary context to this thread. The context lasts as long as the process, and CubeCL shares
     /// it.
     pub(super) fn make_current(self) -> Result<(), CardError> {
+        // Contexts are stored as addresses, because raw pointers are not `Send`.
         static CONTEXTS: Mutex<BTreeMap<sys::CUdevice, usize>> = Mutex::new(BTreeMap::new());
         let contexts = || CONTEXTS.lock().unwrap_or_else(PoisonError::into_inner);
         let known = contexts().get(&self.0).copied();

@@ -86,8 +86,8 @@ fn empty_library(like: &[u8; HEADER_BYTES], soname: &str, needed: &Path) -> Vec<
     let strings_at = hash_at + hash.len();
     let words = |values: &[usize]| values.iter().flat_map(|value| (*value as u64).to_ne_bytes()).collect::<Vec<_>>();
 
-    // Identification, type, machine and version; then the entry point, and the offsets of the segment and section
-    // tables.
+    // The ELF header. Identification, type, machine and version are copied from `like`. The entry point and the offsets
+    // of the segment and section tables follow, then the flags of `like`, and then the sizes and counts.
     let mut file = [&like[..24], &words(&[0, HEADER_BYTES, 0]), &like[48..52]].concat();
     file.extend([HEADER_BYTES, SEGMENT_BYTES, SEGMENTS, 0, 0, 0].iter().flat_map(|size| (*size as u16).to_ne_bytes()));
     let segments: [_; SEGMENTS] = [
@@ -100,6 +100,7 @@ fn empty_library(like: &[u8; HEADER_BYTES], soname: &str, needed: &Path) -> Vec<
         file.extend([kind, libc::PF_R | libc::PF_W].map(u32::to_ne_bytes).concat());
         file.extend(words(&[at, at, at, bytes, bytes, alignment]));
     }
+    // The two names are given as offsets into `strings`.
     let dynamic = [
         [DT_SONAME, 1],
         [DT_NEEDED, soname.len() + 2],

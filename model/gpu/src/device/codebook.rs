@@ -90,12 +90,12 @@ pub fn decode(
         let both = word(words, block + 48usize + 2usize * (group / 2usize)) >> (6u32 * (g % 2u32));
         factors = (both & 7u32) | ((both << 1u32) & 0x70u32);
     } else if encoding == IQ2_XXS || encoding == IQ3_XXS {
-        let rest = word(words, select(encoding == IQ2_XXS, low + 4usize, block + 66usize + 4usize * group));
+        let signs_and_factor = word(words, select(encoding == IQ2_XXS, low + 4usize, block + 66usize + 4usize * group));
         for index in 0..4u32 {
-            signs |= ((rest >> (7u32 * index)) & 0x7Fu32) << (8u32 * index);
+            signs |= ((signs_and_factor >> (7u32 * index)) & 0x7Fu32) << (8u32 * index);
         }
         signs = with_parity(signs);
-        factors = (rest >> 28u32) * 0x11u32;
+        factors = (signs_and_factor >> 28u32) * 0x11u32;
         unit = select(encoding == IQ2_XXS, 0.125f32, 0.25f32);
     } else if encoding == IQ2_XS {
         for index in 0..4u32 {
@@ -117,20 +117,20 @@ pub fn decode(
         factors = ((word(words, block + 106usize) >> (4u32 * g)) & 15u32) * 0x11u32;
         unit = 1.0f32;
     }
-    // 1 if an entry has two words.
-    let wide = select(encoding < IQ3_XXS, 1u32, 0u32);
+    // The log2 of the words per codebook entry: two words in IQ1 and IQ2, and one in IQ3.
+    let entry_shift = select(encoding < IQ3_XXS, 1u32, 0u32);
     let start = codebooks[encoding];
     #[unroll]
     for part in 0..8usize {
         let entry = select(encoding < IQ3_XXS, comptime!(part as u32 / 2), comptime!(part as u32));
-        let top = (high >> (entry * high_step)) & high_mask;
-        let index = byte(words, low + entry as usize * low_step) | (top << 8u32);
-        let four = codebooks[(start + (index << wide) + (wide & comptime!(part as u32))) as usize];
+        let high_bits = (high >> (entry * high_step)) & high_mask;
+        let index = byte(words, low + entry as usize * low_step) | (high_bits << 8u32);
+        let four_levels = codebooks[(start + (index << entry_shift) + (entry_shift & comptime!(part as u32))) as usize];
         let negative = spread_nibble(signs >> comptime!(4 * part as u32));
         // IQ1 entries hold `8 * level - 1`, and the sign adds 0 or 2. The other types' entries are positive, and the
         // sign negates them. Neither operation carries between bytes.
-        let eighths = ((four ^ 0x8080_8080u32) + 0x0202_0202u32 - 2u32 * negative) ^ 0x8080_8080u32;
-        levels[part] = select(encoding <= IQ1_M, eighths, (four ^ (negative * 0xFFu32)) + negative);
+        let eighths = ((four_levels ^ 0x8080_8080u32) + 0x0202_0202u32 - 2u32 * negative) ^ 0x8080_8080u32;
+        levels[part] = select(encoding <= IQ1_M, eighths, (four_levels ^ (negative * 0xFFu32)) + negative);
     }
     let step = half_to_f32(scale) * unit;
     #[unroll]

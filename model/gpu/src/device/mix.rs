@@ -27,10 +27,10 @@ fn rounded(high: i32, low: i32) -> f32 {
     let low = low & 0xFF_FFFFi32;
     // An f32 holds only 24 bits of the high word. Move any excess to the low word, and fold its last bits into a sticky
     // bit.
-    let moved = select(i32::abs(high) > 0xFF_FFFFi32, 127i32, 0i32);
-    let sticky = select((low & moved) == 0i32, 0i32, 128i32);
-    let rest = ((high & moved) << LOW_BITS) | (low - (low & moved)) | sticky;
-    f32::cast_from(high - (high & moved)) * HIGH + f32::cast_from(rest)
+    let moved_mask = select(i32::abs(high) > 0xFF_FFFFi32, 127i32, 0i32);
+    let sticky = select((low & moved_mask) == 0i32, 0i32, 128i32);
+    let rest = ((high & moved_mask) << LOW_BITS) | (low - (low & moved_mask)) | sticky;
+    f32::cast_from(high - (high & moved_mask)) * HIGH + f32::cast_from(rest)
 }
 
 /// The words with which [`add_terms`] describes a row.
@@ -46,7 +46,7 @@ pub fn add_terms(table: &Array<u32>, outputs: &Array<f32>, sums: &mut Array<i32>
     let entry = CUBE_POS_X as usize * ROW_WORDS;
     let width = width as usize;
     let row = table[entry] as usize;
-    let step = i32::reinterpret(table[entry + 1usize]);
+    let step_exponent = i32::reinterpret(table[entry + 1usize]);
     let first = table[entry + 2usize] as usize;
     let count = table[entry + 3usize] as usize;
     for turn in 0..turns(width) {
@@ -63,10 +63,10 @@ pub fn add_terms(table: &Array<u32>, outputs: &Array<f32>, sums: &mut Array<i32>
             let output = outputs[table[first + 2usize * index] as usize * width + column];
             let weight = f32::reinterpret(table[first + 2usize * index + 1usize]);
             is_number = is_number && max(magnitude(output), magnitude(weight)) < INFINITE;
-            let term = f32::round(clamp(weight * output * power_of_two(-step), -TERM_MAX, TERM_MAX));
-            let above = f32::floor(term * (1.0 / HIGH));
-            high += i32::cast_from(above);
-            low += i32::cast_from(term - above * HIGH);
+            let term = f32::round(clamp(weight * output * power_of_two(-step_exponent), -TERM_MAX, TERM_MAX));
+            let term_high = f32::floor(term * (1.0 / HIGH));
+            high += i32::cast_from(term_high);
+            low += i32::cast_from(term - term_high * HIGH);
         }
         sums[2usize * at] = high;
         sums[2usize * at + 1usize] = select(is_number, low, NAN_LOW);
@@ -98,13 +98,14 @@ pub fn mix(
     let row = CUBE_POS_X as usize;
     let width = norm.width as usize;
     let pairs = CUBE_COUNT_X as usize * slots;
-    let step = i32::reinterpret(routes[2usize * pairs + row]);
+    let step_exponent = i32::reinterpret(routes[2usize * pairs + row]);
     let mut weights = Array::<f32>::new(slots);
-    let mut held = Array::<bool>::new(slots);
+    let mut is_on_device = Array::<bool>::new(slots);
     #[unroll]
     for slot in 0..slots {
-        held[slot] = table[entries(table, routes[row * slots + slot] as usize, expert_words as usize) + LAUNCH] != NONE;
-        weights[slot] = select(held[slot], f32::reinterpret(routes[pairs + row * slots + slot]), 0.0f32);
+        is_on_device[slot] =
+            table[entries(table, routes[row * slots + slot] as usize, expert_words as usize) + LAUNCH] != NONE;
+        weights[slot] = select(is_on_device[slot], f32::reinterpret(routes[pairs + row * slots + slot]), 0.0f32);
     }
     for turn in 0..turns(width) {
         let column = turn * THREADS + UNIT_POS as usize;
@@ -118,17 +119,17 @@ pub fn mix(
         let mut is_number = low >= 0i32;
         #[unroll]
         for slot in 0..top_k {
-            let output = select(held[slot], outputs[(row * slots + slot) * width + column], 0.0f32);
+            let output = select(is_on_device[slot], outputs[(row * slots + slot) * width + column], 0.0f32);
             is_number = is_number && max(magnitude(output), magnitude(weights[slot])) < INFINITE;
-            let term = f32::round(clamp(weights[slot] * output * power_of_two(-step), -TERM_MAX, TERM_MAX));
-            let above = f32::floor(term * (1.0 / HIGH));
-            high += i32::cast_from(above);
-            low += i32::cast_from(term - above * HIGH);
+            let term = f32::round(clamp(weights[slot] * output * power_of_two(-step_exponent), -TERM_MAX, TERM_MAX));
+            let term_high = f32::floor(term * (1.0 / HIGH));
+            high += i32::cast_from(term_high);
+            low += i32::cast_from(term - term_high * HIGH);
         }
-        let total = u32::reinterpret(rounded(high, low) * power_of_two(step));
+        let total = u32::reinterpret(rounded(high, low) * power_of_two(step_exponent));
         let routed = f32::reinterpret(select(is_number, total, NAN));
         let shared = outputs[(row * slots + top_k) * width + column];
-        let mut value = select(held[top_k], routed + shared * weights[top_k], routed);
+        let mut value = select(is_on_device[top_k], routed + shared * weights[top_k], routed);
         if has_residual != 0u32 {
             value += residual[at];
         }

@@ -20,13 +20,15 @@ pub fn half_to_f32(bits: u32) -> f32 {
 #[cube]
 pub fn f32_to_half(x: f32) -> u32 {
     let bits = u32::reinterpret(x);
+    // Saturate at 65504, the largest f16.
     let magnitude = min(bits & 0x7FFF_FFFFu32, 0x477F_E000u32);
+    // Round away the low 13 bits, and change the exponent's bias from 127 to 15.
     let normal = (magnitude + 0xFFFu32 + ((magnitude >> 13u32) & 1u32) - 0x3800_0000u32) >> 13u32;
     // Adding 0.5 makes the last mantissa bit worth 2^-24, the step of f16 subnormals.
     let subnormal = u32::reinterpret(f32::reinterpret(magnitude) + 0.5f32) - 0x3F00_0000u32;
     let finite = select(magnitude < 0x3880_0000u32, subnormal, normal);
-    let none = (bits & 0x7FFF_FFFFu32) >= 0x7F80_0000u32;
-    select(none, 0x7E00u32, finite) | ((bits >> 16u32) & 0x8000u32)
+    let is_not_finite = (bits & 0x7FFF_FFFFu32) >= 0x7F80_0000u32;
+    select(is_not_finite, 0x7E00u32, finite) | ((bits >> 16u32) & 0x8000u32)
 }
 
 /// The device version of `coel_kernels::math::exp`.
@@ -36,6 +38,7 @@ pub fn exp(x: f32) -> f32 {
     let high = 88.722_84f32;
     let clamped = select(x > high, high, x);
     let clamped = select(clamped < low, low, clamped);
+    // exp(x) = 2^n * exp(r), where r = x - n * ln 2. The constant ln 2 is split in two for precision.
     let n = f32::round(clamped * 1.442_695f32);
     let r = clamped - n * 0.693_359_4f32 - n * -2.121_944_4e-4f32;
     let mut p = 1.987_569_1e-4f32;
@@ -45,6 +48,7 @@ pub fn exp(x: f32) -> f32 {
     p = p * r + 1.666_666_5e-1f32;
     p = p * r + 0.5f32;
     let mantissa = p * (r * r) + r + 1.0f32;
+    // 2^n is applied as two factors, because 2^128 is not an f32.
     let whole = i32::cast_from(n);
     let half = whole >> 1i32;
     let first = f32::reinterpret(u32::cast_from(half + 127i32) << 23u32);
@@ -129,6 +133,7 @@ pub fn power_of_two(exponent: i32) -> f32 {
 #[cube]
 pub fn word(words: &SharedMemory<u32>, at: usize) -> u32 {
     let shift = (8usize * (at % 4usize)) as u32;
+    // The left shift takes two steps, because a shift by 32 is undefined.
     (words[at / 4usize] >> shift) | ((words[at / 4usize + 1usize] << 1u32) << (31u32 - shift))
 }
 

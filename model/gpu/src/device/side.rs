@@ -55,6 +55,7 @@ pub fn store_rows(
         held[index] = value;
     }
     sync_cube();
+    // `kind` is also the log2 of the values per word. A Q8 row has one more word, for its scale.
     let words = comptime!((piece >> kind) + usize::from(kind == Q8));
     let first = CUBE_POS_X as usize * words;
     let to = place(pages, row, pages.spans[2usize * row] as usize - 1usize, 0usize) + first;
@@ -86,20 +87,22 @@ pub fn pool_groups(
     if column < dim {
         let end = pages.spans[2usize * row] as usize;
         let width = halves * dim;
-        let mut most = f32::new(-3.0e38);
+        let mut max_logit = f32::new(-3.0e38);
         let mut total = 0.0f32;
         let mut sum = 0.0f32;
         for position in end - min(end, halves * ratio)..end {
             let at = place(pages, row, position, 0usize);
+            // With overlap, the previous group contributes the first half of its rows, and this group the second.
             let index = column + select(position + ratio < end, 0usize, width - dim);
             let mut weight = 1.0f32;
             if comptime!(weighted) {
+                // An online softmax. A stored row has its logits after its values.
                 let logit = stored(cache, at, width + index, kind) + bias[position % ratio * width + index];
-                let kept = exp(most - max(most, logit));
-                most = max(most, logit);
-                weight = exp(logit - most);
-                total *= kept;
-                sum *= kept;
+                let rescale = exp(max_logit - max(max_logit, logit));
+                max_logit = max(max_logit, logit);
+                weight = exp(logit - max_logit);
+                total *= rescale;
+                sum *= rescale;
             }
             total += weight;
             sum = fma(weight, stored(cache, at, index, kind), sum);

@@ -64,24 +64,24 @@ pub fn tiled(left: &Tensor<f32>, right: &Tensor<f32>, out: &mut Tensor<f32>, til
     if CUBE_POS < tiles as usize {
         let mut lefts = SharedMemory::<f32>::new(comptime!(PIECE + depth));
         let mut rights = SharedMemory::<f32>::new(comptime!(PIECE + depth));
-        let down = out.rank() - 2usize;
-        let last = out.rank() - 1usize;
-        let high = (out.shape(down) + side - 1usize) / side;
-        let wide = (out.shape(last) + side - 1usize) / side;
-        let batch = CUBE_POS / wide / high;
-        let top = CUBE_POS / wide % high * side;
-        let start = CUBE_POS % wide * side;
+        let row_dim = out.rank() - 2usize;
+        let column_dim = out.rank() - 1usize;
+        let tiles_down = (out.shape(row_dim) + side - 1usize) / side;
+        let tiles_across = (out.shape(column_dim) + side - 1usize) / side;
+        let batch = CUBE_POS / tiles_across / tiles_down;
+        let first_row = CUBE_POS / tiles_across % tiles_down * side;
+        let first_column = CUBE_POS % tiles_across * side;
         let rows = Lines {
-            at: matrix_at(left, out, batch) + top * left.stride(down),
-            count: min(out.shape(down) - top, side),
-            stride: left.stride(down),
-            inner_stride: left.stride(last),
+            at: matrix_at(left, out, batch) + first_row * left.stride(row_dim),
+            count: min(out.shape(row_dim) - first_row, side),
+            stride: left.stride(row_dim),
+            inner_stride: left.stride(column_dim),
         };
         let columns = Lines {
-            at: matrix_at(right, out, batch) + start * right.stride(last),
-            count: min(out.shape(last) - start, side),
-            stride: right.stride(last),
-            inner_stride: right.stride(down),
+            at: matrix_at(right, out, batch) + first_column * right.stride(column_dim),
+            count: min(out.shape(column_dim) - first_column, side),
+            stride: right.stride(column_dim),
+            inner_stride: right.stride(row_dim),
         };
         let thread = UNIT_POS as usize;
         let split = thread / across / across;
@@ -93,8 +93,8 @@ pub fn tiled(left: &Tensor<f32>, right: &Tensor<f32>, out: &mut Tensor<f32>, til
             sums[index] = 0.0f32;
         }
         let mut first = 0usize;
-        while first < left.shape(last) {
-            let count = min(left.shape(last) - first, depth);
+        while first < left.shape(column_dim) {
+            let count = min(left.shape(column_dim) - first, depth);
             copy(left, &rows, first, count, &mut lefts, side);
             copy(right, &columns, first, count, &mut rights, side);
             sync_cube();
@@ -110,13 +110,14 @@ pub fn tiled(left: &Tensor<f32>, right: &Tensor<f32>, out: &mut Tensor<f32>, til
             sync_cube();
             first += depth;
         }
+        // `lefts` is free now, and collects each split's partial tile.
         #[unroll]
         for index in 0..16usize {
             lefts[(split * side + row) * side + column + comptime!((index / 4 * side + index % 4) * across)] =
                 sums[index];
         }
         sync_cube();
-        let at = matrix_at(out, out, batch) + top * out.stride(down) + start;
+        let at = matrix_at(out, out, batch) + first_row * out.stride(row_dim) + first_column;
         for step in 0..comptime!(side * side / THREADS) {
             let index = step * THREADS + thread;
             if index / side < rows.count && index % side < columns.count {
@@ -124,7 +125,7 @@ pub fn tiled(left: &Tensor<f32>, right: &Tensor<f32>, out: &mut Tensor<f32>, til
                 for other in 0..splits {
                     sum += lefts[other * side * side + index];
                 }
-                let to = at + index / side * out.stride(down) + index % side;
+                let to = at + index / side * out.stride(row_dim) + index % side;
                 out[to] = sum;
             }
         }
