@@ -359,6 +359,7 @@ impl ModelMeta {
         kv_tokens: usize,
         nodes: usize,
     ) -> Precision {
+        // Any memory beyond `fixed_bytes` is taken as offload memory, and `fixed_bytes` is then the GPU's budget.
         let offload_bytes = memory_bytes.checked_sub(fixed_bytes).filter(|bytes| *bytes > 0);
         let limits = Limits {
             memory_bytes,

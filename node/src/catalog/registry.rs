@@ -145,6 +145,7 @@ impl ModelMeta {
                 ModelSizes::of_spec(&announced, 4 * self.manifest_bytes, self.sizes.spec())
             }
             _ if details.attached.is_none() => return self,
+            // `self.manifest` is the attached manifest, so add the size of the source manifest.
             _ => {
                 let bytes = self.manifest_bytes + registered.manifest_bytes.min(self.manifest_bytes);
                 ModelSizes::of_spec(&self.manifest, bytes, self.sizes.spec())
@@ -262,13 +263,14 @@ impl ModelRegistry {
         &self.ledger
     }
 
-    /// Charges the manifest too. Both last as long as the tokenizer, which a request may hold after its model is
-    /// forgotten.
+    /// Charges the model's tokenizer and manifest to the ledger. Both charges last as long as the tokenizer, which a
+    /// request may hold after its model is forgotten.
     fn charge_tokenizer(&self, meta: &ModelMeta) {
         let mut charge = self.ledger.charge(MemoryUse::Tokenizers, 0);
         let entry_bytes = meta.manifest.experts.len() * size_of::<coel_store::Slices>();
         let manifest = self.ledger.charge(MemoryUse::Manifests, meta.manifest_bytes + entry_bytes as u64);
         tokenizer_memory::observe(&meta.text, move |bytes| {
+            // Moves the manifest's charge into the closure, so that both charges end together.
             let _kept = &manifest;
             charge.resize(bytes);
         });
@@ -392,6 +394,7 @@ impl ModelRegistry {
         logged.unwrap_or_else(|| details.ladder.clone())
     }
 
+    /// Combines `registered` with its latest ladder, and makes the result the model's entry.
     fn publish(&self, registered: Arc<ModelMeta>, basis: Basis, details: &ModelDetails) -> Arc<ModelMeta> {
         let _turn = self.combining.lock().unwrap_or_else(PoisonError::into_inner);
         let id = registered.id;
@@ -401,13 +404,13 @@ impl ModelRegistry {
         let previous = before.and_then(|built| built.ladder).zip(self.get(id));
         let meta = match (&ladder, previous) {
             (None, _) => registered.clone(),
-            (Some(ladder), Some((known, meta))) if *ladder == known => return meta,
+            (Some(ladder), Some((previous_ladder, meta))) if *ladder == previous_ladder => return meta,
             (Some(ladder), _) if !ladder.fits(&registered.manifest) => {
                 tracing::warn!(model = %id, "ignoring a ladder whose parts do not match the model's manifest");
                 registered.clone()
             }
-            (Some(ladder), Some((known, meta)))
-                if known.has_same_files(ladder) && *meta.sizes.rungs() == ladder.rungs() =>
+            (Some(ladder), Some((previous_ladder, meta)))
+                if previous_ladder.has_same_files(ladder) && *meta.sizes.rungs() == ladder.rungs() =>
             {
                 Arc::new(registered.with_ladder(ladder, Some(meta.sizes.clone())))
             }
@@ -446,7 +449,7 @@ impl ModelRegistry {
         };
         let was_unread = obtained.is_err() && self.is_unread(id);
         self.failed.send_if_modified(|failed| if obtained.is_ok() { failed.remove(&id) } else { failed.insert(id) });
-        // Wakes the requests that wait for the files.
+        // After the first failure, wakes the requests that wait for the files to be read. The map is unchanged.
         self.models.send_if_modified(|_| was_unread);
         obtained
     }
@@ -467,7 +470,7 @@ impl ModelRegistry {
         sources: &[BlobSource],
     ) -> Result<Arc<ModelMeta>, RegistryError> {
         let wanted = Basis::of(details);
-        if self.is_combined(id, details)
+        if self.has_latest_ladder(id, details)
             && let Some(meta) = self.current(id, &wanted)
         {
             return Ok(meta);
@@ -494,7 +497,7 @@ impl ModelRegistry {
     }
 
     /// False if the model's entry has an outdated ladder.
-    fn is_combined(&self, id: ModelId, details: &ModelDetails) -> bool {
+    fn has_latest_ladder(&self, id: ModelId, details: &ModelDetails) -> bool {
         let ladder = self.latest_ladder(id, details);
         self.bases.borrow().get(&id).is_none_or(|built| built.ladder == ladder)
     }

@@ -182,7 +182,7 @@ struct Report {
     /// Packed weights and KV cache.
     packed_bytes: u64,
     #[serde(flatten)]
-    tiers: Option<DiskOffloadFigures>,
+    disk_offload: Option<DiskOffloadFigures>,
     #[serde(flatten)]
     device: Option<CpuOffloadFigures>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -284,7 +284,7 @@ struct Measured {
     coel: Rates,
     adapter: Option<AdapterFigures>,
     llama_cpp: Option<Rates>,
-    tiers: Option<DiskOffloadFigures>,
+    disk_offload: Option<DiskOffloadFigures>,
     device: Option<CpuOffloadFigures>,
 }
 
@@ -313,7 +313,7 @@ impl BenchArgs {
         let threads = self.local.threads();
         // Measured before the model is loaded, because the memory budget also applies to this buffer.
         let read_bytes = self.local.memory().map_or(READ_BYTES, |budget| READ_BYTES.min(budget as usize / 2));
-        let read = read_gb_s(threads, read_bytes, READ_ROUNDS);
+        let plain_read_gb_s = read_gb_s(threads, read_bytes, READ_ROUNDS);
         let started = Instant::now();
         let model = self.local.open_with(Some(self.kv_tokens()), false)?;
         let prefill_context =
@@ -329,10 +329,10 @@ impl BenchArgs {
         let mut coel = RateSamples::default();
         let mut llama = RateSamples::default();
         bench.decode(0, 8)?; // warm-up: touches pages that the first token did not
-        let mut tiers = DiskOffloadFigures::default();
+        let mut disk_offload = DiskOffloadFigures::default();
         let mut cached_turns_ms = Vec::new();
         let mut cold_turns_ms = Vec::new();
-        let mut adapted = Vec::new();
+        let mut adapter_rounds = Vec::new();
         let mut prefills = OffloadStats::default();
         for _ in 0..self.rounds {
             let before_prefill = model.engine.offload_stats();
@@ -340,12 +340,12 @@ impl BenchArgs {
             let before_decode = model.engine.offload_stats();
             prefills.add(&before_decode.since(&before_prefill));
             coel.decode.push(bench.decode(self.context, self.r#gen)?);
-            tiers.add(&model.engine.offload_stats().since(&before_decode), self.r#gen);
+            disk_offload.add(&model.engine.offload_stats().since(&before_decode), self.r#gen);
             if self.local.has_adapter() {
-                adapted.push(bench.decode_with_and_without_adapter(self.context, self.r#gen)?);
+                adapter_rounds.push(bench.decode_with_and_without_adapter(self.context, self.r#gen)?);
             }
-            if let Some(new) = self.turn {
-                let [cached_s, cold_s] = bench.turn(self.prompt, new.min(self.prompt))?;
+            if let Some(new_tokens) = self.turn {
+                let [cached_s, cold_s] = bench.turn(self.prompt, new_tokens.min(self.prompt))?;
                 cached_turns_ms.push(cached_s * 1e3);
                 cold_turns_ms.push(cold_s * 1e3);
             }
@@ -363,9 +363,9 @@ impl BenchArgs {
                 llama.concurrent.push(self.llama_batched_bench(program, gguf, threads, requests)?);
             }
         }
-        tiers.prefill_read_bytes = prefills.bytes_read / u64::from(self.rounds);
+        disk_offload.prefill_read_bytes = prefills.bytes_read / u64::from(self.rounds);
         let prefill_uploaded_bytes = prefills.device.bytes_promoted / u64::from(self.rounds);
-        // Waits for the disk would count as serial time.
+        // The speedup bound is skipped when experts are on disk, because waits for them would count as serial time.
         let has_bound = self.bound_threads > 0
             && model.engine.device() == Device::Cpu
             && self.local.executor() == ExecutorKind::Tuned
@@ -375,12 +375,12 @@ impl BenchArgs {
             bound: if has_bound { Bound::measure(&self, &mut bench, prefill_context)? } else { None },
             first_token_ms,
             turn_ms: median(&cached_turns_ms).zip(median(&cold_turns_ms)).map(Into::into),
-            read_gb_s: read,
+            read_gb_s: plain_read_gb_s,
             coel: coel.medians(),
-            adapter: AdapterFigures::of(&model, &adapted),
+            adapter: AdapterFigures::of(&model, &adapter_rounds),
             llama_cpp: self.llama_bench.as_ref().map(|_| llama.medians()),
-            device: CpuOffloadFigures::of(&tiers.sums.device, tiers.tokens, prefill_uploaded_bytes),
-            tiers: (model.engine.offload_stats().on_disk > 0).then_some(tiers),
+            device: CpuOffloadFigures::of(&disk_offload.sums.device, disk_offload.tokens, prefill_uploaded_bytes),
+            disk_offload: (model.engine.offload_stats().on_disk > 0).then_some(disk_offload),
         };
         let report = self.report(&model, &bench, measured);
         if self.output.json { print::json(&report) } else { report.print() }
@@ -444,13 +444,13 @@ impl BenchArgs {
             coel,
             adapter,
             llama_cpp,
-            tiers,
+            disk_offload,
             device,
         } = measured;
         let ledger = model.engine.memory();
         let bytes_per_token = bench.bytes_per_token();
-        let context = self.context + self.r#gen / 2;
-        let kv_read_bytes_per_token = model.engine.footprint().kv_bytes_read(self.local.kv(), context);
+        let mean_context = self.context + self.r#gen / 2;
+        let kv_read_bytes_per_token = model.engine.footprint().kv_bytes_read(self.local.kv(), mean_context);
         let memory_gb_s = (bytes_per_token + kv_read_bytes_per_token) as f64 * coel.decode_tok_s / 1e9;
         let without =
             "not measured: give --llama-bench and --gguf (and --llama-batched-bench) to measure it beside coel";
@@ -478,7 +478,7 @@ impl BenchArgs {
                 + ledger.disk_cache_bytes_reserved
                 + ledger.disk_cache_bytes_promoted
                 + ledger.kv_bytes_reserved,
-            tiers,
+            disk_offload,
             device,
             adapter,
             without_llama_cpp: llama_cpp.is_none().then_some(without),
@@ -496,6 +496,7 @@ impl BenchArgs {
         }
         let text = output(command, program)?;
         let tests: Vec<Value> = serde_json::from_str(&text).map_err(|error| not_understood(program, &error))?;
+        // The prefill test is the one with a nonzero `n_prompt`, and the decode test the one with a nonzero `n_gen`.
         let rate = |field: &str| {
             let test = tests.iter().find(|test| test[field].as_u64().is_some_and(|n| n > 0));
             test.and_then(|test| test["avg_ts"].as_f64()).ok_or_else(|| not_understood(program, &"no avg_ts"))
@@ -599,17 +600,17 @@ impl Report {
         if let Some([cached, cold]) = self.turn_ms {
             writeln!(out, "a chat's next turn: first token after {cached:.1} ms, {cold:.1} ms if nothing were cached")?;
         }
-        if let Some(tiers) = &self.tiers {
+        if let Some(disk_offload) = &self.disk_offload {
             writeln!(
                 out,
                 "{} of {} experts in memory: hit rate {:.0} %, {} read and {:.1} ms stalled per token",
-                tiers.in_memory,
-                tiers.on_disk,
-                tiers.hit_rate * 100.0,
-                Size(tiers.read_bytes_per_token as u64),
-                tiers.stall_ms_per_token
+                disk_offload.in_memory,
+                disk_offload.on_disk,
+                disk_offload.hit_rate * 100.0,
+                Size(disk_offload.read_bytes_per_token as u64),
+                disk_offload.stall_ms_per_token
             )?;
-            writeln!(out, "prefill reads {} of experts from disk per prompt", Size(tiers.prefill_read_bytes))?;
+            writeln!(out, "prefill reads {} of experts from disk per prompt", Size(disk_offload.prefill_read_bytes))?;
         }
         if let Some(device) = &self.device {
             writeln!(

@@ -237,6 +237,7 @@ async fn interactive(conversation: &mut Conversation, data: &Path) -> Result<(),
 
 async fn read_input(read: impl FnOnce() -> io::Result<String> + Send + 'static) -> Result<String, ReplyError> {
     let read = until_ctrl_c(input::on_thread(read)).await.ok_or(ReplyError::Interrupted)?;
+    // The outer error is from the thread, and the inner one from the read.
     read.and_then(|text| text).map_err(ReplyError::Input)
 }
 
@@ -278,18 +279,19 @@ impl Conversation {
     /// that got none is removed, because chat templates expect the roles to alternate.
     async fn send(&mut self, message: &str) -> Result<(), ReplyError> {
         self.messages.push(images::message(std::mem::take(&mut self.attached), message));
+        // This client drops old images before sending, and the node may omit more.
         let unsent_images = images::omit_oldest(&mut self.messages);
         let mut reply = ReplyPrinter::new();
         let streamed = until_ctrl_c(self.nodes.stream(&self.messages, |delta| reply.print(delta))).await;
         let streamed = streamed.unwrap_or(Err(ReplyError::Interrupted));
-        let ended = reply.end(matches!(streamed, Ok(_) | Err(ReplyError::Interrupted)));
+        let line_ended = reply.end(matches!(streamed, Ok(_) | Err(ReplyError::Interrupted)));
         if streamed.is_ok() || !reply.content.is_empty() {
             self.messages.push(json!({ "role": "assistant", "content": reply.content }));
         } else {
             self.messages.pop();
         }
         let Finished { was_cut_off, route, omitted_images } = streamed?;
-        ended.map_err(ReplyError::Output)?;
+        line_ended.map_err(ReplyError::Output)?;
         let omitted_more = omitted_images > self.omitted_images;
         self.omitted_images = omitted_images;
         if omitted_more || unsent_images > 0 {

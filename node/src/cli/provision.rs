@@ -86,14 +86,14 @@ impl WantedModel {
             Self::Remote(location)
                 if location.is_on_hub() && served.name.parse().is_ok_and(|name: Location| name.is_on_hub()) =>
             {
-                let repository = served.name.split(':').next().unwrap_or_default();
-                // Different tags may refer to the same file, and an omitted tag may refer to any file.
+                let served_repository = served.name.split(':').next().unwrap_or_default();
                 let is_same = location.to_string().trim_start_matches("hf://").eq_ignore_ascii_case(&served.name);
-                if !location.name().eq_ignore_ascii_case(repository) {
+                if !location.name().eq_ignore_ascii_case(served_repository) {
                     Match::Different
                 } else if is_same {
                     Match::Same
                 } else {
+                    // Different tags may refer to the same file, and an omitted tag may refer to any file.
                     Match::Unknown
                 }
             }
@@ -171,18 +171,18 @@ async fn find_or_add(
     let alias_owner = status.extra.model_details.iter().find(|model| model.aliases.contains(&text));
     let aliased = status.models.iter().find(|model| alias_owner.is_some_and(|owner| owner.id == model.id));
     // A node of an older release has one model, and would accept any name for it.
-    let is_older = status.extra.selected_model.is_none();
+    let is_older_release = status.extra.selected_model.is_none();
     let until_leader = || interruptible(wait_until_ready(data.into(), gives_up, takes_imports));
     let registered = aliased.or_else(|| matching(Match::Same).next());
     // Only local files get past this match. The mesh may have them under another name.
     let dir = match (wanted, registered) {
-        (WantedModel::Name(name), _) if !is_older => match named(data, name).await {
+        (WantedModel::Name(name), _) if !is_older_release => match named(data, name).await {
             Err(_) if paths::in_ollama(name.as_ref())?.is_some() => ollama_file(name)?,
             found => return found,
         },
         (_, Some(model)) => return Ok(model.clone()),
         (WantedModel::Name(name), None) => return Err(unknown_model(name)),
-        (WantedModel::Folder(folder), None) if is_older => {
+        (WantedModel::Folder(folder), None) if is_older_release => {
             return client::pull_model(folder.clone().into(), data, None).await;
         }
         (WantedModel::Folder(folder), None) => folder.clone(),
@@ -195,10 +195,12 @@ async fn find_or_add(
                 Err(failure) if !gives_up => note(format_args!("Cannot pull {wanted}: {}", failure.message)),
                 pulled => return pulled,
             }
+            // The pull failed. If the mesh may have the model under another name, go on with what it has.
             if let Some(model) = matching(Match::Unknown).next() {
                 return Ok(status.selected_model().unwrap_or(model).clone());
             }
             note("The node keeps serving its other models.");
+            // There is no model to return, and an error would stop the node.
             return std::future::pending().await;
         }
     };
@@ -333,10 +335,10 @@ async fn wait_until_ready(
     is_enough: impl Fn(&FullStatus) -> bool,
 ) -> Result<FullStatus, Failure> {
     let mut load_failure = None;
-    let mut progress = Progress::new();
-    let mut reached = None;
-    let mut reached_at = Instant::now();
-    let mut explained = None;
+    let mut bar = Progress::new();
+    let mut last_progress = None;
+    let mut last_progress_at = Instant::now();
+    let mut explained_progress = None;
     loop {
         let asked = Instant::now();
         let status = scope.status().await?;
@@ -370,27 +372,27 @@ async fn wait_until_ready(
         let steps = &status.extra.progress;
         let id = status.selected_model().map_or("", |model| model.id.as_str());
         // A failing load restarts repeatedly, which does not count as progress.
-        let is_sound = status.selected_summary().is_some_and(|model| model.problem.is_none());
-        let work_done = if is_sound { WorkStatus::advance(steps, id) } else { 0 };
+        let has_no_problem = status.selected_summary().is_some_and(|model| model.problem.is_none());
+        let work_done = if has_no_problem { WorkStatus::advance(steps, id) } else { 0 };
         let latest = Some(LoadProgress { bytes_held: readiness.bytes_held, coverage: readiness.coverage, work_done });
-        if reached != latest {
-            reached = latest;
-            reached_at = Instant::now();
+        if last_progress != latest {
+            last_progress = latest;
+            last_progress_at = Instant::now();
         }
-        if gives_up && reached_at.elapsed() >= timeout(&status) {
+        if gives_up && last_progress_at.elapsed() >= timeout(&status) {
             return Err(Failure::new(format!(
                 "the model cannot be served: {readiness}\nTo add machines, keep this node running with `coel up` and see `coel invite`"
             )));
         }
-        if reached_at.elapsed() < EXPLAIN_AFTER {
+        if last_progress_at.elapsed() < EXPLAIN_AFTER {
             match WorkStatus::leading(steps, id) {
-                Some(step) => progress.set(&step.what(), step.done, step.total),
-                None => progress.set(LOADING, readiness.bytes_held, readiness.bytes_assigned),
+                Some(step) => bar.set(&step.what(), step.done, step.total),
+                None => bar.set(LOADING, readiness.bytes_held, readiness.bytes_assigned),
             }
-        } else if explained != reached {
+        } else if explained_progress != last_progress {
             // Dropping the old bar clears it from the terminal.
-            progress = Progress::new();
-            explained = reached;
+            bar = Progress::new();
+            explained_progress = last_progress;
             note(format_args!("Not ready yet: {readiness}"));
         }
         sleep(pause).await;

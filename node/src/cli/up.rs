@@ -69,7 +69,7 @@ impl Up {
     pub fn run(self) -> Result<(), Failure> {
         let role = self.detach.take_role()?;
         self.check_mesh()?;
-        let mark = || {
+        let create_marker = || {
             if let Some(marker) = &self.mesh_marker
                 && let Err(error) = std::fs::File::create(marker)
             {
@@ -94,16 +94,18 @@ impl Up {
                 }
                 return provide(true).await;
             }
-            let origin = match &model {
-                _ if self.new => Origin::New,
-                Some(model) => origin_for(model, data)?,
-                None => Origin::Existing,
+            let origin = if self.new {
+                Origin::New
+            } else if let Some(model) = &model {
+                origin_for(model, data)?
+            } else {
+                Origin::Existing
             };
             if role == Role::Launcher {
                 return detach::launch(data, "", provide(true)).await;
             }
             with_node(&startup, origin, Lifetime::UntilStopped, async {
-                mark();
+                create_marker();
                 provide(false).await
             })
             .await
@@ -176,6 +178,7 @@ pub async fn uses_running_node(data: &Path, flags: &Settings) -> Result<bool, Fa
     loop {
         match Scope::from(data).status().await {
             Ok(_) => break,
+            // A process that holds the lock but does not accept commands may be a node that is still starting.
             Err(ControlError::NotRunning(_)) => match runtime::lock(data) {
                 Err(error @ RunError::InUse(_)) if Instant::now() > deadline => return Err(error.into()),
                 Err(RunError::InUse(_)) => tokio::time::sleep(POLL_PERIOD).await,
@@ -220,11 +223,11 @@ pub async fn with_node(
     let config = draft::load(startup.config.clone()).await?;
     let shutdown = Shutdown { on_interrupt: lifetime == Lifetime::UntilStopped, ..Shutdown::default() };
     let stop = shutdown.requested.clone();
-    let (listening, listens) = oneshot::channel();
+    let (listening, on_listening) = oneshot::channel();
     let mut node = pin!(run_node(startup, config, origin, lifetime, shutdown, listening));
     let work = async {
         // If the sender was dropped, the node has ended; its result is handled below.
-        let listens = async { Ok(listens.await.is_ok()) };
+        let listens = async { Ok(on_listening.await.is_ok()) };
         let is_up = if lifetime == Lifetime::Command { interruptible(listens).await } else { listens.await };
         if is_up? { work.await } else { Ok(()) }
     };

@@ -129,11 +129,12 @@ pub enum Weights {
     },
 }
 
-/// The parts that `which` names, or the default selection `rest` if it names none.
-async fn select(which: &Which, rest: Selection, client: &ScopedArgs) -> Result<Selection, Failure> {
+/// The parts that `which` names, or `default` if it names none.
+async fn select(which: &Which, default: Selection, client: &ScopedArgs) -> Result<Selection, Failure> {
     if let Some(named) = which.expand() {
-        return Ok(if which.is_any() { named } else { rest });
+        return Ok(if which.is_any() { named } else { default });
     }
+    // The selection cannot be expanded by itself, so ask the node which parts the model has.
     let task = Task::Ls { which: Selection::All, missing: false, node: None };
     let listing: Listing = run_task(client.scope(), task, &mut Screen::new(false)).await?;
     which.within(&Extent::of_parts(listing.slices.iter().map(|row| row.part.as_str()))).map_err(Failure::new)
@@ -159,7 +160,7 @@ impl PrecisionName {
 }
 
 /// The parts and the precision that `fetch` or `push` is to transfer.
-async fn transfer(
+async fn resolve_transfer(
     which: &Which,
     all: bool,
     precision: Option<PrecisionName>,
@@ -170,8 +171,8 @@ async fn transfer(
         Some(name) => Some(name.resolve(client.scope()).await.inspect_err(fail)?),
         None => None,
     };
-    let rest = if all { Selection::All } else { Selection::Placed };
-    let selection = select(which, rest, client).await.inspect_err(fail)?;
+    let default = if all { Selection::All } else { Selection::Placed };
+    let selection = select(which, default, client).await.inspect_err(fail)?;
     Ok((selection, precision))
 }
 
@@ -181,7 +182,7 @@ impl Weights {
         let lists_drops = matches!(self, Self::Gc { verbose: true, .. });
         let (task, client) = match self {
             Self::Ls { which, missing, node, verbose, client } => {
-                let each = which.is_any();
+                let row_per_slice = which.is_any();
                 let task = Task::Ls { which: select(&which, Selection::All, &client).await?, missing, node };
                 let listing: FullListing = run_task(client.scope(), task, &mut Screen::new(false)).await?;
                 if client.output.json {
@@ -189,7 +190,7 @@ impl Weights {
                 }
                 let single_copies = listing.single_copies.iter().map(|single| single.message.clone());
                 let notices = Vec::from_iter(single_copies.chain(leftover_notice(listing.leftover_bytes)));
-                list(&listing.labelled(), each, verbose)?;
+                list(&listing.labelled(), row_per_slice, verbose)?;
                 for notice in notices {
                     writeln!(std::io::stdout(), "{}", super::console::single_line(&notice))?;
                 }
@@ -202,7 +203,7 @@ impl Weights {
                     (None, None) if no_cloud => FetchFrom::Peers,
                     (None, None) => FetchFrom::Anyone,
                 };
-                let (which, precision) = transfer(&which, all, precision, &client).await?;
+                let (which, precision) = resolve_transfer(&which, all, precision, &client).await?;
                 (Task::Fetch { which, precision, from }, client)
             }
             Self::Verify { repair, client } => (Task::Verify { repair }, client),
@@ -213,7 +214,7 @@ impl Weights {
                 (Task::Export { dir: paths::for_node(&dir)?, shard_bytes: shard.0 }, client)
             }
             Self::Push { node, which, all, precision, client } => {
-                let (which, precision) = transfer(&which, all, precision, &client).await?;
+                let (which, precision) = resolve_transfer(&which, all, precision, &client).await?;
                 (Task::Push { to: node, which, precision }, client)
             }
         };
@@ -265,6 +266,7 @@ async fn run_offline(Scope { data, model }: Scope<'_>, task: Task, screen: &mut 
         }
     }
     crate::config::stored_formats::check(data)?;
+    // A folder on a read-only file system cannot be locked, so the task runs on a shadow of it.
     let (_lock, shadow) = match runtime::lock(data) {
         Err(RunError::Io { source, .. }) if source.kind() == ErrorKind::ReadOnlyFilesystem => {
             (None, Some(ShadowFolder::of(data)?))
@@ -322,7 +324,8 @@ impl Screen {
     fn show(&mut self, reply: &Reply) {
         let is_listed = |did| is_notable(did) || (self.lists_drops && did == Did::WouldDrop);
         match (&mut self.style, reply) {
-            (shown, Reply::Progress { what, .. }) if coel_cloud::Wait::is_message(what) => match shown {
+            // A wait for the cloud is reported as progress, but printed as a message.
+            (style, Reply::Progress { what, .. }) if coel_cloud::Wait::is_message(what) => match style {
                 Style::Terminal(bar) => bar.suspend(|| note(what)),
                 Style::Lines { .. } | Style::Json { .. } => note(what),
             },
@@ -433,9 +436,9 @@ fn progress(what: &str, done: u64, total: u64, grown: u64, since: Duration) -> S
     format!("{what}: {} of {}, {}/s, {left}", Size(done), Size(total), Size(rate))
 }
 
-/// Prints the table of `coel weights ls`: one row per slice if `each`, otherwise grouped.
-fn list(listing: &Listing, each: bool, verbose: bool) -> Result<(), Failure> {
-    let groups = if each {
+/// Prints the table of `coel weights ls`: one row per slice, or else per group of slices.
+fn list(listing: &Listing, row_per_slice: bool, verbose: bool) -> Result<(), Failure> {
+    let groups = if row_per_slice {
         listing.slices.iter().map(|row| Group { what: row.part.clone(), row: row.clone() }).collect()
     } else {
         listing.groups()

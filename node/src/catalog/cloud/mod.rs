@@ -186,6 +186,7 @@ impl CloudModels {
         if stale.decoder().is_some() {
             return fresh.chat_refusal().map_or(Ok(fresh), Err);
         }
+        // `stale` has no decoder, so it is a separate encoder file. Find that file again.
         let location = stale.location().to_string();
         let why = "its header has changed; pull it again".into();
         fresh
@@ -268,6 +269,7 @@ impl CloudModels {
 
     /// Adds a temporary location for the model's blobs, until the result is dropped.
     pub fn borrow_from(&self, location: Location, manifest: &Manifest) -> BorrowedCloud {
+        // Ids start at 1, because 0 is `Place::ORIGIN`.
         let place = Place(self.node.borrowed.fetch_add(1, Ordering::Relaxed) + 1);
         self.places().insert(place, Arc::new(CloudModel::new(self.client.clone(), location, manifest, None)));
         BorrowedCloud { cloud: self.clone(), place }
@@ -344,6 +346,7 @@ impl CloudModel {
     /// are the ranges hashed so far. Otherwise they are the blobs of `manifest`.
     fn new(client: Arc<Client>, location: Location, manifest: &Manifest, rung: Option<&Rung>) -> Self {
         let rung = rung.filter(|rung| !rung.is_registered);
+        // The metadata files come only from the location of the registered manifest.
         let files = manifest.files.iter().filter(|_| rung.is_none());
         let files = files.map(|file| (file.blob.id, Origin::File(file.name.clone())));
         let trunk = manifest.trunk.iter().map(|trunk| PartKind::Trunk { name: trunk.name.clone() });

@@ -56,7 +56,7 @@ impl Placed {
 }
 
 /// Orders the ranges for download so that ranges adjacent in the file are consecutive, unless that would buffer more
-/// than [`EARLY_BYTES_MAX`]. `due` holds, for each part, the blob offset of its first range.
+/// than [`EARLY_BYTES_MAX`]. `due` holds, for each part, the blob offset that must be written next.
 fn order(mut pending: Vec<Placed>, mut due: Vec<u64>) -> Vec<Placed> {
     pending.sort_by_key(|range| (range.file, range.bytes.start));
     let mut ordered = Vec::new();
@@ -73,6 +73,7 @@ fn order(mut pending: Vec<Placed>, mut due: Vec<u64>) -> Vec<Placed> {
             if range.at != *due && early.values().sum::<u64>() + bytes > EARLY_BYTES_MAX {
                 return false;
             }
+            // Simulate the write: buffer the range, then flush every buffered range that continues the blob.
             early.insert((range.part, range.at), bytes);
             while let Some(bytes) = early.remove(&(range.part, *due)) {
                 *due += bytes;
@@ -249,7 +250,9 @@ impl CloudCheckpoint {
             .map(|run| self.download_run(blobs.clone(), run))
             .collect();
         let mut reads = stream::iter(reads).buffer_unordered(READS_MAX);
-        while reads.next().await.transpose()?.is_some() {}
+        while let Some(read) = reads.next().await {
+            read?;
+        }
         Ok(())
     }
 

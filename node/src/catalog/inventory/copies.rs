@@ -93,6 +93,8 @@ impl Holders<'_> {
         }
     }
 
+    /// The members that list or serve the slice, even if they have lost it. If the model is split by layers, a member
+    /// serves only the trunk parts that its stages have loaded.
     fn listed(&self, part: &ModelPart<'_>, slice: Slice) -> BTreeSet<NodeId> {
         let is_expert = matches!(part.name, PartName::Expert(_));
         let stages = match &self.stages {

@@ -152,6 +152,7 @@ fn bit(slice: Slice) -> Held {
     }
 }
 
+/// Whether the slice counts towards replication. Of a ladder's rungs, only the lowest does.
 fn is_counted(part: &ModelPart<'_>, slice: Slice) -> bool {
     !part.has_rungs() || slice == Slice::Base
 }
@@ -161,6 +162,7 @@ fn lacking<'a>(part: &ModelPart<'a>, held: Held, at: Precision) -> impl Iterator
     part.at(at).filter(move |(slice, _)| held & (bit(*slice) | bit(Slice::Exact)) == 0)
 }
 
+/// The highest precision at which `held` is a complete copy of `part`.
 fn best(part: &ModelPart<'_>, held: Held) -> Option<Precision> {
     Precision::ALL.into_iter().rfind(|at| lacking(part, held, *at).next().is_none())
 }
@@ -179,6 +181,7 @@ struct Row<'a> {
 }
 
 impl Row<'_> {
+    /// The precision at which to copy the part: `ceiling`, raised to `lowest` and then capped at `needed`.
     fn level(&self, ceiling: Precision) -> Precision {
         self.needed.min(ceiling.max(self.lowest))
     }
@@ -236,32 +239,39 @@ impl<'a> Table<'a> {
 
     /// Assigns complete copies at precision `ceiling` to disks, until the replica count is reached.
     fn choose_keepers(&mut self, ceiling: Precision, own: Option<usize>, rooms: &mut [u64]) {
-        let total: u64 = self.rows.iter().map(|row| row.lacking_bytes(0, ceiling)).sum();
-        let lacks =
+        let copy_bytes: u64 = self.rows.iter().map(|row| row.lacking_bytes(0, ceiling)).sum();
+        let lacking_on =
             |disk: usize| self.rows.iter().map(|row| row.lacking_bytes(row.planned[disk], ceiling)).sum::<u64>();
         let others = (0..rooms.len()).filter(|disk| !self.keepers.contains_key(disk));
-        let mut ranked: Vec<_> = others.map(|disk| (disk, lacks(disk))).collect();
-        ranked.sort_by_key(|&(disk, lacks)| {
+        let mut ranked: Vec<_> = others.map(|disk| (disk, lacking_on(disk))).collect();
+        ranked.sort_by_key(|&(disk, lacking_bytes)| {
             let member = self.disks[disk];
             // Among complete copies, rank this node's last. If there are too many, `gc` then frees space on the node
             // where the user ran it.
-            let is_surplus = lacks == 0 && own == Some(disk);
-            let is_incomplete = lacks > 0;
-            let lacks_most = lacks > total / 2;
-            (is_incomplete, is_surplus, !member.is_store_only, lacks_most, Reverse(member.memory_bytes), lacks)
+            let is_surplus = lacking_bytes == 0 && own == Some(disk);
+            let is_incomplete = lacking_bytes > 0;
+            let lacks_over_half = lacking_bytes > copy_bytes / 2;
+            (
+                is_incomplete,
+                is_surplus,
+                !member.is_store_only,
+                lacks_over_half,
+                Reverse(member.memory_bytes),
+                lacking_bytes,
+            )
         });
         // If every part already has enough copies, a complete one only helps a node that can serve the model alone.
         let is_short = self.rows.iter().any(|row| row.copies(&row.held, ceiling) < self.replicas);
-        for (disk, lacks) in ranked {
+        for (disk, lacking_bytes) in ranked {
             if self.keepers.len() >= self.replicas {
                 break;
             }
             let memory_bytes = self.disks[disk].memory_bytes;
-            let fits_memory = memory_bytes >= total + total / 4;
+            let fits_memory = memory_bytes >= copy_bytes + copy_bytes / 4;
             let is_useful = is_short || (fits_memory && ceiling == Precision::Exact);
-            let slices = if fits_memory { 0 } else { self.slice_bytes(disk, ceiling).min(memory_bytes) };
-            if lacks == 0 || (is_useful && lacks + slices <= rooms[disk]) {
-                rooms[disk] = rooms[disk].saturating_sub(lacks + slices);
+            let slice_bytes = if fits_memory { 0 } else { self.slice_bytes(disk, ceiling).min(memory_bytes) };
+            if lacking_bytes == 0 || (is_useful && lacking_bytes + slice_bytes <= rooms[disk]) {
+                rooms[disk] = rooms[disk].saturating_sub(lacking_bytes + slice_bytes);
                 self.rows.iter_mut().for_each(|row| row.assign(disk, ceiling));
                 self.keepers.insert(disk, is_useful);
             }
@@ -271,6 +281,7 @@ impl<'a> Table<'a> {
     /// Bytes of slices that a keeper must store beside its exact copy to serve it at a lower precision.
     fn slice_bytes(&self, disk: usize, ceiling: Precision) -> u64 {
         let exact = self.rows.iter().filter(|row| row.level(ceiling) == Precision::Exact);
+        // The first blob is the exact one, and the others are its slices.
         let lacking =
             exact.flat_map(|row| row.part.blobs[1..].iter().filter(move |(it, _)| row.held[disk] & bit(*it) == 0));
         lacking.map(|(_, blob)| blob.bytes).sum()
@@ -282,16 +293,17 @@ impl<'a> Table<'a> {
         let mut left = rooms.to_vec();
         let mut chosen = Vec::new();
         for (at, row) in self.rows.iter().enumerate() {
-            let mut open = copies.saturating_sub(row.copies(&row.planned, ceiling));
+            let mut missing_copies = copies.saturating_sub(row.copies(&row.planned, ceiling));
             for (disk, room) in left.iter_mut().enumerate() {
                 let bytes = row.lacking_bytes(row.planned[disk], ceiling);
-                if open > 0 && (1..=*room).contains(&bytes) {
+                let can_add_copy = bytes > 0 && bytes <= *room;
+                if missing_copies > 0 && can_add_copy {
                     *room -= bytes;
-                    open -= 1;
+                    missing_copies -= 1;
                     chosen.push((at, disk));
                 }
             }
-            if open > 0 {
+            if missing_copies > 0 {
                 return;
             }
         }
@@ -339,6 +351,7 @@ impl<'a> Table<'a> {
         plan
     }
 
+    /// The entries of [`ReplicationPlan::worth`] for this model.
     fn worths(&self, own: usize) -> Vec<(BlobId, Worth)> {
         let mut worths = Vec::new();
         for row in &self.rows {
@@ -348,11 +361,8 @@ impl<'a> Table<'a> {
             // The node's copy consists of the slices for that level if it has them all, or else of the exact weights.
             let copy = if held & slices == slices { slices } else { bit(Slice::Exact) };
             let others = self.live(row, own).into_iter().filter(|theirs| best(&row.part, *theirs) >= level).count();
-            let worth = if self.keepers.get(&own) == Some(&true) || others < self.replicas {
-                Worth::Replica
-            } else {
-                Worth::Surplus
-            };
+            let is_useful_keeper = self.keepers.get(&own) == Some(&true);
+            let worth = if is_useful_keeper || others < self.replicas { Worth::Replica } else { Worth::Surplus };
             for (slice, blob) in &row.part.blobs {
                 let is_held = held & bit(*slice) != 0;
                 if is_held || !is_counted(&row.part, *slice) {

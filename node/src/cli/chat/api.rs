@@ -34,8 +34,9 @@ impl Node {
     /// Parses a base URL, with or without `/v1`.
     pub fn parse(text: &str) -> anyhow::Result<Self> {
         let is_base = |url: &Url| {
-            ["http", "https"].contains(&url.scheme())
-                && (url.query(), url.fragment(), url.username(), url.password()) == (None, None, "", None)
+            let has_suffix = url.query().is_some() || url.fragment().is_some();
+            let has_credentials = !url.username().is_empty() || url.password().is_some();
+            ["http", "https"].contains(&url.scheme()) && !has_suffix && !has_credentials
         };
         let url = Url::parse(text).ok().filter(is_base).context("expected a URL such as http://10.0.0.2:4680")?;
         let url = url.as_str().trim_end_matches('/').trim_end_matches("/v1");
@@ -191,15 +192,15 @@ impl ReplyStream {
     /// Reads the reply to its end. Dropping the future cancels the reply.
     pub async fn read(mut self, mut on_delta: impl FnMut(Delta<'_>) -> io::Result<()>) -> Result<Finished, ReplyError> {
         let mut events = EventReader::default();
-        let mut line = Some(PrefillLine::default());
+        let mut prefill_line = Some(PrefillLine::default());
         loop {
-            if let Some((line, progress)) = line.as_mut().zip(events.prefill.take()) {
+            if let Some((line, progress)) = prefill_line.as_mut().zip(events.prefill.take()) {
                 line.show(progress);
             }
             let chunk = unless_silent(self.silence_max, self.response.chunk()).await;
             // Once the reply has begun, a progress line would overwrite its text.
             let mut on_delta = |delta: Delta<'_>| {
-                line = None;
+                prefill_line = None;
                 on_delta(delta)
             };
             match chunk.and_then(|chunk| chunk.ok_or_else(|| lost("the reply ended early"))) {

@@ -194,12 +194,12 @@ pub fn relays(status: &Status) -> Option<Finding> {
 /// Reports the node's warnings, relays and readiness. A mesh that `only_embeds` is healthy without a chat model.
 pub fn mesh(status: &Status, only_embeds: bool) -> Vec<Finding> {
     let own = status.nodes.iter().find(|node| node.node_id == status.node_id);
-    let answers = match &status.readiness.waiting_for {
+    let serving = match &status.readiness.waiting_for {
         Some(why) if only_embeds || own.is_some_and(|own| own.store_only) => passed(SERVING, why),
         None => passed(SERVING, "this node serves requests"),
         Some(why) => failed(SERVING, format!("not ready: {why}"), "Follow its progress with `coel status --watch`"),
     };
-    status.warnings.iter().map(|warning| passed(WARNING, warning)).chain(relays(status)).chain([answers]).collect()
+    status.warnings.iter().map(|warning| passed(WARNING, warning)).chain(relays(status)).chain([serving]).collect()
 }
 
 /// A risk that is not yet a problem.
@@ -226,21 +226,23 @@ pub fn model(model: &ModelSummary) -> Finding {
 
 /// Compares this machine's clock with the clock of each peer that replied.
 pub fn clocks(nodes: &[NodeStatus], offsets_ms: &BTreeMap<NodeId, i64>) -> Vec<Finding> {
-    let off = |(node, &offset): (&NodeId, &i64)| {
-        let ahead = Duration::from_secs(offset.unsigned_abs() / 1000);
+    let check_offset = |(node, &offset): (&NodeId, &i64)| {
+        let skew = Duration::from_secs(offset.unsigned_abs() / 1000);
         let peer = nodes.iter().find(|peer| peer.node_id == *node)?;
         let direction = if offset > 0 { "ahead of" } else { "behind" };
-        (ahead >= CLOCK_OFFSET_MIN).then(|| {
-            let found = format!("the clock of {} is {} {direction} this machine's", peer.name, format_duration(ahead));
+        (skew >= CLOCK_OFFSET_MIN).then(|| {
+            let found = format!("the clock of {} is {} {direction} this machine's", peer.name, format_duration(skew));
             let remedy = "Enable NTP on both machines (on Linux, `timedatectl set-ntp true`): invites expire by the clock of the \
                           member that checks them";
             failed("clock", found, remedy)
         })
     };
-    let skewed: Vec<_> = offsets_ms.iter().filter_map(off).collect();
+    let skewed: Vec<_> = offsets_ms.iter().filter_map(check_offset).collect();
+    if !skewed.is_empty() {
+        return skewed;
+    }
     match offsets_ms.len() {
         0 => Vec::new(),
-        _ if !skewed.is_empty() => skewed,
         1 => vec![passed("clock", "in sync with the other machine")],
         others => vec![passed("clock", format!("in sync with {others} other machines"))],
     }
@@ -292,8 +294,8 @@ pub fn local_network(peer: &NodeStatus, replies: &[(Endpoint, Reply)]) -> Option
 
 fn live_peer(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle: &Idle) -> Finding {
     let answers = |transport| {
-        let mut of = replies.iter().filter(|(endpoint, _)| endpoint.transport == transport);
-        of.any(|(_, reply)| *reply == Reply::Answer)
+        let mut probes = replies.iter().filter(|(endpoint, _)| endpoint.transport == transport);
+        probes.any(|(_, reply)| *reply == Reply::Answer)
     };
     let mut found = peer.rtt_ms.map_or("up".to_owned(), |rtt| format!("up, {rtt:.1} ms away"));
     if let Some(relay) = &peer.relay {
@@ -357,13 +359,13 @@ fn live_peer(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)], id
 }
 
 fn down_peer(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)]) -> Finding {
-    let by = |wanted| {
-        let of = replies.iter().filter(|(_, reply)| *reply == wanted);
-        of.map(|(endpoint, _)| endpoint.to_string()).collect::<Vec<_>>().join(", ")
+    let endpoints_with = |wanted| {
+        let probes = replies.iter().filter(|(_, reply)| *reply == wanted);
+        probes.map(|(endpoint, _)| endpoint.to_string()).collect::<Vec<_>>().join(", ")
     };
-    let answer = by(Reply::Answer);
-    let refusal = by(Reply::Refusal);
-    let silence = by(Reply::Silence);
+    let answer = endpoints_with(Reply::Answer);
+    let refusal = endpoints_with(Reply::Refusal);
+    let silence = endpoints_with(Reply::Silence);
     let forget = format!("If it will not come back, `coel forget {}`", peer.node_id);
     let (why, remedy) = if !answer.is_empty() {
         let remedy =

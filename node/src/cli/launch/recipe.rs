@@ -92,8 +92,10 @@ pub(super) struct Recipe {
 
 /// An address to connect to, for an API that listens on `listens`.
 pub(super) fn reachable(listens: SocketAddr) -> SocketAddr {
+    if !listens.ip().is_unspecified() {
+        return listens;
+    }
     match listens {
-        _ if !listens.ip().is_unspecified() => listens,
         SocketAddr::V4(_) => (Ipv4Addr::LOCALHOST, listens.port()).into(),
         SocketAddr::V6(_) => (Ipv6Addr::LOCALHOST, listens.port()).into(),
     }
@@ -244,6 +246,7 @@ fn overrides_first(args: &[OsString]) -> Vec<OsString> {
     while let Some(arg) = args.next_if(|arg| arg != "--") {
         match arg.as_encoded_bytes() {
             b"-c" | b"--config" if args.peek().is_some() => overrides.extend([arg].into_iter().chain(args.next())),
+            // `-cKEY=VALUE`, in one argument.
             [b'-', b'c', _, ..] => overrides.push(arg),
             long if long.starts_with(b"--config=") => overrides.push(arg),
             _ => others.push(arg),
@@ -268,7 +271,7 @@ fn claude(target: &Target, args: &[OsString], inherited: &BTreeMap<String, Strin
     // Pass the variables through `--settings` too, because the user's settings.json overrides the environment, and
     // `--settings` overrides that file. The environment is the fallback if the user passes their own `--settings`.
     let mut all_args = vec!["--settings".into(), json!({ "env": set }).to_string().into()];
-    // Only the flag overrides the model of an agent that settings.json makes the main one.
+    // settings.json may choose a main agent that names its own model. Only `--model` overrides that.
     all_args.extend(["--model", target.model_for(Agent::Claude)].map(OsString::from));
     all_args.extend_from_slice(args);
     set.extend([
