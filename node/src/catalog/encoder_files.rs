@@ -124,6 +124,7 @@ impl FoundEncoder {
         let json = config.to_json();
         files.retain(|name, _| TOKENIZER_FILES.contains(&name.as_str()));
         files.insert(CONFIG_COPY.into(), json.clone().into_bytes());
+        // Built only to check that it can be.
         tokenizer(&json, &files)?;
         Ok(Some(Self { files, ..Self::new(json, &config.select(&tensors), paths, is_gguf)? }))
     }
@@ -198,6 +199,7 @@ pub(crate) fn projector_beside(model: &Path) -> Option<PathBuf> {
         let names = Vec::from_iter(fs::read_dir(folder).ok()?.filter_map(|it| it.ok()?.file_name().into_string().ok()));
         let projector = folder.join(choose_projector(&names.iter().map(String::as_str).collect(), name)?);
         // Many repositories name the file `mmproj-F16.gguf`, so in a folder of downloads it may be another model's.
+        // Reject it if its title differs from this model's and matches that of another model in the folder.
         let title = |path: &Path| Some(header(path).ok()?.metadata.string("general.name").ok()??.to_lowercase());
         let foreign_title = title(&projector).filter(|made_for| title(model).as_ref() != Some(made_for));
         let is_owner = |name: &String| is_model_name(name) && title(&folder.join(name)) == foreign_title;

@@ -81,9 +81,12 @@ pub struct Imports(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
+    /// Held by the running import.
     turn: Arc<Mutex<()>>,
     work: Work,
+    /// The progress that all live [`HelpGuard`]s share.
     helped: std::sync::Mutex<Weak<Help>>,
+    /// Sends to the receiver from [`Imports::drain_orders`].
     drains: std::sync::Mutex<Option<mpsc::UnboundedSender<DrainOrder>>>,
 }
 
@@ -201,6 +204,7 @@ impl Imports {
             Arc::new(Help { task: self.0.work.begin(Purpose::Help(source.to_owned())), done: 0.into(), total })
         }));
         *helped = Arc::downgrade(&guard.0);
+        // A task becomes visible with its first report.
         guard.came(0);
         guard
     }
@@ -231,7 +235,7 @@ impl Imports {
         source: &str,
         mut shown: impl FnMut(&ImportProgress),
     ) -> Result<Arc<ImportGuard>, BeginError> {
-        let mut running = self.0.work.changes();
+        let mut changes = self.0.work.changes();
         loop {
             match self.running() {
                 Some(other) if other.source != source => return Err(BeginError::Busy(other)),
@@ -244,7 +248,7 @@ impl Imports {
                     task.set("reading the checkpoint's headers", 0, 0);
                     return Ok(Arc::new(ImportGuard { task, _turn: turn }));
                 }
-                changed = running.changed() => changed?,
+                changed = changes.changed() => changed?,
             }
         }
     }

@@ -165,12 +165,14 @@ impl Unregistered {
             None if self.is_attachment => return Vec::new(),
             None => {
                 let model = Model { name: name.clone(), ..self.model.clone() };
+                // A ladder's hashes are left out of the registration, and follow as attachments.
                 let details = self.details.without_hashes();
                 let hashes = self.attachments(&details);
                 (Some(Update::RegisterModel { id, model, details }), hashes)
             }
         };
         let attach = attachments.into_iter().map(|attachment| Update::Attach { model: id, attachment });
+        // The model's own name becomes an alias if the log knows the model by another.
         let names = self.aliases.iter().chain([&self.model.name]);
         let free = names.filter(|alias| **alias != name && state.find(alias).is_none());
         register

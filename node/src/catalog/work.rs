@@ -93,7 +93,8 @@ pub(crate) struct Pace {
 impl Pace {
     /// Records a sample and returns the estimate. `None` until there is a rate, and while there is no progress.
     pub fn left(&mut self, what: &str, done: u64, total: u64, now: Instant) -> Option<Duration> {
-        if self.what != what || self.marks.is_some_and(|[_, (_, before)]| done < before) {
+        let went_back = self.marks.is_some_and(|[_, (_, newer_done)]| done < newer_done);
+        if self.what != what || went_back {
             *self = Self { what: what.to_owned(), marks: None };
         }
         let marks = self.marks.get_or_insert([(now, done); 2]);
@@ -133,6 +134,7 @@ impl Work {
         self.0.send_if_modified(|Tasks(tasks)| {
             key = tasks.last_key_value().map_or(0, |(last, _)| last + 1);
             tasks.insert(key, TaskState::default());
+            // Do not notify: the task is not visible until its first report.
             false
         });
         Task { work: self.clone(), key, purpose }

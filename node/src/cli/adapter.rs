@@ -145,6 +145,7 @@ impl AdapterCommand {
             Self::Rm { adapter, client } => {
                 let current = adapters::remove(client.scope(), &adapter).await?;
                 current.iter().for_each(warn);
+                // Without a current version, the whole adapter is gone.
                 if current.is_none() {
                     super::adapter_files::delete_examples(client.scope(), &adapter).await?;
                 }
@@ -172,7 +173,7 @@ async fn import(
     no_chat_template: bool,
     client: &ScopedArgs,
 ) -> Result<(), Failure> {
-    let given = template::read(chat_template)?;
+    let given_format = template::read(chat_template)?;
     let rescued = rescue::read(dir)?;
     let found = std::path::absolute(if rescued.is_some() { dir.to_owned() } else { peft::locate(dir)? })?;
     let name = name.map_or_else(|| name_of(&found), Ok)?;
@@ -185,7 +186,7 @@ async fn import(
         None => peft::import(dir, &adapters::model_spec(client.scope()).await?)?,
     };
     let format = &mut adapter.metadata.chat_format;
-    match given {
+    match given_format {
         Some(given) => format.get_or_insert_default().templates = given.templates,
         None if no_chat_template => *format = None,
         None => {}
@@ -273,11 +274,13 @@ impl Merge {
         published: &[AdapterStatus],
     ) -> Result<Adapter, Failure> {
         let reference = source.to_string_lossy();
+        // Whether `reference` is `ID` or `ID@VERSION`.
         let is_named =
             |id: &String| reference.strip_prefix(id).is_some_and(|rest| rest.is_empty() || rest.starts_with('@'));
         let is_published = published.iter().any(|adapter| is_named(&adapter.name) || is_named(&adapter.model));
+        let is_path = || reference.contains('/') || source.exists();
         if let Some(scope) = mesh
-            && (is_published || (!reference.contains('/') && !source.exists()))
+            && (is_published || !is_path())
         {
             return Ok(adapters::download(scope, &reference).await?);
         }

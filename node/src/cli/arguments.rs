@@ -49,14 +49,15 @@ enum Kind {
 impl Kind {
     fn of(arg: &Arg) -> Self {
         let is = |types: &[TypeId]| types.iter().any(|id| arg.get_value_parser().type_id() == *id);
-        let name = arg.get_value_names().and_then(<[_]>::first).map_or("", |name| name.as_str());
+        let value_name = arg.get_value_names().and_then(<[_]>::first).map_or("", |name| name.as_str());
         let id = arg.get_id().as_str();
         let is_list = arg.get_value_delimiter().is_some();
         macro_rules! is {
             ($($type:ty),*) => { is(&[$(TypeId::of::<$type>()),*]) };
         }
         let is_count = is!(u8, u16, u32, u64, usize, NonZeroUsize) && !is_list;
-        match name {
+        // The first rule that applies wins. Rules test the parser's type, the flag's id, or its value name in the help.
+        match value_name {
             _ if is!(PathBuf, OsString, coel_cloud::Location) => Self::Path,
             _ if is!(Size) => Self::Size,
             _ if is!(Rate) => Self::Rate,
@@ -88,6 +89,7 @@ impl Kind {
             Self::Time if value.ends_with(char::is_alphabetic) && next.parse::<u64>().is_ok() => true,
             Self::Time | Self::Whole(..) => !next.starts_with('-') && spelling::parse_duration(&both, None).is_ok(),
             Self::Ranges if next.starts_with(',') => true,
+            // Without a comma, the next word could be a positional argument, if the command takes any.
             Self::Ranges => is_item && (value.ends_with(',') || command.get_positionals().next().is_none()),
             _ => false,
         }
@@ -166,6 +168,7 @@ struct Line<'a> {
     words: Vec<OsString>,
     /// The position in `words` after the last subcommand.
     flags_start: usize,
+    /// The flags that appear on the command line.
     given: Vec<&'a Arg>,
     /// The position of an invite in `words`. Later pieces of the invite are appended there.
     invite: Option<usize>,
@@ -248,6 +251,8 @@ impl<'a> Line<'a> {
         true
     }
 
+    /// Appends the flag `word` and its value, which may come from `rest`. A normalized value is joined to its flag, as
+    /// in `--flag=value`.
     fn read_flag(&mut self, arg: &Arg, word: OsString, rest: &mut VecDeque<OsString>) -> Result<(), clap::Error> {
         let kind = Kind::of(arg);
         let attached = word.to_str().and_then(|word| Some(word.split_once('=')?.1.to_owned()));
@@ -255,6 +260,7 @@ impl<'a> Line<'a> {
         let takes_next = arg.get_action().takes_values() && is_separate;
         let is_verbatim =
             matches!(kind, Kind::Text | Kind::Path) || arg.get_num_args().is_some_and(|count| count.max_values() > 1);
+        // A word that starts with `-` is a flag, unless it is a negative number.
         let is_value =
             |next: &str| next.strip_prefix('-').is_none_or(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
         let next = rest.front().and_then(|next| next.to_str()).filter(|next| takes_next && is_value(next));
@@ -309,8 +315,8 @@ fn matches_in(
     let mut hidden = Vec::new();
     let mut flags = Vec::new();
     let mut sources = Vec::new();
-    let is_open = |arg: &&Arg| !wants_help && !line.given.contains(arg) && Kind::of(arg) != Kind::Path;
-    for arg in line.arguments().filter(|arg| !arg.is_positional()).filter(is_open) {
+    let needs_variable_check = |arg: &&Arg| !wants_help && !line.given.contains(arg) && Kind::of(arg) != Kind::Path;
+    for arg in line.arguments().filter(|arg| !arg.is_positional()).filter(needs_variable_check) {
         let Some(name) = arg.get_env().and_then(|name| name.to_str()) else { continue };
         let Some(value) = variable(name) else { continue };
         let source = format!("{name} ({})", flag(arg));
@@ -327,6 +333,7 @@ fn matches_in(
         let culprit = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
         let source = sources.iter().find(|(flag, _)| culprit.split([' ', '[', '=']).next() == Some(flag));
         if let Some((_, name)) = source {
+            // clap quotes this text, so its message reads `'--flag' from 'VARIABLE'`.
             error.insert(ContextKind::InvalidArg, ContextValue::String(format!("{culprit}' from '{name}")));
         }
         without_invite(error)

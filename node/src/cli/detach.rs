@@ -70,7 +70,7 @@ pub async fn launch(data: &Path, input: &str, work: impl Future<Output = Result<
     };
     started?;
     let worked = work.await;
-    // If the node has exited, report its error instead, since that is why `work` failed.
+    // `started` fails if the node has exited. Report that error instead, since it is why `work` failed.
     if worked.is_err() {
         until_ctrl_c(node.started()).await.transpose()?;
     }
@@ -116,6 +116,7 @@ impl<'a> Background<'a> {
             let status = if is_own { Scope::from(self.data).status().await.ok() } else { None };
             self.check()?;
             if let Some(status) = status {
+                // A node without a leader may not have heard of the models yet, unless it runs in local mode.
                 let has_no_model = status.selected_model().is_none() && (status.leader.is_some() || status.extra.local);
                 let watched = listening_since.get_or_insert_with(Instant::now).elapsed();
                 if status.readiness.ready || has_no_model || watched >= WATCH_PERIOD {
@@ -154,6 +155,7 @@ fn open_log(path: &Path) -> io::Result<(File, File)> {
 #[derive(Debug, Default)]
 struct Output {
     partial_line: Vec<u8>,
+    /// The final error: the line that starts with [`ERROR_PREFIX`], and the lines after it.
     error: Option<String>,
 }
 

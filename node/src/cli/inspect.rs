@@ -197,8 +197,10 @@ impl Budget {
         });
         let header = ["trunk, cache and buffers", "experts at q4", "at q8", "exact"];
         writeln!(out, "{}", print::table(&header, 1, rows))?;
-        let least = self.fits.iter().map(|fit| fit.fixed_bytes).min().filter(|least| *least > self.memory_bytes);
-        if let Some(least) = least {
+        let least = self.fits.iter().map(|fit| fit.fixed_bytes).min();
+        if let Some(least) = least
+            && least > self.memory_bytes
+        {
             writeln!(out, "nothing fits: trunk, cache and buffers alone take at least {}", Size(least))?;
         }
         Ok(())

@@ -95,14 +95,14 @@ impl LocalArgs {
     pub fn fetch(&mut self) -> Result<(), Failure> {
         self.device()?;
         self.model = model_dir(&self.model)?;
-        if [self.precision, self.trunk()] != [Precision::Exact; 2] {
+        if self.precision != Precision::Exact || self.trunk() != Precision::Exact {
             let folder = ModelFolder::open(&self.model).map_err(LocalError::from)?;
-            let held = Resolved::new(&folder, self.trunk(), self.precision).map_err(Failure::usage)?;
-            held.notice.iter().for_each(|notice| note(format_args!("Warning: {notice}.")));
-            self.precision = held.experts;
-            let has_own_precision = self.trunk.is_some() || held.trunk != held.experts;
-            self.trunk = has_own_precision.then_some(held.trunk);
-            self.is_requantized = held.is_requantized;
+            let resolved = Resolved::new(&folder, self.trunk(), self.precision).map_err(Failure::usage)?;
+            resolved.notice.iter().for_each(|notice| note(format_args!("Warning: {notice}.")));
+            self.precision = resolved.experts;
+            let has_own_precision = self.trunk.is_some() || resolved.trunk != resolved.experts;
+            self.trunk = has_own_precision.then_some(resolved.trunk);
+            self.is_requantized = resolved.is_requantized;
         }
         Ok(())
     }
@@ -238,6 +238,7 @@ impl LocalArgs {
             return Ok((self.with_predictor(model)?, Speculation::on()));
         };
         let LocalOptions { device, threads, vram, .. } = options;
+        // The draft model is charged to the GPU's budget if there is one. The main model gets what is left.
         let (flag, limit) =
             if vram.is_some() { ("--vram", &mut options.vram) } else { ("--memory", &mut options.memory) };
         let budget = limit.map(|bytes| (flag, bytes));

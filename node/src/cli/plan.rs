@@ -174,6 +174,7 @@ impl PlanArgs {
 
         show(&proposal, &pipeline, &details.rungs)?;
         print::source_type(&mut std::io::stdout(), details.source_type.as_deref(), &details.rungs)?;
+        // `layers` counts only the layers that have experts.
         let is_dense = proposal.layers == 0;
         if is_dense && pipeline.stages.is_empty() {
             return Ok(());
@@ -293,12 +294,12 @@ fn machines(text: &str) -> anyhow::Result<(Vec<Machine>, MachineSettings)> {
             _ => Machine { name: format!("{}-{number}", one.name), ..one.clone() },
         }));
     }
-    let each = || tables.iter().flat_map(|table| std::iter::repeat_n(table, table.count as usize));
+    let table_per_machine = || tables.iter().flat_map(|table| std::iter::repeat_n(table, table.count as usize));
     let settings = MachineSettings {
-        grows_kv: each().map(|table| table.kv_tokens.is_none()).collect(),
-        auto_paging: each().map(|table| table.auto_paging.unwrap_or(true)).collect(),
-        disk_bytes_s: each().map(|table| table.disk_reads.map(|Rate(bytes_s)| bytes_s)).collect(),
-        gpu_bytes_s: each().map(NodeTable::gpu_bytes_s).collect(),
+        grows_kv: table_per_machine().map(|table| table.kv_tokens.is_none()).collect(),
+        auto_paging: table_per_machine().map(|table| table.auto_paging.unwrap_or(true)).collect(),
+        disk_bytes_s: table_per_machine().map(|table| table.disk_reads.map(|Rate(bytes_s)| bytes_s)).collect(),
+        gpu_bytes_s: table_per_machine().map(NodeTable::gpu_bytes_s).collect(),
         ..MachineSettings::default()
     };
     Ok((machines, settings))
@@ -330,6 +331,7 @@ impl NodeTable {
         let limits = Limits {
             memory_bytes,
             vram_bytes,
+            // Host memory counts as offload memory only on a machine with a GPU.
             offload_bytes: vram_bytes.and(host_bytes),
             disk_bytes: self.disk.map(|disk| disk.0),
             kv_tokens: self.kv_tokens.unwrap_or(KV_TOKENS),

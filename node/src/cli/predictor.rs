@@ -188,7 +188,8 @@ impl Bench {
         let config = model.engine.config();
         let stats = engine.offload_stats();
         let experts = config.sparse_layers().count() * config.num_experts;
-        if stats.on_disk == 0 && stats.device.budget_bytes == 0 {
+        let is_offloading = stats.on_disk > 0 || stats.device.budget_bytes > 0;
+        if !is_offloading {
             return Err(Failure::usage("all experts fit, so nothing is prefetched; set a lower --memory or --vram"));
         }
         let mut lookahead = Vec::new();
@@ -200,6 +201,7 @@ impl Bench {
             let trained_first = round % 2 == 1;
             for is_trained in [trained_first, !trained_first] {
                 if is_trained {
+                    // Forget what earlier rounds have learned.
                     engine.predictor().reset();
                     file = self.texts.select_trained(&model)?;
                     trained.push(time_decode(engine, passage, prompt)?);

@@ -43,15 +43,15 @@ pub fn json(value: &impl Serialize) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A table whose columns are right-aligned from index `numbers` on.
-pub fn table(header: &[&str], numbers: usize, rows: impl IntoIterator<Item = Vec<String>>) -> Table {
+/// A table whose columns are right-aligned from index `first_numeric` on.
+pub fn table(header: &[&str], first_numeric: usize, rows: impl IntoIterator<Item = Vec<String>>) -> Table {
     let mut table = Table::new();
     table.load_style(UTF8_HORIZONTAL_ONLY).set_header(header.to_vec());
     for row in rows {
         table.add_row(row.iter().map(|text| cell(text)));
     }
     table.set_constraints(header.iter().map(|_| ColumnConstraint::UpperBoundary(Width::Fixed(COLUMN_WIDTH_MAX))));
-    for column in table.column_iter_mut().skip(numbers) {
+    for column in table.column_iter_mut().skip(first_numeric) {
         column.set_cell_alignment(CellAlignment::Right);
     }
     table
@@ -166,9 +166,9 @@ pub fn bar_label(text: &str) -> String {
 pub struct Progress {
     bar: ProgressBar,
     started: Instant,
+    /// The phase that `bar` shows. Empty until the bar appears.
     what: String,
-    /// Time of the last progress line.
-    line: Instant,
+    last_line_at: Instant,
     pace: Pace,
 }
 
@@ -178,7 +178,7 @@ impl Progress {
             bar: ProgressBar::hidden(),
             started: Instant::now(),
             what: String::new(),
-            line: Instant::now(),
+            last_line_at: Instant::now(),
             pace: Pace::default(),
         }
     }
@@ -197,10 +197,10 @@ impl Progress {
         let label = bar_label(phase);
         if !std::io::stderr().is_terminal() {
             let left = self.pace.left(what, done, total, Instant::now());
-            if self.line.elapsed() >= LINE_PERIOD && total > 0 {
+            if self.last_line_at.elapsed() >= LINE_PERIOD && total > 0 {
                 let left = left.map(|left| format!(", {}", time_left(left))).unwrap_or_default();
                 note(format_args!("{label}: {} %{left}", u128::from(done) * 100 / u128::from(total)));
-                self.line = Instant::now();
+                self.last_line_at = Instant::now();
             }
             return;
         }

@@ -59,7 +59,7 @@ impl Precision {
     pub async fn run(self) -> Result<(), Failure> {
         let scope = self.client.scope();
         let status = scope.status().await?;
-        let precisions = status.precisions;
+        let current_bounds = status.precisions;
         let preference = status.preference;
         let rungs = &status.extra.placement.rungs;
         let bounds =
@@ -75,9 +75,9 @@ impl Precision {
             // A node of an older release does not support freezing.
             ask_settings(scope, SettingsRequest::Settings).await?.is_some_and(|settings| settings.frozen)
         };
-        let mut settings = PrecisionSettings { bounds: precisions, preference, frozen, rungs };
+        let mut settings = PrecisionSettings { bounds: current_bounds, preference, frozen, rungs };
         if sets_bounds {
-            let bounds = bounds.unwrap_or(precisions);
+            let bounds = bounds.unwrap_or(current_bounds);
             let preference = self.prefer.unwrap_or_default();
             scope.converse::<()>(&Request::Precision { bounds, preference }, drop).await?;
             settings = PrecisionSettings { bounds, preference, frozen, rungs };
@@ -87,7 +87,7 @@ impl Precision {
         }
         if !sets_bounds {
             let suffix = if frozen { " (frozen)" } else { "" };
-            writeln!(std::io::stdout(), "{}{suffix}", print::precisions(precisions, preference, rungs))?;
+            writeln!(std::io::stdout(), "{}{suffix}", print::precisions(current_bounds, preference, rungs))?;
             if !frozen {
                 note("Not frozen: within these bounds, precision follows traffic and available memory.");
             }
@@ -143,7 +143,7 @@ impl Context {
             writeln!(std::io::stdout(), "{}", floor.map_or("auto".into(), |tokens| tokens.to_string()))?;
         }
         match plan.context_tokens {
-            Some(tokens) if Some(tokens) < floor => {
+            Some(tokens) if floor.is_some_and(|floor| tokens < floor) => {
                 let advice = plan.context_advice.unwrap_or_default();
                 note(format_args!("Warning: the nodes that are up can reserve only {tokens} tokens. {advice}"));
             }

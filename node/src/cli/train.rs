@@ -52,7 +52,7 @@ impl Train {
     pub(super) fn run(self) -> Result<(), Failure> {
         let mut job = self.job()?;
         let target = self.target()?;
-        let (text, work_dir) = match &target {
+        let (text_model, default_work_dir) = match &target {
             Target::Mesh { mesh, name } => {
                 job.model_id = mesh.id.clone();
                 job.model_name = mesh.name.clone();
@@ -65,13 +65,13 @@ impl Train {
                 (&model.text, folder_work_dir(out)?)
             }
         };
-        let work_dir = self.work_dir.clone().unwrap_or(work_dir);
+        let work_dir = self.work_dir.clone().unwrap_or(default_work_dir);
         if let Some(from) = &self.from {
             let (adapter, earlier_work_dir) = self.adapter_to_continue(from, &target)?;
             job.from = Some(adapter);
             job.replay_folders = vec![examples_folder(&earlier_work_dir)];
         }
-        let mut run = Run::open(&work_dir, job, target.spec(), text).inspect_err(|error| {
+        let mut run = Run::open(&work_dir, job, target.spec(), text_model).inspect_err(|error| {
             if let Error::BadData(problems) = error {
                 problems.iter().for_each(|problem| note(single_line(&problem.to_string())));
             }
@@ -81,6 +81,7 @@ impl Train {
             run.overview().iter().flat_map(|paragraph| paragraph.split('\n')).for_each(note);
         }
         run.notes().iter().for_each(note);
+        // The report has one loss for each step that is done.
         let resumed_at = run.report().losses.len();
         if run.is_finished() {
             note("This run is already complete; add --restart to train again.");
@@ -95,11 +96,11 @@ impl Train {
         let mut job = Job::default();
         job.settings = self.settings().map_err(Failure::usage)?;
         self.device().map_err(Failure::usage)?;
-        let text = |path: &Option<PathBuf>| {
+        let read_text = |path: &Option<PathBuf>| {
             path.as_deref().map(|path| input::text::read_at_most(path, TEXT_BYTES_MAX)).transpose()
         };
-        job.general_text = text(&self.general_text)?;
-        job.kl_text = text(&self.kl_text)?;
+        job.general_text = read_text(&self.general_text)?;
+        job.kl_text = read_text(&self.kl_text)?;
         job.chat_format = template::read(self.chat_template.as_deref())?;
         let is_stdin = |path: &Path| path == Path::new("-") && !path.exists();
         let files = self.files.iter().map(|path| if is_stdin(path) { "/dev/stdin".into() } else { path.clone() });
@@ -223,8 +224,9 @@ impl Train {
         let objections = report.objections(self.max_perplexity_rise);
         let mut plot = run.plot();
         run.keep_examples()?;
+        let is_refused = !objections.is_empty() && !self.force;
         let destination = match target {
-            _ if !objections.is_empty() && !self.force => {
+            _ if is_refused => {
                 peft::export(&adapter, target.spec(), &refused, true)?;
                 Destination::Refused(refused.clone())
             }
@@ -247,7 +249,6 @@ impl Train {
                 Destination::Folder(out.clone())
             }
         };
-        let is_refused = matches!(destination, Destination::Refused(_));
         if !is_refused {
             run.close()?;
         }
@@ -278,6 +279,7 @@ impl Train {
 /// The work folder `DIR.training` for the output folder `DIR`. It is outside `DIR`, so that sharing the adapter does
 /// not also share its training examples.
 fn folder_work_dir(out: &Path) -> Result<PathBuf, Failure> {
+    // Collecting the components drops a trailing slash. A path such as `.` has no name until it is resolved.
     let out = if out.file_name().is_some() { out.components().collect() } else { canonicalize(out)? };
     let mut dir = out.into_os_string();
     dir.push(".training");
@@ -315,6 +317,7 @@ fn stop_on_signal() -> Result<Arc<AtomicBool>, Failure> {
         let first = next_signal_at().await;
         flag.store(true, Ordering::Relaxed);
         note("Stopping after this pass; press Ctrl-C again to stop at once.");
+        // Wait for a second signal that is not an echo of the first.
         while next_signal_at().await < first + SIGNAL_ECHO {}
         note("coel: interrupted. Run the same command again to resume from the last checkpoint");
         std::process::exit(1);

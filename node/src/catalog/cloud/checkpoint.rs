@@ -65,6 +65,7 @@ pub struct CloudCheckpoint {
     /// Holds the metadata files and the sparse copies.
     folder: PathBuf,
     parts: Vec<Part>,
+    /// The index of each part in `parts`.
     positions: BTreeMap<PartKind, usize>,
     exact_only: ExactOnly,
     /// Names of the weight files, by [`TensorRange::file`](coel_model::weights::parts::TensorRange::file).
@@ -226,7 +227,7 @@ impl CloudCheckpoint {
         &self.parts
     }
 
-    /// Looks up a part by its kind.
+    /// Looks up a part by its kind. A chat model's vision tower is found too, although it is not among its `parts`.
     pub fn part(&self, kind: &PartKind) -> Option<&Part> {
         let tower = || Some(&self.encoder()?.part).filter(|part| part.kind == *kind);
         self.positions.get(kind).map(|index| &self.parts[*index]).or_else(tower)

@@ -102,6 +102,7 @@ impl Ledger<'_> {
                 for &(slice, blob) in &part.blobs {
                     let Some(&file) = files.get(&blob.id) else { continue };
                     let (_, origin) = part.origin(slice);
+                    // The exact weights that this blob is derived from, if it is a slice.
                     let exact = (origin.id != file.id).then_some(origin.id);
                     let copies = Vec::from_iter([file.id].into_iter().chain(exact).flat_map(|id| self.claims_of(id)));
                     let made_from = exact.filter(|exact| self.here.contains(exact));
@@ -143,6 +144,7 @@ impl Ledger<'_> {
 
     /// The size of the files that belong to no model.
     pub fn leftover_bytes(mut self, files: &[WeightFile]) -> u64 {
+        // Reserve every model's blobs, so that only the other files are evictable.
         self.reserved.ids.extend(self.tenants.drain(..).flat_map(|it| it.manifest.blobs()).map(|blob| blob.id));
         self.evictable(files).iter().map(|it| it.file.bytes).sum()
     }

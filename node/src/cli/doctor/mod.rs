@@ -50,6 +50,7 @@ impl Doctor {
         let mut findings = machine(&config, status.as_ref());
         match &mut status {
             Some(status) => {
+                // Drop the node's warnings that the machine checks have already reported.
                 status.base.warnings.retain(|warning| findings.iter().all(|finding| finding.found != *warning));
                 findings.extend(mesh(&config, status).await);
             }
@@ -105,28 +106,28 @@ fn machine(config: &NodeConfig, status: Option<&FullStatus>) -> Vec<Finding> {
 /// Reports the devices in use, and why others are skipped.
 fn devices(config: &NodeConfig, status: Option<&FullStatus>) -> Vec<Finding> {
     // A kernel class, such as `cuda`, `vulkan-NAME` or `burn-cpu`.
-    let running = status.and_then(|status| status.device.clone());
-    let runs_on = |api| running.as_ref().is_some_and(|class| class.trim_start_matches("burn-").starts_with(api));
+    let running_class = status.and_then(|status| status.device.clone());
+    let runs_on = |api| running_class.as_ref().is_some_and(|class| class.trim_start_matches("burn-").starts_with(api));
     // The node's own findings come first: a GPU that it has given up may pass a new probe, or hang in it.
     if let Some(status) = status
         && !status.extra.own.gpu_fallbacks.is_empty()
     {
         let fallbacks = &status.extra.own.gpu_fallbacks;
-        let device = running.map(|class| checks::device(Ok(class)));
+        let device = running_class.map(|class| checks::device(Ok(class)));
         return device.into_iter().chain(fallbacks.iter().map(checks::fallback)).collect();
     }
     let listed = config.devices();
     if listed.len() > 1 {
         // A running node has already checked every listed GPU.
-        let check = |device| if running.is_some() { Ok(()) } else { select(device, config.executor()).map(drop) };
+        let check = |device| if running_class.is_some() { Ok(()) } else { select(device, config.executor()).map(drop) };
         let mut findings: Vec<_> = listed.iter().map(|&device| checks::listed_gpu(device, check(device))).collect();
-        if running.is_none() {
+        if running_class.is_none() {
             findings.extend(listed.iter().flat_map(|device| verdicts(*device)));
         }
         return findings;
     }
     // The node has checked its own device, and may have left no memory on it for a second check.
-    if let Some(class) = &running
+    if let Some(class) = &running_class
         && (config.device != Device::Auto || runs_on("cuda"))
     {
         return vec![checks::device(Ok(class.clone()))];
@@ -135,8 +136,8 @@ fn devices(config: &NodeConfig, status: Option<&FullStatus>) -> Vec<Finding> {
         Ok(selection) => selection,
         Err(error) => return vec![checks::device(Err(error))],
     };
-    let is_idle = selection.device != Device::Cpu && runs_on("cpu");
-    let chosen = running.clone().unwrap_or_else(|| selection.device.to_string());
+    let has_idle_gpu = selection.device != Device::Cpu && runs_on("cpu");
+    let chosen = running_class.clone().unwrap_or_else(|| selection.device.to_string());
     let runs_on_other_gpu = runs_on("vulkan") || runs_on("metal");
     let mut findings = vec![checks::device(Ok(chosen))];
     for (device, reason) in &selection.skipped {
@@ -144,10 +145,10 @@ fn devices(config: &NodeConfig, status: Option<&FullStatus>) -> Vec<Finding> {
             findings.push(checks::skipped(*device, reason, selection.is_faulty(*device)));
         }
     }
-    if is_idle {
+    if has_idle_gpu {
         findings.push(checks::idle_gpu(selection.device));
     }
-    if running.is_none() {
+    if running_class.is_none() {
         findings.extend(verdicts(selection.device));
     }
     findings
@@ -223,7 +224,7 @@ async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
 fn endpoints_to_probe(addresses: &[String], own: &[Endpoint]) -> Vec<Endpoint> {
     let mut theirs = endpoints(addresses);
     let is_loopback = |endpoint: &Endpoint| endpoint.address.ip().is_loopback();
-    let is_elsewhere = !theirs.iter().all(is_loopback);
-    theirs.retain(|endpoint| !(own.contains(endpoint) || (is_elsewhere && is_loopback(endpoint))));
+    let has_other_address = !theirs.iter().all(is_loopback);
+    theirs.retain(|endpoint| !(own.contains(endpoint) || (has_other_address && is_loopback(endpoint))));
     theirs
 }

@@ -114,11 +114,12 @@ impl Eval {
             require_experts(self.local.dir(), flag)?;
         }
         self.against = self.against.as_deref().map(model_dir).transpose()?;
-        let window = (!texts.is_empty() && remote_flag.is_none()).then_some(self.window);
+        // Local evaluation of texts needs a KV cache of only one window. `None` asks for the full context.
+        let kv_tokens = (!texts.is_empty() && remote_flag.is_none()).then_some(self.window);
         let logit_rows = if self.measure.qa.is_some() { 0 } else { LOGIT_ROWS };
-        let model = self.local.open_for_texts(window, logit_rows, self.recall)?;
+        let model = self.local.open_for_texts(kv_tokens, logit_rows, self.recall)?;
         if remote_flag.is_some() {
-            return self.at_quality(&model, self.quality.unwrap_or_default());
+            return self.with_remote_experts(&model, self.quality.unwrap_or_default());
         }
         // References come from the exact model. At lower precision the results only measure the distance, with no pass
         // or fail.
@@ -166,24 +167,25 @@ impl Eval {
     }
 
     /// Evaluates the model with remote experts behind a loopback link.
-    fn at_quality(&self, whole: &LocalModel, wire: WireSetting) -> Result<(), Failure> {
-        let (wire, reductions) = self.lossy.resolve(wire, &self.local.model, &whole.text, self.local.threads)?;
+    fn with_remote_experts(&self, all_local: &LocalModel, wire: WireSetting) -> Result<(), Failure> {
+        let (wire, reductions) = self.lossy.resolve(wire, &self.local.model, &all_local.text, self.local.threads)?;
         let trunk = self.local.trunk();
         let experts = self.local.precision;
-        let home = Loopback::open(&self.local.model, whole, LoopbackOptions { held: self.held, trunk, experts, wire })?;
+        let home =
+            Loopback::open(&self.local.model, all_local, LoopbackOptions { held: self.held, trunk, experts, wire })?;
         if let Some(file) = &self.measure.qa {
             home.set_reduction(reductions.first().copied().unwrap_or_default());
             return self.verdict(&home.model, &eval_qa(&home.model, file)?, None, "");
         }
         if !reductions.is_empty() {
-            let mut records = self.lossy.compare(&home, whole, &self.measure.text, self.window, &reductions)?;
+            let mut records = self.lossy.compare(&home, all_local, &self.measure.text, self.window, &reductions)?;
             records.iter_mut().for_each(|record| record["wire"] = wire.to_string().into());
             let passed = records.iter().all(|record| record["passed"] == true);
             let report = if records.len() == 1 { records.remove(0) } else { records.into() };
             return self.verdict(&home.model, &report, Some(passed), "the perplexity is not a number");
         }
         let texts = self.measure.text.iter();
-        let reports = texts.map(|file| eval_text_against(&home.model, whole, file, self.window));
+        let reports = texts.map(|file| eval_text_against(&home.model, all_local, file, self.window));
         let reports = reports.collect::<Result<Vec<_>, _>>()?;
         let report = TextReport::together(&reports).ok_or_else(|| Failure::usage("name one of --text, --qa"))?;
         let mut fields = serde_json::to_value(&report)?;

@@ -52,6 +52,7 @@ struct Report {
     bits: f64,
     /// The calibration text for popularity and sensitivity.
     measured_on: &'static str,
+    /// The number of tokens predicted in each evaluation.
     predicted: usize,
     policies: Vec<Row>,
 }
@@ -89,23 +90,23 @@ pub fn run(local: &LocalArgs, compared: &Comparison<'_>, output: Output) -> Resu
     let rules: Vec<Policy> =
         [Policy::Uniform, Policy::Popularity, Policy::ExpectedLoss].into_iter().chain(random).collect();
     // Three evaluations precede those of the rules: exact, which is already done, then Q4 and Q8.
-    let mut step = |done: usize| progress.set("evaluating policies", done as u64 + 1, rules.len() as u64 + 3);
-    step(0);
-    let q4 = bench.hold_all(Precision::Q4, "q4")?;
-    step(1);
-    let q8 = bench.hold_all(Precision::Q8, "q8")?;
+    let mut show_done = |done: usize| progress.set("evaluating policies", done as u64, rules.len() as u64 + 3);
+    show_done(1);
+    let q4 = bench.evaluate_all_at(Precision::Q4, "q4")?;
+    show_done(2);
+    let q8 = bench.evaluate_all_at(Precision::Q8, "q8")?;
     let count = bench.held.len().max(1) as u64;
-    let choices = SizeByPrecision::new([Some(q4.expert_bytes / count), Some(q8.expert_bytes / count), None]);
-    let experts: ExpertSizes = bench.held.keys().map(|&expert| (ids::to_store(expert), choices)).collect();
+    let mean_sizes = SizeByPrecision::new([Some(q4.expert_bytes / count), Some(q8.expert_bytes / count), None]);
+    let experts: ExpertSizes = bench.held.keys().map(|&expert| (ids::to_store(expert), mean_sizes)).collect();
     let bytes_max = bytes_at(compared.bits, q4.expert_bytes, q8.expert_bytes);
     rows.extend([q8, q4]);
     let mut random_rows = Vec::new();
     for (index, rule) in rules.iter().enumerate() {
-        step(index + 2);
+        show_done(3 + index);
         let mixed = rule.assign(&experts, bytes_max, &measured).expect("at least Q4's bytes");
         let wanted = mixed.into_iter();
         let wanted = wanted.map(|(expert, precision)| (ids::to_model(expert), ids::to_model_precision(precision)));
-        let row = bench.hold(&wanted.collect(), rule.name())?;
+        let row = bench.evaluate(&wanted.collect(), rule.name())?;
         match rule {
             Policy::Random { .. } => random_rows.push(row),
             _ => rows.push(row),
@@ -207,13 +208,13 @@ impl<'a> Bench<'a> {
         self.row("exact", &self.exact, 0, &text)
     }
 
-    fn hold_all(&mut self, precision: Precision, name: &'static str) -> Result<Row, Failure> {
+    fn evaluate_all_at(&mut self, precision: Precision, name: &'static str) -> Result<Row, Failure> {
         let all = self.held.keys().map(|&expert| (expert, precision)).collect();
-        self.hold(&all, name)
+        self.evaluate(&all, name)
     }
 
     /// Loads experts at the `wanted` precisions, and evaluates the result.
-    fn hold(&mut self, wanted: &BTreeMap<ExpertId, Precision>, name: &'static str) -> Result<Row, Failure> {
+    fn evaluate(&mut self, wanted: &BTreeMap<ExpertId, Precision>, name: &'static str) -> Result<Row, Failure> {
         for (&expert, &precision) in wanted {
             if self.held.insert(expert, precision) != Some(precision) {
                 self.mixed.hold(self.folder, expert, precision)?;

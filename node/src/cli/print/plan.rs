@@ -19,6 +19,8 @@ const PREFILL_COLUMN: usize = 6;
 const EXPERTS_COLUMN: usize = 3;
 /// The smallest share that does not print as 0 %.
 const SHARE_SHOWN_MIN: f64 = 0.005;
+/// The smallest load that does not round to one request.
+const SEVERAL_REQUESTS_MIN: f64 = 1.05;
 
 /// Replaces the names in a mesh's plan with the labels of its members.
 pub(crate) fn relabel_plan(proposal: &mut Proposal, pipeline: &mut PipelinePlan, labels: &NodeLabels) {
@@ -46,7 +48,7 @@ pub(crate) fn label_machines(machines: &mut [Machine]) {
 
 /// Prints the plan of a model that is not split by layers.
 pub fn proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
-    if proposal.layers == 0 {
+    if is_dense(proposal) {
         return dense_proposal(proposal, rungs);
     }
     let mut header = vec![
@@ -60,8 +62,8 @@ pub fn proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
         "routing from",
     ];
     // Compute speed is unknown for machines from a `--nodes` file.
-    let knows_prompts = proposal.homes.iter().any(|home| home.planned.prompt_tokens_s.is_some());
-    if knows_prompts {
+    let knows_prefill = proposal.homes.iter().any(|home| home.planned.prompt_tokens_s.is_some());
+    if knows_prefill {
         header.insert(PREFILL_COLUMN, "prefill tokens/s");
     }
     let is_first_plan = proposal.homes.iter().all(|home| home.now.experts == 0);
@@ -88,7 +90,7 @@ pub fn proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
             }
             .into(),
         ];
-        if knows_prompts {
+        if knows_prefill {
             row.insert(PREFILL_COLUMN, cell(&|share| tokens_s(share.prompt_tokens_s)));
         }
         row
@@ -96,10 +98,11 @@ pub fn proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
     let mut out = stdout();
     writeln!(out, "{}", table(&header, 1, rows))?;
     let load = match proposal.answers {
-        ..1.05 => "one request".to_owned(),
+        ..SEVERAL_REQUESTS_MIN => "one request".to_owned(),
         answers => format!("{} requests", (answers * 10.0).round() / 10.0),
     };
-    let prefill = if knows_prompts && proposal.answers >= 1.05 { ", prefill for a single request" } else { "" };
+    let prefill =
+        if knows_prefill && proposal.answers >= SEVERAL_REQUESTS_MIN { ", prefill for a single request" } else { "" };
     writeln!(
         out,
         "Remote rounds are the layers, of {}, in which a token needs another node. Speeds are predicted for {load} at a time{prefill}.",
@@ -115,6 +118,11 @@ pub fn proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
         )?;
     }
     conclusions(&mut out, proposal, rungs)
+}
+
+/// Whether the model has no experts. [`Proposal::layers`] counts only the layers that have some.
+fn is_dense(proposal: &Proposal) -> bool {
+    proposal.layers == 0
 }
 
 /// The lines below the tables: a ladder's rungs, the alternatives and any problem.
@@ -136,10 +144,10 @@ fn conclusions(out: &mut impl Write, proposal: &Proposal, rungs: &RungNames) -> 
 pub(crate) fn staged_proposal(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Result<(), Failure> {
     let layers = |stage: &StagePlan| format!("{}-{}", stage.layers[0], stage.layers[1].saturating_sub(1));
     let device = |stage: &StagePlan| {
-        let has_several = pipeline.stages.iter().any(|other| other.node == stage.node && other.device > 0);
-        if has_several { format!("{}/{}", stage.name, stage.device) } else { stage.name.clone() }
+        let has_several_devices = pipeline.stages.iter().any(|other| other.node == stage.node && other.device > 0);
+        if has_several_devices { format!("{}/{}", stage.name, stage.device) } else { stage.name.clone() }
     };
-    let holdings = proposal.homes.iter().map(|home| {
+    let holding_rows = proposal.homes.iter().map(|home| {
         let per_stage = |text_of: &dyn Fn(&StagePlan) -> String| {
             let each: Vec<_> = pipeline.stages.iter().filter(|stage| stage.node == home.node).map(text_of).collect();
             if each.is_empty() { "-".to_owned() } else { each.join(", ") }
@@ -154,8 +162,8 @@ pub(crate) fn staged_proposal(proposal: &Proposal, pipeline: &PipelinePlan, rung
         ]
     });
     let mut out = stdout();
-    let mut holdings = table(&["node", "layers", "trunk", "experts", "to fetch", "free memory"], 1, holdings);
-    if proposal.layers == 0
+    let mut holdings = table(&["node", "layers", "trunk", "experts", "to fetch", "free memory"], 1, holding_rows);
+    if is_dense(proposal)
         && let Some(experts) = holdings.column_mut(EXPERTS_COLUMN)
     {
         experts.set_constraint(ColumnConstraint::Hidden);

@@ -111,6 +111,7 @@ fn next_step(status: &FullStatus, model: Option<&ModelSummary>) -> String {
     };
     let down = names_with("down");
     let incompatible = names_with("incompatible");
+    // Not ready, for a reason other than that the mesh has no model.
     let is_blocked = !is_ready && (model.is_some() || status.leader.is_none());
     match model {
         Some(model) if !model.kind.generates() => {
@@ -169,6 +170,7 @@ fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSumm
         let cause = text.split_once(": ").map_or(text.as_str(), |(_, cause)| cause);
         if !shown.iter().any(|other| other.contains(cause)) {
             writeln!(out, "{label:<10}{}", line(text))?;
+            // A warning may repeat an earlier cause, but never hides another warning.
             if label != "warning" {
                 shown.push(text.as_str());
             }
@@ -225,7 +227,8 @@ fn settings(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
         writeln!(out, "adapter   {}, version {}{loaded}", line(&adapter.model), adapter.version)?;
     }
     if own.wire.mode != WireMode::EXACT && has_experts(status) {
-        let measured = own.wire.kl_nats.filter(|_| own.wire.costs != WireCosts::assumed().to_map());
+        let is_calibrated = || own.wire.costs != WireCosts::assumed().to_map();
+        let measured = own.wire.kl_nats.filter(|_| is_calibrated());
         let cost = measured.map(|kl| format!("KL {kl:.1e} nats on this model if every expert is remote"));
         writeln!(out, "wire      {}: {}", own.wire.mode, cost.as_deref().unwrap_or("not calibrated for this model"))?;
     }

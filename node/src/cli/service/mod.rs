@@ -75,7 +75,7 @@ impl Service {
                 let definition = manager.definition(&unit).map_err(Failure::usage)?;
                 if print {
                     write!(io::stdout(), "{definition}")?;
-                    carried(&unit).iter().for_each(note);
+                    describe_variables(&unit).iter().for_each(note);
                     if !unit.variables.private.is_empty() {
                         note("--print does not write that file, and the unit does not start without it.");
                     }
@@ -92,8 +92,8 @@ impl Service {
 /// Builds the service unit for the node on `data`. Rejects flags that `coel up` would reject.
 fn unit(manager: &dyn Manager, scope: Scope, data: &Path, flags: Vec<OsString>) -> Result<Unit, Failure> {
     let data = std::path::absolute(data)?;
-    let up = ["coel".into(), "up".into(), "--data".into(), data.clone().into()];
-    let Cli { command, .. } = super::arguments::parse(up.into_iter().chain(flags.iter().cloned()))
+    let up_words = ["coel".into(), "up".into(), "--data".into(), data.clone().into()];
+    let Cli { command, .. } = super::arguments::parse(up_words.into_iter().chain(flags.iter().cloned()))
         .map_err(|error| Failure::usage(error.to_string().trim_start_matches("error: ").trim_end()))?;
     let up = if let super::Command::Up(up) = command { Some(*up) } else { None };
     let Some(Up { new: false, node, model, detach, .. }) = up else {
@@ -104,9 +104,8 @@ fn unit(manager: &dyn Manager, scope: Scope, data: &Path, flags: Vec<OsString>) 
     if detach.detach {
         return Err(Failure::usage("a service cannot use --detach; it already runs in the background"));
     }
-    for (flag, path) in
-        [("--model", model.and_then(|model| path::clean(model).ok())), ("--draft", node.args.draft.clone())]
-    {
+    let model_path = model.and_then(|model| path::clean(model).ok());
+    for (flag, path) in [("--model", model_path), ("--draft", node.args.draft.clone())] {
         if let Some(path) = path.filter(|path| path.is_relative() && path.exists()) {
             return Err(Failure::usage(format!("{flag} {}: a service needs an absolute path", path.display())));
         }
@@ -148,7 +147,7 @@ fn public_flags(flags: Vec<OsString>) -> anyhow::Result<Vec<String>> {
 }
 
 /// Lines that name the variables of the service, without their values.
-fn carried(unit: &Unit) -> Vec<String> {
+fn describe_variables(unit: &Unit) -> Vec<String> {
     let line = |place: String, variables: &[(String, String)]| {
         let names: Vec<_> = variables.iter().map(|(name, _)| name.as_str()).collect();
         (!names.is_empty()).then(|| format!("Variables in {place}: {}", names.join(", ")))
@@ -207,7 +206,7 @@ fn install(manager: &dyn Manager, unit: &Unit) -> Result<(), Failure> {
     let started = manager.start(unit)?;
     let mut out = stdout();
     writeln!(out, "installed {}", path.display())?;
-    carried(unit).iter().try_for_each(|line| writeln!(out, "{line}"))?;
+    describe_variables(unit).iter().try_for_each(|line| writeln!(out, "{line}"))?;
     if !dropped.is_empty() {
         writeln!(out, "Removed, because they are not set now: {}", Vec::from_iter(dropped).join(", "))?;
     }

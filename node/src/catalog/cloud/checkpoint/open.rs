@@ -128,7 +128,7 @@ impl CloudCheckpoint {
         how: HeaderRead,
         projector: Option<Projector>,
     ) -> Result<Self, CloudError> {
-        let (projector_file, model) = projector.map(|it| (it.file, it.model)).unzip();
+        let (projector_file, projector_model) = projector.map(|it| (it.file, it.model)).unzip();
         let (gguf, listed) = match projector_file {
             Some(file) => (Some(vec![file.name.clone()]), vec![file]),
             None => (repository.gguf_files().await?, repository.files().await?.to_vec()),
@@ -149,20 +149,21 @@ impl CloudCheckpoint {
             // A missing shard is reported below.
             let Some(&bytes) = copy.bytes.get(name.as_str()) else { continue };
             let pieces = match first_gguf {
-                Some(_) => read_gguf_header(&repository, name, bytes, how, model.is_none()).await?,
+                Some(_) => read_gguf_header(&repository, name, bytes, how, projector_model.is_none()).await?,
                 None => vec![(0, read_header(&repository, name, bytes).await?)],
             };
             header_ranges.push(copy.write_header(name, bytes, pieces).await?);
         }
 
         let path = first_gguf.as_ref().map_or(folder.to_owned(), |name| folder.join(name));
-        let interpreted = run_blocking(move || interpret(&path, model)).await;
+        let interpreted = run_blocking(move || interpret(&path, projector_model)).await;
         let (checkpoint, encoder) = interpreted.map_err(|error| copy.malformed(&error))?;
         let parts = match &checkpoint {
             Some(checkpoint) => parts(checkpoint),
             None => encoder.iter().flatten().map(|found| found.part.clone()).collect(),
         };
         let mut exact_only = checkpoint.as_ref().map(|it| ExactOnly::of(it.spec(), &parts)).unwrap_or_default();
+        // An encoder's weights get no slices.
         exact_only.trunk |= checkpoint.is_none();
 
         // A file of unknown state gets a random one, which matches no other.
@@ -195,7 +196,7 @@ impl CloudCheckpoint {
     }
 
     pub(super) async fn open_projector(&self) -> Result<Option<Arc<Self>>, CloudError> {
-        let Some(model) = self.gguf_file() else { return Ok(None) };
+        let Some(model_file) = self.gguf_file() else { return Ok(None) };
         if self.encoder().is_some() {
             return Ok(None);
         }
@@ -210,7 +211,7 @@ impl CloudCheckpoint {
                 .await
             }
             None => {
-                let name = choose_projector(&listed.iter().map(|file| file.name.as_str()).collect(), model);
+                let name = choose_projector(&listed.iter().map(|file| file.name.as_str()).collect(), model_file);
                 listed.iter().find(|file| Some(file.name.as_str()) == name).cloned()
             }
         };
@@ -223,12 +224,13 @@ impl CloudCheckpoint {
     }
 }
 
-/// The language model and the encoder in the local copy at `path`. With a `model`, that is the model's `mmproj` file.
+/// The language model and the encoder in the local copy at `path`. If `model` is given, `path` is its `mmproj` file.
 fn interpret(path: &Path, model: Option<Checkpoint>) -> Result<(Option<Checkpoint>, EncoderOutcome), LoadError> {
     if let Some(model) = &model {
         return Ok((None, FoundEncoder::tower(model, Some(path))));
     }
     let embedder = FoundEncoder::embedder(path, None);
+    // An embedding model, usable or not, has no language model.
     if !matches!(embedder, Ok(None)) {
         return Ok((None, embedder));
     }
