@@ -61,8 +61,8 @@ pub async fn revoke(invite: String, data: DataArgs) -> Result<(), Failure> {
 /// `coel leave`.
 pub async fn leave(data: DataArgs) -> Result<(), Failure> {
     let mut progress = print::Progress::new();
-    let shown = move |what: &str, done, total| progress.set(what, done, total);
-    ask::<()>(&data.dir, &Request::Leave, shown).await?;
+    let show_progress = move |what: &str, done, total| progress.set(what, done, total);
+    ask::<()>(&data.dir, &Request::Leave, show_progress).await?;
     note("Left the mesh.");
     Ok(())
 }
@@ -116,6 +116,7 @@ pub async fn import(
         Some(found) => paths::checkpoint_for_node(&found.file),
         None => paths::checkpoint_for_node(model),
     };
+    // A model from Ollama's store keeps its name there by default.
     let name = name.or(paths::in_ollama(model)?.map(|_| model.display().to_string()));
     let dir = resolve(model)?;
     let rungs = rungs.iter().map(|rung| resolve(rung)).collect::<Result<Vec<_>, _>>()?;
@@ -166,9 +167,9 @@ async fn add_with(
     options: AddOptions,
 ) -> Result<ModelInfo, Failure> {
     let mut progress = print::Progress::new();
-    let shown = |what: &str, done, total| progress.set(what, done, total);
+    let show_progress = |what: &str, done, total| progress.set(what, done, total);
     until_interrupted(async {
-        let model: ModelInfo = ask_to_add(data, request, rungs, options, shown).await?;
+        let model: ModelInfo = ask_to_add(data, request, rungs, options, show_progress).await?;
         super::template::check(Scope::new(data, &model.id)).await;
         Ok(model)
     })

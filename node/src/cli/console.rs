@@ -104,6 +104,7 @@ impl Write for LogWriter {
 /// Writes on its own thread. Unless the output is stalled, callers block until their message is written, so that a
 /// crash loses no messages.
 struct BackgroundWriter {
+    /// Each message comes with a channel that acknowledges its write.
     queue: SyncSender<(Vec<u8>, SyncSender<()>)>,
     stalled: Arc<AtomicBool>,
     timeout: Duration,

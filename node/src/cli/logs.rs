@@ -68,12 +68,14 @@ impl Logs {
 fn find(data: &Path) -> Result<Source, Failure> {
     let modified = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
     let log = data.join(LOG_NAME);
-    // A node announces itself after it has touched these files, so an older log is from an earlier run. Only the lock
-    // remains after a stop, and earlier releases do not touch it.
+    // A starting node touches node.json and the lock before it logs that it is up, so an older log is from an earlier
+    // run. Both files are checked: only the lock remains after a stop, but earlier releases do not touch it.
     let started = modified(&data.join("node.json")).max(modified(&data.join("lock")));
     let logged = modified(&log);
     let has_own_node = started.or(logged).is_some();
-    for (definition, source) in [false, true].into_iter().filter_map(installed_service) {
+    let services = [false, true].into_iter().filter_map(installed_service); // user service first, then system
+    for (definition, source) in services {
+        // `None`, for a missing file, is older than any time.
         let is_log_older = logged < started.or(modified(&definition));
         if is_log_older && (!has_own_node || may_serve(&definition, data)) {
             note(format_args!("The output of the service {}:", definition.display()));

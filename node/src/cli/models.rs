@@ -73,7 +73,7 @@ pub struct Alias {
     client: ClientArgs,
 }
 
-/// Sends a request, and shows its progress.
+/// Sends a request, and shows its progress. A report without a total is printed as a message.
 pub async fn ask<T: DeserializeOwned>(scope: Scope<'_>, request: ModelRequest) -> Result<T, ControlError> {
     let mut progress = Progress::new();
     let show = |what: &str, done, total| if total == 0 { progress.note(what) } else { progress.set(what, done, total) };
@@ -174,6 +174,7 @@ impl Named {
 
 impl Load {
     pub async fn run(self) -> Result<(), Failure> {
+        // `None` leaves the pin as it is.
         let pin = (self.pin || self.unpin).then_some(self.pin);
         let model: ModelSummary = self.named.send(ModelRequest::Load { pin }).await?;
         if self.named.client.output.json {
@@ -213,8 +214,9 @@ impl Alias {
             send::<()>(Scope { data, model: model.as_deref() }, request).await?;
         }
         let models = summaries(data).await?;
-        let each = models.iter().flat_map(|model| model.aliases.iter().map(move |alias| (alias, &model.name)));
-        let shown: BTreeMap<_, _> = each.filter(|(one, _)| alias.as_ref().is_none_or(|alias| alias == *one)).collect();
+        let all_aliases = models.iter().flat_map(|model| model.aliases.iter().map(move |alias| (alias, &model.name)));
+        let shown: BTreeMap<_, _> =
+            all_aliases.filter(|(known, _)| alias.as_ref().is_none_or(|asked| asked == *known)).collect();
         match &alias {
             Some(alias) if !is_change && shown.is_empty() => return Err(Failure::new(models::unknown_alias(alias))),
             _ if client.output.json => return print::json(&shown),

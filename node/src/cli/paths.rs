@@ -34,6 +34,7 @@ fn with_clean_path(mut arg: Arg) -> Arg {
     if parsed != TypeId::of::<PathBuf>() {
         return arg;
     }
+    // An empty variable counts as unset.
     if arg.get_env().and_then(std::env::var_os).is_some_and(|value| clean(value) == Err(PathError::Empty)) {
         arg = arg.env(None);
     }
@@ -88,6 +89,7 @@ pub(super) enum PullSource {
 impl PullSource {
     pub fn parser() -> impl TypedValueParser<Value = Self> {
         OsStringValueParser::new().try_map(|text| match location(text.as_ref()) {
+            // A failed lookup in Ollama's store also counts, so that the command reports that error.
             Err(_) if !matches!(in_ollama(text.as_ref()), Ok(None)) => Ok(Self::Ollama(text.into())),
             parsed => parsed.map(Self::Location),
         })
@@ -108,6 +110,7 @@ pub(super) fn for_node(path: &Path) -> Result<PathBuf, Failure> {
 /// Like [`for_node`], for the checkpoint folder or GGUF file that `path` names.
 pub(super) fn checkpoint_for_node(path: &Path) -> Result<PathBuf, Failure> {
     let dir = folder_of(path);
+    // A path that is not returned here is opened below. A file that exists but is no checkpoint is a usage error.
     let failure: fn(_) -> Failure = match fs::metadata(dir) {
         Ok(found) if found.is_dir() || is_embedder(dir) => return for_node(dir),
         // Let the node try: it may run as another user, who can read the path.

@@ -71,6 +71,7 @@ fn piped_text(is_forced: bool) -> io::Result<String> {
         if kind == Kind::Other {
             return Ok(String::new());
         }
+        // A file offset past the start means that the calling script has read from the file.
         let is_shared = if is_stream { stdin::caller_reads_stdin() } else { stdin.stream_position()? > 0 };
         if is_shared {
             if stdin::has_data(&stdin) || (is_stream && stdin::pipeline_is_running()) {

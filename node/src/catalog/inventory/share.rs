@@ -42,15 +42,16 @@ impl DiskShare {
         offered: Option<Precision>,
     ) -> Self {
         let placement = log.placement_of(model);
-        let derives = Nesting::of(manifest).derives();
+        let is_nested = Nesting::of(manifest).derives();
         let layouts = Layouts { manifest, spec: Some(spec), placement, deployment: log.deployment(model) };
-        // The log does not say at which precision a node holds the whole trunk.
+        // The log does not say at which precision a node holds the whole trunk. Assume the offered precision and,
+        // for nested slices, every lower one. Without an offer, assume all precisions.
         let may_hold =
-            |precision: &Precision| offered.is_none_or(|at| *precision == at || (*precision < at && derives));
+            |precision: &Precision| offered.is_none_or(|at| *precision == at || (*precision < at && is_nested));
         let mut assigned = layouts.needed_by(node, &Vec::from_iter(Precision::ALL.into_iter().filter(may_hold)));
         for (expert, replica) in placement.iter().flat_map(|placed| placed.of(node)) {
             // An expert of a ladder may be loaded at its lowest rung first.
-            let first_loaded = if derives { None } else { Some(Precision::Q4) };
+            let first_loaded = if is_nested { None } else { Some(Precision::Q4) };
             if let Some(precision) = replica.ready.or(first_loaded) {
                 assigned.add_experts([(expert, precision)]);
             }

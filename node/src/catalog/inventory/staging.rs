@@ -55,9 +55,9 @@ pub fn share_of(old: &Manifest, new: &Manifest, has: impl Fn(&BlobEntry) -> bool
     for (index, part) in new.iter().enumerate() {
         // A new layer or expert has no counterpart in `old`. Use the old part at the same relative position in the list
         // instead.
-        let before = by_name.get(&part.name).copied().or(old.get(index * old.len() / new.len()));
-        let had = before.iter().flat_map(|it| &it.blobs).filter(|(_, blob)| has(blob));
-        let mut blobs: Vec<_> = had.map(|(slice, _)| part.blob(*slice).unwrap_or(part.exact())).collect();
+        let old_part = by_name.get(&part.name).copied().or(old.get(index * old.len() / new.len()));
+        let old_blobs_here = old_part.iter().flat_map(|it| &it.blobs).filter(|(_, blob)| has(blob));
+        let mut blobs: Vec<_> = old_blobs_here.map(|(slice, _)| part.blob(*slice).unwrap_or(part.exact())).collect();
         // Slices can be derived from the exact weights.
         if blobs.contains(&part.exact()) || has(part.exact()) {
             blobs = vec![part.exact()];
@@ -118,6 +118,7 @@ pub enum StagingStep {
 
 /// Decides from the latest reports of the live `members`, including the importer.
 pub fn next_step(members: &BTreeMap<NodeId, Stager>, replicas: usize) -> StagingStep {
+    // Whether a part would end up with too few copies.
     let is_short = |part: &usize| {
         let will_have = |it: &&Stager| it.held.contains(part) || (it.fault.is_none() && it.wanted.contains(part));
         members.values().filter(will_have).count() < replicas

@@ -22,7 +22,9 @@ pub struct Failover {
     /// The request body, without its messages.
     request: Value,
     local: Option<Node>,
+    /// The nodes that the user gave with `--fallback`.
     listed: Vec<Node>,
+    /// The other nodes of the mesh, as the local node reports them.
     learned: Vec<Node>,
     current: Node,
 }
@@ -63,8 +65,9 @@ impl Failover {
         self.learn_nodes().await;
         let nodes = self.nodes();
         let mut partial = PartialReply::default();
-        // `cause` is the first error, and `lost_at` is the time at which a node was last lost.
+        // The first error since the reply last advanced.
         let mut cause = None::<ReplyError>;
+        // When a node was lost. It is set again only after the reply has advanced, which restarts the wait.
         let mut lost_at = None;
         let mut has_noted_wait = false;
         loop {
@@ -83,7 +86,7 @@ impl Failover {
                             partial.note(&format!("{old} is unavailable; continuing on {new}."));
                             self.current = node.clone();
                         }
-                        let before = partial.deltas;
+                        let deltas_before = partial.deltas;
                         let record = |delta: Delta<'_>| {
                             partial.push(&delta);
                             on_delta(delta)
@@ -92,7 +95,7 @@ impl Failover {
                             Ok(finished) => return Ok(finished),
                             Err(error) => error,
                         };
-                        if partial.deltas > before {
+                        if partial.deltas > deltas_before {
                             cause = None;
                             lost_at = Some(Instant::now());
                         }

@@ -34,8 +34,9 @@ impl Folders {
         let user = variable("CODEX_HOME").unwrap_or_else(|| std::env::home_dir().unwrap_or_default().join(".codex"));
         let working =
             coel_os::path::canonicalize(args.values(&["-C", "--cd"]).pop().unwrap_or(".")).unwrap_or_default();
-        let below_root = working.ancestors().position(|folder| folder.join(".git").exists()).unwrap_or(0);
-        let projects = working.ancestors().take(below_root + 1).map(|folder| folder.join(".codex")).collect();
+        // Project settings are read from the working folder up to the root of its Git repository.
+        let levels_below_root = working.ancestors().position(|folder| folder.join(".git").exists()).unwrap_or(0);
+        let projects = working.ancestors().take(levels_below_root + 1).map(|folder| folder.join(".codex")).collect();
         Self { system, user, projects }
     }
 
@@ -87,8 +88,8 @@ impl Layer {
     }
 }
 
-/// Adds overrides to `recipe`, and fails for a setting that has none. `resolved` is the configuration that Codex
-/// reports, if it is installed.
+/// Adds overrides to `recipe`, and fails for a conflicting setting that cannot be overridden. `resolved` is the
+/// configuration that Codex reports, if it is installed.
 pub(super) fn confine(
     recipe: &mut Recipe,
     target: &Target,
@@ -123,7 +124,8 @@ pub(super) fn confine(
             layer.require(&["profiles", name, "model_provider"], "coel")?;
         }
     }
-    // This is not always passed, because older versions take every unknown key of `agents` for a subagent.
+    // Override the subagents' model only if some layer sets it, because older versions take every unknown key of
+    // `agents` for a subagent.
     if lower.iter().chain(&higher).any(|layer| layer.settings["agents"]["default_subagent_model"].is_string()) {
         let setting = format!("agents.default_subagent_model={}", json!(target.model_for(Agent::Codex)));
         recipe.args.splice(..0, ["-c".into(), setting.into()]);

@@ -57,7 +57,9 @@ impl Launch {
     pub(super) async fn run(self) -> Result<(), Failure> {
         if self.print {
             let mut target = self.target().await?;
-            target.api_key = target.api_key.and(Some(HIDDEN_KEY.into()));
+            if let Some(key) = &mut target.api_key {
+                *key = HIDDEN_KEY.into();
+            }
             let recipe = self.recipe(&target)?;
             if self.json {
                 return print::json(&recipe.to_json());

@@ -99,11 +99,12 @@ impl Generate {
         text_file::check_prompt(&model, &prompt).map_err(Failure::new)?;
         let json = self.output.json;
         let mut reply = ReplyText::new(std::io::stdout().is_terminal());
-        let mut shown = Ok(());
+        // The callback cannot fail, so it keeps the first write error here.
+        let mut write_result = Ok(());
         let show = |emitted: &coel_model::text::sequence::Emitted| {
-            if !json && shown.is_ok() {
+            if !json && write_result.is_ok() {
                 let mut stdout = std::io::stdout();
-                shown = write!(stdout, "{}", reply.push(&emitted.text)).and_then(|()| stdout.flush());
+                write_result = write!(stdout, "{}", reply.push(&emitted.text)).and_then(|()| stdout.flush());
             }
         };
         let context = model.engine.config().max_position_embeddings.min(model.engine.kv_tokens());
@@ -114,7 +115,7 @@ impl Generate {
             new_sequence(model.text.tokenizer.encode(&prompt, true)?)?
         };
         let (answer, drafts) = run_speculating(&model, sequence, speculation, show)?;
-        shown?;
+        write_result?;
         if json {
             let mut fields = serde_json::json!({
                 "text": answer.text,

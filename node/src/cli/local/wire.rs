@@ -109,6 +109,7 @@ impl LossyArgs {
         window: usize,
         reductions: &[Reduction],
     ) -> Result<Vec<Value>, Failure> {
+        // The first entry is the baseline.
         let mut distinct = vec![Reduction::OFF];
         for reduction in reductions {
             if !distinct.contains(reduction) {
@@ -117,21 +118,21 @@ impl LossyArgs {
         }
         let prompt = self.prompt_tokens.map_or(window - window.div_ceil(4), |tokens| tokens as usize);
         let reports = eval_prompts(home, whole, texts, [prompt, window], &distinct)?;
-        let bytes = |report: &PromptReport| report.prompt_bytes / report.prompt_tokens.max(1) as u64;
+        let bytes_per_token = |report: &PromptReport| report.prompt_bytes / report.prompt_tokens.max(1) as u64;
         let record = |reduction: &Reduction| {
-            let alone = &reports[0];
-            let position = distinct.iter().take_while(|other| *other != reduction).count();
+            let baseline = &reports[0];
+            let position = distinct.iter().position(|other| other == reduction).expect("every reduction is listed");
             let report = &reports[position];
             let mut fields = serde_json::to_value(&report.text)?;
             fields["fuse"] = reduction.fuse().to_string().into();
             fields["prune"] = reduction.prune().to_string().into();
             fields["prompt_tokens"] = report.prompt_tokens.into();
-            fields["bytes_per_token"] = bytes(report).into();
+            fields["bytes_per_token"] = bytes_per_token(report).into();
             fields["rows_fused"] = report.rows.fused.into();
             fields["rows_pruned"] = report.rows.pruned.into();
-            fields["rounding_alone_bytes_per_token"] = bytes(alone).into();
+            fields["rounding_alone_bytes_per_token"] = bytes_per_token(baseline).into();
             fields["rounding_alone_kl_divergence"] =
-                alone.text.closeness.map(|closeness| closeness.kl_divergence).into();
+                baseline.text.closeness.map(|closeness| closeness.kl_divergence).into();
             Ok(fields)
         };
         reductions.iter().map(record).collect()

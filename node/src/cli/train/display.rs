@@ -69,7 +69,8 @@ impl Drop for Display {
 
 fn introduction(report: &Report) -> String {
     let Report { steps, examples, validation_examples, replay_examples, parameters, experts, .. } = report;
-    if let done @ 1.. = report.losses.len() {
+    let done = report.losses.len();
+    if done > 0 {
         return format!("Resuming at step {done} of {steps}.");
     }
     let experts = if *experts > 0 { format!(" in attention and {experts} experts") } else { String::new() };
@@ -153,14 +154,18 @@ impl Summary<'_> {
     fn print_text(&self) -> Result<(), Failure> {
         let report = self.report;
         let mut out = stdout();
-        let shown = |change: Change| format!("{:.4} -> {:.4}", change.before, change.after);
-        writeln!(out, "validation loss     {}", shown(report.validation_loss))?;
+        let format_change = |change: Change| format!("{:.4} -> {:.4}", change.before, change.after);
+        writeln!(out, "validation loss     {}", format_change(report.validation_loss))?;
         if let Some(replay) = report.replay_loss {
-            writeln!(out, "earlier examples    {}", shown(replay))?;
+            writeln!(out, "earlier examples    {}", format_change(replay))?;
         }
         let rise = report.perplexity_rise_percent();
         let limit = self.rise_percent_max;
-        writeln!(out, "general perplexity  {} ({rise:+.2} %, limit {limit:+} %)", shown(report.general_perplexity))?;
+        writeln!(
+            out,
+            "general perplexity  {} ({rise:+.2} %, limit {limit:+} %)",
+            format_change(report.general_perplexity)
+        )?;
         writeln!(out, "loss plot           {}", self.plot.display())?;
         match &self.destination {
             Destination::Mesh { model, version, .. } => {
