@@ -598,12 +598,10 @@ impl<'de> Deserialize<'de> for Message {
 impl Tokenizer {
     #[deprecated(note = "compare `vocab_size` with the model's")]
     pub fn fits(&self, vocab_size: usize) -> Result<(), TokenizerError> {
-        match self.vocab_size() {
-            tokenizer if tokenizer > vocab_size => {
-                Err(TokenizerError::VocabularyMismatch { tokenizer, model: vocab_size })
-            }
-            _ => Ok(()),
+        if self.vocab_size() > vocab_size {
+            return Err(TokenizerError::VocabularyMismatch { tokenizer: self.vocab_size(), model: vocab_size });
         }
+        Ok(())
     }
 }
 

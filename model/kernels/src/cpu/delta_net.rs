@@ -118,7 +118,7 @@ impl StatePool {
 /// One thread's buffers; kept between calls.
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
-    /// The head's [`Row`]s, with whole padded values.
+    /// The inputs of each of the head's [`Row`]s, with the value's columns for all strips.
     inputs: Vec<Line>,
     /// The span and key head of the queries and keys in `inputs`, which the group's next head can reuse.
     group: Option<[usize; 2]>,
@@ -199,8 +199,8 @@ pub(super) fn delta_net(
 ) -> Vec<f32> {
     let StateShape { layers, slots, delta: shape } = states.shape;
     let DeltaShape { value_heads: heads, value_dim, .. } = shape;
-    let decays = if matches!(weights.rule, Rule::ChannelDelta { .. }) { heads * shape.key_dim } else { heads };
-    let widths = [shape.channels(), heads * value_dim, heads, decays];
+    let decays_per_row = if matches!(weights.rule, Rule::ChannelDelta { .. }) { heads * shape.key_dim } else { heads };
+    let widths = [shape.channels(), heads * value_dim, heads, decays_per_row];
     let n: usize = spans.iter().map(|span| span.rows).sum();
     assert!(layer < layers && rows.map(<[f32]>::len) == widths.map(|width| n * width));
     check_spans(spans, slots);
@@ -209,6 +209,7 @@ pub(super) fn delta_net(
     let matrix_len = head_values(shape);
     let window_len = shape.window_values();
     let matrix_at = |slot: u32, head: usize| (slot as usize * layers + layer) * layer_values(shape) + head * matrix_len;
+    // The window follows the last head's matrix.
     let window_at = |slot: u32| matrix_at(slot, heads);
 
     scratch.resize_with(pool.threads().max(scratch.len()), Scratch::default);
@@ -220,7 +221,7 @@ pub(super) fn delta_net(
         is_in_place.then(|| states.values()[window_at(span.write)..][..window_len].to_vec())
     }));
     // SAFETY: the units only write.
-    let shares = unsafe { Shares::uninit(&mut out[..]) };
+    let out_shares = unsafe { Shares::uninit(&mut out[..]) };
     let scratch = Shares::of(scratch);
     let states = Shares::of(states.values());
     pool.each(spans.len() * heads, 1, |worker, index| {
@@ -253,8 +254,9 @@ pub(super) fn delta_net(
         run(isa, &unit, unsafe { states.part(matrix_at(span.write, head), matrix_len) }, scratch);
         for (row, values) in (first..).zip(scratch.outputs.chunks_exact(value_dim.next_multiple_of(STRIP))) {
             // SAFETY: no two units have a row and a head in common.
-            unsafe { shares.write((row * heads + head) * value_dim, &values[..value_dim]) };
+            unsafe { out_shares.write((row * heads + head) * value_dim, &values[..value_dim]) };
         }
+        // The window covers all heads, so only the first one's unit writes it.
         if head == 0 {
             // SAFETY: only this span uses the slot, and only this unit uses its window.
             unit.write_window(span.rows - 1, unsafe { states.part(window_at(span.write), window_len) });
@@ -387,7 +389,7 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
     let by_channel = matches!(weights.rule, Rule::ChannelDelta { .. });
     let is_delta = !matches!(weights.rule, Rule::StateSpace { .. });
     // Decays by channel are multiplied into the query and the key, so the next head cannot reuse those.
-    let has_keys = *group == Some([span, key_head]) && !by_channel;
+    let reuses_keys = *group == Some([span, key_head]) && !by_channel;
     *group = Some([span, key_head]);
     // A row of `inputs` is the convolved query, key and padded value. With decays by channel, the key without decays
     // and the decays follow.
@@ -398,7 +400,7 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
     gates.clear();
 
     // Step 1: the inputs and the gates of each row. Its three parts are the query, the key and the value.
-    let reused_parts = if has_keys { 2 } else { 0 };
+    let reused_parts = if reuses_keys { 2 } else { 0 };
     for (row, inputs) in inputs.chunks_exact_mut(stride).enumerate() {
         let (inputs, channel_inputs) = inputs.split_at_mut(convolved);
         let first_channels =
@@ -410,7 +412,7 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
         inputs[2 * key_dim + value_dim..].fill(0.0);
         inputs[reused_parts * key_dim..].iter_mut().for_each(|value| *value = math::silu(*value));
         let (q, k) = inputs[..2 * key_dim].split_at_mut(key_dim);
-        if is_delta && !has_keys {
+        if is_delta && !reuses_keys {
             // Scale the query and the key to these lengths.
             for (values, length) in [(&mut *q, 1.0 / (key_dim as f32).sqrt()), (&mut *k, 1.0)] {
                 // SAFETY: the caller enables the instruction set of `V`.
@@ -500,10 +502,12 @@ unsafe fn scan<V: Lanes, const C: usize, const RULE: u8>(
         };
         let to = strip.as_mut_ptr();
         let mut from = from.map_or(to.cast_const(), <[f32]>::as_ptr);
-        // Narrower registers do not hold both sums and the update of a whole strip.
+        // With a tile width `C` of at most `VECTORS`, the registers do not hold both sums and the update of a whole
+        // strip. Mamba-2 needs only one of the sums.
         let strip_fits_registers = C > VECTORS || RULE == STATE_SPACE;
         // SAFETY: the caller enables the instruction set of `V`. Both strips have `key_dim` rows.
         unsafe {
+            // The first pass only reads. Each later one applies a row's update and computes the next row's products.
             let mut products = pass::<V, VECTORS, RULE>(from, to, key_dim, None, Some(row(0)));
             for (at, gates) in gates.iter().enumerate() {
                 let update =
@@ -557,12 +561,12 @@ impl<V: Lanes> Products<V> {
         // SAFETY: the caller enables the instruction set of `V`, and the assertion checks the bounds.
         unsafe {
             let mut delta = [V::zero(); VECTORS];
-            let negated = V::splat(-gates.decay);
+            let minus_decay = V::splat(-gates.decay);
             let decay = V::splat(gates.decay);
             for c in 0..VECTORS {
                 let v = V::load(v.as_ptr().add(c * LANES));
                 let out = out.as_mut_ptr().add(c * LANES);
-                delta[c] = v.add_product(negated, self.recalled[c]).times(V::splat(gates.beta));
+                delta[c] = v.add_product(minus_decay, self.recalled[c]).times(V::splat(gates.beta));
                 delta[c].times(V::splat(gates.overlap)).add_product(decay, self.read[c]).store(out);
             }
             Update { decay, row, delta }

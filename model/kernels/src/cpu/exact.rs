@@ -30,7 +30,7 @@ mod batch;
 
 pub(super) use batch::Floats;
 
-/// Up to this many input rows are memory-bound, and weight rows are then fastest to read one by one.
+/// With up to this many input rows, a matmul is memory-bound, and weight rows are fastest to read one by one.
 const FEW_ROWS: usize = 2;
 /// Rows of a packed matrix that are decoded at a time for [`FEW_ROWS`].
 const ROWS_DECODED: usize = 4;
@@ -51,12 +51,12 @@ pub(super) fn block_of(isa: Isa, matrix: &Matrix, block: usize, x: Floats<'_>, r
     let len = matrix.cols();
     let range = block * BLOCK_ROWS..matrix.rows().min((block + 1) * BLOCK_ROWS);
     let is_batch = rows.len() > FEW_ROWS;
-    // `lane` is the first of the weight rows within the block. A batch takes the whole block at once.
-    let mut multiply = |weights: (DType, &[u8]), lane| {
+    // `first_output` is the index of the first of `weights` within the block. A batch takes the whole block at once.
+    let mut multiply = |weights: (DType, &[u8]), first_output| {
         if is_batch {
             batch::floats(isa, weights, len, x, rows, sums);
         } else {
-            floats(isa, weights, len, x.values(), rows, lane, sums);
+            floats(isa, weights, len, x.values(), rows, first_output, sums);
         }
     };
     if matrix.encoding().is_none() {
@@ -82,7 +82,7 @@ per_isa! {
 
 per_isa! {
     /// Multiplies weight rows of length `len` by `rows` of `x [n, len]`, and writes the results to lanes `lane..` of
-    /// `sums`. There are at most [`FEW_ROWS`].
+    /// `sums`. `rows` has at most [`FEW_ROWS`] entries.
     fn floats(isa: Isa, weights: (DType, &[u8]), len: usize, x: &[f32], rows: &[u32], lane: usize, sums: &mut [Sums])
         = floats_body
 }

@@ -71,7 +71,7 @@ struct Item<'a> {
     /// The low-rank terms of gate and up, each `[rows, width]` or empty.
     terms: [&'a [f32]; 2],
     /// The outputs of gate and up from [`striped_outputs`].
-    outputs: &'a [Vec<f32>; 2],
+    striped: &'a [Vec<f32>; 2],
 }
 
 /// Runs each expert of `work` on its rows of `x [n, d]`. Returns `[sum of rows, d]`, ordered by `work` and then by row.
@@ -92,8 +92,8 @@ pub(super) fn experts(
     let d = first.expert.gate.cols();
     assert!(x.len().is_multiple_of(d));
     let rows_max = work.iter().map(|work| work.rows.len()).max().unwrap_or(0);
-    let first_rows: Vec<u32> = (0..rows_max as u32).collect();
-    let call = Call { isa, d, work: &work, pairs: &pairs, first_rows: &first_rows };
+    let row_indices: Vec<u32> = (0..rows_max as u32).collect();
+    let call = Call { isa, d, work: &work, pairs: &pairs, row_indices: &row_indices };
 
     let Scratch { input, hidden, gathered } = scratch;
     if work.iter().any(|work| reads_int8(&work.expert.gate) || reads_int8(&work.expert.up)) {
@@ -102,6 +102,7 @@ pub(super) fn experts(
         input.reset(0, 0);
     }
     let batch = Batch { x: Floats::new(x), quantized: input.view() };
+    // For small batches, the first piece that needs an expert's LoRA terms computes them.
     let terms: Vec<OnceLock<Terms>> = if rows_max > CHUNK_ROWS_SMALL {
         gate_up_terms(Some(pool), isa, batch, &work, &pairs).into_iter().map(OnceLock::from).collect()
     } else {
@@ -180,7 +181,7 @@ fn prepare_items<'a>(
             values: Shares::of(values),
             slots: quantized.slots(),
             terms: [&[]; 2],
-            outputs: &outputs[index],
+            striped: &outputs[index],
         });
     }
     items
@@ -194,7 +195,7 @@ struct Call<'a> {
     work: &'a [ExpertWork<'a, Weight>],
     pairs: &'a [Option<&'a GatedPairs>],
     /// `0, 1, 2, ...`, as many as any expert has rows. A prefix selects all rows of a buffer of one expert.
-    first_rows: &'a [u32],
+    row_indices: &'a [u32],
 }
 
 impl Call<'_> {
@@ -207,7 +208,7 @@ impl Call<'_> {
         terms: &[OnceLock<Terms>],
         gathered: &mut Vec<Gathered>,
     ) {
-        let Self { isa, d, work, pairs, first_rows } = *self;
+        let Self { isa, d, work, pairs, row_indices } = *self;
         let n = batch.x.values().len() / d;
         let mut pieces = Vec::new();
         for (index, work) in work.iter().enumerate() {
@@ -225,6 +226,7 @@ impl Call<'_> {
                 item.terms = terms[index].get_or_init(compute).each_ref().map(Vec::as_slice);
             }
             let ExpertWork { expert, rows: chosen } = item.work;
+            // A single row is contiguous already, and so is the whole batch.
             let is_scattered = (2..n).contains(&chosen.len());
             if is_scattered && reads_int8(&expert.gate) && reads_int8(&expert.up) {
                 // SAFETY: each worker has its own buffer and runs one piece at a time.
@@ -233,7 +235,7 @@ impl Call<'_> {
                     buffer.expert = Some(index);
                     buffer.rows.gather(batch.quantized, chosen);
                 }
-                item.work.rows = &first_rows[..chosen.len()];
+                item.work.rows = &row_indices[..chosen.len()];
                 batch = Batch { x: Floats::EMPTY, quantized: buffer.rows.view() };
             }
             // SAFETY: each piece is a distinct group of an expert, so no other worker accesses these columns.
@@ -249,7 +251,7 @@ impl Call<'_> {
 
     /// The second region, which multiplies each expert's `hidden` rows by its `down`. Returns the result of [`experts`].
     fn compute_down(&self, pool: &mut Pool, hidden: &[Batch<'_>]) -> Vec<f32> {
-        let Self { isa, d, work, pairs, first_rows } = *self;
+        let Self { isa, d, work, pairs, row_indices } = *self;
         let total_rows: usize = work.iter().map(|work| work.rows.len()).sum();
         let mut output = Box::<[f32]>::new_uninit_slice(total_rows * d);
         let mut unassigned = &mut *output;
@@ -264,7 +266,7 @@ impl Call<'_> {
         let jobs = pairs.iter().zip(&mut down_terms).enumerate().filter_map(|(index, (pairs, terms))| {
             let ExpertWork { expert, rows: chosen } = work[index];
             let pair = (*pairs)?.down.as_ref()?;
-            Some((job(&expert.down, pair, hidden[index], &first_rows[..chosen.len()]), terms))
+            Some((job(&expert.down, pair, hidden[index], &row_indices[..chosen.len()]), terms))
         });
         let term_pieces = low_rank::pieces(jobs);
 
@@ -275,13 +277,14 @@ impl Call<'_> {
             let index = piece / down_blocks;
             let block = piece % down_blocks;
             let down = &work[index].expert.down;
-            let rows = &first_rows[..work[index].rows.len()];
+            let rows = &row_indices[..work[index].rows.len()];
             let next = work.get(index + 1).map(|work| &work.expert.down);
             // SAFETY: no two pieces are the same block of the same expert.
             unsafe { columns(isa, (down, down.bias()), next, block, hidden[index], rows, parts[index]) }
         });
         // SAFETY: the pieces have written every column of every row.
         let mut output = unsafe { output.assume_init() }.into_vec();
+        // Add the LoRA terms, which are empty for experts that have none.
         let mut first = 0;
         for (work, terms) in work.iter().zip(&down_terms) {
             let adapted = &mut output[first..][..terms.len()];
@@ -309,7 +312,8 @@ fn striped_outputs(pool: &mut Pool, isa: Isa, batch: Batch<'_>, work: &[ExpertWo
     }
     pool.each(pieces.len(), 1, |_, piece| {
         let (index, block) = pieces[piece];
-        let ((weight, rows, output), next) = (matmuls[index], matmuls.get(index + 1).map(|(weight, ..)| *weight));
+        let (weight, rows, output) = matmuls[index];
+        let next = matmuls.get(index + 1).map(|(weight, ..)| *weight);
         // SAFETY: no two pieces are the same block of the same matrix.
         unsafe { columns(isa, (weight, None), next, block, batch, rows, output) }
     });
@@ -370,10 +374,12 @@ unsafe fn gate_up<const HELD: usize>(isa: Isa, item: Item<'_>, group: usize, bat
     let width = expert.up.rows();
     // Side 0 is the gate, which an ungated expert lacks, and side 1 is up.
     let first_side = if expert.gate.rows() == 0 { 1 } else { 0 };
+    // The last group may have fewer blocks.
+    let halves = HALVES.min((width - group * GROUP).div_ceil(BLOCK_ROWS));
     let mut activated = [[[0.0; BLOCK_ROWS]; HALVES]; HELD];
     let mut sums = [Held([[0.0; BLOCK_ROWS]; HELD]); 2];
     for (part, rows) in item.work.rows.chunks(HELD).enumerate() {
-        for half in 0..HALVES.min((width - group * GROUP).div_ceil(BLOCK_ROWS)) {
+        for half in 0..halves {
             let index = group * HALVES + half;
             let [Held(gates), Held(ups)] = &mut sums;
             let gates = &mut gates[..rows.len()];
@@ -381,7 +387,7 @@ unsafe fn gate_up<const HELD: usize>(isa: Isa, item: Item<'_>, group: usize, bat
             for (side, sums) in [&mut *gates, &mut *ups].into_iter().enumerate().skip(first_side) {
                 let weight = expert.each()[side];
                 let terms = item.terms[side];
-                match item.outputs[side].as_chunks().0.get(index) {
+                match item.striped[side].as_chunks().0.get(index) {
                     // A striped matrix has already been multiplied with its single row.
                     Some(outputs) => sums[0] = *outputs,
                     None => block(isa, weight, index, batch, rows, sums),

@@ -61,11 +61,11 @@ impl CpuCache {
     }
 
     fn with_halves(shape: CacheShape, halves: usize) -> Self {
-        let page =
+        let bytes_per_page =
             halves * shape.layers * shape.kv_heads * shape.page_tokens * shape.precision.row_bytes(shape.head_dim);
         Self {
             shape,
-            bytes: Buffer::new(shape.pages * page).expect("cannot allocate the KV cache"),
+            bytes: Buffer::new(shape.pages * bytes_per_page).expect("cannot allocate the KV cache"),
             halves,
             states: None,
         }
@@ -99,7 +99,7 @@ impl CpuCache {
     }
 
     /// The size of one layer of a page.
-    fn page_bytes(&self) -> usize {
+    fn page_layer_bytes(&self) -> usize {
         let CacheShape { kv_heads, page_tokens, head_dim, precision, .. } = self.shape;
         self.halves * kv_heads * page_tokens * precision.row_bytes(head_dim)
     }
@@ -107,7 +107,7 @@ impl CpuCache {
     fn page_range(&self, page: u32, layer: usize) -> Range<usize> {
         assert!(layer < self.shape.layers && (page as usize) < self.shape.pages);
         let start = self.at(page, layer, Half::Keys, 0);
-        start..start + self.page_bytes()
+        start..start + self.page_layer_bytes()
     }
 
     pub(super) fn export(&self, layer: usize, pages: &[u32]) -> Vec<u8> {
@@ -122,8 +122,8 @@ impl CpuCache {
         if let Some(states) = &mut self.states {
             return states.import(layer, pages, bytes);
         }
-        assert_eq!(bytes.len(), pages.len() * self.page_bytes());
-        for (page, bytes) in pages.iter().zip(bytes.chunks_exact(self.page_bytes())) {
+        assert_eq!(bytes.len(), pages.len() * self.page_layer_bytes());
+        for (page, bytes) in pages.iter().zip(bytes.chunks_exact(self.page_layer_bytes())) {
             let range = self.page_range(*page, layer);
             self.bytes.as_mut_slice()[range].copy_from_slice(bytes);
         }
@@ -241,7 +241,7 @@ unsafe fn widen_stored<V: Lanes, S: Stored>(
     }
 }
 
-/// Stores one head of a row. Rounding never makes a value finite, which would hide a fault.
+/// Stores one head of a row. An infinity or NaN is never read back as a finite value, which would hide a fault.
 fn store(precision: KvPrecision, values: &[f32], to: &mut [u8]) {
     match precision {
         KvPrecision::F32 => {
@@ -266,7 +266,7 @@ fn store(precision: KvPrecision, values: &[f32], to: &mut [u8]) {
             // Magnitudes have the same order as their bit patterns, in which infinity and NaN are the largest.
             let largest =
                 f32::from_bits(values.iter().fold(0, |largest: u32, value| largest.max(value.abs().to_bits())));
-            // A smaller maximum would overflow the division.
+            // A tiny maximum would overflow `127.0 / largest`, so such a row is stored as zeros.
             let is_tiny = largest < 1e-30;
             let scale = if is_tiny { 0.0 } else { 127.0 / largest };
             let step = if is_tiny { 0.0 } else { largest / 127.0 };

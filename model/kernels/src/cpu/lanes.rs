@@ -113,6 +113,7 @@ pub(super) unsafe fn totals<V: Lanes, const R: usize, const C: usize>(tile: [[V;
     // SAFETY: the caller enables the instruction set of `V`.
     unsafe {
         // Tiles of four or sixteen accumulators have faster horizontal sums.
+        // Each conversion to an array succeeds only for that size, which is known at compile time.
         if let Ok(four) = tile.as_flattened().try_into() {
             out.as_flattened_mut().copy_from_slice(&V::sums(four));
             return out;
@@ -300,6 +301,9 @@ mod x86 {
         // SAFETY: the caller enables AVX or more.
         unsafe { sum_4(_mm_add_ps(_mm256_castps256_ps128(v), _mm256_extractf128_ps::<1>(v))) }
     }
+
+    // The shuffle constants below pick two of four elements from each operand: 0x44 the first two, 0xEE the last two,
+    // 0x88 the even ones and 0xDD the odd ones.
 
     /// The sum of two shuffles of the 128-bit quarters of `a` and `b`.
     #[inline(always)]
@@ -527,6 +531,7 @@ mod x86 {
         unsafe {
             // The broadcast is part of the load, so this takes one instruction less than widening and shifting.
             let raw = _mm256_broadcastsi128_si256(_mm_loadu_si128(from.cast()));
+            // Each entry is two byte indices into `raw`, and -1 selects zeros.
             let order = _mm256_setr_epi16(
                 -1, 0x100, -1, 0x302, -1, 0x504, -1, 0x706, -1, 0x908, -1, 0xB0A, -1, 0xD0C, -1, 0xF0E,
             );

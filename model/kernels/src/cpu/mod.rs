@@ -387,6 +387,7 @@ impl Kernels for CpuKernels {
         let rows = rows.each_ref().map(|rows| rows.storage());
         let out =
             tensor(delta_net::delta_net(pool, *isa, scratch, cache.states(), layer, spans, rows, &weights), width);
+        // The delta rules have already normed each head. Mamba-2 norms all heads that share a key head together.
         match weights.rule {
             Rule::StateSpace { .. } => {
                 self.group_norm(&out, weights.norm, width / cache.states().key_heads(), weights.eps)
@@ -441,13 +442,13 @@ impl Kernels for CpuKernels {
         x: &FlexRows,
         rest: Option<&FlexRows>,
     ) {
-        let [n, first] = x.dims();
+        let [n, x_width] = x.dims();
         let width = cache.shape().head_dim;
-        assert!(cache.is_latent() && width == first + rest.map_or(0, |rest| rest.dims()[1]));
+        assert!(cache.is_latent() && width == x_width + rest.map_or(0, |rest| rest.dims()[1]));
         let joined = rest.map(|rest| {
             self.map_rows([x, rest], [n, width], |_, _, [x, rest], out| {
-                out[..first].copy_from_slice(x);
-                out[first..].copy_from_slice(rest);
+                out[..x_width].copy_from_slice(x);
+                out[x_width..].copy_from_slice(rest);
             })
         });
         cache.store_on(self.pool.rows(), layer, Half::Keys, spans, storage(joined.as_ref().unwrap_or(x)).storage());
@@ -460,8 +461,9 @@ impl Kernels for CpuKernels {
         spans: &[Span<'_>],
         how: Pooling<'_, Vec<f32>>,
     ) -> FlexRows {
-        let spans: Vec<_> = spans.iter().map(|span| completed(span, how.ratio)).collect();
-        let groups = cache.positions(layer, &spans);
+        // These spans count groups instead of tokens, so their positions are the indices of the completed groups.
+        let group_spans: Vec<_> = spans.iter().map(|span| completed(span, how.ratio)).collect();
+        let groups = cache.positions(layer, &group_spans);
         self.map_rows([], [groups.len(), how.dim(cache.shape().head_dim)], |isa, row, [], out| {
             let (session, group) = groups[row];
             pooling::pool(isa, session, group, &how, out);
@@ -502,6 +504,7 @@ impl Kernels for CpuKernels {
         let chosen = groups.chosen.map(storage);
         let chosen = chosen.as_ref().map(FlexTensor::storage);
         let groups = Groups { ratio: groups.ratio, chosen: chosen.as_ref(), pooled: groups.pooled };
+        // The results replace the queries in place, so a latent cache's are cut to its rank below.
         sparse::attend_groups(pool, *isa, scratch, &mut q, &cache.positions(layer, spans), &how, &groups);
         let out = tensor(q, width);
         let dim = cache.shape().head_dim;

@@ -103,9 +103,9 @@ pub(super) fn linears(
         assert_eq!([pair.outputs(), pair.inputs()], [weight.rows(), cols]);
         Job { pair, narrow: reads_int8(weight), input: Input::Floats(x), rows: &rows[term.rows.clone()] }
     });
-    let mut added = vec![Vec::new(); terms.len()];
+    let mut term_outputs = vec![Vec::new(); terms.len()];
     // Terms are the largest pieces, so they come first.
-    let term_pieces = low_rank::pieces(jobs.zip(&mut added));
+    let term_pieces = low_rank::pieces(jobs.zip(&mut term_outputs));
     let largest = matrices.iter().map(|(weight, _)| weight).max_by_key(|weight| weight.rows());
     let rows_per_pass = largest.map_or(n.max(1), |weight| pass_rows(n, weight));
     for (pass, x) in x.chunks(rows_per_pass * cols).enumerate() {
@@ -122,12 +122,13 @@ pub(super) fn linears(
             .map(|(output, (weight, _))| &mut output[pass * rows_per_pass * weight.rows()..]);
         // SAFETY: `columns` only writes.
         let shares: Vec<_> = parts.map(|part| unsafe { Shares::uninit(part) }).collect();
+        // The terms cover the whole batch, so only the first pass computes them.
         let term_pieces = if pass == 0 { &term_pieces[..] } else { &[] };
         run_pass(pool, isa, matrices, batch, rows, &shares, term_pieces);
     }
     // SAFETY: the pieces have written every column of every row.
     let mut outputs: Vec<_> = outputs.into_iter().map(|output| unsafe { output.assume_init() }.into_vec()).collect();
-    for (term, added) in terms.iter().zip(&added) {
+    for (term, added) in terms.iter().zip(&term_outputs) {
         let width = term.pair.outputs();
         let adapted = &mut outputs[term.matrix][term.rows.start * width..][..added.len()];
         pool.rows().update(adapted, width, |row, output| low_rank::add(output, &added[row * width..]));
@@ -147,11 +148,11 @@ fn run_pass(
     term_pieces: &[Piece<'_>],
 ) {
     let block_count: usize = matrices.iter().map(|(weight, _)| blocks(weight)).sum();
-    let band = band_rows(rows.len(), block_count, pool.threads());
-    pool.each(term_pieces.len() + rows.len().div_ceil(band) * block_count, 1, |_, piece| {
+    let rows_per_band = band_rows(rows.len(), block_count, pool.threads());
+    pool.each(term_pieces.len() + rows.len().div_ceil(rows_per_band) * block_count, 1, |_, piece| {
         let Some(piece) = piece.checked_sub(term_pieces.len()) else { return term_pieces[piece].compute(isa) };
-        let first = piece / block_count * band;
-        let rows = &rows[first..rows.len().min(first + band)];
+        let first = piece / block_count * rows_per_band;
+        let rows = &rows[first..rows.len().min(first + rows_per_band)];
         // Find the matrix that has this block.
         let mut block = piece % block_count;
         let mut index = 0;
@@ -256,6 +257,7 @@ unsafe fn block_columns<const HELD: usize>(
         // nothing.
         unsafe {
             match pair {
+                // The call for the pair's first block computes this one too.
                 Some(_) if index % 2 == 1 => {}
                 Some(pair) => write_sums::<HELD, 2>(output, at, [rows.len(), 2 * BLOCK_ROWS], bias, |sums| {
                     pair.multiply(batch.quantized, sums)

@@ -29,10 +29,11 @@ use super::{
     rows::RowPool,
 };
 
-/// The time for which a helper keeps its core after a region, too short for other processes to notice. It then parks if
-/// the pool [rests](Pool::rest), and otherwise offers its core to any waiting thread while it spins on.
-const SPIN: Duration = Duration::from_micros(50);
-/// Spin time before a helper parks. The gaps within a layer take up to about 170 µs on a 2 GHz core.
+/// Time that a helper spins without yielding its core, too short for other processes to notice. It then parks if the
+/// pool [rests](Pool::rest), and otherwise keeps spinning but yields to any waiting thread.
+const SPIN_BUSY: Duration = Duration::from_micros(50);
+/// The least spin time after a region, unless the pool rests.
+/// The gaps within a layer take up to about 170 µs on a 2 GHz core.
 const SPIN_MIN: Duration = Duration::from_micros(250);
 /// After a long region, a helper spins for this fraction of its work instead, up to [`SPIN_MAX`]. The other workers'
 /// last pieces and the gap that follows are longer there.
@@ -44,10 +45,11 @@ const CALLER_WAKES: usize = 2;
 const SPINS_PER_CHECK: u32 = 32;
 const THREADS_MAX: usize = 256;
 
-/// Set in [`Shared::state`] while helpers may enter. Lower bits count the helpers inside; higher bits number the
-/// region.
+/// Set in [`Shared::state`] while helpers may enter.
 const OPEN: u64 = 1 << 16;
+/// The unit of the region's number, which takes the bits above [`OPEN`].
 const REGION: u64 = 1 << 17;
+/// Masks the bits below [`OPEN`], which count the helpers inside the region.
 const HELPERS_INSIDE: u64 = OPEN - 1;
 
 type Task<'a> = &'a (dyn Fn(usize) + Sync);
@@ -154,7 +156,7 @@ impl Pool {
         self.shared.is_resting.store(false, Ordering::Relaxed);
         self.shared.state.fetch_add(REGION | OPEN, Ordering::SeqCst);
         self.shared.wake(CALLER_WAKES);
-        let own = catch_unwind(AssertUnwindSafe(|| task(0)));
+        let caller_result = catch_unwind(AssertUnwindSafe(|| task(0)));
         let mut state = self.shared.state.fetch_and(!OPEN, Ordering::AcqRel) & !OPEN;
         let mut spins = 0u32;
         while state & HELPERS_INSIDE != 0 {
@@ -166,8 +168,8 @@ impl Pool {
             }
             state = self.shared.state.load(Ordering::Acquire);
         }
-        let others = self.shared.panic.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(panic) = own.err().or(others) {
+        let helper_panic = self.shared.panic.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(panic) = caller_result.err().or(helper_panic) {
             resume_unwind(panic);
         }
     }
@@ -197,6 +199,7 @@ impl Pool {
             run.put(worker * count / workers..(worker + 1) * count / workers);
         }
         self.run(&|worker| {
+            // A profile may cut the work for fewer workers than the pool has.
             let Some(own) = runs.get(worker) else { return };
             loop {
                 while let Some(pieces) = own.take(grain) {
@@ -247,14 +250,14 @@ struct Times(Mutex<Pieces>);
 struct Run(AtomicU64);
 
 impl Run {
-    fn of(pieces: Range<usize>) -> u64 {
+    fn pack(pieces: Range<usize>) -> u64 {
         assert!(pieces.end <= u32::MAX as usize);
         (pieces.start as u64) << 32 | pieces.end as u64
     }
 
     /// Refills an empty range.
     fn put(&self, pieces: Range<usize>) {
-        self.0.store(Self::of(pieces), Ordering::Relaxed);
+        self.0.store(Self::pack(pieces), Ordering::Relaxed);
     }
 
     /// Atomically splits the range into the `(kept, taken)` that `f` returns. Returns `taken`, or `None` if the range
@@ -267,7 +270,7 @@ impl Run {
                 return None;
             }
             let (kept, taken) = f(pieces);
-            match self.0.compare_exchange_weak(word, Self::of(kept), Ordering::Relaxed, Ordering::Relaxed) {
+            match self.0.compare_exchange_weak(word, Self::pack(kept), Ordering::Relaxed, Ordering::Relaxed) {
                 Ok(_) => return Some(taken),
                 Err(found) => word = found,
             }
@@ -313,17 +316,19 @@ impl Shared {
     fn help(&self, index: usize) {
         self.threads[index].get_or_init(thread::current);
         let mut seen = 0;
-        let mut spin = SPIN;
-        while let Some(region) = self.next(index, seen, spin) {
+        let mut spin = SPIN_BUSY;
+        while let Some(region) = self.wait_for_region(index, seen, spin) {
             seen = region;
             spin = SPIN_MIN;
+            // The caller has woken only a few helpers.
             self.wake(usize::MAX);
             if self.state.load(Ordering::Acquire) & OPEN == 0 {
                 continue;
             }
             // Unlike a compare-and-swap, an addition is not retried when all helpers enter at once.
             let state = self.state.fetch_add(1, Ordering::SeqCst);
-            if state & OPEN == 0 || state / REGION != region {
+            let has_missed_region = state & OPEN == 0 || state / REGION != region;
+            if has_missed_region {
                 self.state.fetch_sub(1, Ordering::Release);
                 continue;
             }
@@ -339,11 +344,11 @@ impl Shared {
     }
 
     fn spin_limit(&self, spin: Duration) -> Duration {
-        if self.is_resting.load(Ordering::Relaxed) { SPIN } else { spin }
+        if self.is_resting.load(Ordering::Relaxed) { SPIN_BUSY } else { spin }
     }
 
     /// Waits for a region after `seen` and returns its number, or `None` on shutdown.
-    fn next(&self, index: usize, seen: u64, mut spin: Duration) -> Option<u64> {
+    fn wait_for_region(&self, index: usize, seen: u64, mut spin: Duration) -> Option<u64> {
         let asleep = &self.asleep[index];
         let mut since = Instant::now();
         loop {
@@ -356,7 +361,7 @@ impl Shared {
             }
             let waited = since.elapsed();
             if waited < self.spin_limit(spin) {
-                if waited >= SPIN {
+                if waited >= SPIN_BUSY {
                     thread::yield_now();
                 }
                 continue;
@@ -371,7 +376,7 @@ impl Shared {
                 return None;
             }
             since = Instant::now();
-            spin = SPIN;
+            spin = SPIN_BUSY;
         }
     }
 }
@@ -495,7 +500,7 @@ mod tests {
             pool.run(&|_| {});
             assert_eq!(pool.shared.spin_limit(SPIN_MAX), SPIN_MAX);
             pool.rest();
-            assert_eq!(pool.shared.spin_limit(SPIN_MAX), SPIN);
+            assert_eq!(pool.shared.spin_limit(SPIN_MAX), SPIN_BUSY);
         }
     }
 

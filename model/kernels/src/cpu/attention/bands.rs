@@ -33,7 +33,7 @@ const TREE: [usize; LANES] = [0, 8, 4, 12, 2, 10, 6, 14, 1, 9, 5, 13, 3, 11, 7, 
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
     /// `[bands, LANES, lines]`: the queries' columns, grouped by partial sum in [`TREE`] order.
-    q: Vec<Line>,
+    transposed_q: Vec<Line>,
     /// `[lines, KEYS]` or `[STRIP, VALUES]`
     wide: Vec<Line>,
     /// The exponentials of the current values, `[bands, VALUES]`.
@@ -56,14 +56,15 @@ unsafe fn attend_body<V: Lanes, const R: usize, const C: usize>(
     call: &Call<'_>,
     scratch: &mut super::Scratch,
 ) {
-    let super::Scratch { q: by_row, scores, out, bands: Scratch { q, wide, weights, sums, mixed }, .. } = scratch;
+    let super::Scratch { q, scores, out, bands: band_scratch, .. } = scratch;
+    let Scratch { transposed_q, wide, weights, sums, mixed } = band_scratch;
     let shape = call.cache.shape();
     let seen = seen(unit);
     let positions = unit.positions();
     let lines = shape.head_dim.div_ceil(LANES);
     let bands = seen.len().div_ceil(LANES);
     let stride = positions.next_multiple_of(KEYS);
-    transpose(by_row, lines, q);
+    transpose(q, lines, transposed_q);
     Line::grow(wide, (lines * KEYS).max(STRIP * VALUES));
     let scores = Line::grow(scores, bands * stride);
     let mut max = [Line::default(); BANDED_MAX / LANES];
@@ -72,22 +73,23 @@ unsafe fn attend_body<V: Lanes, const R: usize, const C: usize>(
     }
 
     // Step 1: the scores `[bands, stride]` and each query's maximum, `KEYS` positions at a time.
-    // The next keys are prefetched over the steps of all bands.
-    let pause = (1usize << bands.ilog2()) - 1;
+    // The next keys are prefetched over the steps of all bands: one every `bands` steps, rounded down to a power of two.
+    let prefetch_mask = (1usize << bands.ilog2()) - 1;
     let keys = stored(unit, call, Half::Keys);
     for first in (0..positions).step_by(KEYS) {
         let (keys, mut ahead) = split(&keys[first..], KEYS);
         // SAFETY: the caller enables the instruction set of `V`, and keys have `lines` lines.
         unsafe {
             widen::<V, KEYS>(shape.precision, keys, 0..lines, wide);
-            for (band, q) in q.chunks_exact(LANES * lines).enumerate() {
+            for (band, q) in transposed_q.chunks_exact(LANES * lines).enumerate() {
                 let scores = &mut scores[band * stride + first..][..KEYS];
                 // `R * C` accumulators fit in the registers.
                 if R * C >= KEYS {
-                    score::<V, KEYS>(q, wide, call.scale, scores, &mut ahead, pause);
+                    score::<V, KEYS>(q, wide, call.scale, scores, &mut ahead, prefetch_mask);
                 } else {
-                    score::<V, { KEYS / 2 }>(q, wide, call.scale, scores, &mut ahead, pause);
+                    score::<V, { KEYS / 2 }>(q, wide, call.scale, scores, &mut ahead, prefetch_mask);
                 }
+                // The last query's window starts latest, and the first query's ends earliest.
                 let has_hidden_keys = first < seen[seen.len() - 1].start || first + KEYS > seen[0].end();
                 if has_hidden_keys {
                     mask(scores, first, &seen[band * LANES..]);
@@ -175,7 +177,7 @@ fn stored<'a>(unit: &Unit<'_>, call: &Call<'a>, half: Half) -> Vec<&'a [u8]> {
     rows
 }
 
-/// Converts `[queries, lines]` to the layout of [`Scratch::q`].
+/// Converts `[queries, lines]` to the layout of [`Scratch::transposed_q`].
 #[inline(never)]
 fn transpose(by_row: &[Line], lines: usize, q: &mut Vec<Line>) {
     Line::zeros(q, by_row.len().next_multiple_of(LANES * lines));
@@ -225,8 +227,8 @@ unsafe fn widen<V: Lanes, const N: usize>(kind: KvPrecision, rows: Rows<'_>, lin
     }
 }
 
-/// The scaled dot products of a band with [`KEYS`] keys, `T` at a time. `pause`, one less than a power of two, is the
-/// number of steps that are skipped between two prefetched rows.
+/// The scaled dot products of a band with [`KEYS`] keys, `T` at a time. Each step computes one of the sixteen partial
+/// sums. Steps that have no bit of `prefetch_mask` set also prefetch a row of `ahead`.
 #[inline(always)]
 unsafe fn score<V: Lanes, const T: usize>(
     q: &[Line],
@@ -234,18 +236,18 @@ unsafe fn score<V: Lanes, const T: usize>(
     scale: f32,
     scores: &mut [Line],
     ahead: &mut Rows<'_>,
-    pause: usize,
+    prefetch_mask: usize,
 ) {
     let lines = q.len() / LANES;
     assert!(lines > 0 && keys.len() >= lines * KEYS && scores.len() == KEYS);
-    // The sums of finished subtrees, by height.
+    // The sums of finished subtrees, by height. They merge like the carries of a binary counter, up to the root at 4.
     let mut pending = [std::mem::MaybeUninit::<[V; T]>::uninit(); 5];
     for (tile, scores) in scores.as_chunks_mut::<T>().0.iter_mut().enumerate() {
         // SAFETY: the caller enables the instruction set of `V`, and the assertion checks the bounds. If bit `h` of
         // `step` is set, an earlier step has written `pending[h]`.
         unsafe {
             for step in 0..LANES {
-                if step & pause == 0 {
+                if step & prefetch_mask == 0 {
                     prefetch(ahead, 1);
                 }
                 fetch_far(scores.as_ptr().wrapping_add(KEYS + step).cast());

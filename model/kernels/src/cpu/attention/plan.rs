@@ -52,6 +52,7 @@ impl<'a> Plan<'a> {
             let unit_rows =
                 if is_divided { span.rows } else { whole_unit_rows(span.rows, positions, heads, rows_per_thread) };
             let units = if is_divided { &mut plan.divided } else { &mut plan.whole };
+            // Later rows see more positions, so they come first.
             for offset in (0..span.rows).step_by(unit_rows).rev() {
                 let rows = unit_rows.min(span.rows - offset);
                 let is_banded = !is_divided && span.rows > 1 && (BANDED_MIN..=BANDED_MAX).contains(&(rows * heads));
@@ -69,6 +70,7 @@ impl<'a> Plan<'a> {
             }
             first += span.rows;
         }
+        // Division is not needed if these units keep all threads busy as they are.
         if Load::of(plan.divided.iter().map(Unit::work)).is_balanced(threads) {
             plan.whole.append(&mut plan.divided);
         }

@@ -48,9 +48,11 @@ pub(super) fn attend(isa: Isa, unit: &Unit<'_>, call: &Call<'_>, scratch: &mut s
     let scores = Line::grow(scores, unit.blocks().len() * unit.queries() * BLOCK_LINES);
     let highest = Line::grow(highest, unit.queries());
     score(isa, Input { unit, call, runs: &runs }, q, scores, highest, tiles);
+    // A query's sink counts as one more score.
     max.clear();
     max.extend(highest.iter().enumerate().map(|(query, line)| larger(call.sink(unit, query), largest(*line))));
     exponentials(isa, unit, scores, max);
+    // The keys' runs are followed by as many for the values.
     let value_runs = &runs[runs.len() / 2..];
     mix(isa, Input { unit, call, runs: value_runs }, scores, max, 0..call.value_dim, tiles, out);
 }
@@ -204,6 +206,7 @@ unsafe fn score_body<V: Lanes, const R: usize, const C: usize>(
     let queries = unit.queries();
     let lines = call.cache.shape().head_dim.div_ceil(LANES);
     assert!(q.len() == queries * lines && highest.len() == queries);
+    // Only small tiles need the converted keys to fit `KEY_LINES`, and only if there are enough queries to share them.
     let keys_at_once = if R * C >= LARGE_TILE || queries <= 2 {
         BLOCK
     } else {
@@ -237,9 +240,9 @@ unsafe fn score_body<V: Lanes, const R: usize, const C: usize>(
                 first += keys_at_once;
             }
         }
-        let first = runs[0].positions.start / BLOCK * BLOCK;
-        if !unit.all_see(first..first + BLOCK) {
-            mask(unit, first, Line::values(scores));
+        let block_start = runs[0].positions.start / BLOCK * BLOCK;
+        if !unit.all_see(block_start..block_start + BLOCK) {
+            mask(unit, block_start, Line::values(scores));
         }
         for (highest, scores) in highest.iter_mut().zip(scores.as_chunks::<BLOCK_LINES>().0) {
             prefetch_scores(scores, queries);
@@ -358,7 +361,8 @@ unsafe fn mix_body<V: Lanes, const R: usize, const C: usize>(
     let ahead = &mut Prefetch::new(runs, call.cache.shape(), lines.clone(), queries, is_far);
     let blocks = weights.as_chunks::<BLOCK_LINES>().0.chunks_exact(queries);
     for (weights, runs) in blocks.zip(runs.chunk_by(Run::shares_block)) {
-        // A window that starts within a line rotates the partial sums, which leaves the pairs of their tree unchanged.
+        // Lanes follow absolute positions, so a window that starts within a line rotates the partial sums. Their total
+        // has the same bits, because the tree of `Lanes::sum` still adds the same pairs.
         for (sum, weights) in sums.iter_mut().zip(weights) {
             prefetch_scores(weights, queries);
             // SAFETY: the caller enables the instruction set of `V`.

@@ -116,10 +116,11 @@ unsafe fn panels<V: Lanes, const C: usize>(
     assert!(sums.len() == rows.len() && (1..=BLOCK_ROWS).contains(&outputs));
     // The columns after the last whole vector are padded with zeros, and form a panel of their own.
     let tails = (vector_columns < len).then(|| tails(weights, len * element_bytes, vector_columns * element_bytes));
+    // Each tile of input rows passes over the weights once, and prefetches its share of the next block.
     let step = (C * LANES * element_bytes).div_ceil(rows.len().div_ceil(ROWS));
     let mut ahead = Prefetch { next: weights.as_ptr_range().end, step };
-    // The panels of the last call may be those of these rows. They count as invalid until this call has finished.
-    let is_filled = kept.source == Some((x.id, len)) && kept.rows == rows;
+    // If the last call had the same rows, its panels are reused. `source` stays unset until this call has finished.
+    let reuses_panels = kept.source == Some((x.id, len)) && kept.rows == rows;
     kept.source = None;
     rows.clone_into(&mut kept.rows);
     let all_lines = rows.len().next_multiple_of(ROWS) * len.div_ceil(LANES);
@@ -147,7 +148,7 @@ unsafe fn panels<V: Lanes, const C: usize>(
             // SAFETY: the caller enables the instruction set of `V`. Each weight row has the panel's columns, and the
             // first panel initializes the partial sums of `count` rows.
             unsafe {
-                let rows_to_copy = if is_filled { 0 } else { count };
+                let rows_to_copy = if reuses_panels { 0 } else { count };
                 for (r, row) in (0..ROWS).zip(&rows[..rows_to_copy]) {
                     let (vectors, tail) = x.values[*row as usize * len..][first..end].as_chunks::<LANES>();
                     for (column, vector) in panel.iter_mut().zip(vectors) {
@@ -179,6 +180,7 @@ unsafe fn panels<V: Lanes, const C: usize>(
                 }
             }
             first = end;
+            // Unless panels are kept, the next one overwrites this one.
             if keeps_panels {
                 columns = &mut columns[steps..];
             }

@@ -3,6 +3,9 @@
 //! A single row is multiplied with each cell while the cell is still in registers. For more rows, 512 columns are
 //! unpacked into the L1 cache once and multiplied with the rows in tiles. That path is compiled once per level width
 //! instead of once per type.
+//!
+//! A *cell* is one group of columns for as many matrix rows as a vector has lanes. A *quad* is four of its columns, one
+//! byte each in a lane. *Narrow* sums are pairs of i16 in a lane, and *wide* sums are i32.
 
 // Tiles index several arrays at once and unroll to registers.
 #![allow(clippy::needless_range_loop)]
@@ -132,8 +135,8 @@ pub(super) struct Prefetch {
 }
 
 impl Prefetch {
-    /// `done` is the starting offset and `step` the advance per call. Their unit is the stored size of one group of one
-    /// row.
+    /// `done` is the part of the later block that is already requested, and `step` the advance per call. Their unit is
+    /// the stored size of one group of one row.
     #[inline(always)]
     pub(super) fn new<F: Format>(block: Block, done: usize, step: usize) -> Self {
         Self { next: block.ahead.at(bytes::<F>(done)).row(0), step: bytes::<F>(step) }
@@ -292,7 +295,7 @@ pub(super) unsafe fn multiply<D: Dot, const BITS: u8, const P: usize, const R: u
     sums: &mut [Sums],
 ) {
     // With 256-bit vectors, a group does not fit in the sixteen registers. Reusing a group across tiles then pays off
-    // only if its levels need conversion.
+    // only if its levels need conversion. Otherwise each tile runs through all groups in turn.
     if const { D::Vector::LANES == 8 && !(BITS == EIGHT_BITS && (D::NARROW || D::SIGNED)) } {
         const { assert!(R <= 4) };
         for (tile, sums) in sums.chunks_mut(R).enumerate() {
@@ -319,14 +322,14 @@ pub(super) unsafe fn multiply<D: Dot, const BITS: u8, const P: usize, const R: u
         unsafe {
             let [cells, high] = &convert::<D, BITS, P>(&*cells.as_ptr().cast());
             let operand = Operand::<D, BITS, P> { cells, high };
-            let all = (group * x.rows() + first, &mut *sums);
+            let all_rows = (group * x.rows() + first, &mut *sums);
             // Each nibble has its own sums, which leaves registers for half the rows.
-            let rest = if const { BITS == EIGHT_BITS && D::NARROW } {
-                operand.tiles::<2, _>(x, all)
+            let leftover_rows = if const { BITS == EIGHT_BITS && D::NARROW } {
+                operand.tiles::<2, _>(x, all_rows)
             } else {
-                operand.tiles::<R, _>(x, all)
+                operand.tiles::<R, _>(x, all_rows)
             };
-            operand.tiles::<1, _>(x, rest);
+            operand.tiles::<1, _>(x, leftover_rows);
         }
     }
 }
@@ -523,6 +526,7 @@ impl<'c, D: Dot, const BITS: u8, const P: usize> Operand<'c, D, BITS, P> {
     unsafe fn add_halves_to<const R: usize>(&self, x: [Group<'_>; R], sums: &mut Tile<D, P, R>) {
         // SAFETY: the caller enables the instruction set.
         unsafe {
+            // If any row's values could overflow a narrow sum, the whole tile takes the slower path.
             let flags = || x.iter().fold(0, |flags, x| flags | x.narrow.seven_bits[0]);
             if const { BITS & !WHOLE == SEVEN_BITS && D::NARROW } && flags() & NarrowOffsets::CAN_OVERFLOW != 0 {
                 return self.scale_halves(self.half_by_quads(0, x), self.half_by_quads(1, x), x, sums);
