@@ -79,8 +79,8 @@ impl Default for Scoring<'_> {
 /// Each row's selected experts and their weights, in device memory.
 #[derive(Clone)]
 pub struct Routes {
-    /// Expert ids `[n, top_k + 1]` as u32, their weights `[n, top_k + 1]`, and step exponents `[n]` as i32. A row's
-    /// last expert is the shared one, with id `num_experts`.
+    /// Three arrays in a row: expert ids `[n, top_k + 1]` as u32, their weights `[n, top_k + 1]`, and step exponents
+    /// `[n]` as i32. A row's last expert is the shared one, with id `num_experts`.
     pub words: DeviceRows,
     pub top_k: usize,
 }
@@ -90,9 +90,11 @@ impl Routes {
     /// copy of the field of that name.
     pub fn row<'a>(&self, words: &'a [f32], row: usize) -> (impl Iterator<Item = (u16, f32)> + use<'a>, i8) {
         let first = row * (self.top_k + 1);
-        let pairs = self.rows() * (self.top_k + 1);
-        let routes = (first..first + self.top_k).map(move |pair| (words[pair].to_bits() as u16, words[pairs + pair]));
-        let step_exponent = words[2 * pairs + row].to_bits() as i8;
+        let weights_start = self.rows() * (self.top_k + 1);
+        let exponents_start = 2 * weights_start;
+        let routes =
+            (first..first + self.top_k).map(move |pair| (words[pair].to_bits() as u16, words[weights_start + pair]));
+        let step_exponent = words[exponents_start + row].to_bits() as i8;
         (routes, step_exponent)
     }
 

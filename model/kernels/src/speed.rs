@@ -93,11 +93,13 @@ impl ExpertSpeed {
     pub fn measure(kernels: &mut dyn DynKernels, token: TokenExperts) -> Self {
         let mut decode_bytes_s = |precision| {
             let bytes = token.expert(precision)?.each().iter().map(|weight| weight.bytes()).sum::<usize>();
-            let layers = token.layers.min(BYTES_MAX / (token.per_layer * bytes).max(1)).max(1);
+            let layer_bytes = (token.per_layer * bytes).max(1);
+            let layers = token.layers.min(BYTES_MAX / layer_bytes).max(1);
             let experts = token.experts(kernels, layers, precision);
             Some((experts.len() * bytes) as f64 / fastest(kernels, token, &experts, 1))
         };
         let exact = decode_bytes_s(Precision::Exact).expect("every shape supports exact precision");
+        // Shapes that cannot be sliced get the exact rate.
         let q4 = decode_bytes_s(Precision::Q4).unwrap_or(exact);
         let q8 = decode_bytes_s(Precision::Q8).unwrap_or(exact);
         let bytes_s = [q4, q8, exact];
@@ -134,6 +136,7 @@ fn fastest(kernels: &mut dyn DynKernels, token: TokenExperts, experts: &[DeviceE
             let work: Vec<_> = layer.iter().map(|expert| DeviceWork { expert, rows: &all }).collect();
             kernels.experts(&input, &work)
         });
+        // `last` runs every layer, and the download waits for the device to finish.
         if let Some(last) = outputs.last() {
             black_box(kernels.download(last));
         }

@@ -90,8 +90,8 @@ impl Needs {
             return Ok(Fit::All);
         }
         // A token reads only one row of the embedding table, so its memory is better spent on experts.
-        let fixed = fixed - self.embedding;
-        let least = fixed + (self.expert * self.experts_least as u64).min(self.experts);
+        let resident = fixed - self.embedding;
+        let least = resident + (self.expert * self.experts_least as u64).min(self.experts);
         if budget < least {
             let trunk = self.trunk - self.embedding;
             let kv = self.kv;
@@ -100,7 +100,7 @@ impl Needs {
             let expert = self.expert;
             return Err(TooSmall { budget, least, trunk, kv, experts, expert, rest });
         }
-        Ok(Fit::DiskOffload { experts: (budget - fixed).min(self.experts), embedding_on_disk: self.embedding > 0 })
+        Ok(Fit::DiskOffload { experts: (budget - resident).min(self.experts), embedding_on_disk: self.embedding > 0 })
     }
 
     /// The unused part of `budget` when it holds the whole model.
@@ -110,6 +110,7 @@ impl Needs {
 
     /// The unused part of the host `budget`, if the GPU holds `device` bytes of experts and the host holds the rest.
     pub(crate) fn host_spare(&self, budget: u64, device: u64) -> u64 {
+        // The one extra expert is room for a swap with the GPU.
         budget.saturating_sub(self.process + self.table + self.experts.saturating_sub(device) + self.expert)
     }
 
@@ -129,12 +130,13 @@ impl Needs {
         if fixed + experts + exchange <= budget {
             return Ok(HostFit { disk_cache: None, embedding_on_disk: false });
         }
-        let fixed = fixed - self.embedding;
+        // The embedding table goes to disk before any expert does.
+        let resident = fixed - self.embedding;
         let embedding_on_disk = self.embedding > 0;
-        if fixed + experts + exchange <= budget {
+        if resident + experts + exchange <= budget {
             return Ok(HostFit { disk_cache: None, embedding_on_disk });
         }
-        let least = fixed + (self.expert * self.experts_least as u64).min(experts + exchange);
+        let least = resident + (self.expert * self.experts_least as u64).min(experts + exchange);
         if budget < least {
             let trunk = self.table - self.embedding;
             let kv = 0;
@@ -143,7 +145,7 @@ impl Needs {
             let expert = self.expert;
             return Err(TooSmall { budget, least, trunk, kv, experts, expert, rest });
         }
-        Ok(HostFit { disk_cache: Some((budget - fixed).min(self.experts)), embedding_on_disk })
+        Ok(HostFit { disk_cache: Some((budget - resident).min(self.experts)), embedding_on_disk })
     }
 }
 

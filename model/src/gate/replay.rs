@@ -49,6 +49,7 @@ pub struct Effect {
 }
 
 impl Effect {
+    /// Adds one chunk's share of the means over all `tokens`.
     fn add_routes(&mut self, routes: &Routes, costs: &ExpertCosts, tokens: usize) {
         for (rows, costs) in routes.iter().zip(costs) {
             for waited in rows.iter().map(|row| wait(costs, row)).filter(|waited| *waited > 0.0) {
@@ -67,11 +68,12 @@ impl Prediction {
         let total = log_total(logits);
         let mut all: Vec<(u32, f32)> = (0..).zip(logits.iter().map(|logit| logit - total)).collect();
         if all.len() > KEPT_TOKENS {
-            all.select_nth_unstable_by(KEPT_TOKENS, |a, b| b.1.total_cmp(&a.1));
+            all.select_nth_unstable_by(KEPT_TOKENS, |(_, a), (_, b)| b.total_cmp(a));
         }
         Self(all[..all.len().min(KEPT_TOKENS)].to_vec())
     }
 
+    /// The KL divergence of the prediction in `logits` from this one, in nats.
     fn divergence(&self, logits: &[f32]) -> f64 {
         let total = log_total(logits);
         // The probability of all other tokens: `p` is this prediction, and `q` is that of `logits`.
@@ -144,6 +146,7 @@ impl Reference {
         layers
     }
 
+    /// The rounds and waits of the ungated routes at `costs`.
     pub(super) fn baseline(&self, costs: &ExpertCosts) -> Effect {
         let mut effect = Effect::default();
         for chunk in self.0.iter().flat_map(|sample| &sample.routes) {
@@ -189,7 +192,7 @@ async fn run(
     let mut routes = Vec::new();
     for chunk in tokens.chunks(score_rows_max(vocab).min(CHUNK_ROWS)) {
         pause.wait().await;
-        let _logits = Tally::new(Tallied::Logits, chunk.len() * vocab * size_of::<f32>());
+        let _logits_tally = Tally::new(Tallied::Logits, chunk.len() * vocab * size_of::<f32>());
         let (advanced, chosen) = session.advance_watched(chunk, Want::All).await?;
         advanced.logits.chunks_exact(vocab).for_each(&mut each);
         routes.push(chosen);

@@ -22,7 +22,8 @@ pub async fn generate_speculating<D: Driver, G: Guide<D::Error>>(
     mut speculation: Speculation,
 ) -> Result<(Sequence, FinishReason), D::Error> {
     let is_free = guide.is_free();
-    let mut ahead = Masks::new(None);
+    // Computes the token masks of drafts, and so runs ahead of `guide`.
+    let mut draft_masks = Masks::new(None);
     loop {
         let mut windows = Vec::new();
         if speculation.is_on() {
@@ -30,9 +31,9 @@ pub async fn generate_speculating<D: Driver, G: Guide<D::Error>>(
             let mut masks = vec![None; rows.len()];
             if !is_free && !rows.is_empty() {
                 if speculation.is_idle() {
-                    ahead = Masks::new(guide.constraint().cloned());
+                    draft_masks = Masks::new(guide.constraint().cloned());
                 }
-                (masks, ahead) = D::spawn(move || (ahead.extend(&rows), ahead)).await;
+                (masks, draft_masks) = D::spawn(move || (draft_masks.extend(&rows), draft_masks)).await;
             }
             windows = speculation.send(&sequence, masks);
         }
@@ -46,6 +47,7 @@ pub async fn generate_speculating<D: Driver, G: Guide<D::Error>>(
             Some(vec![next])
         };
         let Some(yielded) = yielded else {
+            // The driver refused the drafts or lost its session.
             speculation.restart();
             driver.between_tokens(&mut sequence).await?;
             continue;
@@ -63,6 +65,7 @@ pub async fn generate_speculating<D: Driver, G: Guide<D::Error>>(
             }
         }
         if let Some(window) = oldest_window {
+            // The newest token is only sampled, and is the input of the next pass.
             let kept = &sequence.tokens()[window.start..sequence.tokens().len() - 1];
             driver.keep(window, kept, speculation.take_counts())?;
         }
@@ -106,6 +109,7 @@ async fn step<D: Driver, G: Guide<D::Error>>(
         } else if let Some(advanced) = driver.try_advance(sequence.next_input(), want).await? {
             break advanced;
         }
+        // The driver lost its session. Let it open another, and retry.
         speculation.restart();
         driver.between_tokens(sequence).await?;
     };

@@ -45,6 +45,7 @@ pub fn encode_rows(rows: &[f32], width: usize, requests: &[usize], to: &mut Byte
 
 /// Decodes the output of [`encode_rows`]. `None` if the bytes are malformed.
 pub fn decode_rows(bytes: &[u8], rows: usize, width: usize) -> Option<Vec<f32>> {
+    // The first two bytes are the width, which the caller already knows.
     let (exponents, rest) = bytes.get(2..)?.split_at_checked(rows)?;
     let numbers = decode_sums(rest, rows, width)?;
     let mut values = Vec::with_capacity(numbers.len());
@@ -126,6 +127,7 @@ fn add_predictions(sums: &mut [f64], width: usize, references: &[Vec<Reference>]
         let (earlier, rest) = sums.split_at_mut(index * width);
         let row = &mut rest[..width];
         if !references.is_empty() {
+            // A distance of 0, or one that reaches before the first row, is out of range in `usable`.
             let is_usable =
                 |reference: &Reference| usable.get(index.wrapping_sub(reference.back.into())) == Some(&true);
             if !references.iter().all(is_usable) {
@@ -161,6 +163,8 @@ fn predict(earlier: &[f64], references: &[Reference], prediction: &mut [f64]) {
     }
 }
 
+/// Whether all magnitudes are below [`NUMBER_MAX`], which a NaN is not. It counts instead of exiting early, so that it
+/// vectorizes.
 #[inline(always)]
 fn is_small(row: &[f64]) -> bool {
     let mut small = 0;
@@ -175,6 +179,7 @@ fn is_small(row: &[f64]) -> bool {
 fn magnitude(row: &[f64]) -> u64 {
     let mut sum = 0;
     for number in row {
+        // Adding `ROUND` leaves the integer in the low bits of the mantissa.
         sum += (number.abs() + ROUND).to_bits() - ROUND.to_bits();
     }
     sum

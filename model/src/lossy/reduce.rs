@@ -48,6 +48,7 @@ impl ReducedPrompt {
     /// neither is the last row if `wanted` is 0. Returns `None` if no row can change.
     pub(crate) fn new(reduction: Reduction, tokens: usize, wanted: usize) -> Option<Self> {
         let end = tokens.saturating_sub(wanted.max(1));
+        // The first row is never reduced either.
         (reduction.is_lossy() && end > 1).then_some(Self { reduction, end })
     }
 
@@ -115,21 +116,27 @@ impl ReducedCall {
         if spans.iter().all(|span| span.prompt.is_none()) {
             return reduced;
         }
-        let pairs: Vec<usize> = call.routes.iter().map(Vec::len).collect();
+        let pairs_before: Vec<usize> = call.routes.iter().map(Vec::len).collect();
         let mut first = 0;
         for span in spans {
-            let rows = span.prompt.map(|prompt| reduced.reduce(call, first, span, prompt, model)).unwrap_or_default();
+            let counts = match span.prompt {
+                Some(prompt) => reduced.reduce(call, first, span, prompt, model),
+                None => ReducedRows::default(),
+            };
             let cleared = (first..first + span.rows).filter(|row| call.routes[*row].is_empty());
-            reduced.spans.push((rows, cleared.map(|row| pairs[row]).sum()));
+            reduced.spans.push((counts, cleared.map(|row| pairs_before[row]).sum()));
             first += span.rows;
         }
         // One flag for each entry of `slots`.
-        let mut is_sent =
-            pairs.iter().zip(&call.routes).flat_map(|(count, routes)| std::iter::repeat_n(!routes.is_empty(), *count));
+        let mut is_sent = pairs_before
+            .iter()
+            .zip(&call.routes)
+            .flat_map(|(count, routes)| std::iter::repeat_n(!routes.is_empty(), *count));
         slots.retain(|_| is_sent.next() == Some(true));
         reduced
     }
 
+    /// Prunes and merges the rows of `span`, which start at row `first` of `call`.
     fn reduce(
         &mut self,
         call: &mut ExpertCall,
@@ -140,8 +147,9 @@ impl ReducedCall {
     ) -> ReducedRows {
         // Never reduce the first token: it is the attention sink, on which every later token depends.
         let positions = span.position.max(1)..end.min(span.position + span.rows);
-        let remaining = layers.saturating_sub(usize::from(call.layer) + 1) as f32 / layers as f32;
+        let share_remaining = layers.saturating_sub(usize::from(call.layer) + 1) as f32 / layers as f32;
         let mut counts = ReducedRows::default();
+        // The rows of the current window that are sent, and that later rows may be merged into.
         let mut sent = Vec::new();
         for position in positions {
             let row = first + position - span.position;
@@ -155,7 +163,7 @@ impl ReducedCall {
             let weight = route_product(routes, routes).sqrt();
             // Scale by the fraction of layers that remain, because an error in a prompt row reaches later tokens only
             // through the keys and values of those layers.
-            if reduction.prunes_below().is_some_and(|least| weight / router_scale * remaining < least) {
+            if reduction.prunes_below().is_some_and(|least| weight / router_scale * share_remaining < least) {
                 call.routes[row].clear();
                 counts.pruned += 1;
             } else if let Some(least) = reduction.merges_from() {
@@ -184,6 +192,7 @@ impl ReducedCall {
         }
         let mut multiples = Vec::with_capacity(self.merged.len() * width);
         for &Merged { row, into, scale } in &self.merged {
+            // Convert from the fixed-point step of `into` to that of `row`.
             let bits = i32::from(steps[into].exponent()) - i32::from(steps[row].exponent());
             let ratio = f64::from(scale) * 2f64.powi(bits);
             let source = &received.multiples()[into * width..][..width];

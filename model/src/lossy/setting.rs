@@ -142,13 +142,15 @@ impl LossySettings {
         let Some((rounding, costs)) = costs else { return self.fixed() };
         let is_auto = self.choices(wire).map(|choice| choice == Choice::Auto);
         let precision = rounding.resolve(wire).coarsest();
-        let used = rounding.nats(WireMode::Fixed(precision));
-        let spare = wire.budget().map_or(AUTO_BUDGET as f32, |budget| budget.nats() - used);
+        // Fusion and pruning may spend what rounding leaves of the KL budget.
+        let rounding_nats = rounding.nats(WireMode::Fixed(precision));
+        let spare_nats = wire.budget().map_or(AUTO_BUDGET as f32, |budget| budget.nats() - rounding_nats);
         let fixed = self.fixed();
-        let chosen = costs.choose(rounding, precision, spare, is_auto);
+        let chosen = costs.choose(rounding, precision, spare_nats, is_auto);
         Reduction { similarity: fixed.similarity.or(chosen.similarity), effect: fixed.effect.or(chosen.effect) }
     }
 
+    /// The effective `[fuse, prune]`, with defaults filled in.
     fn choices(self, wire: WireSetting) -> [Choice; 2] {
         let unset = if wire.budget().is_some() { Choice::Auto } else { Choice::Off };
         [self.fuse.map_or(unset, |fuse| fuse.0), self.prune.map_or(unset, |prune| prune.0)]
@@ -194,6 +196,7 @@ impl Reduction {
         self.merges_from().is_some() || self.effect.is_some()
     }
 
+    /// The least similarity at which rows are merged. `None` also at 1, which only sends differences.
     pub(crate) fn merges_from(self) -> Option<f32> {
         self.similarity.map(Threshold::value).filter(|similarity| *similarity < 1.0)
     }

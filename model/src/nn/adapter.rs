@@ -135,6 +135,7 @@ impl Layer {
         }
         let [gate, up, down] = [Role::Gate, Role::Up, Role::Down].map(|role| pairs.remove(&role));
         let has_pairs = |block: &GatedPairs| block.each().into_iter().any(Option::is_some);
+        // Roles with a field of their own are moved out of `pairs`, and the rest become `others`.
         let mut trunk = LayerPairs::default();
         trunk.qkv = [Role::Query, Role::Key, Role::Value].map(|role| pairs.remove(&role));
         trunk.output = pairs.remove(&Role::Output);
@@ -144,6 +145,7 @@ impl Layer {
         let experts = layer.experts.iter().filter_map(|(index, expert)| {
             let [gate, up] = match &expert.gate_up {
                 Some(lora) if is_gated => split(lora).map(Some),
+                // Without a gate, `gate_up` is only the up projection. Without a pair, both are `None`.
                 up => [None, pack(up.as_ref())],
             };
             let block = Gated { gate, up, down: pack(expert.down.as_ref()) };
@@ -198,7 +200,8 @@ impl BatchAdapters {
     }
 
     fn of_row(&self, row: usize) -> Option<&Arc<LoadedAdapter>> {
-        let (run, adapter) = self.runs.get(self.runs.partition_point(|(run, _)| run.end <= row))?;
+        let runs_before = self.runs.partition_point(|(run, _)| run.end <= row);
+        let (run, adapter) = self.runs.get(runs_before)?;
         run.contains(&row).then_some(adapter)
     }
 
@@ -228,6 +231,7 @@ impl BatchAdapters {
                 groups.push(ExpertGroup { expert, pairs, terms: None });
                 continue;
             }
+            // Search only this expert's groups. Two pairs share one if their terms are the same allocation.
             let first = groups.len();
             for pair in pairs {
                 let terms = self.of_row(pair.row as usize).and_then(|adapter| adapter.expert(layer, expert));
@@ -248,7 +252,8 @@ pub(super) fn block_rows<'a>(rows: usize, adapted: &[AdaptedRows<'a>]) -> Vec<(V
     let mut parts = Vec::new();
     let mut next = 0;
     for (run, pairs) in adapted.iter().filter(|(_, pairs)| pairs.block.is_some()) {
-        parts.extend([(next..run.start, None), (run.clone(), pairs.block.as_ref())]);
+        parts.push((next..run.start, None));
+        parts.push((run.clone(), pairs.block.as_ref()));
         next = run.end;
     }
     parts.push((next..rows, None));

@@ -145,6 +145,7 @@ pub struct Batch {
     pub(super) gates: Vec<Option<Arc<CostGate>>>,
     /// The journal of each chunk. May be empty if no chunk has one.
     pub(crate) journals: Vec<Option<Journaled>>,
+    /// The layer that the batch is in, or is about to begin.
     pub(super) layer: usize,
     pub(crate) stream: Stream,
     /// The rows' n-gram embeddings, for each layer with a table.
@@ -159,6 +160,7 @@ pub struct Batch {
     pub(super) on_device: Option<Routes>,
     /// The routes of earlier layers that ran entirely on the device. They move to `passed` once they are read back.
     pub(super) unread: Vec<(u16, Routes)>,
+    /// Each row's routes in such layers, by layer, until [`Self::take_passed`] takes them.
     pub(super) passed: Vec<(u16, Vec<Vec<Route>>)>,
     /// The current layer's routes. Empty until they are read from the device, and after the last layer.
     pub(super) routes: Vec<Vec<Route>>,
@@ -247,12 +249,13 @@ impl Batch {
         &self.steps
     }
 
-    /// Skips the experts of rows without requested logits, in the chunks for which `may` holds. In the last layer this
-    /// changes no result, since other rows depend only on the skipped rows' keys and values, which are already stored.
-    pub(crate) fn spare_unwanted(&mut self, may: impl Fn(usize) -> bool) {
+    /// Skips the experts of rows without requested logits, in the chunks whose index passes `may_skip`. In the last
+    /// layer this changes no result, since other rows depend only on the skipped rows' keys and values, which are
+    /// already stored.
+    pub(crate) fn spare_unwanted(&mut self, may_skip: impl Fn(usize) -> bool) {
         let mut first = 0;
         for (index, chunk) in self.chunks.iter().enumerate() {
-            let unwanted = if may(index) { chunk.tokens.len() - chunk.wanted } else { 0 };
+            let unwanted = if may_skip(index) { chunk.tokens.len() - chunk.wanted } else { 0 };
             self.routes[first..][..unwanted].iter_mut().for_each(Vec::clear);
             first += chunk.tokens.len();
         }

@@ -50,8 +50,9 @@ pub(super) struct Scratch {
     scores: Vec<Line>,
     /// Accounts for the memory of `scores`.
     scores_tally: Tally,
-    /// Each query's largest scores by lane, and the largest of these and its sink.
+    /// Each query's largest score in each lane.
     highest: Vec<Line>,
+    /// Each query's largest score, or its sink if that is larger.
     max: Vec<f32>,
     /// `[queries, columns]`
     out: Vec<f32>,
@@ -156,7 +157,7 @@ impl Unit<'_> {
         self.seen(self.rows - 1).end() - self.seen(0).start
     }
 
-    /// Whether every row sees all of `positions`.
+    /// Whether every row sees all of `positions`. The last row's window starts latest, and the first row's ends earliest.
     #[inline(always)]
     fn all_see(&self, positions: Range<usize>) -> bool {
         self.seen(self.rows - 1).start <= positions.start && positions.end <= self.end

@@ -30,8 +30,8 @@ use crate::{
 
 /// Rows per piece. It is a multiple of every instruction set's tile.
 const PIECE_ROWS: usize = 12;
-/// A prefix selects all rows of a dequantized input.
-const FIRST_ROWS: [u32; PIECE_ROWS] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11];
+/// The row indices of a full piece. A prefix of them selects all rows of a dequantized input.
+const ROW_INDICES: [u32; PIECE_ROWS] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11];
 
 /// The rows that a term reads.
 #[derive(Clone, Copy)]
@@ -53,6 +53,7 @@ pub(super) struct Job<'a> {
 /// Some rows of a job, and their output buffer.
 pub(super) struct Piece<'a> {
     job: Job<'a>,
+    /// Only one worker writes it. The lock lets it do so through a shared reference.
     terms: Mutex<&'a mut [f32]>,
 }
 
@@ -87,7 +88,7 @@ impl Piece<'_> {
             Input::Int8(x) => {
                 widened.resize(rows.len() * pair.inputs(), 0.0);
                 widen(isa, x, rows, &mut widened);
-                (&widened[..], &FIRST_ROWS[..rows.len()])
+                (&widened[..], &ROW_INDICES[..rows.len()])
             }
         };
         let x = exact::Floats::new(x);
@@ -212,6 +213,7 @@ unsafe fn expand_tile<V: Lanes, E: Element, const R: usize>(
     stride: usize,
     out: &mut [f32],
 ) {
+    // `b` is stored in blocks of sixteen outputs, `[blocks, rank * LANES]`.
     let rank = b.cols() / LANES;
     let outputs = out.len() / R;
     let mut rows = [shrunk; R];

@@ -72,8 +72,9 @@ pub(super) fn attend(pool: &mut Pool, isa: Isa, scratch: &mut [Scratch], units: 
     }
     // No thread needs scores of its own here, so the first one's buffer holds those of all units.
     let mut scores = std::mem::take(&mut scratch[0].scores);
-    weigh(pool, isa, scratch, &mut shared, call, Line::grow(&mut scores, lines));
+    compute_exponentials(pool, isa, scratch, &mut shared, call, Line::grow(&mut scores, lines));
 
+    // Weighted values, divided by columns.
     let width = Load::of(units.iter().map(Unit::work)).piece_columns(call.value_dim, pool.threads());
     let mut pieces = Vec::new();
     for shared in &shared {
@@ -93,7 +94,7 @@ pub(super) fn attend(pool: &mut Pool, isa: Isa, scratch: &mut [Scratch], units: 
 }
 
 /// Fills `scores` with the exponentials of all units, and completes their maxima.
-fn weigh(
+fn compute_exponentials(
     pool: &mut Pool,
     isa: Isa,
     scratch: &mut [Scratch],

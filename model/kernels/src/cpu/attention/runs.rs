@@ -64,9 +64,10 @@ pub(super) struct Prefetch<'a> {
     part_bytes: usize,
     /// A part is read in segments: one per row, or a single one if whole rows are read.
     segment_bytes: usize,
-    /// The bytes to request from each segment, and whether its leading scale is needed besides.
+    /// The bytes to request from each segment.
     wanted: Range<usize>,
-    has_scale: bool,
+    /// Whether rows start with a scale that precedes the wanted vectors, and so needs a request of its own.
+    requests_scale: bool,
     /// The current segment's offset in the parts, and the next request's offset in the segment.
     segment: usize,
     next: usize,
@@ -104,6 +105,7 @@ impl<'a> Prefetch<'a> {
             offset(lines.start)..offset(lines.end) + LINE - 1
         };
         let requests = segments * wanted.len().div_ceil(LINE);
+        let run_work = streams * part_rows * lines.len() * queries;
         Self {
             upcoming: runs,
             parts: [std::ptr::null(); 2 * STREAMS],
@@ -111,11 +113,11 @@ impl<'a> Prefetch<'a> {
             part_bytes,
             segment_bytes,
             wanted,
-            has_scale: offset(0) > 0 && lines.start > 0,
+            requests_scale: offset(0) > 0 && lines.start > 0,
             segment: 0,
             next: 0,
             work: 0,
-            work_per_request: (streams * part_rows * lines.len() * queries / requests).max(1),
+            work_per_request: (run_work / requests).max(1),
         }
     }
 
@@ -124,6 +126,7 @@ impl<'a> Prefetch<'a> {
     pub(super) fn turn(&mut self) {
         for (stream, part) in self.parts.iter_mut().enumerate() {
             if stream < self.streams {
+                // `upcoming[0]` is the current run. Near the end, the last run stands in for missing ones.
                 let run = &self.upcoming[(stream + 1).min(self.upcoming.len() - 1)];
                 *part = run.stored.as_ptr().wrapping_add((self.streams - 1 - stream) * self.part_bytes);
             }
@@ -143,7 +146,7 @@ impl<'a> Prefetch<'a> {
             self.request(self.next);
             self.next += LINE;
             if self.next >= self.wanted.end {
-                if self.has_scale {
+                if self.requests_scale {
                     self.request(0);
                 }
                 self.segment += self.segment_bytes;

@@ -15,6 +15,8 @@ use super::vector::{Rows, Vector, each};
 /// Quads (four adjacent columns) per group.
 pub(super) const QUADS: usize = 8;
 
+// The values of `Format::BITS`. Each names a kind of cell, and selects its arithmetic.
+
 /// Q2_K: levels of at most 12, with an integer scale and minimum for each half of a group.
 pub(super) const TWO_BITS: u8 = 2;
 /// Levels below 16. The width of the levels decides how many products fit in a 16-bit sum.
@@ -137,6 +139,7 @@ formats! {
         let [first, mut low, ..] = V::words(block);
         let unit = first.widen_f16();
         // A group's scale code has four bits in `low` and two in `high`, and a bias of 32.
+        // `high` is the upper half of `first`, moved so that a group's two bits are at bits 4 and 5.
         let mut high = first.shr(12);
         for group in 0..8 {
             let code = low.and(V::splat(15)).or(high.and(V::splat(0x30))).add(V::splat(-32i32 as u32));
@@ -152,7 +155,7 @@ formats! {
         let unit = units.widen_f16();
         let offset = units.shr(16).widen_f16().xor(V::splat(1 << 31));
         // Odd groups skip a shift: their levels stay multiplied by four, and their scale is divided by four.
-        let units = [unit, unit.times(V::splat(0.25f32.to_bits()))];
+        let unit_by_parity = [unit, unit.times(V::splat(0.25f32.to_bits()))];
         for half in 0..2 {
             let words = V::eight_words(block.at(16 + 32 * half));
             each!(group in 0 1 2 3 => {
@@ -165,7 +168,7 @@ formats! {
                 let second = pick(scales, [at + 1, -1, at + 1, -1]);
                 put!(Cell {
                     levels: field(words, group as i32 / 2 * 4, 3 << at),
-                    constants: [units[group % 2], offset],
+                    constants: [unit_by_parity[group % 2], offset],
                     codes: MaybeUninit::new([first, second, pick(minimums, [at, -1, at + 1, -1])]),
                 })
             });
@@ -263,7 +266,7 @@ pub(super) unsafe fn half_scales<V: Vector, F: Format>(block: Rows) -> (V, [V; 4
         let [_, first, second, top] = V::words(block.at(92));
         let mut codes = [first, second, first.shr(4), second.shr(4)];
         for (codes, shift) in codes.iter_mut().zip([0, 2, 4, 6]) {
-            // Six bits minus 32, as signed bytes.
+            // Six bits minus 32, as signed bytes. Adding 96 and flipping the top bit subtracts 32 without a borrow.
             *codes = codes.and(bytes(15)).or(top.shr(shift).shl(4).and(bytes(0x30))).add(bytes(96)).xor(bytes(128));
         }
         (unit.times(V::splat(0.125f32.to_bits())), codes)
@@ -395,7 +398,7 @@ unsafe fn five_bits<V: Vector>(block: Rows, head: [V; 4], at: usize) -> [V; QUAD
         let mut levels = nibbles::<V>(block.at(at + 4));
         for quad in 0..QUADS {
             // Move the quad's four bits to the top of a byte, copy that byte to the whole lane, and keep one bit in
-            // each copy.
+            // each copy. The minimum turns any set bit into 16.
             let byte = at + quad / 2;
             let copies = pick(head[byte / 4].shl(if quad % 2 == 0 { 4 } else { 0 }), [byte as i8 % 4; 4]);
             levels[quad] = levels[quad].or(copies.and(V::splat(0x8040_2010)).min_bytes(bytes(16)));

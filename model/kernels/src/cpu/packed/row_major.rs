@@ -123,6 +123,7 @@ unsafe fn add_q4_k(block: Rows, ahead: Rows, input: &mut Input<'_>, mut sum: V) 
             prefetch(ahead, 1 + pair);
             let levels = block.at(16 + 32 * pair);
             let x = [input.next(), input.next()];
+            // Each group's values with their two 128-bit halves exchanged, to match the second vector of `both`.
             let swapped = each!(group in 0 1 => _mm256_permute2x128_si256::<1>(x[group].0, x[group].0));
             let folded = each!(first in 0 2 => {
                 // The low half of a vector belongs to one of the first four rows, and the high half to one of the
@@ -175,7 +176,7 @@ unsafe fn add_q8_0(block: Rows, ahead: Rows, input: &mut Input<'_>, sum: V) -> V
             pin(_mm256_unpacklo_epi64(a, b).add(_mm256_unpackhi_epi64(a, b)))
         });
         let signed = _mm256_blend_epi32::<0xf0>(a, b).add(_mm256_permute2x128_si256::<0x21>(a, b));
-        // The shared arithmetic is defined on the levels plus 128.
+        // The shared arithmetic is defined on the levels plus 128, so add 128 times the sum of the values.
         let dots = signed.add(V::splat((-4 * (x.halves.offsets[0] + x.halves.offsets[1])) as u32));
         add_centered(sum, dots, first_words(block).widen_f16(), 128.0, x)
     }

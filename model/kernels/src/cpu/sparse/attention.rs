@@ -68,7 +68,9 @@ pub(in crate::cpu) fn attend_groups(
     how: &Attend<'_, Vec<f32>>,
     groups: &Groups<'_, &[f32], CpuCache>,
 ) {
-    let shape @ CacheShape { heads, kv_heads, head_dim: dim, .. } = rows[0].0.cache.shape();
+    let (first_session, _) = rows[0];
+    let shape = first_session.cache.shape();
+    let CacheShape { heads, kv_heads, head_dim: dim, .. } = shape;
     let n = rows.len();
     assert!(q.len() == n * heads * dim && how.latent.is_none_or(|width| width <= dim));
     let pooled = groups.pooled.map(|(cache, layer, spans)| cache.positions(layer, spans));
@@ -86,9 +88,10 @@ pub(in crate::cpu) fn attend_groups(
     let heads_per_kv = heads / kv_heads;
     let load = Load::of((0..n * kv_heads).map(|unit| list(unit / kv_heads).entries()));
     let is_long = repays_division(load.longest, heads_per_kv.next_multiple_of(LANES) * dim);
-    // Short lists are split by bands of heads instead, which needs only one parallel region.
-    let splits = if is_long { 1 } else { pool.threads().div_ceil(n * kv_heads) };
-    let unit_heads_max = heads_per_kv.div_ceil(splits).next_multiple_of(LANES);
+    // Long lists may be divided by entries below. Short ones are split by bands of heads, which needs only one
+    // parallel region.
+    let head_splits = if is_long { 1 } else { pool.threads().div_ceil(n * kv_heads) };
+    let unit_heads_max = heads_per_kv.div_ceil(head_splits).next_multiple_of(LANES);
     let mut units = Vec::new();
     for row in 0..n {
         for kv_head in 0..kv_heads {
@@ -120,6 +123,7 @@ impl Call<'_> {
         each_with(pool, scratch, units, |scratch, unit| {
             // SAFETY: no two units have a row and a head in common.
             scratch.load(unsafe { self.q.shared(unit.first, unit.heads.len() * dim) }, dim);
+            // The part borrows the thread's buffer of scores, and returns it below.
             let scores = mem::take(&mut scratch.scores);
             let mut part = Part { entries: 0..unit.list.entries(), scores, ..Part::default() };
             self.score(unit, &scratch.q, &mut part, &mut scratch.block);

@@ -53,10 +53,12 @@ pub(in crate::cpu) fn top_groups(
     let chunk_rows = CHUNK_ROWS.next_multiple_of(threads);
     scratch.resize_with(threads, Scratch::default);
     let mut workers: Vec<_> = scratch.iter_mut().map(|scratch| Worker { scratch, loaded_row: None }).collect();
+    // A row that sees fewer than `count` groups keeps -1 in its last entries.
     let mut out = vec![-1.0; rows.len() * count];
     for (chunk, (rows, out)) in rows.chunks(chunk_rows).zip(out.chunks_mut(chunk_rows * count)).enumerate() {
         let chunk_start = chunk * chunk_rows;
-        let mut units = units(rows, (LANES / heads).max(1), threads);
+        let rows_per_vector = (LANES / heads).max(1);
+        let mut units = units(rows, rows_per_vector, threads);
         let stride = rows.iter().fold(0, |longest, (_, seen)| longest.max(*seen));
         // `[rows, stride]`
         let mut scores = vec![0.0f32; rows.len() * stride];
@@ -142,6 +144,7 @@ impl Candidate {
     const WORST: Self = Self(u64::MAX);
 
     fn new(score: f32, group: usize) -> Self {
+        // The bits of negative floats already grow as the value falls. Those of positive ones are reversed.
         let descending = if score.is_sign_negative() { score.to_bits() } else { score.to_bits() ^ 0x7FFF_FFFF };
         Self((u64::from(descending) << 32) | group as u64)
     }
@@ -157,7 +160,11 @@ fn candidates(scores: &[f32], groups: Range<usize>) -> impl Iterator<Item = Cand
 
 /// The worst of the best `count` candidates, or [`Candidate::WORST`] if there are no more than that.
 fn cutoff(mut all: Vec<Candidate>, count: usize) -> Candidate {
-    if all.len() > count { *all.select_nth_unstable(count - 1).1 } else { Candidate::WORST }
+    if all.len() <= count {
+        return Candidate::WORST;
+    }
+    let (_, last_kept, _) = all.select_nth_unstable(count - 1);
+    *last_kept
 }
 
 /// Candidates that include the best `count`, in order of groups. Each thread finds the cutoff for its proportional
