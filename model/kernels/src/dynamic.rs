@@ -219,6 +219,7 @@ pub trait DynKernels: Send {
     /// after a failure.
     fn works(&mut self) -> bool {
         // Every high nibble is 3, the scale 2, the zero point -0.25: a weight is 2 * (16 * 3 + 7.5 + 0.25).
+        const SLICED_WEIGHT: f32 = 111.5;
         let constants = [Constants::new(Constants::scale_code(2.0), 7).0.to_le_bytes(); BLOCK_ROWS];
         let cell = [&[0x33; NIBBLES][..], constants.as_flattened()].concat();
         let sliced = Sliced::new(BLOCK_ROWS, GROUP, cell.into(), None).expect("the bytes are exactly one cell");
@@ -230,7 +231,7 @@ pub trait DynKernels: Send {
         let sum = 125.0 * (GROUP / 2) as f32;
         let outputs = self.linears(&x, &[(&matrices[0], None), (&matrices[1], None)]);
         let outputs: Vec<_> = outputs.into_iter().map(|output| self.download(output)).collect();
-        outputs.iter().zip([sum * 111.5, sum]).all(|(output, expected)| output[..] == [expected; BLOCK_ROWS])
+        outputs.iter().zip([sum * SLICED_WEIGHT, sum]).all(|(output, expected)| output[..] == [expected; BLOCK_ROWS])
     }
 }
 

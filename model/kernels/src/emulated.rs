@@ -42,7 +42,7 @@ pub struct EmulatedKernels {
     /// Accumulated oversleep, which is deducted from later sleeps.
     late: Duration,
     /// The thread's CPU time at the end of the last operation.
-    computed: Duration,
+    last_cpu_time: Duration,
 }
 
 /// The start of an operation.
@@ -50,7 +50,7 @@ struct OperationStart {
     at: Instant,
     /// CPU time used since the previous operation, by norms, attention and the node's own work. It counts towards the
     /// simulated time.
-    computed: Duration,
+    cpu_time_used: Duration,
 }
 
 impl EmulatedKernels {
@@ -58,24 +58,31 @@ impl EmulatedKernels {
     pub fn new(bytes_per_s: f64, flop_per_s: f64) -> Self {
         // With the default timer slack, the thread may be woken 50 µs late.
         set_timer_slack(Duration::from_nanos(1));
-        Self { cpu: CpuKernels::default(), bytes_per_s, flop_per_s, late: Duration::ZERO, computed: thread_cpu_time() }
+        Self {
+            cpu: CpuKernels::default(),
+            bytes_per_s,
+            flop_per_s,
+            late: Duration::ZERO,
+            last_cpu_time: thread_cpu_time(),
+        }
     }
 
     fn begin(&self) -> OperationStart {
-        OperationStart { at: Instant::now(), computed: thread_cpu_time().saturating_sub(self.computed) }
+        OperationStart { at: Instant::now(), cpu_time_used: thread_cpu_time().saturating_sub(self.last_cpu_time) }
     }
 
     /// Sleeps until the operation's simulated duration has passed.
-    fn take(&mut self, begun: &OperationStart, bytes: usize, flop: usize) {
+    fn finish(&mut self, begun: &OperationStart, bytes: usize, flop: usize) {
         let memory_s = bytes as f64 / self.bytes_per_s;
         let compute_s = flop as f64 / self.flop_per_s;
         let duration = Duration::from_secs_f64(memory_s.max(compute_s));
-        let owed = (self.late + begun.computed).min(COMPENSATION_MAX);
+        // Time that has already passed without being simulated shortens this sleep.
+        let owed = (self.late + begun.cpu_time_used).min(COMPENSATION_MAX);
         let deducted = owed.min(duration);
         let ends = begun.at + (duration - deducted);
         thread::sleep(ends.saturating_duration_since(Instant::now()));
         self.late = owed - deducted + ends.elapsed();
-        self.computed = thread_cpu_time();
+        self.last_cpu_time = thread_cpu_time();
     }
 }
 
@@ -145,7 +152,7 @@ impl Kernels for EmulatedKernels {
             hashes.iter().for_each(|hash| fill(&mut output, hash ^ index as u64, matrix.rows()));
             outputs.push(self.cpu.upload(output, matrix.rows()));
         }
-        self.take(&begun, bytes, flop);
+        self.finish(&begun, bytes, flop);
         outputs
     }
 
@@ -359,7 +366,7 @@ impl Kernels for EmulatedKernels {
                 fill(&mut outputs, hash(&values[row as usize * width..][..width]), width);
             }
         }
-        self.take(&begun, bytes, flop);
+        self.finish(&begun, bytes, flop);
         self.cpu.upload(outputs, width)
     }
 

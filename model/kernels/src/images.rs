@@ -58,7 +58,9 @@ impl Coordinates {
     /// The angle at each of `frequencies`. The axes take turns, and time replaces one whose section is used up.
     pub fn angles(self, frequencies: &[f32]) -> impl Iterator<Item = f32> {
         frequencies.iter().enumerate().map(move |(pair, frequency)| {
-            let axis = if pair / 3 < self.sections[pair % 3] { pair % 3 } else { 0 };
+            let axis_in_turn = pair % 3;
+            let earlier_turns = pair / 3;
+            let axis = if earlier_turns < self.sections[axis_in_turn] { axis_in_turn } else { 0 };
             self.axes[axis] as f32 * frequency
         })
     }
@@ -109,6 +111,7 @@ impl ImageLayout {
 
     fn coordinates(&self, position: usize) -> Coordinates {
         let Some(sections) = self.style.mrope else { return position.into() };
+        // How far the time has fallen behind the position.
         let mut skipped = 0;
         for span in self.overlapping(0..position + 1) {
             let [height, width] = span.grid;
@@ -163,17 +166,18 @@ pub fn causal_parts<'a>(
     let mut row = 0;
     for (span, images) in spans.iter().zip(images) {
         for position in span.past..span.past + span.rows {
+            // The last position that this row sees: the end of its image, or its own.
             let last = images.bidirectional(position..position + 1).first().map_or(position, |image| image.end() - 1);
             assert!(last < span.past + span.rows, "a chunk must not end inside a bidirectional image");
             // Rows that see the start of the sequence get the same window, so that they share a call.
-            let window = if position < window { window.max(last + 1) } else { window + last - position };
+            let row_window = if position < window { window.max(last + 1) } else { window + last - position };
             let moved = Span { rows: 1, past: last, pages: span.pages };
-            match parts.last_mut().filter(|part| part.window == window) {
+            match parts.last_mut().filter(|part| part.window == row_window) {
                 Some(part) => {
                     part.rows.end += 1;
                     part.spans.push(moved);
                 }
-                None => parts.push(CausalPart { rows: row..row + 1, window, spans: vec![moved] }),
+                None => parts.push(CausalPart { rows: row..row + 1, window: row_window, spans: vec![moved] }),
             }
             row += 1;
         }

@@ -83,9 +83,12 @@ impl LowRank {
         let outputs = bt.len() / rank / N;
         Some(std::array::from_fn(|part| {
             let mut blocks = vec![0.0; outputs.next_multiple_of(BLOCK_ROWS) * rank];
+            // A row of `bt` has the outputs of all `N` matrices, one after the other.
             for (index, row) in bt.chunks_exact(outputs).skip(part).step_by(N).enumerate() {
                 for (output, value) in row.iter().enumerate() {
-                    blocks[(output / BLOCK_ROWS * rank + index) * BLOCK_ROWS + output % BLOCK_ROWS] = value * scale;
+                    let block = output / BLOCK_ROWS;
+                    let lane = output % BLOCK_ROWS;
+                    blocks[(block * rank + index) * BLOCK_ROWS + lane] = value * scale;
                 }
             }
             Self { a: a.clone(), b: Factor::new(&blocks, rank * BLOCK_ROWS), outputs }

@@ -59,8 +59,8 @@ impl StateShape {
 
 /// Consecutive rows of a batch that continue one sequence.
 ///
-/// Within a batch, no two spans write the same slot, and no span reads a slot that is written. Several spans may read
-/// the same slot. The tuned kernels also let a span write the slot that it alone reads.
+/// Within a batch, several spans may read the same slot, but a slot that one span writes is used by no other. Only the
+/// tuned kernels let a span read and write the same slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StateSpan {

@@ -62,6 +62,7 @@ impl<P: Pause> Fitter<P> {
         // Without remote experts there is nothing to save, and so nothing to replay.
         let samples = if costs.iter().flatten().any(|cost| *cost > 0.0) { samples } else { &[] };
         let reference = Reference::record(engine, samples, &pause).await?;
+        // Probe one band at a time on half of the samples. A probe's load is the model's measure of what it displaces.
         let half = reference.first_half();
         let mut measured = Vec::new();
         for band in 0..BANDS {
@@ -84,12 +85,14 @@ impl<P: Pause> Fitter<P> {
         let routes = self.reference.routes(self.engine.spec());
         let mut best = Fit { gate: None, effect: baseline, baseline };
         let aim = AIM * kl_max;
-        let mut modelled = AIM * kl_max;
+        // The KL to ask of the model. Each attempt corrects it, so that the measured KL approaches `aim`.
+        let mut modelled = aim;
         let mut tried = Vec::new();
         for _ in 0..ATTEMPTS {
             let gate = self.sensitivities.gate(&self.costs, &routes, modelled);
             let load = prices::load(&gate, &routes);
-            if load.iter().all(|load| *load == 0.0) || tried.contains(&load) {
+            let displaces_nothing = load.iter().all(|load| *load == 0.0);
+            if displaces_nothing || tried.contains(&load) {
                 break;
             }
             tried.push(load);
@@ -124,7 +127,8 @@ impl<P: Pause> Fitter<P> {
             return Ok(new);
         }
         let effect = self.reference.measure(&self.engine, current.clone(), &self.costs, &self.pause).await?;
-        let [saved, saved_by_new] = [effect, new.effect].map(|effect| new.baseline.wait_s - effect.wait_s);
+        let saved = new.baseline.wait_s - effect.wait_s;
+        let saved_by_new = new.baseline.wait_s - new.effect.wait_s;
         let is_kept = effect.kl <= kl_max && saved > 0.0 && saved >= KEPT_SHARE * saved_by_new;
         Ok(if is_kept { Fit { gate: current, effect, ..new } } else { new })
     }

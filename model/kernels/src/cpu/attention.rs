@@ -157,7 +157,7 @@ impl Unit<'_> {
         self.seen(self.rows - 1).end() - self.seen(0).start
     }
 
-    /// Whether every row sees all of `positions`. The last row's window starts latest, and the first row's ends earliest.
+    /// Whether every row sees all of `positions`. The last row's window starts last, and the first's ends first.
     #[inline(always)]
     fn all_see(&self, positions: Range<usize>) -> bool {
         self.seen(self.rows - 1).start <= positions.start && positions.end <= self.end

@@ -14,7 +14,8 @@ use crate::{
     streams::{StreamGates, Streams},
 };
 
-/// An argument of an erased operation.
+/// An argument of an erased operation. `argument.typed().pass()` is what `K` takes. There are two steps, so that a
+/// converted list stays alive while its slice is borrowed.
 pub(super) trait Argument<K> {
     /// A [`Value`] or a [`List`].
     type Typed;
@@ -40,6 +41,7 @@ impl<T> List<T> {
     }
 }
 
+/// Implements [`Argument`] for each entry `erased type => typed form, conversion;`.
 macro_rules! arguments {
     ($($erased:ty => $typed:ty, $convert:expr;)*) => {
         $(impl<'a, K: Kernels> Argument<K> for $erased {

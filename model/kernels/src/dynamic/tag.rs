@@ -75,6 +75,7 @@ pub trait Handles {
     fn each_tag(&self, visit: &mut impl FnMut(&'static str, DeviceTag));
 }
 
+/// Implements [`Handles`] for each entry `[generics] type => |this, visit| body;`.
 macro_rules! handles {
     ($([$($generics:tt)*] $type:ty => |$this:pat_param, $visit:pat_param| $body:expr;)*) => {
         $(impl<$($generics)*> Handles for $type {

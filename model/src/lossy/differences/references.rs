@@ -46,8 +46,10 @@ impl Search {
         let start = self.rows.len();
         self.rows.resize(start + self.width, 0);
         for (short, number) in self.rows[start..].iter_mut().zip(row.unwrap_or_default()) {
+            // Adding `ROUND` leaves the integer in the low bits, in two's complement.
             *short = ((number + ROUND).to_bits() as i32).clamp(-CLAMP, CLAMP) as i16;
         }
+        // The new row itself, and those at a distance that fits `Reference::back`.
         let reachable = self.rows.rchunks_exact(self.width).take(usize::from(u8::MAX) + 1);
         let mut products = Vec::with_capacity(reachable.len());
         for other in reachable {
@@ -78,14 +80,16 @@ impl Search {
             // Find the largest gain by comparing bits, which is valid for non-negative floats. Skip rows that are
             // nearly linear combinations of the chosen ones, since they would get huge weights.
             // The low byte of each gain is replaced by the row's distance, so that one maximum gives both.
-            let mut most = 0;
+            let mut best_packed = 0;
             for (back, ((product, left), length)) in (1..256u32).zip(products.iter().zip(&left).zip(&lengths).skip(1)) {
                 let gain = if *left > 1e-3 * length { product * product / left } else { 0.0 };
-                most = most.max(gain.to_bits() & !0xff | back);
+                best_packed = best_packed.max(gain.to_bits() & !0xff | back);
             }
-            let gain = f32::from_bits(most & !0xff);
-            let best = (most & 0xff) as usize;
+            let gain = f32::from_bits(best_packed & !0xff);
+            let best = (best_packed & 0xff) as usize;
+            // Distance 0 is the latest row itself, so what is left of it is the prediction's squared error.
             let error = left[0].max(gain) + noise;
+            // Each value takes half a bit less for every halving of the squared error.
             let saved_bits = self.width as f32 / 2.0 * (error / (error - gain)).log2();
             if saved_bits <= REFERENCE_BITS {
                 break;

@@ -107,6 +107,7 @@ impl Run {
     /// As many experts as fit in the working set, stored back to back in it.
     fn synthetic_experts(&self, precision: Precision) -> Vec<Gated<Weight>> {
         let KernelBench { hidden_size: d, intermediate_size: width, .. } = self.bench;
+        // The matrices start at the first cache line boundary. `take` returns `None` once the memory is used up.
         let mut end = self.memory.as_slice().as_ptr().align_offset(64);
         let mut take = |bytes: usize| {
             end += bytes;
@@ -161,7 +162,8 @@ impl Run {
         }
         for rows in ATTENTION_ROWS {
             let kernel = format!("attention {precision}");
-            // Each row multiplies the keys and the values of the positions that it sees.
+            // Each row multiplies the keys and the values of the positions that it sees, which are
+            // `context - (rows - 1) / 2` on average.
             let macs = rows * (2 * context - rows + 1) * d;
             self.measure(Call { kernel, rows, arithmetic: Precision::Exact, bytes, macs }, |pool, isa, turn| {
                 attention(pool, isa, &mut scratch, &x[..rows * d], &cache, turn % layers, None, &last_rows(rows))
@@ -222,9 +224,9 @@ fn read(pool: &mut Pool, memory: &[u8]) -> usize {
     const PIECE: usize = 1 << 16;
     const AHEAD: usize = 1024;
     let pieces = memory.as_chunks::<PIECE>().0;
-    let band = pieces.len() / STREAMS;
-    pool.each(band, 1, |_, piece| {
-        let streams: [_; STREAMS] = std::array::from_fn(|stream| &pieces[stream * band + piece]);
+    let stream_pieces = pieces.len() / STREAMS;
+    pool.each(stream_pieces, 1, |_, piece| {
+        let streams: [_; STREAMS] = std::array::from_fn(|stream| &pieces[stream * stream_pieces + piece]);
         let mut all = 0;
         for at in (0..PIECE).step_by(64) {
             for stream in streams {
@@ -234,7 +236,7 @@ fn read(pool: &mut Pool, memory: &[u8]) -> usize {
         }
         black_box(all);
     });
-    STREAMS * band * PIECE
+    STREAMS * stream_pieces * PIECE
 }
 
 /// [`ports::saturate`] on all threads.

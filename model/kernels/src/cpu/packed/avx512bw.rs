@@ -127,6 +127,7 @@ unsafe fn multiply<const BITS: u8>(
             && (2..=TILED_ROWS_MAX).contains(&sums.len())
         {
             while !sums.is_empty() {
+                // Taking at most half never leaves a single row, for which there is no tile.
                 let rows = if sums.len() <= TILE_ROWS { sums.len() } else { TILE_ROWS.min(sums.len() / 2) };
                 with_rows!(
                     R = rows,
@@ -144,6 +145,7 @@ unsafe fn multiply<const BITS: u8>(
 
 /// The [`PairKernel`] for these `rows`, if it is faster than two calls of [`block`].
 pub(super) fn pair_kernel(encoding: Encoding, rows: &[u32]) -> Option<PairKernel> {
+    // A run of one row means that the rows are not consecutive.
     if rows.len() < PAIR_ROWS_MIN || loops::run_rows(rows) == 1 {
         return None;
     }

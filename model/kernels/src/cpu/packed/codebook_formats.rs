@@ -62,9 +62,9 @@ formats! {
         for group in 0..8 {
             let runs = look_up(&IQ1, &indices[group]);
             let extra = extra[group / 2].shr(16 * (group as u32 % 2));
-            // A nibble becomes (level + 9) / 2.
-            let up = extra.shl(16).shr_signed(31).and(bytes(0x11)).xor(bytes(0x11));
-            put!(centered(quads(each!(run in 0 1 2 3 => runs[run].or(up))), scale(unit, extra, 12, 7), 4.5));
+            // Each nibble gains 1 unless the delta is negative, and so becomes (level + 9) / 2.
+            let positive_delta = extra.shl(16).shr_signed(31).and(bytes(0x11)).xor(bytes(0x11));
+            put!(centered(quads(each!(run in 0 1 2 3 => runs[run].or(positive_delta))), scale(unit, extra, 12, 7), 4.5));
         }
     }
 
@@ -103,7 +103,8 @@ formats! {
     Iq2Xs, IQ2_XS, SEVEN_BITS, |block, put| {
         let unit = unit::<V>(block, 0.125);
         let words = [V::eight_words(block.at(2)), V::eight_words(block.at(34))];
-        let (words, tail) = (words.as_flattened().as_chunks::<2>().0, V::words(block.at(58)));
+        let words = words.as_flattened().as_chunks::<2>().0;
+        let tail = V::words(block.at(58));
         let indices = indices!(group in 8 => each!(half in 0 1 => words[group][half].and(V::splat(0x1FF_01FF))));
         for (group, [early, late]) in words.iter().enumerate() {
             let runs = each!(run in 0 1 2 3 => indices[group][run / 2].gather::<u16>(run % 2, &IQ2_XS));
@@ -209,7 +210,7 @@ unsafe fn scale<V: Vector>(unit: V, word: V, shift: u32, mask: u32) -> V {
 }
 
 /// Builds four 16-bit table indices per lane: 0 and 2 in one vector, 1 and 3 in the other. `low` has their low bytes,
-/// and `high` has the other bits, already in position.
+/// and `high` has the other bits, already in position. `_table` supplies only its length, to mask the indices.
 #[inline(always)]
 unsafe fn join<V: Vector, const LEN: usize>(_table: &[u32; LEN], low: V, high: [V; 2]) -> [V; 2] {
     const { assert!(LEN.is_power_of_two() && LEN >= 256) };
@@ -234,6 +235,7 @@ unsafe fn spread_sevens<V: Vector>(word: V) -> V {
     // SAFETY: the caller enables the instruction set.
     unsafe {
         let pairs = word.and(V::splat(0x3FFF)).or(word.shl(2).and(V::splat(0x3FFF_0000)));
+        // Adding the upper field of each pair to itself moves it up one bit, to the start of its byte.
         pairs.add(pairs.and(V::splat(0x3F80_3F80)))
     }
 }

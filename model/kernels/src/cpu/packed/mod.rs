@@ -129,6 +129,7 @@ impl<'a> Pair<'a> {
         assert!(sums.len() == rows.len());
         let bytes = matrix.rows_bytes(first..first + 2 * BLOCK_ROWS);
         let first_rows = Rows::consecutive(bytes.as_ptr(), matrix.row_bytes());
+        // Each block prefetches its counterpart in the next pair.
         let blocks =
             [first_rows, first_rows.skip(BLOCK_ROWS)].map(|rows| Block { encoding, rows, ahead: rows.at(bytes.len()) });
         // SAFETY: `new` chose the kernel for this CPU and these rows, and shapes are checked.
@@ -171,7 +172,8 @@ fn checked_encoding(matrix: &Matrix, x: View<'_>, rows: &[u32]) -> Encoding {
 fn kernel(isa: Isa, encoding: Option<Encoding>, rows: usize) -> Kernel {
     match isa.level() {
         Level::Portable => portable::block,
-        // These processors lower their clock for 512-bit vectors, which pays off only for compute-bound work.
+        // Processors with AVX-512 but no VNNI have the level `Avx2`. They lower their clock for 512-bit vectors, which
+        // pays off only for compute-bound work.
         #[cfg(target_arch = "x86_64")]
         Level::Avx2 if rows > 1 && isa.has_avx512_without_vnni() => avx512bw::block,
         #[cfg(target_arch = "x86_64")]

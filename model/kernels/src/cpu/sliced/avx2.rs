@@ -74,7 +74,7 @@ type Halves<T = __m256i> = [T; 2];
 
 /// A cell, unpacked for `D`.
 struct Cell<D> {
-    /// Indexed by pass, then quad.
+    /// Indexed by pass, then quad. Only a refined cell with 16-bit sums uses the second pass, for its low nibbles.
     levels: [[Halves; QUADS]; 2],
     constants: Halves<(__m256, __m256)>,
     refined: bool,
@@ -205,7 +205,7 @@ unsafe fn pass<D: Dot, const R: usize>(
             )*};
         }
         quads!(0 1 2 3 4 5 6 7);
-        // The first pass has multiplied the high nibbles.
+        // With 16-bit sums, pass 0 multiplies the levels' high nibbles, which are worth 16 times the low ones.
         let place_value = _mm256_set1_epi16(if pass == 0 { 16 } else { 1 });
         for r in 0..R {
             for half in 0..2 {

@@ -136,11 +136,12 @@ impl Quarter for Mmla {
                 let a = 2 * row_pair;
                 let b = (2 * row_pair + 1).min(R - 1);
                 let mut dots = [vdupq_n_s32(0); 2];
-                for pair in 0..QUADS / 2 {
-                    let [a, b] = [a, b].map(|r| vreinterpretq_s64_s8(values(x[r])[pair / 2]));
-                    let both = if pair % 2 == 0 { vzip1q_s64(a, b) } else { vzip2q_s64(a, b) };
+                for run in 0..QUADS / 2 {
+                    let [of_a, of_b] = [a, b].map(|r| vreinterpretq_s64_s8(values(x[r])[run / 2]));
+                    // This run's eight values of row `a`, and then of row `b`.
+                    let both = if run % 2 == 0 { vzip1q_s64(of_a, of_b) } else { vzip2q_s64(of_a, of_b) };
                     for rows in 0..2 {
-                        dots[rows] = usmmla(dots[rows], self.levels[pair][rows], both);
+                        dots[rows] = usmmla(dots[rows], self.levels[run][rows], both);
                     }
                 }
                 self.scaling.add(vuzp1q_s32(dots[0], dots[1]), x[a], &mut sums[a].as_chunks_mut().0[quarter]);
@@ -153,14 +154,17 @@ impl Quarter for Mmla {
 }
 
 /// Scales and offsets of four rows.
-struct Scaling(float32x4_t, float32x4_t);
+struct Scaling {
+    scale: float32x4_t,
+    offset: float32x4_t,
+}
 
 impl Scaling {
     #[inline(always)]
     fn of(cell: Packed<'_>, quarter: usize) -> Self {
         let four = &cell.base[NIBBLES..].as_chunks().0[quarter];
         let (scale, offset) = Constants::read_neon(four, cell.refine.is_some());
-        Self(scale, offset)
+        Self { scale, offset }
     }
 
     /// Scales a group's dot products and adds them to `sums`, with two fused multiply-adds.
@@ -168,8 +172,8 @@ impl Scaling {
     fn add(&self, dot: int32x4_t, (_, x): Group<'_>, sums: &mut [f32; 4]) {
         // SAFETY: every AArch64 machine has NEON; `sums` is one vector.
         unsafe {
-            let sum = vfmaq_f32(vld1q_f32(sums.as_ptr()), vcvtq_f32_s32(dot), vmulq_n_f32(self.0, x.step));
-            vst1q_f32(sums.as_mut_ptr(), vfmaq_n_f32(sum, self.1, x.sum));
+            let sum = vfmaq_f32(vld1q_f32(sums.as_ptr()), vcvtq_f32_s32(dot), vmulq_n_f32(self.scale, x.step));
+            vst1q_f32(sums.as_mut_ptr(), vfmaq_n_f32(sum, self.offset, x.sum));
         }
     }
 }

@@ -102,6 +102,7 @@ impl Block {
             let stride = self.widen(isa, shape, keys, 0..shape.head_dim);
             for (q, scores) in q.chunks_exact(shape.head_dim).zip(scores.each()) {
                 let scores = &mut scores[block * BLOCK..][..keys.len().next_multiple_of(TILE)];
+                // Each sum is a key, which is a row of `wide`, and runs over its columns.
                 add_products(isa, q, &self.wide, [stride, 1], scores);
             }
         }
@@ -123,6 +124,7 @@ impl Block {
                 self.weights.clear();
                 self.weights.extend_from_slice(&weights.exponentials.band(band)[block * BLOCK..][..values.len()]);
                 softmax::scale(isa, &mut self.weights, &weights.factors[band]);
+                // Each sum is a column of `wide`, and runs over its rows.
                 add_products(isa, &self.weights, &self.wide, [1, stride], mixed);
             }
         }

@@ -79,6 +79,7 @@ impl Attention {
         let index_keys = self.indexer.iter().flat_map(|indexer| indexer.keys.projections());
         let projections = [&self.query, &self.key].into_iter().chain(&self.value).chain(gate).chain(index_keys);
         let mut projected = project(kernels, x, projections, of.adapted);
+        // Outputs are taken in the order of `projections`. The indexer takes the last ones.
         let q = projected.take();
         let k = projected.take();
         let mut v = if self.value.is_some() { projected.take() } else { k.clone() };
@@ -113,6 +114,7 @@ impl Attention {
         };
         let mut mixed = match causal_parts(of.spans, of.images, self.window) {
             None => attend(kernels, q, self.window, of.spans),
+            // Bidirectional images need several causal calls, whose rows are joined on the host.
             Some(parts) => {
                 let outputs = Vec::from_iter(parts.iter().map(|part| {
                     let q = kernels.select(&q, &[(part.rows.start, part.rows.len())]);
