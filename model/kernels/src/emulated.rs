@@ -431,7 +431,7 @@ mod tests {
         let mut kernels = EmulatedKernels::new(1e9, 1e9);
         for (bytes, flop) in [(1000, 10), (10, 2000), (0, 0)] {
             let begun = kernels.begin();
-            kernels.take(&begun, bytes, flop);
+            kernels.finish(&begun, bytes, flop);
         }
         assert!(begun.elapsed() >= Duration::from_micros(3));
     }

@@ -222,8 +222,9 @@ macro_rules! operations {
                 $crate::operations::unsupported("import_pages")
             };
 
-            /// Whether the device has the operations below, DeltaNet's sigmoid gate and other rules, ungated experts,
-            /// and attention without rotation. Layers that need any of these are refused at load otherwise.
+            /// Whether the device implements the operations from `group_norm` on, DeltaNet's sigmoid gate and other
+            /// rules, ungated experts, and attention without rotation. If not, layers that need any of these are
+            /// refused at load.
             #[doc(hidden)]
             fn has_stream_operations(self: &Self) -> bool {
                 false
@@ -245,6 +246,7 @@ macro_rules! operations {
             #[doc(hidden)]
             fn join_columns(self: &mut Self, parts: [handle![Rows]; 3]) -> handle![Rows] {
                 let n = parts[0].dims()[0];
+                // Each part's width and values.
                 let parts = parts.map(|part| (part.dims()[1], self.download(part)));
                 let runs = (0..n).flat_map(|row| parts.iter().map(move |(width, all)| &all[row * width..][..*width]));
                 self.upload(runs.collect::<Vec<_>>().concat(), parts.iter().map(|(width, _)| width).sum())

@@ -73,7 +73,8 @@ unsafe fn attend_body<V: Lanes, const R: usize, const C: usize>(
     }
 
     // Step 1: the scores `[bands, stride]` and each query's maximum, `KEYS` positions at a time.
-    // The next keys are prefetched over the steps of all bands: one every `bands` steps, rounded down to a power of two.
+    // The next keys are prefetched over the steps of all bands. The interval is `bands` steps, rounded down to a
+    // power of two.
     let prefetch_mask = (1usize << bands.ilog2()) - 1;
     let keys = stored(unit, call, Half::Keys);
     for first in (0..positions).step_by(KEYS) {

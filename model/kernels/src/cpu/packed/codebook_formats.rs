@@ -63,8 +63,8 @@ formats! {
             let runs = look_up(&IQ1, &indices[group]);
             let extra = extra[group / 2].shr(16 * (group as u32 % 2));
             // Each nibble gains 1 unless the delta is negative, and so becomes (level + 9) / 2.
-            let positive_delta = extra.shl(16).shr_signed(31).and(bytes(0x11)).xor(bytes(0x11));
-            put!(centered(quads(each!(run in 0 1 2 3 => runs[run].or(positive_delta))), scale(unit, extra, 12, 7), 4.5));
+            let increment = extra.shl(16).shr_signed(31).and(bytes(0x11)).xor(bytes(0x11));
+            put!(centered(quads(each!(run in 0 1 2 3 => runs[run].or(increment))), scale(unit, extra, 12, 7), 4.5));
         }
     }
 

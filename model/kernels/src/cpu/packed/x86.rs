@@ -97,6 +97,7 @@ impl Vector for __m256i {
         fn dot_pairs(self, other: Self) = _mm256_madd_epi16(self, other);
         fn float(self) = _mm256_castps_si256(_mm256_cvtepi32_ps(self));
         fn widen_f16(self) = {
+            // Collect the low 16 bits of all eight lanes in the first 128 bits, and convert those.
             let halves = self.shuffle(Self::repeat([0, 1, 4, 5, 8, 9, 12, 13, 0, 1, 4, 5, 8, 9, 12, 13]));
             _mm256_castps_si256(_mm256_cvtph_ps(_mm256_castsi256_si128(_mm256_permute4x64_epi64::<0b1000>(halves))))
         };
@@ -166,7 +167,8 @@ impl Vector for __m512i {
         }
     }
 
-    /// With its second half in the high nibbles, the table fits in eight registers.
+    /// Entries use only their low nibbles, so the table's second half can be folded into the high ones. It then fits in
+    /// eight registers.
     #[inline(always)]
     unsafe fn gather_nibbles(&self, field: usize, table: &[u32; 256]) -> Self {
         // SAFETY: the caller enables the instruction set, and the table has the size of sixteen vectors.
@@ -177,8 +179,8 @@ impl Vector for __m512i {
                 table.add(at).read_unaligned().or(table.add(at + 8).read_unaligned().shl(4))
             });
             let [a, b, c, d] = each!(at in 0 2 4 6 => _mm512_permutex2var_epi32(folded[at], index, folded[at + 1]));
-            // The low five bits of the index have chosen within a pair of vectors. Bits 5 and 6 choose the pair, and bit 7
-            // the nibble.
+            // The low five bits of the index have chosen within a pair of vectors. Bits 5 and 6 choose the pair, and
+            // bit 7 the nibble.
             let [odd, late, high] = each!(bit in 5 6 7 => _mm512_test_epi32_mask(index, Self::splat(1 << bit)));
             let both =
                 _mm512_mask_blend_epi32(late, _mm512_mask_blend_epi32(odd, a, b), _mm512_mask_blend_epi32(odd, c, d));
@@ -220,7 +222,8 @@ unsafe fn broadcast<V: Vector>(group: &Values, quad: usize) -> V {
     unsafe { V::splat(group.0.as_ptr().cast::<u32>().add(quad).read_volatile()) }
 }
 
-/// Implements [`Dot`] with `vpmaddubsw`, or with `vpdpbusd`.
+/// Implements [`Dot`]. The first form has narrow sums, from `vpmaddubsw` and an addition. The second has wide sums,
+/// from VNNI's `vpdpbusd`.
 macro_rules! dot {
     ($name:ident, $vector:ty, $features:literal, $register:ident, $products:ident, $add:ident) => {
         pub(super) struct $name;
