@@ -294,8 +294,10 @@ impl File {
         let document = Document::parse(&text).map_err(|error| fault(error.to_string()))?;
         let table = DeTable::parse(document.text()).map_err(|error| fault(document.explain(&error)))?;
         let keys = table.get_ref().keys().map(|key| key.get_ref().to_string());
+        // `wire` is an alias of `quality`, and is listed under that name.
         let keys: Vec<_> = keys.map(|key| if key == "wire" { "quality".into() } else { key }).collect();
-        if keys.iter().filter(|key| *key == "quality").count() > 1 {
+        let has_both_names = keys.iter().filter(|key| *key == "quality").count() > 1;
+        if has_both_names {
             return Err(fault(
                 document.at_key("wire", "this is another name for quality; remove one of them").to_string(),
             ));

@@ -155,23 +155,23 @@ pub(crate) async fn converse_with(
         () = caught_up => {}
         () = conversation.closed() => return,
     }
-    let scoped = || node.of_model(deployments, asked.as_deref());
+    let model_handles = || node.of_model(deployments, asked.as_deref());
     let request = match incoming {
         Incoming::Request(request) => request,
         Incoming::Training => return super::training::converse(conversation, training).await,
         Incoming::History(request) => return request.handle(conversation, node.view.log()).await,
         Incoming::Settings(request) => {
-            let reply = async { json(&settings::handle(&scoped()?.view, request).await?) }.await;
+            let reply = async { json(&settings::handle(&model_handles()?.view, request).await?) }.await;
             return conversation.say(&Reply::of(reply)).await;
         }
         Incoming::Adapter(request) => {
             let state = node.view.mesh();
-            let has_others = state.models.keys().any(|id| Some(*id) != state.default);
+            let has_other_models = state.models.keys().any(|id| Some(*id) != state.default);
             let reply = match request {
-                AdapterRequest::List { only: None } if asked.is_none() && has_others => {
+                AdapterRequest::List { only: None } if asked.is_none() && has_other_models => {
                     adapters::list_all(&node.of_each_model(deployments)).await
                 }
-                request => async { adapters::handle(&mut conversation, &scoped()?, request).await }.await,
+                request => async { adapters::handle(&mut conversation, &model_handles()?, request).await }.await,
             };
             return conversation.say(&Reply::of(reply)).await;
         }
@@ -230,14 +230,14 @@ pub(crate) async fn converse_with(
         }
         Request::Plan { trace, answers } => {
             let split = conversation.split;
-            async { plan(&scoped()?, trace, answers, split).await }.await
+            async { plan(&model_handles()?, trace, answers, split).await }.await
         }
-        Request::Place { replicas } => async { json(&place(&scoped()?.view, replicas).await?) }.await,
+        Request::Place { replicas } => async { json(&place(&model_handles()?.view, replicas).await?) }.await,
         Request::Weights { task } => run_weights_task(&mut conversation, &node, deployments, task).await,
         Request::Forget { node: name } => with_losses(&mut conversation, &node, &name, forget(&node.view, &name)).await,
         Request::Kick { node: name } => with_losses(&mut conversation, &node, &name, kick(&node.view, &name)).await,
         Request::Precision { bounds, preference } => {
-            async { json(&precision(&scoped()?.view, bounds, preference).await?) }.await
+            async { json(&precision(&model_handles()?.view, bounds, preference).await?) }.await
         }
         Request::Leave => match run_leave(&mut conversation, &node, deployments).await {
             Ok(()) => {

@@ -234,7 +234,7 @@ async fn remove(
 ) -> anyhow::Result<Removed> {
     let view = deployments.view();
     let asked = conversation.model.clone();
-    let ModelSummary { name, aliases, default, .. } = deployment.summary();
+    let ModelSummary { name, aliases, default: was_default, .. } = deployment.summary();
     if let Some(alias) = asked.as_ref().filter(|asked| aliases.contains(asked)) {
         bail!(
             "'{alias}' is an alias. `coel model alias --rm {alias}` removes the alias, and `coel model rm {name}` the model"
@@ -244,11 +244,11 @@ async fn remove(
     if let Some(word) = asked.as_deref().filter(|asked| RESERVED.contains(asked) && *asked != name) {
         bail!("'{word}' is an alias of the default model. `coel model rm {name}` removes it");
     }
-    // The command cannot have saved the adapters yet.
+    // Until this node has read the model, the `coel model rm` client cannot have saved its adapters.
     if importer.registry.is_unread(id) && !view.mesh().deployment(id).adapters.is_empty() {
         bail!("this node has just started and has not read the model's adapters; try again in a moment");
     }
-    // The command exports adapters only if this node can read their model.
+    // The client exports adapters only if this node can read their model. Otherwise the node saves them itself.
     if deployment.loaded.adapters().registry().is_err() {
         for what in rescue::save_all(importer, id).await? {
             conversation.say(&Reply::Progress { what, done: 0, total: 0 }).await;
@@ -263,12 +263,12 @@ async fn remove(
         run_blocking(move || blobs.purge(&manifests)).await?;
     }
     let labels = view.mesh().labels();
-    let successor = Some(deployments.default()).filter(|next| default && next.model.is_some());
+    let new_default = Some(deployments.default()).filter(|next| was_default && next.model.is_some());
     Ok(Removed {
         id: id.to_string(),
         name,
         absent: absent.into_iter().map(|node| labels.of(node)).collect(),
-        new_default: successor.map(|next| next.summary().name),
+        new_default: new_default.map(|next| next.summary().name),
     })
 }
 
@@ -281,13 +281,13 @@ async fn load(
     pin: Option<bool>,
 ) -> anyhow::Result<()> {
     let view = deployments.view();
-    let change = pin.filter(|pinned| *pinned != view.mesh().record(model).pinned);
-    if let Some(pinned) = change {
+    let new_pin = pin.filter(|pinned| *pinned != view.mesh().record(model).pinned);
+    if let Some(pinned) = new_pin {
         commit(view, Update::Pin { model, pinned }).await?;
     }
     let loaded = with_progress(conversation, deployment, deployments.load(model)).await?;
     let Err(why) = loaded else { return Ok(()) };
-    if change == Some(true) {
+    if new_pin == Some(true) {
         let unpinned = commit(view, Update::Pin { model, pinned: false }).await;
         if unpinned.is_err() {
             bail!("{why}. It stays pinned until `coel model unload`");
@@ -315,8 +315,8 @@ async fn with_progress<T>(
     tokio::pin!(work);
     let mut period = interval_at(Instant::now() + PROGRESS_PERIOD, PROGRESS_PERIOD);
     period.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut last = None;
-    let mut since = Instant::now();
+    let mut last_progress = None;
+    let mut unchanged_since = Instant::now();
     let mut explained = false;
     loop {
         tokio::select! {
@@ -327,10 +327,10 @@ async fn with_progress<T>(
         let model = deployment.summary();
         let is_registered = deployment.model.is_some_and(|id| deployment.view.mesh().models.contains_key(&id));
         let steps = deployment.view.work();
-        let now = Some((is_registered, model.state, model.bytes_held, WorkStatus::advance(&steps, &model.id)));
-        if last != now {
-            last = now;
-            since = Instant::now();
+        let progress = Some((is_registered, model.state, model.bytes_held, WorkStatus::advance(&steps, &model.id)));
+        if last_progress != progress {
+            last_progress = progress;
+            unchanged_since = Instant::now();
             explained = false;
         }
         if model.state == ModelState::Loading
@@ -338,7 +338,7 @@ async fn with_progress<T>(
         {
             conversation.say(&Reply::Progress { what: step.what(), done: step.done, total: step.total }).await;
         }
-        if since.elapsed() >= QUIET_WAIT && !explained {
+        if unchanged_since.elapsed() >= QUIET_WAIT && !explained {
             explained = true;
             let what = if is_registered { reason(&model) } else { "Waiting for the nodes to free their disks.".into() };
             conversation.say(&Reply::Progress { what, done: 0, total: 0 }).await;

@@ -118,6 +118,7 @@ impl Mesh {
     fn try_open(&self, job: Job, progress: Progress<'_>) -> anyhow::Result<MeshRoute> {
         let mut connection = Connection::open(&self.data, &Ask::Plan(job))?;
         let plan = loop {
+            // Until it has a plan, the node sends its reasons for waiting.
             match connection.recv_value::<Result<TrainingPlan, String>>(&mut |_, _| ())? {
                 Ok(plan) => break plan,
                 Err(why) => tracing::warn!("waiting for the mesh: {}", single_line(&why)),
@@ -161,10 +162,12 @@ impl Mesh {
         Ok(Box::new(move |layer, batch, tokens| {
             let sent = connection.send(wire::encode(&Lookup { layer, batch: batch.clone(), tokens: tokens.to_vec() }));
             let found = sent.and_then(|()| connection.recv_value::<Rows>(&mut |_, _| ()));
-            Ok(found.map_err(|fault| stage_error(locate(fault)))?.0)
+            let rows = found.map_err(|fault| stage_error(locate(fault)))?;
+            Ok(rows.0)
         }))
     }
 
+    /// Reads the trunk part `name` from the local node, which sends the lengths of its blobs and then their bytes.
     fn trunk(&self, name: &str, precision: coel_store::Precision, progress: Progress<'_>) -> anyhow::Result<Tensors> {
         let ask = Ask::Trunk { model: self.model, name: name.into(), precision };
         let mut connection = Connection::open(&self.data, &ask)?;
@@ -230,6 +233,7 @@ struct Remote {
 }
 
 impl Remote {
+    /// Prefixes the fault's message with the stage's location.
     fn locate(&self, fault: Fault) -> Fault {
         fault.map(|why| format!("{}: {why}", self.place))
     }

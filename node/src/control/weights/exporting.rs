@@ -81,8 +81,8 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
     let mut files = metadata_files(stock).await?;
     let (_, config) = files.iter().find(|(name, _)| name == "config.json").context("the model has no config.json")?;
     let spec = ModelSpec::from_bytes(config)?;
-    let all = ModelPart::all(&stock.manifest);
-    let weights: Vec<_> = all.iter().filter(|part| !matches!(part.name, PartName::File(_))).collect();
+    let all_parts = ModelPart::all(&stock.manifest);
+    let weights: Vec<_> = all_parts.iter().filter(|part| !matches!(part.name, PartName::File(_))).collect();
     if stock.running.is_none() {
         check_complete(stock, &weights)?;
     }
@@ -106,7 +106,8 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
     let mut originals_notice = None;
     if spec.is_gguf() {
         let obtained = Box::pin(Originals::obtain(stock, &checkpoint_blobs)).await;
-        match obtained.and_then(|found| found.check_room(dir, checkpoint_bytes).map(|()| found)) {
+        let with_room = obtained.and_then(|found| found.check_room(dir, checkpoint_bytes).map(|()| found));
+        match with_room {
             Ok(found) => originals = Some(found),
             Err(why) => originals_notice = Some(format!("the export lacks the original GGUF files: {why}")),
         }
@@ -114,6 +115,7 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
     let original_parts = originals.as_ref().map(|it| ModelPart::all(&it.stock.manifest)).unwrap_or_default();
     if let Some(originals) = &originals {
         sources.extend(original_parts.iter().map(|part| (&originals.stock, part)));
+        // The original files include the tower, so the export does not lack it after all.
         if originals.has_tower() {
             tower_notice = None;
         }
@@ -297,15 +299,22 @@ async fn headers(
         parts.push(header(stock, part).await?);
     }
     parts.iter().flatten().for_each(|part| types.learn(part));
-    let mut specs: BTreeMap<PartKind, _> = part_kinds(spec).into_iter().collect();
+    let mut specs_by_kind: BTreeMap<PartKind, _> = part_kinds(spec).into_iter().collect();
     for (found, part) in parts.iter_mut().zip(weights).filter(|(found, _)| found.is_none()) {
         let (kind, _) = stock.slices(&part.name).context("the manifest is inconsistent")?;
-        let specs = specs.remove(&kind).with_context(|| format!("config.json does not describe part {}", part.name))?;
+        let tensor_specs =
+            specs_by_kind.remove(&kind).with_context(|| format!("config.json does not describe part {}", part.name))?;
         let bytes = part.exact().bytes;
-        *found = match kind {
-            _ if spec.quantization().is_none() => expected(kind, specs, bytes, |name| types.of(name)),
-            PartKind::Expert(id) => types.experts.get(&id.layer).and_then(|like| expected_like(spec, id, bytes, like)),
-            PartKind::Trunk { .. } => None,
+        *found = if spec.quantization().is_none() {
+            expected(kind, tensor_specs, bytes, |name| types.of(name))
+        } else {
+            // In a quantized model, only an expert can be predicted, from another expert of its layer.
+            match kind {
+                PartKind::Expert(id) => {
+                    types.experts.get(&id.layer).and_then(|like| expected_like(spec, id, bytes, like))
+                }
+                PartKind::Trunk { .. } => None,
+            }
         };
         if found.is_none() {
             fetch_required(stock, part).await?;

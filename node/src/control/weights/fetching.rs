@@ -56,6 +56,7 @@ pub(super) async fn fetch(
     let from = running.sources(stock, from)?;
     let needed = needed_bytes(stock, chosen).await?;
     let disk = Disk::of(&running.view, stock.blobs.clone(), running.fetcher.clone());
+    // Evict only if that can free enough.
     if disk.lacks(needed) && disk.space_for(Some(stock.model)).await >= needed {
         disk.make_room(Some(stock.model), needed).await;
     }
@@ -65,16 +66,17 @@ pub(super) async fn fetch(
     let free = free_disk_bytes(&stock.data).unwrap_or(u64::MAX).saturating_sub(Blobs::RESERVE_BYTES);
     check_room(needed, stock.blobs.usage().room_bytes(), free)?;
 
-    let first_read = download_pending(stock, chosen, &from, talk).await?;
-    // The new hashes are in the latest manifest.
+    let just_downloaded = download_pending(stock, chosen, &from, talk).await?;
+    // Only the latest manifest has the hashes of those downloads, so look the chosen parts up again in it.
     let manifest = match running.latest() {
-        Some(latest) if !first_read.is_empty() => latest.manifest.clone(),
+        Some(latest) if !just_downloaded.is_empty() => latest.manifest.clone(),
         _ => stock.manifest.clone(),
     };
     let stock = &Stock { manifest, ..stock.clone() };
-    let all: BTreeMap<_, _> =
+    let parts_by_name: BTreeMap<_, _> =
         ModelPart::all(&stock.manifest).into_iter().map(|part| (part.name.clone(), part)).collect();
-    let chosen = &Vec::from_iter(chosen.iter().map(|(part, precision)| (all[&part.name].clone(), *precision)));
+    let chosen =
+        &Vec::from_iter(chosen.iter().map(|(part, precision)| (parts_by_name[&part.name].clone(), *precision)));
     let blobs = chosen.iter().flat_map(|(part, precision)| part.at(*precision));
     let wanted = blobs.map(|(_, blob)| (blob.id, blob.bytes)).collect();
     let meter = Meter {
@@ -87,7 +89,7 @@ pub(super) async fn fetch(
     };
     let mut fetches = Vec::new();
     for (part, precision) in chosen {
-        fetches.push(fetch_part(stock, running, part, *precision, first_read.contains(&part.name), &meter));
+        fetches.push(fetch_part(stock, running, part, *precision, just_downloaded.contains(&part.name), &meter));
     }
     let mut parts = stream::iter(fetches).buffer_unordered(FETCHES_MAX);
     let mut faults = Vec::new();
@@ -315,14 +317,14 @@ impl Meter<'_> {
     }
 }
 
-/// Fetches one part. Set `is_first_read` if [`download_pending`] has just downloaded the part. The part is then
-/// reported as fetched.
+/// Fetches one part. Set `is_just_downloaded` if [`download_pending`] has downloaded the part. It is then reported as
+/// fetched, although it is already on disk.
 async fn fetch_part(
     stock: &Stock,
     running: &Running,
     part: &ModelPart<'_>,
     precision: Precision,
-    is_first_read: bool,
+    is_just_downloaded: bool,
     meter: &Meter<'_>,
 ) -> anyhow::Result<()> {
     let (_, origin) = part.origin(slice_of(precision));
@@ -343,7 +345,9 @@ async fn fetch_part(
             Ok(None)
         };
         match held {
-            Ok(Some(())) => meter.did(step(if is_first_read { Did::Fetched } else { Did::Verified }), entry.id).await,
+            Ok(Some(())) => {
+                meter.did(step(if is_just_downloaded { Did::Fetched } else { Did::Verified }), entry.id).await
+            }
             Ok(None) => missing.push((slice, entry)),
             Err(error) => {
                 meter.did(step(Did::Failed).because(&error), entry.id).await;

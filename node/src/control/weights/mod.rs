@@ -308,13 +308,17 @@ pub(crate) async fn run_named(
 ) -> anyhow::Result<serde_json::Value> {
     let done = run_here(node, deployments, asked, task.clone(), talk).await?;
     // Only a full `gc` of all models also sweeps the other members.
-    let (None, Task::Gc { keep_bytes: 0, dry_run }) = (asked, task) else { return Ok(done) };
+    let dry_run = match task {
+        Task::Gc { keep_bytes: 0, dry_run } if asked.is_none() => dry_run,
+        _ => return Ok(done),
+    };
     let mut report: Report = serde_json::from_value(done)?;
     let elsewhere = leftovers::sweep_members(&node.view, dry_run).await;
     report.outcome = report.outcome.into_iter().chain(elsewhere).reduce(|first, next| format!("{first}. {next}"));
     Ok(serde_json::json!(report))
 }
 
+/// Does the part of [`run_named`] that concerns this node's own disk.
 async fn run_here(
     node: &CommandHandles,
     deployments: &Deployments,
@@ -325,6 +329,7 @@ async fn run_here(
     let is_importing = node.importer.imports.is_running() || node.view.has_unlisted_blobs();
     let is_stale = matches!(task, Task::Gc { .. }) && !leftovers::catch_up(&node.view).await;
     if asked.is_none() && deployments.all().is_empty() {
+        // An import may have started while the log caught up.
         let is_importing = is_importing || node.importer.imports.is_running();
         let data = node.importer.data.clone();
         let blobs = node.importer.blobs.clone();
@@ -431,7 +436,8 @@ async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> anyhow::Result<ser
             return Ok(serde_json::to_value(listing)?);
         }
         Task::Fetch { which, precision, from } => {
-            if let Some((meta, precision)) = stock.running.as_ref().and_then(|it| it.meta.as_ref()).zip(precision)
+            if let Some(precision) = precision
+                && let Some(meta) = stock.running.as_ref().and_then(|running| running.meta.as_ref())
                 && let Err(Unmet::TooPrecise(why)) = meta.sizes.check_expert_bounds(Bounds::only(precision))
             {
                 bail!(why);
@@ -461,8 +467,8 @@ async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> anyhow::Result<ser
 /// Parses `--precision`: a rung's type (case-insensitive), or `q4`, `q8` or `exact`.
 pub(crate) fn precision_named(rungs: &RungNames, name: &str) -> anyhow::Result<Precision> {
     let Some(list) = rungs.list() else { return Ok(name.parse::<Precision>()?) };
-    let one = rungs.parse(name).ok().filter(|bounds| bounds.lowest() == bounds.highest());
-    one.map(Bounds::lowest).with_context(|| format!("the model has no rung '{name}'; its rungs are {list}"))
+    let single_rung = rungs.parse(name).ok().filter(|bounds| bounds.lowest() == bounds.highest());
+    single_rung.map(Bounds::lowest).with_context(|| format!("the model has no rung '{name}'; its rungs are {list}"))
 }
 
 /// Formats a number of blobs, such as `3 slices`.

@@ -170,6 +170,7 @@ impl Stock {
     /// The cloud location of a slice, or of the weights to derive it from.
     pub(super) fn source_of(&self, part: &ModelPart<'_>, slice: Slice) -> Option<&String> {
         match self.rung(&part.name, slice).filter(|_| part.has_rungs()) {
+            // The model's own origin is the location of only the rung that it was registered with.
             Some(rung) => rung.location.as_ref().or(self.source().filter(|_| rung.is_registered)),
             None => self.source(),
         }
@@ -183,8 +184,10 @@ impl Stock {
 
     /// The manifest on disk. For a ladder, it covers only the rung that the model was registered with.
     pub(super) fn stored_manifest(&self) -> Result<Arc<Manifest>, StockError> {
+        if Nesting::of(&self.manifest) == Nesting::Nested {
+            return Ok(self.manifest.clone());
+        }
         let stored = match &self.running {
-            _ if Nesting::of(&self.manifest) == Nesting::Nested => Some(self.manifest.clone()),
             Some(running) => running.registry.registered(self.model).map(|file| file.manifest.clone()),
             None => manifest_of(self.model, None, &self.blobs, None),
         };
@@ -259,13 +262,14 @@ impl Stock {
     pub fn copies(&self) -> Copies<'_> {
         let others = match (&self.running, self.encoder()) {
             (Some(running), Some(entry)) => {
+                // An encoder has no placement, so each of its holders counts as offering the complete model.
                 let complete = Arc::new(Offer { complete_models: vec![self.model], ..Offer::default() });
                 running.view.census().holders(entry).into_iter().map(|node| (node, Some(complete.clone()))).collect()
             }
             (Some(running), None) => {
                 let members = running.view.plan_facts().members.into_iter();
-                let there = members.filter(|(_, facts)| facts.liveness != Liveness::Down);
-                there.map(|(node, facts)| (node, facts.offer)).collect()
+                let not_down = members.filter(|(_, facts)| facts.liveness != Liveness::Down);
+                not_down.map(|(node, facts)| (node, facts.offer)).collect()
             }
             (None, _) => self.state.members.keys().map(|node| (*node, None)).collect(),
         };

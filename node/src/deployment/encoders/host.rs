@@ -74,6 +74,7 @@ impl Encoders {
                     let Some(call) = run_blocking(move || Call::from_frame(frame)).await else { return };
                     let result = tokio::select! {
                         result = node.host(call) => result,
+                        // The caller has closed the stream or sent another frame, which cancels the call.
                         _ = stream.recv() => return,
                     };
                     if stream.send(&reply_frame(result)).await.is_err() {
@@ -176,12 +177,13 @@ impl Encoders {
     /// Fails unless the encoder of `model` can get `needed_bytes`. Returns the memory that this leaves to the others.
     fn check_room(&self, model: ModelId, needed_bytes: u64, displaces: bool) -> Result<u64, Fault> {
         let accounts = self.0.loans.accounts();
-        let others = if displaces { 0 } else { accounts.held_bytes.saturating_sub(self.memory_bytes(model)) };
-        let room_bytes = accounts.room(displaces).saturating_sub(others);
+        // A job that displaces may evict the other encoders, so their memory counts as room.
+        let others_bytes = if displaces { 0 } else { accounts.held_bytes.saturating_sub(self.memory_bytes(model)) };
+        let room_bytes = accounts.room(displaces).saturating_sub(others_bytes);
         let refusal = Fault::Memory { needed_bytes, room_bytes, unplanned_bytes: accounts.unplanned_bytes() };
         let left = room_bytes.checked_sub(needed_bytes).ok_or(refusal)?;
-        // Other encoders go before a tokenizer exceeds the budget.
-        Ok(if displaces { left.saturating_sub(accounts.tokenizer_bytes) } else { left + others })
+        // Subtract the tokenizers' memory, so that other encoders are evicted before the tokenizers exceed the budget.
+        Ok(if displaces { left.saturating_sub(accounts.tokenizer_bytes) } else { left + others_bytes })
     }
 
     /// Loads the encoder with a loan of `bytes`, or raises its loan to that.
@@ -198,15 +200,17 @@ impl Encoders {
             node.store.fetch(model, &encoder.entry).await.map_err(unavailable)?;
         }
         // Skip the queue behind an encoder that waits for a chat model's memory, if both fit.
-        let now = node.loans.accounts();
-        let skips_queue =
-            !displaces && now.awaited_bytes > 0 && now.held_bytes + now.awaited_bytes + bytes <= now.room(true);
+        let accounts = node.loans.accounts();
+        let skips_queue = !displaces
+            && accounts.awaited_bytes > 0
+            && accounts.held_bytes + accounts.awaited_bytes + bytes <= accounts.room(true);
         let _turn = if skips_queue { None } else { Some(node.borrowing.lock().await) };
         let left = self.check_room(model, bytes, displaces)?;
         // A tower gets a margin, so that each larger photo does not resize the KV pool again.
         let margin = if encoder.kind() == ModelKind::Vision { left.min(bytes / 4) } else { 0 };
         let peak = bytes + margin;
-        let shrinks_kv = now.held_bytes + peak > now.room(false) && now.models.values().any(|it| it.grown > it.planned);
+        let shrinks_kv = accounts.held_bytes + peak > accounts.room(false)
+            && accounts.models.values().any(|it| it.grown > it.planned);
         self.record(model).change(|it| {
             if bytes > it.aside_bytes {
                 it.aside_bytes = peak;
@@ -219,8 +223,10 @@ impl Encoders {
         self.sweep();
         let present = self.loaded(&encoder, 0);
         let loan = node.loans.open();
+        // An encoder that is already loaded grows its own loan, and the new one stays unused.
         let growing = present.as_ref().map_or(&loan, |it| &it.loan);
         if timeout(FREEING_MAX, growing.grow(bytes)).await != Ok(true) {
+            // If the encoder cannot fit even by displacing, report the lack of memory instead.
             self.check_room(model, bytes, true)?;
             return Err(unavailable("its chat models have not freed the memory"));
         }
@@ -266,7 +272,7 @@ impl Encoders {
         loop {
             self.sweep();
             let Accounts { held_bytes, tokenizer_bytes, .. } = node.loans.accounts();
-            let displaces = lock(&node.records).values().any(|it| it.change(|it| it.displaced_at.is_some()));
+            let has_displaced = lock(&node.records).values().any(|it| it.change(|it| it.displaced_at.is_some()));
             let held_before = held;
             held = held_bytes + tokenizer_bytes;
             if held < held_before {
@@ -276,7 +282,7 @@ impl Encoders {
                 Ok(()) = log.changed() => {}
                 _ = accounts.changed() => {}
                 _ = hosted.changed() => {}
-                () = beat::sleep(Accounts::IDLE_MIN), if held > 0 || displaces => {}
+                () = beat::sleep(Accounts::IDLE_MIN), if held > 0 || has_displaced => {}
             }
         }
     }
@@ -299,7 +305,10 @@ impl Encoders {
                 && idle_time(hosted) < idle_max(*id)
                 && accounts.held_bytes <= accounts.unused_bytes()
         };
-        node.hosted.send_if_modified(|all| all.extract_if(.., |id, hosted| !stays(id, hosted)).count() > 0);
+        node.hosted.send_if_modified(|all| {
+            let freed = all.extract_if(.., |id, hosted| !stays(id, hosted)).count();
+            freed > 0
+        });
 
         let needs = known.values().filter_map(|it| Some((it.model, it.expected_bytes()?)));
         let expected_aside = set_aside(accounts.budget_bytes, needs.collect());

@@ -356,6 +356,7 @@ impl LayerCall {
                     let error = self.missing_error(missing);
                     return self.finish(Err(error), turn);
                 }
+                // The pairs of the missing experts wait for the retry. The others start now.
                 let layer = self.call.layer;
                 let is_missing = |pair: &Pair| missing.experts.contains_key(&ExpertId { layer, index: pair.expert });
                 let (lost, rest): (Vec<_>, Vec<_>) = pairs.into_iter().partition(is_missing);
@@ -414,7 +415,7 @@ impl LayerCall {
 
     fn launch(&mut self, assignment: Assignment, turn: &mut Turn<'_, impl Rng>) {
         let host = assignment.host;
-        let count = assignment.pairs.len();
+        let pair_count = assignment.pairs.len();
         let attempt = AttemptId(self.next_attempt);
         self.next_attempt += 1;
         let is_here = host == self.replicas.home;
@@ -424,7 +425,7 @@ impl LayerCall {
             WireMode::Fixed(precision) => precision,
             _ if is_here => WirePrecision::Exact,
             auto => {
-                let size = CallSize { values: rows.len() * self.call.hidden, pairs: count, is_sliced };
+                let size = CallSize { values: rows.len() * self.call.hidden, pairs: pair_count, is_sliced };
                 turn.hosts.times(host).choose(auto.coarsest(), size)
             }
         };
@@ -437,14 +438,16 @@ impl LayerCall {
         let mut deadline = Duration::ZERO;
         let mut rows_ahead = 0;
         let mut bytes = 0;
+        // Both branches take the rows' values out of `asked`, so the attempt does not hold them while it waits.
         if is_here {
             let rows = std::mem::take(&mut asked.experts.rows);
             turn.effects.push(CallEffect::Compute { attempt, experts: ExpertCall { rows, ..asked.experts.clone() } });
         } else {
-            deadline = turn.hosts.deadline(host, self.replicas.round_trip(host), count, self.has_spares(&assignment));
-            deadline = deadline.max(turn.hosts.backlog_deadline(host, count, self.calls_together));
+            deadline =
+                turn.hosts.deadline(host, self.replicas.round_trip(host), pair_count, self.has_spares(&assignment));
+            deadline = deadline.max(turn.hosts.backlog_deadline(host, pair_count, self.calls_together));
             rows_ahead = turn.hosts.rows_in_flight(host);
-            turn.hosts.sent(host, count);
+            turn.hosts.sent(host, pair_count);
             self.contacted.insert(host);
             let frame = encode_call_with(&asked, &requests);
             asked.experts.rows = Vec::new();

@@ -98,8 +98,8 @@ impl Caller {
     /// The latency of one row for each expert, estimated from its hosts' round trips, measured speed and gossiped load.
     /// `None` while an expert has no live host.
     pub(crate) fn expert_costs(&self, loaded: &Loaded, spec: &ModelSpec) -> Option<ExpertCosts> {
-        let layer_costs = |(layer, spec): (u16, &LayerSpec)| {
-            let experts = 0..spec.experts().map_or(0, |experts| experts.count as u16);
+        let layer_costs = |(layer, layer_spec): (u16, &LayerSpec)| {
+            let experts = 0..layer_spec.experts().map_or(0, |experts| experts.count as u16);
             let mut mesh = ReplicaWatch::new(&self.handles.view, loaded, layer, experts.clone().collect());
             let replicas = mesh.replicas();
             let mut hosts = lock(&self.hosts);
@@ -137,14 +137,17 @@ impl Caller {
         })
     }
 
+    /// The time that each paging member takes to read one expert, and the peers that may compute in place of this
+    /// node's reads. Such a substitute does not page, and must give the same output bit for bit.
     fn paging(&self, state: &MeshState, adverts: &BTreeMap<NodeId, ModelAdvert>) -> Option<Paging> {
         let view = &self.handles.view;
         let meta = view.model_meta(state.default?)?;
         let own_kernels = &adverts.get(&view.node())?.kernels;
         let is_exact = view.resolve_wire(self.handles.wire).coarsest() == WirePrecision::Exact
             && view.resolve_lossy(self.handles.wire) == [Reduction::OFF; 2];
-        let is_own = |name: &String| own_kernels.values().all(|own| own == name);
-        let has_own_kernels = |advert: &ModelAdvert| !advert.kernels.is_empty() && advert.kernels.values().all(is_own);
+        let matches_all_own = |name: &String| own_kernels.values().all(|own| own == name);
+        let has_same_kernels =
+            |advert: &ModelAdvert| !advert.kernels.is_empty() && advert.kernels.values().all(matches_all_own);
         let mut paging = Paging { layer_experts: meta.config.num_experts, ..Paging::default() };
         for (&node, advert) in adverts {
             if advert.stage_loads.iter().any(|load| load.pages) {
@@ -153,7 +156,7 @@ impl Caller {
                 let bytes_s = measured.map_or(DISK_BYTES_S, |bytes_s| bytes_s.max(1) as f64);
                 let bytes = meta.sizes.expert_bytes(expert, replica.precision);
                 paging.reads.insert(node, Duration::from_secs_f64(bytes as f64 / bytes_s));
-            } else if is_exact && node != view.node() && has_own_kernels(advert) {
+            } else if is_exact && node != view.node() && has_same_kernels(advert) {
                 paging.substitutes.insert(node);
             }
         }
@@ -193,11 +196,11 @@ impl ExpertSource for Caller {
             return Vec::new();
         }
         let indices = || misses.iter().map(|(index, _)| *index);
-        let own = |index: u16| {
+        let ready_here = |index: u16| {
             let expert = ExpertId { layer, index };
             Some((expert, state.placement()?.replicas.get(&expert)?.get(&home)?.ready?))
         };
-        let held: BTreeMap<_, _> = indices().filter_map(own).collect();
+        let held: BTreeMap<_, _> = indices().filter_map(ready_here).collect();
         let replicas = LayerReplicas::from_state(home, layer, indices(), &state, &held, LiveHosts::clone(&live));
         let now = Instant::now();
         hosts.age(now);

@@ -254,7 +254,8 @@ impl DispatchContext<'_> {
         (health, Reverse(precision))
     }
 
-    /// The available nodes of the best rank: the home or its substitutes, if it holds the expert.
+    /// The available nodes of the best rank. If the home holds the expert, these are the peers that are faster than
+    /// its disk, or else the home alone.
     fn best(&self, expert: u16, rows: usize) -> Vec<NodeId> {
         let available: Vec<_> = self.replicas.of(expert).filter(|(node, _)| self.is_available(*node, expert)).collect();
         if available.iter().any(|(node, _)| *node == self.replicas.home) {
@@ -309,8 +310,11 @@ pub fn assign(
         let (in_use, unused): (Vec<_>, Vec<_>) =
             best.iter().copied().partition(|node| assigned.contains_key(node) || contacted.contains(node));
         let best_in_use = in_use.into_iter().min_by(|a, b| estimate(a).total_cmp(&estimate(b)));
-        let host = match (best_in_use, soonest(&unused, estimate, rng)) {
-            (Some(used), Some(extra)) if estimate(&used) > SPEEDUP_MIN * estimate(&extra).max(latency_min) => extra,
+        let best_unused = soonest(&unused, estimate, rng);
+        let is_worth_contacting =
+            |extra: NodeId, used: NodeId| estimate(&used) > SPEEDUP_MIN * estimate(&extra).max(latency_min);
+        let host = match (best_in_use, best_unused) {
+            (Some(used), Some(extra)) if is_worth_contacting(extra, used) => extra,
             (Some(used), _) => used,
             (None, Some(extra)) => extra,
             (None, None) => unreachable!("every expert that is left has a choice"),

@@ -213,8 +213,8 @@ impl HostTable {
 
     /// The latency of a one-row call to a host, with its gossiped load but without this home's own queue. Never zero.
     pub(super) fn cost(&self, node: NodeId, round_trip: Option<Duration>) -> Duration {
-        let busy = self.records.get(&node).and_then(|host| host.busy);
-        let slowdown = busy.map_or(1.0, |share| share.recip().min(SLOWDOWN_MAX));
+        let share_if_busy = self.records.get(&node).and_then(|host| host.busy);
+        let slowdown = share_if_busy.map_or(1.0, |share| share.recip().min(SLOWDOWN_MAX));
         let computing = Duration::from_secs_f64(self.row_s(node) * slowdown) + TIME_SLICE.mul_f64(slowdown - 1.0);
         (self.round_trip(node, round_trip).unwrap_or(ROUND_TRIP_PRIOR) + computing).max(Duration::from_micros(1))
     }
@@ -289,9 +289,9 @@ impl HostTable {
         self.rows_in_flight(node) > 0 && estimate > OVERLOADED_AFTER
     }
 
-    /// The timeout for a call of `rows` rows sent now. `spare` says whether other replicas could compute them all.
-    pub fn deadline(&self, node: NodeId, round_trip: Option<Duration>, rows: usize, spare: bool) -> Duration {
-        if !spare || self.ignores_timings {
+    /// The timeout for a call of `rows` rows sent now. `has_spares` says whether other replicas could compute them all.
+    pub fn deadline(&self, node: NodeId, round_trip: Option<Duration>, rows: usize, has_spares: bool) -> Duration {
+        if !has_spares || self.ignores_timings {
             return DEADLINE_LAST_REPLICA;
         }
         // Uses the host's own speed even if it is stale, so that a slow host does not time out.

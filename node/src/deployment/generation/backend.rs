@@ -109,17 +109,17 @@ impl Completion {
             _ => None,
         };
 
-        let ahead = match &located {
+        let slots_ahead = match &located {
             Some(located) if stays_home => located.ahead_of(own),
             _ => Vec::new(),
         };
         // Start a reply on the stages that have cached more of its prompt. Predicted decode times are a poor guide
         // here, because with remote experts they change with every ping. The reply can still move later if those stages
         // stay much slower.
-        let preferred: &[Slot] = if self.has_emitted { &[] } else { &ahead };
+        let preferred: &[Slot] = if self.has_emitted { &[] } else { &slots_ahead };
         let hints = RouteHints { located: located.as_ref(), preferred, moves: self.moves };
-        let place = || stages.as_ref().map(|stages| stages.open(id, prompt, tokens_max, may_store, hints));
-        let client = if stays_home { follow_prefix(&ahead, place) } else { place() };
+        let open_route = || stages.as_ref().map(|stages| stages.open(id, prompt, tokens_max, may_store, hints));
+        let client = if stays_home { follow_prefix(&slots_ahead, open_route) } else { open_route() };
 
         let is_local = client.as_ref().is_none_or(|client| runs_only_on(client, own));
         if is_local && let Some(model) = self.node.loaded.whole() {
@@ -140,7 +140,7 @@ impl Completion {
         }
 
         let no_stages = || ServiceError::NotReady("this node does not run all layers; ask another one".into());
-        let client = client.or_else(place).ok_or_else(no_stages)?;
+        let client = client.or_else(open_route).ok_or_else(no_stages)?;
         Ok(self.open_staged(client))
     }
 
@@ -194,8 +194,8 @@ impl Completion {
     /// Whether a local session's rows depend on this node's gate, fusion or pruning. If so, no peer has cached the same
     /// rows.
     fn has_own_rows(&self) -> bool {
-        let [_, reduction] = self.node.view.resolve_lossy(self.node.quality);
-        self.gate.is_some() || self.node.gate_biased || reduction != Reduction::OFF
+        let [_, on_slow_links] = self.node.view.resolve_lossy(self.node.quality);
+        self.gate.is_some() || self.node.gate_biased || on_slow_links != Reduction::OFF
     }
 
     /// Whether hosting has shut down the engine of `model`, or is about to.
@@ -246,6 +246,7 @@ impl Completion {
         let receiving = reload.during(outdone.run_until_cancelled(staged.client.receive()));
         let received = self.node.admitter.unless_gone(receiving).await?;
         let reply = match received {
+            // `outdone` was cancelled: a much faster route is available.
             None => {
                 self.moves += 1;
                 return Ok(None);
@@ -298,6 +299,7 @@ impl Completion {
         loop {
             let result = outdone.run_until_cancelled(self.step_once(&mut local.session, tokens, step)).await;
             let error = match result {
+                // `outdone` was cancelled: a much faster route is available.
                 None => {
                     self.moves += 1;
                     return Ok(None);
