@@ -151,14 +151,16 @@ pub(crate) fn parse_duration(text: &str, default_unit: Option<&str>) -> Result<D
 pub(crate) fn range_texts(text: &str) -> Result<Vec<(String, String)>, BadValue> {
     let list = unquote(text).trim_start_matches(['[', '{']).trim_end_matches([']', '}']);
     let list = list.replace(is_blank, " ").replace(['‐', '‑', '–', '—', '−'], "-").replace("..=", "-");
+    // Remove the spaces around dashes, because a space also separates items.
     let list = list.split('-').map(str::trim).collect::<Vec<_>>().join("-");
     let items = list.split([',', ';', ' ']).filter(|item| !item.is_empty()).map(|item| {
-        let open_or_closed = ["...", "…", "..", ":"].into_iter().find_map(|dots| item.split_once(dots));
-        match open_or_closed.or_else(|| item.split_once('-')) {
+        // With dots or a colon, it is unclear whether the range includes its end.
+        let ambiguous_ends = ["...", "…", "..", ":"].into_iter().find_map(|dots| item.split_once(dots));
+        match ambiguous_ends.or_else(|| item.split_once('-')) {
             Some((first, last)) if first.is_empty() || last.is_empty() => {
                 Err(BadValue::OpenRange { item: item.to_owned() })
             }
-            Some((first, last)) if open_or_closed.is_some() => {
+            Some((first, last)) if ambiguous_ends.is_some() => {
                 Err(BadValue::AmbiguousRange { item: item.to_owned(), first: first.to_owned(), last: last.to_owned() })
             }
             Some((first, last)) => Ok((first.to_owned(), last.to_owned())),
@@ -228,6 +230,7 @@ pub fn list<'de, D: Deserializer<'de>, T, E: fmt::Display>(
     texts.iter().map(|text| parse(text).map_err(D::Error::custom)).collect()
 }
 
+/// A string, number or boolean, as text.
 struct Scalar(String);
 
 impl<'de> Deserialize<'de> for Scalar {
@@ -236,6 +239,7 @@ impl<'de> Deserialize<'de> for Scalar {
     }
 }
 
+/// A visitor that reads a value as text: one text, or with `is_list` one for each item.
 struct Texts {
     is_list: bool,
 }

@@ -109,12 +109,13 @@ impl StartArgs {
 
         let resets_all = reset.iter().any(|key| key == ALL);
         let previous = match Settings::read(&data) {
+            // `--reset all` also recovers from settings that cannot be read.
             Err(_) if resets_all => Settings::default(),
             read => read?,
         };
-        let is_replaced =
-            |key: &str| resets_all || given.has(key) || reset.iter().chain(&file_keys).any(|other| other == key);
-        let restored = previous.clone().without(is_replaced);
+        let is_reset = |key: &str| resets_all || reset.iter().any(|other| other == key);
+        let is_in_file = |key: &str| file_keys.iter().any(|other| other == key);
+        let restored = previous.clone().without(|key| is_reset(key) || given.has(key) || is_in_file(key));
         let conflicts = conflicts(&restored.parse(&data)?, &explicit);
         let restored = restored.without(|key| conflicts.iter().any(|(dropped, _)| *dropped == key));
         let dropped = |(key, other): &(&str, &str)| {
@@ -142,21 +143,21 @@ impl StartArgs {
         // Validation errors name flags. If the value came from the file, prefix the error with its line.
         let locate = |invalid: InvalidSetting| {
             let key = invalid.key();
-            if given.has(key) || !file_keys.iter().any(|set| set == key) {
+            if given.has(key) || !is_in_file(key) {
                 return ConfigError::from(invalid);
             }
             let message = document.at_key(key, &invalid.to_string()).to_string();
             ConfigError::File { path: path.clone(), message }
         };
         // These settings widen access to the API. Do not remember them if the key that guards it is not remembered.
-        let is_guarded = |key: &str| api_key_is_forgotten && matches!(key, "cors" | "api_name" | "api_pull");
+        let loses_its_guard = |key: &str| api_key_is_forgotten && matches!(key, "cors" | "api_name" | "api_pull");
         Ok(Startup {
             api_is_default: args.api.is_none(),
             listen_is_default: args.listen.is_empty(),
             config: NodeConfig { kl_budget, ..args.check(data).map_err(locate)? },
             // Do not remember `split`: the mesh's log stores it, and restoring an old value would undo a later change
             // made on another node.
-            next: given.without(|key| is_guarded(key) || key == "split").over(restored.clone()),
+            next: given.without(|key| loses_its_guard(key) || key == "split").over(restored.clone()),
             previous,
             restored,
             notes,

@@ -113,9 +113,9 @@ impl Document {
             return BadToml { line: None, excerpt: String::new(), cause: cause("") };
         };
         let number = before.matches('\n').count() + 1;
-        let start = before.rsplit('\n').next().unwrap_or_default();
-        let end = after.lines().next().unwrap_or_default();
-        let line = format!("{start}{end}");
+        let left_of_error = before.rsplit('\n').next().unwrap_or_default();
+        let from_error = after.lines().next().unwrap_or_default();
+        let line = format!("{left_of_error}{from_error}");
         if let Some(excerpt) = without_secret(&line) {
             let cause = match on_secret {
                 OnSecret::Show => cause(&excerpt),
@@ -123,7 +123,7 @@ impl Document {
             };
             return BadToml { line: Some(number), excerpt, cause };
         }
-        let skipped = start.chars().count().saturating_sub(CONTEXT_CHARS);
+        let skipped = left_of_error.chars().count().saturating_sub(CONTEXT_CHARS);
         let shown: String = line.chars().skip(skipped).take(2 * CONTEXT_CHARS).collect();
         let excerpt = shown.trim().to_owned();
         let cause = cause(if excerpt.is_empty() { "" } else { line.trim() });
@@ -197,9 +197,11 @@ fn value_cause(line: &str, message: &str) -> String {
     let Some(start) = start else { return message.into() };
     let Some((found, expected)) = message.rsplit_once(", expected ") else { return message.into() };
     let table = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).filter(|name| !name.starts_with('['));
-    let is_header = line.starts_with("[[");
+    let is_array_header = line.starts_with("[[");
+    if is_array_header && start == 0 {
+        return "this table cannot repeat; write it in single brackets".into();
+    }
     let expected = match expected {
-        _ if is_header && start == 0 => return "this table cannot repeat; write it in single brackets".into(),
         "u8" => "a whole number from 0 to 255",
         "u16" => "a whole number from 0 to 65535",
         "u32" | "u64" | "usize" => "a whole number of 0 or more",
@@ -218,7 +220,7 @@ fn value_cause(line: &str, message: &str) -> String {
     let is_quoted = found.contains("string \"") && (expected.contains("number") || expected.contains("boolean"));
     // If the quoted line is a table header, it does not show the bad value, so add that to the message.
     let end = match found.find(['`', '"']) {
-        Some(at) if is_header => format!(", not {}", &found[at..]),
+        Some(at) if is_array_header => format!(", not {}", &found[at..]),
         _ if is_quoted => ", without quotes".to_owned(),
         _ => String::new(),
     };
@@ -235,7 +237,8 @@ fn repair(text: &str) -> String {
         let triple = ["\"\"\"", "'''"].into_iter().find(|quotes| rest.starts_with(quotes));
         let (piece, length) = match (triple, first) {
             (Some(quotes), _) => {
-                let length = rest[3..].find(quotes).map_or(rest.len(), |end| end + 6);
+                let content_length = rest[quotes.len()..].find(quotes);
+                let length = content_length.map_or(rest.len(), |content| content + 2 * quotes.len());
                 (rest[..length].to_owned(), length)
             }
             (_, '"' | '\'') if rest[1..].starts_with("coel1") && rest[1..].contains(first) => {
@@ -267,8 +270,9 @@ fn string(line: &str, open: char, closers: &[char]) -> (String, usize) {
     {
         return (line[..=end].to_owned(), end + 1);
     }
-    let is_last = |rest: &str| rest.trim_start().chars().next().is_none_or(|next| ",]}#=.".contains(next));
-    let Some((end, close)) = ends().find(|(end, close)| is_last(&line[end + close.len_utf8()..])) else {
+    // Otherwise the string ends at the first quote that is followed by TOML punctuation or the end of the line.
+    let may_follow_string = |rest: &str| rest.trim_start().chars().next().is_none_or(|next| ",]}#=.".contains(next));
+    let Some((end, close)) = ends().find(|(end, close)| may_follow_string(&line[end + close.len_utf8()..])) else {
         return (line.to_owned(), line.len());
     };
     let content = &line[open.len_utf8()..end];

@@ -132,7 +132,8 @@ pub(super) async fn list_all(models: &[CommandHandles]) -> anyhow::Result<Value>
     let mut all = Vec::new();
     for model in models {
         let state = model.view.mesh();
-        if model.view.model().is_none_or(|id| !state.deployment(id).adapters.is_empty()) {
+        let has_no_adapters = model.view.model().is_some_and(|id| state.deployment(id).adapters.is_empty());
+        if !has_no_adapters {
             let registry = model.status.loaded.adapters().registry()?;
             all.extend(registry.list(None).await?);
         }

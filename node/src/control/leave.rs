@@ -35,13 +35,13 @@ pub(super) fn resident(view: &MeshView) -> Option<Resident> {
 /// Refuses a handover while the placement is frozen for a member on another release.
 fn check_not_upgrading(view: &MeshView) -> anyhow::Result<()> {
     let state = view.mesh();
-    let holds = |&node: &NodeId| {
+    let is_assigned_weights = |&node: &NodeId| {
         let placement = state.placement();
         placement.is_some_and(|placement| {
             Handover { node, placement, deployment: state.deployment(placement.model) }.is_assigned()
         })
     };
-    match view.other_releases().into_keys().find(holds) {
+    match view.other_releases().into_keys().find(is_assigned_weights) {
         Some(node) => Err(anyhow!(
             "weights cannot move while {} runs another release; finish the upgrade, or remove it with `coel kick`",
             state.labels().of(node)
@@ -103,6 +103,7 @@ async fn hand_over_last_copies(models: &[CommandHandles], checks: &mut Checks, t
 /// Refuses to leave unless the other nodes can take over this node's part of every model.
 async fn check_can_be_spared(view: &MeshView, models: &[CommandHandles]) -> anyhow::Result<()> {
     let node = view.node();
+    // A loaded model without memory shares is checked on its own, and the models with shares are checked together.
     for CommandHandles { view, .. } in models {
         check_not_upgrading(view)?;
         if resident(view).is_some_and(|resident| resident.shares.is_none()) {

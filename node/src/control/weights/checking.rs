@@ -114,13 +114,16 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> anyhow
         }
     }
     let report = talk.report(None);
-    let fault = match (report.blobs(Did::Damaged), report.blobs(Did::Failed)) {
-        (0, _) => None,
-        (damaged, _) if !repair => {
-            Some(format!("{} damaged; `coel weights verify --repair` replaces what is damaged", are(damaged)))
-        }
-        (_, 0) => None,
-        (_, failed) => Some(format!("{} still damaged: {}", are(failed), first_failure.unwrap_or_default())),
+    let damaged = report.blobs(Did::Damaged);
+    let failed = report.blobs(Did::Failed);
+    let fault = if damaged == 0 {
+        None
+    } else if !repair {
+        Some(format!("{} damaged; `coel weights verify --repair` replaces what is damaged", are(damaged)))
+    } else if failed > 0 {
+        Some(format!("{} still damaged: {}", are(failed), first_failure.unwrap_or_default()))
+    } else {
+        None
     };
     Ok(Report { fault, ..report })
 }
@@ -135,12 +138,13 @@ async fn check(stock: &Stock, id: BlobId, bytes: u64, entry: Option<BlobEntry>) 
     let blobs = stock.blobs.clone();
     let checked = run_blocking(move || match entry {
         Some(entry) => blobs.verify(&entry),
-        None => check_name(&blobs, id, bytes),
+        None => check_against_id(&blobs, id, bytes),
     });
     checked.await.err()
 }
 
-/// Clears the mesh's prompt caches if damaged weights have wrong bytes. Returns whether they have.
+/// Clears the mesh's prompt caches if the damaged blob has wrong bytes, since cached prompts may have been computed
+/// from them. Returns whether it has wrong bytes.
 async fn clear_prompts(stock: &Stock, entry: &BlobEntry) -> bool {
     let blobs = stock.blobs.clone();
     let owned = entry.clone();
@@ -158,7 +162,7 @@ async fn clear_prompts(stock: &Stock, entry: &BlobEntry) -> bool {
 }
 
 /// Verifies a blob of which only the id is known.
-fn check_name(blobs: &Blobs, id: BlobId, bytes: u64) -> Result<(), BlobError> {
+fn check_against_id(blobs: &Blobs, id: BlobId, bytes: u64) -> Result<(), BlobError> {
     let mut hasher = BlobHasher::new();
     for chunk in 0..bytes.div_ceil(CHUNK_BYTES as u64) {
         hasher.update(&blobs.read_chunk(&id, chunk as u32)?);

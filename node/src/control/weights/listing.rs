@@ -138,7 +138,7 @@ pub(super) async fn list(
     let node = node.map(|called| stock.member(called)).transpose()?;
     run_blocking(move || {
         let mut listed = Vec::new();
-        // The model's tower has none of the layers and experts that a selection can name.
+        // The model comes first. Its tower follows, but has none of the layers and experts that a selection can name.
         let count = if matches!(which, Selection::These { .. }) { 1 } else { stocks.models.len() };
         for (stock, shares) in &stocks.models[..count] {
             let rows = Rows::new(stock, shares, node);
@@ -171,10 +171,13 @@ pub(super) async fn list(
     .await
 }
 
+/// Builds a listing's rows. The subject is the node that the query is about: `other`, or else this node.
 struct Rows<'a> {
     stock: &'a Stock,
     holders: Holders<'a>,
+    /// This node's assignment.
     own: DiskShare,
+    /// The parts that only one disk has.
     single: BTreeSet<PartName>,
     /// The node that the query is about and its assignment, unless it is this node.
     other: Option<(NodeId, DiskShare)>,
@@ -264,15 +267,8 @@ impl Listing {
                 _ if row.part == EncoderEntry::PART => "encoder",
                 (_, Err(_)) => "trunk part",
             };
-            let key = (
-                kind,
-                &row.slice,
-                row.wanted,
-                row.here,
-                &row.others,
-                row.fetch_bytes.map(|bytes| bytes > 0),
-                &row.from,
-            );
+            let needs_download = row.fetch_bytes.map(|bytes| bytes > 0);
+            let key = (kind, &row.slice, row.wanted, row.here, &row.others, needs_download, &row.from);
             let (at, count) = found.entry(key).or_insert((groups.len(), 0));
             *count += 1;
             if *count == 1 {

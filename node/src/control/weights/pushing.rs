@@ -173,6 +173,7 @@ pub(crate) async fn serve_models(incoming: Incoming, node: CommandHandles, deplo
 pub(crate) async fn accept(mut incoming: Incoming, node: CommandHandles, deployments: Option<Deployments>) {
     let permits = Arc::new(Semaphore::new(PUSHES_MAX));
     while let Some((peer, stream)) = incoming.next().await {
+        // Dropping the stream tells the sender that this node takes no more pushes at the moment.
         let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
         let node = node.clone();
         let deployments = deployments.clone();
@@ -217,15 +218,15 @@ async fn answer(
         info!(from = %peer, "receiving weights pushed by another node");
         let shares = Shares::of(&stock, Deployment::default()).await;
         let all = ModelPart::all(&stock.manifest);
-        let listed = parts.iter().map(|(index, precision)| Some((all.get(*index as usize)?.clone(), *precision)));
         let chosen = if parts.is_empty() {
             which.choose_for(&stock.manifest, &shares.own(&stock), precision)?
         } else {
+            let listed = parts.iter().map(|(index, precision)| Some((all.get(*index as usize)?.clone(), *precision)));
             listed.collect::<Option<Vec<_>>>().context("the model has no such part")?
         };
         let fetching = async {
             let report = fetch(&stock, &shares, &chosen, FetchFrom::Node(from.to_string()), &talk).await?;
-            // The sender may have the whole language model without the tower.
+            // Fetch the tower from any peer, because the sender may have the whole language model without it.
             let is_whole = parts.is_empty() && which == Selection::All;
             if is_whole { fetch_tower(&stock, FetchFrom::Peers, report, &talk).await } else { Ok(report) }
         };

@@ -164,13 +164,14 @@ impl Running {
                 None => None,
             };
             let cloud = source.as_ref().filter(|_| claim.is_some());
+            let is_claimed_elsewhere = source.is_some() && cloud.is_none();
             match self.bring_once(stock, part, missing, from.only, cloud).await {
                 Ok(()) => {
                     *from.silent() = None;
                     return Ok(());
                 }
                 // Another node holds the cloud claim, and will have the blob soon.
-                Err(fault) if source.is_some() && cloud.is_none() && fault.blob().is_some() => sleep(RETRY).await,
+                Err(fault) if is_claimed_elsewhere && fault.blob().is_some() => sleep(RETRY).await,
                 Err(fault) if from.should_retry(&fault, &stock.state) => sleep(RETRY).await,
                 Err(fault) => return Err(fault),
             }
@@ -186,7 +187,7 @@ impl Running {
         cloud: Option<&BlobSource>,
     ) -> Result<(), FetchError> {
         let _unpaced = coel_transfer::internal::unpaced(&self.fetcher);
-        let only = only.and_then(|node| ids::peer_id(&stock.state.members.get(&node)?.peer));
+        let only_peer = only.and_then(|node| ids::peer_id(&stock.state.members.get(&node)?.peer));
         let state = self.view.mesh();
         let sources = |slice: Slice| {
             let expert = match &part.name {
@@ -194,8 +195,9 @@ impl Running {
                 PartName::File(_) | PartName::Trunk(_) => None,
             };
             let mut sources = self.view.blob_peers(&state, stock.model, expert);
-            sources.retain(|known| only.is_none_or(|only| known.source == Source::Peer(only)));
+            sources.retain(|known| only_peer.is_none_or(|peer| known.source == Source::Peer(peer)));
             if let Some(cloud) = cloud {
+                // The cloud has only the slice that the others are derived from.
                 let (cloud_slice, _) = part.origin(slice);
                 if slice == cloud_slice {
                     sources.push(cloud.clone());

@@ -182,9 +182,10 @@ impl Stocks {
         let is_importing =
             self.any().running.as_ref().is_some_and(|it| it.imports.is_running() || it.view.has_unlisted_blobs());
         let mut ledger = Ledger { reserved: self.others(), is_importing, ..Ledger::default() };
-        // The encoders of these models are judged as tenants, unless another model shares them.
+        // The encoders of these models are judged as tenants, unless another model shares them. They are noted here,
+        // and taken out of `reserved` after the loop has added to it.
         let encoders = self.models.iter().filter_map(|(stock, _)| Some(stock.encoder()?.weights.id));
-        let encoders = Vec::from_iter(encoders.filter(|id| !ledger.reserved.has(id)));
+        let unshared_encoders = Vec::from_iter(encoders.filter(|id| !ledger.reserved.has(id)));
         for (stock, shares) in &self.models {
             let needed = shares.needed(stock);
             ledger.tenants.push(Tenant { manifest: &stock.manifest, ladder: stock.ladder(), needed, used_at: 0 });
@@ -203,7 +204,7 @@ impl Stocks {
             let lacks_attached = details.attached.is_some_and(|it| !manifests.contains_key(&BlobId(it.id.0)));
             ledger.is_importing |= adapters.has_unknown || details.awaits_slices() || lacks_attached;
         }
-        for id in &encoders {
+        for id in &unshared_encoders {
             ledger.reserved.ids.remove(id);
         }
         let Stock { data, blobs, .. } = self.any();
@@ -218,14 +219,14 @@ impl Stocks {
 
     /// The disposable ranges. A range that several of these models share must be disposable for all of them.
     pub fn disposable(&self) -> BTreeSet<BlobId> {
-        let mut all = BTreeSet::new();
+        let mut disposable_for_some = BTreeSet::new();
         let mut kept = BTreeSet::new();
         for (stock, shares) in &self.models {
             let own = stock.disposable(&shares.needed(stock));
             kept.extend(stock.manifest.blobs().map(|blob| blob.id).filter(|id| !own.contains(id)));
-            all.extend(own);
+            disposable_for_some.extend(own);
         }
-        &all - &kept
+        &disposable_for_some - &kept
     }
 
     /// Prefixes the step's part with the model's name if the task covers several models.
@@ -267,6 +268,7 @@ fn models_of(log: &MeshState, blobs: &Blobs) -> Vec<(ModelId, Option<Arc<Manifes
         };
         return [default].into_iter().chain(others).map(|id| (id, manifest(id))).collect();
     }
+    // The log lists no model, so the one with the most bytes on this disk counts as the default.
     let mut found = models_on_disk(blobs);
     found.sort_by_cached_key(|OnDisk { id, manifest, .. }| {
         let here = manifest.blobs().filter(|blob| blobs.has(&blob.id));
@@ -280,15 +282,18 @@ fn named(log: &MeshState, models: &[ModelId], asked: &str) -> anyhow::Result<Mod
     let begins = |id: ModelId| !asked.is_empty() && id.to_string().starts_with(asked);
     let is_meant = |id: &&ModelId| begins(**id) || log.record(**id).details.attached.is_some_and(|it| begins(it.id));
     let by_id: Vec<_> = models.iter().filter(is_meant).collect();
-    match (log.find(asked), &by_id[..]) {
-        (Some(model), _) | (None, &[&model]) => Ok(model),
-        _ if asked == "default" => Ok(models[0]),
-        _ => {
-            let name = |id: &ModelId| log.registration(*id).map_or_else(|| id.to_string(), |model| model.name.clone());
-            let names: Vec<_> = models.iter().map(name).collect();
-            Err(anyhow!("unknown model '{asked}'; this data folder has: {}", names.join(", ")))
-        }
+    if let Some(model) = log.find(asked) {
+        return Ok(model);
     }
+    if let [only_match] = by_id[..] {
+        return Ok(*only_match);
+    }
+    if asked == "default" {
+        return Ok(models[0]);
+    }
+    let name = |id: &ModelId| log.registration(*id).map_or_else(|| id.to_string(), |model| model.name.clone());
+    let names: Vec<_> = models.iter().map(name).collect();
+    Err(anyhow!("unknown model '{asked}'; this data folder has: {}", names.join(", ")))
 }
 
 fn no_manifest(id: ModelId) -> anyhow::Error {

@@ -111,8 +111,9 @@ pub(super) enum Weights {
 
 /// An embedding model's memory beside its blob, while it runs a query and a bulk job of `tokens`.
 fn working_bytes(config: &EmbedderConfig, tokens: usize) -> u64 {
-    let passes = [Lane::Query.chunk_tokens(), tokens.max(Lane::Bulk.chunk_tokens())];
-    config.vector_bytes() + passes.map(|tokens| config.scratch_bytes(tokens)).iter().sum::<u64>()
+    let query_bytes = config.scratch_bytes(Lane::Query.chunk_tokens());
+    let bulk_bytes = config.scratch_bytes(tokens.max(Lane::Bulk.chunk_tokens()));
+    config.vector_bytes() + query_bytes + bulk_bytes
 }
 
 fn wrong_kind() -> Fault {

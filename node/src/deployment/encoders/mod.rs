@@ -189,6 +189,7 @@ impl Encoders {
         let tower = self.find(model)?;
         let job = Job::Load { decode_bytes };
         let aside_bytes = self.0.view.encoder_nodes(model).iter().map(|it| it.aside_bytes).max();
+        // `None` is less than any size, so this also holds if no node advertises the tower.
         let needs_more_memory = tower.memory_bytes(&job).ok() > aside_bytes;
         if needs_more_memory || self.record(model).change(|it| it.was_refused) {
             self.run_tower(&tower, job).await?;
@@ -216,9 +217,11 @@ impl Encoders {
         self.until_advertised(model, false).await;
     }
 
+    /// Waits up to [`ADVERT_TIMEOUT`] until the adverts show the encoder as loaded somewhere, or as loaded nowhere.
     async fn until_advertised(&self, model: ModelId, is_loaded: bool) {
         let mut changes = self.0.view.changes();
-        let shown = async { while self.hosts(model).is_empty() == is_loaded && changes.changed().await {} };
+        let is_advertised = || !self.hosts(model).is_empty();
+        let shown = async { while is_advertised() != is_loaded && changes.changed().await {} };
         let _ = timeout(ADVERT_TIMEOUT, shown).await;
     }
 

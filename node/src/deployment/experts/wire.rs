@@ -174,21 +174,21 @@ pub fn decode_call_with(frame: &Frame) -> Result<(Call, CallRequests), WireError
     if requests.has_differences() && (format, sums) != (RowFormat::Rounded, SumFormat::Whole) {
         return Err(WireError::Invalid("only rounded rows have differences"));
     }
-    let payload = || WireError::Payload { bytes: frame.payload.len() };
+    let bad_payload = || WireError::Payload { bytes: frame.payload.len() };
     let count = usize::from(count);
     let mut rest = &frame.payload[..];
     let mut pairs = 0;
     if rest.len() < count * ROW_PREFIX_BYTES {
-        return Err(payload());
+        return Err(bad_payload());
     }
     let mut steps = Vec::with_capacity(count);
     let mut routes = Vec::<Vec<Route>>::with_capacity(count);
     for _ in 0..count {
-        let mut prefix = rest.split_off(..ROW_PREFIX_BYTES).ok_or_else(payload)?;
+        let mut prefix = rest.split_off(..ROW_PREFIX_BYTES).ok_or_else(bad_payload)?;
         let exponent = prefix.get_i8();
-        let of_row = usize::from(prefix.get_u16_le());
-        let listed = rest.split_off(..of_row * ROUTE_BYTES).ok_or_else(payload)?;
-        pairs += of_row;
+        let route_count = usize::from(prefix.get_u16_le());
+        let listed = rest.split_off(..route_count * ROUTE_BYTES).ok_or_else(bad_payload)?;
+        pairs += route_count;
         if pairs > PAIRS_MAX {
             return Err(WireError::Invalid("the call asks for too many outputs"));
         }
@@ -196,10 +196,11 @@ pub fn decode_call_with(frame: &Frame) -> Result<(Call, CallRequests), WireError
         routes.push(listed.chunks_exact(ROUTE_BYTES).map(route).collect());
         steps.push(SumStep::from_exponent(exponent).ok_or(WireError::Invalid("invalid fixed-point scale"))?);
     }
+    // A row's routes are in strictly ascending order of expert, which rules out duplicates.
     if pairs == 0 || routes.iter().any(|routes| !routes.is_sorted_by(|a, b| a.expert < b.expert)) {
         return Err(WireError::Invalid("the call is empty, or routes a row to the same expert twice"));
     }
-    let hidden = format.width(rest, count).ok_or_else(payload)?;
+    let hidden = format.width(rest, count).ok_or_else(bad_payload)?;
     if count.checked_mul(hidden * SUM_BYTES_MAX).is_none_or(|bytes| bytes > ROW_BYTES_MAX) {
         return Err(WireError::Invalid("the call has more rows than one reply can carry"));
     }
@@ -208,7 +209,7 @@ pub fn decode_call_with(frame: &Frame) -> Result<(Call, CallRequests), WireError
     } else {
         format.decode(rest, count, hidden)
     };
-    let experts = ExpertCall { layer, hidden, rows: rows.ok_or_else(payload)?, routes, steps };
+    let experts = ExpertCall { layer, hidden, rows: rows.ok_or_else(bad_payload)?, routes, steps };
     Ok((Call { model, format, sums, experts }, requests))
 }
 
@@ -264,7 +265,8 @@ pub fn decode_reply_with(
     requests: &CallRequests,
 ) -> Result<(ReplyHeader, Option<ExpertSums>), WireError> {
     let Call { sums: format, experts: call, .. } = call;
-    let payload = || WireError::Payload { bytes: frame.payload.len() };
+    let bad_payload = || WireError::Payload { bytes: frame.payload.len() };
+    // Try the compact form of the header first, then the full one.
     let mut header = match header(frame) {
         Ok(ShortDone(number, took_us)) => {
             let class = class::numbered(number).ok_or(WireError::Invalid("unknown kernel class"))?;
@@ -282,7 +284,7 @@ pub fn decode_reply_with(
             } else {
                 format.decode(&frame.payload, call.steps.len(), call.hidden)
             };
-            let multiples = multiples.ok_or_else(payload)?;
+            let multiples = multiples.ok_or_else(bad_payload)?;
             let sums = ExpertSums::from_multiples(call.steps.clone(), call.hidden, multiples, call.slots());
             return Ok((header, sums));
         }
@@ -292,7 +294,7 @@ pub fn decode_reply_with(
         ReplyHeader::Refused(reason) => *reason = class::printable(reason, REASON_BYTES_MAX),
         ReplyHeader::RowsWanted | ReplyHeader::NotHeld(_) => {}
     }
-    if frame.payload.is_empty() { Ok((header, None)) } else { Err(payload()) }
+    if frame.payload.is_empty() { Ok((header, None)) } else { Err(bad_payload()) }
 }
 
 /// Maximum number of rows in a prefill chunk, such that the calls and replies of one layer fit their frames.

@@ -223,7 +223,8 @@ impl Requests {
     async fn wait_for_tokenizer(&self) {
         let view = &self.node.view;
         let Some(model) = view.model() else { return };
-        // An adapter may bring the template, and a new version of a model gets requests before its tasks have started.
+        // An adapter may bring the template, so wait for the adapters' task. A new version of a model gets requests
+        // before that task has started.
         if !view.mesh().deployment(model).adapters.is_empty() {
             let _ = tokio::time::timeout(FILES_WAIT_MAX, self.node.loaded.adapters().until_started()).await;
         }
@@ -232,10 +233,10 @@ impl Requests {
         }
         let mut changes = view.changes();
         let is_coming = || view.model_meta(model).is_none() && view.why_not_loadable(model).is_none();
-        let known = async { while is_coming() && changes.changed().await {} };
-        let known = self.node.lifecycle.stopping().run_until_cancelled(self.node.admitter.unless_gone(known));
+        let until_settled = async { while is_coming() && changes.changed().await {} };
+        let waiting = self.node.lifecycle.stopping().run_until_cancelled(self.node.admitter.unless_gone(until_settled));
         // If the files have not arrived, the caller refuses the request.
-        let _ = tokio::time::timeout(FILES_WAIT_MAX, known).await;
+        let _ = tokio::time::timeout(FILES_WAIT_MAX, waiting).await;
     }
 
     /// The model of this id or name, if it is the one that is served.

@@ -47,7 +47,7 @@ pub(super) struct Originals {
     pub headers: Vec<Vec<u8>>,
 }
 
-/// Blocks.
+/// Reads the header of a blob, or returns `None` if the blob is missing or damaged. Blocks.
 fn read_header(blobs: &Blobs, blob: &BlobEntry) -> Option<Vec<u8>> {
     blobs.verify(blob).ok()?;
     let mut reader = blobs.reader(blob).ok()?;
@@ -134,13 +134,15 @@ impl Originals {
 
     /// Adds the files to an `assembly` of the `written` blobs, and the parts of [`Self::stock`] after those.
     pub fn extend(&self, assembly: &mut Assembly, written: &[BlobId]) {
-        let first = assembly.files.len();
+        let first_file = assembly.files.len();
         let shifted =
-            |runs: Vec<Run>| Vec::from_iter(runs.into_iter().map(|run| Run { file: first + run.file, ..run }));
+            |runs: Vec<Run>| Vec::from_iter(runs.into_iter().map(|run| Run { file: first_file + run.file, ..run }));
         for (runs, blob) in assembly.runs.iter_mut().zip(written) {
             runs.extend(shifted(self.layout.runs_of(blob)));
         }
-        assembly.runs.push(shifted(self.layout.gaps(self.headers[0].len() as u64)));
+        // The first part is the frame, which fills the gaps between the other blobs' bytes.
+        let frame_header_bytes = self.headers[0].len() as u64;
+        assembly.runs.push(shifted(self.layout.gaps(frame_header_bytes)));
         for part in &self.stock.manifest.trunk[1..] {
             assembly.runs.push(shifted(self.layout.runs_of(&part.slices.exact.id)));
         }
