@@ -150,6 +150,7 @@ impl Incoming {
                 serde_json::from_str(line).map(Self::Cache)
             }
             Ok(Tag { r#do }) if r#do == IMPORT_LADDER => {
+                // The server reads the line's `rungs` into the conversation, so this is otherwise a plain import.
                 #[derive(Deserialize)]
                 struct Import {
                     dir: PathBuf,

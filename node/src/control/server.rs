@@ -36,7 +36,7 @@ pub struct Conversation {
 
 /// The fields of a request line that are not part of its request.
 #[derive(Deserialize)]
-struct Named {
+struct ExtraFields {
     model: Option<String>,
     #[serde(default)]
     serve_first: bool,
@@ -71,8 +71,9 @@ impl Conversation {
         let mut line = String::new();
         let read = BufReader::new((&mut self.stream).take(REQUEST_BYTES_MAX)).read_line(&mut line).await;
         // Reject a malformed `model` field. Ignoring it would apply the request to the default model.
-        match (read, parse(&line).and_then(|request| Ok((request, serde_json::from_str(&line)?)))) {
-            (Ok(_), Ok((request, Named { model, serve_first, exact_first, may_page, rungs }))) => {
+        let parsed = parse(&line).and_then(|request| Ok((request, serde_json::from_str::<ExtraFields>(&line)?)));
+        match (read, parsed) {
+            (Ok(_), Ok((request, ExtraFields { model, serve_first, exact_first, may_page, rungs }))) => {
                 self.may_page = may_page;
                 self.model = model;
                 self.rungs = rungs;

@@ -87,7 +87,8 @@ enum Line {
 
 impl Call {
     async fn open(scope: Scope<'_>, request: AdapterRequest) -> Result<Self, ControlError> {
-        Ok(Self(BufReader::new(connect(scope, request).await?.1)))
+        let (_, stream) = connect(scope, request).await?;
+        Ok(Self(BufReader::new(stream)))
     }
 
     async fn line(&mut self) -> Result<Line, ControlError> {

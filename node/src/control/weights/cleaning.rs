@@ -68,9 +68,10 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
                 kept.push(one);
                 continue;
             }
+            let may_outlast_promises = || checked_at.elapsed() > Blobs::PROMISE / 2;
             let done = if dry_run {
                 step(Did::WouldDrop, file)
-            } else if checked_at.elapsed() > Blobs::PROMISE / 2 {
+            } else if may_outlast_promises() {
                 let why =
                     "the check that another node has a good copy is out of date; run the same command again to resume";
                 step(Did::Kept, file).because(why)
@@ -165,6 +166,7 @@ async fn confirm(stock: &Stock, going: &mut [Judged]) -> Checks {
     }
     let mut checks = Checks::default();
     if let Some(running) = &stock.running {
+        // `|_| true` asks the peers to promise to keep every copy that they verify.
         Disk::of(&running.view, stock.blobs.clone(), running.fetcher.clone())
             .confirm(&mut checks, going, |_| true)
             .await;
@@ -182,9 +184,9 @@ fn judge_files(stocks: &Stocks) -> Result<(Vec<Judged>, Vec<String>), BlobError>
         shares.holders(stock).add_claims(&stock.manifest, &mut ledger.claims);
     }
     let restorable = &stocks.restorable() - &ledger.reserved.ids;
-    let bytes: u64 = files.iter().filter(|file| restorable.contains(&file.id)).map(|file| file.bytes).sum();
+    let unlisted_bytes: u64 = files.iter().filter(|file| restorable.contains(&file.id)).map(|file| file.bytes).sum();
     ledger.reserved.ids.extend(restorable);
     let unknown = if stocks.is_stale { keep_unknown(&files, &mut ledger) } else { None };
-    let notices = unknown.into_iter().chain((bytes > 0).then(|| unlisted_notice(bytes)));
+    let notices = unknown.into_iter().chain((unlisted_bytes > 0).then(|| unlisted_notice(unlisted_bytes)));
     Ok((ledger.judge(&files), notices.collect()))
 }

@@ -65,7 +65,8 @@ async fn hand_over_stock(node: &CommandHandles, stock: &Stock, checks: &mut Chec
     let name = stock.model_name();
     let stored: BTreeSet<_> = run_blocking(move || all.into_iter().filter(|id| blobs.has(id)).collect()).await;
     let is_leaving = stock.state.members.get(&node.view.node()).is_some_and(|member| member.leaving);
-    let mut optional = &stored & &stock.disposable(&DiskShare::files(&stock.manifest));
+    let disposable = stock.disposable(&DiskShare::files(&stock.manifest));
+    let mut optional = &stored & &disposable;
     let required = &stored - &optional;
     let files = stock.manifest.blobs().filter(|blob| required.contains(&blob.id));
     let files = Vec::from_iter(files.map(|blob| WeightFile { id: blob.id, bytes: blob.bytes, is_whole: true }));
@@ -78,8 +79,8 @@ async fn hand_over_stock(node: &CommandHandles, stock: &Stock, checks: &mut Chec
             Ledger { tenants: vec![tenant.clone()], claims: disk.held_by_peers(&ids).await, ..Ledger::default() };
         checks.forget_failures();
         confirm(&disk, checks, &ledger.judge(&files), talk).await;
-        // Sync the log first. A peer that starts to leave after this entry will find these copies on its disk, and hand
-        // them over in turn.
+        // Sync the log, and start over if one of the peers is leaving too. A peer that starts to leave after this entry
+        // will find these copies on its disk, and hand them over in turn.
         node.view.update(Update::Sync).await?;
         if !ledger.claims.keys().all(|peer| node.view.is_staying(*peer)) {
             continue;
@@ -92,6 +93,7 @@ async fn hand_over_stock(node: &CommandHandles, stock: &Stock, checks: &mut Chec
         let only_here = last_copies(&parts, &required, &elsewhere);
         // Hand over disposable ranges last, once the peers have taken over, so that they use only leftover space.
         if only_here.is_empty() && is_leaving && !optional.is_empty() {
+            // Taking `optional` empties it, so these ranges are offered only once.
             let ranges = last_copies(&parts, &std::mem::take(&mut optional), &elsewhere);
             if let Err(why) = spread(stock, &peers, &ranges).await {
                 info!(

@@ -74,10 +74,12 @@ pub(super) async fn sweep_members(view: &MeshView, dry_run: bool) -> Vec<String>
     let (did, verb) = if dry_run { (Did::WouldDrop, "would go") } else { (Did::Dropped, "dropped") };
     let asked = Vec::from_iter(view.members_there().into_iter().map(|(peer, name)| async move {
         let silent = Talk::new().0;
-        Some(match converse(view, peer, &name, &Sweep { dry_run }, &silent).await {
-            Ok(report) => format!("{} of leftovers {verb} on node {name}", Size(report.did.get(&did)?.bytes)),
-            Err(why) => format!("One node was not cleaned, so run the command there ({why})"),
-        })
+        match converse(view, peer, &name, &Sweep { dry_run }, &silent).await {
+            Ok(report) => {
+                report.did.get(&did).map(|tally| format!("{} of leftovers {verb} on node {name}", Size(tally.bytes)))
+            }
+            Err(why) => Some(format!("One node was not cleaned, so run the command there ({why})")),
+        }
     }));
     join_all(asked).await.into_iter().flatten().collect()
 }
@@ -93,6 +95,7 @@ pub(super) async fn sweep(node: &Importer, dry_run: bool, talk: &Talk) -> anyhow
     // Only a model's full manifest lists its slices. Until that has arrived, they would look like leftovers.
     let lacks_manifest =
         log.chat_models().any(|id| node.registry.get_with(id, log.record(id).details.attached).is_none());
+    // Check for imports again, since one may have started while the log caught up.
     if is_stale || is_importing || lacks_manifest || node.imports.is_running() {
         bail!(if is_stale { "it cannot sync with its peers" } else { "an import is not finished" });
     }
@@ -131,7 +134,7 @@ pub(super) async fn run(
         sentences.extend(outcome);
         bail!(sentences.join(". "));
     };
-    // Without a target, empty drafts go too.
+    // Without a target, set no limit, so that files of zero length are deleted too.
     let excess = if keep_bytes == 0 { u64::MAX } else { (unused + kept).saturating_sub(keep_bytes) };
     for one in enough(&judged, excess) {
         let step =

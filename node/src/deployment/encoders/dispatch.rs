@@ -34,6 +34,7 @@ impl Encoders {
     ) -> Result<Vec<Vec<f32>>, ServiceError> {
         let mut nodes = self.0.view.encoder_nodes(encoder.model);
         for it in &mut nodes {
+            // Every unfinished call holds a reference to the queue, and the map holds one more.
             it.calls = lock(&self.0.calls).get(&(it.node, lane)).map_or(0, |calls| Arc::strong_count(calls) - 1);
         }
         let mut schedule = Schedule::new(lane, nodes, jobs.len());
@@ -49,6 +50,7 @@ impl Encoders {
             }
             let Some((attempt, chunk, result)) = calls.next().await else { return Err(self.refusal(encoder, &faults)) };
             match result {
+                // Another call has finished this job first, which cancelled this one.
                 None => {}
                 Some(Ok(floats)) => {
                     results[chunk] = floats;
@@ -75,6 +77,7 @@ impl Encoders {
     ) -> Result<Vec<f32>, Fault> {
         let view = &self.0.view;
         let call = Call { model: encoder.model, version: encoder.version, displaces, job };
+        // A local call waits for no turn, but holds the queue too, so that `dispatch` counts it.
         let turns = lock(&self.0.calls).entry((node, lane)).or_insert_with(|| JobQueue::new(CALLS_MAX).into()).clone();
         if node == view.node() {
             return self.host(call).await;

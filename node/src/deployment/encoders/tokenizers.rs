@@ -51,6 +51,7 @@ impl TokenizerQueue {
         loop {
             let cached = self.cached.notified();
             let accounts = loans.accounts();
+            // Only the existing tokenizers must fit. The new one may be the one beyond the budget.
             if fit(&accounts, accounts.tokenizer_bytes) {
                 return loans.charge_tokenizer(bytes);
             }

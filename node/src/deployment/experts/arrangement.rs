@@ -81,15 +81,15 @@ impl KnownArrangement {
         let mut hasher = DefaultHasher::new();
         let placed = state.placement().into_iter().flat_map(|placement| &placement.replicas);
         for (expert, replicas) in placed.filter(|(expert, _)| self.layers.contains(&usize::from(expert.layer))) {
-            let among = |counts: &dyn Fn(NodeId) -> bool| {
+            let computed_among = |is_included: &dyn Fn(NodeId) -> bool| {
                 let ready = replicas.iter().filter_map(|(node, replica)| Some((*node, replica.ready?)));
-                computed_by(ready.filter(|(node, _)| counts(*node)), &known.kernels)
+                computed_by(ready.filter(|(node, _)| is_included(*node)), &known.kernels)
             };
             // If an expert has no live host, describe it by its assigned replicas. Rows that need the expert wait for
             // those replicas, so an outage does not change how the rows are computed.
             let assigned = || computed_by(replicas.iter().map(|(node, it)| (*node, precision_of(it))), &known.kernels);
-            let called = among(&|node| node != self.home && live.contains(&node)).or_else(assigned);
-            let local = among(&|node| node == self.home);
+            let called = computed_among(&|node| node != self.home && live.contains(&node)).or_else(assigned);
+            let local = computed_among(&|node| node == self.home);
             (expert, local.as_ref().or(called.as_ref())).hash(&mut hasher);
             experts.extend(called.map(|called| (ids::to_model(*expert), called)));
         }
@@ -97,7 +97,8 @@ impl KnownArrangement {
         let remote = RemoteExperts { experts, rounding: known.rounding.clone() };
         let mut changes = known.arrangement.changes;
         if known.arrangement.id != id {
-            changes += u64::from(known.recent.contains(&id));
+            let has_returned = known.recent.contains(&id);
+            changes += u64::from(has_returned);
             known.recent.push_front(id);
             known.recent.truncate(RECENT_MAX);
         }
@@ -151,6 +152,7 @@ fn tolerance(layers: &Range<usize>, state: &MeshState, sizes: &ModelSizes, limit
     let settings = state.precision();
     let shares = LossShares::new(record, sizes);
     let placed = state.placement().into_iter().flat_map(|placement| &placement.replicas);
+    // The losses in the layers after this engine's, each part at the best precision that some node has.
     let later_experts =
         placed.filter(|(expert, _)| usize::from(expert.layer) >= layers.end).filter_map(|(expert, nodes)| {
             let losses = shares.experts.get(expert)?;

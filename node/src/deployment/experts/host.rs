@@ -55,7 +55,7 @@ pub(crate) async fn serve_models(mut incoming: Incoming, handles: Hosts) {
 
 async fn answer(peer: PeerId, mut stream: FrameStream, handles: &Hosts) -> Result<(), StreamError> {
     while let Some(frame) = stream.recv().await? {
-        let _first = handles.uploads.yield_to_call();
+        let _priority_over_uploads = handles.uploads.yield_to_call();
         let reply = compute(peer, frame, handles).await;
         stream.send(&reply).await?;
     }
@@ -91,7 +91,7 @@ async fn compute(peer: PeerId, frame: Frame, handles: &Hosts) -> Frame {
     if format == RowFormat::Quantized && precisions.contains(&Precision::Exact) {
         return encode_reply(&ReplyHeader::RowsWanted);
     }
-    let served = call.slots() as u64;
+    let pairs_served = call.slots() as u64;
     let class = serving.class(&precisions);
     let adapters = match load_adapters(&loaded, call.layer, &requests).await {
         Ok(adapters) => adapters,
@@ -110,8 +110,8 @@ async fn compute(peer: PeerId, frame: Frame, handles: &Hosts) -> Frame {
             let class = cpu_class.map_or(class.clone(), |cpu_class| format!("{class}{}{cpu_class}", class::AND));
             // The device name comes from the GPU driver, and homes accept only short, printable classes.
             let class = class::printable(&class, class::CLASS_BYTES_MAX);
-            handles.metrics.rows_served.inc_by(served);
-            span.in_scope(|| debug!(served, "computed"));
+            handles.metrics.rows_served.inc_by(pairs_served);
+            span.in_scope(|| debug!(served = pairs_served, "computed"));
             let took_us = u32::try_from(since.elapsed().as_micros()).unwrap_or(u32::MAX);
             encode_done_with(&class, took_us, &sums, sum_format, &requests)
         }

@@ -86,9 +86,11 @@ impl Loopback {
         let (requests, asked) = mpsc::channel();
         let host_engine = host.engine.clone();
         let link = Arc::<Link>::default();
-        let served = link.clone();
+        let thread_link = link.clone();
         // The thread ends with the engine, which owns the sender.
-        std::thread::spawn(move || asked.iter().for_each(|request| serve(request, &host_engine, options, &served)));
+        std::thread::spawn(move || {
+            asked.iter().for_each(|request| serve(request, &host_engine, options, &thread_link))
+        });
         engine.set_source(Arc::new(Requests { sender: requests, link: link.clone() }));
         let engine = engine.with_sessions(host.engine.session_options().clone());
         Ok(Self { model: LocalModel { engine, text: host.text.clone() }, link })
@@ -157,6 +159,7 @@ fn serve(request: ExpertRequest, host: &Engine, options: LoopbackOptions, link: 
     let mut input = CallInput::Start;
     loop {
         let effects = call.handle(input, &mut hosts, Instant::now(), &mut rand::rng());
+        // Unless a reply replaces this input, the call has nothing left to wait for, and cancelling it ends the loop.
         input = CallInput::Cancelled;
         for effect in effects {
             match effect {

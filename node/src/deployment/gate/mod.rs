@@ -72,12 +72,12 @@ impl OwnGate {
     /// Fits the gate whenever that is due, until the node stops.
     pub async fn follow(self, loaded: Loaded, caller: Arc<Caller>, metrics: Arc<Metrics>, serving: ServingSignal) {
         let Some(shared) = self.0 else { return };
-        let mut fitted: Option<ExpertCosts> = None;
+        let mut fitted_costs: Option<ExpertCosts> = None;
         loop {
             beat::sleep(scale::period(PERIOD, loaded.whole().map_or(0, |it| it.meta.manifest.experts.len()))).await;
             let due = loaded.whole().and_then(|model| {
                 let costs = caller.expert_costs(&loaded, model.engine.spec())?;
-                let samples = shared.state().samples.take_if_due(fitted.as_ref(), &costs)?;
+                let samples = shared.state().samples.take_if_due(fitted_costs.as_ref(), &costs)?;
                 Some((model.engine, samples, costs))
             });
             let Some((engine, samples, costs)) = due else { continue };
@@ -93,16 +93,17 @@ impl OwnGate {
                 Ok(fit) => {
                     shared.state().gate = fit.gate.clone();
                     report(&fit, &metrics);
-                    fitted = Some(costs);
+                    fitted_costs = Some(costs);
                 }
                 Err(error) => {
                     warn!(%error, "fitting the gate failed; it will be tried again");
-                    fitted = None;
+                    fitted_costs = None;
                 }
             }
             drop(engine);
             shared.state().is_fitting = false;
-            // Unsteady costs or a lasting error make the next fit due at once, which would keep an idle node busy.
+            // Pause in any case. Unsteady costs or a lasting error make the next fit due at once, which would keep an
+            // idle node busy.
             let WorkClock { resumed, worked } = *lock(&clock);
             sleep(Pace::pause_after(worked + resumed.elapsed())).await;
         }

@@ -184,13 +184,18 @@ impl Completion {
             self.score_prompt(&mut slot.backend, &mut sequence, top).await?;
         }
         drop(scoring);
-        while self.warms_cache && self.ask(&mut slot.backend, sequence.next_input(), Query::Nothing).await?.is_none() {
-            slot.backend = self.open(&sequence).await?;
-            sequence.forget_cache();
+        if self.warms_cache {
+            // Prefill the prompt. `None` means that the backend is gone, so try again on a new one.
+            while self.ask(&mut slot.backend, sequence.next_input(), Query::Nothing).await?.is_none() {
+                slot.backend = self.open(&sequence).await?;
+                sequence.forget_cache();
+            }
         }
         if self.prompt_alone {
             return self.finish(FinishReason::Length, sequence.usage()).await;
         }
+        // Sample one unconstrained token, which chooses between a tool call and a text reply. The loop repeats only if
+        // the backend is gone before it answers.
         while guide.has_branches() {
             match self.ask(&mut slot.backend, sequence.next_input(), sequence.query(None)).await? {
                 Some(Answer::Token(choice)) => guide.choose_branch(choice.token),

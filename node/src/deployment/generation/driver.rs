@@ -99,6 +99,7 @@ impl Driver for NodeDriver<'_> {
             Backend::Local(local) => self.completion.verify_locally(local, tokens, windows).await,
             Backend::Staged(staged) => self.completion.verify_on_stages(staged, tokens, windows).await,
         };
+        // A full KV pool counts as a lost backend.
         let verified = self.unless_full(verified.map(Some))?.unwrap_or(Verification::Lost);
         self.is_lost = matches!(verified, Verification::Lost);
         let Verification::Done(verdict, pairs) = verified else { return Ok(None) };

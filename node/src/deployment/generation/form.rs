@@ -109,7 +109,9 @@ impl Guide {
     /// push it into another call.
     pub fn choose_branch(&mut self, first: u32) {
         let answer_only = self.answer_only.take();
-        if self.constraint.clone().is_some_and(|mut both| both.accept(first).is_err()) {
+        let begins_prose =
+            self.constraint.clone().is_some_and(|mut call_or_answer| call_or_answer.accept(first).is_err());
+        if begins_prose {
             self.constraint = answer_only.or(self.constraint.take());
         }
     }

@@ -112,6 +112,7 @@ impl HitLog {
             self.hits.last_miss = Some(Miss { reason, message, prompt_tokens, cached_tokens, at_ms: now_ms });
         }
         if prompt_tokens >= LONG_MISS_TOKENS {
+            // Forget the prompts that the new one extends.
             self.recent.retain(|(_, old)| !new.prompt.pages.starts_with(&old.prompt.pages));
             if self.recent.len() == RECENT_MAX {
                 self.recent.pop_front();
@@ -130,10 +131,16 @@ impl HitLog {
         }
         let nearest = self.recent.iter().max_by_key(|(_, old)| old.prompt.shared_tokens(&new.prompt));
         let shared = nearest.map_or(0, |(_, old)| old.prompt.shared_tokens(&new.prompt));
+        if obstacle == Obstacle::Damaged {
+            return Some((MissReason::Damaged, shared));
+        }
+        if obstacle == Obstacle::NoResumePoint {
+            return Some((MissReason::NoResumePoint, shared));
+        }
+        // The recent prompt computed a much longer prefix than the cache has supplied.
         let is_lost = shared >= cached + LONG_MISS_TOKENS;
         let reason = match nearest.filter(|_| shared > 0) {
-            _ if obstacle == Obstacle::Damaged => MissReason::Damaged,
-            _ if obstacle == Obstacle::NoResumePoint => MissReason::NoResumePoint,
+            // That prompt was recorded only after this one had arrived.
             Some((serial, _)) if is_lost && *serial > new.prompt.arrival => MissReason::Concurrent,
             Some((_, old)) if is_lost && old.hops != new.hops => MissReason::Layout,
             Some((_, old)) if is_lost && old.precisions != new.precisions => MissReason::Precision,

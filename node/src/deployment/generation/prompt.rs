@@ -142,6 +142,7 @@ fn render(
             let tokens = meta.text.tokenizer.encode_in_pieces(&text, false).map_or(0, |tokens| tokens.len());
             let messages = conversation.messages.len();
             limit.check(tokens.max(messages), messages)?;
+            // A template that fails even on the simplest chat is at fault itself.
             let is_broken = matches!(meta.text.render(&vec![Message::user("Hi")].into()), Err(ChatError::Failed(_)));
             let advice = if is_broken { "; set another with `coel model template MODEL FILE`" } else { "" };
             Err(fault("messages", format!("{error}{advice}")))
@@ -157,22 +158,24 @@ fn encode(
     prefill: Option<&Message>,
     limit: Option<Limit>,
 ) -> Result<Encoded, ServiceError> {
-    let (param, mut text, add_special) = match prompt {
+    let (param, mut text, is_chat) = match prompt {
         Prompt::Tokens(tokens) => {
             return match tokens.iter().find(|&&token| token as usize >= meta.config.vocab_size) {
                 Some(token) => Err(beyond_vocabulary("prompt", *token, meta)),
                 None => Ok(Encoded { tokens, thinking: false, images: None }),
             };
         }
-        Prompt::Text(text) => ("prompt", text, true),
-        Prompt::Chat(conversation) => ("messages", render(meta, &conversation, images.as_ref(), limit)?, false),
+        Prompt::Text(text) => ("prompt", text, false),
+        Prompt::Chat(conversation) => ("messages", render(meta, &conversation, images.as_ref(), limit)?, true),
     };
-    let templated = if add_special { 0 } else { text.len() };
-    let thinking = !add_special && meta.text.open_reply(&mut text, prefill);
+    // A chat template writes the special tokens itself.
+    let add_special = !is_chat;
+    let templated_bytes = if is_chat { text.len() } else { 0 };
+    let thinking = is_chat && meta.text.open_reply(&mut text, prefill);
     let tokens = match &mut images {
         Some(images) => {
             // No template has written the markers of images in a plain prompt or in the beginning of a reply.
-            let untemplated = text.split_off(text.floor_char_boundary(templated));
+            let untemplated = text.split_off(text.floor_char_boundary(templated_bytes));
             let rest = images.render_text(&untemplated);
             images.encode(&meta.text.tokenizer, &(text + rest.as_str()), add_special)
         }
