@@ -133,10 +133,11 @@ pub(super) async fn list_all(models: &[CommandHandles]) -> anyhow::Result<Value>
     for model in models {
         let state = model.view.mesh();
         let has_no_adapters = model.view.model().is_some_and(|id| state.deployment(id).adapters.is_empty());
-        if !has_no_adapters {
-            let registry = model.status.loaded.adapters().registry()?;
-            all.extend(registry.list(None).await?);
+        if has_no_adapters {
+            continue;
         }
+        let registry = model.status.loaded.adapters().registry()?;
+        all.extend(registry.list(None).await?);
     }
     Ok(json!(all))
 }

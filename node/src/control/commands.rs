@@ -361,6 +361,7 @@ async fn with_losses(
     name: &str,
     removal: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<Value> {
+    // Look up the member and its copies first, since the removal drops both.
     let member = find_member(&node.view.mesh(), name);
     let census = node.view.take_census().await;
     removal.await?;

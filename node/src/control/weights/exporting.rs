@@ -465,7 +465,7 @@ impl Target {
         target::create_folder(dir).map_err(FolderError::Io)?;
         let turn = lock_output_folder(dir)?;
         check_unoccupied(dir, &assembly, small_files)?;
-        let mut missing = 0;
+        let mut missing_bytes = 0;
         let mut is_fresh = true;
         let mut files = Vec::new();
         for file in &assembly.files {
@@ -489,14 +489,14 @@ impl Target {
             let opened = opened.map_err(fault(&partial))?;
             is_fresh &= opened.metadata().map_err(fault(&partial))?.len() == 0;
             let allocated_bytes = Stamp::of(&partial).map_err(fault(&partial))?.allocated_bytes;
-            missing += file.bytes.saturating_sub(allocated_bytes);
+            missing_bytes += file.bytes.saturating_sub(allocated_bytes);
             files.push(OutputFile { file: opened, state: State::Partial });
         }
         let free = free_disk_bytes(dir).unwrap_or(u64::MAX);
-        if missing > free {
-            return Err(FolderError::Full { dir: dir.to_owned(), free: Size(free), missing: Size(missing) });
+        if missing_bytes > free {
+            return Err(FolderError::Full { dir: dir.to_owned(), free: Size(free), missing: Size(missing_bytes) });
         }
-        reclaim_space(dir, missing.saturating_add(Blobs::RESERVE_BYTES));
+        reclaim_space(dir, missing_bytes.saturating_add(Blobs::RESERVE_BYTES));
         for (OutputFile { file, state }, layout) in files.iter().zip(&assembly.files) {
             if *state == State::Partial {
                 let prepared = file.set_len(layout.bytes).and_then(|()| file.write_all_at(&layout.header, 0));
@@ -516,6 +516,7 @@ impl Target {
         for chunk in 0..entry.chunks.len() as u32 {
             let start = u64::from(chunk) * CHUNK_BYTES as u64;
             let bytes = &mut buffer[..entry.chunk_bytes(chunk).unwrap_or(0)];
+            // Rebuild the chunk from the expected header, which is not in the output, and the written tensors.
             if let Some(rest) = header.get(start as usize..) {
                 let shared = rest.len().min(bytes.len());
                 bytes[..shared].copy_from_slice(&rest[..shared]);
@@ -527,7 +528,7 @@ impl Target {
             if !entry.chunk_matches(chunk, bytes) {
                 return Ok(false);
             }
-            // A range may be in several files, of which only the last was hashed.
+            // A range may be written to several files. Only the copy read last was hashed, so compare the rest.
             for (range, file, offset) in pieces(&self.assembly.runs[part], start, bytes.len()) {
                 if !self.holds(file, offset, &bytes[range]) {
                     return Ok(false);

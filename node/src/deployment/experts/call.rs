@@ -212,7 +212,7 @@ pub struct LayerCall {
     requests: CallRequests,
     differences: DifferenceCoding,
     /// Hosts that turned out to hold the experts at exact precision, although the placement says otherwise.
-    exact: BTreeSet<NodeId>,
+    exact_hosts: BTreeSet<NodeId>,
     nesting: Nesting,
     calls_together: usize,
     sums: ExpertSums,
@@ -235,7 +235,7 @@ impl LayerCall {
             wire: WireMode::EXACT,
             requests: CallRequests::default(),
             differences: DifferenceCoding::default(),
-            exact: BTreeSet::new(),
+            exact_hosts: BTreeSet::new(),
             nesting: Nesting::Nested,
             calls_together: 1,
             call,
@@ -379,6 +379,7 @@ impl LayerCall {
         }
     }
 
+    /// Tries again to place the stranded pairs. If none is left, forgets the retry timer, so that it has no effect.
     fn place_stranded(&mut self, turn: &mut Turn<'_, impl Rng>) {
         let stranded = std::mem::take(&mut self.stranded);
         if !stranded.is_empty() {
@@ -488,7 +489,7 @@ impl LayerCall {
             |expert| self.replicas.of(expert).find(|(node, _)| *node == host).map(|(_, precision)| precision);
         let is_sliced = |expert| precision(expert).is_some_and(|precision| precision != Precision::Exact);
         self.nesting == Nesting::Nested
-            && !self.exact.contains(&host)
+            && !self.exact_hosts.contains(&host)
             && assignment.pairs.iter().all(|pair| is_sliced(pair.expert))
     }
 
@@ -543,7 +544,7 @@ impl LayerCall {
                 self.accept(&assignment, &sums.unwrap_or_default(), Some(class.as_ref().into()));
             }
             ReplyHeader::RowsWanted if asked.format == RowFormat::Quantized => {
-                self.exact.insert(host);
+                self.exact_hosts.insert(host);
                 turn.hosts.wanted_rows(host, turn.now);
                 self.place(assignment.pairs, turn);
             }

@@ -350,11 +350,13 @@ impl Completion {
         retries_left: &mut usize,
     ) -> Result<Recovery, ServiceError> {
         let is_window = matches!(step, Step::Window(_));
+        let fits_context = || self.node.context(&self.meta) >= Some(self.prompt.tokens().max(positions.end));
         match error {
             EngineError::Failed(why) if local.model.engine.health().has_fallback() => {
                 info!(why, "the GPU has failed; resuming the request");
                 Ok(Recovery::Reopen)
             }
+            // Any error may come from an engine that hosting is shutting down.
             _ if self.is_retired(&local.model) => {
                 info!("the layout is changing; continuing on the new one");
                 Ok(Recovery::Reopen)
@@ -371,7 +373,7 @@ impl Completion {
                 Ok(Recovery::Retry)
             }
             EngineError::TooLong { .. } | EngineError::Decode(DecodeError::CacheFull { .. })
-                if is_window || self.node.context(&self.meta) >= Some(self.prompt.tokens().max(positions.end)) =>
+                if is_window || fits_context() =>
             {
                 info!("the request has outgrown this node's KV cache; continuing on a larger one");
                 Ok(Recovery::Reopen)
@@ -427,11 +429,11 @@ fn runs_only_on(client: &StageClient, node: NodeId) -> bool {
 
 /// Routes a request that would normally stay on this node. Returns its client only if the router picks one of the
 /// stages that are `ahead` in caching its prompt.
-fn follow_prefix(ahead: &[Slot], place: impl Fn() -> Option<StageClient>) -> Option<StageClient> {
+fn follow_prefix(ahead: &[Slot], open_route: impl Fn() -> Option<StageClient>) -> Option<StageClient> {
     if ahead.is_empty() {
         return None;
     }
-    place().filter(|client| client.route.iter().flat_map(|route| &route.hops).any(|hop| ahead.contains(&hop.slot)))
+    open_route().filter(|client| client.route.iter().flat_map(|route| &route.hops).any(|hop| ahead.contains(&hop.slot)))
 }
 
 /// `tokens` is the KV cache length that the request needed.
