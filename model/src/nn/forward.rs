@@ -68,8 +68,9 @@ impl ForwardContext<'_> {
 
     /// Prepares a batch for the trunk's first layer.
     pub(crate) fn enter(&mut self, input: BatchInput) -> Result<Batch, DecodeError> {
-        let is_whole = matches!(&input.images.layouts[..], [only] if only.style().bidirectional);
-        self.check(&input, if is_whole { WHOLE_ROWS_MAX } else { CHUNK_ROWS })?;
+        // With bidirectional attention, an image's rows must all be in one batch, which may therefore be longer.
+        let is_bidirectional = matches!(&input.images.layouts[..], [only] if only.style().bidirectional);
+        self.check(&input, if is_bidirectional { WHOLE_ROWS_MAX } else { CHUNK_ROWS })?;
         self.enter_checked(input)
     }
 
@@ -79,8 +80,9 @@ impl ForwardContext<'_> {
         for (chunk, windows) in input.chunks.iter().zip(&input.windows) {
             self.cache.fill(self.kernels, chunk, windows);
         }
-        let unused = self.kernels.upload(vec![0.0], 1);
-        Ok(Batch::new(input.chunks, input.windows, Vec::new(), self.trunk.range().end, [unused.clone(), unused].into()))
+        let placeholder = self.kernels.upload(vec![0.0], 1);
+        let unused_stream = [placeholder.clone(), placeholder].into();
+        Ok(Batch::new(input.chunks, input.windows, Vec::new(), self.trunk.range().end, unused_stream))
     }
 
     pub(super) fn enter_checked(&mut self, input: BatchInput) -> Result<Batch, DecodeError> {
@@ -188,8 +190,8 @@ impl ForwardContext<'_> {
         let on_host = |route: &&Route| outputs.launched.as_ref().is_none_or(|launched| !launched.has(route.expert));
         let expected = batch.routes.iter().flatten().filter(on_host).count();
         let sums = &outputs.sums;
-        let is_whole = sums.rows() == batch.routes.len() && sums.width() == self.trunk.spec.expert_row_width();
-        if !is_whole || sums.added() != expected {
+        let has_batch_shape = sums.rows() == batch.routes.len() && sums.width() == self.trunk.spec.expert_row_width();
+        if !has_batch_shape || sums.added() != expected {
             return Err(DecodeError::Outputs { expected, found: sums.added() });
         }
         batch.stream = self.finish_layer(batch, &outputs);
@@ -231,7 +233,7 @@ impl ForwardContext<'_> {
         self.trunk.blocks.feed_forward(self.kernels, batch.layer, &batch.stream, experts, &adapted)
     }
 
-    /// The input of the batch's layer, if a tower adds rows to the previous layer's output.
+    /// The input of the batch's layer, if a vision tower adds rows to the previous layer's output.
     fn add_deepstack(&mut self, batch: &Batch) -> Option<Stream> {
         let rows = batch.images.before(batch.layer, &batch.chunks, self.trunk.config.hidden_size);
         if batch.layer == 0 || rows.is_empty() {
@@ -259,6 +261,7 @@ impl ForwardContext<'_> {
                 Sequences { cache, slot, spans: &spans, angles, adapted, journals, sides, ngrams, images, selection };
             self.trunk.blocks.mix(self.kernels, *layer, stream, sequences)
         });
+        // No later layer reuses the selection across a possible stage boundary.
         if self.trunk.spec.can_cut_before(*layer + 1) {
             *selection = None;
         }
@@ -284,9 +287,9 @@ impl ForwardContext<'_> {
         let near = self.gate_bias.and_then(|bias| bias.of(batch.layer));
         // Gates do not apply to a hashed router, because the token id alone determines its experts.
         let fixed = selector.experts_of(batch.tokens());
-        let is_plain = fixed.is_some() || (near.is_none() && batch.gates.iter().all(Option::is_none));
+        let is_unbiased = fixed.is_some() || (near.is_none() && batch.gates.iter().all(Option::is_none));
         let block = match blocks.fused() {
-            Some(fused) if is_plain && !selector.repeats_experts() => Some(fused.block(batch.layer)),
+            Some(fused) if is_unbiased && !selector.repeats_experts() => Some(fused.block(batch.layer)),
             _ => None,
         };
         batch.on_device = block.and_then(|block| block.route_on(self.kernels, &batch.stream, fixed.as_deref()));
@@ -300,16 +303,17 @@ impl ForwardContext<'_> {
                 let mut row = row.to_vec();
                 selector.route_to(&mut row, &fixed[index * top_k..][..top_k])
             })
-        } else if is_plain {
+        } else if is_unbiased {
             blocks.choose(self.kernels, batch.layer, scores, selector)
         } else {
             let gate = |chunk: usize| batch.gates.get(chunk).and_then(Option::as_deref);
-            let gates = batch.chunks.iter().enumerate().flat_map(|(at, chunk)| repeat_n(gate(at), chunk.tokens.len()));
-            let gates = Vec::from_iter(gates);
+            let row_gates =
+                batch.chunks.iter().enumerate().flat_map(|(at, chunk)| repeat_n(gate(at), chunk.tokens.len()));
+            let row_gates = Vec::from_iter(row_gates);
             let layer = batch.layer;
             map_device_rows(self.kernels, &scores, |index, row| {
                 let mut row = row.to_vec();
-                match (gates[index], near) {
+                match (row_gates[index], near) {
                     (Some(gate), _) => gate.route(layer, &mut row, selector),
                     (None, Some((strength, near))) => selector.route_near(&mut row, strength, near),
                     (None, None) => selector.route(&mut row),

@@ -140,7 +140,7 @@ impl CachePlan {
         }
     }
 
-    /// Without `has_windows`, all layers use the full page table.
+    /// Adds the caches of `layers` to an empty plan. Without `has_windows`, all layers use the full page table.
     fn with_layers(mut self, layers: &[LayerSpec], precision: KvPrecision, has_windows: bool) -> Self {
         let pages = self.pages;
         let page_tokens = self.page_tokens;
@@ -186,16 +186,19 @@ impl CachePlan {
             let groups: Vec<usize> = sides.chain([main]).map(|group| intern(&mut self.groups, group)).collect();
             groups_by_layer.push(groups);
         }
-        let mut join = |group: usize| {
-            let layers = self.groups[group].layers();
-            *layers += 1;
-            (group, *layers - 1)
+        let mut add_to_group = |group: usize| {
+            let layer_count = self.groups[group].layers();
+            let slot = *layer_count;
+            *layer_count += 1;
+            (group, slot)
         };
-        self.slots = groups_by_layer.into_iter().map(|groups| groups.into_iter().map(&mut join).collect()).collect();
+        self.slots =
+            groups_by_layer.into_iter().map(|groups| groups.into_iter().map(&mut add_to_group).collect()).collect();
         self
     }
 
-    /// Splits the groups into [`CPU_RUNS`]. On a GPU they stay whole, because each uploads its page tables.
+    /// On the CPU, splits each group into up to [`CPU_RUNS`] runs of consecutive layers. On a GPU the groups stay
+    /// whole, because each uploads its page tables.
     fn split_for(mut self, kernels: &dyn DynKernels) -> Self {
         let runs = if kernels.class().starts_with("cpu") { CPU_RUNS } else { 1 };
         let run_layers = self.slots.len().div_ceil(runs);
@@ -284,7 +287,8 @@ impl KvCache {
     /// The positions that a chunk's pages can hold.
     pub(super) fn capacity(&self, chunk: &SequenceChunk, windows: &WindowPages) -> usize {
         let tables = windows.iter().take(self.plan.windows.len());
-        tables.map(Vec::len).fold(chunk.pages.len(), usize::min) * self.plan.page_tokens
+        let shortest_window_table = tables.map(Vec::len).min().unwrap_or(usize::MAX);
+        chunk.pages.len().min(shortest_window_table) * self.plan.page_tokens
     }
 
     /// Checks that all pages and slots of a chunk exist. GPU kernels rely on this.
@@ -303,6 +307,7 @@ impl KvCache {
         plan.windows.iter().zip(windows).try_for_each(|(window, table)| check(table, window.pool_pages(plan.pages)))
     }
 
+    /// The slot that a chunk reads and the slot that it writes. They follow its window tables.
     fn state_slots<'a>(&self, windows: &'a WindowPages) -> &'a [u32] {
         windows.get(self.plan.windows.len()).map_or(&ONLY_SLOT, Vec::as_slice)
     }
@@ -326,15 +331,16 @@ impl KvCache {
         windows: &[WindowPages],
         work: impl FnOnce(Paged<'_>, Sides<'_>) -> T,
     ) -> T {
-        let slots = self.plan.slots[layer - self.plan.first_layer].iter().map(|&(group, slot)| {
+        // For each cache of the layer: its group, its index in the group, and every chunk's page table.
+        let layer_caches = self.plan.slots[layer - self.plan.first_layer].iter().map(|&(group, slot)| {
             let tables = chunks.iter().zip(windows).map(|(chunk, windows)| self.table(group, chunk, windows));
             (group, slot, tables.collect::<Vec<_>>())
         });
-        let slots: Vec<_> = slots.collect();
+        let layer_caches: Vec<_> = layer_caches.collect();
         let mut main = None;
         let mut sides = Sides::default();
         for (index, cache) in self.memory.iter_mut().enumerate() {
-            let Some((_, slot, tables)) = slots.iter().find(|(group, ..)| *group == index) else { continue };
+            let Some((_, slot, tables)) = layer_caches.iter().find(|(group, ..)| *group == index) else { continue };
             let spans = chunks.iter().zip(tables).map(|(chunk, pages)| Span {
                 rows: chunk.tokens.len(),
                 past: chunk.past,

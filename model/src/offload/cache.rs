@@ -31,7 +31,7 @@ pub(super) enum Admission {
 }
 
 impl Admission {
-    /// True for a prefix of the eviction order.
+    /// Whether an entry of this rank may be evicted. Such entries form a prefix of the eviction order.
     fn may_evict(self, rank: Rank) -> bool {
         match self {
             Self::Required => true,
@@ -227,8 +227,8 @@ impl<Id: Copy + Ord> Cache<Id> {
     }
 
     /// Reserves bytes for loading a non-resident entry. Returns the reservation and the evicted entries, or `None` if
-    /// it was not admitted. The distinct entries of `first` are evicted before all others, if they are
-    /// [spare](Self::is_spare).
+    /// it was not admitted. The entries of `first` that are [spare](Self::is_spare) are evicted before all others.
+    /// `first` must have no duplicates.
     pub(super) fn reserve(&mut self, id: Id, admission: Admission, first: &[Id]) -> Option<(Reservation, Vec<Id>)> {
         let bytes = self.absent_bytes(id)?;
         let evicted = self.evict_to_fit(bytes, admission, first)?;

@@ -111,7 +111,7 @@ pub struct Admission {
     pages: Pools,
     keys: Keys,
     role: Role,
-    /// Set if there is a disk tier.
+    /// The page chains of removed and preempted sessions, for the disk tier. `None` without one.
     chains: Option<Vec<PageChain>>,
     /// See [`hold_entries`](Self::hold_entries).
     holds_entries: bool,
@@ -298,6 +298,7 @@ impl Admission {
                 self.sequences.insert(id, sequence);
                 continue;
             }
+            // A session either enters, starting from the prefix cache, or grows the pages that it has.
             let enters = sequence.only_cached || !sequence.has_pages();
             if enters && self.holds_entries {
                 self.sequences.insert(id, sequence);
@@ -318,6 +319,7 @@ impl Admission {
                 earlier.push(id);
             }
             if let (Some(origin), Some(request)) = (origin, &mut sequence.request) {
+                // Cache hits count only on a request's first start.
                 let cached = if request.starts > 0 { 0 } else { sequence.stored.saturating_sub(request.past) };
                 request.started = true;
                 request.starts += 1;
@@ -336,8 +338,10 @@ impl Admission {
         let Sequence { arrangements, usable, matched, stored, .. } = &self.sequences[&session];
         let page_tokens = self.pages.page_tokens();
         let taken = arrangements.iter().rev().take(pages_for(cached, page_tokens));
-        let earlier = taken.filter(|key| Some(*key) != usable.first()).count() * page_tokens;
-        (earlier.min(cached), (matched.len() * page_tokens).saturating_sub(*stored))
+        let current_key = usable.first();
+        let under_earlier_plan = taken.filter(|key| Some(*key) != current_key).count() * page_tokens;
+        let without_resume_point = (matched.len() * page_tokens).saturating_sub(*stored);
+        (under_earlier_plan.min(cached), without_resume_point)
     }
 
     /// The number of a session's next `rows` that go into one chunk. Recurrent state can be saved only where a chunk
@@ -547,7 +551,8 @@ impl Admission {
     /// Admits a session that has no pages or only cached ones, if pages and queue order allow. Returns the origin of
     /// its cached pages.
     fn enter(&mut self, sequence: &mut Sequence, arrangement: u64, earlier: &[SessionId]) -> Option<Origin> {
-        if sequence.tried == self.releases {
+        let has_tried_since_release = sequence.tried == self.releases;
+        if has_tried_since_release {
             return None;
         }
         sequence.tried = self.releases;
@@ -581,7 +586,7 @@ impl Admission {
         if searched_whole_prompt || !sequence.matched.starts_with(&matched) {
             sequence.matched = matched;
         }
-        let found = table.pages().len();
+        let found_pages = table.pages().len();
         let forks = sequence.forks(page_tokens);
         // The pool may have shrunk below the session's capacity.
         let needed = needed.min(sequence.capacity).min(self.kv_tokens().max(length));
@@ -598,7 +603,7 @@ impl Admission {
         sequence.arrangements = arrangements;
         sequence.only_cached = false;
         sequence.table = table;
-        sequence.stored = found * page_tokens;
+        sequence.stored = found_pages * page_tokens;
         sequence.tail = Tail::Empty;
         sequence.passes = 0;
         for id in earlier {
@@ -614,6 +619,7 @@ impl Admission {
         if self.pages.slide(&mut sequence.table, settled) {
             self.note_release();
         }
+        // Ranks order sessions by age: the lowest is the oldest.
         let rank = (sequence.priority, id);
         sequence.shortage = None;
         while let Err(shortage) = self.pages.grow(&mut sequence.table, needed) {
@@ -626,10 +632,11 @@ impl Admission {
             // The oldest session of all is never preempted.
             let candidates = others().filter(|(other_rank, _)| is_oldest || Some(*other_rank) != oldest_other);
             // Sessions that can still grow are preempted first, and among equals the youngest.
-            let victim = candidates.map(|(other_rank, other)| (may_grow(other), other_rank, other.in_batch)).max();
+            let victim = candidates.max_by_key(|(other_rank, other)| (may_grow(other), *other_rank));
             // This session is growing, so it is chosen before any that cannot grow or is older.
-            let is_own_victim = !is_oldest && victim.is_none_or(|(grows, other_rank, _)| !grows || other_rank < rank);
-            if is_own_victim {
+            let must_yield =
+                !is_oldest && victim.is_none_or(|(other_rank, other)| !may_grow(other) || other_rank < rank);
+            if must_yield {
                 // In a pipeline, other stages may need its rows, so it waits instead. Older sessions preempt it when
                 // they need its pages.
                 if self.role != Role::Whole {
@@ -642,8 +649,8 @@ impl Admission {
                 }
                 return false;
             }
-            let Some((_, (_, victim_id), is_in_batch)) = victim else { return false };
-            if is_in_batch {
+            let Some(((_, victim_id), victim)) = victim else { return false };
+            if victim.in_batch {
                 // The victim is preempted once its batch ends.
                 return false;
             }

@@ -231,17 +231,21 @@ impl Batches {
         let _ = self.poll_replies(&mut Context::from_waker(Waker::noop()));
         self.submit_awaiting();
         // Ordinary batches go first. A long chunk, which has tiles, is stepped only if no batch overtakes it.
-        let mut ready = self.in_flight.iter().position(|batch| batch.tiles.is_none() && executor.can_step(batch));
-        if ready.is_none() {
-            ready = self.in_flight.iter().position(|batch| batch.tiles.is_some() && executor.can_step(batch));
-            if ready.is_none() || self.long.may_overtake(clock()) {
+        let ordinary = self.in_flight.iter().position(|batch| batch.tiles.is_none() && executor.can_step(batch));
+        let index = if let Some(index) = ordinary {
+            index
+        } else {
+            let long = self.in_flight.iter().position(|batch| batch.tiles.is_some() && executor.can_step(batch));
+            let Some(index) = long else { return self.start_batch(executor, clock) };
+            if self.long.may_overtake(clock()) {
                 let turn = self.start_batch(executor, clock);
-                if ready.is_none() || turn == Turn::Again {
+                if turn == Turn::Again {
                     return turn;
                 }
             }
-        }
-        if let Some(batch) = ready.and_then(|index| self.in_flight.remove(index)) {
+            index
+        };
+        if let Some(batch) = self.in_flight.remove(index) {
             self.step(executor, batch, clock);
         }
         Turn::Again
@@ -283,7 +287,9 @@ impl Batches {
     /// Counts the rows of prompts as computed in proportion to the batch's work. With experts on a disk or on a peer
     /// that pages, even an ordinary batch can take minutes.
     fn report_progress(&self, batch: &InFlightBatch) {
-        for entry in batch.entries.iter().filter(|entry| entry.chunk.rows > entry.drafts + 1) {
+        // A decode step has one row besides its drafts.
+        let prefills = batch.entries.iter().filter(|entry| entry.chunk.rows > entry.drafts + 1);
+        for entry in prefills {
             if let Some(request) = self.requests.get(&entry.chunk.request)
                 && let Some(watch) = &request.options.watch
             {
@@ -299,7 +305,9 @@ impl Batches {
         if is_paused || self.in_flight.len() >= BATCHES_MAX {
             return Turn::Wait(None);
         }
-        if executor.state().source().is_some() || executor.has_disk_offload() {
+        // A batch that waits for experts from a peer or the disk can overlap with another.
+        let may_overlap = executor.state().source().is_some() || executor.has_disk_offload();
+        if may_overlap {
             let rows = self.scheduler.limits().rows;
             self.scheduler.keep_decode_rows(DECODE_ROWS_KEPT.min(rows / 2));
         }
@@ -502,33 +510,39 @@ impl Batches {
         }
         let mut chunks = Vec::new();
         let mut journals = Vec::new();
-        let mut top = Some(0);
+        // The number of best logits to keep per row, or `None` for all.
+        let mut shortlist_len = Some(0);
         let mut hidden = None::<Vec<f32>>;
         let width = self.state.spec.residual_width();
         let mut adapters = BatchAdapters::default();
         let mut images = BatchImages::default();
         let mut gates = Vec::new();
         for (chunk, entry) in scheduled.iter().zip(&mut entries) {
-            let OpenRequest { session, past: first, end, kind, ref rows, ref options, .. } =
+            let OpenRequest { session, past: request_start, end, kind, rows: ref input_rows, ref options, .. } =
                 self.requests[&chunk.request];
             adapters.push(chunk.rows, &options.adapter);
             gates.push(options.gate.clone());
             images.layouts.push(options.images.clone());
             images.rows.push(self.image_rows(session));
             let Rows { tokens, past, pages, .. } = self.admission.take_rows(session, chunk.rows);
-            if let Some(rows) = rows {
-                let chunk_rows = &rows[(past - first) * width..][..chunk.rows * width];
+            if let Some(input_rows) = input_rows {
+                let chunk_rows = &input_rows[(past - request_start) * width..][..chunk.rows * width];
                 hidden.get_or_insert_default().extend_from_slice(chunk_rows);
             }
             // The number of the chunk's rows at `position` or later.
             let rows_from = |position: usize| (past + chunk.rows).saturating_sub(position).min(chunk.rows);
-            let wanted =
-                if self.saved_rows.is_some() { chunk.rows } else { rows_from(end - kind.sampled(end - first)) };
+            // An engine without the model's last layer outputs every row. Otherwise only sampled rows need logits.
+            let wanted = if self.saved_rows.is_some() {
+                chunk.rows
+            } else {
+                let first_sampled = end - kind.sampled(end - request_start);
+                rows_from(first_sampled)
+            };
             if wanted > 0 {
                 // The batch keeps the longest shortlist, or all logits if any request needs them.
-                top = top.zip(kind.top()).map(|(others, count)| count.max(others));
+                shortlist_len = shortlist_len.zip(kind.top()).map(|(others, count)| count.max(others));
             }
-            entry.watch = rows_from(kind.first_watched(first, end)) > 0;
+            entry.watch = rows_from(kind.first_watched(request_start, end)) > 0;
             entry.drafts = rows_from(kind.verified(end));
             chunks.push(SequenceChunk { tokens, past, pages, wanted });
             let journaled = |start| Journaled { journal: self.journals.entry(session).or_default().clone(), start };
@@ -565,7 +579,7 @@ impl Batches {
         };
         match begun {
             Ok((mut batch, tiles)) => {
-                batch.top = top;
+                batch.top = shortlist_len;
                 let batch = InFlightBatch::new(batch, entries, since, arrangement);
                 self.in_flight.push_back(InFlightBatch { tiles, stream, has_bad_input, ..batch });
             }
@@ -600,11 +614,12 @@ impl Batches {
         let mut shortlists = std::mem::take(&mut batch.batch.shortlists).into_iter();
         for ((entry, mut logits), chunk) in batch.entries.into_iter().zip(logits).zip(batch.batch.chunks()) {
             let shortlists: Vec<_> = shortlists.by_ref().take(chunk.wanted).collect();
-            let by = if entry.has_fallback { None } else { arrangement.map(|id| (id, entry.advanced.origin())) };
+            let computed_by =
+                if entry.has_fallback { None } else { arrangement.map(|id| (id, entry.advanced.origin())) };
             if let Some(saved) = &mut self.saved_rows {
                 saved.write(&chunk.pages, chunk.past, &std::mem::take(&mut logits));
             }
-            self.admission.computed(entry.session, entry.chunk.rows, by);
+            self.admission.computed(entry.session, entry.chunk.rows, computed_by);
             if let Some(saved) = &mut self.saved_rows
                 && let Some((table, _)) = self.admission.stored(entry.session, 0)
             {

@@ -95,13 +95,16 @@ impl Engine {
         options: EngineOptions,
         setup: EngineSetup,
     ) -> Result<Self, EngineError> {
-        let count = spec.config().num_hidden_layers;
+        let layer_count = spec.config().num_hidden_layers;
+        // An engine with the range `0..0` serves only expert calls. Any other empty range is an error.
         let has_layers = setup.layers != Some(0..0);
         if has_layers
             && let Some(layers) = &setup.layers
-            && (layers.is_empty() || layers.end > count)
+            && (layers.is_empty() || layers.end > layer_count)
         {
-            return Err(EngineError::Start(format!("layers {layers:?} are not a non-empty range within 0..{count}")));
+            return Err(EngineError::Start(format!(
+                "layers {layers:?} are not a non-empty range within 0..{layer_count}"
+            )));
         }
         let is_auto = device == Device::Auto;
         let start = |device: Device| {
@@ -276,8 +279,9 @@ impl Engine {
             let disk_cache_bytes = if accounts.on_disk.is_empty() { 0 } else { accounts.disk_cache_bytes };
             let expert_bytes = accounts.in_memory_bytes;
             let disk_cache_bytes_reserved = disk_cache_bytes.max(stats.bytes_in_memory);
-            let promoted_bytes = stats.device.bytes - stats.device.on_disk_bytes;
-            let cpu_offload_bytes = expert_bytes.saturating_sub(promoted_bytes) + disk_cache_bytes_reserved;
+            // The GPU's copies of resident experts, as opposed to its copies of experts on disk.
+            let resident_on_gpu_bytes = stats.device.bytes - stats.device.on_disk_bytes;
+            let cpu_offload_bytes = expert_bytes.saturating_sub(resident_on_gpu_bytes) + disk_cache_bytes_reserved;
             Ledger {
                 trunk_bytes: accounts.trunk_bytes.unwrap_or(0) + accounts.mtp_bytes,
                 expert_bytes,
@@ -612,11 +616,11 @@ impl Engine {
                 routes.len()
             )));
         }
-        let mut of_rows = BatchAdapters::default();
-        let index = usize::from(layer);
-        adapters.iter().for_each(|adapter| of_rows.push(1, adapter));
-        of_rows.iter().try_for_each(|adapter| self.check_adapter(adapter, index..index + 1))?;
-        let groups = of_rows.groups(layer, &routes);
+        let mut batch_adapters = BatchAdapters::default();
+        adapters.iter().for_each(|adapter| batch_adapters.push(1, adapter));
+        let only_layer = usize::from(layer)..usize::from(layer) + 1;
+        batch_adapters.iter().try_for_each(|adapter| self.check_adapter(adapter, only_layer.clone()))?;
+        let groups = batch_adapters.groups(layer, &routes);
         let (experts, terms) = groups.iter().map(|group| ((group.expert, group.rows()), group.terms.clone())).unzip();
         let Computed { outputs, cpu_class } = self.call(RemoteCall { layer, rows, format, experts, terms }).await?;
         let mut sums = ExpertSums::new(steps, hidden);

@@ -23,10 +23,10 @@ use crate::offload::{
 };
 use coel_weights::layout::ExpertId;
 
-/// The loads of each kind may take one in this many bytes of the cache. Loads begin only between computations, so
-/// those that are queued must keep the disk busy during one. More would evict experts earlier than necessary.
+/// Urgent loads in flight may take `capacity / LOADING_SHARE` bytes, and so may prefetches. Loads begin only between
+/// computations, so the queue must keep the disk busy during one. A longer queue would evict experts too early.
 const LOADING_SHARE: u64 = 8;
-/// The demand loads and the prefetches that may be in flight whatever their size.
+/// This many urgent loads and prefetches may be in flight even if they exceed the [`LOADING_SHARE`].
 const URGENT_MIN: usize = 8;
 const PREFETCH_MIN: usize = 4;
 /// The most loads of each kind in flight.
@@ -214,6 +214,7 @@ impl DiskCache {
 
     /// Pins the experts that `claim` needs now, to be read in this order, and clears its predictions.
     pub(super) fn need(&mut self, claim: ClaimId, ids: impl IntoIterator<Item = ExpertId>) {
+        // No layer comes after `u16::MAX`, so no prediction is kept.
         self.reach(claim, u16::MAX, ids);
     }
 
@@ -288,16 +289,16 @@ impl DiskCache {
     pub(super) fn computed(&mut self, claim: ClaimId, id: ExpertId, share: f64) {
         let Some(claim) = self.claims.get_mut(&claim) else { return };
         claim.failed.remove(&id);
-        let before = claim.needs.len();
-        claim.needs.retain(|need| *need != id);
-        if claim.needs.len() == before {
+        if !claim.needs.contains(&id) {
             return;
         }
+        claim.needs.retain(|need| *need != id);
         if !claim.is_forecast {
             self.forecast_pause = HALF_LIFE as u32;
         }
         self.cache.unpin(id);
-        // Even the least score would rank an expert above the residents that a prompt has yet to reach.
+        // A share of 0 is not recorded as a use: even the lowest score would rank the expert above the residents that
+        // a prompt has yet to reach.
         if share > 0.0 {
             self.cache.touch(id, share);
         }
@@ -399,8 +400,9 @@ impl DiskCache {
             self.note_evicted(&evicted);
         }
         let mut urgent = self.loads.values().filter(|load| load.urgent && !load.abandoned).count();
+        // Abandoned loads count as prefetches until they end.
         let mut prefetches = self.loads.len() - urgent;
-        // A decode step does not wait for a prompt's whole layer.
+        // Small claims sort first, so that a decode step does not wait for a prompt's whole layer.
         let mut claims = Vec::from_iter(self.claims.values());
         claims.sort_by_key(|claim| claim.needs.len() > DECODE_NEEDS_MAX);
         let needed: Vec<ExpertId> = claims.into_iter().flat_map(|claim| &claim.needs).copied().collect();
@@ -471,8 +473,8 @@ impl DiskCache {
             return self.cache.reserve(id, admission, &[]);
         }
         let is_spare = |id| self.cache.is_spare(id, admission);
-        let (first, _) = self.cache.victims(self.cache.bytes(id)?, self.forecast.eviction_order(&is_spare));
-        self.cache.reserve(id, admission, &first)
+        let (preferred_victims, _) = self.cache.victims(self.cache.bytes(id)?, self.forecast.eviction_order(&is_spare));
+        self.cache.reserve(id, admission, &preferred_victims)
     }
 
     fn note_evicted(&mut self, ids: &[ExpertId]) {

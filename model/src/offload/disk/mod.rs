@@ -74,7 +74,8 @@ pub(crate) struct DiskOffload {
     /// A finished load that [`poll`](Self::poll) has received but not yet processed.
     seen: Option<Loaded>,
     failures: BTreeMap<ClaimId, OffloadError>,
-    claims: u64,
+    /// The number of claims ever opened, which is also the latest claim's id.
+    claims_opened: u64,
     bytes_read: u64,
 }
 
@@ -93,7 +94,7 @@ impl DiskOffload {
             loaded,
             seen: None,
             failures: BTreeMap::new(),
-            claims: 0,
+            claims_opened: 0,
             bytes_read: 0,
         })
     }
@@ -191,8 +192,8 @@ impl DiskOffload {
 
     /// Opens a claim that needs nothing yet. It must be [released](Self::release).
     pub(crate) fn claim(&mut self) -> ClaimId {
-        self.claims += 1;
-        ClaimId(self.claims)
+        self.claims_opened += 1;
+        ClaimId(self.claims_opened)
     }
 
     /// Advances the cache's clock. Called once per batch.
@@ -275,8 +276,8 @@ impl DiskOffload {
 
     /// Processes all finished loads.
     ///
-    /// It also trims the heap if the budget has grown. [`set_budget`](Self::set_budget) cannot, because a loan ends
-    /// before its rows are dropped.
+    /// It also trims the heap if the budget has grown. [`set_budget`](Self::set_budget) cannot do that: memory that was
+    /// lent to a batch returns to the budget before the batch's rows are dropped.
     pub(crate) fn settle(&mut self, sink: &mut dyn CacheSink) {
         if self.budget.take_trim(Instant::now()) {
             trim_heap();
@@ -328,6 +329,7 @@ impl DiskOffload {
         self.held.insert(id, buffer);
     }
 
+    /// Applies the cache's effects. Reporting an aborted load can cause further effects, hence the loop.
     fn carry_out(&mut self, sink: &mut dyn CacheSink) {
         loop {
             let effects = self.cache.effects();
@@ -345,10 +347,11 @@ impl DiskOffload {
                     Effect::Read { id, load, urgent } => self.read(id, load, urgent),
                     Effect::Prioritize(load) => self.readers.prioritize(load),
                     Effect::Abandon(load) => {
-                        if let Some(Load { id, buffer, .. }) = self.readers.abandon(load) {
-                            self.loading.remove(&id);
+                        // A load that the readers do not hand back here ends in `finish_load`.
+                        if let Some(Load { id: load_id, buffer, .. }) = self.readers.abandon(load) {
+                            self.loading.remove(&load_id);
                             self.buffers.take_back(buffer);
-                            self.cache.load_aborted(id, false);
+                            self.cache.load_aborted(load_id, false);
                         }
                     }
                 }

@@ -99,7 +99,8 @@ impl ModelCache {
         let found = Found { start: header.tokens.start, bytes: header.records[index].bytes as usize };
         // Check the header's token range, because callers use `start` before the record has been authenticated.
         let has_same_end = header.tokens.end == address.end.tokens();
-        let has_same_kind = header.tokens.is_empty() == (address.kind == Kind::State);
+        let is_state_entry = header.tokens.is_empty();
+        let has_same_kind = is_state_entry == (address.kind == Kind::State);
         (has_same_end && has_same_kind).then(|| (id, header.offset(index)..header.offset(index + 1), found))
     }
 
@@ -125,11 +126,14 @@ impl ModelCache {
     /// follows writes them all again.
     fn with_file(&self, id: u64, read: impl FnOnce(File) -> io::Result<Vec<u8>>) -> Option<Vec<u8>> {
         let path = self.cache.folder().entry(&self.model, id);
-        let error = match File::open(&path).map(read) {
-            Ok(Ok(bytes)) => return Some(bytes),
+        let error = match File::open(&path) {
+            Ok(file) => match read(file) {
+                Ok(bytes) => return Some(bytes),
+                Err(error) => error,
+            },
             // Keep the entry, since the error may be temporary, such as running out of file descriptors.
             Err(error) if error.kind() != ErrorKind::PermissionDenied && path.exists() => return None,
-            Ok(Err(error)) | Err(error) => error,
+            Err(error) => error,
         };
         debug!(%error, file = %path.display(), "deleting an unreadable entry of the prompt cache");
         let _changing = self.cache.changing();
@@ -182,12 +186,14 @@ impl ModelCache {
             forks: entry.forks,
             records: records.collect(),
         };
+        // State entries, and no others, have an empty token range.
         if !header.is_valid() || header.tokens.is_empty() != (entry.kind == Kind::State) {
             return Err(Refusal::Malformed);
         }
         Ok(Draft { file: self.create(header, bytes, entry.generation)?, entry, tracks: tracks.to_vec(), pushed: 0 })
     }
 
+    /// Reserves budget for the entry that `header` describes plus `further_bytes`, and opens its temporary file.
     fn create(&self, header: Header, further_bytes: u64, generation: u64) -> Result<Unfinished, Refusal> {
         let _changing = self.cache.changing();
         let cost = Cost::of(&header, further_bytes);
@@ -229,8 +235,8 @@ impl ModelCache {
         tags.sort_unstable();
         let state = self.cache.state();
         let entries = state.index.entries().iter();
-        let along = entries.filter(|(_, it)| it.model == self.model && tags.binary_search(&it.header.tag).is_ok());
-        let mut listed = Vec::from_iter(along.map(|(&id, Indexed { header, .. })| EntryInfo {
+        let of_prompt = entries.filter(|(_, it)| it.model == self.model && tags.binary_search(&it.header.tag).is_ok());
+        let mut listed = Vec::from_iter(of_prompt.map(|(&id, Indexed { header, .. })| EntryInfo {
             id,
             layers: header.layers(),
             tokens: header.tokens.clone(),
@@ -285,7 +291,7 @@ struct Unfinished {
 
 impl Unfinished {
     fn finish(mut self, used_ms: u64) -> Result<(), Refusal> {
-        // If this fails, the entry counts as used at the time of the write after a restart.
+        // If this fails, the time of the write counts as the last use after a restart.
         let _ = set_used(&self.file, used_ms);
         let ModelCache { cache, model } = &self.owner;
         let id = self.header.id();

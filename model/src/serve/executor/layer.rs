@@ -164,6 +164,7 @@ impl Executor {
         };
         let mut pending = PendingLayer { outputs, from_disk, remote };
         if let Some(claim) = batch.claim {
+            // The claim's experts that were already cached have just been computed with the resident ones.
             let ready = self.ready(claim)?;
             self.note_computed(&batch.batch, &mut pending, claim, &ready);
         }
@@ -186,20 +187,22 @@ impl Executor {
         }
         let Some(source) = self.state.source() else { return Vec::new() };
         let mut delegated = Vec::new();
-        for ids in misses.chunk_by(|a, b| a.layer == b.layer) {
-            let layer = ids[0].layer;
-            let rows = Vec::from_iter(ids.iter().map(|id| (id.index, rows_of(id.index))));
+        for layer_misses in misses.chunk_by(|a, b| a.layer == b.layer) {
+            let layer = layer_misses[0].layer;
+            let rows = Vec::from_iter(layer_misses.iter().map(|id| (id.index, rows_of(id.index))));
             delegated.extend(source.faster_than_disk(layer, &rows).into_iter().map(|index| ExpertId { layer, index }));
         }
         delegated
     }
 
     /// Counts the layer's routes, drops those that no output depends on, and [notes](Self::note_routes) the rest.
+    /// Returns the experts that are not held and those that must be read from disk.
     pub(super) fn settle_routes(&self, batch: &mut InFlightBatch) -> (BTreeSet<u16>, BTreeSet<ExpertId>) {
         let layer = batch.batch.layer();
         self.state.routed(|routed| count_routes(&batch.entries, layer, batch.batch.routes(), routed));
-        // The MTP layer reads the final row of every position.
-        if usize::from(layer) + 1 == self.state.layers().end && self.mtp.is_none() {
+        let is_last_layer = usize::from(layer) + 1 == self.state.layers().end;
+        // An MTP layer reads the final row of every position, so with one, no route can be dropped.
+        if is_last_layer && self.mtp.is_none() {
             batch.spare_unwanted();
         }
         self.note_routes(&mut batch.entries, layer, batch.batch.routes())
@@ -223,8 +226,8 @@ impl Executor {
         }
         let mut slots = call.retain(|expert| absent.contains(&expert));
         let reduced = ReducedCall::new(&mut call, &mut slots, &spans, &self.state.spec);
-        let requests = spans.iter().map(|span| span.rows).collect();
-        let (request, answer) = ExpertRequest::new(call, batch.adapters.by_row(), requests);
+        let rows_per_request = spans.iter().map(|span| span.rows).collect();
+        let (request, answer) = ExpertRequest::new(call, batch.adapters.by_row(), rows_per_request);
         source.ask(request);
         Ok(Some(RemoteOutputs::new(slots, reduced, answer)))
     }

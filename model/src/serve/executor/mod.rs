@@ -305,8 +305,9 @@ impl Executor {
         if !weights.up.is_mapped() {
             disk.note_copied(id);
         }
+        // `add` has evicted a copy in the disk cache, but not a resident one, nor one that CPU offload put on the GPU.
         if !was_on_disk || self.cpu.is_some() {
-            self.experts.remove(&id); // the expert that is replaced
+            self.experts.remove(&id);
         }
         if let Some(cpu) = &mut self.cpu {
             cpu.add_on_disk(id, tensors.precision(), &weights, &*self.kernels);
@@ -497,8 +498,10 @@ impl Executor {
 
     /// Computes the batch's experts that are in memory, and the shared expert. Some may have been `launched` already.
     fn run_held(&mut self, batch: &Batch, launched: Option<Launched>) -> Result<LayerOutputs, EngineError> {
-        let is_open = |id: ExpertId| launched.as_ref().is_none_or(|launched| !launched.has(id.index));
-        let mut outputs = self.run(batch, is_open, launched.is_none())?;
+        let needs_launch = |id: ExpertId| launched.as_ref().is_none_or(|launched| !launched.has(id.index));
+        // A launch on the device includes the shared expert.
+        let with_shared = launched.is_none();
+        let mut outputs = self.run(batch, needs_launch, with_shared)?;
         outputs.launched = launched;
         Ok(outputs)
     }
@@ -508,8 +511,8 @@ impl Executor {
         if let Some(id) = ids.iter().find(|id| !self.is_in_memory(**id)) {
             return Err(EngineError::NotHeld(*id));
         }
-        let is_open = |id: ExpertId| outputs.launched.as_ref().is_none_or(|launched| !launched.has(id.index));
-        let more = self.run(batch, |id| ids.contains(&id) && is_open(id), false)?;
+        let needs_launch = |id: ExpertId| outputs.launched.as_ref().is_none_or(|launched| !launched.has(id.index));
+        let more = self.run(batch, |id| ids.contains(&id) && needs_launch(id), false)?;
         outputs.join(more);
         Ok(())
     }
@@ -534,6 +537,7 @@ impl Executor {
         self.compute(|executor| executor.run_now(batch, wanted, shared))
     }
 
+    /// The body of [`run`](Self::run), which must be called inside [`compute`](Self::compute).
     fn run_now(
         &mut self,
         batch: &Batch,
@@ -615,8 +619,9 @@ impl Executor {
             && let Some(width) = config.shared_expert_intermediate_size
             && let Some((precision, bytes)) = shared
         {
-            let experts = width as f64 / config.moe_intermediate_size as f64;
-            work = work.with(experts, precision, bytes as f64, shared_rows);
+            // The shared expert counts as several routed ones, in proportion to its width.
+            let expert_equivalents = width as f64 / config.moe_intermediate_size as f64;
+            work = work.with(expert_equivalents, precision, bytes as f64, shared_rows);
         }
         self.state.pace(|pace| pace.note(work, since.elapsed().as_secs_f64(), Instant::now()));
     }

@@ -37,7 +37,7 @@ const SHORT_ROWS: usize = 3;
 const WRITTEN_PAGES: Range<u32> = 1..4;
 /// The pages of its context. They repeat in the page table, so a longer context takes no more memory.
 const CONTEXT_PAGES: Range<u32> = 4..15;
-/// The long sequence alternates between the last two.
+/// The number of state slots. The long sequence alternates between slots 1 and 2.
 const STATE_SLOTS: usize = 3;
 /// The long prefill starts this many rows before a multiple of `CONTEXT_STEP`, where pages and pooled groups end.
 const ROWS_BEFORE: usize = 5;
@@ -92,8 +92,8 @@ impl Side<'_> {
         *rows = self.pass.kernels.upload(values.to_vec(), rows.dims()[1]);
     }
 
-    /// Finishes a routed layer with the `held` experts. A device that routes computes two thirds of them unasked, and
-    /// gets the others as a sum, like experts on a peer.
+    /// Finishes a routed layer with the `held` experts. A device that routes launches two thirds of them itself. Every
+    /// third expert is computed separately and passed in as a sum, like an expert on a peer.
     fn finish(&mut self, held: &[Option<&DeviceExpert>]) -> Stream {
         let Self { pass, batch } = self;
         let resident = Vec::from_iter(held.iter().zip(0..).map(|(expert, index)| expert.filter(|_| index % 3 != 2)));
@@ -140,6 +140,7 @@ impl LayerTrial<'_> {
         let mut past = context(spec, layers.clone()) - ROWS_BEFORE;
         let pages = Vec::from_iter(CONTEXT_PAGES.cycle().take(past / PAGE_TOKENS).chain(WRITTEN_PAGES));
         for (&(phase, rows), step) in phases(device).iter().zip(0..) {
+            // The first phase is the prefill, the only one with both sequences.
             let short_rows = if step == 0 { SHORT_ROWS } else { 0 };
             let long_rows = rows - short_rows;
             let mut chunks = Vec::new();
@@ -181,7 +182,8 @@ impl LayerTrial<'_> {
         if device.interpreter().is_some() {
             return Some(());
         }
-        // A few new rows hardly change the attention over a long context, or the choice of an indexer.
+        // A few new rows hardly change the attention over a long context, or the choice of an indexer. The cached rows
+        // and the indexer are therefore checked directly.
         let pages = WRITTEN_PAGES.end as usize;
         let case = scores.case(format!("layer {layer} cache"), tolerance);
         let device_rows = on_device.stored_rows(device, pages);
@@ -196,7 +198,8 @@ impl LayerTrial<'_> {
         self.scores.case(format!("layer {} {block}, {}", self.layer, self.phase), tolerance)
     }
 
-    /// Compares the streams after a block, and returns the device's values.
+    /// Compares the streams after a block, and returns the device's values. `chooses` is set if the block's output
+    /// depends on an indexer's choice of positions.
     fn compare(&mut self, block: &str, tolerance: f32, chooses: bool, streams: &[Stream; 2]) -> Option<Values> {
         let [found, expected] = [DEVICE, CPU].map(|side| self.sides[side].read(streams[side].clone()));
         let residuals = [found.residual.clone(), expected.residual];
@@ -335,12 +338,12 @@ impl LayerTrial<'_> {
             sorted.sort_unstable_by(|a, b| b.total_cmp(a));
             sorted.into_iter().take(SHORTLIST)
         };
-        let all = values[DEVICE].chunks_exact(self.spec.config().vocab_size);
+        let logit_rows = values[DEVICE].chunks_exact(self.spec.config().vocab_size);
         // A shortlist must have the best logits of its row, and each of its logits must belong to its token.
-        shortlists.rows(&words).zip(all).try_for_each(|((tokens, listed), all)| {
-            let of_tokens = tokens.iter().filter_map(|token| all.get(*token as usize).copied());
+        shortlists.rows(&words).zip(logit_rows).try_for_each(|((tokens, listed), row)| {
+            let of_tokens = tokens.iter().filter_map(|token| row.get(*token as usize).copied());
             let found = best(&listed).chain(listed).collect();
-            let expected = best(all).chain(of_tokens).collect();
+            let expected = best(row).chain(of_tokens).collect();
             case.compare(1, &[found, expected], None)
         })
     }
