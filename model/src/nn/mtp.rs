@@ -127,6 +127,7 @@ impl Mtp {
         rows: Vec<f32>,
     ) {
         let d = trunk.config.hidden_size;
+        // Each position reads the previous position's hidden state, so shift each chunk's rows by one.
         let mut shifted = Vec::with_capacity(rows.len());
         for chunk in chunks {
             let own = &rows[shifted.len()..][..chunk.tokens.len() * d];
@@ -158,9 +159,12 @@ impl Mtp {
         let CachedSequence { pages, images } = sequence;
         let mut row = self.rows.before(pages, held).to_vec();
         // The extra page of the pool follows those of the sequence.
-        let pages = [&pages[..held.div_ceil(self.pool.page_tokens)], &[self.pool.pages as u32]].concat();
+        let held_pages = &pages[..held.div_ceil(self.pool.page_tokens)];
+        let extra_page = self.pool.pages as u32;
+        let pages = [held_pages, &[extra_page]].concat();
         let mut chunk = SequenceChunk { tokens: vec![token], past: held, pages, wanted: 1 };
         let context_left = trunk.config.max_position_embeddings.saturating_sub(held);
+        // There is only one extra page, so the drafts must fit into it.
         let count = count.min(DRAFTS_MAX).min(self.pool.page_tokens).min(context_left);
         let images = std::slice::from_ref(images);
         let mut drafts = Vec::new();
@@ -194,6 +198,7 @@ impl Mtp {
         let normed = self.feed_forward(kernels, &stream)?.input;
         let logits = trunk.blocks.logits(kernels, &normed);
         let mut values = download_all(kernels, vec![logits, normed]);
+        // The values are popped in reverse order: the hidden state, then the logits.
         *row = values.pop()?;
         values.pop()
     }
@@ -246,8 +251,8 @@ impl Mtp {
             table.widen_row(*token as usize, &mut both[..d]).ok()?;
             both[d..].copy_from_slice(before);
             for (half, weights) in both.chunks_exact_mut(d).zip(&self.norms) {
-                let mean = half.iter().map(|value| value * value).sum::<f32>() / d as f32;
-                let scale = (mean + trunk.spec.rms_norm_eps()).sqrt().recip();
+                let mean_square = half.iter().map(|value| value * value).sum::<f32>() / d as f32;
+                let scale = (mean_square + trunk.spec.rms_norm_eps()).sqrt().recip();
                 half.iter_mut().zip(weights).for_each(|(value, weight)| *value *= scale * weight);
             }
         }

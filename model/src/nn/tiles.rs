@@ -90,14 +90,17 @@ impl Tiles {
     }
 
     /// The fraction of the work on `layers` layers that is done, if the chunk is past `passed` of them. It never falls.
-    /// Each pass of the tiles through a trunk and each layer's experts count as one equal phase.
+    /// The work has `2 * layers + 1` equal phases: the trunk up to the first experts, then for each layer its experts
+    /// and the trunk after them.
     pub(crate) fn share_done(&self, passed: usize, layers: usize) -> f64 {
         let tiles = self.count().max(1) as f64;
         let phases = match self.dispatched_pairs {
             None => 1.0 - self.entered.len() as f64 / tiles,
             Some(pairs) => {
-                let experts = 1.0 - self.queued_pairs() as f64 / pairs.max(1) as f64;
-                (2 * passed + 1) as f64 + experts + self.departed() as f64 / tiles
+                let earlier_phases = (2 * passed + 1) as f64;
+                let experts_done = 1.0 - self.queued_pairs() as f64 / pairs.max(1) as f64;
+                let trunk_done = self.departed() as f64 / tiles;
+                earlier_phases + experts_done + trunk_done
             }
         };
         phases / (2 * layers + 1) as f64
@@ -123,12 +126,13 @@ impl Tiles {
     /// Adds the reply to a [call](Self::call) for `rows`.
     pub(crate) fn add_sums(&mut self, rows: Range<usize>, sums: &ExpertSums) {
         let departed = self.departed();
-        // A device ignores the host's sums unless they count an output, and a copied row counts none.
-        let used = ExpertSums::from_multiples(Vec::new(), sums.width(), Vec::new(), 1).expect("it has no rows");
+        // A device ignores the host's sums while their count of added outputs is 0, and `sums_of_row` adds nothing to
+        // that count. Joining these empty sums raises it by one.
+        let one_output = ExpertSums::from_multiples(Vec::new(), sums.width(), Vec::new(), 1).expect("it has no rows");
         for (index, &(tile, row)) in self.places[rows].iter().enumerate() {
             let own = &mut self.current[tile - departed].sums;
             own.join([row], &sums_of_row(sums, index));
-            own.join([row], &used);
+            own.join([row], &one_output);
         }
     }
 
@@ -151,8 +155,8 @@ impl Tiles {
         self.places.last().map_or(0, |(tile, _)| tile + 1)
     }
 
-    /// Takes at most `room` (row, expert) pairs of experts that are ready. An expert is split only if it has more than
-    /// that.
+    /// Takes at most `room` (row, expert) pairs of experts that are ready. An expert's pairs are split only if they
+    /// alone exceed `room`.
     fn take_groups(&mut self, mut room: usize, is_ready: impl Fn(u16) -> bool) -> Vec<ExpertGroup> {
         let mut taken = Vec::new();
         while let Some(index) = self.groups.iter().position(|group| is_ready(group.expert)) {
@@ -205,13 +209,15 @@ impl ForwardContext<'_> {
         let positions = *past..past + tokens.len();
         let spans = images.layouts.iter().flat_map(|layout| layout.bidirectional(positions.clone()));
         let spans = Vec::from_iter(spans.map(|span| span.positions()));
-        let mut written = None;
+        let mut last_written_slot = None;
         for (index, range) in divide(positions, snapshots, &spans).into_iter().enumerate() {
             let first = range.start - past;
             let end = range.end - past;
             let own = &tokens[first..end];
             let mut adapters = BatchAdapters::default();
-            let wanted = wanted.saturating_sub(tokens.len() - end).min(own.len());
+            // The wanted rows are the chunk's last ones, so later tiles take their share first.
+            let later_rows = tokens.len() - end;
+            let wanted = wanted.saturating_sub(later_rows).min(own.len());
             adapters.push(own.len(), &adapter);
             let mut tile = self.enter_checked(BatchInput {
                 chunks: vec![SequenceChunk { tokens: own.to_vec(), past: past + first, pages: pages.clone(), wanted }],
@@ -231,10 +237,10 @@ impl ForwardContext<'_> {
                 if let Some(snapshot) = snapshots.iter().find(|snapshot| snapshot.position >= range.end) {
                     slots[WRITE] = snapshot.slot;
                 }
-                if let Some(previous) = written {
+                if let Some(previous) = last_written_slot {
                     slots[READ] = previous;
                 }
-                written = Some(slots[WRITE]);
+                last_written_slot = Some(slots[WRITE]);
             }
             tiles.places.extend((0..own.len()).map(|row| (index, row)));
             tiles.entered.push_back(tile);
@@ -252,7 +258,7 @@ impl ForwardContext<'_> {
             Some(batch) => batch,
             None => self.finish_tile_layer(tiles)?,
         };
-        // Reading no outputs would still wait for the device.
+        // A finished tile without wanted rows returns here, because `compute_layers` would wait for the device.
         if batch.layer == self.trunk.range().end && batch.chunks[0].wanted == 0 {
             return Some(batch);
         }

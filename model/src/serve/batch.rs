@@ -30,6 +30,7 @@ use crate::{
 pub(super) struct BatchEntry {
     pub(super) chunk: ScheduledChunk,
     pub(super) session: SessionId,
+    /// Whether the chunk's routes are copied into `routes`.
     pub(super) watch: bool,
     /// The number of trailing rows that are unverified drafts.
     pub(super) drafts: usize,
@@ -94,6 +95,7 @@ pub(super) fn record_watched_routes(entries: &mut [BatchEntry], layer: u16, rout
             entry.routes.resize(layer + 1, Vec::new());
             entry.routes[layer] = rows.cloned().collect();
         } else {
+            // Consume this entry's rows, so that the next entry starts at its own.
             rows.for_each(drop);
         }
     }
@@ -294,7 +296,8 @@ impl InFlightBatch {
         }
     }
 
-    /// Attributes remotely computed pairs to their entries.
+    /// Attributes remotely computed pairs to their entries. A slot is the index of a (row, expert) pair among all the
+    /// batch's routes, and `slots` lists those of the call.
     pub(super) fn note_remote(&mut self, outputs: &ExpertOutputs, slots: &[u32]) {
         // For each row: the end of its slots, the index of its entry, and the number of later rows in that entry.
         let mut ends = Vec::new();
@@ -307,8 +310,9 @@ impl InFlightBatch {
             }
         }
         for share in &outputs.shares {
-            for slot in share.slots.iter().filter_map(|index| slots.get(*index as usize)) {
-                let (_, index, later_rows) = ends[ends.partition_point(|(end, ..)| end <= slot)];
+            for slot in share.slots.iter().filter_map(|in_call| slots.get(*in_call as usize)) {
+                let row = ends.partition_point(|(end, ..)| end <= slot);
+                let (_, index, later_rows) = ends[row];
                 let entry = &mut self.entries[index];
                 entry.has_fallback |= share.is_fallback;
                 let Some(class) = &share.elsewhere else { continue };
@@ -316,7 +320,8 @@ impl InFlightBatch {
                 advanced.pairs_here = advanced.pairs_here.saturating_sub(1);
                 advanced.pairs_elsewhere += 1;
                 advanced.note_class(class.clone());
-                if later_rows < entry.drafts {
+                let is_draft = later_rows < entry.drafts;
+                if is_draft {
                     entry.drafts_elsewhere.resize(entry.drafts, 0);
                     entry.drafts_elsewhere[later_rows] += 1;
                 }

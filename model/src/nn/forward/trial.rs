@@ -51,6 +51,7 @@ fn phases(kernels: &mut dyn DynKernels) -> &'static [(&'static str, usize)] {
     }
 }
 
+/// `count` uniform random values between `-most` and `most`.
 fn noise(rng: &mut ChaCha8Rng, count: usize, most: f32) -> Vec<f32> {
     (0..count).map(|_| most * (2.0 * rng.random::<f32>() - 1.0)).collect()
 }
@@ -91,8 +92,9 @@ pub(crate) fn representatives(spec: &ModelSpec, range: Range<usize>, tensors: &T
 /// Compares `layer` of the device's `trunk`, which was loaded from `tensors`, and the output head if that comes next.
 pub(crate) fn layer(both: Both<'_>, trunk: &Trunk, tensors: &Tensors, layer: usize, kv: KvPrecision) -> Findings {
     let [device, cpu] = both;
-    // A layer ends with the next one's norm. One that depends on earlier layers cannot be the first of a trunk.
+    // A layer ends with the next one's norm, so the reference trunk includes the next layer.
     let end = trunk.range().end.min(layer + 2);
+    // A layer that depends on earlier ones cannot be the first of a trunk, so move the start back until one loads.
     let reference = (trunk.range().start..=layer).rev().find_map(|first| {
         let tensors = tensors.select(needed_tensors(&trunk.spec, first..end).iter().map(|it| it.name.as_str()));
         let rounds = tensors.is_packed() || tensors.precision() != Precision::Exact || kv == KvPrecision::Q8;
@@ -117,7 +119,7 @@ fn indexer(
 ) -> Option<()> {
     const ROWS: usize = 4;
     let Some(indexer) = spec.layers()[layer].indexer() else { return Some(()) };
-    // With this many groups, an error in the scores changes nearly every row's choice.
+    // With this many groups to choose, an error in the scores changes nearly every row's choice.
     let count = indexer.top_k.clamp(128, 2048);
     let head_dim = indexer.keys.width;
     let ratio = indexer.keys.block;

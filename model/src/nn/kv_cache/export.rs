@@ -49,8 +49,8 @@ struct Part {
     /// The layer's index in the group.
     slot: usize,
     bytes: usize,
-    /// The number of positions per group, if a page does not hold a whole number of groups. The device cache then has a
-    /// page for each row.
+    /// The number of positions that a side cache pools into one row, if it does not divide the positions of a page. The
+    /// device cache then has a page for each row.
     uneven_ratio: Option<usize>,
 }
 
@@ -65,9 +65,10 @@ impl Part {
     /// stale data from the page's previous user.
     fn written(self, index: usize, page_tokens: usize) -> usize {
         let Some(ratio) = self.uneven_ratio else { return self.bytes };
-        let groups = (index + 1) * page_tokens / ratio - index * page_tokens / ratio;
+        let rows_before_page = index * page_tokens / ratio;
+        let rows_through_page = (index + 1) * page_tokens / ratio;
         let row_bytes = self.bytes / page_tokens.div_ceil(ratio);
-        groups * row_bytes
+        (rows_through_page - rows_before_page) * row_bytes
     }
 }
 
@@ -129,6 +130,7 @@ impl KvCache {
         let read = |part: Part| {
             kernels.export_pages(&self.memory[part.group], part.slot, &part.device_pages(pages, page_tokens))
         };
+        // A single part without stale bytes already has the exported layout.
         if let [only @ Part { uneven_ratio: None, .. }] = parts[..] {
             return Ok(read(only));
         }
@@ -182,7 +184,8 @@ impl KvCache {
         }
         // Only the state after a request's last chunk is read.
         if chunk.wanted > 0 {
-            pools.push((CachePool::State, &self.state_slots(windows)[1..]));
+            let written_slot = &self.state_slots(windows)[1..];
+            pools.push((CachePool::State, written_slot));
         }
         let mut rng = ChaCha8Rng::seed_from_u64(chunk.past as u64);
         for (pool, pages) in pools {

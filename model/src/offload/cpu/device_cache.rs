@@ -19,7 +19,8 @@ use coel_weights::layout::ExpertId;
 const MARGIN: f64 = 2.0;
 /// The limit on promotions per layer.
 const SWAPS_MAX: usize = 2;
-/// The limit on unfinished promotions, unless there is only one. Their victims are in both memories for a while.
+/// The limit on the bytes of unfinished promotions, whose victims are in both memories for a while. A lone promotion
+/// may exceed it.
 const ARRIVING_BYTES_MAX: u64 = 16 << 20;
 /// The number of coldest experts among which a victim of the same size is sought.
 const VICTIM_SEARCH: usize = 256;
@@ -120,6 +121,7 @@ impl DeviceCache {
         let mut missed = Vec::new();
         for need in needs {
             let Some(score) = self.cache.touch(need.id, need.share) else { continue };
+            // Pinned until the moves are chosen, so that the layer does not demote an expert that it needs.
             self.cache.pin(need.id);
             if !self.is_promoted(need.id) {
                 missed.push((need.id, score));
@@ -171,12 +173,13 @@ impl DeviceCache {
         self.refused.insert(self.bytes(id));
     }
 
-    /// Promotes the first of `candidates` that are worth it.
+    /// Promotes the first [`SWAPS_MAX`] of the `candidates` that are worth it.
     fn promote_first(&mut self, candidates: Vec<(ExpertId, Score)>) -> Vec<Move> {
         let swaps = candidates.into_iter().filter_map(|(id, score)| self.promote(id, score));
         swaps.take(SWAPS_MAX).flatten().collect()
     }
 
+    /// The demotions of the expert's victims, followed by its promotion. `None` if it is not promoted now.
     fn promote(&mut self, id: ExpertId, score: Score) -> Option<Vec<Move>> {
         let bytes = self.bytes(id);
         let arriving: u64 = self.moving.iter().filter(|id| self.is_promoted(**id)).map(|id| self.bytes(*id)).sum();

@@ -43,9 +43,9 @@ pub(crate) use self::device_cache::Need;
 /// The kind of work that needs experts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// It waits for no copy, and may start swaps.
+    /// Never waits for a copy to the GPU, but may start swaps.
     Decode,
-    /// It may stream experts through the GPU, and displaces none.
+    /// May stream experts through the GPU, but does not displace those that are there.
     Prefill,
 }
 
@@ -175,7 +175,7 @@ impl CpuOffload {
         self.experts.get(&id).map(|host| host.precision)
     }
 
-    /// Whether any expert is not on the GPU.
+    /// Whether any expert is off the GPU or still moving.
     pub(crate) fn holds_any(&self) -> bool {
         !self.cache.has_settled(self.experts.len())
     }

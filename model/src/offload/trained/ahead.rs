@@ -134,7 +134,8 @@ impl Head {
 
     /// The total length of [`parameters`](Self::parameters).
     pub fn size(experts: usize) -> usize {
-        (Self::inputs(experts) + 2) * experts + 1
+        // The correction's weights, the two means, and the slope.
+        Self::inputs(experts) * experts + 2 * experts + 1
     }
 
     pub fn parameters(&mut self) -> [&mut [f32]; 4] {
@@ -164,11 +165,11 @@ impl Head {
             let start = guess.inputs.len();
             self.prior.push(&prior, 1.0, &mut guess.inputs);
             self.logits.push(&without_mean(logits), 1.0, &mut guess.inputs);
-            let gates = guess.inputs.len();
+            let missing_start = guess.inputs.len();
             let total = routes.iter().map(|route| route.weight).sum::<f32>();
-            guess.inputs.resize(gates + experts, 0.0);
+            guess.inputs.resize(missing_start + experts, 0.0);
             for route in routes.iter().filter(|route| from.missing[usize::from(route.expert)]) {
-                guess.inputs[gates + usize::from(route.expert)] = MISSING_SCALE * route.weight / total;
+                guess.inputs[missing_start + usize::from(route.expert)] = MISSING_SCALE * route.weight / total;
             }
             guess.inputs.push(BIAS_INPUT);
             if from.is_used {
@@ -236,9 +237,11 @@ fn without_mean(logits: &[f32]) -> Vec<f32> {
 fn margins(logits: &[f32], top_k: usize) -> Vec<f32> {
     let mut sorted = logits.to_vec();
     sorted.sort_unstable_by(|a, b| b.total_cmp(a));
-    let (Some(last), Some(next)) = (sorted.get(top_k.wrapping_sub(1)), sorted.get(top_k)) else {
+    // There is no boundary if `top_k` is 0 or takes every expert.
+    let (Some(last_chosen), Some(first_left_out)) = (sorted.get(top_k.wrapping_sub(1)), sorted.get(top_k)) else {
         return vec![1.0; logits.len()];
     };
     let deviation = (squares(&without_mean(logits)) / logits.len() as f32).sqrt().max(f32::MIN_POSITIVE);
-    logits.iter().map(|logit| (logit - (last + next) / 2.0) / deviation).collect()
+    let boundary = (last_chosen + first_left_out) / 2.0;
+    logits.iter().map(|logit| (logit - boundary) / deviation).collect()
 }

@@ -3,8 +3,8 @@
 //! An ordinary batch overtakes a long chunk, which then runs for as long as that batch did.
 //!
 //! With all experts in memory, a long chunk fits the buffers of a batch. With experts on disk it is *streamed*: it
-//! borrows memory from their cache, and ends neither for snapshots, nor for images, nor for other sessions. So is a
-//! chunk on a GPU that lacks some experts, whose rows wait in GPU memory.
+//! borrows memory from their cache, and is not cut short for snapshots, images or other sessions. A chunk is also
+//! streamed on a GPU that lacks some experts. Its rows then wait in GPU memory.
 
 use std::time::Instant;
 
@@ -38,7 +38,7 @@ pub(super) struct LongChunk {
 }
 
 pub(super) struct LongChunks {
-    /// The limit with all experts in memory.
+    /// The row limit with all experts in memory.
     rows_max: usize,
     /// The memory of a waiting row.
     row_bytes: u64,
@@ -46,8 +46,9 @@ pub(super) struct LongChunks {
     spare_bytes: u64,
     /// The most that the disk cache lends. `None` unless experts are streamed from the disk.
     lendable_bytes: Option<u64>,
-    /// Whether experts are streamed to a GPU, and the limit in that case.
+    /// Whether experts are streamed to a GPU.
     to_device: bool,
+    /// The row limit if experts are streamed to a GPU.
     pub(super) device_limit: RowLimit,
     /// A request whose long chunk was given up. Its next batch is an ordinary one.
     retried: Option<RequestId>,
@@ -62,7 +63,7 @@ impl LongChunks {
         let copied_values = if state.runs_all_layers() { 0 } else { 2 * state.spec.residual_width() };
         Self {
             rows_max: if state.options.rows_max < CHUNK_ROWS { 0 } else { footprint.long_chunk_rows() },
-            row_bytes: waiting_row_bytes(&footprint) + 4 * copied_values as u64,
+            row_bytes: waiting_row_bytes(&footprint) + (copied_values * size_of::<f32>()) as u64,
             spare_bytes: footprint.buffer_bytes(CHUNK_ROWS) - footprint.buffer_bytes(TILE_ROWS),
             lendable_bytes: None,
             to_device: false,
@@ -76,6 +77,7 @@ impl LongChunks {
         self.runs_until.is_none_or(|until| now >= until)
     }
 
+    /// Records an ordinary batch that ran from `since` to `now`. The long chunk then runs for as long.
     pub(super) fn note_overtaken(&mut self, since: Instant, now: Instant) {
         self.runs_until = Some(now + now.saturating_duration_since(since));
     }
@@ -180,6 +182,7 @@ impl Batches {
     /// The streamed chunk that replaces an ordinary `chunk`, if it is longer. Takes its window pages.
     fn plan_streamed(&mut self, chunk: ScheduledChunk) -> Option<(ScheduledChunk, LongChunk)> {
         let coverable = self.admission.coverable_end(self.requests[&chunk.request].session);
+        // Try the longest chunk first, then one that ends where the window pages can cover it.
         self.plan_streamed_until(chunk, usize::MAX).or_else(|| self.plan_streamed_until(chunk, coverable))
     }
 
@@ -187,12 +190,13 @@ impl Batches {
         let request = &self.requests[&chunk.request];
         let OpenRequest { session, position, .. } = *request;
         let rows_min = chunk.rows.max(TILE_ROWS) + 1;
-        let last = request.long_end().min(self.fetched_end(request));
-        if last < position + rows_min || self.admission.journal_start(session).is_some() {
+        let available_end = request.long_end().min(self.fetched_end(request));
+        if available_end < position + rows_min || self.admission.journal_start(session).is_some() {
             return None;
         }
         let limit = limit.min(position + self.streamed_rows_max(request));
-        let end = if last <= limit { last } else { limit - limit % self.state.options.page_tokens };
+        // A chunk that the limit cuts short ends at a page boundary.
+        let end = if available_end <= limit { available_end } else { limit - limit % self.state.options.page_tokens };
         if end < position + rows_min {
             return None;
         }
@@ -229,9 +233,10 @@ impl Batches {
         let images = &request.options.images;
         let has_images = !images.overlapping(request.position..request.end).is_empty();
         let image_rows = if has_images { 1 + images.style().deepstack } else { 0 };
-        // A call to peers holds the row, its frame and its f64 sums.
+        // In f32 rows: a call to peers holds the row (1), its frame (1) and its f64 sums (2).
         let call_rows = if self.state.needed_source().is_some() { 4 } else { 0 };
-        self.long.row_bytes + 4 * ((image_rows + call_rows) * self.state.config.hidden_size) as u64
+        let extra_values = (image_rows + call_rows) * self.state.config.hidden_size;
+        self.long.row_bytes + (extra_values * size_of::<f32>()) as u64
     }
 
     /// Allows long chunks on a model that has too few experts to gain from them.

@@ -35,6 +35,7 @@ impl Attempts {
 
     fn begin(&mut self, session: SessionId, hit: Hit, admission: &mut Admission, tier: &mut Tier) {
         tracing::debug!(?session, pages = ?hit.pages, "restoring a prefix from the disk cache");
+        // No further attempt is allowed, unless this one fails and reports a new limit.
         self.pages_max = 0;
         if let Some(targets) = admission.begin_restore(session, &hit.pages) {
             self.is_running = true;
@@ -75,8 +76,8 @@ pub(super) struct OpenResume {
     reply: JobReply<Resumed>,
     /// The admission request that allocates pages for a restore.
     request: Option<RequestId>,
-    /// The tokens that the session itself held.
-    own: Option<usize>,
+    /// The tokens that the session itself held at the first attempt, without any from the cache.
+    own_tokens: Option<usize>,
     attempts: Attempts,
 }
 
@@ -124,7 +125,7 @@ impl Batches {
     /// Queues a request to resume a session.
     pub(in crate::serve) fn resume(&mut self, resume: Resume, reply: JobReply<Resumed>) {
         self.note_prompt(&resume.tokens, &resume.images);
-        self.resumes.push(OpenResume { resume, reply, request: None, own: None, attempts: Attempts::NONE });
+        self.resumes.push(OpenResume { resume, reply, request: None, own_tokens: None, attempts: Attempts::NONE });
     }
 
     pub(super) fn serve_resumes(&mut self) {
@@ -142,11 +143,13 @@ impl Batches {
             let Held { tokens: held, cached, key, origin } =
                 self.admission.resume(&open.resume, self.state.arrangement().id);
             // Count from the first attempt, so that tokens restored since then count as cached.
-            let own = *open.own.get_or_insert(held - cached);
-            let cached = held.saturating_sub(own);
+            let own_tokens = *open.own_tokens.get_or_insert(held - cached);
+            let cached = held.saturating_sub(own_tokens);
             let on_disk = self.tier.as_ref().zip(self.admission.resume_query(&open.resume));
             let uses_disk = on_disk.is_some();
-            if on_disk.is_some_and(|(tier, query)| tier.find(&query, open.attempts.pages_max).is_some()) {
+            let disk_has_more =
+                on_disk.is_some_and(|(tier, query)| tier.find(&query, open.attempts.pages_max).is_some());
+            if disk_has_more {
                 let id = self.new_id();
                 open.request = Some(id);
                 self.admission.ask_for_restore(id, &open.resume);
@@ -169,14 +172,20 @@ impl Batches {
                 Some(hit) => open.attempts.begin(session, hit, admission, tier),
                 None => admission.requeue(session),
             }
-            if !admission.is_in_batch(session) {
+            // A session counts as in a batch while it is being restored.
+            let is_restoring = admission.is_in_batch(session);
+            if !is_restoring {
                 open.cancel_request(admission);
             }
             return true;
         }
         // Stages after the first restore only during a resume. A restore releases the session's pages, which on such a
         // stage would evict the running request.
-        let Some(request) = requests.get_mut(&id).filter(|request| request.rows.is_none()) else { return false };
+        let Some(request) = requests.get_mut(&id) else { return false };
+        let is_later_stage = request.rows.is_some();
+        if is_later_stage {
+            return false;
+        }
         let Some(hit) = admission.query(session).and_then(|query| tier.find(&query, request.attempts.pages_max)) else {
             return false;
         };
@@ -247,13 +256,14 @@ impl Batches {
         positions: Range<usize>,
     ) -> Option<(Vec<f32>, Lineage)> {
         let (table, key) = self.admission.stored(session, positions.end)?;
-        let index = match self.saved_rows.as_ref().map(|saved| saved.read(table, positions)).transpose() {
-            Ok(rows) => return Some((rows.unwrap_or_default(), self.state.lineage(key))),
+        let Some(saved_rows) = &self.saved_rows else { return Some((Vec::new(), self.state.lineage(key))) };
+        let missing_page = match saved_rows.read(table, positions) {
+            Ok(rows) => return Some((rows, self.state.lineage(key))),
             Err(index) => index,
         };
         // This page has no output rows, because it was stored by a stage with a different last layer. Hide it, so that
         // the next resume stops before it.
-        let tokens = self.admission.hide_page(session, index);
+        let tokens = self.admission.hide_page(session, missing_page);
         if let Some(tier) = &mut self.tier {
             tier.require_rows(&tokens);
         }

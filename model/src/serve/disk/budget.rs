@@ -24,7 +24,7 @@ const BLOCK_BYTES: u64 = 4096;
 /// again.
 const ROUND_PARTS: usize = 32;
 
-/// The memory that an entry takes besides its records, in the index and while it is ranked for eviction, in records.
+/// An entry's own overhead in the index and in eviction ranking, counted as this many extra records.
 const ENTRY_RECORDS: u64 = 4;
 
 /// The resources that entries use: disk space, and index records. An index record takes up to 128 bytes of memory.
@@ -44,7 +44,9 @@ impl Cost {
     /// The limits for a cache of `bytes`. A real model's records average more than 64 KiB, so only tiny models reach
     /// the limit on the number of records.
     pub(super) fn limit(bytes: u64) -> Self {
-        Self { bytes, records: (bytes >> 16).max(1 << 16) }
+        const RECORD_BYTES: u64 = 64 << 10;
+        const RECORDS_MIN: u64 = 1 << 16;
+        Self { bytes, records: (bytes / RECORD_BYTES).max(RECORDS_MIN) }
     }
 
     pub(super) fn plus(self, other: Self) -> Self {
@@ -106,7 +108,8 @@ pub(super) fn victims(items: &[Item], mut excess: Cost, now_ms: u64) -> Option<V
         if leaves.is_empty() {
             return None;
         }
-        for &leaf in &leaves[..=leaves.len() / ROUND_PARTS] {
+        let round_leaves = 1 + leaves.len() / ROUND_PARTS;
+        for &leaf in &leaves[..round_leaves] {
             for index in forest.freed_with(leaf) {
                 forest.is_evicted[index] = true;
                 items[index].parents.iter().for_each(|&parent| forest.children[parent] -= 1);
@@ -150,8 +153,8 @@ impl Forest<'_> {
         let savings = self.savings();
         let leaves = self.remaining().filter(|(index, item)| self.children[*index] == 0 && !item.is_pinned);
         let mut leaves = Vec::from_iter(leaves.map(|(index, item)| {
-            let awaits_state =
-                item.needs_state && !item.tokens.is_empty() && now_ms.saturating_sub(item.used_ms) < STATE_DELAY_MS;
+            let is_state = item.tokens.is_empty();
+            let awaits_state = item.needs_state && !is_state && now_ms.saturating_sub(item.used_ms) < STATE_DELAY_MS;
             let bytes: u64 = self.freed_with(index).iter().map(|&freed| self.items[freed].cost.bytes).sum();
             let value = if awaits_state { f64::INFINITY } else { savings[index] / bytes as f64 };
             (value, item.used_ms, index)
@@ -190,20 +193,23 @@ impl Forest<'_> {
         for (index, tip) in tips {
             let path = Vec::from_iter(self.path(index));
             let forks = tip.forks;
+            let reaches_repeated_end = |end: usize| end + PAGE_TOKENS > forks.repeated();
             // If the next turn rewrote this reply, the path is a dead branch of a newer chat. Do not count it as a
             // separate chat.
             let is_replaced = path.iter().any(|&run| {
                 let end = items[run].tokens.end;
-                end > forks.turns.system_end && end + PAGE_TOKENS > forks.repeated() && longest[run] > forks.prompt_end
+                let is_past_system_prompt = end > forks.turns.system_end;
+                let is_in_longer_chat = longest[run] > forks.prompt_end;
+                is_past_system_prompt && reaches_repeated_end(end) && is_in_longer_chat
             });
             if is_replaced {
                 continue;
             }
             path.iter().for_each(|&run| longest[run] = longest[run].max(forks.prompt_end));
-            let own = Vec::from_iter(path.into_iter().rev().filter(|&run| !points[run].is_empty()));
-            let positions = Vec::from_iter(own.iter().map(|&run| items[run].tokens.end));
+            let resumable_runs = Vec::from_iter(path.into_iter().rev().filter(|&run| !points[run].is_empty()));
+            let positions = Vec::from_iter(resumable_runs.iter().map(|&run| items[run].tokens.end));
             let outlook = Outlook { forks, first: Forks::default(), end: tip.tokens.end };
-            for (&run, saving) in own.iter().zip(outlook.savings(age, &positions)) {
+            for (&run, saving) in resumable_runs.iter().zip(outlook.savings(age, &positions)) {
                 points[run].iter().for_each(|&point| savings[point] += saving);
             }
             age += 1;

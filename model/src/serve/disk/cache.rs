@@ -167,7 +167,9 @@ impl PromptCache {
             let idle_seconds = now_ms.saturating_sub(entry.used_ms) / 1_000;
             let sum = models.entry(model).or_insert(StoredModel { model, idle_seconds, ..StoredModel::default() });
             sum.entries += 1;
-            if runs.insert((entry.header.start_tag, entry.header.tag)) {
+            // Several entries can store the same run of tokens, which counts once.
+            let is_new_run = runs.insert((entry.header.start_tag, entry.header.tag));
+            if is_new_run {
                 sum.tokens += entry.header.tokens.len() as u64;
             }
             sum.bytes += Cost::of(&entry.header, 0).bytes;
@@ -209,6 +211,7 @@ impl PromptCache {
             state.index.remove(id);
         }
         drop(state);
+        // Try every folder even after a failure, and return the first error.
         let mut outcome = Ok(());
         for model in model.map_or_else(|| self.folder().models(), |model| vec![model]) {
             outcome = outcome.and(self.folder().remove(&model));
@@ -233,14 +236,16 @@ impl PromptCache {
         let needed = cost.plus(state.reserved);
         let wear = state.wear.after(cost.bytes, now_ms());
         let pinned = state.index.needed_by(header);
-        if !needed.minus(limit).is_zero() {
+        let exceeds_limit = !needed.minus(limit).is_zero();
+        if exceeds_limit {
             return Err(Refusal::Full);
         }
         if wear.bytes > Wear::cap_bytes(state.budget_bytes) {
             return Err(Refusal::DailyCap);
         }
         drop(state);
-        if !self.evict(limit.minus(needed), &pinned) {
+        let has_space = self.evict(limit.minus(needed), &pinned);
+        if !has_space {
             return Err(Refusal::Full);
         }
         self.folder().set_wear(wear)?;

@@ -24,7 +24,8 @@ pub(crate) struct PendingCall {
     call: RemoteCall,
     /// Pins the call's disk-offloaded experts. `None` if it has none.
     claim: Option<ClaimId>,
-    /// The outputs of each expert, once computed.
+    /// The outputs of each expert, once computed. Without a claim, the first entry gets all outputs and the others are
+    /// empty.
     outputs: Vec<Option<Vec<f32>>>,
     /// Precisions of the experts computed under CPU offload.
     on_cpu: BTreeSet<Precision>,
@@ -54,7 +55,7 @@ impl<'a> CallInput<'a> {
     fn new(call: &'a RemoteCall, places: &[usize], width: usize) -> Self {
         let mut experts = Vec::from_iter(places.iter().map(|&place| call.experts[place].clone()));
         let pairs: usize = experts.iter().map(|(_, rows)| rows.len()).sum();
-        // A GPU has no empty buffers.
+        // Copy the used rows only if that shrinks the input. It must not become empty: a GPU has no empty buffers.
         if pairs == 0 || pairs * width >= call.rows.len() {
             return Self { rows: Cow::Borrowed(&call.rows), experts };
         }
@@ -101,7 +102,7 @@ impl Executor {
             self.settle_swaps();
             return Ok(true);
         };
-        // This includes experts that were demoted from the GPU after the call arrived.
+        // Pin the remaining experts again, since some may have been demoted from the GPU after the call arrived.
         let open = pending.call.experts.iter().zip(&pending.outputs).filter(|(_, output)| output.is_none());
         let missing = open.map(|((index, _), _)| ExpertId { layer: pending.call.layer, index: *index });
         let missing: Vec<_> = missing.filter(|id| self.comes_from_disk(*id)).collect();
@@ -121,6 +122,7 @@ impl Executor {
         }
         if !places.is_empty() {
             let mut computed = self.run_experts(call, &places)?;
+            // Split the outputs by expert, from the end.
             for &place in places.iter().rev() {
                 let (_, expert_rows) = &experts[place];
                 let start = computed.len() - expert_rows.len() * width;

@@ -139,29 +139,29 @@ impl Sparse {
             sum = kernels.download(wide);
         }
         let Some(shared) = &self.shared else { return kernels.upload(sum, d) };
-        let output = experts.shared.map(Cow::Borrowed).unwrap_or_else(|| {
+        let shared_output = experts.shared.map(Cow::Borrowed).unwrap_or_else(|| {
             let rows = shared.apply(kernels, stream, adapted);
             Cow::Owned(kernels.download(rows))
         });
         match &shared.join {
-            Join::Gated(gate) => {
-                let gate = kernels.linear(x, gate, None);
-                let gate = kernels.download(gate);
+            Join::Gated(gate_weights) => {
+                let gate_logits = kernels.linear(x, gate_weights, None);
+                let gate_logits = kernels.download(gate_logits);
                 RowPool::of(kernels).update(&mut sum, d, |row, sum| {
-                    let gate = math::sigmoid(gate[row]);
-                    sum.iter_mut().zip(&output[row * d..]).for_each(|(sum, value)| *sum += value * gate);
+                    let gate = math::sigmoid(gate_logits[row]);
+                    sum.iter_mut().zip(&shared_output[row * d..]).for_each(|(sum, value)| *sum += value * gate);
                 });
             }
             Join::Added => RowPool::of(kernels).update(&mut sum, d, |row, sum| {
-                sum.iter_mut().zip(&output[row * d..]).for_each(|(sum, value)| *sum += value);
+                sum.iter_mut().zip(&shared_output[row * d..]).for_each(|(sum, value)| *sum += value);
             }),
-            Join::Normed { output: norm, routed } => {
-                let output = kernels.upload(output.into_owned(), d);
+            Join::Normed { output: shared_norm, routed: routed_norm } => {
+                let shared_output = kernels.upload(shared_output.into_owned(), d);
                 let sum = kernels.upload(sum, d);
-                let output = norm.apply(kernels, &output);
-                let sum = routed.apply(kernels, &sum);
+                let shared_output = shared_norm.apply(kernels, &shared_output);
+                let sum = routed_norm.apply(kernels, &sum);
                 // Devices have no plain addition, so use the fused add and norm, and discard the normalized rows.
-                let [joined, _] = routed.of_sum(kernels, &output, sum);
+                let [joined, _] = routed_norm.of_sum(kernels, &shared_output, sum);
                 return joined;
             }
         }
@@ -171,15 +171,16 @@ impl Sparse {
 
 impl FeedForward {
     pub(super) fn load(loader: &Loader<'_>) -> Option<Self> {
-        let (block, input) = match loader.spec.experts() {
+        let (block, input_norm) = match loader.spec.experts() {
             None => (Block::Dense(loader.kernels.expert(loader.feed_forward())), Role::FeedForwardNorm),
             Some(experts) => {
-                let input = if experts.shared == Shared::Normed { Role::RoutedNorm } else { Role::FeedForwardNorm };
-                (Block::Sparse(Box::new(Sparse::load(loader, experts))), input)
+                let input_norm =
+                    if experts.shared == Shared::Normed { Role::RoutedNorm } else { Role::FeedForwardNorm };
+                (Block::Sparse(Box::new(Sparse::load(loader, experts))), input_norm)
             }
         };
         Some(Self {
-            input: Connection::load(loader, StreamRoles { norm: input, ..StreamRoles::FEED_FORWARD })?,
+            input: Connection::load(loader, StreamRoles { norm: input_norm, ..StreamRoles::FEED_FORWARD })?,
             block,
             output_norm: loader.output_norm(Role::FeedForwardOutputNorm),
             scale: loader.spec.scaled.then(|| loader.values(Role::LayerScale)[0]),

@@ -71,13 +71,13 @@ impl Layer {
             return None;
         }
         let spec = loader.spec;
-        let needs_streams = spec.streams.is_some()
+        let needs_stream_operations = spec.streams.is_some()
             || spec.compressed().is_some()
             || spec.indexer().is_some()
             || spec.delta_net().is_some_and(|net| net.sigmoid_gate || net.recurrence != config::Recurrence::Delta)
             || spec.rotary().is_some_and(|(_, dims)| dims == 0)
             || !spec.activation.is_gated();
-        if needs_streams && !loader.kernels.has_stream_operations() {
+        if needs_stream_operations && !loader.kernels.has_stream_operations() {
             return None;
         }
         let feed_forward = match spec.feed_forward {
@@ -90,7 +90,8 @@ impl Layer {
         let connection = Connection::load(loader, StreamRoles::MIXER)?;
         let (input, ngrams) = match &spec.ngrams {
             Some(ngrams) => {
-                (Connection::Unread(connection.streams()?), Some((Ngrams::load(loader, ngrams), connection)))
+                let pass_through = Connection::Unread(connection.streams()?);
+                (pass_through, Some((Ngrams::load(loader, ngrams), connection)))
             }
             None => (connection, None),
         };
@@ -125,6 +126,7 @@ impl Layer {
 }
 
 pub(crate) struct Fused {
+    /// The model's index of `layers[0]`.
     first: usize,
     layers: Vec<Layer>,
     ropes: Ropes,
@@ -175,6 +177,7 @@ impl Fused {
         let layers: Vec<_> = layers.collect::<Result<_, LoadError>>()?;
         let ends_model = range.end == spec.layers().len();
         let last = match layers.first().and_then(|layer| layer.input().streams()) {
+            // A model with a single residual stream ends with a plain norm.
             None => {
                 let mut weight = if ends_model { final_norm(spec, tensors)? } else { vec![1.0; width] };
                 weight.iter_mut().for_each(|weight| *weight *= scaling.logits);

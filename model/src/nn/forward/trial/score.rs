@@ -15,7 +15,8 @@ const ROUNDING_MAX: f32 = 0.2;
 /// The error of a missing or non-finite value. JSON has no infinity.
 const INVALID: f32 = f32::MAX;
 
-/// If a block `rounds` its activations to 8 bits, a difference in the last bit can grow to a whole step.
+/// The relative error that a block may have. It is larger if the block `rounds` its activations to 8 bits, because a
+/// difference in the last bit can then grow to a whole step.
 pub(super) fn tolerance(rounds: bool) -> f32 {
     if rounds { 2e-2 } else { 2e-3 }
 }
@@ -83,6 +84,8 @@ impl Case {
     pub(super) fn compare(&mut self, rows: usize, both: &[Vec<f32>; 2], before: Option<&[Vec<f32>; 2]>) -> Option<()> {
         const DEVICE: usize = 0;
         const CPU: usize = 1;
+        const EUCLIDEAN: usize = 0;
+        const MAXIMUM: usize = 1;
         self.check_reference(&both[CPU])?;
         if both[DEVICE].len() != both[CPU].len() || both[DEVICE].iter().any(|value| !value.is_finite()) {
             return self.add(f32::NAN);
@@ -94,8 +97,9 @@ impl Case {
             let error = norms(indices.clone().map(|at| change(DEVICE, at) - change(CPU, at)));
             let size = norms(indices.clone().map(|at| change(CPU, at)));
             let size_min = norms(indices.map(|at| RESOLUTION * f64::from(both[CPU][at])));
+            // A row's error is the worse of its two norms.
             let relative = |norm: usize| error[norm] / size[norm].max(size_min[norm]).max(f64::MIN_POSITIVE);
-            self.add(relative(0).max(relative(1)) as f32)?;
+            self.add(relative(EUCLIDEAN).max(relative(MAXIMUM)) as f32)?;
         }
         Some(())
     }
@@ -129,9 +133,11 @@ impl Case {
         let others = (0..).zip(&ranks).filter(|(expert, _)| !chosen.contains(expert));
         let lead = others.map(|(_, rank)| rank - worst).fold(0.0, f32::max);
         let (low, high) = ranks.iter().fold((worst, worst), |(low, high), rank| (rank.min(low), rank.max(high)));
-        self.add(lead / (high - low).max(RESOLUTION as f32 * worst.abs()).max(f32::MIN_POSITIVE))
+        let spread = (high - low).max(RESOLUTION as f32 * worst.abs()).max(f32::MIN_POSITIVE);
+        self.add(lead / spread)
     }
 
+    /// `None` if the reference `values` are not all finite, which is blamed on the weights.
     fn check_reference(&mut self, values: &[f32]) -> Option<()> {
         self.has_invalid_weights = values.iter().any(|value| !value.is_finite());
         (!self.has_invalid_weights).then_some(())
@@ -141,6 +147,7 @@ impl Case {
         self.errors.iter().copied().fold(0.0, f32::max)
     }
 
+    /// Whether unlucky rounding or a near-tie could explain the largest error.
     fn may_be_chance(&self) -> bool {
         let error_limit = if self.chooses { INVALID } else { ROUNDING_MAX };
         self.error() < error_limit
