@@ -114,7 +114,11 @@ impl WireCosts {
     /// Takes the divergences at [`MEASURED`](Self::MEASURED) and interpolates the rest, assuming that they grow
     /// geometrically as bits are dropped.
     pub(crate) fn measured([bf16, int8, int6, int4]: [f32; 4]) -> Self {
-        let nats = [0.0, bf16, int8, (int8 * int6).sqrt(), int6, (int6 * int4).sqrt(), int4];
+        let exact = 0.0;
+        let int7 = (int8 * int6).sqrt();
+        let int5 = (int6 * int4).sqrt();
+        // In the order of `DIVERGENCES`.
+        let nats = [exact, bf16, int8, int7, int6, int5, int4];
         Self(std::array::from_fn(|index| (DIVERGENCES[index].0, nats[index])))
     }
 

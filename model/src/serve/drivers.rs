@@ -53,6 +53,7 @@ impl<K: PartialEq, V: Clone> Memo<K, V> {
         Self(Mutex::new(Vec::new()))
     }
 
+    /// The value for `key`, which `find` computes on first use.
     pub(super) fn get(&self, key: K, find: impl FnOnce() -> V) -> V {
         let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, answer)) = answers.iter().find(|(known, _)| *known == key) {
@@ -70,6 +71,7 @@ fn ask_driver<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> R
 
 type Listing = Result<Vec<GpuInfo>, Unavailable>;
 
+/// Lists the GPUs once per process. A query that fails or times out is remembered too.
 fn list(known: &OnceLock<Listing>, gpus: fn() -> Listing) -> Listing {
     known.get_or_init(|| ask_driver(gpus).unwrap_or_else(|why| Err(Unavailable::new(why.to_string(), true)))).clone()
 }
@@ -181,7 +183,7 @@ pub fn memory(device: Device) -> Option<DeviceMemory> {
     if probe(device).is_err() || unresponsive().contains(&device) {
         return None;
     }
-    let timeout = work_limit(device).ok()??;
+    let Ok(Some(timeout)) = work_limit(device) else { return None };
     let read = within(timeout, move || {
         reclaim::reclaim(gpu);
         match device {

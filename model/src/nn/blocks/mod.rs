@@ -24,6 +24,7 @@ use super::{
 mod fused;
 mod interpreted;
 
+/// The panic message for kernels that are given an adapter but do not support it.
 pub(super) const ADAPTS: &str = "only an engine's own kernels get adapters, and all of them support adapters";
 
 /// Runs gated feed-forward blocks over rows of `x`. `terms` has the LoRA terms for each entry of `work`.

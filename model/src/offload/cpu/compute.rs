@@ -26,8 +26,8 @@ impl CpuOffload {
         rows > 0 && self.cache.bytes(id) <= self.capacity() && self.costs.prefers_upload(rows)
     }
 
-    /// Starts uploading a wave of the first of `ids`. It is empty if the GPU has no memory for one. The caller drops it
-    /// once its work is queued.
+    /// Starts uploading as many leading `ids` as fit in one wave. The wave is empty if the GPU has no memory for it.
+    /// The caller drops the wave once its work is queued.
     pub(crate) fn stage(&mut self, ids: &[ExpertId], kernels: &dyn DynKernels) -> BTreeMap<ExpertId, DeviceExpert> {
         let mut wave = BTreeMap::new();
         let Some(first) = ids.first() else { return wave };
@@ -39,28 +39,28 @@ impl CpuOffload {
             kernels.wait();
             Instant::now()
         });
-        let mut taken = 0;
-        let mut bytes = 0;
+        let mut staged_bytes = 0;
+        let mut uploaded_bytes = 0;
         for id in ids {
-            taken += self.cache.bytes(*id);
+            staged_bytes += self.cache.bytes(*id);
             let Some(weights) = self.weights(*id) else { break };
-            if taken > area / 2 {
+            if staged_bytes > area / 2 {
                 break;
             }
             let copy = unless_full(|| kernels.start_expert_upload(weights, Destination::Staging));
             let Some(copy) = copy.flatten() else { break };
-            bytes += weight_bytes(weights);
+            uploaded_bytes += weight_bytes(weights);
             wave.insert(*id, copy);
         }
         if let Some(since) = since
-            && bytes > 0
+            && uploaded_bytes > 0
         {
             kernels.wait();
-            self.costs.moved(bytes, since.elapsed().as_secs_f64());
+            self.costs.moved(uploaded_bytes, since.elapsed().as_secs_f64());
         }
         self.costs.count(wave.len());
         self.uses.promoted += wave.len() as u64;
-        self.promoted_bytes += bytes;
+        self.promoted_bytes += uploaded_bytes;
         wave
     }
 
@@ -85,6 +85,7 @@ impl CpuOffload {
         let input = kernels.upload(rows.clone(), hidden);
         let streamed_calls = Vec::from_iter(streamed.iter().map(|index| calls[*index]));
         let (pending, launched) = self.launch_waves(&input, &streamed_calls, kernels);
+        // The calls that did not fit on the GPU go to the CPU too.
         streamed.truncate(launched);
         let rest = (0..calls.len()).filter(|index| !streamed.contains(index)).map(|index| calls[index]);
         let mut on_cpu = self.compute_on_cpu(rows, hidden, &Vec::from_iter(rest), phase).into_iter();
@@ -154,7 +155,8 @@ impl CpuOffload {
         let outputs = Kernels::download(kernels, outputs);
         let bytes: u64 = work.iter().map(|work| weight_bytes(work.expert)).sum();
         let bytes_by_rows: u64 = work.iter().map(|work| weight_bytes(work.expert) * work.rows.len() as u64).sum();
-        costs.computed(bytes, bytes_by_rows as f64 / bytes.max(1) as f64, since.elapsed().as_secs_f64());
+        let mean_rows = bytes_by_rows as f64 / bytes.max(1) as f64;
+        costs.computed(bytes, mean_rows, since.elapsed().as_secs_f64());
         outputs
     }
 }

@@ -21,7 +21,8 @@ const PROBE_READERS: u64 = 12;
 /// The probe starts no read after this time, or after [`PROBE_READS_MAX`] reads per thread.
 const PROBE_TIME: Duration = Duration::from_millis(200);
 const PROBE_READS_MAX: u64 = 24;
-/// Each thread's untimed and timed reads. A piece that is read twice would come from the drive's own cache.
+/// Each thread's untimed and timed reads. They do not overlap, because a piece that is read twice would come from the
+/// drive's own cache.
 const WARM_UP_TURNS: Range<u64> = 0..1;
 const TIMED_TURNS: Range<u64> = 1..PROBE_READS_MAX;
 /// Fewer bytes than this give no rate.
@@ -79,6 +80,7 @@ impl Probe<'_> {
         })
     }
 
+    /// The file offset of a read. All reads are spread evenly over the file, and wrap around if it is small.
     fn offset(&self, reader: u64, turn: u64) -> u64 {
         let stride = (self.pieces / (PROBE_READERS * PROBE_READS_MAX)).max(1);
         let index = ((turn * PROBE_READERS + reader) * stride) % self.pieces;

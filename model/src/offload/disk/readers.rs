@@ -84,7 +84,7 @@ impl Pool {
                 if state.queue.can_start() {
                     self.changed.notify_one();
                 }
-                let address = state.loads[&task.load].1;
+                let (_, address) = state.loads[&task.load];
                 return Some((task, address));
             }
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
@@ -145,7 +145,8 @@ impl Readers {
         self.pool.changed.notify_one();
     }
 
-    /// Cancels a load. Returns it if none of it is in flight. Otherwise it arrives on the channel, possibly sooner.
+    /// Cancels a load. Returns it if none of it is in flight. Otherwise it arrives on the channel, possibly
+    /// only partly read.
     pub(super) fn abandon(&self, id: LoadId) -> Option<Load> {
         let mut state = self.pool.state();
         if state.queue.abandon(id) { state.loads.remove(&id).map(|(load, _)| load) } else { None }

@@ -124,6 +124,7 @@ pub(super) fn read(from: impl Read, shape: &Shape) -> io::Result<Network> {
     match from.take() {
         Ok(MAGIC) => {}
         Err(error) if error.kind() != ErrorKind::InvalidData => return Err(error),
+        // The magic is wrong, or the file is too short to have one.
         _ => return Err(invalid("this is not a predictor file; `coel predictor train` writes one")),
     }
     let format = from.number()?;
@@ -139,8 +140,10 @@ pub(super) fn read(from: impl Read, shape: &Shape) -> io::Result<Network> {
     let mut network = Network::new(shape);
     // Receives the layers that this engine does not run.
     let mut unused = Layer::new(shape);
+    // The first layer whose router differs. It is reported last, so that a damaged file is reported as damaged.
     let mut differing = None;
-    for _ in 0..from.number()? {
+    let layer_count = from.number()?;
+    for _ in 0..layer_count {
         let index = usize::try_from(from.number()?).unwrap_or(usize::MAX);
         let router = from.number()?;
         if shape.routers.get(&index).is_some_and(|own| *own != router) {

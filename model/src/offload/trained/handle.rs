@@ -162,17 +162,21 @@ impl PredictorHandle {
     pub(crate) fn decide(&self, offload: Offload, reserve: impl FnOnce(u64)) -> bool {
         let shared = &mut *self.lock();
         let bytes = shared.shape.as_ref().map_or(0, Shape::bytes);
-        let cache = offload.disk_cache_bytes;
-        let fits_cache = |share| bytes <= cache / share && cache - bytes >= offload.disk_cache_bytes_min;
-        let needs_predictions = cache > 0 || offload.to_cpu || offload.is_measuring;
+        let cache_bytes = offload.disk_cache_bytes;
+        let has_disk_cache = cache_bytes > 0;
+        let fits_cache = |share| bytes <= cache_bytes / share && cache_bytes - bytes >= offload.disk_cache_bytes_min;
+        let needs_predictions = has_disk_cache || offload.to_cpu || offload.is_measuring;
         let is_asked_for = shared.mode == PredictorMode::Trained && needs_predictions;
+        // `bytes` is 0 until the trunk is loaded.
+        let has_weights = bytes > 0;
         let runs = match shared.mode {
             PredictorMode::Auto => fits_cache(AUTO_SHARE) && !offload.is_measuring,
-            _ if cache > 0 => is_asked_for && fits_cache(TRAINED_SHARE),
-            _ => is_asked_for && bytes <= shared.spare_bytes,
+            _ if !is_asked_for => false,
+            _ if has_disk_cache => fits_cache(TRAINED_SHARE),
+            _ => bytes <= shared.spare_bytes,
         };
-        let Some(shape) = shared.shape.as_ref().filter(|_| runs && bytes > 0) else {
-            if is_asked_for && bytes > 0 && !shared.has_warned {
+        let Some(shape) = shared.shape.as_ref().filter(|_| runs && has_weights) else {
+            if is_asked_for && has_weights && !shared.has_warned {
                 shared.has_warned = true;
                 tracing::warn!(
                     "the trained predictor ({} KiB) does not fit the memory budget; using lookahead",
@@ -183,7 +187,7 @@ impl PredictorHandle {
             reserve(0);
             return false;
         };
-        reserve(if cache > 0 { bytes } else { 0 });
+        reserve(if has_disk_cache { bytes } else { 0 });
         let network = shared.network.get_or_insert_with(|| Network::new(shape));
         network.is_frozen = shared.is_frozen;
         true

@@ -59,7 +59,8 @@ impl NextToken {
 
     /// The total length of [`parameters`](Self::parameters).
     pub fn size(experts: usize) -> usize {
-        (FOLDED + experts + 2) * experts + FOLDED
+        // The correction's weights, the mean of the state, and the two averages of use.
+        (FOLDED + experts) * experts + FOLDED + 2 * experts
     }
 
     /// The most f32 values that pending predictions hold, in addition to the parameters.
@@ -74,7 +75,8 @@ impl NextToken {
 
     /// Each expert's recent share of rows.
     pub fn rates(&self) -> Vec<f32> {
-        self.uses[0].iter().zip(&self.uses[1]).map(|(fast, slow)| (fast + slow) / 2.0).collect()
+        let [fast, slow] = &self.uses;
+        fast.iter().zip(slow).map(|(fast, slow)| (fast + slow) / 2.0).collect()
     }
 
     /// Observes a batch from `first_row` on, and returns each expert's outlook for the following batch. `rows` is the
@@ -95,12 +97,13 @@ impl NextToken {
         let mut rows = rows.chunks_exact(rows.len() / routes.len()).zip(routes).enumerate();
         for run in runs {
             let found = earlier.iter().position(|row| row.awaits == (run.sequence, run.position));
+            // The latest prediction of this sequence: one from the previous batch, then that of each row in turn.
             let mut last = found.map(|index| earlier.swap_remove(index));
-            for (offset, (index, (row, chosen))) in rows.by_ref().take(run.rows).enumerate() {
+            for (row_in_run, (row_in_batch, (row, chosen))) in rows.by_ref().take(run.rows).enumerate() {
                 let previous = last.take();
-                if index >= first_row {
+                if row_in_batch >= first_row {
                     let to_learn_from = if learns { previous } else { None };
-                    let awaits = (run.sequence, run.position + offset + 1);
+                    let awaits = (run.sequence, run.position + row_in_run + 1);
                     last = Some(self.step(to_learn_from, row, chosen, awaits));
                 }
             }

@@ -114,7 +114,9 @@ impl Sequence {
 
     /// The cacheable length of its first `tokens` positions.
     pub(super) fn cacheable(&self, tokens: usize) -> usize {
-        self.cache_end.into_iter().chain(self.floor).fold(tokens, usize::min)
+        let cache_end = self.cache_end.unwrap_or(usize::MAX);
+        let floor = self.floor.unwrap_or(usize::MAX);
+        tokens.min(cache_end).min(floor)
     }
 
     /// The longest prefix that its request may take from the cache.
@@ -137,7 +139,8 @@ impl Sequence {
             pages.cache(&mut self.table, index, *key, &tokens, origin.clone());
             self.arrangements.push(*key);
         }
-        if self.stored == self.arrangements.len() * page_tokens {
+        let cached_tokens = self.arrangements.len() * page_tokens;
+        if self.stored == cached_tokens {
             self.tail = Tail::Empty;
         }
     }

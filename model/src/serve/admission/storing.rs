@@ -64,6 +64,7 @@ impl Admission {
     /// Empties the prefix cache. Open sessions keep their pages, but those are never written to disk.
     pub(in crate::serve) fn clear_cache(&mut self) {
         self.pages.hide(|_| true);
+        // Discard the chains that wait to be written.
         self.take_chains();
         self.sequences.values_mut().for_each(|sequence| sequence.is_memory_only = true);
     }
@@ -76,7 +77,7 @@ impl Admission {
         cache_tokens(&tokens[..tokens.len().min((index + 1) * page_tokens)], images, page_tokens)
     }
 
-    /// While set, no session is admitted. Admitted ones continue.
+    /// While `holds` is set, no session is admitted. Admitted ones continue.
     pub(in crate::serve) fn hold_entries(&mut self, holds: bool) {
         self.changed |= holds != self.holds_entries;
         self.holds_entries = holds;
@@ -87,7 +88,8 @@ impl Admission {
         let wanted = self.sequences.values().filter(|sequence| sequence.waits()).map(|sequence| {
             let input = sequence.request.as_ref().and_then(|request| request.input.as_ref());
             let mut end = input.map_or(sequence.tokens.len(), |(past, tokens)| past + tokens.len());
-            if sequence.only_cached || !sequence.has_pages() {
+            let awaits_admission = sequence.only_cached || !sequence.has_pages();
+            if awaits_admission {
                 end = end.max(sequence.expected) + HEADROOM_TOKENS;
             }
             pages_for(end, self.pages.page_tokens()).saturating_sub(sequence.table.pages().len())

@@ -92,6 +92,7 @@ impl Batches {
         let OpenRequest { session, position, .. } = *request;
         request.awaits_image = ready_end == Ok(position);
         let end = match ready_end {
+            // Tell the scheduler not to wait for this session meanwhile.
             Ok(_) if request.awaits_image => return self.scheduler.gone(session),
             Ok(end) => end,
             Err(why) => {
@@ -152,6 +153,7 @@ impl Batches {
         let request = &self.requests[&id];
         let OpenRequest { session, position, end, ref options, .. } = *request;
         let images = &options.images;
+        // Image rows enter at the embedding and after each of the first `deepstack` layers.
         let reads_rows = self.state.layers().start <= images.style().deepstack;
         if !reads_rows {
             return Ok(end);
@@ -159,17 +161,21 @@ impl Batches {
         let Some(source) = options.image_source.as_ref() else { return Ok(end) };
         let chunk_end = position + self.streamed_rows_max(request);
         // On a stage, an image may continue in a later request.
-        let later = images.overlapping(position..usize::MAX);
-        let count = later.partition_point(|span| span.start < chunk_end).max(1);
-        let next = &later[..count.min(later.len())];
+        let remaining = images.overlapping(position..usize::MAX);
+        // Keep the images of the next streamed chunk, or at least the next image.
+        let count = remaining.partition_point(|span| span.start < chunk_end).max(1);
+        let next = &remaining[..count.min(remaining.len())];
         let fetches = self.fetches.entry(session).or_default();
         fetches.retain(|fetch| next.iter().any(|span| span.key == fetch.key));
         for span in next.iter().filter(|span| span.start < end) {
-            let index = fetches.iter().position(|fetch| fetch.key == span.key).unwrap_or(fetches.len());
-            if index == fetches.len() {
+            let index = if let Some(index) = fetches.iter().position(|fetch| fetch.key == span.key) {
+                index
+            } else {
                 fetches.push(Fetch::start(span.key, source, images, self.state.config.hidden_size));
-            }
+                fetches.len() - 1
+            };
             match &fetches[index].result {
+                // A streamed chunk waits for all its images.
                 None if span.start < chunk_end => return Ok(position),
                 None => break,
                 Some(Ok(_)) => {}

@@ -80,6 +80,7 @@ fn is_same_card(cuda: Device, other: Device) -> bool {
     let cuda_cards = cuda_gpus().unwrap_or_default();
     let vulkan_cards = vulkan_gpus().unwrap_or_default();
     let (Some(cuda_card), Some(vulkan_card)) = (cuda_cards.get(index), vulkan_cards.get(number)) else { return false };
+    // CUDA's listing adds details in parentheses to the card's name.
     cuda_card.name.starts_with(&format!("{} (", vulkan_card.name))
 }
 
@@ -115,6 +116,7 @@ impl Machine for ThisMachine<'_> {
             with_kernels(device, self.executor, workload.threads, move |kernels| timing::measure(kernels, &workload));
         let TokenTimes { decode_s, prefill_s } = times.map_err(|source| ProbeError::Timing { device, source })?;
         tracing::debug!(%device, decode_s, prefill_s, "timed the matmuls of a token");
+        // Tests can make a GPU appear faster than it is.
         let speedup = device.gpu().and_then(|_| std::env::var(TEST_SPEEDUP).ok()?.parse::<f64>().ok()).unwrap_or(1.0);
         Ok(TokenTimes { decode_s: decode_s / speedup, prefill_s: prefill_s / speedup })
     }
@@ -165,6 +167,7 @@ pub fn select_except(
 /// Logs a selection, unless the same selection was already logged for another model.
 fn logged(selection: Selection) -> Selection {
     static LOGGED: Memo<Selection, ()> = Memo::new();
+    // The memo runs `log` only for a selection that it has not seen.
     LOGGED.get(selection.clone(), || log(&selection));
     selection
 }

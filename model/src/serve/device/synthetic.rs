@@ -84,7 +84,8 @@ impl Case {
             let trunk = Trunk::load_with_spec(kernels, &spec, &tensors)?;
             check.trunk(kernels, &trunk, &tensors, self.kv, &|| {})?;
         }
-        let tensors = tensors(&layout::expert_tensors(&spec, id), self.precisions[1], self.encoding, 1);
+        let [_, expert_precision] = self.precisions;
+        let tensors = tensors(&layout::expert_tensors(&spec, id), expert_precision, self.encoding, 1);
         check.expert(kernels, &expert_weights_with_spec(&spec, id, &tensors)?, &tensors)
     }
 
@@ -94,15 +95,17 @@ impl Case {
 
     fn spec(self) -> ModelSpec {
         let width = if self.encoding.is_some() { 256 } else { 64 };
+        let [model_type, architecture] = self.family;
+        let [trunk_precision, _] = self.precisions;
         let mut config = json!({
-            "model_type": self.family[0], "architectures": [self.family[1]], "torch_dtype": "bfloat16", "hidden_act": "silu",
+            "model_type": model_type, "architectures": [architecture], "torch_dtype": "bfloat16", "hidden_act": "silu",
             "num_hidden_layers": 1, "hidden_size": width, "vocab_size": 128, "tie_word_embeddings": false,
             "num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": 32, "max_position_embeddings": 512,
             "rope_theta": 100.0, "rms_norm_eps": 1e-6, "intermediate_size": 64, "moe_intermediate_size": width,
             "shared_expert_intermediate_size": 96, "num_experts": EXPERTS, "num_experts_per_tok": 2,
-            "norm_topk_prob": self.precisions[0] != Precision::Exact, "decoder_sparse_step": 1,
+            "norm_topk_prob": trunk_precision != Precision::Exact, "decoder_sparse_step": 1,
         });
-        let own = match self.family[0] {
+        let family_keys = match model_type {
             "qwen3_5_moe_text" => json!({
                 "linear_num_key_heads": 3, "linear_num_value_heads": 6, "linear_key_head_dim": 16, "linear_value_head_dim": 32,
             }),
@@ -128,7 +131,7 @@ impl Case {
             }),
             _ => json!({}),
         };
-        for (key, value) in own.as_object().into_iter().flatten() {
+        for (key, value) in family_keys.as_object().into_iter().flatten() {
             config[key] = value.clone();
         }
         ModelSpec::parse(&config.to_string()).expect("a valid configuration")

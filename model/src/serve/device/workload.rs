@@ -146,6 +146,7 @@ impl Workload {
         let hidden = config.hidden_size;
         let experts = config.num_experts.max(1);
         let head = if config.tie_word_embeddings { layout::EMBED } else { layout::HEAD };
+        // The embedding table is only looked up, unless it is also the output head.
         let is_multiplied = |it: &&TensorSpec| it.shape.len() > 1 && (it.name != layout::EMBED || it.name == head);
         // By group and type, the weights that a token is multiplied with in decode and in prefill.
         let mut counts = BTreeMap::<_, [usize; 2]>::new();
@@ -155,22 +156,25 @@ impl Workload {
                 let uses = if group == TRUNK { 1 } else { blocks.per_layer };
                 let count = weights(tensor) * uses;
                 *decode += count;
+                // Prefill computes no logits for most rows.
                 if tensor.name != head {
                     *prefill += count;
                 }
             }
         }
-        let least = counts.values().map(|[decode, _]| decode).sum::<usize>() / SHARE_DIVISOR;
+        let timed_weights_min = counts.values().map(|[decode, _]| decode).sum::<usize>() / SHARE_DIVISOR;
         let mut parts = Vec::new();
         for ((group, kind), [decode_weights, prefill_weights]) in counts {
-            if decode_weights < least {
+            if decode_weights < timed_weights_min {
                 continue;
             }
             let width = if group == TRUNK { hidden } else { blocks.intermediate_size };
-            let chosen = if group == TRUNK { 1 } else { blocks.per_layer };
-            let all = if group == TRUNK { 1 } else { experts };
-            let decode = Phase { weights: decode_weights, blocks: chosen, rows: 1 };
-            let prefill = Phase { weights: prefill_weights, blocks: all, rows: (CHUNK_ROWS * chosen).div_ceil(all) };
+            let blocks_per_token = if group == TRUNK { 1 } else { blocks.per_layer };
+            let all_blocks = if group == TRUNK { 1 } else { experts };
+            // A full prefill batch spreads its rows evenly over all blocks.
+            let rows_per_block = (CHUNK_ROWS * blocks_per_token).div_ceil(all_blocks);
+            let decode = Phase { weights: decode_weights, blocks: blocks_per_token, rows: 1 };
+            let prefill = Phase { weights: prefill_weights, blocks: all_blocks, rows: rows_per_block };
             parts.push(MatrixGroup { kind, width, phases: [decode, prefill] });
         }
         Self { hidden, parts, threads }

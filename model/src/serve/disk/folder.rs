@@ -20,6 +20,8 @@ use super::keys::Hash;
 
 const NOTE: &str = "note";
 const WEAR: &str = "written";
+/// The write counter belongs to no model, so its checksum has a fixed key.
+const WEAR_KEY: Hash = [0; 32];
 /// The maximum size of a note file, including its checksum.
 const SMALL_BYTES_MAX: u64 = (1 << 20) + 32;
 
@@ -61,7 +63,8 @@ impl Folder {
                 self.stamp(&model, header.id(), now_ms);
             }
             let entry = Indexed { model, header, used_ms: used_ms.min(now_ms) };
-            (self.entry(&model, entry.header.id()) == found.path()).then_some(entry)
+            let has_expected_name = self.entry(&model, entry.header.id()) == found.path();
+            has_expected_name.then_some(entry)
         };
         let mut entries = Vec::new();
         for found in fs::read_dir(self.of(&model)).into_iter().flatten().flatten() {
@@ -90,6 +93,7 @@ impl Folder {
     /// Creates a temporary file, which the next scan deletes.
     pub(super) fn draft(&self, model: &Hash) -> io::Result<(File, PathBuf)> {
         let path = self.of(model).join(format!("{:016x}.tmp", rand::random::<u64>()));
+        // The folders may not exist yet.
         let file = open_private(&path, Open::New).or_else(|_| {
             create_private_folder(&self.0)?;
             create_private_folder(&self.of(model))?;
@@ -124,13 +128,13 @@ impl Folder {
     }
 
     pub(super) fn wear(&self) -> Option<Wear> {
-        let bytes = read_small(&self.0.join(WEAR), &[0; 32])?;
+        let bytes = read_small(&self.0.join(WEAR), &WEAR_KEY)?;
         Some(Wear { day: u64::from_le_bytes(*bytes.first_chunk()?), bytes: u64::from_le_bytes(*bytes.last_chunk()?) })
     }
 
     /// Overwrites the count in place, because some file systems flush a file that is truncated or replaced.
     pub(super) fn set_wear(&self, wear: Wear) -> io::Result<()> {
-        let bytes = with_checksum(&[0; 32], [wear.day, wear.bytes].map(u64::to_le_bytes).concat());
+        let bytes = with_checksum(&WEAR_KEY, [wear.day, wear.bytes].map(u64::to_le_bytes).concat());
         let path = self.0.join(WEAR);
         let mut file = File::options().write(true).open(&path).or_else(|_| {
             discard(&path);

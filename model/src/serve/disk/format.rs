@@ -65,7 +65,9 @@ impl Header {
     }
 
     pub(super) fn is_valid(&self) -> bool {
-        (1..=RECORDS_MAX).contains(&self.records.len()) && self.tokens.start.max(1) <= self.tokens.end
+        let Range { start, end } = self.tokens;
+        // The range may be empty, as for a state, but must end after position 0.
+        (1..=RECORDS_MAX).contains(&self.records.len()) && start <= end && end > 0
     }
 
     /// The file offset of record `index`.
@@ -109,6 +111,7 @@ impl Header {
             return None;
         }
         let checksum = take::<CHECKSUM_BYTES>(file)?;
+        // Encoding the header again recomputes its checksum.
         header.encode(model).ends_with(&checksum).then_some(header)
     }
 

@@ -83,6 +83,7 @@ impl Index {
             let index = header.records.iter().position(|record| record.name == *name)?;
             Some((id, header, index))
         });
+        // Records of one name end at the same position, so the longest starts first.
         found.min_by_key(|(_, header, _)| header.tokens.start)
     }
 
@@ -92,13 +93,14 @@ impl Index {
         let layers = child.layers();
         let mut runs = Vec::from_iter(self.holders(child.start_tag).filter(|(_, run)| {
             let shares_a_layer = run.records.iter().any(|record| layers.contains(&usize::from(record.layer)));
-            shares_a_layer && !run.tokens.is_empty() && run.tokens.end == child.tokens.start
+            let is_state = run.tokens.is_empty();
+            shares_a_layer && !is_state && run.tokens.end == child.tokens.start
         }));
         // Prefer runs on the child's own tracks. If there are none, as after a change of precisions, accept runs on
         // other tracks.
-        let is_own = |id: u64| child.records.iter().any(|record| self.links.contains(&(record.parent, id)));
-        if runs.iter().any(|(id, _)| is_own(*id)) {
-            runs.retain(|(id, _)| is_own(*id));
+        let is_on_own_track = |id: u64| child.records.iter().any(|record| self.links.contains(&(record.parent, id)));
+        if runs.iter().any(|(id, _)| is_on_own_track(*id)) {
+            runs.retain(|(id, _)| is_on_own_track(*id));
         }
         runs.into_iter().map(|(id, _)| id).collect()
     }
@@ -107,9 +109,10 @@ impl Index {
     /// layers of the same prefix.
     pub(super) fn needed_by(&self, new: &Header) -> Vec<u64> {
         let layers = new.layers();
-        let beside = self.holders(new.start_tag).chain(self.holders(new.tag));
-        let others = beside.filter(|(_, it)| it.layers().end <= layers.start || it.layers().start >= layers.end);
-        others.map(|(id, _)| id).chain(self.parents(new)).collect()
+        let same_prefix = self.holders(new.start_tag).chain(self.holders(new.tag));
+        let other_layers =
+            same_prefix.filter(|(_, it)| it.layers().end <= layers.start || it.layers().start >= layers.end);
+        other_layers.map(|(id, _)| id).chain(self.parents(new)).collect()
     }
 
     /// The entries `ids`, and every entry that they depend on.
@@ -129,6 +132,7 @@ impl Index {
     pub(super) fn subtree(&self, id: u64) -> BTreeSet<u64> {
         let mut ordered = Vec::from_iter(&self.entries);
         let mut subtree = BTreeSet::from([id]);
+        // Parents start before their children, so one pass in this order finds all descendants.
         ordered.sort_by_key(|(_, entry)| entry.header.tokens.start);
         for (id, entry) in ordered {
             if self.parents(&entry.header).iter().any(|parent| subtree.contains(parent)) {

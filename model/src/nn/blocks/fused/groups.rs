@@ -90,16 +90,18 @@ impl Pool {
         let pooled = of.sides.take(pooled_side);
         let ratio = self.spec.block;
         let overlap = self.spec.pooling == config::Pooling::Overlapping;
-        let spans: Vec<_> =
+        let completed_groups: Vec<_> =
             pooled.spans.iter().map(|span| completed(span, ratio)).filter(|span| span.rows > 0).collect();
-        if !spans.is_empty() {
+        if !completed_groups.is_empty() {
             if let Some(inputs) = inputs {
                 let how = Pooling { ratio, overlap, bias: self.bias.as_ref() };
                 rows = kernels.pool_groups(inputs.cache, inputs.slot, &inputs.spans, how);
             }
             let angles = self.rope.angles_at(RowPool::of(kernels), &coordinates(&pooled.spans, of.images, ratio));
-            let rows = self.rotate(kernels, rows, self.norm_bias.is_none().then_some(&self.norm), &angles);
-            kernels.store_rows(pooled.cache, pooled.slot, &spans, &rows, None);
+            // A layer norm has already been applied to each token.
+            let pooled_norm = self.norm_bias.is_none().then_some(&self.norm);
+            let rows = self.rotate(kernels, rows, pooled_norm, &angles);
+            kernels.store_rows(pooled.cache, pooled.slot, &completed_groups, &rows, None);
         }
         pooled
     }
@@ -107,6 +109,7 @@ impl Pool {
     /// Norms and rotates pooled rows, or the query heads that score them.
     fn rotate(&self, kernels: &mut dyn DynKernels, x: DeviceRows, norm: Option<&Norm>, angles: &Angles) -> DeviceRows {
         match (norm, angles.half()) {
+            // There is no norm, and no rotary dimension.
             (None, 0) => x,
             _ => kernels.rotate(x, self.pairs.rotation(self.spec.width, norm, angles)),
         }
