@@ -52,7 +52,7 @@ impl ForwardContext<'_> {
     /// Runs a layer whose experts are all resident, without waiting for the device.
     pub(crate) fn pass(&mut self, batch: &mut Batch, held: &[Option<&DeviceExpert>]) -> Step {
         let launched = self.launch(batch, held).expect("the device has routed these rows");
-        batch.stream = self.mix(batch, &launched, None);
+        batch.stream = self.add_up(batch, &launched, None);
         let layer = batch.layer();
         batch.unread.extend(batch.on_device.take().map(|routes| (layer, routes)));
         batch.layer += 1;
@@ -128,13 +128,15 @@ impl ForwardContext<'_> {
     pub(super) fn finish_on_device(&mut self, batch: &Batch, outputs: &LayerOutputs) -> Option<Stream> {
         let launched = match &outputs.launched {
             Some(launched) => launched,
+            // Nothing was launched yet, so the shared expert still has to run.
             None => &self.launch(batch, &[])?,
         };
         let host_sums = (outputs.sums.added() > 0).then(|| outputs.sums.multiples());
-        Some(self.mix(batch, launched, host_sums))
+        Some(self.add_up(batch, launched, host_sums))
     }
 
-    fn mix(&mut self, batch: &Batch, launched: &Launched, others: Option<&[f64]>) -> Stream {
+    /// Finishes the layer from the `launched` experts' outputs and the host's sums of the `others`.
+    fn add_up(&mut self, batch: &Batch, launched: &Launched, others: Option<&[f64]>) -> Stream {
         let fused = self.trunk.blocks.fused().expect("only fused blocks route on the device");
         let adapted = batch.adapters.of_layer(batch.layer);
         fused.add_up(self.kernels, batch.layer, &batch.stream, &launched.outputs, others, &adapted)

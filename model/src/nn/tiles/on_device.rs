@@ -62,6 +62,7 @@ impl ForwardContext<'_> {
         let width = self.trunk.spec.expert_row_width();
         let Some(routing) = self.kernels.routing() else { return };
         let batches = tiles.next.iter().map(|tile| &tile.batch);
+        // Two tensors are read for each tile that the device has routed: its routes, then its rows.
         let unread = batches.filter_map(|batch| Some([&batch.on_device.as_ref()?.words, &batch.stream.input]));
         let unread = Vec::from_iter(unread.flatten());
         if unread.is_empty() {
@@ -125,14 +126,18 @@ impl ForwardContext<'_> {
     /// Frees the experts' input before the first tile leaves the layer. Moves the sums to the host if it has some too.
     pub(super) fn close_device_sums(&mut self, tiles: &mut Tiles) {
         let Some(on_device) = &mut tiles.on_device else { return };
-        let was_open = on_device.input.take().is_some();
-        if !was_open || tiles.current.iter().all(|tile| tile.sums.added() == 0) {
+        let is_first_tile = on_device.input.take().is_some();
+        if !is_first_tile {
+            return;
+        }
+        let has_host_sums = tiles.current.iter().any(|tile| tile.sums.added() > 0);
+        if !has_host_sums {
             return;
         }
         let mut multiples = self.summing().read_sums(&on_device.sums);
         for tile in tiles.current.iter_mut().rev() {
             let own = multiples.split_off(multiples.len() - tile.input.len());
-            // The count of outputs only has to mark the sums as used.
+            // Any count of outputs above 0 will do: it only marks the sums as non-empty.
             let sums = ExpertSums::from_multiples(tile.batch.steps.clone(), tile.sums.width(), own, 1);
             tile.sums.join(0.., &sums.expect("the device has a sum for each input value"));
         }
@@ -143,6 +148,7 @@ impl ForwardContext<'_> {
     pub(super) fn tile_outputs(&mut self, tiles: &mut Tiles, tile: &Batch, sums: ExpertSums) -> LayerOutputs {
         let mut outputs = LayerOutputs::from(sums);
         if let Some(on_device) = &mut tiles.on_device {
+            // With no held experts, this launches only the shared expert.
             let mut shared = self.launch(tile, &[]).expect("the device has routed every tile");
             self.summing().attach_sums(&mut shared.outputs.routed, &on_device.sums, on_device.next_row);
             on_device.next_row += tile.rows();

@@ -55,6 +55,7 @@ impl CpuOffload {
                     let download = kernels.start_expert_download(expert);
                     self.swaps.queued.push_back(Queued::Download(id, download));
                 }
+                // Other experts can be read from their file again, so they need no download.
                 Move::Demote(id) => self.end_demotion(id, on_device),
             }
         }
@@ -97,9 +98,13 @@ impl CpuOffload {
             match step {
                 Queued::Upload(id) => self.start_promotion(id, kernels),
                 Queued::Download(id, mut poll) => {
-                    // If the device itself has failed, the blocking copy raises that.
-                    let blocking = || Some(kernels.expert_weights(&on_device[&id].0));
-                    let Some(weights) = unless_fault(|_| true, &mut poll).unwrap_or_else(blocking) else {
+                    // After a fault, fall back to a blocking copy, which fails too if the device itself has failed.
+                    let downloaded = unless_fault(|_| true, &mut poll).unwrap_or_else(|| {
+                        let (expert, _) = &on_device[&id];
+                        Some(kernels.expert_weights(expert))
+                    });
+                    let Some(weights) = downloaded else {
+                        // The download is still running, and later uploads must wait for it.
                         self.swaps.queued.push_front(Queued::Download(id, poll));
                         return;
                     };

@@ -106,12 +106,14 @@ impl Network {
     }
 
     /// Trains on the real `logits` and `routes` of the guess's target layer. Also records the guess's recall if
-    /// `counts` is set.
-    pub fn learn(&mut self, guess: &Guess, logits: &[f32], routes: &[Vec<Route>], counts: bool) {
+    /// `counts_recall` is set.
+    pub fn learn(&mut self, guess: &Guess, logits: &[f32], routes: &[Vec<Route>], counts_recall: bool) {
         let Some(layer) = self.layers.get_mut(&guess.source) else { return };
         let index = guess.horizon as usize;
-        let rows = (!self.is_frozen).then_some(layer.rows);
-        layer.heads[index].learn(guess, logits, routes, rows, counts.then_some(&mut self.recall[index]));
+        // `None` turns training off.
+        let trained_rows = (!self.is_frozen).then_some(layer.rows);
+        let recall = counts_recall.then_some(&mut self.recall[index]);
+        layer.heads[index].learn(guess, logits, routes, trained_rows, recall);
     }
 
     /// Trains on a layer's `rows` and `routes`, skipping the rows before `first_row`. Returns a forecast of the layer's

@@ -74,7 +74,8 @@ pub(super) struct Sequence {
     /// The number of tokens whose keys and values are in the KV cache.
     pub(super) stored: usize,
     pub(super) table: Tables,
-    /// The [page key](super::Keys::page_key) of each cached page that the session holds, or held before it was preempted.
+    /// The [page key](super::Keys::page_key) of each cached page that the session holds, or held before it was
+    /// preempted.
     pub(super) arrangements: Vec<u64>,
     pub(super) tail: Tail,
     pub(super) request: Option<Pending>,

@@ -86,6 +86,7 @@ impl Selection {
         device: fn(usize) -> Device,
         kinds: Vec<GpuKind>,
     ) -> bool {
+        // `GpuKind` is ordered by preference, and kinds after `Integrated` are never chosen.
         let mut gpus: Vec<_> = kinds.into_iter().zip(0..).filter(|(kind, _)| *kind <= GpuKind::Integrated).collect();
         gpus.sort();
         for (kind, number) in gpus {
@@ -115,6 +116,7 @@ pub(super) fn choose(machine: &impl Machine, executor: ExecutorKind) -> Selectio
     let kinds = machine.vulkan().unwrap_or_else(|Unavailable { reason, has_hardware, .. }| {
         // A server's display adapter has a device file too, so a missing driver is not reported as a fault.
         let cause = if has_hardware { Cause::Unsuitable } else { Cause::Absent };
+        // If the executor cannot use Vulkan anyway, that is the more useful reason.
         let reason = supports(executor, Device::Vulkan(0)).err().map_or(reason, |error| error.to_string());
         selection.skip(Device::Vulkan(0), cause, reason);
         Vec::new()
@@ -123,6 +125,7 @@ pub(super) fn choose(machine: &impl Machine, executor: ExecutorKind) -> Selectio
     selection
 }
 
+/// Accepts a GPU that works and is faster than the CPU. Otherwise returns why it is skipped.
 fn judge(machine: &impl Machine, executor: ExecutorKind, device: Device, kind: GpuKind) -> Result<(), (Cause, String)> {
     let faulty = |error: ProbeError| (Cause::Faulty, error.to_string());
     supports(executor, device).map_err(|error| (Cause::Unsuitable, error.to_string()))?;
@@ -132,16 +135,16 @@ fn judge(machine: &impl Machine, executor: ExecutorKind, device: Device, kind: G
     }
     let gpu = machine.time(device).map_err(faulty)?;
     let cpu = machine.time(Device::Cpu).map_err(faulty)?;
-    let decode = cpu.decode_s / gpu.decode_s;
-    let prefill = cpu.prefill_s / gpu.prefill_s;
+    let decode_speedup = cpu.decode_s / gpu.decode_s;
+    let prefill_speedup = cpu.prefill_s / gpu.prefill_s;
     // The GPU must not be slower in either phase, since either can dominate a request.
-    if decode.min(prefill) >= 1.0 && SPEEDUP_MIN * gpu.request_s() <= cpu.request_s() {
+    if decode_speedup.min(prefill_speedup) >= 1.0 && SPEEDUP_MIN * gpu.request_s() <= cpu.request_s() {
         return Ok(());
     }
     let model = if machine.knows_model() { "this" } else { "a typical" };
     let reason = format!(
-        "it is not clearly faster than the CPU on {model} model ({decode:.2} times its speed in decode, {prefill:.2} in \
-         prefill); --device {device} uses it anyway"
+        "it is not clearly faster than the CPU on {model} model ({decode_speedup:.2} times its speed in decode, \
+         {prefill_speedup:.2} in prefill); --device {device} uses it anyway"
     );
     Err((Cause::Unsuitable, reason))
 }

@@ -77,20 +77,22 @@ impl Sample {
         if phase.weights == 0 {
             return 0.0;
         }
-        let pairs = (CALL_PRODUCTS / self.block_weights).max(1);
-        let rows = Vec::from_iter(0..phase.rows.min(pairs) as u32);
+        // The most (row, block) pairs of one call.
+        let pairs_max = (CALL_PRODUCTS / self.block_weights).max(1);
+        let rows = Vec::from_iter(0..phase.rows.min(pairs_max) as u32);
         let work = Vec::from_iter(self.blocks.iter().map(|expert| DeviceWork { expert, rows: &rows }));
-        let per_call = phase.blocks.min(pairs / rows.len()).min(work.len());
-        let call_weights = per_call * self.block_weights;
+        let blocks_per_call = phase.blocks.min(pairs_max / rows.len()).min(work.len());
+        let call_weights = blocks_per_call * self.block_weights;
         let input = kernels.upload(vec![0.5; rows.len() * self.hidden], self.hidden);
         // A pass continues where the last one ended, so that it does not find its weights in a cache.
-        let mut next = work.chunks_exact(per_call).cycle();
+        let mut next = work.chunks_exact(blocks_per_call).cycle();
         let mut pass = |calls: usize| {
             let since = Instant::now();
             let mut output = input.clone();
             for work in next.by_ref().take(calls) {
                 output = kernels.experts(&input, work);
             }
+            // Downloading one row waits for the device.
             black_box(kernels.download(kernels.select(&output, &[(0, 1)])));
             since.elapsed()
         };
@@ -105,7 +107,8 @@ impl Sample {
             let time = pass(calls);
             call_s = call_s.min(time.as_secs_f64() / calls as f64);
             if time < PASS {
-                calls = (4 * calls).min(phase.weights.div_ceil(call_weights));
+                let calls_per_step = phase.weights.div_ceil(call_weights);
+                calls = (4 * calls).min(calls_per_step);
             }
         }
         call_s * phase.weights as f64 / (call_weights * rows.len()) as f64

@@ -45,7 +45,8 @@ impl Executor {
         self.note_device();
     }
 
-    /// Applies the swaps whose copies have finished. Must not run while a layer divides its experts among their sources.
+    /// Applies the swaps whose copies have finished. Must not run while a layer divides its experts among their
+    /// sources.
     pub(super) fn settle_swaps(&mut self) {
         let Some((cpu, kernels, experts)) = self.cpu() else { return };
         let was_moving = cpu.settle(kernels, experts);
@@ -96,6 +97,7 @@ impl Executor {
 
         let wave = cpu.stage(&streamed, context.kernels);
         let has_wave = !wave.is_empty();
+        // If the GPU has no memory for a wave, the CPU computes these experts too.
         if !has_wave {
             on_cpu.extend(streamed);
         }
@@ -105,19 +107,20 @@ impl Executor {
         let (groups, input) = tiles.take_for_host(pairs_max, |index| on_cpu.contains(&id(index)));
         let rows = Vec::from_iter(0..pairs_max as u32);
         let mut calls = Vec::new();
-        let mut first = 0;
+        let mut pairs_on_cpu = 0;
         for group in &groups {
-            calls.push((id(group.expert), &rows[first..][..group.pairs.len()], group.terms.as_deref()));
-            first += group.pairs.len();
+            calls.push((id(group.expert), &rows[pairs_on_cpu..][..group.pairs.len()], group.terms.as_deref()));
+            pairs_on_cpu += group.pairs.len();
             if let Some(precision) = cpu.precision(id(group.expert)) {
                 batch.entries[0].advanced.note_class(format!("{}/{precision}", CpuOffload::class()));
             }
         }
-        stream.counts.rows_on_cpu += first;
+        stream.counts.rows_on_cpu += pairs_on_cpu;
         if !groups.is_empty() {
             let outputs = cpu.compute_on_cpu(input, state.spec.expert_row_width(), &calls, Phase::Prefill);
             context.add_host_outputs(tiles, &groups, outputs);
         }
+        // Each call computes as much of the wave as fits the buffers.
         while context.run_tile_experts(tiles, |index| wave.get(&id(index))) {}
         stream.counts.uploads += wave.len();
         stream.counts.uploaded.extend(wave.keys());
@@ -126,7 +129,7 @@ impl Executor {
         Ok(has_wave || !groups.is_empty())
     }
 
-    /// Updates the GPU figures in the ledger.
+    /// Updates the GPU figures in the meter.
     pub(super) fn note_device(&self) {
         let Some(cpu) = &self.cpu else { return };
         let uses = cpu.uses();

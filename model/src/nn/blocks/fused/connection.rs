@@ -28,6 +28,7 @@ pub(super) enum Connection {
 }
 
 pub(super) struct Gated {
+    /// The number of streams.
     count: usize,
     norm: Norm,
     down: Projection,
@@ -37,6 +38,7 @@ pub(super) struct Gated {
 }
 
 pub(super) struct Mixed {
+    /// The number of streams.
     count: usize,
     /// A weightless RMS norm over all streams.
     unit_norm: Norm,
@@ -111,6 +113,7 @@ impl Connection {
 }
 
 impl Gated {
+    /// The block's input, and the gates with which its output is added to the streams.
     fn read(&self, kernels: &mut dyn DynKernels, residual: &DeviceRows) -> (DeviceRows, Option<DeviceRows>) {
         let normed = self.norm.of_runs(kernels, residual, residual.dims()[1] / self.count);
         let mut projected = project(kernels, &normed, [&self.down].into_iter().chain(&self.write_gates), &[]);

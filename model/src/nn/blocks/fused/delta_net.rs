@@ -21,7 +21,8 @@ use crate::nn::journal::{self, Extended, Inputs};
 enum Kind {
     Delta([Projection; 4]),
     ChannelDelta {
-        /// Queries, keys and values are separate, and the gate and the decay have a low rank.
+        /// Query, key, value, gate, beta and decay. The gate and the decay have a low rank, so these are only their
+        /// down projections.
         inputs: [Projection; 6],
         gate_up: Projection,
         decay_up: Projection,
@@ -92,7 +93,7 @@ impl Kind {
 
 pub(crate) struct DeltaNet {
     kind: Kind,
-    /// In the kernel's argument order.
+    /// In the kernel's argument order: the convolution, the decay rate, the decay bias and the norm.
     vectors: [DeviceVector; 4],
     output: Projection,
     eps: f32,

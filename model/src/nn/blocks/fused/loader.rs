@@ -128,6 +128,7 @@ impl Loader<'_> {
 
     /// A depthwise convolution's weights as `[taps, channels]`.
     pub(super) fn convolution(&self, role: Role, taps: usize) -> Vec<f32> {
+        // They are stored as `[channels, taps]`, so transpose them.
         let by_channel = self.values(role);
         (0..taps).flat_map(|tap| by_channel.iter().copied().skip(tap).step_by(taps)).collect()
     }

@@ -50,6 +50,7 @@ impl FeedForward {
             finer_bits: FINER_BITS,
         };
         let mut scoring = Scoring::default();
+        // The rows from which the device chooses the fixed-point step of each sum.
         let mut step_rows = residual;
         match shared.as_ref().map(|shared| &shared.join) {
             Some(Join::Normed { routed, .. }) if self.output_norm.is_some() => {
@@ -57,6 +58,8 @@ impl FeedForward {
                 router.finer_bits = FINER_BITS + NORMED_MARGIN_BITS;
                 scoring.square_step_min = Some(SumStep::below_normed(&[0.0], routed.eps).exponent());
             }
+            // The device supports a normed join only with an output norm. With any other join, it supports neither an
+            // output norm nor a layer scale.
             Some(Join::Normed { .. }) => return None,
             _ if self.output_norm.is_some() || self.scale.is_some() => return None,
             Some(Join::Gated(gate)) => router.shared_gate = Some(gate),
@@ -92,8 +95,8 @@ impl FeedForward {
         held: &[Option<&DeviceExpert>],
         adapted: &[AdaptedRows<'_>],
     ) -> DeviceOutputs {
-        let together = self.shared().filter(|shared| shared.shares_input()).map(|shared| &shared.expert);
-        let experts = [held, &[together]].concat();
+        let shared_with_routed = self.shared().filter(|shared| shared.shares_input()).map(|shared| &shared.expert);
+        let experts = [held, &[shared_with_routed]].concat();
         let separate = self.shared().filter(|shared| !shared.shares_input());
         let shared = separate.map(|shared| shared.apply(kernels, stream, adapted));
         let routed = match adapted {
@@ -114,14 +117,17 @@ impl FeedForward {
         adapted: &[AdaptedRows<'_>],
         next: &Connection,
     ) -> Stream {
+        // Experts in a latent space: widen their sum, then add the shared expert.
         if let Some(Sparse { latent: Some([_, up]), router_norm: Some(norm), .. }) = self.sparse() {
             let narrow = routing(kernels).sum(&outputs.routed, others).expect(SUMS);
             let mut sum = up.apply(kernels, &narrow, adapted);
             if let Some(shared) = &outputs.shared {
+                // Devices have no plain addition, so use the fused add and norm, and discard the normalized rows.
                 [sum, _] = norm.of_sum(kernels, shared, sum);
             }
             return self.end(kernels, stream, sum, next);
         }
+        // A normed join: the routed sum and the shared output are normed separately, and then their sum is.
         if let Some(SharedExpert { join: Join::Normed { output, routed }, .. }) = self.shared()
             && let Some(shared) = &outputs.shared
             && let Some(output_norm) = &self.output_norm
@@ -132,6 +138,7 @@ impl FeedForward {
             let [_, both] = output_norm.of_sum(kernels, &shared, sum);
             return self.end(kernels, stream, both, next);
         }
+        // With a single stream, one call sums the experts, adds the residual and norms the result.
         if let Connection::Single(norm) = next {
             return routing(kernels).mix(&stream.residual, &outputs.routed, others, &norm.weight, norm.eps).into();
         }
