@@ -87,6 +87,7 @@ impl PurgeHandles {
         self.deployments.view().mesh()
     }
 
+    /// Purges the models whose removal awaits this node, and retries with backoff. Returns when the log stops.
     async fn purge_removed(&self) {
         let view = self.deployments.view();
         let mut log = view.watch_mesh();
@@ -150,6 +151,7 @@ impl PurgeHandles {
         let freed = Update::Freed { model, node: view.node(), removal: removed.number };
         let fate = records::fate_of(&self.data, &self.log(), view.node(), model);
         if fate == Fate::Kept {
+            // The files stay on this disk, but the removal still needs this node's report.
             view.update(freed).await?;
             return Ok(());
         }
@@ -208,9 +210,11 @@ impl PurgeHandles {
         Some(noted.flat_map(|slices| [slices.base, slices.refine]).flatten().map(|blob| blob.id).collect())
     }
 
+    /// Deletes the model's prompt cache, then the blobs that no other model uses, then its other files. Fails if the
+    /// mesh's models no longer match `log`. Blocks.
     fn delete(&self, model: ModelId, unlisted: Vec<BlobId>, log: &MeshState) -> Result<(), PurgeError> {
         let Some(removed) = &log.removal(model) else { return Ok(()) };
-        let check_current = || {
+        let check_log_unchanged = || {
             let now = self.log();
             let is_same = is_pending(&now, model, removed.number) && now.models.keys().eq(log.models.keys());
             if is_same { Ok(()) } else { Err(PurgeError::ModelsChanged) }
@@ -227,8 +231,8 @@ impl PurgeHandles {
         let mut noted = UsedBlobs::default();
         noted.add_noted(&self.data, &self.blobs, model);
         contents.extend(noted.ids.difference(&manifests).copied());
-        let kept = log.models.keys().copied().chain(self.deployments.view().unregistered_ids());
-        let mut used = UsedBlobs::of(kept, log, &self.blobs, Some(&self.registry));
+        let kept_models = log.models.keys().copied().chain(self.deployments.view().unregistered_ids());
+        let mut used = UsedBlobs::of(kept_models, log, &self.blobs, Some(&self.registry));
         used.add_unrecorded(&self.data, &self.blobs, log);
         used.add_restorable(&self.data, &self.blobs, log, self.deployments.view().node(), Some(model));
         let steps = used.purge_order(contents, manifests).map_err(|other| {
@@ -238,18 +242,18 @@ impl PurgeHandles {
         for unused in steps {
             let mut busy = 0;
             for batch in unused.chunks(BLOBS_PER_CHECK) {
-                check_current()?;
-                let kept = self.blobs.purge(batch)?;
-                for id in batch.iter().filter(|id| !kept.contains(id)) {
+                check_log_unchanged()?;
+                let in_use = self.blobs.purge(batch)?;
+                for id in batch.iter().filter(|id| !in_use.contains(id)) {
                     self.fetcher.forget(id);
                 }
-                busy += kept.len();
+                busy += in_use.len();
             }
             if busy > 0 {
                 return Err(PurgeError::InUse { blobs: busy });
             }
         }
-        check_current()?;
+        check_log_unchanged()?;
         self.cloud.forget_credentials(model);
         if let Some(manifest) = manifest {
             self.cloud.forget_origin(&manifest);

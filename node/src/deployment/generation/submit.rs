@@ -75,8 +75,10 @@ struct Common {
     adapter: Option<Arc<RequestAdapter>>,
     images: Arc<RequestImages>,
     gate: Option<Arc<CostGate>>,
+    /// The request's `logprobs`, if it scores its prompt.
     scores: Option<usize>,
-    /// The first completion takes it, so that a prompt counts once.
+    /// The hit log, and the prompt that has yet to be counted in it. The first completion takes them, so that a prompt
+    /// counts once.
     uncounted: Option<(SharedHitLog, Fingerprint)>,
     resubmit: Option<Resubmit>,
 }
@@ -97,22 +99,24 @@ impl Requests {
         if let Some(adapter) = &adapter {
             meta = adapter.adapt(meta).await?.meta;
         }
-        let hold = self.node.admitter.try_hold();
+        let hold_if_ready = self.node.admitter.try_hold();
         let permits = self.take_permits(&request)?;
 
         let prefill = take_prefill(&mut request)?;
         // The KV pool sizes are known only once every node has loaded the model.
-        let known = (hold.is_some() && !self.node.is_loading(&meta)).then(|| self.node.limit(&meta));
-        let limit = known.as_ref().map_or(Limit::Context(meta.config.max_position_embeddings), |(limit, _)| *limit);
+        let loaded_limit = (hold_if_ready.is_some() && !self.node.is_loading(&meta)).then(|| self.node.limit(&meta));
+        let limit =
+            loaded_limit.as_ref().map_or(Limit::Context(meta.config.max_position_embeddings), |(limit, _)| *limit);
         let mut prepared = self.prepare(meta, request, images, prefill, options, limit).await?;
         let sequences = prepared.sequences(limit).await?;
         let guide = self.compile_guide(&mut prepared).await?;
 
-        let model = match hold {
+        // The request is valid, so it may now cause the model to be loaded.
+        let model = match hold_if_ready {
             Some(hold) => hold,
             None => self.node.admitter.hold().await?,
         };
-        let (kv, sequences) = match known {
+        let (kv, sequences) = match loaded_limit {
             Some((_, kv)) => (kv, sequences),
             None => {
                 self.node.wait_for_context(&prepared.meta, prepared.tokens.len()).await;
@@ -199,6 +203,7 @@ impl Requests {
         let meta = &prepared.meta;
         let thinking = prepared.thinking;
         let chat = prepared.is_chat.then_some(prepared.tokens.as_slice());
+        // After a tool's result, a second grammar without calls lets the first token rule out another call.
         let answer_form = form.clone().filter(|_| prepared.may_repeat_call && !thinking);
         let answer_only = Guide::new(meta.clone(), &self.encoding, answer_form, None, chat, thinking).await?;
         let guide = Guide::new(meta.clone(), &self.encoding, form, calls, chat, thinking).await?;

@@ -116,7 +116,8 @@ impl HostingHandles {
         if matches!(&wanted.kind, PartKind::Trunk { name } if table_layer(name).is_some()) {
             self.checked(wanted, state, meta, verify_if_changed).await?;
             let blobs = self.blobs.clone();
-            let entry = wanted.blobs()?[0].1.clone();
+            let (_, main_entry) = wanted.blobs()?[0];
+            let entry = main_entry.clone();
             let what = wanted.what.clone();
             let tensors = run_blocking(move || mapped_tensors(&blobs, &entry, &what)).await;
             return Ok(wanted.label(tensors.map_err(|why| HostingError::load(&wanted.what, why))?));
@@ -142,21 +143,22 @@ impl HostingHandles {
         read: fn(&Blobs, &BlobEntry) -> Result<T, BlobError>,
     ) -> Result<Vec<T>, HostingError> {
         let blobs = wanted.blobs()?;
-        let mut found: Vec<Option<T>> = blobs.iter().map(|_| None).collect();
+        // A blob's result stays `None` while it is damaged. The retry reads only those blobs.
+        let mut results: Vec<Option<T>> = blobs.iter().map(|_| None).collect();
         for is_retry in [false, true] {
             if is_retry {
                 self.hold(wanted, state, meta).await?;
             }
-            for ((_, entry), found) in blobs.iter().zip(&mut found).filter(|(_, found)| found.is_none()) {
-                *found = self.fetcher.held(&wanted.what, entry, read).await?;
+            for ((_, entry), result) in blobs.iter().zip(&mut results).filter(|(_, result)| result.is_none()) {
+                *result = self.fetcher.held(&wanted.what, entry, read).await?;
             }
-            if found.iter().all(Option::is_some) {
+            if results.iter().all(Option::is_some) {
                 break;
             }
         }
         let why = "the copy that replaced its damaged weights is damaged too; check this node's disk";
         let damaged = || HostingError::load(&wanted.what, why);
-        found.into_iter().collect::<Option<_>>().ok_or_else(damaged)
+        results.into_iter().collect::<Option<_>>().ok_or_else(damaged)
     }
 
     /// Fetches again the files of loaded weights that have disappeared from the disk. Peers download those files from
@@ -213,7 +215,7 @@ impl HostingHandles {
             Some((_, rung)) if !wanted.nesting.derives() => rung.id,
             _ => wanted.slices.exact.id,
         };
-        // Background work may hold the part's lock throughout a paced download.
+        // Background work may hold the part's lock throughout a paced download, so lift the pacing while waiting.
         let unpaced = (priority != Priority::Finer).then(|| coel_transfer::internal::unpaced(&self.fetcher));
         let _claim = self.parts.claim(&claimed_id).await;
         drop(unpaced);
@@ -315,19 +317,19 @@ impl PartStore {
         self.recording.clone().lock_owned().await
     }
 
-    fn claims(&self, exact: &BlobId) -> Arc<RwLock<()>> {
+    fn lock_of(&self, exact: &BlobId) -> Arc<RwLock<()>> {
         self.claims.lock().unwrap_or_else(PoisonError::into_inner).entry(*exact).or_default().clone()
     }
 
     /// Protects a part from being discarded while this node looks it up and fetches it to keep.
     pub async fn claim(&self, exact: &BlobId) -> OwnedRwLockReadGuard<()> {
-        self.claims(exact).read_owned().await
+        self.lock_of(exact).read_owned().await
     }
 
     /// Locks an exact blob that the caller will use temporarily and then discard. Returns `None` if this node keeps the
     /// blob, or if another task has locked it. The caller must then not discard it.
     pub async fn borrow(&self, exact: &BlobId) -> Option<OwnedRwLockWriteGuard<()>> {
-        let alone = self.claims(exact).try_write_owned().ok()?;
+        let alone = self.lock_of(exact).try_write_owned().ok()?;
         let fetcher = self.fetcher.clone();
         let exact = *exact;
         let is_expected = run_blocking(move || fetcher.is_expected(&exact)).await;
@@ -368,21 +370,23 @@ impl PartStore {
         let fetched = join_all(fetches).await;
         let (failed, faults): (Vec<_>, Vec<_>) =
             missing.iter().copied().zip(fetched).filter_map(|(part, fetched)| Some((part, fetched.err()?))).unzip();
-        let is_awaited =
+        let is_peer_awaited =
             failed.iter().zip(&faults).any(|((slice, _), fault)| awaits_peer(fault, &sources(*slice), priority));
         let Some(fault) = faults.into_iter().next() else { return Ok(()) };
-        let sources = &|slice| {
-            let mut sources = sources(slice);
-            sources.retain(|known| !is_awaited || matches!(known.source, Source::Peer(_)));
-            sources
-        };
-        // The cloud has only exact weights, from which the slices can be made.
+        // Fall back to fetching the exact weights and slicing them here, since the cloud has only exact weights.
         let is_lost = matches!(fault, FetchError::NoSource { .. } | FetchError::Lost { .. });
         let can_slice = wanted.nesting.derives() && failed.iter().all(|(slice, _)| *slice != Slice::Exact);
         if !is_lost || !can_slice {
             return Err(fault);
         }
-        let has_exact = self.fetch(wanted, Slice::Exact, &wanted.slices.exact, sources, priority).await.is_ok();
+        let exact_sources = &|slice| {
+            let mut allowed = sources(slice);
+            if is_peer_awaited {
+                allowed.retain(|known| matches!(known.source, Source::Peer(_)));
+            }
+            allowed
+        };
+        let has_exact = self.fetch(wanted, Slice::Exact, &wanted.slices.exact, exact_sources, priority).await.is_ok();
         if has_exact && self.make(wanted, &failed).await { Ok(()) } else { Err(fault) }
     }
 
@@ -415,7 +419,8 @@ impl PartStore {
     /// Makes slices from the local exact weights. Returns whether that succeeded.
     async fn make(&self, wanted: &WantedPart<'_>, missing: &[(Slice, &BlobEntry)]) -> bool {
         let which: Vec<_> = missing.iter().map(|(slice, _)| *slice).filter(|slice| *slice != Slice::Exact).collect();
-        if which.len() < missing.len() {
+        let is_exact_missing = which.len() < missing.len();
+        if is_exact_missing {
             return false;
         }
         let turn = self.slicing.clone().lock_owned().await;

@@ -69,11 +69,13 @@ impl Budget {
         let moved = Self { granted: Limits { kv_tokens: self.granted.kv_tokens, ..next.granted }, ..self };
         let fits_host = match (self.granted.offload_bytes, next.granted.offload_bytes) {
             (Some(_), Some(host)) => host_bytes.is_some_and(|bytes| bytes <= host),
+            // Offload cannot be switched on or off.
             (before, after) => before == after,
         };
         let fits = fits_host && self.scratch_bytes + peak_bytes <= device_bytes(&next.granted);
         let keeps_kv = self.granted.kv_tokens <= next.granted.kv_tokens;
-        ((fits || moved == self) && keeps_kv).then_some(moved)
+        let is_unchanged = moved == self;
+        ((fits || is_unchanged) && keeps_kv).then_some(moved)
     }
 
     /// The limits minus scratch memory. The planner and hosting divide these among weights, the KV cache and the
@@ -224,7 +226,9 @@ impl Request {
             (Some(_), Some(host)) => on_gpu(limits, vram, Some(host)),
             (Some(_), None) => on_gpu(limits, if is_unbounded { vram } else { vram.min(total) }, None),
             (None, _) if is_unbounded => on_gpu(limits, vram, Some(total)),
+            // All of --memory fits the GPU.
             (None, _) if total.saturating_add(gpu.overhead) <= vram => limits,
+            // The part of --memory that exceeds the GPU's budget goes to offload.
             (None, _) => on_gpu(limits, vram, total.checked_sub(vram).filter(|rest| *rest > 0)),
         }
     }
@@ -281,8 +285,8 @@ impl Request {
             budget = shorten_context(sizes, budget, with_context);
         }
         budget = self.without_needless_offload(sizes, budget, floor);
-        let is_bounded =
-            gpu.is_none() || (budget.granted.vram_bytes.is_some() && budget.granted.offload_bytes.is_none());
+        let has_gpu_budget_only = budget.granted.vram_bytes.is_some() && budget.granted.offload_bytes.is_none();
+        let is_bounded = gpu.is_none() || has_gpu_budget_only;
         if self.executor == ExecutorKind::Burn && may_resize_kv && is_bounded {
             let trunk = sizes.trunk_bounds(&limits).highest();
             budget = grow_context(sizes, budget, trunk, with_context);
@@ -370,11 +374,11 @@ fn holds_everything(sizes: &ModelSizes, limits: &Limits) -> bool {
 /// Whether offload is both possible and needed. Offload allocates the GPU's whole budget up front, so it stays off for
 /// a model that fits the GPUs.
 fn gains_from_offload(sizes: &ModelSizes, limits: &Limits, devices: u64) -> bool {
-    let together = on_gpu(*limits, device_bytes(limits).saturating_mul(devices), None);
-    let least = sizes.offload_fixed_bytes(Precision::Exact) + sizes.paging_bytes_min(limits.experts.lowest());
+    let all_gpus = on_gpu(*limits, device_bytes(limits).saturating_mul(devices), None);
+    let host_bytes_min = sizes.offload_fixed_bytes(Precision::Exact) + sizes.paging_bytes_min(limits.experts.lowest());
     !sizes.experts().is_empty()
-        && limits.offload_bytes.is_some_and(|host| host >= least)
-        && !holds_everything(sizes, &together)
+        && limits.offload_bytes.is_some_and(|host| host >= host_bytes_min)
+        && !holds_everything(sizes, &all_gpus)
 }
 
 #[cfg(test)]

@@ -136,7 +136,7 @@ impl HostingHandles {
         {
             // Choosing blobs scans all of them, so a large model frees space for many experts at once.
             let frees_ahead = spares_last_copies && meta.manifest.experts.len() > FEW_EXPERTS;
-            let bytes = bytes + if frees_ahead { budget / STEPS } else { 0 };
+            let wanted_bytes = bytes + if frees_ahead { budget / STEPS } else { 0 };
             let complete = self.complete_peers(meta.id);
             let node = self.clone();
             let known = checks.clone();
@@ -146,11 +146,12 @@ impl HostingHandles {
             let unchecked = run_blocking(move || {
                 let mut judged = node.judge_own(&meta, spares_last_copies, &known)?;
                 judged.retain(|it| !census.is_replica(&it.file.id));
-                let excess_bytes = (node.blobs.usage().used_bytes + bytes).saturating_sub(budget);
+                let excess_bytes = (node.blobs.usage().used_bytes + wanted_bytes).saturating_sub(budget);
                 let going = enough(&judged, excess_bytes);
                 // With a stale log, the blobs of a new model look like leftovers.
                 let needs_log = !is_log_current && going.iter().any(|it| it.verdict == Verdict::Useless);
-                if needs_log || !known.open(&going).is_empty() {
+                let needs_peer_checks = || !known.open(&going).is_empty();
+                if needs_log || needs_peer_checks() {
                     return Ok(Some(going));
                 }
                 let blobs = node.discard_confirmed(&going, &known)?;
@@ -160,6 +161,7 @@ impl HostingHandles {
                 Ok::<_, BlobError>(None)
             });
             match unchecked.await {
+                // No peer has to be asked, so it is the log that must be brought up to date.
                 Ok(Some(going)) if checks.open(&going).is_empty() => {
                     self.view.until_level_with_peers().await;
                     is_log_current = true;
@@ -260,8 +262,10 @@ impl HostingHandles {
         // Unknown files may be parts of a pull whose registration this node has missed.
         let keeps_unknown =
             is_cut_off && files.iter().any(|it| it.is_whole && !own.contains(&it.id) && !reserved.has(&it.id));
-        let is_importing = is_importing || adapters.has_unknown || keeps_unknown;
-        let mut judged = Ledger { tenants, reserved, is_importing, claims, here: BTreeSet::new() }.judge(&files);
+        let may_have_unlisted_blobs = is_importing || adapters.has_unknown || keeps_unknown;
+        let mut judged =
+            Ledger { tenants, reserved, is_importing: may_have_unlisted_blobs, claims, here: BTreeSet::new() }
+                .judge(&files);
         if !spares_last_copies && !keeps_unknown {
             let is_in_cloud = state.registration(model).is_some_and(|it| it.source.is_some());
             layouts.release(&mut judged, is_in_cloud, |id| blobs.has(id));

@@ -135,12 +135,14 @@ struct Inner {
     engines: watch::Sender<BTreeMap<u8, Hosted>>,
     /// The stages that routes may use.
     running: watch::Sender<BTreeMap<u8, RunningStage>>,
+    /// The experts in the engines, in memory or on disk.
     held: watch::Sender<Arc<HeldExperts>>,
     /// The held experts that are paged from disk.
     paged: watch::Sender<Arc<BTreeSet<ExpertId>>>,
+    /// Coalesces the changes of `held` into a few notifications.
     batches: watch::Sender<Batches>,
     coverage: Memo<CoverageInputs, Coverage>,
-    /// By the placement's epoch and the members' budgets.
+    /// Cached by the placement's epoch and the members' budgets.
     paging_forecast: Memo<(u64, Vec<Option<NodeBudget>>), Option<PagingForecast>>,
     inventory: Inventory,
     reservations: Reservations,
@@ -148,7 +150,7 @@ struct Inner {
     released: watch::Sender<Released>,
     budgets: watch::Sender<BTreeMap<u8, Budget>>,
     /// The total budget from before the model's share changed. It is kept until the model's memory fits the new share.
-    former: watch::Sender<Option<Limits>>,
+    former_total: watch::Sender<Option<Limits>>,
     /// The peak of each device's ledger since its engine started.
     peaks: watch::Sender<BTreeMap<u8, u64>>,
     /// The model's share of the node's memory; `None` before its first lease.
@@ -158,7 +160,7 @@ struct Inner {
     adapters: Adapters,
     wire: WireMode,
     is_gate_biased: bool,
-    profiles: watch::Sender<()>,
+    profile_changes: watch::Sender<()>,
     /// Held while engines that are no longer listed write their prefix caches.
     flushing: tokio::sync::Mutex<()>,
 }
@@ -202,11 +204,11 @@ impl Loaded {
 
     /// Notifies when a KV pool has been resized, or a device measured again.
     pub(crate) fn profile_changes(&self) -> watch::Receiver<()> {
-        self.0.profiles.subscribe()
+        self.0.profile_changes.subscribe()
     }
 
     pub(super) fn note_profile_changed(&self) {
-        self.0.profiles.send_replace(());
+        self.0.profile_changes.send_replace(());
     }
 
     /// The adapters on this node.
@@ -225,10 +227,11 @@ impl Loaded {
         self.0.budgets.borrow().get(&device).copied()
     }
 
-    /// The total budget of all devices, as shown to users.
+    /// The total budget of all devices, as shown to users. While the model shrinks to a new share, it is still the
+    /// former total.
     pub(crate) fn granted(&self) -> Option<Limits> {
         let current = self.0.budgets.borrow().values().map(|budget| budget.granted).reduce(budget::sum);
-        let former = *self.0.former.borrow();
+        let former = *self.0.former_total.borrow();
         current.into_iter().chain(former).max_by_key(|limits| limits.memory_bytes)
     }
 
@@ -240,7 +243,7 @@ impl Loaded {
     /// Records that the model is now within a share of `bytes`.
     pub(super) fn set_share_bytes(&self, bytes: u64) {
         self.0.share_bytes.send_replace(Some(bytes));
-        self.0.former.send_replace(None);
+        self.0.former_total.send_replace(None);
     }
 
     /// Keeps the KV pools from shrinking during a request. Call it before reading the size of a pool.
@@ -304,7 +307,7 @@ impl Loaded {
     /// [`Self::set_share_bytes`] is called.
     pub(super) fn change_budgets(&self, budgets: Vec<Budget>) {
         let former = self.granted();
-        self.0.former.send_replace(former);
+        self.0.former_total.send_replace(former);
         self.set_budgets(budgets);
     }
 
@@ -362,9 +365,11 @@ impl Loaded {
 
     /// Writes the engines' prefix caches to disk, and waits for the engines of an unload that are still writing theirs.
     pub(crate) async fn flush_prompt_cache(&self) {
-        self.flush(&Vec::from_iter(self.hosted().into_iter().map(|model| model.engine))).await;
+        let engines: Vec<Engine> = self.hosted().into_iter().map(|model| model.engine).collect();
+        self.flush(&engines).await;
     }
 
+    /// Writes the prefix caches of `engines` to disk, after any flush that is already running.
     pub(super) async fn flush(&self, engines: &[Engine]) {
         let _flushing = self.0.flushing.lock().await;
         futures::future::join_all(engines.iter().map(Engine::flush_prompt_cache)).await;

@@ -95,6 +95,7 @@ pub(super) fn pending<'a>(meta: &'a ModelMeta, kind: &PartKind, rung: Precision)
     }
     let trunk = &meta.manifest.trunk;
     let experts = &meta.manifest.experts;
+    // The manifest lists the trunk's parts first, and then the experts.
     let (index, slices) = match kind {
         PartKind::Trunk { name } => trunk.iter().position(|it| it.name == *name).map(|at| (at, &trunk[at].slices))?,
         PartKind::Expert(expert) => {
@@ -153,7 +154,8 @@ impl HostingHandles {
         let groups = groups(&meta, parts);
         let has_work = !groups.is_empty();
         let Batch { claims, hashes, failure } = self.download_batch(&meta, &ladder, groups).await;
-        if has_work && claims.is_empty() {
+        let peers_claimed_all = has_work && claims.is_empty();
+        if peers_claimed_all {
             sleep(RETRY).await;
         }
         for (rung, entries) in hashes {
@@ -173,9 +175,9 @@ impl HostingHandles {
     async fn download_batch(&self, meta: &ModelMeta, ladder: &Ladder, groups: Vec<Group>) -> Batch {
         let deadline = Instant::now() + scale::period(BATCH_PERIOD, meta.manifest.experts.len());
         let mut batch = Batch::default();
-        let mut failed = Vec::new();
+        let mut failed_rungs = Vec::new();
         for Group { slot, number, parts } in groups {
-            if failed.contains(&slot) {
+            if failed_rungs.contains(&slot) {
                 continue;
             }
             let Some(rung) = ladder.rung(slot) else { continue };
@@ -186,7 +188,7 @@ impl HostingHandles {
             let hashes = batch.hashes.entry(rung.key()).or_default();
             if let Err(error) = self.download_group(meta, rung, parts, hashes).await {
                 batch.failure = Some(error.to_fetch_error(name, rung));
-                failed.push(slot);
+                failed_rungs.push(slot);
             } else if Instant::now() >= deadline {
                 break;
             }
@@ -234,13 +236,13 @@ impl HostingHandles {
 
     /// Frees disk space for `parts`, and returns those that fit. Fails if none does.
     async fn fit_to_disk(&self, meta: &ModelMeta, mut parts: Parts) -> Result<Parts, GroupError> {
-        let lacking =
+        let missing_bytes =
             |(_, entry): &(PartKind, BlobEntry)| entry.bytes.saturating_sub(self.blobs.begun_bytes(&entry.id.0));
-        let bytes: u64 = parts.values().map(lacking).sum();
+        let bytes: u64 = parts.values().map(missing_bytes).sum();
         self.discard_weights(meta, bytes, true).await;
         let mut free_bytes = self.blobs.space_bytes(0);
         parts.retain(|_, part| {
-            let needed_bytes = lacking(part);
+            let needed_bytes = missing_bytes(part);
             let fits = needed_bytes <= free_bytes;
             if fits {
                 free_bytes -= needed_bytes;

@@ -62,7 +62,7 @@ pub(super) struct State {
     pub is_retired: bool,
     pub is_removing: bool,
     /// The sequence number of the model's load, if the model was ready at the last check.
-    ready: Option<u64>,
+    ready_load: Option<u64>,
 }
 
 /// The part of [`State`] whose changes wake its subscribers.
@@ -78,7 +78,7 @@ struct Watched {
 
 impl State {
     pub fn is_ready(&self) -> bool {
-        self.ready.is_some() && self.ready == self.admission.residence().load() && self.admission.is_hosting()
+        self.ready_load.is_some() && self.ready_load == self.admission.residence().load() && self.admission.is_hosting()
     }
 
     fn watched(&self) -> Watched {
@@ -166,7 +166,8 @@ impl Admitter {
         let resident = agreed.resident(model).filter(|_| !state.is_retired);
         state.admission.follow(Residence::of(resident.as_ref(), self.view().node()));
         let highest_load = state.admission.hosted().max(state.admission.residence().load());
-        if highest_load.is_some_and(|load| load >= LOCAL_NUMBERS) {
+        let is_local_load = highest_load.is_some_and(|load| load >= LOCAL_NUMBERS);
+        if is_local_load {
             adopt_load(&mut state.admission);
         }
         state.is_removing =
@@ -201,9 +202,9 @@ impl Admitter {
             Some(model) if self.is_store_only() => self.view().members_of(model).values().any(|it| it.is_ready),
             _ => self.0.readiness.of_loaded().ready,
         };
-        let ready = if load.is_some() && serves() { load } else { None };
+        let ready_load = if load.is_some() && serves() { load } else { None };
         self.with(|state| {
-            state.ready = ready;
+            state.ready_load = ready_load;
             state.is_ready()
         })
     }
@@ -238,9 +239,9 @@ impl Admitter {
             let message = format!("'{name}' is an embedding model or a reranker, and does not generate text");
             return Err(ServiceError::Invalid { param: Some("model"), message });
         }
-        let unknown = self.unknown(model);
+        let gone_error = self.gone_error(model);
         let arrived = self.with(|state| if state.is_removing { None } else { Some(state.admission.arrive()) });
-        let Some(ticket) = arrived else { return Err(unknown) };
+        let Some(ticket) = arrived else { return Err(gone_error) };
         let hold = Hold { admitter: self.clone(), ticket: Some(ticket) };
         let mut changes = self.changes();
         let mut timers = WaitTimers::default();
@@ -256,7 +257,7 @@ impl Admitter {
             match turn {
                 Turn::Running => return Ok(hold),
                 // Fail at once if the model is being removed, so that the removal does not wait for a useless load.
-                _ if is_removing => return Err(unknown),
+                _ if is_removing => return Err(gone_error),
                 _ => {}
             }
             if turn == Turn::Admitted && self.view().resident().is_some_and(|resident| resident.drain.is_some()) {
@@ -285,12 +286,12 @@ impl Admitter {
         tokio::select! {
             biased;
             done = waiting => Ok(done),
-            true = gone => Err(self.unknown(model)),
+            true = gone => Err(self.gone_error(model)),
         }
     }
 
     /// The error for a request whose model is removed or replaced.
-    fn unknown(&self, model: ModelId) -> ServiceError {
+    fn gone_error(&self, model: ModelId) -> ServiceError {
         let state = self.0.whole_mesh.mesh();
         if let Some(new) = state.successor(model) {
             let name = &state.record(new).registration.name;
@@ -301,6 +302,7 @@ impl Admitter {
         ServiceError::UnknownModel { asked, known: others.map(|(_, other)| other.name.clone()).collect() }
     }
 
+    /// What the timers of a waiting request go by: the progress of the load, and anything that blocks it.
     fn observe(&self, turn: Turn) -> Observed {
         let view = self.view();
         let readiness = self.0.readiness.of_loaded();
@@ -334,7 +336,7 @@ impl Admitter {
         // member is down, because the leader can still replan without it.
         let incomplete = members.iter().filter(|(_, it)| it.bytes_held < it.bytes_assigned && !is_member_down);
         let problems_if_all_fail: Option<Vec<String>> = incomplete.map(problem_of).collect();
-        let failing = problems_if_all_fail.and_then(|mut problems| problems.pop());
+        let blocking_problem = problems_if_all_fail.and_then(|mut problems| problems.pop());
         // Without a quorum, only this node's own loading can still make progress.
         let is_starting = self.0.readiness.loaded.model().is_none() && view.offer().trunk().is_some();
         let is_loading =
@@ -346,17 +348,17 @@ impl Admitter {
         let leader_problem = || self.0.readiness.leader_report().problem.filter(|_| !waits_for_memory);
         let problem = readiness.problem.clone().or(peer_problem).or_else(leader_problem);
         // A load that keeps failing restarts repeatedly, which must not count as progress.
-        let advance = match self.0.model {
+        let work_progress = match self.0.model {
             Some(model) if problem.is_none() => WorkStatus::advance(&view.work(), &model.to_string()),
             _ => 0,
         };
         let bytes_held = members.values().map(|member| member.bytes_held).fold(readiness.bytes_held, u64::wrapping_add);
         Observed {
             is_behind_requests: problem.is_none() && waits_for_memory,
-            blocked: is_stuck.then(|| readiness.to_string()).or(failing),
+            blocked: is_stuck.then(|| readiness.to_string()).or(blocking_problem),
             is_troubled: problem.is_some() || no_quorum.is_some() || is_member_down,
             status: problem.unwrap_or_else(|| readiness.to_string()),
-            progress: bytes_held.wrapping_add(advance),
+            progress: bytes_held.wrapping_add(work_progress),
             ..Observed::default()
         }
     }

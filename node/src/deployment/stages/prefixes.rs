@@ -249,7 +249,10 @@ impl Stages {
     async fn until_advertised(&self, located: &mut Located) {
         let StageHandles { view, loaded, .. } = &self.0.node;
         let is_awaited = |located: &Located, stage: &Candidate| {
-            (stage.is_usable && stage.class.is_empty())
+            // A stage's kernel class comes from its advert.
+            let lacks_advert = stage.class.is_empty();
+            stage.is_usable
+                && lacks_advert
                 && self.live_peer(stage.hop.slot.node).is_some_and(|(_, peer)| is_new(&peer))
                 && located.held().get(&stage.hop.slot).is_some_and(|held| *held >= GAIN_TOKENS_MIN)
         };
@@ -276,19 +279,20 @@ impl Stages {
     async fn ask_peers(&self, located: &mut Located, prompt: Prompt<'_>) {
         let view = &self.0.node.view;
         let at_stake = |it: &Located| it.at_stake(0..it.topology.layers);
-        let Some(wait) = at_stake(located).map(|time| time.mul_f64(WAIT_FRACTION)) else { return };
+        let Some(worthwhile_wait) = at_stake(located).map(|time| time.mul_f64(WAIT_FRACTION)) else { return };
         let question = &Question::Holdings { tags: self.tags(prompt), adapter: prompt.adapter };
         let began = Instant::now();
         let mut replies = FuturesUnordered::new();
         for &node in view.mesh().members.keys() {
             if let Some((_, peer)) = self.live_peer(node)
-                && self.round_trip(&peer).is_none_or(|rtt| rtt <= wait.max(NEARBY))
+                && self.round_trip(&peer).is_none_or(|rtt| rtt <= worthwhile_wait.max(NEARBY))
             {
                 // A peer that has just started is busy loading.
-                let deadline = if is_new(&peer) { WAIT_MAX } else { wait.clamp(WAIT_MIN, WAIT_MAX) };
+                let deadline = if is_new(&peer) { WAIT_MAX } else { worthwhile_wait.clamp(WAIT_MIN, WAIT_MAX) };
                 replies.push(async move { (node, self.ask(node, question, deadline).await) });
             }
         }
+        // Stop early once too few tokens are missing to justify the wait.
         while at_stake(located).is_some()
             && let Some((node, reply)) = replies.next().await
         {
@@ -308,13 +312,14 @@ impl Stages {
         let slot = Slot::new(view.node(), device);
         let generation = cache.generation();
         let has_asked = located.is_some();
-        let lacks = |it: &Located| it.held().get(&slot).is_some_and(|held| held + GAIN_TOKENS_MIN <= it.tokens);
         if !cache.is_enabled() {
             return;
         }
         let Some(mut located) = located.or_else(|| self.locate_here(prompt)) else { return };
         located.discount_memory(slot.node);
-        if !lacks(&located) {
+        let lacks_enough_to_copy =
+            located.held().get(&slot).is_some_and(|held| held + GAIN_TOKENS_MIN <= located.tokens);
+        if !lacks_enough_to_copy {
             return;
         }
         if !has_asked {
@@ -339,7 +344,8 @@ impl Stages {
                     return Err(PrefixError::WouldOverrun);
                 }
                 done_bytes = done_bytes.saturating_add(piece.bytes);
-                if sources.insert(piece.from) {
+                let is_new_source = sources.insert(piece.from);
+                if is_new_source {
                     self.learn_plans(device, piece.from, deadline).await?;
                 }
                 self.copy(piece, generation, deadline).await?;
@@ -352,7 +358,8 @@ impl Stages {
         }
     }
 
-    /// Zero for a link without trusted measurements. The copy then starts, and its own speed decides whether it goes on.
+    /// The estimated time to copy `bytes` from a peer. It is zero for a link without trusted measurements: the copy
+    /// then starts, and its own speed decides whether it goes on.
     fn copy_time(&self, from: NodeId, bytes: u64) -> Duration {
         let Some((_, peer)) = self.live_peer(from) else { return Duration::MAX };
         let Some((round_trip, bytes_s)) = self.round_trip(&peer).zip(peer.throughput_bytes_s) else {

@@ -56,8 +56,9 @@ pub(super) struct Switchboard {
     links: BTreeMap<NodeId, Link>,
     /// Messages from this node to itself.
     loopback: VecDeque<Message>,
-    /// This model's contributions to the node's gauges of sessions and waiting requests, and to its counters.
+    /// This model's contributions so far to the node's gauges of sessions and waiting requests.
     gauged: [i64; 2],
+    /// Its contributions so far to the node's counters, in the order of [`Locked::report_metrics`].
     counted: [u64; 4],
     load_reported_at: Option<Instant>,
     is_stopped: bool,
@@ -144,14 +145,14 @@ impl Locked<'_> {
             let waiters = self.board.waiters.entry(id).or_default();
             waiters.retain(|waiter| !waiter.is_closed());
             waiters.push_back(finished);
-            self.entry(|entry, now| entry.advance(id, advance, now));
+            self.step_entry(|entry, now| entry.advance(id, advance, now));
             self.deliver_own();
         }
         result
     }
 
     pub fn confirm(&mut self, id: RequestId, rows: usize) {
-        self.entry(|entry, now| entry.confirm(id, rows, now));
+        self.step_entry(|entry, now| entry.confirm(id, rows, now));
         self.deliver_own();
     }
 
@@ -159,7 +160,7 @@ impl Locked<'_> {
         self.board.waiters.remove(&id);
         self.board.outdone.remove(&id);
         self.board.watches.remove(&id);
-        self.entry(|entry, now| entry.close(id, now));
+        self.step_entry(|entry, now| entry.close(id, now));
         self.deliver_own();
     }
 
@@ -169,20 +170,20 @@ impl Locked<'_> {
     }
 
     pub fn finished(&mut self, device: u8, session: SessionKey, result: Result<Outcome, Fault>) {
-        self.host(device, |host, _| host.finished(session, result));
+        self.step_host(device, |host, _| host.finished(session, result));
         self.deliver_own();
     }
 
     /// The outgoing link to `node` has ended.
     pub fn link_broken(&mut self, node: NodeId) {
         self.board.links.remove(&node);
-        self.hosts(|host, _| host.link_broken(node));
+        self.step_hosts(|host, _| host.link_broken(node));
         self.replies_lost(node);
     }
 
     /// A stream from `node` has ended.
     pub fn replies_lost(&mut self, node: NodeId) {
-        self.entry(|entry, now| entry.link_broken(node, now));
+        self.step_entry(|entry, now| entry.link_broken(node, now));
         self.deliver_own();
     }
 
@@ -203,11 +204,13 @@ impl Locked<'_> {
         !devices.is_empty()
     }
 
+    /// Passes a new view of the mesh to the hosts and the entry, and opens links ahead of need in a small mesh.
     pub fn update(&mut self, mut topology: Topology, down: &BTreeSet<NodeId>) {
         let has_stages = self.follow_engines();
         for &node in down {
-            self.hosts(|host, _| host.node_down(node));
+            self.step_hosts(|host, _| host.node_down(node));
         }
+        // Add the sessions that other nodes have open on this node's stages.
         let Switchboard { node: own, entry, hosts, .. } = &*self.board;
         for stage in topology.stages.iter_mut().filter(|stage| stage.hop.slot.node == *own) {
             let Some(hosted) = hosts.get(&stage.hop.slot.device) else { continue };
@@ -224,7 +227,7 @@ impl Locked<'_> {
                 peers.extend(topology.stages.iter().filter(|it| it.is_usable).map(|it| it.hop.slot.node));
             }
         }
-        self.entry(|entry, now| entry.update(topology, now));
+        self.step_entry(|entry, now| entry.update(topology, now));
         peers.remove(&self.board.node);
         for &node in peers.difference(down) {
             self.link(node);
@@ -238,8 +241,8 @@ impl Locked<'_> {
         for (&id, watch) in watches.iter() {
             note_position(entry, id, watch.position().unwrap_or(0));
         }
-        self.entry(Entry::tick);
-        self.hosts(Host::tick);
+        self.step_entry(Entry::tick);
+        self.step_hosts(Host::tick);
         for Hosted { host, workers, .. } in self.board.hosts.values_mut() {
             for (session, worker) in workers.iter() {
                 if let Some(position) = worker.position() {
@@ -294,21 +297,22 @@ impl Locked<'_> {
         });
         if hosted.serving != serving {
             hosted.serving.clone_from(&serving);
-            self.host(device, |host, _| host.serve(serving));
+            self.step_host(device, |host, _| host.serve(serving));
         }
     }
 
     fn deliver(&mut self, from: NodeId, message: Message) {
         if message.is_for_entry() {
-            return self.entry(|entry, now| entry.receive(from, message, now));
+            return self.step_entry(|entry, now| entry.receive(from, message, now));
         }
         if matches!(message.body, Body::Open(_)) || !self.board.hosts.contains_key(&message.device) {
             self.follow_engine(message.device);
             self.stages.0.busy.notify_one();
         }
-        self.host(message.device, |host, now| host.receive(from, message, now));
+        self.step_host(message.device, |host, now| host.receive(from, message, now));
     }
 
+    /// Delivers the messages that this node has sent to itself, including any that those cause.
     fn deliver_own(&mut self) {
         while let Some(message) = self.board.loopback.pop_front() {
             self.deliver(self.board.node, message);
@@ -329,7 +333,8 @@ impl Locked<'_> {
         }
     }
 
-    fn entry(&mut self, step: impl FnOnce(&mut Entry, Instant) -> Vec<EntryEffect>) {
+    /// Runs `step` on the entry, and carries out its effects.
+    fn step_entry(&mut self, step: impl FnOnce(&mut Entry, Instant) -> Vec<EntryEffect>) {
         for effect in step(&mut self.board.entry, self.now) {
             match effect {
                 EntryEffect::Send { to, message } => self.send(to, message),
@@ -351,14 +356,15 @@ impl Locked<'_> {
         }
     }
 
-    fn hosts(&mut self, step: impl Fn(&mut Host, Instant) -> Vec<HostEffect>) {
+    fn step_hosts(&mut self, step: impl Fn(&mut Host, Instant) -> Vec<HostEffect>) {
         let devices: Vec<_> = self.board.hosts.keys().copied().collect();
         for device in devices {
-            self.host(device, &step);
+            self.step_host(device, &step);
         }
     }
 
-    fn host(&mut self, device: u8, step: impl FnOnce(&mut Host, Instant) -> Vec<HostEffect>) {
+    /// Runs `step` on the host of `device`, if there is one, and carries out its effects.
+    fn step_host(&mut self, device: u8, step: impl FnOnce(&mut Host, Instant) -> Vec<HostEffect>) {
         let Some(hosted) = self.board.hosts.get_mut(&device) else { return };
         let mut sends = Vec::new();
         for effect in step(&mut hosted.host, self.now) {
@@ -419,6 +425,7 @@ impl Locked<'_> {
         if loads == reported {
             return true;
         }
+        // A change in what a stage offers is gossiped at once. Any other change is rate-limited.
         let offered = |load: &StageLoad| (load.device, load.kv_tokens, load.has_experts);
         let is_same_offer = loads.iter().map(offered).eq(reported.iter().map(offered));
         let is_recent =

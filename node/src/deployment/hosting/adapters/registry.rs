@@ -244,9 +244,9 @@ impl Registry {
             routing::record_training(&self.node.view, &self.node.traffic, &manifest.metadata.expert_tokens, top_k);
         }
         let wait_max = COPY_TIMEOUT + Duration::from_secs(manifest.bytes() / COPY_BYTES_PER_SECOND);
-        let is_sole = !self.until_copied(&[id], wait_max).await.is_empty();
+        let uncopied = self.until_copied(&[id], wait_max).await;
         let mut published = self.outcome(name, current).await?;
-        if is_sole && self.node.view.mesh().members.len() > 1 {
+        if !uncopied.is_empty() && self.node.view.mesh().members.len() > 1 {
             published.warnings.push(
                 "no other node has a copy yet; they fetch one when they are up and their --disk has room".to_owned(),
             );
@@ -294,6 +294,7 @@ impl Registry {
 
     async fn outcome(&self, name: &str, current: Option<AdapterVersion>) -> Result<Published, CommandError> {
         let current = current.ok_or(CommandError::NoVersion)?;
+        // Fetch the manifest, because copies are counted only for versions whose manifest is known.
         let _ = self.manifest(current.manifest).await;
         let (own, peers) = self.copies(&[current.manifest]).await.remove(&current.manifest).unwrap_or_default();
         let copies = usize::from(own) + peers;
@@ -337,20 +338,22 @@ impl Registry {
             let versions = change(&expect)?;
             let update =
                 Update::Adapter { model, name: name.into(), expect: expect.clone(), versions: versions.clone() };
-            let refusal = match view.update_for_person(update).await {
+            let conflict = match view.update_for_person(update).await {
                 Ok(()) if versions == expect => return Ok(versions.last().copied()),
                 Ok(()) => None,
                 Err(error @ UpdateError::Refused(UpdateRefusal::AdapterChanged(_))) => Some(error),
                 Err(error) => return Err(ChangeError::of(error, view).into()),
             };
+            // Wait until this node's log shows the change: this update, or else the one that it conflicted with.
             let differs =
                 state.wait_for(|now| now.deployment(model).adapters.get(name).map_or(&[][..], Vec::as_slice) != expect);
             let has_changed = matches!(timeout_at(deadline, differs).await, Ok(Ok(_)));
-            match refusal {
+            match conflict {
                 None => {
                     self.until_peers_applied().await;
                     return Ok(versions.last().copied());
                 }
+                // Try again on the new versions.
                 Some(_) if has_changed && Instant::now() < deadline => {}
                 Some(error) => return Err(ChangeError::of(error, view).into()),
             }

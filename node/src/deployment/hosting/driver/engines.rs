@@ -72,6 +72,7 @@ impl Driver {
         self.charge(MemoryUse::DeviceChecks, bytes as u64)
     }
 
+    /// Whether a started engine has loaded its first trunk.
     fn is_serving(&self, index: u8) -> bool {
         self.waiting.borrow().iter().all(|model| model.device != index)
     }
@@ -167,7 +168,8 @@ impl Driver {
         if kv_tokens > 0 {
             resize_kv(&model.engine, kv_tokens).await.map_err(failed)?;
         }
-        match node.loaded.remembered().speeds.remove(&index).filter(|known| known.device == device && reuses_speed) {
+        let last_benchmark = node.loaded.remembered().speeds.remove(&index);
+        match last_benchmark.filter(|known| known.device == device && reuses_speed) {
             Some(known) => Ok(Event::Started(known.offer)),
             None => {
                 let _weights = self.charge_benchmark(&model);
@@ -198,6 +200,7 @@ impl Driver {
         }
     }
 
+    /// Limits new requests on device `index` to `tokens`, and waits until `ended` completes or the requests stall.
     pub(super) async fn await_requests(
         &self,
         index: u8,
@@ -243,6 +246,7 @@ impl Driver {
         let engine = self.engine(index).engine;
         let pool = engine.activity();
         let bytes = engine.memory().kv_bytes_reserved / pool.pages as u64 * pool.pages_cached as u64;
+        // This resize discards the cached pages, and keeps the pool's size.
         match engine.resize_kv(engine.kv_tokens()).await {
             Ok(()) => {
                 self.node.loaded.note_prefix_cache_flushed(bytes);
@@ -314,13 +318,13 @@ impl Driver {
             });
         }
         let read = stream::iter(reads).buffered(if is_tight { 1 } else { LOADS_MAX }).try_collect::<Vec<_>>();
-        let ((), trunk) = tokio::try_join!(ahead, read)?;
+        let ((), part_tensors) = tokio::try_join!(ahead, read)?;
         // An engine that is loading its first trunk is not yet counted in the node's memory total, so those bytes
         // stay in transit.
         if self.is_serving(model.device) {
             drop(in_transit);
         }
-        let trunk = Tensors::merge(trunk).map_err(|error| HostingError::load("the trunk", error))?;
+        let trunk = Tensors::merge(part_tensors).map_err(|error| HostingError::load("the trunk", error))?;
         // A GPU's trunk stays in host memory too, until the self-check has run it on the CPU.
         let host_copy = self.charge(MemoryUse::DeviceChecks, if engine.device() == Device::Cpu { 0 } else { bytes });
         engine.load_trunk_tensors(trunk).await.map_err(|error| self.load_fault(engine.device(), "the trunk", error))?;

@@ -186,18 +186,19 @@ impl Driver {
         let mut event = Event::Done;
         let mut log_changes = 0;
         let mut machine = machine.clone().lock_owned().await;
-        let mut engines = Vec::new();
+        // The engine states of the previous decision. Their expert lists are reused until the held experts change.
+        let mut known_states = Vec::new();
         let mut batches = loaded.batches();
         let mut pace = Pace::new(view);
         let loans = self.settings.broker.loans();
         let mut accounts = loans.changes();
         loop {
             if batches.borrow_and_update().has_changed() {
-                engines.clear();
+                known_states.clear();
             }
             let around = self.surroundings(log_changes);
-            let states = self.engine_states(engines);
-            let mut reserve = around.encoders;
+            let states = self.engine_states(known_states);
+            let mut seen_reserve = around.encoders;
             let experts_to_visit = if machine.is_settled() { 0 } else { view.expert_count() };
             let decide = move || {
                 let action = machine.next(event, around, &states, Instant::now());
@@ -207,7 +208,7 @@ impl Driver {
             };
             // The decision may run on another thread, so it takes the machine and the engine states and returns them.
             let (action, occupancy): (Action, _);
-            (action, occupancy, machine, engines) = scale::run(experts_to_visit, decide).await;
+            (action, occupancy, machine, known_states) = scale::run(experts_to_visit, decide).await;
             self.node.claim_preloaded(&action, |index| self.engine(index)).await;
             if let Some(occupancy) = occupancy {
                 loans.occupy(self.lease.id, occupancy).await;
@@ -226,9 +227,10 @@ impl Driver {
                 || !is_resting || is_under_pressure() || loaded.stopped().is_some() || loaded.has_unreadable_trunk();
             let mut running =
                 Box::pin(self.carry_out(action).instrument(info_span!("epoch", epoch = %view.mesh().epoch())));
+            // While the action runs, show the machine every change, so that it can ask for an interruption.
             let ended = loop {
                 let reserve_changed =
-                    async { accounts.wait_for(|it| it.reserve(self.lease.id) != reserve).await.is_ok() };
+                    async { accounts.wait_for(|it| it.reserve(self.lease.id) != seen_reserve).await.is_ok() };
                 tokio::select! {
                     biased;
                     ended = &mut running => break ended,
@@ -240,7 +242,7 @@ impl Driver {
                     () = pace.sleep(OBSERVE_PERIOD, has_work) => {}
                 }
                 let around = self.surroundings(log_changes);
-                reserve = around.encoders;
+                seen_reserve = around.encoders;
                 if machine.observe(around, Instant::now()) {
                     self.interrupt.send_replace(true);
                 }
@@ -296,10 +298,11 @@ impl Driver {
                 let waited = async {
                     if time < super::RETRY { sleep(time).await } else { beat::sleep(time + beat::PERIOD).await }
                 };
-                let due = async {
+                // A benchmark that becomes due ends the wait early.
+                let model_to_measure = async {
                     tokio::select! { () = waited => None, Some(model) = self.until_benchmark() => Some(model) }
                 };
-                if let Some(model) = self.interruptible(due).await? {
+                if let Some(model) = self.interruptible(model_to_measure).await? {
                     self.measure_again(&model).await;
                 }
             }
@@ -354,8 +357,12 @@ impl Driver {
             }
             Action::SetCache(index, bytes) => experts::set_cache(&self.engine(index), bytes).await?,
             Action::Load(index, loads, budget) => self.counting(self.load_experts(index, loads, &budget)).await?,
-            Action::RestoreFiles(_) if node.take_inventory(&self.meta()?).await.is_intact() => {}
-            Action::RestoreFiles(index) => self.interruptible(node.restore_files(&self.engine(index))).await??,
+            Action::RestoreFiles(index) => {
+                let is_intact = node.take_inventory(&self.meta()?).await.is_intact();
+                if !is_intact {
+                    self.interruptible(node.restore_files(&self.engine(index))).await??;
+                }
+            }
             Action::Announce(index) => self.announce(index),
             Action::EvictAdapters(bytes) => loaded.adapters().evict_unused(bytes),
             Action::SetProblem(problem) => loaded.set_problem(problem),
@@ -386,7 +393,8 @@ impl Driver {
     async fn give_up(&self, why: String, is_device_fault: bool) -> Result<(), HostingError> {
         let HostingHandles { view, lifecycle, newcomer, .. } = &self.node;
         let registered = view.unscoped().mesh().chat_models().collect();
-        if !self.settings.broker.note_failure(self.meta()?.id, is_device_fault, &registered) {
+        let should_exit = self.settings.broker.note_failure(self.meta()?.id, is_device_fault, &registered);
+        if !should_exit {
             return Ok(());
         }
         // A new member that can never become ready leaves the mesh, unless the quorum may need its vote.

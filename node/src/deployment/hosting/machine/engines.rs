@@ -69,8 +69,8 @@ impl Machine {
     fn wanted_roles(&self, model: &ModelFacts, survey: &Survey) -> Vec<Role> {
         self.situation(model, survey).roles(|index, stage: &Stage| {
             let role = Role::of(stage, model.sizes.spec());
-            self.roles.get(usize::from(index)) == Some(&role)
-                || self.fits(index, &model.sizes.of_range(role.layers(model.sizes.spec())), stage.trunk)
+            let is_running = self.roles.get(usize::from(index)) == Some(&role);
+            is_running || self.fits(index, &model.sizes.of_range(role.layers(model.sizes.spec())), stage.trunk)
         })
     }
 
@@ -87,13 +87,13 @@ impl Machine {
         if self.roles.is_empty() {
             return false;
         }
-        let is_short = |(&index, &pool): (&u8, &usize)| {
+        let is_pool_short = |(&index, &pool_tokens): (&u8, &usize)| {
             let stage = self.roles.get(usize::from(index)).filter(|role| matches!(role, Role::Stage(_)));
-            stage.is_some_and(|role| pool < self.planned_kv_tokens(model, index, role))
+            stage.is_some_and(|role| pool_tokens < self.planned_kv_tokens(model, index, role))
         };
         self.around.lost_engine.is_some()
             || self.around.has_unreadable_trunk
-            || self.fixed_pools.iter().any(is_short)
+            || self.fixed_pools.iter().any(is_pool_short)
             || self.wanted_roles(model, survey) != self.roles
     }
 
@@ -104,9 +104,11 @@ impl Machine {
         let Some(survey) = self.survey.as_ref() else { return };
         // Give up only before the first offer: a node that is already serving may be needed for the Raft quorum that
         // reverts the split setting. Do not give up if only disk space is lacking, since it may be freed.
+        let lacks_only_disk_space =
+            || survey.space_bytes.is_some() && model.sizes.check_memory("", &self.budget(0).net()).is_ok();
         if let Err(why) = &survey.whole
             && !survey.is_offered
-            && (survey.space_bytes.is_none() || model.sizes.check_memory("", &self.budget(0).net()).is_err())
+            && !lacks_only_disk_space()
             && self.situation(model, survey).cannot_serve(model.sizes.fits_a_layer(&self.budget(0).net()))
         {
             return self.give_up(why.to_string(), false);
@@ -121,6 +123,7 @@ impl Machine {
                     self.actions.push_back(Action::GiveUp { why, is_device_fault: true });
                 }
             } else {
+                // Repeat this step once the old engines have stopped.
                 self.do_first([Step::StartEngines]);
             }
             self.actions.push_back(Action::StopEngines);
@@ -143,7 +146,7 @@ impl Machine {
         let layers = role.layers(model.sizes.spec());
         let limits = self.budget(index).net();
         let device = survey.devices[usize::from(index)];
-        let own = model.sizes.of_range(layers.clone());
+        let role_sizes = model.sizes.of_range(layers.clone());
         let trunk = self.planned_trunk(model, index, role).unwrap_or(Precision::Exact);
         // The KV pool starts with all the memory that would be left if every expert of these layers were loaded. A
         // GPU's pool can be enlarged only now, and only if the GPU has a budget of its own.
@@ -154,12 +157,13 @@ impl Machine {
             _ if self.grows_kv() && is_bounded => {
                 let aside_bytes = self.around.encoders.aside_bytes.div_ceil(self.setup.request.devices);
                 let limits = Limits { memory_bytes: limits.memory_bytes.saturating_sub(aside_bytes), ..limits };
-                own.grown_kv_tokens(&limits, trunk, own.experts_bytes(limits.experts.highest())).max(reserved)
+                let experts_bytes = role_sizes.experts_bytes(limits.experts.highest());
+                role_sizes.grown_kv_tokens(&limits, trunk, experts_bytes).max(reserved)
             }
             _ => reserved,
         };
         // The first device also holds the node's experts of other layers.
-        let sizes = Arc::new(if index == 0 { model.sizes.of_host(layers) } else { own });
+        let sizes = Arc::new(if index == 0 { model.sizes.of_host(layers) } else { role_sizes });
         if *role == Role::NoLayers && !self.fits(index, &sizes, trunk) {
             return None;
         }
@@ -202,7 +206,7 @@ impl Machine {
         self.actions.extend(leave_gpu(rejection, self.around.lost_engine.is_some()));
     }
 
-    /// Decides how to continue after `action` has failed.
+    /// Decides how to continue after `action` has failed. The queued actions are discarded unless a case restores them.
     pub(super) fn failed(&mut self, action: &Action, fault: Fault, why: String, engines: &[EngineState]) {
         let remaining_actions = std::mem::take(&mut self.actions);
         let is_resurveying = matches!(action, Action::Probe(_)) && self.survey.is_some();
@@ -234,7 +238,8 @@ impl Machine {
                 self.fault.get_or_insert((fault, why));
             }
             (Action::LoadTrunk(index, wanted), Some(engine), _) if engine.is_serving => {
-                if *wanted == engine.trunk {
+                let has_no_other_trunk = *wanted == engine.trunk;
+                if has_no_other_trunk {
                     return self.fail(Fault::Lasting, why);
                 }
                 warn!(error = why, "reverting to the previous trunk");
@@ -259,7 +264,8 @@ impl Machine {
             }
             (Action::LoadTrunk(..), ..) => self.fail(fault, why),
             _ => {
-                // Still announce the stage after a failed pass, since peers may serve its missing experts.
+                // Skip the rest of this device's steps, but let the other devices go on. Still announce the stage,
+                // since peers may serve its missing experts.
                 self.steps.retain(|step| match step {
                     Step::Device(index, step) => *index != self.device || *step == DeviceStep::Announce,
                     step => *step == Step::Finish,

@@ -109,14 +109,16 @@ pub struct Machine {
     now: Instant,
     down_since: Since,
     tracker: Tracker,
-    /// The goal as last observed (`latest`), and the goal of the current pass (`goal`).
+    /// The goal as last observed.
     latest: Goal,
+    /// The goal of the current pass.
     goal: Goal,
     steps: VecDeque<Step>,
     actions: VecDeque<Action>,
     running: Option<Action>,
-    /// The device of the latest per-device step, and whether its engine was serving then.
+    /// The device of the latest per-device step.
     device: u8,
+    /// Whether that device's engine was serving at that step.
     is_device_serving: bool,
     /// Whether that step upgrades a ladder to higher rungs.
     is_raising: bool,
@@ -146,7 +148,7 @@ pub struct Machine {
     next_pass: Instant,
     /// Set while the latest pass has not failed, and its inputs are unchanged.
     settled: Option<Settled>,
-    /// Whether the node was shedding load when that pass began.
+    /// Whether the node was shedding load when the latest pass began.
     sheds: bool,
     /// Whether encoders use part of the budget, or the experts that were paged for them have yet to return.
     lends: bool,
@@ -277,6 +279,7 @@ impl Machine {
     /// Takes the `event` that ended the last action, or [`Event::Done`] at the start, and returns the next action.
     pub fn next(&mut self, event: Event, around: Surroundings, engines: &[EngineState], now: Instant) -> Action {
         self.observe(around, now);
+        // Any outcome but plain completion calls for another pass, as does a change of the last pass's inputs.
         let is_done = matches!(event, Event::Done);
         let is_shedding = self.is_shedding();
         self.settled.take_if(|settled| !is_done || !settled.holds(&self.around, engines, is_shedding));
@@ -378,6 +381,7 @@ impl Machine {
     /// Queues the steps of a pass, or the action that has to come before one.
     fn queue_pass(&mut self) {
         use Step::{Finish, FollowPlacement, FollowShare, Offer, SettleLease, StartEngines};
+        // Discard the rest of the previous pass.
         self.continue_with([]);
         if self.setup.is_store_only {
             self.actions.push_back(Action::Store);
@@ -409,11 +413,13 @@ impl Machine {
         let facts = &self.around.facts;
         let limit = self.limit();
         let is_busy = facts.allowances.get(&facts.node).is_some_and(|allowance| allowance.busy);
-        self.sheds = is_busy || limit.critical || (limit.is_set() && short_members(facts).contains(&facts.node));
+        let is_short_of_memory = || limit.is_set() && short_members(facts).contains(&facts.node);
+        self.sheds = is_busy || limit.critical || is_short_of_memory();
         if self.sheds {
             self.shed_at = Some(self.now);
         }
-        self.lends = limit.encoder_bytes > 0 || (self.lends && engines.iter().any(|engine| engine.cache_bytes > 0));
+        let still_pages_for_encoders = self.lends && engines.iter().any(|engine| engine.cache_bytes > 0);
+        self.lends = limit.encoder_bytes > 0 || still_pages_for_encoders;
     }
 
     fn decide(&mut self, step: Step, engines: &[EngineState]) {
@@ -444,12 +450,12 @@ impl Machine {
         let inputs = (Version::of(&self.around.facts.state), self.roles.clone());
         let assigned = self.assigned.get(inputs, |_| self.assigned_by_device(model));
         if let Some(device) = DeviceView::new(self, model, engines, index, &assigned) {
-            let (actions, then) = device.decide(step);
+            let (actions, next_steps) = device.decide(step);
             self.is_device_serving = device.engine.is_serving;
             self.device = index;
             self.is_raising = matches!(step, DeviceStep::RaiseTrunk | DeviceStep::RaiseExperts);
             self.actions.extend(actions);
-            self.do_first(then.map(|step| Step::Device(index, step)));
+            self.do_first(next_steps.map(|step| Step::Device(index, step)));
         }
     }
 
@@ -460,6 +466,7 @@ impl Machine {
     }
 
     fn finish(&mut self) {
+        // Weights whose files have disappeared are still loaded, so that fault needs no early retry.
         let is_loaded = matches!(self.fault, None | Some((Fault::FilesGone, _)));
         self.next_pass = self.now + if is_loaded { RECHECK } else { RETRY };
         self.steps.push_back(Step::Rest);
@@ -482,27 +489,29 @@ impl Machine {
 
     /// Counts a failed pass. A transient fault is shown as a problem only once it has persisted.
     fn report_failure(&mut self, fault: Fault, why: String) {
-        let (count, logged) = std::mem::take(&mut self.failures);
+        let (failed_before, logged) = std::mem::take(&mut self.failures);
+        let failed_passes = failed_before + 1;
         self.settled = None;
         if logged.as_ref() != Some(&why) {
             warn!(error = why, "cannot host all assigned weights yet; retrying");
         }
-        if fault != Fault::Passing || count + 1 >= FAILURES_MAX {
+        if fault != Fault::Passing || failed_passes >= FAILURES_MAX {
             self.actions.push_back(Action::SetProblem(Some(why.clone())));
         }
         // Take the inventory again, because the pass may have failed on a full disk.
         if self.survey.is_some() {
             self.actions.push_back(Action::Recheck);
         }
-        self.failures = (count + 1, Some(why));
+        self.failures = (failed_passes, Some(why));
     }
 
     /// Waits for the next pass. Under a memory limit, it meanwhile flushes the prefix cache whenever that exceeds the
-    /// limit.
+    /// limit. If it queues no step, [`Self::next_action`] begins the next pass.
     fn rest(&mut self, engines: &[EngineState]) {
         let left = self.next_pass.saturating_duration_since(self.now);
         if !left.is_zero() && self.latest == self.goal {
-            self.actions.push_back(Action::Wait(if self.limit().is_set() { left.min(RETRY) } else { left }));
+            let until_next_check = if self.limit().is_set() { left.min(RETRY) } else { left };
+            self.actions.push_back(Action::Wait(until_next_check));
             self.steps.extend(on_each(engines, &[DeviceStep::FlushPrefixCache]).chain([Step::Rest]));
         } else if self.is_settled() {
             self.actions.push_back(Action::Recheck);

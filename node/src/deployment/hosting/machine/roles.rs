@@ -108,6 +108,7 @@ impl Situation<'_> {
         !self.fits_whole && (must_run_all || (is_only_member && !fits_a_layer))
     }
 
+    /// Whether to load all layers in a deployment without stages, instead of waiting for the leader's next plan.
     fn should_run_all(&self) -> bool {
         if self.is_whole || self.split == Split::Experts || (self.is_only_host && self.devices == 1) {
             return true;
@@ -119,8 +120,8 @@ impl Situation<'_> {
             return false;
         }
         let expects_stages = self.deployment.pending.as_ref().is_some_and(|next| !next.layout.stages.is_empty());
-        let is_considered = self.deployment.considered.get(&self.node) == Some(&self.offered_bytes);
-        let is_planned = is_considered || self.has_kept_trunk || placement.of(self.node).next().is_some();
+        let is_offer_considered = self.deployment.considered.get(&self.node) == Some(&self.offered_bytes);
+        let is_planned = is_offer_considered || self.has_kept_trunk || placement.of(self.node).next().is_some();
         placement.trunk_ready.contains(&self.node) || (is_planned && !expects_stages)
     }
 }

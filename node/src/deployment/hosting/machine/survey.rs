@@ -77,7 +77,8 @@ impl Machine {
     /// The model's budget on a device.
     pub(super) fn budget(&self, index: u8) -> Budget {
         let index = usize::from(index);
-        self.survey.as_ref().map_or(self.setup.devices[index].1.into(), |survey| survey.budgets[index])
+        let (_, device_limits) = self.setup.devices[index];
+        self.survey.as_ref().map_or(device_limits.into(), |survey| survey.budgets[index])
     }
 
     /// This node's advertised offer, including its disk and the blobs on it.
@@ -85,7 +86,7 @@ impl Machine {
         self.around.facts.members.get(&self.around.facts.node)?.offer.as_deref()
     }
 
-    /// The disk budget, unless the disk holds the whole model already.
+    /// The disk budget. `None` if the disk holds the whole model already, or if the node pages without `--disk`.
     fn disk_bytes(&self, model: &ModelFacts) -> Option<u64> {
         let offer = self.own_offer()?;
         if offer.has_all_of(model.id) || self.pages_automatically() { None } else { offer.disk_bytes }
@@ -159,6 +160,7 @@ impl Machine {
         let own_bytes = match engines.iter().find(|engine| engine.index == index) {
             None => 0,
             Some(engine) => match self.budget(index) {
+                // With offload, the engine has allocated its whole GPU budget up front.
                 Budget { granted: Limits { vram_bytes: Some(vram), offload_bytes: Some(_), .. }, .. } => vram,
                 budget => engine.peak_bytes + budget.scratch_bytes,
             },
@@ -174,6 +176,8 @@ impl Machine {
         gpu
     }
 
+    /// Computes the budget of every device. Only the first device may hold the whole trunk, so only it is tested for
+    /// that.
     fn survey(
         &self,
         model: &ModelFacts,
@@ -226,7 +230,7 @@ impl Machine {
             }
             let offload = sizes.check_offload(&budget.net(), whole.clone().unwrap_or(Precision::Q4));
             offload.map_err(|short| (Fault::Lasting, short.to_string()))?;
-            log(device, gpu, &request.limits, &budget, !is_bounded);
+            log_gpu_budget(device, gpu, &request.limits, &budget, !is_bounded);
             budgets.push(budget);
         }
         if let Some(share_bytes) = allotment.share {
@@ -250,14 +254,15 @@ impl Machine {
     }
 
     /// Raises `budget` to the longest context that fits together with its scratch memory. This matters for burn, whose
-    /// scratch memory grows with the context. `with` builds the budget for a context length.
-    fn with_reserved_scratch(&self, budget: Budget, with: impl Fn(usize) -> Budget) -> Budget {
+    /// scratch memory grows with the context. `with_context` builds the budget for a context length.
+    fn with_reserved_scratch(&self, budget: Budget, with_context: impl Fn(usize) -> Budget) -> Budget {
         let reserved = |beside: &Budget| {
             let limits = Limits { kv_tokens: budget.granted.kv_tokens, ..beside.net() };
             self.around.facts.reserved_kv_tokens(&limits, Split::Auto, self.gone())
         };
-        let longer = shorter_contexts(reserved(&budget)).take_while(|tokens| *tokens > budget.granted.kv_tokens);
-        longer.map(with).find(|longer| reserved(longer) >= longer.granted.kv_tokens).unwrap_or(budget)
+        // Try the contexts from the longest that the present scratch memory allows, down to the present context.
+        let contexts = shorter_contexts(reserved(&budget)).take_while(|tokens| *tokens > budget.granted.kv_tokens);
+        contexts.map(with_context).find(|raised| reserved(raised) >= raised.granted.kv_tokens).unwrap_or(budget)
     }
 
     /// The precision of the whole trunk within `budget` and beside a pool of `kv_tokens`, or why it does not fit.
@@ -384,12 +389,12 @@ impl Survey {
     }
 }
 
-fn log(device: Device, gpu: Option<GpuMemory>, asked: &Limits, budget: &Budget, is_whole: bool) {
+fn log_gpu_budget(device: Device, gpu: Option<GpuMemory>, asked: &Limits, budget: &Budget, has_whole_device: bool) {
     let Limits { vram_bytes: Some(vram), offload_bytes, kv_tokens, .. } = budget.granted else { return };
     let scratch = Size(budget.scratch_bytes);
     let offload = Size(offload_bytes.unwrap_or(0));
     info!(%device, vram = %Size(vram), %scratch, %offload, "GPU budget");
-    if is_whole
+    if has_whole_device
         && let Some(asked_bytes) = asked.vram_bytes
         && gpu.is_some_and(|gpu| asked_bytes > gpu.free)
     {
