@@ -169,7 +169,9 @@ impl ReadinessView {
         let unready = conditions.unready()?;
         let assigned = Size(progress.bytes_assigned);
         let held = Size(progress.bytes_held);
-        let here = if assigned.0 == 0 { String::new() } else { format!(" ({held} of {assigned} is here)") };
+        let has_assignment = progress.bytes_assigned > 0;
+        let here = if has_assignment { format!(" ({held} of {assigned} is here)") } else { String::new() };
+        // The two arms with a wildcard name a cause that takes precedence over the cases below them.
         Some(match unready {
             Unready::NotMember => "catching up with the placement log".into(),
             _ if conditions.needs_planner() && self.lacks_planner() => {
@@ -185,9 +187,9 @@ impl ReadinessView {
                 "waiting for running requests of other models to free memory".into()
             }
             Unready::Loading => {
-                let problem = self.leader_report().problem.filter(|_| !conditions.is_placed && assigned.0 == 0);
+                let problem = self.leader_report().problem.filter(|_| !conditions.is_placed && !has_assignment);
                 let has_files = state.default.is_some_and(|id| self.view.model_meta(id).is_some());
-                problem.unwrap_or_else(|| match assigned.0 {
+                problem.unwrap_or_else(|| match progress.bytes_assigned {
                     0 if has_files => "waiting for this node's assignment".into(),
                     0 => "fetching the model's files".into(),
                     _ => format!("loading weights: {held} of {assigned} is here"),

@@ -42,6 +42,7 @@ impl HostingHandles {
         std::future::pending().await
     }
 
+    /// Fetches the model's files, and does so again whenever the log describes them differently.
     async fn keep_files(&self, model: ModelId) {
         let mut log = self.view.watch_mesh();
         let mut pause = RETRY;
@@ -76,7 +77,8 @@ impl HostingHandles {
         }
     }
 
-    async fn known(&self, model: ModelId) -> Option<Arc<ModelMeta>> {
+    /// Waits until the registry has the model.
+    async fn until_known(&self, model: ModelId) -> Option<Arc<ModelMeta>> {
         self.registry.subscribe().wait_for(|known| known.contains_key(&model)).await.ok()?.get(&model).cloned()
     }
 
@@ -107,11 +109,11 @@ impl HostingHandles {
             let progress = self.loaded.progress();
             progress.bytes_held < progress.bytes_assigned && progress.problem.is_none()
         };
-        while let Some(meta) = self.known(model).await {
+        while let Some(meta) = self.until_known(model).await {
             changes.mark_unchanged();
             models.mark_unchanged();
             let deletions = self.blobs.deletions();
-            let taken = Instant::now();
+            let scanned_at = Instant::now();
             let found = self.take_inventory(&meta).await;
             // Skip rehashing during a load, which verifies the blobs that it reads anyway.
             if !is_loading() {
@@ -119,10 +121,12 @@ impl HostingHandles {
             }
             let due = async {
                 let _ = beat::timeout(RECHECK, changes.changed()).await;
-                if let Some(left) = scale::period(PERIOD, meta.manifest.experts.len()).checked_sub(taken.elapsed()) {
+                if let Some(left) = scale::period(PERIOD, meta.manifest.experts.len()).checked_sub(scanned_at.elapsed())
+                {
                     sleep(left).await;
                 }
-                while is_loading() && self.blobs.deletions() == deletions && taken.elapsed() < RECHECK {
+                // A load changes the disk all the time, so postpone the scan unless a blob has been deleted.
+                while is_loading() && self.blobs.deletions() == deletions && scanned_at.elapsed() < RECHECK {
                     sleep(PERIOD).await;
                 }
             };
@@ -179,7 +183,7 @@ impl HostingHandles {
             let asked = self.view.members_there();
             // Also recompute when the set of live peers changes. A suspected peer is not queried but counts as up in
             // the census, so its recovery does not change the census.
-            let others_are_up = async {
+            let live_peers_changed = async {
                 while self.view.members_there() == asked {
                     peers.changed().await.ok()?;
                 }
@@ -193,7 +197,7 @@ impl HostingHandles {
                     Ok(()) = census.changed() => {}
                     Ok(()) = blobs.changed() => {}
                     Ok(()) = entries.changed() => {}
-                    Some(()) = others_are_up => {}
+                    Some(()) = live_peers_changed => {}
                     // Promises to keep a blob expire without a notification.
                     () = sleep(Blobs::PROMISE) => {}
                 }

@@ -184,6 +184,7 @@ impl Deployment {
         let labels = agreed.labels();
         let resident = agreed.resident(id);
         let meta = view.model_meta(id);
+        // Called for its effect: it refreshes the readiness that `state` reads.
         self.admitter.check_ready();
         let state = self.state();
         let counts = self.counts();
@@ -196,7 +197,7 @@ impl Deployment {
             (bytes > 0).then(|| ModelShare { node, name: member.name.clone(), bytes })
         });
         let placement = agreed.placement_of(id);
-        let hosts = self.encoders.hosts(id);
+        let encoder_hosts = self.encoders.hosts(id);
         let embedder = agreed.record(id).details.embedder.as_ref();
         let is_in_placement = |node: NodeId| {
             placement.is_some_and(|placement| {
@@ -204,7 +205,7 @@ impl Deployment {
             })
         };
         let runs_stage = |node: NodeId| agreed.deployment(id).running.keys().any(|slot| slot.node == node);
-        let holds_parts = |node: NodeId| hosts.contains(&node) || runs_stage(node) || is_in_placement(node);
+        let holds_parts = |node: NodeId| encoder_hosts.contains(&node) || runs_stage(node) || is_in_placement(node);
         let peer_problem =
             || peers.iter().find_map(|(&node, it)| Some(format!("{}: {}", labels.of(node), it.problem.as_ref()?)));
         let (local, is_unregistered_in_fork) = view.fork(|fork| (fork.is_local(id), fork.unregistered(id).is_some()));
@@ -220,7 +221,7 @@ impl Deployment {
         };
         let problem = problem.or_else(|| self.loaded.adapters().why_lost().filter(|_| state != ModelState::Loading));
         let is_quantized = |name: &String| !["F32", "F16", "BF16"].contains(&name.as_str());
-        let quantized = embedder.map(|it| it.weight_type.clone()).filter(is_quantized);
+        let embedder_quantization = embedder.map(|it| it.weight_type.clone()).filter(is_quantized);
         let holders = agreed.members.keys().copied().filter(|&node| holds_parts(node) && (!local || node == own));
         ModelSummary {
             id: id.to_string(),
@@ -234,14 +235,14 @@ impl Deployment {
             state,
             waiting_for: if state == ModelState::Loading { self.readiness.of_loaded().waiting_for } else { None },
             problem,
-            source_type: meta.as_ref().and_then(|meta| source_type(&meta.sizes)).or(quantized),
+            source_type: meta.as_ref().and_then(|meta| source_type(&meta.sizes)).or(embedder_quantization),
             rungs: meta.as_ref().map(|meta| RungNames::of(meta.sizes.rungs())).unwrap_or_default(),
             size_bytes: self.size_bytes(),
             memory_bytes: self.loaded.ledger_bytes() + self.encoders.memory_bytes(id),
             share_bytes: resident.as_ref().and_then(|resident| resident.share(own)),
             shares: shares.collect(),
             nodes: holders.map(|node| labels.of(node)).collect(),
-            encoder_nodes: hosts.iter().map(|node| labels.of(*node)).collect(),
+            encoder_nodes: encoder_hosts.iter().map(|node| labels.of(*node)).collect(),
             bytes_assigned: peers
                 .values()
                 .fold(progress.bytes_assigned, |sum, it| sum.saturating_add(it.bytes_assigned)),

@@ -67,8 +67,9 @@ impl Experts {
                 *by_host.entry(host).or_default() += bytes;
             }
         }
-        let remote = by_host.into_iter().filter_map(|(host, bytes)| Some(bytes as f64 / host_bytes_s(host)?));
-        remote.fold(self.paged_bytes as f64 / own_bytes_s, f64::max)
+        let remote_reads_s = by_host.into_iter().filter_map(|(host, bytes)| Some(bytes as f64 / host_bytes_s(host)?));
+        let own_read_s = self.paged_bytes as f64 / own_bytes_s;
+        remote_reads_s.fold(own_read_s, f64::max)
     }
 
     /// The experts' mean distance from exact precision: 0 for exact, 100 for Q8 and 200 for Q4.
@@ -107,6 +108,7 @@ fn rates(device: Option<&DeviceOffer>, on_gpu: Option<f64>, precision: Precision
 }
 
 fn rates_at(speed: SpeedReport, prefill_percent: Option<[u32; 2]>, precision: Precision) -> Rates {
+    // The arrays cover only the two sliced precisions, so `Exact` is past their end and gets the defaults.
     let index = precision as usize;
     let bytes_s = speed.sliced_bytes_s.and_then(|sliced| sliced.get(index).copied()).unwrap_or(speed.bytes_s);
     let percent = prefill_percent.and_then(|sliced| sliced.get(index).copied()).unwrap_or(100);
@@ -169,10 +171,11 @@ pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedMod
     row_s = row_s.max(paged_row_s(paged_s, chunk_rows));
     for &(count, round_trip_ms) in experts.remote.values() {
         // The chance that a token uses at least one remote expert of this layer.
-        let calls = 1.0 - (1.0 - active).powi(count as i32);
+        let call_chance = 1.0 - (1.0 - active).powi(count as i32);
         let round_trip_s = f64::from(round_trip_ms) / 1e3;
-        step_s += calls * round_trip_s;
-        row_s += calls * sizes.row_bytes(Precision::Exact) as f64 / LINK_BYTES_S + round_trip_s / CHUNK_ROWS_MAX as f64;
+        step_s += call_chance * round_trip_s;
+        row_s += call_chance * sizes.row_bytes(Precision::Exact) as f64 / LINK_BYTES_S
+            + round_trip_s / CHUNK_ROWS_MAX as f64;
     }
     let is_lossy = loaded.is_gate_biased() || view.resolve_wire(loaded.wire()) != WireMode::Fixed(WirePrecision::Exact);
     StageLoad {

@@ -102,8 +102,8 @@ pub(crate) fn of_model(view: &MeshView, loaded: &Loaded, model: ModelId) -> Topo
     topology.row_bytes = size_of::<f32>() * counted_width;
     topology.pass_rows = pass_rows(&meta.sizes);
     topology.long_chunk_rows = meta.sizes.long_chunk_rows();
-    topology.snapshot_margin =
-        spec.layers().iter().any(|layer| layer.state_per_sequence() > 0).then_some(PROMPT_MARGIN);
+    let has_recurrent_state = spec.layers().iter().any(|layer| layer.state_per_sequence() > 0);
+    topology.snapshot_margin = has_recurrent_state.then_some(PROMPT_MARGIN);
     topology.snapshot_gain_min = SNAPSHOT_GAIN_MIN;
     topology
 }
@@ -171,7 +171,7 @@ fn timed_prefill(Hop { slot, layers, .. }: &Hop, offer: Option<&StageOffer>, met
 }
 
 fn describe(stage: &mut Candidate, load: StageLoad, status: Option<Status>) {
-    // Scale the times by the compute that other programs leave free (0 to 255), by a factor of at most 16.
+    // `compute` is the part that other programs leave free, out of 255. Its floor limits the slowdown to about 16x.
     let free = status.map_or(1.0, |status| f64::from(status.compute.max(16)) / 255.0);
     stage.step = Duration::from_micros(load.step_us.into()).div_f64(free);
     stage.prefill = Duration::from_micros(load.prefill_us.into()).div_f64(free);
@@ -185,6 +185,7 @@ fn describe(stage: &mut Candidate, load: StageLoad, status: Option<Status>) {
 /// This node's round trips to its peers. After a recent download from a peer, the round trip is capped at twice its
 /// minimum. Downloads add queueing delay, but they yield to requests, so a request would not see that delay.
 fn own_round_trips_us(view: &MeshView) -> BTreeMap<NodeId, u32> {
+    /// A download counts as recent for this long.
     const DRAINS_WITHIN: Duration = Duration::from_secs(5);
     let state = view.mesh();
     let peers = view.peers();

@@ -74,14 +74,14 @@ impl Adapters {
             {
                 warn!(error, "cannot copy an adapter to this node; retrying");
             }
-            let next = beat::sleep(if fault.is_some() { pause } else { RECHECK });
+            let next_pass = beat::sleep(if fault.is_some() { pause } else { RECHECK });
             pause = if fault.is_some() { RECHECK.min(2 * pause) } else { PERIOD };
             logged = fault;
             let model = registry.meta.id;
             let changed = async { changes.wait_for(|now| now.deployment(model).adapters != before).await.is_ok() };
             tokio::select! {
                 true = changed => {}
-                () = next => {}
+                () = next_pass => {}
             }
         }
     }
@@ -92,8 +92,9 @@ impl Registry {
     async fn copy_all(&self, catalog: &BTreeMap<String, Vec<AdapterVersion>>) -> Result<(), CopyError> {
         let current = catalog.values().filter_map(|versions| Some((versions.last()?, true)));
         let older = catalog.values().flat_map(|versions| versions.iter().rev().skip(1).map(|older| (older, false)));
-        let mut copied = Ok(());
+        let mut outcome = Ok(());
         let versions = current.chain(older).collect::<Vec<_>>();
+        // The error of a current version that cannot be copied, and that no live peer has.
         let mut lost = None;
         for (version, is_current) in versions {
             let result = self.copy(version, is_current).await;
@@ -103,10 +104,10 @@ impl Registry {
             {
                 lost = Some(why.to_string());
             }
-            copied = copied.and(result);
+            outcome = outcome.and(result);
         }
         *self.adapters.0.lost.lock().unwrap_or_else(PoisonError::into_inner) = lost;
-        copied
+        outcome
     }
 
     async fn copy(&self, version: &AdapterVersion, is_current: bool) -> Result<(), CopyError> {
@@ -157,14 +158,16 @@ impl Registry {
         let listed = self.listed();
         let (kept, removed): (Vec<_>, Vec<_>) =
             known.iter().partition(|(id, _)| pinned.contains(id) || is_kept(&listed, id));
-        let mut kept: BTreeSet<_> = kept.into_iter().flat_map(|(id, manifest)| blobs_of(*id, manifest)).collect();
+        let mut kept_blobs: BTreeSet<_> = kept.into_iter().flat_map(|(id, manifest)| blobs_of(*id, manifest)).collect();
         // Another model may have the same adapter.
         let disk = self.node.disk();
         let model = self.meta.id;
-        kept.extend(run_blocking(move || disk.used_by_others(Some(model))).await.ids);
+        kept_blobs.extend(run_blocking(move || disk.used_by_others(Some(model))).await.ids);
         for (id, manifest) in removed {
             let is_free = |blob: &BlobId| {
-                !kept.contains(blob) && !self.node.blobs.is_pinned(blob) && self.meta.manifest.blob(blob).is_none()
+                !kept_blobs.contains(blob)
+                    && !self.node.blobs.is_pinned(blob)
+                    && self.meta.manifest.blob(blob).is_none()
             };
             let free = blobs_of(*id, manifest).filter(is_free).collect::<Vec<_>>();
             let blobs = self.node.blobs.clone();

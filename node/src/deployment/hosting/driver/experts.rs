@@ -76,12 +76,12 @@ impl Driver {
         }
         run_blocking(trim_heap).await;
         // Picks deterministically among several errors, so that a repeated failure is logged once.
-        let first = loaded.into_iter().filter_map(Result::err).min_by_key(|stop| match stop {
+        let gravest = loaded.into_iter().filter_map(Result::err).min_by_key(|stop| match stop {
             Stop::Device(..) => (0, String::new()),
             Stop::Interrupted => (1, String::new()),
             Stop::Failed(error) => (2, error.to_string()),
         });
-        first.map_or(Ok(()), Err)
+        gravest.map_or(Ok(()), Err)
     }
 
     async fn load_expert(
@@ -113,13 +113,15 @@ impl Driver {
             self.page(model, expert, precision, tensors).await?;
             return Ok(set_cache(model, budget.cache_bytes(&engine.memory(), reservations.bytes())).await?);
         }
-        let before = node.loaded.held().get(&expert).copied();
+        let old_precision = node.loaded.held().get(&expert).copied();
         let bytes = size(precision);
         let has_disk_cache = engine.offload_stats().budget_bytes > 0;
         let ledger_bytes_max = budget.ledger_bytes_max;
-        let total = || engine.memory().total() + bytes;
-        let exchanging = if before.is_some() || has_disk_cache { Some(self.exchange.lock().await) } else { None };
-        let is_spare = || steps::stays_elsewhere(&node.view.mesh(), expert, node.view.node(), &node.view.down());
+        let total_after_load = || engine.memory().total() + bytes;
+        let exchanging =
+            if old_precision.is_some() || has_disk_cache { Some(self.exchange.lock().await) } else { None };
+        let has_other_replica =
+            || steps::stays_elsewhere(&node.view.mesh(), expert, node.view.node(), &node.view.down());
         let resident_bytes = || {
             let held = node.loaded.held().get(&expert).copied();
             match held {
@@ -127,9 +129,10 @@ impl Driver {
                 _ => 0,
             }
         };
-        let shrinks = bytes <= resident_bytes();
-        let fits = || shrinks || budget.admits(&engine.memory(), bytes, resident_bytes());
-        let no_room = || HostingError::Room { what: wanted.what.clone(), total: total(), budget: ledger_bytes_max };
+        let is_no_larger = bytes <= resident_bytes();
+        let fits = || is_no_larger || budget.admits(&engine.memory(), bytes, resident_bytes());
+        let no_room =
+            || HostingError::Room { what: wanted.what.clone(), total: total_after_load(), budget: ledger_bytes_max };
         if exchanging.is_some() && !fits() {
             return Err(no_room().into());
         }
@@ -138,12 +141,12 @@ impl Driver {
             let why = || format!("the cache of experts on disk did not shrink to {} in time", Size(rest));
             let shrunk = timeout(SHRINK_DEADLINE, set_cache(model, rest)).await;
             shrunk.map_err(|_| HostingError::load("an expert that was on disk", why()))??;
-        } else if before.is_some() && total() > ledger_bytes_max && is_spare() {
+        } else if old_precision.is_some() && total_after_load() > ledger_bytes_max && has_other_replica() {
             // Both copies together would exceed the budget, so drop the old one first. Another replica serves
             // meanwhile. A sole replica is never dropped first, so it may briefly exceed the budget.
             self.drop_experts(model, &[expert]).await?;
         }
-        let reserved = match reservations.take(bytes, |others| total() + others <= ledger_bytes_max).await {
+        let reserved = match reservations.take(bytes, |others| total_after_load() + others <= ledger_bytes_max).await {
             Some(reserved) => reserved,
             // Check `fits` again, because other experts may have been loaded during the wait.
             None if exchanging.is_some() && fits() => reservations.take_anyway(bytes),
@@ -156,8 +159,8 @@ impl Driver {
         loaded.map_err(|error| self.expert_fault(model, &wanted.what, error))?;
         drop(reserved);
         node.loaded.add(expert, precision);
-        if let Some(before) = before {
-            debug!(%expert, from = %before, to = %precision, "changed an expert's precision");
+        if let Some(old_precision) = old_precision {
+            debug!(%expert, from = %old_precision, to = %precision, "changed an expert's precision");
         }
         Ok(())
     }
@@ -184,6 +187,7 @@ impl Driver {
         Ok(())
     }
 
+    /// Drops the paged experts whose files have disappeared from the disk.
     pub(super) async fn drop_missing(&self, model: &Hosted) -> Result<(), HostingError> {
         let (held, paged) = self.node.loaded.held_on(model.device);
         let blobs = self.node.blobs.clone();
@@ -199,6 +203,8 @@ impl Driver {
         self.drop_experts(model, &gone).await
     }
 
+    /// Sizes the cache of paged experts, and moves `experts` to disk. They are dropped first, because the cache needs
+    /// their memory.
     pub(super) async fn begin_paging(
         &self,
         model: &Hosted,

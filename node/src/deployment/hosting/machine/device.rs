@@ -16,7 +16,7 @@ pub(super) enum DeviceStep {
     FitKvPool,
     FlushPrefixCache,
     /// Pages the next batch of experts that exceed the budget or the limit. The value is the number of excess experts
-    /// before the previous batch.
+    /// before the previous batch, or `usize::MAX` for the first batch.
     PageExcess(usize),
     GrowCache,
     /// Offers the trunk precision that suits the mesh, but only if it differs from the current offer in this direction:
@@ -139,6 +139,7 @@ impl<'a> DeviceView<'a> {
     pub fn decide(&self, step: DeviceStep) -> (Vec<Action>, Option<DeviceStep>) {
         let actions = match step {
             S::FirstTrunk => self.first_trunk(),
+            // The other steps apply only to an engine that has its first trunk and holds weights.
             _ if !self.engine.is_serving || !self.engine.is_in_use() => Vec::new(),
             S::DropUnassigned => {
                 let going = steps::to_drop(self.assigned, &self.engine.held);
@@ -215,7 +216,8 @@ impl<'a> DeviceView<'a> {
     /// are dropped.
     pub fn peak_expert_bytes(&self) -> u64 {
         let EngineState { sizes, held, .. } = self.engine;
-        let now = self.assigned.keys().filter_map(|expert| Some(sizes.expert_bytes(*expert, *held.get(expert)?)));
-        *self.peak_expert_bytes.get_or_init(|| now.sum::<u64>().max(self.engine.bytes_of(self.assigned)))
+        let held_sizes =
+            self.assigned.keys().filter_map(|expert| Some(sizes.expert_bytes(*expert, *held.get(expert)?)));
+        *self.peak_expert_bytes.get_or_init(|| held_sizes.sum::<u64>().max(self.engine.bytes_of(self.assigned)))
     }
 }

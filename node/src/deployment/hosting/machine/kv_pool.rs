@@ -60,7 +60,7 @@ impl DeviceView<'_> {
     /// Resizes the pool to the memory that remains after the assigned experts and the planned trunk.
     pub fn fit_kv_pool(&self) -> Vec<Action> {
         let machine = self.machine;
-        let EngineState { sizes, role, kv_tokens: now, .. } = self.engine;
+        let EngineState { sizes, role, kv_tokens: pool_tokens, .. } = self.engine;
         // A GPU's pool can shrink but not grow. Its size is final if the GPU runs all layers and has no adapters. The
         // pool of a stage may still have to shrink, for a larger trunk or for experts of other layers.
         let aside_bytes = machine.around.encoders.aside_bytes;
@@ -78,31 +78,32 @@ impl DeviceView<'_> {
         // A device that pages experts gets only the minimum pool, unless it pages because of memory pressure or an
         // encoder. Those are temporary, and shrinking the pool would fail long requests.
         let may_exceed_minimum = self.engine.cache_bytes == 0 || machine.is_shedding() || machine.lends;
-        let fitting = |limits: Limits| {
+        let fitting_tokens = |limits: Limits| {
             if !may_exceed_minimum {
                 return sizes.kv_tokens(self.limits.kv_tokens);
             }
             let grown = sizes.grown_kv_tokens(&limits, trunk, expert_bytes);
             if holds_reserved(&limits) { grown.max(reserved) } else { grown }
         };
-        // Memory pressure only limits the pool's growth, whereas adapters can shrink it.
-        let kept_max = fitting(self.beside_adapters(self.limits));
-        let grown_max = fitting(self.allowed());
+        // The pool shrinks if it exceeds `kept_max`, and may grow up to `grown_max`. Memory pressure only limits its
+        // growth, whereas adapters can shrink it.
+        let kept_max = fitting_tokens(self.beside_adapters(self.limits));
+        let grown_max = fitting_tokens(self.allowed());
         // Encoders can shrink it too, but not below the reserved context.
         let beside_encoders = self.without(self.beside_adapters(self.limits), aside_bytes);
-        let left = sizes.grown_kv_tokens(&beside_encoders, trunk, expert_bytes).max(reserved);
-        let kept_max = kept_max.min(left);
-        let grown_max = grown_max.min(left);
+        let tokens_beside_encoders = sizes.grown_kv_tokens(&beside_encoders, trunk, expert_bytes).max(reserved);
+        let kept_max = kept_max.min(tokens_beside_encoders);
+        let grown_max = grown_max.min(tokens_beside_encoders);
         // With offload, cap the pool at the reserved context, because a larger trunk may need the remaining GPU memory.
         let kept_max = if self.limits.offload_bytes.is_some() { kept_max.min(reserved) } else { kept_max };
-        if *now > kept_max {
+        if *pool_tokens > kept_max {
             let can_wait = !self.blocks_requests() && !machine.limit().critical;
             let wait = can_wait.then_some(Action::AwaitLongRequests(self.index, kept_max));
             return wait.into_iter().chain([Action::SetKvPool(self.index, Some(kept_max))]).collect();
         }
         // A resize preempts running requests, so grow the pool only while no request uses it.
         let may_grow = self.is_placed && !self.is_gpu && self.engine.pool.pages_used == 0 && !machine.is_shedding();
-        vec![Action::SetKvPool(self.index, (*now < grown_max && may_grow).then_some(grown_max))]
+        vec![Action::SetKvPool(self.index, (*pool_tokens < grown_max && may_grow).then_some(grown_max))]
     }
 
     /// Whether requests are waiting for an expert that this device has yet to load. Waiting for those requests would

@@ -89,8 +89,8 @@ impl DeviceView<'_> {
         // Experts that were paged under memory pressure may still exceed the budget after the pressure ends. So keep
         // paging them, even if `can_begin` is false.
         let can_page = can_begin || !paged.is_empty();
-        let is_planned = self.pages_all() && !self.machine.is_shrinking();
-        (self.peak_expert_bytes() > room && can_page && !is_planned).then_some(room)
+        let is_paging_planned = self.pages_all() && !self.machine.is_shrinking();
+        (self.peak_expert_bytes() > room && can_page && !is_paging_planned).then_some(room)
     }
 
     /// The experts that exceed the budget or the limit. Returns `None` during the grace period in which the leader may
@@ -151,8 +151,8 @@ impl DeviceView<'_> {
                 info!(experts = left, %size, "moved experts to disk until the placement fits the new share");
             }
         }
-        // The cache starts with the lease's free memory, and grows with each batch.
         let two_experts = self.paging_bytes_min() / (sizes.experts_per_token() as u64).max(1);
+        // The cache starts with the lease's free memory, and grows with each batch.
         let free = machine.around.leased_bytes.saturating_sub(machine.used_bytes(self.engines));
         let mut cache_bytes = free + ledger.disk_cache_bytes_reserved;
         let mut actions = if cache_bytes < two_experts {
@@ -168,7 +168,10 @@ impl DeviceView<'_> {
             let budget = ExpertBudget { cache_bytes_min: two_experts.min(cache_bytes), ..self.expert_budget() };
             vec![Action::BeginPaging(self.index, experts, budget)]
         } else {
-            experts.truncate(if cache_bytes < self.least_cache() { ENGINE_JOBS } else { left });
+            // While the cache is below its minimum, move only a small batch, whose memory then enlarges the cache.
+            if cache_bytes < self.least_cache() {
+                experts.truncate(ENGINE_JOBS);
+            }
             let page_out = Action::PageOut(self.index, experts);
             vec![Action::SetCache(self.index, cache_bytes.min(self.least_cache())), page_out]
         };
@@ -190,7 +193,8 @@ impl DeviceView<'_> {
         if !paged.is_empty() {
             actions.push(Action::DropMissing(self.index));
         }
-        if self.pages_all() && self.excess().is_some() {
+        let is_in_grace_period = || self.excess().is_none();
+        if self.pages_all() && !is_in_grace_period() {
             let least = sizes.paging_bytes_min(self.assigned.values().copied().max().unwrap_or(Precision::Exact));
             let mut ranked = self.popularity().ranked(held.keys().copied().filter(|expert| !paged.contains(expert)));
             let mut going = Vec::new();
@@ -231,7 +235,8 @@ impl DeviceView<'_> {
         let targets = first.as_ref().unwrap_or(self.assigned);
         let stays_in_place = |expert: &ExpertId| paged.contains(expert) == is_paged(expert);
         let [smaller, larger] = steps::to_load(targets, held, stays_in_place);
-        self.loads([smaller, if excess.is_some() { larger } else { Vec::new() }], is_paged)
+        let is_in_grace_period = excess.is_none();
+        self.loads([smaller, if is_in_grace_period { Vec::new() } else { larger }], is_paged)
     }
 
     /// One load action for each non-empty batch.

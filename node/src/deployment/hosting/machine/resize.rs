@@ -68,6 +68,7 @@ impl Machine {
         self.around.leased_bytes.min(self.used_bytes(engines)) > self.allotment.bytes
     }
 
+    /// Keeps the survey if it is current. Otherwise probes for a new one while the engines serve, or retires them.
     pub(super) fn follow_share(&mut self, engines: &[EngineState]) {
         let all_serve = engines.iter().filter(|engine| engine.is_serving).count() == self.setup.devices.len();
         // If the disk space changes while only some engines serve, just update the offer. A new survey would stop those
@@ -149,7 +150,8 @@ impl Machine {
         // Keep the current trunk if it still fits. Otherwise a lower precision is made from its files.
         let fits = |trunk: &Precision| sizes.fixed_bytes_with(kv_tokens, kv, *trunk) + expert_bytes_min <= memory_bytes;
         // A longer reserved context assumes the `best` trunk, so do not keep a larger one.
-        let kept = if survey.kv_tokens > kv_tokens && survey.allotment == self.survey.as_ref()?.allotment {
+        let reserves_longer_context = survey.kv_tokens > kv_tokens;
+        let kept = if reserves_longer_context && survey.allotment == self.survey.as_ref()?.allotment {
             best.min(trunk)
         } else {
             trunk
@@ -164,7 +166,7 @@ impl Machine {
         let EngineState { index, sizes, kv_tokens: pool, .. } = engine;
         let current = self.budget(*index);
         let next = survey.budgets[usize::from(*index)];
-        let mut bytes = engine.peak_bytes;
+        let mut device_bytes = engine.peak_bytes;
         let fixed = sizes.fixed_bytes_with(*pool, current.granted.kv, trunk);
         let old = self.survey.as_ref()?;
         let mut reserved = self.planned_kv_tokens(self.around.facts.model.as_ref()?, *index, &engine.role);
@@ -181,16 +183,16 @@ impl Machine {
         if *pool > reserved {
             // The leader does not count the part of a pool beyond its reservation, so the pool must leave memory
             // for all experts that may be assigned.
-            bytes = bytes.max(fixed + sizes.experts_bytes(current.granted.experts.highest()));
+            device_bytes = device_bytes.max(fixed + sizes.experts_bytes(current.granted.experts.highest()));
         }
         let mut host_bytes = None;
         let experts = sizes.experts_bytes(Precision::Exact);
         if current.granted.offload_bytes.is_some() {
-            bytes = fixed + engine.gpu_expert_bytes;
+            device_bytes = fixed + engine.gpu_expert_bytes;
             // If the GPU holds every expert, repartitioning its memory would gain nothing.
             host_bytes = (engine.gpu_expert_bytes >= experts).then(|| sizes.offload_fixed_bytes(trunk) + experts);
         }
-        current.moved_into(next, bytes, host_bytes)
+        current.moved_into(next, device_bytes, host_bytes)
     }
 
     /// Frees memory down to the budgets, without a download.
@@ -205,6 +207,7 @@ impl Machine {
         self.steps.contains(&Step::CheckShrunk)
     }
 
+    /// Evicts adapters if shrinking the engines has not freed enough memory.
     pub(super) fn check_shrunk(&mut self, engines: &[EngineState]) {
         if self.exceeds_allotment(engines) {
             let adapter_bytes_max = self.allotment.bytes.saturating_sub(self.engine_bytes(engines));
@@ -246,6 +249,7 @@ impl Machine {
         self.actions.push_back(Action::EvictAdapters(self.allotment.bytes));
     }
 
+    /// Returns the part of the lease beyond the allotment. If that memory is still in use, retires the engines first.
     pub(super) fn settle_lease(&mut self, engines: &[EngineState]) {
         let total = self.used_bytes(engines);
         let budget = self.allotment.bytes;

@@ -62,8 +62,9 @@ impl Machine {
         let trunk_bytes = model.sizes.disk_fixed_bytes(Precision::Q4);
         let space_of = |node: NodeId| facts.stage_offers.get(&node).and_then(|it| it.space_bytes).unwrap_or(u64::MAX);
         let others = self.hosts().filter(|node| *node != facts.node && !self.gone().contains(node));
-        let all_bytes = others.map(|node| space_of(node).saturating_sub(trunk_bytes)).fold(bytes, u64::saturating_add);
-        let affordable = trunk_in_space(&model.sizes, limits, all_bytes);
+        // This node's space, plus the space that each other host has beside the smallest trunk.
+        let mesh_bytes = others.map(|node| space_of(node).saturating_sub(trunk_bytes)).fold(bytes, u64::saturating_add);
+        let affordable = trunk_in_space(&model.sizes, limits, mesh_bytes);
         self.kept_trunk(model).map_or(fitting, |kept| kept.min(affordable).max(fitting))
     }
 
@@ -81,7 +82,8 @@ impl Machine {
     /// Whether the machine's reconciliation passes keep failing, as they do without internet access. Taking the trunk
     /// from other members is then better than waiting for the cloud.
     fn keeps_failing(&self) -> bool {
-        self.failures.0 >= super::FAILURES_MAX
+        let (failed_passes, _) = self.failures;
+        failed_passes >= super::FAILURES_MAX
     }
 
     /// Changes the trunk of the offer, if it differs.
@@ -134,8 +136,8 @@ impl DeviceView<'_> {
         // A swap needs disk space for both trunks, because the loaded one stays until the larger one has replaced it. A
         // ladder's sizes already include that space.
         let is_swap = is_whole && direction.is_gt() && !machine.is_ladder();
-        let beside = if is_swap { self.engine.ledger.trunk_bytes } else { 0 };
-        let storable = machine.storable_trunk(self.model, &limits, beside);
+        let old_trunk_bytes = if is_swap { self.engine.ledger.trunk_bytes } else { 0 };
+        let storable = machine.storable_trunk(self.model, &limits, old_trunk_bytes);
         let loaded = is_whole.then_some(self.engine.trunk);
         let available = machine.obtainable_trunk(&Role::Whole, machine.gone()).max(loaded).unwrap_or(offered);
         let wanted = suited.min(storable).min(available);
@@ -156,6 +158,7 @@ impl DeviceView<'_> {
         let index = self.index;
         let planned = self.wanted_trunk();
         let wanted = if !self.machine.is_ladder() {
+            // Missing sources can prevent an upgrade, but never force a downgrade.
             self.fetchable(planned).max(planned.min(engine.trunk))
         } else if planned < engine.trunk {
             self.fetchable(planned)
@@ -166,7 +169,8 @@ impl DeviceView<'_> {
         if engine.role == Role::NoLayers {
             return Vec::new();
         }
-        if engine.ledger.trunk_bytes == 0 {
+        let has_lost_trunk = engine.ledger.trunk_bytes == 0;
+        if has_lost_trunk {
             return vec![Action::LoadTrunk(index, wanted.min(engine.trunk))];
         }
         match wanted.cmp(&engine.trunk) {

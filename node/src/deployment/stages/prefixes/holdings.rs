@@ -44,8 +44,9 @@ pub(super) struct Holdings {
 
 /// The positions from which one layer can resume, using memory or disk.
 struct Reach {
+    /// The length of the prefix in memory, in tokens.
     memory: usize,
-    /// The length of the gapless prefix on disk.
+    /// The length of the gapless prefix on disk, in tokens.
     pages: usize,
     /// The positions of the resume points on disk. `None` if the layer can resume at any page boundary.
     points: Option<BTreeSet<usize>>,
@@ -72,6 +73,7 @@ impl Reach {
         }
     }
 
+    /// The last position up to `limit` at which the layer can resume.
     fn last_up_to(&self, limit: usize) -> usize {
         let pages = self.pages.min(limit);
         let disk = match &self.points {
@@ -84,6 +86,7 @@ impl Reach {
 
 /// The last position up to `limit` at which all layers can continue.
 fn common_point(layers: &[Reach], mut limit: usize) -> usize {
+    // Lowering the limit for one layer may move it off another layer's resume point, so repeat until all agree.
     while let Some(earlier) = layers.iter().map(|layer| layer.last_up_to(limit)).find(|&last| last < limit) {
         limit = earlier;
     }
@@ -119,6 +122,7 @@ pub(crate) struct Located {
 }
 
 impl Located {
+    /// The last position of the prompt at which all of `layers` can resume, using the holdings of `nodes` together.
     fn point(&self, layers: Range<u16>, nodes: &[&Holdings]) -> usize {
         common_point(&Vec::from_iter(layers.map(|layer| Reach::of(layer, nodes))), self.tokens)
     }
@@ -228,6 +232,7 @@ pub(super) fn will_overrun(done_bytes: u64, total_bytes: u64, elapsed: Duration,
 fn missing_pieces(files: &[(NodeId, &Stored)], own: NodeId, layers: Range<u16>, point: usize) -> Vec<Piece> {
     let mut pieces = BTreeMap::new();
     for layer in layers {
+        // Prefers the file that ends first, then one that `own` already has, then the longest.
         let best = |is_wanted: &dyn Fn(&Range<usize>) -> bool| {
             let wanted = files.iter().filter(|(_, file)| file.layers.contains(&layer) && is_wanted(&file.tokens));
             wanted.min_by_key(|(node, file)| (file.tokens.end, *node != own, file.tokens.start)).copied()
