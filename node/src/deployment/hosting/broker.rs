@@ -44,10 +44,11 @@ impl Leases {
     fn grow(&mut self, id: u64, bytes: u64) -> bool {
         let free = self.free_bytes();
         let missing = bytes.saturating_sub(self.bytes(id));
-        if (1..=free).contains(&missing) {
+        let fits = missing <= free;
+        if fits && missing > 0 {
             self.held.insert(id, bytes);
         }
-        missing <= free
+        fits
     }
 
     /// Lowers the lease to `bytes`. Returns whether that freed any memory.
@@ -76,12 +77,20 @@ pub(crate) struct Devices {
     pub returned_bytes: u64,
 }
 
+/// How hosting has gone since the node started.
+#[derive(Debug, Default)]
+struct Outcomes {
+    /// Whether the node has made any offer.
+    has_offered: bool,
+    /// The models that the node cannot run with its whole budget.
+    failed: BTreeSet<ModelId>,
+}
+
 /// The memory of a node. Cloning is cheap, and all clones share the state.
 #[derive(Debug, Clone)]
 pub struct Broker {
     devices: Arc<watch::Sender<Devices>>,
-    /// Whether the node has made any offer since it started, and the models that it cannot run with its whole budget.
-    outcomes: Arc<watch::Sender<(bool, BTreeSet<ModelId>)>>,
+    outcomes: Arc<watch::Sender<Outcomes>>,
     /// Subscribers are notified only when memory is freed.
     leases: Arc<watch::Sender<Leases>>,
     loans: Loans,
@@ -165,7 +174,7 @@ impl Broker {
 
     /// Records that the node has offered `bytes` to `model`.
     pub(super) fn note_offer(&self, model: ModelId, bytes: u64) {
-        self.outcomes.send_modify(|(has_offered, failed)| {
+        self.outcomes.send_modify(|Outcomes { has_offered, failed }| {
             *has_offered = true;
             if bytes > 0 {
                 failed.remove(&model);
@@ -177,8 +186,8 @@ impl Broker {
     /// `registered` models have failed. Once it has made an offer, it exits only for a device fault, which needs a new
     /// process.
     pub(super) fn note_failure(&self, model: ModelId, is_device_fault: bool, registered: &BTreeSet<ModelId>) -> bool {
-        self.outcomes.send_modify(|(_, failed)| _ = failed.insert(model));
-        let (has_offered, failed) = &*self.outcomes.borrow();
+        self.outcomes.send_modify(|outcomes| _ = outcomes.failed.insert(model));
+        let Outcomes { has_offered, failed } = &*self.outcomes.borrow();
         registered.is_subset(failed) && (is_device_fault || !has_offered)
     }
 

@@ -40,6 +40,7 @@ enum CopyError {
     Fetch(FetchError),
 }
 
+/// The slices that this node has yet to fetch, each with its part's index in [`ModelPart::all`].
 fn share(census: &Census, model: ModelId) -> &[(usize, Slice)] {
     census.plan.models.get(&model).map(|plan| plan.fetch.as_slice()).unwrap_or_default()
 }
@@ -54,11 +55,11 @@ impl HostingHandles {
         let mut census = self.view.watch_census();
         let mut pause = SETTLE;
         while census.wait_for(|census| !share(census, model).is_empty()).await.is_ok() {
-            let loads = self.loads();
+            let marker_before = self.load_marker();
             sleep(pause).await;
             let Some(meta) = self.registry.get(model) else { continue };
             let _turn = self.parts.storing_turn().await;
-            let copied = self.copy_share(&meta, loads).await;
+            let copied = self.copy_share(&meta, marker_before).await;
             self.take_inventory(&meta).await;
             // Ignore a failure if the share is now empty, which happens when its sources go offline.
             let copied = if share(&*self.view.take_census().await, model).is_empty() { Ok(()) } else { copied };
@@ -73,14 +74,14 @@ impl HostingHandles {
     }
 
     /// A number that changes while any member loads any model.
-    fn loads(&self) -> u64 {
+    fn load_marker(&self) -> u64 {
         let state = self.view.unscoped().mesh();
         let members = state.models.keys().flat_map(|model| self.view.members_of(*model).into_values());
         members.flat_map(|member| [member.bytes_assigned, member.bytes_held]).fold(state.loads, u64::wrapping_add)
     }
 
-    /// Whether a model that no node serves yet is being loaded. [`Self::loads`] can miss this, because one large part
-    /// may take longer than [`SETTLE`].
+    /// Whether a model that no node serves yet is being loaded. [`Self::load_marker`] can miss this, because one large
+    /// part may take longer than [`SETTLE`].
     fn is_loading(&self) -> bool {
         let state = self.view.unscoped().mesh();
         state.models.keys().map(|model| self.view.members_of(*model)).any(|members| {
@@ -89,31 +90,33 @@ impl HostingHandles {
         })
     }
 
-    /// Fetches the share until it is complete or the [loads](Self::loads) change.
-    async fn copy_share(&self, meta: &ModelMeta, loads: u64) -> Result<(), CopyError> {
+    /// Fetches the share until it is complete or the [load marker](Self::load_marker) changes.
+    async fn copy_share(&self, meta: &ModelMeta, marker_before: u64) -> Result<(), CopyError> {
         let census = self.view.take_census().await;
         let parts = ModelPart::all(&meta.manifest);
-        let mut open = Vec::new();
+        // In reverse order, because batches are taken from the end.
+        let mut remaining = Vec::new();
         for &(index, slice) in share(&census, meta.id).iter().rev() {
             let part = &parts[index];
-            open.extend(part.blobs.iter().filter(|(it, _)| *it == slice).map(|&(_, blob)| (part, slice, blob)));
+            remaining.extend(part.blobs.iter().filter(|(it, _)| *it == slice).map(|&(_, blob)| (part, slice, blob)));
         }
         let mut faults = Vec::new();
         let mut copied_bytes = 0;
-        while !open.is_empty() && faults.len() < FAILURES_MAX {
+        while !remaining.is_empty() && faults.len() < FAILURES_MAX {
             let began = Instant::now();
             let now = self.view.take_census().await;
             let is_wanted = now.facts.replicas == census.facts.replicas
                 && now.facts.models == census.facts.models
                 && now.facts.disks.contains_key(&self.view.node());
-            if !is_wanted || self.loads() != loads || self.is_loading() || self.imports.is_running() {
+            if !is_wanted || self.load_marker() != marker_before || self.is_loading() || self.imports.is_running() {
                 return Ok(());
             }
             let mut batch = Vec::new();
             let mut bytes = 0;
             while bytes < BATCH_BYTES
                 && batch.len() < BATCH_BLOBS
-                && let Some((part, slice, blob)) = open.pop_if(|(_, _, blob)| bytes == 0 || blob.bytes <= BATCH_BYTES)
+                && let Some((part, slice, blob)) =
+                    remaining.pop_if(|(_, _, blob)| bytes == 0 || blob.bytes <= BATCH_BYTES)
             {
                 bytes += blob.bytes;
                 batch.push(self.copy_blob(meta.id, part, slice, blob));
@@ -126,7 +129,7 @@ impl HostingHandles {
             faults.extend(join_all(batch).await.into_iter().find_map(Result::err));
             copied_bytes += bytes;
             // A paced download has already rested for longer, and its duration is not CPU time.
-            if !open.is_empty() && !is_link_paced && !self.view.has_requests() {
+            if !remaining.is_empty() && !is_link_paced && !self.view.has_requests() {
                 self.view.serving_signal().pause_after(began.elapsed()).await;
             }
         }

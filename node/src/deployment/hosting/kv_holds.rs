@@ -7,7 +7,6 @@
 //! A reply that only the context limits is *open-ended*. It rarely fills the pool, so its hold follows its length.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -38,13 +37,21 @@ impl Holds {
 #[derive(Debug, Default)]
 pub(super) struct KvHolds(Arc<watch::Sender<Holds>>);
 
+/// The hold of an open-ended reply.
+#[derive(Debug)]
+struct Growth {
+    held_tokens: usize,
+    /// The length that the reply can reach.
+    tokens_max: usize,
+}
+
 /// While this guard lives, the KV pools stay large enough for one request.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct KvHold {
     id: u64,
-    /// For an open-ended reply, the range from its present hold to its maximum length.
-    growth: Option<Range<usize>>,
+    /// `None` unless the reply is open-ended.
+    growth: Option<Growth>,
     holds: Arc<watch::Sender<Holds>>,
 }
 
@@ -92,9 +99,9 @@ impl KvHolds {
 
     /// Waits until each hold that exists now is dropped, or is open-ended and fits a pool of `tokens`.
     pub async fn until_ended_or_resumable(&self, tokens: usize) {
-        let later = self.0.borrow().next_id;
+        let first_later_id = self.0.borrow().next_id;
         let are_resumable = |holds: &Holds| {
-            holds.tokens.range(..later).all(|(id, held)| holds.open_ended.contains(id) && *held <= tokens)
+            holds.tokens.range(..first_later_id).all(|(id, held)| holds.open_ended.contains(id) && *held <= tokens)
         };
         let _ = self.0.subscribe().wait_for(are_resumable).await;
     }
@@ -113,7 +120,7 @@ impl KvHold {
 
     /// Makes the hold follow an open-ended request that has `length` tokens and can reach `tokens_max`.
     pub fn set_open_ended(&mut self, length: usize, tokens_max: usize) {
-        self.growth = Some(0..tokens_max);
+        self.growth = Some(Growth { held_tokens: 0, tokens_max });
         self.advance(length);
         self.holds.send_modify(|holds| _ = holds.open_ended.insert(self.id));
     }
@@ -121,9 +128,9 @@ impl KvHold {
     /// Records that the request has reached `length` tokens.
     pub fn advance(&mut self, length: usize) {
         let Some(growth) = &mut self.growth else { return };
-        let tokens = (length + HEADROOM_TOKENS).next_multiple_of(STEP_TOKENS).min(growth.end);
-        if tokens > growth.start {
-            growth.start = tokens;
+        let tokens = (length + HEADROOM_TOKENS).next_multiple_of(STEP_TOKENS).min(growth.tokens_max);
+        if tokens > growth.held_tokens {
+            growth.held_tokens = tokens;
             self.set(tokens);
         }
     }

@@ -120,8 +120,10 @@ impl Loan {
             });
             let now = self.from.accounts();
             let is_recalled = self.bytes() > 0 && now.held_bytes > now.unused_bytes();
-            if awaited.bytes == 0 || is_recalled || bytes > now.room(true) {
-                return awaited.bytes == 0;
+            let is_granted = awaited.bytes == 0;
+            let may_displace_models = true;
+            if is_granted || is_recalled || bytes > now.room(may_displace_models) {
+                return is_granted;
             }
             let _ = changes.changed().await;
         }

@@ -183,7 +183,7 @@ impl HostingError {
 }
 
 impl HostingHandles {
-    /// The view's model without its tensors; `None` if it is not registered.
+    /// Fetches the view's model without its tensors, and records its cloud origins. `None` if it is not registered.
     async fn obtain(&self) -> Result<Option<Arc<ModelMeta>>, HostingError> {
         let state = self.view.mesh();
         let Some((id, registered)) = state.default_model() else { return Ok(None) };

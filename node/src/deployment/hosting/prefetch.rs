@@ -32,13 +32,14 @@ impl HostingHandles {
     /// Follows the pending layouts until the node stops.
     pub(super) async fn prefetch(&self) -> Infallible {
         loop {
-            let Some((model, pending)) = self.until(|due| due.is_some()).await else { continue };
+            let Some((model, pending)) = self.until_pending(|due| due.is_some()).await else { continue };
             let fetch = async {
                 self.fetch_and_report(model, &pending).await;
                 std::future::pending().await
             };
+            // Only the first branch ever completes: the layout has been reported as fetched, or is no longer pending.
             tokio::select! {
-                _ = self.until(|due| due.is_none_or(|due| due.revision != pending.revision)) => {}
+                _ = self.until_pending(|due| due.is_none_or(|due| due.revision != pending.revision)) => {}
                 () = fetch => {}
                 () = self.hurry() => {}
             }
@@ -70,7 +71,7 @@ impl HostingHandles {
 
     /// Waits until `is_met` accepts the pending layout, and returns that layout. A layout that this node has already
     /// reported as fetched counts as `None`.
-    async fn until(&self, is_met: impl Fn(Option<&Pending>) -> bool) -> Option<(ModelId, Pending)> {
+    async fn until_pending(&self, is_met: impl Fn(Option<&Pending>) -> bool) -> Option<(ModelId, Pending)> {
         let mut states = self.view.watch_mesh();
         loop {
             let state = states.borrow_and_update().clone();
@@ -139,10 +140,12 @@ impl HostingHandles {
         let whole = self.offer.trunk().filter(|_| layout.stages.is_empty());
         let trunks = layout.stages.values().map(|stage| stage.trunk).chain(whole);
         let lowest = trunks.chain(layout.replicas.values().flat_map(|hosts| hosts.values().copied())).min();
-        if lowest.is_some_and(|lowest| lowest != Precision::Exact) {
+        let needs_slices = lowest.is_some_and(|lowest| lowest != Precision::Exact);
+        if needs_slices {
             self.view.until_sliced(meta.id).await.map_err(|why| HostingError::load("the next layout", why))?;
         }
         let parts: Vec<_> = self.parts_of(meta, layout)?.into_iter().map(|part| (part.kind, part.precision)).collect();
+        // The new metadata has the hashes of a ladder's pending ranges, so the parts are listed again below.
         let meta = &*self.record_ranges(&parts).await?;
         let mut missing = Vec::new();
         for part in self.parts_of(meta, layout)? {

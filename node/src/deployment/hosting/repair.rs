@@ -55,8 +55,8 @@ pub async fn follow(node: RepairHandles, mut damaged: mpsc::Receiver<BlobId>) {
     let fetcher = node.fetcher.clone();
     let mut due = run_blocking(move || fetcher.unchecked()).await;
     // Blobs cannot be matched to a model until one is known.
-    let knows_any = || node.registry.find(|_| Some(())).is_some() || node.view.mesh().encoders().next().is_some();
-    while !due.is_empty() && !knows_any() && !damaged.is_closed() {
+    let knows_a_model = || node.registry.find(|_| Some(())).is_some() || node.view.mesh().encoders().next().is_some();
+    while !due.is_empty() && !knows_a_model() && !damaged.is_closed() {
         sleep(RETRY).await;
     }
     let mut retry_timer = interval(PAUSE);
@@ -131,6 +131,7 @@ impl RepairHandles {
                 self.fetcher.note_whole(blob).await;
                 return true;
             }
+            // The blob is damaged.
             Ok(None) => {}
             Err(error) => {
                 warn!(what, %error, "a blob that was found damaged cannot be checked");

@@ -65,21 +65,22 @@ impl HostingHandles {
         let members = self.view.members_of(meta.id);
         // Ignore members without assigned weights: the log may still list a host that can no longer load its trunk.
         let mut hosts = members.values().filter(|it| it.bytes_assigned > 0);
-        let is_under_way = hosts.any(|it| it.is_ready || (it.bytes_held < it.bytes_assigned && it.problem.is_none()));
+        let serves_or_loads =
+            hosts.any(|it| it.is_ready || (it.bytes_held < it.bytes_assigned && it.problem.is_none()));
         let mut reading = SpaceReading {
             free_bytes: self.free_bytes(),
             is_complete: found.is_complete,
             is_changing: state.deployment(meta.id).pending.is_some(),
-            is_needed: !is_under_way,
+            is_needed: !serves_or_loads,
             members_up: members.len(),
             precisions: state.record(meta.id).precision.bounds,
             ..SpaceReading::default()
         };
         // The rest of this function visits every blob and may query every peer, so skip it if space is ample.
         let has_problem = self.loaded.progress().problem.is_some();
-        let needs_none = found.is_complete && !has_problem && self.offer.space_bytes().is_none();
+        let needs_no_space = found.is_complete && !has_problem && self.offer.space_bytes().is_none();
         let ample_bytes = ample_space_bytes(&meta.sizes, &self.offer.storage_limits());
-        if needs_none || reading.free_bytes >= ample_bytes {
+        if needs_no_space || reading.free_bytes >= ample_bytes {
             return self.offer.observe_space(&meta.sizes, reading, 0);
         }
         // Skip a stale scan: blobs that were completed after it would count as neither held nor free.

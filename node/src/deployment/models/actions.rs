@@ -94,19 +94,19 @@ impl Deployments {
         self.wish(id, Wish::Unload).await?;
         let load_in = |log: &MeshState| log.resident(id).map(|resident| resident.load);
         let is_pending = |log: &MeshState| matches!(log.record(id).wish, Some(Wish::Unload | Wish::Remove));
-        let draining = {
+        let draining_load = {
             let log = self.view().mesh();
             if is_pending(&log) { load_in(&log) } else { None }
         };
-        let load = self.until(|log| (!is_pending(log)).then(|| load_in(log))).await?;
+        let load_after = self.until(|log| (!is_pending(log)).then(|| load_in(log))).await?;
         // The wish is no longer pending, yet the load that was draining is still resident.
-        if draining.is_some() && load == draining {
+        if draining_load.is_some() && load_after == draining_load {
             return Err(ActionError::UnloadCancelled);
         }
-        // A waiting request may have loaded it again already.
         let mut changes = deployment.admitter.changes();
         // The empty change brings the admitter up to date with the log.
         deployment.admitter.with(|_| ());
+        // Wait until hosting has stopped, or a waiting request has already loaded the model again.
         let _ = changes.wait_for(|state| state.admission.hosted().is_none() || state.admission.is_hosting()).await;
         Ok(())
     }

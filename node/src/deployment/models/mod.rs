@@ -207,7 +207,8 @@ impl Deployments {
                 deployment.admitter.retire();
             }
             for (&id, record) in &state.models {
-                // An update renames the old version, to a placeholder unless that version stays.
+                // An update renames the old version. If that version is being removed, its new name is only a
+                // placeholder, so keep the name that is already recorded.
                 if !registered.contains_key(&id) || record.wish != Some(Wish::Remove) {
                     self.0.names.send_modify(|names| drop(names.insert(id, record.registration.name.clone())));
                 }

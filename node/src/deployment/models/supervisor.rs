@@ -82,8 +82,9 @@ async fn supervise(deployments: Deployments, deployment: Deployment, uploads: Up
     let is_this = |other: &Deployment| other.admitter.is_same(&deployment.admitter);
     // If the model was removed and registered again, wait for its earlier deployments to end, because they use the same
     // offer and files as this one.
-    let is_first = |retired: &Vec<Deployment>| retired.iter().find(|it| it.model == Some(model)).is_none_or(is_this);
-    let _ = deployments.0.retired.subscribe().wait_for(is_first).await;
+    let has_no_predecessor =
+        |retired: &Vec<Deployment>| retired.iter().find(|it| it.model == Some(model)).is_none_or(is_this);
+    let _ = deployments.0.retired.subscribe().wait_for(has_no_predecessor).await;
 
     let mut tasks = JoinSet::new();
     if deployment.embedder().is_none() {
@@ -111,6 +112,7 @@ async fn host(deployment: &Deployment) -> Result<(), TaskError> {
     let admitter = &deployment.admitter;
     let mut changes = admitter.changes();
     let mut log = deployment.view.watch_mesh();
+    // Holds the hosting task while that runs, and is empty otherwise.
     let mut task = JoinSet::new();
     let mut stop = CancellationToken::new();
     let is_store_only = admitter.is_store_only() && deployment.embedder().is_none();

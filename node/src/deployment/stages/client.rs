@@ -50,6 +50,7 @@ pub(crate) struct RouteHints<'a> {
 
 /// An advance whose result has not been read.
 struct Sent {
+    /// The position after its last token.
     end: usize,
     query: Query,
     /// Whether it is a decode step, with or without drafts.
@@ -146,14 +147,16 @@ impl StageClient {
     /// final. A draft window that starts where the advances in flight end is queued behind them. Any other advance
     /// cancels those in flight.
     pub fn send(&mut self, position: usize, tokens: &[u32], verified: Option<usize>, query: Query) {
-        if verified.is_none() || self.unanswered.back().is_some_and(|last| last.end != position) {
+        let queues_behind = verified.is_some() && self.unanswered.back().is_none_or(|last| last.end == position);
+        if !queues_behind {
             self.unanswered.clear();
         }
         let mut advance = Advance::new(position, tokens, query.encode());
         let end = position + tokens.len();
         advance.rows_wanted = query.rows();
         advance.verified = verified;
-        let is_step = tokens.len() == 1 || verified.is_some_and(|verified| verified < end);
+        let has_drafts = verified.is_some_and(|verified| verified < end);
+        let is_step = tokens.len() == 1 || has_drafts;
         let result = self.stages.switchboard().advance(self.id, advance);
         self.unanswered.push_back(Sent { end, query, is_step, result });
     }
@@ -163,6 +166,7 @@ impl StageClient {
         self.stages.switchboard().confirm(self.id, rows);
     }
 
+    /// Waits for the oldest advance. If it is a late decode step, probes the route once and keeps waiting.
     async fn oldest_result(&mut self) -> Result<(Query, Reply), StageFailure> {
         let internal = |why: &str| StageFailure::Internal(why.into());
         let oldest = self.unanswered.front_mut().ok_or_else(|| internal("nothing was sent to the stages"))?;

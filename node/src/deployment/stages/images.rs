@@ -80,7 +80,7 @@ impl Stages {
             view: self.0.node.view.clone(),
             own: self.images().clone(),
             entry: job.entry,
-            // A standby is not worth encoding an image again.
+            // A standby's job has no `stages`. It is not worth encoding an image again.
             may_encode: job.stages.is_some(),
             runtime: Handle::current(),
             charge: Arc::default(),
@@ -97,7 +97,7 @@ struct FromEntry {
     entry: NodeId,
     may_encode: bool,
     runtime: Handle,
-    /// For the latest image, since a session holds one at a time.
+    /// The memory charge for the latest image only, since a session holds one at a time.
     charge: Arc<Mutex<Option<Charge>>>,
 }
 
@@ -133,7 +133,7 @@ impl FromEntry {
         }
     }
 
-    /// The outer error is that of the link.
+    /// An outer error is a failure of the link, and may be retried. The inner result is final.
     async fn pull_once(&self, key: [u8; 32]) -> Result<Result<ImageRows, PullError>, LinkError> {
         let view = &self.view;
         let peer = peer_of(view, self.entry).ok_or(LinkError::NotMember)?;

@@ -77,12 +77,12 @@ impl Link {
     pub fn open(stages: &Stages, node: NodeId) -> Self {
         let stages = stages.clone();
         let queue = Arc::<Queue>::default();
-        let waiting = queue.clone();
+        let task_queue = queue.clone();
         let task = tokio::spawn(async move {
             let error = tokio::select! {
                 biased;
-                () = waiting.overflowed.notified() => LinkError::Overflowed,
-                Err(error) = write(&stages, node, &waiting) => error,
+                () = task_queue.overflowed.notified() => LinkError::Overflowed,
+                Err(error) = write(&stages, node, &task_queue) => error,
             };
             debug!(%node, error = error.to_string(), "a stage link ended");
             stages.switchboard().link_broken(node);
@@ -139,7 +139,7 @@ async fn send(stages: &Stages, stream: &mut FrameStream, messages: &[Message]) -
             write_annex(message, &mut header);
         }
         stages.0.node.metrics.stage.bytes_sent.inc_by((header.len() + payload.len()) as u64);
-        let _first = stages.0.uploads.get().map(|uploads| uploads.yield_to_call());
+        let _priority_over_uploads = stages.0.uploads.get().map(|uploads| uploads.yield_to_call());
         stream.send(&Frame::new(header, payload)).await?;
     }
     Ok(())
@@ -149,6 +149,7 @@ async fn send(stages: &Stages, stream: &mut FrameStream, messages: &[Message]) -
 pub(crate) async fn accept(mut incoming: Incoming, find: impl Fn(ModelId) -> Option<Stages> + Clone + Send + 'static) {
     let mut readers = JoinSet::new();
     while let Some((peer, stream)) = incoming.next().await {
+        // Reap the readers that have ended.
         while readers.try_join_next().is_some() {}
         readers.spawn(serve(peer, stream, find.clone()));
     }

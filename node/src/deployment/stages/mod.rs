@@ -116,11 +116,11 @@ impl Stages {
         loop {
             let is_busy = self.switchboard().is_busy();
             let is_loaded = view.resident().is_some();
+            let was_down = std::mem::replace(&mut down, view.down());
+            let has_liveness_changed = was_down != down;
             // An idle node with a complete copy needs no routes, so it refreshes them only when a peer goes down or
             // returns.
-            let was_down = std::mem::replace(&mut down, view.down());
-            let has_changed = was_down != down;
-            if is_busy || (is_loaded && (has_changed || loaded.whole().is_none())) {
+            if is_busy || (is_loaded && (has_liveness_changed || loaded.whole().is_none())) {
                 self.refresh();
             } else {
                 self.switchboard().follow_engines();
@@ -149,9 +149,9 @@ impl Stages {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let is_busy = self.switchboard().tick();
+            let needs_tick = self.switchboard().tick();
             queues.resize(self.switchboard().queued_bytes());
-            if !is_busy && queues.bytes() == 0 {
+            if !needs_tick && queues.bytes() == 0 {
                 self.0.busy.notified().await;
             }
         }

@@ -32,6 +32,7 @@ const FREEING_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The memory available to adapters, including what they already hold.
 struct Available {
+    /// The bytes that are available without any help from hosting.
     now: u64,
     /// The bytes that would be available once hosting has freed all the memory that it can.
     most: u64,
@@ -115,6 +116,8 @@ impl Registry {
         }
         let others = {
             let mut cache = self.adapters.cache();
+            // First evict idle adapters until the new one fits the free memory. Evict recently used ones only if it
+            // would not fit even with the help of hosting.
             cache.evict(now.saturating_sub(bytes), |_| IN_USE_FOR, Instant::now());
             cache.evict(most - bytes, |_| Duration::ZERO, Instant::now());
             cache.bytes()
@@ -187,7 +190,9 @@ impl Registry {
             let paging = sizes.paging_bytes_min(held.values().copied().max().unwrap_or(Precision::Exact));
             let free = sizes.memory_bytes(&limits, model.trunk).saturating_sub(model.engine.memory().total());
             now += free;
-            most += free.max(sizes.expert_room(&limits, model.trunk).saturating_sub(experts.min(paging)));
+            // Hosting can page all experts, so they need no more than the smallest cache.
+            let expert_bytes_min = experts.min(paging);
+            most += free.max(sizes.expert_room(&limits, model.trunk).saturating_sub(expert_bytes_min));
         }
         Available { now: now.saturating_sub(loaded.reservations().bytes()), most }
     }

@@ -75,10 +75,10 @@ impl Registry {
         }
         // If the version was removed while a request was using it, the log no longer has its manifest's size. Assume at
         // most one chunk, which is enough for nearly every manifest.
-        let listed = self.listed().get(&id).map(|version| version.manifest_bytes);
-        let bytes = listed.unwrap_or(CHUNK_BYTES as u64).min(MANIFEST_BYTES_MAX as u64);
+        let listed_bytes = self.listed().get(&id).map(|version| version.manifest_bytes);
+        let bytes = listed_bytes.unwrap_or(CHUNK_BYTES as u64).min(MANIFEST_BYTES_MAX as u64);
         let manifest = Arc::new(Manifest::decode(&self.blob(id, id, bytes).await?)?);
-        if listed.is_some() {
+        if listed_bytes.is_some() {
             self.adapters.manifests().insert(id, manifest.clone());
         }
         Ok(manifest)
@@ -96,6 +96,7 @@ impl Registry {
             return Ok(content);
         }
         let _writing = self.adapters.0.writing.lock().await;
+        // Another task may have stored it while this one waited for the lock.
         if let Some(content) = self.read(id, bytes).await {
             return Ok(content);
         }
@@ -170,6 +171,7 @@ impl Registry {
             blobs_of(*version, manifest).any(|blob| blob == id).then_some(*version)
         };
         let version = self.adapters.manifests().iter().find_map(has_it);
+        // The version serves only to name the adapter in an error.
         self.restore(version.unwrap_or(id), id, bytes).await
     }
 

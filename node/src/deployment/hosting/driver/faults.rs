@@ -18,8 +18,9 @@ use crate::base::system::run_blocking;
 /// The total time that a reload may spend waiting for the leader's plans. A request waits as long for an expert.
 const PLAN_WAIT_MAX: Duration = Duration::from_secs(120);
 
-/// Tells the loads that follow a change of device, or a restart that interrupts replies, from later ones. The default
-/// is a reload that is over.
+/// Tracks a *reload*: the loads that follow a change of device, or a restart that interrupts replies. Entry nodes keep
+/// their requests waiting for this node during those loads, but not during later ones. The default is a reload that is
+/// over.
 ///
 /// A reload may resume after a wait, because the leader plans with the new budget. The old plan may also stand, which
 /// nothing announces. So a reload ends by its time spent waiting, while its loads may take any time.
@@ -130,20 +131,21 @@ impl Driver {
         }
     }
 
-    /// Records the rejection, which restarts the hosting of every model that it applies to.
+    /// Records the rejection, which restarts the hosting of every model that it applies to. Never returns, because that
+    /// restart cancels it.
     pub(super) async fn reject(&self, rejection: Rejection) {
         let request = self.settings.request;
         let broker = &self.settings.broker;
         let failed = rejection.device;
         self.node.offer.set_changing_device(true);
-        let next = if rejection.fault == GpuFault::Lost {
+        let next_limits = if rejection.fault == GpuFault::Lost {
             let mut lost = broker.devices().faults.avoided(None);
             let why = rejection.why.clone();
             run_blocking(move || {
                 let select = |lost: &[_]| {
                     select_except(request.device, request.executor, None, lost).map_or(Device::Cpu, |it| it.device)
                 };
-                // The node's budget is that of its first choice.
+                // The node's budget is that of its first choice of device, so it changes only if that one has failed.
                 (select(&lost) == failed).then(|| {
                     lost.push((failed, why));
                     let next = select(&lost);
@@ -156,7 +158,7 @@ impl Driver {
             run_blocking(move || device::memory(failed)).await;
             None
         };
-        broker.reject(rejection, next);
+        broker.reject(rejection, next_limits);
         self.node.offer.set_node_limits(broker.limits());
         std::future::pending().await
     }

@@ -46,11 +46,13 @@ pub struct Surroundings {
     pub space_bytes: Option<u64>,
     /// Whether this node has `--disk`, and the mesh's memory cannot hold the model.
     pub must_page: bool,
-    /// The model's lease of the node's memory, and the memory that no model has leased.
+    /// The model's lease of the node's memory.
     pub leased_bytes: u64,
+    /// The memory that no model has leased.
     pub unleased_bytes: u64,
-    /// The memory that adapters have asked for, and the memory that they use.
+    /// The memory that adapters have asked for.
     pub adapter_bytes: u64,
+    /// The memory that they use.
     pub adapter_bytes_loaded: u64,
     /// The part of the model's budget to leave to encoders.
     pub encoders: Reserve,
@@ -118,6 +120,7 @@ pub struct Offering {
 pub struct ExpertBudget {
     pub ledger_bytes_max: u64,
     pub(super) sizes: Arc<ModelSizes>,
+    /// The device's limits after deductions for memory pressure, adapters and encoders.
     pub(super) allowed: Limits,
     pub(super) trunk: Precision,
     pub(super) cache_bytes_min: u64,
@@ -182,6 +185,7 @@ pub enum Action {
     SettleLease(u64),
     SetBudgets(Vec<Budget>),
     Offer(Box<Offering>),
+    /// Withdraw the offer.
     Withdraw,
     /// Start an engine without weights. The result is [`Event::Started`].
     Start(Box<EngineStart>),
@@ -219,6 +223,7 @@ pub enum Action {
     CountReleased(Vec<(ExpertId, Precision)>),
     /// Give the memory of these resident experts to the cache, and then page them.
     BeginPaging(u8, Vec<(ExpertId, Precision)>, ExpertBudget),
+    /// Resize the cache of paged experts to this many bytes.
     SetCache(u8, u64),
     Load(u8, Vec<ExpertLoad>, ExpertBudget),
     /// Restore the files of loaded weights, if those files have disappeared from the disk.

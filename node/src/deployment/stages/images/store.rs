@@ -39,6 +39,7 @@ struct State {
 }
 
 struct Offered {
+    /// The number of live [`Offer`]s of this image.
     offers: usize,
     encode: Encode,
     /// Engines ask from their compute threads.
@@ -121,6 +122,7 @@ impl ImageStore {
             }
         }
         if let Ok(rows) = result {
+            // Evict the older rows that exceed the size limit together with the new ones.
             let mut bytes = size_of_val(&*rows);
             recent.retain(|(_, older, _)| {
                 bytes += size_of_val(&**older);
