@@ -39,6 +39,7 @@ struct Contents {
 }
 
 impl Contents {
+    /// The contents of a page that is [cached under](Pages::cache_under) `key`. Only `after` is used, to hold the key.
     fn of_key(key: u64) -> Self {
         Self { after: key, arrangement: 0, tokens: Box::default() }
     }
@@ -46,12 +47,12 @@ impl Contents {
 
 #[derive(Debug)]
 struct Cached<T> {
-    /// Identifies this cache entry. A number is never reused.
+    /// Identifies this cache entry, and is never reused. Other modules know it as the page's [key](Pages::cached).
     number: u64,
     contents: Arc<Contents>,
     note: T,
-    /// Its key in the LRU list while it is in no table.
-    unused: u64,
+    /// The clock when it last left all tables. This is its key in the LRU list.
+    released_at: u64,
     /// The number of chats or resume points that [keep](Pages::keep) it.
     keepers: u32,
 }
@@ -105,7 +106,7 @@ impl<T> Pages<T> {
     }
 
     /// Resizes a pool that no table uses, and evicts the pages that exceed it. The others move to its start. Returns
-    /// their old numbers, in ascending order.
+    /// their old indices, in ascending order.
     pub(super) fn resize(&mut self, total: usize) -> Vec<u32> {
         assert_eq!(self.used(), 0, "sessions release their pages before a resize");
         for _ in total..self.unused() {
@@ -113,7 +114,7 @@ impl<T> Pages<T> {
         }
         let kept = Vec::from_iter((0..self.total() as u32).filter(|page| self.number(*page).is_some()));
         let listed = self.unused.values_mut().chain(self.by_contents.values_mut()).chain(self.numbers.values_mut());
-        // A page's new number is its index in `kept`.
+        // A page's new index is its position in `kept`.
         for page in listed {
             *page = kept.partition_point(|old| *old < *page) as u32;
         }
@@ -185,7 +186,7 @@ impl<T> Pages<T> {
         match (state.tables, &mut state.cached) {
             (0, Some(cached)) => {
                 self.clock += 1;
-                cached.unused = self.clock;
+                cached.released_at = self.clock;
                 self.unused.insert(self.clock, page);
                 if cached.keepers == 0 {
                     self.unkept.insert(self.clock);
@@ -225,7 +226,8 @@ impl<T> Pages<T> {
         self.clock += 1;
         self.by_contents.insert(contents.clone(), page);
         self.numbers.insert(self.clock, page);
-        self.pages[page as usize].cached = Some(Cached { number: self.clock, contents, note, unused: 0, keepers: 0 });
+        self.pages[page as usize].cached =
+            Some(Cached { number: self.clock, contents, note, released_at: 0, keepers: 0 });
     }
 
     /// Whether page `index` of a table is cached, and therefore read-only.
@@ -258,7 +260,7 @@ impl<T> Pages<T> {
         for (index, tokens) in tokens.chunks_exact(self.page_tokens).enumerate() {
             let mut contents = Contents { after: 0, arrangement: 0, tokens: tokens.into() };
             let mut next = Vec::new();
-            let allowed = known.get(index..=index).unwrap_or(usable);
+            let allowed = known.get(index).map_or(usable, std::slice::from_ref);
             for after in &ends {
                 for arrangement in allowed {
                     contents.after = *after;
@@ -313,8 +315,8 @@ impl<T> Pages<T> {
         let cached = state.cached.as_mut().expect("only cached pages are kept");
         cached.keepers = if is_kept { cached.keepers + 1 } else { cached.keepers - 1 };
         match (state.tables, cached.keepers) {
-            (0, 0) => _ = self.unkept.insert(cached.unused),
-            (0, _) => _ = self.unkept.remove(&cached.unused),
+            (0, 0) => _ = self.unkept.insert(cached.released_at),
+            (0, _) => _ = self.unkept.remove(&cached.released_at),
             _ => {}
         }
     }
@@ -347,8 +349,8 @@ impl<T> Pages<T> {
         let state = &mut self.pages[page as usize];
         state.tables += 1;
         if let (1, Some(cached)) = (state.tables, &state.cached) {
-            self.unused.remove(&cached.unused);
-            self.unkept.remove(&cached.unused);
+            self.unused.remove(&cached.released_at);
+            self.unkept.remove(&cached.released_at);
         }
     }
 

@@ -95,6 +95,7 @@ impl Tables {
         self.state.as_ref()?.journal_start()
     }
 
+    /// The table of each window pool, padded to start at the session's first page. The state slots, if any, come last.
     pub(super) fn window_pages(&self) -> WindowPages {
         let padded = |table: &WindowTable| {
             iter::repeat_n(PLACEHOLDER, table.first).chain(table.held.pages().iter().copied()).collect()
@@ -288,8 +289,8 @@ impl Pools {
             position -= position % self.page_tokens();
         }
         let mut windows = self.windows.iter().zip(&tables.windows);
-        let has_windows = windows.all(|(pool, table)| table.first_intact() <= pool.window.first_page(position));
-        (has_windows && state_at(position) == Some(position)).then_some(position)
+        let windows_are_intact = windows.all(|(pool, table)| table.first_intact() <= pool.window.first_page(position));
+        (windows_are_intact && state_at(position) == Some(position)).then_some(position)
     }
 
     /// Releases all but the first `kept` pages. Only [`roll_back`](Self::roll_back) passes a nonzero `kept`.
@@ -363,15 +364,16 @@ impl Pools {
         end: usize,
         mut replay: impl FnMut(Range<usize>, [u32; 2]) -> Result<(), E>,
     ) -> Result<(), E> {
-        // The state at the end of a page becomes a snapshot.
-        for end in [end - end % self.page_tokens(), end] {
+        // Stop at the last page boundary first, because the state there becomes a snapshot.
+        let page_boundary = end - end % self.page_tokens();
+        for stop in [page_boundary, end] {
             let Some(table) = &mut tables.state else { break };
-            let Some(start) = table.journal_start().filter(|start| *start < end) else { continue };
-            if !table.has_written(end) {
-                self.begin_state(table, start..end, Pass::Replay);
-                replay(start..end, table.slots())?;
+            let Some(start) = table.journal_start().filter(|start| *start < stop) else { continue };
+            if !table.has_written(stop) {
+                self.begin_state(table, start..stop, Pass::Replay);
+                replay(start..stop, table.slots())?;
             }
-            self.commit(tables, end);
+            self.commit(tables, stop);
         }
         Ok(())
     }
@@ -379,16 +381,16 @@ impl Pools {
     fn commit(&mut self, tables: &mut Tables, position: usize) {
         let page_tokens = self.page_tokens();
         if let (Some(pool), Some(table)) = (&mut self.state, &mut tables.state) {
-            let last = (position - 1) / page_tokens;
-            let ends_cached = position.is_multiple_of(page_tokens) && self.full.is_cached(&tables.full, last);
-            let key = if ends_cached {
-                let (key, _) = self.full.cached(&tables.full, last);
+            let last_page = (position - 1) / page_tokens;
+            let ends_cached_page = position.is_multiple_of(page_tokens) && self.full.is_cached(&tables.full, last_page);
+            let key = if ends_cached_page {
+                let (key, _) = self.full.cached(&tables.full, last_page);
                 Some(key)
             } else {
                 None
             };
             pool.commit(table, position, key);
-            if ends_cached && let Some(chat) = tables.chat {
+            if ends_cached_page && let Some(chat) = tables.chat {
                 self.add_point(chat, position);
             }
         }
@@ -424,6 +426,7 @@ impl Pools {
 
     /// The length, in pages, of the longest prefix of `keys` from which a session can continue.
     pub(super) fn resumable(&self, keys: &[u64]) -> usize {
+        // Shortening the prefix for one pool can make it unusable in another, so repeat until all pools accept it.
         let mut found = keys.len();
         loop {
             if let Some(pool) = &self.state {

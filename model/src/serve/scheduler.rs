@@ -115,14 +115,14 @@ pub struct Scheduler {
 impl Limits {
     /// Fills a batch of at most `room` rows from `ready`, in queue order.
     fn fill(&self, room: usize, ready: &[QueuedRequest]) -> Vec<ScheduledChunk> {
-        let (few, long): (Vec<&QueuedRequest>, Vec<&QueuedRequest>) =
+        let (decodes, prompts): (Vec<&QueuedRequest>, Vec<&QueuedRequest>) =
             ready.iter().partition(|request| request.is_decode());
-        let prompt_room = if long.is_empty() { 0 } else { room.saturating_sub(self.decode_rows_kept) };
-        let beside = prompt_room.min(self.prompt_rows_beside);
+        let prompt_room = if prompts.is_empty() { 0 } else { room.saturating_sub(self.decode_rows_kept) };
+        let prompt_room_beside_decode = prompt_room.min(self.prompt_rows_beside);
         let mut chunks = Vec::new();
-        let reserved_for_prefill = PREFILL_CHUNK_MIN.min(beside).min(room / 2);
+        let reserved_for_prefill = PREFILL_CHUNK_MIN.min(prompt_room_beside_decode).min(room / 2);
         let mut left = room - reserved_for_prefill;
-        for request in few {
+        for request in decodes {
             // Strict FIFO: a request that does not fit goes first in the next batch. Only the first request is ever
             // split, which happens if the row limit is tiny.
             let rows = if chunks.is_empty() { request.rows.min(left) } else { request.rows };
@@ -132,16 +132,18 @@ impl Limits {
             chunks.push(ScheduledChunk { request: request.id, rows });
             left -= rows;
         }
-        let taken: usize = chunks.iter().map(|chunk| chunk.rows).sum();
-        let prompts = if chunks.is_empty() { prompt_room } else { beside.min(room - taken) };
-        chunks.extend(share(prompts, &long));
+        let decode_rows: usize = chunks.iter().map(|chunk| chunk.rows).sum();
+        let prompt_rows =
+            if chunks.is_empty() { prompt_room } else { prompt_room_beside_decode.min(room - decode_rows) };
+        chunks.extend(share(prompt_rows, &prompts));
         chunks
     }
 }
 
-/// Divides `room` rows among the first few prompts in `long`, with max-min fairness.
-fn share(mut room: usize, long: &[&QueuedRequest]) -> Vec<ScheduledChunk> {
-    let mut sharing: Vec<&QueuedRequest> = long.iter().take((room / PREFILL_CHUNK_MIN).max(1)).copied().collect();
+/// Divides `room` rows among the first few `prompts`, with max-min fairness.
+fn share(mut room: usize, prompts: &[&QueuedRequest]) -> Vec<ScheduledChunk> {
+    let mut sharing: Vec<&QueuedRequest> = prompts.iter().take((room / PREFILL_CHUNK_MIN).max(1)).copied().collect();
+    // Shortest first, so that the rows that a prompt leaves of its share go to the longer ones.
     sharing.sort_by_key(|request| request.rows);
     let mut chunks = Vec::new();
     for (index, request) in sharing.iter().enumerate() {
@@ -279,7 +281,8 @@ impl Scheduler {
             return Decision::Idle;
         }
         let alone = ready.iter().find(|request| request.alone);
-        let chunks = match (alone, &mut self.pipeline, self.expected.values().max()) {
+        let expected_until = self.expected.values().max();
+        let chunks = match (alone, &mut self.pipeline, expected_until) {
             (Some(request), ..) => self.limits.fill(room, &[*request]),
             (None, Some(pipeline), _) => match pipeline.next(self.limits, room, &ready, now) {
                 Decision::Run(chunks) => chunks,
@@ -337,6 +340,7 @@ impl Scheduler {
         if !(is_alone && is_plain && can_grow) {
             return None;
         }
+        // Divide the prompt evenly among as few chunks as possible.
         let chunk_count = request.rows.div_ceil(rows_max);
         let even_rows = request.rows.div_ceil(chunk_count);
         Some(even_rows.next_multiple_of(PAGE_TOKENS).min(request.rows))
@@ -372,9 +376,10 @@ impl Scheduler {
     /// Records a successful batch of duration `took`, and returns the completed requests.
     pub fn completed(&mut self, chunks: &[ScheduledChunk], now: Instant, took: Duration) -> Vec<RequestId> {
         let timeout = (took / 2).clamp(BATCH_TIMEOUT_MIN, BATCH_TIMEOUT_MAX);
-        let mut prompts = self.in_flight.iter().filter(|it| it.chunk.rows > FEW_ROWS && !it.request.has_drafts);
+        let is_prefill = |batched: &Batched| batched.chunk.rows > FEW_ROWS && !batched.request.has_drafts;
+        let had_prefill = self.in_flight.iter().any(|batched| is_prefill(batched) && chunks.contains(&batched.chunk));
         if let Some(pipeline) = &mut self.pipeline
-            && !prompts.any(|prompt| chunks.contains(&prompt.chunk))
+            && !had_prefill
         {
             pipeline.decoded(now, took);
         }

@@ -130,8 +130,8 @@ impl Accounts {
         self.in_memory.get(&id).or(self.on_disk.get(&id)).copied()
     }
 
-    /// Removes an expert's old entry, and updates the counts for its new state `held`.
-    fn hold(&mut self, id: ExpertId, held: Option<HeldExpert>) {
+    /// Records that an expert's state changes to `held`, and removes its old entry. The caller inserts the new one.
+    fn begin_change(&mut self, id: ExpertId, held: Option<HeldExpert>) {
         let before = self.held(id);
         if before != held && self.layers.contains(&id.layer.into()) {
             self.held_count = self.held_count + usize::from(held.is_some()) - usize::from(before.is_some());
@@ -336,10 +336,11 @@ impl EngineState {
 
     /// The current arrangement: the trunk, the gate bias, and the precision and kernels of each expert.
     pub(crate) fn arrangement(&self) -> Arrangement {
-        let needed = self.needed_source();
-        let elsewhere = needed.as_ref().map(|source| source.arrangement());
-        let remote = needed.and_then(|source| source.remote_experts());
-        let opaque = if remote.is_none() { elsewhere.map(|elsewhere| elsewhere.id) } else { None };
+        let needed_source = self.needed_source();
+        let source_arrangement = needed_source.as_ref().map(|source| source.arrangement());
+        let remote = needed_source.and_then(|source| source.remote_experts());
+        // A source that does not list its experts is identified by the id of its own arrangement.
+        let opaque = if remote.is_none() { source_arrangement.map(|arrangement| arrangement.id) } else { None };
         let sources = Sources { tolerance: self.source().and_then(|source| source.tolerance()), remote, opaque };
         let mut guard = lock(&self.locked);
         let locked = &mut *guard;
@@ -361,7 +362,9 @@ impl EngineState {
             locked.accounts.changed.clear();
         }
         locked.sources = Some(sources);
-        locked.source_changes = elsewhere.map_or(locked.source_changes, |elsewhere| elsewhere.changes);
+        if let Some(arrangement) = source_arrangement {
+            locked.source_changes = arrangement.changes;
+        }
         Arrangement { id: locked.arrangement, changes: locked.accounts.changes + locked.source_changes }
     }
 
@@ -379,9 +382,9 @@ impl EngineState {
     /// if all experts are local.
     pub(crate) fn reduction(&self) -> Reduction {
         let EngineOptions { page_tokens, rows_max, .. } = self.options;
-        let has_windows = page_tokens.is_multiple_of(WINDOW_TOKENS) && rows_max >= WINDOW_TOKENS;
+        let fits_whole_windows = page_tokens.is_multiple_of(WINDOW_TOKENS) && rows_max >= WINDOW_TOKENS;
         match self.needed_source() {
-            Some(source) if has_windows => source.reduction(),
+            Some(source) if fits_whole_windows => source.reduction(),
             _ => Reduction::OFF,
         }
     }
@@ -403,8 +406,8 @@ impl EngineState {
         self.accounts(|accounts| accounts.on_disk.is_empty() && accounts.held_count == self.routed_experts())
     }
 
-    /// The most rows of a chunk that cannot be split, and so of an expert call. Only window layers attend in both
-    /// directions.
+    /// The most rows of a chunk that cannot be split, and so of an expert call. Rows that attend in both directions form
+    /// such a chunk, and only window layers attend that way.
     pub(crate) fn whole_rows_max(&self) -> usize {
         let has_windows = || self.spec.layers().iter().any(|layer| layer.cache.window().is_some());
         let rows = self.options.rows_max;
@@ -416,8 +419,8 @@ impl EngineState {
         let phases = self.pace(|pace| std::mem::take(&mut pace.times));
         let mut times = EngineTimes { layers: self.layers(), phases, ..EngineTimes::default() };
         self.accounts(|accounts| {
-            let own = accounts.in_memory.iter().filter(|(id, _)| times.layers.contains(&id.layer.into()));
-            for (_, &(precision, bytes)) in own {
+            let in_own_layers = accounts.in_memory.iter().filter(|(id, _)| times.layers.contains(&id.layer.into()));
+            for (_, &(precision, bytes)) in in_own_layers {
                 let (count, total) = &mut times.experts[precision as usize];
                 *count += 1;
                 *total += bytes;
@@ -471,19 +474,19 @@ impl EngineState {
 
     pub(crate) fn expert_loaded(&self, id: ExpertId, precision: Precision, bytes: u64) {
         let accounts = &mut lock(&self.locked).accounts;
-        accounts.hold(id, Some((precision, bytes)));
+        accounts.begin_change(id, Some((precision, bytes)));
         accounts.in_memory.insert(id, (precision, bytes));
         accounts.in_memory_bytes += bytes;
     }
 
     pub(crate) fn expert_on_disk(&self, id: ExpertId, precision: Precision, bytes: u64) {
         let accounts = &mut lock(&self.locked).accounts;
-        accounts.hold(id, Some((precision, bytes)));
+        accounts.begin_change(id, Some((precision, bytes)));
         accounts.on_disk.insert(id, (precision, bytes));
     }
 
     pub(crate) fn expert_dropped(&self, id: ExpertId) {
-        lock(&self.locked).accounts.hold(id, None);
+        lock(&self.locked).accounts.begin_change(id, None);
     }
 
     pub(crate) fn set_disk_cache_bytes(&self, bytes: u64) {

@@ -134,7 +134,8 @@ fn watch(state: Weak<EngineState>, limit: Duration) -> Result<(), EngineError> {
     thread.map(drop).map_err(|error| EngineError::Start(error.to_string()))
 }
 
-/// Returns whether the device still works.
+/// Opens the kernels, reports their class or the failure to `ready`, and serves jobs until the engine ends. Returns
+/// whether the device still works.
 fn run(
     open: impl FnOnce() -> Result<Box<dyn DynKernels>, DriverError>,
     state: Arc<EngineState>,
@@ -144,11 +145,11 @@ fn run(
     mut yielding: Option<Yielding>,
 ) -> bool {
     // A broken driver can make the backend panic. Treat that as a failed start.
-    let first = catch_unwind(AssertUnwindSafe(|| {
+    let opened = catch_unwind(AssertUnwindSafe(|| {
         let mut kernels = open()?;
         if kernels.works() { Ok(kernels) } else { Err(DriverError::WrongResult) }
     }));
-    let kernels = match first.unwrap_or_else(|cause| Err(CallError::of_panic(&*cause).into())) {
+    let kernels = match opened.unwrap_or_else(|cause| Err(CallError::of_panic(&*cause).into())) {
         Ok(kernels) => kernels,
         Err(why) => {
             let _ = ready.send(Err(EngineError::Start(why.to_string())));
@@ -170,11 +171,11 @@ fn run(
         if let Some(cpu) = executor.kernels().cpu() {
             cpu.rest();
         }
-        let stalled = batches.wait_for_disk().then(Instant::now);
+        let stalled_since = batches.wait_for_disk().then(Instant::now);
         let poll_until = if may_poll { batches.poll_until() } else { None };
         let holds_scores = executor.kernels().cpu().is_some_and(|cpu| cpu.holds_scores());
-        let idle_at = holds_scores.then(|| Instant::now() + SCORES_KEPT_FOR);
-        let until = [until, idle_at].into_iter().flatten().min();
+        let free_scores_at = holds_scores.then(|| Instant::now() + SCORES_KEPT_FOR);
+        let until = [until, free_scores_at].into_iter().flatten().min();
         let awaited = poll_fn(|context| {
             // Poll both, so that each registers the waker.
             let has_reply = batches.poll_replies(context).is_ready();
@@ -189,14 +190,15 @@ fn run(
             }
         });
         let received = block_until(awaited, until, poll_until);
-        if let Some(since) = stalled {
+        if let Some(since) = stalled_since {
             executor.state().meter.update(|stats| stats.stall += since.elapsed());
         }
         match received {
             Some(Some(received)) => job = Some(received),
             // All senders have been dropped.
             Some(None) => break,
-            None if until == idle_at => {
+            // The wait timed out.
+            None if until == free_scores_at => {
                 if let Some(cpu) = executor.kernels().cpu() {
                     cpu.free_scores();
                 }
@@ -313,12 +315,12 @@ impl Worker {
         self.remote_calls.step_all(&mut self.executor);
         self.batches.set_paused(!self.reconfigurations.is_empty() || !self.executor.has_trunk());
         let mut turn = self.batches.turn(&mut self.executor, clock);
-        let reconfigures = !self.reconfigurations.is_empty() && !self.batches.has_batch_in_flight();
-        let must_flush = reconfigures || !self.flushes.is_empty();
+        let can_reconfigure = !self.reconfigurations.is_empty() && !self.batches.has_batch_in_flight();
+        let must_flush = can_reconfigure || !self.flushes.is_empty();
         let is_flushed = self.batches.send_records(&mut self.executor, must_flush, clock());
         if is_flushed {
             self.flushes.drain(..).for_each(|reply| answer(reply, Ok(())));
-            if reconfigures && let Some((change, reply)) = self.reconfigurations.pop_front() {
+            if can_reconfigure && let Some((change, reply)) = self.reconfigurations.pop_front() {
                 self.reconfigure(change);
                 answer(reply, Ok(()));
                 turn = Turn::Again;
@@ -352,13 +354,13 @@ impl Worker {
 
     fn work(&mut self, job: Job) {
         let executor = &mut self.executor;
-        let bytes = match &job {
+        let bytes_to_load = match &job {
             Job::LoadTrunk { tensors, .. }
             | Job::LoadExpert { tensors, .. }
             | Job::SetMtp { tensors: Some(tensors), .. } => tensors.data_bytes(),
             _ => 0,
         };
-        executor.state().watchdog.begin(Duration::from_secs_f64(bytes as f64 * LOAD_SECONDS_PER_BYTE));
+        executor.state().watchdog.begin(Duration::from_secs_f64(bytes_to_load as f64 * LOAD_SECONDS_PER_BYTE));
         match job {
             Job::LoadTrunk { tensors, embedding_on_disk, reply } => {
                 answer(reply, executor.load_trunk(&tensors, embedding_on_disk));
@@ -406,10 +408,14 @@ impl Worker {
         let state = self.executor.state().clone();
         let why = panic_message(cause);
         state.set_panicked(&why);
-        let panicked = || match cause.downcast_ref::<DeviceFault>() {
-            _ if state.health.has_fallback() => EngineError::Failed(why.clone()),
-            Some(fault) => EngineError::Fault(fault.clone()),
-            None => EngineError::Panicked(why.clone()),
+        let panicked = || {
+            if state.health.has_fallback() {
+                return EngineError::Failed(why.clone());
+            }
+            match cause.downcast_ref::<DeviceFault>() {
+                Some(fault) => EngineError::Fault(fault.clone()),
+                None => EngineError::Panicked(why.clone()),
+            }
         };
         let was_computing = self.executor.was_computing();
         let works = catch_unwind(AssertUnwindSafe(|| {

@@ -90,6 +90,7 @@ impl Loader {
                 continue;
             }
             if let Some((flag, budget)) = budget.filter(|(_, budget)| bytes >= *budget) {
+                // The budget must exceed the model's memory, hence the extra byte.
                 let bytes = rounded_up(&(bytes + 1));
                 let budget = rounded_down(&budget);
                 let advice = "add that much to the budget that the main model needs";
@@ -143,9 +144,10 @@ impl Loader {
     }
 }
 
-/// Takes a working GPU that the draft model has left, and the bytes that it has freed there.
+/// A callback for when the draft model leaves a working GPU. Its arguments are that GPU and the bytes freed there.
 type OnLeave = Arc<dyn Fn(Device, u64) + Send + Sync>;
 
+/// The engine that runs the draft model, and what is needed to replace it.
 struct Hosted {
     /// `None` during a reload, and after one has failed.
     engine: Option<Engine>,
@@ -180,6 +182,7 @@ pub struct DraftModel {
     vocab_size: usize,
     /// Evenly spaced tokens and their text.
     samples: Arc<[(u32, Vec<u8>)]>,
+    /// Whether a completion has exclusive use of the model.
     is_taken: Arc<AtomicBool>,
 }
 
@@ -328,7 +331,8 @@ impl ModelDrafter {
         let DraftModel { vocab_size, is_taken, .. } = &self.model;
         let capacity = CONTEXT_TOKENS.min(engine.config().max_position_embeddings);
         let unverified_max = unverified_rows_max(engine.spec()).min(capacity / 2);
-        let count = request.count.min(unverified_max.saturating_sub(request.tokens.len() - request.verified));
+        let unverified = request.tokens.len() - request.verified;
+        let count = request.count.min(unverified_max.saturating_sub(unverified));
         if self.session.is_none() {
             let session = engine.open_session(capacity)?;
             let was_taken = is_taken.swap(true, Ordering::AcqRel);
@@ -349,19 +353,20 @@ impl ModelDrafter {
         let mut tokens: Vec<_> =
             request.tokens[self.start..].iter().map(|token| (*token).min(*vocab_size as u32 - 1)).collect();
         let common = self.held.iter().zip(&tokens).take_while(|(held, token)| held == token).count();
+        // Run at least the last token again, since its logits give the first draft.
         self.held.truncate(common.min(tokens.len().saturating_sub(1)));
 
         let verify = Verify::new(request.verified - self.start, 1, None);
         let mut drafts = Vec::new();
-        let mut product = 1.0;
-        while drafts.len() < count && product >= request.floor {
+        let mut joint_probability = 1.0;
+        while drafts.len() < count && joint_probability >= request.floor {
             let new = &tokens[self.held.len()..];
             let ran = session.verify(self.held.len(), new, verify).await?;
             self.held.extend(new);
             let Some((token, probability)) = likeliest(&ran.sampled[0].logits[..*vocab_size]) else { break };
             tokens.push(token);
             drafts.push((token, probability));
-            product *= probability;
+            joint_probability *= probability;
         }
         Ok(drafts)
     }

@@ -87,6 +87,7 @@ pub struct Speculation {
     excluded: Option<u32>,
     clock: fn() -> Instant,
     drafters: [Box<dyn Drafter>; 2],
+    /// How often each drafter's drafts are accepted.
     records: [Acceptance; 2],
     measurements: Measurements,
     /// The costs as of the latest plan. `None` if that plan could not speculate.
@@ -228,6 +229,7 @@ impl Speculation {
         self.guesses.extend(guesses.into_iter().take_while(is_usable));
         let drafts = self.split(costs, &verifier, room);
         if self.is_idle() && matches!(self.planned[..], [Shape { rows: 1, proposals: 0 }]) {
+            // A lone window without drafts or proposals is just an ordinary step.
             return Vec::new();
         }
         // Only the oldest window starts with the last verified token.
@@ -240,8 +242,13 @@ impl Speculation {
         let latency = sent_at.map(|sent_at| (self.clock)() - sent_at);
         // Without timings of the stages, the whole latency counts as one stage.
         let Some((compute, slowest)) = verifier.stages.or(latency.zip(latency)) else { return };
-        let net = |time: Duration| time.saturating_sub(proposing).as_secs_f32();
-        let pass = Pass { rows, compute: net(compute), slowest: net(slowest), latency: latency.map(net) };
+        let without_proposing = |time: Duration| time.saturating_sub(proposing).as_secs_f32();
+        let pass = Pass {
+            rows,
+            compute: without_proposing(compute),
+            slowest: without_proposing(slowest),
+            latency: latency.map(without_proposing),
+        };
         self.measurements.add(pass, verifier.load);
     }
 
@@ -258,19 +265,24 @@ impl Speculation {
     /// Drafts by lookup and, if worthwhile, also with the model. Returns whichever list of drafts is expected to yield
     /// more accepted tokens.
     async fn draft(&mut self, costs: Costs, count: usize) -> Vec<Guess> {
-        let found = self.ask(LOOKUP, count).await;
+        let from_lookup = self.ask(LOOKUP, count).await;
         let wanted = if self.uses_mtp { count } else { self.records[MODEL].wanted(costs, self.verified).min(count) };
-        if wanted == 0 || found.first().is_some_and(|guess| self.chance(guess) >= CONFIDENT) {
-            return found;
+        if wanted == 0 || from_lookup.first().is_some_and(|guess| self.chance(guess) >= CONFIDENT) {
+            return from_lookup;
         }
         let began = (self.clock)();
-        let made = self.ask(MODEL, wanted).await;
+        let from_model = self.ask(MODEL, wanted).await;
         if !self.uses_mtp {
-            self.records[MODEL].note_call(costs, self.verified, made.len(), ((self.clock)() - began).as_secs_f32());
+            self.records[MODEL].note_call(
+                costs,
+                self.verified,
+                from_model.len(),
+                ((self.clock)() - began).as_secs_f32(),
+            );
         }
         // The expected number of accepted drafts: each counts only if all before it are accepted.
         let expected = |all: &[Guess]| all.iter().rfold(0.0, |later, guess| self.chance(guess) * (1.0 + later));
-        if expected(&made) > expected(&found) { made } else { found }
+        if expected(&from_model) > expected(&from_lookup) { from_model } else { from_lookup }
     }
 
     async fn ask(&mut self, drafter: usize, count: usize) -> Vec<Guess> {
@@ -286,16 +298,18 @@ impl Speculation {
         let rows_max = verifier.window_rows_max();
         let has_mtp = self.uses_mtp && verifier.has_mtp;
         let proposals = if has_mtp { self.records[MODEL].wanted(costs, self.verified) } else { 0 };
-        let is_proposed = has_mtp && self.guesses.back().is_some_and(|guess| guess.drafter == MODEL);
-        let costs = if is_proposed { costs.serial() } else { costs };
-        // `covered` counts the guesses in windows so far. `begun` also counts the first row of the next window.
+        let ends_with_mtp_draft = has_mtp && self.guesses.back().is_some_and(|guess| guess.drafter == MODEL);
+        let costs = if ends_with_mtp_draft { costs.serial() } else { costs };
+        // `covered` counts the guesses in windows so far. `begun` also counts the first row of the next window, if that
+        // row is a guess. It is one unless the window is the oldest, which starts with the last verified token.
         let mut covered = self.drafts_in_flight();
         let mut begun = covered + usize::from(!self.is_idle());
         while begun <= room && self.may_send(costs, begun) {
             let rows = costs.best_rows(&chances[begun..], rows_max.min(room - begun + 1), 0.0);
             begun += rows;
             covered = begun - 1;
-            let lookup_continues = !is_proposed && chances.get(covered).is_some_and(|chance| *chance >= CONFIDENT);
+            let lookup_continues =
+                !ends_with_mtp_draft && chances.get(covered).is_some_and(|chance| *chance >= CONFIDENT);
             self.planned.push(Shape { rows, proposals: if lookup_continues { 0 } else { proposals } });
         }
         let rows: usize = self.in_flight.iter().chain(&self.planned).map(|shape| shape.rows).sum();
@@ -334,11 +348,12 @@ impl Speculation {
         let Shape { rows, proposals } =
             self.in_flight.pop_front().expect("a verdict arrives only for a window in flight");
         let drafts = choices.iter().zip(&self.tokens[self.verified..]);
-        let right = drafts.take_while(|(choice, draft)| choice.token == **draft).count().min(rows);
-        choices.truncate(rows.min(right + 1));
-        if right < rows {
+        let accepted = drafts.take_while(|(choice, draft)| choice.token == **draft).count().min(rows);
+        choices.truncate(rows.min(accepted + 1));
+        if accepted < rows {
+            // The later windows, if any, continue from a rejected draft.
             self.in_flight.clear();
-            self.tokens.truncate(self.verified + right);
+            self.tokens.truncate(self.verified + accepted);
         }
         if let Some(timed) = &mut self.timed {
             timed.proposing = proposing;

@@ -132,9 +132,9 @@ pub struct AnswerParser {
     /// Buffered text that has not been emitted yet.
     held: String,
     /// Whether the last part was a call.
-    called: bool,
+    follows_call: bool,
     /// Whether calls are streamed while they are generated.
-    early: bool,
+    streams_calls: bool,
     /// Whether to emit arguments as raw JSON when parsing them into a `Value` would change them.
     exact: bool,
     /// Whether the reply may be structured output, in which case a JSON object with a `name` is not necessarily a call.
@@ -166,7 +166,15 @@ impl AnswerParser {
     pub fn new(tools: Vec<Value>) -> Self {
         let tools = Arc::new(tools);
         let held = String::new();
-        Self { tools, state: State::Start, held, called: false, early: false, exact: false, has_form: false }
+        Self {
+            tools,
+            state: State::Start,
+            held,
+            follows_call: false,
+            streams_calls: false,
+            exact: false,
+            has_form: false,
+        }
     }
 
     /// For a reply that is either structured output or calls.
@@ -184,13 +192,14 @@ impl AnswerParser {
     /// From now on, streams calls while they are generated, if their format allows it. A streamed call with truncated
     /// arguments is still reported as a call, not as text.
     pub fn tell_early(&mut self) {
-        self.early = true;
+        self.streams_calls = true;
     }
 
     /// Adds text, and returns the parts that later text can no longer change.
     pub fn push(&mut self, piece: &str) -> Vec<Part> {
         let mut parts = Vec::new();
         for (index, piece) in piece.split(RESTART).enumerate() {
+            // Every piece but the first follows a `RESTART`, and is parsed like a new reply.
             if index > 0 {
                 parts.extend(self.finish());
                 self.state = State::Start;
@@ -210,11 +219,12 @@ impl AnswerParser {
         if self.state == State::Called {
             rest = after_call(&rest).unwrap_or_default().to_owned();
             let (_, close) = CALLS[HERMES];
+            // A truncated closing marker is not text.
             if close.starts_with(&rest) {
                 return Vec::new();
             }
         }
-        let json = match self.state {
+        let call_body = match self.state {
             // A call that lacks only its closing marker still counts.
             State::Call(form) => {
                 let (open, _) = CALLS[form];
@@ -225,14 +235,14 @@ impl AnswerParser {
             }
             _ => None,
         };
-        if let Some(json) = json
-            && let Some((calls, length)) = self.calls(json)
-            && json[length..].trim().is_empty()
+        if let Some(body) = call_body
+            && let Some((calls, length)) = self.calls(body)
+            && body[length..].trim().is_empty()
         {
             return calls;
         }
         // White space after the last call is dropped.
-        if rest.is_empty() || (self.called && rest.trim().is_empty()) {
+        if rest.is_empty() || (self.follows_call && rest.trim().is_empty()) {
             return Vec::new();
         }
         vec![Part::Text(rest)]
@@ -257,6 +267,7 @@ impl AnswerParser {
                 let written = || self.held.chars().filter(|c| !c.is_whitespace());
                 let may_be_call =
                     BARE.iter().any(|start| start.chars().zip(written()).all(|(expected, found)| expected == found));
+                // Nothing marks the end of a bare call, so it is held until `finish`.
                 if may_be_call {
                     return false;
                 }
@@ -283,7 +294,7 @@ impl AnswerParser {
                 // The call's remaining fields are skipped.
                 let Some(end) = self.held.find(close) else { return false };
                 self.held = self.held.split_off(end + close.len());
-                self.called = true;
+                self.follows_call = true;
                 self.state = State::Text;
                 true
             }
@@ -307,6 +318,7 @@ impl AnswerParser {
                 return false;
             }
         } else {
+            // Leading white space is dropped only after reasoning.
             self.held = begun.to_owned();
         }
         let may_be_call = !self.tools.is_empty() && self.held.trim_start().starts_with(['{', '[']);
@@ -316,7 +328,7 @@ impl AnswerParser {
 
     /// Emits text up to the next call, or up to what may be the start of its marker.
     fn step_in_text(&mut self, parts: &mut Vec<Part>) -> bool {
-        if self.called {
+        if self.follows_call {
             let rest = self.held.trim_start();
             let (_, close) = CALLS[HERMES];
             if let Some(rest) = rest.strip_prefix(close) {
@@ -340,7 +352,7 @@ impl AnswerParser {
         };
         let text = self.take_held(end);
         if !text.is_empty() {
-            self.called = false;
+            self.follows_call = false;
             parts.push(Part::Text(text));
         }
         if let Some((_, form)) = call {
@@ -355,7 +367,7 @@ impl AnswerParser {
         let marker = self.held.find(open).unwrap_or_default();
         let start = marker + marker_length(form);
         let body = &self.held[start..];
-        let is_streamed = self.early && form == HERMES;
+        let is_streamed = self.streams_calls && form == HERMES;
         if let Some((name, arguments)) = beginning(body)
             && is_streamed
             && self.tool(name).is_some()
@@ -391,7 +403,7 @@ impl AnswerParser {
             }
         };
         let raw = self.take_held(end);
-        self.called = calls.is_some();
+        self.follows_call = calls.is_some();
         parts.extend(calls.unwrap_or_else(|| vec![Part::Text(raw)]));
         self.state = State::Text;
         true
@@ -554,12 +566,12 @@ pub(super) fn closed_value<'a>(text: &'a str, close: &str, next: [&str; 2]) -> R
 /// The length of the prefix of `text` that is safe to emit. It excludes a trailing partial marker and trailing white
 /// space.
 fn certain(text: &str, markers: &[&str]) -> usize {
-    let begun = |marker: &&str| {
+    let partial_length = |marker: &&str| {
         // A marker is ASCII, so no character is cut.
         (1..marker.len()).rev().find(|length| text.ends_with(&marker[..*length])).unwrap_or(0)
     };
-    let marker = markers.iter().map(begun).max().unwrap_or(0);
-    text[..text.len() - marker].trim_end().len()
+    let withheld = markers.iter().map(partial_length).max().unwrap_or(0);
+    text[..text.len() - withheld].trim_end().len()
 }
 
 #[cfg(test)]

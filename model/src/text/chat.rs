@@ -118,7 +118,7 @@ struct Template {
     needs_parts: OnceLock<bool>,
     /// Whether it writes `<think>` anywhere.
     has_reasoning: bool,
-    /// Whether it writes an empty reasoning without line breaks.
+    /// Whether it writes `<think></think>`, with no line breaks between the tags.
     has_tight_tags: bool,
 }
 
@@ -275,25 +275,27 @@ impl ChatTemplate {
         add_generation_prompt: bool,
         now: NaiveDateTime,
     ) -> Result<String, ChatError> {
-        let content = |message: &Message| match content(message) {
+        let adapted_content = |message: &Message| match content(message) {
             Json::String(text) if self.needs_parts(template) => vec![text_part(&text)].into(),
             content => content,
         };
         let render = |variables: &Map<String, Json>| {
-            template.program.render(self.variables(conversation, &content, variables, add_generation_prompt), now)
+            template
+                .program
+                .render(self.variables(conversation, &adapted_content, variables, add_generation_prompt), now)
         };
-        let is_off = thinking::is_off(&conversation.variables);
-        let mut variables = markup::variables(self.markup, conversation, is_off);
-        if is_off || variables.contains_key(thinking::EFFORT) {
+        let is_thinking_off = thinking::is_off(&conversation.variables);
+        let mut variables = markup::variables(self.markup, conversation, is_thinking_off);
+        if is_thinking_off || variables.contains_key(thinking::EFFORT) {
             self.efforts(template).adapt(&mut variables);
         }
-        let mut prompt = if is_off {
+        let mut prompt = if is_thinking_off {
             thinking::render_off(&variables, add_generation_prompt, template.has_tight_tags, render)?
         } else {
             render(&variables)?
         };
         if add_generation_prompt {
-            markup::finish_prompt(self.markup, is_off, template.has_reasoning, &mut prompt);
+            markup::finish_prompt(self.markup, is_thinking_off, template.has_reasoning, &mut prompt);
         }
         Ok(prompt)
     }
@@ -309,6 +311,7 @@ impl ChatTemplate {
         self.templates.contains_key(word) || self.templates.values().flatten().any(|one| one.program.mentions(word))
     }
 
+    /// The template that the request names. Without a name, [`TOOL_USE`] if it applies, or else [`DEFAULT`].
     fn select(&self, conversation: &Conversation) -> Result<&Template, ChatError> {
         let name = match conversation.variables.get(SELECTOR).filter(|name| !name.is_null()) {
             Some(name) => name.as_str().unwrap_or_default(),

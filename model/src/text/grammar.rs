@@ -48,7 +48,7 @@ const GBNF_WORK_FACTOR: usize = 100;
 /// pages that are actually used take memory.
 const COMPILER_STACK_BYTES: usize = 1 << 30;
 /// Tokens of this length or longer do not fit the vocabulary's trie, and are never used in constrained output.
-const TOKEN_BYTES_MAX: usize = 512;
+const TOO_LONG_TOKEN_BYTES: usize = 512;
 
 /// A structured output format.
 #[derive(Debug, Clone, PartialEq)]
@@ -147,6 +147,7 @@ impl Form {
     fn count_choices(&self) -> Option<usize> {
         let Self::Lark(grammar) = self else { return None };
         let mut rest = grammar.strip_prefix("start: ")?;
+        // Each round reads one string literal, and the separator after it.
         let mut count = 1;
         loop {
             let mut texts = serde_json::Deserializer::from_str(rest).into_iter::<String>();
@@ -246,7 +247,8 @@ impl Tokens {
     /// The bytes that a token adds to the text.
     fn text(&self, token: u32) -> &[u8] {
         let bytes = if (token as usize) < self.trie().vocab_size() { self.trie().token(token) } else { &[] };
-        if bytes.len() > 1 && bytes[0] == TokTrie::SPECIAL_TOKEN_MARKER { &[] } else { bytes }
+        let is_special = bytes.len() > 1 && bytes[0] == TokTrie::SPECIAL_TOKEN_MARKER;
+        if is_special { &[] } else { bytes }
     }
 }
 
@@ -279,7 +281,7 @@ impl Grammars {
             // Treat end tokens as special, because one that matched as text could end the output in the middle of a
             // string. Single-byte tokens are exempt, since the parser needs them to spell literals.
             let is_end = tokenizer.is_eos(token) && bytes.len() > 1;
-            if bytes.len() >= TOKEN_BYTES_MAX {
+            if bytes.len() >= TOO_LONG_TOKEN_BYTES {
                 Vec::new()
             } else if tokenizer.is_special(token) || is_marker || is_end {
                 // This byte never occurs in UTF-8, so no text matches a special token.
@@ -337,6 +339,7 @@ impl Grammars {
         Ok(Constraint::new(vec![answer, calls], self.tokens.clone()))
     }
 
+    /// Compiles one alternative of a constraint. `is_optional` is set if the reply may take another one instead.
     fn branch(
         &self,
         form: &Form,
@@ -403,6 +406,7 @@ impl Grammars {
     }
 }
 
+/// Runs `work` on a thread with a stack of [`COMPILER_STACK_BYTES`]. Fails if that thread cannot start, or panics.
 fn on_large_stack<T: Send>(work: impl FnOnce() -> Result<T, GrammarError> + Send) -> Result<T, GrammarError> {
     let done = thread::scope(|scope| {
         let compiler = thread::Builder::new().stack_size(COMPILER_STACK_BYTES).spawn_scoped(scope, work);

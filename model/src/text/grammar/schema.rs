@@ -84,6 +84,7 @@ pub(super) fn rewrite(schema: &Value) -> Result<Rewritten, GrammarError> {
     let mut first_error = None;
     for attempt in [Attempt::Whole, Attempt::Expanded, Attempt::Simple, Attempt::Minimal] {
         let rewritten = match Rewriter::new(&document, attempt).finish() {
+            // Only the first attempt's error means that the schema is invalid. A fallback that fails is skipped.
             Err(_) if first_error.is_some() => continue,
             rewritten => rewritten?,
         };
@@ -266,6 +267,7 @@ impl<'a> Rewriter<'a> {
         Ok(match &self.definitions[&name] {
             // llguidance refuses a reference to `false` even where the value is optional.
             Value::Bool(allows) => (*allows).into(),
+            // The definition is still being rewritten, so this reference is recursive.
             Value::Null if self.attempt == Attempt::Minimal => {
                 self.lose("$ref");
                 true.into()
@@ -277,11 +279,8 @@ impl<'a> Rewriter<'a> {
     /// Rewrites the schema of an item or a property.
     fn child(&mut self, steps: &[&str], source: &'a Value) -> Result<Value, GrammarError> {
         // When references are expanded inline, a child that contains one becomes a definition, so that expansion ends.
-        let is_shared = self.expands_references() && source.is_object();
-        self.at(
-            steps,
-            |this| if is_shared && has_reference(source) { this.define(source) } else { this.in_place(source) },
-        )
+        let needs_definition = self.expands_references() && source.is_object() && has_reference(source);
+        self.at(steps, |this| if needs_definition { this.define(source) } else { this.in_place(source) })
     }
 
     fn expands_references(&self) -> bool {
@@ -343,6 +342,7 @@ impl<'a> Rewriter<'a> {
         if expands {
             self.grow(target.to_string().len())?;
         }
+        // Keywords of the target are reported under the target's own path.
         let steps = reference.trim_start_matches('#').split('/').map(str::to_owned).collect();
         let outer = std::mem::replace(&mut self.path, steps);
         self.expanding.push(target);
@@ -357,7 +357,8 @@ impl<'a> Rewriter<'a> {
         let Some(value) = node.take(keyword) else { return Ok(None) };
         let count = value.as_f64().filter(|count| *count >= 0.0 && count.fract() == 0.0);
         let count = count.ok_or_else(|| self.invalid(keyword, "must be a whole number, at least 0"))? as u64;
-        Ok((keyword.starts_with("min") || count < i32::MAX as u64).then_some(count))
+        let is_unreachable_limit = !keyword.starts_with("min") && count >= i32::MAX as u64;
+        Ok(if is_unreachable_limit { None } else { Some(count) })
     }
 
     fn keep_counts(&self, node: &mut Node<'a>, keywords: [&str; 2]) -> Result<(), GrammarError> {
