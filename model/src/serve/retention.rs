@@ -121,8 +121,10 @@ impl Outlook {
         positions.iter().enumerate().map(move |(index, &position)| {
             let previous = positions[..index].last().copied().unwrap_or(0);
             let next = positions.get(index + 1).copied().unwrap_or(usize::MAX);
+            // A prompt that diverges between this point and the next resumes from this one.
             let served = forks.iter().filter(|(fork, _)| (position..next).contains(fork));
             let mut weight: f64 = served.map(|(_, weight)| weight).sum();
+            // Other positions count only if evicting the point would leave a gap longer than the stride.
             if next - previous > STRIDE {
                 weight += self.anywhere_before(next) - self.anywhere_before(position);
             }
@@ -205,8 +207,8 @@ impl Retention {
         (id, dropped)
     }
 
-    /// Sets the key of a running chat's page `index`, and returns the keys that this replaces. If the key has changed,
-    /// all later keys are removed too.
+    /// Sets the key of a running chat's page `index`, and returns the keys that this replaces. An unchanged key
+    /// replaces itself. If the key has changed, all later keys are removed too.
     pub(super) fn extend(&mut self, id: ChatId, index: usize, key: u64) -> Vec<u64> {
         let age = self.age(id);
         let keys = &mut self.chats[age].keys;
@@ -223,6 +225,7 @@ impl Retention {
     pub(super) fn close(&mut self, id: ChatId, is_cached: impl Fn(u64) -> bool) -> Vec<u64> {
         let age = self.age(id);
         let mut dropped = Vec::new();
+        // Make it the most recently used chat.
         self.chats[..=age].rotate_right(1);
         self.chats[0].is_running = false;
         for chat in self.chats.iter_mut().filter(|chat| !chat.is_running) {
@@ -231,6 +234,7 @@ impl Retention {
         }
         self.chats.retain(|chat| chat.is_running || !chat.keys.is_empty());
         if self.chats.len() > CHATS_MAX {
+            // Forget the ended chat with the fewest pages, weighted by recency.
             let ended = self.chats.iter().enumerate().filter(|(_, chat)| !chat.is_running);
             let values = ended.map(|(age, chat)| (age, Chat::weight(age) * chat.keys.len() as f64));
             if let Some((age, _)) = values.min_by(|(_, a), (_, b)| a.total_cmp(b)) {

@@ -114,10 +114,14 @@ impl SelfCheck {
         let layers = trial::representatives(&trunk.spec, trunk.range(), tensors);
         self.decide(kernels, kv.name(), tensors, &|both, index| {
             progress();
-            match layers.get(index) {
-                Some(layer) => Some(trial::layer(both, trunk, tensors, *layer, kv)),
-                None if index == layers.len() => Some(trial::adapter(both, trunk.config.hidden_size)),
-                None => (index == layers.len() + 1).then(|| trial::sums(both)),
+            if let Some(layer) = layers.get(index) {
+                return Some(trial::layer(both, trunk, tensors, *layer, kv));
+            }
+            // Two more trials follow those of the layers.
+            match index - layers.len() {
+                0 => Some(trial::adapter(both, trunk.config.hidden_size)),
+                1 => Some(trial::sums(both)),
+                _ => None,
             }
         })
     }
@@ -194,6 +198,7 @@ impl SelfCheck {
         Ok(())
     }
 
+    /// Runs the trials on the current variant of `kernels`, and then on simpler ones until one passes.
     fn judge(&self, kernels: &mut dyn DynKernels, trials: &Trials<'_>) -> Result<Verdict, EngineError> {
         let mut cpu = open_kernels(Device::Cpu, self.executor, self.threads)
             .map_err(|error| EngineError::Start(error.to_string()))?;
@@ -220,6 +225,7 @@ impl SelfCheck {
             set_variant(kernels, simpler);
             let text = lacking(kernels, &failure).unwrap_or_default();
             let mut retried = Verdict { text, variant: simpler, ..verdict.clone() };
+            // Of the first attempt, keep only the comparisons that explain its failure.
             retried.comparisons.retain(|comparison| !comparison.passed());
             let outcome = attempt([kernels, &mut *cpu], trials, &mut retried);
             set_variant(kernels, usual);
@@ -262,7 +268,7 @@ fn attempt(
         None
     };
     catch_unwind(AssertUnwindSafe(run)).or_else(|cause| {
-        // A driver's error may pass, unlike a wrong result.
+        // A driver's error may be temporary, unlike a wrong result.
         verdict.is_final = false;
         match cause.downcast_ref() {
             Some(full @ DeviceFault::Full { .. }) => Err(full.clone()),

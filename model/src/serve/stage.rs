@@ -150,7 +150,9 @@ impl StageSession {
         let want = if self.queue.state.has_head() { want } else { Want::Nothing };
         let kind = StepKind::Final { want, watch: tokens.len() == 1 };
         let ran = self.step(position, tokens, rows, upstream, kind).await?.ran;
-        self.routes.record(ran.routes.clone(), self.tokens.len(), self.tokens.len(), &self.queue.state);
+        let held = self.held();
+        // There are no drafts, so every held token is verified.
+        self.routes.record(ran.routes.clone(), held, held, &self.queue.state);
         Ok(ran)
     }
 
@@ -166,6 +168,7 @@ impl StageSession {
     ) -> Result<Verified, StageError> {
         self.check(position, tokens, rows.as_deref())?;
         let state = &self.queue.state;
+        // Only the last stage has logits to sample from.
         let verify = if state.has_head() { verify } else { Verify::new(verify.verified, 0, None) };
         verify.check(position, tokens.len(), &state.spec, state.setup.executor)?;
         let mut step = self.step(position, tokens, rows, upstream, StepKind::Verify(verify)).await?;
@@ -233,6 +236,7 @@ impl StageSession {
         }
         match self.queue.ask(|reply| Job::ReadSaved { session: self.id, positions, reply }).await? {
             Some((rows, lineage)) if self.lineage_with(lineage) == self.lineage => Ok(rows),
+            // The rows are gone, or their lineage differs from the one that the caller knows.
             _ => Err(StageError::Evicted),
         }
     }

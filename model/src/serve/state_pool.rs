@@ -147,11 +147,12 @@ impl StatePool {
     /// Whether a session can continue from the end of the page with this key. Waiting sessions may pin only a limited
     /// number of snapshots, so that running sessions always have enough slots.
     pub(super) fn offers(&self, key: u64) -> bool {
-        self.slot_of(key).is_some_and(|slot| self.slots[slot].waiting > 0 || self.awaited() < self.size.snapshots())
+        self.slot_of(key)
+            .is_some_and(|slot| self.slots[slot].waiting > 0 || self.pinned_count() < self.size.snapshots())
     }
 
     /// The number of pinned snapshots: the slots with [waiting](Slot::waiting) references.
-    fn awaited(&self) -> usize {
+    fn pinned_count(&self) -> usize {
         self.slots.iter().filter(|slot| slot.waiting > 0).count()
     }
 
@@ -187,9 +188,9 @@ impl StatePool {
     }
 
     /// Like [`chunk_end`](Self::chunk_end), for a chunk that can take snapshots on its way. Returns their positions and
-    /// its end. They count as pinned snapshots, of which one is left for a session that arrives meanwhile.
+    /// the chunk's end. These snapshots count as pinned, and leave one pin for a session that arrives meanwhile.
     pub(super) fn plan_snapshots(&self, table: &StateTable, end: usize, forks: Forks) -> (Vec<usize>, usize) {
-        let most = self.size.snapshots().saturating_sub(self.awaited() + 1);
+        let most = self.size.snapshots().saturating_sub(self.pinned_count() + 1);
         let mut inner = Vec::new();
         let mut next = self.chunk_end(table, end, end, forks);
         while next < end && inner.len() < most {
@@ -229,15 +230,17 @@ impl StatePool {
     fn next_snapshot(&self, latest: Option<usize>, rows: Range<usize>, length: usize, forks: Forks) -> usize {
         let Range { start, end } = rows;
         let saves_enough = |at: &usize| *at >= latest.unwrap_or(0) + SNAPSHOT_GAIN_MIN;
-        let ends = [forks.cached, self.page_start(forks.repeated())].into_iter();
-        let turns =
+        let prefix_ends = [forks.cached, self.page_start(forks.repeated())].into_iter();
+        let turn_boundaries =
             [forks.turns.system_end, forks.turns.user_start, forks.turns.user_end].map(|at| self.page_start(at));
-        let likely =
-            ends.filter(|at| latest.is_none() || saves_enough(at)).chain(turns.into_iter().filter(saves_enough));
+        let likely_forks = prefix_ends
+            .filter(|at| latest.is_none() || saves_enough(at))
+            .chain(turn_boundaries.into_iter().filter(saves_enough));
         // The request has more rows than this chunk takes, so a shorter chunk seldom adds a batch.
         let is_due = end < length && end >= latest.unwrap_or(0) + STRIDE / 2;
         let periodic = is_due.then(|| self.page_start(end));
-        likely.chain(periodic).filter(|at| *at > start).fold(end, usize::min)
+        let first = likely_forks.chain(periodic).filter(|at| *at > start).min();
+        first.map_or(end, |at| at.min(end))
     }
 
     fn page_start(&self, position: usize) -> usize {

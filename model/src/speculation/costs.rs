@@ -55,9 +55,12 @@ pub(super) struct Pass {
 /// The recent passes of one completion on one backend.
 #[derive(Default)]
 pub(super) struct Measurements {
+    /// The compute time of a single-row pass.
     step: Median,
     slope: Median,
+    /// The part of a single-row pass's latency that is not compute.
     link: Median,
+    /// The slowest stage's fraction of the compute time.
     share: Median,
     single_passes: usize,
     /// The load under which `step` was measured.
@@ -165,6 +168,7 @@ impl Costs {
         // The expected tokens of a window of `rows`, and the probability that all drafts so far are accepted.
         let mut tokens = 0.0;
         let mut reach = 1.0;
+        // The row after the last draft has no draft to check, hence the final chance of 0.
         for (rows, chance) in (1..=rows_max.min(self.rows_max)).zip(chances.iter().chain(&[0.0])) {
             tokens += reach;
             reach *= chance;

@@ -34,7 +34,7 @@ const LEARNED_ROWS_MAX: usize = 128;
 impl Executor {
     /// Enables or disables the trained predictor, depending on its configured mode and the available memory.
     pub(super) fn choose_predictor(&mut self) {
-        // The disk cache's budget is smaller only for the moment.
+        // A loan shrinks the disk cache's budget only temporarily, so it must not change the choice.
         if self.loans.is_lending() {
             return;
         }
@@ -117,15 +117,15 @@ impl Executor {
     /// Runs lookahead, but only while the layer waits for experts. Otherwise the next layer's real routes would be
     /// known as soon as the prediction. With `measure_recall`, an early prediction is made in either case.
     fn look_ahead(&mut self, batch: &mut InFlightBatch, next: usize, layer: &PendingLayer) -> Result<(), EngineError> {
-        let measured = self.state.options.measure_recall;
+        let measures_recall = self.state.options.measure_recall;
         let nearly_all = self.needs_nearly_all(batch);
         batch.prediction.layer = next;
-        if measured {
+        if measures_recall {
             batch.prediction.early =
                 self.routes_ahead(&batch.batch, &layer.outputs.shared_alone(batch.batch.steps()))?;
         }
-        if layer.is_waiting() && (measured || !nearly_all) {
-            batch.prediction.late = if measured || self.hides_attention(&batch.batch, layer) {
+        if layer.is_waiting() && (measures_recall || !nearly_all) {
+            batch.prediction.late = if measures_recall || self.hides_attention(&batch.batch, layer) {
                 self.routes_ahead(&batch.batch, &layer.outputs)?
             } else {
                 self.routes_of_router(&batch.batch, &layer.outputs, next)?
@@ -168,17 +168,17 @@ impl Executor {
 
     /// Whether the layer's reads may take as long as a pass through the next layer's attention.
     fn hides_attention(&self, batch: &Batch, layer: &PendingLayer) -> bool {
-        let Some(bytes_s) = rate::observed() else { return true };
+        let Some(bytes_per_second) = rate::observed() else { return true };
         // A wait for peers alone counts as one read.
         let bytes = layer.from_disk.len().max(1) as u64 * self.loans.expert_bytes;
-        let read_seconds = bytes as f64 / bytes_s.max(1) as f64;
+        let read_seconds = bytes as f64 / bytes_per_second.max(1) as f64;
         !self.attention_times.outlasts(batch.layer(), attended_positions(batch), read_seconds)
     }
 
     fn predict_trained(&mut self, batch: &mut InFlightBatch, pending: &PendingLayer) -> Result<(), EngineError> {
         let state = self.state.clone();
         let layer = usize::from(batch.batch.layer());
-        let measured = state.options.measure_recall;
+        let measures_recall = state.options.measure_recall;
         let nearly_all = self.needs_nearly_all(batch);
         let targets = state.predictor.with(|network| {
             let horizons = [Horizon::One, Horizon::Two, Horizon::Four].into_iter();
@@ -187,19 +187,19 @@ impl Executor {
         let (mut horizons, targets): (Vec<_>, Vec<_>) = targets.unwrap_or_default();
         let waits_long = pending.from_disk.len() >= ATTENTION_READS_MIN || pending.remote.is_some();
         let pays_off = waits_long && !nearly_all && self.hides_attention(&batch.batch, pending);
-        let with_attention = !targets.is_empty() && (measured || pays_off);
+        let with_attention = !targets.is_empty() && (measures_recall || pays_off);
         if with_attention {
             horizons.push(Horizon::OneWithAttention);
         }
 
-        let all = ids(layer, 0..state.config.num_experts as u16);
+        let layer_experts = ids(layer, 0..state.config.num_experts as u16);
         let is_missing = |id: &ExpertId| pending.from_disk.contains(id) || self.precision(*id).is_none();
-        let mut missing: Vec<bool> = all.iter().map(is_missing).collect();
+        let mut missing: Vec<bool> = layer_experts.iter().map(is_missing).collect();
         // If nothing is offloaded, training and measuring simulate a cache that holds the busiest quarter of the
         // experts.
         let mut simulated = None;
         let is_all_resident = !pending.is_waiting() && self.disk.is_none();
-        if measured && is_all_resident && !targets.is_empty() {
+        if measures_recall && is_all_resident && !targets.is_empty() {
             let is_busy = state.predictor.with(|network| network.busiest_quarter(layer)).unwrap_or_default();
             for (missing, is_busy) in missing.iter_mut().zip(is_busy) {
                 *missing = !is_busy;
@@ -216,12 +216,12 @@ impl Executor {
 
         let first_row = self.first_learned_row(batch);
         let routes = batch.batch.routes();
-        let is_used = measured || !nearly_all;
+        let is_used = measures_recall || !nearly_all;
         let source = Source { layer, first_row, logits: &logits.own, routes, missing: &missing, is_used };
         let guesses = &mut batch.guesses;
         state.predictor.with(|network| {
             for guess in guesses.iter().filter(|guess| guess.target == layer) {
-                network.learn(guess, &logits.own, routes, measured);
+                network.learn(guess, &logits.own, routes, measures_recall);
             }
             guesses.retain(|guess| guess.target > layer);
             let priors = horizons.iter().zip(&logits.later);
@@ -230,9 +230,8 @@ impl Executor {
 
         // For each layer, the latest guess is the best.
         let latest: BTreeMap<usize, &Guess> = batch.guesses.iter().map(|guess| (guess.target, guess)).collect();
-        if first_row == 0
-            && let Some((next, guess)) = latest.first_key_value()
-        {
+        let covers_all_rows = first_row == 0;
+        if covers_all_rows && let Some((next, guess)) = latest.first_key_value() {
             batch.prediction.layer = *next;
             batch.prediction.late = guess.routes.clone();
         }
@@ -280,6 +279,7 @@ impl Executor {
     }
 }
 
+/// The number of earlier positions that the batch's rows attend to, summed over the rows.
 fn attended_positions(batch: &Batch) -> usize {
     batch.chunks().iter().map(|chunk| chunk.past * chunk.tokens.len()).sum()
 }

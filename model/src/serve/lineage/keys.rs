@@ -100,6 +100,7 @@ struct Known {
 impl Known {
     fn page_key(&mut self, input: Input, arrangement: u64) -> u64 {
         let (Some(upstream), Some(plan)) = (input.provenance, self.plans.get(arrangement)) else {
+            // There are no fingerprints to chain, so the key is a plain hash and is not recorded.
             let upstream = input.provenance.map_or_else(Vec::new, |it| it.rows.id.to_vec());
             return handle(&[&upstream, &input.options, &arrangement.to_le_bytes()]);
         };
@@ -147,6 +148,7 @@ impl Keys {
     /// batch's rows cannot be cached.
     pub(crate) fn between(&self, began: u64, ended: u64) -> Option<u64> {
         let mut known = lock(&self.0);
+        // Blends are cached only if pages of other plans may be reused.
         known.tolerance.as_ref()?;
         known.plans.blend(&[began, ended])
     }
@@ -177,6 +179,7 @@ impl Keys {
     }
 
     /// The key of rows that depend on pages of all `keys`. `None` if there are none, or the rows cannot be cached.
+    /// Also records that the returned key has rows.
     pub(crate) fn join(&self, keys: impl IntoIterator<Item = u64>) -> Option<u64> {
         let mut keys: Vec<u64> = keys.into_iter().collect();
         keys.dedup();
@@ -194,6 +197,7 @@ impl Keys {
 
     /// The 256-bit identity of each layer's pages under `key`. `None` if they must not be on disk.
     pub(crate) fn identities(&self, key: u64) -> Option<Vec<[u8; 32]>> {
+        // The first fingerprint is the input's.
         Some(lock(&self.0).stable(key)?.iter().skip(1).map(|fingerprint| fingerprint.id).collect())
     }
 

@@ -88,10 +88,10 @@ impl Record {
 
     fn parse(mut bytes: Vec<u8>) -> Option<Self> {
         let (rest, length) = bytes.split_last_chunk::<4>()?;
-        let end = rest.len().checked_sub(u32::from_le_bytes(*length) as usize)?;
-        let (used, classes): (Vec<bool>, Vec<String>) = serde_json::from_slice(&rest[end..]).ok()?;
+        let json_start = rest.len().checked_sub(u32::from_le_bytes(*length) as usize)?;
+        let (used, classes): (Vec<bool>, Vec<String>) = serde_json::from_slice(&rest[json_start..]).ok()?;
         let precisions = Precision::ALL.into_iter().zip(used).filter_map(|(it, is_used)| is_used.then_some(it));
-        bytes.truncate(end);
+        bytes.truncate(json_start);
         Some(Self { bytes, origin: Origin { precisions: precisions.collect(), classes } })
     }
 }
@@ -121,10 +121,11 @@ impl Io {
                     if answers.is_closed() {
                         return;
                     }
-                    // A record is imported while the next one is read.
-                    let sends = index + 1 == count || matches!(command, Command::Read { .. });
+                    let ends_batch = index + 1 == count;
+                    // A read is answered at once, so that its record is imported while the next one is read.
+                    let must_send = ends_batch || matches!(command, Command::Read { .. });
                     unsent.push_back(files.guarded(command));
-                    if sends {
+                    if must_send {
                         let _ = answers.send(mem::take(&mut unsent));
                     }
                 }
@@ -182,6 +183,7 @@ struct Files {
     open: Option<OpenEntry>,
     /// The page key that was last added to the store's note while writing the current chat.
     noted_key: Option<u64>,
+    /// Whether the current chat's remaining writes are skipped.
     is_refused: bool,
     has_warned: bool,
 }

@@ -71,6 +71,7 @@ impl Repairs {
         let (outline, marker_count) = outline(conversation);
         let mut repairs = Self(LEAST_WANTED_FIRST.into());
         let mut repaired = repairs.apply(Cow::Borrowed(&outline));
+        // If no repair changes the outline, there is nothing to choose.
         if *repaired == outline {
             return Self::default();
         }
@@ -177,12 +178,15 @@ fn outline(conversation: &Conversation) -> (Conversation, usize) {
     };
     let mut messages = Vec::new();
     for Message { role, content, name, reasoning, calls, call_id } in &conversation.messages {
-        let content = match content {
-            _ if is_blank(content) => content.chars().take(1).collect(),
+        let content: String = if is_blank(content) {
+            // One character is enough to keep empty text distinct from white space.
+            content.chars().take(1).collect()
+        } else if !calls.is_empty() {
             // Text beside a call gets no marker, and neither does earlier reasoning. A template may rightly drop both,
             // since several families were trained without such text.
-            _ if !calls.is_empty() => "text".into(),
-            _ => marker(),
+            "text".into()
+        } else {
+            marker()
         };
         let call = |call: &ToolCall| {
             let arguments = match &call.arguments {
@@ -262,9 +266,12 @@ fn merge(messages: &mut Vec<Message>, role: &str) {
 /// result. If there is neither, it becomes a user message. A new user turn after a tool result is avoided, because
 /// templates would then drop that round's reasoning and change the prompt's prefix.
 fn fold_systems(messages: &mut Vec<Message>, start: usize) {
+    /// Places system text that no user message follows.
     fn settle(messages: &mut Vec<Message>, text: String) {
+        if text.is_empty() {
+            return;
+        }
         match messages.last_mut() {
-            _ if text.is_empty() => {}
             Some(last) if last.role == "tool" => append(&mut last.content, &text),
             _ => messages.push(Message::user(text)),
         }

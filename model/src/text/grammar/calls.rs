@@ -56,6 +56,7 @@ pub(super) fn grammar(
     for (tool, schema) in tools {
         let rewritten = schema::rewrite(schema).map_err(|error| GrammarError(format!("tool `{tool}`: {error}")))?;
         let mut arguments = rewritten.schema;
+        // A rewritten schema has its root as the only item of `allOf`.
         if arguments["allOf"][0] == true {
             // The arguments must be an object even if the schema allows any value.
             arguments["type"] = "object".into();
@@ -89,8 +90,8 @@ pub(super) fn grammar(
             let close = if style.format == CallFormat::Tagged { r#""\n"?"# } else { "" };
             (r"/\n{1,2}/?".into(), Some(literal("\n")), close.into())
         }
-        CallFormat::Keyed { has_newlines: false } | CallFormat::Gemma => Default::default(),
-        CallFormat::Harmony if style.has_channel => Default::default(),
+        CallFormat::Keyed { has_newlines: false } | CallFormat::Gemma => (String::new(), None, String::new()),
+        CallFormat::Harmony if style.has_channel => (String::new(), None, String::new()),
         CallFormat::Harmony => (format!("{} \"commentary\"", marker(harmony::CHANNEL)), None, String::new()),
         CallFormat::DeepSeek { is_fenced } => {
             (marker(deepseek::OPEN_CALLS), is_fenced.then(|| literal("\n")), marker(deepseek::CLOSE_CALLS))
@@ -240,7 +241,7 @@ impl Rules<'_> {
                 }
             };
             let closed_value = if schema.allows_strings(value) {
-                self.text_in_tags(value, schema, &close_value, 0)?
+                self.text_in_tags(value, schema, &close_value, false)?
             } else {
                 format!("{} {}", self.json(&schema.part(value)), literal(&close_value))
             };
@@ -253,7 +254,13 @@ impl Rules<'_> {
 
     /// The grammar for a value that may be a string, followed by the tag that closes it. Strings have no quotes in this
     /// syntax, so the only non-string alternatives supported are `null` and enumerated values.
-    fn text_in_tags<'s>(&mut self, value: &'s Value, schema: &Schema<'s>, close: &str, depth: usize) -> Option<String> {
+    fn text_in_tags<'s>(
+        &mut self,
+        value: &'s Value,
+        schema: &Schema<'s>,
+        close: &str,
+        is_in_union: bool,
+    ) -> Option<String> {
         let mut text = |counts: &str| {
             let without_tag = format!("~(ANY {} ANY)", literal(close.trim()));
             self.define("TEXT", &format!("(/(?s:.{counts})/ & {without_tag}) {}", literal(close)))
@@ -275,7 +282,9 @@ impl Rules<'_> {
                 }
                 Some(literals)
             }
-            Shape::Union(all) if depth == 0 => all.iter().map(|one| self.text_in_tags(one, schema, close, 1)).collect(),
+            Shape::Union(all) if !is_in_union => {
+                all.iter().map(|one| self.text_in_tags(one, schema, close, true)).collect()
+            }
             _ => None,
         };
         Some(alternatives?.join(" | "))

@@ -115,6 +115,11 @@ impl<'a> Tag<'a> {
         self.tokens.get(index).map_or("", |token| token.text)
     }
 
+    /// The text of the token before `index`, or the empty string at the start.
+    fn text_before(&self, index: usize) -> &'a str {
+        index.checked_sub(1).map_or("", |previous| self.text(previous))
+    }
+
     /// The index after the token at `index`, or after its closing bracket.
     fn skip(&self, index: usize) -> usize {
         self.tokens.get(index).map_or(index, |token| token.closed_at + 1)
@@ -142,11 +147,13 @@ impl<'a> Tag<'a> {
     fn write(&self, is_statement: bool, has_markup: bool, adapted: &mut Adapted) {
         let mut texts: Vec<_> = self.tokens.iter().map(|token| python_literal(token.text)).collect();
         for (index, token) in self.tokens.iter().enumerate() {
-            let before = self.text(index.wrapping_sub(1));
+            let before = self.text_before(index);
             self.collect_words(index, &mut adapted.words);
             let follows_operand = before.ends_with(|c| is_word(c) || "'\")]}.|".contains(c));
+            // A statement's expression begins after the statement's name.
             let is_first = index == usize::from(is_statement);
-            if is_first || !follows_operand || KEYWORDS.contains(&before) {
+            let may_begin_operand = is_first || !follows_operand || KEYWORDS.contains(&before);
+            if may_begin_operand {
                 self.adapt_operand(index, has_markup, &mut texts);
             } else if token.text == "[" && token.closed_at == index + 2 && is_method_name(self.text(index + 1)) {
                 texts[index] = format!(".{SUBSCRIPT}(");
@@ -163,7 +170,7 @@ impl<'a> Tag<'a> {
     fn collect_words(&self, index: usize, words: &mut BTreeSet<String>) {
         let text = self.text(index);
         let unquoted = if is_string(text) { text.trim_matches(['\'', '"']) } else { text };
-        let is_attribute = self.text(index.wrapping_sub(1)) == ".";
+        let is_attribute = self.text_before(index) == ".";
         let may_be_format_string = is_string(text) && matches!(self.text(index + 1), "." | "|" | "%");
         if (is_string(text) || is_attribute) && unquoted.chars().all(is_word) {
             words.insert(unquoted.to_owned());
@@ -176,7 +183,7 @@ impl<'a> Tag<'a> {
 
     fn adapt_statement(&self, texts: &mut [String]) {
         let mut length = self.tokens.len();
-        if self.text(length.wrapping_sub(1)) == ":" {
+        if self.text_before(length) == ":" {
             length -= 1;
             texts[length].clear();
         }
@@ -189,6 +196,7 @@ impl<'a> Tag<'a> {
                 let list = format!("{}.{}", self.text(3), self.text(5));
                 let (start, end) = match (self.text(7), self.text(9), length) {
                     ("append", ..) => (format!("none %}}{{% set {list} = ({list} + ["), "])|list".to_owned()),
+                    // With 11 tokens, the `0` is the only argument.
                     ("pop", "0", 11) => (format!("{list}["), format!("] %}}{{% set {list} = {list}[1:]|list")),
                     _ => return,
                 };
@@ -212,7 +220,7 @@ impl<'a> Tag<'a> {
 
     /// Rewrites the operators around the operand at `start`.
     fn adapt_operand(&self, start: usize, has_markup: bool, texts: &mut [String]) {
-        let before = self.text(start.wrapping_sub(1));
+        let before = self.text_before(start);
         // Skip the right operand of a product, because a filter would apply to that factor alone. Also skip an operand
         // after a unary minus, which was handled starting at the sign.
         if PRODUCTS.contains(&before) || (before == "-" && self.is_sign(start - 1)) {
@@ -241,7 +249,7 @@ impl<'a> Tag<'a> {
 
     /// Whether the `-` at `index` is unary.
     fn is_sign(&self, index: usize) -> bool {
-        let before = self.text(index.wrapping_sub(1));
+        let before = self.text_before(index);
         KEYWORDS.contains(&before) || !before.ends_with(|c| is_word(c) || "'\")]}".contains(c))
     }
 }

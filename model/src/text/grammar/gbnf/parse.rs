@@ -42,6 +42,7 @@ pub(super) enum Expr<'a> {
 pub(in crate::text::grammar) trait Vocabulary {
     fn size(&self) -> u32;
     fn token(&self, text: &str) -> Option<u32>;
+    /// The end-of-text tokens.
     fn ends(&self) -> &[u32];
 }
 
@@ -155,6 +156,7 @@ impl<'a> Parser<'a, '_> {
                 items.push(self.repeated(item, depth > 0)?);
             }
             alternatives.push(Expr::Sequence(items));
+            // Look for a `|` on later lines too. If there is none, the line break is left for the caller.
             let end = self.rest;
             self.skip_space(true);
             if !self.eat("|") {
@@ -225,6 +227,7 @@ impl<'a> Parser<'a, '_> {
         }
     }
 
+    /// Parses the rest of `{m}`, `{m,}` or `{m,n}` after the `{`, into a minimum and an optional maximum.
     fn counts(&mut self, is_nested: bool) -> Result<(u32, Option<u32>), GrammarError> {
         let count = |this: &mut Self| {
             this.skip_space(is_nested);
@@ -248,7 +251,8 @@ impl<'a> Parser<'a, '_> {
             let first = self.code_point(place, "character class")?;
             let is_range = !self.rest.starts_with("-]") && self.eat("-");
             let last = if is_range { self.code_point(place, "character class")? } else { first };
-            // Surrogates occur in no text, and a reversed range matches nothing.
+            // Keep the parts of the range below and above the surrogates, which occur in no text. A reversed range
+            // matches nothing.
             for (low, high) in [(0, 0xd7ff), (0xe000, u32::from(char::MAX))] {
                 let ends = char::from_u32(first.max(low)).zip(char::from_u32(last.min(high)));
                 ranges.extend(ends.map(|(first, last)| first..=last).filter(|range| !range.is_empty()));

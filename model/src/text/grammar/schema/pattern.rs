@@ -162,6 +162,7 @@ impl Translator<'_> {
     /// Translates a character class. Rust's syntax for nested classes and set operations is escaped, since JavaScript
     /// and Python read it as literal characters.
     fn class(&mut self) -> Result<String, PatternError> {
+        // In JavaScript, `[^]` matches any character.
         if self.eat("^]") {
             return Ok(r"[\s\S]".into());
         }
@@ -191,10 +192,12 @@ impl Translator<'_> {
         let character = self.next().ok_or(PatternError::TrailingBackslash)?;
         Ok(match character {
             'b' if in_class => r"\x08".into(),
+            // A word boundary is dropped.
             'b' | 'B' => {
                 self.is_exact = false;
                 "(?:)".into()
             }
+            // A backreference, `\1` or `\k<name>`, is widened to any text.
             '1'..='9' | 'k' if !in_class => {
                 if character == 'k' {
                     self.rest = self.rest.split_once('>').map_or(self.rest, |(_, rest)| rest);
@@ -211,6 +214,7 @@ impl Translator<'_> {
             }
             'u' => {
                 // A surrogate pair is one character. A lone surrogate is refused as a Unicode error.
+                // `rest` then begins with `XXXX\uXXXX`: 10 bytes, with the second code unit at offset 6.
                 let unit = |at: usize| u16::from_str_radix(self.rest.get(at..at + 4)?, 16).ok();
                 let pair = unit(0).zip(unit(6)).filter(|(high, _)| (0xd800..0xdc00).contains(high));
                 match pair.and_then(|pair| char::decode_utf16(<[u16; 2]>::from(pair)).next()?.ok()) {
@@ -270,6 +274,7 @@ pub(super) fn complement(pattern: &str) -> Option<String> {
     // Patterns by source and target state.
     let mut edges = BTreeMap::<(usize, usize), String>::new();
     edges.insert((START, 0), String::new());
+    // Visit the states in the order of their discovery. `states` grows as their transitions are followed.
     for from in 0..=STATES_MAX {
         let Some(&state) = states.get(from) else { break };
         let mut target = |character: char| {
@@ -293,6 +298,7 @@ pub(super) fn complement(pattern: &str) -> Option<String> {
             return None;
         }
         edges.extend(classes.into_iter().map(|(to, class)| ((from, to), format!("[{class}]"))));
+        // The complement accepts wherever the automaton does not.
         if state.is_dead() || !automaton.is_accepting(state) {
             edges.insert((from, END), String::new());
         }
