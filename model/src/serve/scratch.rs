@@ -111,10 +111,12 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
     let journal_widths = recurrent.map(|net| net.conv_width() + net.value_width() + net.decay_width());
     buffers.extend(journal_widths.map(|width| floats(JOURNAL_ROWS * width)));
     let runs = config.max_position_embeddings.div_ceil(ATTENTION_RUN) as u64;
-    let partial = |heads: usize, kv_heads: usize, values: usize| {
+    let partial_results = |heads: usize, kv_heads: usize, values: usize| {
         // The kernel always takes enough rows to fill groups of eight queries, even if that exceeds `ATTENTION_MAX`.
         let row = floats(heads * (values + 2)).saturating_mul(runs);
-        let rows_min = 8 >> (heads / kv_heads).trailing_zeros().min(3);
+        let heads_per_kv_head = heads / kv_heads;
+        // The fewest rows whose queries for one KV head are a multiple of eight.
+        let rows_min = 8 >> heads_per_kv_head.trailing_zeros().min(3);
         row.saturating_mul(CHUNK_ROWS as u64).min(ATTENTION_MAX).max(row.saturating_mul(rows_min))
     };
     buffers.extend(vec![input(spec.residual_width()); stream_buffers(layer)]);
@@ -127,14 +129,14 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
     }
     match &layer.mixer {
         Mixer::Attention(attention) => {
-            buffers.push(partial(attention.heads, attention.kv_heads, attention.head_dim));
+            buffers.push(partial_results(attention.heads, attention.kv_heads, attention.head_dim));
             buffers.push(per_row((attention.heads + 2 * attention.kv_heads) * attention.head_dim));
             if attention.output_gate {
                 buffers.extend([input(attention.q_width()); 2]);
             }
         }
         Mixer::Latent(latent) => {
-            buffers.extend([partial(latent.heads, 1, latent.kv_rank), input(latent.value_width())]);
+            buffers.extend([partial_results(latent.heads, 1, latent.kv_rank), input(latent.value_width())]);
             buffers.extend([per_row(latent.q_width()); 2]);
             buffers.extend([input(latent.heads * latent.row_width()); 3]);
         }

@@ -169,7 +169,8 @@ impl Tier {
         self.backlog.extend(admission.take_chains(), now, now_ms());
         let unwritten = self.backlog.pages_at_risk() + self.writer.as_ref().map_or(0, Writer::pages);
         let wanted = if unwritten > 0 { admission.pages_wanted() } else { 0 };
-        if wanted == 0 || wanted + unwritten <= admission.pages().available() {
+        let may_evict_unwritten = wanted > 0 && wanted + unwritten > admission.pages().available();
+        if !may_evict_unwritten {
             self.hold_until = None;
             return None;
         }
@@ -213,6 +214,7 @@ impl Tier {
             self.io.queue(command, bytes);
         }
         self.io.submit();
+        // A flush ends when nothing is left to write, or at its deadline.
         let has_ended = self.flush_until.take_if(|until| self.writer.is_none() || *until <= now).is_some();
         if has_ended && self.writer.is_some() {
             tracing::warn!("the prompt cache was not fully written within {FLUSH_MAX:?}");

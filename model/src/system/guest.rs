@@ -110,9 +110,9 @@ pub fn give_way(threads: usize, is_wanted: impl Fn() -> bool) {
     }
     if settings().yields != Yields::Never {
         GUEST.with_borrow_mut(|guest| {
-            guest
-                .get_or_insert_with(|| Guest::new(threads == 1))
-                .give_way(threads, |paused| paused < BACKGROUND_PAUSE_MAX && is_wanted());
+            let takes_part = threads == 1;
+            let guest = guest.get_or_insert_with(|| Guest::new(takes_part));
+            guest.give_way(threads, |paused| paused < BACKGROUND_PAUSE_MAX && is_wanted());
         });
     }
 }
@@ -146,7 +146,9 @@ pub(crate) struct Guest {
     /// Whether this thread does an equal share of the work, so that its CPU time stands for that of each thread. If
     /// not, the work is charged the whole process's CPU time.
     takes_part: bool,
+    /// The monotonic time at which work last resumed.
     resumed: Duration,
+    /// The CPU clock's reading at that time. `None` before the first one.
     used: Option<Duration>,
 }
 
@@ -162,10 +164,11 @@ impl Guest {
             return;
         }
         let clock: fn() -> Duration = if self.takes_part { thread_cpu_time } else { process_cpu_time };
-        let parts = if self.takes_part { 1 } else { threads as u32 };
+        let threads_on_clock = if self.takes_part { 1 } else { threads as u32 };
         let mut now = began;
         let mut used = clock();
-        let mut cost = used.saturating_sub(self.used.unwrap_or(used)) / parts;
+        // The CPU time per thread since work last resumed.
+        let mut cost = used.saturating_sub(self.used.unwrap_or(used)) / threads_on_clock;
         while let Some(pause) = self.throttle.pause(now, cost, threads, read_load) {
             if !may_pause(now - began) {
                 self.throttle.forgive();

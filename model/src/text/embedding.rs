@@ -102,6 +102,7 @@ impl EmbeddingTokenizer {
 
     /// Adds the special tokens that `ids` lacks at either end.
     pub fn tokens(&self, ids: &[u32], tokens_max: usize) -> Result<(Input, bool), EmbeddingTokenizerError> {
+        // Strip the special tokens that are present, since `assemble` adds all of them.
         let mut ends = self.templates[0].get_ids().split(|id| *id == SLOT);
         let ids = ends.next().and_then(|start| ids.strip_prefix(start)).unwrap_or(ids);
         let ids = ends.next().and_then(|end| ids.strip_suffix(end)).unwrap_or(ids);
@@ -117,6 +118,7 @@ impl EmbeddingTokenizer {
     /// Tokenizes enough of `prompt` and `text` to exceed the model's limit.
     fn encode(&self, prompt: &str, text: &str) -> Result<Prefix, EmbeddingTokenizerError> {
         let enough = self.config.tokens_max + UNSTABLE_TOKENS;
+        // Start with a guess at the bytes that hold enough tokens, and take more until they do.
         let mut bytes = 8 * enough;
         loop {
             let end = text.floor_char_boundary(bytes.min(TEXT_BYTES_MAX));
@@ -146,13 +148,14 @@ impl EmbeddingTokenizer {
             return Err(EmbeddingTokenizerError::LimitTooLow { limit, needed: template.len() });
         }
         let lengths = [0, 1].map(|index| texts.get(index).map_or(0, |text| text.tokens.len()));
-        let kept = longest_first(lengths, limit + texts.len() - template.len());
+        let special_tokens = template.len() - texts.len();
+        let kept = longest_first(lengths, limit - special_tokens);
         let mut tokens = Vec::new();
-        let mut second = None;
+        let mut second_start = None;
         let mut index = 0;
         for (&id, &token_type) in template.get_ids().iter().zip(template.get_type_ids()) {
-            if token_type > 0 && second.is_none() {
-                second = Some(tokens.len());
+            if token_type > 0 && second_start.is_none() {
+                second_start = Some(tokens.len());
             }
             if id == SLOT {
                 tokens.extend_from_slice(&texts[index].tokens[..kept[index]]);
@@ -161,7 +164,7 @@ impl EmbeddingTokenizer {
                 tokens.push(id);
             }
         }
-        let input = Input { second: second.unwrap_or(tokens.len()), tokens };
+        let input = Input { second: second_start.unwrap_or(tokens.len()), tokens };
         self.config.check(&input)?;
         let is_truncated = kept != lengths || texts.iter().any(|text| !text.is_whole);
         Ok((input, is_truncated))

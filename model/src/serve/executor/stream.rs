@@ -75,6 +75,7 @@ impl Executor {
                 queued.insert(id);
             }
         }
+        // An expert that is no longer queued has been computed. One that only passed through the window gains no score.
         let mut computed = Vec::new();
         for (id, share) in stream.shares.extract_if(.., |id, _| !queued.contains(id)) {
             let was_passing = stream.passing.remove(&id);
@@ -113,7 +114,8 @@ impl Executor {
     fn layer_to_read_ahead(&self, batch: &InFlightBatch) -> Option<u16> {
         let layer = self.sparse_layer_from(batch.stream.as_ref()?.next_layer)?;
         let wants_all_rows = batch.batch.chunks()[0].wanted > 1 || batch.entries[0].watch || self.mtp.is_some();
-        let is_needed = wants_all_rows || layer + 1 < self.state.layers().end;
+        let is_last_layer = layer + 1 >= self.state.layers().end;
+        let is_needed = wants_all_rows || !is_last_layer;
         (is_needed && self.needs_nearly_all(batch)).then_some(layer as u16)
     }
 
@@ -138,10 +140,11 @@ impl Executor {
             if !batch.has_bad_input {
                 self.state.check_outputs(&call.rows)?;
             }
-            let pairs = call.slots() as u32;
+            // Number the call's slots within the whole chunk, where the slots of local experts count too.
+            let slot_count = call.slots() as u32;
             let mut slots = call.retain(|expert| remote.contains(&expert));
             slots.iter_mut().for_each(|slot| *slot += first_slot);
-            first_slot += pairs;
+            first_slot += slot_count;
             if !slots.is_empty() {
                 let adapters = adapters.get(rows.clone()).unwrap_or_default().to_vec();
                 let (mut request, answer) = ExpertRequest::new(call, adapters, vec![rows.len()]);

@@ -33,8 +33,8 @@ impl Pools {
         let replaced = self.retention.extend(chat, index, key);
         self.keep_full(&replaced, false);
         let end = (index + 1) * self.page_tokens();
-        let reaches_stride = end % STRIDE < self.page_tokens();
-        if reaches_stride || self.retention.wanted(chat).contains(&end) {
+        let is_first_after_stride = end % STRIDE < self.page_tokens();
+        if is_first_after_stride || self.retention.wanted(chat).contains(&end) {
             self.add_point(chat, end);
         }
     }
@@ -67,6 +67,7 @@ impl Pools {
         let point = Point { position, key };
         let is_possible = match &self.state {
             Some(pool) => pool.has(key),
+            // With full attention alone, a session can resume at any page, so there are no points.
             None => !self.windows.is_empty(),
         };
         if !is_possible || self.points.contains_key(&point) {
@@ -147,9 +148,10 @@ impl Pools {
         }
         for index in 0..self.windows.len() {
             let total = self.windows[index].window.pool_pages(pages);
-            self.free_window_pages(index, self.windows[index].pages.total().saturating_sub(total));
+            let excess = self.windows[index].pages.total().saturating_sub(total);
+            self.free_window_pages(index, excess);
             let kept = self.windows[index].pages.resize(total);
-            // A page's new number is its index in `kept`.
+            // A page's new index is its position in `kept`.
             for page in self.points.values_mut().flat_map(|pages| &mut pages[index]) {
                 *page = kept.partition_point(|old| *old < *page) as u32;
             }

@@ -49,7 +49,7 @@ struct Chat {
     /// The Unix time of its last use. An `Instant` may not advance while the machine sleeps.
     used_ms: u64,
     pauses_at: Instant,
-    /// The urgency with which it was last written.
+    /// The urgency with which it was last written. `None`, which compares below any urgency, until its first write.
     served: Option<Urgency>,
     is_hastened: bool,
     /// Whether a later prompt continues this chat. That prompt's session then protects the pages from eviction.
@@ -67,6 +67,7 @@ impl Chat {
         }
     }
 
+    /// Whether nothing protects its pages from eviction, and it has not yet been written as a paused chat.
     fn is_at_risk(&self) -> bool {
         !self.is_continued && self.served < Some(Urgency::Paused)
     }
@@ -78,6 +79,7 @@ impl Chat {
         (pages * page_tokens > self.chain.forks.turns.system_end).then_some(pages)
     }
 
+    /// Whether `next` contains all of this chat's pages, or is the next turn of a chat that has been written once.
     fn is_replaced_by(&self, next: &PageChain, page_tokens: usize) -> bool {
         let repeats = |pages: usize| next.numbers.starts_with(&self.chain.numbers[..pages]);
         let is_next_turn = self.served.is_some() && next.forks.prompt_end > self.chain.forks.prompt_end;
@@ -104,6 +106,7 @@ impl Backlog {
     pub(super) fn extend(&mut self, chains: Vec<PageChain>, now: Instant, used_ms: u64) {
         for chain in chains {
             self.chats.retain(|chat| !chat.is_replaced_by(&chain, self.page_tokens));
+            // Drop the oldest chats, so that the new one fits within both limits.
             self.chats.truncate(CHATS_MAX - 1);
             let mut tokens = chain.tokens.len();
             self.chats.retain(|chat| {

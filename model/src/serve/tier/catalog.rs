@@ -30,7 +30,8 @@ fn run_end(page: usize) -> usize {
 
 /// Like [`run_end`], for a new run that starts at `page` and has `rows_bytes` of output rows per page.
 pub(super) fn new_run_end(page: usize, rows_bytes: usize) -> usize {
-    run_end(page).min(page + (ROWS_BYTES_MAX / rows_bytes.max(1)).max(1))
+    let pages_max = (ROWS_BYTES_MAX / rows_bytes.max(1)).max(1);
+    run_end(page).min(page + pages_max)
 }
 
 /// The tracks that store the pages computed under one page key.
@@ -142,7 +143,9 @@ impl Catalog {
     pub(super) fn fitting(&self, length: usize) -> usize {
         let room = usize::try_from(self.cache.budget_bytes() / 10 * 9).unwrap_or(usize::MAX);
         let page_bytes = self.bytes(&[(CachePool::Full, 0..1)]) + self.rows_bytes;
-        length.min(room.saturating_sub(self.bytes(&self.point_parts(length))) / page_bytes.max(1))
+        let point_bytes = self.bytes(&self.point_parts(length));
+        let pages_max = room.saturating_sub(point_bytes) / page_bytes.max(1);
+        length.min(pages_max)
     }
 
     fn source(&self, kind: Kind, end: &Prefix, track: &Track) -> Option<Source> {
@@ -200,7 +203,9 @@ impl Catalog {
             usable.swap(index.min(1), index);
             // The hit ends before the first page whose output rows are needed but not stored.
             let lacks_rows = |page: &usize| span.extra.is_none() && rows_needed.contains(&prefixes[page + 1]);
-            limit = span.pages.clone().filter(lacks_rows).fold(limit, usize::min);
+            if let Some(first_lacking) = span.pages.clone().find(lacks_rows) {
+                limit = limit.min(first_lacking);
+            }
             page = span.pages.end;
             spans.push(span);
         }

@@ -39,7 +39,7 @@ pub(super) struct Plan {
 /// The page boundaries at which new runs end, because a later prompt may diverge soon after them.
 fn cuts(forks: Forks, length: usize, page_tokens: usize) -> BTreeSet<usize> {
     let Forks { cached, prompt_end, turns } = forks;
-    let near_end = [0, 1, 3].map(|back| (forks.repeated() / page_tokens).saturating_sub(back));
+    let near_end = [0, 1, 3].map(|pages_back| (forks.repeated() / page_tokens).saturating_sub(pages_back));
     let likely = [cached, prompt_end, turns.system_end, turns.user_start, turns.user_end].map(|at| at / page_tokens);
     likely.into_iter().chain(near_end).chain([length.saturating_sub(1)]).collect()
 }
@@ -65,9 +65,11 @@ pub(super) fn plan(
         while page < key_end {
             // End the run at the next resume point, because the store links each point to a run that ends at its
             // position.
-            let limit = points.range(page + 1..).copied().fold(key_end, usize::min);
+            let next_point = points.range(page + 1..).next();
+            let limit = next_point.map_or(key_end, |point| key_end.min(*point));
             let end_max = limit.min(new_run_end(page, catalog.rows_bytes));
-            let end = cuts.range(page + 1..).copied().fold(end_max, usize::min);
+            let next_cut = cuts.range(page + 1..).next();
+            let end = next_cut.map_or(end_max, |cut| end_max.min(*cut));
             let has_rows = rows.is_some_and(|rows| pages[page..end].iter().all(|page| rows.page(*page).is_some()));
             match catalog.span(&plan.prefixes[..=limit], page, &tracks) {
                 // A stored span is reused, unless it lacks the saved rows that are available now.
@@ -122,7 +124,7 @@ impl Plan {
         // Chats may share only a part of a system prompt, or a prefix that no template marks.
         let system_end = forks.turns.system_end;
         let shared = if system_end == 0 { forks.cached } else { forks.cached.min(system_end) };
-        let chat_end = usize::MAX;
+        let chat_end = length * page_tokens;
         for fork in [forks.repeated(), chat_end, system_end, forks.turns.user_end, shared] {
             let wanted = length.min(fork / page_tokens);
             let end = pools.resumable(&chain.numbers[..wanted]);

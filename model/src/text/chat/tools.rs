@@ -74,6 +74,7 @@ fn own_format(markup: Option<Markup>, offer: &str, history: Option<&str>) -> Opt
         {
             CallFormat::DeepSeek { is_fenced: true }
         }
+        // DeepSeek's templates above list no tools. Every format below needs a template that does.
         _ if !offer.contains(PROBE_TOOL) => return None,
         Some(Markup::Harmony) if shows(&["to=functions.", PROBE_TOOL]) => CallFormat::Harmony,
         Some(Markup::Gemma) if shows(&[gemma::OPEN_CALL, "call:", PROBE_TOOL]) => CallFormat::Gemma,
@@ -135,6 +136,7 @@ impl ToolSupport {
     /// `render` returns the template's output, or `None` if it fails.
     pub fn detect(markup: Option<Markup>, render: impl Fn(&Conversation) -> Option<String>) -> Self {
         let mut chat = probe();
+        // If the template fails without a system message, add one for this and all later probes.
         let offer = render(&chat).or_else(|| {
             chat.messages.insert(0, Message::new("system", "Be brief."));
             render(&chat)
@@ -150,6 +152,7 @@ impl ToolSupport {
         chat.messages.push(result);
 
         let native = Self { lists_tools: true, renders_results: true, ..Self::default() };
+        // Find the form of arguments that the template prints. If it fails on the result, try the call alone.
         let history = [Calls::Rendered, Calls::RenderedFromText].into_iter().find_map(|calls| {
             let support = Self { calls, ..native };
             let history = render(&support.adapt(&chat)).or_else(|| render(&support.adapt(&with_call)))?;
@@ -199,13 +202,13 @@ impl ToolSupport {
         let mut messages = Vec::<Message>::new();
         let mut follows_result = false;
         for message in &conversation.messages {
-            let is_result = message.role == "tool" && !support.renders_results;
-            let message = if is_result { result_as_text(message) } else { support.with_calls(message.clone()) };
+            let is_quoted_result = message.role == "tool" && !support.renders_results;
+            let message = if is_quoted_result { result_as_text(message) } else { support.with_calls(message.clone()) };
             match messages.last_mut() {
                 Some(last) if follows_result && message.role == "user" => last.content.extend(["\n", &message.content]),
                 _ => messages.push(message),
             }
-            follows_result = is_result;
+            follows_result = is_quoted_result;
         }
         let mut tools = conversation.tools.clone();
         if describes_tools {

@@ -109,6 +109,7 @@ impl Branch {
         // An end token that is not declared special would match as text.
         self.tokens.trie().eos_tokens().iter().for_each(|end| allowed.set(*end as usize, false));
         if !self.is_in_preamble() {
+            // The preamble is optional and has not begun, so the form may start instead.
             allowed.or(&self.allowed_in_form()?.0);
         }
         Ok(Allowed(allowed))
@@ -133,19 +134,21 @@ impl Branch {
 
     /// The tokens to mask out so that the reply cannot bypass the grammar, for example by ending inside its reasoning.
     fn barred(&self) -> Vec<u32> {
-        let closing = |bars: &dyn Fn(&[u8]) -> bool| {
-            self.tokens.closing.iter().copied().filter(|token| bars(self.tokens.text(*token))).collect::<Vec<_>>()
+        let closing_tokens_where = |is_barred: &dyn Fn(&[u8]) -> bool| {
+            self.tokens.closing.iter().copied().filter(|token| is_barred(self.tokens.text(*token))).collect::<Vec<_>>()
         };
         let ends = self.tokens.trie().eos_tokens();
         match self.reasoning {
-            Reasoning::Possible(_) if !self.may_reason => closing(&|text| self.reasoning.is_opened_by(text)),
+            Reasoning::Possible(_) if !self.may_reason => {
+                closing_tokens_where(&|text| self.reasoning.is_opened_by(text))
+            }
             // The grammar consumes whole tokens, so the token that closes the reasoning must not contain anything but
             // white space after the closing tag.
             Reasoning::Open(_) if self.is_waiting => {
                 let overruns =
                     |text: &[u8]| self.reasoning.past_end(text).is_some_and(|rest| !rest.trim_ascii().is_empty());
                 let calls: Vec<_> = self.tokens.markers.iter().flat_map(Markers::interrupting).collect();
-                [ends, &closing(&overruns), &calls].concat()
+                [ends, &closing_tokens_where(&overruns), &calls].concat()
             }
             Reasoning::Open(_) => ends.to_vec(),
             Reasoning::Possible(_) | Reasoning::Over => Vec::new(),
@@ -156,6 +159,7 @@ impl Branch {
     fn accept_in_preamble(&mut self, token: u32) -> Result<bool, GrammarError> {
         let is_due = self.is_in_preamble();
         let Some((mut preamble, role)) = self.preamble.take() else { return Ok(false) };
+        // An optional preamble is discarded if the first token does not start it.
         if !is_due && !preamble.compute_mask().is_ok_and(|mask| Allowed(mask).contains(token as usize)) {
             return Ok(false);
         }

@@ -17,6 +17,7 @@ const SYMBOLS_MAX: usize = 32_000;
 
 /// Whether a grammar is GBNF, judged by a line of the form `name ::=`. Lark never has such a line.
 pub(super) fn is_gbnf(grammar: &str) -> bool {
+    // These characters would put the `::=` inside a Lark rule, string, regex or comment.
     let defines = |line: &str| line.split_once("::=").is_some_and(|(name, _)| !name.contains([':', '"', '/', '#']));
     grammar.lines().any(defines)
 }
@@ -60,10 +61,11 @@ fn split_tail<'a>(name: &str, expr: &Expr<'a>) -> (Option<Expr<'a>>, Option<Expr
     match expr {
         Expr::Rule(rule) if *rule == name => (Some(empty()), None),
         Expr::Sequence(items) if !items.is_empty() => {
-            let (first, last) = items.split_at(items.len() - 1);
-            let after_first = |last| Expr::Sequence(first.iter().cloned().chain([last]).collect());
+            // Only the last item can be a tail call. The leading items precede both its step and its exit.
+            let (leading, last) = items.split_at(items.len() - 1);
+            let after_leading = |last| Expr::Sequence(leading.iter().cloned().chain([last]).collect());
             let (step, exit) = split_tail(name, &last[0]);
-            (step.map(after_first), exit.map(after_first))
+            (step.map(after_leading), exit.map(after_leading))
         }
         Expr::Choice(alternatives) => {
             let (steps, exits) = alternatives.iter().map(|one| split_tail(name, one)).unzip();
@@ -138,6 +140,7 @@ impl<'a> Writer<'_, 'a> {
             }
             Expr::Rule(rule) => self.names.get(rule).cloned().unwrap_or_else(|| {
                 let name = self.new_name();
+                // Register the name first, since the body may refer to this rule.
                 self.names.insert(rule, name.clone());
                 let body = self.symbol(&self.rules[rule]);
                 self.lark += &format!("{name}: {body}\n");

@@ -126,6 +126,7 @@ fn is_identifier(string: &str) -> bool {
     string.starts_with(|c: char| !c.is_numeric()) && string.chars().all(is_word)
 }
 
+/// Splits at most `splits` times. Without a `separator`, it splits at runs of white space and yields no empty parts.
 fn split<'a>(string: &'a str, separator: Option<&str>, splits: usize, from_end: bool) -> Result<Vec<&'a str>, Error> {
     let mut parts: Vec<_> = match separator {
         Some("") => return Err(invalid("empty separator")),
@@ -219,8 +220,8 @@ pub(super) fn pad(string: &str, method: &str, width: usize, fill: char) -> Strin
         }
         "ljust" => 0,
         "rjust" => missing,
-        // Python puts an odd fill character on the left only if the width is odd.
-        _ => missing / 2 + (missing & width & 1),
+        // `center`. If the fill does not divide evenly, Python puts the extra character on the left only at odd widths.
+        _ => missing / 2 + usize::from(missing % 2 == 1 && width % 2 == 1),
     };
     let filling = |count| std::iter::repeat_n(fill, count);
     filling(before).chain(string.chars()).chain(filling(missing - before)).collect()

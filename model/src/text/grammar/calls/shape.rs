@@ -44,7 +44,9 @@ pub(super) struct Counts {
 }
 
 impl Counts {
+    /// Reads the bounds from these two keywords. `None` if one is invalid or too large, or if they contradict.
     fn read(schema: &Value, [least, most]: [&str; 2]) -> Option<Self> {
+        // The inner `None` is an absent keyword.
         let count = |keyword| match &schema[keyword] {
             Value::Null => Some(None),
             count => count.as_u64().filter(|count| *count <= COUNT_MAX).map(Some),
@@ -115,6 +117,7 @@ impl<'a> Schema<'a> {
         };
         let schema = std::iter::successors(Some(schema), target).take(REFERENCES_MAX).last().unwrap_or(schema);
         match schema {
+            // The root describes a call's arguments, which are always an object.
             Value::Bool(true) if std::ptr::eq(schema, self.root()) => {
                 Shape::Object { members: Vec::new(), is_free: true }
             }
@@ -124,6 +127,7 @@ impl<'a> Schema<'a> {
     }
 
     fn simple_shape(&self, schema: &'a Value) -> Option<Shape<'a>> {
+        // `type` is one name or a list of names.
         let types: Vec<_> =
             [&schema["type"]].into_iter().chain(items(&schema["type"])).filter_map(Value::as_str).collect();
         if has_only(schema, &["anyOf"]) {

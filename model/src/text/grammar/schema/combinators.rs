@@ -28,6 +28,7 @@ impl<'a> Rewriter<'a> {
         if keyword == "oneOf" && !self.are_disjoint(node.source, sources, tag) {
             match self.exclusions(sources) {
                 Some(exclusions) => {
+                    // Each alternative must also match none of the others.
                     let exclusive = |(index, part)| {
                         let others = exclusions.iter().enumerate().filter(|(other, _)| *other != index);
                         all_of([part].into_iter().chain(others.map(|(_, not)| not.clone())).collect())
@@ -51,6 +52,7 @@ impl<'a> Rewriter<'a> {
             node.also.push(json!({ "required": [tag] }));
         }
         // If the tag may be any string, OpenAPI requires it to be the name of its alternative. That is not enforced.
+        // No real list of tags contains a NUL, so a property that allows one is taken to allow any string.
         let is_listed = |one| !self.document.property(one, tag).contains(&"\0".into());
         if alternatives.iter().all(is_listed) {
             node.take("discriminator");
@@ -122,6 +124,7 @@ impl<'a> Rewriter<'a> {
                     Value::Array(_) => json!({ "required": needed }),
                     _ => self.at(&[keyword, name], |this| this.in_place(needed))?,
                 };
+                // Either the property is absent, or it is present together with what it needs.
                 let present = all_of(vec![json!({ "type": "object", "required": [name] }), needed]);
                 node.also.push(any_of(vec![json!({ "properties": { name: false } }), present]));
             }

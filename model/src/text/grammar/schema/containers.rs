@@ -16,20 +16,22 @@ impl<'a> Rewriter<'a> {
     pub(super) fn arrays(&mut self, node: &mut Node<'a>) -> Result<(), GrammarError> {
         self.keep_counts(node, ["minItems", "maxItems"])?;
         // Before draft 2020-12, a tuple was a list in `items`.
-        let (prefix, rest) = match node.source["items"] {
+        let (prefix_keyword, rest_keyword) = match node.source["items"] {
             Value::Array(_) => ("items", "additionalItems"),
             _ => ("prefixItems", "items"),
         };
-        if let Some(sources) = node.take(prefix) {
-            let sources = sources.as_array().ok_or_else(|| self.invalid(prefix, "must be an array"))?;
-            let each = sources.iter().enumerate().map(|(index, item)| self.child(&[prefix, &index.to_string()], item));
+        if let Some(sources) = node.take(prefix_keyword) {
+            let sources = sources.as_array().ok_or_else(|| self.invalid(prefix_keyword, "must be an array"))?;
+            let each =
+                sources.iter().enumerate().map(|(index, item)| self.child(&[prefix_keyword, &index.to_string()], item));
             node.set("prefixItems", each.collect::<Result<Vec<_>, _>>()?);
         }
-        if let Some(rest) = self.remaining(node, rest, "unevaluatedItems")? {
+        if let Some(rest) = self.remaining(node, rest_keyword, "unevaluatedItems")? {
             node.set("items", rest);
         }
         // `additionalItems` has no effect unless `items` is a list.
         node.take("additionalItems");
+        // `uniqueItems` is left unread, and so reported as unenforced, unless it cannot be violated.
         let is_short = node.own.get("maxItems").and_then(Value::as_u64).is_some_and(|most| most <= 1);
         if node.source["uniqueItems"] == false || is_short {
             node.take("uniqueItems");
@@ -192,6 +194,7 @@ impl<'a> Rewriter<'a> {
         let declared: Map<_, _> = declared.map(|name| (name.clone(), true.into())).collect();
         let is_closed = node.own.get("additionalProperties").is_some_and(|rest| *rest == false)
             && !node.own.contains_key("patternProperties");
+        // Each count is tried on an outline of the object, to see whether llguidance supports it there.
         let mut outline = json!({ "type": "object", "properties": declared, "additionalProperties": !is_closed,
             "required": items(&node.source["required"]) });
         for keyword in ["minProperties", "maxProperties"] {
