@@ -101,7 +101,8 @@ impl Pace {
         if rows == 0.0 {
             // Every expert of the layer is remote.
         } else if rows <= work.experts {
-            // Split the time between precisions in proportion to their benchmarked cost.
+            // With one row per expert, the call is memory-bound. Split the time between precisions in proportion to
+            // their benchmarked cost.
             let each_s: [f64; 3] = array::from_fn(|precision| work.bytes[precision] / measured.bytes_s[precision]);
             let all_s: f64 = each_s.iter().sum();
             for ((reading, bytes), expected_s) in self.reading.iter_mut().zip(work.bytes).zip(each_s) {
@@ -116,14 +117,16 @@ impl Pace {
         }
     }
 
-    /// Records a batch of one session's `rows`, from position `past` on.
+    /// Records a batch of one session's `rows`, from position `past` on. Batches of a few rows are neither decode
+    /// steps nor prompt chunks, and are ignored.
     pub(crate) fn note_batch(&mut self, past: usize, rows: usize, took: Duration) {
         if rows == 1 || rows > FEW_ROWS {
             let [decode, prefill] = &mut self.times;
             let times = if rows == 1 { decode } else { prefill };
             times.batches += 1;
             times.rows += rows as u64;
-            times.positions += (rows * (past + rows / 2)) as u64;
+            let mean_position = past + rows / 2;
+            times.positions += (rows * mean_position) as u64;
             times.micros += took.as_micros() as u64;
         }
     }

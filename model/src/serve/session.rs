@@ -115,8 +115,9 @@ impl Session {
         check_tokens(&self.queue.state.config, self.used, self.capacity, tokens)?;
         let end = self.used + tokens.len();
         self.confirm(kind.verified(end));
-        // Drafts are not part of the prompt.
-        let unreduced = kind.sampled(tokens.len()).max(end - kind.verified(end) + 1);
+        let drafts = end - kind.verified(end);
+        // The sampled rows are never reduced, nor are the drafts and the last verified row.
+        let unreduced = kind.sampled(tokens.len()).max(drafts + 1);
         let new_prompt = |reduction| ReducedPrompt::new(reduction, tokens.len(), unreduced);
         let up_to = |end: usize, prompt: ReducedPrompt| ReducedPrompt { end: prompt.end.min(end), ..prompt };
         self.options.prompt = match (self.used, self.options.continues) {
@@ -128,6 +129,7 @@ impl Session {
                 new_prompt(earlier.reduction).map(|prompt| up_to(earlier.end, prompt))
             }
             (0, Some(PromptTreatment(None))) => None,
+            // A later advance keeps the prompt's reduction, but never applies it to the new rows.
             (used, _) => self.options.prompt.map(|prompt| up_to(used, prompt)),
         };
         let session = self.id;

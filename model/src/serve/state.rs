@@ -406,8 +406,8 @@ impl EngineState {
         self.accounts(|accounts| accounts.on_disk.is_empty() && accounts.held_count == self.routed_experts())
     }
 
-    /// The most rows of a chunk that cannot be split, and so of an expert call. Rows that attend in both directions form
-    /// such a chunk, and only window layers attend that way.
+    /// The most rows of a chunk that cannot be split, and so of an expert call. Rows that attend in both directions
+    /// form such a chunk, and only window layers attend that way.
     pub(crate) fn whole_rows_max(&self) -> usize {
         let has_windows = || self.spec.layers().iter().any(|layer| layer.cache.window().is_some());
         let rows = self.options.rows_max;

@@ -56,21 +56,23 @@ impl Throttle {
     ) -> Option<Duration> {
         let elapsed = now.saturating_sub(self.at);
         self.at = now;
-        self.debt += cost.as_secs_f64() - elapsed.as_secs_f64() * self.duty(threads).unwrap_or(KEPT);
+        // Elapsed time pays off debt at the duty cycle. Without a limit, it does so at the slow rate `KEPT`.
+        let repaid = elapsed.as_secs_f64() * self.duty(threads).unwrap_or(KEPT);
+        self.debt += cost.as_secs_f64() - repaid;
         if self.debt < 0.0 {
             // After an idle period, the load estimate is stale.
             *self = Self { at: now, ..Self::default() };
             return None;
         }
         let wants_probe = |it: &Self| it.is_unsure && it.debt > BURST && it.probed_second != now.as_secs();
-        let is_due = self.is_probing || self.sample.is_none_or(|(at, _)| now >= at + SAMPLE_PERIOD);
-        if is_due || wants_probe(self) {
+        let is_sample_due = self.is_probing || self.sample.is_none_or(|(at, _)| now >= at + SAMPLE_PERIOD);
+        if is_sample_due || wants_probe(self) {
             let Some(reading) = read() else {
                 self.forgive();
                 return None;
             };
             let previous = self.sample.replace((now, reading));
-            if is_due && let Some((at, before)) = previous {
+            if is_sample_due && let Some((at, before)) = previous {
                 self.observe(before, reading, now - at);
             }
             self.is_probing = wants_probe(self);
@@ -84,6 +86,7 @@ impl Throttle {
             self.forgive();
             return None;
         }
+        // Wake at the next whole second at the latest, since a probe may be due then.
         let to_next_second = Duration::from_secs(now.as_secs() + 1) - now;
         Some(Duration::from_secs_f64(owed).min(PROBE).min(to_next_second))
     }
@@ -130,6 +133,7 @@ impl Throttle {
         // so subtract whichever of the two is larger.
         let others = (normal + niced - own_cpus).min(normal).max(0.0);
         self.is_unsure = others >= NOISE && idle < 0.5;
+        // Outside a probe, their usage on a busy machine is only a lower bound on their demand.
         self.wanted = if self.is_unsure && !self.is_probing { self.wanted.max(others) } else { others };
     }
 }

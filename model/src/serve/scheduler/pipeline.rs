@@ -91,10 +91,10 @@ impl Pipeline {
             ready.iter().partition(|request| request.is_decode());
         let sessions = decoding.len() + self.away.len();
         let depth = self.depth as u64;
-        let group = sessions.div_ceil(self.depth);
+        let group_size = sessions.div_ceil(self.depth);
         // The sessions of the latest `depth - 1` batches are expected to be on the other stages still.
         let is_any_due = self.away.values().any(|batch| self.batches - batch + 1 >= depth);
-        let is_group_partial = (1..group).contains(&decoding.len());
+        let is_group_partial = (1..group_size).contains(&decoding.len());
         if is_group_partial && is_any_due {
             let deadline = *self.waiting_since.get_or_insert(now) + self.timeout(!prompts.is_empty());
             if now < deadline {
@@ -102,13 +102,14 @@ impl Pipeline {
             }
         }
         self.waiting_since = None;
-        decoding.truncate(group);
+        decoding.truncate(group_size);
 
         let kept_for_prompts = if prompts.is_empty() { 0 } else { PREFILL_CHUNK_MIN.min(room / 2) };
         let mut chunks = limits.fill(room - kept_for_prompts, &decoding);
         if !chunks.is_empty() {
             self.batches += 1;
-            self.away.retain(|_, batch| (self.batches - *batch) / TURNS_MISSED_MAX < depth);
+            // A session's turn comes once in `depth` batches.
+            self.away.retain(|_, batch| (self.batches - *batch) / depth < TURNS_MISSED_MAX);
             self.away.extend(decoding[..chunks.len()].iter().map(|request| (request.session, self.batches)));
         }
         let taken: usize = chunks.iter().map(|chunk| chunk.rows).sum();
@@ -131,6 +132,7 @@ fn in_order(mut room: usize, prompts: &[QueuedRequest]) -> Vec<ScheduledChunk> {
         let chunk_count = request.rows.div_ceil(room);
         let rows = request.rows.div_ceil(chunk_count);
         chunks.push(ScheduledChunk { request: request.id, rows });
+        // A split prompt is the last in its batch.
         room = if rows == request.rows { room - rows } else { 0 };
     }
     chunks

@@ -75,6 +75,7 @@ impl Store {
 
     fn new(cache: Option<PathBuf>, device: Device, driver: impl fmt::Debug, build: Option<(u64, SystemTime)>) -> Self {
         let id = blake3::hash(format!("{device} {driver:?} {} {build:?}", env!("CARGO_PKG_VERSION")).as_bytes());
+        // Nothing is cached on disk unless the build can be identified.
         let folder = build.and(cache).map(|root| root.join("coel/checks").join(&id.to_hex()[..32]));
         Self { id, folder }
     }
@@ -135,6 +136,7 @@ fn read(file: &Path) -> Option<Verdict> {
 /// A partly written file is not valid JSON, so the write need not be atomic.
 fn write(folder: &Path, file: &Path, verdict: &Verdict) -> io::Result<()> {
     if !folder.exists() {
+        // Before creating this folder, delete its old siblings.
         for other in folder.parent().into_iter().flat_map(fs::read_dir).flatten().flatten() {
             let age = other.metadata().ok().and_then(|it| it.modified().ok()?.elapsed().ok());
             if age.is_some_and(|age| age > KEPT_FOR) {

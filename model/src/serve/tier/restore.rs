@@ -31,7 +31,9 @@ pub(super) struct Restore {
     pages: Range<usize>,
     targets: Targets,
     reads: Vec<(Part, Source)>,
+    /// The number of `reads` that have been queued.
     requested: usize,
+    /// The number of `reads` that have been imported, and so the index of the next record to arrive.
     imported: usize,
     /// The pages that have no stored output rows or MTP rows.
     without_extra: Vec<u32>,
@@ -95,6 +97,7 @@ impl Restore {
         Some(Outcome::Restored(std::mem::take(&mut self.restored)))
     }
 
+    /// Copies the next record into the session's pages. `None` if it has the wrong size, or its import fails.
     fn copy(&mut self, record: &Record, catalog: &Catalog, memory: &mut Memory<'_>) -> Option<()> {
         let (part, source) = &self.reads[self.imported];
         let layer = usize::from(source.track.layer);

@@ -84,6 +84,7 @@ impl Writer {
         {
             return Some(Command::Begin(Box::new(entry)));
         }
+        // Either the plan is done, or an entry's pages have been evicted and the later entries are dropped with it.
         self.skip_rest();
         if self.has_ended {
             return None;
@@ -134,6 +135,7 @@ impl Writer {
     }
 }
 
+/// The record of the [extra track](super::catalog::Tracks::extra): the pages' output rows, or else their MTP rows.
 fn export_extra(pages: &[u32], memory: &mut Memory<'_>) -> Option<Vec<u8>> {
     match &memory.saved_rows {
         Some(rows) => rows.export(pages),

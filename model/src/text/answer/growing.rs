@@ -20,6 +20,7 @@ fn after<'a>(text: &'a str, symbol: &str) -> Option<&'a str> {
 
 /// Skips the rest of a call whose arguments have ended, and returns the text after it. `None` if it is incomplete.
 pub(super) fn after_call(text: &str) -> Option<&str> {
+    // The scan starts inside the call's own object.
     let (_, rest) = Object { depth: 1, ..Object::default() }.read(text);
     rest.map(str::trim_start)
 }
@@ -46,6 +47,7 @@ pub(crate) struct Object {
     escaped: bool,
     /// The first character and the length of the last number or literal, if only white space has followed it.
     word: Option<(char, usize)>,
+    /// Whether white space was skipped since the last character that was written.
     after_space: bool,
 }
 

@@ -63,6 +63,7 @@ impl Types<'_> {
             }
             _ if *schema == true || schema.as_object()?.is_empty() => Some("any".into()),
             (.., name) if !schema["items"].is_array() => named(name),
+            // A list in `items` is a tuple, which this notation lacks.
             _ => None,
         }
     }
@@ -113,8 +114,11 @@ fn description(schema: &Value, indent: &str) -> String {
 
 /// A schema's description and bounds, as TypeScript comments.
 fn comments(schema: &Value, indent: &str) -> String {
+    if ["$ref", "anyOf", "enum"].iter().any(|keyword| schema.get(keyword).is_some()) {
+        // References and unions show no bounds.
+        return description(schema, indent);
+    }
     let keywords: &[&str] = match schema["type"].as_str() {
-        _ if ["$ref", "anyOf", "enum"].iter().any(|keyword| schema.get(keyword).is_some()) => &[],
         Some("string") => &["maxLength", "minLength", "pattern"],
         Some("number" | "integer") => &["maximum", "minimum"],
         Some("array") => &["maxItems", "minItems"],

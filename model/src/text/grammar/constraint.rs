@@ -71,13 +71,15 @@ impl Constraint {
             return Err(grammar_violated());
         }
         let was_waiting = self.branches.iter().any(Branch::is_waiting);
+        // A model may begin its calls without closing its reasoning. Follow that in a further branch.
         if self.tokens.opens_call(token) && self.branches.iter().all(Branch::is_waiting) {
             let call = self.branches.iter().find_map(|branch| branch.call_in_reasoning(token));
             self.branches.extend(call);
         }
         self.branches.iter_mut().try_for_each(|branch| branch.accept(token))?;
         self.line_breaks = 0;
-        if was_waiting && !self.branches.iter().any(Branch::is_waiting) {
+        let has_reasoning_ended = was_waiting && !self.branches.iter().any(Branch::is_waiting);
+        if has_reasoning_ended {
             self.branches.retain(|branch| branch.kind != Kind::CallsInReasoning);
             self.line_breaks = if self.branches.len() > 1 { LINE_BREAKS_MAX } else { 0 };
         }

@@ -74,6 +74,7 @@ pub(super) fn add_to(environment: &mut Environment<'static>) {
         ("rejectattr", |state, value, args| lazy(state, Value::from_function(stock::rejectattr), value, args)),
         ("map", map),
         ("replace", replace),
+        // A string becomes a list of its characters, so that `loop.last` works on it.
         (
             SIZED,
             |state, value, _| {
@@ -106,6 +107,7 @@ fn lazy(state: &mut State, filter: Value, value: &Value, args: &[Value]) -> Resu
     Generator::over(&filter.call(state, &[std::slice::from_ref(value), args].concat())?)
 }
 
+/// Applies a filter to each item if the first argument names one, and otherwise looks up an attribute of each item.
 fn map(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, Error> {
     let items = if value.is_true() { stock::list(state, value.clone())? } else { Value::UNDEFINED };
     let mapped: Result<Value, Error> = if let Some(filter) = args.first().and_then(Value::as_str) {
