@@ -97,7 +97,7 @@ impl Hashed {
         // deferred.
         let is_new =
             context.lost.is_empty() && same_model.is_none_or(|same| state.record(same.id).details.awaits_slices());
-        let is_local = || source.slices().all(|slices| blobs.has(&slices.exact.id));
+        let has_all_weights = || source.slices().all(|slices| blobs.has(&slices.exact.id));
         // When replacing a sliced version, slice now: peers keep only the old slices that the new manifest lists.
         let predecessor = context.predecessor().filter(|_| same_model.is_none());
         let replaces_slices =
@@ -106,7 +106,7 @@ impl Hashed {
             && !replaces_slices
             && is_new
             && missing_bytes > 0
-            && (until == Until::Exact || is_local())
+            && (until == Until::Exact || has_all_weights())
             && check_room(blobs, &importer.data, missing_bytes + promised_bytes(importer, Some(source_id))).is_ok();
 
         let runtime = Handle::current();
@@ -118,6 +118,7 @@ impl Hashed {
         } else if missing_bytes > 0 {
             make_room(importer, &workspace.runtime, None, missing_bytes)?;
             slices::complete(workspace, &mut manifest, &announced, true).map_err(|why| {
+                // If the remaining slices do not fit, report the full disk as the cause.
                 let missing_bytes = slices::resume(blobs, &mut manifest, &announced);
                 match check_room(blobs, &importer.data, missing_bytes) {
                     Ok(()) => ImportError::Work(why),
@@ -132,9 +133,11 @@ impl Hashed {
         }
         files::hashed(&files).try_for_each(|(_, bytes)| put(blobs, bytes))?;
         let stored = put_manifest(blobs, &manifest)?;
-        // The model's id is the hash of its `own` manifest. If that is not `stored`, then `stored` is attached to it.
-        let is_own = stored.id == source_id || state.models.contains_key(&stored.id) || manifest.format != FORMAT;
-        let own = if is_own { stored } else { put_manifest(blobs, &source)? };
+        // The model's id is the hash of its `own` manifest. That is `stored` if it lists no slices, is already registered
+        // or has an older format. Otherwise it is `source`, and `stored` is attached to the model.
+        let is_stored_own =
+            stored.id == source_id || state.models.contains_key(&stored.id) || manifest.format != FORMAT;
+        let own = if is_stored_own { stored } else { put_manifest(blobs, &source)? };
         let built = ModelMeta::build(own.id, manifest, stored.bytes, &files, Some(text));
         let meta = built.map_err(ImportError::Metadata)?;
 
@@ -146,7 +149,7 @@ impl Hashed {
         let is_calibrated = !inherited.unwrap_or(state.record(own.id)).details.gate_energy.is_empty();
         // Under a disk budget, slices may evict the exact weights on other nodes before a deferred calibration reads
         // them.
-        let is_last_chance = !is_own && importer.limits.disk_bytes.is_some() && !is_local();
+        let is_last_chance = !is_stored_own && importer.limits.disk_bytes.is_some() && !has_all_weights();
         let calibrates_later = !is_calibrated && until != Until::Complete && !meta.sizes.is_dense() && !is_last_chance;
         let (mut measured, mut details) = if is_calibrated || calibrates_later {
             (Model { popularity: unmeasured(&meta), ..Model::default() }, ModelDetails::default())
@@ -161,12 +164,13 @@ impl Hashed {
         }
         if slices_later || calibrates_later {
             if !slices_later {
+                // Only the calibration is deferred, so the preparation lists no slices.
                 announced.clear();
             }
             details.preparation = Some(Preparation::new(importer.view.node(), &announced).into());
         }
         details.files = files::extra(&files);
-        details.attached = (!is_own).then_some(stored);
+        details.attached = (!is_stored_own).then_some(stored);
         details.ladder = ladder;
         details.provenance = context.provenance_of(importer, own.id);
         details.tower = tower.to_log(&state.record(own.id).details);

@@ -72,6 +72,7 @@ pub(super) fn version_of(checkpoint: &CloudCheckpoint) -> Option<BlobId> {
 /// mesh is already too small for `old`.
 fn shortage(importer: &Importer, old: ModelId, sizes: &ModelSizes, bounds: Bounds) -> Option<Unloadable> {
     let mut mesh = importer.view.model_inputs();
+    // A shortage that neither down members nor pinned models explain is one of the whole mesh.
     if matches!(mesh.can_hold(old, bounds), Err(Unloadable::Short(it)) if it.down.is_empty() && it.pinned.is_empty()) {
         return None;
     }
@@ -143,8 +144,8 @@ impl ImportContext {
         if let Some(aliased) = state.find(self.provenance.place.trim_start_matches("hf://")) {
             let record = state.record(aliased);
             let name = &record.registration.name;
-            let first = record.details.provenance.as_ref().and_then(|it| it.place.parse::<Location>().ok());
-            let mut defaults = first.iter().chain([opened.location()]).map(Location::model_name);
+            let first_pulled = record.details.provenance.as_ref().and_then(|it| it.place.parse::<Location>().ok());
+            let mut defaults = first_pulled.iter().chain([opened.location()]).map(Location::model_name);
             let was_alias = record.details.provenance.as_ref().is_some_and(|it| it.was_alias);
             if was_alias || *name == asked.name() || defaults.any(|default| default == *name) {
                 self.origin.default_names.insert(name.clone());
@@ -165,11 +166,11 @@ impl ImportContext {
     /// Ollama tag that still points to the old weights.
     fn pins_version(&self, importer: &Importer, old: &KnownModel, alias: &str) -> bool {
         let revision_of = |text: &str| revision(&text.parse().ok()?);
-        let tag = self.ollama.as_ref().and_then(|new| new.sibling(alias).filter(|tag| tag.file != new.file));
+        let other_tag = self.ollama.as_ref().and_then(|new| new.sibling(alias).filter(|tag| tag.file != new.file));
         if revision_of(alias).is_some_and(|pinned| Some(pinned) != revision_of(&self.provenance.place)) {
             return true;
         }
-        let tagged_file = tag.and_then(|tag| canonical(&tag.file).ok());
+        let tagged_file = other_tag.and_then(|tag| canonical(&tag.file).ok());
         tagged_file.is_some_and(|tagged| files_of(importer, old).any(|file| file == tagged))
     }
 
@@ -212,6 +213,7 @@ impl ImportContext {
         }
         let record = state.record(id);
         let own = own_source(record);
+        // Whether the command refers to this model. It does not if it updates another one.
         let is_meant = match (&self.asked, &own) {
             _ if self.provenance.replaces.is_some() => false,
             (Some(name), _) => *name == record.registration.name,
@@ -222,9 +224,9 @@ impl ImportContext {
         if is_meant {
             return Relation::Related;
         }
-        let tower = record.details.tower.as_ref().and_then(|it| it.source.as_ref()?.parse::<Location>().ok());
+        let tower_source = record.details.tower.as_ref().and_then(|it| it.source.as_ref()?.parse::<Location>().ok());
         let has_no_recorded_source = record.details.provenance.as_ref().is_none_or(|it| it.source.is_none());
-        match own.zip(tower) {
+        match own.zip(tower_source) {
             Some((own, tower)) if has_no_recorded_source && own.without_revision() != tower.without_revision() => {
                 Relation::Mixed
             }

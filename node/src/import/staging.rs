@@ -78,9 +78,11 @@ pub(super) struct IncomingVersion {
 }
 
 impl IncomingVersion {
+    /// Pins the new version's blobs and works out this node's share. Also returns the first reply, which lists parts.
     async fn open(node: Importer, greeting: Frame) -> Result<(Self, Stager), StagingError> {
         let (id_bytes, slot_bytes) = greeting.header.split_first_chunk().ok_or(StagingError::NoModel)?;
         let old = ModelId(*id_bytes);
+        // The id is followed by one byte for a higher rung, and by nothing otherwise.
         let slot = Precision::ALL.into_iter().find(|precision| *slot_bytes == [*precision as u8]);
         // Load the old manifest from disk, since a node that has just started may not have read it yet. A node without
         // that manifest has none of the old weights.
@@ -93,12 +95,12 @@ impl IncomingVersion {
         let encoder = node.view.mesh().record(old).details.encoder().map(|entry| entry.manifest());
         let surveyed = run_blocking(move || {
             let new = Manifest::decode(&greeting.payload)?;
-            let manifest = BlobEntry::of(&greeting.payload);
+            let manifest_blob = BlobEntry::of(&greeting.payload);
             let tracker = blobs.track();
-            let all = Vec::from_iter(new.blobs().chain([&manifest]).map(|blob| blob.id));
+            let all = Vec::from_iter(new.blobs().chain([&manifest_blob]).map(|blob| blob.id));
             blobs.mark_used(all.iter().copied());
             let kept = (tracker, blobs.pin(all));
-            let id = ModelId(manifest.id.0);
+            let id = ModelId(manifest_blob.id.0);
             let has = |blob: &BlobEntry| blobs.has(&blob.id) && fetcher.has(blob);
             // The log has an encoder's manifest, so that is not copied.
             let is_encoder = new.architecture == EncoderEntry::PART;
@@ -111,7 +113,7 @@ impl IncomingVersion {
             });
             let (stager, mut missing) = share_of(old_rung.as_ref().unwrap_or(old_manifest), &new, has);
             if slot.is_none() && !is_encoder {
-                missing.push(manifest);
+                missing.push(manifest_blob);
             }
             missing.retain(|blob| !has(blob));
             // The partial files of an interrupted update are already charged to the quota.
@@ -131,6 +133,7 @@ impl IncomingVersion {
         Ok((Self { progress, fetches: fetches.flatten_stream().fuse().boxed(), _kept: kept }, stager))
     }
 
+    /// Fetches for up to [`POLL`], and returns the reply to a poll.
     async fn advance(&mut self) -> Stager {
         let deadline = Instant::now() + POLL;
         while self.progress.fault.is_none()

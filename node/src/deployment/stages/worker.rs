@@ -217,6 +217,7 @@ impl Work {
         };
         match ran {
             Ok(ran) => self.ahead = Some((step, ran, began.elapsed())),
+            // The step has panicked, so the session's state is unknown.
             Err(_) => self.session = None,
         }
         if next.is_some() { next } else { queued.recv().await }
@@ -313,19 +314,21 @@ impl Work {
         }
         let query = job.query.as_deref().map_or(Ok(Query::Nothing), Query::decode).map_err(internal)?;
         let mut compute = job.compute;
+        // The first stage has no upstream, and starts from the tokens instead of input rows.
         let mut rows = job.upstream.map(|_| job.rows);
         let upstream = job.upstream.map_or(Lineage::TOKENS, Lineage);
         session.set_upstream(job.upstream.and(Provenance::decode(&job.provenance)));
-        let computed = &self.stages.0.node.metrics.stage.positions_computed;
+        let positions_computed = &self.stages.0.node.metrics.stage.positions_computed;
         // After a failover, the chunk may begin with replayed positions. They are not scored.
         if let Query::Score { targets, .. } = &query
-            && (1..compute.len()).contains(&targets.len())
+            && !targets.is_empty()
+            && targets.len() < compute.len()
         {
             let replayed = compute.start..compute.end - targets.len();
             let input = rows.as_mut().map(|rows| rows.drain(..replayed.len() * self.serving.width).collect());
             let tokens = &job.tokens[replayed.clone()];
             let mut ran = session.run(replayed.start, tokens, input, upstream, Want::Nothing).await.map_err(fault)?;
-            computed.inc_by(tokens.len() as u64);
+            positions_computed.inc_by(tokens.len() as u64);
             count(&mut outcome, model, &mut ran.advanced);
             compute.start = replayed.end;
         }
@@ -334,6 +337,7 @@ impl Work {
         let want = query.want();
         let is_window = has_drafts || (matches!(query, Query::Sample(_)) && query.rows() > 1);
         let (ran, sampled, time_ahead) = match ahead {
+            // `next_job` has already computed this step.
             Some((step, ran, took)) if step.want == want => (ran.map_err(fault)?, None, took),
             _ if is_window => {
                 let window = session.verify(compute.start, tokens, rows, upstream, query.verify(verified));
@@ -345,17 +349,17 @@ impl Work {
                 (ran, None, Duration::ZERO)
             }
         };
-        computed.inc_by(tokens.len() as u64);
+        positions_computed.inc_by(tokens.len() as u64);
         let prompt = Prompt { tokens: &job.tokens[..compute.end], images: &self.images, adapter: self.adapter };
         self.stages.note_pages(self.device, prompt, compute.start);
         if !job.is_standby {
             self.stages.0.node.traffic.note_routes(&session.take_decoded_routes());
         }
-        let Ran { mut advanced, rows, lineage, .. } = ran;
+        let Ran { mut advanced, rows: output_rows, lineage, .. } = ran;
         if outcome.rows.is_empty() {
-            outcome.rows = rows;
+            outcome.rows = output_rows;
         } else {
-            outcome.rows.extend(rows);
+            outcome.rows.extend(output_rows);
         }
         outcome.lineage = Some(lineage.0);
         outcome.provenance = provenance(session);

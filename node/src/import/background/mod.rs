@@ -230,7 +230,10 @@ impl Background {
                 () = beat::sleep(PERIOD) => {}
             }
             let due = self.due();
-            if !due.contains(&job) || (kind != Kind::UrgentSlices && due[0].kind == Kind::UrgentSlices) {
+            let is_urgent_job_due = due.first().is_some_and(|first| first.kind == Kind::UrgentSlices);
+            let is_preempted = is_urgent_job_due && kind != Kind::UrgentSlices;
+            if !due.contains(&job) || is_preempted {
+                // Dropping `_stop` cancels the job's thread.
                 return Ok(());
             }
             self.observe();
@@ -277,7 +280,8 @@ impl Background {
     }
 }
 
-/// Returns a progress counter for the mesh's imports and loads (`None` if there are none).
+/// Returns a counter that changes while the mesh's imports and loads progress (`None` if there are none). Its value has
+/// no other meaning.
 fn load_progress(importer: &Importer) -> Option<u64> {
     let Importer { view, imports, .. } = importer;
     let mut loads = imports.progress().map(|import| import.done);
@@ -348,15 +352,16 @@ impl JobThread {
             task.set(what, done, total);
         };
         let rest = &mut || {
-            let since = Instant::now();
+            let rest_began = Instant::now();
+            let worked_for = rest_began - resumed;
             let may_rest = || !is_urgent && !importer.stopping.is_cancelled();
-            while may_rest() && self.pace.borrow().rests(since - resumed, since, Instant::now()) {
+            while may_rest() && self.pace.borrow().rests(worked_for, rest_began, Instant::now()) {
                 let cause = self.pace.borrow().cause(Instant::now());
                 // The step reads "name, unit", so this inserts the cause after the name.
                 show(&step.replace(',', &format!(" (paused {cause}),")));
                 std::thread::sleep(PERIOD);
             }
-            if since.elapsed() >= PERIOD {
+            if rest_began.elapsed() >= PERIOD {
                 show(step);
             }
             // Only slicing has to yield to other programs here. Calibration does so internally.

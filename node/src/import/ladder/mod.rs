@@ -109,9 +109,9 @@ async fn add(
     turn: &Turn,
 ) -> Result<ModelInfo, ImportError> {
     let is_anchor = |file: &RungFile| anchor.as_ref().is_some_and(|it| it.location == *file.checkpoint.location());
-    let index = files.iter().position(is_anchor).unwrap_or(0);
+    let registered = files.iter().position(is_anchor).unwrap_or(0);
     let before = importer.view.mesh();
-    files[index].rung.is_registered = true;
+    files[registered].rung.is_registered = true;
     let ladder = merge(None, files.iter().map(|file| file.rung.clone()).collect())?;
     let rungs = Vec::from_iter(ladder.iter().map(|(_, it)| format!("{} ({})", it.name, Rounded::Up(it.bytes()))));
     turn.note(&format!("the chosen rungs are {}", rungs.join(", ")));
@@ -127,21 +127,22 @@ async fn add(
     }
     context.find_predecessor(importer);
     if context.is_confirmed() {
-        let others = Box::pin(matching::with_other_rungs(importer, &context, &files[index], &files)).await?;
+        let others = Box::pin(matching::with_other_rungs(importer, &context, &files[registered], &files)).await?;
         context.with_other_rungs = others;
     } else if !context.local_rungs.is_empty() {
         let others =
-            Box::pin(matching::with_other_cloud_rungs(importer, &context, &files[index], &files, turn)).await?;
+            Box::pin(matching::with_other_cloud_rungs(importer, &context, &files[registered], &files, turn)).await?;
         context.with_other_rungs = others;
     }
     context.rung_locations =
         files.iter().filter_map(|it| Some((it.rung.name.clone(), it.rung.location.clone()?))).collect();
     context.has_rungs = true;
     // If the anchor turns out to be a new model and is not the lowest rung, `extend` adds the ladder.
-    context.ladder = (index == 0).then(|| Arc::new(ladder));
+    let registers_lowest = registered == 0;
+    context.ladder = registers_lowest.then(|| Arc::new(ladder));
 
-    let checkpoint = files[index].checkpoint.clone();
-    let location = files[index].checkpoint.location();
+    let checkpoint = files[registered].checkpoint.clone();
+    let location = files[registered].checkpoint.location();
     let model = match location.folder() {
         // Import even a registered file again, since it may have moved.
         Some(path) => Box::pin(import_checkpoint(importer, path.into(), context, until, turn)).await?,
@@ -149,7 +150,8 @@ async fn add(
     };
     let id = model.id.parse::<ModelId>()?;
     let outdated = Box::pin(outdated_rungs(importer, id, &files, location)).await?;
-    // Of the further rungs, only the lowest is downloaded whole.
+    // Of the further rungs, only the lowest is downloaded whole, so only it can be checked again and repaired. It is in
+    // the `Q4` slot, whatever its quantization.
     let lowest = before.record(id).details.ladder.as_ref().and_then(|ladder| ladder.rung(Precision::Q4));
     if let Some(rung) = lowest
         && location.is_on_hub()
@@ -303,8 +305,10 @@ async fn extend(
     for file in &files {
         // A rung keeps the source that it was added with.
         let source = |rung: &Rung| rung.location.as_ref().and_then(|it| it.parse::<Location>().ok());
-        let is_own = |rung: &Rung| rung.name == file.rung.name && source(rung) == source(&file.rung);
-        let Some((slot, rung)) = ladder.iter().find(|(_, rung)| !rung.is_registered && is_own(rung)) else { continue };
+        let is_this_file = |rung: &Rung| rung.name == file.rung.name && source(rung) == source(&file.rung);
+        let Some((slot, rung)) = ladder.iter().find(|(_, rung)| !rung.is_registered && is_this_file(rung)) else {
+            continue;
+        };
         let is_lowest = slot == Precision::Q4;
         if let Some(path) = file.checkpoint.location().folder().map(PathBuf::from) {
             let local = run_blocking(move || LocalFile::open(&path).map(|(local, _)| local)).await?;

@@ -142,7 +142,8 @@ impl Lanes {
         // Other machines cannot read this one's folders or cache. In local mode, every part has to be on this disk.
         let is_private = checkpoint.location().folder().is_some() || is_cached || checkpoint.repository().is_offline();
         // An encoder is one part, which cannot be shared out.
-        if is_private || checkpoint.decoder().is_none() || importer.view.is_local() || lanes.open.is_empty() {
+        let is_encoder = checkpoint.decoder().is_none();
+        if is_private || is_encoder || importer.view.is_local() || lanes.open.is_empty() {
             return Ok(lanes);
         }
         for (peer, name) in importer.view.members_there() {
@@ -198,6 +199,8 @@ impl Lanes {
         }
     }
 
+    /// Adds a node to the pull. `kept` lists the parts that it has from an earlier pull or its cache. `held` lists those
+    /// whose known blob it has, which count as arrived at once.
     fn add(&mut self, node: Node, kept: &[u32], held: &[u32]) {
         self.nodes.push(Node { kept: kept.iter().chain(held).map(|index| *index as usize).collect(), ..node });
         for index in std::mem::take(&mut self.open) {
@@ -234,6 +237,7 @@ impl Lanes {
                 }
             }
         });
+        // Each time that a member joins, it gets a new entry in `nodes`.
         let times_joined = self.nodes.iter().filter(|other| other.peer == self.nodes[node].peer).count();
         if times_joined <= FAILURES_MAX
             && let Some(peer) = self.nodes[node].peer
@@ -292,10 +296,11 @@ impl Lanes {
         let mut trunk_bytes = 0;
         let mut largest_expert_bytes = 0;
         for ((part, &bytes), pulled) in self.checkpoint.parts().iter().zip(sizes).zip(self.arrived.borrow().iter()) {
-            match (part.expert(), pulled) {
-                (Some(_), _) => largest_expert_bytes = bytes.max(largest_expert_bytes),
-                (None, Some(Pulled { node: THIS_NODE, .. })) => {}
-                (None, _) => trunk_bytes += bytes,
+            let is_here = matches!(pulled, Some(Pulled { node: THIS_NODE, .. }));
+            if part.expert().is_some() {
+                largest_expert_bytes = bytes.max(largest_expert_bytes);
+            } else if !is_here {
+                trunk_bytes += bytes;
             }
         }
         // A part takes 1.5 times its size with its slices.
@@ -311,8 +316,8 @@ impl Lanes {
         }
         let wanted = batches::batch_bytes(sizes.iter().sum(), bytes_of(&self.open, sizes), self.nodes.len());
         let wanted = batches::staggered(wanted, node.running);
-        let own = self.open.iter().copied().filter(|index| node.kept.contains(index));
-        let mut batch = batches::take(own, sizes, wanted, u64::MAX);
+        let already_kept = self.open.iter().copied().filter(|index| node.kept.contains(index));
+        let mut batch = batches::take(already_kept, sizes, wanted, u64::MAX);
         if batch.is_empty() {
             let room = if number == THIS_NODE { self.own_room_bytes(sizes) } else { u64::MAX };
             // If a disk fills up, all of its running batches fail. So shrink the batches as its space runs out.

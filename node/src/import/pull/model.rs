@@ -75,6 +75,7 @@ impl Pull<'_> {
         Ok(self.context.model(id).expect("plans name only known models").clone())
     }
 
+    /// Keeps the stored weights of a registered model, and adds whatever else the checkpoint has for it.
     async fn keep(mut self, id: ModelId) -> Result<ModelInfo, ImportError> {
         let model = self.model(id)?;
         self.context.provenance.is_checked = self.is_checked(id);
@@ -85,7 +86,7 @@ impl Pull<'_> {
         if had_tower && matches!(tower, Tower::Unusable) {
             return Err(ImportError::not_updated(&model.name, DownloadError::TowerUnusable));
         }
-        // A variant needs the weights pinned and checked like a download.
+        // The same weights with another tower or other files make a new model. `repair` pins and checks them for it.
         let Some(same) = self.identify(&model.meta.manifest, &tower)? else { return Box::pin(self.repair(id)).await };
         if let Some(notice) = unchecked_notice(&self.weight_files)
             && self.context.source.is_some()
@@ -95,6 +96,7 @@ impl Pull<'_> {
         self.amend(&same, &tower, None).await
     }
 
+    /// Checks a registered model against its published SHA-256. A failure that shows no damage leaves it unchecked.
     async fn check(self, id: ModelId) -> Result<ModelInfo, ImportError> {
         let model = self.model(id)?;
         let mut download = Download { is_optional: true, ..self.download_of(&model, RECHECKING).await };
@@ -107,6 +109,7 @@ impl Pull<'_> {
         }
     }
 
+    /// Downloads the weights that a registered model lacks.
     async fn repair(self, id: ModelId) -> Result<ModelInfo, ImportError> {
         let model = self.model(id)?;
         let mut download = self.download_of(&model, "pulling missing weights, bytes").await;
@@ -142,8 +145,8 @@ impl Pull<'_> {
         })?;
         let id = model.meta.id;
         let is_first_check = downloaded.is_checked && !self.is_checked(id);
-        let has_files = !is_first_check || model.has_files(&read_files(downloaded.checkpoint.headers())?);
-        let is_intact = download.is_known(&downloaded) && has_files;
+        let has_wrong_files = is_first_check && !model.has_files(&read_files(downloaded.checkpoint.headers())?);
+        let is_intact = download.is_known(&downloaded) && !has_wrong_files;
         if is_intact && is_first_check {
             self.turn.note(&format!("{} matches its published SHA-256", model.name));
         }

@@ -118,8 +118,9 @@ impl PartPuller {
             })
             .await;
         };
-        let begun = move || checkpoint.parts().iter().map(|part| blobs.begun_bytes(&checkpoint.part_key(part))).sum();
-        disk.space_bytes().await.saturating_add(run_blocking(begun).await)
+        let begun_bytes =
+            move || checkpoint.parts().iter().map(|part| blobs.begun_bytes(&checkpoint.part_key(part))).sum();
+        disk.space_bytes().await.saturating_add(run_blocking(begun_bytes).await)
     }
 
     /// The remaining disk budget; `None` if unlimited.
@@ -207,6 +208,7 @@ impl PartPuller {
             found.push(slices);
         }
         let made = if missing.is_empty() { Vec::new() } else { self.download(checkpoint, &missing, came).await? };
+        // Fill the gaps in `found` with the downloaded parts, which are in the same order.
         let mut made = made.into_iter();
         Ok(found.into_iter().filter_map(|slices| slices.or_else(|| made.next())).collect())
     }
@@ -248,19 +250,20 @@ impl PartPuller {
         };
         let _ = timeout(LAST_WRITE_TIMEOUT, last_write).await;
         let blobs = self.blobs.clone();
-        let opened = keys.clone();
+        let draft_keys = keys.clone();
         let drafts =
-            run_blocking(move || opened.iter().map(|key| blobs.draft_of(key)).collect::<Result<Vec<_>, _>>()).await?;
+            run_blocking(move || draft_keys.iter().map(|key| blobs.draft_of(key)).collect::<Result<Vec<_>, _>>())
+                .await?;
         let began = Instant::now();
         let drafts = checkpoint.fill(parts, drafts, came).await.map_err(|error| match error {
             FillError::Cloud(error) => PullError::Cloud(error),
             FillError::Write { part, source } => PullError::Write { part, source },
         })?;
         let kinds = Vec::from_iter(parts.iter().map(|part| (part.kind.clone(), self.is_sliced(checkpoint, part))));
-        let received = began.elapsed();
+        let received_after = began.elapsed();
         let slices_any = kinds.iter().any(|(_, is_sliced)| *is_sliced);
-        // A batch with nothing to slice takes no permit.
-        let _turn = self.slicing.acquire_many(slices_any.into()).await;
+        let permits = if slices_any { 1 } else { 0 };
+        let _turn = self.slicing.acquire_many(permits).await;
         let blobs = self.blobs.clone();
         run_blocking(move || {
             let mut made = Vec::new();
@@ -273,7 +276,7 @@ impl PartPuller {
             }
             let kept = keep_written(&blobs, made)?;
             let bytes: u64 = kept.iter().map(|slices| slices.exact.bytes).sum();
-            debug!(bytes, ?received, stored = ?began.elapsed(), "pulled a batch");
+            debug!(bytes, received = ?received_after, stored = ?began.elapsed(), "pulled a batch");
             Ok(kept)
         })
         .await

@@ -193,8 +193,8 @@ async fn receive_proof(
 ) -> Result<Option<Command>, AdmitError> {
     let mesh = view.log().mesh_id();
     let hello = receive_message(stream, MESSAGE_DEADLINE).await?;
-    if let Message::Missed { mesh, node } = hello {
-        send_message(stream, &membership_reply(view, peer_id, mesh, node)).await?;
+    if let Message::Missed { mesh: former_mesh, node } = hello {
+        send_message(stream, &membership_reply(view, peer_id, former_mesh, node)).await?;
         // Wait for the peer to read the reply and close the stream.
         let _ = receive_message(stream, MESSAGE_DEADLINE).await;
         return Ok(None);
@@ -323,15 +323,16 @@ async fn try_join(
 
 /// The invite's addresses, without those of the members that were `asked`. Once all have been asked, it starts over.
 fn next_addresses(invite: &Invite, asked: &mut BTreeSet<PeerId>) -> Vec<Multiaddr> {
-    let of_issuer = |address: &Multiaddr| address.clone().with_p2p(invite.peer).unwrap_or_else(|address| address);
-    let all: Vec<Multiaddr> = invite.addresses.iter().map(of_issuer).collect();
-    let is_open = |address: &&Multiaddr| !asked.iter().any(|peer| address.to_string().ends_with(&peer.to_string()));
-    let open: Vec<_> = all.iter().filter(is_open).cloned().collect();
-    if open.is_empty() {
+    // An address that names no peer is the issuer's. `with_p2p` hands back unchanged one that names another member.
+    let with_peer = |address: &Multiaddr| address.clone().with_p2p(invite.peer).unwrap_or_else(|address| address);
+    let all: Vec<Multiaddr> = invite.addresses.iter().map(with_peer).collect();
+    let is_unasked = |address: &&Multiaddr| !asked.iter().any(|peer| address.to_string().ends_with(&peer.to_string()));
+    let unasked: Vec<_> = all.iter().filter(is_unasked).cloned().collect();
+    if unasked.is_empty() {
         asked.clear();
         return all;
     }
-    open
+    unasked
 }
 
 /// Connects to the first peer that answers, and gives TCP a [head start](TCP_HEAD_START).

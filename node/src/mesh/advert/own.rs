@@ -365,7 +365,7 @@ impl OwnOffer {
         if details.stage_offer.as_deref() != Some(&offer) {
             details.stage_offer = Some(Arc::new(offer));
             drop(details);
-            self.change_and_notify(|_| ());
+            self.republish();
         }
     }
 
@@ -400,7 +400,9 @@ impl OwnOffer {
     pub(crate) fn set_node_limits(&self, limits: Limits) {
         *lock(&self.node.limits) = limits;
         let parts = Vec::from_iter(lock(&self.node.models).parts.values().map(|part| self.with(part.clone())));
-        for offer in parts.into_iter().filter(|offer| offer.basis().is_none()).chain([self.whole()]) {
+        // Only the offer of a loaded model has a basis.
+        let unloaded = parts.into_iter().filter(|offer| offer.basis().is_none());
+        for offer in unloaded.chain([self.whole()]) {
             offer.set_limits(&limits, limits.memory_bytes);
         }
     }
@@ -414,7 +416,7 @@ impl OwnOffer {
     pub(crate) fn set_basis(&self, load: u64, share_bytes: Option<u64>) {
         let basis = Some(Basis { load, share_bytes });
         if std::mem::replace(&mut self.details().basis, basis) != basis {
-            self.change_and_notify(|_| ());
+            self.republish();
         }
     }
 
@@ -598,14 +600,14 @@ impl OwnOffer {
 
     pub(crate) fn set_encoder(&self, encoder: EncoderAdvert) {
         if self.details().encoder.replace(encoder) != Some(encoder) {
-            self.whole().change_and_notify(|_| ());
+            self.whole().republish();
         }
     }
 
     pub(crate) fn set_encoder_disk(&self, disk: EncoderDisk) {
         let disk = EncoderDisk { room_bytes: coarse(disk.room_bytes), ..disk };
         if self.details().encoder_disk.replace(disk) != Some(disk) {
-            self.whole().change_and_notify(|_| ());
+            self.whole().republish();
         }
     }
 
@@ -613,7 +615,7 @@ impl OwnOffer {
     pub(crate) fn set_disk_state(&self, room_bytes: u64, lost: Option<Holdings>) {
         let disk = Some(DiskAdvert { room_bytes: coarse(room_bytes), lost });
         if std::mem::replace(&mut self.details().disk, disk.clone()) != disk {
-            self.whole().change_and_notify(|_| ());
+            self.whole().republish();
         }
     }
 
@@ -667,6 +669,12 @@ impl OwnOffer {
         self.notify(true);
     }
 
+    /// Notifies subscribers of a change outside the [`Offer`].
+    fn republish(&self) {
+        self.change_and_notify(|_| ());
+    }
+
+    /// Notifies the node-wide subscribers if `is_news`, and returns `is_news`.
     fn notify(&self, is_news: bool) -> bool {
         self.node.offers.send_if_modified(|()| is_news)
     }

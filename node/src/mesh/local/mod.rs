@@ -159,8 +159,9 @@ impl MeshView {
         let mut facts = self.model_inputs();
         for (id, manifest) in &facts.manifests {
             for (node, (_, advert)) in self.adverts(Some(*id)) {
-                let lists = advert.and_then(|advert| advert.offer.holds.clone().zip(advert.disk?.lost));
-                let Some((holds, lost)) = lists else { continue };
+                let holds_and_lost = advert.and_then(|advert| advert.offer.holds.clone().zip(advert.disk?.lost));
+                let Some((holds, lost)) = holds_and_lost else { continue };
+                // A refine slice is usable by itself only in a ladder, where it is the middle rung.
                 let middle_rung = (Nesting::of(manifest) == Nesting::Separate).then_some(Slice::Refine);
                 let is_whole = |parts: usize, has: fn(&Holdings, usize, Slice) -> bool| {
                     (0..parts).all(|part| {
@@ -197,8 +198,9 @@ impl MeshView {
     /// Applies a plan or a report to the fork. `None` if the update is for the log.
     pub(super) fn plan_locally(&self, update: &Update) -> Option<Result<Outcome, UpdateError>> {
         let is_outdated = |fork: &Fork| self.era.is_some_and(|era| era != fork.era);
-        let is_for_fork = self.fork(|fork| is_outdated(fork) || (fork.is_alone && is_planning(update)));
-        if !is_for_fork {
+        // An outdated planner's update must not reach the log either. It is refused below.
+        let bypasses_log = self.fork(|fork| is_outdated(fork) || (fork.is_alone && is_planning(update)));
+        if !bypasses_log {
             return None;
         }
         Some(self.change_fork(|fork| {
@@ -235,7 +237,8 @@ impl MeshView {
         self.review(|_| false).await
     }
 
-    async fn review(&self, is_asked: impl FnOnce(&Prospects) -> bool) -> bool {
+    /// Like [`Self::review_local`], for a caller that holds the turn. `must_plan_alone` can force planning alone.
+    async fn review(&self, must_plan_alone: impl FnOnce(&Prospects) -> bool) -> bool {
         let view = self.unscoped();
         let (agreed, prospects) = run_blocking(move || {
             let is_loading = |model: ModelId, node: NodeId| {
@@ -250,7 +253,7 @@ impl MeshView {
         self.change_fork(|fork| {
             let now = Instant::now();
             fork.lost_at.get_or_insert(now);
-            let is_alone = is_asked(&prospects) || prospects.plans_alone(fork.is_alone, fork.lost_for(now));
+            let is_alone = must_plan_alone(&prospects) || prospects.plans_alone(fork.is_alone, fork.lost_for(now));
             match (fork.is_alone, is_alone) {
                 (false, true) => info!("there is no quorum; this node now loads models by itself"),
                 (true, false) => info!("returning to the agreed placement, because a model needs the live peers"),

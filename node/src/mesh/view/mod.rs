@@ -212,7 +212,8 @@ impl MeshView {
     fn quorum_of(&self, voters: BTreeSet<NodeId>) -> Quorum {
         let state = self.mesh();
         let peers = self.peers();
-        let known = |node: &NodeId| {
+        // `None` for a voter that is not a member, or that gossip does not list. It counts as neither up nor down.
+        let liveness_of = |node: &NodeId| {
             let member = state.members.get(node)?;
             if *node == self.node() {
                 Some(Liveness::Up)
@@ -221,10 +222,10 @@ impl MeshView {
             }
         };
         let (down, rest): (BTreeSet<_>, BTreeSet<_>) =
-            voters.iter().copied().partition(|node| known(node) == Some(Liveness::Down));
+            voters.iter().copied().partition(|node| liveness_of(node) == Some(Liveness::Down));
         let (disqualified, rest): (BTreeSet<_>, BTreeSet<_>) =
             rest.into_iter().partition(|node| self.has_lost_log(*node));
-        let up = rest.into_iter().filter(|node| known(node).is_some()).collect();
+        let up = rest.into_iter().filter(|node| liveness_of(node).is_some()).collect();
         Quorum { voters, up, down, disqualified }
     }
 
@@ -253,7 +254,10 @@ impl MeshView {
             return Some(explain(standing, true));
         }
         let voters = self.log.voters().borrow().clone();
-        let only = voters.first().filter(|_| voters.len() == 1)?;
+        if voters.len() != 1 {
+            return None;
+        }
+        let only = voters.first()?;
         let has_diverged = self.log.parted().borrow().contains_key(only) || self.has_lost_log(*only);
         has_diverged.then(|| parted_from_voter(self.mesh().labels().get(*only).unwrap_or("it")))
     }
@@ -289,9 +293,12 @@ impl MeshView {
             let farthest_us = quorum.voters.iter().filter_map(|voter| round_trips.get(voter)).max().copied();
             let round_trip = Duration::from_micros(farthest_us.unwrap_or(0).into()).min(ROUND_TRIP_MAX);
             let answering = self.log.answering_voters(VOTER_TIMEOUT + 2 * round_trip).await;
-            let absent = quorum.absent(&(&answering - &quorum.disqualified), &self.mesh().labels());
+            let able_to_vote = &answering - &quorum.disqualified;
+            let why_too_few = quorum.absent(&able_to_vote, &self.mesh().labels());
             // The voters may have changed during the check.
-            if let Some(why) = absent.filter(|_| *self.log.voters().borrow() == quorum.voters) {
+            if let Some(why) = why_too_few
+                && *self.log.voters().borrow() == quorum.voters
+            {
                 return why;
             }
         }
