@@ -257,15 +257,15 @@ impl ImportContext {
 /// can be expected. That is the case while a member is down, or while the mesh cannot serve any model yet.
 pub(super) fn check_fit(importer: &Importer, name: &str, sizes: &ModelSizes, is_in_place: bool) -> Result<(), Unfit> {
     let mesh = importer.view.model_inputs();
-    let is_serving = mesh.state.chat_models().any(|id| mesh.can_hold(id, Bounds::AUTO).is_ok());
+    let can_serve_any = mesh.state.chat_models().any(|id| mesh.can_hold(id, Bounds::AUTO).is_ok());
     // If the only member cannot hold even one layer, it could not run a stage after other nodes join either.
-    let is_useless = mesh.state.members.len() == 1 && !sizes.fits_a_layer(&importer.limits);
-    if !is_serving && (is_useless || mesh.state.settings.split == Split::Experts) {
+    let cannot_run_a_stage = mesh.state.members.len() == 1 && !sizes.fits_a_layer(&importer.limits);
+    if !can_serve_any && (cannot_run_a_stage || mesh.state.settings.split == Split::Experts) {
         sizes.check_memory(name, &importer.limits).map_err(|short| Unfit::Node { why: sizes.explain(&short) })?;
     }
     let fit = if is_in_place { mesh.can_import(name, sizes) } else { mesh.can_add(name, sizes) };
     match fit {
-        Err(Unloadable::Short(shortage)) if is_serving && shortage.down.is_empty() => {
+        Err(Unloadable::Short(shortage)) if can_serve_any && shortage.down.is_empty() => {
             return Err(Unfit::Mesh(Unloadable::Short(shortage)));
         }
         Err(why) => warn!(%why, "the mesh may not be able to load this model yet"),

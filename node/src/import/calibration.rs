@@ -84,6 +84,7 @@ fn measure(workspace: &mut dyn Workspace, input: &Input) -> Result<Calibration, 
     // Calibration does not run a dense model, so its trunk is not needed.
     let parts = input.manifest.trunk.iter().filter(|_| !input.sizes.is_dense());
     for part in parts.clone() {
+        // This only reports that no layer is done yet. A cancellation is returned by `pause` below.
         experts.go_on(0, input.sizes.spec().config().num_hidden_layers);
         let kind = PartKind::Trunk { name: part.name.clone() };
         let exact = &part.slices.exact;
@@ -126,10 +127,12 @@ impl Experts<'_> {
         Ok(WeightBytes::from(read?))
     }
 
+    /// An expert's exact weights. They stay in memory until another expert's are read.
     fn exact(&mut self, id: ExpertId, entry: &BlobEntry) -> Result<Tensors, LoadError> {
         if let Some((_, tensors)) = self.present.as_ref().filter(|(present, _)| *present == id) {
             return Ok(tensors.clone());
         }
+        // Free the previous expert before reading this one.
         self.present = None;
         let file = format!("expert {id}");
         let failed = |why: WorkError| LoadError::Io { file: file.clone(), source: std::io::Error::other(why) };
@@ -144,6 +147,7 @@ impl Experts<'_> {
         Ok(tensors)
     }
 
+    /// The slices that `precision` needs. `None` if they cannot be read from this disk.
     fn stored(&self, slices: &Slices, precision: Precision) -> Option<PartBlobs> {
         let main = self.read(slices.base.as_ref()?).ok()?;
         let refine = match &slices.refine {

@@ -101,17 +101,17 @@ impl<'a> Cut<'a> {
             return Ok(false);
         }
         for part in self.parts.iter().filter(|part| part.expert().is_none()) {
-            let mut first = part.header();
+            let mut first_chunk = part.header();
             for tensor in &part.tensors {
-                let start = first.len();
+                let start = first_chunk.len();
                 let wanted = (CHUNK_BYTES.saturating_sub(start) as u64).min(tensor.bytes) as usize;
-                first.resize(start + wanted, 0);
-                let read = self.source.read_at(tensor.file, tensor.offset, &mut first[start..]);
+                first_chunk.resize(start + wanted, 0);
+                let read = self.source.read_at(tensor.file, tensor.offset, &mut first_chunk[start..]);
                 let path = || self.paths[tensor.file].clone();
                 read.map_err(|source| SourceError::Io { path: path(), source })?;
             }
-            first.truncate(CHUNK_BYTES);
-            if slices_in(manifest, &part.kind).is_none_or(|slices| !slices.exact.chunk_matches(0, &first)) {
+            first_chunk.truncate(CHUNK_BYTES);
+            if slices_in(manifest, &part.kind).is_none_or(|slices| !slices.exact.chunk_matches(0, &first_chunk)) {
                 return Ok(false);
             }
         }
@@ -130,11 +130,12 @@ impl<'a> Cut<'a> {
         stopped: &dyn Fn() -> bool,
     ) -> Result<Vec<Slices>, CutError> {
         let stamps: Vec<_> = self.paths.iter().map(|path| (path, FileStamp::of(path))).collect();
-        let mut cut = self.keys.iter().map(|key| self.blobs.noted(key)).collect::<Result<Vec<_>, _>>()?;
-        let mut unhashed: Vec<_> = (0..cut.len()).filter(|index| cut[*index].is_none()).collect();
+        let mut part_blobs = self.keys.iter().map(|key| self.blobs.noted(key)).collect::<Result<Vec<_>, _>>()?;
+        let mut unhashed: Vec<_> = (0..part_blobs.len()).filter(|index| part_blobs[*index].is_none()).collect();
         let total: u64 = self.parts.iter().map(Part::data_bytes).sum();
         let mut done = total - unhashed.iter().map(|index| self.parts[*index].data_bytes()).sum::<u64>();
-        ahead.announce(cut.iter().enumerate().filter_map(|(index, noted)| Some((index, &noted.as_ref()?.exact))));
+        ahead
+            .announce(part_blobs.iter().enumerate().filter_map(|(index, noted)| Some((index, &noted.as_ref()?.exact))));
         ahead.sort(&self.parts, &mut unhashed);
         let mut batch = Vec::new();
         let mut committed = done;
@@ -153,7 +154,7 @@ impl<'a> Cut<'a> {
                 let blobs = self.blobs.keep(parts)?;
                 ahead.announce(indices.iter().copied().zip(blobs.iter().map(|slices| &slices.exact)));
                 for (index, slices) in indices.into_iter().zip(blobs) {
-                    cut[index] = Some(slices);
+                    part_blobs[index] = Some(slices);
                 }
                 committed = done;
             }
@@ -169,7 +170,7 @@ impl<'a> Cut<'a> {
             PartError::Source(error) => error.into(),
             PartError::Sink(error) => error,
         })?;
-        Ok(cut.into_iter().map(|slices| slices.expect("every part was noted or hashed")).collect())
+        Ok(part_blobs.into_iter().map(|slices| slices.expect("every part was noted or hashed")).collect())
     }
 
     /// A part whose exact blob references the checkpoint's files.

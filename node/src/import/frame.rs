@@ -109,11 +109,12 @@ impl Builder {
         self.inputs.push(input);
     }
 
-    /// Adds weight files, and returns the index of the first. Ollama's have no names, and get `unnamed`.
-    fn add_weights(&mut self, inputs: Vec<Input>, unnamed: &str) -> usize {
+    /// Adds weight files, and returns the index of the first. A file without an extension, as in Ollama's store, is named
+    /// `fallback_name`.
+    fn add_weights(&mut self, inputs: Vec<Input>, fallback_name: &str) -> usize {
         let first = self.inputs.len();
         for input in inputs {
-            let name = input.file.name.rsplit('/').next().filter(|name| name.contains('.')).unwrap_or(unnamed);
+            let name = input.file.name.rsplit('/').next().filter(|name| name.contains('.')).unwrap_or(fallback_name);
             let name = name.replace(|c: char| c.is_control() || matches!(c, '\\' | ':'), "-");
             self.add(name, input);
         }
@@ -138,8 +139,11 @@ impl Builder {
 
     /// Without a `projector`, the tower is in the model's own files.
     fn add_tower(&mut self, found: &FoundEncoder, entry: &EncoderEntry, projector: Option<Vec<Input>>) {
-        let first = projector.map_or(0, |inputs| self.add_weights(inputs, "mmproj.gguf"));
-        self.layout.place(&found.part, &entry.weights, first);
+        let first_file = match projector {
+            Some(inputs) => self.add_weights(inputs, "mmproj.gguf"),
+            None => 0,
+        };
+        self.layout.place(&found.part, &entry.weights, first_file);
     }
 
     fn of_embedder(found: &FoundEncoder, entry: &EncoderEntry, inputs: Vec<Input>) -> io::Result<Self> {
@@ -252,7 +256,9 @@ pub(super) async fn pull(
             && let Some(source) = checkpoint.encoder_source().await?
             && let Some(found) = source.encoder()
         {
-            let projector = if source.decoder().is_none() { Some(remote_inputs(&source).await?) } else { None };
+            // A source without a decoder is a projector file.
+            let is_separate = source.decoder().is_none();
+            let projector = if is_separate { Some(remote_inputs(&source).await?) } else { None };
             frame.add_tower(found, entry, projector);
         }
         let importer = importer.clone();

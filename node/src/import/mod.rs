@@ -199,8 +199,8 @@ pub(crate) async fn import_until(
         return Box::pin(ladder::import(importer, rungs, name, until, &turn)).await;
     }
     // Use Ollama's name only as a default, because several of its tags may have the same weights.
-    let is_tag = ollama.as_ref().is_some_and(|model| model.has_name(&called));
-    let mut context = ImportContext::new(importer, name.filter(|_| !is_tag), called.clone()).await;
+    let is_ollama_name = ollama.as_ref().is_some_and(|model| model.has_name(&called));
+    let mut context = ImportContext::new(importer, name.filter(|_| !is_ollama_name), called.clone()).await;
     context.ollama = ollama;
     let model = match embedder {
         Some(found) => {
@@ -209,7 +209,7 @@ pub(crate) async fn import_until(
         }
         None => import_checkpoint(importer, dir, context, until, &turn).await?,
     };
-    if is_tag {
+    if is_ollama_name {
         names::claim_source(importer, &model, &called, true, &turn).await?;
     }
     Ok(model)
@@ -249,6 +249,7 @@ async fn import_checkpoint(
         assembled.details.frame = frame::import(&importing, &checkpoint, context.ollama.as_ref(), &weights, &shown);
         Ok::<_, ImportError>((assembled, ahead))
     });
+    // Keep `_ahead` until the model is registered, or the nodes discard the parts that they were sent.
     let (assembled, _ahead) = assembled.await?;
     register(importer, assembled, turn).await
 }
@@ -263,6 +264,7 @@ fn cut(
 ) -> Result<(Hashed, Ahead), ImportError> {
     let files = read_files(checkpoint)?;
     let cut = Cut::new(checkpoint, &importer.blobs)?;
+    // The registered models that this checkpoint may turn out to be.
     let mut candidates = Vec::new();
     for model in context.known.iter().filter(|model| model.has_files(&files)) {
         if cut.could_be(&model.meta.manifest)? {

@@ -147,7 +147,9 @@ fn find_in(stores: impl IntoIterator<Item = PathBuf>, name: &str) -> Result<Opti
     for (store, (tree, host)) in stores.into_iter().flat_map(|store| TREES.map(|tree| (store.clone(), tree))) {
         let manifests = store.join(tree);
         let under = |host: &str| parts[1..].iter().try_fold(child(&manifests, host)?, |dir, part| child(&dir, part));
-        match under(parts[0]).or_else(|error| if is_ollamas_host { under(host) } else { Err(error) }) {
+        // Each tree has its own name for Ollama's registry, so try that name too.
+        let found = under(parts[0]).or_else(|error| if is_ollamas_host { under(host) } else { Err(error) });
+        match found {
             Ok(manifest) => {
                 return OllamaModel::read(store, manifest)
                     .map(Some)
@@ -182,6 +184,7 @@ fn weights(store: &Path, manifest: &Path) -> Result<(PathBuf, Vec<Layer>), Ollam
     let Manifest { layers, manifests, .. } = read_json(manifest)?;
     let mut entries = manifests.unwrap_or_default();
     entries.retain(|entry| entry.runner.as_deref() != Some("mlx"));
+    // Put the llama.cpp entries first.
     entries.sort_by_key(|entry| entry.runner.as_deref() != Some("llamacpp"));
     let files = entries.into_iter().map(|entry| match (entry.layers, entry.digest) {
         (None, Some(digest)) => model_file(store, read_json::<Manifest>(&blob_path(store, &digest)?)?.layers),

@@ -99,10 +99,12 @@ pub(crate) async fn restore_with_notes(
     notes: &mut Vec<String>,
 ) -> Result<ModelInfo, RestoreError> {
     set_variants_aside(importer).await;
-    if let Some(renamed) = restore_names(importer, notes).await
+    let aliased = restore_names(importer, notes).await;
+    // A restored alias counts as success if there is no model to restore.
+    if let Some(aliased) = aliased
         && restorable(importer, &importer.view.mesh()).await.is_empty()
     {
-        return Ok(renamed);
+        return Ok(aliased);
     }
     let mut tried = BTreeSet::new();
     let mut outcome = restore_next(importer, name.clone(), &mut tried, notes).await;
@@ -148,7 +150,7 @@ async fn restore_names(importer: &Importer, notes: &mut Vec<String>) -> Option<M
 async fn restorable(importer: &Importer, log: &MeshState) -> Vec<Found> {
     let blobs = importer.blobs.clone();
     let mut found = run_blocking(move || find(&blobs)).await;
-    let is_first = log.models.is_empty();
+    let is_mesh_empty = log.models.is_empty();
     let node = importer.view.node();
     let disk = Disk::of(&importer.view, importer.blobs.clone(), importer.fetcher.clone());
     let mut purged = Vec::new();
@@ -161,7 +163,7 @@ async fn restorable(importer: &Importer, log: &MeshState) -> Vec<Found> {
         let is_purged = purged.contains(&model.id);
         let is_registered = log.ids().any(|(id, _)| id == model.id || model.attached.is_some_and(|it| it.id == id));
         let has_parts = model.experts + model.trunk > 0;
-        !is_registered && !is_purged && (is_first || has_parts)
+        !is_registered && !is_purged && (is_mesh_empty || has_parts)
     });
     found
 }
@@ -176,6 +178,7 @@ async fn restore_next(
     let log = importer.view.mesh();
     let mut found = restorable(importer, &log).await;
     found.retain(|model| !tried.contains(&model.id));
+    // The last model has the most experts on this node.
     let Some(Found { id, attached, manifest, manifest_bytes, experts, .. }) = found.pop() else {
         let mut names: Vec<_> = log.registrations().map(|(_, model)| model.name.clone()).collect();
         return Err(match names.len() {
@@ -193,12 +196,14 @@ async fn restore_next(
     let _tracker = importer.blobs.track();
     importer.blobs.mark_used(manifest.blobs().map(|blob| blob.id));
     let data = importer.data.clone();
-    let own = manifest.clone();
+    let registered_manifest = manifest.clone();
     let mut details = ModelDetails::default();
-    let (files, ladder, encoder) =
-        run_blocking(move || (held_extra_files(&data, id), restored(&data, id, &own), read_note(&data, id))).await;
-    // Replaying another mesh's log may have replaced the note.
-    let encoder = record.as_ref().and_then(|record| record.tower.as_deref().cloned()).or(encoder);
+    let (files, ladder, noted_encoder) = run_blocking(move || {
+        (held_extra_files(&data, id), restored(&data, id, &registered_manifest), read_note(&data, id))
+    })
+    .await;
+    // Prefer the record, because replaying another mesh's log may have replaced the encoder's note.
+    let encoder = record.as_ref().and_then(|record| record.tower.as_deref().cloned()).or(noted_encoder);
     let source = ladder.as_ref().and_then(|ladder| ladder.rung(ladder.registered())?.location.clone());
     let mut model = Model { name: name.clone(), manifest_bytes, source, ..Model::default() };
     if let Some(record) = &record {

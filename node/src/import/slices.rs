@@ -57,6 +57,7 @@ pub(crate) enum RoomError {
 pub(super) fn announce(spec: &ModelSpec, parts: &[Part]) -> Vec<SliceBytes> {
     let exact_only = ExactOnly::of(spec, parts);
     let mut sorted = Vec::from_iter(parts);
+    // Trunk parts have the key `None`, so they come first and keep their order.
     sorted.sort_by_key(|part| part.expert().map(ids::to_store));
     let bytes = |part: &Part| if exact_only.includes(part) { None } else { part_bytes(part).ok() };
     sorted.into_iter().map(|part| bytes(part).map(|bytes| [bytes.base, bytes.refine])).collect()
@@ -111,18 +112,19 @@ pub(super) fn complete(
     let kinds = kinds(manifest);
     let total = manifest.slices().map(|slices| slices.exact.bytes).sum::<u64>();
     let parts = manifest.slices_mut().zip(kinds).zip(announced);
-    let open: Vec<_> = parts.filter(|((slices, _), bytes)| slices.base.is_none() && bytes.is_some()).collect();
-    let mut done = total - open.iter().map(|((slices, _), _)| slices.exact.bytes).sum::<u64>();
+    let unsliced: Vec<_> = parts.filter(|((slices, _), bytes)| slices.base.is_none() && bytes.is_some()).collect();
+    let mut done = total - unsliced.iter().map(|((slices, _), _)| slices.exact.bytes).sum::<u64>();
     let mut batch = Vec::new();
     let mut batch_bytes = 0;
-    for ((slices, kind), bytes) in open {
+    for ((slices, kind), bytes) in unsliced {
         workspace.report(STEP, done, total);
         workspace.pause()?;
         let exact = slices.exact.clone();
         let failed = |error: BlobError| WorkError::of_part(&kind, error);
         let loan = workspace.obtain(&kind, &exact)?;
         done += exact.bytes;
-        if loan.is_some() || !may_store {
+        let is_borrowed = loan.is_some();
+        if is_borrowed || !may_store {
             let hashers = [HashWriter::default(), HashWriter::default()];
             if let Some([HashWriter(base), HashWriter(refine)]) = write(&blobs, &kind, &exact, hashers)? {
                 slices.base = Some(base.finish());

@@ -45,6 +45,7 @@ const RECORD_BYTES_MAX: usize = 4096;
 /// A member's entries, or the reason why it could not delete them.
 pub(crate) type Report = Result<Stored, String>;
 
+/// A cache that gives up disk space on demand.
 struct Yielding(PromptCache);
 
 impl Reclaimable for Yielding {
@@ -61,8 +62,9 @@ impl Reclaimable for Yielding {
 /// weights or databases need its disk space.
 pub(crate) fn open(data: PathBuf, budget_bytes: u64) -> (PromptCache, Arc<dyn Reclaimable>) {
     let dir = data.join("cache");
-    let measured = dir.clone();
-    let room = move || cache_room_bytes(if measured.is_dir() { &measured } else { &data });
+    let cache_dir = dir.clone();
+    // While the cache's folder does not exist, measure the data folder instead.
+    let room = move || cache_room_bytes(if cache_dir.is_dir() { &cache_dir } else { &data });
     let cache = PromptCache::open(&dir, budget_bytes, Box::new(room));
     let yielding: Arc<dyn Reclaimable> = Arc::new(Yielding(cache.clone()));
     register_cache(&dir, &yielding);
@@ -100,7 +102,9 @@ fn write_record(data: &Path, file: &str, mesh: MeshId, numbers: impl Serialize) 
 pub(crate) fn clear_stopped(data: &Path, mesh: MeshId) {
     // Opening the cache with a budget of 0 deletes it.
     drop(open(data.to_owned(), 0));
-    write_record(data, CLEARED_FILE, mesh, last_clears(data, mesh).all.saturating_add(1).max(now_ms()));
+    // The time is a lower bound for the same reason as in `Caches::next_clear`.
+    let number = last_clears(data, mesh).all.saturating_add(1).max(now_ms());
+    write_record(data, CLEARED_FILE, mesh, number);
 }
 
 /// Like [`clear_stopped`], for a user's command: reports a failure, and needs no mesh.
@@ -194,6 +198,7 @@ impl Caches {
         self.latest_clears().highest().saturating_add(1).max(now_ms())
     }
 
+    /// Has all members carry out the clear `number` unless they already have, and collects their reports.
     async fn ask(&self, number: u64) -> BTreeMap<NodeId, Report> {
         let request = move |_| Bytes::copy_from_slice(&number.to_le_bytes());
         let (own, replies) = tokio::join!(

@@ -128,12 +128,14 @@ impl Ahead {
     /// The nice value for hashing. Uploads to peers are the bottleneck, so hashing runs at low priority, unless that
     /// would also make it yield to other programs.
     pub fn hashing_nice(&self) -> i32 {
-        if !favors_foreground() || (self.is_idle && !self.peers.is_empty()) { NICE_LOW } else { NICE_FAIR }
+        let is_uploading_while_idle = self.is_idle && !self.peers.is_empty();
+        if !favors_foreground() || is_uploading_while_idle { NICE_LOW } else { NICE_FAIR }
     }
 
     /// Sorts part indices so that the nodes take turns, and all have their last part at about the same time. Tables
     /// come last, or they would fill the memory in which a peer preloads.
     pub fn sort(&self, parts: &[Part], order: &mut [usize]) {
+        // The first peer that needs a part. All other parts count as one more node's, numbered after the peers.
         let node = |index: usize| self.peers.iter().position(|peer| peer.needs[index]).unwrap_or(self.peers.len());
         let mut totals = vec![0; self.peers.len() + 1];
         let mut turns = vec![None; parts.len()];
@@ -170,8 +172,8 @@ impl Ahead {
                 Some(backlog) => (self.receivers(index).count(), backlog),
                 None => (0, 0),
             };
-            let is_due = peers == 0 || backlog < OUTBOX_BYTES_MAX;
-            let hasher = if is_due { self.preload.hasher(bytes, is_loaded, peers) } else { None };
+            let is_outbox_full = peers > 0 && backlog >= OUTBOX_BYTES_MAX;
+            let hasher = if is_outbox_full { None } else { self.preload.hasher(bytes, is_loaded, peers) };
             // Without a backlog, waiting frees no memory, so the part is hashed without being kept.
             if hasher.is_some() || backlog == 0 {
                 return PartDigest { ahead: self, index, hasher: hasher.unwrap_or_default() };
@@ -198,7 +200,7 @@ impl Ahead {
 
     /// Blocks until the peers have taken the last parts, unless they are too slow.
     pub fn flush(&self) {
-        while self.backlog() > Some(0) {
+        while self.backlog().is_some_and(|bytes| bytes > 0) {
             std::thread::sleep(OUTBOX_POLL);
         }
         if self.backlog().is_none() {

@@ -155,6 +155,7 @@ impl Sample {
         groups.iter().flat_map(spread).collect()
     }
 
+    /// The tensor's index among all tensors of its part, including global scales.
     fn index(&self, parts: &[Part]) -> usize {
         without_scales(&parts[self.part]).nth(self.tensor).expect("the headers agree").0
     }
@@ -174,9 +175,10 @@ impl Sample {
         let tensor = self.tensor(parts);
         let earlier_bytes: u64 = part.tensors[..self.index(parts)].iter().map(|it| it.bytes).sum();
         let start = part.header().len() as u64 + earlier_bytes;
-        let (cols, bytes) =
+        // An unpacked tensor counts as blocks of one element.
+        let (block_elements, block_bytes) =
             tensor.encoding().map_or((1, tensor.dtype.size()), |it| (it.block_cols(), it.block_bytes()));
-        let at = |element: u64| start + element / cols as u64 * bytes as u64;
+        let at = |element: u64| start + element / block_elements as u64 * block_bytes as u64;
         at(self.elements.start)..at(self.elements.end) + self.scale_bytes(parts)
     }
 
@@ -184,8 +186,9 @@ impl Sample {
     pub fn decode(&self, parts: &[Part], bytes: &[u8]) -> Vec<f32> {
         let tensor = self.tensor(parts);
         let mut values = vec![0.0; (self.elements.end - self.elements.start) as usize];
-        let (bytes, scale) = bytes.split_at(bytes.len() - self.scale_bytes(parts) as usize);
-        let scale = scale.try_into().map_or(1.0, f32::from_le_bytes);
+        let (bytes, scale_bytes) = bytes.split_at(bytes.len() - self.scale_bytes(parts) as usize);
+        // Without a global scale, `scale_bytes` is empty and the conversion fails.
+        let scale = scale_bytes.try_into().map_or(1.0, f32::from_le_bytes);
         match tensor.encoding() {
             Some(encoding) => encoding.decode(bytes, &mut values),
             None => tensor.dtype.widen(bytes, &mut values),
@@ -250,6 +253,7 @@ pub(super) fn check_weights(samples: &[Sample], one: &Sampled, other: &Sampled) 
 pub(super) fn errors(samples: &[Sample], file: &Sampled, top: &Sampled) -> [f32; 2] {
     let experts = group_error(Group::Experts, samples, file, top);
     let trunk = group_error(Group::Trunk, samples, file, top);
+    // A file without experts gets the trunk's error for both.
     [experts.or(trunk).unwrap_or_default(), trunk.unwrap_or_default()]
 }
 

@@ -62,6 +62,7 @@ async fn memory_of(budgets: &[u64], limits: &Limits, file: &Arc<CloudCheckpoint>
     })
     .await;
     let fixed = sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, Precision::Exact);
+    // File sizes are compared with this memory. They include the header, which is not loaded, so deduct it here.
     let overhead = (fixed - sizes.trunk_bytes(Precision::Exact)).saturating_sub(header_bytes.max(0) as u64);
     Memory::new(budgets, overhead).with_tables(table_bytes, all_bytes)
 }
@@ -122,6 +123,7 @@ pub(super) async fn resolve(
     let listed = first.repository().quantizations().await?;
     let mut anchor = None;
     let mut kept = BTreeSet::new();
+    // A rung that the repository does not list cannot be in `kept`, but still takes a slot.
     let mut slots = Ladder::RUNGS_MAX;
     for model in context.extensible(importer) {
         let Some(index) = suspect(importer, &model, &listed, first) else { continue };

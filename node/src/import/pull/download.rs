@@ -116,10 +116,12 @@ impl Download {
                 }
                 return Ok(downloaded);
             };
+            // A wrongly guessed blob fails the check too, so retry without the guesses before blaming the file.
             if self.guesses.refute(&damaged) {
                 continue;
             }
-            if !self.damaged.is_empty() {
+            let is_second_failure = !self.damaged.is_empty();
+            if is_second_failure {
                 let location = checkpoint.location().to_string();
                 return Err(DownloadError::Damaged { location, file: files[first].name.clone() }.into());
             }
@@ -177,7 +179,7 @@ impl Download {
         }
         // The published hashes cover the tower and the MTP layer too, so download them before the check.
         let decoder = checkpoint.decoder().filter(|_| !self.is_rung);
-        let share = needed_bytes / lanes.count() as u64;
+        let own_share_bytes = needed_bytes / lanes.count() as u64;
         let mut extras = Vec::new();
         let mut tower = Err(DownloadError::NoTower.into());
         if decoder.is_some()
@@ -185,7 +187,9 @@ impl Download {
         {
             let pulled = match self.guesses.blob(&found.part) {
                 Some(blob) => Ok(Slices::exact_only(blob.clone())),
-                None => download_part(importer, puller.clone(), checkpoint, &found.part, TOWER, share, turn).await,
+                None => {
+                    download_part(importer, puller.clone(), checkpoint, &found.part, TOWER, own_share_bytes, turn).await
+                }
             };
             if let Ok(slices) = &pulled {
                 extras.push((found.part.clone(), slices.clone()));
@@ -200,7 +204,9 @@ impl Download {
                 if let Some(part) = decoder.filter(|_| checked_bytes(files) > 0).and_then(mtp::part_of) {
                     let pulled = match self.guesses.blob(&part) {
                         Some(blob) => Ok(Slices::exact_only(blob.clone())),
-                        None => download_part(importer, puller, checkpoint, &part, mtp::LAYER, share, turn).await,
+                        None => {
+                            download_part(importer, puller, checkpoint, &part, mtp::LAYER, own_share_bytes, turn).await
+                        }
                     };
                     if let Ok(slices) = pulled {
                         mtp = Some(slices.exact.clone());
@@ -231,14 +237,14 @@ impl Download {
         let what = self.what.clone();
         let shown = turn.clone();
         let until = self.ahead;
-        let total = checked_bytes(files);
+        let bytes_to_check = checked_bytes(files);
         let done = AtomicU64::new(0);
         let cut = run_blocking(move || {
             let ahead =
                 until.map(|it| Ahead::plan(&importing, opened.headers(), opened.parts(), it)).unwrap_or_default();
             // The SHA-256 check is slower than this pass, so report this progress only if no file is checked.
             let progress = &mut |_: &str, done: u64, all: u64| {
-                if total == 0 {
+                if bytes_to_check == 0 {
                     shown.set(&what, done, all);
                 }
             };
@@ -246,7 +252,7 @@ impl Download {
                 .and_then(|cut| cut.run(&ahead, progress, &|| importing.stopping.is_cancelled()));
             blobs.map(|blobs| (blobs, ahead)).map_err(|error| ImportError::at(opened.location(), error))
         });
-        let hashed = &|bytes: u64| turn.set(&self.what, done.fetch_add(bytes, Relaxed) + bytes, total);
+        let hashed = &|bytes: u64| turn.set(&self.what, done.fetch_add(bytes, Relaxed) + bytes, bytes_to_check);
         let blobs = importer.blobs.clone();
         let arrived = &Arrived::new(Vec::new());
         let check = Check { checkpoint, files, blobs, parts: &[], reused: &[], arrived, is_shared: false, hashed };

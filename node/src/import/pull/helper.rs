@@ -100,6 +100,7 @@ pub async fn serve(mut incoming: Incoming, helper: HelperHandles) {
     }
 }
 
+/// Serves one stream of a puller. `helping` is set once the checkpoint is open, and outlives this call.
 async fn help(
     stream: &mut FrameStream,
     helper: &HelperHandles,
@@ -166,9 +167,11 @@ async fn pull(
     checkpoint: &Arc<CloudCheckpoint>,
     indices: &[usize],
 ) -> Result<Vec<Slices>, HelpError> {
-    let parts: Option<Vec<_>> =
-        indices.iter().take(BATCH_PARTS_MAX).map(|index| checkpoint.parts().get(*index)).collect();
-    let parts = parts.filter(|parts| parts.len() == indices.len()).ok_or(HelpError::NoSuchBatch)?;
+    if indices.len() > BATCH_PARTS_MAX {
+        return Err(HelpError::NoSuchBatch);
+    }
+    let parts: Option<Vec<_>> = indices.iter().map(|index| checkpoint.parts().get(*index)).collect();
+    let parts = parts.ok_or(HelpError::NoSuchBatch)?;
     let bytes: u64 = parts.iter().map(|part| stored_bytes(checkpoint, part)).sum();
     let came = watch::Sender::new(0u64);
     let pulling = async {

@@ -262,7 +262,8 @@ impl PartPuller {
         let kinds = Vec::from_iter(parts.iter().map(|part| (part.kind.clone(), self.is_sliced(checkpoint, part))));
         let received_after = began.elapsed();
         let slices_any = kinds.iter().any(|(_, is_sliced)| *is_sliced);
-        let permits = if slices_any { 1 } else { 0 };
+        // A batch with nothing to slice takes no permit.
+        let permits = u32::from(slices_any);
         let _turn = self.slicing.acquire_many(permits).await;
         let blobs = self.blobs.clone();
         run_blocking(move || {

@@ -180,7 +180,9 @@ impl Check<'_> {
                 spans[tensor.file].push(span(tensor.offset));
                 // `check_head` has shown that a tied head equals the embeddings, so hash the embeddings' blob for the
                 // head's range.
-                if let Some([head, _]) = tied.filter(|[_, it]| (it.source, it.offset) == (tensor.file, tensor.offset)) {
+                if let Some([head, embeddings]) = tied
+                    && (embeddings.source, embeddings.offset) == (tensor.file, tensor.offset)
+                {
                     spans[head.source].push(span(head.offset));
                 }
                 at += tensor.bytes;
@@ -191,11 +193,13 @@ impl Check<'_> {
 
     async fn hash(&self, file: usize, mut spans: VecDeque<Span>) -> Result<String, CheckError> {
         let mut hash = Sha256::new(self.is_shared);
+        // A cloud response that later spans continue to read.
         let mut response = None;
         while let Some((range, origin)) = spans.pop_front() {
             let start = range.start;
             hash = match origin {
                 Origin::Part { index, .. } => {
+                    // `turn` takes this span from the queue itself, along with those after it on the same node.
                     spans.push_front((range, origin));
                     self.turn(hash, index, &mut spans).await?
                 }

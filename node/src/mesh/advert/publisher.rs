@@ -49,6 +49,7 @@ fn unlogged(log: &Log, addresses: Vec<String>) -> Vec<String> {
 struct Published {
     adverts: ModelAdverts,
     activities: BTreeMap<ModelId, Activity>,
+    /// The models' allowances and then the node's, without consecutive duplicates. Used only to detect changes.
     allowances: Vec<Allowance>,
     at: Instant,
     urgent_until: Instant,
@@ -135,10 +136,10 @@ impl Published {
     async fn until_due(&self, own: &OwnOffer, models: &[ModelId], may_evict: bool) {
         let mut changes = own.activity_changes();
         loop {
-            let due = |(id, _, activity): (ModelId, OwnOffer, Activity)| {
+            let due_time = |(id, _, activity): (ModelId, OwnOffer, Activity)| {
                 activity.due(self.activities.get(&id)?, self.at, may_evict)
             };
-            let due = parts(own, models).into_iter().filter_map(due).min();
+            let due = parts(own, models).into_iter().filter_map(due_time).min();
             tokio::select! {
                 () = sleep_until(due.unwrap_or(self.at).into()), if due.is_some() => return,
                 _ = changes.changed() => {}
@@ -271,7 +272,9 @@ impl<'a> Publisher<'a> {
         // A voter's adverts are always urgent, because peers detect its rollback by comparing with the progress that it
         // last advertised.
         let is_voter = self.voters.borrow().contains(&log.node_id());
-        let is_urgent = is_voter || !self.latest.advert.addresses.is_empty() || self.said.at < self.said.urgent_until;
+        let has_addresses = !self.latest.advert.addresses.is_empty();
+        let follows_urgent_change = self.said.at < self.said.urgent_until;
+        let is_urgent = is_voter || has_addresses || follows_urgent_change;
         self.latest.gossip(is_urgent);
     }
 

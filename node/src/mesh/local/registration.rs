@@ -88,6 +88,7 @@ impl MeshView {
         apply(&mut next, self.node(), update).map_err(ChangeError::Refused)?;
         let stored = |id: ModelId| self.fork(|fork| fork.unregistered(id).cloned());
         Ok(match update {
+            // Replacing a model, or taking its name, needs the quorum.
             Update::RegisterModel { details, .. }
                 if details.provenance.as_ref().is_some_and(|it| it.replaces.or(it.takes_name_of).is_some()) =>
             {
@@ -143,7 +144,9 @@ impl MeshView {
             }
             let agreed = self.agreed();
             if !pending.is_attachment {
-                agreed.registration(id).ok_or_else(|| self.no_quorum())?;
+                if agreed.registration(id).is_none() {
+                    return Err(self.no_quorum());
+                }
                 info!(%id, name, "registered a model that was imported without a quorum");
             }
             let renamed = rename_notice(&pending, &agreed, &name);

@@ -40,6 +40,8 @@ pub type Departure = Arc<tokio::sync::Mutex<()>>;
 /// Maximum advertised addresses per relay, and across all relays.
 const ADDRESSES_PER_RELAY: usize = 2;
 const RELAYED_MAX: usize = 6;
+/// The best [`address_rank`].
+const OUTBOUND_RANK: u8 = 0;
 
 /// The addresses that parse. The others are invalid or come from a newer release, and are skipped.
 pub fn parse_addresses(addresses: &[String]) -> Vec<Multiaddr> {
@@ -57,15 +59,15 @@ fn select_addresses(announced: &[Multiaddr], listening: Vec<Multiaddr>, outward:
     let unannounced = listening.into_iter().filter(|address| !announced.contains(address) && !is_of_one_link(address));
     let (mut relayed, direct): (Vec<_>, Vec<_>) = unannounced.partition(|address| relay_of(address).is_some());
     let (mut direct, others): (Vec<_>, Vec<_>) =
-        direct.into_iter().partition(|address| address_rank(address, outward) == 0);
+        direct.into_iter().partition(|address| address_rank(address, outward) == OUTBOUND_RANK);
     // Rank the other addresses, so that container bridges do not push a second network card or a VPN off the list.
     direct.extend(rank_addresses(others));
     relayed.sort_by_key(|address| !is_global(address));
     let mut relays = BTreeMap::<_, usize>::new();
     relayed.retain(|address| {
-        let known = relays.entry(relay_of(address)).or_default();
-        *known += 1;
-        *known <= ADDRESSES_PER_RELAY
+        let count = relays.entry(relay_of(address)).or_default();
+        *count += 1;
+        *count <= ADDRESSES_PER_RELAY
     });
     relayed.truncate(RELAYED_MAX);
     // Put port 443 first within each rank, because it passes the most firewalls and invites list only the first few
@@ -88,7 +90,7 @@ fn address_rank(address: &Multiaddr, outward: &[IpAddr]) -> u8 {
         Some(ip) if ip.is_loopback() => 3,
         Some(IpAddr::V4(ip)) if ip.is_link_local() => 2,
         Some(ip) if !outward.contains(&ip) => 1,
-        _ => 0,
+        _ => OUTBOUND_RANK,
     }
 }
 
@@ -191,6 +193,7 @@ pub async fn follow(gossip: Handle, log: Log) {
     let mut voters = log.voters();
     let mut unauthorized = gossip.unauthorized_attempts();
     let mut peers = gossip.peers();
+    // The member list that gossip was last given.
     let mut told = BTreeMap::new();
     let mut cache = AdmissionCache::default();
     loop {
@@ -198,7 +201,8 @@ pub async fn follow(gossip: Handle, log: Log) {
         let mut admitted = cache.update(&current, &voters.borrow_and_update(), Instant::now());
         let missed = facts_of_missing_members(&peers.borrow());
         add_gossiped_addresses(&mut admitted, &peers.borrow());
-        let caught_up = current.next_node_id > log.node_id().0 || !told.is_empty();
+        let has_own_admission = current.next_node_id > log.node_id().0;
+        let caught_up = has_own_admission || !told.is_empty();
         if caught_up && told != admitted {
             gossip.set_members(admitted.clone());
             told = admitted;
@@ -259,7 +263,7 @@ pub async fn keep_own_entry(view: MeshView, name: String, announced: Vec<Multiad
             }
             if member.leaving {
                 is_current &= match departure.try_lock() {
-                    Ok(_stays) => propose_entry_change(&view, Command::Leaving { node, leaving: false }).await,
+                    Ok(_guard) => propose_entry_change(&view, Command::Leaving { node, leaving: false }).await,
                     // A departure is in progress. Check again later, in case it fails.
                     Err(_) => false,
                 };

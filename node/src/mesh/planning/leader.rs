@@ -162,12 +162,13 @@ fn describe(view: &MeshView, stages: &Stages) -> String {
 
 /// Puts the causes of the placement change at `epoch` into the log.
 async fn record(view: &MeshView, moves: &[Move], epoch: Epoch) {
+    // In a scoped view, the default model is the view's own.
     let Some(model) = view.mesh().default.filter(|_| !moves.is_empty()) else { return };
     let mut moves = moves.to_vec();
     let at_ms = now_ms();
-    for record in &mut moves {
-        record.epoch = epoch;
-        record.at_ms = at_ms;
+    for change in &mut moves {
+        change.epoch = epoch;
+        change.at_ms = at_ms;
     }
     if let Err(error) = view.update(Update::ModelMoves { model, moves }).await {
         warn!(%error, %epoch, "cannot record the cause of a placement change");

@@ -76,8 +76,9 @@ impl OwnTraffic {
     pub(crate) fn note_routes(&self, routes: &[Vec<Vec<Route>>]) {
         for row in 0..routes.iter().map(Vec::len).max().unwrap_or(0) {
             let layers = (0u16..).zip(routes).filter_map(|(layer, rows)| Some((layer, rows.get(row)?)));
-            let chosen = layers.filter(|(_, row)| !row.is_empty());
-            self.note(&chosen.map(|(layer, row)| (layer, row.iter().map(|it| it.expert).collect())).collect());
+            let routed = layers.filter(|(_, chosen)| !chosen.is_empty());
+            let experts = routed.map(|(layer, chosen)| (layer, chosen.iter().map(|route| route.expert).collect()));
+            self.note(&experts.collect());
         }
     }
 
@@ -144,8 +145,8 @@ impl OwnMeasurements {
         let mut ways = (self.ways)();
         let state = self.view.mesh();
         if self.view.mesh().deployments().any(Deployment::is_staged) {
-            for (peer, view) in self.view.peers().iter() {
-                let Some((node, rate)) = state.node_of(&ids::peer_key(*peer)).zip(view.throughput_bytes_s) else {
+            for (peer, link) in self.view.peers().iter() {
+                let Some((node, rate)) = state.node_of(&ids::peer_key(*peer)).zip(link.throughput_bytes_s) else {
                     continue;
                 };
                 ways.entry(node).or_insert(WayReport::of_throughput(rate as u64));
