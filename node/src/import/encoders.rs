@@ -111,13 +111,16 @@ pub(super) async fn register_embedder(
     let id = id_of(&manifest)?;
     context.provenance.replaces = predecessor(&state, &context.origin);
     let known = state.record(id).details.embedder.as_ref();
+    // The version to replace. There is none if this version is already registered.
     let old = context.provenance.replaces.filter(|_| known.is_none());
     if known.is_some() {
         context.check_duplicate(&state, id)?;
     }
-    match old {
-        Some(_) => context.check_room_for_heir(&state)?,
-        None => context.check_name_for(importer, known.map(|_| id).as_slice())?,
+    if old.is_some() {
+        context.check_room_for_heir(&state)?;
+    } else {
+        let registered_id = known.map(|_| id);
+        context.check_name_for(importer, registered_id.as_slice())?;
     }
     // A local copy of a pulled model leaves its cloud source in place.
     if entry.source.is_none()
@@ -125,8 +128,8 @@ pub(super) async fn register_embedder(
     {
         entry.clone_from(known);
     }
-    let registered = state.registration(old.unwrap_or(id)).map(|model| &model.name);
-    let name = context.asked.as_ref().or(registered).unwrap_or(&context.called).clone();
+    let registered_name = state.registration(old.unwrap_or(id)).map(|model| &model.name);
+    let name = context.asked.as_ref().or(registered_name).unwrap_or(&context.called).clone();
     let blobs = importer.blobs.clone();
     let listed = manifest.clone();
     let stored = run_blocking(move || {

@@ -63,7 +63,8 @@ impl ReadAt for Reader<'_> {
         {
             let was_read = read_uncached(opened, offset, into)?;
             if was_read {
-                let is_slow = began.elapsed().as_secs_f64() * FAST_DISK > into.len() as f64;
+                let fast_disk_bytes = began.elapsed().as_secs_f64() * FAST_DISK;
+                let is_slow = (into.len() as f64) < fast_disk_bytes;
                 self.slow_reads.set(if is_slow { slow_reads.map(|count| count + 1) } else { None });
                 return Ok(());
             }
@@ -91,6 +92,7 @@ pub(super) fn hash_parts<E: Send>(
         let exact = exact.map_err(|source| PartError::Slice { part: part.kind.clone(), source })?;
         Ok::<_, PartError<E>>((index, exact))
     };
+    // A run ends with each part that takes the running total to or past a multiple of `RUN_BYTES`.
     let mut bytes = 0;
     let ends_run = |index: &usize| {
         bytes = bytes % RUN_BYTES + parts[*index].data_bytes();
@@ -104,6 +106,7 @@ pub(super) fn hash_parts<E: Send>(
     let hash = &hash;
     thread::scope(|scope| {
         let (sender, hashed) = sync_channel::<Result<Vec<(usize, BlobEntry)>, PartError<E>>>(2 * threads);
+        // The vector takes the original sender too, so `hashed` ends when the threads have finished.
         for sender in vec![sender; threads.min(runs.len())] {
             scope.spawn(move || {
                 coel_os::priority::lower_by(ahead.hashing_nice());

@@ -92,8 +92,9 @@ pub(super) fn identify(content: &Content<'_>, models: &[Registered<'_>]) -> Resu
     loop {
         let (_, id) = manifest.encode()?;
         let holder = models.iter().find(|model| model.id == id);
-        let is_free = siblings.is_empty() || manifest.architecture != plain.architecture;
-        if holder.map_or(is_free, |model| content.matches(model)) {
+        // If a registered model has the same blobs, a new one must be a variant, even if the plain id is unused.
+        let may_be_new_id = siblings.is_empty() || manifest.architecture != plain.architecture;
+        if holder.map_or(may_be_new_id, |model| content.matches(model)) {
             return Ok(Identity { architecture: manifest.architecture, registered: holder.map(|model| model.id) });
         }
         manifest.architecture = format!("{}{VARIANT}{hash}", plain.architecture);
@@ -118,7 +119,10 @@ impl Content<'_> {
     fn matches(&self, model: &Registered<'_>) -> bool {
         let has_tower = match (self.tower, &model.details.tower) {
             (Tower::Found(own), Some(known)) => is_same_tower(own, known),
-            (Tower::Found(_), None) | (Tower::Absent, Some(_)) => model.relation < Relation::Foreign,
+            // Only one of them has a tower, which is tolerated for a model of the same source.
+            (Tower::Found(_), None) | (Tower::Absent, Some(_)) => {
+                matches!(model.relation, Relation::Predecessor | Relation::Related)
+            }
             (Tower::Unusable, Some(_)) => false,
             (Tower::Absent | Tower::Unusable, None) => true,
         };

@@ -29,7 +29,8 @@ impl ImportContext {
         let holder = self.claimed.as_ref().and_then(|name| state.find(name));
         self.mergeable = holder.filter(|id| !is_in_training(importer, *id));
         let mirror = self.claimed.as_ref().and_then(|name| state.mirror_of(name));
-        if mirror.is_some_and(|mirror| mirror.place == self.provenance.place) {
+        let pulls_mirror = mirror.is_some_and(|mirror| mirror.place == self.provenance.place);
+        if pulls_mirror {
             self.movable_alias.clone_from(&self.claimed);
             return;
         }

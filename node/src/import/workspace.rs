@@ -110,6 +110,7 @@ impl Workspace for OnNode<'_> {
         if fetcher.has(exact) {
             return Ok(None);
         }
+        // Peers list a ladder's blobs by rung, so these exact weights are under the slice of the registered rung.
         let slice = match view.mesh().record(self.model).details.ladder.as_ref().map(|ladder| ladder.registered()) {
             Some(Precision::Q4) => Slice::Base,
             Some(Precision::Q8) => Slice::Refine,
@@ -123,11 +124,15 @@ impl Workspace for OnNode<'_> {
         };
         let fetch = async {
             let new_loan = |guard| Loan { blobs: blobs.clone(), id: exact.id, _guard: guard };
-            let loan = match self.borrow {
+            let is_trunk = expert.is_none();
+            let loan = if is_trunk {
                 // The trunk is kept, because calibration reads it throughout.
-                _ if expert.is_none() => None,
-                Some(borrow) => borrow(exact.id).await.map(|guard| new_loan(Some(guard))),
-                None => (!view.mesh().models.contains_key(&self.model)).then(|| new_loan(None)),
+                None
+            } else if let Some(borrow) = self.borrow {
+                borrow(exact.id).await.map(|guard| new_loan(Some(guard)))
+            } else {
+                let is_registered = view.mesh().models.contains_key(&self.model);
+                if is_registered { None } else { Some(new_loan(None)) }
             };
             let fetched = fetcher.replace(&part.to_string(), exact, &sources, priority).await;
             fetched.map(|()| loan).map_err(|error| WorkError::Fetch(Box::new(error)))

@@ -48,8 +48,9 @@ struct Shared {
 
 #[derive(Default)]
 struct Tracked {
+    /// Alive while a client of this node waits.
     own: Weak<Waiter>,
-    /// Whether another member's beacon was raised, and when that was read.
+    /// When the other members' beacons were last read, and whether any was raised.
     reading: Option<(Instant, bool)>,
 }
 
@@ -60,6 +61,7 @@ impl Waiters {
         Self(Some(Arc::new(Shared { own, mesh, _presence, needs: Mutex::default(), commands: Arc::default() })))
     }
 
+    /// Keeps `need` in the foreground until the result is dropped. All waiters for one need share a beacon.
     pub fn wait_for(&self, need: Need) -> Option<Arc<Waiter>> {
         let shared = self.0.as_ref()?;
         let mut needs = shared.needs();
@@ -135,6 +137,7 @@ impl Shared {
         mesh.models.keys().any(|model| self.is_awaited(Need::Model(*model)))
     }
 
+    /// Whether another member on this machine waits for `need`. For `None`, whether there is such a member at all.
     fn is_raised_by_other(&self, need: Option<Need>) -> bool {
         let mesh = self.mesh.borrow().clone();
         let mut others = mesh.members.values().filter(|member| member.peer != self.own);

@@ -106,16 +106,18 @@ async fn download<F: Future<Output = bool>>(
             begun.push(blob.id);
             running.push(fetch(blob));
         }
-        let list = tokio::select! {
+        tokio::select! {
             biased;
-            Some(is_fetched) = running.next() => if is_fetched { continue } else { None },
-            list = lists.next() => list,
-        };
-        let Some(list) = list else { return begun };
-        queue.extend(list);
+            Some(is_fetched) = running.next() => if !is_fetched { return begun },
+            list = lists.next() => match list {
+                Some(list) => queue.extend(list),
+                None => return begun,
+            },
+        }
     }
 }
 
+/// Deletes those of `blobs` that no model lists, and retries those that are busy.
 async fn delete_unused(node: &Importer, mut blobs: Vec<BlobId>) {
     let _tracker = node.blobs.track();
     for attempt in 0..TRIES {
@@ -127,6 +129,7 @@ async fn delete_unused(node: &Importer, mut blobs: Vec<BlobId>) {
             return;
         }
         if attempt == 0 {
+            // This node's log may not list the new model yet, so catch up and look again before deleting anything.
             node.disk().catch_up().await;
             continue;
         }

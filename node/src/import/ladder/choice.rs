@@ -22,6 +22,7 @@ impl Offered<'_> {
     /// type of last resort.
     fn kind(&self) -> Option<(u32, f64)> {
         let tag = self.tag.to_ascii_uppercase();
+        // For example, `UD-Q4_K_XL` has the family `Q`, 4 bits, and the rest `_K_XL`.
         let (family, rest) = tag.trim_start_matches("UD-").split_once(|c: char| c.is_ascii_digit())?;
         let bits = tag.chars().find_map(|c| c.to_digit(10))?;
         let merit = match (family, bits, rest) {
@@ -99,7 +100,9 @@ fn middle(files: &[Offered], rungs: &BTreeSet<usize>, bytes_max: f64) -> Option<
     let target = (low.bytes as f64 * high.bytes as f64).sqrt().min(bytes_max).max(low.bytes as f64);
     best(files, |file, bits| {
         let ratio = file.bytes as f64 / target;
-        (bits > 0 && low.is_well_below(file) && file.is_well_below(&high)).then(|| ratio.min(1.0 / ratio))
+        let is_last_resort = bits == 0;
+        let is_between = low.is_well_below(file) && file.is_well_below(&high);
+        (is_between && !is_last_resort).then(|| ratio.min(1.0 / ratio))
     })
 }
 

@@ -39,7 +39,7 @@ async fn pulled_before(importer: &Importer, model: &CloudCheckpoint, source: &Cl
     let found = source.encoder()?;
     let version = version_of(source);
     let bytes = found.part.header().len() as u64 + found.part.data_bytes();
-    let read = found.entry(BlobEntry::default());
+    let described = found.entry(BlobEntry::default());
     // On the Hub, a version is a hash of the content. Elsewhere it is meaningful only at one address. A mirror may
     // list no versions, but the files of one commit do not change.
     let is_same = |entry: &&Arc<EncoderEntry>| {
@@ -47,9 +47,10 @@ async fn pulled_before(importer: &Importer, model: &CloudCheckpoint, source: &Cl
         let has_version =
             version.is_some() && entry.version == version && (is_from_there || model.location().is_on_hub());
         let has_commit = is_from_there && version.is_none() && model.location().is_pinned();
-        let has_same_format = entry.weight_type == read.weight_type && entry.weights.bytes == bytes;
+        let has_same_format = entry.weight_type == described.weight_type && entry.weights.bytes == bytes;
         // These come from a GGUF file's header, which is checked only with the whole file.
-        let has_same_header = !read.is_gguf || (entry.config == read.config && entry.files == read.files);
+        let has_same_header =
+            !described.is_gguf || (entry.config == described.config && entry.files == described.files);
         (has_version || has_commit) && has_same_format && has_same_header
     };
     let weights = state.encoders().map(|(_, entry)| entry).find(is_same)?.weights.clone();
@@ -141,6 +142,7 @@ async fn fetch_tower(
     turn: &Turn,
 ) -> Result<Tower, ImportError> {
     let Some(source) = model.encoder_source().await? else { return Ok(Tower::Absent) };
+    // A source without a decoder is a projector file, which is downloaded and checked by itself.
     let (source, weights) = match (checked, pulled_before(importer, model, &source).await) {
         (Checked::Already(Ok(weights)), _) | (_, Some(weights)) => (source, weights),
         _ if source.decoder().is_none() => download(importer, source, TOWER, turn).await?,
@@ -148,9 +150,11 @@ async fn fetch_tower(
         (Checked::With(known), None) => {
             let pulled =
                 download_part(importer, importer.pulled.clone(), model, &found(model)?.part, TOWER, 0, turn).await?;
-            if checked_bytes(&model.weight_files().await?) == 0 {
+            let is_uncheckable = checked_bytes(&model.weight_files().await?) == 0;
+            if is_uncheckable {
                 (source, pulled.exact)
             } else {
+                // A published hash covers a whole file, so check the tower along with the model's stored weights.
                 let name = known.name.clone();
                 let what = RECHECKING.into();
                 let id = known.meta.id;

@@ -32,10 +32,10 @@ pub(super) struct Guesses {
 
 impl Guess {
     /// `None` if the blob cannot be the part's, if that cannot be checked, or if the part needs no download anyway.
-    fn new(part: &Part, blob: &BlobEntry, all: &[WeightFile]) -> Option<Self> {
+    fn new(part: &Part, blob: &BlobEntry, weight_files: &[WeightFile]) -> Option<Self> {
         let files = Vec::from_iter(part.tensors.iter().map(|tensor| tensor.file));
-        let is_checkable = files.iter().all(|file| all[*file].sha256.is_some());
-        let is_cached = files.iter().all(|file| all[*file].is_cached);
+        let is_checkable = files.iter().all(|file| weight_files[*file].sha256.is_some());
+        let is_cached = files.iter().all(|file| weight_files[*file].is_cached);
         let fits = blob.bytes == part.header().len() as u64 + part.data_bytes();
         (fits && is_checkable && !is_cached).then(|| Self { blob: blob.clone(), files })
     }
@@ -73,6 +73,7 @@ impl Guesses {
             by_file.entry(part.tensors.first().map(|tensor| tensor.file)).or_default().push(part);
         }
         let mut guesses = Self::default();
+        // The first model that a file is taken from. The tower and the MTP layer are guessed to be that model's too.
         let mut donor = None;
         for parts in by_file.values() {
             for model in models {

@@ -95,6 +95,7 @@ pub(super) async fn ask_for(
     let mut unreported_bytes = sizes.iter().sum::<u64>();
     let began = Instant::now();
     let limit = BATCH_DEADLINE + Duration::from_secs(unreported_bytes / PULL_BYTES_S_MIN);
+    // The member sends the parts in order, so the next one is at `pulled.len()`. Progress reports come in between.
     while let Some((part, &bytes)) = parts.get(pulled.len()).zip(sizes.get(pulled.len())) {
         let frame = receive(stream, HELPER_DEADLINE).await?;
         if let Some(message) = wait_in(&frame) {

@@ -37,6 +37,7 @@ pub(in crate::import) async fn recheck_rung(
     let name = format!("rung {}", rung.name);
     let known = Vec::from_iter((0..).map_while(|part| rung.recorded(part).cloned()));
     let live = live_blobs(importer, known.clone()).await;
+    // If the live members have every part, the rung still works when the check cannot be completed.
     let is_optional = known.iter().all(|blob| live.contains(&blob.id));
     let mut download = Download {
         name,
@@ -94,11 +95,11 @@ pub(in crate::import) async fn may_be_file_of(
         return Ok(true);
     }
     let version = record.details.provenance.as_ref().and_then(|it| it.version);
-    let has_version = version.is_some() && version == version_of(file);
+    let is_same_version = version.is_some() && version == version_of(file);
     if !model.has_files(&read_files(file.headers())?) {
         return Ok(false);
     }
-    Ok(has_version || is_like(file, &model.meta.manifest).await?)
+    Ok(is_same_version || is_like(file, &model.meta.manifest).await?)
 }
 
 /// Whether `file` is a later commit of `rung`, whose own commit is gone or may have other content.
@@ -128,7 +129,7 @@ pub(in crate::import) async fn is_file_of(
         return Ok(false);
     }
     match importer.cloud.open(&own).await.map_err(ImportError::from) {
-        Ok(own) => Ok(version_of(&own).is_some_and(|version| Some(version) == version_of(file))),
+        Ok(own_file) => Ok(version_of(&own_file).is_some_and(|version| Some(version) == version_of(file))),
         Err(why) if why.is_outage() => Err(why),
         Err(_) => Ok(false),
     }

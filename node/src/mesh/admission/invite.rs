@@ -87,7 +87,8 @@ impl FromStr for Invite {
     fn from_str(text: &str) -> Result<Self, BadInvite> {
         let mut error = BadInvite::NotAnInvite;
         let unescaped = without_escapes(text);
-        // Autocorrect may have turned one or two hyphens into an en dash.
+        // Autocorrect may have turned one or two hyphens into an en dash. The last attempt uses the original text, in
+        // case something only looked like an escape.
         for (text, en_dash) in [(unescaped.as_str(), "--"), (&unescaped, "-"), (text, "-")] {
             let text = text.replace('–', en_dash).replace('—', "--").replace(['‐', '‑', '−'], "-");
             let letters: String = text.chars().filter(is_base64url).collect();
@@ -96,6 +97,7 @@ impl FromStr for Invite {
                 let body = &letters[start + PREFIX.len()..];
                 match decode(&body[..body.len().min(CHARS_MAX)]) {
                     Ok(invite) => return Ok(invite),
+                    // Report the first error, unless a later attempt finds a truncated invite.
                     Err(found) if error == BadInvite::NotAnInvite || found == TRUNCATED => error = found,
                     Err(_) => {}
                 }
@@ -112,6 +114,7 @@ fn is_base64url(c: &char) -> bool {
 
 /// Whether `text` contains the start of an invite, and so must not be displayed.
 pub(crate) fn is_in(text: &str) -> bool {
+    // An invite continues in random base64, which almost surely has a capital letter early on. Ordinary words do not.
     let is_random = |rest: &str| rest.chars().take_while(is_base64url).take(24).any(|c| c.is_ascii_uppercase());
     text.split(PREFIX).skip(1).any(is_random)
 }
@@ -121,6 +124,7 @@ fn without_escapes(text: &str) -> String {
     let mut pieces = text.split('=');
     let is_hex = |pair: &str| pair.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'A'..=b'F'));
     let first = pieces.next().unwrap_or_default().to_owned();
+    // `=5F` is an underscore, which is part of the alphabet. Every other `=XX` is dropped.
     let text = pieces.fold(first, |text, piece| match piece.split_at_checked(2) {
         Some(("5F", rest)) => text + "_" + rest,
         Some((pair, rest)) if is_hex(pair) => text + rest,
@@ -151,7 +155,8 @@ fn decode(letters: &str) -> Result<Invite, BadInvite> {
             let is_exact = letters.starts_with(&BASE64URL_NOPAD.encode(&bytes[..length + CHECKSUM_BYTES]));
             return if is_exact { Ok(Invite { mesh, token, peer, addresses }) } else { Err(CHANGED) };
         }
-        if rest.len() == CHECKSUM_BYTES || addresses.len() == ADDRESSES_MAX {
+        let must_be_checksum = rest.len() == CHECKSUM_BYTES || addresses.len() == ADDRESSES_MAX;
+        if must_be_checksum {
             return Err(CHANGED);
         }
         addresses.push(Multiaddr::try_from(take(&mut rest)?.to_vec()).map_err(|_| CHANGED)?);

@@ -69,7 +69,8 @@ impl Activity {
     pub fn set_requests(&mut self, waiting: u32, running: u32, is_ready: bool, now: Instant) -> bool {
         let has_changed = (self.waiting, self.running, self.is_ready) != (waiting, running, is_ready);
         if running != self.running {
-            self.used = Some((now, self.per_minute(now) + f64::from(running.saturating_sub(self.running))));
+            let started = running.saturating_sub(self.running);
+            self.used = Some((now, self.per_minute(now) + f64::from(started)));
         }
         self.waiting_since = (waiting > 0).then(|| self.waiting_since.unwrap_or(now));
         self.waiting = waiting;
@@ -119,6 +120,7 @@ impl Activity {
         let has_paused = self.used.zip(said.used).is_none_or(|((now, _), (then, _))| now >= then + IDLE_PERIOD);
         let became_busy = self.running > 0 && said.running == 0;
         let at_once = self.is_urgent_after(said) || (became_busy && (may_be_evicted || has_paused));
+        // Compare `used` instead of the counts, since a request may have started and ended after `said`.
         let became_idle = self.running == 0 && self.used != said.used;
         let idle_since = self.used.filter(|_| may_be_evicted && became_idle);
         let has_progressed = self.progress != said.progress || self.disk_bytes != said.disk_bytes;

@@ -169,6 +169,7 @@ fn decoded(view: &PeerView) -> Option<Arc<Advert>> {
     static LATEST: Mutex<VecDeque<(bytes::Bytes, Arc<Advert>)>> = Mutex::new(VecDeque::new());
     let bytes = view.facts.as_ref()?;
     let mut latest = LATEST.lock().unwrap_or_else(PoisonError::into_inner);
+    // The cache keeps its buffers alive, so the same address means the same advert.
     if let Some((_, facts)) = latest.iter().find(|(known, _)| known.as_ptr_range() == bytes.as_ptr_range()) {
         return Some(facts.clone());
     }

@@ -80,6 +80,7 @@ pub(crate) struct ModelAdvert {
     pub demand: Demand,
 }
 
+/// Serializes an `Arc<Offer>` as the offer itself.
 mod shared {
     use super::{Arc, Deserialize, Offer, Serialize};
 
@@ -141,6 +142,7 @@ impl ModelAdverts {
     /// the list, peers do not know which of that model's blobs this node has, and ask every member for them.
     pub(super) fn shrink(&mut self) -> bool {
         let listed = self.each.iter_mut().filter(|(_, advert)| advert.offer.holds.is_some());
+        // Prefer a complete model, whose list is redundant, and then one that is not loaded.
         let least = listed.min_by_key(|(id, advert)| (!advert.offer.has_all_of(**id), advert.basis.is_some()));
         let Some((_, advert)) = least else { return false };
         Arc::make_mut(&mut advert.offer).holds = None;

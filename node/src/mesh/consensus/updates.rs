@@ -105,7 +105,7 @@ impl MeshView {
     pub(crate) async fn until_level_with_peers(&self) {
         let mesh = self.log().mesh_id();
         let mut changes = self.changes();
-        let index = self
+        let peers_index = self
             .peers()
             .values()
             .filter(|peer| peer.liveness == Liveness::Up)
@@ -113,7 +113,10 @@ impl MeshView {
             .filter(|(of, ..)| *of == mesh)
             .map(|(.., progress)| progress.applied.index)
             .max();
-        let lags = || !self.is_member(&self.mesh()) || Some(self.log().progress().applied.index) < index;
+        let lags = || {
+            !self.is_member(&self.mesh())
+                || peers_index.is_some_and(|index| self.log().progress().applied.index < index)
+        };
         let _ = timeout(CATCH_UP_MAX, async { while lags() && changes.changed().await {} }).await;
     }
 

@@ -85,6 +85,7 @@ pub fn remove_note(path: &Path) -> std::io::Result<()> {
 pub async fn hear_others(view: MeshView) {
     let mut peers = view.gossip().peers();
     let mut state = view.watch_mesh();
+    // The version of each peer's advert that was last processed.
     let mut heard: BTreeMap<_, (u64, u64)> = BTreeMap::new();
     loop {
         let current_peers = peers.borrow_and_update().clone();
@@ -142,9 +143,9 @@ pub async fn follow(view: MeshView, data: PathBuf, lifecycle: Lifecycle) {
     view.log().vote_passed_on().await;
     let readmitted = Readmitted { node: id, mesh: view.log().mesh_id() };
     let has_diverged = matches!(lost, Standing::Parted { .. }) || !view.log().parted().borrow().is_empty();
-    let noted = if has_diverged { replace_file(&data.join("log").join(DIVERGED_MARKER), &[]) } else { Ok(()) };
-    let noted = noted.and_then(|()| bootstrap::write(&data, &Greeted::all(view.log())));
-    match noted.and_then(|()| readmitted.write(&data)) {
+    let marked = if has_diverged { replace_file(&data.join("log").join(DIVERGED_MARKER), &[]) } else { Ok(()) };
+    let members_saved = marked.and_then(|()| bootstrap::write(&data, &Greeted::all(view.log())));
+    match members_saved.and_then(|()| readmitted.write(&data)) {
         Ok(()) => {
             info!(%id, former = %node, "readmitted under a new id; restarting with an empty log");
             lifecycle.restart();

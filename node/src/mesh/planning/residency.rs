@@ -90,9 +90,13 @@ async fn plan(view: &MeshView) {
 pub(crate) struct Inputs {
     state: Receiver<Arc<MeshState>>,
     leader: Receiver<Option<NodeId>>,
+    /// The metadata of the models.
     known: Receiver<BTreeMap<ModelId, Arc<ModelMeta>>>,
+    /// This node's adverts.
     own: Receiver<Arc<ModelAdverts>>,
+    /// Notified when a peer's advert arrives directly.
     direct: Receiver<()>,
+    /// The result of [`gossiped`] when the inputs were last marked as seen.
     gossiped: Vec<(PeerId, Liveness, u64, u64)>,
 }
 

@@ -89,6 +89,7 @@ async fn send(own: &OwnMeasurements) {
             continue;
         }
         let (_, _, window) = &latest;
+        // An outdated window is not sent, but counts as delivered.
         let is_outdated = !base(view).is_some_and(|base| window.belongs_to(&base));
         if is_outdated || deliver(view, leader, window).await.is_some() {
             delivered = Some(latest);
@@ -108,7 +109,7 @@ async fn commit(own: &OwnMeasurements) {
     let view = &own.view;
     let mut tracker = RoutingTracker::default();
     let mut last_inputs = None;
-    let mut due = None::<Instant>;
+    let mut recheck_at = None::<Instant>;
     loop {
         sleep(PERIOD).await;
         let state = view.mesh();
@@ -123,7 +124,8 @@ async fn commit(own: &OwnMeasurements) {
         let facts = view.plan_facts();
         let now = Instant::now();
         let inputs = (state.applied, facts.model.is_some(), windows.clone());
-        if last_inputs.as_ref() == Some(&inputs) && due.is_none_or(|due| now < due) {
+        let is_recheck_due = recheck_at.is_some_and(|at| now >= at);
+        if last_inputs.as_ref() == Some(&inputs) && !is_recheck_due {
             continue;
         }
         last_inputs = Some(inputs);
@@ -134,8 +136,9 @@ async fn commit(own: &OwnMeasurements) {
             (tracker, update)
         })
         .await;
-        due = is_routing_timed(&mut tracker, now).then_some(now + RECHECK);
+        recheck_at = is_routing_timed(&mut tracker, now).then_some(now + RECHECK);
         let Some(update) = update else { continue };
+        // Decide again in the next period, even if the update fails and the inputs stay the same.
         last_inputs = None;
         let name = update.name();
         match view.update(update).await {
