@@ -109,8 +109,8 @@ impl Builder {
         self.inputs.push(input);
     }
 
-    /// Adds weight files, and returns the index of the first. A file without an extension, as in Ollama's store, is named
-    /// `fallback_name`.
+    /// Adds weight files, and returns the index of the first. A file without an extension, as in Ollama's store, is
+    /// named `fallback_name`.
     fn add_weights(&mut self, inputs: Vec<Input>, fallback_name: &str) -> usize {
         let first = self.inputs.len();
         for input in inputs {

@@ -133,8 +133,8 @@ impl Hashed {
         }
         files::hashed(&files).try_for_each(|(_, bytes)| put(blobs, bytes))?;
         let stored = put_manifest(blobs, &manifest)?;
-        // The model's id is the hash of its `own` manifest. That is `stored` if it lists no slices, is already registered
-        // or has an older format. Otherwise it is `source`, and `stored` is attached to the model.
+        // The model's id is the hash of its `own` manifest. That is `stored` if it lists no slices, is already
+        // registered or has an older format. Otherwise it is `source`, and `stored` is attached to the model.
         let is_stored_own =
             stored.id == source_id || state.models.contains_key(&stored.id) || manifest.format != FORMAT;
         let own = if is_stored_own { stored } else { put_manifest(blobs, &source)? };

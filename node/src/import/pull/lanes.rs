@@ -199,8 +199,8 @@ impl Lanes {
         }
     }
 
-    /// Adds a node to the pull. `kept` lists the parts that it has from an earlier pull or its cache. `held` lists those
-    /// whose known blob it has, which count as arrived at once.
+    /// Adds a node to the pull. `kept` lists the parts that it has from an earlier pull or its cache. `held` lists
+    /// those whose known blob it has, which count as arrived at once.
     fn add(&mut self, node: Node, kept: &[u32], held: &[u32]) {
         self.nodes.push(Node { kept: kept.iter().chain(held).map(|index| *index as usize).collect(), ..node });
         for index in std::mem::take(&mut self.open) {
