@@ -187,6 +187,7 @@ impl SamplingParams {
 pub(super) struct Ranges {
     temperature: (f32, &'static str),
     repetition: (f32, &'static str),
+    /// Bounds the magnitude of both the frequency and the presence penalty.
     occurrence: (f32, &'static str),
 }
 
@@ -295,7 +296,8 @@ impl Sampler {
     /// Makes the same choice as [`pick`](Self::pick), from the `logits` of only the tokens in `shortlist`. These must
     /// be ascending and include the [`top`](Self::top) ones.
     pub fn pick_among(&mut self, logits: &[f32], shortlist: &[u32]) -> Result<Choice, SamplingError> {
-        let id = |place: u32| shortlist[place as usize];
+        // `pick` sees only the shortlist's logits, so its tokens are indices into the shortlist.
+        let id = |index: u32| shortlist[index as usize];
         match self.pick(logits, &[], &[], None, None) {
             Ok(choice) => Ok(Choice { token: id(choice.token), logprobs: None }),
             Err(SamplingError::NotFinite { token, value }) => Err(SamplingError::NotFinite { token: id(token), value }),
@@ -303,10 +305,10 @@ impl Sampler {
         }
     }
 
-    /// The logits after penalties and biases, in blocks.
+    /// The logits after penalties and biases, in blocks of [`BLOCK`]. Only the blocks that change are copied.
     fn adjust<'a>(&self, logits: &'a [f32], prompt: &[u32], answer: &[u32]) -> Vec<Cow<'a, [f32]>> {
         let SamplingParams { repetition_penalty, frequency_penalty, presence_penalty, logit_bias, .. } = &self.params;
-        let last = |count: usize| prompt.iter().chain(answer).rev().take(count);
+        let latest_tokens = |count: usize| prompt.iter().chain(answer).rev().take(count);
         let repetition_window = self.penalty_window.unwrap_or(usize::MAX);
         let occurrence_window = self.penalty_window.unwrap_or(answer.len());
         let mut scores = blocks(logits);
@@ -319,7 +321,7 @@ impl Sampler {
         };
         if *repetition_penalty != 1.0 {
             // Computed from the raw logit, so that the penalty applies once however often the token occurred.
-            for &token in last(repetition_window) {
+            for &token in latest_tokens(repetition_window) {
                 change(token, &|_| {
                     let logit = logits[token as usize];
                     // Divide a positive logit and multiply a negative one, without a branch.
@@ -328,7 +330,7 @@ impl Sampler {
             }
         }
         if *frequency_penalty != 0.0 || *presence_penalty != 0.0 {
-            let mut tokens: Vec<_> = last(occurrence_window).copied().collect();
+            let mut tokens: Vec<_> = latest_tokens(occurrence_window).copied().collect();
             tokens.sort_unstable();
             for same in tokens.chunk_by(u32::eq) {
                 change(same[0], &|score| score - frequency_penalty * same.len() as f32 - presence_penalty);
@@ -343,6 +345,7 @@ impl Sampler {
 
 /// The token at the quantile `uniform` of the filtered distribution.
 fn draw(scores: &Scores<'_>, params: &SamplingParams, uniform: f64) -> u32 {
+    // Try the faster `grouped::draw` first. It does not support top-k, and may decline.
     if params.top_k == 0
         && let Some(token) = grouped::draw(scores, params.temperature, params.top_p, params.min_p, uniform)
     {
@@ -394,9 +397,10 @@ fn check_logits(logits: &[f32]) -> Result<(), SamplingError> {
         return Err(SamplingError::Empty);
     }
     // `x * 0.0` is zero only for a finite `x`. The fold has no early exit, so it is vectorized.
-    let bits = logits.iter().fold(0, |bits, logit| bits | (logit * 0.0).to_bits());
-    // The shift drops the sign bit.
-    if bits << 1 == 0 {
+    let product_bits = logits.iter().fold(0, |bits, logit| bits | (logit * 0.0).to_bits());
+    // The shift drops the sign bit, since a negative logit gives -0.0.
+    let are_all_finite = product_bits << 1 == 0;
+    if are_all_finite {
         return Ok(());
     }
     // No model masks a token with -inf: it indicates an overflow, and would make the next sum NaN.
@@ -419,7 +423,9 @@ fn model_logprobs(logits: &[f32], token: u32, count: usize) -> Logprobs {
 
     let count = count.min(logits.len());
     let mut top: Vec<_> = (0u32..).zip(logits.iter().copied()).collect();
-    let likeliest_first = |a: &(u32, f32), b: &(u32, f32)| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0));
+    let likeliest_first = |(a_token, a_logit): &(u32, f32), (b_token, b_logit): &(u32, f32)| {
+        b_logit.total_cmp(a_logit).then(a_token.cmp(b_token))
+    };
     if count > 0 && count < top.len() {
         top.select_nth_unstable_by(count - 1, likeliest_first);
     }

@@ -189,7 +189,8 @@ impl Sequence {
     /// reads. Stop strings apply only after the reasoning. Call it before the first step.
     #[must_use]
     pub fn chat_reply(self) -> Self {
-        let is_reasoning = self.prompt_ends_with(THOUGHT.0);
+        let (opening_tag, _) = THOUGHT;
+        let is_reasoning = self.prompt_ends_with(opening_tag);
         self.chat_reply_within(is_reasoning, None)
     }
 
@@ -197,7 +198,8 @@ impl Sequence {
     /// `budget` tokens, the reasoning is closed.
     pub(crate) fn chat_reply_within(mut self, is_reasoning: bool, budget: Option<usize>) -> Self {
         self.reader = Reader::after(self.prompt(), &self.tokenizer);
-        let may_reason = self.tokenizer.token_named(THOUGHT.0).is_some() && !self.prompt_ends_with(THOUGHT.1);
+        let (opening_tag, closing_tag) = THOUGHT;
+        let may_reason = self.tokenizer.token_named(opening_tag).is_some() && !self.prompt_ends_with(closing_tag);
         let reasoning = if is_reasoning { Reasoning::Open(Vec::new()) } else { Reasoning::Possible(Vec::new()) };
         self.phase = Phase::new(reasoning, may_reason);
         self.budget = budget.and_then(|tokens| Budget::new(tokens, self.is_reasoning(), &self.tokenizer));
@@ -345,29 +347,31 @@ impl Sequence {
     }
 
     /// Applies the stop strings to `piece`, and returns the text that can be shown.
-    fn filter(&mut self, piece: &str) -> String {
+    fn apply_stops(&mut self, piece: &str) -> String {
         self.phase.push(piece, self.stops_suspended, &mut self.stop)
     }
 
-    /// Like `filter`, but passes `piece` and then `marker` through the markup reader first, if there is one.
+    /// Like `apply_stops`, but passes `piece` and then `marker` through the markup reader first, if there is one.
     fn read(&mut self, piece: &str, marker: Option<&str>) -> String {
-        let Some(reader) = &mut self.reader else { return self.filter(piece) };
+        let Some(reader) = &mut self.reader else { return self.apply_stops(piece) };
         let outputs = [Some(reader.push(piece, None)), marker.map(|marker| reader.push("", Some(marker)))];
         outputs.into_iter().flatten().map(|output| self.show(&output)).collect()
     }
 
+    /// The text to show for an output of the markup reader. Its tags and calls are exempt from stop strings.
     fn show(&mut self, output: &Output) -> String {
-        self.phase.push(&output.structure, true, &mut self.stop) + &self.filter(&output.text)
+        self.phase.push(&output.structure, true, &mut self.stop) + &self.apply_stops(&output.text)
     }
 
     /// The name of the hidden `token`, if a stop string contains it. A stop string that equals an end-of-text token
     /// does not count, since that token ends the reply anyway.
     fn name_in_stop(&self, token: u32) -> Option<String> {
         let name = self.tokenizer.token_text(token);
-        let ends = self.tokenizer.is_eos(token) && !self.ignore_eos;
-        let applies = !self.stops_suspended && !self.is_reasoning();
-        let is_wanted = applies && self.stop.containing(&name).any(|stop| !ends || *stop != name);
-        is_wanted.then_some(name)
+        let ends_reply = self.tokenizer.is_eos(token) && !self.ignore_eos;
+        let stops_apply = !self.stops_suspended && !self.is_reasoning();
+        let is_redundant = |stop: &str| ends_reply && stop == name;
+        let is_in_stop = stops_apply && self.stop.containing(&name).any(|stop| !is_redundant(stop));
+        is_in_stop.then_some(name)
     }
 
     fn check_open(&self) -> Result<(), SequenceError> {
@@ -406,21 +410,24 @@ impl Sequence {
         self.seen = self.tokens.len();
         self.tokens.push(token);
 
-        let ends = self.tokenizer.is_eos(token);
+        let is_eos = self.tokenizer.is_eos(token);
         let marker = match self.tokenizer.markers() {
             Some(markers) if self.reader.is_some() => markers.name(token),
             _ => None,
         };
         // An ignored end-of-text token is not shown either, special or not.
-        let is_hidden = ends || marker.is_some() || self.tokenizer.is_special(token);
+        let is_hidden = is_eos || marker.is_some() || self.tokenizer.is_special(token);
         let mut text = String::new();
         if is_hidden && let Some(name) = self.name_in_stop(token) {
+            // The stop filter must see the token's name, after all the text that precedes it.
             let before = self.detokenizer.finish();
-            text = self.read(&before, None) + &self.phase.flush(&mut self.stop) + &self.stop.push_hidden(&name);
+            text = self.read(&before, None);
+            text.push_str(&self.phase.flush(&mut self.stop));
+            text.push_str(&self.stop.push_hidden(&name));
         }
         let piece = match marker {
             Some(_) => self.detokenizer.finish(),
-            None if ends => String::new(),
+            None if is_eos => String::new(),
             None => self.detokenizer.push(token),
         };
         text.push_str(&self.read(&piece, marker));
@@ -429,7 +436,7 @@ impl Sequence {
         if let Some(budget) = &mut self.budget {
             budget.accept(token, progress);
         }
-        self.finish = if self.stop.found() || (ends && !self.ignore_eos) {
+        self.finish = if self.stop.found() || (is_eos && !self.ignore_eos) {
             Some(FinishReason::Stop)
         } else if self.tokens.len() >= self.tokens_max {
             Some(FinishReason::Length)
@@ -439,7 +446,7 @@ impl Sequence {
         if self.finish.is_some() && !self.stop.found() {
             text.push_str(&self.flush());
         }
-        let logprobs = if ends && !self.eos_logprobs { None } else { choice.logprobs };
+        let logprobs = if is_eos && !self.eos_logprobs { None } else { choice.logprobs };
         let stopped_by = self.stop.which().map(str::to_owned);
         Emitted { token, text, logprobs, finish: self.finish, stopped_by }
     }

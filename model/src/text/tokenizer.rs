@@ -94,7 +94,7 @@ pub struct Tokenizer {
     /// Token `id` is `bytes[ends[id - 1]..ends[id]]`; ids the vocabulary skips are empty.
     ends: Arc<Vec<u32>>,
     special: BTreeSet<u32>,
-    /// Finds the names of special tokens in a text.
+    /// Finds the names of control tokens in a text. Besides the special tokens, these include markup and role tokens.
     special_names: AhoCorasick,
     /// An index of the same names, for matching fragments of them.
     names: Arc<Fragments>,
@@ -140,8 +140,8 @@ impl Tokenizer {
 
         let (bytes, ends) = token_table(&encoder, &decoder)?;
         let added = encoder.get_added_tokens_decoder();
-        let hidden = |token: &AddedToken| token.special && !is_marker(&token.content);
-        let special = added.iter().filter(|(_, token)| hidden(token)).map(|(id, _)| *id).collect();
+        let is_hidden = |token: &AddedToken| token.special && !is_marker(&token.content);
+        let special = added.iter().filter(|(_, token)| is_hidden(token)).map(|(id, _)| *id).collect();
         let added_id =
             |name: &str| encoder.token_to_id(name).filter(|id| added.contains_key(id) && (*id as usize) < vocab_size);
         let markers = Markers::find(added_id);
@@ -149,9 +149,9 @@ impl Tokenizer {
         let control =
             added.iter().filter(|(id, token)| token.special || is_markup(**id) || is_control_name(&token.content));
         let (names, special_names) = name_matchers(control.map(|(_, token)| token.content.clone()).collect())?;
-        let eos = config.named().filter(|(name, _)| *name == "eos_token");
-        let eos = eos.filter_map(|(_, token)| encoder.token_to_id(token));
-        let eos = eos.chain(markers.iter().flat_map(Markers::ends)).collect();
+        let declared_eos = config.named().filter(|(name, _)| *name == "eos_token");
+        let declared_eos_ids = declared_eos.filter_map(|(_, token)| encoder.token_to_id(token));
+        let eos = declared_eos_ids.chain(markers.iter().flat_map(Markers::ends)).collect();
         let leading_spaces = decoder.leading_spaces();
         let conventional_ends = BTreeSet::new();
         Ok(Self {
@@ -236,10 +236,11 @@ impl Tokenizer {
         starts.sort_unstable();
         starts.dedup();
         for start in starts {
-            let first = text[start..].chars().next().map_or(0, char::len_utf8);
-            plain.push_str(&text[copied..start + first]);
+            // The break goes after the name's first character.
+            let break_at = start + text[start..].chars().next().map_or(0, char::len_utf8);
+            plain.push_str(&text[copied..break_at]);
             plain.push(BREAK);
-            copied = start + first;
+            copied = break_at;
         }
         plain + &text[copied..]
     }
@@ -342,8 +343,10 @@ impl Tokenizer {
             vocab_size,
             "the model lacks some tokens that were added to the tokenizer; they are not used"
         );
-        beyond.extend(Arc::unwrap_or_clone(self.names).into_names());
-        (self.names, self.special_names) = name_matchers(beyond.into_iter().collect())?;
+        // Escape these tokens like control tokens, so that they are encoded as plain text in messages.
+        let mut escaped_names = beyond;
+        escaped_names.extend(Arc::unwrap_or_clone(self.names).into_names());
+        (self.names, self.special_names) = name_matchers(escaped_names.into_iter().collect())?;
         Arc::make_mut(&mut self.ends).truncate(vocab_size);
         self.eos.retain(|token| (*token as usize) < vocab_size);
         Ok(self)

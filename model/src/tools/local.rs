@@ -192,6 +192,8 @@ impl LocalModel {
         Self::load(dir, options, executor, logit_rows, adapter, false)
     }
 
+    /// Like [`open_adapted`](Self::open_adapted).
+    ///
     /// With `loads_mtp`, also loads the MTP layer if it fits the remaining memory.
     pub(crate) fn load(
         dir: &Path,
@@ -203,15 +205,16 @@ impl LocalModel {
     ) -> Result<Self, LocalError> {
         let folder = ModelFolder::open(dir)?;
         let config = folder.config();
-        let most_tokens = if logit_rows.is_some() { config.max_position_embeddings } else { usize::MAX };
-        let held = Resolved::new(&folder, options.trunk, options.experts).map_err(|error| LoadError::Io {
+        let is_for_texts = logit_rows.is_some();
+        let kv_tokens_max = if is_for_texts { config.max_position_embeddings } else { usize::MAX };
+        let resolved = Resolved::new(&folder, options.trunk, options.experts).map_err(|error| LoadError::Io {
             file: dir.display().to_string(),
             source: io::Error::new(io::ErrorKind::Unsupported, error),
         })?;
         // Logged only at info level, since the CLI has already printed it.
-        held.notice.iter().for_each(|notice| tracing::info!("{notice}"));
-        let kv_tokens = options.kv_tokens.map(|tokens| tokens.min(most_tokens));
-        let options = &LocalOptions { kv_tokens, trunk: held.trunk, experts: held.experts, ..options.clone() };
+        resolved.notice.iter().for_each(|notice| tracing::info!("{notice}"));
+        let kv_tokens = options.kv_tokens.map(|tokens| tokens.min(kv_tokens_max));
+        let options = &LocalOptions { kv_tokens, trunk: resolved.trunk, experts: resolved.experts, ..options.clone() };
         folder.verify(options.trunk, options.experts)?;
         let text = TextModel::load(config, &folder.read_files()?.into_iter().collect())?;
         let logit_bytes = |rows: usize| (rows * config.vocab_size) as u64 * size_of::<f32>() as u64;
@@ -366,7 +369,7 @@ impl Loader<'_> {
                 self.load_mtp(&engine, needs.spare(budget.unwrap_or(default_budget())));
             }
             Fit::DiskOffload { embedding_on_disk, .. } => {
-                load_trunk(&engine, owned(&self.trunk, embedding_on_disk)?, embedding_on_disk)?;
+                load_trunk(&engine, copy_to_memory(&self.trunk, embedding_on_disk)?, embedding_on_disk)?;
                 self.load_all_on_disk(&engine)?;
             }
         }
@@ -374,6 +377,7 @@ impl Loader<'_> {
     }
 
     /// Puts `device_experts` bytes of experts on the GPU, and the others in `host` bytes of host memory or on disk.
+    /// Without `host`, the default budget applies, less the `shared_bytes` that a GPU with unified memory takes.
     fn load_with_offload(
         &self,
         device: Device,
@@ -383,8 +387,8 @@ impl Loader<'_> {
         shared_bytes: u64,
     ) -> Result<Engine, LocalError> {
         let needs = self.needs(options.kv_tokens);
-        // If everything fits the GPU, nothing is offloaded.
-        options.device_expert_bytes = (device_experts < needs.experts).then_some(device_experts);
+        let offloads_experts = device_experts < needs.experts;
+        options.device_expert_bytes = offloads_experts.then_some(device_experts);
         let engine = self.start(device, options)?;
         // GPU drivers use host memory too, which counts against --memory when that bounds only the host.
         let needs = if self.options.vram.is_some() {
@@ -395,6 +399,7 @@ impl Loader<'_> {
         let unbounded = HostFit { disk_cache: None, embedding_on_disk: false };
         let HostFit { disk_cache, embedding_on_disk } = match host {
             Some(budget) => needs.fit_host(budget, device_experts)?,
+            // Slices made while loading have no copy on disk, so they must all stay in memory.
             None if is_sliced_on_load(self.folder, self.options.experts) => unbounded,
             // Without --memory, a default budget that is too small is raised to the minimum.
             None => needs
@@ -403,6 +408,7 @@ impl Loader<'_> {
         };
         engine.predictor().set_spare_bytes(host.map_or(u64::MAX, |budget| needs.host_spare(budget, device_experts)));
         load_trunk(&engine, self.trunk.clone(), embedding_on_disk)?;
+        // The GPU has its own copy of the trunk now. Only the embedding table may still be read from host memory.
         for (name, view) in self.trunk.iter() {
             let is_read_from_memory = name == layout::EMBED && !embedding_on_disk;
             if !is_read_from_memory {
@@ -414,12 +420,13 @@ impl Loader<'_> {
                 for id in layout::experts(self.folder.config()) {
                     let tensors = self.folder.expert(id, self.options.experts)?;
                     block_on(engine.load_expert_tensors(id, tensors.clone()))?;
-                    if device_experts >= needs.experts {
+                    if !offloads_experts {
                         tensors.release();
                     }
                 }
                 let host_spare = host.map_or(u64::MAX, |budget| needs.host_spare(budget, device_experts));
-                self.load_mtp(&engine, device_experts.saturating_sub(needs.experts).min(host_spare));
+                let device_spare = device_experts.saturating_sub(needs.experts);
+                self.load_mtp(&engine, device_spare.min(host_spare));
             }
             Some(bytes) => {
                 block_on(engine.set_disk_cache_bytes(bytes))?;
@@ -536,15 +543,17 @@ fn needs(
     let config: &ModelConfig = folder.config();
     let inventory = Inventory::of(folder);
     let table = trunk.get(layout::EMBED);
+    // A tied table is also the output head, so it can neither stay on disk nor be left off the GPU.
     let tied = config.tie_word_embeddings;
-    let on_disk = table.filter(|table| table.bytes.is_mapped() && !tied).map_or(0, |table| table.data_bytes());
+    let offloadable_bytes =
+        table.filter(|table| table.bytes.is_mapped() && !tied).map_or(0, |table| table.data_bytes());
     let table_bytes = table.map_or(0, |table| table.data_bytes());
     // An expert is read from up to three file ranges, and page alignment can add a page at both ends of each.
     let whole_pages = |bytes: u64| bytes + 3 * 2 * PAGE as u64;
     Needs {
         process,
         trunk: trunk.data_bytes(),
-        embedding: on_disk,
+        embedding: offloadable_bytes,
         table: table_bytes,
         device_trunk: trunk.data_bytes() - if tied { 0 } else { table_bytes },
         kv: Footprint::of_spec(folder.spec()).kv_bytes(kv, kv_tokens),
@@ -558,7 +567,7 @@ fn needs(
 }
 
 /// Copies the tensors to anonymous memory. With `skip_embedding`, the embedding table stays mapped.
-fn owned(trunk: &Tensors, skip_embedding: bool) -> Result<Tensors, LoadError> {
+fn copy_to_memory(trunk: &Tensors, skip_embedding: bool) -> Result<Tensors, LoadError> {
     trunk.moved(|name, bytes| {
         if skip_embedding && name == layout::EMBED {
             return Ok(bytes.clone());

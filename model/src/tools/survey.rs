@@ -184,25 +184,27 @@ fn in_background<T: Send>(threads: usize, work: impl FnOnce(&mut dyn DynKernels)
     })
 }
 
-/// Runs a calibration. A dense model is skipped, since it has nothing to measure. `wires` is either [`Trial::all`] or
+/// Runs a calibration. A dense model is skipped, since it has nothing to measure.
+///
+/// Each of `trials` reruns the first window with a wire precision, fusion or pruning. They are either [`Trial::all`] or
 /// empty. The wire costs keep their defaults if there are no trials, experts or tokens.
 fn run(
     kernels: &mut dyn DynKernels,
     spec: &ModelSpec,
     tensors: &Tensors,
     tokens: &[u32],
-    wires: &mut [Trial],
+    trials: &mut [Trial],
     source: &mut dyn SurveySource,
 ) -> Result<Calibration, SurveyError> {
     let config = spec.config();
-    let width = |layer| if config.is_sparse(layer) { config.num_experts } else { 0 };
+    let experts_in = |layer| if config.is_sparse(layer) { config.num_experts } else { 0 };
     let layers = config.num_hidden_layers;
     let survey = Survey {
         tokens: tokens.len() as u64,
-        counts: (0..layers).map(|layer| vec![0; width(layer)]).collect(),
-        losses: (0..layers).map(|layer| vec![None; width(layer)]).collect(),
+        counts: (0..layers).map(|layer| vec![0; experts_in(layer)]).collect(),
+        losses: (0..layers).map(|layer| vec![None; experts_in(layer)]).collect(),
     };
-    let gate_energy = (0..layers).map(|layer| vec![0.0; width(layer)]).collect();
+    let gate_energy = (0..layers).map(|layer| vec![0.0; experts_in(layer)]).collect();
     let mut found = Calibration { survey, wire: WireCosts::assumed(), lossy: LossyCosts::default(), gate_energy };
     if config.sparse_layers().next().is_none() {
         return Ok(found);
@@ -211,7 +213,7 @@ fn run(
     let window = WINDOW_TOKENS.min(CHUNK_ROWS).min(config.max_position_embeddings);
     let mut batches = Vec::new();
     // The first window is repeated once for each trial.
-    let repeated = tokens.chunks(window).take(1).cycle().take(wires.len());
+    let repeated = tokens.chunks(window).take(1).cycle().take(trials.len());
     for tokens in tokens.chunks(window).chain(repeated) {
         source.pause();
         // Each batch is a whole sequence and runs one layer at a time, so a fresh cache per layer suffices.
@@ -222,14 +224,14 @@ fn run(
             batches.push(batch);
         }
     }
-    let surveyed = batches.len().saturating_sub(wires.len());
-    if surveyed == 0 {
+    let text_batches = batches.len().saturating_sub(trials.len());
+    if text_batches == 0 {
         return Ok(found);
     }
     for layer in config.sparse_layers().map(|layer| layer as u16) {
         let cache = &mut KvCache::for_one_chunk(kernels, spec, window);
         let context = &mut ForwardContext { kernels, trunk: &trunk, cache, gate_bias: None };
-        let outputs = measure(context, spec, layer, &batches, wires, source, &mut found)?;
+        let outputs = measure(context, spec, layer, &batches, trials, source, &mut found)?;
         tensors.release();
         tensors.intact()?;
         if !source.go_on(usize::from(layer) + 1, layers) {
@@ -241,11 +243,11 @@ fn run(
             ForwardContext { kernels, trunk: &trunk, cache, gate_bias: None }.resume(batch, outputs)?;
         }
     }
-    if !wires.is_empty() {
+    if !trials.is_empty() {
         // Keep the first window, as the baseline, and the trials that repeat it.
-        batches.drain(1..surveyed);
+        batches.drain(1..text_batches);
         (found.wire, found.lossy) =
-            wire::costs(kernels, &trunk, &batches[0], wires, &batches[1..], &mut || source.pause());
+            wire::costs(kernels, &trunk, &batches[0], trials, &batches[1..], &mut || source.pause());
     }
     tensors.release();
     tensors.intact()?;
@@ -253,27 +255,27 @@ fn run(
 }
 
 /// Runs one layer's experts one at a time, and records each expert's usage and quantization error. Returns each batch's
-/// outputs. `batches` ends with one batch for each of `wires`, and those batches are left out of the statistics.
+/// outputs. `batches` ends with one batch for each of `trials`, and those batches are left out of the statistics.
 fn measure(
     context: &mut ForwardContext<'_>,
     spec: &ModelSpec,
     layer: u16,
     batches: &[Batch],
-    wires: &mut [Trial],
+    trials: &mut [Trial],
     source: &mut dyn SurveySource,
     Calibration { survey, gate_energy, .. }: &mut Calibration,
 ) -> Result<Vec<LayerOutputs>, SurveyError> {
     let d = spec.expert_row_width();
-    let surveyed = batches.len() - wires.len();
+    let text_batches = batches.len() - trials.len();
     let mut calls: Vec<ExpertCall> = batches.iter().map(|batch| context.call(batch)).collect();
-    for (call, wire) in calls[surveyed..].iter_mut().zip(&mut *wires) {
-        wire.send(call, spec);
+    for (call, trial) in calls[text_batches..].iter_mut().zip(&mut *trials) {
+        trial.send(call, spec);
     }
     // Use the residual's mean energy per `d` values, since an output is spread over all of it.
-    let per_stream = |row: &[f32]| energy(row) / (row.len() as f64 / d as f64);
-    let energies = batches[..surveyed]
+    let energy_per_d = |row: &[f32]| energy(row) / (row.len() as f64 / d as f64);
+    let energies = batches[..text_batches]
         .iter()
-        .map(|batch| context.residual(batch).chunks_exact(spec.residual_width()).map(per_stream).collect());
+        .map(|batch| context.residual(batch).chunks_exact(spec.residual_width()).map(energy_per_d).collect());
     let energies: Vec<Vec<f64>> = energies.collect();
     let mut sums: Vec<_> = calls.iter().map(|call| ExpertSums::new(call.steps.clone(), d)).collect();
     // For each expert, its rows in all batches, each with the index of its batch.
@@ -291,30 +293,32 @@ fn measure(
         let id = ExpertId { layer, index };
         let rows: Vec<f32> = routed.iter().flat_map(|(batch, pair)| calls[*batch].row(pair.row)).copied().collect();
         // Rows of the text come before those of the trials, and only they are counted.
-        let counted = routed.partition_point(|(batch, _)| *batch < surveyed);
+        let text_rows = routed.partition_point(|(batch, _)| *batch < text_batches);
         let missing = || LoadError::Missing { file: id.to_string(), tensor: "exact weights".into() };
         let tensors = source.expert(id, Precision::Exact)?.ok_or_else(missing)?;
         let is_quantized = tensors.is_packed();
         let (exact, noisy) = with_weights(spec, id, tensors, |weights| {
-            let noisy = is_quantized.then(|| noise::outputs(context.kernels, &weights, &rows[..counted * d]));
+            let noisy = is_quantized.then(|| noise::outputs(context.kernels, &weights, &rows[..text_rows * d]));
             (outputs_of(context.kernels, weights, &rows), noisy.flatten())
         })?;
         for ((batch, pair), row) in routed.iter().zip(exact.chunks_exact(d)) {
             sums[*batch].add(pair.row as usize, pair.weight, row);
         }
-        if counted == 0 {
+        if text_rows == 0 {
             continue;
         }
-        let rows = &rows[..counted * d];
-        let targets = routed[..counted].iter().map(|(batch, pair)| (pair.weight, energies[*batch][pair.row as usize]));
+        let rows = &rows[..text_rows * d];
+        let targets =
+            routed[..text_rows].iter().map(|(batch, pair)| (pair.weight, energies[*batch][pair.row as usize]));
         let targets: Vec<_> = targets.collect();
-        survey.counts[usize::from(layer)][usize::from(index)] = counted as u64;
+        survey.counts[usize::from(layer)][usize::from(index)] = text_rows as u64;
         gate_energy[usize::from(layer)][usize::from(index)] = targets.iter().map(|(weight, _)| weight * weight).sum();
         let error_of = |other: Vec<f32>| error(&exact, &other, &targets, d);
         let mut sliced_error = |precision| {
             let Some(tensors) = source.expert(id, precision)? else { return Ok(None) };
             with_weights(spec, id, tensors, |weights| Some(error_of(outputs_of(context.kernels, weights, rows))))
         };
+        // A quantized expert has no slices to run. Its Q4 error is simulated with noise, and Q8 is derived from that.
         let errors = if is_quantized {
             noisy.map(error_of).map(|q4| (q4, q4 / Q8_GAIN))
         } else {
@@ -327,9 +331,9 @@ fn measure(
             survey.losses[usize::from(layer)][usize::from(index)] = is_measured.then_some(loss);
         }
     }
-    for (batch, wire) in (surveyed..).zip(wires) {
+    for (batch, trial) in (text_batches..).zip(trials) {
         let sums = &mut sums[batch];
-        *sums = wire.receive(&calls[batch], sums, &batches[batch]);
+        *sums = trial.receive(&calls[batch], sums, &batches[batch]);
     }
     Ok(sums.into_iter().map(LayerOutputs::from).collect())
 }

@@ -76,8 +76,8 @@ impl SynthSpec {
     pub fn new(like: &str, layers: Option<usize>, seed: u64) -> Result<Self, SynthError> {
         let (mut json, files) = if NAMES.contains(&like) { (qwen(), bundled_files()) } else { read_shape(like)? };
         // Random weights are never quantized.
-        for place in ["", "/text_config"] {
-            if let Some(Value::Object(keys)) = json.pointer_mut(place) {
+        for pointer in ["", "/text_config"] {
+            if let Some(Value::Object(keys)) = json.pointer_mut(pointer) {
                 keys.retain(|key, _| !["quantization_config", "expert_dtype", "gguf"].contains(&key.as_str()));
             }
         }
@@ -118,7 +118,8 @@ impl SynthSpec {
         // This file marks the folder as incomplete. It is also the temporary file for `config.json`, so the final
         // rename to `config.json` removes the marker.
         let marker = out.join("config.json.partial");
-        if !marker.exists() {
+        let is_retry = marker.exists();
+        if !is_retry {
             // Before writing anything, check that every file of the checkpoint may be replaced.
             let index = (shards.len() > 1).then(|| INDEX_FILE.to_owned());
             let weights = (0..shards.len()).map(shard_name).chain(index).map(|name| (name, Vec::new()));
@@ -226,6 +227,7 @@ fn special_fills(model: &ModelSpec, seed: u64) -> BTreeMap<String, Fill> {
 /// The contents of a generated tensor.
 enum Fill {
     Ones,
+    /// Gaussian values, from the random stream with this key.
     Gauss(u64),
     /// A hashed router's table. Each row lists `top_k` consecutive experts out of `count`, starting at a random expert.
     Experts {
@@ -264,7 +266,10 @@ impl ReadAt for Weights {
             Fill::Gauss(key) => self.gauss.fill(*key, offset / size as u64, into),
             Fill::Experts { key, count, top_k } => {
                 for (index, element) in (offset / size as u64..).zip(into.chunks_exact_mut(size)) {
-                    let expert = (gauss::word(*key, index / top_k) % count + index % top_k) % count;
+                    let row = index / top_k;
+                    let column = index % top_k;
+                    let first_expert = gauss::word(*key, row) % count;
+                    let expert = (first_expert + column) % count;
                     element.copy_from_slice(&(expert as f32).to_le_bytes());
                 }
             }
@@ -317,12 +322,14 @@ fn set_layers(json: &mut Value, layers: usize) {
     json["num_hidden_layers"] = json!(layers);
     // Parsing refuses a larger count.
     let layers = layers.min(u16::MAX.into());
+    // These lists are extended with their last entry.
     for key in ["layer_types", "mlp_layer_types", "compress_ratios", "indexer_types"] {
         if let Some(Value::Array(types)) = json.get_mut(key) {
             let last = types.last().cloned().unwrap_or(Value::Null);
             types.resize(layers, last);
         }
     }
+    // These are extended by repeating the whole pattern.
     for key in ["layers_block_type", "hybrid_override_pattern", "index_topk_pattern"] {
         match json.get_mut(key) {
             Some(Value::Array(types)) => *types = types.iter().cycle().take(layers).cloned().collect(),

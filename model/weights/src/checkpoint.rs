@@ -107,12 +107,14 @@ impl Checkpoint {
             }
         }
         let names = weight_files(dir, |name| dir.join(name).is_file()).map_err(|error| {
+            // A weight file that is a broken link looks absent, so report the link if there is one.
             let broken = |path: PathBuf| Some(io_error(&path, broken_link(&path)?));
             broken(dir.join(SINGLE)).or_else(|| broken(dir.join(INDEX))).unwrap_or(error)
         })?;
         let mut parts = Vec::new();
         let mut mtp_parts = Vec::new();
-        let mtp = MtpSpec::of(&spec);
+        let mtp_spec = MtpSpec::of(&spec);
+        // The stored names of the tensors that are not part of the main model.
         let skipped = RefCell::new(Vec::<String>::new());
         for name in &names {
             let path = dir.join(name);
@@ -133,7 +135,7 @@ impl Checkpoint {
             })?);
             // Only a file with skipped tensors can hold a part of the MTP layer.
             let has_skipped = skipped.borrow().len() > skipped_before;
-            mtp_parts.push(match &mtp {
+            mtp_parts.push(match &mtp_spec {
                 Some(mtp) if has_skipped => Tensors::parse_renamed(&bytes, &file, |name| mtp.canonical(name)),
                 _ => Ok(Tensors::of_sources(vec![file])),
             });
@@ -145,7 +147,7 @@ impl Checkpoint {
         let hash_constants = ngram_table::arrange(&spec, &mut tensors)?;
         let weight_files = names.iter().map(|name| dir.join(name)).collect();
         let copied_head = if config.tie_word_embeddings { tensors.take(layout::HEAD) } else { None };
-        let mtp = mtp.and_then(|mtp| mtp::usable(mtp.gather(mtp_parts)));
+        let mtp = mtp_spec.and_then(|mtp| mtp::usable(mtp.gather(mtp_parts)));
         let stray = mtp::stray_tensor(skipped.into_inner().iter(), spec.layers().len()).cloned();
         let checkpoint = Self {
             dir: dir.to_owned(),
@@ -294,6 +296,7 @@ impl Checkpoint {
 
     /// Checks that the tensors are exactly those that the configuration implies, with the right shapes.
     fn check_complete(&self) -> Result<(), LoadError> {
+        // If the pieces of a fused tensor are missing, report the name that the checkpoint would store it under.
         for (whole, mut pieces) in layout::published_fused(&self.spec) {
             if pieces.next().is_some_and(|first| self.tensors.get(&first.name).is_none()) {
                 return Err(self.tensors.missing(&whole.name));
@@ -347,11 +350,8 @@ pub fn folder_of(path: &Path) -> &Path {
         Ok(names) => name == INDEX || names.iter().any(|weights| weights == name),
         Err(_) => name == "slices.json" || PICKLED.contains(&name),
     };
-    if path.is_file() && (FILES.contains(&name) || name == TIKTOKEN || is_extra(name) || is_weights()) {
-        dir
-    } else {
-        path
-    }
+    let is_model_file = || FILES.contains(&name) || name == TIKTOKEN || is_extra(name) || is_weights();
+    if path.is_file() && is_model_file() { dir } else { path }
 }
 
 /// `path` if it is a GGUF file, or the only GGUF model in that folder. Safetensors with a `config.json` take
@@ -405,8 +405,11 @@ fn no_config(dir: &Path, source: io::Error) -> LoadError {
     };
     let has_model =
         |entry: &&PathBuf| entry.join("config.json").is_file() || !matches!(gguf::only_model(entry), Ok(None));
-    match entries.iter().find(has_model) {
-        _ if entries.iter().any(is_misnamed) => io_error(&path, source),
+    let inner_model = entries.iter().find(has_model);
+    if entries.iter().any(is_misnamed) {
+        return io_error(&path, source);
+    }
+    match inner_model {
         Some(inner) => refuse(format!("no config.json here; did you mean the folder {}?", inner.display())),
         None => LoadError::NotACheckpoint { dir: dir.display().to_string(), file: "config.json" },
     }
@@ -428,14 +431,15 @@ pub(crate) fn read_spec(dir: &Path) -> Result<ModelSpec, LoadError> {
 /// # Errors
 /// [`LoadError`] if the folder is not a checkpoint, or the index names a file outside it.
 pub fn weight_files(dir: &Path, is_there: impl Fn(&str) -> bool) -> Result<Vec<String>, LoadError> {
-    let is_single = is_there(SINGLE);
+    let has_single = is_there(SINGLE);
     if is_there(INDEX) {
         let shards = shards(&dir.join(INDEX));
-        if !is_single || shards.as_ref().is_ok_and(|shards| shards.iter().all(|shard| is_there(shard))) {
+        let has_all_shards = || shards.as_ref().is_ok_and(|shards| shards.iter().all(|shard| is_there(shard)));
+        if !has_single || has_all_shards() {
             return shards;
         }
     }
-    if is_single {
+    if has_single {
         return Ok(vec![SINGLE.to_owned()]);
     }
     let dir = dir.display().to_string();

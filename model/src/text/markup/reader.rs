@@ -89,10 +89,10 @@ impl Reader {
             is_interrupted: false,
             draft: None,
         };
-        let mut latest = (0..prompt.len()).rev().filter_map(|at| Some((at, markers.name(prompt[at])?)));
+        let mut markers_from_end = (0..prompt.len()).rev().filter_map(|at| Some((at, markers.name(prompt[at])?)));
         let start = match markers.markup {
-            Markup::Harmony => latest.find(|(_, marker)| *marker == harmony::START),
-            Markup::Gemma => latest.next().filter(|(_, marker)| *marker == gemma::OPEN_CHANNEL),
+            Markup::Harmony => markers_from_end.find(|(_, marker)| *marker == harmony::START),
+            Markup::Gemma => markers_from_end.next().filter(|(_, marker)| *marker == gemma::OPEN_CHANNEL),
             Markup::DeepSeek => None,
             Markup::Kimi | Markup::MiniMax | Markup::Dsml(_) => {
                 return Some(Self { thinking: thinking_after(prompt, tokenizer), ..new(State::Text) });
@@ -124,12 +124,16 @@ impl Reader {
         if is_held_back {
             return Output::default();
         }
+        // A draft that does not take this token cannot end the reply, so it is released as ordinary text.
         let drafted = self.draft.take().map(|draft| draft.text).unwrap_or_default();
         self.thinking = self.thinking.after(drafted.as_bytes());
         let is_thinking = matches!(self.thinking, Reasoning::Open(_));
-        let is_outside = matches!(self.state, State::Text) && self.invokes.as_ref().is_none_or(Invokes::is_outside);
+        let is_outside_call =
+            matches!(self.state, State::Text) && self.invokes.as_ref().is_none_or(Invokes::is_outside);
         match (marker, &mut self.invokes) {
-            (None, _) if self.is_interrupted && text == THOUGHT.1 && is_outside => self.is_interrupted = false,
+            // Drop the model's own `</think>`, since one was emitted when a call interrupted the reasoning.
+            (None, _) if self.is_interrupted && text == THOUGHT.1 && is_outside_call => self.is_interrupted = false,
+            // In MiniMax's reasoning, a block of calls starts a draft, and any other marker is plain text.
             (Some(marker @ minimax::OPEN_CALLS), _) if is_thinking => self.draft = Draft::new(self.markup, marker),
             (Some(marker), _) if is_thinking && self.markup == Markup::MiniMax => self.output.text.push_str(marker),
             (_, Some(invokes)) => {
@@ -189,6 +193,7 @@ impl Reader {
             }
             (gemma::QUOTE, State::Gemma(arguments)) => arguments.quote(&mut self.output.structure),
             (deepseek::SEPARATOR | kimi::SEPARATOR, State::Name(name)) => name.push(' '),
+            // In any other state, these markers are ignored.
             (harmony::CONSTRAIN | harmony::MESSAGE | gemma::QUOTE | deepseek::SEPARATOR | kimi::SEPARATOR, _) => {}
             _ => {
                 self.close();
@@ -208,7 +213,7 @@ impl Reader {
 
     fn read_text(&mut self, text: &str) {
         let structure = &mut self.output.structure;
-        let has_ended = match &mut self.state {
+        let arguments_ended = match &mut self.state {
             State::Text => return self.output.text.push_str(text),
             State::Called => return,
             State::Reasoning(tail) => return escape_reasoning(text, tail, &mut self.output.text),
@@ -223,7 +228,7 @@ impl Reader {
                 return self.read_held();
             }
         };
-        if has_ended {
+        if arguments_ended {
             self.close();
             self.state = State::Called;
         }
@@ -232,6 +237,7 @@ impl Reader {
     /// Moves on from a buffering state once the buffered text determines the next state.
     fn read_held(&mut self) {
         match take(&mut self.state) {
+            // The label is complete, or the text is not the label after all.
             State::Label(held) if !gemma::LABEL.starts_with(&held) || held == gemma::LABEL => {
                 self.state = State::Reasoning(String::new());
                 self.read_text(held.strip_prefix(gemma::LABEL).unwrap_or(&held));
@@ -278,8 +284,9 @@ impl Reader {
     /// Handles a header that no message follows. It is shown as text, unless it looks like a truncated header.
     fn abandon_header(&mut self, header: &str) {
         let text = header.strip_prefix("assistant").unwrap_or(header);
-        let is_cut_off = text.contains(harmony::CHANNEL) || text.trim_start().starts_with("to=");
-        if !is_cut_off || text.len() > HEADER_BYTES_MAX / 2 {
+        let looks_like_header = text.contains(harmony::CHANNEL) || text.trim_start().starts_with("to=");
+        let is_truncated_header = looks_like_header && text.len() <= HEADER_BYTES_MAX / 2;
+        if !is_truncated_header {
             self.output.text.push_str(&text.replace(harmony::CHANNEL, ""));
         }
     }

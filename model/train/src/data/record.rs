@@ -12,9 +12,11 @@ use super::{
     padding,
 };
 
-/// Keys of a prompt and of its answer. All but the first pair are read as a chat if the model has a template.
+/// Keys of a raw prompt and of its completion. They are read as plain text by default.
+const RAW_PAIR: (&str, &str) = ("prompt", "completion");
+/// Keys of a prompt and of its answer. All but [`RAW_PAIR`] are read as a chat if the model has a template.
 const PAIRS: [(&str, &str); 7] = [
-    ("prompt", "completion"),
+    RAW_PAIR,
     ("instruction", "output"),
     ("instruction", "response"),
     ("prompt", "response"),
@@ -80,12 +82,12 @@ pub(super) fn parse(value: &Value, reading: Reading, left_out: &LeftOut) -> Resu
     }
     let further_pairs: &[_] = if record.peek("text").is_none() { &PAIRS_WITHOUT_TEXT } else { &[] };
     let mut pairs = PAIRS.iter().chain(further_pairs);
-    let present = pairs.find(|(prompt, answer)| record.peek(prompt).and(record.peek(answer)).is_some());
+    let present = pairs.find(|(prompt, answer)| record.peek(prompt).is_some() && record.peek(answer).is_some());
     if let Some(&(prompt_key, answer_key)) = present {
         return pair(&record, prompt_key, answer_key, reading);
     }
     if let Some((key, value)) = record.first(&["text"], Some) {
-        return Ok(Content::Text(filled(column(value, key)?, key)?));
+        return Ok(Content::Text(require_nonblank(column(value, key)?, key)?));
     }
     let Some(fields) = value.as_object() else {
         return Err(RecordError::NotAnObject);
@@ -94,7 +96,7 @@ pub(super) fn parse(value: &Value, reading: Reading, left_out: &LeftOut) -> Resu
     Err(RecordError::UnknownKeys { keys })
 }
 
-fn filled(text: String, path: &str) -> Result<String, RecordError> {
+fn require_nonblank(text: String, path: &str) -> Result<String, RecordError> {
     if text.trim().is_empty() { Err(RecordError::Empty { path: path.into() }) } else { Ok(text) }
 }
 
@@ -116,6 +118,7 @@ fn is_messages(value: &Value) -> bool {
     value[0]["role"].is_string() || value[0]["from"].is_string()
 }
 
+/// Parses a record with a prompt and its answer. Either may be a text or a list of messages.
 fn pair(
     record: &Fields,
     prompt_key: &'static str,
@@ -124,7 +127,7 @@ fn pair(
 ) -> Result<Content, RecordError> {
     let asked = record.take(prompt_key);
     let answered = record.take(answer_key);
-    let is_raw = (prompt_key, answer_key) == PAIRS[0];
+    let is_raw = (prompt_key, answer_key) == RAW_PAIR;
     let has_messages = is_messages(asked) || is_messages(answered);
     let is_chat = has_messages || reading.chat || (!is_raw && reading.has_template);
     let prompt = || -> Result<String, RecordError> {
@@ -144,12 +147,13 @@ fn pair(
         }
         Ok(prompt)
     };
-    let answer = || filled(column(answered, answer_key)?, answer_key);
+    let answer = || require_nonblank(column(answered, answer_key)?, answer_key);
     if !is_chat {
         let prompt = if is_raw { prompt()? } else { prompt()? + "\n" };
         return Ok(Content::Completion { prompt, completion: answer()? });
     }
     let chat = Chat::new(record)?;
+    // A context key may hold earlier messages. `input` can also be the prompt itself, which must not be added twice.
     let mut turns = match record.first(&CONTEXT, |value| (is_messages(value) && value != asked).then_some(value)) {
         Some((key, earlier)) => chat.earlier(earlier, key),
         None => Vec::new(),
@@ -157,7 +161,7 @@ fn pair(
     if is_messages(asked) {
         turns.extend(chat.messages(asked, prompt_key)?);
     } else {
-        turns.push(Turn::untrained(Message::user(filled(prompt()?, prompt_key)?)));
+        turns.push(Turn::untrained(Message::user(require_nonblank(prompt()?, prompt_key)?)));
     }
     // Only the answer is trained, even if the prompt has assistant messages.
     for turn in &mut turns {
@@ -226,9 +230,9 @@ impl<'a> Chat<'a> {
         if let Some((key, history)) = record.first(&["history", "chat_history"], list) {
             turns.splice(after_system..after_system, self.earlier(&history, key));
         }
-        let prompt = |value| column(value, "system").ok().filter(|text| !text.is_empty());
+        let system_text = |value| column(value, "system").ok().filter(|text| !text.is_empty());
         if !has_system(&turns)
-            && let Some((_, system)) = record.first(&["system", "system_prompt"], prompt)
+            && let Some((_, system)) = record.first(&["system", "system_prompt"], system_text)
         {
             turns.insert(0, Turn::untrained(Message::new("system", system)));
         }
@@ -298,6 +302,7 @@ impl<'a> Chat<'a> {
         };
         let mut calls = item.filled(&["tool_calls", "function_call"]);
         match item.first(&["content", "value", "parts"], Some) {
+            // A message with the role `function_call` has its calls in place of its content.
             Some(content) if name == "function_call" => calls = Some(content),
             Some((key, value)) if role == "tool" && value.is_object() => {
                 message.content = unpadded(item, key, value).to_string()

@@ -46,7 +46,8 @@ use crate::{
 
 /// [`Progress`], then a [`LayerState`] for each layer.
 const CHECKPOINT: &str = "checkpoint";
-/// [`Examples`], then the base model's rows for each anchor. It is written once, before the first checkpoint.
+/// [`Examples`], then the base model's rows for each anchor, which is a text that the KL term is computed on. It is
+/// written once, before the first checkpoint.
 const PREPARED: &str = "prepared";
 const PLOT: &str = "loss.svg";
 
@@ -119,12 +120,12 @@ pub struct Run {
     spec: ModelSpec,
     history: History,
     examples: Examples,
-    /// For each anchor; empty until the run is prepared.
+    /// The base model's rows for each anchor; empty until the run is prepared.
     references: Vec<Rows>,
     notes: Vec<String>,
     overview: Vec<String>,
-    /// As in the checkpoint, if `is_saved`.
     progress: Progress,
+    /// Whether the checkpoint on disk belongs to this run and holds `progress`.
     is_saved: bool,
 }
 
@@ -148,9 +149,13 @@ impl Run {
         };
         job.validation = job.data.take_validation(job.validation.take());
         let identity = identity(&job);
-        let replaced = job.chat_format.as_ref().map(|format| with_chat_format(text, format)).transpose();
-        let replaced = replaced.map_err(|why| Error::Invalid(format!("the chat template cannot be used: {why}")))?;
-        let text = replaced.as_ref().unwrap_or(text);
+        let reformatted_text = job
+            .chat_format
+            .as_ref()
+            .map(|format| with_chat_format(text, format))
+            .transpose()
+            .map_err(|why| Error::Invalid(format!("the chat template cannot be used: {why}")))?;
+        let text = reformatted_text.as_ref().unwrap_or(text);
         let folders = [vec![examples_folder(dir)], job.replay_folders.clone()].concat();
         let history = job.from.as_ref().map(|from| History::find(from, &folders)).unwrap_or_default();
         let can_resume = saved.as_ref() == Some(&identity) && is_readable(&job);
@@ -197,11 +202,14 @@ impl Run {
         Ok(run)
     }
 
+    /// Continues from the checkpoint if it has the same inputs. Otherwise fails if unfinished training would be lost.
     fn resume(&mut self) -> Result<(), Error> {
         let saved: Progress = Reader::open(self.dir.join(CHECKPOINT))?.read()?;
         if saved.identity == self.progress.identity {
             let mut prepared = Reader::open(self.dir.join(PREPARED))?;
-            (self.examples, self.references) = (prepared.read()?, prepared.read()?);
+            let examples = prepared.read()?;
+            self.references = prepared.read()?;
+            self.examples = examples;
             self.progress = saved;
             self.is_saved = true;
         } else if !saved.is_finished && !saved.report.losses.is_empty() {
@@ -235,8 +243,8 @@ impl Run {
     /// The loop's memory besides the stages and the head: the anchors' hidden rows, their copies while they are saved,
     /// and the rows of one batch.
     pub(crate) fn scratch_bytes(&self) -> u64 {
-        let anchors: usize = self.examples.anchors.iter().map(|anchor| anchor.target_count()).sum();
-        let rows = anchors + self.examples.longest().max(ROWS_PREFERRED);
+        let anchor_rows: usize = self.examples.anchors.iter().map(|anchor| anchor.target_count()).sum();
+        let rows = anchor_rows + self.examples.longest().max(ROWS_PREFERRED);
         (3 * rows * self.spec.residual_width() * size_of::<f32>()) as u64
     }
 
@@ -327,8 +335,8 @@ fn saved_identity(dir: &Path) -> Option<BTreeMap<String, String>> {
     Some(Reader::open(dir.join(CHECKPOINT)).ok()?.read::<Progress>().ok()?.identity)
 }
 
-/// Release 8d6fda7 trained on every file of a folder. If reading the data that way matches the `saved` run, switches
-/// `job` to it and returns true.
+/// A run saved by release 8d6fda7 uses every file of a folder, regardless of splits. If reading the data that way
+/// matches the `saved` run, switches `job` to it and returns true.
 fn restore_undivided(job: &mut Job, saved: &BTreeMap<String, String>) -> bool {
     if !job.validation.iter().chain([&job.data]).any(Dataset::is_divided) {
         return false;
@@ -350,6 +358,7 @@ fn is_readable(job: &Job) -> bool {
     job.validation.iter().chain([&job.data]).all(|dataset| dataset.problems.is_empty())
 }
 
+/// See [`Progress::identity`]. Settings are keyed by their flags, and the other inputs by descriptions.
 fn identity(job: &Job) -> BTreeMap<String, String> {
     let hash = |bytes: &[u8]| blake3::hash(bytes).to_string();
     let text = |text: &Option<String>| text.as_ref().map(|text| hash(text.as_bytes()));
@@ -373,6 +382,7 @@ fn identity(job: &Job) -> BTreeMap<String, String> {
     inputs.chain(settings.into_iter().map(|(flag, value)| (format!("--{flag}"), shown(value)))).collect()
 }
 
+/// Describes the differences between two identities. Only settings have values that are worth showing.
 fn changes(before: &BTreeMap<String, String>, now: &BTreeMap<String, String>) -> String {
     let changed = now.iter().filter(|(name, value)| before.get(*name) != Some(value));
     let described = changed.map(|(name, value)| match before.get(name) {

@@ -79,6 +79,7 @@ impl<'a> Common<'a> {
         }
         let default = &family.definition().defaults;
         let dialect = &family.definition().dialect;
+        // Without any RoPE parameters in the file, use the family's default ones if it has them.
         if let (RotaryKeys::WholeOr(fields), None, None) = (dialect.rotary, &raw.rope_parameters, &raw.rope_scaling) {
             raw.rope_parameters = Some(json::parse_text(fields)?);
         }
@@ -272,7 +273,9 @@ impl Raw {
         // If the default KV head count does not divide the query heads, transformers cannot load the model. Assume one
         // KV head per query head in that case.
         let usual = default.num_key_value_heads.filter(|kv_heads| heads.is_multiple_of(*kv_heads));
-        let kv_heads = size("num_key_value_heads", self.num_key_value_heads.unwrap_or(usual).unwrap_or(heads))?;
+        // A missing key takes the default, while `null` means one KV head per query head.
+        let declared = self.num_key_value_heads.unwrap_or(usual);
+        let kv_heads = size("num_key_value_heads", declared.unwrap_or(heads))?;
         if !heads.is_multiple_of(kv_heads) {
             return Err(invalid("num_attention_heads", heads, "it must be a multiple of num_key_value_heads"));
         }
@@ -291,6 +294,7 @@ impl Raw {
     /// The number of rotated values per head.
     fn rotary_dim(&self, family: Family, head_dim: usize) -> Result<usize, ConfigError> {
         let RotaryKeys::Partial(default) = family.definition().dialect.rotary else { return Ok(head_dim) };
+        // The first factor inside the RoPE parameters takes precedence over the top-level key.
         let nested = self.rope_fields().map(|(name, fields)| rope::share(name, fields)).find_map(Result::transpose);
         let share = nested.transpose()?.or(self.partial_rotary_factor).unwrap_or(default);
         match (head_dim as f64 * share) as usize {
@@ -325,8 +329,10 @@ impl Raw {
         let scaling = parsed.transpose()?.unwrap_or(unscaled.clone());
         // Families that rotate whole heads ignore `partial_rotary_factor` unless RoPE is scaled.
         let is_whole = !matches!(context.keys, RotaryKeys::Partial(_));
-        let part = self.partial_rotary_factor.filter(|part| is_whole && *part as f32 != 1.0 && scaling != unscaled);
-        refuse_if("partial_rotary_factor", part, "it rotates whole heads in this family")?;
+        let is_scaled = scaling != unscaled;
+        let unsupported_factor =
+            self.partial_rotary_factor.filter(|factor| is_whole && is_scaled && *factor as f32 != 1.0);
+        refuse_if("partial_rotary_factor", unsupported_factor, "it rotates whole heads in this family")?;
         let nested = self.rope_fields().find_map(|(_, fields)| fields.get("rope_theta")?.as_f64());
         Ok(Rotary { theta: self.theta(family, nested)?, scaling })
     }

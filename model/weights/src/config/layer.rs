@@ -129,17 +129,16 @@ impl LayerSpec {
     /// Whether the layer consists only of what the Llama, Mixtral and Qwen3 families have: attention that rotates whole
     /// heads, SwiGLU without biases, a softmax router and at most a gated shared expert.
     pub fn is_plain(&self) -> bool {
-        let attention = self.attention().is_some_and(|attention| {
+        let has_plain_attention = self.attention().is_some_and(|attention| {
             let Attention { output_gate, sinks, value_norm, value_from_key, rotary_dim, head_dim, .. } = *attention;
-            !(output_gate || sinks || value_norm || value_from_key)
-                && rotary_dim == head_dim
-                && attention.indexer.is_none()
+            let has_extras = output_gate || sinks || value_norm || value_from_key || attention.indexer.is_some();
+            !has_extras && rotary_dim == head_dim
         });
-        let experts = self.experts().is_none_or(|Experts { shared, biases, router, .. }| {
+        let has_plain_experts = self.experts().is_none_or(|Experts { shared, biases, router, .. }| {
             *shared == Shared::Gated && !biases && *router == Router::softmax(router.top_k, router.normalize)
         });
-        let residual = !self.norm.outputs && !self.scaled && self.streams.is_none();
-        attention && experts && residual && self.activation == Activation::Silu
+        let has_plain_residual = !self.norm.outputs && !self.scaled && self.streams.is_none();
+        has_plain_attention && has_plain_experts && has_plain_residual && self.activation == Activation::Silu
     }
 
     /// The routed experts, if the layer has any.
@@ -364,8 +363,8 @@ pub enum Recurrence {
         rank: usize,
         lower_bound: Option<f32>,
     },
-    /// Mamba-2, whose C, B and x are `q`, `k` and `v`, and whose groups are the key heads. `ConvolutionBias` is added
-    /// before the convolution's `silu`. `q` and `k` are neither normalized nor scaled, and there is no `DeltaBeta`.
+    /// Mamba-2. Its C is `q` here, its B is `k`, its x is `v`, and its groups are the key heads. `ConvolutionBias` is
+    /// added before the convolution's `silu`. `q` and `k` are not normalized or scaled, and there is no `DeltaBeta`.
     ///
     /// ```text
     /// step = softplus(DeltaAlpha x + DecayBias)
@@ -445,9 +444,9 @@ pub struct Experts {
     /// Whether the three projections of a routed expert have biases. The router's weight multiplies the down bias too.
     pub biases: bool,
     pub router: Router,
-    /// The width of the routed experts' input and output, if they work in a latent space: `routed(n)` is then
-    /// `RoutedUp (weighted sum of expert(RoutedDown n))`. The router and the shared expert still read `n`. At most
-    /// `hidden_size`.
+    /// The width of the routed experts' input and output, if they work in a latent space. At most `hidden_size`. For
+    /// the normed input `n`, their combined output is then `RoutedUp (weighted sum of expert(RoutedDown n))`. The
+    /// router and the shared expert still read `n`.
     pub latent_width: Option<usize>,
 }
 
