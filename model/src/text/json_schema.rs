@@ -134,7 +134,7 @@ pub(super) struct Document<'a> {
 /// `None`.
 type Index<'a> = HashMap<String, Option<&'a Value>>;
 
-/// The subject of a query.
+/// What a query asks about: the value that the schema describes, or one of its properties.
 #[derive(Clone, Copy)]
 enum Subject<'q> {
     Value,
@@ -191,6 +191,7 @@ impl<'a> Document<'a> {
     pub fn required(&self, schema: &'a Value) -> Vec<&'a str> {
         let mut names = Vec::new();
         let mut pending = vec![schema];
+        // Here the limit bounds the number of subschemas, not their depth.
         for _ in 0..DEPTH_MAX {
             let Some(schema) = pending.pop() else { break };
             names.extend(items(&schema["required"]).iter().filter_map(Value::as_str));
@@ -199,6 +200,7 @@ impl<'a> Document<'a> {
         names
     }
 
+    /// The subschemas that the references of `schema` lead to.
     fn targets(&self, schema: &'a Value) -> impl Iterator<Item = &'a Value> {
         REFERENCES.into_iter().filter_map(|keyword| self.resolve(schema[keyword].as_str()?))
     }
@@ -227,13 +229,15 @@ impl<'a> Document<'a> {
             values = values.intersection(&self.query(part, subject, depth + 1, visits));
         }
         let is_argument = matches!(subject, Subject::Argument(_));
+        // For an argument, `then` and `else` count as one more list of alternatives.
         let conditional = if is_argument { vec![&schema["then"], &schema["else"]] } else { Vec::new() };
         let lists: [Vec<_>; 2] = ["anyOf", "oneOf"].map(|keyword| items(&schema[keyword]).iter().collect());
         for alternatives in lists.into_iter().chain([conditional]) {
-            let each = alternatives.into_iter().map(|one| self.query(one, subject, depth + 1, visits));
-            let counted = each.filter(|one| !is_argument || *one != Values::ALL);
-            if let Some(any) = counted.reduce(Values::union) {
-                values = values.intersection(&any);
+            let allowed_by_each = alternatives.into_iter().map(|one| self.query(one, subject, depth + 1, visits));
+            // An argument ignores the alternatives that do not constrain it.
+            let counted = allowed_by_each.filter(|allowed| !is_argument || *allowed != Values::ALL);
+            if let Some(allowed_by_any) = counted.reduce(Values::union) {
+                values = values.intersection(&allowed_by_any);
             }
         }
         if matches!(subject, Subject::Value) && schema["nullable"] == true {
@@ -257,7 +261,8 @@ pub(super) fn automaton(pattern: &str) -> Option<Regex> {
 
 /// The values that a schema allows, ignoring its references and combinators.
 fn own_values(schema: &Value) -> Values<'_> {
-    if schema["not"] == true || schema["not"].as_object().is_some_and(Map::is_empty) {
+    let forbids_everything = schema["not"] == true || schema["not"].as_object().is_some_and(Map::is_empty);
+    if forbids_everything {
         return Values::NONE;
     }
     let typed = match &schema["type"] {

@@ -70,6 +70,7 @@ pub struct SampleQuery {
     /// One mask for each sampled row. Never empty.
     masks: Vec<Option<Allowed>>,
     logprobs: Option<usize>,
+    /// The most drafts to return in [`Verdict::proposed`].
     proposals: usize,
 }
 
@@ -129,21 +130,21 @@ impl SampleQuery {
             return malformed(format!("{count} rows of logits and {} tokens for a window of {wanted}", tokens.len()));
         }
         // The number of tokens that the first row's logits follow.
-        let first = tokens.len() + 1 - count;
+        let first_end = tokens.len() + 1 - count;
         if !self.is_window() {
             return self.choose(tokens, &rows[0], self.masks[0].as_ref()).map(Answer::Token);
         }
         let mut verdict = Verdict::default();
-        for ((end, row), mask) in (first..).zip(rows).zip(&self.masks) {
+        for ((end, row), mask) in (first_end..).zip(rows).zip(&self.masks) {
             let choice = match self.choose(&tokens[..end], row, mask.as_ref()) {
                 // Do not fail yet, since the reply may end before this row. If the reply continues, the next query
                 // samples the row again and fails then.
-                Err(QueryError::Sampling(_)) if end > first => break,
+                Err(QueryError::Sampling(_)) if end > first_end => break,
                 choice => choice?,
             };
-            let is_accepted = tokens.get(end) == Some(&choice.token);
+            let confirms_draft = tokens.get(end) == Some(&choice.token);
             verdict.choices.push(choice);
-            if !is_accepted {
+            if !confirms_draft {
                 break;
             }
         }
@@ -284,8 +285,9 @@ impl Query {
                 if values == 0 || !values.is_multiple_of(rows) {
                     return malformed(format!("{values} logits do not divide into rows for {rows} targets"));
                 }
-                check_tokens(targets.iter().copied(), values / rows)?;
-                let each = advanced.logits.chunks_exact(values / rows).zip(targets);
+                let vocab = values / rows;
+                check_tokens(targets.iter().copied(), vocab)?;
+                let each = advanced.logits.chunks_exact(vocab).zip(targets);
                 let scores = each.map(|(logits, target)| sampling::logprobs(logits, *target, *top));
                 Ok(Answer::Scores(scores.collect::<Result<_, _>>()?))
             }

@@ -75,35 +75,11 @@ impl Assembly {
     pub(crate) fn with_tower(spec: &ModelSpec, parts: &[Part], has_tower: bool, shard_bytes: u64) -> Self {
         let by_name = placed(parts).into_iter().map(|placed| (placed.tensor.name.clone(), placed));
         let mut tensors: BTreeMap<_, _> = by_name.collect();
-        for (whole, pieces) in published_fused(spec) {
-            let pieces: Vec<_> = pieces.collect();
-            // An MXFP4 matrix is stored as two tensors, with the suffixes `_blocks` and `_scales`.
-            for suffix in ["", "_blocks", "_scales"] {
-                let names = pieces.iter().map(|piece| format!("{}{suffix}", piece.name));
-                let can_fuse = |name: String| {
-                    tensors.get(&name).is_some_and(|piece| piece.tensor.encoding() != Some(Encoding::FP8))
-                };
-                if pieces.is_empty() || !names.clone().all(can_fuse) {
-                    continue;
-                }
-                let pieces: Vec<_> = names.filter_map(|name| tensors.remove(&name)).collect();
-                let name = format!("{}{suffix}", whole.name);
-                let first = &pieces[0].tensor;
-                let shape = if suffix == "_scales" {
-                    [&[pieces.len()], &first.shape[..]].concat()
-                } else {
-                    whole.shape.clone()
-                };
-                let bytes = pieces.iter().map(|piece| piece.tensor.bytes).sum();
-                let tensor = TensorRange { name: name.clone(), dtype: first.dtype, shape, file: 0, offset: 0, bytes };
-                let sources = pieces.into_iter().flat_map(|piece| piece.sources).collect();
-                tensors.insert(name, Placed { tensor, sources });
-            }
-        }
-        let tower = parts.last().filter(|_| has_tower).into_iter().flat_map(|part| &part.tensors);
-        let tower: BTreeSet<&str> = tower.map(|tensor| tensor.name.as_str()).collect();
+        fuse_experts(spec, &mut tensors);
+        let tower_tensors = parts.last().filter(|_| has_tower).into_iter().flat_map(|part| &part.tensors);
+        let tower_names: BTreeSet<&str> = tower_tensors.map(|tensor| tensor.name.as_str()).collect();
         let rename = |name: &str| match exported_name(spec, name) {
-            _ if tower.contains(name) => name.to_owned(),
+            _ if tower_names.contains(name) => name.to_owned(),
             // Beside a tower, the text model is a submodule.
             same if has_tower && same == name => name.replacen("model.", "model.language_model.", 1),
             exported => exported,
@@ -115,29 +91,29 @@ impl Assembly {
         tensors.sort_by_cached_key(|placed| declared(&placed.tensor.name));
         let mut files = Vec::new();
         let mut runs = vec![Vec::new(); parts.len()];
-        let mut map = Map::new();
+        let mut weight_map = Map::new();
         let shards = shards(tensors, shard_bytes);
-        for (index, mut shard) in (0..).zip(shards.iter().cloned()) {
+        for (file, mut shard) in (0..).zip(shards.iter().cloned()) {
             let name = match shards.len() {
                 1 => "model.safetensors".to_owned(),
-                count => format!("model-{:05}-of-{count:05}.safetensors", index + 1),
+                count => format!("model-{:05}-of-{count:05}.safetensors", file + 1),
             };
-            shard.sort_by_cached_key(|placed| (Reverse(width(&placed.tensor)), rename(&placed.tensor.name)));
+            shard.sort_by_cached_key(|placed| (Reverse(width_rank(&placed.tensor)), rename(&placed.tensor.name)));
             let header = header(&shard, rename);
             let mut offset = header.len() as u64;
             for Placed { tensor, sources } in shard {
                 for Source { part, start, bytes } in sources {
-                    runs[part].push(Run { start, bytes, file: index, offset });
+                    runs[part].push(Run { start, bytes, file, offset });
                     offset += bytes;
                 }
-                map.insert(rename(&tensor.name), json!(name));
+                weight_map.insert(rename(&tensor.name), json!(name));
             }
             files.push(WeightFile { name, header, bytes: offset });
         }
         runs.iter_mut().for_each(|runs| runs.sort_by_key(|run| run.start));
         let index = (files.len() > 1).then(|| {
             let total: u64 = parts.iter().map(Part::data_bytes).sum();
-            let index = json!({"metadata": {"total_size": total}, "weight_map": map});
+            let index = json!({"metadata": {"total_size": total}, "weight_map": weight_map});
             let mut text = serde_json::to_vec_pretty(&index).expect("a JSON value");
             text.push(b'\n');
             text
@@ -221,6 +197,32 @@ fn placed(parts: &[Part]) -> Vec<Placed> {
     tensors
 }
 
+/// Replaces the pieces of each tensor that the family publishes fused with that tensor. Pieces stay separate if one of
+/// them is missing or is FP8.
+fn fuse_experts(spec: &ModelSpec, tensors: &mut BTreeMap<String, Placed>) {
+    for (whole, pieces) in published_fused(spec) {
+        let pieces: Vec<_> = pieces.collect();
+        // An MXFP4 matrix is stored as two tensors, with the suffixes `_blocks` and `_scales`.
+        for suffix in ["", "_blocks", "_scales"] {
+            let names = pieces.iter().map(|piece| format!("{}{suffix}", piece.name));
+            let can_fuse =
+                |name: String| tensors.get(&name).is_some_and(|piece| piece.tensor.encoding() != Some(Encoding::FP8));
+            if pieces.is_empty() || !names.clone().all(can_fuse) {
+                continue;
+            }
+            let pieces: Vec<_> = names.filter_map(|name| tensors.remove(&name)).collect();
+            let name = format!("{}{suffix}", whole.name);
+            let first = &pieces[0].tensor;
+            let shape =
+                if suffix == "_scales" { [&[pieces.len()], &first.shape[..]].concat() } else { whole.shape.clone() };
+            let bytes = pieces.iter().map(|piece| piece.tensor.bytes).sum();
+            let tensor = TensorRange { name: name.clone(), dtype: first.dtype, shape, file: 0, offset: 0, bytes };
+            let sources = pieces.into_iter().flat_map(|piece| piece.sources).collect();
+            tensors.insert(name, Placed { tensor, sources });
+        }
+    }
+}
+
 /// A sort key for the order in which transformers declares a model's modules and their tensors.
 fn declared(name: &str) -> Vec<usize> {
     const WORDS: [&str; 28] = [
@@ -282,7 +284,7 @@ fn shards(tensors: Vec<Placed>, shard_bytes: u64) -> Vec<Vec<Placed>> {
 }
 
 /// The rank of a tensor's element type by width. In a file, wider types come first, so that every tensor is aligned.
-fn width(tensor: &TensorRange) -> Option<usize> {
+fn width_rank(tensor: &TensorRange) -> Option<usize> {
     let dtype = Entry::of(tensor).dtype;
     ["F16", "BF16", "I32", "F32", "I64"].iter().position(|wide| *wide == dtype)
 }
@@ -292,6 +294,7 @@ fn header(shard: &[Placed], rename: &dyn Fn(&str) -> String) -> Vec<u8> {
     let named: Vec<_> = shard.iter().map(|Placed { tensor, .. }| (rename(&tensor.name), tensor)).collect();
     let entries: Vec<_> = named.iter().map(|(name, tensor)| Entry { name, ..Entry::of(tensor) }).collect();
     let mut header = frame(Some(r#"{"format":"pt"}"#), &entries);
+    // Cut the padding, then correct the JSON length in the first 8 bytes.
     header.truncate(header.trim_ascii_end().len().next_multiple_of(8));
     let json_bytes = header.len() as u64 - 8;
     header[..8].copy_from_slice(&json_bytes.to_le_bytes());

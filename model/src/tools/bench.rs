@@ -111,8 +111,10 @@ impl<'a> Bench<'a> {
             Ok::<f64, EngineError>(start.elapsed().as_secs_f64())
         };
         let cold = run(&other)?;
+        // This run only fills the prefix cache.
         run(&tokens[..n - new])?;
-        Ok([run(&tokens)?, cold])
+        let warm = run(&tokens)?;
+        Ok([warm, cold])
     }
 
     /// Decode speed in tokens per second, for `n` tokens after a context of `context`, which is not computed.
@@ -145,7 +147,7 @@ impl<'a> Bench<'a> {
                 *took += start.elapsed();
             }
         }
-        Ok([0, 1].map(|side| timed as f64 / sides[side].1.as_secs_f64()))
+        Ok([&sides[0], &sides[1]].map(|(_, took)| timed as f64 / took.as_secs_f64()))
     }
 
     /// Total decode speed in tokens per second of `requests` concurrent sequences. Each decodes `n` tokens after an
@@ -190,7 +192,8 @@ impl<'a> Bench<'a> {
         let per_layer = config.num_experts_per_tok as u64;
         let layers: u64 = sparse_layers(config);
         let experts = layout::experts(config).count() as u64;
-        trunk_bytes - embeddings + self.engine().held_bytes() * layers * per_layer / experts.max(1)
+        let routed_bytes = self.engine().held_bytes() * layers * per_layer / experts.max(1);
+        trunk_bytes - embeddings + routed_bytes
     }
 }
 
@@ -236,10 +239,10 @@ pub fn read_gb_s(threads: usize, bytes: usize, rounds: usize) -> f64 {
 fn xor(words: &[u64]) -> u64 {
     let mut lanes = [0u64; 4];
     let lines = words.as_chunks::<8>().0;
-    let band = lines.len() / 4;
-    for at in 0..band {
+    let lines_per_stream = lines.len() / 4;
+    for at in 0..lines_per_stream {
         for stream in 0..4 {
-            let [a, b, c, d, e, f, g, h] = lines[stream * band + at];
+            let [a, b, c, d, e, f, g, h] = lines[stream * lines_per_stream + at];
             lanes = [lanes[0] ^ a ^ e, lanes[1] ^ b ^ f, lanes[2] ^ c ^ g, lanes[3] ^ d ^ h];
         }
     }

@@ -145,6 +145,7 @@ pub fn train(
         predictor.with(|network| mean.get_or_insert_with(|| network.clone()).blend(network, share));
     })?;
     if let Some(mut mean) = mean {
+        // A share of 1 replaces the weights with the mean.
         predictor.with(|network| network.blend(&mut mean, 1.0));
     }
     Ok(report)
@@ -229,6 +230,7 @@ impl DecodeFigures {
     pub fn mean(rounds: &[Self]) -> Self {
         let mean = |of: fn(&Self) -> f64| rounds.iter().map(of).sum::<f64>() / rounds.len() as f64;
         Self {
+            // The harmonic mean, since it is the times that add up.
             tokens_per_second: mean(|round| round.tokens_per_second.recip()).recip(),
             read_bytes_per_token: mean(|round| round.read_bytes_per_token),
             stall_ms_per_token: mean(|round| round.stall_ms_per_token),
@@ -284,8 +286,11 @@ pub fn time_decode(engine: &Engine, passage: &[u32], prompt: usize) -> Result<De
     let stats = engine.offload_stats().since(&before);
     let tokens = rest.len() as f64;
     drop(session);
+    // Resizing the KV cache to its current size empties it.
     block_on(engine.resize_kv(engine.kv_tokens()))?;
-    if stats.on_disk > 0 {
+    // Without experts on disk, the figures describe the GPU's cache of experts instead.
+    let uses_disk = stats.on_disk > 0;
+    if uses_disk {
         block_on(engine.set_disk_cache_bytes(0))?;
         block_on(engine.set_disk_cache_bytes(stats.budget_bytes))?;
     }
@@ -293,9 +298,9 @@ pub fn time_decode(engine: &Engine, passage: &[u32], prompt: usize) -> Result<De
         tokens_per_second: tokens / seconds,
         read_bytes_per_token: stats.bytes_read as f64 / tokens,
         stall_ms_per_token: stats.stall.as_secs_f64() * 1e3 / tokens,
-        hit_rate: if stats.on_disk > 0 { stats.hit_rate() } else { stats.device.hit_rate() },
+        hit_rate: if uses_disk { stats.hit_rate() } else { stats.device.hit_rate() },
         // Clamped, since decode may use experts that were prefetched during prefill.
         prefetch_used: (stats.prefetch_used as f64 / stats.prefetched.max(1) as f64).min(1.0),
-        experts_in_memory: if stats.on_disk > 0 { stats.in_memory } else { stats.device.experts },
+        experts_in_memory: if uses_disk { stats.in_memory } else { stats.device.experts },
     })
 }

@@ -38,6 +38,7 @@ pub type Tables = Box<dyn FnMut(usize, &Batch, &[u32]) -> Result<Vec<f32>, Error
 pub struct Base {
     pub spec: ModelSpec,
     pub text: TextModel,
+    /// The tensors at both ends of the model: the embedding, and the final norm and head.
     ends: Tensors,
 }
 
@@ -75,9 +76,11 @@ pub(crate) struct Passed {
 /// A model that is ready to train: its stages in order, between an embedding and a head.
 pub struct Pipeline {
     spec: ModelSpec,
+    /// Computes the embedding and the loss.
     ends: Model,
     tables: Tables,
     stages: Vec<(Range<usize>, Box<dyn Stage>)>,
+    /// The rows per micro-batch; 0 until `fit` is called.
     rows_max: usize,
     /// A value of `--memory` that is enough for the whole run, for refusals.
     pub(crate) sufficient_bytes: Option<u64>,
@@ -118,6 +121,7 @@ impl Pipeline {
         self.rows_max = ROWS_PREFERRED;
         for (layers, stage) in &mut self.stages {
             let sendable = rows_per_message(input_width(&self.spec, layers.clone()));
+            // Only a stage on another node has a `place`.
             if longest > sendable && stage.place().is_some() {
                 return Err(Error::Invalid(format!(
                     "a sequence of {longest} tokens is too long to send to another node. Lower --max-length to \
@@ -187,6 +191,7 @@ impl Pipeline {
                         Some(reference) => Label::Hidden(&reference[index * width..][..width]),
                         None => Label::Token(item.example.tokens[position]),
                     };
+                    // A token is predicted from the row before it.
                     targets.push(Target { row: rows[position - 1], weight: item.weight, label });
                 }
             }
@@ -252,16 +257,17 @@ impl Pipeline {
     /// The last layer's output. Adds each layer's routing to `total`.
     fn forward(&mut self, packed: &Packed, pass: Pass, total: &mut [Routing]) -> Result<Vec<f32>, Error> {
         let mut hidden = self.ends.embed(&packed.tokens)?;
-        let values = hidden.len();
+        let residual_len = hidden.len();
         for (layers, stage) in &mut self.stages {
             check_stop(&self.stop)?;
+            // Stages get no tokens, so append what their layers look up by token to the input.
             for layer in layers.clone().filter(|layer| self.spec.layers()[*layer].reads_tokens()) {
                 let found = (self.tables)(layer, &packed.batch, &packed.tokens)?;
                 hidden.reserve_exact(found.len());
                 hidden.extend(found);
             }
             match stage.call(Request::Forward { batch: packed.batch.clone(), input: Rows(hidden), pass })? {
-                Reply::Output { rows, routing } if rows.0.len() == values => {
+                Reply::Output { rows, routing } if rows.0.len() == residual_len => {
                     add_routing(&mut total[layers.clone()], &routing);
                     hidden = rows.0;
                 }

@@ -27,12 +27,14 @@ pub const ANSWER_BYTES_MAX: usize = 64 << 10;
 const MASK_TOKENS_MAX: usize = 1 << 22;
 const BIASES_MAX: usize = 1 << 19;
 
+// The tags of queries and answers. `WINDOW` is a window of draft tokens, unrelated to the penalty window.
 const NOTHING: usize = 0;
 const TOKEN: usize = 1;
 const SCORES: usize = 2;
-const WINDOWED_TOKEN: usize = 3;
+const TOKEN_WITH_PENALTY_WINDOW: usize = 3;
 const WINDOW: usize = 4;
 
+// The format tags of masks.
 const NO_MASK: usize = 0;
 const BITSET: usize = 1;
 const ALLOWED_LIST: usize = 2;
@@ -52,7 +54,7 @@ impl Query {
                     out.size(masks.len() - 1);
                     masks[1..].iter().for_each(|mask| out.mask(mask.as_ref()));
                 }
-                out.size(if penalty_window.is_some() { WINDOWED_TOKEN } else { TOKEN });
+                out.size(if penalty_window.is_some() { TOKEN_WITH_PENALTY_WINDOW } else { TOKEN });
                 if let Some(tokens) = penalty_window {
                     out.size(*tokens);
                 }
@@ -80,15 +82,15 @@ impl Query {
         if kind == WINDOW {
             proposals = input.size("number of drafts", WINDOW_ROWS_MAX)?;
             later_masks = input.list("number of further rows", WINDOW_ROWS_MAX - 1, Reader::mask)?;
-            kind = input.size("kind", WINDOWED_TOKEN)?;
+            kind = input.size("kind", TOKEN_WITH_PENALTY_WINDOW)?;
             if matches!(kind, NOTHING | SCORES) {
                 return malformed("a window has no sampling parameters");
             }
         }
         let query = match kind {
             NOTHING => Self::Nothing,
-            TOKEN | WINDOWED_TOKEN => Self::Sample(SampleQuery {
-                penalty_window: if kind == WINDOWED_TOKEN {
+            TOKEN | TOKEN_WITH_PENALTY_WINDOW => Self::Sample(SampleQuery {
+                penalty_window: if kind == TOKEN_WITH_PENALTY_WINDOW {
                     Some(input.size("penalty window", usize::MAX)?)
                 } else {
                     None
@@ -99,6 +101,7 @@ impl Query {
                 masks: std::iter::once(input.mask()?).chain(later_masks).collect(),
                 proposals,
             }),
+            // `SCORES`, the only tag left.
             _ => Self::Score {
                 top: input.size("number of alternatives", usize::MAX)?,
                 targets: input.list("number of targets", CHUNK_ROWS, Reader::token)?,
@@ -259,7 +262,8 @@ impl<'a> Reader<'a> {
         for shift in (0..u64::BITS).step_by(7) {
             let byte = self.bytes(1)?[0];
             let bits = u64::from(byte & 0x7f);
-            if bits.leading_zeros() < shift {
+            let overflows = bits.leading_zeros() < shift;
+            if overflows {
                 break;
             }
             value |= bits << shift;
@@ -270,6 +274,7 @@ impl<'a> Reader<'a> {
         malformed("an integer exceeds 64 bits")
     }
 
+    /// Reads an integer of at most `most`. `name` describes it in the error.
     fn size(&mut self, name: &str, most: usize) -> Result<usize, QueryError> {
         match self.integer()? {
             value if value > most as u64 => malformed(format!("the {name} is {value}, but the limit is {most}")),

@@ -25,11 +25,13 @@ pub(super) fn draw(scores: &Scores<'_>, temperature: f32, top_p: f32, min_p: f32
     if !scores.best.is_finite() {
         return None;
     }
+    // The lowest score whose weight reaches `weight`.
     let floor_for = |weight: f64| lowest_score(|score| scores.weight(score, temperature) >= weight.max(NEGLIGIBLE));
     let floor = floor_for(min_p.into());
     let bands = (top_p < 1.0).then(|| Bands::of(scores));
     // Top-p is a share of all tokens, including those that min-p drops afterwards.
-    let groups = Groups::new(scores, temperature, if bands.is_some() { floor_for(0.0) } else { floor }, bands);
+    let summed_floor = if bands.is_some() { floor_for(0.0) } else { floor };
+    let groups = Groups::new(scores, temperature, summed_floor, bands);
     let mut total = groups.total;
     if let Some(bands) = bands {
         let (last, top_p_total) = groups.locate(f64::from(top_p) * total)?;
@@ -66,6 +68,7 @@ fn lowest_score(holds: impl Fn(f32) -> bool) -> f32 {
 #[derive(Clone, Copy)]
 struct Bands {
     top: f32,
+    /// Bands per unit of score.
     per_unit: f32,
 }
 
@@ -135,6 +138,7 @@ impl<'a> Groups<'a> {
                 padded[..block.len()].copy_from_slice(block);
                 &padded
             });
+            // `weights` holds the exponents first.
             for at in 0..BLOCK {
                 weights[at] = if block[at] >= floor { (f64::from(block[at]) - best) * scale } else { ZERO_EXPONENT };
             }
@@ -167,8 +171,9 @@ impl<'a> Groups<'a> {
         let Some(bands) = self.bands else {
             return self.scores.block(group).filter(|it| it.score >= self.floor).collect();
         };
-        let above = |band| lowest_score(|score| bands.index(score) < band);
-        self.scores.within(above(group + 1).max(self.floor)..above(group))
+        // Bands descend, so a band's lower bound is the upper bound of the next one.
+        let upper_bound = |band| lowest_score(|score| bands.index(score) < band);
+        self.scores.within(upper_bound(group + 1).max(self.floor)..upper_bound(group))
     }
 
     /// The token at which the running sum of weights exceeds `target`, and that sum. `None` if the approximation's

@@ -39,7 +39,7 @@ impl Dataset {
         let other_uses: Vec<_> = other_uses.iter().filter_map(|path| canonicalize(path).ok()).collect();
         let mut dataset = Self::default();
         for path in paths {
-            let before = dataset.records.len() + dataset.problems.len();
+            let entries_before = dataset.records.len() + dataset.problems.len();
             if path.is_dir() {
                 dataset.read_folder(path, &other_uses);
             } else {
@@ -49,7 +49,8 @@ impl Dataset {
                 }
                 dataset.read_file(path);
             }
-            if dataset.records.len() + dataset.problems.len() == before {
+            let added_nothing = dataset.records.len() + dataset.problems.len() == entries_before;
+            if added_nothing {
                 let is_empty_folder = path.is_dir();
                 let cause = if is_empty_folder { NO_DATA } else { "it is empty" };
                 let file = path.display().to_string().into();
@@ -64,6 +65,7 @@ impl Dataset {
     pub(crate) fn undivided(&self) -> Self {
         let mut whole = Self::default();
         let mut copied = 0;
+        // Read each file that was set aside at its original position among the records.
         for (position, path, _) in &self.set_aside {
             whole.records.extend_from_slice(&self.records[copied..*position]);
             whole.read_file(path);
@@ -156,12 +158,13 @@ impl Dataset {
             let json = json!({ "text": content }).to_string();
             return self.records.push(Record { file, place: Place::Line(1), json });
         }
-        let pieces = match values(body) {
+        let pieces = match split_json(body) {
             Some(values) => values,
             None if is_one_document(body) => {
                 let error = json::parse_text::<Value>(body).err().map(|error| error.to_string());
                 return self.refuse(path, &error.unwrap_or_default());
             }
+            // Malformed JSON lines are parsed one by one, so that each bad line is reported.
             None => body.split(['\n', '\r']).collect(),
         };
         self.add_records(&file, content, pieces);
@@ -170,14 +173,15 @@ impl Dataset {
     /// Parses each of `pieces` as a record. They are slices of `content` in order, which gives their line numbers.
     fn add_records(&mut self, file: &Arc<str>, content: &str, pieces: Vec<&str>) {
         let mut line = 1;
-        let mut counted = 0;
+        let mut scanned_bytes = 0;
         let line_end = if content.contains('\n') { '\n' } else { '\r' };
         let is_one_line = !content.trim_end().contains(line_end);
+        // A line number cannot tell apart several records on one line, so those are located by their index.
         let is_numbered = is_one_line && pieces.iter().filter(|piece| !piece.trim().is_empty()).count() > 1;
         for (index, piece) in pieces.into_iter().enumerate() {
             let offset = piece.as_ptr().addr() - content.as_ptr().addr();
-            line += content[counted..offset].matches(line_end).count();
-            counted = offset;
+            line += content[scanned_bytes..offset].matches(line_end).count();
+            scanned_bytes = offset;
             let place = if is_numbered { Place::Record(index + 1) } else { Place::Line(line) };
             // Files that were concatenated have a byte order mark each.
             let piece = piece.trim_matches(|c: char| c == '\u{feff}' || c.is_whitespace());
@@ -239,7 +243,7 @@ fn is_one_document(content: &str) -> bool {
 }
 
 /// Splits well-formed JSON into records: its top-level values, or the items of a single (possibly wrapped) array.
-fn values(content: &str) -> Option<Vec<&str>> {
+fn split_json(content: &str) -> Option<Vec<&str>> {
     let values = serde_json::Deserializer::from_str(content).into_iter::<&RawValue>();
     let values: Vec<_> = values.map(|value| Some(value.ok()?.get())).collect::<Option<_>>()?;
     let [only] = values[..] else { return Some(values) };

@@ -119,6 +119,7 @@ impl<'a> Encoder<'a> {
         self.encode(dataset, "earlier").concat()
     }
 
+    /// Applies the [`Overlong`] policy to one record's examples.
     fn limited(&self, examples: Vec<Example>) -> Result<Vec<Example>, EncodeError> {
         let length = examples.iter().map(|example| example.tokens.len()).max().unwrap_or(0);
         let limit = self.length_max;
@@ -151,7 +152,7 @@ impl<'a> Encoder<'a> {
     }
 
     /// The token that ends a text outside a chat.
-    fn end(&self) -> Option<u32> {
+    fn end_token(&self) -> Option<u32> {
         self.text.tokenizer.eos_tokens().next()
     }
 
@@ -159,7 +160,7 @@ impl<'a> Encoder<'a> {
     /// shorter windows.
     fn document(&self, text: &str, records: usize) -> Result<Vec<Vec<Example>>, EncodeError> {
         let mut tokens = self.plain(text)?;
-        if let Some(end) = self.end()
+        if let Some(end) = self.end_token()
             && tokens.last() != Some(&end)
         {
             tokens.push(end);
@@ -175,9 +176,10 @@ impl<'a> Encoder<'a> {
     fn completion(&self, prompt: &str, completion: &str) -> Result<Example, EncodeError> {
         let tokenizer = &self.text.tokenizer;
         let mut tokens = self.plain(prompt)?;
+        // The first token has nothing before it, so it cannot be a target.
         let start = tokens.len().max(1);
         tokens.extend(self.continuation(&tokenizer.plain(prompt), &tokenizer.plain(completion))?);
-        tokens.extend(self.end());
+        tokens.extend(self.end_token());
         if tokens.len() > start { Ok(Example::after(start, tokens)) } else { Err(EncodeError::NoTargets) }
     }
 
@@ -190,9 +192,9 @@ impl<'a> Encoder<'a> {
             let targets = tokens.len().max(1)..tokens.len() + reply.len();
             // A turn that continues the previous example replaces it, and takes over its targets.
             let earlier = examples.pop_if(|last| tokens.starts_with(&last.tokens));
-            let trained = earlier.into_iter().flat_map(|earlier| earlier.trained).chain([targets]).collect();
+            let all_targets = earlier.into_iter().flat_map(|earlier| earlier.trained).chain([targets]).collect();
             tokens.extend(reply);
-            examples.push(Example { tokens, trained });
+            examples.push(Example { tokens, trained: all_targets });
         }
         Ok(examples)
     }
@@ -250,7 +252,8 @@ impl<'a> Encoder<'a> {
         // Search only before the answer, since the answer or the template's closing text may contain a short reasoning
         // by chance.
         let before_answer = &shown[..shown.rfind(answer.trim()).unwrap_or(shown.len())];
-        if before_answer.contains(reasoning) || prompt.trim_end().ends_with(THINK_CLOSE) {
+        let is_thinking_off = prompt.trim_end().ends_with(THINK_CLOSE);
+        if before_answer.contains(reasoning) || is_thinking_off {
             return reply;
         }
         let opening = if prompt.trim_end().ends_with(THINK_OPEN) { "" } else { &opening };
@@ -279,14 +282,14 @@ impl<'a> Encoder<'a> {
         let message = &conversation.messages[index];
         let reasoning = tokenizer.plain(message.reasoning.as_deref().unwrap_or_default());
         // Some templates open the reasoning in the prompt, and leave it out of the history.
-        let (before, thought) = match prompt.trim_end().strip_suffix(THINK_OPEN) {
+        let (shared_prefix, thought) = match prompt.trim_end().strip_suffix(THINK_OPEN) {
             Some(before) if !whole.starts_with(&prompt) && !message.content.contains(THINK_CLOSE) => {
                 let [_, closing] = self.text.think_tags();
                 (before, reasoning + closing.as_str())
             }
             _ => (prompt.as_str(), String::new()),
         };
-        if let Some(rest) = whole.strip_prefix(before) {
+        if let Some(rest) = whole.strip_prefix(shared_prefix) {
             let reply_text = self.with_reasoning(&prompt, format!("{thought}{rest}"), message);
             let mut reply = self.continuation(&prompt, &reply_text)?;
             if let Some(end) = reply.iter().position(|token| tokenizer.is_eos(*token)) {
@@ -294,7 +297,8 @@ impl<'a> Encoder<'a> {
                 return Ok((self.tokens(&prompt, false)?, reply));
             }
         }
-        // The template rewrites the prompt once the turn follows, or writes no end token.
+        // The template rewrites the prompt once the turn follows, or writes no end token. Build the reply from the
+        // message's content instead. That cannot be done for tool calls, whose format only the template knows.
         if !message.calls.is_empty() {
             return Err(EncodeError::UnknownGeneration { index });
         }
@@ -307,7 +311,7 @@ impl<'a> Encoder<'a> {
         let reply_text = self.with_reasoning(&prompt, thought + &content, message);
         let mut reply = self.continuation(&prompt, &reply_text)?;
         let template_end = self.tokens(&whole, false)?.into_iter().rfind(|token| tokenizer.is_eos(*token));
-        reply.extend(template_end.or(self.end()));
+        reply.extend(template_end.or(self.end_token()));
         Ok((self.tokens(&prompt, false)?, reply))
     }
 }
@@ -317,5 +321,9 @@ impl<'a> Encoder<'a> {
 pub(crate) fn windows(tokens: &[u32], length: usize) -> impl Iterator<Item = Example> + '_ {
     let targets = tokens.len().saturating_sub(1);
     let count = targets.div_ceil(length.max(2) - 1);
-    (0..count).map(move |index| Example::text(tokens[index * targets / count..=(index + 1) * targets / count].to_vec()))
+    (0..count).map(move |index| {
+        let first = index * targets / count;
+        let last = (index + 1) * targets / count;
+        Example::text(tokens[first..=last].to_vec())
+    })
 }

@@ -80,16 +80,19 @@ impl Run {
         let examples = &self.examples;
         let settings = &self.job.settings;
         let layers = self.spec.layers();
-        let start = |layer| self.job.from.as_ref().and_then(|from| from.layer(layer)).cloned().unwrap_or_default();
+        let starting_weights =
+            |layer| self.job.from.as_ref().and_then(|from| from.layer(layer)).cloned().unwrap_or_default();
         let state = |weights: LayerAdapter| LayerState { weights, moments: None };
         for layer in 0..layers.len() {
-            pipeline.load(layer, state(start(layer)))?;
+            pipeline.load(layer, state(starting_weights(layer)))?;
         }
         pipeline.fit(examples.longest())?;
 
+        // Routing is measured only if there is a choice to make. `expert_share` is a percentage.
         let mut routing = pipeline.no_routing();
         let trains_some_experts = (1..100).contains(&settings.expert_share);
-        if trains_some_experts && routing.iter().any(|layer| !layer.mass.is_empty()) {
+        let has_experts = routing.iter().any(|layer| !layer.mass.is_empty());
+        if trains_some_experts && has_experts {
             tell(Event::Phase("Choosing experts"));
             let order = plan::shuffled(examples.training.len(), settings.seed, Purpose::Training, 0);
             let sample: Vec<_> = order.into_iter().map(|index| &examples.training[index]).collect();
@@ -107,12 +110,13 @@ impl Run {
             let experts = experts.into_iter().flat_map(|expert| Target::of_expert(expert as u16));
             let trunk = trunk_targets(&self.spec, layer).into_iter().map(|(target, _)| target);
             let targets = trunk.filter(|target| plan::trains(settings, &layers[layer], *target)).chain(experts);
-            let mut weights = start(layer);
+            let mut weights = starting_weights(layer);
             weights.initialize(&self.spec, layer, targets, settings.rank, settings.alpha(), settings.seed)?;
             report.parameters += weights.parameters();
             report.experts += weights.experts.len();
             pipeline.load(layer, state(weights))?;
         }
+        // Fit again, since the new weights take memory.
         pipeline.fit(examples.longest())?;
 
         tell(Event::Phase("Measuring the starting point"));
@@ -146,11 +150,12 @@ impl Run {
         let steps = progress.report.steps;
         let validation_period = steps.div_ceil(VALIDATIONS).max(VALIDATION_STEPS_MIN);
         let started = Instant::now();
-        let mut saved = Instant::now();
+        let mut last_saved = Instant::now();
+        // The last iteration only validates.
         for step in first..=steps {
-            let is_due = step % validation_period == 0 || step == steps;
+            let is_validation_due = step % validation_period == 0 || step == steps;
             let is_validated = progress.report.validation_losses.last().is_some_and(|(last, _)| *last >= step);
-            if is_due && !is_validated {
+            if is_validation_due && !is_validated {
                 let loss = pipeline.mean_loss(&self.examples.validation, Pass::Evaluate)?;
                 progress.report.validation_losses.push((step, loss));
                 progress.report.validation_loss.after = loss;
@@ -163,11 +168,11 @@ impl Run {
             let done = step + 1;
             let is_checkpoint_due = match self.job.checkpoint_every {
                 Some(period) => done.is_multiple_of(period.max(1)),
-                None => saved.elapsed() >= CHECKPOINT_PERIOD,
+                None => last_saved.elapsed() >= CHECKPOINT_PERIOD,
             };
             if is_checkpoint_due {
                 self.save(progress, pipeline)?;
-                saved = Instant::now();
+                last_saved = Instant::now();
             }
             let tokens_per_second = progress.report.tokens as f64 / progress.report.seconds;
             let left = started.elapsed().mul_f64((steps - done) as f64 / (done - first) as f64);
@@ -203,6 +208,7 @@ impl Run {
         let items: Vec<_> = items.chain(self.anchor_items(step)).collect();
 
         let passed = pipeline.run(&items, Pass::Train)?;
+        // The anchors' losses come last, and are not reported.
         let loss = passed.losses[..batch.len()].iter().sum::<f64>() / targets as f64;
         let norm = pipeline.gradient_norm()?;
         if !(loss.is_finite() && norm.is_finite()) {

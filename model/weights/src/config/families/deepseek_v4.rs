@@ -119,6 +119,7 @@ impl Keys {
         }
         let output_rank = size("o_lora_rank", self.o_lora_rank.unwrap_or(1024))?;
         product("o_lora_rank", output_rank, output_groups)?;
+        // Only sparse layers, whose pooling overlaps, have an indexer.
         let indexed = pool.filter(|pool| pool.pooling == Pooling::Overlapping);
         Ok(CompressedAttention {
             heads,
@@ -140,17 +141,18 @@ impl Keys {
             (Some(kind), _) => kind.as_str(),
             (_, Some(0)) => SLIDING,
             (_, Some(4)) => SPARSE,
+            // Without either list, the odd layers from 3 on are sparse and all others are heavily compressed.
             (_, None) if layer > 2 && layer % 2 == 1 => SPARSE,
             (_, Some(128) | None) => HEAVY,
             (_, Some(other)) => return Err(invalid("compress_ratios", other, "each must be 0, 4 or 128")),
         };
-        let (pooling, block, usual) = match kind {
+        let (pooling, given_block, default_block) = match kind {
             SLIDING => return Ok(None),
             SPARSE => (Pooling::Overlapping, self.compress_rate_csa, 4),
             HEAVY => (Pooling::Softmax, self.compress_rate_hca, 128),
             _ => return Err(invalid("layer_types", kind, "this family has sliding and compressed attention")),
         };
-        let block = block.or_else(|| self.compress_rates.as_ref()?.get(kind).copied()).unwrap_or(usual);
+        let block = given_block.or_else(|| self.compress_rates.as_ref()?.get(kind).copied()).unwrap_or(default_block);
         product("compress_rates", size("compress_rates", block)?, 4 * width)?;
         Ok(Some(Pool { block, width, pooling, token_norm: false }))
     }
@@ -253,6 +255,7 @@ fn rename(stored: &str) -> Option<String> {
     }
     // transformers saves `kv_norm` as `norm`, which is neither the published name nor its in-memory one.
     let mut name = format!("model.{inner}").replace(".attn.norm.", ".attn.kv_norm.");
+    // `.scale` names quantization scales, except in the `*_hc` modules that mix the streams.
     if let Some(module) = name.strip_suffix(".scale").filter(|module| !module.ends_with("_hc")) {
         name = format!("{module}.weight_scale_inv");
     }
