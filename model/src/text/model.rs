@@ -107,7 +107,7 @@ impl TextModel {
             }
             _ => return Err(TextError::Missing { file: "tokenizer.json" }),
         };
-        let mut ends = config.eos_token_id.clone();
+        let mut eos_ids = config.eos_token_id.clone();
         let mut sampling = SamplingPreferences::default();
         // Older checkpoints keep these settings in config.json.
         if let Some(json) = files.get("generation_config.json").or(files.get("config.json")) {
@@ -116,11 +116,12 @@ impl TextModel {
             let ids = json.get("eos_token_id");
             let many = ids.and_then(Value::as_array).into_iter().flatten();
             let all = ids.into_iter().chain(many).filter_map(Value::as_u64);
-            ends.extend(all.filter_map(|id| u32::try_from(id).ok()));
+            eos_ids.extend(all.filter_map(|id| u32::try_from(id).ok()));
             sampling = preferences(&json);
             warn_of_ignored(&json, sampling);
         }
-        let tokenizer = Tokenizer::load(&tokenizer_json, &tokenizer_config, config.vocab_size)?.with_eos_tokens(ends);
+        let tokenizer =
+            Tokenizer::load(&tokenizer_json, &tokenizer_config, config.vocab_size)?.with_eos_tokens(eos_ids);
         let tokenizer = tokenizer.within(config.vocab_size)?.with_conventional_ends();
         let chat = ChatTemplate::load(&files, &tokenizer_config)?;
         Ok(Self::new(tokenizer, chat, sampling))
@@ -167,6 +168,7 @@ impl TextModel {
             .clone()
     }
 
+    /// Whether the delimiters of user messages have been searched for yet.
     pub(crate) fn knows_turns(&self) -> bool {
         self.chat.delimiters.get().is_some()
     }
@@ -226,6 +228,7 @@ fn preferences(json: &Value) -> SamplingPreferences {
         min_p: number("min_p"),
         repetition_penalty: number("repetition_penalty"),
     };
+    // Validate each setting alone, so that a bad one does not discard the others.
     let valid = |one: SamplingPreferences| one.over(SamplingParams::default()).validate().is_ok();
     let none = SamplingPreferences::default();
     let one_by_one = [

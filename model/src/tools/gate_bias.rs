@@ -50,6 +50,7 @@ struct Effect {
 }
 
 impl Effect {
+    /// The mean number of layers in which a token needs a remote expert.
     fn rounds(&self) -> f64 {
         self.remote.iter().sum()
     }
@@ -114,12 +115,13 @@ fn fit_on<E: From<EngineError>>(
     let fitted_on = &(0..count / 2);
     let checked_on = &(count / 2..count);
     let steps = measure_steps(engine, fitted_on, &read, near)?;
-    let none = vec![0.0; layers];
-    let remote_rounds = measure(engine, checked_on, &read, near, std::slice::from_ref(&none))?[0].rounds();
-    let mut fitted = Fitted { strengths: none, kl_divergence: 0.0, remote_rounds, remote_rounds_before: remote_rounds };
-    let mut aim = kl_max;
+    let unbiased = vec![0.0; layers];
+    let remote_rounds = measure(engine, checked_on, &read, near, std::slice::from_ref(&unbiased))?[0].rounds();
+    let mut fitted =
+        Fitted { strengths: unbiased, kl_divergence: 0.0, remote_rounds, remote_rounds_before: remote_rounds };
+    let mut kl_target = kl_max;
     for _ in 0..CORRECTIONS {
-        let strengths = choose(&steps, layers, aim);
+        let strengths = choose(&steps, layers, kl_target);
         if strengths.iter().all(|strength| *strength == 0.0) {
             break;
         }
@@ -130,7 +132,7 @@ fn fit_on<E: From<EngineError>>(
             fitted = Fitted { strengths, kl_divergence, remote_rounds, ..fitted };
         }
         // Scale the next round's target by how far the measured divergence is from the bound.
-        aim *= (kl_max / effect.kl_divergence.max(f64::MIN_POSITIVE)).clamp(0.25, 2.0);
+        kl_target *= (kl_max / effect.kl_divergence.max(f64::MIN_POSITIVE)).clamp(0.25, 2.0);
     }
     Ok(fitted)
 }
@@ -191,17 +193,17 @@ struct Upgrade {
 /// Greedily chooses the strengths with the best ratio of saving to cost, within `kl_max`.
 fn choose(steps: &[Step], layers: usize, kl_max: f64) -> Vec<f32> {
     let mut chosen: Vec<Option<Step>> = vec![None; layers];
-    let mut left = kl_max;
+    let mut kl_left = kl_max;
     loop {
         let upgrades = steps.iter().filter_map(|&step| {
             let current = chosen[step.layer];
             let extra_saving = step.saves - current.map_or(0.0, |current| current.saves);
             let extra_cost = step.costs - current.map_or(0.0, |current| current.costs);
-            let is_eligible = extra_saving > 0.0 && extra_cost <= left;
+            let is_eligible = extra_saving > 0.0 && extra_cost <= kl_left;
             is_eligible.then(|| Upgrade { step, extra_cost, ratio: extra_saving / extra_cost.max(1e-12) })
         });
         let Some(best) = upgrades.max_by(|a, b| a.ratio.total_cmp(&b.ratio)) else { break };
-        left -= best.extra_cost;
+        kl_left -= best.extra_cost;
         chosen[best.step.layer] = Some(best.step);
     }
     chosen.into_iter().map(|step| step.map_or(0.0, |step| step.strength)).collect()

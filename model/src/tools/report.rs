@@ -83,8 +83,10 @@ impl DeviceReport {
         let selected = selection.as_ref().ok().map(|selection| selection.device);
         let skipped = selection.as_ref().map_or(&[][..], |selection| &selection.skipped);
         let is_faulty = |device: &Device| selection.as_ref().is_ok_and(|selection| selection.is_faulty(*device));
-        let tried = skipped.iter().map(|(device, _)| *device).filter(is_faulty).chain([selected.unwrap_or(asked)]);
-        let gpus = gpus(selected.unwrap_or(asked), selected.is_some());
+        let wanted = selected.unwrap_or(asked);
+        // Run the self-check on the devices that were skipped as faulty too.
+        let to_check = skipped.iter().map(|(device, _)| *device).filter(is_faulty).chain([wanted]);
+        let gpus = gpus(wanted, selected.is_some());
         let speed = selection.as_ref().map_err(ToString::to_string).and_then(|selection| {
             // Measure the bandwidth first, while the memory is still free.
             let reference = speed::reference_gb_s(selection.device, threads).map_err(|error| error.to_string())?;
@@ -97,7 +99,7 @@ impl DeviceReport {
             block_on(engine.shut_down());
             speed
         });
-        let checks = Checks::run(tried.collect(), executor);
+        let checks = Checks::run(to_check.collect(), executor);
         let error = speed.as_ref().err().cloned().or_else(|| checks.failure(selected?));
         Self {
             coel: release.to_owned(),
@@ -158,7 +160,8 @@ impl DeviceReport {
     }
 }
 
-/// The GPUs that the drivers list, and `wanted` even if it is a software device.
+/// The GPUs that the drivers list, and `wanted` even if it is a software device. Memory is queried only for
+/// `wanted`, and only if it `works`.
 fn gpus(wanted: Device, works: bool) -> Vec<Gpu> {
     let mut all = drivers::gpus();
     if all.iter().all(|(device, _)| *device != wanted) {

@@ -126,7 +126,7 @@ pub(crate) struct TextTokens<'a> {
     /// The reader of the first of `files`, once it is open.
     reader: Option<Reader<File>>,
     /// Whether `reader` has reached the end of its file.
-    is_read: bool,
+    is_at_eof: bool,
     splicer: Splicer,
     tokens: VecDeque<u32>,
 }
@@ -138,7 +138,7 @@ impl<'a> TextTokens<'a> {
             tokenizer,
             files,
             reader: None,
-            is_read: false,
+            is_at_eof: false,
             splicer: Splicer::new(Cuts::FILE),
             tokens: VecDeque::new(),
         }
@@ -153,16 +153,16 @@ impl<'a> TextTokens<'a> {
                 Some(reader) => reader,
                 none => none.insert(open(path)?),
             };
-            while !self.is_read && self.splicer.needs_text() {
+            while !self.is_at_eof && self.splicer.needs_text() {
                 match reader.next_chunk().map_err(failed(path))? {
                     Some(chunk) => self.splicer.push(chunk),
-                    None => self.is_read = true,
+                    None => self.is_at_eof = true,
                 }
             }
             if self.splicer.is_empty() {
                 self.files.pop_front();
                 self.reader = None;
-                self.is_read = false;
+                self.is_at_eof = false;
             } else {
                 let tokens = self.next_piece(path)?;
                 self.tokens.extend(tokens);
@@ -187,6 +187,8 @@ impl<'a> TextTokens<'a> {
     }
 }
 
+const TOKEN_BYTES: usize = size_of::<u32>();
+
 /// Tokens in a temporary file, for work that needs several passes.
 pub(crate) struct StoredTokens {
     file: File,
@@ -201,7 +203,7 @@ impl StoredTokens {
     }
 
     pub fn push(&mut self, tokens: &[u32]) -> Result<(), EvalError> {
-        let end = 4 * self.count as u64;
+        let end = (TOKEN_BYTES * self.count) as u64;
         self.count += tokens.len();
         let bytes: Vec<u8> = tokens.iter().flat_map(|token| token.to_ne_bytes()).collect();
         self.file.write_all_at(&bytes, end).map_err(failed(&self.folder))
@@ -212,8 +214,8 @@ impl StoredTokens {
     }
 
     pub fn read(&self, range: Range<usize>) -> Result<Vec<u32>, EvalError> {
-        let mut bytes = vec![0; 4 * range.len()];
-        self.file.read_exact_at(&mut bytes, 4 * range.start as u64).map_err(failed(&self.folder))?;
+        let mut bytes = vec![0; TOKEN_BYTES * range.len()];
+        self.file.read_exact_at(&mut bytes, (TOKEN_BYTES * range.start) as u64).map_err(failed(&self.folder))?;
         Ok(bytes.as_chunks().0.iter().map(|bytes| u32::from_ne_bytes(*bytes)).collect())
     }
 }

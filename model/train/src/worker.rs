@@ -39,6 +39,7 @@ pub struct Worker {
     weights: BTreeMap<usize, LayerAdapter>,
     gradients: BTreeMap<usize, LayerAdapter>,
     moments: BTreeMap<usize, [LayerAdapter; 2]>,
+    /// What the last forward pass kept for its backward pass. It is dropped when the weights change.
     tape: Option<Tape>,
 }
 
@@ -81,19 +82,20 @@ impl Worker {
 
     fn limits(&self, longest: usize) -> Limits {
         // Binary search for the most rows that fit the memory.
-        let mut fits = 0;
+        let mut rows_max = 0;
         let mut too_many = ROWS_MAX + 1;
-        while too_many - fits > 1 {
-            let rows = usize::midpoint(fits, too_many);
+        while too_many - rows_max > 1 {
+            let rows = usize::midpoint(rows_max, too_many);
             if self.needed_bytes(rows, longest) <= self.memory_bytes {
-                fits = rows;
+                rows_max = rows;
             } else {
                 too_many = rows;
             }
         }
         let longest = longest.min(ROWS_MAX);
+        // The shortfall for the smallest useful batch, which is one sequence of `longest` rows.
         let missing_bytes = self.needed_bytes(longest, longest).saturating_sub(self.memory_bytes);
-        Limits { layers: self.layers.clone(), rows_max: fits, missing_bytes }
+        Limits { layers: self.layers.clone(), rows_max, missing_bytes }
     }
 
     fn check_layer(&self, layer: usize) -> Result<(), StageError> {

@@ -69,6 +69,7 @@ impl Invokes {
         if marker.is_some() {
             self.held.push(BREAK);
         }
+        // Drop any break in the input, so that only control tokens have one.
         self.held.extend(marker.unwrap_or(text).split(BREAK));
         let mut calls = Vec::new();
         let mut released = String::new();
@@ -87,13 +88,14 @@ impl Invokes {
         if is_end { String::new() } else { plain(&held) }
     }
 
-    /// Returns whether more of the held text can be read.
+    /// Consumes the next piece of the held text: plain text, a call or the end of a block. Returns false if it needs
+    /// more input.
     fn step(&mut self, calls: &mut Vec<String>, released: &mut String) -> bool {
         let Tags { open, close } = &self.block;
         let body = match self.state {
             State::Outside => {
                 let found = self.held.find(open);
-                released.extend(self.held.drain(..found.unwrap_or_else(|| begun_at(&self.held, open))));
+                released.extend(self.held.drain(..found.unwrap_or_else(|| trailing_tag_start(&self.held, open))));
                 if found.is_some() {
                     self.state = State::Opened;
                 }
@@ -102,18 +104,20 @@ impl Invokes {
             State::Opened => &self.held[open.len()..],
             State::Called => &self.held,
         };
-        let end = if self.state == State::Called { after_tag(body, close) } else { Err(NoCall::Never) };
-        let (state, rest) = match (self.call(body), end) {
+        let block_end = if self.state == State::Called { after_tag(body, close) } else { Err(NoCall::Never) };
+        let (state, rest) = match (self.call(body), block_end) {
             (Ok((call, rest)), _) => {
                 calls.push(call);
                 (State::Called, rest)
             }
             (_, Ok(rest)) => (State::Outside, rest),
+            // Neither a call nor the closing tag can follow. Release the text, except for a trailing opening tag.
             (Err(NoCall::Never), Err(NoCall::Never)) => {
-                let rest = &body[begun_at(body, open)..];
+                let rest = &body[trailing_tag_start(body, open)..];
                 released.push_str(&self.held[..self.held.len() - rest.len()]);
                 (State::Outside, rest)
             }
+            // A call or the closing tag may still be completed.
             _ => return false,
         };
         self.held = rest.to_owned();
@@ -178,7 +182,7 @@ fn object(text: &str) -> Result<(String, &str), NoCall> {
 }
 
 /// The offset of a trailing complete or partial `tag`, or else the length of `text`.
-fn begun_at(text: &str, tag: &str) -> usize {
+fn trailing_tag_start(text: &str, tag: &str) -> usize {
     let is_start = |at: &usize| text.get(*at..).is_some_and(|end| tag.starts_with(end));
     (text.len().saturating_sub(tag.len())..text.len()).find(is_start).unwrap_or(text.len())
 }

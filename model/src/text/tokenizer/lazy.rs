@@ -43,7 +43,9 @@ pub(crate) fn in_turn<T>(input_bytes: usize, build: impl FnOnce() -> T) -> T {
 }
 
 enum Source {
+    /// A BPE model whose tables are built on demand.
     Packed(Box<PackedBpe>),
+    /// Any other model. It is built at load and never freed.
     Eager(Box<ModelWrapper>),
 }
 
@@ -98,7 +100,8 @@ impl LazyModel {
         self.change(|state| state.observer = Some(observer));
     }
 
-    /// The `now` of the first call since the tables were last used. `None` if they are not built.
+    /// The time since which the tables are known to be unused, or `None` if they are not built. Uses do not read the
+    /// clock, so this is the `now` that was passed to the first call after the last use.
     pub fn idle_since(&self, now: Instant) -> Option<Instant> {
         let mut state = lock(&self.state);
         state.tables.as_ref()?;
@@ -112,6 +115,7 @@ impl LazyModel {
         self.change(|state| state.table_bytes = 0);
     }
 
+    /// Applies `change` to the state, then reports the new size to the observer.
     fn change(&self, change: impl FnOnce(&mut State)) {
         let source_bytes = match &self.source {
             Source::Packed(packed) => packed.bytes(),
@@ -127,6 +131,7 @@ impl LazyModel {
         }
     }
 
+    /// The tables, if they are built. Resets the idle time.
     fn use_tables(&self) -> Option<Arc<Tables>> {
         let mut state = lock(&self.state);
         state.idle_since = None;
@@ -135,6 +140,7 @@ impl LazyModel {
 
     fn build_tables(&self, packed: &PackedBpe) -> tokenizers::Result<Arc<Tables>> {
         let _building = lock(&self.building);
+        // Another thread may have built them while this one waited.
         if let Some(tables) = self.use_tables() {
             return Ok(tables);
         }

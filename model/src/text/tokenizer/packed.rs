@@ -94,6 +94,7 @@ impl Vocabulary {
             if is_repeated || name.is_empty() || id > TOKEN_ID_MAX {
                 return None;
             }
+            // Skipped ids get empty ranges.
             vocabulary.starts.resize(id as usize + 1, vocabulary.names.len() as u32);
             vocabulary.names.push_str(&name);
             vocabulary.starts.push(u32::try_from(vocabulary.names.len()).ok()?);
@@ -138,7 +139,8 @@ impl Vocabulary {
         }
         let Name(line) = serde_json::from_str(json).ok()?;
         let (left, right) = line.split_once(' ')?;
-        if right.contains(' ') || left.starts_with("#version") { None } else { ids(left, right) }
+        let is_pair = !right.contains(' ') && !left.starts_with("#version");
+        if is_pair { ids(left, right) } else { None }
     }
 }
 
@@ -198,7 +200,7 @@ impl PackedBpe {
 
     pub fn bytes(&self) -> usize {
         let Vocabulary { names, starts, slots, .. } = &self.vocabulary;
-        names.len() + 4 * (starts.len() + slots.len() + 2 * self.merges.len())
+        names.len() + size_of::<u32>() * (starts.len() + slots.len() + 2 * self.merges.len())
     }
 
     /// The memory of the library's model: the vocabulary in both directions, and the merges.

@@ -65,7 +65,7 @@ pub fn eval_reference(model: &LocalModel, file: &Path) -> Result<ReferenceReport
     let mut errors = LogitErrors::default();
     let mut greedy_equal = 0;
     let mut routes_equal = 0;
-    let sparse: Vec<usize> = config.sparse_layers().collect();
+    let sparse_layers: Vec<usize> = config.sparse_layers().collect();
     let mut session = model.engine.open_session(reference.input_len + reference.generated_len)?;
     for row in 0..reference.rows {
         session.truncate(0)?;
@@ -74,11 +74,11 @@ pub fn eval_reference(model: &LocalModel, file: &Path) -> Result<ReferenceReport
         for (index, chunk) in tokens.chunks(ROWS_AT_ONCE).enumerate() {
             let first = index * ROWS_AT_ONCE;
             let logits = watch(&mut session, chunk, |layer, position, experts| {
-                let sparse_index = sparse.partition_point(|sparse| *sparse < layer);
+                let sparse_index = sparse_layers.partition_point(|other| *other < layer);
                 routes_equal += usize::from(reference.same_route(row, sparse_index, first + position, experts));
             })?;
-            let first_position = row * reference.input_len + first;
-            for (position, found) in (first_position..).zip(logits.chunks_exact(vocab)) {
+            let first_in_file = row * reference.input_len + first;
+            for (position, found) in (first_in_file..).zip(logits.chunks_exact(vocab)) {
                 errors.add(found, &reference.logits_at(position, vocab));
             }
             last_logits = logits[logits.len() - vocab..].to_vec();
@@ -86,7 +86,8 @@ pub fn eval_reference(model: &LocalModel, file: &Path) -> Result<ReferenceReport
         greedy_equal += continue_greedily(model, &mut session, tokens, last_logits, reference.generated(row))?;
     }
     let greedy_total = reference.rows * reference.generated_len;
-    let routes_total = if reference.routes.is_some() { reference.rows * sparse.len() * reference.input_len } else { 0 };
+    let routes_total =
+        if reference.routes.is_some() { reference.rows * sparse_layers.len() * reference.input_len } else { 0 };
     let max_rel_logit_error = errors.relative();
     let close = max_rel_logit_error <= LOGIT_ERROR_MAX;
     Ok(ReferenceReport {
@@ -136,8 +137,9 @@ fn continue_greedily(
 
 #[derive(Default)]
 struct LogitErrors {
-    difference: f32,
-    reference: f32,
+    difference_max: f32,
+    /// The largest magnitude of a reference logit.
+    reference_max: f32,
 }
 
 impl LogitErrors {
@@ -145,15 +147,15 @@ impl LogitErrors {
         for (found, expected) in found.iter().zip(expected) {
             let difference = (found - expected).abs();
             // max() would overlook a NaN.
-            self.difference = if difference.is_nan() { f32::INFINITY } else { self.difference.max(difference) };
-            self.reference = self.reference.max(expected.abs());
+            self.difference_max = if difference.is_nan() { f32::INFINITY } else { self.difference_max.max(difference) };
+            self.reference_max = self.reference_max.max(expected.abs());
         }
     }
 
     fn relative(&self) -> f64 {
-        match self.difference {
+        match self.difference_max {
             0.0 => 0.0,
-            difference => f64::from(difference) / f64::from(self.reference),
+            difference => f64::from(difference) / f64::from(self.reference_max),
         }
     }
 }

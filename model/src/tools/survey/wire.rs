@@ -57,10 +57,10 @@ impl Trial {
     pub(super) fn send(&mut self, call: &mut ExpertCall, spec: &ModelSpec) {
         let layers = spec.layers().len();
         let rows = call.routes.len();
-        let first_scored = self.first_scored(call.routes.len());
+        let first_scored = self.first_scored(rows);
         // Do not reduce the last layer, because an engine skips that layer's experts for prompt rows anyway.
-        let prompt =
-            ReducedPrompt::new(self.reduction, first_scored + 1, 1).filter(|_| usize::from(call.layer) + 1 < layers);
+        let is_last_layer = usize::from(call.layer) + 1 >= layers;
+        let prompt = ReducedPrompt::new(self.reduction, first_scored + 1, 1).filter(|_| !is_last_layer);
         let spans = [Span { position: 0, rows, prompt }];
         if self.reduction.prunes_below().is_some() {
             // Treat only every second expert as remote. With all remote, few rows would have little enough weight to be
@@ -69,6 +69,7 @@ impl Trial {
             let mut remote = call.clone();
             remote.retain(is_remote);
             self.reduced = ReducedCall::new(&mut remote, &mut Vec::new(), &spans, spec);
+            // A pruned row has no routes left in `remote`. Drop its remote routes from the real call too.
             for (routes, sent) in call.routes.iter_mut().zip(&remote.routes) {
                 routes.retain(|route| !is_remote(route.expert) || !sent.is_empty());
             }
@@ -121,8 +122,9 @@ pub(super) fn costs(
     let nats = divergences(kernels, trunk, exact, trials, batches, pause);
     let plain_bytes = trials.iter().map(|trial| trial.plain_bytes).sum::<usize>().max(1) as f32;
     let coded_bytes = trials.iter().map(|trial| trial.coded_bytes).sum::<usize>().max(1) as f32;
-    let measured = |index: usize| {
-        let index = WireCosts::MEASURED.len() + index;
+    let measured = |reduction_index: usize| {
+        // The trials of reductions follow those of precisions.
+        let index = WireCosts::MEASURED.len() + reduction_index;
         let trial = &trials[index];
         Measured { saved: trial.saved_rows as f32 / trial.prompt_rows.max(1) as f32, nats: nats[index] }
     };

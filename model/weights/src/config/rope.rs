@@ -60,7 +60,7 @@ impl Context {
         let Some(value) = given(fields, "original_max_position_embeddings") else { return Ok(None) };
         match value.as_f64() {
             Some(tokens) if tokens >= 1.0 => Ok(Some(tokens as usize)),
-            _ => Err(wrong(name, "original_max_position_embeddings", value)),
+            _ => Err(not_positive(name, "original_max_position_embeddings", value)),
         }
     }
 }
@@ -77,9 +77,9 @@ impl RotaryScaling {
             let factor = positive(name, fields, "factor")?.unwrap_or(1.0) as f32;
             return Ok(Self::Proportional { share: share(name, fields)?.unwrap_or(1.0), factor });
         }
-        let part = given(fields, "partial_rotary_factor").filter(|part| part.as_f64() != Some(1.0));
+        let partial_factor = given(fields, "partial_rotary_factor").filter(|part| part.as_f64() != Some(1.0));
         let may_be_partial = matches!(context.keys, RotaryKeys::Partial(_));
-        if let Some(part) = part
+        if let Some(part) = partial_factor
             && !may_be_partial
         {
             return refuse(format!("partial_rotary_factor {part}"), "it rotates whole heads in this family");
@@ -102,7 +102,7 @@ impl RotaryScaling {
                     let number = value.as_f64().map(|number| number as f32);
                     number
                         .filter(|number| (1e-6..=f32::MAX).contains(number))
-                        .ok_or_else(|| wrong(name, "divisors", value))
+                        .ok_or_else(|| not_positive(name, "divisors", value))
                 };
                 list.iter().map(divisor).collect::<Result<_, _>>().map(Self::Divisors)
             }
@@ -140,6 +140,7 @@ impl Yarn {
             },
             (None, None) => magnitude(factor, 1.0),
         };
+        // A missing key means true, but `null` means false.
         let truncate = fields.get("truncate").is_none_or(|value| value.as_bool().unwrap_or(false));
         Ok(Self {
             factor,
@@ -201,7 +202,7 @@ fn given<'a>(fields: &'a Fields, field: &str) -> Option<&'a Value> {
     fields.get(field).filter(|value| !value.is_null())
 }
 
-fn wrong(name: &'static str, field: &str, value: &Value) -> ConfigError {
+fn not_positive(name: &'static str, field: &str, value: &Value) -> ConfigError {
     invalid(name, format!("{field} {value}"), "it must be a positive number")
 }
 
@@ -210,7 +211,7 @@ fn positive(name: &'static str, fields: &Fields, field: &str) -> Result<Option<f
     let Some(value) = given(fields, field) else { return Ok(None) };
     // Values outside this range are unusable in f32 arithmetic.
     let number = value.as_f64().filter(|number| (1e-6..=1e6).contains(number));
-    number.map(Some).ok_or_else(|| wrong(name, field, value))
+    number.map(Some).ok_or_else(|| not_positive(name, field, value))
 }
 
 /// Like [`positive`], but 0 means unset.

@@ -90,6 +90,7 @@ pub(super) fn latent_layers(
     if !rope_dim.is_multiple_of(2) {
         return Err(invalid("qk_rope_head_dim", rope_dim, "rotary embeddings need an even one"));
     }
+    // A missing key takes the default, while `null` means that queries are not compressed.
     let query_rank = keys.q_lora_rank.unwrap_or(Some(default.query_rank));
     let latent = LatentAttention {
         heads,
@@ -105,6 +106,7 @@ pub(super) fn latent_layers(
         indexer: None,
         selection_from: None,
     };
+    // Only check that the widths of all heads together are not too large.
     for width in [latent.head_dim(), latent.row_width(), nope_dim + latent.value_dim] {
         product("num_attention_heads", heads, width)?;
     }
@@ -155,8 +157,8 @@ pub(super) fn feed_forwards(
     dense: Option<Vec<bool>>,
 ) -> Result<Vec<FeedForward>, ConfigError> {
     let experts = experts(common, &default)?;
-    let first = common.keys::<SparseKeys>()?.first_k_dense_replace.unwrap_or(default.dense_layers);
-    let dense = dense.unwrap_or_else(|| (0..common.num_hidden_layers).map(|layer| layer < first).collect());
+    let dense_layers = common.keys::<SparseKeys>()?.first_k_dense_replace.unwrap_or(default.dense_layers);
+    let dense = dense.unwrap_or_else(|| (0..common.num_hidden_layers).map(|layer| layer < dense_layers).collect());
     let block = |is_dense: bool| {
         if is_dense {
             Ok(FeedForward::Dense { width: common.intermediate_size()? })

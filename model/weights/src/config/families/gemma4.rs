@@ -85,6 +85,7 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
     let keys: Keys = common.keys()?;
     keys.refuse_unsupported()?;
     let supported = "it computes full_attention and sliding_attention";
+    // By default, every sixth layer has full attention and the others slide.
     let mut sliding = common.layer_types("sliding_attention", supported, |layer| !(layer + 1).is_multiple_of(6))?;
     // transformers overrides the type of the last layer.
     sliding[common.num_hidden_layers - 1] = false;
@@ -125,7 +126,7 @@ impl Keys {
         refuse_if("rope_scaling", self.rope_scaling.as_ref(), "set rope_parameters for each layer type")
     }
 
-    /// The head sizes of each layer.
+    /// The head sizes of each layer. Without `per_layer_config`, the `global` keys apply to layers with full attention.
     fn heads(&self, sliding: &[bool]) -> Result<Vec<Heads>, ConfigError> {
         let Some(per_layer) = &self.per_layer_config else {
             let global = Heads {

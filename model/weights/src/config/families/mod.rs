@@ -236,13 +236,15 @@ impl Family {
     }
 
     pub(super) fn of_name(name: &str) -> Option<Self> {
-        let is_outer = |family: &Self| family.definition().dialect.multimodal.is_some_and(|[outer, _]| outer == name);
-        Self::ALL.iter().copied().find(|family| family.name() == name || is_outer(family))
+        let is_multimodal_name =
+            |family: &Self| family.definition().dialect.multimodal.is_some_and(|[outer, _]| outer == name);
+        Self::ALL.iter().copied().find(|family| family.name() == name || is_multimodal_name(family))
     }
 
     pub(super) fn of_model_type(name: &str) -> Option<Self> {
-        let is_outer = |family: &Self| family.definition().dialect.multimodal.is_some_and(|[_, outer]| outer == name);
-        Self::ALL.iter().copied().find(|family| family.definition().model_type == name || is_outer(family))
+        let is_multimodal_name =
+            |family: &Self| family.definition().dialect.multimodal.is_some_and(|[_, outer]| outer == name);
+        Self::ALL.iter().copied().find(|family| family.definition().model_type == name || is_multimodal_name(family))
     }
 
     pub(crate) const fn of(architecture: Architecture) -> Self {
@@ -254,7 +256,7 @@ impl Family {
         }
     }
 
-    /// Whether this is one of the [`Architecture`]s.
+    /// Whether this is one of the [`Architecture`]s. Other families only borrow one as their view.
     pub(super) fn is_architecture(self) -> bool {
         Self::of(self.definition().view) == self
     }

@@ -123,9 +123,9 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
     };
     let layers = types.iter().copied().map(layer).collect::<Result<Vec<_>, _>>()?;
     let mixers = layers.iter().filter(|layer| layer.mixer != Mixer::None).count();
-    let lacks_a_kind = mixers == 0 || mixers == layers.len();
+    let has_both_kinds = mixers > 0 && mixers < layers.len();
     let supported = "it needs a mamba or attention layer, and a moe or mlp layer";
-    refuse_if(key, lacks_a_kind.then(|| types.join(" ")), supported)?;
+    refuse_if(key, (!has_both_kinds).then(|| types.join(" ")), supported)?;
     Ok(Description { storage, ..layers.into() })
 }
 
@@ -136,7 +136,7 @@ impl Keys {
             self.mamba_hidden_act.as_ref().filter(|name| *name != "silu"),
             "it computes silu",
         )?;
-        // transformers 5 writes an infinite bound as an object.
+        // A limit is `[min, max]`. transformers 5 writes an infinite bound as an object, so `max` is then `None`.
         let clamps = |limit: &&Value| {
             let min = limit[0].as_f64();
             let max = limit[1].as_f64();
