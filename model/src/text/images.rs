@@ -123,6 +123,7 @@ impl ImagePrompt {
 
     /// Expands the images of a rendered prompt, tokenizes it, and finds the spans.
     pub fn encode(&mut self, tokenizer: &Tokenizer, text: &str, add_special: bool) -> Result<Vec<u32>, TokenizerError> {
+        // For each image, its key and the grid of each run of consecutive placeholders.
         let mut runs = Vec::new();
         let mut spans = Vec::new();
         let text = self.images.replace(&self.vision.plain(text), |index| {
@@ -151,6 +152,7 @@ impl ImagePrompt {
             }
         }
         self.layout = ImageLayout::new(self.vision.style(), spans).map_err(TokenizerError::Encode)?;
-        if positions.next().is_some() { Err(mismatch()) } else { Ok(tokens) }
+        let has_extra_placeholder = positions.next().is_some();
+        if has_extra_placeholder { Err(mismatch()) } else { Ok(tokens) }
     }
 }

@@ -63,7 +63,8 @@ impl LocalModel {
     /// Runs a sequence that the caller has set up. `show` is called for every step.
     pub fn run(&self, sequence: Sequence, show: impl FnMut(&Emitted)) -> Result<Generation, LocalError> {
         let mut session = self.engine.open_session(sequence.tokens_max())?;
-        Ok(self.complete(&mut session, sequence, None, Speculation::off(), show)?.0)
+        let (generation, _) = self.complete(&mut session, sequence, None, Speculation::off(), show)?;
+        Ok(generation)
     }
 
     /// Runs `sequence` to its end. If `prefilled` is set, it is the prompt's logits and `session` must already hold the
@@ -76,8 +77,14 @@ impl LocalModel {
         speculation: Speculation,
         show: impl FnMut(&Emitted),
     ) -> Result<(Generation, DraftCounts), LocalError> {
-        let (text, classes, counts) = Default::default();
-        let mut driver = LocalDriver { engine: &self.engine, session, show, text, classes, counts };
+        let mut driver = LocalDriver {
+            engine: &self.engine,
+            session,
+            show,
+            text: String::new(),
+            classes: BTreeSet::new(),
+            counts: DraftCounts::default(),
+        };
         let (sequence, finish) =
             block_on(generate_speculating(&mut driver, sequence, Unguided, prefilled, speculation))?;
         let tokens = sequence.completion().to_vec();

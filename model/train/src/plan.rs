@@ -34,6 +34,7 @@ pub(crate) enum Purpose {
 /// `0..count` in the order of pass `epoch`.
 pub(crate) fn shuffled(count: usize, seed: u64, purpose: Purpose, epoch: usize) -> Vec<usize> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
+    // The two low bits hold the purpose.
     rng.set_stream((epoch as u64) << 2 | purpose as u64);
     let mut order: Vec<_> = (0..count).collect();
     order.shuffle(&mut rng);
@@ -90,7 +91,8 @@ pub(crate) fn micro_batches(sequences: &[&[u32]], rows_max: usize, sequences_max
     let mut rows = 0;
     for (index, sequence) in sequences.iter().enumerate() {
         let common = |other: &&[u32]| other.iter().zip(*sequence).take_while(|(one, other)| one == other).count();
-        rows += sequence.len() - sequences[start..index].iter().map(common).max().unwrap_or(0);
+        let shared_prefix = sequences[start..index].iter().map(common).max().unwrap_or(0);
+        rows += sequence.len() - shared_prefix;
         let has_too_many_rows = rows > rows_max && index > start;
         if has_too_many_rows || index - start == sequences_max {
             batches.push(start..index);
@@ -123,6 +125,7 @@ pub(crate) fn covering_experts(mass: &[f64], percent: u8) -> BTreeSet<usize> {
     let mut missing = mass.iter().sum::<f64>() * f64::from(percent) / 100.0;
     let mut covering = BTreeSet::new();
     for expert in order {
+        // At 100 percent, experts without any weight are included too.
         let is_needed = missing > 0.0 || percent == 100;
         if !is_needed {
             break;

@@ -47,12 +47,15 @@ impl TextModel {
             Some(marks) => self.chat.render_images(conversation, &repairs, marks, now),
             None => self.chat.render_at(conversation, &repairs, true, now),
         };
-        let exact = conversation.map(|text| tokenizer.break_names(text));
-        let mut prompt = render(&exact)?;
+        // Use the fewest breaks that are safe: first only in complete names, then in the fragments that the template
+        // does not mention, and as a last resort in all fragments.
+        let names_broken = conversation.map(|text| tokenizer.break_names(text));
+        let mut prompt = render(&names_broken)?;
         let guarded = self.guard_all_but_mentioned(conversation);
-        if guarded != exact {
+        if guarded != names_broken {
             let safer = render(&guarded)?;
-            if tokenizer.control_names(&prompt).ne(tokenizer.control_names(&safer)) {
+            let fragment_forms_token = tokenizer.control_names(&prompt).ne(tokenizer.control_names(&safer));
+            if fragment_forms_token {
                 prompt = safer;
             }
         }
@@ -113,6 +116,7 @@ impl TextModel {
             // If the template rejects the marked word, it accepts only fixed values at this site, which is safe.
             render(&trial).is_ok_and(|marked| {
                 let count = |text: &str| self.tokenizer.control_names(text).count();
+                // A name that appears only once the marks are removed contains a part of the word.
                 count(&marked.replace(MARK, "")) > count(&marked)
             })
         };

@@ -88,15 +88,15 @@ impl<'a> Scores<'a> {
         if block.iter().fold(0, |count, score| count + u32::from(is_wanted(*score))) == 0 {
             return;
         }
-        // A branch here would be unpredictable.
-        let mut places = [0; BLOCK];
+        // Write every offset, and advance only past the wanted ones, since a branch would be unpredictable.
+        let mut offsets = [0; BLOCK];
         let mut count = 0;
-        for (place, score) in block.iter().enumerate() {
-            places[count] = place as u8;
+        for (offset, score) in block.iter().enumerate() {
+            offsets[count] = offset as u8;
             count += usize::from(is_wanted(*score));
         }
-        for place in places[..count].iter().map(|place| usize::from(*place)) {
-            found.push(Candidate { token: (index * BLOCK + place) as u32, score: block[place], weight: 0.0 });
+        for offset in offsets[..count].iter().map(|offset| usize::from(*offset)) {
+            found.push(Candidate { token: (index * BLOCK + offset) as u32, score: block[offset], weight: 0.0 });
         }
     }
 
@@ -113,6 +113,7 @@ impl<'a> Scores<'a> {
             if maximum >= floor {
                 self.gather(index, |score| score >= floor, &mut kept);
             }
+            // Once twice as many as needed are kept, drop the surplus and raise the floor.
             if kept.len() / 2 >= count {
                 // Later tokens have higher ids and lose ties, so they must beat the `count`-th score.
                 floor = kept.select_nth_unstable_by(count - 1, by_score).1.score.next_up();

@@ -73,6 +73,7 @@ impl TokenizerConfig {
     }
 
     fn read_special(&mut self, json: &Map<String, Value>, file: &'static str) -> Result<(), ConfigError> {
+        // Each of these keys holds a list of unnamed tokens, or an object of named ones.
         let extra = || EXTRA_KEYS.iter().filter_map(|key| json.get(*key));
         self.extra.extend(extra().filter_map(Value::as_array).flatten().filter_map(|value| token(value, true)));
         let named = json.iter().filter(|(name, _)| name.ends_with("_token"));
@@ -102,7 +103,8 @@ impl TokenizerConfig {
         let mut missing = Vec::new();
         for token in self.added.values() {
             let previous = known.insert(&token.content, token);
-            if previous.is_none_or(|previous| self.overrides && previous != token) {
+            let is_new_or_overriding = previous.is_none_or(|previous| self.overrides && previous != token);
+            if is_new_or_overriding {
                 let special = token.special || self.named().any(|(_, content)| content == token.content);
                 missing.push(AddedToken { special, ..token.clone() });
             }

@@ -85,7 +85,8 @@ impl TokenDecoder {
             Described::ByteLevel => self.steps.push(Step::ByteLevel),
             Described::Metaspace { replacement, prepend_scheme, add_prefix_space } => {
                 self.steps.push(Step::Replace { from: replacement.into(), to: " ".into() });
-                if prepend_scheme.as_deref() != Some("never") && add_prefix_space != Some(false) {
+                let prepends_space = prepend_scheme.as_deref() != Some("never") && add_prefix_space != Some(false);
+                if prepends_space {
                     self.leading_spaces += 1;
                 }
             }
@@ -118,7 +119,7 @@ impl TokenDecoder {
                 }
                 Step::ByteLevel => {
                     // A name with any character outside the alphabet is an added token, written as it is.
-                    let bytes: Option<Vec<u8>> = text.chars().map(level_byte).collect();
+                    let bytes: Option<Vec<u8>> = text.chars().map(byte_of_character).collect();
                     return bytes.unwrap_or_else(|| text.into_bytes());
                 }
             }
@@ -138,7 +139,7 @@ fn fallback_byte(name: &str) -> Option<u8> {
 
 /// The byte of a character in GPT-2's byte-level alphabet. There, printable bytes except the space map to themselves,
 /// and the others, in order, to the characters from U+0100 on.
-fn level_byte(character: char) -> Option<u8> {
+fn byte_of_character(character: char) -> Option<u8> {
     static SHIFTED: LazyLock<Vec<u8>> =
         LazyLock::new(|| (0..=u8::MAX).filter(|byte| !stands_for_itself(*byte)).collect());
     match u32::from(character) {

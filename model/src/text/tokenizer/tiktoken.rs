@@ -75,16 +75,16 @@ pub(crate) fn tokenizer_json(
     }
 
     let added = control_tokens(&known, config, vocab_size)?;
-    let bytes = json!({"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": false, "use_regex": false});
-    let words =
+    let byte_level = json!({"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": false, "use_regex": false});
+    let split_words =
         json!({"type": "Split", "pattern": {"Regex": TIKTOKEN_PATTERN}, "behavior": "Isolated", "invert": false});
-    let steps = json!({"type": "Sequence", "pretokenizers": [words, bytes]});
+    let steps = json!({"type": "Sequence", "pretokenizers": [split_words, byte_level]});
     // Write the BPE model's JSON directly, since a `Value` would take twenty times the memory.
     let merges = serde_json::to_string(&merges).map_err(TiktokenError::Json)?;
     let entry = |(id, token)| format!("{}:{id}", Value::String(token));
     let vocab = tokens.into_iter().enumerate().map(entry).collect::<Vec<_>>().join(",");
     let model = format!(r#"{{"type":"BPE","ignore_merges":true,"vocab":{{{vocab}}},"merges":{merges}}}"#);
-    Ok(format!(r#"{{"added_tokens":{added},"pre_tokenizer":{steps},"decoder":{bytes},"model":{model}}}"#).into())
+    Ok(format!(r#"{{"added_tokens":{added},"pre_tokenizer":{steps},"decoder":{byte_level},"model":{model}}}"#).into())
 }
 
 /// The tokens by rank, in the byte-level alphabet.

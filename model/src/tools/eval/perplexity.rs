@@ -109,8 +109,9 @@ fn measure(
     let mut exact_session = exact.map(open).transpose()?;
     let mut negative_log_likelihood = 0.0f64;
     let mut predicted = 0usize;
+    // It holds sums until the end of the loop, and means after that.
     let mut closeness = exact_session.is_some().then(Closeness::default);
-    let mut count = tokens.len();
+    let mut tokens_read = tokens.len();
     while tokens.len() > 1 {
         session.truncate(0)?;
         if let Some(exact_session) = &mut exact_session {
@@ -134,7 +135,7 @@ fn measure(
         }
         predicted += inputs.len();
         tokens = text.take(window)?;
-        count += tokens.len();
+        tokens_read += tokens.len();
     }
     if let Some(closeness) = &mut closeness {
         closeness.kl_divergence /= predicted as f64;
@@ -142,7 +143,7 @@ fn measure(
     }
     let perplexity = (negative_log_likelihood / predicted as f64).exp();
     let passed = perplexity.is_finite() && closeness.is_none_or(|closeness| closeness.kl_divergence.is_finite());
-    Ok(TextReport { tokens: count, predicted, window, perplexity, closeness, passed })
+    Ok(TextReport { tokens: tokens_read, predicted, window, perplexity, closeness, passed })
 }
 
 /// Natural logarithm of the probability `logits` `[vocab]` give to `token`.
@@ -159,12 +160,12 @@ fn log_total(logits: &[f32]) -> f64 {
 
 /// `KL(softmax(exact) || softmax(logits))`. Both are `[vocab]`.
 pub(crate) fn divergence(exact: &[f32], logits: &[f32]) -> f64 {
-    let p_total = log_total(exact);
-    let q_total = log_total(logits);
-    let each = exact.iter().zip(logits).map(|(p, q)| {
-        let p = f64::from(*p) - p_total;
-        let q = f64::from(*q) - q_total;
-        p.exp() * (p - q)
+    let exact_log_total = log_total(exact);
+    let other_log_total = log_total(logits);
+    let each = exact.iter().zip(logits).map(|(exact_logit, logit)| {
+        let log_p = f64::from(*exact_logit) - exact_log_total;
+        let log_q = f64::from(*logit) - other_log_total;
+        log_p.exp() * (log_p - log_q)
     });
     each.sum()
 }

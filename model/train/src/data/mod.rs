@@ -47,7 +47,7 @@ impl Dataset {
         Some(given)
     }
 
-    /// Its validation split, or else its test split, or else all of it.
+    /// The part of this dataset to validate on: its validation split, or else its test split, or else all of it.
     fn held_out(mut self) -> Self {
         let Some(mut split) = self.validation.take().map(|split| *split).or_else(|| self.test_split()) else {
             return self;
@@ -57,7 +57,7 @@ impl Dataset {
         split
     }
 
-    /// Whether [`undivided`](Self::undivided) reads further files.
+    /// Whether any file of its folders was set aside. [`undivided`](Self::undivided) reads those files too.
     pub(crate) fn is_divided(&self) -> bool {
         !self.set_aside.is_empty()
     }

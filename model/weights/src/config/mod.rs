@@ -149,8 +149,9 @@ impl ModelConfig {
         if !spec.family().is_architecture() {
             return Err(ConfigError::Architecture { found: spec.family().name().into() });
         }
-        // NaN marks a view that omits part of its model.
-        if spec.config().rms_norm_eps.is_nan() {
+        // A view that omits part of its model is marked by a NaN epsilon.
+        let is_view_incomplete = spec.config().rms_norm_eps.is_nan();
+        if is_view_incomplete {
             return Err(ConfigError::Unsupported {
                 field: "gguf",
                 value: "{...}".into(),

@@ -44,6 +44,7 @@ impl Common<'_> {
     pub fn add_ngrams(&self, layers: &mut [LayerSpec], channels: usize) -> Result<(), ConfigError> {
         let keys: Keys = self.keys()?;
         for (index, &id) in keys.ple_layer_ids.iter().flatten().enumerate() {
+            // Ids count from 1. An id of 0 wraps around, and is refused as out of range.
             let layer = layers.get_mut(id.wrapping_sub(1)).filter(|layer| layer.delta_net().is_some());
             let why = "it must name at most 16 linear_attention layers, counted from 1";
             let layer = layer.filter(|_| index < LAYERS_MAX).ok_or_else(|| invalid("ple_layer_ids", id, why))?;
@@ -59,9 +60,10 @@ impl Keys {
         let order = within("ngram_size", self.ngram_size.unwrap_or(3), 2..=8, "it must be between 2 and 8")?;
         let per_ngram =
             within("heads_per_ngram", self.heads_per_ngram.unwrap_or(8), 1..=32, "it must be between 1 and 32")?;
-        let count = (order - 1) * per_ngram;
+        // Each n-gram length from 2 to `order` has its own heads.
+        let head_count = (order - 1) * per_ngram;
         let width = size("ple_embed_dim", self.ple_embed_dim.unwrap_or(common.hidden_size))?;
-        if !width.is_multiple_of(count) {
+        if !width.is_multiple_of(head_count) {
             return Err(invalid("ple_embed_dim", width, "it must be a multiple of the number of n-gram heads"));
         }
         let conv_kernel = size("ple_conv_kernel_size", self.ple_conv_kernel_size.unwrap_or(4))?;
@@ -70,13 +72,13 @@ impl Keys {
         let shards = within("split_ngram_parts", shards, 1..=4096, "it must be between 1 and 4096")?;
         let hash = match &self.ngram_hash {
             Some(hash) => hash.clone(),
-            None => self.derive(common, index, order, count)?,
+            None => self.derive(common, index, order, head_count)?,
         };
         let why = "it needs a multiplier for each token of an n-gram, and rows inside the table for each head";
-        let heads = hash.heads(order, count).ok_or_else(|| invalid("ngram_hash", "{...}", why))?;
+        let heads = hash.heads(order, head_count).ok_or_else(|| invalid("ngram_hash", "{...}", why))?;
         Ok(Ngrams {
             order,
-            head_dim: width / count,
+            head_dim: width / head_count,
             conv_kernel,
             channels,
             separator: hash.separator,

@@ -70,8 +70,10 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
         return Err(invalid("hc_eps", eps, "it must be below 1 / hc_mult"));
     }
     let supported = "it computes indexed_attention and linear_attention in this family";
+    // By default, every fourth layer has latent attention.
     let linear = common.layer_types("linear_attention", supported, |layer| layer % 4 != 3)?;
     let feed_forwards = deepseek_v3::listed_feed_forwards(common, SPARSE)?;
+    // Start with latent attention in every layer, then replace it in the linear ones.
     let mut description = deepseek_v3::latent_layers(common, LATENT, feed_forwards)?;
     for (layer, is_linear) in description.layers.iter_mut().zip(linear) {
         layer.streams = Some(streams);
@@ -112,6 +114,7 @@ fn delta_net(keys: Keys) -> Result<DeltaNet, ConfigError> {
         sigmoid_gate: true,
         recurrence: Recurrence::ChannelDelta { rank: head_dim, lower_bound },
     };
+    // Only check that these sizes are not too large.
     product("linear_head_dim", head_dim, net.value_width())?;
     product("linear_conv_kernel_dim", taps, net.conv_width())?;
     Ok(net)
