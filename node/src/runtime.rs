@@ -187,7 +187,9 @@ pub(crate) async fn run_until(
     // Open the prompt cache before anything else is written, so that it can free space on a full disk.
     let folder = data.clone();
     let cache_bytes = config.cache_disk_bytes;
-    let (cache, _yielding) = run_blocking(move || prompt_cache::open(folder, cache_bytes)).await;
+    // While `_reclaimable` lives, the cache shrinks whenever weights or databases need its space.
+    let (cache, _reclaimable) = run_blocking(move || prompt_cache::open(folder, cache_bytes)).await;
+    // Deletes the ballast file only if the disk is too full to open the databases.
     drop_ballast(&data);
     let request = Request::of(&config);
     let wanted_devices = config.devices().to_vec();
@@ -211,12 +213,14 @@ pub(crate) async fn run_until(
         error!(%address, "another process with the identity of this node listens there");
         return Err(RunError::Duplicate { data, peer: identity.peer_id() });
     }
-    let mut claim = duplicate::claim(&identity);
-    if claim.is_none() && Log::exists(&data) && Log::is_alone(&data).await.unwrap_or(false) {
+    // A machine-wide lock on the identity, held until this function returns. If another process has it, this is an
+    // error only for the sole member of a mesh.
+    let mut identity_lock = duplicate::claim(&identity);
+    if identity_lock.is_none() && Log::exists(&data) && Log::is_alone(&data).await.unwrap_or(false) {
         // The other process may be about to exit.
         tokio::time::sleep(PORT_TIMEOUT).await;
-        claim = duplicate::claim(&identity);
-        if claim.is_none() {
+        identity_lock = duplicate::claim(&identity);
+        if identity_lock.is_none() {
             return Err(RunError::Duplicate { data, peer: identity.peer_id() });
         }
     }
@@ -259,7 +263,8 @@ fn select_devices(request: Request, wanted: &[Device]) -> Result<Devices, RunErr
             return Err(RunError::VramOfCpu { vram: Size(vram), device: request.device.to_string() });
         }
         let gpu = gpu_memory(selection.device, request.executor, None);
-        if devices.limits.is_empty() && gpu.is_some_and(|gpu| !gpu.is_shared) {
+        let is_first_device = devices.limits.is_empty();
+        if is_first_device && gpu.is_some_and(|gpu| !gpu.is_shared) {
             devices.measured_gpu = Some(selection.device);
         }
         devices.limits.push(request.limits_on(gpu));
@@ -297,9 +302,10 @@ async fn run_once(
     started: &mut (dyn FnMut(&NodeFile) + Send),
     signals: &mut Signals,
 ) -> Result<Ended, RunError> {
-    let Stores { blobs: kept, cache } = stores;
+    let Stores { blobs: kept_blobs, cache } = stores;
     let data = config.data.clone();
-    let port_timeout = if kept.is_some() { RESTART_PORT_TIMEOUT } else { PORT_TIMEOUT };
+    let is_restart = kept_blobs.is_some();
+    let port_timeout = if is_restart { RESTART_PORT_TIMEOUT } else { PORT_TIMEOUT };
     let newcomer = matches!(origin, Origin::Join(_)) && !Log::exists(&data);
     let api = http::bind(config.api).await.map_err(|source| RunError::Api { address: config.api, source })?;
     let address = api[0].local_addr().map_err(io("HTTP"))?;
@@ -309,7 +315,7 @@ async fn run_once(
     };
     duplicate::wait_longer_if_copied(&data, &gossip);
     let opening = async {
-        match kept {
+        match kept_blobs {
             Some(blobs) => open_log(&config, origin, &gossip, &data).await.map(|log| (log, blobs)),
             None => open(&config, origin, &gossip, &data).await,
         }
@@ -385,6 +391,7 @@ async fn start_network(config: &NodeConfig, identity: Identity, port_timeout: Du
             Err(StartError::PortInUse { .. }) if tokio::time::Instant::now() < deadline => {
                 tokio::time::sleep(PORT_RETRY).await;
             }
+            // The deadline has passed. Give up this UDP address, provided that a TCP address remains.
             Err(StartError::PortInUse { address })
                 if !is_tcp(&address) && listen.contains(&address) && listen.iter().any(is_tcp) =>
             {
@@ -548,14 +555,14 @@ impl Signals {
 /// or if the file system does not support sockets (exFAT, some network shares). The socket's name there contains a hash
 /// of the original path.
 fn bind_control(data: &Path) -> Result<(PathBuf, Listener), RunError> {
-    let beside = data.join("node.sock");
-    let name = format!("coel-{}.sock", &blake3::hash(beside.as_os_str().as_encoded_bytes()).to_hex()[..16]);
+    let in_data = data.join("node.sock");
+    let name = format!("coel-{}.sock", &blake3::hash(in_data.as_os_str().as_encoded_bytes()).to_hex()[..16]);
     let bind = |path: PathBuf| match Listener::bind(&path) {
         Ok(listener) => Ok((path, listener)),
         Err(error) => Err(io("the control socket")(fault::at(&path)(error))),
     };
     let fits = |path: &PathBuf| path.is_absolute() && path.to_str().is_some_and(|text| text.len() <= PATH_BYTES_MAX);
-    let preferred = [beside, std::env::temp_dir().join(&name)];
+    let preferred = [in_data, std::env::temp_dir().join(&name)];
     for path in preferred.into_iter().filter(fits) {
         if let Ok(bound) = bind(path) {
             return Ok(bound);

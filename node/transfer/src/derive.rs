@@ -46,7 +46,8 @@ impl Derived {
         if !Nesting::of(manifest).derives() {
             return None;
         }
-        let of = |slices: &Slices, part: &dyn Fn() -> PartKind| {
+        // `part` is a closure, so that a name is cloned only for the match.
+        let find_in = |slices: &Slices, part: &dyn Fn() -> PartKind| {
             let both = [(Slice::Base, &slices.base), (Slice::Refine, &slices.refine)];
             both.into_iter().find_map(|(slice, entry)| {
                 let entry = entry.clone().filter(|entry| entry.id == *blob)?;
@@ -54,10 +55,11 @@ impl Derived {
             })
         };
         let mut experts = manifest.experts.iter();
-        let expert = experts
-            .find_map(|(id, slices)| of(slices, &|| PartKind::Expert(ExpertId { layer: id.layer, index: id.index })));
+        let expert = experts.find_map(|(id, slices)| {
+            find_in(slices, &|| PartKind::Expert(ExpertId { layer: id.layer, index: id.index }))
+        });
         let mut trunk = manifest.trunk.iter();
-        expert.or_else(|| trunk.find_map(|part| of(&part.slices, &|| PartKind::Trunk { name: part.name.clone() })))
+        expert.or_else(|| trunk.find_map(|part| find_in(&part.slices, &|| PartKind::Trunk { name: part.name.clone() })))
     }
 
     /// The id of the exact blob.
@@ -138,6 +140,7 @@ fn run_worker(blobs: &Blobs, requests: &Receiver<Request>, is_foreground: bool) 
     let mut timeout = Duration::MAX;
     loop {
         let received = requests.recv_timeout(timeout);
+        // After a timeout the cache is empty, so there is no need to wake up before the next request.
         timeout = if received.is_ok() { CACHE_IDLE_TIMEOUT } else { Duration::MAX };
         match received {
             // Skip cancelled requests.
@@ -165,6 +168,7 @@ struct Slicer {
     open: Option<OpenPart>,
     /// Keyed by exact blob and piece index, most recently used last.
     cache: VecDeque<((BlobId, usize), SlicePair)>,
+    /// Counts the cache's bytes as used memory until it is dropped.
     _cached: Tally,
 }
 

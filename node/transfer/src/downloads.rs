@@ -109,14 +109,16 @@ pub struct Downloads {
     cloud: Arc<dyn ChunkReader>,
     schedule: Schedule,
     pub(super) pacer: Arc<Pacer>,
+    /// Whether inference requests are running. Background downloads are paced while they are.
     pub(super) has_requests: Box<dyn Fn() -> bool + Send + Sync>,
     /// The cached result of `has_requests`. It is refreshed periodically, and when the first job begins.
     had_requests: bool,
     jobs: BTreeMap<BlobId, Job>,
     /// Fully written blobs, collected for the next batched sync.
     complete: Vec<Partial>,
-    is_finishing: bool,
+    is_syncing: bool,
     links: BTreeMap<Source, Link>,
+    /// The number of links created so far, which gives each its [`Link::number`].
     links_made: u64,
     names: BTreeMap<Source, String>,
     orders: UnboundedReceiver<Order>,
@@ -149,7 +151,7 @@ impl Downloads {
             had_requests: false,
             jobs: BTreeMap::new(),
             complete: Vec::new(),
-            is_finishing: false,
+            is_syncing: false,
             links: BTreeMap::new(),
             links_made: 0,
             names: BTreeMap::new(),
@@ -194,7 +196,7 @@ impl Downloads {
             // Sync once half of the blobs are complete, so that syncing overlaps downloading. Smaller batches wait for
             // the next tick.
             if 2 * self.complete.len() >= self.jobs.len() {
-                self.finish();
+                self.start_sync();
             }
         }
     }
@@ -249,6 +251,7 @@ impl Downloads {
             std::thread::sleep(pause);
             DiskResult::Opened { blob: entry.id, partial: blobs.receive(&entry) }
         });
+        // Work that sleeps gets its own thread, so that it does not delay a batch.
         if pause.is_zero() { self.batch_disk_work(bytes, open) } else { self.spawn_disk_work(vec![open]) }
     }
 
@@ -358,7 +361,7 @@ impl Downloads {
                 for (blob, finished) in finished {
                     self.end(blob, finished.map_err(Failure::Store));
                 }
-                self.is_finishing = false;
+                self.is_syncing = false;
             }
         }
     }
@@ -421,9 +424,9 @@ impl Downloads {
     }
 
     /// Starts syncing the complete blobs, unless a sync is in progress.
-    fn finish(&mut self) {
-        if !self.is_finishing && !self.complete.is_empty() {
-            self.is_finishing = true;
+    fn start_sync(&mut self) {
+        if !self.is_syncing && !self.complete.is_empty() {
+            self.is_syncing = true;
             let complete = std::mem::take(&mut self.complete);
             self.spawn_disk_work(vec![Box::new(|| DiskResult::Finished(Partial::finish_all(complete)))]);
         }
@@ -455,7 +458,7 @@ impl Downloads {
     /// Syncs complete blobs, cancels abandoned downloads and closes idle links.
     fn sweep(&mut self) {
         self.had_requests = !self.jobs.is_empty() && (self.has_requests)();
-        self.finish();
+        self.start_sync();
         let mut orphans = Vec::new();
         for (blob, job) in &mut self.jobs {
             job.replies.retain(|reply| !reply.is_closed());
@@ -473,6 +476,8 @@ impl Downloads {
             self.schedule.forget(blob);
             self.end(blob, Err(Failure::Sources(Vec::new())));
         }
-        self.links.retain(|_, link| link.used.elapsed() < LINK_IDLE_TIMEOUT || !self.schedule.is_idle());
+        if self.schedule.is_idle() {
+            self.links.retain(|_, link| link.used.elapsed() < LINK_IDLE_TIMEOUT);
+        }
     }
 }

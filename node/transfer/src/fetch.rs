@@ -136,7 +136,7 @@ impl Fetcher {
         }
         self.replace(what, entry, sources, Priority::Unserved).await?;
         let read = self.held(what, entry, Blobs::read_verified).await?;
-        read.ok_or_else(|| self.lost(what, entry, Vec::new()))
+        read.ok_or_else(|| self.undelivered(what, entry, Vec::new()))
     }
 
     /// Applies `read` to the local copy. Returns `None` if it is missing or damaged.
@@ -202,12 +202,13 @@ impl Fetcher {
         if entry.is_pending() {
             let tried =
                 vec![("its file".into(), SourceFault::Unreachable("this range has not been hashed yet".into()))];
-            return Err(self.lost(what, entry, tried));
+            return Err(self.undelivered(what, entry, tried));
         }
         let (reply, mut outcome) = oneshot::channel();
         let order = Order { what: what.into(), entry: entry.clone(), sources: sources.into(), priority, reply };
         // Sending fails only during shutdown.
         let _ = self.orders.send(order);
+        // Discovery runs beside the download, and is cancelled if the download ends first.
         let ended = tokio::select! {
             biased;
             ended = &mut outcome => ended,
@@ -218,9 +219,10 @@ impl Fetcher {
                 self.note_repaired(entry);
                 Ok(())
             }
-            Ok(Err(Failure::Sources(tried))) => Err(self.lost(what, entry, tried)),
+            Ok(Err(Failure::Sources(tried))) => Err(self.undelivered(what, entry, tried)),
             Ok(Err(Failure::Store(source))) => Err(FetchError::Store { what: what.into(), source }),
-            Err(_) => Err(self.lost(what, entry, Vec::new())),
+            // The download task has stopped.
+            Err(_) => Err(self.undelivered(what, entry, Vec::new())),
         }
     }
 
@@ -229,10 +231,12 @@ impl Fetcher {
     async fn discover_holders(&self, what: &str, entry: &BlobEntry, sources: &[BlobSource], priority: Priority) {
         sleep(DISCOVERY_DELAY).await;
         let Some(best) = sources.iter().map(|known| known.likelihood).min() else { return };
+        // The schedule uses the sources up to this likelihood already. A greater value means less likely.
+        let least_likely_in_use = best.max(Likelihood::Complete);
         let mut queries = Vec::new();
         for known in sources {
             if let Source::Peer(peer) = known.source
-                && known.likelihood > best.max(Likelihood::Complete)
+                && known.likelihood > least_likely_in_use
                 && queries.len() < DISCOVERY_PEERS_MAX
             {
                 let turns = self.query_turns(peer);
@@ -240,6 +244,7 @@ impl Fetcher {
                     let _turn = turns.acquire().await;
                     if self.held_by(peer, &[entry.id]).await.contains(&entry.id) {
                         let sources = vec![BlobSource { likelihood: Likelihood::Serves, ..known.clone() }];
+                        // An order that nobody waits for only adds its sources to the running download.
                         let (reply, _) = oneshot::channel();
                         let _ = self.orders.send(Order {
                             what: what.into(),
@@ -263,8 +268,9 @@ impl Fetcher {
     /// Whether the blob is stored locally and not known to be damaged. A blob that is marked as damaged, or whose
     /// checkpoint has changed, is verified again. Blocks on file I/O.
     pub fn has(&self, entry: &BlobEntry) -> bool {
-        let is_there = self.blobs.bytes(&entry.id).is_ok_and(|bytes| bytes == entry.bytes) && self.blobs.has(&entry.id);
-        if is_there && !self.damaged().contains_key(&entry.id) {
+        let is_stored =
+            self.blobs.bytes(&entry.id).is_ok_and(|bytes| bytes == entry.bytes) && self.blobs.has(&entry.id);
+        if is_stored && !self.damaged().contains_key(&entry.id) {
             return true;
         }
         match self.blobs.verify(entry) {
@@ -321,14 +327,15 @@ impl Fetcher {
 
     /// Returns whether all of a model's blobs are stored locally, and which expert blobs are. Blocks on file I/O.
     pub fn inventory(&self, model: ModelId, manifest: &Manifest) -> (bool, Option<Holdings>) {
-        let all = manifest.blobs().all(|blob| self.blobs.has(&blob.id));
+        let has_all = manifest.blobs().all(|blob| self.blobs.has(&blob.id));
         // With a ladder, list only readable blobs: if one rung's file was moved, another rung can be used.
         let is_ladder = !Nesting::of(manifest).derives();
         let is_listed = |id: &BlobId| if is_ladder { self.blobs.has(id) } else { self.is_expected(id) };
-        (all, Holdings::of(model, manifest, |id| all || is_listed(id)))
+        (has_all, Holdings::of(model, manifest, |id| has_all || is_listed(id)))
     }
 
-    fn lost(&self, what: &str, entry: &BlobEntry, mut tried: Vec<(String, SourceFault)>) -> FetchError {
+    /// The error for a blob that no source delivered. It names the damage, if there was a local copy.
+    fn undelivered(&self, what: &str, entry: &BlobEntry, mut tried: Vec<(String, SourceFault)>) -> FetchError {
         let what = what.to_owned();
         // Sort so that repeated failures give the same message.
         tried.sort_by(|(a, _), (b, _)| a.cmp(b));
@@ -374,6 +381,7 @@ impl Fetcher {
         self.checked_by(peer, blobs, true).await
     }
 
+    /// Like [`Self::verified_by`], but the peer promises to keep the blobs only if `is_promised` is set.
     pub(crate) async fn checked_by(&self, peer: PeerId, blobs: &[BlobId], is_promised: bool) -> BTreeSet<BlobId> {
         let mut verified = BTreeSet::new();
         let Ok(mut stream) = self.gossip.open(peer, PROTOCOL).await else { return verified };
@@ -421,8 +429,9 @@ impl Fetcher {
     /// competing claim that wins the tie-break. The claim always succeeds if one of them has the blob.
     pub async fn claim_cloud(&self, blob: BlobId, others: &[PeerId]) -> Option<CloudClaim> {
         let claim = CloudClaim::new(&self.watch, blob);
+        // The lowest rank wins a tie. It depends on the blob, so that different nodes win different blobs.
         let rank = |peer: PeerId| *blake3::hash(&[&blob.0[..], &peer.to_bytes()].concat()).as_bytes();
-        let own = rank(self.gossip.local_peer_id());
+        let own_rank = rank(self.gossip.local_peer_id());
         loop {
             let asked = others.iter().map(|&peer| async move { (peer, self.query_status(peer, &[blob]).await) });
             let status = join_all(asked).await;
@@ -432,7 +441,7 @@ impl Fetcher {
             if peers_with_status(HELD).next().is_some() {
                 return Some(claim);
             }
-            if peers_with_status(READ).next().is_some() || peers_with_status(WANTED).any(|peer| rank(peer) < own) {
+            if peers_with_status(READ).next().is_some() || peers_with_status(WANTED).any(|peer| rank(peer) < own_rank) {
                 return None;
             }
             if peers_with_status(WANTED).next().is_none() {

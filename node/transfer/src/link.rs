@@ -89,7 +89,9 @@ pub(super) struct Link {
     pub number: u64,
     /// The time of the last request.
     pub used: Instant,
+    /// The number of requests so far.
     asked: usize,
+    /// The request queue and the task of each stream. A cloud link has one.
     lanes: Vec<(UnboundedSender<QueuedRequest>, AbortHandle)>,
 }
 
@@ -197,10 +199,13 @@ async fn run_stream(
     pacer: &Pacer,
     turn: &Mutex<()>,
 ) -> Result<(), Answer> {
+    // The chunks that are requested and not yet received, oldest first.
     let mut awaited = VecDeque::new();
+    // The request that is taken from the queue and not yet sent.
     let mut next = Some(first);
     loop {
         let is_paced = pacer.is_on();
+        // A paced fetch reads its own replies from the stream, so the earlier replies must have arrived.
         let may_send = !is_paced || awaited.is_empty();
         match next.take_if(|_| may_send) {
             Some((Ask::Chunk { chunk, .. }, entry)) if is_paced => {
@@ -217,15 +222,15 @@ async fn run_stream(
         }
         tokio::select! {
             ask = asked.recv(), if next.is_none() => match ask {
+                Some(queued) => next = Some(queued),
                 None => return Ok(()),
-                ask => next = ask,
             },
             frame = stream.recv() => report.send(interpret(frame, awaited.pop_front())?),
         }
     }
 }
 
-/// Fetches a chunk piece by piece, or its remainder at once when pacing ends.
+/// Fetches a chunk piece by piece, or its remainder at once when pacing ends. An error ends the link.
 async fn fetch_in_pieces(
     stream: &mut FrameStream,
     entry: &BlobEntry,

@@ -93,7 +93,8 @@ pub struct Schedule {
     /// Chunks that are being verified and written, with their source and size.
     storing: BTreeMap<(BlobId, u32), (Source, u64)>,
     /// Sources that are banned for a blob after a corrupt chunk, with the ban's expiry.
-    lies: BTreeMap<(Source, BlobId), (Instant, SourceFault)>,
+    bans: BTreeMap<(Source, BlobId), (Instant, SourceFault)>,
+    /// The number of calls to `want`, which gives each blob its `order`.
     wants: u64,
     /// Round-robin offset among equally ranked sources.
     turn: usize,
@@ -159,6 +160,7 @@ impl Throughput {
 #[derive(Debug)]
 struct Link {
     in_flight: VecDeque<InFlight>,
+    /// The time of the last reply, or of the link's creation.
     heard: Instant,
     /// Whether its outstanding chunks were reopened to other sources.
     is_reopened: bool,
@@ -201,8 +203,8 @@ impl Link {
         let Some((rate, latency_min)) = self.bytes_per_s().zip(self.latency_min) else {
             return if self.failures == 0 { FIRST_CHUNKS * chunk } else { chunk };
         };
-        let ahead = ((rate * WINDOW_S) as u64).clamp(2 * chunk, WINDOW_CHUNKS_MIN * chunk);
-        ((2.0 * rate * latency_min.as_secs_f64()) as u64).clamp(ahead, SOURCE_BYTES_MAX)
+        let window_min = ((rate * WINDOW_S) as u64).clamp(2 * chunk, WINDOW_CHUNKS_MIN * chunk);
+        ((2.0 * rate * latency_min.as_secs_f64()) as u64).clamp(window_min, SOURCE_BYTES_MAX)
     }
 
     /// Expected latency of a chunk that is queued behind `ahead_bytes`.
@@ -230,6 +232,10 @@ impl Link {
 
     fn is_late(&self, now: Instant) -> bool {
         self.silence(now) > self.late_after()
+    }
+
+    fn is_rate_stale(&self, now: Instant) -> bool {
+        self.in_flight.is_empty() && now > self.heard + RATE_LIFETIME
     }
 
     fn is_distrusted(&self, now: Instant) -> bool {
@@ -266,9 +272,9 @@ impl Schedule {
     /// Adds a blob. If it is already scheduled, keeps its progress, merges the sources and takes the higher priority.
     pub fn want(&mut self, now: Instant, blob: BlobId, want: Want) {
         if self.is_idle() {
-            self.hang_up();
+            self.close_obsolete_links();
         }
-        self.lies.retain(|_, (until, _)| now < *until);
+        self.bans.retain(|_, (until, _)| now < *until);
         self.wants += 1;
         let order = self.wants;
         let wanted = self.blobs.entry(blob).or_insert_with(|| Wanted {
@@ -282,7 +288,7 @@ impl Schedule {
         });
         wanted.priority = wanted.priority.min(want.priority);
         for (source, likelihood) in want.sources {
-            if let Some((_, fault)) = self.lies.get(&(source, blob)) {
+            if let Some((_, fault)) = self.bans.get(&(source, blob)) {
                 wanted.tried.push((source, fault.clone()));
                 continue;
             }
@@ -291,22 +297,22 @@ impl Schedule {
             // Give an abandoned source one more attempt.
             link.failures = link.failures.min(FAILURES_MAX - 1);
             // The link may have become slower, and pacing cannot hold back chunks that are already requested.
-            if want.priority == Priority::Finer && link.in_flight.is_empty() && now > link.heard + RATE_LIFETIME {
+            if want.priority == Priority::Finer && link.is_rate_stale(now) {
                 link.rate = Throughput::default();
             }
         }
-        self.complete(blob);
+        self.complete_if_written(blob);
     }
 
     /// Cancels a blob's download.
     pub fn forget(&mut self, blob: BlobId) {
         self.blobs.remove(&blob);
         self.storing.retain(|(of, _), _| *of != blob);
-        self.hang_up();
+        self.close_obsolete_links();
     }
 
     /// Closes links whose outstanding requests are all obsolete, because their replies would delay new requests.
-    fn hang_up(&mut self) {
+    fn close_obsolete_links(&mut self) {
         for (source, link) in self.links.iter_mut().filter(|(_, link)| !link.in_flight.is_empty()) {
             let is_awaited = |request: &InFlight| {
                 self.blobs.get(&request.blob).is_some_and(|wanted| wanted.missing.contains(&request.chunk))
@@ -365,14 +371,14 @@ impl Schedule {
     /// Records that a chunk was verified and written.
     pub fn stored(&mut self, blob: BlobId, chunk: u32) {
         self.storing.remove(&(blob, chunk));
-        self.complete(blob);
+        self.complete_if_written(blob);
     }
 
     /// Records that a chunk failed verification. Returns its source, and whether that source was trusted until now.
     pub fn lied(&mut self, now: Instant, blob: BlobId, chunk: u32, what: String) -> Option<(Source, bool)> {
         let (source, _) = self.storing.remove(&(blob, chunk))?;
         let fault = SourceFault::Corrupt(what);
-        self.lies.insert((source, blob), (now + REPAIR_WAIT, fault.clone()));
+        self.bans.insert((source, blob), (now + REPAIR_WAIT, fault.clone()));
         if let Some(wanted) = self.blobs.get_mut(&blob) {
             wanted.missing.insert(chunk);
             wanted.open.insert(chunk);
@@ -389,7 +395,7 @@ impl Schedule {
     }
 
     /// Completes the blob if all its chunks are written.
-    fn complete(&mut self, blob: BlobId) {
+    fn complete_if_written(&mut self, blob: BlobId) {
         if self.blobs.get(&blob).is_some_and(|wanted| wanted.missing.is_empty()) && !self.is_storing(blob) {
             self.blobs.remove(&blob);
             self.effects.push(Effect::Complete { blob });
@@ -422,6 +428,7 @@ impl Schedule {
         self.reopen(&in_flight);
         if is_given_up {
             for wanted in self.blobs.values_mut() {
+                // A blob that can wait for this peer loses its cloud sources, so that it fails and is retried later.
                 if wanted.sources.get(&source).is_some_and(|likelihood| wanted.priority.waits_for(*likelihood)) {
                     wanted.sources.retain(|other, _| matches!(other, Source::Peer(_)));
                 }
@@ -457,11 +464,11 @@ impl Schedule {
             sources.rotate_left(first);
             let mut asked = false;
             for source in sources {
-                let Some((blob, chunk)) = self.next_of(now, source) else { continue };
+                let Some((blob, chunk)) = self.next_chunk_for(now, source) else { continue };
                 self.ask(now, source, blob, chunk);
                 self.turn = self.turn.wrapping_add(1);
                 asked = true;
-                // It has taken the turn of the other paced sources.
+                // Only one paced source may have a request in flight, so `may_ask` must be evaluated again.
                 if self.links[&source].is_paced {
                     break;
                 }
@@ -512,19 +519,19 @@ impl Schedule {
 
     fn may_ask(&self, now: Instant, source: Source) -> bool {
         let link = &self.links[&source];
-        let storing = |of: Option<Source>| {
-            let of_it = |from: &Source| of.is_none_or(|source| source == *from);
-            self.storing.values().filter(|(from, _)| of_it(from)).map(|(_, bytes)| bytes).sum::<u64>()
-        };
+        let all_storing_bytes = || self.storing.values().map(|(_, bytes)| bytes).sum::<u64>();
+        let own_storing_bytes =
+            || self.storing.values().filter(|(from, _)| *from == source).map(|(_, bytes)| bytes).sum::<u64>();
         let in_flight: u64 = self.links.values().filter(|link| !link.is_late(now)).map(Link::in_flight_bytes).sum();
         let background_bytes = (link.bytes_per_s().unwrap_or(0.0) * BACKGROUND_WINDOW_S) as u64;
-        let is_short = link.in_flight_bytes() < background_bytes.max(CHUNK_BYTES as u64 / 2);
-        let fits_background_window = is_short || !self.is_background || matches!(source, Source::Cloud(_));
+        let has_background_window = self.is_background && matches!(source, Source::Peer(_));
+        let fits_background_window =
+            !has_background_window || link.in_flight_bytes() < background_bytes.max(CHUNK_BYTES as u64 / 2);
         // Paced sources take turns, so that further ones do not multiply the rate.
         let holds_turn = |other: &Link| other.is_paced && !other.in_flight.is_empty() && !other.is_late(now);
         let waits_for_turn = link.is_paced && self.links.values().any(holds_turn);
-        let fits_source_window = || link.in_flight_bytes() + storing(Some(source)) < link.window_bytes();
-        let fits_total_limit = || in_flight + storing(None) < BYTES_MAX;
+        let fits_source_window = || link.in_flight_bytes() + own_storing_bytes() < link.window_bytes();
+        let fits_total_limit = || in_flight + all_storing_bytes() < BYTES_MAX;
         now >= link.retry_at
             && !waits_for_turn
             && fits_background_window
@@ -534,8 +541,10 @@ impl Schedule {
     }
 
     fn rank(&self, now: Instant, source: Source, likelihood: Likelihood) -> Rank {
+        if self.links[&source].is_distrusted(now) {
+            return Rank::Distrusted;
+        }
         match likelihood {
-            _ if self.links[&source].is_distrusted(now) => Rank::Distrusted,
             Likelihood::Serves | Likelihood::Complete => Rank::Holder,
             Likelihood::Derives => Rank::Deriver,
             Likelihood::Unknown => Rank::Member,
@@ -560,7 +569,7 @@ impl Schedule {
     }
 
     /// Picks the next chunk for a source: by priority, then rarest first, then by blob age and file order.
-    fn next_of(&self, now: Instant, source: Source) -> Option<(BlobId, u32)> {
+    fn next_chunk_for(&self, now: Instant, source: Source) -> Option<(BlobId, u32)> {
         let link = &self.links[&source];
         let holders = |wanted: &Wanted| {
             wanted
@@ -574,16 +583,16 @@ impl Schedule {
             self.is_first_choice(now, source, wanted)
                 .then(|| ((wanted.priority, holders(wanted), wanted.order), (blob, chunk)))
         });
-        open.min().map(|(_, next)| next).or_else(|| self.duplicate_of(now, source))
+        open.min().map(|(_, next)| next).or_else(|| self.duplicate_chunk_for(now, source))
     }
 
     /// Endgame mode: picks a chunk that is outstanding at another source, if this idle source would be much faster.
-    fn duplicate_of(&self, now: Instant, source: Source) -> Option<(BlobId, u32)> {
+    fn duplicate_chunk_for(&self, now: Instant, source: Source) -> Option<(BlobId, u32)> {
         let link = &self.links[&source];
         if !link.in_flight.is_empty() {
             return None;
         }
-        let own = link.expected(0)?;
+        let own_latency = link.expected(0)?;
         let mut slowest = None;
         for (other, other_link) in self.links.iter().filter(|(other, _)| **other != source) {
             let mut ahead = 0;
@@ -598,14 +607,14 @@ impl Schedule {
                 else {
                     continue;
                 };
-                let is_single = || {
+                let is_requested_once = || {
                     let mut links = self.links.iter().filter(|(third, _)| *third != other);
                     !links.any(|(_, link)| link.is_in_flight(request.blob, request.chunk))
                 };
-                if remaining > DUPLICATE_GAIN.max(2 * own)
+                if remaining > DUPLICATE_GAIN.max(2 * own_latency)
                     && slowest.is_none_or(|(longest, _)| longest < remaining)
                     && self.is_first_choice(now, source, wanted)
-                    && is_single()
+                    && is_requested_once()
                 {
                     slowest = Some((remaining, (request.blob, request.chunk)));
                 }

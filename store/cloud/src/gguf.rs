@@ -128,9 +128,13 @@ fn is_model(name: &str) -> bool {
 
 /// One file of each model.
 fn models<'a>(names: &BTreeSet<&'a str>) -> Vec<&'a str> {
+    // The last insertion wins, so the reverse order keeps each model's first shard.
     let by_stem: BTreeMap<_, _> =
         names.iter().rev().filter(|name| is_model(name)).map(|name| (stem(name), *name)).collect();
-    let models = DRAFTERS.into_iter().fold(by_stem.into_values().collect(), without);
+    let mut models: Vec<&str> = by_stem.into_values().collect();
+    for word in DRAFTERS {
+        models = without(models, word);
+    }
     // Beside other models, a folder called `MTP` holds their draft layers.
     let is_in_mtp_folder = |name: &&str| name.split('/').any(|folder| folder.eq_ignore_ascii_case("mtp"));
     let (drafters, others): (Vec<_>, Vec<_>) = models.into_iter().partition(is_in_mtp_folder);
@@ -166,6 +170,7 @@ pub fn choose_projector<'a>(names: &BTreeSet<&'a str>, model: &str) -> Option<&'
         let projector_family = family(&unmarked);
         let projector_family = projector_family.trim_end_matches("model");
         let shared_name_len = model_family.contains(projector_family).then_some(projector_family.len());
+        // The highest rank wins, so f16 is preferred.
         let precision_rank = ["f32", "bf16", "f16"].iter().position(|wanted| tag(&unmarked) == Some(wanted));
         let is_projector = is_gguf(file) && has_marker && !file.starts_with("._");
         let fits_model = model.starts_with(folder) && (is_only_model || shared_name_len.is_some());
@@ -188,7 +193,7 @@ pub(crate) fn choose(names: &BTreeSet<&str>, choice: Option<&Choice>) -> Result<
             return Err(ChoiceError::UnknownFile { name: name.clone(), available: list(&models) });
         }
         Some(choice) if !choice.is_auto() => model_by_tag(&models, choice)?,
-        _ => default_model(&models, choice.is_some())?,
+        _ => default_model(&models, choice.is_some_and(Choice::is_auto))?,
     };
     let shards = shards(chosen);
     match shards.iter().find(|shard| !names.contains(shard.as_str())) {
@@ -241,8 +246,8 @@ pub(crate) fn quantizations(
         Some((bytes, shards.swap_remove(0)))
     };
     let Some(chosen) = choose(&names, choice)? else { return Ok(Vec::new()) };
-    let wanted = family(&chosen[0]);
-    let siblings = models(&names).into_iter().filter(|name| family(name) == wanted);
+    let chosen_family = family(&chosen[0]);
+    let siblings = models(&names).into_iter().filter(|name| family(name) == chosen_family);
     let mut all: Vec<_> = siblings.filter_map(|name| measured(shards(name))).collect();
     all.sort();
     let Some(tags) = choice.and_then(Choice::rungs) else { return Ok(all) };
@@ -253,6 +258,7 @@ pub(crate) fn quantizations(
     if let Some(at) = rungs.windows(2).position(|pair| pair[0].0 >= pair[1].0) {
         return Err(ChoiceError::UnorderedRange { first: tags[at].to_owned(), second: tags[at + 1].to_owned() });
     }
+    // `LOW..HIGH` also includes every size between the two.
     if let [(low, _), (high, _)] = rungs[..] {
         let between = all.into_iter().filter(|(bytes, _)| low < *bytes && *bytes < high);
         rungs.splice(1..1, between);

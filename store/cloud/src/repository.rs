@@ -75,7 +75,7 @@ struct Inner {
     source: Source,
     files: OnceCell<Vec<File>>,
     /// Each file's version at its first read.
-    states: Mutex<HashMap<String, FileVersion>>,
+    first_versions: Mutex<HashMap<String, FileVersion>>,
 }
 
 /// One quantization of a GGUF model in a repository.
@@ -148,12 +148,19 @@ impl Cloud {
 
     /// Opens a repository. A branch or a tag is resolved to its commit by one request; a commit takes none.
     pub async fn open(&self, location: &Location) -> Result<Repository, Error> {
+        // A local file is opened as its folder, with the file as the GGUF choice.
         let (folder, file) = local_file(location).await.unzip();
         let choice = file.or_else(|| location.1.clone());
         let opened = self.resolve(folder.as_ref().unwrap_or(location)).await;
         let (location, source, files) = opened.map_err(|problem| Error::new(location, None, problem))?;
-        let inner =
-            Inner { cloud: self.clone(), location, choice, source, files: OnceCell::new(), states: Mutex::default() };
+        let inner = Inner {
+            cloud: self.clone(),
+            location,
+            choice,
+            source,
+            files: OnceCell::new(),
+            first_versions: Mutex::default(),
+        };
         let repository = Repository(Arc::new(inner));
         if let Some(files) = files {
             let files = repository.with_sizes(files).await.map_err(|problem| repository.error(None, problem))?;
@@ -166,26 +173,26 @@ impl Cloud {
     /// Returns the pinned location, its backend, and the file list if resolving fetched it.
     async fn resolve(&self, location: &Location) -> Result<(Location, Source, Option<Vec<Sibling>>), Problem> {
         let environment = &self.0.environment;
-        let (place, source) = match &location.0 {
+        let Location(named_place, choice) = location;
+        let (place, source) = match named_place {
             Place::HuggingFace { name, revision } => {
-                let (hub, files) =
-                    self.open_hub(name, revision.as_deref().unwrap_or("main"), location.1.as_ref()).await?;
+                let (hub, files) = self.open_hub(name, revision.as_deref().unwrap_or("main"), choice.as_ref()).await?;
                 let place = Place::HuggingFace { name: name.clone(), revision: Some(hub.commit.clone()) };
-                return Ok((Location(place, location.1.clone()), Source::Hub(Box::new(hub)), files));
+                return Ok((Location(place, choice.clone()), Source::Hub(Box::new(hub)), files));
             }
             Place::Bucket { scheme, bucket, folder } => {
                 let connect = self.0.limiter.limits.connect;
                 let folder = Folder::of_bucket(*scheme, bucket, folder, environment, &self.0.http, connect).await?;
-                (location.0.clone(), Source::Store(folder))
+                (named_place.clone(), Source::Store(folder))
             }
-            Place::Web(url) => (location.0.clone(), Source::Web(url.clone())),
+            Place::Web(url) => (named_place.clone(), Source::Web(url.clone())),
             Place::Folder(path) => {
                 let path = coel_os::path::canonicalize(path).map_err(Problem::from)?;
                 let folder = Folder::of_local_path(&path)?;
                 (Place::Folder(path), Source::Store(folder))
             }
         };
-        Ok((Location(place, location.1.clone()), source, None))
+        Ok((Location(place, choice.clone()), source, None))
     }
 }
 
@@ -255,10 +262,11 @@ impl Repository {
     /// none.
     pub fn state(&self, name: &str) -> Option<String> {
         if self.0.location.is_pinned() {
+            // The commit in the location identifies the version already.
             return Some(String::new());
         }
-        let states = self.0.states.lock().unwrap_or_else(PoisonError::into_inner);
-        let FileVersion { total, version } = states.get(name)?;
+        let first_versions = self.0.first_versions.lock().unwrap_or_else(PoisonError::into_inner);
+        let FileVersion { total, version } = first_versions.get(name)?;
         Some(format!("{} bytes, {}", (*total)?, version.as_ref()?))
     }
 
@@ -286,7 +294,7 @@ impl Repository {
     pub async fn read_whole(&self, name: &str, most: u64) -> Result<Bytes, Error> {
         let hash = if let Source::Hub(hub) = &self.0.source { hub.listed_hash(name) } else { None };
         for _ in 0..download::ATTEMPTS {
-            let whole = self.whole(name, most).await.map_err(|problem| self.error(Some(name), problem))?;
+            let whole = self.get_whole(name, most).await.map_err(|problem| self.error(Some(name), problem))?;
             let is_intact = hash.as_ref().is_none_or(|hash| download::has_hash(&whole, hash));
             // A cached file may differ from its hash, because users edit cached configurations on purpose.
             if is_intact || self.cached(name).await?.is_some() {
@@ -322,13 +330,13 @@ impl Repository {
             }
             None => self.limiter().open(self.request(name, range, is_retry)).await?,
         };
-        let state = FileVersion { total: body.part.total, version: body.part.version.clone() };
-        if state.total.zip(self.listed_bytes(name)).is_some_and(|(total, listed)| total != listed) {
+        let seen = FileVersion { total: body.part.total, version: body.part.version.clone() };
+        if seen.total.zip(self.listed_bytes(name)).is_some_and(|(total, listed)| total != listed) {
             return Err(Problem::Changed);
         }
-        let mut states = self.0.states.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_same = states.get(name).is_none_or(|first| first.is_compatible(&state));
-        states.entry(name.to_owned()).or_insert(state);
+        let mut first_versions = self.0.first_versions.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_same = first_versions.get(name).is_none_or(|first| first.is_compatible(&seen));
+        first_versions.entry(name.to_owned()).or_insert(seen);
         if is_same { Ok(body) } else { Err(Problem::Changed) }
     }
 
@@ -351,14 +359,14 @@ impl Repository {
         }
     }
 
-    async fn whole(&self, name: &str, most: u64) -> Result<Vec<u8>, Problem> {
+    async fn get_whole(&self, name: &str, most: u64) -> Result<Vec<u8>, Problem> {
         self.limiter().with_retries(async |is_retry| self.get(name, None, is_retry).await?.collect(most).await).await
     }
 
     async fn list(&self) -> Result<Vec<File>, Problem> {
         // The folder of a GGUF file may be a home folder or a whole bucket, so it is not listed.
         if let (Source::Store(_) | Source::Web(_), Some(file)) = (&self.0.source, &self.0.choice) {
-            return self.found(BTreeSet::new(), gguf::shards(file.as_str()).into_iter().collect()).await;
+            return self.probe_files(BTreeSet::new(), gguf::shards(file.as_str()).into_iter().collect()).await;
         }
         match &self.0.source {
             Source::Hub(hub) => {
@@ -380,7 +388,7 @@ impl Repository {
     /// The files that a checkpoint has by convention, for servers that cannot list.
     async fn well_known(&self) -> Result<Vec<File>, Problem> {
         let mut names: BTreeSet<String> = WELL_KNOWN.map(String::from).into();
-        let shards = match self.whole(INDEX, INDEX_BYTES_MAX).await {
+        let shards = match self.get_whole(INDEX, INDEX_BYTES_MAX).await {
             Ok(json) => {
                 names.insert(INDEX.into());
                 shards(&json)?
@@ -388,11 +396,11 @@ impl Repository {
             Err(Problem::Missing | Problem::Denied { .. }) => BTreeSet::from([SINGLE.to_owned()]),
             Err(problem) => return Err(problem),
         };
-        self.found(names, shards.into_iter().chain([CONFIG.to_owned()]).collect()).await
+        self.probe_files(names, shards.into_iter().chain([CONFIG.to_owned()]).collect()).await
     }
 
     /// The `needed` files, and the `optional` ones that exist.
-    async fn found(&self, optional: BTreeSet<String>, needed: BTreeSet<String>) -> Result<Vec<File>, Problem> {
+    async fn probe_files(&self, optional: BTreeSet<String>, needed: BTreeSet<String>) -> Result<Vec<File>, Problem> {
         let optional = optional.into_iter().map(|name| (name, false));
         let needed = needed.into_iter().map(|name| (name, true));
         let files = stream::iter(optional.chain(needed)).map(|(name, is_needed)| async move {

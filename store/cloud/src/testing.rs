@@ -69,8 +69,9 @@ struct Shared {
     folder: PathBuf,
     /// The other host, which serves the weights.
     weights: SocketAddr,
-    bytes: AtomicU64,
-    rate: AtomicU64,
+    bytes_sent: AtomicU64,
+    /// The rate limit over all connections; 0 means no limit.
+    bytes_per_second: AtomicU64,
     /// The offset in any file from which bytes are held back.
     held_from: watch::Sender<u64>,
     state: Mutex<State>,
@@ -90,13 +91,13 @@ struct State {
     /// The only commit that exists.
     commit: String,
     /// The SHA-256 in the description, by file name.
-    listed: BTreeMap<String, String>,
+    listed_hashes: BTreeMap<String, String>,
     damage: Damage,
     delay: Duration,
     /// All requests so far.
     requests: Vec<Request>,
     /// The earliest time for the next send under the rate limit.
-    free: Instant,
+    next_send: Instant,
 }
 
 /// A byte of a file that is sent with a flipped bit.
@@ -149,18 +150,18 @@ impl Hub {
             generation: 0,
             sends_hashes: false,
             commit: COMMIT.into(),
-            listed: BTreeMap::new(),
+            listed_hashes: BTreeMap::new(),
             damage: Damage::default(),
             delay: Duration::ZERO,
             requests: Vec::new(),
-            free: Instant::now(),
+            next_send: Instant::now(),
         };
         let shared = Arc::new(Shared {
             name: name.to_owned(),
             folder: folder.into(),
             weights: weights.local_addr()?,
-            bytes: AtomicU64::new(0),
-            rate: AtomicU64::new(0),
+            bytes_sent: AtomicU64::new(0),
+            bytes_per_second: AtomicU64::new(0),
             held_from: watch::Sender::new(u64::MAX),
             state: Mutex::new(state),
         });
@@ -183,7 +184,7 @@ impl Hub {
 
     /// Total bytes of response bodies sent.
     pub fn bytes_sent(&self) -> u64 {
-        self.shared.bytes.load(Ordering::Relaxed)
+        self.shared.bytes_sent.load(Ordering::Relaxed)
     }
 
     /// All requests so far.
@@ -193,7 +194,7 @@ impl Hub {
 
     /// Limits the total send rate over all connections; 0 means no limit.
     pub fn limit(&self, bytes_per_second: u64) {
-        self.shared.rate.store(bytes_per_second, Ordering::Relaxed);
+        self.shared.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
     }
 
     /// Requires this bearer token for Hub requests.
@@ -302,6 +303,7 @@ impl Shared {
         format!("signature=secret{}&{}", self.state().generation, range.map_or("", String::as_str))
     }
 
+    /// Serves a small file directly, and redirects to a signed URL for weights.
     fn resolve(&self, name: &str, request: &Request) -> Answer {
         let mut answer = self.file(name);
         let Body::File { path, bytes, .. } = &answer.body else { return answer };
@@ -331,10 +333,11 @@ impl Shared {
     }
 
     fn description(&self) -> Answer {
-        let files = files_below(&self.folder).into_iter().map(|(name, bytes)| match self.state().listed.get(&name) {
-            Some(hash) => json!({"rfilename": name, "size": bytes, "lfs": {"sha256": hash}}),
-            None => json!({"rfilename": name, "size": bytes}),
-        });
+        let files =
+            files_below(&self.folder).into_iter().map(|(name, bytes)| match self.state().listed_hashes.get(&name) {
+                Some(hash) => json!({"rfilename": name, "size": bytes, "lfs": {"sha256": hash}}),
+                None => json!({"rfilename": name, "size": bytes}),
+            });
         let commit = self.state().commit.clone();
         let description = json!({"id": self.name, "sha": commit, "siblings": files.collect::<Vec<_>>()});
         Answer::text("application/json", description.to_string())
@@ -375,15 +378,15 @@ impl Shared {
 
     /// Waits until the rate limit allows sending `bytes`.
     async fn pace(&self, bytes: usize) {
-        let rate = self.rate.load(Ordering::Relaxed);
+        let rate = self.bytes_per_second.load(Ordering::Relaxed);
         if rate > 0 {
-            let free = {
+            let send_at = {
                 let mut state = self.state();
-                let free = state.free.max(Instant::now() - BURST);
-                state.free = free + Duration::from_secs_f64(bytes as f64 / rate as f64);
-                free
+                let send_at = state.next_send.max(Instant::now() - BURST);
+                state.next_send = send_at + Duration::from_secs_f64(bytes as f64 / rate as f64);
+                send_at
             };
-            tokio::time::sleep_until(free).await;
+            tokio::time::sleep_until(send_at).await;
         }
     }
 }
@@ -472,6 +475,7 @@ async fn send(
             }
         }
     }
+    // A fault can make the `Content-Length` differ from the bytes that are sent.
     let mut promised = range.end - range.start;
     let mut sent = range.end - range.start;
     match &fault {
@@ -497,7 +501,7 @@ async fn send(
         Body::Text(text) => {
             let text = &text[..sent as usize];
             stream.write_all(text).await?;
-            shared.bytes.fetch_add(sent, Ordering::Relaxed);
+            shared.bytes_sent.fetch_add(sent, Ordering::Relaxed);
         }
         Body::File { path, .. } => send_file(stream, &path, range.start..range.start + sent, shared).await?,
     }
@@ -522,7 +526,7 @@ async fn send_file(stream: &mut TcpStream, path: &Path, range: Range<u64>, share
         shared.until_released(start + bytes as u64, stream).await?;
         shared.pace(bytes).await;
         stream.write_all(&block[..bytes]).await?;
-        shared.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        shared.bytes_sent.fetch_add(bytes as u64, Ordering::Relaxed);
         left -= bytes as u64;
     }
     Ok(())
@@ -536,7 +540,7 @@ pub(crate) mod controls {
     pub fn list_hashes(hub: &Hub) -> io::Result<()> {
         for name in files_below(&hub.shared.folder).into_keys() {
             let hash = sha256(&hub.shared.folder.join(&name))?;
-            hub.shared.state().listed.insert(name, hash);
+            hub.shared.state().listed_hashes.insert(name, hash);
         }
         Ok(())
     }

@@ -124,6 +124,7 @@ impl Drop for Draft {
             // when the store opens.
             None => drop(blobs.delete(&self.path)),
             Some(key) => {
+                // The draft was stored or deleted, so its chunk hashes are obsolete.
                 if !self.path.exists() {
                     let _ = fs::remove_file(chunks_path(&self.path));
                 }
@@ -291,6 +292,7 @@ impl Blobs {
                 draft_count += 1;
             }
         }
+        // If the whole file system was synced at once, each file only needs a check for writeback errors.
         let sync = if sync_together(&self.0.partial, draft_count) { check_written } else { sync_ordered };
         let mut batch = WriteBatch::default();
         let mut renames = Renames::default();
@@ -302,7 +304,8 @@ impl Blobs {
             exact.check()?;
             self.mark_used([exact.id]);
             segment::check(&exact.id, exact.bytes, &segments)?;
-            // Keep an intact fetched copy, because open readers refer to its path.
+            // The exact blob becomes a reference to its segments, unless an intact fetched copy exists. That copy
+            // stays, because open readers refer to its path, and the segments become its fallback.
             let has_file = self.record_of(&exact).is_ok_and(|record| matches!(record.keep, Keep::File));
             if !has_file || !is_intact(&exact) {
                 verified::note(&mut batch, &exact.id);
@@ -322,13 +325,14 @@ impl Blobs {
                     let refine = drafts[1].finish(sync)?;
                     self.mark_used([base.id, refine.id]);
                     for (draft, entry) in drafts.iter().zip([&base, &refine]) {
-                        self.name(draft, entry, &mut batch, &mut renames)?;
+                        self.rename_and_record(draft, entry, &mut batch, &mut renames)?;
                     }
                     slices.base = Some(base);
                     slices.refine = Some(refine);
                 }
                 NewSlices::Held([base, refine]) => {
                     self.mark_used([base.id, refine.id]);
+                    // Fails if their files are missing or too short.
                     self.segments(&base)?;
                     self.segments(&refine)?;
                     slices.base = Some(base);
@@ -377,14 +381,17 @@ impl Blobs {
     fn keep_finished(&self, drafts: &[Draft], made: &[BlobEntry]) -> Result<(), BlobError> {
         let mut batch = WriteBatch::default();
         let mut renames = Renames::default();
-        drafts.iter().zip(made).try_for_each(|(draft, entry)| self.name(draft, entry, &mut batch, &mut renames))?;
+        drafts
+            .iter()
+            .zip(made)
+            .try_for_each(|(draft, entry)| self.rename_and_record(draft, entry, &mut batch, &mut renames))?;
         self.sync(renames)?;
         self.write_index(batch)?;
         made.iter().try_for_each(|entry| self.delete_partial(&entry.id))
     }
 
     /// Renames a finished draft to its hash and adds its record to `batch`.
-    fn name(
+    fn rename_and_record(
         &self,
         draft: &Draft,
         entry: &BlobEntry,

@@ -97,11 +97,12 @@ impl Partial {
             blobs.0.quota.release_bytes(entry.bytes.saturating_sub(quota::length(&path)));
         }
         let (file, have) = opened.map_err(io(&path))?;
-        let chunks = have.iter().filter(|have| **have).count();
-        if chunks > 0 {
-            tracing::debug!(id = %entry.id, chunks, of = have.len(), "resuming a blob");
+        let chunks_held = have.iter().filter(|have| **have).count();
+        if chunks_held > 0 {
+            tracing::debug!(id = %entry.id, chunks = chunks_held, of = have.len(), "resuming a blob");
         }
-        let content = if chunks == 0 { blobs.0.preload.receive(entry) } else { None };
+        // The copy in memory is filled only by `write`, so it would lack the chunks of a resumed download.
+        let content = if chunks_held == 0 { blobs.0.preload.receive(entry) } else { None };
         let blobs = blobs.clone();
         let entry = entry.clone();
         Ok(Self { blobs, entry, path, file, have, unflushed_bytes: 0, moved: false, content })
@@ -112,7 +113,7 @@ impl Partial {
         if file.metadata()?.len() > entry.bytes {
             file.set_len(entry.bytes)?;
         }
-        let have = present(&mut file, entry)?;
+        let have = present_chunks(&mut file, entry)?;
         Ok((file, have))
     }
 
@@ -153,8 +154,8 @@ impl Partial {
         self.file.write_all_at(&bytes[written..], start + written as u64).map_err(io(&self.path))?;
         self.have[chunk as usize] = true;
         self.unflushed_bytes += bytes.len();
-        let is_last = chunk > 0 && chunk as usize + 1 == self.have.len();
-        if self.unflushed_bytes >= FLUSH_BYTES || is_last {
+        let is_last_of_several = chunk > 0 && chunk as usize + 1 == self.have.len();
+        if self.unflushed_bytes >= FLUSH_BYTES || is_last_of_several {
             self.unflushed_bytes = 0;
             begin_writing(&self.file);
         }
@@ -175,16 +176,16 @@ impl Partial {
             // Start writeback of all files before waiting for the first.
             partials.iter().for_each(|partial| begin_writing(&partial.file));
         }
-        let mut whole = Vec::new();
+        let mut synced = Vec::new();
         let mut finished = Vec::new();
         for mut partial in partials {
             match partial.sync(if is_synced { check_written } else { sync_ordered }) {
-                Ok(()) => whole.push(partial),
+                Ok(()) => synced.push(partial),
                 Err(error) => finished.push((partial.entry.id, Err(Arc::new(error)))),
             }
         }
-        let kept = Self::keep(&mut whole).map_err(Arc::new);
-        finished.extend(whole.iter().map(|partial| (partial.entry.id, kept.clone())));
+        let kept = Self::keep(&mut synced).map_err(Arc::new);
+        finished.extend(synced.iter().map(|partial| (partial.entry.id, kept.clone())));
         finished
     }
 
@@ -309,9 +310,10 @@ fn read_full(file: &mut File, buffer: &mut [u8]) -> std::io::Result<usize> {
 }
 
 /// Finds the chunks of `entry` that the file already contains.
-fn present(file: &mut File, entry: &BlobEntry) -> std::io::Result<Vec<bool>> {
+fn present_chunks(file: &mut File, entry: &BlobEntry) -> std::io::Result<Vec<bool>> {
     let mut have = vec![false; entry.chunks.len()];
-    let mut buffer = vec![0; entry.bytes.min(CHUNK_BYTES as u64).min(file.metadata()?.len()) as usize];
+    let longest_chunk_bytes = entry.bytes.min(CHUNK_BYTES as u64);
+    let mut buffer = vec![0; longest_chunk_bytes.min(file.metadata()?.len()) as usize];
     if buffer.is_empty() {
         return Ok(have);
     }

@@ -37,6 +37,7 @@ const SCAN_PERIOD: Duration = Duration::from_secs(1);
 const RECHECK: Duration = Duration::from_secs(30);
 /// The delay before a copy, in which the other members' adverts arrive. It doubles after each failure.
 const SETTLE: Duration = Duration::from_secs(2);
+/// The longest delay between attempts to copy from peers.
 const RETRY_MAX: Duration = Duration::from_secs(600);
 /// The longest delay between attempts to download an encoder that no member has.
 const LOST_RETRY_MAX: Duration = Duration::from_secs(60);
@@ -141,6 +142,7 @@ impl EncoderStore {
         fetched
     }
 
+    /// Records a failure, or clears the recorded one if it is of this blob.
     fn set_failed(&self, model: ModelId, blob: BlobId, has_failed: bool) {
         self.failures.send_if_modified(|all| {
             if has_failed {
@@ -169,7 +171,8 @@ impl EncoderStore {
         }
     }
 
-    /// Fetches a blob of the model's encoder, for as long as the log has that encoder.
+    /// Fetches a blob of the model's encoder again, and returns whether that failed. Returns `false` as soon as the log
+    /// no longer has that encoder.
     async fn fails_again(&self, model: ModelId, blob: BlobId) -> bool {
         let state = self.view.mesh();
         let Some(entry) = state.record(model).details.encoder() else { return false };
@@ -256,10 +259,10 @@ impl EncoderStore {
         let mut changes = blob_changes(&self.blobs);
         let mut failures = self.failures.subscribe();
         loop {
-            let seen = encoders(&log.borrow_and_update());
+            let known = encoders(&log.borrow_and_update());
             changes.mark_unchanged();
             let failed = failures.borrow_and_update().clone();
-            for (model, entry) in seen.iter().cloned() {
+            for (model, entry) in known.iter().cloned() {
                 let held = self.has(&entry).await.then_some(entry.weights.id);
                 let store = self.clone();
                 let room_bytes = run_blocking(move || {
@@ -272,13 +275,13 @@ impl EncoderStore {
                 let has_failed = failed.contains_key(&model);
                 self.view.offer().for_model(model).set_encoder_disk(EncoderDisk { held, room_bytes, has_failed });
             }
-            let due = async {
+            let scan_due = async {
                 sleep(SCAN_PERIOD).await;
                 let _ = beat::timeout(RECHECK, changes.changed()).await;
             };
-            let encoders_changed = async { log.wait_for(|log| encoders(log) != seen).await.is_ok() };
+            let encoders_changed = async { log.wait_for(|log| encoders(log) != known).await.is_ok() };
             tokio::select! {
-                () = due, if !seen.is_empty() => {}
+                () = scan_due, if !known.is_empty() => {}
                 Ok(()) = failures.changed() => {}
                 is_running = encoders_changed => if !is_running { return },
             }
@@ -318,21 +321,21 @@ impl EncoderStore {
         let mut log = self.view.watch_mesh();
         let mut pause = SETTLE;
         loop {
-            let seen = frames(&log.borrow_and_update());
+            let known = frames(&log.borrow_and_update());
             let mut has_failed = false;
-            for (model, frame) in &seen {
+            for (model, frame) in &known {
                 let is_wanted = frame.bytes <= COPIED_FRAME_BYTES_MAX || self.view.offer().get().store_only;
                 if is_wanted && !self.blobs.has(&frame.id) {
                     let peers = self.peers(*model);
                     has_failed |= tokio::select! {
                         biased;
-                        () = async { drop(log.wait_for(|log| frames(log) != seen).await) } => break,
+                        () = async { drop(log.wait_for(|log| frames(log) != known).await) } => break,
                         fetched = self.fetcher.replace("the frame", frame, &peers, Priority::Finer) => fetched.is_err(),
                     };
                 }
             }
             pause = if has_failed { RETRY_MAX.min(2 * pause) } else { SETTLE };
-            let frames_changed = async { log.wait_for(|log| frames(log) != seen).await.is_ok() };
+            let frames_changed = async { log.wait_for(|log| frames(log) != known).await.is_ok() };
             tokio::select! {
                 () = sleep(pause), if has_failed => {}
                 is_running = frames_changed => if !is_running { return },
@@ -340,7 +343,8 @@ impl EncoderStore {
         }
     }
 
-    /// Copies from peers only, and evicts nothing.
+    /// Fetches the [missing](Self::missing) blobs whenever the census changes. Copies from peers only, and evicts
+    /// nothing.
     async fn replicate(&self) {
         let mut census = self.view.watch_census();
         let mut log = self.view.watch_mesh();
@@ -353,7 +357,8 @@ impl EncoderStore {
             for (model, blob) in run_blocking(move || store.missing(&store.view.census())).await {
                 let what = self.describe(model);
                 let peers = self.peers(model);
-                let is_listed = |log: &MeshState| log.encoders().any(|(_, it)| it.blobs().any(|it| it.id == blob.id));
+                let is_listed =
+                    |log: &MeshState| log.encoders().any(|(_, entry)| entry.blobs().any(|listed| listed.id == blob.id));
                 let fetched = tokio::select! {
                     biased;
                     () = async { drop(log.wait_for(|log| !is_listed(log)).await) } => continue,

@@ -51,7 +51,7 @@ struct Occupied {
     /// Size of the files that must stay.
     kept_bytes: u64,
     /// Size of the files that would have to stay if the models were unloaded.
-    last_bytes: u64,
+    kept_if_unloaded_bytes: u64,
     /// The remaining files, in eviction order.
     spare: Vec<Judged>,
 }
@@ -74,6 +74,7 @@ fn blobs_to_locate(
 ) -> Vec<BlobId> {
     let mut ids = BTreeSet::new();
     for manifest in chat_models.iter().map(|meta| &*meta.manifest).chain(encoders) {
+        // The list begins with the small files, which are skipped.
         for part in ModelPart::all(manifest).split_off(manifest.files.len()) {
             let here = part.blobs.iter().filter(|(_, blob)| files.contains_key(&blob.id));
             ids.extend(here.flat_map(|(slice, blob)| [blob.id, part.origin(*slice).1.id]));
@@ -131,6 +132,7 @@ impl Disk {
         UsedBlobs::of(models, &log, &self.blobs, Some(&self.registry))
     }
 
+    /// Whether the model is loaded and may use this node, which only a share of 0 rules out.
     fn runs_here(&self, log: &MeshState, model: ModelId) -> bool {
         log.resident(model).is_some_and(|resident| resident.share(self.view.node()) != Some(0))
     }
@@ -148,25 +150,26 @@ impl Disk {
     /// The disk budget to offer for `model`.
     pub async fn offered_bytes(&self, model: ModelId) -> Option<u64> {
         let budget = self.blobs.usage().budget_bytes?;
-        let kept_bytes = self.occupied_by_others(Some(model)).await.kept_bytes + self.last_tower_bytes(model).await;
+        let kept_bytes =
+            self.occupied_by_others(Some(model)).await.kept_bytes + self.sole_tower_copy_bytes(model).await;
         // Also reserve the space that other running models still need. Otherwise this model would raise its precision
         // into the space that was freed for them.
         let log = self.log();
-        let mut awaited_bytes = 0u64;
+        let mut reserved_bytes = 0u64;
         for other in log.models.keys().copied().filter(|other| *other != model && self.runs_here(&log, *other)) {
             let held_bytes = self.occupied(move |id| id == other).await.kept_bytes;
-            awaited_bytes += self.floor_bytes(&log, other).saturating_sub(held_bytes);
+            reserved_bytes += self.floor_bytes(&log, other).saturating_sub(held_bytes);
         }
         let step = (budget / STEPS).max(1);
         let left_after = |taken: u64| budget.saturating_sub(taken.next_multiple_of(step));
-        let unreserved_bytes = left_after(kept_bytes + awaited_bytes);
+        let unreserved_bytes = left_after(kept_bytes + reserved_bytes);
         // The reservation does not reduce the offer below this model's own floor.
         let guaranteed_bytes = self.floor_bytes(&log, model).min(left_after(kept_bytes));
         Some(unreserved_bytes.max(guaranteed_bytes))
     }
 
     /// The quota that the model's tower takes, if no live peer has a copy and it therefore cannot be evicted.
-    async fn last_tower_bytes(&self, model: ModelId) -> u64 {
+    async fn sole_tower_copy_bytes(&self, model: ModelId) -> u64 {
         let Some(tower) = self.log().record(model).details.tower.clone() else { return 0 };
         if self.view.take_census().await.holders(&tower).iter().any(|node| *node != self.view.node()) {
             return 0;
@@ -187,10 +190,11 @@ impl Disk {
         if offer.has_all_of(model) {
             return 0;
         }
-        let experts = meta.manifest.experts.values().map(|slices| slices.base.as_ref().unwrap_or(&slices.exact).bytes);
+        let lowest_expert_sizes =
+            meta.manifest.experts.values().map(|slices| slices.base.as_ref().unwrap_or(&slices.exact).bytes);
         let exchange_bytes = 2 * sizes.largest_expert_bytes(Precision::Exact);
         let bytes = sizes.disk_fixed_bytes(offer.trunk.unwrap_or(stored_precision(&meta.manifest)))
-            + experts.sum::<u64>()
+            + lowest_expert_sizes.sum::<u64>()
             + exchange_bytes;
         resident.share(self.view.node()).map_or(bytes, |share| bytes.min(share))
     }
@@ -198,11 +202,11 @@ impl Disk {
     /// The quota that only `model` uses: the bytes that it always keeps, and the additional bytes while it is loaded.
     pub async fn use_of(&self, model: ModelId) -> (u64, u64) {
         let Some(step) = self.blobs.usage().budget_bytes.map(|budget| (budget / STEPS).max(1)) else { return (0, 0) };
-        let Occupied { kept_bytes, last_bytes, .. } = self.occupied(move |other| other == model).await;
+        let Occupied { kept_bytes, kept_if_unloaded_bytes, .. } = self.occupied(move |other| other == model).await;
         // Round the bytes that are always kept down, because the planner sums them over all models.
-        let last_bytes = last_bytes / step * step;
+        let kept_if_unloaded_bytes = kept_if_unloaded_bytes / step * step;
         let kept_bytes = kept_bytes.next_multiple_of(step);
-        (last_bytes, kept_bytes.saturating_sub(last_bytes))
+        (kept_if_unloaded_bytes, kept_bytes.saturating_sub(kept_if_unloaded_bytes))
     }
 
     /// Bytes that a new model could take here, after evictions.
@@ -218,8 +222,8 @@ impl Disk {
 
     /// The bytes that `own` could evict from the other models now, and the further bytes once those are unloaded.
     pub async fn reclaimable_bytes(&self, own: ModelId) -> (u64, u64) {
-        let Occupied { kept_bytes, last_bytes, spare } = self.occupied_by_others(Some(own)).await;
-        (spare_bytes(&spare), kept_bytes.saturating_sub(last_bytes))
+        let Occupied { kept_bytes, kept_if_unloaded_bytes, spare } = self.occupied_by_others(Some(own)).await;
+        (spare_bytes(&spare), kept_bytes.saturating_sub(kept_if_unloaded_bytes))
     }
 
     /// Whether the budget or the file system has no room for `bytes`.
@@ -247,9 +251,11 @@ impl Disk {
         let mut spare = self.occupied(chosen).await.spare;
         let census = self.view.take_census().await;
         spare.retain(may_go);
+        // Fallbacks go last, and required replicas just before them. The sort is stable.
         spare.sort_by_key(|blob| (blob.is_fallback, census.is_replica(&blob.file.id)));
         let mut freed = 0;
         for blob in spare {
+            // Free one step more than is needed, so that the next small write does not evict again.
             if !self.lacks(bytes.saturating_add(step)) {
                 break;
             }
@@ -274,16 +280,16 @@ impl Disk {
     /// `promises` returns true also promise to keep their copies.
     pub async fn confirm(&self, checks: &mut Checks, judged: &[Judged], promises: impl Fn(NodeId) -> bool) {
         loop {
-            let open = checks.open(judged);
-            if open.is_empty() {
+            let unconfirmed = checks.open(judged);
+            if unconfirmed.is_empty() {
                 return;
             }
             let mut asked = Vec::new();
-            for (node, ids) in &open {
+            for (node, ids) in &unconfirmed {
                 asked.push(self.ask_to_check(*node, ids.iter().copied().collect(), promises(*node)));
             }
             let answers = join_all(asked).await;
-            for ((node, ids), intact) in open.into_iter().zip(answers) {
+            for ((node, ids), intact) in unconfirmed.into_iter().zip(answers) {
                 let intact = intact.filter(|_| self.view.is_staying(node)).unwrap_or_default();
                 ids.into_iter().for_each(|id| checks.record(node, id, intact.contains(&id)));
             }
@@ -353,15 +359,15 @@ impl Disk {
     /// The usage of the `chosen` models, excluding blobs that they share with other models.
     async fn occupied(&self, chosen: impl Fn(ModelId) -> bool + Copy + Send + Sync + 'static) -> Occupied {
         let disk = self.clone();
-        let (files, is_known) = run_blocking(move || disk.exclusive_files(chosen)).await;
+        let (files, are_manifests_known) = run_blocking(move || disk.exclusive_files(chosen)).await;
         let log = self.log();
         let all_bytes = files.values().sum::<u64>();
         let chat_models: Option<Vec<_>> =
             log.chat_models().filter(|model| chosen(*model)).map(|model| self.registry.get(model)).collect();
         let encoders = Vec::from_iter(log.encoders().filter(|(model, _)| chosen(*model)).map(|(_, it)| it.manifest()));
         // Keep all files if a manifest is not known here yet, because that model may need any of them.
-        let Some(chat_models) = chat_models.filter(|_| is_known) else {
-            return Occupied { kept_bytes: all_bytes, last_bytes: all_bytes, spare: Vec::new() };
+        let Some(chat_models) = chat_models.filter(|_| are_manifests_known) else {
+            return Occupied { kept_bytes: all_bytes, kept_if_unloaded_bytes: all_bytes, spare: Vec::new() };
         };
 
         let asked = blobs_to_locate(&chat_models, &encoders, &files);
@@ -375,19 +381,19 @@ impl Disk {
             let once_unloaded = disk.spare_files(&log, &occupants, false);
             let spare = disk.spare_files(&log, &occupants, true);
             let kept_bytes = all_bytes - spare_bytes(&spare);
-            let last_bytes = all_bytes - spare_bytes(&once_unloaded);
-            Occupied { kept_bytes, last_bytes, spare }
+            let kept_if_unloaded_bytes = all_bytes - spare_bytes(&once_unloaded);
+            Occupied { kept_bytes, kept_if_unloaded_bytes, spare }
         })
         .await
     }
 
     /// The size of each file that only the `chosen` models use, and whether all of their manifests are known. Blocks.
     fn exclusive_files(&self, chosen: impl Fn(ModelId) -> bool) -> (BTreeMap<BlobId, u64>, bool) {
-        let theirs = self.used_by(|_, model| chosen(model));
-        let shared = self.used_by(|_, model| !chosen(model));
+        let of_chosen = self.used_by(|_, model| chosen(model));
+        let of_others = self.used_by(|_, model| !chosen(model));
         let files = self.blobs.files().unwrap_or_default().into_iter();
-        let files = files.filter(|(id, _)| theirs.has(id) && !shared.has(id)).collect();
-        (files, theirs.unknown.is_none())
+        let files = files.filter(|(id, _)| of_chosen.has(id) && !of_others.has(id)).collect();
+        (files, of_chosen.unknown.is_none())
     }
 
     /// The files that could be evicted, in order. Without `keeps_assigned`, the models are treated as unloaded. Blocks.
