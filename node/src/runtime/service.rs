@@ -27,8 +27,9 @@ use crate::monitor::status::update_node_metrics;
 /// A node's [`Service`].
 #[derive(Clone)]
 pub(super) struct NodeService {
-    /// The placeholder deployment's request handler, which refuses requests that match no model.
-    requests: Arc<Requests>,
+    /// The placeholder deployment's request handler, which refuses requests that match no model. It also gives access
+    /// to the node's shared handles.
+    placeholder: Arc<Requests>,
     deployments: Deployments,
     dashboard: Dashboard,
     /// Present with `--api-pull`.
@@ -43,13 +44,13 @@ impl NodeService {
         puller: Option<ApiPuller>,
         checks_token_ids: bool,
     ) -> Self {
-        let requests = deployments.placeholder().requests.clone();
-        Self { requests, deployments, dashboard, puller: puller.map(Arc::new), checks_token_ids }
+        let placeholder = deployments.placeholder().requests.clone();
+        Self { placeholder, deployments, dashboard, puller: puller.map(Arc::new), checks_token_ids }
     }
 
     /// The deployment of a model or an adapter.
     fn deployment(&self, asked: &str) -> Option<Deployment> {
-        let state = self.requests.node().view.mesh();
+        let state = self.placeholder.node().view.mesh();
         let of_adapter = || {
             let models = self.models();
             let adapters = self.adapters();
@@ -59,7 +60,7 @@ impl NodeService {
     }
 
     fn requests(&self, asked: &str) -> Arc<Requests> {
-        self.deployment(asked).map_or_else(|| self.requests.clone(), |deployment| deployment.requests)
+        self.deployment(asked).map_or_else(|| self.placeholder.clone(), |deployment| deployment.requests)
     }
 
     /// Rewrites `ID[:ADAPTER]` to the id of the model's new version. `None` if the model has not been replaced.
@@ -84,6 +85,7 @@ impl NodeService {
         }
     }
 
+    /// A callback that resubmits the answer with a given index to the model's new version, if there is one.
     fn resubmitter(&self, request: GenerateRequest, options: SubmitOptions, images: ChatImages) -> Resubmit {
         let service = self.clone();
         Arc::new(move |index: usize| {
@@ -106,11 +108,11 @@ impl NodeService {
 
 impl Service for NodeService {
     fn models(&self) -> Vec<ModelInfo> {
-        self.requests.models()
+        self.placeholder.models()
     }
 
     fn refresh_models(&self) -> BoxFuture<'_, ()> {
-        self.requests.node().view.until_level_with_peers().boxed()
+        self.placeholder.node().view.until_level_with_peers().boxed()
     }
 
     fn import_progress(&self, model: Option<&str>) -> Option<String> {
@@ -127,12 +129,12 @@ impl Service for NodeService {
     }
 
     fn aliases(&self) -> BTreeMap<String, String> {
-        let state = self.requests.node().view.mesh();
+        let state = self.placeholder.node().view.mesh();
         state.aliases.iter().map(|(alias, id)| (alias.clone(), id.to_string())).collect()
     }
 
     fn other_ids(&self) -> BTreeMap<String, String> {
-        let state = self.requests.node().view.mesh();
+        let state = self.placeholder.node().view.mesh();
         state.ids().filter(|(id, model)| id != model).map(|(id, model)| (id.to_string(), model.to_string())).collect()
     }
 
@@ -269,7 +271,7 @@ impl Service for NodeService {
     }
 
     fn memory_ledger(&self) -> MemoryLedger {
-        self.requests.node().metrics.ledger.clone()
+        self.placeholder.node().metrics.ledger.clone()
     }
 
     fn refuses_image(&self, model: &str, decode_bytes: u64) -> BoxFuture<'_, bool> {
@@ -334,12 +336,12 @@ impl Service for NodeService {
     }
 
     fn other_nodes(&self) -> Vec<NodeApi> {
-        let known = api_address::of_members(&self.requests.node().view);
+        let known = api_address::of_members(&self.placeholder.node().view);
         known.into_iter().map(|(name, address)| NodeApi::new(name, address)).collect()
     }
 
     fn metrics(&self) -> String {
-        let metrics = &self.requests.node().metrics;
+        let metrics = &self.placeholder.node().metrics;
         update_node_metrics(&self.deployments, metrics);
         metrics.text()
     }

@@ -86,8 +86,8 @@ impl Training {
 
     async fn answer(&self, link: &mut Link) -> Result<(), Fault> {
         match wire::decode(&link.recv_message(HELLO_BYTES_MAX).await?)? {
-            Ask::Model => self.lend(link, None).await,
-            Ask::NamedModel(name) => self.lend(link, Some(&name)).await,
+            Ask::Model => self.send_and_hold_model(link, None).await,
+            Ask::NamedModel(name) => self.send_and_hold_model(link, Some(&name)).await,
             Ask::Plan(job) => self.of(job.model)?.send_plan(link, job).await,
             Ask::Tables(job) => self.of(job.model)?.serve_tables(link, job).await,
             Ask::Trunk { model, name, precision } => self.of(model)?.send_trunk(link, &name, precision).await,
@@ -100,7 +100,7 @@ impl Training {
 
     /// Sends the model's files, and holds the model loaded until the command ends. Only this connection of a run takes
     /// a hold. A second hold could deadlock, by queueing behind a drain that waits for the first hold.
-    async fn lend(&self, link: &mut Link, name: Option<&str>) -> Result<(), Fault> {
+    async fn send_and_hold_model(&self, link: &mut Link, name: Option<&str>) -> Result<(), Fault> {
         let no_model =
             "the mesh has no model; add one with `coel model pull` or `coel model import`, or pass --model and --out";
         let id = self.deployments.find(name).map_err(|error| Fault::Failed(error.to_string()))?.model;
@@ -160,6 +160,7 @@ impl ModelTraining<'_> {
     async fn send_trunk(&self, link: &mut Link, name: &str, precision: Precision) -> Result<(), Fault> {
         let meta = self.meta()?;
         let progress = DiskProgress::default();
+        // The part is looked up twice: to obtain its hashes, and then in the metadata that has them.
         let meta = self.with_hashes(link, &[&trunk_part(&meta, name, precision)?]).await?;
         let part = trunk_part(&meta, name, precision)?;
         let fetch = async { Ok(self.node.keep_on_disk(&meta, &[&part], &progress).await?) };
@@ -190,7 +191,7 @@ impl ModelTraining<'_> {
             link.during(sliced, || Packet::Alive).await?;
         }
         let start = Instant::now();
-        let mut told: Option<String> = None;
+        let mut reported_reason: Option<String> = None;
         let mut stuck_since = start;
         let mut last_held_bytes = 0;
         loop {
@@ -214,8 +215,8 @@ impl ModelTraining<'_> {
             if stuck_since.elapsed() >= ROUTE_WAIT {
                 return Err(Fault::Failed(format!("after waiting {} s: {why}", ROUTE_WAIT.as_secs())));
             }
-            if start.elapsed() >= QUIET_WAIT && told.as_ref() != Some(&why) {
-                told = Some(why.clone());
+            if start.elapsed() >= QUIET_WAIT && reported_reason.as_ref() != Some(&why) {
+                reported_reason = Some(why.clone());
                 link.send_message(wire::encode(&Err::<TrainingPlan, _>(why))).await?;
             }
             link.send(&Packet::Alive).await?;
@@ -233,8 +234,8 @@ impl ModelTraining<'_> {
             wire::decode::<Capacity>(&link.recv_message(HELLO_BYTES_MAX).await?)
         };
         let capacity = timeout(PROBE_TIMEOUT, ask).await.map_err(|_| Fault::Lost("it does not respond".into()))??;
-        let is_whole = capacity.missing_bytes.len() == usize::from(layers);
-        if is_whole { Ok(capacity) } else { Err(Fault::invalid("wrong number of layers")) }
+        let covers_all_layers = capacity.missing_bytes.len() == usize::from(layers);
+        if covers_all_layers { Ok(capacity) } else { Err(Fault::invalid("wrong number of layers")) }
     }
 
     /// Fails unless the model is loaded with all its experts. By default, training uses each weight's serving
@@ -277,12 +278,14 @@ impl ModelTraining<'_> {
         }
         let labels = view.mesh().labels();
         let ranges = match self.route(&deployed, |node, is_usable| is_usable && !refusals.contains_key(&node)) {
+            // A model that is split by layers trains along its route. Otherwise the willing nodes divide the layers.
             Ok(ranges) if view.mesh().deployment(job.model).is_staged() => ranges,
             Ok(_) => plan::divide(&willing, deployed.layers, &can_start),
             Err(gaps) if refusals.is_empty() => return Err(Fault::Lost(gaps.to_string())),
             Err(_) => {
                 let each = refusals.iter().map(|(node, why)| format!("node {}: {why}", labels.of(*node)));
                 let why = each.collect::<Vec<_>>().join("; ");
+                // Retry if a route exists once all nodes are back, except those that have refused for good.
                 let may_return = |node, _| !matches!(refusals.get(&node), Some(Fault::Failed(_)));
                 let is_retryable = self.route(&deployed, may_return).is_ok();
                 return Err(if is_retryable { Fault::Lost(why) } else { Fault::Failed(why) });

@@ -138,6 +138,7 @@ impl ModelTraining<'_> {
         let stored: Vec<Vec<StoredPart>> = per_layer.collect::<Result<_, _>>()?;
         let largest_layer_bytes =
             stored.iter().map(|parts| parts.iter().map(StoredPart::bytes).sum()).max().unwrap_or(0);
+        // The grant covers the weights of one layer at a time. The rest is for the worker.
         let layer_bytes = lent_bytes(meta.sizes.spec(), largest_layer_bytes);
         let (device, grant) = self.grant(&open, &layers).await;
         let Some(worker_bytes) = grant.bytes.checked_sub(layer_bytes).filter(|bytes| *bytes > 0) else {
@@ -157,8 +158,14 @@ impl ModelTraining<'_> {
         };
         let evicted = share.evicted.clone();
         let metrics = self.node.metrics.clone();
-        let source =
-            source(self.node.blobs.clone(), layers.start, stored, gate.0.clone(), self.foreground(), metrics.clone());
+        let source = layer_source(
+            self.node.blobs.clone(),
+            layers.start,
+            stored,
+            gate.0.clone(),
+            self.foreground(),
+            metrics.clone(),
+        );
         let counted = self.all.load.count(share);
         let lease = Lease { _weights: pinned, counted, gate: gate.0.clone(), layers: layers.len(), metrics };
         lease.report(1);
@@ -170,12 +177,13 @@ impl ModelTraining<'_> {
             Size(grant.bytes)
         );
         info!(client, ?layers, description, "training began");
-        let bytes_max = usize::try_from(worker_bytes).map_or(MESSAGE_BYTES_MAX, |bytes| bytes.min(MESSAGE_BYTES_MAX));
+        let request_bytes_max =
+            usize::try_from(worker_bytes).map_or(MESSAGE_BYTES_MAX, |bytes| bytes.min(MESSAGE_BYTES_MAX));
         let serve = async {
             link.during(outcome(started), || Packet::Alive).await?;
             link.send_message(wire::encode(&Ready { description, limit: grant.to_string() })).await?;
             loop {
-                let request = link.recv_message(bytes_max).await?;
+                let request = link.recv_message(request_bytes_max).await?;
                 let (reply_sender, replied) = oneshot::channel();
                 // If the thread has ended, `reply_sender` is dropped, which reports the failure.
                 let _ = calls.send((request, reply_sender));
@@ -273,17 +281,19 @@ async fn outcome<T>(result: Pending<T>) -> Result<T, Fault> {
 }
 
 /// The worker's source of weights. It waits at the gate, and then memory-maps one layer at a time.
-fn source(
+fn layer_source(
     blobs: Arc<Blobs>,
-    first: usize,
+    first_layer: usize,
     layers: Vec<Vec<StoredPart>>,
     gate: Arc<Gate>,
     foreground: Foreground,
     metrics: Arc<Metrics>,
 ) -> LayerSource {
     Box::new(move |part| {
-        let parts = if let Part::Layer(layer) = part { layers.get(layer.wrapping_sub(first)) } else { None };
+        // A layer before the first wraps around to an index that is out of range.
+        let parts = if let Part::Layer(layer) = part { layers.get(layer.wrapping_sub(first_layer)) } else { None };
         let parts = parts.ok_or_else(|| format!("this stage does not have {part:?}"))?;
+        // The waits below do not count as work.
         gate.end_work(Instant::now());
         give_way(compute_threads(), || !gate.is_closed() && !foreground.is_active());
         let start = Instant::now();

@@ -80,8 +80,8 @@ pub async fn serve(incoming: Incoming, handles: ServeHandles) {
 /// Like [`serve`], with a timeout other than [`STREAM_TIMEOUT`].
 pub(super) async fn serve_with_timeout(stream_timeout: Duration, mut incoming: Incoming, handles: ServeHandles) {
     let slots = Arc::new(Semaphore::new(STREAMS_MAX));
-    let (sent, uploads) = watch::channel(());
-    tokio::spawn(trim_after(uploads));
+    let (sent, sent_signal) = watch::channel(());
+    tokio::spawn(trim_after(sent_signal));
     while let Some((peer, stream)) = incoming.next().await {
         // Drop streams over the limit. The peer tries another source.
         let Ok(slot) = slots.clone().try_acquire_owned() else {
@@ -101,11 +101,13 @@ pub(super) async fn serve_with_timeout(stream_timeout: Duration, mut incoming: I
 /// Trims the heap at the end of each burst of `uploads`.
 async fn trim_after(mut uploads: watch::Receiver<()>) {
     while uploads.changed().await.is_ok() {
+        // Wait for a pause of `UPLOADS_IDLE`.
         while let Ok(Ok(())) = timeout(UPLOADS_IDLE, uploads.changed()).await {}
         run_blocking(trim_heap).await;
     }
 }
 
+/// Answers the requests of one stream until it ends. Signals `sent` after each chunk that is not paced.
 async fn answer(
     peer: PeerId,
     mut stream: FrameStream,
@@ -123,7 +125,7 @@ async fn answer(
                 let key = (blob, chunk);
                 let whole = match begun.take().filter(|(begun_key, _)| *begun_key == key) {
                     Some((_, whole)) => whole,
-                    None => reply(peer, blob, chunk, handles).await,
+                    None => chunk_reply(peer, blob, chunk, handles).await,
                 };
                 let range = piece_asked(&frame, whole.payload.len());
                 let piece = Frame { header: whole.header.clone(), payload: whole.payload.slice(range.clone()) };
@@ -143,8 +145,8 @@ async fn answer(
                 let blobs = handles.blobs.clone();
                 let fetcher = handles.fetcher.clone();
                 let status = move |blob: &BlobId| if blobs.has(blob) { HELD } else { fetcher.watch().claim(blob) };
-                let held = run_blocking(move || blobs_asked(&frame).iter().map(status).collect::<Vec<_>>()).await;
-                send(&mut stream, &encode(&ChunkReply::Held, held.into()), stream_timeout).await?;
+                let statuses = run_blocking(move || blobs_asked(&frame).iter().map(status).collect::<Vec<_>>()).await;
+                send(&mut stream, &encode(&ChunkReply::Held, statuses.into()), stream_timeout).await?;
             }
             Ok(Ask::Verify { blob }) => {
                 // An empty payload also asks for a promise to keep the blob.
@@ -194,7 +196,7 @@ async fn verify(peer: PeerId, blob: BlobId, promises: bool, handles: &ServeHandl
 }
 
 /// Builds the reply to a chunk request.
-async fn reply(peer: PeerId, blob: BlobId, chunk: u32, handles: &ServeHandles) -> Frame {
+async fn chunk_reply(peer: PeerId, blob: BlobId, chunk: u32, handles: &ServeHandles) -> Frame {
     match read(blob, chunk, handles).await {
         Ok(Some(payload)) => encode(&ChunkReply::Chunk(chunk), payload),
         Ok(None) => encode(&ChunkReply::NotHeld, Bytes::new()),

@@ -130,20 +130,23 @@ impl Http {
         token: Option<&Secret>,
         range: Option<&Range<u64>>,
     ) -> Result<(Url, Part), Problem> {
-        let mut at = url.clone();
+        let mut current = url.clone();
         let mut token = token;
         for _ in 0..=REDIRECTS_MAX {
-            let response = self.send(Method::GET, &at, token, range).await?;
-            let Some(next) = redirect(&at, &response)? else {
-                let of_range = check_response(response.status(), response.headers(), range)?;
-                let total = if range.is_some() { of_range } else { response.content_length() };
+            let response = self.send(Method::GET, &current, token, range).await?;
+            let Some(next) = redirect(&current, &response)? else {
+                let total_in_content_range = check_response(response.status(), response.headers(), range)?;
+                let total = if range.is_some() { total_in_content_range } else { response.content_length() };
                 let version = version(response.headers());
-                return Ok((at, Part { total, version, body: response.bytes_stream().map_err(unreachable).boxed() }));
+                return Ok((
+                    current,
+                    Part { total, version, body: response.bytes_stream().map_err(unreachable).boxed() },
+                ));
             };
             if next.origin() != url.origin() {
                 token = None;
             }
-            at = next;
+            current = next;
         }
         Err(too_many_redirects())
     }
@@ -232,14 +235,14 @@ pub(crate) fn below<'a>(folder: &Url, segments: impl Iterator<Item = &'a str>) -
 fn version(headers: &HeaderMap) -> Option<String> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let tag = text(ETAG).filter(|tag| !tag.starts_with("W/"));
-    let changed = || {
+    let settled_modification_time = || {
         let changed = text(LAST_MODIFIED)?;
         let changed_at = httpdate::parse_http_date(changed).ok()?;
         let now = httpdate::parse_http_date(text(DATE)?).ok()?;
         let age = now.duration_since(changed_at).ok()?;
         (age >= Duration::from_secs(1)).then_some(changed)
     };
-    tag.or_else(changed).map(str::to_owned)
+    tag.or_else(settled_modification_time).map(str::to_owned)
 }
 
 fn unreachable(error: reqwest::Error) -> Problem {

@@ -94,14 +94,13 @@ impl Location {
 
     /// The checkpoint's display name: `ORG/NAME`, or the last path component.
     pub fn name(&self) -> &str {
-        let last_len = |path: &'_ str| path.trim_end_matches('/').rsplit('/').next().map_or(0, str::len);
         match &self.0 {
             Place::HuggingFace { name, .. } => name,
             Place::Bucket { bucket, folder, .. } if folder.is_empty() => bucket,
-            Place::Bucket { folder, .. } => &folder[folder.len() - last_len(folder)..],
+            Place::Bucket { folder, .. } => last_component(folder),
             Place::Web(url) => {
                 let path = url.path().trim_end_matches('/');
-                if path.is_empty() { url.host_str().unwrap_or_default() } else { &path[path.len() - last_len(path)..] }
+                if path.is_empty() { url.host_str().unwrap_or_default() } else { last_component(path) }
             }
             Place::Folder(path) => path.file_name().and_then(|name| name.to_str()).unwrap_or("checkpoint"),
         }
@@ -188,6 +187,11 @@ impl From<PathBuf> for Location {
     }
 }
 
+/// The last component of a path that has no trailing slash.
+fn last_component(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
+}
+
 /// Whether a revision is a commit's full hash.
 pub(crate) fn is_commit(revision: &str) -> bool {
     revision.len() == 40 && revision.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
@@ -213,6 +217,7 @@ impl FromStr for Location {
         let is_hub_link = HUB_HOSTS.iter().any(|host| text.starts_with(&format!("https://{host}/")));
         let text = text.strip_suffix("?download=true").filter(|_| is_hub_link).unwrap_or(text);
         let Some((scheme, rest)) = text.split_once("://") else {
+            // A path must begin with a root, a drive, `.` or `..`. Anything else is a name on the Hub.
             let is_folder = !matches!(Path::new(text).components().next(), None | Some(Component::Normal(_)));
             let page = HUB_HOSTS.iter().find_map(|host| hub_page(text.strip_prefix(host)?.strip_prefix('/')?));
             let location = if is_folder { folder(text) } else { page.or_else(|| hugging_face(text)) };
@@ -245,7 +250,9 @@ fn hugging_face(text: &str) -> Option<Location> {
     let text = text.trim_end_matches('/');
     let (repository, choice) = text.split_once(':').map_or((text, None), |(rest, choice)| (rest, Some(choice)));
     let (name, revision, choice) = match (repository.split_once('@'), choice.and_then(|tag| tag.split_once('@'))) {
+        // `NAME@REVISION[:TAG]`
         (Some((name, revision)), _) => (name, Some(revision), choice),
+        // `NAME:TAG@REVISION`, unless the `@` is part of a GGUF file's name.
         (None, Some((choice, revision))) if !is_gguf(revision) => (repository, Some(revision), Some(choice)),
         (None, _) => (repository, None, choice),
     };
@@ -310,6 +317,7 @@ fn bucket(scheme: Scheme, text: &str) -> Option<Location> {
 /// repository.
 fn web(text: &str) -> Option<Location> {
     let mut url = Url::parse(text).ok()?;
+    // On huggingface.co, only a repository's page is valid. On hf.co, any other path counts as a web folder.
     match (url.host_str(), hub_page(url.path())) {
         (Some("huggingface.co"), page) | (Some("hf.co"), page @ Some(_)) => return page,
         _ => {}

@@ -83,7 +83,8 @@ impl MeshView {
         self.each_member(|node, peer| offers_all(self.advert_of(node, peer)?)).into_keys().collect()
     }
 
-    /// Calls `read` with each member that gossip knows, and with this node, which has no [`PeerView`].
+    /// Calls `read` with each member that gossip knows, and with this node, which has no [`PeerView`]. The
+    /// result omits the members for which `read` returns `None`.
     pub(in crate::mesh) fn each_member<T>(
         &self,
         mut read: impl FnMut(NodeId, Option<&PeerView>) -> Option<T>,
@@ -180,6 +181,7 @@ impl MeshView {
             let ModelAdvert { encoder, encoder_disk, allowance, .. } =
                 self.advert_for(Some(model), node, peer).unwrap_or_default();
             let EncoderAdvert { threads, is_loaded, aside_bytes } = encoder.unwrap_or_default();
+            let is_own = peer.is_none();
             let is_leaving = state.members.get(&node)?.leaving;
             Some(EncoderNode {
                 node,
@@ -189,7 +191,7 @@ impl MeshView {
                 is_loaded,
                 aside_bytes,
                 calls: 0,
-                round_trip_us: peer.map_or(0, |_| round_trips.get(&node).copied().unwrap_or(u32::MAX)),
+                round_trip_us: if is_own { 0 } else { round_trips.get(&node).copied().unwrap_or(u32::MAX) },
             })
         });
         each.into_values().collect()
@@ -216,17 +218,17 @@ impl MeshView {
         }
         let stopped = self.stopped();
         facts.nodes = self.each_member(|node, peer| {
-            let mut facts = NodeFacts::new(peer.map_or(Liveness::Up, liveness), self.node_budget(node, peer));
-            facts.stopped = stopped.contains(&node);
-            facts.allowance = self.advert_for(None, node, peer).map(|whole| whole.allowance).unwrap_or_default();
+            let mut member = NodeFacts::new(peer.map_or(Liveness::Up, liveness), self.node_budget(node, peer));
+            member.stopped = stopped.contains(&node);
+            member.allowance = self.advert_for(None, node, peer).map(|whole| whole.allowance).unwrap_or_default();
             for &id in state.models.keys() {
                 if let Some(advert) = self.advert_for(Some(id), node, peer) {
-                    facts.demand.insert(id, advert.demand);
-                    facts.complete.extend(advert.offer.has_all_of(id).then_some(id));
-                    facts.offers.insert(id, advert.offer);
+                    member.demand.insert(id, advert.demand);
+                    member.complete.extend(advert.offer.has_all_of(id).then_some(id));
+                    member.offers.insert(id, advert.offer);
                 }
             }
-            Some(facts)
+            Some(member)
         });
         facts
     }

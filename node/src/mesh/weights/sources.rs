@@ -51,8 +51,9 @@ impl MeshView {
         slice: Slice,
     ) -> Vec<BlobSource> {
         // Use the current state, because `state` may date from the start of a long download.
-        let now = self.mesh();
-        let deployment = now.deployment(meta.id);
+        let current = self.mesh();
+        let deployment = current.deployment(meta.id);
+        let is_split_by_layers = || planned_stages(deployment).next().is_some();
         match part {
             PartKind::Expert(expert) => self.blob_sources(state, meta.id, Some((ids::to_store(*expert), slice))),
             // Nodes may load different rungs of a ladder's trunk, so each reads the cloud without waiting for its turn.
@@ -60,9 +61,7 @@ impl MeshView {
                 let cloud = self.cloud_turn(state, meta.id, Some(slice), TRUNK, BTreeSet::new());
                 self.blob_peers(state, meta.id, None).into_iter().chain(cloud).collect()
             }
-            PartKind::Trunk { .. } if planned_stages(deployment).next().is_none() => {
-                self.blob_sources(state, meta.id, None)
-            }
+            PartKind::Trunk { .. } if !is_split_by_layers() => self.blob_sources(state, meta.id, None),
             PartKind::Trunk { .. } => self.stage_sources(state, deployment, meta, part),
         }
     }
@@ -75,19 +74,20 @@ impl MeshView {
         meta: &ModelMeta,
         part: &PartKind,
     ) -> Vec<BlobSource> {
-        let loads = |(slot, stage): (&Slot, &Stage)| {
+        let node_if_needed = |(slot, stage): (&Slot, &Stage)| {
             let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
             range_needs(meta.sizes.spec(), &layers, part).then_some(slot.node)
         };
         let running = deployment.running.iter().map(|(slot, running)| (slot, &running.stage));
-        let mut holders: BTreeSet<_> = running.filter_map(loads).collect();
+        let mut holders: BTreeSet<_> = running.filter_map(node_if_needed).collect();
         holders.extend(serving(state, meta.id, None));
-        let wanting: BTreeSet<_> = planned_stages(deployment).filter_map(loads).collect();
+        let wanting: BTreeSet<_> = planned_stages(deployment).filter_map(node_if_needed).collect();
 
-        let peers: Vec<_> = holders.iter().filter_map(|node| ids::peer_id(&state.members.get(node)?.peer)).collect();
+        let holder_peers: Vec<_> =
+            holders.iter().filter_map(|node| ids::peer_id(&state.members.get(node)?.peer)).collect();
         let mut sources = self.blob_peers(state, meta.id, None);
         for known in &mut sources {
-            if matches!(&known.source, Source::Peer(peer) if peers.contains(peer)) {
+            if matches!(&known.source, Source::Peer(peer) if holder_peers.contains(peer)) {
                 known.likelihood = Likelihood::Serves;
             }
         }
@@ -118,6 +118,7 @@ impl MeshView {
     /// The cloud, if it has the blob and it is this node's turn to read it there.
     fn cloud_source(&self, state: &MeshState, model: ModelId, expert: Option<(ExpertId, Slice)>) -> Option<BlobSource> {
         let slice = expert.map(|(_, slice)| slice);
+        // Return before the work below if the cloud does not have the slice.
         cloud_location(state, model, slice)?;
         let what = expert.map_or_else(|| TRUNK.to_owned(), |(expert, _)| expert.to_string());
         let wanting = match expert {
@@ -147,8 +148,8 @@ impl MeshView {
     ) -> Option<BlobSource> {
         let location = cloud_location(state, model, slice)?.clone();
         let members = self.members(state, model);
-        let is_there = |node: &NodeId| members.get(node).is_some_and(|facts| facts.liveness == Liveness::Up);
-        let lacking = lacking.into_iter().filter(is_there).chain([self.node()]);
+        let is_up = |node: &NodeId| members.get(node).is_some_and(|facts| facts.liveness == Liveness::Up);
+        let lacking = lacking.into_iter().filter(is_up).chain([self.node()]);
         let is_own_turn = reads_cloud(what, lacking, now_ms()) == Some(self.node());
         is_own_turn.then_some(BlobSource {
             source: Source::Cloud(Place::ORIGIN),
@@ -232,6 +233,7 @@ fn nesting(state: &MeshState, model: ModelId) -> Nesting {
 fn cloud_location(state: &MeshState, model: ModelId, slice: Option<Slice>) -> Option<&String> {
     let source = state.registration(model)?.source.as_ref();
     let Some((ladder, slice)) = state.record(model).details.ladder.as_ref().zip(slice) else {
+        // Without a ladder, the checkpoint has only the exact weights.
         return source.filter(|_| slice.is_none_or(|slice| slice == Slice::Exact));
     };
     let (_, rung) = ladder.iter().find(|(slot, _)| Nesting::Separate.needs(slice, *slot))?;

@@ -60,6 +60,14 @@ pub struct StatusView {
     pub rss_before_bytes: u64,
 }
 
+fn liveness_label(peer: Option<&PeerView>) -> &'static str {
+    match peer.map(|peer| peer.liveness) {
+        Some(Liveness::Up) => "up",
+        Some(Liveness::Suspect) => "suspect",
+        Some(Liveness::Down) | None => "down",
+    }
+}
+
 impl StatusView {
     /// The current status document of the view's model.
     pub(crate) fn full(&self) -> FullStatus {
@@ -126,6 +134,7 @@ impl StatusView {
         Extended { base: proposal, extra: PlacementDetails::of(&self.view) }
     }
 
+    /// The [`Status`] part of the document, without the details.
     pub(crate) fn released(&self, deployment: &DeploymentStatus) -> Status {
         let log = self.view.log();
         let state = self.view.mesh();
@@ -133,7 +142,8 @@ impl StatusView {
         let placement = state.placement();
         let leader_report = self.readiness.leader_report();
         let held = self.loaded.held();
-        let live = placement.map(|placement| self.view.live_replicas(placement, &held)).unwrap_or_default();
+        let live_replicas = placement.map(|placement| self.view.live_replicas(placement, &held)).unwrap_or_default();
+        // A dense model has no experts to count, so the replicas of its layers count instead.
         let dense_replicas = |placement: &Placement| {
             if deployment.stages.is_empty() {
                 placement.trunk_ready.difference(&self.view.down()).count()
@@ -172,7 +182,7 @@ impl StatusView {
             precisions: state.precision().bounds,
             preference: state.precision().preference,
             coverage: readiness.coverage,
-            replicas_min: live.into_values().min().unwrap_or_else(|| placement.map_or(0, dense_replicas)),
+            replicas_min: live_replicas.into_values().min().unwrap_or_else(|| placement.map_or(0, dense_replicas)),
             planner: leader_report.problem,
             awaited: leader_report.awaited.into_iter().collect(),
             warnings: self.warnings_at(&state),
@@ -201,7 +211,7 @@ impl StatusView {
         let diverged = log.parted().borrow().keys().copied().collect();
         let exclusion = self.view.exclusion();
         let other_releases = self.view.other_releases();
-        let others = warnings(state, &self.reported_quorum(), self.view.copied(), diverged);
+        let membership = warnings(state, &self.reported_quorum(), self.view.copied(), diverged);
         let distrusted = self.fetcher.watch().distrusted().into_iter().map(|source| wrong_weights(&source));
         let full = full_disk(log.full_disk(), self.blobs.full_disk());
         let blocked = self.view.upgrade_blocks_quorum().map(|why| format!("the mesh cannot commit changes: {why}"));
@@ -220,7 +230,7 @@ impl StatusView {
             .chain(self.view.preparation_problems())
             .chain(self.registry.warnings(state))
             .chain(super::ladder::stalls(&self.view, state))
-            .chain(others)
+            .chain(membership)
             .chain(super::lag::lagging(&self.view, state))
             .chain(lost_decisions(&self.data).iter().map(|log| diverged_log(log)))
             .chain(distrusted)
@@ -270,6 +280,8 @@ impl StatusView {
         statuses.collect()
     }
 
+    /// A member's status from its offer and gossip. [`Self::members`] then sets `voter` and the memory budget, and
+    /// corrects the fields that depend on stages or on its release.
     fn member(
         &self,
         node_id: NodeId,
@@ -286,18 +298,13 @@ impl StatusView {
         let headroom = if is_own { self.view.gossip().status() } else { peer.and_then(|peer| peer.status) };
         let age = |of: fn(&PeerView) -> Option<Instant>| peer.and_then(of).map(|at| at.elapsed().as_secs_f64());
         let placed = || placement.into_iter().flat_map(|placement| placement.of(node_id));
+        // The placed experts that are ready, each with the precision that it is served at.
         let served = || placed().filter_map(|(expert, replica)| Some((expert, replica.ready?)));
         NodeStatus {
             node_id,
             name: member.name.clone(),
             peer_id: ids::peer_id(&member.peer).map(|id| id.to_string()).unwrap_or_default(),
-            liveness: match peer.map(|peer| peer.liveness) {
-                _ if is_own => "self",
-                Some(Liveness::Up) => "up",
-                Some(Liveness::Suspect) => "suspect",
-                Some(Liveness::Down) | None => "down",
-            }
-            .into(),
+            liveness: if is_own { "self" } else { liveness_label(peer) }.into(),
             leaving: member.leaving,
             voter: false,
             addresses: match peer.map(|peer| &peer.addresses).filter(|addresses| !addresses.is_empty()) {
