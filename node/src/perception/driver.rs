@@ -39,8 +39,12 @@ pub(crate) struct PerceptionHandles {
 }
 
 enum Source {
-    /// Real measurements. The last field has the latest reading of each GPU.
-    Measured(Box<Sensor>, Estimator, Vec<Option<Memory>>),
+    Measured {
+        sensor: Box<Sensor>,
+        estimator: Estimator,
+        /// The latest reading of each GPU, which is reused while the GPUs are not queried.
+        gpu_readings: Vec<Option<Memory>>,
+    },
     Imposed(ImposedLoad),
 }
 
@@ -53,21 +57,21 @@ impl Source {
         asks_gpus: bool,
     ) -> Headroom {
         match self {
-            Self::Measured(sensor, estimator, memories) => {
+            Self::Measured { sensor, estimator, gpu_readings } => {
                 let commands_bytes = sensor.count_as_own(training.processes());
                 let queried: Vec<_> = gpus.iter().filter(|_| asks_gpus).map(|(device, _)| *device).collect();
                 let (readings, gpu_memories) = sensor.read(&queried);
                 if asks_gpus {
-                    *memories = gpu_memories;
+                    *gpu_readings = gpu_memories;
                 }
                 training.set_spare_bytes(spare_bytes(&readings, usage.host_bytes));
                 // Training is evicted under pressure, so its memory counts as available to serving.
-                let (host_bytes, gpu_bytes) = training.reserved_bytes();
-                usage.host_bytes = usage.host_bytes.saturating_add(host_bytes).saturating_add(commands_bytes);
-                let each = gpus.iter().zip(memories.iter().copied()).map(|((_, usage), memory)| Gpu {
+                let (training_host_bytes, training_gpu_bytes) = training.reserved_bytes();
+                usage.host_bytes = usage.host_bytes.saturating_add(training_host_bytes).saturating_add(commands_bytes);
+                let each = gpus.iter().zip(gpu_readings.iter().copied()).map(|((_, usage), memory)| Gpu {
                     memory,
                     budget_bytes: usage.gpu_budget_bytes,
-                    bytes: usage.gpu_bytes.saturating_add(gpu_bytes),
+                    bytes: usage.gpu_bytes.saturating_add(training_gpu_bytes),
                 });
                 estimator.observe_with(&readings, usage, &each.collect::<Vec<_>>())
             }
@@ -86,7 +90,8 @@ fn spare_bytes(readings: &Readings, ledger_bytes: u64) -> Option<u64> {
 /// Runs until the task is dropped.
 pub(crate) async fn run(handles: PerceptionHandles) {
     let PerceptionHandles { data, sheds, gossip, deployments, training } = handles;
-    let measured = || Source::Measured(Box::default(), Estimator::default(), Vec::new());
+    let measured =
+        || Source::Measured { sensor: Box::default(), estimator: Estimator::default(), gpu_readings: Vec::new() };
     let mut source = ImposedLoad::from_env(&data).map_or_else(measured, Source::Imposed);
     let mut governor = Governor::default();
     let cpu_threads = compute_threads();

@@ -109,14 +109,18 @@ impl Estimator {
         let gpu = self.usable_on_gpus(gpus, usage.gpu_budget_bytes);
         let budget_bytes = usage.host_budget_bytes as f64 + usage.gpu_budget_bytes as f64;
         let memory_share = if budget_bytes > 0.0 { (host.bytes as f64 + gpu.bytes as f64) / budget_bytes } else { 1.0 };
-        // A quota below one core counts as a small machine, not as load.
-        let threads = readings.cpu.iter().map(|cpu| cpu.cores).fold(usage.threads.max(1) as f64, f64::min);
-        let compute_share =
-            readings.cpu.iter().map(|cpu| (cpu.cores - cpu.used_by_others) / threads).fold(1.0, f64::min);
+        // The node can use one core per thread, up to its tightest CPU quota. A quota below one core counts as a small
+        // machine, not as load.
+        let threads = usage.threads.max(1) as f64;
+        let usable_cores = readings.cpu.iter().map(|cpu| cpu.cores).fold(threads, f64::min);
+        let free_shares = readings.cpu.iter().map(|cpu| (cpu.cores - cpu.used_by_others) / usable_cores);
+        // The smallest share counts, and it is at most 1.
+        let compute_share = free_shares.fold(1.0, f64::min);
         let sample = Status::from_shares(memory_share, compute_share);
         let critical = host.critical || gpu.critical;
 
         push(&mut self.memory, sample.memory, MEMORY_SAMPLES);
+        // Critical pressure is reported at once, without smoothing.
         let memory = if critical { sample.memory } else { median(self.memory.iter()) };
         Headroom { status: Status { memory, compute: self.compute.next(sample.compute) }, critical }
     }

@@ -61,12 +61,12 @@ pub(super) async fn open_log(
         Origin::Join(invite) => {
             let own = if Log::exists(data) { own_membership(data).await? } else { None };
             let former = former_mesh(data, own, invite.mesh).await?;
-            let resumes = own.is_none() && was_join_interrupted(data, invite.mesh);
+            let resumes_join = own.is_none() && was_join_interrupted(data, invite.mesh);
             // An orphan's log has diverged. The node therefore starts with an empty log, even if it gets its old id
             // back. The old log is set aside only after the admission has succeeded.
             let is_orphan = orphan::is_marked(data);
             let is_member = own.is_some_and(|(_, mesh)| mesh == invite.mesh);
-            let keeps_id = is_member || resumes;
+            let keeps_id = is_member || resumes_join;
             let me = Newcomer {
                 name: config.name.clone(),
                 addresses: members::own_addresses(gossip, &config.announce),
@@ -94,6 +94,7 @@ pub(super) async fn open_log(
                             "no member that this node knows can vouch for the invite's issuer; joining with an empty log"
                         );
                         log.shutdown().await;
+                        // As an orphan, the node joins with an empty log in the second attempt.
                         orphan::mark(data).map_err(io("the join record"))?;
                         return Box::pin(open_log(config, Origin::Join(invite), gossip, data)).await;
                     }
@@ -115,9 +116,9 @@ pub(super) async fn open_log(
                 Ok(admitted) => {
                     // An earlier release has kept the names of its models only in the log.
                     if own.is_some()
-                        && let Ok(former) = Recovery::open(data).await
+                        && let Ok(former_log) = Recovery::open(data).await
                     {
-                        let state = former.into_state().await;
+                        let state = former_log.into_state().await;
                         records::write(data, records::of_state(&state)).map_err(io("the records of the models"))?;
                     }
                     create_joined(gossip, data, &admitted, invite.mesh, transport, timing).await?
@@ -170,8 +171,8 @@ async fn create_joined(
 /// issuer is not among the current `members`.
 async fn can_follow(log: &Log, gossip: &Handle, issuer: &Peer, members: &[Greeted]) -> bool {
     let state = mesh_state(log).borrow().clone();
-    let is_unknown = state.members.contains_key(&log.node_id()) && state.node_of(issuer).is_none();
-    if !is_unknown || members.iter().all(|member| member.peer != *issuer) {
+    let is_issuer_unknown = state.members.contains_key(&log.node_id()) && state.node_of(issuer).is_none();
+    if !is_issuer_unknown || members.iter().all(|member| member.peer != *issuer) {
         return true;
     }
     bootstrap::admit(gossip, members);
@@ -217,27 +218,28 @@ async fn open_existing(
     remove_note(&joining_path(data)).map_err(io("the join record"))?;
     let state = mesh_state(&log).borrow().clone();
     let node = log.node_id();
-    let own = ids::peer_key(gossip.local_peer_id());
-    let admitted = state.members.contains_key(&node);
-    if state.members.get(&node).is_some_and(|member| member.peer != own) {
+    let own_peer = ids::peer_key(gossip.local_peer_id());
+    let is_listed = state.members.contains_key(&node);
+    if state.members.get(&node).is_some_and(|member| member.peer != own_peer) {
         log.shutdown().await;
         return Err(RunError::OtherIdentity(data.to_owned()));
     }
     // The node was readmitted but stopped before adopting its new id. It keeps the old id until it requests readmission
     // again.
-    let readmitted = state.node_of(&own).is_some_and(|now| now != node);
-    if readmitted {
+    let has_newer_id = state.node_of(&own_peer).is_some_and(|current| current != node);
+    if has_newer_id {
         return Ok(log);
     }
-    let votes = log.voters().borrow().contains(&node);
-    let is_former_member = !admitted && state.next_node_id > node.0;
-    if is_former_member && !votes {
+    let is_voter = log.voters().borrow().contains(&node);
+    // Ids are issued in order, so a lower one than the next has been a member's.
+    let is_former_member = !is_listed && state.next_node_id > node.0;
+    if is_former_member && !is_voter {
         // The node left the mesh, but stopped before it had deleted its log.
         log.shutdown().await;
         forget_mesh(data)?;
         return Err(RunError::NoMesh(data.to_owned()));
     }
-    if !admitted {
+    if !is_listed {
         // The node stopped before its log included its own admission, so use the member list saved from the join.
         bootstrap::admit(gossip, &bootstrap::read(data));
     }

@@ -79,7 +79,8 @@ impl Tasks {
 
 /// Starts every task except HTTP, and returns the service for that.
 pub(super) fn start(node: &Node, parts: Parts) -> (Running, NodeService) {
-    // Subscribe before any task can find a corrupt blob. A node that only stores weights has not computed with them.
+    // The prompt cache follows the reports of corrupt blobs, so subscribe before any task can find one. A store-only
+    // node ignores them, since it has not computed with its weights.
     let corrupt = (!node.config.store_only).then(|| parts.commands.parts.corrupt().subscribe());
     let training = Training::new(parts.deployments.clone(), &node.config);
     let uploads = Uploads::new(node.config.upload_limit.map(|rate| rate.0));
@@ -255,7 +256,7 @@ impl Starter<'_> {
 
     fn start_planning(&mut self) {
         if let Some(split) = self.node.config.split {
-            // A task that ends would stop the node.
+            // The task stays pending after it has set the split, because a task that ends would stop the node.
             let set = mesh::planning::split::set(self.view.clone(), split).then(|()| std::future::pending::<()>());
             self.tasks.spawn("split", set);
         }

@@ -40,10 +40,12 @@ fn silent() -> Fault {
 }
 
 impl Link {
+    /// A stream that a peer has opened. That peer must send heartbeats.
     pub fn accepted(stream: FrameStream, metrics: Arc<Metrics>) -> Self {
         Self::Peer { stream: Box::new(stream), metrics, heard_at: Some(Instant::now()) }
     }
 
+    /// A stream that this node has opened. Receiving on it has no timeout.
     pub fn opened(stream: FrameStream, metrics: Arc<Metrics>) -> Self {
         Self::Peer { stream: Box::new(stream), metrics, heard_at: None }
     }
@@ -83,6 +85,7 @@ impl Link {
                 Packet::from_frame(frame)
             }
             Self::Command { stream, received, .. } => loop {
+                // A packet's length is never 0, so 0 stands for an incomplete prefix.
                 let length = match received.first_chunk() {
                     Some(prefix) => Packet::length(*prefix)?,
                     None => 0,
@@ -108,7 +111,7 @@ impl Link {
 
     pub async fn recv_message(&mut self, bytes_max: usize) -> Result<Vec<u8>, Fault> {
         let mut message = Assembler::new(bytes_max);
-        let mut told_at = None;
+        let mut quiet_since = None;
         loop {
             match self.recv().await? {
                 Packet::Data { rest, bytes } => {
@@ -117,8 +120,8 @@ impl Link {
                     }
                     // Send heartbeats while a long message arrives. On a slow link the sender already waits for the
                     // reply while its request is still in flight, and would otherwise time out.
-                    if told_at.get_or_insert_with(Instant::now).elapsed() >= HEARTBEAT {
-                        told_at = None;
+                    if quiet_since.get_or_insert_with(Instant::now).elapsed() >= HEARTBEAT {
+                        quiet_since = None;
                         self.send(&Packet::Alive).await?;
                     }
                 }

@@ -74,17 +74,18 @@ impl ModelTraining<'_> {
         let held = loaded.held();
         let stages = loaded.stages();
         let registered = state.record(meta.id).details.ladder.as_ref().map_or(Precision::Exact, |it| it.registered());
-        let elsewhere = |expert: ExpertId| {
+        let best_live_precision = |expert: ExpertId| {
             let replicas = state.placement()?.replicas.get(&expert)?;
             replicas.iter().filter(|(node, _)| !down.contains(node)).filter_map(|(_, replica)| replica.ready).max()
         };
         let of_layer = |layer: u16| {
-            let own = stages.iter().find(|(_, stage)| stage.engine.layers().contains(&layer.into()));
-            let trunk = job.precision.or(own.map(|(_, stage)| stage.trunk)).unwrap_or(registered);
+            let own_stage = stages.iter().find(|(_, stage)| stage.engine.layers().contains(&layer.into()));
+            let trunk = job.precision.or(own_stage.map(|(_, stage)| stage.trunk)).unwrap_or(registered);
             let mut parts = vec![trunk_part(meta, &format!("layer.{layer}"), trunk)?];
             let experts = ExpertId::new(layer, 0)..=ExpertId::new(layer, u16::MAX);
             for (&expert, slices) in meta.manifest.experts.range(experts) {
-                let precision = job.precision.or_else(|| held.get(&expert).copied()).or_else(|| elsewhere(expert));
+                let precision =
+                    job.precision.or_else(|| held.get(&expert).copied()).or_else(|| best_live_precision(expert));
                 let (nearest, _) = slices.nearest(precision.unwrap_or(trunk));
                 parts.push(WantedPart::expert(meta, expert, nearest)?);
             }
@@ -116,8 +117,9 @@ impl ModelTraining<'_> {
         let blobs = self.node.blobs.clone();
         let data = self.all.data.clone();
         let count = move || {
-            let on_disk = free_disk_bytes(&data).map_or(u64::MAX, |free| free.saturating_sub(Blobs::RESERVE_BYTES));
-            let free_bytes = blobs.usage().room_bytes().map_or(on_disk, |quota| quota.min(on_disk));
+            let free_on_disk =
+                free_disk_bytes(&data).map_or(u64::MAX, |free| free.saturating_sub(Blobs::RESERVE_BYTES));
+            let free_bytes = blobs.usage().room_bytes().map_or(free_on_disk, |quota| quota.min(free_on_disk));
             let mut capacity = Capacity { free_bytes, ..Capacity::default() };
             for parts in layers {
                 let (held, missing): (Vec<_>, Vec<_>) =

@@ -19,9 +19,12 @@ use crate::mesh::admission::formats::TRAINING_PROTOCOL;
 /// slow link.
 const CHUNK_BYTES: usize = 256 << 10;
 const HEADER_BYTES_MAX: usize = 8 << 10;
+/// The length to which a [`Fault`]'s text is abridged.
 const TEXT_CHARS_MAX: usize = 1500;
+/// Size of the `u16` that gives the header's length.
+const HEADER_LENGTH_BYTES: usize = 2;
 /// Size limit of a frame: the header's length, the header and the payload.
-pub(crate) const FRAME_BYTES_MAX: usize = 2 + HEADER_BYTES_MAX + CHUNK_BYTES;
+pub(crate) const FRAME_BYTES_MAX: usize = HEADER_LENGTH_BYTES + HEADER_BYTES_MAX + CHUNK_BYTES;
 /// Size limit of a [`Hello`] and of its reply.
 pub(crate) const HELLO_BYTES_MAX: usize = 1 << 20;
 /// The interval between heartbeats, which a node sends while it processes a request.
@@ -80,7 +83,7 @@ pub(crate) enum Packet {
 }
 
 impl Packet {
-    /// The packets of one message.
+    /// The packets of one message. An empty message has one packet too.
     pub fn of_message(mut message: Bytes) -> impl Iterator<Item = Self> {
         (0..message.len().div_ceil(CHUNK_BYTES).max(1)).map(move |_| {
             let bytes = message.split_to(message.len().min(CHUNK_BYTES));
@@ -113,21 +116,25 @@ impl Packet {
     /// Encodes the packet for the control socket: a length prefix, the header's length, the header and the payload.
     pub fn to_bytes(&self) -> Vec<u8> {
         let Frame { header, payload } = self.to_frame();
-        let length = (2 + header.len() + payload.len()) as u32;
+        let length = (HEADER_LENGTH_BYTES + header.len() + payload.len()) as u32;
         [&length.to_le_bytes()[..], &(header.len() as u16).to_le_bytes(), &header, &payload].concat()
     }
 
     /// Decodes the length prefix of [`to_bytes`](Self::to_bytes).
     pub fn length(prefix: [u8; 4]) -> Result<usize, Fault> {
         let length = u32::from_le_bytes(prefix) as usize;
-        if (2..=FRAME_BYTES_MAX).contains(&length) { Ok(length) } else { Err(Fault::invalid("bad frame length")) }
+        if (HEADER_LENGTH_BYTES..=FRAME_BYTES_MAX).contains(&length) {
+            Ok(length)
+        } else {
+            Err(Fault::invalid("bad frame length"))
+        }
     }
 
     /// Decodes the bytes after the length prefix.
     pub fn from_body(body: Bytes) -> Result<Self, Fault> {
-        let end = body.first_chunk().map(|length| 2 + usize::from(u16::from_le_bytes(*length)));
+        let end = body.first_chunk().map(|length| HEADER_LENGTH_BYTES + usize::from(u16::from_le_bytes(*length)));
         let end = end.filter(|end| *end <= body.len()).ok_or_else(|| Fault::invalid("bad header length"))?;
-        Self::from_frame(Frame::new(body.slice(2..end), body.slice(end..)))
+        Self::from_frame(Frame::new(body.slice(HEADER_LENGTH_BYTES..end), body.slice(end..)))
     }
 }
 
@@ -222,7 +229,8 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Fault> {
 pub fn accepts(mut bytes: &[u8]) -> bool {
     let mut message = Assembler::new(HELLO_BYTES_MAX);
     while let Some((prefix, rest)) = bytes.split_first_chunk() {
-        let Some((body, rest)) = Packet::length(*prefix).ok().and_then(|length| rest.split_at_checked(length)) else {
+        let Some((body, later_packets)) = Packet::length(*prefix).ok().and_then(|length| rest.split_at_checked(length))
+        else {
             break;
         };
         let joined = match Packet::from_body(Bytes::copy_from_slice(body)) {
@@ -232,7 +240,7 @@ pub fn accepts(mut bytes: &[u8]) -> bool {
         };
         match joined {
             Ok(Some(all)) => return decode::<Hello>(&all).is_ok() || decode::<Capacity>(&all).is_ok(),
-            Ok(None) => bytes = rest,
+            Ok(None) => bytes = later_packets,
             Err(_) => break,
         }
     }

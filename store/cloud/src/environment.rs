@@ -116,7 +116,8 @@ impl Environment {
     /// A path in the home folder: the command's, unless the path exists only in the node's.
     pub(crate) fn in_home(&self, relative: &str) -> Option<PathBuf> {
         let mut paths = ["HOME", FALLBACK_HOME].into_iter().filter_map(|name| Some(self.path(name)?.join(relative)));
-        paths.clone().find(|path| path.exists()).or_else(|| paths.next())
+        let existing = paths.clone().find(|path| path.exists());
+        existing.or_else(|| paths.next())
     }
 
     /// The variables with this prefix, with names lower-cased for `object_store`.
@@ -161,7 +162,7 @@ impl Environment {
         home.map(|home| home.join(relative)).or_else(|| self.in_home(&format!(".cache/huggingface/{relative}")))
     }
 
-    /// Whether requests to the Hugging Face Hub are forbidden.
+    /// Whether requests to the Hugging Face Hub are forbidden. `HF_HUB_OFFLINE` decides if it is set, even to false.
     pub(crate) fn is_offline(&self) -> bool {
         self.is_true(if self.get("HF_HUB_OFFLINE").is_some() { "HF_HUB_OFFLINE" } else { "TRANSFORMERS_OFFLINE" })
     }

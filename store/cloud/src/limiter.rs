@@ -91,6 +91,7 @@ pub(crate) struct Body {
     pub is_local: bool,
     /// The remaining stall timeout. It runs only while the reader is waiting.
     stall_budget: Duration,
+    /// Bytes received since `stall_budget` was last reset.
     received: usize,
     limiter: Arc<Limiter>,
     _permit: OwnedSemaphorePermit,

@@ -59,11 +59,13 @@ impl Folder {
     pub(crate) async fn list(&self) -> Result<Vec<File>, Problem> {
         if let Some(folder) = self.local.clone() {
             // The store's own listing fails on a private lost+found, a loop of links or an unusual file name.
+            // `read_dir` only reports an unreadable folder as an error.
             let list = move || std::fs::read_dir(&folder).map(|_| crate::files::files_below(&folder));
             let found = tokio::task::spawn_blocking(list).await.map_err(std::io::Error::other)??;
             let files = found.into_iter().filter(|(name, _)| is_inside(name));
             return Ok(files.map(|(name, bytes)| File { name, bytes }).collect());
         }
+        // Take one file more than the limit, so that the caller can tell that it was exceeded.
         let found = self.store.list(Some(&self.path)).take(FILES_MAX + 1);
         let found: Vec<_> = found.try_collect().await.map_err(problem)?;
         let relative = |path: &Path| {
@@ -80,6 +82,7 @@ impl Folder {
         let path =
             Path::parse(name).ok().filter(|_| is_inside(name)).ok_or_else(|| Problem::UnsafeName(name.into()))?;
         let path = Path::from_iter(self.path.parts().chain(path.parts()));
+        // The store returns a local file itself, and `read_range` seeks in it.
         let asked = range.clone().filter(|_| self.local.is_none());
         let options = GetOptions { range: asked.map(Into::into), ..GetOptions::default() };
         let result = self.store.get_opts(&path, options).await.map_err(problem)?;

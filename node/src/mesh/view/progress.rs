@@ -120,6 +120,7 @@ impl MeshView {
         let state = self.unscoped().mesh();
         let labels = state.labels();
         let status = |(node, step): (NodeId, Step)| {
+            // A prefill is advertised as a background step.
             let background_kind = if step.is_prefill() { WorkKind::Prefill } else { WorkKind::Background };
             let Step { purpose, what, done, total, left } = step;
             let (kind, model, id) = match purpose {
@@ -149,7 +150,10 @@ impl MeshView {
     /// register the `asked` name counts.
     pub(crate) fn import_progress(&self, asked: Option<&str>) -> Option<String> {
         let asked = asked.filter(|_| !self.unscoped().mesh().models.is_empty());
-        let is_meant = |work: &WorkStatus| asked.map_or(work.kind == WorkKind::Import, |name| work.may_register(name));
+        let is_meant = |work: &WorkStatus| match asked {
+            Some(name) => work.may_register(name),
+            None => work.kind == WorkKind::Import,
+        };
         self.work().into_iter().find(is_meant).map(|work| work.with_model())
     }
 

@@ -59,7 +59,7 @@ impl MeshView {
     /// reason if they cannot be made.
     pub(crate) async fn until_sliced(&self, model: ModelId) -> Result<(), SlicesError> {
         let mut log = self.watch_mesh();
-        let mut known = self.registry().subscribe();
+        let mut registry = self.registry().subscribe();
         let mut refusals = 0;
         while self.lacks_slices(model) {
             let state = self.mesh();
@@ -67,6 +67,7 @@ impl MeshView {
                 break;
             }
             let preparation = state.record(model).details.preparation.as_ref();
+            // Check again, since the slices may have become known meanwhile.
             let Some(preparation) = preparation.filter(|_| self.lacks_slices(model)) else { break };
             // With a full disk, the log can record neither the slices nor a failure to make them. Fail instead of
             // waiting, since the caller may be the command that frees space.
@@ -80,7 +81,7 @@ impl MeshView {
             }
             tokio::select! {
                 Ok(()) = log.changed() => {}
-                Ok(()) = known.changed() => {}
+                Ok(()) = registry.changed() => {}
                 () = sleep(RETRY) => {}
             }
         }
@@ -134,7 +135,8 @@ impl MeshView {
     pub(crate) fn preparation_problems(&self) -> Vec<String> {
         let whole = self.unscoped();
         let state = whole.mesh();
-        let open = state.models.iter().filter(|(id, _)| whole.needs_calibration(**id) || whole.lacks_slices(**id));
-        open.filter_map(|(_, record)| record.details.preparation.as_ref()?.problem.clone()).collect()
+        let unprepared =
+            state.models.iter().filter(|(id, _)| whole.needs_calibration(**id) || whole.lacks_slices(**id));
+        unprepared.filter_map(|(_, record)| record.details.preparation.as_ref()?.problem.clone()).collect()
     }
 }

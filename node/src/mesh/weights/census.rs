@@ -95,12 +95,13 @@ impl MeshView {
         let census = Arc::new(Census { plan: plan(&updated.facts, self.node()), ..updated });
         // Readers must not wait for the plan, so it is made outside the lock.
         let is_published = self.heard().census().send_if_modified(|known| {
-            let is_next = Arc::ptr_eq(known, &latest);
-            if is_next {
+            let is_still_latest = Arc::ptr_eq(known, &latest);
+            if is_still_latest {
                 known.clone_from(&census);
             }
-            is_next
+            is_still_latest
         });
+        // If another thread has published a census meanwhile, start over from that one.
         if is_published { census } else { self.census() }
     }
 
@@ -136,7 +137,7 @@ impl MeshView {
         let adverts: Vec<_> = state.models.keys().map(|&id| (id, self.adverts(Some(id)))).collect();
         remembered.retain(|node, _| state.members.contains_key(node));
         let ladders = state.models.iter().filter_map(|(id, record)| Some((*id, record.details.ladder.as_ref()?)));
-        let lowest: BTreeMap<_, _> = ladders
+        let lowest_rungs: BTreeMap<_, _> = ladders
             .filter_map(|(id, ladder)| {
                 let (_, lowest_rung) = ladder.iter().next()?;
                 Some((id, lowest_rung.name.clone()))
@@ -147,22 +148,23 @@ impl MeshView {
             let known = remembered.entry(node).or_default();
             let mut disk = MemberDisk::default();
             let mut rooms = Vec::new();
+            // Forget the models that were removed, and those whose lowest rung has changed.
             known.models.retain(|id, _| {
                 encoders.contains_key(id)
-                    || (state.models.contains_key(id) && known.lowest_rungs.get(id) == lowest.get(id))
+                    || (state.models.contains_key(id) && known.lowest_rungs.get(id) == lowest_rungs.get(id))
             });
-            known.lowest_rungs.clone_from(&lowest);
+            known.lowest_rungs.clone_from(&lowest_rungs);
             for (id, adverts) in &adverts {
                 let Some((liveness, Some(advert))) = adverts.get(&node) else { continue };
                 known.models.extend(contents(*id, advert).map(|contents| (*id, contents)));
                 rooms.extend(advert.disk.as_ref().map(|disk| disk.room_bytes));
                 if let Some((entry, encoder_disk)) = state.record(*id).details.encoder().zip(advert.encoder_disk) {
-                    let Stored { id, manifest, .. } = &encoders[&census_id(entry)];
-                    let nothing =
-                        Holdings::of(*id, manifest, |_| false).map(|holds| Contents::Listed { holds, lost: None });
+                    let Stored { id: encoder_id, manifest, .. } = &encoders[&census_id(entry)];
+                    let nothing = Holdings::of(*encoder_id, manifest, |_| false)
+                        .map(|holds| Contents::Listed { holds, lost: None });
                     let contents =
                         if encoder_disk.held == Some(entry.weights.id) { Some(Contents::Everything) } else { nothing };
-                    known.models.extend(contents.map(|contents| (*id, contents)));
+                    known.models.extend(contents.map(|contents| (*encoder_id, contents)));
                     rooms.push(encoder_disk.room_bytes);
                 }
                 disk.is_up = *liveness != Liveness::Down;

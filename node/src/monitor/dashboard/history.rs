@@ -45,13 +45,15 @@ impl Event {
     /// Merges `later` into this event if it continues the same activity.
     fn and(self, later: Self) -> Option<Self> {
         match (self, later) {
-            (Self::Placed { added, removed, .. }, Self::Placed { epoch, added: more, removed: fewer }) => {
-                Some(Self::Placed { epoch, added: added + more, removed: removed + fewer })
+            (Self::Placed { added, removed, .. }, Self::Placed { epoch, added: more_added, removed: more_removed }) => {
+                Some(Self::Placed { epoch, added: added + more_added, removed: removed + more_removed })
             }
-            (Self::Loaded { node, experts }, Self::Loaded { node: same, experts: more }) if node == same => {
+            (Self::Loaded { node, experts }, Self::Loaded { node: later_node, experts: more })
+                if node == later_node =>
+            {
                 Some(Self::Loaded { node, experts: experts + more })
             }
-            (Self::Fetched { node, bytes }, Self::Fetched { node: same, bytes: more }) if node == same => {
+            (Self::Fetched { node, bytes }, Self::Fetched { node: later_node, bytes: more }) if node == later_node => {
                 Some(Self::Fetched { node, bytes: bytes.saturating_add(more) })
             }
             _ => None,
@@ -118,6 +120,7 @@ impl History {
         self.last = Some(now);
     }
 
+    /// Appends an event. If it continues a recent one, that one is removed and merged into it.
     fn add(&mut self, event: Event, now_ms: u64) {
         let recent = self.events.iter().rev().take_while(|(_, entry)| entry.at_ms + MERGE_WINDOW_MS >= now_ms);
         let merged = recent.filter_map(|(&number, entry)| Some((number, entry.event.and(event)?))).next();
@@ -200,10 +203,10 @@ fn placed(before: Option<&Placement>, now: Option<&Placement>) -> Vec<Event> {
         }
     }
     let replicas_before = before.map_or(0, |before| before.replicas.values().map(BTreeMap::len).sum());
-    let is_new = before.is_none_or(|before| before.epoch != now.epoch);
+    let is_new_epoch = before.is_none_or(|before| before.epoch != now.epoch);
     let placed = Event::Placed { epoch: now.epoch.0, added, removed: replicas_before - kept };
     let loaded = loaded.into_iter().map(|(node, experts)| Event::Loaded { node, experts });
-    is_new.then_some(placed).into_iter().chain(loaded).collect()
+    is_new_epoch.then_some(placed).into_iter().chain(loaded).collect()
 }
 
 #[cfg(test)]

@@ -53,6 +53,7 @@ struct Shown {
     overview: Channel,
     /// The overviews of explicitly selected models.
     picked: Mutex<BTreeMap<ModelId, Channel>>,
+    /// Signals a new viewer, who gets an update at once.
     opened: Notify,
 }
 
@@ -105,21 +106,22 @@ fn show(channel: &Channel, overview: Option<Overview>) {
 /// The members' latest statistics.
 #[derive(Default)]
 struct MemberStats {
+    /// The time of the last poll.
     asked: Option<Instant>,
     stats: BTreeMap<NodeId, NodeStats>,
     experts: BTreeMap<NodeId, ExpertStats>,
     experts_asked: Option<Instant>,
     /// The cached `layer/N` and `use/N` parts of the overview, with the state that they were built from. Cleared when
     /// expert statistics are polled.
-    shown: Option<(Arc<MeshState>, Overview)>,
+    cached_parts: Option<(Arc<MeshState>, Overview)>,
     speeds: Speeds,
 }
 
 impl MemberStats {
     /// Polls the members if an update is due.
     async fn renew(&mut self, own: &OwnStats, view: &MeshView, is_watched: bool) {
-        let is_older = |asked: Option<Instant>, period| asked.is_none_or(|asked| asked.elapsed() >= period);
-        if !is_watched && !is_older(self.asked, IDLE_PERIOD) {
+        let is_due = |asked: Option<Instant>, period| asked.is_none_or(|asked| asked.elapsed() >= period);
+        if !is_watched && !is_due(self.asked, IDLE_PERIOD) {
             return;
         }
         let state = view.mesh();
@@ -127,10 +129,10 @@ impl MemberStats {
         let down = view.down();
         self.experts.retain(|node, _| state.members.contains_key(node) && !down.contains(node));
         self.asked = Some(Instant::now());
-        let with_experts = is_watched && is_older(self.experts_asked, EXPERTS_PERIOD);
+        let with_experts = is_watched && is_due(self.experts_asked, EXPERTS_PERIOD);
         if with_experts {
             self.experts_asked = self.asked;
-            self.shown = None;
+            self.cached_parts = None;
         }
         for (node, mut stats) in stats::gather(own, with_experts).await {
             self.speeds.note(node, stats.tokens, Instant::now());
@@ -141,13 +143,13 @@ impl MemberStats {
 
     /// The `layer/N` and `use/N` parts of the overview. They are rebuilt only if the cache is stale.
     fn parts(&mut self, state: &Arc<MeshState>) -> Overview {
-        if let Some((built_from, parts)) = &self.shown
+        if let Some((built_from, parts)) = &self.cached_parts
             && Arc::ptr_eq(built_from, state)
         {
             return parts.clone();
         }
         let parts = parts::experts(state, &self.experts);
-        self.shown = Some((state.clone(), parts.clone()));
+        self.cached_parts = Some((state.clone(), parts.clone()));
         parts
     }
 }
@@ -156,15 +158,15 @@ impl MemberStats {
 #[derive(Default)]
 struct Page {
     history: History,
-    answers: MemberStats,
+    member_stats: MemberStats,
 }
 
 impl Page {
     /// Records new events. If the dashboard has viewers (`is_watched`), also builds and returns the overview.
     async fn update(&mut self, status: &StatusView, own: &OwnStats, is_watched: bool) -> Option<Overview> {
-        let Self { history, answers } = self;
+        let Self { history, member_stats } = self;
         let view = &status.view;
-        answers.renew(own, view, is_watched).await;
+        member_stats.renew(own, view, is_watched).await;
         if is_watched {
             // Refresh the census of weights on disk first. Otherwise building the warnings would compute it
             // synchronously, and block this thread.
@@ -172,7 +174,7 @@ impl Page {
         }
         let state = view.mesh();
         let leader = view.leader();
-        let machines = machines(view, &state, answers);
+        let machines = machines(view, &state, member_stats);
         if view.is_member(&state) {
             let stages = state.placement().map(|placement| view.mesh().deployment(placement.model).stages.clone());
             history.note(
@@ -183,7 +185,7 @@ impl Page {
         is_watched.then(|| {
             let readiness = status.readiness.now();
             let warnings = status.warnings_at(&state);
-            let experts = answers.parts(&state);
+            let experts = member_stats.parts(&state);
             let details = PlacementDetails::of(view);
             let node = view.node();
             let deployment = status.deployment();
@@ -198,6 +200,7 @@ pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusView, own:
     let mut pages: BTreeMap<Option<ModelId>, Page> = BTreeMap::new();
     let mut pace = Pace::new(&status.view.unscoped());
     loop {
+        // The default deployment comes first. Its `model` is `None` while the mesh has no default model.
         let default = deployments.default();
         let mut all = deployments.all();
         all.retain(|deployment| deployment.model != default.model);
@@ -226,7 +229,7 @@ pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusView, own:
     }
 }
 
-fn machines(view: &MeshView, state: &MeshState, answers: &MemberStats) -> BTreeMap<NodeId, Machine> {
+fn machines(view: &MeshView, state: &MeshState, member_stats: &MemberStats) -> BTreeMap<NodeId, Machine> {
     let peers = view.peers();
     let devices = view.plan_facts().stage_offers;
     let each = state.members.iter().map(|(&node, member)| {
@@ -236,8 +239,8 @@ fn machines(view: &MeshView, state: &MeshState, answers: &MemberStats) -> BTreeM
             presence: if node == view.node() { Presence::Own } else { Presence::of(peer) },
             memory_bytes: offer.as_ref().map(|offer| budget_bytes(offer, devices.get(&node), |_| true)),
             offer,
-            stats: answers.stats.get(&node).cloned(),
-            tokens_s: answers.speeds.of(node, Instant::now()),
+            stats: member_stats.stats.get(&node).cloned(),
+            tokens_s: member_stats.speeds.of(node, Instant::now()),
         };
         (node, machine)
     });

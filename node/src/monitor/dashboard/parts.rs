@@ -98,6 +98,7 @@ pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview
     });
     overview.put("moves", Audience::Anyone, &moves(state, &BTreeMap::new()));
     overview.put("health", Audience::Anyone, &health);
+    // Names are free text, so they move from the public `deployment` part to `words`.
     let mut nameless = deployment.clone();
     let mut devices = BTreeMap::new();
     for HopStatus { node, name, device, device_name, .. } in nameless.hops_mut() {
@@ -139,14 +140,16 @@ pub(super) fn put_models(
 }
 
 /// Builds the `layer/N` and `use/N` parts. They are large, and depend only on the log and the nodes' expert statistics.
-pub fn experts(state: &MeshState, said: &BTreeMap<NodeId, ExpertStats>) -> Overview {
+pub fn experts(state: &MeshState, expert_stats: &BTreeMap<NodeId, ExpertStats>) -> Overview {
     let mut overview = Overview::default();
     let model = state.default_model();
-    for (layer, rows) in state.placement().into_iter().flat_map(|placement| layers(placement, &state.members, said)) {
+    for (layer, rows) in
+        state.placement().into_iter().flat_map(|placement| layers(placement, &state.members, expert_stats))
+    {
         let count = rows.values().next().map_or(0, String::len);
-        let counted = model.and_then(|(_, model)| model.popularity.get(usize::from(layer)));
+        let calibration = model.and_then(|(_, model)| model.popularity.get(usize::from(layer)));
         overview.put(format!("layer/{layer}"), Audience::Anyone, &rows);
-        overview.put(format!("use/{layer}"), Audience::Anyone, &uses(layer, count, counted, said));
+        overview.put(format!("use/{layer}"), Audience::Anyone, &uses(layer, count, calibration, expert_stats));
     }
     overview
 }
@@ -174,9 +177,9 @@ fn describe(machine: &Machine, leaving: bool, allowance: Option<&NodeAllowance>)
             "loading": stats.loading_bytes,
         })
     });
-    let ms = |us: u32| (f64::from(us) / 100.0).round() / 10.0;
+    let ms_to_one_decimal = |us: u32| (f64::from(us) / 100.0).round() / 10.0;
     let round_trip_ms: Option<BTreeMap<_, _>> =
-        stats.map(|stats| stats.round_trip_us.iter().map(|(&node, &us)| (node, ms(us))).collect());
+        stats.map(|stats| stats.round_trip_us.iter().map(|(&node, &us)| (node, ms_to_one_decimal(us))).collect());
     json!({
         "presence": presence,
         "leaving": leaving,
@@ -193,17 +196,18 @@ fn describe(machine: &Machine, leaving: bool, allowance: Option<&NodeAllowance>)
 fn layers(
     placement: &Placement,
     members: &BTreeMap<NodeId, Member>,
-    said: &BTreeMap<NodeId, ExpertStats>,
+    expert_stats: &BTreeMap<NodeId, ExpertStats>,
 ) -> BTreeMap<u16, BTreeMap<NodeId, String>> {
     let mut layers = BTreeMap::<u16, BTreeMap<NodeId, String>>::new();
-    let none = || members.keys().map(|&node| (node, String::new())).collect();
+    let empty_rows = || members.keys().map(|&node| (node, String::new())).collect();
     for (&expert, replicas) in &placement.replicas {
-        let rows = layers.entry(expert.layer).or_insert_with(none);
+        let rows = layers.entry(expert.layer).or_insert_with(empty_rows);
+        // Append a `.` for every machine, and then replace it where the machine has a replica.
         rows.values_mut().for_each(|row| row.push('.'));
         for (node, replica) in replicas {
             if let Some(row) = rows.get_mut(node) {
                 row.pop();
-                row.push(mark(replica, || said.get(node).map_or(Tier::Memory, |stats| stats.tier(expert))));
+                row.push(mark(replica, || expert_stats.get(node).map_or(Tier::Memory, |stats| stats.tier(expert))));
             }
         }
     }
@@ -227,16 +231,21 @@ fn mark(replica: &Replica, tier: impl Fn() -> Tier) -> char {
 }
 
 /// The routing frequency of each of a layer's experts, scaled so that the mean is 10. It is summed over the recent
-/// tokens of all homes. While there are too few such tokens, the calibration counts `counted` are used instead.
-fn uses(layer: u16, count: usize, counted: Option<&Vec<u32>>, said: &BTreeMap<NodeId, ExpertStats>) -> Vec<u64> {
+/// tokens of all homes. While there are too few such tokens, the counts from `calibration` are used instead.
+fn uses(
+    layer: u16,
+    count: usize,
+    calibration: Option<&Vec<u32>>,
+    expert_stats: &BTreeMap<NodeId, ExpertStats>,
+) -> Vec<u64> {
     let mut chosen = vec![0; count];
-    for uses in said.values().filter_map(|stats| stats.uses.get(&layer)) {
+    for uses in expert_stats.values().filter_map(|stats| stats.uses.get(&layer)) {
         chosen.iter_mut().zip(uses.iter()).for_each(|(sum, uses)| *sum += u64::from(*uses));
     }
-    if let Some(counted) = counted
+    if let Some(calibration) = calibration
         && chosen.iter().sum::<u64>() < CHOICES_PER_EXPERT * count as u64
     {
-        chosen = counted.iter().map(|uses| u64::from(*uses)).collect();
+        chosen = calibration.iter().map(|uses| u64::from(*uses)).collect();
     }
     let total = chosen.iter().sum::<u64>().max(1);
     chosen.iter().map(|uses| (10 * uses * count as u64 + total / 2) / total).collect()

@@ -136,9 +136,11 @@ impl OwnStats {
 
     async fn experts(&self) -> ExpertStats {
         let engines = self.loaded.engines();
-        let on_gpu = join_all(engines.iter().map(|model| timeout(ENGINE_DEADLINE, model.engine.on_gpu()))).await;
+        let replies = join_all(engines.iter().map(|model| timeout(ENGINE_DEADLINE, model.engine.on_gpu()))).await;
         // An engine that has stopped, or stays busy, is left out.
-        let on_gpu = on_gpu.into_iter().flatten().flatten().flatten();
+        let in_time = replies.into_iter().flatten();
+        let by_engine = in_time.flatten();
+        let on_gpu = by_engine.flatten();
         let paged = self.loaded.paged();
         let tiers = paged.iter().map(|&expert| (expert, Tier::Disk));
         // An expert on disk may also have a copy on the GPU, which takes precedence.

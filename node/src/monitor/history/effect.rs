@@ -37,6 +37,7 @@ impl<'a> Describer<'a> {
         self.before.and_then(|state| state.implied.or(state.default))
     }
 
+    /// Describes a change of the Raft group. During joint consensus, `voters` has both the old set and the new one.
     pub fn group(&self, voters: &[BTreeSet<NodeId>], learners: &BTreeSet<NodeId>) -> String {
         let list = |nodes: &BTreeSet<NodeId>| self.labels.list(nodes.iter().copied());
         let verb = if voters.len() > 1 { "changes the voters from" } else { "sets the voters to" };
@@ -134,6 +135,7 @@ impl<'a> Describer<'a> {
         name(self.after).or_else(|| self.before.and_then(name)).unwrap_or_else(|| format!("{:.12}", id.to_string()))
     }
 
+    /// Prefixes `effect` with the model's name, if there is a model.
     fn about(&self, model: Option<ModelId>, effect: &str) -> String {
         model.map_or_else(|| effect.to_owned(), |model| format!("{}: {effect}", self.model(model)))
     }
@@ -181,8 +183,11 @@ impl<'a> Describer<'a> {
         for (id, shares) in &change.loaded {
             let memory = shares.as_ref().map_or_else(|| "all memory".into(), |shares| self.memory(shares));
             let name = self.model(*id);
+            if change.draining.contains(id) {
+                clauses.push(format!("drains {name}"));
+                continue;
+            }
             clauses.push(match old.get(id) {
-                _ if change.draining.contains(id) => format!("drains {name}"),
                 None => format!("loads {name} with {memory}"),
                 Some(resident) if resident.shares != *shares => format!("gives {name} {memory}"),
                 Some(_) => format!("keeps {name} loaded"),

@@ -188,10 +188,12 @@ impl Facts<'_> {
             let slot = Slot::new(hop.node, hop.device);
             let trunk_wanted = deployment.stages[&slot].trunk;
             let running = deployment.running.get(&slot);
-            let state = match running {
-                _ if self.down.contains(&hop.node) || !self.state.members.contains_key(&hop.node) => StageState::Down,
-                Some(_) => StageState::Running,
-                None => StageState::Loading,
+            let state = if self.down.contains(&hop.node) || !self.state.members.contains_key(&hop.node) {
+                StageState::Down
+            } else if running.is_some() {
+                StageState::Running
+            } else {
+                StageState::Loading
             };
             let trunk = running.map_or(trunk_wanted, |running| running.stage.trunk);
             StageStatus { hop, trunk, trunk_wanted, state, kv_tokens: running.map(|running| running.kv_tokens) }
@@ -206,6 +208,7 @@ impl Facts<'_> {
         let computing = || self.devices.keys().copied();
         let pending = deployment.pending.as_ref().map(|pending| {
             let mut nodes: BTreeSet<_> = pending.layout.nodes().collect();
+            // Without stages, every live node that has room for the trunk will run all layers.
             if pending.layout.stages.is_empty() {
                 nodes.extend(computing().filter(|node| !self.too_small.contains(node) && !self.down.contains(node)));
             }

@@ -77,7 +77,8 @@ impl NodeAllowance {
     /// Describes the load from other programs; `None` if there is none.
     pub(crate) fn describe(&self) -> Option<String> {
         let limit = format!("{} of {}", Size(self.memory_bytes), Size(self.memory_budget_bytes));
-        let memory = match (self.critical, self.memory_bytes < self.memory_budget_bytes) {
+        let is_limited = self.memory_bytes < self.memory_budget_bytes;
+        let memory = match (self.critical, is_limited) {
             (true, true) => Some(format!("almost out of memory: other programs leave it {limit}")),
             (true, false) => Some("almost out of memory".to_owned()),
             (false, true) if self.memory_pressure => {

@@ -51,30 +51,30 @@ pub(super) fn warnings(
     // Skip voters that are no longer members: a removed member stays in the voter set for a moment.
     let absent: BTreeSet<_> =
         quorum.voters.difference(&quorum.up).copied().filter(|node| state.members.contains_key(node)).collect();
-    match (voters, members) {
-        // The quorum is already lost, which is reported above.
-        _ if quorum.why_missing(&labels).is_some() => {}
-        (1, 3..) => warnings.push(format!(
+    // A lost quorum is reported above, so these risks apply only while there is one.
+    let has_quorum = quorum.why_missing(&labels).is_none();
+    if has_quorum && voters == 1 && members >= 3 {
+        warnings.push(format!(
             "only {} votes: if it fails permanently, the latest changes to the mesh may be lost. Two more nodes \
              become voters once both have been up for a few seconds; use `coel forget` to remove nodes that do not \
              come back",
             names(quorum.voters.clone())
-        )),
-        _ if !absent.is_empty() && quorum.spare() == Some(0) => warnings.push(format!(
+        ));
+    } else if has_quorum && !absent.is_empty() && quorum.spare() == Some(0) {
+        warnings.push(format!(
             "changes to the mesh now need all of {}. Bring back {}; or if it is lost for good, `coel forget` it",
             names(quorum.up.clone()),
             names(absent)
-        )),
-        _ => {}
+        ));
     }
-    let behind: Vec<_> = state.former.iter().flat_map(|former| &former.members).collect();
-    if !behind.is_empty() {
-        let former = behind.iter().map(|&(&node, member)| (node, member.name.as_str()));
+    let left_behind: Vec<_> = state.former.iter().flat_map(|former| &former.members).collect();
+    if !left_behind.is_empty() {
+        let former = left_behind.iter().map(|&(&node, member)| (node, member.name.as_str()));
         let current = state.members.iter().map(|(&node, member)| (node, member.name.as_str()));
         let labels = NodeLabels::new(former.chain(current));
         warnings.push(format!(
             "this mesh was recovered without {}: run `coel join INVITE` on each of them, with its existing data folder",
-            labels.list(behind.iter().map(|&(&node, _)| node))
+            labels.list(left_behind.iter().map(|&(&node, _)| node))
         ));
     }
     warnings

@@ -55,10 +55,10 @@ impl Targets {
         slots.entry(url.clone()).or_default().clone()
     }
 
-    /// Discards a target, unless another reader has replaced it already.
-    fn discard(&self, url: &Url, old: &Arc<Slot>, needs_get: bool) {
+    /// Discards a target, unless another reader has replaced it already. The next resolve uses GET.
+    fn discard(&self, url: &Url, old: &Arc<Slot>) {
         if let Some(slot) = self.lock().get_mut(url).filter(|slot| Arc::ptr_eq(slot, old)) {
-            *slot = Arc::new(Slot { target: OnceCell::new(), needs_get });
+            *slot = Arc::new(Slot { target: OnceCell::new(), needs_get: true });
         }
     }
 }
@@ -66,7 +66,7 @@ impl Targets {
 impl Http {
     /// The target of a file. Only the first call makes a request.
     pub(crate) async fn resolve(&self, url: &Url, token: Option<&Secret>) -> Result<Target, Problem> {
-        self.fill(&self.targets.slot(url), url, token).await
+        self.resolve_once(&self.targets.slot(url), url, token).await
     }
 
     /// Requests a range from the target of a file. An expired target is resolved again, once.
@@ -80,11 +80,12 @@ impl Http {
         let mut is_first = true;
         loop {
             let slot = self.targets.slot(url);
-            let target = self.fill(&slot, url, token).await?;
+            let target = self.resolve_once(&slot, url, token).await?;
+            // Only the first pass may renew the target, and only if the endpoint has redirected to it.
             let may_renew = is_first && target.url != *url;
             is_first = false;
             if may_renew && is_retry && target.resolved.elapsed() > RETRY_AGE {
-                self.targets.discard(url, &slot, true);
+                self.targets.discard(url, &slot);
                 continue;
             }
             let is_endpoint = target.url.origin() == url.origin();
@@ -93,18 +94,19 @@ impl Http {
                     // If the endpoint redirects GET but did not redirect HEAD, resolve with GET next time.
                     let was_redirected = is_endpoint && served_by.origin() != url.origin();
                     if was_redirected && !slot.needs_get {
-                        self.targets.discard(url, &slot, true);
+                        self.targets.discard(url, &slot);
                     }
                     return Ok(part);
                 }
                 // The URL has expired, or was signed for HEAD alone.
-                Err(problem) if may_renew && problem.kind() == Kind::Refused => self.targets.discard(url, &slot, true),
+                Err(problem) if may_renew && problem.kind() == Kind::Refused => self.targets.discard(url, &slot),
                 Err(problem) => return Err(problem),
             }
         }
     }
 
-    async fn fill(&self, slot: &Slot, url: &Url, token: Option<&Secret>) -> Result<Target, Problem> {
+    /// The slot's target, which is resolved if the slot is empty.
+    async fn resolve_once(&self, slot: &Slot, url: &Url, token: Option<&Secret>) -> Result<Target, Problem> {
         let target = slot.target.get_or_try_init(|| async {
             if !slot.needs_get {
                 match self.find_target(Method::HEAD, url, token).await {
@@ -124,10 +126,10 @@ impl Http {
         for _ in 0..=REDIRECTS_MAX {
             let token = token.filter(|_| target.url.origin() == url.origin());
             let response = self.send(method.clone(), &target.url, token, None).await?;
-            target.describe(response.headers(), "x-linked-size", "x-linked-etag");
+            target.read_headers(response.headers(), "x-linked-size", "x-linked-etag");
             let Some(next) = redirect(&target.url, &response)? else {
                 check_response(response.status(), response.headers(), None)?;
-                target.describe(response.headers(), "content-length", "etag");
+                target.read_headers(response.headers(), "content-length", "etag");
                 return Ok(target);
             };
             // A mirror may pass the same path on to another endpoint, which resolves it in turn.
@@ -144,7 +146,7 @@ impl Http {
 
 impl Target {
     /// Takes the size and the hash from these headers, unless they are already known.
-    fn describe(&mut self, headers: &HeaderMap, size: &str, tag: &str) {
+    fn read_headers(&mut self, headers: &HeaderMap, size: &str, tag: &str) {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         // Some servers answer every HEAD with a length of 0.
         self.bytes = self.bytes.or_else(|| text(size)?.parse().ok().filter(|bytes| *bytes > 0));

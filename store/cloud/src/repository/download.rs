@@ -22,6 +22,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter};
 const FILES_AT_ONCE: usize = 4;
 /// Number of times a file is downloaded before a hash mismatch is an error.
 pub(super) const ATTEMPTS: u32 = 2;
+/// The length of a Git object hash.
+const SHA1_HEX_DIGITS: usize = 40;
 const BUFFER_BYTES: usize = 1 << 20;
 /// Polling interval for a lock that another process holds.
 const LOCK_POLL: Duration = Duration::from_millis(200);
@@ -50,6 +52,7 @@ impl Repository {
         };
         let cache = hub.cache.as_ref().ok_or_else(|| unusable("there is no cache folder; set HF_HOME"))?;
         let snapshot = cache.snapshot(&hub.commit);
+        // `listed_bytes` needs the listing.
         self.files().await?;
         let mut missing = Vec::new();
         for name in names {
@@ -62,9 +65,9 @@ impl Repository {
         let state = &Mutex::new((vec![0; missing.len()], progress));
         let downloads = missing.into_iter().enumerate().map(|(index, (name, bytes))| async move {
             let progress = |done| {
-                let (each, progress) = &mut *state.lock().unwrap_or_else(PoisonError::into_inner);
-                each[index] = done;
-                progress(each.iter().sum(), total);
+                let (done_by_file, report) = &mut *state.lock().unwrap_or_else(PoisonError::into_inner);
+                done_by_file[index] = done;
+                report(done_by_file.iter().sum(), total);
             };
             Download { repository: self, name, bytes, progress: &progress }.run(hub, cache).await
         });
@@ -126,6 +129,7 @@ impl Download<'_> {
                 end => break end,
             }
         };
+        // Flush before reporting a failure, so that the next attempt resumes after the received bytes.
         file.flush().await.map_err(self.io(path))?;
         received?;
         let file = file.into_inner().into_std().await;
@@ -139,6 +143,7 @@ impl Download<'_> {
 
     fn io(&self, path: &Path) -> impl FnOnce(io::Error) -> Error {
         move |error| {
+            // The nearest ancestor that exists is the cause, unless it is a folder.
             let blocker = path.ancestors().skip(1).find(|part| part.symlink_metadata().is_ok());
             let cause = match blocker.filter(|part| !part.is_dir()) {
                 Some(file) if file.exists() => format!("{} is a file, not a folder", file.display()),
@@ -188,7 +193,7 @@ async fn resume(path: &Path, hasher: &mut Context) -> io::Result<(File, u64)> {
 
 /// The Hub names large files by their SHA-256, and small ones by their Git object hash.
 fn hasher(hash: &str, bytes: u64) -> Context {
-    if hash.len() != 40 {
+    if hash.len() != SHA1_HEX_DIGITS {
         return Context::new(&SHA256);
     }
     let mut git = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);

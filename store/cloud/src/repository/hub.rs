@@ -102,9 +102,9 @@ impl Cloud {
         let limiter = &self.0.limiter;
         let cache = Cache::of(environment, name);
         let cached = cache.as_ref().and_then(|cache| Some((cache, cache.commit(revision)?)));
-        let describe = |(cache, commit): (&Cache, String)| Description::of(cache.files(&commit), commit);
+        let describe_cached = |(cache, commit): (&Cache, String)| Description::of(cache.files(&commit), commit);
         if environment.is_offline() {
-            let description = cached.map(describe).filter(|description| !description.siblings.is_empty());
+            let description = cached.map(describe_cached).filter(|description| !description.siblings.is_empty());
             return description.ok_or_else(|| not_cached(cache.as_ref()));
         }
         let url = description_url(&self.hub_endpoint()?, name, revision);
@@ -123,7 +123,7 @@ impl Cloud {
         let described = tokio::time::timeout(timeout, request(false)).await.unwrap_or(Err(Problem::Stalled(timeout)));
         Ok(described.unwrap_or_else(|problem| {
             tracing::warn!(repository = name, %problem, "cannot check the Hub for updates; using the cached snapshot");
-            describe(cached)
+            describe_cached(cached)
         }))
     }
 }
@@ -136,6 +136,7 @@ impl Repository {
 
     /// The path of a file in the Hugging Face cache, if it is there. Reads of such a file make no request.
     pub async fn cached(&self, name: &str) -> Result<Option<PathBuf>, Error> {
+        // `find_cached` uses the sizes and hashes of the listing.
         self.files().await?;
         let found = self.limiter().with_retries(async |_| self.find_cached(name).await).await;
         found.map_err(|problem| self.error(Some(name), problem))
