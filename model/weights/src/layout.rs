@@ -152,11 +152,12 @@ pub fn canonical(spec: &ModelSpec, stored: &str) -> Option<String> {
     let stored = renamed.as_str();
     let inner = stored.strip_prefix("model.").unwrap_or(stored);
     let (module, rest) = inner.split_once('.').unwrap_or((inner, ""));
-    // These two are text models in their own right, so a tower belongs to them only under a multimodal configuration.
-    let is_plain = matches!(spec.family(), Family::Llama | Family::Qwen3) && !spec.is_wrapped;
-    if spec.family().is_multimodal() && !is_plain {
+    // Llama and Qwen3 are also published as text models, and have towers only under a multimodal configuration.
+    let is_text_only = matches!(spec.family(), Family::Llama | Family::Qwen3) && !spec.is_wrapped;
+    if spec.family().is_multimodal() && !is_text_only {
         match module {
             "language_model" | "text_model" => return Some(format!("model.{rest}")),
+            // Its prediction layers and unused indexers are filtered out below.
             "layers" if spec.family() == Family::Glm5Next => {}
             _ => return (!OTHER_MODELS.contains(&module)).then(|| stored.to_owned()),
         }
@@ -215,33 +216,39 @@ pub fn published_fused(spec: &ModelSpec) -> impl Iterator<Item = (TensorSpec, im
         .flat_map(move |names| spec.config().sparse_layers().flat_map(move |layer| fused_as(spec, layer, names)))
 }
 
+/// The fused tensors of a layer's experts and router under the names `spelling`, each with its pieces.
 fn fused_as(spec: &ModelSpec, layer: usize, spelling: FusedNames) -> Vec<(TensorSpec, Pieces<'_>)> {
     let config = spec.config();
     let names = LayerNames::of_family(spec.family(), layer);
-    let n = config.num_experts;
-    let d = config.hidden_size;
+    let expert_count = config.num_experts;
+    let hidden = config.hidden_size;
     let width = config.moe_intermediate_size;
     let [gates_and_ups, downs, routers] = spelling.map(|name| names.of(name));
     let id = move |index: usize| ExpertId { layer: layer as u16, index: index as u16 };
     // A fused tensor that stacks the tensors `which` of every expert. `each` is their combined shape per expert.
     let whole = |name: String, each: &[usize], which: Range<usize>| {
-        let pieces = (0..n).flat_map(move |index| expert_tensors(spec, id(index))[which.clone()].to_vec());
-        (TensorSpec::new(name, &[&[n], each].concat()), Box::new(pieces) as Pieces<'_>)
+        let pieces = (0..expert_count).flat_map(move |index| expert_tensors(spec, id(index))[which.clone()].to_vec());
+        (TensorSpec::new(name, &[&[expert_count], each].concat()), Box::new(pieces) as Pieces<'_>)
     };
     let mut wholes = match spec.storage().experts {
         ExpertForm::Separate => {
-            let ups = 1 + usize::from(spec.has_gates());
-            let row = spec.expert_row_width();
-            vec![whole(gates_and_ups, &[ups * width, row], 0..ups), whole(downs, &[row, width], ups..ups + 1)]
+            // An expert's tensors are gate (if it has one), up and down. Those before down are fused together.
+            let down_index = if spec.has_gates() { 2 } else { 1 };
+            let row_width = spec.expert_row_width();
+            vec![
+                whole(gates_and_ups, &[down_index * width, row_width], 0..down_index),
+                whole(downs, &[row_width, width], down_index..down_index + 1),
+            ]
         }
         ExpertForm::Interleaved | ExpertForm::Transposed | ExpertForm::TransposedHalves => {
+            // Each tensor of an expert has its own fused tensor. The `zip` drops the biases if the experts have none.
             let biases = [format!("{gates_and_ups}_bias"), format!("{downs}_bias")];
             let named = [gates_and_ups, downs].into_iter().chain(biases).zip(expert_tensors(spec, id(0)));
             named.enumerate().map(|(at, (name, piece))| whole(name, &piece.shape, at..at + 1)).collect()
         }
     };
-    let router = TensorSpec::new(names.router(), &[n, d]);
-    wholes.push((TensorSpec::new(routers, &[n, d]), Box::new(std::iter::once(router))));
+    let router = TensorSpec::new(names.router(), &[expert_count, hidden]);
+    wholes.push((TensorSpec::new(routers, &[expert_count, hidden]), Box::new(std::iter::once(router))));
     wholes
 }
 
@@ -278,10 +285,10 @@ pub fn expert_tensors(spec: &ModelSpec, id: ExpertId) -> Vec<TensorSpec> {
     let config = spec.config();
     let layer = usize::from(id.layer);
     let names = LayerNames::of_family(spec.family(), layer);
-    let d = config.hidden_size;
+    let hidden = config.hidden_size;
     let width = config.moe_intermediate_size;
     let has_biases = spec.layers().get(layer).and_then(LayerSpec::experts).is_some_and(|experts| experts.biases);
-    let shapes = match spec.storage().experts {
+    let [gate_up_shape, down_shape] = match spec.storage().experts {
         ExpertForm::Separate => {
             let matrices = names.routed(id.index, spec.expert_row_width(), width);
             let bias =
@@ -290,13 +297,13 @@ pub fn expert_tensors(spec: &ModelSpec, id: ExpertId) -> Vec<TensorSpec> {
             let absent_gates = usize::from(!spec.has_gates());
             return matrices.into_iter().skip(absent_gates).chain(biases).collect();
         }
-        ExpertForm::Interleaved => [[2 * width, d], [d, width]],
-        ExpertForm::Transposed | ExpertForm::TransposedHalves => [[d, 2 * width], [width, d]],
+        ExpertForm::Interleaved => [[2 * width, hidden], [hidden, width]],
+        ExpertForm::Transposed | ExpertForm::TransposedHalves => [[hidden, 2 * width], [width, hidden]],
     };
     let tensor = |name, shape: &[usize]| TensorSpec::new(names.of(&format!("mlp.experts.{}.{name}", id.index)), shape);
-    let mut tensors = vec![tensor("gate_up_proj", &shapes[0]), tensor("down_proj", &shapes[1])];
+    let mut tensors = vec![tensor("gate_up_proj", &gate_up_shape), tensor("down_proj", &down_shape)];
     if has_biases {
-        tensors.extend([tensor("gate_up_proj_bias", &[2 * width]), tensor("down_proj_bias", &[d])]);
+        tensors.extend([tensor("gate_up_proj_bias", &[2 * width]), tensor("down_proj_bias", &[hidden])]);
     }
     tensors
 }

@@ -137,6 +137,7 @@ impl Tensors {
                     return Err(LoadError::Type { file: file(), tensor: name, found, accepted });
                 }
             };
+            // The length follows from the stored shape and type, which differ from the logical ones if it is packed.
             let (from, to) = info.data_offsets;
             let range = data_start + from..data_start + to;
             let elements = info.shape.iter().try_fold(1usize, |product, side| product.checked_mul(*side));
@@ -211,11 +212,12 @@ impl Tensors {
     pub fn merge(parts: impl IntoIterator<Item = Tensors>) -> Result<Self, LoadError> {
         let mut all = Self::default();
         for part in parts {
-            let base = all.sources.len();
+            let first_source = all.sources.len();
             all.sources.extend(part.sources);
+            // The lower label wins. `Option::min` would prefer a missing one.
             all.label = all.label.into_iter().chain(part.label).min();
             for (tensor, mut view) in part.entries {
-                view.source += base;
+                view.source += first_source;
                 let packing = part.packings.get(&tensor).copied();
                 all.insert(tensor, view, packing)?;
             }
@@ -228,10 +230,11 @@ impl Tensors {
     pub(crate) fn cut(&mut self, whole: &TensorSpec, pieces: Pieces<'_>) -> Result<(), LoadError> {
         let Some(view) = self.entries.get(&whole.name) else { return Ok(()) };
         self.check(&whole.name, view, &whole.shape)?;
-        let scales = self.scales(&whole.name)?.map(|scales| (scales.name, scales.block));
-        let (Some(packing), Some((scales, [block_rows, block_cols]))) = (self.packing(&whole.name), scales) else {
+        let (Some(packing), Some(whole_scales)) = (self.packing(&whole.name), self.scales(&whole.name)?) else {
             return self.cut_one(&whole.name, pieces);
         };
+        let scales = whole_scales.name;
+        let [block_rows, block_cols] = whole_scales.block;
         if let Packing::Blocks(_) = packing {
             let why = format!("tensor {} holds several matrices, so it cannot have the scale {scales}", whole.name);
             return Err(LoadError::invalid(&self.sources[view.source], why));
@@ -239,6 +242,7 @@ impl Tensors {
         // The rows of one matrix of the stack. Its last block of rows may be partial.
         let height = whole.shape[whole.shape.len() - 2];
         let pieces: Vec<_> = pieces.collect();
+        // A piece has scales of its own only if it is a whole matrix or consists of whole blocks of rows.
         let scales_of = |piece: &TensorSpec| match piece.shape[..] {
             [rows, cols] if rows == height || rows.is_multiple_of(block_rows) => {
                 let name = packing.scales_name(&piece.name)?;
@@ -255,6 +259,7 @@ impl Tensors {
         self.cut_one(&whole.name, pieces.into_iter())
     }
 
+    /// Replaces the tensor `whole` by `pieces`, and leaves its scales alone.
     fn cut_one(&mut self, whole: &str, pieces: impl Iterator<Item = TensorSpec>) -> Result<(), LoadError> {
         let packing = self.packing(whole);
         let view = self.take(whole).expect("checked by the caller");
@@ -550,12 +555,15 @@ fn read_header(pieces: &[WeightBytes], source: &str) -> Result<(Metadata, usize)
     })?;
     let expected = (data_start as u64).saturating_add(metadata.data_len() as u64);
     if expected != found {
-        let named = packing::truncation(&metadata, data_start as u64, found).map(|why| LoadError::invalid(source, why));
-        return Err(named.unwrap_or(LoadError::Length { file: file(), expected, found }));
+        return Err(match packing::truncation(&metadata, data_start as u64, found) {
+            Some(why) => LoadError::invalid(source, why),
+            None => LoadError::Length { file: file(), expected, found },
+        });
     }
     Ok((metadata, data_start))
 }
 
+/// Whether the shape has three dimensions, of which the last is the bytes of one cell of `slice`.
 fn is_cells(shape: &[usize], slice: Slice) -> bool {
     matches!(shape, [_, _, cell] if *cell == slice.cell())
 }

@@ -122,7 +122,8 @@ impl Header {
         let bytes = reader.at as u64;
         let invalid = |error: DataError| HeaderError::Invalid(error.to_string());
         let alignment = alignment(&metadata).map_err(invalid)?;
-        place(&mut tensors, bytes.next_multiple_of(alignment), alignment, file_bytes).map_err(invalid)?;
+        let data_start = bytes.next_multiple_of(alignment);
+        locate_tensors(&mut tensors, data_start, alignment, file_bytes).map_err(invalid)?;
         Ok(Self { metadata, tensors, bytes })
     }
 
@@ -138,7 +139,8 @@ impl Header {
 pub(super) fn leading_metadata(prefix: &[u8]) -> Metadata {
     let mut reader = Reader::new(prefix, prefix.len() as u64);
     let mut metadata = Metadata::default();
-    for _ in 0..reader.counts().map_or(0, |(_, keys)| keys) {
+    let Ok((_, key_count)) = reader.counts() else { return metadata };
+    for _ in 0..key_count {
         let Some(key) = reader.name().ok().filter(|key| !key.starts_with("tokenizer.")) else { break };
         let Ok(value) = reader.value() else { break };
         metadata.insert(key, Value(value));
@@ -158,7 +160,7 @@ pub(super) fn alignment(metadata: &Metadata) -> Result<u64, DataError> {
 }
 
 /// Converts the offsets of `tensors` from relative to `start` to absolute, and validates them.
-fn place(tensors: &mut [TensorInfo], start: u64, alignment: u64, file_bytes: u64) -> Result<(), DataError> {
+fn locate_tensors(tensors: &mut [TensorInfo], start: u64, alignment: u64, file_bytes: u64) -> Result<(), DataError> {
     let mut names = BTreeSet::new();
     for tensor in tensors.iter() {
         if !names.insert(tensor.name.as_str()) {
@@ -226,13 +228,13 @@ impl<'a> Reader<'a> {
         self.announced = self.announced.saturating_add(bytes);
     }
 
-    /// Takes bytes whose length prefix has just been read.
-    fn take_new(&mut self, bytes: u64) -> Result<&'a [u8], HeaderError> {
+    /// Takes bytes that the lower bound does not include yet, because their length has only just been read.
+    fn announce_and_take(&mut self, bytes: u64) -> Result<&'a [u8], HeaderError> {
         self.announce(bytes);
         self.take(bytes)
     }
 
-    /// Checks that `bytes` more bytes can be read.
+    /// Checks that `bytes` more bytes can be read, and returns the offset after them.
     fn require(&self, bytes: u64) -> Result<usize, HeaderError> {
         let needed = (self.at as u64).saturating_add(bytes);
         let place = &self.place;
@@ -265,7 +267,7 @@ impl<'a> Reader<'a> {
     /// Decodes lossily, because some vocabularies have tokens that are not UTF-8.
     fn string(&mut self) -> Result<String, HeaderError> {
         let bytes = self.u64()?;
-        Ok(String::from_utf8_lossy(self.take_new(bytes)?).into_owned())
+        Ok(String::from_utf8_lossy(self.announce_and_take(bytes)?).into_owned())
     }
 
     /// A key or the name of a tensor. Messages print it, so control characters are escaped.
@@ -274,7 +276,7 @@ impl<'a> Reader<'a> {
         if bytes > NAME_BYTES_MAX {
             return Err(format!("{} has a name of {bytes} bytes", self.place).into());
         }
-        let name = String::from_utf8_lossy(self.take_new(bytes)?);
+        let name = String::from_utf8_lossy(self.announce_and_take(bytes)?);
         Ok(if name.contains(char::is_control) { name.escape_debug().to_string() } else { name.into_owned() })
     }
 
@@ -286,7 +288,7 @@ impl<'a> Reader<'a> {
     fn value(&mut self) -> Result<Stored, HeaderError> {
         let kind = self.kind()?;
         match kind.size() {
-            Some(size) => Ok(Stored::Number(kind, self.take_new(size as u64)?.to_vec())),
+            Some(size) => Ok(Stored::Number(kind, self.announce_and_take(size as u64)?.to_vec())),
             None if kind == Kind::String => {
                 // The string's length.
                 self.announce(8);
@@ -300,11 +302,12 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Reads an array at nesting level `depth`. The contents of nested arrays are checked and discarded.
     fn array(&mut self, depth: usize) -> Result<Stored, HeaderError> {
         let kind = self.kind()?;
         let count = self.u64()?;
         if let Some(size) = kind.size() {
-            return Ok(Stored::Numbers(kind, self.take_new(count.saturating_mul(size as u64))?.to_vec()));
+            return Ok(Stored::Numbers(kind, self.announce_and_take(count.saturating_mul(size as u64))?.to_vec()));
         }
         // Each element begins with a length of eight bytes.
         self.announce(count.saturating_mul(8));

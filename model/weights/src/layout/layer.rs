@@ -45,6 +45,7 @@ pub(super) fn table(
         FeedForward::Sparse(experts) => table.sparse(experts, config.vocab_size),
         FeedForward::None => {}
     }
+    // Gate matrices were added unconditionally, but an ungated activation has none.
     table.tensors.retain(|(role, _)| *role != Role::Gate || layer.activation.is_gated());
     if layer.scaled {
         table.add(Role::LayerScale, "layer_scalar", &[1]);
@@ -87,9 +88,11 @@ impl Table<'_> {
         self.tensors.extend([Role::Gate, Role::Up, Role::Down].into_iter().zip(tensors));
     }
 
-    fn block_norms(&mut self, outputs: bool) {
+    /// The norms around the mixer and the feed-forward block. The role of `post_attention_layernorm` depends on whether
+    /// their outputs are normalized too.
+    fn block_norms(&mut self, has_output_norms: bool) {
         self.norm(Role::InputNorm, "input_layernorm");
-        if outputs {
+        if has_output_norms {
             self.norm(Role::MixerOutputNorm, "post_attention_layernorm");
             self.norm(Role::FeedForwardNorm, "pre_feedforward_layernorm");
             self.norm(Role::FeedForwardOutputNorm, "post_feedforward_layernorm");
@@ -124,10 +127,10 @@ impl Table<'_> {
         self.add(roles.up, &format!("{module}.input_mix_weight_up.weight"), &[width, rank]);
     }
 
-    fn stream_mix(&mut self, roles: StreamRoles, prefix: &str, shape: [usize; 2], scales: usize) {
+    fn stream_mix(&mut self, roles: StreamRoles, prefix: &str, shape: [usize; 2], scale_count: usize) {
         self.add(roles.mix, &format!("{prefix}fn"), &shape);
         self.add(roles.bias, &format!("{prefix}base"), &shape[..1]);
-        self.add(roles.scale, &format!("{prefix}scale"), &[scales]);
+        self.add(roles.scale, &format!("{prefix}scale"), &[scale_count]);
     }
 
     fn ngrams(&mut self, spec: &Ngrams) {
@@ -169,6 +172,7 @@ impl Table<'_> {
         }
         let Some(Indexer { heads, keys: Pool { width, .. }, .. }) = spec.indexer else { return };
         if storage.fused_indexer {
+            // The rows of every query head, and of the one key.
             self.add(Role::IndexQuery, "self_attn.indexer.index_qk_proj.weight", &[(heads + 1) * width, hidden]);
         } else {
             self.add(Role::IndexQuery, "self_attn.indexer.index_q_proj.weight", &[heads * width, hidden]);

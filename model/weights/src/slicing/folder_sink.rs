@@ -87,10 +87,10 @@ pub fn slice_checkpoint(dir: &Path, out: &Path, progress: impl FnMut(u64, u64)) 
     let tensors = checkpoint.tensors();
     let has_fp4 = tensors.iter().any(|(name, _)| tensors.packing(name) == Some(Packing::Fp4));
     match SourceType::of(checkpoint.spec()) {
-        Some(source) if !source.exceeds(Precision::Q4) => {
+        Some(source_type) if !source_type.exceeds(Precision::Q4) => {
             return refuse(format!(
-                "its weights are {source} already, so slices would quantize them twice and be no smaller; use it as it \
-                 is, which also works with --memory, or slice the model's original BF16 checkpoint"
+                "its weights are {source_type} already, so slices would quantize them twice and be no smaller; use it \
+                 as it is, which also works with --memory, or slice the model's original BF16 checkpoint"
             ));
         }
         _ if has_fp4 || !checkpoint.spec().has_sliceable_experts() => {
@@ -98,7 +98,7 @@ pub fn slice_checkpoint(dir: &Path, out: &Path, progress: impl FnMut(u64, u64)) 
                 "its experts are stored in a form that has no slices; use it as it is, or a GGUF of it".into(),
             );
         }
-        Some(source) => tracing::warn!("{}", source.quantized_twice(Precision::Q4)),
+        Some(source_type) => tracing::warn!("{}", source_type.quantized_twice(Precision::Q4)),
         None => {}
     }
     let opened = SourceFiles::open(checkpoint.weight_files())?;
@@ -117,35 +117,38 @@ pub fn write_slices<S: ReadAt + ?Sized>(
     mut progress: impl FnMut(u64, u64),
 ) -> Result<(), SlicingError> {
     fs::create_dir_all(out).map_err(io_error(out))?;
-    let (mut folder, missing) = match begin(material, out)? {
-        FolderState::New => (FolderSink::resume(material.parts, out)?, material.files.iter().collect()),
+    let (mut folder, files_to_write) = match claim_folder(material, out)? {
+        FolderState::Incomplete => (FolderSink::resume(material.parts, out)?, material.files.iter().collect()),
         FolderState::Complete => FolderSink::repair(material, out)?,
     };
     slice_parts(material.parts, material.source, &mut folder, |done, total| {
         progress(done, total);
         Ok(())
     })?;
-    folder.complete(missing)
+    folder.complete(files_to_write)
 }
 
 /// The state of the output folder.
 enum FolderState {
-    /// Incomplete, possibly from an earlier call.
-    New,
+    /// Empty, or left unfinished by an earlier call.
+    Incomplete,
     /// Completed earlier, but possibly damaged since.
     Complete,
 }
 
 /// Claims `out` for `material`, unless it was started from another source.
-fn begin<S: ?Sized>(material: &Material<'_, S>, out: &Path) -> Result<FolderState, SlicingError> {
+fn claim_folder<S: ?Sized>(material: &Material<'_, S>, out: &Path) -> Result<FolderState, SlicingError> {
     let dir = || out.display().to_string();
     let marker = out.join(MARKER);
     // Another version of coel may slice the same source differently, and a folder must not mix formats.
     let origin = json!({"format": FORMAT, "of": material.origin});
     match fs::read(&marker) {
-        Ok(begun) if serde_json::from_slice::<Value>(&begun).ok().as_ref() == Some(&origin) => Ok(FolderState::New),
+        Ok(begun) if serde_json::from_slice::<Value>(&begun).ok().as_ref() == Some(&origin) => {
+            Ok(FolderState::Incomplete)
+        }
         Ok(_) => Err(SlicingError::Other { dir: dir() }),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&marker)(error)),
+        // In the remaining cases there is no marker.
         Err(_) if out.join(SLICES).exists() => Ok(FolderState::Complete),
         Err(_) if out.join("config.json").exists() => Err(SlicingError::Occupied { dir: dir() }),
         Err(_) => {
@@ -155,7 +158,7 @@ fn begin<S: ?Sized>(material: &Material<'_, S>, out: &Path) -> Result<FolderStat
             }
             write_file(out, MARKER, |file| file.write_all(origin.to_string().as_bytes()))
                 .map_err(|error| write_error(&marker, error, 0, material.parts.len()))?;
-            Ok(FolderState::New)
+            Ok(FolderState::Incomplete)
         }
     }
 }
@@ -239,7 +242,9 @@ impl<'a> FolderSink<'a> {
             let written = write_file(self.out, name, |file| file.write_all(contents));
             written.map_err(|error| failed(&self.out.join(name), error))?;
         }
-        if self.checksum_log.is_none() {
+        let is_repair = self.checksum_log.is_none();
+        if is_repair {
+            // The folder already has its `slices.json`.
             return Ok(());
         }
         let slices = SlicesFile { format: FORMAT.to_owned(), parts: self.listed.clone() };
@@ -293,9 +298,9 @@ impl SliceSink for FolderSink<'_> {
     fn finish(&mut self, index: usize, made: Made<TemporaryFile>, _: Option<Infallible>) -> Result<(), SlicingError> {
         let Made::Slices(written) = made else { unreachable!("a folder stores only slices") };
         let mut files = self.listed[index].clone();
-        let is_other =
+        let contradicts_listing =
             |slice: &SliceFile, file: &TemporaryFile| !slice.blake3.is_empty() && slice.blake3 != file.checksum();
-        if is_other(&files.base, &written[0]) || is_other(&files.refine, &written[1]) {
+        if contradicts_listing(&files.base, &written[0]) || contradicts_listing(&files.refine, &written[1]) {
             return Err(SlicingError::Occupied { dir: self.out.display().to_string() });
         }
         for (file, slice) in written.into_iter().zip([&mut files.base, &mut files.refine]) {

@@ -58,17 +58,18 @@ pub(crate) enum Packing {
 impl Packing {
     /// The packing, plain name and logical shape of a tensor in a header; `None` if it is not packed in a known way.
     pub fn of_stored<'a>(name: &'a str, dtype: Dtype, shape: &[usize]) -> Option<(Self, &'a str, Vec<usize>)> {
+        // The logical shape, if each row is stored as `units` bytes, words or blocks of `unit_cols` columns each.
         let with_cols =
-            |outer: &[usize], blocks: usize, cols: usize| Some([outer, &[blocks.checked_mul(cols)?]].concat());
+            |outer: &[usize], units: usize, unit_cols: usize| Some([outer, &[units.checked_mul(unit_cols)?]].concat());
         if shape.is_empty() || shape.contains(&0) {
             return None;
         }
         // Only a hashed router's table holds plain integers.
         let unmarked = name.strip_suffix(I32_MARK).unwrap_or(name);
-        let indices = unmarked.ends_with(".tid2eid").then_some(unmarked);
+        let router_table = unmarked.ends_with(".tid2eid").then_some(unmarked);
         match (dtype, Self::of_name(name), shape) {
-            (Dtype::I32, None, _) => Some((Self::I32, indices?, shape.to_vec())),
-            (Dtype::I64, None, _) => Some((Self::I64, indices?, shape.to_vec())),
+            (Dtype::I32, None, _) => Some((Self::I32, router_table?, shape.to_vec())),
+            (Dtype::I64, None, _) => Some((Self::I64, router_table?, shape.to_vec())),
             (Dtype::F8_E8M0, None, _) if name.ends_with(FP8_SCALES) => Some((Self::E8m0, name, shape.to_vec())),
             (Dtype::I8, None, [rows, bytes]) if name.contains(".mlp.experts.") && bytes.is_multiple_of(16) => {
                 Some((Self::Fp4, name, with_cols(&[*rows], *bytes, 2)?))
@@ -95,8 +96,8 @@ impl Packing {
         if has_bits(32) {
             return stored.strip_suffix(I32_MARK).map(|plain| (Self::I32, plain));
         }
-        let byte = if stored.ends_with(FP8_SCALES) { Self::E8m0 } else { Self::Fp8 };
-        let by_size = [(4, Self::Fp4), (8, byte), (64, Self::I64)].into_iter().find(|(bits, _)| has_bits(*bits));
+        let eight_bit = if stored.ends_with(FP8_SCALES) { Self::E8m0 } else { Self::Fp8 };
+        let by_size = [(4, Self::Fp4), (8, eight_bit), (64, Self::I64)].into_iter().find(|(bits, _)| has_bits(*bits));
         Self::of_name(stored).or(by_size.map(|(_, packing)| (packing, stored)))
     }
 
@@ -220,11 +221,12 @@ impl Tensors {
         if !fits || !matches!(view.element, super::ElementType::Weight(_)) {
             return Err(self.wrong_type(&scales, view, accepted));
         }
-        let block = implied_block(&values.shape, &view.shape);
+        let implied = implied_block(&values.shape, &view.shape);
         let block = match packing {
+            // A global scale: its one block covers any tensor.
             Packing::Blocks(_) => (view.shape == [1]).then_some([usize::MAX; 2]),
-            Packing::Fp8 => block,
-            _ => block.filter(|block| *block == [1, MXFP4_BLOCK]),
+            Packing::Fp8 => implied,
+            _ => implied.filter(|block| *block == [1, MXFP4_BLOCK]),
         };
         match block {
             Some(block) => Ok(Some(Scales { name: scales, view, block })),
@@ -284,6 +286,7 @@ impl Tensors {
                 }
                 Matrix::packed(blocks.into(), encoding, rows, cols)
             }
+            // E8M0 is a bare f32 exponent. 0 stands for 2^-127, which is subnormal in f32.
             (Some(Packing::E8m0), _) => decoded(bytes, rows, cols, |[exponent]| match exponent {
                 0 => f32::MIN_POSITIVE / 2.0,
                 u8::MAX => f32::NAN,
@@ -312,8 +315,8 @@ fn implied_block(values: &[usize], scales: &[usize]) -> Option<[usize; 2]> {
         (length.div_ceil(side) == count).then_some(side)
     };
     match (values, scales) {
-        ([outer @ .., rows, cols], [same @ .., down, across]) if outer == same => {
-            side(*rows, *down).zip(side(*cols, *across)).map(<[usize; 2]>::from)
+        ([outer @ .., rows, cols], [scales_outer @ .., scale_rows, scale_cols]) if outer == scales_outer => {
+            side(*rows, *scale_rows).zip(side(*cols, *scale_cols)).map(<[usize; 2]>::from)
         }
         _ => None,
     }

@@ -75,6 +75,7 @@ pub(super) struct Target {
     pub id: String,
     /// The model's id, with the adapter and its version if the request selects an adapter.
     pub pinned_id: String,
+    /// Whether the node's readiness describes this model.
     is_default: bool,
     /// The request's field that holds the prompt.
     prompt_field: &'static str,
@@ -125,7 +126,7 @@ pub(super) struct Prepared {
     pub asked: Asked,
     pub images: Images,
     pub options: SubmitOptions,
-    /// Held until the prompts are tokenized.
+    /// The body's hold on the parsing lock, kept until the prompts are tokenized.
     pub turn: Turn,
 }
 
@@ -191,8 +192,9 @@ pub(super) async fn respond(
     let may_load_tower = !images.files.is_empty();
     let events = Events::new(app.closing.clone(), app.turns.hold(images.bytes())?);
     if let Some(turn) = &mut turn {
-        // The files have replaced their Base64 text.
-        turn.discount(images.bytes() / 3 * 4);
+        // The decoded files have replaced their Base64 text, which had four characters for every three bytes.
+        let base64_bytes = images.bytes() / 3 * 4;
+        turn.discount(base64_bytes);
     }
 
     let mut submission = submit(app.clone(), target.clone(), asked, images.files, options, events).boxed();
@@ -212,12 +214,12 @@ pub(super) async fn respond(
         None => Source::Waiting(submission.inspect(move |_| drop(turn)).boxed()),
     };
 
-    let fault = {
+    let to_api_error = {
         let app = app.clone();
         let target = target.clone();
         move |error: &ServiceError| target.refusal(&app, error)
     };
-    stream::streamed(reply, source, framing, keepalive, fault).await.map_err(refused)
+    stream::streamed(reply, source, framing, keepalive, to_api_error).await.map_err(refused)
 }
 
 /// Awaits `submission`, and parks the body's memory while the model loads. Returns `None` if it is still loading at
@@ -234,8 +236,8 @@ async fn await_submission(
         if let Ok(submitted) = timeout(STATE_CHECK, &mut *submission).await {
             return Some(submitted);
         }
-        // Start the stream early only while the model or its tower loads. Tokenizing a long prompt is slow too, but a
-        // resulting error should get its own HTTP status.
+        // Start the stream early only while the model or its vision tower may be loading. Tokenizing a long prompt is
+        // slow too, but a resulting error should get its own HTTP status.
         if may_load_tower || app.service.model_state(&target.id) != ModelState::Loaded {
             if let Some(turn) = turn.as_mut() {
                 turn.park();
@@ -257,19 +259,19 @@ async fn submit(
     mut events: Events,
 ) -> Submitted {
     let echoed = if asked.echo { asked.prompts.clone() } else { Vec::new() };
-    let mut first_prompt: Option<Arc<PromptUsage>> = None;
+    let mut first_prompt_usage: Option<Arc<PromptUsage>> = None;
     for prompt in std::mem::take(&mut asked.prompts) {
         let request = generate_request(&target, &asked, prompt);
         let submitted = app.service.submit_with_images(request, options, images.clone());
         let answers = events.read_during(until_closing(&app, submitted)).await?;
-        if first_prompt.is_none() {
-            first_prompt = answers.first().map(|answer| answer.prompt.clone());
+        if first_prompt_usage.is_none() {
+            first_prompt_usage = answers.first().map(|answer| answer.prompt.clone());
         }
         events.add(answers);
     }
     let spell = target.spell(&app);
     let accepted = Accepted {
-        prompt: first_prompt.unwrap_or_default(),
+        prompt: first_prompt_usage.unwrap_or_default(),
         prefixes: echoed.into_iter().flat_map(|prompt| vec![echo_text(prompt, &spell); asked.answers]).collect(),
         source_type: app.service.source_type(&target.id),
         rungs: app.service.rungs(&target.id),
@@ -412,6 +414,7 @@ pub(super) fn check_ignored(app: &App, ignored: &[String]) -> Result<(), ApiErro
     Ok(())
 }
 
+/// Maps a service error to an HTTP error, and logs it.
 fn refusal(error: &ServiceError, prompt_field: &str, readiness: impl FnOnce() -> Readiness) -> ApiError {
     let refused = ApiError::from_service(error, prompt_field, readiness);
     tracing::info!(status = refused.status.as_u16(), message = refused.message, "refused");

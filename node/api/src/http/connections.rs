@@ -51,9 +51,9 @@ const UNSENT_BYTES_MAX: u32 = 16 << 10;
 /// The connections that the kernel queues until they are accepted. It may reset those of a larger burst.
 const BACKLOG: i32 = 4096;
 
-/// The time for which a refused client may go on sending while further refusals wait.
+/// The time for which a refused client may go on sending while all permits of [`Refusals`] are taken.
 const LINGER_MIN: Duration = Duration::from_millis(250);
-/// The same limit while none waits.
+/// The same limit while a permit is free.
 const LINGER_MAX: Duration = Duration::from_secs(10);
 
 /// Limits on connections.
@@ -109,11 +109,11 @@ pub(super) async fn serve(listeners: Vec<TcpListener>, app: Router, limits: Limi
         let stopping = stopping.clone();
         tasks.spawn(async move {
             while let Some(connection) = stopping.run_until_cancelled(accept(&listener)).await {
-                let Some((slot, evicted)) = open.enter(limits.connections) else {
+                let Some((slot, victim_closed)) = open.enter(limits.connections) else {
                     refusals.send(Arc::new(connection)).await;
                     continue;
                 };
-                if let Some(closed) = evicted {
+                if let Some(closed) = victim_closed {
                     // Waits until the evicted connection's descriptor is free, or counts as a refusal.
                     closed.cancelled().await;
                 }
@@ -155,7 +155,8 @@ impl Refusals {
         tasks.spawn(async move {
             let _permit = permit;
             let began = Instant::now();
-            let lingered = async {
+            // Cuts the refusal short: after `LINGER_MAX`, or sooner if permits run out or the server stops.
+            let linger_ended = async {
                 sleep(LINGER_MIN).await;
                 while permits.available_permits() > 0 && began.elapsed() < LINGER_MAX && !stopping.is_cancelled() {
                     sleep(LINGER_MIN).await;
@@ -164,7 +165,7 @@ impl Refusals {
             tokio::select! {
                 biased;
                 _ = refuse(connection) => {}
-                () = lingered => {}
+                () = linger_ended => {}
             }
         });
     }
@@ -225,7 +226,7 @@ async fn serve_connection(
     }
     let addresses = connection.peer_addr().ok().zip(connection.local_addr().ok());
     let endpoints = addresses.map(|(client, server)| Endpoints { client: client.ip(), server: server.ip() });
-    let answering = slot.taken.answering.clone();
+    let answering = slot.state.answering.clone();
     let answer = service_fn(move |request: Request<Incoming>| {
         let app = app.clone();
         let answering = answering.clone();
@@ -236,34 +237,36 @@ async fn serve_connection(
             if let Some(endpoints) = endpoints {
                 request.extensions_mut().insert(endpoints);
             }
-            let ended = Ended { answering };
+            let guard = BufferedOnDrop { answering };
             let response = app.oneshot(request).await;
-            ended.answering.set(Answering::RESPONDING);
-            response.map(|response| response.map(|body| Answer { body, _ended: ended }))
+            guard.answering.set(Answering::RESPONDING);
+            response.map(|response| response.map(|body| Answer { body, _guard: guard }))
         }
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(limits.headers);
     let connection = Arc::new(connection);
-    let progress = slot.taken.answering.clone();
-    let io = TokioIo::new(WriteTimeout::new(connection.clone(), limits.unread, progress.clone()));
+    let answering = slot.state.answering.clone();
+    let io = TokioIo::new(WriteTimeout::new(connection.clone(), limits.unread, answering.clone()));
     let mut serving = std::pin::pin!(http.serve_connection(io, answer));
     let ended = tokio::select! {
         ended = serving.as_mut() => ended,
-        () = slot.taken.evicted.cancelled() => {
-            if !progress.has(Answering::RESPONDING) {
+        () = slot.state.evicted.cancelled() => {
+            if !answering.has(Answering::RESPONDING) {
                 refusals.send(connection.clone()).await;
                 Ok(())
-            } else if progress.has(Answering::RECEIVED) {
-                // Its request was read and accepted just as it was evicted.
-                slot.taken.closed.cancel();
+            } else if answering.has(Answering::RECEIVED) {
+                // Its request was read and accepted just as it was evicted. The response is completed, and the
+                // connection that took the slot does not wait for that.
+                slot.state.closed.cancel();
                 serving.as_mut().graceful_shutdown();
                 serving.await
             } else {
+                // A response began before the whole request had arrived, so a 503 can no longer be sent.
                 Ok(())
             }
         }
-        () = disconnected(&connection, &progress) => Ok(()),
+        () = disconnected(&connection, &answering) => Ok(()),
         () = stopping.cancelled() => {
             serving.as_mut().graceful_shutdown();
             serving.await
@@ -276,12 +279,12 @@ async fn serve_connection(
 
 /// Resolves once a client has disconnected while awaiting its response. hyper misses that if the client had sent bytes
 /// beyond its request.
-async fn disconnected(connection: &TcpStream, progress: &Answering) {
+async fn disconnected(connection: &TcpStream, answering: &Answering) {
     loop {
         sleep(DISCONNECT_CHECK).await;
         let seen = connection.ready(Interest::READABLE).now_or_never();
         let closed = seen.is_some_and(|seen| seen.is_ok_and(Ready::is_read_closed));
-        if closed && progress.has(Answering::RECEIVED) {
+        if closed && answering.has(Answering::RECEIVED) {
             return;
         }
     }
@@ -332,7 +335,7 @@ impl Answering {
         self.0.load(Ordering::Relaxed) & flag != 0
     }
 
-    /// Records that hyper's buffer is empty.
+    /// Records that hyper's buffer is empty. If it held the end of the response, the connection is idle again.
     fn flushed(&self) {
         if self.has(Self::BUFFERED) {
             self.0.store(0, Ordering::Relaxed);
@@ -341,11 +344,11 @@ impl Answering {
 }
 
 /// Marks the response as buffered when dropped.
-struct Ended {
+struct BufferedOnDrop {
     answering: Answering,
 }
 
-impl Drop for Ended {
+impl Drop for BufferedOnDrop {
     fn drop(&mut self) {
         self.answering.set(Answering::BUFFERED);
     }
@@ -354,7 +357,7 @@ impl Drop for Ended {
 /// A response body that updates [`Answering`] when dropped.
 struct Answer {
     body: Body,
-    _ended: Ended,
+    _guard: BufferedOnDrop,
 }
 
 impl HttpBody for Answer {
@@ -380,8 +383,8 @@ struct Open(Mutex<Slots>);
 
 #[derive(Debug, Default)]
 struct Slots {
-    next: u64,
-    /// Oldest first.
+    next_number: u64,
+    /// By slot number, so oldest first.
     taken: BTreeMap<u64, SlotState>,
 }
 
@@ -399,33 +402,33 @@ struct SlotState {
 struct Slot {
     open: Arc<Open>,
     number: u64,
-    taken: SlotState,
+    state: SlotState,
 }
 
 impl Open {
     /// Takes a slot. If none is free, it evicts the oldest connection without a request in progress, and also returns a
-    /// token that is cancelled once that connection is closed.
+    /// token that is cancelled once that connection is closed. `None` if no connection can be evicted.
     fn enter(self: &Arc<Self>, connections_max: usize) -> Option<(Slot, Option<CancellationToken>)> {
         let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut closed = None;
         if slots.taken.len() >= connections_max {
-            let (&idle, _) = slots.taken.iter().find(|(_, taken)| !taken.answering.has(Answering::RECEIVED))?;
+            let (&idle, _) = slots.taken.iter().find(|(_, state)| !state.answering.has(Answering::RECEIVED))?;
             let victim = slots.taken.remove(&idle)?;
             victim.evicted.cancel();
             closed = Some(victim.closed);
         }
-        let number = slots.next;
-        let taken = SlotState::default();
-        slots.next += 1;
-        slots.taken.insert(number, taken.clone());
-        Some((Slot { open: self.clone(), number, taken }, closed))
+        let number = slots.next_number;
+        let state = SlotState::default();
+        slots.next_number += 1;
+        slots.taken.insert(number, state.clone());
+        Some((Slot { open: self.clone(), number, state }, closed))
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
         self.open.0.lock().unwrap_or_else(PoisonError::into_inner).taken.remove(&self.number);
-        self.taken.closed.cancel();
+        self.state.closed.cancel();
     }
 }
 
@@ -533,11 +536,11 @@ mod tests {
         let slots: Vec<_> = (0..3).map(|_| open.enter(3).unwrap().0).collect();
         slots[0].taken.answering.begin();
         let (fourth, victim) = open.enter(3).unwrap();
-        let evicted: Vec<_> = slots.iter().map(|slot| slot.taken.evicted.is_cancelled()).collect();
+        let evicted: Vec<_> = slots.iter().map(|slot| slot.state.evicted.is_cancelled()).collect();
         assert_eq!(evicted, [false, true, false]);
         assert!(!victim.as_ref().unwrap().is_cancelled(), "it is not closed yet");
         for slot in slots.iter().chain([&fourth]) {
-            slot.taken.answering.begin();
+            slot.state.answering.begin();
         }
         assert!(open.enter(3).is_none(), "all are being answered");
         drop(Ended { answering: fourth.taken.answering.clone() });

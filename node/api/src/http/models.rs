@@ -30,7 +30,7 @@ pub(super) struct Catalog {
     default: Option<String>,
     /// Maps each alias to the id of its model.
     pub aliases: BTreeMap<String, String>,
-    /// Likewise for ids that select a model and are not listed.
+    /// Maps each unlisted id that also selects a model to the id of that model.
     other_ids: BTreeMap<String, String>,
     adapters: Vec<AdapterInfo>,
 }
@@ -182,13 +182,15 @@ impl Catalog {
     }
 }
 
-/// Tells a parser whether to read images. It does so for a model that is unknown or generates no text, so that the
-/// client gets the error about the model.
+/// Tells a parser whether to read images: for every model but a text-only one. That includes a model that is unknown or
+/// generates no text, so that the client gets the error about the model, not one about the images.
 pub(super) fn takes_images(app: &App) -> impl Fn(Option<&str>) -> bool + Send + use<> {
     let app = app.clone();
     move |asked| {
         let catalog = Catalog::of(&app);
-        !catalog.find(asked).is_ok_and(|found| app.service.model_kind(&found.model.id) == ModelKind::Text)
+        let is_text_only =
+            catalog.find(asked).is_ok_and(|found| app.service.model_kind(&found.model.id) == ModelKind::Text);
+        !is_text_only
     }
 }
 
@@ -214,6 +216,7 @@ pub(super) fn suggestion(app: &App, wanted: ModelKind) -> String {
     }
 }
 
+/// Whether a model of `kind` serves the routes for `wanted`. Text and vision models share their routes.
 fn serves(kind: ModelKind, wanted: ModelKind) -> bool {
     kind == wanted || (kind.generates() && wanted.generates())
 }
@@ -274,14 +277,15 @@ pub(super) fn rfc3339(seconds: u64) -> String {
     let mut day = seconds / SECONDS_PER_DAY;
     let mut year = 1970u64;
     let mut month = 1;
+    // Subtracts whole months until `day` is the zero-based day of the month.
     loop {
         let is_leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
         let february = if is_leap { 29 } else { 28 };
-        let days = [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31][month - 1];
-        if day < days {
+        let days_in_month = [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31][month - 1];
+        if day < days_in_month {
             break;
         }
-        day -= days;
+        day -= days_in_month;
         if month == 12 {
             year += 1;
             month = 1;

@@ -69,7 +69,8 @@ impl Size {
     /// Measures `json` without parsing it. JSON inside a string counts too, because schemas and tool call arguments are
     /// sent that way and parsed later.
     pub fn of(json: &[u8]) -> Self {
-        // In UTF-16, half of any character may look like a quote, so strings are not skipped.
+        // A zero among the first bytes indicates UTF-16. There, half of any character may look like a quote, so strings
+        // are not skipped.
         let is_utf8 = !json.iter().take(4).any(|byte| *byte == 0);
         let mut values = 1;
         let mut scan = Scan::Structure;
@@ -93,6 +94,7 @@ impl Size {
                     values += 1;
                 }
                 (Scan::StringStart, _) => scan = Scan::Text,
+                // Only `Structure` and `Embedded` remain. Each key or value follows one of these bytes.
                 (_, b'[' | b'{' | b',' | b':') => values += 1,
                 _ => {}
             }
@@ -189,10 +191,10 @@ pub(in crate::http) struct Held {
 pub(super) enum Arrival {
     #[default]
     Small,
+    /// A share of the pool for uploads.
     Pooled(OwnedSemaphorePermit),
-    Whole {
-        _permit: OwnedSemaphorePermit,
-    },
+    /// The reserve for one whole body.
+    Whole { _permit: OwnedSemaphorePermit },
 }
 
 impl Turns {
@@ -247,12 +249,12 @@ impl Turns {
         let covered = match arrival {
             Arrival::Small if length > SMALL_BYTES => 0,
             Arrival::Pooled(permit) => permit.num_permits(),
-            _ => return false,
+            Arrival::Small | Arrival::Whole { .. } => return false,
         };
         let more = (length - covered) as u32;
-        let free = self.arriving.clone().try_acquire_many_owned(more);
-        let has_waited = free.is_err();
-        let permit = match free {
+        let immediate = self.arriving.clone().try_acquire_many_owned(more);
+        let has_waited = immediate.is_err();
+        let permit = match immediate {
             Ok(permit) => permit,
             Err(_) => {
                 let _waits = Waits::new(&self.waiting);
@@ -287,7 +289,7 @@ impl Turns {
         }
     }
 
-    /// Reserves memory for request data that is kept until the reply ends.
+    /// Reserves memory for request data that is kept until the reply ends. Small data is not counted: `None`.
     ///
     /// # Errors
     /// 429 while other replies hold too much memory, or 413 if `bytes` exceeds the whole pool.
@@ -300,10 +302,10 @@ impl Turns {
                 "the fields that the response repeats, such as `tools` and `metadata`, are too large: shorten them";
             return Err(ApiError::refused(StatusCode::PAYLOAD_TOO_LARGE, message).code("body_too_large"));
         }
-        let permit = self.held.clone().try_acquire_many_owned(bytes as u32);
-        permit
-            .map(|permit| Some(Held { _permit: permit, _charge: self.charge(bytes as u64) }))
-            .map_err(|_| ApiError::busy("other requests use the memory for request bodies; try again in a moment"))
+        let Ok(permit) = self.held.clone().try_acquire_many_owned(bytes as u32) else {
+            return Err(ApiError::busy("other requests use the memory for request bodies; try again in a moment"));
+        };
+        Ok(Some(Held { _permit: permit, _charge: self.charge(bytes as u64) }))
     }
 }
 
@@ -348,6 +350,7 @@ impl Parsed {
     /// Runs `parse` on a body of `size`. Only the parsed value stays charged, so `parse` must free the text.
     pub(super) fn parse<T>(&mut self, size: Size, parse: impl FnOnce() -> T) -> T {
         self.size = size;
+        // `parsed_bytes` already includes one of the copies.
         self.set_charge(size.parsed_bytes() + (COPIES - 1) * size.bytes);
         let parsed = parse();
         self.set_charge(size.parsed_bytes());
@@ -382,11 +385,12 @@ impl Parsed {
 
 impl Drop for Parsed {
     fn drop(&mut self) {
-        let turn = (self.permit.take(), self.charge.take());
+        // Both are held until the heap is trimmed, so that the next body starts after the memory is returned.
+        let reservation = (self.permit.take(), self.charge.take());
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn_blocking(move || {
                 trim_heap();
-                drop(turn);
+                drop(reservation);
             });
         }
     }
