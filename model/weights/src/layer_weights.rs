@@ -81,10 +81,13 @@ impl LayerWeights {
         let mut vectors = BTreeMap::new();
         for (role, tensor) in table {
             match (role, &tensor.shape[..]) {
+                // The `token_experts` module reads this table.
                 (Role::TokenExperts, _) => {}
+                // These matrices are read as exact ones, not as slices.
                 (Role::KeyValueUp | Role::KeyUp | Role::ValueUp | Role::OutputDown, shape) => {
                     matrices.insert(role, tensors.matrix(&tensor.name, shape)?.into());
                 }
+                // Pool biases have two dimensions, but are kept as flat vectors.
                 (_, &[rows, cols]) if !matches!(role, Role::PoolBias | Role::IndexPoolBias) => {
                     matrices.insert(role, tensors.weight(&tensor.name, [rows, cols])?);
                 }
@@ -125,20 +128,23 @@ impl LayerWeights {
             self.vectors.entry(Role::Convolution).or_default().extend(taps);
         }
         if net.recurrence == Recurrence::Mamba2 {
-            for (role, each) in [(Role::Convolution, net.conv_kernel), (Role::ConvolutionBias, 1)] {
+            // Mamba stores the channels as values, keys and queries. A missing bias becomes zeros.
+            for (role, per_channel) in [(Role::Convolution, net.conv_kernel), (Role::ConvolutionBias, 1)] {
                 let values = self.vectors.entry(role).or_insert_with(|| vec![0.0; net.conv_width()]);
-                let (v, rest) = values.split_at(net.value_width() * each);
-                let (k, q) = rest.split_at(net.key_width() * each);
+                let (v, rest) = values.split_at(net.value_width() * per_channel);
+                let (k, q) = rest.split_at(net.key_width() * per_channel);
                 *values = [q, k, v].concat();
             }
         }
     }
 
+    /// Splits fused matrices and reorders rows as [`arrangement()`] lists, then splits `KeyValueUp` in two.
     fn arrange(&mut self, layer: &LayerSpec, storage: Storage) {
         let stored = self.matrices.clone();
         for (from, to, rows) in arrangement(layer, storage) {
             self.matrices.insert(to, select_rows(&stored[&from], &rows));
             stored[&from].release();
+            // Vectors with a value for each row of the matrix are reordered with it.
             let per_row: &[Role] = match to {
                 Role::Query => &[Role::QueryBias],
                 Role::Key => &[Role::KeyBias],
@@ -214,6 +220,7 @@ pub fn expert(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Result<[Weig
             let both = read(&matrices[0])?;
             // Even rows are the gate's and odd rows the up projection's. Their shared bias is split the same way.
             let both_biases = biases.remove(0);
+            // `first` is both the projection's first row and its index in `biases`.
             let [gate, up] = [0, 1].map(|first| {
                 let rows: Vec<usize> = (first..both.rows()).step_by(2).collect();
                 biases.insert(first, rows.iter().map(|row| both_biases[*row]).collect());

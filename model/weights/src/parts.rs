@@ -86,6 +86,8 @@ impl TensorRange {
         self.name.ends_with(GLOBAL_SCALE)
     }
 
+    /// The packing and the plain name. Packed tensors have the placeholder type F32, so they are recognized by their
+    /// name and their bits per element.
     pub(crate) fn packing(&self) -> Option<(Packing, &str)> {
         if self.dtype != DType::F32 {
             return None;
@@ -132,17 +134,17 @@ impl Part {
             |offset, into: &mut [u8]| read(offset, into).map_err(|source| LoadError::Io { file: file.clone(), source });
         let mut prefix = [0; PREFIX_BYTES];
         read(0, &mut prefix)?;
-        let length = u64::from_le_bytes(prefix);
-        if length > HEADER_BYTES_MAX as u64 || length > bytes.saturating_sub(PREFIX_BYTES as u64) {
-            return Err(malformed(format!("it claims to be {length} bytes long")));
+        let json_bytes = u64::from_le_bytes(prefix);
+        if json_bytes > HEADER_BYTES_MAX as u64 || json_bytes > bytes.saturating_sub(PREFIX_BYTES as u64) {
+            return Err(malformed(format!("it claims to be {json_bytes} bytes long")));
         }
         let mut header = prefix.to_vec();
-        header.resize(PREFIX_BYTES + length as usize, 0);
+        header.resize(PREFIX_BYTES + json_bytes as usize, 0);
         read(PREFIX_BYTES as u64, &mut header[PREFIX_BYTES..])?;
         let metadata: Metadata =
             serde_json::from_slice(&header[PREFIX_BYTES..]).map_err(|error| malformed(error.to_string()))?;
-        let start = header.len() as u64;
-        if start.checked_add(metadata.data_len() as u64) != Some(bytes) {
+        let data_start = header.len() as u64;
+        if data_start.checked_add(metadata.data_len() as u64) != Some(bytes) {
             return Err(malformed(format!("the length that it describes is not the blob's {bytes} bytes")));
         }
         let range = |name: String| {
@@ -156,7 +158,7 @@ impl Part {
                 _ => return None,
             };
             let (from, to) = info.data_offsets;
-            let offset = start + from as u64;
+            let offset = data_start + from as u64;
             let bytes = (to - from) as u64;
             let shape = packed_shape.unwrap_or_else(|| info.shape.clone());
             Some(TensorRange { name, dtype, shape, file: 0, offset, bytes })
@@ -250,6 +252,7 @@ pub fn part_kinds(spec: &ModelSpec) -> Vec<(PartKind, Vec<TensorSpec>)> {
     kinds_with(spec.config(), after_layers, layer, |id| layout::expert_tensors(spec, id))
 }
 
+/// Lists the parts in order. `after_layers` are the named trunk parts between the layers and the experts.
 fn kinds_with(
     config: &ModelConfig,
     after_layers: Vec<(String, Vec<TensorSpec>)>,

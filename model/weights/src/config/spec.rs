@@ -169,19 +169,20 @@ impl ModelSpec {
         self.storage.experts == ExpertForm::Separate
     }
 
-    /// This spec with the MTP layer appended, which copies the model's last full attention and its feed-forward block.
+    /// This spec with the MTP layer appended, which copies the last layer with full attention and the last sparse
+    /// feed-forward block, if any. `None` without prediction layers or full attention, or with several streams.
     pub(crate) fn with_mtp_layer(&self) -> Option<Self> {
         if self.storage.prediction_layers == 0 || self.streams().is_some() {
             return None;
         }
-        let last = |is: fn(&LayerSpec) -> bool| self.layers.iter().rev().find(|layer| is(layer));
-        let mut layer = last(|layer| layer.delta_net().is_none() && layer.cache.window().is_none())?.clone();
+        let has_full_attention = |layer: &&LayerSpec| layer.delta_net().is_none() && layer.cache.window().is_none();
+        let mut layer = self.layers.iter().rfind(has_full_attention)?.clone();
         // Drafts are verified, so the layer may attend to all tokens and needs no cache of index keys.
         if let Mixer::Latent(latent) = &mut layer.mixer {
             latent.indexer = None;
             latent.selection_from = None;
         }
-        if let Some(sparse) = last(|layer| layer.experts().is_some()) {
+        if let Some(sparse) = self.layers.iter().rfind(|layer| layer.experts().is_some()) {
             layer.feed_forward = sparse.feed_forward.clone();
         }
         Some(Self { layers: self.layers.iter().cloned().chain([layer]).collect(), ..self.clone() })

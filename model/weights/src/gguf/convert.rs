@@ -64,7 +64,12 @@ pub(crate) fn convert(
             if is_rotated && ["llama", "granitemoe"].contains(&architecture) {
                 let rows = tensor.shape[0];
                 // Interleave the two halves of each head, so that rotary pairs are adjacent.
-                let source = |row: usize| row / head_dim * head_dim + row % 2 * (head_dim / 2) + row % head_dim / 2;
+                let source = |row: usize| {
+                    let head_start = row / head_dim * head_dim;
+                    let half_start = row % 2 * (head_dim / 2);
+                    let pair = row % head_dim / 2;
+                    head_start + half_start + pair
+                };
                 // A bias is read as one row. Reshape it to a column, so that it is permuted like the matrix's rows.
                 let cols = matrix.rows() * matrix.cols() / rows;
                 let column = Matrix::new(matrix.memory().clone(), matrix.dtype(), rows, cols);
@@ -74,12 +79,12 @@ pub(crate) fn convert(
             add(&mut writer, &name, &tensor.shape, &[matrix], choose)?;
         }
         let Some(count) = layer.experts().map(|experts| experts.count) else { continue };
-        for (at, word) in PROJECTIONS.iter().enumerate() {
+        for (at, projection) in PROJECTIONS.iter().enumerate() {
             let id = |expert: usize| ExpertId { layer: index as u16, index: expert as u16 };
             let stack = (0..count).map(|expert| read(&layout::expert_tensors(spec, id(expert))[at]));
             let stack = stack.collect::<Result<Vec<_>, _>>()?;
             let shape = [count, stack[0].rows(), stack[0].cols()];
-            add(&mut writer, &format!("blk.{index}.{word}_exps.weight"), &shape, &stack, choose)?;
+            add(&mut writer, &format!("blk.{index}.{projection}_exps.weight"), &shape, &stack, choose)?;
         }
     }
     Ok(writer)
@@ -218,22 +223,22 @@ fn add(writer: &mut Writer, name: &str, shape: &[usize], stack: &[Matrix], choos
     Ok(())
 }
 
-/// Appends a block's scale, which maps its value of largest magnitude to `level`. Returns the values in units of that
-/// scale.
-fn scaled(block: &[f32; 32], level: f32, out: &mut Vec<u8>) -> [f32; 32] {
+/// Appends a block's scale, which maps its value of largest magnitude to `extreme_level`. Returns the values in units
+/// of that scale.
+fn write_scale(block: &[f32; 32], extreme_level: f32, out: &mut Vec<u8>) -> [f32; 32] {
     let extreme =
         block.iter().fold(0.0f32, |extreme, value| if value.abs() > extreme.abs() { *value } else { extreme });
-    let scale = f16::from_f32(extreme / level);
+    let scale = f16::from_f32(extreme / extreme_level);
     out.extend(scale.to_le_bytes());
     block.map(|value| if scale.to_f32() == 0.0 { 0.0 } else { (value / scale.to_f32()).round() })
 }
 
 fn q8_0(block: &[f32; 32], out: &mut Vec<u8>) {
-    let levels = scaled(block, 127.0, out);
+    let levels = write_scale(block, 127.0, out);
     out.extend(levels.map(|level| level.clamp(-127.0, 127.0) as i8 as u8));
 }
 
 fn q4_0(block: &[f32; 32], out: &mut Vec<u8>) {
-    let nibbles = scaled(block, -8.0, out).map(|level| (level.clamp(-8.0, 7.0) + 8.0) as u8);
+    let nibbles = write_scale(block, -8.0, out).map(|level| (level.clamp(-8.0, 7.0) + 8.0) as u8);
     out.extend((0..16).map(|at| nibbles[at] | nibbles[at + 16] << 4));
 }

@@ -43,10 +43,11 @@ pub(super) fn tensors(
         mapper.experts(spec, index)?;
         mapper.rows(NGRAM_TABLE, layout::table_shards(spec, index))?;
     }
+    let prediction_layers = spec.layers().len()..blocks;
     let is_skipped = |name: &str| {
         // `exp_probs_b_vl.bias` is used only to route image tokens.
         let is_unused = |(layer, rest)| {
-            (spec.layers().len()..blocks).contains(&layer)
+            prediction_layers.contains(&layer)
                 || rest == "exp_probs_b_vl.bias"
                 || layout::is_unused_indexer(spec, layer, rest)
         };
@@ -98,6 +99,7 @@ fn scales_activations(name: &str) -> bool {
 struct Mapper<'a> {
     table: &'a Table<'a>,
     tensors: Tensors,
+    /// The names of the GGUF tensors that have been mapped.
     used: BTreeSet<&'a str>,
 }
 
@@ -110,6 +112,7 @@ impl<'a> Mapper<'a> {
     fn layer(&mut self, spec: &ModelSpec, architecture: &str, index: usize) -> Result<(), LoadError> {
         let named = |(role, tensor)| (layer_name(architecture, &spec.layers()[index], role), tensor);
         let mut tensors: Vec<_> = layout::layer_tensors(spec, index).into_iter().map(named).collect();
+        // The pieces of each fused tensor in the file are taken out of `tensors`. The others are stored separately.
         for (fused, names) in FUSED {
             let fused = format!("blk.{index}.{fused}");
             if self.table.has(&fused) {
@@ -136,16 +139,18 @@ impl<'a> Mapper<'a> {
 
     fn experts(&mut self, spec: &ModelSpec, layer: usize) -> Result<(), LoadError> {
         let Some(count) = spec.layers()[layer].experts().map(|experts| experts.count) else { return Ok(()) };
-        // Each expert's matrices, or its biases, in the order of `PROJECTIONS`.
+        // An expert's matrices (`rank` 2) or its biases (`rank` 1), in the order of `PROJECTIONS`.
         let of_expert = |index: usize, rank: usize| {
             let tensors = layout::expert_tensors(spec, ExpertId { layer: layer as u16, index: index as u16 });
             tensors.into_iter().filter(move |tensor| tensor.shape.len() == rank)
         };
+        // The first projection is the gate.
         let projections = if spec.has_gates() { &PROJECTIONS[..] } else { &PROJECTIONS[1..] };
         for (kind, rank) in [("weight", 2), ("bias", 1)] {
             let shapes: Vec<_> = of_expert(0, rank).map(|tensor| tensor.shape).collect();
             let fused = format!("blk.{layer}.ffn_gate_up_exps.{kind}");
-            let is_fused = shapes.len() == PROJECTIONS.len() && self.table.has(&fused);
+            let has_all_projections = shapes.len() == PROJECTIONS.len();
+            let is_fused = has_all_projections && self.table.has(&fused);
             // A fused tensor holds the first two projections, gate and up.
             let fused_count = if is_fused { 2 } else { 0 };
             if is_fused {
@@ -223,7 +228,8 @@ impl<'a> Mapper<'a> {
                 && let Some(scale_name) = packing.and_then(|packing| packing.scales_name(&name))
             {
                 let matrix_bytes = whole.len() / scales.shape[0];
-                let at = start / matrix_bytes * size_of::<f32>();
+                let matrix_index = start / matrix_bytes;
+                let at = matrix_index * size_of::<f32>();
                 let bytes = scales.bytes.slice(at..at + size_of::<f32>()).expect("one scale for each matrix");
                 let scale = TensorView { shape: vec![1], bytes, offset: scales.offset + at as u64, ..scales.clone() };
                 self.tensors.insert(scale_name, scale, None)?;
@@ -248,7 +254,8 @@ impl<'a> Mapper<'a> {
         if !was_unused {
             return Ok(None);
         }
-        let shape = vec![if weight.name.ends_with("_exps.weight") { shape[0] } else { 1 }];
+        let matrix_count = if weight.name.ends_with("_exps.weight") { shape[0] } else { 1 };
+        let shape = vec![matrix_count];
         let TensorInfo { name, kind, shape: found, offset, .. } = info;
         if kind.dtype() != Some(DType::F32) || !is_same_shape(found, &shape) {
             let why = format!("tensor {name} is {kind} of shape {found:?}, not F32 of shape {shape:?}");

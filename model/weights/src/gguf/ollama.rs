@@ -98,30 +98,31 @@ pub(super) fn translates(architecture: &str) -> bool {
 pub(super) fn translate(metadata: &mut Metadata, table: &mut Table) -> Result<Option<Vec<u8>>, OllamaError> {
     let found = metadata.get_string(ARCHITECTURE)?.unwrap_or_default();
     let is_family = |family: &&Family| {
-        let (theirs, usual) = family.architecture;
-        found == theirs || found == usual
+        let (ollama_name, llama_cpp_name) = family.architecture;
+        found == ollama_name || found == llama_cpp_name
     };
     let Some(family) = FAMILIES.iter().find(is_family) else { return Ok(None) };
-    let (theirs, usual) = family.architecture;
-    let has_their_name = found == theirs;
-    let has_fixed_tensors = has_their_name && fix_tensors(table, family.tensors);
+    let (ollama_name, llama_cpp_name) = family.architecture;
+    let has_ollama_name = found == ollama_name;
+    let has_fixed_tensors = has_ollama_name && fix_tensors(table, family.tensors);
     // Where both projects use the same name, only the tensors tell an Ollama file apart.
-    let is_translated = has_fixed_tensors || (has_their_name && theirs != usual);
+    let is_translated = has_fixed_tensors || (has_ollama_name && ollama_name != llama_cpp_name);
     if is_translated {
-        let prefix = format!("{theirs}.");
+        let prefix = format!("{ollama_name}.");
         let renamed =
             |(key, value): (&str, &super::Value)| Some((key.strip_prefix(&prefix)?.to_owned(), value.clone()));
         for (key, value) in metadata.iter().filter_map(renamed).collect::<Vec<_>>() {
-            metadata.insert(format!("{usual}.{key}"), value);
+            metadata.insert(format!("{llama_cpp_name}.{key}"), value);
         }
-        metadata.insert(ARCHITECTURE, usual);
+        metadata.insert(ARCHITECTURE, llama_cpp_name);
         (family.fix_keys)(metadata, table)?;
         fix_tokens(metadata)?;
     }
-    let Some((marker, template)) = family.template else { return Ok(None) };
-    let needs_template = (is_translated || metadata.get(END_IDS).is_some())
+    let Some((required_token, template)) = family.template else { return Ok(None) };
+    let is_from_ollama = is_translated || metadata.get(END_IDS).is_some();
+    let needs_template = is_from_ollama
         && metadata.get_string("tokenizer.chat_template")?.is_none_or(str::is_empty)
-        && metadata.get_strings(TOKENS)?.unwrap_or_default().iter().any(|token| token == marker);
+        && metadata.get_strings(TOKENS)?.unwrap_or_default().iter().any(|token| token == required_token);
     Ok(needs_template.then(|| json!({"chat_template": template}).to_string().into()))
 }
 
@@ -131,7 +132,7 @@ fn fix_tensors(table: &mut Table, names: &[(&str, &str)]) -> bool {
     table.tensors.retain(|name, _| !UNUSED.iter().any(|prefix| name.starts_with(prefix)));
     let rename = |old: &String| {
         let (layer, rest) = layer_of(old)?;
-        let (_, new) = names.iter().find(|(theirs, _)| *theirs == rest)?;
+        let (_, new) = names.iter().find(|(ollama_name, _)| *ollama_name == rest)?;
         Some((old.clone(), format!("blk.{layer}.{new}")))
     };
     let renames: Vec<_> = table.tensors.keys().filter_map(rename).collect();
@@ -160,8 +161,10 @@ fn fix_tokens(metadata: &mut Metadata) -> Result<(), KeyError> {
     }
     // Ollama pads the vocabulary with user-defined tokens. Mark them unused, so that prompt text cannot match them.
     if let (Some(tokens), Some(types)) = (metadata.get_strings(TOKENS)?, metadata.get_integers(TYPES)?) {
-        let real = tokens.len() - tokens.iter().rev().take_while(|token| token.starts_with("[PAD")).count();
-        let types = types.into_iter().enumerate().map(|(id, kind)| if id < real { kind as i32 } else { UNUSED_TYPE });
+        let padding_count = tokens.iter().rev().take_while(|token| token.starts_with("[PAD")).count();
+        let padding_start = tokens.len() - padding_count;
+        let types =
+            types.into_iter().enumerate().map(|(id, kind)| if id < padding_start { kind as i32 } else { UNUSED_TYPE });
         metadata.insert(TYPES, types.collect::<Vec<_>>());
     }
     Ok(())
@@ -190,7 +193,7 @@ fn qwen3_5(metadata: &mut Metadata, _: &Table) -> Result<(), OllamaError> {
     {
         return Err(OllamaError::ValueHeadOrder { key: reordered, found });
     }
-    // Recurrent layers have 0 KV heads.
+    // Ollama lists the KV heads per layer, with 0 for recurrent ones. That becomes a mask and a single count.
     if let Ok(Some(heads)) = metadata.get_integers(&kv_heads)
         && heads.contains(&0)
     {

@@ -64,17 +64,24 @@ pub(super) fn files(metadata: &Metadata) -> Result<Vec<(&'static str, Vec<u8>)>,
     let Some(model) = metadata.get_string(&key("model"))?.filter(|model| !["none", "no_vocab"].contains(model)) else {
         return Ok(Vec::new());
     };
-    let read = match model {
+    let build_pipeline = match model {
         "gpt2" => byte_level,
         "llama" => sentencepiece,
         "gemma4" => gemma,
         _ => return Err(TokenizerError::UnsupportedModel { model: model.to_owned() }),
     };
     let vocabulary = Vocabulary::read(metadata, model == "llama")?;
-    let Pipeline { normalizer, pre_tokenizer, decoder, merges, byte_fallback, ignore_merges, adds_bos } =
-        read(metadata, &vocabulary)?;
+    let Pipeline {
+        normalizer,
+        pre_tokenizer,
+        decoder,
+        merges,
+        byte_fallback,
+        ignore_merges,
+        adds_bos: adds_bos_by_default,
+    } = build_pipeline(metadata, &vocabulary)?;
     // Gemma 4 needs BOS, although its early files set `add_bos_token` to false.
-    let adds_bos = model == "gemma4" || metadata.get_boolean(&key("add_bos_token"))?.unwrap_or(adds_bos);
+    let adds_bos = model == "gemma4" || metadata.get_boolean(&key("add_bos_token"))?.unwrap_or(adds_bos_by_default);
     let adds_eos = metadata.get_boolean(&key("add_eos_token"))?.unwrap_or(false);
     let post_processor =
         post_processor(&vocabulary, vocabulary.bos.filter(|_| adds_bos), vocabulary.eos.filter(|_| adds_eos));
@@ -152,7 +159,7 @@ fn post_processor(vocabulary: &Vocabulary, before: Option<usize>, after: Option<
         return Value::Null;
     }
     let token = |id| json!({"SpecialToken": {"id": vocabulary.text(id), "type_id": 0}});
-    let text = |name| {
+    let wrapped = |name| {
         let sequence = json!({"Sequence": {"id": name, "type_id": 0}});
         before.map(token).into_iter().chain([sequence]).chain(after.map(token))
     };
@@ -162,8 +169,8 @@ fn post_processor(vocabulary: &Vocabulary, before: Option<usize>, after: Option<
     };
     json!({
         "type": "TemplateProcessing",
-        "single": text("A").collect::<Value>(),
-        "pair": text("A").chain(text("B")).collect::<Value>(),
+        "single": wrapped("A").collect::<Value>(),
+        "pair": wrapped("A").chain(wrapped("B")).collect::<Value>(),
         "special_tokens": before.into_iter().chain(after).map(declare).collect::<Map<_, _>>(),
     })
 }
@@ -177,6 +184,7 @@ fn tokenizer_config(metadata: &Metadata, vocabulary: &Vocabulary) -> Result<Valu
             config[name] = vocabulary.text(id).into();
         }
     }
+    // The default template has the key `TEMPLATE`, and any other has that key followed by a dot and its name.
     let mut templates = Vec::new();
     for (key, _) in metadata.iter() {
         let name = match key.strip_prefix(TEMPLATE) {

@@ -61,7 +61,9 @@ impl Encoding {
         let sample = &bytes[..bytes.len().min(SAMPLE_BYTES)];
         // Without a byte order mark, UTF-16 is recognized by the zero high bytes of its ASCII characters.
         let zeros = |side: usize| sample.chunks_exact(2).filter(|unit| unit[side] == 0).count();
-        let is_high = |side: usize| {
+        // `side` is a byte's index in a code unit. It is the high byte if it is zero in more than half of the units,
+        // and none of those is a control character below tab, which suggests binary data.
+        let is_high_byte = |side: usize| {
             let is_control = |unit: &[u8]| unit[side] == 0 && unit[1 - side] < b'\t';
             zeros(side) * 4 > sample.len() && !sample.chunks_exact(2).any(is_control)
         };
@@ -69,8 +71,8 @@ impl Encoding {
             [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(DecodeError::Utf32),
             [0xff, 0xfe, ..] => Ok(Self::Utf16Le),
             [0xfe, 0xff, ..] => Ok(Self::Utf16Be),
-            _ if is_high(1) => Ok(Self::Utf16Le),
-            _ if is_high(0) => Ok(Self::Utf16Be),
+            _ if is_high_byte(1) => Ok(Self::Utf16Le),
+            _ if is_high_byte(0) => Ok(Self::Utf16Be),
             _ => Ok(Self::Utf8),
         }
     }
@@ -187,10 +189,12 @@ pub struct Reader<R> {
     decoder: Option<Decoder>,
     /// Bytes that are read but not decoded yet.
     pending: Vec<u8>,
-    /// A CR at the end of the last piece, which may belong to a CRLF.
+    /// Whether a CR at the end of the last piece is withheld from `text`, because it may belong to a CRLF.
     holds_cr: bool,
     is_at_end: bool,
+    /// The current decoded piece.
     text: String,
+    /// The bytes of `text` that have been handed out.
     consumed: usize,
 }
 
@@ -234,7 +238,10 @@ impl<R: Read> Reader<R> {
         let piece = if is_first { piece.trim_start_matches(BOM) } else { &piece };
         self.text = [if self.holds_cr { "\r" } else { "" }, piece].concat();
         self.holds_cr = !is_last && self.text.ends_with('\r');
-        self.text = self.text[..self.text.len() - usize::from(self.holds_cr)].replace("\r\n", "\n");
+        if self.holds_cr {
+            self.text.pop();
+        }
+        self.text = self.text.replace("\r\n", "\n");
         self.pending.drain(..used);
         self.consumed = 0;
         self.is_at_end = is_last;

@@ -30,10 +30,10 @@ impl Encoding {
     /// For FP8, and if `row` is too short.
     #[inline(always)]
     pub fn levels(self, row: &[u8], group: usize) -> Levels {
-        let groups = (self.block_cols() / 32).max(1);
-        let block = &row[group / groups * self.block_bytes()..][..self.block_bytes()];
+        let groups_per_block = (self.block_cols() / 32).max(1);
+        let block = &row[group / groups_per_block * self.block_bytes()..][..self.block_bytes()];
         // The index of the group within its block.
-        let g = group % groups;
+        let g = group % groups_per_block;
         let f16_at = |at: usize| f16::from_le_bytes([block[at], block[at + 1]]).to_f32_const();
         let run = |at: usize| -> [u8; 32] { block[at..at + 32].try_into().expect("32 bytes") };
         // Sixteen bytes with the first 16 columns in their low nibbles.
@@ -148,7 +148,9 @@ fn look_up(encoding: Encoding, block: &[u8], g: usize) -> Levels {
     let signed = |entry: [i8; 8], signs: usize| from_fn(|j| entry[j] * (1 - 2 * (signs >> j & 1) as i8));
     let pair = |entries: [[i8; 4]; 2]| from_fn(|j| entries[j / 4][j % 4]);
     // IQ1 adds a delta of +-1/8 to an entry, so its levels are in eighths.
-    let with_delta = |index: usize, down: usize| codebooks::IQ1[index].map(|level| 8 * level + 1 - 2 * down as i8);
+    let with_delta =
+        |index: usize, sign_bit: usize| codebooks::IQ1[index].map(|level| 8 * level + 1 - 2 * sign_bit as i8);
+    // `r` is a run's index in the group, and `run` its index in the block. In the next two matches, `_` is IQ3_S.
     let runs: [[i8; 8]; 4] = from_fn(|r| {
         let run = 4 * g + r;
         match encoding {
@@ -193,12 +195,14 @@ fn look_up(encoding: Encoding, block: &[u8], g: usize) -> Levels {
 /// `2^(code - 128)`: half of an E8M0 scale, to go with [`FP4_LEVELS`].
 #[inline(always)]
 fn half_of_e8m0(code: u8) -> f32 {
+    // The two smallest results are subnormal, so they set a mantissa bit.
     f32::from_bits(if code < 2 { 1 << (21 + code) } else { u32::from(code - 1) << 23 })
 }
 
 /// Half of an unsigned E4M3 scale. As in ggml, NaN counts as zero and the sign bit is ignored.
 #[inline(always)]
 fn half_of_ue4m3(code: u8) -> f32 {
+    // Shifted into an f16, whose exponent bias is larger by 8, the value is 256 times too small.
     if code == 0x7F { 0.0 } else { f16::from_bits(u16::from(code & 0x7F) << 7).to_f32_const() * 128.0 }
 }
 

@@ -98,17 +98,19 @@ pub fn pieces(part: &Part) -> Result<Vec<Piece>, SliceError> {
     let (sliced, rest): (Vec<_>, Vec<_>) =
         part.tensors.iter().enumerate().partition(|(_, tensor)| is_sliced(&tensor.name, &tensor.shape));
     for (index, tensor) in sliced {
-        let [rows, cols] = sides(tensor);
+        let [row_count, cols] = sides(tensor);
         let groups = cols / GROUP;
-        let blocks = (PIECE_BYTES / (groups * BASE_CELL).max(1)).max(1);
-        for first in (0..rows).step_by(blocks * BLOCK_ROWS) {
-            let rows = first..rows.min(first + blocks * BLOCK_ROWS);
+        let block_bytes = groups * BASE_CELL;
+        let blocks_per_piece = (PIECE_BYTES / block_bytes.max(1)).max(1);
+        let rows_per_piece = blocks_per_piece * BLOCK_ROWS;
+        for first in (0..row_count).step_by(rows_per_piece) {
+            let rows = first..row_count.min(first + rows_per_piece);
             let cells = rows.len().div_ceil(BLOCK_ROWS) * groups;
             add(cells * BASE_CELL, cells * REFINE_CELL, Run::Rows { tensor: index, rows });
         }
     }
-    for (tensor, range) in rest {
-        add(range.bytes as usize, 0, Run::Unsliced { tensor });
+    for (index, tensor) in rest {
+        add(tensor.bytes as usize, 0, Run::Unsliced { tensor: index });
     }
     Ok(pieces)
 }
@@ -222,11 +224,11 @@ fn copy(tensor: &TensorRange, source: &(impl ReadAt + ?Sized), into: &mut impl W
     let mut buffer = vec![0; COPY_BYTES.min(tensor.bytes as usize)];
     let mut done = 0;
     while done < tensor.bytes {
-        let piece = (tensor.bytes - done).min(COPY_BYTES as u64) as usize;
-        read(source, tensor, done, &mut buffer[..piece])?;
-        check_finite(tensor, done, &buffer[..piece])?;
-        put(into, Slice::Base, &buffer[..piece])?;
-        done += piece as u64;
+        let chunk_bytes = (tensor.bytes - done).min(COPY_BYTES as u64) as usize;
+        read(source, tensor, done, &mut buffer[..chunk_bytes])?;
+        check_finite(tensor, done, &buffer[..chunk_bytes])?;
+        put(into, Slice::Base, &buffer[..chunk_bytes])?;
+        done += chunk_bytes as u64;
     }
     Ok(())
 }

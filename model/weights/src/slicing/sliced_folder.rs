@@ -186,8 +186,8 @@ impl SlicedFolder {
             let refine = (precision == Precision::Q8).then_some(&files.refine);
             [Some(&files.base), refine].into_iter().flatten()
         });
-        let listed = files.filter(|slice| !slice.blake3.is_empty());
-        checksums::verify(&self.dir, listed.map(|slice| (slice.file.as_str(), slice.blake3.as_str())).collect())
+        let with_checksums = files.filter(|slice| !slice.blake3.is_empty());
+        checksums::verify(&self.dir, with_checksums.map(|slice| (slice.file.as_str(), slice.blake3.as_str())).collect())
     }
 
     fn part(
@@ -196,17 +196,17 @@ impl SlicedFolder {
         precision: Precision,
         map: fn(&Path) -> std::io::Result<WeightBytes>,
     ) -> Result<Tensors, LoadError> {
-        let map = |slice: &SliceFile| {
+        let map_slice = |slice: &SliceFile| {
             let path = self.dir.join(&slice.file);
             map(&path).map_err(|source| LoadError::Io { file: path.display().to_string(), source })
         };
         let refine = match precision {
             Precision::Exact => return Err(LoadError::NoExact { dir: self.dir.display().to_string() }),
-            Precision::Q8 => Some(map(&files.refine)?),
+            Precision::Q8 => Some(map_slice(&files.refine)?),
             Precision::Q4 => None,
         };
         let source = self.dir.join(&files.base.file).display().to_string();
-        Tensors::parse_part(PartBlobs { main: map(&files.base)?, refine }, &source)
+        Tensors::parse_part(PartBlobs { main: map_slice(&files.base)?, refine }, &source)
     }
 }
 

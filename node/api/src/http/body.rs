@@ -104,14 +104,15 @@ pub(super) async fn expand<T: Send + 'static>(
 /// Runs `work` with the parsing lock, unless its `bytes` do not fit in memory beside the parsed body.
 pub(super) async fn run_if_fits(turns: &Turns, turn: &mut Turn, bytes: u64, work: impl FnOnce() + Send + 'static) {
     // A lock that the caller held is handed back, and one that is taken here is released.
-    let held_lock = turn.is_some();
+    let caller_held_lock = turn.is_some();
     let lock = if let Some(lock) = turn.take() { lock } else { turns.parse(None).await };
-    let charge = (bytes <= lock.size.spare_bytes() as u64).then(|| turns.charge(bytes));
+    let fits = bytes <= lock.size.spare_bytes() as u64;
+    let charge = fits.then(|| turns.charge(bytes));
     *turn = run_blocking(move || {
         if let Some(_charge) = charge {
             work();
         }
-        held_lock.then_some(lock)
+        caller_held_lock.then_some(lock)
     })
     .await;
 }
@@ -165,11 +166,12 @@ async fn collect(
     let mut charge: Option<BodyCharge> = None;
     let memory_timeout = 2 * stall;
     let overloaded = || ApiError::overloaded("other requests use the memory for request bodies; try again in a moment");
+    // A complete body, and an error of the upload itself, return directly. Only a refusal breaks out of the loop.
     let refusal = loop {
-        let is_small = matches!(arrival, Arrival::Small);
+        let was_small = matches!(arrival, Arrival::Small);
         let frame = tokio::select! {
             biased;
-            () = pace.is_too_slow(length, turns), if !is_small => {
+            () = pace.is_too_slow(length, turns), if !was_small => {
                 return Err(timed_out("the request body arrives too slowly while others wait; try again in a moment".into()));
             }
             frame = timeout(stall, frames.next()) => frame,
@@ -191,7 +193,8 @@ async fn collect(
         }
         let grown = timeout(memory_timeout, turns.grow(&mut arrival, length.min(BODY_BYTES_MAX))).await;
         let Ok(has_waited) = grown else { break overloaded() };
-        if has_waited || is_small {
+        // The rate is measured only once the body is large, and a wait for memory does not count against the client.
+        if has_waited || was_small {
             pace = Pace { since: Instant::now(), length };
         }
         // Images cannot be dropped from compressed bytes.
@@ -205,9 +208,9 @@ async fn collect(
     };
     drop((buffer, arrival, charge));
     // Drain the refused body, so that the client can read the error.
-    let end = announced.max(length + DISCARDED_BYTES);
+    let drain_until = announced.max(length + DISCARDED_BYTES);
     let discard = async {
-        while length <= end
+        while length <= drain_until
             && let Some(Ok(frame)) = frames.next().await
         {
             length += frame.len();

@@ -534,7 +534,7 @@ mod tests {
     fn the_oldest_idle_connection_is_evicted() {
         let open = Arc::new(Open::default());
         let slots: Vec<_> = (0..3).map(|_| open.enter(3).unwrap().0).collect();
-        slots[0].taken.answering.begin();
+        slots[0].state.answering.begin();
         let (fourth, victim) = open.enter(3).unwrap();
         let evicted: Vec<_> = slots.iter().map(|slot| slot.state.evicted.is_cancelled()).collect();
         assert_eq!(evicted, [false, true, false]);
@@ -543,10 +543,10 @@ mod tests {
             slot.state.answering.begin();
         }
         assert!(open.enter(3).is_none(), "all are being answered");
-        drop(Ended { answering: fourth.taken.answering.clone() });
+        drop(BufferedOnDrop { answering: fourth.state.answering.clone() });
         assert!(open.enter(3).is_none(), "the end of its response is not written yet");
-        fourth.taken.answering.flushed();
-        assert!(open.enter(3).is_some() && fourth.taken.evicted.is_cancelled());
+        fourth.state.answering.flushed();
+        assert!(open.enter(3).is_some() && fourth.state.evicted.is_cancelled());
         drop(slots);
         assert!(victim.unwrap().is_cancelled());
     }

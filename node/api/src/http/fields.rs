@@ -128,8 +128,10 @@ impl Fields {
         } else {
             format!("a whole number from {min} to {max}")
         };
-        let inside = whole(&value).filter(|number| (min..=max).contains(number));
-        inside.map(Some).ok_or_else(|| outside(&path, &value, &range))
+        match whole(&value) {
+            Some(number) if (min..=max).contains(&number) => Ok(Some(number)),
+            _ => Err(outside(&path, &value, &range)),
+        }
     }
 
     /// Refuses a known but unsupported field, unless its value is `harmless`.
@@ -157,9 +159,9 @@ impl Fields {
     }
 
     /// Takes a field and lists it in `coel.ignored` as having no effect, unless its value requests the default
-    /// behaviour (`is_met`).
-    pub fn no_effect(&mut self, name: &str, is_met: impl Fn(&Value) -> bool) {
-        if self.take(name).is_some_and(|value| !is_met(&value)) {
+    /// behaviour (`is_default`).
+    pub fn no_effect(&mut self, name: &str, is_default: impl Fn(&Value) -> bool) {
+        if self.take(name).is_some_and(|value| !is_default(&value)) {
             self.ignored.no_effect(&self.path(name));
         }
     }

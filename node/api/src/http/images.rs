@@ -69,7 +69,8 @@ pub(super) struct Images {
     pub files: ChatImages,
     /// One for each of `files`.
     origins: Vec<Origin>,
-    /// The path of the last message that the model is to reply to, or that of `/api/generate`'s images.
+    /// The path of the last message that the model is to reply to, or that of `/api/generate`'s images. An image under
+    /// this path must be readable, unless a tool returned it.
     newest: String,
     /// Entries for `coel.ignored`.
     omitted: Vec<String>,
@@ -122,7 +123,8 @@ impl Images {
     /// # Errors
     /// 400 past [`RECEIVED_MAX`], or for an unreadable image in the user's newest message.
     pub fn read(&mut self, source: &str, path: &str, is_from_tool: bool) -> Result<String, ApiError> {
-        if self.origins.len() + self.omitted.len() == RECEIVED_MAX {
+        let received = self.origins.len() + self.omitted.len();
+        if received == RECEIVED_MAX {
             let message = format!("a request may have at most {RECEIVED_MAX} images: leave out the oldest ones");
             return Err(ApiError::field(path, message).code("context_length_exceeded"));
         }
@@ -204,7 +206,11 @@ fn decode(source: &str) -> Result<Image, Unreadable> {
         return Err(Unreadable::Dropped);
     }
     let data = match source.trim().split_once(':') {
-        Some((scheme, url)) if scheme.eq_ignore_ascii_case("data") => url.split_once(',').unwrap_or_default().1,
+        Some((scheme, url)) if scheme.eq_ignore_ascii_case("data") => {
+            let (_media_type, data) = url.split_once(',').unwrap_or_default();
+            data
+        }
+        // Base64 has no colon, so this is another kind of URL or a path.
         Some(_) => return Err(Unreadable::Url),
         None => source.trim(),
     };

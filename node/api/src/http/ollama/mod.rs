@@ -151,6 +151,7 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
     tracing::debug!(model = target.name, ?endpoint, stream = asked.stream, "received an Ollama request");
 
     images.limit(app, Some(&target), &mut asked, &mut turn).await;
+    // The messages from which `/api/generate` builds the `context` of its reply.
     let mut history = None;
     if let Some(Prompt::Chat(chat)) = asked.prompts.first_mut() {
         if truncates {
@@ -173,13 +174,14 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
     if endpoint == Endpoint::Generate
         && let Some(prompt) = asked.prompts.first_mut()
     {
-        adapt(app, &target, prompt, suffix)?;
+        adapt_prompt(app, &target, prompt, suffix)?;
     }
     let shape = if endpoint == Endpoint::Chat { OllamaShape::Chat } else { OllamaShape::Generate(history) };
     let callable = matches!(asked.prompts[..], [Prompt::Chat(_)]).then(|| answer::callable(&asked));
     let ignored = std::mem::take(&mut asked.ignored);
     let reply = Ollama::new(shape, &target.name, rand::random(), clock(), target.spell(app), callable, ignored);
 
+    // A request without a prompt only loads or unloads the model.
     if asked.prompts.is_empty() {
         drop(turn);
         let (change, reason) =
@@ -199,18 +201,18 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
         return Ok(response);
     }
     // The stream owns the guard, so the model is unloaded once the body is dropped.
-    let hold = move |_: &_| _ = &unload;
-    Ok(response.map(|body| Body::from_stream(body.into_data_stream().inspect(hold))))
+    let keep_guard = move |_: &_| _ = &unload;
+    Ok(response.map(|body| Body::from_stream(body.into_data_stream().inspect(keep_guard))))
 }
 
 /// Applies the model-dependent rewrites to a prompt of `/api/generate`: adds fill-in-the-middle tokens for a `suffix`,
 /// and turns a chat into plain text if the model has no chat template.
-fn adapt(app: &App, target: &Target, prompt: &mut Prompt, suffix: Option<String>) -> Result<(), ApiError> {
+fn adapt_prompt(app: &App, target: &Target, prompt: &mut Prompt, suffix: Option<String>) -> Result<(), ApiError> {
     let details = || app.service.model_details(&target.pinned_id).or_else(|| app.service.model_details(&target.id));
     match (&*prompt, suffix) {
         (Prompt::Text(prefix), Some(suffix)) => {
-            let unknown = || ServiceError::NotReady("the model's tokenizer has not reached this node yet".into());
-            let infill = details().ok_or_else(|| target.refusal(app, &unknown()))?.infill;
+            let no_tokenizer = || ServiceError::NotReady("the model's tokenizer has not reached this node yet".into());
+            let infill = details().ok_or_else(|| target.refusal(app, &no_tokenizer()))?.infill;
             let Some([before, between, after]) = infill else {
                 let message = format!(
                     "{} does not support insert: its tokenizer has no fill-in-the-middle tokens, so leave out `suffix`",
@@ -231,10 +233,11 @@ fn adapt(app: &App, target: &Target, prompt: &mut Prompt, suffix: Option<String>
     Ok(())
 }
 
+/// A clock of Unix time that never runs backwards.
 fn clock() -> Clock {
-    let epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let unix_time_at_start = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let began = Instant::now();
-    Box::new(move || epoch + began.elapsed())
+    Box::new(move || unix_time_at_start + began.elapsed())
 }
 
 /// Unloads a model when dropped, which is when the reply has ended or its client has left.
