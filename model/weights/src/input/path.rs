@@ -70,8 +70,8 @@ fn clean_with(mut text: &[u8], variable: Variables<'_>) -> Result<Vec<u8>, PathE
     if text.is_empty() {
         return Err(PathError::Empty);
     }
-    let path = match text.split_at_checked(6) {
-        Some((scheme, _)) if scheme.eq_ignore_ascii_case(b"file:/") => from_url(&text[5..])?,
+    let path = match text.split_at_checked("file:".len()) {
+        Some((scheme, rest)) if scheme.eq_ignore_ascii_case(b"file:") && rest.starts_with(b"/") => from_url(rest)?,
         _ if text.windows(3).any(|window| window == b"://") => return Ok(text.to_vec()),
         _ => text.to_vec(),
     };
@@ -103,6 +103,7 @@ fn from_url(url: &[u8]) -> Result<Vec<u8>, PathError> {
         // A drive letter, as in `file:///C:/models`.
         [b'/', _, b':', b'/', ..] => Ok(path[1..].to_vec()),
         [b'/' | b'~' | b'$' | b'.', ..] | [_, b':', ..] => Ok(path),
+        // What looks like a host is the first folder of a relative path.
         _ if exists(host) => Ok(path),
         _ => Err(PathError::OtherHost(lossy(host))),
     }
@@ -159,16 +160,17 @@ fn expand_variables(path: &[u8], variable: Variables<'_>) -> Result<Vec<u8>, Pat
         let word = braced.unwrap_or(after);
         let length = word.iter().take_while(|byte| byte.is_ascii_alphanumeric() || **byte == b'_').count();
         let name = lossy(&word[..length]);
-        let behind = &word[length..];
+        let after_name = &word[length..];
         rest = match braced {
-            Some(_) => behind.strip_prefix(b"}").ok_or_else(|| PathError::Unexpanded(lossy(&rest[at..])))?,
-            None => behind,
+            Some(_) => after_name.strip_prefix(b"}").ok_or_else(|| PathError::Unexpanded(lossy(&rest[at..])))?,
+            None => after_name,
         };
-        let begins_name = expanded.last().is_none_or(|byte| *byte == b'/');
-        let is_meant = braced.is_some() || (begins_name && name.starts_with(|c: char| c.is_ascii_uppercase()));
+        let begins_component = expanded.last().is_none_or(|byte| *byte == b'/');
+        let is_clearly_variable =
+            braced.is_some() || (begins_component && name.starts_with(|c: char| c.is_ascii_uppercase()));
         match variable(&name) {
             Some(value) => expanded.extend(value.as_encoded_bytes()),
-            None if is_meant => return Err(PathError::Unset(name)),
+            None if is_clearly_variable => return Err(PathError::Unset(name)),
             None => expanded.extend(format!("${name}").bytes()),
         }
     }

@@ -135,7 +135,7 @@ impl WeightBytes {
     }
 }
 
-/// Weak references to the mapped files that a computation reads.
+/// Weak references to the mapped files that a computation reads, by their `watch_index`.
 #[derive(Default)]
 pub struct MappedFiles(BTreeMap<usize, Weak<MappedFile>>);
 

@@ -35,7 +35,8 @@ const PLACES: f32 = 65535.0;
 const SCALES: i32 = 4;
 /// The number of candidate zero points on each side of the one that centres the group.
 const ZERO_SEARCH_RADIUS: i32 = 3;
-/// The weight of the 8-bit squared error. The 4-bit error is 256 times as large, and has weight 1.
+/// The factor on the 8-bit squared error in a candidate's cost. The 4-bit squared error is about 256 times as large,
+/// and has the factor 1.
 const EIGHT_WEIGHT: i32 = 96;
 /// A group whose range, extended to include zero, is below this is encoded as zeros. The smallest scale would give it
 /// at most four levels.

@@ -86,16 +86,19 @@ impl Sliced {
             let refine = self.refine().map(|refine| &refine[cell * REFINE_CELL..][..REFINE_CELL]);
             let constants = &base[NIBBLES + 2 * lane..][..2];
             let constants = Constants::from_le_bytes([constants[0], constants[1]]);
-            let s = constants.scale();
-            let z = constants.zero();
+            let scale = constants.scale();
+            let zero = constants.zero();
             for (column, out) in out.iter_mut().enumerate() {
+                // Eight columns form a stripe of 64 bytes, with four bytes for each row. The first four columns are in
+                // the low nibbles.
                 let at = 64 * (column / 8) + 4 * lane + column % 4;
                 let nibble = |bytes: &[u8]| if column % 8 < 4 { bytes[at] & 15 } else { bytes[at] >> 4 };
                 let level = match refine {
                     Some(refine) => f32::from(16 * nibble(base) + nibble(refine)),
+                    // Without the refine slice, the unknown low nibble counts as the middle of its range.
                     None => f32::from(16 * nibble(base)) + 7.5,
                 };
-                *out = s * (level - z);
+                *out = scale * (level - zero);
             }
         }
     }

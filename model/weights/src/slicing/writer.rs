@@ -125,15 +125,16 @@ pub fn slice_parts<S: ReadAt + ?Sized, K: SliceSink>(
     let others = (0..parts.len()).filter(|index| Some(*index) != first);
     for index in first.into_iter().chain(others) {
         progress(done, total)?;
-        let made = make(parts, index, source, sink);
-        made.map_err(|error| sink.fail(error))?;
+        let sliced = slice_part(parts, index, source, sink);
+        sliced.map_err(|error| sink.fail(error))?;
         done += parts[index].data_bytes();
     }
     sink.flush().map_err(|error| sink.fail(PartError::Sink(error)))?;
     progress(total, total)
 }
 
-fn make<S: ReadAt + ?Sized, K: SliceSink>(
+/// Slices one part into `sink`, unless the sink already has its slices.
+fn slice_part<S: ReadAt + ?Sized, K: SliceSink>(
     parts: &[Part],
     index: usize,
     source: &S,
@@ -145,21 +146,22 @@ fn make<S: ReadAt + ?Sized, K: SliceSink>(
     if kept == Kept::Whole {
         return Ok(());
     }
-    let tee = |sink: &K| TeeHasher::new(source, part, sink.digest());
+    let hashing_reader = |sink: &K| TeeHasher::new(source, part, sink.digest());
     if kept == Kept::Slices {
-        let exact = tee(sink).finish(true).map_err(failed)?;
+        // Hash the exact weights without slicing them, to learn whether the stored slices were made from them.
+        let exact = hashing_reader(sink).finish(true).map_err(failed)?;
         if exact.as_ref().is_some_and(|exact| sink.belongs(index, exact)) {
             check_unchanged(part, source)?;
             return sink.finish(index, Made::Kept, exact).map_err(PartError::Sink);
         }
     }
-    let mut reader = tee(sink);
+    let mut reader = hashing_reader(sink);
     let mut made = Made::ExactOnly;
     if let Some([mut base, mut refine]) = sink.begin(index).map_err(PartError::Sink)? {
         match write_part(part, &reader, &mut base, &mut refine) {
             Ok(()) => made = Made::Slices([base, refine]),
             // Slicing stopped midway, so restart the hash: `finish` must check the remaining weights.
-            Err(why) if sink.holds_exactly(index, &why) => reader = tee(sink),
+            Err(why) if sink.holds_exactly(index, &why) => reader = hashing_reader(sink),
             Err(error) => return Err(failed(error)),
         }
     }

@@ -104,6 +104,7 @@ impl ApiError {
         let server = |status, code, message: String| Self::new(status, "server_error", message).code(code);
         match error {
             ServiceError::ContextExceeded(_) => Self::field(prompt, message).code("context_length_exceeded"),
+            // The service says `messages`, but the request's dialect may have another name for that field.
             ServiceError::Invalid { param: Some("messages"), .. } => Self::field(prompt, message),
             ServiceError::Invalid { param, .. } => Self { param: param.map(str::to_owned), ..Self::request(message) },
             ServiceError::UnknownModel { .. } => Self {
@@ -179,6 +180,7 @@ impl ApiError {
         self.with_body(body)
     }
 
+    /// The response with this error's status and headers, and `body` in place of OpenAI's.
     fn with_body(self, body: Body) -> Response {
         let (mut parts, _) = self.into_response().into_parts();
         parts.headers.remove(CONTENT_LENGTH);
@@ -206,7 +208,7 @@ fn with_progress(message: String, readiness: &Readiness) -> String {
     let waiting = if message.contains(&waiting) { String::new() } else { format!("{waiting}; ") };
     let held = match readiness.bytes_assigned {
         0 => String::new(),
-        all => format!(", {} of {} held here", Rounded::Nearest(readiness.bytes_held), Rounded::Nearest(all)),
+        assigned => format!(", {} of {} held here", Rounded::Nearest(readiness.bytes_held), Rounded::Nearest(assigned)),
     };
     format!("{message} ({waiting}{:.0} % of the model ready in the mesh{held})", readiness.coverage * 100.0)
 }

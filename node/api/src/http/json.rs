@@ -78,11 +78,11 @@ fn explain(json: &str, error: &serde_json::Error) -> ApiError {
 
 /// Guesses from the start of the body how a shell or a client mangled it.
 fn sender_cause(json: &str) -> Option<String> {
+    // The text from where the first key should begin.
     let key = json.strip_prefix('{').map(str::trim_start).unwrap_or_default();
-    let is_form = json.starts_with("%7B")
-        || json
-            .split_once('=')
-            .is_some_and(|(name, _)| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_'));
+    let is_field_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    // Form data begins with a percent-encoded `{`, or with `name=`.
+    let is_form = json.starts_with("%7B") || json.split_once('=').is_some_and(|(name, _)| is_field_name(name));
     Some(match json.chars().next() {
         None => "it is empty".into(),
         Some('\'') => format!("it begins with a single quote, which cmd.exe does not treat as quoting; {FROM_A_FILE}"),
@@ -93,6 +93,7 @@ fn sender_cause(json: &str) -> Option<String> {
         _ if key.starts_with(['\\', '`', '^']) => {
             format!("its quotes are still escaped for a shell; remove the escapes, or {FROM_A_FILE}")
         }
+        // Two quotes before a colon are a valid empty key.
         _ if key.starts_with("\"\"") && !key[2..].trim_start().starts_with(':') => {
             format!("its quotes are doubled for a shell; write each once, or {FROM_A_FILE}")
         }
@@ -163,6 +164,7 @@ fn replace_lone_surrogates(json: &[u8]) -> Vec<u8> {
     // The UTF-16 code unit of the escape at `at`, if there is one.
     let unit = |at: usize| {
         let digits = json.get(at..at + ESCAPE_BYTES)?.strip_prefix(b"\\u")?;
+        // `from_str_radix` would accept a leading plus sign.
         let digits = std::str::from_utf8(digits).ok().filter(|digits| !digits.starts_with('+'))?;
         u16::from_str_radix(digits, 16).ok()
     };

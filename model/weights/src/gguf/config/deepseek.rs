@@ -53,6 +53,7 @@ pub(super) fn glm_dsa(source: &Source, config: &mut Config) -> Result<(), Settin
     // Early GLM-5.2 files lack the key and may store an indexer in every layer. Like llama.cpp, recognize them by their
     // context length.
     let is_5_2 = keys.architecture == "glm-dsa" && keys.size("context_length")? >= 1 << 20;
+    // A "full" layer has its own indexer, and a "shared" one reuses an earlier layer's selection.
     let is_full = |layer: usize| match &stated {
         Some(types) => types[layer] != 0,
         None if is_5_2 => layer < 2 || layer % 4 == 2,
@@ -99,6 +100,7 @@ pub(super) fn glm4_moe(source: &Source, config: &mut Config) -> Result<(), Setti
 /// groups, and for the number that a token uses.
 pub(super) fn grouped_experts(source: &Source, groups: [usize; 2]) -> Result<Value, SettingError> {
     let keys = &source.keys;
+    let [default_groups, default_used_groups] = groups;
     if !source.has_sigmoid_router()? {
         return Err(SettingError::DeepSeekV2Router { key: keys.name("expert_gating_func") });
     }
@@ -110,8 +112,8 @@ pub(super) fn grouped_experts(source: &Source, groups: [usize; 2]) -> Result<Val
         "first_k_dense_replace": keys.count("leading_dense_block_count")?.unwrap_or(0),
         "routed_scaling_factor": keys.nonzero("expert_weights_scale")?.unwrap_or(1.0),
         "norm_topk_prob": source.normalizes(false)?,
-        "n_group": keys.count("expert_group_count")?.unwrap_or(groups[0]).max(1),
-        "topk_group": keys.count("expert_group_used_count")?.unwrap_or(groups[1]).max(1),
+        "n_group": keys.count("expert_group_count")?.unwrap_or(default_groups).max(1),
+        "topk_group": keys.count("expert_group_used_count")?.unwrap_or(default_used_groups).max(1),
     }));
     Ok(config.0.into())
 }

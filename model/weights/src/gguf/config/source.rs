@@ -38,6 +38,7 @@ impl<'a> Source<'a> {
         }
         let norm = if keys.architecture == "qwen4exp" { "hc_attn_norm" } else { "attn_norm" };
         // Check the layer count against the tensors before anything is allocated per layer.
+        // Layer 0 is always checked, so that a count of 0 cannot skip the check.
         let mut norms = (0..layers.max(1)).map(|layer| format!("blk.{layer}.{norm}.weight"));
         if let Some(tensor) = norms.find(|name| !table.has(name)) {
             return Err(SettingError::MissingLayer { tensor, layers });
@@ -52,6 +53,7 @@ impl<'a> Source<'a> {
         Ok(Self { keys, table, layers, hidden, heads, head_dim })
     }
 
+    /// The settings that every architecture has. The family is left blank, for the architecture's own reader to set.
     pub fn common(&self) -> Result<Config, SettingError> {
         let Self { keys, table, .. } = self;
         let (dtype, quantization) = self.types()?;
@@ -160,9 +162,12 @@ impl<'a> Source<'a> {
         stated.or_else(stored).ok_or_else(|| self.keys.missing(key))
     }
 
-    /// The number of experts under the family's key `count`, and the number that a token uses.
-    pub fn experts(&self, count: &str) -> Result<Value, KeyError> {
-        Ok(json!({count: self.keys.size("expert_count")?, "num_experts_per_tok": self.keys.size("expert_used_count")?}))
+    /// The number of experts under the family's key `count_key`, and the number that a token uses.
+    pub fn experts(&self, count_key: &str) -> Result<Value, KeyError> {
+        Ok(json!({
+            count_key: self.keys.size("expert_count")?,
+            "num_experts_per_tok": self.keys.size("expert_used_count")?,
+        }))
     }
 
     pub fn expert_width(&self) -> Result<usize, KeyError> {
@@ -173,8 +178,9 @@ impl<'a> Source<'a> {
         self.width("expert_shared_feed_forward_length", "ffn_down_shexp.weight")
     }
 
-    pub fn normalizes(&self, usually: bool) -> Result<bool, KeyError> {
-        Ok(self.keys.boolean("expert_weights_norm")?.unwrap_or(usually))
+    /// Whether the weights of a token's experts are normalized; `default` if the file does not say.
+    pub fn normalizes(&self, default: bool) -> Result<bool, KeyError> {
+        Ok(self.keys.boolean("expert_weights_norm")?.unwrap_or(default))
     }
 
     /// For each layer, whether the array `key` marks it. Without the array, all layers are marked except every
@@ -187,14 +193,14 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Which layers have a sliding window.
+    /// Which layers have a sliding window. The file states a mask or a period, and `period` is the default.
     pub fn sliding(&self, period: usize) -> Result<Vec<bool>, KeyError> {
         const KEY: &str = "attention.sliding_window_pattern";
         let stated = if self.keys.is_array(KEY) { None } else { self.keys.count(KEY)? };
         self.pattern(KEY, stated.unwrap_or(period))
     }
 
-    /// Whether the router's scores are sigmoids.
+    /// Whether the router's scores are sigmoids. If the file does not say, a router bias implies that they are.
     pub fn has_sigmoid_router(&self) -> Result<bool, KeyError> {
         const SIGMOID: usize = 2;
         let stated = self.keys.count("expert_gating_func")?.filter(|function| *function != 0);

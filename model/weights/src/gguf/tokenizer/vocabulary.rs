@@ -105,16 +105,17 @@ impl<'a> Vocabulary<'a> {
         let mut tokens: Vec<_> = texts.iter().zip(kinds).enumerate().map(token).collect();
 
         // An id outside the vocabulary, such as -1, stands for none.
-        let id = |name: &str, sentencepiece_default: Option<i64>| {
+        let special_id = |name: &str, sentencepiece_default: Option<i64>| {
             let stored = metadata.get_integer(&key(&format!("{name}_token_id")))?;
             let id = if is_sentencepiece { stored.or(sentencepiece_default) } else { stored };
             Ok::<_, KeyError>(id.and_then(|id| usize::try_from(id).ok()).filter(|id| *id < texts.len()))
         };
-        let bos = id("bos", Some(1))?;
-        let eos = id("eos", Some(2))?;
-        let unknown = id("unknown", Some(0))?;
-        let padding = id("padding", None)?;
-        let mut ends: BTreeSet<_> = [eos, id("eot", None)?, id("eom", None)?].into_iter().flatten().collect();
+        let bos = special_id("bos", Some(1))?;
+        let eos = special_id("eos", Some(2))?;
+        let unknown = special_id("unknown", Some(0))?;
+        let padding = special_id("padding", None)?;
+        let mut ends: BTreeSet<_> =
+            [eos, special_id("eot", None)?, special_id("eom", None)?].into_iter().flatten().collect();
         // Require a control token, because `</s>` is an HTML tag in Qwen's and Gemma's vocabularies.
         let is_end = |token: &Token| token.kind == Kind::Control && END_TOKENS.contains(&token.text.as_ref());
         ends.extend((0..tokens.len()).filter(|id| is_end(&tokens[*id])));
@@ -126,8 +127,8 @@ impl<'a> Vocabulary<'a> {
         for id in &ends {
             tokens[*id].kind = Kind::Control;
         }
-        // Mark BOS as a control token, unless it is an ordinary token. Some converters name one as the BOS of a model
-        // that has none.
+        // Mark BOS as a control token, unless it is ordinary text: for a model without a BOS, some converters name an
+        // ordinary token.
         let is_ordinary = |token: &Token| token.kind == Kind::Normal && !token.text.starts_with('<');
         if let Some(id) = bos
             && !is_ordinary(&tokens[id])

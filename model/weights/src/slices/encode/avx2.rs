@@ -32,7 +32,7 @@ pub(super) unsafe fn encode(block: Block<'_>, base: &mut [[u8; BASE_CELL]], refi
     let mut weights = [[0.0f32; GROUP]; BLOCK_ROWS];
     for (group, (base, refine)) in base.iter_mut().zip(refine).enumerate() {
         widen(block, group, &mut weights);
-        let Some((scales, offsets)) = constants(&weights, base) else {
+        let Some((scales, offsets)) = write_constants(&weights, base) else {
             return false;
         };
         for row in 0..BLOCK_ROWS {
@@ -67,7 +67,7 @@ fn widen(block: Block<'_>, group: usize, weights: &mut [[f32; GROUP]; BLOCK_ROWS
 /// Finds the constants of sixteen rows, writes them into the cell, and returns the scales and offsets. `None` if a
 /// weight is not finite or a scale does not fit. Padding rows must hold finite weights.
 #[target_feature(enable = "avx2,fma,f16c")]
-fn constants(
+fn write_constants(
     weights: &[[f32; GROUP]; BLOCK_ROWS],
     base: &mut [u8; BASE_CELL],
 ) -> Option<([f32; BLOCK_ROWS], [f32; BLOCK_ROWS])> {
@@ -75,15 +75,16 @@ fn constants(
     let mut maxs = [0.0f32; BLOCK_ROWS];
     let mut largest = _mm256_setzero_si256(); // The largest magnitude's bits, to detect infinity and NaN.
     let zero = _mm256_setzero_ps();
-    let magnitude = _mm256_set1_epi32(0x7fff_ffff);
+    let magnitude_mask = _mm256_set1_epi32(0x7fff_ffff);
     for (row, weights) in weights.iter().enumerate() {
+        // Adding zero turns -0.0 into 0.0.
         let load = |index: usize| {
             // SAFETY: `index` is below four, so eight floats at `8 * index` are inside the 32 of the array.
             unsafe { _mm256_add_ps(_mm256_loadu_ps(weights.as_ptr().add(8 * index)), zero) }
         };
         let v: [__m256; VECTORS] = std::array::from_fn(load);
         for v in v {
-            largest = _mm256_max_epu32(largest, _mm256_and_si256(_mm256_castps_si256(v), magnitude));
+            largest = _mm256_max_epu32(largest, _mm256_and_si256(_mm256_castps_si256(v), magnitude_mask));
         }
         let min = _mm256_min_ps(_mm256_min_ps(v[0], v[1]), _mm256_min_ps(v[2], v[3]));
         let max = _mm256_max_ps(_mm256_max_ps(v[0], v[1]), _mm256_max_ps(v[2], v[3]));

@@ -89,6 +89,7 @@ impl Chat {
             let has_text = kind == "search_result" || is_text_document;
             if has_text || (may_attach && tool_result::is_attachment(kind)) {
                 let separator = if turn.content.is_empty() || turn.content.ends_with('\n') { "" } else { "\n" };
+                // The block becomes text, on lines of its own.
                 turn.content.extend([separator, &tool_result::placeholder(&block, &path, &self.ignored), "\n"]);
                 continue;
             }
@@ -118,6 +119,7 @@ impl Chat {
                     let call_id = block.string("tool_use_id")?;
                     self.messages.push(Message { call_id, ..Message::new("tool", content) });
                 }
+                // An attachment that the model cannot read, or text in another API's format.
                 other if tool_result::is_content(other) && !has_results => {
                     return Err(self.images.refusal(other, &block.path("type")));
                 }

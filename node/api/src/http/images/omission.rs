@@ -26,20 +26,26 @@ impl Images {
     pub async fn limit(&mut self, app: &App, target: Option<&Target>, asked: &mut Asked, turn: &mut Turn) {
         asked.ignored.append(&mut self.omitted);
         let counts = self.counts(asked);
-        self.omit(asked, counts.rounded(counts.all.saturating_sub(IMAGES_MAX)));
+        let over_limit = counts.all.saturating_sub(IMAGES_MAX);
+        self.omit(asked, counts.rounded(over_limit));
         if let Some(target) = target {
             self.find_refused(&*app.service, target).await;
         }
         if self.refused_bytes.is_some() {
-            // A count of 0 omits only the images that are known to be undecodable.
-            self.omit(asked, 0);
+            self.omit_undecodable(asked);
         }
-        // Verify the other optional images, and omit those that turn out to be damaged.
+        // Verify the other optional images, which are those whose damage does not fail the request, and omit the
+        // damaged ones.
         for index in 0..self.origins.len() {
             if let Some(image) = self.optional(index).filter(|image| image.verdict().is_none()).cloned() {
                 body::run_if_fits(&app.turns, turn, image.decode_bytes(), move || image.verify()).await;
             }
         }
+        self.omit_undecodable(asked);
+    }
+
+    /// Omits only the images that are known to be undecodable.
+    fn omit_undecodable(&mut self, asked: &mut Asked) {
         self.omit(asked, 0);
     }
 
@@ -103,7 +109,7 @@ impl Images {
         }
         let Some(context) = service.max_model_len(&target.id) else { return 0 };
         let limit = prompt_tokens_max(context, asked.params.max_tokens);
-        // A binary search that tries the whole prompt first, since most fit.
+        // A binary search for the fewest images to omit. It tries the whole prompt first, since most fit.
         let mut low = 0;
         let mut high = counts.all - 1;
         let mut tried = 0;
@@ -125,7 +131,8 @@ impl Images {
         counts.rounded(low)
     }
 
-    /// Omits the oldest `count` images, and frees the files that the prompt no longer refers to.
+    /// Omits the oldest `count` images and the undecodable ones, and frees the files that the prompt no longer refers
+    /// to.
     pub fn omit(&mut self, asked: &mut Asked, count: usize) {
         if !self.files.is_empty()
             && let Some(prompt) = asked.prompts.first_mut()

@@ -68,6 +68,7 @@ pub(super) fn generate(body: &[u8], seed: u64, takes_images: TakesImages<'_>) ->
     if is_raw && (system.is_some() || !messages.is_empty()) {
         return Err(ApiError::field("raw", "`raw` sends the prompt as it is: leave out `system` and `context`"));
     }
+    // A client may send back the outline that `/api/show` gave it, which stands for the model's own chat template.
     let template = template.filter(|text| !template::is_outline(text));
     // Editor plugins send the template `{{ .Prompt }}` instead of setting `raw`, so accept that one.
     if template.as_ref().is_some_and(|template| template.replace(' ', "") != "{{.Prompt}}") {
@@ -80,7 +81,8 @@ pub(super) fn generate(body: &[u8], seed: u64, takes_images: TakesImages<'_>) ->
     if prompt.is_empty() && suffix.is_none() {
         return Ok(read);
     }
-    let prompt = if is_raw || template.is_some() || suffix.is_some() {
+    let bypasses_chat_template = is_raw || template.is_some() || suffix.is_some();
+    let prompt = if bypasses_chat_template {
         // These fields have no effect on a prompt that bypasses the chat template.
         let given = [
             ("system", system.is_some()),
@@ -117,6 +119,7 @@ pub(super) fn model_name(fields: &mut Fields) -> Result<Option<String>, ApiError
 /// The `coel` field of a reply to `/api/show` or `/api/pull`, which lists the request's unread fields. `None` if there
 /// are none.
 pub(super) fn remarks(mut fields: Fields) -> Option<Value> {
+    // `insecure: false` asks for the default, so it is not listed.
     if fields.peek("insecure") == false {
         fields.consume(&["insecure"]);
     }
@@ -133,6 +136,7 @@ fn common(mut fields: Fields, seed: u64, images: Images) -> Result<Read, ApiErro
     let budgets = [options.reasoning_budget, sampling::reasoning_budget(&mut fields, &sampling::BUDGETS)];
     options.reasoning_budget = budgets.into_iter().flatten().min();
     // Ollama's clients pass unknown fields only in `options`.
+    // `|` does not short-circuit, so both fields are taken.
     options.memory_only = memory_only(&mut fields)? | memory_only(&mut option_fields)?;
     let top = fields.integer("top_logprobs", 0, CHAT_TOP_LOGPROBS_MAX)?.unwrap_or(0) as usize;
     params.logprobs = fields.boolean("logprobs")?.unwrap_or(false).then_some(top);
@@ -202,11 +206,11 @@ fn is_zero(duration: &Value) -> Result<bool, ApiError> {
         Value::String(text) => text.strip_prefix(['-', '+']).unwrap_or(text),
         other => return Err(mistyped("keep_alive", other, ACCEPTED)),
     };
-    let is_digit = |character: char| character.is_ascii_digit() || character == '.';
-    let mut numbers = text.split(|character| !is_digit(character)).filter(|number| !number.is_empty());
-    let is_valid = text.starts_with(is_digit)
+    let is_number_char = |character: char| character.is_ascii_digit() || character == '.';
+    let mut numbers = text.split(|character| !is_number_char(character)).filter(|number| !number.is_empty());
+    let is_valid = text.starts_with(is_number_char)
         && numbers.clone().all(|number| number.parse::<f64>().is_ok())
-        && text.split(is_digit).all(|unit| unit.is_empty() || UNITS.contains(&unit));
+        && text.split(is_number_char).all(|unit| unit.is_empty() || UNITS.contains(&unit));
     if !is_valid {
         return Err(outside("keep_alive", quote(duration), ACCEPTED));
     }
