@@ -70,8 +70,8 @@ impl NgramTable {
 }
 
 impl Shard {
-    fn read_row(&self, row: usize, out: &mut [f32]) -> Result<(), ReadError> {
-        let mut row = self.matrix.row_range(row..row + 1).expect("every head is inside the table");
+    fn read_row(&self, index: usize, out: &mut [f32]) -> Result<(), ReadError> {
+        let mut row = self.matrix.row_range(index..index + 1).expect("every head is inside the table");
         if let Some((file, place)) = self.file.as_deref().zip(row.place()) {
             let mut bytes = vec![0; row.row_bytes()];
             file.read_exact_at(&mut bytes, place.offset).map_err(|error| match error.kind() {
@@ -88,7 +88,7 @@ impl Shard {
 /// Converts the tables of a safetensors checkpoint to the layout's form. An unsharded table is split, and a shared FP8
 /// scale is copied to each shard. Returns the hash constants, which are removed from `tensors`.
 pub(crate) fn arrange(spec: &ModelSpec, tensors: &mut Tensors) -> Result<Tensors, LoadError> {
-    let mut stored = Tensors::of_sources(tensors.sources().to_vec());
+    let mut hash_constants = Tensors::of_sources(tensors.sources().to_vec());
     for (layer, ngrams) in layers(spec) {
         let name = table_name(layer, "ngram_embedding.weight");
         let shape = vec![ngrams.table_rows, ngrams.head_dim];
@@ -105,11 +105,11 @@ pub(crate) fn arrange(spec: &ModelSpec, tensors: &mut Tensors) -> Result<Tensors
         }
         for (name, _) in constants(layer, ngrams) {
             if let Some(view) = tensors.take(&name) {
-                stored.insert(name, view, None)?;
+                hash_constants.insert(name, view, None)?;
             }
         }
     }
-    Ok(stored)
+    Ok(hash_constants)
 }
 
 /// Checks the hash constants that a checkpoint stores against those that follow from its configuration.
@@ -125,10 +125,12 @@ pub(crate) fn check_constants(spec: &ModelSpec, stored: &Tensors) -> Result<(), 
     Ok(())
 }
 
+/// The layers that have an n-gram table, with their indices.
 fn layers(spec: &ModelSpec) -> impl Iterator<Item = (usize, &Ngrams)> {
     spec.layers().iter().enumerate().filter_map(|(index, layer)| Some((index, layer.ngrams.as_ref()?)))
 }
 
+/// The names and expected values of a layer's hash constants.
 fn constants(layer: usize, Ngrams { multipliers, heads, .. }: &Ngrams) -> [(String, Vec<i64>); 3] {
     [
         ("layer_multipliers", multipliers.iter().map(|multiplier| *multiplier as i64).collect()),

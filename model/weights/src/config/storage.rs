@@ -120,6 +120,7 @@ impl Source {
         let Some(groups) = config["config_groups"].as_object() else {
             return refuse("config_groups", &config["config_groups"]);
         };
+        // Each entry is an object, one of its keys, and the only value supported for that key.
         let mut expected = vec![(config, "format", json!("pack-quantized"))];
         for group in groups.values() {
             let weights =
@@ -127,11 +128,15 @@ impl Source {
             expected.extend(weights.map(|(key, value)| (&group["weights"], key, value)));
             expected.push((group, "input_activations", Value::Null));
         }
+        // Transforms are not supported, so this key must be an empty object, null or absent.
         if config["transform_config"] != json!({}) {
             expected.push((config, "transform_config", Value::Null));
         }
         let wrong = expected.into_iter().find(|(object, key, value)| object[key] != *value);
-        wrong.map_or(Ok(Self::Int4), |(object, key, _)| refuse(key, &object[key]))
+        match wrong {
+            Some((object, key, _)) => refuse(key, &object[key]),
+            None => Ok(Self::Int4),
+        }
     }
 
     pub fn is_gguf(&self) -> bool {

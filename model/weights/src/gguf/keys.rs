@@ -137,5 +137,6 @@ pub(super) fn rotary_factor(rotary_dim: usize, head_dim: usize) -> Value {
     let part = rotary_dim as f64;
     let whole = head_dim as f64;
     let is_exact = f64::from((part / whole) as f32) * whole == part;
+    // A quotient that is rounded down would truncate to one dimension less, so aim at the middle of the interval.
     json!(if is_exact { part / whole } else { (part + 0.5) / whole })
 }

@@ -30,6 +30,7 @@ pub(super) fn global_name(name: &str) -> &'static str {
     match name {
         layout::EMBED => "token_embd.weight",
         layout::NORM => "output_norm.weight",
+        // `layout::HEAD`.
         _ => "output.weight",
     }
 }
@@ -52,6 +53,7 @@ pub(super) fn layer_name(architecture: &str, layer: &LayerSpec, role: Role) -> &
     let is_compressed = layer.compressed().is_some();
     let has_gated_streams = architecture == "qwen4exp";
     let has_query_rank = is_compressed || layer.latent().is_some_and(|latent| latent.query_rank.is_some());
+    // Gate, up and down are a shared expert's in a sparse layer, but a normed one keeps the names of a dense block.
     let uses_shexp_names = layer.experts().is_some_and(|experts| experts.shared != Shared::Normed);
     let recurrence = layer.delta_net().map(|net| net.recurrence);
     let is_per_channel = matches!(recurrence, Some(Recurrence::ChannelDelta { .. }));

@@ -66,8 +66,8 @@ pub(super) fn file_type(number: i64, mut encodings: impl Iterator<Item = Encodin
     if let Some((_, named)) = TENSOR_FILE_TYPES.iter().find(|(known, _)| *known == number) {
         return encodings.find(|encoding| encoding == named).map(Encoding::name);
     }
-    let more = if encodings.any(Encoding::has_codebook) { &CODEBOOK_FILE_TYPES[..] } else { &[] };
-    FILE_TYPES.iter().chain(more).find(|(known, _)| i64::from(*known) == number).map(|(_, name)| *name)
+    let codebook_types = if encodings.any(Encoding::has_codebook) { &CODEBOOK_FILE_TYPES[..] } else { &[] };
+    FILE_TYPES.iter().chain(codebook_types).find(|(known, _)| i64::from(*known) == number).map(|(_, name)| *name)
 }
 
 /// The type of a tensor in a GGUF file.

@@ -33,8 +33,10 @@ pub fn cause(path: &Path, error: &io::Error) -> String {
     // These two kinds are explained even without an errno, unless the error has a message of its own.
     let is_bare_kind =
         error.get_ref().is_none() && matches!(error.kind(), ErrorKind::IsADirectory | ErrorKind::NotADirectory);
-    let found = match error.kind() {
-        _ if error.raw_os_error().is_none() && !is_bare_kind => None,
+    if error.raw_os_error().is_none() && !is_bare_kind {
+        return plain;
+    }
+    let explanation = match error.kind() {
         _ if is_link_loop(error) => obstacle(path),
         ErrorKind::NotFound => obstacle(path).or_else(|| missing(path)),
         ErrorKind::NotADirectory | ErrorKind::AlreadyExists => obstacle(path).or_else(|| not_a_folder(path)),
@@ -51,7 +53,7 @@ pub fn cause(path: &Path, error: &io::Error) -> String {
         }
         _ => None,
     };
-    found.unwrap_or(plain)
+    explanation.unwrap_or(plain)
 }
 
 /// `message` without any ` (os error N)`.
@@ -108,11 +110,11 @@ fn not_a_folder(path: &Path) -> Option<String> {
 fn missing(path: &Path) -> Option<String> {
     let part = existing_part(path);
     let name = path.strip_prefix(&part).ok()?.iter().next()?;
-    let first = part.join(name);
-    let mut cause = if first == path {
+    let first_missing = part.join(name);
+    let mut cause = if first_missing == path {
         "no such file or folder".to_owned()
     } else {
-        format!("the folder {} does not exist", first.display())
+        format!("the folder {} does not exist", first_missing.display())
     };
     if path.is_relative()
         && let Ok(current) = std::env::current_dir()
@@ -130,18 +132,19 @@ fn missing(path: &Path) -> Option<String> {
 }
 
 /// Names the user, and the file or folder whose permissions deny access.
-fn denied(path: &Path, links: usize) -> Option<String> {
+fn denied(path: &Path, links_left: usize) -> Option<String> {
     let part = existing_part(path);
     let part = or_current(&part);
     let Ok(found) = fs::metadata(part) else {
         // `part` exists but cannot be inspected, so follow it as a link.
         let target = part.parent()?.join(fs::read_link(part).ok()?);
-        return denied(&target, links.checked_sub(1)?);
+        return denied(&target, links_left.checked_sub(1)?);
     };
     let Ownership { user, owner, mode } = ownership(&found)?;
     Some(format!("for user {user}: {} belongs to {owner} and has mode {mode:o}", subject(part, path)))
 }
 
+/// The topmost ancestor of `path` that is on the same device.
 fn mount_point(path: &Path) -> Option<PathBuf> {
     let real = canonicalize(or_current(&existing_part(path))).ok()?;
     let device = |path: &Path| Stamp::of(path).ok().map(|found| found.device);

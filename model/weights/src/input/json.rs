@@ -31,6 +31,7 @@ pub fn parse_text<T: DeserializeOwned>(json: &str) -> Result<T, Error> {
 /// Replaces the `Infinity` that transformers 4 writes as Mamba's `time_step_limit` with a number of the same length.
 fn with_finite_limit(json: &str) -> Cow<'_, str> {
     let list = json.find("\"time_step_limit\"").and_then(|start| json[start..].split_inclusive(']').next());
+    // The only two quotes must be the key's own. With more, the bracket belongs to a later key.
     match list.filter(|list| list.contains("Infinity") && list.matches('"').count() == 2) {
         Some(list) => json.replacen(list, &list.replace("Infinity", "3.400e38"), 1).into(),
         None => json.into(),
@@ -71,6 +72,7 @@ fn wrong_syntax(json: &str, error: &Error) -> String {
         cause if cause.starts_with("expected `,`") && starts(&["\""]) => "a comma is missing before this".into(),
         cause => cause,
     };
+    // The quotation starts before the error, which it shows at about two thirds of its length.
     let near = &line[line.floor_char_boundary(before.len().saturating_sub(QUOTED_MAX * 2 / 3))..];
     format!("line {}, column {}: {cause}: `{}`", error.line(), before.chars().count() + 1, shortened(near.trim()))
 }
@@ -78,6 +80,7 @@ fn wrong_syntax(json: &str, error: &Error) -> String {
 /// Explains why the well-formed `json` does not deserialize as a `T`. `root` is its parsed value.
 fn wrong_value<T: DeserializeOwned>(json: &str, root: &Value) -> Option<String> {
     // Report a top-level list directly, because serde would match its entries to the struct's fields by position.
+    // Deserializing null is a probe: its error says whether `T` is a struct.
     if root.is_array() && T::deserialize(Value::Null).is_err_and(|error| error.to_string().contains("struct ")) {
         return Some(format!("the content is {}; expected an object", shortened(&root.to_string())));
     }

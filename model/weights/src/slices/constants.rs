@@ -91,9 +91,9 @@ mod arm {
                 let code = vandq_u32(constants, vdupq_n_u32(0xFF80));
                 let bits = vaddq_u32(vshlq_n_u32::<12>(code), vdupq_n_u32(EXPONENT_BIAS as u32));
                 let scale = vreinterpretq_f32_u32(vbicq_u32(bits, vceqzq_u32(code)));
-                let number = vcvtq_f32_u32(vandq_u32(constants, vdupq_n_u32(127)));
-                let from = if refined { -LOWEST_ZERO } else { MIDDLE - LOWEST_ZERO };
-                (scale, vmulq_f32(scale, vfmsq_n_f32(vdupq_n_f32(from), number, ZERO_STEP)))
+                let zero_index = vcvtq_f32_u32(vandq_u32(constants, vdupq_n_u32(127)));
+                let levels_at_index_0 = if refined { -LOWEST_ZERO } else { MIDDLE - LOWEST_ZERO };
+                (scale, vmulq_f32(scale, vfmsq_n_f32(vdupq_n_f32(levels_at_index_0), zero_index, ZERO_STEP)))
             }
         }
     }
@@ -134,11 +134,11 @@ mod x86 {
         pub fn read(constants: __m256i, refined: bool) -> (__m256, __m256) {
             let code = _mm256_and_si256(constants, _mm256_set1_epi32(0xFF80));
             let bits = _mm256_add_epi32(_mm256_slli_epi32::<12>(code), _mm256_set1_epi32(EXPONENT_BIAS));
-            let none = _mm256_cmpeq_epi32(code, _mm256_setzero_si256());
-            let scale = _mm256_castsi256_ps(_mm256_andnot_si256(none, bits));
-            let number = _mm256_cvtepi32_ps(_mm256_and_si256(constants, _mm256_set1_epi32(127)));
-            let from = if refined { -LOWEST_ZERO } else { MIDDLE - LOWEST_ZERO };
-            let levels = _mm256_fnmadd_ps(number, _mm256_set1_ps(ZERO_STEP), _mm256_set1_ps(from));
+            let is_zero_scale = _mm256_cmpeq_epi32(code, _mm256_setzero_si256());
+            let scale = _mm256_castsi256_ps(_mm256_andnot_si256(is_zero_scale, bits));
+            let zero_index = _mm256_cvtepi32_ps(_mm256_and_si256(constants, _mm256_set1_epi32(127)));
+            let levels_at_index_0 = if refined { -LOWEST_ZERO } else { MIDDLE - LOWEST_ZERO };
+            let levels = _mm256_fnmadd_ps(zero_index, _mm256_set1_ps(ZERO_STEP), _mm256_set1_ps(levels_at_index_0));
             (scale, _mm256_mul_ps(scale, levels))
         }
     }
@@ -151,14 +151,15 @@ mod x86 {
         #[target_feature(enable = "avx512f,avx512bw")]
         #[inline]
         pub fn read(constants: __m512i, refined: bool) -> (__m512, __m512) {
-            let upper = _mm512_set1_epi32(0xFF80);
-            let code = _mm512_and_si512(constants, upper);
-            let some = _mm512_test_epi32_mask(constants, upper);
-            let bits = _mm512_maskz_add_epi32(some, _mm512_slli_epi32::<12>(code), _mm512_set1_epi32(EXPONENT_BIAS));
+            let scale_mask = _mm512_set1_epi32(0xFF80);
+            let code = _mm512_and_si512(constants, scale_mask);
+            let has_scale = _mm512_test_epi32_mask(constants, scale_mask);
+            let bits =
+                _mm512_maskz_add_epi32(has_scale, _mm512_slli_epi32::<12>(code), _mm512_set1_epi32(EXPONENT_BIAS));
             let scale = _mm512_castsi512_ps(bits);
-            let number = _mm512_cvtepi32_ps(_mm512_and_si512(constants, _mm512_set1_epi32(127)));
-            let from = if refined { -LOWEST_ZERO } else { MIDDLE - LOWEST_ZERO };
-            let levels = _mm512_fnmadd_ps(number, _mm512_set1_ps(ZERO_STEP), _mm512_set1_ps(from));
+            let zero_index = _mm512_cvtepi32_ps(_mm512_and_si512(constants, _mm512_set1_epi32(127)));
+            let levels_at_index_0 = if refined { -LOWEST_ZERO } else { MIDDLE - LOWEST_ZERO };
+            let levels = _mm512_fnmadd_ps(zero_index, _mm512_set1_ps(ZERO_STEP), _mm512_set1_ps(levels_at_index_0));
             (scale, _mm512_mul_ps(scale, levels))
         }
     }

@@ -106,15 +106,15 @@ impl SourceFiles {
 
     /// A cache key for the slices of each part, from the files' identities and the format version.
     pub fn part_keys<'a>(&self, parts: impl IntoIterator<Item = &'a Part>) -> Vec<[u8; 32]> {
-        let mut files = blake3::Hasher::new();
-        files.update(FORMAT.as_bytes());
+        let mut files_hasher = blake3::Hasher::new();
+        files_hasher.update(FORMAT.as_bytes());
         for Identity { path, bytes, modified_ns } in &self.identities {
-            files.update(format!("\0{}\0{bytes}\0{modified_ns}", path.display()).as_bytes());
+            files_hasher.update(format!("\0{}\0{bytes}\0{modified_ns}", path.display()).as_bytes());
         }
         let key = |part: &Part| {
-            let mut key = files.clone();
-            key.update(format!("\0{}\0", part.kind).as_bytes()).update(&part.header());
-            *key.finalize().as_bytes()
+            let mut hasher = files_hasher.clone();
+            hasher.update(format!("\0{}\0", part.kind).as_bytes()).update(&part.header());
+            *hasher.finalize().as_bytes()
         };
         parts.into_iter().map(key).collect()
     }

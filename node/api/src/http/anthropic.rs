@@ -61,13 +61,14 @@ pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Res
             Err(_) => fields.ignored.no_effect("thinking"),
         }
     }
-    let unit = |value| (0.0..=1.0).contains(&value);
+    let is_fraction = |value| (0.0..=1.0).contains(&value);
     let preferences = SamplingPreferences {
-        temperature: fields.number("temperature", "from 0 to 1", unit)?,
-        top_p: fields.number("top_p", "from 0 to 1", unit)?,
+        temperature: fields.number("temperature", "from 0 to 1", is_fraction)?,
+        top_p: fields.number("top_p", "from 0 to 1", is_fraction)?,
         top_k: fields.integer("top_k", 0, i64::from(u32::MAX))?.map(|count| count as usize),
         ..SamplingPreferences::default()
     };
+    // Clients send `max_tokens: 0` to fill the prefix cache without generating.
     let only_warms_cache = whole(&fields.peek("max_tokens")) == Some(0);
     let max_tokens = if only_warms_cache {
         fields.take("max_tokens");
@@ -120,7 +121,8 @@ pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Res
     Ok(Submission { images, ..Submission::new(asked, budgets.into_iter().min(), memory_only) })
 }
 
-/// Converts a tool to OpenAI's format, which templates expect.
+/// Converts a custom tool to OpenAI's format, which templates expect. Any other type is either predefined, and so
+/// refused, or hosted by Anthropic.
 fn tool(tool: &mut Fields) -> Result<Offered, ApiError> {
     if let Some(kind) = tool.string("type")?.filter(|kind| kind != "custom") {
         let is_predefined = PREDEFINED_TOOLS.iter().any(|prefix| kind.starts_with(prefix));

@@ -71,8 +71,8 @@ impl Auth {
     /// # Errors
     /// Those of [`Self::check`].
     pub fn audience(&self, headers: &HeaderMap) -> Result<Audience, ApiError> {
-        let has_key = headers.contains_key(AUTHORIZATION) || headers.contains_key("x-api-key");
-        if self.key.is_some() && !has_key {
+        let is_key_given = headers.contains_key(AUTHORIZATION) || headers.contains_key("x-api-key");
+        if self.key.is_some() && !is_key_given {
             return Ok(Audience::Anyone);
         }
         self.check(headers).map(|()| Audience::KeyHolders)

@@ -76,6 +76,7 @@ async fn handle(app: &App, endpoint: Endpoint, request: Request) -> Result<Respo
     let target = find(app, endpoint, &batch.model).await?;
     batch.model.clone_from(&target.id);
     let width = app.service.model_details(&target.id).map(|details| details.hidden_size);
+    // On Ollama's routes, a `dimensions` that is too large gives the whole vector instead.
     if endpoint == Endpoint::OpenAi
         && let Some(asked) = settings.dimensions
         && let Some(width) = width
@@ -129,11 +130,11 @@ fn memory_bytes(batch: &EmbedRequest, settings: &Settings, width: usize) -> Resu
 
 async fn compute(app: &App, target: &Target, batch: EmbedRequest) -> Result<Embeddings, ApiError> {
     let has_ids = batch.inputs.iter().any(|input| matches!(input, EmbedInput::Tokens(_)));
-    let is_truncated = batch.truncate;
+    let may_truncate = batch.truncate;
     let embeddings = until_closing(app, app.service.embed(batch)).await.map_err(|error| {
         let mut refused = target.refusal(app, &error);
         refused.message.push_str(match error {
-            ServiceError::ContextExceeded(_) if !is_truncated => ": split it, or set `truncate` to true",
+            ServiceError::ContextExceeded(_) if !may_truncate => ": split it, or set `truncate` to true",
             ServiceError::Invalid { param: Some("input"), .. } if has_ids => {
                 "; token ids must come from this model's tokenizer (in LangChain, set check_embedding_ctx_length=False)"
             }

@@ -128,6 +128,7 @@ async fn serve_with(
 ) {
     let addresses: Vec<_> = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
     tracing::info!(?addresses, ?options, "serving the API");
+    // `stopping` begins the shutdown, and `closing` ends the generations that outlast `drain`.
     let stopping = CancellationToken::new();
     let closing = CancellationToken::new();
     let app = routes::router(service, options, timeouts.keepalive, stopping.clone(), closing.clone());

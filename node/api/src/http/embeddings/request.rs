@@ -33,11 +33,11 @@ pub(super) fn read(endpoint: Endpoint, body: &[u8]) -> Result<(EmbedRequest, Set
     let mut batch = EmbedRequest::default();
     let mut settings = Settings::default();
     batch.model = fields.string("model")?.unwrap_or_default();
-    // vLLM's field, in which -1 stands for the model's limit.
+    // vLLM's field, in which -1 stands for the model's limit: it turns truncation on, but leaves `tokens_max` unset.
     let limit = fields.integer("truncate_prompt_tokens", -1, i64::MAX)?.filter(|limit| *limit != 0);
     batch.tokens_max = limit.and_then(|limit| usize::try_from(limit).ok());
-    let truncates = limit.is_some() || matches!(endpoint, Endpoint::Ollama | Endpoint::Rerank);
-    batch.truncate = fields.boolean("truncate")?.unwrap_or(truncates);
+    let truncates_by_default = limit.is_some() || matches!(endpoint, Endpoint::Ollama | Endpoint::Rerank);
+    batch.truncate = fields.boolean("truncate")?.unwrap_or(truncates_by_default);
     match endpoint {
         Endpoint::OpenAi => {
             batch.inputs = inputs(fields.take("input"))?;
@@ -94,7 +94,7 @@ fn inputs(given: Option<Value>) -> Result<Vec<EmbedInput>, ApiError> {
     }
 }
 
-/// Without inputs, a request only loads or unloads the model.
+/// Reads the inputs of Ollama's routes. There may be none, and then the request only loads or unloads the model.
 fn ollama_inputs(endpoint: Endpoint, fields: &mut Fields) -> Result<Vec<EmbedInput>, ApiError> {
     let given = match endpoint {
         Endpoint::OllamaLegacy => fields.string("prompt")?.map(Value::String),

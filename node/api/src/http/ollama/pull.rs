@@ -80,8 +80,10 @@ fn refusal(why: PullRefusal, unknown: &ServiceError) -> ApiError {
 struct Download {
     app: App,
     name: String,
+    /// Holds one task. A `JoinSet` aborts it on drop.
     task: JoinSet<Result<ModelInfo, ServiceError>>,
     progress: watch::Receiver<PullProgress>,
+    /// The progress in the last line that was sent.
     reported: PullProgress,
 }
 
@@ -124,7 +126,7 @@ impl Download {
                         return Some((lines, None));
                     }
                     Ok(Err(error)) => return Some((vec![error.ollama()], None)),
-                    // The pull is still running.
+                    // A timeout: the pull is still running. Stay silent unless it has advanced or a keep-alive is due.
                     Err(_) if progress == download.reported && Instant::now() < silent_until => {}
                     Err(_) => return Some((vec![download.report(progress)], Some(download))),
                 }
