@@ -40,6 +40,7 @@ pub struct Rung {
     /// Whether the model's manifest lists this file's blobs.
     pub is_registered: bool,
     lengths: Arc<Vec<u64>>,
+    /// The recorded entries, by page (`part / PAGE_PARTS`) and then by part.
     pages: BTreeMap<u32, Arc<BTreeMap<u32, BlobEntry>>>,
 }
 
@@ -84,6 +85,7 @@ impl Rung {
         self.pages.values().flat_map(|page| page.iter())
     }
 
+    /// A model has only one registered file, so two registered rungs match whatever their names and locations.
     fn is_same_file(&self, other: &Self) -> bool {
         (self.is_registered && other.is_registered)
             || (&self.name, &self.location, &self.lengths) == (&other.name, &other.location, &other.lengths)
@@ -248,14 +250,15 @@ impl Ladder {
     /// The manifest of all rungs, given the `registered` one, which the ladder must [fit](Self::fits). Parts that are
     /// not recorded yet are [pending](BlobEntry::is_pending). The result cannot be encoded.
     pub fn combine(&self, registered: &Manifest) -> Manifest {
-        // A pending part gets a placeholder id: a hash of the rung and the model, prefixed with the part's number.
-        let ids: Vec<u8> = registered.blobs().flat_map(|blob| blob.id.0).collect();
+        // A pending part gets a placeholder id: a hash of the rung and the model, whose first four bytes are replaced
+        // by the part's number.
+        let model_blob_ids: Vec<u8> = registered.blobs().flat_map(|blob| blob.id.0).collect();
         let mut combined = Manifest { format: COMBINED_FORMAT, ..registered.source() };
         for (slot, rung) in self.iter() {
-            let seed = *blake3::keyed_hash(&rung.key().0, &ids).as_bytes();
+            let seed = *blake3::keyed_hash(&rung.key().0, &model_blob_ids).as_bytes();
             let parts = combined.slices_mut().zip(registered.slices()).zip(rung.lengths());
-            for (part, ((slices, own), &bytes)) in (0u32..).zip(parts) {
-                let known = if rung.is_registered { Some(&own.exact) } else { rung.recorded(part) };
+            for (part, ((slices, registered_slices), &bytes)) in (0u32..).zip(parts) {
+                let known = if rung.is_registered { Some(&registered_slices.exact) } else { rung.recorded(part) };
                 let entry = known.cloned().unwrap_or_else(|| {
                     let mut id = seed;
                     id[..4].copy_from_slice(&part.to_le_bytes());

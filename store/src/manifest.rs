@@ -260,7 +260,7 @@ impl BlobEntry {
             let hashes = self.chunks.len();
             return Err(unsound(format!("{bytes} bytes have {wanted} chunks, but {hashes} hashes are listed")));
         }
-        if wanted < 2 {
+        if wanted <= 1 {
             let got = tree::root(self.bytes, &self.chunks);
             if got != self.id {
                 return Err(unsound(format!("its chunk hashes combine to {got}")));
@@ -278,7 +278,7 @@ pub struct BlobHasher {
     bytes: u64,
     chunks: Vec<ChunkValue>,
     /// The root hash of the first chunk, which is the id of a single-chunk blob.
-    first: BlobId,
+    first_chunk_root: BlobId,
 }
 
 impl BlobHasher {
@@ -313,7 +313,7 @@ impl BlobHasher {
 
     fn close_chunk(&mut self) {
         if self.chunks.is_empty() {
-            self.first = BlobId(*self.chunk.finalize().as_bytes());
+            self.first_chunk_root = BlobId(*self.chunk.finalize().as_bytes());
         }
         self.chunks.push(self.chunk.finalize_non_root());
         self.chunk = tree::hasher(self.chunks.len() as u32);
@@ -324,8 +324,9 @@ impl BlobHasher {
         if !self.bytes.is_multiple_of(CHUNK_BYTES as u64) {
             self.close_chunk();
         }
+        // A single chunk is the root of its tree, so its root hash replaces its non-root hash.
         if let [only] = &mut self.chunks[..] {
-            *only = self.first.0;
+            *only = self.first_chunk_root.0;
         }
         BlobEntry { id: tree::root(self.bytes, &self.chunks), bytes: self.bytes, chunks: self.chunks }
     }
@@ -405,6 +406,7 @@ impl Manifest {
         }
         let mut lengths: BTreeMap<BlobId, u64> = BTreeMap::new();
         for blob in self.blobs() {
+            // The chunk hashes of format 3 do not combine to the blob's id.
             if self.format == OLDEST_FORMAT {
                 blob.check_shape()?
             } else {

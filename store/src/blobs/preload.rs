@@ -26,6 +26,7 @@ pub struct Preload {
 #[derive(Default)]
 struct State {
     limit_bytes: u64,
+    /// The number of live [`PreloadGuard`]s. Preloading is disabled at zero.
     guards: usize,
     /// The blobs that are kept if they are downloaded.
     expected: BTreeSet<BlobId>,
@@ -115,6 +116,7 @@ impl Preload {
         let mut unclaimed = blobs.extract_if(.., |id, _| !claimed.contains(id));
         while excess > 0 {
             let Some((_, content)) = unclaimed.next() else {
+                // Dropping every unclaimed blob was not enough.
                 outbox.clear();
                 return;
             };
@@ -141,8 +143,8 @@ impl Preload {
         })
     }
 
-    /// A hasher for a blob of exactly `bytes`, which keeps it for this node if it `is_loaded` here, and for a number of
-    /// `peers`. `None` if that would exceed the limit.
+    /// A hasher for a blob of exactly `bytes`. It keeps one copy if this node loads the blob (`is_loaded`), and another
+    /// for the outbox if `peers` is not zero. `None` if that would exceed the limit.
     pub fn hasher(&self, bytes: u64, is_loaded: bool, peers: usize) -> Option<PreloadHasher> {
         let outgoing = if peers > 0 { Some((self.reserve(bytes)?, Vec::new())) } else { None };
         let content = if is_loaded { Some(Content::new(self.reserve(bytes)?)?) } else { None };
@@ -201,7 +203,8 @@ pub struct PreloadHasher {
     preload: Preload,
     hasher: BlobHasher,
     content: Option<Content>,
-    /// These chunks are on the heap. Between resident weights, freeing them would split the weights' huge pages.
+    /// The chunks for the outbox. They are on the heap, because freeing them from between resident weights would split
+    /// the weights' huge pages.
     outgoing: Option<(Reservation, Vec<Vec<u8>>)>,
     peers: usize,
 }
@@ -225,7 +228,8 @@ impl PreloadHasher {
         }
     }
 
-    /// Lists the blob. Also returns whether it was put in the outbox, which `sends` may still decline.
+    /// Makes the kept content available under its hash. The chunks for peers go to the outbox only if `sends` returns
+    /// `true` for that hash. Returns the blob's entry, and whether the chunks went to the outbox.
     pub fn finish(self, sends: impl FnOnce(BlobId) -> bool) -> (BlobEntry, bool) {
         let entry = self.hasher.finish();
         if let Some(content) = self.content {

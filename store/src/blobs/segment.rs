@@ -59,9 +59,9 @@ pub(super) enum Keep {
 impl Keep {
     /// For a reference, maps truncation and corruption errors to [`BlobError::SourceChanged`].
     pub fn fault(&self) -> impl Fn(BlobError) -> BlobError + use<> {
-        let own = matches!(self, Self::File);
+        let is_own_file = matches!(self, Self::File);
         move |error| match error {
-            error if own => error,
+            error if is_own_file => error,
             BlobError::Truncated { id, path, found: 0, .. } if !path.exists() => {
                 BlobError::SourceChanged { id, what: format!("{} is not there", path.display()) }
             }
@@ -70,6 +70,7 @@ impl Keep {
                 what: format!("{} has {found} bytes where {needed} are needed", path.display()),
             },
             BlobError::Corrupt { id, place, .. } => {
+                // `Reader::place` also names the index for an inline header, but the message is about the files.
                 let place = place.strip_prefix("the index and ").unwrap_or(&place);
                 BlobError::SourceChanged { id, what: format!("{place} has other bytes than those that were imported") }
             }
@@ -103,7 +104,7 @@ pub(super) fn check(id: &BlobId, bytes: u64, segments: &[Segment]) -> Result<(),
             };
             last = Some((path.as_os_str(), found));
             let needed = offset.saturating_add(*bytes);
-            if found < Some(needed) {
+            if found.is_none_or(|length| length < needed) {
                 let found = found.unwrap_or(0);
                 return Err(BlobError::Truncated { id: *id, path: path.clone(), needed, found });
             }
@@ -203,6 +204,7 @@ impl Reader {
             return Ok(());
         };
         let read_direct = if self.is_resident { read_resident } else { read_uncached };
+        // If the direct read returns `false`, fall back to a read through the page cache.
         if !self.caches && read_direct(file, offset, target).map_err(io(&path))? {
             return Ok(());
         }

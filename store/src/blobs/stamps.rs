@@ -64,6 +64,7 @@ pub enum Standing {
 }
 
 impl Standing {
+    /// Whether the copy counts as stored.
     pub fn counts(self) -> bool {
         self <= Self::Presumed
     }
@@ -90,13 +91,14 @@ impl InPlace {
         self.files.iter().map(|(path, end)| FileStamp::of(path).filter(|file| file.bytes >= *end)).collect()
     }
 
-    /// `verified_ms` is the fallback for a reference without stamps.
+    /// A reference without a recorded result is presumed intact if no file was modified after `verified_ms`, the time
+    /// of the blob's last verification.
     pub fn standing(&self, verified_ms: impl Fn() -> Option<u64>) -> Standing {
-        let is_older = |file: &FileStamp| Some(file.modified_ns / 1_000_000) <= verified_ms();
+        let predates_verification = |file: &FileStamp| Some(file.modified_ns / 1_000_000) <= verified_ms();
         match (self.stamps(), &self.hashed) {
             (None, _) => Standing::Lost,
             (Some(now), Some(hashed)) => hashed.standing(&now),
-            (Some(now), None) if now.iter().all(is_older) => Standing::Presumed,
+            (Some(now), None) if now.iter().all(predates_verification) => Standing::Presumed,
             (Some(_), None) => Standing::Changed,
         }
     }
@@ -160,10 +162,10 @@ impl Blobs {
         let reference = self.in_place(id, segments);
         let stamps = reference.stamps();
         let outcome = hash();
-        let is_final = matches!(outcome, Ok(()) | Err(BlobError::Corrupt { .. } | BlobError::OtherContent { .. }));
+        let is_conclusive = matches!(outcome, Ok(()) | Err(BlobError::Corrupt { .. } | BlobError::OtherContent { .. }));
         let hashed = stamps.map(|stamps| Hashed { stamps, is_intact: outcome.is_ok() });
         let is_changed = hashed != reference.hashed;
-        if is_final
+        if is_conclusive
             && is_changed
             && let Some(hashed) = hashed
         {

@@ -104,8 +104,8 @@ pub(super) fn erase(batch: &mut WriteBatch, key: &[u8]) {
 /// Deletes temporary drafts left by a crash, and orphaned chunk hash files.
 fn sweep(partial: &Path) -> Result<(), BlobError> {
     for (name, _) in quota::files(partial)? {
-        let is_orphan = |blob: &str| !partial.join(blob.trim_end_matches('.')).exists();
-        if name.starts_with(DRAFT_PREFIX) || name.strip_suffix(CHUNKS_SUFFIX).is_some_and(is_orphan) {
+        let lacks_draft = |stem: &str| !partial.join(stem.trim_end_matches('.')).exists();
+        if name.starts_with(DRAFT_PREFIX) || name.strip_suffix(CHUNKS_SUFFIX).is_some_and(lacks_draft) {
             let path = partial.join(name);
             fs::remove_file(&path).map_err(io(&path))?;
         }
@@ -191,14 +191,14 @@ impl Blobs {
         if was_damaged {
             blobs.index_files()?;
         }
-        blobs.sweep_begun()?;
+        blobs.sweep_completed_partials()?;
         Ok(blobs)
     }
 
     /// Deletes partial downloads of blobs that are already complete, which a crash can leave behind.
-    fn sweep_begun(&self) -> Result<(), BlobError> {
-        let begun = quota::files(&self.0.partial)?.into_iter().filter_map(|(name, _)| name.parse().ok());
-        for id in begun.filter(|id| self.has_own(id)) {
+    fn sweep_completed_partials(&self) -> Result<(), BlobError> {
+        let partial_ids = quota::files(&self.0.partial)?.into_iter().filter_map(|(name, _)| name.parse().ok());
+        for id in partial_ids.filter(|id| self.has_own(id)) {
             self.delete(&self.partial_path(&id))?;
         }
         Ok(())
@@ -208,6 +208,7 @@ impl Blobs {
     fn index_files(&self) -> Result<(), BlobError> {
         let mut batch = WriteBatch::default();
         for (id, bytes) in self.files()? {
+            // `files` also lists blobs that have only a partial file.
             if self.path(&id).exists() {
                 put_record(&mut batch, &index_key(&id), &Record { bytes, keep: Keep::File }, RECORD_BYTES_MAX)?;
             }
@@ -230,9 +231,9 @@ impl Blobs {
     pub fn space_bytes(&self, spare_bytes: u64) -> u64 {
         let free = free_disk_bytes(&self.0.files).unwrap_or(u64::MAX).saturating_sub(Self::RESERVE_BYTES);
         let Usage { used_bytes, budget_bytes } = self.usage();
-        let room =
+        let budget_left =
             budget_bytes.map_or(u64::MAX, |budget| budget.saturating_sub(used_bytes.saturating_sub(spare_bytes)));
-        room.min(free.saturating_add(spare_bytes))
+        budget_left.min(free.saturating_add(spare_bytes))
     }
 
     /// A counter that increases whenever a file is deleted.
@@ -467,10 +468,12 @@ impl Blobs {
         let mut reader = segment::Reader::new(entry.id, segments);
         let is_first_read = lock(&self.0.read).insert(entry.id);
         reader.caches = !is_first_read;
-        // A heap buffer is rarely page-aligned, and a wrong guess only costs time.
+        // Assume that a page-aligned buffer holds resident weights. A heap buffer is rarely page-aligned, and a wrong
+        // guess only costs time.
         reader.is_resident = buffer.as_ptr().addr().is_multiple_of(4096);
         for chunk in 0..entry.chunks.len() as u32 {
             let start = u64::from(chunk) * CHUNK_BYTES as u64;
+            // This is `start` in a blob-sized buffer, and 0 in a chunk-sized one.
             let at = (start % buffer.len() as u64) as usize;
             let bytes = &mut buffer[at..at + entry.chunk_bytes(chunk).unwrap_or(0)];
             reader.read_at(start, bytes)?;
@@ -487,15 +490,15 @@ impl Blobs {
         self.read_verified_into(entry, |bytes| Ok(vec![0; bytes]))
     }
 
-    /// Like [`Self::read_verified`], into a buffer that `room` allocates for the given size.
+    /// Like [`Self::read_verified`], into a buffer that `allocate` returns for the given size.
     pub fn read_verified_into<B: AsMut<[u8]>>(
         &self,
         entry: &BlobEntry,
-        room: impl FnOnce(usize) -> std::io::Result<B>,
+        allocate: impl FnOnce(usize) -> std::io::Result<B>,
     ) -> Result<B, BlobError> {
         // Check the files' lengths before allocating.
         let segments = self.segments(entry)?;
-        let mut content = room(entry.bytes as usize).map_err(io(&self.0.files))?;
+        let mut content = allocate(entry.bytes as usize).map_err(io(&self.0.files))?;
         self.check_or_switch(entry, segments, &mut content.as_mut()[..entry.bytes as usize])?;
         Ok(content)
     }

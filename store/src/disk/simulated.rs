@@ -25,7 +25,8 @@ struct Device {
     latency: Range<Duration>,
     contents: Mutex<Contents>,
     open: watch::Sender<()>,
-    waits_for: watch::Sender<Option<FullDisk>>,
+    /// The full disk that is blocking writes, if any.
+    blocked_by: watch::Sender<Option<FullDisk>>,
 }
 
 #[derive(Default)]
@@ -71,7 +72,7 @@ impl WriteBatch {
         }
     }
 
-    fn is_below(&self, prefix: &[u8]) -> bool {
+    fn only_puts_with_prefix(&self, prefix: &[u8]) -> bool {
         self.0.iter().all(|write| matches!(write, Write::Put { key, .. } if key.starts_with(prefix)))
     }
 }
@@ -84,7 +85,7 @@ impl SimulatedDisk {
             latency,
             contents: Mutex::default(),
             open: watch::Sender::new(()),
-            waits_for: watch::Sender::default(),
+            blocked_by: watch::Sender::default(),
         }))
     }
 
@@ -104,16 +105,16 @@ impl SimulatedDisk {
             volatile.iter().for_each(|batch| batch.apply(&mut contents.durable));
         }
         let kept = kept.min(contents.pending.len());
-        let reached: Vec<_> = contents.pending.drain(..kept).collect();
-        reached.iter().for_each(|(batch, _)| batch.apply(&mut contents.durable));
+        let survivors: Vec<_> = contents.pending.drain(..kept).collect();
+        survivors.iter().for_each(|(batch, _)| batch.apply(&mut contents.durable));
         let lost = (std::mem::take(&mut contents.pending), std::mem::take(&mut contents.held));
         contents.readable = contents.durable.clone();
         contents.syncing = false;
         contents.generation += 1;
         drop(contents);
-        self.0.waits_for.send_replace(None);
+        self.0.blocked_by.send_replace(None);
         // Drop outside the lock, because destructors wake the waiting tasks.
-        drop((reached, lost));
+        drop((survivors, lost));
     }
 
     /// The number of writes that are not synced yet.
@@ -136,7 +137,7 @@ impl SimulatedDisk {
         contents.syncing = false;
         contents.generation += 1;
         drop(contents);
-        self.0.waits_for.send_replace(None);
+        self.0.blocked_by.send_replace(None);
     }
 
     /// Makes the disk full, or frees it and submits the waiting writes in order.
@@ -146,7 +147,7 @@ impl SimulatedDisk {
         if !full {
             let held = std::mem::take(&mut contents.held);
             drop(contents);
-            self.0.waits_for.send_replace(None);
+            self.0.blocked_by.send_replace(None);
             held.into_iter().for_each(|held| self.submit(held.batch, held.applied, held.durable));
         }
     }
@@ -214,7 +215,7 @@ impl Database for SimulatedDisk {
         if contents.full && contents.when_full == WhenFull::Wait && !contents.never_waits {
             contents.held.push(Held { batch, applied, durable });
             drop(contents);
-            self.0.waits_for.send_replace(Some(self.no_room()));
+            self.0.blocked_by.send_replace(Some(self.no_room()));
             return;
         }
         if contents.full {
@@ -222,7 +223,7 @@ impl Database for SimulatedDisk {
             return Held { batch, applied, durable }.refuse(self.no_room());
         }
         batch.apply(&mut contents.readable);
-        let skips_sync = contents.unsynced.as_ref().is_some_and(|prefix| batch.is_below(prefix));
+        let skips_sync = contents.unsynced.as_ref().is_some_and(|prefix| batch.only_puts_with_prefix(prefix));
         let starts_sync = if skips_sync {
             contents.volatile.push(batch);
             drop(contents);
@@ -264,12 +265,12 @@ impl Database for SimulatedDisk {
         if when_full == WhenFull::Refuse {
             let held = std::mem::take(&mut contents.held);
             drop(contents);
-            self.0.waits_for.send_replace(None);
+            self.0.blocked_by.send_replace(None);
             held.into_iter().for_each(|held| held.refuse(self.no_room()));
         }
     }
 
     fn full(&self) -> watch::Receiver<Option<FullDisk>> {
-        self.0.waits_for.subscribe()
+        self.0.blocked_by.subscribe()
     }
 }

@@ -35,7 +35,7 @@ const QUEUE_MAX: usize = 1024;
 /// sled's page cache, in encoded bytes. Decoded pages take more, and the index of a large model fills any cache.
 const CACHE_BYTES: u64 = 4 << 20;
 /// The key of the last write's sequence number. No caller's key has this prefix.
-const NUMBER: &[u8] = b"#";
+const SEQUENCE_KEY: &[u8] = b"#";
 /// Attempts to take sled's lock before concluding that another process has the folder. sled releases the lock shortly
 /// after the last handle is dropped, and does not signal it.
 const LOCK_TRIES: u32 = 10;
@@ -108,18 +108,18 @@ impl SledDatabase {
     fn open_in(path: &Path, sync: Option<SyncFile>, room: Room) -> Result<Self, OpenError> {
         let failed = |error: std::io::Error| OpenError::of_system(path, &error);
         // sled writes while it opens, and reports corruption if that fails on a full disk.
-        let unless_full = |error: OpenError| match error {
+        let blame_full_disk = |error: OpenError| match error {
             OpenError::Damaged { .. } => room.probe().map_or_else(OpenError::from, |()| error),
             other => other,
         };
         fs::create_dir_all(path).map_err(failed)?;
         room.check(0)?;
-        settle(path).map_err(failed)?;
-        let db = open_sled(path).map_err(unless_full)?;
+        prepare_files(path).map_err(failed)?;
+        let db = open_sled(path).map_err(blame_full_disk)?;
         // sled does not sync its new configuration file, and cannot open with a partial one.
         durable::sync_path(&path.join("conf")).map_err(failed)?;
         let (mark, acknowledged) = Mark::open(path).map_err(failed)?;
-        let number = check(&db, path, acknowledged).map_err(unless_full)?;
+        let number = check(&db, path, acknowledged).map_err(blame_full_disk)?;
         // Sync the directory entries too.
         sync_folder(path).map_err(failed)?;
         if let Some(parent) = path.parent() {
@@ -178,20 +178,20 @@ impl Database for SledDatabase {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
         let read = |part| self.db.get(part_key(key, part)).map_err(|error| self.read_error(error));
         let Some(first) = read(0)? else { return Ok(None) };
-        let Some((bytes, head)) = first.split_first_chunk::<4>() else {
+        let Some((length, head)) = first.split_first_chunk::<4>() else {
             return Ok(None);
         };
-        let bytes = u32::from_be_bytes(*bytes) as usize;
+        let length = u32::from_be_bytes(*length) as usize;
         let mut value = head.to_vec();
         let mut part = 1;
-        while value.len() < bytes {
+        while value.len() < length {
             let Some(next) = read(part)?.filter(|next| !next.is_empty()) else {
                 return Ok(None);
             };
             value.extend_from_slice(&next);
             part += 1;
         }
-        value.truncate(bytes);
+        value.truncate(length);
         Ok(Some(value))
     }
 
@@ -249,8 +249,8 @@ struct Writer {
 
 impl Writer {
     fn run(&mut self) {
-        // A job for which the disk had no space in addition to the current group. It waits for space only after that
-        // group is acknowledged.
+        // Each iteration commits one group of jobs. A job that does not fit on the disk together with the group is
+        // deferred: it starts the next group, so the current one is acknowledged before that job waits for space.
         let mut deferred = None;
         while let Some(first) = deferred.take().or_else(|| self.jobs.recv().ok()) {
             if let Err(full) = self.hold.wait(ROOM_PERIOD, || self.check_room(&first.batch, 0)) {
@@ -305,7 +305,7 @@ impl Writer {
     fn write(&mut self, batch: WriteBatch) -> sled::Result<()> {
         self.number += 1;
         let mut all = sled::Batch::default();
-        all.insert(NUMBER, &self.number.to_be_bytes());
+        all.insert(SEQUENCE_KEY, &self.number.to_be_bytes());
         for write in batch.0 {
             match write {
                 Write::Put { key, value } => put(&mut all, &key, &value),
@@ -335,7 +335,7 @@ impl Writer {
 
 /// Prepares the files before sled opens them. Syncs the existing data, because sled snapshots it and fsyncs only the
 /// snapshot. Deletes an incomplete snapshot, which sled would pick as the newest and then fail to open.
-fn settle(path: &Path) -> std::io::Result<()> {
+fn prepare_files(path: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         let name = entry.file_name();
@@ -369,7 +369,7 @@ fn in_use(path: &Path) -> std::io::Result<bool> {
 fn check(db: &sled::Db, path: &Path, acknowledged: u64) -> Result<u64, OpenError> {
     let read = guarded(|| {
         db.iter().try_for_each(|value| value.map(drop))?;
-        db.get(NUMBER)
+        db.get(SEQUENCE_KEY)
     });
     let number = read.map_err(|error| damaged(path, &error))?;
     let number = number.and_then(|bytes| (*bytes).try_into().ok()).map_or(0, u64::from_be_bytes);

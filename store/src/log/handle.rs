@@ -50,7 +50,7 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time to wait at shutdown for the database's last reader to drop its handle.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A handle on this node's log; cloning it is cheap.
+/// A handle on this node's log, optionally [limited to one model](Self::for_model). Cloning it is cheap.
 #[derive(Clone)]
 pub struct Log(pub(super) Arc<LocalMember>, Option<ModelId>);
 
@@ -196,11 +196,13 @@ impl Log {
         Self::start(disk, log, identity, false, transport, timing).await
     }
 
+    /// Starts Raft and the background tasks. The log of a new mesh cannot have been rolled back, so it skips the
+    /// rollback query.
     pub(crate) async fn start(
         disk: Disk,
         mut store: SledLog,
         identity: Identity,
-        creates: bool,
+        is_new_mesh: bool,
         transport: Arc<dyn Transport>,
         timing: Timing,
     ) -> Result<Self, LogError> {
@@ -208,7 +210,7 @@ impl Log {
         store.resign().await?;
         let history = Arc::default();
         let (machine, published) = StateMachine::open(disk.clone(), Arc::clone(&history), timing.digests_kept)?;
-        let rollback = RollbackDetector::new(store.clone(), creates, history)?;
+        let rollback = RollbackDetector::new(store.clone(), is_new_mesh, history)?;
         // On a full disk, block writes until space is freed, because openraft stops permanently if a write fails.
         disk.when_full(WhenFull::Wait);
         let full = disk.full();
@@ -277,7 +279,7 @@ impl Log {
         runtime::spawn(recall::persist_records(Arc::downgrade(&local)));
         runtime::spawn(recall::persist_invalidation(Arc::downgrade(&local)));
         runtime::spawn(attendance::count(Arc::downgrade(&local)));
-        if !creates {
+        if !is_new_mesh {
             runtime::spawn(recall::drive(Arc::downgrade(&local)));
         }
         runtime::spawn(elections::drive(Arc::downgrade(&local), elections));
@@ -434,6 +436,7 @@ impl Log {
     /// Wraps a per-model command in an update that names its model.
     fn operation_for(&self, command: Command) -> Operation {
         let model = match command {
+            // `Place` names its model itself. On an unscoped handle it stays a plain command.
             Command::Place { model, .. } if self.model().is_some() => Some(model),
             Command::Place { .. } => None,
             _ if command.is_per_model() => self.model_to_name(),
@@ -464,6 +467,7 @@ impl Log {
             let started = runtime::now();
             match propose::propose(&self.0, Operation::Update(update), deadline).await? {
                 Ok(Outcome::Refused(refusal)) => Ok(Err(refusal.into())),
+                // The outcome of a sync is not a real epoch: it carries the index of the entry before the sync.
                 Ok(Outcome::Epoch(previous)) if is_sync => self.wait_past(previous.0, started, deadline).await.map(Ok),
                 outcome => Ok(outcome.map(drop)),
             }
@@ -541,8 +545,8 @@ impl Log {
         let Some(disk) = lock(&self.0.disk).take() else { return };
         // Closing waits for the writer thread. Replication tasks may hold handles for a moment longer.
         let closed = async {
-            if let Ok(closed) = tokio::task::spawn_blocking(move || disk.closed()).await {
-                closed.await;
+            if let Ok(last_handle_dropped) = tokio::task::spawn_blocking(move || disk.closed()).await {
+                last_handle_dropped.await;
             }
         };
         if runtime::timeout(CLOSE_TIMEOUT, closed).await.is_err() {

@@ -41,6 +41,7 @@ pub struct Simulation(Arc<Core>);
 struct Core {
     origin: Instant,
     world: Mutex<World>,
+    /// The numbers of the runnable tasks.
     ready: Arc<Mutex<BTreeSet<u64>>>,
 }
 
@@ -50,7 +51,7 @@ struct World {
     /// The process of the running task.
     process: Process,
     /// The last number that was given to a task or a timer.
-    numbers: u64,
+    last_number: u64,
     tasks: BTreeMap<u64, Task>,
     /// Ordered by deadline.
     timers: Timers,
@@ -140,7 +141,7 @@ impl Simulation {
             elapsed: Duration::ZERO,
             rng: StdRng::seed_from_u64(seed),
             process: Process::default(),
-            numbers: MAIN,
+            last_number: MAIN,
             tasks: BTreeMap::new(),
             timers: BTreeMap::new(),
             clocks: BTreeMap::new(),
@@ -167,7 +168,7 @@ impl Simulation {
         waker.wake_by_ref();
         let mut steps = 0;
         loop {
-            let next = self.next();
+            let next = self.take_runnable();
             steps += 1;
             assert!(steps < STEPS_MAX, "livelock: time has not advanced for {STEPS_MAX} steps");
             match next {
@@ -187,8 +188,8 @@ impl Simulation {
         }
     }
 
-    /// Picks a runnable task at random.
-    fn next(&self) -> Option<u64> {
+    /// Removes a random task from the runnable ones, and returns its number.
+    fn take_runnable(&self) -> Option<u64> {
         let mut ready = lock(&self.0.ready);
         let nth = if ready.len() > 1 { self.random() as usize % ready.len() } else { 0 };
         let task = ready.iter().nth(nth).copied()?;
@@ -279,8 +280,8 @@ impl Simulation {
     /// Spawns a task in `process`.
     pub fn spawn_in(&self, process: Process, future: impl Future<Output = ()> + Send + 'static) {
         let mut world = lock(&self.0.world);
-        world.numbers += 1;
-        let number = world.numbers;
+        world.last_number += 1;
+        let number = world.last_number;
         let waker = self.waker(number);
         world.tasks.insert(number, Task { process, future: Some(future.boxed()), waker: waker.clone() });
         drop(world);
@@ -337,11 +338,11 @@ impl Simulation {
     /// Sleeps until `deadline` on the calling process's clock.
     pub fn sleep_until(&self, deadline: Instant) -> Sleep {
         let mut world = lock(&self.0.world);
-        world.numbers += 1;
+        world.last_number += 1;
         let at = world.clock().reaches(deadline.saturating_duration_since(self.0.origin)).max(world.elapsed);
         let timer = Arc::new(Timer(Mutex::new(TimerState { at, ..TimerState::default() })));
         let process = world.process;
-        let number = world.numbers;
+        let number = world.last_number;
         world.timers.insert((at, number), (process, Arc::clone(&timer)));
         Sleep { simulation: self.clone(), number, timer }
     }

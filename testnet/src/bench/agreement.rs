@@ -37,7 +37,7 @@ pub async fn measure(job: &Job, mesh: &mut Mesh, runs: usize) -> Result<()> {
     for (who, index) in [("the leader", leader), ("a follower", (leader + 1) % 3)] {
         let mut times = Vec::new();
         for _ in 0..COMMITS {
-            times.push(write(trials.mesh, index).await?);
+            times.push(timed_commit(trials.mesh, index).await?);
         }
         print(&format!("a commit through {who}"), times)?;
     }
@@ -51,12 +51,12 @@ pub async fn measure(job: &Job, mesh: &mut Mesh, runs: usize) -> Result<()> {
         times.push(trials.start_alone().await?);
     }
     print("start without a leader, until it serves", times)?;
-    for leads in [false, true] {
+    for suspends_leader in [false, true] {
         let mut times = Vec::new();
         for _ in 0..runs {
-            times.push(trials.longest_write_at_return(leads).await?);
+            times.push(trials.longest_commit_after_resume(suspends_leader).await?);
         }
-        let who = if leads { "the former leader" } else { "a follower" };
+        let who = if suspends_leader { "the former leader" } else { "a follower" };
         print(&format!("longest commit while {who} returns after {} s", SUSPENSION.as_secs()), times)?;
     }
     Ok(())
@@ -80,7 +80,7 @@ fn print(what: &str, mut times: Vec<Duration>) -> Result<()> {
 }
 
 /// Commits a command through a node, and returns the latency.
-async fn write(mesh: &Mesh, index: usize) -> Result<Duration> {
+async fn timed_commit(mesh: &Mesh, index: usize) -> Result<Duration> {
     let begun = Instant::now();
     let _: String = mesh.nodes()[index].ask(&Request::Invite { uses: 1, ttl_s: 60 }, |_, _, _| ()).await?;
     Ok(begun.elapsed())
@@ -107,12 +107,13 @@ impl Trials<'_> {
     async fn failover(&mut self) -> Result<Duration> {
         let leader = self.leader().await?;
         self.mesh.node(leader).kill();
-        let taken = write(self.mesh, (leader + 1) % 3).await?;
+        let taken = timed_commit(self.mesh, (leader + 1) % 3).await?;
         self.mesh.node(leader).start(&Start::Again).await?;
         Ok(taken)
     }
 
     async fn start_alone(&mut self) -> Result<Duration> {
+        // Wait for the mesh to settle.
         self.leader().await?;
         (0..3).for_each(|index| self.mesh.node(index).kill());
         let begun = Instant::now();
@@ -128,17 +129,18 @@ impl Trials<'_> {
         Ok(taken)
     }
 
-    async fn longest_write_at_return(&mut self, leads: bool) -> Result<Duration> {
+    /// Suspends the leader or a follower, and returns the slowest commit through another node just after it resumes.
+    async fn longest_commit_after_resume(&mut self, suspends_leader: bool) -> Result<Duration> {
         let leader = self.leader().await?;
-        let (silent, writer) = if leads { (leader, (leader + 1) % 3) } else { ((leader + 1) % 3, leader) };
-        self.mesh.node(silent).suspend();
+        let (suspended, writer) = if suspends_leader { (leader, (leader + 1) % 3) } else { ((leader + 1) % 3, leader) };
+        self.mesh.node(suspended).suspend();
         tokio::time::sleep(SUSPENSION).await;
-        write(self.mesh, writer).await?;
-        self.mesh.node(silent).resume();
+        timed_commit(self.mesh, writer).await?;
+        self.mesh.node(suspended).resume();
         let back = Instant::now();
         let mut longest = Duration::ZERO;
         while back.elapsed() < AFTER_RESUME {
-            longest = longest.max(write(self.mesh, writer).await?);
+            longest = longest.max(timed_commit(self.mesh, writer).await?);
         }
         if longest.is_zero() {
             bail!("nothing was committed");

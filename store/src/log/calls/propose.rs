@@ -94,8 +94,9 @@ pub(in crate::log) async fn propose(
     let until = started + deadline;
     let mut leader = local.leader.clone();
     let mut recipient = Recipient::KnownLeader;
-    let mut previous = None;
+    let mut previous_failure = None;
     loop {
+        // Whether the deadline may end this attempt before the recipient has had time to reply.
         let is_cut_short = runtime::now() + LEADER_QUERY_TIMEOUT > until;
         let known = *leader.borrow_and_update();
         check_running(local, known)?;
@@ -112,9 +113,9 @@ pub(in crate::log) async fn propose(
             }
         };
         if runtime::now() + RETRY_DELAY >= until {
-            return Err(final_error(failure, previous, is_cut_short, runtime::now() - started));
+            return Err(final_error(failure, previous_failure, is_cut_short, runtime::now() - started));
         }
-        previous = Some(with_total_wait(failure, deadline));
+        previous_failure = Some(with_total_wait(failure, deadline));
         pause(&mut leader).await?;
     }
 }
@@ -190,7 +191,7 @@ fn final_error(
     }
 }
 
-/// Makes a timeout state the wait of the whole proposal, and not that of one attempt.
+/// If `failure` is a timeout, replaces the wait of one attempt with `waited`, the wait of the whole proposal.
 fn with_total_wait(failure: ProposeError, waited: Duration) -> ProposeError {
     match failure {
         ProposeError::TimedOut { .. } => ProposeError::TimedOut { waited },
@@ -207,7 +208,7 @@ async fn pause(leader: &mut watch::Receiver<Option<NodeId>>) -> Result<(), Propo
 }
 
 /// Waits for the duration of an election, and then until a node other than `leader` is known to lead.
-async fn replaced(local: &LocalMember, leader: NodeId) {
+async fn until_replaced(local: &LocalMember, leader: NodeId) {
     runtime::sleep_until(runtime::now() + local.timing.election_max() * 2).await;
     // An error means that the log has stopped.
     let _ = local.leader.clone().wait_for(|known| known.is_some_and(|known| known != leader)).await;
@@ -225,7 +226,7 @@ async fn write_here(local: &LocalMember, operation: &Operation, until: Instant, 
         full = local.until_disk_full() => return Attempt::Persistent(ProposeError::Full(full)),
         // A deposed leader never gets a result for an entry that its successor's snapshot has replaced, so stop
         // waiting.
-        () = replaced(local, local.identity.node) => return Attempt::Elsewhere(None),
+        () = until_replaced(local, local.identity.node) => return Attempt::Elsewhere(None),
     };
     match written {
         Ok(Ok(written)) => Attempt::Done(written.data),
@@ -245,7 +246,7 @@ async fn forward(local: &LocalMember, leader: NodeId, peer: Peer, operation: &Op
     let reply = tokio::select! {
         biased;
         reply = timeout(reply_timeout, call(&*local.transport, local.identity.mesh, leader, peer, request)) => reply,
-        () = replaced(local, leader) => return unreachable(leader, "another node leads now".into()),
+        () = until_replaced(local, leader) => return unreachable(leader, "another node leads now".into()),
     };
     match reply {
         Ok(Ok(reply)) => interpret(local, leader, operation, reply, reply_timeout),
@@ -270,6 +271,7 @@ fn interpret(local: &LocalMember, leader: NodeId, operation: &Operation, reply: 
         RpcReply::UpdateRefused(refusal) if matches!(operation, Operation::Update(_)) => Attempt::Done(Err(refusal)),
         RpcReply::NotLeader(elsewhere) => Attempt::Elsewhere(elsewhere),
         RpcReply::NotAgreed => Attempt::Retryable(ProposeError::TimedOut { waited }),
+        // No election can replace a sole voter whose disk is full, so a retry is pointless.
         RpcReply::Failed(why) if why.starts_with(LEADER_IS_FULL) && is_sole_voter() => {
             Attempt::Persistent(ProposeError::Unreachable { leader, why })
         }

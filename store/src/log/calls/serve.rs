@@ -58,6 +58,7 @@ async fn is_authorized(local: &LocalMember, from: &Peer, request: &RpcRequest) -
         // Authorize membership queries from local state only. Querying other members about the sender could recurse
         // forever.
         RpcRequest::Knows(_) => local.knows(from),
+        // A node that has just joined has no member list to check the sender against.
         RpcRequest::RollCall => local.replicates_with(from) || local.knows(from) || local.is_empty(),
         RpcRequest::Propose { .. } | RpcRequest::Update { .. } => admits(local, from).await,
         // A former member asks whether it is still a voter.
@@ -116,6 +117,7 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
         RpcRequest::Snapshot(chunk) if !local.rollback.may_follow(local, chunk.vote().leader_id.term) => {
             unconfirmed_reply()
         }
+        // A snapshot's last entry is both the only entry that it names and a committed one.
         RpcRequest::Snapshot(chunk) if local.is_contradicted(chunk.vote(), chunk.covers(), chunk.covers()) => {
             diverged_reply()
         }
@@ -199,6 +201,7 @@ fn diverged_reply() -> RpcReply {
 async fn extends_applied_log(local: &LocalMember, from: &Peer, chunk: &Chunk) -> bool {
     let applied = local.state.borrow().applied;
     let leader = chunk.vote().leader_id.node_id;
+    // There is nothing to lose if no entry is applied, or if the snapshot is not ahead and so is not installed.
     if applied == Applied::default() || chunk.covers().is_none_or(|covered| covered.index <= applied.index) {
         return true;
     }

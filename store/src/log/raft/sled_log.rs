@@ -30,16 +30,20 @@ const READ_BYTES_MAX: usize = 2 << 20;
 /// Maximum size of a stored vote, log id or identity. All are far smaller.
 const META_BYTES_MAX: usize = 4096;
 
+// The keys of metadata start with `M`, and those of entries with `L`.
 const VOTE: &[u8] = b"Mv";
 const COMMITTED: &[u8] = b"Mc";
 const PURGED: &[u8] = b"Mp";
 const IDENTITY: &[u8] = b"Mi";
-const OTHERS: &[u8] = b"Mo";
+/// The key of the other members' durable progress.
+const OTHERS_PROGRESS: &[u8] = b"Mo";
 /// The key of the digests shared with other members. The obsolete key `Mh` holds digests of entry format 1, which
 /// cannot be compared with current ones.
-const SHARED: &[u8] = b"Mg";
+const SHARED_DIGESTS: &[u8] = b"Mg";
 const ADMITTED: &[u8] = b"Mj";
+/// The key of the verdict that this log is invalid.
 const LOST: &[u8] = b"Ml";
+/// The exclusive end of the key range that removes [`LOST`].
 const LOST_END: &[u8] = b"Mm";
 const INITIAL_MEMBERS: &[u8] = b"Mw";
 /// The key of the other members' offline times.
@@ -106,6 +110,7 @@ impl SledLog {
     /// Opens the log in `disk`. Torn entries at the end were never acknowledged, and are dropped.
     pub async fn open(disk: Disk) -> Result<Self, StoreError> {
         let log = Self { disk, durable: Arc::default() };
+        // A torn entry has a key but no complete value. The keys are collected from the end of the log backwards.
         let mut torn = Vec::new();
         for key in log.disk.keys(&entry_key(0), ENTRIES_END).rev() {
             let key = key?;
@@ -114,10 +119,10 @@ impl SledLog {
             }
             torn.push(key);
         }
-        if let Some(first) = torn.last() {
+        if let Some(earliest) = torn.last() {
             tracing::warn!(entries = torn.len(), "dropping unacknowledged entries at the end of the log");
             let mut batch = WriteBatch::default();
-            batch.remove_range(first, ENTRIES_END);
+            batch.remove_range(earliest, ENTRIES_END);
             log.disk.write(batch).await?;
         }
         let (vote, last) = log.end()?;
@@ -129,8 +134,8 @@ impl SledLog {
     /// Loads the other members' recorded progress.
     pub fn known(&self) -> Result<StoredRecords, StoreError> {
         Ok(StoredRecords {
-            durable: self.of_members(OTHERS)?,
-            shared: self.of_members(SHARED)?,
+            durable: self.of_members(OTHERS_PROGRESS)?,
+            shared: self.of_members(SHARED_DIGESTS)?,
             admitted_by: self.of_members(ADMITTED)?,
         })
     }
@@ -138,8 +143,8 @@ impl SledLog {
     /// Saves the other members' progress without waiting for the sync.
     pub async fn save_known(&self, known: &StoredRecords) -> Result<(), StoreError> {
         let mut batch = WriteBatch::default();
-        batch.put(OTHERS, &cbor::to_vec(&known.durable)?);
-        batch.put(SHARED, &cbor::to_vec(&known.shared)?);
+        batch.put(OTHERS_PROGRESS, &cbor::to_vec(&known.durable)?);
+        batch.put(SHARED_DIGESTS, &cbor::to_vec(&known.shared)?);
         batch.put(ADMITTED, &cbor::to_vec(&known.admitted_by)?);
         Ok(self.disk.write_then(batch, Box::new(|_| ())).await?)
     }

@@ -36,10 +36,11 @@ use tokio::sync::Mutex;
 /// extensions, and format 1 has no format field.
 pub const SNAPSHOT_FORMAT: u32 = 8;
 /// The first format that encodes [`MeshState`] itself. Later ones only add fields with defaults.
-const RECORDS_FORMAT: u32 = 6;
+const MESH_STATE_FORMAT: u32 = 6;
 /// Maximum size of the encoded state. A thousand members and ten thousand experts need a few megabytes.
 pub(crate) const SNAPSHOT_BYTES_MAX: usize = 64 << 20;
-const RECORD: &[u8] = b"Ms";
+/// The key of the [`SnapshotRecord`].
+const RECORD_KEY: &[u8] = b"Ms";
 const RECORD_BYTES_MAX: usize = 1 << 20;
 
 /// The current snapshot's metadata and storage slot.
@@ -56,6 +57,7 @@ fn slot_key(slot: u64) -> Vec<u8> {
 /// The state machine of one node.
 pub(crate) struct StateMachine {
     disk: Disk,
+    /// Serializes snapshot builds and installs.
     saving: Arc<Mutex<()>>,
     applied: Option<LogId>,
     membership: StoredMembership,
@@ -95,7 +97,7 @@ impl StateMachine {
 }
 
 fn load(disk: &Disk) -> Result<Option<(SnapshotRecord, Vec<u8>)>, StoreError> {
-    let Some(record) = disk.get(RECORD)? else {
+    let Some(record) = disk.get(RECORD_KEY)? else {
         return Ok(None);
     };
     let record: SnapshotRecord = cbor::from_slice(&record, RECORD_BYTES_MAX)?;
@@ -124,9 +126,10 @@ pub(in crate::log) fn replace(
     bytes: &[u8],
 ) -> Result<(), StoreError> {
     let slot = load(disk)?.map_or(0, |(old, _)| old.slot + 1);
+    // Remove the bytes in every earlier slot.
     batch.remove_range(b"S", b"T");
     batch.put(&slot_key(slot), bytes);
-    batch.put(RECORD, &cbor::to_vec(&SnapshotRecord { meta: meta.clone(), slot })?);
+    batch.put(RECORD_KEY, &cbor::to_vec(&SnapshotRecord { meta: meta.clone(), slot })?);
     Ok(())
 }
 
@@ -144,11 +147,12 @@ pub(in crate::log) fn snapshot_bytes(state: &MeshState, history: &History) -> Re
 
 /// The contents of a snapshot that covers the log up to `last`.
 pub(in crate::log) fn contents(bytes: &[u8], last: Option<LogId>) -> Result<(MeshState, History), CborError> {
+    /// The layout of formats 2 to 5.
     #[derive(Deserialize)]
     struct Stored(u32, StoredState, History, #[serde(default)] StoredExtensions);
 
     // The format is the second byte: CBOR encodes a short array's header in one byte, and a small number in another.
-    if bytes.get(1).is_some_and(|&format| (RECORDS_FORMAT..=SNAPSHOT_FORMAT).contains(&format.into())) {
+    if bytes.get(1).is_some_and(|&format| (MESH_STATE_FORMAT..=SNAPSHOT_FORMAT).contains(&format.into())) {
         return cbor::from_slice::<(u32, _, _)>(bytes, SNAPSHOT_BYTES_MAX).map(|(_, state, history)| (state, history));
     }
     let Stored(format, state, history, mut extensions) = match cbor::from_slice(bytes, SNAPSHOT_BYTES_MAX) {

@@ -114,7 +114,7 @@ impl RollbackDetector {
         {
             self.invalidate(diverged);
         }
-        self.compare(local, is_new_conflict.then_some((node, progress.applied.index)));
+        self.update_diverged(local, is_new_conflict.then_some((node, progress.applied.index)));
     }
 
     /// Records that a leader's entry conflicts with one that this node has applied. The applied entry is kept.
@@ -124,7 +124,7 @@ impl RollbackDetector {
             self.invalidate(Standing::Parted { index });
         }
         let is_new_conflict = lock(&self.others).mark_diverged(leader, index);
-        self.compare(local, is_new_conflict.then_some((leader, index)));
+        self.update_diverged(local, is_new_conflict.then_some((leader, index)));
     }
 
     /// Checks whether this node's log contains the entries that a member has applied. The member asks before it
@@ -154,8 +154,8 @@ impl RollbackDetector {
         found == Comparison::Same
     }
 
-    /// Publishes the diverged members, and checks whether they are a majority.
-    fn compare(&self, local: &LocalMember, new_conflict: Option<(NodeId, u64)>) {
+    /// Publishes the diverged members, and invalidates this node's log if they are a majority.
+    fn update_diverged(&self, local: &LocalMember, new_conflict: Option<(NodeId, u64)>) {
         if let Some((node, index)) = new_conflict {
             tracing::error!(%node, index, "the log of another member has diverged from this node's");
         }
@@ -223,7 +223,8 @@ impl RollbackDetector {
             self.invalidate(standing);
         } else {
             self.standing.send_if_modified(|now| {
-                let is_changed = !now.is_lost() && *now != standing && *now != Standing::Confirmed;
+                // This only ever confirms a log. It revokes neither a confirmation nor an invalidation.
+                let is_changed = *now == Standing::Unconfirmed && standing != Standing::Unconfirmed;
                 if is_changed {
                     *now = standing;
                 }
@@ -300,7 +301,7 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>) {
             return;
         }
         let rollback = &local.rollback;
-        let open = {
+        let to_ask = {
             let electors = local.electors();
             let others = local.others();
             let mut query = lock(&rollback.query);
@@ -308,8 +309,9 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>) {
             query.begin_round();
             query.open(local.identity.node, others)
         };
-        let is_over = open.is_empty() && !local.is_empty();
-        ask(&local, open, reply_timeout(runtime::now() - started)).await;
+        // A node that has just joined does not know all members yet.
+        let have_all_replied = to_ask.is_empty() && !local.is_empty();
+        ask(&local, to_ask, reply_timeout(runtime::now() - started)).await;
         {
             let mut query = lock(&rollback.query);
             query.end_round();
@@ -321,7 +323,7 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>) {
         if standing.may_vote() {
             local.elections.wake();
         }
-        if is_over && standing != Standing::Unconfirmed {
+        if have_all_replied && standing != Standing::Unconfirmed {
             return;
         }
         let pause = if standing == Standing::Unconfirmed { RETRY_DELAY } else { SLOW_RETRY_DELAY };

@@ -130,14 +130,15 @@ pub(in crate::log) struct RollbackQuery {
     /// The members at join time. They are queried while no voters are known.
     initial_members: BTreeMap<NodeId, Peer>,
     /// Whether every running member has had time to reply.
-    asked: bool,
+    is_round_over: bool,
     /// Whether the grace period for members that are still starting has ended.
-    waited: bool,
+    is_grace_over: bool,
     /// The members that replied, and whether each may vote.
     answered: BTreeMap<NodeId, bool>,
     electors: Electors,
     /// The highest term that the others recorded for this node.
-    term: u64,
+    remembered_term: u64,
+    /// The verdict, once a reply has shown that the log is invalid.
     lost: Option<Standing>,
 }
 
@@ -151,11 +152,12 @@ impl RollbackQuery {
     pub fn answer(&mut self, from: NodeId, node: NodeId, found: Durable, memory: Memory) {
         let Memory { durable: remembered, known_as, electors, may_vote, .. } = memory;
         self.answered.insert(from, may_vote);
-        self.term = self.term.max(remembered.term);
+        self.remembered_term = self.remembered_term.max(remembered.term);
         self.learn(electors);
         // Node ids increase, so a higher id means that this node was readmitted.
         let replaced = known_as.filter(|by| *by > node).map(|by| Standing::Replaced { by });
         let went_back = remembered.is_beyond(found).then_some(Standing::WentBack { remembered, found });
+        // Readmission overrides an earlier verdict. Otherwise the first verdict stays.
         self.lost = replaced.or(self.lost).or(went_back);
     }
 
@@ -180,17 +182,17 @@ impl RollbackQuery {
 
     /// Marks the start of a query round.
     pub fn begin_round(&mut self) {
-        self.asked = false;
+        self.is_round_over = false;
     }
 
     /// Marks the end of a query round. Members that did not reply count as down.
     pub fn end_round(&mut self) {
-        self.asked = true;
+        self.is_round_over = true;
     }
 
     /// Marks the end of the grace period for members that are starting.
     pub fn end_grace_period(&mut self) {
-        self.waited = true;
+        self.is_grace_over = true;
     }
 
     /// Whether a majority of the voters has replied and the round is over. The round must finish, even for a sole
@@ -202,13 +204,13 @@ impl RollbackQuery {
         let is_majority = |voters: &BTreeSet<NodeId>| {
             let needed = majority(voters.len());
             let heard = voters.iter().filter(|voter| **voter == node || self.answered.contains_key(voter)).count();
-            let voting =
+            let confirmed =
                 voters.iter().filter(|voter| **voter == node || self.answered.get(voter) == Some(&true)).count();
-            let is_conclusive = self.waited || heard == voters.len() || voting >= needed;
+            let is_conclusive = self.is_grace_over || heard == voters.len() || confirmed >= needed;
             heard >= needed && is_conclusive
         };
         let voters = &self.electors.voters;
-        self.asked && !voters.is_empty() && voters.iter().all(is_majority)
+        self.is_round_over && !voters.is_empty() && voters.iter().all(is_majority)
     }
 
     /// The current verdict for `node`.
@@ -224,7 +226,7 @@ impl RollbackQuery {
     /// doing so could give a deposed leader a majority.
     pub fn may_follow(&self, node: NodeId, term: u64) -> bool {
         let nobody_to_ask = self.electors.voters.is_empty() && self.initial_members.is_empty();
-        nobody_to_ask || (self.has_quorum(node) && term >= self.term)
+        nobody_to_ask || (self.has_quorum(node) && term >= self.remembered_term)
     }
 }
 

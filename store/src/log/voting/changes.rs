@@ -89,14 +89,14 @@ pub(super) fn lasting_members(local: &LocalMember) -> BTreeSet<NodeId> {
     lasting.map(|(node, _)| *node).collect()
 }
 
-/// Finds an unresponsive or stopping node in `target` that would be promoted, or that is needed for a majority of
-/// `target`. A membership change needs a majority of the new voters from its first entry on.
+/// Finds a node that blocks the change to the voters `target`: one that is unresponsive or stopping, and that either
+/// would be promoted or is needed for a majority. A change needs a majority of the new voters from its first entry on.
 async fn unavailable(local: &LocalMember, target: &BTreeSet<NodeId>) -> Option<NodeId> {
-    let voting = local.voters.borrow().clone();
+    let current_voters = local.voters.borrow().clone();
     let mut roll = roll_call(local, target, ROLL_TIMEOUT).await;
     roll.retain(|_, reply| !reply.is_stopping);
-    let is_minority = roll.len() < majority(target.len());
-    target.iter().copied().find(|node| !roll.contains_key(node) && (is_minority || !voting.contains(node)))
+    let lacks_majority = roll.len() < majority(target.len());
+    target.iter().copied().find(|node| !roll.contains_key(node) && (lacks_majority || !current_voters.contains(node)))
 }
 
 /// Makes a change, and returns whether it is committed.

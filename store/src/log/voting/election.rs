@@ -23,9 +23,9 @@ use super::voters::majority;
 
 /// Maximum jitter before a pre-vote once the leader is suspected and the lease has expired, so that the voters do not
 /// all start at once.
-const SUSPECTED_WITHIN: Duration = Duration::from_millis(100);
+const SUSPECTED_JITTER_MAX: Duration = Duration::from_millis(100);
 /// Delay before repeating that pre-vote, since the others may not suspect the leader yet.
-const SUSPECTED_AGAIN: std::ops::Range<Duration> = Duration::from_millis(50)..Duration::from_millis(100);
+const SUSPECTED_RETRY_DELAY: std::ops::Range<Duration> = Duration::from_millis(50)..Duration::from_millis(100);
 /// Maximum unanswered pre-votes per voter and round. Repeating helps on a LAN, but only adds load on a slow link.
 const UNANSWERED_MAX: usize = 3;
 
@@ -93,11 +93,13 @@ pub(in crate::log) struct Times {
 #[derive(Debug)]
 pub(in crate::log) struct Election {
     times: Times,
+    /// When a leader was last heard.
     heard: Instant,
     /// Whether the current silence was already reported.
     missed: bool,
     /// The time at which the leader was first suspected.
     suspected: Option<Instant>,
+    /// When to request pre-votes next.
     due: Instant,
     round: u64,
     /// The voters that granted this round's pre-vote; `None` if no round is open.
@@ -156,8 +158,10 @@ impl Election {
             }
             Input::LeaderSuspected => {
                 self.suspected.get_or_insert(now);
-                let first = now.max(self.heard + self.times.lease).max(self.electing_until.unwrap_or(now));
-                self.due = self.due.min(first + rng.random_range(Duration::ZERO..SUSPECTED_WITHIN));
+                // Nobody grants a pre-vote during the leader's lease or a running election.
+                let lease_end = self.heard + self.times.lease;
+                let earliest = now.max(lease_end).max(self.electing_until.unwrap_or(now));
+                self.due = self.due.min(earliest + rng.random_range(Duration::ZERO..SUSPECTED_JITTER_MAX));
                 Vec::new()
             }
             Input::Voted(fsync) => {
@@ -224,7 +228,7 @@ impl Election {
             return concluded;
         }
         if is_newly_suspected {
-            self.due = now + rng.random_range(SUSPECTED_AGAIN);
+            self.due = now + rng.random_range(SUSPECTED_RETRY_DELAY);
         }
         let mut voters: BTreeSet<NodeId> = group.voters.iter().flatten().copied().collect();
         voters.retain(|voter| self.granted.as_ref().is_none_or(|granted| !granted.contains(voter)));
@@ -251,10 +255,10 @@ impl Election {
 
     /// Whether to grant a pre-vote. `behind` means that the candidate's log is behind this node's.
     pub fn grants(&self, group: &Electorate, behind: bool, now: Instant) -> bool {
-        let silence = if self.suspected.is_some() { self.times.lease } else { self.times.wait.start };
-        let hears = now.saturating_duration_since(self.heard) <= silence;
+        let required_silence = if self.suspected.is_some() { self.times.lease } else { self.times.wait.start };
+        let hears_leader = now.saturating_duration_since(self.heard) <= required_silence;
         let is_electing = self.electing_until.is_some_and(|until| now < until);
-        !group.leads && !hears && !is_electing && !behind
+        !group.leads && !hears_leader && !is_electing && !behind
     }
 }
 

@@ -54,7 +54,7 @@ impl Elections {
         self.missed.subscribe()
     }
 
-    fn look_for_leader(&self, local: &LocalMember) {
+    fn report_missed_leader(&self, local: &LocalMember) {
         if lock(&self.election).misses_leader(runtime::now()) {
             let leader = local.raft.metrics().borrow().current_leader;
             self.missed.send_replace(leader.filter(|leader| *leader != local.identity.node));
@@ -116,11 +116,11 @@ fn electorate(local: &LocalMember) -> Electorate {
 pub(in crate::log) async fn credited(local: &LocalMember, last: Option<LogId>) -> Option<LogId> {
     let node = local.identity.node;
     let own = local.last_log_id().flatten();
-    let is_here = |last: LogId| {
+    let is_in_own_log = |last: LogId| {
         let disk = lock(&local.disk).clone();
         disk.and_then(|disk| SledLog::log_id_in(disk, last.index)) == Some(last)
     };
-    let is_proper_prefix = last < own && last.is_some_and(is_here);
+    let is_proper_prefix = last < own && last.is_some_and(is_in_own_log);
     if !is_proper_prefix {
         return last;
     }
@@ -146,8 +146,8 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>, elections: Arc<Elec
         if local.has_ended() {
             return;
         }
-        // A leader with a full disk must stop its heartbeats to be replaced. openraft stalls only if the blocked write
-        // is its own.
+        // Disable heartbeats while the disk is full, so that another node takes over as the leader. openraft stops them
+        // by itself only if the blocked write is its own.
         local.raft.runtime_config().heartbeat(full.borrow_and_update().is_none());
         for effect in elections.handle(input, &local) {
             match effect {
@@ -170,7 +170,7 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>, elections: Arc<Elec
                 Effect::Ask { round, voters } => ask(&local, elections.reply_timeout, round, voters, &answers),
             }
         }
-        elections.look_for_leader(&local);
+        elections.report_missed_leader(&local);
         let due = lock(&elections.election).due();
         // Each heartbeat postpones the deadline, so use a precise timer only if the deadline is close.
         let is_close = !electorate(&local).leads && due < runtime::now() + local.timing.heartbeat() * 7 / 4;

@@ -48,10 +48,10 @@ pub fn voters(eligible: &BTreeSet<NodeId>, current: &BTreeSet<NodeId>, presence:
     let Presence { up, lost, .. } = presence;
     let mut ranked: Vec<NodeId> = eligible.iter().copied().collect();
     ranked.sort_by_key(|node| (lost.contains(node), !current.contains(node), !up.contains(node), *node));
-    let present = |size: usize| ranked[..size].iter().filter(|node| !lost.contains(node)).count();
-    let sizes = (1..=voters_among(ranked.len())).step_by(2);
-    let tolerated_failures = |size: usize| present(size) as isize - majority(size) as isize;
-    let size = sizes.max_by_key(|&size| tolerated_failures(size));
+    let not_lost = |size: usize| ranked[..size].iter().filter(|node| !lost.contains(node)).count();
+    let odd_sizes = (1..=voters_among(ranked.len())).step_by(2);
+    let tolerated_failures = |size: usize| not_lost(size) as isize - majority(size) as isize;
+    let size = odd_sizes.max_by_key(|&size| tolerated_failures(size));
     ranked.truncate(size.unwrap_or(0));
     ranked.into_iter().collect()
 }
@@ -120,6 +120,7 @@ impl Group {
         }
         let target = voters(&self.eligible(members, presence), &self.voters, presence);
         let has_quorum = target.intersection(&presence.up).count() >= majority(target.len());
+        // Setting the voters also completes a joint configuration, even if the set is unchanged.
         if has_quorum && (self.joint || target != self.voters) {
             return Some(Change::SetVoters(target));
         }

@@ -40,7 +40,9 @@ pub(super) fn step(
             return Err(Refusal::NotAMember(node).into());
         }
         ModelChange::Ready { node, epoch, experts, trunk } => mark_ready(record, node, epoch, experts, trunk)?,
-        ModelChange::NotReady(node, experts) => experts.iter().for_each(|expert| mark(record, *expert, node, None)),
+        ModelChange::NotReady(node, experts) => {
+            experts.iter().for_each(|expert| set_readiness(record, *expert, node, None))
+        }
         ModelChange::Precisions(bounds, preference) => set_precisions(&mut record.precision, bounds, preference),
         ModelChange::Prefer(experts, precision) => prefer(record, experts, precision)?,
         ModelChange::Freeze(true) => freeze(record)?,
@@ -136,13 +138,13 @@ fn mark_ready(
         placement.trunk_ready.insert(node);
     }
     for (expert, precision) in experts {
-        mark(record, *expert, node, Some(*precision));
+        set_readiness(record, *expert, node, Some(*precision));
     }
     Ok(())
 }
 
 /// Sets a replica's readiness. Does nothing if the expert is not assigned to `node`.
-fn mark(record: &mut ModelRecord, expert: ExpertId, node: NodeId, ready: Option<Precision>) {
+fn set_readiness(record: &mut ModelRecord, expert: ExpertId, node: NodeId, ready: Option<Precision>) {
     let hosts = record.placement.as_mut().and_then(|placement| placement.replicas.get_mut(&expert));
     if let Some(replica) = hosts.and_then(|hosts| hosts.get_mut(&node)) {
         replica.ready = ready;
@@ -178,6 +180,7 @@ fn freeze(ModelRecord { placement, precision, .. }: &mut ModelRecord) -> Step<()
     if placed.is_empty() && precision.frozen.is_none() {
         return Err(UpdateRefusal::NothingToFreeze);
     }
+    // An existing freeze is kept.
     precision.frozen.get_or_insert(placed);
     Ok(())
 }
@@ -200,8 +203,9 @@ fn add_moves(kept: &mut VecDeque<Move>, move_totals: &mut BTreeMap<Cause, u64>, 
     at_most("recipients of a move", recipients, MEMBERS_MAX)?;
     // Detect a retried batch by its last move, since moves are evicted oldest first. If that move has been evicted too,
     // the batch is older than every move that is kept.
-    let oldest = if kept.len() == MOVES_KEPT { kept.front() } else { None };
-    let is_recorded = |last: &Move| kept.contains(last) || oldest.is_some_and(|oldest| last.epoch < oldest.epoch);
+    let oldest_if_full = if kept.len() == MOVES_KEPT { kept.front() } else { None };
+    let is_recorded =
+        |last: &Move| kept.contains(last) || oldest_if_full.is_some_and(|oldest| last.epoch < oldest.epoch);
     if moves.last().is_some_and(is_recorded) {
         return Ok(());
     }

@@ -22,6 +22,8 @@ pub(super) const COUNTS_MAX: usize = 1 << 17;
 
 /// Registers a model. The first chat model becomes the default and is loaded. The planner decides whether to load later
 /// ones.
+///
+/// `announces` is false for the legacy forms of the entry, which neither replace a model nor set [`Wish::Added`].
 pub(super) fn register(
     state: &mut MeshState,
     id: ModelId,
@@ -48,12 +50,12 @@ pub(super) fn register(
         }
     }
     let provenance = details.provenance.as_deref();
-    let mirrors = replaced
+    let staying_aliases = replaced
         .zip(provenance)
         .map(|(old, new_provenance)| state.staying_aliases(old, new_provenance))
         .unwrap_or_default();
     // The old model stays if some of its aliases do.
-    let retired = if mirrors.is_empty() { replaced } else { None };
+    let retired = if staying_aliases.is_empty() { replaced } else { None };
     if origin.is_some() {
         let models_after = state.models.len() + usize::from(retired.is_none());
         at_most("models of the mesh", models_after, MODELS_MAX)?;
@@ -67,8 +69,8 @@ pub(super) fn register(
         return Err(Refusal::NameTaken { name: model.name.clone(), id: other }.into());
     }
     remove_alias(state, &model.name);
-    let previous = replaced.and_then(|old| state.record(old).details.provenance.as_deref());
-    let was_alias = takes_alias || previous.is_some_and(|it| it.was_alias);
+    let old_provenance = replaced.and_then(|old| state.record(old).details.provenance.as_deref());
+    let was_alias = takes_alias || old_provenance.is_some_and(|it| it.was_alias);
     let is_embedder = details.embedder.is_some();
     let template = if is_embedder { Arc::default() } else { std::mem::take(&mut state.template) };
     let mut record = Arc::unwrap_or_clone(template);
@@ -85,7 +87,7 @@ pub(super) fn register(
         if !is_embedder {
             super::replacement::hand_over(state, old, id, &mut record);
         }
-        super::replacement::vacate(state, old, id, mirrors);
+        super::replacement::vacate(state, old, id, staying_aliases);
     } else if !is_embedder && state.default.is_none() {
         state.default = Some(id);
         record.resident = Some(Resident::new(state.loads, None));
@@ -106,7 +108,7 @@ fn amend(state: &mut MeshState, id: ModelId, model: &Model, details: &ModelDetai
     details.ladder.iter().try_for_each(|ladder| super::ladder::set(&mut next, id, ladder))?;
     if let Some(provenance) = details.provenance.as_deref()
         && let Some(old) = provenance.takes_name_of.filter(|old| *old != id)
-        // A repeated entry finds that model under another name.
+        // The merge renames `old`, so this condition keeps a repeated entry from merging again.
         && provenance.mirror_aliases.keys().any(|name| state.named(name) == Some(old))
     {
         super::replacement::merge(&mut next, old, id, provenance)?;

@@ -26,8 +26,9 @@ pub(super) fn hand_over(state: &mut MeshState, old_id: ModelId, id: ModelId, new
     new.deployment.adapters.clone_from(&old.deployment.adapters);
     new.deployment.context_floor = old.deployment.context_floor;
     new.precision.preference = old.precision.preference;
-    let rungs = |details: &ModelDetails| Vec::from_iter(details.rungs().iter().map(|(_, rung)| rung.name.clone()));
-    if rungs(&old.details) == rungs(&new.details) {
+    let rung_names = |details: &ModelDetails| Vec::from_iter(details.rungs().iter().map(|(_, rung)| rung.name.clone()));
+    // Precision bounds name slots, which mean the same only if both versions have the same rungs.
+    if rung_names(&old.details) == rung_names(&new.details) {
         new.precision.bounds = old.precision.bounds;
         let loses_slices = old.details.attached.is_some() && new.details.attached.is_none();
         if same_shape(&old.registration.popularity, &new.registration.popularity) && !loses_slices {
@@ -72,6 +73,7 @@ pub(super) fn vacate(state: &mut MeshState, old_id: ModelId, id: ModelId, mut mi
             *model = id;
         }
     }
+    // `mirror` becomes the old version's own source, so aliases of the same source need no record of it.
     mirrors.retain(|_, other| other.place != mirror.place);
     if let Some(old) = state.models.get_mut(&old_id).map(Arc::make_mut) {
         Arc::make_mut(&mut old.registration).name = name;

@@ -51,6 +51,7 @@ pub(super) fn wish(state: &mut MeshState, id: ModelId, wish: Wish) -> Step<()> {
     }
     state.check_chat_model(id)?;
     let record = match staying(state, id) {
+        // The model is already gone, or is being removed.
         Err(_) if wish == Wish::Remove => return Ok(()),
         record => Arc::make_mut(record?),
     };
@@ -83,17 +84,17 @@ fn check_change(state: &MeshState, change: &ResidencyChange) -> Step<()> {
     }
     for (id, record) in &state.models {
         let was = record.resident.as_ref();
-        let is_loaded = loaded.contains_key(id);
-        let is_unloaded = was.is_some() && !is_loaded;
+        let is_loaded_after = loaded.contains_key(id);
+        let unloads = was.is_some() && !is_loaded_after;
         let is_to_remove = record.wish == Some(Wish::Remove);
         let faults = [
-            (is_unloaded && was.is_some_and(|was| was.drain.is_none()), "is unloaded without a drain"),
-            (record.pinned && (is_unloaded || draining.contains(id)), "is pinned"),
+            (unloads && was.is_some_and(|was| was.drain.is_none()), "is unloaded without a drain"),
+            (record.pinned && (unloads || draining.contains(id)), "is pinned"),
             (loaded.len() > 1 && loaded.get(id) == Some(&None), "has whole budgets beside another model"),
-            (draining.contains(id) && !is_loaded, "drains but is not loaded"),
-            (remove.contains(id) && is_loaded, "is removed but stays loaded"),
+            (draining.contains(id) && !is_loaded_after, "drains but is not loaded"),
+            (remove.contains(id) && is_loaded_after, "is removed but stays loaded"),
             (remove.contains(id) && !is_to_remove, "is removed without a request"),
-            (is_to_remove && is_loaded && was.is_none(), "is loaded while it is being removed"),
+            (is_to_remove && is_loaded_after && was.is_none(), "is loaded while it is being removed"),
         ];
         if let Some((_, fault)) = faults.iter().find(|(applies, _)| *applies) {
             return Err(UpdateRefusal::Residency(format!("{} {fault}", record.registration.name)));
@@ -122,6 +123,7 @@ pub(super) fn reside(state: &mut MeshState, change: &ResidencyChange) -> Step<()
             }
             resident
         });
+        // A wish ends when it is met or dismissed, except that a removal cannot be dismissed.
         let is_over = |wish| change.dismiss.contains(id) || is_met(wish, resident.as_ref());
         let wish = record.wish.filter(|wish| *wish == Wish::Remove || !is_over(*wish));
         if record.resident == resident && record.wish == wish {
@@ -146,7 +148,8 @@ pub(super) fn reside(state: &mut MeshState, change: &ResidencyChange) -> Step<()
 }
 
 pub(super) fn remove(state: &mut MeshState, id: ModelId) {
-    // An update has added the tombstone already, unless it began under an earlier release.
+    // A replaced model is recognized by its placeholder name. It has its tombstone already, unless an earlier release
+    // began the replacement.
     let is_replaced = state.record(id).registration.name == super::replacement::placeholder(id);
     let successor = if is_replaced { state.successor(id) } else { None };
     state.add_tombstone(id, successor);

@@ -173,14 +173,15 @@ impl FullSize {
         match part {
             FullSizePart::Mesh | FullSizePart::Idle | FullSizePart::Paper => {
                 // With these budgets, the model needs all of the machines.
-                let (name, layers, machines, percent) = match part {
+                let (name, layers, machines, memory_percent) = match part {
                     FullSizePart::Paper => ("qwen1.5-moe-a2.7b", layers_or(24), 3, 45),
                     _ => ("qwen3.6-35b-a3b", layers_or(28), 2, 63),
                 };
                 let shape = shape_of(format!("{name} --layers {layers} --full-vocabulary")).await?;
-                let setup = setup_of(&shape.path, machines, share(shape.bytes, percent))?;
+                let setup = setup_of(&shape.path, machines, memory_share(shape.bytes, memory_percent))?;
                 shape.write(setup.peer_bytes()).await?;
-                let report = begin(reports, format!("{name}, {layers} layers, {setup}"));
+                let report = begin_report(reports, format!("{name}, {layers} layers, {setup}"));
+                // `mesh` leaves its last nodes running, and the idle measurement reuses them.
                 let running =
                     if part == FullSizePart::Idle { None } else { rounds.mesh(&setup, layers, report).await? };
                 if part != FullSizePart::Paper && self.has(FullSizePart::Idle) {
@@ -190,26 +191,26 @@ impl FullSize {
             FullSizePart::Import => {
                 let model = remote::folder(Some(&self.model), &mut Progress::new()).await?;
                 let bytes = machine::bytes_of(&model)?;
-                let setup = setup_of(&model, 2, share(bytes, 85))?;
+                let setup = setup_of(&model, 2, memory_share(bytes, 85))?;
                 machine::check_disk(temporary.path(), 2 * bytes)?;
-                rounds.start(&setup, begin(reports, format!("{}, {setup}", self.model.display()))).await?;
+                rounds.start(&setup, begin_report(reports, format!("{}, {setup}", self.model.display()))).await?;
             }
             FullSizePart::OneMachine => {
                 for (number, file) in (1..).zip(&self.gguf) {
                     let bytes = machine::bytes_of(file)?;
-                    let setup = setup_of(file, 1, ample(bytes))?.below(&format!("file-{number}"));
+                    let setup = setup_of(file, 1, ample_memory(bytes))?.below(&format!("file-{number}"));
                     machine::check_disk(temporary.path(), bytes)?;
-                    rounds.alone(&setup, 1, begin(reports, format!("{}, one machine", file.display()))).await?;
+                    rounds.alone(&setup, 1, begin_report(reports, format!("{}, one machine", file.display()))).await?;
                 }
             }
             FullSizePart::Context => {
                 let layers = layers_or(4);
                 let context = usize::from(self.context);
                 let shape = shape_of(format!("qwen3.6-35b-a3b --layers {layers}")).await?;
-                let setup = setup_of(&shape.path, 1, ample(shape.bytes))?;
+                let setup = setup_of(&shape.path, 1, ample_memory(shape.bytes))?;
                 shape.write(0).await?;
                 let title = format!("qwen3.6-35b-a3b, {layers} layers, one machine, {context} tokens of context");
-                rounds.alone(&setup, context, begin(reports, title)).await?;
+                rounds.alone(&setup, context, begin_report(reports, title)).await?;
             }
             FullSizePart::Experts => {
                 let layers = layers_or(40);
@@ -221,7 +222,9 @@ impl FullSize {
                     shape.write(setup.peer_bytes()).await?;
                     models.push((layers * experts, setup));
                 }
-                rounds.experts(&models, begin(reports, format!("tiny experts, {layers} layers, 3 machines"))).await?;
+                rounds
+                    .experts(&models, begin_report(reports, format!("tiny experts, {layers} layers, 3 machines")))
+                    .await?;
             }
         }
         Ok(())
@@ -229,19 +232,19 @@ impl FullSize {
 }
 
 /// Prints `title`, and appends an empty report with that title.
-fn begin(reports: &mut Vec<Report>, title: String) -> &mut Report {
+fn begin_report(reports: &mut Vec<Report>, title: String) -> &mut Report {
     note(&title);
     reports.push(Report::new(title));
     reports.last_mut().expect("one was added")
 }
 
 /// A memory budget of `percent` % of the model's size, rounded up to a multiple of 256 MiB.
-fn share(model_bytes: u64, percent: u64) -> u64 {
+fn memory_share(model_bytes: u64, percent: u64) -> u64 {
     (model_bytes * percent / 100).next_multiple_of(256 * MIB)
 }
 
 /// Memory for a copy of the model in each engine, and for the default context.
-fn ample(model_bytes: u64) -> u64 {
+fn ample_memory(model_bytes: u64) -> u64 {
     2 * model_bytes + 2048 * MIB
 }
 

@@ -67,7 +67,8 @@ async fn compare_top_p(nodes: &mut Nodes, report: &mut Report) -> Result<()> {
 }
 
 impl Rounds {
-    fn begin(&self, setup: &Setup, round: u8, engine: &str) -> Setup {
+    /// Announces a round, and returns its setup.
+    fn begin_round(&self, setup: &Setup, round: u8, engine: &str) -> Setup {
         note(format_args!("round {round} of {}: {engine} ...", self.count));
         setup.below(&format!("round-{round}"))
     }
@@ -80,16 +81,17 @@ impl Rounds {
         report.compare(GREEDY, RPC, DECODE);
         let prefill = |tokens: usize| format!("prefill of {tokens}, tokens/s");
         for (round, programs) in turns(self.count, self.llama.as_ref()) {
-            let setup = self.begin(setup, round, programs.map_or(COEL, |_| RPC));
+            let setup = self.begin_round(setup, round, programs.map_or(COEL, |_| RPC));
             setup.reset_page_cache()?;
             if let Some(programs) = programs {
+                // The tests run in this order: first token, warm-up, each prefill, each decode sample.
                 let decodes = format!(" -n {MESH_STEPS}").repeat(MESH_SAMPLES);
                 let prompts = Vec::from_iter(self.prompt_tokens.iter().map(usize::to_string)).join(",");
                 let tests = format!("-p 1,{WARM_UP_TOKENS},{prompts}{decodes}");
                 let mut llama = Llama::start(programs, &setup, layers, &tests).await?;
                 llama.next_test().await?;
                 report.add(RPC, FIRST_TOKEN, llama.begun.elapsed().as_secs_f64());
-                llama.next_test().await?;
+                let _warm_up = llama.next_test().await?;
                 for &tokens in &self.prompt_tokens {
                     report.add(RPC, &prefill(tokens), llama.next_test().await?);
                 }
@@ -151,7 +153,7 @@ impl Rounds {
     pub async fn start(&self, setup: &Setup, report: &mut Report) -> Result<()> {
         report.compare(FIRST_TOKEN, COEL, RESTART);
         for round in 1..=self.count {
-            let mut nodes = Nodes::start(&self.coel, &self.begin(setup, round, COEL)).await?;
+            let mut nodes = Nodes::start(&self.coel, &self.begin_round(setup, round, COEL)).await?;
             setup.reset_page_cache()?;
             report.add(COEL, FIRST_TOKEN, nodes.import().await?);
             report.add(COEL, RESTART, nodes.restart().await?);
@@ -203,7 +205,7 @@ impl Rounds {
             // The baseline runs only the middle model.
             let (engine, models) = if baseline.is_some() { ("baseline", &models[1..2]) } else { (COEL, models) };
             for (experts, setup) in models {
-                let setup = self.begin(setup, round, engine).below(engine);
+                let setup = self.begin_round(setup, round, engine).below(engine);
                 let mut nodes = Nodes::start(baseline.unwrap_or(&self.coel), &setup).await?;
                 setup.reset_page_cache()?;
                 nodes.import().await?;
