@@ -108,20 +108,20 @@ impl Blobs {
         buffer: &mut [u8],
     ) -> Result<(), BlobError> {
         let is_own = self.is_own_file(&entry.id, &segments);
-        let mut check = |segments: &[Segment]| {
+        let mut read_and_hash = |segments: &[Segment]| {
             self.stamped(&entry.id, segments, || self.check_chunks(entry, segments.to_vec(), buffer))
         };
-        let Err(fault) = check(&segments) else { return Ok(()) };
-        // `Keep::fault` depends only on the variant, so the reference needs no segments.
+        let Err(fault) = read_and_hash(&segments) else { return Ok(()) };
+        // Report a damaged reference as a changed source. `Keep::fault` ignores the segments, so none are passed.
         let fault = if is_own { fault } else { Keep::Reference(Vec::new()).fault()(fault) };
         let earlier = if fault.is_source_changed() { self.earlier_references(&entry.id) } else { Vec::new() };
-        let mut candidates =
-            earlier.into_iter().filter(|segments| segment::check(&entry.id, entry.bytes, segments).is_ok());
-        let Some(segments) = candidates.find(|segments| check(segments).is_ok()) else {
+        let mut long_enough =
+            earlier.into_iter().filter(|fallback| segment::check(&entry.id, entry.bytes, fallback).is_ok());
+        let Some(intact) = long_enough.find(|fallback| read_and_hash(fallback).is_ok()) else {
             return Err(fault);
         };
         let mut batch = WriteBatch::default();
-        self.refer(&mut batch, entry, segments)?;
+        self.refer(&mut batch, entry, intact)?;
         self.write_with_stamps(batch)
     }
 

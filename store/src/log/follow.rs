@@ -76,16 +76,16 @@ pub(super) fn follow(sources: Sources) -> Followed {
                     known.entry(*node).or_insert(index);
                 }
             });
-            // In a joint configuration, the first voter set is the old one.
+            // The voters settle once their entry is applied. In a joint configuration, the first set is the old one.
             if let Some(old_voters) = seen.membership_config.membership().get_joint_config().first()
                 && *seen.membership_config.log_id() <= seen.last_applied
             {
                 settled.send_replace(old_voters.clone());
             }
-            let is_stuck = full.borrow_and_update().is_some()
+            let cannot_lead = full.borrow_and_update().is_some()
                 || (standing.borrow_and_update().is_lost() && votes_alone(seen.id, slice::from_ref(&voters.borrow())));
             let reported_leader = match known_leader(&seen, timing, &links) {
-                Some(node) if is_stuck && node == seen.id => None,
+                Some(node) if cannot_lead && node == seen.id => None,
                 known => known,
             };
             leader.send_if_modified(|known| set_if_different(known, reported_leader));
@@ -103,6 +103,7 @@ pub(super) fn follow(sources: Sources) -> Followed {
         let Some(why) = failure(&metrics.borrow()) else { return };
         tracing::error!(why, "the placement log has failed; this node keeps serving the last placement. Restart it");
         fault.send_replace(Some(why));
+        // Keep the senders alive, and so the channels open, while anyone subscribes.
         tokio::join!(leader.closed(), voters.closed(), fault.closed(), published.closed());
     });
     followed
@@ -134,9 +135,9 @@ fn known_leader(metrics: &Metrics, timing: Timing, links: &Mutex<Links>) -> Opti
     }
     // Also check `links`, because openraft does not see the replies to the extra heartbeats that `Heartbeats` sends.
     let voters = metrics.membership_config.membership().get_joint_config();
-    let heard = metrics.millis_since_quorum_ack.is_some_and(|age| age <= timing.election_max_ms)
+    let has_quorum = metrics.millis_since_quorum_ack.is_some_and(|age| age <= timing.election_max_ms)
         || lock(links).has_quorum(&metrics.vote, voters, runtime::now());
-    (metrics.state == ServerState::Leader && heard).then_some(leader)
+    (metrics.state == ServerState::Leader && has_quorum).then_some(leader)
 }
 
 /// The cause of openraft's exit, from its last metrics; `None` after a clean shutdown. A panic leaves no error in the

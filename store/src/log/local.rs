@@ -63,12 +63,12 @@ pub(super) struct LocalMember {
 impl LocalMember {
     /// A member's network identity, from the Raft membership or else the replicated state.
     pub fn peer_of(&self, node: NodeId) -> Option<Peer> {
-        let grouped = {
+        let from_raft = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
             metrics.membership_config.membership().get_node(&node).map(|node| node.peer.clone())
         };
-        grouped.or_else(|| self.state.borrow().members.get(&node).map(|member| member.peer.clone()))
+        from_raft.or_else(|| self.state.borrow().members.get(&node).map(|member| member.peer.clone()))
     }
 
     /// The other nodes in the Raft membership or the replicated state.
@@ -84,8 +84,8 @@ impl LocalMember {
     pub fn electors(&self) -> Electors {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        let agreed = metrics.last_applied.map_or(0, |applied| applied.index + 1);
-        let index = metrics.membership_config.log_id().index().unwrap_or(0).max(agreed);
+        let after_applied = metrics.last_applied.map_or(0, |applied| applied.index + 1);
+        let index = metrics.membership_config.log_id().index().unwrap_or(0).max(after_applied);
         let membership = metrics.membership_config.membership();
         let peers = membership.nodes().map(|(node, known)| (*node, known.peer.clone())).collect();
         Electors { index, voters: membership.get_joint_config().clone(), peers }
@@ -111,17 +111,18 @@ impl LocalMember {
     ) -> bool {
         let Some(applied) = self.raft.metrics().borrow().last_applied else { return false };
         let leader = vote.leader_id;
-        let known = applied.leader_id;
-        if (leader.term, leader.node_id) < (known.term, known.node_id) {
+        let applied_leader = applied.leader_id;
+        let is_stale = (leader.term, leader.node_id) < (applied_leader.term, applied_leader.node_id);
+        if is_stale {
             return false;
         }
-        let own = |index| match applied.index.cmp(&index) {
+        let applied_id_at = |index| match applied.index.cmp(&index) {
             Ordering::Less => None,
             Ordering::Equal => Some(applied),
             Ordering::Greater => SledLog::log_id_in(lock(&self.disk).clone()?, index),
         };
         let named = named.into_iter().map(|log_id| (log_id.index, log_id));
-        let found = Contradiction::find(named, committed.index(), own);
+        let found = Contradiction::find(named, committed.index(), applied_id_at);
         if let Some(found) = found {
             self.rollback.contradicted(self, leader.node_id, found);
         }

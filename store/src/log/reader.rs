@@ -98,6 +98,7 @@ impl LogReader {
             None => return Ok(Some(self.skip(applied))),
         };
         if self.unapplied < self.next {
+            // Compacted entries were skipped, so `state` cannot catch up by replay. Continue from the snapshot.
             // The first attempt fails if the snapshot is replaced between the reads of its record and of its bytes.
             let (state, covered) = snapshot(&disk).or_else(|_| snapshot(&disk))?;
             self.state = state;
@@ -108,6 +109,7 @@ impl LogReader {
         Ok(Some(LogItem::Entry(Box::new(RetainedEntry::new(entry, self.state.clone(), replay)))))
     }
 
+    /// Moves past the compacted entries up to and including `last`.
     fn skip(&mut self, last: u64) -> LogItem {
         let first = self.next;
         self.next = last + 1;

@@ -205,6 +205,7 @@ impl ModelDetails {
         self.attached = self.attached.or(newer.attached);
         self.mtp = newer.mtp.clone().or(self.mtp.take());
         self.frame = newer.frame.clone().or(self.frame.take());
+        // A model keeps its kind: a chat model never gains an embedder, and an embedder never gains a tower.
         if self.embedder.is_none() {
             self.tower = newer.tower.clone().or(self.tower.take());
         } else if newer.embedder.is_some() {
@@ -317,8 +318,8 @@ impl Placement {
 
     /// The experts without a ready replica.
     pub fn missing(&self) -> Vec<ExpertId> {
-        let lost = |hosts: &BTreeMap<NodeId, Replica>| hosts.values().all(|r| r.ready.is_none());
-        self.replicas.iter().filter(|(_, hosts)| lost(hosts)).map(|(expert, _)| *expert).collect()
+        let none_ready = |hosts: &BTreeMap<NodeId, Replica>| hosts.values().all(|r| r.ready.is_none());
+        self.replicas.iter().filter(|(_, hosts)| none_ready(hosts)).map(|(expert, _)| *expert).collect()
     }
 
     /// Drops the nodes for which `stays` is false. Advances the epoch if any of them had a replica.

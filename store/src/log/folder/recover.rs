@@ -74,6 +74,7 @@ impl Survivor {
     pub async fn begin(self, disk: &Disk, log: &SledLog, mesh: MeshId, peer: Peer) -> Result<Identity, StoreError> {
         let Self { identity, state: mut next, term, last } = self;
         next.recover(identity.node, peer, mesh);
+        // The recovery counts as one more entry, in a new term. The new log is a snapshot that ends at that entry.
         let at = LogId::new(CommittedLeaderId::new(term + 1, identity.node), last.index + 1);
         next.applied = next.applied.then(at.index, &mesh.0, &[]);
         let identity = Identity { mesh, ..identity };

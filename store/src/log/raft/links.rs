@@ -61,8 +61,11 @@ struct Ack {
 
 #[derive(Debug, Default)]
 struct Link {
+    /// The number of calls that have not ended.
     outstanding: usize,
+    /// The number of appends begun so far.
     appends: u64,
+    /// How many times the allowed transfer time has been doubled.
     doublings: u32,
     /// When the last call began.
     called: Option<Instant>,
@@ -155,9 +158,8 @@ impl Links {
         let period = self.timing.heartbeat();
         let link = self.links.entry(node).or_default();
         let is_older = |at: Option<Instant>, age| at.is_none_or(|at| now >= at + age);
-        let is_due = (is_writing || link.outstanding > 0)
-            && is_older(link.called, period / 2)
-            && is_older(link.heartbeat, period);
+        let is_raft_blocked = is_writing || link.outstanding > 0;
+        let is_due = is_raft_blocked && is_older(link.called, period / 2) && is_older(link.heartbeat, period);
         if is_due {
             link.heartbeat = Some(now);
         }

@@ -93,7 +93,7 @@ impl RaftNetworkFactory<TypeConfig> for RaftNetwork {
 }
 
 /// Rejects a reply whose term is implausibly far ahead of ours.
-fn check(theirs: &Vote, ours: &Vote) -> Result<(), Unreachable> {
+fn check_term(theirs: &Vote, ours: &Vote) -> Result<(), Unreachable> {
     check_vote(theirs, ours.leader_id.term).map_err(|error| Unreachable(error.to_string()))
 }
 
@@ -102,7 +102,7 @@ type Failure<E = openraft::error::Infallible> = RPCError<NodeId, RaftNode, RaftE
 impl PeerClient {
     async fn call<E: std::error::Error>(&self, kind: Kind, request: RpcRequest) -> Result<RpcReply, Failure<E>> {
         let envelope = Envelope { mesh: self.network.mesh, to: self.to, request };
-        let bytes = envelope.encode().map_err(|error| self.pause(Unreachable(error.to_string())))?;
+        let bytes = envelope.encode().map_err(|error| self.back_off(Unreachable(error.to_string())))?;
         self.send(kind, bytes).await
     }
 
@@ -113,7 +113,7 @@ impl PeerClient {
         let mut pending = transport.call(self.peer.clone(), self.to, bytes);
         let reply = loop {
             if let Ok(reply) = without_timeout(runtime::timeout(*check_period, &mut pending)).await {
-                break reply.map_err(|error| self.pause(error))?;
+                break reply.map_err(|error| self.back_off(error))?;
             }
             if let Some(why) = lock(links).abandons(&call, runtime::now()) {
                 tracing::debug!(node = %self.to, ?kind, %why, "abandoned a call");
@@ -123,16 +123,18 @@ impl PeerClient {
         };
         outstanding.is_answered = true;
         lock(links).heard(self.to, runtime::now());
-        RpcReply::decode(&reply).map_err(|error| self.pause(Unreachable(format!("reply of node {}: {error}", self.to))))
+        RpcReply::decode(&reply)
+            .map_err(|error| self.back_off(Unreachable(format!("reply of node {}: {error}", self.to))))
     }
 
-    fn pause<E: std::error::Error>(&self, error: Unreachable) -> Failure<E> {
+    /// Logs `error`, and wraps it in the failure that makes openraft wait before its next call.
+    fn back_off<E: std::error::Error>(&self, error: Unreachable) -> Failure<E> {
         tracing::debug!(node = %self.to, %error, "cannot call a member");
         RPCError::Unreachable(openraft::error::Unreachable::new(&error))
     }
 
     fn unexpected<E: std::error::Error>(&self, reply: RpcReply) -> Failure<E> {
-        self.pause(Unreachable(match reply {
+        self.back_off(Unreachable(match reply {
             RpcReply::Refused(refusal) => format!("node {} refused: {refusal}", self.to),
             RpcReply::Failed(why) => format!("node {} failed: {why}", self.to),
             _ => format!("node {} sent an unexpected reply type", self.to),
@@ -151,6 +153,7 @@ impl openraft::RaftNetwork<TypeConfig> for PeerClient {
         let envelope = Envelope { mesh: self.network.mesh, to: self.to, request: RpcRequest::Append(rpc) };
         let bytes = match envelope.encode() {
             Ok(bytes) => bytes,
+            // The request is too large, so ask openraft to send half as many entries.
             Err(_) if entries > 1 => return Err(PayloadTooLarge::new_entries_hint(entries / 2).into()),
             Err(error) => return Err(RPCError::Network(NetworkError::new(&error))),
         };
@@ -158,8 +161,9 @@ impl openraft::RaftNetwork<TypeConfig> for PeerClient {
         match self.send(Kind::Append, bytes).await? {
             RpcReply::Append(response) => {
                 if let AppendEntriesResponse::HigherVote(theirs) = &response {
-                    check(theirs, &vote).map_err(|error| self.pause(error))?;
+                    check_term(theirs, &vote).map_err(|error| self.back_off(error))?;
                 } else if entries == 0 {
+                    // An append without entries is a heartbeat.
                     lock(&self.network.links).acknowledged(self.to, vote, sent, runtime::now());
                 }
                 Ok(response)
@@ -176,7 +180,7 @@ impl openraft::RaftNetwork<TypeConfig> for PeerClient {
         let vote = rpc.vote;
         match self.call(Kind::Snapshot, RpcRequest::Snapshot(rpc.into())).await? {
             RpcReply::Snapshot(response) => {
-                check(&response.vote, &vote).map_err(|error| self.pause(error))?;
+                check_term(&response.vote, &vote).map_err(|error| self.back_off(error))?;
                 Ok(response)
             }
             RpcReply::SnapshotRestart { expect, got } => {
@@ -191,7 +195,7 @@ impl openraft::RaftNetwork<TypeConfig> for PeerClient {
         let vote = rpc.vote;
         match self.call(Kind::Vote, RpcRequest::Vote(rpc)).await? {
             RpcReply::Vote(response) => {
-                check(&response.vote, &vote).map_err(|error| self.pause(error))?;
+                check_term(&response.vote, &vote).map_err(|error| self.back_off(error))?;
                 Ok(response)
             }
             other => Err(self.unexpected(other)),

@@ -106,7 +106,7 @@ mod append {
     use std::fmt;
 
     /// Term, leader and index of an entry.
-    type Place = (u64, NodeId, u64);
+    type PackedLogId = (u64, NodeId, u64);
 
     /// An array of the term, the leader, `prev_log_id`, and `leader_commit` if that differs from `prev_log_id`. The
     /// last is wrapped in an array, so that a `leader_commit` of `None` can be told from an omitted one.
@@ -114,15 +114,15 @@ mod append {
     pub struct Heartbeat(
         u64,
         NodeId,
-        Option<Place>,
-        #[serde(default, skip_serializing_if = "Option::is_none")] Option<[Option<Place>; 1]>,
+        Option<PackedLogId>,
+        #[serde(default, skip_serializing_if = "Option::is_none")] Option<[Option<PackedLogId>; 1]>,
     );
 
-    fn place(id: LogId<NodeId>) -> Place {
+    fn pack(id: LogId<NodeId>) -> PackedLogId {
         (id.leader_id.term, id.leader_id.node_id, id.index)
     }
 
-    fn log_id((term, leader, index): Place) -> LogId<NodeId> {
+    fn unpack((term, leader, index): PackedLogId) -> LogId<NodeId> {
         LogId::new(CommittedLeaderId::new(term, leader), index)
     }
 
@@ -131,12 +131,13 @@ mod append {
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
         let AppendEntriesRequest { vote, prev_log_id, entries, leader_commit } = request;
+        // A heartbeat has no field for `vote.committed`, and is decoded with it set.
         if !entries.is_empty() || !vote.committed {
             return request.serialize(serializer);
         }
         let leader = vote.leader_id;
-        let committed = (leader_commit != prev_log_id).then(|| [leader_commit.map(place)]);
-        Heartbeat(leader.term, leader.node_id, prev_log_id.map(place), committed).serialize(serializer)
+        let commit_if_different = (leader_commit != prev_log_id).then(|| [leader_commit.map(pack)]);
+        Heartbeat(leader.term, leader.node_id, prev_log_id.map(pack), commit_if_different).serialize(serializer)
     }
 
     pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<AppendEntriesRequest<TypeConfig>, D::Error> {
@@ -149,13 +150,13 @@ mod append {
             }
 
             fn visit_seq<A: SeqAccess<'de>>(self, fields: A) -> Result<Self::Value, A::Error> {
-                let Heartbeat(term, leader, previous, committed) =
+                let Heartbeat(term, leader, previous, commit_if_different) =
                     Heartbeat::deserialize(SeqAccessDeserializer::new(fields))?;
                 Ok(AppendEntriesRequest {
                     vote: Vote::new_committed(term, leader),
-                    prev_log_id: previous.map(log_id),
+                    prev_log_id: previous.map(unpack),
                     entries: Vec::new(),
-                    leader_commit: committed.map_or(previous, |[other]| other).map(log_id),
+                    leader_commit: commit_if_different.map_or(previous, |[commit]| commit).map(unpack),
                 })
             }
 

@@ -60,8 +60,8 @@ impl History {
 
     /// The last `count` entries up to and including `index`.
     pub fn until(&self, index: u64, count: usize) -> Self {
-        let known = self.0.iter().rev().skip_while(|entry| entry.index > index).take(count);
-        Self(known.copied().collect::<Vec<_>>().into_iter().rev().collect())
+        let newest_first = self.0.iter().rev().skip_while(|entry| entry.index > index).take(count);
+        Self(newest_first.copied().collect::<Vec<_>>().into_iter().rev().collect())
     }
 
     /// Appends the entries that follow in `later`, up to a total length of `count`. Does nothing unless `later`
@@ -81,6 +81,7 @@ impl History {
 
     /// Compares another node's last applied entry with this history.
     pub fn compare(&self, other: Applied) -> Comparison {
+        // An empty log is a prefix of every log.
         if other == Applied::default() {
             return Comparison::Same;
         }

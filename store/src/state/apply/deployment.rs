@@ -77,22 +77,25 @@ fn restarting_nodes(before: &Stages, after: &Stages, members: &Members) -> Vec<N
     let ranges = |stages: &Stages, node| -> Vec<_> {
         stages_of(stages, node).map(|(device, stage)| (device, stage.layers.clone())).collect()
     };
+    // Going from no stages to stages, or back, restarts every member.
     let is_split_changed = before.is_empty() != after.is_empty();
     let restarts = |node: &NodeId| is_split_changed || ranges(before, *node) != ranges(after, *node);
     members.keys().copied().filter(restarts).collect()
 }
 
-/// Drops the pending layout and the readiness reports of the matching nodes.
-pub(super) fn drop_reports(record: &mut ModelRecord, of: impl Fn(&NodeId) -> bool) {
+/// Drops the readiness reports of the nodes that `is_affected` selects. Always drops the pending layout too.
+pub(super) fn drop_reports(record: &mut ModelRecord, is_affected: impl Fn(&NodeId) -> bool) {
     if let Some(placement) = &mut record.placement {
-        placement.trunk_ready.retain(|node| !of(node));
+        placement.trunk_ready.retain(|node| !is_affected(node));
         let replicas = placement.replicas.values_mut().flatten();
-        replicas.filter(|(node, _)| of(node)).for_each(|(_, replica)| replica.ready = None);
+        replicas.filter(|(node, _)| is_affected(node)).for_each(|(_, replica)| replica.ready = None);
     }
-    record.deployment.running.retain(|slot, _| !of(&slot.node));
+    record.deployment.running.retain(|slot, _| !is_affected(&slot.node));
     record.deployment.pending = None;
 }
 
+/// Replaces the running stages of `node` with those in `reported` that match its assigned layers. An empty report also
+/// withdraws the readiness of its trunk.
 pub(super) fn running(record: &mut ModelRecord, node: NodeId, reported: &BTreeMap<u8, RunningStage>) {
     if reported.is_empty()
         && let Some(placement) = &mut record.placement
@@ -122,6 +125,7 @@ pub(super) fn adapter(
     let known = adapters.get(name).map_or(&[][..], Vec::as_slice);
     let is_new = known.is_empty() && !versions.is_empty();
     at_most("adapters of the model", adapters.len() + usize::from(is_new), ADAPTERS_MAX)?;
+    // Compare and set. A repeated entry finds `versions` in place already, and is accepted.
     if known != versions && known != expect {
         return Err(UpdateRefusal::AdapterChanged(name.to_owned()));
     }

@@ -19,12 +19,12 @@ pub(super) fn step(state: &mut MeshState, command: &Command, origin: Option<Orig
                 Some(node) if state.members[&node].awaited && state.invites.contains_key(token) => {
                     Ok(Outcome::Joined { node })
                 }
-                // A new node, or a member that has lost its log and gives up the id `lost`.
-                lost => {
-                    if lost.is_none() && origin.is_some() {
+                // A new node, or a member that has lost its log and gives up `lost_id`.
+                lost_id => {
+                    if lost_id.is_none() && origin.is_some() {
                         at_most("members of the mesh", state.members.len() + 1, MEMBERS_MAX)?;
                     }
-                    let joined = join(state, info, token, *now_ms, lost)?;
+                    let joined = join(state, info, token, *now_ms, lost_id)?;
                     if let Outcome::Joined { node } = joined {
                         member(state, node)?.awaited = *speaks;
                     }
@@ -99,8 +99,8 @@ fn rejoin(state: &mut MeshState, node: NodeId, info: MemberInfo, origin: Option<
     Ok(Outcome::Joined { node })
 }
 
-/// Admits a new member. `lost` is its previous id, if it has lost its log.
-fn join(state: &mut MeshState, info: MemberInfo, token: &TokenHash, now_ms: u64, lost: Option<NodeId>) -> Step {
+/// Admits a new member. `lost_id` is its previous id, if it has lost its log.
+fn join(state: &mut MeshState, info: MemberInfo, token: &TokenHash, now_ms: u64, lost_id: Option<NodeId>) -> Step {
     check_info(&info.peer, &info.name, &info.addresses)?;
     let invite = state.invites.get_mut(token).ok_or(Refusal::UnknownInvite)?;
     if invite.revoked {
@@ -111,8 +111,8 @@ fn join(state: &mut MeshState, info: MemberInfo, token: &TokenHash, now_ms: u64,
     }
     invite.uses_left = invite.uses_left.checked_sub(1).ok_or(Refusal::UsedUpInvite)?;
     let joined = admit(state, info);
-    if let Some(lost) = lost {
-        leave(state, lost)?;
+    if let Some(lost_id) = lost_id {
+        leave(state, lost_id)?;
     }
     Ok(joined)
 }
@@ -131,16 +131,17 @@ fn invite(state: &mut MeshState, token: TokenHash, uses: u32, expires_at_ms: u64
     state.invites.insert(token, Invite { uses_left: uses, expires_at_ms, revoked });
     if state.invites.len() > INVITES_MAX {
         let ends_first = state.invites.iter().min_by_key(|(token, i)| (i.expires_at_ms, **token));
-        if let Some(oldest) = ends_first.map(|(token, _)| *token) {
-            state.invites.remove(&oldest);
+        if let Some(evicted) = ends_first.map(|(token, _)| *token) {
+            state.invites.remove(&evicted);
         }
     }
     Ok(Outcome::Done)
 }
 
+/// Stops waiting for a member of a former mesh to rejoin. If `node` is not one, removes it from this mesh.
 fn forget(state: &mut MeshState, node: NodeId) -> Step {
-    let awaited = state.former.iter_mut().any(|former| former.members.remove(&node).is_some());
-    if awaited { Ok(Outcome::Done) } else { leave(state, node) }
+    let was_former = state.former.iter_mut().any(|former| former.members.remove(&node).is_some());
+    if was_former { Ok(Outcome::Done) } else { leave(state, node) }
 }
 
 fn readmit(state: &mut MeshState, node: NodeId) -> Step {
@@ -150,6 +151,7 @@ fn readmit(state: &mut MeshState, node: NodeId) -> Step {
     Ok(joined)
 }
 
+/// Removes a member. The outcome is the default model's new epoch, if the removal advanced it.
 fn leave(state: &mut MeshState, node: NodeId) -> Step {
     member(state, node)?;
     if state.members.len() == 1 {
