@@ -81,6 +81,7 @@ fn broken(url: &str, reason: &dyn std::fmt::Display) -> AskError {
     AskError::Broken { url: url.to_owned(), reason: reason.to_string() }
 }
 
+/// Streams a reply without a timeout, which the caller must add.
 async fn stream_unguarded(
     url: &str,
     mut body: Value,
@@ -124,10 +125,14 @@ fn fault(body: &Value) -> (Option<String>, Option<String>) {
 /// Incremental parser of server-sent events.
 #[derive(Debug, Default)]
 struct EventParser {
+    /// The bytes of a line that has not ended yet.
     partial: Vec<u8>,
     answer: Answer,
+    /// The arrival of the first event with text or a finish reason.
     first: Option<Instant>,
+    /// The arrival of the latest such event.
     last: Option<Instant>,
+    /// Whether `[DONE]` has arrived.
     done: bool,
 }
 

@@ -58,6 +58,7 @@ pub struct Extensions {
     pub revision: u64,
     /// The latest [`Resident::load`].
     pub(crate) loads: u64,
+    /// Present once the log is in its multi-model phase. Until then, the default model is implied and is loaded.
     pub(crate) table: Option<StoredTable>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) tombstones: Tombstones,
@@ -149,16 +150,17 @@ impl Extensions {
             map.get(&model).map(|value| (model, value.clone())).into_iter().collect()
         }
         let is_default = self.default_model(state) == Some(model);
-        let StoredModel { placement, precisions, preference, preferred, frozen, moves } = match is_default {
-            true => StoredModel {
+        let StoredModel { placement, precisions, preference, preferred, frozen, moves } = if is_default {
+            StoredModel {
                 placement: state.placement.clone(),
                 precisions: state.precisions,
                 preference: state.preference,
                 preferred: state.preferred.clone(),
                 frozen: self.frozen.clone(),
                 moves: self.moves.clone(),
-            },
-            false => self.table.as_ref().and_then(|table| table.others.get(&model)).cloned().unwrap_or_default(),
+            }
+        } else {
+            self.table.as_ref().and_then(|table| table.others.get(&model)).cloned().unwrap_or_default()
         };
         let projected = State {
             mesh: state.mesh,

@@ -97,6 +97,7 @@ pub enum DiskError {
     Closed(PathBuf),
 }
 
+/// A callback that receives the result of a write.
 type Ack = Box<dyn FnOnce(Result<(), DiskError>) + Send>;
 
 enum Write {
@@ -220,6 +221,7 @@ impl Disk {
     pub fn closed(self) -> impl Future<Output = ()> {
         let mut open = self.0.open();
         drop(self);
+        // Wait for the error that `changed` returns once the database has dropped the sender.
         async move { while open.changed().await.is_ok() {} }
     }
 }

@@ -41,19 +41,19 @@ pub fn accepts_snapshot(bytes: &[u8]) -> bool {
 
 /// Sample requests.
 pub fn calls() -> Vec<Vec<u8>> {
-    let place = |index| LogId::new(CommittedLeaderId::new(1, NodeId(1)), index);
+    let log_id = |index| LogId::new(CommittedLeaderId::new(1, NodeId(1)), index);
     let vote = Vote::new_committed(1, NodeId(1));
     let leave = Command::Leave { node: NodeId(3) };
-    let entries = vec![Entry::new_blank(place(5)), Entry::new(place(6), Payload::Normal(leave.clone()), None)];
-    let append = AppendEntriesRequest { vote, prev_log_id: Some(place(4)), entries, leader_commit: Some(place(5)) };
+    let entries = vec![Entry::new_blank(log_id(5)), Entry::new(log_id(6), Payload::Normal(leave.clone()), None)];
+    let append = AppendEntriesRequest { vote, prev_log_id: Some(log_id(4)), entries, leader_commit: Some(log_id(5)) };
     let requests = [
         RpcRequest::Append(append),
-        RpcRequest::Vote(VoteRequest::new(Vote::new(2, NodeId(2)), Some(place(6)))),
+        RpcRequest::Vote(VoteRequest::new(Vote::new(2, NodeId(2)), Some(log_id(6)))),
         RpcRequest::Propose { command: leave, wait_ms: 7 },
-        RpcRequest::PreVote { last: Some(place(6)) },
+        RpcRequest::PreVote { last: Some(log_id(6)) },
         RpcRequest::Knows(Peer(vec![7; 38])),
     ];
-    let sent = |request| Envelope { mesh: MeshId([1; 16]), to: NodeId(2), request }.encode().unwrap_or_default();
+    let encode = |request| Envelope { mesh: MeshId([1; 16]), to: NodeId(2), request }.encode().unwrap_or_default();
     let model = ModelId([1; 32]);
     let updates = [
         Update::Replicas(3),
@@ -72,11 +72,11 @@ pub fn calls() -> Vec<Vec<u8>> {
         updates.into_iter().chain(sample_model_updates()).map(|update| RpcRequest::Update { update, wait_ms: 7 });
     let register = Payload::Normal(Command::RegisterModel { id: model, model: Model::default() });
     let entries = vec![
-        Entry::new(place(5), register, Some(NodeId(1))),
-        Entry::new(place(6), Payload::Update(Update::Replicas(3)), Some(NodeId(1))),
+        Entry::new(log_id(5), register, Some(NodeId(1))),
+        Entry::new(log_id(6), Payload::Update(Update::Replicas(3)), Some(NodeId(1))),
     ];
-    let append = AppendEntriesRequest { vote, prev_log_id: Some(place(4)), entries, leader_commit: None };
-    requests.into_iter().chain(updates).chain([RpcRequest::Append(append)]).map(sent).collect()
+    let append = AppendEntriesRequest { vote, prev_log_id: Some(log_id(4)), entries, leader_commit: None };
+    requests.into_iter().chain(updates).chain([RpcRequest::Append(append)]).map(encode).collect()
 }
 
 /// Updates that, applied in order, leave a draining, an unloaded and a removed model.
@@ -87,6 +87,7 @@ fn sample_model_updates() -> Vec<Update> {
         Update::RegisterModel { id, model, details: ModelDetails::default() }
     };
     let change = ResidencyChange {
+        // The revision after two further registrations, the pin and the wish.
         expect: 4,
         loaded: [(a, Some([(NodeId(1), 1 << 20)].into()))].into(),
         draining: [a].into(),

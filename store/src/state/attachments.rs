@@ -36,7 +36,7 @@ pub struct Preparation {
     pub is_urgent: bool,
     /// The error of the latest attempt.
     pub problem: Option<String>,
-    /// [`Self::slice_bytes`], run-length encoded.
+    /// [`Self::slice_bytes`], run-length encoded: a number of consecutive parts, and the slice lengths of each.
     pub(super) runs: Vec<(u32, Option<[u64; 2]>)>,
 }
 
@@ -86,8 +86,9 @@ pub struct Provenance {
     /// Whether the model's name was an alias of another model, which it may become again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub was_alias: bool,
-    /// Set only in an entry. A new model takes its name from this model's aliases. A registered model replaces this
-    /// model, whose name becomes its alias.
+    /// The model that holds the requested name. It is set only in an entry, never in the state. If the entry's model is
+    /// new, it takes over that holder's alias as its name. If it is already registered, it replaces the holder, whose
+    /// name becomes its alias.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub takes_name_of: Option<ModelId>,
 }

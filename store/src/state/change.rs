@@ -65,6 +65,7 @@ pub(super) enum ModelChange<'a> {
 }
 
 impl<'a> Change<'a> {
+    /// A change to `model`, or to the template if there is no model.
     fn of(model: Option<ModelId>, change: ModelChange<'a>) -> Self {
         model.map_or(Self::Template(change), |model| Self::Model(model, change))
     }
@@ -123,6 +124,7 @@ impl<'a> Change<'a> {
             Update::Adapter { model, name, expect, versions } => {
                 Self::Model(*model, Adapter { name, expect, versions })
             }
+            // Only a per-model command may be wrapped, and a `Place` must name the same model as its wrapper.
             Update::Command { model, command } => match Self::of_command(command, Some(*model)) {
                 change @ Self::Model(named, _) if named == *model => change,
                 _ => return Err(UpdateRefusal::NotForModel(command.name().into())),

@@ -156,11 +156,13 @@ impl MeshState {
         self.members.insert(node, Member { peer, leaving: false, awaited: false, ..survivor });
         let info = |Member { peer, name, addresses, .. }| MemberInfo { peer, name, addresses };
         let members = others.into_iter().map(|(node, member)| (node, info(member))).collect();
-        self.former.push(FormerMesh { mesh: replace(&mut self.mesh, mesh), members });
+        let former_mesh = replace(&mut self.mesh, mesh);
+        self.former.push(FormerMesh { mesh: former_mesh, members });
         self.former.drain(..self.former.len().saturating_sub(FORMER_MAX));
         self.invites.clear();
         for record in self.records_mut() {
             record.placement = record.placement.as_ref().map(|placement| placement.recovered(node));
+            // Drop the reports and offers of every node, including the survivor.
             record.deployment.retain(|_| false);
         }
         self.retain_nodes(|other| *other == node);

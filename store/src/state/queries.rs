@@ -157,6 +157,7 @@ impl MeshState {
 
     /// Whether the states are equal except for `applied`. Records that both states share are compared by pointer only.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
+        // Both sides get the same `applied`, so that it does not affect the comparison.
         let without_models = |state: &Self| Self { models: BTreeMap::new(), applied: self.applied, ..state.clone() };
         self.models.keys().eq(other.models.keys())
             && self.models.values().zip(other.models.values()).all(|(a, b)| Arc::ptr_eq(a, b) || a == b)

@@ -27,7 +27,7 @@ const SHARE: f64 = 0.6;
 /// All experts, plus the headroom that the planner leaves on each node to swap a replica.
 const ALL: f64 = 1.05;
 /// The expert cache's miss rate on a machine that fits [`SHARE`] (docs/benchmarks.md).
-const MISSES: f64 = 0.08;
+const MISS_RATE: f64 = 0.08;
 const DISK_BYTES_S: f64 = 3e9;
 const PINGS_MS: [f64; 9] = [0.0, 0.1, 0.2, 0.5, 1.0, 2.0, 3.0, 5.0, 8.0];
 /// The round-trip times that are measured, on gigabit links.
@@ -47,7 +47,7 @@ pub async fn measure(model: &Path, svg: Option<&Path>, runs: bool) -> Result<()>
     let sizes = ModelSizes::of_folder(&folder);
     ensure!(!sizes.is_dense(), "this benchmark splits experts between machines, and the model has none");
     let expert_bytes = sizes.largest_expert_bytes(Precision::Q4) as f64;
-    let read_bytes = sizes.pairs_per_token() as f64 * expert_bytes;
+    let expert_bytes_per_token = sizes.pairs_per_token() as f64 * expert_bytes;
     let real = Real {
         layer_bytes: sizes.experts_per_token() as f64 * expert_bytes,
         row_bytes: sizes.row_bytes(Precision::Q4) as f64,
@@ -67,17 +67,18 @@ pub async fn measure(model: &Path, svg: Option<&Path>, runs: bool) -> Result<()>
             let outlook = Outlook::for_machines("the model", &sizes, &vec![one; nodes]).map_err(|why| anyhow!(why))?;
             anyhow::Ok(1e3 / outlook.tokens_s)
         };
-        let fits_ms = token_ms(1, ALL, 0.0)?;
-        let pages_ms = fits_ms + MISSES * read_bytes / DISK_BYTES_S * 1e3;
+        let in_memory_ms = token_ms(1, ALL, 0.0)?;
+        let paging_ms = in_memory_ms + MISS_RATE * expert_bytes_per_token / DISK_BYTES_S * 1e3;
         let predicted = PINGS_MS.into_iter().map(|ping_ms| Ok((ping_ms, token_ms(2, SHARE, ping_ms)?)));
         let predicted: Vec<(f64, f64)> = predicted.collect::<Result<_>>()?;
         let tokens_s = |token_ms: f64| format!("{:.1} tokens/s", 1e3 / token_ms);
-        let mut row = vec![format!("{gb_s} GB/s"), tokens_s(fits_ms), tokens_s(pages_ms)];
-        row.extend([fits_ms, pages_ms].map(|limit_ms| describe_crossing(&predicted, limit_ms)));
+        let mut row = vec![format!("{gb_s} GB/s"), tokens_s(in_memory_ms), tokens_s(paging_ms)];
+        row.extend([in_memory_ms, paging_ms].map(|limit_ms| describe_crossing(&predicted, limit_ms)));
+        // Scale the predicted token time of one machine by the measured speedup of two over one.
         let at_this_speed = measured.iter().filter(|point| point.gb_s == gb_s);
-        let observed: Vec<_> = at_this_speed.map(|point| (point.ping_ms, fits_ms / point.over_one)).collect();
+        let observed: Vec<_> = at_this_speed.map(|point| (point.ping_ms, in_memory_ms / point.over_one)).collect();
         if runs {
-            row.extend([fits_ms, pages_ms].map(|limit_ms| describe_crossing(&observed, limit_ms)));
+            row.extend([in_memory_ms, paging_ms].map(|limit_ms| describe_crossing(&observed, limit_ms)));
         }
         table.add_row(row);
         series.push(Series { name: format!("{gb_s} GB/s"), points: speeds(&predicted), is_line: true });
@@ -92,7 +93,7 @@ pub async fn measure(model: &Path, svg: Option<&Path>, runs: bool) -> Result<()>
         "Round-trip times between two machines with memory for {:.0} % of the experts each, at 4 bits. The paging machine has the same memory, and reads \
          {:.0} % of what it needs from a disk of {} GB/s.",
         SHARE * 100.0,
-        MISSES * 100.0,
+        MISS_RATE * 100.0,
         DISK_BYTES_S / 1e9
     )?;
     if let Some(path) = svg {

@@ -58,11 +58,11 @@ pub fn open_fresh(dir: &Path) -> Result<Disk, LogError> {
             return Err(OpenError::Io { path, error }.into());
         }
         // Opening the database first proves that no other process is using it.
-        let is_begun = match Disk::open(&path, None) {
+        let may_have_entries = match Disk::open(&path, None) {
             Err(OpenError::Damaged { .. }) => true,
             opened => has_entries(&opened?),
         };
-        if is_begun || foreign.is_some() {
+        if may_have_entries || foreign.is_some() {
             let kept = free_name(dir, "former-log");
             tracing::warn!(kept = %kept.display(), "the data folder has a log without a marker; moving it aside");
             durable::rename(&path, &kept).map_err(io_error(&kept))?;
@@ -106,6 +106,7 @@ pub async fn open_member(dir: &Path) -> Result<(Disk, SledLog, Identity), LogErr
     match read.await {
         Ok((Some(identity), log)) => Ok((disk, log, identity)),
         Ok((None, _)) => Err(unreadable("it has no node identity".into())),
+        // These errors do not show that the stored data is corrupt.
         Err(error @ StoreError::Disk(DiskError::Full(_) | DiskError::Write { .. } | DiskError::Closed(_))) => {
             Err(error.into())
         }

@@ -197,6 +197,7 @@ impl FromAppData<Proposal> for Entry {
             Operation::Command(command) => Payload::Normal(command),
             Operation::Update(update) => Payload::Update(update),
         };
+        // openraft assigns the real log id afterwards. The encoded body does not contain it.
         Self::new(LogId::default(), payload, Some(author))
     }
 }

@@ -86,33 +86,34 @@ impl StoredModel {
 }
 
 /// Gathers each model's data into its record.
-pub(crate) fn upgrade(state: StoredState, mut rest: StoredExtensions) -> MeshState {
+pub(crate) fn upgrade(state: StoredState, mut extensions: StoredExtensions) -> MeshState {
     let StoredState { models, placement, precisions, preference, preferred, .. } = state;
-    let (default, implied, mut loaded, unloaded_at, mut others) = match rest.table {
+    let (default, implied, mut loaded, unloaded_at, mut others) = match extensions.table {
         Some(table) => (Some(table.default), Some(table.original), table.loaded, table.unloaded_at, table.others),
+        // Before the multi-model phase, only the default model is loaded.
         None => {
             let first_chat_model =
-                models.keys().find(|id| rest.details.get(id).is_none_or(|details| details.embedder.is_none()));
+                models.keys().find(|id| extensions.details.get(id).is_none_or(|details| details.embedder.is_none()));
             let default = placement.as_ref().map(|placed| placed.model).or(first_chat_model.copied());
-            let loaded = default.map(|id| (id, Resident::new(rest.loads, None))).into_iter().collect();
+            let loaded = default.map(|id| (id, Resident::new(extensions.loads, None))).into_iter().collect();
             (default, None, loaded, BTreeMap::new(), BTreeMap::new())
         }
     };
-    let StoredExtensions { frozen, moves, .. } = rest;
+    let StoredExtensions { frozen, moves, .. } = extensions;
     // The top-level data goes to the default model, or to the template if that model is not registered.
-    let mut own = Some(StoredModel { placement, precisions, preference, preferred, frozen, moves });
+    let mut top_level = Some(StoredModel { placement, precisions, preference, preferred, frozen, moves });
     let record = |(id, model): (ModelId, Model)| {
-        let stored = if default == Some(id) { own.take() } else { others.remove(&id) };
+        let stored = if default == Some(id) { top_level.take() } else { others.remove(&id) };
         let record = ModelRecord {
             registration: Arc::new(model),
-            details: Arc::new(rest.details.remove(&id).unwrap_or_default()),
-            routing: rest.routing.remove(&id).map(Arc::new),
-            routing_checkpoint: rest.routing_checkpoints.remove(&id).map(Arc::new),
-            deployment: rest.deployments.remove(&id).unwrap_or_default(),
+            details: Arc::new(extensions.details.remove(&id).unwrap_or_default()),
+            routing: extensions.routing.remove(&id).map(Arc::new),
+            routing_checkpoint: extensions.routing_checkpoints.remove(&id).map(Arc::new),
+            deployment: extensions.deployments.remove(&id).unwrap_or_default(),
             resident: loaded.remove(&id),
             unloaded_at: unloaded_at.get(&id).copied().unwrap_or(0),
-            pinned: rest.pinned.contains(&id),
-            wish: rest.wishes.remove(&id),
+            pinned: extensions.pinned.contains(&id),
+            wish: extensions.wishes.remove(&id),
             ..stored.unwrap_or_default().into_record(Some(id))
         };
         (id, Arc::new(record))
@@ -124,16 +125,16 @@ pub(crate) fn upgrade(state: StoredState, mut rest: StoredExtensions) -> MeshSta
         next_node_id: state.next_node_id,
         invites: state.invites,
         former: state.former,
-        settings: MeshSettings { replicas: rest.replicas, split: rest.split },
+        settings: MeshSettings { replicas: extensions.replicas, split: extensions.split },
         default: default.filter(|id| models.contains_key(id)),
         models: models.into_iter().map(record).collect(),
-        aliases: rest.aliases,
-        removed: rest.removed,
-        tombstones: rest.tombstones,
-        move_totals: rest.move_totals,
-        revision: rest.revision,
-        loads: rest.loads,
-        template: Arc::new(own.unwrap_or_default().into_record(default)),
+        aliases: extensions.aliases,
+        removed: extensions.removed,
+        tombstones: extensions.tombstones,
+        move_totals: extensions.move_totals,
+        revision: extensions.revision,
+        loads: extensions.loads,
+        template: Arc::new(top_level.unwrap_or_default().into_record(default)),
         implied,
     }
 }

@@ -27,8 +27,10 @@ use crate::system::process::Launcher;
 
 /// Both servers' context, if the model allows it. It is what a node reserves by default.
 const CONTEXT_TOKENS: usize = 32_768;
-/// The prompt and the decode steps of a speed sample.
-const SAMPLE_TOKENS: [usize; 2] = [512, 64];
+/// The prompt length of a speed sample.
+const SAMPLE_PROMPT_TOKENS: usize = 512;
+/// The decode steps of a speed sample, which follow its first token.
+const SAMPLE_STEPS: usize = 64;
 /// Samples between restarts. They run back to back, so that each overlaps the previous one's disk cache writes.
 const SAMPLES_PER_START: usize = 4;
 
@@ -153,16 +155,15 @@ async fn send(server: &str, client: &Client, phase: Phase, turns: &[Turn]) -> Re
 
 /// Measures prefill and decode on new prompts, after one request that warms up.
 async fn sample(client: &Client, script: &mut Script, speeds: &mut Speeds) -> Result<()> {
-    let [tokens, steps] = SAMPLE_TOKENS;
     for index in 0..=SAMPLES_PER_START {
-        let mut body = script.request(steps + 1);
-        body["prompt"] = json!(script.prompts.take(tokens));
+        let mut body = script.request(SAMPLE_STEPS + 1);
+        body["prompt"] = json!(script.prompts.take(SAMPLE_PROMPT_TOKENS));
         let reply = client.complete(body).await?;
         ensure!(reply.cached_tokens() == 0, "a prompt hit the prefix cache, which would distort the result");
-        ensure!(reply.usage["completion_tokens"] == steps + 1, "a reply ended early: {}", reply.usage);
+        ensure!(reply.usage["completion_tokens"] == SAMPLE_STEPS + 1, "a reply ended early: {}", reply.usage);
         if index > 0 {
-            let prefill = tokens as f64 / reply.first_token_s();
-            let decode = steps as f64 / (reply.last_token_s() - reply.first_token_s());
+            let prefill = SAMPLE_PROMPT_TOKENS as f64 / reply.first_token_s();
+            let decode = SAMPLE_STEPS as f64 / (reply.last_token_s() - reply.first_token_s());
             note(format_args!("  prefill {prefill:.1}, decode {decode:.1} tokens/s"));
             speeds.prefill.push(prefill);
             speeds.decode.push(decode);

@@ -46,6 +46,7 @@ pub(super) struct Script {
     context_tokens: usize,
     /// Replies repeat this token, so that random weights also give valid text.
     reply_token: u32,
+    /// The prompt tokens of every turn so far.
     earlier: Vec<Vec<u32>>,
     /// The turns of the current phase.
     turns: Vec<Turn>,
@@ -67,39 +68,39 @@ impl Script {
         let title = self.agent(300);
         let mut helper = self.agent(800);
         self.call_tools(&mut main, 4, 600, None)?;
-        self.send(&title)?;
-        phases.push(self.end(Phase::Work("first task")));
+        self.record_turn(&title)?;
+        phases.push(self.end_phase(Phase::Work("first task")));
 
         // Many templates drop this reasoning at the next user message, which rewrites the whole loop.
         let reasoning = Some("I should read the next file.");
         self.ask(&mut main, "Do it.")?;
         self.call_tools(&mut main, rng.random_range(10..14), rng.random_range(150..350), reasoning)?;
-        phases.push(self.end(Phase::Work("second task")));
+        phases.push(self.end_phase(Phase::Work("second task")));
 
         self.call_tools(&mut helper, rng.random_range(10..14), 200, None)?;
         self.call_tools(&mut main, 2, 200, None)?;
-        phases.push(self.end(Phase::Work("sub-agent")));
+        phases.push(self.end_phase(Phase::Work("sub-agent")));
 
         self.ask(&mut main, "Now add a test.")?;
         self.call_tools(&mut main, 4, rng.random_range(150..350), reasoning)?;
-        phases.push(self.end(Phase::Work("third task")));
+        phases.push(self.end_phase(Phase::Work("third task")));
 
         self.call_tools(&mut second, 1, 90, None)?;
-        phases.push(self.end(Phase::Work("new chat")));
+        phases.push(self.end_phase(Phase::Work("new chat")));
 
         self.call_tools(&mut main, 1, 200, None)?;
-        phases.push(self.end(Phase::Restart));
+        phases.push(self.end_phase(Phase::Restart));
         Ok(phases)
     }
 
     /// A chat about a text of `tokens`, with one more turn after a restart and one after an unload.
     pub fn long_chat(&mut self, tokens: usize) -> Result<Vec<(Phase, Vec<Turn>)>> {
         let mut chat = Conversation::from(vec![Message::user(self.prose(tokens))]);
-        self.send(&chat)?;
-        let mut phases = vec![self.end(Phase::Work("cold"))];
+        self.record_turn(&chat)?;
+        let mut phases = vec![self.end_phase(Phase::Work("cold"))];
         for phase in [Phase::Restart, Phase::Unload] {
             self.ask(&mut chat, "Go on.")?;
-            phases.push(self.end(phase));
+            phases.push(self.end_phase(phase));
         }
         Ok(phases)
     }
@@ -110,7 +111,8 @@ impl Script {
         json!({"model": MODEL, "max_tokens": max_tokens, "temperature": 0, "logit_bias": {token: 100}})
     }
 
-    fn end(&mut self, phase: Phase) -> (Phase, Vec<Turn>) {
+    /// Takes the turns recorded since the previous phase, and labels them as `phase`.
+    fn end_phase(&mut self, phase: Phase) -> (Phase, Vec<Turn>) {
         (phase, mem::take(&mut self.turns))
     }
 
@@ -130,10 +132,10 @@ impl Script {
 
     fn ask(&mut self, chat: &mut Conversation, text: &str) -> Result<()> {
         chat.messages.extend([Message::new("assistant", "Done."), Message::user(text)]);
-        self.send(chat)
+        self.record_turn(chat)
     }
 
-    /// Adds `steps` calls with results of `tokens`, and sends the chat after each.
+    /// Adds `steps` calls with results of `tokens`, and records a turn after each.
     fn call_tools(
         &mut self,
         chat: &mut Conversation,
@@ -149,12 +151,13 @@ impl Script {
                 Message { calls, reasoning: reasoning.map(Into::into), ..Message::new("assistant", "") },
                 Message { call_id: Some(id), ..Message::new("tool", self.prose(tokens)) },
             ]);
-            self.send(chat)?;
+            self.record_turn(chat)?;
         }
         Ok(())
     }
 
-    fn send(&mut self, chat: &Conversation) -> Result<()> {
+    /// Adds a request with the whole `chat` to the current phase.
+    fn record_turn(&mut self, chat: &Conversation) -> Result<()> {
         let prompt = self.text.chat_prompt(chat)?;
         let needed = prompt.len() + REPLY_TOKENS;
         let context = self.context_tokens;
@@ -183,6 +186,7 @@ fn to_openai(message: &Message) -> Value {
         }
     }
     if !message.calls.is_empty() {
+        // OpenAI's API takes the arguments as a string of JSON.
         let encode =
             |call: &ToolCall| ToolCall { arguments: call.arguments.to_string().into(), ..call.clone() }.to_json();
         object["tool_calls"] = message.calls.iter().map(encode).collect();

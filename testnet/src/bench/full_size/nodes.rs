@@ -74,6 +74,7 @@ impl Nodes {
     /// Stops all nodes, and returns the seconds from their next start until the first token.
     pub async fn restart(&mut self) -> Result<f64> {
         let machines = 0..self.setup.machines;
+        // Save the status in the logs before the nodes stop.
         self.command("status", &[OsStr::new("status")]).await?;
         for index in machines.clone() {
             self.mesh.node(index).stop().await;
@@ -88,24 +89,27 @@ impl Nodes {
         self.first_token_s(begun).await
     }
 
+    /// Waits until the mesh is ready, requests one token, and returns the seconds since `begun`.
     async fn first_token_s(&mut self, begun: Instant) -> Result<f64> {
         let http = reqwest::Client::builder().no_proxy().timeout(REPORT_PERIOD).build()?;
         let url = format!("{}/readyz", self.mesh.node(0).api()?);
         let mut state = String::new();
-        let mut changed = Instant::now();
-        let mut reported = Instant::now();
+        let mut state_changed_at = Instant::now();
+        let mut reported_at = Instant::now();
         while !http.get(&url).send().await.is_ok_and(|reply| reply.status().is_success()) {
             (0..self.setup.machines).try_for_each(|index| self.mesh.node(index).check_alive())?;
-            if reported.elapsed() > REPORT_PERIOD {
+            if reported_at.elapsed() > REPORT_PERIOD {
                 let status = self.mesh.node(0).status().await;
-                let now = status.map_or_else(|error| error.to_string(), |status| status.readiness.to_string());
-                note(format_args!("  at {} s: {now}", begun.elapsed().as_secs()));
-                reported = Instant::now();
-                if now != state {
-                    state = now;
-                    changed = reported;
+                let current_state =
+                    status.map_or_else(|error| error.to_string(), |status| status.readiness.to_string());
+                note(format_args!("  at {} s: {current_state}", begun.elapsed().as_secs()));
+                reported_at = Instant::now();
+                if current_state != state {
+                    state = current_state;
+                    state_changed_at = reported_at;
                 }
-                let is_moving = changed.elapsed() < steps::STEP_LIMIT && begun.elapsed() < STEP_LIMIT;
+                // Two limits apply: one on the time in a single state, and one on the whole wait.
+                let is_moving = state_changed_at.elapsed() < steps::STEP_LIMIT && begun.elapsed() < STEP_LIMIT;
                 ensure!(is_moving, "the mesh does not serve: {state}");
             }
             tokio::time::sleep(POLL).await;
