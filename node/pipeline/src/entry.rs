@@ -170,7 +170,7 @@ impl Entry {
         Self { node, settings, router, stats: EntryStats::default(), clients: BTreeMap::new() }
     }
 
-    fn with(
+    fn collect_effects(
         &mut self,
         now: Instant,
         handle: impl FnOnce(&mut BTreeMap<RequestId, Client>, &mut Context<'_>),
@@ -193,9 +193,10 @@ impl Entry {
         self.review(&improved, now)
     }
 
+    /// Ticks every request, and reports those that should move. `improved` lists the stages that have just got better.
     fn review(&mut self, improved: &[Slot], now: Instant) -> Vec<EntryEffect> {
         self.router.expire(now);
-        self.with(now, |clients, cx| {
+        self.collect_effects(now, |clients, cx| {
             for (&request, client) in clients {
                 client.tick(cx);
                 if client.is_outdone(improved, cx.router, now) {
@@ -283,7 +284,7 @@ impl Entry {
     /// Computes tokens of a request. Earlier advances that have not finished are abandoned, unless this one
     /// [speculates](Advance::verified) and starts at their end. If one advance fails, all unfinished ones fail too.
     pub fn advance(&mut self, request: RequestId, advance: Advance<'_>, now: Instant) -> Vec<EntryEffect> {
-        self.with(now, |clients, cx| match clients.get_mut(&request) {
+        self.collect_effects(now, |clients, cx| match clients.get_mut(&request) {
             Some(client) => client.advance(advance, cx),
             None => {
                 let result = Err(Failure::Internal(format!("request {request} is not open")));
@@ -295,7 +296,7 @@ impl Entry {
     /// Tells the stages that the first `rows` positions are final. Each advance also reports this, so the call is only
     /// needed before closing.
     pub fn confirm(&mut self, request: RequestId, rows: usize, now: Instant) -> Vec<EntryEffect> {
-        self.with(now, |clients, cx| {
+        self.collect_effects(now, |clients, cx| {
             if let Some(client) = clients.get(&request) {
                 client.confirm(rows, cx);
             }
@@ -304,7 +305,7 @@ impl Entry {
 
     /// Ends a request, and its sessions on all stages.
     pub fn close(&mut self, request: RequestId, now: Instant) -> Vec<EntryEffect> {
-        self.with(now, |clients, cx| {
+        self.collect_effects(now, |clients, cx| {
             if let Some(client) = clients.remove(&request) {
                 client.close(cx);
             }
@@ -313,9 +314,9 @@ impl Entry {
 
     /// Handles a message that [is for the entry](Message::is_for_entry).
     pub fn receive(&mut self, from: NodeId, message: Message, now: Instant) -> Vec<EntryEffect> {
-        self.with(now, |clients, cx| {
+        self.collect_effects(now, |clients, cx| {
             let id = message.request;
-            // A priming's messages go to the request that it belongs to.
+            // A standby is primed under the twin of its request's id, so an unknown id may be such a twin.
             let id = if clients.contains_key(&id) { id } else { standby::twin(id) };
             if let Some(client) = clients.get_mut(&id) {
                 client.receive(from, message, cx);
@@ -325,7 +326,7 @@ impl Entry {
 
     /// The link to `node` broke or could not be opened, so messages may have been lost.
     pub fn link_broken(&mut self, node: NodeId, now: Instant) -> Vec<EntryEffect> {
-        self.with(now, |clients, cx| clients.values_mut().for_each(|client| client.link_broken(node, cx)))
+        self.collect_effects(now, |clients, cx| clients.values_mut().for_each(|client| client.link_broken(node, cx)))
     }
 
     /// Sends heartbeats, detects timeouts, retries, and primes standbys. Call it several times per heartbeat interval

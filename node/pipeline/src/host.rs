@@ -89,7 +89,8 @@ pub struct Host {
     serving: Option<Serving>,
     sessions: BTreeMap<RequestId, Session>,
     requests: BTreeMap<SessionKey, RequestId>,
-    keys: u64,
+    latest_key: u64,
+    /// Closed requests, each with the attempt that its `Close` named, newest first.
     closed: VecDeque<(RequestId, u32)>,
 }
 
@@ -98,13 +99,13 @@ impl Host {
     pub fn new(slot: Slot, settings: Settings) -> Self {
         let sessions = BTreeMap::new();
         let requests = BTreeMap::new();
-        Self { slot, settings, serving: None, sessions, requests, keys: 0, closed: VecDeque::new() }
+        Self { slot, settings, serving: None, sessions, requests, latest_key: 0, closed: VecDeque::new() }
     }
 
     /// Sets or removes the slot's engine, and ends all sessions.
     pub fn serve(&mut self, serving: Option<Serving>) -> Vec<HostEffect> {
         self.serving = serving;
-        self.end(Some(Fault::NotServing), |_, _| true)
+        self.end_sessions(Some(Fault::NotServing), |_, _| true)
     }
 
     /// Handles a message for this slot.
@@ -126,7 +127,7 @@ impl Host {
             (Body::Close, _) if from == request.entry => {
                 self.closed.truncate(CLOSED_MAX - 1);
                 self.closed.push_front((request, attempt));
-                return self.end(None, |id, session| id == request && session.attempt <= attempt);
+                return self.end_sessions(None, |id, session| id == request && session.attempt <= attempt);
             }
             (Body::Renew, Some(session)) if from == request.entry => session.heard_at = now,
             (Body::Forward(_) | Body::Heartbeat { .. }, Some(session)) if attempt < session.attempt => {}
@@ -149,6 +150,7 @@ impl Host {
                 }
                 _ => {}
             },
+            // There is no session, or this attempt's `Open` never arrived.
             (Body::Forward(_) | Body::Heartbeat { .. }, _) => effects.push(self.refusal(request, attempt, Fault::Lost)),
             _ => {}
         }
@@ -188,17 +190,20 @@ impl Host {
         let width = serving.width;
         if !open.standby {
             // A real request evicts the standby sessions that are priming this stage.
-            effects.extend(self.end(Some(Fault::Busy), |_, session| session.is_standby && session.next().is_none()));
+            effects.extend(
+                self.end_sessions(Some(Fault::Busy), |_, session| session.is_standby && session.next().is_none()),
+            );
         }
         let is_full = self.sessions.len() >= self.settings.sessions_max && !self.sessions.contains_key(&request);
-        let declines = open.standby && hop + 1 == open.hops.len() && self.load() > 0;
-        if is_full || declines || !has_space {
+        let would_be_primed = open.standby && hop + 1 == open.hops.len();
+        let is_too_busy_to_prime = would_be_primed && self.load() > 0;
+        if is_full || is_too_busy_to_prime || !has_space {
             return Err(Fault::Busy);
         }
         let session = self.sessions.entry(request).or_insert_with(|| {
-            self.keys += 1;
-            self.requests.insert(SessionKey(self.keys), request);
-            Session::new(SessionKey(self.keys), request, &open, width, now)
+            self.latest_key += 1;
+            self.requests.insert(SessionKey(self.latest_key), request);
+            Session::new(SessionKey(self.latest_key), request, &open, width, now)
         });
         session.heard_at = now;
         session.open(attempt, open, effects);
@@ -233,16 +238,17 @@ impl Host {
 
     /// Gossip has declared `node` down. The sessions of its requests end.
     pub fn node_down(&mut self, node: NodeId) -> Vec<HostEffect> {
-        self.end(None, |request, _| request.entry == node)
+        self.end_sessions(None, |request, _| request.entry == node)
     }
 
     /// Ends the sessions whose leases have run out.
     pub fn tick(&mut self, now: Instant) -> Vec<HostEffect> {
         let lease = self.settings.lease;
-        self.end(None, |_, session| now.saturating_duration_since(session.heard_at) >= lease)
+        self.end_sessions(None, |_, session| now.saturating_duration_since(session.heard_at) >= lease)
     }
 
-    fn end(&mut self, fault: Option<Fault>, ends: impl Fn(RequestId, &Session) -> bool) -> Vec<HostEffect> {
+    /// Releases the sessions that `ends` selects. With a `fault`, their entries are told.
+    fn end_sessions(&mut self, fault: Option<Fault>, ends: impl Fn(RequestId, &Session) -> bool) -> Vec<HostEffect> {
         let mut effects = Vec::new();
         for (_, mut session) in self.sessions.extract_if(.., |&request, session| ends(request, session)) {
             if let Some(fault) = &fault {

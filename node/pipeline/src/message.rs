@@ -215,13 +215,14 @@ pub struct Tally {
     pub(crate) joining: Joining,
 }
 
-/// The chunks that a route takes, as its stages report while it opens. It travels in the annex, and a stage of an
-/// earlier release drops it.
+/// What stages report while a route opens, so that the entry can size its chunks. It travels in the annex, and a stage
+/// of an earlier release drops it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Joining {
     /// The number of stages that join [`Body::Rows`] into chunks.
     pub stages: u8,
-    /// The longest that a stage takes to read its absent experts once, in prompt rows. 0 if none pages.
+    /// The longest time that a stage takes to read its paged experts once, as the number of prompt rows that take
+    /// equally long. 0 if no stage pages.
     pub paged_rows: u16,
 }
 
@@ -346,18 +347,20 @@ impl Message {
 
 impl Body {
     pub(crate) fn bytes(&self) -> usize {
+        const FIXED_FIELDS_BYTES: usize = 128;
         let classes = |tally: &Tally| tally.classes.iter().map(String::len).sum::<usize>();
-        128 + match self {
-            Self::Open(open) => {
-                4 * open.tokens.len() + size_of::<Span>() * open.images.spans.len() + classes(&open.tally)
+        FIXED_FIELDS_BYTES
+            + match self {
+                Self::Open(open) => {
+                    4 * open.tokens.len() + size_of::<Span>() * open.images.spans.len() + classes(&open.tally)
+                }
+                Self::Forward(chunk) => {
+                    let query = chunk.query.as_ref().map_or(0, Vec::len);
+                    4 * (chunk.tokens.len() + chunk.rows.len()) + query + classes(&chunk.tally)
+                }
+                Self::Rows { values, .. } => 4 * values.len(),
+                Self::Done(done) => done.answer.len() + classes(&done.tally),
+                _ => 0,
             }
-            Self::Forward(chunk) => {
-                let query = chunk.query.as_ref().map_or(0, Vec::len);
-                4 * (chunk.tokens.len() + chunk.rows.len()) + query + classes(&chunk.tally)
-            }
-            Self::Rows { values, .. } => 4 * values.len(),
-            Self::Done(done) => done.answer.len() + classes(&done.tally),
-            _ => 0,
-        }
     }
 }

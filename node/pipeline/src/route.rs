@@ -117,9 +117,10 @@ impl Candidate {
     }
 
     pub(crate) fn is_less_precise_than(&self, other: &Self) -> bool {
-        let alike = EXPERT_LOSS_ALIKE.min(other.expert_loss);
+        // The tolerance shrinks to 0 as `other` approaches exact, so any loss counts against exact experts.
+        let tolerance = EXPERT_LOSS_ALIKE.min(other.expert_loss);
         self.trunk < other.trunk
-            || self.expert_loss.saturating_sub(other.expert_loss) > alike
+            || self.expert_loss.saturating_sub(other.expert_loss) > tolerance
             || self.kv_bits < other.kv_bits
     }
 
@@ -247,15 +248,18 @@ impl Topology {
         stage_cost: impl Fn(&Candidate) -> Option<f64>,
         link_cost: impl Fn(NodeId, NodeId) -> f64,
     ) -> Option<Vec<&Candidate>> {
+        /// The cheapest chain from layer 0 through `stage`.
         struct Reached<'a> {
             stage: &'a Candidate,
             cost: f64,
             hops: usize,
+            /// The index in `reached` of the stage before it.
             previous: Option<usize>,
         }
         let mut stages: Vec<_> = self.stages.iter().filter(|it| it.is_usable && !it.hop.layers.is_empty()).collect();
         stages.sort_by_key(|stage| (stage.hop.layers.start, stage.hop.slot));
         // The cheapest way to arrive at `node` with all layers before `layer` done, and with at most `hops_max` hops.
+        // Returns its cost, and the index in `reached` of its last stage.
         let arrive = |reached: &[Reached<'_>], layer: u16, node: NodeId, hops_max: usize| {
             let before = reached.iter().enumerate().filter(|(_, it)| it.stage.hop.layers.end == layer);
             let before = before.filter(|(_, it)| it.hops <= hops_max);
@@ -264,12 +268,17 @@ impl Topology {
         };
         let mut reached: Vec<Reached<'_>> = Vec::new();
         for stage in stages {
-            let Some(own) = stage_cost(stage) else { continue };
+            let Some(own_cost) = stage_cost(stage) else { continue };
             let node = stage.hop.slot.node;
             if stage.hop.layers.start == 0 {
-                reached.push(Reached { stage, cost: link_cost(entry, node) + own, hops: 1, previous: None });
+                reached.push(Reached { stage, cost: link_cost(entry, node) + own_cost, hops: 1, previous: None });
             } else if let Some((cost, index)) = arrive(&reached, stage.hop.layers.start, node, HOPS_MAX - 1) {
-                reached.push(Reached { stage, cost: cost + own, hops: reached[index].hops + 1, previous: Some(index) });
+                reached.push(Reached {
+                    stage,
+                    cost: cost + own_cost,
+                    hops: reached[index].hops + 1,
+                    previous: Some(index),
+                });
             }
         }
         let (_, last) = arrive(&reached, self.layers, entry, HOPS_MAX)?;
@@ -290,7 +299,8 @@ impl Topology {
             }
         }
         if missing.is_empty() && self.layers > 0 {
-            // Every layer runs somewhere, but the ranges do not join up.
+            // Every layer runs somewhere, but the ranges do not join up. Report the layers after the furthest point
+            // that a chain from layer 0 reaches.
             let mut ends = BTreeSet::from([0]);
             for layer in 0..self.layers {
                 if ends.contains(&layer) {

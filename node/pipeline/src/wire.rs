@@ -16,13 +16,13 @@ use crate::route::Hop;
 use crate::settings::{CHUNK_ROWS_MAX, HOPS_MAX, PAGED_CHUNK_ROWS_MAX, TOKENS_MAX};
 
 /// Maximum values in the rows of a message: an ordinary chunk of four residual streams of 8,192 values.
-pub(crate) const ROW_VALUES_MAX: usize = CHUNK_ROWS_MAX << 15;
+pub(crate) const ROW_VALUES_MAX: usize = CHUNK_ROWS_MAX * 4 * 8192;
 /// Maximum bytes of a query or an answer.
 pub(crate) const OPAQUE_BYTES_MAX: usize = 4 << 20;
 /// Longer text is truncated.
 const TEXT_BYTES_MAX: usize = 1024;
-/// Upper bound on the size of an encoded message.
-pub const MESSAGE_BYTES_MAX: usize = 4 * ROW_VALUES_MAX + OPAQUE_BYTES_MAX + (1 << 17);
+/// Upper bound on the size of an encoded message: its rows, its query or answer, and 128 KiB for all other fields.
+pub const MESSAGE_BYTES_MAX: usize = size_of::<f32>() * ROW_VALUES_MAX + OPAQUE_BYTES_MAX + (128 << 10);
 
 /// The first byte of an encoded [`Body`].
 mod body_tag {
@@ -364,6 +364,7 @@ impl<'a> Reader<'a> {
         if images.is_valid() { Ok(images) } else { Err(WireError::Invalid("image span")) }
     }
 
+    /// Fields are read in the order written here. Those set to constants are not in this encoding; see [`annex`].
     fn body(&mut self) -> Result<Body, WireError> {
         Ok(match self.u8()? {
             body_tag::OPEN => Body::Open(Open {

@@ -63,6 +63,7 @@ pub(super) struct Attempt {
     chunks: Option<Chunks>,
     /// The position that each stage last reported from within a chunk.
     progress: Vec<usize>,
+    /// The counts of numbered messages sent, starting with `Open`, and of those answered or cancelled.
     sent: u32,
     received: u32,
     /// The positions of the chunks that are not acknowledged.
@@ -120,12 +121,12 @@ impl Attempt {
 
     /// The positions that the stages have computed or found in their caches, on average. `None` until that is known.
     pub fn position(&self) -> Option<usize> {
-        let sent = self.held_by_all();
-        let done = self.in_flight.front().map_or(sent, |chunk| chunk.start);
+        let sent_end = self.held_by_all();
+        let acknowledged = self.in_flight.front().map_or(sent_end, |chunk| chunk.start);
         if self.held.is_empty() {
             return None;
         }
-        let total: usize = self.progress.iter().map(|position| done.max(sent.min(*position))).sum();
+        let total: usize = self.progress.iter().map(|position| acknowledged.max(sent_end.min(*position))).sum();
         Some(total / self.hops.len())
     }
 
@@ -207,10 +208,13 @@ impl Attempt {
         let lost = Err(Break::Fault(hop, Fault::Lost));
         let progress = match message.body {
             Body::Failed(fault) => return Err(Break::Fault(hop, fault)),
+            // The last stage has sent more replies than have arrived.
             Body::Alive { sent } if is_last && sent > self.received => return lost,
             Body::Alive { sent } => {
                 self.alive_at[hop] = now;
-                if is_last || (sent == 0 && !self.is_opened()) {
+                // A stage that is still working on `Open` does not forward heartbeats, so its reply has to do.
+                let is_still_opening = sent == 0 && !self.is_opened();
+                if is_last || is_still_opening {
                     self.heard_at = now;
                 }
                 return Ok(None);
@@ -265,8 +269,9 @@ impl Attempt {
             self.heard_at = cx.now;
         }
         if since(self.heard_at) >= silence {
-            let reached = self.alive_at.iter().rposition(|&at| since(at) < silence / 2).map_or(0, |hop| hop + 1);
-            return Err(Break::Silent(reached.min(self.hops.len() - 1), silence));
+            let last_alive = self.alive_at.iter().rposition(|&at| since(at) < silence / 2);
+            let first_silent = last_alive.map_or(0, |hop| hop + 1);
+            return Err(Break::Silent(first_silent.min(self.hops.len() - 1), silence));
         }
         if since(self.heartbeat_at) >= cx.settings.heartbeat {
             self.heartbeat_at = cx.now;

@@ -26,6 +26,11 @@ const REVIEW_PERIOD: Duration = Duration::from_secs(5);
 const IMMEDIATE_RETRIES: u32 = 2;
 /// The initial backoff, which doubles with each further failure.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_DOUBLINGS_MAX: u32 = 16;
+/// The silence timeout doubles with each attempt that timed out, at most this many times.
+const SILENCE_DOUBLINGS_MAX: u32 = 2;
+/// While no attempt is open, leases are renewed this many times per lease period.
+const RENEWALS_PER_LEASE: u32 = 8;
 
 /// An advance that has not been answered.
 #[derive(Debug)]
@@ -51,6 +56,7 @@ enum Wait {
 /// The backoff between two attempts.
 #[derive(Debug)]
 struct Pause {
+    /// The time up to which this pause has been added to the request's waiting time.
     counted_until: Instant,
     retry_at: Instant,
     wait: Wait,
@@ -223,7 +229,8 @@ impl Client {
     pub fn is_outdone(&mut self, improved: &[Slot], router: &Router, now: Instant) -> bool {
         // Link times, queues and penalties can change without any stage improving, hence the periodic review. Reviews
         // start only after prefill, so that they cannot keep restarting it.
-        let is_decoding = self.computed > 0 && self.computed + 1 >= self.verified.unwrap_or(self.tokens.len());
+        let final_tokens = self.verified.unwrap_or(self.tokens.len());
+        let is_decoding = self.computed > 0 && self.computed + 1 >= final_tokens;
         let is_review = is_decoding && now >= self.reviewed_at + REVIEW_PERIOD;
         if is_review || !is_decoding {
             self.reviewed_at = now;
@@ -357,6 +364,7 @@ impl Client {
     /// Opens an attempt for the pending advances, keeps waiting, or gives up.
     fn reopen(&mut self, cx: &mut Context<'_>) {
         let Some(oldest) = self.pending.front() else { return };
+        // Stages may reuse these positions from their caches. The rows that the query needs are always computed.
         let offered = settled(oldest.end - oldest.rows_wanted, self.verified);
         if cx.router.topology.model.is_some_and(|model| model != self.model) {
             return self.fail(Failure::ModelChanged, cx);
@@ -364,14 +372,21 @@ impl Client {
         if let Some(pause) = &mut self.pause {
             let elapsed = cx.now.saturating_duration_since(pause.counted_until);
             pause.counted_until = cx.now;
-            let waited = if pause.wait == Wait::Experts { &mut self.waited_for_experts } else { &mut self.waited };
-            if pause.wait != Wait::Memory {
-                *waited += elapsed;
-            }
-            if *waited >= cx.settings.wait_max {
+            let waited = match pause.wait {
+                Wait::Route => {
+                    self.waited += elapsed;
+                    self.waited
+                }
+                Wait::Experts => {
+                    self.waited_for_experts += elapsed;
+                    self.waited_for_experts
+                }
+                Wait::Memory => self.waited,
+            };
+            if waited >= cx.settings.wait_max {
                 let has_route = cx.router.choose(&Needs::default(), cx.now).is_some();
                 let why = if has_route { pause.cause.clone() } else { cx.router.topology.no_route().to_string() };
-                let failure = Failure::Unavailable { waited: *waited, why };
+                let failure = Failure::Unavailable { waited, why };
                 return self.fail(failure, cx);
             }
             if cx.now < pause.retry_at {
@@ -407,6 +422,7 @@ impl Client {
 
     /// Fails the request if routes exist but none accepts it. If there is no route at all, waits for one.
     fn lack_route(&mut self, cx: &mut Context<'_>) {
+        // Look for a route regardless of refusals, and failing that of length too, to learn why none was accepted.
         let fitting = Needs { tokens: Some(&self.tokens), ..Needs::default() };
         let chain = cx.router.choose(&fitting, cx.now).or_else(|| cx.router.choose(&Needs::default(), cx.now));
         let Some(chain) = chain else {
@@ -427,13 +443,13 @@ impl Client {
 
     /// Closes the sessions on all stages but these.
     fn move_to(&mut self, stages: Vec<Candidate>, cx: &mut Context<'_>) {
-        let mut left = self.stages.iter().map(|stage| stage.hop.slot).collect::<Vec<_>>();
-        left.retain(|&slot| stages.iter().all(|stage| stage.hop.slot != slot));
-        if !left.is_empty() {
+        let mut abandoned = self.stages.iter().map(|stage| stage.hop.slot).collect::<Vec<_>>();
+        abandoned.retain(|&slot| stages.iter().all(|stage| stage.hop.slot != slot));
+        if !abandoned.is_empty() {
             self.is_failing_over = true;
             self.standby.stop(cx);
         }
-        for slot in left {
+        for slot in abandoned {
             cx.send(slot, self.id, self.attempts, Body::Close);
         }
         cx.router.occupy(self.id, &stages, self.tokens.len());
@@ -441,6 +457,7 @@ impl Client {
     }
 
     pub fn receive(&mut self, from: NodeId, message: Message, cx: &mut Context<'_>) {
+        // Standbys are primed under a request id of their own.
         if message.request != self.id {
             return self.standby.receive(from, message, &self.tokens, cx);
         }
@@ -491,14 +508,14 @@ impl Client {
     }
 
     pub fn tick(&mut self, cx: &mut Context<'_>) {
-        let silence = cx.settings.silence * (1 << self.silences.min(2));
+        let silence = cx.settings.silence * (1 << self.silences.min(SILENCE_DOUBLINGS_MAX));
         match self.attempt.as_mut().map(|attempt| attempt.tick(silence, cx)) {
             Some(Ok(())) => {}
             Some(Err(broken)) => self.recover(broken, cx),
             None => self.reopen(cx),
         }
         let is_opened = self.attempt.as_ref().is_some_and(Attempt::is_opened);
-        if !is_opened && cx.now.saturating_duration_since(self.renewed_at) >= cx.settings.lease / 8 {
+        if !is_opened && cx.now.saturating_duration_since(self.renewed_at) >= cx.settings.lease / RENEWALS_PER_LEASE {
             self.renewed_at = cx.now;
             for stage in &self.stages {
                 if cx.router.topology.usable(&stage.hop).is_some() {
@@ -551,7 +568,7 @@ impl Client {
         cx.effects.push(EntryEffect::Interrupted { request: self.id, cause: cause.clone() });
         self.failures += 1;
         let backoff = match self.failures.checked_sub(IMMEDIATE_RETRIES + 1) {
-            Some(doublings) => PAUSE_MIN * (1 << doublings.min(16)),
+            Some(doublings) => PAUSE_MIN * (1 << doublings.min(BACKOFF_DOUBLINGS_MAX)),
             None => Duration::ZERO,
         };
         let retry_at = cx.now + backoff.min(cx.settings.pause_max);
@@ -563,6 +580,7 @@ impl Client {
         self.reopen(cx);
     }
 
+    /// Penalizes the stage or link behind a fault, or excludes the stage if it would refuse this advance again.
     fn blame(&mut self, fault: &Fault, slot: Slot, next: Option<Slot>, stage: &str, cx: &mut Context<'_>) {
         let refusal = match fault {
             // These faults penalize a stage only if they keep happening.

@@ -75,14 +75,15 @@ impl Needs<'_> {
     }
 
     /// The expected final length, in tokens.
-    fn room(&self) -> usize {
+    fn final_len(&self) -> usize {
         self.capacity.min(self.len() + REPLY_TOKENS)
     }
 
     fn reply_tokens(&self) -> f64 {
-        self.room().saturating_sub(self.len()).max(REPLY_TOKENS_MIN) as f64
+        self.final_len().saturating_sub(self.len()).max(REPLY_TOKENS_MIN) as f64
     }
 
+    /// Whether the request's latest attempt ran on this stage.
     fn is_on(&self, stage: &Candidate) -> bool {
         self.previous.iter().any(|previous| previous.hop == stage.hop)
     }
@@ -110,6 +111,7 @@ pub(super) struct Router {
     pub topology: Topology,
     node: NodeId,
     page_tokens: usize,
+    /// How long a failed stage or link is penalized.
     avoid: Duration,
     failed_stages: BTreeMap<Slot, Instant>,
     failed_links: BTreeMap<(NodeId, NodeId), Instant>,
@@ -149,6 +151,8 @@ impl Router {
         improved
     }
 
+    /// The best route for a new attempt. It avoids a lower precision than that of the latest attempt, or for a new
+    /// request than that of the best idle route.
     pub fn choose(&self, needs: &Needs<'_>, now: Instant) -> Option<Vec<&Candidate>> {
         let floor =
             if needs.previous.is_empty() { self.best_if_idle(needs, now)? } else { needs.previous.iter().collect() };
@@ -164,7 +168,7 @@ impl Router {
     /// The best route if there were no other requests. It sets the precision of a new request, so that precision does
     /// not depend on load.
     fn best_if_idle(&self, needs: &Needs<'_>, now: Instant) -> Option<Vec<&Candidate>> {
-        self.cheapest(needs, &self.least_precision(needs, now)?, now, |stage| {
+        self.cheapest(needs, &self.precision_floor(needs, now)?, now, |stage| {
             let time = needs.time(stage, 0);
             time + self.bias(stage, time)
         })
@@ -173,7 +177,7 @@ impl Router {
     /// The stages that set the precision floor. They are the entry's own copy if it has one, and otherwise the most
     /// precise route, or none if the mesh prefers speed. If a complete copy exists, a stage that has all layers but
     /// calls peers for experts sets no floor.
-    fn least_precision(&self, needs: &Needs<'_>, now: Instant) -> Option<Vec<&Candidate>> {
+    fn precision_floor(&self, needs: &Needs<'_>, now: Instant) -> Option<Vec<&Candidate>> {
         let copies = || self.topology.stages.iter().filter(|stage| stage.is_usable && self.topology.is_whole(stage));
         let has_complete = copies().any(|stage| stage.is_ready && !stage.calls_peers);
         let is_partial = |stage: &Candidate| has_complete && stage.calls_peers && self.topology.is_whole(stage);
@@ -198,6 +202,7 @@ impl Router {
             if !review.is_decoding && as_chosen.is_ready {
                 time = time.min(needs.time(as_chosen, review.done));
             }
+            // Discount a current stage, so that another must beat it by `gain_min`.
             time - review.gain_min * time.max(TIME_MIN)
         })
     }
@@ -218,8 +223,8 @@ impl Router {
             let mut rivals = floor.iter().filter(|other| overlap(&other.hop.layers, &stage.hop.layers) > 0);
             let drawbacks = cost_if(!stage.is_ready, NOT_READY)
                 + cost_if(rivals.any(|other| stage.is_less_precise_than(other)), LOWER_PRECISION)
-                + cost_if(stage.kv_tokens < needs.room(), SMALL_POOL);
-            let failure = FAILED_STAGE * self.freshness(self.failed_stages.get(&stage.hop.slot), now);
+                + cost_if(stage.kv_tokens < needs.final_len(), SMALL_POOL);
+            let failure = FAILED_STAGE * self.failure_weight(self.failed_stages.get(&stage.hop.slot), now);
             // A complete copy computes the next token during the round trip.
             let overlapped = stage.step.min(self.topology.round_trip(self.node, stage.hop.slot.node));
             let base = cost(stage) - cost_if(self.topology.is_whole(stage), overlapped.as_secs_f64());
@@ -227,7 +232,7 @@ impl Router {
         };
         let link_cost = |from: NodeId, to: NodeId| {
             let failed = self.failed_links.get(&(from.min(to), from.max(to)));
-            self.topology.round_trip(from, to).as_secs_f64() / 2.0 + FAILED_LINK * self.freshness(failed, now)
+            self.topology.round_trip(from, to).as_secs_f64() / 2.0 + FAILED_LINK * self.failure_weight(failed, now)
         };
         self.topology.cheapest(self.node, stage_cost, link_cost)
     }
@@ -236,11 +241,12 @@ impl Router {
     /// to finish.
     fn queue_cost(&self, stage: &Candidate, needs: &Needs<'_>, cached: usize) -> f64 {
         let used = stage.kv_tokens_used + self.occupancy(stage.hop.slot).tokens;
-        let is_full = used > 0 && used + needs.room().saturating_sub(cached) > stage.kv_tokens;
+        let is_full = used > 0 && used + needs.final_len().saturating_sub(cached) > stage.kv_tokens;
         let time = needs.time(stage, cached).max(TIME_MIN);
         let load = self.load(stage) as f64;
-        let reply = stage.step.as_secs_f64().max(TIME_MIN) * REPLY_TOKENS as f64 / needs.reply_tokens();
-        load * (PER_SESSION * time + cost_if(is_full, reply))
+        // The wait for another session's whole reply, spread over this request's output tokens.
+        let wait = stage.step.as_secs_f64().max(TIME_MIN) * REPLY_TOKENS as f64 / needs.reply_tokens();
+        load * (PER_SESSION * time + cost_if(is_full, wait))
     }
 
     /// Favors the entry's own copy, and higher precision.
@@ -249,6 +255,8 @@ impl Router {
         time.max(TIME_MIN) * (PER_PRECISION * loss - cost_if(self.is_own_copy(stage), PEER_GAIN_MIN))
     }
 
+    /// Favors the stages that hold the session, then warm or preferred ones. Penalizes a replacement that would compute
+    /// different bits.
     fn failover_cost(&self, stage: &Candidate, needs: &Needs<'_>) -> f64 {
         if needs.is_on(stage) {
             return -HOLDS_SESSION * self.share(stage);
@@ -271,12 +279,13 @@ impl Router {
         stage.hop.slot.node == self.node && self.topology.is_whole(stage)
     }
 
+    /// The stage's fraction of the model's layers.
     fn share(&self, stage: &Candidate) -> f64 {
         stage.hop.layers.len() as f64 / f64::from(self.topology.layers.max(1))
     }
 
     /// Decays from 1 at the time of a failure to 0, so that the stage that failed longest ago is tried first.
-    fn freshness(&self, failed: Option<&Instant>, now: Instant) -> f64 {
+    fn failure_weight(&self, failed: Option<&Instant>, now: Instant) -> f64 {
         let left = failed.map(|&at| self.avoid.saturating_sub(now.saturating_duration_since(at)));
         left.filter(|left| !left.is_zero()).map_or(0.0, |left| left.div_duration_f64(self.avoid))
     }

@@ -35,6 +35,7 @@ pub(super) struct Session {
     hops: Vec<Hop>,
     /// This stage's index in `hops`.
     hop: usize,
+    /// The values in a row.
     width: usize,
     capacity: usize,
     /// The number of tokens in the latest `Open`.
@@ -168,6 +169,7 @@ impl Session {
         self.abandon();
         self.attempt = attempt;
         self.hops = open.hops.clone();
+        // Each earlier stage has appended one entry to `held`.
         self.hop = open.held.len();
         self.capacity = open.capacity as usize;
         self.is_standby = open.standby;
@@ -270,10 +272,10 @@ impl Session {
         self.received += 1;
         self.queued_bytes += body.bytes();
         self.queue.push_back(body);
-        self.work_on(effects);
+        self.start_next_job(effects);
     }
 
-    fn work_on(&mut self, effects: &mut Vec<HostEffect>) {
+    fn start_next_job(&mut self, effects: &mut Vec<HostEffect>) {
         while matches!(self.work, Work::Idle)
             && let Some(body) = self.queue.pop_front()
         {
@@ -332,13 +334,16 @@ impl Session {
         }
         let skip = usize::from(chunk.skips[self.hop]);
         let values = if self.hop == 0 { 0 } else { (len - skip) * self.width };
-        if chunk.message_rows > 0 && chunk.rows.len() < values {
+        let may_be_split = chunk.message_rows > 0;
+        if may_be_split && chunk.rows.len() < values {
+            // An earlier `Rows` message did not arrive.
             return Err(Fault::Lost);
         }
         if chunk.rows.len() != values {
             return malformed("rows of the wrong size");
         }
-        if chunk.query.is_some() && (self.is_standby || (self.next().is_none() && skip == len)) {
+        let is_last_and_skips_all = self.next().is_none() && skip == len;
+        if chunk.query.is_some() && (self.is_standby || is_last_and_skips_all) {
             return malformed("a query that it cannot answer");
         }
         if position + len > self.capacity {
@@ -359,8 +364,9 @@ impl Session {
     fn start_run(&mut self, mut chunk: Forward, effects: &mut Vec<HostEffect>) -> Result<(), Fault> {
         self.check(&chunk)?;
         let position = chunk.position as usize;
-        let (skip, unneeded) = self.skips(&chunk);
-        let saved = position + unneeded.min(skip)..position + skip;
+        let (skip, next_skip) = self.skips(&chunk);
+        // The positions that this stage holds already, but whose output rows the next stage still needs.
+        let saved = position + next_skip.min(skip)..position + skip;
         let compute = position + skip..position + chunk.tokens.len();
         if saved.is_empty() && compute.is_empty() {
             return self.pass_chunk(chunk, Outcome::default(), effects);
@@ -395,9 +401,10 @@ impl Session {
         if let Err(fault) = passed {
             self.fail(fault, effects);
         }
-        self.work_on(effects);
+        self.start_next_job(effects);
     }
 
+    /// Adds a job's work to `tally`, adopts its lineage, and counts the message that is about to be passed on.
     fn account(&mut self, outcome: &mut Outcome, tally: &mut Tally) {
         let is_local = self.hops[self.hop].slot.node == self.request.entry;
         let pairs_local = if is_local { outcome.pairs_here } else { 0 };
@@ -448,15 +455,17 @@ impl Session {
             self.tell_entry(Body::Done(done), effects);
             return Ok(());
         };
-        let (skip, unneeded) = self.skips(&chunk);
-        let first = skip.min(unneeded);
+        let (skip, next_skip) = self.skips(&chunk);
+        // The engine returns rows from the first position that either stage lacks.
+        let first_returned = skip.min(next_skip);
         let values = outcome.rows.len();
-        let expected = (chunk.tokens.len() - first) * self.width;
-        let is_too_large = values > ROW_VALUES_MAX && chunk.message_rows == 0;
+        let expected = (chunk.tokens.len() - first_returned) * self.width;
+        let may_split = chunk.message_rows > 0;
+        let is_too_large = values > ROW_VALUES_MAX && !may_split;
         if values != expected || is_too_large {
             return Err(Fault::Internal(format!("its engine returned {values} values for rows of {}", self.width)));
         }
-        outcome.rows.drain(..(unneeded - first) * self.width);
+        outcome.rows.drain(..(next_skip - first_returned) * self.width);
         chunk.rows = outcome.rows;
         chunk.lineage = self.lineage;
         chunk.provenance = self.provenance.clone();
@@ -466,13 +475,14 @@ impl Session {
 
     /// Sends a chunk to the next stage, in several messages if its rows exceed one.
     fn send_chunk(&self, next: Slot, mut chunk: Forward, effects: &mut Vec<HostEffect>) {
-        let most = (usize::from(chunk.message_rows) * self.width).min(ROW_VALUES_MAX);
-        if most > 0 && chunk.rows.len() > most {
+        let message_values = (usize::from(chunk.message_rows) * self.width).min(ROW_VALUES_MAX);
+        if message_values > 0 && chunk.rows.len() > message_values {
             let rows = mem::take(&mut chunk.rows);
-            let mut parts = rows.chunks(most);
+            let mut parts = rows.chunks(message_values);
             chunk.rows = parts.next_back().unwrap_or_default().to_vec();
             for (index, part) in parts.enumerate() {
-                let body = Body::Rows { number: chunk.number, offset: (index * most) as u32, values: part.to_vec() };
+                let body =
+                    Body::Rows { number: chunk.number, offset: (index * message_values) as u32, values: part.to_vec() };
                 self.tell_next(next, body, effects);
             }
         }

@@ -320,6 +320,7 @@ impl ModelSizes {
             pairs_per_token: top_k.sum(),
             expert_row_width: spec.expert_row_width(),
             block_weights: match spec.expert_weights() {
+                // Without a figure from the spec, count the gate, up and down matrices.
                 0 => 3 * config.hidden_size as u64 * measured_blocks(spec).intermediate_size as u64,
                 weights => weights,
             },
@@ -395,8 +396,8 @@ impl ModelSizes {
             bytes if bytes > 0 && self.spec.quantization().is_none() => bytes,
             _ => (self.block_weights() as f64 * self.weight_bytes) as u64,
         };
-        let all = self.layers_bytes as f64 / block_bytes.max(1) as f64;
-        (all - self.shared_widths.len() as f64 * self.shared_experts()).max(0.0)
+        let blocks_with_shared = self.layers_bytes as f64 / block_bytes.max(1) as f64;
+        (blocks_with_shared - self.shared_widths.len() as f64 * self.shared_experts()).max(0.0)
     }
 
     /// Bytes of an expert at this precision; 0 for one that does not exist.
@@ -527,10 +528,13 @@ impl ModelSizes {
         let taken = expert_bytes + self.largest_expert_bytes(Precision::Exact);
         let spare_bytes = self.expert_room(limits, trunk).saturating_sub(taken);
         let pool_bytes = self.kv_bytes(limits.kv_tokens, limits.kv).saturating_add(spare_bytes);
-        let spare = self.footprint.kv_tokens_in(limits.kv, pool_bytes).saturating_sub(self.kv_tokens(limits.kv_tokens));
-        let most = self.kv_tokens_grown_max();
-        let more = spare.min(most) / KV_TOKENS_STEP * KV_TOKENS_STEP;
-        self.kv_tokens((limits.kv_tokens + more).min(most).max(limits.kv_tokens))
+        let fitting_tokens = self.footprint.kv_tokens_in(limits.kv, pool_bytes);
+        let spare_tokens = fitting_tokens.saturating_sub(self.kv_tokens(limits.kv_tokens));
+        let tokens_max = self.kv_tokens_grown_max();
+        let growth = spare_tokens.min(tokens_max) / KV_TOKENS_STEP * KV_TOKENS_STEP;
+        let grown = (limits.kv_tokens + growth).min(tokens_max);
+        // A pool that was requested larger than `tokens_max` does not shrink.
+        self.kv_tokens(grown.max(limits.kv_tokens))
     }
 
     /// The size up to which a KV pool grows.
@@ -601,6 +605,7 @@ impl ModelSizes {
         }
         let fixed = offer.trunk.map_or(0, |trunk| self.disk_fixed_bytes(trunk));
         let left = disk_bytes.saturating_sub(fixed + self.largest_expert_bytes(Precision::Exact));
+        // Until the trunk's precision is known, `fixed` leaves it out, so assume its smallest size here.
         let uncounted = if offer.trunk.is_none() { self.disk_fixed_bytes(Precision::Q4) } else { 0 };
         Some(self.assignable_bytes(left, uncounted + self.experts_bytes(Precision::Q4)))
     }
@@ -613,8 +618,8 @@ impl ModelSizes {
         let disk = self.offered_disk(offer, has_all);
         // Resident experts are also stored on disk.
         let in_memory = disk.map_or(memory, |disk| memory.min(disk));
-        let pages = memory >= self.paging_bytes_min(accepts.lowest());
-        let with_paging = if pages { disk.unwrap_or(0) } else { 0 };
+        let can_page = memory >= self.paging_bytes_min(accepts.lowest());
+        let with_paging = if can_page { disk.unwrap_or(0) } else { 0 };
         (in_memory, with_paging)
     }
 }

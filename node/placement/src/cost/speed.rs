@@ -77,15 +77,16 @@ impl Speeds {
         for (&home, report) in reports {
             let pair = |node: NodeId| (home.min(node), home.max(node));
             for (&node, &ping_us) in &report.round_trip_us {
-                keep(&mut round_trips, pair(node), round_trip_s(ping_us), f64::min);
+                keep_better(&mut round_trips, pair(node), round_trip_s(ping_us), f64::min);
             }
             for (&node, way) in &report.ways {
-                keep(&mut calls, pair(node), call_s(way.call_us), f64::min);
+                keep_better(&mut calls, pair(node), call_s(way.call_us), f64::min);
                 if let Some(bytes_s) = way.bytes_s {
-                    keep(&mut links, pair(node), bytes_s.max(1) as f64, f64::max);
+                    keep_better(&mut links, pair(node), bytes_s.max(1) as f64, f64::max);
                 }
             }
         }
+        // `round_trip_s` added the default call overhead to each ping. Replace it with the measured one, if any.
         for (pair, round_trip_s) in &mut round_trips {
             *round_trip_s += calls.get(pair).map_or(0.0, |call_s| call_s - CALL_S);
         }
@@ -153,8 +154,8 @@ impl Speeds {
         if let Some(&speed) = self.sliced_bytes_s.get(&like) {
             self.sliced_bytes_s.insert(node, speed);
         }
-        add_like(&mut self.round_trip_s, node, like, f64::min);
-        add_like(&mut self.link_bytes_s, node, like, f64::max);
+        add_links_like(&mut self.round_trip_s, node, like, f64::min);
+        add_links_like(&mut self.link_bytes_s, node, like, f64::max);
     }
 
     /// Equalizes speeds that differ only by noise, so that such differences do not justify a move.
@@ -202,9 +203,9 @@ impl Speeds {
     /// Transmission time of a row and its sum in seconds, excluding latency.
     pub(crate) fn row_s(&self, home: NodeId, host: NodeId) -> f64 {
         let is_sliced = self.sliced_hosts.contains(&host);
-        let share = |wire: &WirePrecision| wire.bytes(is_sliced) / WirePrecision::Exact.bytes(is_sliced);
+        let size_vs_exact = |wire: &WirePrecision| wire.bytes(is_sliced) / WirePrecision::Exact.bytes(is_sliced);
         let exact = if is_sliced { self.sliced_row_bytes } else { self.row_bytes };
-        let bytes = exact * self.wire.get(&home).map_or(1.0, share);
+        let bytes = exact * self.wire.get(&home).map_or(1.0, size_vs_exact);
         bytes / self.link_bytes_s(home, host)
     }
 
@@ -222,8 +223,8 @@ impl Speeds {
     /// Mean response time of `node`, in seconds, when another of the `nodes` calls one expert of `bytes`.
     pub fn answer_s(&self, node: NodeId, nodes: &[NodeId], bytes: f64) -> f64 {
         let others = nodes.iter().filter(|other| **other != node);
-        let links_s = others.clone().map(|&other| self.link_s(other, node)).sum::<f64>();
-        self.expert_s(node, bytes) + links_s / others.count().max(1) as f64
+        let total_link_s = others.clone().map(|&other| self.link_s(other, node)).sum::<f64>();
+        self.expert_s(node, bytes) + total_link_s / others.count().max(1) as f64
     }
 
     /// Seconds of a layer at `home`, indexed by how many of a token's `chosen` experts are remote: `[chosen + 1]`.
@@ -256,7 +257,7 @@ pub(crate) fn call_s(call_us: u32) -> f64 {
 }
 
 /// Keeps the better of the measurements from the two ends of a link.
-fn keep(
+fn keep_better(
     figures: &mut BTreeMap<(NodeId, NodeId), f64>,
     pair: (NodeId, NodeId),
     found: f64,
@@ -266,7 +267,12 @@ fn keep(
 }
 
 /// Copies the link measurements of `like` to `node`. The link between those two nodes gets the best of these values.
-fn add_like(links: &mut BTreeMap<(NodeId, NodeId), f64>, node: NodeId, like: NodeId, better: fn(f64, f64) -> f64) {
+fn add_links_like(
+    links: &mut BTreeMap<(NodeId, NodeId), f64>,
+    node: NodeId,
+    like: NodeId,
+    better: fn(f64, f64) -> f64,
+) {
     let mut of_like = Vec::new();
     for (&(a, b), &found) in links.iter() {
         if a == like {
@@ -326,16 +332,18 @@ pub(crate) struct Dispatch<'a> {
 pub(crate) fn decode(decoding: &Decoding<'_>, queues: &Queues, mut tell: impl FnMut(&Dispatch<'_>)) -> Vec<f64> {
     let &Decoding { speeds, nodes, kept, routes, chosen, bytes } = decoding;
     let remote_expert_s: Vec<f64> = nodes.iter().map(|&node| speeds.expert_s(node, bytes)).collect();
-    let mut expert_s = remote_expert_s.clone();
+    // A home's own work is slowed down by queueing. For a call, queueing is a wait that is added to the link time.
+    let mut own_expert_s = remote_expert_s.clone();
     let mut shared_s: Vec<f64> = nodes.iter().map(|&node| speeds.shared_s(node, bytes)).collect();
-    for seconds in [&mut expert_s, &mut shared_s] {
+    for seconds in [&mut own_expert_s, &mut shared_s] {
         seconds.iter_mut().zip(&queues.own).for_each(|(seconds, slowdown)| *seconds *= slowdown);
     }
-    let links_s = |&home: &NodeId| nodes.iter().map(|&host| speeds.link_s(home, host)).collect();
-    let mut link_s: Vec<Vec<f64>> = nodes.iter().map(links_s).collect();
+    let link_s_from = |&home: &NodeId| nodes.iter().map(|&host| speeds.link_s(home, host)).collect();
+    let mut link_s: Vec<Vec<f64>> = nodes.iter().map(link_s_from).collect();
     let waits_s = queues.call_s.iter().flatten();
     link_s.iter_mut().flatten().zip(waits_s).for_each(|(link_s, wait_s)| *link_s += wait_s);
     let mut total_s = vec![0.0; nodes.len()];
+    // The number of the current token's experts that each node computes.
     let mut asked = vec![0.0; nodes.len()];
     for layer in 0..decoding.layers() {
         let hosts = hosts_of(kept, layer);
@@ -368,7 +376,7 @@ pub(crate) fn decode(decoding: &Decoding<'_>, queues: &Queues, mut tell: impl Fn
                         slowest_host = soonest_host;
                     }
                 }
-                let own_s = shared_s[home] + asked[home] * expert_s[home];
+                let own_s = shared_s[home] + asked[home] * own_expert_s[home];
                 let waits_for = (slowest_s > 0.0).then(|| (slowest_host, (slowest_s - own_s).max(0.0)));
                 tell(&Dispatch { home, experts: &asked, waits_for, share: 1.0 / tokens });
                 layer_s += slowest_s.max(own_s);

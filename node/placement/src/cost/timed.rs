@@ -19,8 +19,9 @@ const DECODE: usize = 0;
 const PREFILL: usize = 1;
 /// The batches that a request needs to count, by phase.
 const BATCHES_MIN: [u64; 2] = [4, 1];
-/// The number of latest requests among which the fastest is chosen.
-const REQUESTS: Range<usize> = 3..12;
+/// The least and the greatest number of latest requests among which the fastest is chosen.
+const REQUESTS_MIN: usize = 3;
+const REQUESTS_MAX: usize = 12;
 /// A smaller change is not advertised.
 const CHANGE_MIN: f64 = 1.05;
 /// Timings of equal machines differ by less than this factor, and their benchmarks by less than the next.
@@ -50,6 +51,7 @@ fn fixed_rows(sizes: &ModelSizes, rows: f64) -> f64 {
     let trunk = trunk_blocks(sizes);
     let experts = sizes.experts().len() as f64;
     let pairs = sizes.pairs_per_token() as f64;
+    // The expected number of distinct experts that the rows select, if selection is uniform.
     let used = experts * (1.0 - (1.0 - pairs / experts.max(1.0)).max(0.0).powf(rows));
     UNPACK_ROWS * (trunk + used) / (trunk + pairs).max(1.0)
 }
@@ -68,6 +70,7 @@ fn row_s(sizes: &ModelSizes, phase: usize, times: BatchTimes) -> Option<f64> {
     }
     let measured_s = micros as f64 / 1e6 / rows as f64;
     let rows_per_batch = rows as f64 / batches as f64;
+    // Rescale from the size of the timed batches to that of a typical chunk.
     Some(measured_s * overhead(PIPELINED_ROWS as f64) / overhead(rows_per_batch))
 }
 
@@ -106,9 +109,9 @@ impl RecentTimes {
         for (phase, requests) in self.requests.iter_mut().enumerate() {
             if phases[phase].batches >= BATCHES_MIN[phase] {
                 requests.push_front(phases[phase]);
-                requests.truncate(REQUESTS.end);
+                requests.truncate(REQUESTS_MAX);
             }
-            if requests.len() < REQUESTS.start {
+            if requests.len() < REQUESTS_MIN {
                 continue;
             }
             let timed = requests.iter().filter_map(|times| Some((row_s(sizes, phase, *times)?, *times)));
@@ -120,7 +123,7 @@ impl RecentTimes {
         // A phase without timings falls back to the benchmark, so wait a while for those that were advertised.
         let was_timed = |phase| self.advertised.as_ref().is_some_and(|old| old.row_s(sizes, phase).is_some());
         let loses_phase = [DECODE, PREFILL].into_iter().any(|it| was_timed(it) && best.row_s(sizes, it).is_none());
-        let has_waited = self.requests.iter().any(|requests| requests.len() == REQUESTS.end);
+        let has_waited = self.requests.iter().any(|requests| requests.len() == REQUESTS_MAX);
         if has_changed && (!loses_phase || has_waited) {
             self.advertised = Some(best);
         }

@@ -27,7 +27,7 @@ const LAG_MAX: u64 = 30_000;
 /// The fraction of expected loss that moving experts for balance must save.
 const GAIN_MIN: f64 = 0.02;
 /// The maximum number of times that the planner replans from its own result, to see whether further moves pay off.
-const MOVES_MAX: usize = 4;
+const REPLANS_MAX: usize = 4;
 /// The maximum number of rebalancing rounds. Each improves the plan; one or two suffice in practice.
 const REBALANCES_MAX: usize = 8;
 
@@ -75,7 +75,7 @@ pub(crate) fn plan_replicated(
     loss: &ExpectedLoss,
     replicas: usize,
 ) -> Result<Plan, Box<Shortfall>> {
-    plan_again(experts, candidates, current, loss, replicas.min(candidates.len()).max(1), MOVES_MAX)
+    plan_until_stable(experts, candidates, current, loss, replicas.min(candidates.len()).max(1), REPLANS_MAX)
 }
 
 /// A plan with mixed precision that keeps each expert with its host in `seed` where it fits, and does not even out the
@@ -95,13 +95,15 @@ pub(crate) fn plan_in_place(
     missing.is_empty().then(|| planner.refine(table))
 }
 
-fn plan_again(
+/// Tries exact experts, then mixed precision, then paging. If moving experts pays off, it plans again from the result,
+/// at most `replans_left` times.
+fn plan_until_stable(
     experts: &ExpertSizes,
     candidates: &[Candidate],
     current: &Current,
     loss: &ExpectedLoss,
     replicas: usize,
-    moves: usize,
+    replans_left: usize,
 ) -> Result<Plan, Box<Shortfall>> {
     let ranked = loss.popularity().ranked(experts.keys().copied());
     let planner = ExpertPlanner { experts, candidates, current, loss, replicas, ranked };
@@ -130,15 +132,17 @@ fn plan_again(
     // Otherwise the memory of a cold expert's second replica is better spent on precision.
     let kept = |expert| if hot.contains(&expert) { planner.hot_replicas() } else { 1 };
     let (unmoved, _) = planner.mixed(&hot, kept);
-    let stay = planner.refine(unmoved);
+    let in_place = planner.refine(unmoved);
     // Spreading the lowest precision in proportion to the budgets leaves every node memory for upgrades, and gives late
     // joiners their share.
     let levelled = planner.levelled(&hot, kept).or_else(|| planner.levelled(&hot, |_| 1));
     let moved = levelled.map(|table| planner.refine(table));
-    match moved.filter(|moved| loss.saves(moved, &stay, GAIN_MIN)) {
-        None => Ok(stay),
+    match moved.filter(|moved| loss.saves(moved, &in_place, GAIN_MIN)) {
+        None => Ok(in_place),
         // Replan from the result, so that the plan is stable once its transfers have finished.
-        Some(moved) if moves > 0 => plan_again(experts, candidates, &held_as(&moved), loss, replicas, moves - 1),
+        Some(moved) if replans_left > 0 => {
+            plan_until_stable(experts, candidates, &held_as(&moved), loss, replicas, replans_left - 1)
+        }
         Some(moved) => Ok(moved),
     }
 }
@@ -175,10 +179,10 @@ struct ExpertPlanner<'a> {
 impl<'a> ExpertPlanner<'a> {
     /// An all-exact table, with spare replicas where they fit; `None` if not every expert fits.
     fn exact(&self) -> Option<Table<'a>> {
-        let (exact, others): (Vec<_>, Vec<_>) =
+        let (accepting, others): (Vec<_>, Vec<_>) =
             self.candidates.iter().cloned().partition(|candidate| candidate.accepts.has(Precision::Exact));
         let exact: Vec<_> =
-            exact.into_iter().map(|c| Candidate { accepts: Bounds::only(Precision::Exact), ..c }).collect();
+            accepting.into_iter().map(|c| Candidate { accepts: Bounds::only(Precision::Exact), ..c }).collect();
         let needed: u64 = self.experts.values().filter_map(|sizes| sizes.bytes(Precision::Exact)).sum();
         if needed > exact.iter().map(|candidate| candidate.expert_bytes_max).fold(0, u64::saturating_add) {
             return None;
@@ -228,8 +232,8 @@ impl<'a> ExpertPlanner<'a> {
     /// An empty table whose budgets exclude the exchange headroom.
     fn empty(&self) -> Table<'a> {
         let exchange_bytes = exchange_bytes(self.experts);
-        let less = |c: &Candidate| c.expert_bytes_max.saturating_sub(exchange_bytes);
-        let candidates = self.candidates.iter().map(|c| Candidate { expert_bytes_max: less(c), ..c.clone() });
+        let budget = |c: &Candidate| c.expert_bytes_max.saturating_sub(exchange_bytes);
+        let candidates = self.candidates.iter().map(|c| Candidate { expert_bytes_max: budget(c), ..c.clone() });
         Table::new(self.experts, &candidates.collect::<Vec<_>>(), self.current)
     }
 
@@ -250,7 +254,7 @@ impl<'a> ExpertPlanner<'a> {
     /// that stay. Levelling the result again changes nothing. `None` if some expert fits nowhere.
     fn levelled(&self, hot: &BTreeSet<ExpertId>, kept: impl Fn(ExpertId) -> usize) -> Option<Table<'a>> {
         let mut table = self.empty();
-        for &expert in &self.by_weight() {
+        for &expert in &self.by_size() {
             for _ in 0..kept(expert) {
                 let Some(emptiest) = table.emptiest_for(expert) else { break };
                 let is_level = |node: &NodeId| table.room_share(emptiest) - table.room_share(*node) <= LAG_MAX;
@@ -295,9 +299,10 @@ impl<'a> ExpertPlanner<'a> {
     /// Adds up to `kept` existing replicas of each expert to the table. A budget may have shrunk, so experts with a
     /// single holder come first, then the most popular.
     fn keep(&self, table: &mut Table<'_>, kept: impl Fn(ExpertId) -> usize) {
-        let holders = |expert: &ExpertId| self.current.get(expert).map_or(0, |nodes| nodes.len());
+        let has_several_holders = |expert: &ExpertId| self.current.get(expert).is_some_and(|nodes| nodes.len() > 1);
         let mut ranked = self.ranked.clone();
-        ranked.sort_by_cached_key(|expert| holders(expert) > 1);
+        ranked.sort_by_cached_key(has_several_holders);
+        // Each round adds at most one replica per expert, so that first replicas are placed before any second one.
         for round in 0..self.replicas {
             for &expert in &ranked {
                 if table.count(expert) > round || round >= kept(expert) {
@@ -315,10 +320,11 @@ impl<'a> ExpertPlanner<'a> {
     fn cover(&self, table: &mut Table<'_>) -> Vec<ExpertId> {
         let mut missing = Vec::new();
         let mut spares = None;
-        for expert in self.by_weight() {
+        for expert in self.by_size() {
             if table.count(expert) > 0 || place(table, expert) {
                 continue;
             }
+            // No node has room, so try to evict spare replicas of other experts.
             let spares = spares.get_or_insert_with(|| Spares::new(table, &self.ranked));
             if !spares.evict_for(table, expert) {
                 missing.push(expert);
@@ -328,10 +334,10 @@ impl<'a> ExpertPlanner<'a> {
     }
 
     /// The experts by descending size, then by descending popularity.
-    fn by_weight(&self) -> Vec<ExpertId> {
-        let mut by_weight = self.ranked.clone();
-        by_weight.sort_by_cached_key(|expert| Reverse(self.experts[expert].bytes(Precision::Exact)));
-        by_weight
+    fn by_size(&self) -> Vec<ExpertId> {
+        let mut by_size = self.ranked.clone();
+        by_size.sort_by_cached_key(|expert| Reverse(self.experts[expert].bytes(Precision::Exact)));
+        by_size
     }
 
     /// Adds a replica of each `wanted` expert that has fewer than `level` replicas, the most popular first.

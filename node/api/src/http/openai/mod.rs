@@ -185,8 +185,9 @@ pub(super) fn read_completion(body: &[u8], seed: u64) -> Result<Submission, ApiE
     let prompts = prompts(&mut fields)?;
     let echo = fields.boolean("echo")?.unwrap_or(false);
     // `echo` with `max_tokens: 0` returns only the prompt.
-    let repeats_only = echo && super::fields::whole(&fields.peek("max_tokens")) == Some(0);
-    if repeats_only {
+    let echoes_only = echo && super::fields::whole(&fields.peek("max_tokens")) == Some(0);
+    if echoes_only {
+        // Hide it from `common`. The limit is set below.
         fields.consume(&["max_tokens"]);
     }
     let has_limit = fields.contains("max_tokens");
@@ -194,7 +195,7 @@ pub(super) fn read_completion(body: &[u8], seed: u64) -> Result<Submission, ApiE
     asked.prompts = prompts;
     asked.echo = echo;
     if !has_limit {
-        asked.params.max_tokens = Some(if repeats_only { 0 } else { TEXT_MAX_TOKENS });
+        asked.params.max_tokens = Some(if echoes_only { 0 } else { TEXT_MAX_TOKENS });
     }
     asked.params.logprobs = fields.integer("logprobs", 0, TEXT_LOGPROBS_MAX)?.map(|count| count as usize);
     if asked.echo && asked.params.logprobs.is_some() && asked.answers > 1 {
@@ -254,7 +255,7 @@ pub(super) fn finish(mut asked: Asked, mut fields: Fields) -> Result<Asked, ApiE
         );
         return Err(ApiError::field("n", message));
     }
-    // Even an empty object requests a search.
+    // Even an empty object requests a search. List it as ignored here, or the loop below would accept it as neutral.
     if fields.peek("web_search_options").as_object().is_some_and(Map::is_empty) {
         fields.no_effect("web_search_options", |_| false);
     }
@@ -318,7 +319,7 @@ fn prompts(fields: &mut Fields) -> Result<Vec<Prompt>, ApiError> {
         }
         Some(_) => {}
     }
-    let one = |(index, item): (usize, Value)| {
+    let parse_prompt = |(index, item): (usize, Value)| {
         let path = format!("prompt[{index}]");
         match item {
             Value::String(text) => Ok(Prompt::Text(text)),
@@ -326,7 +327,7 @@ fn prompts(fields: &mut Fields) -> Result<Vec<Prompt>, ApiError> {
             other => Err(outside(&path, quote(&other), ACCEPTED)),
         }
     };
-    items.into_iter().enumerate().map(one).collect()
+    items.into_iter().enumerate().map(parse_prompt).collect()
 }
 
 pub(super) fn token_ids(items: &[Value], path: &str) -> Result<Vec<u32>, ApiError> {

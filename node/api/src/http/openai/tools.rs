@@ -134,15 +134,16 @@ impl Tools {
 
     /// The constraint that a required or named `tool_choice` implies.
     pub fn form(&self) -> Result<Option<Form>, ApiError> {
+        if matches!(self.choice, Choice::Auto | Choice::None) {
+            return Ok(None);
+        }
         let is_wanted = |tool: &&Value| match &self.choice {
             Choice::Named(name) => tool["function"]["name"] == name.as_str(),
             _ => true,
         };
-        if matches!(self.choice, Choice::Auto | Choice::None) {
-            return Ok(None);
-        }
         let wanted: Vec<_> = self.described.iter().filter(is_wanted).collect();
-        let Some(form) = calls_form(&wanted, self.several && self.choice == Choice::Required) else {
+        let allows_several = self.several && self.choice == Choice::Required;
+        let Some(form) = calls_form(&wanted, allows_several) else {
             let message = match &self.choice {
                 Choice::Named(name) => {
                     format!("`tool_choice` names `{name}`, which is not among `tools`: add it there")
@@ -175,9 +176,9 @@ pub(in crate::http) fn allowed_tools(mut fields: Fields) -> Result<(Choice, Vec<
 pub(in crate::http) fn unenforced_strict(tool: &Value, path: &str, choice: &Value) -> Option<String> {
     let is_auto = choice.is_null() || choice == "auto" || choice["type"] == "auto";
     let has_required_mode = choice["mode"] == "required" || choice["allowed_tools"]["mode"] == "required";
-    let is_free = is_auto || (choice["type"] == "allowed_tools" && !has_required_mode);
+    let may_skip_calls = is_auto || (choice["type"] == "allowed_tools" && !has_required_mode);
     let is_strict = tool["strict"] == true || tool["function"]["strict"] == true;
-    (is_free && is_strict).then(|| format!("{path}.strict{NOT_ENFORCED}"))
+    (may_skip_calls && is_strict).then(|| format!("{path}.strict{NOT_ENFORCED}"))
 }
 
 /// Adds the schema keywords that are not enforced to `ignored`. If the reply has a JSON schema, tool calls are
@@ -187,8 +188,9 @@ pub(in crate::http) async fn list_unenforced(form: Option<&Form>, tools: &[Value
     if matches!(form, Form::Json(_) | Form::Calls { .. }) {
         ignored.extend(unenforced(form.clone()).await.unwrap_or_default());
     }
-    let is_strict = |entry: &String| entry.strip_suffix(NOT_ENFORCED).is_some_and(|path| path.ends_with("].strict"));
-    let has_strict_calls = matches!(form, Form::Json(_)) && ignored.iter().any(is_strict);
+    let is_strict_entry =
+        |entry: &String| entry.strip_suffix(NOT_ENFORCED).is_some_and(|path| path.ends_with("].strict"));
+    let has_strict_calls = matches!(form, Form::Json(_)) && ignored.iter().any(is_strict_entry);
     if !has_strict_calls {
         return;
     }
@@ -196,7 +198,7 @@ pub(in crate::http) async fn list_unenforced(form: Option<&Form>, tools: &[Value
     if let Some(calls) = calls
         && let Some(keywords) = unenforced(calls).await
     {
-        ignored.retain(|entry| !is_strict(entry));
+        ignored.retain(|entry| !is_strict_entry(entry));
         ignored.extend(keywords);
     }
 }

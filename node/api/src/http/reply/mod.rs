@@ -173,7 +173,7 @@ struct Answer {
     /// Whether only one call is allowed.
     once: bool,
     /// Whether a further call was dropped for that reason, so that its arguments are dropped too.
-    left_out: bool,
+    has_dropped_call: bool,
     reasoning: ReasoningCount,
 }
 
@@ -186,7 +186,16 @@ impl Answer {
             if callable.has_form { parsing_form(parser) } else { parser }
         });
         let reasoning = ReasoningCount::default();
-        Self { parser, blocks: Vec::new(), added: Vec::new(), finish: None, entropy, once, left_out: false, reasoning }
+        Self {
+            parser,
+            blocks: Vec::new(),
+            added: Vec::new(),
+            finish: None,
+            entropy,
+            once,
+            has_dropped_call: false,
+            reasoning,
+        }
     }
 
     /// From now on, streams calls while they are generated.
@@ -227,14 +236,14 @@ impl Answer {
     fn delta_for(&mut self, part: Part) -> Option<Block> {
         match part {
             Part::Call { .. } | Part::Begun(_) if self.once && self.calls().next().is_some() => {
-                self.left_out = true;
+                self.has_dropped_call = true;
                 None
             }
-            Part::Arguments(_) if self.left_out => None,
+            Part::Arguments(_) if self.has_dropped_call => None,
             Part::Thought(text) => Some(Block::Thought(text)),
             Part::Text(text) => Some(Block::Text(text)),
-            Part::Call { name, arguments } => Some(Block::Call(self.call(name, arguments.to_string()))),
-            Part::Begun(name) => Some(Block::Call(self.call(name, String::new()))),
+            Part::Call { name, arguments } => Some(Block::Call(self.new_call(name, arguments.to_string()))),
+            Part::Begun(name) => Some(Block::Call(self.new_call(name, String::new()))),
             Part::Arguments(arguments) => {
                 let Some(Block::Call(call)) = self.blocks.last() else { return None };
                 Some(Block::Call(Call { id: call.id.clone(), name: call.name.clone(), arguments }))
@@ -263,7 +272,7 @@ impl Answer {
 
     /// Creates a call whose id has nine letters and digits, the only format that every model family's template accepts
     /// in a chat history.
-    fn call(&self, name: String, arguments: String) -> Call {
+    fn new_call(&self, name: String, arguments: String) -> Call {
         let count = self.calls().count() as u64;
         // Seven hexadecimal digits that change with every hundredth call, then two decimal digits that count the calls.
         let stem = self.entropy.wrapping_add((count / 100) << 8) & 0x0fff_ffff;

@@ -21,14 +21,15 @@ pub type TokenBytes = Arc<dyn Fn(u32) -> Vec<u8> + Send + Sync>;
 
 /// A completion's log-probabilities that have not been sent yet.
 #[derive(Debug, Default)]
-struct Tokens {
+struct PendingLogprobs {
     /// The position of the next token: the number of characters whose first byte is in an earlier token.
     offset: usize,
     chat: Vec<ChatToken>,
+    /// Used instead of `chat` for `Shape::Text`.
     listed: TextTokens,
 }
 
-impl Tokens {
+impl PendingLogprobs {
     fn push(&mut self, shape: Shape, emitted: &Emitted, spell: &dyn Fn(u32) -> Vec<u8>) {
         let Some(logprobs) = &emitted.logprobs else { return };
         match shape {
@@ -85,7 +86,7 @@ pub struct Completion {
     is_streamed: bool,
     answers: Vec<Answer>,
     /// One for each of `answers`.
-    tokens: Vec<Tokens>,
+    tokens: Vec<PendingLogprobs>,
     answers_per_prompt: usize,
     usage: Usage,
     route: Option<RouteUsage>,
@@ -112,7 +113,7 @@ impl Completion {
             accepted: Accepted::default(),
             is_streamed: false,
             answers: (0..count).map(answer).collect(),
-            tokens: (0..count).map(|_| Tokens::default()).collect(),
+            tokens: (0..count).map(|_| PendingLogprobs::default()).collect(),
             answers_per_prompt,
             usage: Usage::default(),
             route: None,
@@ -134,8 +135,7 @@ impl Completion {
         (!ignored.is_empty()).then_some(Remarks { ignored, prefill: None })
     }
 
-    /// An empty delta.
-    fn nothing(&self) -> Content {
+    fn empty_delta(&self) -> Content {
         match self.head.shape {
             Shape::Chat => Content::Delta(Delta { content: Some(String::new()), ..Delta::default() }),
             Shape::Text => Content::Text(String::new()),
@@ -231,7 +231,8 @@ impl Reply for Completion {
 
     fn finish(&mut self, answer: usize, reason: FinishReason, mut usage: Usage) -> bool {
         // A prompt counts once, however many completions it has.
-        if !answer.is_multiple_of(self.answers_per_prompt) {
+        let is_first_of_prompt = answer.is_multiple_of(self.answers_per_prompt);
+        if !is_first_of_prompt {
             usage.prompt_tokens = 0;
             usage.cached_tokens = 0;
         }
@@ -276,13 +277,14 @@ impl Reply for Completion {
         // The remarks go into the first chunk, which is added for them if necessary.
         let remarks = self.remarks();
         if remarks.is_some() && chunks.is_empty() {
-            chunks.push(self.chunk(0, self.nothing(), None, None));
+            chunks.push(self.chunk(0, self.empty_delta(), None, None));
         }
         if let Some(first) = chunks.first_mut() {
             first.coel = remarks;
         }
         self.is_streamed = true;
         for answer in &mut self.answers {
+            // Any echoed prompt is already in the chunks above.
             answer.added.clear();
             answer.stream();
         }
@@ -298,7 +300,7 @@ impl Reply for Completion {
             chunks.push(self.chunk(index, content, logprobs.take(), None));
         }
         if logprobs.is_some() {
-            chunks.push(self.chunk(index, self.nothing(), logprobs, None));
+            chunks.push(self.chunk(index, self.empty_delta(), logprobs, None));
         }
         let finish_reason = reason(&self.answers[index]);
         if finish_reason.is_some() {
@@ -332,6 +334,6 @@ impl Reply for Completion {
     fn heartbeat(&mut self) -> Chunk {
         let prefill = if self.reply_options.include_progress { self.accepted.prompt.progress() } else { None };
         let coel = prefill.is_some().then_some(Remarks { ignored: Vec::new(), prefill });
-        Chunk::new(None, &Envelope { coel, ..self.chunk(0, self.nothing(), None, None) })
+        Chunk::new(None, &Envelope { coel, ..self.chunk(0, self.empty_delta(), None, None) })
     }
 }

@@ -27,15 +27,14 @@ pub struct Response {
     names: Names,
     /// The progress of the custom tool call that is being streamed.
     progress: custom::Progress,
-    /// Events sent so far.
-    sent: u64,
+    events_sent: u64,
     keeper: Keeper,
 }
 
 /// Stores a cancelled stream, because its client may still refer to the items that it has seen.
 impl Drop for Response {
     fn drop(&mut self) {
-        if self.sent > 0 && self.keeper.is_pending() {
+        if self.events_sent > 0 && self.keeper.is_pending() {
             let mut response = self.response(self.output(true));
             response["status"] = "cancelled".into();
             self.keeper.keep(&response);
@@ -72,7 +71,7 @@ impl Response {
             ignored,
             names,
             progress,
-            sent: 0,
+            events_sent: 0,
             keeper,
         }
     }
@@ -117,17 +116,18 @@ impl Response {
 
     /// All items so far. If the completion was `cut` off, its last item is incomplete, unless that is a complete call.
     fn output(&self, cut: bool) -> Vec<Value> {
-        (0..self.answer.blocks.len()).map(|index| self.ended(index, cut)).collect()
+        (0..self.answer.blocks.len()).map(|index| self.ended_item(index, cut)).collect()
     }
 
     /// An item that has ended, with the status that [`Self::output`] describes.
-    fn ended(&self, index: usize, cut: bool) -> Value {
-        let is_whole = |block: &Block| match block {
+    fn ended_item(&self, index: usize, cut: bool) -> Value {
+        let is_complete_call = |block: &Block| match block {
             Block::Call(call) => serde_json::from_str::<IgnoredAny>(&call.arguments).is_ok(),
             Block::Text(_) | Block::Thought(_) => false,
         };
         let block = &self.answer.blocks[index];
-        let incomplete = cut && index + 1 == self.answer.blocks.len() && !is_whole(block);
+        let is_last = index + 1 == self.answer.blocks.len();
+        let incomplete = cut && is_last && !is_complete_call(block);
         self.item(index, if incomplete { "incomplete" } else { "completed" })
     }
 
@@ -173,8 +173,8 @@ impl Response {
 
     fn event(&mut self, name: &'static str, mut data: Value) -> Chunk {
         data["type"] = name.into();
-        data["sequence_number"] = self.sent.into();
-        self.sent += 1;
+        data["sequence_number"] = self.events_sent.into();
+        self.events_sent += 1;
         Chunk::new(Some(name), &data)
     }
 
@@ -217,7 +217,7 @@ impl Response {
 
     /// The events that end an item.
     fn end(&mut self, index: usize) -> Vec<Chunk> {
-        let item = self.ended(index, self.is_cut());
+        let item = self.ended_item(index, self.is_cut());
         // An event's data: the item's id and index, then `fields`.
         let about_item = |fields: Value| {
             let mut data = json!({ "item_id": item["id"], "output_index": index });
@@ -250,9 +250,9 @@ impl Response {
                     Block::Text(_) => "response.output_text.done",
                     _ => "response.reasoning_text.done",
                 };
-                let text = about_item(json!({ "content_index": 0, "text": text, "logprobs": [] }));
-                let part = about_item(json!({ "content_index": 0, "part": part(&block) }));
-                vec![self.event(name, text), self.event("response.content_part.done", part)]
+                let text_done = about_item(json!({ "content_index": 0, "text": text, "logprobs": [] }));
+                let part_done = about_item(json!({ "content_index": 0, "part": part(&block) }));
+                vec![self.event(name, text_done), self.event("response.content_part.done", part_done)]
             }
         };
         events.push(self.event("response.output_item.done", json!({ "output_index": index, "item": item })));
@@ -344,7 +344,7 @@ impl Reply for Response {
         };
         response["error"] = json!({ "code": code, "message": error.message, "coel": { "code": error.code } });
         self.keeper.keep(&response);
-        let data = json!({ "type": "response.failed", "sequence_number": self.sent, "response": response });
+        let data = json!({ "type": "response.failed", "sequence_number": self.events_sent, "response": response });
         Chunk::new(Some("response.failed"), &data)
     }
 

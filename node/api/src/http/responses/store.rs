@@ -91,7 +91,7 @@ struct Entries {
     /// The number of references to each item, by the address of its text.
     references: HashMap<usize, usize>,
     bytes: usize,
-    /// Follows `bytes`.
+    /// The charge in the memory ledger, which is resized to match `bytes`.
     charge: Option<Charge>,
     /// The counter of the latest [`Use`].
     uses: u64,
