@@ -99,6 +99,7 @@ impl Balances {
     fn admits(&self, purpose: MemoryUse, bytes: u64) -> bool {
         let account = &self.accounts[purpose as usize];
         let largest = account.sizes.last_key_value().map_or(0, |(size, _)| *size);
+        // The account's bytes with the new charge, less its largest charge, which may be the new one.
         let beside_largest = account.bytes - largest + bytes.min(largest);
         bytes <= self.free_bytes() || beside_largest <= MemoryLedger::SLACK_BYTES
     }
@@ -106,7 +107,8 @@ impl Balances {
     fn resize(&mut self, purpose: MemoryUse, from: u64, to: u64) {
         let account = &mut self.accounts[purpose as usize];
         account.bytes = account.bytes - from + to;
-        if let Some(count @ 2..) = account.sizes.remove(&from) {
+        let count = account.sizes.remove(&from).unwrap_or(0);
+        if count > 1 {
             account.sizes.insert(from, count - 1);
         }
         if to > 0 {

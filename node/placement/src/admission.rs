@@ -99,7 +99,7 @@ pub struct Admission {
     /// Whether hosting has been told to stop.
     is_stopping: bool,
     requests: BTreeMap<Ticket, Turn>,
-    next_ticket: u64,
+    latest_ticket: u64,
     requests_total: u64,
     loads_total: u64,
 }
@@ -111,7 +111,9 @@ impl Admission {
         self.residence = residence;
         let turn = match residence {
             Residence::Loaded { .. } => Turn::Admitted,
+            // Requests that were admitted before the drain stay admitted, and later ones stay queued.
             Residence::Draining { .. } if !is_new_load => return,
+            // This node first sees the load when it is already draining. It still serves those who waited for it.
             Residence::Draining { is_reported: false, .. } => Turn::Admitted,
             Residence::Draining { .. } | Residence::Unloaded => Turn::Queued,
         };
@@ -135,9 +137,9 @@ impl Admission {
     }
 
     fn add(&mut self, turn: Turn) -> Ticket {
-        self.next_ticket += 1;
-        self.requests.insert(Ticket(self.next_ticket), turn);
-        Ticket(self.next_ticket)
+        self.latest_ticket += 1;
+        self.requests.insert(Ticket(self.latest_ticket), turn);
+        Ticket(self.latest_ticket)
     }
 
     /// The request's state, or `None` once it has left.
@@ -174,12 +176,21 @@ impl Admission {
     /// The driver's next action, if any.
     pub fn duty(&self) -> Option<Duty> {
         let any = |turn| self.requests.values().any(|it| *it == turn);
-        match (self.hosted, self.residence) {
-            _ if self.is_stopping => None,
-            (None, residence) => residence.load().map(|load| Duty::Start { load }),
-            _ if any(Turn::Running) => None,
-            _ if !self.is_hosting() => Some(Duty::Stop),
-            (_, Residence::Draining { drain, is_reported: false, .. }) if !any(Turn::Admitted) => {
+        if self.is_stopping {
+            return None;
+        }
+        if self.hosted.is_none() {
+            return self.residence.load().map(|load| Duty::Start { load });
+        }
+        if any(Turn::Running) {
+            return None;
+        }
+        if !self.is_hosting() {
+            // The hosted load has been unloaded, or replaced by a newer one.
+            return Some(Duty::Stop);
+        }
+        match self.residence {
+            Residence::Draining { drain, is_reported: false, .. } if !any(Turn::Admitted) => {
                 Some(Duty::ReportDrained { drain })
             }
             _ => None,

@@ -94,6 +94,7 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
         Some(other) => return Err(mistyped("input", &other, "a string or an array of items")),
     };
     let mut input = references.expand(given, &fields.ignored);
+    // Drop the data of attachments that the model cannot read, so that it is not stored.
     for item in &mut input {
         items::drop_data(&mut item.value, &mut |_| images.are_taken);
     }
@@ -136,6 +137,7 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
     if form.is_some() && asked.form.is_some() {
         fields.ignored.no_effect("structured output settings other than text.format");
     }
+    // A required tool call overrides `text.format`, which overrides the other structured output settings.
     asked.form = tools.form()?.or(form).or(asked.form);
     asked.one_call = !tools.several;
     chat.tools = tools.callable();

@@ -120,8 +120,8 @@ async fn guard(State(app): State<App>, mut request: Request, next: Next) -> Resp
             Ok(audience) => {
                 request.extensions_mut().insert(audience);
                 let is_local = super::origin::is_made_locally(&request);
-                // A panic would otherwise close the connection without a response, and look like a network error.
                 let handler = super::origin::scope(is_local, next.run(request));
+                // A panic would otherwise close the connection without a response, and look like a network error.
                 let handled = AssertUnwindSafe(handler).catch_unwind().await;
                 handled
                     .unwrap_or_else(|_| refuse(ApiError::internal("the request hit a bug in coel; see the node's log")))
@@ -135,12 +135,14 @@ async fn guard(State(app): State<App>, mut request: Request, next: Next) -> Resp
     .await
 }
 
-/// Sends errors in the format of the API that `path` belongs to.
+/// The function that turns an error into a response, in the format of the API that `path` belongs to.
 pub(super) fn refuser(path: &str) -> fn(ApiError) -> Response {
-    match path {
-        _ if path.starts_with("/v1/messages") => ApiError::into_anthropic,
-        _ if path.starts_with(ollama::PREFIX) => ApiError::into_ollama,
-        _ => ApiError::into_response,
+    if path.starts_with("/v1/messages") {
+        ApiError::into_anthropic
+    } else if path.starts_with(ollama::PREFIX) {
+        ApiError::into_ollama
+    } else {
+        ApiError::into_response
     }
 }
 

@@ -53,8 +53,7 @@ pub(super) enum Source {
 /// The merged events of several completions, each with its completion's index.
 pub(super) struct Events {
     answers: SelectAll<BoxStream<'static, (usize, Event)>>,
-    /// Events that were read ahead.
-    read: VecDeque<(usize, Event)>,
+    read_ahead: VecDeque<(usize, Event)>,
     routes: Vec<Arc<OnceLock<RouteUsage>>>,
     closing: CancellationToken,
     /// Reserves memory for the images, which the service keeps until the completions have ended.
@@ -64,7 +63,7 @@ pub(super) struct Events {
 impl Events {
     /// Creates an empty set of completions. Cancelling `closing` ends them all with an error.
     pub fn new(closing: CancellationToken, memory: Option<Held>) -> Self {
-        Self { answers: SelectAll::new(), read: VecDeque::new(), routes: Vec::new(), closing, _memory: memory }
+        Self { answers: SelectAll::new(), read_ahead: VecDeque::new(), routes: Vec::new(), closing, _memory: memory }
     }
 
     /// Appends completions.
@@ -72,6 +71,7 @@ impl Events {
         for answer in answers {
             let index = self.routes.len();
             self.routes.push(answer.route);
+            // The receiver is dropped with its final event, which ends this completion's stream.
             let events = stream::unfold(Some(answer.events), async |receiver| {
                 let mut receiver = receiver?;
                 let event = receiver.recv().await.unwrap_or_else(|| {
@@ -94,7 +94,7 @@ impl Events {
             tokio::select! {
                 biased;
                 output = &mut other => return output,
-                Some(event) = self.answers.next() => self.read.push_back(event),
+                Some(event) = self.answers.next() => self.read_ahead.push_back(event),
             }
         }
     }
@@ -109,7 +109,7 @@ impl Events {
 
     /// The next event. A generation that is cut short ends with a failure event, like any other failure.
     async fn next(&mut self) -> (usize, Event) {
-        if let Some(event) = self.read.pop_front() {
+        if let Some(event) = self.read_ahead.pop_front() {
             return event;
         }
         let closed = || (0, Event::Failed(shutting_down()));
@@ -160,7 +160,7 @@ pub(super) async fn streamed(
     if let Source::Running(events) = &mut source {
         match timeout(FIRST_EVENT, events.next()).await {
             Ok((_, Event::Failed(error))) => return Err(error),
-            Ok(event) => events.read.push_front(event),
+            Ok(event) => events.read_ahead.push_front(event),
             Err(_) => {}
         }
     }
@@ -196,7 +196,7 @@ struct State<F> {
 impl<F: Fn(&ServiceError) -> ApiError> State<F> {
     /// The next chunk, which is a heartbeat if nothing else is ready within `keepalive`. `None` after the last one.
     async fn next(&mut self) -> Option<Chunk> {
-        let silent_until = Instant::now() + self.keepalive;
+        let heartbeat_at = Instant::now() + self.keepalive;
         loop {
             if let Some(chunk) = self.ready.pop_front() {
                 return Some(chunk);
@@ -205,7 +205,7 @@ impl<F: Fn(&ServiceError) -> ApiError> State<F> {
             let events = match &mut self.source {
                 Source::Running(events) => events,
                 Source::Waiting(submission) => {
-                    match timeout_at(silent_until, submission).await {
+                    match timeout_at(heartbeat_at, submission).await {
                         Ok(Ok((events, accepted))) => {
                             reply.accept(accepted);
                             self.source = Source::Running(events);
@@ -216,7 +216,7 @@ impl<F: Fn(&ServiceError) -> ApiError> State<F> {
                     continue;
                 }
             };
-            let Ok(event) = timeout_at(silent_until, events.next()).await else { return Some(reply.heartbeat()) };
+            let Ok(event) = timeout_at(heartbeat_at, events.next()).await else { return Some(reply.heartbeat()) };
             match event {
                 (answer, Event::Prompt(tokens)) => {
                     reply.prompt(answer, &tokens);
@@ -227,9 +227,9 @@ impl<F: Fn(&ServiceError) -> ApiError> State<F> {
                     self.ready.extend(reply.next(answer));
                 }
                 (answer, Event::Finished { reason, usage }) => {
-                    let last = events.finish(&mut **reply, answer, reason, usage);
+                    let is_last = events.finish(&mut **reply, answer, reason, usage);
                     self.ready.extend(reply.next(answer));
-                    if last {
+                    if is_last {
                         self.ready.extend(reply.closing());
                         self.reply = None;
                     }

@@ -89,11 +89,11 @@ fn is_own(pipe: &File) -> io::Result<bool> {
     let mut buffer = [0_u64; 32];
     let mut owner = null_mut();
     let bytes = size_of_val(&buffer) as u32;
-    let found = buffer.as_mut_ptr().cast();
+    let descriptor = buffer.as_mut_ptr().cast();
     // SAFETY: the buffer has the given size, and the SID points into it.
     unsafe {
-        check(GetKernelObjectSecurity(pipe.as_raw_handle(), OWNER_SECURITY_INFORMATION, found, bytes, &mut 0))?;
-        check(GetSecurityDescriptorOwner(found, &mut owner, &mut 0))?;
+        check(GetKernelObjectSecurity(pipe.as_raw_handle(), OWNER_SECURITY_INFORMATION, descriptor, bytes, &mut 0))?;
+        check(GetSecurityDescriptorOwner(descriptor, &mut owner, &mut 0))?;
         Ok(!owner.is_null() && sid_text(owner)? == user_sid()?)
     }
 }
@@ -169,9 +169,11 @@ impl Read for BlockingStream {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let bytes = into.len().min(TRANSFER_BYTES_MAX) as u32;
         // SAFETY: the buffer outlives the operation.
-        match self.transfer(|pipe, read| unsafe { ReadFile(pipe, into.as_mut_ptr(), bytes, null_mut(), read) }) {
+        let read = |pipe, operation| unsafe { ReadFile(pipe, into.as_mut_ptr(), bytes, null_mut(), operation) };
+        match self.transfer(read) {
+            // The other end has closed the pipe.
             Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(0),
-            read => read,
+            result => result,
         }
     }
 }
@@ -180,7 +182,7 @@ impl Write for BlockingStream {
     fn write(&mut self, from: &[u8]) -> io::Result<usize> {
         let bytes = from.len().min(TRANSFER_BYTES_MAX) as u32;
         // SAFETY: the buffer outlives the operation.
-        self.transfer(|pipe, write| unsafe { WriteFile(pipe, from.as_ptr(), bytes, null_mut(), write) })
+        self.transfer(|pipe, operation| unsafe { WriteFile(pipe, from.as_ptr(), bytes, null_mut(), operation) })
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -200,13 +202,13 @@ mod tests {
     async fn the_acl_of_the_pipe_names_only_its_owner() {
         let (_folder, path, _listener) = crate::channel::tests::listen();
         let (pipe, mut buffer) = (try_open(&path).unwrap().unwrap(), [0_u64; 128]);
-        let (found, parts) = (buffer.as_mut_ptr().cast(), OWNER_SECURITY_INFORMATION | DACL_SECURITY_INFORMATION);
+        let (descriptor, parts) = (buffer.as_mut_ptr().cast(), OWNER_SECURITY_INFORMATION | DACL_SECURITY_INFORMATION);
         let (mut owner, mut acl, mut entry) = (null_mut(), null_mut(), null_mut());
         // SAFETY: the buffer has the given size, and the other pointers lead into it.
         unsafe {
-            check(GetKernelObjectSecurity(pipe.as_raw_handle(), parts, found, 1024, &mut 0)).unwrap();
-            check(GetSecurityDescriptorOwner(found, &mut owner, &mut 0)).unwrap();
-            check(GetSecurityDescriptorDacl(found, &mut 0, &mut acl, &mut 0)).unwrap();
+            check(GetKernelObjectSecurity(pipe.as_raw_handle(), parts, descriptor, 1024, &mut 0)).unwrap();
+            check(GetSecurityDescriptorOwner(descriptor, &mut owner, &mut 0)).unwrap();
+            check(GetSecurityDescriptorDacl(descriptor, &mut 0, &mut acl, &mut 0)).unwrap();
             assert_eq!(acl.as_ref().unwrap().AceCount, 1);
             check(GetAce(acl, 0, &mut entry)).unwrap();
             assert_ne!(EqualSid(owner, (&raw mut (*entry.cast::<ACCESS_ALLOWED_ACE>()).SidStart).cast()), 0);

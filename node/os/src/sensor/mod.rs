@@ -51,6 +51,7 @@ impl Memory {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Cpu {
     pub cores: f64,
+    /// The mean number of these cores that other processes kept busy.
     pub used_by_others: f64,
 }
 
@@ -103,6 +104,7 @@ impl Sensor {
     /// Counts these processes as part of this one from the next reading on. Returns their anonymous memory.
     pub fn count_as_own(&mut self, mut processes: BTreeSet<u32>) -> u64 {
         processes.remove(&std::process::id());
+        // Forget the counters of processes that no longer count.
         self.rates.0.retain(|counter, _| !matches!(counter, Counter::ProcessCpu(id) if !processes.contains(id)));
         let bytes = processes.iter().copied().filter_map(anonymous_bytes).sum();
         self.joined = processes;
@@ -172,7 +174,7 @@ impl Sensor {
     }
 
     fn cpu(&mut self, allowed: Option<&BTreeSet<usize>>) -> Vec<Cpu> {
-        let (count, used) = self.usage.read(allowed);
+        let (allowed_cores, allowed_used) = self.usage.read(allowed);
         let Some(own) = self.rates.of(Counter::OwnCpu, Some(clock::process_cpu_time())) else { return Vec::new() };
         let joined = self.joined.iter().filter_map(|&id| self.rates.of(Counter::ProcessCpu(id), process::cpu_time(id)));
         let own = own + joined.sum::<f64>();
@@ -183,7 +185,7 @@ impl Sensor {
             let group_used = self.rates.of(Counter::GroupCpu(folder.clone()), cgroup::cpu_time(read_file));
             Some(shared(quota, group_used.unwrap_or(0.0)))
         });
-        quotas.chain((count > 0.0).then(|| shared(count, used))).collect()
+        quotas.chain((allowed_cores > 0.0).then(|| shared(allowed_cores, allowed_used))).collect()
     }
 }
 

@@ -35,6 +35,7 @@ pub(super) fn twin(id: RequestId) -> RequestId {
 
 #[derive(Debug, Default)]
 struct Replica {
+    /// The number of leading positions that it is known to hold.
     primed: usize,
     retry_at: Option<Instant>,
     /// Whether it lost primed positions, which means that it is short of memory or has no prefix cache.
@@ -123,9 +124,11 @@ impl Standby {
         }
         let page_start = tokens.len() - tokens.len() % cx.settings.page_tokens.max(1);
         let end = images.floor(page_start);
+        // Each hop offers its warmest replica. Prime the one of those that lags most.
         let replicas = (0..route.len()).filter_map(|hop| Some((hop, self.replica_of(route, hop, tokens.len(), cx)?)));
         let Some((hop, replica)) = replicas.min_by_key(|(_, replica)| self.primed(replica.hop.slot)) else { return };
-        if self.primed(replica.hop.slot) + cx.settings.standby_lag_tokens.max(1) > end {
+        let is_warm_enough = self.primed(replica.hop.slot) + cx.settings.standby_lag_tokens.max(1) > end;
+        if is_warm_enough {
             return;
         }
         let open = Open {
@@ -196,7 +199,9 @@ impl Standby {
             Ok(None) => return,
             Ok(Some(Progress::Opened(_))) => {
                 let (&held, upstream) = priming.attempt.held.split_last().expect("a route has a stage");
-                priming.end = tokens.images().floor(upstream.iter().copied().fold(priming.end, usize::min));
+                // Earlier stages must compute nothing, so the priming ends where the first of their caches does.
+                let held_upstream = upstream.iter().copied().min().unwrap_or(usize::MAX);
+                priming.end = tokens.images().floor(priming.end.min(held_upstream));
                 replica.forgets = held + cx.settings.page_tokens < replica.primed;
                 if replica.forgets || priming.end <= replica.primed {
                     replica.primed = held;

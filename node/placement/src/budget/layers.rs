@@ -43,7 +43,7 @@ pub(crate) struct LayerSizes {
     is_head_tied: bool,
     footprints: Arc<[Footprint]>,
     /// The layers at which no stage can start, ascending.
-    joined: Vec<usize>,
+    uncuttable: Vec<usize>,
     /// Working buffers of one device.
     pub buffer_bytes: u64,
 }
@@ -52,6 +52,7 @@ pub(crate) struct LayerSizes {
 #[derive(Debug, Clone)]
 pub(crate) struct PoolSizes {
     layers: LayerSums,
+    /// The output rows that a stage saves, for the whole pool. They count once per stage, so `layers` excludes them.
     saved_row_bytes: u64,
     layer_count: usize,
 }
@@ -100,7 +101,7 @@ impl LayerSizes {
             embeddings,
             head,
             is_head_tied: sizes.is_head_tied,
-            joined: (0..count).filter(|layer| !sizes.spec.can_cut_before(*layer)).collect(),
+            uncuttable: (0..count).filter(|layer| !sizes.spec.can_cut_before(*layer)).collect(),
             footprints: sizes.layer_footprints.clone(),
             buffer_bytes: sizes.footprint.buffer_bytes(CHUNK_ROWS),
         }
@@ -113,7 +114,7 @@ impl LayerSizes {
 
     /// Whether one stage can end and the next start at `layer`.
     pub fn is_boundary(&self, layer: usize) -> bool {
-        self.joined.binary_search(&layer).is_err()
+        self.uncuttable.binary_search(&layer).is_err()
     }
 
     /// Like [`longest_fit`], for a range that ends at a [boundary](Self::is_boundary).
@@ -136,6 +137,7 @@ impl LayerSizes {
 
     /// Bytes of trunk that a stage holds.
     pub fn trunk_bytes(&self, layers: &Range<usize>, precision: Precision) -> u64 {
+        // `read_bytes` already includes an embedding table that serves as the head.
         let is_counted = self.is_head_tied && layers.end == self.count();
         let embeddings = if layers.start == 0 && !is_counted { self.embeddings[precision as usize] } else { 0 };
         self.read_bytes(layers, precision) + embeddings

@@ -60,6 +60,7 @@ pub struct MeshContext {
 }
 
 impl MeshFacts {
+    /// The planner's inputs: these facts and `context`, with the log's state narrowed to the served model.
     pub(crate) fn with(&self, context: &MeshContext) -> PlanFacts {
         let Self { node, leader, state, members, model, reports } = self.clone();
         let context = context.clone();
@@ -91,6 +92,7 @@ impl MeshFacts {
         }
     }
 
+    /// Like [`Self::with`], with the default context.
     pub(crate) fn plain(&self) -> PlanFacts {
         self.with(&MeshContext::default())
     }

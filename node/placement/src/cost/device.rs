@@ -119,6 +119,7 @@ impl DeviceSpeed {
         let mac_s = Precision::ALL.map(|precision| {
             let at = precision as usize;
             let can_stream = gpu_share > 0.0 && sizes.largest_expert_bytes(precision) < STREAMED_BYTES_MAX;
+            // The slowdown if all experts are uploaded once per chunk.
             let streamed = 1.0 + host.upload[at] * sizes.experts_bytes(precision) as f64 / chunk_macs.max(1.0);
             let slowdown = if can_stream { host.prefill[at].min(streamed) } else { host.prefill[at] };
             self.mac_s[at] * mean(slowdown)
@@ -149,6 +150,7 @@ impl DeviceSpeed {
             now.figures().zip(then.figures()).map(|(now, then)| *now / *then).collect::<Vec<f64>>()
         });
         let ratios: Vec<Vec<f64>> = ratios.collect();
+        // A ratio of exactly 1 marks a figure that has not been measured under load.
         let is_slowdown = |ratio: &f64| *ratio != 1.0 && (*ratio > 1.0 || within_noise(*ratio, 1.0));
         for (speed, own) in at_work.iter_mut().zip(&ratios) {
             for (index, figure) in speed.figures().enumerate().filter(|(index, _)| own[*index] == 1.0) {
@@ -174,8 +176,8 @@ pub(crate) fn attention_macs(spec: &ModelSpec, layer: &LayerSpec, context: usize
         .indexer_for(layer)
         .map_or(context, |indexer| indexer.top_k.saturating_mul(indexer.keys.block).min(context));
     let pooled = layer.compressed().and_then(|attention| attention.pool).map_or(0, |pool| chosen / pool.block);
-    let seen = layer.cache.window().map_or(chosen, |window| window.min(context)) + pooled;
-    let indexed = match layer.indexer() {
+    let attended_positions = layer.cache.window().map_or(chosen, |window| window.min(context)) + pooled;
+    let indexer_macs = match layer.indexer() {
         Some(indexer) if chosen < context => indexer.heads * indexer.keys.width * (context / indexer.keys.block),
         _ => 0,
     };
@@ -183,7 +185,7 @@ pub(crate) fn attention_macs(spec: &ModelSpec, layer: &LayerSpec, context: usize
     let grouped = layer.attention().map(|attention| 2 * attention.q_width());
     let latent = layer.latent().map(|latent| latent.heads * (latent.row_width() + latent.kv_rank));
     let macs_per_position = grouped.or(latent).or(compressed).unwrap_or(0);
-    macs_per_position as u64 * seen as u64 + indexed as u64 + 3 * layer.state_per_sequence() as u64
+    macs_per_position as u64 * attended_positions as u64 + indexer_macs as u64 + 3 * layer.state_per_sequence() as u64
 }
 
 #[cfg(test)]

@@ -198,7 +198,9 @@ impl Model<'_> {
         }
         if let Some(timed_s) = times.row_s(self.sizes, DECODE) {
             let [weights_s, attention_s] = self.predict(times, DECODE, speed, on_gpu);
-            speed.byte_s = scaled(speed.byte_s, (timed_s - attention_s).max(timed_s / 4.0) / weights_s);
+            // Attention's time is only predicted, so at least a quarter of the timing is attributed to weights.
+            let timed_weights_s = (timed_s - attention_s).max(timed_s / 4.0);
+            speed.byte_s = scaled(speed.byte_s, timed_weights_s / weights_s);
         }
     }
 
@@ -206,6 +208,7 @@ impl Model<'_> {
     /// It rises gradually, so that a timing just beyond the noise does not move the cut far.
     fn significance(&self, phase: usize, speeds: [DeviceSpeed; 2], times: [Option<&StageTimes>; 2]) -> f64 {
         let distance = |[a, b]: [f64; 2]| (a / b).ln().abs();
+        // Rises from 0 at a ratio of `noise` to 1 at its square. `difference` is the logarithm of the ratio.
         let beyond = |noise: f64, difference: f64| (difference / noise.ln() - 1.0).clamp(0.0, 1.0);
         // With offload, the time per layer depends on the stage's length, so equal times do not imply equal devices.
         if speeds.iter().any(|speed| speed.host.is_some()) {
@@ -241,6 +244,7 @@ impl Model<'_> {
                 |&it: &usize| (it, self.significance(phase, [speeds[it], speeds[own]], [times[it], times[own]]));
             let similar = distinct.iter().map(compare).filter(|(_, part)| *part < 1.0);
             let nearest = similar.min_by(|(_, a), (_, b)| a.total_cmp(b));
+            // Interpolate geometrically from the faster device's costs (`part` 0) to its own (`part` 1).
             if let Some((faster, part)) = nearest {
                 costs[own] =
                     std::array::from_fn(|at| costs[faster][at] * (costs[own][at] / costs[faster][at]).powf(part));

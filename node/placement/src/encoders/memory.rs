@@ -8,10 +8,10 @@ use coel_store::Precision;
 
 use crate::budget::ModelSizes;
 
-/// At most this part of a budget is set aside for embedding models that have not been used yet.
+/// At most `1 / ASIDE_PARTS` of a budget is set aside for embedding models that have not been used yet.
 const ASIDE_PARTS: u64 = 4;
 
-/// A chat model's memory on one node, in bytes. Each of the last four is at most the one before it.
+/// A chat model's memory on one node, in bytes. `budget >= grown >= planned >= least`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Occupancy {
     /// The bytes in use, including those that its running action will allocate.
@@ -121,15 +121,17 @@ impl Accounts {
     }
 
     /// Takes `bytes` from unleased memory, then from every model's free memory, then from grown KV pools, and last from
-    /// experts.
+    /// experts. Returns what is taken from the model with this `lease`.
     fn part(&self, lease: u64, bytes: u64) -> u64 {
         if bytes == 0 {
             return 0;
         }
+        // What unleased memory does not cover.
         let mut missing = bytes.saturating_add(self.total(|it| it.budget)).saturating_sub(self.budget_bytes);
         let mut part = 0;
         for tier in 0..3 {
             for (&id, it) in &self.models {
+                // A tier is the memory between two adjacent levels.
                 let levels = [it.budget, it.grown, it.planned, it.least];
                 let taken = missing.min(levels[tier].saturating_sub(levels[tier + 1]));
                 missing -= taken;

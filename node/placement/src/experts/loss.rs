@@ -39,13 +39,14 @@ impl RungErrors {
     /// decreasing. A precision without a rung gets the error of the rung below.
     pub fn of(rungs: &Rungs) -> Option<Self> {
         let falling = |error: fn(&RungSummary) -> f32| {
-            let mut below = f64::MAX;
+            let mut rung_error = f64::MAX;
             Precision::ALL.map(|slot| {
                 if let Some(rung) = rungs.get(slot) {
                     let relative = f64::from(error(rung)) / f64::from(REFERENCE_ERROR);
-                    below = relative.max(1e-6).min(0.99 * below);
+                    let below = rung_error;
+                    rung_error = relative.max(1e-6).min(0.99 * below);
                 }
-                below
+                rung_error
             })
         };
         (!rungs.is_empty()).then(|| Self { experts: falling(|it| it.error), trunk: falling(|it| it.trunk_error) })
@@ -127,6 +128,7 @@ impl ExpectedLoss {
     /// Before a ladder is calibrated, the experts' importance is unknown but certainly uneven. It is assumed to be
     /// exponentially distributed (a guess), so that the calibration seldom changes the trunk.
     pub(crate) fn for_trunks(&self, sizes: &ModelSizes) -> Self {
+        // The assumed importance is passed as routing counts: evenly spaced quantiles, with a mean of about 1000.
         let assumed = (sizes.is_ladder() && self.sensitivity.is_empty()).then(|| {
             let count = sizes.experts().keys().map(|expert| u32::from(expert.index) + 1).max().unwrap_or(0);
             let quantile = |index| (-1000.0 * ((f64::from(index) + 0.5) / f64::from(count)).ln()) as u32;
@@ -228,10 +230,14 @@ impl ExpectedLoss {
     /// Whether the loss of `plan` is lower than that of `other` by more than the fraction `share`. Experts below their
     /// preferred precision are compared first, then all experts.
     pub fn saves(&self, plan: &Plan, other: &Plan, share: f64) -> bool {
-        let below = |plan| self.sum(plan, |expert, precision| self.is_below_preferred(expert, precision));
-        let now = below(plan);
-        let before = below(other);
-        now < before * (1.0 - share) || (now <= before && self.of_plan(plan) < self.of_plan(other) * (1.0 - share))
+        let loss_below_preferred =
+            |plan| self.sum(plan, |expert, precision| self.is_below_preferred(expert, precision));
+        let plan_below = loss_below_preferred(plan);
+        let other_below = loss_below_preferred(other);
+        if plan_below < other_below * (1.0 - share) {
+            return true;
+        }
+        plan_below <= other_below && self.of_plan(plan) < self.of_plan(other) * (1.0 - share)
     }
 }
 

@@ -31,9 +31,9 @@ pub(crate) fn paged<'a>(
 ) -> (Table<'a>, Vec<ExpertId>) {
     let ranked = &scattered(experts, loss);
     let memory = |c: &Candidate| c.expert_bytes_max.saturating_sub(exchange_bytes);
-    let whole = |c: &Candidate| Candidate { expert_bytes_max: memory(c).max(c.page_bytes_max), ..c.clone() };
+    let with_disk = |c: &Candidate| Candidate { expert_bytes_max: memory(c).max(c.page_bytes_max), ..c.clone() };
     let mut paging = Paging {
-        table: Table::new(experts, &candidates.iter().map(whole).collect::<Vec<_>>(), current),
+        table: Table::new(experts, &candidates.iter().map(with_disk).collect::<Vec<_>>(), current),
         memory: candidates.iter().map(|c| (c.node, memory(c))).collect(),
         weight: candidates.iter().map(|c| (c.node, loss.disks().weight(c.node, memory(c)))).collect(),
         budget: candidates.iter().map(|c| (c.node, c.expert_bytes_max)).collect(),
@@ -91,9 +91,10 @@ impl Paging<'_> {
     /// Assigns the remaining experts to disks so that all nodes have the same load. An expert stays with its
     /// current holder if that keeps the balance. Returns the experts that fit nowhere.
     fn share_out(&mut self, ranked: &[ExpertId]) -> Vec<ExpertId> {
-        let mut open: Vec<_> = ranked.iter().copied().filter(|&expert| self.table.count(expert) == 0).collect();
-        let limits = self.limits(&open);
-        open.retain(|&expert| {
+        let mut unplaced: Vec<_> = ranked.iter().copied().filter(|&expert| self.table.count(expert) == 0).collect();
+        let limits = self.limits(&unplaced);
+        // First keep experts with their current holders, up to each node's limit.
+        unplaced.retain(|&expert| {
             let roomy: Vec<_> = self.table.nodes().filter(|&node| self.table.may_hold_floor(expert, node)).collect();
             let within = |node: &NodeId| self.used(*node) + self.floor_bytes(expert, *node) <= limits[node];
             let held: Vec<_> = self.best_held(expert, &roomy).into_iter().filter(within).collect();
@@ -101,18 +102,18 @@ impl Paging<'_> {
             self.table.put_floor(expert, node);
             false
         });
-        // Largest first, so that the smallest fill the last gaps.
-        open.sort_by_key(|&expert| Reverse(self.table.heaviest_bytes(expert)));
-        open.retain(|&expert| {
+        // Then place the others anywhere. Largest first, so that the smallest fill the last gaps.
+        unplaced.sort_by_key(|&expert| Reverse(self.table.heaviest_bytes(expert)));
+        unplaced.retain(|&expert| {
             let roomy: Vec<_> = self.table.nodes().filter(|&node| self.table.may_hold_floor(expert, node)).collect();
             let fits = |node: &NodeId| self.used(*node) + self.floor_bytes(expert, *node) <= self.budget[node];
-            let spared: Vec<_> = roomy.iter().copied().filter(fits).collect();
-            let nodes = if spared.is_empty() { &roomy } else { &spared };
+            let without_paging: Vec<_> = roomy.iter().copied().filter(fits).collect();
+            let nodes = if without_paging.is_empty() { &roomy } else { &without_paging };
             let Some(node) = self.least_loaded(expert, nodes) else { return true };
             self.table.put_floor(expert, node);
             false
         });
-        open
+        unplaced
     }
 
     /// Adds a replica in leftover memory for each expert that has `level - 1` replicas.
@@ -127,8 +128,8 @@ impl Paging<'_> {
     }
 
     /// Each node's byte limit for keeping the experts that it already stores: its current use plus its proportional
-    /// share of the unplaced experts in `open`, rounded up by one expert.
-    fn limits(&self, open: &[ExpertId]) -> BTreeMap<NodeId, u64> {
+    /// share of the `unplaced` experts, rounded up by one expert.
+    fn limits(&self, unplaced: &[ExpertId]) -> BTreeMap<NodeId, u64> {
         let cap = |node: NodeId| self.used(node) + self.table.room(node);
         let bytes_at = |node: NodeId, load: u128| {
             let resident = u128::from(self.memory[&node]) * load.min(LOAD_SCALE) / LOAD_SCALE;
@@ -137,7 +138,8 @@ impl Paging<'_> {
         };
         let sum = |load: u128| self.table.nodes().map(|node| u128::from(bytes_at(node, load))).sum::<u128>();
         let placed = self.table.nodes().map(|node| u128::from(self.used(node))).sum::<u128>();
-        let wanted = placed + open.iter().map(|&expert| u128::from(self.table.lightest_bytes(expert))).sum::<u128>();
+        let wanted =
+            placed + unplaced.iter().map(|&expert| u128::from(self.table.lightest_bytes(expert))).sum::<u128>();
         // Bisect for the lowest common load at which the nodes together hold `wanted` bytes.
         let mut below = 0;
         let mut load = u128::from(u64::MAX) * LOAD_SCALE;
@@ -146,7 +148,7 @@ impl Paging<'_> {
             if sum(middle) >= wanted { load = middle } else { below = middle }
         }
         let rounded = |node: NodeId| {
-            let largest = open.iter().map(|&expert| self.floor_bytes(expert, node)).max().unwrap_or(0);
+            let largest = unplaced.iter().map(|&expert| self.floor_bytes(expert, node)).max().unwrap_or(0);
             bytes_at(node, load).saturating_add(largest.saturating_sub(1))
         };
         self.table.nodes().map(|node| (node, rounded(node))).collect()

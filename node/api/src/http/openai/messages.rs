@@ -127,7 +127,7 @@ pub(in crate::http) fn text(
         Value::Array(parts) => parts,
         other => return Err(mistyped(path, &other, "a string or an array of text parts")),
     };
-    let part = |(index, part): (usize, Value)| {
+    let read_part = |(index, part): (usize, Value)| {
         if let Value::String(text) = part {
             return Ok(text);
         }
@@ -144,7 +144,7 @@ pub(in crate::http) fn text(
             Some(kind) => Err(images.refusal(kind, &part.path("type"))),
         }
     };
-    parts.into_iter().enumerate().map(part).collect()
+    parts.into_iter().enumerate().map(read_part).collect()
 }
 
 /// Reads an assistant message's `tool_calls`, and the older `function_call`.
@@ -153,7 +153,7 @@ pub(in crate::http) fn calls(fields: &mut Fields) -> Result<Vec<ToolCall>, ApiEr
     let mut calls = match fields.take("tool_calls") {
         None => Vec::new(),
         Some(Value::Array(calls)) => {
-            let call = |(index, call): (usize, Value)| {
+            let read_call = |(index, call): (usize, Value)| {
                 let mut call = Fields::nested(call, &format!("{path}[{index}]"), &fields.ignored)?;
                 call.no_effect("type", |kind| kind == "function");
                 let id = call.string("id")?.unwrap_or_default();
@@ -161,7 +161,7 @@ pub(in crate::http) fn calls(fields: &mut Fields) -> Result<Vec<ToolCall>, ApiEr
                 let function = call.take("function").ok_or_else(|| missing(&path, "name the function"))?;
                 tool_call(id, Fields::nested(function, &path, &fields.ignored)?)
             };
-            calls.into_iter().enumerate().map(call).collect::<Result<_, _>>()?
+            calls.into_iter().enumerate().map(read_call).collect::<Result<_, _>>()?
         }
         Some(other) => return Err(mistyped(&path, &other, "an array of calls")),
     };

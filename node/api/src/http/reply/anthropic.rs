@@ -46,8 +46,10 @@ impl Message {
     }
 
     fn stop_reason(&self) -> Option<&'static str> {
+        if self.answer.wants_tools() {
+            return Some("tool_use");
+        }
         match self.answer.finish {
-            _ if self.answer.wants_tools() => Some("tool_use"),
             Some(FinishReason::Stop) if self.stop_sequence.is_some() => Some("stop_sequence"),
             Some(FinishReason::Stop) => Some("end_turn"),
             Some(FinishReason::Length) => Some("max_tokens"),
@@ -122,6 +124,7 @@ fn block_text(content: &Block) -> String {
     if let Block::Call(call) = content
         && serde_json::from_str::<Value>(&call.arguments).is_ok_and(|input| input.is_object())
     {
+        // The null is a placeholder, which the raw arguments replace in the text.
         value["input"] = Value::Null;
         return value.to_string().replacen(r#""input":null"#, &format!(r#""input":{}"#, call.arguments), 1);
     }
@@ -134,7 +137,7 @@ fn event(name: &'static str, mut data: Value) -> Chunk {
 }
 
 /// The JSON of a block's empty start, and of the delta.
-fn delta(added: &Added) -> (Value, Value) {
+fn start_and_delta(added: &Added) -> (Value, Value) {
     match &added.what {
         Block::Thought(text) => {
             (block(&Block::Thought(String::new())), json!({ "type": "thinking_delta", "thinking": text }))
@@ -186,7 +189,7 @@ impl Reply for Message {
         let mut events = Vec::from_iter(self.start());
         let stop = |index: usize| event("content_block_stop", json!({ "index": index }));
         for added in std::mem::take(&mut self.answer.added) {
-            let (begun, delta) = delta(&added);
+            let (begun, delta) = start_and_delta(&added);
             if added.begins {
                 if added.block > 0 {
                     events.push(stop(added.block - 1));

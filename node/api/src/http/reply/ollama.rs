@@ -42,7 +42,7 @@ pub struct Ollama {
     remarks: Map<String, Value>,
     clock: Clock,
     began: Duration,
-    accepted: Duration,
+    accepted_at: Duration,
     first_token: Option<Duration>,
 }
 
@@ -131,7 +131,7 @@ impl Ollama {
             remarks,
             clock,
             began,
-            accepted: began,
+            accepted_at: began,
             first_token: None,
         }
     }
@@ -170,7 +170,7 @@ impl Ollama {
     }
 
     /// The fields of the last chunk.
-    fn end(&mut self) -> Map<String, Value> {
+    fn final_fields(&mut self) -> Map<String, Value> {
         let now = (self.clock)();
         let first_token = self.first_token.unwrap_or(now);
         // Durations are at least 1 ns, because clients divide by them.
@@ -182,9 +182,9 @@ impl Ollama {
         }
         let figures = [
             ("total_duration", nanoseconds(self.began, now)),
-            ("load_duration", nanoseconds(self.began, self.accepted)),
+            ("load_duration", nanoseconds(self.began, self.accepted_at)),
             ("prompt_eval_count", self.usage.prompt_tokens as u64),
-            ("prompt_eval_duration", nanoseconds(self.accepted, first_token)),
+            ("prompt_eval_duration", nanoseconds(self.accepted_at, first_token)),
             ("eval_count", self.usage.completion_tokens as u64),
             ("eval_duration", nanoseconds(first_token, now)),
         ];
@@ -196,14 +196,14 @@ impl Ollama {
     fn whole_line(&mut self) -> Line<'_> {
         let tool_calls = self.answer.calls().enumerate().map(|(index, call)| ToolCall::new(index, call)).collect();
         let output = Output { content: self.answer.text(), thinking: self.answer.thoughts(), tool_calls };
-        let end = self.end();
+        let end = self.final_fields();
         self.line(output, end)
     }
 }
 
 impl Reply for Ollama {
     fn accept(&mut self, _: Accepted) {
-        self.accepted = (self.clock)();
+        self.accepted_at = (self.clock)();
     }
 
     fn push(&mut self, _: usize, emitted: &Emitted) {
@@ -257,7 +257,7 @@ impl Reply for Ollama {
     }
 
     fn closing(&mut self) -> Vec<Chunk> {
-        let end = self.end();
+        let end = self.final_fields();
         vec![Chunk::new(None, &self.line(Output::default(), end))]
     }
 

@@ -39,8 +39,8 @@ pub(super) fn take_tools(item: &mut Value) -> Option<Value> {
     item.get_mut("tools").filter(|tools| !tools.is_null()).map(Value::take)
 }
 
-/// Drops the data of an item's attachments, except that of the images for which `keeps` holds. It is called from the
-/// newest image to the oldest. Returns whether an image was dropped.
+/// Drops the data of an item's attachments, except that of the images for which `keeps` holds. `keeps` sees the
+/// newest image first. Returns whether an image was dropped.
 pub(super) fn drop_data(item: &mut Value, keeps: &mut dyn FnMut(&Value) -> bool) -> bool {
     let mut has_dropped = false;
     for name in ["content", "output"] {
@@ -140,9 +140,8 @@ impl History {
 /// Once it has a call, any assistant item does.
 fn is_same_turn(last: &Message, next: &Message) -> bool {
     let is_call = next.content.is_empty() && !next.calls.is_empty();
-    last.role == "assistant"
-        && next.role == "assistant"
-        && (last.content.is_empty() || !last.calls.is_empty() || is_call)
+    let ends_with_text = !last.content.is_empty() && last.calls.is_empty();
+    last.role == "assistant" && next.role == "assistant" && (!ends_with_text || is_call)
 }
 
 fn append(text: &mut String, more: &str) {

@@ -109,12 +109,12 @@ impl Offer {
         }
         let path = fields.path("tools");
         let members = fields.take("tools").ok_or_else(|| missing(&path, "list the namespace's tools"))?;
-        let first = self.functions.len();
+        let first_member = self.functions.len();
         let listed = self.read(members, &path, Some(&name))?;
         // The namespace's description can be long, so append it to the first member only.
         let about = fields.string("description")?.filter(|text| !text.is_empty());
         if let Some(about) = about
-            && let Some(Function { definition, .. }) = self.functions.get_mut(first)
+            && let Some(Function { definition, .. }) = self.functions.get_mut(first_member)
         {
             let description = definition["description"].as_str().unwrap_or_default();
             definition["description"] = format!("{description}\n\nAbout all {name} tools: {about}").trim_start().into();
@@ -149,9 +149,11 @@ impl Offer {
             let function = json!({ "type": "function", "function": definition });
             // A later definition of a tool replaces the earlier one.
             let position = *positions.entry(name).or_insert(tools.described.len());
-            match tools.described.get_mut(position) {
-                Some(earlier) => *earlier = function,
-                None => tools.described.push(function),
+            let is_new = position == tools.described.len();
+            if is_new {
+                tools.described.push(function);
+            } else {
+                tools.described[position] = function;
             }
         }
         Ok(tools)
