@@ -178,6 +178,7 @@ impl Default for Metrics {
     fn default() -> Self {
         let mut registry = Registry::with_prefix("coel");
         let mut metrics = Self {
+            // A placeholder, until all metrics have been added to `registry` below.
             registry: Registry::default(),
             rows_local: Counter::default(),
             rows_remote: Counter::default(),
@@ -340,6 +341,7 @@ impl Metrics {
         ] {
             counter.inner().store(count, Ordering::Relaxed);
         }
+        // A floating-point counter keeps the bits of its value in an `AtomicU64`.
         offload.stall_seconds.inner().store(stats.stall.as_secs_f64().to_bits(), Ordering::Relaxed);
         offload.on_disk.set(stats.on_disk as i64);
         let device = &offload.device;
@@ -370,13 +372,13 @@ impl Metrics {
 
     /// Sets the gauges of loaded experts from the precision and size in bytes of each.
     pub fn note_experts(&self, experts: impl Iterator<Item = (Precision, u64)>) {
-        let mut totals = Precision::ALL.map(|precision| (precision, 0, 0));
+        let mut totals = [(0, 0); Precision::ALL.len()];
         for (precision, bytes) in experts {
-            let (_, count, sum) = &mut totals[precision as usize];
+            let (count, total_bytes) = &mut totals[precision as usize];
             *count += 1;
-            *sum += bytes as i64;
+            *total_bytes += bytes as i64;
         }
-        for (precision, count, bytes) in totals {
+        for (precision, (count, bytes)) in Precision::ALL.into_iter().zip(totals) {
             let label = ByPrecision { precision: precision.name() };
             self.experts.get_or_create(&label).set(count);
             self.expert_bytes.get_or_create(&label).set(bytes);
@@ -577,12 +579,12 @@ struct OffloadMetrics {
     stall_seconds: Counter<f64, AtomicU64>,
     on_disk: Gauge,
     recall: Family<PredictedLayer, Gauge<f64, AtomicU64>>,
-    device: Device,
+    device: GpuMetrics,
 }
 
 /// Statistics on the GPU's experts under CPU offload. All 0 without it.
 #[derive(Debug, Default)]
-struct Device {
+struct GpuMetrics {
     hits: Counter,
     promoted: Counter,
     on_cpu: Counter,
@@ -592,7 +594,7 @@ struct Device {
     budget_bytes: Gauge,
 }
 
-impl Device {
+impl GpuMetrics {
     fn register(&self, registry: &mut Registry) {
         for (name, help, counter) in [
             ("tier_device_hits", "Expert uses served from GPU memory under CPU offload", &self.hits),

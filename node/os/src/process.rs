@@ -39,6 +39,7 @@ impl ProgramPages {
     fn parse(smaps: &str) -> Self {
         // By device and inode: whether the file has code, and its pages. Inode 0 is anonymous memory.
         let mut files = BTreeMap::<(&str, &str), (bool, Self)>::new();
+        // The file of the current mapping. A mapping is a header line, followed by one line for each field.
         let mut file = ("", "0");
         for line in smaps.lines() {
             let fields: Vec<_> = line.split_whitespace().take(5).collect();

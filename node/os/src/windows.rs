@@ -58,12 +58,13 @@ pub(crate) fn wide(text: impl AsRef<OsStr>) -> Vec<u16> {
 /// Like [`wide`], with the verbatim prefix that lifts the limit of 260 characters.
 pub(crate) fn wide_path(path: &Path) -> io::Result<Vec<u16>> {
     let path = std::path::absolute(path)?;
-    let (prefix, replaced) = match path.components().next() {
+    // `\\server\share` becomes `\\?\UNC\server\share`, so it loses its first backslash.
+    let (prefix, skipped_chars) = match path.components().next() {
         Some(Component::Prefix(prefix)) if matches!(prefix.kind(), Prefix::Disk(_)) => (r"\\?\", 0),
         Some(Component::Prefix(prefix)) if matches!(prefix.kind(), Prefix::UNC(..)) => (r"\\?\UNC", 1),
         _ => ("", 0),
     };
-    Ok(prefix.encode_utf16().chain(wide(path).into_iter().skip(replaced)).collect())
+    Ok(prefix.encode_utf16().chain(wide(path).into_iter().skip(skipped_chars)).collect())
 }
 
 /// # Safety
@@ -102,6 +103,8 @@ pub(crate) struct OwnerOnly(PSECURITY_DESCRIPTOR);
 
 impl OwnerOnly {
     pub(crate) fn new() -> io::Result<Self> {
+        // SDDL: the user is the owner (O), and a protected ACL (D:P) allows (A) them full access (FA), which files and
+        // folders inherit (OICI).
         let text = wide(format!("O:{0}D:P(A;OICI;FA;;;{0})", user_sid()?));
         let mut descriptor = ptr::null_mut();
         // SAFETY: `text` is terminated, and the size is optional.

@@ -119,6 +119,7 @@ mod watchdog {
     }
 
     impl Drop for Watchdog {
+        /// Kills the shell before its stdin closes, so that the group is left alone.
         fn drop(&mut self) {
             let _ = self.0.kill().and_then(|()| self.0.wait());
         }

@@ -36,25 +36,29 @@ impl FileExt for File {
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        At(self, offset).read_exact(buffer)
+        At { file: self, offset }.read_exact(buffer)
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        At(self, offset).write_all(bytes)
+        At { file: self, offset }.write_all(bytes)
     }
 }
 
-struct At<'a>(&'a File, u64);
+/// Reads or writes a file sequentially from an offset.
+struct At<'a> {
+    file: &'a File,
+    offset: u64,
+}
 
 impl Read for At<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.seek_read(buffer, self.1).inspect(|read| self.1 += *read as u64)
+        self.file.seek_read(buffer, self.offset).inspect(|read| self.offset += *read as u64)
     }
 }
 
 impl Write for At<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.seek_write(bytes, self.1).inspect(|written| self.1 += *written as u64)
+        self.file.seek_write(bytes, self.offset).inspect(|written| self.offset += *written as u64)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -92,6 +96,7 @@ pub fn link_folder(target: impl AsRef<Path>, link: impl AsRef<Path>) -> io::Resu
     link_or(target.as_ref(), link.as_ref(), symlink_dir, |target| junction::create(target, &link))
 }
 
+/// Tries `symlink`, and if that fails calls `otherwise` with `target` resolved against the link's folder.
 fn link_or<'a>(
     target: &Path,
     link: &'a Path,

@@ -17,6 +17,7 @@ const PAGE: usize = 1 << 16;
 
 /// A mapping's address range. Atomics, because the handler may not lock or allocate.
 struct Range {
+    /// 0 while the entry is unused. It is stored last, which publishes the other fields.
     start: AtomicUsize,
     end: AtomicUsize,
     lost: AtomicBool,
@@ -30,7 +31,7 @@ static USED: AtomicUsize = AtomicUsize::new(0);
 static ANY_LOST: AtomicBool = AtomicBool::new(false);
 
 /// The free list of entries in `WATCHED`.
-fn free() -> MutexGuard<'static, Vec<usize>> {
+fn free_list() -> MutexGuard<'static, Vec<usize>> {
     static FREE: Mutex<Vec<usize>> = Mutex::new(Vec::new());
     FREE.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -42,8 +43,8 @@ impl Watch {
     /// Watches the mapping at these addresses. Returns `None` if the table is full.
     pub(super) fn new(start: *const u8, bytes: usize) -> Option<Self> {
         static HANDLER: Once = Once::new();
-        HANDLER.call_once(handle);
-        let mut free = free();
+        HANDLER.call_once(install_handler);
+        let mut free = free_list();
         let index = free.pop().or_else(|| {
             let next = USED.load(Ordering::Relaxed);
             (next < RANGES).then(|| USED.fetch_add(1, Ordering::Release))
@@ -70,7 +71,7 @@ impl Drop for Watch {
     fn drop(&mut self) {
         WATCHED[self.0].start.store(0, Ordering::Release);
         WATCHED[self.0].lost.store(false, Ordering::Relaxed);
-        free().push(self.0);
+        free_list().push(self.0);
     }
 }
 
@@ -79,10 +80,9 @@ pub(super) fn is_any_lost() -> bool {
     ANY_LOST.load(Ordering::Acquire)
 }
 
-static BEFORE: OnceLock<libc::sigaction> = OnceLock::new();
+static PREVIOUS_HANDLER: OnceLock<libc::sigaction> = OnceLock::new();
 
-/// Installs the handler.
-fn handle() {
+fn install_handler() {
     // SAFETY: an all-zero sigaction is a valid value, and is filled in below. `on_bus_error` has the signature that
     // SA_SIGINFO asks for and calls nothing that a handler may not call.
     unsafe {
@@ -90,7 +90,7 @@ fn handle() {
         if libc::sigaction(libc::SIGBUS, std::ptr::null(), &mut before) != 0 {
             return;
         }
-        let _ = BEFORE.set(before);
+        let _ = PREVIOUS_HANDLER.set(before);
         let mut action: libc::sigaction = std::mem::zeroed();
         action.sa_sigaction = on_bus_error as *const () as usize;
         action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
@@ -126,7 +126,7 @@ extern "C" fn on_bus_error(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut l
     // Not a watched mapping. Restore the previous handler, which gets the fault when the read is retried.
     // SAFETY: the action was valid when it was read; without one, the default one ends the process.
     unsafe {
-        match BEFORE.get() {
+        match PREVIOUS_HANDLER.get() {
             Some(before) => libc::sigaction(libc::SIGBUS, before, std::ptr::null_mut()),
             None => libc::signal(libc::SIGBUS, libc::SIG_DFL) as libc::c_int,
         };

@@ -56,6 +56,7 @@ mod glibc {
     }
 
     impl Arenas {
+        /// Allocates an anchor in the calling thread's arena, and keeps only one for each heap.
         fn add_own(&mut self) {
             self.anchors.push(Vec::with_capacity(ANCHOR_BYTES));
             self.anchors.sort_by_key(|anchor| anchor.as_ptr().addr());

@@ -110,8 +110,14 @@ impl Launchd {
 }
 
 fn arguments(unit: &Unit) -> Vec<String> {
-    let shell = WITH_SECRETS.map(String::from).into_iter().chain([unit.environment_file.display().to_string()]);
-    shell.filter(|_| !unit.variables.private.is_empty()).chain(unit.command_line()).collect()
+    let mut words = Vec::new();
+    if !unit.variables.private.is_empty() {
+        words.extend(WITH_SECRETS.map(String::from));
+        // The script's `$0`.
+        words.push(unit.environment_file.display().to_string());
+    }
+    words.extend(unit.command_line());
+    words
 }
 
 fn property_list(unit: &Unit, user: Option<&str>, log: &str) -> io::Result<String> {

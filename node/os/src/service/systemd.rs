@@ -96,7 +96,8 @@ impl Systemd {
             writeln!(f, "Wants=network-online.target\nAfter=network-online.target")?;
         }
         let program = program.to_string_lossy();
-        // systemd refuses these characters in the path of an executable, however they are quoted.
+        // systemd refuses these characters in the path of an executable, however they are quoted. As an argument
+        // of `env`, the path may have them.
         let launcher = if program.contains(['"', '\'', '\\', '$']) { "/usr/bin/env " } else { "" };
         let words: Vec<_> = unit.command_line().iter().map(|word| argument(word)).collect();
         writeln!(f, "\n[Service]\nExecStart={launcher}{}", words.join(" "))?;

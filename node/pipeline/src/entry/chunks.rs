@@ -34,7 +34,7 @@ pub(super) struct Chunks {
     rest_min: usize,
     rows_max: usize,
     /// The rows that fit one message.
-    fitting: usize,
+    rows_per_message: usize,
     /// The rows that all requests together may have in flight. `None` unless the stages join messages.
     joined_rows: Option<usize>,
     /// The size of every chunk, if a stage pages.
@@ -64,17 +64,18 @@ impl Chunks {
         let even = match busy.len().saturating_sub(1) {
             0 => LONG_CHUNK_ROWS_MAX,
             bubbles => {
+                // This size minimizes the passes plus the bubbles: `rows / size * pass_rows + bubbles * size`.
                 let balanced = (rows.saturating_mul(topology.pass_rows) / bubbles).isqrt() / page * page;
                 balanced.max(rows.div_ceil(CHUNKS_PER_STAGE * bubbles).next_multiple_of(page))
             }
         };
-        let takes_long = busy.iter().all(|stage| stage.class.starts_with("cpu") && !stage.calls_peers);
-        let longest = if takes_long { topology.long_chunk_rows } else { 0 };
+        let takes_long_chunks = busy.iter().all(|stage| stage.class.starts_with("cpu") && !stage.calls_peers);
+        let longest = if takes_long_chunks { topology.long_chunk_rows } else { 0 };
         // A single stage is sent only tokens.
         let row_bytes = if hops.len() > 1 { topology.row_bytes } else { 0 };
-        let fitting = (MESSAGE_ROW_BYTES_MAX / row_bytes.max(1) / page).max(1) * page;
+        let rows_per_message = (MESSAGE_ROW_BYTES_MAX / row_bytes.max(1) / page).max(1) * page;
         let margin = topology.snapshot_margin.filter(|_| busy.len() > 1);
-        let joins = usize::from(joining.stages) == hops.len();
+        let all_join = usize::from(joining.stages) == hops.len();
         let paged_rows = usize::from(joining.paged_rows).min(PAGED_CHUNK_ROWS_MAX);
         Self {
             start,
@@ -83,9 +84,9 @@ impl Chunks {
             growth: growth(&busy).unwrap_or([Some(1.0); 2]),
             rest_min: topology.pass_rows,
             rows_max: longest.clamp(CHUNK_ROWS_MAX, LONG_CHUNK_ROWS_MAX),
-            fitting,
-            joined_rows: joins.then_some(settings.queued_bytes_max / 2 / row_bytes.max(1)),
-            paged_rows: (joins && paged_rows > 0)
+            rows_per_message,
+            joined_rows: all_join.then_some(settings.queued_bytes_max / 2 / row_bytes.max(1)),
+            paged_rows: (all_join && paged_rows > 0)
                 .then(|| paged_size(rows, paged_rows + topology.pass_rows, busy.len(), page)),
             snapshot: margin.map(|margin| end.saturating_sub(margin) / page * page),
             snapshot_gain_min: topology.snapshot_gain_min.max(1),
@@ -94,22 +95,23 @@ impl Chunks {
 
     /// See [`Forward::message_rows`](crate::Forward::message_rows).
     pub fn message_rows(&self) -> u16 {
-        if self.joined_rows.is_some() { self.fitting.min(PAGED_CHUNK_ROWS_MAX) as u16 } else { 0 }
+        if self.joined_rows.is_some() { self.rows_per_message.min(PAGED_CHUNK_ROWS_MAX) as u16 } else { 0 }
     }
 
     /// Whether one of `load` requests may send a chunk of `rows` after `sent` rows that are not acknowledged.
     pub fn has_room(&self, rows: usize, sent: usize, load: usize) -> bool {
-        sent == 0 || rows <= self.fitting || self.joined_rows.is_none_or(|all| sent + rows <= all / load)
+        sent == 0 || rows <= self.rows_per_message || self.joined_rows.is_none_or(|all| sent + rows <= all / load)
     }
 
     /// The size of the first chunk of `rest`, for one of `load` requests. Others would wait behind a long one.
     pub fn rows(&self, rest: Range<usize>, load: usize) -> usize {
         // Two chunks in flight let stages overlap.
         let joined = self.joined_rows.map_or(0, |all| all / load / 2 / self.page * self.page);
-        let most = joined.max(self.fitting);
+        let most = joined.max(self.rows_per_message);
         if let Some(rows) = self.paged_rows {
             return rows.min(most);
         }
+        // In a geometric series that starts at `even / growth`, the size of the chunk after the first `rows`.
         let ramp = |growth: f64, rows: usize| self.even as f64 / growth + (growth - 1.0) * rows as f64;
         let [from_start, towards_end] = self.growth;
         let rising = from_start.map(|growth| ramp(growth, rest.start.saturating_sub(self.start)));
@@ -145,6 +147,7 @@ fn paged_size(rows: usize, fixed_rows: usize, stages: usize, page: usize) -> usi
 fn growth(stages: &[&Candidate]) -> Option<[Option<f64>; 2]> {
     let times: Vec<f64> = stages.iter().map(|it| Some(it.timed_prefill?.as_secs_f64())).collect::<Option<_>>()?;
     let slowest = (0..times.len()).max_by(|a, b| times[*a].total_cmp(&times[*b]))?;
+    // The total time of the stages before the slowest, and of those after it.
     let sides = [&times[..slowest], &times[slowest + 1..]].map(|side| side.iter().sum::<f64>());
     Some(sides.map(|side| (side > 0.0).then(|| (times[slowest] / side / NOISE).clamp(1.0, GROWTH_MAX))))
 }

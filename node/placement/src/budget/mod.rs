@@ -119,6 +119,7 @@ impl SizeByPrecision {
         match from {
             Some(from) if self.is_separate && from != to && to > Precision::Q4 => bytes(to),
             Some(from) if from >= to => 0,
+            // Nested Q8 is Q4 plus a refinement slice, which is all that is fetched.
             Some(from) if to == Precision::Q8 => bytes(to) - bytes(from),
             _ => bytes(to),
         }
@@ -148,12 +149,12 @@ impl SizeByPrecision {
 
     /// The precisions that take fewer bytes than every higher one, ascending.
     pub fn sensible(self) -> impl Iterator<Item = Precision> {
-        let fewer = move |precision: &Precision| {
-            let higher = Precision::ALL.into_iter().filter(|higher| higher > precision);
-            let mut higher = higher.filter_map(|higher| self.bytes(higher));
-            self.bytes(*precision).is_some_and(|bytes| higher.all(|more| bytes < more))
+        let saves_bytes = move |precision: &Precision| {
+            let higher = Precision::ALL.into_iter().filter(|other| other > precision);
+            let mut higher_sizes = higher.filter_map(|other| self.bytes(other));
+            self.bytes(*precision).is_some_and(|bytes| higher_sizes.all(|higher_bytes| bytes < higher_bytes))
         };
-        Precision::ALL.into_iter().filter(fewer)
+        Precision::ALL.into_iter().filter(saves_bytes)
     }
 }
 

@@ -66,12 +66,12 @@ impl SpaceOffer {
     /// Updates the offer of a node whose devices have these `limits` together.
     pub fn observe(&mut self, sizes: &ModelSizes, limits: &Limits, reading: SpaceReading, now: Instant) {
         let SpaceReading { free_bytes, held_bytes, stored_bytes, missing_bytes, is_needed, .. } = reading;
-        let fits = missing_bytes <= free_bytes;
+        let missing_fits = missing_bytes <= free_bytes;
         let unassigned = held_bytes.saturating_sub(stored_bytes);
         let before = std::mem::replace(&mut self.circumstances, (reading.members_up, reading.precisions));
         self.blocked_bytes = if before != self.circumstances {
             0
-        } else if reading.is_failing && is_needed && !fits {
+        } else if reading.is_failing && is_needed && !missing_fits {
             unassigned
         } else {
             self.blocked_bytes.min(unassigned)
@@ -79,24 +79,26 @@ impl SpaceOffer {
         let held = held_bytes - self.blocked_bytes;
         let ample = ample_space_bytes(sizes, limits);
         let needs_no_space = reading.is_complete && self.blocked_bytes == 0;
-        let all = if needs_no_space { u64::MAX } else { free_bytes.saturating_add(held + sizes.files_bytes()) };
-        let (drift, parts) = if is_needed { (0, MARGIN_PARTS) } else { (free_bytes / DRIFT_PARTS, DRIFT_PARTS) };
-        let wanted = if all >= ample { u64::MAX } else { sizes.space_to_offer(free_bytes - drift, held, None) };
+        let available = if needs_no_space { u64::MAX } else { free_bytes.saturating_add(held + sizes.files_bytes()) };
+        // A served model keeps a reserve against drift, and its offer rises only by more than `1 / rise_parts`.
+        let (drift, rise_parts) = if is_needed { (0, MARGIN_PARTS) } else { (free_bytes / DRIFT_PARTS, DRIFT_PARTS) };
+        let wanted = if available >= ample { u64::MAX } else { sizes.space_to_offer(free_bytes - drift, held, None) };
         // Plans reserve headroom for exchanging one expert. Add it to the offer, so that a node with a full disk keeps
         // the weights that it already stores.
-        let keeps_part = stored_bytes > 0 && fits;
+        let keeps_assignment = stored_bytes > 0 && missing_fits;
         let exchange_bytes = || sizes.experts().values().filter_map(|it| it.exchange_bytes()).max().unwrap_or(0);
-        let least = || sizes.files_bytes() + stored_bytes + missing_bytes + exchange_bytes();
-        let lowered = || if keeps_part { wanted.max(least()) } else { wanted };
+        let assignment_bytes = || sizes.files_bytes() + stored_bytes + missing_bytes + exchange_bytes();
+        let lowered = || if keeps_assignment { wanted.max(assignment_bytes()) } else { wanted };
         let last = *self.bytes.get_or_insert_with(lowered);
-        let is_larger = wanted > last.saturating_add(last / parts);
+        let is_larger = wanted > last.saturating_add(last / rise_parts);
         self.larger_since = is_larger.then(|| self.larger_since.unwrap_or(now));
         let may_rise = self.larger_since.is_some_and(|since| is_needed || now >= since + self.hold);
+        let is_overstated = available < last.min(ample);
         if may_rise {
             self.larger_since = None;
             self.bytes = Some(wanted);
             self.has_risen = !is_needed;
-        } else if all < last.min(ample) && (!keeps_part || reading.is_changing) {
+        } else if is_overstated && (!keeps_assignment || reading.is_changing) {
             self.bytes = Some(lowered().min(last));
             if std::mem::take(&mut self.has_risen) {
                 self.hold = (2 * self.hold).clamp(HOLD_MIN, HOLD_MAX);

@@ -77,7 +77,7 @@ pub(crate) fn token_s(decoding: &Decoding<'_>, load: &Load, mut tell: impl FnMut
         let mut before: Vec<f64> = Vec::new();
         for _ in 0..PASSES {
             let mut work = Work::new(decoding, &trunk_s);
-            let experts_s = decode(decoding, &queues, |asked| work.note(asked));
+            let experts_s = decode(decoding, &queues, |dispatch| work.note(dispatch));
             let token_s = with_trunk(&queues, experts_s);
             let mut changes = token_s.iter().zip(&before).map(|(now, before)| (now / before - 1.0).abs());
             let has_converged = !before.is_empty() && !changes.any(|change| change > TOLERANCE);
@@ -88,14 +88,17 @@ pub(crate) fn token_s(decoding: &Decoding<'_>, load: &Load, mut tell: impl FnMut
             before = token_s;
         }
     }
-    let experts_s = decode(decoding, &queues, |asked| tell(asked));
+    let experts_s = decode(decoding, &queues, |dispatch| tell(dispatch));
     with_trunk(&queues, experts_s)
 }
 
-/// The service demand of one token of each home on each node, `[homes][hosts]`.
+/// The service demand of one token of each home on each node.
 struct Work {
+    /// Compute time, `[homes][hosts]`.
     seconds: Vec<Vec<f64>>,
+    /// The number of jobs, `[homes][hosts]`. At the home itself, each layer is one.
     calls: Vec<Vec<f64>>,
+    /// Seconds per expert on each node.
     expert_s: Vec<f64>,
 }
 
@@ -116,11 +119,11 @@ impl Work {
         work
     }
 
-    fn note(&mut self, asked: &Dispatch<'_>) {
-        for (host, &experts) in asked.experts.iter().enumerate().filter(|(_, experts)| **experts > 0.0) {
-            self.seconds[asked.home][host] += asked.share * experts * self.expert_s[host];
-            if host != asked.home {
-                self.calls[asked.home][host] += asked.share;
+    fn note(&mut self, dispatch: &Dispatch<'_>) {
+        for (host, &experts) in dispatch.experts.iter().enumerate().filter(|(_, experts)| **experts > 0.0) {
+            self.seconds[dispatch.home][host] += dispatch.share * experts * self.expert_s[host];
+            if host != dispatch.home {
+                self.calls[dispatch.home][host] += dispatch.share;
             }
         }
     }
@@ -139,8 +142,8 @@ impl Work {
             |home: usize, host: usize| self.seconds[home][host] / self.calls[home][host].max(f64::MIN_POSITIVE);
         let wait_s = |home: usize, host: usize| -> f64 {
             let others = nodes.clone().filter(|other| *other != home);
-            let found_s = others.map(|other| present(other, host) * per_call_s(other, host)).sum();
-            waited_s(home, host).map_or(found_s, |waited_s| (waited_s + found_s) / 2.0)
+            let undamped_s = others.map(|other| present(other, host) * per_call_s(other, host)).sum();
+            waited_s(home, host).map_or(undamped_s, |before_s| (before_s + undamped_s) / 2.0)
         };
         let call_s: Vec<Vec<f64>> =
             nodes.clone().map(|home| nodes.clone().map(|host| wait_s(home, host)).collect()).collect();

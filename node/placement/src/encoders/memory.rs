@@ -170,6 +170,7 @@ pub fn kept_bytes_max(sizes: &ModelSizes, kv_tokens: usize, kv: KvPrecision) -> 
 ///
 /// Adding the shortfall is not enough, because the models spend further memory on precision, context and experts.
 pub fn sufficient_budget(needed_bytes: u64, kept_bytes: u64) -> u64 {
+    // A chat model lends only half of its expert memory, so that memory must be twice `needed_bytes`.
     let for_experts = if kept_bytes > 0 { needed_bytes } else { 0 };
     kept_bytes.saturating_add(needed_bytes).saturating_add(for_experts)
 }

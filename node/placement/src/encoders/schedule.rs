@@ -68,7 +68,8 @@ pub struct Schedule {
     full: BTreeMap<usize, NodeId>,
     /// The chunks in flight on each host, by its rank.
     hosts: BTreeMap<usize, (Attempt, Vec<usize>)>,
-    asked: usize,
+    /// The rank of the next node to be asked. Ranks count from 0, in the order of asking.
+    next_rank: usize,
     unfinished: BTreeSet<usize>,
 }
 
@@ -84,7 +85,7 @@ impl Schedule {
             candidates: nodes.into(),
             full: BTreeMap::new(),
             hosts: BTreeMap::new(),
-            asked: 0,
+            next_rank: 0,
             unfinished: (0..chunks).collect(),
         }
     }
@@ -106,11 +107,12 @@ impl Schedule {
         Some((*attempt, chunk))
     }
 
+    /// Makes a host of every candidate that is worth asking. If that leaves none, the best full node may displace.
     fn recruit(&mut self) {
         while let Some(index) = self.candidates.iter().position(|it| self.is_worth_asking(it)) {
             let node = self.candidates.remove(index).expect("it was just found").node;
-            self.hosts.insert(self.asked, (Attempt { node, displaces: false }, Vec::new()));
-            self.asked += 1;
+            self.hosts.insert(self.next_rank, (Attempt { node, displaces: false }, Vec::new()));
+            self.next_rank += 1;
         }
         if self.hosts.is_empty()
             && let Some((rank, node)) = self.full.pop_first()
@@ -120,8 +122,8 @@ impl Schedule {
     }
 
     fn is_worth_asking(&self, node: &EncoderNode) -> bool {
-        let each = if node.is_stored && !node.is_impaired { 1 } else { CHUNKS_PER_DOWNLOAD };
-        self.hosts.is_empty() || self.unfinished.len() >= each * (self.hosts.len() + 1)
+        let chunks_per_host = if node.is_stored && !node.is_impaired { 1 } else { CHUNKS_PER_DOWNLOAD };
+        self.hosts.is_empty() || self.unfinished.len() >= chunks_per_host * (self.hosts.len() + 1)
     }
 
     /// Records a chunk's result. The caller cancels its other calls.

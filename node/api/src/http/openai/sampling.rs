@@ -22,22 +22,22 @@ pub(in crate::http) const BUDGETS: [&str; 4] =
 /// Reads the sampling and stop fields. Log-probability fields are left to the caller, because their meaning differs
 /// between endpoints.
 pub(in crate::http) fn read(fields: &mut Fields, seed: u64) -> Result<(GenerateParams, SamplingPreferences), ApiError> {
-    let unit = |value| (0.0..=1.0).contains(&value);
-    let penalty = |value| value > f64::from(f32::MIN_POSITIVE) && value <= 10.0;
-    let signed = |value| (-2.0..=2.0).contains(&value);
+    let is_fraction = |value| (0.0..=1.0).contains(&value);
+    let is_factor = |value| value > f64::from(f32::MIN_POSITIVE) && value <= 10.0;
+    let is_offset = |value| (-2.0..=2.0).contains(&value);
     // llama.cpp's name for `repetition_penalty`.
-    let repeat = fields.number("repeat_penalty", "above 0 and at most 10", penalty)?;
+    let repeat = fields.number("repeat_penalty", "above 0 and at most 10", is_factor)?;
     let preferences = SamplingPreferences {
         temperature: fields.number("temperature", "from 0 to 2", |value| (0.0..=2.0).contains(&value))?,
-        top_p: fields.number("top_p", "from 0 to 1", unit)?,
+        top_p: fields.number("top_p", "from 0 to 1", is_fraction)?,
         // vLLM's clients send -1 for "all"; the others send 0.
         top_k: fields.integer("top_k", -1, i64::from(u32::MAX))?.map(|k| k.max(0) as usize),
-        min_p: fields.number("min_p", "from 0 to 1", unit)?,
-        repetition_penalty: fields.number("repetition_penalty", "above 0 and at most 10", penalty)?.or(repeat),
+        min_p: fields.number("min_p", "from 0 to 1", is_fraction)?,
+        repetition_penalty: fields.number("repetition_penalty", "above 0 and at most 10", is_factor)?.or(repeat),
     };
     let sampling = SamplingParams {
-        frequency_penalty: fields.number("frequency_penalty", "from -2 to 2", signed)?.unwrap_or_default(),
-        presence_penalty: fields.number("presence_penalty", "from -2 to 2", signed)?.unwrap_or_default(),
+        frequency_penalty: fields.number("frequency_penalty", "from -2 to 2", is_offset)?.unwrap_or_default(),
+        presence_penalty: fields.number("presence_penalty", "from -2 to 2", is_offset)?.unwrap_or_default(),
         logit_bias: biases(fields)?,
         seed: read_seed(fields)?.unwrap_or(seed),
         ..SamplingParams::default()

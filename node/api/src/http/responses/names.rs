@@ -98,7 +98,7 @@ impl Names {
         }
     }
 
-    /// The model's name for a tool. A history may call a tool that is no longer offered.
+    /// The model's name for a tool. One that a history calls but that is no longer offered gets its qualified name.
     pub(super) fn name(&self, target: &Target) -> String {
         self.names.get(target).cloned().unwrap_or_else(|| target.qualified())
     }
