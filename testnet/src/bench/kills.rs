@@ -55,9 +55,12 @@ pub(crate) struct Kills {
 #[derive(Debug, Default, Serialize)]
 struct Tally {
     replicated: bool,
+    /// Kills that interrupted their request. The next three counts are subsets of these.
     kills: usize,
     in_prefill: usize,
+    /// Kills during a request that samples with a seed.
     seeded: usize,
+    /// Kills of the request's entry node.
     of_entry: usize,
     /// Kills that did not interrupt their request. Not included in `kills`.
     missed: usize,
@@ -138,12 +141,14 @@ impl Arena {
         let stage_nodes = if replicated { 4 } else { 2 };
         for number in 1..=stage_nodes {
             let mut spec = stages::spec(&format!("stage-{number}"), shares.stage(2), &shares);
-            spec.flags.extend(["--standby".into(), (number % 2 == 0).to_string().into()]);
+            let uses_standby = number % 2 == 0;
+            spec.flags.extend(["--standby".into(), uses_standby.to_string().into()]);
             mesh.add(spec)?;
         }
         mesh.add(stages::spec("entry", shares.entry(), &shares))?;
         let goal = if replicated { Goal::REPLICATED } else { Goal::STAGED };
         stages::assemble(&mut mesh, &bundled::model()?, goal, &mut Progress::new()).await?;
+        // The two meshes get different random streams.
         let rng = SmallRng::seed_from_u64(seed.wrapping_mul(2).wrapping_add(replicated.into()));
         // A restarted node withdraws its replicas through the log. That entry may still be uncommitted, which no status
         // shows, so require the layout to be stable for a while.
@@ -194,12 +199,13 @@ impl Arena {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             let delay = Duration::from_secs_f64(case.expected.first_token_s() * fraction);
+            // Stop waiting at the first token, which ends prefill.
             let _ = tokio::time::timeout(delay, reply.receives(1)).await;
         } else {
             reply.receives(1 + (fraction * LAST_KILL_TOKEN as f64) as usize).await;
         }
         let received = reply.received();
-        let killed = Instant::now();
+        let killed_at = Instant::now();
         let entry_name = self.mesh.nodes()[entry].name();
         let victim_name = self.mesh.nodes()[victim].name();
         let what = format!("{victim_name} killed after {received} tokens of a request to {entry_name}");
@@ -224,7 +230,7 @@ impl Arena {
             self.tally.seeded += usize::from(case.is_seeded());
             self.tally.of_entry += usize::from(victim == entry);
             if victim != entry {
-                self.tally.recovery_s.0.push(killed.elapsed().as_secs_f64());
+                self.tally.recovery_s.0.push(killed_at.elapsed().as_secs_f64());
             }
         } else {
             self.tally.missed += 1;
@@ -247,15 +253,15 @@ impl Arena {
         Ok(is_hit)
     }
 
-    /// Records a wrong reply, a hang or an error. With `may_break_off`, errors other than timeouts are allowed.
-    fn judge(&mut self, case: &Case, reply: &Transcript, what: &str, may_break_off: bool) {
+    /// Records a wrong reply, a hang or an error. With `may_fail`, errors other than timeouts are allowed.
+    fn judge(&mut self, case: &Case, reply: &Transcript, what: &str, may_fail: bool) {
         let tally = &mut self.tally;
         if let Some(mistake) = case.mistake(reply) {
             tally.wrong_replies += 1;
             tally.failures.push(format!("{what}: {mistake}"));
         }
         if let Some(error) = &reply.error
-            && (reply.timed_out || !may_break_off)
+            && (reply.timed_out || !may_fail)
         {
             if reply.timed_out {
                 tally.hangs += 1;

@@ -111,14 +111,14 @@ impl Paper {
             Some(model) => Some(Subject { dir: remote::folder(Some(model), progress).await?, is_emulated: false }),
             None => None,
         };
-        let first = real.as_ref().unwrap_or(&emulated);
+        let output_subject = real.as_ref().unwrap_or(&emulated);
         let outputs = Experiment {
             varies: "output",
-            compute: if first.is_emulated { "emulated" } else { "real" },
+            compute: if output_subject.is_emulated { "emulated" } else { "real" },
             tokens: tokens.clone(),
             curves: [
-                first.vary_output(launcher, 1, &tokens, progress).await?,
-                first.vary_output(launcher, 2, &tokens, progress).await?,
+                output_subject.vary_output(launcher, 1, &tokens, progress).await?,
+                output_subject.vary_output(launcher, 2, &tokens, progress).await?,
             ],
             paper: "two servers have 1.69 times the latency of one",
         };
@@ -148,6 +148,7 @@ impl Subject {
             }
             rig.add(spec)?;
         }
+        // A single server holds the whole model, so it needs no stages.
         let goal = Goal { stages: if count > 1 { count } else { 0 }, ..Goal::SERVING };
         stages::assemble(&mut rig.mesh, &self.dir, goal, progress).await?;
         rig.connect(Link::GIGABIT);
@@ -238,6 +239,7 @@ impl Experiment {
     fn plot(&self) -> Plot {
         let series = self.curves.iter().flat_map(|curve| {
             let points: Vec<_> = self.tokens.iter().map(|tokens| *tokens as f64).zip(curve.latency_s.clone()).collect();
+            // Each curve is drawn twice: as a line and as points.
             [true, false].map(|is_line| Series { name: curve.name(), points: points.clone(), is_line })
         });
         let x = format!("{} tokens (in the paper, {})", self.varies, self.paper);

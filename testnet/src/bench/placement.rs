@@ -78,10 +78,10 @@ pub fn measure(model: &Path) -> Result<()> {
     let planned = compare(&traces)?;
     traces.gate(model, &planned)?;
     writeln!(std::io::stdout(), "{}", traces.report_bytes())?;
-    let [without, with] = [false, true].map(large_plan);
+    let [unsampled_s, sampled_s] = [false, true].map(large_plan_s);
     writeln!(
         std::io::stdout(),
-        "A plan for 48 layers of 128 experts on 12 nodes took {without:.2} s, and {with:.2} s with sampled tokens from every home."
+        "A plan for 48 layers of 128 experts on 12 nodes took {unsampled_s:.2} s, and {sampled_s:.2} s with sampled tokens from every home."
     )?;
     Ok(())
 }
@@ -102,6 +102,7 @@ fn compare(traces: &Traces) -> Result<Held> {
     let workloads = |of: &dyn Fn(&str, usize) -> Vec<Token>| -> Vec<Vec<Token>> {
         WORKLOADS.iter().map(|parts| parts.iter().flat_map(|&(text, tokens)| of(text, tokens)).collect()).collect()
     };
+    // Placements are planned on `seen`, and evaluated on `later` and on the held-out text.
     let seen = workloads(&|text, tokens| traces.half(text, Half::First, tokens));
     let later = workloads(&|text, tokens| traces.half(text, Half::Second, tokens));
     let unseen = vec![traces.half(UNSEEN, Half::Second, usize::MAX); WORKLOADS.len()];
@@ -109,8 +110,9 @@ fn compare(traces: &Traces) -> Result<Held> {
 
     let paired: Vec<_> = seen.iter().map(|tokens| traces.by_pairs(tokens)).collect();
     let random = (0..DRAWS).map(|seed| traces.random(seed)).collect::<Vec<_>>();
-    let rounds = |held: &[Held], tokens: &[Vec<Token>]| {
-        held.iter().map(|held| traces.remote_rounds(held, tokens)).sum::<f64>() / held.len() as f64
+    // Each row is the mean over its draws. Only the random placement has more than one.
+    let rounds = |draws: &[Held], tokens: &[Vec<Token>]| {
+        draws.iter().map(|held| traces.remote_rounds(held, tokens)).sum::<f64>() / draws.len() as f64
     };
     let planned = traces.planned(Some(&seen));
     let eplb = vec![traces.eplb(&seen)];
@@ -136,11 +138,11 @@ fn compare(traces: &Traces) -> Result<Held> {
         "unseen text",
         "transitions within a node",
     ]);
-    for (name, held) in &placements {
-        let later_rounds = rounds(held, &later);
+    for (name, draws) in &placements {
+        let later_rounds = rounds(draws, &later);
         let closed = format!("{:.0} %", (eplb_rounds - later_rounds) / (eplb_rounds - best_rounds) * 100.0);
-        let within = held.iter().map(|held| traces.transitions_within(held, &later)).sum::<f64>() / held.len() as f64;
-        let unseen_rounds = format!("{:.2}", rounds(held, &unseen));
+        let within = draws.iter().map(|held| traces.transitions_within(held, &later)).sum::<f64>() / draws.len() as f64;
+        let unseen_rounds = format!("{:.2}", rounds(draws, &unseen));
         let within = format!("{:.0} %", within * 100.0);
         table.add_row([(*name).into(), format!("{later_rounds:.2}"), closed, unseen_rounds, within]);
     }
@@ -227,6 +229,7 @@ impl Traces {
         let mut random = StdRng::seed_from_u64(3);
         let mut drawn = vec![Token::new(); SAMPLE];
         for layer in 0..self.layers {
+            // How often two experts are chosen together. The diagonal is how often each is chosen at all.
             let mut pairs = vec![vec![0.0f64; self.experts]; self.experts];
             for token in tokens {
                 let chosen = &token[layer * self.chosen..][..self.chosen];
@@ -299,7 +302,7 @@ impl Traces {
         BUDGETS.map(|percent| self.layers * self.experts * percent / 100)
     }
 
-    fn all(&self) -> Vec<(usize, u16)> {
+    fn all_experts(&self) -> Vec<(usize, u16)> {
         (0..self.layers).flat_map(|layer| (0..self.experts as u16).map(move |expert| (layer, expert))).collect()
     }
 
@@ -308,7 +311,7 @@ impl Traces {
         let mut random = StdRng::seed_from_u64(seed);
         let capacity = self.capacity();
         let mut held = vec![BTreeSet::new(); capacity.len()];
-        let mut all = self.all();
+        let mut all = self.all_experts();
         all.shuffle(&mut random);
         for expert in &all {
             let free: Vec<usize> = (0..capacity.len()).filter(|&home| held[home].len() < capacity[home]).collect();
@@ -330,7 +333,8 @@ impl Traces {
         let capacity = self.capacity();
         let mut held: Held = vec![BTreeSet::new(); capacity.len()];
         let mut next = 0;
-        for expert in self.all().into_iter().cycle().take(self.layers * self.experts * capacity.len()) {
+        // A pass adds at most one replica of each expert, so it takes up to one pass per home.
+        for expert in self.all_experts().into_iter().cycle().take(self.layers * self.experts * capacity.len()) {
             let mut homes = (0..capacity.len()).map(|step| (next + step) % capacity.len());
             let open = homes.find(|&home| held[home].len() < capacity[home] && !held[home].contains(&expert));
             if let Some(home) = open {
@@ -395,7 +399,7 @@ impl Traces {
         current: &Current,
     ) -> (Plan, ExpertSizes, Vec<Candidate>, Evidence) {
         let experts: ExpertSizes = self
-            .all()
+            .all_experts()
             .into_iter()
             .map(|(layer, index)| {
                 (ExpertId::new(layer as u16, index), SizeByPrecision::new([None, None, Some(EXPERT_BYTES)]))
@@ -436,9 +440,10 @@ impl Traces {
     fn gate(&self, model: &Path, held: &Held) -> Result<()> {
         let biased = LocalModel::open(model, Device::Cpu)?;
         let exact = LocalModel::open(model, Device::Cpu)?;
-        let near =
+        // An expert is near if the biased home holds it.
+        let near_in =
             |layer: usize| (0..self.experts as u16).map(move |expert| held[GATE_HOME].contains(&(layer, expert)));
-        let near: Vec<Vec<bool>> = (0..self.layers).map(|layer| near(layer).collect()).collect();
+        let near: Vec<Vec<bool>> = (0..self.layers).map(|layer| near_in(layer).collect()).collect();
         let mut table = Table::new();
         let header = ["gate bias", "remote rounds per token", "KL divergence", "top-1 agreement"];
         table.load_style(UTF8_HORIZONTAL_ONLY).set_header(header);
@@ -486,9 +491,9 @@ impl Traces {
     /// Describes how remote rounds compare with the best placement's after the first two homes swap workloads.
     fn swapped(&self, seen: &[Vec<Token>], later: &[Vec<Token>]) -> String {
         let swap = |tokens: &[Vec<Token>]| [tokens[1].clone(), tokens[0].clone(), tokens[2].clone()];
-        let new = swap(seen);
-        let judged = swap(later);
-        let best = self.remote_rounds(&self.planned(Some(&new)), &judged);
+        let swapped_seen = swap(seen);
+        let swapped_later = swap(later);
+        let best = self.remote_rounds(&self.planned(Some(&swapped_seen)), &swapped_later);
         let mut recent: [RecentTraffic; 3] = Default::default();
         let note = |recent: &mut [RecentTraffic; 3], tokens: &[Vec<Token>], from: usize, count: usize| {
             for (recent, tokens) in recent.iter_mut().zip(tokens) {
@@ -504,11 +509,11 @@ impl Traces {
             let traffic = NODES.iter().zip(recent).filter_map(|(&node, recent)| Some((node, recent.traffic()?)));
             let plan = self.plan(traffic.collect(), &placed);
             placed = current(&plan);
-            self.remote_rounds(&held(&plan), &judged) / best
+            self.remote_rounds(&held(&plan), &swapped_later) / best
         };
         let mut found = vec![format!("{:.2} times initially", replan(&recent))];
         for minute in 0..MINUTES {
-            note(&mut recent, &new, minute * 60 * TOKENS_S, 60 * TOKENS_S);
+            note(&mut recent, &swapped_seen, minute * 60 * TOKENS_S, 60 * TOKENS_S);
             found.push(format!("{:.2} after {} min", replan(&recent), minute + 1));
         }
         format!(
@@ -575,7 +580,7 @@ fn current(plan: &Plan) -> Current {
 
 /// The time in seconds to plan a large model on many nodes. The planner tries sub-models only if `sampled` gives it
 /// routing samples.
-fn large_plan(sampled: bool) -> f64 {
+fn large_plan_s(sampled: bool) -> f64 {
     let experts: ExpertSizes = (0..48)
         .flat_map(|layer| (0..128).map(move |index| ExpertId::new(layer, index)))
         .map(|expert| (expert, SizeByPrecision::new([None, None, Some(EXPERT_BYTES)])))

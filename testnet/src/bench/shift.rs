@@ -72,7 +72,9 @@ fn bits(text: &str) -> Result<f64> {
 /// The settled mesh at one moment.
 struct Snapshot {
     replicas: Assignment,
+    /// Bytes that all nodes have fetched so far, from peers and from the cloud.
     fetched_bytes: u64,
+    /// The part of those that came from the cloud.
     cloud_bytes: u64,
 }
 
@@ -117,6 +119,7 @@ impl Shift {
         let after = settled(mesh, &hub).await?;
         progress.done("placed by live routing counts");
         let nodes: Vec<NodeId> = mesh.nodes()[0].status().await?.nodes.iter().map(|node| node.node_id).collect();
+        // The scoring runs in this process and needs no nodes.
         for index in 0..NODES {
             mesh.node(index).stop().await;
         }
@@ -156,8 +159,8 @@ impl Shift {
     /// A node's memory for experts: its share of all replicas, with `hot` experts held twice, plus headroom for one
     /// swap.
     fn expert_bytes(&self, sizes: &ModelSizes, hot: usize) -> u64 {
-        let replicas = 1.0 + hot as f64 / sizes.experts().len() as f64;
-        let bytes = sizes.experts_bytes(Precision::Q4) as f64 * self.bits / Q4_BITS * replicas;
+        let replicas_per_expert = 1.0 + hot as f64 / sizes.experts().len() as f64;
+        let bytes = sizes.experts_bytes(Precision::Q4) as f64 * self.bits / Q4_BITS * replicas_per_expert;
         bytes as u64 / NODES as u64 + sizes.largest_expert_bytes(Precision::Q8)
     }
 

@@ -87,8 +87,8 @@ enum Fault {
 struct Workload {
     cases: Vec<Case>,
     clients: Vec<Client>,
-    /// A counter per node, which is odd from the start of a fault on that node until the mesh has recovered. A slow
-    /// link is not counted, because requests must still succeed over it.
+    /// A counter per node, incremented when a fault on that node starts and again when the mesh has recovered, so it is
+    /// odd in between. A slow link is not counted, because requests must still succeed over it.
     disturbances: [AtomicU64; NODES],
     /// Wakes the clients just before a fault, so that requests are in flight when it is injected.
     before_fault: Notify,
@@ -176,6 +176,7 @@ impl Soak {
         let clients = (0..CLIENTS).map(|_| workload.clone().ask(SmallRng::from_rng(&mut rng)));
         let clients: JoinSet<_> = clients.collect();
         let mut tally = Tally::default();
+        // These nodes are never killed, so that a leak has time to show.
         let spared = [0, partner.unwrap_or(1)];
         if let Err(error) = self.disturb(&mut rig, &workload, goal.at_once(), spared, &mut rng, &mut tally).await {
             tally.failures.push(format!("{error:#}"));
@@ -274,18 +275,20 @@ impl Workload {
         let mut tally = Tally::default();
         while Instant::now() < self.ends {
             let think_time = THINK_TIME.mul_f64(2.0 * rng.random::<f64>());
+            // An imminent fault cuts the think time short.
             let _ = tokio::time::timeout(think_time, self.before_fault.notified()).await;
             let node = rng.random_range(0..NODES);
             let case = &self.cases[rng.random_range(0..CASES)];
-            let before = self.disturbances[node].load(Ordering::SeqCst);
+            let counter_before = self.disturbances[node].load(Ordering::SeqCst);
             let mut reply = self.clients[node].start(case.body.clone());
             if rng.random_bool(ABANDONED_SHARE) && reply.receives(1).await {
+                // Dropping `reply` disconnects.
                 tally.abandoned += 1;
                 continue;
             }
             let reply = reply.finish().await?;
-            let began_in_fault = before % 2 == 1;
-            let is_disturbed = began_in_fault || before != self.disturbances[node].load(Ordering::SeqCst);
+            let began_in_fault = counter_before % 2 == 1;
+            let is_disturbed = began_in_fault || counter_before != self.disturbances[node].load(Ordering::SeqCst);
             tally.failed_over += usize::from(reply.failovers() > 0);
             let mistake = case.mistake(&reply);
             tally.wrong_replies += usize::from(mistake.is_some());

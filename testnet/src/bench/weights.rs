@@ -95,7 +95,16 @@ pub async fn measure(mesh: &mut Mesh, layers: u16) -> Result<()> {
     Ok(())
 }
 
+/// A figure's name, its measured value, its target, and the measurements that it was computed from.
 type Row = [String; 4];
+
+/// What a restart does to the weights on a node's disk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StoredWeights {
+    Keep,
+    /// The node then fetches its assigned weights again.
+    Delete,
+}
 
 struct Bench<'a> {
     mesh: &'a mut Mesh,
@@ -155,11 +164,11 @@ impl<'a> Bench<'a> {
         };
         let since = Instant::now();
         // Require several polls in a row, since the placement may be about to change.
-        let mut seen = 0;
-        while seen < 10 {
+        let mut ready_polls = 0;
+        while ready_polls < 10 {
             self.mesh.node(index).check_alive()?;
             let status = self.mesh.nodes()[index].status().await;
-            seen = if status.is_ok_and(|status| is_ready(&status)) { seen + 1 } else { 0 };
+            ready_polls = if status.is_ok_and(|status| is_ready(&status)) { ready_polls + 1 } else { 0 };
             if since.elapsed() > READY_LIMIT {
                 let words = self.mesh.last_words().await;
                 bail!("{} is not ready\n{words}", self.mesh.nodes()[index].name());
@@ -187,12 +196,11 @@ impl<'a> Bench<'a> {
         Ok(Fetched { bytes: node.status().await?.own.bytes_fetched - before, took })
     }
 
-    /// Restarts a node with these flags. If `emptied` is set, its weights are deleted first, so that it fetches its
-    /// assigned weights again.
-    async fn restart(&mut self, index: usize, flags: &[&str], emptied: bool) -> Result<()> {
+    /// Restarts a node with these flags, and waits until it is ready.
+    async fn restart(&mut self, index: usize, flags: &[&str], weights: StoredWeights) -> Result<()> {
         let node = self.mesh.node(index);
         ensure!(node.stop().await, "{} did not stop", node.name());
-        if emptied {
+        if weights == StoredWeights::Delete {
             for folder in ["blobs", "partial", "index"] {
                 std::fs::remove_dir_all(node.data().join(folder))?;
             }
@@ -209,7 +217,7 @@ impl<'a> Bench<'a> {
         let mut downloads = Vec::new();
         for _ in 0..ROUNDS {
             downloads.push(self.download().await?);
-            self.restart(READER, &[], true).await?;
+            self.restart(READER, &[], StoredWeights::Delete).await?;
             fetches.push(self.fetch(READER).await?.rate());
         }
         let fetched = mean(&fetches);
@@ -231,20 +239,21 @@ impl<'a> Bench<'a> {
         let mut kills = 0;
         let mut needed = 0;
         let mut sent = 0;
-        let mut whole = None;
+        let mut full_fetch = None;
         while kills < KILLS {
-            self.restart(READER, &[], true).await?;
+            self.restart(READER, &[], StoredWeights::Delete).await?;
             let missing = self.missing(READER).await?;
             let before = self.sent(HOLDER).await?;
             needed += missing;
-            let Some(whole) = whole else {
+            let Some(uninterrupted) = full_fetch else {
                 // The first fetch is not killed, and gives the baseline duration.
-                whole = Some(self.fetch(READER).await?.took);
+                full_fetch = Some(self.fetch(READER).await?.took);
                 sent += self.sent(HOLDER).await? - before;
                 continue;
             };
+            // Kill and restart the reader until its fetch completes.
             loop {
-                let pause = whole.mul_f64((f64::from(kills) * GOLDEN).fract() * KILL_SHARE);
+                let pause = uninterrupted.mul_f64((f64::from(kills) * GOLDEN).fract() * KILL_SHARE);
                 tokio::select! {
                     fetched = self.fetch(READER) => {
                         fetched?;
@@ -318,7 +327,7 @@ impl<'a> Bench<'a> {
         self.progress.step("from 4 to 8 bits");
         let mut bytes_per_expert = Vec::new();
         for begins_at in [Some(Precision::Q4), None] {
-            self.restart(READER, &[], true).await?;
+            self.restart(READER, &[], StoredWeights::Delete).await?;
             // Exclude the experts assigned to the reader, since it already has some of their slices.
             let status = self.mesh.nodes()[READER].status().await?;
             let others = status.placement.iter().filter(|(_, held)| held.iter().all(|one| one.node != status.node_id));
@@ -345,8 +354,9 @@ impl<'a> Bench<'a> {
     async fn derived(&mut self) -> Result<Row> {
         self.progress.step("slices from exact weights");
         let mut rates = Vec::new();
+        // `second` has fetched only exact weights, so it must quantize them.
         for name in ["second", "holder"] {
-            self.restart(READER, &[], true).await?;
+            self.restart(READER, &[], StoredWeights::Delete).await?;
             let from = FetchFrom::Node(name.into());
             rates.push(self.fetch_at(READER, Selection::All, Precision::Q8, from).await?.rate());
         }
@@ -364,7 +374,7 @@ impl<'a> Bench<'a> {
     /// The p99 latency of expert calls to a node that is uploading weights, relative to an idle one.
     async fn calls_while_serving(&mut self) -> Result<Row> {
         self.progress.step("expert calls while serving");
-        self.restart(READER, &[], true).await?;
+        self.restart(READER, &[], StoredWeights::Delete).await?;
         let mut caller = Caller::new(self.mesh, &self.model, node("caller", &self.budget, READER_PERCENT)).await?;
         let mut idle = Vec::new();
         while idle.len() < CALLS {
@@ -415,12 +425,12 @@ impl<'a> Bench<'a> {
     async fn shaped(&mut self) -> Result<Row> {
         self.progress.step("three sources of 100 Mbit/s");
         for index in [HOLDER, SECOND, THIRD] {
-            self.restart(index, &["--upload-limit", "12.5MB/s"], false).await?;
+            self.restart(index, &["--upload-limit", "12.5MB/s"], StoredWeights::Keep).await?;
         }
-        self.restart(READER, &[], true).await?;
+        self.restart(READER, &[], StoredWeights::Delete).await?;
         let fetched = self.fetch(READER).await?;
         for index in [HOLDER, SECOND, THIRD] {
-            self.restart(index, &[], false).await?;
+            self.restart(index, &[], StoredWeights::Keep).await?;
         }
         self.progress.done("three sources of 100 Mbit/s");
         Ok([
@@ -434,13 +444,13 @@ impl<'a> Bench<'a> {
     /// Measures a fetch from three sources, of which one is suspended and one has a flipped bit in every large blob.
     async fn stalled_and_corrupt(&mut self) -> Result<Row> {
         self.progress.step("three healthy sources, then one stalled and one corrupt");
-        self.restart(READER, &[], true).await?;
+        self.restart(READER, &[], StoredWeights::Delete).await?;
         let healthy = self.fetch(READER).await?;
         self.mesh.node(THIRD).stop().await;
         corrupt_blobs(&self.mesh.nodes()[THIRD].data().join("blobs"))?;
         self.mesh.node(THIRD).start(&Start::Again).await?;
         self.ready(THIRD).await?;
-        self.restart(READER, &[], true).await?;
+        self.restart(READER, &[], StoredWeights::Delete).await?;
         self.mesh.node(SECOND).suspend();
         let fetched = self.fetch(READER).await;
         self.mesh.node(SECOND).resume();

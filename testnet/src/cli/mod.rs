@@ -264,7 +264,7 @@ impl Args {
         }
     }
 
-    fn keeps(&self) -> bool {
+    fn keeps_folder(&self) -> bool {
         self.keep
             || matches!(&self.command, Some(Command::Run(run)) if run.keep)
             || matches!(&self.command, Some(Command::Tour { keep: true }))
@@ -320,6 +320,7 @@ pub fn main() -> ExitCode {
         Ok(args) => args,
         Err(error) => return console::print_usage(error),
     };
+    // Download before entering the namespaces, which have no route to the internet.
     if let Some(Command::Run(run)) = &args.command
         && cfg!(target_os = "linux")
         && run.is_household()
@@ -345,11 +346,11 @@ fn run(args: &Args) -> Result<()> {
     }
     let launcher = Launcher::this_program().context("cannot locate the current executable")?;
     let mut mesh = Mesh::new(launcher.with_executor(args.executor()).with_split(args.split))?;
-    if args.keeps() {
+    if args.keeps_folder() {
         mesh.keep();
     }
     let stays = !args.once && args.agreement.is_none() && args.command.is_none();
-    let ending = Ending { stays, folder: mesh.folder().to_owned(), keeps: args.keeps() };
+    let ending = Ending { stays, folder: mesh.folder().to_owned(), keeps: args.keeps_folder() };
     // All other temporary files go into the same folder, so that removing it is enough.
     // SAFETY: no other thread runs yet.
     unsafe { std::env::set_var(if cfg!(windows) { "TMP" } else { "TMPDIR" }, mesh.folder()) };
@@ -365,7 +366,7 @@ fn run(args: &Args) -> Result<()> {
 
 async fn run_on(args: &Args, mut mesh: Mesh, ending: &Ending) -> Result<()> {
     let mut interrupt = Interrupt::new(ending.clone())?;
-    // `None` if the work has succeeded and the mesh stays up.
+    // The final outcome, or `None` if the work has succeeded and the mesh stays up.
     let ended = tokio::select! {
         // Check for a signal first: Ctrl-C also kills child processes, which `work` would report as a failure.
         biased;
@@ -477,19 +478,20 @@ async fn main_job(args: &Args, mesh: &mut Mesh, progress: &mut Progress) -> Resu
     let expected = job.expected(&budget);
     let sizes = assigned::blob_sizes(&report, &job.model, slices_later)?;
     let rejected = rejected::rows(&report);
-    let of_mesh = match (args.split, &remote) {
+    let mesh_failures = match (args.split, &remote) {
         (Split::Experts, None) => checks::import_failures(&report, &expected, sizes, rejected),
         (Split::Experts, Some(_)) => checks::pull_failures(&report, &expected, sizes, rejected),
         _ => checks::any_split_failures(&report, &expected, sizes, staging.is_staged(), rejected),
     };
-    let of_memory = checks::memory_failures(&report, usage.driver_bytes());
+    let memory_failures = checks::memory_failures(&report, usage.driver_bytes());
     // This comes last, because it may send another request.
     let proof = local.prove(mesh, &job, &reply, progress).await?;
     progress.clear();
     let summary = if staging.is_staged() { staging.summary(report.tokens_per_s) } else { report.summary() };
     let findings = [summary, execution.text(), usage.text(), proof.text()].join("\n");
     let text = format!("{}\n{}", usage.table(&report, staging.is_staged()), wrapped(&findings));
-    let failures = [proof.failures(), of_mesh, of_memory, usage.failures(), execution.failures(), staging.failures()];
+    let failures =
+        [proof.failures(), mesh_failures, memory_failures, usage.failures(), execution.failures(), staging.failures()];
     verdict(&failures.concat()).inspect_err(|_| note(&text))?;
     progress.done("all checks passed");
     let mut document = serde_json::to_value(&report)?;
@@ -552,7 +554,7 @@ fn show(text: &str, json: bool) {
 
 /// Waits for a signal, and reports nodes that exit meanwhile.
 async fn stay(mesh: &mut Mesh, interrupt: &mut Interrupt) -> Result<Stop> {
-    let mut gone = vec![false; mesh.nodes().len()];
+    let mut exited = vec![false; mesh.nodes().len()];
     loop {
         tokio::select! {
             stop = interrupt.next() => {
@@ -561,13 +563,13 @@ async fn stay(mesh: &mut Mesh, interrupt: &mut Interrupt) -> Result<Stop> {
             }
             () = tokio::time::sleep(WATCH_INTERVAL) => {}
         }
-        for (index, gone) in gone.iter_mut().enumerate() {
-            if !*gone && !mesh.node(index).is_running() {
-                *gone = true;
+        for (index, has_exited) in exited.iter_mut().enumerate() {
+            if !*has_exited && !mesh.node(index).is_running() {
+                *has_exited = true;
                 note(format_args!("{} has exited; the others keep running", mesh.nodes()[index].name()));
             }
         }
-        if gone.iter().all(|gone| *gone) {
+        if exited.iter().all(|has_exited| *has_exited) {
             bail!("no node is left");
         }
     }

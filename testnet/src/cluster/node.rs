@@ -76,7 +76,7 @@ pub struct Node {
     /// The emulated machine that it runs on, if any.
     host: Option<Arc<Host>>,
     /// Whether it shares its machine with another node, which has the default ports.
-    is_second: bool,
+    shares_host: bool,
     /// Whether it measures the real machine instead of reading [`LOAD_FILE`].
     senses_load: bool,
     process: Option<Process>,
@@ -96,7 +96,7 @@ impl Node {
             port: free_port()?,
             launcher,
             host: None,
-            is_second: false,
+            shares_host: false,
             senses_load: false,
             process: None,
         })
@@ -137,7 +137,7 @@ impl Node {
     /// Assigns it to the machine of another node.
     pub fn place_beside(&mut self, host: Option<Arc<Host>>) {
         self.host = host;
-        self.is_second = true;
+        self.shares_host = true;
     }
 
     /// Its emulated machine, if any.
@@ -212,16 +212,17 @@ impl Node {
             Start::Join(invite) => vec!["join".into(), invite.into()],
             Start::Again => vec!["up".into()],
         };
+        let is_given = |name: &str| self.spec.flags.iter().any(|given| given == name);
         let mut flag = |name: &str, value: OsString| args.extend([name.into(), value]);
         flag("--data", self.data().into());
         let address = self.host.as_ref().map_or(Ipv4Addr::LOCALHOST, |host| host.address());
-        if !self.spec.flags.iter().any(|given| given == "--listen") {
+        if !is_given("--listen") {
             flag("--listen", format!("/ip4/{address}/udp/{}/quic-v1", self.port).into());
             flag("--listen", format!("/ip4/{address}/tcp/{}", self.port).into());
         }
         // The only node in a network namespace can use a fixed port, which survives restarts.
-        let is_alone = self.host.is_some() && !self.is_second;
-        if !self.spec.flags.iter().any(|given| given == "--api") {
+        let is_alone = self.host.is_some() && !self.shares_host;
+        if !is_given("--api") {
             flag("--api", if is_alone { "127.0.0.1:4680" } else { "127.0.0.1:0" }.into());
         }
         flag("--memory", self.spec.memory_bytes.to_string().into());
@@ -231,7 +232,7 @@ impl Node {
         flag("--name", self.name().into());
         flag("--mdns", "false".into());
         let executor = self.launcher.executor();
-        if executor != ExecutorKind::default() && !self.spec.flags.iter().any(|given| given == "--executor") {
+        if executor != ExecutorKind::default() && !is_given("--executor") {
             flag("--executor", executor.name().into());
         }
         args.extend(self.spec.flags.iter().cloned());
@@ -415,6 +416,7 @@ pub(crate) fn clone_data(from: &Path, to: &Path) -> Result<()> {
         let kind = entry.file_type()?;
         let from = entry.path();
         let to = to.join(entry.file_name());
+        // A blob's name is its hash in hex.
         let is_blob = entry.file_name().len() == 2 * blake3::OUT_LEN;
         if kind.is_dir() {
             clone_data(&from, &to)?;

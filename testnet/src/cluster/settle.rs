@@ -10,7 +10,9 @@ use coel_store::voters_among;
 /// Rounds that a fault must persist before it is fatal. A node that has just joined may lack a peer, and the leader may
 /// not know a budget yet.
 const FAULT_ROUNDS: u32 = 40;
-/// Rounds that the state must stay unchanged when budgets are too tight to guarantee two replicas.
+/// Rounds that the state must stay unchanged when budgets guarantee two replicas.
+const REPLICATED_STABLE_ROUNDS: u32 = 2;
+/// The same when budgets are too tight for that.
 const STABLE_ROUNDS: u32 = 8;
 
 /// The target state of a mesh.
@@ -49,6 +51,7 @@ pub fn judge(statuses: &[Status], wanted: Wanted) -> Verdict {
     if members < wanted.nodes {
         return Verdict::Waiting(format!("{members} of {} nodes are known to all members", wanted.nodes));
     }
+    // The planner's complaint counts only now, because memory may be short until all nodes have joined.
     if let Some(reason) = statuses.iter().find_map(|status| status.planner.as_ref()) {
         return Verdict::Fault(reason.clone());
     }
@@ -69,13 +72,13 @@ pub fn judge(statuses: &[Status], wanted: Wanted) -> Verdict {
         return Verdict::Waiting(format!("{} of {} experts are placed", first.placement.len(), wanted.experts));
     }
     let replicas = statuses.iter().flat_map(|status| status.placement.values().flatten());
-    let have = replicas.clone().filter(|replica| replica.ready).count();
-    let all = replicas.count();
+    let ready_in_all_views = replicas.clone().filter(|replica| replica.ready).count();
+    let listed_in_all_views = replicas.count();
     let fewest = statuses.iter().map(|status| status.replicas_min).min().unwrap_or(0);
-    if have < all || fewest < wanted.replicas {
+    if ready_in_all_views < listed_in_all_views || fewest < wanted.replicas {
         // Every status lists the replicas of the whole mesh.
-        let have = have / statuses.len();
-        let all = all / statuses.len();
+        let have = ready_in_all_views / statuses.len();
+        let all = listed_in_all_views / statuses.len();
         return Verdict::Waiting(format!("{have} of {all} replicas are ready, each expert has at least {fewest}"));
     }
     let voters = statuses.iter().map(|status| status.nodes.iter().filter(|node| node.voter).count()).min().unwrap_or(0);
@@ -132,7 +135,7 @@ impl Patience {
         };
         self.rounds = if same { self.rounds + 1 } else { 1 };
         self.last = Some(verdict.clone());
-        let rounds_needed = if self.wanted.replicas >= 2 { 2 } else { STABLE_ROUNDS };
+        let rounds_needed = if self.wanted.replicas >= 2 { REPLICATED_STABLE_ROUNDS } else { STABLE_ROUNDS };
         match verdict {
             Verdict::Settled(..) if self.rounds >= rounds_needed => Decision::Go,
             Verdict::Settled(..) => Decision::Wait("ready; waiting for the placement to be stable".into()),

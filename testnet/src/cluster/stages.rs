@@ -99,8 +99,8 @@ impl Goal {
         if layout.stages.len() < self.stages {
             return Some(format!("there are {} stages instead of {}", layout.stages.len(), self.stages));
         }
-        let is_replicated = layout.stages.iter().all(|stage| layout.survives(&stage.node));
-        if self.is_replicated && !is_replicated {
+        let survives_any_loss = layout.stages.iter().all(|stage| layout.survives(&stage.node));
+        if self.is_replicated && !survives_any_loss {
             return Some(format!("not every stage has a replica: {:?}", layout.stages));
         }
         let trunk_precisions = status.nodes.iter().filter_map(|node| node.trunk);
@@ -166,9 +166,10 @@ pub(crate) async fn wait_for_new(mesh: &mut Mesh, goal: Goal) -> Result<Vec<Layo
     wait(mesh, goal, goal.is_replicated).await
 }
 
-async fn wait(mesh: &mut Mesh, goal: Goal, may_restart: bool) -> Result<Vec<Layout>> {
+async fn wait(mesh: &mut Mesh, goal: Goal, restarts_idle_nodes: bool) -> Result<Vec<Layout>> {
     let mut last_state = None;
     let mut changed_at = Instant::now();
+    // The last time at which the goal was met or no node reported a problem.
     let mut healthy_at = Instant::now();
     let mut remeasured_at = Instant::now();
     loop {
@@ -179,6 +180,7 @@ async fn wait(mesh: &mut Mesh, goal: Goal, may_restart: bool) -> Result<Vec<Layo
         }
         let missing = goal.missing(&views);
         let (first_status, first_layout) = &views[0];
+        // Any change of these counts as progress, and restarts the wait for stability.
         let state = Some((missing.clone(), first_status.epoch, first_layout.stages.clone()));
         if state != last_state {
             last_state = state;
@@ -202,7 +204,7 @@ async fn wait(mesh: &mut Mesh, goal: Goal, may_restart: bool) -> Result<Vec<Layo
             None => healthy_at = Instant::now(),
         }
         let is_stalled = !first_layout.is_changing && changed_at.max(remeasured_at).elapsed() > REMEASURE_AFTER;
-        if may_restart && is_stalled {
+        if restarts_idle_nodes && is_stalled {
             restart_idle_nodes(mesh, first_layout).await?;
             remeasured_at = Instant::now();
         }

@@ -55,6 +55,7 @@ struct Entry {
 }
 
 impl Entry {
+    /// Parses a line of a shadow listing: `KIND KEY NAME`, where `KIND` is `d` for a folder.
     fn parse(line: &[u8]) -> Option<Self> {
         let mut parts = line.splitn(3, |byte| *byte == b' ');
         let kind = parts.next()?;
@@ -190,34 +191,35 @@ impl Disk {
         let synced = Content::read(&self.shadow)?;
         let later = Content::of(&self.data)?;
         // Sometimes only synced data survives.
-        let share = if rng.random_bool(0.3) { 0.0 } else { rng.random_range(0.0..1.0) };
+        let survival_chance = if rng.random_bool(0.3) { 0.0 } else { rng.random_range(0.0..1.0) };
         let root = key(&self.data)?;
         fs::remove_dir_all(&self.data)?;
-        Torn { synced, later, share, rng }.write(&root, &self.data)?;
+        Torn { synced, later, survival_chance, rng }.write(&root, &self.data)?;
         self.settle()
     }
 }
 
 /// Builds a state between `synced` and `later`. Each page, file length and folder listing comes from `later` with
-/// probability `share`.
+/// probability `survival_chance`.
 struct Torn<'a, R> {
     synced: Content,
     later: Content,
-    share: f64,
+    survival_chance: f64,
     rng: &'a mut R,
 }
 
 impl<R: Rng> Torn<'_, R> {
-    fn is_later(&mut self) -> bool {
-        self.rng.random_bool(self.share)
+    /// Draws whether one unsynced change survives.
+    fn change_survives(&mut self) -> bool {
+        self.rng.random_bool(self.survival_chance)
     }
 
     fn write(&mut self, folder: &Key, path: &Path) -> Result<()> {
         fs::create_dir(path)?;
         // A deleted folder has no later listing.
-        let is_later = self.is_later() && self.later.folders.contains_key(folder);
-        let names = if is_later { &mut self.later } else { &mut self.synced };
-        for Entry { is_folder, key, name } in names.folders.remove(folder).unwrap_or_default() {
+        let uses_later_listing = self.change_survives() && self.later.folders.contains_key(folder);
+        let source = if uses_later_listing { &mut self.later } else { &mut self.synced };
+        for Entry { is_folder, key, name } in source.folders.remove(folder).unwrap_or_default() {
             let path = path.join(name);
             if is_folder {
                 self.write(&key, &path)?;
@@ -232,12 +234,12 @@ impl<R: Rng> Torn<'_, R> {
         let mut bytes = self.synced.files.get(file).cloned().unwrap_or_default();
         let Some(later) = self.later.files.get(file).cloned() else { return bytes };
         // The length is separate metadata, and may be persisted before the content.
-        if self.is_later() {
+        if self.change_survives() {
             bytes.resize(later.len(), 0);
         }
         let end = bytes.len().min(later.len());
         for start in (0..end).step_by(PAGE) {
-            if self.is_later() {
+            if self.change_survives() {
                 let stop = end.min(start + PAGE);
                 bytes[start..stop].copy_from_slice(&later[start..stop]);
             }

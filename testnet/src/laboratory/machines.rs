@@ -55,7 +55,8 @@ pub(super) async fn start_for_load(
     let is_coel = scenario.nodes.iter().all(|table| table.run.is_none());
     let budget = if is_coel { Some(mesh.budget(&model)?) } else { None };
     let folder = mesh.folder().to_owned();
-    let mut library = None;
+    // Compiled for the first node that loses power.
+    let mut power_cut_library = None;
     for (index, (table, host)) in scenario.nodes.iter().zip(hosts).enumerate() {
         let mut spec = spec(table, budget.as_ref(), scenario);
         if load.shedding.contains(&index) {
@@ -75,9 +76,9 @@ pub(super) async fn start_for_load(
         if scenario.loses_power(&table.name) {
             let disk = Disk::of(node.folder())?;
             disk.settle()?;
-            let library = match &library {
+            let library = match &power_cut_library {
                 Some(library) => library,
-                None => library.insert(power_cut::compile(&folder)?),
+                None => power_cut_library.insert(power_cut::compile(&folder)?),
             };
             env.extend(disk.env(library));
         }
@@ -85,6 +86,7 @@ pub(super) async fn start_for_load(
         node.place(if table.behind_nat { nat::behind(host, Ports::Kept, &folder).await? } else { host });
     }
     LoadDriver::check_sizes(load, mesh)?;
+    // The planner's choice of stages depends on latency, so apply the links' delays already.
     if mesh.launcher().split() != Split::Experts {
         let stage = Stage::new(scenario, mesh, &links);
         for table in &scenario.links {
@@ -93,7 +95,7 @@ pub(super) async fn start_for_load(
     }
     match &budget {
         Some(budget) => assemble(mesh, budget, model, progress).await?,
-        None => serve(mesh, scenario, progress).await?,
+        None => start_commands(mesh, scenario, progress).await?,
     }
     Ok(links)
 }
@@ -108,6 +110,7 @@ fn spec(table: &NodeTable, budget: Option<&Budget>, scenario: &Scenario) -> Node
         line
     };
     let emulated = table.compute.map(|speed| format!("emulated:{:.0}:{:.0}", speed.gb_s * 1e3, speed.gflop_s * 1e3));
+    // A flag and its value as two arguments, or nothing without a value.
     let flag = |name: &'static str, value: Option<String>| {
         value.into_iter().flat_map(move |value| [name.into(), value.into()])
     };
@@ -154,7 +157,7 @@ async fn assemble(mesh: &mut Mesh, budget: &Budget, model: PathBuf, progress: &m
 }
 
 /// Starts the custom commands, and waits until the nodes that get requests serve.
-async fn serve(mesh: &mut Mesh, scenario: &Scenario, progress: &mut Progress) -> Result<()> {
+async fn start_commands(mesh: &mut Mesh, scenario: &Scenario, progress: &mut Progress) -> Result<()> {
     progress.step("starting the nodes' commands");
     for index in 0..scenario.nodes.len() {
         mesh.node(index).spawn(&Start::New)?;

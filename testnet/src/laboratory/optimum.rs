@@ -38,8 +38,8 @@ const EXPERT_WIDTH: usize = 2048;
 const EXPERT_S: [f64; 2] = [0.3e-3, 2.4e-3];
 const DELAY_S: [f64; 2] = [0.1e-3, 3e-3];
 /// Tokens per home for screening a plan, and for remeasuring the finalists.
-const FIRST_TOKENS: usize = 12;
-const LAST_TOKENS: usize = 64;
+const SCREENING_TOKENS: usize = 12;
+const FINALIST_TOKENS: usize = 64;
 /// The number of best plans that are remeasured.
 const FINALISTS: usize = 3;
 /// Warm-up tokens, from which a home collects routing statistics.
@@ -102,12 +102,12 @@ pub async fn measure(meshes: Range<u64>) -> Result<()> {
         let mut mesh = Mesh::new(Launcher::this_program()?.with_speculation(false))?;
         let found = try_all(&scenario, experts, &mut mesh, &mut progress).await;
         mesh.shut_down().await;
-        let Found { plans, chosen_s, best_s, any_s } = found?;
+        let Found { plans, chosen_s, best_s, best_of_all_s } = found?;
         let each = |of: &dyn Fn(&NodeTable) -> String| scenario.nodes.iter().map(of).collect::<Vec<_>>().join(" ");
         let pings = scenario.links.iter().filter_map(|link| Some(format!("{:.1}", link.delay?.0.as_secs_f64() * 2e3)));
         let ms = |seconds: f64| format!("{:.1}", seconds * 1e3);
         ratios_to_best.push(chosen_s / best_s);
-        ratios_to_any.push(chosen_s / any_s);
+        ratios_to_any.push(chosen_s / best_of_all_s);
         table.add_row([
             seed.to_string(),
             each(&|node| {
@@ -119,8 +119,8 @@ pub async fn measure(meshes: Range<u64>) -> Result<()> {
             ms(chosen_s),
             ms(best_s),
             format!("{:.3}", chosen_s / best_s),
-            ms(any_s),
-            format!("{:.3}", chosen_s / any_s),
+            ms(best_of_all_s),
+            format!("{:.3}", chosen_s / best_of_all_s),
         ]);
     }
     progress.clear();
@@ -166,11 +166,11 @@ fn random(seed: u64, models: &BTreeMap<usize, Model>) -> Scenario {
     let all = usize::from(LAYERS * model.experts_per_layer);
     let nodes = (0..count).map(|index| {
         let gb_s = expert_bytes() / between(EXPERT_S, &mut rng) / 1e9;
-        let fits = rng.random_range(all / 2..all) as f64;
+        let experts_held = rng.random_range(all / 2..all) as f64;
         NodeTable {
             name: format!("node-{}", index + 1),
             // Add a margin, because the share is rounded to a whole percentage.
-            memory: Memory::Experts(Share((fits + 0.2) / all as f64)),
+            memory: Memory::Experts(Share((experts_held + 0.2) / all as f64)),
             // Prefill is not measured.
             compute: Some(Compute { gb_s, gflop_s: gb_s * 100.0 }),
             ..NodeTable::default()
@@ -187,7 +187,7 @@ struct Found {
     /// The best among the plans with at least as many replicas as the chosen one.
     best_s: f64,
     /// The best among all measured plans.
-    any_s: f64,
+    best_of_all_s: f64,
 }
 
 async fn try_all(scenario: &Scenario, experts: u16, mesh: &mut Mesh, progress: &mut Progress) -> Result<Found> {
@@ -197,31 +197,32 @@ async fn try_all(scenario: &Scenario, experts: u16, mesh: &mut Mesh, progress: &
     ask(scenario, mesh, texts(WARM_UP_TOKENS, 0), scenario.nodes.len()).await?;
     reshape(scenario, mesh, &links);
     notice_links(scenario, mesh).await?;
-    ask(scenario, mesh, texts(FIRST_TOKENS, 1), 1).await?;
+    ask(scenario, mesh, texts(SCREENING_TOKENS, 1), 1).await?;
     let proposal: Proposal = mesh.nodes()[0].ask(&Request::Plan { trace: None, answers: None }, |_, _, _| ()).await?;
     let statuses: Vec<_> = mesh.statuses().await.into_iter().collect::<Result<_>>()?;
     let nodes: Vec<_> = statuses.iter().map(|status| status.node_id).collect();
     let capacities: Vec<_> = scenario.nodes.iter().map(|node| capacity(node, experts)).collect();
     let replicas = |plan: &Assignment| plan.values().map(BTreeMap::len).sum::<usize>();
-    let wanted = replicas(&proposal.replicas);
+    let chosen_replicas = replicas(&proposal.replicas);
     // With three nodes, skip the plans with fewer replicas than the planner's, because there are too many.
-    let least = if nodes.len() == 2 { 0 } else { wanted };
-    let plans = plans(experts, &nodes, &capacities, least);
+    let replicas_min = if nodes.len() == 2 { 0 } else { chosen_replicas };
+    let plans = plans(experts, &nodes, &capacities, replicas_min);
+    // Find the enumerated plan that is a permutation of the planner's.
     let name = describe(&proposal.replicas, &nodes);
     let chosen =
         plans.iter().find(|plan| describe(plan, &nodes) == name).with_context(|| format!("{name} is not a plan"))?;
     let mut screened = Vec::new();
     for (number, plan) in plans.iter().enumerate() {
         progress.step(format!("mesh {}: plan {} of {}", scenario.seed, number + 1, plans.len()));
-        screened.push(Timed { plan, token_s: token_s(scenario, mesh, plan, texts(FIRST_TOKENS, 1)).await? });
+        screened.push(Timed { plan, token_s: token_s(scenario, mesh, plan, texts(SCREENING_TOKENS, 1)).await? });
     }
     screened.sort_by(|a, b| a.token_s.total_cmp(&b.token_s));
     progress.step(format!("mesh {}: the best plans again, and the planner's", scenario.seed));
-    let long_texts = texts(LAST_TOKENS, 2);
+    let long_texts = texts(FINALIST_TOKENS, 2);
     let chosen_s = token_s(scenario, mesh, chosen, long_texts).await?;
     let baseline = Timed { plan: chosen, token_s: chosen_s };
     let others = screened.iter().map(|timed| timed.plan).filter(|plan| *plan != chosen);
-    let (as_replicated, less_replicated): (Vec<_>, Vec<_>) = others.partition(|plan| replicas(plan) >= wanted);
+    let (as_replicated, less_replicated): (Vec<_>, Vec<_>) = others.partition(|plan| replicas(plan) >= chosen_replicas);
     let best = fastest(scenario, mesh, baseline, &as_replicated, long_texts).await?;
     let best_of_fewer = fastest(scenario, mesh, baseline, &less_replicated, long_texts).await?;
     progress.done(&format!(
@@ -231,7 +232,12 @@ async fn try_all(scenario: &Scenario, experts: u16, mesh: &mut Mesh, progress: &
         describe(best.plan, &nodes),
         describe(best_of_fewer.plan, &nodes)
     ));
-    Ok(Found { plans: plans.len(), chosen_s, best_s: best.token_s, any_s: best_of_fewer.token_s.min(best.token_s) })
+    Ok(Found {
+        plans: plans.len(),
+        chosen_s,
+        best_s: best.token_s,
+        best_of_all_s: best_of_fewer.token_s.min(best.token_s),
+    })
 }
 
 /// Remeasures the first [`FINALISTS`] of the `ranked` plans. Returns the fastest of them and `baseline`.
@@ -285,17 +291,17 @@ fn describe(plan: &Assignment, nodes: &[NodeId]) -> String {
     layers.join(" | ")
 }
 
-/// Every plan, up to permutation, that fits, covers each expert and has at least `least` replicas.
-fn plans(experts: u16, nodes: &[NodeId], capacities: &[usize], least: usize) -> Vec<Assignment> {
+/// Every plan, up to permutation, that fits, covers each expert and has at least `replicas_min` replicas.
+fn plans(experts: u16, nodes: &[NodeId], capacities: &[usize], replicas_min: usize) -> Vec<Assignment> {
     // A set of holders is a bitmask of nodes. To skip permutations, the masks within a layer are sorted, and so are the
     // layers.
     let holders: Vec<u32> = (1..1 << nodes.len()).collect();
-    let layers = ascending(&holders, experts.into());
+    let possible_layers = ascending(&holders, experts.into());
     let fits = |plan: &Vec<Vec<u32>>| {
         let experts_on = |node: usize| plan.iter().flatten().filter(|mask| **mask >> node & 1 == 1).count();
         let used: Vec<_> = (0..nodes.len()).map(experts_on).collect();
         let is_within_capacity = used.iter().zip(capacities).all(|(used, capacity)| used <= capacity);
-        is_within_capacity && used.iter().sum::<usize>() >= least
+        is_within_capacity && used.iter().sum::<usize>() >= replicas_min
     };
     let assign = |plan: Vec<Vec<u32>>| {
         let mut assignment = Assignment::new();
@@ -308,7 +314,7 @@ fn plans(experts: u16, nodes: &[NodeId], capacities: &[usize], least: usize) -> 
         }
         assignment
     };
-    ascending(&layers, LAYERS.into()).into_iter().filter(fits).map(assign).collect()
+    ascending(&possible_layers, LAYERS.into()).into_iter().filter(fits).map(assign).collect()
 }
 
 /// All combinations of `count` values with repetition, each in the order of `values`.

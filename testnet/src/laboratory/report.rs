@@ -196,6 +196,7 @@ fn mbit_s(bytes_per_s: f64) -> String {
 fn links(scenario: &Scenario, measured: &Measured) -> Vec<LinkReport> {
     let names: Vec<_> = scenario.nodes.iter().map(|node| &node.name).collect();
     let pairs = names.iter().flat_map(|from| names.iter().map(move |to| (from, to))).enumerate();
+    // Links are indexed in a square matrix, whose diagonal is skipped.
     let links = pairs.filter(|(_, (from, to))| from != to).map(|(index, (from, to))| {
         let Shape { bytes_per_s, delay, jitter, loss, .. } = measured.shapes[index];
         let samples = &measured.record.samples;
@@ -220,7 +221,7 @@ fn links(scenario: &Scenario, measured: &Measured) -> Vec<LinkReport> {
     links.collect()
 }
 
-/// A link's throughput between consecutive samples, as (seconds, bytes per second).
+/// A link's throughput between consecutive samples, as (time of the later sample in seconds, bytes per second).
 fn rates(samples: &[Sample], link: usize) -> impl Iterator<Item = (f64, f64)> {
     samples.windows(2).map(move |pair| {
         let seconds = (pair[1].at - pair[0].at).as_secs_f64();
@@ -285,8 +286,8 @@ impl Summary {
 pub(crate) fn quantile(values: &[f64], share: f64) -> Option<f64> {
     let mut values = values.to_vec();
     values.sort_by(f64::total_cmp);
-    let index = (values.len() as f64 * share).ceil() as usize;
-    values.get(index.saturating_sub(1)).copied()
+    let rank = (values.len() as f64 * share).ceil() as usize;
+    values.get(rank.saturating_sub(1)).copied()
 }
 
 /// The unmet expectations.
@@ -301,6 +302,7 @@ fn failures(expect: &Expect, undisturbed: &[Outcome], disturbed: &[Outcome]) -> 
             expect.errors
         ));
     }
+    // The disturbed run may repeat the requests, so the undisturbed replies are cycled to match.
     let differs = |(before, after): &(&Outcome, &Outcome)| before.differs_from(after);
     if expect.same_answers
         && let Some((before, after)) = undisturbed.iter().cycle().zip(disturbed).find(differs)

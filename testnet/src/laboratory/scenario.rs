@@ -278,7 +278,7 @@ pub(super) enum EventError {
     Time { error: toml::de::Error },
     #[error("an event does one thing, such as kill = \"NAME\", but this one has {found}")]
     NotOneAction { found: String },
-    /// The message lists the variants of [`Action`], which lack the actions of load events.
+    /// serde's message ends with the variants of [`Action`]. The actions of load events are appended to that list.
     #[error("{}, `cpu_load`, `memory_load`, `end_load`", error.message())]
     UnknownAction { error: toml::de::Error },
     #[error("{key}: {}", error.message())]
@@ -331,13 +331,13 @@ impl LinkTable {
 
     /// `shape` with this table's settings applied.
     pub fn over(&self, shape: Shape) -> Shape {
-        let or = |time: Option<Time>, before| time.map_or(before, |time| time.0);
+        let set_or = |time: Option<Time>, unchanged| time.map_or(unchanged, |time| time.0);
         Shape {
             bytes_per_s: self.rate.map_or(shape.bytes_per_s, |rate| rate.0 as f64),
-            delay: or(self.delay, shape.delay),
-            jitter: or(self.jitter, shape.jitter),
+            delay: set_or(self.delay, shape.delay),
+            jitter: set_or(self.jitter, shape.jitter),
             loss: self.loss.map_or(shape.loss, |loss| loss.0),
-            queue: or(self.queue, shape.queue),
+            queue: set_or(self.queue, shape.queue),
         }
     }
 
@@ -389,7 +389,8 @@ impl Scenario {
         self.model = self.model.map(|model| resolve(folder, &model.to_string_lossy()).context("model")).transpose()?;
         let Workload { domains, shift_to, .. } = &mut self.workload;
         for domain in domains.iter_mut().chain(shift_to) {
-            if domain.contains('.') {
+            let is_file = domain.contains('.');
+            if is_file {
                 *domain = resolve(folder, domain).context("workload")?.display().to_string();
             }
         }
@@ -502,9 +503,9 @@ impl Scenario {
     fn check_restores(&self) -> Result<()> {
         for event in &self.events {
             let Action::PutBackDisk(name) = &event.action else { continue };
-            let saved = |other: &&Event| matches!(&other.action, Action::SaveDisk(node) if node == name);
+            let is_backup = |other: &&Event| matches!(&other.action, Action::SaveDisk(node) if node == name);
             ensure!(
-                self.events.iter().filter(saved).any(|saved| saved.at <= event.at),
+                self.events.iter().filter(is_backup).any(|backup| backup.at <= event.at),
                 "events: the disk of {name} is restored, but was not saved before; add an earlier save_disk = \
                  \"{name}\""
             );
@@ -538,9 +539,9 @@ impl Scenario {
             *requests == 0 || !domains.is_empty(),
             "workload: domains = [] has no prompts; name one, e.g. \"chat\""
         );
-        let all_compute_with_coel = self.nodes.iter().all(|node| node.compute.is_none() && node.run.is_none());
+        let all_run_unemulated_coel = self.nodes.iter().all(|node| node.compute.is_none() && node.run.is_none());
         ensure!(
-            self.expect.remote_rounds.is_none() || all_compute_with_coel,
+            self.expect.remote_rounds.is_none() || all_run_unemulated_coel,
             "expect: remote_rounds needs nodes that run coel and compute; leave it out"
         );
         for index in self.asked() {

@@ -26,7 +26,7 @@ use crate::network::switch::Traffic;
 
 /// The duty cycle period of a throttled node: long relative to the OS timer's resolution, but too short for a user to
 /// notice.
-const SLICE: Duration = Duration::from_millis(20);
+const DUTY_PERIOD: Duration = Duration::from_millis(20);
 /// The folder for the backup of a node's data folder.
 const SAVED: &str = "saved";
 /// An invite's time to live. It is ample, since the invite is used at once.
@@ -34,7 +34,7 @@ const INVITE_TTL_S: u64 = 600;
 /// Timeout for issuing an invite.
 const INVITE_LIMIT: Duration = Duration::from_secs(30);
 /// The sampling interval of link traffic.
-const SAMPLE: Duration = Duration::from_millis(250);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Cumulative link traffic at one moment.
 #[derive(Debug, Clone, PartialEq)]
@@ -97,20 +97,20 @@ impl<'a> Stage<'a> {
         events.sort_by_key(|event| event.at);
         let mut events = events.into_iter().peekable();
         let mut record = Record::default();
-        let mut actions = Vec::new();
-        // A wait postpones all later events, so that they keep their spacing.
+        let mut actions_so_far = Vec::new();
+        // A wait for a node's readmission postpones all later events, so that they keep their spacing.
         let mut delay = Duration::ZERO;
         while !*is_over.borrow() || !work.is_finished() {
             let elapsed = begun.elapsed();
             while let Some(event) = events.next_if(|event| event.at.0 + delay <= elapsed) {
-                actions.push(&event.action);
-                if let Some(name) = readmission::awaited(&actions) {
+                actions_so_far.push(&event.action);
+                if let Some(name) = readmission::awaited(&actions_so_far) {
                     // A suspended node would not respond.
                     self.resume_all();
                     readmission::wait(self.mesh, self.scenario.index(name)).await?;
                     delay = begun.elapsed().saturating_sub(event.at.0);
                 }
-                let what = self.happen(&event.action).await?;
+                let what = self.apply(&event.action).await?;
                 record.events.push(Happened { at_s: begun.elapsed().as_secs_f64(), what });
             }
             if let Some(load) = &mut self.load {
@@ -120,11 +120,11 @@ impl<'a> Stage<'a> {
             if has_ended {
                 is_over.send_replace(true);
             }
-            let is_sample_due = record.samples.last().is_none_or(|last| elapsed >= last.at + SAMPLE);
+            let is_sample_due = record.samples.last().is_none_or(|last| elapsed >= last.at + SAMPLE_INTERVAL);
             if is_sample_due {
                 record.samples.push(Sample { at: elapsed, traffic: self.links.lock().traffic() });
             }
-            let poll_period = if self.load.is_some() { LoadDriver::STEP } else { SAMPLE };
+            let poll_period = if self.load.is_some() { LoadDriver::STEP } else { SAMPLE_INTERVAL };
             let mut pause = self.keep_pace(elapsed).min(poll_period);
             if let Some(event) = events.peek() {
                 let until_due = (event.at.0 + delay).saturating_sub(elapsed);
@@ -142,17 +142,17 @@ impl<'a> Stage<'a> {
         let mut next = Duration::MAX;
         for index in 0..self.speeds.len() {
             let (runs, until) = pace(self.speeds[index], elapsed);
-            self.suspend(index, !runs);
+            self.set_suspended(index, !runs);
             next = next.min(until);
         }
         next
     }
 
     fn resume_all(&mut self) {
-        (0..self.suspended.len()).for_each(|index| self.suspend(index, false));
+        (0..self.suspended.len()).for_each(|index| self.set_suspended(index, false));
     }
 
-    fn suspend(&mut self, index: usize, suspended: bool) {
+    fn set_suspended(&mut self, index: usize, suspended: bool) {
         if self.suspended[index] != suspended {
             self.suspended[index] = suspended;
             let node = self.mesh.node(index);
@@ -181,7 +181,7 @@ impl<'a> Stage<'a> {
     }
 
     /// Marks the node's disk contents as durable, so that a later power cut loses only newer writes.
-    fn settle(&self, name: &str) -> Result<()> {
+    fn make_durable(&self, name: &str) -> Result<()> {
         if self.scenario.loses_power(name) {
             Disk::of(self.mesh.nodes()[self.scenario.index(name)].folder())?.settle()?;
         }
@@ -189,7 +189,7 @@ impl<'a> Stage<'a> {
     }
 
     /// Applies an action and returns its description.
-    async fn happen(&mut self, action: &Action) -> Result<String> {
+    async fn apply(&mut self, action: &Action) -> Result<String> {
         let index = |name: &str| self.scenario.index(name);
         Ok(match action {
             Action::Kill(name) => {
@@ -230,7 +230,7 @@ impl<'a> Stage<'a> {
                     format!("{name} keeps no weights in its data folder, so no bit of them can flip")
                 })?;
                 fault::flip_bit(&blob, std::fs::metadata(&blob)?.len() / 2)?;
-                self.settle(name)?;
+                self.make_durable(name)?;
                 format!("a bit flips on {name}'s disk")
             }
             Action::PowerCut(name) => {
@@ -251,7 +251,7 @@ impl<'a> Stage<'a> {
                 node.kill();
                 std::fs::remove_dir_all(node.data())?;
                 disk::copy_folder(&node.folder().join(SAVED), &node.data())?;
-                self.settle(name)?;
+                self.make_durable(name)?;
                 format!("{name} is killed, and its disk is restored")
             }
             Action::TruncateLog(name) => {
@@ -260,18 +260,18 @@ impl<'a> Stage<'a> {
                 let log = fault::largest_file(&node.data().join("log"))?;
                 let log = log.with_context(|| format!("{name} has no log"))?;
                 std::fs::File::options().write(true).open(&log)?.set_len(std::fs::metadata(&log)?.len() / 2)?;
-                self.settle(name)?;
+                self.make_durable(name)?;
                 format!("{name} is killed, and half of its log is gone")
             }
             Action::Join(name) => {
                 let index = index(name);
-                let host =
+                let inviter =
                     (0..self.scenario.nodes.len()).find(|other| *other != index && self.mesh.node(*other).is_running());
-                let host = host.with_context(|| format!("{name} cannot join: no other node runs"))?;
+                let inviter = inviter.with_context(|| format!("{name} cannot join: no other node runs"))?;
                 let request = Request::Invite { uses: 1, ttl_s: INVITE_TTL_S };
                 // A suspended node would not respond.
                 self.resume_all();
-                let invite = self.mesh.nodes()[host].ask::<String>(&request, |_, _, _| ());
+                let invite = self.mesh.nodes()[inviter].ask::<String>(&request, |_, _, _| ());
                 let invite = tokio::time::timeout(INVITE_LIMIT, invite).await;
                 let invite = invite.with_context(|| format!("{name} cannot join: no node issued an invite"))??;
                 self.suspended[index] = false;
@@ -313,9 +313,9 @@ fn pace(share: f64, elapsed: Duration) -> (bool, Duration) {
     if share <= 0.0 || share >= 1.0 {
         return (share > 0.0, Duration::MAX);
     }
-    let into_slice = Duration::from_nanos((elapsed.as_nanos() % SLICE.as_nanos()) as u64);
-    let run_time = SLICE.mul_f64(share);
-    if into_slice < run_time { (true, run_time - into_slice) } else { (false, SLICE - into_slice) }
+    let into_period = Duration::from_nanos((elapsed.as_nanos() % DUTY_PERIOD.as_nanos()) as u64);
+    let run_time = DUTY_PERIOD.mul_f64(share);
+    if into_period < run_time { (true, run_time - into_period) } else { (false, DUTY_PERIOD - into_period) }
 }
 
 #[cfg(test)]

@@ -173,7 +173,9 @@ pub async fn ask(
     workload: Workload,
 ) -> Result<Vec<Outcome>> {
     let all = requests.len();
-    let at_once = workload.concurrency.unwrap_or(if workload.arrivals_per_s.is_some() { all } else { 1 });
+    // Open-loop arrivals never wait for earlier replies.
+    let default_concurrency = if workload.arrivals_per_s.is_some() { all } else { 1 };
+    let at_once = workload.concurrency.unwrap_or(default_concurrency);
     let permits = Arc::new(Semaphore::new(at_once));
     let begun = Instant::now();
     let mut answers = JoinSet::new();
@@ -186,10 +188,10 @@ pub async fn ask(
             Prompt::Text(text) => ("completions", json!({"prompt": text})),
         };
         let url = format!("{api}/v1/{path}");
-        let body = complete(body, &model, workload.max_tokens);
+        let body = with_settings(body, &model, workload.max_tokens);
         answers.spawn(async move {
             let at_s = begun.elapsed().as_secs_f64();
-            let answer = network::visit(namespace, move || answer(url, body)).await;
+            let answer = network::visit(namespace, move || send_timed(url, body)).await;
             drop(permit);
             answer.map(|answer| (index, Outcome { at_s, node: request.node, ..answer }))
         });
@@ -202,7 +204,7 @@ pub async fn ask(
     Ok(outcomes)
 }
 
-fn complete(mut body: Value, model: &str, max_tokens: usize) -> Value {
+fn with_settings(mut body: Value, model: &str, max_tokens: usize) -> Value {
     body["model"] = model.into();
     body["temperature"] = 0.into();
     body["max_tokens"] = max_tokens.into();
@@ -211,16 +213,18 @@ fn complete(mut body: Value, model: &str, max_tokens: usize) -> Value {
     body
 }
 
-async fn answer(url: String, body: Value) -> Outcome {
+/// Sends one request, and times the chunks of its reply.
+async fn send_timed(url: String, body: Value) -> Outcome {
     let begun = Instant::now();
     let mut first_token_s = None;
     let mut pause_s = None;
-    let mut last = None;
+    let mut last_chunk_at = None;
     let answer = ask::stream(&url, body, |_| {
         let now = Instant::now();
         first_token_s.get_or_insert_with(|| (now - begun).as_secs_f64());
-        if let Some(last) = last.replace(now) {
-            pause_s = Some((now - last).as_secs_f64().max(pause_s.unwrap_or(0.0)));
+        if let Some(previous) = last_chunk_at.replace(now) {
+            let gap_s = (now - previous).as_secs_f64();
+            pause_s = Some(gap_s.max(pause_s.unwrap_or(0.0)));
         }
     });
     match answer.await {

@@ -101,7 +101,8 @@ impl Job {
 
     /// The target state if the planner chooses the split.
     pub(crate) fn auto_goal(&self, budget: &Budget) -> Goal {
-        // If the budgets barely hold one copy, rounding decides whether it is exact.
+        // If the budgets barely hold one copy, rounding decides whether it is exact. So expect exact weights only
+        // if a copy also fits in nine tenths of the budgets.
         let fits = self.percent >= 100 || budget.replicas_wanted(self.nodes, self.percent * 9 / 10) > 0;
         Goal {
             is_exact: fits && self.precision.highest() == Precision::Exact,
@@ -132,7 +133,8 @@ impl Job {
         progress: &mut Progress,
     ) -> Result<Budget> {
         let budget = mesh.budget(&self.model)?;
-        let needed = budget.disk_bytes(self.nodes, self.percent, !matches!(source, Source::Folder));
+        let copies_checkpoint = !matches!(source, Source::Folder);
+        let needed = budget.disk_bytes(self.nodes, self.percent, copies_checkpoint);
         if let Some(free) = free_disk_bytes(mesh.folder()).ok().filter(|free| *free < needed) {
             let needed = Size(needed);
             let free = Size(free);
@@ -180,6 +182,7 @@ impl Job {
         }
         let serve_first = !self.uses_calibration(budget, quality);
         self.register(source, serve_first, mesh, progress).await?;
+        // The node pauses background slicing and calibration for as long as a command waits for the model.
         let _waiter = await_model(&mesh.nodes()[0].data(), &self.model_name).await;
         if split != Split::Experts {
             progress.step("placing the model and fetching it");
@@ -191,11 +194,11 @@ impl Job {
         progress.step(if is_dense { "fetching the model" } else { "placing the experts and fetching them" });
         let statuses = settle(mesh, self.wanted(budget), progress).await?;
         let first = &statuses[0];
-        let fewest = statuses.iter().map(|s| s.replicas_min).min().unwrap_or(0);
+        let replicas_min = statuses.iter().map(|s| s.replicas_min).min().unwrap_or(0);
         let leader = first.nodes.iter().find(|node| Some(node.node_id) == first.leader);
         let leader = leader.map_or("nobody", |node| node.name.as_str());
         progress.done(&format!(
-            "{} is on {fewest} node(s) by epoch {} of the placement; {leader} leads",
+            "{} is on {replicas_min} node(s) by epoch {} of the placement; {leader} leads",
             if is_dense { "the model" } else { "every expert" },
             first.epoch
         ));
@@ -219,6 +222,7 @@ impl Job {
     ) -> Result<()> {
         let name = Some(self.model_name.clone());
         let (step, request) = match source {
+            // The copy was imported before the other nodes joined.
             Source::Copy => return Ok(()),
             Source::Folder => (
                 format!("importing {} into node-1", self.model_name),
@@ -284,12 +288,12 @@ impl Job {
 
     /// The report on the last node's `answer`, which must be the mesh's first.
     pub(crate) async fn report(&self, mesh: &mut Mesh, answer: &Answer) -> Result<Report> {
-        let mut rounds = 0;
+        let mut polls = 0;
         let statuses = loop {
             let statuses: Vec<Status> = mesh.statuses().await.into_iter().collect::<Result<_>>()?;
-            rounds += 1;
+            polls += 1;
             let applied = statuses[0].applied;
-            if rounds == REPLICATION_POLLS_MAX || statuses.iter().all(|status| status.applied == applied) {
+            if polls == REPLICATION_POLLS_MAX || statuses.iter().all(|status| status.applied == applied) {
                 break statuses;
             }
             tokio::time::sleep(POLL).await;

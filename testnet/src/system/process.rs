@@ -106,10 +106,10 @@ impl Launcher {
     pub fn coel<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Command {
         let mut command = Command::new(&self.program);
         command.arg(NODE_ARGUMENT).args(args).stdin(Stdio::null());
-        let ours = |name: &OsString| {
+        let configures_coel = |name: &OsString| {
             name.to_str().is_some_and(|name| name.starts_with("COEL_") || HUB_VARIABLES.contains(&name))
         };
-        for (name, _) in std::env::vars_os().filter(|(name, _)| ours(name) && name != TEST_DISK_VARIABLE) {
+        for (name, _) in std::env::vars_os().filter(|(name, _)| configures_coel(name) && name != TEST_DISK_VARIABLE) {
             command.env_remove(name);
         }
         command
@@ -194,18 +194,18 @@ impl Drop for Process {
 
 /// Wraps `command` in `runner`, which takes it as its last arguments.
 pub fn through(runner: &mut Command, command: &Command) -> Command {
-    let mut through = Command::new(runner.get_program());
-    through.args(runner.get_args()).arg(command.get_program()).args(command.get_args());
+    let mut wrapped = Command::new(runner.get_program());
+    wrapped.args(runner.get_args()).arg(command.get_program()).args(command.get_args());
     if let Some(folder) = command.get_current_dir() {
-        through.current_dir(folder);
+        wrapped.current_dir(folder);
     }
     for (name, value) in command.get_envs() {
         match value {
-            Some(value) => through.env(name, value),
-            None => through.env_remove(name),
+            Some(value) => wrapped.env(name, value),
+            None => wrapped.env_remove(name),
         };
     }
-    through
+    wrapped
 }
 
 /// The same command, restricted to these cores.

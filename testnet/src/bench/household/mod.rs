@@ -94,7 +94,9 @@ pub(crate) async fn run(args: &Run, launcher: &Launcher) -> Result<()> {
 }
 
 struct Household {
+    /// The mesh of the desktop and the laptops.
     home: Rig,
+    /// The baseline: a standalone copy of the desktop.
     alone: Rig,
     /// The core of the desktop and of its standalone copy.
     desktop_core: usize,
@@ -170,6 +172,7 @@ impl Household {
         Ok(Report::new(self.models.into_iter().map(|model| model.name).collect(), self.samples))
     }
 
+    /// Applies the action while another machine, the witness, is streaming a reply, and records that reply.
     async fn act_during_a_reply(&mut self, hour: u8, machine: usize, action: Action) -> Result<()> {
         let witness = day::awake(hour).find(|other| *other != machine).context("no other machine is on")?;
         let mut reply = Client::of(&self.home.mesh.nodes()[witness])?.start(self.models[0].request());
@@ -221,12 +224,12 @@ impl Household {
                 let desktop = self.home.mesh.node(DESKTOP);
                 let desktop_pid = desktop.pid();
                 let must_move = desktop_pid.is_some() && *name == ALONE && desktop.is_running();
-                let moved = if must_move { desktop_pid } else { None };
-                if let Some(pid) = moved {
+                let moved_pid = if must_move { desktop_pid } else { None };
+                if let Some(pid) = moved_pid {
                     pin(pid, self.laptop_core)?;
                 }
                 let reply = client.start(model.request()).finish().await?;
-                if let Some(pid) = moved {
+                if let Some(pid) = moved_pid {
                     pin(pid, self.desktop_core)?;
                 }
                 self.samples.push(Sample::new(hour, name, &model.name, &reply));

@@ -104,7 +104,7 @@ pub(super) async fn run(
     mesh.join(vec![observer.node(2, memory_bytes)], &invite).await?;
     mesh.until_up().await?;
     let model = observer.pull(mesh).await?;
-    let pull_requests = observer.hub.requests().len();
+    let initial_pull_requests = observer.hub.requests().len();
     let two_nodes = observer.settle(mesh).await?;
     progress.done(&describe(&two_nodes));
     let apis = [mesh.nodes()[0].api()?, mesh.nodes()[1].api()?];
@@ -156,10 +156,15 @@ pub(super) async fn run(
     print(files, &states, &kl)?;
     let mut out = std::io::stdout();
     let requests = observer.hub.requests();
-    let repeated = repeated_bytes(files, &requests[pull_requests..]);
-    let limited = requests.iter().filter(|request| !request.is_for_weights).count();
-    writeln!(out, "cloud bytes for ranges that a node had fetched before: {repeated}")?;
-    writeln!(out, "requests to the hub: {limited} rate-limited, and {} to its CDN", requests.len() - limited)?;
+    let refetched_bytes = repeated_bytes(files, &requests[initial_pull_requests..]);
+    // Weights come from the hub's CDN. Only the other requests count against its rate limit.
+    let rate_limited = requests.iter().filter(|request| !request.is_for_weights).count();
+    writeln!(out, "cloud bytes for ranges that a node had fetched before: {refetched_bytes}")?;
+    writeln!(
+        out,
+        "requests to the hub: {rate_limited} rate-limited, and {} to its CDN",
+        requests.len() - rate_limited
+    )?;
     writeln!(out, "failed requests: {} of {}", traffic.failures.len(), traffic.sent)?;
     let plot = chart(&observer, states.iter().map(|(_, sample)| sample.at_s).zip(kl).collect(), &marks);
     let bits = [first_served, &two_nodes, &three_nodes, &two_nodes_again].map(|sample| served_bits(files, sample));
@@ -167,7 +172,7 @@ pub(super) async fn run(
     // After the rungs have changed, compare with the ranges ever used, since earlier downloads are no longer in use.
     let overhead_after = CloudRatios::of(files, &two_nodes_again).over_ever_used;
     let overhead = overhead_before.max(overhead_after);
-    Ok((plot, judge(&traffic.failures, repeated, limited).and(judge_rungs(bits, overhead))))
+    Ok((plot, judge(&traffic.failures, refetched_bytes, rate_limited).and(judge_rungs(bits, overhead))))
 }
 
 /// The bits per weight that are served at this moment.

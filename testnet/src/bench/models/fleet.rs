@@ -133,12 +133,12 @@ impl Fleet {
             }
             clone_data(&self.imported, &self.mesh.nodes()[0].data())?;
             self.mesh.node(0).start(&Start::Again).await?;
-            self.each("load", [0]).await?;
-            self.unload_others().await?;
+            self.load_only_first().await?;
             self.mesh.admit_from(1).await?;
             stages::wait_for(&mut self.mesh, Goal::SERVING).await?;
         }
-        if !is_new || memory_bytes != self.roomy_bytes() {
+        let just_started_with_budget = is_new && memory_bytes == self.roomy_bytes();
+        if !just_started_with_budget {
             self.stop().await?;
             for node in 0..NODES {
                 self.mesh.node(node).set_memory(memory_bytes);
@@ -154,8 +154,7 @@ impl Fleet {
     /// Unloads all models but the first, and stops the nodes.
     pub async fn stop(&mut self) -> Result<()> {
         if self.mesh.node(0).is_running() {
-            self.each("load", [0]).await?;
-            self.unload_others().await?;
+            self.load_only_first().await?;
         }
         for node in 0..NODES {
             self.mesh.node(node).stop().await;
@@ -191,23 +190,25 @@ impl Fleet {
         Ok(())
     }
 
-    async fn unload_others(&self) -> Result<()> {
+    /// Loads the first model and unloads the others.
+    async fn load_only_first(&self) -> Result<()> {
+        self.each("load", [0]).await?;
         self.each("unload", 1..self.models.len()).await
     }
 
     /// Waits until no node loads or frees anything.
     pub async fn rest(&mut self) -> Result<()> {
         let deadline = Instant::now() + STEP_LIMIT;
-        let mut last = Vec::new();
+        let mut last_readings = Vec::new();
         let mut quiet = 0;
         while quiet < QUIET_POLLS {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let mut now = Vec::new();
+            let mut readings = Vec::new();
             let mut is_busy = false;
             for node in 0..NODES {
                 self.mesh.node(node).check_alive()?;
                 let metrics = Client::of(&self.mesh.nodes()[node])?.metrics().await?;
-                now.push([metrics.get("coel_memory_bytes")?, metrics.get("coel_weights_received_bytes_total")?]);
+                readings.push([metrics.get("coel_memory_bytes")?, metrics.get("coel_weights_received_bytes_total")?]);
                 for model in &self.models {
                     for state in ["loading", "unloading"] {
                         let metric = format!("coel_model_state{{model=\"{}\",state=\"{state}\"}}", model.name);
@@ -215,8 +216,8 @@ impl Fleet {
                     }
                 }
             }
-            quiet = if is_busy || now != last { 0 } else { quiet + 1 };
-            last = now;
+            quiet = if is_busy || readings != last_readings { 0 } else { quiet + 1 };
+            last_readings = readings;
             if Instant::now() > deadline {
                 bail!("the mesh did not become idle\n{}", self.mesh.last_words().await);
             }

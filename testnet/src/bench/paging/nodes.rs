@@ -86,6 +86,7 @@ impl Model {
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Machines {
     pub memory_bytes: u64,
+    /// The number of cores of each machine.
     pub cores: usize,
     /// One per machine.
     pub disks: Vec<Disk>,
@@ -147,6 +148,7 @@ impl Machines {
         }
 
         progress.step("decoding");
+        // The first token comes from prefill, so ask for one more.
         let (reply, read_bytes) = complete(&rig, &prompts.take(1), self.decode_tokens + 1).await?;
         let seconds = reply.last_token_s();
         let tokens_s = self.decode_tokens as f64 / (seconds - reply.first_token_s());
@@ -194,7 +196,8 @@ impl Machines {
         }
         progress.step("importing the model");
         let import = Request::Import { dir: model.path.clone(), name: Some(MODEL.into()) };
-        register(&rig.mesh, &import, true, progress).await?;
+        let serve_first = true;
+        register(&rig.mesh, &import, serve_first, progress).await?;
         // A background copy would compete with the requests.
         rig.mesh.nodes()[0].run(&["model", "replicas", "1"]).await?;
         Ok(rig)
@@ -207,14 +210,14 @@ impl Machines {
         if self.emulated_bytes_s().is_some() {
             preload(&model.path)?;
             for node in rig.mesh.nodes() {
-                // The node may rename a file while its folder is read.
+                // The node may rename a file while its folder is read, so try twice.
                 preload(&node.data()).or_else(|_| preload(&node.data()))?;
             }
         }
         Ok(())
     }
 
-    /// The total rate of the disks, if they are emulated.
+    /// The total rate of the disks, if all are emulated.
     pub fn emulated_bytes_s(&self) -> Option<f64> {
         let rate = |disk: &Disk| match disk {
             Disk::Real => None,

@@ -156,11 +156,12 @@ impl Pipeline {
         }
         drop(llama);
         if has_pause {
+            // The pause is compared with one machine's long prefill.
             if self.has(Row::Pause) && !self.has(Row::LongPrefill) {
                 measure_row(&mut machines, Row::LongPrefill, ONE_MACHINE, &mut results).await?;
             }
-            let standbys: &[bool] = if self.has(Row::Pause) { &[false, true] } else { &[true] };
-            pause::measure(machines, self.rounds, standbys, &mut results, progress).await?;
+            let standby_settings: &[bool] = if self.has(Row::Pause) { &[false, true] } else { &[true] };
+            pause::measure(machines, self.rounds, standby_settings, &mut results, progress).await?;
         }
         Ok(if self.json { results.to_json().to_string() } else { results.to_string() })
     }
@@ -220,12 +221,13 @@ async fn sample(machines: &mut Machines, client: &Client, row: Row, setup: usize
         Row::Batch => (BATCH_REQUESTS, SHORT_PROMPT_TOKENS, OUTPUT_TOKENS),
     };
     let bodies = (0..requests).map(|_| machines.request(prompt_tokens, output_tokens)).collect();
-    let (done, is_done) = mpsc::channel::<()>();
+    // Probe the link's round-trip time during the requests. Dropping the sender stops the probes.
+    let (keep_probing, stop_signal) = mpsc::channel::<()>();
     let probe = async move || {
         crate::system::priority::prioritize_thread();
         let mut round_trips = Vec::new();
         // The thread has nothing else to do, so it may block.
-        while link.is_some() && is_done.recv_timeout(PROBE_PERIOD) == Err(RecvTimeoutError::Timeout) {
+        while link.is_some() && stop_signal.recv_timeout(PROBE_PERIOD) == Err(RecvTimeoutError::Timeout) {
             round_trips.push(network::round_trip(switch::address(1)).await.as_secs_f64() * 1e3);
         }
         round_trips
@@ -234,7 +236,7 @@ async fn sample(machines: &mut Machines, client: &Client, row: Row, setup: usize
     let begun = Instant::now();
     let replies = client.complete_all(bodies).await?;
     let elapsed_s = begun.elapsed().as_secs_f64();
-    drop(done);
+    drop(keep_probing);
     let round_trips = probe.await??;
     for reply in &replies {
         ensure!(reply.cached_tokens() == 0, "a prompt hit the prefix cache, which would distort the result");
@@ -244,17 +246,17 @@ async fn sample(machines: &mut Machines, client: &Client, row: Row, setup: usize
     let reply = &replies[0];
     let figures = &mut results.setups[setup];
     figures.route = Route::of_usage(&reply.usage);
-    let prefill = prompt_tokens as f64 / reply.first_token_s();
+    let prefill_tokens_s = prompt_tokens as f64 / reply.first_token_s();
     match row {
         Row::Decode | Row::Copy => {
             figures.decode.push((output_tokens - 1) as f64 / (reply.last_token_s() - reply.first_token_s()));
             figures.decode_rtt_ms.0.extend(round_trips);
         }
         Row::Prefill => {
-            figures.prefill.push(prefill);
+            figures.prefill.push(prefill_tokens_s);
             figures.prefill_rtt_ms.0.extend(round_trips);
         }
-        Row::LongPrefill | Row::Pause | Row::Standby => figures.long_prefill.push(prefill),
+        Row::LongPrefill | Row::Pause | Row::Standby => figures.long_prefill.push(prefill_tokens_s),
         Row::Batch => figures.batch.push((requests * output_tokens) as f64 / elapsed_s),
     }
     Ok(())

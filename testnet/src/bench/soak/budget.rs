@@ -81,10 +81,11 @@ struct Report {
     rounds: usize,
     /// The most memory at rest beyond the total in the node's status.
     unreported_bytes: u64,
+    /// The peak of a restart with only the largest model registered.
     restart_alone_bytes: u64,
-    /// With [`RESTART_MODELS`] registered, of which the largest is loaded.
+    /// The same with [`RESTART_MODELS`] registered, of which the largest is loaded.
     restart_together_bytes: u64,
-    /// With all of those loaded. It includes their weights, so only the budget limits it.
+    /// The same with all of those loaded. It includes their weights, so only the budget limits it.
     restart_loaded_bytes: u64,
     peak_bytes: u64,
     /// The peak of each round of the longest-lived process.
@@ -164,8 +165,8 @@ impl Report {
 
 pub(super) async fn run(soak: &Soak, budget_bytes: u64, launcher: &Launcher, scratch: &Path) -> Result<()> {
     note("writing eight models");
-    for tokens in VOCABULARIES {
-        models::write(models::CHAT, tokens, &scratch.join(chat_name(tokens)))?;
+    for vocabulary in VOCABULARIES {
+        models::write(models::CHAT, vocabulary, &scratch.join(chat_name(vocabulary)))?;
     }
     models::write(models::EMBEDDER, EMBEDDER_VOCABULARY, &scratch.join(EMBEDDER))?;
     let mut mesh = Mesh::new(launcher.clone().with_node_defaults())?;
@@ -185,8 +186,8 @@ pub(super) async fn run(soak: &Soak, budget_bytes: u64, launcher: &Launcher, scr
     Ok(())
 }
 
-fn chat_name(tokens: usize) -> String {
-    format!("chat-{tokens}")
+fn chat_name(vocabulary: usize) -> String {
+    format!("chat-{vocabulary}")
 }
 
 fn prose(letters: usize, rng: &mut SmallRng) -> String {
@@ -205,8 +206,8 @@ struct Run<'a> {
 impl Run<'_> {
     async fn measure(&mut self, soak: &Soak) -> Result<()> {
         self.meter.follow(self.node);
-        for (index, tokens) in VOCABULARIES.into_iter().enumerate() {
-            self.import(&chat_name(tokens)).await?;
+        for (index, vocabulary) in VOCABULARIES.into_iter().enumerate() {
+            self.import(&chat_name(vocabulary)).await?;
             let registered = index + 1;
             match registered {
                 1 => self.report.restart_alone_bytes = self.restart().await?,
@@ -236,6 +237,7 @@ impl Run<'_> {
             note(format_args!("round {}: a peak of {}", self.report.rounds, Size(peak_bytes)));
             if began.elapsed() < duration / 4 {
                 self.restart().await?;
+                // A trend is meaningful only within one process.
                 self.report.round_peaks_bytes.clear();
                 self.report.series.clear();
             }
@@ -253,7 +255,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// The peak since the last call.
+    /// The peak since the last call, which also updates the report's overall peak.
     fn take_peak(&mut self) -> u64 {
         let bytes = self.meter.peak_bytes.swap(0, Ordering::Relaxed);
         self.report.peak_bytes = self.report.peak_bytes.max(bytes);
@@ -263,6 +265,7 @@ impl Run<'_> {
     /// Restarts the node and uses its first model. Returns the new process's peak.
     async fn restart(&mut self) -> Result<u64> {
         ensure!(self.node.stop().await, "the node did not stop");
+        // The old process's peak counts for the run, but not for this restart.
         self.take_peak();
         self.node.spawn(&Start::Again)?;
         self.meter.follow(self.node);
@@ -294,8 +297,8 @@ impl Run<'_> {
         let passages: Vec<String> = (0..256).map(|_| prose(400, rng)).collect();
         let indexing = self.post("/api/embed", json!({"model": EMBEDDER, "input": passages, "truncate": true}));
         let chats = async {
-            for tokens in kept {
-                let stored = json!({"model": chat_name(tokens), "input": prompt, "max_output_tokens": 16});
+            for vocabulary in kept {
+                let stored = json!({"model": chat_name(vocabulary), "input": prompt, "max_output_tokens": 16});
                 self.post("/v1/responses", stored).await?;
             }
             anyhow::Ok(())

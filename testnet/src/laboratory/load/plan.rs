@@ -23,6 +23,8 @@ use crate::laboratory::values::{Share, Time, ValueError, deserialize_from_text};
 const ACTIONS: [&str; 3] = ["cpu_load", "memory_load", "end_load"];
 /// More processes than this only slow down the testnet itself.
 const PROCESSES_MAX: i64 = 64;
+/// The end of an episode whose `end_load` event has not been added yet.
+const NOT_ENDED: Duration = Duration::MAX;
 
 /// The outside load of a scenario. The default is none.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -82,10 +84,8 @@ impl TryFrom<String> for Amount {
         } else {
             Self::Bytes(Size::parse_limit(&text).map_err(ValueError::LoadSize)?.0)
         };
-        match amount.bytes(u64::MAX) {
-            0 => Err(ValueError::EmptyLoad { text }),
-            _ => Ok(amount),
-        }
+        let is_empty_for_any_budget = amount.bytes(u64::MAX) == 0;
+        if is_empty_for_any_budget { Err(ValueError::EmptyLoad { text }) } else { Ok(amount) }
     }
 }
 
@@ -166,6 +166,7 @@ impl LoadPlan {
         if let Some(DeValue::Array(all)) = root.get_mut("events").map(Spanned::get_mut) {
             let is_load = |event: &Spanned<DeValue>| ACTIONS.iter().any(|key| event.get_ref().get(*key).is_some());
             for event in all.iter().filter(|event| is_load(event)) {
+                // `take_from` parses a table's entry, so wrap the event in a table.
                 let mut alone = DeTable::from_iter([(Spanned::new(event.span(), "event".into()), event.clone())]);
                 events.extend(take_from::<Event>(&mut alone, "event")?);
             }
@@ -180,9 +181,7 @@ impl LoadPlan {
         let node = scenario.index(name);
         let table = &scenario.nodes[node];
         ensure!(table.run.is_none(), "events: {name} has a custom command; outside load is for nodes that run coel");
-        // An episode has `until == Duration::MAX` until its `end_load` is added.
-        let mut running =
-            self.episodes.iter_mut().filter(|one| one.node == node && one.until == Duration::MAX).peekable();
+        let mut running = self.episodes.iter_mut().filter(|one| one.node == node && one.until == NOT_ENDED).peekable();
         let load = match action {
             Action::End(_) => {
                 ensure!(
@@ -211,12 +210,12 @@ impl LoadPlan {
             running.all(|episode| episode.load.name() != kind),
             "events: {name} already has a {kind}_load at {at:?}; add end_load = \"{name}\" before it"
         );
-        self.episodes.push(Episode { node, load, from: at, until: Duration::MAX });
+        self.episodes.push(Episode { node, load, from: at, until: NOT_ENDED });
         Ok(())
     }
 
     fn check(&self, scenario: &Scenario) -> Result<()> {
-        if let Some(endless) = self.episodes.iter().find(|episode| episode.until == Duration::MAX) {
+        if let Some(endless) = self.episodes.iter().find(|episode| episode.until == NOT_ENDED) {
             let name = &scenario.nodes[endless.node].name;
             let kind = endless.load.name();
             bail!("events: the {kind}_load on {name} never ends; add a later end_load = \"{name}\"");
