@@ -83,7 +83,7 @@ pub(crate) async fn against_curl(mesh: &Mesh, file: &Path) -> Result<()> {
     ensure!(file.is_file(), "{} is not a GGUF file", file.display());
     let bytes = file.metadata()?.len();
     let served = mesh.folder().join("hub");
-    let copy = mesh.folder().join("download");
+    let curl_output = mesh.folder().join("download");
     std::fs::create_dir_all(&served)?;
     coel_os::file::link_file(file, served.join("model.gguf"))?;
     let hub = Hub::start(REPOSITORY, served).await?;
@@ -93,12 +93,12 @@ pub(crate) async fn against_curl(mesh: &Mesh, file: &Path) -> Result<()> {
 
     let mut curl = tokio::process::Command::new("curl");
     let since = Instant::now();
-    curl.args(["--silent", "--fail", "--location", "--noproxy", "*", "--output"]).arg(&copy).kill_on_drop(true);
+    curl.args(["--silent", "--fail", "--location", "--noproxy", "*", "--output"]).arg(&curl_output).kill_on_drop(true);
     curl.arg(format!("{}/{REPOSITORY}/resolve/main/model.gguf", hub.endpoint()));
     ensure!(curl.status().await.context("curl cannot be started")?.success(), "curl failed");
     let curl_s = since.elapsed().as_secs_f64();
     let curl_requests = hub.requests().len();
-    std::fs::remove_file(copy)?;
+    std::fs::remove_file(curl_output)?;
 
     let mut mesh = Mesh::new(mesh.launcher().clone())?;
     let env = vec![("HF_ENDPOINT".into(), hub.endpoint().into())];
@@ -112,12 +112,13 @@ pub(crate) async fn against_curl(mesh: &Mesh, file: &Path) -> Result<()> {
     let data = mesh.create(spec).await?.data();
     let request = Request::Pull { location: REPOSITORY.parse()?, name: None };
     let since = Instant::now();
-    // The times of the first report of an unfinished count, and of the first report of a finished one.
+    // The download of the weights begins with the first progress report that is incomplete, and ends with the first
+    // that is complete. `f64::MAX` means that there was no such report.
     let mut weights_begun_s = f64::MAX;
     let mut weights_ended_s = f64::MAX;
     add_model(&data, &request, true, &mut |_, done, total| {
-        let mark = if done < total { &mut weights_begun_s } else { &mut weights_ended_s };
         if total > 0 {
+            let mark = if done < total { &mut weights_begun_s } else { &mut weights_ended_s };
             *mark = mark.min(since.elapsed().as_secs_f64());
         }
     })

@@ -150,6 +150,7 @@ impl Mesh {
     pub(crate) async fn until_up(&self) -> Result<()> {
         let others = self.nodes.len() - 1;
         loop {
+            // A node lists itself as "self", not as "up".
             let up = self.nodes[0].status().await?.nodes.iter().filter(|node| node.liveness == "up").count();
             if up >= others {
                 return Ok(());
@@ -206,8 +207,8 @@ impl Mesh {
         let statuses = self.statuses().await;
         let mut words = String::new();
         for (node, status) in self.nodes.iter().zip(statuses) {
-            let said = status.map_or_else(|error| format!("{error:#}"), |status| status.readiness.to_string());
-            words.push_str(&format!("{}: {said}\n{}\n", node.name(), node.tail()));
+            let state = status.map_or_else(|error| format!("{error:#}"), |status| status.readiness.to_string());
+            words.push_str(&format!("{}: {state}\n{}\n", node.name(), node.tail()));
         }
         words
     }

@@ -27,9 +27,10 @@ pub enum Fault {
 
 /// The shard that holds only the expert to delete.
 const LONE_SHARD: &str = "model-00002-of-00002.safetensors";
+/// The shard with all other tensors.
 const REST_SHARD: &str = "model-00001-of-00002.safetensors";
 const INDEX: &str = "model.safetensors.index.json";
-const COPY_BYTES: usize = 1 << 20;
+const COPY_BUFFER_BYTES: usize = 1 << 20;
 
 /// Copies the checkpoint `from` to the new folder `to`. For [`Fault::MissingExpert`], the same tensors are split into
 /// two shards, one of which holds only that expert.
@@ -45,6 +46,7 @@ pub fn copy(from: &Path, to: &Path, fault: Option<Fault>) -> Result<()> {
     let weights = checkpoint.weight_files().iter().filter_map(|path| Some((path.file_name()?.into(), path.clone())));
     let files = checkpoint.files().into_iter().map(|(name, path)| (PathBuf::from(name), path));
     for (name, path) in weights.chain(files).chain([(INDEX.into(), checkpoint.dir().join(INDEX))]) {
+        // An unsharded checkpoint has no index.
         if path.exists() {
             copy_file(&path, &to.join(name))?;
         }
@@ -147,13 +149,13 @@ fn write_shard(checkpoint: &Checkpoint, tensors: Vec<TensorRange>, path: &Path) 
     let part = Part { kind: PartKind::Trunk { name: "shard".into() }, tensors };
     let mut out = File::create_new(path).with_context(|| format!("cannot create {}", path.display()))?;
     out.write_all(&part.header())?;
-    let mut buffer = vec![0; COPY_BYTES];
+    let mut buffer = vec![0; COPY_BUFFER_BYTES];
     for tensor in &part.tensors {
         let mut source = File::open(&checkpoint.weight_files()[tensor.file])?;
         source.seek(SeekFrom::Start(tensor.offset))?;
         let mut left = tensor.bytes as usize;
         while left > 0 {
-            let piece = left.min(COPY_BYTES);
+            let piece = left.min(COPY_BUFFER_BYTES);
             source.read_exact(&mut buffer[..piece])?;
             out.write_all(&buffer[..piece])?;
             left -= piece;

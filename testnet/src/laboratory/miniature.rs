@@ -137,12 +137,14 @@ async fn compare(
     let mut found = Vec::new();
     for &gb_s in speeds_gb_s {
         // The slowdown relative to real machines.
-        let slower = layer_bytes / GB_S / (real.layer_bytes / gb_s);
+        let slowdown = layer_bytes / GB_S / (real.layer_bytes / gb_s);
         for &ping_ms in pings_ms {
-            let ping_s = slower * (ping_ms * 1e-3 + CALL_S) - CALL_S;
-            let link_bytes_s = real.link_bytes_s * sizes.row_bytes(Precision::Exact) as f64 / real.row_bytes / slower;
-            let one = machine(sizes, Precision::Exact, share, GB_S, ping_s * 1e3, Some(link_bytes_s));
-            let plan = Proposal::for_machines("the scaled-down mesh", sizes, &vec![one; 2], None, 1.0)
+            // A call costs the ping plus `CALL_S`, and that sum must scale. The nodes' own overhead cannot be slowed,
+            // so the emulated ping supplies all the rest.
+            let ping_s = slowdown * (ping_ms * 1e-3 + CALL_S) - CALL_S;
+            let link_bytes_s = real.link_bytes_s * sizes.row_bytes(Precision::Exact) as f64 / real.row_bytes / slowdown;
+            let each = machine(sizes, Precision::Exact, share, GB_S, ping_s * 1e3, Some(link_bytes_s));
+            let plan = Proposal::for_machines("the scaled-down mesh", sizes, &vec![each; 2], None, 1.0)
                 .map_err(|why| anyhow!(why))?;
             progress.step(format!("two machines of {gb_s} GB/s, {ping_ms} ms from each other"));
             // Move the experts over fast links, then slow the links for the measurement.

@@ -76,7 +76,7 @@ async fn experiment(
 
     let mut stage = Stage::new(scenario, mesh, &links);
     progress.step(format!("{} requests, undisturbed", requests.len()));
-    let (undisturbed, _) = answer(&mut stage, &requests, &[]).await?;
+    let (undisturbed, _) = run_workload(&mut stage, &requests, &[]).await?;
     progress.done("the undisturbed run has ended");
 
     scenario.links.iter().for_each(|table| stage.reshape(table));
@@ -90,21 +90,22 @@ async fn experiment(
     if !plan.episodes.is_empty() {
         stage.load = Some(LoadDriver::new(plan, stage.mesh).await?);
     }
-    let mut misplaced = plan.routes.trunk_failures(scenario, stage.mesh).await?;
+    let mut route_failures = plan.routes.trunk_failures(scenario, stage.mesh).await?;
     let first_routes = routes::describe(scenario, stage.mesh).await;
     let watchers = plan.routes.watch(scenario, stage.mesh)?;
     let begun = Instant::now();
     let writes = scenario.workload.writes_per_s.map(|rate| Writes::begin(stage.mesh.nodes(), rate));
-    let (disturbed, record) = answer(&mut stage, &requests, &scenario.events).await?;
+    let (disturbed, record) = run_workload(&mut stage, &requests, &scenario.events).await?;
     let ended_s = begun.elapsed().as_secs_f64();
     let last_routes = routes::describe(scenario, stage.mesh).await;
-    misplaced.extend(watchers.join_all().await.into_iter().flatten());
-    misplaced.extend(plan.routes.trunk_failures(scenario, stage.mesh).await?);
+    route_failures.extend(watchers.join_all().await.into_iter().flatten());
+    route_failures.extend(plan.routes.trunk_failures(scenario, stage.mesh).await?);
     let trace = stage.load.take().map(LoadDriver::into_trace);
     progress.done("the disturbed run has ended");
     let remote_rounds = match scenario.expect.remote_rounds {
         Some(wanted) => {
             progress.step("comparing the current placement with the best placement for the last requests");
+            // With outside load, the requests may have been sent several times.
             let last_pass = &disturbed[disturbed.len() - requests.len()..];
             Some(rounds::judge(scenario, stage.mesh, &requests, last_pass, wanted).await?)
         }
@@ -132,6 +133,8 @@ async fn experiment(
     }
     let mut equal = held_equal(scenario, links.lock().take_lateness().bound(0.99));
     let load = trace.as_ref().map(|trace| LoadReport::new(scenario, plan, trace, &disturbed));
+    // Other executors may break near-ties differently. The report's exact comparison of replies is then turned off,
+    // and only differences that no near-tie explains are failures.
     let mut judged = scenario.clone();
     let mut unexplained = None;
     if scenario.expect.same_answers && stage.mesh.launcher().executor() != ExecutorKind::Tuned {
@@ -143,7 +146,7 @@ async fn experiment(
         &judged,
         Measured { equal, shapes, round_trips, undisturbed, disturbed, remote_rounds, agreement, record },
     );
-    report.failures.extend(unexplained.into_iter().chain(misplaced));
+    report.failures.extend(unexplained.into_iter().chain(route_failures));
     for (at_s, routes) in [(0.0, first_routes), (ended_s, last_routes)] {
         report.events.extend(routes.into_iter().map(|what| Happened { at_s, what }));
     }
@@ -154,13 +157,13 @@ async fn experiment(
 }
 
 /// Sends the requests while the events are applied. With outside load, the requests repeat until the load ends.
-async fn answer(stage: &mut Stage<'_>, requests: &[Request], events: &[Event]) -> Result<(Vec<Outcome>, Record)> {
+async fn run_workload(stage: &mut Stage<'_>, requests: &[Request], events: &[Event]) -> Result<(Vec<Outcome>, Record)> {
     let nodes = stage.mesh.nodes().iter().zip(&stage.scenario.nodes);
     let endpoints: Vec<_> = nodes.map(|(node, table)| machines::endpoint(node, table)).collect::<Result<_>>()?;
     let requests = requests.to_vec();
     let workload = stage.scenario.workload.clone();
     let repeats = stage.load.is_some();
-    let (end, is_over) = watch::channel(false);
+    let (set_over, is_over) = watch::channel(false);
     let answers = tokio::spawn(async move {
         let begun = Instant::now();
         let mut outcomes = Vec::new();
@@ -177,6 +180,6 @@ async fn answer(stage: &mut Stage<'_>, requests: &[Request], events: &[Event]) -
             tokio::time::sleep_until((begun + offset + PASS_MIN).into()).await;
         }
     });
-    let record = stage.play(events, &answers, &end).await?;
+    let record = stage.play(events, &answers, &set_over).await?;
     Ok((answers.await??, record))
 }

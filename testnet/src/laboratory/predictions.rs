@@ -10,7 +10,7 @@ use std::ops::Range;
 use anyhow::{Context, Result, bail, ensure};
 use coel_node::control::Request;
 use coel_node::internal::upper_median;
-use coel_node::placement::{Proposal, Share};
+use coel_node::placement::{Proposal, Share as Prediction};
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table};
 use rand::rngs::SmallRng;
@@ -78,7 +78,7 @@ struct NodeSpeeds {
 
 impl NodeSpeeds {
     /// Compares the planner's `prediction` with the node's outcome in each of the `rounds`.
-    fn new(node: usize, prediction: &Share, rounds: &[Vec<Outcome>]) -> Self {
+    fn new(node: usize, prediction: &Prediction, rounds: &[Vec<Outcome>]) -> Self {
         let decode_samples: Vec<f64> = rounds.iter().filter_map(|round| round[node].tokens_per_s).collect();
         let prefill_samples: Vec<f64> = rounds.iter().filter_map(|round| prompt_tokens_s(&round[node])).collect();
         Self {
@@ -207,10 +207,14 @@ fn prompt_tokens_s(answer: &Outcome) -> Option<f64> {
     answer.prompt_tokens.zip(answer.first_token_s).map(|(tokens, seconds)| tokens as f64 / seconds)
 }
 
-/// The planner's prediction for each node under the current placement, with `answers` concurrent requests.
-async fn plan(scenario: &Scenario, answers: usize, mesh: &Mesh) -> Result<Vec<Share>> {
-    let request = Request::Plan { trace: None, answers: Some(answers as f64) };
+/// The planner's prediction for each node under the current placement, with `concurrency` concurrent requests.
+async fn plan(scenario: &Scenario, concurrency: usize, mesh: &Mesh) -> Result<Vec<Prediction>> {
+    let request = Request::Plan { trace: None, answers: Some(concurrency as f64) };
     let Proposal { homes, .. } = mesh.nodes()[0].ask(&request, |_, _, _| ()).await?;
-    let share = |node: &NodeTable| homes.iter().find(|home| home.name == node.name).map(|home| home.now);
-    scenario.nodes.iter().map(|node| share(node).with_context(|| format!("no plan for {}", node.name))).collect()
+    let prediction_for = |node: &NodeTable| homes.iter().find(|home| home.name == node.name).map(|home| home.now);
+    scenario
+        .nodes
+        .iter()
+        .map(|node| prediction_for(node).with_context(|| format!("no plan for {}", node.name)))
+        .collect()
 }

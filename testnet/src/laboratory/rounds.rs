@@ -91,7 +91,7 @@ pub async fn judge(
     let status = mesh.nodes()[0].status().await?;
     let budget = mesh.budget(&model)?;
     let sizes = ModelSizes::of_folder(&ModelFolder::open(&model)?);
-    let mut traffic = BTreeMap::new();
+    let mut traces = BTreeMap::new();
     let mut candidates = Vec::new();
     for (index, node) in mesh.nodes().iter().enumerate() {
         let id = status.nodes.iter().find(|member| member.name == node.name()).map(|member| member.node_id);
@@ -103,13 +103,13 @@ pub async fn judge(
             accepts: Bounds::AUTO,
         });
         if let Some(trace) = routes.get(&index) {
-            traffic.insert(id, trace);
+            traces.insert(id, trace);
         }
     }
-    let sampled = traffic.iter().map(|(&node, trace)| (node, Traffic::of_trace(trace))).collect();
-    let experts = traffic.values().flat_map(|trace| trace.experts.iter().copied()).collect();
-    // Popularity is counted over the traces of all homes, joined into one.
-    let first_trace = traffic.values().next().copied().context("no requests were sent")?;
+    let sampled = traces.iter().map(|(&node, trace)| (node, Traffic::of_trace(trace))).collect();
+    // Popularity is counted over the traces of all homes, joined into one. The first supplies the model's shape.
+    let experts = traces.values().flat_map(|trace| trace.experts.iter().copied()).collect();
+    let first_trace = traces.values().next().copied().context("no requests were sent")?;
     let popularity = Popularity::of_trace(&RouteTrace { experts, ..first_trace.clone() });
     let evidence = Evidence {
         assumed: Traffic::assumed(&popularity, sizes.experts().keys().copied(), sizes.experts_per_token()),
@@ -123,8 +123,8 @@ pub async fn judge(
     let best = arrange(covered, sizes.experts(), &candidates, &Current::new(), &evidence).replicas;
 
     let mean_rounds = |keeps: &dyn Fn(ExpertId, NodeId) -> bool| {
-        let homes = traffic.iter().map(|(&node, trace)| remote_rounds(trace, |expert| keeps(expert, node)));
-        homes.sum::<f64>() / traffic.len().max(1) as f64
+        let homes = traces.iter().map(|(&node, trace)| remote_rounds(trace, |expert| keeps(expert, node)));
+        homes.sum::<f64>() / traces.len().max(1) as f64
     };
     let fewest = mean_rounds(&|expert, node| best.get(&expert).is_some_and(|hosts| hosts.contains_key(&node)));
     let begun = Instant::now();
@@ -159,7 +159,9 @@ fn routes(model: &std::path::Path, texts: Vec<Exchange>) -> Result<BTreeMap<usiz
         let tokens = local.text.tokenizer.encode(&(prompt + &answer), false)?;
         let mut trace = block_on(RouteTrace::record(&local.engine, &tokens))?;
         let experts_per_token = trace.layers.len() * trace.num_experts_per_tok;
-        trace.experts.drain(..(prompt_tokens * experts_per_token).min(trace.experts.len()));
+        // Keep only the routing of the reply.
+        let prompt_entries = (prompt_tokens * experts_per_token).min(trace.experts.len());
+        trace.experts.drain(..prompt_entries);
         match routes.get_mut(&home) {
             Some(known) => known.experts.append(&mut trace.experts),
             None => drop(routes.insert(home, trace)),

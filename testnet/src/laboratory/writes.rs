@@ -29,7 +29,7 @@ const TTL_S: u64 = 86_400;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(250);
 /// Consecutive polls in which the nodes must agree.
-const ROUNDS: u32 = 8;
+const AGREEING_POLLS: u32 = 8;
 
 /// The outcome of the writes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -98,13 +98,13 @@ impl Writes {
     }
 
     /// Stops writing, waits until the logs of the first `nodes` nodes converge, then kills those nodes and checks their
-    /// logs.
+    /// logs. Any further nodes of the mesh run on copied data folders, and must exit by themselves.
     ///
     /// # Errors
     /// If a log cannot be read.
     pub async fn end(mut self, mesh: &mut Mesh, nodes: usize) -> Result<Agreement> {
         self.tasks.shutdown().await;
-        let disagreement = agree(mesh, nodes).await;
+        let disagreement = wait_for_agreement(mesh, nodes).await;
         let mut twice = Vec::new();
         for copy in nodes..mesh.nodes().len() {
             // A duplicate node that has only just started needs time to detect the original and exit.
@@ -137,10 +137,10 @@ async fn write(data: PathBuf, count: Arc<Mutex<Count>>) {
 }
 
 /// Waits until the nodes' logs converge. Returns the reason if they do not.
-async fn agree(mesh: &mut Mesh, nodes: usize) -> Option<String> {
+async fn wait_for_agreement(mesh: &mut Mesh, nodes: usize) -> Option<String> {
     let begun = Instant::now();
-    let mut rounds = 0;
-    while rounds < ROUNDS {
+    let mut agreeing_polls = 0;
+    while agreeing_polls < AGREEING_POLLS {
         if let Some(ended) = (0..nodes).find_map(|node| mesh.node(node).check_alive().err()) {
             return Some(format!("{ended:#}"));
         }
@@ -149,7 +149,7 @@ async fn agree(mesh: &mut Mesh, nodes: usize) -> Option<String> {
             Ok(statuses) => disagreement(&statuses),
             Err(error) => Some(format!("{error:#}")),
         };
-        rounds = if differs.is_none() { rounds + 1 } else { 0 };
+        agreeing_polls = if differs.is_none() { agreeing_polls + 1 } else { 0 };
         if let Some(differs) = differs
             && begun.elapsed() > CONVERGENCE_TIMEOUT
         {

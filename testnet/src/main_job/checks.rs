@@ -108,6 +108,7 @@ fn covered(report: &Report, expected: &Expected) -> Option<String> {
 /// The index of the only node that may have fetched a disk replica: the one that is furthest above its assigned bytes.
 pub(crate) fn keeper(report: &Report) -> Option<usize> {
     let surplus = |node: &NodeReport| node.bytes_fetched.saturating_sub(node.bytes_assigned);
+    // Node 0 is the importer, which fetches nothing.
     (1..report.nodes.len()).max_by_key(|index| surplus(&report.nodes[*index]))
 }
 
@@ -126,12 +127,17 @@ fn fetched(report: &Report, sizes: BlobSizes) -> impl Iterator<Item = String> {
     let may_copy = |index: &usize| lacks_exact_replicas || report.nodes[*index].memory_budget_bytes > sizes.copy_bytes;
     let keeper = keeper(report).filter(may_copy);
     report.nodes.iter().enumerate().filter_map(move |(index, node)| {
-        let expected = if index == 0 { 0 } else { node.bytes_assigned };
-        let most = match index {
-            0 => 0,
-            _ if node.precisions.exact != node.experts => u64::MAX,
-            _ if keeper == Some(index) => expected.max(sizes.kept_bytes) + extra,
-            _ => expected + extra,
+        let is_importer = index == 0;
+        let has_quantized_experts = node.precisions.exact != node.experts;
+        let expected = if is_importer { 0 } else { node.bytes_assigned };
+        let most = if is_importer {
+            0
+        } else if has_quantized_experts {
+            u64::MAX
+        } else if keeper == Some(index) {
+            expected.max(sizes.kept_bytes) + extra
+        } else {
+            expected + extra
         };
         let least = expected.saturating_sub(sizes.late_manifest_bytes);
         if (least..=most).contains(&node.bytes_fetched) && node.bytes_assigned > 0 {
@@ -151,17 +157,17 @@ fn fetched(report: &Report, sizes: BlobSizes) -> impl Iterator<Item = String> {
 /// Checks that each node holds some experts and, unless it quantizes them, no more than its budget allows.
 fn shared(report: &Report, expected: &Expected, sizes: BlobSizes) -> impl Iterator<Item = String> {
     let budget = Budget { expert_bytes: sizes.smallest_expert_bytes, ..expected.budget };
-    let fits = move |node: &NodeReport| budget.experts_in(node.memory_budget_bytes);
+    let capacity = move |node: &NodeReport| budget.experts_in(node.memory_budget_bytes);
     let wrong = move |node: &&NodeReport| {
         let lossless = node.precisions.exact == node.experts;
         let is_unused = node.experts == 0 && budget.experts > 0;
-        is_unused || (lossless && node.experts > fits(node).min(budget.experts))
+        is_unused || (lossless && node.experts > capacity(node).min(budget.experts))
     };
     report
         .nodes
         .iter()
         .filter(wrong)
-        .map(move |node| format!("{} holds {} experts; its budget allows {}", node.name, node.experts, fits(node)))
+        .map(move |node| format!("{} holds {} experts; its budget allows {}", node.name, node.experts, capacity(node)))
 }
 
 /// Checks the row counters. Every token but the last passes through every layer, partly on peers, and prefill needs the
@@ -173,12 +179,12 @@ fn rows(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -
     let remote = sum(|n| n.rows_remote);
     let served = sum(|n| n.rows_served);
     let tokens = (report.prompt_tokens + report.completion_tokens).saturating_sub(1);
-    let spared = report.prompt_tokens.saturating_sub(1) * expected.budget.pairs_last_layer;
-    let pairs = tokens * expected.budget.pairs_per_token - spared;
+    let skipped_in_prefill = report.prompt_tokens.saturating_sub(1) * expected.budget.pairs_last_layer;
+    let pairs = tokens * expected.budget.pairs_per_token - skipped_in_prefill;
     let mut failures = Vec::new();
     // A loaded MTP layer needs the last layer's output at every position, so prefill then skips no pairs.
     let computed = local + remote;
-    let is_expected = computed == pairs || (sizes.mtp_bytes > 0 && computed == pairs + spared);
+    let is_expected = computed == pairs || (sizes.mtp_bytes > 0 && computed == pairs + skipped_in_prefill);
     if !is_expected {
         failures
             .push(format!("{tokens} tokens make {pairs} (row, expert) pairs, but {local} + {remote} were computed"));

@@ -94,8 +94,8 @@ pub struct OutsideFacts {
 impl Report {
     /// `home` is the index of the entry node in `statuses`.
     pub fn new(question: &str, answer: &Answer, home: usize, statuses: &[(Status, OutsideFacts)]) -> Self {
-        let (asked, _) = &statuses[home];
-        let leader = asked.nodes.iter().find(|node| Some(node.node_id) == asked.leader);
+        let (home_status, _) = &statuses[home];
+        let leader = home_status.nodes.iter().find(|node| Some(node.node_id) == home_status.leader);
         let count = |name: &str| answer.usage[name].as_u64().unwrap_or(0);
         Self {
             question: question.to_owned(),
@@ -104,13 +104,13 @@ impl Report {
             prompt_tokens: count("prompt_tokens"),
             completion_tokens: count("completion_tokens"),
             tokens_per_s: answer.tokens_per_s,
-            mesh: asked.mesh.clone(),
-            model: asked.model.as_ref().map(|model| model.id.clone()).unwrap_or_default(),
-            epoch: asked.epoch,
+            mesh: home_status.mesh.clone(),
+            model: home_status.model.as_ref().map(|model| model.id.clone()).unwrap_or_default(),
+            epoch: home_status.epoch,
             leader: leader.map(|node| node.name.clone()),
-            coverage: asked.coverage,
-            replicas_min: asked.replicas_min,
-            home: asked.name.clone(),
+            coverage: home_status.coverage,
+            replicas_min: home_status.replicas_min,
+            home: home_status.name.clone(),
             nodes: statuses.iter().map(|(status, outside)| NodeReport::new(status, outside)).collect(),
         }
     }

@@ -95,10 +95,10 @@ impl Usage {
                 ));
             }
         }
-        if let Some((copy, limit)) = self.pull
-            && self.hub_bytes() > limit
+        if let Some((copy_bytes, limit_bytes)) = self.pull
+            && self.hub_bytes() > limit_bytes
         {
-            failures.push(format!("{} was downloaded; one copy has {}", Size(self.hub_bytes()), Size(copy)));
+            failures.push(format!("{} was downloaded; one copy has {}", Size(self.hub_bytes()), Size(copy_bytes)));
         }
         failures
     }
@@ -106,7 +106,7 @@ impl Usage {
     /// Adds the figures to the report's JSON document.
     pub(crate) fn add_to(&self, report: &mut Value) {
         report["hub_bytes"] = self.hub_bytes().into();
-        report["checkpoint_bytes"] = self.pull.map(|(copy, _)| copy).into();
+        report["checkpoint_bytes"] = self.pull.map(|(copy_bytes, _)| copy_bytes).into();
         report["gpu_share_bytes"] = self.gpu.map(|gpu| gpu.bytes).into();
         for (index, usage) in self.nodes.iter().enumerate() {
             let node = &mut report["nodes"][index];
@@ -159,14 +159,14 @@ impl Usage {
             if self.gpu.is_some() { " and the GPU's driver" } else { "" },
             Size(self.nodes.iter().map(|node| node.disk_bytes).sum())
         );
-        let Some((copy, _)) = self.pull else { return limit };
+        let Some((copy_bytes, _)) = self.pull else { return limit };
         let downloaded = self.hub_bytes();
-        let copies = self.hub_bytes() as f64 / copy as f64;
-        let cached = if downloaded < copy { "; the rest was in the Hugging Face cache" } else { "" };
+        let copies = downloaded as f64 / copy_bytes as f64;
+        let cached = if downloaded < copy_bytes { "; the rest was in the Hugging Face cache" } else { "" };
         format!(
             "{limit}\nDownloaded {}, {copies:.3} copies of the {} checkpoint{cached}.",
             Size(downloaded),
-            Size(copy)
+            Size(copy_bytes)
         )
     }
 }

@@ -93,12 +93,14 @@ impl Host {
         let host = Self { keeper, address, router: None };
         let ours = std::fs::read_link("/proc/self/ns/net")?;
         // The keeper shares our namespace until it has called `unshare`.
-        let begun = async {
+        let has_own_namespace = async {
             while std::fs::read_link(host.namespace()).ok().is_none_or(|namespace| namespace == ours) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(NAMESPACE_TIMEOUT, begun).await.context("timed out creating a network namespace")?;
+        tokio::time::timeout(NAMESPACE_TIMEOUT, has_own_namespace)
+            .await
+            .context("timed out creating a network namespace")?;
         Ok(host)
     }
 
@@ -111,13 +113,13 @@ impl Host {
         move_device.args(["link", "set", &name, "netns", &host.keeper.pid().to_string(), "name", "eth0"]);
         finish(move_device)?;
         let address = format!("{}/23", host.address);
-        for inside in [
+        for ip_args in [
             &["addr", "add", &address, "dev", "eth0"][..],
             &["link", "set", "eth0", "up"],
             &["link", "set", "lo", "up"],
         ] {
             let mut command = Command::new("ip");
-            command.args(inside);
+            command.args(ip_args);
             finish(host.run(&command))?;
         }
         Ok((host, device))
@@ -188,6 +190,7 @@ pub async fn round_trip(to: Ipv4Addr) -> Duration {
     begun.elapsed()
 }
 
+/// Runs a command to its end, and fails with its stderr unless it succeeds.
 fn finish(mut command: Command) -> Result<()> {
     let ended = command.output().with_context(|| format!("cannot run {}", command.get_program().display()))?;
     if !ended.status.success() {

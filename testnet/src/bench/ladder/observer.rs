@@ -154,7 +154,7 @@ impl<'a> Observer<'a> {
     /// Returns the layer that a part belongs to, and the nodes that have the part loaded.
     fn holders(&self, status: &FullStatus, kind: &PartKind) -> (u16, BTreeMap<NodeId, Precision>) {
         let config = self.files.rungs[0].sizes.spec().config();
-        let last = config.num_hidden_layers as u16 - 1;
+        let last_layer = config.num_hidden_layers as u16 - 1;
         // The layer that the part counts for, and another layer whose stage loads it too.
         let (layer, other_layer) = match kind {
             PartKind::Expert(id) => {
@@ -163,13 +163,17 @@ impl<'a> Observer<'a> {
             }
             // Tied embeddings are loaded by both the first and the last stage. They count as the output head, where
             // precision matters most.
-            PartKind::Trunk { name } if name == "embeddings" => (if config.tie_word_embeddings { last } else { 0 }, 0),
+            PartKind::Trunk { name } if name == "embeddings" => {
+                (if config.tie_word_embeddings { last_layer } else { 0 }, 0)
+            }
             PartKind::Trunk { name } => {
-                let layer = name.strip_prefix("layer.").and_then(|number| number.parse().ok()).unwrap_or(last);
+                // A part without a layer number counts for the last layer.
+                let layer = name.strip_prefix("layer.").and_then(|number| number.parse().ok()).unwrap_or(last_layer);
                 (layer, layer)
             }
         };
         let stages = &status.extra.deployment.stages;
+        // Without stages, any node that has a trunk has all of it.
         if stages.is_empty() {
             return (layer, status.nodes.iter().filter_map(|node| Some((node.node_id, node.trunk?))).collect());
         }
@@ -186,13 +190,14 @@ fn waits_for(status: &FullStatus) -> Option<String> {
     let unready = status.placement.values().flatten().filter(|replica| !replica.ready).count();
     let loading = deployment.stages.iter().filter(|it| it.state != StageState::Running || it.trunk != it.trunk_wanted);
     let rungs: BTreeSet<_> = status.placement.values().flatten().map(|replica| replica.precision).collect();
+    // Mixed rungs need a calibration, which has not arrived while the wire costs are still the assumed ones.
     let lacks_calibration = rungs.len() > 1 && status.extra.own.wire.costs == WireCosts::assumed().to_map();
-    let open = [
+    let conditions = [
         (!status.readiness.ready, format!("readiness ({})", status.readiness)),
         (lacks_calibration, "the calibration".into()),
         (deployment.pending.is_some(), "a pending layout".into()),
         (loading.count() > 0, "the trunk of a stage".into()),
         (unready > 0, format!("{unready} replica(s)")),
     ];
-    open.into_iter().find_map(|(is_open, what)| is_open.then_some(what))
+    conditions.into_iter().find_map(|(is_pending, what)| is_pending.then_some(what))
 }

@@ -62,11 +62,11 @@ pub(super) struct Switches {
 }
 
 impl Switches {
-    pub async fn measure(&mut self, fleet: &mut Fleet, switches: u32, progress: &mut Progress) -> Result<()> {
+    pub async fn measure(&mut self, fleet: &mut Fleet, switches_wanted: u32, progress: &mut Progress) -> Result<()> {
         progress.step("models take turns");
         let largest =
             fleet.models.iter().rev().max_by_key(|model| model.shares.whole()).context("there is no model")?;
-        let loads = format!("coel_model_loads_total{{model=\"{}\"}}", largest.name);
+        let loads_metric = format!("coel_model_loads_total{{model=\"{}\"}}", largest.name);
         let clients = fleet.mesh.nodes().iter().map(Client::of).collect::<Result<Vec<_>>>()?;
         let (stop, stopped) = watch::channel(false);
         let (sender, mut replies) = mpsc::channel(64);
@@ -80,7 +80,7 @@ impl Switches {
         }
         drop(sender);
         let begun = Instant::now();
-        let before = clients[0].metrics().await?.get(&loads)?;
+        let loads_before = clients[0].metrics().await?.get(&loads_metric)?;
         let mut switched_at = begun;
         let mut samples = tokio::time::interval(SAMPLE_EVERY);
         samples.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -88,18 +88,20 @@ impl Switches {
             tokio::select! {
                 reply = replies.recv() => match reply {
                     Some((request, reply)) => self.judge(&request, reply?),
+                    // All clients have stopped.
                     None => return Ok(()),
                 },
                 _ = samples.tick() => {
+                    let loads = self.sample(fleet, &clients, &loads_metric).await?;
                     // Each load of the largest model follows an eviction, and so counts as two switches.
-                    let count = 2 * (self.sample(fleet, &clients, &loads).await? - before) as u32;
+                    let count = 2 * (loads - loads_before) as u32;
                     if count > self.switches {
                         self.switches = count;
                         switched_at = Instant::now();
-                        progress.count("under load, switches", count.into(), switches.into());
+                        progress.count("under load, switches", count.into(), switches_wanted.into());
                     }
                     self.seconds = begun.elapsed().as_secs_f64();
-                    stop.send_replace(self.switches >= switches);
+                    stop.send_replace(self.switches >= switches_wanted);
                     if switched_at.elapsed() > STEP_LIMIT {
                         bail!("no switch for {} s; the models may fit together", STEP_LIMIT.as_secs());
                     }
@@ -108,9 +110,9 @@ impl Switches {
         }
     }
 
-    /// Samples every node's memory, and returns the first node's metric `loads`.
-    async fn sample(&mut self, fleet: &mut Fleet, clients: &[Client], loads: &str) -> Result<f64> {
-        let mut first = None;
+    /// Samples every node's memory, and returns the first node's value of `loads_metric`.
+    async fn sample(&mut self, fleet: &mut Fleet, clients: &[Client], loads_metric: &str) -> Result<f64> {
+        let mut first_node_loads = None;
         for (index, client) in clients.iter().enumerate() {
             let node = fleet.mesh.node(index);
             node.check_alive()?;
@@ -131,9 +133,9 @@ impl Switches {
             self.samples += 1;
             self.peak_ledger_bytes = self.peak_ledger_bytes.max(ledger);
             self.peak_rss_bytes = self.peak_rss_bytes.max(rss);
-            first = first.or(Some(metrics.get(loads)?));
+            first_node_loads = first_node_loads.or(Some(metrics.get(loads_metric)?));
         }
-        first.context("there is no node")
+        first_node_loads.context("there is no node")
     }
 
     fn judge(&mut self, request: &Value, reply: Transcript) {
@@ -141,7 +143,9 @@ impl Switches {
         self.requests += 1;
         let mistake = match (&reply.error, self.expected.get(&request.to_string())) {
             (Some(error), _) => Some(error.to_string()),
-            _ if reply.tokens.len() != OUTPUT_TOKENS => Some(format!("the reply has {} tokens", reply.tokens.len())),
+            (None, _) if reply.tokens.len() != OUTPUT_TOKENS => {
+                Some(format!("the reply has {} tokens", reply.tokens.len()))
+            }
             (None, first) => {
                 first.and_then(|first| reply.first_difference(first)).map(|at| format!("token {at} differs"))
             }

@@ -177,30 +177,33 @@ impl Paging {
     fn machines(&self, setup: Setup, model: &Model, earlier: &Results) -> Machines {
         let prompt_tokens = self.prompt_tokens(setup);
         let shares = model.shares(prompt_tokens);
-        let quarter = shares.percent(25);
-        let half = self.memory.map_or(quarter.max(shares.whole() / 2), |memory| memory.0);
+        let quarter_bytes = shares.percent(25);
+        let half_bytes = self.memory.map_or(quarter_bytes.max(shares.whole() / 2), |memory| memory.0);
+        let roomy_bytes = shares.whole() * 5 / 4;
         let disk = |mb_s: u32| Disk::Emulated { mb_s, latency_us: LATENCY_US };
         let experts_bytes = shares.sizes.experts_bytes(Precision::Exact);
         let one_core = earlier.setups.get(&Setup::OneCore);
-        let bound = one_core.map_or(SLOW_MB_S_MAX, |measured| disk_bound_mb_s(experts_bytes, measured.prefill.seconds));
-        let slow = self.slow_disk.map_or(bound, u32::from);
+        let default_slow_mb_s =
+            one_core.map_or(SLOW_MB_S_MAX, |measured| disk_bound_mb_s(experts_bytes, measured.prefill.seconds));
+        let slow_mb_s = self.slow_disk.map_or(default_slow_mb_s, u32::from);
         let decode_tokens = match setup {
+            // A slower default disk decodes proportionally fewer tokens, which bounds the run's time.
             Setup::One | Setup::Two | Setup::Uneven => {
-                (u32::from(self.decode) * bound).div_ceil(SLOW_MB_S_MAX) as usize
+                (u32::from(self.decode) * default_slow_mb_s).div_ceil(SLOW_MB_S_MAX) as usize
             }
             _ => usize::from(self.decode),
         };
         let machines =
             |memory_bytes, cores, disks| Machines { memory_bytes, cores, disks, prompt_tokens, decode_tokens };
         match setup {
-            Setup::Baseline | Setup::InMemory => machines(shares.whole() * 5 / 4, 2, vec![Disk::Real]),
-            Setup::Half => machines(half, 2, vec![disk(self.fast_disk.into())]),
-            Setup::RealDisk => machines(half, 2, vec![Disk::Real]),
-            Setup::DeepQueue => machines(quarter, 2, vec![DEEP_DISK]),
-            Setup::OneCore => machines(shares.whole() * 5 / 4, 1, vec![Disk::Real]),
-            Setup::One => machines(quarter, 1, vec![disk(slow)]),
-            Setup::Two => machines(quarter, 1, vec![disk(slow); 2]),
-            Setup::Uneven => machines(quarter, 1, vec![disk(slow), disk(10 * slow)]),
+            Setup::Baseline | Setup::InMemory => machines(roomy_bytes, 2, vec![Disk::Real]),
+            Setup::Half => machines(half_bytes, 2, vec![disk(self.fast_disk.into())]),
+            Setup::RealDisk => machines(half_bytes, 2, vec![Disk::Real]),
+            Setup::DeepQueue => machines(quarter_bytes, 2, vec![DEEP_DISK]),
+            Setup::OneCore => machines(roomy_bytes, 1, vec![Disk::Real]),
+            Setup::One => machines(quarter_bytes, 1, vec![disk(slow_mb_s)]),
+            Setup::Two => machines(quarter_bytes, 1, vec![disk(slow_mb_s); 2]),
+            Setup::Uneven => machines(quarter_bytes, 1, vec![disk(slow_mb_s), disk(10 * slow_mb_s)]),
         }
     }
 }

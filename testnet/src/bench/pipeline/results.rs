@@ -48,7 +48,7 @@ pub(super) struct Results {
     pub setups: [Setup; SETUPS.len()],
     pub pause_s: Samples,
     pub standby_pause_s: Samples,
-    /// The number of tokens generated before the kill, which waits for the standby to catch up.
+    /// The number of tokens generated before the kill. The kill is delayed until the standby has caught up.
     pub standby_kill_tokens: Samples,
     /// The positions that the standby still had to compute.
     pub standby_replayed: Samples,
@@ -101,6 +101,7 @@ impl Results {
         figures.push(at_least(name, gigabit.batch.over(&one.batch), 1.2, 1.5));
         for (standby, pause_s) in [(false, &self.pause_s), (true, &self.standby_pause_s)] {
             let name = format!("seconds of pause when a stage is killed, --standby {standby}");
+            // Without a standby, the pause includes recomputing the killed stage's share of the prefill.
             let required = if standby { Some(2.0) } else { self.stage_prefill_s.median().map(|seconds| seconds + 1.0) };
             figures.push(required.and_then(|required| at_most(name, pause_s.median(), required, 0.5)));
         }

@@ -76,14 +76,15 @@ impl Evaluator {
     pub fn score(&mut self, placements: &[Assignment; 3], home: NodeId, tokens: &[u32]) -> Result<Scores> {
         let models = placements.iter().map(|replicas| self.as_served(replicas, home)).collect::<Result<Vec<_>>>()?;
         let vocab = self.folder.config().vocab_size;
+        // For every `SAMPLE_TOKENS` tokens, each placement's summed divergence.
         let mut samples = Vec::new();
         for window in tokens.chunks(WINDOW_TOKENS) {
             let exact = logits(&self.exact, window)?;
-            let first = samples.len();
-            samples.resize(first + window.len().div_ceil(SAMPLE_TOKENS), [0.0; 3]);
-            for (index, model) in models.iter().enumerate() {
+            let first_sample = samples.len();
+            samples.resize(first_sample + window.len().div_ceil(SAMPLE_TOKENS), [0.0; 3]);
+            for (placement, model) in models.iter().enumerate() {
                 for (row, (exact, other)) in exact.chunks(vocab).zip(logits(model, window)?.chunks(vocab)).enumerate() {
-                    samples[first + row / SAMPLE_TOKENS][index] += divergence(exact, other);
+                    samples[first_sample + row / SAMPLE_TOKENS][placement] += divergence(exact, other);
                 }
             }
         }
@@ -150,13 +151,14 @@ pub(in crate::bench) fn logits(model: &LocalModel, window: &[u32]) -> Result<Vec
 
 /// KL(`exact` || `other`) in nats, from the logits of the two distributions.
 pub(in crate::bench) fn divergence(exact: &[f32], other: &[f32]) -> f64 {
-    let log_sum = |logits: &[f32]| {
+    let log_sum_exp = |logits: &[f32]| {
         let max = logits.iter().copied().fold(f32::NEG_INFINITY, f32::max);
         f64::from(max) + logits.iter().map(|logit| f64::from((logit - max).exp())).sum::<f64>().ln()
     };
-    let exact_sum = log_sum(exact);
-    let other_sum = log_sum(other);
-    let log_probs = exact.iter().zip(other).map(|(p, q)| (f64::from(*p) - exact_sum, f64::from(*q) - other_sum));
+    let exact_log_sum = log_sum_exp(exact);
+    let other_log_sum = log_sum_exp(other);
+    let log_probs =
+        exact.iter().zip(other).map(|(p, q)| (f64::from(*p) - exact_log_sum, f64::from(*q) - other_log_sum));
     log_probs.map(|(log_p, log_q)| log_p.exp() * (log_p - log_q)).sum()
 }
 

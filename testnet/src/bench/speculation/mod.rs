@@ -28,7 +28,7 @@ use crate::cluster::stages::MODEL;
 use crate::progress::{Progress, print_report};
 use crate::system::process::Launcher;
 
-/// In the order of [`Workload`].
+/// In the order of [`Workload`]. `Batch` has no prompt of its own and uses all four.
 const PROMPTS: [&str; 4] = [
     include_str!("prompts/copy.txt"),
     include_str!("prompts/edit.txt"),
@@ -39,6 +39,7 @@ const BATCH_REQUESTS: usize = 16;
 const BATCH_TOKENS: u16 = 64;
 /// Enough for the concurrent requests, which share their prompts.
 const KV_TOKENS: usize = 4096;
+/// The most mesh starts in the search for two meshes with the same layer split.
 const STARTS_MAX: usize = 20;
 
 #[derive(Debug, clap::Args)]
@@ -114,7 +115,7 @@ impl Speculation {
 
     /// Starts one mesh without speculation and one with it. The layer split depends on noisy startup measurements, and
     /// moving a few layers can change throughput more than speculation does. So the older mesh is restarted until both
-    /// have the same split.
+    /// have the same split. The result is indexed by `usize::from(speculates)`.
     async fn start(
         &self,
         launcher: &Launcher,
@@ -123,19 +124,22 @@ impl Speculation {
         progress: &mut Progress,
     ) -> Result<Vec<Machines>> {
         let mut meshes = [None, None];
-        let mut previous_cut: Option<Vec<_>> = None;
+        let mut previous_layers: Option<Vec<_>> = None;
         for speculates in [false, true].into_iter().cycle().take(STARTS_MAX) {
             let slot = &mut meshes[usize::from(speculates)];
             drop(slot.take());
             let launcher = launcher.clone().with_split(self.split).with_speculation(speculates);
             let machines = slot.insert(Machines::start(launcher, model, Some(keep), "low", KV_TOKENS, progress).await?);
+            // A reply's usage shows which layers each node of the route ran.
             let reply = machines.two.client()?.complete(request(PROMPTS[Workload::Prose as usize], 2)).await?;
-            let cut = Some(Vec::from_iter(Route::of_usage(&reply.usage).0.iter().map(Hop::range)));
+            let layers = Some(Vec::from_iter(Route::of_usage(&reply.usage).0.iter().map(Hop::range)));
             let uses_two_machines = self.has(SpeculationPart::Lan) || self.has(SpeculationPart::Wan);
-            if previous_cut.is_some() && (cut == previous_cut || !uses_two_machines) {
+            let both_started = previous_layers.is_some();
+            let are_comparable = layers == previous_layers || !uses_two_machines;
+            if both_started && are_comparable {
                 return Ok(meshes.into_iter().flatten().collect());
             }
-            previous_cut = cut;
+            previous_layers = layers;
         }
         bail!("in {STARTS_MAX} starts, no two consecutive meshes had the same layer split; is the machine busy?")
     }
@@ -157,7 +161,8 @@ impl Speculation {
         let mut results = Results::new(&model, self.split);
         for round in 0..self.rounds {
             for &workload in &self.workloads {
-                let mut expected = None;
+                // The name and outputs of the first coel setup, which all later ones must match.
+                let mut reference = None;
                 for (part, speculates) in self.setups(workload, round) {
                     let name = format!(
                         "{}, {}, speculation {}",
@@ -174,7 +179,7 @@ impl Speculation {
                     results.add(part, workload, speculates, tokens_s, &replies);
                     if part != SpeculationPart::Llama {
                         let found = outputs(&replies);
-                        let (first, expected) = expected.get_or_insert_with(|| (name.clone(), found.clone()));
+                        let (first, expected) = reference.get_or_insert_with(|| (name.clone(), found.clone()));
                         ensure!(found == *expected, "the replies differ\n{first}: {expected:?}\n{name}: {found:?}");
                     }
                 }
@@ -185,7 +190,8 @@ impl Speculation {
 
     /// Returns the decode speed in tokens per second, and the replies.
     async fn sample(&self, client: &Client, workload: Workload) -> Result<(f64, Vec<Transcript>)> {
-        let (tokens_s, replies) = if let Some(prompt) = PROMPTS.get(workload as usize) {
+        let (tokens_s, replies) = if workload != Workload::Batch {
+            let prompt = PROMPTS[workload as usize];
             let reply = client.complete(request(prompt, self.max_tokens)).await?;
             ensure!(tokens(&reply) > 1, "the reply to {} is too short to be timed", workload.name());
             let decode_s = reply.last_token_s() - reply.first_token_s();

@@ -15,7 +15,8 @@ use crate::laboratory::report::table;
 
 /// The targets for workloads that speculation cannot speed up: at most 3 % slower.
 const NO_LOSS: (f64, f64) = (0.97, 0.97);
-/// `(required, aim)` for the speedup over no speculation, by part and workload.
+/// `(required, aim)` for the speedup over no speculation, by part and workload, in the order of their enums. A
+/// workload beyond the end of a list has no target.
 const OVER_OFF: [&[(f64, f64)]; 4] = [
     &[(1.9, 2.5), (1.25, 1.5), (1.05, 1.2), NO_LOSS, NO_LOSS],
     &[(2.8, 4.0), (1.5, 1.9), (1.15, 1.35), NO_LOSS, NO_LOSS],
@@ -138,7 +139,8 @@ impl Results {
     fn figures(&self) -> Vec<Figure> {
         let figure = |name: &str, workload: Workload, targets: &[(f64, f64)], measured: Option<f64>| {
             let (required, aim) = *targets.get(workload as usize)?;
-            Some(Figure::new(format!("{name}, {}", workload.name()), measured?, required, aim, false))
+            let is_upper_limit = false;
+            Some(Figure::new(format!("{name}, {}", workload.name()), measured?, required, aim, is_upper_limit))
         };
         let over_off = self.all().filter_map(|(part, workload, Measured { on, off, .. })| {
             figure(&format!("{} over off", part.name()), workload, OVER_OFF[part as usize], speedup(on, off))

@@ -62,6 +62,7 @@ impl LoadDriver {
             machines.insert(index, machine);
         }
         let loaded = plan.loaded();
+        // The node whose view of the mesh is the baseline: one without load, if there is any.
         let witness = (0..names.len()).find(|node| !loaded.contains(node)).unwrap_or(0);
         let status: FullStatus = mesh.nodes()[witness].ask(&Request::Status, |_, _, _| ()).await?;
         let trace = Trace {
@@ -122,6 +123,7 @@ impl LoadDriver {
                     }
                     format!("the {kind} load on {name} ends")
                 }
+                // A load's processes must not exit before the load ends.
                 Phase::Running(processes) => match processes.iter_mut().find_map(Process::ended) {
                     Some(status) => bail!("the {kind} load on {name} {}", describe(status)),
                     None => continue,
@@ -146,6 +148,7 @@ impl LoadDriver {
             Load::Memory(amount) => {
                 let machine = self.machines[&episode.node];
                 let needed = amount.bytes(node.spec().memory_bytes);
+                // The program fills the machine's spare memory first, and only then cuts into the node's budget.
                 let bytes = machine.spare_bytes + needed;
                 let process = programs::occupy(mesh.launcher(), bytes, &log)?;
                 self.set_competitor(episode.node, Some(process.pid()), mesh)?;
@@ -174,7 +177,9 @@ impl LoadDriver {
                 if !is_new {
                     continue;
                 }
-                let moved_s = now_s - now_ms.saturating_sub(moved.at_ms) as f64 / 1e3;
+                // A move has a wall-clock time, so its age converts it to the run's time.
+                let age_s = now_ms.saturating_sub(moved.at_ms) as f64 / 1e3;
+                let moved_s = now_s - age_s;
                 self.trace.moves.push(Happened { at_s: moved_s.max(0.0), what: moved.text.clone() });
             }
         }

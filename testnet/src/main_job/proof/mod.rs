@@ -31,7 +31,8 @@ use crate::main_job::job::Job;
 use crate::progress::Progress;
 
 /// The KL divergence allowed for burn's or a GPU's last bits, which now and then change a rounding in the F16 KV cache.
-/// On its own, it gives near-ties a width of [`TIE_NATS`].
+/// On its own, it gives near-ties a width of [`TIE_NATS`]: this is the inverse of the formula in
+/// [`Noise::tolerance`].
 const KERNELS_KL: f32 = TIE_NATS * TIE_NATS / (8.0 * TIE_DEVIATIONS * TIE_DEVIATIONS);
 /// The same with quantized weights, whose input is rounded to int8. It is the cost of an int8 wire on Granite.
 const QUANTIZED_KERNELS_KL: f32 = 1e-3;
@@ -66,13 +67,13 @@ impl LocalEngine {
     /// Loads the model as a request to the last node would use it now.
     pub async fn load(mesh: &Mesh, job: &Job, kv_tokens: usize) -> Result<Self> {
         let mut statuses = Vec::new();
-        let mut route = None;
+        let mut last_node_route = None;
         for node in mesh.nodes() {
             let (status, layout) = stages::view(node).await?;
             statuses.push(status);
-            route = Some(layout.route);
+            last_node_route = Some(layout.route);
         }
-        let precisions = Precisions::along(&route.unwrap_or_default(), &statuses)?;
+        let precisions = Precisions::along(&last_node_route.unwrap_or_default(), &statuses)?;
         let mut stored = Vec::new();
         for node in mesh.nodes() {
             let located = locate_model(&node.data(), &job.model_name).await;
@@ -117,7 +118,8 @@ impl LocalEngine {
     fn compare(self, mesh: &Mesh, job: &Job, reply: &ScoredAnswer) -> Result<Proof> {
         let usage = &reply.answer.usage["coel"];
         let precisions = self.precisions.all();
-        let used = BTreeSet::<Precision>::deserialize(&usage["precisions"]).context("the reply lists no precisions")?;
+        let mesh_precisions =
+            BTreeSet::<Precision>::deserialize(&usage["precisions"]).context("the reply lists no precisions")?;
         let tolerance = Noise {
             has_other_kernels: mesh.launcher().executor() != ExecutorKind::Tuned || mesh.gpu().is_some(),
             is_quantized: precisions != [Precision::Exact].into() || !usage["source_type"].is_null(),
@@ -127,7 +129,7 @@ impl LocalEngine {
         .tolerance();
         let outcome = block_in_place(|| replay(&self.model, &self.prompt, reply, tolerance))?;
         // A new plan, or a slow host's replica, changes the weights only if there is more than one precision.
-        let has_same_weights = precisions.union(&used).count() == 1;
+        let has_same_weights = precisions.union(&mesh_precisions).count() == 1;
         // Chat templates may have today's date.
         let has_same_prompt = prompt(&self.model, job)? == self.prompt;
         let is_inconclusive = outcome.is_err() && !(has_same_weights && has_same_prompt);
