@@ -26,7 +26,8 @@ pub struct Progress {
     spinner: Option<ProgressBar>,
     step: String,
     begun: Instant,
-    told: Instant,
+    /// When the step or its latest detail line was printed.
+    printed_at: Instant,
 }
 
 impl Progress {
@@ -34,7 +35,7 @@ impl Progress {
     pub fn new() -> Self {
         let now = Instant::now();
         let is_terminal = std::io::stderr().is_terminal();
-        Self { is_terminal, spinner: None, step: String::new(), begun: now, told: now }
+        Self { is_terminal, spinner: None, step: String::new(), begun: now, printed_at: now }
     }
 
     /// Begins a step.
@@ -42,7 +43,7 @@ impl Progress {
         self.clear();
         self.step = single_line(&step.into()).into_owned();
         self.begun = Instant::now();
-        self.told = self.begun;
+        self.printed_at = self.begun;
         if self.is_terminal {
             let style = ProgressStyle::with_template("{spinner} {wide_msg}").expect("a constant template");
             let spinner = ProgressBar::new_spinner().with_style(style).with_message(cut(&self.step));
@@ -57,14 +58,15 @@ impl Progress {
     pub fn detail(&mut self, detail: &str) {
         if let Some(spinner) = &self.spinner {
             spinner.set_message(cut(&format!("{}: {detail}", self.step)));
-        } else if self.told.elapsed() >= REPEAT {
-            self.told = Instant::now();
+        } else if self.printed_at.elapsed() >= REPEAT {
+            self.printed_at = Instant::now();
             note(format_args!("{INDENT}{}", cut(detail)));
         }
     }
 
     /// Shows a node's progress report: `what` is an activity and, after a comma, its unit.
     pub(crate) fn count(&mut self, what: &str, done: u64, total: u64) {
+        // A notice about waiting for the cloud gets a line of its own, at once.
         if Wait::is_message(what) {
             let show = || note(wrapped(&format!("{INDENT}{}", single_line(what))));
             match &self.spinner {
@@ -110,6 +112,7 @@ fn fitting(line: &str, columns: usize) -> &str {
 /// `text` as one line that fits after [`INDENT`], without its last clauses if necessary.
 fn cut(text: &str) -> String {
     let line = single_line(text);
+    // Leave one column for the ellipsis.
     let kept = fitting(&line, COLUMNS - INDENT.len() - 1);
     if kept.len() == line.len() {
         return kept.to_owned();
@@ -125,6 +128,7 @@ pub(crate) fn wrapped(text: &str) -> String {
         loop {
             let head = fitting(rest, COLUMNS - indent.len());
             let overflows = head.len() < rest.len();
+            // A break among the first columns would leave a nearly empty line.
             let space = head.rfind(' ').filter(|space| overflows && *space > INDENT.len());
             let (line, tail) = rest.split_at(space.unwrap_or(head.len()));
             lines.push(format!("{indent}{line}"));

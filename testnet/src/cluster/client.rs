@@ -27,6 +27,7 @@ pub struct Client {
 /// A completion in progress. Dropping it closes the connection.
 #[derive(Debug)]
 pub struct Streaming {
+    /// The number of tokens so far. The channel closes when the reply ends.
     received: watch::Receiver<usize>,
     task: JoinHandle<Result<Transcript>>,
 }
@@ -63,6 +64,7 @@ impl Client {
         format!("{}/v1/{}completions", self.api, if body["messages"].is_array() { "chat/" } else { "" })
     }
 
+    /// Runs `task` in the node's network namespace, if it has one.
     async fn visit<F>(&self, task: F) -> Result<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
@@ -83,6 +85,8 @@ impl Client {
         Streaming { received, task: tokio::spawn(async move { client.visit(record).await }) }
     }
 
+    /// Sends a request and waits for its whole reply.
+    ///
     /// # Errors
     /// An incomplete reply.
     pub async fn complete(&self, body: Value) -> Result<Transcript> {

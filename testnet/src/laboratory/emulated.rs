@@ -89,13 +89,14 @@ pub async fn notice_links(scenario: &Scenario, mesh: &mut Mesh) -> Result<()> {
     };
     while begun.elapsed() < NOTICE_LIMIT {
         let statuses = statuses(mesh).await?;
-        let knows = |(own, status): (&NodeTable, &Status)| {
+        // A node has noticed its links once each measured round trip is nearly as long as the shaped one.
+        let has_noticed = |(own, status): (&NodeTable, &Status)| {
             status.nodes.iter().filter(|other| other.name != own.name).all(|other| {
                 let shaped_rtt_ms = 2.0 * delay_ms(&own.name, &other.name);
                 other.rtt_ms.unwrap_or(0.0) > 0.9 * shaped_rtt_ms
             })
         };
-        if scenario.nodes.iter().zip(&statuses).all(knows) {
+        if scenario.nodes.iter().zip(&statuses).all(has_noticed) {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -125,16 +126,16 @@ pub async fn place(mesh: &mut Mesh, replicas: &Assignment) -> Result<()> {
         before.iter().position(|status| status.leader == Some(status.node_id)).context("there is no leader")?;
     let hosts = replicas.iter().map(|(&expert, nodes)| (expert, nodes.keys().copied().collect()));
     mesh.nodes()[leader].ask::<()>(&Request::Place { replicas: hosts.collect() }, |_, _, _| ()).await?;
-    let mut wanted = BTreeMap::<NodeId, usize>::new();
+    let mut experts_by_node = BTreeMap::<NodeId, usize>::new();
     for node in replicas.values().flat_map(BTreeMap::keys) {
-        *wanted.entry(*node).or_default() += 1;
+        *experts_by_node.entry(*node).or_default() += 1;
     }
     let begun = Instant::now();
     while begun.elapsed() < PLACE_LIMIT {
         let holds = |status: &Status| {
-            status.epoch > before[leader].epoch
-                && status.own.experts == wanted.get(&status.node_id).copied().unwrap_or(0)
-                && status.placement.values().flatten().all(|replica| replica.ready)
+            let sees_new_placement = status.epoch > before[leader].epoch;
+            let has_loaded_own = status.own.experts == experts_by_node.get(&status.node_id).copied().unwrap_or(0);
+            sees_new_placement && has_loaded_own && status.placement.values().flatten().all(|replica| replica.ready)
         };
         if statuses(mesh).await?.iter().all(holds) {
             return Ok(());

@@ -73,6 +73,7 @@ fn draw(plots: &[Plot], svg: &mut String) -> Result<(), Box<dyn Error>> {
     let root = SVGBackend::with_string(svg, (WIDTH, height)).into_drawing_area();
     root.fill(&WHITE)?;
     let (labels, panels) = root.split_vertically(labels_height);
+    // Only the first plot takes the area for labels.
     let mut labels = Some(&labels);
     for (plot, area) in plots.iter().zip(panels.split_evenly((plots.len(), 1))) {
         plot.draw(&area, x_end, labels.take())?;
@@ -117,7 +118,9 @@ impl Plot {
         for (index, (x, what)) in self.marks.iter().enumerate() {
             chart.draw_series(DashedLineSeries::new([(*x, 0.0), (*x, y_end)], 6, 6, GRAY.into()))?;
             let Some(labels) = labels else { continue };
-            let (side, text) = if *x > 0.7 * x_end {
+            // A label near the right edge extends to the left of its mark, so that it stays visible.
+            let is_near_right_edge = *x > 0.7 * x_end;
+            let (side, text) = if is_near_right_edge {
                 (HPos::Right, format!("{what} ▾"))
             } else {
                 (HPos::Left, format!("▾ {what}"))
@@ -129,15 +132,15 @@ impl Plot {
         let (mut legend_x, _) = chart.backend_coord(&(0.0, 0.0));
         let mut names = Vec::<&str>::new();
         for series in &self.series {
-            let known = names.iter().position(|name| *name == series.name);
-            let colour = COLOURS[known.unwrap_or(names.len()) % COLOURS.len()];
+            let legend_index = names.iter().position(|name| *name == series.name);
+            let colour = COLOURS[legend_index.unwrap_or(names.len()) % COLOURS.len()];
             let points = series.points.iter().copied().filter(|(x, y)| x.is_finite() && y.is_finite());
             if series.is_line {
                 chart.draw_series(LineSeries::new(points, colour.stroke_width(2)))?;
             } else {
                 chart.draw_series(points.map(|at| Circle::new(at, 3, colour.filled())))?;
             }
-            if known.is_none() {
+            if legend_index.is_none() {
                 let style = FONT.into_font().color(&colour);
                 legend.draw_text(&series.name, &style, (legend_x, 4))?;
                 let (width, _) = legend.estimate_text_size(&series.name, &style)?;

@@ -123,7 +123,8 @@ pub fn second_address(first: Ipv4Addr) -> Ipv4Addr {
 /// The index of the destination machine, if there is one.
 fn receiver(packet: &[u8]) -> Option<usize> {
     let is_ipv4 = packet.first().is_some_and(|first| first >> 4 == 4);
-    // These bytes of an IPv4 header are the destination address.
+    // These bytes of an IPv4 header are the destination address. Its third byte is 0 for an `address` and 1 for a
+    // `second_address`, and its fourth counts machines from 1.
     match packet.get(16..20)? {
         [10, 46, 0 | 1, number] if is_ipv4 => usize::from(*number).checked_sub(1),
         _ => None,
@@ -140,19 +141,19 @@ pub struct Lateness {
 impl Lateness {
     fn add(&mut self, by: Duration) {
         let micros = by.as_micros() as u64;
-        let index = (u64::BITS - micros.leading_zeros()) as usize;
-        self.counts[index.min(self.counts.len() - 1)] += 1;
+        let bit_length = (u64::BITS - micros.leading_zeros()) as usize;
+        self.counts[bit_length.min(self.counts.len() - 1)] += 1;
     }
 
     /// An upper bound on the `share` quantile.
     pub fn bound(&self, share: f64) -> Duration {
-        let wanted = (self.counts.iter().sum::<u64>() as f64 * share).ceil() as u64;
-        let mut below = 0;
-        let reaches = |count: &u64| {
-            below += count;
-            below >= wanted
+        let rank = (self.counts.iter().sum::<u64>() as f64 * share).ceil() as u64;
+        let mut cumulative = 0;
+        let reaches_rank = |count: &u64| {
+            cumulative += count;
+            cumulative >= rank
         };
-        let index = self.counts.iter().position(reaches).unwrap_or(0);
+        let index = self.counts.iter().position(reaches_rank).unwrap_or(0);
         Duration::from_micros(1 << index)
     }
 }

@@ -32,7 +32,8 @@ pub(super) struct Sample {
 impl Sample {
     pub fn new(hour: u8, machine: &'static str, model: &str, reply: &Transcript) -> Self {
         let decode_s = reply.last_token_s() - reply.first_token_s();
-        let tokens = reply.usage["completion_tokens"].as_f64().filter(|_| decode_s > 0.0);
+        // A reply that arrived all at once has no decode speed.
+        let timed_tokens = reply.usage["completion_tokens"].as_f64().filter(|_| decode_s > 0.0);
         let pauses = reply.arrivals.windows(2).map(|pair| pair[1].saturating_sub(pair[0]));
         Self {
             hour,
@@ -42,7 +43,7 @@ impl Sample {
             route: Route::of_usage(&reply.usage),
             first_token_s: reply.arrivals.first().map(|at| at.as_secs_f64()),
             longest_pause_s: pauses.max().map(|pause| pause.as_secs_f64()),
-            tokens_per_s: tokens.map(|tokens| (tokens - 1.0) / decode_s),
+            tokens_per_s: timed_tokens.map(|tokens| (tokens - 1.0) / decode_s),
             error: reply.error.as_ref().map(ToString::to_string),
         }
     }
@@ -81,7 +82,8 @@ impl Report {
                 steady.find(|one| one.hour == hour && one.machine == machine)?.tokens_per_s
             };
             for (machine, baseline, desktop_is_on) in comparisons {
-                let hours = HOURS.filter(|&hour| day::awake(hour).any(|awake| awake == DESKTOP) == desktop_is_on);
+                let is_desktop_on_at = |hour: u8| day::awake(hour).any(|awake| awake == DESKTOP);
+                let hours = HOURS.filter(|&hour| is_desktop_on_at(hour) == desktop_is_on);
                 let hourly: Vec<_> =
                     hours.filter_map(|hour| Some(speed(hour, machine)? / speed(hour, baseline)?)).collect();
                 let Some(median) = quantile(&hourly, 0.5) else { continue };
@@ -107,16 +109,16 @@ impl Report {
     /// Decode speed and time to the first token for each model. A value that a failed request lacks is drawn at zero.
     /// Requests that span an event are left out.
     pub fn svg(&self) -> String {
-        let x = |hour: u8| f64::from(hour - HOURS.start);
+        let x_of = |hour: u8| f64::from(hour - HOURS.start);
         let marks =
-            EVENTS.map(|(hour, machine, action)| (x(hour), format!("{} {}", MACHINES[machine].0, action.verb())));
+            EVENTS.map(|(hour, machine, action)| (x_of(hour), format!("{} {}", MACHINES[machine].0, action.verb())));
         let panel = |model: &str, what: &str, value: fn(&Sample) -> Option<f64>| {
             let names = [ALONE].into_iter().chain(MACHINES.map(|(name, _)| name));
             // Each series is shifted within its hour, so that the points do not overlap.
             let series = names.zip(1..).map(|(name, position)| {
                 let own =
                     self.samples.iter().filter(|one| one.machine == name && one.model == model && !one.spans_event);
-                let points = own.map(|one| (x(one.hour) + 0.2 * f64::from(position), value(one).unwrap_or(0.0)));
+                let points = own.map(|one| (x_of(one.hour) + 0.2 * f64::from(position), value(one).unwrap_or(0.0)));
                 Series { name: name.into(), points: points.collect(), is_line: name == ALONE }
             });
             Plot {

@@ -98,7 +98,9 @@ impl Models {
         }
         if self.rows.contains(&Row::Switches) {
             fleet.restart(fleet.tight_bytes(), progress).await?;
-            results.switches.insert(Switches::default()).measure(fleet, self.switches, progress).await?;
+            // Measure in place, so that a failed run still reports its counts.
+            let switches = results.switches.insert(Switches::default());
+            switches.measure(fleet, self.switches, progress).await?;
         }
         Ok(())
     }

@@ -40,13 +40,15 @@ impl Decode {
             progress.count("measuring, rounds", round.into(), rounds.into());
             let mut beside_idle = Samples::default();
             let mut alone = Samples::default();
-            for is_alone in [round % 2 == 0, round % 2 == 1] {
+            let is_alone_first = round % 2 == 0;
+            for is_alone in [is_alone_first, !is_alone_first] {
                 fleet.each(if is_alone { "unload" } else { "load" }, 1..fleet.models.len()).await?;
                 fleet.rest().await?;
                 // Warm up.
                 client.complete(fleet.models[0].request(PROMPT_TOKENS, 4)).await?;
                 for _ in 0..DECODE_SAMPLES {
                     let mut request = fleet.models[0].request(PROMPT_TOKENS, DECODE_TOKENS);
+                    // Log-probabilities make the stream report every token, even one without text.
                     request["logprobs"] = 0.into();
                     let reply = client.complete(request).await?;
                     let seconds = reply.last_token_s() - reply.first_token_s();
@@ -81,27 +83,27 @@ impl FirstToken {
         let mut all: Vec<Self> = fleet.names().into_iter().map(|model| Self { model, ..Self::default() }).collect();
         progress.step("cold starts");
         let mut lone = Vec::new();
-        for (model, first) in all.iter_mut().enumerate() {
+        for (model, first_token) in all.iter_mut().enumerate() {
             lone.push(fleet.lone_node(model).await?);
-            first.start_cold(lone[model].node(0), &mut fleet.models[model], rounds / 2).await?;
+            first_token.start_cold(lone[model].node(0), &mut fleet.models[model], rounds / 2).await?;
         }
         progress.done("cold starts are measured");
         fleet.restart(fleet.roomy_bytes(), progress).await?;
         progress.step("requests for unloaded models");
         // Measure the first model last, so that its replica transfers do not disturb the other measurements.
-        for (model, first) in all.iter_mut().enumerate().rev() {
+        for (model, first_token) in all.iter_mut().enumerate().rev() {
             fleet.each("load", 0..fleet.models.len()).await?;
             for _ in 0..rounds {
                 fleet.each("unload", [model]).await?;
                 fleet.rest().await?;
                 let request = fleet.models[model].request(PROMPT_TOKENS, 1);
-                first.unloaded_s.push(fleet.client()?.complete(request).await?.first_token_s());
+                first_token.unloaded_s.push(fleet.client()?.complete(request).await?.first_token_s());
             }
         }
         fleet.stop().await?;
-        for (model, first) in all.iter_mut().enumerate() {
-            first.start_cold(lone[model].node(0), &mut fleet.models[model], rounds.div_ceil(2)).await?;
-            first.ratio = first.unloaded_s.over(&first.cold_start_s);
+        for (model, first_token) in all.iter_mut().enumerate() {
+            first_token.start_cold(lone[model].node(0), &mut fleet.models[model], rounds.div_ceil(2)).await?;
+            first_token.ratio = first_token.unloaded_s.over(&first_token.cold_start_s);
         }
         progress.done("first tokens are measured");
         Ok(all)

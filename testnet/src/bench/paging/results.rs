@@ -69,9 +69,10 @@ impl Results {
         let over = |a: Option<f64>, b: Option<f64>| Some(a? / b?);
         let llama_prefill = self.llama.iter().map(|run| run.prefill_tokens_s).reduce(f64::max);
         let llama_decode = self.llama.iter().map(|run| run.decode_tokens_s).reduce(f64::max);
+        // Either setup with half the memory will do, if it really lacks some experts.
         let paged = of(Setup::Half).or(of(Setup::RealDisk)).filter(|measured| measured.absent_bytes > 0);
-        let passes = paged.map(|measured| measured.prefill.read_bytes / measured.absent_bytes as f64);
-        let queue = of(Setup::DeepQueue).and_then(|measured| disk_use(measured, &measured.prefill));
+        let read_over_absent = paged.map(|measured| measured.prefill.read_bytes / measured.absent_bytes as f64);
+        let deep_disk_use = of(Setup::DeepQueue).and_then(|measured| disk_use(measured, &measured.prefill));
 
         let mut figures = Vec::new();
         let mut add = |name: &str, measured: Option<f64>, required: f64, aim: f64| {
@@ -80,11 +81,11 @@ impl Results {
                 figures.push(Figure::new(name.into(), measured, required, aim, is_lower_better));
             }
         };
-        add("bytes read for a prompt, over the absent experts'", passes, 1.3, 1.05);
+        add("bytes read for a prompt, over the absent experts'", read_over_absent, 1.3, 1.05);
         add("prefill, half the memory over all", over(prefill(Setup::Half), prefill(Setup::InMemory)), 0.8, 0.95);
         add("prefill over llama.cpp's best", over(prefill(Setup::RealDisk), llama_prefill), 2.0, 2.5);
         add("decode over llama.cpp's best", over(decode(Setup::RealDisk), llama_decode), 2.0, 3.0);
-        add("misses over the rate of a disk that needs 8 MB in flight", queue, 0.8, 0.95);
+        add("misses over the rate of a disk that needs 8 MB in flight", deep_disk_use, 0.8, 0.95);
         add("prefill, two nodes over one", over(prefill(Setup::Two), prefill(Setup::One)), 1.5, 1.9);
         add("decode, two nodes over one", over(decode(Setup::Two), decode(Setup::One)), 1.7, 2.1);
         for setup in [Setup::One, Setup::Two, Setup::Uneven] {

@@ -26,7 +26,9 @@ const LONG_PROMPT_TOKENS: usize = 2048;
 const MACHINES: u8 = 4;
 
 pub(in crate::bench) struct Machines {
+    /// The single machine.
     pub one: Rig,
+    /// The mesh of two machines, which [`Self::grow`] can extend.
     pub two: Rig,
     pub shares: Shares,
     pub cores: [usize; 2],
@@ -59,6 +61,7 @@ impl Machines {
         let mut machines = Self { one, two, shares, cores, long_tokens, prompts, goal, priority: priority.into() };
 
         let model = std::path::absolute(model)?;
+        // The node is not pinned yet, so that the import may use every core.
         let whole = NodeSpec { memory_bytes: machines.shares.whole(), cores: Vec::new(), ..machines.spec(0) };
         let data = machines.one.add(whole)?.data();
         // One subfolder for each model.
@@ -66,7 +69,6 @@ impl Machines {
         if let Some(kept) = kept.as_ref().filter(|kept| kept.is_dir()) {
             clone_data(kept, &data)?;
         } else {
-            // The import may use every core.
             let mesh = &mut machines.one.mesh;
             mesh.node(0).start(&Start::New).await?;
             import(mesh, model, MODEL, progress).await?;
@@ -77,7 +79,8 @@ impl Machines {
             }
         }
         progress.step("starting one machine, and two");
-        clone_data(&data, &machines.two.add(machines.spec(0))?.data())?;
+        let first_of_two_data = machines.two.add(machines.spec(0))?.data();
+        clone_data(&data, &first_of_two_data)?;
         let alone = machines.one.mesh.node(0);
         alone.pin(vec![cores[0]]);
         alone.start(&Start::Again).await?;

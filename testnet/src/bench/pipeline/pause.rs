@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
+use super::ONE_MACHINE;
 use super::machines::Machines;
 use super::results::Results;
 use crate::bench::rig::Link;
@@ -35,7 +36,8 @@ pub(super) async fn measure(
     machines.grow(4).await?;
     stages::wait_for_new(&mut machines.two.mesh, Goal::REPLICATED).await?;
     progress.done("every stage has a replica");
-    let whole_prefill_s = results.setups[0].long_prefill.median().map(|rate| machines.long_tokens as f64 / rate);
+    let whole_prefill_s =
+        results.setups[ONE_MACHINE].long_prefill.median().map(|rate| machines.long_tokens as f64 / rate);
     machines.two.connect(Link::GIGABIT);
     let flags = machines.two.mesh.nodes()[0].spec().flags.clone();
     for &standby in standbys {
@@ -82,17 +84,22 @@ async fn kill_once(machines: &mut Machines, standby: bool) -> Result<Kill> {
     let client = machines.two.client()?;
     let mesh = &mut machines.two.mesh;
     let before = client.metrics().await?;
+    // The increase of one of the entry node's counters since the request began.
     let grown = async |name| anyhow::Ok(client.metrics().await?.get(name)? - before.get(name)?);
 
     let mut reply = client.start(body);
     let mut after_tokens = TOKENS_BEFORE;
     // Find out which replica is on the route: it computes a batch for each token, whereas a standby computes far fewer.
     reply.receives(1).await;
-    let idle = batches(mesh).await?;
+    let batches_before = batches(mesh).await?;
     reply.receives(reply.received() + TOKENS_AFTER).await;
-    let busy = batches(mesh).await?;
-    let victim = (1..busy.len()).max_by_key(|node| busy[*node] - idle[*node]).context("there is no remote stage")?;
+    let batches_after = batches(mesh).await?;
+    let victim = (1..batches_after.len())
+        .max_by_key(|node| batches_after[*node] - batches_before[*node])
+        .context("there is no remote stage")?;
     let layers = layouts[0].stages_of(mesh.nodes()[victim].name()).map(|stage| stage.range().len()).sum();
+    // Wait for `after_tokens`. With a standby, keep raising that count until the standby has caught up, as long as the
+    // reply has enough tokens left to measure the pause.
     while reply.receives(after_tokens).await && standby {
         let can_delay = after_tokens + TOKENS_BEFORE + 2 * TOKENS_AFTER < max_tokens;
         if !can_delay {
@@ -105,8 +112,9 @@ async fn kill_once(machines: &mut Machines, standby: bool) -> Result<Kill> {
         }
         after_tokens += TOKENS_BEFORE;
     }
+    // Kill right after a token arrives, so that the first gap is timed from that token.
     reply.receives(reply.received() + 1).await;
-    let mut last = Instant::now();
+    let mut last_token_at = Instant::now();
     let mut pause = Duration::ZERO;
     let victim = mesh.node(victim);
     // Do not wait for the process to exit, since that includes the time to free its memory.
@@ -116,7 +124,7 @@ async fn kill_once(machines: &mut Machines, standby: bool) -> Result<Kill> {
             reply.finish().await?.complete()?;
             bail!("the reply ended before its stage was killed");
         }
-        let previous = std::mem::replace(&mut last, Instant::now());
+        let previous = std::mem::replace(&mut last_token_at, Instant::now());
         pause = pause.max(previous.elapsed());
     }
     // The node updates its counters ten times a second.

@@ -11,7 +11,7 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Map, Value, json};
 
 const WORD_BYTES_MAX: usize = 10;
-/// A new word ends with one of this many first words.
+/// A new word's suffix is drawn from the first this many words, which are the shortest on average.
 const SUFFIXES: usize = 60;
 
 /// The names and contents of a checkpoint's files.
@@ -92,24 +92,26 @@ fn tokenizer(file: &[u8], tokens: usize) -> Result<Vec<u8>> {
     let added = tokenizer["added_tokens"].as_array().cloned().unwrap_or_default();
     let model = &mut tokenizer["model"];
     if let Some(pieces) = model["vocab"].as_array_mut() {
+        // A Unigram vocabulary is a list of `[text, log-probability]`.
         let known = pieces.iter().filter_map(|piece| piece[0].as_str()).map(str::to_owned).collect();
         pieces.extend(merges(known, tokens).iter().map(|pair| json!([pair.concat(), -12.0])));
     } else {
+        // A BPE vocabulary maps text to ids.
         let vocab = model["vocab"].as_object_mut().context("the tokenizer has no vocabulary")?;
         // Added tokens keep their ids only if the vocabulary lists them.
         for token in &added {
             vocab.insert(token["content"].as_str().context("a token has no text")?.into(), token["id"].clone());
         }
         let pairs = merges(vocab.keys().cloned().collect(), tokens);
-        let ids = vocab.len()..;
-        vocab.extend(pairs.iter().zip(ids).map(|(pair, id)| (pair.concat(), Value::from(id))));
+        let new_ids = vocab.len()..;
+        vocab.extend(pairs.iter().zip(new_ids).map(|(pair, id)| (pair.concat(), Value::from(id))));
         let listed = model["merges"].as_array_mut().context("the tokenizer has no merges")?;
         listed.extend(pairs.iter().map(|pair| json!(pair)));
     }
     Ok(serde_json::to_vec(&tokenizer)?)
 }
 
-/// Repeats the rows of the embedding table in a safetensors file.
+/// Extends the embedding table in a safetensors file to `tokens` rows, by repeating its rows.
 fn weights(file: &[u8], tokens: usize) -> Result<Vec<u8>> {
     let (length, rest) = file.split_first_chunk::<8>().context("the weights have no header")?;
     let (header, old) = rest.split_at(u64::from_le_bytes(*length) as usize);
@@ -122,7 +124,8 @@ fn weights(file: &[u8], tokens: usize) -> Result<Vec<u8>> {
         if name.contains("embed_tokens") || name.contains("word_embeddings") {
             let old_rows = std::mem::replace(&mut tensor["shape"][0], tokens.into());
             let rows: usize = serde_json::from_value(old_rows)?;
-            for row in old[start..end].chunks((end - start) / rows).cycle().take(tokens) {
+            let row_bytes = (end - start) / rows;
+            for row in old[start..end].chunks(row_bytes).cycle().take(tokens) {
                 data.extend_from_slice(row);
             }
         } else {

@@ -139,8 +139,8 @@ impl Results {
     fn figures(&self) -> Vec<Figure> {
         let figure = |name: &str, workload: Workload, targets: &[(f64, f64)], measured: Option<f64>| {
             let (required, aim) = *targets.get(workload as usize)?;
-            let is_upper_limit = false;
-            Some(Figure::new(format!("{name}, {}", workload.name()), measured?, required, aim, is_upper_limit))
+            let is_lower_better = false;
+            Some(Figure::new(format!("{name}, {}", workload.name()), measured?, required, aim, is_lower_better))
         };
         let over_off = self.all().filter_map(|(part, workload, Measured { on, off, .. })| {
             figure(&format!("{} over off", part.name()), workload, OVER_OFF[part as usize], speedup(on, off))

@@ -12,7 +12,7 @@ use crate::laboratory::scenario::Scenario;
 use crate::laboratory::workload::Outcome;
 
 /// A peer has noticed a load once the headroom that it reports has fallen by this much.
-const NOTICED: f64 = 0.1;
+const HEADROOM_DROP_MIN: f64 = 0.1;
 
 /// The figures of all episodes.
 #[derive(Debug)]
@@ -58,9 +58,11 @@ impl LoadReport {
             let rss = rss_samples.filter(|(at_s, _)| (from_s..until_s).contains(at_s));
             let rss_target = trace.rss_targets.get(&index);
             let returned = rss_target.and_then(|target| rss.clone().find(|(_, bytes)| bytes <= target));
-            let sent = |end_s| outcomes.iter().filter(move |outcome| (from_s..end_s).contains(&outcome.at_s));
-            let speeds: Vec<_> = sent(until_s).filter_map(|outcome| outcome.tokens_per_s).collect();
+            // The requests from this load's start until `end_s`.
+            let sent_until = |end_s| outcomes.iter().filter(move |outcome| (from_s..end_s).contains(&outcome.at_s));
+            let speeds: Vec<_> = sent_until(until_s).filter_map(|outcome| outcome.tokens_per_s).collect();
             let peers = (0..scenario.nodes.len()).filter(|peer| *peer != episode.node);
+            // `None` if any peer never noticed.
             let noticed: Option<Vec<_>> = peers.map(|peer| noticed_s(trace, peer, episode)).collect();
             EpisodeReport {
                 node: name(episode.node),
@@ -72,8 +74,8 @@ impl LoadReport {
                 rss_min_bytes: rss.clone().map(|(_, bytes)| *bytes).min(),
                 memory_returned_s: returned.map(|(at_s, _)| at_s - from_s),
                 restored_s: trace.restored_s(until_s, next_s),
-                requests: sent(next_s).count(),
-                failed_requests: sent(next_s).filter(|outcome| outcome.error.is_some()).count(),
+                requests: sent_until(next_s).count(),
+                failed_requests: sent_until(next_s).filter(|outcome| outcome.error.is_some()).count(),
                 tokens_per_s_median: quantile(&speeds, 0.5),
             }
         });
@@ -85,9 +87,9 @@ impl LoadReport {
     pub fn failures(&self, plan: &LoadPlan) -> Vec<String> {
         let mut failures = Vec::new();
         for (report, episode) in self.episodes.iter().zip(&plan.episodes) {
-            let returned = plan.memory_returned.filter(|_| matches!(episode.load, Load::Memory(_)));
+            let return_limit = plan.memory_returned.filter(|_| matches!(episode.load, Load::Memory(_)));
             for (limit, found, what) in [
-                (returned, report.memory_returned_s, "memory was not returned"),
+                (return_limit, report.memory_returned_s, "memory was not returned"),
                 (plan.restored, report.restored_s, "precision and replicas were not restored"),
             ] {
                 let Some(limit) = limit.map(|limit| limit.0) else { continue };
@@ -114,7 +116,9 @@ fn noticed_s(trace: &Trace, peer: usize, episode: &Episode) -> Option<f64> {
     };
     let before = trace.by(peer).rfind(|seen| seen.at_s < from_s).and_then(headroom).unwrap_or(1.0);
     let mut during = trace.by(peer).filter(|seen| (from_s..until_s).contains(&seen.at_s));
-    during.find(|seen| headroom(seen).is_some_and(|now| now <= before - NOTICED)).map(|seen| seen.at_s - from_s)
+    during
+        .find(|seen| headroom(seen).is_some_and(|now| now <= before - HEADROOM_DROP_MIN))
+        .map(|seen| seen.at_s - from_s)
 }
 
 impl fmt::Display for LoadReport {

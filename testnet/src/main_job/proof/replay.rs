@@ -46,7 +46,8 @@ pub(super) enum Difference {
     Text { spelled: String },
 }
 
-/// Replays a greedy reply to a chat. Blocks.
+/// Replays a greedy reply to a chat. Blocks. The outer error is a failure of the local engine, and the inner one a
+/// reply that differs.
 pub(super) fn replay(
     model: &LocalModel,
     prompt: &[u32],
@@ -75,7 +76,8 @@ pub(super) fn replay(
         if let Tolerance::Ties(nats) = tolerance
             && !step.is(token, tokenizer)
         {
-            // Raising the logit, instead of comparing log-probabilities, lets the repetition penalty count.
+            // The reply's token is a near-tie if it wins once its logit is raised by the tolerance. Picking again,
+            // instead of comparing log-probabilities, lets the repetition penalty count.
             for (id, logit) in (0..).zip(&mut logits) {
                 if step.is(id, tokenizer) {
                     *logit += nats;
