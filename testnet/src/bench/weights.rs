@@ -70,7 +70,7 @@ const THIRD: usize = 4;
 pub async fn measure(mesh: &mut Mesh, layers: u16) -> Result<()> {
     let mut bench = Bench::assemble(mesh, layers).await?;
     let mut table = Table::new();
-    table.load_style(UTF8_HORIZONTAL_ONLY).set_header(["figure", "measured", "at least", "from"]);
+    table.load_style(UTF8_HORIZONTAL_ONLY).set_header(["figure", "measured", "target", "from"]);
     for row in
         [bench.one_source().await?, bench.killed().await?, bench.upgrade().await?, bench.calls_while_serving().await?]
     {
@@ -228,7 +228,7 @@ impl<'a> Bench<'a> {
         Ok([
             "one source, relative to curl + BLAKE3 + fsync".into(),
             format!("{:.2}x", fetched / downloaded),
-            "0.70x".into(),
+            "at least 0.70x".into(),
             format!("{fetched_mb_s:.0} and {downloaded_mb_s:.0} MB/s, mean of {ROUNDS} rounds"),
         ])
     }
@@ -273,7 +273,7 @@ impl<'a> Bench<'a> {
         Ok([
             "killed fetch, bytes transferred twice".into(),
             format!("{:.2} %", twice / self.bytes as f64 * 100.0),
-            "1 %".into(),
+            "at most 1 %".into(),
             format!("{:.2} MB per kill, mean of {kills}", twice / 1e6),
         ])
     }
@@ -345,7 +345,7 @@ impl<'a> Bench<'a> {
         Ok([
             "from 4 to 8 bits, bytes relative to a full 8-bit fetch".into(),
             format!("{:.3}", upgrade_bytes / fresh_bytes),
-            "0.50".into(),
+            "at most 0.50".into(),
             format!("{:.2} and {:.2} MB per expert", upgrade_bytes / 1e6, fresh_bytes / 1e6),
         ])
     }
@@ -400,7 +400,7 @@ impl<'a> Bench<'a> {
         Ok([
             "p99 of expert calls while serving, relative to idle".into(),
             format!("{:.2}x", busy_s / idle_s),
-            "2.00x".into(),
+            "at most 2.00x".into(),
             format!(
                 "{:.2} and {:.2} ms, {calls} calls, at {:.0} MB/s; the reader at idle priority",
                 busy_s * 1e3,
@@ -436,7 +436,7 @@ impl<'a> Bench<'a> {
         Ok([
             "three sources of 100 Mbit/s, relative to their sum".into(),
             format!("{:.0} %", fetched.rate() / SHAPED_BYTES_S / 3.0 * 100.0),
-            "90 %".into(),
+            "at least 90 %".into(),
             format!("{:.1} MB/s", fetched.rate() / 1e6),
         ])
     }
@@ -464,7 +464,7 @@ impl<'a> Bench<'a> {
         Ok([
             "one stalled and one corrupt source, time relative to three healthy ones".into(),
             format!("{:.2}x", healthy.rate() / fetched.rate()),
-            "1.50x".into(),
+            "at most 1.50x".into(),
             format!("{:.0} and {:.0} MB/s, not shaped", fetched.rate() / 1e6, healthy.rate() / 1e6),
         ])
     }
