@@ -45,8 +45,9 @@ pub struct Resume {
     /// Whether the session's pages may be written to disk.
     #[doc(hidden)]
     pub may_store: bool,
+    /// Whether only the context limits the length of the reply.
     pub(crate) is_open_ended: bool,
-    /// They are the same in all jobs of a session.
+    /// The session's images, which are the same in all of its jobs.
     #[doc(hidden)]
     pub images: Arc<Images>,
     /// The node that supplies the images' rows.

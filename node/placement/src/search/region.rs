@@ -156,6 +156,8 @@ impl PlannerInput<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use coel_store::{Assignment, Bounds, ExpertId, Precision, Replica};
 
     use super::*;

@@ -11,7 +11,10 @@ use crate::catalog::work::{Purpose, Step, Tasks, Work};
 
 /// Enough for one import, and two tasks for each of eight models.
 const STEPS_MAX: usize = 17;
-const TEXT_CHARS_MAX: usize = 200;
+/// The characters that remain of an abridged text, beside the note about the omission.
+const ABRIDGED_CHARS: usize = 200;
+/// Leaves room for that note, so that no text is abridged twice.
+const TEXT_CHARS_MAX: usize = 2 * ABRIDGED_CHARS;
 /// Minimum interval between adverts that only update background work, which may last for hours.
 const BACKGROUND_GAP: Duration = Duration::from_secs(5);
 
@@ -19,8 +22,8 @@ const BACKGROUND_GAP: Duration = Duration::from_secs(5);
 /// that member's progress includes them.
 pub(in crate::mesh) fn shown(mut steps: Vec<Step>) -> Vec<Step> {
     let shorten = |text: &mut String| {
-        if text.chars().count() > 2 * TEXT_CHARS_MAX {
-            *text = abridged(text, TEXT_CHARS_MAX).into_owned();
+        if text.chars().count() > TEXT_CHARS_MAX {
+            *text = abridged(text, ABRIDGED_CHARS).into_owned();
         }
     };
     steps.retain(|step| !matches!(step.purpose, Purpose::Help(_)));
@@ -40,6 +43,7 @@ pub(in crate::mesh) fn shown(mut steps: Vec<Step>) -> Vec<Step> {
 /// was sent at `said_at`. No timer runs until there is a change.
 pub(super) async fn until_due(work: &Work, mut changes: watch::Receiver<Tasks>, said: &[Step], said_at: Instant) {
     let _ = changes.changed().await;
+    // Wait in short steps, because the gap shrinks if other work begins meanwhile.
     let mut due = said_at;
     while due < said_at + gap(said, &shown(work.steps())) {
         due += PROGRESS_GAP;
