@@ -144,6 +144,7 @@ impl<'a, B: Backend> Attention<'a, B> {
         }
         let Partial { peak, mut total, weighted } = sum;
         if let Some(sinks) = self.sinks {
+            // Each head has one sink, which is repeated for each of its rows.
             let sinks = sinks.clone().rows_of(1).rows((0..heads * span.rows).map(|row| row / span.rows));
             total = total + (sinks - peak).exp();
         }

@@ -76,13 +76,16 @@ impl Assembly {
         let by_name = placed(parts).into_iter().map(|placed| (placed.tensor.name.clone(), placed));
         let mut tensors: BTreeMap<_, _> = by_name.collect();
         fuse_experts(spec, &mut tensors);
-        let tower_tensors = parts.last().filter(|_| has_tower).into_iter().flat_map(|part| &part.tensors);
+        let tower = if has_tower { parts.last() } else { None };
+        let tower_tensors = tower.into_iter().flat_map(|part| &part.tensors);
         let tower_names: BTreeSet<&str> = tower_tensors.map(|tensor| tensor.name.as_str()).collect();
-        let rename = |name: &str| match exported_name(spec, name) {
-            _ if tower_names.contains(name) => name.to_owned(),
+        let rename = |name: &str| {
+            if tower_names.contains(name) {
+                return name.to_owned();
+            }
+            let exported = exported_name(spec, name);
             // Beside a tower, the text model is a submodule.
-            same if has_tower && same == name => name.replacen("model.", "model.language_model.", 1),
-            exported => exported,
+            if has_tower && exported == name { name.replacen("model.", "model.language_model.", 1) } else { exported }
         };
         Self::of_tensors(parts, tensors.into_values().collect(), shard_bytes, &rename)
     }
@@ -150,13 +153,13 @@ pub fn expected_like(spec: &ModelSpec, id: ExpertId, bytes: u64, like: &Part) ->
     let names: Vec<_> = expert_tensors(spec, like.expert()?).into_iter().zip(expert_tensors(spec, id)).collect();
     // A stored name may have a suffix, for its encoding or for its scales.
     let renamed = |tensor: &TensorRange| {
-        let name = names.iter().find_map(|(from, to)| Some(to.name.clone() + tensor.name.strip_prefix(&from.name)?))?;
-        Some(TensorRange { name, ..tensor.clone() })
+        names.iter().find_map(|(from, to)| {
+            let suffix = tensor.name.strip_prefix(&from.name)?;
+            Some(TensorRange { name: to.name.clone() + suffix, ..tensor.clone() })
+        })
     };
-    laid_out(
-        Part { kind: PartKind::Expert(id), tensors: like.tensors.iter().map(renamed).collect::<Option<_>>()? },
-        bytes,
-    )
+    let tensors = like.tensors.iter().map(renamed).collect::<Option<_>>()?;
+    laid_out(Part { kind: PartKind::Expert(id), tensors }, bytes)
 }
 
 /// Sets the offsets of the part's tensors to those in its exact blob. `None` unless that blob is `bytes` long.

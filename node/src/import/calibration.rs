@@ -84,7 +84,7 @@ fn measure(workspace: &mut dyn Workspace, input: &Input) -> Result<Calibration, 
     // Calibration does not run a dense model, so its trunk is not needed.
     let parts = input.manifest.trunk.iter().filter(|_| !input.sizes.is_dense());
     for part in parts.clone() {
-        // This only reports that no layer is done yet. A cancellation is returned by `pause` below.
+        // Reports that no layer is done yet. The result is ignored, because `pause` below returns a cancellation.
         experts.go_on(0, input.sizes.spec().config().num_hidden_layers);
         let kind = PartKind::Trunk { name: part.name.clone() };
         let exact = &part.slices.exact;

@@ -166,10 +166,10 @@ impl ImportContext {
     /// Ollama tag that still points to the old weights.
     fn pins_version(&self, importer: &Importer, old: &KnownModel, alias: &str) -> bool {
         let revision_of = |text: &str| revision(&text.parse().ok()?);
-        let other_tag = self.ollama.as_ref().and_then(|new| new.sibling(alias).filter(|tag| tag.file != new.file));
         if revision_of(alias).is_some_and(|pinned| Some(pinned) != revision_of(&self.provenance.place)) {
             return true;
         }
+        let other_tag = self.ollama.as_ref().and_then(|new| new.sibling(alias).filter(|tag| tag.file != new.file));
         let tagged_file = other_tag.and_then(|tag| canonical(&tag.file).ok());
         tagged_file.is_some_and(|tagged| files_of(importer, old).any(|file| file == tagged))
     }
@@ -251,10 +251,10 @@ impl ImportContext {
         // Only a command with a model's source or name may change the extra files that it has.
         let must_keep_files = |id: ModelId| {
             let record = state.record(id);
-            let is_meant = record.registration.name == self.called || self.is_source_of(state, id);
-            !is_meant && would_overwrite(&record.details, &extra)
+            let has_name_or_source = record.registration.name == self.called || self.is_source_of(state, id);
+            !has_name_or_source && would_overwrite(&record.details, &extra)
         };
-        let relation = |id: ModelId| match self.relation(state, id) {
+        let relation_with_files = |id: ModelId| match self.relation(state, id) {
             _ if outdated == Some(id) => Relation::Mixed,
             Relation::Related if must_keep_files(id) => Relation::Foreign,
             relation => relation,
@@ -263,7 +263,7 @@ impl ImportContext {
             id,
             manifest: self.model(id).map(|model| &*model.meta.manifest),
             details: &record.details,
-            relation: relation(id),
+            relation: relation_with_files(id),
         });
         let identity = identify(&Content { manifest, tower, files: &extra }, &Vec::from_iter(models))?;
         if let Some(id) = identity.registered {
@@ -275,13 +275,13 @@ impl ImportContext {
     /// Refuses an update whose new version is the registered model `id`, if the name would keep the old version.
     pub fn check_duplicate(&self, state: &MeshState, id: ModelId) -> Result<(), ImportError> {
         check_importable(state, id)?;
-        match self.provenance.replaces.filter(|_| self.merged_into(state, id).is_none()) {
-            Some(old) if old != id && state.named(&self.called) == Some(old) => {
-                let twin = state.record(id).registration.name.clone();
-                Err(Conflict::Duplicate { model: self.called.clone(), twin }.into())
-            }
-            _ => Ok(()),
+        let Some(old) = self.provenance.replaces else { return Ok(()) };
+        let name_keeps_old = old != id && state.named(&self.called) == Some(old);
+        if name_keeps_old && self.merged_into(state, id).is_none() {
+            let twin = state.record(id).registration.name.clone();
+            return Err(Conflict::Duplicate { model: self.called.clone(), twin }.into());
         }
+        Ok(())
     }
 
     /// The provenance to register for `id`, or `None` to keep the recorded one. A second copy of a checkpoint keeps the
@@ -299,14 +299,19 @@ impl ImportContext {
         let has_moved = path.is_some_and(|path| path.is_absolute() && !path.exists());
         let is_checked = known.is_checked || now.is_checked;
         let mut next = if self.source.is_none() && (has_moved || self.provenance.replaces == Some(id)) {
+            // Local files take the place of the recorded ones.
             Provenance { place: now.place, version: now.version, ..known.clone() }
         } else if !self.is_confirmed() {
+            // No server has confirmed this copy, so the recorded source stays.
             Provenance { is_checked, ..known.clone() }
         } else if has_moved {
+            // The recorded files are gone, so the remote copy becomes the source.
             now
         } else if is_own {
+            // The model's own source was pulled again.
             Provenance { place: known.place.clone(), is_checked, ..now }
         } else {
+            // A remote copy from another source becomes the mirror.
             let source = own_source(record).map(|source| source.to_string());
             Provenance { source, mirror: now.source, is_checked, ..known.clone() }
         };
@@ -324,7 +329,8 @@ impl ImportContext {
         let old = mesh.state.record(meta.id);
         let adapters = &old.deployment.adapters;
         let bounds = old.precision.bounds;
-        let misfit = BaseModel::of(meta.sizes.spec()).check(sizes.spec()).err().filter(|_| !adapters.is_empty());
+        let misfit =
+            if adapters.is_empty() { None } else { BaseModel::of(meta.sizes.spec()).check(sizes.spec()).err() };
         let mut aliases = mesh.state.aliases.iter().filter(|(_, id)| **id == meta.id).map(|(alias, _)| alias);
         // For a ladder, `sizes` describe only one of its files, so the model's precision bounds do not apply to them.
         let file_bounds = if self.has_rungs { Bounds::AUTO } else { bounds };
@@ -338,7 +344,9 @@ impl ImportContext {
             Obstacle::Training
         } else if old.details.ladder.is_some() && !self.has_rungs {
             Obstacle::SingleFile
-        } else if let Some(unmet) = sizes.check_expert_bounds(bounds).err().filter(|_| !self.has_rungs) {
+        } else if !self.has_rungs
+            && let Err(unmet) = sizes.check_expert_bounds(bounds)
+        {
             Obstacle::Precision { bounds, unmet }
         } else if let Some(why) = shortage(importer, meta.id, sizes, file_bounds) {
             Obstacle::Unloadable(why)

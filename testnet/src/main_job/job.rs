@@ -182,7 +182,7 @@ impl Job {
         }
         let serve_first = !self.uses_calibration(budget, quality);
         self.register(source, serve_first, mesh, progress).await?;
-        // The node pauses background slicing and calibration for as long as a command waits for the model.
+        // The node pauses background slicing and calibration while a command waits, unless the load has stalled.
         let _waiter = await_model(&mesh.nodes()[0].data(), &self.model_name).await;
         if split != Split::Experts {
             progress.step("placing the model and fetching it");

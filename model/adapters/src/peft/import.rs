@@ -48,7 +48,7 @@ fn read(dir: &Path, file: &Path, bytes: &[u8], config: &Config, spec: &ModelSpec
 
     let mut adapter = Adapter::new(spec);
     let origin = header.metadata().as_ref().and_then(|metadata| metadata.get(ORIGIN_KEY));
-    let configured = match origin.and_then(|origin| serde_json::from_str(origin).ok()) {
+    let configured_format = match origin.and_then(|origin| serde_json::from_str(origin).ok()) {
         Some(Origin { base, metadata }) => {
             base.check(spec)?;
             adapter.metadata = metadata;
@@ -62,7 +62,7 @@ fn read(dir: &Path, file: &Path, bytes: &[u8], config: &Config, spec: &ModelSpec
             templates::configured(dir)?
         }
     };
-    adapter.metadata.chat_format = templates::read(dir, configured)?;
+    adapter.metadata.chat_format = templates::read(dir, configured_format)?;
 
     add_modules(&mut adapter, &modules(spec, &tensors)?, config, spec)?;
     adapter.check(spec)?;
@@ -273,8 +273,8 @@ impl Module<'_> {
         let targets_up = config.targets(&names::parameter(spec, &self.name, GATE_UP));
         let targets_down = config.targets(&names::parameter(spec, &self.name, DOWN));
         // If both parameters are adapted, the module of gate and up is the one that ends in `.base_layer`.
-        let is_up = self.name.ends_with(".base_layer") || (targets_up && !targets_down);
-        let candidates = if is_up { [GATE_UP, DOWN] } else { [DOWN, GATE_UP] };
+        let tries_up_first = self.name.ends_with(".base_layer") || (targets_up && !targets_down);
+        let candidates = if tries_up_first { [GATE_UP, DOWN] } else { [DOWN, GATE_UP] };
         for which in candidates {
             let [outputs, inputs] = self.target_shape(spec, Target::of_expert(0)[which])?;
             if found == [outputs, inputs] || found == [inputs, outputs] {
@@ -283,8 +283,8 @@ impl Module<'_> {
             }
         }
         // Neither shape fits. Report the parameter that the module's name suggests.
-        let is_gate_up = self.name.ends_with(".base_layer") || self.name.ends_with(".input_linear");
-        let target = if is_gate_up { Target::ExpertGateUp(0) } else { Target::ExpertDown(0) };
+        let is_named_like_up = self.name.ends_with(".base_layer") || self.name.ends_with(".input_linear");
+        let target = if is_named_like_up { Target::ExpertGateUp(0) } else { Target::ExpertDown(0) };
         Err(AdapterError::Shape { layer: self.layer, target, found, expected: self.target_shape(spec, target)? })
     }
 

@@ -26,6 +26,6 @@ pub trait Summing {
     /// Downloads the sums, as multiples of each row's step.
     fn read_sums(&self, sums: &DeviceRows) -> Vec<f64>;
 
-    /// Makes the sums from `first_row` on part of `outputs`, which then take no partial sums from the host.
+    /// Attaches `sums`, starting at `first_row`, to `outputs`. These then take no partial sums from the CPU.
     fn attach_sums(&self, outputs: &mut RoutedOutputs, sums: &DeviceRows, first_row: usize);
 }

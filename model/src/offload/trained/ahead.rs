@@ -163,6 +163,7 @@ impl Head {
         for ((prior, logits), routes) in rows.skip(first_row) {
             let prior = without_mean(prior);
             let start = guess.inputs.len();
+            // A row's inputs are its prior, its logits, the weights of its missing experts, and a bias.
             self.prior.push(&prior, 1.0, &mut guess.inputs);
             self.logits.push(&without_mean(logits), 1.0, &mut guess.inputs);
             let missing_start = guess.inputs.len();

@@ -1,4 +1,4 @@
-//! The softmax of a band of scores, in steps that take any part of a list.
+//! The softmax of a band of scores. Each step can run on any part of the list of scores.
 
 // Loops over lanes index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]

@@ -179,9 +179,9 @@ impl<'a> DeviceView<'a> {
 
     /// `limits` minus the device's part of `bytes`.
     pub fn without(&self, limits: Limits, bytes: u64) -> Limits {
-        // Cap the deduction, so that the result still covers the offload overhead, which is subtracted later.
-        let most = self.engine.sizes.memory_bytes(&limits, self.engine.trunk);
-        Limits { memory_bytes: limits.memory_bytes - self.part_of(bytes).min(most), ..limits }
+        // `ModelSizes::memory_bytes` subtracts the overhead of offloading, and the result must still cover that.
+        let usable_bytes = self.engine.sizes.memory_bytes(&limits, self.engine.trunk);
+        Limits { memory_bytes: limits.memory_bytes - self.part_of(bytes).min(usable_bytes), ..limits }
     }
 
     /// The device's limits, reduced by memory pressure from other programs and by the memory reserved for adapters.
@@ -190,7 +190,7 @@ impl<'a> DeviceView<'a> {
         let limit = self.machine.limit();
         let withheld = match limit.memory_bytes {
             Some(allowed) => sizes.memory_bytes(&self.limits, *trunk).saturating_sub(self.part_of(allowed)),
-            // The size of the shortage is not known yet, so a quarter of the experts' memory is freed.
+            // The size of the shortage is not known yet, so only three quarters of the held experts' bytes stay.
             None if limit.critical => self.expert_room().saturating_sub(self.engine.bytes_of(held) / 4 * 3),
             None => 0,
         };

@@ -450,12 +450,12 @@ impl Machine {
         let inputs = (Version::of(&self.around.facts.state), self.roles.clone());
         let assigned = self.assigned.get(inputs, |_| self.assigned_by_device(model));
         if let Some(device) = DeviceView::new(self, model, engines, index, &assigned) {
-            let (actions, next_steps) = device.decide(step);
+            let (actions, next_step) = device.decide(step);
             self.is_device_serving = device.engine.is_serving;
             self.device = index;
             self.is_raising = matches!(step, DeviceStep::RaiseTrunk | DeviceStep::RaiseExperts);
             self.actions.extend(actions);
-            self.do_first(next_steps.map(|step| Step::Device(index, step)));
+            self.do_first(next_step.map(|step| Step::Device(index, step)));
         }
     }
 
