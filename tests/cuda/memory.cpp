@@ -1,7 +1,10 @@
 // The mock driver's memory: host memory between guard pages, counted against each card's.
+#include <fcntl.h>
 #include <sys/mman.h>
+#include <unistd.h>
 
 #include <algorithm>
+#include <cerrno>
 #include <cstring>
 #include <map>
 #include <mutex>
@@ -23,6 +26,18 @@ struct Allocation {
     char* mapping;
     size_t mapped_bytes;
 };
+
+// Makes reserved pages usable. With MOCK_CUDA_BACKING they belong to an unnamed file, so that the kernel can evict them.
+bool commit(char* pages, size_t bytes) {
+    static const char* const folder = getenv("MOCK_CUDA_BACKING");
+    if (!folder || bytes == 0) return mprotect(pages, bytes, PROT_READ | PROT_WRITE) == 0;
+    int file = open(folder, O_TMPFILE | O_RDWR | O_CLOEXEC, 0600);
+    if (file < 0) return false;
+    bool is_mapped = ftruncate(file, bytes) == 0 &&
+                     mmap(pages, bytes, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_FIXED, file, 0) != MAP_FAILED;
+    close(file);
+    return is_mapped;
+}
 
 std::mutex mutex;
 // Never destroyed: the program's threads may still use the driver while it exits.
@@ -123,8 +138,8 @@ EXPORT Result cuMemAllocAsync(char** pointer, size_t bytes, void* stream) {
     }
     void* all = mmap(nullptr, paged + 2 * PAGE, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
     char* mapping = static_cast<char*>(all);
-    if (all == MAP_FAILED || mprotect(mapping + PAGE, paged, PROT_READ | PROT_WRITE) != 0) {
-        return fault(OUT_OF_MEMORY, "the host is out of memory");
+    if (all == MAP_FAILED || !commit(mapping + PAGE, paged)) {
+        return fault(OUT_OF_MEMORY, std::string("the host cannot provide device memory: ") + strerror(errno));
     }
     *pointer = mapping + PAGE + paged - aligned;
     memset(*pointer, 0xFF, std::min(bytes, POISONED_BYTES));

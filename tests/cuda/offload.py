@@ -82,6 +82,8 @@ class Node:
         model.write_marks(self.home / "marks")
         card = {f"MOCK_CUDA_{name.upper()}": str(self.home / name) for name in ("trace", "replay", "marks", "hold")}
         card |= {"MOCK_CUDA_TOTAL_MIB": str(card_mib), "MOCK_CUDA_CAPABILITY": "86", "COEL_TEST_OFFLOAD_RATES": RATES}
+        # In RAM, the card's memory would look like other programs' use of the host, and the node would page experts.
+        card |= {"MOCK_CUDA_BACKING": str(self.home)}
         environment = on_mock(str(self.home), card | {"RUST_LOG": "info,coel_model::serve=debug"})
         flags = ["--model", str(model.path), "--data", str(self.home / "data"), "--device", "cuda:0", *NETWORK]
         # Without arithmetic a reply repeats one token, so every draft would be accepted.

@@ -59,7 +59,9 @@ void zero(char* begin, size_t bytes) {
     if (bytes > 64 * PAGE) {
         size_t head = -reinterpret_cast<uintptr_t>(begin) % PAGE, whole = (bytes - head) / PAGE * PAGE;
         memset(begin, 0, head);
-        if (madvise(begin + head, whole, MADV_DONTNEED) != 0) abort();
+        // MADV_REMOVE applies to the pages of a file, which MADV_DONTNEED would leave as they are.
+        bool is_removed = madvise(begin + head, whole, MADV_REMOVE) == 0;
+        if (!is_removed && madvise(begin + head, whole, MADV_DONTNEED) != 0) abort();
         begin += head + whole;
         bytes -= head + whole;
     }
