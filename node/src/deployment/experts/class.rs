@@ -31,7 +31,8 @@ pub fn number(class: &str) -> Option<usize> {
 pub fn numbered(number: usize) -> Option<String> {
     let device = DEVICES.get(number / PRECISIONS.len())?;
     let precisions = PRECISIONS[number % PRECISIONS.len()];
-    Some(format!("{device}/{precisions}"))
+    // Unlike `format!`, this allocates only once.
+    Some([*device, precisions].join("/"))
 }
 
 /// Whether `text` is printable ASCII of at most `bytes_max` bytes.
