@@ -134,7 +134,7 @@ pub(super) struct Document<'a> {
 /// `None`.
 type Index<'a> = HashMap<String, Option<&'a Value>>;
 
-/// What a query asks about: the value that the schema describes, or one of its properties.
+/// The subject of a query: the value that the schema describes, or one of its properties.
 #[derive(Clone, Copy)]
 enum Subject<'q> {
     Value,

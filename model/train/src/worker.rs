@@ -39,7 +39,7 @@ pub struct Worker {
     weights: BTreeMap<usize, LayerAdapter>,
     gradients: BTreeMap<usize, LayerAdapter>,
     moments: BTreeMap<usize, [LayerAdapter; 2]>,
-    /// What the last forward pass kept for its backward pass. It is dropped when the weights change.
+    /// The record of the last forward pass, for its backward pass. It is dropped when the weights change.
     tape: Option<Tape>,
 }
 

@@ -215,7 +215,7 @@ pub struct Tally {
     pub(crate) joining: Joining,
 }
 
-/// What stages report while a route opens, so that the entry can size its chunks. It travels in the annex, and a stage
+/// Stages report this while a route opens, so that the entry can size its chunks. It travels in the annex, and a stage
 /// of an earlier release drops it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Joining {

@@ -35,7 +35,7 @@ pub(super) fn unmeasured(meta: &ModelMeta) -> Vec<Vec<u32>> {
         .collect()
 }
 
-/// What a calibration needs of a model. It does not keep the tokenizer in memory.
+/// The parts of a model that a calibration needs. It does not keep the tokenizer in memory.
 pub(super) struct Input {
     id: ModelId,
     manifest: Arc<Manifest>,

@@ -285,7 +285,7 @@ impl ModelTraining<'_> {
             Err(_) => {
                 let each = refusals.iter().map(|(node, why)| format!("node {}: {why}", labels.of(*node)));
                 let why = each.collect::<Vec<_>>().join("; ");
-                // Retry if a route exists once all nodes are back, except those that have refused for good.
+                // Retry if a route exists once all nodes are back, except those that have refused permanently.
                 let may_return = |node, _| !matches!(refusals.get(&node), Some(Fault::Failed(_)));
                 let is_retryable = self.route(&deployed, may_return).is_ok();
                 return Err(if is_retryable { Fault::Lost(why) } else { Fault::Failed(why) });

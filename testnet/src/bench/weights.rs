@@ -98,7 +98,7 @@ pub async fn measure(mesh: &mut Mesh, layers: u16) -> Result<()> {
 /// A figure's name, its measured value, its target, and the measurements that it was computed from.
 type Row = [String; 4];
 
-/// What a restart does to the weights on a node's disk.
+/// Whether a restart keeps the weights on a node's disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StoredWeights {
     Keep,

@@ -251,7 +251,8 @@ pub fn mma(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool, #
         let mut first = 0usize;
         while first < groups {
             let count = min(groups - first, ROUND);
-            let (from, to) = (read_block * groups + first, warp * (4 * ROUND));
+            let from = read_block * groups + first;
+            let to = warp * (4 * ROUND);
             let base_at = field(product, &tile, AT) + from * BASE;
             fetch(product, &tile, base_at, count * BASE, &mut cells.base, to * BASE, WARP);
             if comptime!(refined) {

@@ -129,7 +129,7 @@ pub(crate) fn attend<R: Runtime>(
     }
 }
 
-/// What the launches of one [`attend`] share.
+/// The inputs that all launches of one [`attend`] share.
 struct Call<'a> {
     sources: &'a [Source<'a>],
     /// Each source's page table and tiles, on the device.

@@ -187,7 +187,7 @@ fn prepare_items<'a>(
     items
 }
 
-/// What the two main parallel regions of [`experts`] share.
+/// The inputs that the two main parallel regions of [`experts`] share.
 struct Call<'a> {
     isa: Isa,
     /// The width of the input and of the output.

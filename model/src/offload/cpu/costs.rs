@@ -2,7 +2,7 @@
 //!
 //! Both are moving averages in seconds per byte of weights, so they are comparable for experts of any size. The CPU's
 //! cost has a fixed part and a part per row. The driver takes the timings. A side whose timing is due gets the next
-//! work, so that one bad sample cannot exclude it for good.
+//! work, so that one bad sample cannot exclude it permanently.
 
 use std::{env, num::NonZeroU64};
 

@@ -201,8 +201,10 @@ mod tests {
     #[tokio::test]
     async fn the_acl_of_the_pipe_names_only_its_owner() {
         let (_folder, path, _listener) = crate::channel::tests::listen();
-        let (pipe, mut buffer) = (try_open(&path).unwrap().unwrap(), [0_u64; 128]);
-        let (descriptor, parts) = (buffer.as_mut_ptr().cast(), OWNER_SECURITY_INFORMATION | DACL_SECURITY_INFORMATION);
+        let pipe = try_open(&path).unwrap().unwrap();
+        let mut buffer = [0_u64; 128];
+        let descriptor = buffer.as_mut_ptr().cast();
+        let parts = OWNER_SECURITY_INFORMATION | DACL_SECURITY_INFORMATION;
         let (mut owner, mut acl, mut entry) = (null_mut(), null_mut(), null_mut());
         // SAFETY: the buffer has the given size, and the other pointers lead into it.
         unsafe {

@@ -159,7 +159,7 @@ pub(crate) fn exchange_bytes(experts: &ExpertSizes) -> u64 {
     experts.values().filter_map(|choices| choices.exchange_bytes()).max().unwrap_or(0)
 }
 
-/// What the largest of the `candidates` lacks of [`exchange_bytes`]. A [`Shortfall`] includes it.
+/// The bytes by which the largest of the `candidates` misses [`exchange_bytes`]. A [`Shortfall`] includes them.
 pub(crate) fn missing_exchange_bytes(experts: &ExpertSizes, candidates: &[Candidate]) -> u64 {
     let largest_budget = candidates.iter().map(|candidate| candidate.expert_bytes_max).max();
     largest_budget.map_or(0, |budget| exchange_bytes(experts).saturating_sub(budget))

@@ -61,7 +61,7 @@ struct Prepared {
     may_repeat_call: bool,
 }
 
-/// What an admitted request holds until each completion has its own share. The fields are released in this order.
+/// The resources of an admitted request, held until each completion has its own share. They are released in this order.
 struct Guards {
     answering: Arc<Answering>,
     kv: KvHold,
@@ -70,7 +70,7 @@ struct Guards {
     permits: OwnedSemaphorePermit,
 }
 
-/// What the completions of one request have in common, besides the [`Prepared`] request.
+/// The state that the completions of one request share, besides the [`Prepared`] request.
 struct Common {
     adapter: Option<Arc<RequestAdapter>>,
     images: Arc<RequestImages>,

@@ -302,7 +302,7 @@ impl Admitter {
         ServiceError::UnknownModel { asked, known: others.map(|(_, other)| other.name.clone()).collect() }
     }
 
-    /// What the timers of a waiting request go by: the progress of the load, and anything that blocks it.
+    /// The input of a waiting request's timers: the progress of the load, and anything that blocks it.
     fn observe(&self, turn: Turn) -> Observed {
         let view = self.view();
         let readiness = self.0.readiness.of_loaded();
