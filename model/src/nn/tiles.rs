@@ -36,6 +36,7 @@ struct Routed {
     batch: Batch,
     /// The experts' input, moved out of the batch's stream. A device that has routed the tile keeps its copy.
     input: Vec<f32>,
+    /// Has no rows while a device keeps the sums and no peer has replied.
     sums: ExpertSums,
 }
 
@@ -47,7 +48,7 @@ pub(crate) struct Tiles {
     /// The tiles at the chunk's layer, and those that have reached the next one.
     current: VecDeque<Routed>,
     next: VecDeque<Routed>,
-    /// The host's copies of rows that a device has routed.
+    /// The host memory of rows that wait on a device.
     host_rows: coel_kernels::internal::Tally,
     /// For each row of the chunk, its tile and its index there.
     places: Vec<(usize, usize)>,
@@ -69,13 +70,30 @@ impl Tiles {
     /// Gives `whole` the layer and the routes that all tiles have reached, or returns the chunk's outputs.
     pub(crate) fn join(&mut self, whole: &mut Batch) -> Step {
         self.current = mem::take(&mut self.next);
-        let copied = self.current.iter().filter(|tile| tile.batch.is_on_device());
-        // The rows are in host memory twice while they are read.
-        self.host_rows.set(copied.map(|tile| 2 * size_of_val(tile.input.as_slice())).sum());
+        if self.on_device.is_none() {
+            self.allocate_host_sums();
+        }
         let Some(first) = self.current.front() else { return Step::Logits(vec![mem::take(&mut self.outputs)]) };
         whole.layer = first.batch.layer;
         whole.routes = self.current.iter_mut().flat_map(|tile| mem::take(&mut tile.batch.routes)).collect();
         Step::NeedExperts
+    }
+
+    fn allocate_host_sums(&mut self) {
+        for tile in self.current.iter_mut().filter(|tile| tile.sums.rows() == 0) {
+            tile.sums = ExpertSums::new(tile.batch.steps.clone(), tile.sums.width());
+        }
+    }
+
+    /// Reports the inputs and sums that the host holds after a [join](Self::join) as scratch memory. This is for a
+    /// chunk on a GPU, whose rows neither the engine's buffers nor the disk cache cover.
+    pub(crate) fn tally_host_rows(&mut self) {
+        let tile_bytes = self.current.iter().map(|tile| {
+            // Rows that a device has routed are in host memory twice while they are read.
+            let copies = if tile.batch.is_on_device() { 2 } else { 1 };
+            copies * size_of_val(tile.input.as_slice()) + size_of_val(tile.sums.multiples())
+        });
+        self.host_rows.set(tile_bytes.sum());
     }
 
     /// Queues the expert work for the routes of `whole`, except that of the `remote` experts.
@@ -125,6 +143,7 @@ impl Tiles {
 
     /// Adds the reply to a [call](Self::call) for `rows`.
     pub(crate) fn add_sums(&mut self, rows: Range<usize>, sums: &ExpertSums) {
+        self.allocate_host_sums();
         let departed = self.departed();
         // A device ignores the host's sums while their count of added outputs is 0, and `sums_of_row` adds nothing to
         // that count. Joining these empty sums raises it by one.

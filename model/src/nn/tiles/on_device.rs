@@ -59,7 +59,6 @@ impl ForwardContext<'_> {
     /// Reads the routes and rows of the tiles that the device has routed. Must precede [`Tiles::join`].
     pub(crate) fn read_tiles(&mut self, tiles: &mut Tiles) {
         tiles.on_device = None;
-        let width = self.trunk.spec.expert_row_width();
         let Some(routing) = self.kernels.routing() else { return };
         let batches = tiles.next.iter().map(|tile| &tile.batch);
         // Two tensors are read for each tile that the device has routed: its routes, then its rows.
@@ -74,7 +73,6 @@ impl ForwardContext<'_> {
             let Some(routes) = &tile.batch.on_device else { continue };
             (tile.batch.routes, tile.batch.steps) = decode(routes, &values.next().expect("the routes were read"));
             tile.input = values.next().expect("the rows were read").to_vec();
-            tile.sums = ExpertSums::new(tile.batch.steps.clone(), width);
         }
         if let Some(summing) = routing.summing()
             && tiles.next.iter().all(|tile| tile.batch.is_on_device())

@@ -4,7 +4,8 @@
 //!
 //! With all experts in memory, a long chunk fits the buffers of a batch. With experts on disk it is *streamed*: it
 //! borrows memory from their cache, and is not cut short for snapshots, images or other sessions. A chunk is also
-//! streamed on a GPU that lacks some experts. Its rows then wait in GPU memory.
+//! streamed on a GPU that lacks some experts. Its rows then wait in GPU memory, and the host's copy of them is
+//! [tallied](crate::nn::tiles::Tiles::tally_host_rows), so the cache lends only what the chunk needs beside them.
 
 use std::time::Instant;
 
@@ -42,6 +43,8 @@ pub(super) struct LongChunks {
     rows_max: usize,
     /// The memory of a waiting row.
     row_bytes: u64,
+    /// The memory of a stage's two copies of a row's input or output.
+    copied_row_bytes: u64,
     /// The part of a batch's buffers that a tile leaves to waiting rows.
     spare_bytes: u64,
     /// The most that the disk cache lends. `None` unless experts are streamed from the disk.
@@ -59,11 +62,11 @@ pub(super) struct LongChunks {
 impl LongChunks {
     pub(super) fn new(state: &EngineState) -> Self {
         let footprint = Footprint::of_range(&state.spec, state.layers());
-        // A stage also holds a row's input or output twice.
         let copied_values = if state.runs_all_layers() { 0 } else { 2 * state.spec.residual_width() };
         Self {
             rows_max: if state.options.rows_max < CHUNK_ROWS { 0 } else { footprint.long_chunk_rows() },
-            row_bytes: waiting_row_bytes(&footprint) + (copied_values * size_of::<f32>()) as u64,
+            row_bytes: waiting_row_bytes(&footprint),
+            copied_row_bytes: (copied_values * size_of::<f32>()) as u64,
             spare_bytes: footprint.buffer_bytes(CHUNK_ROWS) - footprint.buffer_bytes(TILE_ROWS),
             lendable_bytes: None,
             to_device: false,
@@ -229,14 +232,23 @@ impl Batches {
         rows.min(PAGED_CHUNK_ROWS_MAX)
     }
 
+    /// The host memory that a row of a streamed chunk takes from the spare buffers and the disk cache.
     fn streamed_row_bytes(&self, request: &OpenRequest) -> u64 {
         let images = &request.options.images;
         let has_images = !images.overlapping(request.position..request.end).is_empty();
         let image_rows = if has_images { 1 + images.style().deepstack } else { 0 };
         // In f32 rows: a call to peers holds the row (1), its frame (1) and its f64 sums (2).
-        let call_rows = if self.state.needed_source().is_some() { 4 } else { 0 };
-        let extra_values = (image_rows + call_rows) * self.state.config.hidden_size;
-        self.long.row_bytes + (extra_values * size_of::<f32>()) as u64
+        let calls_peers = self.state.needed_source().is_some();
+        let call_rows = if calls_peers { 4 } else { 0 };
+        let hidden_row_bytes = (self.state.config.hidden_size * size_of::<f32>()) as u64;
+        let waiting_bytes = if self.long.to_device {
+            // The tally omits the f64 sums that collect peers' replies, and the routes, which get a quarter of a row.
+            let sum_rows = if calls_peers { 2 } else { 0 };
+            sum_rows * hidden_row_bytes + hidden_row_bytes / 4
+        } else {
+            self.long.row_bytes
+        };
+        waiting_bytes + self.long.copied_row_bytes + (image_rows + call_rows) as u64 * hidden_row_bytes
     }
 
     /// Allows long chunks on a model that has too few experts to gain from them.

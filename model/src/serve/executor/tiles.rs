@@ -50,9 +50,13 @@ impl Executor {
     }
 
     fn join_tiles(&mut self, whole: &mut Batch, tiles: &mut Tiles) -> Result<Step, EngineError> {
+        let is_on_gpu = self.has_cpu_offload();
         self.queue(|context| {
             context.read_tiles(tiles);
             let step = tiles.join(whole);
+            if is_on_gpu {
+                tiles.tally_host_rows();
+            }
             // This waits for the device, so a chunk without outputs is verified too before its pages are cached.
             if let (Step::Logits(_), Some(routing)) = (&step, context.kernels.routing()) {
                 routing.release_memory();

@@ -66,18 +66,19 @@ fn offloading() -> (Bench, Arc<Switches>) {
 
 #[test]
 fn a_prompt_streams_experts_from_memory_or_disk_and_displaces_none() {
-    for (rows, is_paged) in [(70, false), (300, false), (300, true)] {
+    // A cache of 6 experts lends nothing, and the buffers of a batch do not hold 900 waiting rows.
+    for (rows, cached_experts) in [(70, None), (300, None), (300, Some(48)), (900, Some(6))] {
         let (mut bench, switches) = offloading();
         let resident = bench.worker.executor.on_device();
-        if is_paged {
-            bench.worker.executor.set_disk_cache_bytes(48 * EXPERT_BYTES);
+        if let Some(cached_experts) = cached_experts {
+            bench.worker.executor.set_disk_cache_bytes(cached_experts * EXPERT_BYTES);
             for id in layout::experts(bench.checkpoint.config()).filter(|id| !resident.contains(id)) {
                 bench.worker.executor.load_expert_on_disk(id, &bench.checkpoint.expert(id)).unwrap();
             }
         }
         let input = tokens(rows, 1);
         assert!(prefill(&mut bench, &input).logits == Bench::new().alone(&input).0);
-        assert_eq!(bench.engine.activity().batches, 1);
+        assert_eq!(bench.engine.activity().batches, 1, "{rows} rows");
         let [staged, cached, downloads] = switches.copies.counts();
         assert!((1..=ABSENT).contains(&staged), "{staged}");
         assert_eq!((cached, downloads), (0, 0));
