@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coel_os::sync::lock;
+use futures::future::BoxFuture;
 use libp2p::{Multiaddr, PeerId};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
@@ -59,6 +60,16 @@ pub async fn start(config: Config) -> Result<Handle, StartError> {
 /// # Errors
 /// As for [`start`].
 pub async fn start_as(config: Config, agent: String) -> Result<Handle, StartError> {
+    start_boxed(config, agent).await
+}
+
+/// A future is compiled in the crate that polls it. Boxing keeps the swarm in this crate, at its optimization level.
+#[inline(never)]
+fn start_boxed(config: Config, agent: String) -> BoxFuture<'static, Result<Handle, StartError>> {
+    Box::pin(listen_and_spawn(config, agent))
+}
+
+async fn listen_and_spawn(config: Config, agent: String) -> Result<Handle, StartError> {
     let members = watch::Sender::default();
     let mut swarm = swarm::build(&config, &printable(&agent), &members.subscribe())?;
     let listening = swarm::listen(&mut swarm, &config).await?;
