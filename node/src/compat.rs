@@ -182,17 +182,6 @@ pub(crate) mod in_placement {
     pub type Harm = coel_placement::ExpectedLoss;
 }
 
-/// Re-exported by [`crate::deployment::experts::dispatch`].
-pub(crate) mod in_dispatch {
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `Assignment`")]
-    pub type Call = crate::deployment::experts::dispatch::Assignment;
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `MissingExperts`")]
-    pub type Missing = crate::deployment::experts::dispatch::MissingExperts;
-}
-
 /// Re-exported by [`crate::deployment::hosting`].
 pub(crate) mod in_hosting {
     use crate::catalog::registry::ModelMeta;

@@ -7,12 +7,12 @@ pub use crate::control::handover::{Takeover, has_same_weights};
 pub use crate::control::models::{await_model, locate_model};
 pub use crate::control::stored::{StoredModel, StoredPart};
 pub use crate::deployment::encoders::wire::{encoder_calls, is_encoder_call};
-pub use crate::deployment::experts::planted::plant_wrong_sums;
 pub use crate::deployment::stages::prefixes::is_prefix_message;
 use crate::import::Until;
 pub use crate::import::ahead::{decode_ahead, wait_for_slow_peers};
 pub use crate::import::reuse::reuse_calibrations;
 pub use crate::perception::shares::part_of;
+pub use coel_calls::internal::plant_wrong_sums;
 
 /// Sends an import or a pull request. With `serve_first`, returns before any part is sliced or calibrated.
 pub async fn add_model(

@@ -11,7 +11,7 @@ use toml::Table;
 const LEAVES: [&str; 3] = ["gossip", "model", "store"];
 const CRATES: [&str; 6] = ["gossip", "model", "store", "node", "testnet", "tests"];
 /// The nested crates, each with its allowed dependencies.
-const INNER: [(&str, &[&str]); 19] = [
+const INNER: [(&str, &[&str]); 20] = [
     (OS, &[]),
     ("model/weights", &[]),
     ("model/kernels", &["weights"]),
@@ -28,6 +28,7 @@ const INNER: [(&str, &[&str]); 19] = [
     ("store/cloud", &[]),
     ("node/api", &["base", "model", "store"]),
     ("node/base", &["model", "store"]),
+    ("node/calls", &["base", "gossip", "model", "placement", "store", "transfer"]),
     ("node/pipeline", &["store"]),
     ("node/placement", &["common", "kernels", "store", "weights"]),
     ("node/transfer", &["base", "gossip", "model", "store"]),

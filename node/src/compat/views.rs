@@ -1,16 +1,14 @@
 //! The released functions that take or return `State` and `Extensions`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use coel_placement::internal::PlanFacts;
 use coel_store::internal::{MeshState, gather};
-use coel_store::{Command, ExpertId, Extensions, MeshId, ModelId, NodeId, Peer, Precision, Slice, State};
+use coel_store::{Command, ExpertId, Extensions, MeshId, ModelId, NodeId, Peer, Slice, State};
 use coel_transfer::sources::BlobSource;
 
 use crate::control::commands::find_member;
-use crate::deployment::experts::dispatch::LayerReplicas;
 use crate::deployment::hosting::HeldExperts;
 use crate::deployment::hosting::machine::reports::correction_with;
 use crate::deployment::hosting::steps::assigned_to;
@@ -80,20 +78,6 @@ impl Handshake {
     /// The reason for refusal, to send to the joiner.
     pub fn admit(&self, answer: Message, state: &State, now_ms: u64) -> Result<Command, String> {
         self.admission(answer, &convert(state), now_ms).map_err(|error| error.to_string())
-    }
-}
-
-impl LayerReplicas {
-    /// The replicas of `experts`, from the committed placement and the experts that this node holds.
-    pub fn new(
-        home: NodeId,
-        layer: u16,
-        experts: impl IntoIterator<Item = u16>,
-        state: &State,
-        held: &BTreeMap<ExpertId, Precision>,
-        live: BTreeMap<NodeId, Option<Duration>>,
-    ) -> Self {
-        Self::from_state(home, layer, experts, &convert(state), held, live)
     }
 }
 

@@ -8,6 +8,7 @@ pub(crate) mod conditions;
 use std::sync::Arc;
 
 use coel_api::service::Readiness;
+use coel_calls::internal::describe_missing;
 use coel_store::ModelId;
 use coel_store::internal::MeshState;
 use tokio::sync::watch;
@@ -209,7 +210,9 @@ impl ReadinessView {
                 let ready = experts - covered.absent;
                 format!("loading: {ready} of {experts} experts are ready on some node{here}")
             }
-            Unready::MissingExperts => MissingExperts { experts: covered.lost.clone() }.describe(&state.labels()),
+            Unready::MissingExperts => {
+                describe_missing(&MissingExperts { experts: covered.lost.clone() }, &state.labels())
+            }
         })
     }
 

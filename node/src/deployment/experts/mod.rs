@@ -1,49 +1,17 @@
-//! Remote expert calls: sends a layer's rows to the hosts of their experts, and collects the outputs.
-//!
-//! A *home* makes the calls, and a *host* serves them.
+//! Connects [remote expert calls](coel_calls) to the node's engines and its view of the mesh.
 //!
 //! | module | role |
 //! |---|---|
-//! | [`call`] | the state machine for one layer's call: all decisions, no I/O |
-//! | [`dispatch`] | assigns (row, expert) pairs to hosts; pure |
-//! | [`hosts`] | a home's statistics on its hosts: speed, rows in flight, recent failures; pure |
-//! | `paging` | prefers replicas in memory to those on disk; pure |
-//! | [`way`] | call overhead and bandwidth of the link to a host; pure |
-//! | [`auto`] | chooses a call's wire precision by its predicted latency; pure |
-//! | `buffers` | the buffer pool for outgoing frames |
-//! | [`wire`] | the encoding of calls and replies; pure |
-//! | `requests` | the request and adapter of each row of a call; pure |
-//! | [`class`] | the text form of kernel classes, and its validation; pure |
-//! | [`caller`] | the home's driver, which does the state machine's I/O |
+//! | [`caller`] | an engine's source of remote experts |
+//! | [`host`] | finds the engine for a call of another node |
 //! | [`wait`](mod@wait) | suspends a request while the hosts of its experts are unavailable |
 //! | `arrangement` | what the prefix cache needs to know of the mesh: precisions, kernels and predicted loss |
-//! | `watch` | tracks the replicas of a set of experts |
-//! | [`loopback`] | in-process calls, to measure their effect on a model's predictions |
-//! | [`host`] | the host's driver, which serves the calls of other nodes |
-//! | `planted` | wrong sums, for tests |
-//!
-//! The decoder sees none of this: it only requests experts and receives their outputs.
-//!
-//! Invariants:
-//! - one attempt at a host is one frame in each direction, and carries each row once;
-//! - a host computes only experts that it holds, and only on validated input;
-//! - a row with an adapter is computed with that version or not at all;
-//! - a call ends exactly once: with every output, or with an error that names the missing experts and their nodes.
+//! | `watch` | the node's sources of a set of experts' replicas |
+
+pub use coel_calls::{auto, call, class, dispatch, hosts, loopback, way, wire};
 
 mod arrangement;
-pub mod auto;
-mod buffers;
-pub mod call;
 pub mod caller;
-pub mod class;
-pub mod dispatch;
 pub mod host;
-pub mod hosts;
-pub mod loopback;
-mod paging;
-pub(crate) mod planted;
-mod requests;
 pub mod wait;
 mod watch;
-pub mod way;
-pub mod wire;

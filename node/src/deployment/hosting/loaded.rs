@@ -56,8 +56,7 @@ impl LoadedModel {
     /// The kernel class to report to other homes for these precisions: `cpu-avx512/exact`, or `cpu-avx512/q4+q8` if
     /// experts of both took part.
     pub fn class(&self, precisions: &BTreeSet<Precision>) -> String {
-        let names: Vec<_> = precisions.iter().map(|precision| precision.name()).collect();
-        format!("{}/{}", self.engine.class(), names.join("+"))
+        coel_calls::internal::class_of(&self.engine, precisions)
     }
 }
 

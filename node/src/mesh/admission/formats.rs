@@ -9,9 +9,8 @@ use coel_store::{RPC_VERSION, manifest};
 
 use coel_transfer::wire;
 
-/// The protocol for remote expert calls. Like the log's RPC version, it is bumped whenever any version in [`spoken`]
-/// changes, so that different releases exchange no expert calls.
-pub const EXPERT_PROTOCOL: &str = "/coel/expert/12";
+/// The protocol for remote expert calls. It is bumped whenever any version in [`spoken`] changes.
+pub const EXPERT_PROTOCOL: &str = coel_calls::wire::PROTOCOL.name;
 
 /// The protocol that carries a request through a model's stages.
 pub(crate) const STAGE_PROTOCOL: &str = "/coel/stage/5";

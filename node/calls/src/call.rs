@@ -33,11 +33,11 @@ use coel_store::internal::Nesting;
 use coel_store::{ExpertId, ModelId, NodeId, NodeLabels, Precision};
 use rand::Rng;
 
-use super::auto::CallSize;
-use super::class::precisions;
-use super::dispatch::{Assignment, DispatchContext, Exclusions, LayerReplicas, MissingExperts, Pair, assign};
-use super::hosts::{Answered, HostTable};
-use super::wire::{Call, CallRequests, ReplyHeader, WireError, decode_reply_with, encode_call_with, model_tag};
+use crate::auto::CallSize;
+use crate::class::precisions;
+use crate::dispatch::{Assignment, DispatchContext, Exclusions, LayerReplicas, MissingExperts, Pair, assign};
+use crate::hosts::{Answered, HostTable};
+use crate::wire::{Call, CallRequests, ReplyHeader, WireError, decode_reply_with, encode_call_with, model_tag};
 
 /// The number of times that failed hosts are retried when no other replica is left.
 pub const SECOND_CHANCES: u32 = 2;
@@ -262,24 +262,24 @@ impl LayerCall {
 
     /// Sets the requests that the rows belong to. `reductions` is `[on any link, on a slow link]`. Call it before
     /// [`CallInput::Start`].
-    pub(super) fn with_requests(self, requests: CallRequests, reductions: [Reduction; 2]) -> Self {
+    pub(crate) fn with_requests(self, requests: CallRequests, reductions: [Reduction; 2]) -> Self {
         let [on_any_link, on_slow_link] = reductions.map(Reduction::sends_differences);
         Self { requests, differences: DifferenceCoding { on_any_link, on_slow_link }, ..self }
     }
 
     /// Sets the model's nesting. The lower rungs of a precision ladder are not slices, so their hosts need unquantized
     /// rows. Call it before [`CallInput::Start`].
-    pub(super) fn with_nesting(self, nesting: Nesting) -> Self {
+    pub(crate) fn with_nesting(self, nesting: Nesting) -> Self {
         Self { nesting, ..self }
     }
 
     /// Sets the number of calls that start together, including this one. Call it before [`CallInput::Start`].
-    pub(super) fn one_of(self, calls_together: usize) -> Self {
+    pub(crate) fn one_of(self, calls_together: usize) -> Self {
         Self { calls_together, ..self }
     }
 
     /// The requests that the rows of an open attempt belong to.
-    pub(super) fn requests_of(&self, attempt: AttemptId) -> Option<&CallRequests> {
+    pub(crate) fn requests_of(&self, attempt: AttemptId) -> Option<&CallRequests> {
         self.attempts.get(&attempt).map(|attempt| &attempt.requests)
     }
 

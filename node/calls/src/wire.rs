@@ -19,12 +19,14 @@ use coel_store::{ExpertId, ModelId, cbor};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use super::requests::CallRequests;
-use super::{buffers, class};
-use crate::mesh::admission::formats::EXPERT_PROTOCOL;
+pub use crate::requests::CallRequests;
+use crate::{buffers, class};
 
+/// Like the log's RPC version, its number is bumped whenever any version that nodes compare changes, so that different
+/// releases exchange no expert calls.
+const PROTOCOL_NAME: &str = "/coel/expert/12";
 /// Largest frame: [`ROW_BYTES_MAX`] of rows and the longest header.
-pub const PROTOCOL: Protocol = Protocol::new(EXPERT_PROTOCOL, (ROW_BYTES_MAX + HEADER_BYTES_MAX + 64) as u32);
+pub const PROTOCOL: Protocol = Protocol::new(PROTOCOL_NAME, (ROW_BYTES_MAX + HEADER_BYTES_MAX + 64) as u32);
 /// Maximum payload of one call or reply, in bytes. The home chunks a prompt so that both fit.
 pub const ROW_BYTES_MAX: usize = 16 << 20;
 /// Maximum size of a header. The longest is a list of experts that are not held.

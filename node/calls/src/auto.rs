@@ -102,12 +102,12 @@ impl CallTimes {
     }
 
     /// Whether the link is slow enough for `auto` to fuse and prune rows.
-    pub(super) fn is_slow(&self) -> bool {
+    pub(crate) fn is_slow(&self) -> bool {
         self.prompt_byte_s > 1.0 / FAST_BYTES_S
     }
 
     /// Whether the link is slow enough for `auto` to use difference coding.
-    pub(super) fn wants_differences(&self) -> bool {
+    pub(crate) fn wants_differences(&self) -> bool {
         self.prompt_byte_s > 1.0 / DIFFERENCES_BYTES_S
     }
 

@@ -20,13 +20,13 @@ use coel_model::tools::local::{LocalError, LocalModel};
 use coel_model::weights::folder::ModelFolder;
 use coel_model::weights::layout;
 use coel_model::weights::slices::Precision;
+use coel_placement::ids;
 use coel_store::{ModelId, NodeId};
 
-use super::call::{CallEffect, CallInput, LayerCall};
-use super::dispatch::LayerReplicas;
-use super::hosts::HostTable;
-use super::wire::{CallRequests, ReplyHeader, decode_call_with, encode_done_with, encode_reply};
-use crate::base::ids;
+use crate::call::{CallEffect, CallInput, LayerCall};
+use crate::dispatch::LayerReplicas;
+use crate::hosts::HostTable;
+use crate::wire::{CallRequests, ReplyHeader, decode_call_with, encode_done_with, encode_reply};
 
 const HOME: NodeId = NodeId(1);
 const HOST: NodeId = NodeId(2);

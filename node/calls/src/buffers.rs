@@ -23,7 +23,7 @@ const HEADER_BYTES: usize = 64;
 static POOL: Mutex<VecDeque<BytesMut>> = Mutex::new(VecDeque::new());
 
 /// Builds a frame from `header` and the payload that `write` appends. `payload_bytes` is a capacity hint.
-pub(super) fn frame(header: &impl Serialize, payload_bytes: usize, write: impl FnOnce(&mut BytesMut)) -> Frame {
+pub(crate) fn frame(header: &impl Serialize, payload_bytes: usize, write: impl FnOnce(&mut BytesMut)) -> Frame {
     let lock_pool = || POOL.lock().unwrap_or_else(PoisonError::into_inner);
     let bytes = HEADER_BYTES + payload_bytes;
     let free = {

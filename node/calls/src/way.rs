@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use coel_model::serve::recent::Recent;
 
-use crate::placement::WayReport;
+use coel_placement::WayReport;
 
 /// The factor by which the weight of earlier samples decays at each call.
 const DECAY: f64 = 0.99;

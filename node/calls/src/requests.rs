@@ -48,7 +48,7 @@ impl CallRequests {
     /// Builds the description of a call that the engine has made. A request's adapter is named only if it changes an
     /// expert that the request's rows are routed to, so hosts never load attention-only adapters. `adapters` has one
     /// entry for each row, or is empty.
-    pub(super) fn of(call: &ExpertCall, requests: &[usize], adapters: &[RowAdapter]) -> Self {
+    pub(crate) fn of(call: &ExpertCall, requests: &[usize], adapters: &[RowAdapter]) -> Self {
         let mut first = 0;
         let each = requests.iter().map(|&rows| {
             let adapter = adapters.get(first).and_then(Option::as_ref);
@@ -63,7 +63,7 @@ impl CallRequests {
 
     /// The requests of a subset of the call's `rows`, which must be ascending. `differences` takes effect only if some
     /// request keeps more than one row.
-    pub(super) fn part(&self, rows: &[u16], differences: bool) -> Self {
+    pub(crate) fn part(&self, rows: &[u16], differences: bool) -> Self {
         let mut runs = self.runs_of(rows);
         if differences && runs.iter().any(|&Run(count, _)| count > 1) {
             return Self { runs, differences };
@@ -90,32 +90,32 @@ impl CallRequests {
         runs
     }
 
-    pub(super) fn is_plain(&self) -> bool {
+    pub(crate) fn is_plain(&self) -> bool {
         *self == Self::default()
     }
 
     /// Whether the call is plain, or its runs are all non-empty and add up to exactly `rows` rows.
-    pub(super) fn fits(&self, rows: usize) -> bool {
+    pub(crate) fn fits(&self, rows: usize) -> bool {
         let counts = || self.runs.iter().map(|&Run(count, _)| usize::from(count));
         self.is_plain() || (counts().all(|count| count > 0) && counts().sum::<usize>() == rows)
     }
 
-    pub(super) fn has_differences(&self) -> bool {
+    pub(crate) fn has_differences(&self) -> bool {
         self.differences
     }
 
     /// The number of rows of each request.
-    pub(super) fn sizes(&self) -> Vec<usize> {
+    pub(crate) fn sizes(&self) -> Vec<usize> {
         self.runs.iter().map(|&Run(count, _)| count.into()).collect()
     }
 
     /// The adapter version of each row. Empty for a plain call.
-    pub(super) fn versions(&self) -> impl Iterator<Item = Option<BlobId>> + '_ {
+    pub(crate) fn versions(&self) -> impl Iterator<Item = Option<BlobId>> + '_ {
         self.runs.iter().flat_map(|&Run(rows, adapter)| repeat_n(adapter, rows.into()))
     }
 
     /// The adapter of each row, from those that are `known`. `None` if one is missing.
-    pub(super) fn adapters(&self, known: &[RowAdapter]) -> Option<Vec<RowAdapter>> {
+    pub(crate) fn adapters(&self, known: &[RowAdapter]) -> Option<Vec<RowAdapter>> {
         let find = |version: BlobId| known.iter().flatten().find(|adapter| adapter.version() == version.0).cloned();
         let mut adapters = Vec::new();
         for version in self.versions() {

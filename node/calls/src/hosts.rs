@@ -8,16 +8,17 @@
 //! Invariants: a host's rows in flight are those passed to [`HostTable::sent`] and not yet to [`HostTable::settled`],
 //! and the memory kept for a host is bounded, whatever it sends.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coel_placement::WayReport;
 use coel_store::NodeId;
 
-use super::auto::CallTimes;
-use super::class;
-use super::way::Way;
-use crate::placement::WayReport;
+use crate::auto::CallTimes;
+use crate::class;
+use crate::paging::Paging;
+use crate::way::Way;
 
 /// Weight of the newest sample in the exponential moving average.
 const EWMA_WEIGHT: f64 = 0.1;
@@ -97,28 +98,17 @@ pub struct Answered {
     pub round_trip: Option<Duration>,
 }
 
-/// The members' paging, according to their adverts.
-#[derive(Debug, Default)]
-pub(super) struct Paging {
-    /// The time to read one expert, for each node that pages. The home may be among them.
-    pub reads: BTreeMap<NodeId, Duration>,
-    /// The peers that page nothing, and whose replies have the bits that the home would compute.
-    pub substitutes: BTreeSet<NodeId>,
-    /// The number of experts in a layer.
-    pub layer_experts: usize,
-}
-
 /// The statistics of every host that a home has called.
 #[derive(Debug, Default)]
 pub struct HostTable {
     records: BTreeMap<NodeId, HostRecord>,
     ignores_timings: bool,
-    pub(super) paging: Paging,
+    pub(crate) paging: Paging,
 }
 
 impl HostTable {
     /// A table in which all hosts are equally fast and near, whatever is measured.
-    pub(super) fn ignoring_timings() -> Self {
+    pub(crate) fn ignoring_timings() -> Self {
         Self { ignores_timings: true, ..Self::default() }
     }
 
@@ -181,7 +171,7 @@ impl HostTable {
     }
 
     /// Whether the link to any host [is slow](CallTimes::is_slow).
-    pub(super) fn has_slow_link(&self) -> bool {
+    pub(crate) fn has_slow_link(&self) -> bool {
         self.records.values().any(|host| host.times.is_slow())
     }
 
@@ -196,7 +186,7 @@ impl HostTable {
     }
 
     /// Records the free compute (0 to 255) from the host's gossiped status.
-    pub(super) fn gossiped(&mut self, node: NodeId, compute: u8) {
+    pub(crate) fn gossiped(&mut self, node: NodeId, compute: u8) {
         let host = self.records.entry(node).or_default();
         let is_busy = if host.busy.is_some() { compute <= IDLE_ABOVE } else { compute < BUSY_BELOW };
         host.busy = is_busy.then(|| f64::from(compute) / f64::from(u8::MAX));
@@ -204,7 +194,7 @@ impl HostTable {
 
     /// The [estimate](Self::estimate) of a host that other programs keep busy, including the slowdown from their load.
     /// `None` if the host is not busy.
-    pub(super) fn estimate_if_busy(&self, node: NodeId, round_trip: Option<Duration>, rows: usize) -> Option<Duration> {
+    pub(crate) fn estimate_if_busy(&self, node: NodeId, round_trip: Option<Duration>, rows: usize) -> Option<Duration> {
         let slowdown = self.records.get(&node)?.busy?.recip().min(SLOWDOWN_MAX);
         let round_trip = self.round_trip(node, round_trip);
         let row_s = self.row_s(node) * slowdown;
@@ -212,7 +202,7 @@ impl HostTable {
     }
 
     /// The latency of a one-row call to a host, with its gossiped load but without this home's own queue. Never zero.
-    pub(super) fn cost(&self, node: NodeId, round_trip: Option<Duration>) -> Duration {
+    pub(crate) fn cost(&self, node: NodeId, round_trip: Option<Duration>) -> Duration {
         let share_if_busy = self.records.get(&node).and_then(|host| host.busy);
         let slowdown = share_if_busy.map_or(1.0, |share| share.recip().min(SLOWDOWN_MAX));
         let computing = Duration::from_secs_f64(self.row_s(node) * slowdown) + TIME_SLICE.mul_f64(slowdown - 1.0);
@@ -220,7 +210,7 @@ impl HostTable {
     }
 
     /// Whether the replies of two hosts show that they compute with different kernels, and so with different rounding.
-    pub(super) fn have_different_kernels(&self, a: NodeId, b: NodeId) -> bool {
+    pub(crate) fn have_different_kernels(&self, a: NodeId, b: NodeId) -> bool {
         let kernels = |node: NodeId| {
             let class = self.records.get(&node)?.classes.last()?;
             let (kernels, _precisions) = class.rsplit_once('/')?;
@@ -257,7 +247,7 @@ impl HostTable {
     }
 
     /// The delay of calling a host for `rows` rows that the home could compute. `None` if the host is busy.
-    pub(super) fn detour(&self, node: NodeId, round_trip: Option<Duration>, rows: usize) -> Option<Duration> {
+    pub(crate) fn detour(&self, node: NodeId, round_trip: Option<Duration>, rows: usize) -> Option<Duration> {
         let host = self.records.get(&node);
         if host.is_some_and(|host| host.busy.is_some()) {
             return None;
@@ -303,7 +293,7 @@ impl HostTable {
 
     /// The least timeout that allows for the host's reads and for this home's other rows there. The call is one of
     /// `calls` that start together. They share the link and the reads, so the first may end as late as the last.
-    pub(super) fn backlog_deadline(&self, node: NodeId, rows: usize, calls: usize) -> Duration {
+    pub(crate) fn backlog_deadline(&self, node: NodeId, rows: usize, calls: usize) -> Duration {
         let other_rows = self.rows_in_flight(node).max(rows * calls.saturating_sub(1));
         let row_s = self.records.get(&node).and_then(|host| host.row_s).unwrap_or(ROW_SECONDS_PRIOR);
         // A host reads each expert of the layer once, and reads ahead for the next layer.

@@ -2,16 +2,28 @@
 //!
 //! The contents of a peer's cache are unknown, so every expert of a peer that pages counts as on disk.
 
-use std::time::Instant;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use coel_store::NodeId;
 
-use super::dispatch::LayerReplicas;
-use super::hosts::HostTable;
+use crate::dispatch::LayerReplicas;
+use crate::hosts::HostTable;
+
+/// The members' paging, according to their adverts.
+#[derive(Debug, Default)]
+pub struct Paging {
+    /// The time to read one expert, for each node that pages. The home may be among them.
+    pub reads: BTreeMap<NodeId, Duration>,
+    /// The peers that page nothing, and whose replies have the bits that the home would compute.
+    pub substitutes: BTreeSet<NodeId>,
+    /// The number of experts in a layer.
+    pub layer_experts: usize,
+}
 
 impl HostTable {
     /// The peers that return the home's own result for `rows` rows of an expert sooner than the home reads it.
-    pub(super) fn faster_than_disk(
+    pub(crate) fn faster_than_disk(
         &self,
         replicas: &LayerReplicas,
         expert: u16,
@@ -36,7 +48,7 @@ impl HostTable {
     }
 
     /// Removes those holders of an expert that would reply later from disk than another does from memory.
-    pub(super) fn without_slower_disks(
+    pub(crate) fn without_slower_disks(
         &self,
         replicas: &LayerReplicas,
         mut holders: Vec<NodeId>,

@@ -25,8 +25,8 @@ use coel_store::{ExpertId, NodeId, NodeLabels, Precision};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-use super::hosts::HostTable;
 pub use crate::compat::in_dispatch::*;
+use crate::hosts::HostTable;
 
 /// The speedup that justifies contacting one more host, which costs a frame. Estimates within this factor count as
 /// equal.

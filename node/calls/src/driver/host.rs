@@ -1,0 +1,180 @@
+//! Serves expert calls: computes locally loaded experts on rows that other nodes send.
+//!
+//! Each frame gets one reply, in order, and is validated before anything is computed. A host needs no knowledge of
+//! homes or placements, because an expert's weights never change within a model.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Instant;
+
+use coel_base::metrics::Metrics;
+use coel_gossip::{Frame, FrameStream, Incoming, PeerId, StreamError};
+use coel_model::nn::adapter::RowAdapter;
+use coel_model::nn::codec::RowFormat;
+use coel_model::serve::engine::{Engine, EngineError, Summed};
+use coel_placement::ids;
+use coel_store::{BlobId, ExpertId, Precision};
+use coel_transfer::uploads::Uploads;
+use futures::future::BoxFuture;
+use tokio::sync::Semaphore;
+use tracing::{debug, debug_span, warn};
+
+use crate::class;
+use crate::wire::{Call, CallRequests, ReplyHeader, decode_call_with, encode_done_with, encode_reply};
+
+/// Users' log filters name this target.
+const LOG: &str = "coel_node::deployment::experts::host";
+/// Maximum number of concurrent streams, each with at most one call in memory. A home uses a few. Further streams are
+/// dropped, and their homes fail over to another replica.
+const STREAMS_MAX: usize = 64;
+
+/// A model as a host has it loaded.
+pub struct HostedModel {
+    /// The engine that has the call's layer.
+    pub engine: Engine,
+    pub held: Arc<BTreeMap<ExpertId, Precision>>,
+}
+
+/// Why a host cannot load the adapter of a call. Both make the home try another replica.
+#[derive(Debug, thiserror::Error)]
+pub enum AdapterLoadError {
+    /// A later attempt may succeed, so a request without another replica waits.
+    #[error("{0}")]
+    Unavailable(String),
+    /// A request without another replica fails.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// The node on which a host runs. Models are named by their [tag](crate::wire::model_tag).
+pub trait HostNode: Send + Sync {
+    /// `None` if the model is not loaded.
+    fn model(&self, tag: u32, layer: u16) -> Option<HostedModel>;
+
+    /// Loads some layers of an adapter, from peers if necessary.
+    fn load_adapter(
+        &self,
+        tag: u32,
+        version: BlobId,
+        layers: Range<usize>,
+    ) -> BoxFuture<'_, Result<RowAdapter, AdapterLoadError>>;
+}
+
+/// The node handles for serving expert calls.
+#[derive(Clone)]
+pub struct Host {
+    pub node: Arc<dyn HostNode>,
+    pub metrics: Arc<Metrics>,
+    /// Outgoing weight transfers, which yield to expert calls.
+    pub uploads: Uploads,
+}
+
+/// The kernel class of an engine for these precisions: `cpu-avx512/exact`, or `cpu-avx512/q4+q8` if experts of both
+/// took part.
+pub fn class_of(engine: &Engine, precisions: &BTreeSet<Precision>) -> String {
+    let names: Vec<_> = precisions.iter().map(|precision| precision.name()).collect();
+    format!("{}/{}", engine.class(), names.join("+"))
+}
+
+/// Serves expert calls until the swarm stops. A stream carries calls for any model, in order, so it outlives model
+/// loads.
+pub fn serve(incoming: Incoming, handles: Host) -> BoxFuture<'static, ()> {
+    Box::pin(accept(incoming, handles))
+}
+
+async fn accept(mut incoming: Incoming, handles: Host) {
+    let permits = Arc::new(Semaphore::new(STREAMS_MAX));
+    while let Some((peer, stream)) = incoming.next().await {
+        let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
+        let handles = handles.clone();
+        tokio::spawn(async move {
+            let _permit = permit;
+            if let Err(error) = answer(peer, stream, &handles).await {
+                debug!(target: LOG, %peer, error = error.to_string(), "an expert stream ended");
+            }
+        });
+    }
+}
+
+async fn answer(peer: PeerId, mut stream: FrameStream, handles: &Host) -> Result<(), StreamError> {
+    while let Some(frame) = stream.recv().await? {
+        let _priority_over_uploads = handles.uploads.yield_to_call();
+        let reply = compute(peer, frame, handles).await;
+        stream.send(&reply).await?;
+    }
+    Ok(())
+}
+
+async fn compute(peer: PeerId, frame: Frame, handles: &Host) -> Frame {
+    let since = Instant::now();
+    let decoded = decode_call_with(&frame);
+    // The call may wait for an adapter or for the engine, and no budget covers its frame.
+    drop(frame);
+    let (Call { model, format, sums: sum_format, experts: call }, requests) = match decoded {
+        Ok(call) => call,
+        Err(error) => {
+            debug!(target: LOG, %peer, %error, "refused a malformed expert call");
+            return encode_reply(&ReplyHeader::Refused(error.to_string()));
+        }
+    };
+    let span = debug_span!(target: LOG, "experts", %peer, layer = call.layer);
+    let asked: BTreeSet<_> =
+        call.routes.iter().flatten().map(|route| ExpertId { layer: call.layer, index: route.expert }).collect();
+    let Some(HostedModel { engine, held }) = handles.node.model(model, call.layer) else {
+        return encode_reply(&ReplyHeader::NotHeld(asked.into_iter().collect()));
+    };
+    let missing: Vec<_> = asked.iter().copied().filter(|expert| !held.contains_key(expert)).collect();
+    if !missing.is_empty() {
+        return encode_reply(&ReplyHeader::NotHeld(missing));
+    }
+    let precisions: BTreeSet<_> = asked.iter().map(|expert| held[expert]).collect();
+    if format == RowFormat::Quantized && precisions.contains(&Precision::Exact) {
+        return encode_reply(&ReplyHeader::RowsWanted);
+    }
+    let pairs_served = call.slots() as u64;
+    let class = class_of(&engine, &precisions);
+    let adapters = match load_adapters(&*handles.node, model, call.layer, &requests).await {
+        Ok(adapters) => adapters,
+        Err(error) => {
+            warn!(target: LOG, %peer, %error, "an expert call needs an adapter that cannot be loaded");
+            return encode_reply(&match error {
+                AdapterLoadError::Unavailable(_) => ReplyHeader::NotHeld(asked.into_iter().collect()),
+                AdapterLoadError::Refused(why) => ReplyHeader::Refused(why),
+            });
+        }
+    };
+    match engine.sum_adapted_experts(super::planted::apply(call), format, &adapters).await {
+        Ok(Summed { sums, cpu_class }) => {
+            let class = cpu_class.map_or(class.clone(), |cpu_class| format!("{class}{}{cpu_class}", class::AND));
+            // The device name comes from the GPU driver, and homes accept only short, printable classes.
+            let class = class::printable(&class, class::CLASS_BYTES_MAX);
+            handles.metrics.rows_served.inc_by(pairs_served);
+            span.in_scope(|| debug!(target: LOG, served = pairs_served, "computed"));
+            let took_us = u32::try_from(since.elapsed().as_micros()).unwrap_or(u32::MAX);
+            encode_done_with(&class, took_us, &sums, sum_format, &requests)
+        }
+        Err(EngineError::RowsWanted(_)) => encode_reply(&ReplyHeader::RowsWanted),
+        Err(EngineError::NotHeld(expert)) => encode_reply(&ReplyHeader::NotHeld(vec![ids::to_store(expert)])),
+        // The node is changing its layers or its device.
+        Err(EngineError::Stopped | EngineError::Failed(_)) => {
+            encode_reply(&ReplyHeader::NotHeld(asked.into_iter().collect()))
+        }
+        Err(error) => encode_reply(&ReplyHeader::Refused(error.to_string())),
+    }
+}
+
+/// The adapter of each row, fetched from peers if necessary.
+async fn load_adapters(
+    node: &dyn HostNode,
+    tag: u32,
+    layer: u16,
+    requests: &CallRequests,
+) -> Result<Vec<RowAdapter>, AdapterLoadError> {
+    let layer = usize::from(layer);
+    let mut known = BTreeMap::new();
+    for version in requests.versions().flatten().collect::<BTreeSet<_>>() {
+        known.insert(version, node.load_adapter(tag, version, layer..layer + 1).await?);
+    }
+    Ok(requests.versions().map(|version| version.and_then(|version| known[&version].clone())).collect())
+}
