@@ -90,8 +90,8 @@ class Libraries:
                     yield from walk((*path, name), child)
 
         for name, crate in self.crates.items():
-            # Its items are public only where another library re-exports them.
-            if name != "coel_os":
+            # Their items are public only where another library re-exports them.
+            if name not in ("coel_calls", "coel_os"):
                 yield from walk((name,), self.find(name, crate["root"]))
 
     def implementations(self) -> Iterator[Item]:

@@ -3,7 +3,7 @@
 //!
 //! This crate connects [`coel_gossip`] (membership and transport), [`coel_model`] (inference) and [`coel_store`] (the
 //! log and the weights). Parts that need no mesh are crates of their own: [`coel_api`], [`coel_transfer`],
-//! [`coel_placement`], `coel_pipeline` and [`coel_base`].
+//! [`coel_calls`], [`coel_placement`], `coel_pipeline` and [`coel_base`].
 //!
 //! A module imports only modules of lower levels:
 //!

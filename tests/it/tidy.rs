@@ -119,6 +119,7 @@ fn top_level_crates_depend_only_on_lower_ones() {
         "adapters",
         "api",
         "base",
+        "calls",
         "cloud",
         "commit",
         "gossip",

@@ -17,7 +17,7 @@ use coel_store::NodeId;
 
 use crate::auto::CallTimes;
 use crate::class;
-use crate::paging::Paging;
+use crate::disks::Paging;
 use crate::way::Way;
 
 /// Weight of the newest sample in the exponential moving average.

@@ -8,7 +8,7 @@
 //! | [`call`] | the state machine for one layer's call: all decisions, no I/O |
 //! | [`dispatch`] | assigns (row, expert) pairs to hosts; pure |
 //! | [`hosts`] | a home's statistics on its hosts: speed, rows in flight, recent failures; pure |
-//! | `paging` | prefers replicas in memory to those on disk; pure |
+//! | `disks`, `paging` | which members page, and the preference for replicas in memory; pure |
 //! | [`way`] | call overhead and bandwidth of the link to a host; pure |
 //! | [`auto`] | chooses a call's wire precision by its predicted latency; pure |
 //! | `buffers` | the buffer pool for outgoing frames |
@@ -18,6 +18,8 @@
 //! | [`wait`] | how long a request waits while the hosts of its experts are unavailable; pure |
 //! | [`loopback`] | in-process calls, to measure their effect on a model's predictions |
 //! | `driver` | the I/O of homes and hosts |
+//!
+//! The supported paths of its items are those that `coel-node` re-exports.
 //!
 //! The decoder sees none of this: it only requests experts and receives their outputs.
 //!
@@ -35,6 +37,7 @@ mod buffers;
 pub mod call;
 pub mod class;
 mod compat;
+mod disks;
 pub mod dispatch;
 mod driver;
 pub mod hosts;

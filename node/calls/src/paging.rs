@@ -2,24 +2,12 @@
 //!
 //! The contents of a peer's cache are unknown, so every expert of a peer that pages counts as on disk.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use coel_store::NodeId;
 
 use crate::dispatch::LayerReplicas;
 use crate::hosts::HostTable;
-
-/// The members' paging, according to their adverts.
-#[derive(Debug, Default)]
-pub struct Paging {
-    /// The time to read one expert, for each node that pages. The home may be among them.
-    pub reads: BTreeMap<NodeId, Duration>,
-    /// The peers that page nothing, and whose replies have the bits that the home would compute.
-    pub substitutes: BTreeSet<NodeId>,
-    /// The number of experts in a layer.
-    pub layer_experts: usize,
-}
 
 impl HostTable {
     /// The peers that return the home's own result for `rows` rows of an expert sooner than the home reads it.

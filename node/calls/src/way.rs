@@ -7,7 +7,6 @@
 use std::time::Instant;
 
 use coel_model::serve::recent::Recent;
-
 use coel_placement::WayReport;
 
 /// The factor by which the weight of earlier samples decays at each call.

@@ -27,9 +27,9 @@ use tracing::{debug, warn};
 
 use super::watch::{LiveHosts, ReplicaWatch};
 use crate::call::{AttemptId, CallEffect, CallError, CallInput, HostFailure, LayerCall, LocalError};
+use crate::disks::Paging;
 use crate::dispatch::LayerReplicas;
 use crate::hosts::HostTable;
-use crate::paging::Paging;
 use crate::wire::{CallRequests, PROTOCOL};
 
 /// Users' log filters name this target.
@@ -45,6 +45,8 @@ pub struct CallSetup {
     /// The fusion and pruning settings, as `[on any link, on a slow link]`.
     pub reductions: [Reduction; 2],
     pub mesh: ReplicaWatch,
+    /// Keeps the model, and with it the feeds of `mesh`, alive until the call ends.
+    pub guard: Box<dyn Send>,
 }
 
 /// The node on which a home runs.
@@ -181,7 +183,7 @@ async fn drive(home: &Home, node: &dyn HomeNode, request: ExpertRequest) {
     let experts = call.routes.iter().flatten().map(|route| route.expert).collect();
     // Dropping the request without a reply fails it.
     let Some(setup) = node.begin(layer, experts) else { return };
-    let CallSetup { model, nesting, engine, wire, reductions, mut mesh } = setup;
+    let CallSetup { model, nesting, engine, wire, reductions, mut mesh, guard: _guard } = setup;
     let requests = CallRequests::of(&call, reply.requests(), reply.adapters());
     let call = LayerCall::new(model, call, replicas_to_ask(&mut mesh, node))
         .with_nesting(nesting)
@@ -216,10 +218,16 @@ async fn drive(home: &Home, node: &dyn HomeNode, request: ExpertRequest) {
                     pending.push(due.boxed());
                 }
                 CallEffect::Report { host, failure: HostFailure::NotHeld } => {
-                    debug!(target: LOG, %host, layer, "a host no longer holds an expert; failing over to another replica");
+                    debug!(
+                        target: LOG, %host, layer,
+                        "a host no longer holds an expert; failing over to another replica"
+                    );
                 }
                 CallEffect::Report { host, failure } => {
-                    warn!(target: LOG, %host, layer, %failure, "an expert call failed; failing over to another replica");
+                    warn!(
+                        target: LOG, %host, layer, %failure,
+                        "an expert call failed; failing over to another replica"
+                    );
                     home.metrics.expert_calls_failed.inc();
                 }
                 CallEffect::Finish(outcome) => {

@@ -34,6 +34,7 @@ pub struct HostedModel {
     /// The engine that has the call's layer.
     pub engine: Engine,
     pub held: Arc<BTreeMap<ExpertId, Precision>>,
+    pub adapters: Box<dyn AdapterSource>,
 }
 
 /// Why a host cannot load the adapter of a call. Both make the home try another replica.
@@ -47,18 +48,16 @@ pub enum AdapterLoadError {
     Refused(String),
 }
 
-/// The node on which a host runs. Models are named by their [tag](crate::wire::model_tag).
-pub trait HostNode: Send + Sync {
-    /// `None` if the model is not loaded.
-    fn model(&self, tag: u32, layer: u16) -> Option<HostedModel>;
-
+/// The adapters of one model.
+pub trait AdapterSource: Send + Sync {
     /// Loads some layers of an adapter, from peers if necessary.
-    fn load_adapter(
-        &self,
-        tag: u32,
-        version: BlobId,
-        layers: Range<usize>,
-    ) -> BoxFuture<'_, Result<RowAdapter, AdapterLoadError>>;
+    fn load(&self, version: BlobId, layers: Range<usize>) -> BoxFuture<'_, Result<RowAdapter, AdapterLoadError>>;
+}
+
+/// The node on which a host runs.
+pub trait HostNode: Send + Sync {
+    /// The model with this [tag](crate::wire::model_tag), if it is loaded.
+    fn model(&self, tag: u32, layer: u16) -> Option<HostedModel>;
 }
 
 /// The node handles for serving expert calls.
@@ -121,7 +120,7 @@ async fn compute(peer: PeerId, frame: Frame, handles: &Host) -> Frame {
     let span = debug_span!(target: LOG, "experts", %peer, layer = call.layer);
     let asked: BTreeSet<_> =
         call.routes.iter().flatten().map(|route| ExpertId { layer: call.layer, index: route.expert }).collect();
-    let Some(HostedModel { engine, held }) = handles.node.model(model, call.layer) else {
+    let Some(HostedModel { engine, held, adapters }) = handles.node.model(model, call.layer) else {
         return encode_reply(&ReplyHeader::NotHeld(asked.into_iter().collect()));
     };
     let missing: Vec<_> = asked.iter().copied().filter(|expert| !held.contains_key(expert)).collect();
@@ -134,7 +133,7 @@ async fn compute(peer: PeerId, frame: Frame, handles: &Host) -> Frame {
     }
     let pairs_served = call.slots() as u64;
     let class = class_of(&engine, &precisions);
-    let adapters = match load_adapters(&*handles.node, model, call.layer, &requests).await {
+    let adapters = match load_adapters(&*adapters, call.layer, &requests).await {
         Ok(adapters) => adapters,
         Err(error) => {
             warn!(target: LOG, %peer, %error, "an expert call needs an adapter that cannot be loaded");
@@ -166,15 +165,14 @@ async fn compute(peer: PeerId, frame: Frame, handles: &Host) -> Frame {
 
 /// The adapter of each row, fetched from peers if necessary.
 async fn load_adapters(
-    node: &dyn HostNode,
-    tag: u32,
+    source: &dyn AdapterSource,
     layer: u16,
     requests: &CallRequests,
 ) -> Result<Vec<RowAdapter>, AdapterLoadError> {
     let layer = usize::from(layer);
     let mut known = BTreeMap::new();
     for version in requests.versions().flatten().collect::<BTreeSet<_>>() {
-        known.insert(version, node.load_adapter(tag, version, layer..layer + 1).await?);
+        known.insert(version, source.load(version, layer..layer + 1).await?);
     }
     Ok(requests.versions().map(|version| version.and_then(|version| known[&version].clone())).collect())
 }

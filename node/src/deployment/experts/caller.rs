@@ -208,6 +208,7 @@ impl HomeNode for CallerNode {
             wire: view.resolve_wire(*wire),
             reductions: view.resolve_lossy(*wire),
             mesh: watch_replicas(view, &loaded, layer, experts),
+            guard: Box::new(loaded),
         })
     }
 

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use coel_calls::internal::{AdapterLoadError, Host, HostNode, HostedModel};
+use coel_calls::internal::{AdapterLoadError, AdapterSource, Host, HostNode, HostedModel};
 use coel_gossip::Incoming;
 use coel_model::nn::adapter::RowAdapter;
 use coel_store::{BlobId, ExpertId};
@@ -36,19 +36,19 @@ impl HostNode for Hosts {
     fn model(&self, tag: u32, layer: u16) -> Option<HostedModel> {
         let loaded = (self.find)(tag)?;
         let serving = loaded.engine_for(ExpertId { layer, index: 0 })?;
-        (model_tag(serving.meta.id) == tag).then(|| HostedModel { engine: serving.engine, held: loaded.held() })
+        if model_tag(serving.meta.id) != tag {
+            return None;
+        }
+        Some(HostedModel { engine: serving.engine, held: loaded.held(), adapters: Box::new(AdaptersOf(loaded)) })
     }
+}
 
-    fn load_adapter(
-        &self,
-        tag: u32,
-        version: BlobId,
-        layers: Range<usize>,
-    ) -> BoxFuture<'_, Result<RowAdapter, AdapterLoadError>> {
+struct AdaptersOf(Loaded);
+
+impl AdapterSource for AdaptersOf {
+    fn load(&self, version: BlobId, layers: Range<usize>) -> BoxFuture<'_, Result<RowAdapter, AdapterLoadError>> {
         Box::pin(async move {
-            let unloaded = || AdapterLoadError::Unavailable("the model is no longer loaded".into());
-            let loaded = (self.find)(tag).ok_or_else(unloaded)?;
-            match loaded.adapters().load(version, layers).await {
+            match self.0.adapters().load(version, layers).await {
                 Ok(adapter) => Ok(Some(adapter)),
                 Err(AdapterError::Unavailable(why)) => Err(AdapterLoadError::Unavailable(why)),
                 Err(error) => Err(AdapterLoadError::Refused(error.to_string())),
