@@ -26,7 +26,7 @@ const GB_S: [f64; 4] = [10.0, 30.0, 100.0, 300.0];
 const SHARE: f64 = 0.6;
 /// All experts, plus the headroom that the planner leaves on each node to swap a replica.
 const ALL: f64 = 1.05;
-/// The expert cache's miss rate on a machine that fits [`SHARE`] (docs/benchmarks.md).
+/// The assumed miss rate of the expert cache on a machine that fits [`SHARE`].
 const MISS_RATE: f64 = 0.08;
 const DISK_BYTES_S: f64 = 3e9;
 const PINGS_MS: [f64; 9] = [0.0, 0.1, 0.2, 0.5, 1.0, 2.0, 3.0, 5.0, 8.0];
