@@ -22,6 +22,7 @@ use coel_os::{
 };
 use coel_weights::{
     input::{fault, text::Reader},
+    internal::without_path,
     memory::WeightBytes,
 };
 
@@ -45,12 +46,11 @@ pub fn check<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> Result<(), Eva
     })
 }
 
-/// Converts an I/O error, removing `path` from its message if it is already there.
+/// Converts an I/O error, which may already name `path`.
 pub(crate) fn failed(path: &Path) -> impl Fn(io::Error) -> EvalError {
     move |error| {
         let file = path.display().to_string();
-        let message = fault::without_errno(&error.to_string());
-        let cause = message.strip_prefix(&format!("{file}: ")).unwrap_or(&message);
+        let cause = fault::without_errno(&without_path(path, &error));
         EvalError::Io { source: io::Error::new(error.kind(), cause), file }
     }
 }

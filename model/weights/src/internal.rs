@@ -32,6 +32,12 @@ pub fn read_spec(dir: &Path) -> Result<ModelSpec, LoadError> {
     crate::checkpoint::read_spec(dir)
 }
 
+/// The message of `error` without the `path` that [`at`](crate::input::fault::at) added, for a caller that names the
+/// path itself. Any other error keeps its whole message.
+pub fn without_path(path: &Path, error: &std::io::Error) -> String {
+    crate::input::fault::without_path(path, error)
+}
+
 /// Whether the model is the `text_config` of a multimodal model.
 pub fn is_wrapped(spec: &ModelSpec) -> bool {
     spec.is_wrapped

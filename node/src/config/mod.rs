@@ -31,6 +31,7 @@ use coel_model::serve::device::Device;
 use coel_model::serve::setup::ExecutorKind;
 use coel_model::system::memory_bytes;
 use coel_model::weights::input::{fault, text};
+use coel_model::weights::internal::without_path;
 use coel_store::Split;
 use serde::Deserialize;
 use toml::de::DeTable;
@@ -288,8 +289,8 @@ impl File {
         let fault = |message: String| ConfigError::File { path: path.to_owned(), message };
         let text = match text::read_at_most(path, toml_file::BYTES_MAX) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-            // Strip the path from the cause, because `ConfigError::File` adds it.
-            read => read.map_err(|error| fault(error.to_string().replacen(&format!("{}: ", path.display()), "", 1)))?,
+            // `ConfigError::File` adds the path.
+            read => read.map_err(|error| fault(without_path(path, &error)))?,
         };
         let document = Document::parse(&text).map_err(|error| fault(error.to_string()))?;
         let table = DeTable::parse(document.text()).map_err(|error| fault(document.explain(&error)))?;

@@ -17,14 +17,36 @@ use coel_os::{
 /// The most symlinks that are followed to find the folder that denies access.
 const LINKS_MAX: usize = 8;
 
+/// The payload of an error from [`at`].
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {cause}", path.display())]
+struct PathError {
+    path: PathBuf,
+    cause: String,
+}
+
+impl PathError {
+    fn new(path: &Path, error: &io::Error) -> Self {
+        Self { path: path.to_owned(), cause: cause(path, error) }
+    }
+}
+
 /// `PATH: CAUSE`.
 pub fn explain(path: &Path, error: &io::Error) -> String {
-    format!("{}: {}", path.display(), cause(path, error))
+    PathError::new(path, error).to_string()
 }
 
 /// For `map_err`: gives an error of the same kind whose message is that of [`explain`].
 pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
-    move |error| io::Error::new(error.kind(), explain(path, &error))
+    move |error| io::Error::new(error.kind(), PathError::new(path, &error))
+}
+
+/// The cause alone if [`at`] added `path` to `error`, and otherwise the whole message.
+pub(crate) fn without_path(path: &Path, error: &io::Error) -> String {
+    match error.get_ref().and_then(|payload| payload.downcast_ref::<PathError>()) {
+        Some(found) if found.path == path => found.cause.clone(),
+        _ => error.to_string(),
+    }
 }
 
 /// Describes why an operation on `path` failed with `error`.
@@ -191,6 +213,16 @@ mod tests {
         assert!(system(libc::ENOSPC).starts_with("the disk is full (mounted at /"));
         assert!(!system(libc::EIO).contains("os error"));
         assert_eq!(shown("none", io::Error::new(ErrorKind::NotFound, "as it was")), "as it was");
+    }
+
+    #[test]
+    fn only_the_given_path_is_left_out() {
+        let path = Path::new("notes");
+        let error = at(path)(io::Error::other("it is empty"));
+        assert_eq!(error.to_string(), "notes: it is empty");
+        assert_eq!(without_path(path, &error), "it is empty");
+        assert_eq!(without_path(Path::new("other"), &error), "notes: it is empty");
+        assert_eq!(without_path(path, &io::Error::other("it is empty")), "it is empty");
     }
 
     #[test]

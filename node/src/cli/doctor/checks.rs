@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use coel_gossip::relay_of;
 use coel_model::serve::device::{Device, DeviceError};
+use coel_model::weights::internal::without_path;
 use coel_os::local_network;
 use coel_store::NodeId;
 use humantime::format_duration;
@@ -67,18 +68,18 @@ fn failed(check: impl Into<String>, found: impl Into<String>, remedy: impl Into<
 
 /// Checks the free disk space for weights.
 pub fn disk(data: &Path, free_bytes: io::Result<u64>) -> Finding {
-    let data = data.display();
+    let folder = data.display();
     match free_bytes {
         Err(error) => {
             // Some errors name the folder already.
-            let cause = error.to_string().replacen(&format!("{data}: "), "", 1);
-            failed("disk", format!("{data}: {cause}"), "Choose an accessible folder with --data")
+            let cause = without_path(data, &error);
+            failed("disk", format!("{folder}: {cause}"), "Choose an accessible folder with --data")
         }
         Ok(free) if free < DISK_BYTES_MIN => {
             let remedy = "Free some space, or choose a folder on another disk with --data";
-            failed("disk", format!("{} free for {data}", Size(free)), remedy)
+            failed("disk", format!("{} free for {folder}", Size(free)), remedy)
         }
-        Ok(free) => passed("disk", format!("{} free for {data}", Size(free))),
+        Ok(free) => passed("disk", format!("{} free for {folder}", Size(free))),
     }
 }
 
