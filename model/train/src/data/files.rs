@@ -8,11 +8,14 @@ use std::{
 };
 
 use coel_os::path::canonicalize;
-use coel_weights::input::{fault, json, target::is_clutter, text};
+use coel_weights::{
+    input::{fault, json, target::is_clutter, text},
+    internal::without_path,
+};
 use serde_json::{Value, json, value::RawValue};
 
 use super::{
-    Dataset, Place, Problem, Record,
+    Dataset, Place, Problem, Record, SkipReason,
     splits::{self, Kind, Role, Split},
 };
 
@@ -27,7 +30,6 @@ const TABLES: [&str; 6] = ["csv", "tsv", "parquet", "arrow", "xlsx", "xls"];
 /// Keys under which an export may wrap its list of records.
 const WRAPPERS: [&str; 5] = ["data", "examples", "records", "rows", "train"];
 const NO_DATA: &str = "it has no .jsonl, .json, .txt or .md file with training data";
-const OTHER_KIND: &str = "not JSON or text";
 
 impl Dataset {
     /// Reads files, pipes and folders. The files in `other_uses` are left out of folders. Problems are reported when a
@@ -73,7 +75,7 @@ impl Dataset {
         }
         whole.records.extend_from_slice(&self.records[copied..]);
         whole.problems.extend(self.problems.iter().filter(|problem| !problem.is_empty_folder).cloned());
-        whole.skipped.extend(self.skipped.iter().filter(|(_, why)| *why == OTHER_KIND).cloned());
+        whole.skipped.extend(self.skipped.iter().filter(|(_, why)| *why == SkipReason::OtherKind).cloned());
         whole
     }
 
@@ -86,8 +88,7 @@ impl Dataset {
 
     fn refuse(&mut self, path: &Path, cause: &str) {
         let file = path.display().to_string();
-        let cause = cause.strip_prefix(&format!("{file}: ")).unwrap_or(cause).to_owned();
-        self.problems.push(Problem::new(file.into(), None, cause));
+        self.problems.push(Problem::new(file.into(), None, cause.to_owned()));
     }
 
     fn read_folder(&mut self, folder: &Path, other_uses: &[PathBuf]) {
@@ -128,7 +129,7 @@ impl Dataset {
             match kind(&path) {
                 _ if path.is_dir() => self.list(&path, other_uses, depth + 1, files),
                 Some(kind) => files.push((path, kind)),
-                None => self.skipped.push((path.display().to_string(), OTHER_KIND)),
+                None => self.skipped.push((path.display().to_string(), SkipReason::OtherKind)),
             }
         }
     }
@@ -141,7 +142,7 @@ impl Dataset {
         }
         match text::read_at_most(path, FILE_BYTES_MAX) {
             Ok(content) => self.add(path, &content),
-            Err(error) => self.refuse(path, &error.to_string()),
+            Err(error) => self.refuse(path, &without_path(path, &error)),
         }
     }
 

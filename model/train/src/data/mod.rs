@@ -28,7 +28,7 @@ pub struct Dataset {
     pub(crate) records: Vec<Record>,
     pub(crate) problems: Vec<Problem>,
     /// Files in its folders that are not used, each with the reason.
-    pub(crate) skipped: Vec<(String, &'static str)>,
+    pub(crate) skipped: Vec<(String, SkipReason)>,
     /// Files that were given directly but are named like held-out splits.
     named_splits: Vec<String>,
     /// The validation splits of its folders.
@@ -43,7 +43,7 @@ impl Dataset {
         let own = self.validation.take().map(|split| *split);
         let Some(given) = given.map(Self::held_out) else { return own };
         let unused = own.iter().flat_map(Self::files).filter(|file| given.files().all(|used| used != *file));
-        self.skipped.extend(unused.map(|(file, _)| (file.to_owned(), "replaced by --validation")));
+        self.skipped.extend(unused.map(|(file, _)| (file.to_owned(), SkipReason::Replaced)));
         Some(given)
     }
 
@@ -52,7 +52,7 @@ impl Dataset {
         let Some(mut split) = self.validation.take().map(|split| *split).or_else(|| self.test_split()) else {
             return self;
         };
-        split.skipped.extend(self.files().map(|(file, _)| (file.to_owned(), "not a held-out split")));
+        split.skipped.extend(self.files().map(|(file, _)| (file.to_owned(), SkipReason::NotHeldOut)));
         split.skipped.append(&mut self.skipped);
         split
     }
@@ -74,6 +74,30 @@ impl Dataset {
             hasher.update(record.json.as_bytes()).update(b"\n");
         }
         hasher.finalize().to_hex()[..16].into()
+    }
+}
+
+/// Why a file in a dataset's folder is not used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SkipReason {
+    OtherKind,
+    Description,
+    InNoSplit,
+    TestSplit,
+    Replaced,
+    NotHeldOut,
+}
+
+impl fmt::Display for SkipReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::OtherKind => "not JSON or text",
+            Self::Description => "describes the dataset",
+            Self::InNoSplit => "in none of the folder's splits",
+            Self::TestSplit => "test split",
+            Self::Replaced => "replaced by --validation",
+            Self::NotHeldOut => "not a held-out split",
+        })
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use super::SkipReason;
+
 const METADATA: [&str; 5] =
     ["dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json", "metadata.json"];
 
@@ -19,12 +21,11 @@ pub(super) enum Split {
 pub(super) enum Role {
     Training,
     Validation,
-    /// With the reason.
-    LeftOut(&'static str),
+    LeftOut(SkipReason),
 }
 
 impl Role {
-    pub const TEST: Self = Self::LeftOut("test split");
+    pub const TEST: Self = Self::LeftOut(SkipReason::TestSplit);
 }
 
 /// The file type, by extension.
@@ -84,10 +85,10 @@ pub(super) fn roles(files: &[(&Path, Kind)]) -> Vec<Role> {
     let has_validation = splits.contains(&Some(Split::Validation));
 
     let role = |&(path, kind): &(&Path, Kind)| match split_of(path, kind) {
-        _ if is_description(path) => Role::LeftOut("describes the dataset"),
+        _ if is_description(path) => Role::LeftOut(SkipReason::Description),
         _ if !is_divided => Role::Training,
         // It may be the file that the splits were cut from.
-        None if has_train => Role::LeftOut("in none of the folder's splits"),
+        None if has_train => Role::LeftOut(SkipReason::InNoSplit),
         None | Some(Split::Train) => Role::Training,
         Some(Split::Validation) => Role::Validation,
         Some(Split::Eval) if !has_validation => Role::Validation,
