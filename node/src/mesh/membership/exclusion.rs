@@ -33,6 +33,16 @@ const FIRST_ROUNDS: u32 = 10;
 /// Number of members sampled per round.
 const QUERIES_PER_ROUND: usize = 3;
 
+/// Why the other members do not accept this node. The message includes the remedy.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::mesh) enum ExclusionReason {
+    #[error("{}", orphan::EXPLANATION)]
+    Orphan,
+    /// `member` is the label of the member that reported it.
+    #[error("{member} refuses to admit this node: {why}")]
+    Refused { member: String, why: Exclusion },
+}
+
 /// Checks periodically until the node stops. While this node is an [`orphan`], it keeps a marker file in `data`.
 pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: Option<PathBuf>) {
     let data = data.as_deref();
@@ -75,19 +85,19 @@ pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: 
                 lifecycle.fail_as_removed(REMOVED.into());
                 return std::future::pending().await;
             }
-            found = Some((node, format!("{} refuses to admit this node: {why}", state.labels().of(node))));
+            found = Some((node, ExclusionReason::Refused { member: state.labels().of(node), why }));
             break;
         }
         if found.is_none() && is_unknown && orphan::check(&view, data).await {
             continue;
         }
-        if let Some((node, why)) = &found
+        if let Some((node, reason)) = &found
             && reported_by != Some(*node)
         {
-            warn!(%node, why, "a member refuses to admit this node");
+            warn!(%node, why = reason.to_string(), "a member refuses to admit this node");
         }
         reported_by = found.as_ref().map(|(node, _)| *node);
-        view.set_exclusion(found.map(|(_, why)| why));
+        view.set_exclusion(found.map(|(_, reason)| reason));
     }
 }
 

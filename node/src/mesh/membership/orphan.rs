@@ -11,13 +11,14 @@ use coel_store::replace_file;
 use futures::future::join_all;
 use tracing::{error, warn};
 
+use super::exclusion::ExclusionReason;
 use super::readmission::remove_note;
 use crate::mesh::MeshView;
 use crate::mesh::admission::protocol::{Membership, ask_membership};
 
-const EXPLANATION: &str = "the mesh has no record of this node: other members were restored from a backup that was taken before \
-     it joined. It cannot return by itself. Stop it, get a new invite from a member (`coel invite`), and run `coel join INVITE` \
-     on the same data folder; its weights are kept";
+pub(super) const EXPLANATION: &str = "the mesh has no record of this node: other members were restored from a backup \
+     that was taken before it joined. It cannot return by itself. Stop it, get a new invite from a member \
+     (`coel invite`), and run `coel join INVITE` on the same data folder; its weights are kept";
 
 /// Asks the other voters whether this node is an orphan. If so, logs an error, shows it in the status, and writes a
 /// marker file in `data`.
@@ -40,9 +41,9 @@ pub(super) async fn check(view: &MeshView, data: Option<&Path>) -> bool {
     {
         warn!(%error, "cannot mark the log as unusable in this mesh");
     }
-    if view.exclusion().as_deref() != Some(EXPLANATION) {
+    if !view.is_known_orphan() {
         error!("{EXPLANATION}");
-        view.set_exclusion(Some(EXPLANATION.into()));
+        view.set_exclusion(Some(ExclusionReason::Orphan));
     }
     true
 }

@@ -40,6 +40,7 @@ use super::consensus::divergence::{explain, parted_from_voter};
 use super::consensus::quorum::Quorum;
 use super::foreground::Waiters;
 use super::local::Local;
+use super::membership::exclusion::ExclusionReason;
 use super::membership::releases::{OtherRelease, Releases};
 use super::{PROPOSE_DEADLINE, ProposalError};
 use crate::base::ids;
@@ -66,7 +67,7 @@ pub struct MeshView {
     offer: OwnOffer,
     registry: ModelRegistry,
     releases: Releases,
-    exclusion: Arc<watch::Sender<Option<String>>>,
+    exclusion: Arc<watch::Sender<Option<ExclusionReason>>>,
     heard: Heard,
     reports: Arc<Mutex<BTreeMap<Option<ModelId>, Reports>>>,
     is_placement_held: Arc<AtomicBool>,
@@ -344,10 +345,15 @@ impl MeshView {
     /// The explanation and remedy if a member rejects this node. Either the mesh was recovered without this node, or
     /// that member has lost its record of this node.
     pub fn exclusion(&self) -> Option<String> {
-        self.exclusion.borrow().clone()
+        self.exclusion.borrow().as_ref().map(ToString::to_string)
     }
 
-    pub(super) fn set_exclusion(&self, exclusion: Option<String>) {
+    /// Whether this node has already found that the mesh has no record of it.
+    pub(super) fn is_known_orphan(&self) -> bool {
+        matches!(*self.exclusion.borrow(), Some(ExclusionReason::Orphan))
+    }
+
+    pub(super) fn set_exclusion(&self, exclusion: Option<ExclusionReason>) {
         self.exclusion.send_replace(exclusion);
     }
 
