@@ -70,8 +70,6 @@ impl Keep {
                 what: format!("{} has {found} bytes where {needed} are needed", path.display()),
             },
             BlobError::Corrupt { id, place, .. } => {
-                // `Reader::place` also names the index for an inline header, but the message is about the files.
-                let place = place.strip_prefix("the index and ").unwrap_or(&place);
                 BlobError::SourceChanged { id, what: format!("{place} has other bytes than those that were imported") }
             }
             error => error,
@@ -218,14 +216,17 @@ impl Reader {
         }
     }
 
-    /// Names the files that hold a range, for error messages.
+    /// Names the files that hold a range, for error messages. An inline header before them is left out, because it is
+    /// the files that may have changed.
     pub fn place(&self, start: u64, len: usize) -> String {
         let pieces = self.pieces(start, len);
         let name = |piece: &Piece| match &self.segments[piece.segment_index] {
             Segment::Inline(_) => "the index".to_string(),
             Segment::File { path, .. } => path.display().to_string(),
         };
-        let mut names: Vec<String> = pieces.iter().map(name).collect();
+        let is_in_file = |piece: &Piece| matches!(self.segments[piece.segment_index], Segment::File { .. });
+        let first_file = pieces.iter().position(is_in_file).unwrap_or(0);
+        let mut names: Vec<String> = pieces[first_file..].iter().map(name).collect();
         names.dedup();
         names.join(" and ")
     }
