@@ -22,8 +22,9 @@ pub use crate::state::mirrors::Mirror;
 pub use crate::state::tombstones::Tombstone;
 
 use crate::ids::NodeId;
-use crate::log::Log;
-use crate::log::Shown;
+use crate::log::{Log, ProposeError, Shown};
+use crate::state::command::Refusal;
+use crate::state::labels::NodeLabels;
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,6 +39,16 @@ pub fn mesh_state(log: &Log) -> watch::Receiver<Arc<MeshState>> {
 /// must still be served meanwhile. Takes at most 10 s, and this process is given no vote afterwards.
 pub fn hand_over_vote(log: &Log) -> BoxFuture<'_, ()> {
     log.hand_over()
+}
+
+/// The message of `refusal`, with the label of a member that cannot be removed in place of its id.
+pub fn describe_refusal(refusal: &Refusal, labels: &NodeLabels) -> String {
+    refusal.labelled(labels)
+}
+
+/// The message of `error`, with the leader's label in place of its id.
+pub fn describe_propose_error(error: &ProposeError, labels: &NodeLabels) -> String {
+    error.labelled(labels)
 }
 
 /// Tells the log which members are down now, so that it can track their availability.

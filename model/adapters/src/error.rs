@@ -1,6 +1,6 @@
 //! The crate's error type.
 
-use std::{io, path::PathBuf};
+use std::{fmt::Display, io, path::PathBuf};
 
 use crate::Target;
 
@@ -13,10 +13,10 @@ pub enum AdapterError {
     /// No longer returned.
     #[error("fine-tuning and adapters are not supported for {0} models")]
     Family(&'static str),
-    #[error("the adapter has weights for {target} of layer {layer}, which the model does not have")]
+    #[error("{}", no_such_target(.target, *.layer))]
     NoSuchTarget { layer: usize, target: Target },
     /// Shapes are `[outputs, inputs]`.
-    #[error("{target} of layer {layer} has shape {found:?} in the adapter, but {expected:?} in the model")]
+    #[error("{}", wrong_shape(.target, *.layer, *.found, *.expected))]
     Shape { layer: usize, target: Target, found: [usize; 2], expected: [usize; 2] },
     #[error("the adapter has NaN or infinite values in {target} of layer {layer}")]
     NotFinite { layer: usize, target: Target },
@@ -36,6 +36,16 @@ pub enum AdapterError {
     /// The message names the path.
     #[error("{0}")]
     Io(io::Error),
+}
+
+/// The message of [`AdapterError::NoSuchTarget`], with any name for the target.
+pub(crate) fn no_such_target(target: impl Display, layer: usize) -> String {
+    format!("the adapter has weights for {target} of layer {layer}, which the model does not have")
+}
+
+/// The message of [`AdapterError::Shape`], with any name for the target.
+pub(crate) fn wrong_shape(target: impl Display, layer: usize, found: [usize; 2], expected: [usize; 2]) -> String {
+    format!("{target} of layer {layer} has shape {found:?} in the adapter, but {expected:?} in the model")
 }
 
 pub(crate) fn invalid(why: impl Into<String>) -> AdapterError {

@@ -30,6 +30,7 @@ pub(crate) mod weights;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use coel_store::internal::{describe_propose_error, describe_refusal};
 use coel_store::{NodeLabels, ProposeError, Refusal};
 
 pub use crate::compat::in_mesh::*;
@@ -71,20 +72,17 @@ impl ProposalError {
     }
 
     fn with_names(&self, quorum: &Quorum, labels: &NodeLabels) -> String {
-        let node = match self {
-            Self::Refused { refusal: Refusal::LastMember(node) | Refusal::Needed(node) | Refusal::StillUp(node) } => {
-                node
-            }
-            Self::Failed(ProposeError::Unreachable { leader, .. }) => leader,
+        match self {
+            Self::Refused { refusal } => format!("{}; {}", describe_refusal(refusal, labels), refusal.remedy()),
             Self::Failed(ProposeError::NoLeader | ProposeError::TimedOut { .. }) if !quorum.voters.is_empty() => {
                 let why = quorum.why_missing(labels).unwrap_or_else(|| {
                     format!("{} did not agree on the change in time", labels.list(quorum.voters.iter().copied()))
                 });
-                return Self::QuorumLost { why }.to_string();
+                Self::QuorumLost { why }.to_string()
             }
-            _ => return self.to_string(),
-        };
-        self.to_string().replacen(&format!("node {node}"), &labels.of(*node), 1)
+            Self::Failed(error) => describe_propose_error(error, labels),
+            Self::NoQuorum { .. } | Self::QuorumLost { .. } => self.to_string(),
+        }
     }
 }
 
@@ -97,7 +95,21 @@ pub fn now_ms() -> u64 {
 mod tests {
     use coel_store::NodeId;
 
-    use super::{Duration, NodeLabels, ProposalError, ProposeError, Quorum};
+    use super::{Duration, NodeLabels, ProposalError, ProposeError, Quorum, Refusal};
+
+    #[test]
+    fn a_label_takes_the_place_of_a_node_id() {
+        let node = NodeId(2);
+        let labels = NodeLabels::new([(node, "attic")]);
+        let refusals = [Refusal::LastMember(node), Refusal::Needed(node), Refusal::StillUp(node)];
+        let refused = refusals.map(|refusal| ProposalError::Refused { refusal });
+        let failed = ProposalError::Failed(ProposeError::Unreachable { leader: node, why: "timed out".into() });
+        for error in refused.into_iter().chain([failed]) {
+            let labelled = error.with_names(&Quorum::default(), &labels);
+            assert!(labelled.contains("attic"), "{labelled}");
+            assert_eq!(labelled.replace("attic", "node 2"), error.to_string());
+        }
+    }
 
     #[test]
     fn a_failed_proposal_names_the_voters() {

@@ -4,6 +4,7 @@
 //! same outcome whenever it applies it. The exception is the author, which a sender could forge, so the leader records
 //! it in the entry ([`Origin`]). Commands must be safe to repeat, because a proposer retries if the reply is lost.
 
+use super::labels::NodeLabels;
 use super::{MemberInfo, Model};
 use crate::ids::{Epoch, ExpertId, MeshId, ModelId, NodeId, Peer, TokenHash};
 use crate::precision::{Bounds, Precision, Preference};
@@ -261,13 +262,13 @@ pub enum Refusal {
     #[error("node {0} is not a member of the mesh")]
     NotAMember(NodeId),
     /// The only member cannot leave.
-    #[error("node {0} is the last member of the mesh")]
+    #[error("{}", last_member(*.0, &NodeLabels::default()))]
     LastMember(NodeId),
     /// The node cannot be removed now, because no live member could replace it as a voter.
-    #[error("the mesh cannot continue without node {0} now: no other member is up that could vote in its place")]
+    #[error("{}", needed(*.0, &NodeLabels::default()))]
     Needed(NodeId),
     /// A member that the leader sees as up cannot be forgotten.
-    #[error("node {0} is up")]
+    #[error("{}", still_up(*.0, &NodeLabels::default()))]
     StillUp(NodeId),
     /// No such model.
     #[error("model {0} is not registered")]
@@ -306,7 +307,32 @@ pub enum Refusal {
     },
 }
 
+fn last_member(node: NodeId, labels: &NodeLabels) -> String {
+    format!("{} is the last member of the mesh", labels.of(node))
+}
+
+fn needed(node: NodeId, labels: &NodeLabels) -> String {
+    format!(
+        "the mesh cannot continue without {} now: no other member is up that could vote in its place",
+        labels.of(node)
+    )
+}
+
+fn still_up(node: NodeId, labels: &NodeLabels) -> String {
+    format!("{} is up", labels.of(node))
+}
+
 impl Refusal {
+    /// The message, with the label of a member that cannot be removed in place of its id.
+    pub(crate) fn labelled(&self, labels: &NodeLabels) -> String {
+        match self {
+            Self::LastMember(node) => last_member(*node, labels),
+            Self::Needed(node) => needed(*node, labels),
+            Self::StillUp(node) => still_up(*node, labels),
+            _ => self.to_string(),
+        }
+    }
+
     /// Advice for the user.
     pub fn remedy(&self) -> &'static str {
         match self {

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     Adapter, AdapterError, Lora, Target,
-    error::invalid,
+    error::{invalid, no_such_target, wrong_shape},
     lora::{is_zero, transposed},
 };
 
@@ -241,12 +241,13 @@ impl Module<'_> {
     /// Restates a mismatch with the base model that the adapter names, and with this module's name in the file.
     fn explain(&self, error: AdapterError, config: &Config) -> AdapterError {
         let Some(base) = &config.base_model_name else { return error };
-        let (AdapterError::Shape { target, .. } | AdapterError::NoSuchTarget { target, .. }) = &error else {
-            return error;
-        };
         let layer_prefix = format!("layers.{}.", self.layer);
         let name_in_layer = self.name.split_once(&layer_prefix).map_or(self.name.as_str(), |(_, rest)| rest);
-        let message = error.to_string().replacen(&target.to_string(), name_in_layer, 1);
+        let message = match error {
+            AdapterError::Shape { layer, found, expected, .. } => wrong_shape(name_in_layer, layer, found, expected),
+            AdapterError::NoSuchTarget { layer, .. } => no_such_target(name_in_layer, layer),
+            other => return other,
+        };
         AdapterError::WrongModel(format!("{message} (its base model is {base})"))
     }
 

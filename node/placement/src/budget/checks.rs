@@ -1,5 +1,7 @@
 //! Checks that a model fits a node's limits, with errors that name the remedy.
 
+use std::fmt::Display;
+
 use coel_store::Precision;
 use coel_store::internal::Rounded;
 
@@ -32,12 +34,18 @@ pub enum TooSmall {
     )]
     Offload { budget_bytes: u64, needed_bytes: u64 },
     /// The disk budget does not hold the trunk and the model's files.
-    #[error(
+    #[error("{}", disk_message(.model, .trunk, *.budget_bytes, *.needed_bytes))]
+    Disk { model: String, trunk: Precision, budget_bytes: u64, needed_bytes: u64 },
+}
+
+/// The message of [`TooSmall::Disk`], with any name for the trunk's precision.
+fn disk_message(model: &str, trunk: impl Display, budget_bytes: u64, needed_bytes: u64) -> String {
+    format!(
         "the disk budget of {} is too small for the trunk of model '{model}': its weights at {trunk} and its \
          files need {}; raise --disk, leave it out, or accept a lower precision with --trunk",
-        Rounded::Down(*.budget_bytes), Rounded::Up(*.needed_bytes)
-    )]
-    Disk { model: String, trunk: Precision, budget_bytes: u64, needed_bytes: u64 },
+        Rounded::Down(budget_bytes),
+        Rounded::Up(needed_bytes)
+    )
 }
 
 impl ModelSizes {
@@ -60,8 +68,8 @@ impl ModelSizes {
     /// The error's message, with a ladder's rung name in place of the precision.
     #[doc(hidden)]
     pub fn describe(&self, error: &TooSmall) -> String {
-        let TooSmall::Disk { trunk, .. } = error else { return error.to_string() };
-        error.to_string().replace(&format!("weights at {trunk}"), &format!("weights at {}", self.rungs.name(*trunk)))
+        let TooSmall::Disk { model, trunk, budget_bytes, needed_bytes } = error else { return error.to_string() };
+        disk_message(model, self.rungs.name(*trunk), *budget_bytes, *needed_bytes)
     }
 
     /// Checks that memory holds the trunk at the lowest accepted precision, the KV cache and the buffers. `model` is

@@ -13,6 +13,7 @@ use crate::log::raft::rpc::{RpcRefusal, RpcReply, RpcRequest};
 use crate::log::raft::types::{EntryOutcome, Operation, Proposal};
 use crate::log::timing::transfer_time;
 use crate::runtime::{self, timeout, timeout_at};
+use crate::state::labels::NodeLabels;
 use openraft::error::RaftError;
 use rand::seq::IteratorRandom;
 use std::time::{Duration, Instant};
@@ -36,7 +37,7 @@ pub enum ProposeError {
     #[error("no leader: a majority of the mesh's voters is not reachable; the last agreed placement stays in force")]
     NoLeader,
     /// The leader is known, but did not respond or cannot write.
-    #[error("the leader, node {leader}, is unavailable: {why}")]
+    #[error("{}", leader_unavailable(*.leader, .why, &NodeLabels::default()))]
     Unreachable {
         /// The leader.
         leader: NodeId,
@@ -59,6 +60,20 @@ pub enum ProposeError {
     /// The log of this node stopped.
     #[error("the placement log stopped: {0}; restart the node")]
     Fatal(String),
+}
+
+impl ProposeError {
+    /// The message, with the leader's label in place of its id.
+    pub(crate) fn labelled(&self, labels: &NodeLabels) -> String {
+        match self {
+            Self::Unreachable { leader, why } => leader_unavailable(*leader, why, labels),
+            _ => self.to_string(),
+        }
+    }
+}
+
+fn leader_unavailable(leader: NodeId, why: &str, labels: &NodeLabels) -> String {
+    format!("the leader, {}, is unavailable: {why}", labels.of(leader))
 }
 
 /// The result of one attempt.
