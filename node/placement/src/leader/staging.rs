@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_store::internal::{MeshState, Rounded};
-use coel_store::{Cause, Layout, ModelId, NodeId, Slot, Split, Stages};
+use coel_store::{Cause, Deployment, Layout, ModelId, NodeId, Slot, Split, Stages};
 
 use super::HOUR;
 use super::causes::Reason;
@@ -27,6 +27,7 @@ use crate::budget::speed_report::SpeedReport;
 use crate::cost::device::Depth;
 use crate::cost::report::HomeReport;
 use crate::cost::timed::is_too_small_to_time;
+use crate::experts::loss::ExpectedLoss;
 use crate::facts::devices::Resources;
 use crate::facts::inputs::{ModelFacts, PlanFacts, evidence, why_unobtainable};
 use crate::plan::Current;
@@ -104,8 +105,24 @@ struct Observations {
     disks: DiskRates,
 }
 
+/// The inputs of one [step](Staging::step).
+struct Situation<'a> {
+    facts: &'a PlanFacts,
+    model: &'a ModelFacts,
+    deployment: &'a Deployment,
+    reports: &'a Arc<BTreeMap<NodeId, HomeReport>>,
+    /// Earlier stages, which the planner prefers as it does the deployed ones.
+    former: Option<&'a Stages>,
+    /// The members that are awaited or given up.
+    absent: BTreeSet<NodeId>,
+    loss: ExpectedLoss,
+    now: Instant,
+}
+
 /// The kind of event that has caused a new plan.
 struct Trigger {
+    /// More than measurements differ from the present target.
+    has_changed: bool,
     /// Only measurements or CPU load have changed.
     is_by_speed: bool,
     /// Layers may move regardless of the hysteresis.
@@ -183,126 +200,177 @@ impl Staging {
         let Some((_, model)) = facts.served() else { return RolloutStep::Experts };
         let deployment = facts.state.deployment(model.id);
         if !deployment.is_staged() && (!facts.has_stages() || facts.state.settings.split == Split::Experts) {
-            self.copies.clear();
-            self.target = None;
-            self.was_forbidden = facts.state.settings.split == Split::Experts;
+            self.clear_target(facts.state.settings.split);
             return self.rollout.step(facts, model, &Aim::Experts, &Reason::Mesh(Cause::Setting), now);
         }
+        self.track_deployed(facts, deployment, now);
+        if !deployment.is_staged() && !unavailable.waited_for.is_empty() {
+            return RolloutStep::Experts;
+        }
+        let absent = unavailable.all();
+        let Some(resources) = facts.resources(model, &absent, facts.state.precision().bounds) else {
+            return RolloutStep::Wait;
+        };
+        let loss = facts.expected_loss().with_stall(is_stalled);
+        let situation = Situation { facts, model, deployment, reports, former, absent, loss, now };
+        if let Some(step) = situation.cover(&resources, &unavailable.waited_for) {
+            return step;
+        }
+        let goal = LayoutGoal::new(facts, model.id, resources, is_stalled);
+        let seen = self.observe(&situation);
+        if !self.target.as_ref().is_some_and(|target| target.is_current(&goal, &seen, deployment)) {
+            let Some(target) = self.replan(&situation, goal, seen) else { return RolloutStep::Wait };
+            self.target = Some(target);
+        }
+        let Some(LayoutTarget { aim, reason, .. }) = &self.target else { return RolloutStep::Wait };
+        self.rollout.step(facts, model, aim, reason, now)
+    }
+
+    /// Leaves the placement to the expert planner.
+    fn clear_target(&mut self, split: Split) {
+        self.copies.clear();
+        self.target = None;
+        self.was_forbidden = split == Split::Experts;
+    }
+
+    /// Records since when the stages have been deployed, and whether their nodes may have restarted.
+    fn track_deployed(&mut self, facts: &PlanFacts, deployment: &Deployment, now: Instant) {
         if self.deployed.as_ref().is_none_or(|(stages, _)| *stages != deployment.stages) {
             let predates_leader = self.deployed.is_none();
             self.may_have_restarted = predates_leader;
             self.deployed = Some((deployment.stages.clone(), now));
         }
         self.may_have_restarted |= facts.down().into_iter().any(|node| deployment.stages_of(node).next().is_some());
-        let absent = unavailable.all();
-        if !deployment.is_staged() && !unavailable.waited_for.is_empty() {
-            return RolloutStep::Experts;
-        }
-        let Some(resources) = facts.resources(model, &absent, facts.state.precision().bounds) else {
-            return RolloutStep::Wait;
-        };
-        let loss = facts.expected_loss().with_stall(is_stalled);
-        if !unavailable.waited_for.is_empty() {
-            let input = facts.stage_input(model, &resources, &loss, reports);
-            if !takeover::is_due(facts, model, &input, &unavailable.waited_for) {
-                return Rollout::cover(facts, model, &input, &unavailable.waited_for);
-            }
-        }
-        let goal = LayoutGoal {
-            model: model.id,
-            split: facts.state.settings.split,
-            settings: Settings::of(&facts.state),
-            pressure: facts.pressure(&resources.devices),
-            routing: facts.routing(model.id),
-            resources,
-            is_stalled,
-        };
+    }
+
+    /// Updates the tracked measurements, and returns the present ones.
+    fn observe(&mut self, situation: &Situation<'_>) -> Observations {
+        let Situation { facts, deployment, reports, now, .. } = *situation;
         let hysteresis = self.hysteresis(facts, reports, now);
-        let seen = Observations {
+        Observations {
             reports: reports.clone(),
             hysteresis,
             deployed: deployment.stages.clone(),
             disks: facts.disk_rates(),
-        };
-        let change = match &self.target {
-            Some(target) => target.goal.change_to(&goal, &facts.state),
-            None => self.was_forbidden.then_some(Reason::Mesh(Cause::Setting)),
-        };
-        // Measurements change constantly, so a rollout finishes before they are considered again.
-        let is_current = |target: &LayoutTarget| {
-            let pending = deployment.pending.as_ref().map(|pending| &pending.layout.stages);
-            let is_under_way = matches!(&target.aim, Aim::Layout { plan, .. } if pending == Some(&plan.stages));
-            target.goal == goal && (target.seen == seen || is_under_way)
-        };
-        if !self.target.as_ref().is_some_and(is_current) {
-            // Wait: within seconds, a node that has just gone down either returns or counts as absent.
-            if !goal.nodes().is_disjoint(&facts.down()) {
-                return RolloutStep::Wait;
-            }
-            let mut input = facts.stage_input(model, &goal.resources, &loss, reports);
-            input.incumbents.extend(former.cloned());
-            let Trigger { is_by_speed, is_urgent } = self.trigger(&goal, change.is_some(), &facts.state);
-            input.gain_min = if is_urgent { GAIN_MIN } else { hysteresis.gain_min };
-            let is_calm = hysteresis.gain_min.is_finite() && goal.pressure.busy.is_empty();
-            let may_recut = is_calm && hysteresis.timed_at.is_some() && self.recuts < RECUTS_MAX;
-            if may_recut {
-                input.timed = self.times.value.keys().copied().collect();
-            }
-            // A new leader cannot tell whether budgets have changed, so it may still move layers for precision.
-            input.is_held = input.gain_min.is_infinite() && self.target.is_some();
-            if self.waits_for_pings(facts, &input, now) {
-                return RolloutStep::Wait;
-            }
-            let mut decision = input.decide_under(&goal.pressure);
-            let reshuffle_gain = self.reshuffle_gain(model, &deployment.stages, hysteresis);
-            let only_reshuffles = decision.as_ref().is_ok_and(|decision| is_reshuffle(&deployment.stages, decision));
-            let has_same_constraints = self.target.as_ref().is_some_and(|target| target.goal.has_constraints_of(&goal));
-            // A mere reshuffle may need a higher gain than the one just applied. If so, decide again with that gain.
-            if reshuffle_gain > input.gain_min && only_reshuffles && has_same_constraints {
-                input.gain_min = reshuffle_gain;
-                decision = input.decide_under(&goal.pressure);
-            }
-            self.explanation = Some(self.explain(&input, &goal.pressure, &decision));
-            let moves_layers = decision.as_ref().is_ok_and(|decision| !decision.is_incumbent);
-            if is_by_speed && moves_layers {
-                self.moved.push(now);
-            }
-            if moves_layers {
-                let is_recut = !input.timed.is_empty();
-                self.recuts = if change.is_some() { 0 } else { self.recuts + usize::from(is_recut) };
-            }
-            self.is_displaced = goal.pressure != Pressure::default() && (self.is_displaced || moves_layers);
-            let has_homes = input.devices.iter().any(|device| device.whole_trunk.is_some());
-            let can_wait = if deployment.is_staged() {
-                let placed = as_plan(facts.state.placement_of(model.id));
-                input.serves(&Layout::new(deployment.stages.clone(), placed.replicas))
-            } else {
-                facts.is_whole_sound(model)
-            };
-            let aim = match decision.map(|decision| decision.mode) {
-                Ok(Mode::Staged(plan)) => Aim::Layout { plan, can_wait },
-                Ok(Mode::Whole(_)) if !input.can_be_whole() => Aim::Problem(NO_SOURCE.into()),
-                Ok(Mode::Whole(copies)) if deployment.is_staged() => {
-                    without_stages(facts, model, &goal, &absent, &copies, reports, can_wait)
-                }
-                Ok(Mode::Whole(copies)) => {
-                    self.copies = copies;
-                    Aim::Experts
-                }
-                // The expert planner reports the shortfall, and keeps a partial placement accurate.
-                Err(_) if has_homes && !deployment.is_staged() => Aim::Experts,
-                Err(no_chain) => Aim::Problem(facts.explain(model, no_chain.to_string())),
-            };
-            let reason = self.reason(facts, &goal, change);
-            self.target = Some(LayoutTarget { goal, seen, aim, reason: reason.given(facts) });
         }
-        let Some(LayoutTarget { aim, reason, .. }) = &self.target else { return RolloutStep::Wait };
-        self.rollout.step(facts, model, aim, reason, now)
+    }
+
+    /// Plans a new target. `None` if the plan has to wait.
+    fn replan(&mut self, situation: &Situation<'_>, goal: LayoutGoal, seen: Observations) -> Option<LayoutTarget> {
+        let Situation { facts, now, .. } = *situation;
+        // Wait: within seconds, a node that has just gone down either returns or counts as absent.
+        if !goal.nodes().is_disjoint(&facts.down()) {
+            return None;
+        }
+        let change = self.change_to(&goal, &facts.state);
+        let trigger = self.trigger(&goal, change.is_some(), &facts.state);
+        let mut input = self.planner_input(situation, &goal, &trigger, seen.hysteresis);
+        if self.waits_for_pings(facts, &input, now) {
+            return None;
+        }
+        let decision = self.decide(situation, &goal, &mut input, seen.hysteresis);
+        self.explanation = Some(self.explain(&input, &goal.pressure, &decision));
+        let moves_layers = decision.as_ref().is_ok_and(|decision| !decision.is_incumbent);
+        if moves_layers {
+            self.count_move(&trigger, &input, now);
+        }
+        self.is_displaced = goal.pressure != Pressure::default() && (self.is_displaced || moves_layers);
+        let aim = self.adopt(situation, &goal, &input, decision);
+        let reason = self.reason(facts, &goal, change).given(facts);
+        Some(LayoutTarget { goal, seen, aim, reason })
+    }
+
+    /// The cause of the change from the present target to `goal`. `None` if only measurements differ.
+    fn change_to(&self, goal: &LayoutGoal, state: &MeshState) -> Option<Reason> {
+        match &self.target {
+            Some(target) => target.goal.change_to(goal, state),
+            None => self.was_forbidden.then_some(Reason::Mesh(Cause::Setting)),
+        }
+    }
+
+    /// The planner's input for `goal`, with the conditions under which it may move layers.
+    fn planner_input<'a>(
+        &self,
+        situation: &'a Situation<'_>,
+        goal: &'a LayoutGoal,
+        trigger: &Trigger,
+        hysteresis: Hysteresis,
+    ) -> StageInput<'a> {
+        let mut input = situation.stage_input(&goal.resources);
+        input.incumbents.extend(situation.former.cloned());
+        input.gain_min = if trigger.is_urgent { GAIN_MIN } else { hysteresis.gain_min };
+        let is_calm = hysteresis.gain_min.is_finite() && goal.pressure.busy.is_empty();
+        let may_recut = is_calm && hysteresis.timed_at.is_some() && self.recuts < RECUTS_MAX;
+        if may_recut {
+            input.timed = self.times.value.keys().copied().collect();
+        }
+        // A new leader cannot tell whether budgets have changed, so it may still move layers for precision.
+        input.is_held = input.gain_min.is_infinite() && self.target.is_some();
+        input
+    }
+
+    /// Runs the planner. If it chooses a mere reshuffle that needs a higher gain than `input` has, raises that gain and
+    /// runs it again.
+    fn decide(
+        &self,
+        situation: &Situation<'_>,
+        goal: &LayoutGoal,
+        input: &mut StageInput<'_>,
+        hysteresis: Hysteresis,
+    ) -> Result<Decision, NoChain> {
+        let deployed = &situation.deployment.stages;
+        let decision = input.decide_under(&goal.pressure);
+        let reshuffle_gain = self.reshuffle_gain(situation.model, deployed, hysteresis);
+        let only_reshuffles = decision.as_ref().is_ok_and(|decision| is_reshuffle(deployed, decision));
+        let has_same_constraints = self.target.as_ref().is_some_and(|target| target.goal.has_constraints_of(goal));
+        if reshuffle_gain > input.gain_min && only_reshuffles && has_same_constraints {
+            input.gain_min = reshuffle_gain;
+            return input.decide_under(&goal.pressure);
+        }
+        decision
+    }
+
+    /// Counts a move of layers towards the limits on further ones.
+    fn count_move(&mut self, trigger: &Trigger, input: &StageInput<'_>, now: Instant) {
+        if trigger.is_by_speed {
+            self.moved.push(now);
+        }
+        let is_recut = !input.timed.is_empty();
+        self.recuts = if trigger.has_changed { 0 } else { self.recuts + usize::from(is_recut) };
+    }
+
+    /// Turns `decision` into an aim. If the mesh stays without stages, records the nodes with complete copies.
+    fn adopt(
+        &mut self,
+        situation: &Situation<'_>,
+        goal: &LayoutGoal,
+        input: &StageInput<'_>,
+        decision: Result<Decision, NoChain>,
+    ) -> Aim {
+        let Situation { facts, model, deployment, reports, .. } = *situation;
+        let has_homes = input.devices.iter().any(|device| device.whole_trunk.is_some());
+        let can_wait = situation.can_wait(input);
+        match decision.map(|decision| decision.mode) {
+            Ok(Mode::Staged(plan)) => Aim::Layout { plan, can_wait },
+            Ok(Mode::Whole(_)) if !input.can_be_whole() => Aim::Problem(NO_SOURCE.into()),
+            Ok(Mode::Whole(copies)) if deployment.is_staged() => {
+                without_stages(facts, model, goal, &situation.absent, &copies, reports, can_wait)
+            }
+            Ok(Mode::Whole(copies)) => {
+                self.copies = copies;
+                Aim::Experts
+            }
+            // The expert planner reports the shortfall, and keeps a partial placement accurate.
+            Err(_) if has_homes && !deployment.is_staged() => Aim::Experts,
+            Err(no_chain) => Aim::Problem(facts.explain(model, no_chain.to_string())),
+        }
     }
 
     /// Classifies the step from the present target to `goal`. `has_changed` means that more than measurements differ.
     fn trigger(&self, goal: &LayoutGoal, has_changed: bool, state: &MeshState) -> Trigger {
-        let Some(target) = &self.target else { return Trigger { is_by_speed: false, is_urgent: has_changed } };
+        let Some(target) = &self.target else {
+            return Trigger { has_changed, is_by_speed: false, is_urgent: has_changed };
+        };
         let under_new_load = LayoutGoal { pressure: goal.pressure.clone(), ..target.goal.clone() };
         // The load is the only cause if the old goal under the new load does not differ from the new goal.
         let is_by_load = has_changed && under_new_load.change_to(goal, state).is_none();
@@ -311,7 +379,7 @@ impl Staging {
         let is_by_speed = !has_changed || is_by_cpu_load;
         // Memory pressure moves layers only if they no longer fit under it, and they move back when it ends.
         let is_urgent = has_changed && !is_by_speed && (!is_by_load || self.is_displaced);
-        Trigger { is_by_speed, is_urgent }
+        Trigger { has_changed, is_by_speed, is_urgent }
     }
 
     /// Whether to delay the plan, because the round trip to some node is unknown and may affect it.
@@ -404,6 +472,44 @@ impl Staging {
     }
 }
 
+impl Situation<'_> {
+    fn stage_input<'a>(&'a self, resources: &'a Resources) -> StageInput<'a> {
+        self.facts.stage_input(self.model, resources, &self.loss, self.reports)
+    }
+
+    /// The step that covers for the `awaited` members without replanning. `None` if there are none, or if a takeover
+    /// is due.
+    fn cover(&self, resources: &Resources, awaited: &BTreeSet<NodeId>) -> Option<RolloutStep> {
+        if awaited.is_empty() {
+            return None;
+        }
+        let input = self.stage_input(resources);
+        if takeover::is_due(self.facts, self.model, &input, awaited) {
+            return None;
+        }
+        Some(Rollout::cover(self.facts, self.model, &input, awaited))
+    }
+
+    /// Whether the deployed layout is complete and fits its nodes.
+    fn can_wait(&self, input: &StageInput<'_>) -> bool {
+        if !self.deployment.is_staged() {
+            return self.facts.is_whole_sound(self.model);
+        }
+        let placed = as_plan(self.facts.state.placement_of(self.model.id));
+        input.serves(&Layout::new(self.deployment.stages.clone(), placed.replicas))
+    }
+}
+
+impl LayoutTarget {
+    /// Whether this target still holds. Measurements change constantly, so a rollout finishes before they are
+    /// considered again.
+    fn is_current(&self, goal: &LayoutGoal, seen: &Observations, deployment: &Deployment) -> bool {
+        let pending = deployment.pending.as_ref().map(|pending| &pending.layout.stages);
+        let is_under_way = matches!(&self.aim, Aim::Layout { plan, .. } if pending == Some(&plan.stages));
+        self.goal == *goal && (self.seen == *seen || is_under_way)
+    }
+}
+
 /// Whether `decision` only changes the boundaries or the order of the `deployed` stages.
 fn is_reshuffle(deployed: &Stages, decision: &Decision) -> bool {
     let Mode::Staged(plan) = &decision.mode else { return false };
@@ -477,6 +583,18 @@ fn without_stages(
 }
 
 impl LayoutGoal {
+    fn new(facts: &PlanFacts, model: ModelId, resources: Resources, is_stalled: bool) -> Self {
+        Self {
+            model,
+            split: facts.state.settings.split,
+            settings: Settings::of(&facts.state),
+            pressure: facts.pressure(&resources.devices),
+            routing: facts.routing(model),
+            resources,
+            is_stalled,
+        }
+    }
+
     fn nodes(&self) -> BTreeSet<NodeId> {
         self.resources.devices.iter().map(|device| device.slot.node).collect()
     }
