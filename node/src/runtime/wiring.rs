@@ -77,17 +77,197 @@ pub(super) struct Parts {
     pub damaged: mpsc::Receiver<BlobId>,
 }
 
+/// The handles that several components share.
+struct Shared {
+    metrics: Arc<Metrics>,
+    answers: AnswerGate,
+    offer: OwnOffer,
+    imports: Imports,
+    cloud: CloudModels,
+    fetcher: Fetcher,
+    registry: ModelRegistry,
+    parts: PartStore,
+    view: MeshView,
+}
+
 /// Constructs the node's components. The handles for commands, status and the dashboard cover the whole mesh, and are
 /// scoped to a model where they are used.
 pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
-    let Node { config, limits, broker, gossip, log, blobs, cache, newcomer, lifecycle } = node;
-    let limits = *limits;
+    let (shared, downloads) = Shared::new(node, api);
+    connect_draft_model(node, &shared);
+    let repairs = shared.repair_handles();
+    let (deployments, supervisor) = Deployments::new(shared.deployment_handles(node));
+    let placeholder = deployments.placeholder();
+    let purge = shared.purge_handles(node, &deployments);
+    let importer = shared.importer(node);
+    let helper = shared.helper_handles(&importer);
+    // The first call takes the measurement that the status reports later.
+    data_bytes_at_start();
+    let status = shared.status_view(node, api, placeholder);
+    let stats = shared.own_stats(placeholder);
+    let dashboard = Dashboard::default();
+    let puller = node.config.api_pull.then(|| ApiPuller { importer: importer.clone() });
+    let generator = NodeService::new(deployments.clone(), dashboard.clone(), puller, node.config.checks_token_ids);
+    let (complain, damaged) = mpsc::channel(DAMAGE_REPORTS_MAX);
+    let commands = CommandHandles {
+        complain,
+        measurements: placeholder.measurements(),
+        view: shared.view.clone(),
+        status,
+        importer,
+        answers: shared.answers,
+        parts: shared.parts,
+        departure: Departure::default(),
+        lifecycle: node.lifecycle.clone(),
+    };
+    Parts {
+        view: shared.view,
+        deployments,
+        supervisor,
+        metrics: shared.metrics,
+        purge,
+        stats,
+        dashboard,
+        generator,
+        commands,
+        downloads,
+        repairs,
+        helper,
+        find_slice: slice_finder(shared.registry),
+        damaged,
+    }
+}
+
+impl Shared {
+    /// Also returns the downloads that serve the fetcher's orders.
+    fn new(node: &Node, api: SocketAddr) -> (Self, Downloads) {
+        let Node { config, broker, gossip, blobs, .. } = node;
+        let metrics = new_metrics(broker);
+        let answers = AnswerGate::default();
+        let offer = initial_offer(node, api);
+        let imports = Imports::within(offer.work().clone());
+        let cloud = metered_cloud(config, &metrics);
+        let (fetcher, downloads) =
+            Fetcher::new(gossip.clone(), blobs.clone(), metrics.clone(), Arc::new(cloud.clone()));
+        let registry = ModelRegistry::new(fetcher.clone(), blobs.clone())
+            .with_data_dir(config.data.clone())
+            .with_ledger(metrics.ledger.clone());
+        let parts = PartStore::new(blobs.clone(), fetcher.clone());
+        let view = mesh_view(node, &offer, &registry);
+        (Self { metrics, answers, offer, imports, cloud, fetcher, registry, parts, view }, downloads)
+    }
+
+    fn repair_handles(&self) -> RepairHandles {
+        RepairHandles {
+            view: self.view.clone(),
+            registry: self.registry.clone(),
+            fetcher: self.fetcher.clone(),
+            parts: self.parts.clone(),
+        }
+    }
+
+    fn deployment_handles(&self, node: &Node) -> DeploymentHandles {
+        DeploymentHandles {
+            config: node.config.clone(),
+            limits: node.limits,
+            broker: node.broker.clone(),
+            encoders: self.encoders(node),
+            view: self.view.clone(),
+            registry: self.registry.clone(),
+            blobs: node.blobs.clone(),
+            fetcher: self.fetcher.clone(),
+            parts: self.parts.clone(),
+            cloud: self.cloud.clone(),
+            imports: self.imports.clone(),
+            answers: self.answers.clone(),
+            metrics: self.metrics.clone(),
+            lifecycle: node.lifecycle.clone(),
+            newcomer: node.newcomer,
+        }
+    }
+
+    fn encoders(&self, node: &Node) -> Encoders {
+        let store = EncoderStore::new(&self.view, node.blobs.clone(), self.fetcher.clone(), self.cloud.clone());
+        let loans = node.broker.loans().clone();
+        let stopping = node.lifecycle.stopping().clone();
+        Encoders::new(&node.config, self.view.clone(), store, loans, self.metrics.clone(), stopping)
+    }
+
+    fn purge_handles(&self, node: &Node, deployments: &Deployments) -> PurgeHandles {
+        PurgeHandles {
+            deployments: deployments.clone(),
+            data: node.config.data.clone(),
+            registry: self.registry.clone(),
+            blobs: node.blobs.clone(),
+            fetcher: self.fetcher.clone(),
+            parts: self.parts.clone(),
+            cloud: self.cloud.clone(),
+            imports: self.imports.clone(),
+        }
+    }
+
+    fn importer(&self, node: &Node) -> Importer {
+        let disk = Disk::new(self.view.clone(), self.registry.clone(), node.blobs.clone(), self.fetcher.clone());
+        let pulled = PartPuller::new(node.blobs.clone()).with_disk(disk);
+        Importer {
+            data: node.config.data.clone(),
+            // Use the larger budget, since hosting may fall back to the CPU if the model does not fit the GPU.
+            limits: std::cmp::max_by_key(node.limits, node.config.limits, |limits| limits.fixed_budget().1),
+            view: self.view.clone(),
+            registry: self.registry.clone(),
+            blobs: node.blobs.clone(),
+            fetcher: self.fetcher.clone(),
+            offer: self.offer.clone(),
+            imports: self.imports.clone(),
+            cloud: self.cloud.clone(),
+            pulled,
+            stopping: node.lifecycle.stopping().clone(),
+        }
+    }
+
+    /// The handles for helping with another node's pull, which share the part puller of `importer`.
+    fn helper_handles(&self, importer: &Importer) -> HelperHandles {
+        HelperHandles { cloud: self.cloud.clone(), parts: importer.pulled.clone(), imports: self.imports.clone() }
+    }
+
+    fn status_view(&self, node: &Node, api: SocketAddr, placeholder: &Deployment) -> StatusView {
+        StatusView {
+            name: node.config.name.clone(),
+            data: node.config.data.clone(),
+            api: format!("http://{api}"),
+            view: self.view.clone(),
+            registry: self.registry.clone(),
+            loaded: placeholder.loaded.clone(),
+            blobs: node.blobs.clone(),
+            readiness: placeholder.readiness.clone(),
+            fetcher: self.fetcher.clone(),
+            metrics: self.metrics.clone(),
+            limits: node.limits,
+            rss_before_bytes: resident_bytes(),
+        }
+    }
+
+    fn own_stats(&self, placeholder: &Deployment) -> OwnStats {
+        OwnStats {
+            view: self.view.clone(),
+            loaded: placeholder.loaded.clone(),
+            traffic: placeholder.traffic.clone(),
+            metrics: self.metrics.clone(),
+        }
+    }
+}
+
+/// Metrics that share the broker's memory ledger.
+fn new_metrics(broker: &Broker) -> Arc<Metrics> {
     let mut metrics = Metrics::default();
     metrics.ledger = broker.loans().ledger().clone();
-    let metrics = Arc::new(metrics);
-    let answers = AnswerGate::default();
-    let offer = OwnOffer::new(&limits);
-    let imports = Imports::within(offer.work().clone());
+    Arc::new(metrics)
+}
+
+/// What this node offers before it knows a model.
+fn initial_offer(node: &Node, api: SocketAddr) -> OwnOffer {
+    let Node { config, limits, log, .. } = node;
+    let offer = OwnOffer::new(limits);
     offer.set_devices(config.devices().len(), config.kv_tokens_is_default());
     offer.set_auto_paging(config.auto_paging && limits.disk_bytes.is_none() && limits.memory_bytes > 0);
     offer.set_cache_clears(last_clears(&config.data, log.mesh_id()));
@@ -97,135 +277,44 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
         offer.set_api(ApiAddress::own(api));
         offer.set_needs_wire_costs(config.needs_wire_costs());
     }
+    offer
+}
+
+/// Access to the cloud, whose downloads count in `metrics`.
+fn metered_cloud(config: &NodeConfig, metrics: &Metrics) -> CloudModels {
     let cloud = CloudModels::new(config.data.join("cloud"));
     metrics.watch_cloud({
         let cloud = cloud.clone();
         move || cloud.bytes_read()
     });
-    let (fetcher, downloads) = Fetcher::new(gossip.clone(), blobs.clone(), metrics.clone(), Arc::new(cloud.clone()));
-    let registry = ModelRegistry::new(fetcher.clone(), blobs.clone())
-        .with_data_dir(config.data.clone())
-        .with_ledger(metrics.ledger.clone());
-    let parts = PartStore::new(blobs.clone(), fetcher.clone());
+    cloud
+}
+
+fn mesh_view(node: &Node, offer: &OwnOffer, registry: &ModelRegistry) -> MeshView {
+    let Node { config, gossip, log, cache, .. } = node;
     let view = MeshView::new(log.clone(), gossip.clone(), offer.clone(), registry.clone())
         .with_kl_budget(config.kl_budget())
         .with_lossy(config.lossy)
         .with_prompt_cache(cache.clone())
         .with_unregistered(&config.data);
-    let view = if config.yields == Yields::ExceptForeground { view.with_waiters() } else { view };
-    if let Some(draft) = &config.draft {
-        draft.set_foreground(view.waiters().any_model());
-        let broker = broker.clone();
-        let offer = offer.clone();
-        draft.on_leave(move |device, bytes| {
-            if broker.return_draft_memory(device, bytes) {
-                offer.set_node_limits(broker.limits());
-            }
-        });
-    }
-    let repairs = RepairHandles {
-        view: view.clone(),
-        registry: registry.clone(),
-        fetcher: fetcher.clone(),
-        parts: parts.clone(),
-    };
-    let store = EncoderStore::new(&view, blobs.clone(), fetcher.clone(), cloud.clone());
-    let loans = broker.loans().clone();
-    let stopping = lifecycle.stopping().clone();
-    let (deployments, supervisor) = Deployments::new(DeploymentHandles {
-        config: config.clone(),
-        limits,
-        broker: broker.clone(),
-        encoders: Encoders::new(config, view.clone(), store, loans, metrics.clone(), stopping),
-        view: view.clone(),
-        registry: registry.clone(),
-        blobs: blobs.clone(),
-        fetcher: fetcher.clone(),
-        parts: parts.clone(),
-        cloud: cloud.clone(),
-        imports: imports.clone(),
-        answers: answers.clone(),
-        metrics: metrics.clone(),
-        lifecycle: lifecycle.clone(),
-        newcomer: *newcomer,
+    if config.yields == Yields::ExceptForeground { view.with_waiters() } else { view }
+}
+
+/// Gives the draft model, if any, the priority of this node's requests, and offers the memory that it frees.
+fn connect_draft_model(node: &Node, shared: &Shared) {
+    let Some(draft) = &node.config.draft else { return };
+    draft.set_foreground(shared.view.waiters().any_model());
+    let broker = node.broker.clone();
+    let offer = shared.offer.clone();
+    draft.on_leave(move |device, bytes| {
+        if broker.return_draft_memory(device, bytes) {
+            offer.set_node_limits(broker.limits());
+        }
     });
-    let Deployment { loaded, readiness, traffic, .. } = deployments.placeholder();
-    let purge = PurgeHandles {
-        deployments: deployments.clone(),
-        data: config.data.clone(),
-        registry: registry.clone(),
-        blobs: blobs.clone(),
-        fetcher: fetcher.clone(),
-        parts: parts.clone(),
-        cloud: cloud.clone(),
-        imports: imports.clone(),
-    };
-    let disk = Disk::new(view.clone(), registry.clone(), blobs.clone(), fetcher.clone());
-    let pulled = PartPuller::new(blobs.clone()).with_disk(disk);
-    let helper = HelperHandles { cloud: cloud.clone(), parts: pulled.clone(), imports: imports.clone() };
-    let importer = Importer {
-        data: config.data.clone(),
-        // Use the larger budget, since hosting may fall back to the CPU if the model does not fit the GPU.
-        limits: std::cmp::max_by_key(limits, config.limits, |limits| limits.fixed_budget().1),
-        view: view.clone(),
-        registry: registry.clone(),
-        blobs: blobs.clone(),
-        fetcher: fetcher.clone(),
-        offer,
-        imports: imports.clone(),
-        cloud,
-        pulled,
-        stopping: lifecycle.stopping().clone(),
-    };
-    // The first call takes the measurement that the status reports later.
-    data_bytes_at_start();
-    let status = StatusView {
-        name: config.name.clone(),
-        data: config.data.clone(),
-        api: format!("http://{api}"),
-        view: view.clone(),
-        registry: registry.clone(),
-        loaded: loaded.clone(),
-        blobs: blobs.clone(),
-        readiness: readiness.clone(),
-        fetcher: fetcher.clone(),
-        metrics: metrics.clone(),
-        limits,
-        rss_before_bytes: resident_bytes(),
-    };
-    let stats =
-        OwnStats { view: view.clone(), loaded: loaded.clone(), traffic: traffic.clone(), metrics: metrics.clone() };
-    let dashboard = Dashboard::default();
-    let puller = config.api_pull.then(|| ApiPuller { importer: importer.clone() });
-    let generator = NodeService::new(deployments.clone(), dashboard.clone(), puller, config.checks_token_ids);
-    let (complain, damaged) = mpsc::channel(DAMAGE_REPORTS_MAX);
-    let commands = CommandHandles {
-        complain,
-        measurements: deployments.placeholder().measurements(),
-        view: view.clone(),
-        status,
-        importer,
-        answers,
-        parts,
-        departure: Departure::default(),
-        lifecycle: lifecycle.clone(),
-    };
+}
+
+/// Looks up a slice in the manifests of all known models.
+fn slice_finder(registry: ModelRegistry) -> Arc<FindSlice> {
     let find_slice = move |blob: &BlobId| registry.find(|meta| Derived::find(&meta.manifest, blob));
-    let find_slice = Arc::new(find_slice);
-    Parts {
-        view,
-        deployments,
-        supervisor,
-        metrics,
-        purge,
-        stats,
-        dashboard,
-        generator,
-        commands,
-        downloads,
-        repairs,
-        helper,
-        find_slice,
-        damaged,
-    }
+    Arc::new(find_slice)
 }
