@@ -44,7 +44,7 @@ const LIST_BYTES_MAX: usize = 16 << 20;
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/ahead/1", LIST_BYTES_MAX as u32 + 64);
 /// Smaller checkpoints are read again in a fraction of a second.
 const CHECKPOINT_BYTES_MIN: u64 = 256 << 20;
-/// Retry delay while a peer does not accept streams yet, or abandoned downloads still have files open.
+/// Retry delay while a stream to a peer cannot be opened, or abandoned downloads still have files open.
 const RETRY: Duration = Duration::from_millis(500);
 /// The bytes that are hashed for one node before it is another's turn.
 const TURN_BYTES: u64 = 32 << 20;
@@ -249,7 +249,8 @@ async fn send_lists(
     preload: Preload,
     mut lists: UnboundedReceiver<Vec<BlobEntry>>,
 ) -> Option<()> {
-    // Retry, because a peer that has just started does not accept streams yet.
+    // Unlike `rpc::starting`, this retries after any error until the import ends. Hashing already fills the outbox for
+    // this peer, so giving up would leave its parts there, until `Pace` stops waiting for all peers.
     let mut stream = loop {
         match gossip.open(peer, PROTOCOL).await {
             _ if lists.is_closed() => return None,
