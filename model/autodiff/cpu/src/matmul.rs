@@ -181,8 +181,10 @@ struct Step<'a> {
 
 per_isa! {
     fn multiply<V: MatmulLanes>(isa: Isa, step: &Step<'_>) {
-        let ([rows, cols], [tile_rows, tile_lines]) = (step.shape, V::TILE);
-        let (tiles, depth) = (rows.div_ceil(tile_rows), step.panel.len() / LINES);
+        let [rows, cols] = step.shape;
+        let [tile_rows, tile_lines] = V::TILE;
+        let tiles = rows.div_ceil(tile_rows);
+        let depth = step.panel.len() / LINES;
         // Bytes by which the prefetch address advances for each row of the panel.
         let pace = step.ahead.len().div_ceil(tiles * depth * LINES / tile_lines).min(size_of::<Line>());
         let mut ahead = if step.ahead.is_empty() { step.panel.as_ptr().cast() } else { step.ahead.as_ptr() };
