@@ -5,6 +5,7 @@
 use anyhow::Result;
 use coel_model::nn::batch::Want;
 use coel_model::serve::engine::block_on;
+use coel_model::text::answer::{AnswerParser, Part};
 use coel_model::text::sampling::{Choice, Sampler, SamplingParams};
 use coel_model::text::sequence::{GenerateParams, Sequence};
 use coel_model::text::tokenizer::Tokenizer;
@@ -38,6 +39,8 @@ pub(super) struct Agreement {
 /// The first difference that the tolerance does not cover.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub(super) enum Difference {
+    #[error("the reply has no tokens to compare with one local engine's")]
+    NoTokens,
     #[error("token {position} of the reply is {found:?}, but one local engine chooses {expected:?}")]
     Token { position: usize, found: String, expected: String },
     #[error("the log-probabilities at token {position} of the reply are {nats:.1e} nats off those of one local engine")]
@@ -54,6 +57,9 @@ pub(super) fn replay(
     reply: &ScoredAnswer,
     tolerance: Tolerance,
 ) -> Result<Result<Agreement, Difference>> {
+    if reply.tokens.is_empty() {
+        return Ok(Err(Difference::NoTokens));
+    }
     let tokenizer = &model.text.tokenizer;
     // Like a node at temperature 0, keep the model's own repetition penalty.
     let greedy = SamplingParams { temperature: 0.0, ..model.text.sampling.over(SamplingParams::default()) };
@@ -66,7 +72,7 @@ pub(super) fn replay(
     let mut sequence = sequence.starting_text().chat_reply();
     let mut session = model.engine.open_session(sequence.tokens_max())?;
     let mut agreement = Agreement { tokens: steps.len(), ..Agreement::default() };
-    let mut spelled = String::new();
+    let mut completion = opened_reasoning(model, prompt).unwrap_or_default();
     for (position, step) in steps.iter().enumerate() {
         let mut logits = block_on(session.advance(sequence.next_input(), Want::Last))?.logits;
         let mut pick =
@@ -95,10 +101,33 @@ pub(super) fn replay(
             return Ok(Err(Difference::Logprobs { position, nats }));
         }
         agreement.difference_nats = agreement.difference_nats.max(nats);
-        spelled += &sequence.accept_choice(Choice { token, logprobs: None })?.text;
+        completion += &sequence.accept_choice(Choice { token, logprobs: None })?.text;
     }
-    // The tokens also spell any reasoning, which is not part of the text.
-    Ok(if spelled.contains(reply.answer.text.trim()) { Ok(agreement) } else { Err(Difference::Text { spelled }) })
+    Ok(check_text(&completion, &reply.answer.text).map(|()| agreement))
+}
+
+/// The opening tag of the reasoning, if the chat template has written it into `prompt`. A node then puts it before the
+/// completion.
+fn opened_reasoning(model: &LocalModel, prompt: &[u32]) -> Option<String> {
+    let [open, _] = model.text.think_tags();
+    model.text.tokenizer.decode(prompt).trim_end().ends_with(open.trim_end()).then_some(open)
+}
+
+/// Checks that `text` is all of `completion`, apart from its reasoning and surrounding white space.
+///
+/// The completion comes from a [`Sequence`], as on a node, so both treat special tokens and a partial last character
+/// alike. The main job's request has no tools and no stop strings.
+fn check_text(completion: &str, text: &str) -> Result<(), Difference> {
+    let mut parser = AnswerParser::new(Vec::new());
+    let mut parts = parser.push(completion);
+    parts.extend(parser.finish());
+    let mut spelled = String::new();
+    for part in parts {
+        if let Part::Text(piece) = part {
+            spelled += &piece;
+        }
+    }
+    if spelled.trim() == text.trim() { Ok(()) } else { Err(Difference::Text { spelled }) }
 }
 
 /// The mesh's output at one position.
@@ -141,6 +170,26 @@ mod tests {
     use crate::ask::scored::Alternative;
 
     #[test]
+    fn the_text_must_be_the_whole_completion_without_its_reasoning() {
+        for (completion, text) in [
+            ("It is Paris.", "It is Paris."),
+            (" It is Paris.\n", "It is Paris."),
+            ("<think>\nNot Rome.\n</think>\n\nIt is Paris.", "It is Paris."),
+            ("<think>\nCut off while reasoning", ""),
+            ("Write </think> to end it.", "Write </think> to end it."),
+            ("Caf\u{fffd}", "Caf\u{fffd}"),
+        ] {
+            assert_eq!(check_text(completion, text), Ok(()), "{completion:?}");
+        }
+        for completion in ["It is Paris.", "<think>Not Rome.</think>It is Paris."] {
+            for text in ["", "It is", "Paris.", "It Paris.", "It is Paris. Yes.", "Not Rome."] {
+                let difference = Difference::Text { spelled: "It is Paris.".into() };
+                assert_eq!(check_text(completion, text), Err(difference), "{text:?}");
+            }
+        }
+    }
+
+    #[test]
     fn only_a_near_tie_excuses_another_token() {
         const QUESTION: &str = "What is the capital of France?";
         let model = LocalModel::open(&crate::bundled_model(), Device::Cpu).unwrap();
@@ -169,10 +218,17 @@ mod tests {
         assert!(matches!(cut_short, Err(Difference::Token { position: 3, .. })));
         let misspelled = check(Tolerance::None, &|reply| reply.answer.text = "Rome".into());
         assert!(matches!(misspelled, Err(Difference::Text { .. })));
+        let without_text = check(Tolerance::None, &|reply| reply.answer.text.clear());
+        assert!(matches!(without_text, Err(Difference::Text { .. })));
+        let without_tokens = check(Tolerance::None, &|reply| {
+            reply.answer = Answer::default();
+            reply.tokens.clear();
+        });
+        assert_eq!(without_tokens, Err(Difference::NoTokens));
 
         let gap = tops[0][0].1 - tops[0][1].1;
         let runner_up = |reply: &mut ScoredAnswer| {
-            reply.answer = Answer::default();
+            reply.answer = Answer { text: model.text.tokenizer.decode(&[tops[0][1].0]), ..Answer::default() };
             reply.tokens.truncate(1);
             reply.tokens[0].bytes = spell(tops[0][1].0);
         };
