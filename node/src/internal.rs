@@ -41,6 +41,13 @@ pub mod inventory {
     pub use crate::catalog::inventory::used::UsedBlobs;
 }
 
+/// The words by which the testnet recognizes messages that have no typed field.
+pub mod phrases {
+    pub use crate::mesh::consensus::OWN_LOG;
+    pub use crate::monitor::history::replicas::REPLICATES;
+    pub use crate::monitor::status::warnings::SENT_WRONG_WEIGHTS;
+}
+
 /// The rules of model updates, for the simulator.
 pub mod updates {
     pub use crate::catalog::inventory::staging::*;

@@ -19,6 +19,7 @@ use coel_model::nn::sums::SumStep;
 use coel_node::control::Request;
 use coel_node::control::weights::{FetchFrom, Listing, Report, Task};
 use coel_node::experts::wire::{Call, PROTOCOL, ReplyHeader, decode_reply, encode_call, model_tag};
+use coel_node::internal::phrases::SENT_WRONG_WEIGHTS;
 use coel_node::mesh::identity::load_or_create;
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
@@ -456,8 +457,9 @@ impl<'a> Bench<'a> {
         self.mesh.node(SECOND).resume();
         let fetched = fetched?;
         let warnings = self.mesh.nodes()[READER].status().await?.warnings;
+        let expected = format!("{} {SENT_WRONG_WEIGHTS}", self.mesh.nodes()[THIRD].name());
         ensure!(
-            warnings.iter().any(|warning| warning.contains("third sent wrong weights")),
+            warnings.iter().any(|warning| warning.contains(&expected)),
             "the corrupt source was not reported: {warnings:?}"
         );
         self.progress.done("one source stalled and one sent corrupt data");

@@ -5,6 +5,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use coel_node::internal::phrases::OWN_LOG;
 use coel_node::status::Status;
 use coel_store::voters_among;
 
@@ -57,7 +58,7 @@ pub(super) async fn wait(mesh: &mut Mesh, index: usize) -> Result<()> {
 /// The first unmet condition. A node accepts entries only after its rollback check, so one that reaches `target`
 /// without a warning either was readmitted or does not need to be.
 fn missing(restored: &Status, all: &[Status], target: u64) -> Option<String> {
-    if let Some(warning) = restored.warnings.iter().find(|warning| warning.starts_with("this node's log ")) {
+    if let Some(warning) = restored.warnings.iter().find(|warning| warning.starts_with(OWN_LOG)) {
         return Some(warning.clone());
     }
     if restored.applied < target {
@@ -96,7 +97,7 @@ mod tests {
         assert_eq!(missing(&restored, &peers, 40), None);
         for (changes, expected) in [
             (json!({"applied": 39}), "entry 39 of 40"),
-            (json!({"warnings": ["this node's log was rolled back"]}), "rolled back"),
+            (json!({"warnings": [format!("{OWN_LOG} was rolled back")]}), "rolled back"),
             (json!({"node_id": 4}), "does not list its id"),
         ] {
             let why = missing(&status("node-1", &changes), &peers, 40).unwrap();

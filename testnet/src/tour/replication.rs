@@ -1,6 +1,7 @@
 //! Step 3: the leader plans a second replica of each expert, and every node lists the same entry for it.
 
 use anyhow::{Context, Result, ensure};
+use coel_node::internal::phrases::REPLICATES;
 use serde::Deserialize;
 
 use super::cloud::{HIGH, LOW, LocalCloud, MIDDLE, REPOSITORY};
@@ -36,7 +37,8 @@ pub(super) async fn show(mesh: &Mesh, cloud: &LocalCloud) -> Result<()> {
 
     output::command("history")?;
     let is_replication = |entry: &Entry| {
-        entry.index > single.applied && entry.outcome == "applied" && entry.effect.contains(" replicates ")
+        let replicates = entry.effect.split(' ').any(|word| word == REPLICATES);
+        entry.index > single.applied && entry.outcome == "applied" && replicates
     };
     let history: Vec<Entry> = coel_json(first, "history").await?;
     let entry = history.into_iter().find(is_replication).context("the log has no entry that replicates experts")?;

@@ -2,6 +2,8 @@
 
 use coel_store::Standing;
 
+use super::OWN_LOG;
+
 /// The remedy when the only voter has lost entries that another member has.
 pub const A_PERSON_DECIDES: &str = "you choose which log to keep: stop both nodes and run `coel recover` on each, \
      which shows where its log ends; then `coel recover --yes` on the one to keep, and `coel join INVITE` on the \
@@ -11,12 +13,12 @@ pub const A_PERSON_DECIDES: &str = "you choose which log to keep: stop both node
 pub fn explain(standing: Standing, votes_alone: bool) -> String {
     let what = match standing {
         Standing::WentBack { remembered, found } => format!(
-            "this node's log was rolled back: other members remember that it had entry {} and voted in term {}, and \
+            "{OWN_LOG} was rolled back: other members remember that it had entry {} and voted in term {}, and \
              it ends at entry {}, term {}. A backup or a snapshot of the machine was restored",
             remembered.index, remembered.term, found.index, found.term
         ),
         Standing::Parted { index } => format!(
-            "this node's log has diverged from that of other members: up to entry {index} they have different \
+            "{OWN_LOG} has diverged from that of other members: up to entry {index} they have different \
              entries. A backup was restored or a data folder copied, on this node or on the others"
         ),
         Standing::Replaced { by } => {

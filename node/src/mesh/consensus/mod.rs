@@ -11,3 +11,6 @@ pub mod leader_failure;
 pub mod quorum;
 pub mod raft_network;
 pub mod updates;
+
+/// The start of the explanation of a log that was rolled back or has diverged.
+pub const OWN_LOG: &str = "this node's log";

@@ -4,7 +4,7 @@
 //! text of import errors are left out, because they are secrets or may quote one. Names are not escaped here.
 
 mod effect;
-mod replicas;
+pub(crate) mod replicas;
 #[cfg(test)]
 mod tests;
 

@@ -6,6 +6,8 @@ use coel_store::{Assignment, ExpertId, NodeId, NodeLabels, Placement, Precision}
 
 use crate::base::rung_names::RungNames;
 
+/// The verb of the clause for additional replicas.
+pub const REPLICATES: &str = "replicates";
 /// Longer lists of experts are only counted.
 const NAMED_MAX: usize = 3;
 
@@ -31,7 +33,7 @@ pub(super) fn changes(
         let node = labels.of(node);
         match change {
             Change::Place(at) => format!("places {which} on {node} at {}", rungs.name(at)),
-            Change::Replicate(at) => format!("replicates {which} to {node} at {}", rungs.name(at)),
+            Change::Replicate(at) => format!("{REPLICATES} {which} to {node} at {}", rungs.name(at)),
             Change::Raise(to) => format!("raises {which} on {node} to {}", rungs.name(to)),
             Change::Lower(to) => format!("lowers {which} on {node} to {}", rungs.name(to)),
             Change::Drop => format!("drops {which} from {node}"),

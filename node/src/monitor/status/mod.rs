@@ -19,7 +19,7 @@ mod moves;
 mod paging;
 mod report;
 mod single_copies;
-mod warnings;
+pub(crate) mod warnings;
 
 use std::collections::BTreeMap;
 

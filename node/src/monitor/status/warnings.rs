@@ -10,6 +10,9 @@ use crate::mesh::Quorum;
 use crate::mesh::consensus::divergence::A_PERSON_DECIDES;
 use coel_transfer::watch::Distrusted;
 
+/// The words after a source's name in the warning that its weights do not match the manifest.
+pub const SENT_WRONG_WEIGHTS: &str = "sent wrong weights";
+
 /// Warnings about a mesh in `state`, the most urgent first. `copied` lists the members that run as two processes.
 /// `diverged` lists the members whose log has diverged from this node's log.
 pub(super) fn warnings(
@@ -115,7 +118,7 @@ pub(super) fn wrong_weights(source: &Distrusted) -> String {
         "that node's copy is damaged. The node was notified and repairs the copy; until then other sources are used. \
          If this persists, check its disk"
     };
-    format!("{name} sent wrong weights ({what}) {seconds} s ago: {advice}")
+    format!("{name} {SENT_WRONG_WEIGHTS} ({what}) {seconds} s ago: {advice}")
 }
 
 /// The warning that the disk is too full for the log or for more weights.
