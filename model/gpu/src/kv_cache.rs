@@ -53,6 +53,13 @@ fn rows(spans: &[Span<'_>]) -> usize {
     spans.iter().map(|span| span.rows).sum()
 }
 
+/// The most rows whose `row_floats` fit the scratch memory, and whose `row_work` multiply-adds fit a submission. It may
+/// be 0.
+fn fitting_rows<R: Runtime>(queue: &Queue<R>, row_floats: usize, row_work: usize) -> usize {
+    let by_memory = SCRATCH_FLOATS_MAX / row_floats;
+    queue.work_max().map_or(by_memory, |work_max| by_memory.min(work_max / row_work))
+}
+
 /// Builds the page table. It has two words for each row that ends a group of `ratio` positions: the row's visible
 /// position count and the offset of its session's page list. The page lists follow.
 fn table(spans: &[Span<'_>], ratio: usize) -> Vec<u32> {
@@ -256,7 +263,69 @@ impl PagedCache {
 
 #[cfg(test)]
 mod tests {
+    use coel_kernels::attention::Attend;
+    use cubecl::wgpu::WgpuRuntime;
+
     use super::*;
+    use crate::{
+        device::{dot::Language, indexer},
+        queue::MatmulInput,
+        vulkan,
+    };
+
+    const ROWS: usize = 7;
+    const HEADS: usize = 4;
+    const DIM: usize = 32;
+    const SPANS: [Span<'static>; 1] = [Span { rows: ROWS, past: 0, pages: &[0] }];
+
+    /// Runs `operation` on a cache and queries of [`ROWS`] rows. With each limit on the work in a submission, it must
+    /// take the given launches and return the same values.
+    #[track_caller]
+    fn check_split(limits: [(usize, u64); 3], operation: impl Fn(&Queue<WgpuRuntime>, &PagedCache, Words) -> Words) {
+        let Some(opened) = vulkan::or_skip(vulkan::open(0)) else { return };
+        let mut queue = Queue::new(WgpuRuntime::client(&opened.device), opened.lost, "vulkan:0".into());
+        queue.watch_submissions();
+        let values = |count: usize| Vec::from_iter((0..count).map(|index| (index as f32).sin()));
+        let precision = KvPrecision::F32;
+        let shape =
+            CacheShape { layers: 1, pages: 1, page_tokens: 16, heads: HEADS, kv_heads: 1, head_dim: DIM, precision };
+        let cache = PagedCache::new(&queue, shape, true);
+        cache.store(&queue, 0, &SPANS, &queue.upload(&values(ROWS * DIM)), None);
+        let q = queue.upload(&values(ROWS * HEADS * DIM));
+        // The outputs stay allocated, so that skipped rows cannot find their results in a reused buffer.
+        let outputs = limits.map(|(work_max, launches)| {
+            queue.set_work_max(work_max as u64);
+            let before = queue.counts().launches;
+            let output = operation(&queue, &cache, q.clone());
+            assert_eq!(queue.counts().launches - before, launches, "at most {work_max} multiply-adds");
+            output
+        });
+        let [first, second, third] = outputs.map(|output| queue.read(vec![output])()[0].to_vec());
+        assert_eq!(first, third);
+        assert_eq!(second, third);
+    }
+
+    #[test]
+    fn index_scores_that_exceed_a_submission_are_split() {
+        let row_work = indexer::THREADS * HEADS * DIM;
+        // A chunk has at least one row, and takes two launches.
+        check_split([(1, 14), (3 * row_work, 6), (1 << 30, 2)], |queue, cache, q| {
+            cache.top_groups(queue, 0, &SPANS, &IndexQueries { q, weights: None }, 1, 3)
+        });
+    }
+
+    #[test]
+    fn attention_that_exceeds_a_submission_is_split() {
+        let row_work = HEADS * attention::RUN * 2 * DIM;
+        // A chunk has at least one tile of two rows, and takes two launches.
+        check_split([(1, 8), (4 * row_work, 4), (1 << 30, 2)], |queue, cache, q| {
+            let mut how = Attend::new(0.2);
+            how.latent = Some(DIM);
+            let out = MatmulInput { words: queue.empty(q.len()), int8_at: 0 };
+            attend(queue, &[Source::new(cache, 0, &SPANS, None)], how, &q, &out, Language::Wgsl);
+            out.words
+        });
+    }
 
     #[test]
     fn page_table_lists_visible_positions_and_pages() {

@@ -8,7 +8,7 @@ use coel_kernels::{
 };
 use cubecl::{CubeCount, Runtime, prelude::SequenceArg};
 
-use super::{PagedCache, SCRATCH_FLOATS_MAX, rows, tile_rows, tiles};
+use super::{PagedCache, fitting_rows, rows, tile_rows, tiles};
 use crate::{
     device::{
         attention::{self, ViewLaunch},
@@ -109,7 +109,8 @@ pub(crate) fn attend<R: Runtime>(
     let all_runs = runs.iter().sum::<usize>();
     let tiles = tiles(spans, tile_rows);
     let row_floats = heads * all_runs * (value_dim + 2);
-    let chunk_rows_max = (SCRATCH_FLOATS_MAX / row_floats).max(tile_rows).min(n);
+    let row_work = heads * all_runs * attention::RUN * (head_dim + value_dim);
+    let chunk_rows_max = fitting_rows(queue, row_floats, row_work).max(tile_rows).min(n);
     let parts = queue.empty(chunk_rows_max * row_floats);
     let call = Call { sources, tables: &tables, runs: &runs, all_runs, tiles: &tiles, parts: &parts, value_dim };
 
@@ -120,7 +121,7 @@ pub(crate) fn attend<R: Runtime>(
         let row_limit = tiles[first_tile] + chunk_rows_max as u32;
         let end_tile = tiles.partition_point(|row| *row <= row_limit) - 1;
         let rows = (tiles[end_tile] - tiles[first_tile]) as usize;
-        queue.add_work(rows * heads * all_runs * attention::RUN * (head_dim + value_dim));
+        queue.add_work(rows * row_work);
         for index in 0..sources.len() {
             call.launch_runs(queue, index, first_tile..end_tile, q, scale, language);
         }

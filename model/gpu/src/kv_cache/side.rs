@@ -6,7 +6,7 @@ use coel_kernels::{
 };
 use cubecl::{CubeCount, Runtime};
 
-use super::{PagedCache, SCRATCH_FLOATS_MAX, rows};
+use super::{PagedCache, fitting_rows, rows};
 use crate::{
     device::{indexer, side},
     launch::launch,
@@ -102,7 +102,8 @@ impl PagedCache {
         (out, [n, dim])
     }
 
-    /// The best `count` groups for each row of `queries`. Rows are scored in chunks, to bound scratch memory.
+    /// The best `count` groups for each row of `queries`. Rows are scored in chunks, to bound scratch memory and the
+    /// work in a submission.
     pub(crate) fn top_groups<R: Runtime>(
         &self,
         queue: &Queue<R>,
@@ -122,13 +123,14 @@ impl PagedCache {
         // The heads that the kernel scores in one pass: the largest divisor of `heads` that it supports.
         let pass_heads = (1..=indexer::HEADS_MAX).rfind(|divisor| heads.is_multiple_of(*divisor)).unwrap_or(1);
         let stride = groups_max.next_multiple_of(indexer::THREADS);
-        let chunk_rows = (SCRATCH_FLOATS_MAX / stride).clamp(1, n);
+        let row_work = stride * heads * dim;
+        let chunk_rows = fitting_rows(queue, stride, row_work).clamp(1, n);
         let [table, _] = &*self.spans(queue, spans);
         let scores = queue.empty(chunk_rows * stride);
         let chosen = queue.empty(n * count);
         for first in (0..n).step_by(chunk_rows) {
             let rows = chunk_rows.min(n - first) as u32;
-            queue.add_work(rows as usize * stride * heads * dim);
+            queue.add_work(rows as usize * row_work);
             // SAFETY: as in `store`, and `scores` holds these rows. `q` is a placeholder for missing weights, and is
             // not read as such.
             unsafe {
