@@ -247,6 +247,16 @@ pub fn open_with_mtp(
     LocalModel::load(dir, options, executor, None, adapter, true)
 }
 
+/// Makes `model` hold the experts that it offloads from a GPU as a node does: in copies, and not in mapped files. `dir`
+/// and `precision` are those that it was opened with.
+pub fn unmap_offloaded_experts(
+    model: &LocalModel,
+    dir: &std::path::Path,
+    precision: coel_weights::slices::Precision,
+) -> Result<(), LocalError> {
+    model.unmap_offloaded_experts(dir, precision)
+}
+
 /// The weight files of an export. With `has_tower`, the last part is the model's vision tower.
 pub fn export_assembly(
     spec: &coel_weights::config::ModelSpec,

@@ -210,7 +210,7 @@ fn embedding_bytes(model: &ModelSpec, trunk_bytes: u64) -> u64 {
     (trunk_bytes as f64 * table as f64 / all as f64) as u64
 }
 
-pub(super) fn step_through(session: &mut Session, tokens: &[u32]) -> Result<(), EngineError> {
+fn step_through(session: &mut Session, tokens: &[u32]) -> Result<(), EngineError> {
     for token in tokens {
         black_box(block_on(session.advance(&[*token], Want::Last))?.logits);
     }

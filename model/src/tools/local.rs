@@ -239,6 +239,27 @@ impl LocalModel {
     pub fn hold(&self, folder: &ModelFolder, id: ExpertId, precision: Precision) -> Result<(), LocalError> {
         Ok(block_on(self.engine.load_expert_tensors(id, folder.expert(id, precision)?))?)
     }
+
+    /// If experts are divided between a GPU and host memory, replaces their mapped weights with copies, as a node holds
+    /// them. A demotion then downloads its expert. `dir` and `precision` are those that the model was opened with.
+    pub(crate) fn unmap_offloaded_experts(&self, dir: &Path, precision: Precision) -> Result<(), LocalError> {
+        let stats = self.engine.offload_stats();
+        let swaps_with_memory = stats.device.budget_bytes > 0 && stats.on_disk == 0;
+        if swaps_with_memory { unmap_experts(&self.engine, &ModelFolder::open(dir)?, precision) } else { Ok(()) }
+    }
+}
+
+/// Reloads all experts from copies in anonymous memory.
+fn unmap_experts(engine: &Engine, folder: &ModelFolder, precision: Precision) -> Result<(), LocalError> {
+    // Slices made while loading are not mapped.
+    if is_sliced_on_load(folder, precision) {
+        return Ok(());
+    }
+    for id in layout::experts(folder.config()) {
+        let copy = copy_to_memory(&folder.expert(id, precision)?, false)?;
+        block_on(engine.load_expert_tensors(id, copy))?;
+    }
+    Ok(())
 }
 
 /// Starts an engine for a model folder and loads it.
@@ -567,8 +588,8 @@ fn needs(
 }
 
 /// Copies the tensors to anonymous memory. With `skip_embedding`, the embedding table stays mapped.
-fn copy_to_memory(trunk: &Tensors, skip_embedding: bool) -> Result<Tensors, LoadError> {
-    trunk.moved(|name, bytes| {
+fn copy_to_memory(tensors: &Tensors, skip_embedding: bool) -> Result<Tensors, LoadError> {
+    tensors.moved(|name, bytes| {
         if skip_embedding && name == layout::EMBED {
             return Ok(bytes.clone());
         }
@@ -579,7 +600,34 @@ fn copy_to_memory(trunk: &Tensors, skip_embedding: bool) -> Result<Tensors, Load
 
 #[cfg(test)]
 mod tests {
+    use std::{fs, io::Write};
+
     use super::*;
+    use crate::nn::batch::Want;
+
+    #[test]
+    fn unmapped_experts_do_not_read_their_file() {
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/families/mixtral");
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["config.json", "model.safetensors"] {
+            fs::write(dir.path().join(name), fs::read(source.join(name)).unwrap()).unwrap();
+        }
+        let folder = ModelFolder::open(dir.path()).unwrap();
+        let options = EngineOptions { kv_tokens: 64, threads: 1, ..EngineOptions::default() };
+        let engine = Engine::start_with_spec(Device::Cpu, folder.spec().clone(), options).unwrap();
+        load_trunk(&engine, copy_to_memory(&folder.trunk(Precision::Exact).unwrap(), false).unwrap(), false).unwrap();
+        for id in layout::experts(folder.config()) {
+            block_on(engine.load_expert_tensors(id, folder.expert(id, Precision::Exact).unwrap())).unwrap();
+        }
+        let logits = || block_on(engine.open_session(3).unwrap().advance(&[1, 2, 3], Want::Last)).unwrap().logits;
+        let expected = logits();
+
+        unmap_experts(&engine, &folder, Precision::Exact).unwrap();
+        let mut file = fs::File::options().write(true).open(dir.path().join("model.safetensors")).unwrap();
+        let zeros = vec![0; file.metadata().unwrap().len() as usize];
+        file.write_all(&zeros).unwrap();
+        assert_eq!(logits(), expected);
+    }
 
     #[test]
     fn slicing_on_load_checks_the_budget_before_reading() {

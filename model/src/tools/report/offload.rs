@@ -11,8 +11,12 @@ use serde::Serialize;
 use super::speed::Speed;
 use crate::{
     nn::batch::Want,
-    serve::engine::{Engine, EngineError, block_on},
-    tools::bench::{Bench, step_through},
+    serve::{
+        Advanced,
+        engine::{Engine, EngineError, block_on},
+        session::Session,
+    },
+    tools::bench::Bench,
 };
 
 const DECODE_TOKENS_MAX: usize = 128;
@@ -77,6 +81,11 @@ impl Phase {
     }
 }
 
+/// Appends `tokens` as a greedy request does, for which a GPU returns only a shortlist of the logits.
+pub(super) fn advance(session: &mut Session, tokens: &[u32]) -> Result<Advanced, EngineError> {
+    block_on(session.advance(tokens, Want::Top(1)))
+}
+
 impl Offloaded {
     /// Times the second of two requests. The first compiles kernels and lets the engine measure its costs.
     pub(super) fn measure(engine: &Engine, short: &Speed) -> Result<Self, EngineError> {
@@ -91,8 +100,10 @@ impl Offloaded {
 
     fn request(engine: &Engine, prompt: &[u32], reply: &[u32]) -> Result<Self, EngineError> {
         let mut session = engine.open_session(prompt.len() + reply.len())?;
-        let prefill = Phase::measure(engine, prompt.len(), || block_on(session.advance(prompt, Want::Last)).map(drop))?;
-        let decode = Phase::measure(engine, reply.len(), || step_through(&mut session, reply))?;
+        let prefill = Phase::measure(engine, prompt.len(), || advance(&mut session, prompt).map(drop))?;
+        let decode = Phase::measure(engine, reply.len(), || {
+            reply.iter().try_for_each(|token| advance(&mut session, &[*token]).map(drop))
+        })?;
         Ok(Self {
             experts: engine.held().len(),
             device_experts: engine.offload_stats().device.experts,

@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::path::Path;
 
+use coel_model::internal::unmap_offloaded_experts;
 use coel_model::tools::report::{DeviceReport, SYNTHETIC_BYTES, SYNTHETIC_NAME, start_synthetic};
 use coel_model::weights::folder::ModelFolder;
 
@@ -44,7 +45,9 @@ pub(super) fn run(mut local: LocalArgs, json: bool) -> Result<(), Failure> {
         } else {
             // The report is about the GPU, even if the CPU is faster on this model.
             local.set_device(device);
-            local.open_with(Some(kv_tokens), false).map(|model| model.engine).map_err(|failure| failure.message)
+            let opened = local.open_with(Some(kv_tokens), false).map_err(|failure| failure.message)?;
+            unmap_offloaded_experts(&opened, local.dir(), local.precision()).map_err(|error| error.to_string())?;
+            Ok(opened.engine)
         }
     };
     let mut report = DeviceReport::measure(release(), device, executor, threads, &model, &mut start);
