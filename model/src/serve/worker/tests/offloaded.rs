@@ -87,6 +87,23 @@ fn a_prompt_streams_experts_from_memory_or_disk_and_displaces_none() {
 }
 
 #[test]
+fn a_second_long_prompt_waits_for_a_chunk_of_its_own() {
+    let (mut bench, switches) = offloading();
+    let mut first = bench.ask(bench.open(300), &tokens(300, 1));
+    bench.round();
+    assert_eq!(bench.engine.activity().rows, 300);
+    let mut second = bench.ask(bench.open(300), &tokens(300, 2));
+    bench.rest();
+    for request in [&mut first, &mut second] {
+        poll(request).expect("answered").1.unwrap();
+    }
+    assert_eq!(bench.engine.activity().batches, 2);
+    let [staged, cached, downloads] = switches.copies.counts();
+    assert!(staged <= 2 * ABSENT, "{staged}");
+    assert_eq!((cached, downloads), (0, 0));
+}
+
+#[test]
 fn decode_goes_on_while_copies_are_unfinished() {
     let token = tokens(1, 2);
     let expected = Bench::new().alone(&token);
