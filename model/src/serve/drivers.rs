@@ -198,3 +198,16 @@ pub fn memory(device: Device) -> Option<DeviceMemory> {
         None
     })
 }
+
+/// The Vulkan device that a test needs, or `None` to skip the test. With `COEL_REQUIRE_VULKAN`, as in CI, the test
+/// fails instead.
+#[cfg(test)]
+pub(crate) fn vulkan_or_skip() -> Option<Device> {
+    let device = Device::Vulkan(0);
+    let Err(why) = probe(device) else { return Some(device) };
+    assert!(std::env::var_os("COEL_REQUIRE_VULKAN").is_none(), "a Vulkan device is required here: {why:?}");
+    // Write to stderr directly, because the test harness captures `eprintln!`.
+    let skipped = b"skipped: no Vulkan driver; apt-get install mesa-vulkan-drivers\n";
+    _ = std::io::Write::write_all(&mut std::io::stderr(), skipped);
+    None
+}

@@ -6,6 +6,7 @@ use std::fmt;
 
 use coel_os::machine;
 use serde::Serialize;
+use serde_json::Value;
 
 use self::{checks::Checks, offload::Offloaded, speed::Speed};
 pub use self::{
@@ -132,8 +133,14 @@ impl DeviceReport {
     /// Also times a long request to the synthetic model, with most of its experts in host memory.
     #[doc(hidden)]
     pub fn measure_offloaded_synthetic(&mut self, threads: usize) {
+        self.time_synthetic(&synthetic::shape(), synthetic::DEVICE_EXPERT_BYTES, threads);
+    }
+
+    fn time_synthetic(&mut self, shape: &Value, expert_bytes: u64, threads: usize) {
         let executor = self.executor;
-        self.time_request(|device, kv_tokens| synthetic::start_offloaded(device, executor, threads, kv_tokens));
+        self.time_request(|device, kv_tokens| {
+            synthetic::start_offloaded(shape, expert_bytes, device, executor, threads, kv_tokens)
+        });
     }
 
     fn time_request<E: fmt::Display>(&mut self, start: impl FnOnce(Device, usize) -> Result<Engine, E>) {
@@ -248,5 +255,57 @@ mod tests {
         assert!(text.contains("\nerror:      cuda:4096 cannot be used: ") && !text.contains("decode"), "{text}");
         let json = serde_json::to_value(&report).unwrap();
         assert!(json["speed"].is_null() && json["device"].is_null() && json["os"].is_string(), "{json}");
+    }
+
+    /// A report that has selected `device` and timed short requests, without the slow checks.
+    fn timed_report(device: Device, speed: Speed) -> DeviceReport {
+        DeviceReport {
+            coel: String::new(),
+            os: String::new(),
+            cpu: String::new(),
+            gpus: Vec::new(),
+            nvrtc: None,
+            executor: ExecutorKind::Tuned,
+            device: Some(device.to_string()),
+            skipped: Vec::new(),
+            checks: Checks::default(),
+            model: String::new(),
+            speed: Some(speed),
+            offloaded: None,
+            selected: Some(device),
+            error: None,
+        }
+    }
+
+    #[test]
+    fn the_synthetic_model_is_timed_with_offloaded_experts() {
+        /// About a third of the experts.
+        const EXPERT_BYTES: u64 = 512 << 10;
+        let Some(device) = drivers::vulkan_or_skip() else { return };
+        let mut shape = synthetic::narrow_shape();
+        shape["num_hidden_layers"] = 2.into();
+        let start = |device| synthetic::start_offloaded(&shape, EXPERT_BYTES, device, ExecutorKind::Tuned, 1, 64);
+
+        let mut speed = Speed::measure(&start(Device::Cpu).unwrap(), 10.0).unwrap();
+        // These rates give the shortest reply, and a prompt that is just long enough to stream experts.
+        speed.prefill_tok_s = 1.25;
+        speed.decode_tok_s = 0.5;
+        let mut report = timed_report(device, speed);
+        report.time_synthetic(&shape, EXPERT_BYTES, 1);
+        assert!(report.error.is_none() && report.skipped.is_empty(), "{report}");
+        assert_eq!(report.to_string().matches("\noffloaded:").count(), 3, "{report}");
+        let json = serde_json::to_value(&report).unwrap();
+        let offloaded = &json["offloaded"];
+        assert_eq!(offloaded["experts"], 120);
+        assert!((1..120).contains(&offloaded["device_experts"].as_u64().unwrap()), "{report}");
+        for phase in ["prefill", "decode"] {
+            assert!(offloaded[phase]["tok_s"].as_f64().unwrap() > 0.0, "{report}");
+        }
+        assert!(offloaded["prefill"]["hit_rate"].as_f64().unwrap() < 1.0, "{report}");
+
+        let engine = start(device).unwrap();
+        let advanced = offload::advance(&mut engine.open_session(1).unwrap(), &[1]).unwrap();
+        assert!(advanced.shortlist.is_some());
+        block_on(engine.shut_down());
     }
 }

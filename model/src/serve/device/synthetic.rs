@@ -180,13 +180,7 @@ mod tests {
 
     #[test]
     fn a_vulkan_device_passes_the_self_check() {
-        let device = Device::Vulkan(0);
-        if let Err(why) = crate::serve::drivers::probe(device) {
-            assert!(std::env::var_os("COEL_REQUIRE_VULKAN").is_none(), "a Vulkan device is required here: {why:?}");
-            let skipped = b"skipped: no Vulkan driver; apt-get install mesa-vulkan-drivers\n";
-            _ = std::io::Write::write_all(&mut std::io::stderr(), skipped);
-            return;
-        }
+        let Some(device) = crate::serve::drivers::vulkan_or_skip() else { return };
         let mut kernels = open(device, 1).unwrap();
         for case in [MODELS[1], MODELS[3], MODELS[4], Case { encoding: Some(Encoding::IQ2_XXS), ..BASIC }] {
             case.check(&mut *kernels, device, ExecutorKind::Tuned).expect(case.name);

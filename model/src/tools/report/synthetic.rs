@@ -26,8 +26,10 @@ use crate::serve::{
 pub const NAME: &str = "synthetic: a sixth of Qwen1.5-MoE-A2.7B (4 layers), q4, 1.3 GiB";
 /// The memory that the synthetic model needs: its weights, and scratch buffers on a small card.
 pub const NEEDED_BYTES: u64 = 2 << 30;
+/// GPU memory for about a third of the experts.
+pub(super) const DEVICE_EXPERT_BYTES: u64 = 384 << 20;
 
-fn shape() -> Value {
+pub(super) fn shape() -> Value {
     json!({
         "model_type": "qwen2_moe", "architectures": ["Qwen2MoeForCausalLM"], "torch_dtype": "bfloat16", "hidden_act": "silu",
         "num_hidden_layers": 4, "hidden_size": 2048, "vocab_size": 25_344, "tie_word_embeddings": false,
@@ -37,23 +39,36 @@ fn shape() -> Value {
     })
 }
 
+/// The [`shape`] with matrices and a context that are small enough for tests.
+#[cfg(test)]
+pub(super) fn narrow_shape() -> Value {
+    let mut shape = shape();
+    let narrow = [("hidden_size", 256), ("moe_intermediate_size", 32), ("shared_expert_intermediate_size", 32)];
+    for (key, value) in narrow.into_iter().chain([("vocab_size", 256), ("max_position_embeddings", 64)]) {
+        shape[key] = json!(value);
+    }
+    shape
+}
+
 /// Starts an engine on a selected device, and loads the synthetic model into it.
 pub fn start(device: Device, executor: ExecutorKind, threads: usize, kv_tokens: usize) -> Result<Engine, EngineError> {
     let options = EngineOptions { kv_tokens, kv: KvPrecision::F16, threads, ..EngineOptions::default() };
     load(&shape(), device, options, EngineSetup::default().with_executor(executor))
 }
 
-/// Like [`start`], with space for about a third of the experts on the GPU.
+/// Like [`start`], for a model of `shape` with `expert_bytes` of its experts on the GPU.
 pub(super) fn start_offloaded(
+    shape: &Value,
+    expert_bytes: u64,
     device: Device,
     executor: ExecutorKind,
     threads: usize,
     kv_tokens: usize,
 ) -> Result<Engine, EngineError> {
-    let device_expert_bytes = Some(384 << 20);
+    let device_expert_bytes = Some(expert_bytes);
     let options =
         EngineOptions { kv_tokens, kv: KvPrecision::F16, threads, device_expert_bytes, ..EngineOptions::default() };
-    load(&shape(), device, options, EngineSetup::default().with_executor(executor))
+    load(shape, device, options, EngineSetup::default().with_executor(executor))
 }
 
 fn load(shape: &Value, device: Device, options: EngineOptions, setup: EngineSetup) -> Result<Engine, EngineError> {
@@ -117,13 +132,8 @@ mod tests {
 
     #[test]
     fn a_small_synthetic_model_uses_all_its_experts_and_can_be_measured() {
-        let mut shape = shape();
-        let narrow = [("hidden_size", 256), ("moe_intermediate_size", 32), ("shared_expert_intermediate_size", 32)];
-        for (key, value) in narrow.into_iter().chain([("vocab_size", 256), ("max_position_embeddings", 64)]) {
-            shape[key] = json!(value);
-        }
         let options = EngineOptions { kv_tokens: 64, threads: 1, ..EngineOptions::default() };
-        let engine = load(&shape, Device::Cpu, options, EngineSetup::default()).unwrap();
+        let engine = load(&narrow_shape(), Device::Cpu, options, EngineSetup::default()).unwrap();
         let tokens: Vec<u32> = (0..64).collect();
         let (advanced, routes) =
             block_on(engine.open_session(64).unwrap().advance_watched(&tokens, Want::All)).unwrap();

@@ -13,10 +13,7 @@ use crate::{
         forward::ForwardContext,
         trunk::{Trunk, expert_weights_with_spec},
     },
-    serve::{
-        device::{self, Device},
-        drivers,
-    },
+    serve::{device, drivers},
 };
 
 /// Together they have full, windowed, latent, recurrent and all side caches.
@@ -32,11 +29,7 @@ fn open(family: &str) -> Checkpoint {
 }
 
 fn vulkan() -> Option<Box<dyn DynKernels>> {
-    if let Err(why) = drivers::probe(Device::Vulkan(0)) {
-        assert!(std::env::var_os("COEL_REQUIRE_VULKAN").is_none(), "a Vulkan device is required here: {why:?}");
-        return None;
-    }
-    Some(device::open(Device::Vulkan(0), 1).unwrap())
+    Some(device::open(drivers::vulkan_or_skip()?, 1).unwrap())
 }
 
 /// A cache, with the pages and state slot of one sequence.
