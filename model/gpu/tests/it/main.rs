@@ -10,6 +10,7 @@ mod mixers;
 mod packed;
 mod routers;
 mod streams;
+mod sums;
 #[path = "../../../kernels/tests/it/support.rs"]
 mod support;
 mod tiled;
