@@ -22,6 +22,11 @@ fn budget(kernel: &str) -> u32 {
     }
 }
 
+/// The budget before `sm_61`, where a loop takes the place of `dp4a` and needs more registers.
+fn budget_without_dp4a(kernel: &str) -> u32 {
+    if kernel == "packed" { 168 } else { budget(kernel) }
+}
+
 /// A kernel that is compiled with its register budget.
 pub(crate) struct Budgeted<K> {
     kernel: K,
@@ -54,10 +59,12 @@ impl<K: CubeKernel> CubeKernel for Budgeted<K> {
         if self.is_cuda {
             let name = &definition.options.kernel_name;
             let threads = definition.cube_dim.num_elems();
-            let blocks = (REGISTER_FILE / (threads * budget(name))).clamp(1, BLOCKS_MAX);
+            let blocks_within = |registers: u32| (REGISTER_FILE / (threads * registers)).clamp(1, BLOCKS_MAX);
+            let blocks = blocks_within(budget(name));
+            let blocks_without_dp4a = blocks_within(budget_without_dp4a(name));
             let declaration = format!(
                 "*/\n#ifdef __CUDACC_RTC__\n\
-                 constexpr int resident_blocks = {blocks};\n\
+                 constexpr int resident_blocks = __CUDA_ARCH__ < 610 ? {blocks_without_dp4a} : {blocks};\n\
                  extern __global__ __launch_bounds__({threads}, resident_blocks) decltype({name}) {name};\n\
                  #endif\n/*"
             );
