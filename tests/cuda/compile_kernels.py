@@ -167,7 +167,7 @@ def main() -> None:
         if architecture != "sm_75" or name not in tensor_cores
     ]
     # Cards before sm_61 take a loop in place of dp4a.
-    jobs += [Job(file, 12, "sm_60") for file in sources.values() if file.name.endswith(".sm_60.cu")]
+    jobs += [Job(file, 12, "sm_60") for file in sorted(folder.glob("*.sm_60.cu"))]
     new = [job for job in jobs if not (done / job.name).exists()]
     done.mkdir(parents=True, exist_ok=True)
     with ProcessPoolExecutor(len(os.sched_getaffinity(0))) as pool:

@@ -7,15 +7,15 @@ use crate::device::gpu;
 const ROWS: usize = 4;
 const WIDTH: usize = 512;
 
-/// The first step is so fine that both words of a sum are used. Row 3 has no terms.
+/// Row 2's step is so fine that both words of its sums are used. Row 3 has no terms.
 const TERMS: [RowWeight; 4] = [
-    RowWeight { row: 2, weight: 0.5, step: -27 },
+    RowWeight { row: 2, weight: 0.5, step: -20 },
     RowWeight { row: 0, weight: 1.0, step: 2 },
-    RowWeight { row: 2, weight: -0.25, step: -27 },
+    RowWeight { row: 2, weight: -0.25, step: -20 },
     RowWeight { row: 1, weight: 0.75, step: -4 },
 ];
 
-/// A row for each term, with values of both signs whose weighted terms are multiples of every step.
+/// A row for each term, with values of both signs whose weighted terms are multiples of their row's step.
 fn outputs() -> Vec<f32> {
     (0..TERMS.len() * WIDTH).map(|index| 4.0 * ((index % 101) as f32 - 50.0)).collect()
 }
@@ -43,6 +43,15 @@ fn terms_of_several_calls_add_up_exactly() {
         }
     }
     assert_eq!(found, expected);
+}
+
+#[test]
+fn a_term_is_rounded_to_its_step_and_clamped() {
+    let mut outputs = vec![0.0; TERMS.len() * WIDTH];
+    // The second term has weight 1 and belongs to row 0, whose step is 4.
+    outputs[WIDTH..][..4].copy_from_slice(&[5.0, 7.0, -7.0, 1e30]);
+    let Some(found) = sums_on_gpu(&[outputs]) else { return };
+    assert_eq!(found[..4], [1.0, 2.0, -2.0, 2_f64.powi(46)]);
 }
 
 #[test]
