@@ -264,7 +264,7 @@ fn new_metrics(broker: &Broker) -> Arc<Metrics> {
     Arc::new(metrics)
 }
 
-/// What this node offers before it knows a model.
+/// The resources and settings that this node advertises at startup, before any model is loaded.
 fn initial_offer(node: &Node, api: SocketAddr) -> OwnOffer {
     let Node { config, limits, log, .. } = node;
     let offer = OwnOffer::new(limits);
