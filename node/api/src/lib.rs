@@ -12,6 +12,7 @@ pub mod service;
 /// Items that other crates of this workspace need. They are unsupported and may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::http::ignored::reports_omitted_image;
     pub use crate::service::encoders::{EmbedInput, EmbedRequest, Embeddings, ModelKind, capabilities};
     pub use crate::service::prompt_usage::PrefillProgress;
 }

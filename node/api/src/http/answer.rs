@@ -18,11 +18,12 @@ use tokio::time::{Instant, timeout};
 
 use super::body::Turn;
 use super::error::ApiError;
-use super::ignored::{abridge, is_tolerated};
+use super::ignored::{self, Entry, abridge};
 use super::images::Images;
 use super::models::{Catalog, check_kind};
-use super::openai::{Asked, Submission, tools};
+use super::openai::tools;
 use super::reply::{self, Accepted, Callable, Choices, Completion, Reply, ReplyOptions, Shape, TokenBytes};
+use super::request::{ParsedRequest, Submission};
 use super::responses::Keeper;
 use super::routes::{App, unix_seconds};
 use super::stream::{self, Events, Framing, Source};
@@ -123,7 +124,7 @@ impl Target {
 
 /// A checked request whose images fit the context.
 pub(super) struct Prepared {
-    pub asked: Asked,
+    pub asked: ParsedRequest,
     pub images: Images,
     pub options: SubmitOptions,
     /// The body's hold on the parsing lock, kept until the prompts are tokenized.
@@ -154,7 +155,11 @@ pub(super) async fn answer(
 ///
 /// # Errors
 /// 400, 404, or 503 while the model is being imported.
-pub(super) async fn check(app: &App, prompt_field: &'static str, asked: &mut Asked) -> Result<Target, ApiError> {
+pub(super) async fn check(
+    app: &App,
+    prompt_field: &'static str,
+    asked: &mut ParsedRequest,
+) -> Result<Target, ApiError> {
     check_ignored(app, &asked.ignored)?;
     check_history(prompt_field, asked)?;
     tools::list_unenforced(asked.form.as_ref(), offered(&asked.prompts), &mut asked.ignored).await;
@@ -253,7 +258,7 @@ async fn await_submission(
 async fn submit(
     app: App,
     target: Target,
-    mut asked: Asked,
+    mut asked: ParsedRequest,
     images: ChatImages,
     options: SubmitOptions,
     mut events: Events,
@@ -280,7 +285,7 @@ async fn submit(
 }
 
 /// The service's request for one of the prompts of `asked`.
-fn generate_request(target: &Target, asked: &Asked, prompt: Prompt) -> GenerateRequest {
+fn generate_request(target: &Target, asked: &ParsedRequest, prompt: Prompt) -> GenerateRequest {
     GenerateRequest {
         model: target.pinned_id.clone(),
         prompt,
@@ -334,11 +339,11 @@ pub(super) async fn count(
         let counted = app.service.count_with_images(&target.id, &target.pinned_id, prompt, images.files.clone()).await;
         tokens += counted.map_err(|error| target.refusal(app, &error))?;
     }
-    Ok((tokens, asked.ignored))
+    Ok((tokens, ignored::texts(asked.ignored)))
 }
 
 /// The tools that the completions of a request may call.
-pub(super) fn callable(asked: &Asked) -> Callable {
+pub(super) fn callable(asked: &ParsedRequest) -> Callable {
     let has_form = matches!(asked.form, Some(Form::Json(_)));
     Callable { tools: offered(&asked.prompts).to_vec(), once: asked.one_call, has_form }
 }
@@ -356,7 +361,7 @@ fn reply(
     app: &App,
     dialect: Dialect,
     target: &Target,
-    asked: &mut Asked,
+    asked: &mut ParsedRequest,
     include_progress: bool,
     keeper: Keeper,
 ) -> Box<dyn Reply> {
@@ -364,7 +369,7 @@ fn reply(
     let created = unix_seconds();
     let name = target.name.as_str();
     let callable = callable(asked);
-    let ignored = asked.ignored.clone();
+    let ignored = ignored::texts(asked.ignored.clone());
     let shape = match dialect {
         Dialect::Chat => Shape::Chat,
         Dialect::Completion => Shape::Text,
@@ -382,7 +387,7 @@ fn reply(
 }
 
 /// Refuses a history that would take many seconds to render, only to exceed the context.
-fn check_history(field: &str, asked: &Asked) -> Result<(), ApiError> {
+fn check_history(field: &str, asked: &ParsedRequest) -> Result<(), ApiError> {
     let Some(Prompt::Chat(chat)) = asked.prompts.first() else { return Ok(()) };
     let calls = chat.messages.iter().map(|message| message.calls.len()).sum();
     let results = chat.messages.iter().filter(|message| message.role == "tool").count();
@@ -397,8 +402,8 @@ fn check_history(field: &str, asked: &Asked) -> Result<(), ApiError> {
 }
 
 /// Refuses unknown fields in strict mode. Otherwise logs each unknown field name once.
-pub(super) fn check_ignored(app: &App, ignored: &[String]) -> Result<(), ApiError> {
-    let unknown = ignored.iter().filter(|name| !is_tolerated(name));
+pub(super) fn check_ignored(app: &App, ignored: &[Entry]) -> Result<(), ApiError> {
+    let unknown = ignored.iter().filter(|entry| entry.is_unknown()).map(Entry::text);
     if app.strict
         && let Some(name) = unknown.clone().next()
     {
@@ -407,7 +412,7 @@ pub(super) fn check_ignored(app: &App, ignored: &[String]) -> Result<(), ApiErro
     }
     let mut logged = app.ignored.lock().unwrap_or_else(PoisonError::into_inner);
     for name in unknown {
-        if logged.len() < IGNORED_LOGGED_MAX && logged.insert(name.clone()) {
+        if logged.len() < IGNORED_LOGGED_MAX && logged.insert(name.to_owned()) {
             tracing::info!(name, "ignoring request fields that this API does not know");
         }
     }

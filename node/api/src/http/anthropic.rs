@@ -12,10 +12,13 @@ use super::error::ApiError;
 use super::fields::{Fields, missing, outside, quote, shorten, whole};
 use super::images::TakesImages;
 use super::openai::tools::{Choice, Offered, Tools};
-use super::openai::{Asked, Submission, memory_only, sampling};
+use super::openai::{memory_only, sampling};
+use super::request::{ParsedRequest, Submission};
 use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt};
 pub(super) use billing::without_billing_line;
 use content::Chat;
+
+pub use super::compat::messages;
 
 /// Fields that label a request or configure Anthropic's servers.
 const LABELS: &[&str] = &[
@@ -32,15 +35,7 @@ const LABELS: &[&str] = &[
 /// schema and the client cannot work if they are silently omitted.
 const PREDEFINED_TOOLS: [&str; 4] = ["bash_", "computer_", "memory_", "text_editor_"];
 
-/// Reads the body of `POST /v1/messages`, for a model that reads only text.
-///
-/// # Errors
-/// 400, naming the field at fault.
-pub fn messages(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
-    Ok(read(body, seed, &|_| false)?.asked)
-}
-
-/// Like [`messages`], and also returns the images and the submit options.
+/// Reads the body of `POST /v1/messages`.
 pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Result<Submission, ApiError> {
     let mut fields = Fields::parse(body)?;
     let Chat { messages, images, omitted, .. } = Chat::take(&mut fields, takes_images)?;
@@ -104,7 +99,7 @@ pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Res
     ignored.extend(omitted);
     ignored.extend(fields.finish());
     let conversation = Conversation { messages, tools: tools.callable(), variables };
-    let asked = Asked {
+    let asked = ParsedRequest {
         model,
         prompts: vec![Prompt::Chat(conversation)],
         answers: 1,

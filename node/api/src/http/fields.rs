@@ -8,7 +8,7 @@ use std::fmt::Display;
 use serde_json::{Map, Value};
 
 use super::error::ApiError;
-use super::ignored::{Ignored, is_unset};
+use super::ignored::{Entry, Ignored, is_unset};
 
 /// Messages quote at most this many characters of a client's value.
 const QUOTED_CHARS_MAX: usize = 60;
@@ -180,11 +180,16 @@ impl Fields {
         names
     }
 
+    /// The entries of `coel.ignored` for the fields that were not read.
+    pub fn unknown_entries(self) -> Vec<Entry> {
+        self.unknown().into_iter().map(Entry::unknown).collect()
+    }
+
     /// Returns the request's [`unknown`](Self::unknown) fields, followed by the entries added to its [`Ignored`] list.
     /// All nested `Fields` must have been dropped first, so that their unread fields are included.
-    pub fn finish(self) -> Vec<String> {
+    pub fn finish(self) -> Vec<Entry> {
         let ignored = self.ignored.clone();
-        [self.unknown(), ignored.take()].concat()
+        [self.unknown_entries(), ignored.take()].concat()
     }
 }
 

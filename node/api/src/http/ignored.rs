@@ -1,7 +1,7 @@
 //! The entries of `coel.ignored` for the parts of a request that were accepted and not applied.
 //!
 //! An entry is a field's path, followed by a reason in parentheses. An unknown top-level field is listed without a
-//! reason. `--strict-api` refuses a request unless each of its entries has one of the reasons defined here.
+//! reason.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -11,25 +11,97 @@ use serde_json::{Map, Value};
 
 use super::fields::shorten;
 
-/// The suffix for a constraint that was understood, but that the reply may violate.
-pub(super) const NOT_ENFORCED: &str = " (not enforced)";
-/// The suffix for a field that has no effect on this server.
-pub(super) const NO_EFFECT: &str = " (no effect)";
-/// The suffix for an attachment that the model sees as a placeholder.
-const OMITTED: &str = " omitted)";
 /// Maximum number of entries in a reply. If there are more, a final entry says that the list is incomplete.
 const ENTRIES_MAX: usize = 1024;
+/// The end of the entry for an image that the model sees as a placeholder.
+const IMAGE_OMITTED: &str = "image omitted)";
 
-/// Whether `--strict-api` accepts a request with this entry.
-pub(super) fn is_tolerated(entry: &str) -> bool {
-    [NOT_ENFORCED, NO_EFFECT, OMITTED].iter().any(|reason| entry.ends_with(reason))
+/// An entry of `coel.ignored`. Its text includes names that the client chose, so only its kind is used for decisions.
+#[derive(Debug, Clone)]
+pub(super) struct Entry {
+    kind: Kind,
+    text: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// A field, tool, item or block that this API does not know.
+    Unknown,
+    /// The `strict` flag of a tool whose arguments are not constrained.
+    UnenforcedStrict,
+    /// Anything else that was understood and not applied.
+    Known,
+}
+
+impl Entry {
+    /// A field that this API does not know.
+    pub fn unknown(path: String) -> Self {
+        Self { kind: Kind::Unknown, text: path }
+    }
+
+    /// A tool, item or block of an unsupported type.
+    pub fn left_out(path: &str, type_name: &str) -> Self {
+        Self::unknown(format!("{path} ({type_name})"))
+    }
+
+    /// A field that has no effect on this server.
+    pub fn no_effect(path: &str) -> Self {
+        Self::known(format!("{path} (no effect)"))
+    }
+
+    /// A constraint that the reply may violate.
+    pub fn not_enforced(path: &str) -> Self {
+        Self::known(format!("{path} (not enforced)"))
+    }
+
+    /// The `strict` flag of the tool at `path`.
+    pub fn unenforced_strict(path: &str) -> Self {
+        Self { kind: Kind::UnenforcedStrict, ..Self::not_enforced(&format!("{path}.strict")) }
+    }
+
+    /// An image that a vision model sees as a placeholder.
+    pub fn omitted_image(path: &str, reason: &str) -> Self {
+        Self::known(format!("{path} ({reason}; {IMAGE_OMITTED}"))
+    }
+
+    /// The oldest messages of a chat that does not fit the context.
+    pub fn dropped_messages(count: usize) -> Self {
+        Self::known(format!("the oldest {count} messages (they do not fit the context)"))
+    }
+
+    fn known(text: String) -> Self {
+        Self { kind: Kind::Known, text }
+    }
+
+    /// Whether `--strict-api` refuses a request with this entry.
+    pub fn is_unknown(&self) -> bool {
+        self.kind == Kind::Unknown
+    }
+
+    pub fn is_unenforced_strict(&self) -> bool {
+        self.kind == Kind::UnenforcedStrict
+    }
+
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+}
+
+/// The entries as a reply lists them.
+pub(super) fn texts(entries: Vec<Entry>) -> Vec<String> {
+    entries.into_iter().map(|entry| entry.text).collect()
+}
+
+/// For clients, which receive only the texts: whether an entry stands for an image that the model did not see.
+pub fn reports_omitted_image(text: &str) -> bool {
+    text.ends_with(IMAGE_OMITTED)
 }
 
 /// Truncates a reply's list to its limit.
-pub(super) fn abridge(entries: &mut Vec<String>) {
+pub(super) fn abridge(entries: &mut Vec<Entry>) {
     if entries.len() > ENTRIES_MAX {
         entries.truncate(ENTRIES_MAX);
-        entries.push("and more".into());
+        entries.push(Entry::known("and more".into()));
     }
 }
 
@@ -53,17 +125,17 @@ pub(super) struct Ignored(Rc<RefCell<Entries>>);
 
 #[derive(Debug, Default)]
 struct Entries {
-    listed: Vec<String>,
+    listed: Vec<Entry>,
     without_indices: HashSet<String>,
 }
 
 impl Ignored {
     pub fn no_effect(&self, path: &str) {
-        self.add(format!("{path}{NO_EFFECT}"));
+        self.add(Entry::no_effect(path));
     }
 
     pub fn omitted(&self, path: &str, kind: &str) {
-        self.add(format!("{path} ({kind}{OMITTED}"));
+        self.add(Entry::known(format!("{path} ({kind} omitted)")));
     }
 
     /// Lists the fields of the object at `path` that are set and not among those that were `read`.
@@ -77,17 +149,17 @@ impl Ignored {
         }
     }
 
-    pub fn take(&self) -> Vec<String> {
+    pub fn take(&self) -> Vec<Entry> {
         self.0.take().listed
     }
 
-    fn add(&self, entry: String) {
+    fn add(&self, entry: Entry) {
         let mut entries = self.0.borrow_mut();
         // One entry beyond the limit is kept, so that `abridge` marks the list as incomplete.
         if entries.listed.len() > ENTRIES_MAX {
             return;
         }
-        let is_new = entries.without_indices.insert(without_indices(&entry));
+        let is_new = entries.without_indices.insert(without_indices(&entry.text));
         if is_new {
             entries.listed.push(entry);
         }

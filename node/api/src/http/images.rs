@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::error::ApiError;
 use super::fields::{Fields, shorten};
-use super::ignored::Ignored;
+use super::ignored::{Entry, Ignored};
 pub(super) use omission::IMAGES_MAX;
 
 /// The text that replaces an image that the model does not get.
@@ -73,7 +73,7 @@ pub(super) struct Images {
     /// this path must be readable, unless a tool returned it.
     newest: String,
     /// Entries for `coel.ignored`.
-    omitted: Vec<String>,
+    omitted: Vec<Entry>,
     /// The smallest [`Image::decode_bytes`] for which no node has the memory.
     refused_bytes: Option<u64>,
 }
@@ -135,7 +135,7 @@ impl Images {
                 Ok(self.files.add(image))
             }
             Err(reason) if !is_required || matches!(reason, Unreadable::Dropped) => {
-                self.omitted.push(omitted(path, &reason.to_string()));
+                self.omitted.push(Entry::omitted_image(path, &reason.to_string()));
                 Ok(PLACEHOLDER.into())
             }
             Err(reason) => Err(ApiError::field(path, format!("`{path}`: {reason}")).code("invalid_image")),
@@ -194,11 +194,6 @@ pub(super) fn source(part: &Value) -> &str {
 
 fn first_string<'a>(part: &'a Value, pointers: &[&str]) -> Option<&'a str> {
     pointers.iter().find_map(|pointer| part.pointer(pointer)?.as_str())
-}
-
-/// An entry of `coel.ignored`.
-fn omitted(path: &str, reason: &str) -> String {
-    format!("{path} ({reason}; image omitted)")
 }
 
 fn decode(source: &str) -> Result<Image, Unreadable> {

@@ -8,6 +8,7 @@
 //! | Modules | Job |
 //! |---|---|
 //! | [`openai`], [`responses`], [`anthropic`], `ollama` | Parse and validate each dialect's requests |
+//! | `request`, `compat` | The parsed request, and its released form |
 //! | `models`, `answer` | Resolve the model, and submit the request |
 //! | `images`, `embeddings` | The images of a prompt; the routes for embeddings and reranking |
 //! | `reply`, `stream` | Build replies and chunks from tokens, and send them |
@@ -23,12 +24,13 @@ mod answer;
 pub mod anthropic;
 mod auth;
 mod body;
+mod compat;
 mod connections;
 mod cors;
 mod embeddings;
 mod error;
 mod fields;
-mod ignored;
+pub(crate) mod ignored;
 mod images;
 mod json;
 mod media_type;
@@ -38,6 +40,7 @@ pub mod openai;
 mod origin;
 mod page;
 mod reply;
+mod request;
 pub mod responses;
 mod routes;
 mod stream;

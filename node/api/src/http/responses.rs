@@ -17,15 +17,17 @@ use serde_json::{Map, Value, json};
 use super::body::Size;
 use super::error::ApiError;
 use super::fields::{Fields, missing, mistyped, whole};
-use super::ignored::{Ignored, is_unset};
+use super::ignored::{Entry, Ignored, is_unset};
 use super::images::{self, Images, TakesImages};
-use super::openai::{self, Asked, Submission, common, sampling};
+use super::openai::{self, common, sampling};
+use super::request::Submission;
 use crate::service::Prompt;
 use items::History;
 use references::References;
 use store::{CONVERSATION_BYTES_MAX, IMAGE_BYTES_MAX, Item, Store};
 use tools::Offer;
 
+pub use super::compat::responses;
 pub(super) use names::{Names, Target};
 pub(super) use store::Keeper;
 
@@ -62,14 +64,11 @@ struct Input {
     stored: Option<Item>,
 }
 
-/// Reads the body of `POST /v1/responses`, for a model that reads only text and without stored responses.
-///
-/// # Errors
-/// 400, naming the field at fault, or 404 for a reference.
-pub fn responses(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
+/// Reads a body for a model that reads only text, and finds no stored responses.
+pub(super) fn read_without_store(body: &[u8], seed: u64) -> Result<Submission, ApiError> {
     let body = super::json::parse(body)?;
     let references = References::find(&body, &Store::default())?;
-    Ok(read(body, references, seed, &|_| false)?.submission.asked)
+    Ok(read(body, references, seed, &|_| false)?.submission)
 }
 
 fn read(body: Value, references: References, seed: u64, takes_images: TakesImages<'_>) -> Result<Read, ApiError> {
@@ -129,7 +128,7 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
     fields.unsupported("n", |value| whole(value) == Some(1))?;
     let (mut asked, include_progress) = common(&mut fields, seed)?;
     if include_progress {
-        asked.ignored.push("stream_options.include_progress".to_owned());
+        asked.ignored.push(Entry::unknown("stream_options.include_progress".to_owned()));
     }
     asked.ignored.extend(offer.ignored.into_iter().chain(history.ignored));
     let limits = [sampling::token_limit(&mut fields, "max_output_tokens")?, asked.params.max_tokens];

@@ -266,7 +266,8 @@ impl EventReader {
             }
             self.prefill = serde_json::from_value(event["coel"]["prefill"].clone()).ok();
             let ignored = event["coel"]["ignored"].as_array().into_iter().flatten().filter_map(Value::as_str);
-            self.finished.omitted_images += ignored.filter(|entry| entry.ends_with("image omitted)")).count();
+            self.finished.omitted_images +=
+                ignored.filter(|entry| coel_api::internal::reports_omitted_image(entry)).count();
             let choice = &event["choices"][0];
             self.has_finish_reason |= choice["finish_reason"].is_string();
             self.finished.was_cut_off |= choice["finish_reason"] == "length";

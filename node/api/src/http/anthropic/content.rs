@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::without_billing_line;
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, mistyped, outside, shorten};
-use crate::http::ignored::Ignored;
+use crate::http::ignored::{Entry, Ignored};
 use crate::http::images::{Images, TakesImages};
 use crate::http::tool_result;
 
@@ -26,7 +26,7 @@ pub(super) struct Chat {
     pub messages: Vec<Message>,
     pub images: Images,
     /// The path and type of the first omitted block of each type.
-    pub omitted: Vec<String>,
+    pub omitted: Vec<Entry>,
     omitted_types: BTreeSet<String>,
     ignored: Ignored,
 }
@@ -143,7 +143,7 @@ impl Chat {
     fn omit(&mut self, kind: &str, path: &str) {
         let kind = shorten(kind);
         if self.omitted.len() < OMITTED_NAMED_MAX && !self.omitted_types.contains(&kind) {
-            self.omitted.push(format!("{path} ({kind})"));
+            self.omitted.push(Entry::left_out(path, &kind));
             self.omitted_types.insert(kind);
         }
     }

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::Endpoint;
 use super::request::Settings;
 use crate::http::body::Held;
-use crate::http::ignored::abridge;
+use crate::http::ignored::{self, abridge};
 use crate::service::Embeddings;
 
 /// The reply of `model` after the time `took`. `memory` is released once it has been sent.
@@ -31,7 +31,7 @@ pub(super) fn write(
     let (list, mut fields) = envelope(endpoint, model, took, tokens);
     abridge(&mut settings.ignored);
     if !settings.ignored.is_empty() {
-        fields["coel"]["ignored"] = std::mem::take(&mut settings.ignored).into();
+        fields["coel"]["ignored"] = ignored::texts(std::mem::take(&mut settings.ignored)).into();
     }
     if truncated > 0 {
         fields["coel"]["truncated"] = truncated.into();

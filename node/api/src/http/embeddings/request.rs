@@ -5,6 +5,7 @@ use serde_json::Value;
 use super::{Endpoint, INPUTS_MAX};
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, mistyped, outside};
+use crate::http::ignored::Entry;
 use crate::http::ollama::request::unloads;
 use crate::http::openai::token_ids;
 use crate::service::{EmbedInput, EmbedRequest};
@@ -21,7 +22,7 @@ pub(super) struct Settings {
     pub documents: Vec<String>,
     /// Whether `keep_alive` is 0.
     pub unloads: bool,
-    pub ignored: Vec<String>,
+    pub ignored: Vec<Entry>,
 }
 
 /// Reads a body. The batch has the model's name as it was given, or an empty one.

@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 
 use coel_model::internal::image::Image;
 
-use super::{Images, PLACEHOLDER, omitted};
+use super::{Images, PLACEHOLDER};
 use crate::http::answer::{Target, prompt_tokens_max};
 use crate::http::body::{self, Turn};
-use crate::http::ignored::abridge;
-use crate::http::openai::Asked;
+use crate::http::ignored::{Entry, abridge};
+use crate::http::request::ParsedRequest;
 use crate::http::routes::App;
 use crate::service::{ModelState, Prompt, Service, ServiceError};
 
@@ -23,7 +23,7 @@ impl Images {
     /// `target`, whose tower this may load, it also omits those that no node has the memory to decode.
     ///
     /// An image that is too large to be verified here is omitted once the tower has failed on it.
-    pub async fn limit(&mut self, app: &App, target: Option<&Target>, asked: &mut Asked, turn: &mut Turn) {
+    pub async fn limit(&mut self, app: &App, target: Option<&Target>, asked: &mut ParsedRequest, turn: &mut Turn) {
         asked.ignored.append(&mut self.omitted);
         let counts = self.counts(asked);
         let over_limit = counts.all.saturating_sub(IMAGES_MAX);
@@ -45,7 +45,7 @@ impl Images {
     }
 
     /// Omits only the images that are known to be undecodable.
-    fn omit_undecodable(&mut self, asked: &mut Asked) {
+    fn omit_undecodable(&mut self, asked: &mut ParsedRequest) {
         self.omit(asked, 0);
     }
 
@@ -84,7 +84,7 @@ impl Images {
         &mut self,
         service: &dyn Service,
         target: &Target,
-        asked: &mut Asked,
+        asked: &mut ParsedRequest,
         turn: &mut Turn,
     ) -> Result<(), ServiceError> {
         let mut excess = self.excess(service, target, asked).await;
@@ -102,7 +102,7 @@ impl Images {
 
     /// The number of images to omit for the context, which never includes the newest. It is 0 if the tokens cannot be
     /// counted, so that the service reports the error.
-    pub async fn excess(&self, service: &dyn Service, target: &Target, asked: &Asked) -> usize {
+    pub async fn excess(&self, service: &dyn Service, target: &Target, asked: &ParsedRequest) -> usize {
         let counts = self.counts(asked);
         if counts.all <= 1 {
             return 0;
@@ -133,7 +133,7 @@ impl Images {
 
     /// Omits the oldest `count` images and the undecodable ones, and frees the files that the prompt no longer refers
     /// to.
-    pub fn omit(&mut self, asked: &mut Asked, count: usize) {
+    pub fn omit(&mut self, asked: &mut ParsedRequest, count: usize) {
         if !self.files.is_empty()
             && let Some(prompt) = asked.prompts.first_mut()
         {
@@ -159,14 +159,17 @@ impl Images {
                     kept.origins.push(self.origins[index].clone());
                     return kept.files.add(image.clone());
                 }
-                kept.omitted.push(omitted(&self.origins[index].path, obstacle.as_deref().unwrap_or("too many images")));
+                kept.omitted.push(Entry::omitted_image(
+                    &self.origins[index].path,
+                    obstacle.as_deref().unwrap_or("too many images"),
+                ));
                 PLACEHOLDER.into()
             });
         }
         kept
     }
 
-    fn counts(&self, asked: &Asked) -> Counts {
+    fn counts(&self, asked: &ParsedRequest) -> Counts {
         let chat = match asked.prompts.first() {
             Some(Prompt::Chat(chat)) if !self.files.is_empty() => chat,
             _ => return Counts { all: self.origins.len(), earlier: 0 },

@@ -30,6 +30,7 @@ use super::answer::{self, Prepared, Target, until_closing};
 use super::body::{self, Turn};
 use super::error::ApiError;
 use super::fields::{Fields, shorten};
+use super::ignored::{self, Entry};
 use super::images::PLACEHOLDER;
 use super::media_type::assume_json;
 use super::models::{self, Catalog};
@@ -158,7 +159,7 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
             let truncating = truncation::truncate(&*app.service, &target, chat, &images.files, asked.params.max_tokens);
             let dropped = until_closing(app, truncating).await.map_err(|error| target.refusal(app, &error))?;
             if dropped > 0 {
-                asked.ignored.push(format!("the oldest {dropped} messages (they do not fit the context)"));
+                asked.ignored.push(Entry::dropped_messages(dropped));
             }
         }
         // As in Ollama, `context` carries no images.
@@ -178,7 +179,7 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
     }
     let shape = if endpoint == Endpoint::Chat { OllamaShape::Chat } else { OllamaShape::Generate(history) };
     let callable = matches!(asked.prompts[..], [Prompt::Chat(_)]).then(|| answer::callable(&asked));
-    let ignored = std::mem::take(&mut asked.ignored);
+    let ignored = ignored::texts(std::mem::take(&mut asked.ignored));
     let reply = Ollama::new(shape, &target.name, rand::random(), clock(), target.spell(app), callable, ignored);
 
     // A request without a prompt only loads or unloads the model.

@@ -8,17 +8,18 @@ use super::messages::{messages, with_images};
 use super::{context, options, template};
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, mistyped, outside, quote};
-use crate::http::ignored::{NO_EFFECT, abridge};
+use crate::http::ignored::{Entry, abridge, texts};
 use crate::http::images::{Images, TakesImages};
 use crate::http::openai::tools::{self, Tools};
-use crate::http::openai::{Asked, CHAT_TOP_LOGPROBS_MAX, memory_only, sampling};
+use crate::http::openai::{CHAT_TOP_LOGPROBS_MAX, memory_only, sampling};
+use crate::http::request::ParsedRequest;
 use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt, SubmitOptions};
 
 /// A request in Ollama's dialect.
 #[derive(Debug)]
 pub(super) struct Read {
     /// Without a prompt, the request only loads or unloads the model.
-    pub asked: Asked,
+    pub asked: ParsedRequest,
     pub images: Images,
     pub options: SubmitOptions,
     /// The text after the gap that the model fills. The prompt is the text before it.
@@ -93,7 +94,7 @@ pub(super) fn generate(body: &[u8], seed: u64, takes_images: TakesImages<'_>) ->
         ];
         for (name, is_given) in given {
             if is_given {
-                read.asked.ignored.push(format!("{name}{NO_EFFECT}"));
+                read.asked.ignored.push(Entry::no_effect(name));
             }
         }
         Prompt::Text(prompt)
@@ -123,9 +124,9 @@ pub(super) fn remarks(mut fields: Fields) -> Option<Value> {
     if fields.peek("insecure") == false {
         fields.consume(&["insecure"]);
     }
-    let mut ignored: Vec<_> = fields.unknown().into_iter().map(|name| name + NO_EFFECT).collect();
+    let mut ignored: Vec<_> = fields.unknown().iter().map(|name| Entry::no_effect(name)).collect();
     abridge(&mut ignored);
-    (!ignored.is_empty()).then(|| json!({ "ignored": ignored }))
+    (!ignored.is_empty()).then(|| json!({ "ignored": texts(ignored) }))
 }
 
 /// Reads the fields of both endpoints, and lists the rest as ignored.
@@ -147,7 +148,7 @@ fn common(mut fields: Fields, seed: u64, images: Images) -> Result<Read, ApiErro
     let truncates = fields.boolean("truncate")?.unwrap_or(true);
     fields.labels(&["shift"]);
     let ignored = fields.ignored.clone();
-    let asked = Asked {
+    let asked = ParsedRequest {
         model: fields.string("model")?.filter(|name| !name.is_empty()),
         prompts: Vec::new(),
         answers: 1,
@@ -159,7 +160,7 @@ fn common(mut fields: Fields, seed: u64, images: Images) -> Result<Read, ApiErro
         stream: fields.boolean("stream")?.unwrap_or(true),
         include_usage: true,
         repeated: Map::new(),
-        ignored: [fields.unknown(), option_fields.unknown(), ignored.take()].concat(),
+        ignored: [fields.unknown_entries(), option_fields.unknown_entries(), ignored.take()].concat(),
     };
     Ok(Read { asked, images, options, suffix: None, unloads, truncates })
 }

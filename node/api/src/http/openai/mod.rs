@@ -1,6 +1,6 @@
-//! Parses and validates requests in OpenAI's format, into an [`Asked`].
+//! Parses and validates requests in OpenAI's format.
 //!
-//! Invariant: every field is applied, refused by name, or listed in [`Asked::ignored`]. `null` counts as absent, and so
+//! Invariant: every field is applied, refused by name, or listed in `coel.ignored`. `null` counts as absent, and so
 //! does a value that requests the default behaviour (`"best_of": 1`).
 //!
 //! - `messages`: a chat's messages. `sampling`: sampling and stop conditions. `tools`: tools and structured output.
@@ -13,18 +13,17 @@ pub(super) mod sampling;
 pub(super) mod tools;
 
 use coel_model::text::chat::Conversation;
-use coel_model::text::grammar::Form;
-use coel_model::text::sampling::SamplingPreferences;
-use coel_model::text::sequence::GenerateParams;
 use serde_json::{Map, Value};
 
 use super::error::ApiError;
 use super::fields::{Fields, missing, mistyped, outside, quote};
 use super::ignored::is_unset;
 use super::images::{Images, TakesImages};
-use super::responses::Keeper;
-use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt, SubmitOptions};
+use super::request::{ParsedRequest, Submission};
+use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt};
 use tools::Tools;
+
+pub use super::compat::{Asked, chat, completion};
 
 /// OpenAI's own limits.
 pub(super) const CHAT_TOP_LOGPROBS_MAX: i64 = 20;
@@ -66,64 +65,7 @@ const UNSUPPORTED: &[&str] = &[
 /// Likewise, with 1 as the neutral value.
 const UNSUPPORTED_UNLESS_ONE: &[&str] = &["length_penalty", "tfs_z", "typical_p"];
 
-/// A parsed request in any dialect.
-#[derive(Debug, Clone)]
-pub struct Asked {
-    /// The id, name or alias of a model. `None` selects the default model.
-    pub model: Option<String>,
-    /// Each prompt gets its own completions.
-    pub prompts: Vec<Prompt>,
-    /// Completions per prompt.
-    pub answers: usize,
-    /// Generation parameters.
-    pub params: GenerateParams,
-    /// The sampling fields that the request sets. The others come from the model's defaults.
-    pub sampling: SamplingPreferences,
-    /// The structured output constraint.
-    pub form: Option<Form>,
-    /// Whether a completion may have at most one tool call.
-    pub one_call: bool,
-    /// Whether each completion begins with its prompt.
-    pub echo: bool,
-    /// Whether the reply is streamed.
-    pub stream: bool,
-    /// Whether a stream ends with a chunk that holds the usage.
-    pub include_usage: bool,
-    /// The request fields that the reply echoes, in dialects that do so.
-    pub repeated: Map<String, Value>,
-    /// Fields that were not applied.
-    pub ignored: Vec<String>,
-}
-
-/// A request with the settings that [`Asked`] has no fields for.
-#[derive(Debug)]
-pub(super) struct Submission {
-    pub asked: Asked,
-    pub images: Images,
-    pub options: SubmitOptions,
-    /// Whether a stream's keep-alives report the progress of its prefill.
-    pub include_progress: bool,
-    /// For a request of the Responses API.
-    pub keeper: Keeper,
-}
-
-impl Submission {
-    pub fn new(asked: Asked, reasoning_budget: Option<usize>, memory_only: bool) -> Self {
-        let options =
-            SubmitOptions { reasoning_budget, one_call: asked.one_call, memory_only, ..SubmitOptions::default() };
-        Self { asked, images: Images::default(), options, include_progress: false, keeper: Keeper::default() }
-    }
-}
-
-/// Reads the body of `POST /v1/chat/completions`, for a model that reads only text.
-///
-/// # Errors
-/// 400, naming the field at fault.
-pub fn chat(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
-    Ok(read_chat(body, seed, &|_| false)?.asked)
-}
-
-/// Like [`chat`], and also returns the images and the submit options.
+/// Reads the body of `POST /v1/chat/completions`.
 pub(super) fn read_chat(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Result<Submission, ApiError> {
     let mut fields = Fields::parse(body)?;
     let mut images = Images::new(&fields, takes_images);
@@ -172,14 +114,6 @@ fn chat_logprobs(fields: &mut Fields) -> Result<Option<usize>, ApiError> {
 }
 
 /// Reads the body of `POST /v1/completions`.
-///
-/// # Errors
-/// 400, naming the field at fault.
-pub fn completion(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
-    Ok(read_completion(body, seed)?.asked)
-}
-
-/// Like [`completion`], and also returns the submit options.
 pub(super) fn read_completion(body: &[u8], seed: u64) -> Result<Submission, ApiError> {
     let mut fields = Fields::parse(body)?;
     let prompts = prompts(&mut fields)?;
@@ -212,7 +146,7 @@ pub(super) fn memory_only(fields: &mut Fields) -> Result<bool, ApiError> {
 }
 
 /// Reads the fields that all endpoints share. Also returns `stream_options.include_progress`.
-pub(super) fn common(fields: &mut Fields, seed: u64) -> Result<(Asked, bool), ApiError> {
+pub(super) fn common(fields: &mut Fields, seed: u64) -> Result<(ParsedRequest, bool), ApiError> {
     let (params, sampling) = sampling::read(fields, seed)?;
     let stream = fields.boolean("stream")?.unwrap_or(false);
     let mut include_usage = false;
@@ -222,11 +156,11 @@ pub(super) fn common(fields: &mut Fields, seed: u64) -> Result<(Asked, bool), Ap
         include_usage = options.boolean("include_usage")?.unwrap_or(false);
         include_progress = options.boolean("include_progress")?.unwrap_or(false);
         options.labels(&["include_obfuscation"]);
-        ignored = options.unknown();
+        ignored = options.unknown_entries();
     }
     let answers = fields.integer("n", 1, ANSWERS_MAX as i64)?.map_or(1, |n| n as usize);
     fields.unsupported("best_of", |value| super::fields::whole(value) == Some(answers as i64))?;
-    let asked = Asked {
+    let asked = ParsedRequest {
         model: fields.string("model")?.filter(|name| !name.is_empty()),
         prompts: Vec::new(),
         answers,
@@ -244,7 +178,7 @@ pub(super) fn common(fields: &mut Fields, seed: u64) -> Result<(Asked, bool), Ap
 }
 
 /// Refuses the remaining fields that would change the reply, and lists the others as ignored.
-pub(super) fn finish(mut asked: Asked, mut fields: Fields) -> Result<Asked, ApiError> {
+pub(super) fn finish(mut asked: ParsedRequest, mut fields: Fields) -> Result<ParsedRequest, ApiError> {
     let wanted = asked.prompts.len() * asked.answers;
     if wanted > ANSWERS_MAX {
         let message = format!(

@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, mistyped, outside, quote, shorten};
-use crate::http::ignored::{Ignored, NOT_ENFORCED};
+use crate::http::ignored::{Entry, Ignored};
 
 /// A request offers at most this many tools. Agents with several MCP servers have hundreds.
 pub(in crate::http) const TOOLS_MAX: usize = 4096;
@@ -30,7 +30,7 @@ pub(in crate::http) struct Tools {
     /// Whether parallel calls are allowed.
     pub several: bool,
     /// Entries for `coel.ignored`: hosted tools, and `strict` flags that are not enforced.
-    pub ignored: Vec<String>,
+    pub ignored: Vec<Entry>,
 }
 
 /// One tool of a request.
@@ -102,7 +102,7 @@ impl Tools {
                 Offered::Function(tool) => tools.described.push(tool),
                 Offered::Hosted(kind) => {
                     tool.discard();
-                    tools.ignored.push(format!("{path} ({kind})"));
+                    tools.ignored.push(Entry::left_out(&path, &kind));
                 }
             }
         }
@@ -173,24 +173,22 @@ pub(in crate::http) fn allowed_tools(mut fields: Fields) -> Result<(Choice, Vec<
 
 /// The `coel.ignored` entry for a `strict` tool at `path`, if the request's raw `tool_choice` does not force a call.
 /// The arguments are unconstrained in that case.
-pub(in crate::http) fn unenforced_strict(tool: &Value, path: &str, choice: &Value) -> Option<String> {
+pub(in crate::http) fn unenforced_strict(tool: &Value, path: &str, choice: &Value) -> Option<Entry> {
     let is_auto = choice.is_null() || choice == "auto" || choice["type"] == "auto";
     let has_required_mode = choice["mode"] == "required" || choice["allowed_tools"]["mode"] == "required";
     let may_skip_calls = is_auto || (choice["type"] == "allowed_tools" && !has_required_mode);
     let is_strict = tool["strict"] == true || tool["function"]["strict"] == true;
-    (may_skip_calls && is_strict).then(|| format!("{path}.strict{NOT_ENFORCED}"))
+    (may_skip_calls && is_strict).then(|| Entry::unenforced_strict(path))
 }
 
 /// Adds the schema keywords that are not enforced to `ignored`. If the reply has a JSON schema, tool calls are
 /// constrained too, so the entries for `strict` tools are replaced by entries for their unenforced keywords.
-pub(in crate::http) async fn list_unenforced(form: Option<&Form>, tools: &[Value], ignored: &mut Vec<String>) {
+pub(in crate::http) async fn list_unenforced(form: Option<&Form>, tools: &[Value], ignored: &mut Vec<Entry>) {
     let Some(form) = form else { return };
     if matches!(form, Form::Json(_) | Form::Calls { .. }) {
         ignored.extend(unenforced(form.clone()).await.unwrap_or_default());
     }
-    let is_strict_entry =
-        |entry: &String| entry.strip_suffix(NOT_ENFORCED).is_some_and(|path| path.ends_with("].strict"));
-    let has_strict_calls = matches!(form, Form::Json(_)) && ignored.iter().any(is_strict_entry);
+    let has_strict_calls = matches!(form, Form::Json(_)) && ignored.iter().any(Entry::is_unenforced_strict);
     if !has_strict_calls {
         return;
     }
@@ -198,16 +196,16 @@ pub(in crate::http) async fn list_unenforced(form: Option<&Form>, tools: &[Value
     if let Some(calls) = calls
         && let Some(keywords) = unenforced(calls).await
     {
-        ignored.retain(|entry| !is_strict_entry(entry));
+        ignored.retain(|entry| !entry.is_unenforced_strict());
         ignored.extend(keywords);
     }
 }
 
 /// The `coel.ignored` entries for a constraint's unenforced keywords; `None` if it cannot be compiled.
-async fn unenforced(form: Form) -> Option<Vec<String>> {
+async fn unenforced(form: Form) -> Option<Vec<Entry>> {
     let permits = if form.length() <= SHORT_SCHEMA_BYTES { &SHORT_SCHEMAS } else { &LONG_SCHEMAS };
     let paths = run_with_permit(permits, move || try_unenforced(&form)).await?.ok()?;
-    Some(paths.into_iter().map(|path| path + NOT_ENFORCED).collect())
+    Some(paths.iter().map(|path| Entry::not_enforced(path)).collect())
 }
 
 /// Runs blocking work, which keeps its permit until it ends, even if the client has disconnected. `None` if it panics.

@@ -14,7 +14,7 @@ use super::names::{Names, Target};
 use super::tools::CUSTOM_INPUT;
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, shorten};
-use crate::http::ignored::Ignored;
+use crate::http::ignored::{Entry, Ignored};
 use crate::http::images::{Images, is_image};
 use crate::http::openai::messages;
 use crate::http::tool_result;
@@ -25,7 +25,7 @@ pub(super) struct History {
     pub messages: Vec<Message>,
     pub images: Images,
     /// The paths of the items that were left out.
-    pub ignored: Vec<String>,
+    pub ignored: Vec<Entry>,
     /// The ids of calls that were left out. Codex answers a `local_shell_call` with a `function_call_output`.
     omitted_calls: HashSet<String>,
 }
@@ -97,7 +97,7 @@ impl History {
             kind @ ("function_call_output" | "custom_tool_call_output") => match fields.string("call_id")? {
                 Some(id) if self.omitted_calls.contains(&id) => {
                     fields.discard();
-                    self.ignored.push(format!("{path} ({kind})"));
+                    self.ignored.push(Entry::left_out(&path, kind));
                 }
                 call_id => {
                     let output = text(&mut fields, "output", &mut self.images)?;
@@ -116,7 +116,7 @@ impl History {
             kind => {
                 self.omitted_calls.extend(fields.take("call_id").and_then(|id| id.as_str().map(str::to_owned)));
                 fields.discard();
-                self.ignored.push(format!("{path} ({})", shorten(kind)));
+                self.ignored.push(Entry::left_out(&path, &shorten(kind)));
             }
         }
         Ok(())

@@ -16,7 +16,7 @@ use crate::http::answer::{Dialect, answer};
 use crate::http::body::{self, Held};
 use crate::http::error::ApiError;
 use crate::http::fields::shorten;
-use crate::http::ignored::Ignored;
+use crate::http::ignored::{Ignored, texts};
 use crate::http::models;
 use crate::http::routes::App;
 
@@ -82,7 +82,7 @@ fn unread_parameters(uri: &Uri) -> Result<Vec<String>, ApiError> {
             (name, _) => ignored.no_effect(&shorten(name.trim_end_matches("%5B%5D").trim_end_matches("[]"))),
         }
     }
-    Ok(ignored.take())
+    Ok(texts(ignored.take()))
 }
 
 async fn delete(State(app): State<App>, uri: Uri) -> Result<Response, ApiError> {

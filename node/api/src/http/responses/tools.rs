@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::names::{Names, Target};
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, mistyped, outside, shorten};
-use crate::http::ignored::{Ignored, NOT_ENFORCED};
+use crate::http::ignored::{Entry, Ignored};
 use crate::http::openai::tools::{self, Choice, Offered, TOOLS_MAX, Tools};
 
 /// The parameter that holds a custom tool's text.
@@ -24,7 +24,7 @@ pub(super) struct Offer {
     /// The tools that are not left out, as the client wrote them.
     pub listed: Vec<Value>,
     /// The entries of `coel.ignored` for omitted tools and unenforced restrictions.
-    pub ignored: Vec<String>,
+    pub ignored: Vec<Entry>,
     functions: Vec<Function>,
     /// The request's `tool_choice`, as the client wrote it.
     choice: Value,
@@ -83,7 +83,7 @@ impl Offer {
                 }
                 Some(kind) => {
                     fields.discard();
-                    self.ignored.push(format!("{path} ({})", shorten(kind)));
+                    self.ignored.push(Entry::left_out(&path, &shorten(kind)));
                     continue;
                 }
             };
@@ -143,7 +143,7 @@ impl Offer {
             if let Some(grammar) = grammar
                 && is_unenforced(&grammar)
             {
-                self.ignored.push(format!("{}{NOT_ENFORCED}", grammar.path));
+                self.ignored.push(Entry::not_enforced(&grammar.path));
             }
             definition["name"] = name.as_str().into();
             let function = json!({ "type": "function", "function": definition });

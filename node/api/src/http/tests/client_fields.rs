@@ -159,6 +159,20 @@ async fn a_strict_node_accepts_labels_and_nested_fields_and_lists_each_once() {
 }
 
 #[tokio::test]
+async fn a_strict_node_refuses_unknown_names_that_resemble_accepted_entries() {
+    let direct = Direct::strict(Script::default());
+    for name in ["a (no effect)", "a (not enforced)", "a (image omitted)"] {
+        for path in [CHAT, "/v1/messages", "/api/chat"] {
+            let (status, reply) = direct.post(path, chat_body(json!({ name: 1 }))).await;
+            assert!(status == 400 && reply.contains(&format!("does not know `{name}`")), "{path}: {reply}");
+        }
+    }
+    let input = json!([{"role": "user", "content": "Hi"}, {"type": "image omitted"}]);
+    let (status, reply) = direct.post("/v1/responses", json!({ "input": input })).await;
+    assert!(status == 400 && reply.contains("input[1] (image omitted)"), "{reply}");
+}
+
+#[tokio::test]
 async fn the_list_of_ignored_fields_is_bounded() {
     let mut body: Value = (0..5000).map(|index| (format!("field{index}"), 1)).collect();
     body["prompt"] = "Hi".into();
