@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coel_cloud::Wait;
 use coel_store::ModelId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -64,6 +65,40 @@ impl Step {
     pub fn aged(self, age: Duration) -> Self {
         let left = if age < ESTIMATE_AGE_MAX { self.left.and_then(|left| left.checked_sub(age)) } else { None };
         Self { left, ..self }
+    }
+}
+
+/// The kind of a progress report. Released callbacks and the control channel carry a report as text, which only
+/// [`ReportKind::of`] classifies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReportKind {
+    /// A message for the command to print, which no later report repeats.
+    Note,
+    /// A pause before a cloud request is retried.
+    Wait,
+    /// A step that counts bytes.
+    Bytes,
+    /// A step with another unit, or with none.
+    Count,
+}
+
+impl ReportKind {
+    pub fn of(what: &str) -> Self {
+        if what.starts_with(NOTE) {
+            return Self::Note;
+        }
+        if Wait::is_message(what) {
+            return Self::Wait;
+        }
+        match phase_and_unit(what) {
+            (_, Some("bytes")) => Self::Bytes,
+            _ => Self::Count,
+        }
+    }
+
+    /// Whether the report describes a step, as opposed to being a message.
+    pub fn is_step(self) -> bool {
+        matches!(self, Self::Bytes | Self::Count)
     }
 }
 
@@ -234,5 +269,18 @@ mod tests {
         }
         drop(task);
         assert_eq!(seen(), (true, 0));
+    }
+
+    #[test]
+    fn a_message_is_never_taken_for_a_step() {
+        for (what, expected) in [
+            (LOADING, ReportKind::Bytes),
+            (BEFORE_PREFILL, ReportKind::Count),
+            ("registering", ReportKind::Count),
+            ("Note: the columns are name, bytes", ReportKind::Note),
+            ("Waiting 2.0 s to retry (attempt 2 of 5): it sent headers, bytes", ReportKind::Wait),
+        ] {
+            assert_eq!(ReportKind::of(what), expected, "{what}");
+        }
     }
 }

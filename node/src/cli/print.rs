@@ -21,7 +21,7 @@ use serde::Serialize;
 use super::Failure;
 use super::console::{abridged, cell, message, note, printable_json, single_line};
 use crate::base::rung_names::RungNames;
-use crate::catalog::work::{NOTE, Pace, phase_and_unit, time_left};
+use crate::catalog::work::{Pace, ReportKind, phase_and_unit, time_left};
 use crate::mesh::now_ms;
 use crate::monitor::status::PlacementDetails;
 pub use description::description;
@@ -190,7 +190,8 @@ impl Progress {
 
     /// Reports `done` of `total` units of the phase `what`.
     pub fn set(&mut self, what: &str, done: u64, total: u64) {
-        if coel_cloud::Wait::is_message(what) || what.starts_with(NOTE) {
+        let kind = ReportKind::of(what);
+        if !kind.is_step() {
             return self.note(what);
         }
         let (phase, _) = phase_and_unit(what);
@@ -206,7 +207,7 @@ impl Progress {
         }
         if self.what != what && self.started.elapsed() > Duration::from_secs(1) {
             self.bar.finish_and_clear();
-            let template = if what.ends_with("bytes") {
+            let template = if kind == ReportKind::Bytes {
                 "{msg} {wide_bar} {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}, {eta} left"
             } else {
                 "{msg} {wide_bar} {percent} %, {eta} left"

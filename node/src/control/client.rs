@@ -13,6 +13,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use super::protocol::{IMPORT_LADDER, Line, Reply, Request, is_unknown_request};
 use super::settings::{MeshSettings, SettingsRequest};
 use super::{NodeFile, Scope, data_folder};
+use crate::catalog::work::ReportKind;
 use crate::import::{AddOptions, Until};
 
 /// A failed control request.
@@ -158,12 +159,12 @@ pub(super) async fn exchange<T: DeserializeOwned>(
 ) -> Result<T, ControlError> {
     let broken = |error: &dyn std::fmt::Display| ControlError::Broken(error.to_string());
     let (node, stream) = connect(scope, request).await?;
+    let are_waits_logged = node.pid == std::process::id() && Wait::is_logged();
     let mut lines = BufReader::new(stream).lines();
     while let Some(line) = lines.next_line().await.map_err(|error| broken(&error))? {
         match serde_json::from_str(&line).map_err(|error| broken(&error))? {
             // If the node runs in this process, it has already logged the retry notice to the same stderr, so skip it.
-            Reply::Progress { what, .. }
-                if Wait::is_message(&what) && node.pid == std::process::id() && Wait::is_logged() => {}
+            Reply::Progress { what, .. } if ReportKind::of(&what) == ReportKind::Wait && are_waits_logged => {}
             reply @ (Reply::Progress { .. } | Reply::Step(_)) => heard(reply),
             Reply::Done(value) => return serde_json::from_value(value).map_err(|error| broken(&error)),
             Reply::Failed(reason) => return Err(ControlError::Refused(reason)),

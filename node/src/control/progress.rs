@@ -3,7 +3,7 @@
 use tokio::sync::mpsc;
 
 use super::Reply;
-use crate::catalog::work::NOTE;
+use crate::catalog::work::ReportKind;
 
 /// Progress is dropped while this many replies wait, since later progress supersedes it.
 const PROGRESS_MAX: usize = 16;
@@ -16,7 +16,7 @@ pub(super) type Note = Box<dyn FnMut(&str, u64, u64) + Send>;
 pub(super) fn channel() -> (Note, mpsc::Receiver<Reply>) {
     let (sender, replies) = mpsc::channel(PROGRESS_MAX + NOTES_MAX);
     let note = move |what: &str, done, total| {
-        if what.starts_with(NOTE) || sender.capacity() > NOTES_MAX {
+        if ReportKind::of(what) == ReportKind::Note || sender.capacity() > NOTES_MAX {
             let _ = sender.try_send(Reply::Progress { what: what.to_owned(), done, total });
         }
     };
@@ -26,6 +26,7 @@ pub(super) fn channel() -> (Note, mpsc::Receiver<Reply>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalog::work::NOTE;
 
     #[test]
     fn a_slow_reader_misses_progress_but_no_note() {

@@ -2,10 +2,8 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use coel_cloud::Wait;
-
 use crate::catalog::imports::{BeginError, ImportGuard, Imports};
-use crate::catalog::work::NOTE;
+use crate::catalog::work::{NOTE, ReportKind};
 
 type Listener = dyn FnMut(&str, u64, u64) + Send;
 
@@ -29,7 +27,7 @@ impl Turn {
 
     /// Reports a step to the command and in the node's status.
     pub fn set(&self, what: &str, done: u64, total: u64) {
-        if !Wait::is_message(what) && !what.starts_with(NOTE) {
+        if ReportKind::of(what).is_step() {
             self.guard.set(what, done, total);
         }
         self.listener.lock().unwrap_or_else(PoisonError::into_inner)(what, done, total);

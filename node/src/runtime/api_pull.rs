@@ -4,12 +4,13 @@
 //! server.
 
 use coel_api::service::{ModelInfo, Pull, PullProgress, PullRefusal, ServiceError};
-use coel_cloud::{Location, Wait};
+use coel_cloud::Location;
 use coel_store::{ModelId, Update};
 use futures::{FutureExt, TryFutureExt};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
+use crate::catalog::work::{ReportKind, phase_and_unit};
 use crate::import::pull::pull_until;
 use crate::import::{Importer, Until};
 
@@ -64,15 +65,19 @@ impl ApiPuller {
 
 /// Applies an import's progress report, whose `what` has the form `phase, unit`.
 fn advance(progress: &mut PullProgress, what: &str, done: u64, total: u64) {
-    if let Some(step) = what.strip_suffix(", bytes") {
-        progress.step = step.into();
-        progress.done_bytes = done;
-        progress.total_bytes = total;
-    } else if Wait::is_message(what) {
-        progress.step = what.into();
-    } else if progress.done_bytes == progress.total_bytes {
+    match ReportKind::of(what) {
+        ReportKind::Bytes => {
+            let (phase, _) = phase_and_unit(what);
+            progress.step = phase.into();
+            progress.done_bytes = done;
+            progress.total_bytes = total;
+        }
+        ReportKind::Wait => progress.step = what.into(),
         // Show other phases only while no download is running, or the display would alternate between them.
-        progress.step = what.split_once(',').map_or(what, |(step, _)| step).into();
+        ReportKind::Count | ReportKind::Note if progress.done_bytes == progress.total_bytes => {
+            progress.step = what.split_once(',').map_or(what, |(first_clause, _)| first_clause).into();
+        }
+        ReportKind::Count | ReportKind::Note => {}
     }
 }
 
