@@ -82,4 +82,39 @@ impl LoadError {
     pub(crate) fn invalid(file: &str, why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
         Self::Io { file: file.to_owned(), source: std::io::Error::new(std::io::ErrorKind::InvalidData, why) }
     }
+
+    /// Whether the message names `path`, or a file in that folder.
+    pub(crate) fn names(&self, path: &std::path::Path) -> bool {
+        // A `file` field is a label for messages, so it is compared as text.
+        let path = path.display().to_string();
+        match self {
+            Self::NotACheckpoint { dir, .. } | Self::Pickled { dir, .. } | Self::NoExact { dir } => {
+                dir.starts_with(&path)
+            }
+            Self::Untied { file, other }
+            | Self::Duplicate { file, other, .. }
+            | Self::Refine { file, base: other, .. } => file.starts_with(&path) || other.starts_with(&path),
+            Self::Io { file, .. }
+            | Self::Config { file, .. }
+            | Self::Pointer { file, .. }
+            | Self::Header { file, .. }
+            | Self::Unknown { file, .. }
+            | Self::Length { file, .. }
+            | Self::Corrupt { file }
+            | Self::Damaged { file, .. }
+            | Self::Missing { file, .. }
+            | Self::Unused { file, .. }
+            | Self::Shape { file, .. }
+            | Self::Type { file, .. }
+            | Self::NoShard { file }
+            | Self::Index { file, .. }
+            | Self::Format { file, .. }
+            | Self::SlicesFile { file, .. }
+            | Self::Slice { file, .. } => file.starts_with(&path),
+            Self::Read(ReadError::Io { file, .. } | ReadError::Truncated { file, .. } | ReadError::Lost { file }) => {
+                file.starts_with(&path)
+            }
+            Self::Read(ReadError::NotInAFile { .. } | ReadError::Abandoned) => false,
+        }
+    }
 }

@@ -38,6 +38,16 @@ pub fn without_path(path: &Path, error: &std::io::Error) -> String {
     crate::input::fault::without_path(path, error)
 }
 
+/// Like [`parse_text`](crate::input::json::parse_text), for one record of a file, whose line the caller reports.
+pub fn parse_json_record<T: serde::de::DeserializeOwned>(json: &str) -> Result<T, serde_json::Error> {
+    crate::input::json::parse_record(json)
+}
+
+/// Whether the message of `error` names `path`, or a file in that folder.
+pub fn load_error_names(error: &LoadError, path: &Path) -> bool {
+    error.names(path)
+}
+
 /// Whether the model is the `text_config` of a multimodal model.
 pub fn is_wrapped(spec: &ModelSpec) -> bool {
     spec.is_wrapped

@@ -16,8 +16,8 @@ use coel_model::weights::gguf::{Header, HeaderError, is_model_name};
 use coel_model::weights::hub_cache;
 use coel_model::weights::input::fault;
 use coel_model::weights::internal::{
-    GgufTokenizerError, embedder_tokenizer, gguf_paths, gguf_tensors, gguf_tensors_where, map_files, safetensors_where,
-    whole_part,
+    GgufTokenizerError, embedder_tokenizer, gguf_paths, gguf_tensors, gguf_tensors_where, load_error_names, map_files,
+    safetensors_where, whole_part,
 };
 use coel_model::weights::parts::Part;
 use coel_model::weights::tensors::{ElementType, Tensors};
@@ -58,6 +58,27 @@ pub(crate) enum EncoderError {
     Integers { tensor: String },
     #[error("its weights are larger than {}", Rounded::Down(EncoderEntry::BYTES_MAX))]
     TooLarge,
+}
+
+impl EncoderError {
+    /// Whether the message names `path`, the file or folder in which the encoder was sought.
+    pub fn names(&self, path: &Path) -> bool {
+        match self {
+            // Metadata files are read only from that folder.
+            Self::Read(_) => true,
+            Self::Load(error) => load_error_names(error, path),
+            Self::Header { file, .. } => Path::new(file).starts_with(path),
+            Self::Embedder(error) => {
+                matches!(&**error, EmbedderConfigError::Load(cause) if load_error_names(cause, path))
+            }
+            Self::Tower(_)
+            | Self::GgufTokenizer(_)
+            | Self::Tokenizer(_)
+            | Self::NoTensors
+            | Self::Integers { .. }
+            | Self::TooLarge => false,
+        }
+    }
 }
 
 impl From<EmbedderConfigError> for EncoderError {

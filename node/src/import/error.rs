@@ -74,9 +74,9 @@ pub(crate) enum ImportError {
     Template(ChatError),
     #[error(transparent)]
     Encoder(#[from] EncoderError),
-    #[error("{}", about(.path, format!("cannot import this embedding model: {cause}")))]
+    #[error("{}cannot import this embedding model: {cause}", path_prefix(.path, .cause))]
     Embedder { path: PathBuf, cause: EncoderError },
-    #[error("{}", about(.path, .cause.to_string()))]
+    #[error("{}{cause}", path_prefix(.path, .cause))]
     Projector { path: PathBuf, cause: EncoderError },
     #[error(transparent)]
     Ladder(#[from] LadderError),
@@ -169,10 +169,9 @@ impl ImportError {
     }
 }
 
-/// Prefixes a message with the path that it is about, unless it names that already.
-fn about(path: &Path, why: String) -> String {
-    let path = path.display().to_string();
-    if why.contains(&path) { why } else { format!("{path}: {why}") }
+/// `PATH: `, or nothing if `cause` names the path itself.
+fn path_prefix(path: &Path, cause: &EncoderError) -> String {
+    if cause.names(path) { String::new() } else { format!("{}: ", path.display()) }
 }
 
 /// An [`ImportError`] as the control channel carries it.
@@ -269,5 +268,19 @@ mod tests {
             let sent = serde_json::to_value(ImportFailure::from(error)).unwrap();
             assert_eq!(sent, serde_json::json!({ "message": message, "is_outage": is_outage }));
         }
+    }
+
+    #[test]
+    fn an_encoder_error_names_its_path_once() {
+        let missing = |file: &str| EncoderError::from(LoadError::Missing { file: file.into(), tensor: "t".into() });
+        for (cause, expected) in [
+            (missing("/m/mmproj.gguf"), "/m/mmproj.gguf: tensor t is missing"),
+            (missing("/m/model.gguf"), "/m/mmproj.gguf: /m/model.gguf: tensor t is missing"),
+            (EncoderError::NoTensors, "/m/mmproj.gguf: the checkpoint has none of its tensors"),
+        ] {
+            assert_eq!(ImportError::Projector { path: "/m/mmproj.gguf".into(), cause }.to_string(), expected);
+        }
+        let in_folder = ImportError::Embedder { path: "/m".into(), cause: missing("/m/a.gguf") };
+        assert_eq!(in_folder.to_string(), "cannot import this embedding model: /m/a.gguf: tensor t is missing");
     }
 }

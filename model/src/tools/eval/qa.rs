@@ -12,7 +12,7 @@ use crate::{
     text::{sampling::SamplingParams, sequence::GenerateParams},
     tools::text_file::{self, failed},
 };
-use coel_weights::input::json;
+use coel_weights::internal::parse_json_record;
 
 /// The answer length limit.
 pub const ANSWER_TOKENS_MAX: usize = 40;
@@ -96,13 +96,8 @@ const FORM: &str = r#"each line holds one record, such as {"question": "...", "a
 enum LineError {
     #[error("it is longer than {} MiB; {FORM}", LINE_BYTES_MAX >> 20)]
     TooLong,
-    #[error("{}; {FORM}", without_line_number(.cause))]
+    #[error("{cause}; {FORM}")]
     Malformed { cause: serde_json::Error },
-}
-
-/// The parser sees one line at a time, so its line numbers are not those of the file.
-fn without_line_number(error: &serde_json::Error) -> String {
-    error.to_string().replace("line 1, column", "column").replace(", on line 1", "")
 }
 
 /// The question on a line; `None` for a blank one.
@@ -116,7 +111,7 @@ fn parse(line: &[u8]) -> Result<Option<Question>, LineError> {
     if line.is_empty() {
         return Ok(None);
     }
-    json::parse_text(line).map(Some).map_err(|cause| LineError::Malformed { cause })
+    parse_json_record(line).map(Some).map_err(|cause| LineError::Malformed { cause })
 }
 
 #[cfg(test)]

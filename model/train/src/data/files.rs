@@ -10,7 +10,7 @@ use std::{
 use coel_os::path::canonicalize;
 use coel_weights::{
     input::{fault, json, target::is_clutter, text},
-    internal::without_path,
+    internal::{parse_json_record, without_path},
 };
 use serde_json::{Value, json, value::RawValue};
 
@@ -189,13 +189,9 @@ impl Dataset {
             if piece.is_empty() {
                 continue;
             }
-            match json::parse_text::<Value>(piece) {
+            match parse_json_record::<Value>(piece) {
                 Ok(value) => self.records.push(Record { file: file.clone(), place, json: value.to_string() }),
-                Err(error) => {
-                    // The parser saw only this line, so its line number is meaningless.
-                    let cause = error.to_string().replace("line 1, column", "column").replace(", on line 1", "");
-                    self.problems.push(Problem::new(file.clone(), Some(place), cause));
-                }
+                Err(error) => self.problems.push(Problem::new(file.clone(), Some(place), error.to_string())),
             }
         }
     }

@@ -11,6 +11,14 @@ use super::text;
 /// The most characters of a value or a line that a message quotes.
 const QUOTED_MAX: usize = 60;
 
+/// How much of a file a JSON text is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Extent {
+    File,
+    /// One record, whose line in the file the caller reports.
+    Record,
+}
+
 /// Decodes `bytes` as [`text::decode`] does, and parses them.
 pub fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
     parse_text(&text::decode(bytes).map_err(Error::custom)?)
@@ -18,12 +26,21 @@ pub fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
 
 /// Like [`parse`], for text that is decoded already.
 pub fn parse_text<T: DeserializeOwned>(json: &str) -> Result<T, Error> {
+    parse_extent(json, Extent::File)
+}
+
+/// Like [`parse_text`], for one record of a file. A syntax error on the record's first line has no line number.
+pub(crate) fn parse_record<T: DeserializeOwned>(json: &str) -> Result<T, Error> {
+    parse_extent(json, Extent::Record)
+}
+
+fn parse_extent<T: DeserializeOwned>(json: &str, extent: Extent) -> Result<T, Error> {
     let json = &*with_finite_limit(json.trim_start_matches('\u{feff}'));
     serde_json::from_str(json).map_err(|error| {
         // Parse again without a type, to tell a wrong value from wrong syntax.
         Error::custom(match serde_json::from_str(json) {
             Ok(value) => wrong_value::<T>(json, &value).unwrap_or_else(|| error.to_string()),
-            Err(error) => wrong_syntax(json, &error),
+            Err(error) => wrong_syntax(json, &error, extent),
         })
     })
 }
@@ -47,7 +64,8 @@ fn message(error: &Error) -> String {
     error.to_string().trim_end_matches(&format!(" at line {} column {}", error.line(), error.column())).to_owned()
 }
 
-fn wrong_syntax(json: &str, error: &Error) -> String {
+fn wrong_syntax(json: &str, error: &Error, extent: Extent) -> String {
+    let names_line = extent == Extent::File || error.line() != 1;
     match json.trim_start() {
         "" => return "the file is empty".into(),
         start if start.starts_with('<') => return "it is a web page, not JSON; download the raw file".into(),
@@ -55,7 +73,8 @@ fn wrong_syntax(json: &str, error: &Error) -> String {
             return "it is a Git LFS pointer; run `git lfs pull` in its folder".into();
         }
         _ if error.is_eof() => {
-            return format!("it ends early, on line {}: it is cut off or lacks a bracket", error.line());
+            let on_line = if names_line { format!(", on line {}", error.line()) } else { String::new() };
+            return format!("it ends early{on_line}: it is cut off or lacks a bracket");
         }
         _ => {}
     }
@@ -74,7 +93,10 @@ fn wrong_syntax(json: &str, error: &Error) -> String {
     };
     // The quotation starts before the error, which it shows at about two thirds of its length.
     let near = &line[line.floor_char_boundary(before.len().saturating_sub(QUOTED_MAX * 2 / 3))..];
-    format!("line {}, column {}: {cause}: `{}`", error.line(), before.chars().count() + 1, shortened(near.trim()))
+    let column = before.chars().count() + 1;
+    let position =
+        if names_line { format!("line {}, column {column}", error.line()) } else { format!("column {column}") };
+    format!("{position}: {cause}: `{}`", shortened(near.trim()))
 }
 
 /// Explains why the well-formed `json` does not deserialize as a `T`. `root` is its parsed value.
@@ -176,6 +198,17 @@ mod tests {
             ("<!doctype html>", "it is a web page, not JSON; download the raw file"),
         ] {
             assert_eq!(parse_text::<Keys>(json).unwrap_err().to_string(), expected);
+        }
+    }
+
+    #[test]
+    fn a_record_omits_its_first_line_number_and_is_quoted_unchanged() {
+        for (json, expected) in [
+            ("{\"size\": 1", "it ends early: it is cut off or lacks a bracket"),
+            ("{'line 1, column'}", "column 2: JSON needs straight double quotes: `{'line 1, column'}`"),
+            ("{\"size\": 1,\n}", "line 2, column 1: remove the comma before this bracket: `}`"),
+        ] {
+            assert_eq!(parse_record::<Keys>(json).unwrap_err().to_string(), expected);
         }
     }
 }
