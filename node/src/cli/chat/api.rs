@@ -92,6 +92,9 @@ pub enum ReplyError {
     /// The node cannot serve the request now, but a retry may succeed.
     #[error("{0}")]
     Unavailable(String),
+    /// The node does not know `stream_options.include_progress`. [`ChatApi::send`] then retries without it.
+    #[error("{0}")]
+    ProgressUnknown(String),
     /// The node returned another error.
     #[error("{0}")]
     Refused(String),
@@ -151,7 +154,7 @@ impl ChatApi {
         let silence_max = if has_alternative { SILENCE_TIMEOUT } else { Duration::MAX };
         match self.post(node, body, silence_max).await {
             // In strict mode, a node of an older release refuses this option as unknown.
-            Err(ReplyError::Refused(why)) if why.contains("include_progress") => {
+            Err(ReplyError::ProgressUnknown(_)) => {
                 let mut body = body.clone();
                 if let Some(options) = body["stream_options"].as_object_mut() {
                     options.remove("include_progress");
@@ -232,6 +235,9 @@ fn refusal(body: &Value) -> ReplyError {
     match body["error"]["code"].as_str() {
         Some("context_length_exceeded") => ReplyError::ContextFull(message),
         Some("not_ready" | "rate_limit_exceeded") => ReplyError::Unavailable(message),
+        Some("unknown_parameter") if body["error"]["param"] == "stream_options.include_progress" => {
+            ReplyError::ProgressUnknown(message)
+        }
         _ => ReplyError::Refused(message),
     }
 }
@@ -316,5 +322,16 @@ mod tests {
     fn an_error_event_ends_the_reply() {
         let read = EventReader::default().read(b"data: {\"error\":{\"message\":\"no replica\"}}\n", &mut |_| Ok(()));
         assert!(matches!(read, Err(ReplyError::Refused(why)) if why == "no replica"));
+    }
+
+    #[test]
+    fn an_unknown_progress_option_is_recognized_by_code_and_param() {
+        let refused = |param: &str| {
+            let error =
+                serde_json::json!({ "message": "include_progress", "code": "unknown_parameter", "param": param });
+            refusal(&serde_json::json!({ "error": error }))
+        };
+        assert!(matches!(refused("stream_options.include_progress"), ReplyError::ProgressUnknown(_)));
+        assert!(matches!(refused("seed"), ReplyError::Refused(_)));
     }
 }
