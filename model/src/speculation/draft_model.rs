@@ -174,6 +174,13 @@ pub enum VocabularyMismatch {
     Token { token: u32, draft: String, target: String },
 }
 
+impl VocabularyMismatch {
+    /// Whether `text` is the `Display` form of a mismatch. A node's status carries its warnings as text.
+    pub fn is_message(text: &str) -> bool {
+        text.starts_with(OTHER_VOCABULARY)
+    }
+}
+
 /// A loaded draft model. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct DraftModel {

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use coel_api::service::ModelInfo;
-use coel_model::internal::{DraftModel, DraftSetup, Yields, set_cpu_use};
+use coel_model::internal::{DraftModel, DraftSetup, VocabularyMismatch, Yields, set_cpu_use};
 use coel_model::serve::device::Device;
 use coel_model::tools::local::LocalError;
 
@@ -14,7 +14,6 @@ use crate::base::system::run_blocking;
 use crate::config::{Limits, NodeConfig, Settings, Size};
 use crate::control::Scope;
 
-/// The prefix of a node's warning about its draft model.
 const FLAG: &str = "--draft";
 const HOW_TO_RESET: &str = "To start without a draft model, leave it out and pass `--reset draft`";
 
@@ -113,7 +112,7 @@ pub(super) async fn load(config: NodeConfig) -> Result<NodeConfig, Failure> {
 /// `--draft`. A remembered draft model may be meant for another model.
 pub(super) async fn check(data: &Path, model: &ModelInfo, flags: &Settings) -> Result<(), Failure> {
     let warnings = Scope::new(data, &model.id).status().await.map(|status| status.base.warnings).unwrap_or_default();
-    if let Some(why) = warnings.iter().find(|warning| warning.starts_with(FLAG)) {
+    if let Some(why) = warnings.iter().find(|warning| VocabularyMismatch::is_message(warning)) {
         if flags.has("draft") {
             return Err(Failure::usage(format!("{why}\n{HOW_TO_RESET}")));
         }

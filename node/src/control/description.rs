@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::encoders::owner;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::inventory::replicas::Contents;
+use crate::catalog::inventory::succession::LocalPlace;
 use crate::deployment::{Deployment, ModelSummary};
 use crate::mesh::MeshView;
 
@@ -69,11 +70,10 @@ impl Description {
 
 /// Rewrites the place of an import, `node ID: PATH`, with the member's label.
 fn with_label(place: &str, labels: &NodeLabels) -> String {
-    let on_member = || {
-        let (node, path) = place.strip_prefix("node ")?.split_once(": ")?;
-        Some(format!("{path} on {}", labels.of(NodeId(node.parse().ok()?))))
-    };
-    on_member().unwrap_or_else(|| place.to_owned())
+    match LocalPlace::parse(place) {
+        Some(LocalPlace { node, path }) => format!("{path} on {}", labels.of(node)),
+        None => place.to_owned(),
+    }
 }
 
 fn holders(id: ModelId, view: &MeshView) -> Vec<Holder> {

@@ -18,7 +18,7 @@ use super::source::{canonical, default_name};
 use super::{ImportError, Importer};
 use crate::budget::{ModelSizes, Unmet};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
-use crate::catalog::inventory::succession::{check_importable, own_source, predecessor, revision};
+use crate::catalog::inventory::succession::{LocalPlace, check_importable, own_source, predecessor, revision};
 use crate::placement::models::Unloadable;
 
 /// Why a model cannot be replaced by its new version, with the remedy.
@@ -40,9 +40,9 @@ pub(crate) enum Obstacle {
     Unloadable(Unloadable),
 }
 
-/// The prefix that ties a local path to this node, since other nodes may have different files at the same path.
-fn node_prefix(importer: &Importer) -> String {
-    format!("node {}: ", importer.view.node())
+/// The stored form of the place of `path` on this node.
+fn local_place(importer: &Importer, path: &str) -> String {
+    LocalPlace { node: importer.view.node(), path }.to_string()
 }
 
 /// A commit-independent name for `path`, if it is in the Hugging Face cache's snapshot of the default branch.
@@ -101,10 +101,10 @@ impl ImportContext {
         };
         let path = canonical(&path).unwrap_or(path);
         let place = on_cached_branch(&path).unwrap_or_else(|| path.display().to_string());
-        self.provenance.place = node_prefix(importer) + &place;
+        self.provenance.place = local_place(importer, &place);
         self.origin.places.insert(self.provenance.place.clone());
         if let Some(former) = ollama.as_ref().and_then(|model| model.former_manifest()) {
-            self.origin.places.insert(format!("{}{}", node_prefix(importer), former.display()));
+            self.origin.places.insert(local_place(importer, &former.to_string_lossy()));
         }
 
         let state = importer.view.mesh();
@@ -295,7 +295,8 @@ impl ImportContext {
             let is_other_source = self.source.is_some() && !is_own && record.registration.source.is_some();
             return (!is_other_source).then(|| now.into());
         };
-        let path = known.place.strip_prefix(&node_prefix(importer)).map(Path::new);
+        let on_this_node = LocalPlace::parse(&known.place).filter(|place| place.node == importer.view.node());
+        let path = on_this_node.map(|place| Path::new(place.path));
         let has_moved = path.is_some_and(|path| path.is_absolute() && !path.exists());
         let is_checked = known.is_checked || now.is_checked;
         let mut next = if self.source.is_none() && (has_moved || self.provenance.replaces == Some(id)) {

@@ -204,8 +204,7 @@ fn with_progress(message: String, readiness: &Readiness) -> String {
     if readiness.ready {
         return message;
     }
-    let waiting = readiness.to_string();
-    let waiting = if message.contains(&waiting) { String::new() } else { format!("{waiting}; ") };
+    let waiting = if readiness.is_quoted_in(&message) { String::new() } else { format!("{readiness}; ") };
     let held = match readiness.bytes_assigned {
         0 => String::new(),
         assigned => format!(", {} of {} held here", Rounded::Nearest(readiness.bytes_held), Rounded::Nearest(assigned)),

@@ -244,6 +244,14 @@ impl ModelInfo {
     }
 }
 
+impl Readiness {
+    /// Whether the `message` of a [`ServiceError::NotReady`] includes this state's `Display` form. A service may build
+    /// the one from the other, and the released variant has no field that says so.
+    pub(crate) fn is_quoted_in(&self, message: &str) -> bool {
+        message.contains(&self.to_string())
+    }
+}
+
 impl fmt::Display for Readiness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.problem, &self.waiting_for) {

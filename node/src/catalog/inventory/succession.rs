@@ -1,10 +1,11 @@
 //! Decides which model an import replaces, and finds the current version of a replaced model. Pure.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use coel_cloud::Location;
 use coel_store::internal::{MeshState, ModelRecord};
-use coel_store::{ModelId, Wish};
+use coel_store::{ModelId, NodeId, Wish};
 
 /// The sources and the model name of an import or a pull. For a ladder, this covers all of its files.
 #[derive(Clone, Default)]
@@ -26,6 +27,28 @@ pub struct Origin {
     /// The models that an earlier release read incorrectly. Importing the same source again replaces such a model even
     /// if the names do not match.
     pub misread: Vec<ModelId>,
+}
+
+/// The place of an import, which a provenance stores as `node ID: PATH`. It names the node, since other nodes may have
+/// different files at the same path.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct LocalPlace<'a> {
+    pub node: NodeId,
+    pub path: &'a str,
+}
+
+impl<'a> LocalPlace<'a> {
+    /// `None` for the place of a pull.
+    pub fn parse(place: &'a str) -> Option<Self> {
+        let (node, path) = place.strip_prefix("node ")?.split_once(": ")?;
+        Some(Self { node: NodeId(node.parse().ok()?), path })
+    }
+}
+
+impl fmt::Display for LocalPlace<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "node {}: {}", self.node, self.path)
+    }
 }
 
 /// The Hub revision that `location` names, unless that is the default branch.
@@ -182,5 +205,13 @@ mod tests {
         ] {
             assert_eq!(follows(place, &asked.parse().unwrap(), is_named), expected, "{place:?} {asked}");
         }
+    }
+
+    #[test]
+    fn a_local_place_keeps_its_stored_form() {
+        let place = LocalPlace { node: NodeId(12), path: "/models/a: b" };
+        assert_eq!(place.to_string(), "node 12: /models/a: b");
+        assert_eq!(LocalPlace::parse("node 12: /models/a: b"), Some(place));
+        assert_eq!(LocalPlace::parse("hf://org/name"), None);
     }
 }
