@@ -65,8 +65,12 @@ pub(super) struct Tier {
     restores_begun: u64,
     /// Prefixes whose last page was restored without its output rows, although the next stage turned out to need them.
     rows_needed: VecDeque<Prefix>,
+    /// When the pages of running requests are next written. `None` if no batch has run since the last checkpoint.
     checkpoint_at: Option<Instant>,
+    /// When admission stops waiting for unwritten pages. It stays set after that time, until admission would no longer
+    /// evict such pages, so that the wait does not start again.
     hold_until: Option<Instant>,
+    /// When the current flush gives up. `None` if no flush is in progress.
     flush_until: Option<Instant>,
 }
 
@@ -192,12 +196,19 @@ impl Tier {
         // A request waits for these reads, so start them before copying records.
         self.io.submit();
         self.backlog.extend(admission.take_chains(), now, now_ms());
-        let is_checkpoint_due = self.checkpoint_at.take_if(|at| *at <= now).is_some();
+        let is_checkpoint_due = self.checkpoint_at.is_some_and(|at| at <= now);
+        if is_checkpoint_due {
+            self.checkpoint_at = None;
+        }
         let begins_flush = flushes && self.flush_until.is_none();
+        if begins_flush {
+            self.flush_until = Some(now + FLUSH_MAX);
+        } else if !flushes {
+            self.flush_until = None;
+        }
         if is_checkpoint_due || begins_flush {
             self.backlog.extend(admission.running_chains(), now, now_ms());
         }
-        self.flush_until = flushes.then(|| self.flush_until.unwrap_or(now + FLUSH_MAX));
         // Write one chat at a time, so that each chat's plan can skip the entries that earlier chats have stored.
         if self.writer.is_none() {
             self.writer = self.backlog.serve(flushes, now, |chain, urgency, used_ms| {
@@ -215,9 +226,13 @@ impl Tier {
         }
         self.io.submit();
         // A flush ends when nothing is left to write, or at its deadline.
-        let has_ended = self.flush_until.take_if(|until| self.writer.is_none() || *until <= now).is_some();
-        if has_ended && self.writer.is_some() {
-            tracing::warn!("the prompt cache was not fully written within {FLUSH_MAX:?}");
+        let is_written = self.writer.is_none();
+        let has_ended = self.flush_until.is_some_and(|until| is_written || until <= now);
+        if has_ended {
+            self.flush_until = None;
+            if !is_written {
+                tracing::warn!("the prompt cache was not fully written within {FLUSH_MAX:?}");
+            }
         }
         has_ended
     }

@@ -51,6 +51,6 @@ impl CloudCheckpoint {
 impl StatusView {
     /// The node's current status.
     pub fn now(&self) -> Status {
-        self.released(&self.deployment())
+        self.base_status(&self.deployment())
     }
 }

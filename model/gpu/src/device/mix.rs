@@ -25,8 +25,9 @@ const TERM_MAX: f32 = (1u64 << 46) as f32;
 fn rounded(high: i32, low: i32) -> f32 {
     let high = high + (low >> LOW_BITS);
     let low = low & 0xFF_FFFFi32;
-    // An f32 holds only 24 bits of the high word. Move any excess to the low word, and fold its last bits into a sticky
-    // bit.
+    // Both casts below must be exact, and an f32 holds only 24 bits. If `high` has more, its lowest 7 bits move to the
+    // top of `rest`, and the lowest 7 bits of `low` are dropped to make space. If any dropped bit was set, bit 7 is set
+    // (the sticky bit), so that the final addition rounds as it would with all bits.
     let moved_mask = select(i32::abs(high) > 0xFF_FFFFi32, 127i32, 0i32);
     let sticky = select((low & moved_mask) == 0i32, 0i32, 128i32);
     let rest = ((high & moved_mask) << LOW_BITS) | (low - (low & moved_mask)) | sticky;
@@ -39,8 +40,9 @@ pub const ROW_WORDS: usize = 4;
 /// Adds weighted rows of `outputs` to `sums [n, width, 2]`, which [`mix`] reads as `others`. Unless `keeps` is set, the
 /// sums start from zero.
 ///
-/// `table` begins with an entry for each cube: its row, the exponent of the row's step, and the offset and number of its
-/// terms. A term is two words of `table`: a row of `outputs`, and its weight.
+/// Here `table` lists the terms to add. It begins with [`ROW_WORDS`] words for each cube: its row, the exponent of the
+/// row's step, the offset of its terms in `table`, and their number. The terms follow, with two words each: a row of
+/// `outputs`, and the bits of its f32 weight.
 #[cube(launch_unchecked)]
 pub fn add_terms(table: &Array<u32>, outputs: &Array<f32>, sums: &mut Array<i32>, width: u32, keeps: u32) {
     let entry = CUBE_POS_X as usize * ROW_WORDS;
@@ -76,8 +78,19 @@ pub fn add_terms(table: &Array<u32>, outputs: &Array<f32>, sums: &mut Array<i32>
 /// For each row (`CUBE_POS_X`), writes the sum of its experts to `sum`, plus `residual` if `has_residual`. If `normed`,
 /// also writes the norm of that to `out`.
 ///
-/// `outputs` is `[n, top_k + 1, width]`. Experts absent from `table`, which has `expert_words` words per expert, are
-/// skipped. If `has_others`, the sums start from `others [n, width, 2]`, where a negative low word means NaN.
+/// `outputs` is `[n, top_k + 1, width]`: each row has a slot for each routed expert, and a last one for the shared
+/// expert. If `has_others`, the sums start from `others [n, width, 2]`, where a negative low word means NaN.
+///
+/// Here `table` is the matmul kernels' expert table, with `expert_words` words per expert. It is read only to skip the
+/// experts that are not on this device.
+///
+/// `routes` has three consecutive sections. A pair is one slot of one row, so there are `pairs = n * (top_k + 1)`.
+///
+/// | offset      | shape            | content                               |
+/// |-------------|------------------|---------------------------------------|
+/// | 0           | `[n, top_k + 1]` | each pair's expert                    |
+/// | `pairs`     | `[n, top_k + 1]` | each pair's weight, as f32 bits       |
+/// | `2 * pairs` | `[n]`            | each row's step exponent, as i32 bits |
 #[cube(launch_unchecked)]
 pub fn mix(
     residual: &Array<f32>,

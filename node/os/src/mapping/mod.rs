@@ -27,9 +27,12 @@ pub struct MappedFile {
     #[cfg(unix)]
     watch: Option<lost::Watch>,
     map: Mmap,
+    // Declared after `map`, so that it is dropped once the file is unmapped.
     name: Name,
 }
 
+/// The path of a mapped file. Dropping it deletes the file if it was removed while mapped, which Windows may have
+/// refused until then; see [`crate::removal`].
 struct Name(PathBuf);
 
 impl Drop for Name {

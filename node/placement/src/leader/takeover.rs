@@ -1,7 +1,7 @@
 //! Decides whether the remaining stages take over a failed node's layers before the wait for that node has ended.
 //!
-//! The wait keeps a restart from causing two rounds of precision changes. If the others have the memory and the
-//! weights to lose no precision, it would only stall requests.
+//! Waiting avoids changing precision twice when a node only restarts. But if the other nodes can run its layers at the
+//! same precision, waiting only stalls requests.
 
 use std::collections::BTreeSet;
 
@@ -25,9 +25,17 @@ pub(super) fn is_due(
     }
     let stages = &facts.state.deployment(model.id).stages;
     let deployed = Layout::new(stages.clone(), as_plan(facts.state.placement_of(model.id)).replicas);
-    !has_route(&input.cover(&deployed), input)
-        && has_weights(facts, model, input, &deployed)
-        && input.under(&facts.pressure(&input.devices)).fits_quality_of(&deployed)
+    // If replicas or idle devices can run the missing layers, requests do not stall during the wait.
+    let covered = input.cover(&deployed);
+    if has_route(&covered, input) {
+        return false;
+    }
+    if !has_weights(facts, model, input, &deployed) {
+        return false;
+    }
+    let pressure = facts.pressure(&input.devices);
+    let input_under_load = input.under(&pressure);
+    input_under_load.fits_quality_of(&deployed)
 }
 
 /// Whether the stages of `layout` on the devices of `input` lead through all layers.

@@ -48,10 +48,11 @@ impl Planner<'_> {
             let Some(stage) = kept.get(&budget.slot) else { continue };
             let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
             if layers.end <= self.layers.count() && layers.clone().all(|layer| copies_of(all, layer) < copies) {
+                let starts_at_stage = chain.iter().any(|stage| stage.layers.start == layers.start);
+                let ends_at_stage = chain.iter().any(|stage| stage.layers.end == layers.end);
                 // A piece of a multi-device replica was already evaluated together with the other pieces.
                 // Evaluating it alone would charge it for a detour that no route takes.
-                let is_piece = chain.iter().all(|stage| stage.layers.start != layers.start)
-                    || chain.iter().all(|stage| stage.layers.end != layers.end);
+                let is_piece = !(starts_at_stage && ends_at_stage);
                 if let Some(replica) = self.copy(device, layers, chain, all)
                     && (is_piece || self.is_useful(chain, std::slice::from_ref(&replica), DEPLOYED_SLACK))
                 {
@@ -65,14 +66,17 @@ impl Planner<'_> {
     /// consecutive stages as one device can hold, or else one stage on several devices.
     fn add_replicas(&self, chain: &[Fitted], copies: usize, all: &mut Vec<Fitted>) {
         for (index, stage) in chain.iter().enumerate() {
-            let lacks = |stage: &&Fitted| stage.layers.clone().all(|layer| copies_of(all, layer) < copies);
-            let ends: Vec<usize> = chain[index..].iter().take_while(lacks).map(|stage| stage.layers.end).collect();
-            let whole = ends.iter().rev().find_map(|&end| self.on_one_device(stage.layers.start..end, chain, all));
-            if let Some(replica) = whole {
+            let lacks_copies = |stage: &&Fitted| stage.layers.clone().all(|layer| copies_of(all, layer) < copies);
+            // This stage and those after it, up to the first that has enough copies.
+            let lacking: Vec<&Fitted> = chain[index..].iter().take_while(lacks_copies).collect();
+            if lacking.is_empty() {
+                continue;
+            }
+            // The replica starts with this stage, and may end with any of those. Try the longest range first.
+            let mut ranges = lacking.iter().rev().map(|last| stage.layers.start..last.layers.end);
+            if let Some(replica) = ranges.find_map(|layers| self.on_one_device(layers, chain, all)) {
                 all.push(replica);
-            } else if !ends.is_empty()
-                && let Some(pieces) = self.in_pieces(stage, chain, all)
-            {
+            } else if let Some(pieces) = self.in_pieces(stage, chain, all) {
                 all.extend(pieces);
             }
         }
@@ -142,19 +146,27 @@ impl Planner<'_> {
         let mut reserve = 0;
         let mut fill = FILL_MAX;
         for original in originals() {
-            let shared = original.layers.start.max(layers.start)..original.layers.end.min(layers.end);
-            let mix = |fill| self.mix(original.device, &shared, fill);
-            // With mixed precision, the original may hold experts at any precision that it accepts, so the replica must
-            // accept the whole range.
-            let is_mixed = mix(original.fill).bytes != mix(FILL_MAX).bytes;
-            let lowest_fill = if is_mixed { 0.0 } else { FILL_MAX };
-            let mut used = mix(FILL_MAX).precisions().chain(mix(lowest_fill).precisions());
-            let is_accepted = used.all(|precision| self.accepts[device].is_some_and(|accepts| accepts.has(precision)));
-            if !is_accepted || original.trunk != trunk || (is_mixed && shared != original.layers) {
+            if original.trunk != trunk {
                 return None;
             }
-            let own_reserve = if is_mixed { self.exchange_bytes } else { self.reserve_bytes(&mix(FILL_MAX)) };
-            bytes += mix(original.fill).total_bytes() as u64;
+            let shared = original.layers.start.max(layers.start)..original.layers.end.min(layers.end);
+            let planned_mix = self.mix(original.device, &shared, original.fill);
+            let best_mix = self.mix(original.device, &shared, FILL_MAX);
+            let is_mixed = planned_mix.bytes != best_mix.bytes;
+            // A stage with mixed precision can only be copied whole.
+            if is_mixed && shared != original.layers {
+                return None;
+            }
+            // With mixed precision, the original may hold experts at any precision that it accepts, so the replica must
+            // accept the whole range.
+            let lowest_mix = if is_mixed { self.mix(original.device, &shared, 0.0) } else { best_mix };
+            let mut used = best_mix.precisions().chain(lowest_mix.precisions());
+            let is_accepted = used.all(|precision| self.accepts[device].is_some_and(|accepts| accepts.has(precision)));
+            if !is_accepted {
+                return None;
+            }
+            let own_reserve = if is_mixed { self.exchange_bytes } else { self.reserve_bytes(&best_mix) };
+            bytes += planned_mix.total_bytes() as u64;
             reserve = reserve.max(own_reserve);
             fill = fill.min(original.fill);
         }
@@ -210,15 +222,20 @@ impl Planner<'_> {
                 if on_stage_bytes <= usable {
                     break;
                 }
-                let bytes = |device: usize| Some(sizes.nearest(nearest(*sizes, self.accepts[device], target)?));
-                let mut with_room = helpers[..useful_count]
-                    .iter_mut()
-                    .filter_map(|(helper, free)| Some((*helper, free.checked_sub(bytes(*helper)?)?, free)));
-                let Some((helper, free_after, free)) = with_room.next() else { break };
-                on_stage_bytes -= bytes(*device)?;
-                *free = free_after;
-                *shares.entry(helper).or_default() += bytes(*device)? as f64 / mix.total_bytes();
-                spill.hosts.insert(expert, helper);
+                // The expert's size on a device; `None` if the device accepts none of its precisions.
+                let bytes_on = |device: usize| -> Option<u64> {
+                    let precision = nearest(*sizes, self.accepts[device], target)?;
+                    Some(sizes.nearest(precision))
+                };
+                let can_hold =
+                    |&(helper, free_bytes): &(usize, u64)| bytes_on(helper).is_some_and(|bytes| bytes <= free_bytes);
+                let Some(fastest) = helpers[..useful_count].iter().position(can_hold) else { break };
+                let (helper, free_bytes) = &mut helpers[fastest];
+                let moved_bytes = bytes_on(*device)?;
+                on_stage_bytes -= moved_bytes;
+                *free_bytes -= bytes_on(*helper)?;
+                *shares.entry(*helper).or_default() += moved_bytes as f64 / mix.total_bytes();
+                spill.hosts.insert(expert, *helper);
             }
             let must_page = on_stage_bytes > usable;
             spill.pages |= must_page;

@@ -86,9 +86,11 @@ impl Shared {
         let mut lap = || std::mem::replace(&mut mark, Instant::now()).elapsed();
         for Task { work, foreground, reply, turn } in tasks {
             register_arena();
-            // macOS and Windows yield by priority instead of by pausing. A new thread pool inherits the priority.
+            // macOS and Windows yield by priority instead of by pausing.
             let nice = if foreground.is_active() { NICE_FAIR } else { NICE_LOW };
             if self.is_low_priority && coel_os::priority::switch_to(nice) {
+                // Only this thread's priority has changed. Drop the pool, so that the job starts a new one, whose
+                // threads inherit the new priority.
                 pool = None;
             }
             pace.rest(lap());

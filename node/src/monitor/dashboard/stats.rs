@@ -137,7 +137,8 @@ impl OwnStats {
     async fn experts(&self) -> ExpertStats {
         let engines = self.loaded.engines();
         let replies = join_all(engines.iter().map(|model| timeout(ENGINE_DEADLINE, model.engine.on_gpu()))).await;
-        // An engine that has stopped, or stays busy, is left out.
+        // Each reply is `Result<Result<set of experts, EngineError>, Elapsed>`. The first `flatten` skips the engines
+        // that timed out, the second skips those that have stopped, and the third joins the sets of the others.
         let in_time = replies.into_iter().flatten();
         let by_engine = in_time.flatten();
         let on_gpu = by_engine.flatten();

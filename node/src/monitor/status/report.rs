@@ -1,15 +1,15 @@
 //! Builds the status document from the node's components.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
 use coel_gossip::{Liveness, Path, PeerView};
 use coel_model::nn::wire_costs::WireCosts;
-use coel_placement::internal::AUTO_DISK_BYTES;
+use coel_placement::internal::{AUTO_DISK_BYTES, PlanFacts};
 use coel_store::internal::{MeshState, state_hash};
-use coel_store::{Blobs, Member, NodeId, Placement};
+use coel_store::{Blobs, Member, ModelId, NodeId, Placement, Precision};
 
 use super::devices::{budget_bytes, devices, total_ledger};
 use super::paging::StagedNode;
@@ -26,6 +26,7 @@ use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::deployment::hosting::Loaded;
 use crate::mesh::consensus::divergence::explain;
 use crate::mesh::membership::readmission::lost_decisions;
+use crate::mesh::membership::releases::OtherRelease;
 use crate::mesh::{MeshView, Quorum};
 use crate::placement::Proposal;
 use coel_api::service::ModelInfo;
@@ -68,6 +69,59 @@ fn liveness_label(peer: Option<&PeerView>) -> &'static str {
     }
 }
 
+fn model_info(state: &MeshState, id: ModelId) -> Option<ModelInfo> {
+    let model = state.registration(id)?;
+    Some(ModelInfo { id: id.to_string(), name: model.name.clone() })
+}
+
+/// The replicas of each expert, for [`Status::placement`].
+fn replica_table(placement: &Placement) -> BTreeMap<String, Vec<ReplicaStatus>> {
+    let mut table = BTreeMap::new();
+    for (&expert, nodes) in &placement.replicas {
+        let replicas = nodes.iter().map(|(&node, replica)| ReplicaStatus {
+            node,
+            precision: replica.precision,
+            serves: replica.ready,
+            ready: replica.is_settled(),
+        });
+        table.insert(expert_key(expert), replicas.collect());
+    }
+    table
+}
+
+/// The inputs that are read once for the statuses of all members.
+struct MemberInputs<'a> {
+    deployment: &'a DeploymentStatus,
+    placement: Option<&'a Placement>,
+    /// The metadata of the placed model.
+    meta: Option<&'a ModelMeta>,
+    voters: BTreeSet<NodeId>,
+    other_releases: BTreeMap<NodeId, OtherRelease>,
+    facts: PlanFacts,
+}
+
+impl MemberInputs<'_> {
+    /// The bytes of a member's experts that do not fit its memory.
+    fn paged_bytes(&self, node_id: NodeId, offer: &Offer) -> Option<u64> {
+        let placement = self.placement?;
+        let meta = self.meta?;
+        let allowed_bytes = self.facts.allowances.get(&node_id).and_then(|allowance| allowance.memory_bytes);
+        if !self.deployment.stages.is_empty() {
+            let devices = self.facts.stage_offers.get(&node_id)?;
+            let node = StagedNode { id: node_id, offer, devices, allowed_bytes };
+            return node.paged_bytes(&meta.sizes, placement, self.deployment);
+        }
+        let memory_bytes = offer.memory_bytes.min(allowed_bytes.unwrap_or(u64::MAX));
+        let kv_tokens =
+            if allowed_bytes.is_some() { self.facts.kv_tokens_min(node_id, offer) } else { offer.kv_tokens };
+        let allowed = Offer { memory_bytes, kv_tokens, ..Offer::clone(offer) };
+        let free_bytes = meta.sizes.offered_memory(&allowed)?;
+        let expert_bytes =
+            placement.of(node_id).map(|(expert, replica)| meta.sizes.expert_bytes(expert, replica.precision));
+        Some(expert_bytes.sum::<u64>().saturating_sub(free_bytes))
+    }
+}
+
 impl StatusView {
     /// The current status document of the view's model.
     pub(crate) fn full(&self) -> FullStatus {
@@ -93,7 +147,7 @@ impl StatusView {
                 costs: costs.map(|costs| costs.to_map()).unwrap_or_default(),
             },
         };
-        let base = self.released(&deployment);
+        let base = self.base_status(&deployment);
         let paging = self.paging_note(&base.nodes);
         let adapters = self.loaded.adapters().registry().map(|adapters| adapters.statuses()).unwrap_or_default();
         Extended {
@@ -135,34 +189,13 @@ impl StatusView {
     }
 
     /// The [`Status`] part of the document, without the details.
-    pub(crate) fn released(&self, deployment: &DeploymentStatus) -> Status {
+    pub(crate) fn base_status(&self, deployment: &DeploymentStatus) -> Status {
         let log = self.view.log();
         let state = self.view.mesh();
         let readiness = self.readiness.now();
         let placement = state.placement();
         let leader_report = self.readiness.leader_report();
-        let held = self.loaded.held();
-        let live_replicas = placement.map(|placement| self.view.live_replicas(placement, &held)).unwrap_or_default();
-        // A dense model has no experts to count, so the replicas of its layers count instead.
-        let dense_replicas = |placement: &Placement| {
-            if deployment.stages.is_empty() {
-                placement.trunk_ready.difference(&self.view.down()).count()
-            } else {
-                deployment.replicas_min()
-            }
-        };
-        let info = |id: &coel_store::ModelId| {
-            state.registration(*id).map(|model| ModelInfo { id: id.to_string(), name: model.name.clone() })
-        };
-        let table = placement.into_iter().flat_map(|placement| &placement.replicas).map(|(&expert, nodes)| {
-            let replicas = nodes.iter().map(|(&node, replica)| ReplicaStatus {
-                node,
-                precision: replica.precision,
-                serves: replica.ready,
-                ready: replica.is_settled(),
-            });
-            (expert_key(expert), replicas.collect())
-        });
+        let replicas_min = placement.map_or(0, |placement| self.replicas_min(placement, deployment));
         Status {
             mesh: log.mesh_id().to_string(),
             node_id: self.view.node(),
@@ -177,12 +210,12 @@ impl StatusView {
             state_hash: state_hash(&state),
             epoch: self.view.agreed().epoch().0,
             flips_last_hour: self.metrics.flips.get().cast_unsigned(),
-            models: state.models.keys().filter_map(info).collect(),
-            model: placement.and_then(|placement| info(&placement.model)),
+            models: state.models.keys().filter_map(|id| model_info(&state, *id)).collect(),
+            model: placement.and_then(|placement| model_info(&state, placement.model)),
             precisions: state.precision().bounds,
             preference: state.precision().preference,
             coverage: readiness.coverage,
-            replicas_min: live_replicas.into_values().min().unwrap_or_else(|| placement.map_or(0, dense_replicas)),
+            replicas_min,
             planner: leader_report.problem,
             awaited: leader_report.awaited.into_iter().collect(),
             warnings: self.warnings_at(&state),
@@ -190,7 +223,22 @@ impl StatusView {
             readiness,
             nodes: self.members(&state, deployment),
             own: self.own(),
-            placement: table.collect::<BTreeMap<_, _>>(),
+            placement: placement.map(replica_table).unwrap_or_default(),
+        }
+    }
+
+    /// The smallest number of live replicas of any expert.
+    fn replicas_min(&self, placement: &Placement, deployment: &DeploymentStatus) -> usize {
+        let held = self.loaded.held();
+        let live_replicas = self.view.live_replicas(placement, &held);
+        if let Some(fewest) = live_replicas.into_values().min() {
+            return fewest;
+        }
+        // A dense model has no experts to count, so the replicas of its layers count instead.
+        if deployment.stages.is_empty() {
+            placement.trunk_ready.difference(&self.view.down()).count()
+        } else {
+            deployment.replicas_min()
         }
     }
 
@@ -204,39 +252,44 @@ impl StatusView {
     /// Current problems and risks, each with its remedy.
     pub(crate) fn warnings_at(&self, state: &MeshState) -> Vec<String> {
         let log = self.view.log();
-        let standing = Some(explain(*log.standing().borrow(), self.view.votes_alone())).filter(|text| !text.is_empty());
-        let fault = log.fault().map(|why| {
-            format!("the placement log has failed: {why}. This node keeps serving the last placement; restart it")
-        });
-        let diverged = log.parted().borrow().keys().copied().collect();
-        let exclusion = self.view.exclusion();
-        let other_releases = self.view.other_releases();
-        let membership = warnings(state, &self.reported_quorum(), self.view.copied(), diverged);
-        let distrusted = self.fetcher.watch().distrusted().into_iter().map(|source| wrong_weights(&source));
-        let full = full_disk(log.full_disk(), self.blobs.full_disk());
-        let blocked = self.view.upgrade_blocks_quorum().map(|why| format!("the mesh cannot commit changes: {why}"));
         let labels = state.labels();
-        let releases = other_releases.iter().filter_map(|(node, other)| Some(other.warning(labels.get(*node)?)));
-        let unmet = self.registry.find(|meta| meta.sizes.check_precisions(&self.limits).err());
-        fault
-            .into_iter()
-            .chain(blocked)
-            .chain(releases)
-            .chain(full)
-            .chain(self.view.plan_facts().small_disks())
-            .chain(standing.filter(|_| exclusion.is_none()))
-            .chain(exclusion)
-            .chain(self.view.local_warnings())
-            .chain(self.view.preparation_problems())
-            .chain(self.registry.warnings(state))
-            .chain(super::ladder::stalls(&self.view, state))
-            .chain(membership)
-            .chain(super::lag::lagging(&self.view, state))
-            .chain(lost_decisions(&self.data).iter().map(|log| diverged_log(log)))
-            .chain(distrusted)
-            .chain(super::SingleCopy::all(&self.view).into_iter().filter(|it| it.stalled).map(|it| it.message))
-            .chain(unmet.map(|unmet| format!("ignoring {unmet}")))
-            .collect()
+        let mut all = Vec::new();
+        if let Some(why) = log.fault() {
+            all.push(format!(
+                "the placement log has failed: {why}. This node keeps serving the last placement; restart it"
+            ));
+        }
+        if let Some(why) = self.view.upgrade_blocks_quorum() {
+            all.push(format!("the mesh cannot commit changes: {why}"));
+        }
+        for (node, other) in self.view.other_releases() {
+            if let Some(label) = labels.get(node) {
+                all.push(other.warning(label));
+            }
+        }
+        all.extend(full_disk(log.full_disk(), self.blobs.full_disk()));
+        all.extend(self.view.plan_facts().small_disks());
+        // An excluded node reports its exclusion instead of its log's standing.
+        let standing = explain(*log.standing().borrow(), self.view.votes_alone());
+        if let Some(exclusion) = self.view.exclusion() {
+            all.push(exclusion);
+        } else if !standing.is_empty() {
+            all.push(standing);
+        }
+        all.extend(self.view.local_warnings());
+        all.extend(self.view.preparation_problems());
+        all.extend(self.registry.warnings(state));
+        all.extend(super::ladder::stalls(&self.view, state));
+        let diverged = log.parted().borrow().keys().copied().collect();
+        all.extend(warnings(state, &self.reported_quorum(), self.view.copied(), diverged));
+        all.extend(super::lag::lagging(&self.view, state));
+        all.extend(lost_decisions(&self.data).iter().map(|log| diverged_log(log)));
+        all.extend(self.fetcher.watch().distrusted().iter().map(wrong_weights));
+        all.extend(super::SingleCopy::all(&self.view).into_iter().filter(|it| it.stalled).map(|it| it.message));
+        if let Some(unmet) = self.registry.find(|meta| meta.sizes.check_precisions(&self.limits).err()) {
+            all.push(format!("ignoring {unmet}"));
+        }
+        all
     }
 
     fn members(&self, state: &MeshState, deployment: &DeploymentStatus) -> Vec<NodeStatus> {
@@ -246,55 +299,36 @@ impl StatusView {
         let meta = placement.and_then(|placement| self.registry.get(placement.model));
         let other_releases = self.view.other_releases();
         let facts = self.view.plan_facts();
+        let inputs = MemberInputs { deployment, placement, meta: meta.as_deref(), voters, other_releases, facts };
         let statuses = state.members.iter().map(|(&node_id, member)| {
             let peer = ids::peer_id(&member.peer).and_then(|id| peers.get(&id));
-            let allowed_bytes = facts.allowances.get(&node_id).and_then(|allowance| allowance.memory_bytes);
-            let mut status = self.member(node_id, member, peer, allowed_bytes, placement, meta.as_deref());
-            let offer = self.view.offer_of(node_id, peer);
-            let devices = facts.stage_offers.get(&node_id);
-            status.memory_budget_bytes = offer.as_ref().map(|offer| budget_bytes(offer, devices, |_| true));
-            // For a ladder, report this node's loaded rung. Its offer names the target rung, which may not be loaded
-            // yet.
-            if let Some(own) = self.loaded.whole()
-                && node_id == self.view.node()
-                && !own.meta.sizes.rungs().is_empty()
-            {
-                status.trunk = Some(own.trunk);
-            }
-            if !deployment.stages.is_empty() {
-                status.trunk = deployment.stages_of(node_id).map(|stage| stage.trunk).min();
-                status.paged_bytes = match (placement, meta.as_deref(), &offer, devices) {
-                    (Some(placement), Some(meta), Some(offer), Some(devices)) => {
-                        let node = StagedNode { id: node_id, offer, devices, allowed_bytes };
-                        node.paged_bytes(&meta.sizes, placement, deployment)
-                    }
-                    _ => None,
-                };
-            }
-            if let Some(other) = other_releases.get(&node_id) {
-                status.liveness = "incompatible".into();
-                status.version = Some(other.release.clone());
-            }
-            NodeStatus { voter: voters.contains(&node_id), ..status }
+            self.member(node_id, member, peer, &inputs)
         });
         statuses.collect()
     }
 
-    /// A member's status from its offer and gossip. [`Self::members`] then sets `voter` and the memory budget, and
-    /// corrects the fields that depend on stages or on its release.
     fn member(
         &self,
         node_id: NodeId,
         member: &Member,
         peer: Option<&PeerView>,
-        allowed_bytes: Option<u64>,
-        placement: Option<&Placement>,
-        meta: Option<&ModelMeta>,
+        inputs: &MemberInputs<'_>,
     ) -> NodeStatus {
+        let placement = inputs.placement;
+        let meta = inputs.meta;
+        let devices = inputs.facts.stage_offers.get(&node_id);
+        let other_release = inputs.other_releases.get(&node_id);
         let offer = self.view.offer_of(node_id, peer);
         let about = self.view.about(node_id, peer);
         let speed = offer.as_ref().and_then(|offer| offer.speed);
         let is_own = node_id == self.view.node();
+        let liveness = if other_release.is_some() {
+            "incompatible"
+        } else if is_own {
+            "self"
+        } else {
+            liveness_label(peer)
+        };
         let headroom = if is_own { self.view.gossip().status() } else { peer.and_then(|peer| peer.status) };
         let age = |of: fn(&PeerView) -> Option<Instant>| peer.and_then(of).map(|at| at.elapsed().as_secs_f64());
         let placed = || placement.into_iter().flat_map(|placement| placement.of(node_id));
@@ -304,9 +338,9 @@ impl StatusView {
             node_id,
             name: member.name.clone(),
             peer_id: ids::peer_id(&member.peer).map(|id| id.to_string()).unwrap_or_default(),
-            liveness: if is_own { "self" } else { liveness_label(peer) }.into(),
+            liveness: liveness.into(),
             leaving: member.leaving,
-            voter: false,
+            voter: inputs.voters.contains(&node_id),
             addresses: match peer.map(|peer| &peer.addresses).filter(|addresses| !addresses.is_empty()) {
                 Some(addresses) => addresses.iter().map(ToString::to_string).collect(),
                 None => member.addresses.clone(),
@@ -316,26 +350,16 @@ impl StatusView {
             relay: peer.filter(|peer| peer.connected).and_then(|peer| self.relay(peer.path)),
             memory_headroom: headroom.map(|status| f64::from(status.memory) / f64::from(u8::MAX)),
             compute_headroom: headroom.map(|status| f64::from(status.compute) / f64::from(u8::MAX)),
-            memory_budget_bytes: offer.as_ref().map(|offer| offer.memory_bytes),
+            memory_budget_bytes: offer.as_ref().map(|offer| budget_bytes(offer, devices, |_| true)),
             store_only: offer.as_ref().is_some_and(|offer| offer.store_only),
             disk_budget_bytes: offer.as_ref().and_then(|offer| offer.disk_bytes).filter(|it| *it != AUTO_DISK_BYTES),
-            paged_bytes: meta.zip(offer.as_ref()).and_then(|(meta, offer)| {
-                let expert_bytes = placed().map(|(expert, replica)| meta.sizes.expert_bytes(expert, replica.precision));
-                let memory_bytes = offer.memory_bytes.min(allowed_bytes.unwrap_or(u64::MAX));
-                let kv_tokens = if allowed_bytes.is_some() {
-                    self.view.plan_facts().kv_tokens_min(node_id, offer)
-                } else {
-                    offer.kv_tokens
-                };
-                let allowed = Offer { memory_bytes, kv_tokens, ..Offer::clone(offer) };
-                Some(expert_bytes.sum::<u64>().saturating_sub(meta.sizes.offered_memory(&allowed)?))
-            }),
+            paged_bytes: offer.as_ref().and_then(|offer| inputs.paged_bytes(node_id, offer)),
             experts: placed().count(),
             experts_ready: placed().filter(|(_, replica)| replica.is_settled()).count(),
             precisions: Counts::of(served().map(|(_, precision)| precision)),
             expert_bytes: meta
                 .map(|meta| served().map(|(expert, precision)| meta.sizes.expert_bytes(expert, precision)).sum()),
-            trunk: offer.and_then(|offer| offer.trunk),
+            trunk: self.trunk(node_id, offer.as_deref(), inputs.deployment),
             vram_budget_bytes: about.as_ref().and_then(|about| about.vram_bytes),
             read_bytes_s: speed.map(|speed| speed.bytes_s),
             // Each row takes one multiplication and one addition for each weight of an expert's three matrices.
@@ -348,8 +372,26 @@ impl StatusView {
                 rtt_s: age(|peer| peer.rtt_measured),
                 throughput_s: age(|peer| peer.throughput_measured),
             },
-            version: about.map(|about| about.release),
+            version: match other_release {
+                Some(other) => Some(other.release.clone()),
+                None => about.map(|about| about.release),
+            },
         }
+    }
+
+    /// The precision of a member's trunk. If the model is split into stages, it is the lowest of the member's stages.
+    fn trunk(&self, node_id: NodeId, offer: Option<&Offer>, deployment: &DeploymentStatus) -> Option<Precision> {
+        if !deployment.stages.is_empty() {
+            return deployment.stages_of(node_id).map(|stage| stage.trunk).min();
+        }
+        // For a ladder, report this node's loaded rung. Its offer names the target rung, which may not be loaded yet.
+        if let Some(own) = self.loaded.whole()
+            && node_id == self.view.node()
+            && !own.meta.sizes.rungs().is_empty()
+        {
+            return Some(own.trunk);
+        }
+        offer.and_then(|offer| offer.trunk)
     }
 
     fn relay(&self, path: Path) -> Option<String> {

@@ -3,10 +3,11 @@
 use super::Step;
 use super::deployment::drop_reports;
 use crate::ids::{ModelId, NodeId};
+use crate::state::Member;
 use crate::state::command::Refusal;
 use crate::state::extensions::{Drain, Removed, ResidencyChange, Resident, UpdateRefusal, Wish};
 use crate::state::mesh::{MeshState, ModelRecord};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Maximum number of removals that wait for absent members; beyond that, the oldest keeps only its tombstone. Each
@@ -51,9 +52,10 @@ pub(super) fn wish(state: &mut MeshState, id: ModelId, wish: Wish) -> Step<()> {
     }
     state.check_chat_model(id)?;
     let record = match staying(state, id) {
+        Ok(record) => Arc::make_mut(record),
         // The model is already gone, or is being removed.
         Err(_) if wish == Wish::Remove => return Ok(()),
-        record => Arc::make_mut(record?),
+        Err(refusal) => return Err(refusal),
     };
     let unpins = record.pinned && matches!(wish, Wish::Unload | Wish::Remove);
     if unpins {
@@ -62,7 +64,9 @@ pub(super) fn wish(state: &mut MeshState, id: ModelId, wish: Wish) -> Step<()> {
     let pending = if is_met(wish, record.resident.as_ref()) { None } else { Some(wish) };
     let is_changed = unpins || record.wish != pending;
     record.wish = pending;
-    state.revision += u64::from(is_changed);
+    if is_changed {
+        state.revision += 1;
+    }
     Ok(())
 }
 
@@ -105,27 +109,23 @@ fn check_change(state: &MeshState, change: &ResidencyChange) -> Step<()> {
 
 pub(super) fn reside(state: &mut MeshState, change: &ResidencyChange) -> Step<()> {
     check_change(state, change)?;
-    state.revision += u64::from(!state.models.is_empty());
+    if !state.models.is_empty() {
+        state.revision += 1;
+    }
     for (id, record) in &mut state.models {
-        let resident = change.loaded.get(id).map(|shares| {
-            let mut resident = record.resident.clone().unwrap_or_else(|| {
-                state.loads += 1;
-                Resident::new(state.loads, None)
-            });
-            resident.shares.clone_from(shares);
-            if let Some(shares) = &mut resident.shares {
-                shares.retain(|node, _| state.members.contains_key(node));
-            }
-            if !change.draining.contains(id) {
-                resident.drain = None;
-            } else if resident.drain.is_none() {
-                resident.drain = Some(Drain { number: state.revision, drained: BTreeSet::new() });
-            }
-            resident
-        });
-        // A wish ends when it is met or dismissed, except that a removal cannot be dismissed.
-        let is_over = |wish| change.dismiss.contains(id) || is_met(wish, resident.as_ref());
-        let wish = record.wish.filter(|wish| *wish == Wish::Remove || !is_over(*wish));
+        let current = record.resident.as_ref();
+        let begins_load = current.is_none() && change.loaded.contains_key(id);
+        if begins_load {
+            state.loads += 1;
+        }
+        let resident = next_resident(*id, current, change, &state.members, state.loads, state.revision);
+        let wish = match record.wish {
+            // A removal cannot be dismissed. Any other wish ends when it is dismissed or met.
+            Some(Wish::Remove) => Some(Wish::Remove),
+            Some(_) if change.dismiss.contains(id) => None,
+            Some(wish) if is_met(wish, resident.as_ref()) => None,
+            pending => pending,
+        };
         if record.resident == resident && record.wish == wish {
             continue;
         }
@@ -147,6 +147,30 @@ pub(super) fn reside(state: &mut MeshState, change: &ResidencyChange) -> Step<()
     Ok(())
 }
 
+/// A model's residency after `change`; `None` if it is then not loaded. `load_number` is used only if a load begins,
+/// and `drain_number` only if a drain begins.
+fn next_resident(
+    id: ModelId,
+    current: Option<&Resident>,
+    change: &ResidencyChange,
+    members: &BTreeMap<NodeId, Member>,
+    load_number: u64,
+    drain_number: u64,
+) -> Option<Resident> {
+    let shares = change.loaded.get(&id)?;
+    let mut resident = current.cloned().unwrap_or(Resident::new(load_number, None));
+    resident.shares.clone_from(shares);
+    if let Some(shares) = &mut resident.shares {
+        shares.retain(|node, _| members.contains_key(node));
+    }
+    if !change.draining.contains(&id) {
+        resident.drain = None;
+    } else if resident.drain.is_none() {
+        resident.drain = Some(Drain { number: drain_number, drained: BTreeSet::new() });
+    }
+    Some(resident)
+}
+
 pub(super) fn remove(state: &mut MeshState, id: ModelId) {
     // A replaced model is recognized by its placeholder name. It has its tombstone already, unless an earlier release
     // began the replacement.
@@ -162,7 +186,9 @@ pub(super) fn remove(state: &mut MeshState, id: ModelId) {
         });
         state.default = next.map(|(id, _)| *id);
         // If no model is left, the next registration loads its model implicitly and needs a fresh load number.
-        state.loads += u64::from(next.is_none());
+        if next.is_none() {
+            state.loads += 1;
+        }
     }
     state.aliases.retain(|_, model| *model != id);
     let encoder_blobs = record.details.encoder().into_iter().flat_map(|encoder| encoder.blobs());
