@@ -81,7 +81,7 @@ pub enum Origin {
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// Another process has locked the data folder.
-    #[error("the data folder {} is in use by another coel process; stop it, or choose another folder with --data", .0.display())]
+    #[error("the data folder {} is in use by another coel process; stop its node with `coel stop`, or choose another folder with --data", .0.display())]
     InUse(PathBuf),
     /// The data folder is in a mesh already.
     #[error("the data folder {} already belongs to a mesh; start it with `coel up --data {}`, or choose another folder with --data", .0.display(), .0.display())]

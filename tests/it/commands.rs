@@ -124,6 +124,7 @@ async fn run_creates_a_mesh_that_restarts_with_its_settings() {
     let address = taken.local_addr().unwrap().to_string();
     run(command(data, &["up", "--api", &address], "--name other")).await.refused(1, &[&address]);
     run(command(data, &["up"], "--memory 1MiB")).await.refused(1, &["--memory", "--name laptop"]);
+    assert!(std::fs::read(data.join("had-api-key")).unwrap().is_empty());
 
     // Start the node with a closed pipe as its stderr.
     let (reader, log) = std::io::pipe().unwrap();
@@ -141,9 +142,15 @@ async fn run_creates_a_mesh_that_restarts_with_its_settings() {
         .env("http_proxy", format!("http://{}", proxy.local_addr().unwrap()))
         .env_remove("no_proxy")
         .env_remove("NO_PROXY");
+    again.env("COEL_API_KEY", "hunter2").env("COEL_DISK", "5GiB").env("COEL_NAME", "laptop");
     let again = run(again).await;
     assert_eq!(again.printed(), PARIS);
     assert!(again.stderr.contains("ignoring --memory 1GiB") && !again.stderr.contains("Importing"), "{again:#?}");
+    for said in ["COEL_DISK", "API is still open", "`coel stop`"] {
+        assert!(again.stderr.contains(said), "{said}: {again:#?}");
+    }
+    assert!(!again.stderr.contains("COEL_NAME") && !again.stderr.contains("hunter2"), "{again:#?}");
+    assert!(!data.join("had-api-key").exists());
     assert!(proxy.accept().is_err(), "the proxy was contacted");
 
     let other = Copy::new();
@@ -290,7 +297,12 @@ async fn logs_follow_a_detached_node_across_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path();
     let _detached = Detached(data);
-    run(command(data, &["up", "--new", "--detach"], LOOPBACK)).await.printed();
+    run(command(data, &["up", "--new", "--detach", "--api-key", "hunter2"], LOOPBACK)).await.printed();
+    for (key, warns) in [("hunter2", false), ("other", true)] {
+        let up = run(command(data, &["up", "--detach", "--api-key", key], "")).await;
+        assert!(up.code == Some(0) && !up.stderr.contains("still open"), "{up:#?}");
+        assert_eq!(up.stderr.contains("requires another API key"), warns, "{up:#?}");
+    }
     let mut follow = command(data, &["logs", "--follow"], "");
     follow.stdout(Stdio::piped());
     let mut follower = spawn(follow);
@@ -300,7 +312,12 @@ async fn logs_follow_a_detached_node_across_a_restart() {
     assert!(running.printed().contains(" is up: ") && running.stderr.is_empty(), "{running:#?}");
 
     coel_at(data, ["stop"]).await.printed();
-    run(command(data, &["up", "--detach"], LOOPBACK)).await.printed();
+    let keyless = run(command(data, &["up", "--detach"], LOOPBACK)).await;
+    keyless.printed();
+    assert!(
+        keyless.stderr.contains("last start had an API key") && keyless.stderr.contains("coel.toml"),
+        "{keyless:#?}"
+    );
     until_up(&mut output).await;
 }
 

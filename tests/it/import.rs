@@ -42,7 +42,7 @@ async fn model_id_depends_on_content_not_on_folder_name() {
     let data = mesh.nodes()[1].data();
     let dir = copy.dir();
     let named = ["model", "import", dir.to_str().unwrap(), "--name", "other"];
-    coel_at(&data, named).await.refused(1, &["registered as \"fixture\"", "use that name"]);
+    coel_at(&data, named).await.refused(1, &["registered as \"fixture\"", "use that name", "coel model alias"]);
 
     // Another model needs a name of its own, which is checked before the import does any work.
     copy.edit_weights(|header, data| {

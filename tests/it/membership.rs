@@ -151,7 +151,7 @@ async fn folders_and_ports_in_use_are_refused() {
     let flags = ["--api", "127.0.0.1:0", "--mdns", "false", "--device", "cpu"];
     let free = ["--listen", "/ip4/127.0.0.1/tcp/0"];
     let again = coel_at(&node.data(), ["up"].into_iter().chain(flags).chain(free)).await;
-    again.refused(1, &["in use", &node.data().display().to_string()]);
+    again.refused(1, &["in use", "`coel stop`", &node.data().display().to_string()]);
     let anew = coel_at(&node.data(), ["up", "--new"].into_iter().chain(flags).chain(free)).await;
     assert_eq!(anew.code, Some(1), "{anew:#?}");
 

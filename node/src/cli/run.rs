@@ -42,6 +42,7 @@ impl Run {
         let wanted = WantedModel::parse(&self.model)?;
         let flags = self.node.flags.clone();
         let api_key = self.node.args.api_key.clone();
+        let given = self.node.clone();
         let mut startup = self.node.resolve(&self.data.dir).map_err(Failure::usage)?;
         let data = &startup.config.data.clone();
         let wanted = &wanted;
@@ -54,7 +55,7 @@ impl Run {
             chat::chat(Scope::new(data, &model.id), chat, api_key).await
         };
         up::block_on(async {
-            if interruptible(up::uses_running_node(data, flags)).await? {
+            if interruptible(up::uses_running_node(data, &given)).await? {
                 return work(false).await;
             }
             startup.avoid_taken_ports();

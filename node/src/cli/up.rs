@@ -12,13 +12,16 @@ use futures::FutureExt;
 use tokio::sync::oneshot;
 use tracing::warn;
 
+use super::chat::api::{ChatApi, Node};
 use super::console::note;
 use super::detach::{self, DetachArgs, Role};
 use super::provision::{self, WantedModel};
 use super::{Failure, draft, interruptible, joined};
 use crate::base::workers;
 use crate::config::spelling::unquote;
-use crate::config::{DataArgs, FILE_NAME, Flags, Limits, NodeConfig, Settings, Size, StartArgs, Startup};
+use crate::config::{
+    DataArgs, FILE_NAME, Flags, Limits, NodeConfig, Settings, Size, StartArgs, Startup, remember_has_api_key,
+};
 use crate::control::{ControlError, NodeFile, Scope};
 use crate::mesh::admission::invite::Invite;
 use crate::runtime::{self, Origin, RunError, Shutdown};
@@ -76,20 +79,20 @@ impl Up {
                 warn!(marker = %marker.display(), %error, "cannot create the file of --mesh-marker");
             }
         };
-        let flags = self.node.flags.clone();
+        let given = self.node.clone();
         let startup = self.node.resolve(&self.data.dir).map_err(Failure::usage)?;
         let model = self.model.filter(|model| !model.is_empty()).map(|model| WantedModel::parse(&model)).transpose()?;
         let data = &startup.config.data;
         // For a background node, the launcher pulls and loads the model, so that the user sees the progress.
         let to_provide = model.as_ref().filter(|_| role != Role::Background);
         let provide = async |gives_up| match to_provide {
-            Some(model) => draft::check(data, &provision::provide(data, model, gives_up).await?, &flags).await,
+            Some(model) => draft::check(data, &provision::provide(data, model, gives_up).await?, &given.flags).await,
             None => Ok(()),
         };
         block_on(async {
             let may_reuse = !self.new && (to_provide.is_some() || role == Role::Launcher);
-            if may_reuse && uses_running_node(data, &flags).await? {
-                if model.is_none() && flags.is_empty() {
+            if may_reuse && uses_running_node(data, &given).await? {
+                if model.is_none() && given.ignored(data).is_empty() {
                     note(format_args!("A node is already running on {}", data.display()));
                 }
                 return provide(true).await;
@@ -171,13 +174,13 @@ pub fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<()
     workers::block_on(command.boxed_local())?
 }
 
-/// Whether another process runs a node on `data`. If so, prints that `flags` are ignored. Waits for a node that is
-/// still starting.
-pub async fn uses_running_node(data: &Path, flags: &Settings) -> Result<bool, Failure> {
+/// Whether another process runs a node on `data`. If so, prints what it ignores of `given`. Waits for a node that
+/// is still starting.
+pub async fn uses_running_node(data: &Path, given: &StartArgs) -> Result<bool, Failure> {
     let deadline = Instant::now() + OTHER_START_TIMEOUT;
-    loop {
+    let node = loop {
         match Scope::from(data).status().await {
-            Ok(_) => break,
+            Ok(status) => break Node { name: status.name.clone(), url: status.api.clone() },
             // A process that holds the lock but does not accept commands may be a node that is still starting.
             Err(ControlError::NotRunning(_)) => match runtime::lock(data) {
                 Err(error @ RunError::InUse(_)) if Instant::now() > deadline => return Err(error.into()),
@@ -186,11 +189,29 @@ pub async fn uses_running_node(data: &Path, flags: &Settings) -> Result<bool, Fa
             },
             Err(error) => return Err(error.into()),
         }
+    };
+    let ignored = given.ignored(data);
+    if !ignored.is_empty() {
+        note(format_args!("A node is already running on {}; ignoring {}", data.display(), ignored.join(", ")));
     }
-    if !flags.is_empty() {
-        note(format_args!("A node is already running on {}; ignoring {flags}", data.display()));
+    let api_key = given.args.api_key.clone().or_else(|| Flags::in_file(data).ok()?.api_key);
+    if let Some(api_key) = api_key.filter(|key| !key.trim().is_empty()) {
+        warn_unless_required(&node, api_key).await;
     }
     Ok(true)
+}
+
+/// Warns if a running node does not require `api_key`. Asks its API, which works with a node of any release.
+async fn warn_unless_required(node: &Node, api_key: String) {
+    let (Ok(keyless), Ok(keyed)) = (ChatApi::new(None), ChatApi::new(Some(api_key))) else { return };
+    let problem = if keyless.is_accepted_by(node).await == Some(true) {
+        "requires no API key, so its API is still open"
+    } else if keyed.is_accepted_by(node).await == Some(false) {
+        "still requires another API key"
+    } else {
+        return;
+    };
+    note(format_args!("Warning: the running node {problem}. To apply this key, run `coel stop` first."));
 }
 
 /// Chooses how to start a node for `model`. A mesh is created only in a folder that has no trace of another one.
@@ -257,8 +278,8 @@ async fn run_node(
     listening: oneshot::Sender<()>,
 ) -> Result<(), RunError> {
     let data = &startup.config.data;
-    let remember = |settings: &Settings| {
-        if let Err(error) = settings.write(data) {
+    let remember = |settings: &Settings, has_api_key: bool| {
+        if let Err(error) = settings.write(data).and(remember_has_api_key(data, has_api_key)) {
             warn!(%error, "cannot save the settings; pass them again at the next start");
         }
     };
@@ -266,7 +287,7 @@ async fn run_node(
     let creates = matches!(origin, Origin::New);
     let mut started = None;
     let outcome = runtime::run_until(config, origin, shutdown, |file, limits| {
-        remember(&startup.next);
+        remember(&startup.next, startup.has_api_key);
         started = Some(Instant::now());
         if creates {
             note(format_args!("Created a mesh in {}; `coel invite` lets other machines join it.", data.display()));
@@ -277,7 +298,7 @@ async fn run_node(
     .await;
     // Do not roll back a first start: that would restore the defaults, which may exceed the requested budgets.
     if outcome.is_err() && is_restart && started.is_some_and(|at| at.elapsed() < STARTUP_PERIOD) {
-        remember(&startup.previous);
+        remember(&startup.previous, startup.had_api_key);
     }
     outcome
 }

@@ -46,7 +46,7 @@ pub use coel_placement::size::{BadRate, BadSize, Rate, Size};
 pub(crate) use devices::{check_vram, parse_devices};
 pub(crate) use flags::Flags;
 use invalid::InvalidSetting;
-pub(crate) use remembered::Settings;
+pub(crate) use remembered::{Settings, remember_has_api_key};
 pub(crate) use startup::{StartArgs, Startup};
 use toml_file::Document;
 

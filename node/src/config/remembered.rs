@@ -17,6 +17,8 @@ use serde::{Deserialize, Serialize};
 use super::{ConfigError, Flags};
 
 const FILE_NAME: &str = "settings.json";
+/// An empty file that exists if the last start had an API key. It is apart from the settings, which are all flags.
+const KEY_MARKER: &str = "had-api-key";
 const SECRETS: [&str; 1] = ["api_key"];
 
 /// Values of flags, by their key in `coel.toml`.
@@ -39,6 +41,20 @@ pub(super) fn keys() -> Vec<String> {
 /// The flag for a key, such as `--kv-tokens` for `kv_tokens`.
 pub(super) fn flag(key: &str) -> String {
     format!("--{}", key.replace('_', "-"))
+}
+
+/// Whether the last start on `data` had an API key.
+pub(super) fn had_api_key(data: &Path) -> bool {
+    data.join(KEY_MARKER).exists()
+}
+
+/// Records whether a start has an API key, but nothing about the key.
+pub(crate) fn remember_has_api_key(data: &Path, has_api_key: bool) -> io::Result<()> {
+    match (had_api_key(data), has_api_key) {
+        (false, true) => replace_file(&data.join(KEY_MARKER), b""),
+        (true, false) => std::fs::remove_file(data.join(KEY_MARKER)),
+        _ => Ok(()),
+    }
 }
 
 impl Settings {
@@ -92,6 +108,11 @@ impl Settings {
     /// The last value of `key`, if it parses.
     pub(super) fn value<T: std::str::FromStr>(&self, key: &str) -> Option<T> {
         self.0.get(key)?.last()?.parse().ok()
+    }
+
+    /// The keys whose values `other` lacks or spells differently.
+    pub(super) fn keys_differing_from(&self, other: &Self) -> Vec<&str> {
+        self.0.iter().filter(|(key, values)| other.0.get(*key) != Some(*values)).map(|(key, _)| key.as_str()).collect()
     }
 
     pub(crate) fn has(&self, key: &str) -> bool {

@@ -14,7 +14,7 @@ use coel_model::nn::wire_costs::WireSetting;
 use coel_model::serve::device::Device;
 
 use super::invalid::InvalidSetting;
-use super::remembered::{Settings, flag, keys};
+use super::remembered::{Settings, flag, had_api_key, keys};
 use super::spelling::unquote;
 use super::toml_file::Document;
 use super::{ConfigError, FILE_NAME, File, Flags, NodeConfig, PEER_PORT, Rate, data_folder, default_listen};
@@ -22,6 +22,8 @@ use coel_api::http;
 
 /// The value of `--reset` that stands for every setting.
 const ALL: &str = "all";
+/// These settings widen access to the API. They are not remembered if the key that guards it is not remembered.
+const GUARDED: [&str; 3] = ["cors", "api_name", "api_pull"];
 
 /// A command's [`Flags`] and its `--reset`.
 #[derive(Debug, Clone)]
@@ -46,6 +48,10 @@ pub(crate) struct Startup {
     pub next: Settings,
     /// Messages for the user about this start, such as remembered settings that were dropped.
     pub notes: Vec<String>,
+    /// Whether the last start had an API key.
+    pub had_api_key: bool,
+    /// Whether this start has an API key.
+    pub has_api_key: bool,
     api_is_default: bool,
     listen_is_default: bool,
 }
@@ -92,6 +98,22 @@ fn reset_key(name: &str) -> anyhow::Result<String> {
 }
 
 impl StartArgs {
+    /// What the node that already runs on `data` ignores: the flags, and the variables that it was not started with.
+    pub fn ignored(&self, data: &Path) -> Vec<String> {
+        let mut ignored = Vec::new();
+        if !self.flags.is_empty() {
+            ignored.push(self.flags.to_string());
+        }
+        let Ok(running) = Settings::read(data) else { return ignored };
+        // The node may run with these settings although it has not remembered them.
+        let is_unknown = |key: &str| key == "split" || (GUARDED.contains(&key) && had_api_key(data));
+        let variables = self.given.clone().without(|key| self.flags.has(key) || is_unknown(key));
+        for key in variables.keys_differing_from(&running) {
+            ignored.push(format!("COEL_{}", key.to_ascii_uppercase()));
+        }
+        ignored
+    }
+
     /// The configuration of the node on `data`.
     pub fn resolve(self, data: &Path) -> Result<Startup, ConfigError> {
         let Self { args, given, reset, .. } = self;
@@ -135,6 +157,15 @@ impl StartArgs {
                 data.join(FILE_NAME).display()
             ));
         }
+        let had_api_key = had_api_key(&data);
+        let has_api_key = args.api_key.as_deref().is_some_and(|key| !key.trim().is_empty());
+        if had_api_key && !has_api_key {
+            notes.push(format!(
+                "Warning: the last start had an API key and this one has none, so it leaves the API open. Keys are not \
+                 remembered; to keep one, set `api_key` in {} and restart the node.",
+                path.display()
+            ));
+        }
         let kl_budget = wire_setting(&given, &document, &restored).and_then(WireSetting::budget);
         // Show the limit in both megabytes and megabits, because users write `mb/s` for either.
         if let Some(Rate(bytes)) = args.upload_limit {
@@ -149,8 +180,7 @@ impl StartArgs {
             let message = document.at_key(key, &invalid.to_string()).to_string();
             ConfigError::File { path: path.clone(), message }
         };
-        // These settings widen access to the API. Do not remember them if the key that guards it is not remembered.
-        let loses_its_guard = |key: &str| api_key_is_forgotten && matches!(key, "cors" | "api_name" | "api_pull");
+        let loses_its_guard = |key: &str| api_key_is_forgotten && GUARDED.contains(&key);
         Ok(Startup {
             api_is_default: args.api.is_none(),
             listen_is_default: args.listen.is_empty(),
@@ -161,6 +191,8 @@ impl StartArgs {
             previous,
             restored,
             notes,
+            had_api_key,
+            has_api_key,
         })
     }
 }

@@ -352,7 +352,7 @@ impl Refusal {
             Self::StillUp(_) => "run `coel leave` on it, or remove it by force (coel kick NODE)",
             Self::UnknownModel(_) => "import it first (coel model import DIR)",
             Self::NameTaken { .. } => "import it under another name",
-            Self::RegisteredAs { .. } => "use that name",
+            Self::RegisteredAs { .. } => "use that name, or add an alias (coel model alias NAME MODEL)",
             Self::UnknownExpert(_) => "plan again from the model's manifest",
             Self::Sensitivity(_) => "import the model again (coel model import DIR)",
             Self::TooLarge { .. } => "make it smaller, or remove what is not needed",

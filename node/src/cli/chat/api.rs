@@ -138,6 +138,12 @@ impl ChatApi {
         }
     }
 
+    /// Whether `node` accepts this client's key, or its lack of one. `None` if the node does not reply.
+    pub async fn is_accepted_by(&self, node: &Node) -> Option<bool> {
+        let response = self.request(Method::GET, node, "/v1/models").timeout(LISTING_TIMEOUT).send().await.ok()?;
+        Some(response.status() != StatusCode::UNAUTHORIZED)
+    }
+
     /// The other nodes of `node`'s mesh, if it lists them.
     pub async fn other_nodes(&self, node: &Node) -> Option<Vec<Node>> {
         let response = self.request(Method::GET, node, "/v1/coel/nodes").timeout(LISTING_TIMEOUT).send().await.ok()?;

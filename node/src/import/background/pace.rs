@@ -51,9 +51,10 @@ impl Throttle {
         self.loads.is_some_and(|(_, since)| now < since + STALLED)
     }
 
-    /// The reason that work [rests](Self::rests), for status output.
+    /// The reason that work [rests](Self::rests), for status output. A pause for a load lasts [`SETTLE`] longer than
+    /// the load, so its text must also hold once the model is ready.
     pub fn cause(&self, now: Instant) -> &'static str {
-        if self.loaded_at.is_some_and(|at| now < at + SETTLE) { "while a model loads" } else { "for requests" }
+        if self.loaded_at.is_some_and(|at| now < at + SETTLE) { "during and just after a load" } else { "for requests" }
     }
 
     /// Whether work that ran for `worked` and paused at `since` should stay paused.
@@ -79,7 +80,9 @@ mod tests {
         let mut pace = Throttle::default();
         let now = Instant::now();
         pace.observe(Some(1), true, now);
-        assert_eq!(pace.cause(now), "while a model loads");
+        assert_eq!(pace.cause(now), "during and just after a load");
+        pace.observe(None, false, now + SETTLE / 2);
+        assert_eq!(pace.cause(now + SETTLE / 2), "during and just after a load");
         pace.observe(None, true, now + SETTLE);
         assert_eq!(pace.cause(now + SETTLE), "for requests");
     }
