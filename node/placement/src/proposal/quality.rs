@@ -106,6 +106,28 @@ fn tradeoff(input: &StageInput<'_>, planned: &Merit, name: impl Fn(NodeId) -> St
         let opening = compare(input.only(|node| node != left_out).merit()?)?;
         Some(format!("{opening} without {}.", name(left_out)))
     };
-    let at_lowest = || Some(input.lowest_merits().find_map(compare)? + " they could.");
+    let compare_lowest = |lowest: Merit| {
+        let ending = describe_lowest(planned, &lowest, input.sizes.is_dense());
+        let opening = compare(lowest)?;
+        Some(format!("{opening} {ending}"))
+    };
+    let at_lowest = || input.lowest_merits().find_map(compare_lowest);
     nodes.into_iter().rev().take(LEFT_OUT_MAX).find_map(without).or_else(at_lowest)
+}
+
+/// Ends a comparison with the `lowest` layout: what that gives up, and the settings that select it.
+fn describe_lowest(planned: &Merit, lowest: &Merit, is_dense: bool) -> String {
+    let weights = if is_dense { "the model" } else { "both the trunk and the experts" };
+    let flags = if is_dense { "`--trunk`" } else { "`--trunk` and `--precision`" };
+    let tokens = lowest.context;
+    if !planned.is_more_precise_than(lowest) {
+        format!("with the shorter one. For that speed, set `--kv-tokens` to {tokens} on each node.")
+    } else if planned.context > tokens {
+        format!(
+            "with the shorter one and {weights} at the lowest precision. For that speed, lower {flags} on each node, \
+             and set `--kv-tokens` to {tokens}."
+        )
+    } else {
+        format!("with {weights} at the lowest precision. For that speed, lower {flags} on each node.")
+    }
 }

@@ -17,6 +17,8 @@ use crate::placement::{Alternative, Change, JudgedBy, Machine, PipelinePlan, Pro
 const PREFILL_COLUMN: usize = 6;
 /// The column "experts" in the plan of a model that is split by layers.
 const EXPERTS_COLUMN: usize = 3;
+/// The column "prefill tokens/s" in the table of routes.
+const ROUTE_PREFILL_COLUMN: usize = 3;
 /// The smallest share that does not print as 0 %.
 const SHARE_SHOWN_MIN: f64 = 0.005;
 /// The smallest load that does not round to one request.
@@ -180,11 +182,22 @@ pub(crate) fn staged_proposal(proposal: &Proposal, pipeline: &PipelinePlan, rung
             rate_change(now.and_then(|now| now.prompt_tokens_s), route.prompt_tokens_s),
         ]
     });
-    writeln!(out, "{}", table(&["entry", "route", "decode tokens/s", "prefill tokens/s"], 2, routes))?;
+    let mut speeds = table(&["entry", "route", "decode tokens/s", "prefill tokens/s"], 2, routes);
+    // Compute speed is unknown for machines from a `--nodes` file, and the prompt's length matters only to prefill.
+    let knows_prefill = pipeline.routes.iter().any(|route| route.prompt_tokens_s.is_some());
+    if !knows_prefill && let Some(prefill) = speeds.column_mut(ROUTE_PREFILL_COLUMN) {
+        prefill.set_constraint(ColumnConstraint::Hidden);
+    }
+    writeln!(out, "{speeds}")?;
+    let load = if knows_prefill {
+        format!("with a prompt of {} tokens", pipeline.prompt_tokens)
+    } else {
+        "at a time".to_owned()
+    };
     writeln!(
         out,
-        "The model is split by layers (--split {}). Speeds are predicted for one request with a prompt of {} tokens.",
-        pipeline.split, pipeline.prompt_tokens
+        "The model is split by layers (--split {}). Speeds are predicted for one request {load}.",
+        pipeline.split
     )?;
     conclusions(&mut out, proposal, rungs)
 }
