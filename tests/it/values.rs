@@ -15,6 +15,11 @@ async fn every_spelling_of_a_size_is_the_same_budget() {
     assert_eq!(with("--memory 48,0 MiB --kv-tokens 1k").await.printed(), plain.printed());
     assert_ne!(with("--memory 48MB --kv-tokens 1k").await.printed(), plain.printed());
     with("--memory 48").await.refused(2, &["--memory", "48GiB"]);
+    let shown = coel(["model", "inspect", model.to_str().unwrap(), "--memory", "48MiB"]).await;
+    assert!(
+        shown.printed().contains("In 48.0 MiB, beside a KV cache of 4096 tokens that all requests share"),
+        "{shown:#?}"
+    );
 }
 
 #[tokio::test]

@@ -169,7 +169,7 @@ impl Budget {
     fn print_dense(&self, out: &mut impl Write) -> Result<(), Failure> {
         let memory = Size(self.memory_bytes);
         let tokens = self.kv_tokens;
-        writeln!(out, "In {memory}, with a KV cache of {tokens} tokens:")?;
+        writeln!(out, "In {memory}, with a KV cache of {tokens} tokens that all requests share:")?;
         let rows = self.fits.iter().map(|fit| {
             let fits = if fit.fixed_bytes <= self.memory_bytes { "yes" } else { "no" };
             vec![fit.trunk.to_string(), Size(fit.fixed_bytes).to_string(), fits.into()]
@@ -181,7 +181,7 @@ impl Budget {
     fn print_experts(&self, out: &mut impl Write, experts_total: usize) -> Result<(), Failure> {
         writeln!(
             out,
-            "In {}, beside a KV cache of {} tokens, this many of the {} experts fit:",
+            "In {}, beside a KV cache of {} tokens that all requests share, this many of the {} experts fit:",
             Size(self.memory_bytes),
             self.kv_tokens,
             experts_total
