@@ -46,6 +46,12 @@ async fn history_follows_the_log_without_secrets_or_escapes_and_survives_a_resta
     let json = coel_at(&data, ["history", "--json"]).await;
     assert!(serde_json::from_str::<Vec<Value>>(json.printed()).unwrap().starts_with(&followed), "{json:?}");
     let table = coel_at(&data, ["history"]).await;
+    // A sole voter's restart lengthens the term.
+    let author_column = table.stdout.find("author").unwrap();
+    for line in table.stdout.lines() {
+        let numbers = &line[..author_column];
+        assert!(numbers.ends_with("  ") && numbers.split_whitespace().count() == 2, "{}", table.stdout);
+    }
     let hash = token_hash(&invite.parse::<Invite>().unwrap().token).to_string();
     for text in [json.printed(), table.printed()] {
         assert!(text.contains("opens an invite for 2") && text.contains("admits b"), "{text}");

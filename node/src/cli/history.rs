@@ -8,6 +8,10 @@ use super::{ClientArgs, Failure, print};
 use crate::control::history::{HistoryItem, HistoryRequest, HistoryStream};
 use crate::monitor::history::HistoryEntry;
 
+/// The width of the term column under `--follow`, where later terms are unknown. It holds those of a sole voter that
+/// has restarted hundreds of times.
+const FOLLOWED_TERM_WIDTH: usize = 10;
+
 #[derive(Debug, clap::Args)]
 pub(super) struct History {
     #[command(flatten)]
@@ -21,8 +25,9 @@ impl History {
     pub(super) async fn run(self) -> Result<(), Failure> {
         let stream = HistoryRequest { follow: self.follow }.ask(&self.client.data.dir).await?;
         match (self.client.output.json, self.follow) {
-            (false, _) => table(stream).await,
-            (true, false) => json_array(stream).await,
+            (false, false) => table(&all_entries(stream).await?),
+            (false, true) => followed_table(stream).await,
+            (true, false) => print::json(&all_entries(stream).await?),
             (true, true) => json_lines(stream).await,
         }
     }
@@ -41,27 +46,44 @@ async fn next_entry(stream: &mut HistoryStream) -> Result<Option<HistoryEntry>, 
     Ok(None)
 }
 
-async fn table(mut stream: HistoryStream) -> Result<(), Failure> {
+async fn all_entries(mut stream: HistoryStream) -> Result<Vec<HistoryEntry>, Failure> {
+    let mut entries = Vec::new();
+    while let Some(entry) = next_entry(&mut stream).await? {
+        entries.push(entry);
+    }
+    Ok(entries)
+}
+
+fn table(entries: &[HistoryEntry]) -> Result<(), Failure> {
+    let term_width = entries.iter().map(|entry| entry.term.to_string().len()).fold("term".len(), usize::max);
+    header(term_width)?;
+    for entry in entries {
+        entry_row(entry, term_width)?;
+    }
+    Ok(())
+}
+
+/// Prints rows as they arrive.
+async fn followed_table(mut stream: HistoryStream) -> Result<(), Failure> {
     let mut next = next_entry(&mut stream).await?;
-    row(&"index", &"term", "author", "effect")?;
+    header(FOLLOWED_TERM_WIDTH)?;
     while let Some(entry) = next {
-        row(&entry.index, &entry.term, entry.author.as_deref().unwrap_or("-"), &entry.effect)?;
+        entry_row(&entry, FOLLOWED_TERM_WIDTH)?;
         next = next_entry(&mut stream).await?;
     }
     Ok(())
 }
 
-/// The widths are fixed, because rows are printed as they arrive.
-fn row(index: &dyn Display, term: &dyn Display, author: &str, effect: &str) -> io::Result<()> {
-    writeln!(io::stdout(), "{index:>6}  {term:>4}  {:<14}  {}", cell(author), cell(effect))
+fn header(term_width: usize) -> io::Result<()> {
+    row(&"index", &"term", "author", "effect", term_width)
 }
 
-async fn json_array(mut stream: HistoryStream) -> Result<(), Failure> {
-    let mut entries = Vec::new();
-    while let Some(entry) = next_entry(&mut stream).await? {
-        entries.push(entry);
-    }
-    print::json(&entries)
+fn entry_row(entry: &HistoryEntry, term_width: usize) -> io::Result<()> {
+    row(&entry.index, &entry.term, entry.author.as_deref().unwrap_or("-"), &entry.effect, term_width)
+}
+
+fn row(index: &dyn Display, term: &dyn Display, author: &str, effect: &str, term_width: usize) -> io::Result<()> {
+    writeln!(io::stdout(), "{index:>6}  {term:>term_width$}  {:<14}  {}", cell(author), cell(effect))
 }
 
 async fn json_lines(mut stream: HistoryStream) -> Result<(), Failure> {
