@@ -110,12 +110,12 @@ async fn plan_works_from_a_nodes_file() {
     assert!(["route", " → desk-", "split by layers"].iter().all(|word| shown.printed().contains(word)));
 
     let refused = coel(["plan", "--nodes", &nodes, "--model", &model, "--split", "experts"]).await;
-    refused.refused(1, &["pi: ", "too small for the trunk", "need 13.8 MiB", "raise `memory` or lower `kv_tokens`"]);
+    refused.refused(1, &["pi: ", "too small for the trunk", "need 13.8 MiB"]);
     coel(["plan", "--nodes", &nodes]).await.refused(2, &["--model"]);
 }
 
 #[tokio::test]
-async fn plan_for_a_nodes_file_starts_with_a_verdict_and_advises_keys() {
+async fn plan_for_a_nodes_file_starts_with_a_verdict() {
     let folder = tempfile::tempdir().unwrap();
     let model = fixture().display().to_string();
     let nodes = folder.path().join("nodes.toml").display().to_string();
@@ -128,7 +128,7 @@ async fn plan_for_a_nodes_file_starts_with_a_verdict_and_advises_keys() {
     let shown = ample.printed();
     assert!(shown.starts_with("The model fits in the memory of these machines."), "{shown}");
     assert!(shown.contains("slower than with both the trunk and the experts at the lowest precision"), "{shown}");
-    assert!(shown.contains("lower `trunk` and `precision` on each node"), "{shown}");
+    assert!(shown.contains("lower `--trunk` and `--precision` on each node"), "{shown}");
 
     let paged = plan("24MiB").await;
     let shown = paged.printed();
@@ -136,5 +136,5 @@ async fn plan_for_a_nodes_file_starts_with_a_verdict_and_advises_keys() {
     assert_eq!(shown.matches("more memory would end that").count(), 1, "{shown}");
     assert!(shown.contains("split by layers") && !shown.contains("prefill") && !shown.contains("prompt"), "{shown}");
 
-    plan("12MiB").await.refused(1, &["raise `memory`", "lower `kv_tokens`", "give a node `disk`", "[[node]]"]);
+    plan("12MiB").await.refused(1, &["--memory", "--kv-tokens", "--disk"]);
 }

@@ -205,7 +205,7 @@ impl PlanArgs {
             machines.iter().map(|machine| machine.limits.vram_bytes.map_or(0, overhead_bytes)).collect();
         let settings = MachineSettings { split, scratch_bytes, ..settings };
         let planned = plan_machines(model, &sizes, &machines, trace.as_ref(), answers, &settings);
-        let (mut proposal, mut pipeline) = planned.map_err(|error| refusal(&error.to_string()))?;
+        let (proposal, mut pipeline) = planned.map_err(Failure::new)?;
         if self.client.output.json {
             let plan = Extended { base: proposal, extra: Stages { pipeline } };
             let plan = Extended { base: plan, extra: Rungs { rungs } };
@@ -214,8 +214,6 @@ impl PlanArgs {
         // The verdict takes the place of the line on paging below the tables.
         let missing_bytes = pipeline.missing_bytes.take();
         writeln!(super::console::stdout(), "{}", verdict(proposal.problem.is_some(), missing_bytes))?;
-        proposal.problem = proposal.problem.as_deref().map(flags_as_keys);
-        pipeline.tradeoff = pipeline.tradeoff.as_deref().map(flags_as_keys);
         show(&proposal, &pipeline, rungs)?;
         print::source_type(&mut std::io::stdout(), source_type, rungs)?;
         if pipeline.stages.is_empty() {
@@ -235,27 +233,6 @@ fn verdict(has_problem: bool, missing_bytes: Option<u64>) -> String {
         ),
         None => "The model fits in the memory of these machines.".to_owned(),
     }
-}
-
-/// The planner's error for a `--nodes` file, with advice in terms of that file.
-fn refusal(message: &str) -> Failure {
-    let with_keys = flags_as_keys(message);
-    if with_keys == message {
-        return Failure::new(message);
-    }
-    Failure::new(format!("{with_keys}\nSet these keys in the [[node]] tables of the --nodes file."))
-}
-
-/// Replaces the flags of `coel up` in the planner's advice with the keys of a `--nodes` file.
-fn flags_as_keys(advice: &str) -> String {
-    let mut advice = advice.to_owned();
-    for flag in ["memory", "vram", "disk", "kv-tokens", "precision", "trunk"] {
-        let key = flag.replace('-', "_");
-        advice = advice.replace(&format!("`--{flag}`"), &format!("`{key}`"));
-        // The space excludes paths such as those in the Hugging Face cache, `models--ORG--NAME`.
-        advice = advice.replace(&format!(" --{flag}"), &format!(" `{key}`"));
-    }
-    advice
 }
 
 /// Reads the sizes of `model`. The machines' limits select the rungs of a ladder.
@@ -410,14 +387,6 @@ mod tests {
     #[test]
     fn a_plan_with_a_problem_does_not_fit() {
         assert_eq!(verdict(true, None), "The model does not fit these machines.");
-    }
-
-    #[test]
-    fn advice_names_keys_and_keeps_paths_and_other_flags() {
-        assert_eq!(
-            flags_as_keys("'models--disk': raise --memory, lower `--kv-tokens` or use --split auto"),
-            "'models--disk': raise `memory`, lower `kv_tokens` or use --split auto"
-        );
     }
 
     #[test]
