@@ -99,9 +99,9 @@ pub async fn chat(scope: Scope<'_>, mut args: ChatArgs, api_key: Option<String>)
     };
     let ChosenModel { id, name: model_name } = choose_model(scope, status.as_ref(), args.adapter.as_deref()).await?;
     let request = args.request(id);
-    let local = status.as_ref().map(|status| Node {
-        name: format!("node {}", status.labels().get(status.node_id).unwrap_or(&status.name)),
-        url: status.api.clone(),
+    let local = status.as_ref().map(|status| {
+        let name = format!("node {}", status.labels().get(status.node_id).unwrap_or(&status.name));
+        Node::local(name, &status.api)
     });
     let api = ChatApi::new(api_key.or_else(|| Flags::in_file(data).ok()?.api_key))?;
     // Refuse an embedding model before the user types a message. Other errors are left to the first request.

@@ -180,7 +180,7 @@ pub async fn uses_running_node(data: &Path, given: &StartArgs) -> Result<bool, F
     let deadline = Instant::now() + OTHER_START_TIMEOUT;
     let node = loop {
         match Scope::from(data).status().await {
-            Ok(status) => break Node { name: status.name.clone(), url: status.api.clone() },
+            Ok(status) => break Node::local(status.name.clone(), &status.api),
             // A process that holds the lock but does not accept commands may be a node that is still starting.
             Err(ControlError::NotRunning(_)) => match runtime::lock(data) {
                 Err(error @ RunError::InUse(_)) if Instant::now() > deadline => return Err(error.into()),
@@ -203,7 +203,8 @@ pub async fn uses_running_node(data: &Path, given: &StartArgs) -> Result<bool, F
 
 /// Warns if a running node does not require `api_key`. Asks its API, which works with a node of any release.
 async fn warn_unless_required(node: &Node, api_key: String) {
-    let (Ok(keyless), Ok(keyed)) = (ChatApi::new(None), ChatApi::new(Some(api_key))) else { return };
+    let Ok(keyless) = ChatApi::new(None) else { return };
+    let Ok(keyed) = ChatApi::new(Some(api_key)) else { return };
     let problem = if keyless.is_accepted_by(node).await == Some(true) {
         "requires no API key, so its API is still open"
     } else if keyed.is_accepted_by(node).await == Some(false) {

@@ -161,8 +161,8 @@ impl StartArgs {
         let has_api_key = args.api_key.as_deref().is_some_and(|key| !key.trim().is_empty());
         if had_api_key && !has_api_key {
             notes.push(format!(
-                "Warning: the last start had an API key and this one has none, so it leaves the API open. Keys are not \
-                 remembered; to keep one, set `api_key` in {} and restart the node.",
+                "Warning: the last start had an API key and this one has none, so any program on this machine can \
+                 use the API. Keys are not remembered; to keep one, set `api_key` in {} and restart the node.",
                 path.display()
             ));
         }

@@ -3,7 +3,7 @@
 //! Invariant: prompts and the API key go to the given node only, never through a proxy or a redirect.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -31,6 +31,13 @@ pub struct Node {
 }
 
 impl Node {
+    /// The node on this machine, from the `api` URL in its status. Windows cannot connect to an unspecified address.
+    pub fn local(name: String, api: &str) -> Self {
+        let listens = api.strip_prefix("http://").and_then(|address| address.parse().ok());
+        let url = listens.map_or_else(|| api.to_owned(), |listens| format!("http://{}", reachable(listens)));
+        Self { name, url }
+    }
+
     /// Parses a base URL, with or without `/v1`.
     pub fn parse(text: &str) -> anyhow::Result<Self> {
         let is_base = |url: &Url| {
@@ -41,6 +48,17 @@ impl Node {
         let url = Url::parse(text).ok().filter(is_base).context("expected a URL such as http://10.0.0.2:4680")?;
         let url = url.as_str().trim_end_matches('/').trim_end_matches("/v1");
         Ok(Self { name: url.to_owned(), url: url.to_owned() })
+    }
+}
+
+/// An address to connect to, for an API that listens on `listens`.
+pub(in crate::cli) fn reachable(listens: SocketAddr) -> SocketAddr {
+    if !listens.ip().is_unspecified() {
+        return listens;
+    }
+    match listens {
+        SocketAddr::V4(_) => (Ipv4Addr::LOCALHOST, listens.port()).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::LOCALHOST, listens.port()).into(),
     }
 }
 
@@ -138,10 +156,14 @@ impl ChatApi {
         }
     }
 
-    /// Whether `node` accepts this client's key, or its lack of one. `None` if the node does not reply.
+    /// Whether `node` accepts this client's key, or its lack of one. `None` if the node does not say.
     pub async fn is_accepted_by(&self, node: &Node) -> Option<bool> {
         let response = self.request(Method::GET, node, "/v1/models").timeout(LISTING_TIMEOUT).send().await.ok()?;
-        Some(response.status() != StatusCode::UNAUTHORIZED)
+        match response.status() {
+            StatusCode::UNAUTHORIZED => Some(false),
+            // A node with too many connections refuses before it checks the key.
+            status => status.is_success().then_some(true),
+        }
     }
 
     /// The other nodes of `node`'s mesh, if it lists them.
@@ -328,6 +350,17 @@ mod tests {
     fn an_error_event_ends_the_reply() {
         let read = EventReader::default().read(b"data: {\"error\":{\"message\":\"no replica\"}}\n", &mut |_| Ok(()));
         assert!(matches!(read, Err(ReplyError::Refused(why)) if why == "no replica"));
+    }
+
+    #[test]
+    fn an_exposed_local_node_is_reached_on_loopback() {
+        for (api, expected) in [
+            ("http://0.0.0.0:4680", "http://127.0.0.1:4680"),
+            ("http://[::]:4680", "http://[::1]:4680"),
+            ("http://10.0.0.2:4680", "http://10.0.0.2:4680"),
+        ] {
+            assert_eq!(Node::local("desk".into(), api).url, expected);
+        }
     }
 
     #[test]

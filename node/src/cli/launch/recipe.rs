@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -88,17 +88,6 @@ pub(super) struct Recipe {
     pub unset: Vec<&'static str>,
     /// Files to write first, with their text.
     pub files: BTreeMap<PathBuf, String>,
-}
-
-/// An address to connect to, for an API that listens on `listens`.
-pub(super) fn reachable(listens: SocketAddr) -> SocketAddr {
-    if !listens.ip().is_unspecified() {
-        return listens;
-    }
-    match listens {
-        SocketAddr::V4(_) => (Ipv4Addr::LOCALHOST, listens.port()).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::LOCALHOST, listens.port()).into(),
-    }
 }
 
 impl Target {

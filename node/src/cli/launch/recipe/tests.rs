@@ -205,9 +205,6 @@ fn a_model_at_its_own_limit_is_not_asked_for_more_context() {
 
 #[test]
 fn the_node_is_reached_directly() {
-    for (listens, reached) in [("0.0.0.0:1", "127.0.0.1:1"), ("[::]:2", "[::1]:2"), ("10.0.0.2:3", "10.0.0.2:3")] {
-        assert_eq!(reachable(listens.parse().unwrap()).to_string(), reached);
-    }
     let proxy = ("http_proxy", "http://proxy:3128");
     for (inherited, expected) in [
         (&[("NO_PROXY", "a"), ("HTTP_PROXY", "")][..], None),
