@@ -42,6 +42,8 @@ pub(crate) mod rate;
 mod read_plan;
 mod read_queue;
 mod readers;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use self::disk_cache::ClaimId;
 
@@ -49,7 +51,7 @@ pub(crate) use self::disk_cache::ClaimId;
 pub(crate) trait CacheSink {
     /// An expert was loaded into memory.
     fn loaded(&mut self, id: ExpertId, precision: Precision, tensors: &Tensors) -> Result<(), LoadError>;
-    /// An expert is evicted. The sink must not keep its tensors.
+    /// An expert is evicted. The sink must drop its tensors, at the latest when a running upload of them ends.
     fn evicted(&mut self, id: ExpertId);
 }
 
@@ -338,12 +340,7 @@ impl DiskOffload {
             }
             for effect in effects {
                 match effect {
-                    Effect::Evict(id) => {
-                        sink.evicted(id);
-                        if let Some(buffer) = self.held.remove(&id).and_then(Arc::into_inner) {
-                            self.buffers.take_back(buffer);
-                        }
-                    }
+                    Effect::Evict(id) => self.evict(id, sink),
                     Effect::Read { id, load, urgent } => self.read(id, load, urgent),
                     Effect::Prioritize(load) => self.readers.prioritize(load),
                     Effect::Abandon(load) => {
@@ -356,6 +353,17 @@ impl DiskOffload {
                     }
                 }
             }
+        }
+    }
+
+    fn evict(&mut self, id: ExpertId, sink: &mut dyn CacheSink) {
+        sink.evicted(id);
+        let Some(held) = self.held.remove(&id) else { return };
+        // A running upload to the GPU frees its buffer when it ends. The pool gets a fresh one of that size instead,
+        // or it would count the bytes as lent forever.
+        let returned = Arc::try_unwrap(held).or_else(|shared| Buffer::new(shared.as_slice().len()));
+        if let Ok(buffer) = returned {
+            self.buffers.take_back(buffer);
         }
     }
 
