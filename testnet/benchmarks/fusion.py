@@ -4,7 +4,7 @@
     unshare --user --map-root-user --net python3 testnet/benchmarks/fusion.py links COEL CHECKPOINT
 
 `divergence` runs `coel eval` with half of the experts remote, and compares bytes at equal KL divergence. `links` times prompts on
-two nodes: a host with every expert, and a home with none, so that the planner moves nothing between runs. It limits the rate of the
+two nodes: a host with every expert, and a home with almost none, so that the planner moves little between runs. It limits the rate of the
 loopback device, and so needs `ip` and `tc`.
 """
 
@@ -93,6 +93,8 @@ def prefill(node: Node, prompt: str) -> str:
         usage = json.load(reply)["usage"]
     seconds, tokens, counts = time.monotonic() - start, usage["prompt_tokens"], usage["coel"]
     size = (call_bytes(node) - before) / tokens
+    if size == 0:
+        sys.exit("the home called no experts: it may be too small for the trunk")
     rows = ", ".join(f"{counts.get(f'rows_{name}', 0)} {name}" for name in ["remote", "fused", "pruned"])
     return f"{tokens} tokens in {seconds:.2f} s, {size:.0f} bytes/token; {rows}"
 
@@ -117,6 +119,7 @@ def links(options: argparse.Namespace, stack: ExitStack) -> None:
     for setting in options.settings or TIMED:
         home.start(*how, *setting.split())
         home.until_ready()
+        home.until_own_trunk()
         print(setting)
         prefill(home, "Warm up.")
         for rate in options.rates:

@@ -100,7 +100,11 @@ class Node:
     def until_ready(self, replicas: int = 1) -> None:
         until("the model", lambda: (now := self.status())["readiness"]["ready"] and now["replicas_min"] >= replicas)
 
+    def until_own_trunk(self) -> None:
+        """Until its own trunk is loaded, a node can be ready through a peer's."""
+        until("the node's trunk", lambda: (ledger := self.status()["own"]["ledger"]) and ledger["trunk_bytes"] > 0)
+
     def memory_without_experts(self) -> str:
-        """The `--memory` at which a node with the same flags holds the trunk and nothing more."""
-        ledger = self.status()["own"]["ledger"]
-        return str(ledger["trunk_bytes"] + ledger["kv_bytes_reserved"] + ledger["buffer_bytes"] + (1 << 16))
+        """The `--memory` at which a node with the same flags holds the trunk and hardly any experts."""
+        own = self.status()["own"]
+        return str(own["memory_total_bytes"] - own["ledger"]["expert_bytes"] + (1 << 16))

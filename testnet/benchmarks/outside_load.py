@@ -96,6 +96,7 @@ def assemble(stack: ExitStack) -> tuple[Node, Node, Node]:
     loaded.until_ready(2)
     home.start("join", idle.run("invite"), "--memory", memory, under=on_core(FIRST_CORE))
     home.until_ready(2)
+    home.until_own_trunk()
     print("experts:", {node["name"]: node["experts"] for node in home.status()["nodes"]}, flush=True)
     return home, idle, loaded
 
