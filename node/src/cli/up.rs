@@ -174,8 +174,8 @@ pub fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<()
     workers::block_on(command.boxed_local())?
 }
 
-/// Whether another process runs a node on `data`. If so, prints what it ignores of `given`. Waits for a node that
-/// is still starting.
+/// Whether another process runs a node on `data`. If so, prints the options in `given` that it ignores. Waits for a
+/// node that is still starting.
 pub async fn uses_running_node(data: &Path, given: &StartArgs) -> Result<bool, Failure> {
     let deadline = Instant::now() + OTHER_START_TIMEOUT;
     let node = loop {

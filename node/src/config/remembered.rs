@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::{ConfigError, Flags};
 
 const FILE_NAME: &str = "settings.json";
-/// An empty file that exists if the last start had an API key. It is apart from the settings, which are all flags.
+/// An empty file that exists if the last start had an API key. It is separate because `settings.json` holds only flags.
 const KEY_MARKER: &str = "had-api-key";
 const SECRETS: [&str; 1] = ["api_key"];
 

@@ -98,7 +98,8 @@ fn reset_key(name: &str) -> anyhow::Result<String> {
 }
 
 impl StartArgs {
-    /// What the node that already runs on `data` ignores: the flags, and the variables that it was not started with.
+    /// Lists the options that the running node on `data` ignores: all flags, and variables that differ from its
+    /// saved settings.
     pub fn ignored(&self, data: &Path) -> Vec<String> {
         let mut ignored = Vec::new();
         if !self.flags.is_empty() {
