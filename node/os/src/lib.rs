@@ -4,6 +4,7 @@
 //! `docs/design/os.md` lists what each system provides.
 
 pub mod access;
+mod arc;
 pub mod beacon;
 pub mod carve_out;
 pub mod cgroup;

@@ -2,7 +2,7 @@
 
 use sysinfo::System;
 
-use crate::{portable, procfs};
+use crate::{arc, portable, procfs};
 
 pub fn memory_bytes() -> u64 {
     #[cfg(target_os = "linux")]
@@ -18,7 +18,7 @@ pub fn memory_bytes() -> u64 {
 /// Memory that is free or reclaimable cache.
 pub fn available_bytes() -> Option<u64> {
     let (total, available) = portable::memory();
-    (total > 0).then_some(available)
+    (total > 0).then(|| available.saturating_add(arc::read_reclaimable_bytes()).min(total))
 }
 
 /// Logical CPUs, including those that this process may not use.

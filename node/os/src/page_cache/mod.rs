@@ -31,6 +31,9 @@ pub fn write_uncached(_: &File, _: u64, _: &[u8]) -> io::Result<usize> {
 }
 
 /// Opens a file for reads that bypass the cache. Their offsets, lengths and addresses must be multiples of 4096.
+///
+/// Some file systems cache such reads anyway, for example compressed btrfs and ext4 with `data=journal`. Readahead is
+/// therefore off, so that [`evict`] after a read leaves nothing behind.
 pub fn open_direct(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     #[cfg(target_os = "linux")]
@@ -41,6 +44,8 @@ pub fn open_direct(path: &Path) -> io::Result<File> {
         windows_sys::Win32::Storage::FileSystem::FILE_FLAG_NO_BUFFERING,
     );
     let file = options.read(true).open(path)?;
+    #[cfg(target_os = "linux")]
+    let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
     #[cfg(target_os = "macos")]
     rustix::fs::fcntl_nocache(&file, true)?;
     Ok(file)

@@ -55,6 +55,10 @@ fn if_cold(file: &File, offset: u64, len: usize, read: impl FnOnce() -> bool) ->
     }
     let is_read = read();
     fcntl_setfl(file, OFlags::empty())?;
+    if is_read {
+        // Some file systems accept direct reads and cache them anyway.
+        super::evict(file, offset, len as u64);
+    }
     Ok(is_read)
 }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use self::files::OpenFiles;
 use crate::cgroup::folders;
 use crate::procfs::{self, bytes_field};
-use crate::{clock, portable, process};
+use crate::{arc, clock, portable, process};
 
 mod cgroup;
 mod files;
@@ -156,6 +156,8 @@ impl Sensor {
     fn machine_memory(&mut self) -> Option<Memory> {
         let info = self.files.read(Path::new("/proc/meminfo")).unwrap_or_default();
         let (total, available) = bytes_field(&info, "MemTotal:").zip(bytes_field(&info, "MemAvailable:"))?;
+        let zfs_cache = self.files.read(Path::new(arc::STATISTICS));
+        let available = available.saturating_add(zfs_cache.as_deref().map_or(0, arc::reclaimable_bytes));
         let pressure = self.files.read(Path::new(MACHINE_PRESSURE));
         let stalled =
             self.rates.of(Counter::Stalled(None), pressure.as_deref().and_then(cgroup::stalled)).unwrap_or(0.0);
