@@ -10,7 +10,7 @@ mod system;
 #[cfg(unix)]
 mod users;
 
-pub use system::{check_writable, create_private_folder, home_of, is_private, owner_id, ownership};
+pub use system::{check_writable, create_private_folder, home_of, is_private, make_private, owner_id, ownership};
 
 /// How to open a file that already exists. Its permissions are not changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,5 +54,17 @@ mod tests {
         assert_eq!(open_private(&file, Open::New).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
         assert!(is_private(&folder).unwrap() && is_private(&file).unwrap());
         assert!(!is_private(dir.path().ancestors().last().unwrap()).unwrap());
+    }
+
+    #[test]
+    fn an_existing_folder_can_be_made_private() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path().join("log");
+        fs::create_dir(&folder).unwrap();
+        #[cfg(unix)]
+        fs::set_permissions(&folder, std::os::unix::fs::PermissionsExt::from_mode(0o775)).unwrap();
+        make_private(&folder).unwrap();
+        assert!(is_private(&folder).unwrap());
+        fs::write(folder.join("db"), "its owner can still write").unwrap();
     }
 }

@@ -1,9 +1,9 @@
 //! Owners and modes.
 
 use std::ffi::CString;
-use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
+use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use super::{Ownership, users};
@@ -15,6 +15,12 @@ pub(super) fn open_private(path: &Path, options: &mut OpenOptions, is_new: bool)
 /// Creates a folder and any missing parents with mode 0700. An existing folder is left unchanged.
 pub fn create_private_folder(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+/// Takes away other users' access to an existing file, or to a folder and everything in it.
+pub fn make_private(path: &Path) -> io::Result<()> {
+    let mode = fs::metadata(path)?.mode();
+    fs::set_permissions(path, Permissions::from_mode(mode & 0o7700))
 }
 
 /// Whether other users have no access, except for administrators.

@@ -8,8 +8,11 @@ use std::path::{Path, PathBuf};
 use std::ptr::null_mut;
 
 use windows_sys::Win32::Foundation::{CloseHandle, GENERIC_WRITE, INVALID_HANDLE_VALUE, LocalFree};
-use windows_sys::Win32::Security::Authorization::{GetSecurityInfo, SE_FILE_OBJECT};
-use windows_sys::Win32::Security::{ACCESS_ALLOWED_ACE, DACL_SECURITY_INFORMATION, GetAce};
+use windows_sys::Win32::Security::Authorization::{GetSecurityInfo, SE_FILE_OBJECT, SetNamedSecurityInfoW};
+use windows_sys::Win32::Security::{
+    ACCESS_ALLOWED_ACE, DACL_SECURITY_INFORMATION, GetAce, GetSecurityDescriptorDacl,
+    PROTECTED_DACL_SECURITY_INFORMATION,
+};
 use windows_sys::Win32::Storage::FileSystem::{
     CREATE_NEW, CreateDirectoryW, CreateFileW, FILE_ADD_SUBDIRECTORY, FILE_ATTRIBUTE_NORMAL, FILE_SHARE_READ,
     FILE_SHARE_WRITE, FILE_WRITE_DATA, READ_CONTROL,
@@ -52,6 +55,23 @@ pub fn create_private_folder(path: &Path) -> io::Result<()> {
     // SAFETY: the name is terminated, and the descriptor outlives the call.
     let created = check(unsafe { CreateDirectoryW(name.as_ptr(), &owner.attributes()) });
     if path.is_dir() { Ok(()) } else { created }
+}
+
+pub fn make_private(path: &Path) -> io::Result<()> {
+    let name = wide_path(path)?;
+    let owner = OwnerOnly::new()?;
+    let descriptor = owner.attributes().lpSecurityDescriptor;
+    let part = DACL_SECURITY_INFORMATION | PROTECTED_DACL_SECURITY_INFORMATION;
+    let mut list = null_mut();
+    let mut is_present = 0;
+    let mut is_default = 0;
+    // SAFETY: the name is terminated, and the list is inside the descriptor, which outlives both calls. The second
+    // call also replaces what a folder's contents have inherited.
+    let code = unsafe {
+        check(GetSecurityDescriptorDacl(descriptor, &mut is_present, &mut list, &mut is_default))?;
+        SetNamedSecurityInfoW(name.as_ptr(), SE_FILE_OBJECT, part, null_mut(), null_mut(), list, null_mut())
+    };
+    if code == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(code.cast_signed())) }
 }
 
 pub fn is_private(path: &Path) -> io::Result<bool> {

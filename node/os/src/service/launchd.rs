@@ -1,5 +1,6 @@
 //! A launchd agent or daemon, managed through `launchctl`.
 
+use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,6 +17,11 @@ const EXIT_TIMEOUT_S: u64 = 90;
 /// A shell wrapper that loads the secrets file. launchd has no environment files, and `launchctl print` shows a job's
 /// variables to other users.
 const WITH_SECRETS: [&str; 3] = ["/bin/sh", "-c", r#"set -a && . "$0" && exec "$@""#];
+
+/// Whether a process whose `XPC_SERVICE_NAME` has this value is the service. launchd sets it to the job's label.
+pub(super) fn is_job(service_name: Option<&OsStr>) -> bool {
+    service_name.is_some_and(|name| name == LABEL)
+}
 
 pub struct Launchd {
     pub is_system: bool,
