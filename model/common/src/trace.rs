@@ -6,17 +6,21 @@
 
 use std::{
     collections::HashMap,
-    fs,
     io::{self, Write},
     ops::Deref,
     path::{Path, PathBuf},
 };
 
 use coel_weights::input::{fault, target};
+use coel_weights::internal::read_bytes;
 use safetensors::{Dtype, SafeTensors, tensor::TensorView};
 
 /// Maximum experts per layer, since indices have 16 bits.
 const EXPERTS_MAX: usize = 1 << 16;
+/// Maximum experts of all layers together, each of which gets a counter. The largest models have about 30,000.
+const ALL_EXPERTS_MAX: usize = 1 << 22;
+/// The size limit of a trace file: more than a million tokens of the largest models.
+const FILE_BYTES_MAX: u64 = 4 << 30;
 
 /// The routes of every token of a text.
 #[derive(Clone, Debug, PartialEq)]
@@ -109,7 +113,7 @@ impl RouteTrace {
     /// [`TraceError`], naming the file, if it is unreadable, malformed or inconsistent.
     pub fn read(path: &Path) -> Result<Self, TraceError> {
         let explained = |error: io::Error| io::Error::new(error.kind(), fault::cause(path, &error));
-        let read = || Self::decode(&fs::read(path).map_err(explained)?).map_err(TraceError::Format);
+        let read = || Self::decode(&read_bytes(path, FILE_BYTES_MAX).map_err(explained)?).map_err(TraceError::Format);
         read().map_err(|why| TraceError::Read { file: path.to_owned(), why: Box::new(why) })
     }
 
@@ -123,6 +127,9 @@ impl RouteTrace {
         let num_experts = metadata_value("num_experts").and_then(|number| number.parse().ok());
         let num_experts = num_experts.filter(|count| (1..=EXPERTS_MAX).contains(count));
         let num_experts = num_experts.ok_or("its metadata has no valid num_experts")?;
+        if layers.len().saturating_mul(num_experts) > ALL_EXPERTS_MAX {
+            return Err(format!("its layers have more than {ALL_EXPERTS_MAX} experts, the limit"));
+        }
         let tensors = SafeTensors::deserialize(bytes).map_err(to_message)?;
         let tensor = |name, dtype| {
             let found = tensors.tensor(name).map_err(to_message)?;

@@ -9,6 +9,7 @@
 //! Tokenizer and chat template files are listed but not parsed here. For a GGUF file, [`gguf`] generates them and maps
 //! the tensor names.
 
+pub(crate) mod beside;
 pub(crate) mod stored;
 #[cfg(test)]
 mod tests;
@@ -25,16 +26,16 @@ use std::{
 
 use serde_json::Value;
 
-use self::unused::UnusedTensor;
+use self::{beside::read_model_files, unused::UnusedTensor};
 pub use crate::model_files::{FILES, files_beside};
 use crate::{
     config::{Family, ModelConfig, ModelSpec},
     error::LoadError,
     gguf, hub_cache,
-    input::{fault, json, target::is_clutter},
+    input::{bytes::check_regular, fault, json, target::is_clutter},
     layout::{self, ExpertId, TensorSpec},
     memory::{ReadError, WeightBytes},
-    model_files::{TIKTOKEN, is_extra},
+    model_files::{TIKTOKEN, is_extra, limits::read_model_file},
     mtp::{self, MtpSpec},
     ngram_table,
     packed::Encoding,
@@ -99,7 +100,7 @@ impl Checkpoint {
         let spec = read_spec(dir)?;
         let config = spec.config();
         for (name, path) in files_beside(dir) {
-            reject_lfs_pointer(&name, &path)?;
+            reject_placeholder(&name, &path)?;
         }
         for path in FILES.map(|name| dir.join(name)) {
             if let Some(error) = broken_link(&path) {
@@ -119,7 +120,7 @@ impl Checkpoint {
         for name in &names {
             let path = dir.join(name);
             let file = path.display().to_string();
-            reject_lfs_pointer(name, &path)?;
+            reject_placeholder(name, &path)?;
             let bytes = WeightBytes::map(&path).map_err(|source| match source.kind() {
                 io::ErrorKind::NotFound if !path.is_symlink() => LoadError::NoShard { file: file.clone() },
                 _ => LoadError::Io { file: file.clone(), source },
@@ -167,7 +168,7 @@ impl Checkpoint {
     fn open_gguf(path: &Path) -> Result<Self, LoadError> {
         let weight_files = gguf::shard_paths(path);
         let map = |shard: &PathBuf| {
-            reject_lfs_pointer(&shard.file_name().unwrap_or_default().to_string_lossy(), shard)?;
+            reject_placeholder(&shard.file_name().unwrap_or_default().to_string_lossy(), shard)?;
             let file = shard.display().to_string();
             match WeightBytes::map(shard) {
                 Ok(bytes) => Ok((file, bytes)),
@@ -248,7 +249,7 @@ impl Checkpoint {
 
     /// The files other than weights, as (name, content), whether they are on disk or generated.
     pub fn read_files(&self) -> Result<Vec<(String, Vec<u8>)>, LoadError> {
-        Ok([self.generated.to_vec(), read_all(self.files())?].concat())
+        Ok([self.generated.to_vec(), read_model_files(self.files())?].concat())
     }
 
     pub fn is_gguf(&self) -> bool {
@@ -365,14 +366,6 @@ fn gguf_file(path: &Path) -> Result<Option<PathBuf>, LoadError> {
     if has_safetensors { Ok(None) } else { gguf::only_model(path) }
 }
 
-/// The content of each of these files.
-pub(crate) fn read_all(files: Vec<(String, PathBuf)>) -> Result<Vec<(String, Vec<u8>)>, LoadError> {
-    files
-        .into_iter()
-        .map(|(name, path)| Ok((name, fs::read(&path).map_err(|source| io_error(&path, source))?)))
-        .collect()
-}
-
 fn io_error(path: &Path, source: io::Error) -> LoadError {
     LoadError::Io { file: path.display().to_string(), source }
 }
@@ -419,8 +412,8 @@ fn no_config(dir: &Path, source: io::Error) -> LoadError {
 pub(crate) fn read_spec(dir: &Path) -> Result<ModelSpec, LoadError> {
     let path = dir.join("config.json");
     let file = path.display().to_string();
-    reject_lfs_pointer("config.json", &path)?;
-    let bytes = fs::read(&path).map_err(|source| no_config(dir, source))?;
+    reject_placeholder("config.json", &path)?;
+    let bytes = read_model_file("config.json", &path).map_err(|source| no_config(dir, source))?;
     ModelSpec::from_bytes(&bytes).map_err(|source| LoadError::Config { file, source })
 }
 
@@ -453,8 +446,8 @@ pub fn weight_files(dir: &Path, is_there: impl Fn(&str) -> bool) -> Result<Vec<S
 /// The files that an index names.
 fn shards(path: &Path) -> Result<Vec<String>, LoadError> {
     let file = path.display().to_string();
-    reject_lfs_pointer(INDEX, path)?;
-    let bytes = fs::read(path).map_err(|source| io_error(path, source))?;
+    reject_placeholder(INDEX, path)?;
+    let bytes = read_model_file(INDEX, path).map_err(|source| io_error(path, source))?;
     let malformed = |why: String| LoadError::Index { file: file.clone(), why };
     let index: Value = json::parse(&bytes).map_err(|error| malformed(error.to_string()))?;
     let map = index.get("weight_map").and_then(Value::as_object);
@@ -475,8 +468,10 @@ fn shards(path: &Path) -> Result<Vec<String>, LoadError> {
     Ok(names.into_iter().collect())
 }
 
-/// Fails if the file is a Git LFS pointer. Read errors are left for the actual read to report.
-fn reject_lfs_pointer(name: &str, path: &Path) -> Result<(), LoadError> {
+/// Fails if a Git LFS pointer, a pipe or a device takes the file's place. Read errors are left for the actual read to
+/// report.
+fn reject_placeholder(name: &str, path: &Path) -> Result<(), LoadError> {
+    check_regular(path).map_err(|source| io_error(path, source))?;
     let mut beginning = [0; LFS_POINTER.len()];
     let read = fs::File::open(path).and_then(|mut file| file.read_exact(&mut beginning));
     if read.is_ok() && beginning == LFS_POINTER {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use crate::{
-    checkpoint::{Checkpoint, folder_of, read_all},
+    checkpoint::{Checkpoint, beside::read_model_files, folder_of},
     config::{ModelConfig, ModelSpec},
     error::LoadError,
     layout::ExpertId,
@@ -63,7 +63,7 @@ impl ModelFolder {
     pub fn read_files(&self) -> Result<Vec<(String, Vec<u8>)>, LoadError> {
         match self {
             Self::Checkpoint(checkpoint) => checkpoint.read_files(),
-            Self::Sliced(folder) => read_all(folder.files()),
+            Self::Sliced(folder) => read_model_files(folder.files()),
         }
     }
 

@@ -8,6 +8,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use crate::input::bytes::read_regular;
+
+/// The size limit of a ref, which holds a commit's hash.
+const REF_BYTES_MAX: u64 = 1 << 10;
 /// The prefix of a repository's cache folder.
 const PREFIX: &str = "models--";
 
@@ -29,7 +33,8 @@ pub fn checkpoint(dir: &Path) -> PathBuf {
     if dir.join("config.json").exists() || repository(dir).is_none() || !snapshots.is_dir() {
         return dir.to_owned();
     }
-    let main = fs::read_to_string(dir.join("refs/main")).ok().map(|commit| snapshots.join(commit.trim()));
+    let commit = read_regular(&dir.join("refs/main"), REF_BYTES_MAX).ok();
+    let main = commit.map(|commit| snapshots.join(String::from_utf8_lossy(&commit).trim()));
     if let Some(main) = main.filter(|snapshot| snapshot.is_dir()) {
         return main;
     }

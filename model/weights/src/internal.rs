@@ -1,5 +1,6 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
+pub use crate::checkpoint::beside::read_model_files;
 pub use crate::checkpoint::stored::{gguf_paths, map_files};
 pub use crate::checkpoint::unused::UnusedTensor;
 pub use crate::gguf::config::error::ArchitectureError as GgufArchitectureError;
@@ -7,6 +8,7 @@ pub use crate::gguf::keys::Keys as GgufKeys;
 pub use crate::gguf::metadata::KeyError as GgufKeyError;
 pub use crate::gguf::model::{check_gguf_architecture, gguf_tensors, gguf_tensors_where, is_embedder_gguf};
 pub use crate::gguf::tokenizer::{embedder::embedder_tokenizer, error::TokenizerError as GgufTokenizerError};
+pub use crate::input::bytes::{check_regular, read_bytes, read_regular, too_long};
 pub use crate::layer_weights::blank::blank_expert;
 pub use crate::layer_weights::modules::{Cut, cuts, modules, rearranged_weights};
 pub use crate::layer_weights::token_experts::token_experts;
@@ -15,6 +17,7 @@ pub use crate::layout::{
     roles::{PoolRoles, StreamRoles},
     tables::{table_layer, table_shards},
 };
+pub use crate::model_files::limits::{TEMPLATE_BYTES_MAX, TEMPLATES_MAX, model_file_bytes_max, read_model_file};
 pub use crate::mtp::{MTP_PART, MtpSpec};
 pub use crate::ngram_table::NgramTable;
 pub use crate::slices::format::is_on_disk;

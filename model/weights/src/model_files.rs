@@ -3,6 +3,8 @@
 //! [`FILES`] are hashed into a model's id, so that list never changes. The [extra files](is_extra) also affect
 //! tokenization and chat rendering, but not the id: a checkpoint keeps its id when coel learns to read more of it.
 
+pub(crate) mod limits;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 

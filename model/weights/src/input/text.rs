@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::fault;
+use super::{bytes::too_long, fault};
 
 const BOM: char = '\u{feff}';
 /// Bytes that a [`Reader`] decodes at a time.
@@ -174,8 +174,7 @@ pub fn read_at_most(path: &Path, bytes_max: usize) -> io::Result<String> {
     let mut text = String::new();
     while let Some(chunk) = reader.next_chunk()? {
         if chunk.len() > bytes_max - text.len() {
-            let cause = format!("it is longer than {bytes_max} bytes");
-            return Err(fault::at(path)(io::Error::new(ErrorKind::FileTooLarge, cause)));
+            return Err(fault::at(path)(too_long(bytes_max as u64)));
         }
         text.push_str(chunk);
     }
@@ -340,7 +339,7 @@ mod tests {
         assert_eq!(read(&path).unwrap_err().kind(), ErrorKind::NotFound);
         std::fs::write(&path, "1234").unwrap();
         assert_eq!(read_at_most(&path, 4).unwrap(), "1234");
-        assert!(read_at_most(&path, 3).unwrap_err().to_string().ends_with("a.txt: it is longer than 3 bytes"));
+        assert!(read_at_most(&path, 3).unwrap_err().to_string().contains("a.txt: it is longer than 3 bytes"));
         assert!(read(dir.path()).unwrap_err().to_string().ends_with("it is a folder, not a file"));
     }
 }

@@ -19,7 +19,11 @@ use std::{
 use coel_os::file::Stamp;
 use serde::{Deserialize, Serialize};
 
-use crate::{atomic_file::write_file, error::LoadError};
+use crate::{
+    atomic_file::write_file,
+    error::LoadError,
+    input::bytes::{check_regular, read_regular},
+};
 
 const CACHE_FILE: &str = "verified.json";
 /// Size limit of the cache file.
@@ -96,6 +100,7 @@ fn check(dir: &Path, name: &str, checksum: &str) -> Result<Option<Verified>, Loa
 
 /// BLAKE3 of a file's content, in hexadecimal.
 pub(super) fn checksum_of_file(path: &Path) -> io::Result<String> {
+    check_regular(path)?;
     let mut file = File::open(path)?;
     let mut hasher = blake3::Hasher::new();
     let mut piece = vec![0; READ_BYTES];
@@ -109,9 +114,7 @@ pub(super) fn checksum_of_file(path: &Path) -> io::Result<String> {
 
 /// Reads the cache. Any error gives an empty one.
 fn read_cache(dir: &Path) -> BTreeMap<String, Verified> {
-    let path = dir.join(CACHE_FILE);
-    let short = fs::metadata(&path).is_ok_and(|found| found.len() <= CACHE_BYTES_MAX);
-    let text = if short { fs::read(&path).ok() } else { None };
+    let text = read_regular(&dir.join(CACHE_FILE), CACHE_BYTES_MAX).ok();
     text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
 }
 

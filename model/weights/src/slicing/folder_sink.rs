@@ -21,7 +21,7 @@ use super::{
     checksums::checksum_of_file,
     part_slices::part_bytes,
     quantized::SourceType,
-    sliced_folder::{PartFiles, SLICES, SliceFile, SlicesFile, file_name},
+    sliced_folder::{PartFiles, SLICES, SLICES_BYTES_MAX, SliceFile, SlicesFile, file_name},
     source::{ReadAt, SourceError, SourceFiles},
     widened::{Widened, widened_parts},
     writer::{Kept, Made, PartError, SliceSink, slice_parts},
@@ -30,7 +30,7 @@ use crate::{
     atomic_file::{TemporaryFile, write_file},
     checkpoint::Checkpoint,
     error::LoadError,
-    input::{self, fault, target},
+    input::{self, bytes::read_regular, fault, target},
     parts::{Part, PartKind, parts},
     slices::{FORMAT, Precision, SliceError},
     tensors::Packing,
@@ -142,7 +142,7 @@ fn claim_folder<S: ?Sized>(material: &Material<'_, S>, out: &Path) -> Result<Fol
     let marker = out.join(MARKER);
     // Another version of coel may slice the same source differently, and a folder must not mix formats.
     let origin = json!({"format": FORMAT, "of": material.origin});
-    match fs::read(&marker) {
+    match read_regular(&marker, SLICES_BYTES_MAX) {
         Ok(begun) if serde_json::from_slice::<Value>(&begun).ok().as_ref() == Some(&origin) => {
             Ok(FolderState::Incomplete)
         }
@@ -200,7 +200,7 @@ impl<'a> FolderSink<'a> {
     ) -> Result<(Self, Vec<&'m OtherFile>), SlicingError> {
         let occupied = || SlicingError::Occupied { dir: out.display().to_string() };
         let path = out.join(SLICES);
-        let slices = fs::read(&path).map_err(io_error(&path))?;
+        let slices = read_regular(&path, SLICES_BYTES_MAX).map_err(io_error(&path))?;
         let slices: SlicesFile = input::json::parse(&slices).map_err(|_| occupied())?;
         let mut listed = Vec::new();
         for part in material.parts {
@@ -216,9 +216,10 @@ impl<'a> FolderSink<'a> {
         }
         let mut missing = Vec::new();
         for file @ (name, contents) in &material.files {
-            match fs::read(out.join(name)) {
+            match read_regular(&out.join(name), contents.len() as u64) {
                 Ok(found) if found == *contents => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => missing.push(file),
+                Err(error) if error.kind() == io::ErrorKind::FileTooLarge => return Err(occupied()),
                 Ok(_) => return Err(occupied()),
                 Err(source) => return Err(io_error(&out.join(name))(source)),
             }
@@ -337,8 +338,9 @@ fn part_files(part: &Part) -> Result<PartFiles, SlicingError> {
 
 /// The recorded checksums of finished files, by name. A truncated line matches no file.
 fn recorded_checksums(path: &Path) -> io::Result<BTreeMap<String, String>> {
-    match fs::read_to_string(path) {
-        Ok(text) => {
+    match read_regular(path, SLICES_BYTES_MAX) {
+        Ok(bytes) => {
+            let text = String::from_utf8_lossy(&bytes);
             let lines = text.lines().filter_map(|line| line.split_once(' '));
             Ok(lines.map(|(checksum, name)| (name.to_owned(), checksum.to_owned())).collect())
         }

@@ -9,6 +9,7 @@
 use std::{
     collections::BTreeMap,
     fs,
+    io::ErrorKind,
     path::{Component, Path, PathBuf},
     sync::Arc,
 };
@@ -20,7 +21,7 @@ use crate::{
     checkpoint::{files_beside, read_spec},
     config::{ModelConfig, ModelSpec},
     error::LoadError,
-    input::json,
+    input::{bytes::read_regular, json},
     layout::{self, ExpertId},
     memory::WeightBytes,
     parts::{PartKind, part_kinds},
@@ -32,7 +33,7 @@ use crate::{
 pub const SLICES: &str = "slices.json";
 
 /// Size limit of `slices.json`: about 200 bytes per part, for the largest practical number of parts.
-const SLICES_BYTES_MAX: u64 = 64 << 20;
+pub(super) const SLICES_BYTES_MAX: u64 = 64 << 20;
 
 /// The content of `slices.json`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -94,10 +95,10 @@ impl SlicedFolder {
         let file = path.display().to_string();
         let io = |source| LoadError::Io { file: file.clone(), source };
         let wrong = |why: String| LoadError::SlicesFile { file: file.clone(), why };
-        if fs::metadata(&path).map_err(io)?.len() > SLICES_BYTES_MAX {
-            return Err(wrong(format!("it is longer than {SLICES_BYTES_MAX} bytes")));
-        }
-        let text = fs::read(&path).map_err(io)?;
+        let text = read_regular(&path, SLICES_BYTES_MAX).map_err(|source| match source.kind() {
+            ErrorKind::FileTooLarge => wrong(source.to_string()),
+            _ => io(source),
+        })?;
         let listed: SlicesFile = json::parse(&text).map_err(|error| wrong(error.to_string()))?;
         if listed.format != FORMAT {
             return Err(LoadError::Format { file, found: listed.format });
@@ -225,7 +226,7 @@ fn check_file(dir: &Path, listed: &SliceFile, wrong: &dyn Fn(String) -> LoadErro
             let why = format!("it has {} bytes and should have {}", found.len(), listed.bytes);
             Err(LoadError::Damaged { file, why })
         }
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
             Err(LoadError::Damaged { file, why: "this slice is missing".into() })
         }
         Err(source) => Err(LoadError::Io { file, source }),
