@@ -2,7 +2,6 @@
 
 pub use crate::base::median::{median, upper_median};
 pub use crate::catalog::inventory::leaving::last_copies;
-pub use crate::cli::print::shell_word;
 pub use crate::control::handover::{Takeover, has_same_weights};
 pub use crate::control::models::{await_model, locate_model};
 pub use crate::control::stored::{StoredModel, StoredPart};
@@ -12,6 +11,7 @@ use crate::import::Until;
 pub use crate::import::ahead::{decode_ahead, wait_for_slow_peers};
 pub use crate::import::reuse::reuse_calibrations;
 pub use crate::perception::shares::part_of;
+pub use coel_base::internal::{shell_path, shell_word};
 pub use coel_calls::internal::plant_wrong_sums;
 
 /// Sends an import or a pull request. With `serve_first`, returns before any part is sliced or calibrated.

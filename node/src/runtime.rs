@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use coel_base::internal::shell_path;
 use coel_gossip::{Handle, Identity, Multiaddr, PeerId, StartError};
 use coel_model::internal::disk::PromptCache;
 use coel_model::internal::set_cpu_use;
@@ -84,7 +85,7 @@ pub enum RunError {
     #[error("the data folder {} is in use by another coel process; stop its node with `coel stop`, or choose another folder with --data", .0.display())]
     InUse(PathBuf),
     /// The data folder is in a mesh already.
-    #[error("the data folder {} already belongs to a mesh; start it with `coel up --data {}`, or choose another folder with --data", .0.display(), .0.display())]
+    #[error("the data folder {} already belongs to a mesh; start it with `coel up --data {}`, or choose another folder with --data", .0.display(), shell_path(.0))]
     HasMesh(PathBuf),
     /// The data folder is in no mesh.
     #[error("the data folder {} belongs to no mesh yet; create one with `coel up --new`, or join one with `coel join INVITE`", .0.display())]

@@ -5,6 +5,7 @@
 
 mod memory;
 pub mod metrics;
+mod shell;
 pub mod signals;
 pub mod system;
 pub mod text;
@@ -15,4 +16,5 @@ pub mod internal {
     pub use crate::memory::{Balances, Charge, MemoryLedger, MemoryUse};
     pub use crate::metrics::memory::MemoryMetrics;
     pub use crate::metrics::prompts::{MissReason, PromptMetrics};
+    pub use crate::shell::{Shell, shell_flag, shell_operand, shell_path, shell_word};
 }

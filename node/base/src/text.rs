@@ -12,7 +12,7 @@ const LINE_CHARS_MAX: usize = 2000;
 const LINES_MAX: usize = 100;
 
 /// Whether a terminal would act on `c`: a control character, or a bidi embedding, override or isolate.
-fn is_active(c: char) -> bool {
+pub(crate) fn is_active(c: char) -> bool {
     c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 

@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use coel_adapters::{check_name, peft};
+use coel_base::internal::shell_operand;
 use coel_os::access::create_private_folder;
 
 use super::Failure;
-use super::console::{note, single_line};
+use super::console::note;
 use crate::control::adapters::rescue::{SAVED, saved_dir, saved_notice};
 use crate::control::{Scope, adapters};
 
@@ -32,7 +33,7 @@ pub(super) async fn save_all(scope: Scope<'_>) -> Result<(), Failure> {
                 Failure::new(format!(
                     "the model was not removed, because its adapter {reference} cannot be saved: {why:#}. Fix that, \
                      or give the adapter up with `coel adapter rm {}`",
-                    single_line(&adapter.model)
+                    shell_operand(&adapter.model)
                 ))
             })?;
             note(saved_notice(&reference, &dir));

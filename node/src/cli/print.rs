@@ -27,7 +27,6 @@ use crate::monitor::status::PlacementDetails;
 pub use description::description;
 pub use plan::proposal;
 pub(crate) use plan::{label_machines, relabel_plan, staged_proposal};
-pub use status::shell_word;
 pub use status::status;
 
 /// Maximum expert moves listed in text output. JSON output has all the moves in the log.

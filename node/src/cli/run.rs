@@ -4,10 +4,10 @@ use std::path::Path;
 
 use clap::Args;
 use coel_api::service::ModelInfo;
+use coel_base::internal::shell_flag;
 
 use super::chat::{self, ChatArgs};
 use super::console::note;
-use super::print::shell_word;
 use super::provision::{self, WantedModel};
 use super::up::{self, Lifetime};
 use super::{Failure, draft, interruptible, models};
@@ -83,7 +83,7 @@ fn q8_hint(Q8Gain { all_weights, experts_only, has_peers }: Q8Gain, model: &str,
         (true, _) => "restart each node",
     };
     let at_once = experts_only.filter(|_| !is_own_node).map(|gain| {
-        let command = format!("coel model precision ..q8 --model {}", shell_word(model));
+        let command = format!("coel model precision ..q8 {}", shell_flag("--model", model));
         format!("\nWithout a restart, `{command}` changes only the experts ({gain:.1} times).")
     });
     format!(

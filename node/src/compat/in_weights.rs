@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use coel_base::internal::shell_path;
 use coel_model::weights::parts::PartKind;
 use coel_store::internal::views;
 use coel_store::{Blobs, ExpertId, Manifest, ModelId, NodeId, Placement, Precision, Slices, State};
@@ -73,7 +74,10 @@ impl Stock {
     /// A message if no node is running.
     pub fn running(&self) -> Result<&Running, String> {
         let data = self.data.display();
-        self.running.as_ref().ok_or_else(|| format!("no node runs on {data}; start it with `coel up --data {data}`"))
+        let argument = shell_path(&self.data);
+        self.running
+            .as_ref()
+            .ok_or_else(|| format!("no node runs on {data}; start it with `coel up --data {argument}`"))
     }
 
     /// The placement of the model.

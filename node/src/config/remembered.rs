@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf, absolute};
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+use coel_base::internal::shell_flag;
 use coel_model::weights::input::{fault, json};
 use coel_store::replace_file;
 use serde::{Deserialize, Serialize};
@@ -140,7 +141,7 @@ fn invalid(data: &Path, why: &str) -> ConfigError {
     ConfigError::File { path: data.join(FILE_NAME), message }
 }
 
-/// As a command line: `--memory 8GiB --name "the attic" --store-only`.
+/// As a command line: `--memory 8GiB --name 'the attic' --store-only`.
 impl fmt::Display for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parser = parser();
@@ -149,8 +150,7 @@ impl fmt::Display for Settings {
         let words = self.0.iter().map(|(key, values)| match (flag(key), values.join(",")) {
             (flag, value) if is_switch(key) && value == "true" => flag,
             (flag, value) if is_switch(key) => format!("{flag}={value}"),
-            (flag, value) if value.is_empty() || value.contains([' ', '*']) => format!("{flag} {value:?}"),
-            (flag, value) => format!("{flag} {value}"),
+            (flag, value) => shell_flag(&flag, &value),
         });
         f.write_str(&words.collect::<Vec<_>>().join(" "))
     }

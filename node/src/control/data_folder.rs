@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
 
+use coel_base::internal::shell_path;
 use coel_model::weights::input::fault;
 use coel_store::Log;
 
@@ -24,7 +25,8 @@ pub(crate) fn unusable_folder(data: &Path) -> Option<String> {
 pub(super) fn no_node(data: &Path) -> String {
     unusable_folder(data).unwrap_or_else(|| {
         let new = if Log::exists(data) { "" } else { " --new" };
+        let argument = shell_path(data);
         let data = data.display();
-        format!("no node runs on the data folder {data}; start one with `coel up --data {data}{new} --detach` or name another folder with --data")
+        format!("no node runs on the data folder {data}; start one with `coel up --data {argument}{new} --detach` or name another folder with --data")
     })
 }

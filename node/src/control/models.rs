@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use coel_base::internal::shell_operand;
 use coel_cloud::Location;
 use coel_store::{ModelId, Update};
 use futures::FutureExt;
@@ -237,12 +238,14 @@ async fn remove(
     let ModelSummary { name, aliases, default: was_default, .. } = deployment.summary();
     if let Some(alias) = asked.as_ref().filter(|asked| aliases.contains(asked)) {
         bail!(
-            "'{alias}' is an alias. `coel model alias --rm {alias}` removes the alias, and `coel model rm {name}` the model"
+            "'{alias}' is an alias. `coel model alias --rm {}` removes the alias, and `coel model rm {}` the model",
+            shell_operand(alias),
+            shell_operand(&name)
         );
     }
     // Refuse the reserved names, because repeating the command would remove the next default model too.
     if let Some(word) = asked.as_deref().filter(|asked| RESERVED.contains(asked) && *asked != name) {
-        bail!("'{word}' is an alias of the default model. `coel model rm {name}` removes it");
+        bail!("'{word}' is an alias of the default model. `coel model rm {}` removes it", shell_operand(&name));
     }
     // Until this node has read the model, the `coel model rm` client cannot have saved its adapters.
     if importer.registry.is_unread(id) && !view.mesh().deployment(id).adapters.is_empty() {

@@ -5,6 +5,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use coel_base::internal::shell_operand;
 use coel_cloud::{Kind, Location};
 use coel_model::text::chat::ChatError;
 use coel_model::text::model::TextError;
@@ -206,7 +207,8 @@ pub(crate) enum Conflict {
     NameTaken { model: String, name: String },
     #[error(
         "model '{model}' was not updated: its alias '{alias}' is from another source and keeps the old version, but the \
-         mesh cannot have more models. Remove one with `coel model rm`, or run `coel model alias --rm {alias}`"
+         mesh cannot have more models. Remove one with `coel model rm`, or run `coel model alias --rm {}`",
+        shell_operand(.alias)
     )]
     Full { model: String, alias: String },
     #[error("a mesh has at most {MODELS_MAX} models; remove one with `coel model rm` first")]

@@ -10,6 +10,7 @@ use coel_api::service::{
     PullRefusal, Readiness, Selected, Service, ServiceError, SubmitOptions, TracedAnswer,
 };
 use coel_base::internal::MemoryLedger;
+use coel_base::internal::shell_operand;
 use coel_model::internal::ChatImages;
 use coel_model::serve::device::Device;
 use futures::future::BoxFuture;
@@ -205,7 +206,8 @@ impl Service for NodeService {
             if deployment.view.mesh().record(id).pinned {
                 let name = deployment.name();
                 return Err(invalid(format!(
-                    "the model '{name}' is pinned; unload it with `coel model unload {name}`"
+                    "the model '{name}' is pinned; unload it with `coel model unload {}`",
+                    shell_operand(&name)
                 )));
             }
             let is_unloaded =

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use coel_model::gpu::internal::HAS_BACKENDS;
-use coel_node::internal::shell_word;
+use coel_node::internal::{shell_path, shell_word};
 
 use crate::main_job::job::Job;
 use crate::main_job::report::Report;
@@ -16,7 +16,7 @@ const INSTALL_HINT: &str = "\nTo get `coel`, run `cargo install --locked --path 
 pub(crate) fn after_exit(model: Option<&Path>) -> String {
     let Commands { testnet, coel, hint } = Commands::of_this_program();
     let (verb, model) = match model {
-        Some(model) => ("Keep the mesh running", shell_word(&model.to_string_lossy())),
+        Some(model) => ("Keep the mesh running", shell_path(model)),
         None => ("Run a published model (2.7 GB)", PUBLISHED_MODEL.to_owned()),
     };
     format!(
@@ -73,9 +73,9 @@ impl Commands {
         if is_in_cargo_target && (is_run_by_cargo || !sibling.exists()) {
             return Self { testnet: cargo_run(folder, "coel-testnet"), coel: cargo_run(folder, "coel-node"), hint: "" };
         }
-        let testnet = shell_word(&program.to_string_lossy());
+        let testnet = shell_path(program);
         if sibling.exists() {
-            return Self { testnet, coel: shell_word(&sibling.to_string_lossy()), hint: "" };
+            return Self { testnet, coel: shell_path(&sibling), hint: "" };
         }
         let is_installed = search_path.iter().any(|folder| folder.join(&name).exists());
         Self { testnet, coel: "coel".into(), hint: if is_installed { "" } else { INSTALL_HINT } }

@@ -9,6 +9,7 @@ use std::process::Command;
 
 use anyhow::Context;
 use coel_api::service::ModelInfo;
+use coel_base::internal::{Shell, shell_flag};
 use serde_json::{Value, json};
 
 /// Request timeout. The agents default to 5 or 10 minutes, and the first prefill on a CPU may take longer.
@@ -148,8 +149,9 @@ impl Agent {
             let advice = match target.context_limit {
                 Some(limit) if limit < needed => "Use a model with a longer context".to_owned(),
                 _ => format!(
-                    "Ask for more with `coel model context {}k --model {model}`, or use a model with a longer context",
-                    needed / 1024
+                    "Ask for more with `coel model context {}k {}`, or use a model with a longer context",
+                    needed / 1024,
+                    shell_flag("--model", model)
                 ),
             };
             let agent = self.program();
@@ -361,6 +363,7 @@ impl Recipe {
 
     /// The recipe as commands of a POSIX shell.
     pub(super) fn lines(&self) -> Vec<String> {
+        let quoted = |word: &str| Shell::Posix.quote(word);
         let write = |(path, text): (&PathBuf, &String)| {
             format!("printf %s {} > {}", quoted(text), quoted(&path.to_string_lossy()))
         };
@@ -370,11 +373,6 @@ impl Recipe {
         lines.push(self.command().iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" "));
         lines
     }
-}
-
-fn quoted(word: &str) -> String {
-    let is_plain = !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:=,".contains(c));
-    if is_plain { word.into() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]

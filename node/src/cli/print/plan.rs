@@ -2,6 +2,7 @@
 
 use std::io::Write;
 
+use coel_base::internal::shell_word;
 use coel_store::{NodeId, NodeLabels, Precision};
 use comfy_table::ColumnConstraint;
 
@@ -233,7 +234,10 @@ fn describe_alternative(alternative: &Alternative, proposal: &Proposal, rungs: &
     let what = match alternative.change {
         Change::Memory(node) => format!("1 GiB more on {}", name(node)),
         Change::Node(like) => format!("Another node like {}", name(like)),
-        Change::Precision(bounds) => format!("Experts at {0} (`coel model precision {0}`)", rungs.bounds_text(bounds)),
+        Change::Precision(bounds) => {
+            let bounds = rungs.bounds_text(bounds);
+            format!("Experts at {bounds} (`coel model precision {}`)", shell_word(&bounds))
+        }
     };
     let now = proposal.outlook;
     let then = alternative.outlook;

@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 
 use coel_api::internal::ModelKind;
+use coel_base::internal::shell_flag;
 use coel_model::kernels::is_batch_invariant;
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::WireCosts;
@@ -124,7 +125,7 @@ fn next_step(status: &FullStatus, model: Option<&ModelSummary>) -> String {
             "add a model with `coel pull ORG/NAME` or `coel model import PATH`".into()
         }
         Some(model) if is_ready => {
-            let flag = if model.default { String::new() } else { format!(" --model {}", shell_word(&model.name)) };
+            let flag = if model.default { String::new() } else { format!(" {}", shell_flag("--model", &model.name)) };
             let load = if model.state == ModelState::Unloaded { "; a request loads it" } else { "" };
             format!("run `coel chat{flag}` or open {} in a browser{load}", local_api(status))
         }
@@ -133,12 +134,6 @@ fn next_step(status: &FullStatus, model: Option<&ModelSummary>) -> String {
         }
         _ => "wait; `coel status --watch` shows the progress".into(),
     }
-}
-
-/// Quotes `text` as one word of a POSIX shell.
-pub fn shell_word(text: &str) -> String {
-    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "-_./:@+".contains(c));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 fn problem<'a>(status: &'a FullStatus, model: Option<&'a ModelSummary>) -> Option<&'a String> {

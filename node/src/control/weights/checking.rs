@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::anyhow;
+use coel_base::internal::shell_path;
 use coel_store::{BlobEntry, BlobError, BlobHasher, BlobId, Blobs, CHUNK_BYTES, ModelId, Slice};
 
 use super::stock::Stock;
@@ -244,7 +245,7 @@ async fn replace_adapter(stock: &Stock, id: BlobId, bytes: u64) -> anyhow::Resul
 }
 
 fn needs_peers(stock: &Stock) -> anyhow::Error {
-    anyhow!("start the node and repair again: its peers may have it (`coel up --data {}`)", stock.data.display())
+    anyhow!("start the node and repair again: its peers may have it (`coel up --data {}`)", shell_path(&stock.data))
 }
 
 /// Replaces a damaged manifest, or deletes a damaged blob that does not belong to the model.

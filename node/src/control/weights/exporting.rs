@@ -18,6 +18,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
+use coel_base::internal::shell_path;
 use coel_model::internal::encoder::vision::TowerConfig;
 use coel_model::internal::export_assembly;
 use coel_model::tools::assembly::{Assembly, INDEX, expected, expected_like, pieces};
@@ -252,7 +253,7 @@ fn check_complete(stock: &Stock, weights: &[&ModelPart<'_>]) -> anyhow::Result<(
         weights.len(),
         Size(bytes),
         stock.rung_names().name(exported(stock)),
-        stock.data.display()
+        shell_path(&stock.data)
     ))
 }
 

@@ -8,6 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
+use coel_base::internal::shell_word;
 use coel_store::{BlobError, BlobId, Blobs, Command, ExpertId, Precision, Preference, Slice, free_disk_bytes};
 use futures::stream::{self, StreamExt};
 use tokio::time::interval;
@@ -182,7 +183,8 @@ fn why_pending(stock: &Stock, part: &ModelPart<'_>, slice: Slice) -> String {
     let rung = rungs.name(slot_of(slice));
     match stock.source_of(part, slice) {
         Some(source) => format!(
-            "no node has downloaded {name} at {rung} yet; `coel weights fetch --precision {rung}` reads {source}"
+            "no node has downloaded {name} at {rung} yet; `coel weights fetch --precision {}` reads {source}",
+            shell_word(rung)
         ),
         None => format!("the node that imported {rung} has not hashed {name} yet"),
     }
@@ -241,7 +243,8 @@ pub async fn prefer(
     })?;
     Ok(Some(format!(
         "the mesh frees memory to serve {count} of these experts at {precision}, in preference to other experts; \
-         `coel model precision {bounds}` undoes that"
+         `coel model precision {}` undoes that",
+        shell_word(&bounds)
     )))
 }
 

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use coel_base::internal::shell_path;
 use coel_model::weights::parts::PartKind;
 use coel_store::internal::{EncoderEntry, Ladder, MeshState, Nesting, Rung, Standing, standing};
 use coel_store::{
@@ -37,7 +38,7 @@ pub(crate) enum StockError {
     Registry(#[from] RegistryError),
     #[error("the manifest of '{model}' is no longer on this node")]
     ManifestGone { model: String },
-    #[error("no node runs on {folder}; start it with `coel up --data {folder}`", folder = .data.display())]
+    #[error("no node runs on {}; start it with `coel up --data {}`", .data.display(), shell_path(.data))]
     NotRunning { data: PathBuf },
 }
 

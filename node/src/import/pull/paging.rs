@@ -2,6 +2,7 @@
 //!
 //! The pull stops only where [`check_fit`] refuses it. A mesh's first model is often pulled before the machines join.
 
+use coel_base::internal::{shell_flag, shell_operand, shell_word};
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_placement::internal::PagingForecast;
 
@@ -33,20 +34,14 @@ pub(super) fn admit(
 
 fn notice(model: &str, forecast: PagingForecast) -> Vec<String> {
     let mut lines = paging_lines(model, forecast);
-    lines.push(format!("Ctrl-C stops the download. Once it is done, go on with `coel run {}`", argument(model)));
+    lines.push(format!("Ctrl-C stops the download. Once it is done, go on with `coel run {}`", shell_operand(model)));
     lines
 }
 
 fn refusal(model: &str, forecast: PagingForecast, source: &str, name: Option<&str>) -> Unfit {
-    let name = name.map(|name| format!(" --name {}", argument(name))).unwrap_or_default();
-    let command = format!("coel pull {}{name} --page", argument(source));
+    let name = name.map(|name| format!(" {}", shell_flag("--name", name))).unwrap_or_default();
+    let command = format!("coel pull {}{name} --page", shell_word(source));
     Unfit::OnlyPaged { model: model.into(), forecast, command }
-}
-
-/// `text` as one word of a shell command.
-fn argument(text: &str) -> String {
-    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "/:@._-".contains(c));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]

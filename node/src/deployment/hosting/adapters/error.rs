@@ -1,5 +1,6 @@
 //! The errors of loading, copying and managing adapters. Each message includes its cause.
 
+use coel_base::internal::shell_operand;
 use coel_gossip::Duplicate;
 use coel_store::BlobError;
 
@@ -40,7 +41,7 @@ pub(crate) enum CopyError {
 pub(crate) enum CommandError {
     #[error("the mesh has no adapter '{name}'; `coel adapter ls` lists them")]
     UnknownAdapter { name: String },
-    #[error("the adapter '{name}' has no version '{asked}'; `coel adapter ls {name}` lists its versions")]
+    #[error("the adapter '{name}' has no version '{asked}'; `coel adapter ls {}` lists its versions", shell_operand(.name))]
     UnknownVersion { name: String, asked: String },
     #[error("the adapter '{name}' has no version before {number}; `coel adapter rm` removes it")]
     NoEarlierVersion { name: String, number: u32 },
