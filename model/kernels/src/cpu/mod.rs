@@ -41,6 +41,7 @@ pub(crate) mod dispatch;
 pub mod exact;
 mod feed_forward;
 mod flex;
+pub(crate) mod flush;
 mod heads;
 pub mod isa;
 pub mod kv_cache;
