@@ -235,14 +235,17 @@ pub(crate) mod in_members {
 pub(crate) mod in_runtime {
     use crate::config::Config;
     use crate::control::NodeFile;
-    use crate::runtime::{Origin, RunError, Shutdown, run_until};
+    use crate::runtime::{Exit, Origin, RunError, Shutdown, run_until};
 
     /// Runs a node until a signal, `coel leave` or a fatal error stops it. Calls `started` once the node listens.
     ///
     /// # Errors
     /// [`RunError`]. Everything that was started has been stopped.
     pub async fn run(config: Config, origin: Origin, started: impl FnOnce(&NodeFile) + Send) -> Result<(), RunError> {
-        run_until(config.into(), origin, Shutdown::default(), |file, _| started(file)).await
+        match run_until(config.into(), origin, Shutdown::default(), |file, _| started(file)).await? {
+            Exit::Stopped => Ok(()),
+            Exit::Removed(removed) => Err(RunError::Fatal(removed.to_string())),
+        }
     }
 
     #[doc(hidden)]

@@ -10,6 +10,8 @@ pub use crate::deployment::stages::prefixes::is_prefix_message;
 use crate::import::Until;
 pub use crate::import::ahead::{decode_ahead, wait_for_slow_peers};
 pub use crate::import::reuse::reuse_calibrations;
+pub use crate::mesh::admission::verifier::{Signature as InviteSignature, invite_verifier};
+pub use crate::mesh::keys::KeyReport;
 pub use crate::perception::shares::part_of;
 pub use coel_base::internal::{shell_path, shell_word};
 pub use coel_calls::internal::plant_wrong_sums;

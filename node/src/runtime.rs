@@ -23,9 +23,10 @@ use coel_model::internal::set_cpu_use;
 use coel_model::serve::device::{self, Device};
 use coel_model::serve::scratch::gpu_memory;
 use coel_model::weights::input::fault;
+use coel_os::access::create_private_folder;
 use coel_os::channel::{PATH_BYTES_MAX, short_temp_dir};
 use coel_os::process::limit_free_heap;
-use coel_store::internal::hand_over_vote;
+use coel_store::internal::{hand_over_vote, make_logs_private};
 use coel_store::{Blobs, Log, LogError, drop_ballast, take_ballast};
 use futures::future::join_all;
 use tokio::net::TcpListener;
@@ -33,11 +34,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::base::lifecycle::Lifecycle;
+use crate::base::removed::Removed;
 use crate::base::system::{open_files_max, raise_open_files, run_blocking};
 use crate::base::workers::spawn_for_clients;
 use crate::base::{beat, test_variables};
 pub use crate::compat::in_runtime::*;
-use crate::config::{Limits, NodeConfig, Size};
+use crate::config::{Limits, NodeConfig, Size, TlsFiles};
 use crate::control::{Listener, NodeFile, commands};
 use crate::deployment::hosting::Broker;
 use crate::deployment::hosting::broker::Devices;
@@ -45,11 +47,13 @@ use crate::deployment::hosting::budget::Request;
 use crate::mesh;
 use crate::mesh::admission::invite::Invite;
 use crate::mesh::admission::protocol::JoinError;
+use crate::mesh::keys::MeshKeys;
 use crate::mesh::membership::identity::{self, IdentityError};
 use crate::mesh::membership::readmission::Readmitted;
 use crate::mesh::membership::{duplicate, removal};
 use crate::mesh::{MeshView, prompt_cache};
 use coel_api::http;
+use coel_api::internal::{Protection, Tls, api_url, serve_protected};
 #[doc(hidden)]
 pub use coel_base::signals;
 
@@ -157,6 +161,13 @@ impl Default for Shutdown {
     }
 }
 
+/// Why a node has ended without an error of its own.
+pub(crate) enum Exit {
+    Stopped,
+    /// It is no longer a member, so starting it again does not help.
+    Removed(Removed),
+}
+
 /// Whether the data folder belongs to a mesh.
 pub(crate) fn has_mesh(data: &Path) -> bool {
     Log::exists(data) || Readmitted::read(data).is_some()
@@ -173,11 +184,14 @@ pub(crate) async fn run_until(
     origin: Origin,
     shutdown: Shutdown,
     started: impl FnOnce(&NodeFile, &Limits) + Send,
-) -> Result<(), RunError> {
+) -> Result<Exit, RunError> {
     let mut signals = Signals::new(shutdown).map_err(io("signals"))?;
     let data = config.data.clone();
-    std::fs::create_dir_all(&data).map_err(data_fault(&data))?;
+    let tls =
+        config.tls.as_ref().map(TlsFiles::load).transpose().map_err(|error| RunError::Fatal(error.to_string()))?;
+    create_private_folder(&data).map_err(data_fault(&data))?;
     let lock_file = lock(&data)?;
+    make_logs_private(&data);
     // Tells `coel logs` when a node last started. The node itself does not need it.
     let _ = lock_file.set_modified(SystemTime::now());
     // Remove a stale file, left by a node that was killed or copied with the folder.
@@ -192,6 +206,12 @@ pub(crate) async fn run_until(
     let (cache, _reclaimable) = run_blocking(move || prompt_cache::open(folder, cache_bytes)).await;
     // Deletes the ballast file only if the disk is too full to open the databases.
     drop_ballast(&data);
+    match (&origin, has_mesh(&data), removal::of_folder(&data).await) {
+        (Origin::Existing, _, Some(removed)) => return Ok(Exit::Removed(removed)),
+        (Origin::New, true, None) => return Err(RunError::HasMesh(data)),
+        (Origin::Existing, false, None) => return Err(RunError::NoMesh(data)),
+        _ => {}
+    }
     let request = Request::of(&config);
     let wanted_devices = config.devices().to_vec();
     let devices = if config.store_only {
@@ -199,16 +219,11 @@ pub(crate) async fn run_until(
     } else {
         tokio::select! {
             devices = run_blocking(move || select_devices(request, &wanted_devices)) => devices?,
-            () = signals.received() => return Ok(()),
+            () = signals.received() => return Ok(Exit::Stopped),
         }
     };
     let mut broker = Broker::with(devices);
     let limits = broker.limits();
-    match (&origin, has_mesh(&data)) {
-        (Origin::New, true) => return Err(RunError::HasMesh(data)),
-        (Origin::Existing, false) => return Err(RunError::NoMesh(data)),
-        _ => {}
-    }
     let identity = identity::load_or_create(&data.join("identity.key"))?;
     if let Some(address) = duplicate::find(&data, &identity).await? {
         error!(%address, "another process with the identity of this node listens there");
@@ -234,25 +249,27 @@ pub(crate) async fn run_until(
     let mut origin = origin;
     let mut kept_blobs = None;
     loop {
-        let stores = Stores { blobs: kept_blobs, cache: cache.clone() };
+        let kept = Kept { blobs: kept_blobs, cache: cache.clone(), tls: tls.clone() };
         let ended = run_once(
             config.clone(),
             broker.clone(),
             identity.clone(),
             origin,
-            stores,
+            kept,
             &mut report_first_start,
             &mut signals,
         )
         .await?;
-        let Ended::Restart { api, blobs } = ended else { break };
+        let (api, blobs) = match ended {
+            Ended::Restart { api, blobs } => (api, blobs),
+            Ended::Exit(exit) => return Ok(exit),
+        };
         // Restart on the same port, so that clients can reconnect.
         config.api = api;
         origin = Origin::Existing;
         kept_blobs = Some(blobs);
         broker = Broker::with(broker.devices());
     }
-    Ok(())
 }
 
 /// Selects and checks each device, which takes seconds on a GPU, and derives its limits from its free memory.
@@ -276,7 +293,7 @@ fn select_devices(request: Request, wanted: &[Device]) -> Result<Devices, RunErr
 
 /// The outcome of a run that did not fail.
 enum Ended {
-    Stopped,
+    Exit(Exit),
     /// The node restarts, with HTTP at the same address.
     Restart {
         api: SocketAddr,
@@ -286,11 +303,12 @@ enum Ended {
     },
 }
 
-/// The stores that outlive a run.
-struct Stores {
+/// What outlives a run.
+struct Kept {
     /// The blob store of the previous run, if this is a restart.
     blobs: Option<Arc<Blobs>>,
     cache: PromptCache,
+    tls: Option<Tls>,
 }
 
 /// Runs a node once. The caller holds the data folder's lock.
@@ -299,11 +317,11 @@ async fn run_once(
     broker: Broker,
     identity: Identity,
     origin: Origin,
-    stores: Stores,
+    kept: Kept,
     started: &mut (dyn FnMut(&NodeFile) + Send),
     signals: &mut Signals,
 ) -> Result<Ended, RunError> {
-    let Stores { blobs: kept_blobs, cache } = stores;
+    let Kept { blobs: kept_blobs, cache, tls } = kept;
     let data = config.data.clone();
     let is_restart = kept_blobs.is_some();
     let port_timeout = if is_restart { RESTART_PORT_TIMEOUT } else { PORT_TIMEOUT };
@@ -312,7 +330,7 @@ async fn run_once(
     let address = api[0].local_addr().map_err(io("HTTP"))?;
     let gossip = tokio::select! {
         started = start_network(&config, identity, port_timeout) => started?,
-        () = signals.received() => return Ok(Ended::Stopped),
+        () = signals.received() => return Ok(Ended::Exit(Exit::Stopped)),
     };
     duplicate::wait_longer_if_copied(&data, &gossip);
     let opening = async {
@@ -325,7 +343,7 @@ async fn run_once(
         opened = opening => opened,
         () = signals.received() => {
             gossip.shutdown().await;
-            return Ok(Ended::Stopped);
+            return Ok(Ended::Exit(Exit::Stopped));
         }
     };
     let (log, blobs) = match opened {
@@ -347,10 +365,12 @@ async fn run_once(
         newcomer,
         lifecycle: lifecycle.clone(),
     };
-    let outcome = serve(node, api, address, started, signals).await;
+    let outcome = serve(node, api, address, tls, started, signals).await;
     NodeFile::remove(&data);
-    let was_removed = lifecycle.was_removed();
-    if was_removed && let Err(error) = removal::record(&data, log.node_id(), log.mesh_id()) {
+    let removed = lifecycle.removed();
+    if let Some(removed) = &removed
+        && let Err(error) = removal::record(&data, log.node_id(), log.mesh_id(), removed)
+    {
         warn!(%error, "cannot record this node's removal");
     }
     log.shutdown().await;
@@ -360,17 +380,20 @@ async fn run_once(
         // Report the duplicate identity first, because any other error follows from it.
         return Err(RunError::Duplicate { data, peer: duplicate.peer });
     }
-    if lifecycle.has_left() || was_removed {
+    if lifecycle.has_left() || removed.is_some() {
         prompt_cache::abandon(cache).await;
     }
     if lifecycle.has_left() {
         forget_mesh(&data)?;
     }
+    if let Some(removed) = removed {
+        return Ok(Ended::Exit(Exit::Removed(removed)));
+    }
     match (outcome, lifecycle.fatal()) {
         (Err(error), _) => Err(error),
         (Ok(()), Some(why)) => Err(RunError::Fatal(why)),
         (Ok(()), None) if lifecycle.is_restarting() => Ok(Ended::Restart { api: address, blobs }),
-        (Ok(()), None) => Ok(Ended::Stopped),
+        (Ok(()), None) => Ok(Ended::Exit(Exit::Stopped)),
     }
 }
 
@@ -454,6 +477,7 @@ async fn serve(
     node: Node,
     api: Vec<TcpListener>,
     address: SocketAddr,
+    tls: Option<Tls>,
     started: &mut (dyn FnMut(&NodeFile) + Send),
     signals: &mut Signals,
 ) -> Result<(), RunError> {
@@ -465,7 +489,10 @@ async fn serve(
     let file = write_node_file(&node, address, socket)?;
     // Start HTTP only now: a client that sees /healthz respond may run a command, which needs `node.json`.
     let stopping = node.lifecycle.stopping().clone().cancelled_owned();
-    let web = spawn_for_clients(http::serve(api, Arc::new(service), node.config.http.clone(), stopping));
+    let keys = Arc::new(MeshKeys::new(running.view.clone()));
+    let protection = Protection { keys: Some(keys), requires_key: node.config.requires_key, tls };
+    let options = node.config.http.clone();
+    let web = spawn_for_clients(serve_protected(api, Arc::new(service), options, protection, stopping));
     info!(api = file.api, "listening");
     started(&file);
 
@@ -487,7 +514,7 @@ fn write_node_file(node: &Node, api: SocketAddr, socket: PathBuf) -> Result<Node
         pid: std::process::id(),
         peer_id: node.gossip.local_peer_id().to_string(),
         name: node.config.name.clone(),
-        api: format!("http://{api}"),
+        api: api_url(api, node.config.tls.is_some()),
         socket,
     };
     file.write(&node.config.data).map_err(io("node.json"))?;

@@ -184,7 +184,7 @@ bytes_id!(
     32
 );
 bytes_id!(
-    /// The BLAKE3 hash of an invite's secret token; the log never sees the token itself.
+    /// What the log keeps in place of a secret token: its BLAKE3 hash, or a public key that is derived from it.
     TokenHash,
     32
 );

@@ -30,6 +30,7 @@ use coel_node::experts::wire as experts;
 use coel_node::http::{anthropic, openai, responses};
 use coel_node::import::pull::wire as pull;
 use coel_node::internal::updates::Stager;
+use coel_node::internal::{InviteSignature, KeyReport};
 use coel_node::mesh::admission::handshake;
 use coel_node::mesh::admission::invite::Invite;
 use coel_node::mesh::advert::Facts;
@@ -37,6 +38,7 @@ use coel_node::placement::HomeReport;
 use coel_node::weights::tools::parts::Selection;
 use coel_node::weights::wire as weights;
 use coel_pipeline::fuzzing as stages;
+use coel_store::internal::{Removal, RemovalKind};
 use coel_store::log::fuzzing as log;
 use coel_store::{BlobEntry, BlobId, ExpertId, FileEntry, Manifest, MeshId, NodeId, PartEntry, Slices, cbor, manifest};
 use coel_train::{Batch, Device, LayerState, Pass, Rows, Segment, Stage, Worker};
@@ -72,6 +74,13 @@ pub const DECODERS: &[Decoder] = &[
     Decoder { name: "manifest", accepts: |bytes| Manifest::decode(bytes).is_ok(), samples: manifests },
     Decoder { name: "admission", accepts: is_cbor::<handshake::Message>, samples: admissions },
     Decoder { name: "invite", accepts: is_invite, samples: invites },
+    Decoder {
+        name: "invite-signature",
+        accepts: |bytes| InviteSignature::decode(bytes).and_then(|signature| signature.signer(b"")).is_some(),
+        samples: || vec![InviteSignature::sign(&[7; 16], b"").encode()],
+    },
+    Decoder { name: "removal", accepts: is_cbor::<Removal>, samples: removals },
+    Decoder { name: "key-report", accepts: is_cbor::<KeyReport>, samples: key_reports },
     Decoder {
         name: "expert-call",
         accepts: |bytes| experts::decode_call_with(&frame(bytes)).is_ok(),
@@ -140,6 +149,16 @@ pub const DECODERS: &[Decoder] = &[
 fn cache_entries() -> Vec<Vec<u8>> {
     let positions = [32, 64, 0, 70, 10, 10, 60].map(u32::to_le_bytes).concat();
     vec![[&b"coel-kv\x01\x02\0\0"[..], &[7; 16], &positions, &[1; 46], &[2; 46], &[0; 32]].concat()]
+}
+
+fn removals() -> Vec<Vec<u8>> {
+    let peer = coel_store::Peer(vec![7; 38]);
+    vec![cbor_of(&Removal { node: NodeId(2), peer, by: Some("desk".into()), kind: RemovalKind::Kick })]
+}
+
+fn key_reports() -> Vec<Vec<u8>> {
+    let last_used_ms = [(coel_store::TokenHash([7; 32]), Some(9))].into();
+    vec![cbor_of(&KeyReport { requires_key: true, last_used_ms })]
 }
 
 fn cache_reports() -> Vec<Vec<u8>> {

@@ -340,7 +340,11 @@ async fn an_adapter_chat_template_takes_precedence_over_the_model_override() {
     coel_at(&data, ["model", "template", MODEL, &file]).await.printed();
     assert_eq!([prompt_tokens(MODEL).await, prompt_tokens(FACTS).await], [40, 30]);
     assert_eq!(coel_at(&data, ["model", "template", MODEL]).await.printed(), template(40));
+    let shows_replacement = async || coel_at(&data, ["show", MODEL]).await.printed().contains("template  replaced");
+    assert!(shows_replacement().await);
+    assert!(coel_at(&data, ["history"]).await.printed().contains("replaces the chat template"));
     coel_at(&data, ["model", "template", MODEL, "--reset"]).await.printed();
+    assert!(!shows_replacement().await);
     assert_eq!(prompt_tokens(MODEL).await, usual);
     mesh.shut_down().await;
 }

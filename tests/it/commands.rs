@@ -51,8 +51,8 @@ async fn piped(mut command: Command, input: &str) -> String {
 }
 
 /// A command on a pseudo-terminal.
-struct Terminal {
-    child: Child,
+pub struct Terminal {
+    pub child: Child,
     keyboard: File,
     output: mpsc::UnboundedReceiver<Vec<u8>>,
     unread: String,
@@ -60,7 +60,7 @@ struct Terminal {
 
 #[cfg(target_os = "linux")]
 impl Terminal {
-    fn start(mut command: Command) -> Self {
+    pub fn start(mut command: Command) -> Self {
         use std::os::fd::FromRawFd;
         use std::os::unix::process::CommandExt;
         let (mut master, mut slave) = (0, 0);
@@ -93,7 +93,7 @@ impl Terminal {
     }
 
     /// Types `keys`, and waits for `expected` in the output. Returns the output up to there.
-    async fn exchange(&mut self, keys: &str, expected: &str) -> String {
+    pub async fn exchange(&mut self, keys: &str, expected: &str) -> String {
         self.keyboard.write_all(keys.as_bytes()).unwrap();
         while !self.unread.contains(expected) {
             let bytes = guarded(self.output.recv()).await;

@@ -2,7 +2,8 @@
 
 use std::process::Stdio;
 
-use coel_node::mesh::admission::invite::{Invite, token_hash};
+use coel_node::internal::invite_verifier;
+use coel_node::mesh::admission::invite::Invite;
 use coel_testnet::node::Start;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -52,7 +53,7 @@ async fn history_follows_the_log_without_secrets_or_escapes_and_survives_a_resta
         let numbers = &line[..author_column];
         assert!(numbers.ends_with("  ") && numbers.split_whitespace().count() == 2, "{}", table.stdout);
     }
-    let hash = token_hash(&invite.parse::<Invite>().unwrap().token).to_string();
+    let hash = invite_verifier(&invite.parse::<Invite>().unwrap().token).to_string();
     for text in [json.printed(), table.printed()] {
         assert!(text.contains("opens an invite for 2") && text.contains("admits b"), "{text}");
         assert!(![&invite, &hash[..12], "\u{202e}"].iter().any(|hidden| text.contains(hidden)), "{text}");

@@ -44,11 +44,13 @@ mod gpu_faults;
 mod history;
 mod hostile;
 mod http_client;
+mod https;
 mod hub;
 mod images;
 mod import;
 #[cfg(target_os = "linux")]
 mod interfaces;
+mod keys;
 mod killed_tools;
 #[cfg(target_os = "linux")]
 mod laboratory;
@@ -91,11 +93,13 @@ mod predictor;
 mod prefill;
 mod prefix_routing;
 mod pressure;
+mod private_log;
 mod progress;
 mod promises;
 mod published_files;
 mod pull;
 mod recovery;
+mod removal;
 mod routes;
 mod safe_updates;
 mod schemas;

@@ -15,7 +15,7 @@ use crate::support::{
 };
 
 /// `coel join LINE` on a fresh folder, as a newcomer would.
-async fn join(line: &str) -> crate::support::Ended {
+pub async fn join(line: &str) -> crate::support::Ended {
     let folder = tempfile::Builder::new().prefix("coel-").tempdir_in("/tmp").unwrap();
     let data = folder.path().join("d");
     let flags = ["--listen", "/ip4/127.0.0.1/tcp/0", "--api", "127.0.0.1:0", "--mdns", "false", "--device", "cpu"];
@@ -132,7 +132,8 @@ async fn kicked_node_exits_with_the_reason_even_if_suspended_or_offline() {
             _ => {}
         }
         let said = last_words(&mut mesh, 3).await;
-        assert!(said.contains("coel join INVITE"), "{state}: {said}");
+        let is_explained = said.contains("a removed it with `coel kick`") && said.contains("coel join INVITE");
+        assert!(is_explained, "{state}: {said}");
         // The error blames the old invite, whether or not the node's log has received the removal.
         drop(mesh.node(3).start(&Start::Join(line.clone())).await);
         let said = last_words(&mut mesh, 3).await;

@@ -12,7 +12,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coel_node::control::{self, Request};
-use coel_node::mesh::admission::invite::{Invite, token_hash};
+use coel_node::internal::invite_verifier;
+use coel_node::mesh::admission::invite::Invite;
 use coel_node::status::Status;
 use coel_store::{Recovery, State, TokenHash};
 use coel_testnet::disk::copy_folder;
@@ -66,7 +67,7 @@ impl Load {
                         Ok(line) => {
                             let invite: Invite = line.parse().unwrap();
                             let mut into = into.lock().unwrap();
-                            into.since.insert(token_hash(&invite.token));
+                            into.since.insert(invite_verifier(&invite.token));
                             into.total += 1;
                             count.send_modify(|count| *count += 1);
                         }

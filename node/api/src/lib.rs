@@ -12,7 +12,12 @@ pub mod service;
 /// Items that other crates of this workspace need. They are unsupported and may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::http::auth::requires_key;
     pub use crate::http::ignored::reports_omitted_image;
+    pub use crate::http::keys::{KeyScope, NamedKeys};
+    pub use crate::http::protection::{Protection, serve_protected};
+    pub use crate::http::tls::{BadTls, Tls};
     pub use crate::service::encoders::{EmbedInput, EmbedRequest, Embeddings, ModelKind, capabilities};
     pub use crate::service::prompt_usage::PrefillProgress;
+    pub use crate::service::route::api_url;
 }

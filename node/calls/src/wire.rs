@@ -24,7 +24,7 @@ use crate::{buffers, class};
 
 /// Like the log's RPC version, its number is bumped whenever any version that nodes compare changes, so that different
 /// releases exchange no expert calls.
-const PROTOCOL_NAME: &str = "/coel/expert/12";
+const PROTOCOL_NAME: &str = "/coel/expert/13";
 /// Largest frame: [`ROW_BYTES_MAX`] of rows and the longest header.
 pub const PROTOCOL: Protocol = Protocol::new(PROTOCOL_NAME, (ROW_BYTES_MAX + HEADER_BYTES_MAX + 64) as u32);
 /// Maximum payload of one call or reply, in bytes. The home chunks a prompt so that both fit.

@@ -7,6 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio_util::sync::CancellationToken;
 
+use super::removed::Removed;
+
 /// The shutdown state of one node. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub struct Lifecycle(Arc<Inner>);
@@ -21,10 +23,9 @@ struct Inner {
 }
 
 #[derive(Debug)]
-struct Fatal {
-    why: String,
-    /// Whether the mesh has removed this node.
-    is_removal: bool,
+enum Fatal {
+    Failed(String),
+    Removed(Removed),
 }
 
 impl Lifecycle {
@@ -40,24 +41,30 @@ impl Lifecycle {
 
     /// Stops the node with an error.
     pub fn fail(&self, why: String) {
-        self.first_fatal().get_or_insert(Fatal { why, is_removal: false });
+        self.first_fatal().get_or_insert(Fatal::Failed(why));
         self.stop();
     }
 
     /// Stops the node with an error, because it is no longer a member and did not ask to leave.
-    pub(crate) fn fail_as_removed(&self, why: String) {
-        self.first_fatal().get_or_insert(Fatal { why, is_removal: true });
+    pub(crate) fn fail_as_removed(&self, removed: Removed) {
+        self.first_fatal().get_or_insert(Fatal::Removed(removed));
         self.stop();
     }
 
     /// The first fatal error.
     pub fn fatal(&self) -> Option<String> {
-        self.first_fatal().as_ref().map(|fatal| fatal.why.clone())
+        match self.first_fatal().as_ref()? {
+            Fatal::Failed(why) => Some(why.clone()),
+            Fatal::Removed(removed) => Some(removed.to_string()),
+        }
     }
 
-    /// Whether the first fatal error is this node's removal from the mesh.
-    pub(crate) fn was_removed(&self) -> bool {
-        self.first_fatal().as_ref().is_some_and(|fatal| fatal.is_removal)
+    /// This node's removal from the mesh, if that is the first fatal error.
+    pub(crate) fn removed(&self) -> Option<Removed> {
+        match self.first_fatal().as_ref()? {
+            Fatal::Failed(_) => None,
+            Fatal::Removed(removed) => Some(removed.clone()),
+        }
     }
 
     fn first_fatal(&self) -> MutexGuard<'_, Option<Fatal>> {
@@ -114,12 +121,12 @@ mod tests {
     #[test]
     fn a_removal_counts_only_as_the_first_fatal_error() {
         let removed = Lifecycle::default();
-        removed.fail_as_removed("removed".into());
+        removed.fail_as_removed(Removed::default());
         removed.fail("a task ended".into());
-        assert!(removed.was_removed() && removed.stopping().is_cancelled());
+        assert!(removed.removed().is_some() && removed.stopping().is_cancelled());
         let failed = Lifecycle::default();
         failed.fail("a task ended".into());
-        failed.fail_as_removed("removed".into());
-        assert!(!failed.was_removed());
+        failed.fail_as_removed(Removed::default());
+        assert_eq!(failed.removed(), None);
     }
 }

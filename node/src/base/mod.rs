@@ -5,6 +5,7 @@ pub mod ids;
 pub mod lifecycle;
 pub(crate) mod median;
 pub(crate) mod memo;
+pub(crate) mod removed;
 pub(crate) mod rung_names;
 pub(crate) mod scale;
 pub(crate) mod test_variables;

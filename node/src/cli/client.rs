@@ -74,15 +74,6 @@ pub async fn forget(node: String, data: DataArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `coel kick`.
-pub async fn kick(node: String, data: DataArgs) -> Result<(), Failure> {
-    ask::<()>(&data.dir, &Request::Kick { node: node.clone() }, |what, _, _| note(single_line(what))).await?;
-    note(format_args!(
-        "Removed node {node}. All open invites were revoked, since it may have known them; `coel invite` makes new ones."
-    ));
-    Ok(())
-}
-
 /// `coel status`. With `watch`, refreshes until Ctrl-C or until the node stops.
 pub async fn status(client: ScopedArgs, watch: bool, verbose: bool) -> Result<(), Failure> {
     let mut period = tokio::time::interval(WATCH_PERIOD);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use coel_model::weights::input::fault;
-use coel_os::access::{Open, open_private};
+use coel_os::access::{Open, create_private_folder, open_private};
 use coel_os::{child, durable};
 use tokio::time::sleep;
 
@@ -91,7 +91,7 @@ struct Background<'a> {
 
 impl<'a> Background<'a> {
     fn spawn(data: &'a Path, input: &str) -> Result<Self, Failure> {
-        fs::create_dir_all(data).map_err(fault::at(data))?;
+        create_private_folder(data).map_err(fault::at(data))?;
         // Fail if a node already runs on this folder, so that its log is neither rotated nor appended to.
         drop(runtime::lock(data)?);
         let log_path = data.join(LOG_NAME);

@@ -1,6 +1,7 @@
 //! The `coel` command line.
 //!
-//! Data goes to stdout; progress, logs and errors go to stderr. Exit codes: 0 success, 1 failure, 2 usage error.
+//! Data goes to stdout; progress, logs and errors go to stderr. Exit codes: 0 success, 1 failure, 2 usage error or
+//! a node that was removed from its mesh.
 
 mod adapter;
 mod adapter_files;
@@ -18,6 +19,8 @@ mod help;
 mod history;
 mod inspect;
 mod joined;
+mod key;
+mod kick;
 mod launch;
 mod local;
 mod logs;
@@ -139,7 +142,7 @@ enum Command {
         #[command(flatten)]
         data: DataArgs,
     },
-    /// Remove a member that is permanently down.
+    /// Remove a member that is permanently down, and revoke the invites that it issued.
     Forget {
         /// Node id, name or NAME#ID, as shown by `coel status`.
         node: String,
@@ -147,12 +150,12 @@ enum Command {
         data: DataArgs,
     },
     /// Remove a member immediately, even if it is up, and revoke all invites.
-    Kick {
-        /// Node id, name or NAME#ID, as shown by `coel status`.
-        node: String,
-        #[command(flatten)]
-        data: DataArgs,
-    },
+    ///
+    /// On a terminal, asks first if that loses the last copy of some weights.
+    Kick(kick::Kick),
+    /// Add, list and remove the API keys that every node of the mesh accepts.
+    #[command(subcommand)]
+    Key(key::Key),
     /// Continue with this node alone after the mesh has permanently lost its quorum.
     ///
     /// The node must be stopped.
@@ -393,6 +396,11 @@ impl Failure {
     fn usage(message: impl ToString) -> Self {
         Self { message: message.to_string(), code: 2 }
     }
+
+    /// The failure of a node that its service manager should not start again.
+    fn lasting(message: impl ToString) -> Self {
+        Self { message: message.to_string(), code: coel_os::service::final_exit_code() }
+    }
 }
 
 impl<E: std::error::Error> From<E> for Failure {
@@ -448,7 +456,8 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Invite { client, uses, expires, qr, .. } => block_on(client::invite(client, uses, expires, qr)),
         Command::Leave { data } => block_on(client::leave(data)),
         Command::Forget { node, data } => block_on(client::forget(node, data)),
-        Command::Kick { node, data } => block_on(client::kick(node, data)),
+        Command::Kick(kick) => block_on(kick.run()),
+        Command::Key(key) => block_on(key.run()),
         Command::Recover { data, yes } => block_on(recover::recover(&data.dir, yes)),
         Command::Status { client, watch, verbose } => block_on(client::status(client, watch, verbose)),
         Command::Doctor(doctor) => block_on(doctor.run()),

@@ -3,15 +3,14 @@
 use std::io::Write;
 use std::path::Path;
 
-use coel_store::internal::MeshState;
-use coel_store::internal::Recovery;
+use coel_store::internal::{MeshState, Recovery, make_logs_private};
 use coel_store::{LogEnd, NodeId, drop_ballast};
 
 use super::{Failure, console};
 use crate::base::ids;
 use crate::config::stored_formats;
 use crate::mesh::membership::readmission::Readmitted;
-use crate::mesh::membership::{identity, orphan};
+use crate::mesh::membership::{identity, orphan, removal};
 use crate::runtime;
 
 /// Describes the recovery of the mesh in the data folder `data`, and applies it if `yes`.
@@ -29,11 +28,13 @@ pub async fn recover(data: &Path, yes: bool) -> Result<(), Failure> {
         return Ok(());
     }
     stored_formats::record(data)?;
+    make_logs_private(data);
     let identity = identity::load_or_create(&data.join("identity.key"))?;
     // Clear any pending readmission, or the node would resume with the id that the former mesh gave it.
     Readmitted::done(data)?;
     let mesh = recovery.commit(ids::peer_key(identity.peer_id())).await?;
     orphan::unmark(data);
+    removal::clear(data)?;
     writeln!(out, "This node is now the only voter of mesh {mesh}. Start it with `coel up`.")?;
     Ok(())
 }

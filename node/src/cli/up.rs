@@ -24,7 +24,7 @@ use crate::config::{
 };
 use crate::control::{ControlError, NodeFile, Scope};
 use crate::mesh::admission::invite::Invite;
-use crate::runtime::{self, Origin, RunError, Shutdown};
+use crate::runtime::{self, Exit, Origin, RunError, Shutdown};
 
 /// A failure within this period counts as a failed start. Budgets are checked against the model only after the node has
 /// begun to listen.
@@ -242,6 +242,9 @@ pub async fn with_node(
         note(format_args!("Remembered settings: {} (undo with --reset NAME or --reset all)", startup.restored));
     }
     startup.notes.iter().for_each(note);
+    for exposed in &startup.exposed_secrets {
+        note(format_args!("Warning: {exposed}."));
+    }
     let config = draft::load(startup.config.clone()).await?;
     let shutdown = Shutdown { on_interrupt: lifetime == Lifetime::UntilStopped, ..Shutdown::default() };
     let stop = shutdown.requested.clone();
@@ -277,7 +280,7 @@ async fn run_node(
     lifetime: Lifetime,
     shutdown: Shutdown,
     listening: oneshot::Sender<()>,
-) -> Result<(), RunError> {
+) -> Result<(), Failure> {
     let data = &startup.config.data;
     let remember = |settings: &Settings, has_api_key: bool| {
         if let Err(error) = settings.write(data).and(remember_has_api_key(data, has_api_key)) {
@@ -301,7 +304,10 @@ async fn run_node(
     if outcome.is_err() && is_restart && started.is_some_and(|at| at.elapsed() < STARTUP_PERIOD) {
         remember(&startup.previous, startup.had_api_key);
     }
-    outcome
+    match outcome? {
+        Exit::Stopped => Ok(()),
+        Exit::Removed(removed) => Err(Failure::lasting(removed)),
+    }
 }
 
 fn announce(startup: &Startup, node: &NodeFile, limits: &Limits, lifetime: Lifetime) {

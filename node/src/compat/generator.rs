@@ -153,8 +153,7 @@ impl Service for Generator {
     }
 
     fn other_nodes(&self) -> Vec<NodeApi> {
-        let known = api_address::of_members(&self.requests.node().view);
-        known.into_iter().map(|(name, address)| NodeApi::new(name, address)).collect()
+        api_address::of_members(&self.requests.node().view)
     }
 
     fn metrics(&self) -> String {

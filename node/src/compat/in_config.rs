@@ -224,9 +224,9 @@ impl Config {
 /// Treats every value as set explicitly by the user.
 impl From<Config> for NodeConfig {
     fn from(config: Config) -> Self {
-        // Read `cache_disk` from `coel.toml`: `Config` has no such field, and a program that embeds a node must be able
-        // to turn the disk cache off.
-        let cache_disk = Flags::in_file(&config.data).ok().and_then(|flags| flags.cache_disk);
+        // Read these from `coel.toml`: `Config` has no such fields, and a program that embeds a node must be able to
+        // turn the disk cache off, and must not leave open an API that the file protects.
+        let Flags { cache_disk, require_key, tls_cert, tls_key, .. } = Flags::in_file(&config.data).unwrap_or_default();
         let executor = ExecutorKind::default();
         Self {
             devices: vec![config.device],
@@ -234,6 +234,8 @@ impl From<Config> for NodeConfig {
             auto_paging: false,
             api_pull: false,
             checks_token_ids: true,
+            requires_key: require_key || coel_api::internal::requires_key(&config.http.auth),
+            tls: tls_cert.zip(tls_key).map(|(cert, key)| crate::config::TlsFiles { cert, key }),
             data: config.data,
             listen: config.listen,
             announce: config.announce,

@@ -69,15 +69,18 @@ impl Handshake {
     /// Host side: whether the log contains the invite that the joiner used in `answer`. An invite that another member
     /// has just issued may not have been replicated here yet.
     pub fn knows(&self, answer: &Message, state: &State) -> bool {
-        self.has_invite(answer, &convert(state))
+        self.has_invite(answer, None, &convert(state))
     }
 
     /// Host side: checks the joiner's response to the challenge, and returns the log command that admits it.
     ///
+    /// It takes every key of `state.invites` for the hash of a token, so use it only on a log whose invites were opened
+    /// with [`Command::Invite`]. [`serve`](crate::mesh::admission::protocol::serve) handles those of `coel invite` too.
+    ///
     /// # Errors
     /// The reason for refusal, to send to the joiner.
     pub fn admit(&self, answer: Message, state: &State, now_ms: u64) -> Result<Command, String> {
-        self.admission(answer, &convert(state), now_ms).map_err(|error| error.to_string())
+        self.admission(answer, None, &convert(state), now_ms).map_err(|error| error.to_string())
     }
 }
 

@@ -128,7 +128,7 @@ pub(crate) struct Flags {
     #[serde(deserialize_with = "keys::numbers")]
     pub gate_bias: Vec<f32>,
 
-    /// Address of the HTTP API; a non-loopback address requires an API key [default: 127.0.0.1:4680].
+    /// Address of the HTTP API; a non-loopback address requires --api-key or --require-key [default: 127.0.0.1:4680].
     #[arg(long, env = "COEL_API", value_name = "ADDR", help_heading = API)]
     #[arg(value_parser = keys::socket_address)]
     #[serde(deserialize_with = "keys::api")]
@@ -136,6 +136,22 @@ pub(crate) struct Flags {
     /// Key that clients must send as `Authorization: Bearer KEY`. It is not remembered; set `api_key` in coel.toml to keep it.
     #[arg(long, env = "COEL_API_KEY", value_name = "KEY", hide_env_values = true, help_heading = API)]
     pub api_key: Option<String>,
+    /// Refuse requests without a valid key, even if the node has no --api-key. Clients then need one from `coel key add`.
+    #[arg(long, env = "COEL_REQUIRE_KEY", value_name = "BOOL", help_heading = API, hide_possible_values = true)]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(default_value_t = false)]
+    #[serde(deserialize_with = "keys::switch")]
+    pub require_key: bool,
+    /// Serve HTTPS with this certificate chain in PEM format. Plain HTTP is then served only to this machine.
+    #[arg(long, env = "COEL_TLS_CERT", value_name = "FILE", help_heading = API)]
+    #[arg(aliases = ["ssl-cert-file", "ssl-certfile"])]
+    #[serde(deserialize_with = "keys::path")]
+    pub tls_cert: Option<PathBuf>,
+    /// Private key of --tls-cert, in PEM format and without a password.
+    #[arg(long, env = "COEL_TLS_KEY", value_name = "FILE", help_heading = API)]
+    #[arg(aliases = ["ssl-key-file", "ssl-keyfile"])]
+    #[serde(deserialize_with = "keys::path")]
+    pub tls_key: Option<PathBuf>,
     /// Hostname that clients may use when there is no API key, besides localhost and IP addresses.
     #[arg(long, env = "COEL_API_NAME", value_name = "HOST", value_delimiter = ',', help_heading = API)]
     #[serde(deserialize_with = "keys::texts")]
@@ -273,6 +289,9 @@ impl Flags {
             invite: self.invite.or(below.invite),
             api: self.api.or(below.api),
             api_key: self.api_key.or(below.api_key),
+            require_key: self.require_key || below.require_key,
+            tls_cert: self.tls_cert.or(below.tls_cert),
+            tls_key: self.tls_key.or(below.tls_key),
             api_name: or(self.api_name, below.api_name),
             cors: or(self.cors, below.cors),
             strict_api: self.strict_api || below.strict_api,

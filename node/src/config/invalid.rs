@@ -14,6 +14,12 @@ pub(crate) enum InvalidSetting {
     EmptyApiKey,
     #[error(transparent)]
     Bind(#[from] BindRefused),
+    #[error("--tls-cert needs --tls-key, the file with the certificate's private key")]
+    CertWithoutKey,
+    #[error("--tls-key needs --tls-cert, the file with the key's certificate")]
+    KeyWithoutCert,
+    #[error("--tls-key and --tls-cert take the paths of files, not their contents")]
+    KeyInPlaceOfPath,
     #[error(transparent)]
     Cors(#[from] BadOrigin),
     #[error("--name {0:?} must be 1 to {NAME_BYTES_MAX} bytes without control characters")]
@@ -45,6 +51,8 @@ impl InvalidSetting {
             Self::Devices(_) => "device",
             Self::EmptyApiKey => "api_key",
             Self::Bind(_) => "api",
+            Self::CertWithoutKey => "tls_cert",
+            Self::KeyWithoutCert | Self::KeyInPlaceOfPath => "tls_key",
             Self::Cors(_) => "cors",
             Self::Name(_) => "name",
             Self::Threads => "threads",

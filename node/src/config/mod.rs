@@ -8,10 +8,12 @@ mod folder;
 mod invalid;
 pub(crate) mod keys;
 mod remembered;
+mod secrets;
 #[doc(hidden)]
 pub mod spelling;
 mod startup;
 pub(crate) mod stored_formats;
+mod tls;
 #[doc(hidden)]
 pub mod toml_file;
 
@@ -48,6 +50,7 @@ pub(crate) use flags::Flags;
 use invalid::InvalidSetting;
 pub(crate) use remembered::{Settings, remember_has_api_key};
 pub(crate) use startup::{StartArgs, Startup};
+pub(crate) use tls::TlsFiles;
 use toml_file::Document;
 
 /// Name of the configuration file in the data folder.
@@ -116,6 +119,10 @@ pub(crate) struct NodeConfig {
     pub api: SocketAddr,
     /// Authentication, CORS and strictness of the HTTP API.
     pub http: http::Options,
+    /// Whether the API refuses requests without a valid key: the node has its own, or `--require-key`.
+    pub requires_key: bool,
+    /// The certificate for HTTPS.
+    pub tls: Option<TlsFiles>,
     /// Whether API clients may start downloads.
     pub api_pull: bool,
     /// Whether token ids from another tokenizer are refused as input for embeddings.
@@ -203,6 +210,16 @@ impl Flags {
         Ok(parse_devices(self.device.as_deref().unwrap_or("auto"))?)
     }
 
+    /// Whether the API refuses requests without a valid key.
+    pub fn requires_key(&self) -> bool {
+        self.require_key || self.api_key.as_deref().is_some_and(|key| !key.trim().is_empty())
+    }
+
+    /// Checks that the API may listen on `address`.
+    fn check_api(&self, address: SocketAddr) -> Result<(), http::BindRefused> {
+        if self.require_key { Ok(()) } else { http::check_bind(address, self.api_key.as_deref()) }
+    }
+
     /// Fills in defaults and validates the result.
     pub fn check(self, data: PathBuf) -> Result<NodeConfig, InvalidSetting> {
         let args = self;
@@ -211,7 +228,8 @@ impl Flags {
         if args.api_key.as_deref().is_some_and(str::is_empty) {
             return Err(InvalidSetting::EmptyApiKey);
         }
-        http::check_bind(api, args.api_key.as_deref())?;
+        args.check_api(api)?;
+        let requires_key = args.requires_key();
         let speculates = args.speculate.unwrap_or(true);
         let config = NodeConfig {
             listen: if args.listen.is_empty() { default_listen(PEER_PORT) } else { args.listen },
@@ -222,6 +240,8 @@ impl Flags {
                 strict: args.strict_api,
                 cors: Cors::new(&args.cors)?,
             },
+            requires_key,
+            tls: TlsFiles::of(args.tls_cert, args.tls_key)?,
             api_pull: args.api_pull,
             checks_token_ids: args.check_token_ids.unwrap_or(true),
             peers: args.peer,
@@ -308,6 +328,9 @@ impl File {
         // name.
         let beside = args.draft.as_ref().map(|draft| path.with_file_name(draft)).filter(|draft| draft.exists());
         args.draft = beside.or(args.draft);
+        for file in [&mut args.tls_cert, &mut args.tls_key].into_iter().flatten() {
+            *file = path.with_file_name("").join(&*file);
+        }
         Ok(Self { args, keys, document })
     }
 }

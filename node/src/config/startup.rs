@@ -15,10 +15,10 @@ use coel_model::serve::device::Device;
 
 use super::invalid::InvalidSetting;
 use super::remembered::{Settings, flag, had_api_key, keys};
+use super::secrets::ExposedSecret;
 use super::spelling::unquote;
 use super::toml_file::Document;
 use super::{ConfigError, FILE_NAME, File, Flags, NodeConfig, PEER_PORT, Rate, data_folder, default_listen};
-use coel_api::http;
 
 /// The value of `--reset` that stands for every setting.
 const ALL: &str = "all";
@@ -48,9 +48,10 @@ pub(crate) struct Startup {
     pub next: Settings,
     /// Messages for the user about this start, such as remembered settings that were dropped.
     pub notes: Vec<String>,
-    /// Whether the last start had an API key.
+    pub exposed_secrets: Vec<ExposedSecret>,
+    /// Whether the last start required an API key.
     pub had_api_key: bool,
-    /// Whether this start has an API key.
+    /// Whether this start requires an API key.
     pub has_api_key: bool,
     api_is_default: bool,
     listen_is_default: bool,
@@ -122,10 +123,12 @@ impl StartArgs {
         let path = data.join(FILE_NAME);
         let File { args: file, keys: file_keys, document } = File::read(&path)?;
         let api_key_is_forgotten = args.api_key.is_some() && file.api_key.is_none();
+        let secret_in_file = file.api_key.as_ref().map(|_| "an API key").or(file.invite.as_ref().map(|_| "an invite"));
         let explicit = Flags {
             // Merge the switches here, because `over` cannot distinguish an explicit `false` from an unset flag.
             store_only: if given.has("store_only") { args.store_only } else { file.store_only },
             strict_api: if given.has("strict_api") { args.strict_api } else { file.strict_api },
+            require_key: if given.has("require_key") { args.require_key } else { file.require_key },
             api_pull: if given.has("api_pull") { args.api_pull } else { file.api_pull },
             ..args.over(file)
         };
@@ -149,17 +152,17 @@ impl StartArgs {
         let mut args = explicit.over(restored.parse(&data)?);
         if let Some(api) = args.api
             && restored.has("api")
-            && http::check_bind(api, args.api_key.as_deref()).is_err()
+            && args.check_api(api).is_err()
         {
             args.api = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, api.port())));
             notes.push(format!(
                 "The remembered --api {api} needs an API key, and keys are not remembered: serving on 127.0.0.1 only. \
-                 Pass --api-key, or set `api_key` in {}.",
+                 Pass --api-key or --require-key, or set `api_key` in {}.",
                 data.join(FILE_NAME).display()
             ));
         }
         let had_api_key = had_api_key(&data);
-        let has_api_key = args.api_key.as_deref().is_some_and(|key| !key.trim().is_empty());
+        let has_api_key = args.requires_key();
         if had_api_key && !has_api_key {
             notes.push(format!(
                 "Warning: the last start had an API key and this one has none, so any program on this machine can \
@@ -181,7 +184,10 @@ impl StartArgs {
             let message = document.at_key(key, &invalid.to_string()).to_string();
             ConfigError::File { path: path.clone(), message }
         };
-        let loses_its_guard = |key: &str| api_key_is_forgotten && GUARDED.contains(&key);
+        let is_guard_forgotten = api_key_is_forgotten && !args.require_key;
+        let loses_its_guard = |key: &str| is_guard_forgotten && GUARDED.contains(&key);
+        let in_file = secret_in_file.and_then(|secret| ExposedSecret::find(&path, secret));
+        let tls_key = args.tls_key.as_deref().and_then(|key| ExposedSecret::find(key, "the private key for HTTPS"));
         Ok(Startup {
             api_is_default: args.api.is_none(),
             listen_is_default: args.listen.is_empty(),
@@ -192,6 +198,7 @@ impl StartArgs {
             previous,
             restored,
             notes,
+            exposed_secrets: in_file.into_iter().chain(tls_key).collect(),
             had_api_key,
             has_api_key,
         })
@@ -298,7 +305,8 @@ mod tests {
                      --disk 101MiB --store-only=false --kv-tokens 99 --kv q8 --precision q8.. --trunk ..q8 --device cuda:1,cuda:0 \
                      --priority normal --gate-bias 0.5,1 --quality int8 --shed false --executor burn --standby false \
                      --predictor off --api-pull --threads 3 --cache-disk 0 --auto-paging false --check-token-ids false \
-                     --fuse 0.98 --prune auto --gate-kl 0 --train-memory 0 --speculate false --draft org/name";
+                     --fuse 0.98 --prune auto --gate-kl 0 --train-memory 0 --speculate false --draft org/name \
+                     --require-key --tls-cert /a/cert.pem --tls-key /a/key.pem";
         let folder = Folder::new();
         let (first, second) = (folder.start(flags), folder.start(""));
         assert_eq!(format!("{:?}", first.config), format!("{:?}", second.config));
@@ -431,6 +439,55 @@ mod tests {
         assert!(startup.notes[0].contains("--api-key"), "{:?}", startup.notes);
         assert_eq!(folder.start("--api-key hunter2").config.api.to_string(), "0.0.0.0:8000");
         assert!(folder.resolve("--api 0.0.0.0:8000").unwrap_err().contains("--api-key"));
+    }
+
+    #[test]
+    fn requiring_named_keys_guards_a_public_address_across_restarts() {
+        let folder = Folder::new();
+        folder.start("--api 0.0.0.0:8000 --require-key --api-key hunter2 --api-pull");
+        let config = folder.start("").config;
+        assert_eq!(
+            (config.api.to_string().as_str(), config.requires_key, config.api_pull),
+            ("0.0.0.0:8000", true, true)
+        );
+        let config = folder.start("--require-key=false").config;
+        assert_eq!((config.api.to_string().as_str(), config.requires_key), ("127.0.0.1:8000", false));
+    }
+
+    #[test]
+    fn a_certificate_needs_its_key_and_is_found_beside_the_file() {
+        let folder = Folder::new();
+        assert!(folder.resolve("--ssl-certfile a.pem").unwrap_err().contains("needs --tls-key"));
+        folder.write(FILE_NAME, "tls_key = 'key.pem'");
+        assert!(folder.resolve("").unwrap_err().contains("line 1: tls_key = 'key.pem': --tls-key needs --tls-cert"));
+        let files = folder.start("--ssl-cert-file a.pem").config.tls.unwrap();
+        assert_eq!((files.cert, files.key), ("a.pem".into(), folder.0.path().join("key.pem")));
+        assert!(folder.start("").config.tls.is_some(), "the certificate's path is remembered");
+        folder.write(FILE_NAME, r#"tls_key = "-----BEGIN PRIVATE KEY-----\nHunter2""#);
+        let error = folder.resolve("").unwrap_err();
+        assert!(error.contains("paths of files") && !error.contains("Hunter2"), "{error}");
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_secret_that_others_can_read_is_reported_without_its_text() {
+        use std::os::unix::fs::PermissionsExt;
+        let folder = Folder::new();
+        let set_mode = |path: &Path, mode| std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).unwrap();
+        for (text, folder_mode, file_mode, expected) in [
+            ("api_key = 'hunter2'", 0o755, 0o644, "has an API key, and other users can read it; run `chmod 600 /"),
+            ("invite = 'hunter2'", 0o750, 0o640, "has an invite"),
+            ("api_key = 'hunter2'", 0o755, 0o600, ""),
+            ("api_key = 'hunter2'", 0o700, 0o644, ""),
+            ("name = 'desk'", 0o755, 0o644, ""),
+        ] {
+            folder.write(FILE_NAME, text);
+            set_mode(folder.0.path(), folder_mode);
+            set_mode(&folder.0.path().join(FILE_NAME), file_mode);
+            let said: String = folder.start("").exposed_secrets.iter().map(ToString::to_string).collect();
+            assert!(said.contains(expected) && said.is_empty() == expected.is_empty(), "{text}: {said}");
+            assert!(!said.contains("hunter2"));
+        }
     }
 
     #[test]

@@ -15,6 +15,10 @@ use super::spelling;
 pub const BYTES_MAX: usize = 4 << 20;
 /// Suffixes of keys whose values are hidden in errors.
 const SECRETS: [&str; 5] = ["key", "hf_token", "secret", "password", "invite"];
+/// Keys with such a suffix that are a switch or a path.
+const NOT_SECRETS: [&str; 2] = ["require_key", "tls_key"];
+/// The end of the first and the last line of a private key in PEM format.
+pub(super) const PRIVATE_KEY_MARK: &str = "PRIVATE KEY-----";
 /// Characters of a line shown on each side of an error.
 const CONTEXT_CHARS: usize = 60;
 const REPEATED: &str = "this is set twice; remove one";
@@ -132,7 +136,7 @@ impl Document {
 }
 
 /// If the line may hold a secret, returns it with the value hidden. A line is treated as secret if its key has a name
-/// like one of [`SECRETS`], or if it contains text that resembles an invite.
+/// like one of [`SECRETS`], or if it contains text that resembles an invite or a private key.
 fn without_secret(line: &str) -> Option<String> {
     let key = line.trim_start().trim_start_matches("export ").split(['=', ':', ' ']).next().unwrap_or_default();
     let is_random = |word: &str| word.len() >= 32 && word.contains(|c: char| c.is_ascii_uppercase());
@@ -143,7 +147,8 @@ fn without_secret(line: &str) -> Option<String> {
     }
     let name = key.trim_matches('"').to_ascii_lowercase();
     let has_invite = line.contains("coel1") && has_random_word(line);
-    let is_secret = SECRETS.iter().any(|secret| name.ends_with(secret)) || has_invite;
+    let has_secret_name = SECRETS.iter().any(|secret| name.ends_with(secret)) && !NOT_SECRETS.contains(&name.as_str());
+    let is_secret = has_secret_name || has_invite || line.contains(PRIVATE_KEY_MARK);
     is_secret.then(|| format!("{key} = ..."))
 }
 

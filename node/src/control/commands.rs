@@ -8,10 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use coel_cloud::Waits;
 use coel_store::internal::MeshState;
-use coel_store::{
-    BlobId, Bounds, Command, ExpertId, Invite, NodeId, NodeLabels, Outcome, Precision, Preference, Refusal, TokenHash,
-};
-use data_encoding::HEXLOWER;
+use coel_store::{BlobId, Bounds, Command, ExpertId, NodeId, NodeLabels, Outcome, Precision, Preference, Refusal};
 use futures::TryFutureExt;
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -22,7 +19,7 @@ use super::error::Disconnected;
 use super::leave::{leave, resident};
 use super::plan::plan;
 use super::progress::{self, Note};
-use super::{Conversation, Incoming, InviteInfo, Reply, Request, adapters, losses, models, settings, weights};
+use super::{Conversation, Incoming, Reply, Request, adapters, invites, losses, models, settings, weights};
 use crate::base::lifecycle::Lifecycle;
 use crate::catalog::work::NOTE;
 pub use crate::compat::tasks::converse;
@@ -33,8 +30,6 @@ use crate::deployment::{Deployment, Deployments};
 use crate::import::pull::pull_until;
 use crate::import::restore::restore_with_notes;
 use crate::import::{AddOptions, Importer, import_until};
-use crate::mesh::admission::invite::{BadInvite, Invite as InviteLine, token_hash};
-use crate::mesh::admission::protocol::new_invite;
 use crate::mesh::membership::members::{Departure, FAREWELL};
 use crate::mesh::planning::reports::OwnMeasurements;
 use crate::mesh::prompt_cache::Caches;
@@ -47,8 +42,6 @@ use crate::training::Training;
 
 /// Interval for retrying a member's removal, and for polling until it has taken effect.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// The longest text that is treated as an invite's id, which errors may quote. Longer text may contain a token.
-const INVITE_ID_BYTES_MAX: usize = 16;
 
 /// A name that identifies no single member, or one that cannot be forgotten.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -61,15 +54,6 @@ pub(crate) enum MemberError {
     IsSelf,
     #[error("{label} is not down; run `coel leave` on it, or stop it and try again")]
     IsUp { label: String },
-}
-
-/// Text that identifies none of the mesh's invites. The message never quotes a token.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-enum InviteError {
-    #[error(transparent)]
-    Malformed(#[from] BadInvite),
-    #[error("the mesh has no invite '{id}'; `coel invite ls` lists them")]
-    Unknown { id: String },
 }
 
 /// The node's handles that control requests use.
@@ -179,6 +163,11 @@ pub(crate) async fn converse_with(
             let listing = request.handle(Caches { view: node.view.unscoped(), data: node.importer.data.clone() }).await;
             return conversation.say(&Reply::of(json(&listing))).await;
         }
+        Incoming::Key(request) => return conversation.say(&Reply::of(request.handle(&node.view).await)).await,
+        Incoming::KickPreview(request) => {
+            let reply = request.handle(&node.importer).await.and_then(|preview| json(&preview));
+            return conversation.say(&Reply::of(reply)).await;
+        }
         Incoming::Model(request) => {
             let reply = match deployments {
                 Some(deployments) => models::handle(&mut conversation, &node.importer, deployments, request).await,
@@ -201,10 +190,10 @@ pub(crate) async fn converse_with(
             }
             None => json(&node.status.full()),
         },
-        Request::Invite { uses, ttl_s } => invite(&node.view, uses, ttl_s).await.and_then(|line| json(&line)),
+        Request::Invite { uses, ttl_s } => invites::issue(&node.view, uses, ttl_s).await.and_then(|line| json(&line)),
         Request::Clocks => json(&clock_offsets(&node.view).await),
-        Request::Invites => json(&invites(&node.view.mesh(), now_ms())),
-        Request::Revoke { invite } => revoke(&node.view, &invite).await.and_then(|()| json(&())),
+        Request::Invites => json(&invites::list(&node.view.mesh(), now_ms())),
+        Request::Revoke { invite } => invites::revoke(&node.view, &invite).await.and_then(|()| json(&())),
         Request::Import { dir, name } => {
             let rungs = std::mem::take(&mut conversation.rungs);
             run_with_progress(&mut conversation, Waits::none(), |note| {
@@ -235,7 +224,10 @@ pub(crate) async fn converse_with(
         Request::Place { replicas } => async { json(&place(&model_handles()?.view, replicas).await?) }.await,
         Request::Weights { task } => run_weights_task(&mut conversation, &node, deployments, task).await,
         Request::Forget { node: name } => with_losses(&mut conversation, &node, &name, forget(&node.view, &name)).await,
-        Request::Kick { node: name } => with_losses(&mut conversation, &node, &name, kick(&node.view, &name)).await,
+        Request::Kick { node: name } => {
+            let removal = kick(&node.view, &name).map_ok(|()| Vec::new());
+            with_losses(&mut conversation, &node, &name, removal).await
+        }
         Request::Precision { bounds, preference } => {
             async { json(&precision(&model_handles()?.view, bounds, preference).await?) }.await
         }
@@ -354,36 +346,40 @@ pub(super) fn check_quorum(view: &MeshView) -> anyhow::Result<()> {
     view.quorum_lost().map_or(Ok(()), |why| Err(anyhow!(why)))
 }
 
-/// Runs the removal of the member `name`, and tells the client which weights only that member had.
+/// Runs the removal of the member `name`, and tells the client which weights only that member had. The removal
+/// returns further notes.
 async fn with_losses(
     conversation: &mut Conversation,
     node: &CommandHandles,
     name: &str,
-    removal: impl Future<Output = anyhow::Result<()>>,
+    removal: impl Future<Output = anyhow::Result<Vec<String>>>,
 ) -> anyhow::Result<Value> {
     // Look up the member and its copies first, since the removal drops both.
     let member = find_member(&node.view.mesh(), name);
     let census = node.view.take_census().await;
-    removal.await?;
+    let mut notes = removal.await?;
     // A member of a former mesh can be forgotten too, but its disk no longer counts.
     if let Ok(gone) = member {
         node.view.catch_up().await;
-        for loss in losses::describe(&node.importer, &census.facts, gone).await {
-            conversation.say(&Reply::Progress { what: format!("{NOTE}{loss}"), done: 0, total: 0 }).await;
-        }
+        notes.extend(losses::describe(&node.importer, &census.facts, gone).await);
+    }
+    for note in notes {
+        conversation.say(&Reply::Progress { what: format!("{NOTE}{note}"), done: 0, total: 0 }).await;
     }
     Ok(Value::Null)
 }
 
-/// Removes a member that is permanently down.
-async fn forget(view: &MeshView, name: &str) -> anyhow::Result<()> {
+/// Removes a member that is permanently down. Returns notes on the invites that it may know.
+async fn forget(view: &MeshView, name: &str) -> anyhow::Result<Vec<String>> {
     check_quorum(view)?;
-    let node = to_forget(&view.mesh(), view.node(), &view.unreachable(), name)?;
+    let before = view.mesh();
+    let node = to_forget(&before, view.node(), &view.unreachable(), name)?;
     // The leader samples who is up periodically, so it may learn of the failure later than this node.
     let proposal = || view.propose_for_person(Command::Forget { node });
     retry_refused(PROPOSE_DEADLINE, &Refusal::StillUp(node), proposal)
         .await
-        .map_err(|error| anyhow!(error.describe(view)))
+        .map_err(|error| anyhow!(error.describe(view)))?;
+    Ok(invites::on_forgetting(&before, node, now_ms()))
 }
 
 /// Repeats `proposal` for up to `timeout` while it is refused with `transient`.
@@ -479,53 +475,6 @@ fn to_forget(state: &MeshState, own: NodeId, down: &BTreeSet<NodeId>, name: &str
     }
 }
 
-/// The unexpired invites with uses left, ordered by remaining validity. Revoked ones come last.
-fn invites(state: &MeshState, now_ms: u64) -> Vec<InviteInfo> {
-    let info = |(token, invite): (&TokenHash, &Invite)| InviteInfo {
-        id: invite_id(token),
-        uses_left: invite.uses_left,
-        valid_s: invite.expires_at_ms.saturating_sub(now_ms) / 1000,
-        revoked: invite.revoked,
-    };
-    let mut invites: Vec<_> = state.invites.iter().map(info).collect();
-    invites.retain(|invite| invite.uses_left > 0 && invite.valid_s > 0);
-    invites.sort_by_key(|invite| (invite.revoked, invite.valid_s));
-    invites
-}
-
-/// An invite's public id: a prefix of the token's hash, which does not reveal the token.
-fn invite_id(token: &TokenHash) -> String {
-    HEXLOWER.encode(&token.0[..4])
-}
-
-/// Finds an invite by its id or its full text.
-fn invite_named(state: &MeshState, text: &str) -> Result<TokenHash, InviteError> {
-    let id = crate::config::spelling::unquote(text).to_ascii_lowercase();
-    // An invite is secret even if it is damaged or for another mesh, so errors quote only its id.
-    let line = text.parse::<InviteLine>();
-    if line.is_err() && id.len() <= INVITE_ID_BYTES_MAX {
-        let found = state.invites.keys().find(|token| invite_id(token) == id).copied();
-        return found.ok_or(InviteError::Unknown { id });
-    }
-    let token = token_hash(&line?.token);
-    if state.invites.contains_key(&token) { Ok(token) } else { Err(InviteError::Unknown { id: invite_id(&token) }) }
-}
-
-async fn revoke(view: &MeshView, text: &str) -> anyhow::Result<()> {
-    check_quorum(view)?;
-    let token = invite_named(&view.mesh(), text)?;
-    propose(view, Command::Revoke { token }).await
-}
-
-async fn invite(view: &MeshView, uses: u32, ttl_s: u64) -> anyhow::Result<String> {
-    check_quorum(view)?;
-    let invite = new_invite(view);
-    let token = token_hash(&invite.token);
-    let expires_at_ms = now_ms().saturating_add(ttl_s.saturating_mul(1000));
-    propose(view, Command::Invite { token, uses, expires_at_ms }).await?;
-    Ok(invite.to_string())
-}
-
 /// Runs the check `asked`. If the check lacks information about the mesh, it is repeated whenever the view changes, for
 /// up to [`PROPOSE_DEADLINE`].
 pub(super) async fn once_known(view: &MeshView, asked: impl Fn() -> Result<(), Unplaceable>) -> anyhow::Result<()> {
@@ -587,36 +536,9 @@ pub(super) async fn let_go(view: &MeshView, command: &Command) -> anyhow::Result
 
 #[cfg(test)]
 mod tests {
-    use coel_gossip::PeerId;
-    use coel_store::{Member, MeshId, Peer};
+    use coel_store::{Member, Peer};
 
     use super::*;
-
-    #[test]
-    fn invites_that_can_be_used_are_listed_and_found_by_id_or_line() {
-        let line = InviteLine { mesh: MeshId([1; 16]), token: [7; 16], peer: PeerId::random(), addresses: vec![] };
-        let invite = |uses_left, expires_at_ms, revoked| Invite { uses_left, expires_at_ms, revoked };
-        let invites = [
-            (token_hash(&line.token), invite(2, 90_000, false)),
-            (TokenHash([0xab; 32]), invite(1, 60_000, false)),
-            (TokenHash([2; 32]), invite(0, 60_000, false)),
-            (TokenHash([3; 32]), invite(1, 9_000, false)),
-            (TokenHash([4; 32]), invite(1, 50_000, true)),
-        ];
-        let state = MeshState { invites: invites.into(), ..MeshState::default() };
-        let listed = super::invites(&state, 10_000);
-        assert_eq!(listed.iter().map(|invite| invite.valid_s).collect::<Vec<_>>(), [50, 80, 40]);
-        assert_eq!(listed[0].id, "abababab");
-        assert_eq!(invite_named(&state, "abababab"), Ok(TokenHash([0xab; 32])));
-        assert_eq!(invite_named(&state, &line.to_string()), Ok(token_hash(&line.token)));
-        assert_eq!(invite_named(&state, &listed[1].id), Ok(token_hash(&line.token)));
-        assert!(invite_named(&state, "abab").unwrap_err().to_string().contains("coel invite ls"));
-        let (foreign, line) = (InviteLine { token: [0x77; 16], ..line.clone() }.to_string(), line.to_string());
-        for (text, cause) in [(&foreign[..], "no invite"), (&line[..60], "truncated"), (&line[9..], "coel1")] {
-            let error = invite_named(&state, text).unwrap_err().to_string();
-            assert!(error.contains(cause) && !error.contains(&text[20..40]), "{error}");
-        }
-    }
 
     #[tokio::test]
     async fn only_a_transient_refusal_is_retried_and_only_for_a_while() {

@@ -2,6 +2,7 @@
 
 use coel_api::internal::capabilities;
 use coel_api::service::ModelDetails;
+use coel_model::internal::USER_TEMPLATE;
 use coel_store::{ModelId, NodeId, NodeLabels};
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +28,9 @@ pub(crate) struct Description {
     /// The longest context that the model supports.
     pub context_limit: Option<usize>,
     pub capabilities: Vec<String>,
+    /// Whether a member has replaced the checkpoint's chat template.
+    #[serde(default)]
+    pub custom_template: bool,
     pub holders: Vec<Holder>,
 }
 
@@ -62,6 +66,7 @@ impl Description {
             context_tokens: embedder_tokens.or_else(|| deployment.requests.max_model_len(&summary.id)),
             context_limit: details.as_ref().map(|details| details.context_tokens),
             capabilities: abilities.into_iter().map(Into::into).collect(),
+            custom_template: state.record(id).details.files.get(USER_TEMPLATE).is_some_and(|text| !text.is_empty()),
             holders: holders(id, &deployment.view),
             summary,
         }

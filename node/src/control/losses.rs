@@ -1,10 +1,15 @@
 //! Names the weights that the mesh loses with a member that is forgotten or kicked.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use coel_store::internal::MeshState;
 use coel_store::{BlobId, Blobs, NodeId};
+use serde::{Deserialize, Serialize};
 
+use super::commands::{check_quorum, find_member};
+use super::protocol::is_unknown_request;
+use super::{ControlError, exchange};
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::adapter_layers;
 use crate::catalog::encoders::owner;
@@ -13,8 +18,56 @@ use crate::catalog::inventory::replicas::DiskFacts;
 use crate::import::Importer;
 use crate::mesh::weights::quota::Disk;
 
-/// One sentence for each loss. `before` describes the disks while `gone` was still a member.
+/// Asks what the mesh would lose with the member that has this id or name. Changes nothing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "do", rename = "kick_preview")]
+pub(crate) struct KickPreviewRequest {
+    pub node: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct KickPreview {
+    pub node: NodeId,
+    /// One sentence for each loss.
+    pub losses: Vec<String>,
+}
+
+impl KickPreviewRequest {
+    pub(super) const TAG: &str = "kick_preview";
+
+    /// `None` if the node runs a release without this request.
+    pub(crate) async fn ask(self, data: &Path) -> Result<Option<KickPreview>, ControlError> {
+        match exchange(data.into(), self, drop).await {
+            Err(ControlError::Refused(reason)) if is_unknown_request(&reason) => Ok(None),
+            reply => reply.map(Some),
+        }
+    }
+
+    pub(super) async fn handle(self, importer: &Importer) -> anyhow::Result<KickPreview> {
+        let view = &importer.view;
+        check_quorum(view)?;
+        let node = find_member(&view.mesh(), &self.node)?;
+        // The kick itself refuses this node.
+        if node == view.node() {
+            return Ok(KickPreview { node, losses: Vec::new() });
+        }
+        let census = view.take_census().await;
+        Ok(KickPreview { node, losses: find(importer, &census.facts, node).await })
+    }
+}
+
+/// One sentence for each loss, and then the remedy. `before` describes the disks while `gone` was still a member.
 pub(super) async fn describe(node: &Importer, before: &DiskFacts, gone: NodeId) -> Vec<String> {
+    let mut sentences = find(node, before, gone).await;
+    if !sentences.is_empty() {
+        sentences
+            .push("to get weights back, let the node rejoin with a new invite, or pull or import them again.".into());
+    }
+    sentences
+}
+
+/// One sentence for each loss, whether or not `gone` has been removed yet.
+async fn find(node: &Importer, before: &DiskFacts, gone: NodeId) -> Vec<String> {
     let state = node.view.unscoped().mesh();
     let blobs = node.blobs.clone();
     let listed = state.clone();
@@ -27,7 +80,7 @@ pub(super) async fn describe(node: &Importer, before: &DiskFacts, gone: NodeId) 
         asked.extend(ids.iter().copied());
     }
     let disk = Disk::of(&node.view, node.blobs.clone(), node.fetcher.clone());
-    let live = disk.on_live_members(asked).await;
+    let live = disk.on_live_members_except(Some(gone), asked).await;
     let mut sentences = Vec::new();
     for model in &before.models {
         let (_, name) = owner(&state, model.id);
@@ -35,10 +88,6 @@ pub(super) async fn describe(node: &Importer, before: &DiskFacts, gone: NodeId) 
     }
     let lost = unadvertised.into_iter().filter(|(_, ids)| !ids.is_subset(&live));
     sentences.extend(lost.map(|(what, _)| format!("no live member has {what}.")));
-    if !sentences.is_empty() {
-        sentences
-            .push("to get weights back, let the node rejoin with a new invite, or pull or import them again.".into());
-    }
     sentences
 }
 

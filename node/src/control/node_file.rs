@@ -14,7 +14,7 @@ pub struct NodeFile {
     pub peer_id: String,
     /// The node's name.
     pub name: String,
-    /// `http://ADDRESS:PORT`.
+    /// `http://ADDRESS:PORT`, or the same with `https`.
     pub api: String,
     /// The Unix socket, or on Windows the file that names the pipe.
     pub socket: PathBuf,

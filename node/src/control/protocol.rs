@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::adapters::AdapterRequest;
 use super::cache::CacheRequest;
 use super::history::HistoryRequest;
+use super::keys::KeyRequest;
+use super::losses::KickPreviewRequest;
 use super::models::ModelRequest;
 use super::settings::SettingsRequest;
 use super::{training, weights};
@@ -48,7 +50,7 @@ pub enum Request {
     /// Registers the model whose weights are on this node's disk, after the log was lost. Returns the same as an
     /// import.
     Restore { name: Option<String> },
-    /// Removes a member that is down, given its id or name. Returns nothing.
+    /// Removes a member that is down, given its id or name, and revokes the invites that it issued. Returns nothing.
     Forget { node: String },
     /// Removes a member even if it is up, given its id or name, and revokes all invites. Returns nothing.
     Kick { node: String },
@@ -127,6 +129,8 @@ pub(super) enum Incoming {
     Model(ModelRequest),
     Cache(CacheRequest),
     History(HistoryRequest),
+    Key(KeyRequest),
+    KickPreview(KickPreviewRequest),
 }
 
 impl Incoming {
@@ -159,6 +163,8 @@ impl Incoming {
                 serde_json::from_str(line).map(|Import { dir, name }| Self::Request(Request::Import { dir, name }))
             }
             Ok(Tag { r#do }) if r#do == HistoryRequest::TAG => serde_json::from_str(line).map(Self::History),
+            Ok(Tag { r#do }) if r#do.starts_with(KeyRequest::TAG_PREFIX) => serde_json::from_str(line).map(Self::Key),
+            Ok(Tag { r#do }) if r#do == KickPreviewRequest::TAG => serde_json::from_str(line).map(Self::KickPreview),
             Ok(Tag { r#do }) if r#do == training::TAG => Ok(Self::Training),
             _ => serde_json::from_str(line).map(Self::Request),
         }

@@ -11,6 +11,7 @@
 //! | `planning` | the drivers of the planners in [`crate::placement`], and their inputs |
 //! | `weights` | the contents of members' disks, blob sources, and this node's disk quota |
 //! | `prompt_cache` | lists and clears the prompt caches on members' disks |
+//! | `keys` | the named API keys, and when each member last saw them |
 //! | `rpc` | serving protocols, waiting for a starting member, and request fan-out to all members |
 //! | `foreground` | the work that this machine's own user is waiting for |
 //!
@@ -20,6 +21,7 @@ pub mod admission;
 pub mod advert;
 pub(crate) mod consensus;
 pub(crate) mod foreground;
+pub(crate) mod keys;
 pub(crate) mod local;
 pub(crate) mod membership;
 pub(crate) mod planning;

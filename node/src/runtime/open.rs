@@ -50,6 +50,12 @@ pub(super) async fn open_log(
     let timing = Timing::default();
     let log = match origin {
         Origin::New => {
+            if removal::of_folder(data).await.is_some() {
+                keep_model_records(data).await?;
+                let kept = Log::set_aside(data).await?;
+                info!(kept = %kept.display(), "this node was removed from its former mesh, whose log is kept");
+                removal::clear(data).map_err(io("the removal record"))?;
+            }
             let me = MemberInfo {
                 peer: ids::peer_key(gossip.local_peer_id()),
                 name: config.name.clone(),
@@ -60,7 +66,10 @@ pub(super) async fn open_log(
         Origin::Existing => open_existing(gossip, data, transport, timing).await?,
         Origin::Join(invite) => {
             let own = if Log::exists(data) { own_membership(data).await? } else { None };
-            let former = former_mesh(data, own, invite.mesh).await?;
+            let removed = removal::of_folder(data).await;
+            let was_removed = removed.is_some();
+            // No member depends on a node that was removed, so it is free to join any mesh.
+            let former = if was_removed { None } else { former_mesh(data, own, invite.mesh).await? };
             let resumes_join = own.is_none() && was_join_interrupted(data, invite.mesh);
             // An orphan's log has diverged. The node therefore starts with an empty log, even if it gets its old id
             // back. The old log is set aside only after the admission has succeeded.
@@ -74,7 +83,6 @@ pub(super) async fn open_log(
                 anew: is_orphan || !keeps_id,
             };
             let joining = protocol::join(gossip, &invite, me);
-            let was_removed = own.is_some_and(|(node, mesh)| removal::is_recorded(data, node, mesh));
             // A node that is already a member can start without the inviter's reply, so it waits only briefly.
             let joined = if is_member && !is_orphan && !was_removed {
                 timeout(REJOIN_DEADLINE, joining).await.unwrap_or_else(|_| Err(JoinError::Broken("timed out".into())))
@@ -107,19 +115,20 @@ pub(super) async fn open_log(
                         info!(%error, "this node has joined before; resuming with its log");
                     }
                     match open_existing(gossip, data, transport, timing).await {
-                        // The node had been removed from the mesh, so the join error is the one to report.
+                        // The node had left the mesh, so the join error is the one to report.
                         Err(RunError::NoMesh(_)) => return Err(error.into()),
                         opened => opened?,
                     }
                 }
-                Err(error) => return Err(error.into()),
+                Err(error) => {
+                    if let Some(removed) = removed {
+                        warn!("{}", removed.cause());
+                    }
+                    return Err(error.into());
+                }
                 Ok(admitted) => {
-                    // An earlier release has kept the names of its models only in the log.
-                    if own.is_some()
-                        && let Ok(former_log) = Recovery::open(data).await
-                    {
-                        let state = former_log.into_state().await;
-                        records::write(data, records::of_state(&state)).map_err(io("the records of the models"))?;
+                    if own.is_some() {
+                        keep_model_records(data).await?;
                     }
                     create_joined(gossip, data, &admitted, invite.mesh, transport, timing).await?
                 }
@@ -128,6 +137,14 @@ pub(super) async fn open_log(
     };
     info!(node = %log.node_id(), mesh = %log.mesh_id(), peer = %gossip.local_peer_id(), "in the mesh");
     Ok(log)
+}
+
+/// Copies the models' records out of a log that is about to be set aside. An earlier release has kept their names only
+/// there.
+async fn keep_model_records(data: &Path) -> Result<(), RunError> {
+    let Ok(former_log) = Recovery::open(data).await else { return Ok(()) };
+    let state = former_log.into_state().await;
+    records::write(data, records::of_state(&state)).map_err(io("the records of the models"))
 }
 
 /// The mesh that the data folder belongs to, unless it is the `invited` one. Also `None` for the sole member of a mesh,
@@ -233,7 +250,9 @@ async fn open_existing(
     let is_voter = log.voters().borrow().contains(&node);
     // Ids are issued in order, so a lower one than the next has been a member's.
     let is_former_member = !is_listed && state.next_node_id > node.0;
-    if is_former_member && !is_voter {
+    // A node that another member has removed keeps its log, and stops with the reason as soon as its tasks run.
+    let has_left = is_former_member && state.removal_of(node).is_none();
+    if has_left && !is_voter {
         // The node left the mesh, but stopped before it had deleted its log.
         log.shutdown().await;
         forget_mesh(data)?;

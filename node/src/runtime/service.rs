@@ -338,8 +338,7 @@ impl Service for NodeService {
     }
 
     fn other_nodes(&self) -> Vec<NodeApi> {
-        let known = api_address::of_members(&self.placeholder.node().view);
-        known.into_iter().map(|(name, address)| NodeApi::new(name, address)).collect()
+        api_address::of_members(&self.placeholder.node().view)
     }
 
     fn metrics(&self) -> String {

@@ -30,6 +30,7 @@ use crate::import::pull::wire as pull_wire;
 use crate::import::{ahead, staging};
 use crate::mesh::admission::protocol;
 use crate::mesh::consensus::{leader_failure, raft_network};
+use crate::mesh::keys::{self, MeshKeys};
 use crate::mesh::membership::{duplicate, exclusion, members, readmission};
 use crate::mesh::prompt_cache::{self, Caches};
 use crate::mesh::rpc::server::{BoxTask, Calls};
@@ -100,6 +101,7 @@ pub(super) fn start(node: &Node, parts: Parts) -> (Running, NodeService) {
     starter.start_memory_loans();
     starter.start_imports(parts.helper);
     starter.start_admission();
+    starter.start_keys();
     starter.start_models(parts.supervisor, &uploads);
     starter.tasks.spawn("cache", caches.clone().follow(corrupt));
     starter.serve_members("caches", prompt_cache::PROTOCOL, |calls| caches.serve(calls));
@@ -185,6 +187,13 @@ impl Starter<'_> {
         let view = self.view.clone();
         let joins = self.calls.serve(protocol::PROTOCOL, Access::Anyone, move |calls| protocol::serve(calls, view));
         self.tasks.spawn_boxed("admission", joins);
+    }
+
+    /// Saves when this node last saw each API key, and tells the members that ask.
+    fn start_keys(&mut self) {
+        let keys = MeshKeys::new(self.view.clone());
+        self.tasks.spawn("key uses", keys.clone().save_uses(self.node.config.data.clone()));
+        self.serve_members("keys", keys::PROTOCOL, |calls| keys.serve(calls));
     }
 
     /// Hosts models and encoders, and serves peers' calls to them.

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use coel_api::internal::api_url;
 use coel_gossip::Handle;
 use coel_model::internal::Yields;
 use coel_model::internal::disk::PromptCache;
@@ -28,6 +29,7 @@ use crate::import::pull::helper::HelperHandles;
 use crate::import::pull::part::PartPuller;
 use crate::import::{Importer, Imports};
 use crate::mesh::advert::api_address::ApiAddress;
+use crate::mesh::keys::KeyUses;
 use crate::mesh::membership::members::Departure;
 use crate::mesh::prompt_cache::last_clears;
 use crate::mesh::weights::encoders::EncoderStore;
@@ -234,7 +236,7 @@ impl Shared {
         StatusView {
             name: node.config.name.clone(),
             data: node.config.data.clone(),
-            api: format!("http://{api}"),
+            api: api_url(api, node.config.tls.is_some()),
             view: self.view.clone(),
             registry: self.registry.clone(),
             loaded: placeholder.loaded.clone(),
@@ -274,7 +276,7 @@ fn initial_offer(node: &Node, api: SocketAddr) -> OwnOffer {
     if config.store_only {
         offer.set_store_only();
     } else {
-        offer.set_api(ApiAddress::own(api));
+        offer.set_api(ApiAddress::own(api, config.tls.is_some()));
         offer.set_needs_wire_costs(config.needs_wire_costs());
     }
     offer
@@ -296,6 +298,7 @@ fn mesh_view(node: &Node, offer: &OwnOffer, registry: &ModelRegistry) -> MeshVie
         .with_kl_budget(config.kl_budget())
         .with_lossy(config.lossy)
         .with_prompt_cache(cache.clone())
+        .with_key_uses(KeyUses::load(&config.data, config.requires_key))
         .with_unregistered(&config.data);
     if config.yields == Yields::ExceptForeground { view.with_waiters() } else { view }
 }

@@ -158,7 +158,7 @@ fn too_many_redirects() -> Problem {
 
 /// Trusts the system's root certificates and the bundled web PKI roots. Loading the system's takes 15 ms, so only this
 /// client does it. The program's other HTTP clients connect only to this machine.
-fn tls() -> Result<ClientConfig, Problem> {
+pub fn tls() -> Result<ClientConfig, Problem> {
     let mut roots = RootCertStore::from_iter(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
     // System stores often contain unparsable certificates, which are skipped.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);

@@ -51,6 +51,7 @@ pub mod internal {
     pub use crate::testing::controls::{hold_from, release};
 
     pub use crate::gguf::choose_projector;
+    pub use crate::http::tls as client_tls;
     pub use crate::repository::hub::{bypass_cache, published_sha256};
     pub use crate::testing::controls::{damage, delay, list_hashes, squash};
 }

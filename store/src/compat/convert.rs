@@ -20,7 +20,7 @@ pub fn gather(state: &State, extensions: &Extensions) -> MeshState {
     });
     let extensions = stored!(extensions: Extensions => StoredExtensions {
         replicas, frozen, routing, routing_checkpoints, details, moves, move_totals, split, deployments, aliases, pinned,
-        wishes, removed, revision, loads, table, tombstones
+        wishes, removed, revision, loads, table, tombstones, access
     });
     upgrade(state, extensions)
 }
@@ -86,6 +86,7 @@ pub(super) fn write_extensions(mesh: &MeshState, view: &mut Extensions) {
     set(&mut view.aliases, &mesh.aliases);
     set(&mut view.removed, &mesh.removed);
     set(&mut view.tombstones, &mesh.tombstones);
+    set(&mut view.access, &mesh.access);
     set(&mut view.move_totals, &mesh.move_totals);
     set(&mut view.moves, &own.moves);
     set_frozen(&mut view.frozen, mesh.default.or(own.placement.as_ref().map(|placed| placed.model)), own);

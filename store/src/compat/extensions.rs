@@ -5,6 +5,7 @@ use super::convert::gather;
 use super::views::State;
 use crate::ids::{ExpertId, ModelId};
 use crate::precision::Precision;
+use crate::state::access::Access;
 use crate::state::extensions::{
     Cause, Deployment, Move, Removed, ResidencyChange, Resident, Split, UpdateRefusal, Wish,
 };
@@ -13,7 +14,7 @@ use crate::state::tombstones::Tombstones;
 use crate::state::{ModelDetails, Placement, mesh};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 /// The pure steps that apply an [`Update`](crate::Update) or a command to the state and its extensions.
 pub mod apply {
@@ -62,6 +63,8 @@ pub struct Extensions {
     pub(crate) table: Option<StoredTable>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) tombstones: Tombstones,
+    #[serde(skip_serializing_if = "Access::is_empty")]
+    pub(crate) access: Arc<Access>,
 }
 
 impl Extensions {
@@ -190,6 +193,7 @@ impl Extensions {
             details: only(&self.details, model),
             move_totals: self.move_totals.clone(),
             split: self.split,
+            access: self.access.clone(),
             deployments: only(&self.deployments, model),
             aliases: self.aliases_of(model).map(|alias| (alias.to_owned(), model)).collect(),
             pinned: self.pinned.get(&model).copied().into_iter().collect(),

@@ -19,7 +19,7 @@ pub struct State {
     pub members: BTreeMap<NodeId, Member>,
     /// The id for the next new member.
     pub next_node_id: u64,
-    /// Open and used-up invites by the hash of their token.
+    /// Open and used-up invites, by a verifier of their token or by the token's hash.
     pub invites: BTreeMap<TokenHash, Invite>,
     /// The registered models.
     pub models: BTreeMap<ModelId, Model>,

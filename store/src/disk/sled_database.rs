@@ -15,6 +15,7 @@ use super::damage::{damaged, guarded};
 use super::mark::Mark;
 use super::room::{DATABASE_RESERVE_BYTES, FullDisk, Hold, Room, WhenFull};
 use super::{Ack, Database, DiskError, Keys, OpenError, Write, WriteBatch, sync_folder};
+use coel_os::access::create_private_folder;
 use coel_os::sync::lock;
 use coel_os::{clock::set_timer_slack, durable};
 use std::collections::BTreeSet;
@@ -112,7 +113,7 @@ impl SledDatabase {
             OpenError::Damaged { .. } => room.probe().map_or_else(OpenError::from, |()| error),
             other => other,
         };
-        fs::create_dir_all(path).map_err(failed)?;
+        create_private_folder(path).map_err(failed)?;
         room.check(0)?;
         prepare_files(path).map_err(failed)?;
         let db = open_sled(path).map_err(blame_full_disk)?;

@@ -9,9 +9,10 @@ use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use super::raft::rpc::{Envelope, RpcReply, RpcRequest, check_append, check_vote};
 use super::raft::state_machine;
 use super::raft::types::{Entry, LogId, Payload, Vote};
-use crate::ids::{ExpertId, MeshId, ModelId, NodeId, Peer};
+use crate::ids::{ExpertId, MeshId, ModelId, NodeId, Peer, TokenHash};
 use crate::ladder::{Ladder, Ranges, Rung};
 use crate::precision::Precision;
+use crate::state::access::ApiKey;
 use crate::state::command::Command;
 use crate::state::extensions::{
     Cause, Layout, Move, ResidencyChange, RunningStage, Slot, Split, Stage, Update, UpdateRefusal, Wish,
@@ -68,8 +69,8 @@ pub fn calls() -> Vec<Vec<u8>> {
             stages: [(0, RunningStage::new(Stage::new(0..2, Precision::Q8), 64))].into(),
         },
     ];
-    let updates =
-        updates.into_iter().chain(sample_model_updates()).map(|update| RpcRequest::Update { update, wait_ms: 7 });
+    let updates = updates.into_iter().chain(sample_model_updates()).chain(sample_access_updates());
+    let updates = updates.map(|update| RpcRequest::Update { update, wait_ms: 7 });
     let register = Payload::Normal(Command::RegisterModel { id: model, model: Model::default() });
     let entries = vec![
         Entry::new(log_id(5), register, Some(NodeId(1))),
@@ -113,6 +114,15 @@ fn sample_model_updates() -> Vec<Update> {
         Update::Freed { model: c, node: NodeId(1), removal: 5 },
         Update::Attach { model: b, attachment: crate::Attachment::Ladder(ladder) },
         Update::Attach { model: b, attachment: crate::Attachment::Ranges(ranges) },
+    ]
+}
+
+fn sample_access_updates() -> [Update; 3] {
+    let key = ApiKey { hash: TokenHash([1; 32]), inference_only: true, created_ms: 7 };
+    [
+        Update::Invite { verifier: TokenHash([2; 32]), issuer: NodeId(1), uses: 8, expires_at_ms: 9 },
+        Update::AddKey { name: "editor".into(), key },
+        Update::RemoveKey(TokenHash([3; 32])),
     ]
 }
 
@@ -168,7 +178,7 @@ pub fn snapshots() -> Vec<Vec<u8>> {
         Update::Moves(vec![sample_move()]),
     ];
     let mut state = MeshState { members, ..MeshState::default() };
-    for update in updates.into_iter().chain(sample_model_updates()) {
+    for update in updates.into_iter().chain(sample_model_updates()).chain(sample_access_updates()) {
         state.apply_update(&update, None).expect("the samples are valid");
     }
     let encode = |state| state_machine::snapshot_bytes(&state, &Default::default()).unwrap_or_default();

@@ -20,6 +20,7 @@
 //! refuses, so the RPC version ([`crate::log`]) keeps the two releases from sharing a log.
 
 mod deployment;
+mod keys;
 mod ladder;
 mod members;
 mod record;
@@ -75,6 +76,8 @@ fn authority(change: Change) -> Authority {
             Command::Leave { node } | Command::Readmit { node } => Authority::Node(*node),
             _ => Authority::Member,
         },
+        Change::Invite { issuer, .. } => Authority::Node(issuer),
+        Change::AddKey(..) | Change::RemoveKey(_) => Authority::Member,
         Change::Reside(_) => Authority::Leader,
         Change::Drained(_, node, _) | Change::Freed(_, node, _) => Authority::Node(node),
         Change::Replicas(_) | Change::Split(_) | Change::Sync | Change::Register { .. } => Authority::Member,
@@ -134,6 +137,11 @@ fn check_chat_models(state: &MeshState, change: Change) -> Step<()> {
 fn dispatch(state: &mut MeshState, change: Change, origin: Option<Origin>) -> Step {
     match change {
         Change::Members(command) => return Ok(members::step(state, command, origin)?),
+        Change::Invite { verifier, issuer, uses, expires_at_ms } => {
+            members::issue_invite(state, verifier, issuer, uses, expires_at_ms);
+        }
+        Change::AddKey(name, key) => keys::add(state, name, key)?,
+        Change::RemoveKey(hash) => keys::remove(state, hash),
         Change::Replicas(count @ 1..=REPLICAS_MAX) => state.settings.replicas = Some(count),
         Change::Replicas(count) => return Err(UpdateRefusal::Replicas(count)),
         Change::Split(split) => state.settings.split = split,

@@ -3,13 +3,14 @@
 //!
 //! [`Command`] and [`Update`] are the encodings, and document each variant. A change borrows its data from them.
 
+use super::access::ApiKey;
 use super::attachments::Attachment;
 use super::command::{Assignment, Command};
 use super::extensions::{
     AdapterVersion, Layout, Move, ResidencyChange, RunningStage, Split, Update, UpdateRefusal, Wish,
 };
 use super::{Model, ModelDetails};
-use crate::ids::{Epoch, ExpertId, ModelId, NodeId};
+use crate::ids::{Epoch, ExpertId, ModelId, NodeId, TokenHash};
 use crate::ladder::{Ladder, Ranges};
 use crate::precision::{Bounds, Precision, Preference};
 use std::collections::BTreeMap;
@@ -18,6 +19,14 @@ use std::collections::BTreeMap;
 pub(super) enum Change<'a> {
     /// A command about members or invites.
     Members(&'a Command),
+    Invite {
+        verifier: TokenHash,
+        issuer: NodeId,
+        uses: u32,
+        expires_at_ms: u64,
+    },
+    AddKey(&'a str, ApiKey),
+    RemoveKey(&'a TokenHash),
     Replicas(u8),
     Split(Split),
     Sync,
@@ -95,6 +104,11 @@ impl<'a> Change<'a> {
             Update::Replicas(count) => Self::Replicas(*count),
             Update::Split(split) => Self::Split(*split),
             Update::Sync => Self::Sync,
+            &Update::Invite { verifier, issuer, uses, expires_at_ms } => {
+                Self::Invite { verifier, issuer, uses, expires_at_ms }
+            }
+            Update::AddKey { name, key } => Self::AddKey(name, *key),
+            Update::RemoveKey(hash) => Self::RemoveKey(hash),
             Update::RegisterModel { id, model, details } | Update::LegacyRegisterModel { id, model, details } => {
                 let announces = matches!(update, Update::RegisterModel { .. });
                 Self::Register { id: *id, model, details: Some(details), announces }

@@ -42,7 +42,7 @@ pub enum Command {
         name: String,
         /// Its addresses.
         addresses: Vec<String>,
-        /// The hash of the invite's token. The proposer has verified that the node knows the token.
+        /// The invite's key in the state. The proposer has verified that the node knows the token.
         token: TokenHash,
         /// The proposer's clock, milliseconds since the Unix epoch.
         now_ms: u64,
@@ -64,7 +64,8 @@ pub enum Command {
         /// Its addresses.
         addresses: Vec<String>,
     },
-    /// Opens an invite, or renews one with the same token.
+    /// Opens an invite, or renews one with the same token. Anyone who can read the hash can join with it, so nodes no
+    /// longer propose this.
     Invite {
         /// The hash of its token.
         token: TokenHash,
@@ -90,8 +91,8 @@ pub enum Command {
         /// The member.
         node: NodeId,
     },
-    /// Removes a member that is permanently down, with its replicas. For a member of a former mesh, stops expecting it
-    /// to rejoin.
+    /// Removes a member that is permanently down, with its replicas, and revokes the invites that name it as their
+    /// issuer. For a member of a former mesh, stops expecting it to rejoin.
     Forget {
         /// The member.
         node: NodeId,

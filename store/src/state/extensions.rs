@@ -15,10 +15,11 @@ pub use deployment::{
 pub use models::{Drain, Removed, ResidencyChange, Resident, Shares, Wish};
 pub use moves::{Cause, Move};
 
+use super::access::ApiKey;
 use super::attachments::Attachment;
 use super::command::{Command, Outcome, Refusal};
 use super::{Model, ModelDetails};
-use crate::ids::{Epoch, ModelId, NodeId};
+use crate::ids::{Epoch, ModelId, NodeId, TokenHash};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -204,6 +205,16 @@ pub enum Update {
         /// The addition.
         attachment: Attachment,
     },
+    /// Opens an invite whose token is proved with a signature. `verifier` is the public key, and identifies the invite
+    /// in commands. Only `issuer` may propose it, and forgetting that member revokes the invite.
+    #[doc(hidden)]
+    Invite { verifier: TokenHash, issuer: NodeId, uses: u32, expires_at_ms: u64 },
+    /// Adds a named API key.
+    #[doc(hidden)]
+    AddKey { name: String, key: ApiKey },
+    /// Removes the API key with this hash. Unlike a name, the hash cannot mean a later key if the update is repeated.
+    #[doc(hidden)]
+    RemoveKey(TokenHash),
 }
 
 impl Update {
@@ -233,6 +244,9 @@ impl Update {
             Self::Context { .. } => "context",
             Self::Attach { .. } => "attach",
             Self::Sync => "sync",
+            Self::Invite { .. } => "invite",
+            Self::AddKey { .. } => "add-key",
+            Self::RemoveKey(_) => "remove-key",
             Self::Command { command, .. } => command.name(),
         }
     }
@@ -312,6 +326,14 @@ pub enum UpdateRefusal {
     #[doc(hidden)]
     #[error("'{0}' is an embedding model or a reranker, and this needs a chat model")]
     Embedder(String),
+    /// The text cannot be the name of an API key.
+    #[doc(hidden)]
+    #[error("{0:?} cannot be the name of a key")]
+    InvalidKeyName(String),
+    /// The API key with this name exists already.
+    #[doc(hidden)]
+    #[error("the mesh already has a key named {0:?}")]
+    KeyExists(String),
 }
 
 impl UpdateRefusal {
@@ -338,6 +360,8 @@ impl UpdateRefusal {
             Self::Ladder(_) => "import or pull two or three GGUF files of the same model",
             Self::Encoder(_) => "import or pull other files",
             Self::Embedder(_) => "`coel ls` lists the models",
+            Self::InvalidKeyName(_) => "choose one that is not empty, without control characters or surrounding spaces",
+            Self::KeyExists(_) => "choose another name, or remove that key first (coel key rm NAME)",
             Self::NotForModel(_) => "propose it as a plain command",
         }
     }

@@ -3,6 +3,7 @@
 //! Snapshots encode these types. A new field needs a default value, and requires raising `SNAPSHOT_FORMAT` and
 //! `RPC_VERSION`.
 
+use super::access::Access;
 use super::extensions::{Cause, Deployment, Move, Removed, Resident, Split, Wish};
 use super::tombstones::Tombstones;
 use super::{Applied, FormerMesh, Invite, Member, MemberInfo, Model, ModelDetails, Placement};
@@ -31,6 +32,9 @@ pub struct MeshState {
     pub next_node_id: u64,
     /// Open and used-up invites.
     pub invites: BTreeMap<TokenHash, Invite>,
+    /// The issuers of invites, the API keys and the latest removals.
+    #[serde(default)]
+    pub access: Arc<Access>,
     /// The meshes that this one was recovered from, the latest last.
     pub former: Vec<FormerMesh>,
     pub settings: MeshSettings,
@@ -160,6 +164,7 @@ impl MeshState {
         self.former.push(FormerMesh { mesh: former_mesh, members });
         self.former.drain(..self.former.len().saturating_sub(FORMER_MAX));
         self.invites.clear();
+        Arc::make_mut(&mut self.access).issuers.clear();
         for record in self.records_mut() {
             record.placement = record.placement.as_ref().map(|placement| placement.recovered(node));
             // Drop the reports and offers of every node, including the survivor.

@@ -3,7 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `mesh` | `MeshState`, the value that the log replicates, with a record for each model |
-//! | this one, [`extensions`] | the parts of that value |
+//! | this one, [`extensions`], `access` | the parts of that value |
 //! | [`command`], [`extensions`] | encoded proposals and their outcomes |
 //! | `change` | the common form into which every entry decodes |
 //! | [`apply`] | the pure transition function, and authorization |
@@ -14,6 +14,7 @@
 //! Invariants, kept by [`apply`]: epochs only increase, node ids are never reused, every replica is on a member, only a
 //! replica's own node can mark it `ready`, and only the leader changes assignments.
 
+pub(crate) mod access;
 pub mod apply;
 pub(crate) mod attachments;
 mod change;
@@ -97,7 +98,7 @@ pub struct Member {
     pub awaited: bool,
 }
 
-/// Permission to join, identified by the hash of its token.
+/// Permission to join, identified by a verifier of its token or by the token's hash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invite {
     /// The number of nodes that it can still admit.

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use coel_node::control::{self, Request};
-use coel_node::mesh::admission::invite::{Invite, token_hash};
+use coel_node::internal::invite_verifier;
+use coel_node::mesh::admission::invite::Invite;
 use coel_node::status::Status;
 use coel_store::{Recovery, TokenHash};
 use serde::Serialize;
@@ -132,7 +133,7 @@ async fn write(data: PathBuf, count: Arc<Mutex<Count>>) {
     count().given += 1;
     let answer = control::ask::<String>(&data, &Request::Invite { uses: 1, ttl_s: TTL_S }, |_, _, _| ()).await;
     if let Some(invite) = answer.ok().and_then(|line| line.parse::<Invite>().ok()) {
-        count().acknowledged.insert(token_hash(&invite.token));
+        count().acknowledged.insert(invite_verifier(&invite.token));
     }
 }
 

@@ -144,6 +144,9 @@ impl Found {
         {
             self.command(name, "", on_node).await;
         }
+        for (name, flags) in [("key add", "app"), ("key ls", ""), ("key rm", "app")] {
+            self.command(name, flags, on_node).await;
+        }
         self.command("model alias", &format!("other {MODEL}"), on_node).await;
         for name in ["show", "model template", "model load", "model unload", "model rm"] {
             self.command(name, MODEL, on_node).await;

@@ -9,7 +9,8 @@
 //! - A blank key counts as no key everywhere, so an empty environment variable cannot expose a node.
 //! - DNS rebinding cannot reach a node that has no key, because the browser sends the attacker's name in `Host`.
 //!
-//! Only the key's hash is kept. The module has no users or quotas, and does not know where the key came from.
+//! Only the key's hash is kept. The module does not know where the key came from, and leaves named keys to
+//! [`keys`](super::keys).
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -24,6 +25,8 @@ use crate::service::Audience;
 #[derive(Clone, Default)]
 pub struct Auth {
     key: Option<blake3::Hash>,
+    /// Whether a request needs a key. Without `key`, only named keys are then left.
+    requires_key: bool,
     /// Allowed host names besides `localhost` and IP addresses.
     names: Vec<String>,
 }
@@ -32,7 +35,13 @@ impl Auth {
     /// Requires `key`, unless it is absent or blank. Surrounding white space is trimmed, as in a header. Without a key,
     /// requests may be addressed to `names`, `localhost` or an IP address.
     pub fn new(key: Option<&str>, names: &[String]) -> Self {
-        Self { key: effective(key).map(|key| blake3::hash(key.as_bytes())), names: names.to_vec() }
+        let key = effective(key).map(|key| blake3::hash(key.as_bytes()));
+        Self { key, requires_key: key.is_some(), names: names.to_vec() }
+    }
+
+    /// The same rule, but no request is served without a key, even if the node has none of its own.
+    pub(super) fn requiring_key(self) -> Self {
+        Self { requires_key: true, ..self }
     }
 
     /// Authenticates a request by its headers.
@@ -40,28 +49,21 @@ impl Auth {
     /// # Errors
     /// 401, saying whether the key was missing, malformed or wrong; 403 for a host name that is not allowed.
     pub fn check(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        let Some(expected) = self.key else { return self.check_host(headers) };
-        // Anthropic's clients use this header.
-        if headers.get("x-api-key").is_some_and(|key| blake3::hash(key.as_bytes().trim_ascii()) == expected) {
+        if !self.requires_key {
+            return self.check_host(headers);
+        }
+        // Hashes have equal length and are compared in constant time, so nothing reveals the length of the key.
+        if given_keys(headers).any(|key| Some(blake3::hash(key)) == self.key) {
             return Ok(());
         }
-        let Some(value) = headers.get(AUTHORIZATION) else {
-            return Err(ApiError::unauthorized(
-                "an API key is required and none was given: send the header `Authorization: Bearer KEY`",
-            ));
-        };
-        let given = value.to_str().ok().and_then(|text| text.split_once(' '));
-        let Some((_, key)) = given.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")) else {
-            return Err(ApiError::unauthorized(
-                "the Authorization header is not of the form `Bearer KEY`: send the API key in that form",
-            ));
-        };
-        // Hashes have equal length and are compared in constant time, so nothing reveals the length of the key.
-        if blake3::hash(key.trim().as_bytes()) == expected {
-            Ok(())
+        let fault = if headers.contains_key(AUTHORIZATION) && bearer_token(headers).is_none() {
+            "the Authorization header is not of the form `Bearer KEY`: send the API key in that form"
+        } else if given_keys(headers).next().is_none() {
+            "an API key is required and none was given: send the header `Authorization: Bearer KEY`"
         } else {
-            Err(ApiError::unauthorized("the API key is wrong: send the one that this node was started with"))
-        }
+            "the API key is wrong or was removed: send this node's own key, or one from `coel key add`"
+        };
+        Err(ApiError::unauthorized(fault))
     }
 }
 
@@ -72,7 +74,7 @@ impl Auth {
     /// Those of [`Self::check`].
     pub fn audience(&self, headers: &HeaderMap) -> Result<Audience, ApiError> {
         let is_key_given = headers.contains_key(AUTHORIZATION) || headers.contains_key("x-api-key");
-        if self.key.is_some() && !is_key_given {
+        if self.requires_key && !is_key_given {
             return Ok(Audience::Anyone);
         }
         self.check(headers).map(|()| Audience::KeyHolders)
@@ -96,6 +98,17 @@ impl Auth {
     }
 }
 
+/// The keys that a request carries. Anthropic's clients use `x-api-key`.
+pub(super) fn given_keys(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+    let anthropic = headers.get("x-api-key").map(|key| key.as_bytes().trim_ascii());
+    anthropic.into_iter().chain(bearer_token(headers).map(str::as_bytes))
+}
+
+fn bearer_token(headers: &HeaderMap) -> Option<&str> {
+    let (scheme, key) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then_some(key.trim())
+}
+
 /// The `Host` header in lower case, without its port.
 pub(super) fn host_name(headers: &HeaderMap) -> String {
     let host = headers.get(HOST).map(|host| String::from_utf8_lossy(host.as_bytes())).unwrap_or_default();
@@ -115,7 +128,7 @@ pub(super) fn is_addressed_locally(headers: &HeaderMap) -> bool {
 
 impl fmt::Debug for Auth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.key.is_some() { "Auth(key required)" } else { "Auth(open)" })
+        f.write_str(if self.requires_key { "Auth(key required)" } else { "Auth(open)" })
     }
 }
 
@@ -123,7 +136,8 @@ impl fmt::Debug for Auth {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the API address {address} can be reached from other machines, but the API key is {key}: \
-     give one with --api-key (COEL_API_KEY), or use --api 127.0.0.1:{port} instead",
+     give one with --api-key (COEL_API_KEY), accept only the keys of `coel key add` with --require-key, or use \
+     --api 127.0.0.1:{port} instead",
     port = .address.port()
 )]
 pub struct BindRefused {
@@ -148,4 +162,9 @@ pub fn check_bind(address: SocketAddr, key: Option<&str>) -> Result<(), BindRefu
 /// The key without surrounding white space, or `None` if it is blank.
 fn effective(key: Option<&str>) -> Option<&str> {
     key.map(str::trim).filter(|key| !key.is_empty())
+}
+
+/// Whether `auth` refuses requests without a valid key.
+pub fn requires_key(auth: &Auth) -> bool {
+    auth.requires_key
 }

@@ -5,7 +5,7 @@
 //! on one connection, or in accepting one, affects no other connection. A connection that gets no slot, or loses it
 //! before its response has begun, is sent a whole 503.
 //!
-//! The module knows HTTP framing, but not the routes.
+//! The module knows HTTP framing and whether a connection is encrypted, but not the routes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,6 +23,7 @@ use axum::http::Uri;
 use axum::http::uri::PathAndQuery;
 use coel_os::net;
 use futures::FutureExt;
+use futures::future::{self, BoxFuture};
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -31,12 +32,13 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, Interest, ReadBuf, Ready};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
 use super::origin::Endpoints;
+use super::tls::{HANDSHAKE_RECORD, Tls, Unencrypted};
 
 /// The delay before retrying a failed accept, which usually means that the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
@@ -61,7 +63,7 @@ const LINGER_MAX: Duration = Duration::from_secs(10);
 pub(super) struct Limits {
     /// Open connections.
     pub connections: usize,
-    /// The timeout for receiving a request's headers, which is also the idle timeout.
+    /// The timeout for receiving a request's headers, which is also the idle timeout and that of a TLS handshake.
     pub headers: Duration,
     /// The timeout for a client that reads nothing.
     pub unread: Duration,
@@ -90,7 +92,13 @@ pub async fn bind(address: SocketAddr) -> io::Result<Vec<TcpListener>> {
 }
 
 /// Serves `app` until `stopping`, and then until the requests in flight are complete.
-pub(super) async fn serve(listeners: Vec<TcpListener>, app: Router, limits: Limits, stopping: CancellationToken) {
+pub(super) async fn serve(
+    listeners: Vec<TcpListener>,
+    app: Router,
+    tls: Option<Tls>,
+    limits: Limits,
+    stopping: CancellationToken,
+) {
     let open = Arc::new(Open::default());
     let tasks = TaskTracker::new();
     let refusals = Refusals {
@@ -105,12 +113,14 @@ pub(super) async fn serve(listeners: Vec<TcpListener>, app: Router, limits: Limi
         let refusals = refusals.clone();
         let open = open.clone();
         let app = app.clone();
+        let tls = tls.clone();
         let connection_tasks = tasks.clone();
         let stopping = stopping.clone();
         tasks.spawn(async move {
             while let Some(connection) = stopping.run_until_cancelled(accept(&listener)).await {
                 let Some((slot, victim_closed)) = open.enter(limits.connections) else {
-                    refusals.send(Arc::new(connection)).await;
+                    let socket = WriteTimeout::new(Arc::new(connection), LINGER_MAX, Answering::default());
+                    refusals.send(open_wire(socket, tls.clone())).await;
                     continue;
                 };
                 if let Some(closed) = victim_closed {
@@ -120,6 +130,7 @@ pub(super) async fn serve(listeners: Vec<TcpListener>, app: Router, limits: Limi
                 connection_tasks.spawn(serve_connection(
                     connection,
                     app.clone(),
+                    tls.clone(),
                     slot,
                     limits,
                     refusals.clone(),
@@ -130,6 +141,32 @@ pub(super) async fn serve(listeners: Vec<TcpListener>, app: Router, limits: Limi
     }
     tasks.close();
     tasks.wait().await;
+}
+
+trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
+
+/// The bytes of HTTP on a connection, whether or not they are encrypted below.
+struct Wire {
+    io: Box<dyn Duplex>,
+    /// Set if the server has a certificate, and the client did not begin with TLS.
+    unencrypted: Option<Unencrypted>,
+}
+
+/// A connection that may still have its TLS handshake to do.
+type OpeningWire = BoxFuture<'static, io::Result<Wire>>;
+
+fn open_wire(socket: WriteTimeout, tls: Option<Tls>) -> OpeningWire {
+    Box::pin(async move {
+        let Some(tls) = tls else { return Ok(Wire { io: Box::new(socket), unencrypted: None }) };
+        let mut first = [0];
+        socket.io.peek(&mut first).await?;
+        if first != [HANDSHAKE_RECORD] {
+            return Ok(Wire { io: Box::new(socket), unencrypted: Some(Unencrypted) });
+        }
+        Ok(Wire { io: Box::new(tls.accept(socket).await?), unencrypted: None })
+    })
 }
 
 /// The body of the 503.
@@ -149,7 +186,7 @@ struct Refusals {
 
 impl Refusals {
     /// Waits for a permit, and then refuses `connection` in the background.
-    async fn send(&self, connection: Arc<TcpStream>) {
+    async fn send(&self, connection: OpeningWire) {
         let Self { permits, tasks, stopping } = self.clone();
         let permit = permits.clone().acquire_owned().await;
         tasks.spawn(async move {
@@ -173,8 +210,8 @@ impl Refusals {
 
 /// Writes the 503 and discards the request. Closing a socket with unread bytes would reset the connection, and the
 /// client could lose the response.
-async fn refuse(connection: Arc<TcpStream>) -> io::Result<()> {
-    let mut socket = WriteTimeout::new(connection, LINGER_MAX, Answering::default());
+async fn refuse(connection: OpeningWire) -> io::Result<()> {
+    let mut socket = connection.await?.io;
     let response = format!(
         "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\
          Retry-After: 1\r\nConnection: close\r\n\r\n{FULL}",
@@ -216,6 +253,7 @@ fn set_options(connection: &TcpStream, limits: Limits) -> io::Result<()> {
 async fn serve_connection(
     connection: TcpStream,
     app: Router,
+    tls: Option<Tls>,
     slot: Slot,
     limits: Limits,
     refusals: Refusals,
@@ -226,7 +264,19 @@ async fn serve_connection(
     }
     let addresses = connection.peer_addr().ok().zip(connection.local_addr().ok());
     let endpoints = addresses.map(|(client, server)| Endpoints { client: client.ip(), server: server.ip() });
+    let connection = Arc::new(connection);
     let answering = slot.state.answering.clone();
+    let mut opening = open_wire(WriteTimeout::new(connection.clone(), limits.unread, answering.clone()), tls);
+    let opened = tokio::select! {
+        biased;
+        opened = timeout(limits.headers, &mut opening) => opened.unwrap_or_else(|late| Err(late.into())),
+        () = slot.state.evicted.cancelled() => return refusals.send(opening).await,
+        () = stopping.cancelled() => return,
+    };
+    let Wire { io, unencrypted } = match opened {
+        Ok(wire) => wire,
+        Err(error) => return tracing::debug!(%error, "a TLS handshake failed"),
+    };
     let answer = service_fn(move |request: Request<Incoming>| {
         let app = app.clone();
         let answering = answering.clone();
@@ -237,6 +287,9 @@ async fn serve_connection(
             if let Some(endpoints) = endpoints {
                 request.extensions_mut().insert(endpoints);
             }
+            if let Some(unencrypted) = unencrypted {
+                request.extensions_mut().insert(unencrypted);
+            }
             let guard = BufferedOnDrop { answering };
             let response = app.oneshot(request).await;
             guard.answering.set(Answering::RESPONDING);
@@ -245,21 +298,20 @@ async fn serve_connection(
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(limits.headers);
-    let connection = Arc::new(connection);
     let answering = slot.state.answering.clone();
-    let io = TokioIo::new(WriteTimeout::new(connection.clone(), limits.unread, answering.clone()));
-    let mut serving = std::pin::pin!(http.serve_connection(io, answer));
+    let mut serving = http.serve_connection(TokioIo::new(io), answer);
     let ended = tokio::select! {
-        ended = serving.as_mut() => ended,
+        ended = &mut serving => ended,
         () = slot.state.evicted.cancelled() => {
             if !answering.has(Answering::RESPONDING) {
-                refusals.send(connection.clone()).await;
+                let io = serving.into_parts().io.into_inner();
+                refusals.send(future::ok(Wire { io, unencrypted }).boxed()).await;
                 Ok(())
             } else if answering.has(Answering::RECEIVED) {
                 // Its request was read and accepted just as it was evicted. The response is completed, and the
                 // connection that took the slot does not wait for that.
                 slot.state.closed.cancel();
-                serving.as_mut().graceful_shutdown();
+                Pin::new(&mut serving).graceful_shutdown();
                 serving.await
             } else {
                 // A response began before the whole request had arrived, so a 503 can no longer be sent.
@@ -268,7 +320,7 @@ async fn serve_connection(
         }
         () = disconnected(&connection, &answering) => Ok(()),
         () = stopping.cancelled() => {
-            serving.as_mut().graceful_shutdown();
+            Pin::new(&mut serving).graceful_shutdown();
             serving.await
         }
     };

@@ -18,6 +18,7 @@ use super::answer::{Target, check_ignored, until_closing};
 use super::body::{self, memory::HELD_BYTES};
 use super::error::ApiError;
 use super::fields::outside;
+use super::keys::Caller;
 use super::models::{self, Catalog};
 use super::ollama::{self, Unload};
 use super::routes::{App, refuser};
@@ -67,12 +68,14 @@ pub(super) fn routes() -> Router<App> {
 
 async fn handle(app: &App, endpoint: Endpoint, request: Request) -> Result<Response, ApiError> {
     let began = Instant::now();
+    let caller = Caller::of(&request);
     let parse = move |body: &[u8]| request::read(endpoint, body);
-    let ((mut batch, settings), turn) = match endpoint {
+    let ((mut batch, mut settings), turn) = match endpoint {
         Endpoint::Ollama | Endpoint::OllamaLegacy => ollama::read(app, request, parse).await?,
         Endpoint::OpenAi | Endpoint::Rerank => body::read(request, &app.turns, parse).await?,
     };
     check_ignored(app, &settings.ignored)?;
+    settings.unloads = settings.unloads && caller.may_unload(!batch.inputs.is_empty(), &mut settings.ignored)?;
     let target = find(app, endpoint, &batch.model).await?;
     batch.model.clone_from(&target.id);
     let width = app.service.model_details(&target.id).map(|details| details.hidden_size);

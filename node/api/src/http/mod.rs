@@ -15,14 +15,15 @@
 //! | `connections`, `routes`, `body` | Connection limits, routing, and reading bodies |
 //! | `media_type`, `json`, `fields` | Decode a body, and read it field by field |
 //! | `error`, `ignored`, `tool_result` | Errors, `coel.ignored`, and tool results as text |
-//! | `auth`, `cors`, `origin` | The API key, cross-origin requests, and detecting local clients |
+//! | `auth`, `keys`, `tls`, `protection` | The node's own API key, named keys and HTTPS |
+//! | `cors`, `origin` | Cross-origin requests, and detecting local clients |
 //! | `page` | The dashboard |
 //!
-//! TLS and quotas are deliberately left to a reverse proxy.
+//! Quotas are deliberately left to a reverse proxy.
 
 mod answer;
 pub mod anthropic;
-mod auth;
+pub(crate) mod auth;
 mod body;
 mod compat;
 mod connections;
@@ -33,12 +34,14 @@ mod fields;
 pub(crate) mod ignored;
 mod images;
 mod json;
+pub(crate) mod keys;
 mod media_type;
 mod models;
 mod ollama;
 pub mod openai;
 mod origin;
 mod page;
+pub(crate) mod protection;
 mod reply;
 mod request;
 pub mod responses;
@@ -46,6 +49,7 @@ mod routes;
 mod stream;
 #[cfg(test)]
 mod tests;
+pub(crate) mod tls;
 mod tool_result;
 
 use std::future::Future;
@@ -63,6 +67,7 @@ pub use error::ApiError;
 use crate::service::Service;
 use coel_base::system::open_files_max;
 use connections::Limits;
+use protection::{Protection, serve_protected};
 
 /// Access control and validation settings.
 #[derive(Debug, Clone, Default)]
@@ -119,22 +124,25 @@ pub async fn serve(
     options: Options,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) {
-    serve_with(listeners, service, options, shutdown, Timeouts::default()).await;
+    serve_protected(listeners, service, options, Protection::default(), shutdown).await;
 }
 
 async fn serve_with(
     listeners: Vec<TcpListener>,
     service: Arc<dyn Service>,
     options: Options,
+    protection: Protection,
     shutdown: impl Future<Output = ()> + Send + 'static,
     timeouts: Timeouts,
 ) {
     let addresses: Vec<_> = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
-    tracing::info!(?addresses, ?options, "serving the API");
+    let Protection { keys, requires_key, tls } = protection;
+    let options = if requires_key { Options { auth: options.auth.requiring_key(), ..options } } else { options };
+    tracing::info!(?addresses, ?options, https = tls.is_some(), "serving the API");
     // `stopping` begins the shutdown, and `closing` ends the generations that outlast `drain`.
     let stopping = CancellationToken::new();
     let closing = CancellationToken::new();
-    let app = routes::router(service, options, timeouts.keepalive, stopping.clone(), closing.clone());
+    let app = routes::router(service, options, keys, timeouts.keepalive, stopping.clone(), closing.clone());
     let stop = async {
         shutdown.await;
         stopping.cancel();
@@ -145,7 +153,7 @@ async fn serve_with(
         tracing::warn!(?addresses, "connections were still open when the API stopped");
     };
     tokio::select! {
-        () = connections::serve(listeners, app, timeouts.limits, stopping.clone()) => {}
+        () = connections::serve(listeners, app, tls, timeouts.limits, stopping.clone()) => {}
         () = stop => {}
     }
 }

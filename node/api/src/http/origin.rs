@@ -25,10 +25,16 @@ pub(super) struct Endpoints {
     pub server: IpAddr,
 }
 
+impl Endpoints {
+    pub fn are_on_one_machine(&self) -> bool {
+        self.client.to_canonical().is_loopback() || self.client == self.server
+    }
+}
+
 pub(super) fn is_made_locally(request: &Request) -> bool {
-    let Some(Endpoints { client, server }) = request.extensions().get::<Endpoints>().copied() else { return false };
+    let Some(endpoints) = request.extensions().get::<Endpoints>() else { return false };
     let headers = request.headers();
-    let is_loopback = client.to_canonical().is_loopback();
+    let is_loopback = endpoints.client.to_canonical().is_loopback();
     // Detect proxies that add no header: nginx uses HTTP/1.0 by default, and others may pass on the host name that
     // their client used.
     let has_foreign_name = || {
@@ -41,7 +47,7 @@ pub(super) fn is_made_locally(request: &Request) -> bool {
     let is_forwarded = PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
         || request.version() == Version::HTTP_10
         || (is_loopback && has_foreign_name());
-    (is_loopback || client == server) && !is_forwarded
+    endpoints.are_on_one_machine() && !is_forwarded
 }
 
 /// Runs a request's `handler`, within which [`is_local`] returns the given value.

@@ -22,6 +22,7 @@ use serde_json::json;
 use super::body;
 use super::error::ApiError;
 use super::fields::Fields;
+use super::keys::Caller;
 use super::routes::App;
 use super::stream::UNBUFFERED;
 use crate::service::{Audience, Overview};
@@ -95,7 +96,12 @@ async fn parse_markdown(State(app): State<App>, request: Request) -> Result<Resp
 }
 
 /// Streams the overview of the default model or of `?model=ID`, and then its changes.
-async fn mesh(State(app): State<App>, Extension(audience): Extension<Audience>, RawQuery(query): RawQuery) -> Response {
+async fn mesh(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Extension(audience): Extension<Audience>,
+    RawQuery(query): RawQuery,
+) -> Response {
     let model = query.iter().flat_map(|query| query.split('&')).find_map(|pair| pair.strip_prefix("model="));
     // Without the key, the response must not reveal which models exist.
     let overviews = match model {
@@ -115,6 +121,9 @@ async fn mesh(State(app): State<App>, Extension(audience): Extension<Audience>, 
             overviews.changed().await.ok()?;
         }
     });
+    // The stream could otherwise outlast the removal of its key for any length of time.
+    let gate = app.gate;
+    let news = news.take_while(move |_| std::future::ready(gate.still_admits(caller)));
     let news = news.take_until(app.stopping.cancelled_owned());
     ([UNBUFFERED], Sse::new(news).keep_alive(KeepAlive::new().interval(app.keepalive))).into_response()
 }

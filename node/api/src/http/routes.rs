@@ -24,11 +24,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use super::answer::{Dialect, answer, count};
-use super::auth::{Auth, is_addressed_locally};
+use super::auth::is_addressed_locally;
 use super::body::{self, Turns};
 use super::error::{ApiError, RETRY_NOT_READY_S};
+use super::keys::{Gate, NamedKeys};
 use super::responses::store::Store;
-use super::{Cors, Options, anthropic, embeddings, models, ollama, openai, page, responses};
+use super::{Cors, Options, anthropic, embeddings, models, ollama, openai, page, responses, tls};
 use crate::service::{Audience, Service};
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -37,7 +38,7 @@ const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=
 #[derive(Clone)]
 pub(super) struct App {
     pub service: Arc<dyn Service>,
-    auth: Auth,
+    pub gate: Gate,
     pub cors: Cors,
     /// Whether fields that this API does not know are refused.
     pub strict: bool,
@@ -59,6 +60,7 @@ pub(super) struct App {
 pub(super) fn router(
     service: Arc<dyn Service>,
     options: Options,
+    keys: Option<Arc<dyn NamedKeys>>,
     keepalive: Duration,
     stopping: CancellationToken,
     closing: CancellationToken,
@@ -67,7 +69,7 @@ pub(super) fn router(
     let ledger = service.memory_ledger();
     let app = App {
         service,
-        auth,
+        gate: Gate { auth, keys },
         cors: cors.clone(),
         strict,
         ignored: Arc::default(),
@@ -103,21 +105,17 @@ pub(super) fn router(
         .with_state(app)
 }
 
-/// Opens the request's span, checks the key, and records the [`Audience`].
+/// Opens the request's span, checks the key, and records the caller and its [`Audience`].
 async fn guard(State(app): State<App>, mut request: Request, next: Next) -> Response {
     let path = request.uri().path();
     let span = tracing::info_span!("http", method = %request.method(), path);
     let refuse = refuser(path);
-    let allowed = match path {
-        "/healthz" | "/health" => Ok(Audience::Anyone),
-        "/readyz" => Ok(app.auth.audience(request.headers()).unwrap_or(Audience::Anyone)),
-        path if page::is_open(path) => app.auth.audience(request.headers()),
-        _ => app.auth.check(request.headers()).map(|()| Audience::KeyHolders),
-    };
+    let allowed = tls::check_encrypted(&request).and_then(|()| app.gate.admit(path, request.headers()));
     async move {
         let response = match allowed {
             Ok(_) if ollama::is_probe(&request) => ollama::probe(),
-            Ok(audience) => {
+            Ok((caller, audience)) => {
+                request.extensions_mut().insert(caller);
                 request.extensions_mut().insert(audience);
                 let is_local = super::origin::is_made_locally(&request);
                 let handler = super::origin::scope(is_local, next.run(request));
@@ -186,8 +184,7 @@ async fn other_nodes(State(app): State<App>, headers: HeaderMap) -> Response {
     // on their own machine.
     let is_local = is_addressed_locally(&headers);
     let nodes = app.service.other_nodes().into_iter().filter(|node| is_local || !node.address.ip().is_loopback());
-    let nodes: Vec<_> =
-        nodes.map(|node| json!({ "name": node.name, "api": format!("http://{}", node.address) })).collect();
+    let nodes: Vec<_> = nodes.map(|node| json!({ "name": node.name, "api": node.url() })).collect();
     Json(json!({ "nodes": nodes })).into_response()
 }
 

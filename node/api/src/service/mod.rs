@@ -12,7 +12,7 @@ mod overview;
 mod prefill;
 pub(crate) mod prompt_usage;
 mod pull;
-mod route;
+pub(crate) mod route;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -142,13 +142,25 @@ pub struct NodeApi {
     pub name: String,
     /// The address, as reachable from this node's machine.
     pub address: SocketAddr,
+    /// Whether it serves HTTPS.
+    #[doc(hidden)]
+    pub is_https: bool,
 }
 
 impl NodeApi {
     /// The API of the node `name`.
     pub fn new(name: String, address: SocketAddr) -> Self {
-        Self { name, address }
+        Self { name, address, is_https: false }
     }
+
+    pub(crate) fn url(&self) -> String {
+        api_url(self.address, self.is_https)
+    }
+}
+
+/// The base URL of an API that listens on `address`.
+pub fn api_url(address: SocketAddr, is_https: bool) -> String {
+    format!("{}://{address}", if is_https { "https" } else { "http" })
 }
 
 #[cfg(test)]

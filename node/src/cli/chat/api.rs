@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::Context;
-use coel_api::internal::PrefillProgress;
+use coel_api::internal::{PrefillProgress, api_url};
 use coel_api::service::RouteUsage;
 use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 use serde_json::Value;
@@ -31,11 +31,17 @@ pub struct Node {
 }
 
 impl Node {
-    /// The node on this machine, from the `api` URL in its status. Windows cannot connect to an unspecified address.
+    /// The node on this machine, from the `api` URL in its status.
     pub fn local(name: String, api: &str) -> Self {
-        let listens = api.strip_prefix("http://").and_then(|address| address.parse().ok());
-        let url = listens.map_or_else(|| api.to_owned(), |listens| format!("http://{}", reachable(listens)));
+        let url = local_address(api).map_or_else(|| api.to_owned(), |address| api_url(address, false));
         Self { name, url }
+    }
+
+    /// An entry of `/v1/coel/nodes`. A node that serves HTTPS is asked in plain HTTP only over loopback.
+    fn listed(entry: &Value) -> Option<Self> {
+        let (address, is_https) = split_api_url(entry["api"].as_str()?)?;
+        let url = api_url(address, is_https && !address.ip().is_loopback());
+        Some(Self { name: format!("node {}", entry["name"].as_str()?), url })
     }
 
     /// Parses a base URL, with or without `/v1`.
@@ -51,15 +57,21 @@ impl Node {
     }
 }
 
-/// An address to connect to, for an API that listens on `listens`.
-pub(in crate::cli) fn reachable(listens: SocketAddr) -> SocketAddr {
-    if !listens.ip().is_unspecified() {
-        return listens;
-    }
-    match listens {
+/// The address in the URL of an API, and whether it serves HTTPS.
+fn split_api_url(url: &str) -> Option<(SocketAddr, bool)> {
+    let (scheme, address) = url.split_once("://").filter(|(scheme, _)| ["http", "https"].contains(scheme))?;
+    Some((address.parse().ok()?, scheme == "https"))
+}
+
+/// The address at which the node on this machine serves plain HTTP, which it does even if its `api` URL has `https`.
+/// Windows cannot connect to an unspecified address.
+pub(in crate::cli) fn local_address(api: &str) -> Option<SocketAddr> {
+    let (listens, _) = split_api_url(api)?;
+    Some(match listens {
+        _ if !listens.ip().is_unspecified() => listens,
         SocketAddr::V4(_) => (Ipv4Addr::LOCALHOST, listens.port()).into(),
         SocketAddr::V6(_) => (Ipv6Addr::LOCALHOST, listens.port()).into(),
-    }
+    })
 }
 
 /// How a reply ended.
@@ -145,6 +157,11 @@ impl ChatApi {
             .connect_timeout(CONNECT_TIMEOUT)
             // Do not pool connections: the node closes idle ones sooner than users send their next message.
             .pool_max_idle_per_host(0);
+        // A node's certificate often comes from a private authority, which only the system's store has.
+        let client = match coel_cloud::internal::client_tls() {
+            Ok(tls) => client.use_preconfigured_tls(tls),
+            Err(_) => client,
+        };
         Ok(Self { client: client.build()?, api_key })
     }
 
@@ -170,11 +187,7 @@ impl ChatApi {
     pub async fn other_nodes(&self, node: &Node) -> Option<Vec<Node>> {
         let response = self.request(Method::GET, node, "/v1/coel/nodes").timeout(LISTING_TIMEOUT).send().await.ok()?;
         let listing: Value = response.json().await.ok()?;
-        let parse = |entry: &Value| {
-            let address: SocketAddr = entry["api"].as_str()?.strip_prefix("http://")?.parse().ok()?;
-            Some(Node { name: format!("node {}", entry["name"].as_str()?), url: format!("http://{address}") })
-        };
-        Some(listing["nodes"].as_array()?.iter().filter_map(parse).collect())
+        Some(listing["nodes"].as_array()?.iter().filter_map(Node::listed).collect())
     }
 
     /// Starts a streamed reply. [`SILENCE_TIMEOUT`] applies only if there is another node to try (`has_alternative`).
@@ -250,7 +263,9 @@ impl ReplyStream {
 }
 
 async fn unless_silent<T>(limit: Duration, read: impl Future<Output = reqwest::Result<T>>) -> Result<T, ReplyError> {
-    timeout(limit, read).await.map_err(|_| lost(format!("silent for {} s", limit.as_secs())))?.map_err(lost)
+    let result = timeout(limit, read).await.map_err(|_| lost(format!("silent for {} s", limit.as_secs())))?;
+    // The error names only the step that failed. Its cause may be a certificate that is not trusted.
+    result.map_err(|error| lost(anyhow::Error::from(error).root_cause()))
 }
 
 fn lost(why: impl ToString) -> ReplyError {
@@ -358,9 +373,18 @@ mod tests {
             ("http://0.0.0.0:4680", "http://127.0.0.1:4680"),
             ("http://[::]:4680", "http://[::1]:4680"),
             ("http://10.0.0.2:4680", "http://10.0.0.2:4680"),
+            ("https://0.0.0.0:4680", "http://127.0.0.1:4680"),
         ] {
             assert_eq!(Node::local("desk".into(), api).url, expected);
         }
+    }
+
+    #[test]
+    fn a_listed_node_keeps_https_unless_it_is_on_loopback() {
+        let url = |api: &str| Node::listed(&serde_json::json!({ "name": "desk", "api": api })).map(|node| node.url);
+        assert_eq!(url("https://10.0.0.2:4680").as_deref(), Some("https://10.0.0.2:4680"));
+        assert_eq!(url("https://127.0.0.1:4680").as_deref(), Some("http://127.0.0.1:4680"));
+        assert_eq!([url("ftp://10.0.0.2:4680"), url("https://example.org:4680")], [None, None]);
     }
 
     #[test]

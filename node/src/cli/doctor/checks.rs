@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use super::reach::{Endpoint, Reply, Transport};
 use crate::base::system::Allowance;
-use crate::config::Size;
+use crate::config::{Size, TlsFiles};
 use crate::monitor::status::{DeploymentStatus, GpuFallback, ModelSummary, NodeStatus, StageStatus, Status};
 
 /// Free disk space below which a node soon stops accepting weights.
@@ -158,6 +158,16 @@ pub fn gpu_fault(device: &str, found: String, is_usable: bool) -> Finding {
 /// node is keeping the CPU busy.
 pub fn idle_gpu(device: Device) -> Finding {
     passed(device.to_string(), "works, but the running node chose the CPU; its log says why")
+}
+
+/// Checks that a node could serve HTTPS from these files.
+pub fn certificate(files: &TlsFiles) -> Finding {
+    match files.load() {
+        Ok(_) => passed("https", format!("{} matches its key", files.cert.display())),
+        Err(error) => {
+            failed("https", error.to_string(), "Replace the file, or choose others with --tls-cert and --tls-key")
+        }
+    }
 }
 
 /// Reports the ports of the running node.

@@ -19,7 +19,7 @@ use super::console::single_line;
 use super::{ClientArgs, Failure, print};
 use crate::base::system::{Allowance, free_disk_bytes, raise_open_files};
 use crate::base::test_variables;
-use crate::config::{NodeConfig, StartArgs};
+use crate::config::{NodeConfig, StartArgs, Startup};
 use crate::control::{ControlError, Request, ask};
 use crate::monitor::status::{FullStatus, ModelState};
 use crate::placement::Proposal;
@@ -41,13 +41,16 @@ pub struct Doctor {
 impl Doctor {
     /// Prints a line for each check, and fails if any check finds a problem.
     pub async fn run(self) -> Result<(), Failure> {
-        let config = self.node.resolve(&self.client.data.dir).map_err(Failure::usage)?.config;
+        let Startup { config, exposed_secrets, .. } =
+            self.node.resolve(&self.client.data.dir).map_err(Failure::usage)?;
         let mut status = match ask::<FullStatus>(&config.data, &Request::Status, |_, _, _| ()).await {
             Ok(status) => Some(status.labelled()),
             Err(ControlError::NotRunning(_)) => None,
             Err(error) => return Err(error.into()),
         };
         let mut findings = machine(&config, status.as_ref());
+        findings.extend(exposed_secrets.iter().map(|exposed| checks::warning(&exposed.to_string())));
+        findings.extend(config.tls.as_ref().map(checks::certificate));
         match &mut status {
             Some(status) => {
                 // Drop the node's warnings that the machine checks have already reported.

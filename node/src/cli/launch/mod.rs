@@ -18,7 +18,7 @@ use std::path::Path;
 
 use coel_os::{durable, program};
 
-use super::chat::api::{ChatApi, Node, reachable};
+use super::chat::api::{ChatApi, Node, local_address};
 use super::console::{note, single_line};
 use super::{Failure, chat, print};
 use crate::config::{DataArgs, Flags};
@@ -81,9 +81,8 @@ impl Launch {
         let data = &self.data.dir;
         let status = Scope { data, model: self.model.as_deref() }.status().await?;
         let model = chat::selected_model(&status)?;
-        let listens = status.api.strip_prefix("http://").and_then(|address| address.parse().ok());
-        let listens = listens.ok_or_else(|| Failure::new(format!("the node reports its API as '{}'", status.api)))?;
-        let address = reachable(listens);
+        let address = local_address(&status.api);
+        let address = address.ok_or_else(|| Failure::new(format!("the node reports its API as '{}'", status.api)))?;
         let api_key = self.api_key.clone().or_else(|| Flags::in_file(data).ok()?.api_key);
         let api_key = api_key.map(|key| key.trim().to_owned()).filter(|key| !key.is_empty());
         let node = Node { name: status.name.clone(), url: format!("http://{address}") };

@@ -2,6 +2,8 @@
 
 use std::io::{self, Write};
 
+use coel_base::internal::shell_word;
+
 use super::{line, models};
 use crate::config::Size;
 use crate::control::description::{Description, Holder};
@@ -24,6 +26,7 @@ pub fn description(out: &mut impl Write, model: &Description) -> io::Result<()> 
         ("size", list(&Vec::from_iter(size.into_iter().flatten()))),
         ("context", context(model)),
         ("abilities", list(&model.capabilities)),
+        ("template", model.custom_template.then(|| replaced_template(&summary.name))),
         ("in memory", list(&summary.nodes)),
         ("on disk", list(&Vec::from_iter(model.holders.iter().map(holder)))),
         ("problem", summary.problem.clone()),
@@ -34,6 +37,10 @@ pub fn description(out: &mut impl Write, model: &Description) -> io::Result<()> 
         }
     }
     Ok(())
+}
+
+fn replaced_template(model: &str) -> String {
+    format!("replaced; `coel model template {}` shows it, and --reset restores the checkpoint's", shell_word(model))
 }
 
 fn parameters(count: u64) -> String {

@@ -8,8 +8,12 @@
 //!                                    ◄─   Welcome { node, members }  or  Refused { reason }
 //! ```
 //!
+//! The frame of `Proof` has a signature as its header, which proves an invite that the log has a verifier of. The
+//! message's own `proof` is a MAC, which counts only for the invites of earlier releases. A joiner cannot tell which
+//! kind it has, so it sends both.
+//!
 //! A former member whose connections are rejected uses the same protocol to ask why. It sends `Missed`, and the host
-//! replies with `Excluded`.
+//! replies with `Excluded`. The header of that frame has the log's record of the removal, if there is one.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
@@ -21,6 +25,7 @@ use humantime::{Rfc3339Timestamp, format_rfc3339_seconds};
 use serde::{Deserialize, Serialize};
 
 use super::formats::{self, VersionMismatch};
+use super::verifier::Signature;
 use crate::base::ids;
 pub use crate::compat::views::check_hello;
 use crate::config::NAME_BYTES_MAX;
@@ -221,19 +226,26 @@ pub struct Handshake {
 }
 
 impl Handshake {
-    /// A MAC that proves knowledge of the invite's token. It is bound to this host, joiner and nonce, so it cannot be
-    /// replayed.
-    pub(crate) fn proof(&self, hash: &TokenHash) -> blake3::Hash {
-        let mut hasher = blake3::Hasher::new_keyed(&hash.0);
-        hasher.update(CONTEXT);
-        hasher.update(&self.mesh.0);
+    /// What a proof covers. That binds it to this host, joiner and nonce, so it cannot be replayed.
+    fn transcript(&self) -> Vec<u8> {
+        let mut transcript = [CONTEXT, &self.mesh.0].concat();
         for peer in [self.joiner, self.host] {
             let bytes = peer.to_bytes();
-            hasher.update(&(bytes.len() as u64).to_le_bytes());
-            hasher.update(&bytes);
+            transcript.extend((bytes.len() as u64).to_le_bytes());
+            transcript.extend(bytes);
         }
-        hasher.update(&self.nonce);
-        hasher.finalize()
+        transcript.extend(self.nonce);
+        transcript
+    }
+
+    /// Joiner: proves knowledge of the invite's token.
+    pub(crate) fn sign(&self, token: &[u8; 16]) -> Signature {
+        Signature::sign(token, &self.transcript())
+    }
+
+    /// A MAC that proves knowledge of the token's hash.
+    pub(crate) fn proof(&self, hash: &TokenHash) -> blake3::Hash {
+        blake3::keyed_hash(&hash.0, &self.transcript())
     }
 
     /// Joiner: the answer to the challenge.
@@ -253,21 +265,35 @@ impl Handshake {
         known.into_iter().find(|hash| self.proof(hash) == given).copied()
     }
 
+    /// The invite in `state` whose token the joiner has proved to know.
+    fn proven_invite(&self, proof: [u8; 32], signature: Option<Signature>, state: &MeshState) -> Option<TokenHash> {
+        let signer = signature.and_then(|signature| signature.signer(&self.transcript()));
+        // A verifier is public, so a MAC that is keyed with one proves nothing.
+        let hashes = state.invites.keys().filter(|invite| !state.is_verifier(invite));
+        signer.filter(|verifier| state.is_verifier(verifier)).or_else(|| self.find_invite(hashes, proof))
+    }
+
     /// Host: whether the log has the invite that `answer` proves. An invite just issued by another member may not have
     /// replicated yet.
-    pub(crate) fn has_invite(&self, answer: &Message, state: &MeshState) -> bool {
-        matches!(answer, Message::Proof { proof, .. } if self.find_invite(state.invites.keys(), *proof).is_some())
+    pub(crate) fn has_invite(&self, answer: &Message, signature: Option<Signature>, state: &MeshState) -> bool {
+        matches!(answer, Message::Proof { proof, .. } if self.proven_invite(*proof, signature, state).is_some())
     }
 
     /// Host: checks the joiner's answer and returns the log command that admits it.
-    pub(crate) fn admission(&self, answer: Message, state: &MeshState, now_ms: u64) -> Result<Command, Rejection> {
+    pub(crate) fn admission(
+        &self,
+        answer: Message,
+        signature: Option<Signature>,
+        state: &MeshState,
+        now_ms: u64,
+    ) -> Result<Command, Rejection> {
         let Message::Proof { proof, name, addresses, former, anew } = answer else {
             return Err(Rejection::ExpectedProof);
         };
         if name.is_empty() || name.len() > NAME_BYTES_MAX || addresses.len() > ADDRESSES_MAX {
             return Err(Rejection::InvalidEntry);
         }
-        let token = self.find_invite(state.invites.keys(), proof).ok_or(Rejection::UnknownInvite)?;
+        let token = self.proven_invite(proof, signature, state).ok_or(Rejection::UnknownInvite)?;
         if let Some(former) = former.filter(|former| !state.follows(*former)) {
             return Err(Rejection::ForeignFolder { former });
         }
@@ -294,12 +320,46 @@ fn check_invite(invite: &Invite, now_ms: u64) -> Result<(), Rejection> {
 
 #[cfg(test)]
 mod tests {
-    use coel_store::{FormerMesh, Member};
+    use coel_store::{FormerMesh, Member, Update};
 
     use coel_store::State;
 
     use super::*;
     use crate::mesh::admission::invite::token_hash;
+    use crate::mesh::admission::verifier::invite_verifier;
+
+    #[test]
+    fn nothing_in_the_log_proves_an_invite_with_a_verifier() {
+        let issued = [1; 16];
+        let earlier = [2; 16];
+        let mut state = MeshState::default();
+        let verifier = invite_verifier(&issued);
+        state.apply_update(&Update::Invite { verifier, issuer: NodeId(1), uses: 1, expires_at_ms: 9 }, None).unwrap();
+        state.apply_command(&Command::Invite { token: token_hash(&earlier), uses: 1, expires_at_ms: 9 }, None).unwrap();
+        let handshake =
+            Handshake { mesh: state.mesh, joiner: PeerId::random(), host: PeerId::random(), nonce: [5; 32] };
+        let admitted_by = |mac_key: TokenHash, signature: Option<Signature>| {
+            let me = Newcomer { name: "attic".into(), addresses: vec![], former: None, anew: true };
+            match handshake.admission(handshake.prove(&mac_key, me), signature, &state, 7) {
+                Ok(Command::Join { token, .. }) => Some(token),
+                _ => None,
+            }
+        };
+        assert_eq!(admitted_by(token_hash(&issued), Some(handshake.sign(&issued))), Some(verifier));
+        assert_eq!(admitted_by(token_hash(&earlier), Some(handshake.sign(&earlier))), Some(token_hash(&earlier)));
+
+        assert_eq!(admitted_by(verifier, None), None);
+        assert_eq!(admitted_by(token_hash(&issued), None), None);
+        let [joiner, host] = [PeerId::random(), PeerId::random()];
+        for other in [
+            Handshake { joiner, ..handshake },
+            Handshake { host, ..handshake },
+            Handshake { nonce: [6; 32], ..handshake },
+            Handshake { mesh: MeshId([2; 16]), ..handshake },
+        ] {
+            assert_eq!(admitted_by(verifier, Some(other.sign(&issued))), None, "{other:?}");
+        }
+    }
 
     #[test]
     fn proof_is_bound_to_its_handshake() {

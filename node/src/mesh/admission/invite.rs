@@ -27,7 +27,7 @@ const CHANGED: BadInvite = BadInvite::Damaged("the checksum does not match: char
 pub struct Invite {
     /// The mesh to join.
     pub mesh: MeshId,
-    /// The secret. The log keeps only its hash.
+    /// The secret. The log keeps only a verifier of it.
     pub token: [u8; 16],
     /// The member that issued it.
     pub peer: PeerId,
@@ -46,7 +46,8 @@ pub enum BadInvite {
     Damaged(&'static str),
 }
 
-/// The hash under which the log stores a token.
+/// The hash under which the log stores the token of an invite that was opened with [`coel_store::Command::Invite`], as
+/// earlier releases did. It is a secret, because it is the key of the proof for such an invite.
 pub fn token_hash(token: &[u8; 16]) -> TokenHash {
     TokenHash(*blake3::hash(token).as_bytes())
 }

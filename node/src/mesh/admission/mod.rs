@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`invite`] | the invite string |
 //! | [`handshake`] | the messages and the proof (no I/O) |
+//! | `verifier` | the key pair of an invite, of which the log has the public half |
 //! | [`protocol`] | the client and the server |
 //! | [`formats`] | the check for compatible releases |
 //! | `slots` | the limit on concurrent handshakes |
@@ -18,3 +19,4 @@ pub mod handshake;
 pub mod invite;
 pub mod protocol;
 mod slots;
+pub(crate) mod verifier;

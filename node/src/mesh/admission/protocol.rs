@@ -9,7 +9,7 @@ use coel_gossip::{
     DialError, Frame, FrameStream, Handle, Incoming, Multiaddr, OpenError, PeerId, Protocol, StreamError, relay_of,
 };
 use coel_os::sync::lock;
-use coel_store::internal::mesh_state;
+use coel_store::internal::{Removal, mesh_state};
 use coel_store::{CborError, Command, Log, Member, MeshId, NodeId, Outcome, cbor};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -20,7 +20,9 @@ use super::handshake::{
 };
 use super::invite::{Invite, token_hash};
 use super::slots::Slots;
+use super::verifier::Signature;
 use crate::base::ids;
+use crate::base::removed::Removed;
 use crate::mesh::membership::members;
 use crate::mesh::{MeshView, ProposalError, now_ms};
 
@@ -47,6 +49,9 @@ const WARN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The refusal that means [`Membership::Unknown`]. It is part of the protocol.
 const NO_RECORD: &str = "the mesh's log has no record of this node";
+
+/// Maximum size of an encoded [`Removal`], which has an identity and a label.
+const REMOVAL_BYTES_MAX: usize = 1024;
 
 /// Number of members that an invite lists besides its issuer, and of addresses for each.
 const FALLBACK_MEMBERS: usize = 3;
@@ -194,7 +199,8 @@ async fn receive_proof(
     let mesh = view.log().mesh_id();
     let hello = receive_message(stream, MESSAGE_DEADLINE).await?;
     if let Message::Missed { mesh: former_mesh, node } = hello {
-        send_message(stream, &membership_reply(view, peer_id, former_mesh, node)).await?;
+        let reply = membership_reply(view, peer_id, former_mesh, node);
+        send_with_header(stream, encoded_removal(view, peer_id, node), &reply).await?;
         // Wait for the peer to read the reply and close the stream.
         let _ = receive_message(stream, MESSAGE_DEADLINE).await;
         return Ok(None);
@@ -203,11 +209,12 @@ async fn receive_proof(
 
     let handshake = Handshake { mesh, joiner: peer_id, host: view.gossip().local_peer_id(), nonce: rand::random() };
     send_message(stream, &Message::Challenge { nonce: handshake.nonce }).await?;
-    let answer = receive_message(stream, MESSAGE_DEADLINE).await?;
+    let (header, answer) = receive_with_header(stream, MESSAGE_DEADLINE).await?;
+    let signature = Signature::decode(&header);
 
     let mut state = view.watch_mesh();
-    let _ = timeout(INVITE_DEADLINE, state.wait_for(|state| handshake.has_invite(&answer, state))).await;
-    Ok(Some(handshake.admission(answer, &view.mesh(), now_ms())?))
+    let _ = timeout(INVITE_DEADLINE, state.wait_for(|state| handshake.has_invite(&answer, signature, state))).await;
+    Ok(Some(handshake.admission(answer, signature, &view.mesh(), now_ms())?))
 }
 
 /// The reply to the membership query of `peer_id`, which was `node` of `mesh`.
@@ -224,6 +231,13 @@ fn membership_reply(view: &MeshView, peer_id: PeerId, mesh: MeshId, node: NodeId
     } else {
         Message::Excluded { why }
     }
+}
+
+/// The log's record of the removal of `node`, for the peer that it was. Empty for any other.
+fn encoded_removal(view: &MeshView, peer_id: PeerId, node: NodeId) -> Vec<u8> {
+    let state = view.mesh();
+    let removal = state.removal_of(node).filter(|removal| removal.peer == ids::peer_key(peer_id));
+    removal.map(|removal| cbor::to_vec(removal).expect("a removal is plain data")).unwrap_or_default()
 }
 
 /// Commits the join, and sends the welcome.
@@ -354,7 +368,8 @@ async fn ask_to_join(gossip: &Handle, host: PeerId, invite: &Invite, me: Newcome
     let answer = receive_message(&mut stream, MESSAGE_DEADLINE).await?;
     let Message::Challenge { nonce } = answer else { return Ok(answer) };
     let handshake = Handshake { mesh: invite.mesh, joiner: gossip.local_peer_id(), host, nonce };
-    send_message(&mut stream, &handshake.prove(&token_hash(&invite.token), me)).await?;
+    let proof = handshake.prove(&token_hash(&invite.token), me);
+    send_with_header(&mut stream, handshake.sign(&invite.token).encode(), &proof).await?;
     receive_message(&mut stream, WELCOME_DEADLINE).await
 }
 
@@ -364,15 +379,23 @@ fn unreachable_at(invite: &Invite, error: &DialError) -> JoinError {
 }
 
 async fn send_message(stream: &mut FrameStream, message: &Message) -> Result<(), ExchangeError> {
-    let frame = Frame::new(Bytes::new(), cbor::to_vec(message).expect("messages are plain data"));
+    send_with_header(stream, Vec::new(), message).await
+}
+
+async fn send_with_header(stream: &mut FrameStream, header: Vec<u8>, message: &Message) -> Result<(), ExchangeError> {
+    let frame = Frame::new(header, cbor::to_vec(message).expect("messages are plain data"));
     let sent = timeout(MESSAGE_DEADLINE, stream.send(&frame)).await.map_err(|_| ExchangeError::TimedOut)?;
     Ok(sent.map_err(Box::new)?)
 }
 
 async fn receive_message(stream: &mut FrameStream, deadline: Duration) -> Result<Message, ExchangeError> {
+    receive_with_header(stream, deadline).await.map(|(_, message)| message)
+}
+
+async fn receive_with_header(stream: &mut FrameStream, deadline: Duration) -> Result<(Bytes, Message), ExchangeError> {
     let received = timeout(deadline, stream.recv()).await.map_err(|_| ExchangeError::TimedOut)?;
     let frame = received.map_err(Box::new)?.ok_or(ExchangeError::Closed)?;
-    Ok(cbor::from_slice(&frame.payload, MESSAGE_BYTES_MAX)?)
+    Ok((frame.header, cbor::from_slice(&frame.payload, MESSAGE_BYTES_MAX)?))
 }
 
 /// Asks a member why it rejects this node. `None` if it knows no reason or does not answer.
@@ -407,13 +430,25 @@ impl Membership {
 /// Asks a member about this node's membership, which works even if the member refuses this node's other traffic. `None`
 /// if there is no conclusive reply.
 pub(crate) async fn ask_membership(view: &MeshView, member: &Member) -> Option<Membership> {
+    let (_, reply) = query_membership(view, member).await?;
+    Membership::from_reply(&reply)
+}
+
+/// Asks a member whether this node was removed, and by whom. `None` unless it says so.
+pub(crate) async fn ask_removal(view: &MeshView, member: &Member) -> Option<Removed> {
+    let (header, reply) = query_membership(view, member).await?;
+    let is_removed = Membership::from_reply(&reply) == Some(Membership::Excluded(Exclusion::Removed));
+    is_removed.then(|| Removed(cbor::from_slice::<Removal>(&header, REMOVAL_BYTES_MAX).ok()))
+}
+
+async fn query_membership(view: &MeshView, member: &Member) -> Option<(Bytes, Message)> {
     let gossip = view.gossip();
     let log = view.log();
     let addresses = members::parse_addresses(&member.addresses);
     let host = gossip.dial(addresses, Some(ids::peer_id(&member.peer)?), MEMBERSHIP_QUERY_TIMEOUT).await.ok()?;
     let mut stream = timeout(MEMBERSHIP_QUERY_TIMEOUT, gossip.open(host, PROTOCOL)).await.ok()?.ok()?;
     send_message(&mut stream, &Message::Missed { mesh: log.mesh_id(), node: log.node_id() }).await.ok()?;
-    Membership::from_reply(&receive_message(&mut stream, MEMBERSHIP_QUERY_TIMEOUT).await.ok()?)
+    receive_with_header(&mut stream, MEMBERSHIP_QUERY_TIMEOUT).await.ok()
 }
 
 /// Splits addresses into relayed and direct ones.

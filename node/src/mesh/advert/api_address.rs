@@ -6,6 +6,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::LazyLock;
 
+use coel_api::service::NodeApi;
 use coel_gossip::{Liveness, Multiaddr, Path, PeerView};
 use serde::{Deserialize, Serialize};
 
@@ -24,12 +25,14 @@ pub(crate) struct ApiAddress {
     listens: SocketAddr,
     /// Identifies the loopback interface. `None` if the OS provides no id.
     machine: Option<u64>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_https: bool,
 }
 
 impl ApiAddress {
     /// The address of this process's API.
-    pub fn own(listens: SocketAddr) -> Self {
-        Self { listens, machine: *MACHINE }
+    pub fn own(listens: SocketAddr, is_https: bool) -> Self {
+        Self { listens, machine: *MACHINE, is_https }
     }
 
     /// The address as seen from `machine`, which has a direct connection to the node at `connected`.
@@ -49,19 +52,21 @@ impl ApiAddress {
 }
 
 /// The labels and API addresses of the other members that are up and take requests, nearest first.
-pub(crate) fn of_members(view: &MeshView) -> Vec<(String, SocketAddr)> {
+pub(crate) fn of_members(view: &MeshView) -> Vec<NodeApi> {
     let state = view.mesh();
     let peers = view.peers();
     let others = state.members.iter().filter(|(node, _)| **node != view.node());
     let labels = state.labels();
     let listed = others.filter_map(|(&node, member)| {
         let peer = peers.get(&ids::peer_id(&member.peer)?).filter(|peer| peer.liveness == Liveness::Up)?;
-        let address = advert::api_of(peer)?.seen_from(*MACHINE, connected_at(peer))?;
-        Some((peer.rtt.map(|rtt| rtt.smoothed), labels.of(node), address))
+        let advertised = advert::api_of(peer)?;
+        let mut api = NodeApi::new(labels.of(node), advertised.seen_from(*MACHINE, connected_at(peer))?);
+        api.is_https = advertised.is_https;
+        Some((peer.rtt.map(|rtt| rtt.smoothed), api))
     });
     let mut listed: Vec<_> = listed.collect();
     listed.sort_by_key(|(round_trip, ..)| (round_trip.is_none(), *round_trip));
-    listed.into_iter().map(|(_, name, address)| (name, address)).collect()
+    listed.into_iter().map(|(_, api)| api).collect()
 }
 
 /// The most recently confirmed address of a peer that is connected without a relay.
@@ -83,7 +88,7 @@ mod tests {
     #[test]
     fn address_is_listed_only_if_it_reaches_the_node() {
         let seen = |listens: &str, machines: [Option<u64>; 2], connected: &str| {
-            let api = ApiAddress { listens: listens.parse().unwrap(), machine: machines[0] };
+            let api = ApiAddress { listens: listens.parse().unwrap(), machine: machines[0], is_https: false };
             api.seen_from(machines[1], direct_ip(&connected.parse().unwrap())).map(|address| address.to_string())
         };
         let (same, other, unknown) = ([Some(1), Some(1)], [Some(1), Some(2)], [None, None]);

@@ -15,15 +15,15 @@ use futures::future::join_all;
 use rand::seq::IteratorRandom;
 use tracing::warn;
 
-use super::members::REMOVED;
 use super::orphan;
 use crate::base::beat::sleep;
 use crate::base::ids;
 use crate::base::lifecycle::Lifecycle;
+use crate::base::removed::Removed;
 pub use crate::compat::tasks::follow_exclusion as follow;
 use crate::mesh::MeshView;
 use crate::mesh::admission::handshake::Exclusion;
-use crate::mesh::admission::protocol::{Membership, ask_membership, why_excluded};
+use crate::mesh::admission::protocol::{Membership, ask_membership, ask_removal};
 use crate::mesh::consensus::raft_network::PROTOCOL;
 
 /// Interval between rounds. The first rounds are faster, so that a node removed while it was down finds out soon.
@@ -81,8 +81,11 @@ pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: 
             let membership = ask_membership(&view, member).await;
             is_unknown |= membership == Some(Membership::Unknown);
             let Some(Membership::Excluded(why)) = membership else { continue };
-            if why == Exclusion::Removed && !lifecycle.is_leaving() && is_removed(&view).await {
-                lifecycle.fail_as_removed(REMOVED.into());
+            if why == Exclusion::Removed
+                && !lifecycle.is_leaving()
+                && let Some(removed) = confirmed_removal(&view).await
+            {
+                lifecycle.fail_as_removed(removed);
                 return std::future::pending().await;
             }
             found = Some((node, ExclusionReason::Refused { member: state.labels().of(node), why }));
@@ -121,14 +124,15 @@ async fn accepts_this_node(view: &MeshView, node: NodeId, member: &Member) -> bo
     !view.down().contains(&node) && view.gossip().open(peer, PROTOCOL).await.is_ok()
 }
 
-/// Whether a majority of the other voters say that this node was removed.
-async fn is_removed(view: &MeshView) -> bool {
+/// This node's removal, if a majority of the other voters confirm it.
+async fn confirmed_removal(view: &MeshView) -> Option<Removed> {
     let state = view.mesh();
     let voters = view.log().voters().borrow().clone();
     let others: Vec<&NodeId> = voters.iter().filter(|node| **node != view.node()).collect();
-    let asked = others.iter().filter_map(|node| state.members.get(node)).map(|member| why_excluded(view, member));
-    let reasons = join_all(asked).await;
-    reasons.iter().filter(|why| **why == Some(Exclusion::Removed)).count() > others.len() / 2
+    let asked = others.iter().filter_map(|node| state.members.get(node)).map(|member| ask_removal(view, member));
+    let confirmations: Vec<Removed> = join_all(asked).await.into_iter().flatten().collect();
+    let is_confirmed = confirmations.len() > others.len() / 2;
+    is_confirmed.then(|| Removed(confirmations.into_iter().find_map(|Removed(removal)| removal)))
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use tracing::warn;
 
 use crate::base::ids;
 use crate::base::lifecycle::Lifecycle;
+use crate::base::removed::Removed;
 use crate::base::system::outward_addresses;
 pub use crate::compat::in_members::*;
 use crate::mesh::admission::handshake::ADDRESSES_MAX;
@@ -27,11 +28,6 @@ pub const FAREWELL: Duration = Duration::from_secs(2);
 /// The time for which a peer stays admitted after other members have vouched for it. The admission must expire, because
 /// those members may not have known that the peer was already removed.
 const VOUCH_TTL: Duration = Duration::from_secs(30);
-
-/// The error with which a removed node stops.
-pub(crate) const REMOVED: &str = "this node is no longer a member of the mesh: it has left, or another member has \
-     removed it (`coel kick`, `coel forget`). To use it again, rejoin with `coel join INVITE`, on the same data \
-     folder: its weights are kept";
 
 /// Held while this node hands over its data and leaves. While it is not held, a `leaving` flag in the node's member
 /// entry is stale and gets cleared.
@@ -240,7 +236,8 @@ pub async fn stop_if_removed(log: Log, peer: Peer, lifecycle: Lifecycle) {
     if is_removed && !lifecycle.is_leaving() {
         warn!("this node is no longer a member of the mesh, and stops as soon as the others have a quorum without it");
         log.vote_passed_on().await;
-        lifecycle.fail_as_removed(REMOVED.into());
+        let removal = state.borrow().removal_of(node).cloned();
+        lifecycle.fail_as_removed(Removed(removal));
     }
     std::future::pending().await
 }
@@ -444,7 +441,7 @@ mod tests {
             () = removed => {}
         }
         let why = lifecycle.fatal().expect("it says why");
-        assert!(why.contains("coel join INVITE"), "{why}");
+        assert!(why.contains("attic removed it with `coel forget`") && why.contains("coel join INVITE"), "{why}");
         logs.lock().unwrap().clear();
         first.shutdown().await;
         second.shutdown().await;

@@ -39,6 +39,7 @@ use super::advert::{self, OwnOffer};
 use super::consensus::divergence::{explain, parted_from_voter};
 use super::consensus::quorum::Quorum;
 use super::foreground::Waiters;
+use super::keys::KeyUses;
 use super::local::Local;
 use super::membership::exclusion::ExclusionReason;
 use super::membership::releases::{OtherRelease, Releases};
@@ -76,6 +77,7 @@ pub struct MeshView {
     waiters: Waiters,
     serving: ServingSignal,
     prompt_cache: PromptCache,
+    key_uses: Arc<KeyUses>,
     pub(super) local: Arc<Local>,
     /// Set in a [planner's view](Self::for_planner).
     pub(super) era: Option<u64>,
@@ -101,6 +103,7 @@ impl MeshView {
             waiters: Waiters::default(),
             serving: ServingSignal::default(),
             prompt_cache: PromptCache::default(),
+            key_uses: Arc::default(),
             local: Arc::default(),
             era: None,
         }
@@ -123,6 +126,14 @@ impl MeshView {
     /// This node's prompt cache on disk.
     pub(crate) fn prompt_cache(&self) -> &PromptCache {
         &self.prompt_cache
+    }
+
+    pub(crate) fn with_key_uses(self, key_uses: KeyUses) -> Self {
+        Self { key_uses: Arc::new(key_uses), ..self }
+    }
+
+    pub(super) fn key_uses(&self) -> &KeyUses {
+        &self.key_uses
     }
 
     /// Tracks the work that a local user is waiting for, so that it can run at foreground priority.

@@ -314,17 +314,30 @@ impl Disk {
 
     /// Asks each live member that is not leaving which of these blobs it has.
     pub async fn held_by_peers(&self, blobs: &[BlobId]) -> BTreeMap<NodeId, BTreeSet<BlobId>> {
-        let asked = self.staying_peers().into_iter();
+        self.held_by_peers_except(None, blobs).await
+    }
+
+    async fn held_by_peers_except(
+        &self,
+        except: Option<NodeId>,
+        blobs: &[BlobId],
+    ) -> BTreeMap<NodeId, BTreeSet<BlobId>> {
+        let asked = self.staying_peers().into_iter().filter(|(node, _)| Some(*node) != except);
         let asked = asked.map(|(node, peer)| async move { (node, self.fetcher.held_by(peer, blobs).await) });
         join_all(asked).await.into_iter().collect()
     }
 
     /// Those of `ids` that are on this node, or on a live member that is not leaving.
     pub async fn on_live_members(&self, ids: BTreeSet<BlobId>) -> BTreeSet<BlobId> {
+        self.on_live_members_except(None, ids).await
+    }
+
+    /// Like [`Self::on_live_members`], without the copies of one other member.
+    pub async fn on_live_members_except(&self, except: Option<NodeId>, ids: BTreeSet<BlobId>) -> BTreeSet<BlobId> {
         let blobs = self.blobs.clone();
         let (here, absent): (Vec<BlobId>, Vec<BlobId>) =
             run_blocking(move || ids.into_iter().partition(|id| blobs.has(id))).await;
-        let held = if absent.is_empty() { BTreeMap::new() } else { self.held_by_peers(&absent).await };
+        let held = if absent.is_empty() { BTreeMap::new() } else { self.held_by_peers_except(except, &absent).await };
         held.into_values().flatten().chain(here).collect()
     }
 

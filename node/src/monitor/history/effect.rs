@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coel_model::internal::USER_TEMPLATE;
 use coel_store::internal::{MeshState, RetainedEntry};
 use coel_store::{
-    Assignment, Attachment, Command, ExpertId, Layout, ModelId, Move, NodeId, NodeLabels, Precision, ResidencyChange,
-    Stage, Update, Wish,
+    Assignment, Attachment, Command, ExpertId, Layout, ModelDetails, ModelId, Move, NodeId, NodeLabels, Precision,
+    ResidencyChange, Stage, TokenHash, Update, Wish,
 };
 
 use super::replicas::{changes, experts};
@@ -53,12 +54,12 @@ impl<'a> Describer<'a> {
             Command::Readdress { name, addresses, .. } => {
                 format!("announces the name {name} and {} address(es)", addresses.len())
             }
-            Command::Invite { uses, .. } => format!("opens an invite for {uses} node(s)"),
+            Command::Invite { uses, .. } => invite(*uses),
             Command::Revoke { .. } => "revokes an invite".into(),
             Command::Leaving { leaving: true, .. } => "prepares to leave".into(),
             Command::Leaving { leaving: false, .. } => "stays in the mesh".into(),
             Command::Leave { .. } => "leaves the mesh".into(),
-            Command::Forget { node } => format!("forgets {}", self.node(*node)),
+            Command::Forget { node } => self.forgetting(*node),
             Command::Kick { node } => format!("kicks {} and revokes all invites", self.node(*node)),
             Command::Readmit { .. } => "takes a new id, because its log was rolled back".into(),
             Command::RegisterModel { model, .. } => format!("registers {}", model.name),
@@ -84,8 +85,12 @@ impl<'a> Describer<'a> {
             Update::Replicas(count) => format!("sets the number of replicas to {count}"),
             Update::Split(split) => format!("sets the split to {split}"),
             Update::Sync => "checks that its log is current".into(),
-            Update::RegisterModel { model, .. } | Update::LegacyRegisterModel { model, .. } => {
-                format!("registers {}", model.name)
+            Update::Invite { uses, .. } => invite(*uses),
+            Update::AddKey { name, key } if key.inference_only => format!("adds the API key {name} for inference only"),
+            Update::AddKey { name, .. } => format!("adds the API key {name}"),
+            Update::RemoveKey(hash) => self.key_removal(hash),
+            Update::RegisterModel { id, model, details } | Update::LegacyRegisterModel { id, model, details } => {
+                self.registration(*id, &model.name, details)
             }
             Update::Attach { model, attachment } => about(model, &attached(attachment)),
             Update::SetDefault(model) => format!("makes {} the default", self.model(*model)),
@@ -123,6 +128,31 @@ impl<'a> Describer<'a> {
                 None => about(model, &format!("removes the adapter {name}")),
             },
             other => other.name().into(),
+        }
+    }
+
+    fn forgetting(&self, node: NodeId) -> String {
+        let has_invites = self.after.access.issuers.values().any(|issuer| *issuer == node);
+        format!("forgets {}{}", self.node(node), if has_invites { " and revokes its invites" } else { "" })
+    }
+
+    fn key_removal(&self, hash: &TokenHash) -> String {
+        match self.before.and_then(|state| state.access.key_with(hash)) {
+            Some((name, _)) => format!("removes the API key {name}"),
+            None => "removes an API key".into(),
+        }
+    }
+
+    /// A chat template is set by registering its model again, with no details but the files.
+    fn registration(&self, id: ModelId, name: &str, details: &ModelDetails) -> String {
+        let mut others = details.clone();
+        others.files.clear();
+        let is_about_files = others.is_empty() && self.before.is_none_or(|state| state.models.contains_key(&id));
+        match (details.files.get(USER_TEMPLATE).map(String::as_str), is_about_files) {
+            (Some(""), true) => format!("{name}: restores the checkpoint's chat template"),
+            (Some(_), true) => format!("{name}: replaces the chat template"),
+            (None | Some(""), _) => format!("registers {name}"),
+            (Some(_), false) => format!("registers {name} with a replaced chat template"),
         }
     }
 
@@ -203,6 +233,10 @@ impl<'a> Describer<'a> {
 
 fn joined(clauses: &[String], if_none: &str) -> String {
     if clauses.is_empty() { if_none.to_owned() } else { clauses.join("; ") }
+}
+
+fn invite(uses: u32) -> String {
+    format!("opens an invite for {uses} node(s)")
 }
 
 fn freeze(frozen: bool) -> &'static str {

@@ -1,6 +1,9 @@
+use coel_model::internal::USER_TEMPLATE;
 use coel_store::Precision::{Exact, Q4, Q8};
-use coel_store::internal::{MeshState, Replay};
-use coel_store::{Attachment, Command, Epoch, ExpertId, Member, Model, ModelId, Precision, TokenHash, Update};
+use coel_store::internal::{ApiKey, MeshState, Replay};
+use coel_store::{
+    Attachment, Command, Epoch, ExpertId, Member, Model, ModelDetails, ModelId, Precision, TokenHash, Update,
+};
 
 use super::*;
 
@@ -70,12 +73,33 @@ fn a_removed_member_is_still_named() {
 }
 
 #[test]
+fn a_change_of_the_chat_template_is_not_listed_as_a_registration() {
+    let mut state = mesh();
+    for (id, name, template, expected) in [
+        (MODEL, "qwen", "{{ messages }}", "qwen: replaces the chat template"),
+        (MODEL, "qwen", "", "qwen: restores the checkpoint's chat template"),
+        (ModelId([2; 32]), "next", "{{ messages }}", "registers next with a replaced chat template"),
+    ] {
+        let mut details = ModelDetails::default();
+        details.files.insert(USER_TEMPLATE.into(), template.into());
+        let update = Update::RegisterModel { id, model: Model { name: name.into(), ..Model::default() }, details };
+        assert_eq!(HistoryEntry::of(&applied(&mut state, Content::Update(update))).effect, expected);
+    }
+}
+
+#[test]
 fn tokens_locations_and_import_errors_are_left_out() {
     let token = TokenHash([0xab; 32]);
     let attachment = Attachment::Problem(Some("cannot read https://host/?key=secret".into()));
     for content in [
         Content::Command(Command::Invite { token, uses: 1, expires_at_ms: 1 }),
         Content::Command(Command::Revoke { token }),
+        Content::Update(Update::Invite { verifier: token, issuer: NodeId(1), uses: 1, expires_at_ms: 1 }),
+        Content::Update(Update::AddKey {
+            name: "app".into(),
+            key: ApiKey { hash: token, inference_only: true, created_ms: 1 },
+        }),
+        Content::Update(Update::RemoveKey(token)),
         Content::Command(registration()),
         Content::Update(Update::Attach { model: MODEL, attachment }),
     ] {

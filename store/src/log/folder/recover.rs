@@ -15,6 +15,7 @@ use crate::log::raft::state_machine::{apply_entry, replace, snapshot, snapshot_b
 use crate::log::raft::types::{LogId, Membership, RaftNode, SnapshotMeta, StoredMembership, Vote};
 use crate::log::rollback::history::History;
 use crate::state::mesh::MeshState;
+use coel_os::access::create_private_folder;
 use coel_os::durable;
 use openraft::CommittedLeaderId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -168,7 +169,7 @@ fn keep_copy(dir: &Path, mesh: MeshId) -> Result<(), LogError> {
 
 /// Copies a folder recursively and syncs the copy.
 fn copy_folder(from: &Path, to: &Path) -> Result<(), LogError> {
-    fs::create_dir_all(to).map_err(io_error(to))?;
+    create_private_folder(to).map_err(io_error(to))?;
     for entry in fs::read_dir(from).map_err(io_error(from))? {
         let entry = entry.map_err(io_error(from))?;
         let source = entry.path();

@@ -28,7 +28,7 @@ pub const RPC_BYTES_MAX: usize = 8 << 20;
 
 /// The version of these messages and of the entries that they carry. It must increase with every format that members
 /// have to agree on, so that incompatible releases exchange no log traffic.
-const VERSION: u8 = 18;
+const VERSION: u8 = 19;
 
 /// The first byte of every call and reply.
 pub const RPC_VERSION: u8 = VERSION;

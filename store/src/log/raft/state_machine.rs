@@ -31,10 +31,10 @@ use std::io::Cursor;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
-/// The format of new snapshots, stored as their first field. Format 7 has no tombstones, format 6 has no encoders,
-/// format 5 has no per-model records, format 4 has only one loaded model, format 3 has no deployments, format 2 has no
-/// extensions, and format 1 has no format field.
-pub const SNAPSHOT_FORMAT: u32 = 8;
+/// The format of new snapshots, stored as their first field. Format 8 has no issuers, API keys or removals, format 7
+/// has no tombstones, format 6 has no encoders, format 5 has no per-model records, format 4 has only one loaded model,
+/// format 3 has no deployments, format 2 has no extensions, and format 1 has no format field.
+pub const SNAPSHOT_FORMAT: u32 = 9;
 /// The first format that encodes [`MeshState`] itself. Later ones only add fields with defaults.
 const MESH_STATE_FORMAT: u32 = 6;
 /// Maximum size of the encoded state. A thousand members and ten thousand experts need a few megabytes.

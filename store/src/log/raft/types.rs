@@ -17,6 +17,7 @@ use std::io::Cursor;
 
 /// The format of new entries. Each earlier format also lacks what the later ones added:
 ///
+/// - Format 8 has no API keys, and its invites have the token's hash in place of a verifier and an issuer.
 /// - Format 7 has no `source` or `mirror` in a model's provenance.
 /// - Format 6 has no vision towers or embedding models.
 /// - Format 5 has no [`Update::Considered`].
@@ -24,7 +25,7 @@ use std::io::Cursor;
 /// - Format 3 has no updates of deployments.
 /// - Format 2 has no [`Payload::Update`], and stores a model's details inside the model.
 /// - Format 1 has `payload` and `author` in place of `body`.
-pub const ENTRY_FORMAT: u32 = 8;
+pub const ENTRY_FORMAT: u32 = 9;
 
 /// The result of applying an entry. Only an update yields an error.
 pub type EntryOutcome = Result<Outcome, UpdateRefusal>;

@@ -139,8 +139,12 @@ fn fingerprint(seed: u64, mut apply: impl FnMut(&Entry) -> (EntryOutcome, Replic
         // Hash only the fields of format 5, so that new fields do not change the result.
         let deployments = MODELS.map(|id| view.extensions.deployment(id));
         let deployments = deployments.map(|it| (&it.stages, &it.running, &it.pending, it.revisions, &it.adapters));
-        let rest =
-            Extensions { deployments: [].into(), tombstones: Arc::default(), ..Extensions::clone(&view.extensions) };
+        let rest = Extensions {
+            deployments: [].into(),
+            tombstones: Arc::default(),
+            access: Arc::default(),
+            ..Extensions::clone(&view.extensions)
+        };
         hasher.update(&cbor::to_vec(&(outcome, &view.state, rest, deployments)).unwrap());
     }
     ids::hex(&hasher.finalize().as_bytes()[..6])

@@ -2,9 +2,11 @@
 
 use super::{ADDRESS_BYTES_MAX, ADDRESSES_MAX, INVITES_MAX, MEMBERS_MAX, NAME_BYTES_MAX, PEER_BYTES_MAX, at_most};
 use crate::ids::{MeshId, NodeId, Peer, TokenHash};
+use crate::state::access::{REMOVALS_KEPT, Removal, RemovalKind};
 use crate::state::command::{Command, Origin, Outcome, Refusal};
 use crate::state::mesh::MeshState;
 use crate::state::{Invite, Member, MemberInfo};
+use std::sync::Arc;
 
 type Step = Result<Outcome, Refusal>;
 
@@ -33,7 +35,10 @@ pub(super) fn step(state: &mut MeshState, command: &Command, origin: Option<Orig
             }
         }
         Command::Readdress { node, name, addresses } => readdress(state, *node, name, addresses),
-        Command::Invite { token, uses, expires_at_ms } => invite(state, *token, *uses, *expires_at_ms),
+        Command::Invite { token, uses, expires_at_ms } => {
+            open_invite(state, *token, *uses, *expires_at_ms);
+            Ok(Outcome::Done)
+        }
         Command::Revoke { token } => {
             state.invites.get_mut(token).ok_or(Refusal::UnknownInvite)?.revoked = true;
             Ok(Outcome::Done)
@@ -43,9 +48,9 @@ pub(super) fn step(state: &mut MeshState, command: &Command, origin: Option<Orig
             Outcome::Done
         }),
         Command::Leave { node } => leave(state, *node),
-        Command::Forget { node } => forget(state, *node),
+        Command::Forget { node } => forget(state, *node, origin),
         Command::Kick { node } => {
-            let gone = leave(state, *node)?;
+            let gone = remove(state, *node, RemovalKind::Kick, origin)?;
             state.invites.values_mut().for_each(|invite| invite.revoked = true);
             Ok(gone)
         }
@@ -112,7 +117,7 @@ fn join(state: &mut MeshState, info: MemberInfo, token: &TokenHash, now_ms: u64,
     invite.uses_left = invite.uses_left.checked_sub(1).ok_or(Refusal::UsedUpInvite)?;
     let joined = admit(state, info);
     if let Some(lost_id) = lost_id {
-        leave(state, lost_id)?;
+        give_up_id(state, lost_id)?;
     }
     Ok(joined)
 }
@@ -125,7 +130,16 @@ fn readdress(state: &mut MeshState, node: NodeId, name: &str, addresses: &[Strin
     Ok(Outcome::Done)
 }
 
-fn invite(state: &mut MeshState, token: TokenHash, uses: u32, expires_at_ms: u64) -> Step {
+/// Opens an invite that is identified by a verifier.
+pub(super) fn issue_invite(state: &mut MeshState, verifier: TokenHash, issuer: NodeId, uses: u32, expires_at_ms: u64) {
+    // A retried update must not restore the uses that were spent meanwhile.
+    if !state.invites.contains_key(&verifier) {
+        Arc::make_mut(&mut state.access).issuers.insert(verifier, issuer);
+        open_invite(state, verifier, uses, expires_at_ms);
+    }
+}
+
+fn open_invite(state: &mut MeshState, token: TokenHash, uses: u32, expires_at_ms: u64) {
     // A retried command must not undo a revocation.
     let revoked = state.invites.get(&token).is_some_and(|known| known.revoked);
     state.invites.insert(token, Invite { uses_left: uses, expires_at_ms, revoked });
@@ -133,22 +147,53 @@ fn invite(state: &mut MeshState, token: TokenHash, uses: u32, expires_at_ms: u64
         let ends_first = state.invites.iter().min_by_key(|(token, i)| (i.expires_at_ms, **token));
         if let Some(evicted) = ends_first.map(|(token, _)| *token) {
             state.invites.remove(&evicted);
+            Arc::make_mut(&mut state.access).issuers.remove(&evicted);
         }
     }
-    Ok(Outcome::Done)
 }
 
-/// Stops waiting for a member of a former mesh to rejoin. If `node` is not one, removes it from this mesh.
-fn forget(state: &mut MeshState, node: NodeId) -> Step {
+/// Stops waiting for a member of a former mesh to rejoin. If `node` is not one, removes it from this mesh and revokes
+/// the invites that it issued, whose tokens may still be on its machine.
+fn forget(state: &mut MeshState, node: NodeId, origin: Option<Origin>) -> Step {
     let was_former = state.former.iter_mut().any(|former| former.members.remove(&node).is_some());
-    if was_former { Ok(Outcome::Done) } else { leave(state, node) }
+    if was_former {
+        return Ok(Outcome::Done);
+    }
+    let gone = remove(state, node, RemovalKind::Forget, origin)?;
+    for (verifier, invite) in &mut state.invites {
+        invite.revoked |= state.access.issuers.get(verifier) == Some(&node);
+    }
+    Ok(gone)
 }
 
 fn readmit(state: &mut MeshState, node: NodeId) -> Step {
     let Member { peer, name, addresses, .. } = member(state, node)?.clone();
     let joined = admit(state, MemberInfo { peer, name, addresses });
-    leave(state, node)?;
+    give_up_id(state, node)?;
     Ok(joined)
+}
+
+/// Removes the `old` id of a member that has just been admitted under a new one. It stays the issuer of its invites.
+fn give_up_id(state: &mut MeshState, old: NodeId) -> Result<(), Refusal> {
+    leave(state, old)?;
+    let new = NodeId(state.next_node_id - 1);
+    for issuer in Arc::make_mut(&mut state.access).issuers.values_mut().filter(|issuer| **issuer == old) {
+        *issuer = new;
+    }
+    Ok(())
+}
+
+/// Removes a member at the request of another, and records who that was.
+fn remove(state: &mut MeshState, node: NodeId, kind: RemovalKind, origin: Option<Origin>) -> Step {
+    let peer = member(state, node)?.peer.clone();
+    let by = origin.map(|origin| state.labels().of(origin.author));
+    let gone = leave(state, node)?;
+    let removals = &mut Arc::make_mut(&mut state.access).removals;
+    removals.push_back(Removal { node, peer, by, kind });
+    if removals.len() > REMOVALS_KEPT {
+        removals.pop_front();
+    }
+    Ok(gone)
 }
 
 /// Removes a member. The outcome is the default model's new epoch, if the removal advanced it.

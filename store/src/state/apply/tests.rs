@@ -1,5 +1,6 @@
 //! Examples of each command's rules. `histories` checks the invariants over random sequences.
 
+mod access;
 mod authors;
 mod deployments;
 mod histories;

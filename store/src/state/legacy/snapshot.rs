@@ -3,6 +3,7 @@
 
 use crate::ids::{ExpertId, MeshId, ModelId, NodeId, TokenHash};
 use crate::precision::{Bounds, Precision, Preference};
+use crate::state::access::Access;
 use crate::state::extensions::{Cause, Deployment, Move, Removed, Resident, Split, Wish};
 use crate::state::mesh::{MeshSettings, MeshState, ModelRecord, PrecisionSettings};
 use crate::state::tombstones::Tombstones;
@@ -49,6 +50,7 @@ pub(crate) struct StoredExtensions {
     pub wishes: BTreeMap<ModelId, Wish>,
     pub removed: BTreeMap<ModelId, Removed>,
     pub tombstones: Tombstones,
+    pub access: Arc<Access>,
     pub revision: u64,
     pub loads: u64,
     pub table: Option<StoredTable>,
@@ -124,6 +126,7 @@ pub(crate) fn upgrade(state: StoredState, mut extensions: StoredExtensions) -> M
         members: state.members,
         next_node_id: state.next_node_id,
         invites: state.invites,
+        access: extensions.access,
         former: state.former,
         settings: MeshSettings { replicas: extensions.replicas, split: extensions.split },
         default: default.filter(|id| models.contains_key(id)),

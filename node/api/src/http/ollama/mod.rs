@@ -32,6 +32,7 @@ use super::error::ApiError;
 use super::fields::{Fields, shorten};
 use super::ignored::{self, Entry};
 use super::images::PLACEHOLDER;
+use super::keys::Caller;
 use super::media_type::assume_json;
 use super::models::{self, Catalog};
 use super::reply::{Clock, Ollama, OllamaShape};
@@ -140,6 +141,7 @@ fn with_remarks(mut reply: Value, remarks: Option<Value>) -> Value {
 }
 
 async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Response, ApiError> {
+    let caller = Caller::of(&request);
     let takes_images = models::takes_images(app);
     let parse = move |body: &[u8]| match endpoint {
         Endpoint::Chat => request::chat(body, rand::random(), &takes_images),
@@ -147,6 +149,7 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
     };
     let (Read { mut asked, mut images, options, suffix, unloads, truncates }, mut turn) =
         read(app, request, parse).await?;
+    let unloads = unloads && caller.may_unload(!asked.prompts.is_empty(), &mut asked.ignored)?;
     let prompt_field = if endpoint == Endpoint::Chat { "messages" } else { "prompt" };
     let target = answer::check(app, prompt_field, &mut asked).await?;
     tracing::debug!(model = target.name, ?endpoint, stream = asked.stream, "received an Ollama request");

@@ -6,7 +6,7 @@ use axum::http::Uri;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use serde_json::json;
 
 use super::references::References;
@@ -17,6 +17,7 @@ use crate::http::body::{self, Held};
 use crate::http::error::ApiError;
 use crate::http::fields::shorten;
 use crate::http::ignored::{Ignored, texts};
+use crate::http::keys::Caller;
 use crate::http::models;
 use crate::http::routes::App;
 
@@ -25,23 +26,24 @@ pub(in crate::http) fn routes() -> Router<App> {
 }
 
 async fn create(State(app): State<App>, request: Request) -> Result<Response, ApiError> {
-    let store = app.responses.clone();
+    let store = app.responses.of(Caller::of(&request));
+    let earlier = store.clone();
     let parse = move |body: &[u8]| {
         let body = crate::http::json::parse(body)?;
-        References::find(&body, &store).map(|references| (body, references))
+        References::find(&body, &earlier).map(|references| (body, references))
     };
     let ((body, references), turn) = body::read(request, &app.turns, parse).await?;
     let added = references.size();
     let takes_images = models::takes_images(&app);
     let read = move || super::read(body, references, rand::random(), &takes_images);
     let (Read { mut submission, conversation, held_bytes }, turn) = body::expand(&app.turns, turn, added, read).await?;
-    submission.keeper = Keeper::new(&app.responses, conversation, app.turns.hold(held_bytes)?);
+    submission.keeper = Keeper::new(&store, conversation, app.turns.hold(held_bytes)?);
     answer(&app, Dialect::Response, submission, turn).await
 }
 
-async fn fetch(State(app): State<App>, uri: Uri) -> Result<Response, ApiError> {
+async fn fetch(State(app): State<App>, Extension(caller): Extension<Caller>, uri: Uri) -> Result<Response, ApiError> {
     let ignored = unread_parameters(&uri)?;
-    let stored = app.responses.response(id(&uri)).ok_or_else(|| unknown(&uri))?;
+    let stored = app.responses.of(caller).response(id(&uri)).ok_or_else(|| unknown(&uri))?;
     let size = stored.size;
     let memory = app.turns.hold(size.bytes)?;
     let json = if ignored.is_empty() {
@@ -85,8 +87,8 @@ fn unread_parameters(uri: &Uri) -> Result<Vec<String>, ApiError> {
     Ok(texts(ignored.take()))
 }
 
-async fn delete(State(app): State<App>, uri: Uri) -> Result<Response, ApiError> {
-    let was_stored = app.responses.delete(id(&uri));
+async fn delete(State(app): State<App>, Extension(caller): Extension<Caller>, uri: Uri) -> Result<Response, ApiError> {
+    let was_stored = app.responses.of(caller).delete(id(&uri));
     if !was_stored {
         return Err(unknown(&uri));
     }

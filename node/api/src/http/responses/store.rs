@@ -1,9 +1,9 @@
 //! An in-memory store of responses, with a size limit and expiry.
 //!
-//! A response can be reached only by its id, which has 128 random bits; no route lists responses. A response and each
-//! of its output items are separate entries, and the least recently used entry is evicted first. An agent that refers
-//! to its old items in every request therefore keeps them, while its old responses, which repeat the whole
-//! conversation, are evicted.
+//! A response can be reached only by its id, which has 128 random bits, and only with the API key that created it; no
+//! route lists responses. A response and each of its output items are separate entries, and the least recently used
+//! entry is evicted first. An agent that refers to its old items in every request therefore keeps them, while its old
+//! responses, which repeat the whole conversation, are evicted.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
@@ -12,11 +12,13 @@ use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use coel_base::internal::{Charge, MemoryLedger, MemoryUse};
+use coel_store::TokenHash;
 use serde_json::Value;
 
 use crate::http::body::{Held, Size};
 use crate::http::error::ApiError;
 use crate::http::fields::shorten;
+use crate::http::keys::Caller;
 
 /// Maximum memory of all entries. An item that several of them share is counted once.
 pub(in crate::http) const STORE_BYTES_MAX: usize = 64 << 20;
@@ -83,7 +85,8 @@ impl Entry {
 /// The time of an entry's last use, with a counter that breaks ties.
 type Use = (Instant, u64);
 
-/// The entries by their ids without the prefix: `HEX` for a response, and `HEX_INDEX` for its items.
+/// The entries by their owners and their ids without the prefix: `OWNER/HEX` for a response, and `OWNER/HEX_INDEX` for
+/// its items.
 #[derive(Debug, Default)]
 struct Entries {
     by_key: BTreeMap<String, Entry>,
@@ -174,18 +177,22 @@ impl Entries {
     }
 }
 
-/// The stored responses of a node. Clones share them.
+/// The stored responses of one API key. Clones share them, and all keys share the size limit.
 #[derive(Debug, Clone, Default)]
-pub(in crate::http) struct Store(Arc<Mutex<Entries>>);
+pub(in crate::http) struct Store {
+    entries: Arc<Mutex<Entries>>,
+    /// See [`Caller::key`].
+    owner: Option<TokenHash>,
+}
 
 impl Store {
     /// A store that also frees expired entries while it is not used. It needs a runtime.
     pub fn start(ledger: &MemoryLedger) -> Self {
         let store = Self::default();
         store.entries().charge = Some(ledger.charge(MemoryUse::StoredResponses, 0));
-        let entries = Arc::downgrade(&store.0);
+        let entries = Arc::downgrade(&store.entries);
         tokio::spawn(async move {
-            while let Some(store) = entries.upgrade().map(Self) {
+            while let Some(store) = entries.upgrade().map(|entries| Self { entries, owner: None }) {
                 store.entries().evict(Instant::now());
                 drop(store);
                 tokio::time::sleep(SWEEP_PERIOD).await;
@@ -194,58 +201,70 @@ impl Store {
         store
     }
 
+    /// The responses that belong to the key of `caller`.
+    pub fn of(&self, caller: Caller) -> Self {
+        Self { entries: self.entries.clone(), owner: caller.key }
+    }
+
     pub fn response(&self, id: &str) -> Option<Item> {
-        Some(self.entries().get(response_key(id)?, Instant::now())?.item.clone())
+        Some(self.entries().get(&self.response_key(id)?, Instant::now())?.item.clone())
     }
 
     /// The input and the output of a response.
     pub fn conversation(&self, id: &str) -> Option<Arc<[Item]>> {
-        Some(self.entries().get(response_key(id)?, Instant::now())?.conversation.clone())
+        Some(self.entries().get(&self.response_key(id)?, Instant::now())?.conversation.clone())
     }
 
     /// An item of a response's output.
     pub fn item(&self, id: &str) -> Option<Item> {
-        Some(self.entries().get(item_key(id)?, Instant::now())?.item.clone())
+        Some(self.entries().get(&self.item_key(id)?, Instant::now())?.item.clone())
     }
 
     /// Returns whether the response or any of its items was stored.
     pub fn delete(&self, id: &str) -> bool {
-        response_key(id).is_some_and(|key| self.entries().remove_response(key, Instant::now()))
+        self.response_key(id).is_some_and(|key| self.entries().remove_response(&key, Instant::now()))
     }
 
     fn insert(&self, response: &Value, mut conversation: Vec<Item>) {
-        let Some(key) = response["id"].as_str().and_then(response_key) else { return };
+        let Some(key) = response["id"].as_str().and_then(|id| self.response_key(id)) else { return };
         let output = response["output"].as_array().into_iter().flatten();
         let items: Vec<_> =
-            output.filter_map(|item| Some((item_key(item["id"].as_str()?)?, Item::new(item)))).collect();
+            output.filter_map(|item| Some((self.item_key(item["id"].as_str()?)?, Item::new(item)))).collect();
         conversation.extend(items.iter().map(|(_, item)| item.clone()));
         let response = Item::new(response);
         let mut entries = self.entries();
         let now = Instant::now();
-        entries.insert(key, response, conversation, now);
+        entries.insert(&key, response, conversation, now);
         for (key, item) in items {
-            entries.insert(key, item, Vec::new(), now);
+            entries.insert(&key, item, Vec::new(), now);
         }
     }
 
     fn entries(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-fn response_key(id: &str) -> Option<&str> {
-    id.strip_prefix("resp_").filter(|key| !key.contains('_'))
-}
+    fn response_key(&self, id: &str) -> Option<String> {
+        id.strip_prefix("resp_").filter(|key| !key.contains('_')).map(|key| self.owned(key))
+    }
 
-fn item_key(id: &str) -> Option<&str> {
-    id.split_once('_').map(|(_, key)| key).filter(|key| key.contains('_'))
+    fn item_key(&self, id: &str) -> Option<String> {
+        id.split_once('_').map(|(_, key)| key).filter(|key| key.contains('_')).map(|key| self.owned(key))
+    }
+
+    /// Clients cannot choose their keys, so 64 bits of the hash tell the owners apart.
+    fn owned(&self, key: &str) -> String {
+        let owner = self.owner.map(|hash| hash.to_string()).unwrap_or_default();
+        format!("{owner:.16}/{key}")
+    }
 }
 
 /// The error for an id that is not stored. `param` is the field that has it.
 pub(super) fn not_found(what: &str, id: &str, param: Option<&str>) -> ApiError {
     let message = format!(
         "{what} with id '{}' not found: it was not stored, was deleted or has expired. A response is kept only in the \
-         memory of the node that wrote it, so send the whole conversation in `input` instead",
+         memory of the node that wrote it, and only for the API key that asked for it, so send the whole conversation \
+         in `input` instead",
         shorten(id)
     );
     ApiError { param: param.map(str::to_owned), ..ApiError::refused(StatusCode::NOT_FOUND, message) }

@@ -112,7 +112,14 @@ async fn an_unfinished_request_does_not_block_shutdown() {
     let (stop, stopped) = oneshot::channel::<()>();
     let timeouts = Timeouts { grace: Duration::from_millis(20), ..timeouts() };
     let shutdown = async { stopped.await.unwrap_or_default() };
-    let server = serve_with(vec![listener], Arc::new(Script::default()), Options::default(), shutdown, timeouts);
+    let server = serve_with(
+        vec![listener],
+        Arc::new(Script::default()),
+        Options::default(),
+        Protection::default(),
+        shutdown,
+        timeouts,
+    );
     let server = tokio::spawn(server);
     stop.send(()).unwrap();
     timeout(HANG, server).await.expect("no hang").unwrap();

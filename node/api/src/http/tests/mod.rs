@@ -14,6 +14,7 @@ mod faults;
 mod guards;
 mod history;
 mod images;
+mod keys;
 mod lifetime;
 mod limits;
 mod messages;
@@ -51,7 +52,7 @@ use tokio::task::JoinHandle;
 use tower::ServiceExt;
 
 use super::connections::Limits;
-use super::{Auth, Options, Timeouts, serve_with};
+use super::{Auth, Options, Protection, Timeouts, serve_with};
 use crate::service::{
     AdapterInfo, EmbedInput, EmbedRequest, Embeddings, Event, GenerateRequest, ModelDetails, ModelInfo, ModelKind,
     ModelState, NodeApi, Overview, Prompt, Pull, PullRefusal, Readiness, RouteUsage, Service, ServiceError,
@@ -384,12 +385,16 @@ impl Server {
     }
 
     async fn with(script: Script, options: Options, timeouts: Timeouts) -> Self {
+        Self::protected(script, options, Protection::default(), timeouts).await
+    }
+
+    async fn protected(script: Script, options: Options, protection: Protection, timeouts: Timeouts) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let base = format!("http://{}", listener.local_addr().unwrap());
         let script = Arc::new(script);
         let (stop, stopped) = oneshot::channel();
         let shutdown = async { stopped.await.unwrap_or_default() };
-        let task = tokio::spawn(serve_with(vec![listener], script.clone(), options, shutdown, timeouts));
+        let task = tokio::spawn(serve_with(vec![listener], script.clone(), options, protection, shutdown, timeouts));
         let client = reqwest::Client::builder().no_proxy().timeout(HANG).build().unwrap();
         Self { base, script, stop, task, client }
     }
@@ -429,7 +434,8 @@ impl Direct {
 
     fn with(script: Script, options: Options) -> Self {
         let script = Arc::new(Script { models: vec![model("5eed", "coel-tiny")], ..script });
-        let router = crate::http::routes::router(script.clone(), options, HANG, Default::default(), Default::default());
+        let router =
+            crate::http::routes::router(script.clone(), options, None, HANG, Default::default(), Default::default());
         Self { router, script }
     }
 

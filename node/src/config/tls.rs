@@ -1,0 +1,59 @@
+//! Reads the files of `--tls-cert` and `--tls-key`.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use coel_api::internal::{BadTls, Tls};
+use coel_model::weights::input::text;
+
+use super::invalid::InvalidSetting;
+use super::toml_file::PRIVATE_KEY_MARK;
+
+/// Maximum size of either file. A chain of a few certificates has about 10 KiB.
+const PEM_BYTES_MAX: usize = 1 << 20;
+const CERT_FLAG: &str = "--tls-cert";
+const KEY_FLAG: &str = "--tls-key";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct TlsFiles {
+    pub cert: PathBuf,
+    pub key: PathBuf,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TlsFileError {
+    /// `cause` names the file.
+    #[error("{flag} {cause}; if HTTPS is remembered and no longer wanted, pass `--reset tls-cert,tls-key`")]
+    Unreadable { flag: &'static str, cause: io::Error },
+    #[error("{flag} {}: {cause}", .path.display())]
+    Invalid { flag: &'static str, path: PathBuf, cause: BadTls },
+}
+
+impl TlsFiles {
+    /// `None` without either file. One alone is an error, so that a mistake never leaves the API unencrypted.
+    pub(super) fn of(cert: Option<PathBuf>, key: Option<PathBuf>) -> Result<Option<Self>, InvalidSetting> {
+        // Later errors quote the paths.
+        if cert.iter().chain(&key).any(|path| path.to_string_lossy().contains(PRIVATE_KEY_MARK)) {
+            return Err(InvalidSetting::KeyInPlaceOfPath);
+        }
+        match (cert, key) {
+            (Some(cert), Some(key)) => Ok(Some(Self { cert, key })),
+            (Some(_), None) => Err(InvalidSetting::CertWithoutKey),
+            (None, Some(_)) => Err(InvalidSetting::KeyWithoutCert),
+            (None, None) => Ok(None),
+        }
+    }
+
+    pub fn load(&self) -> Result<Tls, TlsFileError> {
+        let chain = read(CERT_FLAG, &self.cert)?;
+        let key = read(KEY_FLAG, &self.key)?;
+        Tls::from_pem(&chain, &key).map_err(|cause| {
+            let (flag, path) = if cause.is_of_certificate() { (CERT_FLAG, &self.cert) } else { (KEY_FLAG, &self.key) };
+            TlsFileError::Invalid { flag, path: path.clone(), cause }
+        })
+    }
+}
+
+fn read(flag: &'static str, path: &Path) -> Result<String, TlsFileError> {
+    text::read_at_most(path, PEM_BYTES_MAX).map_err(|cause| TlsFileError::Unreadable { flag, cause })
+}

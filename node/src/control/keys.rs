@@ -1,0 +1,143 @@
+//! The requests of `coel key`, and their replies. The text of a key never reaches the node.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::{anyhow, bail};
+use coel_store::internal::{Access, ApiKey};
+use coel_store::{NodeId, TokenHash, Update};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::commands::check_quorum;
+use super::{ControlError, exchange, explain_older};
+use crate::mesh::keys::{KeyReport, MeshKeys};
+use crate::mesh::{MeshView, now_ms};
+
+/// The start of every key, by which people and secret scanners recognize one.
+pub(crate) const KEY_PREFIX: &str = "sk-coel-";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "do")]
+pub(crate) enum KeyRequest {
+    /// Returns nothing.
+    #[serde(rename = "key_add")]
+    Add { name: String, hash: TokenHash, inference_only: bool },
+    /// Returns a [`KeyListing`].
+    #[serde(rename = "key_list")]
+    List,
+    /// Returns a [`KeyRemoval`].
+    #[serde(rename = "key_remove")]
+    Remove { name: String },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct KeyListing {
+    pub keys: Vec<KeyInfo>,
+    /// The members that did not reply, whose uses are missing.
+    pub absent: Vec<String>,
+}
+
+/// A key's public details. Times are in seconds since the Unix epoch.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KeyInfo {
+    pub name: String,
+    pub inference_only: bool,
+    pub created_at: u64,
+    pub last_used_at: Option<u64>,
+}
+
+/// The members that may still serve the holder of a removed key.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct KeyRemoval {
+    /// Those whose API needs no key.
+    pub open: Vec<String>,
+    /// Those that have not confirmed the removal.
+    pub pending: Vec<String>,
+}
+
+impl KeyRequest {
+    pub(super) const TAG_PREFIX: &str = "key_";
+
+    pub(crate) async fn ask<T: DeserializeOwned>(self, data: &Path) -> Result<T, ControlError> {
+        exchange(data.into(), self, drop).await.map_err(explain_older)
+    }
+
+    pub(super) async fn handle(self, view: &MeshView) -> anyhow::Result<Value> {
+        // Another member may just have added or removed a key.
+        view.until_level_with_peers().await;
+        Ok(match self {
+            Self::Add { name, hash, inference_only } => {
+                let key = ApiKey { hash, inference_only, created_ms: now_ms() };
+                commit(view, Update::AddKey { name, key }).await?;
+                Value::Null
+            }
+            Self::List => serde_json::to_value(list(view).await)?,
+            Self::Remove { name } => serde_json::to_value(remove(view, &name).await?)?,
+        })
+    }
+}
+
+/// Commits an update, and waits for the live members, since the client's next request may go to any of them.
+async fn commit(view: &MeshView, update: Update) -> anyhow::Result<()> {
+    check_quorum(view)?;
+    view.update_for_person(update).await.map_err(|error| anyhow!(error.describe(view)))?;
+    view.until_applied_everywhere().await;
+    Ok(())
+}
+
+async fn list(view: &MeshView) -> KeyListing {
+    let keys = MeshKeys::new(view.clone());
+    let reports = keys.reports().await;
+    KeyListing { keys: describe(&keys.access(), &reports), absent: members(view, |node| !reports.contains_key(node)) }
+}
+
+fn describe(access: &Access, reports: &BTreeMap<NodeId, KeyReport>) -> Vec<KeyInfo> {
+    let info = |(name, key): (&String, &ApiKey)| {
+        let uses_ms = reports.values().filter_map(|report| *report.last_used_ms.get(&key.hash)?);
+        KeyInfo {
+            name: name.clone(),
+            inference_only: key.inference_only,
+            created_at: key.created_ms / 1000,
+            last_used_at: uses_ms.max().map(|ms| ms / 1000),
+        }
+    };
+    access.keys.iter().map(info).collect()
+}
+
+async fn remove(view: &MeshView, name: &str) -> anyhow::Result<KeyRemoval> {
+    let keys = MeshKeys::new(view.clone());
+    let Some(key) = keys.access().keys.get(name).copied() else {
+        if name.contains(KEY_PREFIX) {
+            bail!("give the key's name instead of the key itself; `coel key ls` lists the names");
+        }
+        bail!("the mesh has no key named '{name}'; `coel key ls` lists them");
+    };
+    commit(view, Update::RemoveKey(key.hash)).await?;
+    let reports = keys.reports().await;
+    let is_open = |node: &NodeId| reports.get(node).is_some_and(|report| !report.requires_key);
+    let is_pending = |node: &NodeId| reports.get(node).is_none_or(|report| report.last_used_ms.contains_key(&key.hash));
+    Ok(KeyRemoval { open: members(view, is_open), pending: members(view, is_pending) })
+}
+
+/// The labels of the members that are `chosen`.
+fn members(view: &MeshView, chosen: impl Fn(&NodeId) -> bool) -> Vec<String> {
+    let labels = view.mesh().labels().into_map();
+    labels.into_iter().filter(|(node, _)| chosen(node)).map(|(_, label)| label).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_was_last_used_on_whichever_member_saw_it_latest() {
+        let key = |byte| ApiKey { hash: TokenHash([byte; 32]), inference_only: false, created_ms: 0 };
+        let access = Access { keys: [("busy".into(), key(1)), ("idle".into(), key(2))].into(), ..Access::default() };
+        let report = |used_ms| KeyReport { requires_key: true, last_used_ms: [(key(1).hash, used_ms)].into() };
+        let reports = [(NodeId(1), report(Some(9_000))), (NodeId(2), report(Some(5_000))), (NodeId(3), report(None))];
+        let times: Vec<_> = describe(&access, &reports.into()).iter().map(|key| key.last_used_at).collect();
+        assert_eq!(times, [Some(9), None]);
+    }
+}
