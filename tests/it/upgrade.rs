@@ -140,6 +140,11 @@ async fn folders_of_ad11968_open_without_loss() {
     opens_without_loss("ad11968").await;
 }
 
+#[tokio::test]
+async fn folders_of_73a731f4_open_without_loss() {
+    opens_without_loss("73a731f4").await;
+}
+
 async fn shown(data: &Path, command: &str) -> Value {
     serde_json::from_str(coel_at(data, command.split(' ').chain(["--json"])).await.printed()).unwrap()
 }
@@ -229,6 +234,12 @@ async fn stages_models_and_training_of_ad11968_open_without_loss() {
     stages_models_and_training_open_without_loss("ad11968").await;
 }
 
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn stages_models_and_training_of_73a731f4_open_without_loss() {
+    stages_models_and_training_open_without_loss("73a731f4").await;
+}
+
 async fn unregistered(data: &Path) -> Vec<Value> {
     let models = shown(data, "model ls").await;
     let listed = models.as_array().unwrap().iter();
@@ -292,6 +303,12 @@ async fn ladders_disk_replicas_updates_and_local_imports_of_ad11968_open_without
     ladders_disk_replicas_updates_and_local_imports_open_without_loss("ad11968").await;
 }
 
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn ladders_disk_replicas_updates_and_local_imports_of_73a731f4_open_without_loss() {
+    ladders_disk_replicas_updates_and_local_imports_open_without_loss("73a731f4").await;
+}
+
 /// Repeats a recorded chat, checks its text, and returns the number of cached tokens.
 async fn repeat_chat(mesh: &Mesh, index: usize, chat: &Value) -> u64 {
     let reply = request(mesh, index, "chat/completions", &chat["request"]).await;
@@ -301,9 +318,19 @@ async fn repeat_chat(mesh: &Mesh, index: usize, chat: &Value) -> u64 {
 
 #[tokio::test]
 async fn encoders_and_cached_prompts_of_ad11968_open_without_loss() {
+    encoders_and_cached_prompts_open_without_loss("ad11968").await;
+}
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn encoders_and_cached_prompts_of_73a731f4_open_without_loss() {
+    encoders_and_cached_prompts_open_without_loss("73a731f4").await;
+}
+
+async fn encoders_and_cached_prompts_open_without_loss(release: &str) {
     let _turn = turn().await;
     let roomy = |name: &str| NodeSpec { memory_bytes: 256 << 20, kv_tokens: 1024, ..spec(name) };
-    let (mut mesh, expected) = unpack("ad11968-encoders", roomy).await;
+    let (mut mesh, expected) = unpack(&format!("{release}-encoders"), roomy).await;
     let chats = expected["chats"].as_array().unwrap();
     // Until a node has loaded the model, it hands requests to its peer, which has another cache.
     let is_loaded = |status: &Status| {
