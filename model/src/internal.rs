@@ -112,6 +112,12 @@ pub fn memory_only(mut options: SessionOptions) -> SessionOptions {
     options
 }
 
+/// Lets a session's capacity exceed the KV pool. A step that ends beyond the pool still fails.
+pub fn outgrowing_pool(mut options: SessionOptions) -> SessionOptions {
+    options.may_outgrow_pool = true;
+    options
+}
+
 /// Makes a session report its cache lookup and its progress to `watch`.
 pub fn with_watch(mut options: SessionOptions, watch: PromptWatch) -> SessionOptions {
     options.watch = Some(watch);

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use coel_model::weights::folder::ModelFolder;
 use coel_node::budget::ModelSizes;
-use coel_store::Precision;
+use coel_store::{Precision, Split};
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
 use serde_json::Value;
 
-use crate::support::{Copy, coel_at, guarded, launcher, turn};
+use crate::support::{Copy, MODEL, coel_at, continue_tokens, guarded, launcher, turn, until};
 
 /// Waits until the node serves a context of `tokens`, and its experts are all exact if and only if `is_exact`.
 pub async fn serves(data: &Path, tokens: u64, is_exact: bool) {
@@ -60,4 +60,45 @@ async fn setting_a_minimum_context_lowers_precision_without_a_restart() {
 
     assert_eq!(coel_at(&data, ["model", "context", "auto"]).await.printed(), "auto");
     serves(&data, 5120, true).await;
+}
+
+/// Runs the bundled model on `nodes` whose memory just holds it at Q4 beside the smallest KV cache, and sends a longer
+/// prompt than that cache holds.
+async fn borrows_context_from_experts(nodes: usize, split: Split) {
+    const SMALLEST_POOL: usize = 4096;
+    let _turn = turn().await;
+    let (model, roomy) = long_model_and_node();
+    let sizes = ModelSizes::of_folder(&ModelFolder::open(&model.dir()).unwrap());
+    let spec = |index: usize| {
+        let part = sizes.of_range(index * 6 / nodes..(index + 1) * 6 / nodes);
+        let experts = part.experts_bytes(Precision::Q4) + part.largest_expert_bytes(Precision::Exact);
+        let memory_bytes = part.fixed_bytes(SMALLEST_POOL, Precision::Q4) + experts + 50_000;
+        NodeSpec { name: format!("n{index}"), memory_bytes, ..roomy.clone() }
+    };
+    let mut mesh = Mesh::new(launcher().with_split(split)).unwrap();
+    let data = mesh.create(spec(0)).await.unwrap().data();
+    if nodes > 1 {
+        let invite = mesh.invite(1).await.unwrap();
+        mesh.join(vec![spec(1)], &invite).await.unwrap();
+    }
+    coel_at(&data, ["model", "import", model.dir().to_str().unwrap(), "--name", MODEL]).await.printed();
+    let api = mesh.nodes()[0].api().unwrap();
+    continue_tokens(&api, &[5, 6, 7], 2, |_| ()).await.unwrap();
+    until(&mut mesh, 0, "short requests run from memory", |it| it.own.experts > 0 && it.own.paged == 0).await;
+
+    let prompt = Vec::from_iter((0..SMALLEST_POOL as u32 + 100).map(|index| 100 + index % 900));
+    continue_tokens(&api, &prompt, 4, |_| ()).await.unwrap();
+    let own = mesh.nodes()[0].status().await.unwrap().own;
+    assert!(own.paged > 0 && own.paged < own.experts && own.memory_bytes <= own.memory_budget_bytes, "{own:?}");
+}
+
+#[tokio::test]
+async fn a_long_conversation_moves_experts_to_disk() {
+    borrows_context_from_experts(1, Split::Auto).await;
+}
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn a_long_conversation_moves_the_experts_of_stages_to_disk() {
+    borrows_context_from_experts(2, Split::Layers).await;
 }

@@ -203,7 +203,7 @@ async fn a_stage_calls_experts_on_a_peer_without_a_stage() {
     // Each budget is a few experts too small for a two-stage split. One stage plus a node that only hosts experts fits.
     let bytes = shares.stage(2) - 7 * shares.sizes.largest_expert_bytes(Precision::Exact);
     let nodes = ["a", "b"].map(|name| spec(name, bytes, &shares)).into();
-    let ((mesh, _), alone) = tokio::join!(mesh(&model, Split::Layers, nodes, Goal::SERVING.at_once()), alone(&model));
+    let ((mesh, _), alone) = tokio::join!(mesh(&model, Split::Auto, nodes, Goal::SERVING.at_once()), alone(&model));
     let body = request(&Prompts::of(&model).unwrap().take(100), 12, json!({"echo": true}));
     let mut served_without_a_stage = 0;
     for (index, node) in mesh.nodes().iter().enumerate() {

@@ -566,7 +566,9 @@ impl Engine {
         if let Some(adapter) = &options.adapter {
             self.check_adapter(adapter, self.layers())?;
         }
-        self.queue.state.check_capacity(capacity_tokens)?;
+        let may_grow = options.may_outgrow_pool && capacity_tokens <= self.config().max_position_embeddings;
+        let needed_tokens = if may_grow { capacity_tokens.min(self.kv_tokens()) } else { capacity_tokens };
+        self.queue.state.check_capacity(needed_tokens)?;
         Ok(SessionId(self.next_session.fetch_add(1, Ordering::Relaxed)))
     }
 

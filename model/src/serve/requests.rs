@@ -39,6 +39,8 @@ pub struct SessionOptions {
     pub(super) skipped: usize,
     /// Keeps the session's pages off the disk.
     pub(crate) is_memory_only: bool,
+    /// Allows a capacity beyond the KV pool, which the caller enlarges in time.
+    pub(crate) may_outgrow_pool: bool,
     pub(super) continues: Option<PromptTreatment>,
     pub(super) turns: Turns,
     pub(crate) watch: Option<PromptWatch>,

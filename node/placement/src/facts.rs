@@ -8,4 +8,5 @@ pub(crate) mod inputs;
 pub(crate) mod reservation;
 pub(crate) mod since;
 pub(crate) mod sources;
+pub(crate) mod stored;
 pub(crate) mod trunks;

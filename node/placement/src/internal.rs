@@ -3,7 +3,7 @@
 pub use coel_common::internal::EngineTimes;
 
 pub use crate::admission::{adopt_load, requeue};
-pub use crate::budget::context::paging_kv_tokens;
+pub use crate::budget::context::{kv_tokens_beside_cache, paging_kv_tokens};
 pub use crate::budget::disk_rate::{
     DISK_BYTES_S, DiskRateOffer, STAGE_CHUNK_BYTES_MAX, can_measure_disk, paged_chunk_rows, paged_row_s,
 };
@@ -23,7 +23,7 @@ pub use crate::models::contexts::{RecentContexts, mesh_context};
 pub use crate::models::facts::ResidencyFacts;
 pub use crate::models::local::{Cover, Prospect, Prospects};
 pub use crate::models::outlook::{expected_kv_tokens, is_starved, obstacle};
-pub use crate::models::paging::{PagingForecast, PagingNeed};
+pub use crate::models::paging::PagingForecast;
 pub use crate::proposal::error::{DoesNotFit, ProposalError, SmallMachine};
 pub use crate::proposal::machines::MachineSettings;
 
@@ -123,4 +123,9 @@ pub fn is_routing_timed(tracker: &mut RoutingTracker, now: Instant) -> bool {
 /// The expert's position in the manifest.
 pub fn expert_position(sizes: &ModelSizes, expert: ExpertId) -> Option<usize> {
     sizes.expert_position(expert)
+}
+
+/// Whether this node could serve a model from a file on its disk, while its peers download their parts.
+pub fn can_serve_alone_in_place(facts: &ResidencyFacts, sizes: &ModelSizes) -> bool {
+    facts.can_serve_alone_in_place(sizes)
 }

@@ -7,6 +7,7 @@
 
 pub(crate) mod causes;
 pub(crate) mod flips;
+mod interim;
 mod placing;
 mod restart;
 mod rollout;
@@ -235,8 +236,7 @@ impl Leader {
         if decisions.effects.is_empty() && decisions.update.is_none() {
             decisions.update = considered;
         }
-        let has_deadline =
-            facts.state.default_record().deployment.pending.is_some() || self.staging.rollout.failure().is_some();
+        let has_deadline = facts.state.default_record().deployment.pending.is_some() || self.staging.has_deadline();
         let is_idle = decisions.effects.is_empty() && decisions.update.is_none() && !has_deadline;
         self.idle = is_idle.then_some(inputs);
         decisions

@@ -7,8 +7,8 @@
 //! Lossless plans come first: if every expert fits once at the checkpoint's precision, all are exact. Otherwise every
 //! expert starts at the lowest accepted precision, hot experts get a second replica, and the remaining memory goes
 //! where it saves the most expected loss per byte ([`experts::upgrade`]: popularity times measured sensitivity).
-//! Experts are paged from disk ([`experts::paging`]) only if memory cannot hold each one once at the lowest accepted
-//! precision.
+//! It pages experts from disk ([`experts::paging`]) only if the memory that it is given cannot hold each one once at the
+//! lowest accepted precision.
 //!
 //! An exact plan is then optimized for speed: [`search::arrange`] moves experts to the homes whose tokens need them.
 //! Other plans exclude nodes that would slow the rest down ([`search::region`]).

@@ -1,9 +1,10 @@
 //! The stage planner, which decides whether to split a model by layers, and which device runs which range.
 //!
-//! [`StageInput::decide`] compares the whole mode, in which nodes run all layers without stages ([`whole`]), with
-//! chains of stages ([`chain`]) and their [`replicas`]. Each of these [`contenders`] is evaluated at the highest grade
-//! of the [`quality`] scale that it reaches. The deployed layout is one of them, and no worse one replaces it
-//! ([`choice`]). The search works on totals per layer. Only the winner's experts are planned one by one ([`layout`]).
+//! [`StageInput::decide`] searches all layouts at once: complete copies ([`whole`]), chains of stages ([`chain`]) with
+//! their [`replicas`], and [`pooled`] experts, each in memory or paging. These [`contenders`] are evaluated at the
+//! highest grade of the [`quality`] scale that they reach, with the [`context`] that paging allows. One ordering
+//! ([`choice`]) decides among them. The search works on totals per layer. Only the winner's experts are planned one by
+//! one ([`layout`]).
 //!
 //! Invariants, checked over random meshes: no device exceeds its memory or disk; the stages tile all layers; a replica
 //! has the same precisions as the stage that it copies; the same input gives the same layout; replanning from a layout
@@ -13,6 +14,8 @@ mod capacity;
 mod chain;
 mod choice;
 mod contenders;
+mod context;
+mod decision;
 mod layout;
 mod levels;
 mod load;
@@ -29,10 +32,12 @@ use coel_kernels::kv::KvPrecision;
 use coel_store::{Bounds, NodeId, Precision, Preference, Slot, Split, Stages};
 
 pub(crate) use self::capacity::nearest;
-pub(crate) use self::choice::{Decision, GAIN_MIN, Mode, NoChain, SETTLED_GAIN, SLOWDOWN_MAX};
+pub(crate) use self::choice::{GAIN_MIN, SETTLED_GAIN, SLOWDOWN_MAX};
 pub(crate) use self::contenders::Merit;
+pub(crate) use self::decision::{Decision, Mode, NoChain};
 pub(crate) use self::layout::{Forecast, StagedPlan};
 pub(crate) use self::load::Pressure;
+use crate::budget::layers::LayerSums;
 use crate::budget::{ExpertSizes, ModelSizes};
 use crate::cost::device::{Depth, DeviceSpeed};
 use crate::cost::speed::Speeds;
@@ -48,8 +53,12 @@ pub(crate) struct Device {
     pub fixed_bytes_max: u64,
     /// Its share of the node's disk for trunk and experts; `None` if there is no limit or the node has every blob.
     pub disk_bytes: Option<u64>,
+    /// Whether `disk_bytes` comes from `--disk`, and not from the free space.
+    pub has_quota: bool,
     /// Whether it may page experts from disk.
     pub pages: bool,
+    /// A GPU's KV pool is allocated in full when its engine starts.
+    pub is_gpu: bool,
     /// Its smallest KV pool, and whether a plan may reserve a larger one.
     pub kv_tokens: usize,
     pub grows_kv: bool,
@@ -97,6 +106,8 @@ pub(crate) struct StageInput<'a> {
     pub helpers: BTreeSet<NodeId>,
     /// The context length that takes priority over any precision.
     pub context_floor: usize,
+    /// Under outside load, the expected loss without it. Keeping that may cost any speed.
+    pub unloaded_loss: Option<f64>,
     /// The speedup that a layout needs to replace an incumbent of the same quality. At 1 there is no hysteresis.
     pub gain_min: f64,
     /// Whether an incumbent that still fits must stay, however much another layout would gain.
@@ -105,6 +116,10 @@ pub(crate) struct StageInput<'a> {
     pub timed: BTreeSet<Slot>,
     /// The devices whose benchmark [was disturbed](crate::budget::DeviceOffer::is_disturbed).
     pub disturbed: BTreeSet<Slot>,
+    /// The devices whose speeds come from real requests.
+    pub measured: BTreeSet<Slot>,
+    /// For a layout that must serve without a download, the layers that each node does not store. Otherwise empty.
+    pub unstored: BTreeMap<NodeId, LayerSums>,
 }
 
 impl<'a> StageInput<'a> {
@@ -129,10 +144,13 @@ impl<'a> StageInput<'a> {
             complete: BTreeSet::new(),
             helpers: BTreeSet::new(),
             context_floor: 0,
+            unloaded_loss: None,
             gain_min: GAIN_MIN,
             is_held: false,
             timed: BTreeSet::new(),
             disturbed: BTreeSet::new(),
+            measured: BTreeSet::new(),
+            unstored: BTreeMap::new(),
         }
     }
 

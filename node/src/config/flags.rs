@@ -61,7 +61,7 @@ pub(crate) struct Flags {
     #[arg(long, env = "COEL_DISK", value_name = "SIZE", help_heading = RESOURCES)]
     #[serde(deserialize_with = "size")]
     pub disk: Option<Size>,
-    /// Without --disk, page experts from disk if a model fits the mesh in no other way [default: true].
+    /// Without --disk, allow paging experts from disk where memory is short [default: true].
     #[arg(long, env = "COEL_AUTO_PAGING", value_name = "BOOL", help_heading = RESOURCES)]
     #[serde(deserialize_with = "keys::boolean")]
     pub auto_paging: Option<bool>,

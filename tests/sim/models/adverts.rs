@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use coel_node::budget::Offer;
+use coel_node::budget::{Limits, Offer};
 use coel_node::internal::hosting::Offering;
 use coel_node::internal::inventory::{Contents, DiskFacts, MemberDisk, Stored};
-use coel_node::placement::internal::{PlanFacts, ResidencyFacts};
+use coel_node::placement::internal::{AUTO_DISK_BYTES, PlanFacts, ResidencyFacts};
 use coel_node::placement::models::{Demand, NodeBudget, NodeFacts};
 use coel_node::placement::{Allowance, Liveness};
 use coel_store::internal::mesh_state;
@@ -73,6 +73,12 @@ impl Driver {
         }
     }
 
+    /// The node's limits, with the disk that automatic paging offers to the model.
+    pub fn storage_limits(&self, id: ModelId) -> Limits {
+        let may_page = !catalog::facts(id).sizes.is_dense() && !self.scene.has(Bug::OffersNoDisk);
+        Limits { disk_bytes: may_page.then_some(AUTO_DISK_BYTES), ..self.broker.limits() }
+    }
+
     fn demand(&self, deployment: &mut Deployment) -> Demand {
         let now = self.setup.simulation.now();
         let age_ms = |since: Instant| (now - since).as_millis() as u64;
@@ -109,6 +115,7 @@ impl Driver {
                     memory_bytes: offering.as_ref().map_or(limits.memory_bytes, |it| it.memory_bytes),
                     kv_tokens: offering.as_ref().map_or(limits, |it| it.granted).kv_tokens as u64,
                     kv: Some(limits.kv),
+                    disk_bytes: self.storage_limits(id).disk_bytes,
                     trunk: offering.as_ref().and_then(|it| it.trunk),
                     complete_models: Vec::from_iter(is_complete.then_some(id)),
                     holds,
@@ -193,7 +200,9 @@ impl Driver {
         for (id, member) in members.members {
             let mut node = NodeFacts::new(member.liveness, None);
             if let Some((advert, said)) = self.advert_of(id) {
-                node.budget.insert(NodeBudget::new(&catalog::limits(advert.budget_bytes), 1)).grows_kv = true;
+                let budget = node.budget.insert(NodeBudget::new(&catalog::limits(advert.budget_bytes), 1));
+                budget.grows_kv = true;
+                budget.auto_paging = !self.scene.has(Bug::OffersNoDisk);
                 (node.allowance, node.stopped) =
                     (advert.allowance, advert.is_stopping && member.liveness == Liveness::Down);
                 node.demand = advert.demand.iter().map(|(id, demand)| (*id, demand.aged(self.now() - said))).collect();
@@ -223,6 +232,9 @@ impl Driver {
             let wanted = resident.as_ref().map(|it| (it.load, it.share(node)));
             if is_for_planning && !is_down && offering.take_if(|it| Some((it.load, it.share)) != wanted).is_some() {
                 Arc::make_mut(&mut offer).trunk = None;
+            }
+            if is_for_planning && self.scene.has(Bug::PlansWithoutInventories) {
+                Arc::make_mut(&mut offer).holds = None;
             }
             member.offer = Some(offer);
             facts.allowances.insert(node, allowance);

@@ -68,6 +68,8 @@ pub struct Truth {
     pub imports: Vec<(ModelId, Weak<()>)>,
     /// The time to download one part of a model.
     pub download_time: Duration,
+    /// With disks: whether a part from another machine takes ten minutes.
+    pub is_link_slow: bool,
     /// Whether the ladder's higher rungs can be downloaded, and the bytes downloaded so far.
     pub is_cloud_up: bool,
     pub cloud_bytes: u64,

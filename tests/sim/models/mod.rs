@@ -12,6 +12,7 @@ mod drivers;
 mod hosting;
 mod ladder;
 mod rest;
+mod servable;
 mod users;
 mod weights;
 
@@ -116,6 +117,10 @@ pub enum Bug {
     LeavesDuringAPull,
     /// A file that was judged as a partial download is deleted without a check, even if it is complete by then.
     DeletesAFinishedDownload,
+    /// Nodes do not offer their disks for paging.
+    OffersNoDisk,
+    /// The leader is not told which blobs the members have.
+    PlansWithoutInventories,
 }
 
 /// One history.
@@ -390,7 +395,6 @@ fn planted_bugs_in_the_handling_of_models_are_caught() {
         (Bug::HidesWaitingRequests, 3, "is not served"),
         (Bug::KeepsBlobsAfterARestart, 6, "still on the disk"),
         (Bug::LeavesWithLastCopies, 11, "last copy"),
-        (Bug::AssumesAnyTrunk, 70, "is not served"),
         (Bug::UsesPeersOnlyAfterAPin, 15, "on a joiner"),
         (Bug::StopsUnannounced, 86, "after a clean shutdown"),
         (Bug::IgnoresPressure, 4, "under pressure"),
@@ -399,4 +403,28 @@ fn planted_bugs_in_the_handling_of_models_are_caught() {
     ] {
         assert_caught(history, bug, first, says);
     }
+}
+
+/// With stages allowed, an interim layout would hide the planted bug.
+#[test]
+fn a_pooling_node_keeps_to_the_trunk_that_it_can_obtain() {
+    let script = async |run: &mut Run| {
+        let model = MODELS[2];
+        run.scene.truth().download_time = Duration::from_millis(20);
+        run.scene.truth().machines = vec![Hardware::default(); 2];
+        run.set_budget(0, 600 << 20);
+        run.world.create().await;
+        // The importer has too little memory to host anything.
+        run.join(0, 10 << 20).await;
+        run.sleep(4000).await?;
+        let [host, importer] = [0, 1].map(|machine| run.driver(machine).expect("it has joined"));
+        host.operate(vec![Update::Split(Split::Experts)]);
+        importer.import(model);
+        run.sleep(5000).await?;
+        run.serves(&host, model, rest::REST_S, "at first").await?;
+        run.lose_the_importer(model).await
+    };
+    assert_eq!(play(1, None, script).0.violation, None);
+    let violation = play(1, Some(Bug::AssumesAnyTrunk), script).0.violation;
+    assert!(violation.as_ref().is_some_and(|it| it.contains("without its importer")), "{violation:?}");
 }

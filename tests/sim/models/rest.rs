@@ -31,9 +31,15 @@ impl Run {
         self.members().choose(&mut self.world.rng).cloned().ok_or_else(|| "no member runs".into())
     }
 
-    /// Whether these nodes have the model's weights and clearly enough memory. The estimate is independent of the
-    /// planners, and therefore conservative. A node without ample disk space only supplies weights.
+    /// Whether some layout of these nodes serves the model. The estimate is independent of the planners, and therefore
+    /// conservative.
     pub fn can_serve(&self, id: ModelId, nodes: &[Driver]) -> bool {
+        self.fits_memory(id, nodes) || self.can_serve_from_disks(id, nodes) || self.can_serve_after_downloads(id, nodes)
+    }
+
+    /// Whether these nodes have the model's weights and clearly enough memory. A node without ample disk space only
+    /// supplies weights.
+    fn fits_memory(&self, id: ModelId, nodes: &[Driver]) -> bool {
         let (truth, sizes) = (self.scene.truth(), &catalog::facts(id).sizes);
         let machines = || nodes.iter().map(|node| &truth.machines[node.machine()]);
         let (fixed, experts) = (sizes.fixed_bytes(4096, Precision::Q4), sizes.experts_bytes(Precision::Q4));
@@ -259,7 +265,7 @@ impl Run {
 
     /// Checks that the model is still served after the only node with the exact weights is kicked, and the others
     /// restart with enough memory for exact weights.
-    async fn lose_the_importer(&mut self, model: ModelId) -> Result<(), String> {
+    pub async fn lose_the_importer(&mut self, model: ModelId) -> Result<(), String> {
         let (importers, others): (Vec<_>, Vec<_>) =
             self.members().into_iter().partition(|it| it.with(model, |it| it.inventory.0));
         let ([importer], [first, ..]) = (&importers[..], &others[..]) else { return Ok(()) };

@@ -2,6 +2,7 @@
 
 use coel_common::CHUNK_ROWS;
 use coel_kernels::kv::KvPrecision;
+use coel_store::Precision;
 
 use super::layers::longest_fit;
 use super::{Limits, ModelSizes};
@@ -12,33 +13,73 @@ const AGENT_TOKENS: usize = 32_768;
 /// The KV cache gets up to `1 / MEMORY_PARTS` of the memory before any is spent on higher weight precision. It gets
 /// more if the minimum context (`floor`) requires that.
 const MEMORY_PARTS: u64 = 4;
+/// Where experts can be paged, a long conversation may take `1 / PAGING_PARTS` of their memory.
+const PAGING_PARTS: u64 = 2;
 /// Context lengths derived from memory are multiples of this.
 const ROUNDED_TO: usize = 256;
 
-/// The KV pool of a device that must page, whose expert cache leaves no memory for the pool to grow into. It
-/// takes up to a quarter of that cache, or up to half for the minimum context `floor`.
-pub fn paging_kv_tokens(sizes: &ModelSizes, limits: &Limits, floor: usize) -> usize {
-    let fixed_bytes = sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, sizes.trunk_bounds(limits).lowest());
-    let taken_bytes = fixed_bytes + sizes.paging_bytes_min(limits.experts.lowest());
-    let (_, budget_bytes) = limits.fixed_budget();
-    let spare_bytes = budget_bytes.saturating_sub(taken_bytes);
-    kv_tokens_beside_cache(sizes, spare_bytes, limits.kv_tokens, limits.kv, floor)
+/// The memory of one or more devices that may page experts, and their lowest precisions.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PagingMemory {
+    pub memory_bytes: u64,
+    /// The part of `memory_bytes` in which trunk, KV pool and buffers must fit.
+    pub fixed_bytes_max: u64,
+    /// The smallest KV pool.
+    pub kv_tokens: usize,
+    pub kv: KvPrecision,
+    pub trunk: Precision,
+    pub experts: Precision,
 }
 
-/// [`paging_kv_tokens`], if a pool of `tokens_min` leaves `spare_bytes` for expert caches to grow into.
-pub(crate) fn kv_tokens_beside_cache(
-    sizes: &ModelSizes,
-    spare_bytes: u64,
-    tokens_min: usize,
-    kv: KvPrecision,
-    floor: usize,
-) -> usize {
-    let floor = if sizes.kv_bytes(floor, kv) <= spare_bytes / 2 { floor } else { 0 };
-    let wanted = sizes.context_wanted(floor);
-    let bytes_max = sizes.kv_bytes(tokens_min, kv) + spare_bytes / MEMORY_PARTS;
-    let steps =
-        longest_fit(0, wanted.div_ceil(ROUNDED_TO), |steps| sizes.kv_bytes(steps.end * ROUNDED_TO, kv) <= bytes_max);
-    (steps * ROUNDED_TO).max(floor).min(wanted).max(tokens_min)
+impl PagingMemory {
+    fn of(sizes: &ModelSizes, limits: &Limits, trunk: Precision) -> Self {
+        let (_, fixed_bytes_max) = limits.fixed_budget();
+        Self {
+            memory_bytes: sizes.memory_bytes(limits, Precision::Exact),
+            fixed_bytes_max,
+            kv_tokens: limits.kv_tokens,
+            kv: limits.kv,
+            trunk,
+            experts: limits.experts.lowest(),
+        }
+    }
+
+    /// The longest context up to `tokens_max` that takes at most `1 / parts` of the memory that experts can give up.
+    fn kv_tokens_within(&self, sizes: &ModelSizes, parts: u64, tokens_max: usize) -> usize {
+        let fixed_bytes = sizes.fixed_bytes_with(self.kv_tokens, self.kv, self.trunk);
+        let spare_bytes = self.memory_bytes.saturating_sub(fixed_bytes + sizes.paging_bytes_min(self.experts));
+        let growth_bytes = (spare_bytes / parts).min(self.fixed_bytes_max.saturating_sub(fixed_bytes));
+        let bytes_max = sizes.kv_bytes(self.kv_tokens, self.kv) + growth_bytes;
+        let fits = |tokens: usize| sizes.kv_bytes(tokens, self.kv) <= bytes_max;
+        if fits(tokens_max) {
+            return tokens_max.max(self.kv_tokens);
+        }
+        let steps = longest_fit(0, tokens_max / ROUNDED_TO, |steps| fits(steps.end * ROUNDED_TO));
+        (steps * ROUNDED_TO).max(self.kv_tokens)
+    }
+
+    /// The context that the devices offer at the expense of their experts, with the minimum context `floor`.
+    ///
+    /// It adds no more to the smallest pool than the quality scale reserves before the first gain in precision, so it
+    /// competes only with the lowest precision.
+    pub fn context(&self, sizes: &ModelSizes, floor: usize) -> usize {
+        if sizes.is_dense() {
+            return self.kv_tokens;
+        }
+        let lowest_bytes = sizes.trunk_bytes(Precision::Q4) + sizes.experts_bytes(Precision::Q4);
+        let by_scale = self.kv_tokens + sizes.context_beside(lowest_bytes, self.kv, 0);
+        self.kv_tokens_within(sizes, PAGING_PARTS, by_scale.max(floor).min(sizes.context_wanted(floor)))
+    }
+}
+
+/// The context that a device offers if it runs all layers and may page experts, with the minimum context `floor`.
+pub fn paging_kv_tokens(sizes: &ModelSizes, limits: &Limits, floor: usize) -> usize {
+    PagingMemory::of(sizes, limits, sizes.trunk_bounds(limits).lowest()).context(sizes, floor)
+}
+
+/// The longest context up to `tokens` that leaves a device with this `trunk` the smallest expert cache.
+pub fn kv_tokens_beside_cache(sizes: &ModelSizes, limits: &Limits, trunk: Precision, tokens: usize) -> usize {
+    PagingMemory::of(sizes, limits, trunk).kv_tokens_within(sizes, 1, tokens)
 }
 
 impl ModelSizes {
@@ -75,7 +116,7 @@ impl ModelSizes {
         if is_set {
             return Some("For more, raise or remove `--kv-tokens`.".into());
         }
-        let has_precisions = self.has_trunk_at(coel_store::Precision::Q4);
+        let has_precisions = self.has_trunk_at(Precision::Q4);
         let mut remedies = Vec::new();
         if has_precisions && floor < goal {
             remedies.push(format!("give up some precision with `coel model context {goal}`"));

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::Holdings;
 use super::speed_report::SpeedReport;
 
-/// The disk budget that a node without `--disk` offers to a model that it pages. Only its free space limits it.
+/// The disk budget of a node that allows paging and has no `--disk`. Only its free space limits it.
 pub const AUTO_DISK_BYTES: u64 = 1 << 50;
 
 /// One node's budgets and capabilities. This is the gossip format, so fields are only ever added, with a default.
@@ -44,5 +44,15 @@ impl Offer {
     /// Whether the node has every blob of the model.
     pub fn has_all_of(&self, model: ModelId) -> bool {
         self.complete_models.contains(&model)
+    }
+
+    /// Its `--disk`, if it has one.
+    pub(crate) fn quota_bytes(&self) -> Option<u64> {
+        self.disk_bytes.filter(|bytes| *bytes != AUTO_DISK_BYTES)
+    }
+
+    /// Whether it allows paging without having `--disk`.
+    pub(crate) fn pages_automatically(&self) -> bool {
+        self.disk_bytes == Some(AUTO_DISK_BYTES)
     }
 }

@@ -28,7 +28,8 @@ pub fn next_safe_step(
     experts: &ExpertSizes,
 ) -> Plan {
     let aim = plan.clone();
-    let budgets: BTreeMap<_, _> = candidates.iter().map(|c| (c.node, Budget::of(c, &plan, experts))).collect();
+    let budget = |candidate: &Candidate| (candidate.node, Budget::of(candidate, &plan, placed, experts));
+    let budgets: BTreeMap<_, _> = candidates.iter().map(budget).collect();
     let kept = keep_serving_replicas(&mut plan, placed, &budgets, leaving);
     let waiting = defer_growth(&mut plan, placed, experts, &budgets, kept);
     // A transfer in progress may unblock the next step by itself.
@@ -148,17 +149,18 @@ fn serves(replica: &Replica) -> Option<Precision> {
 
 /// A node's byte limits during intermediate steps.
 struct Budget {
-    /// The overall limit: its disk or its memory, whichever is larger.
+    /// The overall limit: its disk if it pages before or after the change, and otherwise its memory.
     bytes_max: u64,
     /// The limit for upgrades. If the plan fits in the node's memory, upgrades wait until the node has stopped paging.
     upgrades_bytes_max: u64,
 }
 
 impl Budget {
-    fn of(candidate: &Candidate, plan: &Plan, experts: &ExpertSizes) -> Self {
+    fn of(candidate: &Candidate, plan: &Plan, placed: &Placement, experts: &ExpertSizes) -> Self {
         let memory = candidate.expert_bytes_max;
-        let bytes_max = memory.max(candidate.page_bytes_max);
         let pages = plan.bytes_on(experts, candidate.node) > memory;
+        let held = placed.of(candidate.node).filter_map(|(expert, it)| experts.get(&expert)?.bytes(it.precision));
+        let bytes_max = if pages || held.sum::<u64>() > memory { memory.max(candidate.page_bytes_max) } else { memory };
         Self { bytes_max, upgrades_bytes_max: if pages { bytes_max } else { memory } }
     }
 }

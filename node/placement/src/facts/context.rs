@@ -1,14 +1,13 @@
 //! Applies a model's memory shares, settings, live routing counts and outside load to the planner's inputs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use coel_store::{ExpertId, ModelId, NodeId, Precision, Resident};
 
-use super::disks::Disks;
 use super::inputs::{ModelFacts, PlanFacts, candidate};
 use super::sources::Sources;
 use crate::budget::disk_rate::DiskRates;
-use crate::budget::offer::AUTO_DISK_BYTES;
 use crate::budget::{ExpertSizes, Offer};
 use crate::experts::frozen;
 use crate::experts::loss::ExpectedLoss;
@@ -27,28 +26,41 @@ impl PlanFacts {
         self.state.members.keys().copied().filter(|node| resident.share(*node) == Some(0)).collect()
     }
 
-    /// The members that get no part while another one pages the whole model during an absence, because they would have
-    /// to download it. Members with `--disk` may download.
-    pub fn bystanders(&self) -> BTreeSet<NodeId> {
-        let down = self.down();
-        let is_host = |node: &NodeId| self.offer(*node).is_none_or(|offer| offer.memory_bytes > 0 && !offer.store_only);
-        let Some((_, model)) = self.served() else { return BTreeSet::new() };
-        if !down.iter().any(is_host) {
-            return BTreeSet::new();
-        }
-        let disks = Disks { model: model.id, manifest: &model.manifest, has_origin: false, offers: Vec::new() };
-        let live = || {
-            let staying = self.state.members.iter().filter(|(node, member)| !down.contains(*node) && !member.leaving);
-            staying.filter_map(|(&node, _)| Some((node, self.offer(node)?)))
+    /// Whether the placement assigns some node more experts than its memory holds.
+    pub(crate) fn is_paging(&self, model: &ModelFacts) -> bool {
+        let Some(placed) = self.state.placement_of(model.id) else { return false };
+        let sizes = &model.sizes;
+        let deployment = self.state.deployment(model.id);
+        let room_bytes = |node: NodeId| {
+            let offer = self.offer(node)?;
+            if !deployment.is_staged() {
+                return sizes.offered_memory(offer);
+            }
+            let fixed = deployment.stages_of(node).map(|(_, stage)| {
+                let count = sizes.spec().layers().len();
+                let layers = usize::from(stage.layers.start).min(count)..usize::from(stage.layers.end).min(count);
+                let kv_tokens = self.kv_tokens_min(node, offer) as usize;
+                sizes.of_range(layers).fixed_bytes_with(kv_tokens, offer.kv.unwrap_or_default(), stage.trunk)
+            });
+            let memory = self.stage_offers.get(&node)?.devices.iter().map(|device| device.memory_bytes);
+            Some(fixed.fold(memory.fold(0, u64::saturating_add), u64::saturating_sub))
         };
-        let can_page_alone = |offer: &Offer| {
-            offer.disk_bytes == Some(AUTO_DISK_BYTES) && offer.trunk.is_some() && disks.is_stored_by(Some(offer))
-        };
-        if !live().any(|(_, offer)| can_page_alone(offer)) {
-            return BTreeSet::new();
+        self.state.members.keys().any(|&node| {
+            let held = placed.of(node).map(|(expert, replica)| sizes.expert_bytes(expert, replica.precision));
+            room_bytes(node).is_some_and(|room_bytes| held.sum::<u64>() > room_bytes)
+        })
+    }
+
+    /// The facts for checking a command. A mesh that serves from memory refuses a change that would make it page,
+    /// except on nodes with `--disk`.
+    pub(crate) fn without_new_paging(&self) -> Self {
+        let mut facts = self.clone();
+        if self.served().is_some_and(|(_, model)| !self.is_paging(model)) {
+            for offer in facts.members.values_mut().filter_map(|member| member.offer.as_mut()) {
+                Arc::make_mut(offer).disk_bytes = offer.quota_bytes();
+            }
         }
-        let lacking = live().filter(|(_, offer)| offer.disk_bytes.is_none() && !disks.is_stored_by(Some(*offer)));
-        lacking.map(|(node, _)| node).collect()
+        facts
     }
 
     /// The loss by which the model's experts are compared, following live routing counts if there are any.
@@ -96,6 +108,7 @@ impl PlanFacts {
     /// The outside load on `candidates`.
     pub(crate) fn loads(&self, model: &ModelFacts, candidates: &[Candidate]) -> Loads {
         let mut loads = Loads::default();
+        let pages_automatically = |node: &NodeId| self.offer(*node).is_some_and(Offer::pages_automatically);
         for full in candidates {
             let Some(allowance) = self.allowances.get(&full.node) else { continue };
             if allowance.busy {
@@ -112,6 +125,9 @@ impl PlanFacts {
             if room < full.expert_bytes_max {
                 loads.rooms.insert(full.node, room);
             }
+        }
+        if !loads.rooms.is_empty() {
+            loads.without_quota = candidates.iter().map(|full| full.node).filter(pages_automatically).collect();
         }
         loads
     }

@@ -17,6 +17,9 @@ use crate::cost::timed;
 use crate::experts::loss::ExpectedLoss;
 use crate::stages::{Device, NoChain, Pressure, StageInput};
 
+/// The CPU's name in a [`DeviceOffer`].
+const CPU_NAME: &str = "cpu";
+
 /// The constraints on a layout: budgets and obtainable weights. Excludes measurements.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Resources {
@@ -41,9 +44,10 @@ pub(crate) fn devices_of(
     // margin, and on a full disk it is only just enough for the stored stage.
     let exchange_bytes = sizes.largest_expert_bytes(Precision::Exact);
     let space_bytes = stage_offer.space_bytes.map(|bytes| bytes.saturating_add(exchange_bytes));
-    let quota_bytes = if has_all { None } else { offer.disk_bytes };
+    let quota_bytes = if has_all { None } else { offer.quota_bytes() };
     let disk_bytes = quota_bytes.into_iter().chain(space_bytes).min();
-    let pages = offer.disk_bytes.is_some();
+    let pages = offer.disk_bytes.is_some() && !sizes.is_dense();
+    let has_table = sizes.table_bytes(Precision::Exact) > 0;
     // Space that no stage could fill counts as unlimited, so that its changes do not trigger replanning.
     let is_limit =
         |bytes: &u64| pages || u128::from(bytes.saturating_sub(sizes.disk_fixed_bytes(Precision::Exact))) < memory;
@@ -54,13 +58,15 @@ pub(crate) fn devices_of(
         fixed_bytes_max: device.fixed_bytes_max,
         disk_bytes: node_disk_bytes.map(|bytes| {
             let weights = u128::from(bytes.saturating_sub(sizes.files_bytes()));
-            // Without paging, the other devices store no more than fits their memory, so this device may use the rest
-            // of the disk for an n-gram table.
-            let rest = if pages { 0 } else { weights.saturating_sub(memory - u128::from(device.memory_bytes)) };
+            // An n-gram table may take all of the disk that the other devices' memory leaves.
+            let others = memory - u128::from(device.memory_bytes);
+            let rest = if has_table || !pages { weights.saturating_sub(others) } else { 0 };
             let proportional = weights * u128::from(device.memory_bytes) / memory.max(1);
             rest.max(proportional) as u64
         }),
+        has_quota: quota_bytes.is_some() && quota_bytes == disk_bytes,
         pages,
+        is_gpu: !device.name.is_empty() && device.name != CPU_NAME,
         kv_tokens: stage_offer.kv_tokens_min.map_or(offer.kv_tokens, u64::from) as usize,
         grows_kv: stage_offer.kv_tokens_min.is_some(),
         kv: offer.kv.unwrap_or(KvPrecision::F32),
@@ -86,7 +92,8 @@ pub(crate) fn sole_device(
     let (_, fixed_bytes_max) = limits.fixed_budget();
     let devices = vec![DeviceOffer { memory_bytes, fixed_bytes_max, ..DeviceOffer::default() }];
     let stage_offer = StageOffer { devices, trunk: sizes.trunk_bounds(limits), space_bytes, ..StageOffer::default() };
-    devices_of(sizes, node, &offer, &stage_offer, has_all, precisions).remove(0)
+    let device = devices_of(sizes, node, &offer, &stage_offer, has_all, precisions).remove(0);
+    Device { is_gpu: limits.vram_bytes.is_some(), ..device }
 }
 
 impl PlanFacts {
@@ -128,12 +135,15 @@ impl PlanFacts {
     pub fn small_disks(&self) -> Option<String> {
         let (registered, model) = self.served()?;
         let labels = self.state.labels();
+        // Space for paging is missed only if the model has no layout in memory.
+        let is_resident = self.state.placement_of(model.id).is_some() && !self.is_paging(model);
         let limits = self.up().into_iter().filter_map(|node| {
             let offer = self.stage_offers.get(&node)?;
             let space = offer.space_bytes?;
             let memory = offer.devices.iter().map(|device| device.memory_bytes);
             let unpaged = memory.fold(model.sizes.table_bytes(Precision::Exact), u64::saturating_add);
-            let budget = self.offer(node)?.disk_bytes.unwrap_or(unpaged);
+            let own = self.offer(node)?;
+            let budget = if is_resident { own.quota_bytes() } else { own.disk_bytes }.unwrap_or(unpaged);
             (space < budget).then(|| format!("{} on {}", Rounded::Down(space), labels.of(node)))
         });
         let name = &registered.name;
@@ -162,7 +172,7 @@ impl PlanFacts {
             deployment.stages_of(node).next().is_some()
                 || self.state.placement_of(model.id).is_some_and(|placed| placed.of(node).next().is_some())
         };
-        let excluded = &(gone | &self.without_share()) | &self.bystanders();
+        let excluded = gone | &self.without_share();
         let mut devices = Vec::new();
         for (&node, member) in &self.state.members {
             if member.leaving || excluded.contains(&node) {
@@ -227,6 +237,7 @@ impl PlanFacts {
             |node: &NodeId| unstaged.is_some_and(|it| it.of(*node).count() == model.sizes.experts().len());
         StageInput {
             disturbed: self.disturbed_devices(),
+            measured: times_by_slot.keys().copied().collect(),
             trunk_max: resources.trunk_max.clone(),
             speeds,
             depth: self.depth(),

@@ -33,11 +33,6 @@ impl Disks<'_> {
         self.is_obtainable() && hosts.all(|host| self.listed(&[host]) == best)
     }
 
-    /// Whether `host` is known to have every part at some precision.
-    pub fn is_stored_by(&self, host: Option<&Offer>) -> bool {
-        self.listed(&[host]).is_some_and(|parts| parts.iter().all(Option::is_some))
-    }
-
     fn have_lowest_rung(&self) -> bool {
         let lists = self.offers.iter().flatten().filter_map(|offer| offer.holds.as_ref());
         let lists: Vec<&Holdings> = lists.filter(|holds| holds.model() == self.model).collect();

@@ -60,6 +60,13 @@ pub struct ModelFacts {
     pub sizes: Arc<ModelSizes>,
 }
 
+impl ModelFacts {
+    /// Whether the manifest lists every slice that the model will have.
+    pub(crate) fn is_sliced(&self) -> bool {
+        self.manifest.experts_bytes(Precision::Q4) == self.sizes.experts_bytes(Precision::Q4)
+    }
+}
+
 /// One node's snapshot of the mesh for planning one model, which is the default model of `state`.
 #[derive(Debug, Clone, Default)]
 pub struct PlanFacts {
@@ -152,7 +159,7 @@ impl PlanFacts {
         let placed = self.state.placement().into_iter().flat_map(|placement| placement.replicas.values());
         let holders: BTreeSet<_> = placed.flat_map(|nodes| nodes.keys().copied()).collect();
         // Without stages, a member that is too small for the trunk holds nothing.
-        let gone = &(gone | &self.trunkless()) | &self.bystanders();
+        let gone = gone | &self.trunkless();
         let mut candidates = Vec::new();
         for (&node, member) in &self.state.members {
             if member.leaving || gone.contains(&node) {
@@ -239,13 +246,14 @@ impl PlanFacts {
     pub fn can_spare(&self, node: NodeId) -> Result<(), Unplaceable> {
         let gone = self.down().into_iter().chain([node]).collect();
         let bounds = self.state.precision().bounds;
-        let placed = self.with_trunks_down_to(bounds.lowest()).could_place(&gone, bounds);
+        let placed = self.without_new_paging().with_trunks_down_to(bounds.lowest()).could_place(&gone, bounds);
         placed.map_err(|why| why.prefixed("without this node"))
     }
 
     /// Checks that every expert could be held at these precisions.
     pub fn can_hold(&self, precisions: Bounds) -> Result<(), Unplaceable> {
-        let placed = self.with_trunks_down_to(precisions.lowest()).could_place(&self.down(), precisions);
+        let lowered = self.without_new_paging().with_trunks_down_to(precisions.lowest());
+        let placed = lowered.could_place(&self.down(), precisions);
         let rungs = self.state.default_record().details.rungs();
         let lowest = rungs.name(precisions.lowest());
         let highest = rungs.name(precisions.highest());
@@ -360,7 +368,7 @@ pub(crate) fn evidence(
 /// An error message if planning failed because weights are unobtainable, and not for lack of memory.
 pub(crate) fn why_unobtainable(model: &ModelFacts, experts: &ExpertSizes, candidates: &[Candidate]) -> Option<String> {
     // Slices that are not attached yet will become available.
-    if model.manifest.experts_bytes(Precision::Q4) != model.sizes.experts_bytes(Precision::Q4) {
+    if !model.is_sliced() {
         return None;
     }
     let roomy = candidates.iter().filter(|c| c.expert_bytes_max.max(c.page_bytes_max) > 0);

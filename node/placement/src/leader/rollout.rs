@@ -220,7 +220,7 @@ impl Rollout {
         Some(Action { update: prepare(None), problem: Some(why), ..Action::default() }.into())
     }
 
-    fn deploy(
+    pub fn deploy(
         &mut self,
         facts: &PlanFacts,
         model: &ModelFacts,

@@ -16,6 +16,7 @@ use coel_store::{Cause, Deployment, Layout, ModelId, NodeId, Slot, Split, Stages
 
 use super::HOUR;
 use super::causes::Reason;
+use super::interim::Interim;
 use super::placing::as_plan;
 use super::rollout::{Rollout, RolloutStep};
 use super::takeover;
@@ -158,6 +159,7 @@ struct LayoutTarget {
 pub(super) struct Staging {
     target: Option<LayoutTarget>,
     pub rollout: Rollout,
+    interim: Interim,
     /// The nodes with complete copies, while there are no stages.
     pub copies: BTreeSet<NodeId>,
     /// The deployed stages, and the time when this leader first saw them.
@@ -222,14 +224,25 @@ impl Staging {
             let Some(target) = self.replan(&situation, goal, seen) else { return RolloutStep::Wait };
             self.target = Some(target);
         }
-        let Some(LayoutTarget { aim, reason, .. }) = &self.target else { return RolloutStep::Wait };
+        let Some(LayoutTarget { aim, reason, goal, .. }) = &self.target else { return RolloutStep::Wait };
+        if self.interim.is_due(facts, model, aim, now)
+            && let Some(plan) = self.interim.plan(facts, model, &situation.stage_input(&goal.resources), aim)
+        {
+            return self.rollout.deploy(facts, model, deployment, &plan, plan.layout(), reason).into();
+        }
         self.rollout.step(facts, model, aim, reason, now)
+    }
+
+    /// Whether time alone may change the next step.
+    pub fn has_deadline(&self) -> bool {
+        self.rollout.failure().is_some() || self.interim.has_deadline()
     }
 
     /// Leaves the placement to the expert planner.
     fn clear_target(&mut self, split: Split) {
         self.copies.clear();
         self.target = None;
+        self.interim = Interim::default();
         self.was_forbidden = split == Split::Experts;
     }
 
@@ -263,7 +276,12 @@ impl Staging {
             return None;
         }
         let change = self.change_to(&goal, &facts.state);
-        let trigger = self.trigger(&goal, change.is_some(), &facts.state);
+        let mut trigger = self.trigger(&goal, change.is_some(), &facts.state);
+        // An interim layout gets no more protection than any other has when a node joins.
+        let deployed = &situation.deployment.stages;
+        let is_interim = self.interim.target(deployed).is_some();
+        trigger.is_urgent |= is_interim;
+        trigger.is_by_speed &= !is_interim;
         let mut input = self.planner_input(situation, &goal, &trigger, seen.hysteresis);
         if self.waits_for_pings(facts, &input, now) {
             return None;
@@ -276,7 +294,13 @@ impl Staging {
         }
         self.is_displaced = goal.pressure != Pressure::default() && (self.is_displaced || moves_layers);
         let aim = self.adopt(situation, &goal, &input, decision);
-        let reason = self.reason(facts, &goal, change).given(facts);
+        if is_interim && matches!(&aim, Aim::Layout { plan, .. } if plan.stages == *deployed) {
+            self.interim.keep();
+        }
+        let reason = match self.target.take_if(|_| is_interim && change.is_none()) {
+            Some(awaited) => awaited.reason,
+            None => self.reason(facts, &goal, change).given(facts),
+        };
         Some(LayoutTarget { goal, seen, aim, reason })
     }
 
@@ -298,6 +322,7 @@ impl Staging {
     ) -> StageInput<'a> {
         let mut input = situation.stage_input(&goal.resources);
         input.incumbents.extend(situation.former.cloned());
+        input.incumbents.extend(self.interim.target(&situation.deployment.stages).cloned());
         input.gain_min = if trigger.is_urgent { GAIN_MIN } else { hysteresis.gain_min };
         let is_calm = hysteresis.gain_min.is_finite() && goal.pressure.busy.is_empty();
         let may_recut = is_calm && hysteresis.timed_at.is_some() && self.recuts < RECUTS_MAX;
@@ -390,7 +415,7 @@ impl Staging {
             return false;
         }
         let since = *self.unpinged_since.get_or_insert(now);
-        now < since + PING_WAIT && !input.is_plainly_whole()
+        now < since + PING_WAIT && !input.rules_out_chains()
     }
 
     /// The cause to record for the layout of `goal`. `change` is the difference from the present target's goal.

@@ -40,6 +40,9 @@ impl Tenant<'_> {
     }
 }
 
+/// Other models may take `1 / BESIDE_PAGING_PARTS` of the memory from one that pages anyway.
+const BESIDE_PAGING_PARTS: u64 = 4;
+
 /// `rooms` with their memory limited to `shares`. Nodes without a share are omitted.
 pub(super) fn within(shares: &Shares, rooms: &Rooms) -> Rooms {
     let room = |(node, &memory_bytes): (&NodeId, &u64)| Some((*node, Room { memory_bytes, ..*rooms.get(node)? }));
@@ -93,21 +96,27 @@ fn raise(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<(Vec<Level>, Packing)
 }
 
 /// Shares in which one tenant takes all the memory that the others leave, and may page. Evicting another model is
-/// better than paging, which is slow, so this happens only if pins leave no choice.
+/// better than paging, which is slow. So this happens only if pins leave no choice, or if the tenant pages anyway and
+/// the others are small.
 fn with_paging(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<Vec<Shares>> {
     let mut by_size: Vec<usize> = (0..tenants.len()).collect();
     by_size.sort_by_key(|&index| Reverse(tenants[index].needs.memory_bytes(FLOOR)));
+    let memory_bytes = rooms.values().map(|room| room.memory_bytes).fold(0, u64::saturating_add);
     by_size.into_iter().find_map(|index| {
         let mut others = tenants.to_vec();
         let pager = others.remove(index);
-        let is_forced =
-            others.iter().all(|other| other.is_pinned) || (pager.is_pinned && !pager.needs.holds(rooms, FLOOR));
-        if !is_forced {
+        let pages_anyway = !pager.needs.holds(rooms, FLOOR);
+        let is_forced = others.iter().all(|other| other.is_pinned) || (pager.is_pinned && pages_anyway);
+        if !is_forced && !pages_anyway {
             return None;
         }
         let levels: &[Level] = if others.is_empty() { &[BEST] } else { &[BEST, FLOOR] };
         levels.iter().find_map(|&level| {
             let Packing { mut shares, mut free } = pack(&others, &vec![level; others.len()], rooms)?;
+            let taken_bytes = shares.iter().flat_map(Shares::values).copied().fold(0, u64::saturating_add);
+            if !is_forced && taken_bytes > memory_bytes / BESIDE_PAGING_PARTS {
+                return None;
+            }
             free.retain(|node, room| others.is_empty() || pager.needs.can_use(*node, *room));
             shares.insert(index, free.iter().map(|(node, room)| (*node, room.memory_bytes)).collect());
             pager.needs.is_servable(&free).then_some(shares)

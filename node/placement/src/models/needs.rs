@@ -231,10 +231,9 @@ impl<'a> Needs<'a> {
         !self.pagers.is_empty()
     }
 
-    /// Whether the model's own planner would find a layout that does not page, if `rooms` had ample disks.
+    /// Whether the model's own planner would find a layout in `rooms` that does not page.
     pub fn fits_memory(&self, rooms: &Rooms) -> bool {
-        let rooms: Rooms = rooms.iter().map(|(&node, room)| (node, Room::of_memory(room.memory_bytes))).collect();
-        if self.holds(&rooms, FLOOR) {
+        if self.holds(rooms, FLOOR) {
             return true;
         }
         // Rule out the clear cases first, since the planner is slow.
@@ -243,7 +242,7 @@ impl<'a> Needs<'a> {
             return false;
         }
         let loss = ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new());
-        let mut input = self.stage_input(&rooms, &loss);
+        let mut input = self.stage_input(rooms, &loss);
         input.devices.iter_mut().for_each(|device| device.pages = false);
         input.is_servable()
     }

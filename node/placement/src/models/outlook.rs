@@ -53,18 +53,16 @@ pub fn expected_kv_tokens(
     let sizes = facts.sizes.get(&model)?;
     let placement = facts.state.placement_of(model);
     let deployment = facts.state.deployment(model);
+    let floor = deployment.context_floor as usize;
     let layer_count = sizes.spec().layers().len();
     let bounds = facts.state.record(model).precision.bounds;
     let loss = ExpectedLoss::of_record(facts.state.record(model));
     let reserved_alone = |node: NodeId, limits: &Limits| {
         let device = Device { grows_kv: true, ..sole_device(sizes, node, limits, None, true, None, bounds) };
         let input = StageInput::new(sizes, sizes.experts(), &loss, vec![device]);
-        StageInput { context_floor: deployment.context_floor as usize, ..input }.home_kv_tokens(0)
+        StageInput { context_floor: floor, ..input }.home_kv_tokens(0)
     };
     let rooms = facts.rooms();
-    let pagers = facts.pagers_of(model);
-    let has_disk = facts.live().any(|(_, node)| node.budget.is_some_and(|budget| budget.disk_bytes.is_some()));
-    let lacks_memory = has_disk && facts.lacks_memory_for(model) == Some(true);
     let pool_tokens = |node: NodeId, stage: Option<&Stage>| {
         if !rooms.contains_key(&node) {
             return None;
@@ -73,17 +71,14 @@ pub fn expected_kv_tokens(
         let node_limits = budget.limits(u64::MAX);
         let (_, fixed_bytes_max) = node_limits.fixed_budget();
         let limits = Limits { memory_bytes: fixed_bytes_max, offload_bytes: None, ..node_limits };
-        let must_page = pagers.contains(&node) || (lacks_memory && budget.disk_bytes.is_some());
-        let paging = must_page.then(|| paging_kv_tokens(sizes, &node_limits, deployment.context_floor as usize));
+        let may_page = stage.is_none() && (budget.auto_paging || budget.disk_bytes.is_some());
+        let paging = may_page.then(|| sizes.kv_tokens(paging_kv_tokens(sizes, &node_limits, floor)));
         let layers =
             stage.map_or(0..layer_count, |stage| usize::from(stage.layers.start)..usize::from(stage.layers.end));
         let sizes = sizes.of_range(layers);
         sizes.check_memory("", &limits).ok()?;
         if !grows(node, limits.kv_tokens) {
             return Some(sizes.kv_tokens(limits.kv_tokens));
-        }
-        if let Some(tokens) = paging {
-            return Some(sizes.kv_tokens(tokens.max(stage.map_or(0, |it| it.reserved_tokens as usize))));
         }
         let reserved = stage.map_or_else(|| reserved_alone(node, &node_limits), |it| it.reserved_tokens as usize);
         let expert_bytes = match placement {
@@ -95,7 +90,7 @@ pub fn expected_kv_tokens(
         let nodes = if facts.state.settings.split == Split::Experts { rooms.len() } else { 1 };
         let whole_trunk = || sizes.trunk_precision(&Limits { kv_tokens: reserved, ..limits }, None, nodes);
         let trunk = stage.map_or_else(whole_trunk, |it| it.trunk);
-        Some(sizes.grown_kv_tokens(&limits, trunk, expert_bytes).max(reserved))
+        Some(sizes.grown_kv_tokens(&limits, trunk, expert_bytes).max(reserved).max(paging.unwrap_or(0)))
     };
     let mut stages: Vec<_> =
         deployment.stages.iter().filter(|(_, it)| usize::from(it.layers.end) <= layer_count).collect();

@@ -1,7 +1,6 @@
-//! Decides which nodes page a model although they have no `--disk`, and predicts the result.
+//! Whether a model needs paging, for the division of memory among models and for messages, and the predicted result.
 //!
-//! Whether a model fits depends on whole budgets and not on its placement or on measurements, so that paging cannot
-//! change the answer. A node that may page offers [`AUTO_DISK_BYTES`], and is then planned like one with `--disk`.
+//! Which nodes page it, if any, is up to its own planner.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,11 +9,10 @@ use coel_store::internal::Rounded;
 use coel_store::{Bounds, ModelId, NodeId, Split};
 
 use super::facts::ResidencyFacts;
-use super::needs::{Host, Needs, Room, Rooms};
+use super::needs::{Host, Needs, Room, Rooms, Space, with_space};
 use super::node_budget::NodeBudget;
 use super::shortage::short_of_memory;
 use crate::budget::disk_rate::DiskRates;
-use crate::budget::offer::AUTO_DISK_BYTES;
 use crate::budget::{Limits, ModelSizes};
 use crate::cost::device::DeviceSpeed;
 use crate::experts::loss::ExpectedLoss;
@@ -44,17 +42,6 @@ impl fmt::Display for PagingForecast {
     }
 }
 
-/// Whether a node without `--disk` should offer to page a model.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PagingNeed {
-    No,
-    Now,
-    /// Requests need the memory of an absent member, which may only be restarting.
-    IfAbsenceLasts,
-    /// There is no reason to begin paging, and none to end it.
-    Unchanged,
-}
-
 /// The memory that machines with these limits lack to serve a model without paging; `None` if they lack none.
 pub(crate) fn missing_memory(sizes: &ModelSizes, machines: &[Limits], split: Split) -> Option<u64> {
     let host = |limits: &Limits| Host { budget: NodeBudget::new(limits, 1), ..Host::default() };
@@ -66,7 +53,8 @@ pub(crate) fn missing_memory(sizes: &ModelSizes, machines: &[Limits], split: Spl
 }
 
 fn missing_bytes(needs: &Needs<'_>, rooms: &Rooms) -> Option<u64> {
-    if needs.sizes().is_dense() || needs.fits_memory(rooms) {
+    let ample_disks: Rooms = rooms.iter().map(|(&node, room)| (node, Room::of_memory(room.memory_bytes))).collect();
+    if needs.sizes().is_dense() || needs.fits_memory(&ample_disks) {
         return None;
     }
     let (needed_bytes, available_bytes) = short_of_memory(needs, rooms);
@@ -74,45 +62,12 @@ fn missing_bytes(needs: &Needs<'_>, rooms: &Rooms) -> Option<u64> {
 }
 
 impl ResidencyFacts {
-    /// Whether this node should offer to page `model`.
-    pub fn paging_need(&self, model: ModelId) -> PagingNeed {
-        if self.state.resident(model).is_none() || !self.pagers_of(model).contains(&self.node) {
-            PagingNeed::No
-        } else if self.mute().is_empty() && !self.is_host_absent() {
-            PagingNeed::Now
-        } else if self.demand(model).any(|(_, demand)| demand.waiting > 0 || demand.running > 0) {
-            PagingNeed::IfAbsenceLasts
-        } else {
-            PagingNeed::Unchanged
-        }
-    }
-
-    /// Whether the members' memory cannot hold `model`. `None` while one of them is absent or has no known budget.
-    pub fn lacks_memory_for(&self, model: ModelId) -> Option<bool> {
-        if !self.mute().is_empty() || self.is_host_absent() {
-            return None;
-        }
-        let rooms = self.rooms();
-        let needs = self.needs(model, &rooms, None)?;
-        Some(!needs.sizes().is_dense() && !needs.fits_memory(&rooms))
-    }
-
     /// [`Self::pagers`] for a registered model, with its present settings and members.
     pub(super) fn pagers_of(&self, model: ModelId) -> BTreeSet<NodeId> {
-        let rooms = self.rooms();
         if self.willing_pagers().is_empty() {
             return BTreeSet::new();
         }
-        let Some(needs) = self.needs(model, &rooms, None) else { return BTreeSet::new() };
-        // A node that already pages needs no download if the model is served without the absent members.
-        // `is_served_without` excludes every down member, so it is enough to pass the first.
-        let keeps_paging = |node: NodeId| {
-            self.nodes[&node].offers.get(&model).is_some_and(|offer| offer.disk_bytes == Some(AUTO_DISK_BYTES))
-                && self.down().first().is_some_and(|absent| self.is_served_without(model, *absent))
-        };
-        self.pagers(&needs, |node| {
-            self.nodes[&node].complete.contains(&model) || self.stores(node, model) || keeps_paging(node)
-        })
+        self.needs(model, &self.rooms(), None).map(|needs| self.pagers(&needs)).unwrap_or_default()
     }
 
     /// Like [`Self::paging_forecast`], for a registered model.
@@ -124,8 +79,16 @@ impl ResidencyFacts {
     /// cannot page it. `is_in_place` means that this node already has its files.
     pub fn paging_forecast(&self, sizes: &ModelSizes, is_in_place: bool) -> Option<PagingForecast> {
         let needs = self.needs_of_new(sizes, is_in_place);
-        let pagers = self.pagers(&needs, |node| node == self.node);
+        let pagers = self.pagers(&needs);
         self.forecast(&needs.paged_by(pagers))
+    }
+
+    /// Whether this node could serve a model from a file on its disk, while its peers download their parts.
+    pub(crate) fn can_serve_alone_in_place(&self, sizes: &ModelSizes) -> bool {
+        let mut own = self.rooms();
+        own.retain(|node, _| *node == self.node);
+        let needs = self.needs_of_new(sizes, true).paged_by(self.willing_pagers());
+        self.state.settings.split == Split::Auto && needs.is_servable(&own)
     }
 
     fn forecast(&self, needs: &Needs<'_>) -> Option<PagingForecast> {
@@ -158,14 +121,11 @@ impl ResidencyFacts {
         Needs::new(sizes, sizes.experts().clone(), Bounds::AUTO, self.state.settings.split, 0, hosts)
     }
 
-    /// The nodes that may page a model without `--disk`: none if it fits in memory once all other models are unloaded.
-    /// While a member is absent, only those for which `has_weights` is true, so that its absence causes no download.
-    pub(super) fn pagers(&self, needs: &Needs<'_>, has_weights: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
-        let mut nodes = self.willing_pagers();
-        if self.is_host_absent() {
-            nodes.retain(|node| has_weights(*node));
-        }
-        if nodes.is_empty() || needs.sizes().is_dense() || needs.fits_memory(&self.rooms()) {
+    /// The nodes whose automatic paging counts towards a model's share: none if the live members hold it in memory once
+    /// all other models are unloaded, since evicting those is better than paging.
+    pub(super) fn pagers(&self, needs: &Needs<'_>) -> BTreeSet<NodeId> {
+        let nodes = self.willing_pagers();
+        if nodes.is_empty() || needs.sizes().is_dense() || needs.fits_memory(&with_space(&self.rooms(), Space::Alone)) {
             return BTreeSet::new();
         }
         nodes
@@ -174,11 +134,5 @@ impl ResidencyFacts {
     fn willing_pagers(&self) -> BTreeSet<NodeId> {
         let willing = self.live().filter(|(_, facts)| facts.budget.is_some_and(|budget| budget.auto_paging));
         willing.map(|(node, _)| node).collect()
-    }
-
-    /// Whether a member that may have memory to offer is down.
-    fn is_host_absent(&self) -> bool {
-        let budget = |node: &NodeId| self.nodes.get(node)?.budget;
-        self.down().iter().any(|node| budget(node).is_none_or(|budget| budget.memory_bytes > 0))
     }
 }

@@ -122,7 +122,7 @@ impl ResidencyFacts {
     /// may be paged automatically.
     pub fn can_import(&self, name: &str, sizes: &ModelSizes) -> Result<(), Unloadable> {
         let needs = self.needs_of_new(sizes, true);
-        let pagers = self.pagers(&needs, |node| node == self.node);
+        let pagers = self.pagers(&needs);
         self.check_beside(name, &Tenant::new(needs.paged_by(pagers)), &[], &self.rooms())
     }
 

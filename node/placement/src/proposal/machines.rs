@@ -11,7 +11,6 @@ use super::error::{DoesNotFit, ProposalError, SmallMachine};
 use super::pipeline::{PipelinePlan, describe};
 use super::quality::annotate;
 use super::{JudgedBy, Proposal, traffic_of};
-use crate::budget::context::paging_kv_tokens;
 use crate::budget::disk_rate::DiskRates;
 use crate::budget::offer::AUTO_DISK_BYTES;
 use crate::budget::{Limits, ModelSizes, Offer};
@@ -45,7 +44,7 @@ pub struct MachineSettings {
     pub context_floor: usize,
     /// For each machine, whether a plan may reserve a larger KV pool than its limits give.
     pub grows_kv: Vec<bool>,
-    /// For each machine, whether it pages a model that fits in no other way, although it has no disk budget.
+    /// For each machine, whether it allows paging although it has no disk budget.
     pub auto_paging: Vec<bool>,
     /// Each machine's disk space for the model, where that is a limit.
     pub space_bytes: Vec<Option<u64>>,
@@ -137,7 +136,7 @@ impl Proposal {
     }
 }
 
-/// Plans for machines that lack `missing_bytes` of memory. If they lack any, those with automatic paging page.
+/// Plans for machines that lack `missing_bytes` of memory, and may page automatically.
 pub(crate) fn plan_with_paging(
     model: &str,
     sizes: &ModelSizes,
@@ -149,12 +148,8 @@ pub(crate) fn plan_with_paging(
 ) -> Planned {
     let mut machines = machines.to_vec();
     for (index, Machine { limits, .. }) in machines.iter_mut().enumerate() {
-        let may_page = limits.disk_bytes.is_some() || settings.auto_paging.get(index) == Some(&true);
-        if missing_bytes.is_some() && may_page {
+        if settings.auto_paging.get(index) == Some(&true) {
             limits.disk_bytes.get_or_insert(AUTO_DISK_BYTES);
-            if settings.grows_kv.get(index) == Some(&true) {
-                limits.kv_tokens = paging_kv_tokens(sizes, limits, settings.context_floor);
-            }
         }
     }
     let (proposal, mut pipeline) = plan_joins(model, sizes, &machines, trace, answers, settings)?;

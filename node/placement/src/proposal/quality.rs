@@ -27,7 +27,7 @@ pub(super) fn annotate(
     let sizes = input.sizes;
     let devices = &input.devices;
     let homes = (0..devices.len()).filter(|&device| devices[device].whole_trunk.is_some());
-    let pooled = || homes.map(|home| sizes.kv_tokens(input.home_kv_tokens(home)).min(sizes.context_limit())).max();
+    let pooled = || homes.map(|home| input.home_context(home)).max();
     let tokens = decision.merit.as_ref().map(|merit| merit.context).or_else(pooled);
     pipeline.context_tokens = tokens.filter(|_| proposal.problem.is_none());
     pipeline.recent_context_tokens = (input.depth != Depth::default()).then(|| input.depth.decode_context());

@@ -32,6 +32,8 @@ pub(crate) struct Loads {
     pub rooms: BTreeMap<NodeId, u64>,
     /// Nodes with little CPU left.
     pub busy: BTreeSet<NodeId>,
+    /// Under memory pressure, the nodes that allow paging without having `--disk`.
+    pub without_quota: BTreeSet<NodeId>,
 }
 
 impl Loads {
@@ -68,6 +70,13 @@ impl Loads {
         if *self == Self::default() {
             return full.clone();
         }
+        // Outside load makes a mesh that fits in memory page without limit only on nodes with `--disk`.
+        let mut candidates = input.candidates.to_vec();
+        if full.paged_bytes.is_empty() {
+            let limited = candidates.iter_mut().filter(|it| self.without_quota.contains(&it.node));
+            limited.for_each(|candidate| candidate.page_bytes_max = 0);
+        }
+        let input = &PlannerInput { candidates: &candidates, ..*input };
         let mut shedding = Shedding::new(self, full.replicas.clone(), input);
         shedding.drop_spares();
         shedding.hand_over();

@@ -148,6 +148,8 @@ pub(super) struct Planner<'a> {
     pub exchange_bytes: u64,
     /// The KV pool of each device.
     pools: Vec<Pool>,
+    /// The pool that each device must be able to have. See [`super::context`].
+    promised: Vec<Option<Rc<Pool>>>,
     /// The trunk precisions that each device accepts and the model has, ascending.
     trunks: Vec<Vec<Precision>>,
     /// Layers whose trunk cannot be obtained at each precision.
@@ -194,6 +196,7 @@ impl<'a> Planner<'a> {
             accepts,
             exchange_bytes: exchange_bytes(input.experts),
             pools: devices.iter().map(|device| pool(input, &layers, device, 0)).collect(),
+            promised: vec![None; devices.len()],
             trunks: devices.iter().map(trunks).collect(),
             unobtainable: Precision::ALL
                 .map(|trunk| LayerSums::new(input.trunk_max.iter().map(|max| u64::from(*max < trunk)))),
@@ -216,9 +219,30 @@ impl<'a> Planner<'a> {
         planner
     }
 
-    /// Gives a device a KV pool of at least `tokens`, unless `--kv-tokens` fixes its size.
+    /// Gives a device a KV pool of at least `tokens`, unless `--kv-tokens` fixes its size. A promise that the device
+    /// cannot lend is reserved too.
     pub fn reserve(&mut self, device: usize, tokens: usize) {
-        self.pools[device] = pool(self.input, &self.layers, &self.input.devices[device], tokens);
+        let unlent_tokens = if self.lends(device) { 0 } else { self.promised_tokens(device) };
+        self.pools[device] = pool(self.input, &self.layers, &self.input.devices[device], tokens.max(unlent_tokens));
+    }
+
+    /// Makes a device offer a context of at least `tokens`, unless `--kv-tokens` fixes it.
+    pub fn promise(&mut self, device: usize, tokens: usize) {
+        self.promised[device] = Some(Rc::new(pool(self.input, &self.layers, &self.input.devices[device], tokens)));
+        self.reserve(device, self.pools[device].tokens);
+    }
+
+    /// A copy of the planner with [`Self::promise`] applied to every device.
+    pub fn promising(&self, tokens: usize) -> Self {
+        let mut planner = self.clone();
+        if tokens > 0 {
+            self.devices().for_each(|device| planner.promise(device, tokens));
+        }
+        planner
+    }
+
+    fn promised_tokens(&self, device: usize) -> usize {
+        self.promised[device].as_ref().map_or(0, |pool| pool.tokens)
     }
 
     /// A copy of the planner with [`Self::reserve`] applied to every device.
@@ -228,8 +252,13 @@ impl<'a> Planner<'a> {
         planner
     }
 
-    /// The context that a device's KV pool allows.
+    /// The context that a device offers.
     pub fn context(&self, device: usize) -> usize {
+        self.pool_tokens(device).max(self.promised_tokens(device)).min(self.input.sizes.context_limit())
+    }
+
+    /// The context that a device has beside the experts in its memory.
+    pub fn pool_tokens(&self, device: usize) -> usize {
         self.pools[device].tokens.min(self.input.sizes.context_limit())
     }
 
@@ -285,7 +314,12 @@ impl<'a> Planner<'a> {
     pub fn room(&self, device: usize, layers: &Range<usize>, trunk: Precision) -> Option<ExpertRoom> {
         let Device { memory_bytes, fixed_bytes_max, disk_bytes, .. } = self.input.devices[device];
         let limits = DeviceLimits { memory_bytes, fixed_bytes_max, disk_bytes: disk_bytes.unwrap_or(u64::MAX) };
-        self.layers.expert_room(layers, trunk, &self.pools[device].sizes, limits)
+        let room = self.layers.expert_room(layers, trunk, &self.pools[device].sizes, limits)?;
+        let lent = self.promised[device].as_ref().filter(|promised| promised.tokens > self.pools[device].tokens);
+        let Some(lent) = lent else { return Some(room) };
+        // The longest conversation must leave the smallest cache.
+        let left = self.layers.expert_room(layers, trunk, &lent.sizes, DeviceLimits { disk_bytes: u64::MAX, ..limits });
+        self.can_page(device, left?).then_some(room)
     }
 
     /// Bytes of experts that a device without a stage can hold.
@@ -328,7 +362,8 @@ impl<'a> Planner<'a> {
     pub fn fit(&self, device: usize, layers: Range<usize>, level: Level) -> Option<Fitted> {
         let trunk = self.trunk(device, &layers, level.trunk);
         let room = self.room(device, &layers, trunk)?;
-        if !self.can_hold(device, &layers) {
+        let is_stored = self.input.unstored.get(&self.node(device)).is_none_or(|unstored| unstored.of(&layers) == 0);
+        if !self.can_hold(device, &layers) || !is_stored {
             return None;
         }
         let mix = self.mix(device, &layers, level.fill);

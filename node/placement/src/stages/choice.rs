@@ -1,20 +1,23 @@
-//! Chooses among layouts: context and precision first, then independence from other nodes, then predicted time.
+//! The ordering of layouts. [`Planner::pick`] applies it step by step.
 //!
-//! The deployed layout is always a contender while it fits. Its replacement must have at least the same context and
-//! precision, and may decode more slowly only if it has more of one of them, or if it moves a cut that the user forced.
+//! 1. The baseline is the deployed layout while it fits, or else the best complete copy.
+//! 2. A layout must keep the baseline's context, precision and decode speed. A clear gain in context or precision may
+//!    cost half of the speed.
+//! 3. Paging must be clearly faster than memory, or have a longer context.
+//! 4. If any layout gains quality, the longest context wins, and then the highest precision.
+//! 5. Several nodes must be much faster than one.
+//! 6. The fastest of the rest wins, unless an incumbent is nearly as fast.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use coel_store::internal::Rounded;
-use coel_store::{NodeId, Precision, Preference, Split, Stages};
+use coel_store::{NodeId, Preference, Split, Stages};
 
-use super::StageInput;
-use super::capacity::{EPSILON, Fitted, Level, Overflow, Planner};
-use super::contenders::{Contender, Design, Merit};
-use super::layout::StagedPlan;
+use super::capacity::{EPSILON, Fitted, Planner};
+use super::contenders::{Contender, Merit};
 use super::timing::OWN_TRAFFIC;
-use crate::cost::tradeoffs::{LOWER_PRECISION_GAIN, Outlook, PRECISION_SLOWDOWN_MAX};
+use crate::cost::device::OUTPUT_TOKENS;
+use crate::cost::timed::is_too_small_to_time;
+use crate::cost::tradeoffs::{LOWER_PRECISION_GAIN, PRECISION_SLOWDOWN_MAX};
 
 /// The minimum speedup for moving layers, and the minimum if only measurements have changed.
 pub(crate) const GAIN_MIN: f64 = 1.1;
@@ -29,129 +32,9 @@ const DEPENDENCE_GAIN: f64 = 1.5;
 /// context.
 pub(super) const LOSS_HYSTERESIS: f64 = 1.1;
 const CONTEXT_HYSTERESIS: f64 = 1.25;
-
-/// Whether and how the model is split.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Mode {
-    /// Every node that holds the trunk runs all layers, and the listed nodes hold complete copies, or share one if
-    /// they must page. The expert planner decides the rest.
-    Whole(BTreeSet<NodeId>),
-    Staged(StagedPlan),
-}
-
-/// The planner's result.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Decision {
-    pub mode: Mode,
-    /// Whether the layout is an incumbent, possibly with other replicas or precisions.
-    pub is_incumbent: bool,
-    /// `None` if nodes pool their experts because of `--split experts`, or because no chain fits.
-    pub merit: Option<Merit>,
-}
-
-/// The devices cannot hold the model in either mode.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum NoChain {
-    #[error(
-        "the model does not fit {devices} device(s), even split by layers: its weights and KV cache need {} at the lowest \
-         accepted precision on one device, and the budgets hold at most {layers_held} of its {layers} layers in {}; \
-         raise --memory on a node, add a node, accept a lower precision, lower --kv-tokens{}",
-        Rounded::Up(*.needed_bytes), Rounded::Down(*.memory_bytes),
-        if *.is_dense { "" } else { " or give a node --disk" }
-    )]
-    Budgets { devices: usize, needed_bytes: u64, memory_bytes: u64, layers_held: usize, layers: usize, is_dense: bool },
-    #[error(
-        "the nodes have too little free disk space: the model needs {}{}",
-        Rounded::Up(*.needed_bytes), if *.has_table { ", and one node must hold its whole n-gram table" } else { "" }
-    )]
-    Space { needed_bytes: u64, has_table: bool },
-}
-
-impl StageInput<'_> {
-    /// Whether the nodes could obtain the whole trunk. This can be false only if there are stages and no member has a
-    /// complete copy.
-    pub fn can_be_whole(&self) -> bool {
-        let wanted = self.devices.iter().filter_map(|device| device.whole_trunk).max();
-        self.incumbents.first().is_none_or(Stages::is_empty) || self.trunk_max.iter().all(|max| wanted <= Some(*max))
-    }
-
-    /// Whether [`Mode::Whole`] is chosen regardless of the measured speeds.
-    pub fn is_plainly_whole(&self) -> bool {
-        match self.devices.as_slice() {
-            _ if self.split == Split::Experts => true,
-            [] => false,
-            [only] => only.whole_trunk.is_some() && self.incumbents.iter().all(Stages::is_empty),
-            devices => {
-                let planner = Planner::new(self).reserving(self.sizes.context_wanted(self.context_floor));
-                self.split == Split::Auto
-                    && self.can_be_whole()
-                    && self.incumbents.iter().all(Stages::is_empty)
-                    && devices.iter().all(|device| device.whole_trunk.is_some())
-                    && planner.devices().all(|device| planner.fit(device, planner.all(), Level::BEST).is_some())
-            }
-        }
-    }
-
-    /// Chooses the layout.
-    ///
-    /// # Errors
-    /// [`NoChain`].
-    pub fn decide(&self) -> Result<Decision, NoChain> {
-        let planner = Planner::new(self);
-        if let Some(decision) = planner.choose().and_then(|chosen| planner.decision(chosen)) {
-            return Ok(decision);
-        }
-        if self.is_plainly_whole() || (self.can_be_whole() && planner.is_whole_feasible()) {
-            let is_incumbent = self.incumbents.iter().any(Stages::is_empty);
-            return Ok(Decision { mode: Mode::Whole(BTreeSet::new()), is_incumbent, merit: None });
-        }
-        Err(self.lack_of_space().unwrap_or_else(|| planner.no_chain()))
-    }
-
-    /// The error to give if the model would fit with more free disk space.
-    fn lack_of_space(&self) -> Option<NoChain> {
-        let mut ample = self.clone();
-        // Lift the disk limits. A device that pages keeps its limit, which may be a quota.
-        let mut was_limited = false;
-        for device in ample.devices.iter_mut().filter(|device| !device.pages) {
-            was_limited |= device.disk_bytes.take().is_some();
-        }
-        if !was_limited {
-            return None;
-        }
-        ample.decide().is_ok().then(|| NoChain::Space {
-            needed_bytes: self.sizes.stored_trunk_bytes(Precision::Q4) + self.sizes.experts_bytes(Precision::Q4),
-            has_table: self.sizes.table_bytes(Precision::Q4) > 0,
-        })
-    }
-
-    /// Whether the model can be served in either mode, with paging if necessary.
-    pub fn is_servable(&self) -> bool {
-        if self.is_plainly_whole() {
-            return Planner::new(self).is_whole_feasible();
-        }
-        let may_page = self.can_be_whole() && self.devices.iter().any(|device| device.pages);
-        (may_page && Planner::new(self).can_page_alone()) || self.decide().is_ok()
-    }
-
-    /// The merit of the layout that [`Self::decide`] chooses.
-    pub fn merit(&self) -> Option<Merit> {
-        Planner::new(self).choose().map(|chosen| chosen.merit)
-    }
-
-    /// A summary of [`Self::merit`]; all zero if no layout fits.
-    pub fn outlook(&self) -> Outlook {
-        self.merit().map(|merit| Outlook { tokens_s: 1.0 / merit.token_s, exact: merit.exact }).unwrap_or_default()
-    }
-
-    /// The merits of the layouts with the lowest precision and the shortest context.
-    pub fn lowest_merits(&self) -> impl Iterator<Item = Merit> + use<> {
-        let planner = Planner::new(self);
-        let levels =
-            [Overflow::Nowhere, Overflow::Peers, Overflow::Disk].map(|overflow| Level { overflow, ..Level::LOWEST });
-        levels.map(|level| planner.fresh(level, 1)).into_iter().flatten().map(|it| it.merit)
-    }
-}
+/// For a model that is too small to be timed, predictions are mostly pings. Up to this time per token they count as
+/// equal, where speed is weighed against quality or memory.
+const UNTIMED_TOKEN_S: f64 = 0.025;
 
 impl Merit {
     pub fn is_more_precise_than(&self, other: &Self) -> bool {
@@ -166,17 +49,33 @@ impl Planner<'_> {
         if input.split == Split::Experts {
             return None;
         }
-        let mut all = if input.can_be_whole() { self.wholes() } else { Vec::new() };
-        if input.is_plainly_whole() || (input.devices.len() == 1 && !all.is_empty()) {
-            return self.pick(all);
-        }
         if let Some(forced) = self.forced_stages() {
             return Some(forced);
         }
+        let mut all = self.contenders();
+        let chosen = self.pick(all.clone())?;
+        // Only the expert planner can confirm a split by experts, and it is too slow to ask about every contender.
+        if chosen.is_pooled() && !self.is_whole_feasible() {
+            all.retain(|one| !one.is_pooled());
+            return self.pick(all);
+        }
+        Some(chosen)
+    }
+
+    /// Every layout that the nodes can obtain the weights for.
+    fn contenders(&self) -> Vec<Contender> {
+        let input = self.input;
+        let mut all = if input.can_be_whole() { self.wholes() } else { Vec::new() };
         let has_copies = !all.is_empty();
+        if input.rules_out_chains() || (input.devices.len() == 1 && has_copies) {
+            return all;
+        }
         let duplicates_a_copy = |chain: &Contender| !chain.is_incumbent && has_copies && self.is_copy(chain);
         all.extend(self.chains(1).into_iter().filter(|chain| !duplicates_a_copy(chain)));
-        self.pick(all).map(|chosen| self.or_pooled(chosen))
+        if input.split == Split::Auto && input.can_be_whole() {
+            all.extend(self.pooled());
+        }
+        all
     }
 
     /// The best layout with stages.
@@ -188,30 +87,21 @@ impl Planner<'_> {
         if self.input.split == Split::Layers { self.pick(self.chains(2)) } else { None }
     }
 
-    pub fn decision(&self, Contender { design, merit, is_incumbent, .. }: Contender) -> Option<Decision> {
-        let mode = match design {
-            Design::Copies(nodes) => Mode::Whole(nodes),
-            Design::Chain(chain) => Mode::Staged(self.reserving(merit.context).realize(&chain)?),
-        };
-        Some(Decision { mode, is_incumbent, merit: Some(merit) })
-    }
-
     /// The best contender. Ties go to the first.
-    fn pick(&self, mut all: Vec<Contender>) -> Option<Contender> {
+    pub fn pick(&self, mut all: Vec<Contender>) -> Option<Contender> {
         prefer(&mut all, |one| self.input.is_held && one.is_incumbent);
         let baseline = self.baseline(&all);
-        let gains = |new: &Contender| baseline.as_ref().is_none_or(|old| self.gains_quality(old, &new.merit));
+        let gains = |new: &Contender| baseline.as_ref().is_none_or(|old| self.gains_quality(old, new));
         if let Some(old) = &baseline {
             let is_fast = |new: &Contender| !old.is_deployed || self.keeps_speed(old, new);
             all.retain(|new| self.keeps_quality(old, new) && (gains(new) || is_fast(new)));
         }
-        prefer(&mut all, |one| !one.merit.pages);
+        self.keep_resident_or_better(&mut all);
         if all.iter().any(gains) {
             all.retain(gains);
             self.keep_best_quality(&mut all);
         }
-        // A node that must page does not count as able to serve alone, so time alone decides among layouts that page.
-        if self.input.split == Split::Auto && all.iter().any(|one| !one.merit.pages) {
+        if self.input.split == Split::Auto {
             self.keep_independent_or_fast(&mut all);
         }
         self.pick_by_time(all)
@@ -244,17 +134,18 @@ impl Planner<'_> {
     }
 
     /// The contender that others must beat: the best one that continues the deployed layout. Those that keep its
-    /// context come first, ranked by precision, then context, then speed. If none continues it, the complete copies are
-    /// the baseline.
+    /// context come first, ranked by precision, then memory before paging, then context, then speed. If none continues
+    /// it, the complete copies are the baseline.
     fn baseline(&self, all: &[Contender]) -> Option<Contender> {
         let mut deployed: Vec<Contender> = all.iter().filter(|one| one.is_deployed).cloned().collect();
-        if deployed.is_empty() && self.has_hysteresis() {
-            deployed.extend(all.iter().filter(|one| one.chain().is_none() && !one.merit.pages).cloned());
+        if deployed.is_empty() {
+            deployed.extend(all.iter().filter(|one| one.chain().is_none() && !one.is_pooled()).cloned());
         }
         let stages = self.input.incumbents.first().into_iter().flat_map(Stages::values);
         let reserved = stages.map(|stage| stage.reserved_tokens as usize).max().unwrap_or(0);
         prefer(&mut deployed, |one| one.merit.context >= reserved);
         self.keep_most_precise(&mut deployed);
+        prefer(&mut deployed, |one| !one.merit.pages);
         self.keep_best_quality(&mut deployed);
         deployed.into_iter().min_by(|a, b| a.merit.token_s.total_cmp(&b.merit.token_s))
     }
@@ -284,22 +175,47 @@ impl Planner<'_> {
             && (self.prefers_speed() || !old.merit.is_more_precise_than(&new.merit))
     }
 
-    /// Whether `new` gains enough context or precision to justify a move and slower decode.
-    fn gains_quality(&self, old: &Contender, new: &Merit) -> bool {
+    /// Whether `new` gains enough context or precision to justify a move, and what it costs in speed.
+    fn gains_quality(&self, old: &Contender, new: &Contender) -> bool {
         let floor = self.input.context_floor;
-        let any_gain_counts = !self.has_hysteresis();
-        let context = if any_gain_counts { old.merit.context } else { old.offered_tokens };
-        let old = &old.merit;
-        let is_needed = context < floor || new.context >= self.input.sizes.context_wanted(floor);
-        let is_much_longer = new.context as f64 >= CONTEXT_HYSTERESIS * context as f64;
-        let is_worth_slowdown =
-            new.loss * LOSS_HYSTERESIS < old.loss && new.request_s < PRECISION_SLOWDOWN_MAX * old.request_s;
-        let is_more_precise = !self.prefers_speed() && new.is_more_precise_than(old);
-        let gains_context = new.context > context && (any_gain_counts || is_needed || is_much_longer);
-        gains_context || (is_more_precise && (any_gain_counts || self.is_best(new.loss) || is_worth_slowdown))
+        let old_context = if self.has_hysteresis() { old.offered_tokens } else { old.merit.context };
+        let new_context = new.merit.context;
+        let is_longer = new_context > old_context;
+        let is_more_precise = !self.prefers_speed() && new.merit.is_more_precise_than(&old.merit);
+        let restores_precision = self.input.unloaded_loss.is_some_and(|loss| new.merit.loss <= loss * LOSS_HYSTERESIS);
+        if (is_longer && old_context < floor) || (is_more_precise && restores_precision) {
+            return true;
+        }
+        let request_s = |one: &Contender| self.judged_s(one.merit.request_s / OUTPUT_TOKENS as f64);
+        let is_affordable = request_s(new) < PRECISION_SLOWDOWN_MAX * request_s(old);
+        let is_much_more_precise =
+            is_more_precise && (new.merit.loss * LOSS_HYSTERESIS < old.merit.loss || self.is_best(new.merit.loss));
+        let is_much_longer = new_context as f64 >= CONTEXT_HYSTERESIS * old_context as f64;
+        let decodes_at = |share: f64| self.decodes_at(share, old, new, |token_s| self.judged_s(token_s));
+        if is_affordable && (is_much_more_precise || (is_much_longer && decodes_at(1.0 / PRECISION_SLOWDOWN_MAX))) {
+            return true;
+        }
+        // A small gain must be free, and is worth a move only if it reaches the wanted context.
+        let reaches_wanted = is_longer && new_context >= self.input.sizes.context_wanted(floor);
+        let counts = reaches_wanted || (!self.has_hysteresis() && (is_longer || is_more_precise));
+        counts && decodes_at(1.0 - SLOWDOWN_MAX)
     }
 
-    /// Whether no entry node decodes noticeably more slowly. If any node has its own traffic, only such nodes count.
+    /// The time per token that is weighed against quality or memory.
+    fn judged_s(&self, token_s: f64) -> f64 {
+        if is_too_small_to_time(self.input.sizes) { token_s.max(UNTIMED_TOKEN_S) } else { token_s }
+    }
+
+    /// Whether each entry node keeps `share` of its decode speed, with its time per token passed through `judged_s`.
+    /// If any node has its own traffic, only such nodes count.
+    fn decodes_at(&self, share: f64, old: &Contender, new: &Contender, judged_s: impl Fn(f64) -> f64) -> bool {
+        let mut entries: Vec<NodeId> = old.merit.tokens_s.keys().copied().collect();
+        prefer(&mut entries, |node| self.input.written.get(node) >= Some(&OWN_TRAFFIC));
+        let token_s = |one: &Contender, node: &NodeId| judged_s(1.0 / one.merit.tokens_s[node]);
+        entries.iter().all(|node| share * token_s(new, node) <= token_s(old, node))
+    }
+
+    /// Whether no entry node decodes noticeably more slowly.
     fn keeps_speed(&self, old: &Contender, new: &Contender) -> bool {
         // A forced split is cut for the whole request. Decode alone is fastest with a single layer on the slower
         // device, so this check would make such a cut permanent.
@@ -307,25 +223,35 @@ impl Planner<'_> {
             return true;
         }
         let is_new = !new.is_incumbent && !self.is_recut(old, new);
-        let old = &old.merit;
-        let mut entries: Vec<NodeId> = old.tokens_s.keys().copied().collect();
-        prefer(&mut entries, |node| self.input.written.get(node) >= Some(&OWN_TRAFFIC));
         // A replan that only measurements have triggered may not lose any speed, because repeated losses would
         // accumulate.
         let is_refinement = self.input.split == Split::Auto && self.input.gain_min > GAIN_MIN && is_new;
-        let new = &new.merit;
         let tolerated_loss = if is_refinement { EPSILON } else { SLOWDOWN_MAX };
-        entries.iter().all(|node| new.tokens_s[node] >= (1.0 - tolerated_loss) * old.tokens_s[node])
+        let ends_paging = old.merit.pages && !new.merit.pages;
+        let judged_s = |token_s| if ends_paging { self.judged_s(token_s) } else { token_s };
+        self.decodes_at(1.0 - tolerated_loss, old, new, judged_s)
+    }
+
+    /// Drops the layouts that page, unless they decode clearly faster than all that have their context in memory.
+    fn keep_resident_or_better(&self, all: &mut Vec<Contender>) {
+        let resident = Vec::from_iter(all.iter().filter(|one| !one.merit.pages).map(|one| one.merit.clone()));
+        let outdoes = |resident: &Merit, paging: &Merit| {
+            resident.context >= paging.context
+                && self.judged_s(resident.token_s) < GAIN_MIN * self.judged_s(paging.token_s)
+        };
+        all.retain(|one| !one.merit.pages || !resident.iter().any(|resident| outdoes(resident, &one.merit)));
     }
 
     /// Drops the multi-node layouts whose decode speedup over the best single-node one is too small, and the new ones
     /// that are noticeably slower than the fastest layout. Faster prefill or more replicas do not justify either.
+    /// A node that must page does not count as able to serve alone.
     fn keep_independent_or_fast(&self, all: &mut Vec<Contender>) {
         // Once an incumbent serves from one node of several, a new single-node layout must earn its place by speed too.
+        let is_independent = |one: &Contender| !one.merit.pages && self.is_on_one_node(one);
         let has_alone_incumbent =
-            self.entries.len() > 1 && all.iter().any(|one| one.is_incumbent && self.is_on_one_node(one));
+            self.entries.len() > 1 && all.iter().any(|one| one.is_incumbent && is_independent(one));
         let is_alone = |one: &Contender| {
-            self.is_on_one_node(one) && (!has_alone_incumbent || one.is_incumbent || self.replaces_a_copy(all, one))
+            is_independent(one) && (!has_alone_incumbent || one.is_incumbent || self.replaces_a_copy(all, one))
         };
         let alone_s = all.iter().filter(|one| is_alone(one)).map(|one| one.merit.token_s).fold(f64::MAX, f64::min);
         let fastest_s = all.iter().map(|one| one.merit.token_s).fold(f64::MAX, f64::min);
@@ -375,31 +301,6 @@ impl Planner<'_> {
         match incumbent {
             Some(incumbent) if cost_s(incumbent) <= cost_s(best) * self.input.gain_min => Some(incumbent.clone()),
             _ => Some(best.clone()),
-        }
-    }
-
-    fn no_chain(&self) -> NoChain {
-        let all = self.all();
-        let devices = &self.input.devices;
-        let needed = |device| {
-            let mix = self.mix(device, &all, 0.0);
-            let experts = mix.total_bytes() as u64 + self.reserve_bytes(&mix);
-            self.fixed_bytes(device, &all, self.trunk(device, &all, Precision::Q4)).saturating_add(experts)
-        };
-        let mut by_size: Vec<usize> = self.devices().collect();
-        by_size.sort_by_key(|&device| Reverse(devices[device].memory_bytes));
-        let level = Level { overflow: Overflow::Disk, ..Level::LOWEST };
-        NoChain::Budgets {
-            devices: devices.len(),
-            needed_bytes: self
-                .devices()
-                .map(needed)
-                .min()
-                .unwrap_or_else(|| self.input.sizes.trunk_bytes(Precision::Q4)),
-            memory_bytes: devices.iter().map(|device| device.memory_bytes).fold(0, u64::saturating_add),
-            layers_held: by_size.into_iter().fold(0, |start, device| self.reach(device, start, level)),
-            layers: all.end,
-            is_dense: self.input.experts.is_empty(),
         }
     }
 }

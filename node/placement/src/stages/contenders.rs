@@ -10,11 +10,11 @@ use coel_store::{NodeId, Precision, Preference, Split, Stages};
 
 use super::capacity::{Fitted, Level, Overflow, Planner};
 use super::chain::Search;
+use super::context::reserved_tokens;
 use super::levels::FILL_MAX;
 use super::quality::{Grade, highest};
 use super::replicas::Spill;
 use super::timing::{Timing, Work};
-use crate::budget::context::kv_tokens_beside_cache;
 use crate::cost::tradeoffs::{HORIZON_S, PAYBACK_FACTOR};
 
 /// The relative time penalty for a chain in which no layer has its wanted replicas. Spare devices therefore replicate
@@ -28,7 +28,7 @@ const ROUTES_MAX: usize = 16;
 pub(crate) struct Merit {
     pub pages: bool,
     pub loss: f64,
-    /// The reserved context in tokens.
+    /// The context in tokens that it reserves or lends.
     pub context: usize,
     /// The fraction of the experts that are exact.
     pub exact: f64,
@@ -60,13 +60,16 @@ pub(super) struct Chain {
     pub stages: Vec<Fitted>,
     pub len: usize,
     pub spill: Spill,
+    /// The context that fits beside the experts in memory.
+    pub pool_tokens: usize,
 }
 
 #[derive(Debug, Clone)]
 pub(super) enum Design {
-    /// No stages: each of these nodes holds a complete copy of the model. If there are none, nodes pool their experts.
-    /// Several nodes that must page share one copy.
+    /// No stages: each of these nodes holds a complete copy of the model.
     Copies(BTreeSet<NodeId>),
+    /// No stages: these nodes share one copy of the experts. An empty set means all nodes.
+    Pooled(BTreeSet<NodeId>),
     Chain(Chain),
 }
 
@@ -92,11 +95,19 @@ impl Planner<'_> {
         let mut all = Vec::new();
         let grades = self.grades();
         for (index, stages) in self.input.incumbents.iter().enumerate().filter(|(_, stages)| !stages.is_empty()) {
-            let mut kept =
-                self.climb(&grades, &|planner, level| Vec::from_iter(planner.kept(stages, level, stages_min)));
+            let climb = |planner: &Self| {
+                planner.climb(&grades, &|at, level| Vec::from_iter(at.kept(stages, level, stages_min)))
+            };
+            let tokens = reserved_tokens(stages);
+            let mut kept = self.with_promises(&climb);
+            // A joiner may raise the promise beyond what these stages can keep at their precision.
+            let paging_tokens = self.mesh_paging_context();
+            let promised = tokens.min(paging_tokens);
+            if paging_tokens > 0 && kept.iter().all(|it| it.merit.context != promised) {
+                kept.extend(climb(&self.promising(promised)));
+            }
             // Always try the deployed stages with their helpers. `climb` may skip them once a node that accepts higher
             // precisions has joined, because that raises the lossless level.
-            let tokens = stages.values().map(|stage| stage.reserved_tokens as usize).max().unwrap_or(0);
             let has_fixed_pool = self.input.devices.iter().any(|it| !it.grows_kv && stages.contains_key(&it.slot));
             if !self.input.helpers.is_empty() && (has_fixed_pool || tokens >= self.input.context_floor.max(1)) {
                 let level = Level { overflow: Overflow::Peers, ..Level::BEST };
@@ -104,7 +115,7 @@ impl Planner<'_> {
             }
             all.extend(kept.into_iter().map(|it| Contender { is_deployed: index == 0, is_incumbent: true, ..it }));
         }
-        all.extend(self.climb(&grades, &|planner, level| planner.fresh(level, stages_min)));
+        all.extend(self.with_promises(&|planner| planner.climb(&grades, &|at, level| at.fresh(level, stages_min))));
         all
     }
 
@@ -115,8 +126,8 @@ impl Planner<'_> {
     }
 
     /// The results of `search` at the highest grade for which it finds any. The search runs with all devices, and again
-    /// without those whose settings would lower precision or context. Experts overflow from their stage only if that
-    /// keeps the model lossless, or if nothing else fits.
+    /// without those whose settings would lower precision or context. Experts overflow from their stage only to keep
+    /// the model lossless, or at the lowest precision.
     fn climb(&self, grades: &[Grade], search: &dyn Fn(&Self, Level) -> Vec<Contender>) -> Vec<Contender> {
         let Some(lossless) = grades.iter().position(|grade| grade.level == Level::BEST) else { return Vec::new() };
         let longest = self.reserving(grades[grades.len() - 1].tokens);
@@ -127,6 +138,7 @@ impl Planner<'_> {
         let strict = Level { is_strict: true, ..Level::BEST };
         let is_mixed = self.devices().any(|device| !self.admits(device, strict));
         let strictness: &[bool] = if is_mixed { &[false, true] } else { &[false] };
+        let may_page = self.input.devices.iter().any(|device| device.pages) && !self.input.experts.is_empty();
         let mut all = Vec::new();
         for tokens_min in [0].into_iter().chain(short_contexts.into_iter().map(|tokens| tokens + 1)) {
             for &is_strict in strictness {
@@ -147,12 +159,11 @@ impl Planner<'_> {
                 let top = tops.first().copied();
                 all.extend(found.into_iter().flatten());
                 if top.is_none() {
-                    // Nothing fits in memory. Let the lowest grade overflow, and try paging with longer contexts.
-                    all.extend([Overflow::Peers, Overflow::Disk].into_iter().flat_map(|to| at_grade(0, to, FILL_MAX)));
-                    let level = Level { overflow: Overflow::Disk, is_strict, tokens_min, ..grades[0].level };
-                    let mut longer =
-                        self.paging_contexts().into_iter().rev().map(|tokens| search(&self.reserving(tokens), level));
-                    all.extend(longer.find(|found| !found.is_empty()).unwrap_or_default());
+                    all.extend(at_grade(0, Overflow::Peers, FILL_MAX));
+                }
+                // Paging has the lowest precision, so it can win only where memory gives no higher one.
+                if may_page && top.is_none_or(|top| grades[top].level == grades[0].level) {
+                    all.extend(at_grade(0, Overflow::Disk, FILL_MAX));
                 }
                 let is_strictest = strictness.last() == Some(&is_strict);
                 if top.unwrap_or(0) < lossless && is_strictest {
@@ -161,36 +172,6 @@ impl Planner<'_> {
             }
         }
         all
-    }
-
-    /// The contexts to try for a chain that pages, beyond the smallest pool. It has to match the longest pool, or that
-    /// device would page alone for the sake of its context.
-    fn paging_contexts(&self) -> BTreeSet<usize> {
-        let pools = || self.input.devices.iter().filter(|it| it.pages && it.grows_kv).map(|it| it.kv_tokens);
-        let Some(shortest) = pools().min() else { return BTreeSet::new() };
-        // Layers do not divide evenly, so the whole of the shared context may not fit.
-        let shared = self.shared_paging_context().unwrap_or(0);
-        pools().max().into_iter().chain([shared, shared / 2]).filter(|tokens| *tokens > shortest).collect()
-    }
-
-    /// The context that the devices' total memory allows while they page. If a device holds the whole trunk, it is at
-    /// most the one that stages already have, since a longer one would rule out the split by experts.
-    fn shared_paging_context(&self) -> Option<usize> {
-        let input = self.input;
-        let sizes = input.sizes;
-        let pager = input.devices.iter().find(|it| it.pages && it.grows_kv)?;
-        let each_bytes = self.layers.buffer_bytes + sizes.paging_bytes_min(pager.accepts?.lowest());
-        let rooms = input.devices.iter().map(|it| it.fixed_bytes_max.saturating_sub(each_bytes));
-        // `fixed_bytes` includes the buffers of one device.
-        let memory_bytes = rooms.fold(self.layers.buffer_bytes, u64::saturating_add);
-        let fixed_bytes = sizes.fixed_bytes_with(pager.kv_tokens, pager.kv, pager.trunk.lowest());
-        let spare_bytes = memory_bytes.saturating_sub(fixed_bytes);
-        let tokens = kv_tokens_beside_cache(sizes, spare_bytes, pager.kv_tokens, pager.kv, input.context_floor);
-        if input.devices.iter().all(|it| it.whole_trunk.is_none()) {
-            return Some(tokens);
-        }
-        let reserved = input.incumbents.first()?.values().map(|stage| stage.reserved_tokens as usize).min()?;
-        Some(tokens.min(reserved))
     }
 
     /// New chains, with layer boundaries optimized for the typical request and, under `--split auto`, also for decode
@@ -230,6 +211,7 @@ impl Planner<'_> {
     fn complete(&self, chain: &[Fitted], level: Level, kept: &Stages) -> Option<Contender> {
         let mut stages = chain.to_vec();
         let mut spill = Spill::default();
+        let pool_tokens = chain.iter().map(|stage| self.pool_tokens(stage.device)).min()?;
         if chain.iter().any(|stage| stage.excess > 0.0) {
             let is_deployed = !kept.is_empty() && self.input.incumbents.first() == Some(kept);
             spill = self.spill(chain, level, is_deployed)?;
@@ -237,8 +219,7 @@ impl Planner<'_> {
             stages.extend(self.replicas(chain, kept));
         } else {
             // Replicas reserve the chain's context, which may differ from the grade's because of `--kv-tokens`.
-            let context = chain.iter().map(|stage| self.context(stage.device)).min()?;
-            stages.extend(self.reserving(context).replicas(chain, kept));
+            stages.extend(self.reserving(pool_tokens).replicas(chain, kept));
         }
         let merit = self.merit(chain, &stages, &spill)?;
         Some(Contender {
@@ -248,7 +229,7 @@ impl Planner<'_> {
             is_incumbent: false,
             offered_tokens: merit.context,
             merit,
-            design: Design::Chain(Chain { stages, len: chain.len(), spill }),
+            design: Design::Chain(Chain { stages, len: chain.len(), spill, pool_tokens }),
         })
     }
 
@@ -304,8 +285,13 @@ impl Contender {
     pub fn is_one_device(&self) -> bool {
         match &self.design {
             Design::Copies(nodes) => nodes.len() == 1,
+            Design::Pooled(_) => false,
             Design::Chain(chain) => chain.stages.len() == 1 && chain.spill.hosts.is_empty(),
         }
+    }
+
+    pub fn is_pooled(&self) -> bool {
+        matches!(self.design, Design::Pooled(_))
     }
 
     pub fn chain(&self) -> Option<&Chain> {

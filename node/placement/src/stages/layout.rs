@@ -67,7 +67,7 @@ impl Planner<'_> {
 
     /// The stages of `chain`, with a host and a precision for every expert. `None` if the experts do not fit.
     pub fn realize(&self, chain: &Chain) -> Option<StagedPlan> {
-        let Chain { stages, len: chain_len, spill } = chain;
+        let Chain { stages, len: chain_len, spill, .. } = chain;
         // Each stage and each helper: its device, its room and the experts that it hosts.
         let mut held: Vec<(usize, ExpertRoom, ExpertSizes)> = Vec::new();
         for Fitted { device, layers, trunk, .. } in &stages[..*chain_len] {
@@ -190,7 +190,7 @@ impl StageInput<'_> {
             return false;
         }
         let context_tokens = layout.stages.values().map(|stage| stage.reserved_tokens as usize).min().unwrap_or(0);
-        let planner = Planner::new(self).reserving(context_tokens);
+        let planner = Planner::new(self);
         let trunk = layout.stages.values().map(|stage| stage.trunk).max().unwrap_or(Precision::Exact);
         let expert_bytes: u64 = layout
             .replicas
@@ -200,7 +200,11 @@ impl StageInput<'_> {
         let fills = planner.levels().map(|level| level.fill);
         // The lowest fill that has as many bytes of experts as the layout.
         let fill = fills.filter(|fill| planner.levels.expert_bytes(*fill) >= expert_bytes).fold(FILL_MAX, f64::min);
-        !planner.fresh(Level::new(trunk, fill), 1).is_empty()
+        let level = Level::new(trunk, fill);
+        // Above the lowest precision, the context is reserved in memory.
+        let is_lowest = planner.levels.expert_bytes(fill) <= planner.levels.expert_bytes(0.0);
+        let pool_tokens = if is_lowest { 0 } else { context_tokens };
+        !planner.promising(context_tokens).reserving(pool_tokens).fresh(level, 1).is_empty()
     }
 
     /// A layout in which idle devices also run the stages of absent nodes, for layers that have no other live stage.

@@ -11,7 +11,8 @@ use coel_store::NodeId;
 
 use super::StageInput;
 use super::capacity::Planner;
-use super::choice::{Decision, GAIN_MIN, LOSS_HYSTERESIS, Mode, NoChain};
+use super::choice::{GAIN_MIN, LOSS_HYSTERESIS};
+use super::decision::{Decision, Mode, NoChain};
 use super::layout::StagedPlan;
 
 /// The assumed slowdown of a busy node, which has less than 40 % of its CPU left.
@@ -37,7 +38,7 @@ impl StageInput<'_> {
         if short.is_empty() && !plan.stages.keys().any(|slot| pressure.busy.contains(&slot.node)) {
             return Ok(decision);
         }
-        let mut loaded = self.under(pressure);
+        let mut loaded = StageInput { unloaded_loss: Some(full.loss), ..self.under(pressure) };
         // A shortage of memory cannot wait. CPU load only changes speeds, so the hysteresis applies to it.
         if !short.is_empty() {
             loaded.gain_min = GAIN_MIN;

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use coel_common::internal::PAGED_CHUNK_ROWS_MAX;
-use coel_store::{NodeId, Precision, Split, Stages};
+use coel_store::{NodeId, Precision, Stages};
 
 use super::capacity::{Fitted, Planner};
 use super::contenders::{Contender, Design, Merit};
@@ -35,53 +35,36 @@ struct Pager {
 }
 
 impl Planner<'_> {
-    /// Replaces a `chosen` layout that pages with the split by experts, if that has its quality and is faster.
-    pub fn or_pooled(&self, chosen: Contender) -> Contender {
-        let input = self.input;
-        if !chosen.merit.pages || input.split != Split::Auto || !input.can_be_whole() {
-            return chosen;
-        }
-        let Some(pooled) = self.pooled() else { return chosen };
-        // The hysteresis favors whichever of the two is the incumbent.
-        let gain_min = match (chosen.is_incumbent, pooled.is_incumbent) {
-            (true, false) => input.gain_min,
-            (false, true) => 1.0 / input.gain_min,
-            _ => 1.0,
-        };
-        let decodes_as_fast = pooled.merit.tokens_s.iter().all(|(node, speed)| *speed >= chosen.merit.tokens_s[node]);
-        let is_better = (pooled.is_incumbent || decodes_as_fast)
-            && pooled.merit.context >= chosen.merit.context
-            && !chosen.merit.is_more_precise_than(&pooled.merit)
-            && pooled.merit.request_s * gain_min < chosen.merit.request_s;
-        if is_better && self.is_whole_feasible() { pooled } else { chosen }
+    /// The splits among all nodes, among those of the largest LAN, and among those that hold experts now.
+    pub fn pooled(&self) -> Vec<Contender> {
+        let mut planner = self.clone();
+        self.devices().for_each(|device| planner.promise(device, self.paging_context(device)));
+        planner.pooled_splits()
     }
 
-    /// The fastest split: among all nodes, among those of the largest LAN, or among those that hold experts now.
-    pub fn pooled(&self) -> Option<Contender> {
+    fn pooled_splits(&self) -> Vec<Contender> {
         let input = self.input;
         let all: BTreeSet<NodeId> = self.homes(Precision::Exact).map(|(device, _)| self.node(device)).collect();
         let lan_of = |&node: &NodeId| -> BTreeSet<NodeId> {
             let is_near = |&other: &NodeId| other == node || input.links.round_trip_s(node, other) <= LAN_S;
             all.iter().copied().filter(is_near).collect()
         };
-        let lan = all.iter().map(lan_of).max_by_key(BTreeSet::len)?;
+        let lan = all.iter().map(lan_of).max_by_key(BTreeSet::len).unwrap_or_default();
         // Without stages, every node that holds experts is a helper.
-        let is_whole = input.incumbents.first().is_some_and(Stages::is_empty);
-        let deployed = if is_whole { &input.helpers & &all } else { BTreeSet::new() };
+        let is_pooled = input.incumbents.first().is_some_and(Stages::is_empty) && input.complete.is_empty();
+        let deployed = if is_pooled { &input.helpers & &all } else { BTreeSet::new() };
         let groups = BTreeSet::from([&all, &lan, &deployed]);
         let each = groups.into_iter().filter_map(|nodes| {
             let split = self.pooled_among(nodes, *nodes == deployed)?;
-            // An empty set of copies means that all nodes pool their experts.
-            Some(if *nodes == all { Contender { design: Design::Copies(BTreeSet::new()), ..split } } else { split })
+            Some(if *nodes == all { Contender { design: Design::Pooled(BTreeSet::new()), ..split } } else { split })
         });
-        let cost_s = |one: &Contender| if one.is_deployed { one.cost_s / input.gain_min } else { one.cost_s };
-        each.min_by(|a, b| cost_s(a).total_cmp(&cost_s(b)))
+        each.collect()
     }
 
     fn pooled_among(&self, nodes: &BTreeSet<NodeId>, is_deployed: bool) -> Option<Contender> {
         let input = self.input;
         let homes = self.paging_homes(nodes)?;
-        let context = homes.iter().map(|home| self.context(home.stage.device)).min()?;
+        let context = homes.iter().map(|home| self.context(home.stage.device)).max()?;
         let mut merit = Merit { pages: true, context, ..Merit::default() };
         for Home { stage, held, .. } in &homes {
             let exact = self.mix(stage.device, &stage.layers, stage.fill).count[Precision::Exact as usize];
@@ -95,7 +78,7 @@ impl Planner<'_> {
             merit.add_route(self.node(entry), self.node(home.stage.device), share, timing);
         }
         Some(Contender {
-            design: Design::Copies(nodes.clone()),
+            design: Design::Pooled(nodes.clone()),
             offered_tokens: context,
             cost_s: merit.request_s,
             fetching: 1.0,

@@ -94,6 +94,7 @@ impl Planner<'_> {
         if !input.devices[device].grows_kv || wanted <= input.devices[device].kv_tokens {
             return;
         }
+        self.promise(device, self.paging_context(device));
         let steps = self.steps(device..device + 1);
         let spare = input.sizes.largest_expert_bytes(Precision::Exact);
         let mut fits = |Grade { level, tokens }: Grade| {

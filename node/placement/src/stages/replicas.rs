@@ -196,6 +196,7 @@ impl Planner<'_> {
         let may_help = |device: usize| {
             let node = self.node(device);
             !staged.contains(&node)
+                && self.input.unstored.is_empty()
                 && self.admits(device, level)
                 && (!is_deployed || self.input.helpers.contains(&node))
         };

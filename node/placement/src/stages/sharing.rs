@@ -65,9 +65,14 @@ impl Planner<'_> {
         self.work(&Fitted { device, trunk, layers, fill: 0.0, excess: 0.0 }, &[]).token_s
     }
 
-    /// The devices that may page, without GPUs that offload experts.
+    /// The devices that may page and have only a benchmark, without GPUs that offload experts.
     fn pagers(&self) -> Vec<usize> {
-        self.devices().filter(|&it| self.input.devices[it].pages && self.input.speeds[it].host.is_none()).collect()
+        let input = self.input;
+        let is_untimed = |device: &usize| !input.measured.contains(&input.devices[*device].slot);
+        self.devices()
+            .filter(|&it| input.devices[it].pages && input.speeds[it].host.is_none())
+            .filter(is_untimed)
+            .collect()
     }
 
     /// Takes a layout that was chosen with adjusted speeds, and predicts its timing again with the measured ones.
@@ -75,8 +80,8 @@ impl Planner<'_> {
         let Merit { pages, loss, context, exact, .. } = chosen.merit;
         let measured = match &chosen.design {
             Design::Chain(chain) => self.merit(&chain.stages[..chain.len], &chain.stages, &chain.spill),
-            Design::Copies(nodes) => {
-                let has_nodes = |it: &Contender| matches!(&it.design, Design::Copies(others) if others == nodes);
+            Design::Copies(nodes) | Design::Pooled(nodes) => {
+                let has_nodes = |it: &Contender| matches!(&it.design, Design::Copies(others) | Design::Pooled(others) if others == nodes);
                 let layouts = self.pooled().into_iter().chain(self.wholes()).filter(has_nodes);
                 layouts.map(|it| it.merit).find(|merit| merit.pages == pages && (merit.exact - exact).abs() < EPSILON)
             }
@@ -85,8 +90,7 @@ impl Planner<'_> {
         Contender { merit: Merit { pages, loss, context, exact, ..measured }, ..chosen }
     }
 
-    /// The speeds, made equal among the devices that may page and differ only by noise. Stages that page are never
-    /// timed, so nothing would correct a cut that follows a disturbed benchmark.
+    /// The speeds, made equal among the devices that may page and differ only by noise.
     fn levelled_speeds(&self) -> Vec<DeviceSpeed> {
         let mut speeds = self.input.speeds.clone();
         let pagers = self.pagers();

@@ -27,6 +27,10 @@ use coel_store::{
 use coel_weights::config::ModelSpec;
 
 use super::*;
+use crate::budget::context::paging_kv_tokens;
+use crate::budget::offer::AUTO_DISK_BYTES;
+use crate::budget::space::trunk_in_space;
+use crate::budget::speed_report::OffloadSpeeds;
 use crate::budget::{DeviceOffer, Limits, Offer, StageOffer};
 use crate::facts::inputs::PlanFacts;
 use crate::{
@@ -42,6 +46,7 @@ pub(crate) const KV_TOKENS: usize = 1024;
 /// A plausible CPU core, measured on Granite's experts.
 const CORE: SpeedReport =
     SpeedReport { bytes_s: 11_000_000_000, sliced_bytes_s: Some([10_000_000_000, 10_500_000_000]), rows_s: 22_000 };
+const GPU_SPEEDUP: f64 = 12.0;
 
 /// The shape of a model with BF16 weights.
 #[derive(Clone, Copy)]
@@ -155,6 +160,23 @@ struct Node {
     ping_us: u32,
     /// Its KV pool is not fixed by `--kv-tokens`.
     grows_kv: bool,
+    /// The part of its first device's memory that is on a GPU, which is [`GPU_SPEEDUP`] times as fast.
+    vram_bytes: Option<u64>,
+}
+
+impl Node {
+    fn limits(&self) -> Limits {
+        Limits {
+            memory_bytes: self.devices[0],
+            vram_bytes: self.vram_bytes,
+            offload_bytes: self.vram_bytes.map(|bytes| self.devices[0] - bytes),
+            disk_bytes: self.disk_bytes,
+            kv_tokens: KV_TOKENS,
+            kv: KvPrecision::default(),
+            experts: self.accepts,
+            trunk: self.accepts,
+        }
+    }
 }
 
 fn node(memory_bytes: u64) -> Node {
@@ -166,6 +188,7 @@ fn node(memory_bytes: u64) -> Node {
         speed: 1.0,
         ping_us: 300,
         grows_kv: false,
+        vram_bytes: None,
     }
 }
 
@@ -234,16 +257,7 @@ impl Mesh {
         let (id, sizes) = (NodeId(id), self.sizes());
         let member = Member { peer: Peer(vec![id.0 as u8]), name: format!("node-{id}"), ..Member::default() };
         self.state().members.insert(id, member);
-        let mut limits = Limits {
-            memory_bytes: node.devices[0],
-            vram_bytes: None,
-            offload_bytes: None,
-            disk_bytes: node.disk_bytes,
-            kv_tokens: KV_TOKENS,
-            kv: KvPrecision::default(),
-            experts: node.accepts,
-            trunk: node.accepts,
-        };
+        let mut limits = node.limits();
         let complete_models = if id.0 == 1 { vec![MODEL] } else { Vec::new() };
         let first = Offer { complete_models: complete_models.clone(), ..sizes.offer(&limits, Precision::Exact) };
         self.facts.members.insert(id, MemberFacts { liveness: Liveness::Up, offer: Some(Arc::new(first)) });
@@ -252,16 +266,17 @@ impl Mesh {
             limits.kv_tokens = view.reserved_kv_tokens(&limits, view.state.settings.split, &BTreeSet::new());
         }
         let trunk = view.own_trunk(&limits, Split::Auto, &BTreeSet::new()).unwrap();
+        let trunk = node.space_bytes.map_or(trunk, |bytes| trunk.min(trunk_in_space(&sizes, &limits, bytes)));
         let fits = sizes.check_memory("test", &limits).is_ok()
             && node.space_bytes.is_none_or(|bytes| sizes.check_space(bytes, &limits, trunk, Split::Auto).is_ok())
             && node.disk_bytes.is_none_or(|bytes| id.0 == 1 || sizes.check_disk("test", bytes, trunk).is_ok());
-        let scaled = |rate: u64| (rate as f64 * node.speed) as u64;
         let rows_s = CORE.rows_s * 3 * GRANITE.hidden * GRANITE.width / sizes.block_weights();
-        let speed = Some(SpeedReport {
-            bytes_s: scaled(CORE.bytes_s),
-            sliced_bytes_s: CORE.sliced_bytes_s.map(|rates| rates.map(scaled)),
-            rows_s: scaled(rows_s),
-        });
+        let report = |times: f64| {
+            let scaled = |rate: u64| (rate as f64 * times) as u64;
+            let sliced_bytes_s = CORE.sliced_bytes_s.map(|rates| rates.map(scaled));
+            SpeedReport { bytes_s: scaled(CORE.bytes_s), sliced_bytes_s, rows_s: scaled(rows_s) }
+        };
+        let speed = Some(report(node.speed));
         let offer = Offer { trunk: fits.then_some(trunk), speed, complete_models, ..sizes.offer(&limits, trunk) };
         self.facts.members.insert(id, MemberFacts { liveness: Liveness::Up, offer: Some(Arc::new(offer)) });
         let device = |&memory_bytes: &u64| DeviceOffer {
@@ -275,8 +290,16 @@ impl Mesh {
             times: None,
         };
         let kv_tokens_min = node.grows_kv.then_some(KV_TOKENS as u32);
+        let mut devices: Vec<DeviceOffer> = node.devices.iter().map(device).collect();
+        if let Some(fixed_bytes_max) = node.vram_bytes {
+            let gpu = report(GPU_SPEEDUP * node.speed);
+            let offload = Some(OffloadSpeeds { gpu, host: report(node.speed), host_prefill_percent: [220, 150] });
+            let memory_bytes = sizes.memory_bytes(&limits, Precision::Exact);
+            devices[0] =
+                DeviceOffer { name: "cuda:0".into(), memory_bytes, fixed_bytes_max, offload, ..devices[0].clone() };
+        }
         let stage_offer = StageOffer {
-            devices: node.devices.iter().map(device).collect(),
+            devices,
             trunk: node.accepts,
             kv_tokens_min,
             space_bytes: node.space_bytes,
@@ -420,7 +443,7 @@ impl Mesh {
         stages.values().map(|stage| stage.trunk).chain(replicas.values().flat_map(BTreeMap::values).copied()).collect()
     }
 
-    /// The largest context that a deployed route reserves, in tokens.
+    /// The largest context that a deployed route offers, in tokens.
     fn context_tokens(&self) -> usize {
         let (layout, mut reached) = (self.layout(), BTreeMap::from([(0, usize::MAX)]));
         let mut stages: Vec<_> = layout.stages.values().collect();
@@ -429,14 +452,21 @@ impl Mesh {
             let tokens = reached[&stage.layers.start].min(KV_TOKENS.max(stage.reserved_tokens as usize));
             reached.entry(stage.layers.end).and_modify(|most| *most = tokens.max(*most)).or_insert(tokens);
         }
-        let whole = self.copies().map(|(_, offer)| offer.kv_tokens as usize).max().unwrap_or(KV_TOKENS);
+        let floor = self.context.extensions.deployment(MODEL).context_floor as usize;
+        let lent = |node: &Node| {
+            let lends = node.grows_kv && node.disk_bytes.is_some();
+            if lends { paging_kv_tokens(&self.sizes(), &node.limits(), floor) } else { 0 }
+        };
+        let copies = self.copies().map(|(id, offer)| lent(&self.nodes[&id]).max(offer.kv_tokens as usize));
+        let whole = copies.max().unwrap_or(KV_TOKENS);
         reached.into_values().skip(1).next_back().unwrap_or(whole)
     }
 
     /// The nodes that hold the whole trunk and every expert, without stages.
     fn copies(&self) -> impl Iterator<Item = (NodeId, &Offer)> {
         let Layout { stages, replicas, .. } = self.layout();
-        let offers = self.facts.members.iter().filter_map(|(node, member)| Some((*node, member.offer.as_deref()?)));
+        let live = self.facts.members.iter().filter(|(_, member)| member.liveness != Liveness::Down);
+        let offers = live.filter_map(|(node, member)| Some((*node, member.offer.as_deref()?)));
         offers.filter(move |(node, offer)| {
             stages.is_empty() && offer.trunk.is_some() && replicas.values().all(|hosts| hosts.contains_key(node))
         })

@@ -22,9 +22,15 @@ impl StageInput<'_> {
         let mut planner = Planner::new(self);
         let pooled = if self.split == Split::Experts { planner.pooled_context(device) } else { None };
         planner.reserve_alone(device);
-        let reserved = planner.context(device).max(pooled.unwrap_or(0));
+        let reserved = planner.pool_tokens(device).max(pooled.unwrap_or(0));
         let least = self.devices[device].kv_tokens;
         if reserved > self.sizes.kv_tokens(least) { reserved } else { least }
+    }
+
+    /// The context that a device reserves or lends if it runs all layers.
+    pub fn home_context(&self, device: usize) -> usize {
+        let tokens = self.home_kv_tokens(device).max(Planner::new(self).paging_context(device));
+        self.sizes.kv_tokens(tokens).min(self.sizes.context_limit())
     }
 }
 
@@ -100,8 +106,8 @@ impl Planner<'_> {
         let mut planner = self.clone();
         let homes = self.devices().filter(|&device| input.devices[device].whole_trunk.is_some());
         let copies = homes.filter_map(|device| {
-            let paging = self.fit(device, self.all(), Level { overflow: Overflow::Disk, ..Level::LOWEST })?;
             planner.reserve_alone(device);
+            let paging = planner.fit(device, self.all(), Level { overflow: Overflow::Disk, ..Level::LOWEST })?;
             self.levels().rev().find_map(|level| planner.fit(device, self.all(), level)).or(Some(paging))
         });
         let (together, apart): (Vec<_>, Vec<_>) =

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use coel_api::service::ServiceError;
 use coel_model::internal::Verifier;
-use coel_model::internal::{memory_only, with_turns};
+use coel_model::internal::{memory_only, outgrowing_pool, with_turns};
 use coel_model::lossy::Reduction;
 use coel_model::nn::batch::{DecodeError, Want};
 use coel_model::serve::Advanced;
@@ -125,6 +125,7 @@ impl Completion {
         if is_local && let Some(model) = self.node.loaded.whole() {
             // A node's stages do not overlap, so the one that runs all layers is its only stage.
             let device = self.node.loaded.stages().first().map_or(0, |(device, _)| *device);
+            self.node.loaded.kv_growth().make_room(&model.engine, tokens.len()).await;
             if seeks_prefix && let Some(stages) = &stages {
                 stages.gather(device, prefix, located.clone()).await;
             }
@@ -146,7 +147,8 @@ impl Completion {
 
     /// Whether a sequence of this length would normally run on this node's complete copy, without the router.
     fn stays_home(&self, tokens: usize) -> bool {
-        let fits = self.node.loaded.whole().is_some_and(|model| tokens <= model.engine.kv_tokens());
+        let loaded = &self.node.loaded;
+        let fits = loaded.whole().is_some_and(|model| tokens <= loaded.kv_growth().reachable(&model.engine));
         fits && stages::stays_home(&self.node.view)
     }
 
@@ -176,7 +178,8 @@ impl Completion {
     ) -> Result<Option<Session>, ServiceError> {
         self.usage.gate_biased |= self.gate.is_some();
         // The pool may have shrunk while the request waited.
-        let opened = model.engine.open_session_with(tokens_max.min(model.engine.kv_tokens()), options);
+        let capacity = tokens_max.min(self.node.loaded.kv_growth().reachable(&model.engine));
+        let opened = model.engine.open_session_with(capacity, outgrowing_pool(options));
         if self.is_retired(model) {
             return Ok(None);
         }
@@ -297,6 +300,7 @@ impl Completion {
         let position = local.session.used();
         let outdone = local.client.as_ref().map(|it| it.outdone.clone()).unwrap_or_default();
         loop {
+            self.node.loaded.kv_growth().make_room(&local.model.engine, position + tokens.len()).await;
             let result = outdone.run_until_cancelled(self.step_once(&mut local.session, tokens, step)).await;
             let error = match result {
                 // `outdone` was cancelled: a much faster route is available.

@@ -35,7 +35,6 @@ impl HostingHandles {
                 self.keep_files(model),
                 self.keep_inventory(model),
                 self.keep_disk_offer(model),
-                self.keep_paging_offer(model),
                 self.keep_copies(model)
             );
         }
@@ -95,6 +94,7 @@ impl HostingHandles {
         self.offer.set_inventory(meta.id, found.is_complete, found.holds.clone());
         let offered_bytes = if is_client && self.limits.disk_bytes.is_none() { 0 } else { room_bytes };
         self.offer.set_disk_state(offered_bytes, found.lost.clone());
+        self.offer_paging(&seen);
         self.measure_space(&seen, &found).await;
         self.measure_disk(&seen, &found).await;
         found

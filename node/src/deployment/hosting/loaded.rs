@@ -19,6 +19,7 @@ use super::benchmark::Benchmark;
 use super::budget::{self, Budget};
 use super::coverage::{Coverage, Hosts};
 use super::inventory::Inventory;
+use super::kv_growth::KvGrowth;
 use super::kv_holds::{KvHold, KvHolds};
 use super::machine::LastTrunk;
 use super::reservations::Reservations;
@@ -155,6 +156,7 @@ struct Inner {
     /// The model's share of the node's memory; `None` before its first lease.
     share_bytes: watch::Sender<Option<u64>>,
     kv_holds: KvHolds,
+    kv_growth: KvGrowth,
     remembered: watch::Sender<Remembered>,
     adapters: Adapters,
     wire: WireMode,
@@ -250,9 +252,13 @@ impl Loaded {
         self.0.kv_holds.hold()
     }
 
-    /// The tokens of the engine's KV pool that a new request may count on.
+    /// The context that a new request may count on.
     pub(crate) fn kv_tokens_offered(&self, engine: &Engine) -> usize {
-        self.0.kv_holds.limit(engine.kv_tokens())
+        self.0.kv_holds.limit(self.0.kv_growth.reachable(engine))
+    }
+
+    pub(crate) fn kv_growth(&self) -> &KvGrowth {
+        &self.0.kv_growth
     }
 
     pub(super) fn kv_holds(&self) -> &KvHolds {
@@ -498,6 +504,7 @@ impl Loaded {
     pub(super) fn clear(&self) {
         self.0.peaks.send_replace(BTreeMap::new());
         self.0.kv_holds.clear_ceilings();
+        self.0.kv_growth.offer(0);
         self.0.running.send_replace(BTreeMap::new());
         self.0.held.send_replace(Arc::default());
         self.0.paged.send_replace(Arc::default());

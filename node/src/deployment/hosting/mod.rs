@@ -25,6 +25,7 @@ pub mod gate_bias;
 pub(crate) mod gpu_faults;
 mod inventory;
 mod keeping;
+mod kv_growth;
 mod kv_holds;
 mod loaded;
 pub(crate) mod loans;

@@ -124,8 +124,7 @@ impl HostingHandles {
         let sources = Sources::of(&facts);
         let stages = layout.stages.iter().filter(|(slot, _)| slot.node == own);
         let stages = stages.map(|(_, stage)| (Role::of(stage, meta.sizes.spec()), stage.trunk));
-        let runs_all = layout.stages.is_empty() && !facts.bystanders().contains(&own);
-        let whole = self.offer.trunk().filter(|_| runs_all).map(|trunk| (Role::Whole, trunk));
+        let whole = self.offer.trunk().filter(|_| layout.stages.is_empty()).map(|trunk| (Role::Whole, trunk));
         let trunk = stages
             .chain(whole)
             .flat_map(|(role, at)| trunk_parts(meta, &role, sources.first_trunk(&role.layers(meta.sizes.spec()), at)));

@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use coel_model::internal::{ImageLayout, PromptWatch, Provenance, memory_only, streamed_bytes, with_turns, with_watch};
+use coel_model::internal::{
+    ImageLayout, PromptWatch, Provenance, memory_only, outgrowing_pool, streamed_bytes, with_turns, with_watch,
+};
 use coel_model::nn::batch::{DecodeError, Want};
 use coel_model::serve::Advanced;
 use coel_model::serve::engine::EngineError;
@@ -239,6 +241,8 @@ impl Work {
         self.images = images::layout(&job.images)?;
         self.adapter = job.adapter;
         self.ahead = None;
+        let growth = self.stages.0.node.loaded.kv_growth();
+        growth.make_room(engine, job.tokens.len()).await;
         let prompt = Prompt { tokens: &job.tokens, images: &self.images, adapter: job.adapter };
         if job.may_store && job.stages.is_some() && self.session.is_none() {
             self.stages.gather(self.device, prompt, None).await;
@@ -247,7 +251,7 @@ impl Work {
             engine.set_pipeline_depth(stages);
         }
         let mut kv = self.stages.0.node.loaded.hold_kv();
-        let capacity = job.capacity.min(engine.kv_tokens()).min(model.meta.config.max_position_embeddings);
+        let capacity = job.capacity.min(growth.reachable(engine)).min(model.meta.config.max_position_embeddings);
         if coel_pipeline::internal::is_open_ended(&job) {
             kv.set_open_ended(job.tokens.len(), capacity);
         } else {
@@ -268,7 +272,7 @@ impl Work {
                     let adapter = self.stages.0.node.loaded.adapters().load(BlobId(version), engine.layers()).await;
                     options.adapter = Some(adapter.map_err(|error| Fault::Internal(error.to_string()))?);
                 }
-                engine.open_stage_with(capacity, job.priority, options).map_err(engine_fault)?
+                engine.open_stage_with(capacity, job.priority, outgrowing_pool(options)).map_err(engine_fault)?
             }
         };
         let paged_rows = self.paged_rows(model);
@@ -293,6 +297,7 @@ impl Work {
     }
 
     async fn compute(&mut self, model: &LoadedModel, job: Run) -> Result<Outcome, Fault> {
+        self.stages.0.node.loaded.kv_growth().make_room(&model.engine, job.compute.end).await;
         let began = Instant::now();
         let ahead = self.ahead.take().filter(|(step, ..)| step.is(&job));
         if let Some(kv) = &mut self.kv {

@@ -25,6 +25,7 @@ use coel_model::weights::internal::table_layer;
 use coel_model::weights::parts::{Part, PartKind};
 use coel_model::weights::slicing::Digest;
 use coel_os::sync::lock;
+use coel_placement::internal::can_serve_alone_in_place;
 use coel_store::internal::{Preload, PreloadHasher};
 use coel_store::{BlobEntry, BlobId, cbor};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -118,7 +119,7 @@ impl Ahead {
             own,
             peers,
             preload: Preload::of(&importer.blobs).clone(),
-            pace: Mutex::default(),
+            pace: Mutex::new(Pace::new(can_serve_alone_in_place(&mesh, &sizes), Instant::now())),
             stopping: importer.stopping.clone(),
             is_idle: gossip.status().is_none_or(|status| status.compute == u8::MAX),
             _session: Some(Session::begin(importer)),
@@ -163,6 +164,11 @@ impl Ahead {
         waits.then_some(waiting_bytes)
     }
 
+    fn wait(&self) {
+        lock(&self.pace).wait(OUTBOX_POLL, Instant::now());
+        std::thread::sleep(OUTBOX_POLL);
+    }
+
     /// A digest that keeps the part for the nodes that need it, if memory allows. Blocks while the peers catch up.
     pub fn digest(&self, index: usize, part: &Part) -> impl Digest<Output = BlobEntry> {
         let bytes = part.header().len() as u64 + part.data_bytes();
@@ -178,7 +184,7 @@ impl Ahead {
             if hasher.is_some() || backlog == 0 {
                 return PartDigest { ahead: self, index, hasher: hasher.unwrap_or_default() };
             }
-            std::thread::sleep(OUTBOX_POLL);
+            self.wait();
         }
     }
 
@@ -201,7 +207,7 @@ impl Ahead {
     /// Blocks until the peers have taken the last parts, unless they are too slow.
     pub fn flush(&self) {
         while self.backlog().is_some_and(|bytes| bytes > 0) {
-            std::thread::sleep(OUTBOX_POLL);
+            self.wait();
         }
         if self.backlog().is_none() {
             let (_, sent_bytes) = self.preload.outbox_bytes();

@@ -101,7 +101,6 @@ struct Details {
     encoder: Option<EncoderAdvert>,
     encoder_disk: Option<EncoderDisk>,
     space: SpaceOffer,
-    must_page: bool,
     activity: Activity,
 }
 
@@ -588,14 +587,6 @@ impl OwnOffer {
     /// Sets the bytes of the disk quota that the model may use.
     pub(crate) fn set_disk(&self, disk_bytes: Option<u64>) {
         self.change(|offer| offer.disk_bytes = disk_bytes);
-    }
-
-    pub(crate) fn must_page(&self) -> bool {
-        self.details().must_page
-    }
-
-    pub(crate) fn set_must_page(&self, must_page: bool) {
-        self.notify(std::mem::replace(&mut self.details().must_page, must_page) != must_page);
     }
 
     pub(crate) fn set_encoder(&self, encoder: EncoderAdvert) {

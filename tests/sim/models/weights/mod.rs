@@ -347,7 +347,7 @@ fn planted_bugs_in_the_handling_of_weights_are_caught() {
         (Bug::MatchesRungsSeparately, 234, "on overwritten files"),
         (Bug::SkipsThePublishedHash, 1, "without a valid copy"),
         (Bug::IgnoresAMovedFile, 38, "without a valid copy"),
-        (Bug::HidesAFullDisk, 28, "beside a full disk"),
+        (Bug::HidesAFullDisk, 45, "beside a full disk"),
         (Bug::KeepsAbandonedPulls, 1, "cannot be freed"),
         (Bug::HidesPartialFiles, 4, "unused bytes"),
     ];

@@ -159,3 +159,73 @@ fn a_restarted_founder_may_leave_while_a_member_that_knows_the_others_is_off() {
         run.within(30, "after a restart", |run| run.world.is_running(0).then(|| "leaving is refused".into())).await
     });
 }
+
+/// A budget in MiB that holds the sparse model's trunk and `percent` of its experts, at the lowest precision.
+fn holding(percent: u64) -> u64 {
+    let sizes = &catalog::facts(Kind::Sparse.model(0)).sizes;
+    (sizes.fixed_bytes(4096, Precision::Q4) + sizes.experts_bytes(Precision::Q4) * percent / 100) >> 20
+}
+
+impl Run {
+    /// Checks that `nodes` serve the model within `seconds`, after asking the oracle whether they can.
+    async fn must_serve(&mut self, nodes: &[Driver], model: ModelId, seconds: u64) -> Result<(), String> {
+        assert!(self.can_serve(model, nodes), "the oracle finds no layout");
+        self.serves(&nodes[0], model, seconds, "although a layout exists").await
+    }
+}
+
+#[test]
+fn a_node_pages_beside_a_peer_whose_disk_is_full() {
+    guard(&[(Bug::OffersNoDisk, "although a layout exists")], async |run| {
+        let nodes = run.form_of([holding(80), holding(80)], &[SPARSE]).await?;
+        run.leave_free(1, Some(1));
+        nodes[0].add(Import::of(Kind::Sparse));
+        run.sleep(20_000).await?;
+        run.must_serve(&nodes, Kind::Sparse.model(0), 60).await
+    });
+}
+
+#[test]
+fn survivors_page_the_parts_that_they_have_between_them() {
+    guard(&[(Bug::OffersNoDisk, "although a layout exists")], async |run| {
+        let [importer, survivors @ ..] = run.form_of([holding(100) * 42 / 100; 3], &[SPARSE]).await?;
+        let model = run.import_on(&importer, Kind::Sparse).await?;
+        run.serves(&importer, model, REST_S, "although a layout exists").await?;
+        run.becomes_quiet(35).await?;
+        run.shut_down(0).await;
+        run.must_serve(&survivors, model, REST_S).await
+    });
+}
+
+#[test]
+fn a_paged_model_is_ready_without_a_request_while_a_member_is_off() {
+    guard(&[], async |run| {
+        let [desk, _] = run.form_of([holding(40), 10], &[SPARSE]).await?;
+        run.shut_down(1).await;
+        desk.add(Import::of(Kind::Sparse));
+        run.sleep(20_000).await?;
+        let model = Kind::Sparse.model(0);
+        assert!(run.can_serve_from_disks(model, std::slice::from_ref(&desk)));
+        let unready = |_: &Run| (!desk.would_serve(model)).then(|| "the node is not ready".to_owned());
+        run.within(60, "although a layout exists", unready).await
+    });
+}
+
+#[test]
+fn an_importer_serves_from_its_disk_until_a_slow_peer_has_its_part() {
+    guard(&[(Bug::PlansWithoutInventories, "although a layout exists")], async |run| {
+        let nodes = run.form_of([holding(80), holding(80)], &[SPARSE]).await?;
+        run.scene.truth().is_link_slow = true;
+        nodes[0].add(Import::of(Kind::Sparse));
+        run.sleep(5000).await?;
+        let model = Kind::Sparse.model(0);
+        assert!(run.can_serve_from_disks(model, &nodes));
+        run.must_serve(&nodes, model, 30).await?;
+
+        run.scene.truth().is_link_slow = false;
+        let pages = |node: &Driver| node.with(model, |it| it.engine.as_ref().is_none_or(|it| !it.paged.is_empty()));
+        let paging = |_: &Run| nodes.iter().any(pages).then(|| "the interim layout stays".to_owned());
+        run.within(1500, "after the download", paging).await?;
+        run.serves(&nodes[0], model, 30, "after the switch").await
+    });
+}

@@ -43,6 +43,10 @@ impl Driver {
             (is_on_disk || (is_in_cloud && truth.is_cloud_up)).then_some(()).ok_or("no source has a part")
         };
         let begun = find_source().and_then(|()| write(false));
+        let is_remote = !self.disk(|disk| disk.has(&origin));
+        if is_remote && self.scene.truth().is_link_slow {
+            self.sleep(Duration::from_secs(600)).await;
+        }
         self.transfer().await;
         Ok(begun.and_then(|()| find_source()).and_then(|()| write(true))?)
     }
@@ -104,8 +108,9 @@ impl Driver {
             taken_bytes = once_unloaded.saturating_sub(spare);
         }
         let is_hidden = self.scene.has(Bug::HidesAFullDisk);
+        let limits = self.storage_limits(model);
         let (before, now) = self.with(model, |it| {
-            it.space.observe(&facts.sizes, &self.broker.limits(), reading, self.now());
+            it.space.observe(&facts.sizes, &limits, reading, self.now());
             let (before, space_bytes) = (it.disk.space_bytes, it.space.bytes().filter(|_| !is_hidden));
             it.disk_changes += u64::from(!Arc::ptr_eq(&it.scan, &scan) && it.scan.held != scan.held);
             it.disk = DiskAdvert { lost: scan.lost.clone(), room_bytes, space_bytes, taken_bytes };

@@ -245,9 +245,13 @@ fn a_leaving_node_keeps_its_shares_while_others_take_over() {
 }
 
 #[test]
-fn a_model_that_pages_runs_alone_or_beside_pinned_ones() {
+fn a_model_that_pages_leaves_memory_only_to_small_or_pinned_ones() {
     let node = NodeBudget { disk_bytes: Some(1 << 40), ..holding(0.8, SMALL, Q4) };
     let mut mesh = Mesh::with([node], &[TINY, SMALL]);
+    mesh.request(1, B);
+    assert_eq!(mesh.loaded(), [A, B]);
+
+    let mut mesh = Mesh::with([node], &[Shape { layers: 3, ..SMALL }, SMALL]);
     assert_eq!(mesh.request(1, B)[1], "unloaded a; loading b");
     mesh.update(&Update::Pin { model: A, pinned: true });
     assert_eq!([mesh.after(1.0), mesh.after(600.0)].concat(), ["loading a"]);

@@ -4,6 +4,9 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
+use crate::experts::loss::ExpectedLoss;
+use crate::models::division::within;
+use crate::usage::popularity::Popularity;
 
 const WORLDS: u64 = 60;
 /// Regression seeds: cases in which `--split layers` could page needlessly, or demand changes which packings are found.
@@ -81,7 +84,14 @@ fn check_world(seed: u64) -> (u64, u64) {
             // A model stays loaded without enough memory only if nothing else could be evicted.
             assert!(is_served || residency.len() == 1 || residency.keys().all(|id| mesh.facts.is_pinned(*id)));
             if level.is_some() {
-                assert!(!mesh.place(model).1, "it pages");
+                let loss = ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new());
+                let mut input = tenant.needs.stage_input(&within(&shares, &rooms), &loss);
+                let may_page = input.devices.iter().any(|device| device.pages);
+                input.devices.iter_mut().for_each(|device| device.pages = false);
+                assert!(input.is_servable(), "its shares do not hold it in memory");
+                // Its planner may still prefer a disk to a link.
+                let prefers_disk = may_page && input.split == Split::Auto && shares.len() > 1;
+                assert!(!mesh.place(model).1 || prefers_disk, "it pages");
             }
             shared += u64::from(resident.shares.is_some());
             spanning += u64::from(resident.shares.is_some() && shares.len() > 1);

@@ -202,8 +202,9 @@ fn a_distant_server_runs_layers_only_if_the_near_nodes_cannot() {
 
 #[test]
 fn the_node_that_takes_the_requests_is_an_end_of_the_route() {
+    let exact = Node { ping_us: 10_000, accepts: Bounds::only(Exact), ..holding(SMALL, 0.45) };
     for busy in 1..=4 {
-        let mut mesh = Mesh::new(SMALL, vec![Node { ping_us: 10_000, ..holding(SMALL, 0.45) }; 4]);
+        let mut mesh = Mesh::new(SMALL, vec![exact.clone(); 4]);
         mesh.report_of(busy).written = 100_000;
         let mesh = mesh.with(Split::Auto, 1);
         let stages = mesh.stages();

@@ -23,7 +23,7 @@ struct Service {
 fn service(mesh: &Mesh) -> Option<Service> {
     let facts = mesh.facts.with(&mesh.context);
     let (model, loss) = (facts.model.as_ref().filter(|_| mesh.report.problem.is_none())?, facts.expected_loss());
-    let resources = facts.resources(model, &BTreeSet::new(), Bounds::AUTO)?;
+    let resources = facts.resources(model, &facts.down(), Bounds::AUTO)?;
     let input = facts.stage_input(model, &resources, &loss, &facts.reports);
     let (planner, mut layout) = (Planner::new(&input), mesh.layout());
     let loss_of = |layout: &Layout, node: Option<NodeId>| {
@@ -91,19 +91,32 @@ fn broken_rule(old: &Service, was_alone: bool, mesh: &Mesh) -> Option<String> {
     Some(format!("{rule}: {old:?} became {new:?}"))
 }
 
-fn check(grow: impl Fn(&mut Mesh, Shape, &mut StdRng)) {
+/// Checks meshes with any settings, and homes on default settings.
+fn check(grow: impl Fn(&mut Mesh, &dyn Fn(&mut StdRng) -> Node, &mut StdRng)) {
+    check_meshes(any_node, &grow);
+    check_meshes(home_node, &grow);
+}
+
+fn check_meshes(
+    draw: fn(Shape, &mut StdRng) -> Node,
+    grow: &dyn Fn(&mut Mesh, &dyn Fn(&mut StdRng) -> Node, &mut StdRng),
+) {
     let count = std::env::var("COEL_MESHES").map_or(60, |count| count.parse().expect("COEL_MESHES is a number"));
     let (mut checked, mut broken) = (0, Vec::new());
     for seed in crate::tests::seeds(2 * count) {
         let mut random = StdRng::seed_from_u64(seed);
         let shapes = [SMALL, Shape { is_tied: true, layers: 12, experts: [16, 4], ..SMALL }, DENSE];
         let shape = Shape { context: 131_072, ..shapes[random.random_range(0..3)] };
-        let nodes: Vec<_> = (0..random.random_range(1..5)).map(|_| any_node(shape, &mut random)).collect();
+        let nodes: Vec<_> = (0..random.random_range(1..5)).map(|_| draw(shape, &mut random)).collect();
         let mut mesh = Mesh::new(shape, nodes).with(Split::Auto, random.random_range(1..4));
+        if mesh.nodes.len() > 2 && seed % 3 == 0 {
+            mesh.set(2, Liveness::Down);
+            mesh.settle();
+        }
         mesh.after(3600);
         let Some(old) = service(&mesh) else { continue };
         let (was_alone, stages) = (mesh.copies().next().is_some(), mesh.stages());
-        grow(&mut mesh, shape, &mut random);
+        grow(&mut mesh, &|random| draw(shape, random), &mut random);
         mesh.settle();
         mesh.after(3600);
         let describe = |rule| format!("seed {seed}: {rule}\n{stages:?} became {:?}\n{:?}", mesh.stages(), mesh.nodes);
@@ -124,9 +137,32 @@ fn any_node(shape: Shape, random: &mut StdRng) -> Node {
     node
 }
 
+/// A random node on default settings, which may have a GPU or a nearly full disk.
+fn home_node(shape: Shape, random: &mut StdRng) -> Node {
+    let Node { devices, speed, ping_us, .. } = random_node(shape, random);
+    let memory_bytes = devices[0];
+    let offload_bytes_min = shape.model().sizes.offload_fixed_bytes(Precision::Exact) * 2;
+    let has_gpu = random.random_bool(0.3) && shape.experts[0] > 0 && memory_bytes / 2 > offload_bytes_min;
+    Node {
+        disk_bytes: Some(AUTO_DISK_BYTES),
+        space_bytes: random.random_bool(0.2).then(|| random.random_range(0..memory_bytes)),
+        grows_kv: true,
+        vram_bytes: has_gpu.then_some(memory_bytes / 2),
+        speed,
+        ping_us,
+        ..node(memory_bytes)
+    }
+}
+
 #[test]
 fn adding_a_node_never_makes_a_mesh_worse() {
-    check(|mesh, shape, random| mesh.start(9, any_node(shape, random)));
+    check(|mesh, draw, random| {
+        // An absent member returns, or else a new one joins.
+        match mesh.plan_facts().down().first() {
+            Some(absent) => mesh.set(absent.0, Liveness::Up),
+            None => mesh.start(9, draw(random)),
+        }
+    });
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests of meshes whose memory does not hold the model at any precision.
 
 use super::*;
-use crate::internal::{AUTO_DISK_BYTES, plan_machines};
+use crate::internal::plan_machines;
 use crate::models::NodeBudget;
 use crate::proposal::alternatives::Change;
 use crate::proposal::machines::{Machine, MachineSettings};
@@ -230,22 +230,70 @@ fn stages_page_with_a_long_context_if_no_node_fits_the_trunk() {
     check_stable(&mut mesh);
 }
 
-#[test]
-fn paging_for_an_absent_member_gives_no_part_to_a_node_that_would_download_it() {
-    let third = Node { accepts: Bounds::only(Precision::Exact), ..holding(GRANITE, 0.45) };
-    let mut mesh = Mesh::settled(GRANITE, vec![third.clone(); 3]);
-    let holders = |mesh: &Mesh| -> BTreeSet<u64> {
-        mesh.layout().replicas.values().flat_map(BTreeMap::keys).map(|node| node.0).collect()
-    };
-    mesh.set(3, Liveness::Down);
-    mesh.settle();
-    mesh.after(5);
-    mesh.start(1, Node { disk_bytes: Some(AUTO_DISK_BYTES), ..third.clone() });
-    mesh.after(30);
-    assert_eq!(holders(&mesh), [1].into());
+/// A machine on default settings, with a file that has only one precision.
+fn home(memory_bytes: u64) -> Node {
+    Node {
+        disk_bytes: Some(AUTO_DISK_BYTES),
+        accepts: Bounds::only(Precision::Q4),
+        grows_kv: true,
+        ..node(memory_bytes)
+    }
+}
 
-    mesh.set(3, Liveness::Up);
-    mesh.start(1, third);
-    mesh.after(60);
-    assert_eq!(holders(&mesh), [1, 2, 3].into());
+const LONG: Shape = Shape { context: 131_072, ..QWEN3_30B };
+
+#[test]
+fn weights_that_just_fit_keep_the_context_of_paging() {
+    for memory in [vec![16 * GB], vec![18 * GB], vec![16 * GB, 3 * GB]] {
+        let mesh = Mesh::settled(LONG, memory.iter().copied().map(home));
+        assert_eq!(mesh.context_tokens(), 32_768, "{memory:?}");
+        let facts = mesh.plan_facts();
+        assert_eq!(facts.is_paging(facts.model.as_ref().unwrap()), memory == [16 * GB], "{memory:?}");
+    }
+}
+
+#[test]
+fn a_peer_with_a_full_disk_leaves_the_importer_to_page() {
+    let mesh = Mesh::settled(LONG, [home(12 * GB), Node { space_bytes: Some(MIB), ..home(12 * GB) }]);
+    assert_eq!((mesh.report.problem.as_ref(), mesh.copies().count()), (None, 1));
+}
+
+#[test]
+fn a_slow_laptop_does_not_take_the_place_of_a_fast_disk() {
+    let mut mesh = Mesh::settled(LONG, [Node { speed: 5.0, ..home(17 * GB) }]);
+    mesh.start(2, Node { speed: 0.05, ..home(8 * GB) });
+    mesh.settle();
+    assert_eq!((mesh.stages(), mesh.copies().count()), (vec![], 1));
+}
+
+#[test]
+fn two_gpus_share_a_model_that_each_could_hold_with_its_host() {
+    let server = Node { vram_bytes: Some(14 * GB), ..home(64 * GB) };
+    assert_eq!(Mesh::settled(LONG, [server.clone(), server]).staged_nodes(), [1, 2].into());
+}
+
+#[test]
+fn exact_weights_obey_the_limit_on_slowdown_unless_they_are_asked_for() {
+    let mut mesh = Mesh::settled(GRANITE, vec![Node { ping_us: 200_000, ..holding(GRANITE, 0.6) }; 2]);
+    assert_eq!(mesh.stages(), []);
+    mesh.state().precisions = Bounds::only(Precision::Exact);
+    mesh.settle();
+    assert_eq!(mesh.staged_nodes(), [1, 2].into());
+}
+
+#[test]
+fn the_importer_pages_until_its_peer_has_fetched_a_first_stage() {
+    let mut mesh = Mesh::new(LONG, [home(12 * GB), home(12 * GB)]);
+    let model = mesh.facts.model.clone().unwrap();
+    let offer = mesh.facts.members.get_mut(&NodeId(2)).unwrap().offer.as_mut().unwrap();
+    Arc::make_mut(offer).holds = crate::budget::Holdings::of(MODEL, &model.manifest, |_| false);
+    mesh.stuck.insert(NodeId(2));
+    assert_eq!(mesh.settle(), ["deploy", "prepare"]);
+    assert_eq!((mesh.stages(), mesh.context_tokens()), (vec![(1, 0..48)], 32_768));
+    assert!(mesh.after(300).is_empty());
+
+    mesh.stuck.clear();
+    mesh.work();
+    assert_eq!(mesh.settle(), ["deploy"]);
+    assert_eq!((mesh.staged_nodes(), mesh.context_tokens()), ([1, 2].into(), 32_768));
 }

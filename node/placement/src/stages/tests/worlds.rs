@@ -19,6 +19,7 @@ pub(super) fn random_node(shape: Shape, random: &mut StdRng) -> Node {
         speed: [0.2, 1.0, 1.0, 1.3, 5.0][random.random_range(0..5)],
         ping_us: [50, 500, 500, 4_000, 60_000][random.random_range(0..5)],
         grows_kv: random.random_bool(0.85),
+        vram_bytes: None,
     }
 }
 

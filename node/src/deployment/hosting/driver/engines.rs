@@ -242,6 +242,16 @@ impl Driver {
         resized.map_err(|error| HostingError::load("the KV cache", error))
     }
 
+    pub(super) fn lend_context(&self, index: u8, tokens: usize) {
+        let loaded = &self.node.loaded;
+        if loaded.kv_growth().offer(tokens) {
+            loaded.note_profile_changed();
+            if loaded.running().borrow().contains_key(&index) {
+                self.announce(index);
+            }
+        }
+    }
+
     pub(super) async fn flush_prefix_cache(&self, index: u8) {
         let engine = self.engine(index).engine;
         let pool = engine.activity();

@@ -165,7 +165,7 @@ impl Driver {
             log_changes,
             disk_changes: self.node.loaded.inventory().changes(),
             space_bytes: self.node.offer.space_bytes(),
-            must_page: self.node.offer.must_page(),
+            needed_kv_tokens: self.node.loaded.kv_growth().needed_tokens(),
             leased_bytes: self.lease.bytes(),
             unleased_bytes: self.lease.unleased_bytes(),
             adapter_bytes: *adapters.reserved().borrow(),
@@ -183,6 +183,7 @@ impl Driver {
         let mut allowance = offer.allowance();
         let mut adapters = loaded.adapters().reserved();
         let mut leases = self.lease.changes();
+        let mut long_requests = loaded.kv_growth().changes();
         let mut event = Event::Done;
         let mut log_changes = 0;
         let mut machine = machine.clone().lock_owned().await;
@@ -238,6 +239,7 @@ impl Driver {
                     Ok(()) = allowance.changed() => {}
                     Ok(()) = adapters.changed() => {}
                     Ok(()) = leases.changed() => {}
+                    Ok(()) = long_requests.changed() => {}
                     true = reserve_changed => {}
                     () = pace.sleep(OBSERVE_PERIOD, has_work) => {}
                 }
@@ -337,6 +339,7 @@ impl Driver {
                 self.await_requests(index, tokens, holds.until_within(tokens)).await?
             }
             Action::SetKvPool(index, tokens) => self.set_kv_pool(index, tokens).await?,
+            Action::LendContext(index, tokens) => self.lend_context(index, tokens),
             Action::FlushPrefixCache(index) => self.flush_prefix_cache(index).await,
             Action::FetchTrunk(index, trunk) => self.fetch_trunk(&self.with_trunk(index, trunk).await?).await?,
             Action::LoadTrunk(index, trunk) => self.load_trunk(index, trunk).await?,

@@ -81,8 +81,10 @@ pub(super) struct DeviceView<'a> {
     pub engine: &'a EngineState,
     pub index: u8,
     pub is_gpu: bool,
-    /// The limits on the engine's memory ledger, ignoring memory pressure.
+    /// The limits on the engine's memory ledger, ignoring memory pressure. The KV pool includes what it has borrowed.
     pub limits: Limits,
+    /// The memory for experts that the planner counts on.
+    pub planned_expert_room: u64,
     pub is_placed: bool,
     pub assigned: &'a HeldExperts,
     peak_expert_bytes: OnceCell<u64>,
@@ -117,11 +119,11 @@ impl<'a> DeviceView<'a> {
         let assigned = if is_placed { &assigned[usize::from(index)] } else { &engine.held };
         let is_gpu = is_gpu(machine.survey.as_ref()?.devices[usize::from(index)]);
         let mut limits = machine.budget(index).net();
-        if is_gpu || (matches!(engine.role, Role::Stage(_)) && machine.fixed_pools.contains_key(&index)) {
+        if is_gpu {
             // This KV pool cannot grow back once shrunk, so experts must not use the memory reserved for it.
             limits.kv_tokens = machine.planned_kv_tokens(model, index, &engine.role);
         }
-        Some(Self {
+        let mut device = Self {
             machine,
             model,
             engines,
@@ -131,8 +133,11 @@ impl<'a> DeviceView<'a> {
             limits,
             is_placed,
             assigned,
+            planned_expert_room: engine.sizes.expert_room(&limits, engine.trunk),
             peak_expert_bytes: OnceCell::new(),
-        })
+        };
+        device.limits.kv_tokens = device.borrowed_kv_tokens().unwrap_or(limits.kv_tokens);
+        Some(device)
     }
 
     /// The actions of `step`, and a step to take right after them.

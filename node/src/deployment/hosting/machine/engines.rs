@@ -61,7 +61,6 @@ impl Machine {
             is_whole: self.roles.first() == Some(&Role::Whole),
             is_only_host: self.hosts().eq([facts.node]),
             has_kept_trunk: survey.whole.as_ref().is_ok_and(|trunk| kept >= Some(*trunk)),
-            is_bystander: facts.bystanders().contains(&facts.node),
             offered_bytes,
         }
     }
@@ -151,7 +150,9 @@ impl Machine {
         // The KV pool starts with all the memory that would be left if every expert of these layers were loaded. A
         // GPU's pool can be enlarged only now, and only if the GPU has a budget of its own.
         let is_bounded = !is_gpu(device) || (limits.vram_bytes.is_some() && limits.offload_bytes.is_none());
-        let reserved = self.planned_kv_tokens(model, index, role);
+        // A stage's context may be meant to be lent. Its pool grows later if the experts leave the memory.
+        let is_lent = matches!(role, Role::Stage(_)) && self.lends_kv(model, device);
+        let reserved = if is_lent { limits.kv_tokens } else { self.planned_kv_tokens(model, index, role) };
         let kv_tokens = match role {
             Role::NoLayers => 0,
             _ if self.grows_kv() && is_bounded => {

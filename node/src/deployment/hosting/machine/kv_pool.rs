@@ -3,14 +3,20 @@
 //! The planner reserves memory for a minimum context length. The pool takes that memory, plus any that the plan leaves
 //! unused. It releases the extra memory when weights need it. If the reserved context grows, the pool grows once
 //! experts have been moved to free the memory.
+//!
+//! A CPU that may page experts offers a longer context than that, and *lends* it: while a conversation needs a larger
+//! pool, experts move to disk to make room.
 
+use coel_model::serve::device::Device;
 use coel_model::serve::pages::PAGE_TOKENS;
 use coel_model::serve::setup::ExecutorKind;
-use coel_placement::internal::trunk_fits;
+use coel_placement::internal::{kv_tokens_beside_cache, paging_kv_tokens, trunk_fits};
 use coel_store::Slot;
 
 use super::super::budget::Budget;
+use super::super::is_gpu;
 use super::{Action, DeviceView, EngineState, Machine, Role, Survey, victims};
+use crate::budget::ModelSizes;
 use crate::config::Limits;
 use crate::placement::ModelFacts;
 
@@ -21,20 +27,31 @@ impl Machine {
         self.setup.request.kv_tokens_is_default && self.setup.request.executor == ExecutorKind::Tuned
     }
 
+    /// Whether a pool on `device` can borrow memory from the experts.
+    pub(super) fn lends_kv(&self, model: &ModelFacts, device: Device) -> bool {
+        self.grows_kv() && self.may_page() && !is_gpu(device) && !model.sizes.is_dense()
+    }
+
     /// The pool size, in tokens, that a device running all layers reserves within `budget`.
-    pub(super) fn whole_kv_tokens(&self, budget: &Budget) -> usize {
-        if self.grows_kv() {
-            self.around.facts.reserved_kv_tokens(&budget.net(), self.split(), self.gone())
-        } else {
-            budget.granted.kv_tokens
+    pub(super) fn whole_kv_tokens(&self, sizes: &ModelSizes, device: Device, budget: &Budget) -> usize {
+        if !self.grows_kv() {
+            return budget.granted.kv_tokens;
         }
+        let facts = &self.around.facts;
+        let reserved = facts.reserved_kv_tokens(&budget.net(), self.split(), self.gone());
+        // A GPU's pool cannot grow, so it reserves the context that a CPU would lend.
+        if self.may_page() && is_gpu(device) {
+            return reserved.max(paging_kv_tokens(sizes, &budget.net(), facts.context_floor()));
+        }
+        reserved
     }
 
     /// Whether the reserved context in `survey` is still right for the current settings and members.
     pub(super) fn is_context_current(&self, survey: &Survey) -> bool {
+        let Some(model) = &self.around.facts.model else { return true };
+        let reserved = || self.whole_kv_tokens(&model.sizes, survey.devices[0], &survey.budgets[0]);
         survey.context_floor == self.around.facts.context_floor()
-            && (survey.is_for_paging == self.must_page() || !self.grows_kv())
-            && (survey.whole.is_err() || survey.kv_tokens == self.whole_kv_tokens(&survey.budgets[0]))
+            && (survey.whole.is_err() || survey.kv_tokens == reserved())
     }
 
     /// The pool size, in tokens, that the planner assumes for `role` on a device. A stage's reservation is ignored if
@@ -57,8 +74,44 @@ impl Machine {
 }
 
 impl DeviceView<'_> {
-    /// Resizes the pool to the memory that remains after the assigned experts and the planned trunk.
+    /// The context that the device offers at the expense of its experts. `None` unless it lends.
+    fn lent_context(&self) -> Option<usize> {
+        let machine = self.machine;
+        let EngineState { sizes, role, trunk, .. } = self.engine;
+        let device = machine.survey.as_ref()?.devices[usize::from(self.index)];
+        if !machine.lends_kv(self.model, device) {
+            return None;
+        }
+        let limits = machine.budget(self.index).net();
+        let promised = match role {
+            Role::Whole => paging_kv_tokens(sizes, &limits, machine.around.facts.context_floor()),
+            Role::Stage(_) => machine.planned_kv_tokens(self.model, self.index, role),
+            Role::NoLayers => return None,
+        };
+        Some(sizes.kv_tokens(kv_tokens_beside_cache(sizes, &limits, *trunk, promised)))
+    }
+
+    /// The pool size that long conversations need, if it displaces experts.
+    pub(super) fn borrowed_kv_tokens(&self) -> Option<usize> {
+        let EngineState { sizes, trunk, .. } = self.engine;
+        let needed = self.machine.limit().needed_kv_tokens;
+        if needed <= self.limits.kv_tokens {
+            return None;
+        }
+        let tokens = needed.min(self.lent_context()?);
+        (tokens > sizes.grown_kv_tokens(&self.limits, *trunk, self.peak_expert_bytes())).then_some(tokens)
+    }
+
+    /// Offers the lent context, and resizes the pool.
     pub fn fit_kv_pool(&self) -> Vec<Action> {
+        let lent = self.lent_context();
+        let offer = lent.map(|tokens| Action::LendContext(self.index, tokens));
+        offer.into_iter().chain(self.resize_kv_pool(lent.unwrap_or(0))).collect()
+    }
+
+    /// Resizes the pool to the memory that remains after the assigned experts and the planned trunk, or to what a
+    /// conversation needs of the `lent_tokens`.
+    fn resize_kv_pool(&self, lent_tokens: usize) -> Vec<Action> {
         let machine = self.machine;
         let EngineState { sizes, role, kv_tokens: pool_tokens, .. } = self.engine;
         // A GPU's pool can shrink but not grow. Its size is final if the GPU runs all layers and has no adapters. The
@@ -96,10 +149,19 @@ impl DeviceView<'_> {
         let grown_max = grown_max.min(tokens_beside_encoders);
         // With offload, cap the pool at the reserved context, because a larger trunk may need the remaining GPU memory.
         let kept_max = if self.limits.offload_bytes.is_some() { kept_max.min(reserved) } else { kept_max };
+        let needed = machine.limit().needed_kv_tokens.min(lent_tokens);
+        let kept_max = kept_max.max(needed);
         if *pool_tokens > kept_max {
             let can_wait = !self.blocks_requests() && !machine.limit().critical;
-            let wait = can_wait.then_some(Action::AwaitLongRequests(self.index, kept_max));
+            // A request within the lent context need not end first, since it can borrow what it needs.
+            let wait = can_wait.then_some(Action::AwaitLongRequests(self.index, kept_max.max(lent_tokens)));
             return wait.into_iter().chain([Action::SetKvPool(self.index, Some(kept_max))]).collect();
+        }
+        if *pool_tokens < needed {
+            // A request is waiting. The pool grows as soon as the experts have made room.
+            let more_bytes = sizes.kv_bytes(needed, self.limits.kv) - sizes.kv_bytes(*pool_tokens, self.limits.kv);
+            let fits = self.engine.ledger.total() + more_bytes <= sizes.memory_bytes(&self.limits, self.engine.trunk);
+            return vec![Action::SetKvPool(self.index, fits.then_some(needed))];
         }
         // A resize preempts running requests, so grow the pool only while no request uses it.
         let may_grow = self.is_placed && !self.is_gpu && self.engine.pool.pages_used == 0 && !machine.is_shedding();

@@ -31,6 +31,8 @@ pub(super) struct Limit {
     pub adapter_bytes: u64,
     /// The memory to leave to encoders. It does not count in [`Self::is_set`], since it never flushes the prefix cache.
     pub encoder_bytes: u64,
+    /// The KV pool size that long conversations need. Like `encoder_bytes`, it is a loan and no pressure.
+    pub needed_kv_tokens: usize,
 }
 
 impl Limit {

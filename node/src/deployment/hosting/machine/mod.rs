@@ -98,7 +98,6 @@ struct Goal {
     limited_spaces: Vec<u64>,
     /// The memory that a grown KV pool leaves to encoders.
     aside_bytes: u64,
-    must_page: bool,
 }
 
 /// The state of hosting.
@@ -131,7 +130,7 @@ pub struct Machine {
     last_trunk: Option<LastTrunk>,
     /// The role of each device; empty while there are no engines.
     roles: Vec<Role>,
-    /// The KV pool size of each GPU and each device that must page, in tokens. These pools cannot grow.
+    /// The KV pool size of each GPU, in tokens. These pools cannot grow.
     fixed_pools: BTreeMap<u8, usize>,
     /// The GPUs that ran out of memory, with the capacity that is assumed for each.
     gpu_bytes_max: BTreeMap<u8, u64>,
@@ -223,6 +222,7 @@ impl Machine {
         let limit = Limit {
             adapter_bytes: *adapter_bytes,
             encoder_bytes: encoders.bytes,
+            needed_kv_tokens: self.around.needed_kv_tokens,
             ..self.tracker.observe(allowance, now)
         };
         let memories = facts.members.values().map(|member| member.offer.as_ref().map(|offer| offer.memory_bytes));
@@ -241,7 +241,6 @@ impl Machine {
             space_bytes: self.around.space_bytes,
             limited_spaces: facts.stage_offers.values().filter_map(|offer| offer.space_bytes).collect(),
             aside_bytes: encoders.aside_bytes,
-            must_page: self.must_page(),
         }
     }
 
@@ -329,7 +328,7 @@ impl Machine {
                 self.offered = None;
                 self.survey = None;
             }
-            Action::Start(start) if super::is_gpu(start.device) || (self.grows_kv() && self.must_page()) => {
+            Action::Start(start) if super::is_gpu(start.device) => {
                 self.fixed_pools.insert(start.index, start.kv_tokens);
             }
             Action::SetKvPool(index, Some(tokens)) => {

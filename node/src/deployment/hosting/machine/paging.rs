@@ -2,7 +2,8 @@
 //!
 //! If a node that offers a disk is assigned more experts than fit in memory, it pages all through a cache that takes
 //! its expert memory, less a spare part for the node's other charges. With or without `--disk`, a node also pages the
-//! experts that exceed its [limit](super::limit) or a reduced budget, until the leader replans.
+//! experts that exceed its [limit](super::limit) or a reduced budget, until the leader replans, and those whose memory
+//! the [KV pool](super::kv_pool) has borrowed.
 
 use std::collections::BTreeSet;
 
@@ -72,10 +73,17 @@ impl DeviceView<'_> {
         Popularity::new(counts.clone())
     }
 
-    /// Whether the device pages all its experts: it offers a disk, and is assigned more than fit in memory.
+    /// Whether the device pages all its experts: it may page, and is assigned more than fit in memory. Resident experts
+    /// stay until the leader has planned with the present offer, since that plan may have room for them.
     pub fn pages_all(&self) -> bool {
-        (self.limits.disk_bytes.is_some() || self.machine.pages_automatically())
-            && self.engine.bytes_of(self.assigned) > self.expert_room()
+        let machine = self.machine;
+        let facts = &machine.around.facts;
+        let considered = facts.state.deployment(self.model.id).considered.get(&facts.node);
+        let is_planned = machine.offered.as_ref().is_some_and(|offered| considered == Some(&offered.memory_bytes));
+        let has_resident = self.engine.paged.len() < self.engine.held.len();
+        machine.may_page()
+            && (is_planned || !has_resident)
+            && self.engine.bytes_of(self.assigned) > self.planned_expert_room
     }
 
     /// The memory for resident experts and the cache together. `None` unless the assigned experts exceed the budget and
@@ -145,6 +153,8 @@ impl DeviceView<'_> {
             let size = Size(self.engine.bytes_of(&experts.iter().copied().collect()));
             if is_under_pressure {
                 info!(experts = left, %size, critical = machine.limit().critical, "memory pressure: moved experts to disk");
+            } else if self.expert_room() < self.planned_expert_room {
+                info!(experts = left, %size, "moved experts to disk for a long conversation");
             } else if machine.lends {
                 info!(experts = left, %size, "moved experts to disk for an encoder");
             } else {

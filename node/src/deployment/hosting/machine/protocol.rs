@@ -44,8 +44,8 @@ pub struct Surroundings {
     pub disk_changes: u64,
     /// See [`StageOffer::space_bytes`].
     pub space_bytes: Option<u64>,
-    /// Whether this node has `--disk`, and the mesh's memory cannot hold the model.
-    pub must_page: bool,
+    /// The KV pool size that recent requests need, or 0 if none has outgrown its pool.
+    pub needed_kv_tokens: usize,
     /// The model's lease of the node's memory.
     pub leased_bytes: u64,
     /// The memory that no model has leased.
@@ -202,6 +202,8 @@ pub enum Action {
     AwaitLongRequests(u8, usize),
     /// Resize the KV pool if a size is given, and lift the limit on new requests.
     SetKvPool(u8, Option<usize>),
+    /// Offer a context of this many tokens, to which the KV pool grows when a request needs it.
+    LendContext(u8, usize),
     FlushPrefixCache(u8),
     /// Download the trunk to disk.
     FetchTrunk(u8, Precision),

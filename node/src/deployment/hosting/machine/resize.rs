@@ -99,10 +99,6 @@ impl Machine {
     /// stay.
     pub(super) fn rebudget(&mut self, mut survey: Survey, model: &ModelFacts, engines: &[EngineState]) -> Option<()> {
         let old = self.survey.as_ref().filter(|old| old.devices == survey.devices)?;
-        // Resident experts leave no memory for the larger pool that paging reserves.
-        if survey.is_for_paging && survey.budgets[0].granted.kv_tokens > old.budgets[0].granted.kv_tokens {
-            return None;
-        }
         for engine in engines {
             let (budget, trunk) = self.keep_engine(engine, &survey)?;
             survey.budgets[usize::from(engine.index)] = budget;

@@ -77,8 +77,6 @@ pub(super) struct Situation<'a> {
     pub is_only_host: bool,
     /// The whole trunk is on this disk. Waiting for the leader would save no download.
     pub has_kept_trunk: bool,
-    /// Another node pages in place of an absent one, which must cause no download.
-    pub is_bystander: bool,
     /// The memory that the node offers.
     pub offered_bytes: u64,
 }
@@ -116,9 +114,6 @@ impl Situation<'_> {
         let Some(placement) = self.state.placement_of(self.model) else {
             return false;
         };
-        if self.is_bystander && !self.has_kept_trunk {
-            return false;
-        }
         let expects_stages = self.deployment.pending.as_ref().is_some_and(|next| !next.layout.stages.is_empty());
         let is_offer_considered = self.deployment.considered.get(&self.node) == Some(&self.offered_bytes);
         let is_planned = is_offer_considered || self.has_kept_trunk || placement.of(self.node).next().is_some();
@@ -185,7 +180,6 @@ pub(crate) mod tests {
             is_whole: false,
             is_only_host: state.members.keys().eq([&OWN]),
             has_kept_trunk: false,
-            is_bystander: false,
             offered_bytes: 100,
         })
     }
@@ -217,7 +211,6 @@ pub(crate) mod tests {
         deployment.considered.insert(OWN, 100);
         assert!(runs_all(&others, &deployment, |_| ()));
         assert!(!runs_all(&others, &deployment, |it| it.offered_bytes = 50), "the plan was made for another offer");
-        assert!(!runs_all(&others, &deployment, |it| it.is_bystander = true), "it would download the trunk");
 
         deployment.pending = pending(Layout::new(stages(&[(2, 0, 0..1, Precision::Q4)]), BTreeMap::new()));
         assert!(!runs_all(&own, &deployment, |_| ()));

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use coel_model::budget::gpu::{GpuMemory, shorter_contexts};
 use coel_model::serve::device::{Device, DeviceError};
-use coel_placement::internal::{AUTO_DISK_BYTES, paging_kv_tokens};
+use coel_placement::internal::AUTO_DISK_BYTES;
 use coel_store::internal::Rounded;
 use coel_store::{Precision, Split};
 use tracing::{info, warn};
@@ -33,8 +33,6 @@ pub(super) struct Survey {
     /// for.
     pub kv_tokens: usize,
     pub context_floor: usize,
-    /// Whether the KV pools were sized for paging.
-    pub is_for_paging: bool,
     /// The first benchmark of each device.
     pub speeds: BTreeMap<u8, DeviceOffer>,
     pub is_offered: bool,
@@ -97,9 +95,9 @@ impl Machine {
         self.own_offer().is_some_and(|offer| offer.disk_bytes == Some(AUTO_DISK_BYTES))
     }
 
-    /// Whether this node offers to page a model that fits in no other way.
-    pub(super) fn must_page(&self) -> bool {
-        self.around.must_page || self.pages_automatically()
+    /// Whether this node allows the model's experts to be paged.
+    pub(super) fn may_page(&self) -> bool {
+        self.setup.request.limits.disk_bytes.is_some() || self.pages_automatically()
     }
 
     pub(super) fn probe(&self) -> Action {
@@ -209,10 +207,7 @@ impl Machine {
                         Request { limits, kv_tokens_is_default: false, ..request }.budget_within(sizes, gpu, portion, 0)
                     });
                 }
-                if self.grows_kv() && self.must_page() {
-                    budget.granted.kv_tokens = paging_kv_tokens(sizes, &budget.net(), context_floor);
-                }
-                whole_kv_tokens = self.whole_kv_tokens(&budget);
+                whole_kv_tokens = self.whole_kv_tokens(sizes, device, &budget);
                 let shortage = gpu.and_then(|gpu| request.shortage(sizes, &budget, gpu));
                 whole = match shortage.map(|missing| DeviceError::Missing { device, missing }) {
                     Some(error) if request.gives_up_gpu(sizes, self.split()) => {
@@ -247,7 +242,6 @@ impl Machine {
             whole,
             kv_tokens,
             context_floor,
-            is_for_paging: self.must_page(),
             speeds,
             is_offered: false,
         })
@@ -342,7 +336,6 @@ impl Machine {
             whole,
             kv_tokens,
             context_floor: 0,
-            is_for_paging: false,
             speeds,
             is_offered: true,
         };
