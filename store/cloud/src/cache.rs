@@ -4,10 +4,11 @@
 //! the commit of a branch or tag. This module makes no requests.
 
 use crate::environment::Environment;
-use crate::files::{files_below, shards};
+use crate::files::{INDEX_BYTES_MAX, files_below, shards};
 use crate::gguf::{self, Choice};
 use crate::location::is_commit;
 use crate::names::{CONFIG, INDEX, SINGLE, TIKTOKEN, TOKENIZER};
+use crate::text;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -44,7 +45,7 @@ impl Cache {
         if is_commit(revision) {
             return Some(revision.to_owned());
         }
-        let commit = fs::read_to_string(self.0.join("refs").join(revision)).ok()?;
+        let commit = text::read(&self.0.join("refs").join(revision), text::SETTINGS_BYTES_MAX).ok()?;
         Some(commit.trim().to_owned()).filter(|commit| is_commit(commit))
     }
 
@@ -61,7 +62,7 @@ impl Cache {
         }
         let snapshot = self.snapshot(commit);
         let has = |name: &str| snapshot.join(name).is_file();
-        let shards = || shards(&fs::read(snapshot.join(INDEX)).ok()?).ok();
+        let shards = || shards(text::read(&snapshot.join(INDEX), INDEX_BYTES_MAX).ok()?.as_bytes()).ok();
         has(CONFIG)
             && (has(TOKENIZER) || has(TIKTOKEN))
             && (has(SINGLE) || shards().is_some_and(|shards| shards.iter().all(|shard| has(shard))))

@@ -14,6 +14,8 @@ use std::path::{Path, PathBuf};
 
 use crate::text;
 
+const TOKEN_VARIABLES: [&str; 2] = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"];
+
 /// A string that is redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Secret(String);
@@ -140,11 +142,19 @@ impl Environment {
     /// The Hugging Face token, from a variable or from the token file of `huggingface_hub`. The file is read on each
     /// call, so a login takes effect without a restart.
     pub(crate) fn hugging_face_token(&self) -> Option<Secret> {
-        let token = match self.first_of(&["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"]) {
+        let token = match self.first_of(&TOKEN_VARIABLES) {
             Some(token) => token.to_owned(),
-            None => text::unquote(&text::decode(&std::fs::read(self.hugging_face_token_file()?).ok()?)).to_owned(),
+            None => {
+                text::unquote(&text::read(&self.hugging_face_token_file()?, text::SETTINGS_BYTES_MAX).ok()?).to_owned()
+            }
         };
         (!token.is_empty()).then_some(Secret(token))
+    }
+
+    /// The variable or the file that the token comes from.
+    pub(crate) fn hugging_face_token_origin(&self) -> Option<String> {
+        let variable = TOKEN_VARIABLES.into_iter().find(|name| self.get(name).is_some());
+        variable.map(str::to_owned).or_else(|| Some(self.hugging_face_token_file()?.display().to_string()))
     }
 
     fn hugging_face_token_file(&self) -> Option<PathBuf> {

@@ -21,12 +21,14 @@ pub enum Kind {
 
 /// A failed read, displayed with its location, cause and advice.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("{place}: {problem}{}", advice(.location, .problem))]
+#[error("{place}: {problem}{}", self.advice())]
 pub struct Error {
     location: Location,
     /// The location, including the file name if there is one.
     place: String,
     problem: Problem,
+    /// The variable or file with a token that the Hub has rejected.
+    rejected_token: Option<Box<str>>,
 }
 
 /// The cause of a failed request.
@@ -153,7 +155,22 @@ impl Error {
             Some(file) => format!("{file} of {location}"),
             None => location.to_string(),
         };
-        Self { location: location.clone(), place, problem }
+        Self { location: location.clone(), place, problem, rejected_token: None }
+    }
+
+    /// Notes that the Hub has rejected the token from this variable or file.
+    pub(crate) fn with_rejected_token(self, origin: Option<String>) -> Self {
+        Self { rejected_token: origin.map(Into::into), ..self }
+    }
+
+    fn advice(&self) -> String {
+        match (&self.problem, &self.rejected_token) {
+            (Problem::Gated | Problem::Denied { .. }, Some(origin)) => format!(
+                "; the Hub rejects the token in {origin} as invalid or expired, and serves nothing of this name \
+                 without one. Replace the token, or check the name if the repository is public"
+            ),
+            _ => advice(&self.location, &self.problem),
+        }
     }
 
     /// Its retry class.

@@ -3,12 +3,15 @@
 use crate::error::Problem;
 use crate::location::is_inside;
 use crate::names::INDEX;
+use coel_os::path::canonicalize;
 use serde::Deserialize;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{MAIN_SEPARATOR, Path};
 
 /// Maximum number of files in a repository.
 pub(crate) const FILES_MAX: usize = 20_000;
+/// Maximum size of a checkpoint's shard index.
+pub(crate) const INDEX_BYTES_MAX: u64 = 64 << 20;
 
 /// A file of a repository.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,21 +53,28 @@ pub(crate) fn shards(index: &[u8]) -> Result<BTreeSet<String>, Problem> {
 }
 
 /// The sizes of a folder's readable files by relative path, recursively. Enters no more subfolders once the total
-/// exceeds [`FILES_MAX`].
+/// exceeds [`FILES_MAX`], and enters none twice, because links may form cycles.
 pub(crate) fn files_below(folder: &Path) -> BTreeMap<String, u64> {
     let mut found = BTreeMap::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(one) = folders.pop().filter(|_| found.len() <= FILES_MAX) {
+    let mut entered = BTreeSet::new();
+    let mut folders = VecDeque::from([folder.to_owned()]);
+    while let Some(one) = folders.pop_front().filter(|_| found.len() <= FILES_MAX) {
+        if !entered.insert(canonicalize(&one).unwrap_or_else(|_| one.clone())) {
+            continue;
+        }
         for entry in std::fs::read_dir(one).into_iter().flatten().flatten() {
             let path = entry.path();
             // Follow symlinks, which make up a cached snapshot.
             match std::fs::metadata(&path) {
-                Ok(data) if data.is_dir() => folders.push(path),
-                Ok(data) => {
+                // Links come last, so that a folder is listed under its own name.
+                Ok(data) if data.is_dir() && path.is_symlink() => folders.push_back(path),
+                Ok(data) if data.is_dir() => folders.push_front(path),
+                Ok(data) if data.is_file() => {
                     let name = path.strip_prefix(folder).ok().and_then(Path::to_str);
                     found.extend(name.map(|name| (name.replace(MAIN_SEPARATOR, "/"), data.len())));
                 }
-                Err(_) => {}
+                // Reading a pipe would block.
+                Ok(_) | Err(_) => {}
             }
         }
     }
@@ -74,6 +84,18 @@ pub(crate) fn files_below(folder: &Path) -> BTreeMap<String, u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(unix)]
+    #[test]
+    fn each_folder_is_listed_once_whatever_links_lead_to_it() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("real")).unwrap();
+        std::fs::write(dir.path().join("real/file"), "1").unwrap();
+        for (link, target) in [("a", "."), ("b", "."), ("latest", "real"), ("real/up", "..")] {
+            coel_os::file::link_folder(target, dir.path().join(link)).unwrap();
+        }
+        assert_eq!(files_below(dir.path()), [("real/file".to_owned(), 1)].into());
+    }
 
     #[test]
     fn a_listing_with_a_name_that_leaves_the_folder_is_refused() {

@@ -5,6 +5,7 @@
 //! the caller.
 
 mod connector;
+mod login;
 mod resolve;
 
 pub(crate) use connector::Connector;
@@ -23,7 +24,7 @@ use rustls::{ClientConfig, RootCertStore};
 use std::error::Error;
 use std::fmt;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 /// A response body: a file or a range of it.
@@ -45,6 +46,8 @@ pub(crate) struct Http {
     client: reqwest::Client,
     settings: Settings,
     targets: Targets,
+    /// The token that the server has last answered with 401.
+    rejected: Mutex<Option<Secret>>,
 }
 
 /// Configuration shared by clients with different connect timeouts.
@@ -87,7 +90,12 @@ impl Http {
             }
         }
         let settings = Settings { tls: tls()?, proxies };
-        Ok(Self { client: settings.client(limits.connect)?, settings, targets: Targets::default() })
+        Ok(Self {
+            client: settings.client(limits.connect)?,
+            settings,
+            targets: Targets::default(),
+            rejected: Mutex::default(),
+        })
     }
 
     /// Requests a file or a range of it.
@@ -105,7 +113,7 @@ impl Http {
     }
 
     /// Sends one request.
-    async fn send(
+    async fn send_once(
         &self,
         method: Method,
         url: &Url,

@@ -5,7 +5,7 @@
 
 use crate::environment::Environment;
 use crate::error::{Error, Problem};
-use crate::files::{File, check_count, checked, shards};
+use crate::files::{File, INDEX_BYTES_MAX, check_count, checked, shards};
 use crate::gguf::{self, Choice, ChoiceError};
 use crate::http::{Http, Part, below};
 use crate::hugging_face::Sibling;
@@ -32,8 +32,6 @@ pub use reader::Reader;
 
 /// The longest range that [`Repository::read`] accepts. Use [`Repository::stream`] for longer ones.
 pub const READ_BYTES_MAX: u64 = 256 << 20;
-/// Maximum size of a checkpoint's shard index.
-const INDEX_BYTES_MAX: u64 = 64 << 20;
 
 /// Optional files to probe for on servers that cannot list a folder.
 const WELL_KNOWN: [&str; 14] = [
@@ -152,7 +150,7 @@ impl Cloud {
         let (folder, file) = local_file(location).await.unzip();
         let choice = file.or_else(|| location.1.clone());
         let opened = self.resolve(folder.as_ref().unwrap_or(location)).await;
-        let (location, source, files) = opened.map_err(|problem| Error::new(location, None, problem))?;
+        let (location, source, files) = opened.map_err(|problem| self.error(location, None, problem))?;
         let inner = Inner {
             cloud: self.clone(),
             location,
@@ -168,6 +166,14 @@ impl Cloud {
             let _ = repository.0.files.set(files);
         }
         Ok(repository)
+    }
+
+    fn error(&self, location: &Location, file: Option<&str>, problem: Problem) -> Error {
+        let Client { environment, http, .. } = &*self.0;
+        let token = if location.is_on_hub() { environment.hugging_face_token() } else { None };
+        let rejected = token.filter(|token| http.has_rejected(token));
+        let origin = rejected.and_then(|_| environment.hugging_face_token_origin());
+        Error::new(location, file, problem).with_rejected_token(origin)
     }
 
     /// Returns the pinned location, its backend, and the file list if resolving fetched it.
@@ -314,7 +320,7 @@ impl Repository {
     }
 
     pub(crate) fn error(&self, file: Option<&str>, problem: Problem) -> Error {
-        Error::new(&self.0.location, file, problem)
+        self.0.cloud.error(&self.0.location, file, problem)
     }
 
     /// One request for a file, or for a range of it.

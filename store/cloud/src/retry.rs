@@ -95,10 +95,14 @@ pub(crate) fn retry_after(value: &str, date: Option<&str>, now: SystemTime) -> O
     Some(until.duration_since(now).unwrap_or_default())
 }
 
-/// The seconds until a window of `RateLimit` ends, as Hugging Face sends it: `"resolvers";r=0;t=55`.
+/// The time until every used-up quota of `RateLimit` is renewed. `None` if each has requests left, since then its
+/// window is not why the server refused. In `"resolvers";r=0;t=55`, no requests remain for 55 seconds.
 pub(crate) fn rate_limit_reset(value: &str) -> Option<Duration> {
-    let seconds = value.split([';', ',']).find_map(|part| part.trim().strip_prefix("t="))?;
-    seconds.parse().ok().map(Duration::from_secs)
+    let reset = |quota: &str| {
+        let number = |key: &str| quota.split(';').find_map(|part| part.trim().strip_prefix(key)?.parse::<u64>().ok());
+        if number("r=")? == 0 { number("t=") } else { None }
+    };
+    value.split(',').filter_map(reset).max().map(Duration::from_secs)
 }
 
 #[cfg(test)]
@@ -159,7 +163,18 @@ mod tests {
         let now = httpdate::parse_http_date(date).unwrap();
         assert_eq!(retry_after(later, None, now), Some(Duration::from_secs(120)));
         assert_eq!(retry_after("soon", None, now), None);
-        assert_eq!(rate_limit_reset("\"resolvers\";r=0;t=55"), Some(Duration::from_secs(55)));
-        assert_eq!(rate_limit_reset("nonsense"), None);
+    }
+
+    #[test]
+    fn only_the_window_of_a_used_up_quota_is_waited_for() {
+        for (header, seconds) in [
+            (r#""resolvers";r=0;t=55"#, Some(55)),
+            (r#""api";r=480;t=240"#, None),
+            (r#""api";r=480;t=240, "burst"; t=5; r=0"#, Some(5)),
+            (r#""burst";r=0;t=5, "api";r=0;t=240"#, Some(240)),
+            ("nonsense", None),
+        ] {
+            assert_eq!(rate_limit_reset(header), seconds.map(Duration::from_secs), "{header}");
+        }
     }
 }

@@ -27,6 +27,8 @@ use tokio::time::Instant;
 pub const COMMIT: &str = "5eed5eed5eed5eed5eed5eed5eed5eed5eed5eed";
 /// Maximum size of a request's head.
 const HEAD_BYTES_MAX: usize = 64 << 10;
+/// A token that the Hub rejects, even for a public repository.
+pub(crate) const EXPIRED_TOKEN: &str = "hf_expired";
 const BLOCK_BYTES: usize = 64 << 10;
 /// How far a sender may catch up under the rate limit, since timers are too coarse to pace single blocks.
 const BURST: Duration = Duration::from_millis(10);
@@ -284,7 +286,8 @@ impl Shared {
             return self.bucket();
         }
         let token = self.state().token.clone();
-        if token.is_some_and(|token| request.headers.get("authorization") != Some(&format!("Bearer {token}"))) {
+        let given = request.headers.get("authorization").map(|value| value.trim_start_matches("Bearer "));
+        if given == Some(EXPIRED_TOKEN) || token.is_some_and(|token| given != Some(&token)) {
             return Answer::status(401);
         }
         let commit = self.state().commit.clone();

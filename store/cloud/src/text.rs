@@ -1,4 +1,22 @@
-//! Decodes the small text files that this crate reads itself: tokens, credentials and shard indexes.
+//! Reads and decodes the small text files that this crate reads itself: tokens, credentials and shard indexes.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::path::Path;
+
+/// The size limit of a file with a token, credentials or a commit's hash.
+pub(crate) const SETTINGS_BYTES_MAX: u64 = 4 << 20;
+
+/// Reads a file of at most `bytes_max` bytes, as [`decode`] does.
+pub(crate) fn read(path: &Path, bytes_max: u64) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(bytes_max + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > bytes_max {
+        let cause = format!("it is longer than {} MiB, the limit for such a file", bytes_max >> 20);
+        return Err(io::Error::new(ErrorKind::FileTooLarge, cause));
+    }
+    Ok(decode(&bytes))
+}
 
 /// The text of a file in UTF-8, or in UTF-16 with a byte order mark as PowerShell writes it. The mark is dropped.
 pub(crate) fn decode(bytes: &[u8]) -> String {

@@ -1,7 +1,7 @@
 use super::tests::{WEIGHTS, WEIGHTS_BYTES, checkpoint, limits, weights};
 use super::*;
 use crate::internal::{damage, list_hashes};
-use crate::testing::{COMMIT, Fault, Hub};
+use crate::testing::{COMMIT, EXPIRED_TOKEN, Fault, Hub};
 use std::fs;
 use std::path::PathBuf;
 use tempfile::TempDir;
@@ -76,6 +76,54 @@ async fn a_file_is_resolved_once_without_a_range_and_again_when_its_url_expires(
     for request in setup.hub.requests() {
         assert_eq!(request.headers.contains_key("authorization"), !request.is_for_weights, "{request:?}");
     }
+}
+
+#[tokio::test]
+async fn an_expired_token_hides_no_public_repository_and_is_sent_once() {
+    let setup = Setup::new().await;
+    fs::write(setup.home.path().join("token"), EXPIRED_TOKEN).unwrap();
+    let snapshot = setup.download_all().await;
+    assert_eq!(fs::read(snapshot.join(WEIGHTS)).unwrap(), weights());
+    let requests = setup.hub.requests();
+    assert_eq!(requests.iter().filter(|request| request.headers.contains_key("authorization")).count(), 1);
+
+    // A commit needs no description, so the first request is for a file.
+    let setup = Setup::new().await;
+    let pinned = format!("hf://org/name@{COMMIT}").parse().unwrap();
+    let repository = setup.cloud(&[("HF_TOKEN", EXPIRED_TOKEN)]).open(&pinned).await.unwrap();
+    assert_eq!(repository.read(WEIGHTS, 0..9).await.unwrap(), weights()[..9]);
+}
+
+#[tokio::test]
+async fn a_rejected_token_is_named_if_the_repository_needs_one() {
+    let setup = Setup::new().await;
+    let file = setup.home.path().join("token");
+    fs::write(&file, EXPIRED_TOKEN).unwrap();
+    setup.hub.require_token("secret");
+    for (variables, origin) in [(&[][..], file.to_str().unwrap()), (&[("HF_TOKEN", "wrong")], "HF_TOKEN")] {
+        let error = setup.open(variables).await.err().unwrap().to_string();
+        assert!(error.contains(&format!("rejects the token in {origin} as invalid or expired")), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_token_that_was_rejected_by_mistake_is_tried_again() {
+    let setup = Setup::new().await;
+    let cloud = setup.cloud(&[("HF_TOKEN", "secret")]);
+    let location = "org/name".parse().unwrap();
+    setup.hub.require_token("another");
+    assert!(cloud.open(&location).await.is_err());
+    setup.hub.require_token("secret");
+    assert_eq!(cloud.open(&location).await.unwrap().read(WEIGHTS, 0..9).await.unwrap(), weights()[..9]);
+}
+
+#[tokio::test]
+async fn a_refusal_within_the_quota_is_retried_without_waiting_for_the_window() {
+    let setup = Setup::new().await;
+    let repository = setup.open(&[]).await.unwrap();
+    // A wait for this window would exceed the limit, and fail the read.
+    setup.hub.misbehave([Fault::Status(429, vec![("ratelimit", "\"resolvers\";r=480;t=86400".into())])]);
+    assert_eq!(repository.read(WEIGHTS, 0..9).await.unwrap(), weights()[..9]);
 }
 
 #[tokio::test]

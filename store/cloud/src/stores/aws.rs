@@ -80,13 +80,13 @@ fn profile(environment: &Environment, name: &str) -> Result<Option<Section>, Pro
         ("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials", vec![name]),
     ] {
         let Some(path) = environment.path(variable).or_else(|| environment.in_home(file)) else { continue };
-        let text = match std::fs::read(&path) {
+        let text = match crate::text::read(&path, crate::text::SETTINGS_BYTES_MAX) {
             Ok(text) => text,
             // A service may have no access to home folders.
             Err(error) if error.kind() == ErrorKind::NotFound || environment.get(variable).is_none() => continue,
             Err(error) => return Err(Problem::Environment(format!("{} ({variable}): {error}", path.display()))),
         };
-        if let Some(section) = section(&crate::text::decode(&text), &headers) {
+        if let Some(section) = section(&text, &headers) {
             profile.get_or_insert_default().extend(section);
         }
     }
