@@ -45,5 +45,6 @@ pub mod internal {
         look_up,
     };
 
+    pub use crate::data::summary::{reading_problems, summarize_problems};
     pub use crate::pipeline::{Tables, with_tables};
 }

@@ -13,6 +13,7 @@ use coel_model::weights::config::ModelSpec;
 use coel_model::weights::input::{self, path::clean};
 use coel_os::path::canonicalize;
 use coel_os::signals::{Stop, StopSignals};
+use coel_train::internal::summarize_problems;
 use coel_train::{Dataset, Error, Job, LocalModel, Pipeline, Run, StageError, examples_folder};
 
 pub(super) use self::args::Train;
@@ -73,7 +74,7 @@ impl Train {
         }
         let mut run = Run::open(&work_dir, job, target.spec(), text_model).inspect_err(|error| {
             if let Error::BadData(problems) = error {
-                problems.iter().for_each(|problem| note(single_line(&problem.to_string())));
+                summarize_problems(problems).iter().for_each(|line| note(single_line(line)));
             }
         })?;
         if !run.is_finished() {

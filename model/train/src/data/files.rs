@@ -2,27 +2,30 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use coel_os::path::canonicalize;
 use coel_weights::{
-    input::{fault, json, target::is_clutter, text},
-    internal::{parse_json_record, without_path},
+    input::{json, text},
+    internal::{parse_json_record, too_long, without_path},
 };
 use serde_json::{Value, json, value::RawValue};
 
 use super::{
-    Dataset, Place, Problem, Record, SkipReason,
+    Dataset, Place, Problem, Record, SkipReason, folder,
     splits::{self, Kind, Role, Split},
 };
 
 /// A file is read whole.
 const FILE_BYTES_MAX: usize = 1 << 30;
-/// Bounds a walk through links that form a cycle.
-const DEPTH_MAX: usize = 8;
+/// A parsed JSON record may take forty times its size.
+const RECORD_BYTES_MAX: usize = 64 << 20;
+/// Each record of a file takes about 100 bytes beside its text.
+const RECORDS_MAX: usize = 1 << 24;
+/// A file is not read beyond this many malformed records.
+const PROBLEMS_MAX: usize = 10_000;
 const JSON: [&str; 3] = ["jsonl", "ndjson", "json"];
 const TEXT: [&str; 5] = ["txt", "text", "md", "markdown", "rst"];
 /// Refused, since as plain text they would be trained with their separators and without roles.
@@ -86,14 +89,13 @@ impl Dataset {
         (!paths.is_empty()).then(|| Self { named_splits: Vec::new(), ..Self::read(&paths, &[]) })
     }
 
-    fn refuse(&mut self, path: &Path, cause: &str) {
+    pub(super) fn refuse(&mut self, path: &Path, cause: &str) {
         let file = path.display().to_string();
         self.problems.push(Problem::new(file.into(), None, cause.to_owned()));
     }
 
     fn read_folder(&mut self, folder: &Path, other_uses: &[PathBuf]) {
-        let mut files = Vec::new();
-        self.list(folder, other_uses, 0, &mut files);
+        let files = folder::list(self, folder, other_uses);
         let relative: Vec<_> =
             files.iter().map(|(path, kind)| (path.strip_prefix(folder).unwrap_or(path), *kind)).collect();
         for ((path, _), role) in files.iter().zip(splits::roles(&relative)) {
@@ -109,36 +111,14 @@ impl Dataset {
         self.validation.take_if(|split| split.records.is_empty() && split.problems.is_empty());
     }
 
-    /// Adds the JSON and text files below `folder` to `files`.
-    fn list(&mut self, folder: &Path, other_uses: &[PathBuf], depth: usize, files: &mut Vec<(PathBuf, Kind)>) {
-        if depth > DEPTH_MAX {
-            return self.refuse(folder, &format!("it is more than {DEPTH_MAX} folders deep"));
-        }
-        let entries = fs::read_dir(folder).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-        let mut paths: Vec<PathBuf> = match entries {
-            Ok(paths) => paths,
-            Err(error) => return self.refuse(folder, &fault::cause(folder, &error)),
-        };
-        paths.sort();
-        for path in paths {
-            let name = path.file_name().unwrap_or_default();
-            let is_hidden = name.as_encoded_bytes().starts_with(b".") || name == "__MACOSX" || is_clutter(name);
-            if is_hidden || is_output(&path) || canonicalize(&path).is_ok_and(|path| other_uses.contains(&path)) {
-                continue;
-            }
-            match kind(&path) {
-                _ if path.is_dir() => self.list(&path, other_uses, depth + 1, files),
-                Some(kind) => files.push((path, kind)),
-                None => self.skipped.push((path.display().to_string(), SkipReason::OtherKind)),
-            }
-        }
-    }
-
     fn read_file(&mut self, path: &Path) {
         if has_extension(path, &TABLES) {
             let cause =
                 r#"tables are not read; save each row as a JSON line, such as {"prompt": "...", "completion": "..."}"#;
             return self.refuse(path, cause);
+        }
+        if path.metadata().is_ok_and(|found| found.len() > FILE_BYTES_MAX as u64) {
+            return self.refuse(path, &too_long(FILE_BYTES_MAX as u64).to_string());
         }
         match text::read_at_most(path, FILE_BYTES_MAX) {
             Ok(content) => self.add(path, &content),
@@ -161,13 +141,13 @@ impl Dataset {
         }
         let pieces = match split_json(body) {
             Some(values) => values,
-            None if is_one_document(body) => {
-                let error = json::parse_text::<Value>(body).err().map(|error| error.to_string());
-                return self.refuse(path, &error.unwrap_or_default());
-            }
+            None if is_one_document(body) => return self.refuse(path, &syntax_error(body)),
             // Malformed JSON lines are parsed one by one, so that each bad line is reported.
-            None => body.split(['\n', '\r']).collect(),
+            None => body.split(['\n', '\r']).filter(|line| !line.is_empty()).take(RECORDS_MAX + 1).collect(),
         };
+        if pieces.len() > RECORDS_MAX {
+            return self.refuse(path, &format!("it has more than {RECORDS_MAX} records, the limit for one file"));
+        }
         self.add_records(&file, content, pieces);
     }
 
@@ -179,6 +159,7 @@ impl Dataset {
         let is_one_line = !content.trim_end().contains(line_end);
         // A line number cannot tell apart several records on one line, so those are located by their index.
         let is_numbered = is_one_line && pieces.iter().filter(|piece| !piece.trim().is_empty()).count() > 1;
+        let problems_before = self.problems.len();
         for (index, piece) in pieces.into_iter().enumerate() {
             let offset = piece.as_ptr().addr() - content.as_ptr().addr();
             line += content[scanned_bytes..offset].matches(line_end).count();
@@ -189,6 +170,15 @@ impl Dataset {
             if piece.is_empty() {
                 continue;
             }
+            if self.problems.len() - problems_before == PROBLEMS_MAX {
+                let cause = format!("the rest of the file is not checked after {PROBLEMS_MAX} problems");
+                return self.problems.push(Problem::new(file.clone(), Some(place), cause));
+            }
+            if piece.len() > RECORD_BYTES_MAX {
+                let cause = format!("it is longer than {} MiB, the limit for one record", RECORD_BYTES_MAX >> 20);
+                self.problems.push(Problem::new(file.clone(), Some(place), cause));
+                continue;
+            }
             match parse_json_record::<Value>(piece) {
                 Ok(value) => self.records.push(Record { file: file.clone(), place, json: value.to_string() }),
                 Err(error) => self.problems.push(Problem::new(file.clone(), Some(place), error.to_string())),
@@ -197,14 +187,7 @@ impl Dataset {
     }
 }
 
-/// Whether `folder` is an adapter or the working folder of a run, which `coel train . --out DIR` leaves beside the
-/// data.
-fn is_output(folder: &Path) -> bool {
-    let has = |name: &str| folder.join(name).is_file();
-    has(coel_adapters::peft::CONFIG_FILE) || (has("lock") && has("loss.svg"))
-}
-
-fn kind(path: &Path) -> Option<Kind> {
+pub(super) fn kind(path: &Path) -> Option<Kind> {
     if has_extension(path, &JSON) {
         Some(Kind::Json)
     } else if has_extension(path, &["txt", "text"]) {
@@ -239,17 +222,29 @@ fn is_one_document(content: &str) -> bool {
     first == "{" || first.ends_with('[') || (first.starts_with('[') && first.ends_with([',', '{']))
 }
 
+/// Why `document` is malformed. The better explanation needs its parsed start in memory.
+fn syntax_error(document: &str) -> String {
+    let error = if document.len() <= RECORD_BYTES_MAX {
+        json::parse_text::<Value>(document).err()
+    } else {
+        serde_json::from_str::<&RawValue>(document).err()
+    };
+    error.map(|error| error.to_string()).unwrap_or_default()
+}
+
 /// Splits well-formed JSON into records: its top-level values, or the items of a single (possibly wrapped) array.
 fn split_json(content: &str) -> Option<Vec<&str>> {
     let values = serde_json::Deserializer::from_str(content).into_iter::<&RawValue>();
-    let values: Vec<_> = values.map(|value| Some(value.ok()?.get())).collect::<Option<_>>()?;
+    let values: Vec<_> = values.map(|value| Some(value.ok()?.get())).take(RECORDS_MAX + 1).collect::<Option<_>>()?;
     let [only] = values[..] else { return Some(values) };
     let fields: BTreeMap<String, &RawValue> = serde_json::from_str(only).unwrap_or_default();
     let is_chat = fields.contains_key("messages");
     let wrapped = if is_chat { None } else { WRAPPERS.iter().find_map(|key| fields.get(*key)) };
     let list = wrapped.map_or(only, |list| list.get());
-    let is_message =
-        |item: &&RawValue| serde_json::from_str(item.get()).is_ok_and(|item: Value| item["role"].is_string());
+    let is_message = |item: &&RawValue| {
+        let fields: BTreeMap<String, &RawValue> = serde_json::from_str(item.get()).unwrap_or_default();
+        fields.get("role").is_some_and(|role| role.get().starts_with('"'))
+    };
     // An array of messages is one record.
     Some(match serde_json::from_str::<Vec<&RawValue>>(list) {
         Ok(items) if !items.first().is_some_and(is_message) => items.into_iter().map(RawValue::get).collect(),

@@ -1,21 +1,23 @@
 //! Training data: from users' files to tokens.
 //!
-//! `files` finds records, `record` recognizes their format, and `tokens` turns them into [`Example`]s. Errors are
+//! `folder` finds files, `files` finds records, `record` recognizes their format, and `tokens` turns them into [`Example`]s. Errors are
 //! collected as [`Problem`]s instead of stopping these steps, so that all are reported at once. `overview` shows the
 //! user what was read and what was left out.
 
 mod error;
 mod fields;
 mod files;
+mod folder;
 pub(crate) mod overview;
 mod padding;
 mod record;
 mod splits;
+pub(crate) mod summary;
 #[cfg(test)]
 mod tests;
 mod tokens;
 
-use std::{fmt, ops::Range, path::PathBuf, sync::Arc};
+use std::{collections::BTreeSet, fmt, ops::Range, path::PathBuf, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
@@ -42,7 +44,8 @@ impl Dataset {
     pub(crate) fn take_validation(&mut self, given: Option<Self>) -> Option<Self> {
         let own = self.validation.take().map(|split| *split);
         let Some(given) = given.map(Self::held_out) else { return own };
-        let unused = own.iter().flat_map(Self::files).filter(|file| given.files().all(|used| used != *file));
+        let used: BTreeSet<_> = given.files().collect();
+        let unused = own.iter().flat_map(Self::files).filter(|file| !used.contains(file));
         self.skipped.extend(unused.map(|(file, _)| (file.to_owned(), SkipReason::Replaced)));
         Some(given)
     }
@@ -85,6 +88,7 @@ pub(crate) enum SkipReason {
     InNoSplit,
     TestSplit,
     Replaced,
+    Repeated,
     NotHeldOut,
 }
 
@@ -96,6 +100,7 @@ impl fmt::Display for SkipReason {
             Self::InNoSplit => "in none of the folder's splits",
             Self::TestSplit => "test split",
             Self::Replaced => "replaced by --validation",
+            Self::Repeated => "a link to a folder that is already included",
             Self::NotHeldOut => "not a held-out split",
         })
     }

@@ -215,6 +215,51 @@ fn long_examples_are_never_cut_silently() {
 }
 
 #[test]
+fn the_middle_of_an_overlong_chat_is_never_encoded_turn_by_turn() {
+    // This template fails if it is asked for a turn in the middle.
+    let template = "{% if 20 < messages|length < 190 %}{{ raise_exception('the middle') }}{% endif %}\
+        {% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}<|im_start|>assistant\n";
+    let text = text_model(Some(template));
+    let chat = |turns: usize| {
+        let turn = [json!({"role": "user", "content": "Hi"}), json!({"role": "assistant", "content": "Hello."})];
+        read("a.jsonl", json!({"messages": vec![turn; turns].concat()}).to_string())
+    };
+    let limited =
+        |overlong, turns| encode(&text, &Settings { max_length: 48, overlong, ..Settings::default() }, &chat(turns));
+    assert!(limited(Overlong::Refuse, 100).1[0].contains("but the limit is 48"));
+    assert!(limited(Overlong::Skip, 100).1[0].starts_with("Skipped 1"));
+    let (truncated, notes) = limited(Overlong::Truncate, 100);
+    let (whole, _) = encode(&text, &Settings::default(), &chat(10));
+    assert_eq!(truncated, [whole[0].clone().truncated(48).unwrap()], "{notes:?}");
+}
+
+#[cfg(unix)]
+#[test]
+fn each_folder_is_read_once_whatever_links_lead_to_it() {
+    let dir = tempfile::tempdir().unwrap();
+    for folder in ["data/train", "data/test", "outside"] {
+        fs::create_dir_all(dir.path().join(folder)).unwrap();
+        fs::write(dir.path().join(folder).join("a.jsonl"), CHAT).unwrap();
+    }
+    let links = [("all", "."), ("latest", "test"), ("train/a", "../../outside"), ("train/b", "../../outside")];
+    for (link, target) in links {
+        coel_os::file::link_folder(target, dir.path().join("data").join(link)).unwrap();
+    }
+    let dataset = Dataset::read(&[dir.path().join("data")], &[]);
+    let read: Vec<_> = dataset.files().map(|(file, _)| file.rsplit_once("/data/").unwrap().1).collect();
+    assert_eq!(read, ["train/a/a.jsonl", "train/a.jsonl"]);
+    assert_eq!(dataset.skipped.iter().filter(|(_, why)| *why == SkipReason::Repeated).count(), 3);
+    assert_eq!(dataset.problems, []);
+}
+
+#[test]
+fn a_file_of_malformed_lines_is_not_read_to_its_end() {
+    let dataset = read("a.jsonl", "x\n".repeat(20_000));
+    assert_eq!(dataset.problems.len(), 10_001);
+    assert!(dataset.problems[10_000].to_string().ends_with("is not checked after 10000 problems"));
+}
+
+#[test]
 fn earlier_turns_and_context_reach_the_model() {
     let text = text_model(None);
     let turns = json!([{"role": "user", "content": "A"}, {"role": "assistant", "content": "B"}]);

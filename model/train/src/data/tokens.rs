@@ -28,6 +28,8 @@ const WINDOW_TOKENS_MAX: usize = 512;
 /// A few short texts are split into about this many windows, so that one can be held out.
 const WINDOWS_MIN: usize = 10;
 const WINDOW_TOKENS_MIN: usize = 32;
+/// Finding out whether a template uses a variable takes another encoding of the chat.
+const CHECKED_VARIABLES_MAX: usize = 16;
 const THINK_OPEN: &str = "<think>";
 const THINK_CLOSE: &str = "</think>";
 
@@ -72,13 +74,15 @@ impl<'a> Encoder<'a> {
                     Content::Text(text) => return self.document(&text, dataset.records.len()),
                     Content::Undesirable => Vec::new(),
                     Content::Chat(conversation, trained) => {
-                        let examples = self.chat(&conversation, &trained)?;
-                        left_out.borrow_mut().extend(self.unrendered(&conversation, &trained, &examples));
+                        let examples = self.chat_up_to_limit(&conversation, &trained)?;
+                        if !self.is_overlong(&examples) {
+                            left_out.borrow_mut().extend(self.unrendered(&conversation, &trained, &examples));
+                        }
                         examples
                     }
                     Content::Completion { prompt, completion } => vec![self.completion(&prompt, &completion)?],
                 };
-                overlong += usize::from(examples.iter().any(|example| example.tokens.len() > self.length_max));
+                overlong += usize::from(self.is_overlong(&examples));
                 Ok(vec![self.limited(examples)?])
             });
             for what in left_out.into_inner() {
@@ -117,6 +121,10 @@ impl<'a> Encoder<'a> {
         self.overlong = Overlong::Skip;
         self.reading.chat = chat;
         self.encode(dataset, "earlier").concat()
+    }
+
+    fn is_overlong(&self, examples: &[Example]) -> bool {
+        examples.iter().any(|example| example.tokens.len() > self.length_max)
     }
 
     /// Applies the [`Overlong`] policy to one record's examples.
@@ -188,14 +196,34 @@ impl<'a> Encoder<'a> {
     pub fn chat(&self, conversation: &Conversation, trained: &[usize]) -> Result<Vec<Example>, EncodeError> {
         let mut examples: Vec<Example> = Vec::new();
         for &index in trained {
-            let (mut tokens, reply) = self.turn(conversation, index)?;
-            let targets = tokens.len().max(1)..tokens.len() + reply.len();
-            // A turn that continues the previous example replaces it, and takes over its targets.
-            let earlier = examples.pop_if(|last| tokens.starts_with(&last.tokens));
-            let all_targets = earlier.into_iter().flat_map(|earlier| earlier.trained).chain([targets]).collect();
-            tokens.extend(reply);
-            examples.push(Example { tokens, trained: all_targets });
+            add_turn(&mut examples, self.turn(conversation, index)?);
         }
+        Ok(examples)
+    }
+
+    /// Like [`chat`](Self::chat), but of an overlong chat only as much as [`limited`](Self::limited) needs. Each turn
+    /// renders all messages before it, so encoding every turn would take quadratic time.
+    fn chat_up_to_limit(&self, conversation: &Conversation, trained: &[usize]) -> Result<Vec<Example>, EncodeError> {
+        let Some((&last_index, earlier)) = trained.split_last() else { return Ok(Vec::new()) };
+        let last_turn = self.turn(conversation, last_index)?;
+        let is_overlong = last_turn.0.len() + last_turn.1.len() > self.length_max;
+        let needed = if is_overlong && self.overlong != Overlong::Truncate { &[] } else { earlier };
+        let mut examples = Vec::new();
+        let mut is_past_limit = false;
+        for &index in needed {
+            // Templates drop earlier reasoning at a user's message, so only there can a prompt become shorter.
+            let follows_user = index > 0 && conversation.messages[index - 1].role == "user";
+            if is_past_limit && !follows_user {
+                continue;
+            }
+            let turn = self.turn(conversation, index)?;
+            is_past_limit = turn.0.len() >= self.length_max;
+            add_turn(&mut examples, turn);
+            if is_past_limit && follows_user {
+                break;
+            }
+        }
+        add_turn(&mut examples, last_turn);
         Ok(examples)
     }
 
@@ -228,13 +256,13 @@ impl<'a> Encoder<'a> {
         {
             try_without(what, &|chat| {
                 for (index, message) in chat.messages.iter_mut().enumerate() {
-                    if trained.contains(&index) == is_trained {
+                    if trained.binary_search(&index).is_ok() == is_trained {
                         message.reasoning = None;
                     }
                 }
             });
         }
-        for name in conversation.variables.keys() {
+        for name in conversation.variables.keys().take(CHECKED_VARIABLES_MAX) {
             try_without(&format!("`{name}`"), &|chat| drop(chat.variables.remove(name)));
         }
         unused
@@ -314,6 +342,15 @@ impl<'a> Encoder<'a> {
         reply.extend(template_end.or(self.end_token()));
         Ok((self.tokens(&prompt, false)?, reply))
     }
+}
+
+/// Adds a prompt and its reply. A turn that continues the previous example replaces it, and takes over its targets.
+fn add_turn(examples: &mut Vec<Example>, (mut tokens, reply): (Vec<u32>, Vec<u32>)) {
+    let earlier = examples.pop_if(|last| tokens.starts_with(&last.tokens));
+    let mut trained = earlier.map(|earlier| earlier.trained).unwrap_or_default();
+    trained.push(tokens.len().max(1)..tokens.len() + reply.len());
+    tokens.extend(reply);
+    examples.push(Example { tokens, trained });
 }
 
 /// Windows of nearly equal size and at most `length` tokens. They overlap by one, so every token but the first is a
