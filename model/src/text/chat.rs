@@ -43,6 +43,7 @@ use thinking::Efforts;
 use tools::ToolSupport;
 
 pub use conversation::{Conversation, Message, ToolCall};
+pub(crate) use jinja::as_one_request;
 
 const DEFAULT: &str = "default";
 /// The template for conversations with tools, if the checkpoint has one of this name.
@@ -213,7 +214,8 @@ impl ChatTemplate {
     ///
     /// Encode the result without adding special tokens such as BOS, because the template has already written them.
     pub fn render(&self, conversation: &Conversation, add_generation_prompt: bool) -> Result<String, ChatError> {
-        self.render_at(conversation, &self.repairs(conversation)?, add_generation_prompt, Local::now().naive_local())
+        let now = Local::now().naive_local();
+        as_one_request(|| self.render_at(conversation, &self.repairs(conversation)?, add_generation_prompt, now))
     }
 
     /// The repairs that the template needs for this sequence of messages. They depend on whether each message is blank,

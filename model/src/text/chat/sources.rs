@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use coel_weights::input;
+use coel_weights::internal::TEMPLATES_MAX;
 use coel_weights::model_files::template_name;
 use serde::Deserialize;
 use serde_json::Value;
@@ -16,6 +17,8 @@ pub const USER_TEMPLATE: &str = "user_chat_template.jinja";
 const JINJA: &str = "chat_template.jinja";
 const LEGACY: &str = "chat_template.json";
 const ADDITIONAL: &str = "additional_chat_templates";
+/// The size limit of all templates of a model, which stay in memory compiled.
+const ALL_BYTES_MAX: usize = 2 << 20;
 
 pub(super) struct Source {
     /// The file that contains it.
@@ -68,6 +71,12 @@ pub(super) fn find(files: &Files, config: &TokenizerConfig) -> Result<BTreeMap<S
             sources.insert(name.to_owned(), text(ADDITIONAL, bytes)?);
         }
     }
+    if let Some(source) = sources.values().next_back()
+        && sources.values().map(|source| source.text.len()).sum::<usize>() > ALL_BYTES_MAX
+    {
+        let reason = format!("the model's templates have more than {} MiB, the limit", ALL_BYTES_MAX >> 20);
+        return Err(ChatError::Template { file: source.file, reason });
+    }
     if !sources.contains_key(DEFAULT) {
         if sources.len() > 1 {
             return Err(ChatError::NoDefault(sources.into_keys().collect::<Vec<_>>().join(", ")));
@@ -80,6 +89,9 @@ pub(super) fn find(files: &Files, config: &TokenizerConfig) -> Result<BTreeMap<S
 fn configured(file: &'static str, value: &Value) -> Result<BTreeMap<String, Source>, ChatError> {
     match Configured::deserialize(value) {
         Ok(Configured::One(text)) => Ok([(DEFAULT.to_owned(), Source { file, text })].into()),
+        Ok(Configured::Named(all)) if all.len() > TEMPLATES_MAX => {
+            Err(ChatError::Template { file, reason: format!("it has more than {TEMPLATES_MAX} templates, the limit") })
+        }
         Ok(Configured::Named(all)) => {
             Ok(all.into_iter().map(|one| (one.name, Source { file, text: one.template })).collect())
         }

@@ -183,7 +183,7 @@ fn a_hostile_template_runs_out_of_fuel() {
         refused(&template(&jinja.replace("TIMES", times).replace("STEP", step)))
     };
     assert!(grown("[ns.x]", "1000").contains("nested too deeply"));
-    assert!(grown("[ns.x, ns.x]", "40").contains("fuel"));
+    assert!(grown("[ns.x, ns.x]", "40").contains("one value would take more than 8 MiB"));
 }
 
 fn asked_for_the_weather() -> Conversation {

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::TextModel;
 use crate::text::chat::parts::ImageMarks;
-use crate::text::chat::{ChatError, Conversation};
+use crate::text::chat::{ChatError, Conversation, as_one_request};
 
 /// Surrounds a word in a trial rendering, to show where the template prints it. A Unicode noncharacter.
 const MARK: char = '\u{fdd1}';
@@ -36,6 +36,15 @@ impl TextModel {
     }
 
     pub(crate) fn render_marked(
+        &self,
+        conversation: &Conversation,
+        images: Option<ImageMarks<'_>>,
+        now: NaiveDateTime,
+    ) -> Result<String, ChatError> {
+        as_one_request(|| self.render_with_breaks(conversation, images, now))
+    }
+
+    fn render_with_breaks(
         &self,
         conversation: &Conversation,
         images: Option<ImageMarks<'_>>,

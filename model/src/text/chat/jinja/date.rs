@@ -4,6 +4,9 @@ use std::fmt::Write;
 
 use chrono::NaiveDateTime;
 
+/// The most bytes that one byte of a format becomes, as in `%+`.
+pub(super) const GROWTH_MAX: usize = 20;
+
 pub(super) fn strftime(time: NaiveDateTime, format: &str) -> String {
     let mut text = String::new();
     let mut rest = format;

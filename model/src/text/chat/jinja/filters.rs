@@ -3,19 +3,19 @@
 use std::fmt::Write;
 
 use minijinja::value::{Kwargs, Rest, ValueKind, ValueOrKwargs};
-use minijinja::{Environment, Error, ErrorKind, State, Value, filters as stock};
+use minijinja::{Environment, Error, State, Value, filters as stock};
 
 use super::arguments::{bind, text};
 use super::methods::{is_space, is_word, lines, pad, string_method};
 use super::printing::{JSON, REPR, Style, print, str};
+use super::sandbox::{SLOT_BYTES, allocate, allocate_formatted, apply_filter};
 use super::values::Generator;
 use super::{invalid, reserve};
 
 type Filter = fn(&mut State, &Value, &[Value]) -> Result<Value, Error>;
 
-/// The filters that the `source` module substitutes for the operators `%` and `+`.
+/// The filter that the sandbox substitutes for the operator `%`.
 pub(super) const PERCENT: &str = "_percent";
-pub(super) const PLUS: &str = "_plus";
 /// The filter that the `source` module applies to the iterable of a loop.
 pub(super) const SIZED: &str = "_sized";
 
@@ -23,7 +23,7 @@ pub(super) const SIZED: &str = "_sized";
 const ITEM_BYTES: usize = 64;
 
 pub(super) fn add_to(environment: &mut Environment<'static>) {
-    let own: [(&str, Filter); 36] = [
+    let own: [(&str, Filter); 35] = [
         ("tojson", tojson),
         ("string", string),
         ("pprint", |state, value, _| Ok(print(state, value, &Style { sort_keys: true, ..REPR })?.into())),
@@ -45,7 +45,6 @@ pub(super) fn add_to(environment: &mut Environment<'static>) {
         ("urlencode", urlencode),
         ("format", format),
         (PERCENT, percent),
-        (PLUS, plus),
         ("sort", |state, value, args| {
             let named = by_name(args, ["reverse", "case_sensitive", "attribute"])?;
             stock::sort(state, value.clone(), named)
@@ -61,13 +60,20 @@ pub(super) fn add_to(environment: &mut Environment<'static>) {
         }),
         ("batch", |state, value, args| {
             let [count, fill] = bind(args, ["linecount", "fill_with"])?;
-            Generator::over(&stock::batch(state, value.clone(), count.size_or(0)?, fill.value().cloned())?)
+            let count = count.size_or(0)?;
+            allocate(fill.value().map_or(0, |_| count.saturating_mul(SLOT_BYTES)))?;
+            Generator::over(&stock::batch(state, value.clone(), count, fill.value().cloned())?)
         }),
         ("slice", |state, value, args| {
             let [count, fill] = bind(args, ["slices", "fill_with"])?;
-            Generator::over(&stock::slice(state, value.clone(), count.size_or(0)?, fill.value().cloned())?)
+            let count = count.size_or(0)?;
+            allocate(count.saturating_mul(ITEM_BYTES))?;
+            Generator::over(&stock::slice(state, value.clone(), count, fill.value().cloned())?)
         }),
-        ("items", |_, value, _| Generator::over(&stock::items(value)?)),
+        ("items", |state, value, _| {
+            reserve(state, value.len().unwrap_or(0) * 2 * ITEM_BYTES)?;
+            Generator::over(&stock::items(value)?)
+        }),
         ("select", |state, value, args| lazy(state, Value::from_function(stock::select), value, args)),
         ("reject", |state, value, args| lazy(state, Value::from_function(stock::reject), value, args)),
         ("selectattr", |state, value, args| lazy(state, Value::from_function(stock::selectattr), value, args)),
@@ -112,7 +118,7 @@ fn map(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, Error>
     let items = if value.is_true() { stock::list(state, value.clone())? } else { Value::UNDEFINED };
     let mapped: Result<Value, Error> = if let Some(filter) = args.first().and_then(Value::as_str) {
         let apply = |item| {
-            let mapped = state.apply_filter(filter, &[&[item], &args[1..]].concat())?;
+            let mapped = apply_filter(state, filter, &item, &args[1..])?;
             let text_bytes = mapped.as_str().map_or(0, str::len);
             reserve(state, ITEM_BYTES + text_bytes).map(|()| mapped)
         };
@@ -236,7 +242,7 @@ fn indent(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, Err
     let indent = indentation(state, &width.0.unwrap_or_else(|| 4.into()))?;
     // Append a line break, so that `lines` preserves a trailing one.
     let input = format!("{}\n", str(state, value)?);
-    let lines = lines(&input, false);
+    let lines = lines(&input, false)?;
     reserve(state, lines.len().saturating_mul(indent.len()))?;
     let mut indented = String::new();
     for (index, line) in lines.into_iter().enumerate() {
@@ -275,7 +281,7 @@ fn truncate(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, E
     Ok(format!("{kept}{end}").into())
 }
 
-fn escape(state: &mut State, value: &Value, _: &[Value]) -> Result<Value, Error> {
+pub(super) fn escape(state: &mut State, value: &Value, _: &[Value]) -> Result<Value, Error> {
     Ok(if value.is_safe() { value.clone() } else { escaped(&str(state, value)?) })
 }
 
@@ -321,23 +327,10 @@ pub(super) fn printable(state: &State, args: &[Value]) -> Result<Vec<Value>, Err
 }
 
 fn format(state: &mut State, value: &Value, args: &[Value]) -> Result<Value, Error> {
-    let args = [vec![str(state, value)?.into()], printable(state, args)?].concat();
+    let format = str(state, value)?;
+    allocate_formatted(state, &format, '%', args)?;
+    let args = [vec![format.into()], printable(state, args)?].concat();
     Value::from_function(stock::format).call(state, &args)
-}
-
-/// `left + right`. If either string is HTML-safe (Jinja2's `Markup`), the other is escaped and the result is safe too.
-fn plus(state: &mut State, left: &Value, args: &[Value]) -> Result<Value, Error> {
-    let [right] = bind(args, ["right"])?;
-    let right = right.required()?;
-    if left.is_safe() || right.is_safe() {
-        let left = escape(state, left, &[])?;
-        let right = escape(state, right, &[])?;
-        return Ok(Value::from_safe_string(format!("{left}{right}")));
-    }
-    if right.is_undefined() {
-        return Err(ErrorKind::UndefinedError.into());
-    }
-    stock::sum(state, vec![right.clone()].into(), None, Some(left.clone()), by_name(&[], [])?)
 }
 
 /// `left % right`: formatting for a string, and otherwise the remainder, which has the sign of `right`.

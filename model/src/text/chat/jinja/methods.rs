@@ -7,23 +7,32 @@ use minijinja::{Error, State, Value};
 use minijinja_contrib::pycompat::unknown_method_callback;
 
 use super::arguments::{Argument, bind, text};
-use super::values::Method;
+use super::sandbox::{SLOT_BYTES, allocate, allocate_formatted, weigh, weigh_items};
+use super::values::{DICT_METHODS, Method};
 use super::{filters, invalid, reserve};
 
 /// The `source` module rewrites `x["items"]` as `x._subscript("items")`, and likewise for other names of dict methods.
 pub(super) const SUBSCRIPT: &str = "_subscript";
 
 pub(super) fn call(state: &mut State, value: &Value, method: &str, args: &[Value]) -> Result<Value, Error> {
+    weigh_items(state, args)?;
     match (value.kind(), method) {
         (kind, SUBSCRIPT) => {
             let [key] = bind(args, ["key"])?;
             let entry = value.get_item(key.required()?)?;
-            let is_method = kind == ValueKind::Map && entry.is_undefined();
-            Ok(if is_method { Method::of(value.clone(), key.required_text()?) } else { entry })
+            let name = key.required_text()?;
+            let is_method = kind == ValueKind::Map && entry.is_undefined() && DICT_METHODS.contains(&name);
+            Ok(if is_method { Method::of(value.clone(), name) } else { entry })
         }
         (ValueKind::String, "format") => {
+            allocate_formatted(state, text(value)?, '{', args)?;
             let args = filters::printable(state, args)?;
             unknown_method_callback(state, value, method, &args)
+        }
+        (ValueKind::String, "join") => {
+            let count = args.first().and_then(Value::len).unwrap_or(0);
+            reserve(state, count.saturating_mul(text(value)?.len()))?;
+            unknown_method_callback(state, value, method, args)
         }
         (ValueKind::String, _) => match string_method(state, text(value)?, method, args)? {
             Some(result) => Ok(result),
@@ -33,7 +42,7 @@ pub(super) fn call(state: &mut State, value: &Value, method: &str, args: &[Value
         (ValueKind::Seq | ValueKind::Iterable, "index" | "count") => {
             let [wanted] = bind(args, ["value"])?;
             let wanted = wanted.required()?;
-            state.consume_fuel(value.len().unwrap_or(0) as u64)?;
+            weigh(state, value)?;
             let mut found = value.try_iter()?.enumerate().filter(|(_, item)| item == wanted);
             match method {
                 "count" => Ok(found.count().into()),
@@ -50,6 +59,8 @@ pub(super) fn string_method(state: &State, string: &str, method: &str, args: &[V
         "strip" | "lstrip" | "rstrip" => {
             let [chars] = bind(args, ["chars"])?;
             let chars = chars.text()?;
+            // Each character that is stripped is searched for in `chars`.
+            state.consume_fuel(string.len() as u64 * chars.map_or(0, str::len) as u64 / 4096)?;
             let strips = |character| chars.map_or(is_space(character), |chars| chars.contains(character));
             match method {
                 "lstrip" => string.trim_start_matches(strips).into(),
@@ -64,7 +75,7 @@ pub(super) fn string_method(state: &State, string: &str, method: &str, args: &[V
         }
         "splitlines" => {
             let [keep_ends] = bind(args, ["keepends"])?;
-            lines(string, keep_ends.is_true()).into_iter().collect()
+            lines(string, keep_ends.is_true())?.into_iter().collect()
         }
         "partition" | "rpartition" => {
             let [separator] = bind(args, ["sep"])?;
@@ -130,8 +141,10 @@ fn is_identifier(string: &str) -> bool {
 fn split<'a>(string: &'a str, separator: Option<&str>, splits: usize, from_end: bool) -> Result<Vec<&'a str>, Error> {
     let mut parts: Vec<_> = match separator {
         Some("") => return Err(invalid("empty separator")),
-        Some(separator) if from_end => string.rsplitn(splits.saturating_add(1), separator).collect(),
-        Some(separator) => string.splitn(splits.saturating_add(1), separator).collect(),
+        Some(separator) if from_end => {
+            string.rsplitn(splits.saturating_add(1), separator).map(listed).collect::<Result<_, _>>()?
+        }
+        Some(separator) => string.splitn(splits.saturating_add(1), separator).map(listed).collect::<Result<_, _>>()?,
         None => {
             let mut parts = Vec::new();
             let mut rest = string;
@@ -148,7 +161,7 @@ fn split<'a>(string: &'a str, separator: Option<&str>, splits: usize, from_end: 
                     rest.split_once(is_space)
                 };
                 let (word, remainder) = cut.unwrap_or((rest, ""));
-                parts.push(word);
+                parts.push(listed(word)?);
                 rest = remainder;
             }
         }
@@ -159,19 +172,24 @@ fn split<'a>(string: &'a str, separator: Option<&str>, splits: usize, from_end: 
     Ok(parts)
 }
 
-pub(super) fn lines(string: &str, keep_ends: bool) -> Vec<&str> {
+/// Counts a part of a string as an item of a new list.
+fn listed(part: &str) -> Result<&str, Error> {
+    allocate(SLOT_BYTES).map(|()| part)
+}
+
+pub(super) fn lines(string: &str, keep_ends: bool) -> Result<Vec<&str>, Error> {
     let ends_line = |c: char| matches!(c, '\n'..='\r' | '\x1c'..='\x1e' | '\u{85}' | '\u{2028}' | '\u{2029}');
     let mut lines = Vec::new();
     let mut rest = string;
     while let Some((end, ending)) = rest.match_indices(ends_line).next() {
         let next = end + if rest[end..].starts_with("\r\n") { 2 } else { ending.len() };
-        lines.push(&rest[..if keep_ends { next } else { end }]);
+        lines.push(listed(&rest[..if keep_ends { next } else { end }])?);
         rest = &rest[next..];
     }
     if !rest.is_empty() {
         lines.push(rest);
     }
-    lines
+    Ok(lines)
 }
 
 /// The methods that look for a substring between two optional character positions.

@@ -1,8 +1,8 @@
 //! The Jinja environment of Hugging Face transformers, on top of `minijinja`.
 //!
 //! transformers renders with Jinja2 in an immutable sandbox, so templates depend on Python's behaviour. The submodules
-//! override `minijinja` where it differs. A template is untrusted: it sees only its variables, and runs on a fuel
-//! budget.
+//! override `minijinja` where it differs. A template is untrusted: it sees only its variables, and runs in the
+//! `sandbox`.
 //!
 //! These features are unsupported, and fail with an error:
 //!
@@ -21,32 +21,29 @@ mod globals;
 mod methods;
 mod predicates;
 mod printing;
+mod sandbox;
 mod source;
 mod values;
 
 use std::collections::BTreeSet;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use chrono::NaiveDateTime;
+use coel_weights::internal::{TEMPLATE_BYTES_MAX, too_long};
 use minijinja::syntax::SyntaxConfig;
 use minijinja::{AutoEscape, Environment, Error, ErrorKind, State, Value, context};
 
 use super::ChatError;
 use globals::Refusal;
+use sandbox::Limits;
 
 pub(super) use printing::json_text;
+pub(crate) use sandbox::as_one_request;
 pub(super) use values::from_json;
-
-/// The minimum fuel (steps) for one rendering. Output and intermediate values cost one step per 64 bytes. Long
-/// conversations need about ten thousand steps, and this budget runs out in about a second.
-const FUEL: u64 = 2_000_000;
-/// Fuel per message and per tool, used if the total exceeds [`FUEL`]. Some templates copy their whole output for each
-/// message, and some walk every tool's schema.
-const FUEL_PER_ITEM: u64 = 50_000;
-const FUEL_MAX: u64 = 16 * FUEL;
 
 /// The template's name in errors.
 const NAME: &str = "chat_template";
+/// The error for a panic, which `minijinja` has on some templates, such as one with `continue` inside `with`.
+const PANICKED: &str = "the template engine has failed";
 
 /// A compiled template.
 pub(super) struct Program {
@@ -56,15 +53,28 @@ pub(super) struct Program {
 
 impl Program {
     pub fn compile(source: &str) -> Result<Self, Error> {
+        if source.len() > TEMPLATE_BYTES_MAX {
+            return Err(invalid(too_long(TEMPLATE_BYTES_MAX as u64).to_string()));
+        }
+        sandbox::on_own_stack(|| Self::compile_here(source)).unwrap_or_else(|| Err(invalid(PANICKED)))
+    }
+
+    fn compile_here(source: &str) -> Result<Self, Error> {
         let source::Adapted { source, words } = source::adapt(source);
+        let syntax = SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build()?;
+        let source = sandbox::guarded_source(&source, NAME, &syntax)?;
         let mut environment = Environment::new();
-        environment.set_syntax(SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build()?);
         environment.set_auto_escape_callback(|_| AutoEscape::None);
-        environment.set_formatter(|output, state, value| Ok(output.write_str(&printing::str(state, value)?)?));
+        environment.set_formatter(|output, state, value| {
+            let text = printing::str(state, value)?;
+            sandbox::write(text.len())?;
+            Ok(output.write_str(&text)?)
+        });
         environment.set_unknown_method_callback(methods::call);
         globals::add_to(&mut environment);
         filters::add_to(&mut environment);
         predicates::add_to(&mut environment);
+        sandbox::add_to(&mut environment);
         environment.add_template_owned(NAME, source)?;
         Ok(Self { environment, words })
     }
@@ -76,15 +86,20 @@ impl Program {
 
     /// `now` is the local time that `strftime_now` formats.
     pub fn render(&self, variables: Value, now: NaiveDateTime) -> Result<String, ChatError> {
-        let strftime_now = Value::from_function(move |format: &str| date::strftime(now, format));
-        let length = |name| variables.get_attr(name).ok().and_then(|items| items.len()).unwrap_or(0);
-        let items = length("messages") + length("tools");
+        let limits = Limits::of(&variables);
+        self.render_within(variables, now, limits)
+    }
+
+    fn render_within(&self, variables: Value, now: NaiveDateTime, limits: Limits) -> Result<String, ChatError> {
+        let strftime_now = Value::from_function(move |state: &State, format: &str| {
+            reserve(state, format.len() * date::GROWTH_MAX).map(|()| date::strftime(now, format))
+        });
         let mut environment = self.environment.clone();
-        environment.set_fuel(Some((items as u64 * FUEL_PER_ITEM).clamp(FUEL, FUEL_MAX)));
+        environment.set_fuel(Some(limits.fuel));
         let template = environment.get_template(NAME).map_err(failure)?;
-        // `minijinja` panics on some templates, such as one with `continue` inside `with`.
-        let rendered = catch_unwind(AssertUnwindSafe(|| template.render(context! { strftime_now, ..variables })));
-        rendered.map_err(|_| ChatError::Failed("the template engine has failed".into()))?.map_err(failure)
+        let rendered =
+            sandbox::run(limits, || template.render(context! { strftime_now, ..variables }).map_err(failure));
+        rendered.unwrap_or_else(|| Err(ChatError::Failed(PANICKED.into())))
     }
 }
 
@@ -104,7 +119,8 @@ fn invalid(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::InvalidOperation, message.into())
 }
 
-/// Charges fuel for `bytes` of text before they are allocated.
+/// Charges fuel and memory for `bytes` before they are allocated.
 fn reserve(state: &State, bytes: usize) -> Result<(), Error> {
-    state.consume_fuel(bytes as u64 / 64)
+    state.consume_fuel(bytes as u64 / 64)?;
+    sandbox::allocate(bytes)
 }

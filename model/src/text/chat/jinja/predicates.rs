@@ -1,9 +1,10 @@
 //! Jinja2's tests, where `minijinja` lacks them or answers differently.
 
 use minijinja::value::ValueKind::{Bool, Iterable, Map, Number, Plain, Seq, String, Undefined};
-use minijinja::{Environment, Value};
+use minijinja::{Environment, Error, Value};
 
-use super::values::{Dict, Generator};
+use super::sandbox::tick;
+use super::values::{Dict, Generator, Namespace};
 
 pub(super) fn add_to(environment: &mut Environment<'static>) {
     environment.add_test("iterable", is_iterable);
@@ -13,9 +14,13 @@ pub(super) fn add_to(environment: &mut Environment<'static>) {
         .add_test("sequence", |value: &Value| is_iterable(value) && value.downcast_object_ref::<Generator>().is_none());
     environment.add_test("number", |value: &Value| matches!(value.kind(), Number | Bool));
     environment.add_test("mapping", |value: &Value| value.kind() == Map && !is_macro(value));
-    environment.add_test("callable", |value: &Value| matches!(value.kind(), Plain | Undefined) || is_macro(value));
+    environment.add_test("callable", is_callable);
     environment.add_test("lower", |value: &Value| has_only(value, char::is_lowercase, char::is_uppercase));
     environment.add_test("upper", |value: &Value| has_only(value, char::is_uppercase, char::is_lowercase));
+}
+
+fn is_callable(value: &Value) -> bool {
+    value.downcast_object_ref::<Namespace>().is_none() && (matches!(value.kind(), Plain | Undefined) || is_macro(value))
 }
 
 fn is_iterable(value: &Value) -> bool {
@@ -23,11 +28,12 @@ fn is_iterable(value: &Value) -> bool {
 }
 
 /// `minijinja` exposes a macro as a map with these attributes.
-fn is_macro(value: &Value) -> bool {
+pub(super) fn is_macro(value: &Value) -> bool {
     let has = |name| value.get_attr(name).is_ok_and(|attribute| !attribute.is_undefined());
     value.downcast_object_ref::<Dict>().is_none() && ["name", "arguments", "caller"].into_iter().all(has)
 }
 
-fn has_only(value: &Value, case: fn(char) -> bool, other_case: fn(char) -> bool) -> bool {
-    value.as_str().is_some_and(|text| text.contains(case) && !text.contains(other_case))
+fn has_only(value: &Value, case: fn(char) -> bool, other_case: fn(char) -> bool) -> Result<bool, Error> {
+    tick()?;
+    Ok(value.as_str().is_some_and(|text| text.contains(case) && !text.contains(other_case)))
 }

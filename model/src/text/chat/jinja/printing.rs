@@ -8,11 +8,10 @@ use std::fmt::Write;
 use minijinja::value::ValueKind;
 use minijinja::{Error, State, Value};
 
+use super::sandbox::{DEPTH_MAX, allocate};
+use super::values::{Namespace, pairs};
 use super::{from_json, invalid};
 use crate::text::tokenizer::BREAK;
-
-/// Maximum nesting depth, which bounds stack use. A request's JSON has at most 128 levels.
-const DEPTH_MAX: usize = 160;
 
 /// The formatting of containers and scalars.
 pub(super) struct Style<'a> {
@@ -69,6 +68,7 @@ impl Printer<'_, '_, '_> {
     fn push(&mut self, text: &str) -> Result<(), Error> {
         if let Some(state) = self.state {
             state.consume_fuel(1 + text.len() as u64 / 64)?;
+            allocate(text.len())?;
         }
         self.text.push_str(text);
         Ok(())
@@ -79,6 +79,11 @@ impl Printer<'_, '_, '_> {
             return Err(invalid("the value is nested too deeply to print"));
         }
         let is_json = self.style.is_json;
+        if let Some(namespace) = value.downcast_object_ref::<Namespace>().filter(|_| !is_json) {
+            let attributes = namespace.attributes().clone();
+            let entries = attributes.into_iter().map(|(name, item)| (Some(name.into()), item));
+            return self.container(["<Namespace {", "}>"], entries, depth);
+        }
         match value.kind() {
             ValueKind::Seq | ValueKind::Iterable => {
                 let brackets = if is_json || !value.is_tuple() {
@@ -91,8 +96,7 @@ impl Printer<'_, '_, '_> {
                 self.container(brackets, value.try_iter()?.map(|item| (None, item)), depth)
             }
             ValueKind::Map => {
-                let mut pairs: Vec<_> =
-                    value.as_object().and_then(|map| map.try_iter_pairs()).into_iter().flatten().collect();
+                let mut pairs: Vec<_> = pairs(value).collect();
                 if self.style.sort_keys {
                     pairs.sort_by(|(a, _), (b, _)| a.cmp(b));
                 }

@@ -1,11 +1,8 @@
-//! Rewrites a Jinja2 template into one that means the same in `minijinja`, which has no hooks for tags or operators.
+//! Rewrites a Jinja2 template into one that means the same in `minijinja`, which has no hooks for tags or subscripts.
 //!
 //! | Jinja2 | becomes | because |
 //! |---|---|---|
 //! | `{% generation %}` | `{% with %}` | transformers' tag only marks text for training, in a scope of its own |
-//! | `a ~ b` | `a\|string ~ b\|string` | Python prints floats and containers differently |
-//! | `a % b` | `a\|_percent(b)` | `%` also formats strings |
-//! | `a + b` | `a\|_plus(b)`, if the template uses `safe` or `escape` | a string that is added to a safe one gets HTML-escaped |
 //! | `a['items']` | `a._subscript('items')` | a missing key falls back to the dict's method |
 //! | `for a in b, c:` | `for a in (b, c)\|_sized` | bare tuples and colons are allowed, and `loop.last` works on strings |
 //! | `set a = ns.b.append(c)`, `.pop(0)` | an assignment to `ns.b` | llama.cpp's templates for Kimi keep a queue in a namespace |
@@ -15,15 +12,11 @@
 
 use std::collections::BTreeSet;
 
-use super::filters::{PERCENT, PLUS, SIZED};
+use super::filters::SIZED;
 use super::methods::{SUBSCRIPT, is_word};
 use super::values::DICT_METHODS;
 
 const KEYWORDS: [&str; 8] = ["and", "or", "not", "in", "is", "if", "elif", "else"];
-/// The operators that bind tighter than `~` and looser than a filter.
-const PRODUCTS: [&str; 5] = ["*", "/", "//", "%", "**"];
-/// The filters that return an HTML-safe string (Jinja2's `Markup`).
-const MARKUP: [&str; 4] = ["safe", "e", "escape", "forceescape"];
 
 pub(super) struct Adapted {
     pub source: String,
@@ -34,9 +27,6 @@ pub(super) struct Adapted {
 pub(super) fn adapt(source: &str) -> Adapted {
     let source = source.replace("\r\n", "\n").replace('\r', "\n");
     let mut adapted = Adapted { source: String::with_capacity(source.len()), words: BTreeSet::new() };
-    let is_markup =
-        |filter: &str| filter.trim_start().split(|c| !is_word(c)).next().is_some_and(|name| MARKUP.contains(&name));
-    let has_markup = source.split('|').skip(1).any(is_markup);
     let mut rest = source.as_str();
     while let Some(start) = next_opening(rest) {
         let opening = &rest[start..start + 2];
@@ -50,7 +40,7 @@ pub(super) fn adapt(source: &str) -> Adapted {
             let tag = Tag::read(rest, if is_statement { "%}" } else { "}}" });
             rest = &rest[tag.length..];
             let is_raw = is_statement && tag.text(0) == "raw";
-            tag.write(is_statement, has_markup, &mut adapted);
+            tag.write(is_statement, &mut adapted);
             if is_raw { raw_length(rest) } else { 0 }
         };
         adapted.source.push_str(&rest[..verbatim_length]);
@@ -125,26 +115,8 @@ impl<'a> Tag<'a> {
         self.tokens.get(index).map_or(index, |token| token.closed_at + 1)
     }
 
-    /// The end of the operand that begins at `start`, with its signs, subscripts, calls and filters.
-    fn operand_end(&self, start: usize) -> Option<usize> {
-        let primary = start + usize::from(matches!(self.text(start), "-" | "+"));
-        let first = self.text(primary);
-        if KEYWORDS.contains(&first) || !first.starts_with(|c| is_word(c) || "'\"([{".contains(c)) {
-            return None;
-        }
-        let mut end = self.skip(primary);
-        loop {
-            end = match self.text(end) {
-                "." | "|" => self.skip(end + 1),
-                "(" | "[" => self.skip(end),
-                next if is_string(next) && is_string(first) => end + 1,
-                _ => return Some(end),
-            };
-        }
-    }
-
     /// Appends the rewritten tokens to `adapted`, and records their words.
-    fn write(&self, is_statement: bool, has_markup: bool, adapted: &mut Adapted) {
+    fn write(&self, is_statement: bool, adapted: &mut Adapted) {
         let mut texts: Vec<_> = self.tokens.iter().map(|token| python_literal(token.text)).collect();
         for (index, token) in self.tokens.iter().enumerate() {
             let before = self.text_before(index);
@@ -153,9 +125,11 @@ impl<'a> Tag<'a> {
             // A statement's expression begins after the statement's name.
             let is_first = index == usize::from(is_statement);
             let may_begin_operand = is_first || !follows_operand || KEYWORDS.contains(&before);
-            if may_begin_operand {
-                self.adapt_operand(index, has_markup, &mut texts);
-            } else if token.text == "[" && token.closed_at == index + 2 && is_method_name(self.text(index + 1)) {
+            if !may_begin_operand
+                && token.text == "["
+                && token.closed_at == index + 2
+                && is_method_name(self.text(index + 1))
+            {
                 texts[index] = format!(".{SUBSCRIPT}(");
                 texts[index + 2].replace_range(..1, ")");
             }
@@ -216,41 +190,6 @@ impl<'a> Tag<'a> {
             }
             _ => {}
         }
-    }
-
-    /// Rewrites the operators around the operand at `start`.
-    fn adapt_operand(&self, start: usize, has_markup: bool, texts: &mut [String]) {
-        let before = self.text_before(start);
-        // Skip the right operand of a product, because a filter would apply to that factor alone. Also skip an operand
-        // after a unary minus, which was handled starting at the sign.
-        if PRODUCTS.contains(&before) || (before == "-" && self.is_sign(start - 1)) {
-            return;
-        }
-        let Some(end) = self.operand_end(start) else { return };
-        let after = self.text(end);
-        let is_literal = is_string(self.text(start)) && end == start + 1;
-        let is_concatenated = before == "~" || after == "~";
-        let next_binds_tighter = PRODUCTS.contains(&after) || after == "is";
-        // Rewrite the operator as a filter only if no tighter-binding operator claims its right operand.
-        let mut as_filter = |filter: &str, tighter: &[&str]| {
-            if let Some(last) = self.operand_end(end + 1).filter(|last| !tighter.contains(&self.text(*last))) {
-                texts[end] = format!("|{filter}(");
-                texts[last - 1].push(')');
-            }
-        };
-        if after == "%" {
-            as_filter(PERCENT, &["**", "is"]);
-        } else if after == "+" && has_markup && !matches!(before, "~" | "-") {
-            as_filter(PLUS, &[&PRODUCTS[..], &["~", "is"]].concat());
-        } else if is_concatenated && !is_literal && !next_binds_tighter {
-            texts[end - 1].push_str("|string");
-        }
-    }
-
-    /// Whether the `-` at `index` is unary.
-    fn is_sign(&self, index: usize) -> bool {
-        let before = self.text_before(index);
-        KEYWORDS.contains(&before) || !before.ends_with(|c| is_word(c) || "'\")]}".contains(c))
     }
 }
 

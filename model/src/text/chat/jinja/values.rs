@@ -1,11 +1,14 @@
-//! Template values that behave as Python's do: dicts from a request, and generators.
+//! Template values that behave as Python's do: dicts, namespaces and generators.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use minijinja::value::{DynObject, Enumerator, Object, ObjectRepr};
 use minijinja::{Error, State, Value};
 use serde_json::Value as Json;
+
+use super::sandbox::tick;
 
 pub(in crate::text::chat) fn from_json(value: &Json) -> Value {
     match value {
@@ -19,10 +22,14 @@ pub(in crate::text::chat) fn from_json(value: &Json) -> Value {
         Json::String(text) => Value::from(text.as_str()),
         Json::Array(items) => items.iter().map(from_json).collect(),
         Json::Object(fields) => {
-            let map = Value::from_pairs(fields.iter().map(|(name, value)| (name.as_str(), from_json(value))));
-            map.as_object().map_or(Value::UNDEFINED, |map| Value::from_object(Dict(map.clone())))
+            Dict::wrap(&Value::from_pairs(fields.iter().map(|(name, value)| (name.as_str(), from_json(value)))))
         }
     }
+}
+
+/// The entries of a map, or the items of a list with their indices.
+pub(super) fn pairs(value: &Value) -> impl Iterator<Item = (Value, Value)> + use<> {
+    value.as_object().and_then(DynObject::try_iter_pairs).into_iter().flatten()
 }
 
 pub(super) const DICT_METHODS: [&str; 5] = ["copy", "get", "items", "keys", "values"];
@@ -30,6 +37,18 @@ pub(super) const DICT_METHODS: [&str; 5] = ["copy", "get", "items", "keys", "val
 /// A map in which methods shadow keys in attribute lookups: `schema.items` is the method, `schema['items']` the entry.
 #[derive(Debug)]
 pub(super) struct Dict(DynObject);
+
+impl Dict {
+    pub fn wrap(map: &Value) -> Value {
+        map.as_object().map_or(Value::UNDEFINED, |map| Value::from_object(Self(map.clone())))
+    }
+
+    /// Builds a dict during a rendering. That is quadratic if the keys collide, as NaNs do.
+    pub fn of(entries: impl IntoIterator<Item = (Value, Value)>) -> Result<Value, Error> {
+        let map = Value::from_pairs(entries.into_iter().take_while(|_| tick().is_ok()));
+        tick().map(|()| Self::wrap(&map))
+    }
+}
 
 impl Object for Dict {
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
@@ -50,6 +69,42 @@ impl Object for Dict {
     }
 }
 
+/// The only mutable value. As in Jinja2, it is not a map, and is compared by identity.
+pub(super) struct Namespace(Mutex<Attributes>);
+
+type Attributes = BTreeMap<Arc<str>, Value>;
+
+impl Namespace {
+    pub fn new(attributes: Attributes) -> Self {
+        Self(Mutex::new(attributes))
+    }
+
+    pub fn attributes(&self) -> MutexGuard<'_, Attributes> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Omits the attributes, which may lead back to the namespace.
+impl fmt::Debug for Namespace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("<Namespace>")
+    }
+}
+
+impl Object for Namespace {
+    fn repr(self: &Arc<Self>) -> ObjectRepr {
+        ObjectRepr::Plain
+    }
+
+    fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
+        self.get_value_by_str(key.as_str()?)
+    }
+
+    fn get_value_by_str(self: &Arc<Self>, key: &str) -> Option<Value> {
+        self.attributes().get(key).cloned()
+    }
+}
+
 /// A bound method.
 #[derive(Debug)]
 pub(super) struct Method {
@@ -60,6 +115,10 @@ pub(super) struct Method {
 impl Method {
     pub fn of(value: Value, name: &str) -> Value {
         Value::from_object(Self { of: value, name: name.to_owned() })
+    }
+
+    pub fn receiver(&self) -> &Value {
+        &self.of
     }
 }
 
@@ -83,7 +142,7 @@ impl Generator {
         Ok(Value::from_object(Self(Mutex::new(items))))
     }
 
-    fn remaining(&self) -> MutexGuard<'_, VecDeque<Value>> {
+    pub fn remaining(&self) -> MutexGuard<'_, VecDeque<Value>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
