@@ -40,7 +40,7 @@ pub mod chat {
 pub mod checkpoint {
     pub use crate::weights::checkpoint::Checkpoint;
 
-    use std::{fs, io, path::Path};
+    use std::{io, path::Path};
 
     use crate::weights::{config::ModelConfig, error::LoadError};
 
@@ -48,8 +48,9 @@ pub mod checkpoint {
     pub fn read_config(dir: &Path) -> Result<ModelConfig, LoadError> {
         let path = dir.join("config.json");
         let file = path.display().to_string();
-        match fs::read_to_string(&path) {
-            Ok(text) => ModelConfig::parse(&text).map_err(|source| LoadError::Config { file, source }),
+        match coel_weights::internal::read_model_file("config.json", &path) {
+            Ok(bytes) => ModelConfig::parse(&String::from_utf8_lossy(&bytes))
+                .map_err(|source| LoadError::Config { file, source }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 Err(LoadError::NotACheckpoint { dir: dir.display().to_string(), file: "config.json" })
             }

@@ -64,6 +64,7 @@ impl EmbeddingTokenizer {
         let tokenizer = guarded(|| {
             let json = coel_weights::input::text::decode(json).map_err(|error| damaged(&error.to_string()))?;
             serde_json::from_str::<serde::de::IgnoredAny>(&json).map_err(|error| damaged(&error.to_string()))?;
+            tokenizer::limits::check(&json, &declared)?;
             let build = || tokenizer::encoder::<ModelWrapper>(json.as_bytes(), &declared, config.vocab_size);
             let mut encoder = tokenizers::Tokenizer::from(in_turn(json.len(), build)?);
             let vocab_size = encoder.get_vocab_size(false);

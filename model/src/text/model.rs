@@ -12,7 +12,6 @@ mod turns;
 use std::{
     borrow::Cow,
     collections::BTreeMap,
-    fs,
     path::PathBuf,
     sync::{Arc, Mutex, PoisonError},
 };
@@ -31,6 +30,7 @@ use crate::text::{
     },
 };
 use coel_weights::input;
+use coel_weights::internal::read_model_file;
 use coel_weights::{checkpoint::Checkpoint, config::ModelConfig, model_files::TIKTOKEN};
 
 /// Why a model's text files cannot be used.
@@ -78,7 +78,8 @@ impl TextModel {
     pub fn from_paths(config: &ModelConfig, paths: Vec<(String, PathBuf)>) -> Result<Self, TextError> {
         let mut files = BTreeMap::new();
         for (name, path) in paths {
-            let bytes = fs::read(&path).map_err(|source| TextError::Io { file: path.display().to_string(), source })?;
+            let bytes = read_model_file(&name, &path)
+                .map_err(|source| TextError::Io { file: path.display().to_string(), source })?;
             files.insert(name, bytes);
         }
         Self::from_files(config, &files)

@@ -16,6 +16,7 @@ mod detokenizer;
 mod ends;
 mod fragments;
 pub(crate) mod lazy;
+pub(super) mod limits;
 mod packed;
 mod pieces;
 pub(crate) mod splice;
@@ -134,6 +135,7 @@ impl Tokenizer {
     fn parse(tokenizer_json: &[u8], config: &TokenizerConfig, vocab_size: usize) -> Result<Self, TokenizerError> {
         let decoded = coel_weights::input::text::decode(tokenizer_json);
         let decoded = decoded.map_err(|error| TokenizerError::Malformed(error.to_string()))?;
+        limits::check(&decoded, config)?;
         let tokenizer_json = decoded.as_bytes();
         let decoder = TokenDecoder::from_tokenizer_json(tokenizer_json)?;
         let encoder = encoder::<LazyModel>(tokenizer_json, config, vocab_size)?;

@@ -18,7 +18,7 @@ use coel_weights::{
     config::{ConfigError, ModelConfig, ModelSpec},
     hub_cache,
     input::{self, fault, target},
-    internal::head_tensors,
+    internal::{head_tensors, read_model_file},
     layout::{self, Role, TensorSpec},
     matrix::DType,
     parts::{Entry, Part, TensorRange, frame, part_kinds},
@@ -303,7 +303,7 @@ fn read_shape(like: &str) -> Result<(Value, Files), SynthError> {
     let dir = &hub_cache::checkpoint(folder_of(Path::new(like)));
     let path = dir.join("config.json");
     let named = |path: &Path, source| SynthError::Io { file: path.display().to_string(), source };
-    let text = fs::read(&path).map_err(|source| match source.kind() {
+    let text = read_model_file("config.json", &path).map_err(|source| match source.kind() {
         io::ErrorKind::NotFound if !like.contains('/') && !dir.is_symlink() => SynthError::Unknown(like.to_owned()),
         _ => named(&path, source),
     })?;
@@ -312,7 +312,10 @@ fn read_shape(like: &str) -> Result<(Value, Files), SynthError> {
         source: ConfigError::Malformed(error),
     })?;
     let others = files_beside(dir).into_iter().filter(|(name, _)| name != "config.json");
-    let read = |(name, path): (String, PathBuf)| Ok((name, fs::read(&path).map_err(|source| named(&path, source))?));
+    let read = |(name, path): (String, PathBuf)| {
+        let bytes = read_model_file(&name, &path).map_err(|source| named(&path, source))?;
+        Ok((name, bytes))
+    };
     let files = others.map(read).collect::<Result<_, SynthError>>()?;
     Ok((json, files))
 }

@@ -17,7 +17,7 @@ use coel_model::weights::hub_cache;
 use coel_model::weights::input::fault;
 use coel_model::weights::internal::{
     GgufTokenizerError, embedder_tokenizer, gguf_paths, gguf_tensors, gguf_tensors_where, load_error_names, map_files,
-    safetensors_where, whole_part,
+    read_model_file, safetensors_where, whole_part,
 };
 use coel_model::weights::parts::Part;
 use coel_model::weights::tensors::{ElementType, Tensors};
@@ -158,7 +158,7 @@ impl FoundEncoder {
             let separate = projector.map(header).transpose()?;
             TowerConfig::from_gguf(separate.as_ref().unwrap_or(&own), &own.metadata)?
         } else {
-            TowerConfig::from_files(&|name| fs::read(model.dir().join(name)).ok())?
+            TowerConfig::from_files(&|name| read_optional(model.dir(), name))?
         };
         let Some(config) = config else { return Ok(None) };
         let needs = &|name: &str| config.needs(name);
@@ -239,13 +239,23 @@ fn safetensors(paths: &[PathBuf], keep: &dyn Fn(&str) -> bool) -> Result<Tensors
     shards.collect::<Result<Vec<_>, _>>().and_then(Tensors::merge)
 }
 
+/// A file of settings that have defaults.
+fn read_optional(dir: &Path, name: &str) -> Option<Vec<u8>> {
+    let path = dir.join(name);
+    let read = read_model_file(name, &path);
+    if let Some(error) = read.as_ref().err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
+        tracing::warn!("ignoring {}", fault::explain(&path, error));
+    }
+    read.ok()
+}
+
 /// Reads those of `names` that exist. A broken link is an error, because the vectors may depend on that file.
 fn read_files(dir: &Path, names: &[&str]) -> Result<Files, EncoderError> {
     let mut files = Files::new();
     for &name in names {
         let path = dir.join(name);
         if path.symlink_metadata().is_ok() {
-            let bytes = fs::read(&path).map_err(fault::at(&path)).map_err(EncoderError::Read)?;
+            let bytes = read_model_file(name, &path).map_err(fault::at(&path)).map_err(EncoderError::Read)?;
             files.insert(name.into(), bytes);
         }
     }

@@ -5,7 +5,7 @@
 
 use std::any::TypeId;
 use std::fs;
-use std::io::{ErrorKind, Read};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
@@ -14,6 +14,7 @@ use coel_cloud::{Location, LocationError};
 use coel_model::weights::checkpoint::{Checkpoint, folder_of};
 use coel_model::weights::input::fault;
 use coel_model::weights::input::path::{PathError, clean};
+use coel_model::weights::internal::read_bytes;
 
 use super::Failure;
 use crate::catalog::encoder_files::is_embedder;
@@ -136,6 +137,9 @@ pub(super) struct FileForNode {
     is_copy: bool,
 }
 
+/// The size limit of a [`FileForNode`] that must be copied.
+const PIPED_BYTES_MAX: u64 = 1 << 30;
+
 impl FileForNode {
     pub fn new(path: &Path, data: &Path) -> Result<Self, Failure> {
         if let Ok(real) = coel_os::path::canonicalize(path)
@@ -144,8 +148,7 @@ impl FileForNode {
         {
             return Ok(Self { path: real, is_copy: false });
         }
-        let mut bytes = Vec::new();
-        coel_os::file::open(path).and_then(|mut file| file.read_to_end(&mut bytes)).map_err(fault::at(path))?;
+        let bytes = read_bytes(path, PIPED_BYTES_MAX).map_err(fault::at(path))?;
         let copy = Self { path: for_node(&data.join(format!("input-{}.tmp", std::process::id())))?, is_copy: true };
         fs::write(&copy.path, bytes).map_err(fault::at(&copy.path))?;
         Ok(copy)

@@ -12,6 +12,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use coel_base::internal::shell_flag;
 use coel_model::weights::input::{fault, json};
+use coel_model::weights::internal::read_regular;
 use coel_store::replace_file;
 use serde::{Deserialize, Serialize};
 
@@ -79,7 +80,7 @@ impl Settings {
 
     /// Reads the data folder's settings. Keys that only a later release knows are skipped.
     pub(super) fn read(data: &Path) -> Result<Self, ConfigError> {
-        let read = match std::fs::read(data.join(FILE_NAME)) {
+        let read = match read_regular(&data.join(FILE_NAME), super::toml_file::BYTES_MAX as u64) {
             Ok(bytes) => json::parse::<Self>(&bytes).map_err(|error| error.to_string()),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
             Err(error) => Err(fault::cause(&data.join(FILE_NAME), &error)),

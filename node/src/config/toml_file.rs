@@ -13,6 +13,8 @@ use super::spelling;
 
 /// Size limit. A larger file is assumed not to be a configuration file.
 pub const BYTES_MAX: usize = 4 << 20;
+/// A longer file must be valid as it is, because repairs take quadratic time in the length of a line.
+const REPAIRED_BYTES_MAX: usize = 64 << 10;
 /// Suffixes of keys whose values are hidden in errors.
 const SECRETS: [&str; 5] = ["key", "hf_token", "secret", "password", "invite"];
 /// Keys with such a suffix that are a switch or a path.
@@ -70,7 +72,7 @@ impl Document {
         if DeTable::parse(text).is_ok() {
             return Ok(Self(text.to_owned()));
         }
-        let repaired = Self(repair(text));
+        let repaired = Self(if text.len() <= REPAIRED_BYTES_MAX { repair(text) } else { text.to_owned() });
         let Some(error) = DeTable::parse(&repaired.0).err() else { return Ok(repaired) };
         let on_secret = if is_repeated(error.message()) { OnSecret::Show } else { OnSecret::Hide };
         Err(repaired.locate(error.span(), on_secret, |line| syntax_cause(line, error.message())))

@@ -4,12 +4,13 @@
 //! them is the GGUF file. Since Ollama 0.40, a name is a link in `manifests-v2`, and may point to a list with one
 //! manifest per runner.
 
-use std::io::{ErrorKind, Read};
+use std::io::ErrorKind;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use coel_model::weights::input::{fault, json, path::clean};
+use coel_model::weights::internal::read_regular;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -172,9 +173,7 @@ fn child(folder: &Path, name: &str) -> io::Result<PathBuf> {
 }
 
 fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, OllamaError> {
-    let mut bytes = Vec::new();
-    let read = fs::File::open(path).and_then(|file| file.take(MANIFEST_BYTES_MAX).read_to_end(&mut bytes));
-    read.map_err(fault::at(path)).map_err(OllamaError::Read)?;
+    let bytes = read_regular(path, MANIFEST_BYTES_MAX).map_err(fault::at(path)).map_err(OllamaError::Read)?;
     json::parse(&bytes).map_err(|cause| OllamaError::Malformed { path: path.to_owned(), cause })
 }
 

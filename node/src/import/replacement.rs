@@ -6,6 +6,7 @@ use std::sync::Arc;
 use coel_adapters::{AdapterError, BaseModel};
 use coel_cloud::Location;
 use coel_model::weights::hub_cache;
+use coel_model::weights::internal::read_model_file;
 use coel_store::internal::{MeshState, Provenance};
 use coel_store::{BlobId, Bounds, Manifest, ModelId, Segment};
 
@@ -48,7 +49,7 @@ fn local_place(importer: &Importer, path: &str) -> String {
 /// A commit-independent name for `path`, if it is in the Hugging Face cache's snapshot of the default branch.
 fn on_cached_branch(path: &Path) -> Option<String> {
     let repository = path.ancestors().filter(|dir| hub_cache::repository(dir).is_some()).last()?;
-    let commit = std::fs::read_to_string(repository.join("refs/main")).ok()?;
+    let commit = String::from_utf8(read_model_file("main", &repository.join("refs/main")).ok()?).ok()?;
     let file = path.strip_prefix(repository.join("snapshots").join(commit.trim())).ok()?;
     Some(format!("main/{} in {}", file.display(), repository.display()))
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use coel_weights::input::{json, text};
+use coel_weights::internal::check_regular;
 use fancy_regex::Regex;
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -11,7 +12,7 @@ use super::folder::unusable;
 use crate::AdapterError;
 
 /// Ample even with a pattern for every module of a large model.
-const BYTES_MAX: usize = 16 << 20;
+pub(super) const BYTES_MAX: usize = 16 << 20;
 
 /// The first PEFT release in which A is the input-side factor of a fused expert parameter. Earlier ones swap A and B.
 pub(super) const ORIENTED_SINCE: [u64; 3] = [0, 19, 1];
@@ -60,6 +61,7 @@ pub(super) struct Config {
 
 impl Config {
     pub fn read(path: &Path) -> Result<Self, AdapterError> {
+        check_regular(path).map_err(|error| unusable(path, error.to_string()))?;
         let text = text::read_at_most(path, BYTES_MAX).map_err(AdapterError::Io)?;
         let malformed = |error: serde_json::Error| unusable(path, error.to_string());
         check_variant(&json::parse_text(&text).map_err(malformed)?)?;

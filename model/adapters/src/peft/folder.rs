@@ -11,6 +11,7 @@ use coel_weights::{
     atomic_file::write_file,
     hub_cache,
     input::{fault, target},
+    internal::{check_regular, read_regular},
 };
 
 use super::{foreign, templates};
@@ -81,6 +82,7 @@ pub(super) fn weights(path: &Path, dir: &Path) -> Result<PathBuf, AdapterError> 
                    save_pretrained(DIR, safe_serialization=True)";
         return Err(unusable(&dir.join(PICKLE_FILE), why));
     }
+    check_regular(&file).map_err(at(&file))?;
     foreign::check(if names_weights_file { path } else { dir })?;
     Ok(file)
 }
@@ -137,7 +139,9 @@ pub(super) fn write(
         // Remove the old configuration first, so that no reader pairs it with new files. It can stay if only the
         // weights change.
         let touches_templates = !stale.is_empty() || !chat.is_empty();
-        if fs::read(dir.join(CONFIG_FILE)).is_ok_and(|old| old != config || touches_templates) {
+        if read_regular(&dir.join(CONFIG_FILE), super::config::BYTES_MAX as u64)
+            .is_ok_and(|old| old != config || touches_templates)
+        {
             fs::remove_file(dir.join(CONFIG_FILE))?;
         }
         stale.iter().try_for_each(|file| fs::remove_file(dir.join(file)))?;

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, fs, io, path::Path};
 use coel_weights::{
     atomic_file::write_file,
     input::{json, text},
+    internal::{TEMPLATE_BYTES_MAX, TEMPLATES_MAX},
     model_files::{TEMPLATE_DIR, files_beside, template_name},
 };
 use serde_json::Value;
@@ -53,10 +54,13 @@ pub(super) fn configured(dir: &Path) -> Result<ChatFormat, AdapterError> {
 /// The `configured` format with the Jinja files of `dir`, which take precedence. `None` if there is no template.
 pub(super) fn read(dir: &Path, configured: ChatFormat) -> Result<Option<ChatFormat>, AdapterError> {
     let mut templates = if dir.join(JINJA).is_file() { BTreeMap::new() } else { configured.templates };
-    for (file, path) in files_beside(dir) {
-        if let Some(name) = name_of(&file) {
-            templates.insert(name.into(), read_text(&path)?);
-        }
+    let files = files_beside(dir);
+    let named: Vec<_> = files.iter().filter_map(|(file, path)| Some((name_of(file)?, path))).collect();
+    if templates.len().max(named.len()) > TEMPLATES_MAX {
+        return Err(unusable(dir, format!("it has more than {TEMPLATES_MAX} chat templates, the limit")));
+    }
+    for (name, path) in named {
+        templates.insert(name.into(), text::read_at_most(path, TEMPLATE_BYTES_MAX).map_err(AdapterError::Io)?);
     }
     templates.retain(|_, source| !source.trim().is_empty());
     if templates.values().map(String::len).sum::<usize>() > TEMPLATES_BYTES_MAX {

@@ -60,7 +60,7 @@ fn only_valid_sampling_defaults_are_loaded() {
 
 /// The bundled model's [`TextModel`], with the `changed` files replaced or added and `padding` extra token ids.
 pub(crate) fn load(changed: &[(&str, &str)], padding: usize) -> Result<TextModel, TextError> {
-    let read = |name: &str| fs::read(format!("{}/fixture/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    let read = |name: &str| std::fs::read(format!("{}/fixture/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap();
     let mut config = ModelConfig::parse(std::str::from_utf8(&read("config.json")).unwrap()).unwrap();
     config.vocab_size = fixture().vocab_size() + padding;
     let mut files = BTreeMap::from([("tokenizer.json".to_owned(), read("tokenizer.json"))]);
@@ -72,7 +72,7 @@ pub(crate) fn load(changed: &[(&str, &str)], padding: usize) -> Result<TextModel
 pub(crate) fn published() -> impl Iterator<Item = (PathBuf, TextModel)> {
     let mut config = ModelConfig::parse(include_str!("../../../fixture/config.json")).unwrap();
     (config.vocab_size, config.eos_token_id) = (1 << 20, Vec::new());
-    fs::read_dir(std::env::var_os("COEL_TEXT_MODELS").expect("COEL_TEXT_MODELS")).unwrap().map(move |entry| {
+    std::fs::read_dir(std::env::var_os("COEL_TEXT_MODELS").expect("COEL_TEXT_MODELS")).unwrap().map(move |entry| {
         let dir = entry.unwrap().path();
         let model = TextModel::from_paths(&config, coel_weights::model_files::files_beside(&dir)).unwrap();
         (dir, model)

@@ -3,7 +3,7 @@
 //! `special_tokens_map.json` and `added_tokens.json` are the older form of `added_tokens_decoder`, and count only if
 //! `tokenizer_config.json` lacks that key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coel_weights::input::json;
 use serde_json::{Map, Value};
@@ -19,6 +19,8 @@ const STANDARD_NAMES: [&str; 4] = ["bos_token", "eos_token", "unk_token", "pad_t
 const NAME_ORDER: [&str; 7] =
     ["bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token"];
 const EXTRA_KEYS: [&str; 2] = ["additional_special_tokens", "extra_special_tokens"];
+/// The most special tokens with a name, such as `eos_token`. Published models have up to about twenty.
+const NAMED_MAX: usize = 256;
 
 /// A checkpoint's files by name.
 pub(crate) type Files<'a> = BTreeMap<&'a str, &'a [u8]>;
@@ -61,10 +63,11 @@ impl TokenizerConfig {
             config.overrides = true;
         } else {
             config.read_special(&object(files, SPECIAL_TOKENS)?, SPECIAL_TOKENS)?;
+            let special: BTreeSet<_> = config.special().map(|token| token.content.clone()).collect();
             for (content, id) in object(files, ADDED_TOKENS)? {
                 let reason = || format!("the id of {content:?} is {id}");
                 let id = id.as_u64().ok_or_else(|| ConfigError { file: ADDED_TOKENS, reason: reason() })?;
-                let is_special = config.special().any(|token| token.content == content);
+                let is_special = special.contains(&content);
                 config.added.insert(id, AddedToken::from(content, is_special));
             }
         }
@@ -78,6 +81,9 @@ impl TokenizerConfig {
         self.extra.extend(extra().filter_map(Value::as_array).flatten().filter_map(|value| token(value, true)));
         let named = json.iter().filter(|(name, _)| name.ends_with("_token"));
         for (name, value) in named.chain(extra().filter_map(Value::as_object).flatten()) {
+            if self.named.len() > NAMED_MAX {
+                return Err(ConfigError { file, reason: format!("it names more than {NAMED_MAX} tokens, the limit") });
+            }
             self.named.retain(|(known, _)| known != name);
             match token(value, true) {
                 Some(token) => self.named.push((name.clone(), token)),
@@ -90,6 +96,11 @@ impl TokenizerConfig {
 
     fn special(&self) -> impl Iterator<Item = &AddedToken> {
         self.named.iter().map(|(_, token)| token).chain(&self.extra)
+    }
+
+    /// The text of every token that the files declare.
+    pub(super) fn declared(&self) -> impl Iterator<Item = &str> {
+        self.added.values().chain(self.special()).map(|token| token.content.as_str())
     }
 
     /// The special tokens that have a name, as (name, text).

@@ -53,10 +53,14 @@ struct Layer {
     settings: Value,
 }
 
+fn read_settings(path: &Path) -> std::io::Result<String> {
+    coel_model::weights::input::text::read_at_most(path, crate::config::toml_file::BYTES_MAX)
+}
+
 impl Layer {
     /// `None` for a file that Codex cannot use either.
     fn read(path: PathBuf) -> Option<Self> {
-        let settings = toml::from_str(&fs::read_to_string(&path).ok()?).ok()?;
+        let settings = toml::from_str(&read_settings(&path).ok()?).ok()?;
         Some(Self { place: path.display().to_string(), folder: path.parent()?.to_owned(), settings })
     }
 
@@ -149,7 +153,7 @@ fn avoid_proxy(
     inherited: &BTreeMap<String, String>,
 ) -> Result<(), Conflict> {
     let mut in_file = BTreeMap::new();
-    for (name, value) in fs::read_to_string(file).unwrap_or_default().lines().filter_map(|line| line.split_once('=')) {
+    for (name, value) in read_settings(file).unwrap_or_default().lines().filter_map(|line| line.split_once('=')) {
         let name = name.trim().trim_start_matches("export ").trim();
         let value = value.split(" #").next().unwrap_or_default().trim().trim_matches(['"', '\'']);
         in_file.insert(name.to_owned(), value.to_owned());

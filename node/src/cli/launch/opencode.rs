@@ -7,6 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use coel_model::weights::input::text::read_at_most;
 use coel_os::access::{Open, open_private};
 use serde_json::{Value, json};
 
@@ -26,6 +27,8 @@ const ROUTING: [&str; 6] = [
 ];
 /// The settings are passed in one variable, whose length the operating system limits.
 const SETTINGS_BYTES_MAX: usize = if cfg!(windows) { 30_000 } else { 120_000 };
+/// The size limit of the configuration that opencode prints.
+const PRINTED_BYTES_MAX: usize = 16 << 20;
 
 /// Adds overrides to `recipe`, and checks that they take effect. `program` is `None` if opencode is not installed.
 pub(super) fn confine(
@@ -67,7 +70,7 @@ fn resolve(mut opencode: Command, project: Option<&Path>) -> Result<Value, Resol
     let output = open_private(&path, Open::New)?;
     let status = opencode.args(["debug", "config"]).stdin(Stdio::null()).stdout(output).stderr(Stdio::null()).status();
     drop(opencode);
-    let printed = fs::read_to_string(&path);
+    let printed = read_at_most(&path, PRINTED_BYTES_MAX);
     fs::remove_file(&path)?;
     match status? {
         status if status.success() => Ok(parse(&printed?)?),

@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use coel_base::internal::shell_word;
+use coel_base::internal::shell_operand;
 
 use super::{line, models};
 use crate::config::Size;
@@ -40,7 +40,7 @@ pub fn description(out: &mut impl Write, model: &Description) -> io::Result<()> 
 }
 
 fn replaced_template(model: &str) -> String {
-    format!("replaced; `coel model template {}` shows it, and --reset restores the checkpoint's", shell_word(model))
+    format!("replaced; `coel model template {}` shows it, and --reset restores the checkpoint's", shell_operand(model))
 }
 
 fn parameters(count: u64) -> String {

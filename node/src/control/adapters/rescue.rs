@@ -5,8 +5,9 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use coel_adapters::stored::{LAYER_BYTES_MAX, Manifest};
+use coel_adapters::stored::{LAYER_BYTES_MAX, MANIFEST_BYTES_MAX, Manifest};
 use coel_adapters::{Adapter, AdapterError, check_name};
+use coel_model::weights::internal::read_regular;
 use coel_os::access::create_private_folder;
 use coel_store::{AdapterVersion, BlobId, ModelId, replace_file};
 use coel_transfer::sources::SourceFault;
@@ -127,12 +128,12 @@ pub(crate) fn read(dir: &Path) -> Result<Option<Adapter>, AdapterError> {
     if !dir.join(MANIFEST_FILE).is_file() {
         return Ok(None);
     }
-    let file = |name: &str| {
+    let file = |name: &str, bytes_max: u64| {
         let path = dir.join(name);
-        fs::read(&path).map_err(|error| AdapterError::Path { path, why: error.to_string() })
+        read_regular(&path, bytes_max).map_err(|error| AdapterError::Path { path, why: error.to_string() })
     };
-    let manifest = Manifest::decode(&file(MANIFEST_FILE)?)?;
-    manifest.load(.., |entry| file(&layer_file(entry.layer))).map(Some)
+    let manifest = Manifest::decode(&file(MANIFEST_FILE, MANIFEST_BYTES_MAX as u64)?)?;
+    manifest.load(.., |entry| file(&layer_file(entry.layer), entry.bytes)).map(Some)
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use coel_cloud::internal::choose_projector;
 use coel_cloud::{File, Location, Repository};
 use coel_model::weights::checkpoint::{Checkpoint, weight_files};
 use coel_model::weights::error::LoadError;
+use coel_model::weights::internal::model_file_bytes_max;
 use coel_model::weights::internal::read_spec;
 use coel_model::weights::parts::parts;
 use coel_model::weights::slicing::quantized::ExactOnly;
@@ -23,8 +24,6 @@ use super::{
 use crate::catalog::encoder_files::{FoundEncoder, KIND_FILES, is_embedder, projector_beside};
 
 pub(super) const CONFIG: &str = "config.json";
-/// Size limit of a metadata file. The largest tokenizers have about 40 MB.
-const FILE_BYTES_MAX: u64 = 256 << 20;
 
 /// The `mmproj` file of a model that is already open.
 struct Projector {
@@ -56,7 +55,7 @@ impl LocalCopy<'_> {
         // `config.json` is the last of the `KIND_FILES`, because its check reads the others.
         names.sort_by_key(|name| (!KIND_FILES.contains(name), *name == CONFIG));
         for name in names {
-            let content = self.repository.read_whole(name, FILE_BYTES_MAX).await?;
+            let content = self.repository.read_whole(name, model_file_bytes_max(name)).await?;
             let path = self.folder.join(name);
             tokio::fs::create_dir_all(path.parent().unwrap_or(self.folder)).await.map_err(io_error(&path))?;
             tokio::fs::write(&path, content).await.map_err(io_error(&path))?;
