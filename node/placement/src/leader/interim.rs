@@ -58,6 +58,11 @@ impl Interim {
         self.bridge = None;
     }
 
+    /// Forgets a failed search, because budgets, settings or stages may have changed.
+    pub fn search_again(&mut self) {
+        self.insufficient = None;
+    }
+
     /// Whether time alone may make an interim layout due.
     pub fn has_deadline(&self) -> bool {
         self.waiting_since.is_some() && self.insufficient.is_none()

@@ -77,12 +77,14 @@ struct Recorded {
 }
 
 impl Rollout {
+    /// The next step towards `aim`. `is_interim` means that the deployed layout stands in for it.
     pub fn step(
         &mut self,
         facts: &PlanFacts,
         model: &ModelFacts,
         aim: &Aim,
         reason: &Reason,
+        is_interim: bool,
         now: Instant,
     ) -> RolloutStep {
         let deployment = facts.state.deployment(model.id);
@@ -104,15 +106,16 @@ impl Rollout {
         let is_usable = |placed: &&Placement| {
             keeps_stages || can_wait || is_serving(&model.sizes, deployment, placed, &facts.down())
         };
+        // An interim layout counts as serving while it loads.
+        let needs_preparing =
+            |placed: &Placement| (is_interim && !keeps_stages) || interrupts(facts, deployment, placed, &plan.stages);
         let mut action = match facts.state.placement_of(model.id).filter(is_usable) {
             None => self.deploy(facts, model, deployment, plan, plan.layout(), reason),
             Some(placed) if keeps_stages && withdrawal.is_none() && self.is_done(plan, placed) => Action::default(),
-            Some(placed) if interrupts(facts, deployment, placed, &plan.stages) => {
-                match self.prepare(facts, model, deployment, plan, now) {
-                    Some(step) => return step,
-                    None => self.deploy(facts, model, deployment, plan, plan.layout(), reason),
-                }
-            }
+            Some(placed) if needs_preparing(placed) => match self.prepare(facts, model, deployment, plan, now) {
+                Some(step) => return step,
+                None => self.deploy(facts, model, deployment, plan, plan.layout(), reason),
+            },
             Some(placed) => {
                 let present: BTreeSet<NodeId> = plan.candidates.iter().map(|candidate| candidate.node).collect();
                 // A live node that the plan no longer uses serves its experts until their new hosts are ready.

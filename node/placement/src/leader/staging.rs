@@ -203,7 +203,7 @@ impl Staging {
         let deployment = facts.state.deployment(model.id);
         if !deployment.is_staged() && (!facts.has_stages() || facts.state.settings.split == Split::Experts) {
             self.clear_target(facts.state.settings.split);
-            return self.rollout.step(facts, model, &Aim::Experts, &Reason::Mesh(Cause::Setting), now);
+            return self.rollout.step(facts, model, &Aim::Experts, &Reason::Mesh(Cause::Setting), false, now);
         }
         self.track_deployed(facts, deployment, now);
         if !deployment.is_staged() && !unavailable.waited_for.is_empty() {
@@ -230,7 +230,8 @@ impl Staging {
         {
             return self.rollout.deploy(facts, model, deployment, &plan, plan.layout(), reason).into();
         }
-        self.rollout.step(facts, model, aim, reason, now)
+        let is_interim = self.interim.target(&deployment.stages).is_some();
+        self.rollout.step(facts, model, aim, reason, is_interim, now)
     }
 
     /// Whether time alone may change the next step.
@@ -275,6 +276,7 @@ impl Staging {
         if !goal.nodes().is_disjoint(&facts.down()) {
             return None;
         }
+        self.interim.search_again();
         let change = self.change_to(&goal, &facts.state);
         let mut trigger = self.trigger(&goal, change.is_some(), &facts.state);
         // An interim layout gets no more protection than any other has when a node joins.

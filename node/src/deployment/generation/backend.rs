@@ -27,7 +27,7 @@ use super::reload::ReloadWatch;
 use super::{Counted, internal};
 use crate::base::system::run_blocking;
 use crate::deployment::experts::wait::{ExpertWait, wait};
-use crate::deployment::hosting::LoadedModel;
+use crate::deployment::hosting::{KvNeed, LoadedModel};
 use crate::deployment::stages::prefixes::Prompt;
 use crate::deployment::stages::{self, RouteHints, StageClient, StageFailure, StageReply};
 
@@ -47,6 +47,7 @@ pub(super) struct Local {
     pub client: Option<StageClient>,
     /// The tokens that the session has computed. They are recorded so that other nodes can locate this prefix.
     computed: Vec<u32>,
+    need: KvNeed,
 }
 
 pub(super) struct Staged {
@@ -125,7 +126,8 @@ impl Completion {
         if is_local && let Some(model) = self.node.loaded.whole() {
             // A node's stages do not overlap, so the one that runs all layers is its only stage.
             let device = self.node.loaded.stages().first().map_or(0, |(device, _)| *device);
-            self.node.loaded.kv_growth().make_room(&model.engine, tokens.len()).await;
+            let need = self.node.loaded.kv_growth().begin();
+            need.make_room(&model.engine, tokens.len()).await;
             if seeks_prefix && let Some(stages) = &stages {
                 stages.gather(device, prefix, located.clone()).await;
             }
@@ -136,7 +138,7 @@ impl Completion {
                 if let (Some(client), Some(watch)) = (&client, self.prefill.local_watch()) {
                     client.follow_session(watch);
                 }
-                return Ok(Backend::Local(Box::new(Local { model, session, client, computed: Vec::new() })));
+                return Ok(Backend::Local(Box::new(Local { model, session, client, computed: Vec::new(), need })));
             }
         }
 
@@ -300,7 +302,7 @@ impl Completion {
         let position = local.session.used();
         let outdone = local.client.as_ref().map(|it| it.outdone.clone()).unwrap_or_default();
         loop {
-            self.node.loaded.kv_growth().make_room(&local.model.engine, position + tokens.len()).await;
+            local.need.make_room(&local.model.engine, position + tokens.len()).await;
             let result = outdone.run_until_cancelled(self.step_once(&mut local.session, tokens, step)).await;
             let error = match result {
                 // `outdone` was cancelled: a much faster route is available.

@@ -504,7 +504,7 @@ impl Loaded {
     pub(super) fn clear(&self) {
         self.0.peaks.send_replace(BTreeMap::new());
         self.0.kv_holds.clear_ceilings();
-        self.0.kv_growth.offer(0);
+        self.0.kv_growth.offer(Default::default());
         self.0.running.send_replace(BTreeMap::new());
         self.0.held.send_replace(Arc::default());
         self.0.paged.send_replace(Arc::default());

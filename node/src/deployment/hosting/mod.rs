@@ -56,6 +56,7 @@ use coel_store::{BlobId, Blobs, Split};
 pub use blobs::{PartStore, WantedPart};
 pub(crate) use broker::Broker;
 pub(crate) use driver::run_until;
+pub(crate) use kv_growth::KvNeed;
 pub(crate) use kv_holds::KvHold;
 pub use loaded::{HeldExperts, LoadProgress, Loaded, LoadedModel, Released, WeakLoaded};
 pub use slicing::make as make_slices;

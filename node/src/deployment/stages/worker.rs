@@ -36,7 +36,7 @@ use super::topology::{layers_of, model_tag};
 use super::{Stages, images, profile};
 use crate::base::ids;
 use crate::base::system::run_blocking;
-use crate::deployment::hosting::{KvHold, LoadedModel};
+use crate::deployment::hosting::{KvHold, KvNeed, LoadedModel};
 use crate::mesh::planning::routing;
 
 /// Up to this many logits, sampling inline is faster than handing it to another thread.
@@ -67,6 +67,7 @@ struct Work {
     watch: PromptWatch,
     /// Keeps the pool large enough for the session.
     kv: Option<KvHold>,
+    need: Option<KvNeed>,
     /// The step that the next job will probably ask for. Cleared when its computation starts.
     expected: Option<Step>,
     /// The step that was computed ahead, with its result and duration.
@@ -108,6 +109,7 @@ impl Worker {
             images: ImageLayout::default(),
             watch: watch.clone(),
             kv: None,
+            need: None,
             expected: None,
             ahead: None,
             confirmed: confirmed.clone(),
@@ -242,7 +244,7 @@ impl Work {
         self.adapter = job.adapter;
         self.ahead = None;
         let growth = self.stages.0.node.loaded.kv_growth();
-        growth.make_room(engine, job.tokens.len()).await;
+        self.need.get_or_insert_with(|| growth.begin()).make_room(engine, job.tokens.len()).await;
         let prompt = Prompt { tokens: &job.tokens, images: &self.images, adapter: job.adapter };
         if job.may_store && job.stages.is_some() && self.session.is_none() {
             self.stages.gather(self.device, prompt, None).await;
@@ -297,7 +299,9 @@ impl Work {
     }
 
     async fn compute(&mut self, model: &LoadedModel, job: Run) -> Result<Outcome, Fault> {
-        self.stages.0.node.loaded.kv_growth().make_room(&model.engine, job.compute.end).await;
+        if let Some(need) = &self.need {
+            need.make_room(&model.engine, job.compute.end).await;
+        }
         let began = Instant::now();
         let ahead = self.ahead.take().filter(|(step, ..)| step.is(&job));
         if let Some(kv) = &mut self.kv {

@@ -288,7 +288,13 @@ fn the_importer_pages_until_its_peer_has_fetched_a_first_stage() {
     let offer = mesh.facts.members.get_mut(&NodeId(2)).unwrap().offer.as_mut().unwrap();
     Arc::make_mut(offer).holds = crate::budget::Holdings::of(MODEL, &model.manifest, |_| false);
     mesh.stuck.insert(NodeId(2));
-    assert_eq!(mesh.settle(), ["deploy", "prepare"]);
+    // The importer takes a while to load.
+    for _ in 0..4 {
+        mesh.step();
+    }
+    mesh.work();
+    mesh.settle();
+    assert_eq!(mesh.log, ["deploy", "prepare"]);
     assert_eq!((mesh.stages(), mesh.context_tokens()), (vec![(1, 0..48)], 32_768));
     assert!(mesh.after(300).is_empty());
 

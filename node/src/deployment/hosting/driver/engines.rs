@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::super::blobs::trunk_parts;
-use super::super::machine::{EngineStart, EngineState, Role};
+use super::super::machine::{EngineStart, EngineState, LentContext, Role};
 use super::{Driver, Event, Fault, Hosted, HostingError, Stop};
 use crate::base::system::{run_blocking, trim_heap};
 use crate::budget::LOADS_MAX;
@@ -227,6 +227,8 @@ impl Driver {
         let resized = match tokens {
             Some(tokens) => {
                 let engine = self.engine(index).engine;
+                // A request may have grown since the size was chosen. The next pass makes room for it.
+                let tokens = tokens.max(self.node.loaded.kv_growth().running_tokens().min(engine.kv_tokens()));
                 let _copies = self.charge_resize(&engine);
                 resize_kv(&engine, tokens).await
             }
@@ -242,9 +244,9 @@ impl Driver {
         resized.map_err(|error| HostingError::load("the KV cache", error))
     }
 
-    pub(super) fn lend_context(&self, index: u8, tokens: usize) {
+    pub(super) fn lend_context(&self, index: u8, context: LentContext) {
         let loaded = &self.node.loaded;
-        if loaded.kv_growth().offer(tokens) {
+        if loaded.kv_growth().offer(context) {
             loaded.note_profile_changed();
             if loaded.running().borrow().contains_key(&index) {
                 self.announce(index);

@@ -339,7 +339,7 @@ impl Driver {
                 self.await_requests(index, tokens, holds.until_within(tokens)).await?
             }
             Action::SetKvPool(index, tokens) => self.set_kv_pool(index, tokens).await?,
-            Action::LendContext(index, tokens) => self.lend_context(index, tokens),
+            Action::LendContext(index, context) => self.lend_context(index, context),
             Action::FlushPrefixCache(index) => self.flush_prefix_cache(index).await,
             Action::FetchTrunk(index, trunk) => self.fetch_trunk(&self.with_trunk(index, trunk).await?).await?,
             Action::LoadTrunk(index, trunk) => self.load_trunk(index, trunk).await?,

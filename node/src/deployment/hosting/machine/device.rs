@@ -49,6 +49,7 @@ impl DeviceStep {
             S::SwapTrunk,
             S::LoadMtpFromDisk,
             S::BeginPaging,
+            S::FitKvPool,
             S::LoadExperts,
             S::EndPaging,
         ],

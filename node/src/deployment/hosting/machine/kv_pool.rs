@@ -15,7 +15,7 @@ use coel_store::Slot;
 
 use super::super::budget::Budget;
 use super::super::is_gpu;
-use super::{Action, DeviceView, EngineState, Machine, Role, Survey, victims};
+use super::{Action, DeviceView, EngineState, LentContext, Machine, Role, Survey, victims};
 use crate::budget::ModelSizes;
 use crate::config::Limits;
 use crate::placement::ModelFacts;
@@ -99,13 +99,24 @@ impl DeviceView<'_> {
             return None;
         }
         let tokens = needed.min(self.lent_context()?);
-        (tokens > sizes.grown_kv_tokens(&self.limits, *trunk, self.peak_expert_bytes())).then_some(tokens)
+        (tokens > sizes.grown_kv_tokens(&self.allowed(), *trunk, self.peak_expert_bytes())).then_some(tokens)
+    }
+
+    /// The largest pool that fits beside all of the device's experts, or else the smallest one.
+    fn resident_kv_tokens(&self) -> usize {
+        let EngineState { sizes, role, trunk, .. } = self.engine;
+        let limits = self.beside_adapters(self.machine.budget(self.index).net());
+        let grown = sizes.grown_kv_tokens(&limits, *trunk, self.peak_expert_bytes());
+        let reserved = self.machine.planned_kv_tokens(self.model, self.index, role);
+        let needed_bytes = sizes.fixed_bytes_with(reserved, limits.kv, *trunk) + self.peak_expert_bytes();
+        if needed_bytes <= sizes.memory_bytes(&limits, *trunk) { grown.max(reserved) } else { grown }
     }
 
     /// Offers the lent context, and resizes the pool.
     pub fn fit_kv_pool(&self) -> Vec<Action> {
         let lent = self.lent_context();
-        let offer = lent.map(|tokens| Action::LendContext(self.index, tokens));
+        let offer = lent.map(|tokens| LentContext { tokens, resident_tokens: self.resident_kv_tokens() });
+        let offer = offer.map(|context| Action::LendContext(self.index, context));
         offer.into_iter().chain(self.resize_kv_pool(lent.unwrap_or(0))).collect()
     }
 
@@ -160,7 +171,8 @@ impl DeviceView<'_> {
         if *pool_tokens < needed {
             // A request is waiting. The pool grows as soon as the experts have made room.
             let more_bytes = sizes.kv_bytes(needed, self.limits.kv) - sizes.kv_bytes(*pool_tokens, self.limits.kv);
-            let fits = self.engine.ledger.total() + more_bytes <= sizes.memory_bytes(&self.limits, self.engine.trunk);
+            let bytes_max = sizes.memory_bytes(&self.beside_adapters(self.limits), self.engine.trunk);
+            let fits = self.engine.ledger.total() + more_bytes <= bytes_max;
             return vec![Action::SetKvPool(self.index, fits.then_some(needed))];
         }
         // A resize preempts running requests, so grow the pool only while no request uses it.

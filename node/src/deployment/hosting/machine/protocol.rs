@@ -152,6 +152,14 @@ impl ExpertBudget {
     }
 }
 
+/// The context that a device offers at the expense of its experts. The default is none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LentContext {
+    pub tokens: usize,
+    /// The pool size that displaces no experts.
+    pub resident_tokens: usize,
+}
+
 /// One expert to fetch and hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExpertLoad {
@@ -202,8 +210,8 @@ pub enum Action {
     AwaitLongRequests(u8, usize),
     /// Resize the KV pool if a size is given, and lift the limit on new requests.
     SetKvPool(u8, Option<usize>),
-    /// Offer a context of this many tokens, to which the KV pool grows when a request needs it.
-    LendContext(u8, usize),
+    /// Offer a context to which the KV pool grows when a request needs it.
+    LendContext(u8, LentContext),
     FlushPrefixCache(u8),
     /// Download the trunk to disk.
     FetchTrunk(u8, Precision),
