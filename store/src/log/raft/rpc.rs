@@ -405,7 +405,7 @@ mod tests {
     fn the_encoding_of_a_proposal_is_pinned() {
         // Changing these bytes requires a new protocol version.
         let request = RpcRequest::Propose { command: Command::Leave { node: NodeId(3) }, wait_ms: 7 };
-        let mut bytes = b"\x12\x83\x50".to_vec();
+        let mut bytes = b"\x13\x83\x50".to_vec();
         bytes.extend([1; 16]);
         bytes.extend(b"\x02\xa1\x67Propose\xa2\x67command\xa1\x65Leave\xa1\x64node\x03\x67wait_ms\x07");
         assert_eq!(envelope(request).encode().unwrap(), bytes);

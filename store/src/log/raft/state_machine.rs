@@ -349,8 +349,9 @@ mod tests {
         let (replicated, mut history) = (after(MeshState::default(), [entry]), History::default());
         assert_eq!(replicated.settings.replicas(), 3);
         history.push(replicated.applied, 1);
-        let newer = cbor::to_vec(&(9, State::default(), &history)).unwrap();
-        assert!(contents(&newer, None).unwrap_err().to_string().contains("snapshot format 9"));
+        let unknown = SNAPSHOT_FORMAT + 1;
+        let newer = cbor::to_vec(&(unknown, State::default(), &history)).unwrap();
+        assert!(contents(&newer, None).unwrap_err().to_string().contains(&format!("snapshot format {unknown}")));
         let released = cbor::to_vec(&(6, &replicated, &history)).unwrap();
         assert_eq!(contents(&released, Some(log_id(7))).unwrap().0, replicated);
         let bytes = snapshot_bytes(&replicated, &history).unwrap();
