@@ -44,6 +44,7 @@ use crate::text::model::{TextError, TextModel};
 use crate::text::sequence::{Emitted, GenerateParams, Sequence, SequenceError};
 use crate::text::tokenizer::{BREAK, Tokenizer};
 use crate::tools::generate::{Generation, LocalError, LocalModel};
+pub use crate::tools::local::Reply;
 pub use crate::tools::survey::noise::REFERENCE_ERROR;
 
 /// `setup` with the smaller pool of recurrent state that `cut` describes.
@@ -250,7 +251,24 @@ pub fn open_with_mtp(
     executor: ExecutorKind,
     adapter: crate::nn::adapter::RowAdapter,
 ) -> Result<LocalModel, LocalError> {
-    LocalModel::load(dir, options, executor, None, adapter, true)
+    LocalModel::load(dir, options, executor, None, adapter, None, true)
+}
+
+/// Opens a local model for one reply. With `loads_mtp`, like [`open_with_mtp`].
+pub fn open_for_reply(
+    dir: &std::path::Path,
+    options: &crate::tools::local::LocalOptions,
+    executor: ExecutorKind,
+    adapter: crate::nn::adapter::RowAdapter,
+    reply: Reply,
+    loads_mtp: bool,
+) -> Result<LocalModel, LocalError> {
+    LocalModel::load(dir, options, executor, None, adapter, Some(reply), loads_mtp)
+}
+
+/// Like [`check_prompt`](crate::tools::text_file::check_prompt), before the model is opened.
+pub fn check_prompt_length(text: &TextModel, context: usize, prompt: &str) -> Result<(), String> {
+    crate::tools::text_file::check_length(&text.tokenizer, context, prompt)
 }
 
 /// Makes `model` hold the experts that it offloads from a GPU as a node does: in copies, and not in mapped files. `dir`

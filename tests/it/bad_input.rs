@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::support::{Copy, MODEL, coel, fixture, launcher, post, run, testnet, turn};
+use crate::support::{Copy, MODEL, QUESTION, coel, fixture, launcher, post, run, testnet, turn};
 
 async fn generate(copy: &Copy) -> crate::support::Ended {
     coel(["generate", "--model", copy.dir().to_str().unwrap(), "--max-tokens", "1", "Hello"]).await
@@ -127,6 +127,19 @@ async fn unusable_model_errors_name_the_cause() {
     std::fs::remove_file(copy.dir().join("config.json")).unwrap();
     generate(&copy).await.refused(1, &["config.json"]);
     coel(["generate", "--model", "/nowhere", "Hello"]).await.refused(1, &["/nowhere"]);
+}
+
+#[tokio::test]
+async fn a_context_that_exceeds_the_memory_budget_is_not_reserved_for_a_short_reply() {
+    let _turn = turn().await;
+    let copy = Copy::new();
+    copy.edit("config.json", |config| config["max_position_embeddings"] = json!(1 << 20));
+    let dir = copy.dir();
+    let generate = ["generate", "--model", dir.to_str().unwrap(), "--device", "cpu", "--memory", "512MiB", "--chat"];
+    let bounded = coel([&generate[..], &["--max-tokens", "4", QUESTION]].concat()).await;
+    assert!(bounded.code == Some(0) && !bounded.stderr.contains("shortened"), "{bounded:#?}");
+    let open = coel([&generate[..], &[QUESTION]].concat()).await;
+    assert!(open.printed().contains("Paris") && open.stderr.contains("the context is shortened"), "{open:#?}");
 }
 
 #[tokio::test]

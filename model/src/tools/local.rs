@@ -12,7 +12,7 @@ mod precision;
 
 use std::{io, path::Path};
 
-use self::plan::{Memories, MemoryPlan};
+use self::plan::{Contexts, Host, Memories, MemoryPlan};
 pub use self::precision::Resolved;
 use super::text_file::READING_BYTES;
 use crate::{
@@ -109,6 +109,26 @@ pub struct LocalModel {
     pub text: TextModel,
 }
 
+/// The one reply that a model is opened for. Its KV cache is no longer than that needs.
+pub struct Reply {
+    /// From [`Reply::load_text`].
+    pub text: TextModel,
+    pub prompt_tokens: usize,
+    pub max_tokens: Option<usize>,
+}
+
+impl Reply {
+    /// Loads a model's tokenizer and chat template ahead of its weights. Also returns its context length.
+    pub fn load_text(dir: &Path) -> Result<(TextModel, usize), LocalError> {
+        let folder = ModelFolder::open(dir)?;
+        Ok((load_text(&folder)?, folder.config().max_position_embeddings))
+    }
+}
+
+fn load_text(folder: &ModelFolder) -> Result<TextModel, LocalError> {
+    Ok(TextModel::load(folder.config(), &folder.read_files()?.into_iter().collect())?)
+}
+
 /// Options for opening a local model.
 #[derive(Clone, Debug)]
 pub struct LocalOptions {
@@ -117,7 +137,7 @@ pub struct LocalOptions {
     pub experts: Precision,
     /// Compute threads; 0 uses all cores.
     pub threads: usize,
-    /// Tokens of KV cache. The default is one full context, or less on a GPU that has no space for it.
+    /// Tokens of KV cache. The default is one full context, or less if the memory has no space for it.
     pub kv_tokens: Option<usize>,
     /// The precision of the KV cache.
     pub kv: KvPrecision,
@@ -189,7 +209,7 @@ impl LocalModel {
         logit_rows: Option<usize>,
         adapter: RowAdapter,
     ) -> Result<Self, LocalError> {
-        Self::load(dir, options, executor, logit_rows, adapter, false)
+        Self::load(dir, options, executor, logit_rows, adapter, None, false)
     }
 
     /// Like [`open_adapted`](Self::open_adapted).
@@ -201,6 +221,7 @@ impl LocalModel {
         executor: ExecutorKind,
         logit_rows: Option<usize>,
         adapter: RowAdapter,
+        reply: Option<Reply>,
         loads_mtp: bool,
     ) -> Result<Self, LocalError> {
         let folder = ModelFolder::open(dir)?;
@@ -216,7 +237,11 @@ impl LocalModel {
         let kv_tokens = options.kv_tokens.map(|tokens| tokens.min(kv_tokens_max));
         let options = &LocalOptions { kv_tokens, trunk: resolved.trunk, experts: resolved.experts, ..options.clone() };
         folder.verify(options.trunk, options.experts)?;
-        let text = TextModel::load(config, &folder.read_files()?.into_iter().collect())?;
+        let context = config.max_position_embeddings;
+        let (text, contexts) = match reply {
+            Some(reply) => (reply.text, Contexts::of_reply(context, reply.prompt_tokens, reply.max_tokens)),
+            None => (load_text(&folder)?, Contexts::any(context)),
+        };
         let logit_bytes = |rows: usize| (rows * config.vocab_size) as u64 * size_of::<f32>() as u64;
         let text_bytes = logit_rows.map_or(0, |rows| READING_BYTES + logit_bytes(rows));
         // An adapter's weights are already resident. Reserve memory for their BF16 copy, which is made on first use and
@@ -225,12 +250,22 @@ impl LocalModel {
         let reserved = text_bytes + adapter_bytes;
         let process = resident_bytes() + reserved;
         if let Some(budget) = options.memory {
-            check_slicing(&folder, process, options, executor, budget).map_err(LocalError::with_margin)?;
+            let shortest = LocalOptions { kv_tokens: kv_tokens.or(Some(contexts.least)), ..options.clone() };
+            check_slicing(&folder, process, &shortest, executor, budget).map_err(LocalError::with_margin)?;
         }
         let trunk = folder.trunk(options.trunk)?;
         let device_reserved = adapter.as_ref().map_or(0, |adapter| adapter.device_bytes());
-        let loader =
-            Loader { folder: &folder, trunk, process, reserved, device_reserved, options, executor, loads_mtp };
+        let loader = Loader {
+            folder: &folder,
+            trunk,
+            process,
+            reserved,
+            device_reserved,
+            options,
+            contexts,
+            executor,
+            loads_mtp,
+        };
         let engine = loader.select_device_and_load().map_err(LocalError::with_margin)?;
         Ok(Self { engine: engine.with_sessions(SessionOptions::default().with_adapter(adapter)), text })
     }
@@ -273,13 +308,14 @@ struct Loader<'a> {
     /// Bytes that an adapter will take on a GPU.
     device_reserved: u64,
     options: &'a LocalOptions,
+    contexts: Contexts,
     executor: ExecutorKind,
     loads_mtp: bool,
 }
 
 impl Loader<'_> {
-    fn context(&self) -> usize {
-        self.folder.config().max_position_embeddings
+    fn host(&self) -> Host {
+        Host { memory_bytes: memory_bytes(), can_page: !is_sliced_on_load(self.folder, self.options.experts) }
     }
 
     fn needs(&self, kv_tokens: usize) -> Needs {
@@ -302,7 +338,8 @@ impl Loader<'_> {
                 if has_vram {
                     return Err(LocalError::NoDevice);
                 }
-                return self.load(device, MemoryPlan::single(options, self.context()));
+                let plan = MemoryPlan::single(options, self.contexts, self.host(), |tokens| self.needs(tokens));
+                return self.load(device, plan);
             };
             match self.load_on_gpu(device, gpu) {
                 Err(LocalError::Engine(error)) if options.device == Device::Auto && !has_vram => {
@@ -323,7 +360,7 @@ impl Loader<'_> {
         if is_limited_by_free && options.vram.is_some() {
             tracing::warn!("--vram is more than the GPU has free; using {} MiB", mib(gpu.budget(options.vram)));
         }
-        let plan = match MemoryPlan::on_gpu(options, self.context(), gpu, |tokens| self.needs(tokens)) {
+        let plan = match MemoryPlan::on_gpu(options, self.contexts, self.host(), gpu, |tokens| self.needs(tokens)) {
             Ok(plan) => plan,
             // The limit is the GPU's free memory, so replace the usual error, which suggests raising --vram.
             Err(DeviceTooSmall { budget, least, trunk, kv, buffers }) if is_limited_by_free => {
@@ -336,11 +373,6 @@ impl Loader<'_> {
             }
             Err(short) => return Err(short.into()),
         };
-        if options.kv_tokens.is_none() && plan.kv_tokens < self.context() {
-            let tokens = plan.kv_tokens;
-            let context = self.context();
-            tracing::warn!("the context is shortened from {context} to {tokens} tokens to fit the memory of {device}");
-        }
         self.load(device, plan)
     }
 
@@ -355,12 +387,19 @@ impl Loader<'_> {
         if readers > 0 {
             options.readers = readers;
         }
-        match memories {
-            Memories::One(budget) => self.load_in_one_memory(device, options, budget),
+        let engine = match memories {
+            Memories::One(budget) => self.load_in_one_memory(device, options, budget)?,
             Memories::Two { device_experts, host } => {
-                self.load_with_offload(device, options, device_experts, host, shared_bytes)
+                self.load_with_offload(device, options, device_experts, host, shared_bytes)?
             }
+        };
+        let wanted = self.contexts.most;
+        if self.options.kv_tokens.is_none() && kv_tokens < wanted {
+            tracing::warn!(
+                "the context is shortened from {wanted} to {kv_tokens} tokens to fit the memory of {device}"
+            );
         }
+        Ok(engine)
     }
 
     fn start(&self, device: Device, options: EngineOptions) -> Result<Engine, EngineError> {

@@ -98,12 +98,17 @@ impl Rereadable {
 /// Generation checks the exact length.
 pub fn check_prompt(model: &LocalModel, prompt: &str) -> Result<(), String> {
     let context = model.engine.config().max_position_embeddings.min(model.engine.kv_tokens());
+    check_length(&model.text.tokenizer, context, prompt)
+}
+
+/// [`check_prompt`] for a model of `context` tokens.
+pub(crate) fn check_length(tokenizer: &Tokenizer, context: usize, prompt: &str) -> Result<(), String> {
     let mut splicer = Splicer::new(Cuts::FILE);
     let mut tokens = 0;
     for character in prompt.chars() {
         splicer.push(character.encode_utf8(&mut [0; 4]));
         if !splicer.needs_text() {
-            let Ok(piece) = next_tokens(&mut splicer, &model.text.tokenizer) else { break };
+            let Ok(piece) = next_tokens(&mut splicer, tokenizer) else { break };
             tokens += piece.len();
             if tokens > context {
                 return Err(format!(

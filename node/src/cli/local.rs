@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use clap::Args;
-use coel_model::internal::{DraftSetup, Speculation, open_with_mtp, threads_or_default};
+use coel_model::internal::{DraftSetup, Reply, Speculation, open_for_reply, threads_or_default};
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::nn::adapter::{LoadedAdapter, RowAdapter};
 use coel_model::serve::device::Device;
@@ -29,9 +29,6 @@ use crate::config::Size;
 pub use self::eval::Eval;
 pub use self::generate::Generate;
 pub use self::routing::{FitGateBias, Trace};
-
-/// Context length for `eval --qa` and `eval --reference` if the model's full context does not fit in memory.
-const SHORT_CONTEXT_TOKENS: usize = 2048;
 
 /// A model on this machine.
 #[derive(Debug, Args)]
@@ -186,26 +183,16 @@ impl LocalArgs {
     }
 
     /// Opens the model for a tool that reads text files. The tool's `logit_rows` rows of logits count against the
-    /// memory budget. The KV cache has `window` tokens if given. Otherwise it has the full context, or
-    /// [`SHORT_CONTEXT_TOKENS`] if that does not fit.
+    /// memory budget. The KV cache has `window` tokens if given, and otherwise as much of the full context as fits.
     pub(super) fn open_for_texts(
         &self,
         window: Option<usize>,
         logit_rows: usize,
         measure_recall: bool,
     ) -> Result<LocalModel, Failure> {
-        let options = LocalOptions { measure_recall, ..self.options()? };
+        let options = LocalOptions { kv_tokens: window, measure_recall, ..self.options()? };
         let adapter = self.load_adapter()?;
-        let open = |kv_tokens| {
-            let options = LocalOptions { kv_tokens, ..options.clone() };
-            LocalModel::open_adapted(&self.model, &options, self.executor, Some(logit_rows), adapter.clone())
-        };
-        self.with_predictor(match open(window) {
-            Err(LocalError::TooSmall(_) | LocalError::Slicing { .. } | LocalError::Pool { .. }) if window.is_none() => {
-                open(Some(SHORT_CONTEXT_TOKENS))?
-            }
-            opened => opened?,
-        })
+        self.with_predictor(LocalModel::open_adapted(&self.model, &options, self.executor, Some(logit_rows), adapter)?)
     }
 
     fn options(&self) -> Result<LocalOptions, Failure> {
@@ -229,14 +216,28 @@ impl LocalArgs {
         self.with_predictor(LocalModel::open_adapted(&self.model, &options, self.executor, None, self.load_adapter()?)?)
     }
 
-    /// Opens the model and its drafters within one budget.
-    fn open_speculating(&self, draft: Option<&Path>) -> Result<(LocalModel, Speculation), Failure> {
+    /// Opens the model for one reply, without speculation.
+    fn open_plain(&self, reply: Reply) -> Result<LocalModel, Failure> {
+        let options = self.options()?;
+        let loads_mtp = false;
+        self.with_predictor(open_for_reply(
+            &self.model,
+            &options,
+            self.executor,
+            self.load_adapter()?,
+            reply,
+            loads_mtp,
+        )?)
+    }
+
+    /// Opens the model for one reply, and its drafters, within one budget.
+    fn open_speculating(&self, reply: Reply, draft: Option<&Path>) -> Result<(LocalModel, Speculation), Failure> {
         let mut options = self.options()?;
         let adapter = self.load_adapter()?;
-        let Some(source) = draft else {
-            let model = open_with_mtp(&self.model, &options, self.executor, adapter)?;
-            return Ok((self.with_predictor(model)?, Speculation::on()));
-        };
+        let loads_mtp = draft.is_none();
+        let open =
+            |options: &LocalOptions| open_for_reply(&self.model, options, self.executor, adapter, reply, loads_mtp);
+        let Some(source) = draft else { return Ok((self.with_predictor(open(&options)?)?, Speculation::on())) };
         let LocalOptions { device, threads, vram, .. } = options;
         // The draft model is charged to the GPU's budget if there is one. The main model gets what is left.
         let (flag, limit) =
@@ -244,7 +245,7 @@ impl LocalArgs {
         let budget = limit.map(|bytes| (flag, bytes));
         let draft = draft::open(source, DraftSetup { device, threads, low_priority: false, budget })?;
         *limit = limit.map(|bytes| bytes - draft.bytes());
-        let opened = LocalModel::open_adapted(&self.model, &options, self.executor, None, adapter);
+        let opened = open(&options);
         let model =
             self.with_predictor(opened.map_err(|error| draft::add_to_refusal(error, draft.bytes(), vram.is_some()))?)?;
         draft.check(&model.text.tokenizer).map_err(Failure::usage)?;

@@ -1,14 +1,66 @@
-//! Decides where a local model's weights go and how long its context is, from the options and the GPU's memory.
+//! Decides where a local model's weights go and how long its context is, from the options and the memory.
 
 use super::LocalOptions;
 use crate::budget::{
-    fit::{DeviceTooSmall, Needs},
-    gpu::{GpuMemory, KV_TOKENS_USUAL, shorter_contexts},
+    fit::{DeviceTooSmall, Fit, Needs},
+    gpu::{GpuMemory, KV_TOKENS_MIN, KV_TOKENS_USUAL, shorter_contexts},
 };
 
-/// Limits the default KV cache to `1 / KV_SHARE_DIVISOR` of the GPU memory left after the trunk and buffers. The limit
-/// does not apply with `--vram`, if all experts fit, or to contexts of up to [`KV_TOKENS_USUAL`].
+/// Limits the default KV cache to `1 / KV_SHARE_DIVISOR` of the memory left after the trunk and buffers. The limit does
+/// not apply with `--vram`, if all experts fit, or to contexts of up to [`Contexts::usual`].
 const KV_SHARE_DIVISOR: u64 = 4;
+/// The KV cache for a reply is a multiple of this.
+const REPLY_STEP_TOKENS: usize = 256;
+
+/// The lengths that a default KV cache may have, in tokens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Contexts {
+    pub least: usize,
+    /// The cache is not shortened below this to make space for experts.
+    usual: usize,
+    pub most: usize,
+}
+
+impl Contexts {
+    /// For any use of a model with this `context` length.
+    pub fn any(context: usize) -> Self {
+        Self::of_reply(context, 0, None)
+    }
+
+    /// For one reply of up to `max_tokens` to a prompt.
+    pub fn of_reply(context: usize, prompt_tokens: usize, max_tokens: Option<usize>) -> Self {
+        let with_reply = |tokens: usize| {
+            let total = prompt_tokens.saturating_add(tokens).clamp(1, context.max(1));
+            total.next_multiple_of(REPLY_STEP_TOKENS).min(context)
+        };
+        let most = max_tokens.map_or(context, with_reply);
+        let usual = with_reply(max_tokens.unwrap_or(KV_TOKENS_USUAL));
+        Self { least: with_reply(KV_TOKENS_MIN).min(most), usual, most }
+    }
+
+    /// The lengths to try, longest first.
+    fn lengths(self) -> Vec<usize> {
+        let mut lengths = Vec::from_iter(shorter_contexts(self.most).filter(|tokens| *tokens > self.least));
+        lengths.extend([self.usual, self.least]);
+        lengths.sort_unstable_by(|a, b| b.cmp(a));
+        lengths.dedup();
+        lengths
+    }
+
+    /// Whether a cache of `tokens` and `kv_bytes` leaves enough to the experts, which get `expert_bytes`.
+    fn is_modest(self, tokens: usize, kv_bytes: u64, expert_bytes: u64) -> bool {
+        tokens <= self.usual || kv_bytes <= (kv_bytes + expert_bytes) / KV_SHARE_DIVISOR
+    }
+}
+
+/// What limits a KV cache in host memory, besides `--memory`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Host {
+    /// The memory that the process may use.
+    pub memory_bytes: u64,
+    /// Whether the experts have files to be paged from.
+    pub can_page: bool,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct MemoryPlan {
@@ -27,23 +79,36 @@ pub(super) enum Memories {
 }
 
 impl MemoryPlan {
-    /// Everything on one device, within `--memory`. `context` is the model's context length.
-    pub fn single(options: &LocalOptions, context: usize) -> Self {
-        Self {
-            kv_tokens: options.kv_tokens.unwrap_or(context),
-            memories: Memories::One(options.memory),
-            shared_bytes: 0,
-        }
+    /// Everything on one device, within `--memory`. `needs` describes the model with a KV cache of the given size.
+    pub fn single(options: &LocalOptions, contexts: Contexts, host: Host, needs: impl Fn(usize) -> Needs) -> Self {
+        let default = || {
+            let mut lengths = contexts.lengths();
+            lengths.retain(|tokens| needs(*tokens).kv <= host.memory_bytes);
+            let Some(budget) = options.memory else { return lengths.first().copied() };
+            let resident = lengths.iter().copied().find(|tokens| needs(*tokens).fit(budget) == Ok(Fit::All));
+            let pages_modestly = |tokens: &usize| {
+                let needs = needs(*tokens);
+                let fit = needs.fit(budget);
+                matches!(fit, Ok(Fit::DiskOffload { experts, .. }) if contexts.is_modest(*tokens, needs.kv, experts))
+            };
+            if !host.can_page || resident >= Some(contexts.usual) {
+                return resident;
+            }
+            lengths.into_iter().find(pages_modestly).or(resident)
+        };
+        let kv_tokens = options.kv_tokens.or_else(default).unwrap_or(contexts.least);
+        Self { kv_tokens, memories: Memories::One(options.memory), shared_bytes: 0 }
     }
 
-    /// The plan for `gpu`. `needs` describes the model with a KV cache of the given size, without the GPU's overhead.
+    /// The plan for `gpu`. `needs` does not include the GPU's overhead.
     pub fn on_gpu(
         options: &LocalOptions,
-        context: usize,
+        contexts: Contexts,
+        host: Host,
         gpu: GpuMemory,
         needs: impl Fn(usize) -> Needs,
     ) -> Result<Self, DeviceTooSmall> {
-        let single = Self::single(options, context);
+        let single = Self::single(options, contexts, host, &needs);
         let budget = gpu.budget(options.vram);
         let with_overhead = |tokens| {
             let needs = needs(tokens);
@@ -63,13 +128,12 @@ impl MemoryPlan {
         let is_acceptable = |tokens: &usize| {
             let needs = with_overhead(*tokens);
             needs.fit_device(budget).is_ok_and(|left| {
-                let is_modest = *tokens <= KV_TOKENS_USUAL || needs.kv <= (needs.kv + left) / KV_SHARE_DIVISOR;
-                options.vram.is_some() || left >= needs.experts || is_modest
+                options.vram.is_some() || left >= needs.experts || contexts.is_modest(*tokens, needs.kv, left)
             })
         };
         // The longest acceptable context, or else the shortest.
-        let default = || shorter_contexts(context).find(is_acceptable).or(shorter_contexts(context).last());
-        let kv_tokens = options.kv_tokens.or_else(default).unwrap_or(context);
+        let default = || contexts.lengths().into_iter().find(is_acceptable);
+        let kv_tokens = options.kv_tokens.or_else(default).unwrap_or(contexts.least);
         let needs = with_overhead(kv_tokens);
         let device_experts = needs.fit_device(budget)?;
         let memories = match total.map(|total| total - usable) {
@@ -91,6 +155,7 @@ mod tests {
 
     const CONTEXT: usize = 32_768;
     const EXPERTS: u64 = 100_000;
+    const HOST: Host = Host { memory_bytes: u64::MAX, can_page: true };
     /// Trunk, buffers and overhead.
     const FIXED: u64 = 10_000 + 500 + 1500;
 
@@ -113,7 +178,8 @@ mod tests {
     fn plan(free: u64, options: LocalOptions) -> Result<(usize, Memories), DeviceTooSmall> {
         // A total of 0 makes the default headroom 0.
         let gpu = GpuMemory { overhead: 1500, ..GpuMemory::discrete(free, 0) };
-        MemoryPlan::on_gpu(&options, CONTEXT, gpu, needs).map(|plan| (plan.kv_tokens, plan.memories))
+        MemoryPlan::on_gpu(&options, Contexts::any(CONTEXT), HOST, gpu, needs)
+            .map(|plan| (plan.kv_tokens, plan.memories))
     }
 
     fn two(kv_tokens: usize, device_experts: u64, host: Option<u64>) -> Result<(usize, Memories), DeviceTooSmall> {
@@ -132,11 +198,36 @@ mod tests {
         assert_eq!((short.least, short.kv, short.buffers), (FIXED + 1024, 1024, 2000));
     }
 
+    /// The KV cache on a CPU whose budget has `left` bytes for it and the experts.
+    fn on_cpu(left: Option<u64>, contexts: Contexts, host: Host) -> usize {
+        let options = LocalOptions { memory: left.map(|left| 100 + 11_000 + 500 + left), ..LocalOptions::default() };
+        MemoryPlan::single(&options, contexts, host, needs).kv_tokens
+    }
+
+    #[test]
+    fn a_reply_gets_the_cache_that_it_needs() {
+        let with = |left, prompt, max_tokens| on_cpu(left, Contexts::of_reply(CONTEXT, prompt, max_tokens), HOST);
+        assert_eq!([None, Some(2000)].map(|left| with(left, 5, Some(4))), [256; 2]);
+        assert_eq!(with(Some(EXPERTS + 8192), 100, Some(20_000)), 20_224, "experts are paged for it");
+        assert_eq!(with(Some(20_000), 9000, None), 13_312, "the prompt and a usual reply");
+        assert_eq!(with(Some(10_000), 9000, Some(usize::MAX)), 10_240);
+        assert_eq!(with(None, 2 * CONTEXT, Some(4)), CONTEXT);
+    }
+
+    #[test]
+    fn default_context_shrinks_to_fit_host_memory() {
+        let with = |left, host| on_cpu(left, Contexts::any(CONTEXT), host);
+        assert_eq!([32_768, 9000, 2048].map(|left| with(Some(EXPERTS + left), HOST)), [32_768, 8192, 16_384]);
+        assert_eq!([40_000, 5000, 0].map(|left| with(Some(left), HOST)), [8192, 4096, 1024]);
+        assert_eq!(with(Some(EXPERTS + 2048), Host { can_page: false, ..HOST }), 2048);
+        assert_eq!([with(None, HOST), with(None, Host { memory_bytes: 20_000, ..HOST })], [CONTEXT, 16_384]);
+    }
+
     #[test]
     fn unified_memory_is_not_budgeted_twice() {
         let shared = |free, is_shared| {
             let gpu = GpuMemory { overhead: 1500, is_shared, ..GpuMemory::discrete(free, 0) };
-            MemoryPlan::on_gpu(&LocalOptions::default(), 1024, gpu, needs).unwrap().shared_bytes
+            MemoryPlan::on_gpu(&LocalOptions::default(), Contexts::any(1024), HOST, gpu, needs).unwrap().shared_bytes
         };
         assert_eq!([shared(50_000, false), shared(50_000, true)], [0, 50_000]);
         assert_eq!(shared(1 << 30, true), FIXED + 1024 + EXPERTS, "only the memory that the model uses counts");

@@ -4,12 +4,11 @@ use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 
 use clap::Args;
-use coel_model::internal::{Speculation, run_speculating, with_chat_format};
+use coel_model::internal::{Reply, Speculation, check_prompt_length, run_speculating, with_chat_format};
 use coel_model::kernels::is_batch_invariant;
 use coel_model::text::chat::Message;
 use coel_model::text::sampling::SamplingParams;
 use coel_model::text::sequence::{GenerateParams, Sequence};
-use coel_model::tools::text_file;
 
 use super::LocalArgs;
 use crate::cli::console::ReplyText;
@@ -87,16 +86,24 @@ impl Generate {
         let prompt = stdin::before_prompt(self.prompt, self.stdin)?;
         let format = template::read(self.chat_template.as_deref())?;
         self.local.fetch()?;
-        let (mut model, speculation) = if self.speculate.unwrap_or(true) {
-            self.local.open_speculating(self.draft.as_deref())?
-        } else {
-            (self.local.open_with(None, false)?, Speculation::off())
-        };
+        let (mut text, context) = Reply::load_text(self.local.dir())?;
         if let Some(format) = &format {
-            model.text = with_chat_format(&model.text, format)
+            text = with_chat_format(&text, format)
                 .map_err(|why| Failure::new(format!("the chat template cannot be used: {why}")))?;
         }
-        text_file::check_prompt(&model, &prompt).map_err(Failure::new)?;
+        check_prompt_length(&text, context, &prompt).map_err(Failure::new)?;
+        let is_chat = self.chat || format.is_some();
+        let prompt = if is_chat {
+            text.chat_prompt(&vec![Message::user(&prompt)].into())?
+        } else {
+            text.tokenizer.encode(&prompt, true)?
+        };
+        let wanted = Reply { text, prompt_tokens: prompt.len(), max_tokens: self.max_tokens };
+        let (model, speculation) = if self.speculate.unwrap_or(true) {
+            self.local.open_speculating(wanted, self.draft.as_deref())?
+        } else {
+            (self.local.open_plain(wanted)?, Speculation::off())
+        };
         let json = self.output.json;
         let mut reply = ReplyText::new(std::io::stdout().is_terminal());
         // The callback cannot fail, so it keeps the first write error here.
@@ -107,13 +114,11 @@ impl Generate {
                 write_result = write!(stdout, "{}", reply.push(&emitted.text)).and_then(|()| stdout.flush());
             }
         };
-        let context = model.engine.config().max_position_embeddings.min(model.engine.kv_tokens());
-        let new_sequence = |prompt| Sequence::new(prompt, params, context, model.text.tokenizer.clone());
-        let sequence = if self.chat || format.is_some() {
-            new_sequence(model.text.chat_prompt(&vec![Message::user(&prompt)].into())?)?.starting_text().chat_reply()
-        } else {
-            new_sequence(model.text.tokenizer.encode(&prompt, true)?)?
-        };
+        let context = context.min(model.engine.kv_tokens());
+        let mut sequence = Sequence::new(prompt, params, context, model.text.tokenizer.clone())?;
+        if is_chat {
+            sequence = sequence.starting_text().chat_reply();
+        }
         let (answer, drafts) = run_speculating(&model, sequence, speculation, show)?;
         write_result?;
         if json {
