@@ -89,6 +89,7 @@ mod policies;
 #[cfg(target_os = "linux")]
 mod power_cut;
 mod precision;
+mod predictions;
 mod predictor;
 mod prefill;
 mod prefix_routing;

@@ -173,6 +173,7 @@ impl PlanArgs {
         details.relabel(&labels);
 
         show(&proposal, &pipeline, &details.rungs)?;
+        print::measured_speeds(&mut std::io::stdout(), &details)?;
         print::source_type(&mut std::io::stdout(), details.source_type.as_deref(), &details.rungs)?;
         // `layers` counts only the layers that have experts.
         let is_dense = proposal.layers == 0;

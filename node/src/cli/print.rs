@@ -90,6 +90,16 @@ pub(super) fn slow_replies(busy_nodes: &[String]) -> Option<String> {
         .then(|| format!("{} {verb} busy with other programs, which slows replies", single_line(&names)))
 }
 
+/// Prints the decode speeds that were measured on the present layout, if it has served.
+pub(super) fn measured_speeds(out: &mut impl Write, details: &PlacementDetails) -> std::io::Result<()> {
+    let each = details.measured_speeds.iter().map(|speed| {
+        let decimals = if speed.tokens_s < 1.0 { 2 } else { 1 };
+        format!("{:.decimals$} tokens/s on {}", speed.tokens_s, single_line(&speed.name))
+    });
+    let Some(speeds) = each.reduce(|all, next| format!("{all}, {next}")) else { return Ok(()) };
+    writeln!(out, "measured  decode of recent requests: {speeds}")
+}
+
 fn load(out: &mut impl Write, details: &PlacementDetails) -> std::io::Result<()> {
     for allowance in &details.allowances {
         if let Some(load) = allowance.describe() {

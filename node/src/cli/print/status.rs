@@ -190,6 +190,7 @@ fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSumm
     for single in status.extra.single_copies.iter().filter(|single| !single.stalled) {
         writeln!(out, "disk      {}", line(&single.message))?;
     }
+    super::measured_speeds(out, &status.extra.placement)?;
     if let Some(slow) = super::slow_replies(&status.extra.deployment.busy_nodes) {
         writeln!(out, "slow      {slow}")?;
     }

@@ -91,6 +91,7 @@ enum Recovery {
 impl Completion {
     /// Opens an empty backend on the best route for `sequence`.
     pub(super) async fn open(&mut self, sequence: &Sequence) -> Result<Backend, ServiceError> {
+        self.stopwatch.pause();
         let tokens = sequence.tokens();
         let tokens_max = sequence.tokens_max();
         let own = self.node.view.node();
@@ -391,6 +392,7 @@ impl Completion {
     /// Waits until `experts` have a live host. A reload of the model ends the wait, and resets its timeout.
     async fn wait_for_experts(&mut self, layer: u16, experts: Vec<u16>, why: String) -> Result<(), ServiceError> {
         info!(why, "waiting for experts");
+        self.stopwatch.pause();
         let _waiting = Counted::new(&self.node.metrics.answers_waiting);
         let waiting = wait(&mut self.waits, &self.node.view, &self.node.loaded, layer, experts);
         let mut reload = ReloadWatch::new(&self.node.view, self.meta.id);

@@ -23,6 +23,7 @@ use super::hits::{Fingerprint, Prefilled};
 use super::holds::Holds;
 use super::images::RequestImages;
 use super::prefill::Prefill;
+use super::stopwatch::Stopwatch;
 use super::{Queue, RequestHandles, Resubmit, SharedHitLog, Submission, internal, usage};
 use crate::base::ids;
 use crate::catalog::registry::ModelMeta;
@@ -86,6 +87,7 @@ pub(super) struct Completion {
     /// Which prompt rows the first local session fused and pruned. Later sessions are opened with the same choice.
     pub treatment: Option<PromptTreatment>,
     pub drafts: DraftCounts,
+    pub stopwatch: Stopwatch,
 }
 
 /// Why a completion ends early.
@@ -224,6 +226,8 @@ impl Completion {
     pub async fn finish(&self, reason: FinishReason, counted: sequence::Usage) -> Result<(), End> {
         let sequence::Usage { prompt_tokens, completion_tokens } = counted;
         self.node.view.offer().note_request(prompt_tokens, completion_tokens);
+        let (epoch, decoded) = self.stopwatch.read();
+        self.node.view.offer().note_decoded(epoch, decoded);
         let usage = Usage { prompt_tokens, completion_tokens, ..self.usage.clone() };
         let labels = self.node.view.mesh().labels();
         let stages =

@@ -1,6 +1,7 @@
 //! The node's hooks into the generation loop: the backend, events and backpressure.
 
 use std::ops::Range;
+use std::time::Instant;
 
 use coel_api::service::{Event, ServiceError};
 use coel_model::generation::Driver;
@@ -119,6 +120,8 @@ impl Driver for NodeDriver<'_> {
         self.completion.has_emitted = true;
         self.completion.resubmit = None;
         self.completion.node.metrics.tokens.inc();
+        let epoch = self.completion.node.view.mesh().epoch();
+        self.completion.stopwatch.note_token(epoch, Instant::now());
         self.completion.events.send(Event::Token(emitted)).await.map_err(|_| End::Cancelled)
     }
 

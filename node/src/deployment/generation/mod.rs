@@ -23,6 +23,7 @@ mod prompt;
 mod reload;
 mod score;
 mod slot;
+mod stopwatch;
 mod submit;
 #[cfg(test)]
 mod tests;

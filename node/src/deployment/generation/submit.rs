@@ -25,6 +25,7 @@ use super::images::RequestImages;
 use super::overflow::Limit;
 use super::prefill::Prefill;
 use super::prompt::{self, Encoded};
+use super::stopwatch::Stopwatch;
 use super::{Answering, RequestHandles, Requests, Resubmit, SharedHitLog};
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
@@ -286,6 +287,7 @@ impl Requests {
             reduced: None,
             treatment: None,
             drafts: DraftCounts::default(),
+            stopwatch: Stopwatch::default(),
         };
         (completion, answer)
     }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use coel_placement::internal::{OffloadSpeeds, RecentContexts};
 use serde::{Deserialize, Serialize};
 
+use super::measured::RecentReplies;
 use crate::placement::models::Demand;
 
 /// Delay before a model is advertised as idle, which lets a waiting model evict it. The client may be about to send
@@ -54,6 +55,7 @@ pub(super) struct Activity {
     /// The file system space that the model may use, if limited, and the extra space if the other models were unloaded.
     pub space_bytes: (Option<u64>, u64),
     pub contexts: RecentContexts,
+    pub replies: RecentReplies,
     /// The speeds of the first device, if it is a GPU with CPU offload.
     pub offload: Option<OffloadSpeeds>,
     waiting: u32,

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::StageLoad;
 use super::activity::Progress;
+use super::measured::DecodeAdvert;
 use crate::budget::{Offer, StageOffer};
 use crate::catalog::encoders::EncoderDisk;
 use crate::placement::Allowance;
@@ -76,6 +77,8 @@ pub(crate) struct ModelAdvert {
     /// Whether the member chooses or reports its wire mode by the model's calibration.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub needs_wire_costs: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub decode: Option<DecodeAdvert>,
     pub progress: Progress,
     pub demand: Demand,
 }

@@ -11,14 +11,14 @@ use std::time::Instant;
 use coel_base::text::abridged;
 use coel_os::sync::lock;
 use coel_placement::internal::{DiskRateOffer, EngineTimes, RecentTimes, SpaceOffer, SpaceReading};
-use coel_store::{Bounds, ModelId, Precision};
+use coel_store::{Bounds, Epoch, ModelId, Precision};
 use tokio::sync::watch;
 
 use super::activity::{Activity, Progress};
 use super::api_address::ApiAddress;
 use super::clears::Clears;
 use super::models::{Basis, DiskAdvert, EncoderAdvert, ModelAdvert, ModelAdverts};
-use super::{About, StageLoad};
+use super::{About, Decoded, StageLoad};
 use crate::budget::{DeviceOffer, Holdings, ModelSizes, Offer, StageOffer};
 use crate::catalog::encoders::EncoderDisk;
 use crate::catalog::work::Work;
@@ -445,6 +445,11 @@ impl OwnOffer {
         self.change_activity(|activity| activity.contexts.note(prompt_tokens, generated_tokens));
     }
 
+    /// Records the speed of a reply that was decoded on the layout of `epoch`.
+    pub(crate) fn note_decoded(&self, epoch: Epoch, reply: Decoded) {
+        self.change_activity(|activity| activity.replies.note(epoch, reply));
+    }
+
     /// Sets this node's progress in loading its assigned weights.
     pub(crate) fn set_progress(&self, bytes_assigned: u64, bytes_held: u64, problem: Option<&str>) {
         let problem = problem.map(|problem| abridged(problem, PROBLEM_CHARS_MAX).into_owned());
@@ -527,6 +532,7 @@ impl OwnOffer {
             speed_age_s: about.speed_age_s,
             needs_wire_costs: self.node.needs_wire_costs.load(Ordering::Relaxed),
             demand: activity.demand(basis.map(|basis| basis.load), Instant::now()),
+            decode: activity.replies.advertised(),
             progress: activity.progress,
         }
     }

@@ -26,6 +26,9 @@ pub struct PlacementDetails {
     pub precision_frozen: bool,
     /// The resources that other programs leave to each member that is not down.
     pub allowances: Vec<NodeAllowance>,
+    /// The decode speed of each member whose requests the present layout has served.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) measured_speeds: Vec<MeasuredSpeed>,
     /// The latest moves, oldest first.
     pub moves: Vec<MoveStatus>,
     /// Replicas changed since the mesh was created, by cause.
@@ -45,6 +48,7 @@ impl Default for PlacementDetails {
             replicas_wanted: MeshState::default().settings.replicas(),
             precision_frozen: false,
             allowances: Vec::new(),
+            measured_speeds: Vec::new(),
             moves: Vec::new(),
             move_totals: BTreeMap::new(),
             source_type: None,
@@ -52,6 +56,17 @@ impl Default for PlacementDetails {
         }
     }
 }
+
+/// The speed at which the recent requests of one node were decoded.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct MeasuredSpeed {
+    pub node: NodeId,
+    pub name: String,
+    /// The speed of one request. It is always finite.
+    pub tokens_s: f64,
+}
+
+impl Eq for MeasuredSpeed {}
 
 /// The resources that a node currently offers to the planner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,6 +122,11 @@ impl PlacementDetails {
         let meta = served.and_then(|model| view.model_meta(model));
         let stages = served.map(|model| &state.deployment(model).stages);
         let members = state.members.iter().filter(|(node, _)| !down.contains(node));
+        let measured_speeds = members.clone().filter_map(|(&node, member)| {
+            let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
+            let decode = view.advert_of(node, peer)?.decode.filter(|decode| decode.epoch == state.epoch())?;
+            Some(MeasuredSpeed { node, name: member.name.clone(), tokens_s: 1e6 / decode.token_us.get() as f64 })
+        });
         let allowances = members.filter_map(|(&node, member)| {
             let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
             let has_stage = |device| stages.is_some_and(|stages| stages.contains_key(&Slot::new(node, device)));
@@ -129,6 +149,7 @@ impl PlacementDetails {
             replicas_wanted: state.settings.replicas(),
             precision_frozen: served.is_some_and(|model| state.record(model).precision.frozen.is_some()),
             allowances: allowances.collect(),
+            measured_speeds: measured_speeds.collect(),
             source_type: meta.as_ref().and_then(|meta| source_type(&meta.sizes)),
             rungs: meta.as_ref().map(|meta| RungNames::of(meta.sizes.rungs())).unwrap_or_default(),
             moves: state.default_record().moves.iter().map(|recorded| MoveStatus::new(recorded, name_of)).collect(),

@@ -27,5 +27,6 @@ impl FullStatus {
 impl PlacementDetails {
     pub(crate) fn relabel(&mut self, labels: &NodeLabels) {
         self.allowances.iter_mut().for_each(|allowance| labels.relabel(allowance.node, &mut allowance.name));
+        self.measured_speeds.iter_mut().for_each(|speed| labels.relabel(speed.node, &mut speed.name));
     }
 }
