@@ -25,7 +25,7 @@ pub use crate::models::local::{Cover, Prospect, Prospects};
 pub use crate::models::outlook::{expected_kv_tokens, is_starved, obstacle};
 pub use crate::models::paging::PagingForecast;
 pub use crate::proposal::error::{DoesNotFit, ProposalError, SmallMachine};
-pub use crate::proposal::machines::MachineSettings;
+pub use crate::proposal::machines::{MachineGpu, MachineSettings};
 
 /// The planner of vision towers and embedding models.
 pub mod encoders {
@@ -93,7 +93,7 @@ pub fn plan_machines(
     settings: &MachineSettings,
 ) -> Planned {
     let machines = &settings.without_scratch(machines);
-    let limits: Vec<Limits> = machines.iter().map(|machine| machine.limits).collect();
+    let limits = settings.usable_limits(machines);
     plan_with_paging(model, sizes, machines, trace, answers, settings, missing_memory(sizes, &limits, settings.split))
 }
 

@@ -10,9 +10,9 @@ use coel_model::internal::cuda_overhead_bytes;
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::tools::trace::RouteTrace;
 use coel_model::weights::input::text;
-use coel_placement::internal::{MachineSettings, plan_machines};
+use coel_placement::internal::{MachineGpu, MachineSettings, plan_machines};
 use coel_store::internal::Rounded;
-use coel_store::{Bounds, Precision, Split};
+use coel_store::{Bounds, Precision, Slot, Split};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::console::{note, single_line};
@@ -89,9 +89,9 @@ struct NodeTable {
     count: u64,
     #[serde(default, deserialize_with = "size")]
     memory: Option<Size>,
-    /// GPU memory, scratch included. `memory` then holds the experts that do not fit it.
-    #[serde(default, deserialize_with = "size")]
-    vram: Option<Size>,
+    /// The memory of each GPU, scratch included. `memory` then holds the experts that do not fit it.
+    #[serde(default, deserialize_with = "sizes")]
+    vram: Vec<Size>,
     #[serde(default, deserialize_with = "size")]
     disk: Option<Size>,
     #[serde(default, deserialize_with = "keys::boolean")]
@@ -105,9 +105,9 @@ struct NodeTable {
     /// Memory bandwidth.
     #[serde(default, deserialize_with = "keys::from_text")]
     reads: Option<Rate>,
-    /// Memory bandwidth of its GPU.
-    #[serde(default, deserialize_with = "keys::from_text")]
-    vram_reads: Option<Rate>,
+    /// Memory bandwidth of each GPU, or one for all.
+    #[serde(default, deserialize_with = "rates")]
+    vram_reads: Vec<Rate>,
     /// Read rate of its disk.
     #[serde(default, deserialize_with = "keys::from_text")]
     disk_reads: Option<Rate>,
@@ -128,6 +128,14 @@ fn count<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
         count @ ..=MACHINES_MAX => Ok(count),
         count => Err(anyhow!("that is {count} machines; plans are made for 1 to {MACHINES_MAX}")),
     })
+}
+
+fn sizes<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Size>, D::Error> {
+    spelling::one_or_more(from, Size::parse_limit)
+}
+
+fn rates<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Rate>, D::Error> {
+    spelling::one_or_more(from, str::parse)
 }
 
 fn ping_ms<'de, D: Deserializer<'de>>(from: D) -> Result<Option<f64>, D::Error> {
@@ -185,7 +193,7 @@ impl PlanArgs {
 
     /// Plans `model` for the machines that `file` describes, without a node.
     async fn run_for_machines(&self, file: &Path, model: &str) -> Result<(), Failure> {
-        let (mut machines, settings) = read_nodes(file).map_err(Failure::usage)?;
+        let (mut machines, mut settings) = read_nodes(file).map_err(Failure::usage)?;
         if !self.client.output.json {
             print::label_machines(&mut machines);
         }
@@ -204,6 +212,9 @@ impl PlanArgs {
         let overhead_bytes = |vram_bytes| cuda_overhead_bytes(sizes.spec(), vram_bytes);
         let scratch_bytes =
             machines.iter().map(|machine| machine.limits.vram_bytes.map_or(0, overhead_bytes)).collect();
+        for gpu in settings.further_gpus.iter_mut().flatten() {
+            gpu.scratch_bytes = overhead_bytes(gpu.vram_bytes);
+        }
         let settings = MachineSettings { split, scratch_bytes, ..settings };
         let planned = plan_machines(model, &sizes, &machines, trace.as_ref(), answers, &settings);
         let (proposal, mut pipeline) = planned.map_err(Failure::new)?;
@@ -315,31 +326,42 @@ fn machines(text: &str) -> anyhow::Result<(Vec<Machine>, MachineSettings)> {
         grows_kv: table_per_machine().map(|table| table.kv_tokens.is_none()).collect(),
         auto_paging: table_per_machine().map(|table| table.auto_paging.unwrap_or(true)).collect(),
         disk_bytes_s: table_per_machine().map(|table| table.disk_reads.map(|Rate(bytes_s)| bytes_s)).collect(),
-        gpu_bytes_s: table_per_machine().map(NodeTable::gpu_bytes_s).collect(),
+        gpu_bytes_s: table_per_machine().map(|table| table.gpus().next().map(|gpu| gpu.bytes_s)).collect(),
+        further_gpus: table_per_machine().map(|table| table.gpus().skip(1).collect()).collect(),
         ..MachineSettings::default()
     };
     Ok((machines, settings))
 }
 
 impl NodeTable {
-    fn gpu_bytes_s(&self) -> Option<u64> {
-        let bytes_s = self.vram_reads.map_or(VRAM_BYTES_S, |Rate(bytes_s)| bytes_s);
-        self.vram.is_some().then_some(bytes_s)
+    fn gpus(&self) -> impl Iterator<Item = MachineGpu> {
+        self.vram.iter().enumerate().map(|(index, &Size(vram_bytes))| {
+            let rate = self.vram_reads.get(index).or(self.vram_reads.first());
+            MachineGpu { vram_bytes, bytes_s: rate.map_or(VRAM_BYTES_S, |rate| rate.0), scratch_bytes: 0 }
+        })
     }
 
+    /// The machine with the limits of its first device. As on a node, its GPUs have equal parts of `memory`.
     fn machine(&self) -> anyhow::Result<Machine> {
         let fault = |what: &str| Err(anyhow!("node {}: {what}", self.name));
-        let host_bytes = self.memory.map(|Size(bytes)| bytes);
-        let vram_bytes = self.vram.map(|Size(bytes)| bytes);
+        let gpus = self.vram.len();
+        let host_bytes = self.memory.map(|Size(bytes)| bytes / gpus.max(1) as u64);
+        let vram_bytes = self.gpus().next().map(|gpu| gpu.vram_bytes);
         if host_bytes.is_none() && vram_bytes.is_none() {
             return fault("memory is missing, e.g. memory = '24GB'");
         }
         let memory_bytes = host_bytes.unwrap_or(0).saturating_add(vram_bytes.unwrap_or(0));
-        if vram_bytes == Some(0) {
+        if self.gpus().any(|gpu| gpu.vram_bytes == 0) {
             return fault("vram = 0: leave it out for a machine without a GPU");
         }
-        if vram_bytes.is_none() && self.vram_reads.is_some() {
+        if vram_bytes.is_none() && !self.vram_reads.is_empty() {
             return fault("vram_reads needs vram, e.g. vram = '12GiB'");
+        }
+        if self.vram_reads.len() > 1 && self.vram_reads.len() != gpus {
+            return fault(&format!("vram_reads needs one rate, or one for each of the {gpus} GPU(s) in vram"));
+        }
+        if gpus > Slot::DEVICES_MAX {
+            return fault(&format!("vram lists {gpus} GPUs; a node uses at most {}", Slot::DEVICES_MAX));
         }
         if self.kv_tokens == Some(0) {
             return fault("kv_tokens = 0: a node needs at least one token of KV cache");
@@ -404,6 +426,21 @@ mod tests {
     }
 
     #[test]
+    fn several_gpus_share_the_memory_of_their_machine() {
+        let parse = |keys: &str| {
+            let (found, settings) =
+                super::machines(&format!("[[node]]\nname = 'a'\nmemory = '32GiB'\n{keys}")).unwrap();
+            let further = settings.further_gpus[0].iter().map(|gpu| (gpu.vram_bytes >> 30, gpu.bytes_s));
+            (found[0].limits.memory_bytes >> 30, settings.gpu_bytes_s[0], Vec::from_iter(further))
+        };
+        let unequal = parse("vram = ['24GiB', '8GiB']\nvram_reads = ['900GB/s', '200GB/s']");
+        assert_eq!(unequal, (40, Some(900_000_000_000), vec![(8, 200_000_000_000)]));
+        let equal = parse("vram = ['8GiB', '8GiB']\nvram_reads = '200GB/s'");
+        assert_eq!(equal, (24, Some(200_000_000_000), vec![(8, 200_000_000_000)]));
+        assert_eq!(parse("vram = '7,5GiB'"), (39, Some(VRAM_BYTES_S), Vec::new()), "a decimal comma");
+    }
+
+    #[test]
     fn nodes_file_is_parsed_and_errors_are_explained() {
         let text = "
             [[node]]
@@ -433,6 +470,9 @@ mod tests {
             ("", "node"),
             ("node = []", "0 machines"),
             ("[[node]]\nname = 'a'\nmemory = '8G'\nvram_reads = '360GB/s'", "vram_reads needs vram"),
+            ("[[node]]\nname = 'a'\nvram = '8G'\nvram_reads = ['1GB/s', '2GB/s']", "one for each of the 1 GPU"),
+            ("[[node]]\nname = 'a'\nvram = ['8G', 0]", "vram = 0"),
+            ("[[node]]\nname = 'a'\nvram = []", "at least one value"),
             ("[[node]]\nname = 'a'\nmemory = 'much'", "much"),
             ("[[node]]\nname = 'a'", "memory"),
             (

@@ -226,7 +226,22 @@ pub fn list<'de, D: Deserializer<'de>, T, E: fmt::Display>(
     deserializer: D,
     parse: impl Fn(&str) -> Result<T, E>,
 ) -> Result<Vec<T>, D::Error> {
-    let texts = deserializer.deserialize_any(Texts { is_list: true })?;
+    let texts = deserializer.deserialize_any(Texts { is_list: true, splits_strings: true })?;
+    texts.iter().map(|text| parse(text).map_err(D::Error::custom)).collect()
+}
+
+/// Like [`list`], for values that may have a decimal comma, so a string is always one value.
+///
+/// # Errors
+/// As for [`parsed`].
+pub(crate) fn one_or_more<'de, D: Deserializer<'de>, T, E: fmt::Display>(
+    deserializer: D,
+    parse: impl Fn(&str) -> Result<T, E>,
+) -> Result<Vec<T>, D::Error> {
+    let texts = deserializer.deserialize_any(Texts { is_list: true, splits_strings: false })?;
+    if texts.is_empty() {
+        return Err(D::Error::custom("expected at least one value"));
+    }
     texts.iter().map(|text| parse(text).map_err(D::Error::custom)).collect()
 }
 
@@ -235,13 +250,15 @@ struct Scalar(String);
 
 impl<'de> Deserialize<'de> for Scalar {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(Self(deserializer.deserialize_any(Texts { is_list: false })?.concat()))
+        Ok(Self(deserializer.deserialize_any(Texts { is_list: false, splits_strings: false })?.concat()))
     }
 }
 
 /// A visitor that reads a value as text: one text, or with `is_list` one for each item.
 struct Texts {
     is_list: bool,
+    /// Whether commas separate the items of a string.
+    splits_strings: bool,
 }
 
 macro_rules! visit_as_text {
@@ -263,7 +280,7 @@ impl<'de> Visitor<'de> for Texts {
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Vec<String>, E> {
         let items = text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned);
-        Ok(if self.is_list { items.collect() } else { vec![text.to_owned()] })
+        Ok(if self.splits_strings { items.collect() } else { vec![text.to_owned()] })
     }
 
     fn visit_unit<E: Error>(self) -> Result<Vec<String>, E> {

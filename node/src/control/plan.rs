@@ -101,6 +101,7 @@ fn if_loaded_alone(
         space_bytes,
         disk_bytes_s,
         gpu_bytes_s: ids.iter().map(|node| demand(node).offload_bytes_s.map(|[gpu, _]| gpu.get())).collect(),
+        further_gpus: Vec::new(),
         scratch_bytes: ids.iter().map(|node| demand(node).scratch_bytes).collect(),
         recent_context: facts.recent_context,
     };

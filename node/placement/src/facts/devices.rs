@@ -87,13 +87,30 @@ pub(crate) fn sole_device(
     space_bytes: Option<u64>,
     precisions: Bounds,
 ) -> Device {
-    let offer = Offer { trunk, ..sizes.offer(limits, Precision::Exact) };
-    let memory_bytes = offer.memory_bytes;
-    let (_, fixed_bytes_max) = limits.fixed_budget();
-    let devices = vec![DeviceOffer { memory_bytes, fixed_bytes_max, ..DeviceOffer::default() }];
-    let stage_offer = StageOffer { devices, trunk: sizes.trunk_bounds(limits), space_bytes, ..StageOffer::default() };
-    let device = devices_of(sizes, node, &offer, &stage_offer, has_all, precisions).remove(0);
-    Device { is_gpu: limits.vram_bytes.is_some(), ..device }
+    devices_with(sizes, node, &[*limits], trunk, has_all, space_bytes, precisions).remove(0)
+}
+
+/// Like [`sole_device`], for a node whose devices have these `limits`. There must be at least one.
+pub(crate) fn devices_with(
+    sizes: &ModelSizes,
+    node: NodeId,
+    limits: &[Limits],
+    trunk: Option<Precision>,
+    has_all: bool,
+    space_bytes: Option<u64>,
+    precisions: Bounds,
+) -> Vec<Device> {
+    let first = &limits[0];
+    let offer = Offer { trunk, ..sizes.offer(first, Precision::Exact) };
+    let device = |limits: &Limits| {
+        let memory_bytes = sizes.offer(limits, Precision::Exact).memory_bytes;
+        let (_, fixed_bytes_max) = limits.fixed_budget();
+        DeviceOffer { memory_bytes, fixed_bytes_max, ..DeviceOffer::default() }
+    };
+    let devices = limits.iter().map(device).collect();
+    let stage_offer = StageOffer { devices, trunk: sizes.trunk_bounds(first), space_bytes, ..StageOffer::default() };
+    let devices = devices_of(sizes, node, &offer, &stage_offer, has_all, precisions).into_iter().zip(limits);
+    devices.map(|(device, limits)| Device { is_gpu: limits.vram_bytes.is_some(), ..device }).collect()
 }
 
 impl PlanFacts {

@@ -22,7 +22,7 @@ use crate::cost::speed::{Speeds, round_trip_s};
 use crate::cost::tradeoffs::Outlook;
 use crate::experts::loss::ExpectedLoss;
 use crate::experts::planner::REPLICAS_DEFAULT;
-use crate::facts::devices::sole_device;
+use crate::facts::devices::devices_with;
 use crate::facts::inputs::candidate;
 use crate::facts::trunks::{Choices, choose};
 use crate::plan::Current;
@@ -52,13 +52,54 @@ pub struct MachineSettings {
     pub disk_bytes_s: Vec<Option<u64>>,
     /// The bandwidth of each machine's GPU. Where it is set, [`Machine::bytes_s`] is that of the host.
     pub gpu_bytes_s: Vec<Option<u64>>,
+    /// Each machine's GPUs after the first. [`Machine::limits`] are those of the first, and each further one has as
+    /// much host memory.
+    pub further_gpus: Vec<Vec<MachineGpu>>,
     /// The part of each machine's limits that is scratch memory. With a GPU, it is GPU memory.
     pub scratch_bytes: Vec<u64>,
     /// The context length of recent requests, if they were long.
     pub recent_context: Option<u32>,
 }
 
+/// A GPU of a hypothetical machine.
+#[derive(Debug, Clone, Copy)]
+pub struct MachineGpu {
+    /// Its memory, scratch included.
+    pub vram_bytes: u64,
+    pub scratch_bytes: u64,
+    /// Its memory bandwidth.
+    pub bytes_s: u64,
+}
+
 impl MachineSettings {
+    fn further_gpus(&self, node: NodeId) -> &[MachineGpu] {
+        self.further_gpus.get(node.0 as usize - 1).map_or(&[], Vec::as_slice)
+    }
+
+    /// The limits of each device of the machine `node`, whose `first` has these.
+    fn device_limits(&self, node: NodeId, first: &Limits) -> Vec<Limits> {
+        let further = self.further_gpus(node).iter().map(|gpu| {
+            let vram_bytes = gpu.vram_bytes.saturating_sub(gpu.scratch_bytes);
+            let memory_bytes = vram_bytes.saturating_add(first.offload_bytes.unwrap_or(0));
+            Limits { memory_bytes, vram_bytes: Some(vram_bytes), ..*first }
+        });
+        std::iter::once(*first).chain(further).collect()
+    }
+
+    /// The limits of every device that can hold weights. Only stages use a machine's further GPUs.
+    pub(crate) fn usable_limits(&self, machines: &[Machine]) -> Vec<Limits> {
+        let devices_max = if self.split == Split::Experts { 1 } else { usize::MAX };
+        let each = (1..).map(NodeId).zip(machines).map(|(node, machine)| self.device_limits(node, &machine.limits));
+        each.flat_map(|limits| limits.into_iter().take(devices_max)).collect()
+    }
+
+    /// The speed of each device of a machine.
+    fn device_speeds(&self, node: NodeId, machine: &Machine) -> Vec<DeviceSpeed> {
+        let host = DeviceSpeed::assumed(machine.bytes_s);
+        let speed = |gpu: &MachineGpu| DeviceSpeed::assumed(Some(gpu.bytes_s as f64)).offloading_to(host);
+        std::iter::once(self.speed(node, machine)).chain(self.further_gpus(node).iter().map(speed)).collect()
+    }
+
     /// The machines with their scratch memory subtracted.
     pub(crate) fn without_scratch(&self, machines: &[Machine]) -> Vec<Machine> {
         let mut machines = machines.to_vec();
@@ -174,16 +215,18 @@ fn plan_joins(
     let split = settings.split;
     let loss = expected_loss(sizes, trace).with_disks(settings.disk_rates());
     let space = |node: NodeId| settings.space_bytes.get(node.0 as usize - 1).copied().flatten();
-    let devices = nodes.iter().enumerate().map(|(index, (&node, machine))| {
+    let devices = nodes.iter().enumerate().flat_map(|(index, (&node, machine))| {
         let lowest = sizes.trunk_bounds(&machine.limits).lowest();
         let has_space = |bytes| sizes.check_space(bytes, &machine.limits, lowest, split).is_ok();
         let holds_trunk = machine.check(model, sizes, lowest).is_ok() && space(node).is_none_or(has_space);
         let trunk = holds_trunk.then_some(lowest);
-        let device = sole_device(sizes, node, &machine.limits, trunk, false, space(node), Bounds::AUTO);
-        Device { grows_kv: settings.grows_kv.get(index) == Some(&true), ..device }
+        let limits = settings.device_limits(node, &machine.limits);
+        let grows_kv = settings.grows_kv.get(index) == Some(&true);
+        let devices = devices_with(sizes, node, &limits, trunk, false, space(node), Bounds::AUTO);
+        devices.into_iter().map(move |device| Device { grows_kv, ..device })
     });
     let mut input = StageInput {
-        speeds: nodes.iter().map(|(&node, machine)| settings.speed(node, machine)).collect(),
+        speeds: nodes.iter().flat_map(|(&node, machine)| settings.device_speeds(node, machine)).collect(),
         depth: Depth::of(sizes, settings.recent_context),
         links: speeds(&nodes),
         sources: nodes.keys().copied().collect(),
@@ -196,10 +239,11 @@ fn plan_joins(
     for &next in nodes.keys().skip(joined_at_once) {
         assume_deployed_before(&mut input, next);
     }
+    let first_device = |node: NodeId| input.devices.partition_point(|device| device.slot.node < node);
     let without_stages = |copies: &BTreeSet<NodeId>| {
         let mut homes = nodes.clone();
-        for (index, home) in homes.values_mut().enumerate() {
-            home.limits.kv_tokens = input.home_kv_tokens(index);
+        for (&node, home) in &mut homes {
+            home.limits.kv_tokens = input.home_kv_tokens(first_device(node));
         }
         // Treat disk space below the budget as a quota. Ignore larger values, since a quota would enable paging.
         homes.retain(|&node, Machine { limits, .. }| {
@@ -207,7 +251,7 @@ fn plan_joins(
             limits.disk_bytes = tight_space.or(limits.disk_bytes);
             tight_space.is_none_or(|bytes| sizes.check_disk(model, bytes, sizes.trunk_bounds(limits).lowest()).is_ok())
         });
-        homes.retain(|node, _| split == Split::Experts || input.devices[node.0 as usize - 1].whole_trunk.is_some());
+        homes.retain(|node, _| split == Split::Experts || input.devices[first_device(*node)].whole_trunk.is_some());
         let trunks = trunks(sizes, &loss, &homes, copies);
         let pipeline = PipelinePlan { trunks, ..PipelinePlan::whole(split) };
         whole(model, sizes, &homes, copies, trace, answers, settings).map(|whole| (whole, pipeline))
