@@ -2,7 +2,7 @@
 
 use coel_model::tools::synth::SynthSpec;
 use coel_testnet::mesh::Mesh;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::support::{Copy, QUESTION, coel_at, launcher, spec, turn, until};
 
@@ -25,5 +25,8 @@ async fn two_nodes_load_over_a_thousand_experts_in_a_few_log_entries() {
     let status = until(&mut mesh, 1, "both hold every expert", |it| it.readiness.ready && it.replicas_min == 2).await;
     assert_eq!((status.placement.len(), status.coverage), (1056, 1.0));
     assert!(status.applied < 100, "{} entries", status.applied);
+    let own: Value = serde_json::from_str(coel_at(&desk, ["status", "--json"]).await.printed()).unwrap();
+    let charged = &own["own"]["memory_by_use"];
+    assert!(charged["manifests"].as_u64() > Some(1056 << 12), "the bookkeeping is not charged: {charged}");
     coel_at(&mesh.nodes()[1].data(), ["chat", "--max-tokens", "2", QUESTION]).await.printed();
 }

@@ -29,6 +29,10 @@ use coel_base::system::{run_blocking, trim_heap};
 use coel_transfer::fetch::{FetchError, Fetcher};
 use coel_transfer::sources::BlobSource;
 
+/// The memory of one expert in the parsed manifest, the blob index, the placement and the planner's tables. Measured at
+/// its peak on the node that imports and plans for a mesh of three.
+const BOOKKEEPING_BYTES_PER_EXPERT: u64 = 4 << 10;
+
 /// The tokenizer and template files that are not part of a model's id, by name.
 pub(crate) type ExtraFiles = BTreeMap<String, String>;
 
@@ -263,12 +267,12 @@ impl ModelRegistry {
         &self.ledger
     }
 
-    /// Charges the model's tokenizer and manifest to the ledger. Both charges last as long as the tokenizer, which a
-    /// request may hold after its model is forgotten.
+    /// Charges the model's tokenizer, manifest and bookkeeping to the ledger. The charges last as long as the tokenizer,
+    /// which a request may hold after its model is forgotten.
     fn charge_tokenizer(&self, meta: &ModelMeta) {
         let mut charge = self.ledger.charge(MemoryUse::Tokenizers, 0);
-        let entry_bytes = meta.manifest.experts.len() * size_of::<coel_store::Slices>();
-        let manifest = self.ledger.charge(MemoryUse::Manifests, meta.manifest_bytes + entry_bytes as u64);
+        let bookkeeping_bytes = meta.manifest.experts.len() as u64 * BOOKKEEPING_BYTES_PER_EXPERT;
+        let manifest = self.ledger.charge(MemoryUse::Manifests, meta.manifest_bytes + bookkeeping_bytes);
         tokenizer_memory::observe(&meta.text, move |bytes| {
             // Moves the manifest's charge into the closure, so that both charges end together.
             let _kept = &manifest;
