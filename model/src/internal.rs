@@ -28,6 +28,7 @@ pub use crate::serve::self_check::verdicts::{Verdict, recorded_verdicts};
 use crate::serve::session::SessionOptions;
 use crate::serve::setup::{EngineSetup, ExecutorKind};
 pub use crate::serve::state_pool::SNAPSHOT_GAIN_MIN;
+pub use crate::serve::unreadable::UnreadableExperts;
 pub use crate::speculation::draft_model::{DraftModel, DraftSetup, VocabularyMismatch};
 pub use crate::speculation::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window};
 pub use crate::system::guest::{
@@ -65,7 +66,18 @@ pub mod disk {
 
 /// The read rate of the disk that holds the weights.
 pub mod disk_rate {
-    pub use crate::offload::disk::rate::{observed, probe};
+    pub use crate::offload::disk::probe::{PROBED_EXPERTS_MAX, StoredExpert, probe};
+    pub use crate::offload::disk::rate::observed;
+}
+
+/// The paged experts that `engine` must load again, because reads from their files have failed.
+pub fn unreadable_experts(engine: &crate::serve::engine::Engine) -> UnreadableExperts {
+    engine.unreadable_experts()
+}
+
+/// A counter that increases whenever there are further [`unreadable_experts`].
+pub fn failed_reads(engine: &crate::serve::engine::Engine) -> u64 {
+    engine.failed_reads()
 }
 
 /// The instructions that an engine's GPU goes without, and why: "without tensor cores, because ...".

@@ -12,7 +12,7 @@ use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, launcher, run, s
 use crate::weights::ls;
 
 /// Waits until the `single_copies` of a node's status satisfy `wanted`.
-async fn until_single(data: &Path, wanted: impl Fn(&[Value]) -> bool) {
+pub async fn until_single(data: &Path, wanted: impl Fn(&[Value]) -> bool) {
     guarded(async {
         loop {
             let status: Value = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();

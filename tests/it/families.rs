@@ -19,7 +19,7 @@ use coel_testnet::shares::Shares;
 use coel_testnet::stages::{self, Goal, MODEL, spec};
 use serde_json::{Value, json};
 
-use crate::support::{POLL, STATE_LIMIT, launcher, setting, turn};
+use crate::support::{launcher, setting, turn};
 
 const KV_TOKENS: usize = 2048;
 /// Attempts at killing a node while a request is still running.
@@ -112,18 +112,10 @@ async fn a_node_restarts_its_engines_after_a_table_read_error() {
     let (mesh, client) = mesh(&model, &shares, Split::Auto, &[shares.whole()], Goal::SERVING).await;
     let expected = client.complete(request(0, 0, 8)).await.unwrap();
     fs::File::open(model.join("model.safetensors")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
-    let recovery = async {
-        loop {
-            match client.complete(request(0, 0, 8)).await {
-                Ok(reply) if reply.error.is_none() => break reply,
-                _ => tokio::time::sleep(POLL).await,
-            }
-        }
-    };
-    let reply = tokio::time::timeout(STATE_LIMIT, recovery).await;
+    let reply = client.complete(request(0, 0, 8)).await;
     let log = fs::read_to_string(mesh.nodes()[0].log()).unwrap();
     assert_eq!(log.matches("an n-gram table has changed").count(), 1, "{log}");
-    assert_same(&reply.expect("the node serves again"), &expected);
+    assert_same(&reply.expect("the request waits for the restart"), &expected);
 }
 
 /// No earlier prompt ended or diverged at these positions, so each stage must find them from the chat template.

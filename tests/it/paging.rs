@@ -14,11 +14,12 @@ use coel_testnet::checks::RSS_SLACK_BYTES;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
 
+use crate::disk_replicas::until_single;
 use crate::golden::Alone;
 use crate::model_update::SMALL;
 use crate::precision::manifest;
 use crate::pull::{self, REPOSITORY};
-use crate::support::{MODEL, POLL, QUESTION, coel_at, fixture, get, guarded, launcher, sized, turn, until};
+use crate::support::{Copy, MODEL, POLL, QUESTION, coel_at, fixture, get, guarded, launcher, sized, turn, until};
 use crate::weights::blob_path;
 
 const EXPERTS: usize = 144;
@@ -189,6 +190,27 @@ async fn a_model_that_fits_in_no_other_way_is_paged_without_a_disk_budget() {
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![spec("b", 90, None)], &invite).await.unwrap();
     until(&mut mesh, 0, "paging has ended", |it| it.readiness.ready && is_settled(it, 2) && it.own.paged == 0).await;
+}
+
+#[tokio::test]
+#[cfg_attr(windows, ignore = "moves a file that a node has mapped")]
+async fn a_request_waits_while_a_moved_file_is_fetched_back_from_a_peer() {
+    let _turn = turn().await;
+    let copy = Copy::new();
+    // Exact weights are paged from the imported file itself.
+    let flags = ["--precision", "exact", "--trunk", "exact"].map(Into::into).into();
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    let desk = mesh.create(NodeSpec { flags, ..spec("desk", 100, None) }).await.unwrap().data();
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![NodeSpec { memory_bytes: 0, ..spec("laptop", 0, Some(1 << 30)) }], &invite).await.unwrap();
+    let request = Request::Import { dir: copy.dir(), name: Some(MODEL.into()) };
+    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    until(&mut mesh, 0, "all experts are paged", |it| it.readiness.ready && it.own.paged == EXPERTS).await;
+    until_single(&desk, <[_]>::is_empty).await;
+
+    std::fs::rename(copy.weights(), copy.dir().join("elsewhere")).unwrap();
+    let answer = ask::chat(&mesh.nodes()[0].api().unwrap(), MODEL, QUESTION, |_| ()).await.unwrap();
+    assert_eq!(answer.text, Alone::new().answer(QUESTION).text);
 }
 
 #[tokio::test]

@@ -445,7 +445,7 @@ fn the_modules_of_a_node_import_only_lower_levels() {
 const SERVE: [(&str, &str); 6] = [
     (
         "types",
-        "ledger routed slots block_on prompt_watch ids device_name setup options lineage expert_source error results verify images requests",
+        "ledger routed slots block_on prompt_watch ids device_name setup options lineage expert_source error results verify images requests unreadable",
     ),
     ("pools", "retention disk pages state_pool pools saved_rows"),
     ("admission", "admission"),

@@ -204,6 +204,14 @@ impl Engine {
         self.queue.state.has_unreadable_trunk.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn unreadable_experts(&self) -> super::unreadable::UnreadableExperts {
+        self.queue.state.accounts(|accounts| accounts.unreadable.clone())
+    }
+
+    pub(crate) fn failed_reads(&self) -> u64 {
+        self.queue.state.accounts(|accounts| accounts.failed_reads)
+    }
+
     /// Why the compute thread has ended, if a fault ended it.
     pub fn fault(&self) -> Option<String> {
         self.queue.state.fault()

@@ -4,7 +4,7 @@
 //!
 //! | Layer | Modules | Responsibility |
 //! |---|---|---|
-//! | types | `ids`, `device_name`, [`setup`], `options`, `lineage`, [`expert_source`], `error`, `prompt_watch`, `results`, [`verify`], `images`, `requests` | plain values |
+//! | types | `ids`, `device_name`, [`setup`], `options`, `lineage`, [`expert_source`], `error`, `prompt_watch`, `results`, [`verify`], `images`, `requests`, `unreadable` | plain values |
 //! | pools | `retention`, `disk`, [`pages`], `state_pool`, `pools`, `saved_rows` | the eviction policy, the store on disk, KV pages, the prefix cache, recurrent state, a stage's output rows |
 //! | admission | [`admission`] | which sessions have pages |
 //! | scheduler | [`scheduler`], `load` | which rows form the next batch; how many sessions compete |
@@ -53,6 +53,7 @@ pub mod stage;
 mod state;
 pub(crate) mod state_pool;
 mod tier;
+pub(crate) mod unreadable;
 pub mod verify;
 mod watchdog;
 mod worker;

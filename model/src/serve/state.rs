@@ -41,6 +41,7 @@ use super::{
     pages::pages_for,
     routed::RoutedRows,
     setup::{EngineSetup, ExecutorKind},
+    unreadable::UnreadableExperts,
     watchdog::Watchdog,
 };
 use crate::lossy::{Reduction, WINDOW_TOKENS};
@@ -95,6 +96,9 @@ pub(crate) struct Accounts {
     pub(crate) in_memory_bytes: u64,
     /// Experts on disk, loaded on demand.
     pub(crate) on_disk: BTreeMap<ExpertId, HeldExpert>,
+    pub(crate) unreadable: UnreadableExperts,
+    /// Counts the times that `unreadable` has grown.
+    pub(crate) failed_reads: u64,
     /// Budget of the memory cache for experts on disk.
     pub(crate) disk_cache_bytes: u64,
     /// The engine's layers. Experts of other layers are only served to peers, and do not affect this engine's sessions.
@@ -117,6 +121,8 @@ impl Accounts {
             in_memory: BTreeMap::new(),
             in_memory_bytes: 0,
             on_disk: BTreeMap::new(),
+            unreadable: UnreadableExperts::default(),
+            failed_reads: 0,
             disk_cache_bytes,
             layers,
             held_count: 0,
@@ -132,6 +138,7 @@ impl Accounts {
 
     /// Records that an expert's state changes to `held`, and removes its old entry. The caller inserts the new one.
     fn begin_change(&mut self, id: ExpertId, held: Option<HeldExpert>) {
+        self.unreadable.forget(id);
         let before = self.held(id);
         if before != held && self.layers.contains(&id.layer.into()) {
             self.held_count = self.held_count + usize::from(held.is_some()) - usize::from(before.is_some());
@@ -425,8 +432,15 @@ impl EngineState {
                 *count += 1;
                 *total += bytes;
             }
-        });
-        self.has_resident_experts().then_some(times)
+            (accounts.held_count == self.routed_experts()).then_some(times)
+        })
+    }
+
+    /// See [`UnreadableExperts::note`].
+    pub(crate) fn note_failed_read(&self, failed: ExpertId, in_same_file: Vec<ExpertId>) {
+        let accounts = &mut lock(&self.locked).accounts;
+        let is_news = accounts.unreadable.note(failed, in_same_file);
+        accounts.failed_reads += u64::from(is_news);
     }
 
     /// Reads the accounts under the lock.

@@ -78,6 +78,18 @@ fn map_blob(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, Map
 /// As [`Blobs::verify`].
 #[doc(hidden)]
 pub fn verify_if_changed(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobError> {
+    let starts_intact = || blobs.read_chunk(&entry.id, 0).is_ok_and(|chunk| entry.chunk_matches(0, &chunk));
+    if is_unmodified(blobs, entry)? && starts_intact() { Ok(()) } else { verify_and_note(blobs, entry) }
+}
+
+/// Like [`verify_if_changed`], but reads nothing of an unmodified blob. The first chunks of a model's experts would be
+/// most of the model.
+pub(crate) fn verify_if_modified(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobError> {
+    if is_unmodified(blobs, entry)? { Ok(()) } else { verify_and_note(blobs, entry) }
+}
+
+/// Whether the blob was verified, and none of its files has been modified since.
+fn is_unmodified(blobs: &Blobs, entry: &BlobEntry) -> Result<bool, BlobError> {
     let modified_ms = |segment: &Segment| match segment {
         Segment::Inline(_) => Some(0),
         Segment::File { path, .. } => {
@@ -88,12 +100,10 @@ pub fn verify_if_changed(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobErr
     let is_unchanged =
         |segment| modified_ms(segment).zip(verified_ms).is_some_and(|(modified, verified)| modified <= verified);
     let segments = blobs.segments(entry)?;
-    if blobs.has(&entry.id)
-        && segments.iter().all(is_unchanged)
-        && blobs.read_chunk(&entry.id, 0).is_ok_and(|chunk| entry.chunk_matches(0, &chunk))
-    {
-        return Ok(());
-    }
+    Ok(blobs.has(&entry.id) && segments.iter().all(is_unchanged))
+}
+
+fn verify_and_note(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobError> {
     blobs.verify(entry)?;
     // If recording fails, as on a full disk, the next load just verifies again.
     let _ = blobs.note_checked(&[(entry.id, true)]);
@@ -147,6 +157,8 @@ mod tests {
             bytes[damaged] = 8;
             fs::write(&path, &bytes).unwrap();
             fs::File::options().write(true).open(&path).unwrap().set_modified(modified).unwrap();
+            let is_modified = modified != UNIX_EPOCH || !is_noted;
+            assert_eq!(verify_if_modified(&blobs, &entry).is_err(), is_modified, "{modified:?}, {is_noted}");
             assert_eq!(
                 verify_if_changed(&blobs, &entry).is_err(),
                 is_noticed,

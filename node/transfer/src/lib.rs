@@ -44,6 +44,17 @@ pub mod internal {
         fetcher.checked_by(peer, blobs, is_promised).await
     }
 
+    /// Verifies a blob, unless it was verified before and none of its files has been modified since.
+    ///
+    /// # Errors
+    /// As [`Blobs::verify`](coel_store::Blobs::verify).
+    pub fn verify_if_modified(
+        blobs: &coel_store::Blobs,
+        entry: &coel_store::BlobEntry,
+    ) -> Result<(), coel_store::BlobError> {
+        crate::exact::verify_if_modified(blobs, entry)
+    }
+
     use crate::{downloads::Downloads, uploads::Uploads};
 
     /// Paces downloads of the lowest priority while this node serves calls or stages, or while `has_requests` reports

@@ -114,6 +114,7 @@ impl Driver {
             adapter_bytes_loaded: 0,
             encoders: Default::default(),
             has_unreadable_trunk: false,
+            failed_reads: 0,
             lost_engine: None,
         }
     }
@@ -444,6 +445,7 @@ fn idle_node_reconciles_again_only_after_a_change_or_a_failure() {
         adapter_bytes_loaded: 0,
         encoders: Default::default(),
         has_unreadable_trunk: false,
+        failed_reads: 0,
         lost_engine: None,
     };
     let mut now = Instant::now();

@@ -11,6 +11,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     io,
+    path::{Path, PathBuf},
     sync::Arc,
     task::{Context, Poll},
     time::Instant,
@@ -76,6 +77,9 @@ pub(crate) struct DiskOffload {
     /// A finished load that [`poll`](Self::poll) has received but not yet processed.
     seen: Option<Loaded>,
     failures: BTreeMap<ClaimId, OffloadError>,
+    /// The files in which reads have failed since the last [`take_failed_reads`](Self::take_failed_reads), each with
+    /// the first expert that failed.
+    failed_reads: BTreeMap<PathBuf, ExpertId>,
     /// The number of claims ever opened, which is also the latest claim's id.
     claims_opened: u64,
     bytes_read: u64,
@@ -96,6 +100,7 @@ impl DiskOffload {
             loaded,
             seen: None,
             failures: BTreeMap::new(),
+            failed_reads: BTreeMap::new(),
             claims_opened: 0,
             bytes_read: 0,
         })
@@ -190,6 +195,15 @@ impl DiskOffload {
     /// Bytes read from disk so far.
     pub(crate) fn bytes_read(&self) -> u64 {
         self.bytes_read
+    }
+
+    pub(crate) fn take_failed_reads(&mut self) -> BTreeMap<PathBuf, ExpertId> {
+        std::mem::take(&mut self.failed_reads)
+    }
+
+    /// The experts that are read from `file`.
+    pub(crate) fn experts_in(&self, file: &Path) -> Vec<ExpertId> {
+        self.on_disk.iter().filter(|(_, on_disk)| on_disk.plan.reads_from(file)).map(|(id, _)| *id).collect()
     }
 
     /// Opens a claim that needs nothing yet. It must be [released](Self::release).
@@ -302,7 +316,12 @@ impl DiskOffload {
                 }
             }
             Err(ReadError::Abandoned) => None,
-            Err(why) => Some(OffloadError::Read { id, why }),
+            Err(why) => {
+                if let ReadError::Io { file, .. } | ReadError::Truncated { file, .. } = &why {
+                    self.failed_reads.entry(file.clone()).or_insert(id);
+                }
+                Some(OffloadError::Read { id, why })
+            }
         };
         self.buffers.take_back(buffer);
         let failed_claims = self.cache.load_aborted(load, failure.is_some());

@@ -4,7 +4,10 @@
 //! in both the file and the buffer, so they can bypass the page cache. Tensors that are close together in a file share
 //! a run. Runs are cut into [`Piece`]s, which can be read at the same time. This module does not decide when to read.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use super::piece::{PIECE_BYTES, Piece};
 use coel_weights::{
@@ -80,6 +83,10 @@ impl ReadPlan {
     /// The size of the buffer that the plan fills, a multiple of the page size.
     pub(super) fn buffer_bytes(&self) -> u64 {
         self.runs.last().map_or(PAGE, Run::end).max(PAGE) as u64
+    }
+
+    pub(super) fn reads_from(&self, file: &Path) -> bool {
+        self.runs.iter().any(|run| run.file == file)
     }
 
     /// The reads that fill the buffer, each with its offset there. Their ranges in the buffer are disjoint.

@@ -466,6 +466,11 @@ impl Executor {
     pub(crate) fn settle(&mut self) {
         let Some((disk, mut sink)) = self.disk() else { return };
         disk.settle(&mut sink);
+        let failed_reads = disk.take_failed_reads();
+        let unreadable = Vec::from_iter(failed_reads.iter().map(|(file, failed)| (*failed, disk.experts_in(file))));
+        for (failed, in_same_file) in unreadable {
+            self.state.note_failed_read(failed, in_same_file);
+        }
         self.note_disk();
     }
 

@@ -14,6 +14,7 @@ use coel_model::nn::adapter::RowAdapter;
 use coel_model::nn::codec::RowFormat;
 use coel_model::nn::expert_call::ExpertCall;
 use coel_model::nn::rounding::WireMode;
+use coel_model::offload::OffloadError;
 use coel_model::serve::engine::{Engine, EngineError};
 use coel_model::serve::expert_source::{ExpertRequest, SourceError};
 use coel_os::sync::lock;
@@ -286,7 +287,8 @@ async fn send(gossip: Handle, peer: Option<PeerId>, attempt: AttemptId, frame: F
 /// Computes local experts that are paged or were loaded after the engine asked, and returns the attempt's outcome.
 async fn compute(engine: Engine, attempt: AttemptId, experts: ExpertCall, adapters: Vec<RowAdapter>) -> CallInput {
     let summed = engine.sum_adapted_experts(experts, RowFormat::F32, &adapters).await.map_err(|error| match error {
-        EngineError::NotHeld(expert) => LocalError::NotHeld(expert.index),
+        // An unreadable expert is about to be dropped, so another replica takes over.
+        EngineError::NotHeld(id) | EngineError::Offload(OffloadError::Read { id, .. }) => LocalError::NotHeld(id.index),
         error => LocalError::Engine(error.to_string()),
     });
     CallInput::Computed { attempt, sums: summed.map(|summed| summed.sums) }

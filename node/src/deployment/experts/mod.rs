@@ -6,6 +6,7 @@
 //! | [`host`] | finds the engine for a call of another node |
 //! | [`wait`](mod@wait) | suspends a request while the hosts of its experts are unavailable |
 //! | `arrangement` | what the prefix cache needs to know of the mesh: precisions, kernels and predicted loss |
+//! | `unreadable` | lets a request wait for weights that this node has failed to read |
 //! | `watch` | the node's sources of a set of experts' replicas |
 
 pub use coel_calls::{auto, call, class, dispatch, hosts, loopback, way, wire};
@@ -13,5 +14,6 @@ pub use coel_calls::{auto, call, class, dispatch, hosts, loopback, way, wire};
 mod arrangement;
 pub mod caller;
 pub mod host;
+pub(crate) mod unreadable;
 pub mod wait;
 mod watch;

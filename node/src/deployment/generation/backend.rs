@@ -26,6 +26,7 @@ use super::overflow::Limit;
 use super::reload::ReloadWatch;
 use super::{Counted, internal};
 use crate::base::system::run_blocking;
+use crate::deployment::experts::unreadable::as_unavailable;
 use crate::deployment::experts::wait::{ExpertWait, wait};
 use crate::deployment::hosting::{KvNeed, LoadedModel};
 use crate::deployment::stages::prefixes::Prompt;
@@ -358,7 +359,7 @@ impl Completion {
     ) -> Result<Recovery, ServiceError> {
         let is_window = matches!(step, Step::Window(_));
         let fits_context = || self.node.context(&self.meta) >= Some(self.prompt.tokens().max(positions.end));
-        match error {
+        match as_unavailable(error) {
             EngineError::Failed(why) if local.model.engine.health().has_fallback() => {
                 info!(why, "the GPU has failed; resuming the request");
                 Ok(Recovery::Reopen)

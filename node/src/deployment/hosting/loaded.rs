@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
+use coel_model::internal::failed_reads;
 use coel_model::nn::rounding::WireMode;
 use coel_model::serve::engine::Engine;
 use coel_placement::internal::PagingForecast;
@@ -362,6 +363,11 @@ impl Loaded {
 
     pub(super) fn has_unreadable_trunk(&self) -> bool {
         self.0.engines.borrow().values().any(|model| model.engine.has_unreadable_trunk())
+    }
+
+    /// A number that changes when reads of further paged experts have failed.
+    pub(super) fn failed_reads(&self) -> u64 {
+        self.0.engines.borrow().values().map(|model| failed_reads(&model.engine)).sum()
     }
 
     pub(super) fn hosted(&self) -> Vec<Hosted> {

@@ -36,6 +36,7 @@ use super::topology::{layers_of, model_tag};
 use super::{Stages, images, profile};
 use crate::base::ids;
 use crate::base::system::run_blocking;
+use crate::deployment::experts::unreadable::as_unavailable;
 use crate::deployment::hosting::{KvHold, KvNeed, LoadedModel};
 use crate::mesh::planning::routing;
 
@@ -448,7 +449,7 @@ fn fault(error: StageError) -> Fault {
 }
 
 fn engine_fault(error: EngineError) -> Fault {
-    match error {
+    match as_unavailable(error) {
         EngineError::Source(SourceError::Unavailable { why, .. }) => Fault::ExpertsAway(why),
         EngineError::Source(SourceError::Missing(why)) => Fault::ExpertsMissing(why),
         // A paged expert was dropped while the batch waited for it. The next attempt calls another replica.

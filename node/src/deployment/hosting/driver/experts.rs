@@ -1,15 +1,17 @@
 //! Moves experts into and out of memory, within the budget that the hosting state machine sets.
 //!
-//! An expert's files are verified just before it is paged from disk.
+//! An expert's files are checked just before it is paged from disk. They are read for that only after a sign of change.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use coel_model::internal::unreadable_experts;
 use coel_model::serve::engine::EngineError;
 use coel_model::weights::tensors::Tensors;
 use coel_store::internal::{MeshState, Nesting};
 use coel_store::{Blobs, ExpertId, Precision};
 use coel_transfer::exact::mapped_tensors;
+use coel_transfer::internal::verify_if_modified;
 use futures::future::{join_all, try_join_all};
 use futures::{StreamExt, stream};
 use tokio::time::timeout;
@@ -104,7 +106,7 @@ impl Driver {
         self.interruptible(node.hold(&wanted, state, meta)).await??;
         let _slot = self.interruptible(self.loads.acquire()).await?;
         if is_paged {
-            node.checked(&wanted, state, meta, Blobs::verify).await?;
+            node.checked(&wanted, state, meta, verify_if_modified).await?;
             let tensors = self.map_verified(&wanted)?;
             if !batch_changes_memory {
                 return self.page(model, expert, precision, tensors).await;
@@ -187,12 +189,19 @@ impl Driver {
         Ok(())
     }
 
-    /// Drops the paged experts whose files have disappeared from the disk.
+    /// Drops the paged experts whose files have disappeared from the disk, or have failed a read.
     pub(super) async fn drop_missing(&self, model: &Hosted) -> Result<(), HostingError> {
         let (held, paged) = self.node.loaded.held_on(model.device);
+        let unreadable = unreadable_experts(&model.engine);
+        for (&expert, &precision) in held.iter().filter(|(id, _)| unreadable.failed.contains(&ids::to_model(**id))) {
+            self.verify_unreadable(&WantedPart::expert(&model.meta, expert, precision)?).await?;
+        }
         let blobs = self.node.blobs.clone();
         let manifest = model.meta.manifest.clone();
         let is_gone = move |expert: &ExpertId| {
+            if unreadable.affected.contains(&ids::to_model(*expert)) {
+                return true;
+            }
             let (Some(slices), Some(precision)) = (manifest.experts.get(expert), held.get(expert)) else {
                 return false;
             };
@@ -201,6 +210,17 @@ impl Driver {
         };
         let gone: Vec<_> = run_blocking(move || paged.iter().copied().filter(is_gone).collect()).await;
         self.drop_experts(model, &gone).await
+    }
+
+    /// Hashes the blobs of an expert that has failed a read, so that a damaged one is replaced although its file shows
+    /// no sign of change.
+    async fn verify_unreadable(&self, wanted: &WantedPart<'_>) -> Result<(), HostingError> {
+        for (_, entry) in wanted.blobs()? {
+            if let Err(error) = self.node.fetcher.held(&wanted.what, entry, Blobs::verify).await {
+                debug!(%error, "cannot verify an expert that has failed a read");
+            }
+        }
+        Ok(())
     }
 
     /// Sizes the cache of paged experts, and moves `experts` to disk. They are dropped first, because the cache needs
@@ -216,7 +236,7 @@ impl Driver {
         for &(expert, precision) in experts {
             let wanted = WantedPart::expert(&model.meta, expert, precision)?;
             self.node.hold(&wanted, &state, &model.meta).await?;
-            self.node.checked(&wanted, &state, &model.meta, Blobs::verify).await?;
+            self.node.checked(&wanted, &state, &model.meta, verify_if_modified).await?;
             mapped.push(self.map_verified(&wanted)?);
         }
         for &(expert, _) in experts {
@@ -234,7 +254,7 @@ impl Driver {
         let page = |(expert, precision)| async move {
             let wanted = WantedPart::expert(&model.meta, expert, precision)?;
             let blobs = wanted.blobs()?;
-            let checks = blobs.iter().map(|(_, entry)| self.node.fetcher.held(&wanted.what, entry, Blobs::verify));
+            let checks = blobs.iter().map(|(_, entry)| self.node.fetcher.held(&wanted.what, entry, verify_if_modified));
             let is_intact = join_all(checks).await.iter().all(|checked| matches!(checked, Ok(Some(()))));
             if !is_intact {
                 return Ok(());

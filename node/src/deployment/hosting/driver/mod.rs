@@ -163,6 +163,7 @@ impl Driver {
         Surroundings {
             facts: view.localized(view.plan_facts()),
             log_changes,
+            failed_reads: self.node.loaded.failed_reads(),
             disk_changes: self.node.loaded.inventory().changes(),
             space_bytes: self.node.offer.space_bytes(),
             needed_kv_tokens: self.node.loaded.kv_growth().needed_tokens(),
@@ -200,6 +201,7 @@ impl Driver {
             let around = self.surroundings(log_changes);
             let states = self.engine_states(known_states);
             let mut seen_reserve = around.encoders;
+            let seen_failed_reads = around.failed_reads;
             let experts_to_visit = if machine.is_settled() { 0 } else { view.expert_count() };
             let decide = move || {
                 let action = machine.next(event, around, &states, Instant::now());
@@ -224,8 +226,12 @@ impl Driver {
             self.interrupt.send_replace(false);
             let is_resting = matches!(action, Action::Wait(time) if time > super::RETRY);
             let is_under_pressure = || *offer.allowance().borrow() != Allowance::default();
-            let has_work =
-                || !is_resting || is_under_pressure() || loaded.stopped().is_some() || loaded.has_unreadable_trunk();
+            let has_fault = || {
+                loaded.stopped().is_some()
+                    || loaded.has_unreadable_trunk()
+                    || loaded.failed_reads() != seen_failed_reads
+            };
+            let has_work = || !is_resting || is_under_pressure() || has_fault();
             let mut running =
                 Box::pin(self.carry_out(action).instrument(info_span!("epoch", epoch = %view.mesh().epoch())));
             // While the action runs, show the machine every change, so that it can ask for an interruption.

@@ -89,6 +89,7 @@ struct Goal {
     limit: Limit,
     /// The log's change counter.
     log_changes: u64,
+    failed_reads: u64,
     /// The members that the planner treats as gone.
     gone: BTreeSet<NodeId>,
     /// The memory that each member offers, in bytes.
@@ -236,6 +237,7 @@ impl Machine {
             epoch: facts.state.epoch(),
             limit,
             log_changes: self.around.log_changes,
+            failed_reads: self.around.failed_reads,
             gone,
             offered_memory: memories.collect(),
             space_bytes: self.around.space_bytes,

@@ -42,6 +42,8 @@ pub struct Surroundings {
     pub log_changes: u64,
     /// Incremented when an inventory finds the disk changed.
     pub disk_changes: u64,
+    /// Changes when reads of further paged experts have failed.
+    pub failed_reads: u64,
     /// See [`StageOffer::space_bytes`].
     pub space_bytes: Option<u64>,
     /// The KV pool size that recent requests need, or 0 if none has outgrown its pool.
