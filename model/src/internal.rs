@@ -21,7 +21,7 @@ pub use crate::serve::device::{
 use crate::serve::images::SharedSource;
 pub use crate::serve::images::{BIDIRECTIONAL_TOKENS_MAX, ImageReply, ImageSource, cache_tokens};
 pub use crate::serve::lineage::{Provenance, RemoteExpert, RemoteExperts, Tolerance, kernels_name};
-pub use crate::serve::pace::OffloadBenchmark;
+pub use crate::serve::pace::{OffloadBenchmark, benchmark_bytes};
 pub use crate::serve::prompt_watch::{LONG_MISS_TOKENS, Lookup, Obstacle, PromptWatch};
 pub use crate::serve::retention::PROMPT_MARGIN;
 pub use crate::serve::self_check::verdicts::{Verdict, recorded_verdicts};

@@ -8,7 +8,7 @@ use std::{
     ops::Range,
     pin::Pin,
     task::{Context, Poll},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use coel_weights::layout::ExpertId;
@@ -109,6 +109,8 @@ pub(super) struct InFlightBatch {
     pub(super) stream: Option<ExpertStream>,
     pub(super) entries: Vec<BatchEntry>,
     pub(super) since: Instant,
+    /// The time since then in which the compute thread was idle, waiting for the disk.
+    pub(super) stalled: Duration,
     /// The expert arrangement when the batch began.
     pub(super) arrangement: Arrangement,
     /// The current layer's partial outputs. `None` until its experts are dispatched.
@@ -213,6 +215,7 @@ impl InFlightBatch {
         Self {
             batch,
             tiles: None,
+            stalled: Duration::ZERO,
             stream: None,
             entries,
             since,

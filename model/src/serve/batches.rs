@@ -377,6 +377,13 @@ impl Batches {
         self.in_flight.iter().any(InFlightBatch::waits_for_disk)
     }
 
+    /// Records that the compute thread was idle for `time`, waiting for the disk.
+    pub(super) fn note_stall(&mut self, time: Duration) {
+        for batch in &mut self.in_flight {
+            batch.stalled += time;
+        }
+    }
+
     /// Fails every request, and clears all batches and KV pages. Sessions stay open. The caller must release the
     /// batches' claims.
     pub(super) fn fail_all(&mut self, error: impl Fn() -> EngineError) {
@@ -597,7 +604,8 @@ impl Batches {
 
     fn complete(&mut self, executor: &Executor, mut batch: InFlightBatch, logits: Vec<Vec<f32>>, now: Instant) {
         let chunks = batch.chunks();
-        let took = now.saturating_duration_since(batch.since);
+        // The planner predicts reads from the disk's rate, so a timing is that of the computation alone.
+        let took = now.saturating_duration_since(batch.since).saturating_sub(batch.stalled);
         let arrangement = executor.state().arrangement_since(batch.arrangement);
         if let Some(tier) = &mut self.tier {
             tier.note_batch(now);

@@ -363,7 +363,8 @@ impl Engine {
         self.queue.state.pace(|pace| pace.prefill_speedup)
     }
 
-    /// Takes the durations of the batches since the last call. `None` if they also depend on a disk or on peers.
+    /// Takes the durations of the batches since the last call, without their waits for the disk. `None` if they also
+    /// depend on peers.
     #[doc(hidden)]
     pub fn take_times(&self) -> Option<coel_common::internal::EngineTimes> {
         self.queue.state.take_times()

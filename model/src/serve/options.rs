@@ -3,7 +3,10 @@
 use coel_common::PAGE_TOKENS;
 use coel_kernels::kv::KvPrecision;
 
-use crate::{nn::batch::CHUNK_ROWS, offload::predict::Predictor};
+use crate::{
+    nn::batch::CHUNK_ROWS,
+    offload::{disk::READERS, predict::Predictor},
+};
 
 /// The sizes, budgets and threading of an engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,9 +38,6 @@ pub struct EngineOptions {
     /// Predicts for all rows and measures recall, even without disk offload.
     pub measure_recall: bool,
 }
-
-/// Default reader threads. They keep 8 MiB in flight even if each read has only 256 KiB.
-const READERS: usize = 32;
 
 impl Default for EngineOptions {
     fn default() -> Self {

@@ -10,9 +10,10 @@ use std::{
 
 use coel_common::internal::BatchTimes;
 use coel_kernels::speed::ExpertSpeed;
-use coel_weights::slices::Precision;
+use coel_weights::{config::ModelSpec, slices::Precision};
 
 use super::{recent::Recent, scheduler::FEW_ROWS};
+use crate::budget::footprint::measured_blocks;
 
 /// Decay factor of the averages, per call.
 const KEPT: f64 = 0.999;
@@ -20,6 +21,16 @@ const KEPT: f64 = 0.999;
 const CALLS_MIN: u32 = 256;
 /// From this many rows per expert, a call is compute-bound instead of memory-bound.
 const PROMPT_ROWS: f64 = 16.0;
+
+/// The most weights that a benchmark holds, unless one layer's experts are larger.
+const BENCHMARK_BYTES: usize = 64 << 20;
+
+/// The memory of the weights on which a device is benchmarked for this model.
+pub fn benchmark_bytes(spec: &ModelSpec) -> u64 {
+    let blocks = measured_blocks(spec);
+    let layer_bytes = blocks.per_layer * blocks.expert_bytes();
+    (blocks.layers * layer_bytes).min(BENCHMARK_BYTES).max(layer_bytes) as u64
+}
 
 /// The experts computed in one call.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

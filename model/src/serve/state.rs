@@ -426,8 +426,8 @@ impl EngineState {
         let phases = self.pace(|pace| std::mem::take(&mut pace.times));
         let mut times = EngineTimes { layers: self.layers(), phases, ..EngineTimes::default() };
         self.accounts(|accounts| {
-            let in_own_layers = accounts.in_memory.iter().filter(|(id, _)| times.layers.contains(&id.layer.into()));
-            for (_, &(precision, bytes)) in in_own_layers {
+            let held = accounts.in_memory.iter().chain(&accounts.on_disk);
+            for (_, &(precision, bytes)) in held.filter(|(id, _)| times.layers.contains(&id.layer.into())) {
                 let (count, total) = &mut times.experts[precision as usize];
                 *count += 1;
                 *total += bytes;

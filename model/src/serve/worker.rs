@@ -191,7 +191,9 @@ fn run(
         });
         let received = block_until(awaited, until, poll_until);
         if let Some(since) = stalled_since {
-            executor.state().meter.update(|stats| stats.stall += since.elapsed());
+            let stall = since.elapsed();
+            batches.note_stall(stall);
+            executor.state().meter.update(|stats| stats.stall += stall);
         }
         match received {
             Some(Some(received)) => job = Some(received),

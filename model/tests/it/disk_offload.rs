@@ -6,6 +6,7 @@ use std::{
 };
 
 use coel_model::{
+    internal::{failed_reads, unreadable_experts},
     nn::batch::Want,
     offload::{OffloadError, predict::Predictor},
     serve::{
@@ -282,6 +283,54 @@ fn a_missing_file_fails_only_its_requests_and_is_named_in_the_error() {
         fs::write(file(*index), bytes).unwrap();
     }
     assert!(follow(&engine, 40, 2, 1) == expected, "restored files are read again");
+}
+
+#[test]
+#[cfg_attr(windows, ignore = "moves a file that is mapped")]
+fn a_failed_read_marks_every_expert_of_its_file_until_it_is_loaded_again() {
+    let dir = tempfile::tempdir().unwrap();
+    for name in ["config.json", "model.safetensors"] {
+        fs::copy(Path::new(env!("CARGO_MANIFEST_DIR")).join("fixture").join(name), dir.path().join(name)).unwrap();
+    }
+    let copy = Checkpoint::open(dir.path()).unwrap();
+    let engine = on_disk(&copy, 10);
+    fs::rename(dir.path().join("model.safetensors"), dir.path().join("moved")).unwrap();
+    block_on(engine.open_session(1).unwrap().advance(&[7], Want::Last)).unwrap_err();
+    let unreadable = unreadable_experts(&engine);
+    assert!(unreadable.affected.iter().copied().eq(layout::experts(copy.config())));
+    assert!(!unreadable.failed.is_empty() && failed_reads(&engine) == 1, "{unreadable:?}");
+
+    let original = checkpoint();
+    for id in unreadable.affected {
+        block_on(engine.load_expert_tensors_on_disk(id, original.expert(id))).unwrap();
+    }
+    assert!(follow(&engine, 8, 2, 1) == follow(&whole(&original), 8, 2, 1));
+    assert_eq!(unreadable_experts(&engine), Default::default());
+}
+
+#[test]
+fn an_engine_that_pages_is_timed_like_one_in_memory() {
+    let checkpoint = checkpoint();
+    let [paged, resident] = [on_disk(&checkpoint, 10), whole(&checkpoint)].map(|engine| {
+        follow(&engine, 40, 5, 1);
+        let times = engine.take_times().expect("it has all of its experts");
+        assert!(times.phases.iter().all(|phase| phase.micros > 0), "{times:?}");
+        (times.experts, times.phases.map(|phase| phase.rows))
+    });
+    assert_eq!(paged, resident);
+}
+
+#[test]
+fn a_benchmark_borrows_its_memory_from_the_cache() {
+    let checkpoint = checkpoint();
+    let engine = on_disk(&checkpoint, 40);
+    let expected = follow(&engine, 40, 2, 1);
+    let before = engine.offload_stats();
+    block_on(engine.measure_speed()).unwrap();
+    // Statistics are updated in the compute thread's next round.
+    block_on(engine.set_disk_cache_bytes(40 * EXPERT)).unwrap();
+    assert!(engine.offload_stats().in_memory < before.in_memory, "{before:?}");
+    assert!(follow(&engine, 40, 2, 1) == expected);
 }
 
 #[test]

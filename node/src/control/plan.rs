@@ -26,6 +26,7 @@ pub(super) async fn plan(
     split: Option<Split>,
 ) -> anyhow::Result<Value> {
     let view = node.view.clone();
+    view.offer().until_disk_probed().await;
     let is_unloaded = view.model().is_some() && resident(&view).is_none();
     let reports = Arc::new(if is_unloaded { Default::default() } else { gather(&node.measurements).await });
     let planned = run_blocking(move || {

@@ -6,7 +6,7 @@
 //! copying them to a device. Batches and peers' calls both appear here only as claims.
 //!
 //! Dependencies: this driver → `disk_cache` → [`Cache`](super::cache) → [`Score`](super::score); this driver →
-//! `readers` → `read_queue`, `read_plan`, `rate` → `piece` → `emulated`; this driver → `budget`.
+//! `readers` → `read_queue`, `read_plan` → `piece` → `emulated`; this driver → `budget`, `rate`; `probe` → `readers`.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -39,6 +39,7 @@ mod budget;
 mod disk_cache;
 mod emulated;
 mod piece;
+pub(crate) mod probe;
 pub(crate) mod rate;
 mod read_plan;
 mod read_queue;
@@ -46,7 +47,7 @@ mod readers;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::disk_cache::ClaimId;
+pub(crate) use self::{disk_cache::ClaimId, readers::READERS};
 
 /// Receives experts as they are loaded and evicted.
 pub(crate) trait CacheSink {
@@ -88,7 +89,7 @@ pub(crate) struct DiskOffload {
 impl DiskOffload {
     /// Starts `readers` threads that read into `capacity` bytes of memory.
     pub(crate) fn new(capacity: u64, readers: usize) -> io::Result<Self> {
-        let (readers, loaded) = Readers::start(readers)?;
+        let (readers, loaded) = Readers::start(readers, rate::read_observed)?;
         Ok(Self {
             cache: DiskCache::new(capacity),
             budget: Budget::new(capacity),

@@ -15,6 +15,9 @@ pub(super) const PIECE_BYTES: u64 = 1 << 20;
 /// The stack of a thread that only reads. It is smaller than a huge page, so that many such threads take little memory.
 pub(super) const STACK_BYTES: usize = 256 << 10;
 
+/// A file system that compresses caches whole extents, which reach up to this far beyond a read.
+const EXTENT_BYTES: u64 = 128 << 10;
+
 /// A range of a file.
 #[derive(Debug)]
 pub(super) struct Piece {
@@ -46,15 +49,21 @@ impl Piece {
 
     fn read_uncached(&self, into: &mut [u8]) -> io::Result<u64> {
         if let Ok(file) = page_cache::open_direct(&self.file) {
-            match self.fill(&file, into) {
+            match self.fill_and_evict(&file, into) {
                 // Some file systems accept the direct I/O flag but then reject the read.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
                 result => return result,
             }
         }
-        let file = page_cache::open_random(&self.file)?;
-        let read = self.fill(&file, into)?;
-        page_cache::evict(&file, self.offset, into.len() as u64);
+        self.fill_and_evict(&page_cache::open_random(&self.file)?, into)
+    }
+
+    /// Evicts even after a direct read, because some file systems accept those and cache them anyway.
+    fn fill_and_evict(&self, file: &File, into: &mut [u8]) -> io::Result<u64> {
+        let read = self.fill(file, into)?;
+        let start = self.offset.saturating_sub(EXTENT_BYTES);
+        let end = self.offset + into.len() as u64 + EXTENT_BYTES;
+        page_cache::evict(file, start, end - start);
         Ok(read)
     }
 
@@ -71,5 +80,35 @@ impl Piece {
             }
         }
         Ok(done)
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::io::Write;
+
+    use coel_weights::memory::Buffer;
+
+    use super::*;
+
+    /// `read_uncached` of the page cache reads only ranges that are mostly not cached, so it shows whether one is.
+    #[test]
+    fn a_read_leaves_nothing_in_the_page_cache() {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        file.write_all(&vec![7; PIECE_BYTES as usize]).unwrap();
+        coel_os::durable::sync(file.as_file()).unwrap();
+        let mut buffer = Buffer::new(PIECE_BYTES as usize).unwrap();
+        let into = buffer.as_mut_slice();
+        let is_cold = |into: &mut [u8]| page_cache::read_uncached(file.as_file(), 0, into).unwrap();
+        page_cache::evict(file.as_file(), 0, 0);
+        if !is_cold(into) {
+            return println!("skipped: this system does not evict, or does not report its page cache");
+        }
+        // The state after a file system has buffered a direct read.
+        std::fs::read(file.path()).unwrap();
+        assert!(!is_cold(into));
+        let piece = Piece { file: file.path().into(), offset: 0, bytes: PIECE_BYTES };
+        assert_eq!(piece.read_uncached(into).unwrap(), PIECE_BYTES);
+        assert!(is_cold(into));
     }
 }

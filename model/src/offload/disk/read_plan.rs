@@ -57,6 +57,11 @@ impl ReadPlan {
             places.push((place.file.to_owned(), place.offset, place.offset + place.bytes));
             Ok(empty.clone())
         })?;
+        Ok(Self { tensors: bare, ..Self::of_places(&places) })
+    }
+
+    /// Plans to read `places`, each a file with the start and the end of a range in it. The plan has no tensors.
+    pub(super) fn of_places(places: &[(PathBuf, u64, u64)]) -> Self {
         let mut order: Vec<usize> = (0..places.len()).collect();
         order.sort_by(|a, b| places[*a].cmp(&places[*b]));
         let mut runs: Vec<Run> = Vec::new();
@@ -77,7 +82,7 @@ impl ReadPlan {
             let first = run.at + (start - run.offset) as usize;
             ranges[index] = (first, first + (end - start) as usize);
         }
-        Ok(Self { runs, tensors: bare, ranges })
+        Self { runs, tensors: Tensors::default(), ranges }
     }
 
     /// The size of the buffer that the plan fills, a multiple of the page size.
@@ -141,7 +146,7 @@ mod tests {
     }
 
     fn read(plan: &ReadPlan) -> Loaded {
-        let (readers, mut loaded) = Readers::start(4).unwrap();
+        let (readers, mut loaded) = Readers::start(4, Piece::read).unwrap();
         let buffer = Buffer::new(plan.buffer_bytes() as usize).unwrap();
         readers.read(Load { id: LoadId(0), plan: Arc::new(plan.clone()), buffer }, true);
         loaded.blocking_recv().unwrap()

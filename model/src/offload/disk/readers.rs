@@ -17,11 +17,16 @@ use coel_weights::memory::{Buffer, ReadError};
 
 use super::{
     disk_cache::LoadId,
-    piece::STACK_BYTES,
-    rate,
+    piece::{Piece, STACK_BYTES},
     read_plan::ReadPlan,
     read_queue::{ReadQueue, Task},
 };
+
+/// Default reader threads. They keep 8 MiB in flight even if each read has only 256 KiB.
+pub(crate) const READERS: usize = 32;
+
+/// Reads a piece into its part of a buffer, and returns its bytes.
+pub(super) type ReadPiece = fn(&Piece, &mut [u8]) -> Result<u64, ReadError>;
 
 /// An expert to read, and the buffer to read it into.
 pub(super) struct Load {
@@ -45,6 +50,7 @@ pub(super) struct Readers {
 }
 
 struct Pool {
+    read: ReadPiece,
     state: Mutex<State>,
     changed: Condvar,
     done: mpsc::UnboundedSender<Loaded>,
@@ -70,7 +76,7 @@ impl Pool {
             // SAFETY: the pieces of a plan are disjoint, `Readers::read` checked that the buffer holds them, and the
             // queue hands out each once. The buffer stays mapped and unused in `loads` until `finish` below.
             let into = unsafe { slice::from_raw_parts_mut(start, task.piece.buffer_bytes()) };
-            let result = rate::observe(|| task.piece.read(into));
+            let result = (self.read)(&task.piece, into);
             self.finish(&task, result);
         }
     }
@@ -108,12 +114,12 @@ impl Pool {
 
 impl Readers {
     /// Starts `threads` threads, at least one. Finished loads arrive on the returned channel.
-    pub(super) fn start(threads: usize) -> std::io::Result<(Self, mpsc::UnboundedReceiver<Loaded>)> {
+    pub(super) fn start(threads: usize, read: ReadPiece) -> std::io::Result<(Self, mpsc::UnboundedReceiver<Loaded>)> {
         let threads = threads.max(1);
         // Bounded in practice, since each load holds a buffer.
         let (done, loaded) = mpsc::unbounded_channel();
         let state = State { queue: ReadQueue::new(threads), loads: HashMap::new(), closed: false };
-        let pool = Arc::new(Pool { state: Mutex::new(state), changed: Condvar::new(), done });
+        let pool = Arc::new(Pool { read, state: Mutex::new(state), changed: Condvar::new(), done });
         let mut readers = Self { pool: pool.clone(), threads: Vec::new() };
         for index in 0..threads {
             let pool = pool.clone();

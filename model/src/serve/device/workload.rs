@@ -59,6 +59,16 @@ impl TensorType {
     }
 }
 
+/// The dominant block type of a model's exact weights. `None` if they are floats, even of 8 bits.
+pub(crate) fn exact_encoding(spec: &ModelSpec) -> Option<Encoding> {
+    let quantization = spec.quantization().filter(|_| spec.fp8_block().is_none())?;
+    match TensorType::infer(quantization, None) {
+        TensorType::Packed(encoding) => Some(encoding),
+        // Such as INT4, which is computed like this type.
+        TensorType::Float(_) | TensorType::Sliced(_) => Some(Encoding::Q4_0),
+    }
+}
+
 /// The matrices of one type in the trunk or in the experts, modelled as gated blocks of similar size.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct MatrixGroup {
@@ -203,6 +213,7 @@ mod tests {
         let (gguf, plain) = (open("tests/gguf/gpt-oss-mxfp4.gguf"), open("fixture"));
         let exact = [Precision::Exact; 2];
         assert!(matches!(kinds(&Workload::of_folder(&gguf, exact, 0))[..], [Float(_), .., Packed(MXFP4)]));
+        assert_eq!([&gguf, &plain].map(|folder| exact_encoding(folder.spec())), [Some(MXFP4), None]);
         let inferred = |folder: &ModelFolder, names: [&str; 2]| {
             Workload::inferred(folder.spec(), names.map(|name| (name, None)), 0)
         };

@@ -1,4 +1,5 @@
 //! Lends memory of the disk cache to rows that wait for experts: those of a long chunk, of its images, and of peers' calls.
+//! It also lends to the weights of a benchmark.
 //!
 //! Invariant: the cache keeps at least half of its memory, and enough to read any expert.
 
@@ -17,6 +18,7 @@ pub(super) struct Loans {
     image_bytes: u64,
     /// The rows and outputs of the calls that wait for the disk.
     call_bytes: u64,
+    benchmark_bytes: u64,
     /// The bytes that the cache has given up.
     lent_bytes: u64,
     /// The largest expert that was put on disk.
@@ -61,6 +63,12 @@ impl Executor {
         }
     }
 
+    /// Sets the benchmark's loan. 0 ends it.
+    pub(super) fn lend_to_benchmark(&mut self, bytes: u64) {
+        self.loans.benchmark_bytes = bytes;
+        self.update_loans();
+    }
+
     pub(super) fn lend_to_call(&mut self, call: &RemoteCall) {
         self.loans.call_bytes += self.call_bytes(call);
         self.update_loans();
@@ -73,6 +81,7 @@ impl Executor {
 
     pub(super) fn end_loans(&mut self) {
         self.loans.call_bytes = 0;
+        self.loans.benchmark_bytes = 0;
         self.lend_to_chunk(0);
     }
 
@@ -84,7 +93,8 @@ impl Executor {
     fn wanted_bytes(&self) -> u64 {
         // The engine's buffers hold one full call.
         let buffered = CHUNK_ROWS * (1 + self.state.config.num_experts_per_tok) * self.state.spec.expert_row_width();
-        self.loans.chunk_bytes + self.loans.image_bytes + self.loans.call_bytes.saturating_sub(4 * buffered as u64)
+        let Loans { chunk_bytes, image_bytes, call_bytes, benchmark_bytes, .. } = self.loans;
+        chunk_bytes + image_bytes + benchmark_bytes + call_bytes.saturating_sub(4 * buffered as u64)
     }
 
     fn update_loans(&mut self) {

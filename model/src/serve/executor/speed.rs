@@ -2,14 +2,19 @@
 
 use coel_kernels::{
     DynKernels,
+    internal::measure_encoded,
     speed::{ExpertSpeed, TokenExperts, prefill_speedup},
 };
-use coel_weights::{config::ModelSpec, slices::Precision};
+use coel_weights::config::ModelSpec;
 
 use super::Executor;
 use crate::{
     budget::footprint::measured_blocks,
-    serve::{error::EngineError, pace::OffloadBenchmark},
+    serve::{
+        device::workload::exact_encoding,
+        error::EngineError,
+        pace::{OffloadBenchmark, benchmark_bytes},
+    },
 };
 
 /// Caps the width of a benchmarked dense block. A full-width block can take hundreds of megabytes, outside any budget.
@@ -25,16 +30,12 @@ struct Run {
     wait_share: f64,
 }
 
-fn is_block_quantized(spec: &ModelSpec) -> bool {
-    spec.quantization().is_some() && spec.fp8_block().is_none()
-}
-
 fn run(kernels: &mut dyn DynKernels, spec: &ModelSpec, token: TokenExperts) -> Run {
     let mut speedup = prefill_speedup(kernels, token);
-    let (mut speed, wait_share) = crate::system::with_wait_share(|| ExpertSpeed::measure(kernels, token));
-    // Block-quantized weights run on integer kernels like Q4 slices, so the exact (float) benchmark does not apply.
-    if is_block_quantized(spec) {
-        speed.bytes_s[Precision::Exact as usize] = speed.bytes_s[Precision::Q4 as usize];
+    let encoding = exact_encoding(spec);
+    let (mut speed, wait_share) = crate::system::with_wait_share(|| measure_encoded(kernels, token, encoding));
+    // Block-quantized weights prefill on integer kernels like Q4 slices, so the exact (float) benchmark does not apply.
+    if encoding.is_some() {
         let [q4_speedup, q8_speedup] = speedup;
         speed.rows_s *= q4_speedup;
         speedup = [1.0, q8_speedup / q4_speedup];
@@ -50,6 +51,13 @@ impl Executor {
         if self.state.config.sparse_layers().next().is_none() {
             return self.measure_dense_speed(token);
         }
+        self.lend_to_benchmark(benchmark_bytes(&self.state.spec));
+        let speed = self.measure_expert_speed(token);
+        self.lend_to_benchmark(0);
+        speed
+    }
+
+    fn measure_expert_speed(&mut self, token: TokenExperts) -> Result<ExpertSpeed, EngineError> {
         self.compute(|executor| {
             let gpu = executor.measure_device(token);
             let stored_bytes = executor.stored_expert_bytes(token);
@@ -80,7 +88,7 @@ impl Executor {
         let weights = (token.expert_bytes() / token.dtype.size()) as f64;
         let each_bytes = match held_mean {
             Some(bytes) => bytes as f64,
-            None if is_block_quantized(spec) => weights * QUANTIZED_WEIGHT_BYTES,
+            None if exact_encoding(spec).is_some() => weights * QUANTIZED_WEIGHT_BYTES,
             None if spec.fp8_block().is_some() => weights,
             None => token.expert_bytes() as f64,
         };

@@ -10,6 +10,7 @@ use coel_common::CHUNK_ROWS;
 use coel_common::footprint::Footprint;
 use coel_kernels::kv::KvPrecision;
 use coel_store::Precision;
+use coel_weights::config::LayerSpec;
 
 use super::{EMBEDDINGS, LAYER, ModelSizes};
 
@@ -32,11 +33,18 @@ impl LayerSums {
     }
 }
 
+/// The bytes of recurrent state that a decode step moves in `layer`. It reads one slot and writes another.
+pub(crate) fn state_traffic_bytes(layer: &LayerSpec) -> u64 {
+    2 * (layer.state_per_sequence() * size_of::<f32>()) as u64
+}
+
 /// The trunk of a model, by layer. Arrays are in the order of [`Precision::ALL`].
 #[derive(Debug, Clone)]
 pub(crate) struct LayerSizes {
     layers: [LayerSums; 3],
     tables: [LayerSums; 3],
+    /// See [`state_traffic_bytes`].
+    states: LayerSums,
     embeddings: [u64; 3],
     /// The final norm and the output head. A head that is tied to the embedding table is not included.
     head: [u64; 3],
@@ -98,6 +106,7 @@ impl LayerSizes {
         Self {
             tables: Precision::ALL.map(|precision| LayerSums::new((0..count).map(|layer| table(layer, precision)))),
             layers: [0, 1, 2].map(|precision| LayerSums::new(layers.iter().map(|layer| layer[precision]))),
+            states: LayerSums::new(sizes.spec.layers().iter().map(state_traffic_bytes)),
             embeddings,
             head,
             is_head_tied: sizes.is_head_tied,
@@ -133,6 +142,11 @@ impl LayerSizes {
         let tied = if self.is_head_tied { self.embeddings[precision as usize] } else { 0 };
         let head = if layers.end == self.count() { self.head[precision as usize] + tied } else { 0 };
         self.layer_bytes(layers, precision) + head
+    }
+
+    /// The memory traffic of a stage's decode step, without routed experts and attention.
+    pub fn decode_bytes(&self, layers: &Range<usize>, precision: Precision) -> u64 {
+        self.read_bytes(layers, precision) + self.states.of(layers)
     }
 
     /// Bytes of trunk that a stage holds.
@@ -209,4 +223,19 @@ pub(crate) fn longest_fit(start: usize, limit: usize, fits: impl Fn(Range<usize>
         }
     }
     fitting
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_weights::config::ModelSpec;
+
+    use super::*;
+
+    #[test]
+    fn only_recurrent_layers_move_state() {
+        let spec = ModelSpec::parse(r#"{"model_type": "qwen3_5_moe_text"}"#).unwrap();
+        let [recurrent, attention] = [0, 3].map(|layer| state_traffic_bytes(&spec.layers()[layer]));
+        // 32 heads, each with a matrix of 128 by 128, and the convolution's window.
+        assert!((4 << 20..5 << 20).contains(&recurrent) && attention == 0, "{recurrent} {attention}");
+    }
 }

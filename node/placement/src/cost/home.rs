@@ -10,6 +10,7 @@ use coel_store::{NodeId, Precision};
 
 use super::device::{Depth, DeviceSpeed, PROMPT_TOKENS, attention_macs, gpu_share};
 use super::speed::Speeds;
+use crate::budget::layers::state_traffic_bytes;
 use crate::budget::{ModelSizes, Offer};
 
 /// The speeds of a node that runs all layers.
@@ -50,7 +51,7 @@ impl HomeSpeed {
         }
     }
 
-    /// A token's work on the trunk and on attention to `depth` earlier tokens, as bytes at a bandwidth of `bytes_s`.
+    /// A token's work on the trunk, on recurrent state and on attention to `depth` earlier tokens, as bytes at a bandwidth of `bytes_s`.
     pub fn trunk_bytes(&self, sizes: &ModelSizes, depth: Depth, bytes_s: f64) -> u64 {
         let spec = sizes.spec();
         let macs = |depth: Depth| -> u64 {
@@ -59,6 +60,7 @@ impl HomeSpeed {
         let attention_s = self.device.attention_s(macs(depth).saturating_sub(macs(Depth::default())));
         let byte_cost =
             if self.device.host.is_some() { self.device.byte_s[self.trunk as usize] * bytes_s } else { 1.0 };
-        (sizes.trunk_bytes_read(self.trunk) as f64 * byte_cost + attention_s * bytes_s) as u64
+        let state_bytes: u64 = spec.layers().iter().map(state_traffic_bytes).sum();
+        ((sizes.trunk_bytes_read(self.trunk) + state_bytes) as f64 * byte_cost + attention_s * bytes_s) as u64
     }
 }

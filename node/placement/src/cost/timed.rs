@@ -179,7 +179,7 @@ impl Model<'_> {
         let active = sizes.pairs_per_token() as f64 / sizes.experts().len().max(1) as f64;
         let weights_s = if phase == DECODE {
             let experts_s: f64 = experts.iter().zip(routed.byte_s).map(|((_, bytes), s)| *bytes as f64 * s).sum();
-            self.layers.read_bytes(layers, *trunk) as f64 * speed.byte_s[*trunk as usize] + active * experts_s
+            self.layers.decode_bytes(layers, *trunk) as f64 * speed.byte_s[*trunk as usize] + active * experts_s
         } else {
             let experts_s: f64 = experts.iter().zip(routed.mac_s).map(|((count, _), s)| *count as f64 * s).sum();
             let weights = self.layers.layer_bytes(layers, Precision::Exact) as f64 / sizes.weight_bytes();

@@ -184,7 +184,7 @@ impl Planner<'_> {
         let remote: f64 = peers.iter().map(|(_, share)| share).sum();
         let experts = self.expert_work(*device, stage, 1.0 - remote);
         let mut work = Work {
-            token_s: self.layers.read_bytes(layers, *trunk) as f64 * speed.byte_s[*trunk as usize]
+            token_s: self.layers.decode_bytes(layers, *trunk) as f64 * speed.byte_s[*trunk as usize]
                 + speed.attention_s(self.decode_attention.of(layers))
                 + (1.0 - remote) * experts.token_s,
             row_s: weights * speed.mac_s[*trunk as usize]

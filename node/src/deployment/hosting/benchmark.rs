@@ -15,9 +15,10 @@ const REPEATS_MAX: u8 = 3;
 /// over its memory budget.
 const SMALL_PROCESS_BYTES: u64 = 128 << 20;
 
-/// Whether a node has the memory to repeat the benchmark. No model gives way to the benchmark's weights.
-pub(super) fn fits(resident_bytes: u64, budget_bytes: u64) -> bool {
-    resident_bytes <= budget_bytes.max(SMALL_PROCESS_BYTES)
+/// Whether a node has the memory to repeat a benchmark on `weight_bytes`. No model gives way to those weights, but a
+/// cache of paged experts, which fills the budget, lends them up to half of its `cache_bytes`.
+pub(super) fn fits(resident_bytes: u64, budget_bytes: u64, cache_bytes: u64, weight_bytes: u64) -> bool {
+    resident_bytes <= budget_bytes.max(SMALL_PROCESS_BYTES) || weight_bytes <= cache_bytes / 2
 }
 
 /// The benchmarks of a GPU and its host, in the gossip format.
@@ -95,9 +96,10 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_has_filled_its_budget_repeats_no_benchmark() {
-        assert!(!fits(2037 << 20, 1970 << 20));
-        assert!(fits(1900 << 20, 1970 << 20) && fits(90 << 20, 20 << 20));
+    fn a_node_that_has_filled_its_budget_repeats_a_benchmark_only_in_its_expert_cache() {
+        let fits = |resident: u64, budget: u64, cache: u64| fits(resident << 20, budget << 20, cache << 20, 64 << 20);
+        assert!(!fits(2037, 1970, 0) && !fits(2037, 1970, 100));
+        assert!(fits(1900, 1970, 0) && fits(90, 20, 0) && fits(2037, 1970, 1500));
     }
 
     #[test]

@@ -96,7 +96,7 @@ impl HostingHandles {
         self.offer.set_disk_state(offered_bytes, found.lost.clone());
         self.offer_paging(&seen);
         self.measure_space(&seen, &found).await;
-        self.measure_disk(&seen, &found).await;
+        self.measure_disk(&seen);
         found
     }
 

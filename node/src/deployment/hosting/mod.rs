@@ -19,6 +19,7 @@ mod copying;
 pub(crate) mod corruption;
 pub(crate) mod coverage;
 mod disk_offer;
+mod disk_rate;
 mod disk_room;
 mod driver;
 pub mod gate_bias;

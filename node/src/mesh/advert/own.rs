@@ -273,6 +273,11 @@ impl OwnOffer {
         }
     }
 
+    /// Waits for a probe of the disk that is under way.
+    pub(crate) async fn until_disk_probed(&self) {
+        drop(self.node.disk_probe.lock().await);
+    }
+
     /// Sets the file system's space for all models. It is rounded up, so that small writes trigger no advert.
     pub(crate) fn set_node_space(&self, bytes: u64) {
         let close = bytes..=bytes.saturating_add(bytes / 8);

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use coel_base::internal::{Charge, MemoryUse};
-use coel_model::budget::footprint::measured_blocks;
-use coel_model::internal::{compute_threads, select_except, set_foreground, with_slot_cut};
+use coel_model::internal::{benchmark_bytes, compute_threads, select_except, set_foreground, with_slot_cut};
 use coel_model::serve::device::{Device, DeviceError};
 use coel_model::serve::engine::{Engine, EngineError, EngineOptions};
 use coel_model::serve::scratch::gpu_memory;
@@ -31,8 +30,6 @@ const STALLED_AFTER: Duration = Duration::from_secs(20);
 const STALL_PERIOD: Duration = Duration::from_millis(100);
 /// A CPU's KV pool is copied in this many runs of layers.
 const RESIZE_RUNS: u64 = 8;
-/// The size of a benchmark's synthetic weights, unless one layer's are larger.
-const BENCHMARK_BYTES: usize = 64 << 20;
 
 async fn resize_kv(engine: &Engine, tokens: usize) -> Result<(), EngineError> {
     engine.resize_kv_keeping_cache(tokens).await?;
@@ -66,10 +63,7 @@ impl Driver {
     }
 
     pub(super) fn charge_benchmark(&self, model: &Hosted) -> Charge {
-        let blocks = measured_blocks(model.sizes.spec());
-        let layer_bytes = blocks.per_layer * blocks.expert_bytes();
-        let bytes = (blocks.layers * layer_bytes).min(BENCHMARK_BYTES).max(layer_bytes);
-        self.charge(MemoryUse::DeviceChecks, bytes as u64)
+        self.charge(MemoryUse::DeviceChecks, benchmark_bytes(model.sizes.spec()))
     }
 
     /// Whether a started engine has loaded its first trunk.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_model::internal::{benchmark_wait_share, offload_benchmark};
+use coel_model::internal::{benchmark_bytes, benchmark_wait_share, offload_benchmark};
 use coel_model::serve::engine::EngineError;
 use tokio::sync::Mutex;
 
@@ -67,7 +67,12 @@ impl Driver {
         self.node.loaded.hosted().into_iter().find(|Hosted { device, engine, .. }| {
             let is_unmeasured = engine.speed().is_none() && engine.activity().batches > BATCHES_UNMEASURED_MAX;
             let needs_repeat = known.get(device).is_some_and(Benchmark::needs_repeat);
-            is_unmeasured || (needs_repeat && benchmark::fits(resident_bytes(), self.node.limits.memory_bytes))
+            let fits = || {
+                let cache_bytes = engine.offload_stats().budget_bytes;
+                let budget_bytes = self.node.limits.memory_bytes;
+                benchmark::fits(resident_bytes(), budget_bytes, cache_bytes, benchmark_bytes(engine.spec()))
+            };
+            is_unmeasured || (needs_repeat && fits())
         })
     }
 
