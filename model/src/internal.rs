@@ -35,7 +35,7 @@ pub use crate::system::guest::{
     Foreground, NICE_FAIR, NICE_LOW, Yields, at_compute_priority, compute_threads, favors_foreground, give_way,
     set_cpu_use, threads_or_default,
 };
-use crate::text::answer::AnswerParser;
+use crate::text::answer::{AnswerParser, Ending, Part};
 pub use crate::text::chat::replacement::{ChatFormatError, TemplateFileError, read_template, template_source};
 pub use crate::text::chat::sources::USER_TEMPLATE;
 pub use crate::text::embedding::{EmbeddingTokenizer, EmbeddingTokenizerError};
@@ -225,6 +225,20 @@ pub fn constrain_reply_or_calls(
 pub fn parsing_form(parser: AnswerParser) -> AnswerParser {
     parser.with_form()
 }
+
+/// The constraint for a reply to the chat `prompt` that may call only the tools with these `names`, and is otherwise
+/// free.
+pub fn restrict_calls(text: &TextModel, names: &[String], prompt: &[u32]) -> Result<Constraint, GrammarError> {
+    text.restrict_calls(names, prompt)
+}
+
+/// Like [`AnswerParser::finish`], for a reply that was not cut off. A call that is still open is repaired or voided.
+pub fn finish_uncut(parser: &mut AnswerParser) -> Vec<Part> {
+    parser.finish_as(Ending::Natural)
+}
+
+/// The error in each argument of a call that the parser has voided.
+pub const MALFORMED_CALL: &str = crate::text::answer::MALFORMED_CALL;
 
 /// Like [`LocalModel::run`], with speculative decoding.
 pub fn run_speculating(

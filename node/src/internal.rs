@@ -13,6 +13,7 @@ pub use crate::import::reuse::reuse_calibrations;
 pub use crate::mesh::admission::verifier::{Signature as InviteSignature, invite_verifier};
 pub use crate::mesh::keys::KeyReport;
 pub use crate::perception::shares::part_of;
+pub use coel_api::internal::set_history_switches;
 pub use coel_base::internal::{shell_path, shell_word};
 pub use coel_calls::internal::plant_wrong_sums;
 

@@ -1,4 +1,4 @@
-"""Shared by run.py and frameworks.py: a network namespace with only a loopback interface, and a node in it."""
+"""Shared by the checks: a network namespace with only a loopback interface, and a node in it."""
 
 import subprocess
 import sys
@@ -30,8 +30,8 @@ def start_loopback() -> None:
 
 
 @contextmanager
-def node(coel: Path, model: Path, folder: Path, timeout: int) -> Iterator[None]:
-    flags = ["--model", str(model), "--kv-tokens", str(CONTEXT), "--mdns", "false", "--priority", "normal"]
+def node(coel: Path, model: Path, folder: Path, timeout: int, context: int = CONTEXT) -> Iterator[None]:
+    flags = ["--model", str(model), "--kv-tokens", str(context), "--mdns", "false", "--priority", "normal"]
     log = folder / "node.log"
     with log.open("w") as output:
         command = [str(coel), "up", "--data", str(folder / "data"), *flags]

@@ -152,3 +152,41 @@ async fn each_recorded_loop_calls_its_tool_and_ends_in_a_typed_result() {
         latest_ids.extend(ids(&reply));
     }
 }
+
+#[tokio::test]
+async fn tool_choice_restricts_the_reply_and_a_new_turn_keeps_the_prompt_cached() {
+    // The model calls `thermometer` whenever it may.
+    const TEMPLATE: &str = "{{ tools | tojson }}{% for m in messages %}{{ m.reasoning_content if preserve_thinking }}\
+        {{ m.content }}{% endfor %}<|cue1|>";
+    let _turn = turn().await;
+    let model = tempfile::tempdir().unwrap();
+    write_scripted(model.path());
+    fs::write(model.path().join("chat_template.jinja"), TEMPLATE).unwrap();
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    mesh.create(NodeSpec { memory_bytes: 256 << 20, kv_tokens: CONTEXT, ..spec("a") }).await.unwrap();
+    import(&mesh, model.path().into(), "scripted", &mut Progress::new()).await.unwrap();
+    let api = until(&mut mesh, 0, "ready", |status| status.readiness.ready).await.api;
+    let ask = async |path: &str, body: Value| {
+        let (status, reply) = post(&format!("{api}{path}"), body.to_string()).await;
+        assert_eq!(status, 200, "{reply}");
+        reply
+    };
+
+    let thought = "I should look it up. ".repeat(20);
+    let tokens = ask("/tokenize", json!({"content": thought})).await["tokens"].clone();
+    assert_eq!(ask("/detokenize", json!({"tokens": tokens})).await["content"], thought);
+    let user = json!({"role": "user", "content": "Is it cold?"});
+    let messages = json!([user, {"role": "assistant", "reasoning_content": thought, "content": "Where?"}, user]);
+    let only = |name| json!({"type": "allowed_tools", "allowed_tools": {"tools": [{"name": name}]}});
+    let choices = [(json!("auto"), true), (only("thermometer"), true), (only("report"), false), (json!("none"), false)];
+    for (index, (choice, calls)) in choices.into_iter().enumerate() {
+        let body = json!({"messages": messages, "tools": [{"name": "thermometer"}, {"name": "report"}],
+            "tool_choice": choice, "temperature": 0, "max_tokens": 8, "logprobs": true});
+        let reply = ask("/v1/chat/completions", body).await;
+        let answer = &reply["choices"][0];
+        assert_eq!(answer["finish_reason"] == "tool_calls", calls, "{reply}");
+        assert_eq!(answer["logprobs"].to_string().contains("thermometer"), calls, "the call is masked: {reply}");
+        let cached = reply["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap() as usize;
+        assert!(index == 0 || cached > tokens.as_array().unwrap().len(), "{reply}");
+    }
+}

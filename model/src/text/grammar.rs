@@ -9,6 +9,7 @@
 //! The module does not use logits, so masks can be computed during the forward pass.
 
 mod branch;
+mod callable;
 mod calls;
 mod constraint;
 mod gbnf;
@@ -30,6 +31,7 @@ use crate::text::answer::{CallFormat, opens_call};
 use crate::text::markup::{Markers, deepseek, minimax};
 use crate::text::tokenizer::Tokenizer;
 use branch::{Branch, Kind};
+use callable::NameFilter;
 use calls::Style;
 pub use constraint::{Allowed, Constraint};
 
@@ -337,6 +339,11 @@ impl Grammars {
         });
         let calls = calls.map_err(|error| GrammarError(format!("the request's tools cannot be compiled: {error}")))?;
         Ok(Constraint::new(vec![answer, calls], self.tokens.clone()))
+    }
+
+    /// The constraint for a free reply to `prompt` that may call only the tools with these `names`.
+    pub(crate) fn restrict_calls(&self, names: &[String], format: CallFormat, prompt: &[u32]) -> Constraint {
+        Constraint::filtering(NameFilter::new(names, format, prompt, self.tokens.clone()), self.tokens.clone())
     }
 
     /// Compiles one alternative of a constraint. `is_optional` is set if the reply may take another one instead.

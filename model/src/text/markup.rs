@@ -3,12 +3,12 @@
 //!
 //! A tokenizer has one of these formats if all of the format's markers are among its added tokens. [`Reader`] rewrites
 //! such a reply as the text that [`answer`](super::answer) parses for every model: reasoning between `<think>` tags,
-//! and calls as JSON between `<tool_call>` tags. Markers are recognized by token id, so a marker's name spelled out in
-//! ordinary tokens stays text.
+//! and calls as JSON between `<tool_call>` tags. The tags of MiniMax and DSML pass through, because the types of their
+//! values depend on the tools. Markers are recognized by token id, so a marker's name spelled out in ordinary tokens
+//! stays text.
 
-mod draft;
+mod blocks;
 mod gemma_arguments;
-mod invokes;
 mod reader;
 
 pub(crate) use reader::{Output, Position, Reader};

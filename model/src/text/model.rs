@@ -161,6 +161,11 @@ impl TextModel {
         self.grammars()?.constrain_either(form, calls, self.chat.call_format(), chat)
     }
 
+    /// The constraint for a reply to the chat `prompt` that may call only the tools with these `names`.
+    pub(crate) fn restrict_calls(&self, names: &[String], prompt: &[u32]) -> Result<Constraint, GrammarError> {
+        Ok(self.grammars()?.restrict_calls(names, self.chat.call_format(), prompt))
+    }
+
     fn grammars(&self) -> Result<Arc<Grammars>, GrammarError> {
         let mut grammars = self.grammars.lock().unwrap_or_else(PoisonError::into_inner);
         grammars

@@ -16,8 +16,11 @@ pub mod internal {
     pub use crate::http::ignored::reports_omitted_image;
     pub use crate::http::keys::{KeyScope, NamedKeys};
     pub use crate::http::protection::{Protection, serve_protected};
+    pub use crate::http::thinking::set_history_switches;
     pub use crate::http::tls::{BadTls, Tls};
+    pub use crate::service::callable::{partition_tools, take_callable_names};
     pub use crate::service::encoders::{EmbedInput, EmbedRequest, Embeddings, ModelKind, capabilities};
     pub use crate::service::prompt_usage::PrefillProgress;
     pub use crate::service::route::api_url;
+    pub use crate::service::tokenizing::Tokenizing;
 }

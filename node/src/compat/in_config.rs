@@ -236,6 +236,7 @@ impl From<Config> for NodeConfig {
             checks_token_ids: true,
             requires_key: require_key || coel_api::internal::requires_key(&config.http.auth),
             tls: tls_cert.zip(tls_key).map(|(cert, key)| crate::config::TlsFiles { cert, key }),
+            keeps_reasoning: true,
             data: config.data,
             listen: config.listen,
             announce: config.announce,

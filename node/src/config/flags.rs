@@ -176,6 +176,10 @@ pub(crate) struct Flags {
     #[arg(long, env = "COEL_CHECK_TOKEN_IDS", value_name = "BOOL", help_heading = API)]
     #[serde(deserialize_with = "keys::boolean")]
     pub check_token_ids: Option<bool>,
+    /// Keep the reasoning of earlier turns in chats with tools, so that their prompts stay cached [default: true].
+    #[arg(long, env = "COEL_KEEP_REASONING", value_name = "BOOL", help_heading = API)]
+    #[serde(deserialize_with = "keys::boolean")]
+    pub keep_reasoning: Option<bool>,
 
     /// Address to listen on for peers [default: TCP and QUIC on port 4600 of every interface].
     #[arg(long, env = "COEL_LISTEN", value_name = "MULTIADDR", value_delimiter = ',', help_heading = NETWORK)]
@@ -297,6 +301,7 @@ impl Flags {
             strict_api: self.strict_api || below.strict_api,
             api_pull: self.api_pull || below.api_pull,
             check_token_ids: self.check_token_ids.or(below.check_token_ids),
+            keep_reasoning: self.keep_reasoning.or(below.keep_reasoning),
             peer: or(self.peer, below.peer),
             memory: self.memory.or(below.memory),
             vram: self.vram.or(below.vram),

@@ -127,6 +127,8 @@ pub(crate) struct NodeConfig {
     pub api_pull: bool,
     /// Whether token ids from another tokenizer are refused as input for embeddings.
     pub checks_token_ids: bool,
+    /// Whether chats with tools keep the reasoning of earlier turns by default.
+    pub keeps_reasoning: bool,
     /// Peers to dial.
     pub peers: Vec<Multiaddr>,
     /// Resource budgets and precision bounds.
@@ -244,6 +246,7 @@ impl Flags {
             tls: TlsFiles::of(args.tls_cert, args.tls_key)?,
             api_pull: args.api_pull,
             checks_token_ids: args.check_token_ids.unwrap_or(true),
+            keeps_reasoning: args.keep_reasoning.unwrap_or(true),
             peers: args.peer,
             limits: Limits {
                 // With only --vram, everything that the engine holds is on the GPU.

@@ -306,7 +306,7 @@ mod tests {
                      --priority normal --gate-bias 0.5,1 --quality int8 --shed false --executor burn --standby false \
                      --predictor off --api-pull --threads 3 --cache-disk 0 --auto-paging false --check-token-ids false \
                      --fuse 0.98 --prune auto --gate-kl 0 --train-memory 0 --speculate false --draft org/name \
-                     --require-key --tls-cert /a/cert.pem --tls-key /a/key.pem";
+                     --require-key --tls-cert /a/cert.pem --tls-key /a/key.pem --keep-reasoning false";
         let folder = Folder::new();
         let (first, second) = (folder.start(flags), folder.start(""));
         assert_eq!(format!("{:?}", first.config), format!("{:?}", second.config));

@@ -4,7 +4,7 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coel_api::internal::{EmbedRequest, Embeddings, ModelKind};
+use coel_api::internal::{EmbedRequest, Embeddings, ModelKind, Tokenizing};
 use coel_api::service::{
     AdapterInfo, Event, GenerateRequest, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Pull,
     PullRefusal, Readiness, Selected, Service, ServiceError, SubmitOptions, TracedAnswer,
@@ -18,6 +18,7 @@ use futures::{FutureExt, TryFutureExt};
 use tokio::sync::{mpsc, watch};
 
 use super::api_pull::ApiPuller;
+use crate::config::NodeConfig;
 use crate::deployment::generation::{Requests, Resubmit};
 use crate::deployment::{self, Deployment, Deployments};
 use crate::mesh::advert::api_address;
@@ -36,6 +37,7 @@ pub(super) struct NodeService {
     /// Present with `--api-pull`.
     puller: Option<Arc<ApiPuller>>,
     checks_token_ids: bool,
+    keeps_reasoning: bool,
 }
 
 impl NodeService {
@@ -43,10 +45,11 @@ impl NodeService {
         deployments: Deployments,
         dashboard: Dashboard,
         puller: Option<ApiPuller>,
-        checks_token_ids: bool,
+        config: &NodeConfig,
     ) -> Self {
         let placeholder = deployments.placeholder().requests.clone();
-        Self { placeholder, deployments, dashboard, puller: puller.map(Arc::new), checks_token_ids }
+        let NodeConfig { checks_token_ids, keeps_reasoning, .. } = *config;
+        Self { placeholder, deployments, dashboard, puller: puller.map(Arc::new), checks_token_ids, keeps_reasoning }
     }
 
     /// The deployment of a model or an adapter.
@@ -327,6 +330,26 @@ impl Service for NodeService {
         prompt: Prompt,
     ) -> BoxFuture<'_, Result<usize, ServiceError>> {
         Service::count(self, pinned_id, prompt)
+    }
+
+    fn keeps_reasoning(&self) -> bool {
+        self.keeps_reasoning
+    }
+
+    fn tokenize(&self, model: &str, text: Tokenizing) -> BoxFuture<'_, Result<Vec<u32>, ServiceError>> {
+        self.call_current(model.to_owned(), move |model| {
+            let text = text.clone();
+            async move { self.requests(&model).tokenize(&model, text).await }
+        })
+        .boxed()
+    }
+
+    fn detokenize(&self, model: &str, tokens: Vec<u32>) -> BoxFuture<'_, Result<String, ServiceError>> {
+        self.call_current(model.to_owned(), move |model| {
+            let tokens = tokens.clone();
+            async move { self.requests(&model).detokenize(&model, &tokens).await }
+        })
+        .boxed()
     }
 
     fn token_bytes(&self, model: &str, token: u32) -> Vec<u8> {

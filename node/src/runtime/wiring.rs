@@ -109,7 +109,7 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
     let stats = shared.own_stats(placeholder);
     let dashboard = Dashboard::default();
     let puller = node.config.api_pull.then(|| ApiPuller { importer: importer.clone() });
-    let generator = NodeService::new(deployments.clone(), dashboard.clone(), puller, node.config.checks_token_ids);
+    let generator = NodeService::new(deployments.clone(), dashboard.clone(), puller, &node.config);
     let (complain, damaged) = mpsc::channel(DAMAGE_REPORTS_MAX);
     let commands = CommandHandles {
         complain,

@@ -274,6 +274,13 @@ impl Found {
         for path in ["/api/version", "/api/tags", "/api/ps", "/v1/coel/nodes"] {
             self.request(&format!("GET {path}"), client.get(format!("{api}{path}"))).await;
         }
+        for (path, body) in [
+            ("/v1/responses/input_tokens", json!({"input": QUESTION})),
+            ("/tokenize", json!({"content": QUESTION, "with_pieces": true})),
+            ("/detokenize", json!({"tokens": [70]})),
+        ] {
+            self.request(&format!("POST {path}"), client.post(format!("{api}{path}")).json(&body)).await;
+        }
         // The mesh has this model, so the pull downloads nothing.
         for (path, body) in [("/api/pull", json!({"model": MODEL})), ("/v1/coel/markdown", json!({"text": "a"}))] {
             self.request(&format!("POST {path}"), client.post(format!("{api}{path}")).json(&body)).await;

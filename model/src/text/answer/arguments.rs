@@ -1,14 +1,143 @@
-//! Recovers the JSON types of tool arguments that are written as text between tags, and preserves integers that a
-//! [`Value`] would round.
+//! Writes tool arguments that are text between tags as JSON of the right type, and preserves integers that a [`Value`]
+//! would round.
 
 use serde_json::Value;
 
-use super::growing::whole_json;
-use crate::text::json_schema::Values;
+use super::checked::escaped;
+use super::growing::{Object, may_become_json, whole_json};
+use super::outbox::Outbox;
+use super::tags::{Syntax, Tag, VALUE};
+use crate::text::json_schema::{Document, Values};
+use crate::text::tokenizer::BREAK;
+
+/// The source of a value's type.
+#[derive(Debug, Clone)]
+pub(super) enum Typing {
+    /// Its tag says that it is a string.
+    Text,
+    /// Its tag says that it is JSON.
+    Json,
+    /// The schema of the argument with this key.
+    BySchema(String),
+}
+
+/// Writes one value as JSON, from the moment that its type is certain.
+#[derive(Debug, Clone)]
+pub(super) struct ValueWriter {
+    typing: Typing,
+    syntax: Syntax,
+    kind: Option<Kind>,
+    /// The length of the text that has been written.
+    written: usize,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Kind {
+    String,
+    /// An object or an array.
+    Container(Object),
+    EndedContainer,
+}
+
+impl ValueWriter {
+    pub fn new(typing: Typing, syntax: Syntax) -> Self {
+        Self { typing, syntax, kind: None, written: 0 }
+    }
+
+    /// Writes what is new in `start`, the value so far.
+    pub fn write(&mut self, start: &str, parameters: &Value, outbox: &mut Outbox) {
+        if self.kind.is_none() {
+            self.kind = self.kind_of(start, parameters);
+            if matches!(self.kind, Some(Kind::String)) {
+                outbox.write("\"");
+            }
+        }
+        let new = start.get(self.written..).unwrap_or_default();
+        match &mut self.kind {
+            Some(Kind::String) => {
+                outbox.write(&escaped(new));
+                self.written += new.len();
+            }
+            Some(Kind::Container(object)) => {
+                let (piece, rest) = object.read(new);
+                outbox.write(&piece);
+                self.written += new.len() - rest.map_or(0, str::len);
+                if object.is_complete() {
+                    self.kind = Some(Kind::EndedContainer);
+                }
+            }
+            Some(Kind::EndedContainer) | None => {}
+        }
+    }
+
+    /// Writes the rest of the whole `value`. Returns false if it is malformed, or is a string that `has_two_readings`.
+    pub fn finish(&mut self, value: &str, has_two_readings: bool, parameters: &Value, outbox: &mut Outbox) -> bool {
+        self.write(value, parameters, outbox);
+        match self.kind {
+            Some(Kind::String) => {
+                outbox.write("\"");
+                !has_two_readings
+            }
+            Some(Kind::Container(_)) => false,
+            Some(Kind::EndedContainer) => self.without_stray_tags(&value[self.written..]).trim().is_empty(),
+            None => {
+                let allowed = self.allowed(parameters);
+                let is_text = allowed.has_type("string") || allowed == Values::NONE;
+                let value = if is_text { value } else { self.without_stray_tags(value) };
+                let json = tagged_value(&value.replace(BREAK, ""), &allowed);
+                outbox.write(&json);
+                !(has_two_readings && json.starts_with('"'))
+            }
+        }
+    }
+
+    fn allowed<'a>(&self, parameters: &'a Value) -> Values<'a> {
+        match &self.typing {
+            Typing::BySchema(key) => Document::new(parameters).argument(key),
+            Typing::Text | Typing::Json => Values::ALL,
+        }
+    }
+
+    /// The kind of every value that begins with `start`, if there is only one and it can be written in pieces.
+    fn kind_of(&self, start: &str, parameters: &Value) -> Option<Kind> {
+        let allowed = self.allowed(parameters);
+        let is_free = [Values::ALL, Values::NONE].contains(&allowed);
+        let allows = |types: &[&str]| is_free || types.iter().any(|name| allowed.has_type(name));
+        let is_container = start.trim_start().starts_with(['{', '[']);
+        let is_typed_as_json = matches!(self.typing, Typing::Json) || !allows(&["string"]);
+        if is_container && is_typed_as_json {
+            return Some(Kind::Container(Object::default()));
+        }
+        // No `enum` lists this string, so it is allowed only if every string is.
+        let allows_any_string = is_free || allowed.contains(&BREAK.to_string().into());
+        let may_be_other = match self.typing {
+            Typing::Text => false,
+            _ if is_container && !allows(&["array", "object"]) => false,
+            _ => allows(&["null", "boolean", "number", "array", "object"]) && may_become_value(start),
+        };
+        (allows_any_string && !may_be_other).then_some(Kind::String)
+    }
+
+    /// A value that cannot be a string, without the tags that the model has repeated around it.
+    fn without_stray_tags<'a>(&self, value: &'a str) -> &'a str {
+        let value = match self.syntax.tag(value) {
+            Ok((Tag::Open { .. }, rest)) => rest,
+            _ => value.trim_start().strip_prefix(VALUE.0).unwrap_or(value),
+        };
+        value.trim_end().strip_suffix(self.syntax.spelling().close).unwrap_or(value)
+    }
+}
+
+/// Whether a text that begins with `start` may be a JSON value as a whole.
+fn may_become_value(start: &str) -> bool {
+    let listed = format!("[{start}");
+    let (json, rest) = Object::default().read(&listed);
+    rest.is_none() && may_become_json(&json)
+}
 
 /// Converts a value written between tags to JSON. Only the schema can tell whether text such as `42` is a string or a
 /// number.
-pub(super) fn tagged_value(text: &str, allowed: &Values) -> String {
+fn tagged_value(text: &str, allowed: &Values) -> String {
     let string = Value::from(text);
     if allowed.lists(&string) {
         return string.to_string();

@@ -1,28 +1,13 @@
-//! Incremental parsing of JSON tool calls.
+//! Incremental scanning of the JSON in tool calls.
 //!
 //! Invariant: the emitted pieces of an object concatenate to its compact JSON. Numbers keep their digits. Python's
 //! literals and quotes, and control characters in strings, are converted to JSON.
 
-/// Parses the start of a call, and returns its name and the arguments so far. `None` if the arguments have not begun,
-/// or `name` is not the first key.
-pub(super) fn beginning(text: &str) -> Option<(&str, &str)> {
-    let quoted = ["{", "\"name\"", ":", "\""].into_iter().try_fold(text, after)?;
-    let (name, rest) = quoted.split_once('"')?;
-    let rest = after(rest, ",")?;
-    let rest = after(rest, "\"arguments\"").or_else(|| after(rest, "\"parameters\""))?;
-    let arguments = after(rest, ":")?.trim_start();
-    arguments.starts_with('{').then_some((name, arguments))
-}
-
-fn after<'a>(text: &'a str, symbol: &str) -> Option<&'a str> {
-    text.trim_start().strip_prefix(symbol)
-}
-
-/// Skips the rest of a call whose arguments have ended, and returns the text after it. `None` if it is incomplete.
-pub(super) fn after_call(text: &str) -> Option<&str> {
-    // The scan starts inside the call's own object.
-    let (_, rest) = Object { depth: 1, ..Object::default() }.read(text);
-    rest.map(str::trim_start)
+/// Whether compact `json` is valid, or the start of valid JSON.
+pub(super) fn may_become_json(json: &str) -> bool {
+    // The start of a fraction or of an exponent is not yet a number.
+    let json = json.trim_end_matches(['.', 'e', 'E', '+', '-']);
+    serde_json::from_str::<serde::de::IgnoredAny>(json).map_or_else(|error| error.is_eof(), |_| true)
 }
 
 /// `text` as JSON, if all of it is one value.
@@ -52,6 +37,20 @@ pub(crate) struct Object {
 }
 
 impl Object {
+    /// A scan that starts after the opening brace.
+    pub(super) fn inside() -> Self {
+        Self { depth: 1, ..Self::default() }
+    }
+
+    /// Whether every bracket and string so far has been closed.
+    pub(crate) fn is_complete(self) -> bool {
+        self.depth == 0 && self.quote.is_none()
+    }
+
+    pub(crate) fn is_in_string(self) -> bool {
+        self.quote.is_some()
+    }
+
     /// Returns the JSON that `text` adds, and the remaining text once the object is complete.
     pub(crate) fn read<'a>(&mut self, text: &'a str) -> (String, Option<&'a str>) {
         let mut piece = String::new();

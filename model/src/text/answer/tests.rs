@@ -146,10 +146,12 @@ fn granite_lists_are_read_without_a_closing_tag() {
     let calls = [weather("Boston"), weather("Rome")];
     for (open, close) in [("<tool_call>", ""), ("<|tool_call|>", "\n"), ("<tool_call>\n", "\n</tool_call>"), ("", "")] {
         check(&format!("{open}{list}{close}"), &calls);
-        check_early(&format!("{open}{list}{close}"), &calls);
+        let streamed = [("weather", r#"{"city":"Boston"}"#), ("weather", r#"{"city":"Rome"}"#)];
+        let streamed = streamed.map(|(name, json)| [Part::Begun(name.into()), Part::Arguments(json.into())]);
+        check_early(&format!("{open}{list}{close}"), streamed.as_flattened());
     }
     check(&format!("<tool_call>{list} Done."), &[&calls[..], &[text(" Done.")]].concat());
-    for answer in ["[1, 2]", "[link](url)", r#"[{"name": "Ann"}]"#, r#"<tool_call>[{"name": "unknown"}]</tool_call>"#] {
+    for answer in ["[1, 2]", "[link](url)", r#"[{"name": "Ann"}]"#] {
         check(answer, &[text(answer)]);
     }
 }
@@ -165,17 +167,15 @@ fn a_complete_call_needs_no_closing_marker() {
 fn invalid_calls_stay_text() {
     for answer in [
         "Use it so:\n <tool_call>\nnot JSON\n</tool_call> and so on",
-        r#"<tool_call>{"name": "unknown", "arguments": {}}</tool_call>"#,
         r#"<tool_call>{"arguments": {}}</tool_call>"#,
         "<tool_call></tool_call>",
-        r#"<tool_call>{"name": "now"} or so</tool_call>"#,
-        "<tool_call><function=unknown></function></tool_call>",
-        "<tool_call><function=now><parameter=a>1</function></tool_call>",
         "Write <function=now> or <function=unknown></function>",
         "<function=now> then <parameter=a>",
         r#"[TOOL_CALLS] none, as {"name": "x"}"#,
-        r#"[TOOL_CALLS] [{"name": "weather"}, 5]"#,
         r#"{"name": "Ann", "age": 5}"#,
+        r#"{"name": "Ann", "parameters": {}, "age": 5}"#,
+        r#"{"name": "now"} is an example"#,
+        "Use <function=NAME><parameter=KEY> tags.",
         r#"{ "names": []}"#,
         "{",
     ] {
@@ -204,13 +204,10 @@ fn calls_can_be_streamed() {
     let both = [&[text("See.")][..], &weather, &now, &[text("\nSo.")]].concat();
     check_early(&format!("See.\n<tool_call>\n{one}\n{two}\n</tool_call>\nSo."), &both);
     check_early(&format!("<tool_call>{one}</tool_call>\n<tool_call>{two}"), &[&weather[..], &now].concat());
-    // A missing brace leaves that call's arguments incomplete, but the text after it is still parsed.
-    let broken = [begun("now"), arguments(r#"{"a":1"#), text(" So.")];
-    check_early(r#"<tool_call>{"name": "now", "arguments": {"a": 1</tool_call> So."#, &broken);
-    // Other formats are emitted whole.
-    let whole = Part::Call { name: "now".into(), arguments: json!({}) };
-    check_early(r#"<tool_call>{"arguments": {}, "name": "now"}</tool_call>"#, std::slice::from_ref(&whole));
-    check_early(r#"[TOOL_CALLS] [{"name": "now", "arguments": {}}]"#, &[whole]);
+    let unclosed = [begun("now"), arguments(r#"{"a":1}"#), text(" So.")];
+    check_early(r#"<tool_call>{"name": "now", "arguments": {"a": 1</tool_call> So."#, &unclosed);
+    check_early(r#"<tool_call>{"arguments": {}, "name": "now"}</tool_call>"#, &now);
+    check_early(r#"[TOOL_CALLS] [{"name": "now", "arguments": {}}]"#, &now);
 
     let mut parser = parser(&["weather"]);
     parser.tell_early();
@@ -218,6 +215,72 @@ fn calls_can_be_streamed() {
     assert_eq!(parser.push(piece), [begun("weather"), arguments(r#"{"ci"#)]);
     assert_eq!(parser.push(r#"ty": "P"#), [arguments(r#"ty":"P"#)]);
     assert_eq!(parser.finish(), [], "streamed output is not retracted");
+}
+
+/// The arguments of the only call in a reply that was not cut off, which must be the same whole and streamed.
+#[track_caller]
+fn uncut_arguments(answer: &str) -> Value {
+    let mut whole = parser(&["weather"]);
+    let parts = [whole.push(answer), whole.finish_as(Ending::Natural)].concat();
+    let [Part::Call { arguments, .. }] = &parts[..] else { panic!("{answer} gave {parts:?}") };
+    let mut streaming = parser(&["weather"]);
+    streaming.tell_early();
+    let mut parts: Vec<_> = answer.split("").flat_map(|piece| streaming.push(piece)).collect();
+    parts.extend(streaming.finish_as(Ending::Natural));
+    let json: String =
+        parts.iter().map(|part| if let Part::Arguments(json) = part { json.as_str() } else { "" }).collect();
+    assert_eq!(serde_json::from_str::<Value>(&json).ok().as_ref(), Some(arguments), "{answer} gave {json}");
+    arguments.clone()
+}
+
+#[test]
+fn malformed_json_is_repaired_if_it_has_one_reading_and_voided_otherwise() {
+    let error = json!({"error": MALFORMED_CALL});
+    let voided = json!({"city": error});
+    for (written, expected) in [
+        (r#"{"city": "a", "days": [1, 2,],}}"#, json!({"city": "a", "days": [1, 2]})),
+        (r#"{city: "\d+\u00e9\ud83d\ude00"}}}"#, json!({"city": "\\d+é😀"})),
+        (r#"{"days": [1, {"a": true"#, json!({"days": [1, {"a": true}]})),
+        (r#"{"city": "say "hi" now"}}"#, voided.clone()),
+        (r#"{"city": "print("}")"}}"#, voided.clone()),
+        (r#"{"city": "a"}, "days": 2}}"#, voided.clone()),
+        (r#"{"city": "\ud83d"}}"#, voided.clone()),
+        (r#"{"city": "no end}}"#, voided.clone()),
+        (r#"{"city": 1 < 2}}"#, voided.clone()),
+        (r#"{"city": "a","#, voided.clone()),
+        (r#"{5 6}}"#, voided.clone()),
+        (r#"[1}"#, voided),
+        (r#"{"city": "a", "days": [{"b": 1e999}]}}"#, json!({"city": error, "days": error})),
+    ] {
+        let answer = format!(r#"<tool_call>{{"name": "weather", "arguments": {written}</tool_call>"#);
+        assert_eq!(uncut_arguments(&answer), expected, "{answer}");
+    }
+}
+
+#[test]
+fn a_call_that_stops_anywhere_in_its_arguments_ends_as_json() {
+    let start = r#"<tool_call>{"name": "weather", "arguments": {"#;
+    let rest = r#""ci\u0074y": "a\n\ud83d\ude00", "days": [1.5, {"b": null}, []]"#;
+    for end in 0..=rest.len() {
+        let arguments = uncut_arguments(&format!("{start}{}", &rest[..end]));
+        assert!(arguments.as_object().unwrap().values().all(|value| value["error"] == MALFORMED_CALL), "{arguments}");
+    }
+}
+
+#[test]
+fn an_unknown_tool_needs_no_marker_if_the_call_is_unmistakable() {
+    let call = [Part::Call { name: "read".into(), arguments: json!({"a": 1}) }];
+    check(r#"{"name": "read", "parameters": {"a": 1}}"#, &call);
+    check("<function=read>\n<parameter=a>\n1\n</parameter>\n</function>", &call);
+}
+
+#[test]
+fn a_tag_of_an_argument_that_comes_later_is_part_of_the_value() {
+    for city in ["See:\n<parameter=days>\nN", "See:\n<parameter=days>\nN\n</parameter>\nand so on"] {
+        let days = "<parameter=days>\n2\n</parameter>\n</function>";
+        let answer = format!("<function=weather>\n<parameter=city>\n{city}\n</parameter>\n{days}");
+        assert_eq!(uncut_arguments(&answer), json!({"city": city, "days": 2}));
+    }
 }
 
 #[test]

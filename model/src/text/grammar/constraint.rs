@@ -5,6 +5,7 @@ use std::sync::Arc;
 use llguidance::toktrie::SimpleVob;
 
 use super::branch::{Branch, Kind};
+use super::callable::NameFilter;
 use super::{GrammarError, Tokens};
 
 /// The maximum number of line breaks skipped after the reasoning. Models write them before both calls and answers, so a
@@ -23,11 +24,17 @@ pub struct Constraint {
     tokens: Arc<Tokens>,
     /// Line breaks that may still be skipped before the reply chooses a branch.
     line_breaks: usize,
+    /// For a reply without a grammar, and so without branches.
+    names: Option<NameFilter>,
 }
 
 impl Constraint {
     pub(super) fn new(branches: Vec<Branch>, tokens: Arc<Tokens>) -> Self {
-        Self { branches, tokens, line_breaks: 0 }
+        Self { branches, tokens, line_breaks: 0, names: None }
+    }
+
+    pub(super) fn filtering(names: NameFilter, tokens: Arc<Tokens>) -> Self {
+        Self { names: Some(names), ..Self::new(Vec::new(), tokens) }
     }
 
     /// For a prompt that ends inside the reasoning: the form begins after `</think>`. Call it before the first token.
@@ -46,6 +53,9 @@ impl Constraint {
     /// # Errors
     /// A form that compiled may still exceed the parser's limits, or match no text.
     pub fn allowed(&mut self) -> Result<Allowed, GrammarError> {
+        if let Some(names) = &self.names {
+            return Ok(names.allowed());
+        }
         let (first, others) = self.branches.split_first_mut().ok_or_else(grammar_violated)?;
         let mut allowed = first.allowed()?.clone();
         for other in others {
@@ -59,6 +69,10 @@ impl Constraint {
 
     /// Advances by an allowed token.
     pub fn accept(&mut self, token: u32) -> Result<(), GrammarError> {
+        if let Some(names) = &mut self.names {
+            names.accept(token);
+            return Ok(());
+        }
         let skipped = self.tokens.line_breaks.iter().find(|(id, count)| *id == token && *count <= self.line_breaks);
         if let Some((_, count)) = skipped {
             self.line_breaks -= count;

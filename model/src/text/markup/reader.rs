@@ -4,11 +4,10 @@ use std::mem::{replace, take};
 
 use serde_json::Value;
 
-use super::draft::{Draft, Finished};
+use super::blocks::Blocks;
 use super::gemma_arguments::GemmaArguments;
-use super::invokes::Invokes;
-use super::{Markup, deepseek, gemma, harmony, kimi, minimax};
-use crate::text::answer::{JsonObject, RESTART, THOUGHT};
+use super::{Markup, deepseek, gemma, harmony, kimi};
+use crate::text::answer::{JsonObject, MALFORMED, RESTART, THOUGHT, WRAPPER};
 use crate::text::reasoning::Reasoning;
 use crate::text::tokenizer::{BREAK, Tokenizer};
 
@@ -44,14 +43,20 @@ enum State {
     Header(String),
     /// The label of a Gemma channel so far.
     Label(String),
+    /// Text between the calls of Kimi or DeepSeek. It is the name of a call that lacks its opening marker, if the
+    /// separator follows.
+    BetweenCalls(String),
     /// A call's text before its arguments.
     Name(String),
     /// The body of a Harmony call so far. The state changes to `Json` if it starts with `{`.
     Body(String),
     Json(JsonObject),
     Gemma(GemmaArguments),
-    /// Between the arguments and the end of the call.
-    Called,
+    /// Between JSON arguments and the end of the call.
+    Called {
+        /// Whether the arguments have ended before the model meant them to.
+        is_malformed: bool,
+    },
 }
 
 #[derive(Debug)]
@@ -64,14 +69,12 @@ pub(crate) struct Reader {
     has_output: bool,
     /// Whether the last Harmony message was text.
     follows_text: bool,
-    /// The call parser for formats that use `invoke` tags. These formats do not use `state`.
-    invokes: Option<Invokes>,
+    /// For the formats that use `invoke` tags. These formats do not use `state`.
+    blocks: Option<Blocks>,
     /// The reasoning that the model itself puts between `<think>` tags.
     thinking: Reasoning,
     /// Whether a call has ended that reasoning, and its `</think>` may still come.
     is_interrupted: bool,
-    /// A block of calls in the reasoning, held back until it is known whether the reply ends with it.
-    draft: Option<Draft>,
 }
 
 impl Reader {
@@ -84,10 +87,9 @@ impl Reader {
             output: Output::default(),
             has_output: false,
             follows_text: false,
-            invokes: Invokes::new(markers.markup),
+            blocks: Blocks::new(markers.markup),
             thinking: Reasoning::Over,
             is_interrupted: false,
-            draft: None,
         };
         let mut markers_from_end = (0..prompt.len()).rev().filter_map(|at| Some((at, markers.name(prompt[at])?)));
         let start = match markers.markup {
@@ -120,58 +122,39 @@ impl Reader {
 
     /// Reads one token. `marker` is its name if it is a control token of the markup.
     pub fn push(&mut self, text: &str, marker: Option<&str>) -> Output {
-        let is_held_back = self.draft.as_mut().is_some_and(|draft| draft.push(text, marker));
-        if is_held_back {
-            return Output::default();
-        }
-        // A draft that does not take this token cannot end the reply, so it is released as ordinary text.
-        let drafted = self.draft.take().map(|draft| draft.text).unwrap_or_default();
-        self.thinking = self.thinking.after(drafted.as_bytes());
-        let is_thinking = matches!(self.thinking, Reasoning::Open(_));
-        let is_outside_call =
-            matches!(self.state, State::Text) && self.invokes.as_ref().is_none_or(Invokes::is_outside);
-        match (marker, &mut self.invokes) {
+        let is_outside_call = matches!(self.state, State::Text | State::BetweenCalls(_))
+            && self.blocks.as_ref().is_none_or(Blocks::is_outside);
+        match (marker, &mut self.blocks) {
             // Drop the model's own `</think>`, since one was emitted when a call interrupted the reasoning.
             (None, _) if self.is_interrupted && text == THOUGHT.1 && is_outside_call => self.is_interrupted = false,
-            // In MiniMax's reasoning, a block of calls starts a draft, and any other marker is plain text.
-            (Some(marker @ minimax::OPEN_CALLS), _) if is_thinking => self.draft = Draft::new(self.markup, marker),
-            (Some(marker), _) if is_thinking && self.markup == Markup::MiniMax => self.output.text.push_str(marker),
-            (_, Some(invokes)) => {
-                let (calls, text) = invokes.push(text, marker);
-                self.add_calls(calls);
+            (_, Some(blocks)) => {
+                let Output { structure, text } = blocks.push(text, marker);
+                if !structure.is_empty() && !self.markup.interrupting().is_empty() {
+                    self.interrupt_thinking();
+                }
+                self.output.structure.push_str(&structure);
                 self.output.text = text;
             }
             (Some(marker), None) => self.read_marker(marker),
             (None, None) => self.read_text(text),
         }
-        let mut output = take(&mut self.output);
+        let output = take(&mut self.output);
         self.thinking = self.thinking.after(output.text.as_bytes());
-        output.text.insert_str(0, &drafted);
         self.has_output |= !output.structure.is_empty() || !output.text.trim().is_empty();
         output
     }
 
     /// Returns the buffered output at the end of the reply. A call that was cut off stays incomplete.
     pub fn finish(&mut self) -> Output {
-        match take(&mut self.state) {
-            State::Header(header) => self.abandon_header(&header),
-            State::Name(text) | State::Body(text) => self.output.text.push_str(&text),
+        match &self.state {
+            State::Header(_) | State::BetweenCalls(_) | State::Called { .. } => self.close(),
+            State::Gemma(arguments) if arguments.has_ended() => self.close(),
+            State::Name(text) | State::Body(text) => self.output.text.push_str(text),
             _ => {}
         }
-        match self.draft.take().map(Draft::finish) {
-            Some(Finished::Calls(calls)) => self.add_calls(calls),
-            Some(Finished::Text(text)) => self.output.text.push_str(&text),
-            None => {}
-        }
-        self.output.text.extend(self.invokes.as_mut().map(Invokes::finish));
+        self.state = State::Text;
+        self.output.text.extend(self.blocks.as_mut().map(Blocks::finish));
         take(&mut self.output)
-    }
-
-    fn add_calls(&mut self, calls: Vec<String>) {
-        for call in calls {
-            self.interrupt_thinking();
-            self.output.structure.extend(["<tool_call>", &call, "</tool_call>"]);
-        }
     }
 
     fn interrupt_thinking(&mut self) {
@@ -193,6 +176,9 @@ impl Reader {
             }
             (gemma::QUOTE, State::Gemma(arguments)) => arguments.quote(&mut self.output.structure),
             (deepseek::SEPARATOR | kimi::SEPARATOR, State::Name(name)) => name.push(' '),
+            (deepseek::SEPARATOR | kimi::SEPARATOR, State::BetweenCalls(name)) => {
+                self.state = State::Name(format!("{name} "));
+            }
             // In any other state, these markers are ignored.
             (harmony::CONSTRAIN | harmony::MESSAGE | gemma::QUOTE | deepseek::SEPARATOR | kimi::SEPARATOR, _) => {}
             _ => {
@@ -205,6 +191,9 @@ impl Reader {
                         State::Label(String::new())
                     }
                     gemma::OPEN_CALL | deepseek::OPEN_CALL | kimi::OPEN_CALL => State::Name(String::new()),
+                    deepseek::OPEN_CALLS | deepseek::CLOSE_CALL | kimi::OPEN_CALLS | kimi::CLOSE_CALL => {
+                        State::BetweenCalls(String::new())
+                    }
                     _ => State::Text,
                 };
             }
@@ -213,24 +202,28 @@ impl Reader {
 
     fn read_text(&mut self, text: &str) {
         let structure = &mut self.output.structure;
-        let arguments_ended = match &mut self.state {
-            State::Text => return self.output.text.push_str(text),
-            State::Called => return,
-            State::Reasoning(tail) => return escape_reasoning(text, tail, &mut self.output.text),
+        match &mut self.state {
+            State::Text => self.output.text.push_str(text),
+            // A quote after the arguments shows that one inside a string was not escaped.
+            State::Called { is_malformed } => *is_malformed |= text.contains('"'),
+            State::Reasoning(tail) => escape_reasoning(text, tail, &mut self.output.text),
             State::Json(object) => {
                 let (piece, rest) = object.read(text);
                 structure.push_str(&piece);
-                rest.is_some()
+                if let Some(rest) = rest {
+                    self.state = State::Called { is_malformed: !object.is_complete() };
+                    self.read_text(rest);
+                }
             }
             State::Gemma(arguments) => arguments.read(text, structure),
-            State::Header(held) | State::Label(held) | State::Name(held) | State::Body(held) => {
+            State::Header(held)
+            | State::Label(held)
+            | State::BetweenCalls(held)
+            | State::Name(held)
+            | State::Body(held) => {
                 held.push_str(text);
-                return self.read_held();
+                self.read_held();
             }
-        };
-        if arguments_ended {
-            self.close();
-            self.state = State::Called;
         }
     }
 
@@ -255,8 +248,16 @@ impl Reader {
                 self.state = State::Json(JsonObject::default());
                 self.read_text(&held);
             }
+            // The marker between a call's header and its arguments is missing.
+            State::Header(held) if held.split_once('{').is_some_and(|(head, _)| head.contains("to=functions.")) => {
+                let (header, arguments) = held.split_at(held.find('{').unwrap_or_default());
+                self.open_message(header);
+                self.read_text(arguments);
+            }
             State::Header(held) if held.len() > HEADER_BYTES_MAX => self.abandon_header(&held),
-            State::Name(held) if held.len() > HEADER_BYTES_MAX => self.output.text.push_str(&held),
+            State::BetweenCalls(held) | State::Name(held) if held.len() > HEADER_BYTES_MAX => {
+                self.output.text.push_str(&held);
+            }
             state => self.state = state,
         }
     }
@@ -305,7 +306,9 @@ impl Reader {
     /// Ends the current part.
     fn close(&mut self) {
         match take(&mut self.state) {
-            State::Text | State::Called => {}
+            State::Text => {}
+            State::BetweenCalls(text) | State::Name(text) if text.trim().is_empty() => {}
+            State::BetweenCalls(text) => self.output.text.push_str(&text),
             State::Header(header) => self.abandon_header(&header),
             State::Reasoning(_) | State::Label(_) => self.output.structure.push_str(THOUGHT.1),
             State::Name(head) => {
@@ -314,8 +317,19 @@ impl Reader {
             }
             State::Body(body) if body.trim().is_empty() => self.output.structure.extend(["{}", CLOSE_CALL]),
             State::Body(body) => self.output.structure.extend([&Value::from(body).to_string(), CLOSE_CALL]),
-            State::Json(_) | State::Gemma(_) => self.output.structure.push_str(CLOSE_CALL),
+            State::Called { is_malformed } => self.close_arguments(is_malformed),
+            State::Json(object) => self.close_arguments(object.is_in_string()),
+            State::Gemma(arguments) => {
+                let is_sound = arguments.finish(&mut self.output.structure);
+                self.close_arguments(!is_sound);
+            }
         }
+    }
+
+    /// Ends a call whose arguments have begun. The parser adds any brackets that are missing.
+    fn close_arguments(&mut self, is_malformed: bool) {
+        self.output.structure.extend(is_malformed.then_some(MALFORMED));
+        self.output.structure.push_str(WRAPPER.1);
     }
 }
 
@@ -341,6 +355,8 @@ fn call_name(head: &str, markup: Markup) -> &str {
         let name = id.trim_end_matches(|last: char| last.is_ascii_digit()).strip_suffix(':').unwrap_or(id);
         return name.strip_prefix(kimi::NAMESPACE).unwrap_or(name);
     }
+    let is_fenced = markup == Markup::DeepSeek && head.contains('`');
+    let head = head.trim_start().strip_prefix("function").filter(|_| is_fenced).unwrap_or(head);
     let name = head.split('`').next().unwrap_or_default().split_whitespace().last().unwrap_or_default();
     name.strip_prefix("call:").unwrap_or(name)
 }

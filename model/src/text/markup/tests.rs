@@ -3,6 +3,7 @@
 
 mod agents;
 mod blocks;
+mod slips;
 
 use std::sync::LazyLock;
 
@@ -474,7 +475,7 @@ fn glm_values_may_contain_tags_and_invalid_calls_stay_text() {
     let city = "\n5 </tool_call> </arg_value> 6\n";
     let call = format!("<tool_call>weather<arg_key>city</arg_key><arg_value>{city}</arg_value></tool_call>");
     prompt.check(&format!("</think>{call}"), &json!([["weather", {"city": city}]]));
-    for text in ["<tool_call>then</tool_call>", "<tool_call>weather<arg_key>city</arg_key><arg_value>a</arg_value>"] {
+    for text in ["<tool_call>and then</tool_call>", "<tool_call>weather is called so</tool_call>"] {
         prompt.check(&format!("</think>{text}"), &json!([["text", text]]));
     }
 }

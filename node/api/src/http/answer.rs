@@ -13,7 +13,7 @@ use coel_model::internal::ChatImages;
 use coel_model::text::grammar::Form;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use super::body::Turn;
@@ -27,6 +27,9 @@ use super::request::{ParsedRequest, Submission};
 use super::responses::Keeper;
 use super::routes::{App, unix_seconds};
 use super::stream::{self, Events, Framing, Source};
+use super::thinking::set_history_switches;
+use super::truncation::truncate;
+use crate::service::callable::partition_tools;
 use crate::service::{
     GenerateRequest, LOAD_SILENCE, ModelKind, ModelState, Prompt, PromptUsage, Readiness, ServiceError, SubmitOptions,
 };
@@ -141,10 +144,13 @@ pub(super) async fn answer(
     submission: Submission,
     mut turn: Turn,
 ) -> Result<Response, ApiError> {
-    let Submission { mut asked, mut images, options, include_progress, keeper } = submission;
+    let Submission { mut asked, mut images, options, include_progress, truncates, keeper } = submission;
     let target = check(app, dialect.prompt_field(), &mut asked).await?;
     tracing::debug!(model = target.name, ?dialect, stream = asked.stream, "received a request");
     images.limit(app, Some(&target), &mut asked, &mut turn).await;
+    if truncates {
+        truncate(app, &target, &mut asked, &images.files, &mut turn).await?;
+    }
     let fitted = until_closing(app, images.fit(&*app.service, &target, &mut asked, &mut turn)).await;
     fitted.map_err(|error| target.refusal(app, &error))?;
     let reply = reply(app, dialect, &target, &mut asked, include_progress, keeper);
@@ -162,7 +168,9 @@ pub(super) async fn check(
 ) -> Result<Target, ApiError> {
     check_ignored(app, &asked.ignored)?;
     check_history(prompt_field, asked)?;
-    tools::list_unenforced(asked.form.as_ref(), offered(&asked.prompts), &mut asked.ignored).await;
+    keep_reasoning(app, asked);
+    let (callable, _) = offered(&asked.prompts);
+    tools::list_unenforced(asked.form.as_ref(), &callable, &mut asked.ignored).await;
     abridge(&mut asked.ignored);
     let target = Target::find(app, asked.model.as_deref(), prompt_field).await?;
     // A request without a prompt loads or unloads a model of any kind.
@@ -170,6 +178,12 @@ pub(super) async fn check(
         check_kind(app, &target, ModelKind::Text)?;
     }
     Ok(target)
+}
+
+fn keep_reasoning(app: &App, asked: &mut ParsedRequest) {
+    if let Some(Prompt::Chat(chat)) = asked.prompts.first_mut() {
+        set_history_switches(chat, app.service.keeps_reasoning());
+    }
 }
 
 /// The length to which a prompt is shortened, so that the reply has space in the context.
@@ -317,7 +331,7 @@ pub(super) async fn until_closing<T>(
     app.closing.run_until_cancelled(waiting).await.unwrap_or_else(|| Err(stream::shutting_down()))
 }
 
-/// Counts the tokens of a request's prompts, and returns them with the entries of `coel.ignored`.
+/// Counts the tokens of a request's prompts, and returns the reply with `input_tokens` and `coel.ignored`.
 ///
 /// # Errors
 /// As for [`answer`].
@@ -326,12 +340,16 @@ pub(super) async fn count(
     dialect: Dialect,
     submission: Submission,
     mut turn: Turn,
-) -> Result<(usize, Vec<String>), ApiError> {
-    let Submission { mut asked, mut images, .. } = submission;
+) -> Result<Value, ApiError> {
+    let Submission { mut asked, mut images, truncates, .. } = submission;
     check_history(dialect.prompt_field(), &asked)?;
+    keep_reasoning(app, &mut asked);
     let target = Target::find(app, asked.model.as_deref(), dialect.prompt_field()).await?;
     check_kind(app, &target, ModelKind::Text)?;
     images.limit(app, None, &mut asked, &mut turn).await;
+    if truncates {
+        truncate(app, &target, &mut asked, &images.files, &mut turn).await?;
+    }
     let excess = images.excess(&*app.service, &target, &asked).await;
     images.omit(&mut asked, excess);
     let mut tokens = 0;
@@ -339,20 +357,31 @@ pub(super) async fn count(
         let counted = app.service.count_with_images(&target.id, &target.pinned_id, prompt, images.files.clone()).await;
         tokens += counted.map_err(|error| target.refusal(app, &error))?;
     }
-    Ok((tokens, ignored::texts(asked.ignored)))
+    let mut reply = json!({ "input_tokens": tokens });
+    if !asked.ignored.is_empty() {
+        reply["coel"] = json!({ "ignored": ignored::texts(asked.ignored) });
+    }
+    Ok(reply)
 }
 
 /// The tools that the completions of a request may call.
 pub(super) fn callable(asked: &ParsedRequest) -> Callable {
-    let has_form = matches!(asked.form, Some(Form::Json(_)));
-    Callable { tools: offered(&asked.prompts).to_vec(), once: asked.one_call, has_form }
+    let (tools, withheld) = offered(&asked.prompts);
+    // If no tool may be called, a constrained reply is all answer, even where it looks like a call.
+    let is_all_answer = tools.is_empty() && asked.form.is_some();
+    Callable {
+        tools: tools.into_iter().cloned().collect(),
+        withheld: withheld.into_iter().filter(|_| !is_all_answer).cloned().collect(),
+        once: asked.one_call,
+        has_form: matches!(asked.form, Some(Form::Json(_))),
+    }
 }
 
-/// The tools that the request offers. Only a chat has any.
-fn offered(prompts: &[Prompt]) -> &[Value] {
+/// The request's tools that may be called, and those that may not. Only a chat has any.
+fn offered(prompts: &[Prompt]) -> (Vec<&Value>, Vec<&Value>) {
     match prompts.first() {
-        Some(Prompt::Chat(conversation)) => &conversation.tools,
-        _ => &[],
+        Some(Prompt::Chat(conversation)) => partition_tools(conversation),
+        _ => (Vec::new(), Vec::new()),
     }
 }
 

@@ -3,7 +3,6 @@
 mod billing;
 mod content;
 
-use coel_model::text::chat::Conversation;
 use coel_model::text::sampling::{SamplingParams, SamplingPreferences};
 use coel_model::text::sequence::GenerateParams;
 use serde_json::{Map, json};
@@ -14,22 +13,16 @@ use super::images::TakesImages;
 use super::openai::tools::{Choice, Offered, Tools};
 use super::openai::{memory_only, sampling};
 use super::request::{ParsedRequest, Submission};
-use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt};
+use super::thinking::Thinking;
+use crate::service::CONTINUE_FINAL_MESSAGE;
 pub(super) use billing::without_billing_line;
 use content::Chat;
 
 pub use super::compat::messages;
 
 /// Fields that label a request or configure Anthropic's servers.
-const LABELS: &[&str] = &[
-    "metadata",
-    "cache_control",
-    "context_management",
-    "diagnostics",
-    "inference_geo",
-    "user_profile_id",
-    "workspace_id",
-];
+const LABELS: &[&str] =
+    &["metadata", "cache_control", "diagnostics", "inference_geo", "user_profile_id", "workspace_id"];
 
 /// Type prefixes of Anthropic's predefined tools that the client runs. They are refused, because they come without a
 /// schema and the client cannot work if they are silently omitted.
@@ -38,23 +31,12 @@ const PREDEFINED_TOOLS: [&str; 4] = ["bash_", "computer_", "memory_", "text_edit
 /// Reads the body of `POST /v1/messages`.
 pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Result<Submission, ApiError> {
     let mut fields = Fields::parse(body)?;
-    let Chat { messages, images, omitted, .. } = Chat::take(&mut fields, takes_images)?;
+    let Chat { mut messages, images, omitted, .. } = Chat::take(&mut fields, takes_images)?;
     let mut tools = Tools::take(&mut fields, tool)?;
     (tools.choice, tools.several) = choice(&mut fields)?;
-    let mut variables = Map::new();
+    let mut thinking = Thinking::default();
     if messages.last().is_some_and(|last| last.role == "assistant") {
-        variables.insert(CONTINUE_FINAL_MESSAGE.into(), true.into());
-    }
-    let mut budgets = Vec::from_iter(sampling::reasoning_budget(&mut fields, &sampling::BUDGETS));
-    if let Some(thinking) = fields.take("thinking") {
-        variables.insert("enable_thinking".into(), (thinking["type"] != "disabled").into());
-        match Fields::nested(thinking, "thinking", &fields.ignored) {
-            Ok(mut thinking) => {
-                thinking.no_effect("type", |kind| matches!(kind.as_str(), Some("enabled" | "disabled" | "adaptive")));
-                budgets.extend(sampling::reasoning_budget(&mut thinking, &["budget_tokens"]));
-            }
-            Err(_) => fields.ignored.no_effect("thinking"),
-        }
+        thinking.variables.insert(CONTINUE_FINAL_MESSAGE.into(), true.into());
     }
     let is_fraction = |value| (0.0..=1.0).contains(&value);
     let preferences = SamplingPreferences {
@@ -85,8 +67,11 @@ pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Res
         if let Some(format) = config.take("format") {
             form = super::openai::tools::format(&format, "output_config.format", &fields.ignored)?;
         }
-        variables.extend(config.take("effort").map(|effort| ("reasoning_effort".to_owned(), effort)));
+        thinking.variables.extend(config.take("effort").map(|effort| ("reasoning_effort".to_owned(), effort)));
     }
+    thinking.read(&mut fields)?;
+    thinking.read_context_management(&mut fields, &mut messages)?;
+    let budget = sampling::reasoning_budget(&mut fields, &sampling::BUDGETS).into_iter().chain(thinking.budget).min();
     for name in ["mcp_servers", "container"] {
         fields.unsupported(name, |value| value.as_array().is_some_and(Vec::is_empty))?;
     }
@@ -98,10 +83,9 @@ pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Res
     let mut ignored = std::mem::take(&mut tools.ignored);
     ignored.extend(omitted);
     ignored.extend(fields.finish());
-    let conversation = Conversation { messages, tools: tools.callable(), variables };
     let asked = ParsedRequest {
         model,
-        prompts: vec![Prompt::Chat(conversation)],
+        prompts: vec![tools.into_chat(messages, thinking.variables)],
         answers: 1,
         params,
         sampling: preferences,
@@ -113,7 +97,7 @@ pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Res
         repeated: Map::new(),
         ignored,
     };
-    Ok(Submission { images, ..Submission::new(asked, budgets.into_iter().min(), memory_only) })
+    Ok(Submission { images, ..Submission::new(asked, budget, memory_only) })
 }
 
 /// Converts a custom tool to OpenAI's format, which templates expect. Any other type is either predefined, and so

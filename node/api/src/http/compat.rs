@@ -9,6 +9,7 @@ use super::error::ApiError;
 use super::request::Submission;
 use super::{anthropic, ignored, openai};
 use crate::service::Prompt;
+use crate::service::callable::{CALLABLE_TOOLS, partition_tools};
 
 /// A parsed request in any dialect.
 #[derive(Debug, Clone)]
@@ -40,7 +41,12 @@ pub struct Asked {
 }
 
 fn to_released(submission: Submission) -> Asked {
-    let request = submission.asked;
+    let mut request = submission.asked;
+    // In the released form, a chat has only the tools that may be called.
+    if let Some(Prompt::Chat(chat)) = request.prompts.first_mut() {
+        chat.tools = partition_tools(chat).0.into_iter().cloned().collect();
+        chat.variables.shift_remove(CALLABLE_TOOLS);
+    }
     Asked {
         model: request.model,
         prompts: request.prompts,

@@ -9,6 +9,8 @@
 //! |---|---|
 //! | [`openai`], [`responses`], [`anthropic`], `ollama` | Parse and validate each dialect's requests |
 //! | `request`, `compat` | The parsed request, and its released form |
+//! | `thinking`, `truncation` | Reasoning settings in every dialect; chats that exceed the context |
+//! | `tokens`, `unserved` | The routes for tokenizing; errors for other servers' routes |
 //! | `models`, `answer` | Resolve the model, and submit the request |
 //! | `images`, `embeddings` | The images of a prompt; the routes for embeddings and reranking |
 //! | `reply`, `stream` | Build replies and chunks from tokens, and send them |
@@ -49,8 +51,12 @@ mod routes;
 mod stream;
 #[cfg(test)]
 mod tests;
+pub(crate) mod thinking;
 pub(crate) mod tls;
+mod tokens;
 mod tool_result;
+mod truncation;
+mod unserved;
 
 use std::future::Future;
 use std::sync::Arc;

@@ -176,6 +176,7 @@ impl Catalog {
         if is_anthropic(headers) {
             model["type"] = "model".into();
             model["display_name"] = selected.public_id(&self.models).into();
+            model["lifecycle"] = "active".into();
             model["created_at"] = rfc3339(created).into();
         }
         model

@@ -47,6 +47,8 @@ pub(super) struct Submission {
     pub options: SubmitOptions,
     /// Whether a stream's keep-alives report the progress of its prefill.
     pub include_progress: bool,
+    /// Whether old turns are dropped from a chat that does not fit.
+    pub truncates: bool,
     /// For a request of the Responses API.
     pub keeper: Keeper,
 }
@@ -55,6 +57,13 @@ impl Submission {
     pub fn new(asked: ParsedRequest, reasoning_budget: Option<usize>, memory_only: bool) -> Self {
         let options =
             SubmitOptions { reasoning_budget, one_call: asked.one_call, memory_only, ..SubmitOptions::default() };
-        Self { asked, images: Images::default(), options, include_progress: false, keeper: Keeper::default() }
+        Self {
+            asked,
+            images: Images::default(),
+            options,
+            include_progress: false,
+            truncates: false,
+            keeper: Keeper::default(),
+        }
     }
 }

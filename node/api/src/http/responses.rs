@@ -10,18 +10,18 @@ pub(super) mod routes;
 pub(super) mod store;
 pub(super) mod tools;
 
-use coel_model::text::chat::{Conversation, Message};
+use coel_model::text::chat::Message;
 use coel_model::text::grammar::Form;
 use serde_json::{Map, Value, json};
 
 use super::body::Size;
 use super::error::ApiError;
 use super::fields::{Fields, missing, mistyped, whole};
-use super::ignored::{Entry, Ignored, is_unset};
+use super::ignored::{Entry, Ignored};
 use super::images::{self, Images, TakesImages};
 use super::openai::{self, common, sampling};
 use super::request::Submission;
-use crate::service::Prompt;
+use super::thinking::Thinking;
 use items::History;
 use references::References;
 use store::{CONVERSATION_BYTES_MAX, IMAGE_BYTES_MAX, Item, Store};
@@ -122,8 +122,9 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
         let ignored = if item.stored.is_some() { &unlisted } else { &fields.ignored };
         history.add(item, &names, ignored)?;
     }
-    let mut chat = Conversation { messages: history.messages, ..Conversation::default() };
-    let form = take_settings(&mut fields, &mut chat)?;
+    let mut thinking = Thinking::default();
+    let form = take_text_settings(&mut fields, &mut thinking.variables)?;
+    thinking.read(&mut fields)?;
     // A response has one completion.
     fields.unsupported("n", |value| whole(value) == Some(1))?;
     let (mut asked, include_progress) = common(&mut fields, seed)?;
@@ -139,8 +140,7 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
     // A required tool call overrides `text.format`, which overrides the other structured output settings.
     asked.form = tools.form()?.or(form).or(asked.form);
     asked.one_call = !tools.several;
-    chat.tools = tools.callable();
-    asked.prompts = vec![Prompt::Chat(chat)];
+    asked.prompts = vec![tools.into_chat(history.messages, thinking.variables)];
 
     let repeated_size = Size::of(&serde_json::to_vec(&repeated).expect("it was parsed from JSON"));
     let stored_bytes: usize = conversation.iter().flatten().map(Item::bytes).sum();
@@ -156,11 +156,12 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
     // `metadata` is applied by being echoed and stored.
     fields.consume(&["metadata"]);
     fields.labels(LABELS);
-    fields.no_effect("truncation", |mode| mode == "disabled");
-    let budget = sampling::reasoning_budget(&mut fields, &sampling::BUDGETS);
+    let truncates = fields.peek("truncation") == "auto";
+    fields.no_effect("truncation", |mode| mode == "disabled" || mode == "auto");
+    let budget = sampling::reasoning_budget(&mut fields, &sampling::BUDGETS).into_iter().chain(thinking.budget).min();
     let memory_only = openai::memory_only(&mut fields)?;
     let submission = Submission::new(openai::finish(asked, fields)?, budget, memory_only);
-    Ok(Read { submission: Submission { images: history.images, ..submission }, conversation, held_bytes })
+    Ok(Read { submission: Submission { images: history.images, truncates, ..submission }, conversation, held_bytes })
 }
 
 /// The fields that a reply echoes, with defaults for those that must not be null.
@@ -196,20 +197,14 @@ fn items_to_store(input: &[Input]) -> Vec<Item> {
     stored
 }
 
-/// Reads `text` and `reasoning` into the chat's variables, and returns the structured output constraint.
-fn take_settings(fields: &mut Fields, chat: &mut Conversation) -> Result<Option<Form>, ApiError> {
+/// Reads `text` into the chat's `variables`, and returns the structured output constraint.
+fn take_text_settings(fields: &mut Fields, variables: &mut Map<String, Value>) -> Result<Option<Form>, ApiError> {
     let mut form = None;
     if let Some(mut text) = fields.object("text")? {
         if let Some(format) = text.take("format") {
             form = openai::tools::format(&format, "text.format", &fields.ignored)?;
         }
-        chat.variables.extend(text.take("verbosity").map(|value| ("verbosity".to_owned(), value)));
-    }
-    if !fields.peek("reasoning").is_object() {
-        fields.no_effect("reasoning", is_unset);
-    }
-    if let Some(mut reasoning) = fields.object("reasoning")? {
-        chat.variables.extend(reasoning.take("effort").map(|effort| ("reasoning_effort".to_owned(), effort)));
+        variables.extend(text.take("verbosity").map(|value| ("verbosity".to_owned(), value)));
     }
     Ok(form)
 }

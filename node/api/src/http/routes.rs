@@ -95,6 +95,7 @@ pub(super) fn router(
         .route("/v1/coel/nodes", get(other_nodes))
         .merge(responses::routes::routes())
         .merge(embeddings::routes())
+        .merge(super::tokens::routes())
         .merge(ollama::routes())
         .merge(page::routes())
         .method_not_allowed_fallback(wrong_method)
@@ -148,12 +149,7 @@ async fn unknown_route(request: Request) -> Response {
     if request.uri().path().starts_with(ollama::PREFIX) {
         return ollama::unknown_route(request.uri().path()).into_ollama();
     }
-    let message = format!(
-        "there is no {}: this API serves /v1/chat/completions, /v1/completions, /v1/responses, /v1/messages, \
-         /v1/embeddings, /v1/rerank, /v1/models, /healthz, /readyz and /metrics",
-        request.uri().path()
-    );
-    refuser(request.uri().path())(ApiError::refused(StatusCode::NOT_FOUND, message).code("unknown_url"))
+    refuser(request.uri().path())(super::unserved::refusal(request.uri().path()))
 }
 
 async fn wrong_method(request: Request) -> Response {
@@ -216,12 +212,7 @@ async fn message_tokens(State(app): State<App>, request: Request) -> Response {
         let takes_images = models::takes_images(&app);
         let (submission, turn) =
             body::read(request, &app.turns, move |body| anthropic::read(body, 0, &takes_images)).await?;
-        let (tokens, ignored) = count(&app, Dialect::Message, submission, turn).await?;
-        let mut reply = json!({ "input_tokens": tokens });
-        if !ignored.is_empty() {
-            reply["coel"] = json!({ "ignored": ignored });
-        }
-        Ok(Json(reply).into_response())
+        Ok(Json(count(&app, Dialect::Message, submission, turn).await?).into_response())
     };
     counted.await.unwrap_or_else(ApiError::into_anthropic)
 }

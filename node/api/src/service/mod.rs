@@ -6,6 +6,7 @@
 //! Invariant: a submitted generation ends with exactly one [`Event::Finished`] or [`Event::Failed`].
 
 mod adapters;
+pub(crate) mod callable;
 mod details;
 pub(crate) mod encoders;
 mod overview;
@@ -13,6 +14,7 @@ mod prefill;
 pub(crate) mod prompt_usage;
 mod pull;
 pub(crate) mod route;
+pub(crate) mod tokenizing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -41,6 +43,7 @@ pub(crate) use prompt_usage::PrefillProgress;
 pub use prompt_usage::PromptUsage;
 pub use pull::{Pull, PullProgress, PullRefusal};
 pub use route::{NodeApi, RouteStage, RouteUsage, TracedAnswer};
+pub(crate) use tokenizing::Tokenizing;
 
 /// How long a streamed request waits for its model to load before the response starts with keep-alives. An error after
 /// that point cannot get its own HTTP status.
@@ -465,6 +468,26 @@ pub trait Service: Send + Sync + 'static {
         _images: ChatImages,
     ) -> BoxFuture<'_, Result<usize, ServiceError>> {
         self.count_pinned(model, pinned_id, prompt)
+    }
+
+    /// Whether a chat with tools keeps the reasoning of earlier turns, unless its request says otherwise.
+    #[doc(hidden)]
+    fn keeps_reasoning(&self) -> bool {
+        true
+    }
+
+    /// The tokens of a text. The model need not be loaded.
+    #[doc(hidden)]
+    fn tokenize(&self, _model: &str, _text: Tokenizing) -> BoxFuture<'_, Result<Vec<u32>, ServiceError>> {
+        let message = "this node does not tokenize texts".into();
+        std::future::ready(Err(ServiceError::Invalid { param: Some("model"), message })).boxed()
+    }
+
+    /// The text of `tokens`, with the names of the special ones.
+    #[doc(hidden)]
+    fn detokenize(&self, model: &str, tokens: Vec<u32>) -> BoxFuture<'_, Result<String, ServiceError>> {
+        let bytes: Vec<u8> = tokens.into_iter().flat_map(|token| self.token_bytes(model, token)).collect();
+        std::future::ready(Ok(String::from_utf8_lossy(&bytes).into_owned())).boxed()
     }
 
     /// The bytes of `token` in the vocabulary of `model` (an id or a name). They may be part of a character, and are

@@ -7,8 +7,9 @@
 
 use std::sync::Arc;
 
+use coel_api::internal::partition_tools;
 use coel_model::generation;
-use coel_model::internal::{calls_form, constrain_reply_or_calls};
+use coel_model::internal::{calls_form, constrain_reply_or_calls, restrict_calls};
 use coel_model::text::grammar::{Allowed, Constraint, Form, GrammarError};
 use coel_model::text::sequence::Emitted;
 
@@ -47,7 +48,7 @@ fn fault(param: &'static str, error: &GrammarError) -> ServiceError {
 /// for a grammar, a regular expression or a choice, because those describe the whole reply, including any calls.
 pub(super) fn optional_calls(request: &GenerateRequest, options: SubmitOptions) -> Option<Form> {
     match (&request.prompt, request.form.as_ref()?) {
-        (Prompt::Chat(chat), Form::Json(_)) => calls_form(&Vec::from_iter(&chat.tools), !options.one_call),
+        (Prompt::Chat(chat), Form::Json(_)) => calls_form(&partition_tools(chat).0, !options.one_call),
         _ => None,
     }
 }
@@ -93,6 +94,22 @@ impl Guide {
         let constraint = constraint.map_err(|error| fault(param, &error))?;
         let constraint = Some(if thinking { constraint.after_reasoning() } else { constraint });
         Ok(Self { constraint, answer_only: None, param })
+    }
+
+    /// A guide for a free reply to the chat `prompt` that may call only the tools with these `names`.
+    pub async fn restricting_calls(
+        meta: Arc<ModelMeta>,
+        turns: &Encoding,
+        names: Vec<String>,
+        prompt: Vec<u32>,
+    ) -> Result<Self, ServiceError> {
+        let turn = turns.turn(true).await?;
+        let constraint = run_blocking(move || {
+            let _turn = turn;
+            restrict_calls(&meta.text, &names, &prompt)
+        });
+        // A model without an end-of-text token has no masks. The API still drops its forbidden calls.
+        Ok(Self { constraint: constraint.await.ok(), answer_only: None, param: "tool_choice" })
     }
 
     /// Leaves the choice between this guide and `answer_only` to [`Self::choose_branch`].

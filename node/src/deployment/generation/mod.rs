@@ -34,6 +34,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use coel_api::internal::{Tokenizing, take_callable_names};
 use coel_api::service::{AdapterInfo, ModelInfo, Prompt, Selected, ServiceError, TracedAnswer, take_final_message};
 use coel_model::internal::{ChatImages, DraftModel};
 use coel_model::nn::rounding::WireMode;
@@ -203,15 +204,30 @@ impl Requests {
     /// Counts a prompt's tokens, even if they do not fit.
     pub async fn count(&self, model: &str, mut prompt: Prompt, images: ChatImages) -> Result<usize, ServiceError> {
         self.wait_for_tokenizer().await;
-        // Agents count the tokens of partial chats. A final message that cannot be continued is counted as complete.
-        let prefill =
-            if let Prompt::Chat(chat) = &mut prompt { take_final_message(chat).unwrap_or_default() } else { None };
+        let mut prefill = None;
+        if let Prompt::Chat(chat) = &mut prompt {
+            take_callable_names(chat);
+            // Agents count the tokens of partial chats. A final message that cannot be continued is counted as complete.
+            prefill = take_final_message(chat).unwrap_or_default();
+        }
         let meta = match self.select(model)? {
             (meta, Some(adapter)) => adapter.adapt(meta).await?.meta,
             (meta, None) => meta,
         };
         let images = self.node.image_prompt(&meta, images)?;
         Ok(self.encoding.encode(meta, prompt, images, prefill, None).await?.tokens.len())
+    }
+
+    /// The tokens of a text.
+    pub async fn tokenize(&self, model: &str, text: Tokenizing) -> Result<Vec<u32>, ServiceError> {
+        self.wait_for_tokenizer().await;
+        self.encoding.tokenize(self.model(model)?, text).await
+    }
+
+    /// The text of `tokens`, with the names of the special ones.
+    pub async fn detokenize(&self, model: &str, tokens: &[u32]) -> Result<String, ServiceError> {
+        self.wait_for_tokenizer().await;
+        prompt::detokenize(&*self.model(model)?, tokens)
     }
 
     /// The bytes of a token. Empty for an unknown model or token.

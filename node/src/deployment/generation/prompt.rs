@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use coel_api::internal::Tokenizing;
 use coel_model::internal::ImagePrompt;
 use coel_model::text::chat::{ChatError, Conversation, Message};
 use serde_json::Value;
@@ -56,6 +57,23 @@ impl Encoding {
     pub async fn turn(&self, is_short: bool) -> Result<OwnedSemaphorePermit, ServiceError> {
         let turns = if is_short { &self.short } else { &self.long };
         turns.clone().acquire_owned().await.map_err(|error| internal(&error))
+    }
+
+    /// The tokens of a text that is not a prompt.
+    pub async fn tokenize(&self, meta: Arc<ModelMeta>, asked: Tokenizing) -> Result<Vec<u32>, ServiceError> {
+        let Tokenizing { text, adds_special, parses_special } = asked;
+        if text.len() > RENDERED_BYTES_MAX {
+            let message = format!("the text has {} bytes, but the limit is {RENDERED_BYTES_MAX}: split it", text.len());
+            return Err(fault("content", message));
+        }
+        let turn = self.turn(text.len() <= SHORT_BYTES).await?;
+        run_blocking(move || {
+            let _turn = turn;
+            let tokenizer = &meta.text.tokenizer;
+            let text = if parses_special { text } else { tokenizer.plain(&text) };
+            tokenizer.encode_in_pieces(&text, adds_special).map_err(|error| fault("content", error.to_string()))
+        })
+        .await
     }
 
     /// The prompt's tokens, which must fit `limit` if there is one.
@@ -183,6 +201,21 @@ fn encode(
     };
     let tokens = tokens.map_err(|error| fault(param, error.to_string()))?;
     Ok(Encoded { tokens, thinking, images })
+}
+
+/// The text of `tokens`, with the names of the special ones.
+pub(super) fn detokenize(meta: &ModelMeta, tokens: &[u32]) -> Result<String, ServiceError> {
+    let mut bytes = Vec::new();
+    for &token in tokens {
+        if token as usize >= meta.config.vocab_size {
+            return Err(beyond_vocabulary("tokens", token, meta));
+        }
+        bytes.extend(meta.text.tokenizer.token_bytes(token));
+        if bytes.len() > RENDERED_BYTES_MAX {
+            return Err(fault("tokens", format!("`tokens` make more than {RENDERED_BYTES_MAX} bytes: send fewer")));
+        }
+    }
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 pub(super) fn beyond_vocabulary(param: &'static str, token: u32, meta: &ModelMeta) -> ServiceError {

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use coel_api::internal::take_callable_names;
 use coel_api::service::{
     GenerateRequest, Prompt, PromptUsage, ServiceError, SubmitOptions, TracedAnswer, Usage, take_prefill,
 };
@@ -60,6 +61,8 @@ struct Prepared {
     calls: Option<Form>,
     /// Whether such calls are allowed right after a tool's result.
     may_repeat_call: bool,
+    /// The names of the tools that may be called, unless all may.
+    callable: Option<Vec<String>>,
 }
 
 /// The resources of an admitted request, held until each completion has its own share. They are released in this order.
@@ -153,7 +156,7 @@ impl Requests {
     async fn prepare(
         &self,
         meta: Arc<ModelMeta>,
-        request: GenerateRequest,
+        mut request: GenerateRequest,
         images: ChatImages,
         prefill: Option<Message>,
         options: SubmitOptions,
@@ -165,6 +168,7 @@ impl Requests {
         let messages = if let Prompt::Chat(chat) = &request.prompt { chat.messages.len() } else { 0 };
         let calls = form::optional_calls(&request, options);
         let may_repeat_call = calls.is_some() && form::follows_tool_result(&request.prompt);
+        let callable = if let Prompt::Chat(chat) = &mut request.prompt { take_callable_names(chat) } else { None };
 
         let images = self.node.image_prompt(&meta, images)?;
         let Encoded { tokens, thinking, images } =
@@ -194,6 +198,7 @@ impl Requests {
             form: request.form,
             calls,
             may_repeat_call,
+            callable,
         })
     }
 
@@ -201,6 +206,12 @@ impl Requests {
     async fn compile_guide(&self, prepared: &mut Prepared) -> Result<Guide, ServiceError> {
         let form = prepared.form.take();
         let calls = prepared.calls.take();
+        if form.is_none()
+            && let Some(names) = prepared.callable.take()
+        {
+            return Guide::restricting_calls(prepared.meta.clone(), &self.encoding, names, prepared.tokens.clone())
+                .await;
+        }
         let meta = &prepared.meta;
         let thinking = prepared.thinking;
         let chat = prepared.is_chat.then_some(prepared.tokens.as_slice());

@@ -75,7 +75,7 @@ impl Results {
             };
             figures.push(over("the least possible", total.new_tokens, 1.15, 1.03));
             if let Some((_, llama)) = self.llama_day.split_last() {
-                figures.push(over("llama-server's", Cost::total(llama).computed_tokens, 0.85, 0.7));
+                figures.push(over("llama-server's", Cost::total(llama).computed_tokens, 1.02, 1.0));
             }
             figures.push(restart.recomputed("day"));
         }

@@ -71,7 +71,7 @@ impl Script {
         self.record_turn(&title)?;
         phases.push(self.end_phase(Phase::Work("first task")));
 
-        // Many templates drop this reasoning at the next user message, which rewrites the whole loop.
+        // A server that lets the template drop this reasoning at the next user message rewrites the whole loop.
         let reasoning = Some("I should read the next file.");
         self.ask(&mut main, "Do it.")?;
         self.call_tools(&mut main, rng.random_range(10..14), rng.random_range(150..350), reasoning)?;
@@ -158,7 +158,10 @@ impl Script {
 
     /// Adds a request with the whole `chat` to the current phase.
     fn record_turn(&mut self, chat: &Conversation) -> Result<()> {
-        let prompt = self.text.chat_prompt(chat)?;
+        // The least possible is that of the prompts which a node renders by default.
+        let mut rendered = chat.clone();
+        coel_node::internal::set_history_switches(&mut rendered, true);
+        let prompt = self.text.chat_prompt(&rendered)?;
         let needed = prompt.len() + REPLY_TOKENS;
         let context = self.context_tokens;
         ensure!(needed <= context, "a request needs {needed} tokens, but the context has {context}");

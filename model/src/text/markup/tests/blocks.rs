@@ -109,36 +109,28 @@ fn tags_in_prose_stay_text_in_every_family() {
 }
 
 #[test]
-fn a_malformed_or_truncated_call_block_is_returned_as_text() {
+fn a_block_without_a_call_is_returned_as_text() {
     let cases = [
         (&MINIMAX, in_minimax("now", "<parameter name=\"a\">b</parameter>")),
         (&DEEPSEEK_4, in_dsml("now", &dsml_parameter("a", true, "b"))),
     ];
     for (model, block) in cases {
-        let (prompt, block) = (Prompt::new(model, None), block.trim());
-        let (open, call) = (block.lines().next().unwrap(), json!(["now", {"a": "b"}]));
+        let prompt = Prompt::new(model, None);
+        let open = block.trim().lines().next().unwrap();
+        let call = json!(["now", {"a": "b"}]);
         let end = block.find("invoke>").unwrap() + "invoke>".len();
-        for cut in block.match_indices(['\n', '"', '>']).map(|(at, _)| at).filter(|at| *at >= open.len()) {
-            let part = if cut < end { json!(["text", &block[..cut]]) } else { call.clone() };
-            // Skip a cut inside MiniMax's closing token: the partial name would be encoded as plain text.
-            if !block[..cut].ends_with("</minimax:tool_call") {
-                prompt.check(&format!("</think>{}", &block[..cut]), &json!([part]));
-            }
-        }
-        for text in [open.to_owned(), format!("Write {open} first."), block.replace("name=\"a\"", "a")] {
-            prompt.check(&format!("</think>{text}\n{block}Done."), &json!([["text", text], call, ["text", "Done."]]));
-        }
+        prompt.check(&format!("</think>{}", &block[..end]), &json!([call]));
+        prompt.check(&format!("</think>{open}"), &json!([["text", open]]));
+        let text = format!("Write {open} first.");
+        prompt.check(&format!("</think>{text}{block}Done."), &json!([["text", text], call, ["text", "Done."]]));
     }
 }
 
 #[test]
 fn a_malformed_deepseek_call_does_not_merge_its_parameters() {
     let [a, b] = ["a", "b"].map(|name| dsml_parameter(name, true, "x"));
-    let unclosed = a.replace("</@parameter>", "\n");
-    for body in [format!("{a},{b}"), format!("{a}\n<@invoke name=\"now\">\n{b}"), unclosed + &b, a + "</@parameter>"] {
-        let block = in_dsml("now", &body);
-        Prompt::new(&DEEPSEEK_4, None).check(&format!("</think>{block}"), &json!([["text", block.trim()]]));
-    }
+    let voided = json!([["now", {"a": {"error": crate::text::answer::MALFORMED_CALL}}]]);
+    Prompt::new(&DEEPSEEK_4, None).check(&format!("</think>{}", in_dsml("now", &format!("{a},{b}"))), &voided);
 }
 
 #[test]

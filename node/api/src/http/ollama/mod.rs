@@ -1,7 +1,7 @@
 //! Ollama's API: the routes under `/api/`, and its probe at `/`.
 //!
 //! - `request`, `messages`, `options`: parsing. `context`: the conversation state of `/api/generate`.
-//! - `truncation`: chats that exceed the context. `listing`, `template`: model descriptions. `pull`: downloads.
+//! - `listing`, `template`: model descriptions. `pull`: downloads.
 
 pub(super) mod context;
 mod listing;
@@ -10,7 +10,6 @@ mod options;
 mod pull;
 pub(super) mod request;
 mod template;
-mod truncation;
 
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -30,7 +29,7 @@ use super::answer::{self, Prepared, Target, until_closing};
 use super::body::{self, Turn};
 use super::error::ApiError;
 use super::fields::{Fields, shorten};
-use super::ignored::{self, Entry};
+use super::ignored;
 use super::images::PLACEHOLDER;
 use super::keys::Caller;
 use super::media_type::assume_json;
@@ -38,6 +37,7 @@ use super::models::{self, Catalog};
 use super::reply::{Clock, Ollama, OllamaShape};
 use super::routes::App;
 use super::stream::Framing;
+use super::truncation::truncate;
 use crate::service::{Prompt, Service, ServiceError};
 use request::Read;
 
@@ -155,16 +155,12 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
     tracing::debug!(model = target.name, ?endpoint, stream = asked.stream, "received an Ollama request");
 
     images.limit(app, Some(&target), &mut asked, &mut turn).await;
+    if truncates {
+        truncate(app, &target, &mut asked, &images.files, &mut turn).await?;
+    }
     // The messages from which `/api/generate` builds the `context` of its reply.
     let mut history = None;
-    if let Some(Prompt::Chat(chat)) = asked.prompts.first_mut() {
-        if truncates {
-            let truncating = truncation::truncate(&*app.service, &target, chat, &images.files, asked.params.max_tokens);
-            let dropped = until_closing(app, truncating).await.map_err(|error| target.refusal(app, &error))?;
-            if dropped > 0 {
-                asked.ignored.push(Entry::dropped_messages(dropped));
-            }
-        }
+    if let Some(Prompt::Chat(chat)) = asked.prompts.first() {
         // As in Ollama, `context` carries no images.
         let as_text = |message: &Message| {
             Message::new(&message.role, images.files.replace(&message.content, |_| PLACEHOLDER.into()))

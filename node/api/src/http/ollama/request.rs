@@ -13,6 +13,7 @@ use crate::http::images::{Images, TakesImages};
 use crate::http::openai::tools::{self, Tools};
 use crate::http::openai::{CHAT_TOP_LOGPROBS_MAX, memory_only, sampling};
 use crate::http::request::ParsedRequest;
+use crate::http::thinking::Thinking;
 use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt, SubmitOptions};
 
 /// A request in Ollama's dialect.
@@ -39,15 +40,14 @@ pub(super) fn chat(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Res
     let mut images = Images::new(&fields, takes_images);
     let messages = messages(&mut fields, &mut images)?;
     let mut tools = Tools::take(&mut fields, tools::function)?;
-    let mut variables = think(&mut fields)?;
-    let mut read = common(fields, seed, images)?;
+    let (mut read, mut variables) = common(fields, seed, images)?;
     read.asked.ignored.append(&mut tools.ignored);
     let continues_reply = matches!(&messages[..], [_, .., last] if last.role == "assistant" && last.calls.is_empty());
     if continues_reply {
         variables.insert(CONTINUE_FINAL_MESSAGE.into(), true.into());
     }
     if !messages.is_empty() {
-        read.asked.prompts.push(Prompt::Chat(Conversation { messages, tools: tools.callable(), variables }));
+        read.asked.prompts.push(tools.into_chat(messages, variables));
     }
     Ok(read)
 }
@@ -77,8 +77,7 @@ pub(super) fn generate(body: &[u8], seed: u64, takes_images: TakesImages<'_>) ->
                        yourself and set `raw`";
         return Err(ApiError::unsupported("template", message));
     }
-    let variables = think(&mut fields)?;
-    let mut read = common(fields, seed, images)?;
+    let (mut read, variables) = common(fields, seed, images)?;
     if prompt.is_empty() && suffix.is_none() {
         return Ok(read);
     }
@@ -129,14 +128,18 @@ pub(super) fn remarks(mut fields: Fields) -> Option<Value> {
     (!ignored.is_empty()).then(|| json!({ "ignored": texts(ignored) }))
 }
 
-/// Reads the fields of both endpoints, and lists the rest as ignored.
-fn common(mut fields: Fields, seed: u64, images: Images) -> Result<Read, ApiError> {
+/// Reads the fields of both endpoints, and lists the rest as ignored. Also returns the chat template's variables.
+fn common(mut fields: Fields, seed: u64, images: Images) -> Result<(Read, Map<String, Value>), ApiError> {
     let options_value = fields.take("options").unwrap_or_else(|| json!({}));
     let mut option_fields = Fields::nested(options_value, "options", &fields.ignored)?;
     let (mut params, preferences, mut options) = options::read(&mut option_fields, seed)?;
-    let budgets = [options.reasoning_budget, sampling::reasoning_budget(&mut fields, &sampling::BUDGETS)];
-    options.reasoning_budget = budgets.into_iter().flatten().min();
+    let mut thinking = Thinking { variables: think(&mut fields)?, budget: None };
+    thinking.read(&mut fields)?;
     // Ollama's clients pass unknown fields only in `options`.
+    thinking.read(&mut option_fields)?;
+    let budgets =
+        [options.reasoning_budget, sampling::reasoning_budget(&mut fields, &sampling::BUDGETS), thinking.budget];
+    options.reasoning_budget = budgets.into_iter().flatten().min();
     // `|` does not short-circuit, so both fields are taken.
     options.memory_only = memory_only(&mut fields)? | memory_only(&mut option_fields)?;
     let top = fields.integer("top_logprobs", 0, CHAT_TOP_LOGPROBS_MAX)?.unwrap_or(0) as usize;
@@ -162,7 +165,7 @@ fn common(mut fields: Fields, seed: u64, images: Images) -> Result<Read, ApiErro
         repeated: Map::new(),
         ignored: [fields.unknown_entries(), option_fields.unknown_entries(), ignored.take()].concat(),
     };
-    Ok(Read { asked, images, options, suffix: None, unloads, truncates })
+    Ok((Read { asked, images, options, suffix: None, unloads, truncates }, thinking.variables))
 }
 
 /// Reads `keep_alive`, and returns whether it is 0.

@@ -12,7 +12,6 @@ pub(super) mod messages;
 pub(super) mod sampling;
 pub(super) mod tools;
 
-use coel_model::text::chat::Conversation;
 use serde_json::{Map, Value};
 
 use super::error::ApiError;
@@ -20,6 +19,7 @@ use super::fields::{Fields, missing, mistyped, outside, quote};
 use super::ignored::is_unset;
 use super::images::{Images, TakesImages};
 use super::request::{ParsedRequest, Submission};
+use super::thinking::Thinking;
 use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt};
 use tools::Tools;
 
@@ -70,7 +70,9 @@ pub(super) fn read_chat(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -
     let mut fields = Fields::parse(body)?;
     let mut images = Images::new(&fields, takes_images);
     let messages = messages::messages(&mut fields, &mut images)?;
-    let mut variables = template_variables(&mut fields)?;
+    let mut thinking = Thinking { variables: template_variables(&mut fields)?, budget: None };
+    thinking.read(&mut fields)?;
+    let mut variables = thinking.variables;
     if fields.boolean(CONTINUE_FINAL_MESSAGE)? == Some(true) {
         variables.insert(CONTINUE_FINAL_MESSAGE.into(), true.into());
         // vLLM's clients also send `add_generation_prompt: false`.
@@ -85,15 +87,14 @@ pub(super) fn read_chat(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -
     // that matches the schema.
     asked.form = tools.form()?.or(asked.form);
     asked.one_call = !tools.several;
-    let tools = tools.callable();
-    asked.prompts = vec![Prompt::Chat(Conversation { messages, tools, variables })];
+    asked.prompts = vec![tools.into_chat(messages, variables)];
     let limits = [sampling::token_limit(&mut fields, "max_completion_tokens")?, asked.params.max_tokens];
     // Clients use both `max_tokens` and `max_completion_tokens`. If both are given, the smaller one applies.
     asked.params.max_tokens = limits.into_iter().flatten().min();
 
     asked.params.logprobs = chat_logprobs(&mut fields)?;
     fields.unsupported("modalities", |value| *value == serde_json::json!(["text"]))?;
-    let budget = sampling::reasoning_budget(&mut fields, &sampling::BUDGETS);
+    let budget = sampling::reasoning_budget(&mut fields, &sampling::BUDGETS).into_iter().chain(thinking.budget).min();
     let memory_only = memory_only(&mut fields)?;
     Ok(Submission { images, include_progress, ..Submission::new(finish(asked, fields)?, budget, memory_only) })
 }
@@ -211,10 +212,10 @@ fn is_neutral(value: &Value) -> bool {
     is_unset(value) || value.as_f64() == Some(0.0) || matches!(value.as_str(), Some("none" | "auto"))
 }
 
-/// Reads the chat template's extra variables. A template ignores those that it does not use.
+/// Reads the chat template's variables that do not concern reasoning. A template ignores those that it does not use.
 fn template_variables(fields: &mut Fields) -> Result<Map<String, Value>, ApiError> {
     let mut variables = Map::new();
-    for name in ["enable_thinking", "reasoning_effort", "verbosity", "chat_template"] {
+    for name in ["verbosity", "chat_template"] {
         if let Some(value) = fields.take(name) {
             variables.insert(name.into(), value);
         }
@@ -226,11 +227,6 @@ fn template_variables(fields: &mut Fields) -> Result<Map<String, Value>, ApiErro
         }
         Some(other) if is_neutral(&other) => {}
         Some(other) => return Err(mistyped("documents", &other, "an array of objects, such as {\"text\": \"...\"}")),
-    }
-    match fields.take("chat_template_kwargs") {
-        None => {}
-        Some(Value::Object(given)) => variables.extend(given),
-        Some(other) => return Err(mistyped("chat_template_kwargs", &other, "an object")),
     }
     Ok(variables)
 }

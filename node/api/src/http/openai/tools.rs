@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use coel_model::internal::{calls_form, try_unenforced};
+use coel_model::text::chat::{Conversation, Message};
 use coel_model::text::grammar::Form;
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
@@ -10,6 +11,8 @@ use tokio::sync::Semaphore;
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, mistyped, outside, quote, shorten};
 use crate::http::ignored::{Entry, Ignored};
+use crate::service::Prompt;
+use crate::service::callable::CALLABLE_TOOLS;
 
 /// A request offers at most this many tools. Agents with several MCP servers have hundreds.
 pub(in crate::http) const TOOLS_MAX: usize = 4096;
@@ -27,6 +30,8 @@ pub(in crate::http) struct Tools {
     /// In OpenAI's format, as chat templates expect them.
     pub described: Vec<Value>,
     pub choice: Choice,
+    /// The names in `allowed_tools`.
+    pub allowed: Option<HashSet<String>>,
     /// Whether parallel calls are allowed.
     pub several: bool,
     /// Entries for `coel.ignored`: hosted tools, and `strict` flags that are not enforced.
@@ -109,7 +114,7 @@ impl Tools {
         Ok(tools)
     }
 
-    /// Reads the `tool_choice` of Chat Completions, which may also narrow the tools to its `allowed_tools`.
+    /// Reads the `tool_choice` of Chat Completions, which may also restrict the reply to its `allowed_tools`.
     pub fn choose(&mut self, fields: &mut Fields) -> Result<(), ApiError> {
         if fields.peek("tool_choice")["type"] != "allowed_tools" {
             self.choice = choice(fields)?;
@@ -120,16 +125,27 @@ impl Tools {
         let inner = outer.object("allowed_tools")?;
         let inner = inner.ok_or_else(|| missing(&outer.path("allowed_tools"), "give `mode` and `tools`"))?;
         let (choice, allowed) = allowed_tools(inner)?;
-        let names: HashSet<_> =
-            allowed.iter().filter_map(|tool| tool["function"]["name"].as_str().or(tool["name"].as_str())).collect();
-        self.described.retain(|tool| tool["function"]["name"].as_str().is_some_and(|name| names.contains(name)));
+        let names = allowed.iter().filter_map(|tool| tool["function"]["name"].as_str().or(tool["name"].as_str()));
+        self.allowed = Some(names.map(str::to_owned).collect());
         self.choice = choice;
         Ok(())
     }
 
     /// The tools that may be called.
-    pub fn callable(self) -> Vec<Value> {
-        if self.choice == Choice::None { Vec::new() } else { self.described }
+    fn callable(&self) -> impl Iterator<Item = &Value> {
+        self.described.iter().filter(|tool| {
+            let name = tool["function"]["name"].as_str().unwrap_or_default();
+            self.choice != Choice::None && self.allowed.as_ref().is_none_or(|allowed| allowed.contains(name))
+        })
+    }
+
+    /// A chat with all tools. If only some may be called, that restricts the reply and leaves the prompt as it is.
+    pub fn into_chat(self, messages: Vec<Message>, mut variables: Map<String, Value>) -> Prompt {
+        let names: Vec<_> = self.callable().map(|tool| tool["function"]["name"].clone()).collect();
+        if names.len() < self.described.len() {
+            variables.insert(CALLABLE_TOOLS.into(), names.into());
+        }
+        Prompt::Chat(Conversation { messages, tools: self.described, variables })
     }
 
     /// The constraint that a required or named `tool_choice` implies.
@@ -141,7 +157,7 @@ impl Tools {
             Choice::Named(name) => tool["function"]["name"] == name.as_str(),
             _ => true,
         };
-        let wanted: Vec<_> = self.described.iter().filter(is_wanted).collect();
+        let wanted: Vec<_> = self.callable().filter(is_wanted).collect();
         let allows_several = self.several && self.choice == Choice::Required;
         let Some(form) = calls_form(&wanted, allows_several) else {
             let message = match &self.choice {
@@ -183,7 +199,7 @@ pub(in crate::http) fn unenforced_strict(tool: &Value, path: &str, choice: &Valu
 
 /// Adds the schema keywords that are not enforced to `ignored`. If the reply has a JSON schema, tool calls are
 /// constrained too, so the entries for `strict` tools are replaced by entries for their unenforced keywords.
-pub(in crate::http) async fn list_unenforced(form: Option<&Form>, tools: &[Value], ignored: &mut Vec<Entry>) {
+pub(in crate::http) async fn list_unenforced(form: Option<&Form>, tools: &[&Value], ignored: &mut Vec<Entry>) {
     let Some(form) = form else { return };
     if matches!(form, Form::Json(_) | Form::Calls { .. }) {
         ignored.extend(unenforced(form.clone()).await.unwrap_or_default());
@@ -192,7 +208,7 @@ pub(in crate::http) async fn list_unenforced(form: Option<&Form>, tools: &[Value
     if !has_strict_calls {
         return;
     }
-    let calls = calls_form(&Vec::from_iter(tools), true);
+    let calls = calls_form(tools, true);
     if let Some(calls) = calls
         && let Some(keywords) = unenforced(calls).await
     {

@@ -1,8 +1,8 @@
 //! Builds a request's reply from the tokens of its completions, whole or as chunks, in the request's dialect.
 //!
 //! Invariant: a stream's chunks add up to the whole reply, with the same text, reasoning, calls, finish reasons and
-//! usage. Every dialect builds both from the same [`Answer`]s, independently of timing. The exception is a call that is
-//! cut off in its arguments: it is text in a whole reply, but a call in a stream, which has already sent its start.
+//! usage. Every dialect builds both from the same [`Answer`]s, independently of timing. The exception is a call that the
+//! length limit cuts off: it is text in a whole reply, but a call in a stream, which has already sent its start.
 //!
 //! - `openai`, `responses`, `anthropic`, `ollama`: one for each dialect.
 //! - `logprobs`: log-probabilities for OpenAI's and Ollama's replies. `reasoning`: the count of reasoning tokens.
@@ -16,10 +16,10 @@ mod openai;
 mod reasoning;
 mod responses;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use coel_model::internal::parsing_form;
+use coel_model::internal::{finish_uncut, parsing_form};
 use coel_model::text::answer::{AnswerParser, Part};
 use coel_model::text::sequence::{Emitted, FinishReason};
 use coel_store::Precision;
@@ -128,6 +128,8 @@ fn with_adapter(mut usage: Value, adapter: Option<&AdapterUsage>) -> Value {
 pub(super) struct Callable {
     /// In OpenAI's format.
     pub tools: Vec<Value>,
+    /// The tools that are in the prompt, but that `tool_choice` does not allow.
+    pub withheld: Vec<Value>,
     /// Whether only the first call of a completion is returned.
     pub once: bool,
     /// Whether the answer has a JSON schema.
@@ -170,9 +172,11 @@ struct Answer {
     finish: Option<FinishReason>,
     /// Makes the ids of calls unique.
     entropy: u64,
-    /// Whether only one call is allowed.
-    once: bool,
-    /// Whether a further call was dropped for that reason, so that its arguments are dropped too.
+    /// The maximum number of calls.
+    calls_max: usize,
+    /// The names of the tools that may not be called. The service masks such calls in the model's usual format only.
+    withheld: HashSet<String>,
+    /// Whether the latest call was dropped for either reason, so that its arguments are dropped too.
     has_dropped_call: bool,
     reasoning: ReasoningCount,
 }
@@ -180,8 +184,15 @@ struct Answer {
 impl Answer {
     /// Without `callable`, the completion is raw text.
     fn new(callable: Option<Callable>, entropy: u64) -> Self {
-        let once = callable.as_ref().is_some_and(|callable| callable.once);
-        let parser = callable.map(|callable| {
+        let calls_max = match &callable {
+            Some(callable) if callable.tools.is_empty() => 0,
+            Some(callable) if callable.once => 1,
+            _ => usize::MAX,
+        };
+        let withheld = callable.iter().flat_map(|callable| &callable.withheld);
+        let withheld = withheld.filter_map(|tool| tool["function"]["name"].as_str()).map(str::to_owned).collect();
+        let parser = callable.map(|mut callable| {
+            callable.tools.append(&mut callable.withheld);
             let parser = AnswerParser::new(callable.tools).with_exact_arguments();
             if callable.has_form { parsing_form(parser) } else { parser }
         });
@@ -192,7 +203,8 @@ impl Answer {
             added: Vec::new(),
             finish: None,
             entropy,
-            once,
+            calls_max,
+            withheld,
             has_dropped_call: false,
             reasoning,
         }
@@ -219,7 +231,8 @@ impl Answer {
     }
 
     fn finish(&mut self, reason: FinishReason) {
-        let rest = self.parser.as_mut().map(AnswerParser::finish).unwrap_or_default();
+        let finish = if reason == FinishReason::Stop { finish_uncut } else { AnswerParser::finish };
+        let rest = self.parser.as_mut().map(finish).unwrap_or_default();
         self.add(rest);
         self.finish = Some(reason);
     }
@@ -234,12 +247,11 @@ impl Answer {
 
     /// The content that a parsed part adds; `None` if it is dropped.
     fn delta_for(&mut self, part: Part) -> Option<Block> {
+        if let Part::Call { name, .. } | Part::Begun(name) = &part {
+            self.has_dropped_call = self.withheld.contains(name) || self.calls().count() >= self.calls_max;
+        }
         match part {
-            Part::Call { .. } | Part::Begun(_) if self.once && self.calls().next().is_some() => {
-                self.has_dropped_call = true;
-                None
-            }
-            Part::Arguments(_) if self.has_dropped_call => None,
+            Part::Call { .. } | Part::Begun(_) | Part::Arguments(_) if self.has_dropped_call => None,
             Part::Thought(text) => Some(Block::Thought(text)),
             Part::Text(text) => Some(Block::Text(text)),
             Part::Call { name, arguments } => Some(Block::Call(self.new_call(name, arguments.to_string()))),

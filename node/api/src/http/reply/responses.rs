@@ -54,8 +54,10 @@ impl Response {
         keeper: Keeper,
     ) -> Self {
         let names = Names::new(repeated.get("tools").and_then(Value::as_array).map_or(&[], Vec::as_slice));
-        let aliases: Vec<_> = callable.tools.iter().flat_map(|tool| aliases(tool, &names)).collect();
-        callable.tools.extend(aliases);
+        for tools in [&mut callable.tools, &mut callable.withheld] {
+            let aliases: Vec<_> = tools.iter().flat_map(|tool| aliases(tool, &names)).collect();
+            tools.extend(aliases);
+        }
         let answer = Answer::new(Some(callable), entropy as u64);
         let id = format!("resp_{entropy:032x}");
         let model = model.to_owned();

@@ -1,44 +1,61 @@
-//! The routes under `/v1/responses`: creating a response, and fetching or deleting a stored one.
+//! The routes under `/v1/responses`: creating a response, and counting its input, and fetching or deleting a stored one.
 
 use axum::body::Bytes;
 use axum::extract::{Request, State};
 use axum::http::Uri;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::routing::{any, get, post};
 use axum::{Extension, Json, Router};
 use serde_json::json;
 
 use super::references::References;
 use super::store::not_found;
 use super::{Keeper, Read};
-use crate::http::answer::{Dialect, answer};
-use crate::http::body::{self, Held};
+use crate::http::answer::{Dialect, answer, count};
+use crate::http::body::{self, Held, Turn};
 use crate::http::error::ApiError;
 use crate::http::fields::shorten;
 use crate::http::ignored::{Ignored, texts};
 use crate::http::keys::Caller;
-use crate::http::models;
 use crate::http::routes::App;
+use crate::http::{models, unserved};
 
 pub(in crate::http) fn routes() -> Router<App> {
-    Router::new().route("/v1/responses", post(create)).route("/v1/responses/{id}", get(fetch).delete(delete))
+    Router::new()
+        .route("/v1/responses", post(create))
+        .route("/v1/responses/input_tokens", post(input_tokens))
+        // Otherwise `compact` would be taken for an id.
+        .route("/v1/responses/compact", any(async |uri: Uri| unserved::refusal(uri.path())))
+        .route("/v1/responses/{id}", get(fetch).delete(delete))
 }
 
 async fn create(State(app): State<App>, request: Request) -> Result<Response, ApiError> {
     let store = app.responses.of(Caller::of(&request));
-    let earlier = store.clone();
+    let (Read { mut submission, conversation, held_bytes }, turn) = read(&app, request).await?;
+    submission.keeper = Keeper::new(&store, conversation, app.turns.hold(held_bytes)?);
+    answer(&app, Dialect::Response, submission, turn).await
+}
+
+async fn input_tokens(State(app): State<App>, request: Request) -> Result<Response, ApiError> {
+    let (Read { submission, .. }, turn) = read(&app, request).await?;
+    let mut reply = count(&app, Dialect::Response, submission, turn).await?;
+    reply["object"] = "response.input_tokens".into();
+    Ok(Json(reply).into_response())
+}
+
+/// Reads a request, with the stored items that it refers to.
+async fn read(app: &App, request: Request) -> Result<(Read, Turn), ApiError> {
+    let earlier = app.responses.of(Caller::of(&request));
     let parse = move |body: &[u8]| {
         let body = crate::http::json::parse(body)?;
         References::find(&body, &earlier).map(|references| (body, references))
     };
     let ((body, references), turn) = body::read(request, &app.turns, parse).await?;
     let added = references.size();
-    let takes_images = models::takes_images(&app);
+    let takes_images = models::takes_images(app);
     let read = move || super::read(body, references, rand::random(), &takes_images);
-    let (Read { mut submission, conversation, held_bytes }, turn) = body::expand(&app.turns, turn, added, read).await?;
-    submission.keeper = Keeper::new(&store, conversation, app.turns.hold(held_bytes)?);
-    answer(&app, Dialect::Response, submission, turn).await
+    body::expand(&app.turns, turn, added, read).await
 }
 
 async fn fetch(State(app): State<App>, Extension(caller): Extension<Caller>, uri: Uri) -> Result<Response, ApiError> {

@@ -127,14 +127,14 @@ impl Offer {
     pub fn select(&mut self, fields: &mut Fields, names: &Names) -> Result<Tools, ApiError> {
         let (choice, allowed) = choice(fields, names)?;
         let several = fields.boolean("parallel_tool_calls")?.unwrap_or(true);
-        let mut tools = Tools { choice, several, ..Tools::default() };
+        let allowed = allowed.map(|names| names.into_iter().map(str::to_owned).collect());
+        let mut tools = Tools { choice, allowed, several, ..Tools::default() };
         let mut positions = HashMap::new();
         for Function { target, mut definition, grammar } in std::mem::take(&mut self.functions) {
             let name = names.name(&target);
-            if allowed.as_ref().is_some_and(|allowed| !allowed.contains(name.as_str())) {
-                continue;
-            }
+            let is_withheld = tools.allowed.as_ref().is_some_and(|allowed| !allowed.contains(&name));
             let is_unenforced = |grammar: &Grammar| match &tools.choice {
+                _ if is_withheld => false,
                 Choice::None => false,
                 Choice::Auto => true,
                 Choice::Required => !grammar.in_schema,

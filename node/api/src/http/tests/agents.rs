@@ -1,6 +1,7 @@
 //! Agent requests in each dialect: tools beside an answer schema, reasoning budgets, and screenshots.
 
 use super::*;
+use crate::service::callable::partition_tools;
 
 const RESPONSES: &str = "/v1/responses";
 const MESSAGES: &str = "/v1/messages";
@@ -40,7 +41,7 @@ async fn tools_stay_callable_beside_a_schema_unless_tool_choice_narrows_the_repl
     let asked = || {
         let request = direct.script.asked.lock().unwrap().pop().unwrap();
         let Prompt::Chat(chat) = request.prompt else { panic!("a chat") };
-        (request.form.unwrap(), chat.tools.len())
+        (request.form.unwrap(), partition_tools(&chat).0.len())
     };
     for (path, body) in with_tool(Some(&schema)) {
         let reply = direct.reply(path, &body).await;
@@ -100,7 +101,8 @@ async fn allowed_tools_of_a_chat_may_be_named_in_either_style() {
         let choice = json!({"type": "allowed_tools", "allowed_tools": {"mode": "auto", "tools": [allowed]}});
         let body = json!({"model": null, "tools": [{"name": "f"}, {"name": "g"}], "tool_choice": choice});
         direct.reply(CHAT, &chat_body(body)).await;
-        assert_eq!(direct.conversation().tools, [json!({"type": "function", "function": {"name": "g"}})]);
+        let [f, g] = ["f", "g"].map(|name| json!({"type": "function", "function": {"name": name}}));
+        assert_eq!(partition_tools(&direct.conversation()), (vec![&g], vec![&f]));
     }
 }
 

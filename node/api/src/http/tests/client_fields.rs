@@ -6,9 +6,19 @@
 
 use super::*;
 
-/// Fields whose samples show no effect, because they need server state or request the default behaviour. Other tests
-/// cover them.
-const APPLIED: [&str; 6] = ["previous_response_id", "context", "strict", "stream", "service_tier", "top_logprobs"];
+/// Fields whose samples show no effect, because they need server state or a longer history, or request the default
+/// behaviour. Other tests cover them.
+const APPLIED: [&str; 9] = [
+    "previous_response_id",
+    "context",
+    "strict",
+    "stream",
+    "service_tier",
+    "top_logprobs",
+    "truncation",
+    "keep",
+    "keep.value",
+];
 
 /// The observable result of a request.
 #[derive(Debug, PartialEq)]
@@ -59,7 +69,8 @@ fn verdict(path: &str, without: &Outcome, samples: &[Outcome]) -> &'static str {
     };
     if accepted().any(|sample| sample.listed.iter().any(|listed| listed == path)) {
         "listed"
-    } else if accepted().any(is_applied) || APPLIED.contains(&path.rsplit('.').next().unwrap()) {
+    } else if accepted().any(is_applied) || APPLIED.iter().any(|name| format!(".{path}").ends_with(&format!(".{name}")))
+    {
         "applied"
     } else if accepted()
         .any(|sample| sample.listed != without.listed || sample.listed.iter().any(|it| it.starts_with(path)))
@@ -139,7 +150,7 @@ async fn a_strict_node_accepts_labels_and_nested_fields_and_lists_each_once() {
         ),
         (
             "/v1/responses",
-            json!({"input": "Hi", "text": {"format": schema}, "reasoning": {"summary": "auto"}, "truncation": "auto"}),
+            json!({"input": "Hi", "text": {"format": schema}, "reasoning": {"summary": "auto"}, "truncation": "other"}),
             vec!["text.format.name", "reasoning.summary", "truncation"],
         ),
         (

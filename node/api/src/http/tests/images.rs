@@ -146,9 +146,9 @@ async fn the_oldest_images_are_omitted_in_steps() {
         let at_once = json!({"role": "user", "images": Vec::from_iter((1..=count).map(png))});
         assert_eq!(omitted(&direct, OLLAMA, body(OLLAMA, &[at_once])).await, expected);
     }
-    // Ollama's API drops whole turns.
+    // Ollama's API drops a block of whole turns.
     direct.reply(OLLAMA, &album(OLLAMA, 9)).await;
-    assert_eq!(texts(&direct)[0], "<2>Hi");
+    assert_eq!(texts(&direct)[0], "<6>Hi");
 }
 
 #[tokio::test]

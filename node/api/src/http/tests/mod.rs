@@ -20,7 +20,9 @@ mod limits;
 mod messages;
 mod models;
 mod ollama;
+mod other_servers;
 mod page;
+mod prefixes;
 mod pull;
 mod requests;
 mod responses;
@@ -29,6 +31,7 @@ mod schemas;
 mod stored;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -56,7 +59,7 @@ use super::{Auth, Options, Protection, Timeouts, serve_with};
 use crate::service::{
     AdapterInfo, EmbedInput, EmbedRequest, Embeddings, Event, GenerateRequest, ModelDetails, ModelInfo, ModelKind,
     ModelState, NodeApi, Overview, Prompt, Pull, PullRefusal, Readiness, RouteUsage, Service, ServiceError,
-    SubmitOptions, TracedAnswer, Usage,
+    SubmitOptions, Tokenizing, TracedAnswer, Usage,
 };
 
 const HANG: Duration = Duration::from_secs(60);
@@ -96,6 +99,11 @@ struct Script {
     kinds: BTreeMap<&'static str, ModelKind>,
     details: Option<ModelDetails>,
     max_model_len: Option<usize>,
+    keeps_reasoning: bool,
+    /// Counting a chat with more messages fails, as rendering it would.
+    messages_max: usize,
+    /// The number of messages in the longest chat that it was asked to count.
+    counted_max: AtomicUsize,
     /// The memory for decoding an image.
     decode_bytes_max: u64,
     /// The ids of the models that are not loaded. Each request for one of them waits on a receiver of this channel.
@@ -134,6 +142,9 @@ impl Default for Script {
             kinds: BTreeMap::new(),
             details: None,
             max_model_len: None,
+            keeps_reasoning: true,
+            messages_max: usize::MAX,
+            counted_max: AtomicUsize::new(0),
             unloaded: watch::Sender::default(),
         }
     }
@@ -293,7 +304,25 @@ impl Service for Script {
 
     fn count(&self, _: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>> {
         let Prompt::Chat(chat) = prompt else { panic!("{prompt:?}") };
-        async move { Ok(chat.messages.len()) }.boxed()
+        let messages = chat.messages.len();
+        self.counted_max.fetch_max(messages, Ordering::Relaxed);
+        let failure = ServiceError::Invalid { param: Some("messages"), message: "the template ran out of fuel".into() };
+        std::future::ready(if messages > self.messages_max { Err(failure) } else { Ok(messages) }).boxed()
+    }
+
+    fn keeps_reasoning(&self) -> bool {
+        self.keeps_reasoning
+    }
+
+    fn tokenize(&self, _: &str, asked: Tokenizing) -> BoxFuture<'_, Result<Vec<u32>, ServiceError>> {
+        let mut rest = asked.text.as_bytes();
+        let mut tokens = Vec::new();
+        while let Some(token) = VOCABULARY.iter().position(|bytes| rest.starts_with(bytes)) {
+            rest = &rest[VOCABULARY[token].len()..];
+            tokens.push(token as u32);
+        }
+        tokens.extend(asked.adds_special.then_some(END));
+        std::future::ready(Ok(tokens)).boxed()
     }
 
     fn token_bytes(&self, model: &str, token: u32) -> Vec<u8> {

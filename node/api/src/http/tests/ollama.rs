@@ -204,7 +204,7 @@ async fn a_tool_loop_loses_its_oldest_steps_and_keeps_its_task() {
         ("suaUc1c2c3", "sUc2c3"),
         ("suC12C34c5", "suc5"),
         ("uc1c2c3aU", "uc3aU"),
-        ("u1234567", "u34567"),
+        ("u1234567", "u4567"),
         ("ssuc1C23a", "ssuC23a"),
     ] {
         server.whole(OLLAMA_CHAT, chat_body(json!({"messages": sent.chars().map(message).collect::<Value>()}))).await;

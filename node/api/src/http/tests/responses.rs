@@ -207,7 +207,7 @@ async fn calls_use_the_clients_tool_names_and_are_accepted_as_history() {
     assert_eq!(of("response.function_call_arguments.done", 2, "/name"), ["find"]);
     assert_eq!(of("response.output_item.added", 4, "/item/input"), [""]);
     assert_eq!(of("response.custom_tool_call_input.delta", 4, "/delta"), ["a", " ", "\"", "b", "\"", "\n", "é"]);
-    assert_eq!(of("response.custom_tool_call_input.delta", 5, "/delta"), ["3.10"]);
+    assert_eq!(of("response.custom_tool_call_input.delta", 5, "/delta"), ["3", ".", "1", "0"]);
     assert_eq!(of("response.custom_tool_call_input.done", 5, "/input"), ["3.10"]);
 
     let output = whole["output"].as_array().unwrap();

@@ -82,5 +82,6 @@ async fn anthropics_clients_get_the_models_in_their_own_fields() {
     let list = json_of(request.send().await.unwrap()).await;
     assert_eq!(json!([list["first_id"], list["last_id"], list["has_more"]]), json!(["tiny", "owner/large", false]));
     assert_eq!(json!([list["data"][0]["type"], list["data"][0]["display_name"]]), json!(["model", "tiny"]));
+    assert_eq!(list["data"][0]["lifecycle"], "active");
     assert!(json_of(server.get("/v1/models").await).await.get("has_more").is_none());
 }

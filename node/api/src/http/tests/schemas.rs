@@ -25,6 +25,17 @@ async fn reply(server: &Server, path: &str, body: &Value, is_streamed: bool) -> 
     text
 }
 
+/// The pieces of a call's arguments in a stream of any API, joined.
+fn streamed_arguments(stream: &str) -> String {
+    const POINTERS: [&str; 3] = ["/choices/0/delta/tool_calls/0/function/arguments", "/delta", "/delta/partial_json"];
+    let mut arguments = String::new();
+    for event in sent(stream) {
+        let event: Value = serde_json::from_str(&event.data).unwrap_or_default();
+        arguments.extend(POINTERS.iter().filter_map(|pointer| event.pointer(pointer)?.as_str()));
+    }
+    arguments
+}
+
 #[tokio::test]
 async fn arguments_keep_their_types_and_digits() {
     const EXPECTED: &str = r#"{"version":"3.10","id":123456789012345678901234567890,"price":1.10,"force":true}"#;
@@ -39,6 +50,7 @@ async fn arguments_keep_their_types_and_digits() {
         for (path, body) in with_tool(&schema, false) {
             for is_streamed in [false, true] {
                 let text = reply(&server, path, &body, is_streamed).await;
+                let text = if is_streamed { Value::from(streamed_arguments(&text)).to_string() } else { text };
                 let is_object = path == "/v1/messages" && !is_streamed;
                 let expected = if is_object { EXPECTED.to_owned() } else { Value::from(EXPECTED).to_string() };
                 assert!(text.contains(&expected), "{path}: {text}");

@@ -3,6 +3,7 @@
 //! The model calls such a tool as a function with one string parameter, so the text is a JSON string within the call's
 //! arguments. Invariant: the streamed pieces add up to [`input`] of the whole arguments.
 
+use coel_model::internal::MALFORMED_CALL;
 use serde_json::Value;
 
 use crate::http::responses::tools::CUSTOM_INPUT;
@@ -11,10 +12,13 @@ use crate::http::responses::tools::CUSTOM_INPUT;
 /// a bare string, that string is used. Any other arguments are passed on unchanged, so that the tool can report the
 /// error.
 pub(super) fn input(arguments: &str) -> String {
+    let value: Value = serde_json::from_str(arguments).unwrap_or_default();
     if let Some(string) = string(arguments) {
-        return unescape(string).0;
+        let (text, _) = unescape(string);
+        // The start of a voided call's input has been streamed, so its error can only be appended.
+        let is_voided = value[CUSTOM_INPUT]["error"] == MALFORMED_CALL;
+        return if is_voided { format!("{text}\n{}", value[CUSTOM_INPUT]) } else { text };
     }
-    let value = serde_json::from_str(arguments).unwrap_or_default();
     let text = match &value {
         Value::Object(fields) if fields.is_empty() => Some(""),
         Value::Object(fields) if fields.len() == 1 => fields.values().find_map(Value::as_str),
@@ -95,7 +99,9 @@ mod tests {
 
     #[test]
     fn the_input_is_the_same_whole_and_in_pieces() {
-        let cases = [
+        let error = serde_json::json!({ "error": MALFORMED_CALL });
+        let voided = format!(r#"{{"input":"rm -r a","input":{error}}}"#);
+        let cases: [(&str, &str); 12] = [
             (r#"{"input":"a\n\"b\" \\ é\u00e9\ud83d\ude00"}"#, "a\n\"b\" \\ éé😀"),
             ("{\"input\":\"raw\nline\",\"more\":\"x\"}", "raw\nline"),
             (r#"{"input":"\d+ \é \u12 \ud83d"}"#, r"\d+ \é \u12 \ud83d"),
@@ -105,6 +111,7 @@ mod tests {
             (r#"{"patch":"renamed"}"#, "renamed"),
             (r#""alone\n""#, "alone\n"),
             ("{}", ""),
+            (&voided, &format!("rm -r a\n{error}")),
             (r#"{"input":3.10}"#, r#"{"input":3.10}"#),
             (r#"{"a":"x","b":"y"}"#, r#"{"a":"x","b":"y"}"#),
         ];

@@ -20,6 +20,7 @@ use crate::http::openai::tools::TOOLS_MAX;
 use crate::http::openai::{ANSWERS_MAX, CHAT_TOP_LOGPROBS_MAX, TEXT_LOGPROBS_MAX};
 use crate::http::responses::store::{CONVERSATION_BYTES_MAX, IMAGE_BYTES_MAX, LIFETIME, STORE_BYTES_MAX};
 use crate::http::responses::tools::NAMESPACE_BYTES_MAX;
+use crate::http::tokens::PIECES_MAX;
 
 /// Requests that use every field, and odd values as JSON text. `tests/it/history.rs` sends them to a node.
 const FULL_REQUESTS: &str = include_str!("../full_requests.json");
@@ -218,6 +219,7 @@ fn the_manual_states_the_limits() {
         ("Properties in the schemas of a request", PROPERTIES_MAX.to_string()),
         ("Optional properties of one object", OPTIONAL_PROPERTIES_MAX.to_string()),
         ("Tool results in the messages", CALLS_MAX.to_string()),
+        ("Tokens that `/tokenize` lists with their pieces", PIECES_MAX.to_string()),
         ("Tool calls in the messages", CALLS_MAX.to_string()),
         ("Stop strings", STOP_STRINGS_MAX.to_string()),
         ("Length of a stop string", format!("{STOP_BYTES_MAX} bytes")),

@@ -1,0 +1,191 @@
+//! Reads a request's reasoning settings into template variables, under the names of every API and server.
+//!
+//! Invariant: each setting is applied or listed in `coel.ignored`. If two disagree, the one that is read first applies,
+//! and `chat_template_kwargs` overrides all others.
+
+use coel_model::text::chat::{Conversation, Message};
+use serde_json::{Map, Value};
+
+use super::error::ApiError;
+use super::fields::{Fields, mistyped, whole};
+use super::ignored::is_unset;
+use super::openai::sampling::reasoning_budget;
+
+/// The variables that turn reasoning on or off. Templates read one or the other.
+const SWITCHES: [&str; 2] = ["enable_thinking", "thinking"];
+const EFFORT: &str = "reasoning_effort";
+/// The efforts that may stand in place of a switch.
+const EFFORTS: [&str; 7] = ["none", "minimal", "low", "medium", "high", "xhigh", "max"];
+/// The variables that decide whether earlier turns keep their reasoning, each with the value that keeps it: those of
+/// Qwen and Gemma, GLM, Nemotron, DeepSeek and LFM, and llama-server's name for all of them.
+const HISTORY_SWITCHES: [(&str, bool); 6] = [
+    (KEEP, true),
+    ("clear_thinking", false),
+    ("truncate_history_thinking", false),
+    ("drop_thinking", false),
+    ("keep_past_thinking", true),
+    ("preserve_reasoning", true),
+];
+const KEEP: &str = "preserve_thinking";
+
+/// A request's template variables and reasoning budgets.
+#[derive(Debug, Default)]
+pub(super) struct Thinking {
+    pub variables: Map<String, Value>,
+    /// The smallest budget inside `reasoning` and `thinking`.
+    pub budget: Option<usize>,
+}
+
+impl Thinking {
+    /// Reads the settings among `fields`.
+    pub fn read(&mut self, fields: &mut Fields) -> Result<(), ApiError> {
+        self.switch(fields, "enable_thinking", SWITCHES[0], as_switch);
+        self.switch(fields, EFFORT, EFFORT, as_effort);
+        for (name, keeping) in HISTORY_SWITCHES {
+            self.switch(fields, name, KEEP, |value| as_switch(value).map(|is_on| (is_on == keeping).into()));
+        }
+        for name in ["reasoning", "thinking", "think"] {
+            match fields.peek(name) {
+                Value::Object(_) => {
+                    let Some(mut object) = fields.object(name)? else { continue };
+                    self.read_object(&mut object, name == "thinking");
+                }
+                value if as_switch(&value).is_some() => self.switch(fields, name, SWITCHES[0], as_switch),
+                _ => self.switch(fields, name, EFFORT, |word| EFFORTS.contains(&word.as_str()?).then(|| word.clone())),
+            }
+        }
+        match fields.take("chat_template_kwargs") {
+            None => {}
+            Some(Value::Object(given)) => self.override_with(given),
+            Some(other) => return Err(mistyped(&fields.path("chat_template_kwargs"), &other, "an object")),
+        }
+        Ok(())
+    }
+
+    /// Reads `reasoning` as OpenAI, Ollama and OpenRouter have it, or `thinking` as Anthropic, DeepSeek, Z.ai and Kimi
+    /// do. The latter turns reasoning on unless it says otherwise.
+    fn read_object(&mut self, object: &mut Fields, turns_on: bool) {
+        self.switch(object, "enabled", SWITCHES[0], as_switch);
+        self.switch(object, "type", SWITCHES[0], |kind| match kind.as_str()? {
+            "enabled" | "adaptive" => Some(true.into()),
+            "disabled" => Some(false.into()),
+            _ => None,
+        });
+        if turns_on {
+            self.variables.entry(SWITCHES[0]).or_insert(true.into());
+        }
+        self.switch(object, "effort", EFFORT, as_effort);
+        if object.peek("context") == "auto" {
+            object.consume(&["context"]);
+        }
+        self.switch(object, "context", KEEP, |context| match context.as_str()? {
+            "all_turns" => Some(true.into()),
+            "current_turn" => Some(false.into()),
+            _ => None,
+        });
+        self.switch(object, "clear_thinking", KEEP, |value| as_switch(value).map(|clears| (clears == false).into()));
+        self.switch(object, "keep", KEEP, |keep| (keep == "all").then_some(true.into()));
+        let budget = reasoning_budget(object, &["budget_tokens", "max_tokens"]);
+        self.budget = self.budget.into_iter().chain(budget).min();
+    }
+
+    /// Sets `variable` from the field `name`, or lists the field if its value is unknown or contradicts an earlier one.
+    fn switch(&mut self, fields: &mut Fields, name: &str, variable: &str, read: impl Fn(&Value) -> Option<Value>) {
+        let Some(given) = fields.take(name) else { return };
+        let is_applied = match read(&given) {
+            Some(value) => *self.variables.entry(variable).or_insert_with(|| value.clone()) == value,
+            None => is_unset(&given),
+        };
+        if !is_applied {
+            fields.ignored.no_effect(&fields.path(name));
+        }
+    }
+
+    fn override_with(&mut self, mut given: Map<String, Value>) {
+        for name in SWITCHES.into_iter().chain(HISTORY_SWITCHES.map(|(name, _)| name)) {
+            if let Some(value) = given.get_mut(name)
+                && let Some(switch) = as_switch(value)
+            {
+                *value = switch;
+            }
+        }
+        if keeps_history(&given).is_some() {
+            self.variables.shift_remove(KEEP);
+        }
+        self.variables.extend(given);
+    }
+
+    /// Applies the `clear_thinking` edits of Anthropic's `context_management`, and lists the other edits.
+    pub fn read_context_management(&mut self, fields: &mut Fields, messages: &mut [Message]) -> Result<(), ApiError> {
+        if !fields.peek("context_management")["edits"].is_array() {
+            fields.labels(&["context_management"]);
+        }
+        let Some(mut management) = fields.object("context_management")? else { return Ok(()) };
+        let Some(Value::Array(edits)) = management.take("edits") else { return Ok(()) };
+        for (index, edit) in edits.iter().enumerate() {
+            let path = management.path(&format!("edits[{index}]"));
+            let clears_thinking = edit["type"].as_str().is_some_and(|kind| kind.starts_with("clear_thinking"));
+            match kept_turns(&edit["keep"]).filter(|_| clears_thinking) {
+                Some(turns) => {
+                    fields.ignored.unread(edit.as_object(), &path, &["type", "keep"]);
+                    clear_reasoning(messages, turns);
+                    self.variables.entry(KEEP).or_insert(true.into());
+                }
+                None => fields.ignored.no_effect(&path),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A boolean, also if it is written as a word or a digit.
+fn as_switch(value: &Value) -> Option<Value> {
+    let word = value.as_str().map_or_else(|| value.to_string(), str::to_ascii_lowercase);
+    match word.as_str() {
+        "true" | "1" | "on" | "yes" | "enabled" => Some(true.into()),
+        "false" | "0" | "off" | "no" | "disabled" => Some(false.into()),
+        _ => None,
+    }
+}
+
+/// An effort is a word, or a number for the templates that take one.
+fn as_effort(value: &Value) -> Option<Value> {
+    ((value.is_string() || value.is_number()) && !is_unset(value)).then(|| value.clone())
+}
+
+/// The number of turns whose reasoning a `clear_thinking` edit keeps.
+fn kept_turns(keep: &Value) -> Option<usize> {
+    match keep.as_str().or(keep["type"].as_str()) {
+        None if keep.is_null() => Some(1),
+        Some("all") => Some(usize::MAX),
+        Some("thinking_turns") => usize::try_from(whole(&keep["value"])?).ok(),
+        _ => None,
+    }
+}
+
+/// Removes the reasoning of all but the last `kept` turns that have any. A user's message ends a turn.
+fn clear_reasoning(messages: &mut [Message], kept: usize) {
+    let turns = messages.rsplit_mut(|message| message.role == "user");
+    let with_reasoning = turns.filter(|turn| turn.iter().any(|message| message.reasoning.is_some()));
+    for message in with_reasoning.skip(kept).flatten() {
+        message.reasoning = None;
+    }
+}
+
+/// Whether the variables ask to keep earlier reasoning, if they say.
+fn keeps_history(variables: &Map<String, Value>) -> Option<bool> {
+    HISTORY_SWITCHES.into_iter().find_map(|(name, keeping)| Some(variables.get(name)?.as_bool()? == keeping))
+}
+
+/// Sets every template's switch for earlier reasoning as the request asks. If it does not say, a chat with tools keeps
+/// its reasoning on a node that `keeps_by_default`: otherwise each message of the user would change the prompt from the
+/// start of the last task on.
+pub fn set_history_switches(chat: &mut Conversation, keeps_by_default: bool) {
+    let by_default = (keeps_by_default && !chat.tools.is_empty()).then_some(true);
+    let Some(keeps) = keeps_history(&chat.variables).or(by_default) else { return };
+    for (name, keeping) in HISTORY_SWITCHES {
+        if chat.variables.get(name).is_none_or(Value::is_null) {
+            chat.variables.insert(name.into(), (keeps == keeping).into());
+        }
+    }
+}
