@@ -17,6 +17,7 @@ use coel_model::nn::codec::{RowFormat, SumFormat};
 use coel_model::nn::expert_call::ExpertCall;
 use coel_model::nn::router::Route;
 use coel_model::nn::sums::SumStep;
+use coel_model::text::chat::{ChatTemplate, Message as ChatMessage};
 use coel_model::text::query::{Answer, Query, Verdict};
 use coel_model::text::sampling::{Choice, Logprobs, SamplingParams};
 use coel_model::weights::config::ModelSpec;
@@ -136,6 +137,7 @@ pub const DECODERS: &[Decoder] = &[
     Decoder { name: "safetensors", accepts: is_safetensors, samples: safetensors },
     Decoder { name: "gguf", accepts: |file| gguf::check(file.to_vec()).is_ok(), samples: gguf_files },
     Decoder { name: "model-config", accepts: is_config, samples: configs },
+    Decoder { name: "chat-template", accepts: is_chat_template, samples: chat_templates },
     Decoder { name: "image", accepts: is_image, samples: images },
     Decoder { name: "tower-config", accepts: is_tower_config, samples: tower_configs },
     Decoder {
@@ -536,6 +538,18 @@ fn is_config(json: &[u8]) -> bool {
 
 fn configs() -> Vec<Vec<u8>> {
     vec![include_bytes!("../../model/fixture/config.json").to_vec()]
+}
+
+fn is_chat_template(source: &[u8]) -> bool {
+    let chat = vec![ChatMessage::user("Hi")].into();
+    ChatTemplate::from_files(Some(source), None).and_then(|template| template.render(&chat, true)).is_ok()
+}
+
+fn chat_templates() -> Vec<Vec<u8>> {
+    texts(&[
+        "{% set n = namespace(x=[]) %}{% for m in messages * 3 %}{% set n.x = [n.x, m] %}{% endfor %}{{ n.x|tojson }}",
+        "{% macro f(a) %}{{ a[1:] ~ '%4d' % 7 }}{% endmacro %}{% if tools %}{% elif 1 < 2 %}{{ f('ab' + 'c') }}{% endif %}",
+    ])
 }
 
 fn is_image(file: &[u8]) -> bool {

@@ -78,6 +78,7 @@ mod multicast;
 mod nat;
 mod ollama;
 mod open_replies;
+mod outside_files;
 mod page;
 mod paging;
 mod partition;

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::support::{Copy, Ended, QUESTION, fixture, lone_node, run, turn, unloaded};
+use crate::support::{Copy, Ended, QUESTION, coel_at, fixture, lone_node, run, turn, unloaded};
 
 /// `coel` in `dir`, which is also its home folder. The words of `line` are separated by `|`.
 fn command(dir: &Path, line: &str) -> Command {
@@ -116,6 +116,17 @@ async fn errors_name_the_path_and_the_cause() {
         status.env("COEL_DATA", value);
         run(status).await.refused(1, &[&format!("no node runs on the data folder {};", dir.join(meant).display())]);
     }
+}
+
+#[tokio::test]
+async fn a_suggested_command_can_be_pasted_into_a_shell() {
+    let folder = tempfile::tempdir().unwrap();
+    let data = folder.path().join("My Drive/it's $HOME & *");
+    let said = coel_at(&data, ["status"]).await.stderr;
+    let mut shell = Command::new("sh");
+    shell.arg("-c").arg(format!(r"printf '%s\n' {}", said.split('`').nth(1).unwrap()));
+    let words = run(shell).await;
+    assert!(words.printed().starts_with(&format!("coel\nup\n--data\n{}\n", data.display())), "{said}");
 }
 
 #[tokio::test]

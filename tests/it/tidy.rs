@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use toml::Table;
 
 const LEAVES: [&str; 3] = ["gossip", "model", "store"];
-const CRATES: [&str; 6] = ["gossip", "model", "store", "node", "testnet", "tests"];
+pub(crate) const CRATES: [&str; 6] = ["gossip", "model", "store", "node", "testnet", "tests"];
 /// The nested crates, each with its allowed dependencies.
 const INNER: [(&str, &[&str]); 20] = [
     (OS, &[]),
@@ -42,17 +42,17 @@ const COMPAT: &str = "compat";
 /// The module with the items that are public only for another crate. It may import any other module.
 const INTERNAL: &str = "internal";
 
-fn root() -> PathBuf {
+pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
 /// The path relative to the workspace root, with forward slashes.
-fn relative(path: &Path) -> String {
+pub(crate) fn relative(path: &Path) -> String {
     path.strip_prefix(root()).unwrap().to_string_lossy().replace('\\', "/")
 }
 
 /// Rust files of a crate, with their text.
-fn sources(name: &str) -> Vec<(PathBuf, String)> {
+pub(crate) fn sources(name: &str) -> Vec<(PathBuf, String)> {
     let mut folders = vec![root().join(name)];
     let mut sources = Vec::new();
     while let Some(folder) = folders.pop() {
@@ -161,7 +161,7 @@ fn imports(name: &str) -> BTreeMap<String, BTreeSet<String>> {
 }
 
 /// A source file without its comments and its module of tests.
-fn code(text: &str) -> String {
+pub(crate) fn code(text: &str) -> String {
     let is_tests = |(at, mark): &(usize, &str)| {
         let item = text[at + mark.len()..].lines().next().unwrap_or_default();
         item.contains("mod ") && item.ends_with('{')
