@@ -25,11 +25,18 @@ impl HostingHandles {
         }
         if let Some(bytes_s) = disk_rate::observed() {
             self.offer.observe_disk_rate(bytes_s);
-        } else if self.offer.disk_bytes_s().is_none() && self.is_disk_quiet() {
+        } else if self.offer.disk_bytes_s().is_none() && self.may_have_to_page(meta) && self.is_disk_quiet() {
             let node = self.clone();
             let meta = meta.clone();
             tokio::spawn(async move { node.offer.probe_disk(node.probe_disk(meta)).await });
         }
+    }
+
+    /// Whether the node's memory alone does not hold the model. Otherwise no plan depends on its disk.
+    fn may_have_to_page(&self, meta: &ModelMeta) -> bool {
+        let offer = self.offer.get();
+        let room_bytes = meta.sizes.offered_memory(&offer).unwrap_or(0);
+        room_bytes < meta.sizes.experts_bytes(offer.accepts.lowest())
     }
 
     /// Whether the node's part is loaded and idle. A probe and a download, a load or a request would slow each other.
