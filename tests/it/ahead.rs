@@ -26,7 +26,9 @@ fn wide_model() -> (TempDir, String) {
 async fn mesh_of(nodes: usize, memory_bytes: u64) -> Mesh {
     // Without the calibration cache, `import --wait` keeps running long after the peer's downloads.
     let env = || vec![(CALIBRATIONS.into(), "".into()), (WAIT_FOR_PEERS.into(), "1".into())];
-    let node = |name| NodeSpec { memory_bytes, env: env(), ..spec(name) };
+    // Only exact weights load from the checkpoint. By default, a copy at Q8 wins if it is twice as fast as the stages.
+    let flags = || vec!["--precision=exact".into()];
+    let node = |name| NodeSpec { memory_bytes, env: env(), flags: flags(), ..spec(name) };
     let mut mesh = Mesh::new(launcher()).unwrap();
     mesh.create(node("desk")).await.unwrap();
     if nodes > 1 {

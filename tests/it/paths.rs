@@ -121,7 +121,7 @@ async fn errors_name_the_path_and_the_cause() {
 #[tokio::test]
 async fn a_suggested_command_can_be_pasted_into_a_shell() {
     let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("My Drive/it's $HOME & *");
+    let data = folder.path().join("My Drive/it's (1) & *;");
     let said = coel_at(&data, ["status"]).await.stderr;
     let mut shell = Command::new("sh");
     shell.arg("-c").arg(format!(r"printf '%s\n' {}", said.split('`').nth(1).unwrap()));

@@ -166,7 +166,9 @@ pub(crate) fn code(text: &str) -> String {
         let item = text[at + mark.len()..].lines().next().unwrap_or_default();
         item.contains("mod ") && item.ends_with('{')
     };
-    let end = text.match_indices("\n#[cfg(test)]\n").find(is_tests).map_or(text.len(), |(at, _)| at);
+    let marks = ["\n#[cfg(test)]\n", "\n#[cfg(all(test, target_os = \"linux\"))]\n"];
+    let starts = marks.into_iter().filter_map(|mark| text.match_indices(mark).find(is_tests));
+    let end = starts.map(|(at, _)| at).min().unwrap_or(text.len());
     text[..end].lines().map(|line| line.split("//").next().unwrap_or_default()).collect::<Vec<_>>().join("\n")
 }
 

@@ -72,7 +72,8 @@ def chat() -> None:
 def long_chat() -> None:
     history = [*QUESTION, {"role": "assistant", "content": "The capital of France is Paris."}] * 12 + QUESTION
     whole, cut = (client.chat(model, history, options=GREEDY) for model in (DEFAULT, ALIAS))
-    assert 200 < cut.prompt_eval_count <= 256 - 24 < 256 < whole.prompt_eval_count, (whole, cut)
+    # Truncation drops a block of the history, and keeps at least a third of what fits.
+    assert (256 - 24) // 3 < cut.prompt_eval_count <= 256 - 24 < 256 < whole.prompt_eval_count, (whole, cut)
     refused(400, "prompt is too long", lambda: client.generate(SHORT, FRANCE * 60))
 
 

@@ -367,7 +367,8 @@ def cut_replies(client: openai.OpenAI, model: str) -> list[dict[str, object]]:
         turn = state.current_completion_snapshot.choices[0].message.model_dump()
         client.chat.completions.create(**arguments, messages=[*QUESTION, turn, *QUESTION], max_tokens=1)
         turns.append(turn)
-    same(turns[-1]["tool_calls"][0]["function"]["arguments"], '{"city":"Pa', "the arguments that broke off")
+    voided = json.loads(turns[-1]["tool_calls"][0]["function"]["arguments"])
+    same(list(voided["city"]), ["error"], "the arguments that broke off")
     return turns
 
 

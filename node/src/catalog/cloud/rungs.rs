@@ -111,7 +111,7 @@ mod tests {
         for _ in 0..100 {
             assert!(refusal(&rung).await.unwrap().contains("repeat the pull with HF_TOKEN"));
         }
-        assert_eq!(hub.requests().len(), 1);
+        assert_eq!(hub.requests().len(), 2, "one with the rejected token, and one without");
 
         let model = ModelId([1; 32]);
         command.keep_credentials(model, rung.clone());

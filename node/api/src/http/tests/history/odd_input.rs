@@ -209,7 +209,10 @@ fn the_manual_states_the_limits() {
         ("Inputs to embed or documents to rerank", INPUTS_MAX.to_string()),
         ("Time that an unused response is stored", format!("{} h", LIFETIME.as_secs() / 3600)),
         ("Pause within the body", format!("{} s", BODY_TIMEOUT.as_secs())),
-        ("Time to send the headers", format!("{} s", Timeouts::default().limits.headers.as_secs())),
+        (
+            "Time to send the headers, or to finish a TLS handshake",
+            format!("{} s", Timeouts::default().limits.headers.as_secs()),
+        ),
         ("JSON nesting", format!("{NESTING_MAX} levels")),
         ("`tools`", TOOLS_MAX.to_string()),
         ("Name of a tool namespace", format!("{NAMESPACE_BYTES_MAX} bytes")),
