@@ -49,6 +49,10 @@ impl PlannerInput<'_> {
         let has_spare_disk =
             |node: &&&Candidate| node.page_bytes_max == 0 || node.expert_bytes_max < node.page_bytes_max;
         let mut tried: Vec<_> = tightest.iter().filter(has_spare_disk).collect();
+        if tried.is_empty() {
+            // Report that more memory changes nothing.
+            tried.extend(tightest.first());
+        }
         tried.dedup_by_key(|candidate| candidate.expert_bytes_max);
         let with_memory = tried.into_iter().take(TRIED_MAX).map(|grown| {
             let mut candidates = self.candidates.to_vec();
