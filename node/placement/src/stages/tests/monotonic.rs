@@ -91,16 +91,16 @@ fn broken_rule(old: &Service, was_alone: bool, mesh: &Mesh) -> Option<String> {
     Some(format!("{rule}: {old:?} became {new:?}"))
 }
 
+/// Draws a random node.
+type Draw<'a> = &'a dyn Fn(&mut StdRng) -> Node;
+
 /// Checks meshes with any settings, and homes on default settings.
-fn check(grow: impl Fn(&mut Mesh, &dyn Fn(&mut StdRng) -> Node, &mut StdRng)) {
+fn check(grow: impl Fn(&mut Mesh, Draw<'_>, &mut StdRng)) {
     check_meshes(any_node, &grow);
     check_meshes(home_node, &grow);
 }
 
-fn check_meshes(
-    draw: fn(Shape, &mut StdRng) -> Node,
-    grow: &dyn Fn(&mut Mesh, &dyn Fn(&mut StdRng) -> Node, &mut StdRng),
-) {
+fn check_meshes(draw: fn(Shape, &mut StdRng) -> Node, grow: &dyn Fn(&mut Mesh, Draw<'_>, &mut StdRng)) {
     let count = std::env::var("COEL_MESHES").map_or(60, |count| count.parse().expect("COEL_MESHES is a number"));
     let (mut checked, mut broken) = (0, Vec::new());
     for seed in crate::tests::seeds(2 * count) {
