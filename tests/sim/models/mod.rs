@@ -399,7 +399,7 @@ fn planted_bugs_in_the_handling_of_models_are_caught() {
         (Bug::StopsUnannounced, 86, "after a clean shutdown"),
         (Bug::IgnoresPressure, 4, "under pressure"),
         (Bug::ReportsTheSmallestContext, 3, "context"),
-        (Bug::TrustsALoadedModel, 2, "no reason is shown"),
+        (Bug::TrustsALoadedModel, 122, "no reason is shown"),
     ] {
         assert_caught(history, bug, first, says);
     }

@@ -83,15 +83,8 @@ impl Planner<'_> {
         self.forced_stages().or_else(|| self.pick(self.chains(1)))
     }
 
-    /// The best chain of several stages under `--split layers`, unless only the split would make the model page.
     fn forced_stages(&self) -> Option<Contender> {
-        if self.input.split != Split::Layers {
-            return None;
-        }
-        let forced = self.pick(self.chains(2))?;
-        let replaces_it = |one: &Contender| !one.merit.pages && one.merit.context >= forced.merit.context;
-        let pages_needlessly = forced.merit.pages && self.chains(1).iter().any(replaces_it);
-        (!pages_needlessly).then_some(forced)
+        if self.input.split == Split::Layers { self.pick(self.chains(2)) } else { None }
     }
 
     /// The best contender. Ties go to the first.

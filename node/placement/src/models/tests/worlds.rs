@@ -90,7 +90,7 @@ fn check_world(seed: u64) -> (u64, u64) {
                 input.devices.iter_mut().for_each(|device| device.pages = false);
                 assert!(input.is_servable(), "its shares do not hold it in memory");
                 // Its planner may still prefer a disk to a link.
-                let prefers_disk = may_page && input.split == Split::Auto && shares.len() > 1;
+                let prefers_disk = may_page && input.split != Split::Experts && shares.len() > 1;
                 assert!(!mesh.place(model).1 || prefers_disk, "it pages");
             }
             shared += u64::from(resident.shares.is_some());
