@@ -45,7 +45,7 @@ use crate::text::model::{TextError, TextModel};
 use crate::text::sequence::{Emitted, GenerateParams, Sequence, SequenceError};
 use crate::text::tokenizer::{BREAK, Tokenizer};
 use crate::tools::generate::{Generation, LocalError, LocalModel};
-pub use crate::tools::local::Reply;
+pub use crate::tools::local::reply::Reply;
 pub use crate::tools::survey::noise::REFERENCE_ERROR;
 
 /// `setup` with the smaller pool of recurrent state that `cut` describes.

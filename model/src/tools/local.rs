@@ -9,11 +9,13 @@
 
 mod plan;
 mod precision;
+pub(crate) mod reply;
 
 use std::{io, path::Path};
 
 use self::plan::{Contexts, Host, Memories, MemoryPlan};
 pub use self::precision::Resolved;
+use self::reply::Reply;
 use super::text_file::READING_BYTES;
 use crate::{
     budget::{
@@ -107,22 +109,6 @@ impl LocalError {
 pub struct LocalModel {
     pub engine: Engine,
     pub text: TextModel,
-}
-
-/// The one reply that a model is opened for. Its KV cache is no longer than that needs.
-pub struct Reply {
-    /// From [`Reply::load_text`].
-    pub text: TextModel,
-    pub prompt_tokens: usize,
-    pub max_tokens: Option<usize>,
-}
-
-impl Reply {
-    /// Loads a model's tokenizer and chat template ahead of its weights. Also returns its context length.
-    pub fn load_text(dir: &Path) -> Result<(TextModel, usize), LocalError> {
-        let folder = ModelFolder::open(dir)?;
-        Ok((load_text(&folder)?, folder.config().max_position_embeddings))
-    }
 }
 
 fn load_text(folder: &ModelFolder) -> Result<TextModel, LocalError> {
