@@ -4,7 +4,7 @@ use std::{io, path::Path};
 
 use crate::input::bytes::read_regular;
 
-/// The limit of a chat template. Published ones have up to 30 kB.
+/// The limit of a chat template. Published ones have up to 155 kB.
 pub const TEMPLATE_BYTES_MAX: usize = 1 << 20;
 /// The most chat templates of a model. Published models have up to three.
 pub const TEMPLATES_MAX: usize = 32;
