@@ -119,7 +119,8 @@ mod tests {
         assert_eq!(invite_named(&state, &line.to_string()), Ok(token_hash(&line.token)));
         assert_eq!(invite_named(&state, &listed[1].id), Ok(token_hash(&line.token)));
         assert!(invite_named(&state, "abab").unwrap_err().to_string().contains("coel invite ls"));
-        let (foreign, line) = (InviteLine { token: [0x77; 16], ..line.clone() }.to_string(), line.to_string());
+        let foreign = InviteLine { token: [0x77; 16], ..line.clone() }.to_string();
+        let line = line.to_string();
         for (text, cause) in [(&foreign[..], "no invite"), (&line[..60], "truncated"), (&line[9..], "coel1")] {
             let error = invite_named(&state, text).unwrap_err().to_string();
             assert!(error.contains(cause) && !error.contains(&text[20..40]), "{error}");

@@ -174,7 +174,7 @@ impl Placed<'_> {
     }
 }
 
-/// What follows the tags that end a call.
+/// The kind of input after the closing tags of a call.
 #[derive(Clone, Copy, PartialEq)]
 enum Sequel {
     /// Another call, or the end of the reply.
@@ -242,7 +242,7 @@ impl Surroundings<'_> {
         })
     }
 
-    /// What comes after any further closing tags of a call and its block.
+    /// Classifies the input after any further closing tags of a call and its block.
     fn sequel(&self, mut text: &str) -> Result<Sequel, NoCall> {
         loop {
             match self.syntax.tag(text) {

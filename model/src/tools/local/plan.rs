@@ -53,7 +53,7 @@ impl Contexts {
     }
 }
 
-/// What limits a KV cache in host memory, besides `--memory`.
+/// The limits of a KV cache in host memory, besides `--memory`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Host {
     /// The memory that the process may use.

@@ -18,7 +18,7 @@ use crate::service::Audience;
 /// The routes that a key which is limited to inference cannot use. The dashboard's routes show it only numbers.
 const NOT_INFERENCE: [&str; 2] = ["/metrics", "/api/pull"];
 
-/// What a key may do.
+/// The permissions of a key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum KeyScope {
     #[default]

@@ -1,4 +1,4 @@
-//! What each live member can run from its own disk, and how much a layout has yet to download.
+//! The weights that each live member has on its own disk, and the bytes that a layout has yet to download.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -122,7 +122,9 @@ impl Format {
             // Where a tag has a line of its own, the slip may include the line break.
             let has_line = self.call[..start].ends_with('\n') && self.call[end..].starts_with('\n');
             for end in [end].into_iter().chain(has_line.then_some(end + 1)) {
-                let (before, tag, after) = (&self.call[..start], &self.call[start..end], &self.call[end..]);
+                let before = &self.call[..start];
+                let tag = &self.call[start..end];
+                let after = &self.call[end..];
                 slips.push((tag, true, [before, after].concat()));
                 slips.push((tag, false, [before, tag, tag, after].concat()));
             }

@@ -36,8 +36,8 @@ const FUEL_MAX: u64 = 32 * FUEL;
 const CPU_TIME: Duration = Duration::from_secs(10);
 const CPU_TIME_PER_ITEM: Duration = Duration::from_millis(20);
 const CPU_TIME_MAX: Duration = Duration::from_secs(60);
-/// What a rendering gets even if the request's time is used up. The results of short probes are cached for all later
-/// requests, so they must not depend on this one.
+/// The minimum CPU time of a rendering, even if the request's time is used up. The results of short probes are cached
+/// for all later requests, so they must not depend on this one.
 const CPU_TIME_MIN: Duration = Duration::from_millis(250);
 
 thread_local! {
@@ -72,7 +72,7 @@ struct Budget {
     limits: Limits,
     /// The CPU time cannot be used up before this, so the slower CPU clock need not be read.
     earliest_end: Option<Instant>,
-    /// What the current operation has allocated.
+    /// The bytes that the current operation has allocated.
     pending_bytes: usize,
     written_bytes: usize,
     ledger: Ledger,

@@ -38,7 +38,7 @@ pub struct Ledger {
     /// Each value with its size, after the values in it.
     entries: Vec<(Reference, usize)>,
     bytes: usize,
-    /// What was left after the last sweep.
+    /// The bytes still in use after the last sweep.
     live_bytes: usize,
 }
 
